@@ -14,58 +14,58 @@ unsafe extern "C" {
 
 const SIGTERM: i32 = 15;
 /// How long requests may still come: until the cluster has told its nodes and proxies that this pod ends.
-const LAST_REQUESTS: Duration = Duration::from_millis(500);
+const DRAIN_DELAY: Duration = Duration::from_millis(500);
 /// How often is looked whether the last answer is out. The kubelet's grace period bounds the whole.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-static ASKED: AtomicI32 = AtomicI32::new(-1);
-static ENDING: AtomicBool = AtomicBool::new(false);
-static ANSWERING: AtomicUsize = AtomicUsize::new(0);
+static SIGNAL_PIPE: AtomicI32 = AtomicI32::new(-1);
+static SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
+static IN_FLIGHT: AtomicUsize = AtomicUsize::new(0);
 
 /// The first process of a container has no default action for SIGTERM: it would be ignored.
-extern "C" fn asked(_number: i32) {
+extern "C" fn handle_sigterm(_number: i32) {
     let byte = 0_u8;
     // SAFETY: write may be called in a signal handler; the descriptor stays open and the byte is there.
-    let _ = unsafe { write(ASKED.load(Ordering::SeqCst), &byte, 1) };
+    let _ = unsafe { write(SIGNAL_PIPE.load(Ordering::SeqCst), &byte, 1) };
 }
 
 /// From now on SIGTERM ends the program.
-pub fn on_request() -> std::io::Result<()> {
+pub fn install() -> std::io::Result<()> {
     let (mut reader, writer) = std::io::pipe()?;
-    ASKED.store(writer.into_raw_fd(), Ordering::SeqCst);
+    SIGNAL_PIPE.store(writer.into_raw_fd(), Ordering::SeqCst);
     std::thread::Builder::new()
         .stack_size(64 * 1024)
         .spawn(move || {
             let _ = reader.read_exact(&mut [0]);
-            ENDING.store(true, Ordering::SeqCst);
-            std::thread::sleep(LAST_REQUESTS);
-            while ANSWERING.load(Ordering::SeqCst) > 0 {
-                std::thread::sleep(LOOK);
+            SHUTTING_DOWN.store(true, Ordering::SeqCst);
+            std::thread::sleep(DRAIN_DELAY);
+            while IN_FLIGHT.load(Ordering::SeqCst) > 0 {
+                std::thread::sleep(POLL_INTERVAL);
             }
             std::process::exit(0);
         })?;
     // SAFETY: the handler calls nothing that must not be called in one.
-    unsafe { signal(SIGTERM, asked) };
+    unsafe { signal(SIGTERM, handle_sigterm) };
     Ok(())
 }
 
 /// Whether clients are to be asked to go.
-pub fn is_near() -> bool {
-    ENDING.load(Ordering::SeqCst)
+pub fn is_shutting_down() -> bool {
+    SHUTTING_DOWN.load(Ordering::SeqCst)
 }
 
 /// A request that has come and whose answer is not out yet.
-pub struct Answering(());
+pub struct InFlightRequest(());
 
-impl Answering {
-    pub fn begin() -> Answering {
-        ANSWERING.fetch_add(1, Ordering::SeqCst);
-        Answering(())
+impl InFlightRequest {
+    pub fn begin() -> InFlightRequest {
+        IN_FLIGHT.fetch_add(1, Ordering::SeqCst);
+        InFlightRequest(())
     }
 }
 
-impl Drop for Answering {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
-        ANSWERING.fetch_sub(1, Ordering::SeqCst);
+        IN_FLIGHT.fetch_sub(1, Ordering::SeqCst);
     }
 }

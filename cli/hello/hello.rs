@@ -10,7 +10,7 @@
 //! service and passes its answer on; any other path answers the greeting, as JSON where `Accept` asks
 //! for `application/json`.
 
-mod ending;
+mod graceful_shutdown;
 mod upstream;
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -58,7 +58,7 @@ fn number<T: std::str::FromStr>(name: &str, otherwise: T) -> T {
 const UNKNOWN: &str = "unknown";
 
 fn main() {
-    if let Err(error) = ending::on_request() {
+    if let Err(error) = graceful_shutdown::install() {
         eprintln!("hello: SIGTERM cannot be waited for: {error}");
         std::process::exit(1);
     }
@@ -125,7 +125,7 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
         if head.read_line(&mut line)? == 0 {
             return Ok(());
         }
-        let _answering = ending::Answering::begin();
+        let _answering = graceful_shutdown::InFlightRequest::begin();
         let request_line = line.trim().to_owned();
         let (mut json, mut close, mut body_bytes) = (false, false, 0_u64);
         let mut headers = Vec::new();
@@ -154,7 +154,7 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
         let method = words.next().unwrap_or("");
         let path = words.next().unwrap_or("/");
         close |= words.next() == Some("HTTP/1.0");
-        let (status, passed, body) = answer(path, json, identity, headers);
+        let (status, passed, body) = respond(path, json, identity, headers);
         // Probes would drown what people look for.
         if path != "/healthz" {
             println!("{method} {path} {status}");
@@ -164,7 +164,7 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
         } else {
             "text/plain; charset=utf-8"
         };
-        close |= ending::is_near();
+        close |= graceful_shutdown::is_shutting_down();
         let connection = if close { "close" } else { "keep-alive" };
         let passed: String = passed
             .iter()
@@ -186,7 +186,7 @@ fn serve(stream: TcpStream, identity: &Identity) -> std::io::Result<()> {
 
 /// Headers that are passed on from a caller and back: what tracing, routing and people look at, but not
 /// what one connection alone is about.
-fn pass_on(headers: Vec<(String, String)>) -> Vec<(String, String)> {
+fn forwarded_headers(headers: Vec<(String, String)>) -> Vec<(String, String)> {
     let own = [
         "host",
         "connection",
@@ -200,9 +200,9 @@ fn pass_on(headers: Vec<(String, String)>) -> Vec<(String, String)> {
     headers
 }
 
-type Answer = (String, Vec<(String, String)>, String);
+type Response = (String, Vec<(String, String)>, String);
 
-fn answer(path: &str, json: bool, identity: &Identity, headers: Vec<(String, String)>) -> Answer {
+fn respond(path: &str, json: bool, identity: &Identity, headers: Vec<(String, String)>) -> Response {
     let plain = |status: u16, body: String| {
         let word = if status == 200 { "OK" } else { "Asked" };
         (format!("{status} {word}"), Vec::new(), body)
@@ -263,12 +263,12 @@ fn answer(path: &str, json: bool, identity: &Identity, headers: Vec<(String, Str
 }
 
 /// Calls another service and passes on what it says.
-fn call(target: &upstream::Target, headers: Vec<(String, String)>) -> Answer {
-    match upstream::get(target, &pass_on(headers)) {
-        Ok(answer) => (
-            format!("{} Upstream", answer.status),
-            pass_on(answer.headers),
-            String::from_utf8_lossy(&answer.body).into_owned(),
+fn call(target: &upstream::Target, headers: Vec<(String, String)>) -> Response {
+    match upstream::get(target, &forwarded_headers(headers)) {
+        Ok(respond) => (
+            format!("{} Upstream", respond.status),
+            forwarded_headers(respond.headers),
+            String::from_utf8_lossy(&respond.body).into_owned(),
         ),
         Err(error) => (
             "502 Unreachable".to_owned(),

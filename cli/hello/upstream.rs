@@ -9,16 +9,16 @@ use std::time::Duration;
 const MAX_HEAD_BYTES: u64 = 16 * 1024;
 const MAX_BODY_BYTES: u64 = 1024 * 1024;
 /// An upstream that says nothing for this long has failed.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Tries of one DNS question, and how long each waits.
-const QUESTIONS: u32 = 2;
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
+const DNS_ATTEMPTS: u32 = 2;
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 const DNS_PORT: u16 = 53;
 const TYPE_A: u16 = 1;
 const TYPE_AAAA: u16 = 28;
 
 /// What an upstream answered.
-pub struct Answer {
+pub struct Response {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
@@ -53,11 +53,11 @@ impl Target {
 }
 
 /// One GET with the given headers.
-pub fn get(target: &Target, headers: &[(String, String)]) -> io::Result<Answer> {
+pub fn get(target: &Target, headers: &[(String, String)]) -> io::Result<Response> {
     let address = resolve(&target.host)?;
     let stream =
-        TcpStream::connect_timeout(&SocketAddr::from((address, target.port)), ANSWER_TIMEOUT)?;
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+        TcpStream::connect_timeout(&SocketAddr::from((address, target.port)), RESPONSE_TIMEOUT)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut request = format!(
         "GET {} HTTP/1.1\r\nhost: {}\r\nconnection: close\r\n",
         target.path, target.authority
@@ -112,7 +112,7 @@ pub fn get(target: &Target, headers: &[(String, String)]) -> io::Result<Answer> 
             .take(length.unwrap_or(MAX_BODY_BYTES).min(MAX_BODY_BYTES))
             .read_to_end(&mut body)?;
     }
-    Ok(Answer {
+    Ok(Response {
         status,
         headers,
         body,
@@ -162,8 +162,8 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
                 IpAddr::V4(_) => (TYPE_A, TYPE_AAAA),
                 IpAddr::V6(_) => (TYPE_AAAA, TYPE_A),
             };
-            let found = match ask(*server, name, first) {
-                Ok(None) => ask(*server, name, second),
+            let found = match query_dns(*server, name, first) {
+                Ok(None) => query_dns(*server, name, second),
                 found => found,
             };
             match found {
@@ -178,14 +178,14 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
 }
 
 /// The first address in the server's answer; none where the name has none.
-fn ask(server: IpAddr, name: &str, kind: u16) -> io::Result<Option<IpAddr>> {
+fn query_dns(server: IpAddr, name: &str, kind: u16) -> io::Result<Option<IpAddr>> {
     let socket = UdpSocket::bind(if server.is_ipv4() {
         "0.0.0.0:0"
     } else {
         "[::]:0"
     })?;
     socket.connect((server, DNS_PORT))?;
-    socket.set_read_timeout(Some(QUESTION_TIMEOUT))?;
+    socket.set_read_timeout(Some(DNS_TIMEOUT))?;
     // The socket's own port is as hard to guess as a number would be.
     let id = socket.local_addr()?.port().to_be_bytes();
     let mut question = vec![id[0], id[1], 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
@@ -200,7 +200,7 @@ fn ask(server: IpAddr, name: &str, kind: u16) -> io::Result<Option<IpAddr>> {
     let [high, low] = kind.to_be_bytes();
     question.extend_from_slice(&[0, high, low, 0, 1]);
     let mut last = io::Error::from(io::ErrorKind::TimedOut);
-    for _ in 0..QUESTIONS {
+    for _ in 0..DNS_ATTEMPTS {
         socket.send(&question)?;
         let mut answer = [0; 1500];
         match socket.recv(&mut answer) {

@@ -59,9 +59,9 @@ impl Audit {
     }
 
     /// The words that give them to the server of that name. Servers of one machine each have a file.
-    pub fn words(&self, server: &str) -> Vec<String> {
-        let mut words = Vec::new();
-        let mut add = |option: &str, value: String| words.extend([option.to_owned(), value]);
+    pub fn arguments(&self, server: &str) -> Vec<String> {
+        let mut arguments = Vec::new();
+        let mut add = |option: &str, value: String| arguments.extend([option.to_owned(), value]);
         if let Some(log) = &self.audit_log_path {
             let own = match log.file_name() {
                 Some(name) if log.as_os_str() != "-" => {
@@ -80,7 +80,7 @@ impl Audit {
             self.audit_log_maxbackup.to_string(),
         );
         add("--audit-log-maxsize", self.audit_log_maxsize.to_string());
-        words
+        arguments
     }
 }
 
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_server_has_a_file_of_its_own() {
+    fn each_server_has_its_own_log_file() {
         let options = |log: &str| Audit {
             audit_log_path: Some(log.into()),
             audit_policy_file: None,
@@ -97,11 +97,11 @@ mod tests {
             audit_log_maxbackup: 2,
             audit_log_maxsize: 3,
         };
-        let words = options("/var/log/audit.log").words("s1").join(" ");
+        let arguments = options("/var/log/audit.log").arguments("s1").join(" ");
         assert_eq!(
-            words,
+            arguments,
             "--audit-log-path /var/log/s1-audit.log --audit-log-maxage 1 --audit-log-maxbackup 2 --audit-log-maxsize 3"
         );
-        assert_eq!(options("-").words("s1")[1], "-");
+        assert_eq!(options("-").arguments("s1")[1], "-");
     }
 }

@@ -10,8 +10,8 @@ use tokio::runtime::Handle;
 use trireme_client::Error;
 use trireme_server::backup::{Backup, Header, Restore, restore};
 
-use crate::connect::Place;
-use crate::output::mebibytes;
+use crate::connect::ClusterFlags;
+use crate::output::format_megabytes;
 use crate::server::host_name;
 
 #[derive(Args, Debug)]
@@ -29,7 +29,7 @@ enum Command {
         #[arg(long)]
         without_key: bool,
         #[command(flatten)]
-        place: Place,
+        place: ClusterFlags,
     },
     /// Read a backup from end to end, and say what it is of
     Verify { file: PathBuf },
@@ -98,7 +98,7 @@ pub async fn run(options: Options) -> Result<()> {
     }
 }
 
-async fn save(file: &Path, without_key: bool, place: &Place) -> Result<()> {
+async fn save(file: &Path, without_key: bool, place: &ClusterFlags) -> Result<()> {
     if file.exists() {
         bail!("{} exists; a backup gets a file of its own", file.display());
     }
@@ -117,7 +117,7 @@ async fn save(file: &Path, without_key: bool, place: &Place) -> Result<()> {
     let runtime = Handle::current();
     let path = file.to_owned();
     let writing = tokio::task::spawn_blocking(move || {
-        trireme_atomic_file::fill(&path, |out| {
+        trireme_atomic_file::replace_with(&path, |out| {
             while let Some(part) = runtime.block_on(parts.next()).map_err(io::Error::other)? {
                 out.write_all(&part)?;
             }
@@ -127,8 +127,8 @@ async fn save(file: &Path, without_key: bool, place: &Place) -> Result<()> {
     let written = writing.await?;
     written.with_context(|| format!("writing {}", file.display()))?;
     match read(file) {
-        Ok(about) => {
-            println!("{}: {about}", file.display());
+        Ok(description) => {
+            println!("{}: {description}", file.display());
             Ok(())
         }
         Err(error) => {
@@ -145,14 +145,14 @@ pub const UNIMPLEMENTED: i32 = 12;
 fn read(file: &Path) -> Result<String> {
     let read = || -> io::Result<String> {
         let backup = Backup::open(file)?;
-        let about = describe(&backup.header);
-        let size = mebibytes(backup.file_bytes);
+        let description = describe(&backup.header);
+        let size = format_megabytes(backup.file_bytes);
         let mut records = 0;
         for pair in backup.pairs()? {
             pair?;
             records += 1;
         }
-        Ok(format!("{about}; {records} records in {size}"))
+        Ok(format!("{description}; {records} records in {size}"))
     };
     read().with_context(|| format!("reading {}", file.display()))
 }

@@ -29,7 +29,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Connections at once; further ones wait to be accepted. Each holds two sockets.
 const MAX_CONNECTIONS: usize = 2000;
 /// After a failed accept (too many open files), so that it does not spin.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -79,12 +79,12 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             backends.update(&known.borrow_and_update());
         }
     }));
-    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut relays = tokio::task::JoinSet::new();
     loop {
         while relays.try_join_next().is_some() {}
-        let place = tokio::select! {
-            place = places.clone().acquire_owned() => place.context("the places are never closed")?,
+        let permit = tokio::select! {
+            permit = permits.clone().acquire_owned() => permit.context("the places are never closed")?,
             () = shutdown.cancelled() => break,
         };
         let client = tokio::select! {
@@ -92,7 +92,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
                 Ok((client, _)) => client,
                 Err(error) => {
                     tracing::warn!(%error, "accepting");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             },
@@ -100,7 +100,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         };
         let (servers, preferred) = (servers.clone(), preferred.clone());
         relays.spawn(async move {
-            let _place = place;
+            let _permit = permit;
             relay(client, &servers, &preferred).await;
         });
     }
@@ -109,13 +109,13 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 }
 
 /// Ends when the server is of no use and another may be: clients then come again.
-async fn until_better(servers: &watch::Receiver<Vec<Backend>>, server: &Server) {
+async fn wait_for_failover(servers: &watch::Receiver<Vec<Backend>>, server: &Server) {
     loop {
-        server.until_useless().await;
-        if servers.borrow().iter().any(|it| !it.server.is_useless()) {
+        server.wait_until_unhealthy().await;
+        if servers.borrow().iter().any(|it| !it.server.is_unhealthy()) {
             return;
         }
-        tokio::time::sleep(ACCEPT_PAUSE).await;
+        tokio::time::sleep(ACCEPT_BACKOFF).await;
     }
 }
 
@@ -127,7 +127,7 @@ async fn relay(
     let (mut order, first) = (servers.borrow().clone(), *preferred.borrow());
     // Unhealthy servers come last: they may be better than nothing.
     order.sort_by_key(|Backend { server, rank }| {
-        (server.is_useless(), *rank, Some(server.address) != first)
+        (server.is_unhealthy(), *rank, Some(server.address) != first)
     });
     for Backend {
         server: backend, ..
@@ -143,7 +143,7 @@ async fn relay(
         tokio::select! {
             // How it ended is for the two ends to know.
             _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
-            () = until_better(servers, &backend) => {}
+            () = wait_for_failover(servers, &backend) => {}
         }
         return;
     }
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn passes_over_a_server_that_is_gone() -> Result<()> {
+    async fn skips_unreachable_server() -> Result<()> {
         let gone = TcpListener::bind("127.0.0.1:0").await?;
         let gone_address = gone.local_addr()?;
         drop(gone);
@@ -190,9 +190,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn leaves_a_server_that_is_of_no_use() -> Result<()> {
+    async fn fails_over_from_unhealthy_server() -> Result<()> {
         let stopped = TcpListener::bind("127.0.0.1:0").await?;
-        let well = TcpListener::bind("127.0.0.1:0").await?;
+        let healthy = TcpListener::bind("127.0.0.1:0").await?;
         let (members, servers) = watch::channel(backends([stopped.local_addr()?]));
         let front = TcpListener::bind("127.0.0.1:0").await?;
         let preferred = watch::Sender::new(None);
@@ -208,16 +208,16 @@ mod tests {
         // Held open, and silent.
         let _silent = stopped.accept().await?;
         // The healthy server joins after the connection was made.
-        let joined = backends([well.local_addr()?]);
+        let joined = backends([healthy.local_addr()?]);
         members.send_modify(|members| members.extend(joined));
-        members.borrow()[0].server.set_useless(true);
+        members.borrow()[0].server.set_unhealthy(true);
         assert_eq!(
             client.read(&mut [0]).await?,
             0,
             "cut, so that it comes again"
         );
         let _client = connect().await?;
-        well.accept().await?;
+        healthy.accept().await?;
         Ok(())
     }
 }

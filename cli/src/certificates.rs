@@ -1,6 +1,6 @@
 //! `trireme certificates`.
 
-mod rotate;
+mod ca_rotation;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use trireme_identity::{Span, holder};
+use trireme_identity::{Validity, subject_common_name};
 
 use crate::output::Format;
 use crate::up::state::State;
@@ -27,22 +27,22 @@ pub struct Options {
 #[derive(Subcommand, Debug)]
 enum Action {
     /// Give the cluster another authority, on one of its servers
-    Rotate(rotate::Options),
+    Rotate(ca_rotation::Options),
 }
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 pub async fn run(options: Options) -> Result<()> {
     if let Some(Action::Rotate(rotation)) = options.action {
-        return rotate::run(rotation, &options.data).await;
+        return ca_rotation::run(rotation, &options.data).await;
     }
-    let places = match State::load(&options.data)? {
+    let directories = match State::load(&options.data)? {
         Some(state) => state.machines.into_iter().map(|it| it.data).collect(),
         None => vec![options.data.clone()],
     };
     let mut rows = Vec::new();
-    for place in places {
-        rows.extend(of(&place)?);
+    for data in directories {
+        rows.extend(certificate_rows(&data)?);
     }
     if rows.is_empty() {
         bail!(
@@ -55,8 +55,8 @@ pub async fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-fn of(place: &Path) -> Result<Vec<Vec<String>>> {
-    let directory = place.join("tls");
+fn certificate_rows(data: &Path) -> Result<Vec<Vec<String>>> {
+    let directory = data.join("tls");
     let Ok(entries) = std::fs::read_dir(&directory) else {
         return Ok(Vec::new());
     };
@@ -68,7 +68,7 @@ fn of(place: &Path) -> Result<Vec<Vec<String>>> {
     files.sort();
     let row = |file: &PathBuf| -> Result<Vec<String>> {
         let pem = std::fs::read_to_string(file)?;
-        let span = Span::of(&pem)?;
+        let span = Validity::of(&pem)?;
         let left = span
             .ends
             .duration_since(SystemTime::now())
@@ -78,12 +78,12 @@ fn of(place: &Path) -> Result<Vec<Vec<String>>> {
             .is_some_and(|name| name == "ca" || name == "peer-ca");
         Ok(vec![
             file.display().to_string(),
-            holder(&pem)?,
+            subject_common_name(&pem)?,
             // Roots are not.
             if is_root {
                 "-".to_owned()
             } else {
-                date(span.due())?
+                date(span.renewal_time())?
             },
             date(span.ends)?,
             (left.as_secs() / DAY.as_secs()).to_string(),

@@ -19,13 +19,13 @@ pub struct Manual {
     directory: PathBuf,
 }
 
-pub fn complete(options: &Completions, mut program: clap::Command) {
+pub fn print_completions(options: &Completions, mut program: clap::Command) {
     let mut text = Vec::new();
     clap_complete::generate(options.shell, &mut program, "trireme", &mut text);
     print!("{}", String::from_utf8_lossy(&text));
 }
 
-pub fn describe(options: &Manual, program: clap::Command) -> Result<()> {
+pub fn write_manual_pages(options: &Manual, program: clap::Command) -> Result<()> {
     let directory = &options.directory;
     let write = || {
         std::fs::create_dir_all(directory)?;

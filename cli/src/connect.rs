@@ -27,7 +27,7 @@ pub const SERVER_DIRECTORY: &str = "/var/lib/trireme/server";
 const FIELD_MANAGER: &str = "trireme";
 
 #[derive(Args, Debug, Clone, Default)]
-pub struct Place {
+pub struct ClusterFlags {
     /// Act on the cluster in this data directory of `trireme up` or of a server
     #[arg(long, global = true)]
     pub data: Option<PathBuf>,
@@ -65,7 +65,7 @@ impl Environment {
     }
 }
 
-impl Place {
+impl ClusterFlags {
     pub fn client(&self) -> Result<Client> {
         self.connect()?.client()
     }
@@ -87,7 +87,7 @@ impl Place {
             return Connection::new(Kubeconfig::load(file)?.select(context)?);
         }
         if let Some(data) = &self.data {
-            return of_directory(data, context);
+            return connect_to_directory(data, context);
         }
         if let Some(list) = &environment.kubeconfig {
             local_path::check(list).with_context(|| format!("invalid KUBECONFIG {list:?}"))?;
@@ -120,7 +120,7 @@ impl Place {
             return Connection::new(access);
         }
         match local {
-            Some(data) => of_directory(data, context),
+            Some(data) => connect_to_directory(data, context),
             None => bail!(
                 "found no kubeconfig: set --kubeconfig or KUBECONFIG, run the command as root on a server, or start a \
                  cluster with `trireme up`"
@@ -130,7 +130,7 @@ impl Place {
 }
 
 /// Selects the cluster in a data directory, even if kubectl has pointed that file's `current-context` elsewhere.
-fn of_directory(data: &Path, context: Option<&str>) -> Result<Connection> {
+fn connect_to_directory(data: &Path, context: Option<&str>) -> Result<Connection> {
     let file = data.join("kubeconfig");
     refresh(&file)?;
     let config = Kubeconfig::load(&file).with_context(|| {
@@ -145,7 +145,7 @@ fn of_directory(data: &Path, context: Option<&str>) -> Result<Connection> {
 
 /// Returns the cluster of `trireme up` whose directory contains `file`. Its state is readable by root only, whereas its
 /// kubeconfig belongs to the user who called `sudo`.
-fn up_beside(file: &Path) -> Result<Option<State>> {
+fn up_state_for(file: &Path) -> Result<Option<State>> {
     let Some(data) = file.parent() else {
         return Ok(None);
     };
@@ -165,7 +165,7 @@ fn up_beside(file: &Path) -> Result<Option<State>> {
 /// Copies renewed certificates into `file` if it is the kubeconfig of a cluster of `trireme up`.
 fn refresh(file: &Path) -> Result<()> {
     if file.ends_with("kubeconfig")
-        && let Some(state) = up_beside(file)?
+        && let Some(state) = up_state_for(file)?
     {
         let mut sources = state.servers().map(|it| it.data.join("kubeconfig"));
         if let Some(source) = sources.find(|source| source.exists()) {
@@ -196,7 +196,7 @@ impl Connection {
     fn new(access: ClusterAccess) -> Result<Connection> {
         let mut config = access.config(FIELD_MANAGER);
         // A kubeconfig in the directory of `trireme up` may describe any cluster.
-        let up = up_beside(access.cluster_file())?;
+        let up = up_state_for(access.cluster_file())?;
         let up = up.filter(|state| access.address() == up::kubeconfig::address(state.api_port));
         // The load balancer is bypassed, so that commands work without it, unless the user changed the TLS settings.
         if let Some(state) = &up
@@ -226,7 +226,7 @@ impl Connection {
     pub async fn ca_pem(&self) -> Result<String> {
         let config = self.config.clone();
         let tls = rustls::ClientConfig::clone(&config.tls);
-        let reported = trireme_client::authority(config.servers, tls, config.dialer).await;
+        let reported = trireme_client::ca_bundle(config.servers, tls, config.dialer).await;
         match (reported, self.access.ca_pem()) {
             (Err(error), Some(pem)) if error.is_unknown_call() => Ok(pem.to_owned()),
             (reported, _) => reported.context("failed to get the cluster's CA"),
@@ -272,7 +272,7 @@ clusters:
         path.to_owned()
     }
 
-    fn selected(place: &Place, environment: &Environment) -> String {
+    fn selected(place: &ClusterFlags, environment: &Environment) -> String {
         match place.connect_in(environment) {
             Ok(connection) => connection.config.servers.join(","),
             Err(error) => format!("{error:#}"),
@@ -283,7 +283,7 @@ clusters:
     fn each_source_takes_precedence_over_the_next_and_none_falls_back() {
         let root = tempfile::tempdir().unwrap();
         let path = |name: &str| root.path().join(name);
-        let mut place = Place::default();
+        let mut place = ClusterFlags::default();
         let mut environment = Environment {
             kubeconfig: None,
             home: Some(path("home")),

@@ -23,7 +23,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use trireme_model::status::Status;
 
-use crate::connect::{Connection, Place};
+use crate::connect::{ClusterFlags, Connection};
 
 /// A browser has six, and one for each shell.
 const MAX_CONNECTIONS: usize = 256;
@@ -37,7 +37,7 @@ type Body = Either<Incoming, Full<Bytes>>;
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: Place,
+    place: ClusterFlags,
     /// On 127.0.0.1 [default: any that is free]
     #[arg(long)]
     port: Option<u16>,
@@ -87,7 +87,7 @@ pub async fn run(options: Options) -> Result<()> {
         let (stream, _) = listener.accept().await.context("accepting a connection")?;
         stream.set_nodelay(true).ok();
         let relay = relay.clone();
-        let service = hyper::service::service_fn(move |request| relay.clone().answer(request));
+        let service = hyper::service::service_fn(move |request| relay.clone().handle(request));
         let connection = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
             .serve_connection(TokioIo::new(stream), service)
@@ -101,7 +101,7 @@ pub async fn run(options: Options) -> Result<()> {
     }
 }
 
-fn refusal(status: &Status) -> Response<Body> {
+fn error_response(status: &Status) -> Response<Body> {
     let mut response = Response::new(Either::Right(Full::from(status.to_value().to_string())));
     *response.status_mut() = StatusCode::from_u16(status.code).unwrap_or(StatusCode::BAD_GATEWAY);
     let json = HeaderValue::from_static("application/json");
@@ -110,7 +110,7 @@ fn refusal(status: &Status) -> Response<Body> {
 }
 
 /// In a time that does not tell where they differ.
-fn is_same(one: &[u8], other: &[u8]) -> bool {
+fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
     let differences = one
         .iter()
         .zip(other)
@@ -120,10 +120,10 @@ fn is_same(one: &[u8], other: &[u8]) -> bool {
 
 impl Relay {
     /// Whether a request shows the secret, which it then has no more.
-    fn admits(&self, headers: &mut HeaderMap) -> bool {
-        if let Some(shown) = headers.remove(header::AUTHORIZATION) {
-            return is_same(
-                shown.as_bytes(),
+    fn authenticate(&self, headers: &mut HeaderMap) -> bool {
+        if let Some(presented) = headers.remove(header::AUTHORIZATION) {
+            return constant_time_eq(
+                presented.as_bytes(),
                 format!("Bearer {}", self.secret).as_bytes(),
             );
         }
@@ -131,38 +131,43 @@ impl Relay {
         let offered = offered
             .as_ref()
             .and_then(|it| it.to_str().ok()?.split_once(TOKEN_PROTOCOL));
-        let (protocols, shown) = offered.unwrap_or_default();
+        let (protocols, presented) = offered.unwrap_or_default();
         if let Ok(protocols) = HeaderValue::from_str(protocols.trim_end_matches([',', ' '])) {
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocols);
         }
-        is_same(
-            shown.as_bytes(),
+        constant_time_eq(
+            presented.as_bytes(),
             URL_SAFE_NO_PAD.encode(&self.secret).as_bytes(),
         )
     }
 
-    async fn answer(
+    async fn handle(
         self: Arc<Self>,
         mut request: Request<Incoming>,
     ) -> Result<Response<Body>, Infallible> {
         if let Some(file) = trireme_dashboard::file(request.uri().path()) {
             return Ok(file.map(|bytes| Either::Right(Full::new(bytes))));
         }
-        if !self.admits(request.headers_mut()) {
-            return Ok(refusal(&Status::unauthorized()));
+        if !self.authenticate(request.headers_mut()) {
+            return Ok(error_response(&Status::unauthorized()));
         }
         // It names this program's site, which servers take for a stranger's.
         request.headers_mut().remove(header::ORIGIN);
-        let answered = self.pass_on(request).await;
-        Ok(answered.unwrap_or_else(|error| refusal(&Status::unavailable(format!("{error:#}")))))
+        let result = self.forward(request).await;
+        Ok(result
+            .unwrap_or_else(|error| error_response(&Status::unavailable(format!("{error:#}")))))
     }
 
-    async fn pass_on(&self, mut request: Request<Incoming>) -> Result<Response<Body>> {
+    async fn forward(&self, mut request: Request<Incoming>) -> Result<Response<Body>> {
         let browser = hyper::upgrade::on(&mut request);
         let credentials = self.connection.access.credentials();
         let headers = credentials.headers().await?;
         request.headers_mut().extend(HeaderMap::clone(&headers));
-        let mut response = self.any_server().await?.send_request(request).await?;
+        let mut response = self
+            .connect_to_any_server()
+            .await?
+            .send_request(request)
+            .await?;
         match response.status() {
             StatusCode::SWITCHING_PROTOCOLS => {
                 let server = hyper::upgrade::on(&mut response);
@@ -180,7 +185,7 @@ impl Relay {
         Ok(response.map(Either::Left))
     }
 
-    async fn any_server(&self) -> Result<SendRequest<Incoming>> {
+    async fn connect_to_any_server(&self) -> Result<SendRequest<Incoming>> {
         let first = self.preferred.load(Ordering::Relaxed);
         let mut failures = Vec::new();
         let known = self.client.known_servers().borrow().clone();

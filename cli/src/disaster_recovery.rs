@@ -28,14 +28,14 @@ pub fn run(options: &Options) -> Result<()> {
         false => survivor(&options.data)?,
     };
     let members: Vec<&str> = found.members.values().map(|it| &*it.name).collect();
-    let behind = match found.unapplied {
+    let unapplied = match found.unapplied {
         0 => String::new(),
         entries => {
             format!(", and {entries} log entries behind it that may never have been acknowledged")
         }
     };
     println!(
-        "{} (of {}) has everything up to revision {}{behind}",
+        "{} (of {}) has everything up to revision {}{unapplied}",
         identity.name,
         members.join(", "),
         found.revision,

@@ -14,7 +14,7 @@ use crate::up::record;
 use crate::up::state::{State, lock};
 
 /// Servers hand their leadership over and close their store; nodes leave their containers to us.
-const GRACE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Mounts may lie on mounts; each pass removes a layer.
 const UNMOUNT_PASSES: usize = 10;
 /// Where this program keeps what it is not told to keep elsewhere.
@@ -32,12 +32,12 @@ pub fn run(options: Options) -> Result<()> {
         bail!("removing network namespaces and mounts needs root: sudo trireme down");
     }
     let data = real_path(&options.data)?;
-    if known(&data)?.is_none() {
-        let why = match data.exists() {
+    if load_state(&data)?.is_none() {
+        let reason = match data.exists() {
             true => "it holds no up.json",
             false => "it does not exist",
         };
-        println!("nothing runs in {}: {why}", data.display());
+        println!("nothing runs in {}: {reason}", data.display());
         for other in record::all() {
             let other = other.data.display();
             println!("a cluster runs in {other}: `trireme down --data {other}` ends it");
@@ -58,35 +58,36 @@ pub fn run(options: Options) -> Result<()> {
 }
 
 /// The cluster of this directory, also when its files are gone.
-fn known(data: &Path) -> Result<Option<State>> {
+fn load_state(data: &Path) -> Result<Option<State>> {
     Ok(State::load(data)?.or_else(|| record::of(data)))
 }
 
 /// The directory without links on the way to it, as `up` wrote it down, though it may be gone.
 fn real_path(data: &Path) -> Result<PathBuf> {
-    let whole = std::path::absolute(data).with_context(|| format!("finding {}", data.display()))?;
-    for there in whole.ancestors() {
-        if let (Ok(real), Ok(rest)) = (there.canonicalize(), whole.strip_prefix(there)) {
+    let absolute =
+        std::path::absolute(data).with_context(|| format!("finding {}", data.display()))?;
+    for ancestor in absolute.ancestors() {
+        if let (Ok(real), Ok(rest)) = (ancestor.canonicalize(), absolute.strip_prefix(ancestor)) {
             return Ok(real.components().chain(rest.components()).collect());
         }
     }
-    Ok(whole)
+    Ok(absolute)
 }
 
 /// Ends and removes the cluster in `data`. Can be run again after it was interrupted.
 pub fn remove(data: &Path) -> Result<()> {
-    let Some(state) = known(data)? else {
+    let Some(state) = load_state(data)? else {
         return Ok(());
     };
     // A copy of a cluster's directory names the original's processes, network and paths.
     let is_copy = is_copy(&state, data);
     if !is_copy {
         let processes = state.machines.iter().filter_map(|machine| machine.process);
-        end_all(processes.chain(state.balancer).collect());
+        terminate_all(processes.chain(state.balancer).collect());
     }
     let owns_network = !is_copy && record::successor(&state, data).is_none();
     if owns_network {
-        end_machines(&state)?;
+        stop_machines(&state)?;
     }
     let machines = state.machines.iter().filter_map(|it| it.data.file_name());
     let machines: Vec<PathBuf> = machines.map(|name| data.join(name)).collect();
@@ -167,13 +168,13 @@ pub fn check_new_cluster(data: &Path) -> Result<bool> {
 }
 
 /// What runs inside of the machines, with its cgroups.
-fn end_machines(state: &State) -> Result<()> {
+fn stop_machines(state: &State) -> Result<()> {
     for node in state.nodes() {
         trireme_container::Cgroup::new(cgroup_root(state, &node.name)).kill();
     }
     // Shims, and whatever else was left running inside a machine.
     for machine in &state.machines {
-        end_all(inside(&machine.namespace));
+        terminate_all(processes_in_namespace(&machine.namespace));
     }
     for node in state.nodes() {
         trireme_container::Cgroup::new(cgroup_root(state, &node.name))
@@ -205,17 +206,17 @@ pub fn remove_empty_parents() {
 }
 
 /// All at once: politely, then not.
-fn end_all(processes: Vec<ProcessId>) {
+fn terminate_all(processes: Vec<ProcessId>) {
     for process in &processes {
         process.signal(nix::sys::signal::Signal::SIGTERM);
     }
     for process in &processes {
-        process.end(GRACE);
+        process.end(GRACE_PERIOD);
     }
 }
 
 /// Processes whose network namespace is the one mounted at `namespace`.
-fn inside(namespace: &Path) -> Vec<ProcessId> {
+fn processes_in_namespace(namespace: &Path) -> Vec<ProcessId> {
     if !trireme_network::namespace::exists(namespace) {
         return Vec::new();
     }
@@ -295,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_gone_has_the_path_it_had() {
+    fn deleted_directory_resolves_to_same_path() {
         let scratch = tempfile::tempdir().expect("directory");
         let real = scratch.path().canonicalize().expect("path");
         std::os::unix::fs::symlink(&real, real.join("link")).expect("link");

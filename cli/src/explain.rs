@@ -12,14 +12,14 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 
-use crate::connect::Place;
+use crate::connect::ClusterFlags;
 use crate::output::Format;
 
 #[derive(Args, Debug)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Options {
     #[command(flatten)]
-    place: Place,
+    place: ClusterFlags,
     /// Why a pod is where it is, or why it waits
     #[arg(
         value_name = "pod/NAME",

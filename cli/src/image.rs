@@ -1,10 +1,10 @@
 //! `trireme image`: images made, fetched and given away, and put where this machine's nodes find them.
 
 mod build;
-mod home;
+mod build_network;
+mod build_sandbox;
 mod list;
-mod uplink;
-mod workshop;
+mod store;
 
 use std::fs::File;
 use std::io::{IsTerminal, Write};
@@ -15,17 +15,17 @@ use clap::{Args, Subcommand};
 use tokio_util::sync::CancellationToken;
 use trireme_image::{Image, ImageStore, PullSecrets};
 
-use home::{Home, short};
-pub use home::{give, give_to_node, remove_store};
+use store::{LocalStores, short_name};
+pub use store::{remove_store, share_with_cluster, share_with_node};
 
-use crate::output::mebibytes;
+use crate::output::format_megabytes;
 
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(subcommand)]
     command: Command,
     #[command(flatten)]
-    home: home::Choice,
+    home: store::StoreFlags,
 }
 
 #[derive(Subcommand, Debug)]
@@ -80,31 +80,31 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
         bail!("an image's files belong to many users, which needs root: sudo trireme image");
     }
-    let home = Home::find(&options.home).await?;
+    let stores = LocalStores::find(&options.home).await?;
     if let Command::Build(options) = options.command {
-        return build::run(options, &home, shutdown).await;
+        return build::run(options, &stores, shutdown).await;
     }
     tokio::select! {
-        result = follow(options.command, &home) => result,
+        result = execute(options.command, &stores) => result,
         () = shutdown.cancelled() => bail!("interrupted; the same command goes on from here"),
     }
 }
 
-async fn follow(command: Command, home: &Home) -> Result<()> {
+async fn execute(command: Command, stores: &LocalStores) -> Result<()> {
     match command {
         Command::Build(_) => Ok(()),
         Command::Push { names } => {
             for name in names {
-                let digest = home.store.push(&name, &PullSecrets::none()).await?;
+                let digest = stores.store.push(&name, &PullSecrets::none()).await?;
                 println!("{name} is pushed: {digest}");
             }
             Ok(())
         }
         Command::Pull { names } => {
             for name in names {
-                let image = home.store.pull(&name, &PullSecrets::none()).await?;
-                home.share(&image).await?;
-                tell(home, &image);
+                let image = stores.store.pull(&name, &PullSecrets::none()).await?;
+                stores.share(&image).await?;
+                print_image(stores, &image);
             }
             Ok(())
         }
@@ -113,33 +113,33 @@ async fn follow(command: Command, home: &Home) -> Result<()> {
                 true => PathBuf::from("/dev/stdin"),
                 false => file,
             };
-            for image in home.store.import_archive(&file, name.as_deref()).await? {
-                home.share(&image).await?;
-                tell(home, &image);
+            for image in stores.store.import_archive(&file, name.as_deref()).await? {
+                stores.share(&image).await?;
+                print_image(stores, &image);
             }
             Ok(())
         }
         Command::Export { names, output } => {
-            let store = home.store.clone();
+            let store = stores.store.clone();
             // Who reads may be slow, and signals are heard meanwhile.
             let work = move || export(&store, &names, output.as_deref());
             tokio::task::spawn_blocking(work).await?
         }
-        Command::List(options) => list::run(&options, home),
-        Command::Rm { names, force } => remove(home, &names, force),
-        Command::Prune { all } => prune(home, all).await,
+        Command::List(options) => list::run(&options, stores),
+        Command::Rm { names, force } => remove(stores, &names, force),
+        Command::Prune { all } => prune(stores, all).await,
     }
 }
 
 /// What an image is called, how large it is, and who can run it.
-fn tell(home: &Home, image: &Image) {
+fn print_image(stores: &LocalStores, image: &Image) {
     for name in image.references.iter().filter(|name| !name.contains('@')) {
         println!(
             "{} {} {}{}",
-            short(name),
-            home::short_id(&image.id),
-            mebibytes(image.size_bytes),
-            home.who()
+            short_name(name),
+            store::short_id(&image.id),
+            format_megabytes(image.size_bytes),
+            stores.availability()
         );
     }
 }
@@ -158,7 +158,7 @@ fn export(store: &ImageStore, names: &[String], output: Option<&Path>) -> Result
             .write(true)
             .open(path)
             .and_then(|file| export_to(store, names, file)),
-        _ => trireme_atomic_file::fill(path, |file| export_to(store, names, file)),
+        _ => trireme_atomic_file::replace_with(path, |file| export_to(store, names, file)),
     };
     written.with_context(|| format!("writing {}", path.display()))
 }
@@ -168,16 +168,16 @@ fn export_to(store: &ImageStore, names: &[String], target: impl Write) -> std::i
     exported.map_err(std::io::Error::other)
 }
 
-fn remove(home: &Home, names: &[String], force: bool) -> Result<()> {
+fn remove(stores: &LocalStores, names: &[String], force: bool) -> Result<()> {
     for name in names {
-        if home::is_builtin(name) {
+        if store::is_builtin(name) {
             bail!("{name} comes with the program, and with every start of a node");
         }
-        if let (Some(user), false) = (home.user_of(name)?, force) {
+        if let (Some(user), false) = (stores.user_of(name)?, force) {
             bail!("{name} is used by {user}: delete that first, or add --force");
         }
         let mut found = false;
-        for store in home.stores() {
+        for store in stores.stores() {
             if store.get(name)?.is_some() {
                 store.remove(name)?;
                 found = true;
@@ -191,12 +191,12 @@ fn remove(home: &Home, names: &[String], force: bool) -> Result<()> {
     Ok(())
 }
 
-async fn prune(home: &Home, all: bool) -> Result<()> {
-    let used = home.used()?;
+async fn prune(stores: &LocalStores, all: bool) -> Result<()> {
+    let used = stores.used()?;
     if all {
-        for store in home.stores() {
+        for store in stores.stores() {
             for image in store.list()? {
-                let builtin = image.references.iter().any(|name| home::is_builtin(name));
+                let builtin = image.references.iter().any(|name| store::is_builtin(name));
                 if !builtin && !used.images.contains_key(&image.id) {
                     store.remove(&image.id)?;
                 }
@@ -205,9 +205,9 @@ async fn prune(home: &Home, all: bool) -> Result<()> {
     }
     let ids = used.images.into_keys().collect();
     let mut freed = 0;
-    for store in home.stores() {
+    for store in stores.stores() {
         freed += store.prune(&ids, &used.layers).await?;
     }
-    println!("{} are free again", mebibytes(freed));
+    println!("{} are free again", format_megabytes(freed));
     Ok(())
 }

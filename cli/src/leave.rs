@@ -82,7 +82,7 @@ pub fn run(options: Options) -> Result<()> {
     if let Some(name) = name {
         let root = options.cgroup_root;
         remove_containers(&root.unwrap_or_else(|| format!("/trireme/{name}")))?;
-        trireme_network::leave::clear(&data.join("netns"))?;
+        trireme_network::teardown::clear(&data.join("netns"))?;
         remove_state(&data)?;
         println!(
             "node {name} has left this machine: its containers, network, rules and credentials are removed; \
@@ -143,7 +143,7 @@ fn remove_state(data: &Path) -> Result<()> {
     // A server in the same directory uses the same CA file.
     let ca = (!data.join("server.json").exists()).then_some("tls/ca.pem");
     for file in STATE_FILES.into_iter().chain(ca).chain([IDENTITY]) {
-        remove_file(&data.join(format!("{file}{}", trireme_atomic_file::BESIDE)))?;
+        remove_file(&data.join(format!("{file}{}", trireme_atomic_file::TEMP_SUFFIX)))?;
         remove_file(&data.join(file))?;
     }
     Ok(())
@@ -267,12 +267,12 @@ mod tests {
             let none = None::<&str>;
             mount(Some(&disk), point, none, MsFlags::MS_BIND, none).expect("mounted");
         }
-        let refused = remove_tree(&data.join("pods"));
+        let rejected = remove_tree(&data.join("pods"));
         let removed = remove_state(&data);
         let volumes_stay_mounted = points[1].join("rows").exists();
         unmount(&data).expect("unmounted");
         removed.expect("removed");
-        assert!(refused.is_err() && volumes_stay_mounted);
+        assert!(rejected.is_err() && volumes_stay_mounted);
         assert!(disk.join("rows").exists() && !data.join("pods").exists());
     }
 

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_are_told_from_paths() {
+    fn distinguishes_urls_from_paths() {
         for url in [
             "s3://bucket/x",
             "S3://bucket",

@@ -18,8 +18,10 @@ mod audit;
 mod backup;
 mod balance;
 mod certificates;
+mod completions;
 mod connect;
 mod dashboard;
+mod disaster_recovery;
 mod down;
 mod examples;
 mod explain;
@@ -33,12 +35,10 @@ mod mesh;
 mod node;
 mod notify;
 mod output;
-mod recover;
 #[cfg(test)]
 mod reference;
 mod secrets;
 mod server;
-mod shell;
 mod shim;
 mod status;
 mod token;
@@ -86,7 +86,7 @@ enum Command {
     /// Write, check and restore backups of everything that a cluster has stored
     Backup(backup::Options),
     /// Go on with one server after a majority was lost for good
-    Recover(recover::Options),
+    Recover(disaster_recovery::Options),
     /// Show the service mesh's members and traffic, and how others join it
     Mesh(mesh::Options),
     /// Build, fetch, push and list images, and put them where this machine's nodes find them
@@ -96,9 +96,9 @@ enum Command {
     /// One local address for all servers
     Balance(balance::Options),
     /// Print what a shell completes this program's words by
-    Completions(shell::Completions),
+    Completions(completions::Completions),
     /// Write the manual pages
-    Manual(shell::Manual),
+    Manual(completions::Manual),
 }
 
 /// Returns the command-line parser.
@@ -108,16 +108,16 @@ fn command() -> clap::Command {
 
 fn main() -> ExitCode {
     // A container's shim, where `trireme-shim` is missing: single-threaded, without the runtime below (it forks).
-    let mut words = std::env::args().skip(1);
-    if words.next().as_deref() == Some("shim") {
-        let rest: Vec<String> = words.collect();
+    let mut args = std::env::args().skip(1);
+    if args.next().as_deref() == Some("shim") {
+        let rest: Vec<String> = args.collect();
         let code = trireme_container::shim_main(&rest);
         return ExitCode::from(u8::try_from(code).unwrap_or(1));
     }
     // The proxy has runtimes of its own, one a worker.
-    let mut words = std::env::args().skip(1);
-    if words.next().as_deref() == Some("proxy") {
-        return trireme_proxy::main(words);
+    let mut args = std::env::args().skip(1);
+    if args.next().as_deref() == Some("proxy") {
+        return trireme_proxy::main(args);
     }
     let arguments = Arguments::from_arg_matches(&command().get_matches())
         .unwrap_or_else(|error| error.format(&mut command()).exit());
@@ -139,13 +139,13 @@ fn main() -> ExitCode {
 const ALLOCATOR_ARENAS: i32 = 2;
 /// Larger pieces of memory go back to the system when they are freed. The C library would raise this
 /// to 32 MiB by itself, and keep holes of that size between what lives long.
-const ALLOCATOR_LARGE_BYTES: i32 = 128 << 10;
+const MMAP_THRESHOLD_BYTES: i32 = 128 << 10;
 /// Free memory at the end of the heap that is kept, so that it does not shrink and grow all the time.
-const ALLOCATOR_SPARE_BYTES: i32 = 1 << 20;
+const TRIM_THRESHOLD_BYTES: i32 = 1 << 20;
 /// The same two for a server, where that allocator is RocksDB's alone: a write buffer takes the pieces of the one before it, whose
 /// pages are there already.
-const STORE_LARGE_BYTES: i32 = 2 << 20;
-const STORE_SPARE_BYTES: i32 = 16 << 20;
+const SERVER_MMAP_THRESHOLD_BYTES: i32 = 2 << 20;
+const SERVER_TRIM_THRESHOLD_BYTES: i32 = 16 << 20;
 /// More workers than this wake each other more than they work.
 const MAX_WORKERS: usize = 4;
 
@@ -164,15 +164,15 @@ fn run(command: Command) -> Result<()> {
             .get_subcommands()
             .try_for_each(local_path::check_environment)?;
     }
-    let (large_bytes, spare_bytes) = match command {
-        Command::Server(_) => (STORE_LARGE_BYTES, STORE_SPARE_BYTES),
-        _ => (ALLOCATOR_LARGE_BYTES, ALLOCATOR_SPARE_BYTES),
+    let (mmap_threshold, trim_threshold) = match command {
+        Command::Server(_) => (SERVER_MMAP_THRESHOLD_BYTES, SERVER_TRIM_THRESHOLD_BYTES),
+        _ => (MMAP_THRESHOLD_BYTES, TRIM_THRESHOLD_BYTES),
     };
     // SAFETY: called before any other thread exists.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, ALLOCATOR_ARENAS);
-        libc::mallopt(libc::M_MMAP_THRESHOLD, large_bytes);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, spare_bytes);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, mmap_threshold);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, trim_threshold);
     }
     // A single worker needs no queue to share, and runs tasks in the order in which they were woken: what
     // many have to say goes out together.
@@ -184,7 +184,7 @@ fn run(command: Command) -> Result<()> {
     let result = runtime.block_on(async {
         let shutdown = CancellationToken::new();
         // The others end by a signal as any program does.
-        let ends_itself = matches!(
+        let handles_signals = matches!(
             command,
             Command::Server(_)
                 | Command::Node(_)
@@ -192,11 +192,11 @@ fn run(command: Command) -> Result<()> {
                 | Command::Balance(_)
                 | Command::Image(_)
         );
-        let signals = ends_itself
+        let signals = handles_signals
             .then(|| output::cancel_on_signal(shutdown.clone()))
             .transpose()?;
-        let stays = matches!(command, Command::Server(_) | Command::Node(_));
-        let giving_back = stays.then(|| tokio::spawn(memory::give_back()));
+        let is_daemon = matches!(command, Command::Server(_) | Command::Node(_));
+        let memory_release = is_daemon.then(|| tokio::spawn(memory::release_periodically()));
         let result = match command {
             Command::Server(options) => server::run(options, shutdown).await,
             Command::Node(options) => node::run(options, shutdown).await,
@@ -210,20 +210,20 @@ fn run(command: Command) -> Result<()> {
             Command::Certificates(options) => certificates::run(options).await,
             Command::Secrets(options) => secrets::run(options).await,
             Command::Backup(options) => backup::run(options).await,
-            Command::Recover(options) => recover::run(&options),
+            Command::Recover(options) => disaster_recovery::run(&options),
             Command::Mesh(options) => mesh::run(options).await,
             Command::Image(options) => image::run(options, shutdown).await,
             Command::Explain(options) => explain::run(options).await,
             Command::Balance(options) => balance::run(options, shutdown).await,
             Command::Completions(options) => {
-                shell::complete(&options, Arguments::command());
+                completions::print_completions(&options, Arguments::command());
                 Ok(())
             }
             Command::Manual(options) => {
-                shell::describe(&options, examples::attach(Arguments::command()))
+                completions::write_manual_pages(&options, examples::attach(Arguments::command()))
             }
         };
-        for task in [signals, giving_back].into_iter().flatten() {
+        for task in [signals, memory_release].into_iter().flatten() {
             task.abort();
         }
         result

@@ -3,13 +3,13 @@
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
 
-use crate::connect::Place;
+use crate::connect::ClusterFlags;
 use crate::output::Format;
 
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: Place,
+    place: ClusterFlags,
     #[command(subcommand)]
     command: Command,
 }

@@ -6,18 +6,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// How often an agent gives back what only its start or a busy moment needed; it takes it a millisecond.
-const EVERY: Duration = Duration::from_secs(10);
+const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 /// A server does so after its start, and then seldom: it needs most of its code again at once, and the store waits meanwhile.
-const SERVER_EVERY: Duration = Duration::from_secs(600);
+const SERVER_RELEASE_INTERVAL: Duration = Duration::from_secs(600);
 
-pub async fn give_back() {
-    let mut pause = EVERY;
+pub async fn release_periodically() {
+    let mut pause = RELEASE_INTERVAL;
     loop {
         tokio::time::sleep(pause).await;
-        if SERVES.load(Ordering::Relaxed) {
-            pause = SERVER_EVERY;
+        if IS_SERVER.load(Ordering::Relaxed) {
+            pause = SERVER_RELEASE_INTERVAL;
         }
-        trireme_container::let_go_of_code();
+        trireme_container::release_code_pages();
         // SAFETY: a plain call.
         unsafe { libc::malloc_trim(0) };
     }
@@ -31,17 +31,17 @@ struct Allocator;
 static ALLOCATOR: Allocator = Allocator;
 
 /// Set before the first allocation, and never changed.
-static SERVES: AtomicBool = AtomicBool::new(false);
+static IS_SERVER: AtomicBool = AtomicBool::new(false);
 
 /// Runs first of all, with the program's arguments, as the C library of GNU calls it.
-extern "C" fn choose(count: c_int, arguments: *const *const c_char) {
+extern "C" fn select_allocator(count: c_int, arguments: *const *const c_char) {
     if count < 2 {
         return;
     }
     // SAFETY: there are so many arguments, each a string that ends.
     let command = unsafe { std::ffi::CStr::from_ptr(*arguments.add(1)) };
     if command == c"server" {
-        SERVES.store(true, Ordering::Relaxed);
+        IS_SERVER.store(true, Ordering::Relaxed);
         trireme_proxy::without_huge_pages();
     }
 }
@@ -49,11 +49,11 @@ extern "C" fn choose(count: c_int, arguments: *const *const c_char) {
 #[cfg(target_env = "gnu")]
 #[used]
 #[unsafe(link_section = ".init_array")]
-static FIRST: extern "C" fn(c_int, *const *const c_char) = choose;
+static INIT: extern "C" fn(c_int, *const *const c_char) = select_allocator;
 
 macro_rules! chosen {
     ($call:ident($($argument:expr),*)) => {
-        if SERVES.load(Ordering::Relaxed) {
+        if IS_SERVER.load(Ordering::Relaxed) {
             // SAFETY: the caller keeps the same promises to us, and memory goes back to where it came from.
             unsafe { trireme_proxy::Allocator.$call($($argument),*) }
         } else {

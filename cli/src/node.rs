@@ -28,8 +28,8 @@ use crate::up::state::lock;
 use renewal::Renewal;
 use servers::SavedServers;
 
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -120,9 +120,9 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             missing.join(", ")
         );
     }
-    let (address, second) = addresses(&options.address)?;
-    if let Some(second) = second {
-        check_address(second)?;
+    let (address, secondary) = addresses(&options.address)?;
+    if let Some(secondary) = secondary {
+        check_address(secondary)?;
     }
     let directory = Directory::open(&options.data)?;
     let Ok(_lock) = lock(&options.data) else {
@@ -153,8 +153,8 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
                     joined.address
                 );
             }
-            if address.is_some() && joined.second != second {
-                joined.second = second;
+            if address.is_some() && joined.second != secondary {
+                joined.second = secondary;
                 directory.write("node.json", &serde_json::to_string_pretty(&joined)?)?;
             }
             joined
@@ -173,13 +173,13 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             }
             let token = read_token(options.token, options.token_file, false)?
                 .context("joining needs a token")?;
-            if let Err(error) = crate::image::give_to_node(&name, &options.data).await {
+            if let Err(error) = crate::image::share_with_node(&name, &options.data).await {
                 tracing::warn!(
                     error = format!("{error:#}"),
                     "failed to import locally built images"
                 );
             }
-            let (address, servers) = ((address, second), &options.join);
+            let (address, servers) = ((address, secondary), &options.join);
             join(&directory, &name, address, servers, &token, &shutdown).await?
         }
     };
@@ -190,9 +190,9 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let known_servers = watch::Sender::new(joined.servers.known());
     let _saving = keep_servers_saved(&directory, &joined, known_servers.subscribe());
     let renewal = Renewal::open(&directory, &configured, known_servers.subscribe())?;
-    renewal.come_back(&shutdown).await?;
+    renewal.renew_if_expired(&shutdown).await?;
     let (identity, trust) = (renewal.identity(), renewal.trust());
-    tokio::spawn(renewal.keep(shutdown.clone()));
+    tokio::spawn(renewal.run(shutdown.clone()));
     let mut config = AgentConfig::new(&joined.name, &options.data, joined.address, identity, trust);
     config.version = crate::version::semver();
     config.second_ip = joined.second;
@@ -213,7 +213,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     config.labels = labels;
     config.taints = options.taints;
     for pattern in &options.allowed_unsafe_sysctls {
-        sysctl::allowable(pattern)
+        sysctl::validate_pattern(pattern)
             .map_err(|why| anyhow::anyhow!("--allowed-unsafe-sysctls: {why}"))?;
     }
     config.allowed_unsafe_sysctls = options.allowed_unsafe_sysctls;
@@ -277,8 +277,8 @@ fn addresses(given: &[IpAddr]) -> Result<(Option<IpAddr>, Option<IpAddr>)> {
     match given {
         [] => Ok((None, None)),
         [address] => Ok((Some(*address), None)),
-        [address, second] if address.is_ipv4() != second.is_ipv4() => {
-            Ok((Some(*address), Some(*second)))
+        [address, secondary] if address.is_ipv4() != secondary.is_ipv4() => {
+            Ok((Some(*address), Some(*secondary)))
         }
         _ => bail!("--address takes one address, behind which one of the other family may follow"),
     }
@@ -309,13 +309,13 @@ fn check_address(address: IpAddr) -> Result<()> {
 async fn join(
     directory: &Directory,
     name: &str,
-    (address, second): (IpAddr, Option<IpAddr>),
+    (address, secondary): (IpAddr, Option<IpAddr>),
     servers: &[String],
     token: &JoinToken,
     shutdown: &CancellationToken,
 ) -> Result<Joined> {
     let (key_pem, request_pem) = certificate_request()?;
-    let mut pause = RETRY_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     let reply = loop {
         let request = JoinRequest {
             token: token.to_string(),
@@ -336,10 +336,10 @@ async fn join(
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(backoff) => {}
             () = shutdown.cancelled() => bail!("stopped before it had joined"),
         }
-        pause = (pause * 2).min(RETRY_PAUSE_MAX);
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     };
     let members = reply.servers.into_iter().map(|server| server.api_address);
     let mut known = KnownServers::configured(servers);
@@ -365,7 +365,7 @@ async fn join(
         cluster_cidr: reply.cluster_cidr,
         cluster_domain: reply.cluster_domain,
         cluster_dns: reply.cluster_dns,
-        second,
+        second: secondary,
     };
     directory.write("node.json", &serde_json::to_string_pretty(&joined)?)?;
     Ok(joined)
@@ -376,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_has_at_most_one_address_of_each_family() {
+    fn node_has_at_most_one_address_per_ip_family() {
         let given = |text: &str| -> Vec<IpAddr> {
             let parts = text.split(',').filter(|part| !part.is_empty());
             parts.map(|part| part.parse().unwrap()).collect()
@@ -394,17 +394,17 @@ mod tests {
             addresses(&given("fd00::5,10.0.0.5")).unwrap(),
             (Some(ipv6), Some(ipv4))
         );
-        for wrong in [
+        for invalid in [
             "fd00::5,fd00::6",
             "10.0.0.5,10.0.0.6",
             "10.0.0.5,fd00::5,fd00::6",
         ] {
-            assert!(addresses(&given(wrong)).is_err(), "{wrong}");
+            assert!(addresses(&given(invalid)).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn what_the_first_release_learned_by_joining_is_read() {
+    fn reads_node_json_of_first_release() {
         let written = r#"{"name": "n1", "address": "10.0.0.5", "servers": ["10.0.0.1:6443"],
             "service_cidr": "10.43.0.0/16", "cluster_cidr": "10.42.0.0/16",
             "cluster_domain": "cluster.local", "cluster_dns": "169.254.20.10"}"#;

@@ -8,23 +8,23 @@ use tokio::sync::Notify;
 
 /// What the service says when it works. Without systemd nobody listens.
 pub fn ready() -> Arc<Notify> {
-    let works = Arc::new(Notify::new());
+    let is_ready = Arc::new(Notify::new());
     if let Some(socket) = std::env::var("NOTIFY_SOCKET")
         .ok()
         .filter(|it| !it.is_empty())
     {
-        let works = works.clone();
+        let is_ready = is_ready.clone();
         tokio::spawn(async move {
-            works.notified().await;
-            if let Err(error) = tell(&socket) {
+            is_ready.notified().await;
+            if let Err(error) = send_ready(&socket) {
                 tracing::warn!(%error, socket, "systemd was not told that this works");
             }
         });
     }
-    works
+    is_ready
 }
 
-fn tell(socket: &str) -> std::io::Result<()> {
+fn send_ready(socket: &str) -> std::io::Result<()> {
     let address = match socket.strip_prefix('@') {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket)?,

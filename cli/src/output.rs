@@ -96,7 +96,7 @@ impl Format {
 }
 
 /// Bytes as people read them.
-pub fn mebibytes(bytes: u64) -> String {
+pub fn format_megabytes(bytes: u64) -> String {
     format!("{:.1} MB", bytes as f64 / 1_000_000.0)
 }
 
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_objects_for_programs() {
+    fn json_rows_are_objects() {
         let rows = vec![vec!["a".to_owned(), "3".to_owned()]];
         let text = Format::Json.rows(&["NAME", "DAYS LEFT"], &rows);
         let read: Value = serde_json::from_str(&text).expect("JSON");

@@ -11,7 +11,7 @@ use trireme_proto::v1::SecretsReply;
 use trireme_server::Directory;
 use trireme_server::secrets::root;
 
-use crate::connect::Place;
+use crate::connect::ClusterFlags;
 use crate::output::Format;
 
 #[derive(Args, Debug)]
@@ -27,12 +27,12 @@ enum Command {
         #[arg(long, short, value_enum, default_value_t = Format::Text)]
         output: Format,
         #[command(flatten)]
-        place: Place,
+        place: ClusterFlags,
     },
     /// Make another key, and encrypt all Secrets anew; the servers go on with it when this is interrupted
     Rotate {
         #[command(flatten)]
-        place: Place,
+        place: ClusterFlags,
     },
     /// Print what opens the Secrets of backups that were written without it; on a server
     Key {
@@ -43,12 +43,16 @@ enum Command {
 }
 
 /// Between looks at how far the servers are.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn run(options: Options) -> Result<()> {
     match options.command {
         Command::Status { output, place } => {
-            let reply = place.client()?.secrets().await.map_err(older)?;
+            let reply = place
+                .client()?
+                .secrets()
+                .await
+                .map_err(explain_unimplemented)?;
             match output {
                 Format::Text => println!("{}", describe(&reply)),
                 Format::Json => println!("{:#}", document(&reply)),
@@ -73,24 +77,27 @@ fn key(data: &Path) -> Result<()> {
 }
 
 async fn rotate(client: &Client) -> Result<()> {
-    client.rotate_secrets().await.map_err(older)?;
-    let mut said = String::new();
+    client
+        .rotate_secrets()
+        .await
+        .map_err(explain_unimplemented)?;
+    let mut last_printed = String::new();
     loop {
         let reply = client.secrets().await?;
         let now = describe(&reply);
-        if now != said {
+        if now != last_printed {
             println!("{now}");
-            said = now;
+            last_printed = now;
         }
         if reply.outdated == 0 {
             return Ok(());
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// A server of the first release does not know what it is asked.
-fn older(error: Error) -> anyhow::Error {
+fn explain_unimplemented(error: Error) -> anyhow::Error {
     match error {
         Error::Protocol { code, .. } if code as i32 == crate::backup::UNIMPLEMENTED => anyhow!(
             "the server that was asked runs a release that does not encrypt Secrets; upgrade it first"
@@ -114,9 +121,9 @@ fn describe(reply: &SecretsReply) -> String {
              `trireme status`"
         );
     }
-    let sealed = secrets - outdated;
+    let encrypted = secrets - outdated;
     let mut text =
-        format!("{sealed} of {secrets} Secrets are encrypted by key {key}, made at {made}");
+        format!("{encrypted} of {secrets} Secrets are encrypted by key {key}, made at {made}");
     if !old_keys.is_empty() {
         let old: Vec<String> = old_keys.iter().map(u32::to_string).collect();
         text += &format!("; still needed for what was before: {}", old.join(", "));
@@ -140,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_how_far_it_is() {
+    fn describes_reencryption_progress() {
         let mut reply = SecretsReply {
             secrets: 7,
             outdated: 7,

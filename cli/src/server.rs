@@ -65,7 +65,7 @@ pub struct Options {
     history_retention_seconds: u64,
     /// Seconds that all servers must have run a newer release before they use what only it can read: until then each of
     /// them can go back
-    #[arg(long, alias = "raise-seconds", value_name = "SECONDS", env = "TRIREME_RAISE_SECONDS", default_value_t = Timing::default().raise_ms / 1000)]
+    #[arg(long, alias = "raise-seconds", value_name = "SECONDS", env = "TRIREME_RAISE_SECONDS", default_value_t = Timing::default().finalize_ms / 1000)]
     upgrade_finalize_seconds: u64,
     /// Seconds that certificates last which this server issues; each is renewed after two thirds of that
     #[arg(long, alias = "certificate-seconds", value_name = "SECONDS", env = "TRIREME_CERTIFICATE_SECONDS", default_value_t = CERTIFICATE_LIFETIME.as_secs(), value_parser = clap::value_parser!(u64).range(15..))]
@@ -94,11 +94,11 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         Some(name) => name,
         None => host_name()?,
     };
-    let known = options.data.join("server.json").exists();
+    let has_joined = options.data.join("server.json").exists();
     let start = if options.bootstrap {
         Start::Bootstrap
     } else if !options.join.is_empty() {
-        let token = read_token(options.token, options.token_file, known)?;
+        let token = read_token(options.token, options.token_file, has_joined)?;
         match token {
             Some(token) => Start::Join {
                 servers: options.join,
@@ -109,7 +109,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     } else {
         Start::Resume
     };
-    if options.address.is_none() && !known {
+    if options.address.is_none() && !has_joined {
         bail!("--address is needed: the address that other machines reach this one at");
     }
     if options.election_ms < 2 * options.heartbeat_ms {
@@ -133,14 +133,14 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
             heartbeat_ms: options.heartbeat_ms,
             election_min_ms: options.election_ms,
             election_max_ms: options.election_ms * 5 / 3,
-            raise_ms: options.upgrade_finalize_seconds.saturating_mul(1000),
+            finalize_ms: options.upgrade_finalize_seconds.saturating_mul(1000),
             ..Timing::default()
         },
         history: Duration::from_secs(options.history_retention_seconds),
         certificate_lifetime: Duration::from_secs(options.certificate_ttl_seconds),
         backups: options.backup_directory.map(|directory| Schedule {
             directory,
-            every: Duration::from_secs(60 * options.backup_minutes),
+            interval: Duration::from_secs(60 * options.backup_minutes),
             keep: options.backup_keep.into(),
             without_key: options.backup_without_key,
         }),
@@ -175,9 +175,9 @@ pub fn host_name() -> Result<String> {
 pub fn read_token(
     text: Option<String>,
     file: Option<PathBuf>,
-    known: bool,
+    has_joined: bool,
 ) -> Result<Option<trireme_client::JoinToken>> {
-    if known {
+    if has_joined {
         return Ok(None);
     }
     let text = match (text, file) {
@@ -196,7 +196,7 @@ mod tests {
     use super::server_address;
 
     #[test]
-    fn a_server_is_found_without_its_port() {
+    fn server_address_defaults_to_api_port() {
         for (text, address) in [
             ("10.0.0.1:7000", "10.0.0.1:7000"),
             ("10.0.0.1", "10.0.0.1:6443"),
@@ -206,8 +206,8 @@ mod tests {
         ] {
             assert_eq!(server_address(text).as_deref(), Ok(address));
         }
-        for wrong in ["", ":6443", "s1:", "s1:x", "s1:0"] {
-            assert!(server_address(wrong).is_err(), "{wrong}");
+        for invalid in ["", ":6443", "s1:", "s1:x", "s1:0"] {
+            assert!(server_address(invalid).is_err(), "{invalid}");
         }
     }
 }

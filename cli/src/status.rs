@@ -1,6 +1,6 @@
 //! `trireme status`.
 
-mod level;
+mod cluster_version;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,28 +13,28 @@ use trireme_client::{Client, ListOptions};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 
-use crate::connect::Place;
-use crate::output::{Format, mebibytes, table};
+use crate::connect::ClusterFlags;
+use crate::output::{Format, format_megabytes, table};
 use crate::up::process::ProcessId;
 use crate::up::state::State;
-use level::Level;
+use cluster_version::ClusterVersion;
 
 /// Over how long processor use is measured.
 const USAGE_WINDOW: Duration = Duration::from_secs(1);
 
-const NO_MAJORITY: &str = "The majority is lost: nothing can be read or written until more servers answer. If they never will, \
+const NO_QUORUM: &str = "The majority is lost: nothing can be read or written until more servers answer. If they never will, \
                            `trireme recover` goes on with one.";
 
 const NO_LEADER: &str = "No server leads: nothing can be read or written. What keeps each of them is said above; one whose disk is \
                          full to the last byte cannot even vote.";
 
 /// How long an election may take before it is said that nobody leads.
-const ELECTION: Duration = Duration::from_secs(5);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: Place,
+    place: ClusterFlags,
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
@@ -45,7 +45,7 @@ pub struct Status {
     pub servers: Vec<Server>,
     pub nodes: Vec<Node>,
     pub workloads: Vec<Workload>,
-    pub level: Level,
+    pub level: ClusterVersion,
     /// Whether so many servers answer that writes are possible.
     pub majority: bool,
     /// Whether a server leads. Without one, nodes and workloads are not known.
@@ -98,7 +98,7 @@ pub struct Workload {
 
 pub async fn run(options: Options) -> Result<()> {
     let connection = options.place.connect()?;
-    let status = gather(&connection.client()?, connection.up.as_ref()).await?;
+    let status = collect_status(&connection.client()?, connection.up.as_ref()).await?;
     match options.output {
         Format::Json => println!("{}", serde_json::to_string_pretty(&status)?),
         Format::Text => print!("{}", text(&status)),
@@ -106,7 +106,7 @@ pub async fn run(options: Options) -> Result<()> {
     Ok(())
 }
 
-pub async fn gather(client: &Client, state: Option<&State>) -> Result<Status> {
+pub async fn collect_status(client: &Client, state: Option<&State>) -> Result<Status> {
     let cluster = client.cluster_status().await?;
     let newest = cluster
         .servers
@@ -141,12 +141,12 @@ pub async fn gather(client: &Client, state: Option<&State>) -> Result<Status> {
         .collect();
     measure(&mut servers, state).await;
     let mut status = Status {
-        majority: has_majority(&servers),
+        majority: has_quorum(&servers),
         led: servers.iter().any(|server| server.role == "leader"),
         servers,
         nodes: Vec::new(),
         workloads: Vec::new(),
-        level: Level::of(&cluster),
+        level: ClusterVersion::of(&cluster),
         forbidden: Vec::new(),
     };
     if !status.majority {
@@ -162,7 +162,7 @@ pub async fn gather(client: &Client, state: Option<&State>) -> Result<Status> {
     let read = if status.led {
         Some(objects.await?)
     } else {
-        let read = tokio::time::timeout(ELECTION, objects).await;
+        let read = tokio::time::timeout(ELECTION_TIMEOUT, objects).await;
         read.ok().and_then(Result::ok)
     };
     status.led = read.is_some();
@@ -222,10 +222,10 @@ async fn nodes(
 }
 
 /// Whether more than half of the voters answer.
-fn has_majority(servers: &[Server]) -> bool {
+fn has_quorum(servers: &[Server]) -> bool {
     let voters = servers.iter().filter(|server| server.role != "learner");
-    let answering = voters.clone().filter(|server| server.pid.is_some());
-    2 * answering.count() > voters.count()
+    let reachable = voters.clone().filter(|server| server.pid.is_some());
+    2 * reachable.count() > voters.count()
 }
 
 async fn workloads(client: &Client, forbidden: &mut Vec<String>) -> Result<Vec<Workload>> {
@@ -308,10 +308,10 @@ pub fn text(status: &Status) -> String {
         .iter()
         .map(|server| {
             // One that does not answer has no figures; zeros would look like some.
-            let known = |figure: u64| {
+            let known = |value: u64| {
                 server
                     .pid
-                    .map_or_else(|| "-".to_owned(), |_| figure.to_string())
+                    .map_or_else(|| "-".to_owned(), |_| value.to_string())
             };
             vec![
                 server.name.clone(),
@@ -328,7 +328,7 @@ pub fn text(status: &Status) -> String {
                 },
                 server
                     .memory_bytes
-                    .map_or_else(|| "-".to_owned(), mebibytes),
+                    .map_or_else(|| "-".to_owned(), format_megabytes),
                 server
                     .cpu_percent
                     .map_or_else(|| "-".to_owned(), |percent| format!("{percent:.1}%")),
@@ -366,7 +366,7 @@ pub fn text(status: &Status) -> String {
         "VERSION",
     ];
     if !status.majority {
-        return format!("{}\n{NO_MAJORITY}\n", table(&headings, &servers));
+        return format!("{}\n{NO_QUORUM}\n", table(&headings, &servers));
     }
     if !status.led {
         return format!("{}\n{NO_LEADER}\n", table(&headings, &servers));

@@ -8,16 +8,16 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use trireme_client::{Client, DeleteOptions, ListOptions, certificate_sha256};
 use trireme_model::{kinds, meta};
-use trireme_server::token::{self, NAMESPACE, SECRET_TYPE, Terms};
+use trireme_server::token::{self, NAMESPACE, SECRET_TYPE, TokenRestrictions};
 
-use crate::connect::{Place, SERVER_DIRECTORY};
+use crate::connect::{ClusterFlags, SERVER_DIRECTORY};
 use crate::output::Format;
 use crate::up::state::State;
 
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: Place,
+    place: ClusterFlags,
     #[command(subcommand)]
     command: Option<Command>,
 }
@@ -70,20 +70,23 @@ pub async fn run(options: Options) -> Result<()> {
         Command::Create { role, hours } => {
             for old in tokens(&client).await? {
                 // Nobody can use what has ended.
-                if Terms::of(&old).allow(false, Timestamp::now()).is_err() {
+                if TokenRestrictions::of(&old)
+                    .allow(false, Timestamp::now())
+                    .is_err()
+                {
                     revoke(&client, meta::name(&old)).await?;
                 }
             }
-            let made = token::generate(certificate_sha256(&connection.ca_pem().await?)?);
-            let terms = Terms {
+            let new_token = token::generate(certificate_sha256(&connection.ca_pem().await?)?);
+            let terms = TokenRestrictions {
                 nodes_only: role == Role::Node,
-                ends: Some(Timestamp::now() + SignedDuration::from_hours(hours.into())),
+                expires_at: Some(Timestamp::now() + SignedDuration::from_hours(hours.into())),
             };
-            let mut object = token::object("", &made, &terms, "made by trireme token create");
+            let mut object = token::object("", &new_token, &terms, "made by trireme token create");
             object["metadata"] =
                 serde_json::json!({"generateName": "join-token-", "namespace": NAMESPACE});
             client.create(kinds::SECRET, NAMESPACE, &object).await?;
-            println!("{made}");
+            println!("{new_token}");
         }
         Command::List { output } => {
             let rows: Vec<Vec<String>> = tokens(&client).await?.iter().map(row).collect();
@@ -133,7 +136,7 @@ async fn revoke(client: &Client, name: &str) -> Result<()> {
 }
 
 fn row(token: &Value) -> Vec<String> {
-    let terms = Terms::of(token);
+    let terms = TokenRestrictions::of(token);
     vec![
         meta::name(token).to_owned(),
         match terms.nodes_only {
@@ -141,7 +144,7 @@ fn row(token: &Value) -> Vec<String> {
             false => "servers and nodes",
         }
         .to_owned(),
-        match terms.ends {
+        match terms.expires_at {
             Some(ends) if ends <= Timestamp::now() => "has ended".to_owned(),
             Some(ends) => ends.strftime("%Y-%m-%d %H:%M UTC").to_string(),
             None => "when it is revoked".to_owned(),

@@ -20,9 +20,9 @@ use tokio_rustls::TlsConnector;
 use crate::authentication::{self, Authentication};
 
 /// After this the outcome of a request is unknown.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Answers are objects of a few hundred bytes, and lists of some hundred of them.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 
 /// A server of the cluster, and who asks it.
 #[derive(Clone)]
@@ -34,12 +34,12 @@ pub struct Server {
 
 /// An answer that came, whatever it says.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct ApiResponse {
     pub code: u16,
     pub body: Value,
 }
 
-impl Answer {
+impl ApiResponse {
     pub fn is_ok(&self) -> bool {
         (200..300).contains(&self.code)
     }
@@ -51,26 +51,31 @@ impl Answer {
     }
 
     /// In a line, for the history.
-    pub fn refusal(&self) -> String {
+    pub fn error_message(&self) -> String {
         let message = self.body["message"].as_str().unwrap_or_default();
         format!("{} {message}", self.code)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `error_message`")]
+    pub fn refusal(&self) -> String {
+        self.error_message()
     }
 }
 
 /// Why there is no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unanswered {
+pub enum RequestError {
     /// It never reached a server.
     NotSent(String),
     /// Carried out at any later time, or never.
     Unknown(String),
 }
 
-impl fmt::Display for Unanswered {
+impl fmt::Display for RequestError {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
         match self {
-            Unanswered::NotSent(cause) => write!(formatter, "not sent: {cause}"),
-            Unanswered::Unknown(cause) => write!(formatter, "no answer: {cause}"),
+            RequestError::NotSent(cause) => write!(formatter, "not sent: {cause}"),
+            RequestError::Unknown(cause) => write!(formatter, "no answer: {cause}"),
         }
     }
 }
@@ -84,7 +89,7 @@ pub struct Client {
 impl Client {
     pub fn new(server: Server) -> Self {
         Self {
-            authentication: authentication::of(&server),
+            authentication: authentication::lookup(&server),
             server,
             connection: None,
         }
@@ -118,8 +123,8 @@ impl Client {
         path: &str,
         media_type: &str,
         body: Option<&Value>,
-    ) -> Result<Response<Incoming>, Unanswered> {
-        let not_sent = |cause: &dyn fmt::Display| Unanswered::NotSent(cause.to_string());
+    ) -> Result<Response<Incoming>, RequestError> {
+        let not_sent = |cause: &dyn fmt::Display| RequestError::NotSent(cause.to_string());
         let credentials = self
             .authentication
             .as_ref()
@@ -133,7 +138,7 @@ impl Client {
         };
         let mut connection = match self.connection.take() {
             Some(connection) if !connection.is_closed() => connection,
-            _ => tokio::time::timeout(PATIENCE, self.connect())
+            _ => tokio::time::timeout(REQUEST_TIMEOUT, self.connect())
                 .await
                 .map_err(|_| not_sent(&"connecting took too long"))?
                 .map_err(|error| not_sent(&error))?,
@@ -146,14 +151,16 @@ impl Client {
             .body(Full::new(Bytes::from(bytes)))
             .map_err(|error| not_sent(&error))?;
         request.headers_mut().extend(HeaderMap::clone(&headers));
-        let ready = tokio::time::timeout(PATIENCE, connection.ready()).await;
+        let ready = tokio::time::timeout(REQUEST_TIMEOUT, connection.ready()).await;
         ready
             .map_err(|_| not_sent(&"the connection took too long"))?
             .map_err(|error| not_sent(&error))?;
-        let answer = tokio::time::timeout(PATIENCE, connection.send_request(request)).await;
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, connection.send_request(request)).await;
         let answer = answer
-            .map_err(|_| Unanswered::Unknown(format!("not within {} s", PATIENCE.as_secs())))?
-            .map_err(|error| Unanswered::Unknown(error.to_string()))?;
+            .map_err(|_| {
+                RequestError::Unknown(format!("not within {} s", REQUEST_TIMEOUT.as_secs()))
+            })?
+            .map_err(|error| RequestError::Unknown(error.to_string()))?;
         if let (Some(credentials), StatusCode::UNAUTHORIZED) = (credentials, answer.status()) {
             credentials.invalidate();
         }
@@ -168,12 +175,12 @@ impl Client {
         path: &str,
         media_type: &str,
         body: Option<&Value>,
-    ) -> Result<Answer, Unanswered> {
+    ) -> Result<ApiResponse, RequestError> {
         let response = self.open(method, path, media_type, body).await?;
         let code = response.status().as_u16();
-        let limited = http_body_util::Limited::new(response.into_body(), ANSWER_BYTES_MAX);
-        let unknown = |cause: String| Unanswered::Unknown(cause);
-        let body = match tokio::time::timeout(PATIENCE, limited.collect()).await {
+        let limited = http_body_util::Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
+        let unknown = |cause: String| RequestError::Unknown(cause);
+        let body = match tokio::time::timeout(REQUEST_TIMEOUT, limited.collect()).await {
             Ok(body) => body.map_err(|error| unknown(error.to_string()))?,
             Err(_) => {
                 self.connection = None;
@@ -181,36 +188,39 @@ impl Client {
             }
         };
         let bytes = body.to_bytes();
-        Ok(Answer {
+        Ok(ApiResponse {
             code,
             // A proxy's error page says nothing about the object; the code does.
             body: serde_json::from_slice(&bytes).unwrap_or_default(),
         })
     }
 
-    pub async fn get(&mut self, path: &str) -> Result<Answer, Unanswered> {
+    pub async fn get(&mut self, path: &str) -> Result<ApiResponse, RequestError> {
         self.send(Method::GET, path, "application/json", None).await
     }
 
-    pub async fn put(&mut self, path: &str, object: &Value) -> Result<Answer, Unanswered> {
+    pub async fn put(&mut self, path: &str, object: &Value) -> Result<ApiResponse, RequestError> {
         let json = "application/json";
         self.send(Method::PUT, path, json, Some(object)).await
     }
 
-    pub async fn post(&mut self, path: &str, object: &Value) -> Result<Answer, Unanswered> {
+    pub async fn post(&mut self, path: &str, object: &Value) -> Result<ApiResponse, RequestError> {
         let json = "application/json";
         self.send(Method::POST, path, json, Some(object)).await
     }
 
     /// Creates an object for certain: asks again until it is there.
     pub async fn ensure(&mut self, collection: &str, object: &Value) -> Result<()> {
-        for _ in 0..TRIES {
+        for _ in 0..MAX_ATTEMPTS {
             match self.post(collection, object).await {
                 Ok(answer) if answer.is_ok() || answer.code == 409 => return Ok(()),
                 Ok(answer) if answer.code < 500 => {
-                    anyhow::bail!("creating {object} in {collection}: {}", answer.refusal())
+                    anyhow::bail!(
+                        "creating {object} in {collection}: {}",
+                        answer.error_message()
+                    )
                 }
-                _ => tokio::time::sleep(AGAIN).await,
+                _ => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
         None.with_context(|| format!("creating {object} in {collection}: no server does it"))
@@ -218,5 +228,12 @@ impl Client {
 }
 
 /// A cluster that was just healed may need a moment.
-const TRIES: usize = 100;
-const AGAIN: Duration = Duration::from_millis(200);
+const MAX_ATTEMPTS: usize = 100;
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+#[deprecated(since = "0.2.0", note = "renamed to `ApiResponse`")]
+pub type Answer = ApiResponse;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `RequestError`")]
+pub use self::RequestError as Unanswered;

@@ -36,7 +36,7 @@ pub(crate) fn register(
 }
 
 /// Returns the settings of a server that came from a kubeconfig.
-pub(crate) fn of(server: &Server) -> Option<Authentication> {
+pub(crate) fn lookup(server: &Server) -> Option<Authentication> {
     let registered = REGISTERED.lock().unwrap_or_else(PoisonError::into_inner);
     let key = Arc::downgrade(&server.tls);
     let found = registered.iter().find(|(tls, _)| tls.ptr_eq(&key));

@@ -13,9 +13,9 @@ use crate::authentication;
 use crate::fault::disk::Disks;
 
 /// So that watches meet compacted history within a round.
-const HISTORY_S: &str = "10";
+const HISTORY_RETENTION_SECONDS: &str = "10";
 /// So that a new release's level comes into use within a run, not after an hour.
-const RAISE_S: &str = "30";
+const UPGRADE_FINALIZE_SECONDS: &str = "30";
 
 /// Machines that faults may be done to.
 pub struct Machines {
@@ -49,13 +49,13 @@ impl Machines {
         let (server_names, node_names) = (names("server", servers), names("node", nodes));
         let disks = Disks::mount(scratch.path(), &server_names)?;
         let environment = [
-            ("TRIREME_HISTORY_SECONDS", HISTORY_S),
-            ("TRIREME_RAISE_SECONDS", RAISE_S),
+            ("TRIREME_HISTORY_SECONDS", HISTORY_RETENTION_SECONDS),
+            ("TRIREME_RAISE_SECONDS", UPGRADE_FINALIZE_SECONDS),
         ];
         let mut cluster = Cluster::unstarted(scratch).with_environment(&environment);
         let (servers, nodes) = (servers.to_string(), nodes.to_string());
         let arguments = ["--servers", &servers, "--nodes", &nodes, "--no-sample"];
-        cluster.start_by(older.as_ref().unwrap_or(&program), &arguments)?;
+        cluster.start_with_binary(older.as_ref().unwrap_or(&program), &arguments)?;
         Ok(Self {
             members: Servers::of(&cluster)?,
             cluster,

@@ -19,13 +19,13 @@ use crate::cluster::Machines;
 type Heal = Box<dyn FnOnce(&Machines) -> Result<()>>;
 
 /// A fault that lasts.
-pub struct Ongoing {
+pub struct ActiveFault {
     /// To which machine, and what.
     pub what: String,
     heal: Heal,
 }
 
-impl Ongoing {
+impl ActiveFault {
     fn new(what: String, heal: impl FnOnce(&Machines) -> Result<()> + 'static) -> Self {
         Self {
             what,
@@ -39,7 +39,7 @@ impl Ongoing {
 }
 
 /// `None` where this machine lacks what it takes, which is said.
-type Begin = fn(&Machines, &mut ChaCha8Rng) -> Result<Option<Ongoing>>;
+type Begin = fn(&Machines, &mut ChaCha8Rng) -> Result<Option<ActiveFault>>;
 
 pub struct Fault {
     pub name: &'static str,
@@ -162,7 +162,7 @@ pub const ALL: &[Fault] = &[
         node::lose,
     )
     // Until its pods live elsewhere.
-    .lasting(25),
+    .with_duration(25),
     fault(
         "cut-off-node",
         "a node and the others hear nothing of each other; its pods run on",
@@ -170,11 +170,11 @@ pub const ALL: &[Fault] = &[
         network::cut_off_node,
     )
     // The same.
-    .lasting(25),
+    .with_duration(25),
 ];
 
 impl Fault {
-    const fn lasting(self, seconds: u64) -> Fault {
+    const fn with_duration(self, seconds: u64) -> Fault {
         Fault {
             lasts: Duration::from_secs(seconds),
             ..self
@@ -193,11 +193,11 @@ const fn fault(name: &'static str, about: &'static str, is_survived: bool, begin
 }
 
 #[allow(clippy::unnecessary_wraps)]
-fn none(_: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    Ok(Some(Ongoing::new("nothing".into(), |_| Ok(()))))
+fn none(_: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    Ok(Some(ActiveFault::new("nothing".into(), |_| Ok(()))))
 }
 
-fn any(names: &[String], random: &mut ChaCha8Rng) -> Result<String> {
+fn random_machine(names: &[String], random: &mut ChaCha8Rng) -> Result<String> {
     names
         .choose(random)
         .cloned()
@@ -206,10 +206,13 @@ fn any(names: &[String], random: &mut ChaCha8Rng) -> Result<String> {
 
 /// A server that does not lead.
 fn follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<String> {
-    any(&machines.members.leader_first()?[1..], random)
+    random_machine(&machines.members.leader_first()?[1..], random)
 }
 
 fn leader(machines: &Machines) -> Result<String> {
     let names = machines.members.leader_first()?;
     names.into_iter().next().context("a leader")
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `ActiveFault`")]
+pub type Ongoing = ActiveFault;

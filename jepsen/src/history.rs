@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_is_read_back_and_paired() {
+    fn history_round_trips_and_pairs_operations() {
         let recorder = Recorder::default();
         let mut one = recorder.process("server-1");
         let other = recorder.process("server-2");

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 use jepsen::cluster::{self, Machines};
 use jepsen::fault::{self, Fault};
-use jepsen::round::{self, Interrupted, Round, Tried};
+use jepsen::round::{self, Interrupted, Round, WorkloadResult};
 use jepsen::workload::{self, Verdict, Workload};
 use jepsen::{history, page};
 use rand::seq::SliceRandom;
@@ -28,11 +28,11 @@ use trireme_client::kubeconfig::Kubeconfig;
 #[command(version)]
 struct Options {
     #[command(subcommand)]
-    command: What,
+    command: Action,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Action {
     /// One fault after the other, each under all workloads
     All(All),
     /// The workloads and the faults
@@ -81,12 +81,12 @@ struct All {
 
 fn main() -> ExitCode {
     let result = match Options::parse().command {
-        What::All(options) => all(&options),
-        What::List => {
+        Action::All(options) => all(&options),
+        Action::List => {
             list();
             Ok(ExitCode::SUCCESS)
         }
-        What::Judge { workload, history } => judge(&workload, &history),
+        Action::Judge { workload, history } => check_history(&workload, &history),
     };
     result.unwrap_or_else(|error| {
         eprintln!("jepsen: {error:#}");
@@ -121,7 +121,7 @@ fn exit_code(verdicts: &[Verdict]) -> ExitCode {
     }
 }
 
-fn judge(name: &str, path: &Path) -> Result<ExitCode> {
+fn check_history(name: &str, path: &Path) -> Result<ExitCode> {
     let workload = workloads(&[name.to_owned()])?.remove(0);
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
     let events = history::from_json_lines(&text).with_context(|| path.display().to_string())?;
@@ -159,7 +159,7 @@ fn faults(names: &[String]) -> Result<Vec<&'static Fault>> {
 }
 
 /// The product beside this program, or as a release build made by the scripts: then this begins again, told of it.
-fn find_product() -> Result<()> {
+fn ensure_trireme_binary() -> Result<()> {
     if e2e::cluster::trireme().is_ok() {
         return Ok(());
     }
@@ -195,22 +195,22 @@ struct Report<'a> {
 impl Report<'_> {
     /// Prints a round's verdicts and writes it down; with the machines' logs where something was wrong.
     fn add(&mut self, round: Round, logs: Option<&Path>) -> Result<()> {
-        for tried in &round.tried {
+        for results in &round.tried {
             println!(
                 "{:<14} {:<11} {}",
-                round.fault, tried.workload, tried.verdict
+                round.fault, results.workload, results.verdict
             );
         }
         let folder = page::write_round(self.output, self.rounds.len() + 1, &round)?;
-        let is_wrong = |tried: &Tried| matches!(tried.verdict, Verdict::Invalid(_));
-        if let Some(logs) = logs.filter(|_| round.tried.iter().any(is_wrong)) {
+        let is_invalid = |results: &WorkloadResult| matches!(results.verdict, Verdict::Invalid(_));
+        if let Some(logs) = logs.filter(|_| round.tried.iter().any(is_invalid)) {
             page::write_logs(&self.output.join(&folder), logs)?;
         }
         self.rounds
             .push((folder.clone(), page::rows(&folder, &round)));
         page::write_index(self.output, &self.rounds)?;
         self.verdicts
-            .extend(round.tried.into_iter().map(|tried| tried.verdict));
+            .extend(round.tried.into_iter().map(|results| results.verdict));
         Ok(())
     }
 }
@@ -222,7 +222,7 @@ fn all(options: &All) -> Result<ExitCode> {
         if !nix::unistd::geteuid().is_root() {
             bail!("a cluster of real processes needs root; --kubeconfig takes your own");
         }
-        find_product()?;
+        ensure_trireme_binary()?;
     }
     let seed = options
         .seed
@@ -257,7 +257,7 @@ fn all(options: &All) -> Result<ExitCode> {
         .map(|minutes| Instant::now() + Duration::from_secs(60 * minutes));
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     match &options.kubeconfig {
-        Some(kubeconfig) => theirs(
+        Some(kubeconfig) => run_on_existing_cluster(
             &runtime,
             options,
             kubeconfig,
@@ -266,7 +266,7 @@ fn all(options: &All) -> Result<ExitCode> {
             &interrupted,
             &mut report,
         )?,
-        None => ours(
+        None => run_on_local_cluster(
             &runtime,
             options,
             faults,
@@ -288,7 +288,7 @@ fn all(options: &All) -> Result<ExitCode> {
     Ok(exit_code(&report.verdicts))
 }
 
-fn ours(
+fn run_on_local_cluster(
     runtime: &Runtime,
     options: &All,
     mut faults: Vec<&'static Fault>,
@@ -299,10 +299,10 @@ fn ours(
 ) -> Result<()> {
     let to_be_upgraded = faults.iter().any(|fault| fault.name == "upgrade");
     let machines = Machines::start(options.servers, options.nodes, to_be_upgraded)?;
-    let goes_on = || !interrupted.is_set() && end.is_none_or(|end| Instant::now() < end);
+    let should_continue = || !interrupted.is_set() && end.is_none_or(|end| Instant::now() < end);
     'all: loop {
         for fault in &faults {
-            if !goes_on() {
+            if !should_continue() {
                 break 'all;
             }
             let workloads = workloads(&options.workloads)?;
@@ -322,7 +322,7 @@ fn ours(
     machines.end()
 }
 
-fn theirs(
+fn run_on_existing_cluster(
     runtime: &Runtime,
     options: &All,
     kubeconfig: &Path,
@@ -339,14 +339,14 @@ fn theirs(
         let mut workloads = workloads(&options.workloads)?;
         workloads.retain(|workload| !workload.is_local());
         let seed = random.random();
-        let (what, tried) = round::run(runtime, &servers, workloads, seed, false, |_| {
-            interrupted.sleep(round::ALONE);
+        let (what, results) = round::run(runtime, &servers, workloads, seed, false, |_| {
+            interrupted.sleep(round::NO_FAULT_DURATION);
             Ok(format!("{} servers", servers.len()))
         })?;
         let round = Round {
             fault: "yours",
             what,
-            tried,
+            tried: results,
         };
         report.add(round, None)?;
         if interrupted.is_set() || end.is_none_or(|end| Instant::now() >= end) {

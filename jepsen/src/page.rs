@@ -10,14 +10,14 @@ use anyhow::{Context, Result};
 use trireme_check::history::Outcome;
 
 use crate::history::{self, Event};
-use crate::round::{Round, Tried};
+use crate::round::{Round, WorkloadResult};
 use crate::workload::Verdict;
 
 const WIDTH: u64 = 1_000;
 const HEIGHT: u64 = 140;
 /// The scale goes from a tenth of a millisecond to ten seconds, ten times more with each of these.
 const DECADES: u64 = 5;
-const LEAST_NS: f64 = 100_000.0;
+const MIN_LATENCY_NS: f64 = 100_000.0;
 
 const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:1040px;margin:2rem auto;padding:0 1rem;\
 color:#222}h1{font-size:1.4rem}h2{font-size:1.05rem;margin:1.6rem 0 .3rem}table{border-collapse:collapse;width:100%}\
@@ -58,8 +58,8 @@ fn chart(events: &[Event]) -> String {
             Outcome::Unknown => 2,
             _ => 0,
         };
-        let took = operation.ended_ns.unwrap_or(end) - operation.began_ns;
-        let decades = (took as f64 / LEAST_NS).max(1.0).log10() / DECADES as f64;
+        let latency = operation.ended_ns.unwrap_or(end) - operation.began_ns;
+        let decades = (latency as f64 / MIN_LATENCY_NS).max(1.0).log10() / DECADES as f64;
         let y = HEIGHT - (decades.min(1.0) * HEIGHT as f64) as u64;
         marks[kind].insert((x(operation.began_ns) / 2 * 2, y / 2 * 2));
     }
@@ -84,8 +84,8 @@ fn chart(events: &[Event]) -> String {
             y + 11
         ));
     }
-    for (places, colour) in marks.iter().zip(["#2b7a4b", "#e08a00", "#c1121f"]) {
-        let path: String = places.iter().map(|(x, y)| format!("M{x} {y}h2")).collect();
+    for (points, colour) in marks.iter().zip(["#2b7a4b", "#e08a00", "#c1121f"]) {
+        let path: String = points.iter().map(|(x, y)| format!("M{x} {y}h2")).collect();
         svg.push_str(&format!(
             "<path d=\"{path}\" stroke={colour} stroke-width=2 />"
         ));
@@ -98,7 +98,7 @@ fn chart(events: &[Event]) -> String {
     svg
 }
 
-fn section(tried: &Tried) -> String {
+fn section(tried: &WorkloadResult) -> String {
     let mut text = format!(
         "<h2>{}</h2><p>{}</p>",
         tried.workload,
@@ -151,7 +151,7 @@ pub fn write_round(output: &Path, number: usize, round: &Round) -> Result<String
 /// When the disk does not take them.
 pub fn write_logs(folder: &Path, logs: &Path) -> Result<()> {
     /// Of each machine.
-    const KEPT_BYTES: u64 = 8 << 20;
+    const MAX_LOG_BYTES: u64 = 8 << 20;
     let to = folder.join("logs");
     std::fs::create_dir_all(&to).with_context(|| format!("creating {}", to.display()))?;
     for entry in std::fs::read_dir(logs).with_context(|| logs.display().to_string())? {
@@ -159,7 +159,7 @@ pub fn write_logs(folder: &Path, logs: &Path) -> Result<()> {
         let copy = || -> std::io::Result<()> {
             let mut log = File::open(&path)?;
             let length = log.metadata()?.len();
-            log.seek(SeekFrom::Start(length.saturating_sub(KEPT_BYTES)))?;
+            log.seek(SeekFrom::Start(length.saturating_sub(MAX_LOG_BYTES)))?;
             let mut kept = File::create(to.join(path.file_name().unwrap_or_default()))?;
             std::io::copy(&mut log, &mut kept).map(drop)
         };
@@ -206,7 +206,7 @@ mod tests {
     use crate::history::Recorder;
 
     #[test]
-    fn a_round_is_written_down() {
+    fn writes_round_report() {
         let recorder = Recorder::default();
         let mut process = recorder.process("server-1");
         process.invoke("write", "x", json!(1));
@@ -214,7 +214,7 @@ mod tests {
         process.ok("write", "x", json!(1));
         process.invoke("write", "x", json!(2));
         process.info("write", "x", json!(2), "no answer".into());
-        let tried = Tried {
+        let tried = WorkloadResult {
             workload: "register",
             verdict: Verdict::Invalid("1 < 2 & so on".into()),
             events: recorder.events(),

@@ -16,19 +16,19 @@ use crate::api::{Client, Server};
 use crate::cluster::Machines;
 use crate::fault::Fault;
 use crate::history::{Event, Recorder, Type};
-use crate::workload::{self, Seat, Verdict, Workload};
+use crate::workload::{self, Verdict, Worker, Workload};
 
 /// Before a fault, and after it is healed.
-const CALM: Duration = Duration::from_secs(3);
-const AFTER: Duration = Duration::from_secs(4);
+const WARMUP: Duration = Duration::from_secs(3);
+const COOLDOWN: Duration = Duration::from_secs(4);
 /// A round in which we do nothing to the cluster.
-pub const ALONE: Duration = Duration::from_secs(15);
+pub const NO_FAULT_DURATION: Duration = Duration::from_secs(15);
 /// While a fault lasts that a majority survives, some client's write is done at least so often: several elections on a
 /// loaded machine.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const MAX_WRITE_GAP: Duration = Duration::from_secs(5);
 /// After a fault is healed, every server answers within this.
-const RECOVERY_MAX: Duration = Duration::from_secs(30);
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Set by Ctrl-C: what runs ends early, and is cleaned up.
 #[derive(Clone, Default)]
@@ -47,13 +47,13 @@ impl Interrupted {
     pub fn sleep(&self, length: Duration) {
         let end = Instant::now() + length;
         while !self.is_set() && Instant::now() < end {
-            std::thread::sleep(LOOK_PAUSE.min(end.saturating_duration_since(Instant::now())));
+            std::thread::sleep(POLL_INTERVAL.min(end.saturating_duration_since(Instant::now())));
         }
     }
 }
 
 /// What one workload did, and whether that can be true.
-pub struct Tried {
+pub struct WorkloadResult {
     pub workload: &'static str,
     pub verdict: Verdict,
     pub events: Vec<Event>,
@@ -63,7 +63,7 @@ pub struct Round {
     pub fault: &'static str,
     /// To which machine.
     pub what: String,
-    pub tried: Vec<Tried>,
+    pub tried: Vec<WorkloadResult>,
 }
 
 /// Runs workloads against servers, and does something meanwhile.
@@ -79,7 +79,7 @@ pub fn run(
     seed: u64,
     is_local: bool,
     meanwhile: impl FnOnce(&dyn Fn(&str, &str)) -> Result<String>,
-) -> Result<(String, Vec<Tried>)> {
+) -> Result<(String, Vec<WorkloadResult>)> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let servers = Arc::new(servers.to_vec());
     let first = servers.first().context("no servers")?;
@@ -98,7 +98,7 @@ pub fn run(
     }
     let seat = |number: usize, namespace: &str, recorder: &Recorder, seed: u64| {
         let server = &servers[number % servers.len()];
-        Seat {
+        Worker {
             number,
             client: Client::new(server.clone()),
             process: recorder.process(&server.name),
@@ -124,12 +124,12 @@ pub fn run(
         .iter()
         .map(|(_, _, recorder, _)| recorder.clone())
         .collect();
-    let note = |f: &str, value: &str| {
+    let record = |f: &str, value: &str| {
         for recorder in &recorders {
             recorder.fault(f, value);
         }
     };
-    let done = meanwhile(&note);
+    let done = meanwhile(&record);
     ended.cancel();
 
     let mut tried = Vec::new();
@@ -151,7 +151,7 @@ pub fn run(
             panicked
         });
         let events = recorder.events();
-        tried.push(Tried {
+        tried.push(WorkloadResult {
             workload: workload.name(),
             verdict: if panicked {
                 Verdict::Unknown("a client of it panicked".into())
@@ -178,30 +178,30 @@ pub fn with_fault(
 ) -> Result<Option<Round>> {
     let servers = machines.targets()?;
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let mut was_done = true;
+    let mut was_injected = true;
     let mut recovery = None;
-    let (what, mut tried) = run(runtime, &servers, workloads, seed, true, |note| {
-        interrupted.sleep(CALM);
-        note("begin", fault.name);
+    let (what, mut tried) = run(runtime, &servers, workloads, seed, true, |record| {
+        interrupted.sleep(WARMUP);
+        record("begin", fault.name);
         let Some(ongoing) = (fault.begin)(machines, &mut random)? else {
-            was_done = false;
+            was_injected = false;
             return Ok(String::new());
         };
         let what = ongoing.what.clone();
-        note(fault.name, &what);
+        record(fault.name, &what);
         interrupted.sleep(fault.lasts);
         ongoing.heal(machines)?;
-        note("heal", fault.name);
-        recovery = Some(recovers(runtime, &servers));
-        interrupted.sleep(AFTER);
+        record("heal", fault.name);
+        recovery = Some(check_recovery(runtime, &servers));
+        interrupted.sleep(COOLDOWN);
         Ok(what)
     })?;
-    if !was_done {
+    if !was_injected {
         return Ok(None);
     }
     let writes = tried.iter().find(|tried| tried.workload == "register");
     if let Some(writes) = writes.filter(|_| fault.is_survived) {
-        let verdict = availability(&writes.events);
+        let verdict = check_availability(&writes.events);
         tried.push(without_history("available", verdict));
     }
     if let Some(verdict) = recovery {
@@ -214,8 +214,8 @@ pub fn with_fault(
     }))
 }
 
-fn without_history(workload: &'static str, verdict: Verdict) -> Tried {
-    Tried {
+fn without_history(workload: &'static str, verdict: Verdict) -> WorkloadResult {
+    WorkloadResult {
         workload,
         verdict,
         events: Vec::new(),
@@ -223,21 +223,24 @@ fn without_history(workload: &'static str, verdict: Verdict) -> Tried {
 }
 
 /// Every server answers reads that go through the leader.
-fn recovers(runtime: &Runtime, servers: &[Server]) -> Verdict {
+fn check_recovery(runtime: &Runtime, servers: &[Server]) -> Verdict {
     let begin = Instant::now();
     for server in servers {
         let mut client = Client::new(server.clone());
         loop {
-            let answer = runtime.block_on(client.get("/api/v1/namespaces/default"));
-            if answer.as_ref().is_ok_and(|answer| answer.is_ok()) {
+            let response = runtime.block_on(client.get("/api/v1/namespaces/default"));
+            if response.as_ref().is_ok_and(|response| response.is_ok()) {
                 break;
             }
-            if begin.elapsed() > RECOVERY_MAX {
-                let why = answer.map_or_else(|why| why.to_string(), |answer| answer.refusal());
-                let limit = RECOVERY_MAX.as_secs();
-                return Verdict::Invalid(format!("{} not within {limit} s: {why}", server.name));
+            if begin.elapsed() > RECOVERY_TIMEOUT {
+                let error = response.map_or_else(
+                    |error| error.to_string(),
+                    |response| response.error_message(),
+                );
+                let limit = RECOVERY_TIMEOUT.as_secs();
+                return Verdict::Invalid(format!("{} not within {limit} s: {error}", server.name));
             }
-            std::thread::sleep(LOOK_PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     Verdict::Valid(format!(
@@ -247,7 +250,7 @@ fn recovers(runtime: &Runtime, servers: &[Server]) -> Verdict {
 }
 
 /// The longest time in which no client's write was done, while the fault lasted.
-fn availability(events: &[Event]) -> Verdict {
+fn check_availability(events: &[Event]) -> Verdict {
     let fault = |f: &str| {
         let found = events
             .iter()
@@ -271,19 +274,25 @@ fn availability(events: &[Event]) -> Verdict {
         "longest time without a write: {:.2} s",
         longest.as_secs_f64()
     );
-    if longest > SILENCE_MAX {
-        Verdict::Invalid(format!("{text}, allowed {} s", SILENCE_MAX.as_secs()))
+    if longest > MAX_WRITE_GAP {
+        Verdict::Invalid(format!("{text}, allowed {} s", MAX_WRITE_GAP.as_secs()))
     } else {
         Verdict::Valid(text)
     }
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `NO_FAULT_DURATION`")]
+pub const ALONE: Duration = NO_FAULT_DURATION;
+
+#[deprecated(since = "0.2.0", note = "renamed to `WorkloadResult`")]
+pub type Tried = WorkloadResult;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn silence_is_measured_while_the_fault_lasts() {
+    fn write_gap_is_measured_during_fault() {
         let event = |seconds: u64, process: Option<u64>, f: &str| Event {
             time_ns: seconds * 1_000_000_000,
             process,
@@ -304,7 +313,8 @@ mod tests {
             events.sort_by_key(|event| event.time_ns);
             events
         };
-        let valid = |writes: &[u64]| matches!(availability(&history(writes)), Verdict::Valid(_));
+        let valid =
+            |writes: &[u64]| matches!(check_availability(&history(writes)), Verdict::Valid(_));
         assert!(valid(&[1, 13, 17, 40]));
         assert!(!valid(&[9, 11, 21]));
         assert!(!valid(&[]));

@@ -26,7 +26,7 @@ use crate::history::{Event, Process, Recorder};
 
 /// Of a client between two operations, in the mean: enough for a hundred a second, and the cluster's own work has its
 /// share of a small machine.
-const PAUSE: Duration = Duration::from_millis(40);
+const MEAN_PAUSE: Duration = Duration::from_millis(40);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -40,15 +40,15 @@ pub enum Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
         match self {
-            Verdict::Valid(what) => write!(formatter, "valid    {what}"),
-            Verdict::Unknown(why) => write!(formatter, "unknown  {why}"),
-            Verdict::Invalid(why) => write!(formatter, "INVALID  {why}"),
+            Verdict::Valid(summary) => write!(formatter, "valid    {summary}"),
+            Verdict::Unknown(reason) => write!(formatter, "unknown  {reason}"),
+            Verdict::Invalid(reason) => write!(formatter, "INVALID  {reason}"),
         }
     }
 }
 
 /// A client's place in a workload.
-pub struct Seat {
+pub struct Worker {
     pub number: usize,
     pub client: Client,
     pub process: Process,
@@ -62,15 +62,15 @@ pub struct Seat {
     pub is_local: bool,
 }
 
-impl Seat {
+impl Worker {
     /// Between operations; false when the workload ends.
-    pub async fn goes_on(&mut self) -> bool {
-        let pause = self.random.random_range(0..2 * PAUSE.as_millis());
-        self.waits(Duration::from_millis(u64::try_from(pause).unwrap_or(0)))
+    pub async fn pause_between_operations(&mut self) -> bool {
+        let pause = self.random.random_range(0..2 * MEAN_PAUSE.as_millis());
+        self.sleep_unless_stopped(Duration::from_millis(u64::try_from(pause).unwrap_or(0)))
             .await
     }
 
-    pub async fn waits(&self, pause: Duration) -> bool {
+    pub async fn sleep_unless_stopped(&self, pause: Duration) -> bool {
         tokio::select! {
             () = tokio::time::sleep(pause) => true,
             () = self.ended.cancelled() => false,
@@ -79,6 +79,16 @@ impl Seat {
 
     pub fn recorder(&self) -> &Recorder {
         self.process.recorder()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `pause_between_operations`")]
+    pub async fn goes_on(&mut self) -> bool {
+        self.pause_between_operations().await
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `sleep_unless_stopped`")]
+    pub async fn waits(&self, pause: Duration) -> bool {
+        self.sleep_unless_stopped(pause).await
     }
 }
 
@@ -105,10 +115,10 @@ pub trait Workload: Send + Sync {
     }
 
     /// Works until the workload ends.
-    async fn work(&self, seat: Seat);
+    async fn work(&self, worker: Worker);
 
     /// Reads what there is in the end, when all faults are healed.
-    async fn finish(&self, _seat: Seat) {}
+    async fn finish(&self, _worker: Worker) {}
 
     fn judge(&self, events: &[Event]) -> Verdict;
 }
@@ -134,16 +144,19 @@ pub async fn prepare(workload: &dyn Workload, client: &mut Client, namespace: &s
 }
 
 /// What a verdict rests on, in words.
-fn seen(events: &[Event]) -> String {
+fn summarize(events: &[Event]) -> String {
     use crate::history::Type;
     let count = |kind| events.iter().filter(|event| event.kind == kind).count();
-    let answered = count(Type::Ok);
+    let succeeded = count(Type::Ok);
     let lost = events
         .iter()
         .filter(|event| event.process.is_some() && event.kind == Type::Info);
     format!(
-        "{answered} done, {} refused, {} without an answer",
+        "{succeeded} done, {} refused, {} without an answer",
         count(Type::Fail),
         lost.count()
     )
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `Worker`")]
+pub type Seat = Worker;

@@ -11,7 +11,7 @@ use std::process::Command;
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 /// The level of Kubernetes that the workspace's manifest asks the crate for.
-const LEVEL: &str = "v1_36";
+const KUBERNETES_VERSION: &str = "v1_36";
 
 /// The types that the API has; those that they refer to come with them.
 const TYPES: [&str; 3] = [
@@ -32,16 +32,19 @@ fn main() -> Outcome<()> {
     }
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let mut sources = Sources::default();
-    sources.read(&package(&out)?.join("src").join(LEVEL), "crate")?;
+    sources.read(
+        &package_dir(&out)?.join("src").join(KUBERNETES_VERSION),
+        "crate",
+    )?;
     let roots = types.lines().filter(|line| !line.starts_with(' '));
-    let mut open: Vec<&str> = roots.filter_map(|line| line.split(' ').next()).collect();
-    open.push(PATCH);
+    let mut pending: Vec<&str> = roots.filter_map(|line| line.split(' ').next()).collect();
+    pending.push(PATCH);
     let mut found = BTreeMap::new();
-    while let Some(name) = open.pop() {
+    while let Some(name) = pending.pop() {
         if let Some(source) = sources.schemas.get(name)
             && !found.contains_key(name)
         {
-            let schema = Schema::of(source, &sources.names, &mut open);
+            let schema = Schema::parse(source, &sources.names, &mut pending);
             found.insert(name, schema.map_err(|error| format!("{name}: {error}"))?);
         }
     }
@@ -58,7 +61,7 @@ fn main() -> Outcome<()> {
 
 /// Where cargo has the crate's sources: its cache, or a folder of vendored ones. It is asked about a package that needs
 /// nothing else, since not all that the workspace names has to be on this machine.
-fn package(out: &Path) -> Outcome<PathBuf> {
+fn package_dir(out: &Path) -> Outcome<PathBuf> {
     let probe = out.join("probe");
     std::fs::create_dir_all(probe.join("src"))?;
     std::fs::write(probe.join("src/lib.rs"), "")?;
@@ -73,16 +76,17 @@ fn package(out: &Path) -> Outcome<PathBuf> {
         .arg("--manifest-path")
         .arg(probe.join("Cargo.toml"))
         .output()?;
-    let (said, wrong) = (
+    let (stdout, stderr) = (
         String::from_utf8(output.stdout)?,
         String::from_utf8_lossy(&output.stderr),
     );
-    said.split_once("\"name\":\"k8s-openapi\",\"version\"")
+    stdout
+        .split_once("\"name\":\"k8s-openapi\",\"version\"")
         .and_then(|(_, rest)| rest.split_once("\"manifest_path\":\""))
         .and_then(|(_, rest)| rest.split_once('"'))
         .and_then(|(manifest, _)| Path::new(manifest).parent())
         .map(Path::to_owned)
-        .ok_or_else(|| format!("cargo does not say where k8s-openapi is: {wrong}").into())
+        .ok_or_else(|| format!("cargo does not say where k8s-openapi is: {stderr}").into())
 }
 
 /// The crate's modules, read.
@@ -95,9 +99,9 @@ struct Sources {
 }
 
 impl Sources {
-    fn read(&mut self, folder: &Path, module: &str) -> Outcome<()> {
+    fn read(&mut self, dir: &Path, module: &str) -> Outcome<()> {
         for entry in
-            std::fs::read_dir(folder).map_err(|error| format!("{}: {error}", folder.display()))?
+            std::fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))?
         {
             let path = entry?.path();
             if path.is_dir() {
@@ -130,19 +134,19 @@ struct Schema<'a, 'o> {
     rest: &'a str,
     names: &'a BTreeMap<String, String>,
     /// Definitions that were referred to.
-    open: &'o mut Vec<&'a str>,
+    pending: &'o mut Vec<&'a str>,
 }
 
 impl<'a> Schema<'a, '_> {
-    fn of(
+    fn parse(
         source: &'a str,
         names: &'a BTreeMap<String, String>,
-        open: &mut Vec<&'a str>,
+        pending: &mut Vec<&'a str>,
     ) -> Outcome<String> {
         Schema {
             rest: source,
             names,
-            open,
+            pending,
         }
         .value()
     }
@@ -153,7 +157,7 @@ impl<'a> Schema<'a, '_> {
             '"' => self.string(),
             '{' => self.members('}', |schema| {
                 let name = schema.string()?;
-                schema.take(":")?;
+                schema.expect_token(":")?;
                 Ok(format!("{name}:{}", schema.value()?))
             }),
             '[' => self.members(']', Schema::value),
@@ -176,7 +180,7 @@ impl<'a> Schema<'a, '_> {
         one: impl Fn(&mut Self) -> Outcome<String>,
     ) -> Outcome<String> {
         let begin = &self.rest[..1];
-        self.take(begin)?;
+        self.expect_token(begin)?;
         let mut members = Vec::new();
         loop {
             self.rest = self.rest.trim_start();
@@ -190,7 +194,7 @@ impl<'a> Schema<'a, '_> {
         }
     }
 
-    fn take(&mut self, expected: &str) -> Outcome<()> {
+    fn expect_token(&mut self, expected: &str) -> Outcome<()> {
         let rest = self.rest.trim_start();
         self.rest = rest.strip_prefix(expected).ok_or_else(|| {
             let found: String = rest.chars().take(40).collect();
@@ -201,7 +205,7 @@ impl<'a> Schema<'a, '_> {
 
     /// A literal; Rust escapes what JSON escapes, and in the same way, but for single quotes.
     fn string(&mut self) -> Outcome<String> {
-        self.take("\"")?;
+        self.expect_token("\"")?;
         let mut escaped = false;
         let end = self.rest.find(|letter| {
             let is_end = letter == '"' && !escaped;
@@ -226,7 +230,7 @@ impl<'a> Schema<'a, '_> {
             .names
             .get(kind)
             .ok_or_else(|| format!("{kind} has no schema"))?;
-        self.open.push(name);
+        self.pending.push(name);
         self.rest = rest;
         let mut description = String::new();
         if block {
@@ -241,7 +245,7 @@ impl<'a> Schema<'a, '_> {
                 .ok_or("a block without an end")?
                 .1;
         } else if bracketed {
-            self.take(")")?;
+            self.expect_token(")")?;
         }
         Ok(format!(
             "{{\"$ref\":\"#/definitions/{name}\"{description}}}"

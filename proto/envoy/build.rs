@@ -12,9 +12,9 @@ use prost_types::{
     MethodDescriptorProto, OneofDescriptorProto, ServiceDescriptorProto,
 };
 
-type Outcome<T> = Result<T, Box<dyn Error>>;
+type BuildResult<T> = Result<T, Box<dyn Error>>;
 
-fn main() -> Outcome<()> {
+fn main() -> BuildResult<()> {
     println!("cargo:rerun-if-changed=envoy.txt");
     println!("cargo:rerun-if-changed=others.txt");
     let text = std::fs::read_to_string("envoy.txt")? + &std::fs::read_to_string("others.txt")?;
@@ -49,7 +49,7 @@ struct Table<'a> {
 }
 
 impl<'a> Table<'a> {
-    fn of(text: &'a str) -> Outcome<Table<'a>> {
+    fn of(text: &'a str) -> BuildResult<Table<'a>> {
         let mut package = "";
         let mut definitions: Vec<Definition> = Vec::new();
         for line in text.lines() {
@@ -83,7 +83,7 @@ impl<'a> Table<'a> {
     }
 
     /// One file a package, each importing all others.
-    fn descriptors(&self) -> Outcome<FileDescriptorSet> {
+    fn descriptors(&self) -> BuildResult<FileDescriptorSet> {
         let mut files: BTreeMap<&str, FileDescriptorProto> = BTreeMap::new();
         for each in &self.definitions {
             let file = files
@@ -95,13 +95,13 @@ impl<'a> Table<'a> {
                     ..Default::default()
                 });
             let outer = each.name.rsplit_once('.').map(|(outer, _)| outer);
-            let holder = outer.map(|outer| holder(&mut file.message_type, outer));
-            match (each.kind, holder.transpose()?) {
+            let parent = outer.map(|outer| find_message(&mut file.message_type, outer));
+            match (each.kind, parent.transpose()?) {
                 ("service", _) => file.service.push(service(each)?),
                 ("enum", None) => file.enum_type.push(enumeration(each)?),
-                ("enum", Some(holder)) => holder.enum_type.push(enumeration(each)?),
+                ("enum", Some(parent)) => parent.enum_type.push(enumeration(each)?),
                 (_, None) => file.message_type.push(self.message(each)?),
-                (_, Some(holder)) => holder.nested_type.push(self.message(each)?),
+                (_, Some(parent)) => parent.nested_type.push(self.message(each)?),
             }
         }
         let names: Vec<String> = files
@@ -116,9 +116,9 @@ impl<'a> Table<'a> {
         Ok(FileDescriptorSet { file })
     }
 
-    fn message(&self, each: &Definition) -> Outcome<DescriptorProto> {
+    fn message(&self, each: &Definition) -> BuildResult<DescriptorProto> {
         let mut message = DescriptorProto {
-            name: Some(last(each.name).to_owned()),
+            name: Some(last_segment(each.name).to_owned()),
             ..Default::default()
         };
         for line in &each.lines {
@@ -133,10 +133,10 @@ impl<'a> Table<'a> {
             let mut field = self.field(each.package, name, number.parse()?, kind);
             field.set_label(label);
             if written.starts_with("{}") {
-                let entry = entry(name, field.clone());
+                let entry = map_entry(name, field.clone());
                 field.set_type(Type::Message);
-                let holder = format!(".{}.{}", each.package, each.name);
-                field.type_name = Some(format!("{holder}.{}", entry.name()));
+                let parent = format!(".{}.{}", each.package, each.name);
+                field.type_name = Some(format!("{parent}.{}", entry.name()));
                 message.nested_type.push(entry);
             }
             if marks.contains(&"deprecated") {
@@ -145,12 +145,12 @@ impl<'a> Table<'a> {
                     ..Default::default()
                 });
             }
-            if let ["of", choice, ..] = marks {
-                field.oneof_index = Some(choose(&mut message, choice)?);
+            if let ["of", oneof, ..] = marks {
+                field.oneof_index = Some(oneof_index(&mut message, oneof)?);
             } else if field.label() == Label::Optional && self.is_opaque(each.package, kind) {
                 // As with any message, one that is there and empty is not one that is missing.
                 field.proto3_optional = Some(true);
-                field.oneof_index = Some(choose(&mut message, &format!("_{name}"))?);
+                field.oneof_index = Some(oneof_index(&mut message, &format!("_{name}"))?);
             }
             message.field.push(field);
         }
@@ -159,7 +159,7 @@ impl<'a> Table<'a> {
 
     /// Whether it is a message that nothing looks into: its bytes are the same on the wire.
     fn is_opaque(&self, package: &str, kind: &str) -> bool {
-        let full = absolute(package, kind);
+        let full = qualified_name(package, kind);
         kind.contains(|letter: char| letter == '.' || letter.is_ascii_uppercase())
             && !self.messages.contains(&full)
             && !self.enums.contains(&full)
@@ -171,7 +171,7 @@ impl<'a> Table<'a> {
             number: Some(number),
             ..Default::default()
         };
-        let full = absolute(package, kind);
+        let full = qualified_name(package, kind);
         field.set_type(match kind {
             "bool" => Type::Bool,
             "bytes" => Type::Bytes,
@@ -195,20 +195,20 @@ impl<'a> Table<'a> {
 }
 
 /// The index of a choice between fields, which is made where it is new.
-fn choose(message: &mut DescriptorProto, name: &str) -> Outcome<i32> {
-    let choices = &mut message.oneof_decl;
-    let known = choices.iter().position(|one| one.name() == name);
+fn oneof_index(message: &mut DescriptorProto, name: &str) -> BuildResult<i32> {
+    let oneofs = &mut message.oneof_decl;
+    let known = oneofs.iter().position(|one| one.name() == name);
     if known.is_none() {
-        choices.push(OneofDescriptorProto {
+        oneofs.push(OneofDescriptorProto {
             name: Some(name.to_owned()),
             options: None,
         });
     }
-    Ok(i32::try_from(known.unwrap_or(choices.len() - 1))?)
+    Ok(i32::try_from(known.unwrap_or(oneofs.len() - 1))?)
 }
 
 /// The entry of a map from strings to what the field holds.
-fn entry(name: &str, value: FieldDescriptorProto) -> DescriptorProto {
+fn map_entry(name: &str, value: FieldDescriptorProto) -> DescriptorProto {
     let words = name.split('_').map(|word| {
         let (first, rest) = word.split_at(word.len().min(1));
         first.to_uppercase() + rest
@@ -237,15 +237,15 @@ fn entry(name: &str, value: FieldDescriptorProto) -> DescriptorProto {
     }
 }
 
-fn enumeration(each: &Definition) -> Outcome<EnumDescriptorProto> {
-    let mut made = EnumDescriptorProto {
-        name: Some(last(each.name).to_owned()),
+fn enumeration(each: &Definition) -> BuildResult<EnumDescriptorProto> {
+    let mut descriptor = EnumDescriptorProto {
+        name: Some(last_segment(each.name).to_owned()),
         ..Default::default()
     };
     for line in &each.lines {
         let (number, name) = line.split_once(' ').ok_or("a value without a name")?;
         let current = name.strip_suffix(" deprecated");
-        made.value.push(EnumValueDescriptorProto {
+        descriptor.value.push(EnumValueDescriptorProto {
             name: Some(current.unwrap_or(name).to_owned()),
             number: Some(number.parse()?),
             options: current.map(|_| EnumValueOptions {
@@ -254,19 +254,19 @@ fn enumeration(each: &Definition) -> Outcome<EnumDescriptorProto> {
             }),
         });
     }
-    Ok(made)
+    Ok(descriptor)
 }
 
-fn service(each: &Definition) -> Outcome<ServiceDescriptorProto> {
-    let mut made = ServiceDescriptorProto {
+fn service(each: &Definition) -> BuildResult<ServiceDescriptorProto> {
+    let mut descriptor = ServiceDescriptorProto {
         name: Some(each.name.to_owned()),
         ..Default::default()
     };
     for line in &each.lines {
         let (name, types) = line.split_once(' ').ok_or("a method without types")?;
         let (request, response) = types.split_once(" -> ").ok_or("a method without answer")?;
-        let kind = |side: &str| absolute(each.package, side.trim_start_matches("stream "));
-        made.method.push(MethodDescriptorProto {
+        let kind = |side: &str| qualified_name(each.package, side.trim_start_matches("stream "));
+        descriptor.method.push(MethodDescriptorProto {
             name: Some(name.to_owned()),
             input_type: Some(kind(request)),
             output_type: Some(kind(response)),
@@ -275,11 +275,14 @@ fn service(each: &Definition) -> Outcome<ServiceDescriptorProto> {
             options: None,
         });
     }
-    Ok(made)
+    Ok(descriptor)
 }
 
 /// The message of that name, which may lie in others.
-fn holder<'m>(messages: &'m mut [DescriptorProto], name: &str) -> Outcome<&'m mut DescriptorProto> {
+fn find_message<'m>(
+    messages: &'m mut [DescriptorProto],
+    name: &str,
+) -> BuildResult<&'m mut DescriptorProto> {
     let (outer, rest) = name.split_once('.').unwrap_or((name, ""));
     let found = messages
         .iter_mut()
@@ -287,12 +290,12 @@ fn holder<'m>(messages: &'m mut [DescriptorProto], name: &str) -> Outcome<&'m mu
         .ok_or_else(|| format!("{outer} is not described before what it holds"))?;
     match rest {
         "" => Ok(found),
-        rest => holder(&mut found.nested_type, rest),
+        rest => find_message(&mut found.nested_type, rest),
     }
 }
 
 /// A type that begins with a capital is of the same package.
-fn absolute(package: &str, kind: &str) -> String {
+fn qualified_name(package: &str, kind: &str) -> String {
     if kind.starts_with(|first: char| first.is_ascii_uppercase()) {
         format!(".{package}.{kind}")
     } else {
@@ -300,6 +303,6 @@ fn absolute(package: &str, kind: &str) -> String {
     }
 }
 
-fn last(name: &str) -> &str {
+fn last_segment(name: &str) -> &str {
     name.rsplit('.').next().unwrap_or(name)
 }

@@ -24,11 +24,11 @@ use crate::sim::Exit;
 pub const CONFIG_MAP_PREFIX: &str = "/registry/configmaps/default/";
 pub const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 /// After this an outcome is unknown.
-const PATIENCE: Duration = Duration::from_millis(2_000);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Between a failure and the next attempt, on another server.
-const PAUSE_MS: u64 = 50;
+const RETRY_BACKOFF_MS: u64 = 50;
 /// How long the same keys are used.
-const ERA_MS: u64 = 3_000;
+const KEY_ROTATION_MS: u64 = 3_000;
 /// Of each kind, in one era.
 const KEYS: u64 = 3;
 
@@ -43,36 +43,36 @@ pub struct Client {
 }
 
 /// What was last seen of a key: value and revision, `None` for absent.
-type Seen = BTreeMap<String, Option<(u64, u64)>>;
+type ObservedValues = BTreeMap<String, Option<(u64, u64)>>;
 
 /// How an operation ended, with what is then known of the key.
-struct Answer {
+struct OperationResponse {
     outcome: Outcome,
     revision: Option<u64>,
-    seen: Option<Option<(u64, u64)>>,
+    observed: Option<Option<(u64, u64)>>,
     /// It was refused, with the words that a disk is full.
     disk_full: bool,
 }
 
-impl Answer {
-    fn only(outcome: Outcome) -> Answer {
-        Answer {
+impl OperationResponse {
+    fn only(outcome: Outcome) -> OperationResponse {
+        OperationResponse {
             outcome,
             revision: None,
-            seen: None,
+            observed: None,
             disk_full: false,
         }
     }
 
-    fn read(found: Option<(u64, u64)>) -> Answer {
-        Answer {
-            seen: Some(found),
-            ..Answer::only(Outcome::Read(found.map(|(value, _)| value)))
+    fn read(found: Option<(u64, u64)>) -> OperationResponse {
+        OperationResponse {
+            observed: Some(found),
+            ..OperationResponse::only(Outcome::Read(found.map(|(value, _)| value)))
         }
     }
 
-    fn failed(failure: Failure) -> Answer {
-        Answer::only(match failure {
+    fn failed(failure: Failure) -> OperationResponse {
+        OperationResponse::only(match failure {
             Failure::NotSent => Outcome::Failed,
             Failure::Lost => Outcome::Unknown,
         })
@@ -83,24 +83,24 @@ pub async fn run(client: Client) -> Exit {
     let mut random = ChaCha8Rng::seed_from_u64(client.seed);
     let mut connection = Connection::default();
     let mut server = 1 + client.id % client.servers;
-    let mut seen = Seen::new();
+    let mut observed = ObservedValues::new();
     let mut next_value = client.id << 32;
     while !client.stop.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(
             random.random_range(1..=client.think_ms),
         ))
         .await;
-        let era = determinism::elapsed_ns() / 1_000_000 / ERA_MS;
+        let epoch = determinism::elapsed_ns() / 1_000_000 / KEY_ROTATION_MS;
         let raw = random.random_bool(0.5);
         let number = random.random_range(0..KEYS);
         let (key, name) = if raw {
-            let name = format!("r{era}-{number}");
+            let name = format!("r{epoch}-{number}");
             (format!("{RAW_PREFIX}{name}"), name)
         } else {
-            let name = format!("c{era}-{number}");
+            let name = format!("c{epoch}-{number}");
             (format!("{CONFIG_MAP_PREFIX}{name}"), name)
         };
-        let known = seen.get(&key).copied();
+        let known = observed.get(&key).copied();
         let action = match known {
             Some(known) if random.random_bool(0.7) => {
                 let delete = known.is_some() && random.random_bool(0.2);
@@ -114,28 +114,28 @@ pub async fn run(client: Client) -> Exit {
         };
         let revision = known.flatten().map_or(0, |(_, revision)| revision);
         client.record.invoke(client.id, &key, action);
-        let answer = if raw {
+        let response = if raw {
             raw_operation(&mut connection, server, &name, action, revision).await
         } else {
             config_map_operation(&mut connection, server, &name, action, revision).await
         };
         client
             .record
-            .finish(client.id, &key, action, answer.outcome, answer.revision);
-        if answer.disk_full {
+            .finish(client.id, &key, action, response.outcome, response.revision);
+        if response.disk_full {
             client.record.lock().disk_full += 1;
         }
-        match answer.seen {
-            Some(found) => seen.insert(key, found),
-            None => seen.remove(&key),
+        match response.observed {
+            Some(found) => observed.insert(key, found),
+            None => observed.remove(&key),
         };
-        let failed = matches!(answer.outcome, Outcome::Failed | Outcome::Unknown);
+        let failed = matches!(response.outcome, Outcome::Failed | Outcome::Unknown);
         if failed || random.random_bool(0.01) {
             server = 1 + server % client.servers;
-            let pause_ms = random.random_range(PAUSE_MS / 2..=PAUSE_MS);
+            let pause_ms = random.random_range(RETRY_BACKOFF_MS / 2..=RETRY_BACKOFF_MS);
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
-        seen.retain(|key, _| key.contains(&format!("{era}-")));
+        observed.retain(|key, _| key.contains(&format!("{epoch}-")));
     }
     client.record.note(&format!("client-{}", client.id), "ends");
     Ok(())
@@ -147,7 +147,7 @@ async fn raw_operation(
     name: &str,
     action: Action,
     revision: u64,
-) -> Answer {
+) -> OperationResponse {
     let (method, path) = match action {
         Action::CompareAndSwap { new, .. } => {
             let new = new.map_or("none".to_owned(), |new| new.to_string());
@@ -155,39 +155,39 @@ async fn raw_operation(
         }
         _ => ("GET", format!("{RAW_PREFIX}{name}")),
     };
-    let answer = connection
-        .ask(server, request(method, &path, None), PATIENCE)
+    let response = connection
+        .send(server, request(method, &path, None), REQUEST_TIMEOUT)
         .await;
-    let (code, body) = match answer {
-        Ok(answer) => answer,
-        Err(failure) => return Answer::failed(failure),
+    let (code, body) = match response {
+        Ok(response) => response,
+        Err(failure) => return OperationResponse::failed(failure),
     };
     let body = String::from_utf8_lossy(&body).into_owned();
     match (code, action) {
         (200, Action::CompareAndSwap { new, .. }) => {
             let revision = body.parse().ok();
-            Answer {
+            OperationResponse {
                 revision,
-                seen: revision.map(|revision| new.map(|new| (new, revision))),
-                ..Answer::only(Outcome::Done)
+                observed: revision.map(|revision| new.map(|new| (new, revision))),
+                ..OperationResponse::only(Outcome::Done)
             }
         }
-        (200, _) if body == "none" => Answer::read(None),
+        (200, _) if body == "none" => OperationResponse::read(None),
         (200, _) => {
             let found = body
                 .split_once(' ')
                 .and_then(|(value, revision)| Some((value.parse().ok()?, revision.parse().ok()?)));
-            found.map_or(Answer::only(Outcome::Unknown), |found| {
-                Answer::read(Some(found))
+            found.map_or(OperationResponse::only(Outcome::Unknown), |found| {
+                OperationResponse::read(Some(found))
             })
         }
-        (409, _) => Answer::only(Outcome::Mismatch),
+        (409, _) => OperationResponse::only(Outcome::Mismatch),
         // The server says that it surely did nothing; the checker holds it to that.
-        (503, _) => Answer {
+        (503, _) => OperationResponse {
             disk_full: body.starts_with("disk full"),
-            ..Answer::only(Outcome::Failed)
+            ..OperationResponse::only(Outcome::Failed)
         },
-        _ => Answer::only(Outcome::Unknown),
+        _ => OperationResponse::only(Outcome::Unknown),
     }
 }
 
@@ -202,9 +202,9 @@ pub fn config_map(object: &Value) -> Option<(u64, u64)> {
 }
 
 /// Whether a Status' message has these words.
-fn says(status: &Value, words: &str) -> bool {
+fn message_contains(status: &Value, text: &str) -> bool {
     let message = status["message"].as_str();
-    message.is_some_and(|message| message.contains(words))
+    message.is_some_and(|message| message.contains(text))
 }
 
 async fn config_map_operation(
@@ -213,7 +213,7 @@ async fn config_map_operation(
     name: &str,
     action: Action,
     revision: u64,
-) -> Answer {
+) -> OperationResponse {
     let path = format!("{CONFIG_MAPS}/{name}");
     let object = |value: u64| {
         let mut object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"value": value.to_string()}});
@@ -236,35 +236,39 @@ async fn config_map_operation(
         }
         _ => request("GET", &path, None),
     };
-    let (code, body) = match connection.ask(server, request, PATIENCE).await {
-        Ok(answer) => answer,
-        Err(failure) => return Answer::failed(failure),
+    let (code, body) = match connection.send(server, request, REQUEST_TIMEOUT).await {
+        Ok(response) => response,
+        Err(failure) => return OperationResponse::failed(failure),
     };
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
     match (code, action) {
         (200 | 201, Action::CompareAndSwap { new, .. }) => {
             let found = config_map(&body);
-            Answer {
+            OperationResponse {
                 // A deletion is answered by a Status, which has no revision.
                 revision: found.map(|(_, revision)| revision),
-                seen: match new {
+                observed: match new {
                     Some(_) => found.map(Some),
                     None => Some(None),
                 },
-                ..Answer::only(Outcome::Done)
+                ..OperationResponse::only(Outcome::Done)
             }
         }
-        (200, _) => config_map(&body).map_or(Answer::only(Outcome::Unknown), |found| {
-            Answer::read(Some(found))
+        (200, _) => config_map(&body).map_or(OperationResponse::only(Outcome::Unknown), |found| {
+            OperationResponse::read(Some(found))
         }),
-        (404, Action::Read) => Answer::read(None),
+        (404, Action::Read) => OperationResponse::read(None),
         // The namespace is not there yet: says nothing about the key.
-        (404, Action::CompareAndSwap { expected: None, .. }) => Answer::only(Outcome::Failed),
-        (404 | 409, Action::CompareAndSwap { .. }) => Answer::only(Outcome::Mismatch),
-        (503, Action::CompareAndSwap { .. }) if says(&body, "nothing was written") => Answer {
-            disk_full: says(&body, "the disk of a server is full"),
-            ..Answer::only(Outcome::Failed)
-        },
-        _ => Answer::only(Outcome::Unknown),
+        (404, Action::CompareAndSwap { expected: None, .. }) => {
+            OperationResponse::only(Outcome::Failed)
+        }
+        (404 | 409, Action::CompareAndSwap { .. }) => OperationResponse::only(Outcome::Mismatch),
+        (503, Action::CompareAndSwap { .. }) if message_contains(&body, "nothing was written") => {
+            OperationResponse {
+                disk_full: message_contains(&body, "the disk of a server is full"),
+                ..OperationResponse::only(Outcome::Failed)
+            }
+        }
+        _ => OperationResponse::only(Outcome::Unknown),
     }
 }

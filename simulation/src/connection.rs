@@ -14,7 +14,7 @@ use crate::server::API_PORT;
 use crate::sim::TcpStream;
 
 /// Making a connection.
-const DIAL: Duration = Duration::from_millis(300);
+const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Why there is no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,9 @@ impl Connection {
             self.open = None;
         }
         if self.open.is_none() {
-            let sender = tokio::time::timeout(DIAL, dial(server)).await.ok()??;
+            let sender = tokio::time::timeout(DIAL_TIMEOUT, dial(server))
+                .await
+                .ok()??;
             self.open = Some((server, sender));
         }
         let (_, sender) = self.open.as_mut()?;
@@ -78,7 +80,7 @@ impl Connection {
     }
 
     /// The whole answer.
-    pub async fn ask(
+    pub async fn send(
         &mut self,
         server: u64,
         request: Request<Full<Bytes>>,

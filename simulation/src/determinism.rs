@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::sim;
 
 /// What the clock says when a world begins: 2026-01-01T00:00:00Z.
-const BEGINNING_S: u64 = 1_767_225_600;
+const EPOCH_SECONDS: u64 = 1_767_225_600;
 
 static SIMULATED: AtomicBool = AtomicBool::new(false);
 static ENTROPY: AtomicU64 = AtomicU64::new(0);
@@ -36,7 +36,7 @@ pub fn elapsed_ns() -> u64 {
 
 /// What the world's clock shows when a program's says this.
 pub fn elapsed_at(time: &libc::timespec) -> u64 {
-    (time.tv_sec as u64).saturating_sub(BEGINNING_S) * 1_000_000_000 + time.tv_nsec as u64
+    (time.tv_sec as u64).saturating_sub(EPOCH_SECONDS) * 1_000_000_000 + time.tv_nsec as u64
 }
 
 fn simulated() -> bool {
@@ -66,7 +66,7 @@ unsafe fn fill(buffer: *mut c_void, length: usize) {
 
 /// # Safety
 /// As the kernel's.
-unsafe fn kernel(number: c_long, a: [c_long; 6]) -> c_long {
+unsafe fn raw_syscall(number: c_long, a: [c_long; 6]) -> c_long {
     let result: c_long;
     #[cfg(target_arch = "x86_64")]
     // SAFETY: Linux' calling convention; what the arguments do is the caller's promise.
@@ -107,7 +107,7 @@ pub unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_
         0,
     ];
     // SAFETY: the caller's arguments, unchanged.
-    unsafe { kernel(libc::SYS_getrandom, arguments) as isize }
+    unsafe { raw_syscall(libc::SYS_getrandom, arguments) as isize }
 }
 
 /// # Safety
@@ -118,14 +118,14 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut libc::timespec) 
         let now_ns = elapsed_ns();
         // SAFETY: the caller's place for the answer.
         unsafe {
-            (*time).tv_sec = (BEGINNING_S + now_ns / 1_000_000_000) as libc::time_t;
+            (*time).tv_sec = (EPOCH_SECONDS + now_ns / 1_000_000_000) as libc::time_t;
             (*time).tv_nsec = (now_ns % 1_000_000_000) as c_long;
         }
         return 0;
     }
     // SAFETY: the caller's arguments, unchanged.
     unsafe {
-        kernel(
+        raw_syscall(
             libc::SYS_clock_gettime,
             [c_long::from(clock), time as c_long, 0, 0, 0, 0],
         ) as c_int
@@ -151,18 +151,18 @@ pub unsafe extern "C" fn syscall(
     }
     if number == libc::SYS_futex && simulated() {
         // SAFETY: the caller's fourth argument is the time that it waits for, or null.
-        let answer = unsafe { sim::wait(b as c_int, d as *const libc::timespec) };
-        if let Some(answer) = answer {
-            return answer;
+        let result = unsafe { sim::wait(b as c_int, d as *const libc::timespec) };
+        if let Some(result) = result {
+            return result;
         }
     }
     // SAFETY: the caller's arguments, unchanged.
-    unsafe { kernel(number, [a, b, c, d, e, f]) }
+    unsafe { raw_syscall(number, [a, b, c, d, e, f]) }
 }
 
 /// To be called in a child before it executes: the same addresses in every run, for some hashes are
 /// seeded from addresses.
-pub fn fix_addresses() -> std::io::Result<()> {
+pub fn disable_aslr() -> std::io::Result<()> {
     const ADDR_NO_RANDOMIZE: libc::c_ulong = 0x0004_0000;
     // SAFETY: changes nothing but how this process is laid out when it next executes.
     match unsafe { libc::personality(ADDR_NO_RANDOMIZE) } {

@@ -17,25 +17,25 @@ use bytes::Bytes;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::Notify;
-use trireme_raft::engine::{Checkpoint, Column, Done, Engine, Incoming, Write};
-use trireme_state::{FIRST_LEVEL, Level, Pairs, StateError, View};
+use trireme_raft::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
+use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, Pairs, StateError, View};
 use twox_hash::XxHash64;
 
 use crate::determinism;
-use checkpoint::{Image, Receiving};
+use checkpoint::{CheckpointReceiver, SimulatedCheckpoint};
 
 /// Free on a disk that nobody fills.
 const FREE_BYTES: u64 = 1 << 40;
 /// A store that is opened makes files of its own first.
 const OPEN_BYTES: u64 = 64 << 10;
 
-type Pairing = BTreeMap<Bytes, Bytes>;
+type KeyValueMap = BTreeMap<Bytes, Bytes>;
 
 #[derive(Clone, Default)]
 struct Contents {
-    log: Pairing,
-    meta: Pairing,
-    state: Pairing,
+    log: KeyValueMap,
+    meta: KeyValueMap,
+    state: KeyValueMap,
     state_hash: u64,
 }
 
@@ -46,14 +46,14 @@ fn pair_hash(key: &[u8], value: &[u8]) -> u64 {
     hash.finish()
 }
 
-fn state_hash(state: &Pairing) -> u64 {
+fn state_hash(state: &KeyValueMap) -> u64 {
     state
         .iter()
         .fold(0, |sum, (key, value)| sum ^ pair_hash(key, value))
 }
 
 impl Contents {
-    fn column(&self, column: Column) -> &Pairing {
+    fn column(&self, column: Column) -> &KeyValueMap {
         match column {
             Column::Log => &self.log,
             Column::Meta => &self.meta,
@@ -109,7 +109,7 @@ impl Contents {
 }
 
 fn between<'a>(
-    pairs: &'a Pairing,
+    pairs: &'a KeyValueMap,
     start: &[u8],
     end: &[u8],
 ) -> Box<dyn Iterator<Item = (&'a Bytes, &'a Bytes)> + 'a> {
@@ -121,7 +121,7 @@ fn between<'a>(
 
 /// How a disk behaves.
 #[derive(Clone, Copy, Debug)]
-pub struct Character {
+pub struct DiskProfile {
     /// A sync takes between these.
     pub sync_min_us: u64,
     pub sync_max_us: u64,
@@ -139,8 +139,8 @@ struct Inner {
     unsynced: Vec<Vec<Write>>,
     /// Batches that are in `durable`, since ever.
     synced: u64,
-    checkpoint: Option<Arc<Image>>,
-    character: Character,
+    checkpoint: Option<Arc<SimulatedCheckpoint>>,
+    profile: DiskProfile,
     random: ChaCha8Rng,
     /// Syncs that are under way at this moment of the world, or begin before it, end after it.
     stalled_until_ns: u64,
@@ -149,12 +149,12 @@ struct Inner {
     slow_factor: u32,
     /// Filled by somebody else until then, so that only so much can be written.
     filled_until_ns: u64,
-    room_bytes: u64,
+    available_bytes: u64,
     /// Writes that failed for want of room.
-    refused: u64,
+    failed_writes: u64,
     installed: u64,
     /// Releases that do not know it do not open the store on this disk.
-    level: Level,
+    cluster_version: ClusterVersion,
     /// Checkpoints of other servers that are being received.
     receiving: u64,
     /// Of those that are there in whole, being installed.
@@ -164,24 +164,24 @@ struct Inner {
 impl Inner {
     fn free_bytes(&self) -> u64 {
         if determinism::elapsed_ns() < self.filled_until_ns {
-            self.room_bytes
+            self.available_bytes
         } else {
             FREE_BYTES
         }
     }
 
     /// Takes room for so many bytes.
-    fn take(&mut self, bytes: u64) -> io::Result<()> {
+    fn allocate(&mut self, bytes: u64) -> io::Result<()> {
         if determinism::elapsed_ns() >= self.filled_until_ns {
             return Ok(());
         }
-        match self.room_bytes.checked_sub(bytes) {
+        match self.available_bytes.checked_sub(bytes) {
             Some(left) => {
-                self.room_bytes = left;
+                self.available_bytes = left;
                 Ok(())
             }
             None => {
-                self.refused += 1;
+                self.failed_writes += 1;
                 Err(io::Error::from_raw_os_error(libc::ENOSPC))
             }
         }
@@ -197,19 +197,19 @@ fn bytes_of(batch: &[Write]) -> u64 {
     bytes.sum::<usize>() as u64
 }
 
-fn bytes_in(pairs: &Pairing) -> u64 {
+fn bytes_in(pairs: &KeyValueMap) -> u64 {
     let bytes = pairs.iter().map(|(key, value)| key.len() + value.len());
     bytes.sum::<usize>() as u64
 }
 
 /// What a crash did.
-pub struct Loss {
+pub struct CrashOutcome {
     pub kept: usize,
     pub lost: usize,
 }
 
 impl Disk {
-    pub fn new(seed: u64, character: Character) -> Arc<Disk> {
+    pub fn new(seed: u64, profile: DiskProfile) -> Arc<Disk> {
         Arc::new(Disk {
             inner: Mutex::new(Inner {
                 current: Contents::default(),
@@ -217,16 +217,16 @@ impl Disk {
                 unsynced: Vec::new(),
                 synced: 0,
                 checkpoint: None,
-                character,
+                profile,
                 random: ChaCha8Rng::seed_from_u64(seed),
                 stalled_until_ns: 0,
                 slow_until_ns: 0,
                 slow_factor: 1,
                 filled_until_ns: 0,
-                room_bytes: 0,
-                refused: 0,
+                available_bytes: 0,
+                failed_writes: 0,
                 installed: 0,
-                level: FIRST_LEVEL,
+                cluster_version: FIRST_CLUSTER_VERSION,
                 receiving: 0,
                 installing: 0,
             }),
@@ -240,7 +240,7 @@ impl Disk {
     }
 
     /// The server's process is gone: of its unsynced batches a prefix is kept.
-    pub fn crash(&self) -> Loss {
+    pub fn crash(&self) -> CrashOutcome {
         let mut inner = self.inner();
         let unsynced = std::mem::take(&mut inner.unsynced);
         let kept = match inner.random.random_range(0..3) {
@@ -255,7 +255,7 @@ impl Disk {
         inner.current = inner.durable.clone();
         inner.receiving = 0;
         inner.installing = 0;
-        Loss {
+        CrashOutcome {
             kept,
             lost: unsynced.len() - kept,
         }
@@ -273,11 +273,11 @@ impl Disk {
         inner.slow_factor = factor;
     }
 
-    /// Somebody else fills the disk, so that `room_bytes` are left.
-    pub fn fill(&self, until_ns: u64, room_bytes: u64) {
+    /// Somebody else fills the disk, so that `available_bytes` are left.
+    pub fn fill(&self, until_ns: u64, available_bytes: u64) {
         let mut inner = self.inner();
         inner.filled_until_ns = until_ns;
-        inner.room_bytes = room_bytes;
+        inner.available_bytes = available_bytes;
     }
 
     /// Ends what is wrong with it.
@@ -289,8 +289,8 @@ impl Disk {
     }
 
     /// Writes that failed for want of room.
-    pub fn refused(&self) -> u64 {
-        self.inner().refused
+    pub fn failed_writes(&self) -> u64 {
+        self.inner().failed_writes
     }
 
     /// A checkpoint of another server is on its way to it.
@@ -320,10 +320,10 @@ impl Disk {
 
     fn latency(&self) -> Duration {
         let inner = &mut *self.inner();
-        let Character {
+        let DiskProfile {
             sync_min_us,
             sync_max_us,
-        } = inner.character;
+        } = inner.profile;
         let latency = Duration::from_micros(inner.random.random_range(sync_min_us..=sync_max_us));
         if determinism::elapsed_ns() < inner.slow_until_ns {
             latency * inner.slow_factor
@@ -333,7 +333,7 @@ impl Disk {
     }
 
     /// Waits as long as the disk takes for one trip.
-    async fn trip(&self) {
+    async fn wait_for_sync(&self) {
         tokio::time::sleep(self.latency()).await;
         loop {
             let left = self
@@ -350,7 +350,7 @@ impl Disk {
 
     fn write(&self, batch: Vec<Write>) -> io::Result<()> {
         let inner = &mut *self.inner();
-        inner.take(bytes_of(&batch))?;
+        inner.allocate(bytes_of(&batch))?;
         inner.current.apply(&batch);
         inner.unsynced.push(batch);
         Ok(())
@@ -364,19 +364,19 @@ impl Disk {
     /// The first `batches` since ever are durable.
     fn synced_through(&self, batches: u64) {
         let inner = &mut *self.inner();
-        let news = batches.saturating_sub(inner.synced) as usize;
-        for batch in inner.unsynced.drain(..news) {
+        let newly_synced = batches.saturating_sub(inner.synced) as usize;
+        for batch in inner.unsynced.drain(..newly_synced) {
             inner.durable.apply(&batch);
         }
-        inner.synced += news as u64;
+        inner.synced += newly_synced as u64;
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum Unopened {
+pub enum EngineOpenError {
     /// It was closed to releases that do not know this level.
     #[error("the store is of level {0}")]
-    Newer(Level),
+    Newer(ClusterVersion),
     #[error(transparent)]
     Disk(#[from] io::Error),
 }
@@ -389,12 +389,12 @@ pub struct SimulatedEngine {
 
 #[derive(Default)]
 struct Queue {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<Pending>,
     wake: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct Pending {
     /// Some may have been written already, with something that did not wait for the disk.
     writes: Vec<Write>,
     /// What went wrong with those.
@@ -403,7 +403,7 @@ struct Waiting {
 }
 
 impl Queue {
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+    fn waiting(&self) -> MutexGuard<'_, Pending> {
         self.waiting
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
@@ -413,30 +413,33 @@ impl Queue {
 impl SimulatedEngine {
     /// Needs the server's runtime. What an earlier process wrote and did not sync is made durable first,
     /// as RocksDB does.
-    pub fn open(disk: Arc<Disk>, level: Level) -> Result<SimulatedEngine, Unopened> {
+    pub fn open(
+        disk: Arc<Disk>,
+        version: ClusterVersion,
+    ) -> Result<SimulatedEngine, EngineOpenError> {
         {
-            let closed_below = disk.inner().level;
-            if closed_below > level {
-                return Err(Unopened::Newer(closed_below));
+            let required_version = disk.inner().cluster_version;
+            if required_version > version {
+                return Err(EngineOpenError::Newer(required_version));
             }
             let inner = &mut *disk.inner();
-            inner.take(OPEN_BYTES)?;
+            inner.allocate(OPEN_BYTES)?;
             for batch in inner.unsynced.drain(..) {
                 inner.durable.apply(&batch);
                 inner.synced += 1;
             }
         }
         let queue = Arc::new(Queue::default());
-        tokio::spawn(keep_writing(disk.clone(), queue.clone()));
+        tokio::spawn(run_writer(disk.clone(), queue.clone()));
         Ok(SimulatedEngine { disk, queue })
     }
 }
 
 /// One trip at a time, for everybody who waits when it begins; what is queued meanwhile is not
 /// written before the next.
-async fn keep_writing(disk: Arc<Disk>, queue: Arc<Queue>) {
+async fn run_writer(disk: Arc<Disk>, queue: Arc<Queue>) {
     loop {
-        let Waiting {
+        let Pending {
             writes,
             failed,
             done,
@@ -457,7 +460,7 @@ async fn keep_writing(disk: Arc<Disk>, queue: Arc<Queue>) {
             continue;
         }
         let written = disk.written();
-        disk.trip().await;
+        disk.wait_for_sync().await;
         disk.synced_through(written);
         for done in done {
             done(Ok(()));
@@ -520,21 +523,21 @@ impl Engine for SimulatedEngine {
     }
 
     fn checkpoint(&self, done: Done<Arc<dyn Checkpoint>>) {
-        let (copy, room) = {
+        let (copy, allocation) = {
             let inner = &mut *self.disk.inner();
             let (meta, state) = (inner.current.meta.clone(), inner.current.state.clone());
-            let room = inner.take(bytes_in(&state));
-            (Arc::new(Image::new(meta, state)), room)
+            let allocation = inner.allocate(bytes_in(&state));
+            (Arc::new(SimulatedCheckpoint::new(meta, state)), allocation)
         };
-        if let Err(full) = room {
+        if let Err(full) = allocation {
             return done(Err(full));
         }
         let disk = self.disk.clone();
         tokio::spawn(async move {
-            disk.trip().await;
+            disk.wait_for_sync().await;
             disk.inner().checkpoint = Some(copy.clone());
             // Durable before anybody is told: a crash may come in between.
-            disk.trip().await;
+            disk.wait_for_sync().await;
             done(Ok(copy));
         });
     }
@@ -544,19 +547,23 @@ impl Engine for SimulatedEngine {
         current.map(|copy| copy as Arc<dyn Checkpoint>)
     }
 
-    fn receive(&self) -> io::Result<Box<dyn Incoming>> {
+    fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>> {
         self.disk.inner().receiving += 1;
-        Ok(Box::new(Receiving::new(self.disk.clone())))
+        Ok(Box::new(CheckpointReceiver::new(self.disk.clone())))
     }
 
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done) {
-        let Some(copy) = checkpoint.as_any().downcast_ref::<Image>().cloned() else {
+        let Some(copy) = checkpoint
+            .as_any()
+            .downcast_ref::<SimulatedCheckpoint>()
+            .cloned()
+        else {
             return done(Err(io::Error::other("a checkpoint of another engine")));
         };
         let disk = self.disk.clone();
         disk.inner().installing += 1;
         tokio::spawn(async move {
-            disk.trip().await;
+            disk.wait_for_sync().await;
             {
                 let inner = &mut *disk.inner();
                 inner.current.state_hash = state_hash(&copy.state);
@@ -568,19 +575,19 @@ impl Engine for SimulatedEngine {
                 inner.checkpoint = Some(Arc::new(copy));
                 inner.installed += 1;
             }
-            disk.trip().await;
+            disk.wait_for_sync().await;
             disk.inner().installing -= 1;
             done(Ok(()));
         });
     }
 
-    fn raise(&self, level: Level, done: Done) {
+    fn require_cluster_version(&self, version: ClusterVersion, done: Done) {
         let disk = self.disk.clone();
         tokio::spawn(async move {
-            disk.trip().await;
+            disk.wait_for_sync().await;
             {
                 let inner = &mut *disk.inner();
-                inner.level = inner.level.max(level);
+                inner.cluster_version = inner.cluster_version.max(version);
             }
             done(Ok(()));
         });
@@ -595,7 +602,7 @@ impl Engine for SimulatedEngine {
     }
 }
 
-struct StateView<'a>(&'a Pairing);
+struct StateView<'a>(&'a KeyValueMap);
 
 impl View for StateView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StateError> {

@@ -8,22 +8,22 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::disk::{Character, Disk};
+use crate::disk::{Disk, DiskProfile};
 use crate::machine::{Machines, name};
 use crate::record::Record;
 use crate::sim::Sim;
 
 /// How long a fault waits for a server to be where it is to be hit.
-const AMBUSH_MS: u64 = 8_000;
+const SNAPSHOT_CRASH_WINDOW_MS: u64 = 8_000;
 /// A server that ended by itself is started again after this, as by systemd.
 const RESTART_MS: u64 = 700;
 /// A server whose program is exchanged is away for this long.
-const EXCHANGE_MS: u64 = 300;
+const UPGRADE_DOWNTIME_MS: u64 = 300;
 /// A crash of the whole machine, whose kernel says no goodbyes.
-const POWER: &str = "power cut";
+const POWER_CUT: &str = "power cut";
 /// Where a disk's room is left to: enough for a replica that refuses proposals; for one that takes no entries
 /// either; for a few votes; for nothing.
-const ROOMS_BYTES: [u64; 4] = [40 << 20, 10 << 20, 64 << 10, 0];
+const FREE_SPACE_CHOICES: [u64; 4] = [40 << 20, 10 << 20, 64 << 10, 0];
 
 /// Faults in a world, by how likely each is next.
 #[derive(Clone, Copy, Debug)]
@@ -77,7 +77,7 @@ enum Kind {
 }
 
 /// What is still to come of a fault.
-enum Later {
+enum Scheduled {
     Crash {
         server: u64,
         down_ms: u64,
@@ -86,21 +86,21 @@ enum Later {
         server: u64,
     },
     /// From now on wait for the moment.
-    LieInWait {
+    ArmSnapshotCrash {
         server: u64,
-        ambush: Ambush,
+        ambush: SnapshotCrash,
     },
     Repair {
         links: Vec<(String, String)>,
     },
-    Quicken {
+    RestoreLatency {
         links: Vec<(String, String)>,
     },
 }
 
 /// A server to be crashed in a certain moment.
 #[derive(Clone, Copy)]
-struct Ambush {
+struct SnapshotCrash {
     until_ms: u64,
     /// While it installs a snapshot, rather than while it receives it.
     installing: bool,
@@ -111,7 +111,7 @@ pub struct Faults {
     /// Each fault's source is made of it and the fault's number.
     pub seed: u64,
     /// When faults begin.
-    pub pace: ChaCha8Rng,
+    pub timing_random: ChaCha8Rng,
     /// Of the fault that begins.
     random: ChaCha8Rng,
     pub weights: Weights,
@@ -120,18 +120,18 @@ pub struct Faults {
     /// Of a healthy link.
     pub latency: Duration,
     /// Of a new disk.
-    pub character: Character,
+    pub disk_profile: DiskProfile,
     /// Names of all hosts.
     pub hosts: Vec<String>,
     pub machines: Machines,
     pub record: Record,
     /// If not all.
     pub only: Option<BTreeSet<u64>>,
-    begun: u64,
+    started: u64,
     next_ms: u64,
-    later: BTreeMap<(u64, u64), Later>,
+    scheduled: BTreeMap<(u64, u64), Scheduled>,
     number: u64,
-    ambushes: BTreeMap<u64, Ambush>,
+    snapshot_crashes: BTreeMap<u64, SnapshotCrash>,
 }
 
 impl Faults {
@@ -140,64 +140,64 @@ impl Faults {
         weights: Weights,
         pause_ms: u64,
         latency: Duration,
-        character: Character,
+        disk_profile: DiskProfile,
         machines: Machines,
         record: Record,
         only: Option<BTreeSet<u64>>,
     ) -> Faults {
         Faults {
             seed,
-            pace: ChaCha8Rng::seed_from_u64(seed),
+            timing_random: ChaCha8Rng::seed_from_u64(seed),
             random: ChaCha8Rng::seed_from_u64(seed),
             weights,
             pause_ms,
             latency,
-            character,
+            disk_profile,
             hosts: Vec::new(),
             machines,
             record,
             only,
-            begun: 0,
+            started: 0,
             next_ms: 0,
-            later: BTreeMap::new(),
+            scheduled: BTreeMap::new(),
             number: 0,
-            ambushes: BTreeMap::new(),
+            snapshot_crashes: BTreeMap::new(),
         }
     }
 
-    fn schedule(&mut self, at_ms: u64, what: Later) {
+    fn schedule(&mut self, at_ms: u64, action: Scheduled) {
         self.number += 1;
-        self.later.insert((at_ms, self.number), what);
+        self.scheduled.insert((at_ms, self.number), action);
     }
 
     /// To be called once for every step of the world in which things go wrong.
     pub fn step(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
-        self.spring(now_ms, sim);
+        self.fire_snapshot_crashes(now_ms, sim);
         if now_ms >= self.next_ms {
             if self.next_ms > 0 {
-                self.begun += 1;
+                self.started += 1;
                 let wanted = self.only.as_ref();
-                if wanted.is_none_or(|only| only.contains(&self.begun)) {
+                if wanted.is_none_or(|only| only.contains(&self.started)) {
                     self.random = ChaCha8Rng::seed_from_u64(
-                        self.seed ^ self.begun.wrapping_mul(0x9E37_79B9_7F4A_7C15),
+                        self.seed ^ self.started.wrapping_mul(0x9E37_79B9_7F4A_7C15),
                     );
-                    self.begin(now_ms, sim);
+                    self.inject(now_ms, sim);
                 }
             }
-            self.next_ms = now_ms + self.pace.random_range(1..=2 * self.pause_ms);
+            self.next_ms = now_ms + self.timing_random.random_range(1..=2 * self.pause_ms);
         }
     }
 
     /// To be called once for every step: ends what has lasted long enough, starts again what ended by itself, and wipes
     /// disks and exchanges programs for the operator.
     pub fn supervise(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
-        while let Some(entry) = self.later.first_entry()
+        while let Some(entry) = self.scheduled.first_entry()
             && entry.key().0 <= now_ms
         {
-            let what = entry.remove();
-            self.carry_out(now_ms, what, sim);
+            let action = entry.remove();
+            self.run_scheduled(now_ms, action, sim);
         }
-        for (machine, id) in self.machines.to_wipe() {
+        for (machine, id) in self.machines.take_wipes() {
             let host = name(machine);
             self.record.note(
                 "operator",
@@ -206,11 +206,11 @@ impl Faults {
             self.record.lock().replaced += 1;
             sim.crash(host.as_str());
             self.machines.stopped(machine);
-            let disk = Disk::new(self.seed ^ id, self.character);
+            let disk = Disk::new(self.seed ^ id, self.disk_profile);
             self.machines.install(machine, id, disk);
             sim.bounce(host.as_str());
         }
-        for (machine, release) in self.machines.to_exchange() {
+        for (machine, release) in self.machines.take_release_changes() {
             let before = self.machines.release(machine);
             self.record.note(
                 "operator",
@@ -219,29 +219,29 @@ impl Faults {
                     name(machine)
                 ),
             );
-            self.record.lock().exchanged += 1;
+            self.record.lock().release_changes += 1;
             self.machines.set_release(machine, release);
-            self.crash(now_ms, "exchange", machine, EXCHANGE_MS, sim);
+            self.crash(now_ms, "exchange", machine, UPGRADE_DOWNTIME_MS, sim);
         }
-        for server in self.machines.ended() {
+        for server in self.machines.exited() {
             sim.crash(name(server));
             self.machines.stopped(server);
-            self.schedule(now_ms + RESTART_MS, Later::Restart { server });
+            self.schedule(now_ms + RESTART_MS, Scheduled::Restart { server });
         }
     }
 
     /// Crashes servers that are where an ambush waits for them.
-    fn spring(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
-        for (server, ambush) in self.ambushes.clone() {
-            let there = self.machines.disk(server).is_some_and(|disk| {
+    fn fire_snapshot_crashes(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
+        for (server, ambush) in self.snapshot_crashes.clone() {
+            let triggered = self.machines.disk(server).is_some_and(|disk| {
                 if ambush.installing {
                     disk.is_installing()
                 } else {
                     disk.is_receiving()
                 }
             });
-            if there {
-                self.ambushes.remove(&server);
+            if triggered {
+                self.snapshot_crashes.remove(&server);
                 let kind = if ambush.installing {
                     "crash while installing"
                 } else {
@@ -249,7 +249,7 @@ impl Faults {
                 };
                 self.crash(now_ms, kind, server, ambush.down_ms, sim);
             } else if now_ms >= ambush.until_ms {
-                self.ambushes.remove(&server);
+                self.snapshot_crashes.remove(&server);
             }
         }
     }
@@ -257,36 +257,38 @@ impl Faults {
     /// Ends all faults.
     pub fn heal(&mut self, sim: &mut Sim<'_>) {
         self.record.note("fault", "everything heals");
-        for (_, what) in std::mem::take(&mut self.later) {
-            match what {
-                Later::Crash { .. } | Later::LieInWait { .. } => {}
-                what => self.carry_out(u64::MAX, what, sim),
+        for (_, action) in std::mem::take(&mut self.scheduled) {
+            match action {
+                Scheduled::Crash { .. } | Scheduled::ArmSnapshotCrash { .. } => {}
+                action => self.run_scheduled(u64::MAX, action, sim),
             }
         }
-        self.ambushes.clear();
+        self.snapshot_crashes.clear();
         for (_, disk) in self.machines.disks() {
             disk.heal();
         }
     }
 
-    fn carry_out(&mut self, now_ms: u64, what: Later, sim: &mut Sim<'_>) {
-        match what {
-            Later::Crash { server, down_ms } => self.crash(now_ms, "crash", server, down_ms, sim),
-            Later::LieInWait { server, ambush } => {
-                self.ambushes.insert(server, ambush);
+    fn run_scheduled(&mut self, now_ms: u64, action: Scheduled, sim: &mut Sim<'_>) {
+        match action {
+            Scheduled::Crash { server, down_ms } => {
+                self.crash(now_ms, "crash", server, down_ms, sim)
             }
-            Later::Restart { server } => {
+            Scheduled::ArmSnapshotCrash { server, ambush } => {
+                self.snapshot_crashes.insert(server, ambush);
+            }
+            Scheduled::Restart { server } => {
                 self.record
                     .note("fault", format_args!("restart {}", name(server)));
                 sim.bounce(name(server));
             }
-            Later::Repair { links } => {
+            Scheduled::Repair { links } => {
                 self.record.note("fault", format_args!("repair {links:?}"));
                 for (from, to) in links {
                     sim.repair_oneway(from, to);
                 }
             }
-            Later::Quicken { links } => {
+            Scheduled::RestoreLatency { links } => {
                 self.record.note("fault", format_args!("quicken {links:?}"));
                 for (one, other) in links {
                     sim.set_link_max_message_latency(one, other, self.latency);
@@ -310,7 +312,7 @@ impl Faults {
         if !sim.is_host_running(host.as_str()) {
             return;
         }
-        match kind == POWER {
+        match kind == POWER_CUT {
             true => sim.cut_power(host.as_str()),
             false => sim.crash(host.as_str()),
         }
@@ -323,7 +325,7 @@ impl Faults {
                 loss.kept, loss.lost
             ),
         );
-        self.schedule(now_ms + down_ms, Later::Restart { server });
+        self.schedule(now_ms + down_ms, Scheduled::Restart { server });
     }
 
     fn kind(&mut self) -> Kind {
@@ -353,10 +355,10 @@ impl Faults {
 
     /// The leader as often as any.
     fn victim(&mut self) -> u64 {
-        let leads = self.random.random_bool(0.5);
+        let target_leader = self.random.random_bool(0.5);
         let any = self.random.random_range(1..=self.machines.count());
         match self.machines.leader() {
-            Some(leader) if leads => leader,
+            Some(leader) if target_leader => leader,
             _ => any,
         }
     }
@@ -370,7 +372,7 @@ impl Faults {
     }
 
     /// From the server to every other host, or back, or both.
-    fn around(&mut self, server: u64, out: bool, back: bool) -> Vec<(String, String)> {
+    fn links_of(&mut self, server: u64, out: bool, back: bool) -> Vec<(String, String)> {
         // Some victims lose sight of the other servers only, and can still be asked.
         let servers_only = self.random.random_bool(0.5);
         let me = name(server);
@@ -402,14 +404,14 @@ impl Faults {
         for (from, to) in &links {
             sim.partition_oneway(from.as_str(), to.as_str());
         }
-        self.schedule(now_ms + for_ms, Later::Repair { links });
+        self.schedule(now_ms + for_ms, Scheduled::Repair { links });
     }
 
-    fn begin(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
+    fn inject(&mut self, now_ms: u64, sim: &mut Sim<'_>) {
         let server = self.victim();
         let kind = self.kind();
         self.record
-            .note("fault", format_args!("number {}", self.begun));
+            .note("fault", format_args!("number {}", self.started));
         let Some(disk) = self.machines.disk(server) else {
             return;
         };
@@ -417,7 +419,7 @@ impl Faults {
             Kind::Crash => {
                 let down_ms = self.down_ms();
                 let kind = match self.random.random_bool(0.3) {
-                    true => POWER,
+                    true => POWER_CUT,
                     false => "crash",
                 };
                 self.crash(now_ms, kind, server, down_ms, sim);
@@ -433,15 +435,15 @@ impl Faults {
                 if let Some(disk) = self.machines.disk(server) {
                     disk.stall((now_ms + after_ms + 100) * 1_000_000);
                 }
-                self.schedule(now_ms + after_ms, Later::Crash { server, down_ms });
+                self.schedule(now_ms + after_ms, Scheduled::Crash { server, down_ms });
             }
             Kind::Isolate => {
-                let links = self.around(server, true, true);
+                let links = self.links_of(server, true, true);
                 self.cut(now_ms, "isolate", links, sim);
             }
             Kind::IsolateOneWay => {
                 let out = self.random.random_bool(0.5);
-                let links = self.around(server, out, !out);
+                let links = self.links_of(server, out, !out);
                 self.cut(now_ms, "isolate one way", links, sim);
             }
             Kind::CutLink => {
@@ -453,7 +455,7 @@ impl Faults {
                 self.cut(now_ms, "cut link", links, sim);
             }
             Kind::Delay => {
-                let links = self.around(server, true, false);
+                let links = self.links_of(server, true, false);
                 let latency_ms = self.random.random_range(20..=300);
                 let for_ms = self.random.random_range(200..=4_000);
                 self.record.fault(
@@ -467,7 +469,7 @@ impl Faults {
                     let latency = Duration::from_millis(latency_ms);
                     sim.set_link_max_message_latency(one.as_str(), other.as_str(), latency);
                 }
-                self.schedule(now_ms + for_ms, Later::Quicken { links });
+                self.schedule(now_ms + for_ms, Scheduled::RestoreLatency { links });
             }
             Kind::Stall => {
                 let for_ms = self.random.random_range(50..=1_500);
@@ -497,14 +499,17 @@ impl Faults {
                 } else {
                     server
                 };
-                let away_ms = self.random.random_range(1_000..=4_000);
-                let ambush = Ambush {
-                    until_ms: now_ms + away_ms + AMBUSH_MS,
+                let downtime_ms = self.random.random_range(1_000..=4_000);
+                let ambush = SnapshotCrash {
+                    until_ms: now_ms + downtime_ms + SNAPSHOT_CRASH_WINDOW_MS,
                     installing: self.random.random_bool(0.5),
                     down_ms: self.random.random_range(15..=500),
                 };
-                self.crash(now_ms, "crash", server, away_ms, sim);
-                self.schedule(now_ms + away_ms, Later::LieInWait { server, ambush });
+                self.crash(now_ms, "crash", server, downtime_ms, sim);
+                self.schedule(
+                    now_ms + downtime_ms,
+                    Scheduled::ArmSnapshotCrash { server, ambush },
+                );
             }
         }
     }
@@ -516,19 +521,19 @@ impl Faults {
             0 => machines / 2 + 1,
             _ => 1,
         };
-        let room_bytes = ROOMS_BYTES[self.random.random_range(0..ROOMS_BYTES.len())];
+        let free_bytes = FREE_SPACE_CHOICES[self.random.random_range(0..FREE_SPACE_CHOICES.len())];
         let for_ms = self.random.random_range(500..=4_000);
         for offset in 0..count {
             let server = 1 + (server - 1 + offset) % machines;
             self.record.fault(
                 "full",
                 format_args!(
-                    "fill the disk of {} for {for_ms} ms, leaving {room_bytes} bytes",
+                    "fill the disk of {} for {for_ms} ms, leaving {free_bytes} bytes",
                     name(server)
                 ),
             );
             if let Some(disk) = self.machines.disk(server) {
-                disk.fill((now_ms + for_ms) * 1_000_000, room_bytes);
+                disk.fill((now_ms + for_ms) * 1_000_000, free_bytes);
             }
         }
     }

@@ -14,11 +14,11 @@ use crate::client::{CONFIG_MAP_PREFIX, CONFIG_MAPS, config_map};
 use crate::connection::{Connection, request};
 use crate::record::Record;
 
-const PATIENCE: Duration = Duration::from_millis(2_000);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Items on a page; 0: all of them.
 const LIMITS: [usize; 5] = [0, 0, 2, 5, 20];
 /// Between two looks at whether the world comes to its end.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Failures in a row after which a list is given up.
 const MAX_FAILURES: u32 = 5;
 
@@ -34,17 +34,17 @@ pub struct Lister<'a> {
 }
 
 /// A page's items and the token for the next one, or what a refusal offers to go on with.
-enum Answer {
+enum ListResponse {
     Page(Page, Option<String>),
     Expired(Option<String>),
 }
 
-fn page(body: &Value) -> Option<Answer> {
+fn page(body: &Value) -> Option<ListResponse> {
     let metadata = &body["metadata"];
     let token = metadata["continue"].as_str().filter(|it| !it.is_empty());
     let token = token.map(str::to_owned);
     if body["code"] == 410 {
-        return Some(Answer::Expired(token));
+        return Some(ListResponse::Expired(token));
     }
     let mut items = Vec::new();
     for item in body["items"].as_array()? {
@@ -57,7 +57,7 @@ fn page(body: &Value) -> Option<Answer> {
         more: token.is_some(),
         after_expiry: false,
     };
-    Some(Answer::Page(page, token))
+    Some(ListResponse::Page(page, token))
 }
 
 impl Lister<'_> {
@@ -80,17 +80,17 @@ impl Lister<'_> {
         let mut token: Option<String> = None;
         let mut expired = false;
         let mut failures = 0;
-        let whole = loop {
+        let complete = loop {
             let from = token.as_deref().unwrap_or_default();
             let path = format!("{CONFIG_MAPS}?limit={}&continue={from}", listing.limit);
-            let asked = connection
-                .ask(*server, request("GET", &path, None), PATIENCE)
+            let response = connection
+                .send(*server, request("GET", &path, None), REQUEST_TIMEOUT)
                 .await;
-            let body = asked
+            let body = response
                 .ok()
                 .and_then(|(_, body)| serde_json::from_slice(&body).ok());
             match body.as_ref().and_then(page) {
-                Some(Answer::Page(page, next)) => {
+                Some(ListResponse::Page(page, next)) => {
                     failures = 0;
                     listing.pages.push(Page {
                         after_expiry: std::mem::take(&mut expired),
@@ -98,9 +98,9 @@ impl Lister<'_> {
                     });
                     let Some(next) = next else { break true };
                     token = Some(next);
-                    self.dawdle(random).await;
+                    self.pause_between_pages(random).await;
                 }
-                Some(Answer::Expired(next)) => {
+                Some(ListResponse::Expired(next)) => {
                     self.record.lock().expired += 1;
                     self.record.note(self.name, "its token has expired");
                     if token.is_none() || next.is_none() {
@@ -127,7 +127,7 @@ impl Lister<'_> {
                 }
             }
         };
-        let of_one_revision = whole && listing.pages.iter().all(|page| !page.after_expiry);
+        let of_one_revision = complete && listing.pages.iter().all(|page| !page.after_expiry);
         let found = of_one_revision.then(|| {
             let items = listing.pages.iter().flat_map(|page| page.items.clone());
             (listing.pages[0].revision, items.collect())
@@ -137,7 +137,7 @@ impl Lister<'_> {
     }
 
     /// Between two pages.
-    async fn dawdle(&self, random: &mut ChaCha8Rng) {
+    async fn pause_between_pages(&self, random: &mut ChaCha8Rng) {
         let pause = if random.random_bool(0.1) {
             self.history.mul_f64(random.random_range(0.0..2.0))
         } else {
@@ -145,7 +145,7 @@ impl Lister<'_> {
         };
         let end = async {
             while self.last_revision.load(Ordering::Relaxed) == u64::MAX {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         // Either will do.

@@ -10,8 +10,8 @@
 //! `check/` hold at every moment, counted on nodes where that matters, and the end is the same whatever happened. A seed
 //! has a turn of them. With a planted bug (`trireme_controllers::planted`) it has those that the bug concerns, until it is found.
 
+mod action;
 mod daemonset;
-mod deed;
 mod deployment;
 mod devices;
 mod disks;
@@ -20,7 +20,7 @@ mod gang;
 mod ingress;
 mod job;
 mod namespace;
-mod seen;
+mod observe;
 mod services;
 mod statefulset;
 mod volumes;
@@ -62,30 +62,30 @@ const WORKLOADS: [fn(&mut ChaCha8Rng) -> Workload; 21] = [
     daemonset::rolled_out,
     deployment::drained,
     volumes::claimed,
-    job::recurring,
+    job::cron_job,
     statefulset::ordered,
-    namespace::kept,
+    namespace::resources,
     job::on_lost_nodes,
     deployment::limited,
     statefulset::with_claims,
     daemonset::on_changing_nodes,
     deployment::preempted,
-    job::held_up,
+    job::suspended,
     statefulset::partitioned,
     deployment::autoscaled,
-    services::balanced,
+    services::load_balancers,
     disks::attached,
     gang::placed_together,
-    namespace::forgotten,
+    namespace::expiring,
     devices::claimed,
 ];
 /// As many have their turn with a seed: the first six seeds have had all of them.
-const TURN: usize = 4;
+const WORKLOADS_PER_SEED: usize = 4;
 /// Seeds after which the turns repeat. It is not the number of workloads, so that a kept seed has the same ones when more come.
-const ROUND: usize = 20;
+const SEED_CYCLE: usize = 20;
 
 #[derive(Default)]
-struct Tally {
+struct Results {
     /// One violation is enough: a planted bug is looked for.
     is_search: bool,
     /// No write is left without a crash after it.
@@ -99,24 +99,24 @@ struct Tally {
     violations: Vec<String>,
 }
 
-impl Tally {
-    fn note(&mut self, what: &str) {
+impl Results {
+    fn log(&mut self, what: &str) {
         // Writing to a string cannot fail.
         writeln!(self.trace, "{what}").ok();
     }
 
-    fn hold(&mut self, property: &str, result: Result<(), String>) {
-        if let Err(why) = result {
-            self.note(&format!("violation {property}: {why}"));
-            self.violations.push(format!("{property}: {why}"));
+    fn check(&mut self, property: &str, result: Result<(), String>) {
+        if let Err(error) = result {
+            self.log(&format!("violation {property}: {error}"));
+            self.violations.push(format!("{property}: {error}"));
         }
     }
 
-    fn has_enough(&self) -> bool {
+    fn should_stop(&self) -> bool {
         self.is_search && !self.violations.is_empty()
     }
 
-    fn count(&mut self, what: &str, world: &World) {
+    fn record_run(&mut self, what: &str, world: &World) {
         let mut hash = Sha256::new();
         for ((kind, key), object) in &world.objects {
             hash.update(format!("{} {key:?} {object}\n", kind.storage()));
@@ -127,9 +127,9 @@ impl Tally {
             .take(8)
             .map(|it| format!("{it:02x}"))
             .collect();
-        self.note(&format!(
+        self.log(&format!(
             "{what}: {} decisions, {} writes, {} refused, state {hash}",
-            world.decisions, world.writes, world.refused
+            world.decisions, world.writes, world.rejected
         ));
         self.runs += 1;
         self.decisions += world.decisions;
@@ -146,48 +146,48 @@ pub fn planted_names() -> impl Iterator<Item = &'static str> {
 /// Must be called on a thread that runs nothing else: a bug is planted there.
 pub fn run(seed: u64, bug: Option<&str>, every_crash: bool) -> anyhow::Result<Outcome> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let mut tally = Tally {
+    let mut results = Results {
         every_crash,
-        ..Tally::default()
+        ..Results::default()
     };
     match bug {
-        None => look(seed, &mut random, &mut tally),
+        None => run_checks(seed, &mut random, &mut results),
         Some(name) => {
             let known = planted::ALL.iter().find(|(_, known)| *known == name);
             let (bug, _) = known.with_context(|| format!("no bug is called {name}"))?;
-            search(*bug, &mut random, &mut tally);
+            search(*bug, &mut random, &mut results);
         }
     }
     Ok(Outcome {
-        trace: tally.trace,
+        trace: results.trace,
         simulated_ms: 0,
         counts: vec![
-            ("decisions", tally.decisions),
-            ("commands", tally.commands),
-            ("runs of a cluster", tally.runs),
-            ("writes", tally.writes),
-            ("crashes", tally.crashes),
+            ("decisions", results.decisions),
+            ("commands", results.commands),
+            ("runs of a cluster", results.runs),
+            ("writes", results.writes),
+            ("crashes", results.crashes),
         ],
-        violations: tally.violations,
+        violations: results.violations,
     })
 }
 
 /// Runs what concerns a bug, and has it.
-fn search(bug: Bug, random: &mut ChaCha8Rng, tally: &mut Tally) {
+fn search(bug: Bug, random: &mut ChaCha8Rng, results: &mut Results) {
     planted::plant(bug);
-    tally.is_search = true;
+    results.is_search = true;
     for workload in WORKLOADS {
         let workload = workload(random);
-        if workload.drives.contains(&bug.controller()) && !tally.has_enough() {
-            drive(&workload, random, tally);
+        if workload.controllers.contains(&bug.controller()) && !results.should_stop() {
+            drive(&workload, random, results);
         }
     }
 }
 
 /// Whether there is a workload for each controller.
-fn all_are_driven(random: &mut ChaCha8Rng) -> Result<(), String> {
+fn check_controller_coverage(random: &mut ChaCha8Rng) -> Result<(), String> {
     let workloads = WORKLOADS.iter().map(|workload| workload(random));
-    let driven: BTreeSet<&str> = workloads.flat_map(|it| it.drives).copied().collect();
+    let driven: BTreeSet<&str> = workloads.flat_map(|it| it.controllers).copied().collect();
     let all = controllers(&Configuration::default());
     let missing = all.iter().map(|it| it.name());
     let missing: Vec<&str> = missing.filter(|it| !driven.contains(it)).collect();
@@ -197,32 +197,36 @@ fn all_are_driven(random: &mut ChaCha8Rng) -> Result<(), String> {
     }
 }
 
-fn look(seed: u64, random: &mut ChaCha8Rng, tally: &mut Tally) {
-    let driven = all_are_driven(&mut random.clone());
-    tally.hold("every controller is driven", driven);
+fn run_checks(seed: u64, random: &mut ChaCha8Rng, results: &mut Results) {
+    let driven = check_controller_coverage(&mut random.clone());
+    results.check("every controller is driven", driven);
     for _ in 0..STORES {
-        store(random, tally);
+        store(random, results);
     }
     let rollout = Rollout::choose(random);
-    tally.note(&format!("{rollout:?}"));
-    let without = rollout.run(None, tally);
+    results.log(&format!("{rollout:?}"));
+    let baseline_writes = rollout.run(None, results);
     // Each write, or as many as there is patience for.
-    let stride = match tally.every_crash {
+    let stride = match results.every_crash {
         true => 1,
-        false => without.div_ceil(CRASH_POINTS).max(1),
+        false => baseline_writes.div_ceil(CRASH_POINTS).max(1),
     };
-    for writes in (1..=without).step_by(stride as usize) {
-        rollout.run(Some(writes), tally);
+    for writes in (1..=baseline_writes).step_by(stride as usize) {
+        rollout.run(Some(writes), results);
     }
     for _ in 0..4 {
-        scheduling(random, tally);
+        scheduling(random, results);
     }
-    ingress::announced(random, tally);
-    let first = seed as usize % ROUND * TURN;
-    let turn = WORKLOADS.iter().cycle().skip(first).take(TURN);
-    for workload in turn {
+    ingress::check_ingress_status(random, results);
+    let first = seed as usize % SEED_CYCLE * WORKLOADS_PER_SEED;
+    let selected = WORKLOADS
+        .iter()
+        .cycle()
+        .skip(first)
+        .take(WORKLOADS_PER_SEED);
+    for workload in selected {
         let workload = workload(random);
-        drive(&workload, random, tally);
+        drive(&workload, random, results);
     }
 }
 
@@ -274,7 +278,7 @@ fn command(random: &mut ChaCha8Rng) -> Command {
 }
 
 /// A store beside its model, one command at a time; and the same commands in batches.
-fn store(random: &mut ChaCha8Rng, tally: &mut Tally) {
+fn store(random: &mut ChaCha8Rng, results: &mut Results) {
     let (mut view, mut batched, mut naive) =
         (MemoryView::new(), MemoryView::new(), Naive::default());
     let mut left = COMMANDS;
@@ -294,18 +298,18 @@ fn store(random: &mut ChaCha8Rng, tally: &mut Tally) {
             mutations = transition.finish();
             Ok::<(), trireme_state::StateError>(())
         })();
-        tally.hold("commands apply", applied.map_err(|it| it.to_string()));
+        results.check("commands apply", applied.map_err(|it| it.to_string()));
         batched.write(mutations);
-        tally.commands += batch;
+        results.commands += batch;
     }
     let compared = naive
         .compare(&view, b"a", b"z")
         .map_err(|error| error.to_string());
-    tally.hold("the store is what its model is", compared);
+    results.check("the store is what its model is", compared);
     let same = view == batched;
     let same = same.then_some(()).ok_or("the stores differ".to_owned());
-    tally.hold("batches do not matter", same);
-    tally.note(&format!("store at {}", naive.revision()));
+    results.check("batches do not matter", same);
+    results.log(&format!("store at {}", naive.revision()));
 }
 
 /// Deployments that roll from version to version.
@@ -326,8 +330,8 @@ impl Rollout {
         let apps = (0..apps).map(|number| {
             let replicas = random.random_range(1..=6);
             let surge = random.random_range(0..=2);
-            let least = i64::from(surge == 0);
-            let unavailable = random.random_range(least..=2).min(replicas);
+            let min_unavailable = i64::from(surge == 0);
+            let unavailable = random.random_range(min_unavailable..=2).min(replicas);
             let bounds = Bounds {
                 replicas,
                 surge,
@@ -347,7 +351,7 @@ impl Rollout {
     }
 
     /// Runs to the end, crashing after so many writes of the rollout; answers the writes that it took.
-    fn run(&self, crash_after: Option<u64>, tally: &mut Tally) -> u64 {
+    fn run(&self, crash_after: Option<u64>, results: &mut Results) -> u64 {
         let mut world = World::new(self.seed);
         world.lost_per_mille = self.lost_per_mille;
         world.repeated_per_mille = self.repeated_per_mille;
@@ -363,16 +367,16 @@ impl Rollout {
         world.settle();
         world.crash_after = crash_after;
         let before = world.writes;
-        let mut broken = Ok(());
-        let check = |world: &World, broken: &mut Result<(), String>| {
+        let mut invariants = Ok(());
+        let check = |world: &World, invariants: &mut Result<(), String>| {
             let bounds = self.apps.iter();
             let kept = bounds
                 .map(|(app, bounds)| within_bounds(world, app, *bounds))
                 .chain([bound_once(world), not_overcommitted(world)])
                 .collect::<Result<(), _>>()
                 .map_err(|error| error.to_string());
-            if broken.is_ok() {
-                *broken = kept;
+            if invariants.is_ok() {
+                *invariants = kept;
             }
         };
         for version in 1..=self.versions {
@@ -384,15 +388,15 @@ impl Rollout {
             }
             for _ in 0..self.steps {
                 world.step();
-                check(&world, &mut broken);
+                check(&world, &mut invariants);
             }
         }
-        world.settle_with(|world| check(world, &mut broken));
+        world.settle_with(|world| check(world, &mut invariants));
         let writes = world.writes - before;
         let at = crash_after.map_or("no crash".to_owned(), |at| {
             format!("a crash after write {at}")
         });
-        tally.hold(&format!("a rollout with {at}"), broken);
+        results.check(&format!("a rollout with {at}"), invariants);
         let wanted: i64 = self.apps.iter().map(|(_, bounds)| bounds.replicas).sum();
         let last = format!("web:v{}", self.versions);
         let new = world
@@ -405,15 +409,15 @@ impl Rollout {
         } else {
             Err(format!("{new} of {wanted} pods are new and {ready} ready"))
         };
-        tally.hold(&format!("convergence with {at}"), converged);
+        results.check(&format!("convergence with {at}"), converged);
         world.assert_fixpoint();
-        tally.count(&at, &world);
+        results.record_run(&at, &world);
         writes
     }
 }
 
 /// Pods that come faster than nodes have room for.
-fn scheduling(random: &mut ChaCha8Rng, tally: &mut Tally) {
+fn scheduling(random: &mut ChaCha8Rng, results: &mut Results) {
     let mut world = World::new(random.random());
     world.lost_per_mille = random.random_range(0..=20);
     world.repeated_per_mille = random.random_range(0..=100);
@@ -422,10 +426,10 @@ fn scheduling(random: &mut ChaCha8Rng, tally: &mut Tally) {
         let cores: u32 = random.random_range(1..=3);
         world.add_node(&format!("n{number}"), &cores.to_string(), "4Gi");
     }
-    let mut broken = Ok(());
-    let check = |world: &World, broken: &mut Result<(), String>| {
-        if broken.is_ok() {
-            *broken = bound_once(world)
+    let mut invariants = Ok(());
+    let check = |world: &World, invariants: &mut Result<(), String>| {
+        if invariants.is_ok() {
+            *invariants = bound_once(world)
                 .and_then(|()| not_overcommitted(world))
                 .map_err(|error| error.to_string());
         }
@@ -439,20 +443,20 @@ fn scheduling(random: &mut ChaCha8Rng, tally: &mut Tally) {
                 "resources": {"requests": {"cpu": cpu, "memory": "64Mi"}}}]},
         });
         let created = world.create(kinds::POD, pod);
-        tally.hold(
+        results.check(
             "a pod of a new name",
-            created.map_err(|refusal| format!("{refusal:?}")),
+            created.map_err(|rejection| format!("{rejection:?}")),
         );
         for _ in 0..random.random_range(0..6) {
             world.step();
-            check(&world, &mut broken);
+            check(&world, &mut invariants);
         }
         if random.random_bool(0.05) {
             world.crash();
         }
     }
-    world.settle_with(|world| check(world, &mut broken));
-    tally.hold("scheduling", broken);
+    world.settle_with(|world| check(world, &mut invariants));
+    results.check("scheduling", invariants);
     world.assert_fixpoint();
-    tally.count("scheduling", &world);
+    results.record_run("scheduling", &world);
 }

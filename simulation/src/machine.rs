@@ -31,13 +31,13 @@ struct Inner {
     installed: BTreeMap<u64, Installed>,
     running: BTreeMap<u64, Arc<Replica>>,
     /// Processes that ended by themselves and wait to be started again.
-    ended: BTreeSet<u64>,
+    exited: BTreeSet<u64>,
     /// Which release a machine's program is of, where it is not this one.
     releases: BTreeMap<u64, Release>,
     /// Machines whose programs are to be exchanged.
-    to_exchange: Vec<(u64, Release)>,
+    release_changes: Vec<(u64, Release)>,
     /// Machines whose disks are to be wiped, and the ids of the servers that come then.
-    to_wipe: Vec<(u64, u64)>,
+    wipes: Vec<(u64, u64)>,
     /// Snapshots installed on disks that are gone.
     installed_before: u64,
 }
@@ -86,12 +86,12 @@ impl Machines {
 
     /// Asks for a machine's disk to be wiped: a server of another id comes up on an empty one.
     pub fn wipe(&self, machine: u64, id: u64) {
-        self.lock().to_wipe.push((machine, id));
+        self.lock().wipes.push((machine, id));
     }
 
     /// What has been asked for.
-    pub fn to_wipe(&self) -> Vec<(u64, u64)> {
-        std::mem::take(&mut self.lock().to_wipe)
+    pub fn take_wipes(&self) -> Vec<(u64, u64)> {
+        std::mem::take(&mut self.lock().wipes)
     }
 
     pub fn release(&self, machine: u64) -> Release {
@@ -105,19 +105,21 @@ impl Machines {
     }
 
     /// Asks for a machine's server to be stopped, and started as another release.
-    pub fn exchange(&self, machine: u64, release: Release) {
-        self.lock().to_exchange.push((machine, release));
+    pub fn change_release(&self, machine: u64, release: Release) {
+        self.lock().release_changes.push((machine, release));
     }
 
-    pub fn to_exchange(&self) -> Vec<(u64, Release)> {
-        std::mem::take(&mut self.lock().to_exchange)
+    pub fn take_release_changes(&self) -> Vec<(u64, Release)> {
+        std::mem::take(&mut self.lock().release_changes)
     }
 
     /// The greatest level that a running server knows to be agreed on.
-    pub fn agreed(&self) -> u32 {
+    pub fn cluster_version(&self) -> u32 {
         let running = self.running();
-        let levels = running.iter().map(|(_, replica)| replica.status().level);
-        levels.max().unwrap_or(0)
+        let versions = running
+            .iter()
+            .map(|(_, replica)| replica.status().cluster_version);
+        versions.max().unwrap_or(0)
     }
 
     /// Snapshots of other servers that were installed, on all disks since ever.
@@ -135,16 +137,16 @@ impl Machines {
     pub fn stopped(&self, machine: u64) {
         let mut inner = self.lock();
         inner.running.remove(&machine);
-        inner.ended.remove(&machine);
+        inner.exited.remove(&machine);
     }
 
     /// The process says that it ends by itself.
-    pub fn ends(&self, machine: u64) {
-        self.lock().ended.insert(machine);
+    pub fn mark_exited(&self, machine: u64) {
+        self.lock().exited.insert(machine);
     }
 
-    pub fn ended(&self) -> BTreeSet<u64> {
-        self.lock().ended.clone()
+    pub fn exited(&self) -> BTreeSet<u64> {
+        self.lock().exited.clone()
     }
 
     pub fn running(&self) -> Vec<(u64, Arc<Replica>)> {
@@ -156,21 +158,21 @@ impl Machines {
     }
 
     /// The leader of the greatest term and its machine, as the servers see themselves.
-    fn foremost(&self) -> Option<(u64, Arc<Replica>)> {
+    fn newest_leader(&self) -> Option<(u64, Arc<Replica>)> {
         let leading = self.running().into_iter().filter_map(|(machine, replica)| {
             let leadership = *replica.leadership().borrow();
-            let leads = leadership.is_leader;
-            leads.then_some((leadership.term, (machine, replica)))
+            let is_leader = leadership.is_leader;
+            is_leader.then_some((leadership.term, (machine, replica)))
         });
-        let foremost = leading.max_by_key(|(term, _)| *term);
-        foremost.map(|(_, leader)| leader)
+        let newest = leading.max_by_key(|(term, _)| *term);
+        newest.map(|(_, leader)| leader)
     }
 
     pub fn leader(&self) -> Option<u64> {
-        self.foremost().map(|(machine, _)| machine)
+        self.newest_leader().map(|(machine, _)| machine)
     }
 
-    pub fn leading(&self) -> Option<Arc<Replica>> {
-        self.foremost().map(|(_, replica)| replica)
+    pub fn leader_replica(&self) -> Option<Arc<Replica>> {
+        self.newest_leader().map(|(_, replica)| replica)
     }
 }

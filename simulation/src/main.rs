@@ -111,7 +111,7 @@ enum Action {
         #[command(flatten)]
         seeds: Seeds,
         /// Puts a known bug back; `all`, with --within, one after the other.
-        #[arg(long, value_parser = planted_decision)]
+        #[arg(long, value_parser = planted_in_controllers)]
         planted: Option<String>,
         /// A crash after every write of every workload, not after some that the seed chooses.
         #[arg(long)]
@@ -168,7 +168,7 @@ fn planted_in_proxies(text: &str) -> Result<String, String> {
     planted_name(text, proxies::planted_names())
 }
 
-fn planted_decision(text: &str) -> Result<String, String> {
+fn planted_in_controllers(text: &str) -> Result<String, String> {
     planted_name(text, logic::planted_names())
 }
 
@@ -210,13 +210,13 @@ impl Seeds {
         let Some(within) = self.within else {
             return self.run(kind(planted));
         };
-        let is_meant = |name: &&str| {
+        let is_selected = |name: &&str| {
             let planted = planted.as_deref();
             planted == Some(ALL) || planted == Some(*name)
         };
-        for name in names.filter(is_meant) {
+        for name in names.filter(is_selected) {
             let kind = kind(Some(name.to_owned()));
-            runner::planted(name, kind, self.range().start, within)?;
+            runner::find_planted(name, kind, self.range().start, within)?;
         }
         Ok(())
     }
@@ -226,7 +226,10 @@ fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
         Action::Child { seed, kind } => {
             let kind = match kind {
-                ChildKind::Servers { planted, reduction } => Kind::Servers { planted, reduction },
+                ChildKind::Servers { planted, reduction } => Kind::Servers {
+                    find_planted: planted,
+                    reduction,
+                },
                 ChildKind::Logic { bug, every_crash } => Kind::Logic { bug, every_crash },
                 ChildKind::Proxies { bug } => Kind::Proxies { bug },
             };
@@ -241,10 +244,13 @@ fn main() -> anyhow::Result<()> {
             if shrink {
                 return shrink::shrink(seeds.range().start, planted, reduction);
             }
-            let kind = Kind::Servers { planted, reduction };
+            let kind = Kind::Servers {
+                find_planted: planted,
+                reduction,
+            };
             match (seeds.within, planted) {
                 (Some(within), Some(planted)) => {
-                    runner::planted(&planted.name(), kind, seeds.range().start, within)
+                    runner::find_planted(&planted.name(), kind, seeds.range().start, within)
                 }
                 _ => seeds.run(kind),
             }

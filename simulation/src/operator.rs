@@ -23,12 +23,12 @@ use crate::sim::Exit;
 /// Asked of any server.
 pub const PREFIX: &str = "/operator/";
 /// A change that takes longer is looked for in the membership.
-const PATIENCE: Duration = Duration::from_millis(3_000);
-const PAUSE: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(3_000);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Ids of servers on wiped disks begin behind it.
 const FIRST_NEW_ID: u64 = 100;
 /// A key that only the operator writes: once that is committed, so is what was in the log before it.
-const MARK: &str = "operator";
+const BARRIER_KEY: &str = "operator";
 
 pub struct Operator {
     pub seed: u64,
@@ -49,7 +49,7 @@ struct Members {
 }
 
 /// An operator at work.
-struct Work {
+struct OperatorState {
     operator: Operator,
     random: ChaCha8Rng,
     connection: Connection,
@@ -62,7 +62,7 @@ struct Work {
 }
 
 pub async fn run(operator: Operator) -> Exit {
-    let mut work = Work {
+    let mut work = OperatorState {
         random: ChaCha8Rng::seed_from_u64(operator.seed),
         connection: Connection::default(),
         machine: 1,
@@ -76,33 +76,36 @@ pub async fn run(operator: Operator) -> Exit {
         if work.step(stopped).await && stopped {
             break;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     work.operator.settled.store(true, Ordering::Relaxed);
     work.note("ends");
     Ok(())
 }
 
-impl Work {
+impl OperatorState {
     fn note(&self, what: &str) {
         self.operator.record.note("operator", what);
     }
 
     /// Somebody else is asked from now on.
-    fn turn(&mut self) {
+    fn next_server(&mut self) {
         self.machine = 1 + self.machine % self.operator.machines.count();
     }
 
-    async fn ask(&mut self, method: &str, path: &str) -> Option<(u16, String)> {
-        let asked = request(method, path, None);
-        let answer = self.connection.ask(self.machine, asked, PATIENCE).await;
-        let Ok((code, body)) = answer else {
-            self.turn();
+    async fn send(&mut self, method: &str, path: &str) -> Option<(u16, String)> {
+        let outgoing = request(method, path, None);
+        let response = self
+            .connection
+            .send(self.machine, outgoing, REQUEST_TIMEOUT)
+            .await;
+        let Ok((code, body)) = response else {
+            self.next_server();
             return None;
         };
         let text = String::from_utf8_lossy(&body).into_owned();
         if code != 200 {
-            self.turn();
+            self.next_server();
         }
         Some((code, text))
     }
@@ -110,18 +113,18 @@ impl Work {
     /// True when the server says that it is done.
     async fn change(&mut self, change: &str) -> bool {
         self.note(change);
-        let answer = self.ask("POST", &format!("{PREFIX}{change}")).await;
-        self.note(&format!("{change}: {answer:?}"));
-        matches!(answer, Some((200, _)))
+        let response = self.send("POST", &format!("{PREFIX}{change}")).await;
+        self.note(&format!("{change}: {response:?}"));
+        matches!(response, Some((200, _)))
     }
 
     async fn members(&mut self) -> Option<Members> {
-        let (200, text) = self.ask("GET", &format!("{PREFIX}members")).await? else {
+        let (200, text) = self.send("GET", &format!("{PREFIX}members")).await? else {
             return None;
         };
-        let said: Value = serde_json::from_str(&text).ok()?;
+        let body: Value = serde_json::from_str(&text).ok()?;
         let ids = |field: &str| -> Option<BTreeSet<u64>> {
-            let ids = said[field].as_array()?.iter().filter_map(Value::as_u64);
+            let ids = body[field].as_array()?.iter().filter_map(Value::as_u64);
             Some(ids.collect())
         };
         Some(Members {
@@ -131,14 +134,14 @@ impl Work {
     }
 
     /// Whether a write was committed after what has just been seen.
-    async fn mark(&mut self) -> bool {
-        let path = format!("{RAW_PREFIX}{MARK}");
-        let Some((200, found)) = self.ask("GET", &path).await else {
+    async fn write_barrier(&mut self) -> bool {
+        let path = format!("{RAW_PREFIX}{BARRIER_KEY}");
+        let Some((200, found)) = self.send("GET", &path).await else {
             return false;
         };
         let revision = found.split_once(' ').map_or("0", |(_, revision)| revision);
         let swap = format!("{path}/{revision}/1");
-        matches!(self.ask("POST", &swap).await, Some((200, _)))
+        matches!(self.send("POST", &swap).await, Some((200, _)))
     }
 
     /// One step towards what is wanted; true when everything is as wanted.
@@ -152,19 +155,19 @@ impl Work {
                 return false;
             };
             if self.machine == machine {
-                self.turn();
+                self.next_server();
             }
             let listed = members.voters.contains(&id) || members.learners.contains(&id);
-            let gone = if listed {
+            let removed = if listed {
                 self.change(&format!("remove/{id}")).await
             } else {
                 // It may be that the removal is in the log and can still be lost.
-                self.mark().await
+                self.write_barrier().await
                     && self.members().await.is_some_and(|members| {
                         !members.voters.contains(&id) && !members.learners.contains(&id)
                     })
             };
-            if gone {
+            if removed {
                 self.leaving = None;
                 self.operator.machines.wipe(machine, self.next_id);
                 self.next_id += 1;
@@ -173,9 +176,9 @@ impl Work {
         }
         // What an attempt left behind whose outcome was not known.
         let known = |id: &u64| installed.values().any(|installed| installed == id);
-        let strangers = members.voters.union(&members.learners);
-        if let Some(stranger) = strangers.copied().find(|id| !known(id)) {
-            self.change(&format!("remove/{stranger}")).await;
+        let all_members = members.voters.union(&members.learners);
+        if let Some(orphan) = all_members.copied().find(|id| !known(id)) {
+            self.change(&format!("remove/{orphan}")).await;
             return false;
         }
         for (machine, id) in &installed {
@@ -213,7 +216,7 @@ impl Work {
 }
 
 /// A server's side: the answer's code and text.
-pub async fn answer(replica: &Replica, method: &Method, rest: &str) -> (StatusCode, String) {
+pub async fn handle(replica: &Replica, method: &Method, rest: &str) -> (StatusCode, String) {
     let parts: Vec<&str> = rest.split('/').collect();
     let number = |text: &str| text.parse::<u64>().unwrap_or_default();
     let changed = match (method, parts.as_slice()) {
@@ -222,8 +225,8 @@ pub async fn answer(replica: &Replica, method: &Method, rest: &str) -> (StatusCo
                 return (StatusCode::SERVICE_UNAVAILABLE, error.to_string());
             }
             let status = replica.status();
-            let said = json!({"voters": status.voters, "learners": status.learners});
-            return (StatusCode::OK, said.to_string());
+            let body = json!({"voters": status.voters, "learners": status.learners});
+            return (StatusCode::OK, body.to_string());
         }
         (&Method::POST, ["remove", id]) => replica.remove(number(id)).await,
         (&Method::POST, ["add", id, machine]) => {
@@ -237,7 +240,7 @@ pub async fn answer(replica: &Replica, method: &Method, rest: &str) -> (StatusCo
     };
     match changed {
         Ok(()) => (StatusCode::OK, "done".to_owned()),
-        Err(error @ MembershipError::Refused(_)) => (StatusCode::CONFLICT, error.to_string()),
+        Err(error @ MembershipError::Rejected(_)) => (StatusCode::CONFLICT, error.to_string()),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }
 }

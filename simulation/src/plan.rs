@@ -10,7 +10,7 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use trireme_raft::Timing;
 
-use crate::disk::Character;
+use crate::disk::DiskProfile;
 use crate::fault::Weights;
 
 /// Known bugs of servers, put back on the very build that ships.
@@ -123,7 +123,7 @@ pub struct Plan {
     /// Servers begin as the first release, and this is the mean pause between two exchanges of their programs; 0: they are
     /// of this release throughout.
     pub upgrade_ms: u64,
-    pub disk: Character,
+    pub disk: DiskProfile,
     pub weights: Weights,
     pub timing: Timing,
 }
@@ -155,7 +155,7 @@ impl Plan {
             } else {
                 0
             },
-            disk: Character {
+            disk: DiskProfile {
                 sync_min_us,
                 sync_max_us: sync_min_us + random.random_range(200..=10_000),
             },
@@ -164,9 +164,9 @@ impl Plan {
                 // Few entries kept: who is briefly away often needs a snapshot.
                 snapshot_entries: random.random_range(40..=800),
                 keep_entries: random.random_range(5..=60),
-                raise_ms: random.random_range(100..=5_000),
+                finalize_ms: random.random_range(100..=5_000),
                 restore_leader: planted == Some(Planted::LeaderRestore),
-                raise_unasked: planted == Some(Planted::LevelUnasked),
+                finalize_unchecked: planted == Some(Planted::LevelUnasked),
                 ..Timing::simulated()
             },
         };

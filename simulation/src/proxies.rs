@@ -14,8 +14,8 @@
 //! Deliberately not here: changes of the membership and full disks (the servers' own worlds have them), controllers,
 //! whose part the writer plays, and interception but for its outcome, the original destination.
 
-mod anew;
 mod client;
+mod expected_config;
 mod fault;
 mod identities;
 mod net;
@@ -40,8 +40,8 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
-use trireme_check::configuration::{self, Loss};
-use trireme_check::traffic::{self, Ending};
+use trireme_check::configuration::{self, ControlPlaneOutage};
+use trireme_check::traffic::{self, RequestOutcome};
 use trireme_mesh::Mesh;
 use trireme_proxy_core::planted;
 use trireme_xds::pb::envoy::config::core::v3::Node;
@@ -54,34 +54,34 @@ use crate::server::{API_PORT, Server};
 use crate::sim;
 use crate::sim::{Exit, Sim};
 use crate::verdict;
-use anew::Anew;
 use client::{Client, Phase};
+use expected_config::ExpectedConfig;
 use fault::Faults;
 use objects::Objects;
-use observer::{Held, Observer, Protocol};
+use observer::{Observer, Protocol, Resources};
 use plan::{Plan, ROUTE_TIMEOUT_MS, SERVERS};
 use proxy::{Proxy, Running};
 use record::{Record, now_ms};
 use sampler::{Names, Sampler};
 use server::Accounts;
-use upstream::{Mood, Upstream};
-use writer::{Orders, Writer};
+use upstream::{Behavior, Upstream};
+use writer::{WriteQueue, Writer};
 
 /// Within this after a start or healing, a leader is elected and everything that waits is written, a storm's
 /// hundred objects among them.
-const WRITE_MS: u64 = 15_000;
+const WRITE_TIMEOUT_MS: u64 = 15_000;
 /// Before anything goes wrong.
-const CALM_MS: u64 = 1_000;
+const WARMUP_MS: u64 = 1_000;
 /// How long after everything has healed and is written a proxy may take to run the newest configuration: a proxy
 /// that waits on a dead connection notices after two keepalive times of 5 s, one that found no server tries again
 /// after 4 s (twice its longest pause of 2 s), and a second is for everything else.
-const CONVERGE_MS: u64 = 10_000 + 4_000 + 1_000;
+const CONVERGENCE_TIMEOUT_MS: u64 = 10_000 + 4_000 + 1_000;
 /// How long the whole control plane is gone while nothing else is wrong.
-const LOSS_MS: u64 = 2_000;
+const OUTAGE_MS: u64 = 2_000;
 /// After the clients have stopped: what is under way ends.
-const REST_MS: u64 = 2 * ROUTE_TIMEOUT_MS;
+const DRAIN_MS: u64 = 2 * ROUTE_TIMEOUT_MS;
 /// Steps between two looks at whether everybody has the newest configuration.
-const LOOK_STEPS: u64 = 20;
+const POLL_STEPS: u64 = 20;
 /// One seed in so many makes a world of identities, from the first named here on.
 const IDENTITIES_EVERY: u64 = 6;
 const IDENTITIES_FIRST: u64 = 2;
@@ -101,7 +101,7 @@ struct World<'a> {
     names: Names,
     record: Record,
     machines: Machines,
-    orders: Orders,
+    writes: WriteQueue,
     nodes: Vec<Node>,
     observers: Vec<Observer>,
     phase: watch::Sender<Phase>,
@@ -113,7 +113,8 @@ impl World<'_> {
             self.record.violation(format_args!("a host ended: {error}"));
             return false;
         }
-        self.sampler.look(&self.running, &self.names, &self.record);
+        self.sampler
+            .sample_all(&self.running, &self.names, &self.record);
         if faulty {
             self.faults.step(now_ms(), &mut self.sim);
         }
@@ -129,17 +130,17 @@ impl World<'_> {
     /// different after the limits is a violation.
     fn converge(&mut self, what: &str) -> anyhow::Result<()> {
         let begin_ms = now_ms();
-        let Some(mesh) = self.written(what)? else {
+        let Some(mesh) = self.wait_for_writes(what)? else {
             return Ok(());
         };
-        let anew: Vec<Anew> = self
+        let expected: Vec<ExpectedConfig> = self
             .nodes
             .iter()
-            .map(|node| Anew::make(&mesh, node))
+            .map(|node| ExpectedConfig::generate(&mesh, node))
             .collect::<anyhow::Result<_>>()?;
         let written_ms = now_ms();
         loop {
-            let Some(difference) = self.difference(&anew) else {
+            let Some(difference) = self.difference(&expected) else {
                 let (wrote_ms, took_ms) = (written_ms - begin_ms, now_ms() - written_ms);
                 self.record.note(
                     "world",
@@ -149,9 +150,9 @@ impl World<'_> {
                 );
                 return Ok(());
             };
-            if now_ms() >= written_ms + CONVERGE_MS {
+            if now_ms() >= written_ms + CONVERGENCE_TIMEOUT_MS {
                 self.record.violation(format_args!(
-                    "{what}: not everybody has the newest configuration within {CONVERGE_MS} ms: {difference}"
+                    "{what}: not everybody has the newest configuration within {CONVERGENCE_TIMEOUT_MS} ms: {difference}"
                 ));
                 return Ok(());
             }
@@ -162,53 +163,55 @@ impl World<'_> {
     }
 
     fn steps(&mut self) -> bool {
-        (0..LOOK_STEPS).all(|_| self.step(false))
+        (0..POLL_STEPS).all(|_| self.step(false))
     }
 
     /// Runs until everything that is ordered is acknowledged and with the leader; the mesh that it makes.
-    fn written(&mut self, what: &str) -> anyhow::Result<Option<Mesh>> {
-        let end_ms = now_ms() + WRITE_MS;
+    fn wait_for_writes(&mut self, what: &str) -> anyhow::Result<Option<Mesh>> {
+        let end_ms = now_ms() + WRITE_TIMEOUT_MS;
         loop {
             if !self.steps() {
                 return Ok(None);
             }
-            let missing = match (self.orders.waiting(), self.machines.leading()) {
-                (0, Some(leader)) if !anew::is_set_up(&leader)? => {
+            let missing = match (self.writes.waiting(), self.machines.leader_replica()) {
+                (0, Some(leader)) if !expected_config::is_bootstrapped(&leader)? => {
                     "the cluster is not set up".to_owned()
                 }
-                (0, Some(leader)) => match anew::lost(&leader, &self.orders.written())? {
-                    None => return Ok(Some(anew::mesh(&leader)?)),
-                    Some(lost) => lost.to_string(),
-                },
+                (0, Some(leader)) => {
+                    match expected_config::find_lost_write(&leader, &self.writes.written())? {
+                        None => return Ok(Some(expected_config::mesh(&leader)?)),
+                        Some(lost) => lost.to_string(),
+                    }
+                }
                 (0, None) => "nobody leads".to_owned(),
                 (waiting, _) => format!("{waiting} objects are not"),
             };
             if now_ms() >= end_ms {
                 self.record.violation(format_args!(
-                    "{what}: not everything is written within {WRITE_MS} ms: {missing}"
+                    "{what}: not everything is written within {WRITE_TIMEOUT_MS} ms: {missing}"
                 ));
                 return Ok(None);
             }
         }
     }
 
-    fn difference(&self, anew: &[Anew]) -> Option<String> {
+    fn difference(&self, expected: &[ExpectedConfig]) -> Option<String> {
         let running = self.running.lock();
-        for (number, anew) in anew.iter().enumerate() {
+        for (number, expected) in expected.iter().enumerate() {
             let name = proxy::name_of(number as u64 + 1);
-            let Some(life) = running.get(&(number as u64 + 1)) else {
+            let Some(instance) = running.get(&(number as u64 + 1)) else {
                 return Some(format!("{name} does not run"));
             };
-            if let Some(difference) = anew.difference(&life.shared.snapshot()) {
+            if let Some(difference) = expected.difference(&instance.shared.snapshot()) {
                 return Some(format!("{name} has other {difference}"));
             }
         }
         // Both introduce themselves as the first proxy.
-        let law = |observer: &Observer| {
-            let held = observer.held.lock();
-            configuration::law(&observer.name(), held.held(), &anew[0].holding)
+        let check = |observer: &Observer| {
+            let held = observer.resources.lock();
+            configuration::check_convergence(&observer.name(), held.held(), &expected[0].versions)
         };
-        let found = self.observers.iter().find_map(law);
+        let found = self.observers.iter().find_map(check);
         found.map(|violation| violation.to_string())
     }
 }
@@ -228,7 +231,7 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     let record = Record::default();
     record.note("world", format_args!("seed {seed}: {plan:?}"));
     let of_identities = match bug {
-        Some(_) => identities::BUGS.into_iter().any(planted::on),
+        Some(_) => identities::BUGS.into_iter().any(planted::is_enabled),
         None => seed % IDENTITIES_EVERY == IDENTITIES_FIRST,
     };
     if of_identities {
@@ -240,12 +243,12 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     let mut world = build(&plan, &mut random, &record)?;
 
     world.converge("start")?;
-    world.phase.send_replace(Phase::Ask);
-    world.run(CALM_MS, false);
-    let before = answered(&record);
+    world.phase.send_replace(Phase::Send);
+    world.run(WARMUP_MS, false);
+    let before = successful_requests(&record);
     if before == 0 {
         record.violation(format_args!(
-            "no request was answered well within {CALM_MS} ms"
+            "no request was answered well within {WARMUP_MS} ms"
         ));
     }
     world.run(plan.fault_ms, true);
@@ -254,29 +257,29 @@ pub fn run(seed: u64, bug: Option<&str>) -> anyhow::Result<Outcome> {
     let healed_ms = now_ms();
     world.converge("after the faults")?;
     // What was under way when everything healed may still fail, and eject.
-    let healthy_ms = healed_ms + ROUTE_TIMEOUT_MS + plan.return_ms();
+    let healthy_ms = healed_ms + ROUTE_TIMEOUT_MS + plan.max_ejection_ms();
     world.run(healthy_ms.saturating_sub(now_ms()), false);
-    if answered(&record) == before {
+    if successful_requests(&record) == before {
         record.violation("no request was answered well after healing");
     }
 
     let World { sim, faults, .. } = &mut world;
-    faults.lose_servers(sim);
-    let loss = Loss {
+    faults.stop_control_plane(sim);
+    let loss = ControlPlaneOutage {
         from_ms: now_ms(),
-        to_ms: now_ms() + LOSS_MS,
+        to_ms: now_ms() + OUTAGE_MS,
     };
-    world.run(LOSS_MS, false);
+    world.run(OUTAGE_MS, false);
     let World { sim, faults, .. } = &mut world;
-    faults.restore_servers(sim);
+    faults.restart_control_plane(sim);
     world.converge("after the loss of all servers")?;
-    world.phase.send_replace(Phase::Rest);
-    world.run(REST_MS, false);
+    world.phase.send_replace(Phase::Stop);
+    world.run(DRAIN_MS, false);
     Ok(verdict(world, &plan, loss))
 }
 
 fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::Result<World<'a>> {
-    let mut sim = Sim::new(sim::Character {
+    let mut sim = Sim::new(sim::NetworkConfig {
         seed: random.random(),
         latency: Duration::from_millis(plan.latency_ms),
     });
@@ -285,7 +288,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
     for number in 0..plan.upstreams {
         let upstream = Upstream {
             number,
-            mood: Arc::new(Mutex::new(Mood::Well)),
+            behavior: Arc::new(Mutex::new(Behavior::Healthy)),
             record: record.clone(),
         };
         let of_host = upstream.clone();
@@ -298,13 +301,13 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
     let proxies: Vec<_> = (1..=plan.proxies())
         .map(|proxy| sim.lookup(proxy::name_of(proxy)))
         .collect();
-    let orders = Orders::default();
-    let objects = Objects::new(plan.clone(), orders.clone(), &addresses, &proxies);
+    let writes = WriteQueue::default();
+    let objects = Objects::new(plan.clone(), writes.clone(), &addresses, &proxies);
     let machines = control_plane(
         &mut sim,
         plan,
         random,
-        &orders,
+        &writes,
         &Accounts::default(),
         record,
     )?;
@@ -329,7 +332,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
             workers: plan.workers,
             node: node.clone(),
             servers,
-            lives: Arc::default(),
+            starts: Arc::default(),
             running: running.clone(),
             record: record.clone(),
         };
@@ -350,11 +353,11 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
         .map(|protocol| Observer {
             protocol,
             node: nodes[0].clone(),
-            held: Held::default(),
+            resources: Resources::default(),
             record: record.clone(),
         })
         .into();
-    sim.client(CLIENTS, visit(clients, observers.clone()));
+    sim.client(CLIENTS, run_clients(clients, observers.clone()));
     let faults = Faults::new(
         ChaCha8Rng::seed_from_u64(random.random()),
         upstreams,
@@ -372,7 +375,7 @@ fn build<'a>(plan: &Plan, random: &mut ChaCha8Rng, record: &Record) -> anyhow::R
         names,
         record: record.clone(),
         machines,
-        orders,
+        writes,
         nodes,
         observers,
         phase,
@@ -384,7 +387,7 @@ fn control_plane(
     sim: &mut Sim<'_>,
     plan: &Plan,
     random: &mut ChaCha8Rng,
-    orders: &Orders,
+    writes: &WriteQueue,
     accounts: &Accounts,
     record: &Record,
 ) -> anyhow::Result<Machines> {
@@ -409,19 +412,19 @@ fn control_plane(
     }
     let writer = Writer {
         seed: random.random(),
-        orders: orders.clone(),
+        writes: writes.clone(),
         record: record.clone(),
     };
     sim.client(writer::HOST, writer::run(writer));
     Ok(machines)
 }
 
-fn verdict(world: World<'_>, plan: &Plan, loss: Loss) -> Outcome {
+fn verdict(world: World<'_>, plan: &Plan, loss: ControlPlaneOutage) -> Outcome {
     let record = &world.record;
-    for violation in traffic::check_rest(world.sampler.last(), now_ms()) {
+    for violation in traffic::check_idle(world.sampler.last(), now_ms()) {
         record.violation(violation);
     }
-    for left in world.sampler.left_over() {
+    for left in world.sampler.leaked_counts() {
         record.violation(left);
     }
     let traffic = std::mem::take(&mut record.lock().traffic);
@@ -429,19 +432,20 @@ fn verdict(world: World<'_>, plan: &Plan, loss: Loss) -> Outcome {
     for violation in traffic::check(&traffic, &plan.bounds()) {
         record.violation(violation);
     }
-    if let Some(violation) = configuration::served(&versions, &traffic.requests, &traffic.arrivals)
+    if let Some(violation) =
+        configuration::check_route_versions(&versions, &traffic.requests, &traffic.arrivals)
     {
         record.violation(violation);
     }
-    for violation in configuration::survived(loss, plan.proxies(), &traffic.requests) {
+    for violation in configuration::check_outage(loss, plan.proxies(), &traffic.requests) {
         record.violation(violation);
     }
-    let lives = world.running.lock();
-    let refused = lives
+    let instances = world.running.lock();
+    let rejected = instances
         .values()
-        .map(|life| life.shared.control_plane().rejected)
+        .map(|instance| instance.shared.control_plane().rejected)
         .sum();
-    drop(lives);
+    drop(instances);
     verdict::check_consensus(&record.servers());
     let recorded = std::mem::take(&mut *record.lock());
     let servers = std::mem::take(&mut *recorded.servers.lock());
@@ -453,9 +457,9 @@ fn verdict(world: World<'_>, plan: &Plan, loss: Loss) -> Outcome {
             ("faults", recorded.faults),
             ("terms", servers.leaders.len() as u64),
             ("versions", versions.len() as u64),
-            ("refused", refused),
+            ("refused", rejected),
             ("requests", traffic.requests.len() as u64),
-            ("given up", recorded.left),
+            ("given up", recorded.cancelled),
             ("arrivals", traffic.arrivals.len() as u64),
         ],
         violations: servers.violations,
@@ -463,15 +467,20 @@ fn verdict(world: World<'_>, plan: &Plan, loss: Loss) -> Outcome {
 }
 
 /// Requests answered with success.
-fn answered(record: &Record) -> usize {
+fn successful_requests(record: &Record) -> usize {
     let recorded = record.lock();
     let requests = recorded.traffic.requests.iter();
     requests
-        .filter(|request| matches!(request.ending, Ending::Answered { status: 200, .. }))
+        .filter(|request| {
+            matches!(
+                request.ending,
+                RequestOutcome::Responded { status: 200, .. }
+            )
+        })
         .count()
 }
 
-async fn visit(clients: Vec<Client>, observers: Vec<Observer>) -> Exit {
+async fn run_clients(clients: Vec<Client>, observers: Vec<Observer>) -> Exit {
     let mut tasks = tokio::task::JoinSet::new();
     for client in clients {
         tasks.spawn_local(client::run(client));

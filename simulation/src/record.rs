@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use trireme_check::consensus::{Agreed, Applied, Leadership};
+use trireme_check::consensus::{Applied, Leadership, VersionObservation};
 use trireme_check::history::{Action, History, Outcome};
 use trireme_check::listing::Listing;
 use trireme_check::watch::{Watcher, Write};
@@ -25,7 +25,7 @@ pub struct Recorded {
     pub acknowledged: Vec<Write>,
     pub leaders: Vec<Leadership>,
     pub applied: Vec<Applied>,
-    pub agreed: Vec<Agreed>,
+    pub cluster_versions: Vec<VersionObservation>,
     pub watchers: Vec<Watcher>,
     pub listings: Vec<Listing>,
     /// What was written to the clients' keys, as the first server applied it.
@@ -45,9 +45,9 @@ pub struct Recorded {
     /// Transfers of leadership that were asked for.
     pub transfers: u64,
     /// Programs exchanged for those of another release.
-    pub exchanged: u64,
+    pub release_changes: u64,
     /// Commands that only the next release knows: applied.
-    pub later: u64,
+    pub future_commands: u64,
     /// Watches and lists that met what was compacted.
     pub expired: u64,
     /// What went wrong beside the properties of the histories.
@@ -77,7 +77,7 @@ impl Record {
         recorded.violations.push(what.to_string());
     }
 
-    pub fn leads(&self, server: u64, term: u64) {
+    pub fn became_leader(&self, server: u64, term: u64) {
         let mut recorded = self.lock();
         recorded.note(&format!("id-{server}"), format!("leads term {term}"));
         recorded.leaders.push(Leadership {
@@ -95,7 +95,7 @@ impl Record {
             index,
             digest,
         });
-        recorded.agreed.push(Agreed {
+        recorded.cluster_versions.push(VersionObservation {
             server,
             index,
             level,

@@ -26,7 +26,7 @@ const EVERY_CRASH_CPU_S: u64 = 20 * MAX_CPU_S;
 pub enum Kind {
     /// Servers and their clients.
     Servers {
-        planted: Option<Planted>,
+        find_planted: Option<Planted>,
         reduction: Reduction,
     },
     /// State and decisions alone.
@@ -50,7 +50,10 @@ pub struct Outcome {
 impl Kind {
     fn run(&self, seed: u64) -> anyhow::Result<Outcome> {
         match self {
-            Kind::Servers { planted, reduction } => world::run(seed, *planted, reduction),
+            Kind::Servers {
+                find_planted: planted,
+                reduction,
+            } => world::run(seed, *planted, reduction),
             Kind::Logic { bug, every_crash } => logic::run(seed, bug.as_deref(), *every_crash),
             Kind::Proxies { bug } => proxies::run(seed, bug.as_deref()),
         }
@@ -59,7 +62,10 @@ impl Kind {
     fn arguments(&self) -> Vec<String> {
         let fixed = |arguments: &[&str]| arguments.iter().map(|it| (*it).to_owned()).collect();
         match self {
-            Kind::Servers { planted, reduction } => {
+            Kind::Servers {
+                find_planted: planted,
+                reduction,
+            } => {
                 let mut arguments: Vec<String> = fixed(&["servers"]);
                 arguments.extend(planted.map(|planted| format!("--planted={}", planted.name())));
                 arguments.extend(reduction.arguments());
@@ -161,7 +167,7 @@ fn start(seed: u64, options: &Options) -> anyhow::Result<Child> {
     };
     // SAFETY: two system calls between fork and exec.
     unsafe {
-        command.pre_exec(move || determinism::fix_addresses().and_then(|()| limit_cpu(cpu_s)))
+        command.pre_exec(move || determinism::disable_aslr().and_then(|()| limit_cpu(cpu_s)))
     };
     command.spawn().context("starting a world's process")
 }
@@ -184,9 +190,9 @@ fn finish(child: Child) -> anyhow::Result<(String, Result<serde_json::Value, Str
     let output = child.wait_with_output()?;
     let mut text = String::from_utf8(output.stdout).context("a trace")?;
     if !output.status.success() {
-        let said = String::from_utf8_lossy(&output.stderr);
-        let why = format!("{}, {}", output.status, said.trim());
-        return Ok((text, Err(why)));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let error = format!("{}, {}", output.status, stderr.trim());
+        return Ok((text, Err(error)));
     }
     let at = text.rfind(SUMMARY).context("a world without a summary")?;
     let summary = serde_json::from_str(&text[at + SUMMARY.len()..])?;
@@ -227,7 +233,7 @@ pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
             report.counts = serde_json::from_value(summary["counts"].clone())?;
             report.violations = serde_json::from_value(summary["violations"].clone())?;
         }
-        Err(why) => report.violations.push(format!("the world died: {why}")),
+        Err(error) => report.violations.push(format!("the world died: {error}")),
     }
     if let Some(second) = second {
         let (other, _) = second
@@ -244,12 +250,12 @@ pub fn seed(seed: u64, options: &Options) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-fn told(counts: &[(String, u64)]) -> String {
-    let told: Vec<String> = counts
+fn format_counts(counts: &[(String, u64)]) -> String {
+    let parts: Vec<String> = counts
         .iter()
         .map(|(name, count)| format!("{count} {name}"))
         .collect();
-    told.join(", ")
+    parts.join(", ")
 }
 
 /// Runs the seeds, as many at once as there are processors, and prints a line for each in their order; an error names those
@@ -270,16 +276,16 @@ fn seeds_in<'scope>(
     let mut failed = Vec::new();
     let mut total = Report::default();
     let runs = if options.twice { 2.0 } else { 1.0 };
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let at_once = match options.trace {
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let parallelism = match options.trace {
         true => 1,
-        false => (processors / runs as usize).max(1),
+        false => (cpus / runs as usize).max(1),
     };
     let mut end = range.start;
     let mut running = VecDeque::new();
     loop {
-        let over = limit.is_some_and(|limit| started.elapsed() >= limit);
-        while running.len() < at_once && end < range.end && !over {
+        let expired = limit.is_some_and(|limit| started.elapsed() >= limit);
+        while running.len() < parallelism && end < range.end && !expired {
             let number = end;
             let run = move || {
                 let began = Instant::now();
@@ -299,7 +305,7 @@ fn seeds_in<'scope>(
             .speed(report.simulated_ms, &report.counts, wall_s, runs);
         println!(
             "seed {number}: {speed}, {}, trace {}{}",
-            told(&report.counts),
+            format_counts(&report.counts),
             report.trace_hash,
             if options.twice { " twice" } else { "" },
         );
@@ -326,7 +332,7 @@ fn seeds_in<'scope>(
         end - range.start,
         range.start,
         if options.twice { ", each twice" } else { "" },
-        told(&total.counts),
+        format_counts(&total.counts),
     );
     if !failed.is_empty() {
         let command = options.kind.command();
@@ -338,7 +344,7 @@ fn seeds_in<'scope>(
 }
 
 /// Requires that a bug that was put back is found within a number of seeds; says by which.
-pub fn planted(name: &str, kind: Kind, first: u64, within: u64) -> anyhow::Result<()> {
+pub fn find_planted(name: &str, kind: Kind, first: u64, within: u64) -> anyhow::Result<()> {
     let options = Options {
         twice: false,
         trace: false,

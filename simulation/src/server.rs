@@ -16,7 +16,7 @@ use trireme_raft::{
 };
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn};
 
-use crate::disk::{Disk, SimulatedEngine, Unopened};
+use crate::disk::{Disk, EngineOpenError, SimulatedEngine};
 use crate::machine::{Installed, Machines, name};
 use crate::operator;
 use crate::record::Record;
@@ -29,7 +29,7 @@ pub const API_PORT: u16 = 6443;
 /// Keys that are changed by raw transactions live under it, and are asked for under it over HTTP.
 pub const RAW_PREFIX: &str = "/simulation/";
 /// An idle connection whose client may be gone.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a machine needs to start its server, and start it again.
 #[derive(Clone)]
@@ -77,48 +77,50 @@ fn no_node_tls() -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
 
 /// The server's process, from its start until it is crashed.
 pub async fn run(server: Server) -> Exit {
-    live(&server, serve(&server)).await
+    supervise(&server, serve(&server)).await
 }
 
 /// The life of a process that `serves` a replica: only a disk that refused a write may end it.
-pub async fn live(
+pub async fn supervise(
     server: &Server,
     serves: impl Future<Output = anyhow::Result<Arc<Replica>>>,
 ) -> Exit {
     let (me, disk) = (name(server.machine), server.machines.disk(server.machine));
     let disk = disk.ok_or("a machine without a disk")?;
-    let refused = disk.refused();
-    let why = match serves.await {
+    let failed_writes = disk.failed_writes();
+    let reason = match serves.await {
         Ok(replica) => replica.failed().await,
         Err(error) => {
-            if let Some(Unopened::Newer(level)) = error.downcast_ref() {
-                return shut_out(server, *level).await;
+            if let Some(EngineOpenError::Newer(version)) = error.downcast_ref() {
+                return handle_late_rollback(server, *version).await;
             }
             error.to_string()
         }
     };
-    if disk.refused() == refused {
-        server.record.violation(format_args!("{me} failed: {why}"));
+    if disk.failed_writes() == failed_writes {
+        server
+            .record
+            .violation(format_args!("{me} failed: {reason}"));
         return Ok(());
     }
-    server.record.note(&me, format_args!("ends: {why}"));
-    server.machines.ends(server.machine);
+    server.record.note(&me, format_args!("ends: {reason}"));
+    server.machines.mark_exited(server.machine);
     // Whoever starts it again takes its tasks down first.
     std::future::pending().await
 }
 
 /// An operator has gone back to an earlier release a moment too late: the next start is with one that knows the store.
-async fn shut_out(server: &Server, level: u32) -> Exit {
+async fn handle_late_rollback(server: &Server, version: u32) -> Exit {
     let me = name(server.machine);
-    let known = RELEASES
+    let supported = RELEASES
         .into_iter()
-        .find(|release| release.level() >= level);
-    let known = known.ok_or("a store of a release that there is not")?;
+        .find(|release| release.max_cluster_version() >= version);
+    let supported = supported.ok_or("a store of a release that there is not")?;
     server
         .record
-        .note(&me, format_args!("is refused a store of level {level}"));
-    server.machines.set_release(server.machine, known);
-    server.machines.ends(server.machine);
+        .note(&me, format_args!("is refused a store of level {version}"));
+    server.machines.set_release(server.machine, supported);
+    server.machines.mark_exited(server.machine);
     std::future::pending().await
 }
 
@@ -142,7 +144,7 @@ pub async fn open(server: &Server) -> anyhow::Result<Arc<Replica>> {
         id,
         storage: Storage::Engine(Arc::new(SimulatedEngine::open(
             disk.clone(),
-            release.level(),
+            release.max_cluster_version(),
         )?)),
         dial: Arc::new(SimulatedDial),
         timing: Timing {
@@ -161,7 +163,7 @@ pub async fn open(server: &Server) -> anyhow::Result<Arc<Replica>> {
     tokio::task::spawn_local(watch_leadership(replica.clone(), *machine, record.clone()));
     tokio::task::spawn_local(sample(replica.clone(), disk, record.clone()));
     if release == Release::Next {
-        tokio::task::spawn_local(propose_later(replica.clone(), record.clone()));
+        tokio::task::spawn_local(propose_future_commands(replica.clone(), record.clone()));
     }
     if id == 1 && !replica.is_initialized().await? {
         let members = (1..=machines.count()).map(|machine| (machine, member(machine)));
@@ -183,7 +185,7 @@ pub fn api_config(server: &Server, replica: Arc<Replica>) -> anyhow::Result<ApiC
         mesh_gateways: false,
         extra_grpc: GrpcServices::default(),
         open_grpc_methods: Vec::new(),
-        guests: None,
+        client_verifier: None,
         limits: Limits::default(),
     })
 }
@@ -204,13 +206,13 @@ async fn serve(server: &Server) -> anyhow::Result<Arc<Replica>> {
 }
 
 /// Proposes what only the next release knows, as often as it is let.
-async fn propose_later(replica: Arc<Replica>, record: Record) {
-    const PAUSE: Duration = Duration::from_millis(250);
+async fn propose_future_commands(replica: Arc<Replica>, record: Record) {
+    const RETRY_INTERVAL: Duration = Duration::from_millis(250);
     loop {
-        if replica.propose(Command::Later).await.is_ok() {
-            record.lock().later += 1;
+        if replica.propose(Command::Future).await.is_ok() {
+            record.lock().future_commands += 1;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -226,7 +228,7 @@ async fn watch_leadership(replica: Arc<Replica>, machine: u64, record: Record) {
     loop {
         let now = *leadership.borrow_and_update();
         if now.is_leader {
-            record.leads(replica.id(), now.term);
+            record.became_leader(replica.id(), now.term);
         } else {
             record.note(
                 &name(machine),
@@ -247,10 +249,10 @@ async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
         let (status, state) = (replica.status(), disk.state_hash());
         let index = status.applied_index;
         if index != last {
-            record.applied(replica.id(), index, state, status.level);
+            record.applied(replica.id(), index, state, status.cluster_version);
             last = index;
         }
-        verdict::note_writes(&record, &disk);
+        verdict::record_writes(&record, &disk);
         let next = replica.revision() + 1;
         replica
             .wait_for_revision(next, Duration::from_millis(250))
@@ -260,7 +262,7 @@ async fn sample(replica: Arc<Replica>, disk: Arc<Disk>, record: Record) {
 
 /// Whoever leads makes what every cluster has, as the product's servers do.
 pub async fn bootstrap(api: Arc<Api>, replica: Arc<Replica>, record: Record) {
-    const PAUSE: Duration = Duration::from_millis(100);
+    const RETRY_INTERVAL: Duration = Duration::from_millis(100);
     let mut leadership = replica.leadership();
     if leadership
         .wait_for(|leadership| leadership.is_leader)
@@ -270,7 +272,7 @@ pub async fn bootstrap(api: Arc<Api>, replica: Arc<Replica>, record: Record) {
         return;
     }
     while api.ensure_bootstrap().await.is_err() {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     record.note(&format!("id-{}", replica.id()), "bootstrapped");
 }
@@ -280,17 +282,19 @@ async fn serve_clients(api: Arc<Api>, replica: Arc<Replica>, listener: TcpListen
         let (api, replica) = (api.clone(), replica.clone());
         let service = hyper::service::service_fn(move |request| {
             let (api, replica) = (api.clone(), replica.clone());
-            async move { Ok::<_, std::convert::Infallible>(answer(&api, &replica, request).await) }
+            async move {
+                Ok::<_, std::convert::Infallible>(handle_request(&api, &replica, request).await)
+            }
         });
         let connection = hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(IDLE)
+            .header_read_timeout(IDLE_TIMEOUT)
             .serve_connection(TokioIo::new(stream), service);
         tokio::task::spawn_local(async move { connection.await.ok() });
     }
 }
 
-async fn answer(
+async fn handle_request(
     api: &Arc<Api>,
     replica: &Replica,
     request: Request<hyper::body::Incoming>,
@@ -300,8 +304,8 @@ async fn answer(
         return text(StatusCode::BAD_REQUEST, "the request was cut".into());
     };
     if let Some(rest) = head.uri.path().strip_prefix(operator::PREFIX) {
-        let (code, said) = operator::answer(replica, &head.method, rest).await;
-        return text(code, said);
+        let (code, message) = operator::handle(replica, &head.method, rest).await;
+        return text(code, message);
     }
     if let Some(rest) = head.uri.path().strip_prefix(RAW_PREFIX) {
         let parts: Vec<&str> = rest.split('/').collect();

@@ -21,7 +21,7 @@ fn property(violation: &str) -> String {
     text.chars().filter(|it| !it.is_ascii_digit()).collect()
 }
 
-struct Shrinking {
+struct Shrinker {
     seed: u64,
     planted: Option<Planted>,
     /// One of these has to be violated.
@@ -30,11 +30,11 @@ struct Shrinking {
     /// Numbers of the faults in the smallest world that fails.
     faults: Vec<u64>,
     /// Their lines in its trace.
-    told: Vec<String>,
+    fault_lines: Vec<String>,
     runs: u64,
 }
 
-impl Shrinking {
+impl Shrinker {
     /// Takes a smaller world where it still fails.
     fn attempt(&mut self, what: &str, reduction: Reduction) -> anyhow::Result<bool> {
         if self.runs >= MAX_RUNS || reduction == self.best {
@@ -46,7 +46,7 @@ impl Shrinking {
             trace: false,
             minutes: None,
             kind: Kind::Servers {
-                planted: self.planted,
+                find_planted: self.planted,
                 reduction: reduction.clone(),
             },
         };
@@ -63,9 +63,9 @@ impl Shrinking {
                 .trace
                 .lines()
                 .filter(|line| line[7..].starts_with(" fault "));
-            self.told = lines.map(str::to_owned).collect();
+            self.fault_lines = lines.map(str::to_owned).collect();
             let numbers = self
-                .told
+                .fault_lines
                 .iter()
                 .filter_map(|line| line.split(" number ").nth(1));
             self.faults = numbers.filter_map(|number| number.parse().ok()).collect();
@@ -105,7 +105,7 @@ impl Shrinking {
 pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyhow::Result<()> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let plan = Plan::choose(&mut random, planted, &reduction);
-    let mut work = Shrinking {
+    let mut work = Shrinker {
         seed,
         planted,
         properties: BTreeSet::new(),
@@ -115,7 +115,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
             ..Reduction::default()
         },
         faults: Vec::new(),
-        told: Vec::new(),
+        fault_lines: Vec::new(),
         runs: 0,
     };
     if !work.attempt(&format!("seed {seed}"), reduction)? || work.properties.is_empty() {
@@ -148,7 +148,7 @@ pub fn shrink(seed: u64, planted: Option<Planted>, reduction: Reduction) -> anyh
     // Fewer clients may need fewer faults.
     work.fewer_faults()?;
     println!("after {} runs, these faults are left:", work.runs);
-    for line in &work.told {
+    for line in &work.fault_lines {
         println!("{line}");
     }
     let planted = planted.map(|planted| format!(" --planted {}", planted.name()));

@@ -15,13 +15,13 @@ use tokio::task::{JoinHandle, LocalSet};
 use crate::determinism;
 pub use idle::wait;
 use network::with;
-pub use network::{RESEND, lookup};
+pub use network::{RETRANSMIT_TIMEOUT, lookup};
 pub use tcp::{TcpListener, TcpStream};
 
 /// What a world is asked about between two steps is as old as that at most.
 const STEP_NS: u64 = 1_000_000;
 /// A machine with nothing to do is looked at so often: worlds also tell their machines things past the network.
-const LOOK_NS: u64 = 50_000_000;
+const IDLE_POLL_NS: u64 = 50_000_000;
 
 /// How the program on a machine ended.
 pub type Exit = Result<(), Box<dyn std::error::Error>>;
@@ -60,7 +60,7 @@ struct Host<'a> {
 
 /// A network's character.
 #[derive(Clone, Copy, Debug)]
-pub struct Character {
+pub struct NetworkConfig {
     pub seed: u64,
     pub latency: Duration,
 }
@@ -72,8 +72,8 @@ pub struct Sim<'a> {
 
 impl<'a> Sim<'a> {
     /// One at a time in a thread.
-    pub fn new(character: Character) -> Sim<'a> {
-        with(|network| network.begin(character));
+    pub fn new(config: NetworkConfig) -> Sim<'a> {
+        with(|network| network.reset(config));
         Sim {
             hosts: BTreeMap::new(),
             now_ns: 0,
@@ -83,7 +83,7 @@ impl<'a> Sim<'a> {
     fn install(&mut self, name: &str, host: Host<'a>) {
         let machine = with(|network| {
             let machine = network.machine(name);
-            network.rouse(machine);
+            network.schedule_now(machine);
             machine
         });
         self.hosts.insert(machine, host);
@@ -142,7 +142,7 @@ impl<'a> Sim<'a> {
             self.advance(at_ns);
             match machine {
                 Some(machine) => self.run(machine)?,
-                None => with(|network| network.happen()),
+                None => with(|network| network.deliver_next()),
             }
         }
         self.advance(end_ns);
@@ -156,45 +156,45 @@ impl<'a> Sim<'a> {
             let process = host.process.take()?;
             Some((host, process))
         }) else {
-            with(|network| network.rest(machine, u64::MAX));
+            with(|network| network.schedule_host(machine, u64::MAX));
             return Ok(());
         };
-        with(|network| network.here = machine);
+        with(|network| network.current = machine);
         let due_ns = idle::run(&process.runtime, &process.tasks);
-        with(|network| network.rest(machine, due_ns.min(self.now_ns + LOOK_NS)));
+        with(|network| network.schedule_host(machine, due_ns.min(self.now_ns + IDLE_POLL_NS)));
         if !process.main.is_finished() {
             host.process = Some(process);
             return Ok(());
         }
         let ended = process.runtime.block_on(process.main);
-        let failed = |why: &dyn std::fmt::Display| format!("{}: {why}", host.name);
+        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", host.name);
         match ended {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(why)) => Err(failed(&why)),
-            Err(why) => Err(failed(&why)),
+            Ok(Err(error)) => Err(failed(&error)),
+            Err(error) => Err(failed(&error)),
         }
     }
 
-    fn known(&mut self, name: &str) -> Option<(usize, &mut Host<'a>)> {
+    fn host_mut(&mut self, name: &str) -> Option<(usize, &mut Host<'a>)> {
         let machine = with(|network| network.machine(name));
         self.hosts.get_mut(&machine).map(|host| (machine, host))
     }
 
     pub fn is_host_running(&mut self, name: impl AsRef<str>) -> bool {
-        let known = self.known(name.as_ref());
+        let known = self.host_mut(name.as_ref());
         known.is_some_and(|(_, host)| host.process.is_some())
     }
 
     /// Kills the program; the kernel closes its connections.
     pub fn crash(&mut self, name: impl AsRef<str>) {
-        if let Some((_, host)) = self.known(name.as_ref()) {
+        if let Some((_, host)) = self.host_mut(name.as_ref()) {
             host.process = None;
         }
     }
 
     /// The machine is gone in the middle of a word; whoever talks to it hears nothing until it is back.
     pub fn cut_power(&mut self, name: impl AsRef<str>) {
-        if let Some((machine, host)) = self.known(name.as_ref()) {
+        if let Some((machine, host)) = self.host_mut(name.as_ref()) {
             with(|network| network.power(machine, false));
             host.process = None;
         }
@@ -202,11 +202,11 @@ impl<'a> Sim<'a> {
 
     /// Starts the program anew, with the machine if that has no power.
     pub fn bounce(&mut self, name: impl AsRef<str>) {
-        if let Some((machine, host)) = self.known(name.as_ref()) {
+        if let Some((machine, host)) = self.host_mut(name.as_ref()) {
             host.process = None;
             with(|network| {
                 network.power(machine, true);
-                network.rouse(machine);
+                network.schedule_now(machine);
             });
             let program = host.program.as_ref();
             host.process = program.and_then(|program| Process::start(program).ok());

@@ -41,21 +41,21 @@ impl Upgrades {
         let machine = self.random.random_range(1..=self.machines.count());
         let now = self.machines.release(machine);
         // As an operator sees it, who asks for the level before taking a server back. It may rise in the next moment.
-        let agreed = self.machines.agreed();
-        let wanted: Vec<Release> = match self.random.random_bool(0.6) {
+        let finalized = self.machines.cluster_version();
+        let candidates: Vec<Release> = match self.random.random_bool(0.6) {
             true => RELEASES
                 .into_iter()
-                .filter(|it| it.level() > now.level())
+                .filter(|it| it.max_cluster_version() > now.max_cluster_version())
                 .take(1)
                 .collect(),
             false => RELEASES
                 .into_iter()
-                .filter(|it| it.level() >= agreed && *it != now)
+                .filter(|it| it.max_cluster_version() >= finalized && *it != now)
                 .collect(),
         };
-        if !wanted.is_empty() {
-            let chosen = wanted[self.random.random_range(0..wanted.len())];
-            self.machines.exchange(machine, chosen);
+        if !candidates.is_empty() {
+            let chosen = candidates[self.random.random_range(0..candidates.len())];
+            self.machines.change_release(machine, chosen);
         }
     }
 }

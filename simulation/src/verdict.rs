@@ -79,7 +79,7 @@ fn writes_after(disk: &Disk, mut after: u64) -> anyhow::Result<(Vec<Write>, u64)
 }
 
 /// Notes what a store has that nobody has noted: in the end, most of it is compacted.
-pub fn note_writes(record: &Record, disk: &Disk) {
+pub fn record_writes(record: &Record, disk: &Disk) {
     let through = record.lock().written_through;
     match writes_after(disk, through) {
         Ok((writes, through)) => {
@@ -150,22 +150,22 @@ fn same_history(written: &[Write], stored: &Stored) -> Result<(), String> {
 
 /// Adds what does not hold among the servers themselves to the record's violations.
 pub fn check_consensus(record: &Record) {
-    let (leaders, states, levels) = {
+    let (leaders, states, versions) = {
         let recorded = record.lock();
         (
             consensus::check_leaders(&recorded.leaders),
             consensus::check_states(&recorded.applied),
-            consensus::check_levels(&recorded.agreed),
+            consensus::check_cluster_versions(&recorded.cluster_versions),
         )
     };
-    if let Err(why) = leaders {
-        record.violation(format_args!("one leader a term: {why}"));
+    if let Err(error) = leaders {
+        record.violation(format_args!("one leader a term: {error}"));
     }
-    if let Err(why) = levels {
-        record.violation(format_args!("the agreed level never falls: {why}"));
+    if let Err(error) = versions {
+        record.violation(format_args!("the agreed level never falls: {error}"));
     }
-    if let Err(why) = states {
-        record.violation(format_args!("the same state at the same index: {why}"));
+    if let Err(error) = states {
+        record.violation(format_args!("the same state at the same index: {error}"));
     }
 }
 
@@ -175,35 +175,35 @@ pub fn check(record: &Record, stored: &Stored) {
     let mut found: Vec<String> = Vec::new();
     {
         let recorded = record.lock();
-        let mut hold = |property: &str, result: Result<(), String>| {
-            if let Err(why) = result {
-                found.push(format!("{property}: {why}"));
+        let mut check_property = |property: &str, result: Result<(), String>| {
+            if let Err(error) = result {
+                found.push(format!("{property}: {error}"));
             }
         };
         let durable = durability::check(&recorded.acknowledged, &recorded.written);
-        hold(
+        check_property(
             "no acknowledged write is lost",
             durable.map_err(|it| it.to_string()),
         );
         let state = durability::check_state(&recorded.written, &stored.state);
-        hold(
+        check_property(
             "the state follows from the writes",
             state.map_err(|it| it.to_string()),
         );
         let history = same_history(&recorded.written, stored);
-        hold("what is not compacted is kept", history);
+        check_property("what is not compacted is kept", history);
         let linear = linearizability::check(&recorded.history, &BTreeMap::new());
-        hold("linearizability", linear.map_err(|it| it.to_string()));
+        check_property("linearizability", linear.map_err(|it| it.to_string()));
         for watcher in &recorded.watchers {
             let watched = watch::check(watcher, &recorded.written, stored.compacted);
-            hold(
+            check_property(
                 "watches without gap or repeat",
                 watched.map_err(|it| it.to_string()),
             );
         }
         for list in &recorded.listings {
             let listed = listing::check(list, &recorded.written, stored.compacted);
-            hold(
+            check_property(
                 "lists are of one revision",
                 listed.map_err(|it| it.to_string()),
             );

@@ -19,13 +19,13 @@ use crate::record::Record;
 use crate::sim::Exit;
 
 /// A stream that says nothing for so long is given up: the network loses goodbyes.
-const SILENCE: Duration = Duration::from_millis(1_500);
-const PATIENCE: Duration = Duration::from_millis(2_000);
-const PAUSE: Duration = Duration::from_millis(50);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(2_000);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// A stream is ended after at most so long, as by a client that starts again.
 const SESSION_MS: u64 = 6_000;
 
-pub struct Following {
+pub struct WatchClient {
     pub id: u64,
     pub servers: u64,
     pub seed: u64,
@@ -36,25 +36,25 @@ pub struct Following {
     pub last_revision: Arc<AtomicU64>,
 }
 
-impl Following {
-    fn is_over(&self, at: u64) -> bool {
+impl WatchClient {
+    fn is_done(&self, at: u64) -> bool {
         at >= self.last_revision.load(Ordering::Relaxed)
     }
 
     /// Away for a while, unless the world comes to its end.
-    async fn be_away(&self, mut left: Duration) {
+    async fn stay_disconnected(&self, mut left: Duration) {
         while !left.is_zero() && self.last_revision.load(Ordering::Relaxed) == u64::MAX {
-            let now = left.min(SILENCE);
+            let now = left.min(IDLE_TIMEOUT);
             tokio::time::sleep(now).await;
             left -= now;
         }
     }
 }
 
-pub async fn run(following: Following) -> Exit {
-    let me = format!("watcher-{}", following.id);
-    let mut random = ChaCha8Rng::seed_from_u64(following.seed);
-    let mut server = 1 + following.id % following.servers;
+pub async fn run(client: WatchClient) -> Exit {
+    let me = format!("watcher-{}", client.id);
+    let mut random = ChaCha8Rng::seed_from_u64(client.seed);
+    let mut server = 1 + client.id % client.servers;
     let mut watcher = Watcher {
         name: me.clone(),
         prefix: CONFIG_MAP_PREFIX.into(),
@@ -62,17 +62,17 @@ pub async fn run(following: Following) -> Exit {
     };
     let lister = Lister {
         name: &me,
-        servers: following.servers,
-        history: following.history,
-        record: &following.record,
-        last_revision: &following.last_revision,
+        servers: client.servers,
+        history: client.history,
+        record: &client.record,
+        last_revision: &client.last_revision,
     };
     let mut view: Option<View> = None;
     // What the next session begins with.
     let mut listed = None;
     loop {
         if let Some(view) = &view
-            && following.is_over(view.revision)
+            && client.is_done(view.revision)
         {
             break;
         }
@@ -84,41 +84,41 @@ pub async fn run(following: Following) -> Exit {
                 listed = view.as_ref().map(|view| view.state.clone());
                 view.is_some()
             }
-            Some(known) => {
+            Some(current) => {
                 let limit = Duration::from_millis(random.random_range(1..=SESSION_MS));
                 let mut session =
-                    session(&following, &mut connection, server, known.revision, limit).await;
-                for seen in &session.observations {
-                    take_in(known, seen);
+                    session(&client, &mut connection, server, current.revision, limit).await;
+                for observed in &session.observations {
+                    apply_observation(current, observed);
                 }
-                let (heard, expired) = (!session.observations.is_empty(), session.expired);
+                let (received, expired) = (!session.observations.is_empty(), session.expired);
                 session.listed = listed.take();
                 watcher.sessions.push(session);
                 if expired {
-                    following.record.lock().expired += 1;
+                    client.record.lock().expired += 1;
                     view = None;
                 }
-                heard || expired
+                received || expired
             }
         };
         if !reached || random.random_bool(0.3) {
-            server = 1 + server % following.servers;
+            server = 1 + server % client.servers;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
         if random.random_bool(0.2) {
-            let away = following.history.mul_f64(random.random_range(0.0..2.5));
-            following.be_away(away).await;
+            let downtime = client.history.mul_f64(random.random_range(0.0..2.5));
+            client.stay_disconnected(downtime).await;
         }
     }
-    following.record.note(&me, "ends");
+    client.record.note(&me, "ends");
     watcher.view = view;
-    following.record.lock().watchers.push(watcher);
+    client.record.lock().watchers.push(watcher);
     Ok(())
 }
 
 /// What an informer does with an event.
-fn take_in(view: &mut View, seen: &Observation) {
-    let revision = match seen {
+fn apply_observation(view: &mut View, observed: &Observation) {
+    let revision = match observed {
         Observation::Event(Write {
             revision,
             key,
@@ -137,24 +137,24 @@ fn take_in(view: &mut View, seen: &Observation) {
 
 /// One stream until it ends.
 async fn session(
-    following: &Following,
+    client: &WatchClient,
     connection: &mut Connection,
     server: u64,
     after: u64,
     limit: Duration,
 ) -> Session {
     let deadline = tokio::time::Instant::now() + limit;
-    let me = format!("watcher-{}", following.id);
+    let me = format!("watcher-{}", client.id);
     let mut session = Session {
         after,
         ..Session::default()
     };
-    following
+    client
         .record
         .note(&me, format_args!("watches server-{server} after {after}"));
     let path = format!("{CONFIG_MAPS}?watch=true&allowWatchBookmarks=true&resourceVersion={after}");
     let response = match connection
-        .open(server, request("GET", &path, None), PATIENCE)
+        .open(server, request("GET", &path, None), REQUEST_TIMEOUT)
         .await
     {
         Ok(response) if response.status() == http::StatusCode::OK => response,
@@ -167,9 +167,9 @@ async fn session(
     let mut body = response.into_body();
     let mut text = Vec::new();
     let mut newest = after;
-    while !following.is_over(newest) {
-        let patience = deadline.min(tokio::time::Instant::now() + SILENCE);
-        let Ok(Some(Ok(frame))) = tokio::time::timeout_at(patience, body.frame()).await else {
+    while !client.is_done(newest) {
+        let idle_deadline = deadline.min(tokio::time::Instant::now() + IDLE_TIMEOUT);
+        let Ok(Some(Ok(frame))) = tokio::time::timeout_at(idle_deadline, body.frame()).await else {
             break;
         };
         let Ok(data) = frame.into_data() else {
@@ -179,21 +179,21 @@ async fn session(
         while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = text.drain(..=end).collect();
             match observation(&line) {
-                Some(Ok(seen)) => {
-                    newest = newest.max(match &seen {
+                Some(Ok(observed)) => {
+                    newest = newest.max(match &observed {
                         Observation::Event(write) => write.revision,
                         Observation::Progress(revision) => *revision,
                     });
-                    let mut recorded = following.record.lock();
-                    recorded.note(&me, format!("{seen:?}"));
+                    let mut recorded = client.record.lock();
+                    recorded.note(&me, format!("{observed:?}"));
                     recorded.watched += 1;
-                    session.observations.push(seen);
+                    session.observations.push(observed);
                 }
                 Some(Err(expired)) => {
                     session.expired = expired;
                     return session;
                 }
-                None => following.record.violation(format_args!(
+                None => client.record.violation(format_args!(
                     "{me} received a line that is no event: {}",
                     String::from_utf8_lossy(&line)
                 )),

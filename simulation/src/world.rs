@@ -23,7 +23,7 @@ use crate::sim;
 use crate::sim::{Exit, Sim};
 use crate::upgrade::{RELEASES, Upgrades};
 use crate::verdict;
-use crate::watcher::{self, Following};
+use crate::watcher::{self, WatchClient};
 
 /// A new cluster leads and writes within this.
 const START_MS: u64 = 10_000;
@@ -31,18 +31,18 @@ const START_MS: u64 = 10_000;
 const HEAL_MS: u64 = 15_000;
 
 /// What the world waits for is looked at that often.
-const LOOK_MS: u64 = 5;
+const POLL_MS: u64 = 5;
 /// After healing, a change of the membership that is half done is finished within this.
 const CHANGE_MS: u64 = 30_000;
 /// A server is back as another release within this, and the others have a leader again.
 const UPGRADE_MS: u64 = 5_000;
 /// With all disks full: when refusals have come through to everybody, and how long is looked then.
 const FULL_SETTLE_MS: u64 = 2_500;
-const FULL_LOOK_MS: u64 = 2_000;
+const FULL_OBSERVE_MS: u64 = 2_000;
 /// Once there is room again, writes are acknowledged within this.
-const ROOM_MS: u64 = 5_000;
+const DISK_RECOVERY_MS: u64 = 5_000;
 /// No server is further behind the leader than this while all is well: what a few clients write in a moment.
-const LEVEL_ENTRIES: u64 = 20;
+const MAX_LAG_ENTRIES: u64 = 20;
 
 struct World<'a> {
     sim: Sim<'a>,
@@ -70,7 +70,7 @@ impl World<'_> {
                 self.upgrades.step(now_ms);
             }
             self.faults.supervise(now_ms, &mut self.sim);
-            if now_ms.is_multiple_of(LOOK_MS) && done() {
+            if now_ms.is_multiple_of(POLL_MS) && done() {
                 return true;
             }
         }
@@ -79,13 +79,13 @@ impl World<'_> {
 
     /// All disks are full for a while and nothing else is wrong: writes are refused and say why, reads go on,
     /// and with the room the writes come back.
-    fn fill_disks(&mut self, machines: &Machines, room_bytes: u64) {
+    fn fill_disks(&mut self, machines: &Machines, free_bytes: u64) {
         self.record.fault(
             "full",
-            format_args!("fill all disks, leaving {room_bytes} bytes"),
+            format_args!("fill all disks, leaving {free_bytes} bytes"),
         );
         for (_, disk) in machines.disks() {
-            disk.fill(u64::MAX, room_bytes);
+            disk.fill(u64::MAX, free_bytes);
         }
         self.until(FULL_SETTLE_MS, false, || false);
         let counts = |record: &Record| {
@@ -93,9 +93,9 @@ impl World<'_> {
             (recorded.writes, recorded.reads, recorded.disk_full)
         };
         let record = self.record.clone();
-        let (writes, reads, refusals) = counts(&record);
-        self.until(FULL_LOOK_MS, false, || false);
-        let (writes_then, reads_then, refusals_then) = counts(&record);
+        let (writes, reads, rejections) = counts(&record);
+        self.until(FULL_OBSERVE_MS, false, || false);
+        let (writes_then, reads_then, rejections_then) = counts(&record);
         if writes_then > writes {
             record.violation(format_args!(
                 "{} writes were acknowledged while all disks were full",
@@ -105,7 +105,7 @@ impl World<'_> {
         if reads_then == reads {
             record.violation("no read was answered while the disks were full");
         }
-        if refusals_then == refusals {
+        if rejections_then == rejections {
             record.violation("no write was refused with the words that a disk is full");
         }
         self.record
@@ -113,9 +113,11 @@ impl World<'_> {
         for (_, disk) in machines.disks() {
             disk.heal();
         }
-        if !self.until(ROOM_MS, false, || record.lock().writes > writes_then) {
+        if !self.until(DISK_RECOVERY_MS, false, || {
+            record.lock().writes > writes_then
+        }) {
             record.violation(format_args!(
-                "no write was acknowledged within {ROOM_MS} ms of room on the disks"
+                "no write was acknowledged within {DISK_RECOVERY_MS} ms of room on the disks"
             ));
         }
     }
@@ -124,7 +126,7 @@ impl World<'_> {
     fn upgrade_all(&mut self, machines: &Machines, release: Release) {
         for machine in 1..=machines.count() {
             if machines.release(machine) != release {
-                machines.exchange(machine, release);
+                machines.change_release(machine, release);
                 self.until(UPGRADE_MS, false, || {
                     machines.release(machine) == release
                         && machines
@@ -138,8 +140,8 @@ impl World<'_> {
     }
 
     /// The leader dies and nothing else is wrong: how long it takes until a write is acknowledged.
-    fn lose_leader(&mut self, machines: &Machines, timing: &Timing) -> u64 {
-        if !self.until(HEAL_MS, false, || level(machines)) {
+    fn kill_leader(&mut self, machines: &Machines, timing: &Timing) -> u64 {
+        if !self.until(HEAL_MS, false, || is_caught_up(machines)) {
             self.record.violation(format_args!(
                 "no leader with all others behind it within {HEAL_MS} ms"
             ));
@@ -176,23 +178,23 @@ impl World<'_> {
 const CLIENT_HOSTS: u64 = 2;
 const OPERATOR_HOST: &str = "operator";
 /// Of so many looks one is at whether the servers are the same, for that hashes whole states.
-const LOOKS: u64 = 4;
+const POLLS_PER_DIGEST: u64 = 4;
 
 /// All servers run and follow one leader closely.
-fn level(machines: &Machines) -> bool {
+fn is_caught_up(machines: &Machines) -> bool {
     let replicas = machines.running();
     let statuses: Vec<_> = replicas
         .iter()
         .map(|(_, replica)| replica.status())
         .collect();
     let newest = statuses.iter().map(|status| status.last_log_index).max();
-    let close = |index| newest.is_some_and(|newest| index + LEVEL_ENTRIES >= newest);
+    let close = |index| newest.is_some_and(|newest| index + MAX_LAG_ENTRIES >= newest);
     statuses.len() as u64 == machines.count()
         && statuses[0].leader.is_some()
         && statuses.iter().all(|status| {
             (status.leader, status.term) == (statuses[0].leader, statuses[0].term)
                 && status.voters.len() == statuses.len()
-                && !status.changing
+                && !status.in_joint_consensus
                 && close(status.applied_index)
         })
 }
@@ -219,7 +221,7 @@ fn converged(machines: &Machines) -> bool {
                 != (first.leader, first.term, first.applied_index)
                 || status.last_log_index != status.applied_index
                 || status.voters != installed
-                || status.changing
+                || status.in_joint_consensus
                 || status.members.len() != installed.len()
         })
     {
@@ -235,7 +237,7 @@ fn converged(machines: &Machines) -> bool {
 }
 
 /// What runs on a clients' host.
-async fn visit(clients: Vec<Client>, watchers: Vec<Following>) -> Exit {
+async fn run_clients(clients: Vec<Client>, watchers: Vec<WatchClient>) -> Exit {
     let mut tasks = tokio::task::JoinSet::new();
     for client in clients {
         tasks.spawn_local(client::run(client));
@@ -258,7 +260,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
     record.note("world", format_args!("seed {seed}: {plan:?}"));
 
     let latency = Duration::from_millis(plan.latency_ms);
-    let mut sim = Sim::new(sim::Character {
+    let mut sim = Sim::new(sim::NetworkConfig {
         seed: random.random(),
         latency,
     });
@@ -339,7 +341,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
         }
         let mut watchers = Vec::new();
         for id in (1..=plan.watchers).filter(of_site) {
-            watchers.push(Following {
+            watchers.push(WatchClient {
                 id,
                 servers: plan.servers,
                 seed: random.random(),
@@ -349,7 +351,9 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
             });
         }
         let host = format!("clients-{site}");
-        world.sim.client(host.as_str(), visit(clients, watchers));
+        world
+            .sim
+            .client(host.as_str(), run_clients(clients, watchers));
         hosts.push(host);
     }
     world.faults.hosts = hosts;
@@ -373,11 +377,13 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
             "a change of the membership was not finished within {CHANGE_MS} ms of healing"
         ));
     }
-    let level_ms = HEAL_MS + 2 * plan.timing.raise_ms;
-    if !world.until(level_ms, false, || machines.agreed() == last.level()) {
+    let finalize_timeout_ms = HEAL_MS + 2 * plan.timing.finalize_ms;
+    if !world.until(finalize_timeout_ms, false, || {
+        machines.cluster_version() == last.max_cluster_version()
+    }) {
         record.violation(format_args!(
-            "the servers did not agree on level {} within {level_ms} ms",
-            last.level()
+            "the servers did not agree on level {} within {finalize_timeout_ms} ms",
+            last.max_cluster_version()
         ));
     }
     let before = record.lock().writes;
@@ -389,18 +395,18 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
         ));
     }
     if plan.full_disks {
-        let room_bytes = random.random_range(4 << 20..60 << 20);
-        world.fill_disks(&machines, room_bytes);
+        let free_bytes = random.random_range(4 << 20..60 << 20);
+        world.fill_disks(&machines, free_bytes);
     }
-    let failover_ms = world.lose_leader(&machines, &plan.timing);
+    let failover_ms = world.kill_leader(&machines, &plan.timing);
     stop.store(true, Ordering::Relaxed);
     // A client that is in an operation ends after it, and what it left is applied or given up.
     let mut steps = 0;
-    let mut look = || {
+    let mut is_converged = || {
         steps += 1;
-        steps % LOOKS == 0 && converged(&machines)
+        steps % POLLS_PER_DIGEST == 0 && converged(&machines)
     };
-    if !world.until(HEAL_MS, false, &mut look) {
+    if !world.until(HEAL_MS, false, &mut is_converged) {
         record.violation(format_args!(
             "the servers were not the same within {HEAL_MS} ms of healing"
         ));
@@ -408,7 +414,7 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
     // Operations of unknown outcome may still be under way; nothing new comes.
     let quiet_ms = plan.timing.propose_ms + 2_000;
     world.until(quiet_ms, false, || false);
-    if !world.until(HEAL_MS, false, look) {
+    if !world.until(HEAL_MS, false, is_converged) {
         record.violation("the servers came apart again without load");
     }
     last_revision.store(verdict::newest_config_map(&record), Ordering::Relaxed);
@@ -432,8 +438,8 @@ pub fn run(seed: u64, planted: Option<Planted>, reduction: &Reduction) -> anyhow
             ("snapshots installed", machines.snapshots_installed()),
             ("servers replaced", recorded.replaced),
             ("leaders moved", recorded.transfers),
-            ("programs exchanged", recorded.exchanged),
-            ("commands of the next release", recorded.later),
+            ("programs exchanged", recorded.release_changes),
+            ("commands of the next release", recorded.future_commands),
             ("writes acknowledged", recorded.writes),
             ("unknown", recorded.unknown),
             ("reads", recorded.reads),

@@ -6,8 +6,8 @@ use std::process::{Command, Output};
 const WORLD_BUGS_WITHIN: [(&str, &str); 2] = [("leader_restore", "5"), ("level_unasked", "10")];
 
 /// Each of the decisions' planted bugs is found by one of the first so many seeds, by what it breaks.
-const DECISION_BUGS_WITHIN: &str = "16";
-const DECISION_BUGS: [(&str, &str); 4] = [
+const CONTROLLER_BUGS_WITHIN: &str = "16";
+const CONTROLLER_BUGS: [(&str, &str); 4] = [
     ("silent-pod-replaced", "lives twice"),
     ("stale-job-trusted", "ended well"),
     ("claim-uid-ignored", "wrote, and claim"),
@@ -29,7 +29,7 @@ fn simulation(kind: &str, arguments: &[&str]) -> Output {
         .unwrap()
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     let errors = String::from_utf8_lossy(&output.stderr);
     format!("{}{errors}", String::from_utf8_lossy(&output.stdout))
 }
@@ -48,22 +48,22 @@ fn seeds(name: &str) -> Vec<String> {
 }
 
 #[test]
-fn kept_seeds_show_the_restored_leader() {
+fn regression_seeds_reproduce_the_leader_restore_bug() {
     for seed in seeds("leader_restore") {
         let output = world(&["--seed", &seed, "--planted", "leader_restore"]);
-        let said = said(&output);
+        let printed = output_text(&output);
         assert!(
             !output.status.success(),
-            "seed {seed} no longer shows it: {said}"
+            "seed {seed} no longer shows it: {printed}"
         );
         assert!(
-            said.contains("VIOLATES the same state at the same index")
-                || said.contains("VIOLATES no acknowledged write is lost"),
-            "seed {seed} shows something else: {said}"
+            printed.contains("VIOLATES the same state at the same index")
+                || printed.contains("VIOLATES no acknowledged write is lost"),
+            "seed {seed} shows something else: {printed}"
         );
         // Without the bug the same seed holds.
         let output = world(&["--seed", &seed]);
-        assert!(output.status.success(), "{}", self::said(&output));
+        assert!(output.status.success(), "{}", self::output_text(&output));
     }
 }
 
@@ -71,34 +71,41 @@ fn kept_seeds_show_the_restored_leader() {
 fn every_planted_bug_of_servers_is_found_in_a_few_seeds() {
     for (bug, seeds) in WORLD_BUGS_WITHIN {
         let output = world(&["--planted", bug, "--within", seeds]);
-        assert!(output.status.success(), "{bug}: {}", said(&output));
+        assert!(output.status.success(), "{bug}: {}", output_text(&output));
     }
 }
 
 /// What is left of a failing world fails by itself, with the command that is printed.
 #[test]
-fn a_failing_world_is_shrunk() {
+fn a_failing_simulation_is_shrunk() {
     let seed = &seeds("leader_restore")[0];
     let planted = ["--seed", seed, "--planted", "leader_restore"];
     let output = world(&[&planted[..], &["--shrink"]].concat());
-    let said = said(&output);
-    assert!(output.status.success(), "{said}");
-    let command = said.lines().last().unwrap();
+    let printed = output_text(&output);
+    assert!(output.status.success(), "{printed}");
+    let command = printed.lines().last().unwrap();
     let arguments: Vec<&str> = command.split_whitespace().skip(2).collect();
     let kept = arguments
         .iter()
         .find_map(|it| it.strip_prefix("--only-faults="));
-    assert!(kept.is_some_and(|it| it.split(',').count() < 10), "{said}");
+    assert!(
+        kept.is_some_and(|it| it.split(',').count() < 10),
+        "{printed}"
+    );
     let again = world(&arguments);
-    assert!(!again.status.success(), "{command}: {}", self::said(&again));
+    assert!(
+        !again.status.success(),
+        "{command}: {}",
+        self::output_text(&again)
+    );
 }
 
 #[test]
-fn seeds_that_found_bugs_hold() {
+fn regression_seeds_pass() {
     for kind in ["world", "logic", "proxy"] {
         for seed in seeds(kind) {
             let output = simulation(kind, &["--seed", &seed]);
-            assert!(output.status.success(), "{}", said(&output));
+            assert!(output.status.success(), "{}", output_text(&output));
         }
     }
 }
@@ -109,46 +116,50 @@ fn every_planted_bug_of_proxies_is_found_in_a_few_seeds() {
         "proxy",
         &["--planted", "all", "--within", PROXY_BUGS_WITHIN],
     );
-    assert!(output.status.success(), "{}", said(&output));
-    assert_eq!(said(&output).matches(": found by seed").count(), 12);
-    for broken in [
+    assert!(output.status.success(), "{}", output_text(&output));
+    assert_eq!(output_text(&output).matches(": found by seed").count(), 12);
+    for violation in [
         "a request for spiffe",
         "is not renewed in time",
         "somebody without an identity has reached",
     ] {
-        assert!(said(&output).contains(broken), "{}", said(&output));
+        assert!(
+            output_text(&output).contains(violation),
+            "{}",
+            output_text(&output)
+        );
     }
 }
 
 #[test]
-fn every_planted_bug_of_decisions_is_found_in_a_few_seeds() {
-    for (bug, broken) in DECISION_BUGS {
-        let planted = ["--planted", bug, "--within", DECISION_BUGS_WITHIN];
+fn every_planted_bug_of_controllers_is_found_in_a_few_seeds() {
+    for (bug, violation) in CONTROLLER_BUGS {
+        let planted = ["--planted", bug, "--within", CONTROLLER_BUGS_WITHIN];
         let output = simulation("logic", &planted);
-        let said = said(&output);
-        assert!(output.status.success(), "{bug}: {said}");
+        let printed = output_text(&output);
+        assert!(output.status.success(), "{bug}: {printed}");
         assert!(
-            said.contains(broken),
-            "{bug} is found by something else: {said}"
+            printed.contains(violation),
+            "{bug} is found by something else: {printed}"
         );
     }
     // None was forgotten here.
-    let all = said(&simulation("logic", &["--planted", "?"]));
-    let names = DECISION_BUGS.map(|(bug, _)| bug).join(", ");
+    let all = output_text(&simulation("logic", &["--planted", "?"]));
+    let names = CONTROLLER_BUGS.map(|(bug, _)| bug).join(", ");
     assert!(all.contains(&format!("one of {names}, all")), "{all}");
 }
 
 #[test]
-fn a_seed_gives_one_trace() {
+fn a_seed_is_deterministic() {
     for kind in ["proxy", "logic"] {
         let output = simulation(kind, &["--seeds", "0..2", "--twice"]);
-        assert!(output.status.success(), "{}", said(&output));
+        assert!(output.status.success(), "{}", output_text(&output));
     }
     let output = world(&["--seeds", "0..2", "--twice"]);
-    assert!(output.status.success(), "{}", said(&output));
+    assert!(output.status.success(), "{}", output_text(&output));
     let other = world(&["--seed", "1", "--trace"]);
     let trace_of = |output: &Output| {
-        let text = said(output);
+        let text = output_text(output);
         let line = text.lines().find(|line| line.starts_with("seed 1:"));
         line.and_then(|line| line.split("trace ").nth(1))
             .map(|rest| rest.split(' ').next().unwrap_or_default().to_owned())

@@ -16,57 +16,57 @@ use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 
 /// Between two questions to a server.
-const LOOK: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// For the answer; without a leader a server takes its time.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// So many bad answers in a row make a server one of no use: an election costs one.
-const MISSES: u32 = 2;
+const FAILURE_THRESHOLD: u32 = 2;
 
 pub struct Server {
     pub address: SocketAddr,
-    useless: watch::Sender<bool>,
+    unhealthy: watch::Sender<bool>,
 }
 
 impl Server {
     pub fn new(address: SocketAddr) -> Server {
         Server {
             address,
-            useless: watch::Sender::new(false),
+            unhealthy: watch::Sender::new(false),
         }
     }
 
-    pub fn is_useless(&self) -> bool {
-        *self.useless.borrow()
+    pub fn is_unhealthy(&self) -> bool {
+        *self.unhealthy.borrow()
     }
 
-    pub fn set_useless(&self, useless: bool) {
-        let changed = |known: &mut bool| std::mem::replace(known, useless) != useless;
-        if self.useless.send_if_modified(changed) {
-            tracing::info!(server = %self.address, useless, "a server's health has changed");
+    pub fn set_unhealthy(&self, unhealthy: bool) {
+        let changed = |current: &mut bool| std::mem::replace(current, unhealthy) != unhealthy;
+        if self.unhealthy.send_if_modified(changed) {
+            tracing::info!(server = %self.address, unhealthy, "a server's health has changed");
         }
     }
 
     /// Ends when the server is of no use.
-    pub async fn until_useless(&self) {
-        let mut useless = self.useless.subscribe();
+    pub async fn wait_until_unhealthy(&self) {
+        let mut unhealthy = self.unhealthy.subscribe();
         // The sender lives as long as this server.
-        useless.wait_for(|useless| *useless).await.ok();
+        unhealthy.wait_for(|unhealthy| *unhealthy).await.ok();
     }
 
     /// Asks for as long as it is polled.
-    pub async fn keep_asking(self: Arc<Self>, tls: TlsConnector) {
-        let (mut kept, mut misses) = (None, 0);
+    pub async fn run_health_checks(self: Arc<Self>, tls: TlsConnector) {
+        let (mut cached, mut failures) = (None, 0);
         loop {
-            let asked = ask(self.address, &tls, kept.take());
-            match tokio::time::timeout(PATIENCE, asked).await {
+            let check = check_ready(self.address, &tls, cached.take());
+            match tokio::time::timeout(CHECK_TIMEOUT, check).await {
                 Ok(Ok(connection)) => {
-                    misses = 0;
-                    kept = Some(connection);
+                    failures = 0;
+                    cached = Some(connection);
                 }
-                _ => misses += 1,
+                _ => failures += 1,
             }
-            self.set_useless(misses >= MISSES);
-            tokio::time::sleep(LOOK).await;
+            self.set_unhealthy(failures >= FAILURE_THRESHOLD);
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 }
@@ -74,13 +74,13 @@ impl Server {
 type Connection = SendRequest<Empty<Bytes>>;
 
 /// An error if the server is not ready, or not there; otherwise the connection, for the next time.
-async fn ask(
+async fn check_ready(
     address: SocketAddr,
     tls: &TlsConnector,
-    kept: Option<Connection>,
+    cached: Option<Connection>,
 ) -> Result<Connection> {
-    let mut connection = match kept.filter(|kept| !kept.is_closed()) {
-        Some(kept) => kept,
+    let mut connection = match cached.filter(|cached| !cached.is_closed()) {
+        Some(cached) => cached,
         None => {
             let stream = TcpStream::connect(address).await?;
             let stream = tls.connect(ServerName::from(address.ip()), stream).await?;
@@ -95,8 +95,8 @@ async fn ask(
     let response = connection.send_request(request.body(Empty::new())?).await?;
     // One that answers nobody without a name cannot be asked more than whether it is there.
     let code = response.status();
-    let is_shy = code == http::StatusCode::UNAUTHORIZED;
-    ensure!(code.is_success() || is_shy, "{code}");
+    let rejects_anonymous = code == http::StatusCode::UNAUTHORIZED;
+    ensure!(code.is_success() || rejects_anonymous, "{code}");
     response.into_body().collect().await?;
     Ok(connection)
 }

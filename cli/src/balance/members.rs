@@ -71,7 +71,7 @@ impl Backends {
         let backends = ranked.into_iter().map(|(address, rank)| {
             let entry = before.remove(&address).unwrap_or_else(|| {
                 let server = Arc::new(Server::new(address));
-                let task = tokio::spawn(server.clone().keep_asking(self.tls.clone()));
+                let task = tokio::spawn(server.clone().run_health_checks(self.tls.clone()));
                 (server, AbortOnDropHandle::new(task))
             });
             let server = entry.0.clone();
@@ -82,7 +82,7 @@ impl Backends {
         self.current.send_replace(backends);
         // Closes the connections to removed servers.
         for (server, _) in before.into_values() {
-            server.set_useless(true);
+            server.set_unhealthy(true);
         }
     }
 }

@@ -6,11 +6,11 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use trireme_client::{Client, ClientConfig};
-use trireme_identity::{Authority, Span};
+use trireme_identity::{CertificateAuthority, Validity};
 use trireme_server::Directory;
 
 /// Nodes ask for the authority every hour.
-const NODES_LEARN: Duration = Duration::from_secs(2 * 3600);
+const CA_PROPAGATION_DELAY: Duration = Duration::from_secs(2 * 3600);
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -26,22 +26,24 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
     let directory = Directory::open(data)?;
     let own = directory.credential("ca")?;
     let own = own.with_context(|| format!("{} holds no server", data.display()))?;
-    let authority = Authority::from_pem(&own.certificate_pem, &own.key_pem)?;
+    let ca = CertificateAuthority::from_pem(&own.certificate_pem, &own.key_pem)?;
     let now = SystemTime::now();
     let next = if options.finish {
         // A certificate begins an hour early, for clocks that are late.
-        let made = Span::of(&own.certificate_pem)?.begins + Duration::from_secs(3600);
-        let wait = (made + NODES_LEARN).duration_since(now).unwrap_or_default();
+        let issued_at = Validity::of(&own.certificate_pem)?.begins + Duration::from_secs(3600);
+        let wait = (issued_at + CA_PROPAGATION_DELAY)
+            .duration_since(now)
+            .unwrap_or_default();
         if !wait.is_zero() && !options.now {
             bail!(
                 "nodes learn of an authority within the hour: try again in {} min, or restart all of them and add --now",
                 wait.as_secs().div_ceil(60)
             );
         }
-        authority.alone()?
+        ca.without_predecessors()?
     } else {
         let seconds = now.duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
-        authority.succeed(&format!("trireme-cluster-ca-{seconds}"))?
+        ca.rotate(&format!("trireme-cluster-ca-{seconds}"))?
     };
 
     let admin = directory
@@ -49,9 +51,9 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
         .context("tls/admin.pem is missing")?;
     let identity = directory.identity()?.context("server.json is missing")?;
     let client = |servers: Vec<String>| -> Result<Client> {
-        let shown = (admin.certificate_pem.as_str(), admin.key_pem.as_str());
+        let credentials = (admin.certificate_pem.as_str(), admin.key_pem.as_str());
         // It has to believe servers of either authority.
-        let tls = trireme_client::client_config(&own.certificate_pem, Some(shown))?;
+        let tls = trireme_client::client_config(&own.certificate_pem, Some(credentials))?;
         Ok(Client::new(ClientConfig::new(servers, tls, "trireme"))?)
     };
     let status = client(vec![identity.api_address.clone()])?
@@ -72,7 +74,7 @@ pub async fn run(options: Options, data: &Path) -> Result<()> {
     addresses.sort_by_key(|(_, address)| *address == identity.api_address);
     for (name, address) in addresses {
         let set = client(vec![address])?;
-        set.set_authority(next.certificate_pem().to_owned(), next.key_pem().to_owned())
+        set.set_ca(next.certificate_pem().to_owned(), next.key_pem().to_owned())
             .await
             .with_context(|| format!("telling {name}; try again when it is well"))?;
         println!(

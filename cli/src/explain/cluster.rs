@@ -7,7 +7,7 @@ use trireme_controllers::{Change, View};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 
-pub struct Seen {
+pub struct Snapshot {
     pub view: View,
     pub revision: String,
     /// What the user may not read, so that it counts for nothing.
@@ -15,40 +15,40 @@ pub struct Seen {
 }
 
 /// Reads the kinds. Of what is in namespaces, who may not list all is content with `namespace`.
-pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> Result<Seen> {
-    let mut seen = Seen {
+pub async fn read(client: &Client, kinds: &[&'static Kind], namespace: &str) -> Result<Snapshot> {
+    let mut snapshot = Snapshot {
         view: View::new(now()),
         revision: String::new(),
         unread: Vec::new(),
     };
     for kind in kinds {
-        let Some(list) = list(client, kind, namespace, &mut seen).await? else {
+        let Some(list) = list(client, kind, namespace, &mut snapshot).await? else {
             continue;
         };
         // The first list is the newest, and all others are of its revision.
-        if seen.revision.is_empty() {
-            seen.revision = list.resource_version;
+        if snapshot.revision.is_empty() {
+            snapshot.revision = list.resource_version;
         }
         for object in list.items {
-            seen.view.update(kind, Change::Upsert(object))?;
+            snapshot.view.update(kind, Change::Upsert(object))?;
         }
     }
-    if seen.unread.iter().any(|it| it == kinds::NODE.plural()) {
+    if snapshot.unread.iter().any(|it| it == kinds::NODE.plural()) {
         bail!("you may not list nodes, and without them nothing can be said about where pods go");
     }
-    schedulers(client, &mut seen).await?;
-    Ok(seen)
+    read_scheduler_config(client, &mut snapshot).await?;
+    Ok(snapshot)
 }
 
 /// The one ConfigMap that counts: it says how the schedulers choose.
-async fn schedulers(client: &Client, seen: &mut Seen) -> Result<()> {
+async fn read_scheduler_config(client: &Client, snapshot: &mut Snapshot) -> Result<()> {
     let (kind, namespace, name) = (kinds::CONFIG_MAP, CONFIG_NAMESPACE, CONFIG_MAP);
     match client.get(kind, namespace, name).await {
         Err(error) if error.is_not_found() => {}
         Err(error) if error.is_forbidden() => {
-            seen.lacks(format!("ConfigMap {namespace}/{name}"));
+            snapshot.record_unreadable(format!("ConfigMap {namespace}/{name}"));
         }
-        found => drop(seen.view.update(kind, Change::Upsert(found?))?),
+        found => drop(snapshot.view.update(kind, Change::Upsert(found?))?),
     }
     Ok(())
 }
@@ -57,46 +57,46 @@ async fn list(
     client: &Client,
     kind: &Kind,
     namespace: &str,
-    seen: &mut Seen,
+    snapshot: &mut Snapshot,
 ) -> Result<Option<ObjectList>> {
     let mut options = ListOptions {
-        resource_version: seen.revision.clone(),
+        resource_version: snapshot.revision.clone(),
         ..ListOptions::default()
     };
     let everywhere = client.list(kind, &options).await;
-    let refused = match everywhere {
+    let forbidden = match everywhere {
         Err(error) if error.is_forbidden() => error,
         // A server of an older release serves fewer kinds.
         Err(error) if error.is_not_found() => return Ok(None),
         list => return Ok(Some(list?)),
     };
     let name = kind.plural();
-    tracing::debug!(%refused, "listing {name}");
+    tracing::debug!(%forbidden, "listing {name}");
     if kind.is_namespaced() {
         options.namespace = Some(namespace.to_owned());
         match client.list(kind, &options).await {
             Err(error) if error.is_forbidden() => {}
             list => {
                 let others = format!("{name} outside of {namespace}");
-                seen.lacks(others);
+                snapshot.record_unreadable(others);
                 return Ok(Some(list?));
             }
         }
     }
-    seen.lacks(name.to_owned());
+    snapshot.record_unreadable(name.to_owned());
     Ok(None)
 }
 
-impl Seen {
+impl Snapshot {
     /// Two kinds can have one name.
-    fn lacks(&mut self, what: String) {
-        if !self.unread.contains(&what) {
-            self.unread.push(what);
+    fn record_unreadable(&mut self, resource: String) {
+        if !self.unread.contains(&resource) {
+            self.unread.push(resource);
         }
     }
 
     /// What is said about what was not read, below everything else.
-    pub fn gaps(&self) -> String {
+    pub fn unreadable_footer(&self) -> String {
         match self.unread.as_slice() {
             [] => String::new(),
             unread => format!(

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 use trireme_client::now;
-use trireme_controllers::schedule::{has_pods, matters};
+use trireme_controllers::scheduler::{affects_placement, has_pods};
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_model::schema::{self, FieldValidation};
 use trireme_model::{defaults, meta, strategy, validate};
@@ -22,13 +22,13 @@ pub struct Manifests {
 
 /// Reads a file; `-` is standard input.
 pub fn read(file: &Path, namespace: &str) -> Result<Manifests> {
-    let is_input = file == Path::new("-");
+    let is_stdin = file == Path::new("-");
     let mut bytes = Vec::new();
-    let read = match is_input {
+    let read = match is_stdin {
         true => std::io::stdin().read_to_end(&mut bytes),
         false => std::fs::File::open(file).and_then(|mut file| file.read_to_end(&mut bytes)),
     };
-    let name = match is_input {
+    let name = match is_stdin {
         true => "standard input".to_owned(),
         false => file.display().to_string(),
     };
@@ -38,13 +38,13 @@ pub fn read(file: &Path, namespace: &str) -> Result<Manifests> {
 
 fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
     let mut manifests = Manifests::default();
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for (number, document) in schema::parse_documents(bytes) {
-        let place = format!("{file}, document {number}");
+        let location = format!("{file}, document {number}");
         let (object, duplicates) = match document {
             Ok(document) => document,
             Err(status) => {
-                faults.push(format!("{place}: {status}"));
+                errors.push(format!("{location}: {status}"));
                 continue;
             }
         };
@@ -55,17 +55,21 @@ fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
             _ => vec![object],
         };
         for object in found {
-            let place = match (meta::kind(&object), meta::name(&object)) {
-                ("", _) => place.clone(),
-                (kind, name) => format!("{place} ({kind} {name})"),
+            let location = match (meta::kind(&object), meta::name(&object)) {
+                ("", _) => location.clone(),
+                (kind, name) => format!("{location} ({kind} {name})"),
             };
-            if let Err(why) = manifests.take(object, duplicates.clone(), namespace) {
-                faults.extend(why.iter().map(|why| format!("{place}: {why}")));
+            if let Err(problems) = manifests.add(object, duplicates.clone(), namespace) {
+                errors.extend(
+                    problems
+                        .iter()
+                        .map(|problems| format!("{location}: {problems}")),
+                );
             }
         }
     }
-    if !faults.is_empty() {
-        bail!("{}", faults.join("\n"));
+    if !errors.is_empty() {
+        bail!("{}", errors.join("\n"));
     }
     if manifests.objects.is_empty() && manifests.others.is_empty() {
         bail!("{file} has no manifests in it");
@@ -74,7 +78,7 @@ fn parse(file: &str, bytes: &[u8], namespace: &str) -> Result<Manifests> {
 }
 
 impl Manifests {
-    fn take(
+    fn add(
         &mut self,
         mut object: Value,
         duplicates: Vec<String>,
@@ -88,8 +92,8 @@ impl Manifests {
         }
         let kinds = Kinds::built_in();
         let found = kinds.find_kind(version, kind);
-        let known =
-            found.filter(|it| has_pods(it) || matters(it) || **it == *kinds::PRIORITY_CLASS);
+        let known = found
+            .filter(|it| has_pods(it) || affects_placement(it) || **it == *kinds::PRIORITY_CLASS);
         let Some(kind) = known else {
             self.others.push(format!("{kind} {}", meta::name(&object)));
             return Ok(());
@@ -106,9 +110,9 @@ impl Manifests {
         let mut stored = object.clone();
         defaults::apply(kind, &mut stored);
         strategy::prepare_create(kind, &mut stored, "what-if", now());
-        let faults = validate::create(kind, &stored);
-        if !faults.is_empty() {
-            return Err(faults.iter().map(ToString::to_string).collect());
+        let errors = validate::create(kind, &stored);
+        if !errors.is_empty() {
+            return Err(errors.iter().map(ToString::to_string).collect());
         }
         match kind == kinds::PRIORITY_CLASS {
             true => self.priority_classes.push(object),
@@ -126,7 +130,7 @@ mod tests {
                        spec: {containers: [{name: main, image: web}]}\r\n";
 
     #[test]
-    fn manifests_are_read_as_people_save_them() {
+    fn parses_crlf_and_utf16_manifests() {
         let text =
             format!("{POD}---\r\napiVersion: v1\r\nkind: ConfigMap\r\nmetadata: {{name: c}}\r\n");
         let units = "\u{feff}".encode_utf16().chain(text.encode_utf16());
@@ -139,25 +143,25 @@ mod tests {
     }
 
     #[test]
-    fn faults_name_file_document_and_field() {
-        let wrong = |text: &str| {
+    fn errors_name_file_document_and_field() {
+        let error_of = |text: &str| {
             parse("web.yaml", text.as_bytes(), "default")
                 .unwrap_err()
                 .to_string()
         };
-        let said = wrong(&format!("{POD}---\n{}", POD.replace("image", "picture")));
+        let message = error_of(&format!("{POD}---\n{}", POD.replace("image", "picture")));
         assert!(
-            said.starts_with("web.yaml, document 2 (Pod web): "),
-            "{said}"
+            message.starts_with("web.yaml, document 2 (Pod web): "),
+            "{message}"
         );
-        assert!(said.contains("spec.containers[0].picture"), "{said}");
-        let said = wrong(&POD.replace("main", "Main"));
+        assert!(message.contains("spec.containers[0].picture"), "{message}");
+        let message = error_of(&POD.replace("main", "Main"));
         assert!(
-            said.contains("spec.containers[0].name: Invalid value"),
-            "{said}"
+            message.contains("spec.containers[0].name: Invalid value"),
+            "{message}"
         );
-        assert!(wrong("a: 1").contains("apiVersion and kind"));
-        assert!(wrong("a: [").starts_with("web.yaml, document 1: "));
-        assert_eq!(wrong("# nothing"), "web.yaml has no manifests in it");
+        assert!(error_of("a: 1").contains("apiVersion and kind"));
+        assert!(error_of("a: [").starts_with("web.yaml, document 1: "));
+        assert_eq!(error_of("# nothing"), "web.yaml has no manifests in it");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use trireme_controllers::schedule::{Explanation, NodeExplanation};
+use trireme_controllers::scheduler::{Explanation, NodeExplanation};
 
 use crate::output::table;
 
@@ -40,8 +40,8 @@ pub fn scores(explanation: &Explanation) -> String {
 }
 
 /// What is wrong with a node, with the amounts or without.
-fn faults(node: &NodeExplanation, with_amounts: bool) -> String {
-    let faults = node.reasons.iter().map(|it| {
+fn rejection_reasons(node: &NodeExplanation, with_amounts: bool) -> String {
+    let reasons = node.reasons.iter().map(|it| {
         // Kubernetes counts nodes before these words.
         let reason = it.reason.trim_start_matches("node(s) ");
         match it.detail.as_str() {
@@ -49,39 +49,39 @@ fn faults(node: &NodeExplanation, with_amounts: bool) -> String {
             _ => reason.to_owned(),
         }
     });
-    faults.collect::<Vec<_>>().join("; ")
+    reasons.collect::<Vec<_>>().join("; ")
 }
 
 /// The nodes that do not take the pod, and why, in indented lines.
-pub fn refusals(explanation: &Explanation) -> String {
-    let together = |with_amounts: bool| {
-        let mut together: BTreeMap<String, Vec<&NodeExplanation>> = BTreeMap::new();
-        let refused = explanation.nodes.iter();
-        for node in refused.filter(|it| !it.reasons.is_empty()) {
-            let faults = faults(node, with_amounts);
-            together.entry(faults).or_default().push(node);
+pub fn rejections(explanation: &Explanation) -> String {
+    let grouped = |with_amounts: bool| {
+        let mut grouped: BTreeMap<String, Vec<&NodeExplanation>> = BTreeMap::new();
+        let rejected = explanation.nodes.iter();
+        for node in rejected.filter(|it| !it.reasons.is_empty()) {
+            let reasons = rejection_reasons(node, with_amounts);
+            grouped.entry(reasons).or_default().push(node);
         }
-        together
+        grouped
     };
-    let mut groups = together(true);
+    let mut groups = grouped(true);
     let is_brief = groups.len() > MAX_LINES;
     if is_brief {
-        groups = together(false);
+        groups = grouped(false);
     }
     let line = |(said, nodes): (&String, &Vec<&NodeExplanation>)| {
         let names: Vec<&str> = nodes.iter().map(|it| it.node.as_str()).collect();
         let example = match is_brief {
-            true => format!(" (on {}: {})", names[0], faults(nodes[0], true)),
+            true => format!(" (on {}: {})", names[0], rejection_reasons(nodes[0], true)),
             false => String::new(),
         };
-        format!("  {}: {said}{example}\n", some_of(&names))
+        format!("  {}: {said}{example}\n", abbreviate_names(&names))
     };
     let mut lines: Vec<String> = groups.iter().map(line).collect();
     lines.sort();
     lines.concat()
 }
 
-fn some_of(names: &[&str]) -> String {
+fn abbreviate_names(names: &[&str]) -> String {
     let named = names[..names.len().min(MAX_NAMES)].join(", ");
     match names.len().saturating_sub(MAX_NAMES) {
         0 => named,
@@ -90,7 +90,7 @@ fn some_of(names: &[&str]) -> String {
 }
 
 /// What would help, if anything is known to.
-pub fn help(explanation: &Explanation) -> String {
+pub fn suggestions(explanation: &Explanation) -> String {
     let help = explanation.help.iter();
     let help: String = help.map(|line| format!("  {line}\n")).collect();
     match help.is_empty() {
@@ -102,9 +102,9 @@ pub fn help(explanation: &Explanation) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trireme_controllers::schedule::{PluginScore, Reason};
+    use trireme_controllers::scheduler::{PluginScore, Reason};
 
-    fn refusing(node: &str, free: &str) -> NodeExplanation {
+    fn rejected_node(node: &str, free: &str) -> NodeExplanation {
         NodeExplanation {
             node: node.to_owned(),
             reasons: vec![Reason {
@@ -142,18 +142,18 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_own_node_comes_first() {
-        let nodes = vec![fitting("a", 90), fitting("b", 80), refusing("c", "1")];
+    fn assigned_node_is_listed_first() {
+        let nodes = vec![fitting("a", 90), fitting("b", 80), rejected_node("c", "1")];
         let text = "SCORES        WEIGHT  b    a\nNodeAffinity  2       80   90\ntotal                 160  180\n";
         assert_eq!(scores(&explanation(nodes)), text);
     }
 
     #[test]
-    fn nodes_that_say_the_same_are_one_line() {
+    fn nodes_with_same_reasons_share_a_line() {
         let of = |free: &dyn Fn(usize) -> usize| {
-            let nodes =
-                (0..40).map(|number| refusing(&format!("n{number:02}"), &free(number).to_string()));
-            refusals(&explanation(nodes.collect()))
+            let nodes = (0..40)
+                .map(|number| rejected_node(&format!("n{number:02}"), &free(number).to_string()));
+            rejections(&explanation(nodes.collect()))
         };
         assert_eq!(
             of(&|number| number % 2),

@@ -3,19 +3,23 @@
 use anyhow::{Context, Result};
 use trireme_client::Client;
 use trireme_controllers::ObjectKey;
-use trireme_controllers::schedule::{self, Explanation};
+use trireme_controllers::scheduler::{self, Explanation};
 
 use super::{cluster, nodes};
 use crate::output::Format;
 
 pub async fn run(client: &Client, namespace: &str, name: &str, output: Format) -> Result<()> {
-    let seen = cluster::read(client, &schedule::reads(), namespace).await?;
+    let snapshot = cluster::read(client, &scheduler::required_kinds(), namespace).await?;
     let key = ObjectKey::new(namespace, name);
-    let explanation = schedule::explain(&seen.view, &key)
-        .with_context(|| format!("there is no pod {key} at revision {}", seen.revision))?;
+    let explanation = scheduler::explain(&snapshot.view, &key)
+        .with_context(|| format!("there is no pod {key} at revision {}", snapshot.revision))?;
     match output {
-        Format::Text => print!("{}{}", text(&explanation, &seen.revision), seen.gaps()),
-        Format::Json => println!("{:#}", seen.document("explanation", &explanation)?),
+        Format::Text => print!(
+            "{}{}",
+            text(&explanation, &snapshot.revision),
+            snapshot.unreadable_footer()
+        ),
+        Format::Json => println!("{:#}", snapshot.document("explanation", &explanation)?),
     }
     Ok(())
 }
@@ -23,7 +27,7 @@ pub async fn run(client: &Client, namespace: &str, name: &str, output: Format) -
 fn text(explanation: &Explanation, revision: &str) -> String {
     let pod = &explanation.pod;
     let message = explanation.message.as_deref().unwrap_or_default();
-    let standing = match (&explanation.node, &explanation.next) {
+    let state = match (&explanation.node, &explanation.next) {
         (Some(node), _) => format!("is on {node}; below, how it would be placed again"),
         (None, Some(next)) if message.is_empty() => {
             format!("waits for its turn, and goes to {next}")
@@ -32,10 +36,10 @@ fn text(explanation: &Explanation, revision: &str) -> String {
         (None, None) => format!("waits: {message}"),
     };
     let parts = [
-        format!("{pod} {standing}\nDecided at revision {revision}\n"),
+        format!("{pod} {state}\nDecided at revision {revision}\n"),
         nodes::scores(explanation),
-        nodes::refusals(explanation),
-        nodes::help(explanation),
+        nodes::rejections(explanation),
+        nodes::suggestions(explanation),
     ];
     let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
     parts.join("\n")

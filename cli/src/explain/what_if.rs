@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Result, bail};
 use serde_json::Value;
 use trireme_client::{Client, ListOptions};
-use trireme_controllers::schedule::{self, Outlook, Prospect};
+use trireme_controllers::scheduler::{self, Outcome, PodOutcome};
 use trireme_model::{kinds, meta};
 
 use super::manifests::Manifests;
@@ -18,7 +18,7 @@ pub async fn run(
     namespace: &str,
     output: Format,
 ) -> Result<()> {
-    let mut read = schedule::reads().to_vec();
+    let mut read = scheduler::required_kinds().to_vec();
     // What the manifests may change.
     read.extend([
         kinds::DEPLOYMENT,
@@ -27,28 +27,30 @@ pub async fn run(
         kinds::JOB,
         kinds::CONTROLLER_REVISION,
     ]);
-    let mut seen = cluster::read(client, &read, namespace).await?;
+    let mut snapshot = cluster::read(client, &read, namespace).await?;
     let mut classes = manifests.priority_classes;
     match client
         .list(kinds::PRIORITY_CLASS, &ListOptions::default())
         .await
     {
         Err(error) if error.is_forbidden() => {
-            seen.unread.push(kinds::PRIORITY_CLASS.plural().to_owned());
+            snapshot
+                .unread
+                .push(kinds::PRIORITY_CLASS.plural().to_owned());
         }
         list => classes.extend(list?.items),
     }
     for (kind, object) in &manifests.objects {
-        let class = class_named(object);
+        let class = priority_class_name(object);
         let is_known = classes.iter().any(|it| meta::name(it) == class);
         if !class.is_empty() && !is_known {
             let (kind, name) = (kind.kind(), meta::name(object));
             bail!("{kind} {name}: priorityClassName: there is no PriorityClass {class}");
         }
     }
-    let view = seen.view.clone();
+    let view = snapshot.view.clone();
     let admit = |pod: &mut Value| prioritize(pod, &classes);
-    let outlooks = schedule::rehearse(view, manifests.objects, &admit)?;
+    let outlooks = scheduler::simulate(view, manifests.objects, &admit)?;
     match output {
         Format::Text => {
             let outlooks: Vec<String> = outlooks.iter().map(text).collect();
@@ -56,10 +58,14 @@ pub async fn run(
             if !manifests.others.is_empty() {
                 println!("\nNot looked at: {}", manifests.others.join(", "));
             }
-            print!("\nDecided at revision {}\n{}", seen.revision, seen.gaps());
+            print!(
+                "\nDecided at revision {}\n{}",
+                snapshot.revision,
+                snapshot.unreadable_footer()
+            );
         }
         Format::Json => {
-            let mut document = seen.document("objects", &outlooks)?;
+            let mut document = snapshot.document("objects", &outlooks)?;
             document["notLookedAt"] = manifests.others.into();
             println!("{document:#}");
         }
@@ -68,7 +74,7 @@ pub async fn run(
 }
 
 /// The class that a pod or the pods of a workload ask for.
-fn class_named(object: &Value) -> &str {
+fn priority_class_name(object: &Value) -> &str {
     let spec = &object["spec"];
     let of_pods = spec.pointer("/template/spec").unwrap_or(spec);
     of_pods["priorityClassName"].as_str().unwrap_or_default()
@@ -76,7 +82,7 @@ fn class_named(object: &Value) -> &str {
 
 /// Writes into a pod what its class says, as the API does.
 fn prioritize(pod: &mut Value, classes: &[Value]) {
-    let named = class_named(pod);
+    let named = priority_class_name(pod);
     let class = classes.iter().find(|class| match named {
         "" => class["globalDefault"] == true,
         named => meta::name(class) == named,
@@ -95,7 +101,7 @@ fn count(pods: usize) -> String {
     }
 }
 
-fn text(outlook: &Outlook) -> String {
+fn text(outlook: &Outcome) -> String {
     let mut by_node: BTreeMap<&str, usize> = BTreeMap::new();
     for node in outlook.pods.iter().filter_map(|pod| pod.node.as_deref()) {
         *by_node.entry(node).or_default() += 1;
@@ -103,25 +109,25 @@ fn text(outlook: &Outlook) -> String {
     let placed = by_node
         .iter()
         .map(|(node, pods)| format!("{} on {node}", count(*pods)));
-    let mut places: Vec<String> = placed.collect();
+    let mut placements: Vec<String> = placed.collect();
     let waiting = outlook.pods.iter().filter(|pod| pod.node.is_none()).count();
     if waiting > 0 {
-        places.push(format!("{} without a node", count(waiting)));
+        placements.push(format!("{} without a node", count(waiting)));
     }
-    if places.is_empty() {
-        places.push("no pods".to_owned());
+    if placements.is_empty() {
+        placements.push("no pods".to_owned());
     }
     let mut text = format!(
         "{} {}: {}\n",
         outlook.kind,
         outlook.object,
-        places.join(", ")
+        placements.join(", ")
     );
-    let displacing = |pod: &&Prospect| !pod.in_place_of.is_empty();
-    for pod in outlook.pods.iter().filter(displacing) {
-        let gone = pod.in_place_of.join(", ");
+    let preempts = |pod: &&PodOutcome| !pod.in_place_of.is_empty();
+    for pod in outlook.pods.iter().filter(preempts) {
+        let victims = pod.in_place_of.join(", ");
         text.push_str(&format!(
-            "  {} in place of {gone}, of lower priority\n",
+            "  {} in place of {victims}, of lower priority\n",
             pod.pod
         ));
     }
@@ -131,8 +137,8 @@ fn text(outlook: &Outlook) -> String {
             .as_deref()
             .unwrap_or("its turn has not come");
         text.push_str(&format!("{} waits: {message}\n", obstacle.pod));
-        text.push_str(&nodes::refusals(obstacle));
-        text.push_str(&nodes::help(obstacle));
+        text.push_str(&nodes::rejections(obstacle));
+        text.push_str(&nodes::suggestions(obstacle));
     }
     text
 }
@@ -144,12 +150,12 @@ mod tests {
 
     #[test]
     fn pods_are_counted_by_node() {
-        let pod = |node: &str, in_place_of: &[&str]| Prospect {
+        let pod = |node: &str, in_place_of: &[&str]| PodOutcome {
             pod: "default/web-1".to_owned(),
             node: Some(node.to_owned()),
             in_place_of: in_place_of.iter().map(|it| (*it).to_owned()).collect(),
         };
-        let outlook = Outlook {
+        let outlook = Outcome {
             kind: "Deployment".to_owned(),
             object: "default/web".to_owned(),
             pods: vec![pod("a", &[]), pod("b", &["default/old"]), pod("a", &[])],
@@ -163,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn priorities_are_those_of_the_classes() {
+    fn priority_comes_from_priority_class() {
         let class = |name: &str, value: i32, default: bool| json!({"metadata": {"name": name}, "value": value, "globalDefault": default});
         let classes = [class("usual", 5, true), class("high", 9, false)];
         let priority = |mut pod: Value| {

@@ -8,9 +8,9 @@ use clap::Args;
 use tokio_util::sync::CancellationToken;
 use trireme_image::BuildOptions;
 
-use super::home::{Home, short, short_id};
-use super::workshop::Containers;
-use crate::output::mebibytes;
+use super::build_sandbox::BuildSandbox;
+use super::store::{LocalStores, short_id, short_name};
+use crate::output::format_megabytes;
 
 /// The time that no file of an image is younger than, where it is set: reproducible-builds.org says how.
 const EPOCH: &str = "SOURCE_DATE_EPOCH";
@@ -54,8 +54,12 @@ impl Options {
     }
 }
 
-pub async fn run(options: Options, home: &Home, shutdown: CancellationToken) -> Result<()> {
-    let order = BuildOptions {
+pub async fn run(
+    options: Options,
+    stores: &LocalStores,
+    shutdown: CancellationToken,
+) -> Result<()> {
+    let build_options = BuildOptions {
         arguments: options.arguments(),
         dockerfile: options.file.map(|file| match file == Path::new("-") {
             true => PathBuf::from("/dev/stdin"),
@@ -64,42 +68,42 @@ pub async fn run(options: Options, home: &Home, shutdown: CancellationToken) -> 
         context: options.context,
         tags: options.tags,
         target: options.target,
-        anew: options.no_cache,
+        no_cache: options.no_cache,
     };
-    let workshop = Containers::new(&home.directory, shutdown.clone());
-    let mut building = home.store.build(&order, &workshop);
+    let sandbox = BuildSandbox::new(&stores.directory, shutdown.clone());
+    let mut building = stores.store.build(&build_options, &sandbox);
     let built = tokio::select! {
         built = &mut building => built.map_err(anyhow::Error::from),
         // A program is ended, and then the build by itself.
-        () = shutdown.cancelled() => match workshop.is_busy() {
+        () = shutdown.cancelled() => match sandbox.is_busy() {
             true => building.as_mut().await.map_err(anyhow::Error::from),
             false => Err(anyhow::anyhow!("interrupted")),
         },
     };
     drop(building);
-    let closed = workshop.close().await;
+    let closed = sandbox.close().await;
     if shutdown.is_cancelled() && built.is_err() {
         closed?;
         bail!("interrupted; nothing of it runs, and the next build goes on from here");
     }
     let image = built?;
     closed?;
-    home.share(&image).await?;
-    for tag in &order.tags {
+    stores.share(&image).await?;
+    for tag in &build_options.tags {
         println!(
             "{tag} {} {}{}",
             short_id(&image.id),
-            mebibytes(image.size_bytes),
-            home.who()
+            format_megabytes(image.size_bytes),
+            stores.availability()
         );
     }
     let is_latest = |name: &&String| name.ends_with(":latest");
-    if !home.nodes.is_empty()
+    if !stores.nodes.is_empty()
         && let Some(name) = image.references.iter().find(is_latest)
     {
         println!(
             "a pod asks the registry of {} for `latest`, unless it has `imagePullPolicy: IfNotPresent`",
-            short(name)
+            short_name(name)
         );
     }
     Ok(())

@@ -20,13 +20,13 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// What was made, written down before it is, so that it can be removed after a build that was killed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Made {
+struct NetworkRecord {
     number: u8,
     /// Forwarding before we turned it on.
     forwarding_was_on: Option<bool>,
 }
 
-impl Made {
+impl NetworkRecord {
     fn bridge(&self) -> String {
         format!("trmbuild{}", self.number)
     }
@@ -46,12 +46,12 @@ impl Made {
 
     fn write(&self, directory: &Path) -> Result<()> {
         let path = directory.join(FILE);
-        trireme_atomic_file::replace_soon(&path, &serde_json::to_vec(self)?)
+        trireme_atomic_file::replace_unsynced(&path, &serde_json::to_vec(self)?)
             .with_context(|| format!("writing {}", path.display()))
     }
 }
 
-pub struct Uplink {
+pub struct BuildNetwork {
     pub namespace: PathBuf,
     /// For the programs' `/etc/resolv.conf`.
     pub resolv_conf: String,
@@ -68,24 +68,24 @@ fn cidr(address: Ipv4Addr) -> Result<Cidr> {
 }
 
 /// Makes it; what was begun is in `directory`, for [`remove`].
-pub async fn make(directory: &Path) -> Result<Uplink> {
+pub async fn create(directory: &Path) -> Result<BuildNetwork> {
     let namespace = namespace(directory);
-    let mut made = choose(directory)?;
-    let gateway = made.address(1);
+    let mut network = allocate_subnet(directory)?;
+    let gateway = network.address(1);
     topology::create_namespace(&namespace)?;
     topology::connect(
-        &made.bridge(),
+        &network.bridge(),
         &namespace,
-        &format!("{}v", made.bridge()),
+        &format!("{}v", network.bridge()),
         "eth0",
-        cidr(made.address(2))?,
+        cidr(network.address(2))?,
         Some(gateway),
     )?;
-    made.forwarding_was_on = Some(topology::share_uplink(&made.table(), cidr(gateway)?)?);
-    made.write(directory)?;
-    firewall::admit_as(&made.comment(), cidr(gateway)?.subnet(), gateway)?;
+    network.forwarding_was_on = Some(topology::share_uplink(&network.table(), cidr(gateway)?)?);
+    network.write(directory)?;
+    firewall::admit_as(&network.comment(), cidr(gateway)?.subnet(), gateway)?;
     let own = std::fs::read_to_string(RESOLV_CONF).unwrap_or_default();
-    let (resolv_conf, resolver) = match reachable(&own) {
+    let (resolv_conf, resolver) = match without_loopback_nameservers(&own) {
         Some(text) => (text, None),
         None => {
             let config = ServerConfig {
@@ -99,7 +99,7 @@ pub async fn make(directory: &Path) -> Result<Uplink> {
             (format!("nameserver {gateway}\n"), Some(server))
         }
     };
-    Ok(Uplink {
+    Ok(BuildNetwork {
         namespace,
         resolv_conf,
         _resolver: resolver,
@@ -107,63 +107,63 @@ pub async fn make(directory: &Path) -> Result<Uplink> {
 }
 
 /// Takes the first free number by making its bridge, one build after the other.
-fn choose(directory: &Path) -> Result<Made> {
+fn allocate_subnet(directory: &Path) -> Result<NetworkRecord> {
     let _lock: nix::fcntl::Flock<File> = network::lock()?;
     for number in NUMBERS {
-        let made = Made {
+        let network = NetworkRecord {
             number,
             forwarding_was_on: None,
         };
-        if !topology::link_exists(&made.bridge())? {
-            made.write(directory)?;
-            topology::create_bridge(&made.bridge(), cidr(made.address(1))?)?;
-            return Ok(made);
+        if !topology::link_exists(&network.bridge())? {
+            network.write(directory)?;
+            topology::create_bridge(&network.bridge(), cidr(network.address(1))?)?;
+            return Ok(network);
         }
     }
     bail!("{} builds run already: let one end", NUMBERS.count())
 }
 
-/// Removes what [`make`] made, or began to.
+/// Removes what [`create`] made, or began to.
 pub fn remove(directory: &Path) -> Result<()> {
     let path = directory.join(FILE);
     let Ok(text) = std::fs::read(&path) else {
         return Ok(());
     };
     // Half written, nothing was made yet.
-    let Ok(made) = serde_json::from_slice::<Made>(&text) else {
+    let Ok(network) = serde_json::from_slice::<NetworkRecord>(&text) else {
         return Ok(());
     };
     topology::delete_namespace(&namespace(directory))?;
-    topology::delete_link(&made.bridge())?;
-    firewall::withdraw_as(&made.comment())?;
-    if let Some(was_on) = made.forwarding_was_on {
-        let mut others = NUMBERS.filter(|number| *number != made.number);
+    topology::delete_link(&network.bridge())?;
+    firewall::withdraw_as(&network.comment())?;
+    if let Some(was_on) = network.forwarding_was_on {
+        let mut others = NUMBERS.filter(|number| *number != network.number);
         let needed = !record::all().is_empty()
             || others.any(|number| {
-                let other = Made {
+                let other = NetworkRecord {
                     number,
                     forwarding_was_on: None,
                 };
                 topology::link_exists(&other.bridge()).unwrap_or(true)
             });
-        topology::stop_sharing_uplink::<Ipv4Addr>(&made.table(), was_on || needed)?;
+        topology::stop_sharing_uplink::<Ipv4Addr>(&network.table(), was_on || needed)?;
     }
     std::fs::remove_file(&path).with_context(|| format!("removing {}", path.display()))
 }
 
 /// The text without resolvers that only this machine itself can ask; `None` where no other is left.
-fn reachable(resolv_conf: &str) -> Option<String> {
+fn without_loopback_nameservers(resolv_conf: &str) -> Option<String> {
     let resolver = |line: &str| {
         let mut words = line.split_whitespace();
         (words.next() == Some("nameserver")).then(|| words.next().unwrap_or_default().to_owned())
     };
-    let is_own = |address: &String| {
+    let is_loopback = |address: &String| {
         let address = address.parse::<IpAddr>();
         address.is_ok_and(|address| address.is_loopback())
     };
     let lines = resolv_conf.lines();
     let kept: Vec<&str> = lines
-        .filter(|line| !resolver(line).as_ref().is_some_and(is_own))
+        .filter(|line| !resolver(line).as_ref().is_some_and(is_loopback))
         .collect();
     let any = kept.iter().any(|line| resolver(line).is_some());
     any.then(|| kept.join("\n") + "\n")
@@ -174,13 +174,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resolvers_of_this_machine_alone_are_left_out() {
+    fn loopback_nameservers_are_removed() {
         let text = "# by hand\nnameserver 127.0.0.53\nnameserver 192.0.2.1\nsearch a.example\n";
         assert_eq!(
-            reachable(text).as_deref(),
+            without_loopback_nameservers(text).as_deref(),
             Some("# by hand\nnameserver 192.0.2.1\nsearch a.example\n")
         );
-        assert_eq!(reachable("nameserver 127.0.0.53\noptions edns0\n"), None);
-        assert_eq!(reachable(""), None);
+        assert_eq!(
+            without_loopback_nameservers("nameserver 127.0.0.53\noptions edns0\n"),
+            None
+        );
+        assert_eq!(without_loopback_nameservers(""), None);
     }
 }

@@ -17,51 +17,51 @@ use trireme_container::{
     ContainerError, ContainerSpec, Limits, LogSpec, Mount, MountSource, PodSandbox, Qos, Runtime,
     RuntimeConfig, SandboxSpec, Seccomp, User,
 };
-use trireme_image::{OwnDirectory, Progress, Ran, RunError, RunOrder, Workshop};
+use trireme_image::{BuildExecutor, Progress, RunError, RunRequest, RunResult, StagingDir};
 
-use super::uplink::{self, Uplink};
+use super::build_network::{self, BuildNetwork};
 use crate::down::remove_empty_parents;
 use crate::shim;
 
 /// The one pod of a build, and its host's name.
 const POD: &str = "build";
 /// What a program prints is shown this often.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Of one program's output on the disk; it is shown long before.
 const LOG_MAX_BYTES: u64 = 1 << 30;
 const HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n";
 /// What the container runtime mounts by itself.
 const MOUNTED: [&str; 3] = ["proc", "dev", "sys"];
 
-pub struct Containers {
+pub struct BuildSandbox {
     /// Where builds of this store run.
     directory: PathBuf,
     shutdown: CancellationToken,
-    kit: OnceCell<Kit>,
+    resources: OnceCell<SandboxResources>,
     /// A program runs, or is being prepared: what is interrupted now ends by itself.
     busy: AtomicBool,
-    screen: Mutex<Screen>,
+    screen: Mutex<Console>,
 }
 
 /// What the first program of a build needs.
-struct Kit {
-    own: OwnDirectory,
+struct SandboxResources {
+    own: StagingDir,
     runtime: Runtime,
     sandbox: PodSandbox,
-    uplink: Uplink,
+    network: BuildNetwork,
     count: AtomicU64,
 }
 
 /// What was printed last.
 #[derive(Default)]
-struct Screen {
+struct Console {
     /// The line of a step is not ended yet.
-    open: bool,
+    in_heading: bool,
     /// Ended in the middle of a program's line.
-    cut: bool,
+    mid_line: bool,
 }
 
-impl Screen {
+impl Console {
     fn print(&mut self, text: &str) {
         print!("{text}");
         // Closed, as by `| head`: the build goes on.
@@ -69,27 +69,27 @@ impl Screen {
     }
 
     /// What a program says begins on a line of its own.
-    fn say(&mut self, text: &str) {
-        if std::mem::take(&mut self.open) {
+    fn print_output(&mut self, text: &str) {
+        if std::mem::take(&mut self.in_heading) {
             self.print("\n");
         }
-        self.cut = !text.ends_with('\n');
+        self.mid_line = !text.ends_with('\n');
         self.print(text);
     }
 
-    fn end(&mut self) {
-        if std::mem::take(&mut self.open) || std::mem::take(&mut self.cut) {
+    fn end_line(&mut self) {
+        if std::mem::take(&mut self.in_heading) || std::mem::take(&mut self.mid_line) {
             self.print("\n");
         }
     }
 }
 
-impl Containers {
+impl BuildSandbox {
     pub fn new(store: &Path, shutdown: CancellationToken) -> Self {
-        Containers {
+        BuildSandbox {
             directory: store.join("runs"),
             shutdown,
-            kit: OnceCell::new(),
+            resources: OnceCell::new(),
             busy: AtomicBool::new(false),
             screen: Mutex::default(),
         }
@@ -99,20 +99,20 @@ impl Containers {
         self.busy.load(Ordering::Relaxed)
     }
 
-    fn screen(&self) -> std::sync::MutexGuard<'_, Screen> {
+    fn screen(&self) -> std::sync::MutexGuard<'_, Console> {
         self.screen.lock().unwrap_or_else(|e| e.into_inner())
     }
 
     /// Leaves nothing running or mounted.
     pub async fn close(self) -> Result<()> {
-        self.screen().end();
-        match self.kit.into_inner() {
-            Some(kit) => take_down(&kit.runtime, kit.own).await,
+        self.screen().end_line();
+        match self.resources.into_inner() {
+            Some(resources) => tear_down(&resources.runtime, resources.own).await,
             None => Ok(()),
         }
     }
 
-    async fn kit(&self) -> Result<&Kit> {
+    async fn resources(&self) -> Result<&SandboxResources> {
         let make = || async {
             let missing = trireme_container::missing_controllers();
             if !missing.is_empty() {
@@ -121,35 +121,35 @@ impl Containers {
                     missing.join(", ")
                 );
             }
-            clear(&self.directory).await?;
-            let own = OwnDirectory::new(&self.directory)?;
+            clean_up_abandoned(&self.directory).await?;
+            let own = StagingDir::new(&self.directory)?;
             let runtime = runtime(own.path()).await?;
             match prepare(&runtime, own.path()).await {
-                Ok((sandbox, uplink)) => Ok(Kit {
+                Ok((sandbox, uplink)) => Ok(SandboxResources {
                     own,
                     runtime,
                     sandbox,
-                    uplink,
+                    network: uplink,
                     count: AtomicU64::new(0),
                 }),
                 Err(error) => {
-                    take_down(&runtime, own).await?;
+                    tear_down(&runtime, own).await?;
                     Err(error)
                 }
             }
         };
-        self.kit.get_or_try_init(make).await
+        self.resources.get_or_try_init(make).await
     }
 
-    async fn run_in(&self, kit: &Kit, order: RunOrder) -> Result<Ran> {
-        let number = kit.count.fetch_add(1, Ordering::Relaxed);
+    async fn run_in(&self, resources: &SandboxResources, request: RunRequest) -> Result<RunResult> {
+        let number = resources.count.fetch_add(1, Ordering::Relaxed);
         if let Some(before) = number.checked_sub(1) {
-            kit.runtime.delete(&id(before)).await?;
+            resources.runtime.delete(&id(before)).await?;
         }
         let id = id(number);
-        let spec = kit.spec(&id, order);
+        let spec = resources.spec(&id, request);
         let log = spec.log.path.clone();
-        kit.runtime.create_and_start(&spec).await.map_err(|error| {
+        resources.runtime.create_and_start(&spec).await.map_err(|error| {
             let advice = match &error {
                 ContainerError::Start { .. } if spec.args[0] == "/bin/sh" => {
                     ": the image has no shell, so a program is named with its words in a list, RUN [\"program\", \"word\"]"
@@ -159,13 +159,13 @@ impl Containers {
             anyhow::anyhow!("{error}{advice}")
         })?;
         let mut tail = Tail::default();
-        let mut looks = tokio::time::interval(LOOK_PAUSE);
+        let mut polls = tokio::time::interval(LOG_POLL_INTERVAL);
         let exit = loop {
             tokio::select! {
-                exit = kit.runtime.wait(&id) => break exit?,
-                _ = looks.tick() => self.show(&mut tail, &log)?,
+                exit = resources.runtime.wait(&id) => break exit?,
+                _ = polls.tick() => self.show(&mut tail, &log)?,
                 () = self.shutdown.cancelled() => {
-                    kit.runtime.kill(&id).await?;
+                    resources.runtime.kill(&id).await?;
                     bail!("interrupted");
                 }
             }
@@ -176,9 +176,9 @@ impl Containers {
         }
         let own = spec.mounts.iter().map(|mount| &mount.destination);
         let own = own.filter_map(|path| path.strip_prefix("/").ok());
-        Ok(Ran {
+        Ok(RunResult {
             exit_code: exit.exit_code,
-            changes: kit.runtime.changes(&id),
+            changes: resources.runtime.upper_dir(&id),
             mounted: own
                 .map(Path::to_path_buf)
                 .chain(MOUNTED.map(PathBuf::from))
@@ -189,7 +189,7 @@ impl Containers {
     fn show(&self, tail: &mut Tail, log: &Path) -> Result<()> {
         let text = tail.read(log).context("reading what it prints")?;
         if !text.is_empty() {
-            self.screen().say(&text);
+            self.screen().print_output(&text);
         }
         Ok(())
     }
@@ -199,8 +199,8 @@ fn id(number: u64) -> String {
     format!("run-{number}")
 }
 
-impl Kit {
-    fn spec(&self, id: &str, order: RunOrder) -> ContainerSpec {
+impl SandboxResources {
+    fn spec(&self, id: &str, request: RunRequest) -> ContainerSpec {
         let mount = |destination: &str, path: PathBuf| Mount {
             destination: destination.into(),
             source: MountSource::Bind {
@@ -212,27 +212,27 @@ impl Kit {
             propagation: Default::default(),
         };
         let file = |name: &str| mount(&format!("/etc/{name}"), self.own.path().join(name));
-        let mut env = order.env;
+        let mut env = request.env;
         let mut set = |name: &str, value: &str| {
             if !env.iter().any(|(known, _)| known == name) {
                 env.push((name.to_owned(), value.to_owned()));
             }
         };
         set("HOSTNAME", POD);
-        set("HOME", order.user.home.as_deref().unwrap_or("/"));
+        set("HOME", request.user.home.as_deref().unwrap_or("/"));
         ContainerSpec {
             id: id.to_owned(),
             labels: Default::default(),
-            layers: order.layers,
-            namespaces: self.sandbox.namespaces(Some(&self.uplink.namespace)),
+            layers: request.layers,
+            namespaces: self.sandbox.namespaces(Some(&self.network.namespace)),
             cgroup_parent: self.sandbox.cgroup_parent.clone(),
-            args: order.args,
+            args: request.args,
             env,
-            cwd: order.cwd,
+            cwd: request.cwd,
             user: User {
-                uid: order.user.uid,
-                gid: order.user.gid,
-                supplemental_gids: order.user.supplemental_gids,
+                uid: request.user.uid,
+                gid: request.user.gid,
+                supplemental_gids: request.user.supplemental_gids,
             },
             capabilities: Default::default(),
             privileged: false,
@@ -265,39 +265,39 @@ impl Kit {
     }
 }
 
-impl Workshop for Containers {
+impl BuildExecutor for BuildSandbox {
     fn run(
         &self,
-        order: RunOrder,
-    ) -> Pin<Box<dyn Future<Output = Result<Ran, RunError>> + Send + '_>> {
+        request: RunRequest,
+    ) -> Pin<Box<dyn Future<Output = Result<RunResult, RunError>> + Send + '_>> {
         Box::pin(async move {
             self.busy.store(true, Ordering::Relaxed);
-            let ran = async { self.run_in(self.kit().await?, order).await };
+            let ran = async { self.run_in(self.resources().await?, request).await };
             let ran = ran.await.map_err(|error| RunError(format!("{error:#}")));
             self.busy.store(false, Ordering::Relaxed);
             ran
         })
     }
 
-    fn hear(&self, progress: Progress<'_>) {
+    fn on_progress(&self, progress: Progress<'_>) {
         let mut screen = self.screen();
         match progress {
-            Progress::Begins {
+            Progress::StepStarted {
                 step,
                 steps,
                 instruction,
             } => {
                 screen.print(&format!("[{step}/{steps}] {instruction}"));
-                screen.open = true;
+                screen.in_heading = true;
             }
-            Progress::Pulls { image } => screen.say(&format!("fetching {image}\n")),
-            Progress::Ends { found } => {
-                if found && screen.open {
+            Progress::Pulling { image } => screen.print_output(&format!("fetching {image}\n")),
+            Progress::StepFinished { cached: found } => {
+                if found && screen.in_heading {
                     screen.print("  (as before)");
                 }
-                screen.end();
+                screen.end_line();
             }
-            Progress::Warns(text) => screen.say(&format!("warning: {text}\n")),
+            Progress::Warning(text) => screen.print_output(&format!("warning: {text}\n")),
         }
     }
 }
@@ -305,9 +305,9 @@ impl Workshop for Containers {
 /// Reads a growing log in CRI's format; answers what is new of its text.
 #[derive(Default)]
 struct Tail {
-    at: u64,
+    offset: u64,
     /// The beginning of a line that is not whole yet.
-    held: Vec<u8>,
+    partial_line: Vec<u8>,
 }
 
 impl Tail {
@@ -317,15 +317,15 @@ impl Tail {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(String::new()),
             Err(error) => return Err(error),
         };
-        if file.metadata()?.len() < self.at {
+        if file.metadata()?.len() < self.offset {
             // Begun anew at its limit.
-            self.at = 0;
+            self.offset = 0;
         }
-        file.seek(SeekFrom::Start(self.at))?;
-        self.at += file.read_to_end(&mut self.held)? as u64;
-        let end = self.held.iter().rposition(|byte| *byte == b'\n');
-        let rest = self.held.split_off(end.map_or(0, |end| end + 1));
-        let whole = std::mem::replace(&mut self.held, rest);
+        file.seek(SeekFrom::Start(self.offset))?;
+        self.offset += file.read_to_end(&mut self.partial_line)? as u64;
+        let end = self.partial_line.iter().rposition(|byte| *byte == b'\n');
+        let rest = self.partial_line.split_off(end.map_or(0, |end| end + 1));
+        let whole = std::mem::replace(&mut self.partial_line, rest);
         let mut text = String::new();
         for line in String::from_utf8_lossy(&whole).lines() {
             // Time, stream, whether the line is whole, and what was printed.
@@ -354,7 +354,7 @@ async fn runtime(directory: &Path) -> Result<Runtime> {
     Ok(Runtime::open(config).await?)
 }
 
-async fn prepare(runtime: &Runtime, directory: &Path) -> Result<(PodSandbox, Uplink)> {
+async fn prepare(runtime: &Runtime, directory: &Path) -> Result<(PodSandbox, BuildNetwork)> {
     let sandbox = SandboxSpec {
         pod_uid: POD.to_owned(),
         hostname: POD.to_owned(),
@@ -368,7 +368,7 @@ async fn prepare(runtime: &Runtime, directory: &Path) -> Result<(PodSandbox, Upl
         first_user: None,
     };
     let sandbox = runtime.create_sandbox(&sandbox).await?;
-    let uplink = uplink::make(directory).await;
+    let uplink = build_network::create(directory).await;
     let uplink = uplink.context("making a network for it")?;
     for (name, text) in [
         ("hosts", HOSTS),
@@ -381,7 +381,7 @@ async fn prepare(runtime: &Runtime, directory: &Path) -> Result<(PodSandbox, Upl
 }
 
 /// Ends and removes all that a build made there.
-async fn take_down(runtime: &Runtime, own: OwnDirectory) -> Result<()> {
+async fn tear_down(runtime: &Runtime, own: StagingDir) -> Result<()> {
     let all = async {
         for container in runtime.list()? {
             runtime.delete(&container.id).await?;
@@ -389,7 +389,7 @@ async fn take_down(runtime: &Runtime, own: OwnDirectory) -> Result<()> {
         runtime.remove_sandbox(POD).await?;
         runtime.remove_cgroups()?;
         remove_empty_parents();
-        uplink::remove(own.path())
+        build_network::remove(own.path())
     };
     let result = all.await;
     if result.is_err() {
@@ -400,19 +400,20 @@ async fn take_down(runtime: &Runtime, own: OwnDirectory) -> Result<()> {
 }
 
 /// Takes away what killed builds left.
-async fn clear(directory: &Path) -> Result<()> {
+async fn clean_up_abandoned(directory: &Path) -> Result<()> {
     let mut result = Ok(());
-    for left in OwnDirectory::abandoned(directory)? {
+    for left in StagingDir::abandoned(directory)? {
         let path = left.path().to_path_buf();
-        let gone = match runtime(&path).await {
-            Ok(runtime) => take_down(&runtime, left).await,
+        let removed = match runtime(&path).await {
+            Ok(runtime) => tear_down(&runtime, left).await,
             Err(error) => {
                 std::mem::forget(left);
                 Err(error)
             }
         };
         result = result.and(
-            gone.with_context(|| format!("ending what a killed build left in {}", path.display())),
+            removed
+                .with_context(|| format!("ending what a killed build left in {}", path.display())),
         );
     }
     result
@@ -423,7 +424,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_read_as_it_grows() {
+    fn tail_follows_growing_log() {
         let scratch = tempfile::tempdir().expect("directory");
         let path = scratch.path().join("log");
         let mut tail = Tail::default();

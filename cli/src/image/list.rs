@@ -7,8 +7,8 @@ use clap::Args;
 use serde_json::json;
 use trireme_image::{Image, ImageStore};
 
-use super::home::{Home, short, short_id};
-use crate::output::{Format, mebibytes, table};
+use super::store::{LocalStores, short_id, short_name};
+use crate::output::{Format, format_megabytes, table};
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -21,28 +21,28 @@ pub struct Options {
 struct Row {
     image: Image,
     /// It can be pushed, exported and built on.
-    whole: bool,
+    complete: bool,
     nodes: Vec<String>,
 }
 
-pub fn run(options: &Options, home: &Home) -> Result<()> {
+pub fn run(options: &Options, stores: &LocalStores) -> Result<()> {
     let mut rows: BTreeMap<String, Row> = BTreeMap::new();
     let mut add = |store: &ImageStore, node: Option<&str>| -> Result<()> {
         for image in store.list()? {
             let row = rows.entry(image.id.clone()).or_insert(Row {
                 image,
-                whole: false,
+                complete: false,
                 nodes: Vec::new(),
             });
             match node {
                 Some(node) => row.nodes.push(node.to_owned()),
-                None => row.whole = true,
+                None => row.complete = true,
             }
         }
         Ok(())
     };
-    add(&home.store, None)?;
-    for node in &home.nodes {
+    add(&stores.store, None)?;
+    for node in &stores.nodes {
         add(&node.store, Some(&node.name))?;
     }
     let mut rows: Vec<Row> = rows.into_values().collect();
@@ -58,7 +58,7 @@ pub fn run(options: &Options, home: &Home) -> Result<()> {
             .image
             .references
             .iter()
-            .map(|name| short(name))
+            .map(|name| short_name(name))
             .collect();
         if names.iter().any(|name| !name.contains('@')) {
             names.retain(|name| !name.contains('@'));
@@ -71,7 +71,7 @@ pub fn run(options: &Options, home: &Home) -> Result<()> {
                 name.to_owned(),
                 short_id(&row.image.id).to_owned(),
                 row.image.layers.len().to_string(),
-                mebibytes(row.image.size_bytes),
+                format_megabytes(row.image.size_bytes),
                 row.nodes.join(","),
             ]);
         }
@@ -90,7 +90,7 @@ fn object(row: &Row) -> serde_json::Value {
         "id": image.id,
         "layers": image.layers.len(),
         "size_bytes": image.size_bytes,
-        "whole": row.whole,
+        "whole": row.complete,
         "nodes": row.nodes,
     })
 }

@@ -17,16 +17,16 @@ use crate::node;
 use crate::up::state::State;
 
 /// Where `trireme up` and a machine's node keep what they are not told to keep elsewhere.
-const CLUSTER: &str = "/var/lib/trireme/up";
-const NODE: &str = "/var/lib/trireme/node";
+const DEFAULT_UP_DIRECTORY: &str = "/var/lib/trireme/up";
+const DEFAULT_NODE_DIRECTORY: &str = "/var/lib/trireme/node";
 /// Of the images that come with the program.
-const BUILTIN: &str = "trireme.local/";
-const LONG_NAMES: [&str; 2] = ["docker.io/library/", "docker.io/"];
+const BUILTIN_PREFIX: &str = "trireme.local/";
+const DEFAULT_PREFIXES: [&str; 2] = ["docker.io/library/", "docker.io/"];
 /// Letters of an id that are enough to tell images apart.
-const ID_LETTERS: usize = 12;
+const SHORT_ID_LENGTH: usize = 12;
 
 #[derive(Args, Debug)]
-pub struct Choice {
+pub struct StoreFlags {
     /// The directory of `trireme up` or of a node; it gets the images [default: that of what runs on this machine]
     #[arg(long, global = true)]
     data: Option<PathBuf>,
@@ -41,7 +41,7 @@ pub struct Node {
     pub store: ImageStore,
 }
 
-pub struct Home {
+pub struct LocalStores {
     pub directory: PathBuf,
     pub store: ImageStore,
     pub nodes: Vec<Node>,
@@ -49,16 +49,16 @@ pub struct Home {
 
 /// What containers of this machine's nodes were made from.
 #[derive(Default)]
-pub struct Used {
+pub struct ImageUsage {
     /// Ids, each with one of its users.
     pub images: BTreeMap<String, String>,
     pub layers: BTreeSet<PathBuf>,
 }
 
-impl Home {
-    pub async fn find(choice: &Choice) -> Result<Self> {
-        let given = choice.data.as_deref();
-        let node = given.unwrap_or(Path::new(NODE));
+impl LocalStores {
+    pub async fn find(flags: &StoreFlags) -> Result<Self> {
+        let given = flags.data.as_deref();
+        let node = given.unwrap_or(Path::new(DEFAULT_NODE_DIRECTORY));
         let (directory, nodes, registries) = if let Some(state) = local_up(given)? {
             let nodes = data_of_nodes(&state);
             (images_of(&state)?, nodes, state.registries)
@@ -68,12 +68,14 @@ impl Home {
         } else {
             // Nothing runs yet: `trireme up` gives its nodes what it finds there.
             (
-                given.unwrap_or(Path::new(CLUSTER)).join("images"),
+                given
+                    .unwrap_or(Path::new(DEFAULT_UP_DIRECTORY))
+                    .join("images"),
                 Vec::new(),
                 None,
             )
         };
-        let registries = match choice.registries.clone().or(registries) {
+        let registries = match flags.registries.clone().or(registries) {
             Some(file) => Registries::load(&file)?,
             None => Registries::default(),
         };
@@ -85,8 +87,8 @@ impl Home {
                 data,
             });
         }
-        Ok(Home {
-            store: ImageStore::open_whole(&directory, registries).await?,
+        Ok(LocalStores {
+            store: ImageStore::open_with_blobs(&directory, registries).await?,
             directory,
             nodes: opened,
         })
@@ -107,7 +109,7 @@ impl Home {
     }
 
     /// `, for pods on node-1, node-2`.
-    pub fn who(&self) -> String {
+    pub fn availability(&self) -> String {
         let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
         match names.as_slice() {
             [] => format!(", in {}", self.directory.display()),
@@ -115,8 +117,8 @@ impl Home {
         }
     }
 
-    pub fn used(&self) -> Result<Used> {
-        let mut used = Used::default();
+    pub fn used(&self) -> Result<ImageUsage> {
+        let mut used = ImageUsage::default();
         for node in &self.nodes {
             for container in containers(&node.data)? {
                 let label = |name: &str| container.labels.get(name).cloned().unwrap_or_default();
@@ -175,13 +177,13 @@ fn images_of(state: &State) -> Result<PathBuf> {
 }
 
 /// Gives the nodes of a cluster what was built before they were there, or before they lost it.
-pub async fn give(state: &State) -> Result<()> {
-    give_from(&images_of(state)?, data_of_nodes(state)).await
+pub async fn share_with_cluster(state: &State) -> Result<()> {
+    share_from(&images_of(state)?, data_of_nodes(state)).await
 }
 
 /// Gives a node that has joined the locally built images that `trireme leave` kept in its data directory.
-pub async fn give_to_node(name: &str, data: &Path) -> Result<()> {
-    give_from(
+pub async fn share_with_node(name: &str, data: &Path) -> Result<()> {
+    share_from(
         &data.join("built"),
         vec![(name.to_owned(), data.to_owned())],
     )
@@ -194,7 +196,7 @@ pub fn remove_store(directory: &Path) -> Result<()> {
         return Ok(());
     }
     remove_file(&directory.join("images.json"))?;
-    remove_file(&directory.join(format!("images.json{}", trireme_atomic_file::BESIDE)))?;
+    remove_file(&directory.join(format!("images.json{}", trireme_atomic_file::TEMP_SUFFIX)))?;
     for part in ["blobs", "cache", "runs", "layers", "unfinished"] {
         unmount(&directory.join(part))?;
         remove_tree(&directory.join(part))?;
@@ -203,11 +205,11 @@ pub fn remove_store(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-async fn give_from(directory: &Path, nodes: Vec<(String, PathBuf)>) -> Result<()> {
+async fn share_from(directory: &Path, nodes: Vec<(String, PathBuf)>) -> Result<()> {
     if !directory.join("images.json").exists() {
         return Ok(());
     }
-    let built = ImageStore::open_whole(directory, Registries::default()).await?;
+    let built = ImageStore::open_with_blobs(directory, Registries::default()).await?;
     let images = built.list()?;
     for (name, data) in nodes {
         let store = open(&data).await?;
@@ -247,16 +249,18 @@ fn containers(node: &Path) -> Result<Vec<ContainerSpec>> {
 }
 
 pub fn is_builtin(name: &str) -> bool {
-    name.starts_with(BUILTIN)
+    name.starts_with(BUILTIN_PREFIX)
 }
 
 /// A name as people write it.
-pub fn short(name: &str) -> &str {
-    let found = LONG_NAMES.iter().find_map(|long| name.strip_prefix(long));
+pub fn short_name(name: &str) -> &str {
+    let found = DEFAULT_PREFIXES
+        .iter()
+        .find_map(|long| name.strip_prefix(long));
     found.unwrap_or(name)
 }
 
 pub fn short_id(id: &str) -> &str {
     let id = id.trim_start_matches("sha256:");
-    id.get(..ID_LETTERS).unwrap_or(id)
+    id.get(..SHORT_ID_LENGTH).unwrap_or(id)
 }

@@ -11,7 +11,7 @@ use trireme_client::Client;
 use trireme_model::kinds;
 use trireme_model::meta;
 
-use crate::connect::Place;
+use crate::connect::ClusterFlags;
 
 /// Where a pod finds its token.
 const TOKEN_FILE: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
@@ -27,7 +27,7 @@ const RECONNECT_MS: u32 = 2_000;
 #[command(group = clap::ArgGroup::new("program").required(true).args(["envoy", "grpc"]))]
 pub struct Options {
     #[command(flatten)]
-    place: Place,
+    place: ClusterFlags,
     /// For Envoy, as YAML
     #[arg(long)]
     envoy: bool,
@@ -83,7 +83,7 @@ enum Protocol {
 
 /// Who the member is.
 #[derive(Debug)]
-struct Member {
+struct NodeIdentity {
     id: String,
     workload: String,
     metadata: Value,
@@ -123,7 +123,7 @@ async fn servers(client: &Client) -> Result<Vec<String>> {
     Ok(addresses)
 }
 
-async fn member(client: &Client, options: &Options, namespace: &str) -> Result<Member> {
+async fn member(client: &Client, options: &Options, namespace: &str) -> Result<NodeIdentity> {
     let node_type = if options.router { "router" } else { "sidecar" };
     let (name, workload, address, account, labels, node_name) = match &options.pod {
         Some(name) => {
@@ -172,7 +172,7 @@ async fn member(client: &Client, options: &Options, namespace: &str) -> Result<M
     if options.grpc {
         metadata["GENERATOR"] = json!("grpc");
     }
-    Ok(Member {
+    Ok(NodeIdentity {
         id: format!("{node_type}~{address}~{name}.{namespace}~{namespace}.svc.cluster.local"),
         workload: format!("{workload}.{namespace}"),
         metadata,
@@ -219,7 +219,7 @@ async fn labels(
     Ok(labels)
 }
 
-fn envoy(options: &Options, servers: &[String], member: &Member, ca: &str) -> Result<Value> {
+fn envoy(options: &Options, servers: &[String], member: &NodeIdentity, ca: &str) -> Result<Value> {
     let api_type = match options.protocol {
         Protocol::Delta => "DELTA_GRPC",
         Protocol::StateOfTheWorld => "GRPC",
@@ -298,7 +298,7 @@ fn target(servers: &[String]) -> Result<String> {
     Ok(format!("ipv4:{}", v4.join(",")))
 }
 
-fn grpc(options: &Options, servers: &[String], member: &Member) -> Value {
+fn grpc(options: &Options, servers: &[String], member: &NodeIdentity) -> Value {
     let tls = json!({
         "type": "tls",
         "config": { "ca_certificate_file": options.ca_file },

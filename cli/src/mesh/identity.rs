@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use trireme_model::{ambient, kinds};
 
-use crate::connect::{Connection, Place};
+use crate::connect::{ClusterFlags, Connection};
 use crate::output::Format;
 
 const CONTAINER: &str = "istio-proxy";
@@ -22,9 +22,9 @@ const ADMIN_PORT: u16 = 15000;
 const BINARY: u8 = 0x82;
 const CLOSE: u8 = 0x88;
 /// For the whole question; a program starts in a container within a second.
-const PATIENCE: Duration = Duration::from_secs(30);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A gateway with a thousand certificates says a tenth of it.
-const ANSWER_MAX_BYTES: usize = 8 << 20;
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -34,7 +34,7 @@ pub struct Options {
     #[arg(long, short)]
     namespace: Option<String>,
     #[command(flatten)]
-    place: Place,
+    place: ClusterFlags,
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
@@ -60,19 +60,19 @@ pub async fn run(options: Options) -> Result<()> {
     );
     let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
     let server = client.preferred_server();
-    let asked = async {
+    let query = async {
         match has_sidecar {
-            true => of_sidecar(&connection, server, &path).await,
-            false => of_nodes_proxy(&connection, server, &path).await,
+            true => query_sidecar(&connection, server, &path).await,
+            false => query_node_proxy(&connection, server, &path).await,
         }
     };
-    let said = tokio::time::timeout(PATIENCE, asked).await;
-    let said = said
+    let reply = tokio::time::timeout(QUERY_TIMEOUT, query).await;
+    let reply = reply
         .context("no answer")
         .and_then(|it| it)
         .with_context(|| format!("asking the proxy of pod {namespace}/{name}"))?;
     let of = |secret: &str, field: &str| -> Vec<Value> {
-        let all = said["certificates"].as_array().into_iter().flatten();
+        let all = reply["certificates"].as_array().into_iter().flatten();
         all.filter_map(|it| it[field].as_array())
             .flatten()
             .filter(|it| it["path"] == secret)
@@ -96,7 +96,7 @@ pub async fn run(options: Options) -> Result<()> {
         return Ok(());
     }
     println!("identity     {identity}");
-    for (what, all) in [
+    for (label, all) in [
         ("certificate", &chain[..1]),
         ("signed by", &chain[1..]),
         ("believes", &roots[..]),
@@ -104,26 +104,26 @@ pub async fn run(options: Options) -> Result<()> {
         for one in all {
             let [serial, from, until] = ["serial_number", "valid_from", "expiration_time"]
                 .map(|it| one[it].as_str().unwrap_or("?"));
-            println!("{what:<12} {serial}, good from {from} until {until}");
+            println!("{label:<12} {serial}, good from {from} until {until}");
         }
     }
     Ok(())
 }
 
-async fn of_sidecar(connection: &Connection, server: &str, pod: &str) -> Result<Value> {
+async fn query_sidecar(connection: &Connection, server: &str, pod: &str) -> Result<Value> {
     const STANDARD_OUTPUT: u8 = 1;
     let path = format!(
         "{pod}/exec?container={CONTAINER}&stdout=true&stderr=true\
          &command=pilot-agent&command=request&command=GET&command=certs"
     );
-    let (output, complaints) =
-        printed(open(connection, server, &path).await?, STANDARD_OUTPUT).await?;
-    certificates(&output, &complaints)
+    let (output, errors) =
+        read_channels(open(connection, server, &path).await?, STANDARD_OUTPUT).await?;
+    parse_certificates(&output, &errors)
 }
 
-async fn of_nodes_proxy(connection: &Connection, server: &str, pod: &str) -> Result<Value> {
+async fn query_node_proxy(connection: &Connection, server: &str, pod: &str) -> Result<Value> {
     const DATA: u8 = 0;
-    const QUESTION: &[u8] = b"GET /certs HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
+    const REQUEST: &[u8] = b"GET /certs HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     const MASKED: u8 = 0x80;
     let mut socket = open(
         connection,
@@ -132,23 +132,15 @@ async fn of_nodes_proxy(connection: &Connection, server: &str, pod: &str) -> Res
     )
     .await?;
     // A mask of zeros leaves the bytes as they are.
-    let head = [
-        BINARY,
-        MASKED | (QUESTION.len() as u8 + 1),
-        0,
-        0,
-        0,
-        0,
-        DATA,
-    ];
-    socket.write_all(&[&head, QUESTION].concat()).await?;
+    let head = [BINARY, MASKED | (REQUEST.len() as u8 + 1), 0, 0, 0, 0, DATA];
+    socket.write_all(&[&head, REQUEST].concat()).await?;
     socket.flush().await?;
-    let (answer, complaints) = printed(socket, DATA).await?;
-    let body = answer.windows(4).position(|it| it == b"\r\n\r\n");
+    let (response, errors) = read_channels(socket, DATA).await?;
+    let body = response.windows(4).position(|it| it == b"\r\n\r\n");
     // Each channel begins with the port's two bytes.
-    certificates(
-        &answer[body.unwrap_or(answer.len())..],
-        complaints.get(2..).unwrap_or_default(),
+    parse_certificates(
+        &response[body.unwrap_or(response.len())..],
+        errors.get(2..).unwrap_or_default(),
     )
 }
 
@@ -178,26 +170,26 @@ async fn open(
     request
         .headers_mut()
         .extend(http::HeaderMap::clone(&credentials));
-    let answer = sender.send_request(request).await?;
-    let status = answer.status();
+    let response = sender.send_request(request).await?;
+    let status = response.status();
     if status != http::StatusCode::SWITCHING_PROTOCOLS {
-        let body = Limited::new(answer.into_body(), ANSWER_MAX_BYTES)
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
             .collect()
             .await;
         let body: Value = serde_json::from_slice(&body.map(|it| it.to_bytes()).unwrap_or_default())
             .unwrap_or_default();
         bail!("{status}: {}", body["message"].as_str().unwrap_or_default());
     }
-    Ok(TokioIo::new(hyper::upgrade::on(answer).await?))
+    Ok(TokioIo::new(hyper::upgrade::on(response).await?))
 }
 
 /// Reads a server's WebSocket messages until it closes; the first byte of each is its channel.
 /// Answers what came on the wanted one, and on the others.
-async fn printed(socket: impl AsyncRead + Unpin, wanted: u8) -> Result<(Vec<u8>, Vec<u8>)> {
-    let mut socket = socket.take(ANSWER_MAX_BYTES as u64);
-    let (mut output, mut complaints) = (Vec::new(), Vec::new());
-    while let Ok(sort) = socket.read_u8().await
-        && sort != CLOSE
+async fn read_channels(socket: impl AsyncRead + Unpin, wanted: u8) -> Result<(Vec<u8>, Vec<u8>)> {
+    let mut socket = socket.take(MAX_RESPONSE_BYTES as u64);
+    let (mut output, mut errors) = (Vec::new(), Vec::new());
+    while let Ok(frame_type) = socket.read_u8().await
+        && frame_type != CLOSE
     {
         let length = match socket.read_u8().await? {
             126 => u64::from(socket.read_u16().await?),
@@ -206,20 +198,20 @@ async fn printed(socket: impl AsyncRead + Unpin, wanted: u8) -> Result<(Vec<u8>,
         };
         let mut message = Vec::new();
         (&mut socket).take(length).read_to_end(&mut message).await?;
-        match (sort, message.split_first()) {
+        match (frame_type, message.split_first()) {
             (BINARY, Some((channel, text))) if *channel == wanted => output.extend_from_slice(text),
-            (BINARY, Some((_, text))) => complaints.extend_from_slice(text),
+            (BINARY, Some((_, text))) => errors.extend_from_slice(text),
             _ => {}
         }
     }
-    Ok((output, complaints))
+    Ok((output, errors))
 }
 
-fn certificates(json: &[u8], complaints: &[u8]) -> Result<Value> {
+fn parse_certificates(json: &[u8], errors: &[u8]) -> Result<Value> {
     serde_json::from_slice(json).with_context(|| {
         format!(
             "it names no certificates: {}",
-            String::from_utf8_lossy(complaints)
+            String::from_utf8_lossy(errors)
         )
     })
 }

@@ -6,16 +6,16 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use serde::de::DeserializeOwned;
 use trireme_client::Client;
-use trireme_dashboard::{Answer, path_of};
+use trireme_dashboard::{QueryResponse, path_of};
 use trireme_model::kinds::{self, Kind};
 use trireme_xds::report::Party;
 
-use crate::connect::Place;
+use crate::connect::ClusterFlags;
 
 #[derive(Args, Debug)]
 pub struct Scope {
     #[command(flatten)]
-    place: Place,
+    place: ClusterFlags,
     /// The namespace to observe [default: the context's]
     #[arg(long, short)]
     namespace: Option<String>,
@@ -84,13 +84,13 @@ impl Scope {
 }
 
 impl Observer {
-    pub async fn ask<T: DeserializeOwned>(
+    pub async fn query<T: DeserializeOwned>(
         &mut self,
-        question: &str,
+        endpoint: &str,
         parameters: &[(&str, &str)],
     ) -> Result<T> {
         let path = path_of(
-            question,
+            endpoint,
             &[parameters, &[("namespace", self.namespace.as_str())]].concat(),
         );
         let json = match self.client.page(&path).await {
@@ -99,15 +99,15 @@ impl Observer {
             }
             json => json?,
         };
-        let answer: Answer<T> =
+        let response: QueryResponse<T> =
             serde_json::from_slice(&json).context("reading the server's answer")?;
-        for (server, why) in &answer.missing {
+        for (server, reason) in &response.missing {
             if !self.missing.contains(server) {
-                eprintln!("trireme: without the proxies of {server}: {why}");
+                eprintln!("trireme: without the proxies of {server}: {reason}");
             }
         }
-        self.missing = answer.missing.into_keys().collect();
-        Ok(answer.found)
+        self.missing = response.missing.into_keys().collect();
+        Ok(response.found)
     }
 
     /// With its namespace where that is another one.

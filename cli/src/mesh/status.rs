@@ -5,7 +5,7 @@ use clap::Args;
 use serde::Serialize;
 use trireme_proto::v1::{MeshKind, MeshStatusReply, MeshWorkload};
 
-use crate::connect::Place;
+use crate::connect::ClusterFlags;
 use crate::output::{Format, table};
 
 /// The kinds that have a column, in the order of `istioctl proxy-status`.
@@ -14,7 +14,7 @@ const COLUMNS: [&str; 4] = ["CDS", "LDS", "EDS", "RDS"];
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
-    place: Place,
+    place: ClusterFlags,
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
 }
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_names_states_and_refusals() {
+    fn table_shows_sync_states_and_nacks() {
         let kind = |service: &str, state: &str, error: &str| MeshKind {
             service: service.into(),
             state: state.into(),

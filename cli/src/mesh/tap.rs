@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use clap::Args;
 use trireme_dashboard::Tapped;
 use trireme_model::kinds;
-use trireme_xds::report::{Call, INTERVAL};
+use trireme_xds::report::{Call, REPORT_INTERVAL};
 
 use super::observed::{self, Observer, Scope, Target, duration};
 use crate::output::Format;
@@ -59,10 +59,10 @@ pub async fn run(options: Options) -> Result<()> {
             name.as_str(),
         ));
     }
-    let mut left = options.count.map_or(u64::MAX, NonZeroU64::get);
+    let mut remaining = options.count.map_or(u64::MAX, NonZeroU64::get);
     let mut proxies = None;
     loop {
-        let tapped: Tapped = observer.ask("tap", &parameters).await?;
+        let tapped: Tapped = observer.query("tap", &parameters).await?;
         if proxies.replace(tapped.proxies) != Some(tapped.proxies) {
             match tapped.proxies {
                 0 => eprintln!(
@@ -77,8 +77,8 @@ pub async fn run(options: Options) -> Result<()> {
                 Format::Text => line(&observer, call),
                 Format::Json => serde_json::to_string(call)?,
             };
-            left -= 1;
-            if writeln!(std::io::stdout(), "{line}").is_err() || left == 0 {
+            remaining -= 1;
+            if writeln!(std::io::stdout(), "{line}").is_err() || remaining == 0 {
                 return Ok(());
             }
         }
@@ -88,7 +88,7 @@ pub async fn run(options: Options) -> Result<()> {
                 tapped.skipped
             );
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }
 

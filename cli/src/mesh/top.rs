@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use trireme_dashboard::{Row, Traffic};
 use trireme_model::kinds;
-use trireme_xds::report::{INTERVAL, Way};
+use trireme_xds::report::{FlowKey, REPORT_INTERVAL};
 
 use super::observed::{self, Observer, Scope, Target, duration};
 use crate::output::{Format, table};
@@ -17,7 +17,7 @@ const HEADINGS: [&str; 9] = [
 ];
 const QUANTILES: [f64; 3] = [0.5, 0.95, 0.99];
 /// How long is measured for a table that is printed once.
-const MEASURED_S: u64 = 3;
+const MEASUREMENT_SECONDS: u64 = 3;
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 #[derive(Args, Debug)]
@@ -41,30 +41,31 @@ pub async fn run(options: Options) -> Result<()> {
         "figures are by workload, such as deploy/web; `trireme mesh tap` shows one pod's requests"
     );
     let mut observer = options.scope.observer(target).await?;
-    let stays = !options.once && options.output == Format::Text && std::io::stdout().is_terminal();
+    let is_live =
+        !options.once && options.output == Format::Text && std::io::stdout().is_terminal();
     loop {
-        let mut traffic: Traffic = observer.ask("traffic", &[]).await?;
+        let mut traffic: Traffic = observer.query("traffic", &[]).await?;
         if let Some(target) = target {
-            let is_meant = |way: &Way| {
+            let involves_target = |way: &FlowKey| {
                 let mut ends = [&way.source, &way.destination].into_iter();
                 ends.any(|it| it.name == target.name && it.namespace == observer.namespace)
             };
-            traffic.rows.retain(|row| is_meant(&row.way));
-            traffic.ejected.retain(|host| is_meant(&host.way));
+            traffic.rows.retain(|row| involves_target(&row.way));
+            traffic.ejected.retain(|host| involves_target(&host.way));
         }
         traffic
             .rows
             .sort_by(|one, other| other.rate.total_cmp(&one.rate));
-        if stays {
+        if is_live {
             print!("{CLEAR_SCREEN}{}", text(&observer, &traffic));
-        } else if traffic.seconds >= MEASURED_S {
+        } else if traffic.seconds >= MEASUREMENT_SECONDS {
             match options.output {
                 Format::Text => print!("{}", text(&observer, &traffic)),
                 Format::Json => println!("{:#}", document(&traffic)),
             }
             return Ok(());
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(REPORT_INTERVAL).await;
     }
 }
 

@@ -7,20 +7,20 @@ use anyhow::{Context, Result, bail};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trireme_client::{KnownServers, client_config, tcp_dialer};
-use trireme_identity::{Credential, Live, Proof, Span, Trust};
+use trireme_identity::{Credential, ReloadableCertificate, RenewalProof, TrustStore, Validity};
 use trireme_server::Directory;
 
 /// Longest wait for the next look: the machine may have slept, or its clock been set.
-const LOOK: Duration = Duration::from_secs(3600);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// After a server could not be asked, or would not; a third of the certificate's life is left for that.
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 pub struct Renewal {
     directory: Directory,
     configured: Vec<String>,
     known: watch::Receiver<KnownServers>,
-    identity: Arc<Live>,
-    trust: Arc<Trust>,
+    identity: Arc<ReloadableCertificate>,
+    trust: Arc<TrustStore>,
 }
 
 fn read(directory: &Directory) -> Result<Credential> {
@@ -29,7 +29,7 @@ fn read(directory: &Directory) -> Result<Credential> {
         .context("tls/node.pem is missing from the data directory")
 }
 
-fn authority(directory: &Directory) -> Result<String> {
+fn read_ca(directory: &Directory) -> Result<String> {
     directory
         .read("tls/ca.pem")?
         .context("tls/ca.pem is missing from the data directory")
@@ -39,14 +39,14 @@ impl Renewal {
     pub fn open(
         directory: &Directory,
         configured: &[String],
-        known: watch::Receiver<KnownServers>,
+        stored_ca: watch::Receiver<KnownServers>,
     ) -> Result<Renewal> {
         Ok(Renewal {
-            identity: Live::new(&read(directory)?)?,
+            identity: ReloadableCertificate::new(&read(directory)?)?,
             directory: directory.clone(),
             configured: configured.to_vec(),
-            known,
-            trust: Trust::of(&authority(directory)?)?,
+            known: stored_ca,
+            trust: TrustStore::of(&read_ca(directory)?)?,
         })
     }
 
@@ -54,21 +54,21 @@ impl Renewal {
         self.known.borrow().candidates(&self.configured)
     }
 
-    pub fn trust(&self) -> Arc<Trust> {
+    pub fn trust(&self) -> Arc<TrustStore> {
         self.trust.clone()
     }
 
-    pub fn identity(&self) -> Arc<Live> {
+    pub fn identity(&self) -> Arc<ReloadableCertificate> {
         self.identity.clone()
     }
 
     /// After so long an absence that the certificate has ended: without another, no server would know this node.
-    pub async fn come_back(&self, shutdown: &CancellationToken) -> Result<()> {
-        while self.identity.span().is_over(SystemTime::now()) {
+    pub async fn renew_if_expired(&self, shutdown: &CancellationToken) -> Result<()> {
+        while self.identity.validity().is_expired(SystemTime::now()) {
             tracing::warn!("this node's certificate has ended; asking for another");
             match self.renew(None).await {
                 Ok(()) => break,
-                Err(error) if is_final(&error) => return Err(error),
+                Err(error) if is_permanent(&error) => return Err(error),
                 Err(error) => tracing::warn!(error = format!("{error:#}"), "no certificate yet"),
             }
             tokio::select! {
@@ -80,16 +80,16 @@ impl Renewal {
     }
 
     /// For as long as the agent runs.
-    pub async fn keep(self, ended: CancellationToken) {
+    pub async fn run(self, shutdown: CancellationToken) {
         loop {
-            let next = self.next_authority().await.unwrap_or_else(|error| {
+            let next = self.fetch_changed_ca().await.unwrap_or_else(|error| {
                 tracing::debug!(error = format!("{error:#}"), "asking for the authority");
                 None
             });
             let now = SystemTime::now();
-            let span = self.identity.span();
+            let validity = self.identity.validity();
             let mut failed = false;
-            if (span.is_due(now) || next.is_some())
+            if (validity.is_due(now) || next.is_some())
                 && let Err(error) = self.renew(next.as_deref()).await
             {
                 failed = true;
@@ -99,18 +99,18 @@ impl Renewal {
                 );
             }
             tokio::select! {
-                () = tokio::time::sleep(pause(&span, now, failed)) => {}
-                () = ended.cancelled() => return,
+                () = tokio::time::sleep(next_check_delay(&validity, now, failed)) => {}
+                () = shutdown.cancelled() => return,
             }
         }
     }
 
     /// The cluster's authority, if this node's certificate is still another's.
-    async fn next_authority(&self) -> Result<Option<String>> {
-        let known = authority(&self.directory)?;
-        let tls = client_config(&known, None)?;
-        let ca_pem = trireme_client::authority(self.servers(), tls, tcp_dialer()).await?;
-        if ca_pem == known {
+    async fn fetch_changed_ca(&self) -> Result<Option<String>> {
+        let stored_ca = read_ca(&self.directory)?;
+        let tls = client_config(&stored_ca, None)?;
+        let ca_pem = trireme_client::ca_bundle(self.servers(), tls, tcp_dialer()).await?;
+        if ca_pem == stored_ca {
             return Ok(None);
         }
         self.trust.replace(&ca_pem)?;
@@ -119,10 +119,10 @@ impl Renewal {
     }
 
     async fn renew(&self, next: Option<&str>) -> Result<()> {
-        let (proof, key_pem) = Proof::make(&read(&self.directory)?)?;
+        let (proof, key_pem) = RenewalProof::make(&read(&self.directory)?)?;
         // The certificate may have ended: the proof says who asks.
-        let known = authority(&self.directory)?;
-        let tls = client_config(next.unwrap_or(&known), None)?;
+        let stored_ca = read_ca(&self.directory)?;
+        let tls = client_config(next.unwrap_or(&stored_ca), None)?;
         let servers = self.servers();
         let certificate_pem = trireme_client::renew(servers, tls, &proof, tcp_dialer()).await?;
         let credential = Credential {
@@ -141,18 +141,21 @@ impl Renewal {
 }
 
 /// Until the next look.
-fn pause(span: &Span, now: SystemTime, failed: bool) -> Duration {
+fn next_check_delay(validity: &Validity, now: SystemTime, failed: bool) -> Duration {
     if failed {
         // Several times before it ends, however short its life.
-        let left = span.ends.duration_since(now).unwrap_or_default();
-        return (left / 8).clamp(Duration::from_secs(1), RETRY_MAX);
+        let remaining = validity.ends.duration_since(now).unwrap_or_default();
+        return (remaining / 8).clamp(Duration::from_secs(1), MAX_RETRY_DELAY);
     }
-    let due = span.due().duration_since(now).unwrap_or_default();
-    due.min(LOOK)
+    let due = validity
+        .renewal_time()
+        .duration_since(now)
+        .unwrap_or_default();
+    due.min(MAX_CHECK_INTERVAL)
 }
 
 /// The cluster will not have it.
-fn is_final(error: &anyhow::Error) -> bool {
+fn is_permanent(error: &anyhow::Error) -> bool {
     let protocol = error.downcast_ref::<trireme_client::Error>();
     matches!(protocol, Some(trireme_client::Error::Protocol { .. }))
 }
@@ -162,22 +165,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_failed_is_tried_again_soon_however_far_off_the_end_is() {
+    fn failed_renewal_is_retried_soon_regardless_of_expiry() {
         let (second, day) = (Duration::from_secs(1), Duration::from_secs(86_400));
         let begins = SystemTime::now();
-        let year = Span {
+        let year = Validity {
             begins,
             ends: begins + day * 365,
         };
         // As right after the cluster has another authority: the certificate is not due for months.
-        assert_eq!(pause(&year, begins, true), RETRY_MAX);
-        assert_eq!(pause(&year, begins, false), LOOK);
-        assert_eq!(pause(&year, begins + day * 300, false), Duration::ZERO);
-        let short = Span {
+        assert_eq!(next_check_delay(&year, begins, true), MAX_RETRY_DELAY);
+        assert_eq!(next_check_delay(&year, begins, false), MAX_CHECK_INTERVAL);
+        assert_eq!(
+            next_check_delay(&year, begins + day * 300, false),
+            Duration::ZERO
+        );
+        let short = Validity {
             begins,
             ends: begins + second * 80,
         };
-        assert_eq!(pause(&short, begins, true), second * 10);
-        assert_eq!(pause(&short, begins + second * 100, true), second);
+        assert_eq!(next_check_delay(&short, begins, true), second * 10);
+        assert_eq!(
+            next_check_delay(&short, begins + second * 100, true),
+            second
+        );
     }
 }

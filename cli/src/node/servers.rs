@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_an_older_release_follows_the_members_across_restarts() {
+    fn list_from_older_release_tracks_members_across_restarts() {
         let written = r#"{"servers": ["lb:1", "b:1", "a:1"]}"#;
         let mut saved: SavedServers = serde_json::from_str(written).unwrap();
         for (members, expected) in [

@@ -5,23 +5,23 @@ use trireme_proto::v1::{ServerStatus, StatusReply};
 
 /// Other programs rely on these names.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Level {
+pub struct ClusterVersion {
     pub agreed: u32,
     /// What they agree on next, unless a server goes back to an older release meanwhile.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub next: Option<Next>,
+    pub next: Option<PendingVersion>,
     /// Servers that run an older release than others, or do not answer.
     pub held_back_by: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
-pub struct Next {
+pub struct PendingVersion {
     pub level: u32,
     pub seconds: u64,
 }
 
-impl Level {
-    pub fn of(cluster: &StatusReply) -> Level {
+impl ClusterVersion {
+    pub fn of(cluster: &StatusReply) -> ClusterVersion {
         let servers = || cluster.servers.iter();
         // The first release says nothing of levels: it knows one.
         let greatest = |server: &ServerStatus| server.greatest_level.max(1);
@@ -31,9 +31,9 @@ impl Level {
         let leader = servers().find(|server| server.role == "leader" && server.next_level > 0);
         let behind = servers()
             .filter(|server| agreed < possible && (server.pid == 0 || greatest(server) < possible));
-        Level {
+        ClusterVersion {
             agreed,
-            next: leader.map(|leader| Next {
+            next: leader.map(|leader| PendingVersion {
                 level: leader.next_level,
                 seconds: leader.next_level_seconds,
             }),
@@ -51,16 +51,16 @@ impl Level {
             return format!("Level {agreed}, held back by {servers}");
         }
         match &self.next {
-            Some(Next { level, seconds }) => format!(
+            Some(PendingVersion { level, seconds }) => format!(
                 "Level {agreed}, and {level} in {}: until then servers can go back to the release before",
-                span(*seconds)
+                format_duration(*seconds)
             ),
             None => format!("Level {agreed}"),
         }
     }
 }
 
-fn span(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         _ => format!("{} min", seconds / 60),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     fn text(servers: Vec<ServerStatus>) -> String {
-        Level::of(&StatusReply {
+        ClusterVersion::of(&StatusReply {
             servers,
             answered_by: 1,
         })
@@ -96,16 +96,16 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_the_level_back_is_named() {
+    fn names_servers_that_block_finalization() {
         let old = || server("a", 0, 0);
         assert_eq!(text(vec![old(), old()]), "Level 1");
         let new = || server("b", 1, 2);
         assert_eq!(text(vec![old(), new()]), "Level 1, held back by a");
-        let silent = ServerStatus {
+        let unreachable = ServerStatus {
             pid: 0,
             ..server("c", 0, 0)
         };
-        assert_eq!(text(vec![new(), silent]), "Level 1, held back by c");
+        assert_eq!(text(vec![new(), unreachable]), "Level 1, held back by c");
         let leader = ServerStatus {
             role: "leader".to_owned(),
             next_level: 2,

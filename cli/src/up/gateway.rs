@@ -14,12 +14,16 @@ const HTTP_PORT: u64 = 80;
 
 /// Until every replica is available and the service has an address; answers where HTTP is served, or
 /// nothing on a cluster whose operators removed it.
-pub async fn wait(client: &Client, state: &State, say: &impl Fn(String)) -> Result<Option<String>> {
+pub async fn wait(
+    client: &Client,
+    state: &State,
+    report: &impl Fn(String),
+) -> Result<Option<String>> {
     match client.get(kinds::DEPLOYMENT, NAMESPACE, NAME).await {
         Err(error) if error.is_not_found() => return Ok(None),
         _ => {}
     }
-    ready::deployment(client, state, (NAMESPACE, NAME), say).await?;
+    ready::deployment(client, state, (NAMESPACE, NAME), report).await?;
     let mut address = None;
     until(state, async || {
         let Ok(service) = client.get(kinds::SERVICE, NAMESPACE, NAME).await else {
@@ -27,7 +31,7 @@ pub async fn wait(client: &Client, state: &State, say: &impl Fn(String)) -> Resu
                 "service {NAMESPACE}/{NAME} does not exist yet"
             )));
         };
-        match reached_at(&service) {
+        match http_url(&service) {
             Some(found) => {
                 address = Some(found);
                 Ok(None)
@@ -42,7 +46,7 @@ pub async fn wait(client: &Client, state: &State, say: &impl Fn(String)) -> Resu
 }
 
 /// The URL of the service's first address.
-fn reached_at(service: &Value) -> Option<String> {
+fn http_url(service: &Value) -> Option<String> {
     let ip = service["status"]["loadBalancer"]["ingress"][0]["ip"].as_str()?;
     let host = match ip.contains(':') {
         true => format!("[{ip}]"),

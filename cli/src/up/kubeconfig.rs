@@ -41,7 +41,7 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
     };
     let (mut document, source) = (before.clone(), read(source)?);
     let (cluster, user) = (&source["clusters"][0], &source["users"][0]);
-    let Some(own) = named(&mut document, "cluster", &cluster["name"]) else {
+    let Some(own) = entry_fields(&mut document, "cluster", &cluster["name"]) else {
         return Ok(());
     };
     // kubectl replaces entries of the same name when it imports another Trireme cluster.
@@ -49,7 +49,7 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
         return Ok(());
     }
     update(own, &cluster["cluster"], "certificate-authority-data");
-    if let Some(own) = named(&mut document, "user", &user["name"]) {
+    if let Some(own) = entry_fields(&mut document, "user", &user["name"]) {
         update(own, &user["user"], "client-certificate-data");
         update(own, &user["user"], "client-key-data");
     }
@@ -60,7 +60,7 @@ pub fn refresh(file: &Path, source: &Path, api_port: u16) -> Result<()> {
 }
 
 /// Returns the fields of the cluster or user of this name.
-fn named<'a>(document: &'a mut Value, kind: &str, name: &Value) -> Option<&'a mut Value> {
+fn entry_fields<'a>(document: &'a mut Value, kind: &str, name: &Value) -> Option<&'a mut Value> {
     let entries = document.get_mut(format!("{kind}s"))?.as_array_mut()?;
     let entry = entries.iter_mut().find(|entry| entry["name"] == *name)?;
     entry.get_mut(kind)
@@ -83,11 +83,11 @@ fn read(path: &Path) -> Result<Value> {
 fn write(file: &Path, document: &Value) -> Result<()> {
     trireme_atomic_file::replace(file, serde_yaml_ng::to_string(document)?.as_bytes())
         .with_context(|| format!("failed to write {}", file.display()))?;
-    give_to_caller(file)
+    chown_to_sudo_user(file)
 }
 
 /// Makes the user who called `sudo` the owner of the kubeconfig, so that kubectl needs no `sudo`.
-fn give_to_caller(kubeconfig: &Path) -> Result<()> {
+fn chown_to_sudo_user(kubeconfig: &Path) -> Result<()> {
     let number = |name: &str| std::env::var(name).ok()?.parse::<u32>().ok();
     let (Some(user), Some(group)) = (number("SUDO_UID"), number("SUDO_GID")) else {
         return Ok(());
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn renewal_keeps_what_the_user_has_added() {
+    fn refresh_keeps_entries_added_by_the_user() {
         let directory = tempfile::tempdir().unwrap();
         let (file, source) = (directory.path().join("a"), directory.path().join("b"));
         let issue = |pem: &str| {

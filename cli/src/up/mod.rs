@@ -57,8 +57,8 @@ pub struct Options {
     audit: Audit,
 }
 
-const SERVERS: u8 = 3;
-const NODES: u8 = 2;
+const DEFAULT_SERVERS: u8 = 3;
+const DEFAULT_NODES: u8 = 2;
 
 pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     if !nix::unistd::geteuid().is_root() {
@@ -93,22 +93,22 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
     let mut state = match known {
         Some(state) => {
             check_size(&options, &data, &state)?;
-            network::take_again(&state, &data)?;
+            network::reclaim(&state, &data)?;
             state
         }
         None => {
             let (servers, nodes) = (options.servers, options.nodes);
             // The servers find it in their environment, too.
-            let ranges = std::env::var("TRIREME_CLUSTER_CIDR").unwrap_or_default();
+            let pod_cidrs = std::env::var("TRIREME_CLUSTER_CIDR").unwrap_or_default();
             network::allocate(
                 &data,
-                servers.unwrap_or(SERVERS),
-                nodes.unwrap_or(NODES),
-                &ranges,
+                servers.unwrap_or(DEFAULT_SERVERS),
+                nodes.unwrap_or(DEFAULT_NODES),
+                &pod_cidrs,
             )?
         }
     };
-    for (given, kept) in [
+    for (given, saved) in [
         (&options.registries, &mut state.registries),
         (&options.resolv_conf, &mut state.resolv_conf),
         (
@@ -117,7 +117,7 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
         ),
     ] {
         if let Some(path) = given {
-            *kept = Some(path.canonicalize()?);
+            *saved = Some(path.canonicalize()?);
         }
     }
     if let Some(audit) = options.audit.absolute()? {
@@ -145,8 +145,9 @@ pub async fn run(options: Options, shutdown: CancellationToken) -> Result<()> {
 /// A cluster that is there keeps its size: what asks for another is told so.
 fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Result<()> {
     let (servers, nodes) = (state.servers().count(), state.nodes().count());
-    let other = |wanted: Option<u8>, is: usize| wanted.is_some_and(|n| usize::from(n) != is);
-    if other(options.servers, servers) || other(options.nodes, nodes) {
+    let differs =
+        |wanted: Option<u8>, actual: usize| wanted.is_some_and(|n| usize::from(n) != actual);
+    if differs(options.servers, servers) || differs(options.nodes, nodes) {
         let data = data.display();
         bail!(
             "the cluster in {data} has {servers} servers and {nodes} nodes, and keeps them: leave --servers and \
@@ -158,22 +159,22 @@ fn check_size(options: &Options, data: &std::path::Path, state: &State) -> Resul
 
 async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> Result<()> {
     let begin = Instant::now();
-    let say = |text: String| println!("{:>5.1} s  {text}", begin.elapsed().as_secs_f64());
+    let report = |text: String| println!("{:>5.1} s  {text}", begin.elapsed().as_secs_f64());
     network::connect(state)?;
     let subnet = network::subnets(state)?;
     network::share_uplink(state)?;
     state.save(data)?;
     // All machines' directories as one, so that they can go on having links to the same files.
     if let Err(error) = trireme_container::share(data) {
-        say(format!("storage drivers will mount nothing here: {error}"));
+        report(format!("storage drivers will mount nothing here: {error}"));
     }
-    say(format!(
+    report(format!(
         "network: bridge {}, {} machines in {subnet}",
         state.bridge,
         state.machines.len()
     ));
 
-    crate::image::give(state).await?;
+    crate::image::share_with_cluster(state).await?;
     let names: Vec<String> = state
         .machines
         .iter()
@@ -196,12 +197,16 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         .iter()
         .map(|name| (name.clone(), down::cgroup_root(state, name)))
         .collect();
-    let believed = state.authentication_config.clone();
+    let authentication_config = state.authentication_config.clone();
     let audit = state.audit.clone();
     let files = [
         (Role::Node, "--registries", state.registries.clone()),
         (Role::Node, "--resolv-conf", state.resolv_conf.clone()),
-        (Role::Server, "--authentication-config", believed),
+        (
+            Role::Server,
+            "--authentication-config",
+            authentication_config,
+        ),
     ];
     for name in &names {
         let machine = state
@@ -213,7 +218,7 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         let cgroup_root = cgroup_roots.remove(name).unwrap_or_default();
         let mut arguments = arguments(machine, &first, &servers, &cgroup_root, &files);
         if let (Role::Server, Some(audit)) = (machine.role, &audit) {
-            arguments.extend(audit.words(name));
+            arguments.extend(audit.arguments(name));
         }
         machine.process = Some(process::start(
             &arguments,
@@ -224,15 +229,15 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
         let address = machine.address;
         state.save(data)?;
         if *name == first.name {
-            say(format!("{name} at {address}: starting"));
+            report(format!("{name} at {address}: starting"));
             // The others need its token and its CA, which it makes at its first start.
             ready::token(&first, state).await?;
-            say(format!(
+            report(format!(
                 "{name}: has made the cluster's authority and token"
             ));
         }
     }
-    say(format!("{} machines are starting and joining", names.len()));
+    report(format!("{} machines are starting and joining", names.len()));
     if !state.balancer.is_some_and(process::ProcessId::is_alive) {
         let arguments = [
             "balance".to_owned(),
@@ -248,22 +253,22 @@ async fn start(options: &Options, data: &std::path::Path, state: &mut State) -> 
     }
     ready::kubeconfig(data, &first, state).await?;
     let client = connect::client(&first.data.join("kubeconfig"), servers)?;
-    ready::servers(&client, state, &say).await?;
-    ready::nodes(&client, state, &started, started_at, &say).await?;
+    ready::servers(&client, state, &report).await?;
+    ready::nodes(&client, state, &started, started_at, &report).await?;
     if !options.no_sample && state.nodes().next().is_some() {
         sample::apply(&client, state).await?;
-        sample::wait(&client, state, &say).await?;
-        say("sample: deployment and service hello serve".to_owned());
+        sample::wait(&client, state, &report).await?;
+        report("sample: deployment and service hello serve".to_owned());
     }
     let mut gateway = None;
     if state.nodes().next().is_some() {
-        gateway = gateway::wait(&client, state, &say).await?;
+        gateway = gateway::wait(&client, state, &report).await?;
         if let Some(url) = &gateway {
-            say(format!("gateway: istio-ingressgateway serves at {url}"));
+            report(format!("gateway: istio-ingressgateway serves at {url}"));
         }
     }
     let seconds = begin.elapsed().as_secs_f64();
-    let summary = status::gather(&client, Some(state)).await?;
+    let summary = status::collect_status(&client, Some(state)).await?;
     println!("\n{}", status::text(&summary));
     if let Some(url) = gateway {
         println!(
@@ -286,7 +291,7 @@ fn arguments(
     cgroup_root: &str,
     files: &[(Role, &str, Option<PathBuf>)],
 ) -> Vec<String> {
-    let mut words = vec![
+    let mut arguments = vec![
         match machine.role {
             Role::Server => "server",
             Role::Node => "node",
@@ -304,23 +309,23 @@ fn arguments(
     ];
     for (role, option, path) in files {
         if let (true, Some(path)) = (machine.role == *role, path) {
-            words.extend([(*option).to_owned(), path.display().to_string()]);
+            arguments.extend([(*option).to_owned(), path.display().to_string()]);
         }
     }
     if machine.name == first.name {
-        words.push("--bootstrap".to_owned());
-        return words;
+        arguments.push("--bootstrap".to_owned());
+        return arguments;
     }
-    words.extend([
+    arguments.extend([
         "--join".to_owned(),
         servers.join(","),
         "--token-file".to_owned(),
         first.data.join("token").display().to_string(),
     ]);
     if machine.role == Role::Node {
-        words.extend(["--cgroup-root".to_owned(), cgroup_root.to_owned()]);
+        arguments.extend(["--cgroup-root".to_owned(), cgroup_root.to_owned()]);
     }
-    words
+    arguments
 }
 
 fn print_next_steps(data: &std::path::Path, state: &State, no_sample: bool) {

@@ -26,12 +26,12 @@ pub const MAX_SERVERS: u8 = 9;
 pub const MAX_NODES: u8 = 100;
 /// First choice for kubectl's port on 127.0.0.1, of the first cluster; the next free one otherwise.
 const API_PORT: u16 = 6443;
-const API_PORTS_TRIED: u16 = 200;
+const MAX_PORT_ATTEMPTS: u16 = 200;
 
 /// Chooses names and addresses for a new cluster and makes the bridge, under a lock, so that two
 /// `up`s at once choose differently. Where the first of the pods' `ranges` is of IPv6, the machines have their families;
 /// otherwise IPv4, over which IPv6 can go, too.
-pub fn allocate(data: &Path, servers: u8, nodes: u8, ranges: &str) -> Result<State> {
+pub fn allocate(data: &Path, servers: u8, nodes: u8, pod_cidrs: &str) -> Result<State> {
     let _lock = lock()?;
     let number = free_subnet()?;
     let id = format!("t{number}");
@@ -48,7 +48,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, ranges: &str) -> Result<Sta
             host.into(),
         )
     };
-    let (first, second) = ranges.split_once(',').unwrap_or((ranges, ""));
+    let (first, second) = pod_cidrs.split_once(',').unwrap_or((pod_cidrs, ""));
     let ipv6 = first.contains(':').then(|| Ipv6 {
         gateway: of_ipv6(1),
         alone: second.is_empty(),
@@ -72,9 +72,9 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, ranges: &str) -> Result<Sta
         (Role::Server, "server", SERVER_HOST, servers),
         (Role::Node, "node", NODE_HOST, nodes),
     ];
-    for (role, word, first, count) in rows {
+    for (role, role_name, first, count) in rows {
         for index in 0..count {
-            let name = format!("{word}-{}", index + 1);
+            let name = format!("{role_name}-{}", index + 1);
             let [a, b, c, _] = gateway.octets();
             let ipv4 = Ipv4Addr::new(a, b, c, first + index);
             let (address, second) = match ipv6 {
@@ -84,7 +84,7 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, ranges: &str) -> Result<Sta
             state.machines.push(Machine {
                 namespace: PathBuf::from(NAMESPACES).join(format!("trireme-{}-{name}", state.id)),
                 // At most 15 bytes, as the kernel wants it.
-                link: format!("{}{}{}", state.id, &word[..1], index + 1),
+                link: format!("{}{}{}", state.id, &role_name[..1], index + 1),
                 data: data.join(&name),
                 log: data.join("logs").join(format!("{name}.log")),
                 address,
@@ -103,8 +103,8 @@ pub fn allocate(data: &Path, servers: u8, nodes: u8, ranges: &str) -> Result<Sta
 
 /// The bridge's address of IPv4, where the machines have any.
 fn ipv4_gateway(state: &State) -> Option<Ipv4Addr> {
-    let has_it = state.ipv6.is_none_or(|ipv6| !ipv6.alone);
-    has_it.then_some(state.gateway)
+    let has_ipv4 = state.ipv6.is_none_or(|ipv6| !ipv6.alone);
+    has_ipv4.then_some(state.gateway)
 }
 
 fn create_bridge(state: &State) -> Result<()> {
@@ -121,7 +121,7 @@ fn create_bridge(state: &State) -> Result<()> {
     Ok(())
 }
 
-fn lay_cable(state: &State, machine: &Machine) -> Result<()> {
+fn connect_machine(state: &State, machine: &Machine) -> Result<()> {
     let (bridge, namespace, link) = (&state.bridge, &machine.namespace, &machine.link);
     match machine.address {
         IpAddr::V4(address) => {
@@ -149,7 +149,7 @@ fn lay_cable(state: &State, machine: &Machine) -> Result<()> {
 }
 
 /// For a cluster that is there already: since this machine's restart another one may have begun under its number.
-pub fn take_again(state: &State, data: &Path) -> Result<()> {
+pub fn reclaim(state: &State, data: &Path) -> Result<()> {
     let _lock = lock()?;
     if let Some(other) = record::successor(state, data) {
         bail!(
@@ -169,16 +169,16 @@ pub fn connect(state: &State) -> Result<()> {
         create_bridge(state)?;
     }
     for machine in &state.machines {
-        let whole = trireme_network::namespace::exists(&machine.namespace)
+        let is_connected = trireme_network::namespace::exists(&machine.namespace)
             && topology::link_exists(&machine.link)?;
-        if whole {
+        if is_connected {
             continue;
         }
         topology::delete_link(&machine.link)?;
         topology::delete_namespace(&machine.namespace)?;
         topology::create_namespace(&machine.namespace)
             .with_context(|| format!("making the namespace of {}", machine.name))?;
-        lay_cable(state, machine)
+        connect_machine(state, machine)
             .with_context(|| format!("connecting {} to {}", machine.name, state.bridge))?;
     }
     Ok(())
@@ -285,14 +285,14 @@ fn free_subnet() -> Result<u8> {
 /// would look free to the next cluster.
 fn free_port(number: u8) -> Result<u16> {
     let first = API_PORT + u16::from(number.saturating_sub(1));
-    for port in first..first + API_PORTS_TRIED {
+    for port in first..first + MAX_PORT_ATTEMPTS {
         if std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
             return Ok(port);
         }
     }
     bail!(
         "no free port on 127.0.0.1 between {first} and {}",
-        first + API_PORTS_TRIED
+        first + MAX_PORT_ATTEMPTS
     )
 }
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::status::is_ready;
 
 /// Of a container that is on its way.
-const ON_ITS_WAY: [&str; 2] = ["ContainerCreating", "PodInitializing"];
+const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 /// Conditions of a node that keep pods away while they hold.
 const PRESSURES: [&str; 4] = [
     "DiskPressure",
@@ -22,8 +22,11 @@ pub fn reasons(pods: &[Value], nodes: &[Value], data: &str) -> Vec<String> {
     let waiting = pods
         .iter()
         .filter(|pod| !is_ready(pod) && pod["metadata"]["deletionTimestamp"].is_null());
-    let mut all: Vec<String> = nodes.iter().flat_map(|node| of_node(node, data)).collect();
-    all.extend(waiting.flat_map(of_pod));
+    let mut all: Vec<String> = nodes
+        .iter()
+        .flat_map(|node| node_problems(node, data))
+        .collect();
+    all.extend(waiting.flat_map(pod_problems));
     let more = all.len().saturating_sub(MAX_REASONS);
     all.truncate(MAX_REASONS);
     if more > 0 {
@@ -47,17 +50,17 @@ fn condition<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
 }
 
 /// `what: reason: message; advice`, without what is not there.
-fn line(what: &str, reason: &str, message: &str, advice: &str) -> String {
-    let words: Vec<&str> = [what, reason, message]
+fn line(object: &str, reason: &str, message: &str, advice: &str) -> String {
+    let parts: Vec<&str> = [object, reason, message]
         .into_iter()
-        .filter(|word| !word.is_empty())
+        .filter(|part| !part.is_empty())
         .collect();
-    format!("{}; {advice}", words.join(": "))
+    format!("{}; {advice}", parts.join(": "))
 }
 
-fn of_node(node: &Value, data: &str) -> Vec<String> {
+fn node_problems(node: &Value, data: &str) -> Vec<String> {
     let name = text(&node["metadata"]["name"]);
-    let what = format!("node {name}");
+    let object = format!("node {name}");
     let mut all = Vec::new();
     for pressure in PRESSURES {
         let Some(found) = condition(node, pressure).filter(|found| found["status"] == "True")
@@ -71,70 +74,75 @@ fn of_node(node: &Value, data: &str) -> Vec<String> {
             "PIDPressure" => "end processes, or raise kernel.pid_max and kernel.threads-max",
             _ => "the node's log says what its network lacks",
         };
-        all.push(line(&what, pressure, text(&found["message"]), advice));
+        all.push(line(&object, pressure, text(&found["message"]), advice));
     }
     if !is_ready(node) {
         let ready = condition(node, "Ready").unwrap_or(&Value::Null);
         let advice = "the node's log says why";
-        all.push(line(&what, "not Ready", text(&ready["message"]), advice));
+        all.push(line(&object, "not Ready", text(&ready["message"]), advice));
     }
     if node["spec"]["unschedulable"] == true {
         let advice = format!("`kubectl uncordon {name}` lets pods onto it");
-        all.push(line(&what, "cordoned", "", &advice));
+        all.push(line(&object, "cordoned", "", &advice));
     }
     all
 }
 
-fn of_pod(pod: &Value) -> Vec<String> {
+fn pod_problems(pod: &Value) -> Vec<String> {
     let metadata = &pod["metadata"];
     let (namespace, name) = (text(&metadata["namespace"]), text(&metadata["name"]));
-    let what = format!("pod {namespace}/{name}");
+    let object = format!("pod {namespace}/{name}");
     let describe = format!("`kubectl describe pod -n {namespace} {name}` shows its events");
     if let Some(scheduled) = condition(pod, "PodScheduled")
         && scheduled["status"] == "False"
     {
         let (reason, message) = (text(&scheduled["reason"]), text(&scheduled["message"]));
-        return vec![line(&what, reason, message, unschedulable(message))];
+        return vec![line(&object, reason, message, scheduling_advice(message))];
     }
     let status = &pod["status"];
     if status["phase"] == "Failed" {
         let (reason, message) = (text(&status["reason"]), text(&status["message"]));
         let reason = if reason.is_empty() { "Failed" } else { reason };
-        return vec![line(&what, reason, message, &describe)];
+        return vec![line(&object, reason, message, &describe)];
     }
     let containers = list(&status["initContainerStatuses"])
         .iter()
         .chain(list(&status["containerStatuses"]));
     let mut all = Vec::new();
     for container in containers {
-        let of = text(&container["name"]);
-        let what = format!("{what}, container {of}");
-        let logs = format!("kubectl logs -n {namespace} {name} -c {of}");
+        let container_name = text(&container["name"]);
+        let object = format!("{object}, container {container_name}");
+        let logs = format!("kubectl logs -n {namespace} {name} -c {container_name}");
         let (state, last) = (&container["state"], &container["lastState"]["terminated"]);
-        let (waiting, ended) = (&state["waiting"], &state["terminated"]);
+        let (waiting, terminated) = (&state["waiting"], &state["terminated"]);
         let (reason, message) = (text(&waiting["reason"]), text(&waiting["message"]));
         if reason == "CrashLoopBackOff" {
-            let message = with_exit(message, last);
+            let message = with_exit_code(message, last);
             let advice = format!("`{logs} --previous` shows what it wrote");
-            all.push(line(&what, reason, &message, &advice));
-        } else if !reason.is_empty() && !ON_ITS_WAY.contains(&reason) {
-            let advice = pulling(reason).unwrap_or(&describe);
-            all.push(line(&what, reason, message, advice));
-        } else if ended.is_object() && ended["exitCode"] != 0 {
+            all.push(line(&object, reason, &message, &advice));
+        } else if !reason.is_empty() && !STARTING_REASONS.contains(&reason) {
+            let advice = image_pull_advice(reason).unwrap_or(&describe);
+            all.push(line(&object, reason, message, advice));
+        } else if terminated.is_object() && terminated["exitCode"] != 0 {
             let advice = format!("`{logs}` shows what it wrote");
-            let message = with_exit(text(&ended["message"]), ended);
-            all.push(line(&what, text(&ended["reason"]), &message, &advice));
+            let message = with_exit_code(text(&terminated["message"]), terminated);
+            all.push(line(
+                &object,
+                text(&terminated["reason"]),
+                &message,
+                &advice,
+            ));
         } else if state["running"].is_object() && container["ready"] == false {
             let advice = format!("`{logs}` shows what it writes, {describe}");
             let message = "it runs, and its probes have not passed";
-            all.push(line(&what, "not ready", message, &advice));
+            all.push(line(&object, "not ready", message, &advice));
         }
     }
     all
 }
 
 /// A message with how the container ended.
-fn with_exit(message: &str, terminated: &Value) -> String {
+fn with_exit_code(message: &str, terminated: &Value) -> String {
     let code = terminated["exitCode"]
         .as_i64()
         .map_or_else(String::new, |code| format!(" (exit code {code})"));
@@ -142,7 +150,7 @@ fn with_exit(message: &str, terminated: &Value) -> String {
 }
 
 /// What helps where a pod finds no node, by the scheduler's words.
-fn unschedulable(message: &str) -> &'static str {
+fn scheduling_advice(message: &str) -> &'static str {
     if message.contains("no nodes available") || message.contains("0/0 nodes") {
         "the cluster has no node yet: `trireme up --nodes 1`"
     } else if message.contains("-pressure") {
@@ -159,7 +167,7 @@ fn unschedulable(message: &str) -> &'static str {
 }
 
 /// What helps where an image is missing.
-fn pulling(reason: &str) -> Option<&'static str> {
+fn image_pull_advice(reason: &str) -> Option<&'static str> {
     match reason {
         "ErrImagePull" | "ImagePullBackOff" => Some(
             "check the image's name and that its registry can be reached; mirrors and credentials are given by --registries FILE",
@@ -193,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unscheduled_pod_gives_the_schedulers_words() {
+    fn unschedulable_pod_reports_scheduler_message() {
         let unscheduled = |message: &str| {
             one(&json!({"phase": "Pending", "conditions": [{
                 "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": message,
@@ -229,18 +237,20 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_container_gives_its_reason_and_message() {
+    fn waiting_container_reports_reason_and_message() {
         let pull = json!({"waiting": {"reason": "ErrImagePull", "message": "no such host: registry.example"}});
-        let said = one(&in_state(&pull, false));
+        let reported = one(&in_state(&pull, false));
         assert!(
-            said.starts_with(
+            reported.starts_with(
                 "pod default/hello-1, container hello: ErrImagePull: no such host: registry.example; check"
             ),
-            "{said}"
+            "{reported}"
         );
         let other = json!({"waiting": {"reason": "CreateContainerConfigError", "message": "secret \"x\" not found"}});
-        let said = one(&in_state(&other, false));
-        assert!(said.contains("secret \"x\" not found; `kubectl describe pod -n default hello-1`"));
+        let reported = one(&in_state(&other, false));
+        assert!(
+            reported.contains("secret \"x\" not found; `kubectl describe pod -n default hello-1`")
+        );
         let init = json!({"initContainerStatuses": [{"name": "istio-proxy", "ready": false, "state": {
             "waiting": {"reason": "ErrImageNeverPull", "message": "absent"}}}],
             "containerStatuses": [{"name": "hello", "ready": false,
@@ -249,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_ends_gives_its_exit_code_and_where_its_words_are() {
+    fn exited_container_reports_exit_code_and_logs_command() {
         let status = json!({"containerStatuses": [{"name": "hello", "ready": false,
             "state": {"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 10s restarting"}},
             "lastState": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}}]});
@@ -258,13 +268,15 @@ mod tests {
             "pod default/hello-1, container hello: CrashLoopBackOff: back-off 10s restarting (exit code 137); \
              `kubectl logs -n default hello-1 -c hello --previous` shows what it wrote"
         );
-        let ended = json!({"terminated": {"exitCode": 2, "reason": "Error"}});
-        let said = one(&in_state(&ended, false));
-        assert!(said.contains("Error: (exit code 2); `kubectl logs -n default hello-1 -c hello`"));
+        let terminated = json!({"terminated": {"exitCode": 2, "reason": "Error"}});
+        let reported = one(&in_state(&terminated, false));
+        assert!(
+            reported.contains("Error: (exit code 2); `kubectl logs -n default hello-1 -c hello`")
+        );
     }
 
     #[test]
-    fn what_runs_or_is_on_its_way_is_no_trouble() {
+    fn ready_and_starting_pods_are_not_reported() {
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
         let starting = in_state(&json!({"waiting": {"reason": "ContainerCreating"}}), false);
         let done = in_state(
@@ -282,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_pressure_comes_first_and_says_where() {
+    fn node_pressure_is_listed_first_with_data_directory() {
         let node = |conditions: Value| json!({"metadata": {"name": "node-1"}, "status": {"conditions": conditions}});
         let pressed = node(json!([
             {"type": "Ready", "status": "True"},

@@ -40,17 +40,17 @@ impl ProcessId {
     pub fn is_alive(self) -> bool {
         let zombie = stat_text(self.pid).is_some_and(|stat| stat.starts_with('Z'));
         let threads = stat_field(self.pid, 20).unwrap_or(0);
-        let ended = zombie && threads <= 1;
-        !ended && stat_field(self.pid, 22) == Some(self.start_ticks)
+        let exited = zombie && threads <= 1;
+        !exited && stat_field(self.pid, 22) == Some(self.start_ticks)
     }
 
     /// Asks it to end, and after `grace` makes it. Returns once it is gone.
     pub fn end(self, grace: Duration) {
         self.signal(Signal::SIGTERM);
-        if !self.wait_gone(grace) {
+        if !self.wait_for_exit(grace) {
             self.signal(Signal::SIGKILL);
             // The kernel needs a moment, never more than this.
-            self.wait_gone(Duration::from_secs(5));
+            self.wait_for_exit(Duration::from_secs(5));
         }
     }
 
@@ -61,8 +61,8 @@ impl ProcessId {
         }
     }
 
-    fn wait_gone(self, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
+    fn wait_for_exit(self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         while self.is_alive() {
             if Instant::now() >= deadline {
                 return false;
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knows_itself_and_no_process_that_took_its_number() {
+    fn reused_pid_is_not_mistaken_for_the_process() {
         let own = ProcessId::of(i32::try_from(std::process::id()).expect("fits")).expect("alive");
         assert!(own.is_alive());
         assert!(own.usage().expect("alive").resident_bytes > 0);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_lives_until_its_last_thread_has_ended() {
+    fn process_is_alive_until_last_thread_exits() {
         extern "C" fn waits(_: *mut libc::c_void) -> *mut libc::c_void {
             loop {
                 // SAFETY: a plain system call.
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_a_process_that_ignores_the_polite_signal() {
+    fn kills_process_that_ignores_sigterm() {
         let mut child = Command::new("/bin/sh")
             .args(["-c", "trap '' TERM; echo; while :; do sleep 0.05; done"])
             .stdout(Stdio::piped())

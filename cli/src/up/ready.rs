@@ -17,15 +17,15 @@ use super::state::{Machine, State};
 use crate::status::is_ready;
 
 /// Between looks at a condition.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A healthy start takes a few seconds; a slow or loaded disk gets this long.
-const LIMIT: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// What is in the next namespace answers at once or not at all.
-const CONNECT_LIMIT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Between looks at what keeps pods.
-const REASONS_PAUSE: Duration = Duration::from_secs(1);
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
 /// What keeps pods for so long is told while it is waited for.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REPORT_DELAY: Duration = Duration::from_secs(10);
 /// Lines of a log shown when a process has ended.
 const TAIL_LINES: usize = 15;
 
@@ -33,11 +33,11 @@ const TAIL_LINES: usize = 15;
 /// one of the machines' processes has ended.
 pub async fn until(
     state: &State,
-    mut look: impl AsyncFnMut() -> Result<Option<String>>,
+    mut check: impl AsyncFnMut() -> Result<Option<String>>,
 ) -> Result<()> {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        let Some(missing) = look().await? else {
+        let Some(missing) = check().await? else {
             return Ok(());
         };
         for machine in &state.machines {
@@ -51,9 +51,12 @@ pub async fn until(
             }
         }
         if Instant::now() > deadline {
-            bail!("after {} s still waiting: {missing}", LIMIT.as_secs());
+            bail!(
+                "after {} s still waiting: {missing}",
+                READY_TIMEOUT.as_secs()
+            );
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -77,9 +80,9 @@ pub async fn kubeconfig(data: &Path, first: &Machine, state: &State) -> Result<(
 }
 
 /// Every server is a healthy voter.
-pub async fn servers(client: &Client, state: &State, say: &impl Fn(String)) -> Result<()> {
+pub async fn servers(client: &Client, state: &State, report: &impl Fn(String)) -> Result<()> {
     let wanted = state.servers().count();
-    let mut told = 0;
+    let mut reported = 0;
     until(state, async || {
         let Ok(status) = client.cluster_status().await else {
             return Ok(Some("no server answers yet".to_owned()));
@@ -89,7 +92,7 @@ pub async fn servers(client: &Client, state: &State, say: &impl Fn(String)) -> R
             .iter()
             .filter(|server| server.healthy && matches!(&*server.role, "leader" | "follower"))
             .count();
-        Ok(progress(count, wanted, "servers", &mut told, say))
+        Ok(progress(count, wanted, "servers", &mut reported, report))
     })
     .await
 }
@@ -101,21 +104,21 @@ pub async fn nodes(
     state: &State,
     started: &BTreeSet<String>,
     begin: Timestamp,
-    say: &impl Fn(String),
+    report: &impl Fn(String),
 ) -> Result<()> {
     let wanted = state.nodes().count();
-    let mut told = 0;
+    let mut reported = 0;
     until(state, async || {
         let Ok(list) = client.list(kinds::NODE, &ListOptions::default()).await else {
             return Ok(Some("no server answers about nodes".to_owned()));
         };
-        let said_lately = |node: &Value| {
+        let has_fresh_heartbeat = |node: &Value| {
             let name = node["metadata"]["name"].as_str().unwrap_or_default();
             !started.contains(name) || heartbeat(node).is_some_and(|at| at >= begin)
         };
-        let ready = |node: &&Value| is_ready(node) && said_lately(node);
+        let ready = |node: &&Value| is_ready(node) && has_fresh_heartbeat(node);
         let count = list.items.iter().filter(ready).count();
-        Ok(progress(count, wanted, "nodes", &mut told, say))
+        Ok(progress(count, wanted, "nodes", &mut reported, report))
     })
     .await
 }
@@ -124,12 +127,12 @@ pub async fn nodes(
 pub async fn accepts(state: &State, address: SocketAddr) -> Result<()> {
     until(state, async || {
         let connecting = tokio::net::TcpStream::connect(address);
-        let why = match tokio::time::timeout(CONNECT_LIMIT, connecting).await {
+        let cause = match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(_)) => return Ok(None),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no answer".to_owned(),
         };
-        Ok(Some(format!("{address} takes no connections: {why}")))
+        Ok(Some(format!("{address} takes no connections: {cause}")))
     })
     .await
 }
@@ -146,12 +149,12 @@ pub async fn deployment(
     client: &Client,
     state: &State,
     (namespace, name): (&str, &str),
-    say: &impl Fn(String),
+    report: &impl Fn(String),
 ) -> Result<()> {
     let begin = Instant::now();
-    let mut looked = None;
+    let mut last_check = None;
     let mut reasons = Vec::new();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     until(state, async || {
         let Ok(deployment) = client.get(kinds::DEPLOYMENT, namespace, name).await else {
             return Ok(Some(format!("{namespace}/{name} does not exist yet")));
@@ -159,23 +162,23 @@ pub async fn deployment(
         let (status, spec) = (&deployment["status"], &deployment["spec"]);
         let available = status["availableReplicas"].as_u64().unwrap_or(0);
         let wanted = spec["replicas"].as_u64().unwrap_or(1);
-        let seen = status["observedGeneration"] == deployment["metadata"]["generation"];
-        if seen && available >= wanted {
+        let is_observed = status["observedGeneration"] == deployment["metadata"]["generation"];
+        if is_observed && available >= wanted {
             return Ok(None);
         }
-        if looked.is_none_or(|at: Instant| at.elapsed() > REASONS_PAUSE) {
-            looked = Some(Instant::now());
+        if last_check.is_none_or(|at: Instant| at.elapsed() > DIAGNOSIS_INTERVAL) {
+            last_check = Some(Instant::now());
             reasons = pods_reasons(client, state, &deployment).await;
-            if begin.elapsed() > PATIENCE {
-                for reason in reasons.iter().filter(|reason| !told.contains(*reason)) {
-                    say(format!("{namespace}/{name} waits: {reason}"));
+            if begin.elapsed() > REPORT_DELAY {
+                for reason in reasons.iter().filter(|reason| !reported.contains(*reason)) {
+                    report(format!("{namespace}/{name} waits: {reason}"));
                 }
-                told.clone_from(&reasons);
+                reported.clone_from(&reasons);
             }
         }
-        let why: String = reasons.iter().map(|it| format!("\n  {it}")).collect();
+        let cause: String = reasons.iter().map(|it| format!("\n  {it}")).collect();
         Ok(Some(format!(
-            "{available} of {wanted} replicas of {namespace}/{name} are available{why}"
+            "{available} of {wanted} replicas of {namespace}/{name} are available{cause}"
         )))
     })
     .await
@@ -189,7 +192,7 @@ async fn pods_reasons(client: &Client, state: &State, deployment: &Value) -> Vec
         .flatten()
         .map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or_default()))
         .collect();
-    let of_it = ListOptions {
+    let pod_options = ListOptions {
         namespace: deployment["metadata"]["namespace"]
             .as_str()
             .map(str::to_owned),
@@ -198,7 +201,7 @@ async fn pods_reasons(client: &Client, state: &State, deployment: &Value) -> Vec
     };
     let everywhere = ListOptions::default();
     let (Ok(pods), Ok(nodes)) = (
-        client.list(kinds::POD, &of_it).await,
+        client.list(kinds::POD, &pod_options).await,
         client.list(kinds::NODE, &everywhere).await,
     ) else {
         return Vec::new();
@@ -226,12 +229,12 @@ fn progress(
     count: usize,
     wanted: usize,
     what: &str,
-    told: &mut usize,
-    say: &impl Fn(String),
+    reported: &mut usize,
+    report: &impl Fn(String),
 ) -> Option<String> {
-    if count > *told {
-        *told = count;
-        say(format!("{what}: {count} of {wanted} ready"));
+    if count > *reported {
+        *reported = count;
+        report(format!("{what}: {count} of {wanted} ready"));
     }
     (count < wanted).then(|| format!("{count} of {wanted} {what} are ready"))
 }

@@ -51,8 +51,11 @@ pub fn of(data: &Path) -> Option<State> {
 /// The directory of the cluster that has this one's number on this machine, where that is another: its namespaces,
 /// cables, rules and cgroups are called alike.
 pub fn successor(state: &State, data: &Path) -> Option<PathBuf> {
-    let has_it = |record: &Record| record.state.id == state.id && record.data != data;
-    all().into_iter().find(has_it).map(|record| record.data)
+    let has_same_id = |record: &Record| record.state.id == state.id && record.data != data;
+    all()
+        .into_iter()
+        .find(has_same_id)
+        .map(|record| record.data)
 }
 
 pub fn write(state: &State) -> Result<()> {
@@ -81,7 +84,7 @@ mod tests {
     use crate::up::state::{Machine, Role};
 
     #[test]
-    fn a_cluster_is_found_without_its_directory() {
+    fn cluster_is_found_without_its_data_directory() {
         let scratch = tempfile::tempdir().expect("directory");
         let records = scratch.path().join("records");
         let state = |number: u8| State {

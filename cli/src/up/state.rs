@@ -145,11 +145,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_at_a_time() {
+    fn lock_is_exclusive() {
         let data = tempfile::tempdir().expect("directory");
         let first = lock(data.path()).expect("free");
-        let refused = lock(data.path()).expect_err("taken").to_string();
-        assert!(refused.contains("is at work in"), "{refused}");
+        let error = lock(data.path()).expect_err("taken").to_string();
+        assert!(error.contains("is at work in"), "{error}");
         drop(first);
         lock(data.path()).expect("free again");
     }

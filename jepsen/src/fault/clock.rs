@@ -10,15 +10,15 @@ use nix::sys::signal::Signal;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::{Ongoing, follower};
+use super::{ActiveFault, follower};
 use crate::cluster::Machines;
 
 /// Where Debian's package libfaketime puts it.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
-const JUMP_S: std::ops::Range<i64> = -7_200..7_200;
-const PAUSE: Duration = Duration::from_secs(1);
+const JUMP_SECONDS: std::ops::Range<i64> = -7_200..7_200;
+const JUMP_INTERVAL: Duration = Duration::from_secs(1);
 
-pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
+pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     if !Path::new(LIBRARY).exists() {
         println!("clock: not run: {LIBRARY} is missing (package libfaketime)");
         return Ok(None);
@@ -33,30 +33,30 @@ pub fn jumps(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongo
         ("FAKETIME_CACHE_DURATION", "1"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    let words = machines.cluster.end(&name, Signal::SIGTERM)?;
+    let args = machines.cluster.stop_machine(&name, Signal::SIGTERM)?;
     let pid = machines
         .cluster
-        .go_on_with(&name, &machines.program, &words, &environment)?;
-    machines.members.serves(pid)?;
+        .start_machine_with(&name, &machines.program, &args, &environment)?;
+    machines.members.wait_until_serving(pid)?;
 
-    let ended = Arc::new(AtomicBool::new(false));
+    let stopped = Arc::new(AtomicBool::new(false));
     let mut random = ChaCha8Rng::seed_from_u64(random.random());
     let jumping = std::thread::spawn({
-        let ended = ended.clone();
+        let stopped = stopped.clone();
         move || -> Result<()> {
-            while !ended.load(Ordering::SeqCst) {
-                std::fs::write(&file, format!("{:+}", random.random_range(JUMP_S)))?;
-                std::thread::sleep(PAUSE);
+            while !stopped.load(Ordering::SeqCst) {
+                std::fs::write(&file, format!("{:+}", random.random_range(JUMP_SECONDS)))?;
+                std::thread::sleep(JUMP_INTERVAL);
             }
             Ok(())
         }
     });
-    Ok(Some(Ongoing::new(name.clone(), move |machines| {
-        ended.store(true, Ordering::SeqCst);
+    Ok(Some(ActiveFault::new(name.clone(), move |machines| {
+        stopped.store(true, Ordering::SeqCst);
         let jumped = jumping.join();
         jumped.map_err(|_| anyhow::anyhow!("the jumping thread panicked"))??;
         let program = &machines.program;
         let pid = machines.cluster.replace(&name, program, Signal::SIGTERM)?;
-        machines.members.serves(pid)
+        machines.members.wait_until_serving(pid)
     })))
 }

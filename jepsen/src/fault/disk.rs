@@ -14,13 +14,13 @@ use nix::mount::{MntFlags, umount2};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::{Ongoing, follower};
+use super::{ActiveFault, follower};
 use crate::cluster::Machines;
 
 /// Room for a run's log and the reserve; the file takes only what is written.
 const SIZE: &str = "1G";
-const STANDS_MS: std::ops::Range<u64> = 20..300;
-const WORKS_MS: std::ops::Range<u64> = 10..100;
+const FROZEN_MS: std::ops::Range<u64> = 20..300;
+const THAWED_MS: std::ops::Range<u64> = 10..100;
 
 pub struct Disks(Vec<PathBuf>);
 
@@ -83,22 +83,22 @@ impl Drop for Disks {
     }
 }
 
-pub fn full(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
+pub fn full(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let name = follower(machines, random)?;
     let filler = machines.disks.of(&name)?.join("filler");
     let mut file = File::create(&filler)?;
     // Large pieces first, then what is left.
     for size in [1 << 20, 4096, 1] {
-        let piece = vec![1; size];
+        let chunk = vec![1; size];
         loop {
-            match file.write_all(&piece) {
+            match file.write_all(&chunk) {
                 Ok(()) => {}
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => break,
                 Err(error) => return Err(error.into()),
             }
         }
     }
-    Ok(Some(Ongoing::new(name, move |_| {
+    Ok(Some(ActiveFault::new(name, move |_| {
         Ok(std::fs::remove_file(&filler)?)
     })))
 }
@@ -107,27 +107,27 @@ pub fn full(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoi
 nix::ioctl_readwrite!(freeze, b'X', 119, libc::c_int);
 nix::ioctl_readwrite!(thaw, b'X', 120, libc::c_int);
 
-pub fn slow(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
+pub fn slow(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let name = follower(machines, random)?;
     let disk = File::open(machines.disks.of(&name)?)?;
-    let ended = Arc::new(AtomicBool::new(false));
+    let stopped = Arc::new(AtomicBool::new(false));
     let mut random = ChaCha8Rng::seed_from_u64(random.random());
     let stalling = std::thread::spawn({
-        let ended = ended.clone();
+        let stopped = stopped.clone();
         move || -> Result<()> {
-            while !ended.load(Ordering::SeqCst) {
+            while !stopped.load(Ordering::SeqCst) {
                 let mut none = 0;
                 // SAFETY: both take no more than the descriptor of a file system that is ours.
                 unsafe { freeze(disk.as_raw_fd(), &raw mut none) }.context("freezing")?;
-                std::thread::sleep(Duration::from_millis(random.random_range(STANDS_MS)));
+                std::thread::sleep(Duration::from_millis(random.random_range(FROZEN_MS)));
                 unsafe { thaw(disk.as_raw_fd(), &raw mut none) }.context("thawing")?;
-                std::thread::sleep(Duration::from_millis(random.random_range(WORKS_MS)));
+                std::thread::sleep(Duration::from_millis(random.random_range(THAWED_MS)));
             }
             Ok(())
         }
     });
-    Ok(Some(Ongoing::new(name, move |_| {
-        ended.store(true, Ordering::SeqCst);
+    Ok(Some(ActiveFault::new(name, move |_| {
+        stopped.store(true, Ordering::SeqCst);
         let stalled = stalling.join();
         stalled.map_err(|_| anyhow::anyhow!("the stalling thread panicked"))?
     })))

@@ -17,7 +17,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::Ongoing;
+use super::ActiveFault;
 use super::network::nft;
 use crate::cluster::Machines;
 
@@ -26,12 +26,12 @@ const PEER_PORT: u16 = 6444;
 /// Tells the relay's own connections from those that it takes over.
 const MARK: u32 = 0x6a65_7073;
 /// On its way in one direction: as much as a socket holds by default.
-const PIECE_BYTES: usize = 16 * 1024;
-const PIECES_MAX: usize = 64;
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const CHUNK_BYTES: usize = 16 * 1024;
+const MAX_CHUNKS: usize = 64;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy)]
-struct Quality {
+struct LinkQuality {
     delay_ms: (u64, u64),
     /// A piece that is lost comes after a retransmission timeout, and what follows waits for it.
     lost_one_in: Option<u32>,
@@ -40,7 +40,7 @@ struct Quality {
 /// Linux's least retransmission timeout, doubled by a second loss.
 const RETRANSMISSION_MS: [u64; 2] = [200, 600];
 
-impl Quality {
+impl LinkQuality {
     fn delay(self, random: &mut ChaCha8Rng) -> Duration {
         let mut delay = random.random_range(self.delay_ms.0..=self.delay_ms.1);
         if self.lost_one_in.is_some_and(|n| random.random_ratio(1, n)) {
@@ -52,14 +52,14 @@ impl Quality {
 
 /// Takes over connections from a namespace to one address.
 struct Relay {
-    ended: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     streams: Arc<Mutex<Vec<TcpStream>>>,
     accepting: JoinHandle<()>,
     port: u16,
 }
 
 impl Relay {
-    fn start(namespace: &Path, to: SocketAddr, quality: Quality, seed: u64) -> Result<Relay> {
+    fn start(namespace: &Path, to: SocketAddr, quality: LinkQuality, seed: u64) -> Result<Relay> {
         let any_port = (Ipv4Addr::UNSPECIFIED, 0);
         let listener = trireme_network::run_in(namespace, || TcpListener::bind(any_port))??;
         listener.set_nonblocking(true)?;
@@ -82,7 +82,7 @@ impl Relay {
                             }
                         }
                         Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                            std::thread::sleep(LOOK_PAUSE);
+                            std::thread::sleep(POLL_INTERVAL);
                         }
                         Err(_) => return,
                     }
@@ -90,15 +90,15 @@ impl Relay {
             }
         });
         Ok(Relay {
-            ended,
+            stopped: ended,
             streams,
             accepting,
             port,
         })
     }
 
-    fn end(self) {
-        self.ended.store(true, Ordering::SeqCst);
+    fn stop(self) {
+        self.stopped.store(true, Ordering::SeqCst);
         let _ = self.accepting.join();
         let streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         for stream in streams.iter() {
@@ -125,7 +125,7 @@ fn join(
     streams: &Mutex<Vec<TcpStream>>,
     near: TcpStream,
     far: TcpStream,
-    quality: Quality,
+    quality: LinkQuality,
     seeds: [u64; 2],
 ) {
     // The listener's does not wait, and neither do those that it accepts on every system.
@@ -141,17 +141,17 @@ fn join(
         }
     }
     for ((from, to), seed) in [(near, far_too), (far, near_too)].into_iter().zip(seeds) {
-        let (sender, receiver) = sync_channel(PIECES_MAX);
+        let (sender, receiver) = sync_channel(MAX_CHUNKS);
         std::thread::spawn(move || read(from, &sender, quality, seed));
         std::thread::spawn(move || write(to, &receiver));
     }
 }
 
-type Piece = (Instant, Vec<u8>);
+type Chunk = (Instant, Vec<u8>);
 
-fn read(mut from: TcpStream, sender: &SyncSender<Piece>, quality: Quality, seed: u64) {
+fn read(mut from: TcpStream, sender: &SyncSender<Chunk>, quality: LinkQuality, seed: u64) {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
     while let Ok(length @ 1..) = from.read(&mut buffer) {
         let due = Instant::now() + quality.delay(&mut random);
         if sender.send((due, buffer[..length].to_vec())).is_err() {
@@ -160,7 +160,7 @@ fn read(mut from: TcpStream, sender: &SyncSender<Piece>, quality: Quality, seed:
     }
 }
 
-fn write(mut to: TcpStream, receiver: &Receiver<Piece>) {
+fn write(mut to: TcpStream, receiver: &Receiver<Chunk>) {
     while let Ok((due, bytes)) = receiver.recv() {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
         if to.write_all(&bytes).is_err() {
@@ -184,8 +184,8 @@ fn reset(namespace: &Path) -> Result<()> {
 fn degrade(
     machines: &Machines,
     random: &mut ChaCha8Rng,
-    quality: Quality,
-) -> Result<Option<Ongoing>> {
+    quality: LinkQuality,
+) -> Result<Option<ActiveFault>> {
     let mut relays = Vec::new();
     let mut namespaces: Vec<PathBuf> = Vec::new();
     for server in &machines.servers {
@@ -213,28 +213,28 @@ fn degrade(
         namespaces.push(namespace);
     }
     let what = machines.servers.join(", ");
-    Ok(Some(Ongoing::new(what, move |_| {
+    Ok(Some(ActiveFault::new(what, move |_| {
         for namespace in &namespaces {
             let script = format!("table ip {TABLE} {{}}\ndelete table ip {TABLE}");
             nft(namespace, &script)?;
         }
         for relay in relays {
-            relay.end();
+            relay.stop();
         }
         Ok(())
     })))
 }
 
-pub fn slow(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    let quality = Quality {
+pub fn slow(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    let quality = LinkQuality {
         delay_ms: (50, 150),
         lost_one_in: None,
     };
     degrade(machines, random, quality)
 }
 
-pub fn lossy(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    let quality = Quality {
+pub fn lossy(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    let quality = LinkQuality {
         delay_ms: (0, 2),
         lost_one_in: Some(10),
     };

@@ -12,7 +12,7 @@ use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::{Ongoing, any};
+use super::{ActiveFault, random_machine};
 use crate::cluster::Machines;
 
 const TABLE: &str = "jepsen";
@@ -42,21 +42,21 @@ pub(super) fn nft(namespace: &Path, script: &str) -> Result<()> {
 /// A machine's namespace and whom it is not to hear.
 type Rule = (PathBuf, Vec<String>);
 
-fn drop_all(rules: &[Rule]) -> Result<()> {
-    for (namespace, speakers) in rules {
-        let speakers = speakers.join(", ");
+fn apply_rules(rules: &[Rule]) -> Result<()> {
+    for (namespace, senders) in rules {
+        let senders = senders.join(", ");
         nft(
             namespace,
             &format!(
                 "table ip {TABLE} {{ chain hear {{ type filter hook prerouting priority -300; \
-                 ip saddr {{ {speakers} }} drop; }}\n}}"
+                 ip saddr {{ {senders} }} drop; }}\n}}"
             ),
         )?;
     }
     Ok(())
 }
 
-fn hear_all(rules: &[Rule]) -> Result<()> {
+fn remove_rules(rules: &[Rule]) -> Result<()> {
     for (namespace, _) in rules {
         // Named first, so that it is no error where it is missing.
         nft(
@@ -71,64 +71,66 @@ fn hear_all(rules: &[Rule]) -> Result<()> {
 fn rules(machines: &Machines, pairs: &[(&String, Vec<&String>)]) -> Result<Vec<Rule>> {
     pairs
         .iter()
-        .map(|(listener, speakers)| {
-            let addresses: Result<Vec<String>> = speakers
+        .map(|(receiver, senders)| {
+            let addresses: Result<Vec<String>> = senders
                 .iter()
-                .map(|speaker| machines.address(speaker))
+                .map(|sender| machines.address(sender))
                 .collect();
-            Ok((machines.namespace(listener)?, addresses?))
+            Ok((machines.namespace(receiver)?, addresses?))
         })
         .collect()
 }
 
-fn partition(what: String, rules: Vec<Rule>) -> Result<Option<Ongoing>> {
-    drop_all(&rules)?;
-    Ok(Some(Ongoing::new(what, move |_| hear_all(&rules))))
+fn partition(description: String, rules: Vec<Rule>) -> Result<Option<ActiveFault>> {
+    apply_rules(&rules)?;
+    Ok(Some(ActiveFault::new(description, move |_| {
+        remove_rules(&rules)
+    })))
 }
 
 /// One server and whom it is cut off from: every other machine.
-fn one(machines: &Machines, random: &mut ChaCha8Rng) -> Result<(String, Vec<String>)> {
-    let name = any(&machines.servers, random)?;
+fn pick_server(machines: &Machines, random: &mut ChaCha8Rng) -> Result<(String, Vec<String>)> {
+    let name = random_machine(&machines.servers, random)?;
     let all = machines.servers.iter().chain(&machines.nodes);
     let others = all.filter(|other| **other != name).cloned().collect();
     Ok((name, others))
 }
 
-fn from_all(machines: &Machines, name: &String, others: &[String]) -> Result<Vec<Rule>> {
+fn isolation_rules(machines: &Machines, name: &String, others: &[String]) -> Result<Vec<Rule>> {
     let mut pairs = vec![(name, others.iter().collect())];
     pairs.extend(others.iter().map(|other| (other, vec![name])));
     rules(machines, &pairs)
 }
 
 /// A node whose agent hears of nothing, and whose pods run on.
-pub fn cut_off_node(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    let name = any(&machines.nodes, random)?;
+pub fn cut_off_node(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    let name = random_machine(&machines.nodes, random)?;
     let all = machines.servers.iter().chain(&machines.nodes);
     let others: Vec<String> = all.filter(|other| **other != name).cloned().collect();
-    let rules = from_all(machines, &name, &others)?;
+    let rules = isolation_rules(machines, &name, &others)?;
     partition(name, rules)
 }
 
-pub fn isolate(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    let (name, others) = one(machines, random)?;
-    let rules = from_all(machines, &name, &others)?;
+pub fn isolate(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    let (name, others) = pick_server(machines, random)?;
+    let rules = isolation_rules(machines, &name, &others)?;
     partition(name, rules)
 }
 
-pub fn deaf(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    let (name, others) = one(machines, random)?;
+pub fn deaf(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    let (name, others) = pick_server(machines, random)?;
     let rules = rules(machines, &[(&name, others.iter().collect())])?;
     partition(name, rules)
 }
 
-pub fn mute(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    let (name, others) = one(machines, random)?;
+pub fn mute(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    let (name, others) = pick_server(machines, random)?;
     let pairs: Vec<_> = others.iter().map(|other| (other, vec![&name])).collect();
     let rules = rules(machines, &pairs)?;
     partition(name, rules)
 }
 
-pub fn bridge(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
+pub fn bridge(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let mut servers = machines.servers.clone();
     servers.shuffle(random);
     let [one, other, ..] = servers.as_slice() else {
@@ -139,27 +141,27 @@ pub fn bridge(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ong
     partition(format!("{one} and {other} apart"), rules)
 }
 
-pub fn flap(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    let (name, others) = one(machines, random)?;
-    let rules = from_all(machines, &name, &others)?;
-    let ended = Arc::new(AtomicBool::new(false));
+pub fn flap(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    let (name, others) = pick_server(machines, random)?;
+    let rules = isolation_rules(machines, &name, &others)?;
+    let stopped = Arc::new(AtomicBool::new(false));
     let mut random = ChaCha8Rng::seed_from_u64(random.random());
     let flapping = std::thread::spawn({
-        let (rules, ended) = (rules.clone(), ended.clone());
+        let (rules, stopped) = (rules.clone(), stopped.clone());
         move || -> Result<()> {
-            while !ended.load(Ordering::SeqCst) {
-                drop_all(&rules)?;
+            while !stopped.load(Ordering::SeqCst) {
+                apply_rules(&rules)?;
                 std::thread::sleep(Duration::from_millis(random.random_range(FLAP_MS)));
-                hear_all(&rules)?;
+                remove_rules(&rules)?;
                 std::thread::sleep(Duration::from_millis(random.random_range(FLAP_MS)));
             }
             Ok(())
         }
     });
-    Ok(Some(Ongoing::new(name, move |_| {
-        ended.store(true, Ordering::SeqCst);
+    Ok(Some(ActiveFault::new(name, move |_| {
+        stopped.store(true, Ordering::SeqCst);
         let flapped = flapping.join();
-        hear_all(&rules)?;
+        remove_rules(&rules)?;
         flapped.map_err(|_| anyhow::anyhow!("the flapping thread panicked"))?
     })))
 }

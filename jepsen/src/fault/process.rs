@@ -5,11 +5,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rand_chacha::ChaCha8Rng;
 
-use super::{Ongoing, follower, leader};
+use super::{ActiveFault, follower, leader};
 use crate::cluster::Machines;
 
-fn killed(machines: &Machines, names: Vec<String>) -> Result<Option<Ongoing>> {
-    let mut words = Vec::new();
+fn kill_servers(machines: &Machines, names: Vec<String>) -> Result<Option<ActiveFault>> {
+    let mut args = Vec::new();
     let pids: Result<Vec<i32>> = names
         .iter()
         .map(|name| machines.cluster.pid_of(name))
@@ -19,40 +19,42 @@ fn killed(machines: &Machines, names: Vec<String>) -> Result<Option<Ongoing>> {
         kill(Pid::from_raw(pid), Signal::SIGSTOP)?;
     }
     for name in &names {
-        words.push(machines.cluster.end(name, Signal::SIGKILL)?);
+        args.push(machines.cluster.stop_machine(name, Signal::SIGKILL)?);
     }
-    let what = names.join(", ");
-    Ok(Some(Ongoing::new(what, move |machines| {
-        for (name, words) in names.iter().zip(&words) {
-            machines.cluster.go_on(name, &machines.program, words)?;
+    let description = names.join(", ");
+    Ok(Some(ActiveFault::new(description, move |machines| {
+        for (name, args) in names.iter().zip(&args) {
+            machines
+                .cluster
+                .start_machine(name, &machines.program, args)?;
         }
         Ok(())
     })))
 }
 
-pub fn kill_leader(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    killed(machines, vec![leader(machines)?])
+pub fn kill_leader(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    kill_servers(machines, vec![leader(machines)?])
 }
 
-pub fn kill_follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    killed(machines, vec![follower(machines, random)?])
+pub fn kill_follower(machines: &Machines, random: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    kill_servers(machines, vec![follower(machines, random)?])
 }
 
-pub fn kill_all(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
-    killed(machines, machines.servers.clone())
+pub fn kill_all(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
+    kill_servers(machines, machines.servers.clone())
 }
 
-pub fn pause_leader(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
+pub fn pause_leader(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     let name = leader(machines)?;
     let pid = Pid::from_raw(machines.cluster.pid_of(&name)?);
     kill(pid, Signal::SIGSTOP)?;
-    Ok(Some(Ongoing::new(name, move |_| {
+    Ok(Some(ActiveFault::new(name, move |_| {
         Ok(kill(pid, Signal::SIGCONT)?)
     })))
 }
 
 /// Every server, the leader last, as an operator upgrades a cluster.
-pub fn upgrade(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
+pub fn upgrade(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     if machines.older.is_none() {
         println!("upgrade: not run: there is no released program to begin with");
         return Ok(None);
@@ -63,27 +65,27 @@ pub fn upgrade(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Ongoing
         let program = &machines.program;
         let pid = machines.cluster.replace(name, program, Signal::SIGTERM)?;
         if machines.servers.contains(name) {
-            machines.members.serves(pid)?;
+            machines.members.wait_until_serving(pid)?;
         }
     }
-    let what = format!("{} and the nodes", names.join(", "));
-    Ok(Some(Ongoing::new(what, |_| Ok(()))))
+    let description = format!("{} and the nodes", names.join(", "));
+    Ok(Some(ActiveFault::new(description, |_| Ok(()))))
 }
 
 /// A machine is lost with its disk; a new one joins under its name.
-pub fn replace(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<Ongoing>> {
+pub fn replace(machines: &Machines, _: &mut ChaCha8Rng) -> Result<Option<ActiveFault>> {
     // The one that began the cluster keeps the administrator's credentials, and is started by other words.
     let names = machines.members.leader_first()?;
     let Some(name) = names.into_iter().rfind(|name| name != "server-1") else {
         println!("replace: not run: there is one server");
         return Ok(None);
     };
-    let words = machines.cluster.end(&name, Signal::SIGKILL)?;
+    let args = machines.cluster.stop_machine(&name, Signal::SIGKILL)?;
     machines.members.remove(&name)?;
     machines.disks.wipe(&name)?;
-    Ok(Some(Ongoing::new(name.clone(), move |machines| {
+    Ok(Some(ActiveFault::new(name.clone(), move |machines| {
         let program = &machines.program;
-        let pid = machines.cluster.go_on(&name, program, &words)?;
-        machines.members.serves(pid)
+        let pid = machines.cluster.start_machine(&name, program, &args)?;
+        machines.members.wait_until_serving(pid)
     })))
 }

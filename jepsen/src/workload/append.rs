@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use trireme_check::append::{self, Step};
 use trireme_check::history::Outcome;
 
-use super::object::{self, Changed};
-use super::{Seat, Verdict, Workload, seen};
+use super::object::{self, WriteOutcome};
+use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
@@ -22,11 +22,11 @@ fn list(text: &str) -> Vec<u64> {
     items.map(|item| item.parse().unwrap_or(u64::MAX)).collect()
 }
 
-async fn read(seat: &mut Seat, name: &str) {
-    seat.process.invoke("read", name, Value::Null);
-    match object::read(&mut seat.client, &seat.namespace, name).await {
-        Ok(found) => seat.process.ok("read", name, json!(list(&found.text))),
-        Err(cause) => seat.process.fail("read", name, Value::Null, cause),
+async fn read(worker: &mut Worker, name: &str) {
+    worker.process.invoke("read", name, Value::Null);
+    match object::read(&mut worker.client, &worker.namespace, name).await {
+        Ok(found) => worker.process.ok("read", name, json!(list(&found.text))),
+        Err(cause) => worker.process.fail("read", name, Value::Null, cause),
     }
 }
 
@@ -50,38 +50,38 @@ impl Workload for Append {
         Ok(())
     }
 
-    async fn work(&self, mut seat: Seat) {
+    async fn work(&self, mut worker: Worker) {
         // Each client appends numbers of its own.
-        let mut next = seat.number as u64;
-        while seat.goes_on().await {
-            let name = NAMES[seat.random.random_range(0..NAMES.len())];
-            if seat.random.random_bool(0.4) {
-                read(&mut seat, name).await;
+        let mut next = worker.number as u64;
+        while worker.pause_between_operations().await {
+            let name = NAMES[worker.random.random_range(0..NAMES.len())];
+            if worker.random.random_bool(0.4) {
+                read(&mut worker, name).await;
                 continue;
             }
             let value = next;
             next += self.clients() as u64;
-            let (client, process) = (&mut seat.client, &mut seat.process);
+            let (client, process) = (&mut worker.client, &mut worker.process);
             process.invoke("append", name, value.into());
-            let changed = match object::read(client, &seat.namespace, name).await {
+            let changed = match object::read(client, &worker.namespace, name).await {
                 Ok(found) => {
                     let comma = if found.text.is_empty() { "" } else { "," };
                     let text = format!("{}{comma}{value}", found.text);
-                    object::replace(client, &seat.namespace, name, &found, &text).await
+                    object::replace(client, &worker.namespace, name, &found, &text).await
                 }
-                Err(cause) => Changed::Refused(cause),
+                Err(cause) => WriteOutcome::Refused(cause),
             };
             match changed {
-                Changed::Done(_) => process.ok("append", name, value.into()),
-                Changed::Refused(cause) => process.fail("append", name, value.into(), cause),
-                Changed::Unknown(cause) => process.info("append", name, value.into(), cause),
+                WriteOutcome::Done(_) => process.ok("append", name, value.into()),
+                WriteOutcome::Refused(cause) => process.fail("append", name, value.into(), cause),
+                WriteOutcome::Unknown(cause) => process.info("append", name, value.into(), cause),
             }
         }
     }
 
-    async fn finish(&self, mut seat: Seat) {
+    async fn finish(&self, mut worker: Worker) {
         for name in NAMES {
-            read(&mut seat, name).await;
+            read(&mut worker, name).await;
         }
     }
 
@@ -109,6 +109,6 @@ impl Workload for Append {
                 return Verdict::Invalid(format!("{name}: {violation}"));
             }
         }
-        Verdict::Valid(seen(events))
+        Verdict::Valid(summarize(events))
     }
 }

@@ -7,8 +7,8 @@ use serde_json::Value;
 use trireme_check::counter::{self, Step};
 use trireme_check::history::Outcome;
 
-use super::object::{self, Changed};
-use super::{Seat, Verdict, Workload, seen};
+use super::object::{self, WriteOutcome};
+use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
@@ -16,14 +16,14 @@ const NAME: &str = "counter";
 
 pub struct Counter;
 
-async fn read(seat: &mut Seat) {
-    seat.process.invoke("read", NAME, Value::Null);
-    match object::read(&mut seat.client, &seat.namespace, NAME).await {
+async fn read(worker: &mut Worker) {
+    worker.process.invoke("read", NAME, Value::Null);
+    match object::read(&mut worker.client, &worker.namespace, NAME).await {
         Ok(found) => {
             let value = found.text.parse().unwrap_or(u64::MAX);
-            seat.process.ok("read", NAME, value.into());
+            worker.process.ok("read", NAME, value.into());
         }
-        Err(cause) => seat.process.fail("read", NAME, Value::Null, cause),
+        Err(cause) => worker.process.fail("read", NAME, Value::Null, cause),
     }
 }
 
@@ -42,33 +42,33 @@ impl Workload for Counter {
         client.ensure(&collection, &object::object(NAME, "0")).await
     }
 
-    async fn work(&self, mut seat: Seat) {
-        while seat.goes_on().await {
-            if seat.random.random_bool(0.3) {
-                read(&mut seat).await;
+    async fn work(&self, mut worker: Worker) {
+        while worker.pause_between_operations().await {
+            if worker.random.random_bool(0.3) {
+                read(&mut worker).await;
                 continue;
             }
-            let amount: u64 = seat.random.random_range(1..=5);
-            let (client, process) = (&mut seat.client, &mut seat.process);
+            let amount: u64 = worker.random.random_range(1..=5);
+            let (client, process) = (&mut worker.client, &mut worker.process);
             process.invoke("add", NAME, amount.into());
-            let changed = match object::read(client, &seat.namespace, NAME).await {
+            let changed = match object::read(client, &worker.namespace, NAME).await {
                 Ok(found) => {
                     let sum = found.text.parse::<u64>().unwrap_or(0) + amount;
                     let text = sum.to_string();
-                    object::replace(client, &seat.namespace, NAME, &found, &text).await
+                    object::replace(client, &worker.namespace, NAME, &found, &text).await
                 }
-                Err(cause) => Changed::Refused(cause),
+                Err(cause) => WriteOutcome::Refused(cause),
             };
             match changed {
-                Changed::Done(_) => process.ok("add", NAME, amount.into()),
-                Changed::Refused(cause) => process.fail("add", NAME, amount.into(), cause),
-                Changed::Unknown(cause) => process.info("add", NAME, amount.into(), cause),
+                WriteOutcome::Done(_) => process.ok("add", NAME, amount.into()),
+                WriteOutcome::Refused(cause) => process.fail("add", NAME, amount.into(), cause),
+                WriteOutcome::Unknown(cause) => process.info("add", NAME, amount.into(), cause),
             }
         }
     }
 
-    async fn finish(&self, mut seat: Seat) {
-        read(&mut seat).await;
+    async fn finish(&self, mut worker: Worker) {
+        read(&mut worker).await;
     }
 
     fn judge(&self, events: &[Event]) -> Verdict {
@@ -94,6 +94,6 @@ impl Workload for Counter {
                 return Verdict::Invalid(violation.to_string());
             }
         }
-        Verdict::Valid(seen(events))
+        Verdict::Valid(summarize(events))
     }
 }

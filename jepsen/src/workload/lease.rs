@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use trireme_check::fencing::{self, Guarded, Tenure};
 use trireme_check::history::Outcome;
 
-use super::object::{self, Changed};
-use super::{Seat, Verdict, Workload, seen};
+use super::object::{self, WriteOutcome};
+use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
@@ -20,7 +20,7 @@ const NAME: &str = "the-one";
 const GUARDED: &str = "guarded";
 /// Short, so that a round sees many holders.
 const DURATION: Duration = Duration::from_secs(2);
-const RENEWAL: Duration = Duration::from_millis(500);
+const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 /// A holder gives up by itself once in so many renewals.
 const RELEASES_ONE_IN: u32 = 10;
 
@@ -37,58 +37,59 @@ struct Observed {
 }
 
 /// Writes this client, or nobody, into the lease that was read; answers what is then stored.
-async fn take(seat: &mut Seat, read: &Value, holder: &str, token: u64) -> Option<Value> {
+async fn set_holder(worker: &mut Worker, read: &Value, holder: &str, token: u64) -> Option<Value> {
     let mut lease = read.clone();
     lease["spec"] = json!({
         "holderIdentity": holder,
         "leaseDurationSeconds": DURATION.as_secs(),
         "leaseTransitions": token,
         // Whoever waits looks for a change, not at the time; it differs with every renewal.
-        "renewTime": format!("2000-01-01T00:00:00.{:06}Z", seat.random.random_range(0..1_000_000)),
+        "renewTime": format!("2000-01-01T00:00:00.{:06}Z", worker.random.random_range(0..1_000_000)),
     });
-    let path = format!("{}/{NAME}", path(&seat.namespace));
-    let answer = seat.client.put(&path, &lease).await.ok()?;
-    answer.is_ok().then_some(answer.body)
+    let path = format!("{}/{NAME}", path(&worker.namespace));
+    let response = worker.client.put(&path, &lease).await.ok()?;
+    response.is_ok().then_some(response.body)
 }
 
 impl Lease {
     /// Holds the lease as long as it can be renewed, and writes meanwhile.
-    async fn hold(&self, seat: &mut Seat, mut lease: Value, token: u64, mut until: Instant) {
-        let begun = seat.recorder().elapsed_ms();
-        let own = format!("client-{}", seat.number);
+    async fn hold(&self, worker: &mut Worker, mut lease: Value, token: u64, mut until: Instant) {
+        let begun = worker.recorder().elapsed_ms();
+        let identity = format!("client-{}", worker.number);
         let mut end = None;
-        let mut renewal = Instant::now() + RENEWAL;
+        let mut renewal = Instant::now() + RENEW_INTERVAL;
         while end.is_none() && Instant::now() < until {
-            guarded_write(seat, token, until).await;
-            let goes_on = seat.goes_on().await;
-            if Instant::now() < renewal && goes_on {
+            guarded_write(worker, token, until).await;
+            let is_running = worker.pause_between_operations().await;
+            if Instant::now() < renewal && is_running {
                 continue;
             }
-            renewal = Instant::now() + RENEWAL;
-            if !goes_on || seat.random.random_ratio(1, RELEASES_ONE_IN) {
+            renewal = Instant::now() + RENEW_INTERVAL;
+            if !is_running || worker.random.random_ratio(1, RELEASES_ONE_IN) {
                 // From before the release is sent it holds nothing any more.
                 end = Some(Instant::now());
-                take(seat, &lease, "", token).await;
+                set_holder(worker, &lease, "", token).await;
                 break;
             }
-            let asked = Instant::now();
-            let Ok(renewed) = tokio::time::timeout_at(until, take(seat, &lease, &own, token)).await
+            let sent_at = Instant::now();
+            let Ok(renewed) =
+                tokio::time::timeout_at(until, set_holder(worker, &lease, &identity, token)).await
             else {
                 break;
             };
             match renewed {
                 Some(renewed) => {
                     lease = renewed;
-                    until = asked + DURATION;
+                    until = sent_at + DURATION;
                 }
                 // Whether it was renewed is not known: it reads what it goes on from.
                 None => {
-                    let path = format!("{}/{NAME}", path(&seat.namespace));
-                    let read = tokio::time::timeout_at(until, seat.client.get(&path)).await;
+                    let path = format!("{}/{NAME}", path(&worker.namespace));
+                    let read = tokio::time::timeout_at(until, worker.client.get(&path)).await;
                     if let Ok(Ok(read)) = read
                         && read.is_ok()
                     {
-                        if read.body["spec"]["holderIdentity"] != own.as_str() {
+                        if read.body["spec"]["holderIdentity"] != identity.as_str() {
                             end = Some(Instant::now());
                         }
                         lease = read.body;
@@ -101,23 +102,23 @@ impl Lease {
         let end = end.unwrap_or(until).min(until);
         let late = Instant::now().saturating_duration_since(end);
         let late = u64::try_from(late.as_millis()).unwrap_or(0) + 1;
-        let ended = seat.recorder().elapsed_ms().saturating_sub(late);
+        let ended = worker.recorder().elapsed_ms().saturating_sub(late);
         let tenure = Tenure {
-            holder: own,
+            holder: identity,
             token,
             from_ms: begun,
             until_ms: ended.max(begun),
         };
         let tenure = serde_json::to_value(&tenure).unwrap_or_default();
-        seat.process.ok("hold", NAME, tenure);
+        worker.process.ok("hold", NAME, tenure);
     }
 }
 
 /// A write that only the newest holder may do: the resource keeps the token, and the write is bound to what was read.
-async fn guarded_write(seat: &mut Seat, token: u64, until: Instant) {
+async fn guarded_write(worker: &mut Worker, token: u64, until: Instant) {
     let Ok(Ok(found)) = tokio::time::timeout_at(
         until,
-        object::read(&mut seat.client, &seat.namespace, GUARDED),
+        object::read(&mut worker.client, &worker.namespace, GUARDED),
     )
     .await
     else {
@@ -126,14 +127,14 @@ async fn guarded_write(seat: &mut Seat, token: u64, until: Instant) {
     if found.text.parse().unwrap_or(0) > token {
         return;
     }
-    let mut process = seat.recorder().process(seat.client.server());
+    let mut process = worker.recorder().process(worker.client.server());
     process.invoke("guard", GUARDED, token.into());
     let text = token.to_string();
-    let client = &mut seat.client;
-    match object::replace(client, &seat.namespace, GUARDED, &found, &text).await {
-        Changed::Done(revision) => process.ok("guard", GUARDED, json!([token, revision])),
-        Changed::Refused(cause) => process.fail("guard", GUARDED, token.into(), cause),
-        Changed::Unknown(cause) => process.info("guard", GUARDED, token.into(), cause),
+    let client = &mut worker.client;
+    match object::replace(client, &worker.namespace, GUARDED, &found, &text).await {
+        WriteOutcome::Done(revision) => process.ok("guard", GUARDED, json!([token, revision])),
+        WriteOutcome::Refused(cause) => process.fail("guard", GUARDED, token.into(), cause),
+        WriteOutcome::Unknown(cause) => process.info("guard", GUARDED, token.into(), cause),
     }
 }
 
@@ -165,20 +166,20 @@ impl Workload for Lease {
             .await
     }
 
-    async fn work(&self, mut seat: Seat) {
-        let path = format!("{}/{NAME}", path(&seat.namespace));
+    async fn work(&self, mut worker: Worker) {
+        let path = format!("{}/{NAME}", path(&worker.namespace));
         let mut observed: Option<Observed> = None;
-        while seat.goes_on().await {
-            let Ok(read) = seat.client.get(&path).await else {
+        while worker.pause_between_operations().await {
+            let Ok(read) = worker.client.get(&path).await else {
                 continue;
             };
             if !read.is_ok() {
                 continue;
             }
             let lease = read.body;
-            let known = observed.as_ref();
-            let since = match known.filter(|known| known.lease == lease) {
-                Some(known) => known.since,
+            let previous = observed.as_ref();
+            let since = match previous.filter(|previous| previous.lease == lease) {
+                Some(previous) => previous.since,
                 None => Instant::now(),
             };
             let holder = lease["spec"]["holderIdentity"].as_str().unwrap_or_default();
@@ -191,14 +192,17 @@ impl Workload for Lease {
             if !is_free {
                 continue;
             }
-            let own = format!("client-{}", seat.number);
-            let asked = Instant::now();
-            seat.process.invoke("hold", NAME, token.into());
-            match take(&mut seat, &lease, &own, token).await {
-                Some(taken) => self.hold(&mut seat, taken, token, asked + DURATION).await,
+            let identity = format!("client-{}", worker.number);
+            let sent_at = Instant::now();
+            worker.process.invoke("hold", NAME, token.into());
+            match set_holder(&mut worker, &lease, &identity, token).await {
+                Some(taken) => {
+                    self.hold(&mut worker, taken, token, sent_at + DURATION)
+                        .await
+                }
                 None => {
                     let cause = "it was not given".to_owned();
-                    seat.process.info("hold", NAME, token.into(), cause);
+                    worker.process.info("hold", NAME, token.into(), cause);
                 }
             }
         }
@@ -225,7 +229,7 @@ impl Workload for Lease {
             return Verdict::Unknown("nobody ever held the lease".into());
         }
         match fencing::check(&tenures, &guarded) {
-            Ok(()) => Verdict::Valid(format!("{} holders; {}", tenures.len(), seen(events))),
+            Ok(()) => Verdict::Valid(format!("{} holders; {}", tenures.len(), summarize(events))),
             Err(violation) => Verdict::Invalid(violation.to_string()),
         }
     }

@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use crate::api::{Answer, Client, Unanswered};
+use crate::api::{ApiResponse, Client, RequestError};
 
 /// What was read: a value and the revision that it has.
-pub struct Found {
+pub struct VersionedValue {
     pub text: String,
     pub revision: String,
 }
@@ -19,40 +19,46 @@ pub fn object(name: &str, text: &str) -> Value {
 }
 
 /// What a ConfigMap holds; an answer that is no object is an error in words.
-pub fn found(answer: &Answer) -> Result<Found, String> {
-    let text = answer.body["data"]["value"].as_str();
-    let revision = answer.body["metadata"]["resourceVersion"].as_str();
-    match (answer.is_ok(), text, revision) {
-        (true, Some(text), Some(revision)) => Ok(Found {
+pub fn parse_value(response: &ApiResponse) -> Result<VersionedValue, String> {
+    let text = response.body["data"]["value"].as_str();
+    let revision = response.body["metadata"]["resourceVersion"].as_str();
+    match (response.is_ok(), text, revision) {
+        (true, Some(text), Some(revision)) => Ok(VersionedValue {
             text: text.to_owned(),
             revision: revision.to_owned(),
         }),
-        _ => Err(answer.refusal()),
+        _ => Err(response.error_message()),
     }
 }
 
-pub async fn read(client: &mut Client, namespace: &str, name: &str) -> Result<Found, String> {
-    let answer = client.get(&path(namespace, name)).await;
-    found(&answer.map_err(|unanswered| unanswered.to_string())?)
+pub async fn read(
+    client: &mut Client,
+    namespace: &str,
+    name: &str,
+) -> Result<VersionedValue, String> {
+    let response = client.get(&path(namespace, name)).await;
+    parse_value(&response.map_err(|error| error.to_string())?)
 }
 
 /// How a change ended.
-pub enum Changed {
+pub enum WriteOutcome {
     Done(u64),
     /// Not carried out, for certain.
     Refused(String),
     Unknown(String),
 }
 
-impl From<Result<Answer, Unanswered>> for Changed {
-    fn from(answer: Result<Answer, Unanswered>) -> Changed {
-        match answer {
-            Ok(answer) if answer.is_ok() => Changed::Done(answer.revision().unwrap_or(0)),
-            Ok(answer) if answer.code < 500 => Changed::Refused(answer.refusal()),
+impl From<Result<ApiResponse, RequestError>> for WriteOutcome {
+    fn from(response: Result<ApiResponse, RequestError>) -> WriteOutcome {
+        match response {
+            Ok(response) if response.is_ok() => {
+                WriteOutcome::Done(response.revision().unwrap_or(0))
+            }
+            Ok(response) if response.code < 500 => WriteOutcome::Refused(response.error_message()),
             // The server may have lost sight of a write that others carry out.
-            Ok(answer) => Changed::Unknown(answer.refusal()),
-            Err(Unanswered::NotSent(cause)) => Changed::Refused(cause),
-            Err(Unanswered::Unknown(cause)) => Changed::Unknown(cause),
+            Ok(response) => WriteOutcome::Unknown(response.error_message()),
+            Err(RequestError::NotSent(cause)) => WriteOutcome::Refused(cause),
+            Err(RequestError::Unknown(cause)) => WriteOutcome::Unknown(cause),
         }
     }
 }
@@ -62,9 +68,9 @@ pub async fn replace(
     client: &mut Client,
     namespace: &str,
     name: &str,
-    from: &Found,
+    from: &VersionedValue,
     text: &str,
-) -> Changed {
+) -> WriteOutcome {
     let mut object = object(name, text);
     object["metadata"]["resourceVersion"] = from.revision.as_str().into();
     client.put(&path(namespace, name), &object).await.into()

@@ -10,18 +10,18 @@ use http::Method;
 use rand::Rng;
 use serde_json::{Value, json};
 use trireme_check::history::Outcome;
-use trireme_check::lives::{self, Gone, Life};
+use trireme_check::pod_lifetime::{self, Deletion, ProcessLifetime};
 
-use super::{Seat, Verdict, Workload, seen};
+use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
 const REPLICAS: u64 = 3;
 /// Each container finds there which pod it is, and so do we.
-pub(super) const MARK: &str = "JEPSEN_POD";
-const SCAN_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const POD_ENV_VAR: &str = "JEPSEN_POD";
+const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 /// Between changes of the Deployment.
-const CHANGE_PAUSE: Duration = Duration::from_secs(3);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(3);
 
 pub struct Pods;
 
@@ -46,7 +46,9 @@ fn running(namespace: &str) -> BTreeMap<(i32, u64), String> {
         let read = |file: &str| std::fs::read(entry.path().join(file)).unwrap_or_default();
         let environment = read("environ");
         let of_ours = environment.split(|byte| *byte == 0).find_map(|variable| {
-            let value = variable.strip_prefix(MARK.as_bytes())?.strip_prefix(b"=")?;
+            let value = variable
+                .strip_prefix(POD_ENV_VAR.as_bytes())?
+                .strip_prefix(b"=")?;
             std::str::from_utf8(value)
                 .ok()?
                 .strip_prefix(namespace)?
@@ -70,84 +72,89 @@ fn running(namespace: &str) -> BTreeMap<(i32, u64), String> {
 }
 
 /// Looks at the machine's processes until the workload ends.
-pub(super) async fn look(seat: &mut Seat) {
-    let mut lives: BTreeMap<(i32, u64), Life> = BTreeMap::new();
+pub(super) async fn scan_processes(worker: &mut Worker) {
+    let mut lives: BTreeMap<(i32, u64), ProcessLifetime> = BTreeMap::new();
     loop {
-        let namespace = seat.namespace.clone();
-        let begun = seat.recorder().elapsed_ms();
+        let namespace = worker.namespace.clone();
+        let begun = worker.recorder().elapsed_ms();
         let found = tokio::task::spawn_blocking(move || running(&namespace)).await;
         for ((process, began), pod) in found.unwrap_or_default() {
-            let life = lives.entry((process, began)).or_insert_with(|| Life {
-                pod,
-                process,
-                from_ms: seat.recorder().elapsed_ms(),
-                until_ms: begun,
-            });
+            let life = lives
+                .entry((process, began))
+                .or_insert_with(|| ProcessLifetime {
+                    pod,
+                    process,
+                    from_ms: worker.recorder().elapsed_ms(),
+                    until_ms: begun,
+                });
             // It lived when the look began, or was not there yet.
             life.until_ms = life.until_ms.max(begun);
         }
-        if !seat.waits(SCAN_PAUSE).await {
+        if !worker.sleep_unless_stopped(SCAN_INTERVAL).await {
             break;
         }
     }
     for life in lives.into_values() {
         let key = life.pod.clone();
-        seat.process.invoke("life", &key, Value::Null);
+        worker.process.invoke("life", &key, Value::Null);
         let life = serde_json::to_value(&life).unwrap_or_default();
-        seat.process.ok("life", &key, life);
+        worker.process.ok("life", &key, life);
     }
 }
 
 /// Asks which pods there are; who was and is no more is gone.
-async fn list(seat: &mut Seat) {
-    let path = format!("/api/v1/namespaces/{}/pods", seat.namespace);
+async fn record_deletions(worker: &mut Worker) {
+    let path = format!("/api/v1/namespaces/{}/pods", worker.namespace);
     let mut known: Vec<String> = Vec::new();
-    while seat.waits(SCAN_PAUSE * 3).await {
-        let Ok(answer) = seat.client.get(&path).await else {
+    while worker.sleep_unless_stopped(SCAN_INTERVAL * 3).await {
+        let Ok(response) = worker.client.get(&path).await else {
             continue;
         };
-        let Some(items) = answer.body["items"].as_array().filter(|_| answer.is_ok()) else {
+        let Some(items) = response.body["items"]
+            .as_array()
+            .filter(|_| response.is_ok())
+        else {
             continue;
         };
         let uid = |pod: &Value| pod["metadata"]["uid"].as_str().map(str::to_owned);
         let present: Vec<String> = items.iter().filter_map(uid).collect();
-        let at_ms = seat.recorder().elapsed_ms();
+        let at_ms = worker.recorder().elapsed_ms();
         for pod in known.iter().filter(|pod| !present.contains(pod)) {
-            let gone = Gone {
+            let gone = Deletion {
                 pod: pod.clone(),
                 at_ms,
             };
-            seat.process.invoke("gone", pod, Value::Null);
+            worker.process.invoke("gone", pod, Value::Null);
             let gone = serde_json::to_value(&gone).unwrap_or_default();
-            seat.process.ok("gone", pod, gone);
+            worker.process.ok("gone", pod, gone);
         }
         known = present;
     }
 }
 
 /// Scales the Deployment and rolls out new templates.
-async fn change(seat: &mut Seat) {
-    let path = format!("{}/pods", deployments(&seat.namespace));
+async fn change(worker: &mut Worker) {
+    let path = format!("{}/pods", deployments(&worker.namespace));
     let mut number = 0;
-    while seat.waits(CHANGE_PAUSE).await {
+    while worker.sleep_unless_stopped(UPDATE_INTERVAL).await {
         number += 1;
-        let patch = if seat.random.random_bool(0.5) {
-            json!({"spec": {"replicas": seat.random.random_range(1..=REPLICAS)}})
+        let patch = if worker.random.random_bool(0.5) {
+            json!({"spec": {"replicas": worker.random.random_range(1..=REPLICAS)}})
         } else {
             let annotations = json!({"rollout": number.to_string()});
             json!({"spec": {"template": {"metadata": {"annotations": annotations}}}})
         };
-        seat.process.invoke("change", "", patch.clone());
+        worker.process.invoke("change", "", patch.clone());
         let media_type = "application/merge-patch+json";
-        let answer = seat
+        let response = worker
             .client
             .send(Method::PATCH, &path, media_type, Some(&patch));
-        match answer.await {
-            Ok(answer) if answer.is_ok() => seat.process.ok("change", "", patch),
-            Ok(answer) => seat.process.info("change", "", patch, answer.refusal()),
-            Err(unanswered) => seat
+        match response.await {
+            Ok(response) if response.is_ok() => worker.process.ok("change", "", patch),
+            Ok(response) => worker
                 .process
-                .info("change", "", patch, unanswered.to_string()),
+                .info("change", "", patch, response.error_message()),
+            Err(error) => worker.process.info("change", "", patch, error.to_string()),
         }
     }
 }
@@ -177,7 +184,7 @@ impl Workload for Pods {
             "imagePullPolicy": "IfNotPresent",
             "env": [
                 {"name": "UID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}},
-                {"name": MARK, "value": format!("{namespace}/$(UID)")},
+                {"name": POD_ENV_VAR, "value": format!("{namespace}/$(UID)")},
             ],
         });
         let deployment = json!({
@@ -196,14 +203,14 @@ impl Workload for Pods {
         client.ensure(&deployments(namespace), &deployment).await
     }
 
-    async fn work(&self, mut seat: Seat) {
-        if !seat.is_local {
+    async fn work(&self, mut worker: Worker) {
+        if !worker.is_local {
             return;
         }
-        match seat.number {
-            0 => look(&mut seat).await,
-            1 => list(&mut seat).await,
-            _ => change(&mut seat).await,
+        match worker.number {
+            0 => scan_processes(&mut worker).await,
+            1 => record_deletions(&mut worker).await,
+            _ => change(&mut worker).await,
         }
     }
 
@@ -214,20 +221,22 @@ impl Workload for Pods {
                 continue;
             }
             match operation.f.as_str() {
-                "life" => seen_lives.extend(serde_json::from_value::<Life>(operation.output)),
-                "gone" => gone.extend(serde_json::from_value::<Gone>(operation.output)),
+                "life" => {
+                    seen_lives.extend(serde_json::from_value::<ProcessLifetime>(operation.output))
+                }
+                "gone" => gone.extend(serde_json::from_value::<Deletion>(operation.output)),
                 _ => {}
             }
         }
         if seen_lives.is_empty() {
             return Verdict::Unknown("no pod of it ran on this machine".into());
         }
-        match lives::check(&seen_lives, &gone) {
+        match pod_lifetime::check(&seen_lives, &gone) {
             Ok(()) => Verdict::Valid(format!(
                 "{} containers seen, {} pods deleted; {}",
                 seen_lives.len(),
                 gone.len(),
-                seen(events)
+                summarize(events)
             )),
             Err(violation) => Verdict::Invalid(violation.to_string()),
         }

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use trireme_check::history::{self as register, Action};
 use trireme_check::linearizability::{self, Violation};
 
-use super::object::{self, Changed};
-use super::{Seat, Verdict, Workload, seen};
+use super::object::{self, WriteOutcome};
+use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
@@ -58,16 +58,16 @@ impl Workload for Register {
         Ok(())
     }
 
-    async fn work(&self, mut seat: Seat) {
+    async fn work(&self, mut worker: Worker) {
         // What this client read last, to swap from.
         let mut last = (String::new(), 0);
-        while seat.goes_on().await {
-            let era = seat.recorder().elapsed_ms() / ERA_MS;
-            let key = name(era, seat.random.random_range(0..KEYS));
-            let (client, process) = (&mut seat.client, &mut seat.process);
-            if seat.random.random_bool(0.5) {
+        while worker.pause_between_operations().await {
+            let era = worker.recorder().elapsed_ms() / ERA_MS;
+            let key = name(era, worker.random.random_range(0..KEYS));
+            let (client, process) = (&mut worker.client, &mut worker.process);
+            if worker.random.random_bool(0.5) {
                 process.invoke("read", &key, Value::Null);
-                match object::read(client, &seat.namespace, &key).await {
+                match object::read(client, &worker.namespace, &key).await {
                     Ok(found) => {
                         let value: u64 = found.text.parse().unwrap_or(u64::MAX);
                         process.ok("read", &key, value.into());
@@ -79,8 +79,8 @@ impl Workload for Register {
                 continue;
             }
             let new = NEXT.fetch_add(1, Ordering::Relaxed);
-            let path = object::path(&seat.namespace, &key);
-            let (f, value, answer) = if self.swaps {
+            let path = object::path(&worker.namespace, &key);
+            let (f, value, response) = if self.swaps {
                 let expected = if last.0 == key { last.1 } else { 0 };
                 let patch = json!([
                     {"op": "test", "path": "/data/value", "value": expected.to_string()},
@@ -89,20 +89,20 @@ impl Workload for Register {
                 let value = json!([expected, new]);
                 process.invoke("cas", &key, value.clone());
                 let media_type = "application/json-patch+json";
-                let answer = client.send(Method::PATCH, &path, media_type, Some(&patch));
-                ("cas", value, answer.await)
+                let response = client.send(Method::PATCH, &path, media_type, Some(&patch));
+                ("cas", value, response.await)
             } else {
                 process.invoke("write", &key, new.into());
                 let object = object::object(&key, &new.to_string());
                 ("write", new.into(), client.put(&path, &object).await)
             };
-            match answer.into() {
-                Changed::Done(_) => {
+            match response.into() {
+                WriteOutcome::Done(_) => {
                     last = (key.clone(), new);
                     process.ok(f, &key, value);
                 }
-                Changed::Refused(cause) => process.fail(f, &key, value, cause),
-                Changed::Unknown(cause) => process.info(f, &key, value, cause),
+                WriteOutcome::Refused(cause) => process.fail(f, &key, value, cause),
+                WriteOutcome::Unknown(cause) => process.info(f, &key, value, cause),
             }
         }
     }
@@ -149,6 +149,6 @@ impl Workload for Register {
                 Err(violation) => return Verdict::Invalid(violation.to_string()),
             }
         }
-        Verdict::Valid(seen(events))
+        Verdict::Valid(summarize(events))
     }
 }

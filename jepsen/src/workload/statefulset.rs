@@ -9,21 +9,21 @@ use http::Method;
 use rand::Rng;
 use serde_json::{Value, json};
 use trireme_check::history::Outcome;
-use trireme_check::lives::{self, Life};
+use trireme_check::pod_lifetime::{self, ProcessLifetime};
 
-use super::pods::{MARK, look};
-use super::{Seat, Verdict, Workload, seen};
+use super::pods::{POD_ENV_VAR, scan_processes};
+use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
 const NAME: &str = "db";
 const REPLICAS: u64 = 3;
 /// Between changes of the set.
-const CHANGE_PAUSE: Duration = Duration::from_secs(3);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(3);
 /// After the fault is healed all pods are back within this: a node that was away is heard of again, and its pods are ended
 /// and made again one after the other.
-const RETURN_MAX: Duration = Duration::from_secs(60);
-const LOOK_PAUSE: Duration = Duration::from_millis(200);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub struct StatefulSet;
 
@@ -31,52 +31,53 @@ fn sets(namespace: &str) -> String {
     format!("/apis/apps/v1/namespaces/{namespace}/statefulsets")
 }
 
-async fn patch(seat: &mut Seat, patch: &Value) -> Result<(), String> {
-    let path = format!("{}/{NAME}", sets(&seat.namespace));
+async fn patch(worker: &mut Worker, patch: &Value) -> Result<(), String> {
+    let path = format!("{}/{NAME}", sets(&worker.namespace));
     let media_type = "application/merge-patch+json";
-    let answer = seat
+    let response = worker
         .client
         .send(Method::PATCH, &path, media_type, Some(patch));
-    match answer.await {
-        Ok(answer) if answer.is_ok() => Ok(()),
-        Ok(answer) => Err(answer.refusal()),
-        Err(unanswered) => Err(unanswered.to_string()),
+    match response.await {
+        Ok(response) if response.is_ok() => Ok(()),
+        Ok(response) => Err(response.error_message()),
+        Err(error) => Err(error.to_string()),
     }
 }
 
 /// Scales the set, rolls out new templates, and deletes pods.
-async fn change(seat: &mut Seat) {
+async fn change(worker: &mut Worker) {
     let mut number = 0;
-    while seat.waits(CHANGE_PAUSE).await {
+    while worker.sleep_unless_stopped(UPDATE_INTERVAL).await {
         number += 1;
-        let (wanted, changed) = match seat.random.random_range(0..3) {
+        let (wanted, changed) = match worker.random.random_range(0..3) {
             0 => {
-                let wanted = json!({"spec": {"replicas": seat.random.random_range(1..=REPLICAS)}});
-                seat.process.invoke("change", "", wanted.clone());
-                let changed = patch(seat, &wanted).await;
+                let wanted =
+                    json!({"spec": {"replicas": worker.random.random_range(1..=REPLICAS)}});
+                worker.process.invoke("change", "", wanted.clone());
+                let changed = patch(worker, &wanted).await;
                 (wanted, changed)
             }
             1 => {
                 let annotations = json!({"rollout": number.to_string()});
                 let wanted =
                     json!({"spec": {"template": {"metadata": {"annotations": annotations}}}});
-                seat.process.invoke("change", "", wanted.clone());
-                let changed = patch(seat, &wanted).await;
+                worker.process.invoke("change", "", wanted.clone());
+                let changed = patch(worker, &wanted).await;
                 (wanted, changed)
             }
             _ => {
-                let pod = format!("{NAME}-{}", seat.random.random_range(0..REPLICAS));
-                let path = format!("/api/v1/namespaces/{}/pods/{pod}", seat.namespace);
+                let pod = format!("{NAME}-{}", worker.random.random_range(0..REPLICAS));
+                let path = format!("/api/v1/namespaces/{}/pods/{pod}", worker.namespace);
                 let wanted = json!({ "delete": pod });
-                seat.process.invoke("change", "", wanted.clone());
+                worker.process.invoke("change", "", wanted.clone());
                 let json = "application/json";
-                let answer = seat.client.send(Method::DELETE, &path, json, None).await;
-                (wanted, answer.map(drop).map_err(|it| it.to_string()))
+                let response = worker.client.send(Method::DELETE, &path, json, None).await;
+                (wanted, response.map(drop).map_err(|it| it.to_string()))
             }
         };
         match changed {
-            Ok(()) => seat.process.ok("change", "", wanted),
-            Err(why) => seat.process.info("change", "", wanted, why),
+            Ok(()) => worker.process.ok("change", "", wanted),
+            Err(error) => worker.process.info("change", "", wanted, error),
         }
     }
 }
@@ -106,7 +107,7 @@ impl Workload for StatefulSet {
             "imagePullPolicy": "IfNotPresent",
             "env": [
                 {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
-                {"name": MARK, "value": format!("{namespace}/$(POD)")},
+                {"name": POD_ENV_VAR, "value": format!("{namespace}/$(POD)")},
             ],
         });
         let set = json!({
@@ -127,51 +128,51 @@ impl Workload for StatefulSet {
         client.ensure(&sets(namespace), &set).await
     }
 
-    async fn work(&self, mut seat: Seat) {
-        if !seat.is_local {
+    async fn work(&self, mut worker: Worker) {
+        if !worker.is_local {
             return;
         }
-        match seat.number {
-            0 => look(&mut seat).await,
-            _ => change(&mut seat).await,
+        match worker.number {
+            0 => scan_processes(&mut worker).await,
+            _ => change(&mut worker).await,
         }
     }
 
     /// Waits until all pods are there again.
-    async fn finish(&self, mut seat: Seat) {
-        if !seat.is_local {
+    async fn finish(&self, mut worker: Worker) {
+        if !worker.is_local {
             return;
         }
-        let path = format!("{}/{NAME}", sets(&seat.namespace));
-        let end = Instant::now() + RETURN_MAX;
+        let path = format!("{}/{NAME}", sets(&worker.namespace));
+        let end = Instant::now() + RECOVERY_TIMEOUT;
         let mut last = "nobody answered".to_owned();
-        seat.process.invoke("return", "", Value::Null);
+        worker.process.invoke("return", "", Value::Null);
         while Instant::now() < end {
             // Asked for each time: the last answer may have been lost.
-            let scaled = patch(&mut seat, &json!({"spec": {"replicas": REPLICAS}})).await;
-            if let (Ok(()), Ok(answer)) = (scaled, seat.client.get(&path).await) {
-                let (status, metadata) = (&answer.body["status"], &answer.body["metadata"]);
+            let scaled = patch(&mut worker, &json!({"spec": {"replicas": REPLICAS}})).await;
+            if let (Ok(()), Ok(response)) = (scaled, worker.client.get(&path).await) {
+                let (status, metadata) = (&response.body["status"], &response.body["metadata"]);
                 let is_new = status["observedGeneration"] == metadata["generation"];
                 if is_new && status["readyReplicas"] == REPLICAS {
-                    seat.process.ok("return", "", status.clone());
+                    worker.process.ok("return", "", status.clone());
                     return;
                 }
                 last = status.to_string();
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        seat.process.fail("return", "", Value::Null, last);
+        worker.process.fail("return", "", Value::Null, last);
     }
 
     fn judge(&self, events: &[Event]) -> Verdict {
-        let mut found: Vec<Life> = Vec::new();
-        let mut is_back = false;
+        let mut found: Vec<ProcessLifetime> = Vec::new();
+        let mut recovered = false;
         for operation in operations(events).into_values().flatten() {
             match (operation.f.as_str(), operation.outcome) {
                 ("life", Outcome::Done) => {
-                    found.extend(serde_json::from_value::<Life>(operation.output))
+                    found.extend(serde_json::from_value::<ProcessLifetime>(operation.output))
                 }
-                ("return", outcome) => is_back = outcome == Outcome::Done,
+                ("return", outcome) => recovered = outcome == Outcome::Done,
                 _ => {}
             }
         }
@@ -179,21 +180,21 @@ impl Workload for StatefulSet {
             return Verdict::Unknown("no pod of it ran on this machine".into());
         }
         // By their names here: whatever the API says, each has one life at a time.
-        if let Err(violation) = lives::check(&found, &[]) {
+        if let Err(violation) = pod_lifetime::check(&found, &[]) {
             return Verdict::Invalid(violation.to_string());
         }
-        if !is_back {
-            let refusal = events
+        if !recovered {
+            let failure = events
                 .iter()
                 .find(|event| event.f == "return" && !event.error.is_empty());
-            let status = refusal.map_or("", |event| event.error.as_str());
-            let limit = RETURN_MAX.as_secs();
+            let status = failure.map_or("", |event| event.error.as_str());
+            let limit = RECOVERY_TIMEOUT.as_secs();
             return Verdict::Invalid(format!("not all pods are back within {limit} s: {status}"));
         }
         Verdict::Valid(format!(
             "{} containers seen, all pods are back; {}",
             found.len(),
-            seen(events)
+            summarize(events)
         ))
     }
 }
@@ -203,11 +204,11 @@ mod tests {
     use super::*;
     use crate::history::Recorder;
 
-    fn judged(lives: &[(&str, i32, u64, u64)], is_back: bool) -> Verdict {
+    fn verdict_for(lives: &[(&str, i32, u64, u64)], recovered: bool) -> Verdict {
         let recorder = Recorder::default();
         let process = recorder.process("server-1");
         for (pod, process_id, from_ms, until_ms) in lives {
-            let life = Life {
+            let life = ProcessLifetime {
                 pod: (*pod).to_owned(),
                 process: *process_id,
                 from_ms: *from_ms,
@@ -217,7 +218,7 @@ mod tests {
             process.ok("life", pod, serde_json::to_value(life).unwrap());
         }
         process.invoke("return", "", Value::Null);
-        match is_back {
+        match recovered {
             true => process.ok("return", "", Value::Null),
             false => process.fail("return", "", Value::Null, "two are ready".into()),
         }
@@ -225,15 +226,15 @@ mod tests {
     }
 
     #[test]
-    fn a_name_lives_once_and_comes_back() {
+    fn detects_duplicate_and_unrecovered_pods() {
         let moved = [("db-0", 1, 0, 10), ("db-1", 2, 0, 40), ("db-0", 3, 20, 40)];
-        assert!(matches!(judged(&moved, true), Verdict::Valid(_)));
-        let Verdict::Invalid(why) = judged(&moved, false) else {
+        assert!(matches!(verdict_for(&moved, true), Verdict::Valid(_)));
+        let Verdict::Invalid(error) = verdict_for(&moved, false) else {
             panic!("nothing was found");
         };
-        assert!(why.ends_with("two are ready"), "{why}");
+        assert!(error.ends_with("two are ready"), "{error}");
         let both = [("db-0", 1, 0, 30), ("db-0", 3, 20, 40)];
-        assert!(matches!(judged(&both, true), Verdict::Invalid(_)));
-        assert!(matches!(judged(&[], true), Verdict::Unknown(_)));
+        assert!(matches!(verdict_for(&both, true), Verdict::Invalid(_)));
+        assert!(matches!(verdict_for(&[], true), Verdict::Unknown(_)));
     }
 }

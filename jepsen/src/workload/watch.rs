@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use trireme_check::history::Outcome;
 use trireme_check::watch::{self, Observation, Session, View, Watcher, Write};
 
-use super::object::{self, Changed};
-use super::{Seat, Verdict, Workload, seen};
+use super::object::{self, WriteOutcome};
+use super::{Verdict, Worker, Workload, summarize};
 use crate::api::Client;
 use crate::history::{Event, operations};
 
@@ -29,11 +29,11 @@ const SESSION_MS: std::ops::Range<u64> = 500..6_000;
 const SLEEPS_ONE_IN: u32 = 8;
 const SLEEP: Duration = Duration::from_secs(12);
 /// For the last writes to arrive, when all faults are healed.
-const ARRIVAL: Duration = Duration::from_secs(30);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of a write whose outcome is not known yet.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Two minutes: faults are healed long before.
-const TRIES: usize = 1_200;
+const MAX_ATTEMPTS: usize = 1_200;
 
 #[derive(Default)]
 pub struct Watch {
@@ -43,26 +43,26 @@ pub struct Watch {
 }
 
 impl Watch {
-    async fn write(&self, mut seat: Seat) {
+    async fn write(&self, mut worker: Worker) {
         let mut revisions: BTreeMap<String, String> = BTreeMap::new();
-        let mut value = seat.number as u64;
-        while seat.goes_on().await {
+        let mut value = worker.number as u64;
+        while worker.pause_between_operations().await {
             value += WRITERS as u64;
             let key = format!(
                 "{PREFIX}{}-{}",
-                seat.number,
-                seat.random.random_range(0..KEYS)
+                worker.number,
+                worker.random.random_range(0..KEYS)
             );
-            seat.process.invoke("write", &key, value.into());
-            match certain(&mut seat, &key, value, revisions.get(&key)).await {
+            worker.process.invoke("write", &key, value.into());
+            match write_until_confirmed(&mut worker, &key, value, revisions.get(&key)).await {
                 Some(revision) => {
                     revisions.insert(key.clone(), revision.to_string());
                     self.newest.fetch_max(revision, Ordering::SeqCst);
-                    seat.process.ok("write", &key, json!([value, revision]));
+                    worker.process.ok("write", &key, json!([value, revision]));
                 }
                 None => {
                     let cause = "it could not be found out".to_owned();
-                    seat.process.info("write", &key, value.into(), cause);
+                    worker.process.info("write", &key, value.into(), cause);
                     break;
                 }
             }
@@ -70,67 +70,75 @@ impl Watch {
         self.ended.fetch_add(1, Ordering::SeqCst);
     }
 
-    async fn follow(&self, mut seat: Seat) {
-        let key = format!("watch-{}", seat.number);
+    async fn run_watcher(&self, mut worker: Worker) {
+        let key = format!("watch-{}", worker.number);
         let mut view: Option<View> = None;
         let mut limit = None;
         loop {
-            let index = seat.random.random_range(0..seat.servers.len());
-            let mut client = Client::new(seat.servers[index].clone());
-            let length = Duration::from_millis(seat.random.random_range(SESSION_MS));
+            let index = worker.random.random_range(0..worker.servers.len());
+            let mut client = Client::new(worker.servers[index].clone());
+            let length = Duration::from_millis(worker.random.random_range(SESSION_MS));
             let after = view.as_ref().map(|view| view.revision);
-            seat.process.invoke("watch", &key, json!({"after": after}));
-            let session = session(&mut client, &seat.namespace, &mut view, length).await;
+            worker
+                .process
+                .invoke("watch", &key, json!({"after": after}));
+            let session = session(&mut client, &worker.namespace, &mut view, length).await;
             let value = serde_json::to_value(&session).unwrap_or_default();
-            seat.process.ok("watch", &key, value);
+            worker.process.ok("watch", &key, value);
 
             if self.ended.load(Ordering::SeqCst) == WRITERS {
                 let newest = self.newest.load(Ordering::SeqCst);
-                let told = view.as_ref().map_or(0, |view| view.revision);
-                if told >= newest {
+                let received = view.as_ref().map_or(0, |view| view.revision);
+                if received >= newest {
                     break;
                 }
-                if *limit.get_or_insert_with(|| Instant::now() + ARRIVAL) <= Instant::now() {
-                    let cause = format!("told of revision {told} of {newest}");
-                    seat.process.invoke("arrive", &key, newest.into());
-                    seat.process.fail("arrive", &key, newest.into(), cause);
+                if *limit.get_or_insert_with(|| Instant::now() + DELIVERY_TIMEOUT) <= Instant::now()
+                {
+                    let cause = format!("told of revision {received} of {newest}");
+                    worker.process.invoke("arrive", &key, newest.into());
+                    worker.process.fail("arrive", &key, newest.into(), cause);
                     break;
                 }
-            } else if seat.random.random_ratio(1, SLEEPS_ONE_IN) {
-                seat.waits(SLEEP).await;
+            } else if worker.random.random_ratio(1, SLEEPS_ONE_IN) {
+                worker.sleep_unless_stopped(SLEEP).await;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        seat.process.invoke("view", &key, Value::Null);
+        worker.process.invoke("view", &key, Value::Null);
         let view = serde_json::to_value(&view).unwrap_or_default();
-        seat.process.ok("view", &key, view);
+        worker.process.ok("view", &key, view);
     }
 }
 
 /// Writes until it is known at which revision the value was written. Only this client writes the key, and each try is
 /// bound to what was there before: at most one of them is carried out.
-async fn certain(seat: &mut Seat, key: &str, value: u64, before: Option<&String>) -> Option<u64> {
+async fn write_until_confirmed(
+    worker: &mut Worker,
+    key: &str,
+    value: u64,
+    before: Option<&String>,
+) -> Option<u64> {
     let text = value.to_string();
-    let collection = format!("/api/v1/namespaces/{}/configmaps", seat.namespace);
-    let path = object::path(&seat.namespace, key);
+    let collection = format!("/api/v1/namespaces/{}/configmaps", worker.namespace);
+    let path = object::path(&worker.namespace, key);
     let mut object = object::object(key, &text);
     if let Some(revision) = before {
         object["metadata"]["resourceVersion"] = revision.as_str().into();
     }
-    for _ in 0..TRIES {
-        let answer = match before {
-            Some(_) => seat.client.put(&path, &object).await,
-            None => seat.client.post(&collection, &object).await,
+    for _ in 0..MAX_ATTEMPTS {
+        let response = match before {
+            Some(_) => worker.client.put(&path, &object).await,
+            None => worker.client.post(&collection, &object).await,
         };
-        if let Changed::Done(revision) = answer.into() {
+        if let WriteOutcome::Done(revision) = response.into() {
             return Some(revision);
         }
-        if let Ok(found) = object::read(&mut seat.client, &seat.namespace, key).await
+        if let Ok(found) = object::read(&mut worker.client, &worker.namespace, key).await
             && found.text == text
         {
             return found.revision.parse().ok();
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     None
 }
@@ -245,11 +253,11 @@ impl Workload for Watch {
         "watches that go on at other servers, and lists where they missed too much: every write once, in order"
     }
 
-    async fn work(&self, seat: Seat) {
-        if seat.number < WRITERS {
-            self.write(seat).await;
+    async fn work(&self, worker: Worker) {
+        if worker.number < WRITERS {
+            self.write(worker).await;
         } else {
-            self.follow(seat).await;
+            self.run_watcher(worker).await;
         }
     }
 
@@ -284,9 +292,12 @@ impl Workload for Watch {
                     },
                     ("view", _) => watcher.view = serde_json::from_value(operation.output).ok(),
                     ("arrive", _) => {
-                        let why = "the last writes did not arrive within";
+                        let reason = "the last writes did not arrive within";
                         let name = &watcher.name;
-                        return Verdict::Invalid(format!("{name}: {why} {} s", ARRIVAL.as_secs()));
+                        return Verdict::Invalid(format!(
+                            "{name}: {reason} {} s",
+                            DELIVERY_TIMEOUT.as_secs()
+                        ));
                     }
                     _ => {}
                 }
@@ -298,21 +309,21 @@ impl Workload for Watch {
             watchers.push(watcher);
         }
         let mut expired = 0;
-        let mut told = 0;
+        let mut received = 0;
         for watcher in &watchers {
             // When the cluster compacted is its own affair: any refusal may be right.
             if let Err(violation) = watch::check(watcher, &writes, u64::MAX) {
                 return Verdict::Invalid(violation.to_string());
             }
             for session in &watcher.sessions {
-                told += session.observations.len();
+                received += session.observations.len();
                 expired += usize::from(session.expired);
             }
         }
         let sessions: usize = watchers.iter().map(|watcher| watcher.sessions.len()).sum();
         Verdict::Valid(format!(
-            "{}; {sessions} sessions told of {told} events, {expired} expired",
-            seen(events)
+            "{}; {sessions} sessions told of {received} events, {expired} expired",
+            summarize(events)
         ))
     }
 }

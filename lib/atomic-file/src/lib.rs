@@ -16,16 +16,19 @@ use std::path::{Path, PathBuf};
 pub use servers::{KnownServers, ServersFile};
 
 /// Of the file on its way; after a power cut one may be left.
-pub const BESIDE: &str = ".new";
+pub const TEMP_SUFFIX: &str = ".new";
 
 /// Replaces a file. It is on the disk when this returns.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    fill(path, |file| file.write_all(bytes))
+    replace_with(path, |file| file.write_all(bytes))
 }
 
 /// The same for what is written little by little; answers what `write` does.
-pub fn fill<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
-    let written = beside(path, write, true)?;
+pub fn replace_with<T>(
+    path: &Path,
+    write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
+) -> io::Result<T> {
+    let written = write_and_rename(path, write, true)?;
     let parent = path.parent();
     let parent = parent.filter(|parent| !parent.as_os_str().is_empty());
     File::open(parent.unwrap_or(Path::new(".")))?.sync_all()?;
@@ -34,32 +37,32 @@ pub fn fill<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>)
 
 /// Replaces a file whose loss costs little, without waiting for the disk: readers find the old or the new content, and after a
 /// power cut perhaps an empty file.
-pub fn replace_soon(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    beside(path, |file| file.write_all(bytes), false)
+pub fn replace_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    write_and_rename(path, |file| file.write_all(bytes), false)
 }
 
-fn beside<T>(
+fn write_and_rename<T>(
     path: &Path,
     write: impl FnOnce(&mut dyn Write) -> io::Result<T>,
     sync: bool,
 ) -> io::Result<T> {
-    let mut fresh = OsString::from(path);
-    fresh.push(BESIDE);
-    let fresh = PathBuf::from(fresh);
-    let make = || {
+    let mut temporary = OsString::from(path);
+    temporary.push(TEMP_SUFFIX);
+    let temporary = PathBuf::from(temporary);
+    let attempt = || {
         let mut options = OpenOptions::new();
         let file = options.write(true).create(true).truncate(true).mode(0o600);
-        let mut file = BufWriter::new(file.open(&fresh)?);
+        let mut file = BufWriter::new(file.open(&temporary)?);
         let written = write(&mut file)?;
         let file = file.into_inner()?;
         if sync {
             file.sync_all()?;
         }
-        std::fs::rename(&fresh, path)?;
+        std::fs::rename(&temporary, path)?;
         Ok(written)
     };
     // What a full disk has no room for must not stay on it.
-    make().inspect_err(|_| drop(std::fs::remove_file(&fresh)))
+    attempt().inspect_err(|_| drop(std::fs::remove_file(&temporary)))
 }
 
 #[cfg(test)]
@@ -69,18 +72,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_whole_or_not_at_all() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("state");
+    fn failed_write_leaves_file_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("state");
         replace(&path, b"one").unwrap();
-        replace_soon(&path, b"two").unwrap();
-        let failed = fill(&path, |file| {
+        replace_unsynced(&path, b"two").unwrap();
+        let failed = replace_with(&path, |file| {
             file.write_all(b"thr")?;
             Err::<(), _>(io::Error::other("no room"))
         });
         assert!(failed.is_err());
         assert_eq!(std::fs::read(&path).unwrap(), b"two");
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
         let mode = std::fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }

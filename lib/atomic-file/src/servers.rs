@@ -147,10 +147,10 @@ impl ServersFile {
                 ["other", address] if is_address(address) => known.others.push(address.into()),
                 _ => {
                     let number = index + 1;
-                    let why = format!(
+                    let message = format!(
                         "line {number} is not `configured`, `member` or `other` and HOST:PORT"
                     );
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, message));
                 }
             }
         }
@@ -167,7 +167,7 @@ impl ServersFile {
         if let Some(directory) = self.path.parent() {
             std::fs::create_dir_all(directory)?;
         }
-        crate::fill(&self.path, |file| {
+        crate::replace_with(&self.path, |file| {
             for (kind, addresses) in [
                 ("configured", &self.configured),
                 ("member", &known.members),
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_and_oversized_lists_do_no_harm() {
+    fn invalid_lists_are_ignored_and_oversized_ones_truncated() {
         let mut known = KnownServers::configured(&list("a:1"));
         assert!(!known.replace_members(&[], "a:1"));
         assert!(!known.replace_members(&list("b b:x :1 b/c:1"), "a:1"));

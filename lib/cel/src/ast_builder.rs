@@ -1,74 +1,74 @@
 //! Makes the parts of a tree, and keeps it within its limits.
 
-use super::Problem;
+use super::Issue;
 use super::expression::{Call, Constant, Expression, Node};
 
 /// Deepest nesting of an expression. Parsing, checking and evaluating go as deep as it does, each on the stack.
-pub const DEPTH_MAX: usize = 100;
+pub const MAX_DEPTH: usize = 100;
 /// Most expressions in one, those of macros included. `optMap` writes its target twice, so that a short text could
 /// otherwise become a tree that fills the memory.
-const SIZE_MAX: usize = 100_000;
+const MAX_NODES: usize = 100_000;
 /// A short text has a lower limit, so that the cost of many expressions is linear in their total length. Without nested
 /// `optMap`, no macro comes near it.
-const BASE_SIZE: usize = 1_000;
-const SIZE_PER_BYTE: usize = 8;
+const BASE_NODES: usize = 1_000;
+const NODES_PER_BYTE: usize = 8;
 /// Bytes of names and constants that count as one more expression.
 const TEXT_BYTES_PER_NODE: usize = 64;
 
 pub const TOO_DEEP: &str = "max recursion depth exceeded: the limit is 100 levels";
 
-pub type Parsed<T = Expression> = Result<T, Problem>;
+pub type Parsed<T = Expression> = Result<T, Issue>;
 
 /// Makes expressions, each with a number of its own.
 #[derive(Debug)]
-pub struct Maker {
-    next: u32,
+pub struct AstBuilder {
+    next_id: u32,
     size: usize,
     max_size: usize,
 }
 
-impl Maker {
-    pub fn new(text_bytes: usize) -> Maker {
-        Maker {
-            next: 0,
+impl AstBuilder {
+    pub fn new(text_bytes: usize) -> AstBuilder {
+        AstBuilder {
+            next_id: 0,
             size: 0,
-            max_size: SIZE_MAX.min(BASE_SIZE + text_bytes * SIZE_PER_BYTE),
+            max_size: MAX_NODES.min(BASE_NODES + text_bytes * NODES_PER_BYTE),
         }
     }
 
-    pub fn make(&mut self, at: usize, node: Node) -> Parsed {
+    pub fn build(&mut self, at: usize, node: Node) -> Parsed {
         self.size += 1 + text_bytes(&node) / TEXT_BYTES_PER_NODE;
         if self.size > self.max_size {
-            let why = format!(
+            let message = format!(
                 "expression is too large: it exceeds the limit of {} nodes",
                 self.max_size
             );
-            return Err(Problem::new(at, why));
+            return Err(Issue::new(at, message));
         }
-        let parts = node.parts().into_iter().map(|part| part.depth);
+        let parts = node.children().into_iter().map(|part| part.depth);
         let depth = 1 + parts.max().unwrap_or(0);
-        if depth > DEPTH_MAX {
-            return Err(Problem::new(at, TOO_DEEP));
+        if depth > MAX_DEPTH {
+            return Err(Issue::new(at, TOO_DEEP));
         }
-        self.next += 1;
+        self.next_id += 1;
         Ok(Expression {
-            id: self.next - 1,
-            at,
+            id: self.next_id - 1,
+            offset: at,
             depth,
             node,
         })
     }
 
     pub fn constant(&mut self, at: usize, constant: Constant) -> Parsed {
-        self.make(at, Node::Constant(constant))
+        self.build(at, Node::Constant(constant))
     }
 
     pub fn name(&mut self, at: usize, name: &str) -> Parsed {
-        self.make(at, Node::Name(name.to_owned()))
+        self.build(at, Node::Ident(name.to_owned()))
     }
 
     pub fn call(&mut self, at: usize, name: &str, arguments: Vec<Expression>) -> Parsed {
-        self.make(at, call(name, None, arguments))
+        self.build(at, call(name, None, arguments))
     }
 
     pub fn member(
@@ -78,78 +78,84 @@ impl Maker {
         name: &str,
         arguments: Vec<Expression>,
     ) -> Parsed {
-        self.make(at, call(name, Some(Box::new(target)), arguments))
+        self.build(at, call(name, Some(Box::new(target)), arguments))
     }
 
     /// The same tree with numbers of its own.
     pub fn copy(&mut self, of: &Expression) -> Parsed {
         let node = match &of.node {
-            Node::Constant(_) | Node::Name(_) => of.node.clone(),
+            Node::Constant(_) | Node::Ident(_) => of.node.clone(),
             Node::Message { name, fields } => {
-                let fields = fields
-                    .iter()
-                    .map(|(field, value, maybe)| Ok((field.clone(), self.copy(value)?, *maybe)));
+                let fields = fields.iter().map(|(field, value, is_optional)| {
+                    Ok((field.clone(), self.copy(value)?, *is_optional))
+                });
                 Node::Message {
                     name: name.clone(),
                     fields: fields.collect::<Parsed<_>>()?,
                 }
             }
-            Node::Field { of, name, asks } => Node::Field {
+            Node::Field {
+                of,
+                name,
+                test_only,
+            } => Node::Field {
                 of: Box::new(self.copy(of)?),
                 name: name.clone(),
-                asks: *asks,
+                test_only: *test_only,
             },
-            Node::Call(given) => {
-                let target = match &given.target {
+            Node::Call(original) => {
+                let target = match &original.target {
                     Some(target) => Some(Box::new(self.copy(target)?)),
                     None => None,
                 };
-                let arguments = given.arguments.iter().map(|it| self.copy(it));
-                call(&given.name, target, arguments.collect::<Parsed<_>>()?)
+                let arguments = original.arguments.iter().map(|it| self.copy(it));
+                call(&original.name, target, arguments.collect::<Parsed<_>>()?)
             }
             Node::List(items) => {
                 let items = items
                     .iter()
-                    .map(|(item, maybe)| Ok((self.copy(item)?, *maybe)));
+                    .map(|(item, is_optional)| Ok((self.copy(item)?, *is_optional)));
                 Node::List(items.collect::<Parsed<_>>()?)
             }
             Node::Map(entries) => {
-                let entries = entries
-                    .iter()
-                    .map(|(key, value, maybe)| Ok((self.copy(key)?, self.copy(value)?, *maybe)));
+                let entries = entries.iter().map(|(key, value, is_optional)| {
+                    Ok((self.copy(key)?, self.copy(value)?, *is_optional))
+                });
                 Node::Map(entries.collect::<Parsed<_>>()?)
             }
-            Node::Fold(fold) => {
+            Node::Comprehension(fold) => {
                 let mut copy = fold.clone();
                 for part in [
                     &mut copy.range,
-                    &mut copy.first,
-                    &mut copy.goes_on,
+                    &mut copy.accu_init,
+                    &mut copy.condition,
                     &mut copy.step,
                     &mut copy.result,
                 ] {
                     *part = self.copy(part)?;
                 }
-                Node::Fold(copy)
+                Node::Comprehension(copy)
             }
         };
-        self.make(of.at, node)
+        self.build(of.offset, node)
     }
 }
 
 /// Returns the bytes of text that a node holds itself.
 fn text_bytes(node: &Node) -> usize {
     match node {
-        Node::Constant(Constant::Text(text))
-        | Node::Name(text)
+        Node::Constant(Constant::String(text))
+        | Node::Ident(text)
         | Node::Field { name: text, .. } => text.len(),
         Node::Constant(Constant::Bytes(bytes)) => bytes.len(),
         Node::Call(call) => call.name.len(),
         Node::Message { name, fields } => {
             name.len() + fields.iter().map(|(field, ..)| field.len()).sum::<usize>()
         }
-        Node::Fold(fold) => {
-            fold.item.len() + fold.sum.len() + fold.value.as_ref().map_or(0, String::len)
+        Node::Comprehension(fold) => {
+            fold.iter_var.len()
+                + fold.accu_var.len()
+                + fold.iter_var2.as_ref().map_or(0, String::len)
         }
         Node::Constant(_) | Node::List(_) | Node::Map(_) => 0,
     }

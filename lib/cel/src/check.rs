@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use trireme_re2 as pattern;
 
-use super::Problem;
-use super::expression::{Call, Constant, Expression, Fold, Node};
-use super::functions::{self, LETTERS, Overload};
+use super::Issue;
+use super::expression::{Call, Comprehension, Constant, Expression, Node};
+use super::functions::{self, MAX_TYPE_PARAMS, Overload};
 use super::library;
-use super::meter::{Fault, Meter};
-use super::types::{Findings, Type};
+use super::meter::{EvalError, Meter};
+use super::types::{Substitutions, Type};
 use super::value::Value;
 
 /// Names of types, and what `type(x)` calls them.
@@ -36,7 +36,7 @@ static TYPES: [(&str, &str); 19] = [
 ];
 
 /// A step of a JSON patch, which has fields of its own.
-pub const STEP: &str = "JSONPatch";
+pub const JSON_PATCH_TYPE: &str = "JSONPatch";
 
 /// The name of a type, if it is one.
 pub fn type_name(name: &str) -> Option<&'static str> {
@@ -48,7 +48,7 @@ pub fn type_name(name: &str) -> Option<&'static str> {
 pub type Types = Vec<Type>;
 
 /// Checks an expression in which these names have these types. Its calls are told what they call.
-pub fn check(root: &mut Expression, variables: &[(&str, Type)]) -> Result<Types, Vec<Problem>> {
+pub fn check(root: &mut Expression, variables: &[(&str, Type)]) -> Result<Types, Vec<Issue>> {
     let mut size = 0;
     root.visit(&mut |part| size = size.max(part.id as usize + 1));
     let names = variables
@@ -57,23 +57,23 @@ pub fn check(root: &mut Expression, variables: &[(&str, Type)]) -> Result<Types,
     let mut checker = Checker {
         names: names.collect(),
         types: vec![Type::Dyn; size],
-        findings: Findings::new(size),
+        substitutions: Substitutions::new(size),
         // What a variable leaves open has the first numbers.
-        open: LETTERS,
-        problems: Vec::new(),
+        next_type_param: MAX_TYPE_PARAMS,
+        issues: Vec::new(),
     };
     checker.check(root);
-    let findings = checker.findings;
+    let substitutions = checker.substitutions;
     let types = checker.types.iter();
-    let types = types.map(|of| findings.resolve(of, true)).collect();
-    if findings.is_exhausted() {
-        let limit = Findings::max_steps(size);
-        let why =
+    let types = types.map(|of| substitutions.resolve(of, true)).collect();
+    if substitutions.is_exhausted() {
+        let limit = Substitutions::max_steps(size);
+        let message =
             format!("expression is too complex: type checking exceeds the limit of {limit} steps");
-        return Err(vec![Problem::new(0, why)]);
+        return Err(vec![Issue::new(0, message)]);
     }
-    if !checker.problems.is_empty() {
-        return Err(checker.problems);
+    if !checker.issues.is_empty() {
+        return Err(checker.issues);
     }
     Ok(types)
 }
@@ -81,32 +81,32 @@ pub fn check(root: &mut Expression, variables: &[(&str, Type)]) -> Result<Types,
 struct Checker {
     names: Vec<(String, Type)>,
     types: Types,
-    findings: Findings,
+    substitutions: Substitutions,
     /// The next number for an open type.
-    open: u32,
-    problems: Vec<Problem>,
+    next_type_param: u32,
+    issues: Vec<Issue>,
 }
 
 impl Checker {
-    fn problem(&mut self, at: usize, why: String) -> Type {
-        self.problems.push(Problem::new(at, why));
-        Type::Fault
+    fn report(&mut self, at: usize, message: String) -> Type {
+        self.issues.push(Issue::new(at, message));
+        Type::Error
     }
 
-    fn unknown(&mut self, at: usize, name: &str) -> Type {
-        let why = format!("undeclared reference to '{name}' (in container '')");
-        self.problem(at, why)
+    fn report_undeclared(&mut self, at: usize, name: &str) -> Type {
+        let message = format!("undeclared reference to '{name}' (in container '')");
+        self.report(at, message)
     }
 
     /// A type that nothing is known of yet.
-    fn fresh(&mut self) -> Type {
-        self.open += 1;
-        Type::Open(self.open - 1)
+    fn new_type_param(&mut self) -> Type {
+        self.next_type_param += 1;
+        Type::Param(self.next_type_param - 1)
     }
 
     fn check(&mut self, of: &mut Expression) -> Type {
-        let at = of.at;
-        let found = self.named(of);
+        let at = of.offset;
+        let found = self.check_identifier(of);
         let found = match (found, &mut of.node) {
             (Some(found), _) => found,
             (None, Node::Constant(constant)) => match constant {
@@ -115,65 +115,72 @@ impl Checker {
                 Constant::Int(_) => Type::Int,
                 Constant::Uint(_) => Type::Uint,
                 Constant::Double(_) => Type::Double,
-                Constant::Text(_) => Type::Text,
+                Constant::String(_) => Type::String,
                 Constant::Bytes(_) => Type::Bytes,
             },
-            (None, Node::Name(name)) => {
+            (None, Node::Ident(name)) => {
                 let name = name.clone();
-                self.unknown(at, &name)
+                self.report_undeclared(at, &name)
             }
             (None, Node::Message { name, fields }) => self.message(at, name, fields),
-            (None, Node::Field { of, name, asks }) => {
+            (
+                None,
+                Node::Field {
+                    of,
+                    name,
+                    test_only,
+                },
+            ) => {
                 let within = self.check(of);
                 let field = self.field(at, &within, name, false);
-                if *asks { Type::Bool } else { field }
+                if *test_only { Type::Bool } else { field }
             }
             (None, Node::Call(call)) => self.call(at, call),
             (None, Node::List(items)) => {
                 let mut all = None;
-                for (item, maybe) in items {
+                for (item, is_optional) in items {
                     let found = self.check(item);
-                    let found = self.maybe(item.at, found, *maybe);
-                    all = Some(self.join(item.at, all, found));
+                    let found = self.unwrap_optional_item(item.offset, found, *is_optional);
+                    all = Some(self.join(item.offset, all, found));
                 }
-                Type::list(all.unwrap_or_else(|| self.fresh()))
+                Type::list(all.unwrap_or_else(|| self.new_type_param()))
             }
             (None, Node::Map(entries)) => {
                 let (mut keys, mut values) = (None, None);
-                for (key, value, maybe) in entries {
+                for (key, value, is_optional) in entries {
                     let found = self.check(key);
-                    keys = Some(self.join(key.at, keys, found));
+                    keys = Some(self.join(key.offset, keys, found));
                     let found = self.check(value);
-                    let found = self.maybe(value.at, found, *maybe);
-                    values = Some(self.join(value.at, values, found));
+                    let found = self.unwrap_optional_item(value.offset, found, *is_optional);
+                    values = Some(self.join(value.offset, values, found));
                 }
-                let keys = keys.unwrap_or_else(|| self.fresh());
-                Type::map(keys, values.unwrap_or_else(|| self.fresh()))
+                let keys = keys.unwrap_or_else(|| self.new_type_param());
+                Type::map(keys, values.unwrap_or_else(|| self.new_type_param()))
             }
-            (None, Node::Fold(fold)) => self.fold(fold),
+            (None, Node::Comprehension(fold)) => self.check_comprehension(fold),
         };
         // Resolving charges the type's size, before anything compares or prints it.
-        self.findings.resolve(&found, false);
-        if self.findings.is_exhausted() {
-            return Type::Fault;
+        self.substitutions.resolve(&found, false);
+        if self.substitutions.is_exhausted() {
+            return Type::Error;
         }
         self.types[of.id as usize] = found.clone();
         found
     }
 
     /// The type of a name, also of one with dots. Such a one becomes a plain name.
-    fn named(&mut self, of: &mut Expression) -> Option<Type> {
+    fn check_identifier(&mut self, of: &mut Expression) -> Option<Type> {
         let name = of.qualified()?;
         let variable = self.names.iter().rev().find(|(known, _)| *known == name);
         if let Some((_, found)) = variable {
             let found = found.clone();
-            of.node = Node::Name(name);
+            of.node = Node::Ident(name);
             return Some(found);
         }
         let (_, written) = TYPES.iter().find(|(known, _)| *known == name)?;
-        of.node = Node::Name(name);
+        of.node = Node::Ident(name);
         Some(Type::Meta(Arc::new(
-            Type::read(written).with(&|_| Type::Dyn),
+            Type::parse(written).substitute(&|_| Type::Dyn),
         )))
     }
 
@@ -186,43 +193,45 @@ impl Checker {
     ) -> Type {
         let root = name.split('.').next().unwrap_or_default();
         let known = self.names.iter().rev().find(|(known, _)| known == root);
-        let made = match known {
-            Some((_, Type::Meta(made))) if name == root => (**made).clone(),
+        let message_type = match known {
+            Some((_, Type::Meta(message_type))) if name == root => (**message_type).clone(),
             Some((_, Type::Meta(_))) => Type::Dyn,
-            _ => return self.unknown(at, name),
+            _ => return self.report_undeclared(at, name),
         };
-        for (field, value, maybe) in fields {
+        for (field, value, is_optional) in fields {
             let found = self.check(value);
-            let found = self.maybe(value.at, found, *maybe);
+            let found = self.unwrap_optional_item(value.offset, found, *is_optional);
             match (name, field.as_str()) {
-                (STEP, "op" | "path" | "from") => self.expect(value.at, &Type::Text, &found),
-                (STEP, "value") => {}
-                (STEP, other) => {
-                    self.problem(value.at, format!("undefined field '{other}'"));
+                (JSON_PATCH_TYPE, "op" | "path" | "from") => {
+                    self.expect(value.offset, &Type::String, &found)
                 }
-                _ => self.placed(value, &format!("{name}.{field}")),
+                (JSON_PATCH_TYPE, "value") => {}
+                (JSON_PATCH_TYPE, other) => {
+                    self.report(value.offset, format!("undefined field '{other}'"));
+                }
+                _ => self.check_nested_type_name(value, &format!("{name}.{field}")),
             }
         }
-        made
+        message_type
     }
 
     /// What is made for a field is named as the field is.
-    fn placed(&mut self, of: &Expression, wanted: &str) {
+    fn check_nested_type_name(&mut self, of: &Expression, expected: &str) {
         match &of.node {
-            Node::Message { name, .. } if name != wanted => {
-                let why = format!(
-                    "unexpected type name \"{name}\", expected \"{wanted}\", which matches field name path from root Object type"
+            Node::Message { name, .. } if name != expected => {
+                let message = format!(
+                    "unexpected type name \"{name}\", expected \"{expected}\", which matches field name path from root Object type"
                 );
-                self.problem(of.at, why);
+                self.report(of.offset, message);
             }
             Node::List(items) => {
                 for (item, _) in items {
-                    self.placed(item, wanted);
+                    self.check_nested_type_name(item, expected);
                 }
             }
             Node::Call(call) if call.name == "_?_:_" => {
                 for chosen in call.arguments.iter().skip(1) {
-                    self.placed(chosen, wanted);
+                    self.check_nested_type_name(chosen, expected);
                 }
             }
             _ => {}
@@ -230,16 +239,16 @@ impl Checker {
     }
 
     /// What an item is worth that is left out when it is not there.
-    fn maybe(&mut self, at: usize, found: Type, maybe: bool) -> Type {
-        if !maybe {
+    fn unwrap_optional_item(&mut self, at: usize, found: Type, is_optional: bool) -> Type {
+        if !is_optional {
             return found;
         }
         match found.unwrapped() {
             (inner, true) => inner.clone(),
-            (Type::Dyn | Type::Fault, _) => found,
+            (Type::Dyn | Type::Error, _) => found,
             _ => {
-                let why = format!("expected type 'optional_type({found})' but found '{found}'");
-                self.problem(at, why)
+                let message = format!("expected type 'optional_type({found})' but found '{found}'");
+                self.report(at, message)
             }
         }
     }
@@ -249,43 +258,43 @@ impl Checker {
         let Some(all) = all else {
             return found;
         };
-        match self.findings.join(&all, &found) {
+        match self.substitutions.join(&all, &found) {
             Some(joined) => joined,
             None => {
-                let (all, found) = (self.shown(&all), self.shown(&found));
-                self.problem(at, format!("expected type '{all}' but found '{found}'"))
+                let (all, found) = (self.display_type(&all), self.display_type(&found));
+                self.report(at, format!("expected type '{all}' but found '{found}'"))
             }
         }
     }
 
-    fn shown(&self, of: &Type) -> Type {
-        self.findings.resolve(of, true)
+    fn display_type(&self, of: &Type) -> Type {
+        self.substitutions.resolve(of, true)
     }
 
     /// The type of a field of something.
-    fn field(&mut self, at: usize, within: &Type, name: &str, maybe: bool) -> Type {
-        let within = self.findings.resolve(within, false);
+    fn field(&mut self, at: usize, within: &Type, name: &str, is_optional: bool) -> Type {
+        let within = self.substitutions.resolve(within, false);
         let (target, optional) = within.unwrapped();
         let found = match target {
             Type::Map(_, value) => (**value).clone(),
             Type::Object(shape) => match shape.field(name) {
                 Some(field) => field.shape.type_of(),
-                None => self.problem(at, format!("undefined field '{name}'")),
+                None => self.report(at, format!("undefined field '{name}'")),
             },
-            Type::Open(_) => {
-                self.findings.fits(&Type::Dyn, target);
+            Type::Param(_) => {
+                self.substitutions.is_assignable(&Type::Dyn, target);
                 Type::Dyn
             }
-            Type::Dyn | Type::Fault => Type::Dyn,
+            Type::Dyn | Type::Error => Type::Dyn,
             _ => {
-                self.problem(
+                self.report(
                     at,
                     format!("type '{target}' does not support field selection"),
                 );
                 Type::Dyn
             }
         };
-        if optional || maybe {
+        if optional || is_optional {
             Type::optional(found)
         } else {
             found
@@ -296,15 +305,15 @@ impl Checker {
         if let ("_?._", [of, name]) = (call.name.as_str(), call.arguments.as_mut_slice()) {
             let within = self.check(of);
             self.check(name);
-            let Node::Constant(Constant::Text(name)) = &name.node else {
-                return Type::Fault;
+            let Node::Constant(Constant::String(name)) = &name.node else {
+                return Type::Error;
             };
-            call.overloads = functions::named("_?._").iter().collect();
+            call.overloads = functions::overloads_of("_?._").iter().collect();
             return self.field(at, &within, name, true);
         }
-        let mut given: Vec<Type> = Vec::new();
+        let mut arg_types: Vec<Type> = Vec::new();
         for argument in &mut call.arguments {
-            given.push(match &mut argument.node {
+            arg_types.push(match &mut argument.node {
                 // The one list whose items may be of several types.
                 Node::List(items) if call.name == "format" => {
                     for (item, _) in items {
@@ -321,37 +330,37 @@ impl Checker {
             let name = target
                 .qualified()
                 .map(|prefix| format!("{prefix}.{}", call.name));
-            match name.filter(|name| !functions::named(name).is_empty()) {
+            match name.filter(|name| !functions::overloads_of(name).is_empty()) {
                 Some(name) => {
                     call.name = name;
                     call.target = None;
                 }
-                None => given.insert(0, self.check(target)),
+                None => arg_types.insert(0, self.check(target)),
             }
         }
-        let overloads = functions::named(&call.name);
+        let overloads = functions::overloads_of(&call.name);
         if overloads.is_empty() {
-            return self.unknown(at, &call.name);
+            return self.report_undeclared(at, &call.name);
         }
         if matches!(call.name.as_str(), "_&&_" | "_||_") {
-            for (argument, found) in call.arguments.iter().zip(&given) {
-                self.expect(argument.at, &Type::Bool, found);
+            for (argument, found) in call.arguments.iter().zip(&arg_types) {
+                self.expect(argument.offset, &Type::Bool, found);
             }
             call.overloads = overloads.iter().collect();
             return Type::Bool;
         }
-        let found = self.resolve(at, call, overloads, &given);
-        self.constants(call);
+        let found = self.resolve_overloads(at, call, overloads, &arg_types);
+        self.validate_constant_arguments(call);
         found
     }
 
     /// Finds the overloads that take these types.
-    fn resolve(
+    fn resolve_overloads(
         &mut self,
         at: usize,
         call: &mut Call,
         overloads: &'static [Overload],
-        given: &[Type],
+        arg_types: &[Type],
     ) -> Type {
         let member = call.target.is_some();
         let mut result: Option<Type> = None;
@@ -359,15 +368,21 @@ impl Checker {
             .iter()
             .filter(|overload| overload.member == member)
         {
-            let base = self.open;
-            self.open += LETTERS;
-            let open = |number: u32| Type::Open(base + number);
-            let wanted: Vec<Type> = overload.arguments.iter().map(|it| it.with(&open)).collect();
-            if !self.findings.all_fit(given, &wanted) {
+            let base = self.next_type_param;
+            self.next_type_param += MAX_TYPE_PARAMS;
+            let open = |number: u32| Type::Param(base + number);
+            let expected: Vec<Type> = overload
+                .arguments
+                .iter()
+                .map(|it| it.substitute(&open))
+                .collect();
+            if !self.substitutions.all_assignable(arg_types, &expected) {
                 continue;
             }
             call.overloads.push(overload);
-            let found = self.findings.resolve(&overload.result.with(&open), false);
+            let found = self
+                .substitutions
+                .resolve(&overload.result.substitute(&open), false);
             result = Some(match result {
                 None => found,
                 Some(known) if known == found => known,
@@ -377,26 +392,29 @@ impl Checker {
         if let Some(result) = result {
             return result;
         }
-        let shown: Vec<String> = given.iter().map(|it| self.shown(it).to_string()).collect();
+        let shown: Vec<String> = arg_types
+            .iter()
+            .map(|it| self.display_type(it).to_string())
+            .collect();
         let signature = match shown.split_first() {
             Some((target, rest)) if member => format!("{target}.({})", rest.join(", ")),
             _ => format!("({})", shown.join(", ")),
         };
         let name = &call.name;
-        let why = format!("found no matching overload for '{name}' applied to '{signature}'");
-        self.problem(at, why)
+        let message = format!("found no matching overload for '{name}' applied to '{signature}'");
+        self.report(at, message)
     }
 
     /// Looks at what is written in the expression itself: patterns, times, numbers and templates that cannot be read are told now.
-    fn constants(&mut self, call: &mut Call) {
+    fn validate_constant_arguments(&mut self, call: &mut Call) {
         let texts: Vec<(usize, Option<String>)> = call
             .target
             .as_deref()
             .into_iter()
             .chain(&call.arguments)
             .map(|part| match &part.node {
-                Node::Constant(Constant::Text(text)) => (part.at, Some(text.clone())),
-                _ => (part.at, None),
+                Node::Constant(Constant::String(text)) => (part.offset, Some(text.clone())),
+                _ => (part.offset, None),
             })
             .collect();
         match (call.name.as_str(), texts.as_slice()) {
@@ -404,87 +422,93 @@ impl Checker {
                 match pattern::compile(text) {
                     Ok(compiled) => call.pattern = Some((compiled, pattern::Cost::of(text))),
                     Err(_) => {
-                        self.problem(*at, format!("invalid {} argument", call.name));
+                        self.report(*at, format!("invalid {} argument", call.name));
                     }
                 }
             }
             ("duration", [(at, Some(text))])
                 if trireme_formats::time::go_duration(text).is_none() =>
             {
-                self.problem(*at, "invalid duration argument".to_owned());
+                self.report(*at, "invalid duration argument".to_owned());
             }
-            ("timestamp", [(at, Some(text))]) if trireme_formats::time::moment(text).is_none() => {
-                self.problem(*at, "invalid timestamp argument".to_owned());
+            ("timestamp", [(at, Some(text))])
+                if trireme_formats::time::date_time(text).is_none() =>
+            {
+                self.report(*at, "invalid timestamp argument".to_owned());
             }
             ("format", [(at, Some(template)), _]) => {
                 if let Some(Node::List(items)) = call.arguments.first().map(|it| &it.node) {
                     let types = items
                         .iter()
-                        .map(|(item, _)| self.shown(&self.types[item.id as usize]));
-                    let found = library::unfit_template(template, &types.collect::<Vec<_>>());
-                    self.tell(*at, found);
+                        .map(|(item, _)| self.display_type(&self.types[item.id as usize]));
+                    let found =
+                        library::validate_format_string(template, &types.collect::<Vec<_>>());
+                    self.report_if_error(*at, found);
                 }
             }
             ("bool" | "double" | "int" | "string" | "uint", [(at, _)]) => {
                 let value = match call.arguments.first().map(|it| &it.node) {
-                    Some(Node::Constant(Constant::Text(text))) => Value::text(text.as_str()),
+                    Some(Node::Constant(Constant::String(text))) => Value::text(text.as_str()),
                     Some(Node::Constant(Constant::Bytes(bytes))) => Value::Bytes(bytes[..].into()),
                     _ => return,
                 };
                 if let Some(overload) = call.overloads.first() {
                     let found = (overload.run)(call, vec![value], &Meter::new(u64::MAX));
-                    self.tell(*at, found.map(drop));
+                    self.report_if_error(*at, found.map(drop));
                 }
             }
             _ => {}
         }
     }
 
-    fn tell(&mut self, at: usize, found: Result<(), Fault>) {
-        if let Err(Fault::Error(why)) = found {
-            self.problem(at, why);
+    fn report_if_error(&mut self, at: usize, found: Result<(), EvalError>) {
+        if let Err(EvalError::Error(message)) = found {
+            self.report(at, message);
         }
     }
 
-    fn fold(&mut self, fold: &mut Fold) -> Type {
+    fn check_comprehension(&mut self, fold: &mut Comprehension) -> Type {
         let range = self.check(&mut fold.range);
-        let first = self.check(&mut fold.first);
-        let range = self.findings.resolve(&range, false);
+        let first = self.check(&mut fold.accu_init);
+        let range = self.substitutions.resolve(&range, false);
         let depth = self.names.len();
-        self.names.push((fold.sum.clone(), first.clone()));
+        self.names.push((fold.accu_var.clone(), first.clone()));
         let (item, value) = match &range {
-            Type::List(of) if fold.value.is_some() => (Type::Int, (**of).clone()),
+            Type::List(of) if fold.iter_var2.is_some() => (Type::Int, (**of).clone()),
             Type::List(of) => ((**of).clone(), Type::Dyn),
             Type::Map(key, value) => ((**key).clone(), (**value).clone()),
-            Type::Dyn | Type::Fault | Type::Open(_) => {
-                self.findings.fits(&Type::Dyn, &range);
+            Type::Dyn | Type::Error | Type::Param(_) => {
+                self.substitutions.is_assignable(&Type::Dyn, &range);
                 (Type::Dyn, Type::Dyn)
             }
             _ => {
-                let why = format!(
+                let message = format!(
                     "expression of type '{range}' cannot be range of a comprehension (must be list, map, or dynamic)"
                 );
-                (self.problem(fold.range.at, why), Type::Fault)
+                (self.report(fold.range.offset, message), Type::Error)
             }
         };
-        self.names.push((fold.item.clone(), item));
-        if let Some(name) = &fold.value {
+        self.names.push((fold.iter_var.clone(), item));
+        if let Some(name) = &fold.iter_var2 {
             self.names.push((name.clone(), value));
         }
-        let goes_on = self.check(&mut fold.goes_on);
-        self.expect(fold.goes_on.at, &Type::Bool, &goes_on);
+        let condition = self.check(&mut fold.condition);
+        self.expect(fold.condition.offset, &Type::Bool, &condition);
         let step = self.check(&mut fold.step);
-        self.expect(fold.step.at, &first, &step);
+        self.expect(fold.step.offset, &first, &step);
         self.names.truncate(depth + 1);
         let result = self.check(&mut fold.result);
         self.names.truncate(depth);
-        self.findings.resolve(&result, false)
+        self.substitutions.resolve(&result, false)
     }
 
-    fn expect(&mut self, at: usize, wanted: &Type, found: &Type) {
-        if !self.findings.fits(wanted, found) {
-            let (wanted, found) = (self.shown(wanted), self.shown(found));
-            self.problem(at, format!("expected type '{wanted}' but found '{found}'"));
+    fn expect(&mut self, at: usize, expected: &Type, found: &Type) {
+        if !self.substitutions.is_assignable(expected, found) {
+            let (expected, found) = (self.display_type(expected), self.display_type(found));
+            self.report(
+                at,
+                format!("expected type '{expected}' but found '{found}'"),
+            );
         }
     }
 }

@@ -5,100 +5,103 @@ use std::rc::Rc;
 
 use serde_json::Value as Json;
 
-use super::meter::{Fault, Meter, TEXT_STEP};
-use super::shape::{ANY, Form, Merge, Shape};
-use super::value::{Answer, Key, Text, Value};
+use super::meter::{BYTES_PER_STEP, EvalError, Meter};
+use super::shape::{ANY, ListSemantics, Shape, ShapeKind};
+use super::value::{CelString, EvalResult, Key, Value};
 
-static WHOLE: Merge = Merge::Whole;
+static ATOMIC: ListSemantics = ListSemantics::Atomic;
 
 #[derive(Clone, Debug)]
 pub struct List<'a> {
     items: Items<'a>,
-    merge: &'a Merge,
+    merge: &'a ListSemantics,
 }
 
 #[derive(Clone, Debug)]
 enum Items<'a> {
-    Given(&'a [Json], &'a Shape),
-    Made(Rc<Vec<Value<'a>>>),
+    Borrowed(&'a [Json], &'a Shape),
+    Owned(Rc<Vec<Value<'a>>>),
 }
 
 #[derive(Clone, Debug)]
 pub enum Map<'a> {
-    Given(&'a serde_json::Map<String, Json>, &'a Shape),
-    Made(Rc<Entries<'a>>),
+    Borrowed(&'a serde_json::Map<String, Json>, &'a Shape),
+    Owned(Rc<Entries<'a>>),
 }
 
 /// Keys and values by what makes keys equal.
 pub type Entries<'a> = BTreeMap<Key<'a>, (Value<'a>, Value<'a>)>;
 
 impl<'a> List<'a> {
-    pub fn given(items: &'a [Json], shape: &'a Shape, merge: &'a Merge) -> List<'a> {
+    pub fn from_json(items: &'a [Json], shape: &'a Shape, merge: &'a ListSemantics) -> List<'a> {
         List {
-            items: Items::Given(items, shape),
+            items: Items::Borrowed(items, shape),
             merge,
         }
     }
 
     /// One of which no schema says anything.
-    pub fn plain(items: &'a [Json]) -> List<'a> {
-        List::given(items, &ANY, &WHOLE)
+    pub fn untyped(items: &'a [Json]) -> List<'a> {
+        List::from_json(items, &ANY, &ATOMIC)
     }
 
-    pub fn whole(items: Vec<Value<'a>>) -> List<'a> {
-        List::made(items, &WHOLE)
+    pub fn atomic(items: Vec<Value<'a>>) -> List<'a> {
+        List::owned(items, &ATOMIC)
     }
 
-    fn made(items: Vec<Value<'a>>, merge: &'a Merge) -> List<'a> {
+    fn owned(items: Vec<Value<'a>>, merge: &'a ListSemantics) -> List<'a> {
         List {
-            items: Items::Made(Rc::new(items)),
+            items: Items::Owned(Rc::new(items)),
             merge,
         }
     }
 
     pub fn len(&self) -> usize {
         match &self.items {
-            Items::Given(items, _) => items.len(),
-            Items::Made(items) => items.len(),
+            Items::Borrowed(items, _) => items.len(),
+            Items::Owned(items) => items.len(),
         }
     }
 
-    pub fn get(&self, index: usize) -> Option<Answer<'a>> {
+    pub fn get(&self, index: usize) -> Option<EvalResult<'a>> {
         match &self.items {
-            Items::Given(items, shape) => {
+            Items::Borrowed(items, shape) => {
                 let (items, shape) = (*items, *shape);
-                items.get(index).map(|item| Value::read(item, shape))
+                items.get(index).map(|item| Value::from_json(item, shape))
             }
-            Items::Made(items) => items.get(index).cloned().map(Ok),
+            Items::Owned(items) => items.get(index).cloned().map(Ok),
         }
     }
 
     /// All items in order.
-    pub fn all(&self) -> Result<Vec<Value<'a>>, Fault> {
+    pub fn all(&self) -> Result<Vec<Value<'a>>, EvalError> {
         match &self.items {
-            Items::Given(items, shape) => {
+            Items::Borrowed(items, shape) => {
                 let (items, shape) = (*items, *shape);
-                items.iter().map(|item| Value::read(item, shape)).collect()
+                items
+                    .iter()
+                    .map(|item| Value::from_json(item, shape))
+                    .collect()
             }
-            Items::Made(items) => Ok((**items).clone()),
+            Items::Owned(items) => Ok((**items).clone()),
         }
     }
 
     /// The items as a vector that can be added to: without a copy where nobody else holds the list.
-    fn into_items(self) -> Result<Vec<Value<'a>>, Fault> {
+    fn into_items(self) -> Result<Vec<Value<'a>>, EvalError> {
         match self.items {
-            Items::Made(items) => Ok(Rc::unwrap_or_clone(items)),
-            Items::Given(..) => self.all(),
+            Items::Owned(items) => Ok(Rc::unwrap_or_clone(items)),
+            Items::Borrowed(..) => self.all(),
         }
     }
 
-    pub fn contains(&self, wanted: &Value<'a>, meter: &Meter) -> Result<bool, Fault> {
-        Ok(self.position(wanted, meter)?.is_some())
+    pub fn contains(&self, needle: &Value<'a>, meter: &Meter) -> Result<bool, EvalError> {
+        Ok(self.position(needle, meter)?.is_some())
     }
 
-    pub fn position(&self, wanted: &Value<'a>, meter: &Meter) -> Result<Option<usize>, Fault> {
+    pub fn position(&self, needle: &Value<'a>, meter: &Meter) -> Result<Option<usize>, EvalError> {
         for (index, item) in self.all()?.iter().enumerate() {
-            if item.equals(wanted, meter)? {
+            if item.equals(needle, meter)? {
                 return Ok(Some(index));
             }
         }
@@ -106,10 +109,13 @@ impl<'a> List<'a> {
     }
 
     /// What tells an item apart, where order does not matter.
-    fn identity(merge: &Merge, item: &Value<'a>) -> Result<Option<Vec<Option<Key<'a>>>>, Fault> {
+    fn identity(
+        merge: &ListSemantics,
+        item: &Value<'a>,
+    ) -> Result<Option<Vec<Option<Key<'a>>>>, EvalError> {
         match (merge, item) {
-            (Merge::Set, item) => Ok(Some(vec![item.key()])),
-            (Merge::Keys(keys), Value::Map(map)) => {
+            (ListSemantics::Set, item) => Ok(Some(vec![item.key()])),
+            (ListSemantics::Map(keys), Value::Map(map)) => {
                 let of = |key: &String| {
                     let found = map.find(&Value::text(key.as_str()))?;
                     Ok(found.and_then(|value| value.key()))
@@ -120,13 +126,13 @@ impl<'a> List<'a> {
         }
     }
 
-    pub fn equals(&self, other: &List<'a>, meter: &Meter) -> Result<bool, Fault> {
+    pub fn equals(&self, other: &List<'a>, meter: &Meter) -> Result<bool, EvalError> {
         if self.len() != other.len() {
             return Ok(false);
         }
-        let (ones, others) = (self.all()?, other.all()?);
-        if *self.merge == Merge::Whole {
-            for (one, other) in ones.iter().zip(&others) {
+        let (left, right) = (self.all()?, other.all()?);
+        if *self.merge == ListSemantics::Atomic {
+            for (one, other) in left.iter().zip(&right) {
                 if !one.equals(other, meter)? {
                     return Ok(false);
                 }
@@ -134,10 +140,10 @@ impl<'a> List<'a> {
             return Ok(true);
         }
         let mut known = BTreeMap::new();
-        for one in &ones {
+        for one in &left {
             known.insert(List::identity(self.merge, one)?, one);
         }
-        for other in &others {
+        for other in &right {
             let same = match known.get(&List::identity(self.merge, other)?) {
                 Some(one) => one.equals(other, meter)?,
                 None => false,
@@ -150,16 +156,16 @@ impl<'a> List<'a> {
     }
 
     /// Both together: one behind the other, or merged where the left one's items are told apart.
-    pub fn add(self, other: List<'a>, meter: &Meter) -> Result<List<'a>, Fault> {
+    pub fn add(self, other: List<'a>, meter: &Meter) -> Result<List<'a>, EvalError> {
         let merge = self.merge;
-        let alone = matches!(&self.items, Items::Made(items) if Rc::strong_count(items) == 1);
-        let copied = if alone { 0 } else { self.len() };
-        meter.make_items(copied + other.len())?;
+        let is_unique = matches!(&self.items, Items::Owned(items) if Rc::strong_count(items) == 1);
+        let copied = if is_unique { 0 } else { self.len() };
+        meter.allocate_items(copied + other.len())?;
         let mut items = self.into_items()?;
         let added = other.all()?;
-        if *merge == Merge::Whole {
+        if *merge == ListSemantics::Atomic {
             items.extend(added);
-            return Ok(List::made(items, merge));
+            return Ok(List::owned(items, merge));
         }
         meter.work((items.len() + added.len()) as u64)?;
         let mut known = BTreeMap::new();
@@ -176,39 +182,39 @@ impl<'a> List<'a> {
                 }
             }
         }
-        Ok(List::made(items, merge))
+        Ok(List::owned(items, merge))
     }
 }
 
 impl<'a> Map<'a> {
     pub fn len(&self) -> usize {
         match self {
-            Map::Given(map, _) => map.len(),
-            Map::Made(entries) => entries.len(),
+            Map::Borrowed(map, _) => map.len(),
+            Map::Owned(entries) => entries.len(),
         }
     }
 
     /// The value for a key. A field with null is as good as none.
-    pub fn find(&self, key: &Value<'a>) -> Result<Option<Value<'a>>, Fault> {
+    pub fn find(&self, key: &Value<'a>) -> Result<Option<Value<'a>>, EvalError> {
         match self {
-            Map::Given(map, shape) => {
+            Map::Borrowed(map, shape) => {
                 let (map, shape) = (*map, *shape);
-                let Value::Text(key) = key else {
+                let Value::String(key) = key else {
                     return Ok(None);
                 };
-                let found = match &shape.form {
-                    Form::Map(values) => map.get(&**key).map(|value| (value, values)),
+                let found = match &shape.kind {
+                    ShapeKind::Map(values) => map.get(&**key).map(|value| (value, values)),
                     _ => shape.field(key).and_then(|field| {
                         let value = map.get(&field.name).filter(|value| !value.is_null())?;
                         Some((value, &field.shape))
                     }),
                 };
                 match found {
-                    Some((value, shape)) => Value::read(value, shape).map(Some),
+                    Some((value, shape)) => Value::from_json(value, shape).map(Some),
                     None => Ok(None),
                 }
             }
-            Map::Made(entries) => {
+            Map::Owned(entries) => {
                 let found = key.key().and_then(|key| entries.get(&key));
                 Ok(found.map(|(_, value)| value.clone()))
             }
@@ -217,10 +223,10 @@ impl<'a> Map<'a> {
 
     /// What stands for a key that is missing: of a domain that a device does not know it has nothing, which is no fault.
     pub fn fallback(&self) -> Option<Value<'a>> {
-        let Map::Given(
+        let Map::Borrowed(
             _,
             Shape {
-                form: Form::Map(values),
+                kind: ShapeKind::Map(values),
                 ..
             },
         ) = self
@@ -228,18 +234,18 @@ impl<'a> Map<'a> {
             return None;
         };
         values
-            .of_domain()
-            .map(|_| Value::Map(Map::Made(Rc::default())))
+            .domain_value_shape()
+            .map(|_| Value::Map(Map::Owned(Rc::default())))
     }
 
     /// All keys that an expression may see.
     pub fn keys(&self) -> Vec<Value<'a>> {
         match self {
-            Map::Given(map, shape) => {
+            Map::Borrowed(map, shape) => {
                 let (map, shape) = (*map, *shape);
-                let text = |key: &'a String| Value::Text(Text::Given(key));
-                match &shape.form {
-                    Form::Object(fields) => fields
+                let text = |key: &'a String| Value::String(CelString::Borrowed(key));
+                match &shape.kind {
+                    ShapeKind::Object(fields) => fields
                         .iter()
                         .filter(|(_, field)| map.contains_key(&field.name))
                         .map(|(name, _)| text(name))
@@ -247,11 +253,11 @@ impl<'a> Map<'a> {
                     _ => map.keys().map(text).collect(),
                 }
             }
-            Map::Made(entries) => entries.values().map(|(key, _)| key.clone()).collect(),
+            Map::Owned(entries) => entries.values().map(|(key, _)| key.clone()).collect(),
         }
     }
 
-    pub fn equals(&self, other: &Map<'a>, meter: &Meter) -> Result<bool, Fault> {
+    pub fn equals(&self, other: &Map<'a>, meter: &Meter) -> Result<bool, EvalError> {
         if self.len() != other.len() {
             return Ok(false);
         }
@@ -265,13 +271,13 @@ impl<'a> Map<'a> {
             }
         }
         // Fields that the schema keeps without knowing them count as they are.
-        if let (Map::Given(ones, shape), Map::Given(others, _)) = (self, other)
-            && let Form::Object(fields) = &shape.form
+        if let (Map::Borrowed(left, shape), Map::Borrowed(right, _)) = (self, other)
+            && let ShapeKind::Object(fields) = &shape.kind
         {
             let known = |name: &String| fields.values().any(|field| field.name == *name);
-            for (name, value) in ones.iter().filter(|(name, _)| !known(name)) {
-                meter.work(value.to_string().len().div_ceil(TEXT_STEP) as u64)?;
-                if others.get(name) != Some(value) {
+            for (name, value) in left.iter().filter(|(name, _)| !known(name)) {
+                meter.work(value.to_string().len().div_ceil(BYTES_PER_STEP) as u64)?;
+                if right.get(name) != Some(value) {
                     return Ok(false);
                 }
             }

@@ -6,27 +6,27 @@ use std::rc::Rc;
 use serde_json::Value as Json;
 
 use super::collection::Map;
-use super::value::{Key, Text, Value};
+use super::value::{CelString, Key, Value};
 
 impl<'a> Value<'a> {
     /// JSON as it is: each value is of the type that it is written as.
-    pub fn given(json: &'a Json) -> Value<'a> {
+    pub fn from_untyped_json(json: &'a Json) -> Value<'a> {
         match json {
             Json::Null => Value::Null,
-            Json::Bool(given) => Value::Bool(*given),
+            Json::Bool(flag) => Value::Bool(*flag),
             Json::Number(number) => match number.as_i64() {
-                Some(whole) => Value::Int(whole),
+                Some(integer) => Value::Int(integer),
                 None => Value::Double(number.as_f64().unwrap_or(0.0)),
             },
-            Json::String(text) => Value::Text(Text::Given(text)),
-            Json::Array(items) => Value::list(items.iter().map(Value::given).collect()),
+            Json::String(text) => Value::String(CelString::Borrowed(text)),
+            Json::Array(items) => Value::list(items.iter().map(Value::from_untyped_json).collect()),
             Json::Object(fields) => {
                 let entries = fields.iter().map(|(name, value)| {
-                    let text = Text::Given(name.as_str());
-                    let entry = (Value::Text(text.clone()), Value::given(value));
-                    (Key::Text(text), entry)
+                    let text = CelString::Borrowed(name.as_str());
+                    let entry = (Value::String(text.clone()), Value::from_untyped_json(value));
+                    (Key::String(text), entry)
                 });
-                Value::Map(Map::Made(Rc::new(entries.collect::<BTreeMap<_, _>>())))
+                Value::Map(Map::Owned(Rc::new(entries.collect::<BTreeMap<_, _>>())))
             }
         }
     }
@@ -34,16 +34,16 @@ impl<'a> Value<'a> {
     /// The text that it is.
     pub fn as_text(&self) -> Option<&str> {
         match self {
-            Value::Text(text) => Some(&**text),
+            Value::String(text) => Some(&**text),
             _ => None,
         }
     }
 
     /// The texts that it holds: itself, those of a list, or none. `None` for anything else.
-    pub fn texts(&self) -> Option<Vec<String>> {
+    pub fn to_strings(&self) -> Option<Vec<String>> {
         match self {
             Value::Null => Some(Vec::new()),
-            Value::Text(text) => Some(vec![text.to_string()]),
+            Value::String(text) => Some(vec![text.to_string()]),
             Value::List(list) => {
                 let items = list.all().ok()?;
                 let texts = items.iter().map(|it| it.as_text().map(str::to_owned));

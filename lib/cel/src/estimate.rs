@@ -8,24 +8,24 @@ mod size;
 use std::sync::Arc;
 
 use super::check::Types;
-use super::expression::{Constant, Expression, Fold, Node};
-use super::runtime_cost::{LIST, MAP, OBJECT};
-use super::shape::{Form, Shape};
+use super::expression::{Comprehension, Constant, Expression, Node};
+use super::runtime_cost::{LIST_CREATE_COST, MAP_CREATE_COST, OBJECT_CREATE_COST};
+use super::shape::{Shape, ShapeKind};
 use super::types::Type;
 pub use size::Range;
 
 /// Sizes of the keys and values of a list or map.
 #[derive(Clone, Copy, Debug)]
-struct Entry {
-    of_list: bool,
+struct EntrySize {
+    is_list: bool,
     key: Range,
     value: Range,
 }
 
-impl Entry {
-    fn union(self, other: Entry) -> Entry {
-        Entry {
-            of_list: self.of_list,
+impl EntrySize {
+    fn union(self, other: EntrySize) -> EntrySize {
+        EntrySize {
+            is_list: self.is_list,
             key: self.key.union(other.key),
             value: self.value.union(other.value),
         }
@@ -38,44 +38,44 @@ struct Local {
     name: String,
     shape: Option<Arc<Shape>>,
     size: Option<Range>,
-    entry: Option<Entry>,
+    entry: Option<EntrySize>,
 }
 
 /// What was found out of an expression.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct NodeSizes {
     /// The data that it names.
     shape: Option<Arc<Shape>>,
     size: Option<Range>,
-    entry: Option<Entry>,
+    entry: Option<EntrySize>,
 }
 
-struct Estimate<'a> {
+struct CostEstimator<'a> {
     types: &'a Types,
     /// The data that `self` names.
     root: Arc<Shape>,
     locals: Vec<Local>,
-    known: Vec<Known>,
+    nodes: Vec<NodeSizes>,
 }
 
 /// Fewest and most costs of an expression over data of this shape.
 pub fn cost(root: &Expression, types: &Types, shape: &Arc<Shape>) -> Range {
-    let mut estimate = Estimate {
+    let mut estimate = CostEstimator {
         types,
         root: shape.clone(),
         locals: Vec::new(),
-        known: vec![Known::default(); types.len()],
+        nodes: vec![NodeSizes::default(); types.len()],
     };
     estimate.cost(root)
 }
 
-impl Estimate<'_> {
-    fn of(&self, of: &Expression) -> &Known {
-        &self.known[of.id as usize]
+impl CostEstimator<'_> {
+    fn node(&self, of: &Expression) -> &NodeSizes {
+        &self.nodes[of.id as usize]
     }
 
-    fn of_mut(&mut self, of: &Expression) -> &mut Known {
-        &mut self.known[of.id as usize]
+    fn node_mut(&mut self, of: &Expression) -> &mut NodeSizes {
+        &mut self.nodes[of.id as usize]
     }
 
     fn type_of(&self, of: &Expression) -> &Type {
@@ -83,7 +83,7 @@ impl Estimate<'_> {
     }
 
     fn local(&self, of: &Expression) -> Option<&Local> {
-        let Node::Name(name) = &of.node else {
+        let Node::Ident(name) = &of.node else {
             return None;
         };
         self.locals.iter().rev().find(|local| local.name == *name)
@@ -92,18 +92,18 @@ impl Estimate<'_> {
     fn cost(&mut self, of: &Expression) -> Range {
         match &of.node {
             Node::Constant(_) => Range::ZERO,
-            Node::Name(_) => {
+            Node::Ident(_) => {
                 let shape = match self.local(of) {
                     Some(local) => local.shape.clone(),
                     // Both variables that rules have are of this shape; other names are types.
                     None => Some(self.root.clone()),
                 };
-                self.of_mut(of).shape = shape;
+                self.node_mut(of).shape = shape;
                 Range::ONE
             }
             Node::Field {
                 of: within,
-                asks: true,
+                test_only: true,
                 ..
             } => self.cost(within),
             Node::Field {
@@ -111,13 +111,13 @@ impl Estimate<'_> {
             } => {
                 let cost = self.cost(within);
                 // A key of a map is no path to its values for Kubernetes, which then knows no size.
-                let within_shape = self.of(within).shape.as_deref();
+                let within_shape = self.node(within).shape.as_deref();
                 let field = within_shape.and_then(|shape| shape.field(name));
                 let shape = field.map(|field| field.shape.clone());
-                let shape = shape.or_else(|| within_shape?.of_domain().cloned());
-                self.of_mut(of).shape = shape;
+                let shape = shape.or_else(|| within_shape?.domain_value_shape().cloned());
+                self.node_mut(of).shape = shape;
                 match self.type_of(within) {
-                    Type::Map(..) | Type::Object(_) | Type::Open(_) => cost.plus(Range::ONE),
+                    Type::Map(..) | Type::Object(_) | Type::Param(_) => cost.plus(Range::ONE),
                     _ => cost,
                 }
             }
@@ -129,12 +129,12 @@ impl Estimate<'_> {
                     cost = cost.plus(self.cost(item));
                     value = value.union(self.size(item));
                 }
-                self.of_mut(of).entry = Some(Entry {
-                    of_list: true,
+                self.node_mut(of).entry = Some(EntrySize {
+                    is_list: true,
                     key: Range::ONE,
                     value: value.or_zero(),
                 });
-                cost.plus(Range::of(LIST))
+                cost.plus(Range::of(LIST_CREATE_COST))
             }
             Node::Map(entries) => {
                 let mut cost = Range::ZERO;
@@ -144,27 +144,27 @@ impl Estimate<'_> {
                     keys = keys.union(self.size(key));
                     values = values.union(self.size(value));
                 }
-                self.of_mut(of).entry = Some(Entry {
-                    of_list: false,
+                self.node_mut(of).entry = Some(EntrySize {
+                    is_list: false,
                     key: keys.or_zero(),
                     value: values.or_zero(),
                 });
-                cost.plus(Range::of(MAP))
+                cost.plus(Range::of(MAP_CREATE_COST))
             }
             Node::Message { fields, .. } => fields
                 .iter()
-                .fold(Range::of(OBJECT), |cost, (_, value, _)| {
+                .fold(Range::of(OBJECT_CREATE_COST), |cost, (_, value, _)| {
                     cost.plus(self.cost(value))
                 }),
-            Node::Fold(fold) if fold.is_binding() => self.binding(of, fold),
-            Node::Fold(fold) => self.fold(of, fold),
+            Node::Comprehension(fold) if fold.is_binding() => self.binding(of, fold),
+            Node::Comprehension(fold) => self.fold(of, fold),
         }
     }
 
     /// A name for what an expression gives.
-    fn push(&mut self, name: &str, of: &Expression) {
-        let size = self.size_known(of);
-        let known = self.of(of);
+    fn push_local(&mut self, name: &str, of: &Expression) {
+        let size = self.known_size(of);
+        let known = self.node(of);
         let local = Local {
             name: name.to_owned(),
             shape: known.shape.clone(),
@@ -174,32 +174,32 @@ impl Estimate<'_> {
         self.locals.push(local);
     }
 
-    fn binding(&mut self, of: &Expression, fold: &Fold) -> Range {
-        let cost = self.cost(&fold.range).plus(self.cost(&fold.first));
-        self.push(&fold.sum, &fold.first);
+    fn binding(&mut self, of: &Expression, fold: &Comprehension) -> Range {
+        let cost = self.cost(&fold.range).plus(self.cost(&fold.accu_init));
+        self.push_local(&fold.accu_var, &fold.accu_init);
         let cost = cost.plus(self.cost(&fold.result));
-        let (size, entry) = (self.size_known(&fold.result), self.entry(&fold.result));
+        let (size, entry) = (self.known_size(&fold.result), self.entry(&fold.result));
         self.locals.pop();
-        let known = self.of_mut(of);
+        let known = self.node_mut(of);
         (known.size, known.entry) = (size, entry);
         cost
     }
 
-    fn fold(&mut self, of: &Expression, fold: &Fold) -> Range {
-        let cost = self.cost(&fold.range).plus(self.cost(&fold.first));
-        self.push(&fold.sum, &fold.first);
+    fn fold(&mut self, of: &Expression, fold: &Comprehension) -> Range {
+        let cost = self.cost(&fold.range).plus(self.cost(&fold.accu_init));
+        self.push_local(&fold.accu_var, &fold.accu_init);
         let depth = self.locals.len();
-        self.items(fold);
-        let each = self.cost(&fold.goes_on).plus(self.cost(&fold.step));
+        self.push_iteration_variables(fold);
+        let each = self.cost(&fold.condition).plus(self.cost(&fold.step));
         self.locals.truncate(depth);
         let cost = cost.plus(self.cost(&fold.result));
         self.locals.pop();
         let count = self.size(&fold.range);
-        match &fold.first.node {
-            Node::Constant(_) => self.of_mut(of).size = self.size_known(&fold.first),
+        match &fold.accu_init.node {
+            Node::Constant(_) => self.node_mut(of).size = self.known_size(&fold.accu_init),
             Node::List(_) | Node::Map(_) => {
                 let entry = self.entry(&fold.step);
-                let known = self.of_mut(of);
+                let known = self.node_mut(of);
                 known.size = Some(count);
                 known.entry = entry;
             }
@@ -209,21 +209,21 @@ impl Estimate<'_> {
     }
 
     /// Names what a loop goes over.
-    fn items(&mut self, fold: &Fold) {
+    fn push_iteration_variables(&mut self, fold: &Comprehension) {
         let entry = self.entry(&fold.range);
         let of_list = match entry {
-            Some(entry) => entry.of_list,
+            Some(entry) => entry.is_list,
             None => matches!(self.type_of(&fold.range), Type::List(_)),
         };
         let (mut keys, mut values) = (None, None);
-        if let Some(shape) = &self.of(&fold.range).shape {
-            match &shape.form {
-                Form::List(items, _) => values = Some(items.clone()),
-                Form::Map(inner) => {
+        if let Some(shape) = &self.node(&fold.range).shape {
+            match &shape.kind {
+                ShapeKind::List(items, _) => values = Some(items.clone()),
+                ShapeKind::Map(inner) => {
                     // Kubernetes knows no length of keys, and takes them for empty.
                     let key = Shape {
-                        count_max: 0,
-                        ..Shape::of(Form::Text)
+                        max_elements: 0,
+                        ..Shape::of(ShapeKind::String)
                     };
                     (keys, values) = (Some(Arc::new(key)), Some(inner.clone()));
                 }
@@ -231,7 +231,7 @@ impl Estimate<'_> {
             }
         }
         let key = Local {
-            name: fold.item.clone(),
+            name: fold.iter_var.clone(),
             shape: keys,
             size: entry.map(|entry| entry.key),
             entry: None,
@@ -242,13 +242,13 @@ impl Estimate<'_> {
             size: entry.map(|entry| entry.value),
             entry: None,
         };
-        match &fold.value {
+        match &fold.iter_var2 {
             Some(name) => {
                 let value = value(name);
                 self.locals.extend([key, value]);
             }
             None if of_list => {
-                let item = value(&fold.item);
+                let item = value(&fold.iter_var);
                 self.locals.push(item);
             }
             None => self.locals.push(key),
@@ -256,26 +256,26 @@ impl Estimate<'_> {
     }
 
     /// Sizes of the items of a list or the entries of a map.
-    fn entry(&self, of: &Expression) -> Option<Entry> {
-        let known = self.of(of).entry;
+    fn entry(&self, of: &Expression) -> Option<EntrySize> {
+        let known = self.node(of).entry;
         known.or_else(|| self.local(of)?.entry)
     }
 
     /// The size of a value, as far as anything is known of it.
-    fn size_known(&self, of: &Expression) -> Option<Range> {
-        let known = self.of(of);
+    fn known_size(&self, of: &Expression) -> Option<Range> {
+        let known = self.node(of);
         if let Some(size) = known.size {
             return Some(size);
         }
-        let written = match &of.node {
-            Node::Constant(Constant::Text(text)) => Some(text.chars().count()),
+        let literal_size = match &of.node {
+            Node::Constant(Constant::String(text)) => Some(text.chars().count()),
             Node::Constant(Constant::Bytes(bytes)) => Some(bytes.len()),
             Node::Constant(_) => Some(1),
             Node::List(items) => Some(items.len()),
             Node::Map(entries) => Some(entries.len()),
             _ => None,
         };
-        if let Some(size) = written {
+        if let Some(size) = literal_size {
             return Some(Range::of(size as u64));
         }
         let shape = match self.local(of) {
@@ -283,7 +283,7 @@ impl Estimate<'_> {
             None => &known.shape,
         };
         if let Some(shape) = shape {
-            return Some(Range::up_to(shape.count_max));
+            return Some(Range::up_to(shape.max_elements));
         }
         if self.type_of(of).is_scalar() {
             return Some(Range::ONE);
@@ -292,6 +292,6 @@ impl Estimate<'_> {
     }
 
     fn size(&self, of: &Expression) -> Range {
-        self.size_known(of).unwrap_or(Range::ANY)
+        self.known_size(of).unwrap_or(Range::ANY)
     }
 }

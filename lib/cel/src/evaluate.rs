@@ -4,34 +4,38 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::collection::Map;
-use super::expression::{Call, Constant, Expression, Fold, Node, SUM};
-use super::library::{find, index, unfit};
-use super::meter::{Fault, Meter};
+use super::expression::{ACCUMULATOR, Call, Comprehension, Constant, Expression, Node};
+use super::library::{find, index, no_such_overload};
+use super::meter::{EvalError, Meter};
 use super::runtime_cost;
-use super::value::{Answer, Key, Text, Value};
+use super::value::{CelString, EvalResult, Key, Value};
 
 /// What names mean at one place, the innermost last. The sum of a loop can be a fault, which a later item may undo.
 pub struct Evaluation<'a, 'm> {
-    names: Vec<(&'a str, Answer<'a>)>,
+    names: Vec<(&'a str, EvalResult<'a>)>,
     meter: &'m Meter,
 }
 
 impl<'a, 'm> Evaluation<'a, 'm> {
-    pub fn new(names: Vec<(&'a str, Answer<'a>)>, meter: &'m Meter) -> Evaluation<'a, 'm> {
+    pub fn new(names: Vec<(&'a str, EvalResult<'a>)>, meter: &'m Meter) -> Evaluation<'a, 'm> {
         Evaluation { names, meter }
     }
 
-    pub fn run(&mut self, of: &'a Expression) -> Answer<'a> {
+    pub fn run(&mut self, of: &'a Expression) -> EvalResult<'a> {
         match &of.node {
-            Node::Constant(constant) => Ok(read(constant)),
-            Node::Name(name) => {
+            Node::Constant(constant) => Ok(constant_value(constant)),
+            Node::Ident(name) => {
                 self.meter.charge(1)?;
-                self.named(name)
+                self.lookup(name)
             }
-            Node::Field { of, name, asks } => {
+            Node::Field {
+                of,
+                name,
+                test_only,
+            } => {
                 let value = self.run(of)?;
-                let key = Value::Text(Text::Given(name));
-                if *asks {
+                let key = Value::String(CelString::Borrowed(name));
+                if *test_only {
                     return Ok(Value::Bool(find(&value, &key)?.is_some()));
                 }
                 self.meter.charge(1)?;
@@ -41,22 +45,22 @@ impl<'a, 'm> Evaluation<'a, 'm> {
             Node::List(items) => self.list(items),
             Node::Map(entries) => self.map(entries),
             Node::Message { fields, .. } => self.message(fields),
-            Node::Fold(fold) => self.fold(fold),
+            Node::Comprehension(fold) => self.comprehension(fold),
         }
     }
 
-    fn named(&self, name: &str) -> Answer<'a> {
+    fn lookup(&self, name: &str) -> EvalResult<'a> {
         let found = self.names.iter().rev().find(|(known, _)| *known == name);
         match found {
             Some((_, value)) => value.clone(),
             None => match super::check::type_name(name) {
                 Some(name) => Ok(Value::Type(name)),
-                None => Err(Fault::Error(format!("no such attribute(s): {name}"))),
+                None => Err(EvalError::Error(format!("no such attribute(s): {name}"))),
             },
         }
     }
 
-    fn call(&mut self, call: &'a Call) -> Answer<'a> {
+    fn call(&mut self, call: &'a Call) -> EvalResult<'a> {
         let arguments = &call.arguments;
         if let (Some(target), "or" | "orValue", [otherwise]) =
             (&call.target, call.name.as_str(), arguments.as_slice())
@@ -76,12 +80,12 @@ impl<'a, 'm> Evaluation<'a, 'm> {
                 return match self.run(condition)? {
                     Value::Bool(true) => self.run(yes),
                     Value::Bool(false) => self.run(no),
-                    other => unfit(call, &[other]),
+                    other => no_such_overload(call, &[other]),
                 };
             }
             ("@not_strictly_false", [of]) => {
                 let value = match self.run(of) {
-                    Err(Fault::Costly) => return Err(Fault::Costly),
+                    Err(EvalError::CostLimitExceeded) => return Err(EvalError::CostLimitExceeded),
                     Ok(Value::Bool(value)) => value,
                     _ => true,
                 };
@@ -103,16 +107,17 @@ impl<'a, 'm> Evaluation<'a, 'm> {
             // What a loop collects is handed over, so that it can grow without being copied.
             let grows = index == 0 && matches!(call.name.as_str(), "_+_" | "cel.@mapInsert");
             values.push(match &argument.node {
-                Node::Name(name) if grows && name == SUM => self.take()?,
+                Node::Ident(name) if grows && name == ACCUMULATOR => self.take_accumulator()?,
                 _ => self.run(argument)?,
             });
         }
-        self.meter.charge(runtime_cost::before(call, &values))?;
+        self.meter
+            .charge(runtime_cost::cost_before_call(call, &values))?;
         let Some(overload) = call.overloads.first() else {
-            return unfit(call, &values);
+            return no_such_overload(call, &values);
         };
         let result = (overload.run)(call, values, self.meter)?;
-        match runtime_cost::after(call, &result) {
+        match runtime_cost::cost_after_call(call, &result) {
             0 => {}
             cost => self.meter.charge(cost)?,
         }
@@ -120,11 +125,16 @@ impl<'a, 'm> Evaluation<'a, 'm> {
     }
 
     /// The sum of the innermost loop, which gets a new one after this step.
-    fn take(&mut self) -> Answer<'a> {
+    fn take_accumulator(&mut self) -> EvalResult<'a> {
         self.meter.charge(1)?;
-        match self.names.iter_mut().rev().find(|(name, _)| *name == SUM) {
-            Some((_, sum)) => std::mem::replace(sum, Ok(Value::Null)),
-            None => Err(Fault::error("no such attribute(s)")),
+        match self
+            .names
+            .iter_mut()
+            .rev()
+            .find(|(name, _)| *name == ACCUMULATOR)
+        {
+            Some((_, accumulator)) => std::mem::replace(accumulator, Ok(Value::Null)),
+            None => Err(EvalError::error("no such attribute(s)")),
         }
     }
 
@@ -134,32 +144,34 @@ impl<'a, 'm> Evaluation<'a, 'm> {
         call: &Call,
         one: &'a Expression,
         other: &'a Expression,
-        settles: bool,
-    ) -> Answer<'a> {
-        let mut fault = None;
+        short_circuit_value: bool,
+    ) -> EvalResult<'a> {
+        let mut first_error = None;
         for operand in [one, other] {
             match self.run(operand) {
-                Ok(Value::Bool(value)) if value == settles => return Ok(Value::Bool(value)),
+                Ok(Value::Bool(value)) if value == short_circuit_value => {
+                    return Ok(Value::Bool(value));
+                }
                 Ok(Value::Bool(_)) => {}
-                Ok(value) => fault = fault.or(unfit(call, &[value]).err()),
-                Err(Fault::Costly) => return Err(Fault::Costly),
-                Err(error) => fault = fault.or(Some(error)),
+                Ok(value) => first_error = first_error.or(no_such_overload(call, &[value]).err()),
+                Err(EvalError::CostLimitExceeded) => return Err(EvalError::CostLimitExceeded),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        match fault {
-            Some(fault) => Err(fault),
-            None => Ok(Value::Bool(!settles)),
+        match first_error {
+            Some(first_error) => Err(first_error),
+            None => Ok(Value::Bool(!short_circuit_value)),
         }
     }
 
-    fn list(&mut self, items: &'a [(Expression, bool)]) -> Answer<'a> {
+    fn list(&mut self, items: &'a [(Expression, bool)]) -> EvalResult<'a> {
         let constant = |(item, _): &(Expression, bool)| matches!(item.node, Node::Constant(_));
         if !items.iter().all(constant) {
-            self.meter.charge(runtime_cost::LIST)?;
+            self.meter.charge(runtime_cost::LIST_CREATE_COST)?;
         }
         let mut values = Vec::with_capacity(items.len());
-        for (item, maybe) in items {
-            match (self.run(item)?, maybe) {
+        for (item, is_optional) in items {
+            match (self.run(item)?, is_optional) {
                 (Value::Optional(value), true) => values.extend(value.map(Rc::unwrap_or_clone)),
                 (value, _) => values.push(value),
             }
@@ -167,47 +179,47 @@ impl<'a, 'm> Evaluation<'a, 'm> {
         Ok(Value::list(values))
     }
 
-    fn map(&mut self, entries: &'a [(Expression, Expression, bool)]) -> Answer<'a> {
-        self.meter.charge(runtime_cost::MAP)?;
-        let mut made = BTreeMap::new();
-        for (key, value, maybe) in entries {
+    fn map(&mut self, entries: &'a [(Expression, Expression, bool)]) -> EvalResult<'a> {
+        self.meter.charge(runtime_cost::MAP_CREATE_COST)?;
+        let mut fields_by_key = BTreeMap::new();
+        for (key, value, is_optional) in entries {
             let (key, value) = (self.run(key)?, self.run(value)?);
-            let Some(value) = there(value, *maybe) else {
+            let Some(value) = entry_value(value, *is_optional) else {
                 continue;
             };
             let Some(identity) = key.key() else {
                 let found = key.type_name();
-                return Err(Fault::Error(format!("unsupported key type: {found}")));
+                return Err(EvalError::Error(format!("unsupported key type: {found}")));
             };
-            made.insert(identity, (key, value));
+            fields_by_key.insert(identity, (key, value));
         }
-        Ok(Value::Map(Map::Made(Rc::new(made))))
+        Ok(Value::Map(Map::Owned(Rc::new(fields_by_key))))
     }
 
     /// A part of an object as a map of its fields.
-    fn message(&mut self, fields: &'a [(String, Expression, bool)]) -> Answer<'a> {
-        self.meter.charge(runtime_cost::OBJECT)?;
-        let mut made = BTreeMap::new();
-        for (name, value, maybe) in fields {
-            if let Some(value) = there(self.run(value)?, *maybe) {
-                let name = Text::Given(name);
-                made.insert(Key::Text(name.clone()), (Value::Text(name), value));
+    fn message(&mut self, fields: &'a [(String, Expression, bool)]) -> EvalResult<'a> {
+        self.meter.charge(runtime_cost::OBJECT_CREATE_COST)?;
+        let mut fields_by_key = BTreeMap::new();
+        for (name, value, is_optional) in fields {
+            if let Some(value) = entry_value(self.run(value)?, *is_optional) {
+                let name = CelString::Borrowed(name);
+                fields_by_key.insert(Key::String(name.clone()), (Value::String(name), value));
             }
         }
-        Ok(Value::Map(Map::Made(Rc::new(made))))
+        Ok(Value::Map(Map::Owned(Rc::new(fields_by_key))))
     }
 
-    fn fold(&mut self, fold: &'a Fold) -> Answer<'a> {
+    fn comprehension(&mut self, fold: &'a Comprehension) -> EvalResult<'a> {
         let depth = self.names.len();
-        let answer = self.repeat(fold);
+        let result = self.iterate(fold);
         self.names.truncate(depth);
-        answer
+        result
     }
 
-    fn repeat(&mut self, fold: &'a Fold) -> Answer<'a> {
+    fn iterate(&mut self, fold: &'a Comprehension) -> EvalResult<'a> {
         let range = self.run(&fold.range)?;
-        let first = self.run(&fold.first)?;
-        self.names.push((fold.sum.as_str(), Ok(first)));
+        let first = self.run(&fold.accu_init)?;
+        self.names.push((fold.accu_var.as_str(), Ok(first)));
         let keys = match &range {
             Value::Map(map) => map.keys(),
             _ => Vec::new(),
@@ -217,65 +229,65 @@ impl<'a, 'm> Evaluation<'a, 'm> {
             Value::Map(_) => keys.len(),
             other => {
                 let found = other.type_name();
-                return Err(Fault::Error(format!(
+                return Err(EvalError::Error(format!(
                     "got '{found}', expected iterable type"
                 )));
             }
         };
-        let sum = self.names.len() - 1;
+        let accumulator = self.names.len() - 1;
         for at in 0..count {
             let (item, value) = match &range {
                 Value::List(list) => {
                     let item = list.get(at).unwrap_or(Ok(Value::Null))?;
-                    match &fold.value {
+                    match &fold.iter_var2 {
                         Some(_) => (Value::Int(at as i64), Some(item)),
                         None => (item, None),
                     }
                 }
                 map => {
                     let key = keys.get(at).cloned().unwrap_or(Value::Null);
-                    let value = match &fold.value {
+                    let value = match &fold.iter_var2 {
                         Some(_) => Some(index(map, &key)?),
                         None => None,
                     };
                     (key, value)
                 }
             };
-            self.names.push((fold.item.as_str(), Ok(item)));
-            if let (Some(name), Some(value)) = (&fold.value, value) {
+            self.names.push((fold.iter_var.as_str(), Ok(item)));
+            if let (Some(name), Some(value)) = (&fold.iter_var2, value) {
                 self.names.push((name.as_str(), Ok(value)));
             }
-            if matches!(self.run(&fold.goes_on)?, Value::Bool(false)) {
+            if matches!(self.run(&fold.condition)?, Value::Bool(false)) {
                 break;
             }
             let step = self.run(&fold.step);
-            if matches!(step, Err(Fault::Costly)) {
+            if matches!(step, Err(EvalError::CostLimitExceeded)) {
                 return step;
             }
-            self.names.truncate(sum + 1);
-            self.names[sum].1 = step;
+            self.names.truncate(accumulator + 1);
+            self.names[accumulator].1 = step;
         }
-        self.names.truncate(sum + 1);
+        self.names.truncate(accumulator + 1);
         self.run(&fold.result)
     }
 }
 
 /// What an entry gets, where optionals without a value may leave it out.
-fn there(value: Value<'_>, maybe: bool) -> Option<Value<'_>> {
-    match (value, maybe) {
+fn entry_value(value: Value<'_>, is_optional: bool) -> Option<Value<'_>> {
+    match (value, is_optional) {
         (Value::Optional(value), true) => value.map(Rc::unwrap_or_clone),
         (value, _) => Some(value),
     }
 }
 
-fn read(constant: &Constant) -> Value<'_> {
+fn constant_value(constant: &Constant) -> Value<'_> {
     match constant {
         Constant::Null => Value::Null,
         Constant::Bool(value) => Value::Bool(*value),
         Constant::Int(number) => Value::Int(*number),
         Constant::Uint(number) => Value::Uint(*number),
         Constant::Double(number) => Value::Double(*number),
-        Constant::Text(text) => Value::Text(Text::Given(text)),
+        Constant::String(text) => Value::String(CelString::Borrowed(text)),
         Constant::Bytes(bytes) => Value::Bytes(bytes.as_slice().into()),
     }
 }

@@ -7,7 +7,7 @@ pub struct Expression {
     /// Tells it apart within its program.
     pub id: u32,
     /// Where it stands: characters before it.
-    pub at: usize,
+    pub offset: usize,
     /// Levels of the tree from here on.
     pub depth: usize,
     pub node: Node,
@@ -16,12 +16,12 @@ pub struct Expression {
 #[derive(Clone, Debug)]
 pub enum Node {
     Constant(Constant),
-    Name(String),
+    Ident(String),
     /// `of.name`, or `has(of.name)`.
     Field {
         of: Box<Expression>,
         name: String,
-        asks: bool,
+        test_only: bool,
     },
     Call(Call),
     /// Each item, and whether it is left out when it is an optional without a value.
@@ -33,7 +33,7 @@ pub enum Node {
         name: String,
         fields: Vec<(String, Expression, bool)>,
     },
-    Fold(Box<Fold>),
+    Comprehension(Box<Comprehension>),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +43,7 @@ pub enum Constant {
     Int(i64),
     Uint(u64),
     Double(f64),
-    Text(String),
+    String(String),
     Bytes(Vec<u8>),
 }
 
@@ -60,59 +60,59 @@ pub struct Call {
 
 /// A loop: `sum` starts as `first` and becomes `step` for every item while `goes_on` holds; then the loop is `result`.
 #[derive(Clone, Debug)]
-pub struct Fold {
+pub struct Comprehension {
     pub range: Expression,
     /// The item, or the key of a map; with a second name the index or key.
-    pub item: String,
+    pub iter_var: String,
     /// The item or the value of a map.
-    pub value: Option<String>,
-    pub sum: String,
-    pub first: Expression,
-    pub goes_on: Expression,
+    pub iter_var2: Option<String>,
+    pub accu_var: String,
+    pub accu_init: Expression,
+    pub condition: Expression,
     pub step: Expression,
     pub result: Expression,
 }
 
-impl Fold {
+impl Comprehension {
     /// A name for a value, written as a loop over nothing.
     pub fn is_binding(&self) -> bool {
         matches!(&self.range.node, Node::List(items) if items.is_empty())
-            && matches!(self.goes_on.node, Node::Constant(Constant::Bool(false)))
-            && self.sum != SUM
+            && matches!(self.condition.node, Node::Constant(Constant::Bool(false)))
+            && self.accu_var != ACCUMULATOR
     }
 }
 
 /// The name of what a loop collects. No expression can write it.
-pub const SUM: &str = "@result";
+pub const ACCUMULATOR: &str = "@result";
 
 impl Expression {
     /// `a.b.c` as one name, where it is nothing else.
     pub fn qualified(&self) -> Option<String> {
         match &self.node {
-            Node::Name(name) => Some(name.clone()),
+            Node::Ident(name) => Some(name.clone()),
             Node::Field {
                 of,
                 name,
-                asks: false,
+                test_only: false,
             } => Some(format!("{}.{name}", of.qualified()?)),
             _ => None,
         }
     }
 
     /// Calls `see` with this and everything within.
-    pub fn visit<'a>(&'a self, see: &mut dyn FnMut(&'a Expression)) {
-        see(self);
-        for part in self.node.parts() {
-            part.visit(see);
+    pub fn visit<'a>(&'a self, visitor: &mut dyn FnMut(&'a Expression)) {
+        visitor(self);
+        for part in self.node.children() {
+            part.visit(visitor);
         }
     }
 }
 
 impl Node {
     /// The expressions right below.
-    pub fn parts(&self) -> Vec<&Expression> {
+    pub fn children(&self) -> Vec<&Expression> {
         match self {
-            Node::Constant(_) | Node::Name(_) => Vec::new(),
+            Node::Constant(_) | Node::Ident(_) => Vec::new(),
             Node::Message { fields, .. } => fields.iter().map(|(_, value, _)| value).collect(),
             Node::Field { of, .. } => vec![&**of],
             Node::Call(call) => call
@@ -126,11 +126,11 @@ impl Node {
                 .iter()
                 .flat_map(|(key, value, _)| [key, value])
                 .collect(),
-            Node::Fold(fold) => {
-                let Fold {
+            Node::Comprehension(fold) => {
+                let Comprehension {
                     range,
-                    first,
-                    goes_on,
+                    accu_init: first,
+                    condition: goes_on,
                     step,
                     result,
                     ..

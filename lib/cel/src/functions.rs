@@ -19,7 +19,7 @@ pub struct Overload {
 /// A line for each: names, the target's type or `-`, the arguments' types, the result's.
 ///
 /// One capital letter is any type. `C` stands for every type with an order, `S` for every one that can be summed.
-const TABLE: &str = "
+const SIGNATURES: &str = "
 _?_:_ - bool A A A
 _&&_,_||_ - bool bool bool
 !_,@not_strictly_false - bool bool
@@ -207,7 +207,7 @@ format.qualifiedName,format.labelValue,format.uri,format.uuid - kubernetes.Named
 format.byte,format.date,format.datetime - kubernetes.NamedFormat
 ";
 
-static SUMMED: [Type; 4] = [Type::Int, Type::Uint, Type::Double, Type::Duration];
+static SUMMABLE: [Type; 4] = [Type::Int, Type::Uint, Type::Double, Type::Duration];
 static ORDERED: [Type; 8] = [
     Type::Int,
     Type::Uint,
@@ -215,31 +215,31 @@ static ORDERED: [Type; 8] = [
     Type::Bool,
     Type::Duration,
     Type::Timestamp,
-    Type::Text,
+    Type::String,
     Type::Bytes,
 ];
 
 /// Open types that a signature can have: one for each letter.
-pub const LETTERS: u32 = 26;
+pub const MAX_TYPE_PARAMS: u32 = 26;
 /// The letters `C` and `S` as open types.
-const ORDER: u32 = 2;
-const SUM: u32 = 18;
+const ORDERED_PARAM: u32 = 2;
+const SUMMABLE_PARAM: u32 = 18;
 
 static FUNCTIONS: LazyLock<Vec<Overload>> = LazyLock::new(|| {
     let mut all = Vec::new();
-    for line in TABLE.lines() {
+    for line in SIGNATURES.lines() {
         let mut words = line.split(' ').filter(|word| !word.is_empty());
         let (Some(names), Some(target)) = (words.next(), words.next()) else {
             continue;
         };
         let member = target != "-";
         let first = member.then_some(target);
-        let mut types: Vec<Type> = first.into_iter().chain(words).map(Type::read).collect();
+        let mut types: Vec<Type> = first.into_iter().chain(words).map(Type::parse).collect();
         let Some(result) = types.pop() else {
             continue;
         };
         for name in names.split(',') {
-            for (arguments, result) in spelled(&types, &result) {
+            for (arguments, result) in expand_signature(&types, &result) {
                 let Some(run) = library::operation(name) else {
                     continue;
                 };
@@ -259,24 +259,24 @@ static FUNCTIONS: LazyLock<Vec<Overload>> = LazyLock::new(|| {
 });
 
 /// A signature for each of the types that its letters stand for.
-fn spelled(arguments: &[Type], result: &Type) -> Vec<(Vec<Type>, Type)> {
+fn expand_signature(arguments: &[Type], result: &Type) -> Vec<(Vec<Type>, Type)> {
     let uses = |letter: u32| {
         let mut all = arguments.iter().chain([result]);
         all.any(|of| of.mentions(letter))
     };
-    let (letter, types): (u32, &[Type]) = if uses(ORDER) {
-        (ORDER, &ORDERED)
-    } else if uses(SUM) {
-        (SUM, &SUMMED)
+    let (letter, types): (u32, &[Type]) = if uses(ORDERED_PARAM) {
+        (ORDERED_PARAM, &ORDERED)
+    } else if uses(SUMMABLE_PARAM) {
+        (SUMMABLE_PARAM, &SUMMABLE)
     } else {
         return vec![(arguments.to_vec(), result.clone())];
     };
     let with = |of: &Type, chosen: &Type| {
-        of.with(&|number| {
+        of.substitute(&|number| {
             if number == letter {
                 chosen.clone()
             } else {
-                Type::Open(number)
+                Type::Param(number)
             }
         })
     };
@@ -290,7 +290,7 @@ fn spelled(arguments: &[Type], result: &Type) -> Vec<(Vec<Type>, Type)> {
 }
 
 /// All ways to call a function; none if there is no such function.
-pub fn named(name: &str) -> &'static [Overload] {
+pub fn overloads_of(name: &str) -> &'static [Overload] {
     let all: &'static [Overload] = &FUNCTIONS;
     let start = all.partition_point(|overload| overload.name < name);
     let count = all[start..].partition_point(|overload| overload.name == name);
@@ -302,20 +302,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_function_of_the_table_can_be_run() {
-        for line in TABLE.lines().filter(|line| !line.is_empty()) {
+    fn every_declared_function_is_implemented() {
+        for line in SIGNATURES.lines().filter(|line| !line.is_empty()) {
             for name in line.split(' ').next().unwrap_or_default().split(',') {
-                assert!(!named(name).is_empty(), "{name}");
+                assert!(!overloads_of(name).is_empty(), "{name}");
             }
         }
-        assert!(named("nothing").is_empty());
+        assert!(overloads_of("nothing").is_empty());
     }
 
     #[test]
-    fn letters_stand_for_the_types_they_mean() {
-        assert_eq!(named("sum").len(), SUMMED.len());
-        assert_eq!(named("sort")[0].result, Type::list(Type::Int));
-        let less = named("_<_");
+    fn type_classes_expand_to_concrete_types() {
+        assert_eq!(overloads_of("sum").len(), SUMMABLE.len());
+        assert_eq!(overloads_of("sort")[0].result, Type::list(Type::Int));
+        let less = overloads_of("_<_");
         assert_eq!(less.len(), ORDERED.len() + 6);
         assert!(!less[0].member);
     }

@@ -2,7 +2,7 @@
 //! admission policies, webhook match conditions, OIDC claim mappings and DRA device selectors.
 //!
 //! Inputs: the source of an expression and the [`Shape`] (schema) of its data, then the values of its variables. Outputs: a
-//! [`Program`] or a [`CompileError`], then a [`Value`] or a [`Fault`] for each evaluation.
+//! [`Program`] or a [`CompileError`], then a [`Value`] or a [`EvalError`] for each evaluation.
 //!
 //! Compilation tokenizes the source (`token`), parses it (`parse`), expands macros into comprehensions (`macros`), checks
 //! types (`check`) and estimates the worst-case cost (`estimate`). `evaluate` runs the syntax tree and charges
@@ -10,12 +10,13 @@
 //!
 //! Invariants: an evaluation stops when it exceeds the budget of its [`Meter`]. Estimated and runtime costs are those of
 //! Kubernetes, so a CRD is accepted here exactly if Kubernetes accepts it. The crate does no I/O and reads no clock; the
-//! caller supplies authorization decisions through [`Authority`].
+//! caller supplies authorization decisions through [`CelAuthorizer`].
 //!
 //! Non-goals: protobuf message types, and the variables and cost limits of each feature, which `trireme-model` defines.
 
 #![forbid(unsafe_code)]
 
+mod ast_builder;
 mod check;
 mod collection;
 mod dynamic;
@@ -25,7 +26,6 @@ mod expression;
 mod functions;
 mod library;
 mod macros;
-mod make;
 mod meter;
 mod parse;
 mod runtime_cost;
@@ -38,25 +38,25 @@ use std::sync::Arc;
 
 use expression::{Constant, Expression, Node};
 
-pub use library::{Asked, Authority, Question, Version, VersionError};
-pub use meter::{Fault, Meter};
-pub use shape::{ANY, Field, Form, Merge, Shape, escape};
+pub use library::{AuthzCheck, CelAuthorizer, CheckAttributes, Version, VersionError};
+pub use meter::{EvalError, Meter};
+pub use shape::{ANY, Field, ListSemantics, Shape, ShapeKind, escape};
 pub use types::Type;
-pub use value::{Answer, Value};
+pub use value::{EvalResult, Value};
 
 /// What is wrong with an expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct Issue {
     /// Characters before it.
-    at: usize,
-    why: String,
+    offset: usize,
+    message: String,
 }
 
-impl Problem {
-    fn new(at: usize, why: impl Into<String>) -> Problem {
-        Problem {
-            at,
-            why: why.into(),
+impl Issue {
+    fn new(at: usize, message: impl Into<String>) -> Issue {
+        Issue {
+            offset: at,
+            message: message.into(),
         }
     }
 }
@@ -71,7 +71,7 @@ pub struct CompileError(String);
 pub struct Program {
     root: Expression,
     result: Type,
-    cost_max: u64,
+    max_cost: u64,
 }
 
 impl Program {
@@ -83,12 +83,12 @@ impl Program {
         variables: &[(&str, Type)],
     ) -> Result<Program, CompileError> {
         let mut root =
-            parse::parse(text).map_err(|problem| CompileError(told(text, vec![problem])))?;
+            parse::parse(text).map_err(|issue| CompileError(format_issues(text, vec![issue])))?;
         let types = check::check(&mut root, variables)
-            .map_err(|problems| CompileError(told(text, problems)))?;
+            .map_err(|issues| CompileError(format_issues(text, issues)))?;
         Ok(Program {
             result: types[root.id as usize].clone(),
-            cost_max: estimate::cost(&root, &types, shape).most,
+            max_cost: estimate::cost(&root, &types, shape).max,
             root,
         })
     }
@@ -98,32 +98,33 @@ impl Program {
     }
 
     /// The most it can cost.
-    pub fn cost_max(&self) -> u64 {
-        self.cost_max
+    pub fn max_cost(&self) -> u64 {
+        self.max_cost
     }
 
     /// Whether a name is in it.
     pub fn mentions(&self, name: &str) -> bool {
         let mut found = false;
         self.root.visit(&mut |part| {
-            found |= matches!(&part.node, Node::Name(other) if other == name);
+            found |= matches!(&part.node, Node::Ident(other) if other == name);
         });
         found
     }
 
     /// Whether a field of a variable is read.
     pub fn reads(&self, variable: &str, field: &str) -> bool {
-        let is_it = |of: &Expression| matches!(&of.node, Node::Name(name) if name == variable);
+        let is_variable =
+            |of: &Expression| matches!(&of.node, Node::Ident(name) if name == variable);
         let names = |of: &Expression| match &of.node {
-            Node::Constant(Constant::Text(text)) => text == field,
+            Node::Constant(Constant::String(text)) => text == field,
             _ => false,
         };
         let mut found = false;
         self.root.visit(&mut |part| {
             found |= match &part.node {
-                Node::Field { of, name, .. } => name == field && is_it(of),
+                Node::Field { of, name, .. } => name == field && is_variable(of),
                 Node::Call(call) => match call.arguments.as_slice() {
-                    [of, name] if call.name == "_?._" => names(name) && is_it(of),
+                    [of, name] if call.name == "_?._" => names(name) && is_variable(of),
                     _ => false,
                 },
                 _ => false,
@@ -136,17 +137,17 @@ impl Program {
         &'a self,
         variables: Vec<(&'a str, Value<'a>)>,
         meter: &Meter,
-    ) -> Answer<'a> {
-        let known = variables.into_iter().map(|(name, value)| (name, Ok(value)));
-        self.evaluate_with(known.collect(), meter)
+    ) -> EvalResult<'a> {
+        let bindings = variables.into_iter().map(|(name, value)| (name, Ok(value)));
+        self.evaluate_with(bindings.collect(), meter)
     }
 
     /// As [`Program::evaluate`], where a variable can be a fault: it matters when it is asked for.
     pub fn evaluate_with<'a>(
         &'a self,
-        variables: Vec<(&'a str, Answer<'a>)>,
+        variables: Vec<(&'a str, EvalResult<'a>)>,
         meter: &Meter,
-    ) -> Answer<'a> {
+    ) -> EvalResult<'a> {
         evaluate::Evaluation::new(variables, meter).run(&self.root)
     }
 }
@@ -166,7 +167,7 @@ pub fn regex_cost(text: &str) -> u64 {
         if let Node::Call(call) = &part.node
             && FUNCTIONS.contains(&call.name.as_str())
             && let Some(pattern) = call.arguments.get(usize::from(call.target.is_none()))
-            && let Node::Constant(Constant::Text(pattern)) = &pattern.node
+            && let Node::Constant(Constant::String(pattern)) = &pattern.node
         {
             cost += trireme_re2::Cost::of(pattern).total();
         }
@@ -175,17 +176,17 @@ pub fn regex_cost(text: &str) -> u64 {
 }
 
 /// Most problems of one expression that are told.
-const PROBLEMS_MAX: usize = 100;
+const MAX_REPORTED_ISSUES: usize = 100;
 
 /// Each problem quotes its line, so a long expression reports only as many as fit into this.
 const MAX_QUOTED_BYTES: usize = 128 * 1024;
 
 /// Each problem with its line, and a mark below its place.
-fn told(text: &str, mut problems: Vec<Problem>) -> String {
-    problems.sort_by_key(|problem| problem.at);
-    problems.truncate((MAX_QUOTED_BYTES / text.len().max(1)).clamp(1, PROBLEMS_MAX));
-    let shown = problems.iter().map(|problem| {
-        let before: String = text.chars().take(problem.at).collect();
+fn format_issues(text: &str, mut issues: Vec<Issue>) -> String {
+    issues.sort_by_key(|issue| issue.offset);
+    issues.truncate((MAX_QUOTED_BYTES / text.len().max(1)).clamp(1, MAX_REPORTED_ISSUES));
+    let formatted = issues.iter().map(|issue| {
+        let before: String = text.chars().take(issue.offset).collect();
         let number = before.matches('\n').count();
         let column = before.chars().rev().take_while(|it| *it != '\n').count();
         let line = text.lines().nth(number).unwrap_or_default();
@@ -203,11 +204,11 @@ fn told(text: &str, mut problems: Vec<Problem>) -> String {
             "ERROR: <input>:{}:{}: {}\n | {}\n | {dots}{pointer}",
             number + 1,
             column + 1,
-            problem.why,
+            issue.message,
             line.replace('\t', " ")
         )
     });
-    shown.collect::<Vec<String>>().join("\n")
+    formatted.collect::<Vec<String>>().join("\n")
 }
 
 #[cfg(test)]

@@ -1,41 +1,41 @@
 //! What the functions of the language do.
 
-mod address;
 mod authorizer;
+mod conversions;
 mod format;
+mod ip;
 mod lists;
-mod named;
-mod numbers;
+mod named_format;
 mod operators;
 mod optional;
 mod quantity;
+mod semver;
 mod strings;
-mod texts;
 mod time;
+mod to_string;
 mod url;
-mod version;
 
-pub use address::Cidr;
-pub use authorizer::{Asked, Authority, Question};
-pub use format::unfit_template;
-pub use named::NamedFormat;
+pub use authorizer::{AuthzCheck, CelAuthorizer, CheckAttributes};
+pub use format::validate_format_string;
+pub use ip::Cidr;
+pub use named_format::NamedFormat;
 pub use operators::{find, index};
-pub use version::{Version, VersionError};
+pub use semver::{Version, VersionError};
 
 pub type Url = trireme_formats::uri::Uri;
 
 use super::expression::Call;
-use super::meter::{Fault, Meter};
-use super::value::{Answer, Value};
+use super::meter::{EvalError, Meter};
+use super::value::{EvalResult, Value};
 
 /// Runs a function. A target is the first of the values.
-pub type Operation = for<'a> fn(&Call, Vec<Value<'a>>, &Meter) -> Answer<'a>;
+pub type Operation = for<'a> fn(&Call, Vec<Value<'a>>, &Meter) -> EvalResult<'a>;
 
 /// No function takes such values.
-pub fn unfit<'a>(call: &Call, values: &[Value<'a>]) -> Answer<'a> {
+pub fn no_such_overload<'a>(call: &Call, values: &[Value<'a>]) -> EvalResult<'a> {
     let types: Vec<&str> = values.iter().map(Value::type_name).collect();
     let types = types.join(", ");
-    Err(Fault::Error(format!(
+    Err(EvalError::Error(format!(
         "no such overload: {}({types})",
         call.name
     )))
@@ -45,11 +45,13 @@ pub fn unfit<'a>(call: &Call, values: &[Value<'a>]) -> Answer<'a> {
 pub fn operation(name: &str) -> Option<Operation> {
     Some(match name {
         // The evaluation itself knows these: they do not need all their operands.
-        "_?_:_" | "_&&_" | "_||_" | "@not_strictly_false" | "or" | "orValue" | "_?._" => apart,
+        "_?_:_" | "_&&_" | "_||_" | "@not_strictly_false" | "or" | "orValue" | "_?._" => {
+            handled_by_interpreter
+        }
         "!_" | "-_" | "_==_" | "_!=_" | "_<_" | "_<=_" | "_>_" | "_>=_" | "_+_" | "_-_" | "_*_"
         | "_/_" | "_%_" | "_[_]" | "@in" | "size" | "dyn" | "type" => operators::run,
-        "bool" | "bytes" | "double" | "int" | "uint" => numbers::run,
-        "string" => texts::run,
+        "bool" | "bytes" | "double" | "int" | "uint" => conversions::run,
+        "string" => to_string::run,
         "duration" | "timestamp" | "getFullYear" | "getMonth" | "getDayOfYear"
         | "getDayOfMonth" | "getDate" | "getDayOfWeek" | "getHours" | "getMinutes"
         | "getSeconds" | "getMilliseconds" => time::run,
@@ -70,7 +72,7 @@ pub fn operation(name: &str) -> Option<Operation> {
         | "findAll"
         | "jsonpatch.escapeKey" => strings::run,
         "format" => format::run,
-        "indexOf" | "lastIndexOf" => either_index,
+        "indexOf" | "lastIndexOf" => index_of,
         "isSorted"
         | "max"
         | "min"
@@ -100,7 +102,7 @@ pub fn operation(name: &str) -> Option<Operation> {
         | "getEscapedPath" | "getQuery" => url::run,
         "quantity" | "isQuantity" | "sign" | "asApproximateFloat" | "asInteger" | "isInteger"
         | "add" | "sub" => quantity::run,
-        "isGreaterThan" | "isLessThan" | "compareTo" => either_order,
+        "isGreaterThan" | "isLessThan" | "compareTo" => compare,
         "ip"
         | "isIP"
         | "ip.isCanonical"
@@ -115,23 +117,23 @@ pub fn operation(name: &str) -> Option<Operation> {
         | "containsIP"
         | "containsCIDR"
         | "prefixLength"
-        | "masked" => address::run,
-        "semver" | "isSemver" | "major" | "minor" | "patch" => version::run,
+        | "masked" => ip::run,
+        "semver" | "isSemver" | "major" | "minor" | "patch" => semver::run,
         "path" | "group" | "serviceAccount" | "resource" | "subresource" | "namespace" | "name"
         | "fieldSelector" | "labelSelector" | "check" | "allowed" | "errored" | "reason"
         | "error" => authorizer::run,
-        "validate" => named::run,
-        name if name.starts_with("format.") => named::run,
+        "validate" => named_format::run,
+        name if name.starts_with("format.") => named_format::run,
         _ => return None,
     })
 }
 
-fn apart<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
-    unfit(call, &values)
+fn handled_by_interpreter<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
+    no_such_overload(call, &values)
 }
 
 /// The place of a part in a text, or of an item in a list.
-fn either_index<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a> {
+fn index_of<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult<'a> {
     match values.first() {
         Some(Value::List(_)) => lists::run(call, values, meter),
         _ => strings::run(call, values, meter),
@@ -139,11 +141,11 @@ fn either_index<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answe
 }
 
 /// The order of two quantities or versions.
-fn either_order<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
+fn compare<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     let order = match values.as_slice() {
         [Value::Quantity(one), Value::Quantity(other)] => one.cmp(other),
         [Value::Version(one), Value::Version(other)] => one.cmp(other),
-        _ => return unfit(call, &values),
+        _ => return no_such_overload(call, &values),
     };
     Ok(match call.name.as_str() {
         "isGreaterThan" => Value::Bool(order.is_gt()),

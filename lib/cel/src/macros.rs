@@ -1,8 +1,8 @@
 //! What looks like a function and is a loop: `all`, `map`, `has` and their like.
 
-use super::Problem;
-use super::expression::{Constant, Expression, Fold, Node, SUM};
-use super::make::{Maker, Parsed};
+use super::Issue;
+use super::ast_builder::{AstBuilder, Parsed};
+use super::expression::{ACCUMULATOR, Comprehension, Constant, Expression, Node};
 
 /// The name of an item that nobody asks for.
 const UNUSED: &str = "#unused";
@@ -10,27 +10,42 @@ const UNUSED: &str = "#unused";
 const SORTED: &str = "@sorted";
 
 /// `name(arguments)`: a call, unless it is a macro.
-pub fn global(maker: &mut Maker, at: usize, name: &str, mut arguments: Vec<Expression>) -> Parsed {
+pub fn global(
+    builder: &mut AstBuilder,
+    at: usize,
+    name: &str,
+    mut arguments: Vec<Expression>,
+) -> Parsed {
     if name != "has" || arguments.len() != 1 {
-        return maker.call(at, name, arguments);
+        return builder.call(at, name, arguments);
     }
-    let asked = arguments.swap_remove(0);
-    match asked.node {
+    let argument = arguments.swap_remove(0);
+    match argument.node {
         Node::Field {
             of,
             name,
-            asks: false,
+            test_only: false,
         } => {
-            let asks = true;
-            maker.make(at, Node::Field { of, name, asks })
+            let test_only = true;
+            builder.build(
+                at,
+                Node::Field {
+                    of,
+                    name,
+                    test_only,
+                },
+            )
         }
-        _ => Err(Problem::new(asked.at, "invalid argument to has() macro")),
+        _ => Err(Issue::new(
+            argument.offset,
+            "invalid argument to has() macro",
+        )),
     }
 }
 
 /// `target.name(arguments)`: a call, unless it is a macro.
 pub fn member(
-    maker: &mut Maker,
+    builder: &mut AstBuilder,
     at: usize,
     target: Expression,
     name: &str,
@@ -39,31 +54,31 @@ pub fn member(
     let count = arguments.len();
     match (name, count) {
         ("all" | "exists" | "exists_one" | "existsOne" | "filter" | "map", 2) | ("map", 3) => {
-            one(maker, at, target, name, arguments)
+            expand_one_variable(builder, at, target, name, arguments)
         }
         ("all" | "exists" | "exists_one" | "existsOne", 3)
         | ("transformList" | "transformMap" | "transformMapEntry", 3 | 4) => {
-            two(maker, at, target, name, arguments)
+            expand_two_variables(builder, at, target, name, arguments)
         }
-        ("optMap" | "optFlatMap", 2) => optional(maker, at, target, name, arguments),
-        ("sortBy", 2) => sort_by(maker, at, target, arguments),
-        ("bind", 3) if matches!(&target.node, Node::Name(name) if name == "cel") => {
-            named(maker, at, target, arguments)
+        ("optMap" | "optFlatMap", 2) => expand_optional_map(builder, at, target, name, arguments),
+        ("sortBy", 2) => sort_by(builder, at, target, arguments),
+        ("bind", 3) if matches!(&target.node, Node::Ident(name) if name == "cel") => {
+            expand_bind(builder, at, target, arguments)
         }
-        _ => maker.member(at, target, name, arguments),
+        _ => builder.member(at, target, name, arguments),
     }
 }
 
 fn variable(of: &Expression) -> Parsed<String> {
     match &of.node {
-        Node::Name(name) => Ok(name.clone()),
-        _ => Err(Problem::new(of.at, "argument must be a simple name")),
+        Node::Ident(name) => Ok(name.clone()),
+        _ => Err(Issue::new(of.offset, "argument must be a simple name")),
     }
 }
 
 /// A macro that names the items.
-fn one(
-    maker: &mut Maker,
+fn expand_one_variable(
+    builder: &mut AstBuilder,
     at: usize,
     range: Expression,
     name: &str,
@@ -72,20 +87,20 @@ fn one(
     let body = arguments.split_off(1);
     let item = variable(&arguments[0])?;
     let steps = match name {
-        "map" => collect(maker, at, body)?,
+        "map" => collect(builder, at, body)?,
         "filter" => {
-            let kept = maker.name(at, &item)?;
+            let kept = builder.name(at, &item)?;
             let condition = body.into_iter().next();
-            collect(maker, at, condition.into_iter().chain([kept]).collect())?
+            collect(builder, at, condition.into_iter().chain([kept]).collect())?
         }
-        _ => quantify(maker, at, name, body)?,
+        _ => quantify(builder, at, name, body)?,
     };
-    fold(maker, at, range, item, None, steps)
+    comprehension(builder, at, range, item, None, steps)
 }
 
 /// A macro that names indexes or keys, and the items.
-fn two(
-    maker: &mut Maker,
+fn expand_two_variables(
+    builder: &mut AstBuilder,
     at: usize,
     range: Expression,
     name: &str,
@@ -94,46 +109,46 @@ fn two(
     let body = arguments.split_off(2);
     let (key, value) = (variable(&arguments[0])?, variable(&arguments[1])?);
     if key == value {
-        let why = format!("duplicate variable name: {key}");
-        return Err(Problem::new(arguments[1].at, why));
+        let message = format!("duplicate variable name: {key}");
+        return Err(Issue::new(arguments[1].offset, message));
     }
     let steps = match name {
-        "transformList" => collect(maker, at, body)?,
+        "transformList" => collect(builder, at, body)?,
         "transformMap" => {
-            let key = maker.name(at, &key)?;
-            insert(maker, at, Some(key), body)?
+            let key = builder.name(at, &key)?;
+            insert(builder, at, Some(key), body)?
         }
-        "transformMapEntry" => insert(maker, at, None, body)?,
-        _ => quantify(maker, at, name, body)?,
+        "transformMapEntry" => insert(builder, at, None, body)?,
+        _ => quantify(builder, at, name, body)?,
     };
-    fold(maker, at, range, key, Some(value), steps)
+    comprehension(builder, at, range, key, Some(value), steps)
 }
 
 /// What a loop starts with, the condition to go on, its step and its result.
-struct Steps {
-    first: Expression,
-    goes_on: Expression,
+struct LoopParts {
+    accu_init: Expression,
+    condition: Expression,
     step: Expression,
     result: Expression,
 }
 
-fn fold(
-    maker: &mut Maker,
+fn comprehension(
+    builder: &mut AstBuilder,
     at: usize,
     range: Expression,
     item: String,
     value: Option<String>,
-    steps: Steps,
+    steps: LoopParts,
 ) -> Parsed {
-    maker.make(
+    builder.build(
         at,
-        Node::Fold(Box::new(Fold {
+        Node::Comprehension(Box::new(Comprehension {
             range,
-            item,
-            value,
-            sum: SUM.to_owned(),
-            first: steps.first,
-            goes_on: steps.goes_on,
+            iter_var: item,
+            iter_var2: value,
+            accu_var: ACCUMULATOR.to_owned(),
+            accu_init: steps.accu_init,
+            condition: steps.condition,
             step: steps.step,
             result: steps.result,
         })),
@@ -141,16 +156,16 @@ fn fold(
 }
 
 /// The last expression of a macro's body, and the condition before it.
-fn transform(at: usize, mut body: Vec<Expression>) -> Parsed<(Option<Expression>, Expression)> {
+fn split_body(at: usize, mut body: Vec<Expression>) -> Parsed<(Option<Expression>, Expression)> {
     match body.pop() {
         Some(last) => Ok((body.pop(), last)),
-        None => Err(Problem::new(at, "macro without a body")),
+        None => Err(Issue::new(at, "macro without a body")),
     }
 }
 
 /// `condition ? step : sum`
 fn only_if(
-    maker: &mut Maker,
+    builder: &mut AstBuilder,
     at: usize,
     condition: Option<Expression>,
     step: Expression,
@@ -158,136 +173,160 @@ fn only_if(
     match condition {
         None => Ok(step),
         Some(condition) => {
-            let unchanged = maker.name(at, SUM)?;
-            maker.call(at, "_?_:_", vec![condition, step, unchanged])
+            let unchanged = builder.name(at, ACCUMULATOR)?;
+            builder.call(at, "_?_:_", vec![condition, step, unchanged])
         }
     }
 }
 
 /// Items into a list.
-fn collect(maker: &mut Maker, at: usize, body: Vec<Expression>) -> Parsed<Steps> {
-    let (condition, item) = transform(at, body)?;
-    let sum = maker.name(at, SUM)?;
-    let added = maker.make(at, Node::List(vec![(item, false)]))?;
-    let step = maker.call(at, "_+_", vec![sum, added])?;
-    Ok(Steps {
-        first: maker.make(at, Node::List(Vec::new()))?,
-        goes_on: maker.constant(at, Constant::Bool(true))?,
-        step: only_if(maker, at, condition, step)?,
-        result: maker.name(at, SUM)?,
+fn collect(builder: &mut AstBuilder, at: usize, body: Vec<Expression>) -> Parsed<LoopParts> {
+    let (condition, item) = split_body(at, body)?;
+    let accumulator = builder.name(at, ACCUMULATOR)?;
+    let added = builder.build(at, Node::List(vec![(item, false)]))?;
+    let step = builder.call(at, "_+_", vec![accumulator, added])?;
+    Ok(LoopParts {
+        accu_init: builder.build(at, Node::List(Vec::new()))?,
+        condition: builder.constant(at, Constant::Bool(true))?,
+        step: only_if(builder, at, condition, step)?,
+        result: builder.name(at, ACCUMULATOR)?,
     })
 }
 
 /// Entries into a map: either a value for the key, or maps that say both.
 fn insert(
-    maker: &mut Maker,
+    builder: &mut AstBuilder,
     at: usize,
     key: Option<Expression>,
     body: Vec<Expression>,
-) -> Parsed<Steps> {
-    let (condition, value) = transform(at, body)?;
-    let sum = maker.name(at, SUM)?;
-    let arguments = std::iter::once(sum).chain(key).chain([value]).collect();
-    let step = maker.call(at, "cel.@mapInsert", arguments)?;
-    Ok(Steps {
-        first: maker.make(at, Node::Map(Vec::new()))?,
-        goes_on: maker.constant(at, Constant::Bool(true))?,
-        step: only_if(maker, at, condition, step)?,
-        result: maker.name(at, SUM)?,
+) -> Parsed<LoopParts> {
+    let (condition, value) = split_body(at, body)?;
+    let accumulator = builder.name(at, ACCUMULATOR)?;
+    let arguments = std::iter::once(accumulator)
+        .chain(key)
+        .chain([value])
+        .collect();
+    let step = builder.call(at, "cel.@mapInsert", arguments)?;
+    Ok(LoopParts {
+        accu_init: builder.build(at, Node::Map(Vec::new()))?,
+        condition: builder.constant(at, Constant::Bool(true))?,
+        step: only_if(builder, at, condition, step)?,
+        result: builder.name(at, ACCUMULATOR)?,
     })
 }
 
 /// Whether all items, any or exactly one satisfy the condition.
-fn quantify(maker: &mut Maker, at: usize, name: &str, body: Vec<Expression>) -> Parsed<Steps> {
-    let (_, condition) = transform(at, body)?;
-    let sum = maker.name(at, SUM)?;
+fn quantify(
+    builder: &mut AstBuilder,
+    at: usize,
+    name: &str,
+    body: Vec<Expression>,
+) -> Parsed<LoopParts> {
+    let (_, condition) = split_body(at, body)?;
+    let accumulator = builder.name(at, ACCUMULATOR)?;
     match name {
         "all" => {
-            let so_far = maker.name(at, SUM)?;
-            Ok(Steps {
-                first: maker.constant(at, Constant::Bool(true))?,
-                goes_on: maker.call(at, "@not_strictly_false", vec![so_far])?,
-                step: maker.call(at, "_&&_", vec![sum, condition])?,
-                result: maker.name(at, SUM)?,
+            let so_far = builder.name(at, ACCUMULATOR)?;
+            Ok(LoopParts {
+                accu_init: builder.constant(at, Constant::Bool(true))?,
+                condition: builder.call(at, "@not_strictly_false", vec![so_far])?,
+                step: builder.call(at, "_&&_", vec![accumulator, condition])?,
+                result: builder.name(at, ACCUMULATOR)?,
             })
         }
         "exists" => {
-            let so_far = maker.name(at, SUM)?;
-            let none = maker.call(at, "!_", vec![so_far])?;
-            Ok(Steps {
-                first: maker.constant(at, Constant::Bool(false))?,
-                goes_on: maker.call(at, "@not_strictly_false", vec![none])?,
-                step: maker.call(at, "_||_", vec![sum, condition])?,
-                result: maker.name(at, SUM)?,
+            let so_far = builder.name(at, ACCUMULATOR)?;
+            let none = builder.call(at, "!_", vec![so_far])?;
+            Ok(LoopParts {
+                accu_init: builder.constant(at, Constant::Bool(false))?,
+                condition: builder.call(at, "@not_strictly_false", vec![none])?,
+                step: builder.call(at, "_||_", vec![accumulator, condition])?,
+                result: builder.name(at, ACCUMULATOR)?,
             })
         }
         _ => {
-            let one = maker.constant(at, Constant::Int(1))?;
-            let more = maker.call(at, "_+_", vec![sum, one])?;
-            let count = maker.name(at, SUM)?;
-            let one = maker.constant(at, Constant::Int(1))?;
-            Ok(Steps {
-                first: maker.constant(at, Constant::Int(0))?,
-                goes_on: maker.constant(at, Constant::Bool(true))?,
-                step: only_if(maker, at, Some(condition), more)?,
-                result: maker.call(at, "_==_", vec![count, one])?,
+            let one = builder.constant(at, Constant::Int(1))?;
+            let more = builder.call(at, "_+_", vec![accumulator, one])?;
+            let count = builder.name(at, ACCUMULATOR)?;
+            let one = builder.constant(at, Constant::Int(1))?;
+            Ok(LoopParts {
+                accu_init: builder.constant(at, Constant::Int(0))?,
+                condition: builder.constant(at, Constant::Bool(true))?,
+                step: only_if(builder, at, Some(condition), more)?,
+                result: builder.call(at, "_==_", vec![count, one])?,
             })
         }
     }
 }
 
 /// A name for a value within one expression.
-fn bind(maker: &mut Maker, at: usize, name: &str, value: Expression, within: Expression) -> Parsed {
-    let fold = Fold {
-        range: maker.make(at, Node::List(Vec::new()))?,
-        item: UNUSED.to_owned(),
-        value: None,
-        sum: name.to_owned(),
-        first: value,
-        goes_on: maker.constant(at, Constant::Bool(false))?,
-        step: maker.name(at, name)?,
+fn bind(
+    builder: &mut AstBuilder,
+    at: usize,
+    name: &str,
+    value: Expression,
+    within: Expression,
+) -> Parsed {
+    let fold = Comprehension {
+        range: builder.build(at, Node::List(Vec::new()))?,
+        iter_var: UNUSED.to_owned(),
+        iter_var2: None,
+        accu_var: name.to_owned(),
+        accu_init: value,
+        condition: builder.constant(at, Constant::Bool(false))?,
+        step: builder.name(at, name)?,
         result: within,
     };
-    maker.make(at, Node::Fold(Box::new(fold)))
+    builder.build(at, Node::Comprehension(Box::new(fold)))
 }
 
 /// `cel.bind(name, value, within)`. `cel` stays in the tree: only expressions that know such a variable have this macro.
-fn named(maker: &mut Maker, at: usize, cel: Expression, mut arguments: Vec<Expression>) -> Parsed {
+fn expand_bind(
+    builder: &mut AstBuilder,
+    at: usize,
+    cel: Expression,
+    mut arguments: Vec<Expression>,
+) -> Parsed {
     let (within, value) = (arguments.swap_remove(2), arguments.swap_remove(1));
-    let bound = bind(maker, at, &variable(&arguments[0])?, value, within)?;
-    bind(maker, at, "cel", cel, bound)
+    let bound = bind(builder, at, &variable(&arguments[0])?, value, within)?;
+    bind(builder, at, "cel", cel, bound)
 }
 
 /// What is made of an optional's value, if it has one.
-fn optional(
-    maker: &mut Maker,
+fn expand_optional_map(
+    builder: &mut AstBuilder,
     at: usize,
     target: Expression,
     name: &str,
     arguments: Vec<Expression>,
 ) -> Parsed {
-    let Node::Name(variable) = &arguments[0].node else {
-        let why = format!("{name}() variable name must be a simple identifier");
-        return Err(Problem::new(arguments[0].at, why));
+    let Node::Ident(variable) = &arguments[0].node else {
+        let message = format!("{name}() variable name must be a simple identifier");
+        return Err(Issue::new(arguments[0].offset, message));
     };
     let variable = variable.clone();
-    let (_, body) = transform(at, arguments)?;
-    let again = maker.copy(&target)?;
-    let value = maker.member(at, again, "value", Vec::new())?;
-    let mut made = bind(maker, at, &variable, value, body)?;
+    let (_, body) = split_body(at, arguments)?;
+    let target_copy = builder.copy(&target)?;
+    let value = builder.member(at, target_copy, "value", Vec::new())?;
+    let mut mapped = bind(builder, at, &variable, value, body)?;
     if name == "optMap" {
-        made = maker.call(at, "optional.of", vec![made])?;
+        mapped = builder.call(at, "optional.of", vec![mapped])?;
     }
-    let there = maker.member(at, target, "hasValue", Vec::new())?;
-    let none = maker.call(at, "optional.none", Vec::new())?;
-    maker.call(at, "_?_:_", vec![there, made, none])
+    let has_value = builder.member(at, target, "hasValue", Vec::new())?;
+    let none = builder.call(at, "optional.none", Vec::new())?;
+    builder.call(at, "_?_:_", vec![has_value, mapped, none])
 }
 
 /// Sorts a list by what is made of its items.
-fn sort_by(maker: &mut Maker, at: usize, target: Expression, arguments: Vec<Expression>) -> Parsed {
-    let list = maker.name(at, SORTED)?;
-    let keys = one(maker, at, list, "map", arguments)?;
-    let list = maker.name(at, SORTED)?;
-    let sorted = maker.member(at, list, "@sortByAssociatedKeys", vec![keys])?;
-    bind(maker, at, SORTED, target, sorted)
+fn sort_by(
+    builder: &mut AstBuilder,
+    at: usize,
+    target: Expression,
+    arguments: Vec<Expression>,
+) -> Parsed {
+    let list = builder.name(at, SORTED)?;
+    let keys = expand_one_variable(builder, at, list, "map", arguments)?;
+    let list = builder.name(at, SORTED)?;
+    let sorted = builder.member(at, list, "@sortByAssociatedKeys", vec![keys])?;
+    bind(builder, at, SORTED, target, sorted)
 }

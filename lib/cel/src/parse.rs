@@ -1,10 +1,10 @@
 //! Builds the tree of an expression out of its words, and puts loops in the place of macros.
 
-use super::Problem;
+use super::Issue;
+use super::ast_builder::{AstBuilder, MAX_DEPTH, Parsed, TOO_DEEP};
 use super::expression::{Constant, Expression, Node};
 use super::macros;
-use super::make::{DEPTH_MAX, Maker, Parsed, TOO_DEEP};
-use super::token::{self, Token, Word};
+use super::token::{self, Token, TokenKind};
 
 const OPERAND: &str = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, \
                        BYTES, IDENTIFIER}";
@@ -39,24 +39,24 @@ const MAX_CODE_POINTS: usize = 100_000;
 pub fn parse(text: &str) -> Parsed {
     let size = text.chars().count();
     if size > MAX_CODE_POINTS {
-        let why = format!(
+        let message = format!(
             "expression code point size exceeds limit: size: {size}, limit {MAX_CODE_POINTS}"
         );
-        return Err(Problem::new(0, why));
+        return Err(Issue::new(0, message));
     }
-    let tokens = token::read(text).map_err(|(at, why)| Problem::new(at, why))?;
+    let tokens = token::tokenize(text).map_err(|(at, message)| Issue::new(at, message))?;
     let mut parser = Parser {
         tokens,
         next: 0,
         depth: 0,
-        maker: Maker::new(text.len()),
+        builder: AstBuilder::new(text.len()),
     };
     let expression = parser.expression()?;
     match parser.peek() {
-        Word::End => Ok(expression),
+        TokenKind::End => Ok(expression),
         other => {
-            let shown = other.shown();
-            Err(parser.syntax(format!("extraneous input '{shown}' expecting <EOF>")))
+            let shown = other.display();
+            Err(parser.syntax_error(format!("extraneous input '{shown}' expecting <EOF>")))
         }
     }
 }
@@ -65,7 +65,7 @@ struct Parser {
     tokens: Vec<Token>,
     next: usize,
     depth: usize,
-    maker: Maker,
+    builder: AstBuilder,
 }
 
 impl Parser {
@@ -74,73 +74,73 @@ impl Parser {
         &self.tokens[self.next.min(self.tokens.len() - 1)]
     }
 
-    fn peek(&self) -> &Word {
-        &self.token().word
+    fn peek(&self) -> &TokenKind {
+        &self.token().kind
     }
 
     fn at(&self) -> usize {
-        self.token().at
+        self.token().offset
     }
 
-    fn syntax(&self, why: String) -> Problem {
-        Problem::new(self.at(), format!("Syntax error: {why}"))
+    fn syntax_error(&self, message: String) -> Issue {
+        Issue::new(self.at(), format!("Syntax error: {message}"))
     }
 
-    fn is(&self, sign: &str) -> bool {
-        matches!(self.peek(), Word::Sign(found) if *found == sign)
+    fn is(&self, symbol: &str) -> bool {
+        matches!(self.peek(), TokenKind::Symbol(found) if *found == symbol)
     }
 
     /// Passes a sign if it is the next word, and says where it was.
-    fn take(&mut self, sign: &str) -> Option<usize> {
+    fn take(&mut self, symbol: &str) -> Option<usize> {
         let at = self.at();
-        self.is(sign).then(|| {
+        self.is(symbol).then(|| {
             self.next += 1;
             at
         })
     }
 
-    fn expect(&mut self, sign: &str) -> Parsed<usize> {
-        match self.take(sign) {
+    fn expect(&mut self, symbol: &str) -> Parsed<usize> {
+        match self.take(symbol) {
             Some(at) => Ok(at),
             None => {
-                let shown = self.peek().shown();
-                Err(self.syntax(format!("mismatched input '{shown}' expecting '{sign}'")))
+                let shown = self.peek().display();
+                Err(self.syntax_error(format!("mismatched input '{shown}' expecting '{symbol}'")))
             }
         }
     }
 
     fn identifier(&mut self) -> Parsed<String> {
-        if let Word::Name(name) = self.peek() {
+        if let TokenKind::Ident(name) = self.peek() {
             let name = name.clone();
             self.next += 1;
             return Ok(name);
         }
-        let shown = self.peek().shown();
-        Err(self.syntax(format!("mismatched input '{shown}' expecting IDENTIFIER")))
+        let shown = self.peek().display();
+        Err(self.syntax_error(format!("mismatched input '{shown}' expecting IDENTIFIER")))
     }
 
     fn expression(&mut self) -> Parsed {
         self.depth += 1;
-        if self.depth > DEPTH_MAX {
-            return Err(Problem::new(self.at(), TOO_DEEP));
+        if self.depth > MAX_DEPTH {
+            return Err(Issue::new(self.at(), TOO_DEEP));
         }
         let condition = self.logic("||")?;
-        let whole = match self.take("?") {
+        let result = match self.take("?") {
             None => condition,
             Some(at) => {
                 let yes = self.logic("||")?;
                 self.expect(":")?;
                 let no = self.expression()?;
-                self.maker.call(at, "_?_:_", vec![condition, yes, no])?
+                self.builder.call(at, "_?_:_", vec![condition, yes, no])?
             }
         };
         self.depth -= 1;
-        Ok(whole)
+        Ok(result)
     }
 
     /// Terms between the same operator. They become a tree of little depth, however many there are.
-    fn logic(&mut self, sign: &str) -> Parsed {
-        let (name, inner) = match sign {
+    fn logic(&mut self, symbol: &str) -> Parsed {
+        let (name, inner) = match symbol {
             "||" => ("_||_", Some("&&")),
             _ => ("_&&_", None),
         };
@@ -151,7 +151,7 @@ impl Parser {
                 Some(inner) => self.logic(inner)?,
                 None => self.operators(RELATION)?,
             });
-            match self.take(sign) {
+            match self.take(symbol) {
                 Some(at) => signs.push(at),
                 None => return self.balance(name, terms, &signs),
             }
@@ -167,57 +167,63 @@ impl Parser {
         let right = terms.split_off(middle + 1);
         let left = self.balance(name, terms, &signs[..middle])?;
         let right = self.balance(name, right, &signs[middle + 1..])?;
-        self.maker.call(signs[middle], name, vec![left, right])
+        self.builder.call(signs[middle], name, vec![left, right])
     }
 
     /// The operator that comes next, and how tightly it binds.
     fn operator(&self) -> Option<(&'static str, u8)> {
         Some(match self.peek() {
-            Word::Sign("<") => ("_<_", RELATION),
-            Word::Sign("<=") => ("_<=_", RELATION),
-            Word::Sign(">") => ("_>_", RELATION),
-            Word::Sign(">=") => ("_>=_", RELATION),
-            Word::Sign("==") => ("_==_", RELATION),
-            Word::Sign("!=") => ("_!=_", RELATION),
-            Word::Name(word) if word == "in" => ("@in", RELATION),
-            Word::Sign("+") => ("_+_", RELATION + 1),
-            Word::Sign("-") => ("_-_", RELATION + 1),
-            Word::Sign("*") => ("_*_", RELATION + 2),
-            Word::Sign("/") => ("_/_", RELATION + 2),
-            Word::Sign("%") => ("_%_", RELATION + 2),
+            TokenKind::Symbol("<") => ("_<_", RELATION),
+            TokenKind::Symbol("<=") => ("_<=_", RELATION),
+            TokenKind::Symbol(">") => ("_>_", RELATION),
+            TokenKind::Symbol(">=") => ("_>=_", RELATION),
+            TokenKind::Symbol("==") => ("_==_", RELATION),
+            TokenKind::Symbol("!=") => ("_!=_", RELATION),
+            TokenKind::Ident(word) if word == "in" => ("@in", RELATION),
+            TokenKind::Symbol("+") => ("_+_", RELATION + 1),
+            TokenKind::Symbol("-") => ("_-_", RELATION + 1),
+            TokenKind::Symbol("*") => ("_*_", RELATION + 2),
+            TokenKind::Symbol("/") => ("_/_", RELATION + 2),
+            TokenKind::Symbol("%") => ("_%_", RELATION + 2),
             _ => return None,
         })
     }
 
     /// Operands between operators that bind at least as tightly.
-    fn operators(&mut self, least: u8) -> Parsed {
-        let mut left = self.signed()?;
-        while let Some((name, level)) = self.operator().filter(|(_, level)| *level >= least) {
+    fn operators(&mut self, min_precedence: u8) -> Parsed {
+        let mut left = self.unary()?;
+        while let Some((name, precedence)) = self
+            .operator()
+            .filter(|(_, precedence)| *precedence >= min_precedence)
+        {
             let at = self.at();
             self.next += 1;
-            let right = self.operators(level + 1)?;
-            left = self.maker.call(at, name, vec![left, right])?;
+            let right = self.operators(precedence + 1)?;
+            left = self.builder.call(at, name, vec![left, right])?;
         }
         Ok(left)
     }
 
-    fn signed(&mut self) -> Parsed {
-        for (sign, name) in [("!", "!_"), ("-", "-_")] {
-            let Some(at) = self.take(sign) else {
+    fn unary(&mut self) -> Parsed {
+        for (symbol, name) in [("!", "!_"), ("-", "-_")] {
+            let Some(at) = self.take(symbol) else {
                 continue;
             };
             let mut odd = true;
-            while self.take(sign).is_some() {
+            while self.take(symbol).is_some() {
                 odd = !odd;
             }
             // The sign of a number belongs to it: the lowest integer has no positive counterpart.
-            if sign == "-" && odd && matches!(self.peek(), Word::Int(_) | Word::Double(_)) {
+            if symbol == "-"
+                && odd
+                && matches!(self.peek(), TokenKind::Int(_) | TokenKind::Double(_))
+            {
                 let number = self.number(true)?;
                 return self.members(number);
             }
             let operand = self.member()?;
             return if odd {
-                self.maker.call(at, name, vec![operand])
+                self.builder.call(at, name, vec![operand])
             } else {
                 Ok(operand)
             };
@@ -231,10 +237,10 @@ impl Parser {
     }
 
     fn members(&mut self, first: Expression) -> Parsed {
-        let mut whole = first;
+        let mut result = first;
         loop {
             if let Some(at) = self.take(".") {
-                whole = self.part(at, whole)?;
+                result = self.selector(at, result)?;
             } else if let Some(at) = self.take("[") {
                 let name = if self.take("?").is_some() {
                     "_[?_]"
@@ -243,43 +249,50 @@ impl Parser {
                 };
                 let index = self.expression()?;
                 self.expect("]")?;
-                whole = self.maker.call(at, name, vec![whole, index])?;
+                result = self.builder.call(at, name, vec![result, index])?;
             } else if self.is("{") {
-                let Some(name) = whole.qualified() else {
-                    return Ok(whole);
+                let Some(name) = result.qualified() else {
+                    return Ok(result);
                 };
                 let at = self.expect("{")?;
                 let fields = self.fields()?;
-                whole = self.maker.make(at, Node::Message { name, fields })?;
+                result = self.builder.build(at, Node::Message { name, fields })?;
             } else {
-                return Ok(whole);
+                return Ok(result);
             }
         }
     }
 
     /// What follows a dot.
-    fn part(&mut self, at: usize, of: Expression) -> Parsed {
-        let maybe = self.take("?").is_some();
+    fn selector(&mut self, at: usize, of: Expression) -> Parsed {
+        let is_optional = self.take("?").is_some();
         let name_at = self.at();
         let name = match self.peek() {
-            Word::Quoted(name) => {
+            TokenKind::Quoted(name) => {
                 let name = name.clone();
                 self.next += 1;
                 name
             }
             _ => self.identifier()?,
         };
-        if maybe {
-            let name = self.maker.constant(name_at, Constant::Text(name))?;
-            return self.maker.call(at, "_?._", vec![of, name]);
+        if is_optional {
+            let name = self.builder.constant(name_at, Constant::String(name))?;
+            return self.builder.call(at, "_?._", vec![of, name]);
         }
         let Some(open) = self.take("(") else {
             let of = Box::new(of);
-            let asks = false;
-            return self.maker.make(at, Node::Field { of, name, asks });
+            let test_only = false;
+            return self.builder.build(
+                at,
+                Node::Field {
+                    of,
+                    name,
+                    test_only,
+                },
+            );
         };
         let arguments = self.list(")")?;
-        macros::member(&mut self.maker, open, of, &name, arguments)
+        macros::member(&mut self.builder, open, of, &name, arguments)
     }
 
     /// Expressions up to the closing bracket.
@@ -301,9 +314,9 @@ impl Parser {
     fn fields(&mut self) -> Parsed<Vec<(String, Expression, bool)>> {
         let mut fields = Vec::new();
         while self.take("}").is_none() {
-            let maybe = self.take("?").is_some();
+            let is_optional = self.take("?").is_some();
             let name = match self.peek() {
-                Word::Quoted(name) => {
+                TokenKind::Quoted(name) => {
                     let name = name.clone();
                     self.next += 1;
                     name
@@ -311,7 +324,7 @@ impl Parser {
                 _ => self.identifier()?,
             };
             self.expect(":")?;
-            fields.push((name, self.expression()?, maybe));
+            fields.push((name, self.expression()?, is_optional));
             if self.take(",").is_none() {
                 self.expect("}")?;
                 break;
@@ -330,28 +343,28 @@ impl Parser {
         if self.take("[").is_some() {
             let mut items = Vec::new();
             while self.take("]").is_none() {
-                let maybe = self.take("?").is_some();
-                items.push((self.expression()?, maybe));
+                let is_optional = self.take("?").is_some();
+                items.push((self.expression()?, is_optional));
                 if self.take(",").is_none() {
                     self.expect("]")?;
                     break;
                 }
             }
-            return self.maker.make(at, Node::List(items));
+            return self.builder.build(at, Node::List(items));
         }
         if self.take("{").is_some() {
             let mut entries = Vec::new();
             while self.take("}").is_none() {
-                let maybe = self.take("?").is_some();
+                let is_optional = self.take("?").is_some();
                 let key = self.expression()?;
                 self.expect(":")?;
-                entries.push((key, self.expression()?, maybe));
+                entries.push((key, self.expression()?, is_optional));
                 if self.take(",").is_none() {
                     self.expect("}")?;
                     break;
                 }
             }
-            return self.maker.make(at, Node::Map(entries));
+            return self.builder.build(at, Node::Map(entries));
         }
         // A leading dot means a name from the outside, and here there is only one room.
         self.take(".");
@@ -361,66 +374,70 @@ impl Parser {
     fn atom(&mut self) -> Parsed {
         let at = self.at();
         let constant = match self.peek().clone() {
-            Word::Int(_) | Word::Uint(_) | Word::Double(_) => return self.number(false),
-            Word::Text(text) => Constant::Text(text),
-            Word::Bytes(bytes) => Constant::Bytes(bytes),
-            Word::Name(name) => match name.as_str() {
+            TokenKind::Int(_) | TokenKind::Uint(_) | TokenKind::Double(_) => {
+                return self.number(false);
+            }
+            TokenKind::String(text) => Constant::String(text),
+            TokenKind::Bytes(bytes) => Constant::Bytes(bytes),
+            TokenKind::Ident(name) => match name.as_str() {
                 "true" => Constant::Bool(true),
                 "false" => Constant::Bool(false),
                 "null" => Constant::Null,
-                "in" => return Err(self.operand()),
+                "in" => return Err(self.expected_operand_error()),
                 _ if RESERVED.contains(&name.as_str()) => {
-                    return Err(Problem::new(at, format!("reserved identifier: {name}")));
+                    return Err(Issue::new(at, format!("reserved identifier: {name}")));
                 }
                 _ => {
                     self.next += 1;
                     let Some(open) = self.take("(") else {
-                        return self.maker.name(at, &name);
+                        return self.builder.name(at, &name);
                     };
                     let arguments = self.list(")")?;
-                    return macros::global(&mut self.maker, open, &name, arguments);
+                    return macros::global(&mut self.builder, open, &name, arguments);
                 }
             },
-            Word::Quoted(_) | Word::Sign(_) | Word::End => return Err(self.operand()),
+            TokenKind::Quoted(_) | TokenKind::Symbol(_) | TokenKind::End => {
+                return Err(self.expected_operand_error());
+            }
         };
         self.next += 1;
-        self.maker.constant(at, constant)
+        self.builder.constant(at, constant)
     }
 
-    fn operand(&self) -> Problem {
-        let shown = self.peek().shown();
-        self.syntax(format!("mismatched input '{shown}' expecting {OPERAND}"))
+    fn expected_operand_error(&self) -> Issue {
+        let shown = self.peek().display();
+        self.syntax_error(format!("mismatched input '{shown}' expecting {OPERAND}"))
     }
 
     fn number(&mut self, negative: bool) -> Parsed {
         let at = self.at();
-        let sign = if negative { "-" } else { "" };
+        let symbol = if negative { "-" } else { "" };
         let digits = |text: &str| match text.strip_prefix("0x") {
-            Some(digits) => (format!("{sign}{digits}"), 16),
-            None => (format!("{sign}{text}"), 10),
+            Some(digits) => (format!("{symbol}{digits}"), 16),
+            None => (format!("{symbol}{text}"), 10),
         };
         let constant = match self.peek() {
-            Word::Int(text) => {
+            TokenKind::Int(text) => {
                 let (digits, radix) = digits(text);
                 i64::from_str_radix(&digits, radix)
                     .map(Constant::Int)
                     .map_err(|_| "invalid int literal")
             }
-            Word::Uint(text) => {
+            TokenKind::Uint(text) => {
                 let (digits, radix) = digits(text);
                 u64::from_str_radix(&digits, radix)
                     .map(Constant::Uint)
                     .map_err(|_| "invalid uint literal")
             }
-            Word::Double(text) => format!("{sign}{text}")
+            TokenKind::Double(text) => format!("{symbol}{text}")
                 .parse()
                 .map(Constant::Double)
                 .map_err(|_| "invalid double literal"),
-            _ => return Err(self.operand()),
+            _ => return Err(self.expected_operand_error()),
         };
-        let constant = constant.map_err(|why| Problem::new(at, why))?;
+        let constant = constant.map_err(|message| Issue::new(at, message))?;
         self.next += 1;
-        self.maker.constant(at, constant)
+        self.builder.constant(at, constant)
     }
 }
 
@@ -434,9 +451,13 @@ mod tests {
         match &of.node {
             Node::Constant(Constant::Int(number)) => number.to_string(),
             Node::Constant(other) => format!("{other:?}"),
-            Node::Name(name) => name.clone(),
-            Node::Field { of, name, asks } => {
-                format!("{}.{name}{}", shown(of), if *asks { "?" } else { "" })
+            Node::Ident(name) => name.clone(),
+            Node::Field {
+                of,
+                name,
+                test_only,
+            } => {
+                format!("{}.{name}{}", shown(of), if *test_only { "?" } else { "" })
             }
             Node::Call(call) => {
                 let target = call.target.as_ref().map(|target| shown(target) + " ");
@@ -448,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn operators_bind_as_they_should() {
+    fn operator_precedence() {
         for (text, tree) in [
             ("1 + 2 * 3", "(_+_ 1 (_*_ 2 3))"),
             ("a && b || c ? d : e", "(_?_:_ (_||_ (_&&_ a b) c) d e)"),
@@ -465,40 +486,40 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_told_with_its_place() {
-        let refused = |text: &str| {
+    fn syntax_errors_include_offset() {
+        let parse_error = |text: &str| {
             let problem = parse(text).expect_err(text);
-            (problem.at, problem.why)
+            (problem.offset, problem.message)
         };
         assert_eq!(
-            refused("a b"),
+            parse_error("a b"),
             (
                 2,
                 "Syntax error: extraneous input 'b' expecting <EOF>".to_owned()
             )
         );
         assert_eq!(
-            refused("a +"),
+            parse_error("a +"),
             (
                 3,
                 format!("Syntax error: mismatched input '<EOF>' expecting {OPERAND}")
             )
         );
         assert_eq!(
-            refused("while"),
+            parse_error("while"),
             (0, "reserved identifier: while".to_owned())
         );
         assert_eq!(
-            refused("99999999999999999999"),
+            parse_error("99999999999999999999"),
             (0, "invalid int literal".to_owned())
         );
-        let deep = "(".repeat(DEPTH_MAX + 1) + "a";
-        assert_eq!(refused(&deep).1, TOO_DEEP);
-        assert_eq!(refused(&["a"; DEPTH_MAX + 1].join(" + ")).1, TOO_DEEP);
+        let deep = "(".repeat(MAX_DEPTH + 1) + "a";
+        assert_eq!(parse_error(&deep).1, TOO_DEEP);
+        assert_eq!(parse_error(&["a"; MAX_DEPTH + 1].join(" + ")).1, TOO_DEEP);
     }
 
     #[test]
-    fn many_terms_make_no_deep_tree() {
+    fn long_logical_chains_stay_shallow() {
         let terms = ["a"; 5000].join(" || ");
         assert_eq!(parse(&terms).expect("many terms").depth, 14);
     }

@@ -6,69 +6,76 @@ use super::expression::Call;
 use super::value::Value;
 
 /// Looking at a character.
-pub const TEXT: f64 = 0.1;
+pub const STRING_TRAVERSAL_COST: f64 = 0.1;
 /// Holding one character of a pattern against a text.
-pub const PATTERN: f64 = 0.25;
+pub const REGEX_COST: f64 = 0.25;
 /// Making a list, a map or an object.
-pub const LIST: u64 = 10;
-pub const MAP: u64 = 30;
-pub const OBJECT: u64 = 40;
+pub const LIST_CREATE_COST: u64 = 10;
+pub const MAP_CREATE_COST: u64 = 30;
+pub const OBJECT_CREATE_COST: u64 = 40;
 /// Asking who may do what: no more than twice in one expression.
-const PERMISSION: u64 = 350_000;
+const AUTHZ_CHECK_COST: u64 = 350_000;
 
 fn factor(size: u64, each: f64) -> u64 {
     (size as f64 * each).ceil() as u64
 }
 
 /// A text beside a pattern. An empty text still costs something.
-fn matching(text: u64, pattern: u64) -> u64 {
-    factor(text + 1, TEXT).saturating_mul(factor(pattern, PATTERN))
+fn regex_match_cost(text: u64, pattern: u64) -> u64 {
+    factor(text + 1, STRING_TRAVERSAL_COST).saturating_mul(factor(pattern, REGEX_COST))
 }
 
 /// Before a call: what follows from its values.
-pub fn before(call: &Call, values: &[Value<'_>]) -> u64 {
+pub fn cost_before_call(call: &Call, values: &[Value<'_>]) -> u64 {
     let size = |index: usize| values.get(index).map_or(0, Value::size);
-    let is_text = |index: usize| matches!(values.get(index), Some(Value::Text(_)));
-    let long = |index: usize| matches!(values.get(index), Some(Value::Text(_) | Value::Bytes(_)));
+    let is_text = |index: usize| matches!(values.get(index), Some(Value::String(_)));
+    let long = |index: usize| matches!(values.get(index), Some(Value::String(_) | Value::Bytes(_)));
     match call.name.as_str() {
         "isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf" => {
             values.first().map_or(0, traversal)
         }
         "url" | "lowerAscii" | "upperAscii" | "substring" | "trim" | "cidr" | "isIP" | "isCIDR"
         | "quantity" | "isQuantity" | "semver" | "isSemver" | "startsWith" | "endsWith"
-        | "strings.quote" | "format" => factor(size(0), TEXT),
-        "ip" | "string" | "bytes" if long(0) => factor(size(0), TEXT),
-        "replace" | "split" | "ip.isCanonical" => factor(size(0), 2.0 * TEXT),
-        "find" | "findAll" | "matches" => matching(size(0), size(1)),
-        "contains" => factor(size(0), TEXT).saturating_mul(factor(size(1), TEXT)),
+        | "strings.quote" | "format" => factor(size(0), STRING_TRAVERSAL_COST),
+        "ip" | "string" | "bytes" if long(0) => factor(size(0), STRING_TRAVERSAL_COST),
+        "replace" | "split" | "ip.isCanonical" => factor(size(0), 2.0 * STRING_TRAVERSAL_COST),
+        "find" | "findAll" | "matches" => regex_match_cost(size(0), size(1)),
+        "contains" => factor(size(0), STRING_TRAVERSAL_COST)
+            .saturating_mul(factor(size(1), STRING_TRAVERSAL_COST)),
         "validate" => match values.first() {
-            Some(Value::Format(format)) => matching(size(1), format.pattern),
+            Some(Value::Format(format)) => regex_match_cost(size(1), format.regex_len),
             _ => 1,
         },
         "containsIP" | "containsCIDR" => {
-            let parsed = if is_text(1) { factor(size(1), TEXT) } else { 0 };
-            let masked = if call.name == "containsCIDR" {
-                factor(size(0), TEXT) + 1
+            let parsed = if is_text(1) {
+                factor(size(1), STRING_TRAVERSAL_COST)
             } else {
                 0
             };
-            factor(2 * size(0), TEXT) + masked + parsed
+            let masked = if call.name == "containsCIDR" {
+                factor(size(0), STRING_TRAVERSAL_COST) + 1
+            } else {
+                0
+            };
+            factor(2 * size(0), STRING_TRAVERSAL_COST) + masked + parsed
         }
         "flatten" => {
             let depth = match values.get(1) {
                 Some(Value::Int(depth)) => u64::try_from(*depth).unwrap_or(0),
                 _ => 1,
             };
-            made(size(0).saturating_mul(depth))
+            list_creation_cost(size(0).saturating_mul(depth))
         }
-        "distinct" | "sort" => values.first().map_or(0, compared),
-        "@sortByAssociatedKeys" => values.get(1).map_or(0, compared),
+        "distinct" | "sort" => values.first().map_or(0, pairwise_comparison_cost),
+        "@sortByAssociatedKeys" => values.get(1).map_or(0, pairwise_comparison_cost),
         "sets.contains" | "sets.intersects" => 1 + size(0).saturating_mul(size(1)),
         "sets.equivalent" => 1 + size(0).saturating_mul(size(1)).saturating_mul(2),
         "@in" if matches!(values.get(1), Some(Value::List(_))) => size(1),
-        "_+_" if long(0) => factor(size(0) + size(1), TEXT),
-        "_==_" | "_!=_" | "_<_" | "_<=_" | "_>_" | "_>=_" => factor(size(0).min(size(1)), TEXT),
-        "check" => PERMISSION,
+        "_+_" if long(0) => factor(size(0) + size(1), STRING_TRAVERSAL_COST),
+        "_==_" | "_!=_" | "_<_" | "_<=_" | "_>_" | "_>=_" => {
+            factor(size(0).min(size(1)), STRING_TRAVERSAL_COST)
+        }
+        "check" => AUTHZ_CHECK_COST,
         // Their cost is that of what they make.
         "join" | "slice" | "lists.range" | "reverse" => 0,
         _ => 1,
@@ -76,37 +83,37 @@ pub fn before(call: &Call, values: &[Value<'_>]) -> u64 {
 }
 
 /// After a call: what follows from its result.
-pub fn after(call: &Call, result: &Value<'_>) -> u64 {
+pub fn cost_after_call(call: &Call, result: &Value<'_>) -> u64 {
     match call.name.as_str() {
-        "join" => factor(result.size(), 2.0 * TEXT),
-        "slice" | "lists.range" | "reverse" => made(result.size()),
+        "join" => factor(result.size(), 2.0 * STRING_TRAVERSAL_COST),
+        "slice" | "lists.range" | "reverse" => list_creation_cost(result.size()),
         _ => 0,
     }
 }
 
-fn made(items: u64) -> u64 {
-    items.saturating_add(1 + LIST)
+fn list_creation_cost(items: u64) -> u64 {
+    items.saturating_add(1 + LIST_CREATE_COST)
 }
 
 /// Every item of a list beside every other.
-fn compared(list: &Value<'_>) -> u64 {
+fn pairwise_comparison_cost(list: &Value<'_>) -> u64 {
     let count = list.size();
     let first = match list {
         Value::List(list) => list.get(0),
         _ => None,
     };
     let each = match first {
-        Some(Ok(Value::Text(_) | Value::Bytes(_))) => 2.0 + TEXT,
+        Some(Ok(Value::String(_) | Value::Bytes(_))) => 2.0 + STRING_TRAVERSAL_COST,
         _ => 2.0,
     };
-    (count.saturating_mul(count) as f64 * each) as u64 + 1 + LIST
+    (count.saturating_mul(count) as f64 * each) as u64 + 1 + LIST_CREATE_COST
 }
 
 /// Looking at everything in a value.
 fn traversal(value: &Value<'_>) -> u64 {
     match value {
-        Value::Text(text) => (text.len() as f64 * TEXT) as u64,
-        Value::Bytes(bytes) => (bytes.len() as f64 * TEXT) as u64,
+        Value::String(text) => (text.len() as f64 * STRING_TRAVERSAL_COST) as u64,
+        Value::Bytes(bytes) => (bytes.len() as f64 * STRING_TRAVERSAL_COST) as u64,
         Value::List(list) => list.all().map_or(1, |all| all.iter().map(traversal).sum()),
         Value::Map(map) => map
             .keys()

@@ -7,31 +7,31 @@ use super::types::Type;
 
 /// Largest request in bytes that sizes are estimated for. Whether a rule is allowed follows from it, so it is Kubernetes'
 /// number and not this server's own limit.
-pub const REQUEST_MAX: u64 = 3 * 1024 * 1024;
+pub const MAX_REQUEST_BYTES: u64 = 3 * 1024 * 1024;
 
 /// How lists of one kind are compared and put together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Merge {
+pub enum ListSemantics {
     /// Item by item, in order.
     #[default]
-    Whole,
+    Atomic,
     /// Each item is there once, in any order.
     Set,
     /// Items with equal values of these fields are the same item.
-    Keys(Vec<String>),
+    Map(Vec<String>),
 }
 
 /// What a value is.
 #[derive(Clone, Debug)]
-pub enum Form {
+pub enum ShapeKind {
     /// Whatever stands there.
     Any,
     /// Either an integer or a text.
-    IntOrText,
+    IntOrString,
     Bool,
     Int,
     Double,
-    Text,
+    String,
     /// Text in base64.
     Bytes,
     Duration,
@@ -41,7 +41,7 @@ pub enum Form {
     Quantity,
     /// Of a device: an object whose one field says the type, and holds the value.
     Attribute,
-    List(Arc<Shape>, Merge),
+    List(Arc<Shape>, ListSemantics),
     /// Free keys, values of one shape.
     Map(Arc<Shape>),
     /// Fields by the names that expressions give them.
@@ -59,65 +59,75 @@ pub struct Field {
 /// One value of the data.
 #[derive(Clone, Debug)]
 pub struct Shape {
-    pub form: Form,
+    pub kind: ShapeKind,
     pub nullable: bool,
     /// Most characters, items or entries.
-    pub count_max: u64,
+    pub max_elements: u64,
     /// Fewest bytes it takes in JSON.
-    pub size_min: u64,
+    pub min_serialized_size: u64,
 }
 
 impl Shape {
     /// One of which nothing but the form is known.
-    pub fn of(form: Form) -> Shape {
+    pub fn of(kind: ShapeKind) -> Shape {
         // The shortest texts: "", 0, true, {}, "0" and a date in quotes.
-        let (size_min, count_max) = match &form {
-            Form::Text | Form::Bytes => (2, REQUEST_MAX - 2),
-            Form::Any | Form::IntOrText | Form::Quantity | Form::Attribute => (1, REQUEST_MAX - 2),
-            Form::Bool => (4, 0),
-            Form::Int | Form::Double => (1, 0),
-            Form::Duration => (3, 32),
-            Form::Date => (12, 12),
-            Form::Timestamp => (21, 32),
-            Form::List(items, _) => (2, (REQUEST_MAX - 2) / (items.size_min + 1)),
+        let (min_serialized_size, max_elements) = match &kind {
+            ShapeKind::String | ShapeKind::Bytes => (2, MAX_REQUEST_BYTES - 2),
+            ShapeKind::Any
+            | ShapeKind::IntOrString
+            | ShapeKind::Quantity
+            | ShapeKind::Attribute => (1, MAX_REQUEST_BYTES - 2),
+            ShapeKind::Bool => (4, 0),
+            ShapeKind::Int | ShapeKind::Double => (1, 0),
+            ShapeKind::Duration => (3, 32),
+            ShapeKind::Date => (12, 12),
+            ShapeKind::Timestamp => (21, 32),
+            ShapeKind::List(items, _) => {
+                (2, (MAX_REQUEST_BYTES - 2) / (items.min_serialized_size + 1))
+            }
             // Each entry has a key in quotes, a colon and a comma.
-            Form::Map(values) => (2, (REQUEST_MAX - 2) / (values.size_min + 6)),
-            Form::Object(_) => (2, 0),
+            ShapeKind::Map(values) => (
+                2,
+                (MAX_REQUEST_BYTES - 2) / (values.min_serialized_size + 6),
+            ),
+            ShapeKind::Object(_) => (2, 0),
         };
         Shape {
-            form,
+            kind,
             nullable: false,
-            count_max,
-            size_min,
+            max_elements,
+            min_serialized_size,
         }
     }
 
     /// How often a value of this shape fits into one request.
-    pub fn repeated_max(&self) -> u64 {
-        REQUEST_MAX / (self.size_min + 1)
+    pub fn max_occurrences(&self) -> u64 {
+        MAX_REQUEST_BYTES / (self.min_serialized_size + 1)
     }
 
     pub fn type_of(self: &Arc<Shape>) -> Type {
-        match &self.form {
-            Form::Any | Form::IntOrText | Form::Attribute => Type::Dyn,
-            Form::Quantity => Type::Named("kubernetes.Quantity"),
-            Form::Bool => Type::Bool,
-            Form::Int => Type::Int,
-            Form::Double => Type::Double,
-            Form::Text => Type::Text,
-            Form::Bytes => Type::Bytes,
-            Form::Duration => Type::Duration,
-            Form::Date | Form::Timestamp => Type::Timestamp,
-            Form::List(items, _) => Type::list(items.type_of()),
-            Form::Map(values) => Type::map(Type::Text, values.type_of()),
-            Form::Object(_) => Type::Object(self.clone()),
+        match &self.kind {
+            ShapeKind::Any | ShapeKind::IntOrString | ShapeKind::Attribute => Type::Dyn,
+            ShapeKind::Quantity => Type::Named("kubernetes.Quantity"),
+            ShapeKind::Bool => Type::Bool,
+            ShapeKind::Int => Type::Int,
+            ShapeKind::Double => Type::Double,
+            ShapeKind::String => Type::String,
+            ShapeKind::Bytes => Type::Bytes,
+            ShapeKind::Duration => Type::Duration,
+            ShapeKind::Date | ShapeKind::Timestamp => Type::Timestamp,
+            ShapeKind::List(items, _) => Type::list(items.type_of()),
+            ShapeKind::Map(values) => Type::map(Type::String, values.type_of()),
+            ShapeKind::Object(_) => Type::Object(self.clone()),
         }
     }
 
     /// The shape of the values, where this is a map of a device's attributes or capacities in one domain.
-    pub fn of_domain(&self) -> Option<&Arc<Shape>> {
-        match &self.form {
-            Form::Map(values) if matches!(values.form, Form::Attribute | Form::Quantity) => {
+    pub fn domain_value_shape(&self) -> Option<&Arc<Shape>> {
+        match &self.kind {
+            ShapeKind::Map(values)
+                if matches!(values.kind, ShapeKind::Attribute | ShapeKind::Quantity) =>
+            {
                 Some(values)
             }
             _ => None,
@@ -126,12 +136,12 @@ impl Shape {
 
     /// A field by the name that expressions give it.
     pub fn field(&self, name: &str) -> Option<&Field> {
-        match &self.form {
+        match &self.kind {
             // Behind a dot a word of the language is no word of it.
-            Form::Object(fields) if RESERVED.contains(&name) => {
+            ShapeKind::Object(fields) if RESERVED.contains(&name) => {
                 fields.get(name).or_else(|| fields.get(&escape(name)?))
             }
-            Form::Object(fields) => fields.get(name),
+            ShapeKind::Object(fields) => fields.get(name),
             _ => None,
         }
     }
@@ -141,12 +151,12 @@ impl Shape {
 pub static ANY: LazyLock<Arc<Shape>> = LazyLock::new(|| {
     Arc::new(Shape {
         nullable: true,
-        ..Shape::of(Form::Any)
+        ..Shape::of(ShapeKind::Any)
     })
 });
 /// The same of something that has fields.
 pub static ANY_MAP: LazyLock<Arc<Shape>> =
-    LazyLock::new(|| Arc::new(Shape::of(Form::Map(ANY.clone()))));
+    LazyLock::new(|| Arc::new(Shape::of(ShapeKind::Map(ANY.clone()))));
 
 /// Words of the language, which no field can be named by.
 const RESERVED: [&str; 21] = [
@@ -182,17 +192,17 @@ pub fn escape(name: &str) -> Option<String> {
         return Some(format!("__{name}__"));
     }
     let mut escaped = String::with_capacity(name.len());
-    let mut letters = name.chars().peekable();
-    while let Some(letter) = letters.next() {
-        match letter {
-            '_' if letters.peek() == Some(&'_') => {
-                letters.next();
+    let mut chars = name.chars().peekable();
+    while let Some(ch) = chars.next() {
+        match ch {
+            '_' if chars.peek() == Some(&'_') => {
+                chars.next();
                 escaped.push_str("__underscores__");
             }
             '.' => escaped.push_str("__dot__"),
             '-' => escaped.push_str("__dash__"),
             '/' => escaped.push_str("__slash__"),
-            '_' | 'a'..='z' | 'A'..='Z' | '0'..='9' => escaped.push(letter),
+            '_' | 'a'..='z' | 'A'..='Z' | '0'..='9' => escaped.push(ch),
             _ => return None,
         }
     }
@@ -204,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_escaped_as_kubernetes_documents_it() {
+    fn field_names_are_escaped_like_kubernetes() {
         for (name, escaped) in [
             ("spec", Some("spec")),
             ("namespace", Some("__namespace__")),
@@ -220,10 +230,10 @@ mod tests {
     }
 
     #[test]
-    fn sizes_follow_from_what_fits_into_a_request() {
-        let text = Arc::new(Shape::of(Form::Text));
-        let list = Shape::of(Form::List(text, Merge::Whole));
-        assert_eq!(list.count_max, (REQUEST_MAX - 2) / 3);
-        assert_eq!(list.repeated_max(), REQUEST_MAX / 3);
+    fn default_sizes_derive_from_request_limit() {
+        let text = Arc::new(Shape::of(ShapeKind::String));
+        let list = Shape::of(ShapeKind::List(text, ListSemantics::Atomic));
+        assert_eq!(list.max_elements, (MAX_REQUEST_BYTES - 2) / 3);
+        assert_eq!(list.max_occurrences(), MAX_REQUEST_BYTES / 3);
     }
 }

@@ -16,44 +16,44 @@ fn field(name: &str, shape: Shape) -> (String, Field) {
 }
 
 fn object<const N: usize>(fields: [(String, Field); N]) -> Shape {
-    Shape::of(Form::Object(BTreeMap::from(fields)))
+    Shape::of(ShapeKind::Object(BTreeMap::from(fields)))
 }
 
 fn short_text() -> Shape {
     Shape {
-        count_max: 40,
-        ..Shape::of(Form::Text)
+        max_elements: 40,
+        ..Shape::of(ShapeKind::String)
     }
 }
 
 fn data() -> Arc<Shape> {
     let port = object([
         field("name", short_text()),
-        field("number", Shape::of(Form::Int)),
+        field("number", Shape::of(ShapeKind::Int)),
     ]);
-    let merge = Merge::Keys(vec!["name".to_owned()]);
+    let merge = ListSemantics::Map(vec!["name".to_owned()]);
     let ports = Shape {
-        count_max: 10,
-        ..Shape::of(Form::List(Arc::new(port), merge))
+        max_elements: 10,
+        ..Shape::of(ShapeKind::List(Arc::new(port), merge))
     };
-    let labels = Shape::of(Form::Map(Arc::new(short_text())));
-    let tags = Shape::of(Form::List(Arc::new(short_text()), Merge::Set));
+    let labels = Shape::of(ShapeKind::Map(Arc::new(short_text())));
+    let tags = Shape::of(ShapeKind::List(Arc::new(short_text()), ListSemantics::Set));
     Arc::new(object([
-        field("replicas", Shape::of(Form::Int)),
-        field("min-size", Shape::of(Form::Int)),
-        field("ratio", Shape::of(Form::Double)),
+        field("replicas", Shape::of(ShapeKind::Int)),
+        field("min-size", Shape::of(ShapeKind::Int)),
+        field("ratio", Shape::of(ShapeKind::Double)),
         field("host", short_text()),
-        field("long", Shape::of(Form::Text)),
-        field("limit", Shape::of(Form::IntOrText)),
-        field("window", Shape::of(Form::Duration)),
-        field("start", Shape::of(Form::Timestamp)),
+        field("long", Shape::of(ShapeKind::String)),
+        field("limit", Shape::of(ShapeKind::IntOrString)),
+        field("window", Shape::of(ShapeKind::Duration)),
+        field("start", Shape::of(ShapeKind::Timestamp)),
         field("ports", ports),
         field("labels", labels),
         field("tags", tags),
     ]))
 }
 
-fn given() -> Json {
+fn sample_object() -> Json {
     json!({"replicas": 3, "min-size": 1, "ratio": 2, "host": "db.example.com", "limit": "50%",
         "window": "1h30m", "start": "2026-01-02T03:04:05Z",
         "ports": [{"name": "http", "number": 80}, {"name": "https", "number": 443}],
@@ -69,25 +69,25 @@ fn compiled(text: &str) -> Result<Program, String> {
 /// What an expression gives, written as `format` writes it.
 fn value(text: &str) -> String {
     let program = compiled(text).unwrap_or_else(|error| panic!("{text}: {error}"));
-    let (shape, data) = (data(), given());
-    let mut old = given();
+    let (shape, data) = (data(), sample_object());
+    let mut old = sample_object();
     old["replicas"] = json!(2);
     old["tags"] = json!(["b", "a"]);
-    let read = |data| Value::read(data, &shape).expect("data of the shape");
+    let read = |data| Value::from_json(data, &shape).expect("data of the shape");
     let variables = vec![("self", read(&data)), ("oldSelf", read(&old))];
     let meter = Meter::new(1_000_000);
     match program.evaluate(variables, &meter) {
         Ok(Value::Bool(value)) => value.to_string(),
         Ok(Value::Int(number)) => number.to_string(),
-        Ok(Value::Text(text)) => String::from(&*text),
+        Ok(Value::String(text)) => String::from(&*text),
         Ok(other) => other.type_name().to_owned(),
-        Err(Fault::Error(error)) => format!("error: {error}"),
-        Err(Fault::Costly) => "too costly".to_owned(),
+        Err(EvalError::Error(error)) => format!("error: {error}"),
+        Err(EvalError::CostLimitExceeded) => "too costly".to_owned(),
     }
 }
 
 #[test]
-fn rules_hold_as_they_do_in_kubernetes() {
+fn rules_evaluate_like_kubernetes() {
     for rule in [
         "self.replicas <= 5 && self.replicas >= self.min__dash__size",
         "self.replicas > oldSelf.replicas",
@@ -144,7 +144,7 @@ fn rules_hold_as_they_do_in_kubernetes() {
 }
 
 #[test]
-fn what_cannot_be_evaluated_says_why() {
+fn evaluation_errors_state_the_cause() {
     for (text, error) in [
         ("self.labels['x'] == 'y'", "error: no such key: x"),
         ("self.ports[5].number == 1", "error: index out of bounds: 5"),
@@ -164,7 +164,7 @@ fn what_cannot_be_evaluated_says_why() {
 }
 
 #[test]
-fn no_expression_holds_a_server_up() {
+fn expensive_expressions_exceed_the_limit() {
     let range = "lists.range(1000)";
     let nested = format!("{range}.all(a, {range}.all(b, a + b >= 0))");
     assert_eq!(value(&nested), "too costly");
@@ -183,27 +183,27 @@ fn no_expression_holds_a_server_up() {
 }
 
 #[test]
-fn faults_of_an_expression_are_shown_in_their_place() {
-    let refused = |text: &str| compiled(text).map(|_| ()).expect_err(text);
+fn compile_errors_point_to_the_source() {
+    let compile_error = |text: &str| compiled(text).map(|_| ()).expect_err(text);
     assert_eq!(
-        refused("self.replicsa > 0"),
+        compile_error("self.replicsa > 0"),
         "ERROR: <input>:1:5: undefined field 'replicsa'\n | self.replicsa > 0\n | ....^"
     );
     assert_eq!(
-        refused("other == 1"),
+        compile_error("other == 1"),
         "ERROR: <input>:1:1: undeclared reference to 'other' (in container '')\n | other == 1\n | ^"
     );
     assert_eq!(
-        refused("self.replicas +\n  self.host == 1"),
+        compile_error("self.replicas +\n  self.host == 1"),
         "ERROR: <input>:1:15: found no matching overload for '_+_' applied to '(int, string)'\n | self.replicas +\n \
          | ..............^"
     );
     assert_eq!(
-        refused("self.host.startsWith(1)"),
+        compile_error("self.host.startsWith(1)"),
         "ERROR: <input>:1:21: found no matching overload for 'startsWith' applied to 'string.(int)'\n | \
          self.host.startsWith(1)\n | ....................^"
     );
-    for wrong in [
+    for invalid in [
         "self.host &&",
         "self.host && true",
         "['a', 1] == []",
@@ -213,19 +213,19 @@ fn faults_of_an_expression_are_shown_in_their_place() {
         "has(self)",
         "unknown(self)",
     ] {
-        refused(wrong);
+        compile_error(invalid);
     }
 }
 
 #[test]
-fn results_and_costs_are_known_beforehand() {
-    assert_eq!(*compiled("self.host + 'a'").unwrap().result(), Type::Text);
+fn result_type_and_cost_are_known_statically() {
+    assert_eq!(*compiled("self.host + 'a'").unwrap().result(), Type::String);
     assert!(
         compiled("self.replicas > oldSelf.replicas")
             .unwrap()
             .mentions("oldSelf")
     );
-    let cost = |text: &str| compiled(text).expect(text).cost_max();
+    let cost = |text: &str| compiled(text).expect(text).max_cost();
     // Two names, two fields, one comparison.
     assert_eq!(cost("self.replicas > oldSelf.replicas"), 5);
     // Ten ports at most: for each the fields, the comparison, and what `all` does itself.
@@ -234,16 +234,16 @@ fn results_and_costs_are_known_beforehand() {
     assert!(cost("self.tags.all(t, self.tags.exists(u, u == t))") > 10_000_000);
     assert!(cost("self.long.matches('^[a-z]+$')") > cost("self.host.matches('^[a-z]+$')"));
     let meter = Meter::new(1_000_000);
-    let (shape, data) = (data(), given());
+    let (shape, data) = (data(), sample_object());
     let program = compiled("self.ports.all(p, p.number > 0)").unwrap();
-    let read = Value::read(&data, &shape).expect("data of the shape");
-    let answer = program.evaluate(vec![("self", read)], &meter);
-    assert!(matches!(answer, Ok(Value::Bool(true))));
+    let read = Value::from_json(&data, &shape).expect("data of the shape");
+    let result = program.evaluate(vec![("self", read)], &meter);
+    assert!(matches!(result, Ok(Value::Bool(true))));
     assert_eq!(meter.cost(), 2 + 2 * 6 + 1);
 }
 
 #[test]
-fn what_is_written_in_an_expression_is_looked_at_beforehand() {
+fn constant_arguments_are_validated_at_compile_time() {
     let shape = Arc::new(object([field("namespace", short_text())]));
     let given = json!({"namespace": "a"});
     let compiled = |text| Program::compile(text, &shape, &[("self", shape.type_of())]);
@@ -255,11 +255,11 @@ fn what_is_written_in_an_expression_is_looked_at_beforehand() {
         "string(duration('1000h')) == '3600000s'",
     ] {
         let program = compiled(text).expect(text);
-        let own = Value::read(&given, &shape).expect("a value");
+        let own = Value::from_json(&given, &shape).expect("a value");
         let found = program.evaluate(vec![("self", own)], &Meter::new(1000));
         assert!(matches!(found, Ok(Value::Bool(true))), "{text}");
     }
-    for (text, why) in [
+    for (text, expected) in [
         ("int('x')", "type conversion error"),
         ("uint('+1')", "type conversion error"),
         (
@@ -269,7 +269,7 @@ fn what_is_written_in_an_expression_is_looked_at_beforehand() {
         ("'%s %s'.format([1])", "too few arguments"),
         ("'%s'.format([1, 2])", "too many arguments"),
     ] {
-        let said = compiled(text).expect_err(text).to_string();
-        assert!(said.contains(why), "{said}");
+        let message = compiled(text).expect_err(text).to_string();
+        assert!(message.contains(expected), "{message}");
     }
 }

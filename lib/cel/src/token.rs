@@ -3,90 +3,90 @@
 /// A word, and how many characters stand before it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Token {
-    pub at: usize,
-    pub word: Word,
+    pub offset: usize,
+    pub kind: TokenKind,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Word {
-    Name(String),
+pub enum TokenKind {
+    Ident(String),
     /// A field's name in backquotes.
     Quoted(String),
     Int(String),
     Uint(String),
     Double(String),
-    Text(String),
+    String(String),
     Bytes(Vec<u8>),
     /// An operator or a bracket.
-    Sign(&'static str),
+    Symbol(&'static str),
     End,
 }
 
-impl Word {
+impl TokenKind {
     /// As it is told in errors.
-    pub fn shown(&self) -> String {
+    pub fn display(&self) -> String {
         match self {
-            Word::Name(text)
-            | Word::Quoted(text)
-            | Word::Int(text)
-            | Word::Uint(text)
-            | Word::Double(text) => text.clone(),
-            Word::Text(text) => format!("{text:?}"),
-            Word::Bytes(_) => "b\"...\"".to_owned(),
-            Word::Sign(sign) => (*sign).to_owned(),
-            Word::End => "<EOF>".to_owned(),
+            TokenKind::Ident(text)
+            | TokenKind::Quoted(text)
+            | TokenKind::Int(text)
+            | TokenKind::Uint(text)
+            | TokenKind::Double(text) => text.clone(),
+            TokenKind::String(text) => format!("{text:?}"),
+            TokenKind::Bytes(_) => "b\"...\"".to_owned(),
+            TokenKind::Symbol(symbol) => (*symbol).to_owned(),
+            TokenKind::End => "<EOF>".to_owned(),
         }
     }
 }
 
 /// Longer ones first, so that `<=` is not read as `<`.
-const SIGNS: [&str; 24] = [
+const SYMBOLS: [&str; 24] = [
     "==", "!=", "<=", ">=", "&&", "||", "<", ">", "[", "]", "{", "}", "(", ")", ".", ",", "-", "!",
     "?", ":", "+", "*", "/", "%",
 ];
 
 /// Reads all words. The error says where it is and what is wrong.
-pub fn read(text: &str) -> Result<Vec<Token>, (usize, String)> {
-    let mut reader = Reader {
-        letters: text.chars().collect(),
+pub fn tokenize(text: &str) -> Result<Vec<Token>, (usize, String)> {
+    let mut lexer = Lexer {
+        chars: text.chars().collect(),
         at: 0,
     };
     let mut tokens = Vec::new();
     loop {
-        reader.skip();
-        let at = reader.at;
-        let word = reader.word()?;
-        let done = word == Word::End;
-        tokens.push(Token { at, word });
+        lexer.skip();
+        let at = lexer.at;
+        let kind = lexer.next_token()?;
+        let done = kind == TokenKind::End;
+        tokens.push(Token { offset: at, kind });
         if done {
             return Ok(tokens);
         }
     }
 }
 
-struct Reader {
-    letters: Vec<char>,
+struct Lexer {
+    chars: Vec<char>,
     at: usize,
 }
 
-impl Reader {
+impl Lexer {
     fn peek(&self, ahead: usize) -> Option<char> {
-        self.letters.get(self.at + ahead).copied()
+        self.chars.get(self.at + ahead).copied()
     }
 
     fn starts_with(&self, text: &str) -> bool {
         text.chars()
             .enumerate()
-            .all(|(index, letter)| self.peek(index) == Some(letter))
+            .all(|(index, ch)| self.peek(index) == Some(ch))
     }
 
     /// Blanks and comments.
     fn skip(&mut self) {
-        while let Some(letter) = self.peek(0) {
-            if matches!(letter, ' ' | '\t' | '\r' | '\n' | '\u{c}') {
+        while let Some(ch) = self.peek(0) {
+            if matches!(ch, ' ' | '\t' | '\r' | '\n' | '\u{c}') {
                 self.at += 1;
             } else if self.starts_with("//") {
-                while self.peek(0).is_some_and(|letter| letter != '\n') {
+                while self.peek(0).is_some_and(|ch| ch != '\n') {
                     self.at += 1;
                 }
             } else {
@@ -97,16 +97,16 @@ impl Reader {
 
     fn take_while(&mut self, keep: impl Fn(char) -> bool) -> String {
         let mut taken = String::new();
-        while let Some(letter) = self.peek(0).filter(|letter| keep(*letter)) {
-            taken.push(letter);
+        while let Some(ch) = self.peek(0).filter(|ch| keep(*ch)) {
+            taken.push(ch);
             self.at += 1;
         }
         taken
     }
 
-    fn word(&mut self) -> Result<Word, (usize, String)> {
+    fn next_token(&mut self) -> Result<TokenKind, (usize, String)> {
         let Some(first) = self.peek(0) else {
-            return Ok(Word::End);
+            return Ok(TokenKind::End);
         };
         if let Some(text) = self.quoted()? {
             return Ok(text);
@@ -116,14 +116,14 @@ impl Reader {
             return Ok(self.number());
         }
         if first == '_' || first.is_ascii_alphabetic() {
-            let name = self.take_while(|letter| letter == '_' || letter.is_ascii_alphanumeric());
-            return Ok(Word::Name(name));
+            let name = self.take_while(|ch| ch == '_' || ch.is_ascii_alphanumeric());
+            return Ok(TokenKind::Ident(name));
         }
         if first == '`' {
             let start = self.at;
             self.at += 1;
-            let name = self.take_while(|letter| {
-                letter.is_ascii_alphanumeric() || matches!(letter, '_' | '.' | '-' | '/' | ' ')
+            let name = self.take_while(|ch| {
+                ch.is_ascii_alphanumeric() || matches!(ch, '_' | '.' | '-' | '/' | ' ')
             });
             if name.is_empty() || self.peek(0) != Some('`') {
                 return Err((
@@ -132,12 +132,12 @@ impl Reader {
                 ));
             }
             self.at += 1;
-            return Ok(Word::Quoted(name));
+            return Ok(TokenKind::Quoted(name));
         }
-        match SIGNS.into_iter().find(|sign| self.starts_with(sign)) {
-            Some(sign) => {
-                self.at += sign.len();
-                Ok(Word::Sign(sign))
+        match SYMBOLS.into_iter().find(|symbol| self.starts_with(symbol)) {
+            Some(symbol) => {
+                self.at += symbol.len();
+                Ok(TokenKind::Symbol(symbol))
             }
             None => Err((
                 self.at,
@@ -146,12 +146,12 @@ impl Reader {
         }
     }
 
-    fn number(&mut self) -> Word {
-        let digit = |letter: char| letter.is_ascii_digit();
+    fn number(&mut self) -> TokenKind {
+        let digit = |ch: char| ch.is_ascii_digit();
         if self.starts_with("0x") && self.peek(2).is_some_and(|next| next.is_ascii_hexdigit()) {
             self.at += 2;
-            let digits = self.take_while(|letter| letter.is_ascii_hexdigit());
-            return self.whole(format!("0x{digits}"));
+            let digits = self.take_while(|ch| ch.is_ascii_hexdigit());
+            return self.integer_token(format!("0x{digits}"));
         }
         let mut text = self.take_while(digit);
         let mut double = false;
@@ -173,22 +173,22 @@ impl Reader {
             }
         }
         if double {
-            Word::Double(text)
+            TokenKind::Double(text)
         } else {
-            self.whole(text)
+            self.integer_token(text)
         }
     }
 
-    fn whole(&mut self, text: String) -> Word {
+    fn integer_token(&mut self, text: String) -> TokenKind {
         if matches!(self.peek(0), Some('u' | 'U')) {
             self.at += 1;
-            return Word::Uint(text);
+            return TokenKind::Uint(text);
         }
-        Word::Int(text)
+        TokenKind::Int(text)
     }
 
     /// A text or bytes, if one starts here.
-    fn quoted(&mut self) -> Result<Option<Word>, (usize, String)> {
+    fn quoted(&mut self) -> Result<Option<TokenKind>, (usize, String)> {
         let start = self.at;
         let prefix: String = (0..2)
             .map_while(|ahead| self.peek(ahead).filter(char::is_ascii_alphabetic))
@@ -214,29 +214,29 @@ impl Reader {
         self.at += end.len();
         let mut content = Vec::new();
         while !self.starts_with(&end) {
-            let letter = self.peek(0).filter(|letter| {
+            let ch = self.peek(0).filter(|ch| {
                 // Only three quotes hold a text together over lines.
-                end.len() == 3 || !matches!(letter, '\n' | '\r')
+                end.len() == 3 || !matches!(ch, '\n' | '\r')
             });
-            let Some(letter) = letter else {
-                let shown: String = self.letters[start..self.at].iter().collect();
-                let why = format!("Syntax error: token recognition error at: '{shown}'");
-                return Err((start, why));
+            let Some(ch) = ch else {
+                let shown: String = self.chars[start..self.at].iter().collect();
+                let message = format!("Syntax error: token recognition error at: '{shown}'");
+                return Err((start, message));
             };
             self.at += 1;
-            if letter == '\\' && !raw {
+            if ch == '\\' && !raw {
                 self.escape(bytes, &mut content)?;
             } else {
                 let mut buffer = [0; 4];
-                content.extend_from_slice(letter.encode_utf8(&mut buffer).as_bytes());
+                content.extend_from_slice(ch.encode_utf8(&mut buffer).as_bytes());
             }
         }
         self.at += end.len();
         if bytes {
-            return Ok(Some(Word::Bytes(content)));
+            return Ok(Some(TokenKind::Bytes(content)));
         }
         match String::from_utf8(content) {
-            Ok(text) => Ok(Some(Word::Text(text))),
+            Ok(text) => Ok(Some(TokenKind::String(text))),
             Err(_) => Err((start, "invalid UTF-8 in a string".to_owned())),
         }
     }
@@ -244,10 +244,10 @@ impl Reader {
     /// What stands for another character, behind its backslash.
     fn escape(&mut self, bytes: bool, content: &mut Vec<u8>) -> Result<(), (usize, String)> {
         let start = self.at - 1;
-        let wrong = || (start, "unable to unescape string".to_owned());
-        let letter = self.peek(0).ok_or_else(wrong)?;
+        let invalid = || (start, "unable to unescape string".to_owned());
+        let ch = self.peek(0).ok_or_else(invalid)?;
         self.at += 1;
-        let plain = match letter {
+        let plain = match ch {
             'a' => 0x07,
             'b' => 0x08,
             'f' => 0x0c,
@@ -255,9 +255,9 @@ impl Reader {
             'r' => b'\r',
             't' => b'\t',
             'v' => 0x0b,
-            '\\' | '\'' | '"' | '`' | '?' => letter as u8,
+            '\\' | '\'' | '"' | '`' | '?' => ch as u8,
             _ => {
-                let (digits, radix) = match letter {
+                let (digits, radix) = match ch {
                     'x' | 'X' => (2, 16),
                     'u' if !bytes => (4, 16),
                     'U' if !bytes => (8, 16),
@@ -265,21 +265,21 @@ impl Reader {
                         self.at -= 1;
                         (3, 8)
                     }
-                    _ => return Err(wrong()),
+                    _ => return Err(invalid()),
                 };
                 let mut number = 0;
                 for _ in 0..digits {
-                    let digit = self.peek(0).and_then(|letter| letter.to_digit(radix));
-                    number = number * radix + digit.ok_or_else(wrong)?;
+                    let digit = self.peek(0).and_then(|ch| ch.to_digit(radix));
+                    number = number * radix + digit.ok_or_else(invalid)?;
                     self.at += 1;
                 }
                 if bytes {
                     // At most two hexadecimal or three octal digits from 0 to 3: one byte.
-                    content.push(u8::try_from(number).map_err(|_| wrong())?);
+                    content.push(u8::try_from(number).map_err(|_| invalid())?);
                 } else {
-                    let letter = char::from_u32(number).ok_or_else(wrong)?;
+                    let ch = char::from_u32(number).ok_or_else(invalid)?;
                     let mut buffer = [0; 4];
-                    content.extend_from_slice(letter.encode_utf8(&mut buffer).as_bytes());
+                    content.extend_from_slice(ch.encode_utf8(&mut buffer).as_bytes());
                 }
                 return Ok(());
             }
@@ -293,55 +293,62 @@ impl Reader {
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> Vec<Word> {
-        let tokens = read(text).expect(text);
-        tokens.into_iter().map(|token| token.word).collect()
+    fn token_kinds(text: &str) -> Vec<TokenKind> {
+        let tokens = tokenize(text).expect(text);
+        tokens.into_iter().map(|token| token.kind).collect()
     }
 
     #[test]
-    fn words_are_told_apart() {
+    fn tokens_are_recognized() {
         assert_eq!(
-            words("a.b<=1u && 0x1F != .5e-3 // rest"),
+            token_kinds("a.b<=1u && 0x1F != .5e-3 // rest"),
             [
-                Word::Name("a".into()),
-                Word::Sign("."),
-                Word::Name("b".into()),
-                Word::Sign("<="),
-                Word::Uint("1".into()),
-                Word::Sign("&&"),
-                Word::Int("0x1F".into()),
-                Word::Sign("!="),
-                Word::Double(".5e-3".into()),
-                Word::End,
+                TokenKind::Ident("a".into()),
+                TokenKind::Symbol("."),
+                TokenKind::Ident("b".into()),
+                TokenKind::Symbol("<="),
+                TokenKind::Uint("1".into()),
+                TokenKind::Symbol("&&"),
+                TokenKind::Int("0x1F".into()),
+                TokenKind::Symbol("!="),
+                TokenKind::Double(".5e-3".into()),
+                TokenKind::End,
             ]
         );
     }
 
     #[test]
-    fn texts_are_read_with_what_their_backslashes_mean() {
-        for (text, meant) in [
+    fn string_escapes_are_decoded() {
+        for (text, expected) in [
             (r#""a\"b""#, "a\"b"),
             (r"'\u00e9\x41\101\n'", "éAA\n"),
             (r"r'\d+'", r"\d+"),
             ("'''it's\ntwo'''", "it's\ntwo"),
         ] {
-            assert_eq!(words(text)[0], Word::Text(meant.to_owned()), "{text}");
+            assert_eq!(
+                token_kinds(text)[0],
+                TokenKind::String(expected.to_owned()),
+                "{text}"
+            );
         }
-        assert_eq!(words(r"b'\xff'")[0], Word::Bytes(vec![0xff]));
-        assert_eq!(words("`a.b/c`")[0], Word::Quoted("a.b/c".to_owned()));
+        assert_eq!(token_kinds(r"b'\xff'")[0], TokenKind::Bytes(vec![0xff]));
+        assert_eq!(
+            token_kinds("`a.b/c`")[0],
+            TokenKind::Quoted("a.b/c".to_owned())
+        );
     }
 
     #[test]
-    fn what_is_no_word_is_refused_where_it_stands() {
+    fn invalid_tokens_are_rejected_with_offset() {
         assert_eq!(
-            read("a # b"),
+            tokenize("a # b"),
             Err((
                 2,
                 "Syntax error: token recognition error at: '#'".to_owned()
             ))
         );
-        for wrong in ["'open", "\"two\nlines\"", r"'\q'", r"'\ud800'", "&", "|a"] {
-            assert!(read(wrong).is_err(), "{wrong}");
+        for invalid in ["'open", "\"two\nlines\"", r"'\q'", r"'\ud800'", "&", "|a"] {
+            assert!(tokenize(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -13,13 +13,13 @@ pub enum Type {
     /// Known only at the end: everything is allowed, and checked then.
     Dyn,
     /// What a fault was found in. It fits everywhere, so that one fault is told once.
-    Fault,
+    Error,
     Null,
     Bool,
     Int,
     Uint,
     Double,
-    Text,
+    String,
     Bytes,
     Duration,
     Timestamp,
@@ -33,7 +33,7 @@ pub enum Type {
     /// An object with fields of its own.
     Object(Arc<Shape>),
     /// Not known yet.
-    Open(u32),
+    Param(u32),
 }
 
 impl Type {
@@ -50,16 +50,16 @@ impl Type {
     }
 
     /// Reads the notation of the table of functions: `list(A)`, `map(string, dyn)`. One capital letter is open.
-    pub fn read(text: &'static str) -> Type {
+    pub fn parse(text: &'static str) -> Type {
         let text = text.trim();
         if let Some((outer, inner)) = text.strip_suffix(')').and_then(|it| it.split_once('(')) {
             return match outer {
-                "list" => Type::list(Type::read(inner)),
-                "optional" => Type::optional(Type::read(inner)),
-                "type" => Type::Meta(Arc::new(Type::read(inner))),
+                "list" => Type::list(Type::parse(inner)),
+                "optional" => Type::optional(Type::parse(inner)),
+                "type" => Type::Meta(Arc::new(Type::parse(inner))),
                 _ => {
-                    let (key, value) = halves(inner);
-                    Type::map(Type::read(key), Type::read(value))
+                    let (key, value) = split_key_value(inner);
+                    Type::map(Type::parse(key), Type::parse(value))
                 }
             };
         }
@@ -69,26 +69,28 @@ impl Type {
             "int" => Type::Int,
             "uint" => Type::Uint,
             "double" => Type::Double,
-            "string" => Type::Text,
+            "string" => Type::String,
             "bytes" => Type::Bytes,
             "duration" => Type::Duration,
             "timestamp" => Type::Timestamp,
             "dyn" => Type::Dyn,
             named => match named.as_bytes() {
-                [letter @ b'A'..=b'Z'] => Type::Open(u32::from(letter - b'A')),
+                [letter @ b'A'..=b'Z'] => Type::Param(u32::from(letter - b'A')),
                 _ => Type::Named(named),
             },
         }
     }
 
     /// The same with something in the place of its open types.
-    pub fn with(&self, put: &dyn Fn(u32) -> Type) -> Type {
+    pub fn substitute(&self, replacement: &dyn Fn(u32) -> Type) -> Type {
         match self {
-            Type::Open(number) => put(*number),
-            Type::List(of) => Type::list(of.with(put)),
-            Type::Map(key, value) => Type::map(key.with(put), value.with(put)),
-            Type::Optional(of) => Type::optional(of.with(put)),
-            Type::Meta(of) => Type::Meta(Arc::new(of.with(put))),
+            Type::Param(number) => replacement(*number),
+            Type::List(of) => Type::list(of.substitute(replacement)),
+            Type::Map(key, value) => {
+                Type::map(key.substitute(replacement), value.substitute(replacement))
+            }
+            Type::Optional(of) => Type::optional(of.substitute(replacement)),
+            Type::Meta(of) => Type::Meta(Arc::new(of.substitute(replacement))),
             _ => self.clone(),
         }
     }
@@ -96,7 +98,7 @@ impl Type {
     /// Whether an open type is part of it.
     pub fn mentions(&self, number: u32) -> bool {
         match self {
-            Type::Open(other) => *other == number,
+            Type::Param(other) => *other == number,
             Type::List(of) | Type::Optional(of) | Type::Meta(of) => of.mentions(number),
             Type::Map(key, value) => key.mentions(number) || value.mentions(number),
             _ => false,
@@ -125,12 +127,12 @@ impl Type {
         }
     }
 
-    fn is_anything(&self) -> bool {
-        matches!(self, Type::Dyn | Type::Fault)
+    fn is_dyn_or_error(&self) -> bool {
+        matches!(self, Type::Dyn | Type::Error)
     }
 
     /// Whether null may stand for it.
-    fn takes_null(&self) -> bool {
+    fn is_nullable(&self) -> bool {
         matches!(
             self,
             Type::Null
@@ -143,15 +145,16 @@ impl Type {
     }
 
     /// Whether this says no more than the other, so that it covers both.
-    fn covers(&self, other: &Type) -> bool {
+    fn is_equal_or_less_specific(&self, other: &Type) -> bool {
         match (self, other) {
-            (Type::Dyn | Type::Open(_), _) => true,
-            (_, Type::Dyn | Type::Open(_)) => false,
+            (Type::Dyn | Type::Param(_), _) => true,
+            (_, Type::Dyn | Type::Param(_)) => false,
             (Type::List(one), Type::List(other)) | (Type::Optional(one), Type::Optional(other)) => {
-                one.covers(other)
+                one.is_equal_or_less_specific(other)
             }
             (Type::Map(key, value), Type::Map(other_key, other_value)) => {
-                key.covers(other_key) && value.covers(other_value)
+                key.is_equal_or_less_specific(other_key)
+                    && value.is_equal_or_less_specific(other_value)
             }
             (Type::Meta(_), Type::Meta(_)) => true,
             _ => self == other,
@@ -160,7 +163,7 @@ impl Type {
 }
 
 /// `K, V` apart at the comma that stands in no brackets.
-fn halves(text: &'static str) -> (&'static str, &'static str) {
+fn split_key_value(text: &'static str) -> (&'static str, &'static str) {
     let mut depth = 0;
     for (index, letter) in text.char_indices() {
         match letter {
@@ -184,7 +187,7 @@ impl PartialEq for Type {
             }
             (Type::Named(one), Type::Named(other)) => one == other,
             (Type::Object(one), Type::Object(other)) => Arc::ptr_eq(one, other),
-            (Type::Open(one), Type::Open(other)) => one == other,
+            (Type::Param(one), Type::Param(other)) => one == other,
             _ => std::mem::discriminant(self) == std::mem::discriminant(other),
         }
     }
@@ -194,13 +197,13 @@ impl fmt::Display for Type {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Type::Dyn => f.write_str("dyn"),
-            Type::Fault => f.write_str("!error!"),
+            Type::Error => f.write_str("!error!"),
             Type::Null => f.write_str("null"),
             Type::Bool => f.write_str("bool"),
             Type::Int => f.write_str("int"),
             Type::Uint => f.write_str("uint"),
             Type::Double => f.write_str("double"),
-            Type::Text => f.write_str("string"),
+            Type::String => f.write_str("string"),
             Type::Bytes => f.write_str("bytes"),
             Type::Duration => f.write_str("duration"),
             Type::Timestamp => f.write_str("timestamp"),
@@ -210,7 +213,7 @@ impl fmt::Display for Type {
             Type::Meta(of) => write!(f, "type({of})"),
             Type::Named(name) => f.write_str(name),
             Type::Object(_) => f.write_str("object"),
-            Type::Open(number) => write!(f, "_var{number}"),
+            Type::Param(number) => write!(f, "_var{number}"),
         }
     }
 }
@@ -225,20 +228,20 @@ const MAX_INFERENCE_DEPTH: usize = 256;
 
 /// What the open types of one expression turned out to be.
 #[derive(Debug)]
-pub struct Findings {
-    known: BTreeMap<u32, Type>,
-    /// The previous values of what the current [`Findings::all_fit`] has changed.
+pub struct Substitutions {
+    bindings: BTreeMap<u32, Type>,
+    /// The previous values of what the current [`Substitutions::all_assignable`] has changed.
     undo: Vec<(u32, Option<Type>)>,
     /// At 0, inference has exceeded a limit and its results mean nothing.
     steps_left: Cell<usize>,
 }
 
-impl Findings {
-    pub fn new(nodes: usize) -> Findings {
-        Findings {
-            known: BTreeMap::new(),
+impl Substitutions {
+    pub fn new(nodes: usize) -> Substitutions {
+        Substitutions {
+            bindings: BTreeMap::new(),
             undo: Vec::new(),
-            steps_left: Cell::new(Findings::max_steps(nodes)),
+            steps_left: Cell::new(Substitutions::max_steps(nodes)),
         }
     }
 
@@ -258,8 +261,9 @@ impl Findings {
         !self.is_exhausted()
     }
 
-    fn learn(&mut self, number: u32, found: Type) {
-        self.undo.push((number, self.known.insert(number, found)));
+    fn bind(&mut self, number: u32, found: Type) {
+        self.undo
+            .push((number, self.bindings.insert(number, found)));
     }
 
     /// The type with everything put in that is known. `closed` makes the rest dynamic.
@@ -269,12 +273,12 @@ impl Findings {
 
     fn resolve_at(&self, of: &Type, closed: bool, depth: usize) -> Type {
         if !self.step(depth) {
-            return Type::Fault;
+            return Type::Error;
         }
         let resolve = |inner: &Type| self.resolve_at(inner, closed, depth + 1);
         match of {
-            Type::Open(number) => match self.known.get(number) {
-                Some(known) => resolve(known),
+            Type::Param(number) => match self.bindings.get(number) {
+                Some(bound) => resolve(bound),
                 None if closed => Type::Dyn,
                 None => of.clone(),
             },
@@ -287,25 +291,25 @@ impl Findings {
     }
 
     /// Whether values of the one may stand where the other is asked for. What is learned thereby stays.
-    pub fn fits(&mut self, one: &Type, other: &Type) -> bool {
-        self.all_fit(std::slice::from_ref(one), std::slice::from_ref(other))
+    pub fn is_assignable(&mut self, one: &Type, other: &Type) -> bool {
+        self.all_assignable(std::slice::from_ref(one), std::slice::from_ref(other))
     }
 
-    /// As [`Findings::fits`] for several at once: nothing is learned unless all fit.
-    pub fn all_fit(&mut self, ones: &[Type], others: &[Type]) -> bool {
-        if ones.len() != others.len() {
+    /// As [`Substitutions::is_assignable`] for several at once: nothing is learned unless all fit.
+    pub fn all_assignable(&mut self, left: &[Type], right: &[Type]) -> bool {
+        if left.len() != right.len() {
             return false;
         }
         self.undo.clear();
-        let fit = ones
+        let fit = left
             .iter()
-            .zip(others)
+            .zip(right)
             .all(|(one, other)| self.unify(one, other, 0));
         if !fit {
             while let Some((number, before)) = self.undo.pop() {
                 match before {
-                    Some(before) => self.known.insert(number, before),
-                    None => self.known.remove(&number),
+                    Some(before) => self.bindings.insert(number, before),
+                    None => self.bindings.remove(&number),
                 };
             }
         }
@@ -317,20 +321,20 @@ impl Findings {
             return true;
         }
         let depth = depth + 1;
-        if let Type::Open(number) = other
-            && let Some(fit) = self.stands_for(*number, one, depth)
+        if let Type::Param(number) = other
+            && let Some(fit) = self.try_bind(*number, one, depth)
         {
             return fit;
         }
-        if let Type::Open(number) = one {
-            return self.stands_for(*number, other, depth) == Some(true);
+        if let Type::Param(number) = one {
+            return self.try_bind(*number, other, depth) == Some(true);
         }
-        if one.is_anything() || other.is_anything() {
+        if one.is_dyn_or_error() || other.is_dyn_or_error() {
             return true;
         }
         match (one, other) {
-            (Type::Null, _) => other.takes_null(),
-            (_, Type::Null) => one.takes_null(),
+            (Type::Null, _) => other.is_nullable(),
+            (_, Type::Null) => one.is_nullable(),
             (Type::List(one), Type::List(other)) | (Type::Optional(one), Type::Optional(other)) => {
                 self.unify(one, other, depth)
             }
@@ -343,31 +347,31 @@ impl Findings {
     }
 
     /// Whether the open type can be this one; `None` where it would contain itself.
-    fn stands_for(&mut self, number: u32, candidate: &Type, depth: usize) -> Option<bool> {
-        if *candidate == Type::Open(number) {
+    fn try_bind(&mut self, number: u32, candidate: &Type, depth: usize) -> Option<bool> {
+        if *candidate == Type::Param(number) {
             return Some(true);
         }
-        if let Some(known) = self.known.get(&number).cloned() {
-            if known == *candidate {
+        if let Some(bound) = self.bindings.get(&number).cloned() {
+            if bound == *candidate {
                 return Some(true);
             }
-            if !self.unify(candidate, &known, depth) {
+            if !self.unify(candidate, &bound, depth) {
                 return Some(false);
             }
-            let wider = if candidate.covers(&known) {
+            let wider = if candidate.is_equal_or_less_specific(&bound) {
                 candidate.clone()
             } else {
-                known
+                bound
             };
             if !self.contains(&wider, number, depth) {
-                self.learn(number, wider);
+                self.bind(number, wider);
             }
             return Some(true);
         }
         if self.contains(candidate, number, depth) {
             return None;
         }
-        self.learn(number, candidate.clone());
+        self.bind(number, candidate.clone());
         Some(true)
     }
 
@@ -377,7 +381,9 @@ impl Findings {
         }
         let contains = |inner: &Type| self.contains(inner, number, depth + 1);
         match within {
-            Type::Open(other) => *other == number || self.known.get(other).is_some_and(contains),
+            Type::Param(other) => {
+                *other == number || self.bindings.get(other).is_some_and(contains)
+            }
             Type::List(of) | Type::Optional(of) | Type::Meta(of) => contains(of),
             Type::Map(key, value) => contains(key) || contains(value),
             _ => false,
@@ -386,8 +392,8 @@ impl Findings {
 
     /// The type that covers both, where they fit together.
     pub fn join(&mut self, one: &Type, other: &Type) -> Option<Type> {
-        self.fits(one, other).then(|| {
-            if one.covers(other) {
+        self.is_assignable(one, other).then(|| {
+            if one.is_equal_or_less_specific(other) {
                 one.clone()
             } else {
                 other.clone()
@@ -401,26 +407,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_written_as_they_are_read() {
+    fn type_notation_round_trips() {
         for text in ["int", "list(string)", "map(string, list(dyn))", "net.IP"] {
-            assert_eq!(Type::read(text).to_string(), text);
+            assert_eq!(Type::parse(text).to_string(), text);
         }
-        assert_eq!(Type::read("optional(A)"), Type::optional(Type::Open(0)));
+        assert_eq!(Type::parse("optional(A)"), Type::optional(Type::Param(0)));
     }
 
     #[test]
-    fn open_types_are_found_out_once() {
-        let mut findings = Findings::new(1);
-        let (list, item) = (Type::list(Type::Open(0)), Type::Open(0));
-        assert!(findings.all_fit(
+    fn type_parameters_bind_once() {
+        let mut substitutions = Substitutions::new(1);
+        let (list, item) = (Type::list(Type::Param(0)), Type::Param(0));
+        assert!(substitutions.all_assignable(
             &[Type::list(Type::Int), Type::Int],
             &[list.clone(), item.clone()]
         ));
-        assert_eq!(findings.resolve(&item, false), Type::Int);
-        assert!(!findings.fits(&Type::Text, &item));
-        assert_eq!(findings.resolve(&list, false), Type::list(Type::Int));
+        assert_eq!(substitutions.resolve(&item, false), Type::Int);
+        assert!(!substitutions.is_assignable(&Type::String, &item));
+        assert_eq!(substitutions.resolve(&list, false), Type::list(Type::Int));
         // No type contains itself.
-        assert!(!findings.fits(&Type::list(Type::Open(7)), &Type::Open(7)));
-        assert_eq!(findings.resolve(&Type::Open(9), true), Type::Dyn);
+        assert!(!substitutions.is_assignable(&Type::list(Type::Param(7)), &Type::Param(7)));
+        assert_eq!(substitutions.resolve(&Type::Param(9), true), Type::Dyn);
     }
 }

@@ -12,45 +12,45 @@ use trireme_formats::quantity::Quantity;
 use trireme_formats::time;
 
 use super::collection::{List, Map};
-use super::library::{Cidr, NamedFormat, Question, Url, Version};
-use super::meter::{Fault, Meter, TEXT_STEP};
-use super::shape::{ANY_MAP, Form, Shape};
+use super::library::{AuthzCheck, Cidr, NamedFormat, Url, Version};
+use super::meter::{BYTES_PER_STEP, EvalError, Meter};
+use super::shape::{ANY_MAP, Shape, ShapeKind};
 
-pub type Answer<'a> = Result<Value<'a>, Fault>;
+pub type EvalResult<'a> = Result<Value<'a>, EvalError>;
 
 /// Text of the data, of the program, or made on the way.
 #[derive(Clone, Debug)]
-pub enum Text<'a> {
-    Given(&'a str),
-    Made(Rc<str>),
+pub enum CelString<'a> {
+    Borrowed(&'a str),
+    Owned(Rc<str>),
 }
 
-impl Deref for Text<'_> {
+impl Deref for CelString<'_> {
     type Target = str;
 
     fn deref(&self) -> &str {
         match self {
-            Text::Given(text) => text,
-            Text::Made(text) => text,
+            CelString::Borrowed(text) => text,
+            CelString::Owned(text) => text,
         }
     }
 }
 
-impl PartialEq for Text<'_> {
+impl PartialEq for CelString<'_> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other
     }
 }
 
-impl Eq for Text<'_> {}
+impl Eq for CelString<'_> {}
 
-impl PartialOrd for Text<'_> {
+impl PartialOrd for CelString<'_> {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Text<'_> {
+impl Ord for CelString<'_> {
     fn cmp(&self, other: &Self) -> Ordering {
         (**self).cmp(&**other)
     }
@@ -63,7 +63,7 @@ pub enum Value<'a> {
     Int(i64),
     Uint(u64),
     Double(f64),
-    Text(Text<'a>),
+    String(CelString<'a>),
     Bytes(Rc<[u8]>),
     /// Nanoseconds.
     Duration(i64),
@@ -79,7 +79,7 @@ pub enum Value<'a> {
     Version(Rc<Version>),
     Format(&'static NamedFormat),
     /// What is asked about somebody's permissions.
-    Question(Rc<Question<'a>>),
+    AuthzCheck(Rc<AuthzCheck<'a>>),
 }
 
 /// A key of a map. Numbers are equal whatever their types are.
@@ -87,16 +87,16 @@ pub enum Value<'a> {
 pub enum Key<'a> {
     Bool(bool),
     Number(i128),
-    Text(Text<'a>),
+    String(CelString<'a>),
 }
 
 impl<'a> Value<'a> {
     pub fn text(text: impl Into<Rc<str>>) -> Value<'a> {
-        Value::Text(Text::Made(text.into()))
+        Value::String(CelString::Owned(text.into()))
     }
 
     pub fn list(items: Vec<Value<'a>>) -> Value<'a> {
-        Value::List(List::whole(items))
+        Value::List(List::atomic(items))
     }
 
     pub fn some(value: Value<'a>) -> Value<'a> {
@@ -104,101 +104,111 @@ impl<'a> Value<'a> {
     }
 
     /// Reads JSON as its shape says. What does not fit is an error: rules are evaluated on checked objects only.
-    pub fn read(json: &'a Json, shape: &'a Shape) -> Answer<'a> {
-        let wrong = |wanted: &str| Err(Fault::Error(format!("invalid data, expected {wanted}")));
+    pub fn from_json(json: &'a Json, shape: &'a Shape) -> EvalResult<'a> {
+        let mismatch =
+            |wanted: &str| Err(EvalError::Error(format!("invalid data, expected {wanted}")));
         if json.is_null() {
             return if shape.nullable {
                 Ok(Value::Null)
             } else {
-                Err(Fault::error(
+                Err(EvalError::error(
                     "invalid data, got null for schema with nullable=false",
                 ))
             };
         }
-        let text = |text: &'a str| Value::Text(Text::Given(text));
-        Ok(match (&shape.form, json) {
-            (Form::Any, json) => Value::plain(json),
-            (Form::IntOrText | Form::Text, Json::String(given)) => text(given),
-            (Form::IntOrText | Form::Int, Json::Number(number)) => match whole(number) {
-                Some(number) => Value::Int(number),
-                None => return wrong("int"),
-            },
-            (Form::Double, Json::Number(number)) => Value::Double(number.as_f64().unwrap_or(0.0)),
-            (Form::Bool, Json::Bool(given)) => Value::Bool(*given),
-            (Form::Bytes, Json::String(given)) => {
-                let read = base64::engine::general_purpose::STANDARD.decode(given);
+        let text = |text: &'a str| Value::String(CelString::Borrowed(text));
+        Ok(match (&shape.kind, json) {
+            (ShapeKind::Any, json) => Value::wrap_untyped_json(json),
+            (ShapeKind::IntOrString | ShapeKind::String, Json::String(raw)) => text(raw),
+            (ShapeKind::IntOrString | ShapeKind::Int, Json::Number(number)) => {
+                match json_integer(number) {
+                    Some(number) => Value::Int(number),
+                    None => return mismatch("int"),
+                }
+            }
+            (ShapeKind::Double, Json::Number(number)) => {
+                Value::Double(number.as_f64().unwrap_or(0.0))
+            }
+            (ShapeKind::Bool, Json::Bool(raw)) => Value::Bool(*raw),
+            (ShapeKind::Bytes, Json::String(raw)) => {
+                let read = base64::engine::general_purpose::STANDARD.decode(raw);
                 let bytes = read.map_err(|error| {
-                    Fault::Error(format!("Invalid byte formatted string {given}: {error}"))
+                    EvalError::Error(format!("Invalid byte formatted string {raw}: {error}"))
                 })?;
                 Value::Bytes(bytes.into())
             }
-            (Form::Duration, Json::String(given)) => match time::duration(given) {
+            (ShapeKind::Duration, Json::String(raw)) => match time::duration(raw) {
                 Some(nanos) => Value::Duration(nanos),
-                None => return wrong("a duration"),
+                None => return mismatch("a duration"),
             },
-            (Form::Date | Form::Timestamp, Json::String(given)) => match time::timestamp(given) {
-                Some(time) => Value::Timestamp(time),
-                None => return wrong("a time"),
-            },
-            (Form::Quantity, Json::String(given)) => match Quantity::parse(given) {
+            (ShapeKind::Date | ShapeKind::Timestamp, Json::String(raw)) => {
+                match time::timestamp(raw) {
+                    Some(time) => Value::Timestamp(time),
+                    None => return mismatch("a time"),
+                }
+            }
+            (ShapeKind::Quantity, Json::String(raw)) => match Quantity::parse(raw) {
                 Ok(amount) => Value::Quantity(amount),
-                Err(_) => return wrong("a quantity"),
+                Err(_) => return mismatch("a quantity"),
             },
-            (Form::Attribute, Json::Object(given)) => match json["version"].as_str() {
-                Some(given) => Value::Version(Rc::new(Version::parse(given)?)),
-                None => given.values().next().map_or(Value::Null, Value::plain),
+            (ShapeKind::Attribute, Json::Object(raw)) => match json["version"].as_str() {
+                Some(raw) => Value::Version(Rc::new(Version::parse(raw)?)),
+                None => raw
+                    .values()
+                    .next()
+                    .map_or(Value::Null, Value::wrap_untyped_json),
             },
-            (Form::List(items, merge), Json::Array(given)) => {
-                Value::List(List::given(given, items, merge))
+            (ShapeKind::List(items, merge), Json::Array(raw)) => {
+                Value::List(List::from_json(raw, items, merge))
             }
-            (Form::Map(_) | Form::Object(_), Json::Object(given)) => {
-                Value::Map(Map::Given(given, shape))
+            (ShapeKind::Map(_) | ShapeKind::Object(_), Json::Object(raw)) => {
+                Value::Map(Map::Borrowed(raw, shape))
             }
-            _ => return wrong("a value of the type of its schema"),
+            _ => return mismatch("a value of the type of its schema"),
         })
     }
 
     /// Reads JSON of which no schema says anything.
-    pub fn plain(json: &'a Json) -> Value<'a> {
+    pub fn wrap_untyped_json(json: &'a Json) -> Value<'a> {
         match json {
             Json::Null => Value::Null,
-            Json::Bool(given) => Value::Bool(*given),
-            Json::String(given) => Value::Text(Text::Given(given)),
+            Json::Bool(raw) => Value::Bool(*raw),
+            Json::String(raw) => Value::String(CelString::Borrowed(raw)),
             Json::Number(number) => match number.as_i64() {
                 Some(number) => Value::Int(number),
                 None => Value::Double(number.as_f64().unwrap_or(0.0)),
             },
-            Json::Array(given) => Value::List(List::plain(given)),
-            Json::Object(given) => Value::Map(Map::Given(given, &ANY_MAP)),
+            Json::Array(raw) => Value::List(List::untyped(raw)),
+            Json::Object(raw) => Value::Map(Map::Borrowed(raw, &ANY_MAP)),
         }
     }
 
     /// As JSON has it. The error names a type that has no form there.
-    pub fn to_json(&self) -> Result<Json, Fault> {
+    pub fn to_json(&self) -> Result<Json, EvalError> {
         self.to_json_within(&Meter::new(0))
     }
 
     /// Lists can share their items, so a cheap value can be exponentially large as JSON.
-    fn to_json_within(&self, meter: &Meter) -> Result<Json, Fault> {
-        meter.make_items(1)?;
+    fn to_json_within(&self, meter: &Meter) -> Result<Json, EvalError> {
+        meter.allocate_items(1)?;
         match self {
-            Value::Text(text) => meter.make(text.len())?,
-            Value::Bytes(bytes) => meter.make(bytes.len())?,
+            Value::String(text) => meter.allocate(text.len())?,
+            Value::Bytes(bytes) => meter.allocate(bytes.len())?,
             _ => {}
         }
         // Larger ones have no exact neighbours.
-        const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
+        const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
         Ok(match self {
             Value::Null | Value::Optional(None) => Json::Null,
             Value::Optional(Some(value)) => value.to_json_within(meter)?,
             Value::Bool(value) => (*value).into(),
             Value::Int(number) => (*number).into(),
             Value::Uint(number) => (*number).into(),
-            Value::Double(number) if number.fract() == 0.0 && number.abs() < WHOLE_MAX => {
+            Value::Double(number) if number.fract() == 0.0 && number.abs() < MAX_EXACT_INTEGER => {
                 (*number as i64).into()
             }
             Value::Double(number) => (*number).into(),
-            Value::Text(text) => Json::String(String::from(&**text)),
+            Value::String(text) => Json::String(String::from(&**text)),
             Value::Bytes(bytes) => base64::engine::general_purpose::STANDARD
                 .encode(bytes)
                 .into(),
@@ -213,13 +223,13 @@ impl<'a> Value<'a> {
                         .collect::<Result<_, _>>()?,
                 )
             }
-            Value::Map(Map::Given(map, _)) => Json::Object((*map).clone()),
-            Value::Map(Map::Made(entries)) => {
+            Value::Map(Map::Borrowed(map, _)) => Json::Object((*map).clone()),
+            Value::Map(Map::Owned(entries)) => {
                 let mut map = serde_json::Map::new();
                 for (key, value) in entries.values() {
-                    let Value::Text(key) = key else {
+                    let Value::String(key) = key else {
                         let found = key.type_name();
-                        return Err(Fault::Error(format!("{found} is no key in JSON")));
+                        return Err(EvalError::Error(format!("{found} is no key in JSON")));
                     };
                     map.insert(String::from(&**key), value.to_json_within(meter)?);
                 }
@@ -227,7 +237,7 @@ impl<'a> Value<'a> {
             }
             other => {
                 let found = other.type_name();
-                return Err(Fault::Error(format!("{found} has no form in JSON")));
+                return Err(EvalError::Error(format!("{found} has no form in JSON")));
             }
         })
     }
@@ -240,7 +250,7 @@ impl<'a> Value<'a> {
             Value::Int(_) => "int",
             Value::Uint(_) => "uint",
             Value::Double(_) => "double",
-            Value::Text(_) => "string",
+            Value::String(_) => "string",
             Value::Bytes(_) => "bytes",
             Value::Duration(_) => "google.protobuf.Duration",
             Value::Timestamp(_) => "google.protobuf.Timestamp",
@@ -254,14 +264,14 @@ impl<'a> Value<'a> {
             Value::Cidr(_) => "net.CIDR",
             Value::Version(_) => "kubernetes.Semver",
             Value::Format(_) => "kubernetes.NamedFormat",
-            Value::Question(question) => question.type_name(),
+            Value::AuthzCheck(check) => check.type_name(),
         }
     }
 
     /// Characters, bytes, items or entries; 1 for everything without a size.
     pub fn size(&self) -> u64 {
         match self {
-            Value::Text(text) => text.chars().count() as u64,
+            Value::String(text) => text.chars().count() as u64,
             Value::Bytes(bytes) => bytes.len() as u64,
             Value::List(list) => list.len() as u64,
             Value::Map(map) => map.len() as u64,
@@ -269,7 +279,7 @@ impl<'a> Value<'a> {
             // The bytes of the address.
             Value::Ip(IpAddr::V4(_)) => 4,
             Value::Ip(IpAddr::V6(_)) => 16,
-            Value::Cidr(cidr) => u64::from(cidr.bits).div_ceil(8),
+            Value::Cidr(cidr) => u64::from(cidr.prefix_len).div_ceil(8),
             _ => 1,
         }
     }
@@ -280,7 +290,7 @@ impl<'a> Value<'a> {
             Value::Int(key) => Some(Key::Number(i128::from(*key))),
             Value::Uint(key) => Some(Key::Number(i128::from(*key))),
             Value::Double(key) if key.fract() == 0.0 => Some(Key::Number(*key as i128)),
-            Value::Text(key) => Some(Key::Text(key.clone())),
+            Value::String(key) => Some(Key::String(key.clone())),
             _ => None,
         }
     }
@@ -289,15 +299,17 @@ impl<'a> Value<'a> {
     pub fn compare(&self, other: &Value<'_>) -> Option<Ordering> {
         match (self, other) {
             (Value::Bool(one), Value::Bool(other)) => Some(one.cmp(other)),
-            (Value::Text(one), Value::Text(other)) => Some((**one).cmp(&**other)),
+            (Value::String(one), Value::String(other)) => Some((**one).cmp(&**other)),
             (Value::Bytes(one), Value::Bytes(other)) => Some(one.cmp(other)),
             (Value::Duration(one), Value::Duration(other)) => Some(one.cmp(other)),
             (Value::Timestamp(one), Value::Timestamp(other)) => Some(one.cmp(other)),
             (Value::Double(one), Value::Double(other)) => one.partial_cmp(other),
-            (Value::Double(one), _) => other.integer().and_then(|other| against(*one, other)),
+            (Value::Double(one), _) => other
+                .integer()
+                .and_then(|other| compare_double_to_int(*one, other)),
             (_, Value::Double(other)) => self
                 .integer()
-                .and_then(|one| against(*other, one))
+                .and_then(|one| compare_double_to_int(*other, one))
                 .map(Ordering::reverse),
             _ => Some(self.integer()?.cmp(&other.integer()?)),
         }
@@ -312,12 +324,12 @@ impl<'a> Value<'a> {
     }
 
     /// Whether two values are equal; values of different types are not.
-    pub fn equals(&self, other: &Value<'a>, meter: &Meter) -> Result<bool, Fault> {
+    pub fn equals(&self, other: &Value<'a>, meter: &Meter) -> Result<bool, EvalError> {
         meter.work(1)?;
         Ok(match (self, other) {
             (Value::Null, Value::Null) => true,
-            (Value::Text(one), Value::Text(other)) => {
-                meter.work((one.len().min(other.len()) / TEXT_STEP) as u64)?;
+            (Value::String(one), Value::String(other)) => {
+                meter.work((one.len().min(other.len()) / BYTES_PER_STEP) as u64)?;
                 one == other
             }
             (Value::List(one), Value::List(other)) => one.equals(other, meter)?,
@@ -339,7 +351,7 @@ impl<'a> Value<'a> {
 }
 
 /// Numbers without a fraction are integers, however they were written.
-fn whole(number: &serde_json::Number) -> Option<i64> {
+fn json_integer(number: &serde_json::Number) -> Option<i64> {
     number.as_i64().or_else(|| {
         let number = number.as_f64()?;
         let fits = number.fract() == 0.0 && number.abs() < i64::MAX as f64;
@@ -348,7 +360,7 @@ fn whole(number: &serde_json::Number) -> Option<i64> {
 }
 
 /// A number beside an integer, exactly: no integer is rounded for it.
-fn against(one: f64, other: i128) -> Option<Ordering> {
+fn compare_double_to_int(one: f64, other: i128) -> Option<Ordering> {
     if one.is_nan() {
         return None;
     }

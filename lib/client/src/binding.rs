@@ -5,7 +5,7 @@ use tonic::Code;
 use trireme_model::status::Status;
 
 use crate::call::Repeat;
-use crate::client::{Client, decode, resources, timed};
+use crate::client::{Client, decode, resources, with_timeout};
 use crate::error::Error;
 use crate::v1;
 
@@ -29,27 +29,27 @@ impl Client {
             let reply = self
                 .servers
                 .call(&operation, Repeat::Unsafe, |channel, allowed| {
-                    let request = timed(message.clone(), allowed);
+                    let request = with_timeout(message.clone(), allowed);
                     async move { resources(channel).bind(request).await }
                 })
                 .await?;
-            let odd = || Error::Protocol {
+            let malformed = || Error::Protocol {
                 operation: operation.clone(),
                 server: "the server".to_owned(),
                 code: Code::Internal,
                 message: "not one answer for each binding".to_owned(),
             };
             if reply.refusals.len() != count {
-                return Err(odd());
+                return Err(malformed());
             }
-            let refusals = reply.refusals.into_iter().map(|refusal| {
-                if refusal.json.is_empty() {
+            let rejections = reply.refusals.into_iter().map(|rejection| {
+                if rejection.json.is_empty() {
                     return Ok(None);
                 }
-                let status = decode(Some(refusal), &operation)?;
-                Status::from_value(&status).map(Some).ok_or_else(odd)
+                let status = decode(Some(rejection), &operation)?;
+                Status::from_value(&status).map(Some).ok_or_else(malformed)
             });
-            refusals.collect()
+            rejections.collect()
         })
     }
 }

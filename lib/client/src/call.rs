@@ -25,15 +25,15 @@ pub(crate) const CALL_DEADLINE: Duration = Duration::from_secs(15);
 const READ_ATTEMPT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Pauses between rounds over all servers: from an in-machine round trip to about an election.
-const BACK_OFF_FIRST: Duration = Duration::from_millis(25);
-const BACK_OFF_MAX: Duration = Duration::from_millis(400);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
+const MAX_BACKOFF: Duration = Duration::from_millis(400);
 
 /// How long a call still waits for a server without quorum after another server has reported quorum. After an election the
 /// servers recover within moments of each other.
 const ABANDON_GRACE: Duration = Duration::from_secs(1);
 
 /// Attempts of one call. The deadline ends it sooner unless servers refuse instantly.
-const ATTEMPTS_MAX: u32 = 100;
+const MAX_ATTEMPTS: u32 = 100;
 
 /// Whether a request may be sent again after it may have been carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,11 +55,11 @@ pub(crate) struct Servers {
 }
 
 /// What to do after an attempt failed.
-enum Verdict {
+enum RetryDecision {
     Return(Error),
     /// Ask again: another server where `elsewhere`, not before the pause the server asked for.
-    Again {
-        elsewhere: bool,
+    Retry {
+        failover: bool,
         pause: Option<Duration>,
         error: Error,
     },
@@ -155,11 +155,11 @@ impl Servers {
             self.start_tracking();
         }
         let deadline = Instant::now() + self.deadline;
-        let mut back_off = BACK_OFF_FIRST;
+        let mut backoff = INITIAL_BACKOFF;
         let mut last: Option<Error> = None;
         let mut connection = self.pool.first(scope)?;
         let mut tried = None;
-        for attempt in 1..=ATTEMPTS_MAX {
+        for attempt in 1..=MAX_ATTEMPTS {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
                 break;
@@ -177,9 +177,9 @@ impl Servers {
                 }),
                 () = abandoned(&connection) => Err("the server has lost quorum".to_owned()),
             };
-            let verdict = match outcome {
+            let decision = match outcome {
                 Ok(Ok(response)) => return Ok((response.into_inner(), connection)),
-                Ok(Err(status)) => self.judge(operation, repeat, &connection, &status),
+                Ok(Err(status)) => self.classify_error(operation, repeat, &connection, &status),
                 Err(cause) => {
                     let error = Error::Lost {
                         operation: operation.to_string(),
@@ -187,19 +187,19 @@ impl Servers {
                         cause,
                     };
                     match repeat {
-                        Repeat::Safe => Verdict::Again {
-                            elsewhere: true,
+                        Repeat::Safe => RetryDecision::Retry {
+                            failover: true,
                             pause: None,
                             error,
                         },
-                        Repeat::Unsafe => Verdict::Return(error),
+                        Repeat::Unsafe => RetryDecision::Return(error),
                     }
                 }
             };
-            match verdict {
-                Verdict::Return(error) => return Err(self.authentication.observe(error)),
-                Verdict::Again {
-                    elsewhere,
+            match decision {
+                RetryDecision::Return(error) => return Err(self.authentication.observe(error)),
+                RetryDecision::Retry {
+                    failover,
                     pause,
                     error,
                 } => {
@@ -208,7 +208,7 @@ impl Servers {
                     if error.status().is_some() || !matches!(last, Some(Error::Status(_))) {
                         last = Some(error);
                     }
-                    connection = match elsewhere {
+                    connection = match failover {
                         true => self.pool.next(scope, &connection, &mut tried)?,
                         false => self.pool.first(scope)?,
                     };
@@ -217,10 +217,10 @@ impl Servers {
                     let round_done = (attempt as usize).is_multiple_of(count);
                     let pause = match pause {
                         Some(pause) => pause,
-                        None if elsewhere && !round_done => continue,
+                        None if failover && !round_done => continue,
                         None => {
-                            let pause = back_off.mul_f64(rand::rng().random_range(0.5..1.0));
-                            back_off = (back_off * 2).min(BACK_OFF_MAX);
+                            let pause = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
+                            backoff = (backoff * 2).min(MAX_BACKOFF);
                             pause
                         }
                     };
@@ -242,29 +242,29 @@ impl Servers {
         })
     }
 
-    fn judge(
+    fn classify_error(
         &self,
         operation: &str,
         repeat: Repeat,
         connection: &Arc<Connection>,
         status: &tonic::Status,
-    ) -> Verdict {
-        if let Some(answer) = status_of(status) {
-            let pause = answer.retry_after_seconds().map(Duration::from_secs);
-            return match answer.code {
+    ) -> RetryDecision {
+        if let Some(api_status) = status_of(status) {
+            let pause = api_status.retry_after_seconds().map(Duration::from_secs);
+            return match api_status.code {
                 // Servers answer 503 only when they have not proposed the write: no leader, or
                 // shutting down. Without a leader here another server may know one.
-                503 => Verdict::Again {
-                    elsewhere: true,
+                503 => RetryDecision::Retry {
+                    failover: true,
                     pause: None,
-                    error: Error::Status(answer),
+                    error: Error::Status(api_status),
                 },
-                429 if pause.is_some() => Verdict::Again {
-                    elsewhere: false,
+                429 if pause.is_some() => RetryDecision::Retry {
+                    failover: false,
                     pause,
-                    error: Error::Status(answer),
+                    error: Error::Status(api_status),
                 },
-                _ => Verdict::Return(Error::Status(answer)),
+                _ => RetryDecision::Return(Error::Status(api_status)),
             };
         }
         let server = connection.address.clone();
@@ -286,16 +286,16 @@ impl Servers {
             self.pool.suspect(connection);
         }
         if not_sent || (transport && repeat == Repeat::Safe) {
-            Verdict::Again {
-                elsewhere: true,
+            RetryDecision::Retry {
+                failover: true,
                 pause: None,
                 error: lost,
             }
         } else if transport {
             self.pool.leave(connection);
-            Verdict::Return(lost)
+            RetryDecision::Return(lost)
         } else {
-            Verdict::Return(Error::Protocol {
+            RetryDecision::Return(Error::Protocol {
                 operation: operation.to_string(),
                 server,
                 code: status.code(),

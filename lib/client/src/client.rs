@@ -18,13 +18,13 @@ use crate::v1::resources_client::ResourcesClient;
 use crate::watch::{self, Watch, WatchOptions};
 
 /// Largest message taken from a server: a page of the largest objects.
-const MESSAGE_MAX_BYTES: usize = 64 * 1024 * 1024;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Objects asked for at once when listing, as Kubernetes' own clients do.
-const LIST_PAGE: u32 = 500;
+const LIST_PAGE_SIZE: u32 = 500;
 
 /// How often a list starts anew because its pages expired; beyond that the caller is told.
-const LIST_RESTARTS_MAX: u32 = 3;
+const MAX_LIST_RESTARTS: u32 = 3;
 
 /// How to reach a cluster.
 #[derive(Clone)]
@@ -130,14 +130,14 @@ fn encode(object: &Value) -> Option<v1::Object> {
 }
 
 pub(crate) fn decode(object: Option<v1::Object>, operation: &str) -> Result<Value, Error> {
-    decode_by(|json| serde_json::from_slice(json), object, operation)
+    decode_with(|json| serde_json::from_slice(json), object, operation)
 }
 
 /// How an object's JSON is read.
-pub(crate) type Read = fn(&[u8]) -> serde_json::Result<Value>;
+pub(crate) type ParseFn = fn(&[u8]) -> serde_json::Result<Value>;
 
-pub(crate) fn decode_by(
-    read: Read,
+pub(crate) fn decode_with(
+    read: ParseFn,
     object: Option<v1::Object>,
     operation: &str,
 ) -> Result<Value, Error> {
@@ -161,13 +161,13 @@ pub(crate) fn describe(verb: &str, kind: &Kind, namespace: &str, name: &str) -> 
 
 pub(crate) fn resources(channel: Channel) -> ResourcesClient<Channel> {
     ResourcesClient::new(channel)
-        .max_decoding_message_size(MESSAGE_MAX_BYTES)
-        .max_encoding_message_size(MESSAGE_MAX_BYTES)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-pub(crate) fn timed<T>(message: T, allowed: Duration) -> tonic::Request<T> {
+pub(crate) fn with_timeout<T>(message: T, timeout: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
-    request.set_timeout(allowed);
+    request.set_timeout(timeout);
     request
 }
 
@@ -223,8 +223,8 @@ impl Client {
             };
             let object = self
                 .servers
-                .call(&operation, Repeat::Safe, |channel, allowed| {
-                    let request = timed(message.clone(), allowed);
+                .call(&operation, Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(message.clone(), timeout);
                     async move { resources(channel).get(request).await }
                 })
                 .await?;
@@ -261,7 +261,7 @@ impl Client {
                     Ok(()) => return Ok(list),
                     // Too slow: the revision was compacted between two pages.
                     Err(error)
-                        if error.is_gone() && !page.is_empty() && restarts < LIST_RESTARTS_MAX =>
+                        if error.is_gone() && !page.is_empty() && restarts < MAX_LIST_RESTARTS =>
                     {
                         restarts += 1;
                     }
@@ -284,7 +284,7 @@ impl Client {
             namespace,
             label_selector: options.label_selector.clone(),
             field_selector: options.field_selector.clone(),
-            limit: LIST_PAGE,
+            limit: LIST_PAGE_SIZE,
             r#continue: page.to_string(),
             // A continued list stays at the revision that its token names.
             resource_version: if page.is_empty() {
@@ -295,8 +295,8 @@ impl Client {
             resource_version_match: String::new(),
         };
         self.servers
-            .call(&operation, Repeat::Safe, |channel, allowed| {
-                let request = timed(message.clone(), allowed);
+            .call(&operation, Repeat::Safe, |channel, timeout| {
+                let request = with_timeout(message.clone(), timeout);
                 async move { resources(channel).list(request).await }
             })
             .await
@@ -321,8 +321,8 @@ impl Client {
             };
             let table = self
                 .servers
-                .call(&operation, Repeat::Safe, |channel, allowed| {
-                    let request = timed(message.clone(), allowed);
+                .call(&operation, Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(message.clone(), timeout);
                     async move { resources(channel).table(request).await }
                 })
                 .await?;
@@ -360,12 +360,12 @@ impl Client {
         subresource: &str,
         object: &Value,
     ) -> Result<Value, Error> {
-        let shown = if name.is_empty() {
+        let display_name = if name.is_empty() {
             meta::name(object)
         } else {
             name
         };
-        let operation = describe("create", kind, namespace, shown);
+        let operation = describe("create", kind, namespace, display_name);
         let message = v1::CreateRequest {
             resource: resource(kind, subresource),
             namespace: namespace.to_string(),
@@ -377,8 +377,8 @@ impl Client {
         };
         let object = self
             .servers
-            .call(&operation, Repeat::Unsafe, |channel, allowed| {
-                let request = timed(message.clone(), allowed);
+            .call(&operation, Repeat::Unsafe, |channel, timeout| {
+                let request = with_timeout(message.clone(), timeout);
                 async move { resources(channel).create(request).await }
             })
             .await?;
@@ -432,8 +432,8 @@ impl Client {
         };
         let object = self
             .servers
-            .call(&operation, Repeat::Unsafe, |channel, allowed| {
-                let request = timed(message.clone(), allowed);
+            .call(&operation, Repeat::Unsafe, |channel, timeout| {
+                let request = with_timeout(message.clone(), timeout);
                 async move { resources(channel).update(request).await }
             })
             .await?;
@@ -469,8 +469,8 @@ impl Client {
             };
             let object = self
                 .servers
-                .call(&operation, Repeat::Unsafe, |channel, allowed| {
-                    let request = timed(message.clone(), allowed);
+                .call(&operation, Repeat::Unsafe, |channel, timeout| {
+                    let request = with_timeout(message.clone(), timeout);
                     async move { resources(channel).patch(request).await }
                 })
                 .await?;
@@ -511,8 +511,8 @@ impl Client {
             };
             let object = self
                 .servers
-                .call(&operation, repeat, |channel, allowed| {
-                    let request = timed(message.clone(), allowed);
+                .call(&operation, repeat, |channel, timeout| {
+                    let request = with_timeout(message.clone(), timeout);
                     async move { resources(channel).apply(request).await }
                 })
                 .await?;
@@ -542,8 +542,8 @@ impl Client {
             };
             let reply = self
                 .servers
-                .call(&operation, Repeat::Unsafe, |channel, allowed| {
-                    let request = timed(message.clone(), allowed);
+                .call(&operation, Repeat::Unsafe, |channel, timeout| {
+                    let request = with_timeout(message.clone(), timeout);
                     async move { resources(channel).delete(request).await }
                 })
                 .await?;

@@ -13,17 +13,22 @@ pub fn now() -> Timestamp {
     let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
     let (at, time) = (Instant::now(), Timestamp::now());
     let time = match *last {
-        Some((before, told)) => after(told, SignedDuration::try_from(at - before), time),
+        Some((before, previous)) => advance(previous, SignedDuration::try_from(at - before), time),
         None => time,
     };
     *last = Some((at, time));
     time
 }
 
-fn after<E>(told: Timestamp, passed: Result<SignedDuration, E>, time: Timestamp) -> Timestamp {
-    let passed = passed.unwrap_or(SignedDuration::ZERO);
-    told.checked_add(passed)
-        .map_or(time, |least| least.max(time))
+fn advance<E>(
+    previous: Timestamp,
+    elapsed: Result<SignedDuration, E>,
+    time: Timestamp,
+) -> Timestamp {
+    let elapsed = elapsed.unwrap_or(SignedDuration::ZERO);
+    previous
+        .checked_add(elapsed)
+        .map_or(time, |earliest| earliest.max(time))
 }
 
 #[cfg(test)]
@@ -31,14 +36,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_is_set_back_loses_no_time() {
+    fn clock_keeps_advancing_when_system_time_is_set_back() {
         let second = SignedDuration::from_secs(1);
-        let told = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(5);
-        let passed = || Ok::<_, ()>(second);
-        let back = told - SignedDuration::from_hours(1);
-        assert_eq!(after(told, passed(), back), told + second);
-        let forward = told + SignedDuration::from_hours(1);
-        assert_eq!(after(told, passed(), forward), forward);
+        let previous = Timestamp::UNIX_EPOCH + SignedDuration::from_hours(5);
+        let elapsed = || Ok::<_, ()>(second);
+        let back = previous - SignedDuration::from_hours(1);
+        assert_eq!(advance(previous, elapsed(), back), previous + second);
+        let forward = previous + SignedDuration::from_hours(1);
+        assert_eq!(advance(previous, elapsed(), forward), forward);
         assert!(now() <= now());
     }
 }

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use trireme_identity::Proof;
+use trireme_identity::RenewalProof;
 
 use crate::authentication::Channel;
 use crate::call::{CALL_DEADLINE, Repeat, Servers};
-use crate::client::{Client, timed};
+use crate::client::{Client, with_timeout};
 use crate::connect::{Dialer, server_name};
 use crate::error::Error;
 use crate::tls::{OTHER_CLUSTER, pinned_config};
@@ -20,10 +20,10 @@ use crate::v1::cluster_client::ClusterClient;
 const JOIN_DEADLINE: Duration = Duration::from_secs(60);
 
 /// Certificates, keys and addresses of a cluster: small, but more than the default for none.
-const MESSAGE_MAX_BYTES: usize = 4 * 1024 * 1024;
+const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
 fn cluster(channel: Channel) -> ClusterClient<Channel> {
-    ClusterClient::new(channel).max_decoding_message_size(MESSAGE_MAX_BYTES)
+    ClusterClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// Exchanges a certificate request for a certificate, trusting only a server that proves the CA
@@ -38,7 +38,7 @@ pub fn join<'a>(
     dialer: Dialer,
 ) -> BoxFuture<'a, Result<v1::JoinReply, Error>> {
     Box::pin(async move {
-        let (tls, mut strangers) =
+        let (tls, mut foreign_servers) =
             pinned_config(*token.ca_sha256()).map_err(|e| Error::Request(e.to_string()))?;
         let addresses = servers.clone();
         let servers = Servers::new(servers, tls.into(), dialer, JOIN_DEADLINE)?;
@@ -48,13 +48,13 @@ pub fn join<'a>(
         };
         let operation = format!("join as {}", message.name);
         // Asking for another certificate harms nothing, so a lost answer is asked for again.
-        let joining = servers.call(&operation, Repeat::Safe, |channel, allowed| {
-            let request = timed(message.clone(), allowed);
+        let joining = servers.call(&operation, Repeat::Safe, |channel, timeout| {
+            let request = with_timeout(message.clone(), timeout);
             async move { cluster(channel).join(request).await }
         });
         tokio::select! {
             reply = joining => reply,
-            Ok(_) = strangers.wait_for(|known| {
+            Ok(_) = foreign_servers.wait_for(|known| {
                 let known = |address: &String| server_name(address).is_ok_and(|it| known.contains(&it));
                 addresses.iter().all(known)
             }) => {
@@ -69,7 +69,7 @@ pub fn join<'a>(
 pub fn renew<'a>(
     servers: Vec<String>,
     tls: rustls::ClientConfig,
-    proof: &'a Proof,
+    proof: &'a RenewalProof,
     dialer: Dialer,
 ) -> BoxFuture<'a, Result<String, Error>> {
     Box::pin(async move {
@@ -80,8 +80,8 @@ pub fn renew<'a>(
             signature: proof.signature.clone().into(),
         };
         // Another certificate than one that was lost on its way harms nobody.
-        let renewing = servers.call("renew", Repeat::Safe, |channel, allowed| {
-            let request = timed(message.clone(), allowed);
+        let renewing = servers.call("renew", Repeat::Safe, |channel, timeout| {
+            let request = with_timeout(message.clone(), timeout);
             async move { cluster(channel).renew(request).await }
         });
         Ok(renewing.await?.certificate_pem)
@@ -89,18 +89,18 @@ pub fn renew<'a>(
 }
 
 /// The certificates of the authorities that a server believes, the one that it certifies by first. `tls` need not show one.
-pub fn authority<'a>(
+pub fn ca_bundle<'a>(
     servers: Vec<String>,
     tls: rustls::ClientConfig,
     dialer: Dialer,
 ) -> BoxFuture<'a, Result<String, Error>> {
     Box::pin(async move {
         let servers = Servers::new(servers, tls.into(), dialer, CALL_DEADLINE)?;
-        let asking = servers.call("authority", Repeat::Safe, |channel, allowed| {
-            let request = timed(v1::AuthorityRequest {}, allowed);
+        let fetching = servers.call("authority", Repeat::Safe, |channel, timeout| {
+            let request = with_timeout(v1::AuthorityRequest {}, timeout);
             async move { cluster(channel).authority(request).await }
         });
-        Ok(asking.await?.ca_pem)
+        Ok(fetching.await?.ca_pem)
     })
 }
 
@@ -131,8 +131,8 @@ impl Client {
                 only_this_server: true,
             };
             self.servers
-                .call_configured("server status", Repeat::Safe, |channel, allowed| {
-                    let request = timed(message, allowed);
+                .call_configured("server status", Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(message, timeout);
                     async move { cluster(channel).status(request).await }
                 })
                 .await
@@ -143,8 +143,8 @@ impl Client {
     pub fn cluster_status(&self) -> BoxFuture<'_, Result<v1::StatusReply, Error>> {
         Box::pin(async move {
             self.servers
-                .call("cluster status", Repeat::Safe, |channel, allowed| {
-                    let request = timed(v1::StatusRequest::default(), allowed);
+                .call("cluster status", Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(v1::StatusRequest::default(), timeout);
                     async move { cluster(channel).status(request).await }
                 })
                 .await
@@ -160,8 +160,8 @@ impl Client {
             // Adding a member that is one already changes nothing.
             let reply = self
                 .servers
-                .call("add server", Repeat::Safe, |channel, allowed| {
-                    let request = timed(message.clone(), allowed);
+                .call("add server", Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(message.clone(), timeout);
                     async move { cluster(channel).add_server(request).await }
                 })
                 .await?;
@@ -170,16 +170,12 @@ impl Client {
     }
 
     /// Lets the one server that this client was made for certify by this authority from now on.
-    pub fn set_authority(
-        &self,
-        ca_pem: String,
-        ca_key_pem: String,
-    ) -> BoxFuture<'_, Result<(), Error>> {
+    pub fn set_ca(&self, ca_pem: String, ca_key_pem: String) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let message = v1::SetAuthorityRequest { ca_pem, ca_key_pem };
             self.servers
-                .call_configured("set authority", Repeat::Safe, |channel, allowed| {
-                    let request = timed(message.clone(), allowed);
+                .call_configured("set authority", Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(message.clone(), timeout);
                     async move { cluster(channel).set_authority(request).await }
                 })
                 .await?;
@@ -208,8 +204,8 @@ impl Client {
     pub fn secrets(&self) -> BoxFuture<'_, Result<v1::SecretsReply, Error>> {
         Box::pin(async move {
             self.servers
-                .call("secrets", Repeat::Safe, |channel, allowed| {
-                    let request = timed(v1::SecretsRequest {}, allowed);
+                .call("secrets", Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(v1::SecretsRequest {}, timeout);
                     async move { cluster(channel).secrets(request).await }
                 })
                 .await
@@ -221,8 +217,8 @@ impl Client {
         Box::pin(async move {
             // A key too many harms nobody.
             self.servers
-                .call("rotate secrets", Repeat::Safe, |channel, allowed| {
-                    let request = timed(v1::RotateSecretsRequest {}, allowed);
+                .call("rotate secrets", Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(v1::RotateSecretsRequest {}, timeout);
                     async move { cluster(channel).rotate_secrets(request).await }
                 })
                 .await?;
@@ -236,12 +232,30 @@ impl Client {
             let message = v1::RemoveServerRequest { id };
             let reply = self
                 .servers
-                .call("remove server", Repeat::Safe, |channel, allowed| {
-                    let request = timed(message, allowed);
+                .call("remove server", Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(message, timeout);
                     async move { cluster(channel).remove_server(request).await }
                 })
                 .await?;
             Ok(reply.servers)
         })
     }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `set_ca`")]
+    pub fn set_authority(
+        &self,
+        ca_pem: String,
+        ca_key_pem: String,
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        self.set_ca(ca_pem, ca_key_pem)
+    }
+}
+
+#[deprecated(since = "0.2.0", note = "renamed to `ca_bundle`")]
+pub fn authority<'a>(
+    servers: Vec<String>,
+    tls: rustls::ClientConfig,
+    dialer: Dialer,
+) -> BoxFuture<'a, Result<String, Error>> {
+    ca_bundle(servers, tls, dialer)
 }

@@ -18,12 +18,12 @@ use tonic::transport::{Channel, Endpoint};
 
 /// A dial and its TLS handshake must be done by then: a server that is gone without a trace must
 /// not use up a call's deadline while two others would answer.
-const CONNECT_DEADLINE: Duration = Duration::from_millis(1500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// HTTP/2 pings find a peer that vanished: after this much silence one is sent,
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// and without an answer for this long the connection is given up.
-const PING_DEADLINE: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Large enough that a page of objects does not wait for window updates. It is also the most that
 /// is buffered for a watch that the caller does not read.
@@ -102,18 +102,18 @@ impl Connector {
         self,
     ) -> Result<TokioIo<tokio_rustls::client::TlsStream<Box<dyn Stream>>>, DialError> {
         let address = &self.address;
-        let failed = |what: &str| DialError(format!("{address}: {what}"));
+        let failed = |cause: &str| DialError(format!("{address}: {cause}"));
         let name = server_name(address).map_err(|error| failed(&error.to_string()))?;
         let connecting = async {
             let stream = (self.dialer)(address.clone()).await?;
             self.tls.connect(name, stream).await
         };
-        match tokio::time::timeout(CONNECT_DEADLINE, connecting).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, connecting).await {
             Ok(Ok(stream)) => Ok(TokioIo::new(stream)),
             Ok(Err(error)) => Err(failed(&error.to_string())),
             Err(_) => Err(failed(&format!(
                 "no connection within {} ms",
-                CONNECT_DEADLINE.as_millis()
+                CONNECT_TIMEOUT.as_millis()
             ))),
         }
     }
@@ -148,7 +148,7 @@ pub(crate) fn channel(
     };
     let endpoint = endpoint
         .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_DEADLINE)
+        .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_of_addresses() {
+    fn extracts_host_from_address() {
         assert_eq!(host("10.0.0.1:6443"), "10.0.0.1");
         assert_eq!(host("[fd00::1]:6443"), "fd00::1");
         assert_eq!(host("server.example:1"), "server.example");

@@ -14,14 +14,14 @@ use trireme_model::{kinds, meta};
 use crate::{Client, PatchType};
 
 /// Events that wait to be written; a process whose API is away must not grow for them.
-const QUEUE_MAX: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// Events, and objects, remembered: client-go's number.
-const REMEMBERED_MAX: usize = 4096;
+const MAX_CACHE_ENTRIES: usize = 4096;
 /// New events an object may cause in a burst, and seconds for each further one: client-go's.
 const BURST: u32 = 25;
-const REFILL_S: i64 = 300;
+const REFILL_INTERVAL_SECONDS: i64 = 300;
 /// Of the object's name in the event's, so that both fit into a name's 253.
-const NAME_MAX: usize = 230;
+const MAX_NAME_LENGTH: usize = 230;
 
 /// What is told about one object.
 #[derive(Clone, Debug)]
@@ -49,36 +49,36 @@ pub struct EventWriter {
     client: Client,
     host: String,
     queue: mpsc::Receiver<(Event, Timestamp)>,
-    written: Remembered<Written>,
-    budgets: Remembered<Budget>,
+    written: BoundedCache<WrittenEvent>,
+    budgets: BoundedCache<TokenBucket>,
 }
 
-struct Written {
+struct WrittenEvent {
     namespace: String,
     name: String,
     count: u64,
 }
 
-struct Budget {
-    left: u32,
+struct TokenBucket {
+    tokens: u32,
     since: Timestamp,
 }
 
 /// The newest of what was remembered, up to the limit.
-struct Remembered<T> {
+struct BoundedCache<T> {
     entries: BTreeMap<String, T>,
     order: VecDeque<String>,
 }
 
 /// A recorder, and the writer behind it, for events from `host`.
 pub fn events(client: Client, host: &str) -> (EventRecorder, EventWriter) {
-    let (sender, queue) = mpsc::channel(QUEUE_MAX);
+    let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
     let writer = EventWriter {
         client,
         host: host.to_owned(),
         queue,
-        written: Remembered::new(),
-        budgets: Remembered::new(),
+        written: BoundedCache::new(),
+        budgets: BoundedCache::new(),
     };
     (EventRecorder { queue: sender }, writer)
 }
@@ -91,9 +91,10 @@ impl EventRecorder {
 
     /// Leaves an event to be written, of a time that the caller has noted.
     pub fn record_at(&self, event: Event, at: Timestamp) {
-        if let Err(mpsc::error::TrySendError::Full((lost, _))) = self.queue.try_send((event, at)) {
+        if let Err(mpsc::error::TrySendError::Full((dropped, _))) = self.queue.try_send((event, at))
+        {
             tracing::debug!(
-                reason = lost.reason,
+                reason = dropped.reason,
                 "an event was dropped: the queue is full"
             );
         }
@@ -111,18 +112,18 @@ impl EventWriter {
     async fn write(&mut self, event: Event, at: Timestamp) {
         let identity = identity(&event);
         let time = meta::timestamp(at);
-        if self.counted(&identity, &time).await {
+        if self.increment_count(&identity, &time).await {
             return;
         }
         let object = event.regarding["uid"].as_str().unwrap_or_default();
-        if !self.spend(object, at) {
+        if !self.allow(object, at) {
             return;
         }
         let (namespace, object) = self.object(&event, &time);
         match self.client.create(kinds::EVENT, &namespace, &object).await {
             Ok(created) => {
                 let name = meta::name(&created).to_owned();
-                let written = Written {
+                let written = WrittenEvent {
                     namespace,
                     name,
                     count: 1,
@@ -135,7 +136,7 @@ impl EventWriter {
     }
 
     /// Whether the event was known, so that its count was all there was to write.
-    async fn counted(&mut self, identity: &str, time: &str) -> bool {
+    async fn increment_count(&mut self, identity: &str, time: &str) -> bool {
         let Some(known) = self.written.get_mut(identity) else {
             return false;
         };
@@ -161,17 +162,17 @@ impl EventWriter {
     }
 
     /// Whether the object may cause another event.
-    fn spend(&mut self, object: &str, now: Timestamp) -> bool {
+    fn allow(&mut self, object: &str, now: Timestamp) -> bool {
         if self.budgets.get_mut(object).is_none() {
-            let full = Budget {
-                left: BURST,
+            let full = TokenBucket {
+                tokens: BURST,
                 since: now,
             };
             self.budgets.insert(object.to_owned(), full);
         }
         self.budgets
             .get_mut(object)
-            .is_some_and(|budget| budget.spend(now))
+            .is_some_and(|budget| budget.try_take(now))
     }
 
     fn object(&self, event: &Event, time: &str) -> (String, Value) {
@@ -183,11 +184,11 @@ impl EventWriter {
         };
         // As Kubernetes names events: by object and time, so that they list in their order.
         let nanoseconds = Timestamp::now().as_nanosecond();
-        let about: String = text("name").chars().take(NAME_MAX).collect();
+        let object_name: String = text("name").chars().take(MAX_NAME_LENGTH).collect();
         let object = json!({
             "apiVersion": "v1",
             "kind": "Event",
-            "metadata": {"name": format!("{about}.{nanoseconds:x}"), "namespace": namespace},
+            "metadata": {"name": format!("{object_name}.{nanoseconds:x}"), "namespace": namespace},
             "involvedObject": event.regarding,
             "type": if event.warning { "Warning" } else { "Normal" },
             "reason": event.reason,
@@ -213,23 +214,23 @@ fn identity(event: &Event) -> String {
     )
 }
 
-impl Budget {
-    fn spend(&mut self, now: Timestamp) -> bool {
-        let earned = now.duration_since(self.since).as_secs() / REFILL_S;
+impl TokenBucket {
+    fn try_take(&mut self, now: Timestamp) -> bool {
+        let earned = now.duration_since(self.since).as_secs() / REFILL_INTERVAL_SECONDS;
         if earned > 0 {
             let earned = u32::try_from(earned).unwrap_or(BURST);
-            self.left = self.left.saturating_add(earned).min(BURST);
+            self.tokens = self.tokens.saturating_add(earned).min(BURST);
             self.since = now;
         }
-        let allowed = self.left > 0;
-        self.left = self.left.saturating_sub(1);
+        let allowed = self.tokens > 0;
+        self.tokens = self.tokens.saturating_sub(1);
         allowed
     }
 }
 
-impl<T> Remembered<T> {
-    fn new() -> Remembered<T> {
-        Remembered {
+impl<T> BoundedCache<T> {
+    fn new() -> BoundedCache<T> {
+        BoundedCache {
             entries: BTreeMap::new(),
             order: VecDeque::new(),
         }
@@ -243,7 +244,7 @@ impl<T> Remembered<T> {
         if self.entries.insert(key.clone(), entry).is_none() {
             self.order.push_back(key);
         }
-        while self.order.len() > REMEMBERED_MAX {
+        while self.order.len() > MAX_CACHE_ENTRIES {
             if let Some(oldest) = self.order.pop_front() {
                 self.entries.remove(&oldest);
             }
@@ -259,7 +260,7 @@ impl<T> Remembered<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::{BURST, Budget, Event, REMEMBERED_MAX, Remembered, identity};
+    use super::{BURST, BoundedCache, Event, MAX_CACHE_ENTRIES, TokenBucket, identity};
     use jiff::{SignedDuration, Timestamp};
     use serde_json::json;
 
@@ -274,35 +275,35 @@ mod tests {
     }
 
     #[test]
-    fn the_same_words_at_another_revision_are_the_same_event() {
+    fn resource_version_does_not_affect_deduplication() {
         assert_eq!(identity(&event("5", "x")), identity(&event("6", "x")));
         assert_ne!(identity(&event("5", "x")), identity(&event("5", "y")));
     }
 
     #[test]
-    fn a_burst_and_then_one_in_five_minutes() {
+    fn rate_limit_allows_burst_then_one_per_five_minutes() {
         let start = Timestamp::UNIX_EPOCH;
-        let mut budget = Budget {
-            left: BURST,
+        let mut budget = TokenBucket {
+            tokens: BURST,
             since: start,
         };
         for _ in 0..BURST {
-            assert!(budget.spend(start));
+            assert!(budget.try_take(start));
         }
-        assert!(!budget.spend(start + SignedDuration::from_secs(299)));
-        assert!(budget.spend(start + SignedDuration::from_secs(300)));
-        assert!(!budget.spend(start + SignedDuration::from_secs(301)));
+        assert!(!budget.try_take(start + SignedDuration::from_secs(299)));
+        assert!(budget.try_take(start + SignedDuration::from_secs(300)));
+        assert!(!budget.try_take(start + SignedDuration::from_secs(301)));
     }
 
     #[test]
-    fn the_oldest_is_forgotten_first() {
-        let mut remembered = Remembered::new();
-        for index in 0..=REMEMBERED_MAX {
-            remembered.insert(index.to_string(), index);
+    fn cache_evicts_oldest_entry() {
+        let mut cache = BoundedCache::new();
+        for index in 0..=MAX_CACHE_ENTRIES {
+            cache.insert(index.to_string(), index);
         }
-        assert!(remembered.get_mut("0").is_none());
-        assert_eq!(remembered.get_mut("1"), Some(&mut 1));
-        remembered.remove("1");
-        assert_eq!(remembered.order.len(), remembered.entries.len());
+        assert!(cache.get_mut("0").is_none());
+        assert_eq!(cache.get_mut("1"), Some(&mut 1));
+        cache.remove("1");
+        assert_eq!(cache.order.len(), cache.entries.len());
     }
 }

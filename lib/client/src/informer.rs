@@ -16,11 +16,11 @@ use crate::watch::{WatchEvent, WatchOptions};
 
 /// Changes that wait for the consumer. When it is full the watch is not read on, and a server that
 /// cuts it off for that is resumed from; so a slow consumer costs time, not memory.
-const CHANGES_MAX: usize = 1024;
+const CHANNEL_CAPACITY: usize = 1024;
 
 /// Pauses between attempts to list or watch again; a watch that delivered something starts over.
-const BACK_OFF_FIRST: Duration = Duration::from_millis(50);
-const BACK_OFF_MAX: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// What to follow.
 #[derive(Clone, Debug, Default)]
@@ -68,9 +68,9 @@ impl Informer {
         kind: &Kind,
         options: InformerOptions,
     ) -> (Informer, mpsc::Receiver<Change>) {
-        let (changes, receiver) = mpsc::channel(CHANGES_MAX);
+        let (changes, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let (position, position_receiver) = watch::channel(Position::default());
-        let follower = Follower {
+        let reflector = Reflector {
             client,
             kind: kind.clone(),
             options,
@@ -81,7 +81,7 @@ impl Informer {
         let informer = Informer {
             kind: kind.clone(),
             position: position_receiver,
-            task: tokio::spawn(follower.run()),
+            task: tokio::spawn(reflector.run()),
         };
         (informer, receiver)
     }
@@ -129,23 +129,23 @@ impl Drop for Informer {
 }
 
 /// Uid and version of an object that the consumer has.
-struct Known {
+struct ObjectVersion {
     uid: String,
     resource_version: String,
 }
 
-struct Follower {
+struct Reflector {
     client: Client,
     kind: Kind,
     options: InformerOptions,
     changes: mpsc::Sender<Change>,
     position: watch::Sender<Position>,
     /// By namespace and name; needed to find out after a new list what is gone.
-    known: BTreeMap<(String, String), Known>,
+    known: BTreeMap<(String, String), ObjectVersion>,
 }
 
 /// Why following stopped for now.
-enum Stop {
+enum StopReason {
     /// The consumer is gone.
     Closed,
     /// The revision is gone: list again.
@@ -156,9 +156,9 @@ enum Stop {
     Ended,
 }
 
-impl From<mpsc::error::SendError<Change>> for Stop {
-    fn from(_: mpsc::error::SendError<Change>) -> Stop {
-        Stop::Closed
+impl From<mpsc::error::SendError<Change>> for StopReason {
+    fn from(_: mpsc::error::SendError<Change>) -> StopReason {
+        StopReason::Closed
     }
 }
 
@@ -170,49 +170,51 @@ fn key(object: &Value) -> (String, String) {
 }
 
 /// A pause of `back_off`, up to half of it less, so that many clients do not return at once.
-async fn pause(back_off: &mut Duration) {
-    let jittered = back_off.mul_f64(rand::rng().random_range(0.5..1.0));
-    *back_off = (*back_off * 2).min(BACK_OFF_MAX);
+async fn sleep_with_backoff(backoff: &mut Duration) {
+    let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
+    *backoff = (*backoff * 2).min(MAX_BACKOFF);
     tokio::time::sleep(jittered).await;
 }
 
-impl Follower {
+impl Reflector {
     async fn run(mut self) {
-        let mut back_off = BACK_OFF_FIRST;
+        let mut backoff = INITIAL_BACKOFF;
         let mut listed = false;
         loop {
             if !listed {
                 match self.list().await {
                     Ok(()) => listed = true,
-                    Err(Stop::Closed) => return,
-                    Err(Stop::Broken(error)) => {
+                    Err(StopReason::Closed) => return,
+                    Err(StopReason::Broken(error)) => {
                         tracing::warn!(kind = self.kind.kind(), %error, "listing failed");
-                        pause(&mut back_off).await;
+                        sleep_with_backoff(&mut backoff).await;
                         continue;
                     }
-                    Err(Stop::Expired | Stop::Ended) => {
-                        pause(&mut back_off).await;
+                    Err(StopReason::Expired | StopReason::Ended) => {
+                        sleep_with_backoff(&mut backoff).await;
                         continue;
                     }
                 }
             }
             let mut delivered = false;
             match self.watch(&mut delivered).await {
-                Stop::Closed => return,
-                Stop::Expired => listed = false,
-                Stop::Ended => tracing::debug!(kind = self.kind.kind(), "watch ended, resuming"),
-                Stop::Broken(error) => {
+                StopReason::Closed => return,
+                StopReason::Expired => listed = false,
+                StopReason::Ended => {
+                    tracing::debug!(kind = self.kind.kind(), "watch ended, resuming")
+                }
+                StopReason::Broken(error) => {
                     tracing::debug!(kind = self.kind.kind(), %error, "watch broke, resuming");
                 }
             }
             if delivered {
-                back_off = BACK_OFF_FIRST;
+                backoff = INITIAL_BACKOFF;
             }
-            pause(&mut back_off).await;
+            sleep_with_backoff(&mut backoff).await;
         }
     }
 
-    async fn list(&mut self) -> Result<(), Stop> {
+    async fn list(&mut self) -> Result<(), StopReason> {
         let options = ListOptions {
             namespace: self.options.namespace.clone(),
             label_selector: self.options.label_selector.clone(),
@@ -225,33 +227,33 @@ impl Follower {
             .await
             .map_err(|error| {
                 if error.is_gone() {
-                    Stop::Expired
+                    StopReason::Expired
                 } else {
-                    Stop::Broken(error)
+                    StopReason::Broken(error)
                 }
             })?;
-        let mut gone = std::mem::take(&mut self.known);
+        let mut previous = std::mem::take(&mut self.known);
         let mut items = list.items;
         // Whoever waits for the version of a change of its own takes a greater one for that.
         items.sort_by_key(|object| meta::resource_version(object).parse::<u64>().unwrap_or(0));
         let listed: BTreeSet<_> = items.iter().map(key).collect();
-        let left = |(key, _): &(&(String, String), &Known)| !listed.contains(*key);
-        for (key, before) in gone.iter().filter(left) {
-            self.changes.send(self.departed(key, before)).await?;
+        let was_deleted = |(key, _): &(&(String, String), &ObjectVersion)| !listed.contains(*key);
+        for (key, before) in previous.iter().filter(was_deleted) {
+            self.changes.send(self.tombstone(key, before)).await?;
         }
         for mut object in items {
             meta::metadata_mut(&mut object).remove("managedFields");
             let key = key(&object);
-            let now = Known {
+            let now = ObjectVersion {
                 uid: meta::uid(&object).to_string(),
                 resource_version: meta::resource_version(&object).to_string(),
             };
-            let before = gone.remove(&key);
+            let before = previous.remove(&key);
             if let Some(before) = &before
                 && before.uid != now.uid
             {
                 // Deleted and made anew: the consumer must see that it is another object.
-                self.changes.send(self.departed(&key, before)).await?;
+                self.changes.send(self.tombstone(&key, before)).await?;
             }
             let same = before.is_some_and(|before| {
                 before.uid == now.uid && before.resource_version == now.resource_version
@@ -264,7 +266,7 @@ impl Follower {
         self.progress(list.resource_version, true).await
     }
 
-    fn departed(&self, (namespace, name): &(String, String), known: &Known) -> Change {
+    fn tombstone(&self, (namespace, name): &(String, String), known: &ObjectVersion) -> Change {
         let mut metadata = json!({"name": name, "uid": known.uid});
         if !namespace.is_empty() {
             metadata["namespace"] = namespace.as_str().into();
@@ -276,8 +278,8 @@ impl Follower {
         }))
     }
 
-    async fn progress(&mut self, resource_version: String, tell: bool) -> Result<(), Stop> {
-        if tell {
+    async fn progress(&mut self, resource_version: String, notify: bool) -> Result<(), StopReason> {
+        if notify {
             let resource_version = resource_version.clone();
             self.changes
                 .send(Change::Progress { resource_version })
@@ -291,7 +293,7 @@ impl Follower {
     }
 
     /// Watches from where the informer stands until something ends it.
-    async fn watch(&mut self, delivered: &mut bool) -> Stop {
+    async fn watch(&mut self, delivered: &mut bool) -> StopReason {
         let options = WatchOptions {
             namespace: self.options.namespace.clone(),
             label_selector: self.options.label_selector.clone(),
@@ -302,22 +304,22 @@ impl Follower {
         let opening = self.client.watch(&self.kind, &options);
         let opened = tokio::select! {
             opened = opening => opened,
-            () = self.changes.closed() => return Stop::Closed,
+            () = self.changes.closed() => return StopReason::Closed,
         };
         let mut watch = match opened {
             Ok(watch) => watch,
-            Err(error) if error.is_gone() => return Stop::Expired,
-            Err(error) => return Stop::Broken(error),
+            Err(error) if error.is_gone() => return StopReason::Expired,
+            Err(error) => return StopReason::Broken(error),
         };
         loop {
             let next = tokio::select! {
-                next = watch.next_read_by(meta::read_unmanaged) => next,
-                () = self.changes.closed() => return Stop::Closed,
+                next = watch.next_with(meta::read_unmanaged) => next,
+                () = self.changes.closed() => return StopReason::Closed,
             };
             let event = match next {
-                None => return Stop::Ended,
-                Some(Err(error)) if error.is_gone() => return Stop::Expired,
-                Some(Err(error)) => return Stop::Broken(error),
+                None => return StopReason::Ended,
+                Some(Err(error)) if error.is_gone() => return StopReason::Expired,
+                Some(Err(error)) => return StopReason::Broken(error),
                 Some(Ok(event)) => event,
             };
             *delivered = true;
@@ -327,7 +329,7 @@ impl Follower {
         }
     }
 
-    async fn deliver(&mut self, event: WatchEvent) -> Result<(), Stop> {
+    async fn deliver(&mut self, event: WatchEvent) -> Result<(), StopReason> {
         let (object, bookmark) = match &event {
             WatchEvent::Bookmark(object) => (object, true),
             WatchEvent::Added(object)
@@ -338,7 +340,7 @@ impl Follower {
         match event {
             WatchEvent::Bookmark(_) => {}
             WatchEvent::Added(object) | WatchEvent::Modified(object) => {
-                let known = Known {
+                let known = ObjectVersion {
                     uid: meta::uid(&object).to_string(),
                     resource_version: resource_version.clone(),
                 };

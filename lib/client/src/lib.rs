@@ -41,7 +41,9 @@ pub use client::{
     ApplyOptions, Client, ClientConfig, DeleteOptions, Deletion, ListOptions, ObjectList, PatchType,
 };
 pub use clock::now;
-pub use cluster::{Backup, authority, join, renew};
+#[allow(deprecated)]
+pub use cluster::authority;
+pub use cluster::{Backup, ca_bundle, join, renew};
 pub use connect::{Dialer, Stream, tcp_dialer};
 pub use error::Error;
 pub use event::{Event, EventRecorder, EventWriter, events};

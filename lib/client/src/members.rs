@@ -65,7 +65,7 @@ impl Client {
         config: ClientConfig,
         known: watch::Sender<KnownServers>,
     ) -> Result<Client, Error> {
-        Client::tracking_now(config, known, None)
+        Client::with_tracking_started(config, known, None)
     }
 
     /// Like [`Client::with_known_servers`], but keeps the addresses in a file. The file is ignored if it was written for
@@ -78,10 +78,10 @@ impl Client {
             None
         });
         let known = watch::Sender::new(saved.unwrap_or_default());
-        Client::tracking_now(config, known, Some(file))
+        Client::with_tracking_started(config, known, Some(file))
     }
 
-    fn tracking_now(
+    fn with_tracking_started(
         config: ClientConfig,
         known: watch::Sender<KnownServers>,
         file: Option<ServersFile>,
@@ -161,7 +161,7 @@ pub(crate) async fn track(pool: Arc<Pool>, tracking: Tracking, authentication: A
         };
         persist_servers(known, save).await;
     };
-    let following = async {
+    let tracking_loop = async {
         loop {
             let order = pool.search_order().into_iter().zip(0..);
             let probes = order.map(|(address, rank)| {
@@ -175,11 +175,11 @@ pub(crate) async fn track(pool: Arc<Pool>, tracking: Tracking, authentication: A
                 ))
             });
             let (found, ..) = select_all(probes).await;
-            follow(&pool, found).await;
+            use_server(&pool, found).await;
             tokio::time::sleep(jittered(MIN_BACKOFF)).await;
         }
     };
-    tokio::join!(persisting, following);
+    tokio::join!(persisting, tracking_loop);
 }
 
 fn jittered(pause: Duration) -> Duration {
@@ -222,7 +222,7 @@ async fn until_quorum(
 }
 
 /// Uses a server until it loses quorum, fails, or is left for being slow.
-async fn follow(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
+async fn use_server(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
     let connection = probe.connection.clone();
     let server = connection.address.as_str();
     pool.confirm(&connection);
@@ -237,10 +237,10 @@ async fn follow(pool: &Pool, (mut probe, mut members): (Probe, Members)) {
             let members = pool.known.borrow().members.join(",");
             tracing::debug!(members, "the server list changed");
         }
-        let left = async { drop(confirmed.wait_for(Option::is_none).await) };
+        let deselected = async { drop(confirmed.wait_for(Option::is_none).await) };
         let report = tokio::select! {
             report = probe.next() => report,
-            () = left => return,
+            () = deselected => return,
         };
         match report {
             Report::Quorum(next) => members = next,

@@ -4,17 +4,17 @@ use futures_util::future::BoxFuture;
 
 use crate::authentication::Channel;
 use crate::call::Repeat;
-use crate::client::{Client, timed};
+use crate::client::{Client, with_timeout};
 use crate::error::Error;
 use crate::pool::Scope;
 use crate::v1;
 use crate::v1::mesh_client::MeshClient;
 
 /// Thousands of workloads with the words of their refusals.
-const MESSAGE_MAX_BYTES: usize = 64 * 1024 * 1024;
+const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
 fn mesh(channel: Channel) -> MeshClient<Channel> {
-    MeshClient::new(channel).max_decoding_message_size(MESSAGE_MAX_BYTES)
+    MeshClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 impl Client {
@@ -29,13 +29,13 @@ impl Client {
                 true => Scope::Configured,
                 false => Scope::Cluster,
             };
-            let asking =
+            let calling =
                 self.servers
-                    .call_in(scope, "mesh status", Repeat::Safe, |channel, allowed| {
-                        let request = timed(message, allowed);
+                    .call_in(scope, "mesh status", Repeat::Safe, |channel, timeout| {
+                        let request = with_timeout(message, timeout);
                         async move { mesh(channel).status(request).await }
                     });
-            Ok(asking.await?.0)
+            Ok(calling.await?.0)
         })
     }
 
@@ -46,8 +46,8 @@ impl Client {
     ) -> BoxFuture<'_, Result<v1::ExplainRouteReply, Error>> {
         Box::pin(async move {
             self.servers
-                .call("explain route", Repeat::Safe, |channel, allowed| {
-                    let request = timed(message.clone(), allowed);
+                .call("explain route", Repeat::Safe, |channel, timeout| {
+                    let request = with_timeout(message.clone(), timeout);
                     async move { mesh(channel).explain_route(request).await }
                 })
                 .await

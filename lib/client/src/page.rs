@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::error::Error;
 
 /// As much as the largest message of gRPC.
-const DOCUMENT_MAX_BYTES: usize = 64 * 1024 * 1024;
+const MAX_BODY_BYTES: usize = 64 * 1024 * 1024;
 
 async fn fetch(
     mut channel: Channel,
@@ -23,7 +23,7 @@ async fn fetch(
     let request = http::Request::get(path).body(tonic::body::Body::empty())?;
     poll_fn(|context| channel.poll_ready(context)).await?;
     let (head, body) = channel.call(request).await?.into_parts();
-    let body = Limited::new(body, DOCUMENT_MAX_BYTES).collect().await?;
+    let body = Limited::new(body, MAX_BODY_BYTES).collect().await?;
     Ok((head.status, body.to_bytes()))
 }
 
@@ -32,21 +32,21 @@ impl Client {
     pub fn page<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<Bytes, Error>> {
         Box::pin(async move {
             let operation = path.split('?').next().unwrap_or(path);
-            let asked = self
+            let calling = self
                 .servers
                 .call(operation, Repeat::Safe, |channel, _| async move {
                     match fetch(channel, path).await {
-                        Ok(answer) => Ok(tonic::Response::new(answer)),
+                        Ok(response) => Ok(tonic::Response::new(response)),
                         Err(error) => Err(tonic::Status::from_error(error)),
                     }
                 });
-            let (code, body) = asked.await?;
+            let (code, body) = calling.await?;
             if code.is_success() {
                 return Ok(body);
             }
-            let said = Status::from_value(&serde_json::from_slice(&body).unwrap_or_default());
+            let status = Status::from_value(&serde_json::from_slice(&body).unwrap_or_default());
             let bare = || Status::new(code.as_u16(), "", format!("{operation}: {code}"), None);
-            Err(Error::Status(said.unwrap_or_else(bare)))
+            Err(Error::Status(status.unwrap_or_else(bare)))
         })
     }
 }

@@ -10,7 +10,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use sha2::{Digest, Sha256};
 use tokio::sync::watch;
-use trireme_identity::{AuthorityError, Credential, Live, Trust};
+use trireme_identity::{AuthorityError, Credential, ReloadableCertificate, TrustStore};
 
 /// What a server gets to hear that belongs to another cluster than the token.
 pub(crate) const OTHER_CLUSTER: &str = "the server does not present the CA that the join token names: \
@@ -34,22 +34,28 @@ pub fn client_config(
     identity: Option<(&str, &str)>,
 ) -> Result<ClientConfig, TlsError> {
     let identity = identity.map(|(certificate, key)| {
-        Live::new(&Credential {
+        ReloadableCertificate::new(&Credential {
             certificate_pem: certificate.to_owned(),
             key_pem: key.to_owned(),
         })
     });
     // An empty file would otherwise be said to be no authority.
     certificates("CA certificate", ca_pem)?;
-    config(Trust::of(ca_pem)?, identity.transpose()?)
+    config(TrustStore::of(ca_pem)?, identity.transpose()?)
 }
 
 /// Believes whom the process believes at the time, and shows a certificate that may be renewed meanwhile.
-pub fn live_config(trust: Arc<Trust>, identity: Arc<Live>) -> Result<ClientConfig, TlsError> {
+pub fn live_config(
+    trust: Arc<TrustStore>,
+    identity: Arc<ReloadableCertificate>,
+) -> Result<ClientConfig, TlsError> {
     config(trust, Some(identity))
 }
 
-fn config(trust: Arc<Trust>, identity: Option<Arc<Live>>) -> Result<ClientConfig, TlsError> {
+fn config(
+    trust: Arc<TrustStore>,
+    identity: Option<Arc<ReloadableCertificate>>,
+) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -69,11 +75,11 @@ pub fn pinned_config(
     ca_sha256: [u8; 32],
 ) -> Result<(ClientConfig, watch::Receiver<Vec<ServerName<'static>>>), TlsError> {
     let provider = Arc::new(ring::default_provider());
-    let (strangers, seen) = watch::channel(Vec::new());
+    let (foreign_servers, receiver) = watch::channel(Vec::new());
     let verifier = PinnedVerifier {
         ca_sha256,
         provider: provider.clone(),
-        strangers,
+        foreign_servers,
     };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
@@ -81,7 +87,7 @@ pub fn pinned_config(
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok((config, seen))
+    Ok((config, receiver))
 }
 
 /// SHA-256 of the first certificate in a PEM text, over its DER form: what tokens pin.
@@ -113,7 +119,7 @@ struct PinnedVerifier {
     ca_sha256: [u8; 32],
     provider: Arc<CryptoProvider>,
     /// Servers with another CA.
-    strangers: watch::Sender<Vec<ServerName<'static>>>,
+    foreign_servers: watch::Sender<Vec<ServerName<'static>>>,
 }
 
 impl ServerCertVerifier for PinnedVerifier {
@@ -129,10 +135,10 @@ impl ServerCertVerifier for PinnedVerifier {
             .iter()
             .find(|certificate| <[u8; 32]>::from(Sha256::digest(certificate)) == self.ca_sha256)
             .ok_or_else(|| {
-                self.strangers.send_if_modified(|known| {
-                    let fresh = !known.contains(server_name);
-                    known.extend(fresh.then(|| server_name.to_owned()));
-                    fresh
+                self.foreign_servers.send_if_modified(|known| {
+                    let is_new = !known.contains(server_name);
+                    known.extend(is_new.then(|| server_name.to_owned()));
+                    is_new
                 });
                 rustls::Error::General(OTHER_CLUSTER.to_owned())
             })?;

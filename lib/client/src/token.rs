@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_it_writes_and_hides_the_secret() {
+    fn token_round_trips_and_debug_hides_secret() {
         let token = JoinToken::new(vec![0xfb, 0xff, 1, 2], [0xab; 32]);
         let text = token.to_string();
         assert_eq!(text, format!("tr1.-_8BAg.{}", "ab".repeat(32)));
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_damaged_tokens_by_part() {
+    fn malformed_token_error_names_the_invalid_part() {
         let hash = "ab".repeat(32);
         for (text, want) in [
             ("tr1.abc".to_string(), TokenError::Shape),

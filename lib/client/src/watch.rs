@@ -9,7 +9,7 @@ use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 
 use crate::call::Repeat;
-use crate::client::{Client, Read, decode_by, describe, resource, resources};
+use crate::client::{Client, ParseFn, decode_with, describe, resource, resources};
 use crate::error::{Error, status_of};
 use crate::pool::{Connection, Scope};
 use crate::v1;
@@ -90,10 +90,10 @@ async fn moved(confirmed: &mut watch::Receiver<Option<Arc<Connection>>>, own: &A
 impl Watch {
     /// The next event; `None` when the watch ended normally: on a timeout, a shutdown or a move to another server.
     pub async fn next(&mut self) -> Option<Result<WatchEvent, Error>> {
-        self.next_read_by(|json| serde_json::from_slice(json)).await
+        self.next_with(|json| serde_json::from_slice(json)).await
     }
 
-    pub(crate) async fn next_read_by(&mut self, read: Read) -> Option<Result<WatchEvent, Error>> {
+    pub(crate) async fn next_with(&mut self, read: ParseFn) -> Option<Result<WatchEvent, Error>> {
         loop {
             let stream = self.stream.as_mut()?;
             let message = tokio::select! {
@@ -120,7 +120,7 @@ impl Watch {
                 }
             };
             let kind = event.r#type();
-            let object = match decode_by(read, event.object, &self.operation) {
+            let object = match decode_with(read, event.object, &self.operation) {
                 Ok(object) => object,
                 Err(error) => return Some(Err(error)),
             };

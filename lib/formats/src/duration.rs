@@ -81,7 +81,7 @@ impl std::str::FromStr for Duration {
                 return Err(malformed());
             }
             let unit_length = after
-                .find(|letter: char| letter == '.' || letter.is_ascii_digit())
+                .find(|ch: char| ch == '.' || ch.is_ascii_digit())
                 .unwrap_or(after.len());
             let (unit, after) = after.split_at(unit_length);
             let scale: u128 = match unit {
@@ -101,14 +101,14 @@ impl std::str::FromStr for Duration {
             };
             let too_long = || DurationError::TooLong(text.to_owned());
             /// Eighteen digits hold 292 years in nanoseconds' units; what follows a point beyond them is nothing.
-            const DIGITS: usize = 18;
+            const MAX_DIGITS: usize = 18;
             let whole = whole.trim_start_matches('0');
-            if whole.len() > DIGITS {
+            if whole.len() > MAX_DIGITS {
                 return Err(too_long());
             }
             let number = |digits: &str| digits.parse::<u128>().unwrap_or(0);
             nanos += number(whole) * scale;
-            let fraction = &fraction[..fraction.len().min(DIGITS)];
+            let fraction = &fraction[..fraction.len().min(MAX_DIGITS)];
             nanos += number(fraction) * scale / 10u128.pow(fraction.len() as u32);
             if nanos > i64::MAX as u128 {
                 return Err(too_long());
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_go_and_protobuf_write() {
+    fn parses_go_and_protobuf_formats() {
         for (text, nanos) in [
             ("5s", 5_000_000_000),
             ("1h2m", 3_720_000_000_000),
@@ -169,17 +169,17 @@ mod tests {
             ("+3ns", 3),
             ("0.000000001s", 1),
         ] {
-            let read: Duration = text.parse().unwrap();
-            assert_eq!(read.0.as_nanos(), nanos, "{text}");
-            let again: Duration = read.to_string().parse().unwrap();
-            assert_eq!(again, read, "{text}");
+            let parsed: Duration = text.parse().unwrap();
+            assert_eq!(parsed.0.as_nanos(), nanos, "{text}");
+            let reparsed: Duration = parsed.to_string().parse().unwrap();
+            assert_eq!(reparsed, parsed, "{text}");
         }
         assert_eq!(Duration::from_millis(25).to_string(), "0.025s");
     }
 
     #[test]
-    fn refuses_the_rest_in_gos_words() {
-        for (text, words) in [
+    fn rejects_invalid_input_with_go_messages() {
+        for (text, message) in [
             ("", "time: invalid duration \"\""),
             ("5", "time: missing unit in duration \"5\""),
             ("5x", "time: unknown unit \"x\" in duration \"5x\""),
@@ -191,7 +191,7 @@ mod tests {
         ] {
             assert_eq!(
                 text.parse::<Duration>().unwrap_err().to_string(),
-                words,
+                message,
                 "{text}"
             );
         }

@@ -49,30 +49,30 @@ fn too_long(limit_bytes: usize) -> String {
 
 /// RFC 1123 label: names of namespaces, containers, volumes.
 pub fn label(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > LABEL_MAX_BYTES {
-        faults.push(too_long(LABEL_MAX_BYTES));
+        errors.push(too_long(LABEL_MAX_BYTES));
     }
     if !matches_format!(LABEL_FORMAT, text) {
         let message = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', \
                        and must start and end with an alphanumeric character";
-        faults.push(explain(message, LABEL_FORMAT, &["my-name", "123-abc"]));
+        errors.push(explain(message, LABEL_FORMAT, &["my-name", "123-abc"]));
     }
-    faults
+    errors
 }
 
 /// RFC 1123 subdomain: names of most objects.
 pub fn subdomain(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX_BYTES {
-        faults.push(too_long(SUBDOMAIN_MAX_BYTES));
+        errors.push(too_long(SUBDOMAIN_MAX_BYTES));
     }
     if !matches_format!(SUBDOMAIN_FORMAT, text) {
         let message = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', \
                        and must start and end with an alphanumeric character";
-        faults.push(explain(message, SUBDOMAIN_FORMAT, &["example.com"]));
+        errors.push(explain(message, SUBDOMAIN_FORMAT, &["example.com"]));
     }
-    faults
+    errors
 }
 
 /// All names of one more part below a subdomain: hosts of an Ingress.
@@ -89,16 +89,16 @@ pub fn wildcard(text: &str) -> Vec<String> {
 
 /// RFC 1035 label: names of services.
 pub fn label_1035(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > LABEL_MAX_BYTES {
-        faults.push(too_long(LABEL_MAX_BYTES));
+        errors.push(too_long(LABEL_MAX_BYTES));
     }
     if !matches_format!(LABEL_1035_FORMAT, text) {
         let message = "a DNS-1035 label must consist of lower case alphanumeric characters or '-', \
                        start with an alphabetic character, and end with an alphanumeric character";
-        faults.push(explain(message, LABEL_1035_FORMAT, &["my-name", "abc-123"]));
+        errors.push(explain(message, LABEL_1035_FORMAT, &["my-name", "abc-123"]));
     }
-    faults
+    errors
 }
 
 /// A name that is one segment of a path: RBAC objects.
@@ -115,12 +115,12 @@ pub fn path_segment(text: &str) -> Vec<String> {
 
 /// A finalizer has a domain, unless it is one of Kubernetes' own.
 pub fn finalizer(text: &str) -> Vec<String> {
-    let mut faults = qualified(text);
+    let mut errors = qualified(text);
     let standard = matches!(text, "orphan" | "foregroundDeletion" | "kubernetes");
-    if faults.is_empty() && !text.contains('/') && !standard {
-        faults.push("name is neither a standard finalizer name nor is it fully qualified".into());
+    if errors.is_empty() && !text.contains('/') && !standard {
+        errors.push("name is neither a standard finalizer name nor is it fully qualified".into());
     }
-    faults
+    errors
 }
 
 /// Keys of labels, annotations, selectors; taints.
@@ -128,18 +128,18 @@ pub fn qualified(text: &str) -> Vec<String> {
     let message = "must consist of alphanumeric characters, '-', '_' or '.', \
                    and must start and end with an alphanumeric character";
     let examples = ["MyName", "my.name", "123-abc"];
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     let parts: Vec<&str> = text.split('/').collect();
     let name = match parts.as_slice() {
         [name] => *name,
         [prefix, name] => {
             if prefix.is_empty() {
-                faults.push("prefix part must be non-empty".to_owned());
+                errors.push("prefix part must be non-empty".to_owned());
             } else {
-                faults.extend(
+                errors.extend(
                     subdomain(prefix)
                         .into_iter()
-                        .map(|fault| format!("prefix part {fault}")),
+                        .map(|error| format!("prefix part {error}")),
                 );
             }
             *name
@@ -156,57 +156,57 @@ pub fn qualified(text: &str) -> Vec<String> {
         }
     };
     if name.is_empty() {
-        faults.push("name part must be non-empty".to_owned());
+        errors.push("name part must be non-empty".to_owned());
     } else if name.len() > LABEL_MAX_BYTES {
-        faults.push(format!("name part {}", too_long(LABEL_MAX_BYTES)));
+        errors.push(format!("name part {}", too_long(LABEL_MAX_BYTES)));
     }
     if !matches_format!(QUALIFIED_FORMAT, name) {
-        faults.push(explain(
+        errors.push(explain(
             &format!("name part {message}"),
             QUALIFIED_FORMAT,
             &examples,
         ));
     }
-    faults
+    errors
 }
 
 pub fn label_value(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > LABEL_MAX_BYTES {
-        faults.push(too_long(LABEL_MAX_BYTES));
+        errors.push(too_long(LABEL_MAX_BYTES));
     }
     if !matches_format!(LABEL_VALUE_FORMAT, text) {
         let message = "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', \
                        and must start and end with an alphanumeric character";
-        faults.push(explain(
+        errors.push(explain(
             message,
             LABEL_VALUE_FORMAT,
             &["MyValue", "my_value", "12345"],
         ));
     }
-    faults
+    errors
 }
 
 /// Keys of ConfigMaps and Secrets.
 pub fn config_key(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > SUBDOMAIN_MAX_BYTES {
-        faults.push(too_long(SUBDOMAIN_MAX_BYTES));
+        errors.push(too_long(SUBDOMAIN_MAX_BYTES));
     }
     if !matches_format!(CONFIG_KEY_FORMAT, text) {
         let message = "a valid config key must consist of alphanumeric characters, '-', '_' or '.'";
-        faults.push(explain(
+        errors.push(explain(
             message,
             CONFIG_KEY_FORMAT,
             &["key.name", "KEY_NAME", "key-name"],
         ));
     }
     if text == "." || text == ".." {
-        faults.push(format!("must not be '{text}'"));
+        errors.push(format!("must not be '{text}'"));
     } else if text.starts_with("..") {
-        faults.push("must not start with '..'".to_owned());
+        errors.push("must not start with '..'".to_owned());
     }
-    faults
+    errors
 }
 
 pub fn environment_name(text: &str) -> Vec<String> {
@@ -222,28 +222,28 @@ pub fn environment_name(text: &str) -> Vec<String> {
 
 /// IANA service name: names of ports.
 pub fn port_name(text: &str) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     if text.len() > 15 {
-        faults.push("must be no more than 15 bytes".to_owned());
+        errors.push("must be no more than 15 bytes".to_owned());
     }
     if !text
         .bytes()
         .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
     {
-        faults.push(
+        errors.push(
             "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned(),
         );
     }
     if !text.bytes().any(|byte| byte.is_ascii_lowercase()) {
-        faults.push("must contain at least one letter (a-z)".to_owned());
+        errors.push("must contain at least one letter (a-z)".to_owned());
     }
     if text.contains("--") {
-        faults.push("must not contain consecutive hyphens".to_owned());
+        errors.push("must not contain consecutive hyphens".to_owned());
     }
     if text.starts_with('-') || text.ends_with('-') {
-        faults.push("must not begin or end with a hyphen".to_owned());
+        errors.push("must not begin or end with a hyphen".to_owned());
     }
-    faults
+    errors
 }
 
 pub fn port_number(number: i64) -> Vec<String> {
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_of_the_kernel_stay_below_its_directory() {
+    fn sysctl_names_cannot_escape_proc_sys() {
         for name in ["net.ipv4.tcp_rmem", "net/ipv4/conf/eno2.100/rp_filter", "a"] {
             assert!(sysctl(name).is_empty(), "{name}");
         }
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_and_edges() {
+    fn length_limits_and_edge_cases() {
         assert!(subdomain("a.b-c.1").is_empty());
         for bad in ["", ".", "a..b", "-a", "a-", "A", "a_b", "a\n", "ä"] {
             assert!(!subdomain(bad).is_empty(), "{bad:?}");

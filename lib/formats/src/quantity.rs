@@ -236,7 +236,7 @@ impl Quantity {
     pub fn add(self, other: Quantity) -> Quantity {
         Quantity {
             nanos: self.nanos.saturating_add(other.nanos),
-            format: self.format_beside(&other),
+            format: self.result_format(&other),
         }
     }
 
@@ -248,11 +248,11 @@ impl Quantity {
     pub fn sub(self, other: Quantity) -> Quantity {
         Quantity {
             nanos: self.nanos.saturating_sub(other.nanos),
-            format: self.format_beside(&other),
+            format: self.result_format(&other),
         }
     }
 
-    fn format_beside(&self, other: &Quantity) -> Format {
+    fn result_format(&self, other: &Quantity) -> Format {
         if self.is_zero() {
             other.format
         } else {
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn canonical_forms_are_those_of_kubernetes() {
+    fn canonical_form_matches_kubernetes() {
         for (text, want) in [
             ("0", "0"),
             ("0n", "0"),
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_kubernetes_refuses() {
+    fn rejects_same_input_as_kubernetes() {
         for text in [
             "", " 1", "1 ", "aoeu", "1+1.0M", "0.1am", "1.1.M", "--1", ".", "Mi", "-3.01e-x",
         ] {
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn canonical_form_reads_back_as_the_same_value() {
+    fn canonical_form_round_trips() {
         for text in [
             "1.5Gi",
             "0.1",

@@ -7,7 +7,7 @@ use base64::Engine;
 use crate::{name, time, uri};
 
 /// Formats of texts that a definition can name, without their dashes.
-const KNOWN: [&str; 26] = [
+const STRING_FORMATS: [&str; 26] = [
     "bsonobjectid",
     "uri",
     "email",
@@ -39,22 +39,22 @@ const KNOWN: [&str; 26] = [
 /// Whether a schema's format means anything for values of its type.
 pub fn is_known(kind: &str, format: &str) -> bool {
     match kind {
-        "" | "string" => KNOWN.contains(&plain(format).as_str()),
+        "" | "string" => STRING_FORMATS.contains(&strip_dashes(format).as_str()),
         "integer" => matches!(format, "int32" | "int64"),
         "number" => matches!(format, "float" | "double"),
         _ => false,
     }
 }
 
-fn plain(format: &str) -> String {
+fn strip_dashes(format: &str) -> String {
     format.replace('-', "")
 }
 
 /// Whether a text has a format. Unknown formats ask for nothing.
-pub fn fits(format: &str, text: &str) -> bool {
-    match plain(format).as_str() {
+pub fn matches_format(format: &str, text: &str) -> bool {
+    match strip_dashes(format).as_str() {
         "bsonobjectid" => text.len() == 24 && hexadecimal(text),
-        "uri" => uri::request(text).is_ok(),
+        "uri" => uri::parse_request_uri(text).is_ok(),
         "email" => email(text),
         "hostname" => hostname(text),
         "ipv4" => text.parse::<Ipv4Addr>().is_ok(),
@@ -81,7 +81,7 @@ pub fn fits(format: &str, text: &str) -> bool {
         }
         "date" => time::date(text).is_some(),
         "duration" => time::duration(text).is_some(),
-        "datetime" => time::moment(text).is_some(),
+        "datetime" => time::date_time(text).is_some(),
         "k8sshortname" => name::label(text).is_empty(),
         "k8slongname" => name::subdomain(text).is_empty(),
         _ => true,
@@ -93,9 +93,7 @@ fn hexadecimal(text: &str) -> bool {
 }
 
 fn digits(text: &str) -> Vec<u32> {
-    text.chars()
-        .filter_map(|letter| letter.to_digit(10))
-        .collect()
+    text.chars().filter_map(|ch| ch.to_digit(10)).collect()
 }
 
 /// An address, with or without a name before it.
@@ -110,7 +108,7 @@ fn email(text: &str) -> bool {
     let Some((local, domain)) = address.rsplit_once('@') else {
         return false;
     };
-    let plain = |letter: char| !letter.is_whitespace() && !"()<>[]:;@\\,\"".contains(letter);
+    let plain = |ch: char| !ch.is_whitespace() && !"()<>[]:;@\\,\"".contains(ch);
     let dotted = |part: &str| {
         let mut atoms = part.split('.');
         atoms.all(|atom| !atom.is_empty() && atom.chars().all(plain))
@@ -120,7 +118,7 @@ fn email(text: &str) -> bool {
 
 fn hostname(text: &str) -> bool {
     let part = |part: &str| {
-        let letters = |letter: char| letter.is_alphanumeric() || letter == '-';
+        let letters = |ch: char| ch.is_alphanumeric() || ch == '-';
         (1..=63).contains(&part.len())
             && part.chars().all(letters)
             && !part.starts_with('-')
@@ -182,13 +180,13 @@ fn uuid(text: &str, version: Option<char>) -> bool {
     rest.is_empty()
 }
 
-fn book(text: &str) -> String {
-    let kept = |letter: &char| !letter.is_whitespace() && *letter != '-';
+fn normalize_isbn(text: &str) -> String {
+    let kept = |ch: &char| !ch.is_whitespace() && *ch != '-';
     text.chars().filter(kept).collect()
 }
 
 fn isbn10(text: &str) -> bool {
-    let text = book(text);
+    let text = normalize_isbn(text);
     let Some((body, last)) = text.split_at_checked(9) else {
         return false;
     };
@@ -205,7 +203,7 @@ fn isbn10(text: &str) -> bool {
 }
 
 fn isbn13(text: &str) -> bool {
-    let text = book(text);
+    let text = normalize_isbn(text);
     let found = digits(&text);
     let weighted = |(index, digit): (usize, &u32)| if index % 2 == 0 { *digit } else { 3 * digit };
     let sum: u32 = found.iter().enumerate().map(weighted).sum();
@@ -236,9 +234,9 @@ fn credit_card(text: &str) -> bool {
 /// `123-45-6789`, also with blanks.
 fn social_security(text: &str) -> bool {
     text.len() == 11
-        && text.chars().enumerate().all(|(index, letter)| match index {
-            3 | 6 => matches!(letter, '-' | ' '),
-            _ => letter.is_ascii_digit(),
+        && text.chars().enumerate().all(|(index, ch)| match index {
+            3 | 6 => matches!(ch, '-' | ' '),
+            _ => ch.is_ascii_digit(),
         })
 }
 
@@ -263,8 +261,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_held_against_their_formats() {
-        for (format, good, bad) in [
+    fn strings_are_validated_against_formats() {
+        for (format, valid, invalid) in [
             ("date-time", "2026-01-02T03:04:05Z", "2026-01-02"),
             ("date", "2026-01-02", "2026-02-30"),
             ("duration", "1h30m", "soon"),
@@ -292,10 +290,10 @@ mod tests {
             ("k8s-long-name", "a.b", "A.b"),
         ] {
             assert!(is_known("string", format), "{format}");
-            assert!(fits(format, good), "{format} {good}");
-            assert!(!fits(format, bad), "{format} {bad}");
+            assert!(matches_format(format, valid), "{format} {valid}");
+            assert!(!matches_format(format, invalid), "{format} {invalid}");
         }
-        assert!(fits("something-else", "x"));
+        assert!(matches_format("something-else", "x"));
         assert!(is_known("integer", "int32") && !is_known("string", "int32"));
     }
 }

@@ -25,13 +25,13 @@ pub fn duration(text: &str) -> Option<i64> {
     }
     let mut total: Option<i64> = None;
     let mut rest = text;
-    while let Some(start) = rest.find(|letter: char| letter.is_ascii_digit()) {
+    while let Some(start) = rest.find(|ch: char| ch.is_ascii_digit()) {
         rest = &rest[start..];
         let length = rest.bytes().take_while(u8::is_ascii_digit).count();
         let (number, after) = rest.split_at(length);
         let after = after.trim_start();
         let end = after
-            .find(|letter: char| !letter.is_ascii_alphabetic() && letter != 'µ')
+            .find(|ch: char| !ch.is_ascii_alphabetic() && ch != 'µ')
             .unwrap_or(after.len());
         let (name, after) = after.split_at(end);
         rest = after;
@@ -80,7 +80,7 @@ pub fn date(text: &str) -> Option<Date> {
 }
 
 /// A moment with its day and time: `2026-01-02T03:04:05Z`. Without a zone it is one of UTC.
-pub fn moment(text: &str) -> Option<Timestamp> {
+pub fn date_time(text: &str) -> Option<Timestamp> {
     let (day, time) = text.split_once(['T', 't'])?;
     date(day)?;
     if time.ends_with(['Z', 'z']) || time.contains(['+', '-']) {
@@ -100,7 +100,7 @@ pub fn timestamp(text: &str) -> Option<Timestamp> {
             .to_zoned(TimeZone::UTC)
             .ok()
             .map(|time| time.timestamp()),
-        None => moment(text),
+        None => date_time(text),
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_of_time_are_read_in_either_way() {
+    fn durations_parse_with_short_and_long_units() {
         const SECOND: i64 = 1_000_000_000;
         for (text, nanos) in [
             ("1m30s", Some(90 * SECOND)),
@@ -132,13 +132,13 @@ mod tests {
     }
 
     #[test]
-    fn days_and_moments_are_told_apart() {
+    fn dates_and_date_times_are_distinguished() {
         assert!(date("2026-01-02").is_some());
         assert!(date("20260102").is_none() && date("2026-13-02").is_none());
-        let time = moment("2026-01-02T03:04:05+01:00").expect("a moment");
+        let time = date_time("2026-01-02T03:04:05+01:00").expect("a moment");
         assert_eq!(time.to_string(), "2026-01-02T02:04:05Z");
-        assert!(moment("2026-01-02T03:04:05").is_some());
-        assert!(moment("2026-01-02").is_none());
+        assert!(date_time("2026-01-02T03:04:05").is_some());
+        assert!(date_time("2026-01-02").is_none());
         assert_eq!(
             timestamp("2026-01-02").map(|time| time.to_string()),
             Some("2026-01-02T00:00:00Z".to_owned())

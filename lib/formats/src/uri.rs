@@ -21,26 +21,26 @@ pub struct UriError {
 }
 
 /// Reads an address that can be asked for: with a scheme, or a path from the root.
-pub fn request(text: &str) -> Result<Uri, UriError> {
-    let wrong = |why: &str| {
+pub fn parse_request_uri(text: &str) -> Result<Uri, UriError> {
+    let invalid = |reason: &str| {
         Err(UriError {
             uri: text.to_owned(),
-            reason: why.to_owned(),
+            reason: reason.to_owned(),
         })
     };
     if text.is_empty() {
-        return wrong("empty url");
+        return invalid("empty url");
     }
     if text.bytes().any(|byte| byte < 0x20 || byte == 0x7f) {
-        return wrong("net/url: invalid control character in URL");
+        return invalid("net/url: invalid control character in URL");
     }
     let (scheme, rest) = match text.split_once(':') {
-        Some(("", _)) => return wrong("missing protocol scheme"),
+        Some(("", _)) => return invalid("missing protocol scheme"),
         Some((scheme, rest)) if is_scheme(scheme) => (scheme.to_ascii_lowercase(), rest),
         _ => (String::new(), text),
     };
     if scheme.is_empty() && !rest.starts_with('/') {
-        return wrong("invalid URI for request");
+        return invalid("invalid URI for request");
     }
     let rest = rest.split_once('#').map_or(rest, |(rest, _)| rest);
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -55,7 +55,7 @@ pub fn request(text: &str) -> Result<Uri, UriError> {
     };
     let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
     if host.contains(' ') {
-        return wrong("invalid character \" \" in host name");
+        return invalid("invalid character \" \" in host name");
     }
     let port = host
         .rsplit_once(':')
@@ -64,10 +64,10 @@ pub fn request(text: &str) -> Result<Uri, UriError> {
         && !port.bytes().all(|byte| byte.is_ascii_digit())
     {
         let port = format!(":{port}");
-        return wrong(&format!("invalid port {port:?} after host"));
+        return invalid(&format!("invalid port {port:?} after host"));
     }
     if let Some(escape) = bad_escape(path) {
-        return wrong(&format!("invalid URL escape {escape:?}"));
+        return invalid(&format!("invalid URL escape {escape:?}"));
     }
     Ok(Uri {
         scheme,
@@ -88,8 +88,8 @@ fn is_scheme(text: &str) -> bool {
 fn bad_escape(path: &str) -> Option<&str> {
     path.match_indices('%').find_map(|(at, _)| {
         let digits = path.as_bytes().get(at + 1..at + 3);
-        let good = digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
-        (!good).then(|| path.get(at..at + 3).unwrap_or(&path[at..]))
+        let valid = digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+        (!valid).then(|| path.get(at..at + 3).unwrap_or(&path[at..]))
     })
 }
 
@@ -114,7 +114,7 @@ fn unescaped(text: &str) -> Option<String> {
 
 impl Uri {
     /// The host without its port, and without the brackets of an IPv6 address.
-    pub fn name(&self) -> &str {
+    pub fn hostname(&self) -> &str {
         if let Some(rest) = self.host.strip_prefix('[') {
             return rest.split_once(']').map_or(rest, |(name, _)| name);
         }
@@ -129,7 +129,7 @@ impl Uri {
     }
 
     /// Each name of the query with its values.
-    pub fn queries(&self) -> BTreeMap<String, Vec<String>> {
+    pub fn query_params(&self) -> BTreeMap<String, Vec<String>> {
         let mut all: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for pair in self.query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -146,26 +146,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_taken_apart() {
-        let uri = request("https://ann@[fd00::1]:8443/a%20b?x=1&x=2&y=a+b#end").unwrap();
+    fn uri_is_split_into_components() {
+        let uri = parse_request_uri("https://ann@[fd00::1]:8443/a%20b?x=1&x=2&y=a+b#end").unwrap();
         assert_eq!(
-            (uri.scheme.as_str(), uri.name(), uri.port()),
+            (uri.scheme.as_str(), uri.hostname(), uri.port()),
             ("https", "fd00::1", "8443")
         );
         assert_eq!(uri.path, "/a%20b");
-        assert_eq!(uri.queries()["x"], ["1", "2"]);
-        assert_eq!(uri.queries()["y"], ["a b"]);
-        let plain = request("http://example.com").unwrap();
+        assert_eq!(uri.query_params()["x"], ["1", "2"]);
+        assert_eq!(uri.query_params()["y"], ["a b"]);
+        let plain = parse_request_uri("http://example.com").unwrap();
         assert_eq!(
-            (plain.name(), plain.port(), plain.path.as_str()),
+            (plain.hostname(), plain.port(), plain.path.as_str()),
             ("example.com", "", "")
         );
-        assert!(request("/only/a/path").is_ok());
+        assert!(parse_request_uri("/only/a/path").is_ok());
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
-        for wrong in [
+    fn invalid_uris_are_rejected() {
+        for invalid in [
             "",
             "example.com",
             "a b",
@@ -173,7 +173,7 @@ mod tests {
             "http://a:b/",
             "http://a/%zz",
         ] {
-            assert!(request(wrong).is_err(), "{wrong}");
+            assert!(parse_request_uri(invalid).is_err(), "{invalid}");
         }
     }
 }

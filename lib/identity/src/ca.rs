@@ -37,7 +37,7 @@ pub enum AuthorityError {
 }
 
 /// A root certificate with its key, and behind it those that came before, with what links them.
-pub struct Authority {
+pub struct CertificateAuthority {
     pub(crate) issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
     key_pem: String,
@@ -63,7 +63,7 @@ pub struct Subject {
     pub addresses: Vec<String>,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// A new self-signed root.
     pub fn generate(common_name: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate()?;
@@ -73,18 +73,18 @@ impl Authority {
 
     /// The next authority. Whoever believes this one believes it, too: what it certifies comes with a certificate of this one's
     /// for it. And what this one has certified stays good.
-    pub fn succeed(&self, common_name: &str) -> Result<Self, AuthorityError> {
+    pub fn rotate(&self, common_name: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::generate()?;
         let parameters = root(common_name);
         let own = parameters.self_signed(&key)?.pem();
-        let link = parameters.signed_by(&key, &self.issuer)?.pem();
-        let all = [&own, &link, &self.certificate_pem].map(|pem| pem.trim_end());
+        let cross_signed = parameters.signed_by(&key, &self.issuer)?.pem();
+        let all = [&own, &cross_signed, &self.certificate_pem].map(|pem| pem.trim_end());
         let next = Self::from_pem(&(all.join("\n") + "\n"), &key.serialize_pem())?;
         Ok(next.with_lifetime(self.lifetime))
     }
 
     /// Without those before it: what they have certified is good no more.
-    pub fn alone(&self) -> Result<Self, AuthorityError> {
+    pub fn without_predecessors(&self) -> Result<Self, AuthorityError> {
         const END: &str = "-----END CERTIFICATE-----\n";
         let first = self
             .certificate_pem
@@ -106,7 +106,7 @@ impl Authority {
     /// What it certifies from now on ends after that long.
     #[must_use]
     pub fn with_lifetime(self, lifetime: Duration) -> Self {
-        Authority { lifetime, ..self }
+        CertificateAuthority { lifetime, ..self }
     }
 
     pub fn certificate_pem(&self) -> &str {
@@ -129,9 +129,9 @@ impl Authority {
 
     /// A new key and a certificate for it that names nobody, and is for this URI alone: an identity among workloads
     /// (SPIFFE), to serve and to call with.
-    pub fn identify(&self, uri: &str) -> Result<Credential, AuthorityError> {
+    pub fn issue_spiffe(&self, uri: &str) -> Result<Credential, AuthorityError> {
         let key = KeyPair::generate()?;
-        let certificate = self.identity(uri)?.signed_by(&key, &self.issuer)?;
+        let certificate = self.spiffe_params(uri)?.signed_by(&key, &self.issuer)?;
         Ok(Credential {
             certificate_pem: self.chain(&certificate.pem()),
             key_pem: key.serialize_pem(),
@@ -139,15 +139,15 @@ impl Authority {
     }
 
     /// The same for the key of a request, of which nothing else is used.
-    pub fn identify_by(&self, request_pem: &str, uri: &str) -> Result<String, AuthorityError> {
+    pub fn sign_spiffe(&self, request_pem: &str, uri: &str) -> Result<String, AuthorityError> {
         let request = CertificateSigningRequestParams::from_pem(request_pem)?;
         let certificate = self
-            .identity(uri)?
+            .spiffe_params(uri)?
             .signed_by(&request.public_key, &self.issuer)?;
         Ok(self.chain(&certificate.pem()))
     }
 
-    fn identity(&self, uri: &str) -> Result<CertificateParams, AuthorityError> {
+    fn spiffe_params(&self, uri: &str) -> Result<CertificateParams, AuthorityError> {
         let mut parameters = leaf(&Subject::default(), self.lifetime)?;
         let usages = &mut parameters.extended_key_usages;
         usages.push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -195,7 +195,7 @@ pub fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Authority
 }
 
 /// Reads something of the first certificate in a PEM text.
-pub(crate) fn with_first<T>(
+pub(crate) fn with_first_certificate<T>(
     pem: &str,
     read: impl FnOnce(&X509Certificate<'_>) -> T,
 ) -> Result<T, AuthorityError> {
@@ -213,8 +213,8 @@ pub(crate) fn with_first<T>(
 }
 
 /// The user or server that a certificate is for.
-pub fn holder(pem: &str) -> Result<String, AuthorityError> {
-    with_first(pem, |certificate| {
+pub fn subject_common_name(pem: &str) -> Result<String, AuthorityError> {
+    with_first_certificate(pem, |certificate| {
         let mut names = certificate.subject().iter_common_name();
         let name = names.next().and_then(|name| name.as_str().ok());
         name.unwrap_or_default().to_owned()
@@ -290,15 +290,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signs_requests_with_our_subject_only() -> Result<(), AuthorityError> {
-        let authority = Authority::generate("trireme-cluster")?;
+    fn signing_ignores_the_csr_subject() -> Result<(), AuthorityError> {
+        let ca = CertificateAuthority::generate("trireme-cluster")?;
         let (_key, request) = certificate_request()?;
         let subject = Subject {
             common_name: "system:node:a".to_owned(),
             organization: Some("system:nodes".to_owned()),
             addresses: vec!["10.0.0.7".to_owned(), "a.example".to_owned()],
         };
-        let chain = certificates(&authority.sign(&request, &subject)?)?;
+        let chain = certificates(&ca.sign(&request, &subject)?)?;
         assert_eq!(chain.len(), 2, "leaf and root");
         let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0]).expect("DER");
         let text = leaf.subject().to_string();
@@ -308,25 +308,25 @@ mod tests {
     }
 
     #[test]
-    fn refuses_an_address_that_is_none() -> Result<(), AuthorityError> {
-        let authority = Authority::generate("trireme-cluster")?;
+    fn rejects_invalid_address() -> Result<(), AuthorityError> {
+        let ca = CertificateAuthority::generate("trireme-cluster")?;
         let subject = Subject {
             common_name: "x".to_owned(),
             addresses: vec!["höst".to_owned()],
             ..Subject::default()
         };
         assert!(matches!(
-            authority.issue(&subject),
+            ca.issue(&subject),
             Err(AuthorityError::Address { .. })
         ));
         Ok(())
     }
 
     #[test]
-    fn a_root_survives_its_own_pem() -> Result<(), AuthorityError> {
-        let authority = Authority::generate("trireme-cluster")?;
-        let again = Authority::from_pem(authority.certificate_pem(), authority.key_pem())?;
-        assert_eq!(authority.certificate_pem(), again.certificate_pem());
+    fn ca_round_trips_through_pem() -> Result<(), AuthorityError> {
+        let ca = CertificateAuthority::generate("trireme-cluster")?;
+        let again = CertificateAuthority::from_pem(ca.certificate_pem(), ca.key_pem())?;
+        assert_eq!(ca.certificate_pem(), again.certificate_pem());
         Ok(())
     }
 }

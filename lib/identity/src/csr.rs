@@ -17,10 +17,10 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 use x509_parser::x509::AttributeTypeAndValue;
 
-use crate::authority::{Authority, AuthorityError, set_validity};
+use crate::ca::{AuthorityError, CertificateAuthority, set_validity};
 
 #[derive(Debug, thiserror::Error)]
-pub enum RequestError {
+pub enum CsrError {
     #[error("PEM block type must be CERTIFICATE REQUEST")]
     Pem,
     #[error("the request cannot be read: {0}")]
@@ -33,7 +33,7 @@ pub enum RequestError {
 
 /// A request whose author has the key.
 #[derive(Clone, Debug)]
-pub struct Request {
+pub struct Csr {
     /// As it was sent: a subject may have any number of organizations.
     subject: Vec<u8>,
     key: SubjectPublicKeyInfo,
@@ -45,36 +45,34 @@ pub struct Request {
     pub uris: Vec<String>,
 }
 
-fn unreadable(error: impl ToString) -> RequestError {
-    RequestError::Unreadable(error.to_string())
+fn unreadable(error: impl ToString) -> CsrError {
+    CsrError::Unreadable(error.to_string())
 }
 
 /// What cannot be read here might be read elsewhere, so it is an error.
-fn texts<'a, 'b: 'a>(
+fn attribute_strings<'a, 'b: 'a>(
     all: impl Iterator<Item = &'a AttributeTypeAndValue<'b>>,
-) -> Result<Vec<String>, RequestError> {
+) -> Result<Vec<String>, CsrError> {
     all.map(|it| it.as_str().map(str::to_owned).map_err(unreadable))
         .collect()
 }
 
-impl Request {
-    pub fn from_pem(pem: &str) -> Result<Request, RequestError> {
+impl Csr {
+    pub fn from_pem(pem: &str) -> Result<Csr, CsrError> {
         let der = CertificateSigningRequestDer::from_pem_slice(pem.as_bytes());
-        let der = der.map_err(|_| RequestError::Pem)?;
+        let der = der.map_err(|_| CsrError::Pem)?;
         let (_, parsed) = X509CertificationRequest::from_der(&der).map_err(unreadable)?;
-        parsed
-            .verify_signature()
-            .map_err(|_| RequestError::Unsigned)?;
+        parsed.verify_signature().map_err(|_| CsrError::Unsigned)?;
         let info = &parsed.certification_request_info;
-        let mut common_names = texts(info.subject.iter_common_name())?;
+        let mut common_names = attribute_strings(info.subject.iter_common_name())?;
         if common_names.len() > 1 {
-            return Err(RequestError::Names(common_names.len()));
+            return Err(CsrError::Names(common_names.len()));
         }
-        let mut request = Request {
+        let mut request = Csr {
             subject: info.subject.as_raw().to_vec(),
             key: SubjectPublicKeyInfo::from_der(info.subject_pki.raw).map_err(unreadable)?,
             common_name: common_names.pop().unwrap_or_default(),
-            organizations: texts(info.subject.iter_organization())?,
+            organizations: attribute_strings(info.subject.iter_organization())?,
             dns_names: Vec::new(),
             ip_addresses: Vec::new(),
             email_addresses: Vec::new(),
@@ -90,7 +88,7 @@ impl Request {
         Ok(request)
     }
 
-    fn add(&mut self, name: &GeneralName<'_>) -> Result<(), RequestError> {
+    fn add(&mut self, name: &GeneralName<'_>) -> Result<(), CsrError> {
         match name {
             GeneralName::DNSName(name) => self.dns_names.push((*name).to_owned()),
             GeneralName::RFC822Name(name) => self.email_addresses.push((*name).to_owned()),
@@ -122,12 +120,12 @@ impl Request {
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Certifies all that was asked for: whoever calls has looked at it. The usages are in Kubernetes' words; the
     /// certificate never outlives those that the authority gives unasked.
-    pub fn certify(
+    pub fn sign_csr(
         &self,
-        request: &Request,
+        request: &Csr,
         usages: &[String],
         lifetime: Option<Duration>,
     ) -> Result<String, AuthorityError> {
@@ -180,15 +178,15 @@ fn with_subject(
     const SUBJECT: usize = 5;
     let broken = rcgen::Error::CouldNotParseCertificate;
     let parts = elements(certificate).ok_or_else(|| broken.clone())?;
-    let [told, algorithm, _] = parts.as_slice() else {
+    let [tbs, algorithm, _] = parts.as_slice() else {
         return Err(broken.into());
     };
-    let mut told = elements(told).ok_or_else(|| broken.clone())?;
-    *told.get_mut(SUBJECT).ok_or(broken)? = subject;
-    let told = element(SEQUENCE, &told);
+    let mut tbs = elements(tbs).ok_or_else(|| broken.clone())?;
+    *tbs.get_mut(SUBJECT).ok_or(broken)? = subject;
+    let tbs = element(SEQUENCE, &tbs);
     // No bits of its last byte are unused.
-    let signature = element(BIT_STRING, &[&[0], &key.sign(&told)?]);
-    Ok(element(SEQUENCE, &[&told, algorithm, &signature]))
+    let signature = element(BIT_STRING, &[&[0], &key.sign(&tbs)?]);
+    Ok(element(SEQUENCE, &[&tbs, algorithm, &signature]))
 }
 
 /// Tags of DER, the form that is signed.
@@ -243,11 +241,11 @@ fn pem(der: &[u8]) -> String {
     const LINE: usize = 64;
     let text = STANDARD.encode(der);
     let mut pem = "-----BEGIN CERTIFICATE-----\n".to_owned();
-    for (index, letter) in text.chars().enumerate() {
+    for (index, character) in text.chars().enumerate() {
         if index > 0 && index % LINE == 0 {
             pem.push('\n');
         }
-        pem.push(letter);
+        pem.push(character);
     }
     pem + "\n-----END CERTIFICATE-----\n"
 }
@@ -260,10 +258,10 @@ mod tests {
     use rustls_pki_types::UnixTime;
 
     use super::*;
-    use crate::authority::certificates;
-    use crate::guests::Guests;
-    use crate::span::Span;
-    use crate::trust::Trust;
+    use crate::ca::certificates;
+    use crate::trust::TrustStore;
+    use crate::untrusted_clients::OptionalClientAuth;
+    use crate::validity::Validity;
 
     /// `openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /O=red/O=blue/CN=eve`.
     const TWO_GROUPS: &str = include_str!("request.pem");
@@ -275,54 +273,51 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_says_all_that_was_asked_for() {
-        let authority = Authority::generate("trireme-cluster").unwrap();
-        let request = Request::from_pem(TWO_GROUPS).unwrap();
+    fn certificate_contains_requested_subject() {
+        let ca = CertificateAuthority::generate("trireme-cluster").unwrap();
+        let request = Csr::from_pem(TWO_GROUPS).unwrap();
         assert_eq!(request.common_name, "eve");
         assert_eq!(request.organizations, ["red", "blue"]);
         let hour = Duration::from_secs(3600);
-        let pem = authority.certify(&request, &usages(), Some(hour)).unwrap();
+        let pem = ca.sign_csr(&request, &usages(), Some(hour)).unwrap();
         let chain = certificates(&pem).unwrap();
         let (_, leaf) = x509_parser::parse_x509_certificate(&chain[0]).unwrap();
         assert_eq!(leaf.subject().to_string(), "O=red, O=blue, CN=eve");
-        let guests = Guests::of(Trust::of(authority.certificate_pem()).unwrap());
-        guests.knows(&chain, UnixTime::now()).unwrap();
-        assert!(Span::of(&pem).unwrap().ends <= SystemTime::now() + hour);
-        let again = authority.certify(&request, &usages(), None).unwrap();
+        let verifier = OptionalClientAuth::new(TrustStore::of(ca.certificate_pem()).unwrap());
+        verifier.verify_chain(&chain, UnixTime::now()).unwrap();
+        assert!(Validity::of(&pem).unwrap().ends <= SystemTime::now() + hour);
+        let again = ca.sign_csr(&request, &usages(), None).unwrap();
         assert_ne!(certificates(&again).unwrap()[0], chain[0]);
         let any = ["any".to_owned()];
         assert!(matches!(
-            authority.certify(&request, &any, None),
+            ca.sign_csr(&request, &any, None),
             Err(AuthorityError::Usage(_))
         ));
     }
 
     #[test]
-    fn names_are_taken_over_and_a_user_has_one() {
+    fn sans_are_parsed_and_only_one_common_name_is_allowed() {
         let key = KeyPair::generate().unwrap();
         let mut parameters = CertificateParams::new(vec!["a.example".to_owned()]).unwrap();
         let address = IpAddr::from([10, 0, 0, 7]);
         let names = &mut parameters.subject_alt_names;
         names.push(SanType::IpAddress(address));
         let pem = parameters.serialize_request(&key).unwrap().pem().unwrap();
-        let request = Request::from_pem(&pem).unwrap();
+        let request = Csr::from_pem(&pem).unwrap();
         assert_eq!(request.dns_names, ["a.example"]);
         assert_eq!(request.ip_addresses, [address]);
         // As another type of attribute, which reads the same.
         let common_name = DnType::CustomDnType(vec![2, 5, 4, 3]);
         parameters.distinguished_name.push(common_name, "other");
         let pem = parameters.serialize_request(&key).unwrap().pem().unwrap();
-        assert!(matches!(
-            Request::from_pem(&pem),
-            Err(RequestError::Names(2))
-        ));
-        assert!(matches!(Request::from_pem("x"), Err(RequestError::Pem)));
+        assert!(matches!(Csr::from_pem(&pem), Err(CsrError::Names(2))));
+        assert!(matches!(Csr::from_pem("x"), Err(CsrError::Pem)));
         let forged = TWO_GROUPS.replacen("MIH", "MIJ", 1);
-        assert!(Request::from_pem(&forged).is_err());
+        assert!(Csr::from_pem(&forged).is_err());
     }
 
     #[test]
-    fn elements_are_read_as_they_are_written() {
+    fn der_elements_round_trip() {
         for length in [0, 1, 127, 128, 255, 256, 70_000] {
             let content = vec![7; length];
             let inner = element(BIT_STRING, &[&content]);

@@ -12,7 +12,7 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use crate::authority::{AuthorityError, private_key};
+use crate::ca::{AuthorityError, private_key};
 
 /// What every sealed value begins with; neither JSON nor any other text does.
 const MAGIC: &[u8] = b"\0se1";
@@ -23,43 +23,43 @@ const SALT: std::ops::Range<usize> = 8..32;
 const PURPOSE: &[u8] = b"trireme: sealing of stored values";
 
 /// Of a sealing key.
-pub type Material = [u8; 32];
+pub type KeyMaterial = [u8; 32];
 
 /// The system has no random numbers, or a value is larger than the cipher takes (64 GiB).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the value could not be encrypted")]
-pub struct SealingError;
+pub struct EncryptionError;
 
 /// Random material for a key.
-pub fn new_material() -> Result<Material, SealingError> {
-    let mut material = Material::default();
+pub fn new_material() -> Result<KeyMaterial, EncryptionError> {
+    let mut material = KeyMaterial::default();
     let filled = SystemRandom::new().fill(&mut material);
-    filled.map_err(|_| SealingError)?;
+    filled.map_err(|_| EncryptionError)?;
     Ok(material)
 }
 
 /// Material that everybody derives who has this private key, and nobody else.
-pub fn derived_material(key_pem: &str) -> Result<Material, AuthorityError> {
+pub fn derived_material(key_pem: &str) -> Result<KeyMaterial, AuthorityError> {
     let key = private_key(key_pem)?;
     let key = hmac::Key::new(HMAC_SHA256, key.secret_der());
     Ok(digest(&key, PURPOSE))
 }
 
-fn digest(key: &hmac::Key, text: &[u8]) -> Material {
-    let mut digest = Material::default();
+fn digest(key: &hmac::Key, text: &[u8]) -> KeyMaterial {
+    let mut digest = KeyMaterial::default();
     digest.copy_from_slice(hmac::sign(key, text).as_ref());
     digest
 }
 
 /// A key that values are sealed and opened by.
 #[derive(Clone, Debug)]
-pub struct SealingKey {
+pub struct EncryptionKey {
     number: u32,
     key: hmac::Key,
 }
 
 /// The number of the key that a value is sealed by; `None` where it is not sealed.
-pub fn sealed_by(value: &[u8]) -> Option<u32> {
+pub fn encryption_key_number(value: &[u8]) -> Option<u32> {
     if !value.starts_with(MAGIC) {
         return None;
     }
@@ -67,10 +67,10 @@ pub fn sealed_by(value: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(number))
 }
 
-impl SealingKey {
+impl EncryptionKey {
     /// The number tells the keys of a cluster apart.
-    pub fn new(number: u32, material: &Material) -> SealingKey {
-        SealingKey {
+    pub fn new(number: u32, material: &KeyMaterial) -> EncryptionKey {
+        EncryptionKey {
             number,
             key: hmac::Key::new(HMAC_SHA256, material),
         }
@@ -80,31 +80,35 @@ impl SealingKey {
         self.number
     }
 
-    pub fn seal(&self, place: &[u8], value: &[u8]) -> Result<Vec<u8>, SealingError> {
-        let mut sealed = Vec::with_capacity(SALT.end + value.len() + AES_256_GCM.tag_len());
-        sealed.extend_from_slice(MAGIC);
-        sealed.extend_from_slice(&self.number.to_be_bytes());
-        sealed.resize(SALT.end, 0);
-        let filled = SystemRandom::new().fill(&mut sealed[SALT]);
-        filled.map_err(|_| SealingError)?;
-        let cipher = self.cipher(&sealed[SALT]).ok_or(SealingError)?;
-        sealed.extend_from_slice(value);
+    pub fn encrypt(&self, storage_key: &[u8], value: &[u8]) -> Result<Vec<u8>, EncryptionError> {
+        let mut ciphertext = Vec::with_capacity(SALT.end + value.len() + AES_256_GCM.tag_len());
+        ciphertext.extend_from_slice(MAGIC);
+        ciphertext.extend_from_slice(&self.number.to_be_bytes());
+        ciphertext.resize(SALT.end, 0);
+        let filled = SystemRandom::new().fill(&mut ciphertext[SALT]);
+        filled.map_err(|_| EncryptionError)?;
+        let cipher = self.cipher(&ciphertext[SALT]).ok_or(EncryptionError)?;
+        ciphertext.extend_from_slice(value);
         let tag = cipher
-            .seal_in_place_separate_tag(nonce(), Aad::from(place), &mut sealed[SALT.end..])
-            .map_err(|_| SealingError)?;
-        sealed.extend_from_slice(tag.as_ref());
-        Ok(sealed)
+            .seal_in_place_separate_tag(
+                nonce(),
+                Aad::from(storage_key),
+                &mut ciphertext[SALT.end..],
+            )
+            .map_err(|_| EncryptionError)?;
+        ciphertext.extend_from_slice(tag.as_ref());
+        Ok(ciphertext)
     }
 
     /// The value, if it was sealed by this key, for this place, and is as it was.
-    pub fn open(&self, place: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
-        if sealed_by(sealed) != Some(self.number) {
+    pub fn decrypt(&self, storage_key: &[u8], ciphertext: &[u8]) -> Option<Vec<u8>> {
+        if encryption_key_number(ciphertext) != Some(self.number) {
             return None;
         }
-        let cipher = self.cipher(sealed.get(SALT)?)?;
-        let mut value = sealed[SALT.end..].to_vec();
-        let opened = cipher.open_in_place(nonce(), Aad::from(place), &mut value);
-        let length = opened.ok()?.len();
+        let cipher = self.cipher(ciphertext.get(SALT)?)?;
+        let mut value = ciphertext[SALT.end..].to_vec();
+        let decrypted = cipher.open_in_place(nonce(), Aad::from(storage_key), &mut value);
+        let length = decrypted.ok()?.len();
         value.truncate(length);
         Some(value)
     }
@@ -123,14 +127,14 @@ fn nonce() -> Nonce {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::authority::signing_key_pem;
+    use crate::ca::signing_key_pem;
 
-    fn key(number: u32) -> SealingKey {
-        SealingKey::new(number, &new_material().unwrap())
+    fn key(number: u32) -> EncryptionKey {
+        EncryptionKey::new(number, &new_material().unwrap())
     }
 
     #[test]
-    fn what_was_sealed_opens_and_nothing_else_does() {
+    fn only_unmodified_ciphertext_decrypts() {
         let (own, other) = (key(7), key(7));
         // Of many lengths, from a seed that is as good as any.
         let mut random = 0x9E37_79B9_7F4A_7C15_u64;
@@ -143,34 +147,34 @@ mod tests {
                     random.to_le_bytes()[3]
                 })
                 .collect();
-            let sealed = own.seal(b"/a", &value).unwrap();
-            assert_eq!(sealed_by(&sealed), Some(7));
-            assert_eq!(own.open(b"/a", &sealed), Some(value.clone()));
-            assert_eq!(own.open(b"/b", &sealed), None, "at another place");
-            assert_eq!(other.open(b"/a", &sealed), None, "by another key");
-            let at = usize::try_from(random).unwrap_or(usize::MAX) % sealed.len();
-            let mut changed = sealed.clone();
+            let ciphertext = own.encrypt(b"/a", &value).unwrap();
+            assert_eq!(encryption_key_number(&ciphertext), Some(7));
+            assert_eq!(own.decrypt(b"/a", &ciphertext), Some(value.clone()));
+            assert_eq!(own.decrypt(b"/b", &ciphertext), None, "at another place");
+            assert_eq!(other.decrypt(b"/a", &ciphertext), None, "by another key");
+            let at = usize::try_from(random).unwrap_or(usize::MAX) % ciphertext.len();
+            let mut changed = ciphertext.clone();
             changed[at] ^= 1;
-            assert_eq!(own.open(b"/a", &changed), None, "byte {at} changed");
-            assert_eq!(own.open(b"/a", &sealed[..at]), None, "cut to {at}");
+            assert_eq!(own.decrypt(b"/a", &changed), None, "byte {at} changed");
+            assert_eq!(own.decrypt(b"/a", &ciphertext[..at]), None, "cut to {at}");
             if length >= 16 {
-                let shows = sealed.windows(length).any(|window| window == value);
-                assert!(!shows, "{length} bytes are there to read");
+                let leaks = ciphertext.windows(length).any(|window| window == value);
+                assert!(!leaks, "{length} bytes are there to read");
             }
-            assert_ne!(own.seal(b"/a", &value).unwrap(), sealed);
+            assert_ne!(own.encrypt(b"/a", &value).unwrap(), ciphertext);
         }
     }
 
     #[test]
-    fn plain_text_is_not_sealed() {
+    fn plaintext_is_not_detected_as_encrypted() {
         for text in ["", "{", "{\"metadata\":{}}", "\0se1", "\0se1\0\0\0"] {
-            assert_eq!(sealed_by(text.as_bytes()), None, "{text:?}");
-            assert_eq!(key(0).open(b"", text.as_bytes()), None);
+            assert_eq!(encryption_key_number(text.as_bytes()), None, "{text:?}");
+            assert_eq!(key(0).decrypt(b"", text.as_bytes()), None);
         }
     }
 
     #[test]
-    fn who_has_the_private_key_derives_the_same() {
+    fn key_derivation_is_deterministic() {
         let (one, other) = (signing_key_pem().unwrap(), signing_key_pem().unwrap());
         let derived = |pem: &str| derived_material(pem).unwrap();
         assert_eq!(derived(&one), derived(&one));

@@ -9,58 +9,66 @@ use rustls::crypto::ring::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::authority::{AuthorityError, Credential, certificates, private_key};
-use crate::span::Span;
+use crate::ca::{AuthorityError, Credential, certificates, private_key};
+use crate::validity::Validity;
 
 /// What a process shows on the connections that it makes and takes. Those that are open stay open when it is replaced.
-pub struct Live {
-    shown: RwLock<(Arc<CertifiedKey>, Span)>,
+pub struct ReloadableCertificate {
+    current: RwLock<(Arc<CertifiedKey>, Validity)>,
 }
 
-impl fmt::Debug for Live {
+impl fmt::Debug for ReloadableCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Live({:?})", self.span())
+        write!(f, "Live({:?})", self.validity())
     }
 }
 
-fn read(credential: &Credential) -> Result<(Arc<CertifiedKey>, Span), AuthorityError> {
+fn read(credential: &Credential) -> Result<(Arc<CertifiedKey>, Validity), AuthorityError> {
     let chain = certificates(&credential.certificate_pem)?;
     let key = private_key(&credential.key_pem)?;
-    let span = Span::of(&credential.certificate_pem)?;
+    let validity = Validity::of(&credential.certificate_pem)?;
     let key = CertifiedKey::from_der(chain, key, &default_provider())?;
-    Ok((Arc::new(key), span))
+    Ok((Arc::new(key), validity))
 }
 
-impl Live {
-    pub fn new(credential: &Credential) -> Result<Arc<Live>, AuthorityError> {
-        let shown = RwLock::new(read(credential)?);
-        Ok(Arc::new(Live { shown }))
+impl ReloadableCertificate {
+    pub fn new(credential: &Credential) -> Result<Arc<ReloadableCertificate>, AuthorityError> {
+        let current = RwLock::new(read(credential)?);
+        Ok(Arc::new(ReloadableCertificate { current }))
     }
 
     /// From the next handshake on.
     pub fn replace(&self, credential: &Credential) -> Result<(), AuthorityError> {
         let read = read(credential)?;
-        *self.shown.write().unwrap_or_else(PoisonError::into_inner) = read;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = read;
         Ok(())
     }
 
-    pub fn span(&self) -> Span {
-        self.shown.read().unwrap_or_else(PoisonError::into_inner).1
+    pub fn validity(&self) -> Validity {
+        self.current
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .1
     }
 
     fn key(&self) -> Arc<CertifiedKey> {
-        let shown = self.shown.read().unwrap_or_else(PoisonError::into_inner);
-        shown.0.clone()
+        let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
+        current.0.clone()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `validity`")]
+    pub fn span(&self) -> Validity {
+        self.validity()
     }
 }
 
-impl ResolvesServerCert for Live {
+impl ResolvesServerCert for ReloadableCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.key())
     }
 }
 
-impl ResolvesClientCert for Live {
+impl ResolvesClientCert for ReloadableCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.key())
     }
@@ -69,3 +77,6 @@ impl ResolvesClientCert for Live {
         true
     }
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `ReloadableCertificate`")]
+pub type Live = ReloadableCertificate;

@@ -10,15 +10,15 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::x509::AttributeTypeAndValue;
 
-use crate::authority::{
-    AuthorityError, Credential, Subject, certificate_request, certificates, with_first,
+use crate::ca::{
+    AuthorityError, Credential, Subject, certificate_request, certificates, with_first_certificate,
 };
-use crate::guests::Guests;
-use crate::span::Span;
+use crate::untrusted_clients::OptionalClientAuth;
+use crate::validity::Validity;
 
 /// What is sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proof {
+pub struct RenewalProof {
     /// The last certificate, which may have ended.
     pub certificate_pem: String,
     /// For a new key.
@@ -37,12 +37,12 @@ pub enum ProofError {
     Unsigned,
 }
 
-impl Proof {
+impl RenewalProof {
     /// A request, and the key that the new certificate will be for.
-    pub fn make(last: &Credential) -> Result<(Proof, String), AuthorityError> {
+    pub fn make(last: &Credential) -> Result<(RenewalProof, String), AuthorityError> {
         let (key_pem, request_pem) = certificate_request()?;
         let signature = KeyPair::from_pem(&last.key_pem)?.sign(request_pem.as_bytes())?;
-        let proof = Proof {
+        let proof = RenewalProof {
             certificate_pem: last.certificate_pem.clone(),
             request_pem,
             signature,
@@ -51,22 +51,22 @@ impl Proof {
     }
 
     /// Whom the last certificate is for, and until when, if `guests` knew it while it was good.
-    pub fn check(&self, guests: &Guests) -> Result<(Subject, Span), ProofError> {
+    pub fn check(&self, verifier: &OptionalClientAuth) -> Result<(Subject, Validity), ProofError> {
         let chain = certificates(&self.certificate_pem)?;
-        let span = Span::of(&self.certificate_pem)?;
-        let last_moment = span.ends.min(SystemTime::now()) - Duration::from_secs(1);
+        let validity = Validity::of(&self.certificate_pem)?;
+        let last_moment = validity.ends.min(SystemTime::now()) - Duration::from_secs(1);
         let last_moment = last_moment.duration_since(UNIX_EPOCH).unwrap_or_default();
-        guests
-            .knows(&chain, UnixTime::since_unix_epoch(last_moment))
+        verifier
+            .verify_chain(&chain, UnixTime::since_unix_epoch(last_moment))
             .map_err(ProofError::Foreign)?;
-        let (subject, key) = with_first(&self.certificate_pem, |certificate| {
+        let (subject, key) = with_first_certificate(&self.certificate_pem, |certificate| {
             let key = certificate.public_key().subject_public_key.data.to_vec();
             (subject(certificate), key)
         })?;
         UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key)
             .verify(self.request_pem.as_bytes(), &self.signature)
             .map_err(|_| ProofError::Unsigned)?;
-        Ok((subject, span))
+        Ok((subject, validity))
     }
 }
 
@@ -98,57 +98,64 @@ fn address(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
+#[deprecated(since = "0.2.0", note = "renamed to `RenewalProof`")]
+pub type Proof = RenewalProof;
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::authority::Authority;
+    use crate::ca::CertificateAuthority;
 
     #[test]
-    fn a_certificate_is_exchanged_by_its_own_key_alone() {
-        let authority = Authority::generate("trireme-cluster").unwrap();
-        let guests = Guests::of(crate::Trust::of(authority.certificate_pem()).unwrap());
+    fn renewal_requires_the_certificates_own_key() {
+        let ca = CertificateAuthority::generate("trireme-cluster").unwrap();
+        let verifier =
+            OptionalClientAuth::new(crate::TrustStore::of(ca.certificate_pem()).unwrap());
         let subject = Subject {
             common_name: "system:node:a".to_owned(),
             organization: Some("system:nodes".to_owned()),
             addresses: vec!["10.0.0.7".to_owned(), "a".to_owned()],
         };
-        let last = authority.issue(&subject).unwrap();
-        let (proof, key_pem) = Proof::make(&last).unwrap();
-        let (found, span) = proof.check(&guests).unwrap();
+        let last = ca.issue(&subject).unwrap();
+        let (proof, key_pem) = RenewalProof::make(&last).unwrap();
+        let (found, validity) = proof.check(&verifier).unwrap();
         assert_eq!(found, subject);
-        assert!(!span.is_due(SystemTime::now()));
-        let next = authority.sign(&proof.request_pem, &found).unwrap();
+        assert!(!validity.is_due(SystemTime::now()));
+        let next = ca.sign(&proof.request_pem, &found).unwrap();
         let next = Credential {
             certificate_pem: next,
             key_pem,
         };
-        crate::Live::new(&next).unwrap();
+        crate::ReloadableCertificate::new(&next).unwrap();
 
-        let other = authority.issue(&subject).unwrap();
-        let stolen = Proof {
+        let other = ca.issue(&subject).unwrap();
+        let stolen = RenewalProof {
             certificate_pem: other.certificate_pem,
             ..proof.clone()
         };
-        assert!(matches!(stolen.check(&guests), Err(ProofError::Unsigned)));
-        let foreign = Authority::generate("trireme-cluster").unwrap();
-        let foreign = Proof::make(&foreign.issue(&subject).unwrap()).unwrap().0;
+        assert!(matches!(stolen.check(&verifier), Err(ProofError::Unsigned)));
+        let foreign = CertificateAuthority::generate("trireme-cluster").unwrap();
+        let foreign = RenewalProof::make(&foreign.issue(&subject).unwrap())
+            .unwrap()
+            .0;
         assert!(matches!(
-            foreign.check(&guests),
+            foreign.check(&verifier),
             Err(ProofError::Foreign(_))
         ));
     }
 
     #[test]
-    fn one_that_has_ended_proves_who_it_was() {
-        let authority = Authority::generate("trireme-cluster").unwrap();
-        let guests = Guests::of(crate::Trust::of(authority.certificate_pem()).unwrap());
-        let short = authority.with_lifetime(Duration::ZERO);
+    fn expired_certificate_can_be_renewed() {
+        let ca = CertificateAuthority::generate("trireme-cluster").unwrap();
+        let verifier =
+            OptionalClientAuth::new(crate::TrustStore::of(ca.certificate_pem()).unwrap());
+        let short = ca.with_lifetime(Duration::ZERO);
         let last = short.issue(&Subject::default()).unwrap();
         let chain = certificates(&last.certificate_pem).unwrap();
         std::thread::sleep(Duration::from_secs(2));
-        assert!(guests.knows(&chain, UnixTime::now()).is_err());
-        let (proof, _) = Proof::make(&last).unwrap();
-        let (_, span) = proof.check(&guests).unwrap();
-        assert!(span.is_over(SystemTime::now()) && span.is_due(SystemTime::now()));
+        assert!(verifier.verify_chain(&chain, UnixTime::now()).is_err());
+        let (proof, _) = RenewalProof::make(&last).unwrap();
+        let (_, validity) = proof.check(&verifier).unwrap();
+        assert!(validity.is_expired(SystemTime::now()) && validity.is_due(SystemTime::now()));
     }
 }

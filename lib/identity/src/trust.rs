@@ -10,68 +10,74 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::authority::{AuthorityError, certificates};
+use crate::ca::{AuthorityError, certificates};
 
 /// Verifies servers and clients. Connections that are open stay open when it is told of others.
 #[derive(Debug)]
-pub struct Trust {
-    now: RwLock<Verifiers>,
+pub struct TrustStore {
+    current: RwLock<Verifiers>,
 }
 
 #[derive(Clone, Debug)]
 struct Verifiers {
-    authorities_pem: Arc<str>,
+    ca_bundle_pem: Arc<str>,
     servers: Arc<WebPkiServerVerifier>,
     clients: Arc<dyn ClientCertVerifier>,
 }
 
 impl Verifiers {
-    fn of(authorities_pem: &str) -> Result<Verifiers, AuthorityError> {
+    fn of(ca_bundle_pem: &str) -> Result<Verifiers, AuthorityError> {
         let mut roots = RootCertStore::empty();
-        for certificate in certificates(authorities_pem)? {
+        for certificate in certificates(ca_bundle_pem)? {
             roots.add(certificate)?;
         }
         let (roots, provider) = (Arc::new(roots), Arc::new(default_provider()));
-        let wrong = |error: rustls::server::VerifierBuilderError| Error::General(error.to_string());
+        let to_error =
+            |error: rustls::server::VerifierBuilderError| Error::General(error.to_string());
         Ok(Verifiers {
-            authorities_pem: authorities_pem.into(),
+            ca_bundle_pem: ca_bundle_pem.into(),
             servers: WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
                 .build()
-                .map_err(wrong)?,
+                .map_err(to_error)?,
             clients: WebPkiClientVerifier::builder_with_provider(roots, provider)
                 .allow_unauthenticated()
                 .build()
-                .map_err(wrong)?,
+                .map_err(to_error)?,
         })
     }
 }
 
-impl Trust {
+impl TrustStore {
     /// Believes these authorities, whose certificates are PEM.
-    pub fn of(authorities_pem: &str) -> Result<Arc<Trust>, AuthorityError> {
-        let now = RwLock::new(Verifiers::of(authorities_pem)?);
-        Ok(Arc::new(Trust { now }))
+    pub fn of(ca_bundle_pem: &str) -> Result<Arc<TrustStore>, AuthorityError> {
+        let now = RwLock::new(Verifiers::of(ca_bundle_pem)?);
+        Ok(Arc::new(TrustStore { current: now }))
     }
 
     /// From the next handshake on.
-    pub fn replace(&self, authorities_pem: &str) -> Result<(), AuthorityError> {
-        let verifiers = Verifiers::of(authorities_pem)?;
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = verifiers;
+    pub fn replace(&self, ca_bundle_pem: &str) -> Result<(), AuthorityError> {
+        let verifiers = Verifiers::of(ca_bundle_pem)?;
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = verifiers;
         Ok(())
     }
 
     /// Whom it believes now.
-    pub fn authorities_pem(&self) -> Arc<str> {
-        self.now().authorities_pem
+    pub fn ca_bundle_pem(&self) -> Arc<str> {
+        self.current().ca_bundle_pem
     }
 
-    fn now(&self) -> Verifiers {
-        let now = self.now.read();
+    fn current(&self) -> Verifiers {
+        let now = self.current.read();
         now.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `ca_bundle_pem`")]
+    pub fn authorities_pem(&self) -> Arc<str> {
+        self.ca_bundle_pem()
     }
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for TrustStore {
     fn verify_server_cert(
         &self,
         first: &CertificateDer<'_>,
@@ -80,7 +86,7 @@ impl ServerCertVerifier for Trust {
         ocsp: &[u8],
         at: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let servers = self.now().servers;
+        let servers = self.current().servers;
         servers.verify_server_cert(first, others, name, ocsp, at)
     }
 
@@ -90,7 +96,7 @@ impl ServerCertVerifier for Trust {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let servers = self.now().servers;
+        let servers = self.current().servers;
         servers.verify_tls12_signature(message, certificate, signature)
     }
 
@@ -100,16 +106,16 @@ impl ServerCertVerifier for Trust {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let servers = self.now().servers;
+        let servers = self.current().servers;
         servers.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.now().servers.supported_verify_schemes()
+        self.current().servers.supported_verify_schemes()
     }
 }
 
-impl ClientCertVerifier for Trust {
+impl ClientCertVerifier for TrustStore {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -125,7 +131,7 @@ impl ClientCertVerifier for Trust {
         others: &[CertificateDer<'_>],
         at: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.now().clients.verify_client_cert(first, others, at)
+        self.current().clients.verify_client_cert(first, others, at)
     }
 
     fn verify_tls12_signature(
@@ -151,24 +157,27 @@ impl ClientCertVerifier for Trust {
     }
 }
 
+#[deprecated(since = "0.2.0", note = "renamed to `TrustStore`")]
+pub type Trust = TrustStore;
+
 #[cfg(test)]
 mod tests {
     use rustls_pki_types::UnixTime;
 
     use super::*;
-    use crate::authority::{Authority, Subject};
+    use crate::ca::{CertificateAuthority, Subject};
 
     #[test]
-    fn a_successor_is_believed_by_those_who_believe_the_first() {
-        let first = Authority::generate("first").unwrap();
-        let second = first.succeed("second").unwrap();
-        let third = second.succeed("third").unwrap();
+    fn rotated_ca_is_trusted_through_cross_signing() {
+        let first = CertificateAuthority::generate("first").unwrap();
+        let second = first.rotate("second").unwrap();
+        let third = second.rotate("third").unwrap();
         let server = Subject {
             common_name: "s1".to_owned(),
             addresses: vec!["s1".to_owned()],
             ..Subject::default()
         };
-        let believes = |trust: &Trust, of: &Authority| {
+        let trusts = |trust: &TrustStore, of: &CertificateAuthority| {
             let chain = certificates(&of.issue(&server).unwrap().certificate_pem).unwrap();
             let name = ServerName::try_from("s1").unwrap();
             let (own, others, now) = (&chain[0], &chain[1..], UnixTime::now());
@@ -179,17 +188,17 @@ mod tests {
             assert_eq!(server, client);
             server
         };
-        let old = Trust::of(first.certificate_pem()).unwrap();
-        for authority in [&first, &second, &third] {
-            assert!(believes(&old, authority));
+        let old = TrustStore::of(first.certificate_pem()).unwrap();
+        for ca in [&first, &second, &third] {
+            assert!(trusts(&old, ca));
         }
         // The past is believed until it is forgotten.
-        let new = Trust::of(third.certificate_pem()).unwrap();
-        assert!(believes(&new, &first) && believes(&new, &third));
-        let alone = third.alone().unwrap();
-        new.replace(alone.certificate_pem()).unwrap();
-        assert!(!believes(&new, &first) && !believes(&new, &second));
-        assert!(believes(&new, &third) && believes(&new, &alone));
-        assert!(!believes(&old, &alone));
+        let new = TrustStore::of(third.certificate_pem()).unwrap();
+        assert!(trusts(&new, &first) && trusts(&new, &third));
+        let finished = third.without_predecessors().unwrap();
+        new.replace(finished.certificate_pem()).unwrap();
+        assert!(!trusts(&new, &first) && !trusts(&new, &second));
+        assert!(trusts(&new, &third) && trusts(&new, &finished));
+        assert!(!trusts(&old, &finished));
     }
 }

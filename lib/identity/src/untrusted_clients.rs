@@ -7,31 +7,41 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-use crate::trust::Trust;
+use crate::trust::TrustStore;
 
 /// Lets every client through TLS that has the key of the certificate that it shows. Who takes the connection asks
-/// [`knows`](Self::knows) before it believes what is in the certificate.
+/// [`verify_chain`](Self::knows) before it believes what is in the certificate.
 #[derive(Debug)]
-pub struct Guests {
-    trust: Arc<Trust>,
+pub struct OptionalClientAuth {
+    trust: Arc<TrustStore>,
 }
 
-impl Guests {
+impl OptionalClientAuth {
     /// Knows those whom the believed authorities have certified.
-    pub fn of(trust: Arc<Trust>) -> Arc<Guests> {
-        Arc::new(Guests { trust })
+    pub fn new(trust: Arc<TrustStore>) -> Arc<OptionalClientAuth> {
+        Arc::new(OptionalClientAuth { trust })
     }
 
     /// Whether a chain was certified, and is good at that moment.
-    pub fn knows(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> Result<(), Error> {
+    pub fn verify_chain(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> Result<(), Error> {
         let Some((first, others)) = chain.split_first() else {
             return Err(Error::NoCertificatesPresented);
         };
         self.trust.verify_client_cert(first, others, at).map(|_| ())
     }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `new`")]
+    pub fn of(trust: Arc<TrustStore>) -> Arc<OptionalClientAuth> {
+        Self::new(trust)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `verify_chain`")]
+    pub fn knows(&self, chain: &[CertificateDer<'_>], at: UnixTime) -> Result<(), Error> {
+        self.verify_chain(chain, at)
+    }
 }
 
-impl ClientCertVerifier for Guests {
+impl ClientCertVerifier for OptionalClientAuth {
     fn offer_client_auth(&self) -> bool {
         true
     }
@@ -75,3 +85,6 @@ impl ClientCertVerifier for Guests {
         ClientCertVerifier::supported_verify_schemes(&*self.trust)
     }
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `OptionalClientAuth`")]
+pub type Guests = OptionalClientAuth;

@@ -2,36 +2,49 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::authority::{AuthorityError, CLOCK_SKEW, with_first};
+use crate::ca::{AuthorityError, CLOCK_SKEW, with_first_certificate};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span {
+pub struct Validity {
     pub begins: SystemTime,
     pub ends: SystemTime,
 }
 
-impl Span {
+impl Validity {
     /// Of the first certificate in a PEM text.
-    pub fn of(pem: &str) -> Result<Span, AuthorityError> {
+    pub fn of(pem: &str) -> Result<Validity, AuthorityError> {
         let at = |seconds: i64| UNIX_EPOCH + Duration::from_secs(seconds.max(0).unsigned_abs());
-        with_first(pem, |certificate| Span {
+        with_first_certificate(pem, |certificate| Validity {
             begins: at(certificate.validity().not_before.timestamp()),
             ends: at(certificate.validity().not_after.timestamp()),
         })
     }
 
     /// When another is to take its place: after two thirds of its life.
-    pub fn due(&self) -> SystemTime {
-        let life = self.ends.duration_since(self.begins).unwrap_or_default();
-        self.ends - life.saturating_sub(CLOCK_SKEW) / 3
+    pub fn renewal_time(&self) -> SystemTime {
+        let lifetime = self.ends.duration_since(self.begins).unwrap_or_default();
+        self.ends - lifetime.saturating_sub(CLOCK_SKEW) / 3
     }
 
     pub fn is_due(&self, now: SystemTime) -> bool {
-        now >= self.due()
+        now >= self.renewal_time()
     }
 
     /// It is still good in the second that is named as its end.
-    pub fn is_over(&self, now: SystemTime) -> bool {
+    pub fn is_expired(&self, now: SystemTime) -> bool {
         now >= self.ends + Duration::from_secs(1)
     }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `renewal_time`")]
+    pub fn due(&self) -> SystemTime {
+        self.renewal_time()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `is_expired`")]
+    pub fn is_over(&self, now: SystemTime) -> bool {
+        self.is_expired(now)
+    }
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `Validity`")]
+pub type Span = Validity;

@@ -19,15 +19,15 @@ mod validating;
 
 pub use condition::{Conditions, Match};
 pub use constraints::{Constraints, InvalidSelector, Request};
-pub use evaluate::Data;
-pub(crate) use expression::{Known, VariableTypes, Wanted, compile};
+pub use evaluate::AdmissionInput;
+pub(crate) use expression::{Declarations, ExpectedType, VariableTypes, compile};
 pub use mutating::{Mutating, MutationError};
 pub use types::check_types;
-pub use validating::{Judgement, Refusal, Validating};
+pub use validating::{PolicyOutcome, Validating, ValidationFailure};
 
 use serde_json::Value;
 
 /// Whether a policy or webhook refuses what it cannot judge.
-pub fn fails(object: &Value) -> bool {
+pub fn fails_closed(object: &Value) -> bool {
     object["failurePolicy"] != "Ignore"
 }

@@ -23,11 +23,11 @@ const AUTO_MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
 /// Clients look first where this is higher: at the groups of the program in their own order, then at those of definitions,
 /// whose numbers are Kubernetes'.
-const OWN_PRIORITY: usize = 18_000;
-const OWN_PRIORITY_STEP: usize = 50;
-const OWN_VERSION_PRIORITY: usize = 100;
-const DEFINED_PRIORITY: usize = 1_000;
-const DEFINED_VERSION_PRIORITY: usize = 100;
+const BUILT_IN_PRIORITY: usize = 18_000;
+const BUILT_IN_PRIORITY_STEP: usize = 50;
+const BUILT_IN_VERSION_PRIORITY: usize = 100;
+const CRD_PRIORITY: usize = 1_000;
+const CRD_VERSION_PRIORITY: usize = 100;
 
 /// Whether this program answers itself.
 pub fn is_local(api_service: &Value) -> bool {
@@ -36,7 +36,7 @@ pub fn is_local(api_service: &Value) -> bool {
 
 /// What an APIService says of whoever answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct AvailableCondition {
     pub status: &'static str,
     pub reason: &'static str,
     pub message: String,
@@ -53,10 +53,10 @@ pub enum RequestError {
     InvalidJson(String),
 }
 
-impl Verdict {
+impl AvailableCondition {
     /// The program's own.
-    pub fn local() -> Verdict {
-        Verdict {
+    pub fn local() -> AvailableCondition {
+        AvailableCondition {
             status: "True",
             reason: LOCAL,
             message: LOCAL_MESSAGE.to_owned(),
@@ -64,19 +64,21 @@ impl Verdict {
     }
 
     /// Of a server that was asked.
-    pub fn asked(answer: Result<(), impl std::fmt::Display>) -> Verdict {
-        match answer {
-            Ok(()) => Verdict {
+    pub fn from_discovery_check(result: Result<(), impl std::fmt::Display>) -> AvailableCondition {
+        match result {
+            Ok(()) => AvailableCondition {
                 status: "True",
                 reason: "Passed",
                 message: "all checks passed".to_owned(),
             },
-            Err(why) => Verdict::unavailable("FailedDiscoveryCheck", why.to_string()),
+            Err(error) => {
+                AvailableCondition::unavailable("FailedDiscoveryCheck", error.to_string())
+            }
         }
     }
 
-    fn unavailable(reason: &'static str, message: String) -> Verdict {
-        Verdict {
+    fn unavailable(reason: &'static str, message: String) -> AvailableCondition {
+        AvailableCondition {
             status: "False",
             reason,
             message,
@@ -84,7 +86,7 @@ impl Verdict {
     }
 
     /// Whether the APIService says this already.
-    pub fn is_told(&self, api_service: &Value) -> bool {
+    pub fn is_reported(&self, api_service: &Value) -> bool {
         let mut conditions = list(&api_service["status"], "conditions").iter();
         conditions.any(|it| {
             it["type"] == AVAILABLE
@@ -102,55 +104,69 @@ pub fn is_available(api_service: &Value) -> bool {
 }
 
 /// What keeps the Service of an APIService from being asked: itself as it is stored, and its EndpointSlices.
-pub fn obstacle(api_service: &Value, service: Option<&Value>, slices: &[Value]) -> Option<Verdict> {
-    let asked = &api_service["spec"]["service"];
-    let (namespace, name) = (text(asked, "namespace"), text(asked, "name"));
+pub fn check_service(
+    api_service: &Value,
+    service: Option<&Value>,
+    slices: &[Value],
+) -> Option<AvailableCondition> {
+    let reference = &api_service["spec"]["service"];
+    let (namespace, name) = (text(reference, "namespace"), text(reference, "name"));
     let Some(service) = service else {
         let message = format!("service/{name} in {namespace:?} is not present");
-        return Some(Verdict::unavailable("ServiceNotFound", message));
+        return Some(AvailableCondition::unavailable("ServiceNotFound", message));
     };
     if !matches!(text(&service["spec"], "type"), "" | "ClusterIP") {
         return None;
     }
-    let port = asked["port"].as_i64().unwrap_or(443);
+    let port = reference["port"].as_i64().unwrap_or(443);
     let mut ports = list(&service["spec"], "ports").iter();
     let Some(found) = ports.find(|it| it["port"].as_i64() == Some(port)) else {
         let message = format!("service/{name} in {namespace:?} is not listening on port {port}");
-        return Some(Verdict::unavailable("ServicePortError", message));
+        return Some(AvailableCondition::unavailable("ServicePortError", message));
     };
     if slices.is_empty() {
         let message = format!("cannot find endpointslices for service/{name} in {namespace:?}");
-        return Some(Verdict::unavailable("EndpointsNotFound", message));
+        return Some(AvailableCondition::unavailable(
+            "EndpointsNotFound",
+            message,
+        ));
     }
     let port_name = text(found, "name");
-    let leads = |slice: &Value| {
+    let has_ready_endpoint = |slice: &Value| {
         let mut endpoints = list(slice, "endpoints").iter();
         let mut ports = list(slice, "ports").iter();
         endpoints.any(|it| it["conditions"]["ready"] != false)
             && ports.any(|it| text(it, "name") == port_name && it["port"].is_number())
     };
-    (!slices.iter().any(leads)).then(|| {
+    (!slices.iter().any(has_ready_endpoint)).then(|| {
         let message = format!(
             "endpointslices for service/{name} in {namespace:?} have no addresses with port name {port_name:?}"
         );
-        Verdict::unavailable("MissingEndpoints", message)
+        AvailableCondition::unavailable("MissingEndpoints", message)
     })
 }
 
 /// An APIService for each group and version of the table.
 pub fn local(kinds: &Kinds) -> Vec<Value> {
-    let own = Kinds::built_in();
-    let own = own.groups();
+    let built_in = Kinds::built_in();
+    let built_in = built_in.groups();
     let make = |(group, version): (&str, &str)| {
-        let place = own.iter().position(|it| *it == (group, version));
-        let (managed, priority, version_priority) = match place {
-            Some(place) => {
-                let first = own.iter().position(|it| it.0 == group).unwrap_or(place);
-                let below = OWN_PRIORITY_STEP * first;
-                let priority = OWN_PRIORITY.saturating_sub(below).max(DEFINED_PRIORITY);
-                ("onstart", priority, OWN_VERSION_PRIORITY - (place - first))
+        let index = built_in.iter().position(|it| *it == (group, version));
+        let (managed, priority, version_priority) = match index {
+            Some(index) => {
+                let first = built_in
+                    .iter()
+                    .position(|it| it.0 == group)
+                    .unwrap_or(index);
+                let below = BUILT_IN_PRIORITY_STEP * first;
+                let priority = BUILT_IN_PRIORITY.saturating_sub(below).max(CRD_PRIORITY);
+                (
+                    "onstart",
+                    priority,
+                    BUILT_IN_VERSION_PRIORITY - (index - first),
+                )
             }
-            None => ("true", DEFINED_PRIORITY, DEFINED_VERSION_PRIORITY),
+            None => ("true", CRD_PRIORITY, CRD_VERSION_PRIORITY),
         };
         json!({
             "apiVersion": API_SERVICE.api_version(),
@@ -168,7 +184,7 @@ pub fn local(kinds: &Kinds) -> Vec<Value> {
 }
 
 /// Whether an APIService was made for a definition that is gone.
-pub fn is_left_over(api_service: &Value, kinds: &Kinds) -> bool {
+pub fn is_orphaned(api_service: &Value, kinds: &Kinds) -> bool {
     let spec = &api_service["spec"];
     let served = kinds.groups();
     meta::label(api_service, AUTO_MANAGED) == Some("true")
@@ -179,14 +195,14 @@ pub fn is_left_over(api_service: &Value, kinds: &Kinds) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds::custom::Definition;
+    use crate::kinds::custom::ParsedCrd;
 
     #[test]
-    fn each_group_has_an_api_service_as_long_as_it_is_served() {
+    fn each_served_group_has_an_api_service() {
         let definition = json!({"metadata": {"name": "tabs.example.com"}, "spec": {"group": "example.com",
             "scope": "Cluster", "names": {"plural": "tabs", "kind": "Tab"}, "versions": [
                 {"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}}]}});
-        let definition = Definition::read(&definition).unwrap();
+        let definition = ParsedCrd::read(&definition).unwrap();
         let (with, without) = (Kinds::with(&[definition]).unwrap(), Kinds::built_in());
         let all = local(&with);
         assert_eq!(all.len(), local(&without).len() + 1);
@@ -194,23 +210,23 @@ mod tests {
         assert_eq!(all[0]["spec"]["groupPriorityMinimum"], 18_000);
         let mut errors = Vec::new();
         for object in &all {
-            assert!(!is_left_over(object, &with));
-            API_SERVICE.rules().check(object, &mut errors);
+            assert!(!is_orphaned(object, &with));
+            API_SERVICE.rules().validate(object, &mut errors);
         }
         assert_eq!(errors, []);
-        let left_over = all.iter().filter(|object| is_left_over(object, &without));
+        let orphaned = all.iter().filter(|object| is_orphaned(object, &without));
         assert_eq!(
-            left_over.map(meta::name).collect::<Vec<_>>(),
+            orphaned.map(meta::name).collect::<Vec<_>>(),
             ["v1.example.com"]
         );
     }
 
     #[test]
-    fn what_is_in_the_way_of_asking_has_kubernetes_reasons() {
+    fn service_check_uses_kubernetes_reasons() {
         let api_service =
             json!({"spec": {"service": {"namespace": "a", "name": "b", "port": 443}}});
         let reason = |service: Option<&Value>, slices: &[Value]| {
-            obstacle(&api_service, service, slices).map(|verdict| verdict.reason)
+            check_service(&api_service, service, slices).map(|condition| condition.reason)
         };
         let listening = |port: i64| json!({"spec": {"ports": [{"name": "https", "port": port}]}});
         let slice = |ready: bool, port: &str| json!({"endpoints": [{"conditions": {"ready": ready}}], "ports": [{"name": port, "port": 8443}]});
@@ -227,15 +243,15 @@ mod tests {
     }
 
     #[test]
-    fn a_verdict_is_told_once() {
-        let verdict = Verdict::asked(Err("no answer".to_owned()));
-        let told = |message: &str| {
+    fn unchanged_condition_is_already_reported() {
+        let condition = AvailableCondition::from_discovery_check(Err("no answer".to_owned()));
+        let reported = |message: &str| {
             json!({"status": {"conditions": [{"type": AVAILABLE, "status": "False",
                 "reason": "FailedDiscoveryCheck", "message": message}]}})
         };
-        assert!(verdict.is_told(&told("no answer")));
-        assert!(!verdict.is_told(&told("another")));
-        assert!(!is_available(&told("no answer")));
-        assert!(!Verdict::local().is_told(&json!({})));
+        assert!(condition.is_reported(&reported("no answer")));
+        assert!(!condition.is_reported(&reported("another")));
+        assert!(!is_available(&reported("no answer")));
+        assert!(!AvailableCondition::local().is_reported(&json!({})));
     }
 }

@@ -19,7 +19,7 @@ pub const CONDITION: &str = "mesh.trireme.io/Ambient";
 /// The container of sidecars and gateways.
 pub const PROXY_CONTAINER: &str = "istio-proxy";
 /// The namespaces of what the mesh itself rests on.
-const NEVER: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
+const EXCLUDED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
 
 /// What of a pod decides.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,7 +36,7 @@ pub struct Candidate<'a> {
 
 impl Candidate<'_> {
     /// Whether the labels ask for the node's proxy. The pod's goes before its namespace's.
-    pub fn is_asked_for(&self, namespace_is_ambient: bool) -> bool {
+    pub fn is_requested(&self, namespace_is_ambient: bool) -> bool {
         match self.label {
             Some(AMBIENT) => true,
             Some(NONE) => false,
@@ -45,14 +45,14 @@ impl Candidate<'_> {
     }
 
     /// Why no label enrols it, if none does.
-    pub fn obstacle(&self) -> Option<&'static str> {
+    pub fn exclusion_reason(&self) -> Option<&'static str> {
         if self.has_proxy {
             Some("it has a proxy of its own")
         } else if self.host_network {
             Some("it is in the host's network")
         } else if self.is_static {
             Some("a static pod has no service account")
-        } else if is_never(self.namespace) {
+        } else if is_excluded_namespace(self.namespace) {
             Some("the mesh itself rests on its namespace")
         } else {
             None
@@ -61,17 +61,17 @@ impl Candidate<'_> {
 
     /// Whether its node's proxy is to serve it.
     pub fn is_enrolled(&self, namespace_is_ambient: bool) -> bool {
-        self.is_asked_for(namespace_is_ambient) && self.obstacle().is_none()
+        self.is_requested(namespace_is_ambient) && self.exclusion_reason().is_none()
     }
 }
 
 /// Whether no pod of this namespace is ever enrolled.
-pub fn is_never(namespace: &str) -> bool {
-    NEVER.contains(&namespace)
+pub fn is_excluded_namespace(namespace: &str) -> bool {
+    EXCLUDED_NAMESPACES.contains(&namespace)
 }
 
 /// Whether its node says that the pod's connections are led through the node's proxy.
-pub fn is_served(pod: &Pod) -> bool {
+pub fn is_redirected(pod: &Pod) -> bool {
     let conditions = pod.status.iter().flat_map(|it| &it.conditions);
     conditions
         .flatten()
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pods_label_goes_before_its_namespaces() {
+    fn pod_label_overrides_namespace_label() {
         for (label, in_plain, in_ambient) in [
             (None, false, true),
             (Some(AMBIENT), true, true),
@@ -119,26 +119,26 @@ mod tests {
 
     #[test]
     fn some_pods_are_never_enrolled() {
-        let asking = Candidate {
+        let labelled = Candidate {
             label: Some(AMBIENT),
             ..Candidate::default()
         };
         for pod in [
             Candidate {
                 has_proxy: true,
-                ..asking
+                ..labelled
             },
             Candidate {
                 host_network: true,
-                ..asking
+                ..labelled
             },
             Candidate {
                 is_static: true,
-                ..asking
+                ..labelled
             },
             Candidate {
                 namespace: "kube-system",
-                ..asking
+                ..labelled
             },
         ] {
             assert!(!pod.is_enrolled(true), "{pod:?}");

@@ -22,14 +22,14 @@ use crate::meta;
 use crate::patch::shape::{self, Shape};
 use crate::schema::{self, FieldValidation};
 use crate::status::Status;
-use crate::strategy::MARKS;
-pub use managers::{ANCIENT_CHANGES, UPDATE_MANAGERS_MAX};
+use crate::strategy::STATUS_WRITABLE_METADATA;
+pub use managers::{ANCIENT_CHANGES, MAX_UPDATE_MANAGERS};
 use managers::{Manager, Managers, Ownership};
 use set::FieldSet;
-use walk::{Comparison, compare, compare_fields, field_set, merge, prune, wholes};
+use walk::{Comparison, collect_atomic_paths, compare, compare_fields, field_set, merge, prune};
 
 /// Longest name of a field manager, as in Kubernetes.
-pub const MANAGER_NAME_MAX_BYTES: usize = 128;
+pub const MAX_MANAGER_NAME_BYTES: usize = 128;
 
 /// Most conflicts that an error lists: each repeats its whole path and its manager.
 const MAX_LISTED_CONFLICTS: usize = 1000;
@@ -65,18 +65,18 @@ pub fn check(
     let unknown = warnings
         .iter()
         .filter_map(|it| it.strip_prefix("unknown field "));
-    let faults: Vec<String> = unknown
+    let errors: Vec<String> = unknown
         .map(|path| format!(".{}: field not declared in schema", path.trim_matches('"')))
         .collect();
-    match faults.is_empty() {
+    match errors.is_empty() {
         true => Ok(warnings),
-        false => Err(untyped(kind, applied, &faults.join(", "))),
+        false => Err(typed_patch_error(kind, applied, &errors.join(", "))),
     }
 }
 
-fn untyped(kind: &Kind, applied: &Value, fault: &str) -> Status {
+fn typed_patch_error(kind: &Kind, applied: &Value, error: &str) -> Status {
     Status::bad_request(format!(
-        "failed to create typed patch object ({}/{}; {}, Kind={}): {fault}",
+        "failed to create typed patch object ({}/{}; {}, Kind={}): {error}",
         meta::namespace(applied),
         meta::name(applied),
         kind.api_version(),
@@ -122,8 +122,9 @@ pub fn apply_subresource(
     }
     let root = Some(Shape::Map(shape::root(kind)));
     let configuration = applied;
-    let applied = part(kind, subresource, applied);
-    let mut set = field_set(&applied, root).map_err(|fault| untyped(kind, &applied, &fault))?;
+    let applied = writable_fields(kind, subresource, applied);
+    let mut set =
+        field_set(&applied, root).map_err(|error| typed_patch_error(kind, &applied, &error))?;
     ignore_server_fields(&mut set);
 
     let applier = Manager::applier(manager, subresource);
@@ -187,7 +188,7 @@ pub fn apply_subresource(
     managers.take_from_others(&applier, &changed);
     managers.take_from_others(&applier, &removed);
     if from_kubectl {
-        client_side::remember(&mut merged, configuration);
+        client_side::update_last_applied(&mut merged, configuration);
     }
     if merged == base && managers.same_fields(&before) {
         return Ok(live.clone());
@@ -200,10 +201,10 @@ pub fn apply_subresource(
 }
 
 /// What a configuration makes of an object when nobody is to own what it sets, as policies change objects.
-pub(crate) fn merged(kind: &Kind, live: &Value, applied: &Value) -> Result<Value, String> {
+pub(crate) fn merge_untracked(kind: &Kind, live: &Value, applied: &Value) -> Result<Value, String> {
     let root = Some(Shape::Map(shape::root(kind)));
     let mut atomic = Vec::new();
-    wholes(applied, root, "", &mut atomic);
+    collect_atomic_paths(applied, root, "", &mut atomic);
     if !atomic.is_empty() {
         return Err(format!(
             "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
@@ -211,7 +212,7 @@ pub(crate) fn merged(kind: &Kind, live: &Value, applied: &Value) -> Result<Value
         ));
     }
     field_set(applied, root)
-        .map_err(|fault| format!("failed to convert patch object to typed object: {fault}"))?;
+        .map_err(|error| format!("failed to convert patch object to typed object: {error}"))?;
     Ok(merge(live, applied, root))
 }
 
@@ -230,31 +231,31 @@ pub fn track(
     let list = new["metadata"]["managedFields"]
         .as_array()
         .map(Vec::as_slice);
-    let forget = matches!(list, Some([Value::Object(only)]) if only.is_empty());
+    let reset = matches!(list, Some([Value::Object(only)]) if only.is_empty());
     let before = match old {
-        _ if forget => Managers::default(),
+        _ if reset => Managers::default(),
         Some(old) if sent.0.is_empty() => Managers::read(old),
         _ => sent,
     };
-    let unborn = kind.rules().unborn();
+    let empty_object = kind.rules().empty_object();
     let (empty, has_status) = (Map::new(), kind.subresource("status").is_some());
-    // As [`part`] has it, without a copy.
-    let counts = |name: &str| match subresource {
+    // As [`writable_fields`] has it, without a copy.
+    let is_tracked = |name: &str| match subresource {
         "status" | "approval" => name == "status" || name == "metadata",
         _ => !(has_status && name == "status"),
     };
     let mut comparison = compare_fields(
-        old.unwrap_or(&unborn).as_object().unwrap_or(&empty),
+        old.unwrap_or(&empty_object).as_object().unwrap_or(&empty),
         new.as_object().unwrap_or(&empty),
         shape::root(kind),
-        counts,
+        is_tracked,
     );
     ignore_server_fields(&mut comparison.added);
     ignore_server_fields(&mut comparison.modified);
     ignore_server_fields(&mut comparison.removed);
 
     let updater = Manager::updater(
-        truncate(manager, MANAGER_NAME_MAX_BYTES),
+        truncate(manager, MAX_MANAGER_NAME_BYTES),
         subresource,
         &kind.api_version(),
     );
@@ -281,12 +282,12 @@ pub fn track(
 
 /// The object without what this write does not concern: a status where there is a subresource for
 /// it, everything else where that subresource is written.
-fn part(kind: &Kind, subresource: &str, object: &Value) -> Value {
+fn writable_fields(kind: &Kind, subresource: &str, object: &Value) -> Value {
     let Some(map) = object.as_object() else {
         return json!({});
     };
     let has_status = kind.subresource("status").is_some();
-    let mut part: Map<String, Value> = map
+    let mut fields: Map<String, Value> = map
         .iter()
         .filter(|(name, _)| match subresource {
             "status" | "approval" => {
@@ -296,23 +297,28 @@ fn part(kind: &Kind, subresource: &str, object: &Value) -> Value {
         })
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
-    if let Some(Value::Object(metadata)) = part.get_mut("metadata") {
+    if let Some(Value::Object(metadata)) = fields.get_mut("metadata") {
         if matches!(subresource, "status" | "approval") {
-            let marks = kind.rules().marks_through_status();
+            let marks = kind.rules().status_can_update_metadata();
             metadata.retain(|name, _| {
-                SERVER_METADATA.contains(&name.as_str()) || marks && MARKS.contains(&name.as_str())
+                SERVER_METADATA.contains(&name.as_str())
+                    || marks && STATUS_WRITABLE_METADATA.contains(&name.as_str())
             });
         }
         metadata.remove("managedFields");
     }
-    Value::Object(part)
+    Value::Object(fields)
 }
 
 fn managers_of(kind: &Kind, live: &Value, now: jiff::Timestamp) -> Managers {
     let mut managers = Managers::read(live);
     if managers.0.is_empty() {
         let root = Some(Shape::Map(shape::root(kind)));
-        let comparison = compare(&kind.rules().unborn(), &part(kind, "", live), root);
+        let comparison = compare(
+            &kind.rules().empty_object(),
+            &writable_fields(kind, "", live),
+            root,
+        );
         let mut set = comparison.added;
         set.union(&comparison.modified);
         ignore_server_fields(&mut set);
@@ -342,12 +348,12 @@ fn ignore_server_fields(set: &mut FieldSet) {
 }
 
 fn check_preconditions(kind: &Kind, live: &Value, applied: &Value) -> Result<(), Status> {
-    let (wanted, found) = (meta::uid(applied), meta::uid(live));
-    if !wanted.is_empty() && wanted != found {
-        let why = format!(
-            "Precondition failed: UID in precondition: {wanted}, UID in object meta: {found}"
+    let (expected, actual) = (meta::uid(applied), meta::uid(live));
+    if !expected.is_empty() && expected != actual {
+        let message = format!(
+            "Precondition failed: UID in precondition: {expected}, UID in object meta: {actual}"
         );
-        return Err(Status::conflict(kind, meta::name(live), &why));
+        return Err(Status::conflict(kind, meta::name(live), &message));
     }
     let version = meta::resource_version(applied);
     if !version.is_empty() && version != meta::resource_version(live) {

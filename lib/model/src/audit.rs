@@ -2,7 +2,7 @@
 //!
 //! The first rule that matches a request decides; what none matches is not noted.
 
-mod read;
+mod parse;
 
 use std::sync::OnceLock;
 
@@ -118,38 +118,38 @@ pub enum Subject<'a> {
 
 /// How a request is noted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Terms {
+pub struct RequestAuditConfig {
     pub level: Level,
     omit_stages: Vec<Stage>,
     pub omit_managed_fields: bool,
 }
 
-impl Terms {
-    pub fn has(&self, stage: Stage) -> bool {
+impl RequestAuditConfig {
+    pub fn logs_stage(&self, stage: Stage) -> bool {
         !self.omit_stages.contains(&stage)
     }
 }
 
 impl Policy {
     /// Reads a file in YAML or JSON; an error names every field that is wrong.
-    pub fn read(text: &str) -> Result<Policy, Vec<FieldError>> {
-        read::policy(text)
+    pub fn parse(text: &str) -> Result<Policy, Vec<FieldError>> {
+        parse::policy(text)
     }
 
     /// Where an operator gives none.
     pub fn standard() -> Policy {
         static STANDARD: OnceLock<Policy> = OnceLock::new();
-        let read = || Policy::read(include_str!("audit/default.yaml")).unwrap_or_default();
+        let read = || Policy::parse(include_str!("audit/default.yaml")).unwrap_or_default();
         STANDARD.get_or_init(read).clone()
     }
 
     /// How a request is noted; `None` where it is not.
-    pub fn terms(&self, request: &Request<'_>) -> Option<Terms> {
+    pub fn config_for(&self, request: &Request<'_>) -> Option<RequestAuditConfig> {
         let rule = self.rules.iter().find(|rule| rule.matches(request))?;
         if rule.level == Level::None {
             return None;
         }
-        Some(Terms {
+        Some(RequestAuditConfig {
             level: rule.level,
             omit_stages: [&self.omit_stages[..], &rule.omit_stages[..]].concat(),
             omit_managed_fields: rule.omit_managed_fields.unwrap_or(self.omit_managed_fields),
@@ -169,10 +169,10 @@ impl Rule {
             verb,
             subject,
         } = request;
-        let asks = (self.users.is_empty() || has(&self.users, user))
+        let attributes_match = (self.users.is_empty() || has(&self.users, user))
             && (self.groups.is_empty() || groups.iter().any(|group| has(&self.groups, group)))
             && (self.verbs.is_empty() || has(&self.verbs, verb));
-        if !asks {
+        if !attributes_match {
             return false;
         }
         if !self.namespaces.is_empty() || !self.resources.is_empty() {
@@ -181,7 +181,7 @@ impl Rule {
         if self.paths.is_empty() {
             return true;
         }
-        matches!(subject, Subject::Path(path) if self.paths.iter().any(|own| covers(own, path)))
+        matches!(subject, Subject::Path(path) if self.paths.iter().any(|own| path_matches(own, path)))
     }
 
     fn matches_resource(&self, subject: &Subject<'_>) -> bool {
@@ -207,13 +207,13 @@ impl Rule {
                             && own
                                 .resources
                                 .iter()
-                                .any(|own| is_of(own, resource, subresource)))
+                                .any(|own| resource_matches(own, resource, subresource)))
             })
     }
 }
 
 /// `*` at the end of a path stands for anything.
-fn covers(own: &str, path: &str) -> bool {
+fn path_matches(own: &str, path: &str) -> bool {
     own == path
         || own
             .strip_suffix('*')
@@ -221,7 +221,7 @@ fn covers(own: &str, path: &str) -> bool {
 }
 
 /// `pods`, `pods/log`, `pods/*`, `*/status` or `*`.
-fn is_of(own: &str, resource: &str, subresource: &str) -> bool {
+fn resource_matches(own: &str, resource: &str, subresource: &str) -> bool {
     match own.split_once('/') {
         None => own == "*" || own == resource && subresource.is_empty(),
         // Of the resource itself, too, as in Kubernetes.
@@ -244,7 +244,9 @@ mod tests {
             verb,
             subject,
         };
-        policy.terms(&request).map_or(Level::None, |it| it.level)
+        policy
+            .config_for(&request)
+            .map_or(Level::None, |it| it.level)
     }
 
     fn of<'a>(group: &'a str, resource: &'a str, subresource: &'a str) -> Subject<'a> {
@@ -259,11 +261,11 @@ mod tests {
 
     fn policy(rules: &str) -> Policy {
         let head = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules:\n";
-        Policy::read(&format!("{head}{rules}")).unwrap()
+        Policy::parse(&format!("{head}{rules}")).unwrap()
     }
 
     #[test]
-    fn the_first_rule_that_matches_decides() {
+    fn first_matching_rule_decides() {
         let policy = policy(
             "- {level: None, users: [robot]}\n\
              - {level: Request, userGroups: [people], verbs: [create]}\n\
@@ -287,8 +289,8 @@ mod tests {
     }
 
     #[test]
-    fn resources_and_paths_have_their_patterns() {
-        let noted = |rule: &str, subject: Subject<'_>| {
+    fn resource_and_path_patterns_match() {
+        let is_logged = |rule: &str, subject: Subject<'_>| {
             let policy = policy(&format!("- {{level: Metadata, {rule}}}\n"));
             level(&policy, "jane", "people", "get", subject) == Level::Metadata
         };
@@ -308,30 +310,30 @@ mod tests {
             let rule = format!("resources: [{{group: '', resources: {resources}}}]");
             let subject = of("", resource, subresource);
             assert_eq!(
-                noted(&rule, subject),
+                is_logged(&rule, subject),
                 expected,
                 "{rule} {resource}/{subresource}"
             );
-            assert!(!noted(&rule, of("apps", resource, subresource)));
+            assert!(!is_logged(&rule, of("apps", resource, subresource)));
         }
         let named = "resources: [{group: '', resources: [pods], resourceNames: [b]}]";
-        assert!(!noted(named, of("", "pods", "")));
+        assert!(!is_logged(named, of("", "pods", "")));
         for (path, expected) in [
             ("/healthz/etcd", true),
             ("/healthz", true),
             ("/version", false),
         ] {
             let rule = "nonResourceURLs: ['/healthz*']";
-            assert_eq!(noted(rule, Subject::Path(path)), expected, "{path}");
-            assert!(noted("nonResourceURLs: ['*']", Subject::Path(path)));
+            assert_eq!(is_logged(rule, Subject::Path(path)), expected, "{path}");
+            assert!(is_logged("nonResourceURLs: ['*']", Subject::Path(path)));
         }
     }
 
     #[test]
-    fn stages_and_managed_fields_are_left_out_by_the_rule_or_by_all() {
+    fn rule_or_policy_omits_stages_and_managed_fields() {
         let head = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitStages: [RequestReceived]\nomitManagedFields: true\n";
         let rules = "rules:\n- {level: Request, verbs: [get], omitStages: [Panic], omitManagedFields: false}\n- level: Request\n";
-        let policy = Policy::read(&format!("{head}{rules}")).unwrap();
+        let policy = Policy::parse(&format!("{head}{rules}")).unwrap();
         let terms = |verb| {
             let request = Request {
                 user: "jane",
@@ -339,16 +341,16 @@ mod tests {
                 verb,
                 subject: Subject::Path("/"),
             };
-            policy.terms(&request).unwrap()
+            policy.config_for(&request).unwrap()
         };
         let (own, all) = (terms("get"), terms("create"));
-        assert!(!own.has(Stage::RequestReceived) && !own.has(Stage::Panic));
+        assert!(!own.logs_stage(Stage::RequestReceived) && !own.logs_stage(Stage::Panic));
         assert!(!own.omit_managed_fields && all.omit_managed_fields);
-        assert!(all.has(Stage::Panic) && all.has(Stage::ResponseComplete));
+        assert!(all.logs_stage(Stage::Panic) && all.logs_stage(Stage::ResponseComplete));
     }
 
     #[test]
-    fn the_standard_policy_notes_deeds_and_never_contents() {
+    fn default_policy_logs_metadata_only() {
         let policy = Policy::standard();
         assert!(
             policy

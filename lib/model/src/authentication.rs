@@ -3,9 +3,9 @@
 //! In: the file's text, then what a token claims whose signature was verified. Out: what is wrong with the file, by field; or
 //! the user that the token is for, or why it is for none. Keys, signatures and requests are `server/api/src/auth/oidc/`.
 
-mod check;
 mod file;
 mod mapping;
+mod validate;
 
 use trireme_cel::Program;
 
@@ -31,14 +31,14 @@ pub struct Configuration {
 pub enum Anonymous {
     Everywhere,
     /// At these paths alone.
-    At(Vec<String>),
+    Paths(Vec<String>),
 }
 
 impl Anonymous {
-    pub fn may_ask(&self, path: &str) -> bool {
+    pub fn allows(&self, path: &str) -> bool {
         match self {
             Anonymous::Everywhere => true,
-            Anonymous::At(paths) => paths.iter().any(|known| known == path),
+            Anonymous::Paths(paths) => paths.iter().any(|allowed| allowed == path),
         }
     }
 }
@@ -63,13 +63,13 @@ pub struct Issuer {
     /// Whom his server's certificate has to come from, in PEM; empty for the authorities that this machine knows.
     pub certificate_authority: String,
     pub audiences: Vec<String>,
-    required: Vec<(String, String)>,
-    claims: Vec<Rule>,
+    required_claims: Vec<(String, String)>,
+    claim_rules: Vec<Rule>,
     username: Source,
     groups: Source,
     uid: Source,
     extra: Vec<(String, Program)>,
-    users: Vec<Rule>,
+    user_rules: Vec<Rule>,
 }
 
 /// What has to hold, and what is said where it does not.
@@ -82,7 +82,7 @@ struct Rule {
 /// Where something of a user comes from.
 #[derive(Debug)]
 enum Source {
-    Nowhere,
+    Unset,
     Claim { name: String, prefix: String },
     Expression(Program),
 }
@@ -109,13 +109,13 @@ impl Configuration {
     ///
     /// # Errors
     /// All that is wrong with it, each with its field.
-    pub fn parse(text: &str, own: &str) -> Result<Configuration, InvalidConfiguration> {
+    pub fn parse(text: &str, cluster_issuer: &str) -> Result<Configuration, InvalidConfiguration> {
         let file: file::File =
             trireme_yaml::from_str(text).map_err(|error| InvalidConfiguration {
                 errors: vec![error.to_string()],
             })?;
         let mut errors = Errors::new();
-        let configuration = check::configuration(file, own, &mut errors);
+        let configuration = validate::configuration(file, cluster_issuer, &mut errors);
         match errors.is_empty() {
             true => Ok(configuration),
             false => Err(InvalidConfiguration {

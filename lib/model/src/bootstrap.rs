@@ -23,7 +23,7 @@ pub const CLUSTER_INFO_NAMESPACE: &str = "kube-public";
 /// What is signed of it.
 pub const KUBECONFIG: &str = "kubeconfig";
 /// Before a token's id, in the names of signatures.
-pub const SIGNATURE: &str = "jws-kubeconfig-";
+pub const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
 
 /// A pattern, compiled once. `\z` and not `$`, which lets a line's end pass.
 macro_rules! matches_whole {
@@ -36,8 +36,8 @@ macro_rules! matches_whole {
 
 /// Id and secret of a text that is such a token.
 pub fn parse(token: &str) -> Option<(&str, &str)> {
-    let is_one = matches_whole!(r"\A[a-z0-9]{6}\.[a-z0-9]{16}\z", token);
-    token.split_once('.').filter(|_| is_one)
+    let is_valid = matches_whole!(r"\A[a-z0-9]{6}\.[a-z0-9]{16}\z", token);
+    token.split_once('.').filter(|_| is_valid)
 }
 
 /// The name of a token's Secret.
@@ -51,31 +51,32 @@ fn entry(secret: &Value, name: &str) -> Option<String> {
 }
 
 /// When a token ends, if it does. One whose end cannot be read has ended.
-pub fn ends(secret: &Value) -> Option<Timestamp> {
+pub fn expiration(secret: &Value) -> Option<Timestamp> {
     if text(secret, "type") != SECRET_TYPE || secret["data"]["expiration"].is_null() {
         return None;
     }
-    let ends = entry(secret, "expiration").and_then(|ends| ends.parse().ok());
-    Some(ends.unwrap_or(Timestamp::UNIX_EPOCH))
+    let expires_at = entry(secret, "expiration").and_then(|expires_at| expires_at.parse().ok());
+    Some(expires_at.unwrap_or(Timestamp::UNIX_EPOCH))
 }
 
 /// The groups of who shows a token, where its Secret says that it opens the API at this moment.
-pub fn groups(secret: &Value, id: &str, shown: &str, now: Timestamp) -> Option<Vec<String>> {
-    let says = |name: &str, wanted: &str| entry(secret, name).is_some_and(|it| it == wanted);
-    let known = entry(secret, "token-secret")?;
-    let is_good = text(secret, "type") == SECRET_TYPE
+pub fn groups(secret: &Value, id: &str, presented: &str, now: Timestamp) -> Option<Vec<String>> {
+    let has_entry =
+        |name: &str, expected: &str| entry(secret, name).is_some_and(|it| it == expected);
+    let stored = entry(secret, "token-secret")?;
+    let is_valid = text(secret, "type") == SECRET_TYPE
         && secret["metadata"]["deletionTimestamp"].is_null()
-        && says("token-id", id)
-        && is_same(&known, shown)
-        && ends(secret).is_none_or(|ends| ends > now)
-        && says("usage-bootstrap-authentication", "true");
-    let more = entry(secret, "auth-extra-groups").unwrap_or_default();
-    let more: Vec<&str> = more.split(',').filter(|group| !group.is_empty()).collect();
+        && has_entry("token-id", id)
+        && constant_time_eq(&stored, presented)
+        && expiration(secret).is_none_or(|expires_at| expires_at > now)
+        && has_entry("usage-bootstrap-authentication", "true");
+    let extra = entry(secret, "auth-extra-groups").unwrap_or_default();
+    let extra: Vec<&str> = extra.split(',').filter(|group| !group.is_empty()).collect();
     let pattern = r"\Asystem:bootstrappers:[a-z0-9:-]{0,255}[a-z0-9]\z";
-    if !is_good || !more.iter().all(|group| matches_whole!(pattern, group)) {
+    if !is_valid || !extra.iter().all(|group| matches_whole!(pattern, group)) {
         return None;
     }
-    let all = [GROUP].into_iter().chain(more);
+    let all = [GROUP].into_iter().chain(extra);
     Some(all.map(str::to_owned).collect())
 }
 
@@ -91,12 +92,12 @@ pub fn signer(secret: &Value) -> Option<(String, String)> {
 pub fn signature(id: &str, secret: &str, content: &str) -> String {
     let header = json!({"alg": "HS256", "kid": id}).to_string();
     let [header, content] = [header.as_str(), content].map(|part| URL_SAFE_NO_PAD.encode(part));
-    let code = authentication_code(secret.as_bytes(), format!("{header}.{content}").as_bytes());
+    let code = hmac_sha256(secret.as_bytes(), format!("{header}.{content}").as_bytes());
     format!("{header}..{}", URL_SAFE_NO_PAD.encode(code))
 }
 
 /// HMAC (RFC 2104) by SHA-256, for keys that are no longer than a block of it.
-fn authentication_code(key: &[u8], message: &[u8]) -> [u8; 32] {
+fn hmac_sha256(key: &[u8], message: &[u8]) -> [u8; 32] {
     let (mut inner, mut outer) = ([0x36_u8; 64], [0x5c_u8; 64]);
     for (index, byte) in key.iter().take(inner.len()).enumerate() {
         inner[index] ^= byte;
@@ -108,7 +109,7 @@ fn authentication_code(key: &[u8], message: &[u8]) -> [u8; 32] {
 }
 
 /// Compares in time that depends on the lengths only.
-fn is_same(one: &str, other: &str) -> bool {
+fn constant_time_eq(one: &str, other: &str) -> bool {
     let pairs = one.bytes().zip(other.bytes());
     one.len() == other.len() && pairs.fold(0, |differ, (a, b)| differ | (a ^ b)) == 0
 }
@@ -121,21 +122,21 @@ mod tests {
 
     const SECRET: &str = "0123456789abcdef";
 
-    fn secret(more: &[(&str, &str)]) -> Value {
-        let known = [
+    fn secret(extra: &[(&str, &str)]) -> Value {
+        let stored = [
             ("token-id", "abcdef"),
             ("token-secret", SECRET),
             ("usage-bootstrap-authentication", "true"),
         ];
         let mut secret = json!({"type": SECRET_TYPE, "data": {}});
-        for (name, text) in known.iter().chain(more) {
+        for (name, text) in stored.iter().chain(extra) {
             secret["data"][*name] = STANDARD.encode(text).into();
         }
         secret
     }
 
     #[test]
-    fn a_token_is_an_id_and_a_secret() {
+    fn token_parses_into_id_and_secret() {
         assert_eq!(
             parse("abcdef.0123456789abcdef"),
             Some(("abcdef", "0123456789abcdef"))
@@ -152,14 +153,15 @@ mod tests {
     }
 
     #[test]
-    fn a_token_opens_the_api_as_its_secret_says() {
+    fn token_authenticates_according_to_its_secret() {
         let now: Timestamp = "2026-01-02T03:04:05Z".parse().unwrap();
-        let shows = |secret: &Value, shown: &str| groups(secret, "abcdef", shown, now);
-        assert_eq!(shows(&secret(&[]), SECRET).unwrap(), [GROUP]);
-        let more = "system:bootstrappers:racks,system:bootstrappers:a:b";
-        let all = shows(&secret(&[("auth-extra-groups", more)]), SECRET);
+        let authenticate =
+            |secret: &Value, presented: &str| groups(secret, "abcdef", presented, now);
+        assert_eq!(authenticate(&secret(&[]), SECRET).unwrap(), [GROUP]);
+        let extra = "system:bootstrappers:racks,system:bootstrappers:a:b";
+        let all = authenticate(&secret(&[("auth-extra-groups", extra)]), SECRET);
         assert_eq!(all.unwrap().len(), 3);
-        assert_eq!(shows(&secret(&[]), "0123456789abcdee"), None);
+        assert_eq!(authenticate(&secret(&[]), "0123456789abcdee"), None);
         for (name, text) in [
             ("token-id", "fedcba"),
             ("usage-bootstrap-authentication", "false"),
@@ -167,19 +169,23 @@ mod tests {
             ("expiration", "2026-01-02T03:04:05Z"),
             ("expiration", "soon"),
         ] {
-            assert_eq!(shows(&secret(&[(name, text)]), SECRET), None, "{name}");
+            assert_eq!(
+                authenticate(&secret(&[(name, text)]), SECRET),
+                None,
+                "{name}"
+            );
         }
         let later = secret(&[("expiration", "2026-01-02T03:04:06Z")]);
-        assert!(shows(&later, SECRET).is_some());
+        assert!(authenticate(&later, SECRET).is_some());
         let mut other = secret(&[]);
         other["type"] = "Opaque".into();
-        assert_eq!(shows(&other, SECRET), None);
+        assert_eq!(authenticate(&other, SECRET), None);
     }
 
     #[test]
-    fn a_token_signs_as_others_check_it() {
+    fn signature_is_standard_jws() {
         // RFC 4231, the second case.
-        let code = authentication_code(b"Jefe", b"what do ya want for nothing?");
+        let code = hmac_sha256(b"Jefe", b"what do ya want for nothing?");
         let digits: String = code.iter().map(|byte| format!("{byte:02x}")).collect();
         let expected = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
         assert_eq!(digits, expected);

@@ -18,9 +18,9 @@ pub const KUBELET_SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 pub const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 
 /// What is decided of a request, through `approval` alone.
-pub const DECISIONS: [&str; 2] = ["Approved", "Denied"];
+pub const APPROVAL_CONDITIONS: [&str; 2] = ["Approved", "Denied"];
 /// The conditions that are either true or absent, and stay once they are there.
-const LASTING: [&str; 3] = ["Approved", "Denied", "Failed"];
+const PERMANENT_CONDITIONS: [&str; 3] = ["Approved", "Denied", "Failed"];
 
 /// What a key can be certified for.
 pub const USAGES: [&str; 23] = [
@@ -50,12 +50,12 @@ pub const USAGES: [&str; 23] = [
 ];
 
 /// Whom the common names of nodes' certificates begin with, and the group of them all.
-const NODE: &str = "system:node:";
-const NODES: &str = "system:nodes";
+const NODE_USER_PREFIX: &str = "system:node:";
+const NODES_GROUP: &str = "system:nodes";
 
 /// What a request in X.509 asks to have certified of its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Asked {
+pub struct RequestedNames {
     pub common_name: String,
     pub organizations: Vec<String>,
     /// How many there are of each other sort of name.
@@ -84,7 +84,7 @@ pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
         if kind.is_empty() {
             errors.push(FieldError::required(format!("{path}.type"), ""));
         }
-        let allowed: &[&str] = match LASTING.contains(&kind) {
+        let allowed: &[&str] = match PERMANENT_CONDITIONS.contains(&kind) {
             true => &["True"],
             false => &["False", "True", "Unknown"],
         };
@@ -94,8 +94,10 @@ pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
             let path = format!("{path}.status");
             errors.push(FieldError::not_supported(path, status, allowed));
         }
-        let mut others = DECISIONS.into_iter().filter(|other| *other != kind);
-        if DECISIONS.contains(&kind) && others.any(|other| seen.contains(other)) {
+        let mut others = APPROVAL_CONDITIONS
+            .into_iter()
+            .filter(|other| *other != kind);
+        if APPROVAL_CONDITIONS.contains(&kind) && others.any(|other| seen.contains(other)) {
             errors.push(FieldError::invalid(
                 format!("{path}.type"),
                 kind,
@@ -106,7 +108,7 @@ pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
             errors.push(FieldError::duplicate(format!("{path}.type"), kind));
         }
     }
-    for condition in LASTING {
+    for condition in PERMANENT_CONDITIONS {
         if has_condition(old, condition) && !has_condition(new, condition) {
             errors.push(FieldError::forbidden(
                 "status.conditions",
@@ -117,21 +119,25 @@ pub(crate) fn check_conditions(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 /// Whether this cluster signs for a signer's name itself.
-pub fn is_own(signer: &str) -> bool {
+pub fn is_built_in_signer(signer: &str) -> bool {
     [CLIENT_SIGNER, KUBELET_CLIENT_SIGNER, KUBELET_SERVING_SIGNER].contains(&signer)
 }
 
 /// Why one of the cluster's own signers does not certify what is asked for, though it was approved.
-pub fn refusal(signer: &str, asked: &Asked, usages: &[String]) -> Option<String> {
+pub fn rejection_reason(
+    signer: &str,
+    requested: &RequestedNames,
+    usages: &[String],
+) -> Option<String> {
     match signer {
-        CLIENT_SIGNER => client(usages),
-        KUBELET_CLIENT_SIGNER => of_node(asked, usages, "client auth"),
-        KUBELET_SERVING_SIGNER => of_node(asked, usages, "server auth"),
+        CLIENT_SIGNER => check_client_usages(usages),
+        KUBELET_CLIENT_SIGNER => check_kubelet_request(requested, usages, "client auth"),
+        KUBELET_SERVING_SIGNER => check_kubelet_request(requested, usages, "server auth"),
         _ => Some(format!("unrecognized signerName: {signer:?}")),
     }
 }
 
-fn client(usages: &[String]) -> Option<String> {
+fn check_client_usages(usages: &[String]) -> Option<String> {
     const NEEDED: &str = "client auth";
     let allowed = [NEEDED, "digital signature", "key encipherment"];
     if let Some(other) = usages.iter().find(|it| !allowed.contains(&it.as_str())) {
@@ -141,39 +147,43 @@ fn client(usages: &[String]) -> Option<String> {
     (!needed).then(|| format!("missing required usage for client certificate: {NEEDED}"))
 }
 
-fn of_node(asked: &Asked, usages: &[String], usage: &str) -> Option<String> {
-    let serves = usage == "server auth";
-    let fault = if asked.organizations != [NODES] {
+fn check_kubelet_request(
+    requested: &RequestedNames,
+    usages: &[String],
+    usage: &str,
+) -> Option<String> {
+    let is_serving = usage == "server auth";
+    let reason = if requested.organizations != [NODES_GROUP] {
         "subject organization is not system:nodes"
-    } else if serves && asked.dns_names + asked.ip_addresses == 0 {
+    } else if is_serving && requested.dns_names + requested.ip_addresses == 0 {
         "DNS or IP subjectAltName is required"
-    } else if !serves && asked.dns_names > 0 {
+    } else if !is_serving && requested.dns_names > 0 {
         "DNS subjectAltNames are not allowed"
-    } else if asked.email_addresses > 0 {
+    } else if requested.email_addresses > 0 {
         "Email subjectAltNames are not allowed"
-    } else if !serves && asked.ip_addresses > 0 {
+    } else if !is_serving && requested.ip_addresses > 0 {
         "IP subjectAltNames are not allowed"
-    } else if asked.uris > 0 {
+    } else if requested.uris > 0 {
         "URI subjectAltNames are not allowed"
-    } else if !asked.common_name.starts_with(NODE) {
+    } else if !requested.common_name.starts_with(NODE_USER_PREFIX) {
         "subject common name does not begin with system:node:"
     } else {
-        let mut wanted = [usage, "digital signature", "key encipherment"];
-        wanted.sort_unstable();
+        let mut expected = [usage, "digital signature", "key encipherment"];
+        expected.sort_unstable();
         let mut given: Vec<&str> = usages.iter().map(String::as_str).collect();
         given.sort_unstable();
         given.dedup();
         // Only keys of RSA encipher others.
-        let least: Vec<&str> = wanted
+        let without_encipherment: Vec<&str> = expected
             .into_iter()
             .filter(|it| *it != "key encipherment")
             .collect();
-        if given == wanted || given == least {
+        if given == expected || given == without_encipherment {
             return None;
         }
-        return Some(format!("usages did not match [{}]", wanted.join(" ")));
+        return Some(format!("usages did not match [{}]", expected.join(" ")));
     };
-    Some(fault.to_owned())
+    Some(reason.to_owned())
 }
 
 #[cfg(test)]
@@ -187,22 +197,25 @@ mod tests {
     }
 
     #[test]
-    fn a_decision_is_made_once_and_for_all() {
-        let said = |conditions: &[(&str, &str)]| {
+    fn approval_conditions_are_exclusive_and_permanent() {
+        let with_conditions = |conditions: &[(&str, &str)]| {
             let all = conditions.iter();
             let all = all.map(|(kind, status)| json!({"type": kind, "status": status}));
             json!({"status": {"conditions": all.collect::<Vec<Value>>()}})
         };
-        let judge = |new: &Value, old: &Value| {
+        let validate = |new: &Value, old: &Value| {
             let mut errors = Errors::new();
             check_conditions(new, old, &mut errors);
             let fields = errors.into_iter().map(|error| error.field);
             fields.collect::<Vec<String>>()
         };
-        let (pending, approved) = (said(&[]), said(&[("Approved", "True")]));
-        assert_eq!(judge(&approved, &pending), [""; 0]);
-        assert_eq!(judge(&pending, &approved), ["status.conditions"]);
-        let both = said(&[
+        let (pending, approved) = (
+            with_conditions(&[]),
+            with_conditions(&[("Approved", "True")]),
+        );
+        assert_eq!(validate(&approved, &pending), [""; 0]);
+        assert_eq!(validate(&pending, &approved), ["status.conditions"]);
+        let both = with_conditions(&[
             ("Approved", "True"),
             ("Denied", "False"),
             ("Approved", "True"),
@@ -213,50 +226,56 @@ mod tests {
             "status.conditions[2].type",
             "status.conditions[2].type",
         ];
-        assert_eq!(judge(&both, &pending), expected);
+        assert_eq!(validate(&both, &pending), expected);
     }
 
     #[test]
-    fn clients_get_certificates_to_log_in_by_and_no_others() {
-        let eve = Asked::default();
-        let refused = |of: &[&str]| refusal(CLIENT_SIGNER, &eve, &usages(of));
-        assert_eq!(refused(&["client auth", "key encipherment"]), None);
-        let server = refused(&["client auth", "server auth"]);
+    fn client_signer_only_allows_client_usages() {
+        let eve = RequestedNames::default();
+        let rejection = |of: &[&str]| rejection_reason(CLIENT_SIGNER, &eve, &usages(of));
+        assert_eq!(rejection(&["client auth", "key encipherment"]), None);
+        let server = rejection(&["client auth", "server auth"]);
         assert_eq!(
             server.as_deref(),
             Some("invalid usage for client certificate: server auth")
         );
-        assert!(refused(&["digital signature"]).is_some());
-        assert!(refusal("example.com/x", &eve, &usages(&["client auth"])).is_some());
+        assert!(rejection(&["digital signature"]).is_some());
+        assert!(rejection_reason("example.com/x", &eve, &usages(&["client auth"])).is_some());
     }
 
     #[test]
-    fn nodes_get_certificates_of_nodes() {
-        let node = Asked {
+    fn kubelet_signers_require_node_certificates() {
+        let node = RequestedNames {
             common_name: "system:node:a".to_owned(),
             organizations: vec!["system:nodes".to_owned()],
-            ..Asked::default()
+            ..RequestedNames::default()
         };
         let client = usages(&["client auth", "digital signature"]);
-        assert_eq!(refusal(KUBELET_CLIENT_SIGNER, &node, &client), None);
-        let served = Asked {
+        assert_eq!(
+            rejection_reason(KUBELET_CLIENT_SIGNER, &node, &client),
+            None
+        );
+        let served = RequestedNames {
             dns_names: 1,
             ..node.clone()
         };
         let server = usages(&["key encipherment", "server auth", "digital signature"]);
-        assert_eq!(refusal(KUBELET_SERVING_SIGNER, &served, &server), None);
-        for (signer, asked, usages) in [
+        assert_eq!(
+            rejection_reason(KUBELET_SERVING_SIGNER, &served, &server),
+            None
+        );
+        for (signer, requested, usages) in [
             (KUBELET_CLIENT_SIGNER, &served, &client),
             (KUBELET_SERVING_SIGNER, &node, &server),
             (KUBELET_SERVING_SIGNER, &served, &client),
-            (KUBELET_CLIENT_SIGNER, &Asked::default(), &client),
+            (KUBELET_CLIENT_SIGNER, &RequestedNames::default(), &client),
         ] {
             assert!(
-                refusal(signer, asked, usages).is_some(),
-                "{signer} {asked:?}"
+                rejection_reason(signer, requested, usages).is_some(),
+                "{signer} {requested:?}"
             );
         }
-        let wrong = refusal(KUBELET_CLIENT_SIGNER, &node, &server);
+        let wrong = rejection_reason(KUBELET_CLIENT_SIGNER, &node, &server);
         let expected = "usages did not match [client auth digital signature key encipherment]";
         assert_eq!(wrong.as_deref(), Some(expected));
     }

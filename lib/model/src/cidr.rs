@@ -10,7 +10,7 @@ use std::str::FromStr;
 pub const IPV6_ANNOTATION: &str = "trireme.dev/ipv6";
 
 /// The ServiceCIDR with the ranges that the servers were started with.
-pub const FIRST_SERVICE_CIDR: &str = "kubernetes";
+pub const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
 
 /// The label of an IPAddress that says who keeps it, and what it says of those that show a Service's address.
 pub const MANAGED_BY_LABEL: &str = "ipaddress.kubernetes.io/managed-by";
@@ -21,13 +21,13 @@ pub const NODE_PREFIX_IPV6: u8 = 64;
 
 /// A range of either family, without host bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Range {
+pub struct IpRange {
     is_ipv6: bool,
     first: u128,
     prefix: u8,
 }
 
-impl Range {
+impl IpRange {
     pub fn is_ipv6(&self) -> bool {
         self.is_ipv6
     }
@@ -53,8 +53,8 @@ impl Range {
     }
 
     /// The address at a place, which is within the range.
-    pub fn at(&self, place: u128) -> IpAddr {
-        let number = self.first | (place & self.last());
+    pub fn at(&self, offset: u128) -> IpAddr {
+        let number = self.first | (offset & self.last());
         match self.is_ipv6 {
             true => Ipv6Addr::from(number).into(),
             false => Ipv4Addr::from(number as u32).into(),
@@ -62,34 +62,34 @@ impl Range {
     }
 
     /// The place of an address; `None` where it is in another range.
-    pub fn place(&self, address: IpAddr) -> Option<u128> {
+    pub fn offset_of(&self, address: IpAddr) -> Option<u128> {
         let (is_ipv6, number) = number(address);
-        let place = number.checked_sub(self.first)?;
-        (is_ipv6 == self.is_ipv6 && place <= self.last()).then_some(place)
+        let offset = number.checked_sub(self.first)?;
+        (is_ipv6 == self.is_ipv6 && offset <= self.last()).then_some(offset)
     }
 
     /// Whether a Service can have the address: neither the range's own nor its last one, IPv4's broadcast address.
-    pub fn offers(&self, address: IpAddr) -> bool {
-        let place = self.place(address);
-        place.is_some_and(|place| place > 0 && place < self.last())
+    pub fn is_allocatable(&self, address: IpAddr) -> bool {
+        let offset = self.offset_of(address);
+        offset.is_some_and(|offset| offset > 0 && offset < self.last())
     }
 
     /// Whether they have addresses in common.
-    pub fn meets(&self, other: &Range) -> bool {
-        self.place(other.at(0)).is_some() || other.place(self.at(0)).is_some()
+    pub fn overlaps(&self, other: &IpRange) -> bool {
+        self.offset_of(other.at(0)).is_some() || other.offset_of(self.at(0)).is_some()
     }
 
     /// All parts of this size, in order; none where the range is smaller.
-    pub fn parts(self, prefix: u8) -> impl Iterator<Item = Range> {
+    pub fn subnets(self, prefix: u8) -> impl Iterator<Item = IpRange> {
         let is_part = (self.prefix..=self.bits()).contains(&prefix);
-        let part = Range { prefix, ..self };
+        let part = IpRange { prefix, ..self };
         let power = |bits: u8| 1u128.checked_shl(bits.into());
         let step = power(self.bits().saturating_sub(prefix)).unwrap_or(0);
         let count = match is_part {
             true => power(prefix - self.prefix).unwrap_or(u128::MAX),
             false => 0,
         };
-        (0..count).map(move |number| Range {
+        (0..count).map(move |number| IpRange {
             first: self.first + number * step,
             ..part
         })
@@ -103,21 +103,21 @@ fn number(address: IpAddr) -> (bool, u128) {
     }
 }
 
-impl fmt::Display for Range {
+impl fmt::Display for IpRange {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}/{}", self.at(0), self.prefix)
     }
 }
 
-impl FromStr for Range {
+impl FromStr for IpRange {
     /// What is wrong with the text.
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Range, &'static str> {
+    fn from_str(text: &str) -> Result<IpRange, &'static str> {
         let (address, prefix) = text.split_once('/').ok_or("no prefix length")?;
         let address: IpAddr = address.parse().map_err(|_| "not an address")?;
         let (is_ipv6, number) = number(address);
-        let mut range = Range {
+        let mut range = IpRange {
             is_ipv6,
             first: number,
             prefix: prefix.parse().map_err(|_| "not a prefix length")?,
@@ -133,8 +133,8 @@ impl FromStr for Range {
 /// The ranges of IPv6 of a cluster that has that family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ipv6 {
-    pub pods: Range,
-    pub services: Range,
+    pub pods: IpRange,
+    pub services: IpRange,
 }
 
 impl fmt::Display for Ipv6 {
@@ -152,15 +152,15 @@ impl FromStr for Ipv6 {
         let (pods, services) = text
             .split_once(',')
             .ok_or("a range for pods and one for services are needed")?;
-        let read = |text: &str, shortest: u8, longest: u8| -> Result<Range, String> {
-            let refuse = |why: &str| format!("{text:?}: {why}");
-            let range: Range = text.trim().parse().map_err(refuse)?;
+        let read = |text: &str, shortest: u8, longest: u8| -> Result<IpRange, String> {
+            let invalid = |reason: &str| format!("{text:?}: {reason}");
+            let range: IpRange = text.trim().parse().map_err(invalid)?;
             if !range.is_ipv6 {
-                return Err(refuse("not a range of IPv6"));
+                return Err(invalid("not a range of IPv6"));
             }
             if !(shortest..=longest).contains(&range.prefix) {
                 let bounds = format!("the prefix length must be from {shortest} to {longest}");
-                return Err(refuse(&bounds));
+                return Err(invalid(&bounds));
             }
             Ok(range)
         };
@@ -168,7 +168,7 @@ impl FromStr for Ipv6 {
             pods: read(pods, 16, NODE_PREFIX_IPV6)?,
             services: read(services, 16, 124)?,
         };
-        if ipv6.pods.meets(&ipv6.services) {
+        if ipv6.pods.overlaps(&ipv6.services) {
             return Err(format!("{pods} and {services} overlap"));
         }
         Ok(ipv6)
@@ -179,7 +179,7 @@ impl FromStr for Ipv6 {
 mod tests {
     use super::*;
 
-    fn range(text: &str) -> Range {
+    fn range(text: &str) -> IpRange {
         text.parse().expect(text)
     }
 
@@ -188,8 +188,8 @@ mod tests {
     }
 
     #[test]
-    fn places_are_counted_from_the_first_address() {
-        for (text, shown, last) in [
+    fn offsets_start_at_the_network_address() {
+        for (text, canonical, last) in [
             ("10.43.7.9/16", "10.43.0.0/16", "10.43.255.255"),
             ("0.0.0.0/0", "0.0.0.0/0", "255.255.255.255"),
             ("10.0.0.7/32", "10.0.0.7/32", "10.0.0.7"),
@@ -197,31 +197,31 @@ mod tests {
             ("::/0", "::/0", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"),
         ] {
             let range = range(text);
-            assert_eq!(range.to_string(), shown);
+            assert_eq!(range.to_string(), canonical);
             assert_eq!(range.at(range.last()), address(last));
-            assert_eq!(range.place(address(last)), Some(range.last()));
-            assert_eq!(range.place(range.at(0)), Some(0));
+            assert_eq!(range.offset_of(address(last)), Some(range.last()));
+            assert_eq!(range.offset_of(range.at(0)), Some(0));
         }
         let services = range("fd43::/112");
         assert_eq!(services.at(5), address("fd43::5"));
         for outside in ["fd43::1:0", "fd42::5", "10.43.0.5"] {
-            assert_eq!(services.place(address(outside)), None, "{outside}");
+            assert_eq!(services.offset_of(address(outside)), None, "{outside}");
         }
-        for wrong in [
+        for input in [
             "10.43.0.0",
             "x/16",
             "10.43.0.0/33",
             "fd43::/129",
             "fd43::/x",
         ] {
-            assert!(wrong.parse::<Range>().is_err(), "{wrong}");
+            assert!(input.parse::<IpRange>().is_err(), "{input}");
         }
     }
 
     #[test]
-    fn parts_fill_the_range() {
+    fn subnets_cover_the_cidr() {
         let parts = |text: &str, prefix| {
-            let parts = range(text).parts(prefix);
+            let parts = range(text).subnets(prefix);
             parts.map(|part| part.to_string()).collect::<Vec<_>>()
         };
         assert_eq!(parts("10.42.0.0/23", 24), ["10.42.0.0/24", "10.42.1.0/24"]);
@@ -237,16 +237,16 @@ mod tests {
         assert_eq!(parts("10.42.0.0/24", 24), ["10.42.0.0/24"]);
         assert_eq!(parts("10.42.0.0/25", 24), [""; 0]);
         assert_eq!(parts("10.42.0.0/16", 64), [""; 0]);
-        let last = range("fd42::/48").parts(64).nth(65_535);
+        let last = range("fd42::/48").subnets(64).nth(65_535);
         assert_eq!(last, Some(range("fd42:0:0:ffff::/64")));
     }
 
     #[test]
-    fn a_second_family_has_a_range_for_pods_and_one_for_services() {
+    fn ipv6_needs_a_pod_cidr_and_a_service_cidr() {
         let text = "fd42::/56,fd43::/112";
         let ipv6: Ipv6 = text.parse().unwrap();
         assert_eq!(ipv6.to_string(), text);
-        for (wrong, why) in [
+        for (input, reason) in [
             ("fd42::/56", "a range for pods and one for services"),
             ("10.42.0.0/16,fd43::/112", "not a range of IPv6"),
             ("fd42::/80,fd43::/112", "from 16 to 64"),
@@ -254,8 +254,8 @@ mod tests {
             ("fd42::/56,fd42::/112", "overlap"),
             ("fd42::/56,fd43::", "no prefix length"),
         ] {
-            let refused = wrong.parse::<Ipv6>().unwrap_err();
-            assert!(refused.contains(why), "{wrong}: {refused}");
+            let error = input.parse::<Ipv6>().unwrap_err();
+            assert!(error.contains(reason), "{input}: {error}");
         }
     }
 }

@@ -130,7 +130,7 @@ fn contains_patterns(kind: &Kind) -> bool {
         "gateway.networking.k8s.io",
         "resource.k8s.io",
     ];
-    !kind.is_defined() && (kind.is_istio() || GROUPS.contains(&kind.group()))
+    !kind.is_from_crd() && (kind.is_istio() || GROUPS.contains(&kind.group()))
 }
 
 /// Checks [`MAX_REGEX_COST`] before validation compiles anything. An object that an earlier release stored above the

@@ -11,7 +11,7 @@ use jiff::{SignedDuration, Timestamp, ToSpan, Zoned};
 pub use trireme_formats::time::zone;
 
 /// No schedule has to look further ahead: the 29th of February comes within eight years.
-const YEARS_AHEAD: i16 = 9;
+const MAX_YEARS_AHEAD: i16 = 9;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Schedule {
@@ -28,17 +28,17 @@ pub struct Fields {
     months: u64,
     weekdays: u64,
     /// Where either is a star both have to match, else one of them.
-    has_free_day: bool,
+    has_wildcard_day: bool,
 }
 
 struct Bounds {
-    least: u32,
-    most: u32,
+    min: u32,
+    max: u32,
     names: &'static [&'static str],
 }
 
-const fn bounds(least: u32, most: u32, names: &'static [&'static str]) -> Bounds {
-    Bounds { least, most, names }
+const fn bounds(min: u32, max: u32, names: &'static [&'static str]) -> Bounds {
+    Bounds { min, max, names }
 }
 
 const MONTHS: [&str; 12] = [
@@ -46,7 +46,7 @@ const MONTHS: [&str; 12] = [
 ];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-const NICKNAMES: [(&str, &str); 7] = [
+const DESCRIPTORS: [(&str, &str); 7] = [
     ("@yearly", "0 0 1 1 *"),
     ("@annually", "0 0 1 1 *"),
     ("@monthly", "0 0 1 * *"),
@@ -80,7 +80,7 @@ impl Schedule {
             return Ok(Schedule::Every(whole));
         }
         if text.starts_with('@') {
-            let known = NICKNAMES.iter().find(|(name, _)| *name == text);
+            let known = DESCRIPTORS.iter().find(|(name, _)| *name == text);
             let (_, fields) =
                 known.ok_or_else(|| ScheduleError::UnknownDescriptor(text.to_owned()))?;
             return Schedule::parse(fields);
@@ -98,7 +98,7 @@ impl Schedule {
             days,
             months: field(months, &bounds(1, 12, &MONTHS))?.0,
             weekdays,
-            has_free_day: any_day || any_weekday,
+            has_wildcard_day: any_day || any_weekday,
         })))
     }
 
@@ -118,11 +118,11 @@ impl Fields {
     fn next(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         let minute = Timestamp::from_second(after.as_second().div_euclid(60) * 60 + 60).ok()?;
         let mut at = minute.to_zoned(zone.clone());
-        let last_year = at.year() + YEARS_AHEAD;
+        let last_year = at.year() + MAX_YEARS_AHEAD;
         while at.year() < last_year {
             if !has(self.months, at.month()) {
                 at = midnight(&at, at.date().first_of_month().checked_add(1.month()).ok()?)?;
-            } else if !self.is_on(at.datetime()) {
+            } else if !self.matches_day(at.datetime()) {
                 at = midnight(&at, at.date().tomorrow().ok()?)?;
             } else if !has(self.hours, at.hour()) {
                 // An hour of the clock on the wall may have begun before this one, or be half an hour long.
@@ -138,10 +138,10 @@ impl Fields {
         None
     }
 
-    fn is_on(&self, at: DateTime) -> bool {
+    fn matches_day(&self, at: DateTime) -> bool {
         let day = has(self.days, at.day());
         let weekday = has(self.weekdays, at.date().weekday().to_sunday_zero_offset());
-        if self.has_free_day {
+        if self.has_wildcard_day {
             day && weekday
         } else {
             day || weekday
@@ -160,23 +160,23 @@ fn has(set: u64, value: i8) -> bool {
 /// The values of a field, and whether it is a star.
 fn field(text: &str, bounds: &Bounds) -> Result<(u64, bool), ScheduleError> {
     let mut set = 0;
-    let mut is_free = false;
+    let mut is_wildcard = false;
     for part in text.split(',').filter(|part| !part.is_empty()) {
-        let (found, free) = range(part, bounds).map_err(ScheduleError::InvalidField)?;
+        let (found, wildcard) = range(part, bounds).map_err(ScheduleError::InvalidField)?;
         set |= found;
-        is_free |= free;
+        is_wildcard |= wildcard;
     }
-    Ok((set, is_free))
+    Ok((set, is_wildcard))
 }
 
 fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
     let parts: Vec<&str> = text.split('/').collect();
     let ends: Vec<&str> = parts[0].split('-').collect();
-    let mut is_free = false;
+    let mut is_wildcard = false;
     let (first, mut last) = match ends.as_slice() {
         ["*" | "?", ..] => {
-            is_free = true;
-            (bounds.least, bounds.most)
+            is_wildcard = true;
+            (bounds.min, bounds.max)
         }
         [one] => (value(one, bounds)?, value(one, bounds)?),
         [first, last] => (value(first, bounds)?, value(last, bounds)?),
@@ -186,21 +186,21 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
         [_] => 1,
         [_, step] => {
             if ends.len() == 1 {
-                last = bounds.most;
+                last = bounds.max;
             }
             number(step)?
         }
         _ => return Err(format!("too many slashes: {text}")),
     };
     // Every second day is not any day.
-    is_free &= step == 1;
-    let (least, most) = (bounds.least, bounds.most);
+    is_wildcard &= step == 1;
+    let (min, max) = (bounds.min, bounds.max);
     match () {
-        () if first < least => Err(format!(
-            "beginning of range ({first}) below minimum ({least}): {text}"
+        () if first < min => Err(format!(
+            "beginning of range ({first}) below minimum ({min}): {text}"
         )),
-        () if last > most => Err(format!(
-            "end of range ({last}) above maximum ({most}): {text}"
+        () if last > max => Err(format!(
+            "end of range ({last}) above maximum ({max}): {text}"
         )),
         () if first > last => Err(format!(
             "beginning of range ({first}) beyond end of range ({last}): {text}"
@@ -208,7 +208,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
         () if step == 0 => Err(format!("step of range should be a positive number: {text}")),
         () => {
             let values = (first..=last).step_by(step as usize);
-            Ok((values.fold(0, |set, value| set | 1 << value), is_free))
+            Ok((values.fold(0, |set, value| set | 1 << value), is_wildcard))
         }
     }
 }
@@ -216,7 +216,7 @@ fn range(text: &str, bounds: &Bounds) -> Result<(u64, bool), String> {
 fn value(text: &str, bounds: &Bounds) -> Result<u32, String> {
     let lower = text.to_ascii_lowercase();
     match bounds.names.iter().position(|name| *name == lower) {
-        Some(index) => Ok(index as u32 + bounds.least),
+        Some(index) => Ok(index as u32 + bounds.min),
         None => number(text),
     }
 }
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn times_follow_the_fields() {
+    fn next_times_match_the_fields() {
         for (schedule, times) in [
             (
                 "*/20 * * * *",
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_that_change_leap_and_repeat() {
+    fn daylight_saving_skips_and_repeats_times() {
         // 02:30 does not come on the 29th of March, and comes twice on the 25th of October.
         let spring = after("30 2 * * *", "2026-03-28T12:00:00Z", "Europe/Berlin");
         assert_eq!(spring[0], "2026-03-30T00:30:00Z");
@@ -329,8 +329,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_schedule_says_why() {
-        for (text, said) in [
+    fn invalid_schedule_reports_the_cause() {
+        for (text, expected) in [
             ("* * * *", "found 4"),
             ("60 * * * *", "above maximum (59)"),
             ("* * 0 * *", "below minimum (1)"),
@@ -342,7 +342,7 @@ mod tests {
             ("@every soon", "no duration"),
         ] {
             let error = Schedule::parse(text).unwrap_err().to_string();
-            assert!(error.contains(said), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

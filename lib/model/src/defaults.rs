@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_decide_the_pull_policy() {
+    fn pull_policy_depends_on_image_tag() {
         for (image, policy) in [
             ("nginx", "Always"),
             ("nginx:latest", "Always"),

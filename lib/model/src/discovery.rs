@@ -18,7 +18,7 @@ fn response_kind((group, version, kind): (&str, &str, &str), own: &Kind) -> Valu
 /// What can be done with objects of a kind: no more than to end them where its definition ends.
 fn verbs(kind: &Kind) -> Vec<&'static str> {
     let mut verbs = kind.verbs().to_vec();
-    if kind.is_ending() {
+    if kind.is_terminating() {
         verbs.retain(|verb| !matches!(*verb, "create" | "patch" | "update"));
     }
     verbs
@@ -42,11 +42,11 @@ fn resource_v2(kind: &Kind) -> Value {
         resource["subresources"] = kind
             .subresources()
             .iter()
-            .map(|part| {
+            .map(|subresource| {
                 json!({
-                    "subresource": part.name,
-                    "responseKind": response_kind(kind.answer_of(part), kind),
-                    "verbs": part.verbs,
+                    "subresource": subresource.name,
+                    "responseKind": response_kind(kind.subresource_gvk(subresource), kind),
+                    "verbs": subresource.verbs,
                 })
             })
             .collect();
@@ -66,10 +66,10 @@ fn versions(kinds: &Kinds) -> Vec<(&str, Vec<&str>)> {
     groups
 }
 
-fn aggregated(kinds: &Kinds, wanted: impl Fn(&str) -> bool) -> Value {
+fn aggregated(kinds: &Kinds, include: impl Fn(&str) -> bool) -> Value {
     let items: Vec<Value> = versions(kinds)
         .into_iter()
-        .filter(|(group, _)| wanted(group))
+        .filter(|(group, _)| include(group))
         .map(|(group, versions)| {
             let mut metadata = Map::new();
             metadata.insert("creationTimestamp".to_owned(), Value::Null);
@@ -123,11 +123,11 @@ pub fn api_versions(server_address: &str) -> Value {
 }
 
 fn group_value(group: &str, versions: &[&str]) -> Value {
-    let shown: Vec<Value> = versions
+    let entries: Vec<Value> = versions
         .iter()
         .map(|version| json!({"groupVersion": group_version(group, version), "version": version}))
         .collect();
-    json!({"name": group, "versions": shown, "preferredVersion": shown.first()})
+    json!({"name": group, "versions": entries, "preferredVersion": entries.first()})
 }
 
 /// What `/apis` answers with otherwise.
@@ -159,7 +159,7 @@ pub fn resources(kinds: &Kinds, group: &str, version: &str) -> Option<Value> {
         list.extend(
             kind.subresources()
                 .iter()
-                .map(|part| subresource_v1(kind, part)),
+                .map(|subresource| subresource_v1(kind, subresource)),
         );
     }
     if list.is_empty() {
@@ -190,14 +190,14 @@ fn resource_v1(kind: &Kind) -> Value {
     resource
 }
 
-fn subresource_v1(kind: &Kind, part: &Subresource) -> Value {
-    let (group, version, name) = kind.answer_of(part);
+fn subresource_v1(kind: &Kind, subresource: &Subresource) -> Value {
+    let (group, version, name) = kind.subresource_gvk(subresource);
     let mut resource = json!({
-        "name": format!("{}/{}", kind.plural(), part.name),
+        "name": format!("{}/{}", kind.plural(), subresource.name),
         "singularName": "",
         "namespaced": kind.is_namespaced(),
         "kind": name,
-        "verbs": part.verbs,
+        "verbs": subresource.verbs,
     });
     if group != kind.group() || version != kind.version() {
         resource["group"] = group.into();
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_name_the_same_resources() {
+    fn both_formats_list_the_same_resources() {
         let core = aggregated_core(&kinds());
         let apis = aggregated_apis(&kinds());
         let groups = core["items"]
@@ -240,11 +240,11 @@ mod tests {
                 assert_eq!(row["kind"], resource["responseKind"]["kind"]);
                 assert_eq!(row["verbs"], resource["verbs"]);
                 assert_eq!(row["namespaced"], resource["scope"] == "Namespaced");
-                for part in resource["subresources"].as_array().into_iter().flatten() {
+                for subresource in resource["subresources"].as_array().into_iter().flatten() {
                     let path = format!(
                         "{}/{}",
                         resource["resource"].as_str().unwrap(),
-                        part["subresource"].as_str().unwrap()
+                        subresource["subresource"].as_str().unwrap()
                     );
                     assert!(listed.iter().any(|row| row["name"] == path), "{path}");
                 }
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn scale_is_of_its_own_group() {
+    fn scale_subresource_has_autoscaling_group() {
         let apps = resources(&kinds(), "apps", "v1").unwrap();
         let scale = apps["resources"]
             .as_array()

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use serde_json::Value;
 
-pub use selector::{Selector, SelectorError, Traits};
+pub use selector::{DeviceProperties, Selector, SelectorError};
 
 use crate::meta;
 use crate::validate::{items, text};
@@ -26,9 +26,9 @@ pub const CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 pub const ADMIN_LABEL: &str = "resource.kubernetes.io/admin-access";
 
 /// Devices of one claim. This and the next are Kubernetes' limits.
-pub const RESULTS_MAX: usize = 32;
+pub const MAX_ALLOCATION_RESULTS: usize = 32;
 /// Pods that have one claim at a time.
-pub const CONSUMERS_MAX: usize = 256;
+pub const MAX_CONSUMERS: usize = 256;
 
 /// A pod's claims with the names of their objects: `None` for one that has not been made from its template yet. Left out are
 /// those of which the pod's status says that none is needed.
@@ -41,13 +41,13 @@ pub fn claims_of(pod: &Pod) -> impl Iterator<Item = (&PodResourceClaim, Option<&
         if let Some(name) = &entry.resource_claim_name {
             return Some((entry, Some(name.as_str())));
         }
-        let mut made = pod
+        let mut generated = pod
             .status
             .iter()
             .flat_map(|it| it.resource_claim_statuses.iter().flatten());
-        match made.find(|made| made.name == entry.name) {
+        match generated.find(|generated| generated.name == entry.name) {
             None => Some((entry, None)),
-            Some(made) => Some((entry, Some(made.resource_claim_name.as_deref()?))),
+            Some(generated) => Some((entry, Some(generated.resource_claim_name.as_deref()?))),
         }
     })
 }
@@ -61,7 +61,7 @@ pub fn is_reserved_for(claim: &ResourceClaim, pod: &Pod) -> bool {
 }
 
 /// Whether the pod is the claim's controller, as it has to be of one from a template.
-pub fn is_made_for(claim: &ResourceClaim, pod: &Pod) -> bool {
+pub fn is_controlled_by(claim: &ResourceClaim, pod: &Pod) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.any(|it| it.controller == Some(true) && Some(&it.uid) == pod.metadata.uid.as_ref())
 }
@@ -74,7 +74,7 @@ pub fn results_of(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
 }
 
 /// Driver, pool and name of the devices that a claim has to itself: neither in shares, nor to look after them.
-pub fn held_alone(claim: &Value) -> BTreeSet<[&str; 3]> {
+pub fn exclusive_devices(claim: &Value) -> BTreeSet<[&str; 3]> {
     let results = items(&claim["status"]["allocation"]["devices"]["results"]).iter();
     results
         .filter(|it| it["adminAccess"] != true && it["shareID"].is_null())
@@ -83,8 +83,8 @@ pub fn held_alone(claim: &Value) -> BTreeSet<[&str; 3]> {
 }
 
 /// Why a claim cannot have its devices beside another one.
-pub fn clash(claim: &Value, other: &Value) -> Option<String> {
-    let (own, others) = (held_alone(claim), held_alone(other));
+pub fn allocation_conflict(claim: &Value, other: &Value) -> Option<String> {
+    let (own, others) = (exclusive_devices(claim), exclusive_devices(other));
     let device = own.intersection(&others).next()?.join("/");
     let is_another = meta::uid(claim) != meta::uid(other);
     is_another.then(|| format!("device {device} is allocated to another claim"))

@@ -57,7 +57,7 @@ pub fn objects() -> Vec<Value> {
 }
 
 /// What one of them says today; `None` for an object that is none of them.
-pub fn wanted(kind: &Kind, name: &str) -> Option<Value> {
+pub fn default_object(kind: &Kind, name: &str) -> Option<Value> {
     let mut objects = objects().into_iter();
     objects.find(|it| meta::kind(it) == kind.kind() && meta::name(it) == name)
 }
@@ -197,7 +197,7 @@ mod tests {
     use crate::{defaults, validate};
 
     #[test]
-    fn what_every_cluster_has_is_valid_and_complete() {
+    fn default_objects_are_valid_and_fully_defaulted() {
         for object in objects() {
             let kinds = [FLOW_SCHEMA, PRIORITY_LEVEL_CONFIGURATION];
             let kind = kinds
@@ -208,7 +208,7 @@ mod tests {
             defaults::apply(kind, &mut complete);
             assert_eq!(complete, object, "defaults add nothing");
             assert_eq!(validate::create(kind, &object), []);
-            assert_eq!(wanted(kind, meta::name(&object)), Some(object));
+            assert_eq!(default_object(kind, meta::name(&object)), Some(object));
         }
     }
 }

@@ -20,7 +20,7 @@ pub enum IndexesError {
 impl Indexes {
     /// Reads a text whose indexes have to lie below `limit`, in order, and says what is wrong with it.
     pub fn parse(text: &str, limit: i64) -> Result<Indexes, IndexesError> {
-        let mut found = Indexes::default();
+        let mut indexes = Indexes::default();
         let mut last = -1;
         for part in text.split(',').filter(|_| !text.is_empty()) {
             let (first, end) = part.split_once('-').unwrap_or((part, part));
@@ -38,24 +38,24 @@ impl Indexes {
                     last: limit - 1,
                 });
             }
-            found.add(first, end);
+            indexes.add(first, end);
             last = end;
         }
-        Ok(found)
+        Ok(indexes)
     }
 
     /// As [`Indexes::parse`] for what a program wrote: what lies beyond the limit is left out, as is what is no index.
-    pub fn known(text: &str, limit: i64) -> Indexes {
-        let mut found = Indexes::default();
+    pub fn parse_lenient(text: &str, limit: i64) -> Indexes {
+        let mut indexes = Indexes::default();
         for part in text.split(',') {
             let (first, end) = part.split_once('-').unwrap_or((part, part));
             if let (Ok(first), Ok(end)) = (first.parse::<i64>(), end.parse::<i64>())
                 && first < limit
             {
-                found.add(first, end.min(limit - 1));
+                indexes.add(first, end.min(limit - 1));
             }
         }
-        found
+        indexes
     }
 
     pub fn insert(&mut self, index: i64) {
@@ -78,7 +78,7 @@ impl Indexes {
         }
     }
 
-    pub fn has(&self, index: i64) -> bool {
+    pub fn contains(&self, index: i64) -> bool {
         let next = self.0.partition_point(|(_, end)| *end < index);
         self.0.get(next).is_some_and(|(begin, _)| *begin <= index)
     }
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_join() {
+    fn adjacent_indexes_merge() {
         let mut set = Indexes::default();
         for index in [7, 1, 4, 3, 5, 1, 8] {
             set.insert(index);
@@ -129,21 +129,21 @@ mod tests {
         assert_eq!(Indexes::parse("1,3-5,7,8", 9), Ok(set.clone()));
         assert_eq!(set.missing(11).collect::<Vec<_>>(), [0, 2, 6, 9, 10]);
         assert_eq!(set.missing(4).collect::<Vec<_>>(), [0, 2]);
-        assert!(set.has(4) && !set.has(6) && !set.has(9));
-        assert_eq!(Indexes::known("1,3-5,7,8", 5).to_string(), "1,3,4");
+        assert!(set.contains(4) && !set.contains(6) && !set.contains(9));
+        assert_eq!(Indexes::parse_lenient("1,3-5,7,8", 5).to_string(), "1,3,4");
         set.extend(&Indexes::parse("2,6", 9).unwrap());
         assert_eq!(set.to_string(), "1-8");
     }
 
     #[test]
-    fn what_is_no_set_says_why() {
-        for (text, fault) in [
+    fn invalid_set_reports_the_cause() {
+        for (text, expected) in [
             ("a", "\"a\" is not an index"),
             ("3,1", "\"1\" is not in increasing order"),
             ("5-3", "\"5-3\" is not in increasing order"),
             ("1-9", "9 is beyond the last index, 4"),
         ] {
-            assert_eq!(Indexes::parse(text, 5).unwrap_err().to_string(), fault);
+            assert_eq!(Indexes::parse(text, 5).unwrap_err().to_string(), expected);
         }
         assert_eq!(Indexes::parse("", 5), Ok(Indexes::default()));
     }

@@ -16,10 +16,10 @@ const REWRITE_TARGET: &str = "nginx.ingress.kubernetes.io/rewrite-target";
 const USE_REGEX: &str = "nginx.ingress.kubernetes.io/use-regex";
 const SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/ssl-redirect";
 const FORCE_SSL_REDIRECT: &str = "nginx.ingress.kubernetes.io/force-ssl-redirect";
-const READ: [&str; 4] = [REWRITE_TARGET, USE_REGEX, SSL_REDIRECT, FORCE_SSL_REDIRECT];
+const SUPPORTED: [&str; 4] = [REWRITE_TARGET, USE_REGEX, SSL_REDIRECT, FORCE_SSL_REDIRECT];
 
 /// Of a compiled expression; half of what proxies take, so that none refuses one, and with it everybody's routes.
-const EXPRESSION_MAX_BYTES: usize = 128 * 1024;
+const MAX_REGEX_BYTES: usize = 128 * 1024;
 
 /// Returns why the built-in gateway does not serve an Ingress with these access-control annotations.
 pub fn access_control_message(annotations: &[&str]) -> String {
@@ -70,8 +70,8 @@ impl<'a> Annotations<'a> {
     }
 
     /// Whether an annotation is ingress-nginx' and has no effect here.
-    pub fn is_unread(name: &str) -> bool {
-        name.starts_with(PREFIX) && !READ.contains(&name)
+    pub fn is_unsupported(name: &str) -> bool {
+        name.starts_with(PREFIX) && !SUPPORTED.contains(&name)
     }
 
     /// Whether requests in the clear are sent to https.
@@ -86,9 +86,9 @@ impl<'a> Annotations<'a> {
         let (expression, groups) = match is_expression {
             true => {
                 // By itself as well: it must not end the group that it stands in.
-                compiled(path)?;
+                compile_regex(path)?;
                 let whole = format!("(?i:{path}).*");
-                let groups = compiled(&whole)?.captures_len() - 1;
+                let groups = compile_regex(&whole)?.captures_len() - 1;
                 (Some(whole), groups)
             }
             false => (None, 0),
@@ -109,9 +109,9 @@ impl<'a> Annotations<'a> {
 #[error("{0}")]
 pub struct InvalidPath(String);
 
-fn compiled(expression: &str) -> Result<Regex, InvalidPath> {
+fn compile_regex(expression: &str) -> Result<Regex, InvalidPath> {
     let built = RegexBuilder::new(expression)
-        .size_limit(EXPRESSION_MAX_BYTES)
+        .size_limit(MAX_REGEX_BYTES)
         .build();
     built.map_err(|error| {
         let text = error.to_string();
@@ -124,15 +124,15 @@ fn compiled(expression: &str) -> Result<Regex, InvalidPath> {
 /// `$1` becomes `\1`, or nothing where there is no such group.
 fn substitution(target: &str, groups: usize) -> String {
     let mut out = String::with_capacity(target.len());
-    let mut letters = target.chars().peekable();
-    while let Some(letter) = letters.next() {
-        let group = match letter {
-            '$' => letters.peek().and_then(|next| next.to_digit(10)),
+    let mut chars = target.chars().peekable();
+    while let Some(character) = chars.next() {
+        let group = match character {
+            '$' => chars.peek().and_then(|next| next.to_digit(10)),
             _ => None,
         };
-        match (letter, group) {
+        match (character, group) {
             (_, Some(group)) => {
-                letters.next();
+                chars.next();
                 if group as usize <= groups {
                     out.push_str(&format!("\\{group}"));
                 }
@@ -148,7 +148,7 @@ fn substitution(target: &str, groups: usize) -> String {
 mod tests {
     use super::*;
 
-    fn asked(annotations: &[(&'static str, &'static str)]) -> Annotations<'static> {
+    fn parse_annotations(annotations: &[(&'static str, &'static str)]) -> Annotations<'static> {
         Annotations::read(|name| {
             let mut all = annotations.iter();
             all.find(|(key, _)| name.strip_prefix(PREFIX) == Some(*key))
@@ -158,7 +158,7 @@ mod tests {
 
     /// The path that a request's becomes; nothing where the rule is not for it.
     fn rewritten(target: &'static str, path: &str, request: &str) -> Option<String> {
-        let location = asked(&[("rewrite-target", target)]).location(path, false);
+        let location = parse_annotations(&[("rewrite-target", target)]).location(path, false);
         let location = location.expect("an expression");
         if let Some(expression) = &location.expression {
             let whole = Regex::new(&format!("^(?:{expression})$")).expect("an expression");
@@ -174,8 +174,8 @@ mod tests {
     }
 
     #[test]
-    fn a_target_takes_the_place_of_the_whole_path() {
-        for (target, path, request, becomes) in [
+    fn rewrite_target_replaces_the_whole_path() {
+        for (target, path, request, expected) in [
             ("/", "/api", "/api/v1/posts", Some("/")),
             ("/", "/", "/posts", Some("/posts")),
             ("/$2", "/api(/|$)(.*)", "/api/v1/posts", Some("/v1/posts")),
@@ -186,30 +186,30 @@ mod tests {
             ("/a$3", "/(x)", "/x", Some("/a")),
         ] {
             let got = rewritten(target, path, request);
-            assert_eq!(got.as_deref(), becomes, "{target} {path} {request}");
+            assert_eq!(got.as_deref(), expected, "{target} {path} {request}");
         }
     }
 
     #[test]
-    fn an_expression_stands_by_itself() {
-        let asked = asked(&[("use-regex", "true")]);
+    fn path_must_be_a_valid_regex_on_its_own() {
+        let annotations = parse_annotations(&[("use-regex", "true")]);
         for wrong in ["/a(", "/a)|(/b", "/(?x)a #", "/a{9999}{9999}"] {
-            assert!(asked.location(wrong, false).is_err(), "{wrong}");
+            assert!(annotations.location(wrong, false).is_err(), "{wrong}");
         }
-        assert_eq!(asked.location("/a(", true), Ok(Location::default()));
+        assert_eq!(annotations.location("/a(", true), Ok(Location::default()));
     }
 
     #[test]
-    fn a_redirect_wants_a_certificate_unless_forced() {
-        let plain = asked(&[("ssl-redirect", "true")]);
-        let forced = asked(&[("force-ssl-redirect", "true")]);
+    fn ssl_redirect_requires_certificate_unless_forced() {
+        let plain = parse_annotations(&[("ssl-redirect", "true")]);
+        let forced = parse_annotations(&[("force-ssl-redirect", "true")]);
         let redirects = |it: Annotations<'_>| [it.redirects(false), it.redirects(true)];
-        assert_eq!(redirects(asked(&[])), [false, false]);
+        assert_eq!(redirects(parse_annotations(&[])), [false, false]);
         assert_eq!(redirects(plain), [false, true]);
         assert_eq!(redirects(forced), [true, true]);
-        assert!(Annotations::is_unread(
+        assert!(Annotations::is_unsupported(
             "nginx.ingress.kubernetes.io/proxy-body-size"
         ));
-        assert!(!Annotations::is_unread(USE_REGEX));
+        assert!(!Annotations::is_unsupported(USE_REGEX));
     }
 }

@@ -12,7 +12,6 @@ mod claim;
 mod destination_rule;
 mod envoy_filter;
 pub mod expression;
-pub mod former;
 mod gateway;
 pub mod gateway_api;
 mod grpc_status;
@@ -26,6 +25,7 @@ mod service_entry;
 mod sidecar;
 mod telemetry;
 mod traffic_policy;
+pub mod v1alpha1_security;
 mod virtual_service;
 
 pub use claim::{claim_of_condition, claim_of_header};
@@ -52,7 +52,7 @@ pub const GROUPS: [&str; 6] = [
     GROUP,
     SECURITY_GROUP,
     TELEMETRY_GROUP,
-    former::AUTHENTICATION_GROUP,
-    former::RBAC_GROUP,
+    v1alpha1_security::AUTHENTICATION_GROUP,
+    v1alpha1_security::RBAC_GROUP,
     gateway_api::GROUP,
 ];

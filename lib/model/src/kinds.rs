@@ -8,7 +8,6 @@
 //! [`Kinds`] is the table of all that is served at one moment: an immutable value that a request holds from its first
 //! line to its last, and that is replaced as a whole when definitions come and go.
 
-mod absent;
 mod admissionregistration;
 mod apiextensions;
 mod apiregistration;
@@ -38,6 +37,7 @@ mod rules;
 mod scheduling;
 mod storage;
 mod table;
+mod unsupported;
 mod versions;
 
 use std::borrow::Cow;
@@ -47,7 +47,6 @@ use std::hash::{Hash, Hasher};
 
 use serde_json::Value;
 
-pub use self::absent::instead;
 pub use self::apiextensions::customresourcedefinition::{
     CLEANUP_FINALIZER as DEFINITION_FINALIZER, set_condition as set_definition_condition,
 };
@@ -56,10 +55,11 @@ pub use self::coscheduling::podgroup::LABEL as POD_GROUP_LABEL;
 pub use self::flowcontrol::flowschema::DANGLING as FLOW_SCHEMA_DANGLING;
 pub use self::networking::ingress::CLASS_ANNOTATION as INGRESS_CLASS_ANNOTATION;
 pub use self::networking::ingressclass::DEFAULT_ANNOTATION as DEFAULT_INGRESS_CLASS_ANNOTATION;
-pub use self::networking::networkpolicy::policy_names_pods;
+pub use self::networking::networkpolicy::policy_references_pods;
 pub use self::resource::pod::check as check_pod_claims;
 pub use self::scheduling::priorityclass::SYSTEM_CLASSES;
 pub use self::storage::storageclass::{DEFAULT_CLASS_ANNOTATIONS, is_default_class};
+pub use self::unsupported::alternative_for;
 use crate::meta::map_mut;
 use crate::schema::{Schema, tree};
 use custom::Custom;
@@ -69,11 +69,11 @@ pub use table::{Kinds, KindsError};
 
 /// A kind in one of its versions. Two handles are equal when group, version and kind are.
 #[derive(Clone)]
-pub struct Kind(Form);
+pub struct Kind(Origin);
 
 /// What is known when the program is compiled, and what a definition brings.
 #[derive(Clone)]
-enum Form {
+enum Origin {
     BuiltIn(&'static Row),
     Custom(Custom),
 }
@@ -82,7 +82,7 @@ enum Form {
 /// groups, their versions (the preferred one first) and, within a version, resources.
 macro_rules! built_in {
     ($($name:ident: $row:path,)*) => {
-        $(pub const $name: &Kind = &Kind(Form::BuiltIn(&$row));)*
+        $(pub const $name: &Kind = &Kind(Origin::BuiltIn(&$row));)*
         static BUILT_IN: &[&Row] = &[$(&$row,)*];
     };
 }
@@ -215,7 +215,7 @@ impl PartialEq for Kind {
     fn eq(&self, other: &Kind) -> bool {
         match (&self.0, &other.0) {
             // A built-in kind has one row.
-            (Form::BuiltIn(one), Form::BuiltIn(other)) => std::ptr::eq(*one, *other),
+            (Origin::BuiltIn(one), Origin::BuiltIn(other)) => std::ptr::eq(*one, *other),
             _ => self.identity() == other.identity(),
         }
     }
@@ -247,8 +247,8 @@ macro_rules! named {
     ($($(#[$doc:meta])* $name:ident,)*) => {
         $($(#[$doc])* pub fn $name(&self) -> &str {
             match &self.0 {
-                Form::BuiltIn(row) => row.$name,
-                Form::Custom(custom) => custom.$name(),
+                Origin::BuiltIn(row) => row.$name,
+                Origin::Custom(custom) => custom.$name(),
             }
         })*
     };
@@ -256,11 +256,11 @@ macro_rules! named {
 
 impl Kind {
     const fn built_in(row: &'static Row) -> Kind {
-        Kind(Form::BuiltIn(row))
+        Kind(Origin::BuiltIn(row))
     }
 
     fn custom(custom: Custom) -> Kind {
-        Kind(Form::Custom(custom))
+        Kind(Origin::Custom(custom))
     }
 
     named! {
@@ -280,55 +280,55 @@ impl Kind {
 
     pub fn short_names(&self) -> Vec<&str> {
         match &self.0 {
-            Form::BuiltIn(row) => row.short_names.to_vec(),
-            Form::Custom(custom) => custom.short_names().iter().map(String::as_str).collect(),
+            Origin::BuiltIn(row) => row.short_names.to_vec(),
+            Origin::Custom(custom) => custom.short_names().iter().map(String::as_str).collect(),
         }
     }
 
     pub fn categories(&self) -> Vec<&str> {
         match &self.0 {
-            Form::BuiltIn(row) => row.categories.to_vec(),
-            Form::Custom(custom) => custom.categories().iter().map(String::as_str).collect(),
+            Origin::BuiltIn(row) => row.categories.to_vec(),
+            Origin::Custom(custom) => custom.categories().iter().map(String::as_str).collect(),
         }
     }
 
     pub fn is_namespaced(&self) -> bool {
         match &self.0 {
-            Form::BuiltIn(row) => row.namespaced,
-            Form::Custom(custom) => custom.is_namespaced(),
+            Origin::BuiltIn(row) => row.namespaced,
+            Origin::Custom(custom) => custom.is_namespaced(),
         }
     }
 
     pub fn verbs(&self) -> &'static [&'static str] {
         match &self.0 {
-            Form::BuiltIn(row) => row.verbs,
-            Form::Custom(_) => row::ALL_VERBS,
+            Origin::BuiltIn(row) => row.verbs,
+            Origin::Custom(_) => row::ALL_VERBS,
         }
     }
 
     pub fn subresources(&self) -> &'static [Subresource] {
         match &self.0 {
-            Form::BuiltIn(row) => row.subresources,
-            Form::Custom(custom) => custom.subresources(),
+            Origin::BuiltIn(row) => row.subresources,
+            Origin::Custom(custom) => custom.subresources(),
         }
     }
 
     /// What is particular to this kind.
     pub fn rules(&self) -> &dyn Rules {
         match &self.0 {
-            Form::BuiltIn(row) => row.rules,
-            Form::Custom(custom) => custom,
+            Origin::BuiltIn(row) => row.rules,
+            Origin::Custom(custom) => custom,
         }
     }
 
     /// The form of its objects.
     pub fn schema(&self) -> Schema<'_> {
         match &self.0 {
-            Form::BuiltIn(_) => match tree::tree().index(&self.definition()) {
+            Origin::BuiltIn(_) => match tree::tree().index(&self.openapi_name()) {
                 Some(root) => Schema::Type(root),
                 None => Schema::Unknown,
             },
-            Form::Custom(custom) => Schema::Structural(custom.schema()),
+            Origin::Custom(custom) => Schema::Structural(custom.schema()),
         }
     }
 
@@ -381,23 +381,23 @@ impl Kind {
 
     pub fn list_kind(&self) -> Cow<'_, str> {
         match &self.0 {
-            Form::BuiltIn(row) => format!("{}List", row.kind).into(),
-            Form::Custom(custom) => custom.list_kind().into(),
+            Origin::BuiltIn(row) => format!("{}List", row.kind).into(),
+            Origin::Custom(custom) => custom.list_kind().into(),
         }
     }
 
     /// The kind in whose form objects of this one are stored: itself, but for the further views of a storage.
     pub fn stored(&self) -> Kind {
         match &self.0 {
-            Form::BuiltIn(row) => row.stored.map_or_else(|| self.clone(), Kind::built_in),
-            Form::Custom(custom) => Kind::custom(custom.stored()),
+            Origin::BuiltIn(row) => row.stored.map_or_else(|| self.clone(), Kind::built_in),
+            Origin::Custom(custom) => Kind::custom(custom.stored()),
         }
     }
 
     /// The kind in whose form an object of this one is changed: the stored one, but for defined kinds, each version of which
     /// has rules of its own.
-    pub fn worked(&self) -> Kind {
-        match self.is_defined() {
+    pub fn working_version(&self) -> Kind {
+        match self.is_from_crd() {
             true => self.clone(),
             false => self.stored(),
         }
@@ -405,16 +405,16 @@ impl Kind {
 
     /// Brings an object from the form of this kind to the one it is changed in.
     pub fn to_stored(&self, object: &mut Value) {
-        let worked = self.worked();
-        if worked != *self {
+        let working = self.working_version();
+        if working != *self {
             self.rules().to_stored(object);
-            map_mut(object).insert("apiVersion".to_owned(), worked.api_version().into());
+            map_mut(object).insert("apiVersion".to_owned(), working.api_version().into());
         }
     }
 
     /// Brings an object from the form that it is changed in to that of this kind.
     pub fn to_served(&self, object: &mut Value) {
-        if self.worked() != *self {
+        if self.working_version() != *self {
             self.rules().to_served(object);
             map_mut(object).insert("apiVersion".to_owned(), self.api_version().into());
         }
@@ -426,27 +426,27 @@ impl Kind {
     }
 
     /// Whether a definition brought this kind, and not the program.
-    pub fn is_defined(&self) -> bool {
-        matches!(self.0, Form::Custom(_))
+    pub fn is_from_crd(&self) -> bool {
+        matches!(self.0, Origin::Custom(_))
     }
 
     /// The definition that brought this kind.
-    pub fn defined_by(&self) -> Option<&str> {
+    pub fn crd_name(&self) -> Option<&str> {
         match &self.0 {
-            Form::BuiltIn(_) => None,
-            Form::Custom(custom) => Some(custom.definition()),
+            Origin::BuiltIn(_) => None,
+            Origin::Custom(custom) => Some(custom.definition()),
         }
     }
 
     /// Whether objects can no longer be made, because the definition is on its way out.
-    pub fn is_ending(&self) -> bool {
-        matches!(&self.0, Form::Custom(custom) if custom.is_ending())
+    pub fn is_terminating(&self) -> bool {
+        matches!(&self.0, Origin::Custom(custom) if custom.is_terminating())
     }
 
     /// Whether clients know this kind as a custom resource: without a protobuf form and without strategic merge patches.
     pub fn is_custom(&self) -> bool {
-        let is_like = [coscheduling::GROUP, crate::metallb::GROUP].contains(&self.group());
-        self.is_defined() || self.is_istio() || self.is_measured() || is_like
+        let is_third_party = [coscheduling::GROUP, crate::metallb::GROUP].contains(&self.group());
+        self.is_from_crd() || self.is_istio() || self.is_metrics() || is_third_party
     }
 
     /// Answered but never stored (access reviews, measurements).
@@ -455,13 +455,13 @@ impl Kind {
     }
 
     /// Made whenever it is read: measurements, and views of what this cluster does in its own way.
-    pub fn is_made(&self) -> bool {
+    pub fn is_computed(&self) -> bool {
         self.is_virtual() && self.has_verb("list")
     }
 
     /// Made of what nodes measure.
-    pub fn is_measured(&self) -> bool {
-        self.is_made() && self.group() == metrics::GROUP
+    pub fn is_metrics(&self) -> bool {
+        self.is_computed() && self.group() == metrics::GROUP
     }
 
     pub fn subresource(&self, name: &str) -> Option<&'static Subresource> {
@@ -475,28 +475,28 @@ impl Kind {
     }
 
     /// Group, version and kind of what is sent to and answered by a subresource.
-    pub fn answer_of(&self, part: &Subresource) -> (&str, &str, &str) {
-        match &part.answer {
+    pub fn subresource_gvk(&self, subresource: &Subresource) -> (&str, &str, &str) {
+        match &subresource.answer {
             Some(other) => (other.group, other.version, other.kind),
             None => self.identity(),
         }
     }
 
     /// Name of the type in OpenAPI, such as `io.k8s.api.apps.v1.Deployment`.
-    pub fn definition(&self) -> String {
+    pub fn openapi_name(&self) -> String {
         format!("{}.{}", self.package(), self.kind())
     }
 
     /// Name of the type of its lists.
-    pub fn list_definition(&self) -> String {
+    pub fn list_openapi_name(&self) -> String {
         format!("{}.{}", self.package(), self.list_kind())
     }
 
     /// The schema that the definition gives for this version.
-    pub(crate) fn written(&self) -> Option<Value> {
+    pub(crate) fn crd_schema(&self) -> Option<Value> {
         match &self.0 {
-            Form::BuiltIn(_) => None,
-            Form::Custom(custom) => Some(custom.written()),
+            Origin::BuiltIn(_) => None,
+            Origin::Custom(custom) => Some(custom.crd_schema()),
         }
     }
 
@@ -504,6 +504,51 @@ impl Kind {
     pub fn is_named_by(&self, api_version: &str, kind: &str) -> bool {
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
         group == self.group() && kind == self.kind()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `working_version`")]
+    pub fn worked(&self) -> Kind {
+        self.working_version()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `is_from_crd`")]
+    pub fn is_defined(&self) -> bool {
+        self.is_from_crd()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `crd_name`")]
+    pub fn defined_by(&self) -> Option<&str> {
+        self.crd_name()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `is_terminating`")]
+    pub fn is_ending(&self) -> bool {
+        self.is_terminating()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `is_computed`")]
+    pub fn is_made(&self) -> bool {
+        self.is_computed()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `is_metrics`")]
+    pub fn is_measured(&self) -> bool {
+        self.is_metrics()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `subresource_gvk`")]
+    pub fn answer_of(&self, subresource: &Subresource) -> (&str, &str, &str) {
+        self.subresource_gvk(subresource)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `openapi_name`")]
+    pub fn definition(&self) -> String {
+        self.openapi_name()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `list_openapi_name`")]
+    pub fn list_definition(&self) -> String {
+        self.list_openapi_name()
     }
 }
 
@@ -529,7 +574,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_name_group_namespace_and_name() {
+    fn storage_keys_contain_group_namespace_and_name() {
         assert_eq!(POD.key("default", "a"), "/registry/pods/default/a");
         assert_eq!(
             DEPLOYMENT.key("default", "a"),
@@ -547,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn each_storage_is_its_own_but_for_views_of_one_kind() {
+    fn only_views_of_one_kind_share_storage() {
         let kinds = Kinds::built_in();
         for one in kinds.all() {
             for other in kinds.all() {
@@ -572,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_names_a_kind_by_its_group() {
+    fn references_match_on_group_and_kind() {
         assert!(DEPLOYMENT.is_named_by("apps/v1", "Deployment"));
         assert!(DEPLOYMENT.is_named_by("apps/v1beta2", "Deployment"));
         assert!(!DEPLOYMENT.is_named_by("example.com/v1", "Deployment"));

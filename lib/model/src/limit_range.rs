@@ -17,7 +17,7 @@ use crate::validate::text;
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
 /// What a LimitRange has against a pod or a claim; nothing against other kinds.
-pub fn faults(kind: &Kind, object: &Value, range: &Range) -> Result<Vec<String>> {
+pub fn violations(kind: &Kind, object: &Value, range: &Range) -> Result<Vec<String>> {
     let items = range.spec.as_ref().map(|spec| spec.limits.as_slice());
     let items = items.unwrap_or_default().iter();
     if kind == kinds::POD {
@@ -32,7 +32,7 @@ pub fn faults(kind: &Kind, object: &Value, range: &Range) -> Result<Vec<String>>
 }
 
 /// Gives each container the defaults of a LimitRange, and notes which. Twice is as once.
-pub fn fill(pod: &mut Value, range: &Range) {
+pub fn apply_defaults(pod: &mut Value, range: &Range) {
     let items = range.spec.as_ref().map(|spec| spec.limits.as_slice());
     let mut defaults = items
         .unwrap_or_default()
@@ -40,7 +40,7 @@ pub fn fill(pod: &mut Value, range: &Range) {
         .filter(|item| item.type_ == "Container");
     // A range has one item of each type.
     let Some(item) = defaults.next() else { return };
-    let mut told = Vec::new();
+    let mut message = Vec::new();
     for (list, noun) in [
         ("containers", "container"),
         ("initContainers", "init container"),
@@ -52,22 +52,22 @@ pub fn fill(pod: &mut Value, range: &Range) {
                 ("requests", "request", &item.default_request),
                 ("limits", "limit", &item.default),
             ] {
-                let given = complete(container, side, amounts.as_ref());
+                let given = set_missing(container, side, amounts.as_ref());
                 if !given.is_empty() {
                     let given = given.join(", ");
-                    told.push(format!("{given} {noun_of_side} for {noun} {name}"));
+                    message.push(format!("{given} {noun_of_side} for {noun} {name}"));
                 }
             }
         }
     }
-    if !told.is_empty() {
-        let told = format!("LimitRanger plugin set: {}", told.join("; "));
-        pod["metadata"]["annotations"][ANNOTATION] = told.into();
+    if !message.is_empty() {
+        let message = format!("LimitRanger plugin set: {}", message.join("; "));
+        pod["metadata"]["annotations"][ANNOTATION] = message.into();
     }
 }
 
 /// Adds the amounts that a container lacks; answers their names.
-fn complete<'a>(
+fn set_missing<'a>(
     container: &mut Value,
     side: &str,
     amounts: Option<&'a BTreeMap<String, Raw>>,
@@ -112,78 +112,82 @@ fn check_claim(item: &LimitRangeItem, claim: &PersistentVolumeClaim) -> Vec<Stri
         return Vec::new();
     }
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    let asked = read(resources.and_then(|resources| resources.requests.as_ref()));
-    let least = read(item.min.as_ref());
-    let least = least
-        .iter()
-        .filter_map(|(name, least)| too_small(&item.type_, name, *least, &asked, &Amounts::new()));
-    let most = read(item.max.as_ref());
-    let most = most.iter().filter_map(|(name, most)| {
-        let told = format!("maximum {name} usage per {} is {most}", item.type_);
-        match asked.get(name) {
-            None => Some(format!("{told}.  No request is specified")),
-            Some(asked) if asked > most => Some(format!("{told}, but request is {asked}")),
+    let requested = read(resources.and_then(|resources| resources.requests.as_ref()));
+    let min = read(item.min.as_ref());
+    let min = min.iter().filter_map(|(name, min)| {
+        check_minimum(&item.type_, name, *min, &requested, &Amounts::new())
+    });
+    let max = read(item.max.as_ref());
+    let max = max.iter().filter_map(|(name, max)| {
+        let message = format!("maximum {name} usage per {} is {max}", item.type_);
+        match requested.get(name) {
+            None => Some(format!("{message}.  No request is specified")),
+            Some(requested) if requested > max => {
+                Some(format!("{message}, but request is {requested}"))
+            }
             Some(_) => None,
         }
     });
-    least.chain(most).collect()
+    min.chain(max).collect()
 }
 
 /// Everything that is wrong about these amounts, in Kubernetes' words.
 fn check(item: &LimitRangeItem, requests: &Amounts, limits: &Amounts) -> Vec<String> {
-    let mut faults = Vec::new();
-    for (name, least) in read(item.min.as_ref()) {
-        faults.extend(too_small(&item.type_, &name, least, requests, limits));
+    let mut errors = Vec::new();
+    for (name, min) in read(item.min.as_ref()) {
+        errors.extend(check_minimum(&item.type_, &name, min, requests, limits));
     }
-    for (name, most) in read(item.max.as_ref()) {
-        let told = format!("maximum {name} usage per {} is {most}", item.type_);
-        let above = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| *it > most);
-        faults.extend(if !limits.contains_key(&name) {
-            Some(format!("{told}.  No limit is specified"))
+    for (name, max) in read(item.max.as_ref()) {
+        let message = format!("maximum {name} usage per {} is {max}", item.type_);
+        let above = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| *it > max);
+        errors.extend(if !limits.contains_key(&name) {
+            Some(format!("{message}.  No limit is specified"))
         } else if let Some(limit) = above(limits) {
-            Some(format!("{told}, but limit is {limit}"))
+            Some(format!("{message}, but limit is {limit}"))
         } else {
-            above(requests).map(|request| format!("{told}, but request is {request}"))
+            above(requests).map(|request| format!("{message}, but request is {request}"))
         });
     }
     for (name, ratio) in read(item.max_limit_request_ratio.as_ref()) {
-        let told = format!(
+        let message = format!(
             "{name} max limit to request ratio per {} is {ratio}",
             item.type_
         );
         let some = |amounts: &Amounts| amounts.get(&name).copied().filter(|it| !it.is_zero());
-        faults.extend(match (some(requests), some(limits)) {
+        errors.extend(match (some(requests), some(limits)) {
             (None, _) => Some(format!(
-                "{told}, but no request is specified or request is 0"
+                "{message}, but no request is specified or request is 0"
             )),
-            (_, None) => Some(format!("{told}, but no limit is specified or limit is 0")),
-            (Some(request), Some(limit)) => too_wide(ratio, request, limit)
-                .map(|own| format!("{told}, but provided ratio is {own:.6}")),
+            (_, None) => Some(format!(
+                "{message}, but no limit is specified or limit is 0"
+            )),
+            (Some(request), Some(limit)) => excess_ratio(ratio, request, limit)
+                .map(|own| format!("{message}, but provided ratio is {own:.6}")),
         });
     }
-    faults
+    errors
 }
 
-fn too_small(
+fn check_minimum(
     type_: &str,
     name: &str,
-    least: Quantity,
+    min: Quantity,
     requests: &Amounts,
     limits: &Amounts,
 ) -> Option<String> {
-    let told = format!("minimum {name} usage per {type_} is {least}");
+    let message = format!("minimum {name} usage per {type_} is {min}");
     let Some(request) = requests.get(name) else {
-        return Some(format!("{told}.  No request is specified"));
+        return Some(format!("{message}.  No request is specified"));
     };
-    if *request < least {
-        return Some(format!("{told}, but request is {request}"));
+    if *request < min {
+        return Some(format!("{message}, but request is {request}"));
     }
-    let limit = limits.get(name).filter(|limit| **limit < least)?;
-    Some(format!("{told}, but limit is {limit}"))
+    let limit = limits.get(name).filter(|limit| **limit < min)?;
+    Some(format!("{message}, but limit is {limit}"))
 }
 
 /// How many times its request a limit is, if that is too often.
-fn too_wide(ratio: Quantity, request: Quantity, limit: Quantity) -> Option<f64> {
+fn excess_ratio(ratio: Quantity, request: Quantity, limit: Quantity) -> Option<f64> {
     // Both sides times the request, so that nothing is rounded.
     let allowed = ratio.milli().saturating_mul(request.nanos());
     #[allow(clippy::cast_precision_loss, reason = "a message shows six digits")]
@@ -199,7 +203,7 @@ mod tests {
         Range::read(json!({"spec": {"limits": [item]}})).unwrap()
     }
 
-    fn faults(item: Value, pod: &Value) -> Vec<String> {
+    fn violations(item: Value, pod: &Value) -> Vec<String> {
         let pod = Pod::read(pod.clone()).unwrap();
         let items = range(item).spec.unwrap().limits;
         check_pod(&items[0], &pod)
@@ -211,12 +215,12 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_nothing_gets_the_defaults() {
+    fn missing_resources_are_defaulted() {
         let range = range(
             json!({"type": "Container", "default": {"cpu": "1", "memory": "1Gi"}, "defaultRequest": {"cpu": "500m"}}),
         );
         let mut pod = pod(json!({}), json!({"memory": "2Gi"}));
-        fill(&mut pod, &range);
+        apply_defaults(&mut pod, &range);
         let container = &pod["spec"]["containers"][0];
         assert_eq!(
             container["resources"],
@@ -227,57 +231,57 @@ mod tests {
             "LimitRanger plugin set: cpu request for container a; cpu limit for container a"
         );
         let once = pod.clone();
-        fill(&mut pod, &range);
+        apply_defaults(&mut pod, &range);
         assert_eq!(pod, once);
     }
 
     #[test]
-    fn amounts_out_of_range_are_named() {
+    fn out_of_range_quantities_are_reported() {
         let item = json!({"type": "Container", "min": {"cpu": "200m"}, "max": {"cpu": "1"}, "maxLimitRequestRatio": {"cpu": "2"}});
-        let right = pod(json!({"cpu": "500m"}), json!({"cpu": "1"}));
-        assert_eq!(faults(item.clone(), &right), [""; 0]);
-        let wrong = pod(json!({"cpu": "100m"}), json!({"cpu": "1500m"}));
+        let valid = pod(json!({"cpu": "500m"}), json!({"cpu": "1"}));
+        assert_eq!(violations(item.clone(), &valid), [""; 0]);
+        let invalid = pod(json!({"cpu": "100m"}), json!({"cpu": "1500m"}));
         assert_eq!(
-            faults(item.clone(), &wrong),
+            violations(item.clone(), &invalid),
             [
                 "minimum cpu usage per Container is 200m, but request is 100m",
                 "maximum cpu usage per Container is 1, but limit is 1500m",
                 "cpu max limit to request ratio per Container is 2, but provided ratio is 15.000000",
             ]
         );
-        let silent = pod(json!({}), json!({}));
-        assert_eq!(faults(item, &silent).len(), 3);
+        let unset = pod(json!({}), json!({}));
+        assert_eq!(violations(item, &unset).len(), 3);
     }
 
     #[test]
-    fn a_pod_is_what_its_containers_are_together() {
+    fn pod_limits_apply_to_the_container_total() {
         let item = json!({"type": "Pod", "max": {"memory": "3Gi"}});
         let mut pod = pod(json!({}), json!({"memory": "2Gi"}));
-        assert_eq!(faults(item.clone(), &pod), [""; 0]);
+        assert_eq!(violations(item.clone(), &pod), [""; 0]);
         let second = pod["spec"]["containers"][0].clone();
         pod["spec"]["containers"]
             .as_array_mut()
             .unwrap()
             .push(second);
         assert_eq!(
-            faults(item, &pod),
+            violations(item, &pod),
             ["maximum memory usage per Pod is 3Gi, but limit is 4Gi"]
         );
     }
 
     #[test]
-    fn claims_ask_for_storage_in_range() {
+    fn claim_storage_request_must_be_in_range() {
         let items = range(
             json!({"type": "PersistentVolumeClaim", "min": {"storage": "1Gi"}, "max": {"storage": "2Gi"}}),
         );
         let items = items.spec.unwrap().limits;
-        let faults = |storage: &str| {
+        let errors = |storage: &str| {
             let claim = json!({"spec": {"resources": {"requests": {"storage": storage}}}});
             check_claim(&items[0], &PersistentVolumeClaim::read(claim).unwrap())
         };
-        assert_eq!(faults("1Gi"), [""; 0]);
+        assert_eq!(errors("1Gi"), [""; 0]);
         assert_eq!(
-            (faults("1Mi"), faults("5Gi")),
+            (errors("1Mi"), errors("5Gi")),
             (
                 vec![
                     "minimum storage usage per PersistentVolumeClaim is 1Gi, but request is 1Mi"

@@ -277,7 +277,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn readers_are_safe_on_anything() {
+    fn getters_accept_malformed_objects() {
         for odd in [
             json!(null),
             json!([1]),
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn writers_make_the_metadata_they_need() {
+    fn setters_create_missing_metadata() {
         let mut object = json!({});
         set_name(&mut object, "a");
         set_label(&mut object, "k", "v");
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_written_as_kubernetes_writes_them() {
+    fn timestamps_match_kubernetes_format() {
         let at: jiff::Timestamp = "2026-01-02T03:04:05.678901234Z".parse().unwrap();
         assert_eq!(timestamp(at), "2026-01-02T03:04:05Z");
         assert_eq!(micro_timestamp(at), "2026-01-02T03:04:05.678901Z");

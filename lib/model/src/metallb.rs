@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::selector::LabelSelector;
-use crate::{meta, range};
+use crate::{cidr, meta};
 
 /// API group of these kinds.
 pub const GROUP: &str = "metallb.io";
@@ -91,10 +91,10 @@ pub struct L2AdvertisementSpec {
 static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
 
 /// Whether one of these selectors picks the labels; a selector that cannot be read picks nothing.
-fn any(selectors: &[Value], labels: Option<&BTreeMap<String, String>>) -> bool {
+fn any_selector_matches(selectors: &[Value], labels: Option<&BTreeMap<String, String>>) -> bool {
     let labels = labels.unwrap_or(&NO_LABELS);
-    let picks = |selector| LabelSelector::from_json(selector).is_ok_and(|it| it.matches(labels));
-    selectors.iter().any(picks)
+    let matches = |selector| LabelSelector::from_json(selector).is_ok_and(|it| it.matches(labels));
+    selectors.iter().any(matches)
 }
 
 impl IpAddressPool {
@@ -102,13 +102,13 @@ impl IpAddressPool {
         self.metadata.name.as_deref().unwrap_or_default()
     }
 
-    pub fn ranges(&self) -> impl Iterator<Item = Range> + '_ {
+    pub fn ranges(&self) -> impl Iterator<Item = AddressRange> + '_ {
         let ranges = self.spec.addresses.iter();
-        ranges.filter_map(|range| range.parse::<Range>().ok())
+        ranges.filter_map(|range| range.parse::<AddressRange>().ok())
     }
 
     /// Whether the pool may give this address.
-    pub fn has(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         self.is_usable(address) && self.ranges().any(|range| range.contains(address))
     }
 
@@ -127,7 +127,7 @@ impl IpAddressPool {
     }
 
     /// Whether Services get its addresses without asking for it.
-    pub fn assigns_itself(&self) -> bool {
+    pub fn auto_assigns(&self) -> bool {
         self.spec.auto_assign != Some(false)
     }
 
@@ -151,8 +151,9 @@ impl IpAddressPool {
         let anywhere = only.namespaces.is_empty() && only.namespace_selectors.is_empty();
         let here = anywhere
             || only.namespaces.iter().any(|it| it == namespace)
-            || any(&only.namespace_selectors, namespace_labels);
-        here && (only.service_selectors.is_empty() || any(&only.service_selectors, labels))
+            || any_selector_matches(&only.namespace_selectors, namespace_labels);
+        here && (only.service_selectors.is_empty()
+            || any_selector_matches(&only.service_selectors, labels))
     }
 }
 
@@ -166,24 +167,24 @@ impl L2Advertisement {
         } = &self.spec;
         pools.is_empty() && pool_selectors.is_empty()
             || pools.iter().any(|name| name == pool.name())
-            || any(pool_selectors, pool.metadata.labels.as_ref())
+            || any_selector_matches(pool_selectors, pool.metadata.labels.as_ref())
     }
 
     /// Whether a node with these labels may announce; without selectors every node may.
     pub fn allows(&self, node: &BTreeMap<String, String>) -> bool {
         let selectors = &self.spec.node_selectors;
-        selectors.is_empty() || any(selectors, Some(node))
+        selectors.is_empty() || any_selector_matches(selectors, Some(node))
     }
 }
 
 /// Addresses from the first to the last: `192.0.2.0/28`, or `192.0.2.10-192.0.2.20`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Range {
+pub struct AddressRange {
     first: IpAddr,
     last: IpAddr,
 }
 
-impl Range {
+impl AddressRange {
     pub fn contains(&self, address: IpAddr) -> bool {
         // Of two families the older one is less, whatever the address.
         self.first <= address && address <= self.last
@@ -201,14 +202,14 @@ impl Range {
     }
 }
 
-impl FromStr for Range {
+impl FromStr for AddressRange {
     type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Range, Self::Err> {
-        const WRONG: &str = "must be a block of addresses, for example 192.0.2.0/28, or the first and the last one, for \
+    fn from_str(text: &str) -> Result<AddressRange, Self::Err> {
+        const INVALID: &str = "must be a block of addresses, for example 192.0.2.0/28, or the first and the last one, for \
                              example 192.0.2.10-192.0.2.20";
         if let Some((first, last)) = text.split_once('-') {
-            let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| WRONG);
+            let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| INVALID);
             let (first, last) = (address(first)?, address(last)?);
             if first.is_ipv4() != last.is_ipv4() {
                 return Err("the first and the last address are of different families");
@@ -216,10 +217,10 @@ impl FromStr for Range {
             if first > last {
                 return Err("the first address comes after the last one");
             }
-            return Ok(Range { first, last });
+            return Ok(AddressRange { first, last });
         }
-        let block: range::Range = text.parse().map_err(|_| WRONG)?;
-        Ok(Range {
+        let block: cidr::IpRange = text.parse().map_err(|_| INVALID)?;
+        Ok(AddressRange {
             first: block.at(0),
             last: block.at(block.last()),
         })
@@ -234,7 +235,7 @@ fn annotation<'a>(service: &'a Service, names: &[&str]) -> Option<&'a str> {
 }
 
 /// The pool that a Service asks for.
-pub fn wanted_pool(service: &Service) -> Option<&str> {
+pub fn requested_pool(service: &Service) -> Option<&str> {
     annotation(service, &POOL)
 }
 
@@ -251,12 +252,12 @@ pub enum AddressRequestError {
 }
 
 /// The addresses that a Service asks for by name; the error says what is wrong with them.
-pub fn wanted_addresses(service: &Service) -> Result<Vec<IpAddr>, AddressRequestError> {
+pub fn requested_addresses(service: &Service) -> Result<Vec<IpAddr>, AddressRequestError> {
     let spec = service.spec.as_ref();
     let field = spec.and_then(|spec| spec.load_balancer_ip.as_deref());
     let field = field.filter(|text| !text.is_empty());
-    let asked = annotation(service, &ADDRESSES);
-    let (name, text) = match (asked, field) {
+    let requested = annotation(service, &ADDRESSES);
+    let (name, text) = match (requested, field) {
         (None, None) => return Ok(Vec::new()),
         (Some(_), Some(_)) => return Err(AddressRequestError::Conflict),
         (Some(text), None) => (ADDRESSES[0], text),
@@ -276,9 +277,9 @@ pub fn wanted_addresses(service: &Service) -> Result<Vec<IpAddr>, AddressRequest
 
 /// What a Service's annotations ask for in vain.
 pub fn warnings(service: &Value) -> Vec<String> {
-    let asked = SHARED.iter();
-    let asked = asked.filter(|name| meta::annotation(service, name).is_some());
-    asked
+    let requested = SHARED.iter();
+    let requested = requested.filter(|name| meta::annotation(service, name).is_some());
+    requested
         .map(|name| {
             format!("metadata.annotations[{name}]: ignored, an address is one Service's alone")
         })
@@ -286,10 +287,10 @@ pub fn warnings(service: &Value) -> Vec<String> {
 }
 
 /// The addresses out of pools that a stored Service has: nobody else may have them.
-pub fn held(service: &Value) -> Vec<&str> {
+pub fn allocated_ips(service: &Value) -> Vec<&str> {
     let status = &service["status"];
     let conditions = status["conditions"].as_array();
-    if !conditions.into_iter().flatten().any(is_held) {
+    if !conditions.into_iter().flatten().any(is_allocated) {
         return Vec::new();
     }
     let ingress = status["loadBalancer"]["ingress"].as_array();
@@ -297,12 +298,12 @@ pub fn held(service: &Value) -> Vec<&str> {
     addresses.filter_map(|point| point["ip"].as_str()).collect()
 }
 
-fn is_held(condition: &Value) -> bool {
+fn is_allocated(condition: &Value) -> bool {
     condition["type"] == ADDRESS_FROM_POOL && condition["status"] == "True"
 }
 
 /// The same of a Service as its type.
-pub fn held_by(service: &Service) -> Vec<IpAddr> {
+pub fn allocated_ips_typed(service: &Service) -> Vec<IpAddr> {
     let Some(status) = &service.status else {
         return Vec::new();
     };
@@ -328,8 +329,8 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_blocks_or_go_from_one_to_another() {
-        let range = |text: &str| text.parse::<Range>();
+    fn parses_cidrs_and_address_ranges() {
+        let range = |text: &str| text.parse::<AddressRange>();
         let has =
             |text: &str, address: &str| range(text).unwrap().contains(address.parse().unwrap());
         assert!(has("192.0.2.17/28", "192.0.2.16"));
@@ -341,7 +342,7 @@ mod tests {
         assert!(has("2001:db8::/64", "2001:db8::7"));
         assert!(!has("0.0.0.0/0", "2001:db8::7"));
         assert!(!has("2001:db8::/64", "192.0.2.7"));
-        for wrong in [
+        for invalid in [
             "",
             "192.0.2.5",
             "192.0.2.0/33",
@@ -351,12 +352,12 @@ mod tests {
             "192.0.2.1-2001:db8::1",
             "192.0.2.1-",
         ] {
-            assert!(range(wrong).is_err(), "{wrong}");
+            assert!(range(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_pool_gives_its_addresses_in_order() {
+    fn pool_yields_addresses_in_order() {
         let ranges = json!(["192.0.2.254-192.0.3.1", "2001:db8::/64", "198.51.100.7/32"]);
         let addresses = |pool: &IpAddressPool| {
             let all = pool.addresses().map(|address| address.to_string());
@@ -378,12 +379,12 @@ mod tests {
             addresses(&careful),
             ["192.0.2.254", "192.0.3.1", "198.51.100.7"]
         );
-        assert!(all.has("192.0.2.255".parse().unwrap()));
-        assert!(!careful.has("192.0.2.255".parse().unwrap()));
+        assert!(all.contains("192.0.2.255".parse().unwrap()));
+        assert!(!careful.contains("192.0.2.255".parse().unwrap()));
     }
 
     #[test]
-    fn a_pool_may_be_for_some() {
+    fn service_allocation_restricts_a_pool() {
         let of = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
             let pairs = pairs
                 .iter()
@@ -407,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn an_advertisement_picks_pools_and_nodes() {
+    fn advertisement_selects_pools_and_nodes() {
         let read = |spec: Value| -> L2Advertisement {
             serde_json::from_value(json!({"metadata": {"name": "a"}, "spec": spec})).unwrap()
         };
@@ -423,10 +424,10 @@ mod tests {
     }
 
     #[test]
-    fn a_service_asks_in_three_ways() {
+    fn service_requests_addresses_or_a_pool() {
         let service = |value: Value| -> Service { serde_json::from_value(value).unwrap() };
         let addresses = |value: Value| {
-            let wanted = wanted_addresses(&service(value));
+            let wanted = requested_addresses(&service(value));
             wanted.map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())
         };
         let by = |name: &str, text: &str| json!({"metadata": {"annotations": {name: text}}});
@@ -443,23 +444,23 @@ mod tests {
         assert!(addresses(both).is_err());
         assert!(addresses(by(ADDRESSES[0], "192.0.2")).is_err());
         assert_eq!(addresses(json!({})), Ok(Vec::new()));
-        assert_eq!(wanted_pool(&service(by(POOL[1], "wan"))), Some("wan"));
+        assert_eq!(requested_pool(&service(by(POOL[1], "wan"))), Some("wan"));
         assert_eq!(warnings(&by(SHARED[1], "key")).len(), 1);
         assert!(warnings(&by(POOL[1], "wan")).is_empty());
     }
 
     #[test]
-    fn addresses_are_held_while_the_condition_says_so() {
+    fn addresses_are_allocated_while_the_condition_is_true() {
         let mut service = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}}});
         let typed = |service: &Value| -> Vec<IpAddr> {
-            held_by(&serde_json::from_value(service.clone()).unwrap())
+            allocated_ips_typed(&serde_json::from_value(service.clone()).unwrap())
         };
-        assert!(held(&service).is_empty() && typed(&service).is_empty());
+        assert!(allocated_ips(&service).is_empty() && typed(&service).is_empty());
         service["status"]["conditions"] = json!([{"type": ADDRESS_FROM_POOL, "status": "True",
             "reason": "Assigned", "message": "", "lastTransitionTime": "2030-01-01T00:00:00Z"}]);
-        assert_eq!(held(&service), ["192.0.2.7"]);
+        assert_eq!(allocated_ips(&service), ["192.0.2.7"]);
         assert_eq!(typed(&service), ["192.0.2.7".parse::<IpAddr>().unwrap()]);
         service["status"]["conditions"][0]["status"] = "False".into();
-        assert!(held(&service).is_empty() && typed(&service).is_empty());
+        assert!(allocated_ips(&service).is_empty() && typed(&service).is_empty());
     }
 }

@@ -21,7 +21,7 @@ pub fn is_mirror(pod: &Value) -> bool {
 
 /// What a static pod may not refer to, as its node may run it before there is an API: the first sort of objects that is
 /// found, by the resource's name.
-pub fn reference(pod: &Value) -> Option<&'static str> {
+pub fn referenced_resource(pod: &Value) -> Option<&'static str> {
     let spec = &pod["spec"];
     let named = |value: &Value| value.as_str().is_some_and(|name| !name.is_empty());
     let volumes = items(&spec["volumes"]);
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn every_reference_is_found() {
-        let of = |spec: Value| reference(&json!({"spec": spec}));
+        let of = |spec: Value| referenced_resource(&json!({"spec": spec}));
         let volume = |volume: Value| of(json!({"volumes": [volume]}));
         let container = |container: Value| of(json!({"initContainers": [container]}));
         assert_eq!(volume(json!({"hostPath": {"path": "/etc"}})), None);
@@ -128,18 +128,18 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_stays_one() {
+    fn mirror_annotation_is_immutable() {
         let plain = json!({"metadata": {}, "spec": {}});
         let mirror = json!({"metadata": {"annotations": {MIRROR: "a"}}, "spec": {}});
-        let faults = |check: &dyn Fn(&mut Vec<FieldError>)| {
+        let error_count = |check: &dyn Fn(&mut Vec<FieldError>)| {
             let mut errors = Vec::new();
             check(&mut errors);
             errors.len()
         };
-        assert_eq!(faults(&|it| check_new(&plain, it)), 0);
-        assert_eq!(faults(&|it| check_new(&mirror, it)), 1);
-        assert_eq!(faults(&|it| check_update(&mirror, &mirror, it)), 0);
-        assert_eq!(faults(&|it| check_update(&mirror, &plain, it)), 1);
-        assert_eq!(faults(&|it| check_update(&plain, &mirror, it)), 1);
+        assert_eq!(error_count(&|it| check_new(&plain, it)), 0);
+        assert_eq!(error_count(&|it| check_new(&mirror, it)), 1);
+        assert_eq!(error_count(&|it| check_update(&mirror, &mirror, it)), 0);
+        assert_eq!(error_count(&|it| check_update(&mirror, &plain, it)), 1);
+        assert_eq!(error_count(&|it| check_update(&plain, &mirror, it)), 1);
     }
 }

@@ -6,7 +6,7 @@
 mod custom;
 mod definitions;
 mod gnostic;
-mod joined;
+mod merge;
 mod operations;
 
 use std::collections::BTreeSet;
@@ -16,8 +16,8 @@ use serde_json::{Map, Value, json};
 
 use crate::kinds::{Kind, Kinds};
 use definitions::META;
-pub use joined::{v2_protobuf_with, v2_with};
-use operations::Form;
+pub use merge::{v2_protobuf_with, v2_with};
+use operations::SpecVersion;
 
 /// The level of Kubernetes that the types are of.
 pub const VERSION: &str = "v1.36.0";
@@ -82,13 +82,13 @@ fn common() -> &'static Map<String, Value> {
     COMMON.get_or_init(|| {
         let all = definitions::definitions();
         let meta = ["DeleteOptions", "ListMeta", "ObjectMeta", "Patch", "Status"];
-        let mut open: Vec<String> = meta.map(|name| format!("{META}{name}")).into();
-        open.push("io.k8s.api.autoscaling.v1.Scale".to_owned());
+        let mut pending: Vec<String> = meta.map(|name| format!("{META}{name}")).into();
+        pending.push("io.k8s.api.autoscaling.v1.Scale".to_owned());
         let mut kept = Map::new();
-        while let Some(name) = open.pop() {
+        while let Some(name) = pending.pop() {
             if let Some(definition) = all.get(&name).filter(|_| !kept.contains_key(&name)) {
                 // Only for the names that it refers to.
-                definitions::to_v3(&name, definition, &mut open);
+                definitions::to_v3(&name, definition, &mut pending);
                 kept.insert(name, definition.clone());
             }
         }
@@ -119,7 +119,7 @@ fn digest(kinds: &Kinds, group: &str, version: &str) -> String {
         let parts: Vec<&str> = parts
             .chain(kind.rules().fields().into_iter().flatten())
             .collect();
-        let written = kind.written().unwrap_or_default();
+        let written = kind.crd_schema().unwrap_or_default();
         text.push_str(&format!("\n{names} {} {written}", parts.join(" ")));
     }
     hash(&[text.as_bytes()])
@@ -130,7 +130,7 @@ fn hashes(kinds: &Kinds) -> &[(String, String)] {
     kinds.documents.v3.get_or_init(|| {
         let make = |(group, version): (&str, &str)| {
             let path = path_of(group, version);
-            let hash = match kinds.of_group(group, version).any(Kind::is_defined) {
+            let hash = match kinds.of_group(group, version).any(Kind::is_from_crd) {
                 true => digest(kinds, group, version),
                 false => built_in()
                     .iter()
@@ -161,13 +161,13 @@ pub fn v3(kinds: &Kinds, path: &str) -> Option<Document> {
     let (group, version) = groups
         .into_iter()
         .find(|(group, version)| path_of(group, version) == path)?;
-    if !kinds.of_group(group, version).any(Kind::is_defined) {
+    if !kinds.of_group(group, version).any(Kind::is_from_crd) {
         let found = built_in().iter().find(|(own, _)| own == path);
         return found.map(|(_, document)| document.clone());
     }
     let mixed = kinds
         .of_group(group, version)
-        .any(|kind| !kind.is_defined());
+        .any(|kind| !kind.is_from_crd());
     let bytes = match mixed {
         true => build_v3(kinds, &definitions::definitions(), group, version),
         false => build_v3(kinds, common(), group, version),
@@ -183,9 +183,9 @@ pub fn v3(kinds: &Kinds, path: &str) -> Option<Document> {
 pub fn v2(kinds: &Kinds) -> Document {
     let make = || {
         let (mut paths, mut definitions) = (Vec::new(), Vec::new());
-        for piece in pieces(kinds) {
-            add_entries(&mut paths, &piece["paths"]);
-            add_entries(&mut definitions, &piece["definitions"]);
+        for chunk in v2_chunks(kinds) {
+            add_entries(&mut paths, &chunk["paths"]);
+            add_entries(&mut definitions, &chunk["definitions"]);
         }
         let head = format!("{{\"swagger\":\"2.0\",\"info\":{},\"paths\":{{", info());
         let parts = [
@@ -216,7 +216,7 @@ fn add_entries(out: &mut Vec<u8>, map: &Value) {
 
 /// The v2 document as gnostic's `openapi.v2.Document`, for `application/com.github.proto-openapi.spec.v2@v1.0+protobuf`.
 pub fn v2_protobuf(kinds: &Kinds) -> Arc<[u8]> {
-    let make = || gnostic::document(&info(), pieces(kinds)).into();
+    let make = || gnostic::document(&info(), v2_chunks(kinds)).into();
     kinds.documents.v2_protobuf.get_or_init(make).clone()
 }
 
@@ -226,21 +226,21 @@ fn info() -> Value {
 
 /// Paths and definitions of the v2 document: those that the program itself serves, and those of each defined kind. One piece
 /// at a time is there as a value, which takes several times the room of its text.
-fn pieces(kinds: &Kinds) -> impl Iterator<Item = Value> {
+fn v2_chunks(kinds: &Kinds) -> impl Iterator<Item = Value> {
     let own = std::iter::once_with(|| {
         let mut definitions = definitions::definitions();
         definitions::loosen(&mut definitions);
         let mut paths = Map::new();
         for kind in Kinds::built_in().all() {
-            operations::add_paths(kind, Form::V2, &mut paths);
+            operations::add_paths(kind, SpecVersion::V2, &mut paths);
         }
         json!({"paths": paths, "definitions": definitions})
     });
-    let defined = kinds.all().iter().filter(|kind| kind.is_defined());
+    let defined = kinds.all().iter().filter(|kind| kind.is_from_crd());
     own.chain(defined.map(|kind| {
         let mut paths = Map::new();
-        operations::add_paths(kind, Form::V2, &mut paths);
-        json!({"paths": paths, "definitions": custom::definitions(kind, Form::V2)})
+        operations::add_paths(kind, SpecVersion::V2, &mut paths);
+        json!({"paths": paths, "definitions": custom::definitions(kind, SpecVersion::V2)})
     }))
 }
 
@@ -253,28 +253,28 @@ fn build_v3(
 ) -> Vec<u8> {
     let head = format!("{{\"openapi\":\"3.0.0\",\"info\":{},\"paths\":{{", info());
     let (mut text, mut schemas) = (head.into_bytes(), Vec::new());
-    let (mut told, mut open) = (BTreeSet::new(), Vec::new());
+    let (mut emitted, mut pending) = (BTreeSet::new(), Vec::new());
     for kind in kinds.of_group(group, version) {
         let mut paths = Map::new();
-        open.extend(operations::add_paths(kind, Form::V3, &mut paths));
+        pending.extend(operations::add_paths(kind, SpecVersion::V3, &mut paths));
         add_entries(&mut text, &Value::Object(paths));
-        if kind.is_defined() {
+        if kind.is_from_crd() {
             let mut own = Map::new();
-            for (name, definition) in custom::definitions(kind, Form::V3) {
-                let schema = definitions::to_v3(&name, &definition, &mut open);
-                told.insert(name.clone());
+            for (name, definition) in custom::definitions(kind, SpecVersion::V3) {
+                let schema = definitions::to_v3(&name, &definition, &mut pending);
+                emitted.insert(name.clone());
                 own.insert(name, schema);
             }
             add_entries(&mut schemas, &Value::Object(own));
         }
     }
     let mut common = Map::new();
-    while let Some(name) = open.pop() {
-        if told.contains(&name) || common.contains_key(&name) {
+    while let Some(name) = pending.pop() {
+        if emitted.contains(&name) || common.contains_key(&name) {
             continue;
         }
         if let Some(definition) = definitions.get(&name) {
-            let schema = definitions::to_v3(&name, definition, &mut open);
+            let schema = definitions::to_v3(&name, definition, &mut pending);
             common.insert(name, schema);
         }
     }
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reference_leads_somewhere() {
+    fn every_reference_resolves() {
         let mut found = Vec::new();
         let document = v2();
         references(&document, "#/definitions/", &mut found);
@@ -347,13 +347,13 @@ mod tests {
     }
 
     #[test]
-    fn defined_kinds_are_described_beside_the_others() {
+    fn documents_include_custom_resources() {
         let table = |size: &str| {
             let schema = json!({"type": "object", "properties": {"size": {"type": size}}});
             let definition = json!({"metadata": {"name": "tabs.example.com"}, "spec": {"group": "example.com",
                 "scope": "Namespaced", "names": {"plural": "tabs", "kind": "Tab"}, "versions": [
                     {"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
-            let definition = crate::kinds::custom::Definition::read(&definition).unwrap();
+            let definition = crate::kinds::custom::ParsedCrd::read(&definition).unwrap();
             Kinds::with(&[definition]).unwrap()
         };
         let kinds = table("integer");
@@ -391,13 +391,13 @@ mod tests {
     #[test]
     fn every_field_of_every_kind_is_described() {
         let document = v2();
-        let mut open: Vec<String> = Kinds::built_in()
+        let mut pending: Vec<String> = Kinds::built_in()
             .all()
             .iter()
-            .map(Kind::definition)
+            .map(Kind::openapi_name)
             .collect();
         let (mut seen, mut bare) = (BTreeSet::new(), Vec::new());
-        while let Some(name) = open.pop() {
+        while let Some(name) = pending.pop() {
             if !seen.insert(name.clone()) {
                 continue;
             }
@@ -406,11 +406,11 @@ mod tests {
                 continue;
             }
             let definition = &document["definitions"][&name];
-            references(definition, "#/definitions/", &mut open);
+            references(definition, "#/definitions/", &mut pending);
             let fields = definition["properties"].as_object().into_iter().flatten();
-            let silent =
+            let undescribed =
                 fields.filter(|(_, it)| it["description"].as_str().is_none_or(str::is_empty));
-            bare.extend(silent.map(|(field, _)| format!("{name}.{field}")));
+            bare.extend(undescribed.map(|(field, _)| format!("{name}.{field}")));
         }
         assert_eq!(bare, [""; 0]);
     }
@@ -419,7 +419,7 @@ mod tests {
     fn every_kind_is_described() {
         let document = v2();
         for kind in Kinds::built_in().all() {
-            let described = &document["definitions"][kind.definition()]["description"];
+            let described = &document["definitions"][kind.openapi_name()]["description"];
             assert!(
                 described.as_str().is_some_and(|text| !text.is_empty()),
                 "{kind:?}"
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_have_the_operations_that_kubectl_looks_for() {
+    fn kinds_have_the_operations_kubectl_needs() {
         let apps = v3("apis/apps/v1").unwrap();
         let patch =
             &apps["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]["patch"];
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_rules_are_told() {
+    fn merge_strategies_are_published() {
         let document = v2();
         let containers =
             &document["definitions"]["io.k8s.api.core.v1.PodSpec"]["properties"]["containers"];
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_names_documents_by_content() {
+    fn index_urls_contain_content_hashes() {
         let index = v3_index(&Kinds::built_in());
         let url = index["paths"]["api/v1"]["serverRelativeURL"]
             .as_str()

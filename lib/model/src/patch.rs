@@ -43,12 +43,12 @@ pub fn json(object: &Value, patch: &Value) -> Result<Value, Status> {
         // In Kubernetes what is missing is null: programs test so that there are no finalizers yet.
         if let json_patch::PatchOperation::Test(test) = operation
             && test.value.is_null()
-            && is_new(test.path.as_str(), &patched)
+            && is_missing_member(test.path.as_str(), &patched)
         {
             continue;
         }
-        let instead = added_instead(operation, &patched);
-        let operation = instead.as_ref().unwrap_or(operation);
+        let converted = replace_as_add(operation, &patched);
+        let operation = converted.as_ref().unwrap_or(operation);
         usage.add(operation, &patched)?;
         // Without an undo log: the document is discarded on failure.
         json_patch::patch_unsafe(&mut patched, std::slice::from_ref(operation))
@@ -115,11 +115,11 @@ impl Usage {
     }
 
     fn shift(&mut self, document: &Value, path: &str) -> Result<(), Status> {
-        let behind = path.rsplit_once('/').and_then(|(list, index)| {
+        let following = path.rsplit_once('/').and_then(|(list, index)| {
             let index: usize = index.parse().ok()?;
             document.pointer(list)?.as_array()?.len().checked_sub(index)
         });
-        self.shifts += behind.unwrap_or(0);
+        self.shifts += following.unwrap_or(0);
         if self.shifts > JSON_PATCH_MAX_SHIFTS {
             return Err(Status::limit_exceeded(format!(
                 "the JSON patch shifts more than the limit of {JSON_PATCH_MAX_SHIFTS} list items; replace the list instead"
@@ -131,14 +131,14 @@ impl Usage {
 
 /// Kubernetes adds a member of a map where there is none to replace, against the standard, and programs rely on it: an object
 /// without annotations has no map of them.
-fn added_instead(
+fn replace_as_add(
     operation: &json_patch::PatchOperation,
     document: &Value,
 ) -> Option<json_patch::PatchOperation> {
     let json_patch::PatchOperation::Replace(replace) = operation else {
         return None;
     };
-    is_new(replace.path.as_str(), document).then(|| {
+    is_missing_member(replace.path.as_str(), document).then(|| {
         json_patch::PatchOperation::Add(json_patch::AddOperation {
             path: replace.path.clone(),
             value: replace.value.clone(),
@@ -147,7 +147,7 @@ fn added_instead(
 }
 
 /// Whether a path leads into a map that has no such member.
-fn is_new(path: &str, document: &Value) -> bool {
+fn is_missing_member(path: &str, document: &Value) -> bool {
     let parent = path
         .rsplit_once('/')
         .and_then(|(parent, _)| document.pointer(parent));

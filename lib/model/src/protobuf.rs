@@ -19,7 +19,7 @@ const MAGIC: &[u8; 4] = b"k8s\0";
 
 /// Messages nested deeper than any type of the table nests, but for schemas of definitions, which may be nested as deep as
 /// JSON is read.
-const DEPTH_MAX: usize = 128;
+const MAX_DEPTH: usize = 128;
 
 /// The reason that an object cannot be decoded from or encoded as protobuf.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,10 +50,10 @@ pub fn decode(bytes: &[u8]) -> Result<Value, Error> {
         kind: envelope.kind.clone(),
     };
     let mut object = match find(&envelope.api_version, &envelope.kind).ok_or_else(unknown)? {
-        Found::Object(index) => {
-            decode::message(index, envelope.raw, DEPTH_MAX).map_err(Error::Malformed)?
+        MessageType::Object(index) => {
+            decode::message(index, envelope.raw, MAX_DEPTH).map_err(Error::Malformed)?
         }
-        Found::List(index) => decode::list(index, envelope.raw).map_err(Error::Malformed)?,
+        MessageType::List(index) => decode::list(index, envelope.raw).map_err(Error::Malformed)?,
     };
     object.insert("apiVersion".to_owned(), envelope.api_version.into());
     object.insert("kind".to_owned(), envelope.kind.into());
@@ -66,8 +66,10 @@ pub fn encode(object: &Value) -> Result<Vec<u8>, Error> {
     let empty = Map::new();
     let map = object.as_object().unwrap_or(&empty);
     let raw = match find(api_version, kind) {
-        Some(Found::Object(index)) => encode::message(index, map).map_err(Error::Malformed)?,
-        Some(Found::List(index)) => encode::list(index, map).map_err(Error::Malformed)?,
+        Some(MessageType::Object(index)) => {
+            encode::message(index, map).map_err(Error::Malformed)?
+        }
+        Some(MessageType::List(index)) => encode::list(index, map).map_err(Error::Malformed)?,
         None => {
             return Err(Error::UnknownKind {
                 api_version: api_version.to_owned(),
@@ -101,14 +103,14 @@ pub fn encode_event(event: &Value) -> Result<Vec<u8>, Error> {
     Ok([length.to_be_bytes().as_slice(), message.as_slice()].concat())
 }
 
-enum Found {
+enum MessageType {
     Object(usize),
     /// A list of objects of this type.
     List(usize),
 }
 
 /// The type that apiVersion and kind name.
-fn find(api_version: &str, kind: &str) -> Option<Found> {
+fn find(api_version: &str, kind: &str) -> Option<MessageType> {
     // Only built-in kinds have this form.
     let kinds = Kinds::built_in();
     let find_kind = |kind: &str| {
@@ -117,9 +119,9 @@ fn find(api_version: &str, kind: &str) -> Option<Found> {
             .filter(|row| !row.is_custom())
     };
     let definition = if let Some(row) = find_kind(kind) {
-        row.definition()
+        row.openapi_name()
     } else if let Some(row) = kind.strip_suffix("List").and_then(find_kind) {
-        return tree().index(&row.definition()).map(Found::List);
+        return tree().index(&row.openapi_name()).map(MessageType::List);
     } else {
         match (api_version, kind) {
             ("policy/v1" | "policy/v1beta1", "Eviction") => {
@@ -139,7 +141,7 @@ fn find(api_version: &str, kind: &str) -> Option<Found> {
             _ => return None,
         }
     };
-    tree().index(&definition).map(Found::Object)
+    tree().index(&definition).map(MessageType::Object)
 }
 
 /// `runtime.Unknown`.

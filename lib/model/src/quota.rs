@@ -16,7 +16,7 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Raw;
 use serde_json::Value;
 
-use crate::devices::RESULTS_MAX;
+use crate::dra::MAX_ALLOCATION_RESULTS;
 use crate::kinds::{self, Kind};
 use crate::quantity::{Format, Quantity};
 use crate::resize;
@@ -28,14 +28,14 @@ pub type Amounts = BTreeMap<String, Quantity>;
 /// What containers ask for under a plain name; each container has to, where a quota limits cpu or memory.
 const COMPUTE: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 /// Kinds that are counted by their resource alone, from before there was `count/`.
-const PLAIN: [&str; 4] = [
+const LEGACY_COUNTED: [&str; 4] = [
     "configmaps",
     "replicationcontrollers",
     "resourcequotas",
     "secrets",
 ];
-const BY_CLASS: &str = ".storageclass.storage.k8s.io/";
-const BY_DEVICE_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
+const STORAGE_CLASS_INFIX: &str = ".storageclass.storage.k8s.io/";
+const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
 
 /// An object as quotas see it.
 #[derive(Clone, Copy)]
@@ -87,7 +87,7 @@ impl<'a> Tally<'a> {
     }
 
     /// Whether objects of this kind count. What they use of is known from now on, if only to be nothing.
-    pub fn follows(&mut self, kind: &Kind) -> bool {
+    pub fn track(&mut self, kind: &Kind) -> bool {
         let charged = self.names.iter().filter(|name| charges(kind, name));
         let before = self.used.len();
         self.used
@@ -114,7 +114,7 @@ impl<'a> Tally<'a> {
 /// Whether a quota is meant for such an object: those with scopes are for certain pods alone.
 pub fn selects(spec: &ResourceQuotaSpec, subject: Subject<'_>) -> bool {
     match subject {
-        Subject::Pod(pod) => scope::holds(spec, pod),
+        Subject::Pod(pod) => scope::matches_pod(spec, pod),
         _ => !scope::has_any(spec),
     }
 }
@@ -125,41 +125,47 @@ pub fn charges(kind: &Kind, name: &str) -> bool {
         return counted == kind.group_resource();
     }
     if kind == kinds::POD {
-        let asked = name.strip_prefix("requests.");
-        let plain = asked.or_else(|| name.strip_prefix("limits."));
+        let requested = name.strip_prefix("requests.");
+        let plain = requested.or_else(|| name.strip_prefix("limits."));
         name == "pods"
             || COMPUTE.contains(&plain.unwrap_or(name))
-            || asked.unwrap_or(name).starts_with("hugepages-")
-            || asked.is_some_and(|asked| asked.contains('/'))
+            || requested.unwrap_or(name).starts_with("hugepages-")
+            || requested.is_some_and(|requested| requested.contains('/'))
     } else if kind == kinds::SERVICE {
         matches!(
             name,
             "services" | "services.nodeports" | "services.loadbalancers"
         )
     } else if kind == kinds::PERSISTENT_VOLUME_CLAIM {
-        matches!(name, "persistentvolumeclaims" | "requests.storage") || name.contains(BY_CLASS)
+        matches!(name, "persistentvolumeclaims" | "requests.storage")
+            || name.contains(STORAGE_CLASS_INFIX)
     } else if kind == kinds::RESOURCE_CLAIM {
-        name.ends_with(BY_DEVICE_CLASS)
+        name.ends_with(DEVICE_CLASS_SUFFIX)
     } else {
-        kind.group().is_empty() && name == kind.plural() && PLAIN.contains(&name)
+        kind.group().is_empty() && name == kind.plural() && LEGACY_COUNTED.contains(&name)
     }
 }
 
-fn whole(count: usize) -> Quantity {
+fn count_quantity(count: usize) -> Quantity {
     Quantity::from_value(i64::try_from(count).unwrap_or(i64::MAX), Format::DecimalSi)
 }
 
 /// What one object uses.
 pub fn usage(kind: &Kind, subject: Subject<'_>, now: Timestamp) -> Amounts {
-    let mut used = Amounts::from([(format!("count/{}", kind.group_resource()), whole(1))]);
+    let mut used = Amounts::from([(
+        format!("count/{}", kind.group_resource()),
+        count_quantity(1),
+    )]);
     match subject {
-        Subject::Pod(pod) if over_at(pod).is_none_or(|over| over > now) => of_pod(pod, &mut used),
+        Subject::Pod(pod) if usage_ends_at(pod).is_none_or(|end| end > now) => {
+            add_pod_usage(pod, &mut used)
+        }
         Subject::Pod(_) => {}
-        Subject::Service(service) => of_service(service, &mut used),
-        Subject::Claim(claim) => of_claim(claim, &mut used),
-        Subject::Devices(claim) => of_devices(claim, &mut used),
+        Subject::Service(service) => add_service_usage(service, &mut used),
+        Subject::Claim(claim) => add_claim_usage(claim, &mut used),
+        Subject::Devices(claim) => add_device_usage(claim, &mut used),
         Subject::Other if charges(kind, kind.plural()) => {
-            used.insert(kind.plural().to_owned(), whole(1));
+            used.insert(kind.plural().to_owned(), count_quantity(1));
         }
         Subject::Other => {}
     }
@@ -168,7 +174,7 @@ pub fn usage(kind: &Kind, subject: Subject<'_>, now: Timestamp) -> Amounts {
 
 /// Since when, or from when on, a pod needs nothing any more: one that should have been gone by then hangs on a node
 /// that is lost, which is not its owner's fault.
-pub fn over_at(pod: &Pod) -> Option<Timestamp> {
+pub fn usage_ends_at(pod: &Pod) -> Option<Timestamp> {
     let phase = pod
         .status
         .as_ref()
@@ -181,8 +187,8 @@ pub fn over_at(pod: &Pod) -> Option<Timestamp> {
     at.checked_add(SignedDuration::from_secs(grace)).ok()
 }
 
-fn of_pod(pod: &Pod, used: &mut Amounts) {
-    used.insert("pods".to_owned(), whole(1));
+fn add_pod_usage(pod: &Pod, used: &mut Amounts) {
+    used.insert("pods".to_owned(), count_quantity(1));
     for (name, amount) in requests(pod) {
         if COMPUTE.contains(&name.as_str()) || name.starts_with("hugepages-") {
             used.insert(name.clone(), amount);
@@ -196,10 +202,10 @@ fn of_pod(pod: &Pod, used: &mut Amounts) {
     }
 }
 
-fn of_service(service: &Service, used: &mut Amounts) {
+fn add_service_usage(service: &Service, used: &mut Amounts) {
     let spec = service.spec.clone().unwrap_or_default();
     let ports = spec.ports.unwrap_or_default();
-    let (balanced, on_nodes) = match spec.type_.as_deref() {
+    let (load_balancers, node_ports) = match spec.type_.as_deref() {
         Some("NodePort") => (0, ports.len()),
         Some("LoadBalancer") if spec.allocate_load_balancer_node_ports == Some(false) => {
             let given = ports.iter().filter(|port| port.node_port.unwrap_or(0) > 0);
@@ -208,37 +214,40 @@ fn of_service(service: &Service, used: &mut Amounts) {
         Some("LoadBalancer") => (1, ports.len()),
         _ => (0, 0),
     };
-    used.insert("services".to_owned(), whole(1));
-    used.insert("services.loadbalancers".to_owned(), whole(balanced));
-    used.insert("services.nodeports".to_owned(), whole(on_nodes));
+    used.insert("services".to_owned(), count_quantity(1));
+    used.insert(
+        "services.loadbalancers".to_owned(),
+        count_quantity(load_balancers),
+    );
+    used.insert("services.nodeports".to_owned(), count_quantity(node_ports));
 }
 
-fn of_claim(claim: &PersistentVolumeClaim, used: &mut Amounts) {
+fn add_claim_usage(claim: &PersistentVolumeClaim, used: &mut Amounts) {
     let spec = claim.spec.clone().unwrap_or_default();
     let requests = spec.resources.and_then(|resources| resources.requests);
     let storage = read(requests.as_ref()).remove("storage");
     let mut insert = |prefix: &str| {
-        used.insert(format!("{prefix}persistentvolumeclaims"), whole(1));
+        used.insert(format!("{prefix}persistentvolumeclaims"), count_quantity(1));
         if let Some(storage) = storage {
             used.insert(format!("{prefix}requests.storage"), storage);
         }
     };
     insert("");
     if let Some(class) = spec.storage_class_name.filter(|class| !class.is_empty()) {
-        insert(&format!("{class}{BY_CLASS}"));
+        insert(&format!("{class}{STORAGE_CLASS_INFIX}"));
     }
 }
 
 /// The most devices of each class that a claim can come to have.
-fn of_devices(claim: &ResourceClaim, used: &mut Amounts) {
+fn add_device_usage(claim: &ResourceClaim, used: &mut Amounts) {
     let of = |class: &str, count: Option<i64>| {
         // Who asks for all says no number.
         let count = count
             .and_then(|it| usize::try_from(it).ok())
             .filter(|it| *it > 0);
         Amounts::from([(
-            format!("{class}{BY_DEVICE_CLASS}"),
-            whole(count.unwrap_or(RESULTS_MAX)),
+            format!("{class}{DEVICE_CLASS_SUFFIX}"),
+            count_quantity(count.unwrap_or(MAX_ALLOCATION_RESULTS)),
         )])
     };
     for request in claim
@@ -248,14 +257,14 @@ fn of_devices(claim: &ResourceClaim, used: &mut Amounts) {
         .flat_map(|it| it.requests.iter().flatten())
     {
         let exactly = request.exactly.as_ref();
-        let mut most = exactly.map_or_else(Amounts::new, |it| of(&it.device_class_name, it.count));
+        let mut max = exactly.map_or_else(Amounts::new, |it| of(&it.device_class_name, it.count));
         for alternative in request.first_available.iter().flatten() {
-            raise(
-                &mut most,
+            max_assign(
+                &mut max,
                 &of(&alternative.device_class_name, alternative.count),
             );
         }
-        add(used, &most);
+        add(used, &max);
     }
 }
 
@@ -279,11 +288,11 @@ pub fn write(amounts: &Amounts) -> BTreeMap<String, Raw> {
 
 type Side = fn(&ResourceRequirements) -> Option<&BTreeMap<String, Raw>>;
 
-fn asked(resources: &ResourceRequirements) -> Option<&BTreeMap<String, Raw>> {
+fn requests_of(resources: &ResourceRequirements) -> Option<&BTreeMap<String, Raw>> {
     resources.requests.as_ref()
 }
 
-fn allowed(resources: &ResourceRequirements) -> Option<&BTreeMap<String, Raw>> {
+fn limits_of(resources: &ResourceRequirements) -> Option<&BTreeMap<String, Raw>> {
     resources.limits.as_ref()
 }
 
@@ -292,7 +301,7 @@ pub fn requests(pod: &Pod) -> Amounts {
     let Some(spec) = &pod.spec else {
         return Amounts::new();
     };
-    let mut total = together(pod, spec, resize::Side::Requests);
+    let mut total = pod_total(pod, spec, resize::Side::Requests);
     add(&mut total, &read(spec.overhead.as_ref()));
     total
 }
@@ -302,7 +311,7 @@ pub fn limits(pod: &Pod) -> Amounts {
     let Some(spec) = &pod.spec else {
         return Amounts::new();
     };
-    let mut total = together(pod, spec, resize::Side::Limits);
+    let mut total = pod_total(pod, spec, resize::Side::Limits);
     let mut overhead = read(spec.overhead.as_ref());
     // Without a limit there is nothing to add to.
     overhead.retain(|name, _| total.contains_key(name));
@@ -310,8 +319,9 @@ pub fn limits(pod: &Pod) -> Amounts {
     total
 }
 
-fn together(pod: &Pod, spec: &PodSpec, side: resize::Side) -> Amounts {
-    let of = |container: &Container| read(Some(&*resize::held(pod, container, side)));
+fn pod_total(pod: &Pod, spec: &PodSpec, side: resize::Side) -> Amounts {
+    let of =
+        |container: &Container| read(Some(&*resize::effective_resources(pod, container, side)));
     let mut running = Amounts::new();
     for container in &spec.containers {
         add(&mut running, &of(container));
@@ -322,15 +332,15 @@ fn together(pod: &Pod, spec: &PodSpec, side: resize::Side) -> Amounts {
         if container.restart_policy.as_deref() == Some("Always") {
             add(&mut running, &own);
             add(&mut sidecars, &own);
-            raise(&mut starting, &sidecars);
+            max_assign(&mut starting, &sidecars);
         } else {
             add(&mut own, &sidecars);
-            raise(&mut starting, &own);
+            max_assign(&mut starting, &own);
         }
     }
-    raise(&mut running, &starting);
+    max_assign(&mut running, &starting);
     // What is said for the pod as a whole stands in the place of its containers'.
-    running.extend(read(Some(&*resize::held_together(pod, side))));
+    running.extend(read(Some(&*resize::effective_pod_resources(pod, side))));
     running
 }
 
@@ -341,23 +351,27 @@ fn add(total: &mut Amounts, more: &Amounts) {
     }
 }
 
-fn raise(total: &mut Amounts, least: &Amounts) {
-    for (name, amount) in least {
-        let known = total.entry(name.clone()).or_insert(*amount);
-        *known = (*known).max(*amount);
+fn max_assign(total: &mut Amounts, other: &Amounts) {
+    for (name, amount) in other {
+        let current = total.entry(name.clone()).or_insert(*amount);
+        *current = (*current).max(*amount);
     }
 }
 
 /// What containers do not say and a quota with these names has to know, in Kubernetes' words.
-pub fn unsaid<'a>(pod: &Pod, names: impl Iterator<Item = &'a str>) -> Option<String> {
+pub fn missing_requirements<'a>(pod: &Pod, names: impl Iterator<Item = &'a str>) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     if spec.resources.is_some() {
         return None;
     }
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for name in names {
         let limit = name.strip_prefix("limits.");
-        let side: Side = if limit.is_some() { allowed } else { asked };
+        let side: Side = if limit.is_some() {
+            limits_of
+        } else {
+            requests_of
+        };
         let resource = limit.unwrap_or(name.strip_prefix("requests.").unwrap_or(name));
         if !matches!(resource, "cpu" | "memory") {
             continue;
@@ -366,19 +380,19 @@ pub fn unsaid<'a>(pod: &Pod, names: impl Iterator<Item = &'a str>) -> Option<Str
             .containers
             .iter()
             .chain(spec.init_containers.iter().flatten());
-        let silent: BTreeSet<&str> = all
+        let missing: BTreeSet<&str> = all
             .filter(|container| {
                 let list = container.resources.as_ref().and_then(side);
                 list.is_none_or(|list| !list.contains_key(resource))
             })
             .map(|container| container.name.as_str())
             .collect();
-        if !silent.is_empty() {
-            let silent: Vec<&str> = silent.into_iter().collect();
-            faults.push(format!("{name} for: {}", silent.join(",")));
+        if !missing.is_empty() {
+            let missing: Vec<&str> = missing.into_iter().collect();
+            errors.push(format!("{name} for: {}", missing.join(",")));
         }
     }
-    (!faults.is_empty()).then(|| format!("must specify {}", faults.join("; ")))
+    (!errors.is_empty()).then(|| format!("must specify {}", errors.join("; ")))
 }
 
 #[cfg(test)]

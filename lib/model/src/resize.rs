@@ -12,7 +12,7 @@ use crate::quantity::Quantity;
 use crate::status::FieldError;
 use crate::strategy::quality_of_service;
 use crate::validate::{items, metadata, text};
-use crate::{defaults, kinds, mirror};
+use crate::{defaults, kinds, mirror_pod};
 
 /// Says why a node has not taken up a resize yet; there only as long.
 pub const PENDING: &str = "PodResizePending";
@@ -30,10 +30,10 @@ const RESOURCES: [&str; 2] = ["cpu", "memory"];
 /// Fits an update through the subresource: amounts, and how containers take them, are as wanted, all else stays. Containers
 /// that were added, removed or renamed are left in, to be refused.
 pub fn prepare(new: &mut Value, old: &Value) {
-    let wanted = std::mem::replace(new, old.clone());
-    let fields = wanted.pointer("/metadata/managedFields").cloned();
+    let desired = std::mem::replace(new, old.clone());
+    let fields = desired.pointer("/metadata/managedFields").cloned();
     put(metadata_mut(new), "managedFields", fields.as_ref());
-    let version = meta::resource_version(&wanted);
+    let version = meta::resource_version(&desired);
     if !version.is_empty() {
         meta::set_resource_version(new, version);
     }
@@ -43,20 +43,20 @@ pub fn prepare(new: &mut Value, old: &Value) {
     };
     if LISTS
         .iter()
-        .any(|list| names(&wanted, list) != names(old, list))
+        .any(|list| names(&desired, list) != names(old, list))
     {
-        new["spec"] = wanted["spec"].clone();
+        new["spec"] = desired["spec"].clone();
         return;
     }
     for list in LISTS {
-        for (index, container) in items(&wanted["spec"][list]).iter().enumerate() {
+        for (index, container) in items(&desired["spec"][list]).iter().enumerate() {
             let own = map_mut(&mut new["spec"][list][index]);
             put(own, "resources", container.get("resources"));
             put(own, "resizePolicy", container.get("resizePolicy"));
         }
     }
-    let whole = wanted["spec"].get("resources");
-    put(map_mut(&mut new["spec"]), "resources", whole);
+    let pod_level = desired["spec"].get("resources");
+    put(map_mut(&mut new["spec"]), "resources", pod_level);
     defaults::apply(kinds::POD, new);
     if new["spec"] != old["spec"] {
         meta::set_generation(new, meta::generation(old) + 1);
@@ -71,8 +71,8 @@ fn put(map: &mut Map<String, Value>, field: &str, value: Option<&Value>) {
 }
 
 /// Faults of a change made through the subresource, in Kubernetes' words.
-pub fn faults(new: &Value, old: &Value) -> Vec<FieldError> {
-    if mirror::is_mirror(old) {
+pub fn validate_resize(new: &Value, old: &Value) -> Vec<FieldError> {
+    if mirror_pod::is_mirror(old) {
         return vec![FieldError::forbidden("", "static pods cannot be resized")];
     }
     if old["spec"]["os"]["name"] == "windows" {
@@ -80,7 +80,7 @@ pub fn faults(new: &Value, old: &Value) -> Vec<FieldError> {
     }
     let mut errors = Vec::new();
     metadata::update(kinds::POD, new, old, &mut errors);
-    crate::validate::further_faults(kinds::POD, new, old, &mut errors);
+    crate::validate::ratcheted_errors(kinds::POD, new, old, &mut errors);
     let (after, before) = (&new["spec"], &old["spec"]);
     for list in LISTS {
         let (after, before) = (items(&after[list]), items(&before[list]));
@@ -96,31 +96,34 @@ pub fn faults(new: &Value, old: &Value) -> Vec<FieldError> {
         let detail = "Pod QOS Class may not change as a result of resizing";
         errors.push(FieldError::invalid("spec", class, detail));
     }
-    if !is_on_a_node_that_can(old) {
+    if !node_supports_resize(old) {
         let detail = "Pod running on node without support for resize";
         errors.push(FieldError::forbidden("spec", detail));
     }
-    removed(
+    forbid_removal(
         &after["resources"],
         &before["resources"],
         "spec.resources",
         &mut errors,
     );
     let mut others_change =
-        other_amounts(&after["resources"]) != other_amounts(&before["resources"]);
+        non_resizable(&after["resources"]) != non_resizable(&before["resources"]);
     for list in LISTS {
         for (index, old) in items(&before[list]).iter().enumerate() {
             let new = &after[list][index];
-            let ends = list == "initContainers" && old["restartPolicy"] != "Always";
+            let is_non_sidecar_init = list == "initContainers" && old["restartPolicy"] != "Always";
             let mut policies = items(&old["resizePolicy"]).iter();
-            if ends && new != old && policies.any(|it| it["restartPolicy"] == "RestartContainer") {
+            if is_non_sidecar_init
+                && new != old
+                && policies.any(|it| it["restartPolicy"] == "RestartContainer")
+            {
                 let detail = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
                 errors.push(FieldError::forbidden("spec", detail));
             }
             let path = format!("spec.{list}[{index}].resources");
-            removed(&new["resources"], &old["resources"], &path, &mut errors);
+            forbid_removal(&new["resources"], &old["resources"], &path, &mut errors);
             others_change |= new["resizePolicy"] != old["resizePolicy"]
-                || other_amounts(&new["resources"]) != other_amounts(&old["resources"]);
+                || non_resizable(&new["resources"]) != non_resizable(&old["resources"]);
         }
     }
     if others_change {
@@ -131,14 +134,14 @@ pub fn faults(new: &Value, old: &Value) -> Vec<FieldError> {
 }
 
 /// A node of an older release says nothing of what its containers have, and would not listen.
-fn is_on_a_node_that_can(pod: &Value) -> bool {
+fn node_supports_resize(pod: &Value) -> bool {
     let running = items(&pod["status"]["containerStatuses"])
         .iter()
         .find(|status| !status["state"]["running"].is_null());
     running.is_none_or(|status| !status["resources"].is_null())
 }
 
-fn removed(new: &Value, old: &Value, path: &str, errors: &mut Vec<FieldError>) {
+fn forbid_removal(new: &Value, old: &Value, path: &str, errors: &mut Vec<FieldError>) {
     for side in ["requests", "limits"] {
         let mut names = old[side].as_object().into_iter().flatten();
         if names.any(|(name, _)| new[side][name].is_null()) {
@@ -149,7 +152,7 @@ fn removed(new: &Value, old: &Value, path: &str, errors: &mut Vec<FieldError>) {
 }
 
 /// What of a container's resources cannot be resized.
-fn other_amounts(resources: &Value) -> BTreeMap<(&str, &str), &Value> {
+fn non_resizable(resources: &Value) -> BTreeMap<(&str, &str), &Value> {
     let sides = resources.as_object().into_iter().flatten();
     let amounts = sides.flat_map(|(side, list)| {
         let list = list.as_object().into_iter().flatten();
@@ -162,7 +165,7 @@ fn other_amounts(resources: &Value) -> BTreeMap<(&str, &str), &Value> {
 
 type Amounts = BTreeMap<String, Raw>;
 
-static NOTHING: Amounts = Amounts::new();
+static EMPTY: Amounts = Amounts::new();
 
 /// What is counted: what pods ask for, or what they may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -182,31 +185,35 @@ impl Side {
 
 /// What a container holds: what it is to have, what the node has granted and what it has now, whichever is most. A wish that
 /// the node can never fulfil does not count.
-pub fn held<'a>(pod: &'a Pod, container: &'a Container, side: Side) -> Cow<'a, Amounts> {
+pub fn effective_resources<'a>(
+    pod: &'a Pod,
+    container: &'a Container,
+    side: Side,
+) -> Cow<'a, Amounts> {
     let status = status_of(pod, &container.name);
-    let granted = status.and_then(|it| it.allocated_resources.as_ref());
+    let allocated = status.and_then(|it| it.allocated_resources.as_ref());
     let actual = status.and_then(|it| it.resources.as_ref());
-    most(
+    max_resources(
         pod,
         container.resources.as_ref().and_then(|it| side.of(it)),
-        granted.filter(|_| side == Side::Requests),
+        allocated.filter(|_| side == Side::Requests),
         actual.and_then(|it| side.of(it)),
     )
 }
 
 /// The same of what is said for the pod as a whole; nothing where nothing is.
-pub fn held_together(pod: &Pod, side: Side) -> Cow<'_, Amounts> {
-    let whole = pod.spec.as_ref().and_then(|it| it.resources.as_ref());
-    let Some(wanted) = whole.and_then(|it| side.of(it)) else {
-        return Cow::Borrowed(&NOTHING);
+pub fn effective_pod_resources(pod: &Pod, side: Side) -> Cow<'_, Amounts> {
+    let pod_level = pod.spec.as_ref().and_then(|it| it.resources.as_ref());
+    let Some(desired) = pod_level.and_then(|it| side.of(it)) else {
+        return Cow::Borrowed(&EMPTY);
     };
     let status = pod.status.as_ref();
-    let granted = status.and_then(|it| it.allocated_resources.as_ref());
+    let allocated = status.and_then(|it| it.allocated_resources.as_ref());
     let actual = status.and_then(|it| it.resources.as_ref());
-    most(
+    max_resources(
         pod,
-        Some(wanted),
-        granted.filter(|_| side == Side::Requests),
+        Some(desired),
+        allocated.filter(|_| side == Side::Requests),
         actual.and_then(|it| side.of(it)),
     )
 }
@@ -224,25 +231,25 @@ fn is_infeasible(pod: &Pod) -> bool {
     conditions.any(|it| it.type_ == PENDING && it.reason.as_deref() == Some(INFEASIBLE))
 }
 
-fn most<'a>(
+fn max_resources<'a>(
     pod: &Pod,
-    wanted: Option<&'a Amounts>,
-    granted: Option<&'a Amounts>,
+    desired: Option<&'a Amounts>,
+    allocated: Option<&'a Amounts>,
     actual: Option<&'a Amounts>,
 ) -> Cow<'a, Amounts> {
-    let known = granted.is_some() || actual.is_some();
-    let wanted = wanted.filter(|_| !known || !is_infeasible(pod));
-    let mut lists = [wanted, granted, actual].into_iter().flatten();
-    let mut most = Cow::Borrowed(lists.next().unwrap_or(&NOTHING));
+    let known = allocated.is_some() || actual.is_some();
+    let desired = desired.filter(|_| !known || !is_infeasible(pod));
+    let mut lists = [desired, allocated, actual].into_iter().flatten();
+    let mut max = Cow::Borrowed(lists.next().unwrap_or(&EMPTY));
     for (name, amount) in lists.flatten() {
         let is_more = |known: &Raw| {
             known.0 != amount.0 && Quantity::parse(&amount.0).ok() > Quantity::parse(&known.0).ok()
         };
-        if most.get(name).is_none_or(is_more) {
-            most.to_mut().insert(name.clone(), amount.clone());
+        if max.get(name).is_none_or(is_more) {
+            max.to_mut().insert(name.clone(), amount.clone());
         }
     }
-    most
+    max
 }
 
 #[cfg(test)]

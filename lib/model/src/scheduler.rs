@@ -46,7 +46,7 @@ const IGNORED: [&str; 9] = [
 
 /// What there is to say about a file.
 #[derive(Clone, Debug, Default)]
-pub struct Remarks {
+pub struct Diagnostics {
     pub errors: Errors,
     pub warnings: Vec<String>,
 }
@@ -65,9 +65,9 @@ pub struct Scheduler {
     /// What is asked of nodes beside what a pod asks.
     pub added_affinity: Option<NodeAffinity>,
     /// What a placed pod's required affinity is worth to those it seeks, in points of preference.
-    pub required_affinity_weight: i64,
+    pub hard_pod_affinity_weight: i64,
     /// Whom placed pods like near them counts only for pods that have likes themselves.
-    pub ignores_likes_of_placed: bool,
+    pub ignore_existing_preferred_terms: bool,
 }
 
 /// Which resources a node must have, and how what it has of them scores.
@@ -119,7 +119,7 @@ impl Fit {
 
 impl Scheduler {
     /// As a profile that says nothing.
-    fn plain(name: &str) -> Scheduler {
+    fn with_defaults(name: &str) -> Scheduler {
         Scheduler {
             name: name.to_owned(),
             plugins: Plugins::default(),
@@ -132,36 +132,37 @@ impl Scheduler {
             balanced: vec![Resource::Cpu, Resource::Memory],
             spread: None,
             added_affinity: None,
-            required_affinity_weight: 1,
-            ignores_likes_of_placed: false,
+            hard_pod_affinity_weight: 1,
+            ignore_existing_preferred_terms: false,
         }
     }
 
-    fn read(profile: &Value, name: &str, path: &str, remarks: &mut Remarks) -> Scheduler {
-        let mut scheduler = Scheduler::plain(name);
+    fn read(profile: &Value, name: &str, path: &str, diagnostics: &mut Diagnostics) -> Scheduler {
+        let mut scheduler = Scheduler::with_defaults(name);
         if !profile["percentageOfNodesToScore"].is_null() {
-            remarks.warnings.push(format!(
+            diagnostics.warnings.push(format!(
                 "{path}.percentageOfNodesToScore is ignored: the size of the cluster says how many nodes are looked at"
             ));
         }
-        scheduler.plugins = Plugins::read(&profile["plugins"], &format!("{path}.plugins"), remarks);
+        scheduler.plugins =
+            Plugins::read(&profile["plugins"], &format!("{path}.plugins"), diagnostics);
         arguments::read(
             &mut scheduler,
             &profile["pluginConfig"],
             &format!("{path}.pluginConfig"),
-            remarks,
+            diagnostics,
         );
         scheduler
     }
 
     /// Whether it heeds what a plugin has against a node.
     pub fn filters_by(&self, plugin: &str) -> bool {
-        self.plugins.is_on(plugin)
+        self.plugins.is_enabled(plugin)
     }
 
     /// Whether pods may take the place of less important ones.
     pub fn preempts(&self) -> bool {
-        self.plugins.is_on(plugins::PREEMPTION)
+        self.plugins.is_enabled(plugins::PREEMPTION)
     }
 
     /// What a plugin's scores count; 0 if they do not.
@@ -176,7 +177,7 @@ pub struct Schedulers(BTreeMap<String, Arc<Scheduler>>);
 
 impl Default for Schedulers {
     fn default() -> Schedulers {
-        Schedulers::of([Scheduler::plain(DEFAULT)])
+        Schedulers::of([Scheduler::with_defaults(DEFAULT)])
     }
 }
 
@@ -187,9 +188,9 @@ impl Schedulers {
     }
 
     /// Those of a cluster that is told nothing.
-    pub fn plain() -> &'static Schedulers {
-        static PLAIN: OnceLock<Schedulers> = OnceLock::new();
-        PLAIN.get_or_init(Schedulers::default)
+    pub fn defaults() -> &'static Schedulers {
+        static DEFAULTS: OnceLock<Schedulers> = OnceLock::new();
+        DEFAULTS.get_or_init(Schedulers::default)
     }
 
     /// The one that a pod asks for, if it is there.
@@ -200,7 +201,7 @@ impl Schedulers {
     /// The same, or the default one for a pod that nobody places: it says what would be.
     pub fn or_default(&self, name: &str) -> Arc<Scheduler> {
         let found = self.named(name).or_else(|| self.named(DEFAULT)).cloned();
-        found.unwrap_or_else(|| Arc::new(Scheduler::plain(DEFAULT)))
+        found.unwrap_or_else(|| Arc::new(Scheduler::with_defaults(DEFAULT)))
     }
 
     pub fn names(&self) -> impl Iterator<Item = &str> {
@@ -208,27 +209,27 @@ impl Schedulers {
     }
 
     /// Reads [`CONFIG_MAP`]. Where there are errors, the cluster is as if it were not there.
-    pub fn of_config_map(object: &Value) -> (Schedulers, Remarks) {
-        let mut remarks = Remarks::default();
+    pub fn from_config_map(object: &Value) -> (Schedulers, Diagnostics) {
+        let mut diagnostics = Diagnostics::default();
         let entries = |field: &str| object[field].as_object().into_iter().flatten();
         let count = entries("data").count() + entries("binaryData").count();
         let found = match entries("data").next() {
             Some((key, Value::String(file))) if count == 1 => {
-                Schedulers::read(file, &format!("data[{key}]"), &mut remarks)
+                Schedulers::read(file, &format!("data[{key}]"), &mut diagnostics)
             }
             _ => {
                 let detail = format!("must be one entry, which is a {KIND}");
                 let error = FieldError::invalid("data", count, detail);
-                remarks.errors.push(error);
+                diagnostics.errors.push(error);
                 None
             }
         };
-        let found = found.filter(|_| remarks.errors.is_empty());
-        (found.unwrap_or_default(), remarks)
+        let found = found.filter(|_| diagnostics.errors.is_empty());
+        (found.unwrap_or_default(), diagnostics)
     }
 
     /// Reads a file that stands at `path`.
-    fn read(file: &str, path: &str, remarks: &mut Remarks) -> Option<Schedulers> {
+    fn read(file: &str, path: &str, diagnostics: &mut Diagnostics) -> Option<Schedulers> {
         let parsed = schema::parse_yaml(file.as_bytes()).and_then(|(mut value, duplicates)| {
             let definition = format!("{PACKAGE}{KIND}");
             let strict = FieldValidation::Strict;
@@ -239,26 +240,27 @@ impl Schedulers {
             Ok(file) => file,
             Err(status) => {
                 let error = FieldError::invalid(path, KIND, status.message);
-                remarks.errors.push(error);
+                diagnostics.errors.push(error);
                 return None;
             }
         };
-        for (field, wanted) in [("apiVersion", API_VERSION), ("kind", KIND)] {
+        for (field, expected) in [("apiVersion", API_VERSION), ("kind", KIND)] {
             let given = text(&file, field);
-            if given != wanted {
-                let error = FieldError::not_supported(format!("{path}.{field}"), given, &[wanted]);
-                remarks.errors.push(error);
+            if given != expected {
+                let error =
+                    FieldError::not_supported(format!("{path}.{field}"), given, &[expected]);
+                diagnostics.errors.push(error);
             }
         }
         if !items(&file["extenders"]).is_empty() {
             let field = format!("{path}.extenders");
             let error = FieldError::forbidden(field, "there is nothing that would call them");
-            remarks.errors.push(error);
+            diagnostics.errors.push(error);
         }
         let ignored = IGNORED.into_iter().filter(|field| !file[*field].is_null());
         let ignored: Vec<&str> = ignored.collect();
         if !ignored.is_empty() {
-            remarks.warnings.push(format!(
+            diagnostics.warnings.push(format!(
                 "{path}: ignored, as the scheduler is a part of every server: {}",
                 ignored.join(", ")
             ));
@@ -274,12 +276,12 @@ impl Schedulers {
             };
             let field = format!("{path}.schedulerName");
             if name.is_empty() {
-                remarks.errors.push(FieldError::required(field, ""));
+                diagnostics.errors.push(FieldError::required(field, ""));
             } else if seen.contains(&name) {
-                remarks.errors.push(FieldError::duplicate(field, name));
+                diagnostics.errors.push(FieldError::duplicate(field, name));
             }
             seen.push(name);
-            let scheduler = Scheduler::read(profile, name, &path, remarks);
+            let scheduler = Scheduler::read(profile, name, &path, diagnostics);
             found.0.insert(name.to_owned(), Arc::new(scheduler));
         }
         Some(found)

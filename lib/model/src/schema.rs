@@ -3,15 +3,15 @@
 //! The check also brings values into the one form Kubernetes stores: nulls are dropped, quantities and times are
 //! written canonically, and unknown fields are pruned (or refused, as `fieldValidation` says).
 
-mod document;
 #[cfg(test)]
-mod drawn;
+mod arbitrary;
+mod document;
 mod structural;
 pub mod tree;
 mod walk;
 
 pub use document::{parse_documents, parse_json, parse_yaml};
-pub(crate) use structural::{Form, ListType, Rule, field_path, shape};
+pub(crate) use structural::{ListType, Rule, SchemaType, field_path, shape};
 pub use structural::{Part, Structural};
 
 use serde_json::Value;
@@ -82,14 +82,20 @@ pub fn check_parsed(
     mode: FieldValidation,
 ) -> Result<Vec<String>, Status> {
     if let Schema::Structural(schema) = kind.schema() {
-        return check_custom(schema, object, duplicates, mode).map_err(|why| {
+        return check_custom(schema, object, duplicates, mode).map_err(|error| {
             let (name, version) = (kind.kind(), kind.version());
             Status::bad_request(format!(
-                "{name} in version {version:?} cannot be handled as a {name}: {why}"
+                "{name} in version {version:?} cannot be handled as a {name}: {error}"
             ))
         });
     }
-    check_type(&kind.definition(), kind.version(), object, duplicates, mode)
+    check_type(
+        &kind.openapi_name(),
+        kind.version(),
+        object,
+        duplicates,
+        mode,
+    )
 }
 
 /// Objects of a definition: their metadata is as everywhere, the rest as the schema says. Answers with warnings, or with why
@@ -101,19 +107,19 @@ fn check_custom(
     mode: FieldValidation,
 ) -> Result<Vec<String>, String> {
     // A type with nothing but metadata that matters here.
-    let shell = tree::tree().index("io.k8s.api.core.v1.ConfigMap");
+    let wrapper = tree::tree().index("io.k8s.api.core.v1.ConfigMap");
     let metadata = object.get_mut("metadata").map(Value::take);
     let mut unknown = Vec::new();
-    if let (Some(shell), Some(metadata)) = (shell, metadata) {
+    if let (Some(wrapper), Some(metadata)) = (wrapper, metadata) {
         let mut whole = serde_json::json!({ "metadata": metadata });
-        unknown = walk::walk(shell, &mut whole)?;
+        unknown = walk::walk(wrapper, &mut whole)?;
         if let Some(metadata) = whole.get_mut("metadata").map(Value::take) {
             object["metadata"] = metadata;
         }
     }
     unknown.extend(schema.prune(object));
     schema.drop_nulls(object);
-    judged(unknown, duplicates, Vec::new(), mode)
+    apply_field_validation(unknown, duplicates, Vec::new(), mode)
 }
 
 /// As [`check_parsed`], for any type in the tree by its OpenAPI name (`io.k8s.api.autoscaling.v1.Scale`).
@@ -125,9 +131,9 @@ pub fn check_type(
     mode: FieldValidation,
 ) -> Result<Vec<String>, Status> {
     let (root, name) = root(definition)?;
-    inspect(definition, root, object, duplicates, mode).map_err(|why| {
+    check_built_in(definition, root, object, duplicates, mode).map_err(|error| {
         Status::bad_request(format!(
-            "{name} in version {version:?} cannot be handled as a {name}: {why}"
+            "{name} in version {version:?} cannot be handled as a {name}: {error}"
         ))
     })
 }
@@ -141,9 +147,10 @@ pub fn check_patched(
     patch: &Value,
 ) -> Result<Vec<String>, Status> {
     if let Schema::Structural(schema) = kind.schema() {
-        return check_custom(schema, object, duplicates, mode).map_err(|why| at_fault(patch, why));
+        return check_custom(schema, object, duplicates, mode)
+            .map_err(|error| invalid_patch(patch, error));
     }
-    check_patched_type(&kind.definition(), object, duplicates, mode, patch)
+    check_patched_type(&kind.openapi_name(), object, duplicates, mode, patch)
 }
 
 /// As [`check_patched`], for any type in the tree by its OpenAPI name.
@@ -155,10 +162,11 @@ pub fn check_patched_type(
     patch: &Value,
 ) -> Result<Vec<String>, Status> {
     let (root, _) = root(definition)?;
-    inspect(definition, root, object, duplicates, mode).map_err(|why| at_fault(patch, why))
+    check_built_in(definition, root, object, duplicates, mode)
+        .map_err(|error| invalid_patch(patch, error))
 }
 
-fn at_fault(patch: &Value, why: String) -> Status {
+fn invalid_patch(patch: &Value, why: String) -> Status {
     let error = FieldError::invalid("patch", patch.clone(), why);
     Status::invalid_kind("", "", "", vec![error])
 }
@@ -171,7 +179,7 @@ fn root(definition: &str) -> Result<(usize, &'static str), Status> {
 }
 
 /// Answers with warnings, or with why the object is refused.
-fn inspect(
+fn check_built_in(
     definition: &str,
     root: usize,
     object: &mut Value,
@@ -179,35 +187,35 @@ fn inspect(
     mode: FieldValidation,
 ) -> Result<Vec<String>, String> {
     let name = tree::tree().types[root].short_name();
-    let old_spellings = if definition.starts_with(ISTIO_PACKAGE) {
+    let legacy_warnings = if definition.starts_with(ISTIO_PACKAGE) {
         crate::istio::normalize(name, object)
     } else {
         Vec::new()
     };
     let unknown = walk::walk(root, object)?;
-    judged(unknown, duplicates, old_spellings, mode)
+    apply_field_validation(unknown, duplicates, legacy_warnings, mode)
 }
 
 /// What comes of unknown and repeated fields.
-fn judged(
+fn apply_field_validation(
     unknown: Vec<String>,
     duplicates: Vec<String>,
-    old_spellings: Vec<String>,
+    legacy_warnings: Vec<String>,
     mode: FieldValidation,
 ) -> Result<Vec<String>, String> {
-    let mut faults: Vec<String> = unknown
+    let mut problems: Vec<String> = unknown
         .into_iter()
         .map(|field| format!("unknown field {field:?}"))
         .collect();
-    faults.extend(duplicates);
-    let warned = |mut faults: Vec<String>| {
-        faults.extend(old_spellings);
-        faults
+    problems.extend(duplicates);
+    let warned = |mut problems: Vec<String>| {
+        problems.extend(legacy_warnings);
+        problems
     };
     match mode {
         FieldValidation::Ignore => Ok(warned(Vec::new())),
-        FieldValidation::Warn => Ok(warned(faults)),
-        FieldValidation::Strict if faults.is_empty() => Ok(warned(Vec::new())),
-        FieldValidation::Strict => Err(format!("strict decoding error: {}", faults.join(", "))),
+        FieldValidation::Warn => Ok(warned(problems)),
+        FieldValidation::Strict if problems.is_empty() => Ok(warned(Vec::new())),
+        FieldValidation::Strict => Err(format!("strict decoding error: {}", problems.join(", "))),
     }
 }

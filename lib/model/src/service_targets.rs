@@ -24,7 +24,7 @@ pub struct Source {
 
 /// What is wrong with a Service, for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum Problem {
     /// No pod has the labels that it selects by.
     Selector(String),
     /// Those that it selects have no port of a name.
@@ -65,21 +65,21 @@ impl Source {
 
     /// Whether its pods listen, and no Service of these leads to them: whoever writes a Service that leads to nobody may
     /// have meant them.
-    pub fn is_left_out(&self, selector: &Labels, others: &[Labels]) -> bool {
-        let alike = selector.keys().any(|key| self.labels.contains_key(key));
-        alike && !self.ports.is_empty() && !others.iter().any(|other| self.is_selected(other))
+    pub fn is_likely_target(&self, selector: &Labels, others: &[Labels]) -> bool {
+        let shares_key = selector.keys().any(|key| self.labels.contains_key(key));
+        shares_key && !self.ports.is_empty() && !others.iter().any(|other| self.is_selected(other))
     }
 
     /// Its labels of the selector's keys.
-    pub fn shown(&self, selector: &Labels) -> String {
+    pub fn labels_for(&self, selector: &Labels) -> String {
         let own = selector
             .keys()
             .filter_map(|key| self.labels.get_key_value(key));
-        listed(own)
+        format_labels(own)
     }
 }
 
-fn listed<'a>(labels: impl Iterator<Item = (&'a String, &'a String)>) -> String {
+fn format_labels<'a>(labels: impl Iterator<Item = (&'a String, &'a String)>) -> String {
     let pairs: Vec<String> = labels
         .map(|(key, value)| format!("{key}={value}"))
         .collect();
@@ -95,26 +95,26 @@ pub fn selector(service: &Service) -> Option<&Labels> {
 }
 
 /// What is wrong with a Service where these are all the pods and all that makes some.
-pub fn faults(service: &Service, sources: &[Source]) -> Vec<Fault> {
+pub fn problems(service: &Service, sources: &[Source]) -> Vec<Problem> {
     let Some(selector) = selector(service) else {
         return Vec::new();
     };
-    let chosen = sources.iter().filter(|it| it.is_selected(selector));
-    let chosen: Vec<&Source> = chosen.collect();
-    if chosen.is_empty() {
-        let labels = listed(selector.iter());
-        return vec![Fault::Selector(format!("no pod has the labels {labels}"))];
+    let selected = sources.iter().filter(|it| it.is_selected(selector));
+    let selected: Vec<&Source> = selected.collect();
+    if selected.is_empty() {
+        let labels = format_labels(selector.iter());
+        return vec![Problem::Selector(format!("no pod has the labels {labels}"))];
     }
     let ports = service.spec.iter();
     let ports = ports
         .flat_map(|spec| spec.ports.iter().flatten())
         .enumerate();
     ports
-        .filter_map(|(index, port)| missing(index, port, &chosen))
+        .filter_map(|(index, port)| check_target_port(index, port, &selected))
         .collect()
 }
 
-fn missing(index: usize, port: &ServicePort, chosen: &[&Source]) -> Option<Fault> {
+fn check_target_port(index: usize, port: &ServicePort, selected: &[&Source]) -> Option<Problem> {
     let Some(IntOrString::String(wanted)) = &port.target_port else {
         return None;
     };
@@ -122,22 +122,22 @@ fn missing(index: usize, port: &ServicePort, chosen: &[&Source]) -> Option<Fault
         return None;
     }
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
-    let all = || chosen.iter().flat_map(|source| &source.ports);
+    let all = || selected.iter().flat_map(|source| &source.ports);
     if all().any(|(name, of)| name == wanted && of == protocol) {
         return None;
     }
-    let mut known: Vec<String> = all()
+    let mut available: Vec<String> = all()
         .filter(|(name, _)| !name.is_empty())
         .map(|(name, protocol)| format!("{name} ({protocol})"))
         .collect();
-    known.sort();
-    known.dedup();
-    let known = match known.is_empty() {
+    available.sort();
+    available.dedup();
+    let available = match available.is_empty() {
         true => "none of their ports has a name".to_owned(),
-        false => format!("there are {}", known.join(", ")),
+        false => format!("there are {}", available.join(", ")),
     };
-    Some(Fault::Port(format!(
-        "spec.ports[{index}].targetPort: its pods have no {protocol} port {wanted:?}: {known}"
+    Some(Problem::Port(format!(
+        "spec.ports[{index}].targetPort: its pods have no {protocol} port {wanted:?}: {available}"
     )))
 }
 
@@ -159,44 +159,44 @@ mod tests {
     }
 
     #[test]
-    fn a_selector_has_to_meet_somebody() {
+    fn selector_must_match_a_pod() {
         let web = source("Deployment web", json!({"app": "web", "v": "1"}), json!([]));
         let all = [web];
         assert_eq!(
-            faults(&service(json!({"app": "web"}), json!(8080)), &all),
+            problems(&service(json!({"app": "web"}), json!(8080)), &all),
             []
         );
-        let fault = Fault::Selector("no pod has the labels app=wbe".to_owned());
+        let problem = Problem::Selector("no pod has the labels app=wbe".to_owned());
         assert_eq!(
-            faults(&service(json!({"app": "wbe"}), json!(8080)), &all),
-            [fault]
+            problems(&service(json!({"app": "wbe"}), json!(8080)), &all),
+            [problem]
         );
         // Endpoints that others write.
-        assert_eq!(faults(&service(json!({}), json!("x")), &all), []);
+        assert_eq!(problems(&service(json!({}), json!("x")), &all), []);
     }
 
     #[test]
-    fn a_port_by_name_has_to_be_one_of_theirs() {
+    fn named_target_port_must_exist() {
         let ports = json!([{"name": "http", "containerPort": 80},
             {"name": "dns", "containerPort": 53, "protocol": "UDP"}]);
         let all = [source("pod web", json!({"app": "web"}), ports)];
-        let of = |port: &str| faults(&service(json!({"app": "web"}), json!(port)), &all);
+        let of = |port: &str| problems(&service(json!({"app": "web"}), json!(port)), &all);
         assert_eq!(of("http"), []);
-        let fault = "spec.ports[0].targetPort: its pods have no TCP port \"dns\": there are dns (UDP), http (TCP)";
-        assert_eq!(of("dns"), [Fault::Port(fault.to_owned())]);
+        let problem = "spec.ports[0].targetPort: its pods have no TCP port \"dns\": there are dns (UDP), http (TCP)";
+        assert_eq!(of("dns"), [Problem::Port(problem.to_owned())]);
     }
 
     #[test]
-    fn who_is_left_out_may_have_been_meant() {
+    fn unselected_workload_is_a_likely_target() {
         let selector = |value: &str| Labels::from([("app".to_owned(), value.to_owned())]);
         let ports = json!([{"containerPort": 80}]);
         let web = source("Deployment web", json!({"app": "web"}), ports.clone());
-        assert!(web.is_left_out(&selector("wbe"), &[selector("api")]));
-        assert!(!web.is_left_out(&selector("wbe"), &[selector("web")]));
-        assert_eq!(web.shown(&selector("wbe")), "app=web");
+        assert!(web.is_likely_target(&selector("wbe"), &[selector("api")]));
+        assert!(!web.is_likely_target(&selector("wbe"), &[selector("web")]));
+        assert_eq!(web.labels_for(&selector("wbe")), "app=web");
         let worker = source("Deployment worker", json!({"app": "worker"}), json!([]));
-        assert!(!worker.is_left_out(&selector("wbe"), &[]));
+        assert!(!worker.is_likely_target(&selector("wbe"), &[]));
         let other = source("Deployment other", json!({"name": "web"}), ports);
-        assert!(!other.is_left_out(&selector("wbe"), &[]));
+        assert!(!other.is_likely_target(&selector("wbe"), &[]));
     }
 }

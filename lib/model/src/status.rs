@@ -73,7 +73,7 @@ impl Status {
         }
     }
 
-    fn about(kind: &Kind, name: &str, code: u16, reason: &str, message: String) -> Status {
+    fn for_object(kind: &Kind, name: &str, code: u16, reason: &str, message: String) -> Status {
         Status::new(
             code,
             reason,
@@ -84,7 +84,7 @@ impl Status {
 
     pub fn not_found(kind: &Kind, name: &str) -> Status {
         let message = format!("{} {name:?} not found", kind.group_resource());
-        Status::about(kind, name, 404, "NotFound", message)
+        Status::for_object(kind, name, 404, "NotFound", message)
     }
 
     /// For a path that names no resource at all.
@@ -98,29 +98,29 @@ impl Status {
     }
 
     /// For something that Kubernetes serves and this cluster does not: `why` says what serves the purpose.
-    pub fn not_served(why: &str) -> Status {
+    pub fn not_served(reason: &str) -> Status {
         let mut status = Status::path_not_found();
-        status.message = format!("{}: {why}", status.message);
+        status.message = format!("{}: {reason}", status.message);
         status
     }
 
     pub fn already_exists(kind: &Kind, name: &str) -> Status {
         let message = format!("{} {name:?} already exists", kind.group_resource());
-        Status::about(kind, name, 409, "AlreadyExists", message)
+        Status::for_object(kind, name, 409, "AlreadyExists", message)
     }
 
-    pub fn conflict(kind: &Kind, name: &str, why: &str) -> Status {
+    pub fn conflict(kind: &Kind, name: &str, reason: &str) -> Status {
         let message = format!(
-            "Operation cannot be fulfilled on {} {name:?}: {why}",
+            "Operation cannot be fulfilled on {} {name:?}: {reason}",
             kind.group_resource()
         );
-        Status::about(kind, name, 409, "Conflict", message)
+        Status::for_object(kind, name, 409, "Conflict", message)
     }
 
     /// The write was based on an older version of the object than the stored one.
     pub fn modified(kind: &Kind, name: &str) -> Status {
-        let why = "the object has been modified; please apply your changes to the latest version and try again";
-        Status::conflict(kind, name, why)
+        let reason = "the object has been modified; please apply your changes to the latest version and try again";
+        Status::conflict(kind, name, reason)
     }
 
     /// The object is not what its kind allows; lists the first [`MAX_CAUSES`] errors. `errors` must not be empty.
@@ -169,27 +169,27 @@ impl Status {
         Status::new(400, "BadRequest", message, None)
     }
 
-    pub fn forbidden(kind: &Kind, name: &str, why: &str) -> Status {
+    pub fn forbidden(kind: &Kind, name: &str, reason: &str) -> Status {
         let subject = if name.is_empty() {
             kind.group_resource()
         } else {
             format!("{} {name:?}", kind.group_resource())
         };
-        Status::about(
+        Status::for_object(
             kind,
             name,
             403,
             "Forbidden",
-            format!("{subject} is forbidden: {why}"),
+            format!("{subject} is forbidden: {reason}"),
         )
     }
 
     /// For a path outside resources, such as `/metrics`.
-    pub fn forbidden_path(why: &str) -> Status {
+    pub fn forbidden_path(reason: &str) -> Status {
         Status::new(
             403,
             "Forbidden",
-            format!("forbidden: {why}"),
+            format!("forbidden: {reason}"),
             Some(json!({})),
         )
     }
@@ -212,7 +212,7 @@ impl Status {
             "{action} is not supported on resources of kind {:?}",
             kind.group_resource()
         );
-        Status::about(kind, "", 405, "MethodNotAllowed", message)
+        Status::for_object(kind, "", 405, "MethodNotAllowed", message)
     }
 
     /// For a path that names no resource.
@@ -336,7 +336,7 @@ mod tests {
     use crate::kinds;
 
     #[test]
-    fn messages_are_those_of_kubernetes() {
+    fn messages_match_kubernetes() {
         let pod = kinds::POD;
         let deployment = kinds::DEPLOYMENT;
         assert_eq!(Status::not_found(pod, "x").message, r#"pods "x" not found"#);
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_survives_the_wire() {
+    fn status_round_trips_through_json() {
         let status = Status::too_many_requests("slow down", 3);
         assert_eq!(Status::from_value(&status.to_value()), Some(status.clone()));
         assert_eq!(status.retry_after_seconds(), Some(3));

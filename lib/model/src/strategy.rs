@@ -1,7 +1,7 @@
 //! What the server itself writes into an object on its way in: identity, times, generation, and which half of the
 //! object (spec or status) a request may change.
 
-pub mod families;
+pub mod dual_stack;
 pub(crate) mod service;
 
 use serde_json::{Map, Value, json};
@@ -22,7 +22,7 @@ const SERVER_METADATA: [&str; 6] = [
 ];
 
 /// Metadata that may be written together with the status, where a kind allows it.
-pub(crate) const MARKS: [&str; 2] = ["labels", "annotations"];
+pub(crate) const STATUS_WRITABLE_METADATA: [&str; 2] = ["labels", "annotations"];
 
 /// Whether status is a subresource of this kind, so that plain writes leave it alone.
 fn has_status(kind: &Kind) -> bool {
@@ -32,12 +32,12 @@ fn has_status(kind: &Kind) -> bool {
 /// Whether a PUT of an object that does not exist creates it. Kubernetes decides it kind by kind
 /// (`AllowCreateOnUpdate` of its strategies).
 pub fn creates_on_update(kind: &Kind) -> bool {
-    kind.rules().creates_on_update()
+    kind.rules().allows_create_on_update()
 }
 
 /// Whether an update must say which version it replaces: leases are how programs exclude each other.
 pub fn needs_version_on_update(kind: &Kind) -> bool {
-    kind.rules().needs_version_on_update()
+    kind.rules().requires_resource_version()
 }
 
 /// Fits a new object for storing: identity, time of creation, first generation, initial status.
@@ -51,7 +51,7 @@ pub fn prepare_create(kind: &Kind, object: &mut Value, uid: &str, now: jiff::Tim
         metadata.remove(field);
     }
     metadata.remove("resourceVersion");
-    owners_once(metadata);
+    dedup_owner_references(metadata);
     if !kind.is_namespaced() {
         metadata.remove("namespace");
     }
@@ -61,11 +61,11 @@ pub fn prepare_create(kind: &Kind, object: &mut Value, uid: &str, now: jiff::Tim
     meta::set_uid(object, uid);
     meta::set_creation_timestamp(object, now);
     let rules = kind.rules();
-    if rules.counts_generations() {
+    if rules.tracks_generation() {
         meta::set_generation(object, 1);
     }
     if has_status(kind) {
-        let first = rules.first_status(object);
+        let first = rules.initial_status(object);
         let map = map_mut(object);
         match first {
             Some(status) => map.insert("status".to_owned(), status),
@@ -85,10 +85,10 @@ pub fn prepare_update(kind: &Kind, new: &mut Value, old: &Value) {
     kind.rules().prepare_update(new, old);
     let rules = kind.rules();
     let annotated = |object: &Value| object["metadata"]["annotations"].clone();
-    let grows = rules.counts_generations()
+    let increments = rules.tracks_generation()
         && (!same_content(kind, new, old)
-            || rules.counts_annotations() && annotated(new) != annotated(old));
-    if grows {
+            || rules.annotations_bump_generation() && annotated(new) != annotated(old));
+    if increments {
         meta::set_generation(new, meta::generation(old) + 1);
     }
 }
@@ -101,7 +101,7 @@ pub fn prepare_status_update(kind: &Kind, new: &mut Value, old: &Value) {
         .and_then(|metadata| metadata.get("managedFields"))
         .cloned();
     let resource_version = meta::resource_version(new).to_owned();
-    let marks: Vec<(&str, Option<Value>)> = MARKS
+    let writable: Vec<(&str, Option<Value>)> = STATUS_WRITABLE_METADATA
         .into_iter()
         .map(|field| {
             (
@@ -112,7 +112,7 @@ pub fn prepare_status_update(kind: &Kind, new: &mut Value, old: &Value) {
             )
         })
         .collect();
-    let keeps_marks = kind.rules().marks_through_status();
+    let allows_metadata = kind.rules().status_can_update_metadata();
     *new = old.clone();
     match status {
         Some(status) => map_mut(new).insert("status".to_owned(), status),
@@ -123,8 +123,8 @@ pub fn prepare_status_update(kind: &Kind, new: &mut Value, old: &Value) {
         Some(fields) => metadata.insert("managedFields".to_owned(), fields),
         None => metadata.remove("managedFields"),
     };
-    if keeps_marks {
-        for (field, value) in marks {
+    if allows_metadata {
+        for (field, value) in writable {
             match value {
                 Some(value) => metadata.insert(field.to_owned(), value),
                 None => metadata.remove(field),
@@ -182,7 +182,7 @@ fn prepare_metadata(kind: &Kind, new: &mut Value, old: &Value) {
             None => metadata.remove(field),
         };
     }
-    owners_once(metadata);
+    dedup_owner_references(metadata);
     if let Some(generated) = stored.and_then(|stored| stored.get("generateName")) {
         metadata
             .entry("generateName")
@@ -191,7 +191,7 @@ fn prepare_metadata(kind: &Kind, new: &mut Value, old: &Value) {
 }
 
 /// An owner that is named twice in the same words is one owner.
-fn owners_once(metadata: &mut Map<String, Value>) {
+fn dedup_owner_references(metadata: &mut Map<String, Value>) {
     if let Some(Value::Array(owners)) = metadata.get_mut("ownerReferences")
         && owners.len() > 1
     {
@@ -203,10 +203,10 @@ fn owners_once(metadata: &mut Map<String, Value>) {
 /// Whether two objects agree in what generations count: everything beside identity and status. A defined kind has a status
 /// only where it says so.
 fn same_content(kind: &Kind, one: &Value, other: &Value) -> bool {
-    let is_status_apart = has_status(kind) || !kind.is_defined();
+    let ignores_status = has_status(kind) || !kind.is_from_crd();
     let counts = |name: &str| match name {
         "metadata" | "apiVersion" | "kind" => false,
-        "status" => !is_status_apart,
+        "status" => !ignores_status,
         _ => true,
     };
     let fields = |object: &Value| {
@@ -287,8 +287,8 @@ pub fn scale_of(kind: &Kind, object: &Value) -> Value {
             .try_fold(object, |value, field| value.get(field))?
             .as_i64()
     };
-    let (wanted, current) = kind.rules().replicas();
-    let unsaid = if kind.is_defined() { 0 } else { 1 };
+    let (desired, current) = kind.rules().replica_paths();
+    let default_replicas = if kind.is_from_crd() { 0 } else { 1 };
     let mut status = json!({"replicas": number(current).unwrap_or(0)});
     if let Some(selector) = kind.rules().scale_selector(object) {
         status["selector"] = selector.into();
@@ -297,20 +297,20 @@ pub fn scale_of(kind: &Kind, object: &Value) -> Value {
         "apiVersion": "autoscaling/v1",
         "kind": "Scale",
         "metadata": metadata,
-        "spec": {"replicas": number(wanted).unwrap_or(unsaid)},
+        "spec": {"replicas": number(desired).unwrap_or(default_replicas)},
         "status": status,
     })
 }
 
 /// Refuses to show a Scale of an object that does not say how many it wants, where nothing says so for it.
 pub fn check_scale(kind: &Kind, object: &Value) -> Result<(), Status> {
-    let (path, _) = kind.rules().replicas();
+    let (path, _) = kind.rules().replica_paths();
     let found = path
         .split('.')
         .try_fold(object, |value, field| value.get(field));
-    if found.is_none() && kind.is_defined() {
-        let why = format!("the spec replicas field \".{path}\" does not exist");
-        return Err(Status::internal(why));
+    if found.is_none() && kind.is_from_crd() {
+        let reason = format!("the spec replicas field \".{path}\" does not exist");
+        return Err(Status::internal(reason));
     }
     Ok(())
 }
@@ -323,7 +323,7 @@ pub fn merge_scale(kind: &Kind, object: &mut Value, scale: &Value) {
         .and_then(|spec| spec.get("replicas"))
         .and_then(Value::as_i64)
         .unwrap_or(0);
-    let (path, _) = kind.rules().replicas();
+    let (path, _) = kind.rules().replica_paths();
     let (outer, name) = path.rsplit_once('.').unwrap_or(("", path));
     let mut map = map_mut(object);
     for field in outer.split('.').filter(|field| !field.is_empty()) {
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_writes_cannot_be_claimed() {
+    fn create_overwrites_server_managed_fields() {
         let mut pod = json!({"metadata": {"name": "a", "uid": "mine", "generation": 9, "resourceVersion": "5",
             "deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": {"phase": "Running"}});
         prepare_create(kinds::POD, &mut pod, "theirs", now());
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_and_status_updates_keep_to_their_half() {
+    fn spec_and_status_updates_are_separate() {
         let old = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "a", "uid": "u", "generation": 3,
             "resourceVersion": "7"}, "spec": {"replicas": 1}, "status": {"replicas": 1}});
         let mut new = json!({"metadata": {"name": "a", "resourceVersion": "7", "generation": 1},
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decision_leaves_the_certificate_alone() {
+    fn approval_does_not_change_the_certificate() {
         let old = json!({"metadata": {"name": "a"}, "spec": {"usages": ["any"]}, "status": {"certificate": "YQ=="}});
         let mut new =
             json!({"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Denied"}]}});
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn scales_carry_the_selector_as_text() {
+    fn scale_has_the_selector_as_a_string() {
         let deployment = json!({"metadata": {"name": "a", "namespace": "n", "uid": "u", "labels": {"x": "y"}},
             "spec": {"replicas": 0, "selector": {"matchLabels": {"b": "2", "a": "1"}}}, "status": {"replicas": 3}});
         let mut scale = scale_of(kinds::DEPLOYMENT, &deployment);

@@ -48,8 +48,8 @@ pub struct Table {
 impl Table {
     /// `metadata` is the list's (`resourceVersion`, `continue`, `remainingItemCount`), or for one object its
     /// `resourceVersion`. A watch names the columns only once.
-    pub fn begin(kind: &Kind, metadata: &Value, names_columns: bool) -> Table {
-        let columns: Value = match names_columns {
+    pub fn begin(kind: &Kind, metadata: &Value, include_columns: bool) -> Table {
+        let columns: Value = match include_columns {
             true => {
                 let columns = kind.rules().columns().into_iter();
                 columns.map(Column::to_json).collect()
@@ -72,7 +72,7 @@ impl Table {
         kind: &Kind,
         object: &Value,
         now: jiff::Timestamp,
-        beside: Option<&dyn Fn(&mut Vec<u8>)>,
+        write_object: Option<&dyn Fn(&mut Vec<u8>)>,
     ) {
         let rules = kind.rules();
         if !self.is_empty {
@@ -85,9 +85,9 @@ impl Table {
             self.json.extend_from_slice(b",\"conditions\":");
             write(&mut self.json, &conditions);
         }
-        if let Some(beside) = beside {
+        if let Some(write_object) = write_object {
             self.json.extend_from_slice(b",\"object\":");
-            beside(&mut self.json);
+            write_object(&mut self.json);
         }
         self.json.push(b'}');
     }

@@ -105,10 +105,10 @@ typed! {
     istio::WorkloadEntry;
     istio::RequestAuthentication;
     istio::Telemetry;
-    istio::former::ClusterRbacConfig;
-    istio::former::Policy;
-    istio::former::ServiceRole;
-    istio::former::ServiceRoleBinding;
+    istio::v1alpha1_security::ClusterRbacConfig;
+    istio::v1alpha1_security::Policy;
+    istio::v1alpha1_security::ServiceRole;
+    istio::v1alpha1_security::ServiceRoleBinding;
     istio::gateway_api::Gateway;
     istio::gateway_api::GatewayClass;
     istio::gateway_api::ReferenceGrant;
@@ -164,7 +164,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_condition_without_a_time_hides_no_object() {
+    fn condition_without_a_timestamp_is_decoded() {
         let object = json!({"metadata": {"name": "web"}, "status": {"conditions": [
             {"type": "Absent", "status": "True"},
             {"type": "Null", "status": "True", "lastTransitionTime": null},

@@ -10,10 +10,10 @@ pub(crate) mod admission;
 pub(crate) mod claim;
 mod container;
 pub(crate) mod content;
-pub(crate) mod definition;
+pub(crate) mod crd;
 mod device;
 mod environment;
-pub(crate) mod form;
+pub(crate) mod field_format;
 pub(crate) mod istio;
 pub(crate) mod metadata;
 pub mod name;
@@ -29,8 +29,12 @@ pub(crate) mod volume;
 pub(crate) mod webhook;
 pub(crate) mod workload;
 
-pub use definition::approval as definition_approval;
-pub use form::{Form, Forms};
+pub use crd::approval as definition_approval;
+#[allow(deprecated)]
+pub use field_format::Form;
+#[allow(deprecated)]
+pub use field_format::Forms;
+pub use field_format::{FieldFormat, FieldFormats};
 pub(crate) use metadata::ANNOTATIONS_MAX_BYTES;
 pub use webhook::is_bundle;
 
@@ -41,16 +45,20 @@ use serde_json::Value;
 use crate::certificates;
 use crate::complexity;
 use crate::kinds::{self, Errors, Kind};
-use crate::mirror;
+use crate::mirror_pod;
 use crate::status::{FieldError, FieldErrorKind};
 
 /// Faults of a new object.
 pub fn create(kind: &Kind, object: &Value) -> Vec<FieldError> {
-    judge(kind, object, None).0
+    with_warnings(kind, object, None).0
 }
 
 /// Faults of an object that is new or changed, and what is odd about the change, though it is allowed.
-pub fn judge(kind: &Kind, new: &Value, old: Option<&Value>) -> (Vec<FieldError>, Vec<String>) {
+pub fn with_warnings(
+    kind: &Kind,
+    new: &Value,
+    old: Option<&Value>,
+) -> (Vec<FieldError>, Vec<String>) {
     if let Err(error) = complexity::check_regex_cost(kind, new, old) {
         return (vec![error], Vec::new());
     }
@@ -60,35 +68,35 @@ pub fn judge(kind: &Kind, new: &Value, old: Option<&Value>) -> (Vec<FieldError>,
         None if kind.is_virtual() => {}
         None => {
             metadata::create(kind, new, &mut errors);
-            kind.rules().check_new(new, &mut errors);
+            kind.rules().validate_create(new, &mut errors);
         }
     }
-    let warnings = kind.rules().judge(new, old, &mut errors);
-    forms(kind, false, new, &mut errors);
+    let warnings = kind.rules().validate_with_warnings(new, old, &mut errors);
+    check_field_formats(kind, false, new, &mut errors);
     // Rules may have become stricter since it was stored, and it must be possible to scale, label and delete it. Those of a
     // definition know that themselves.
     if let Some(old) = old.filter(|_| !errors.is_empty() && !kind.is_custom()) {
-        let mut known = Errors::new();
-        kind.rules().check(old, &mut known);
-        forms(kind, false, old, &mut known);
-        remove_known(&mut errors, &known);
+        let mut existing = Errors::new();
+        kind.rules().validate(old, &mut existing);
+        check_field_formats(kind, false, old, &mut existing);
+        remove_known(&mut errors, &existing);
     }
     (errors, warnings)
 }
 
 /// Faults of what is in a changed object, but for those that it was stored with.
-pub(crate) fn further_faults(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
-    let (mut found, mut known) = (Errors::new(), Errors::new());
-    kind.rules().check(new, &mut found);
+pub(crate) fn ratcheted_errors(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
+    let (mut found, mut existing) = (Errors::new(), Errors::new());
+    kind.rules().validate(new, &mut found);
     if !found.is_empty() {
-        kind.rules().check(old, &mut known);
+        kind.rules().validate(old, &mut existing);
     }
-    remove_known(&mut found, &known);
+    remove_known(&mut found, &existing);
     errors.extend(found);
 }
 
 /// Removes the errors that are also in `known`, without comparing every pair.
-fn remove_known(errors: &mut Errors, known: &[FieldError]) {
+fn remove_known(errors: &mut Errors, existing: &[FieldError]) {
     fn key(error: &FieldError) -> (&str, FieldErrorKind, String, &str) {
         (
             &error.field,
@@ -97,15 +105,15 @@ fn remove_known(errors: &mut Errors, known: &[FieldError]) {
             &error.detail,
         )
     }
-    let known: BTreeSet<_> = known.iter().map(key).collect();
-    errors.retain(|error| !known.contains(&key(error)));
+    let existing: BTreeSet<_> = existing.iter().map(key).collect();
+    errors.retain(|error| !existing.contains(&key(error)));
 }
 
 /// Faults by the kind's table: in the status, or beside it.
-fn forms(kind: &Kind, of_status: bool, object: &Value, errors: &mut Errors) {
-    let all = kind.rules().forms().iter();
-    let chosen = all.filter(|(way, _)| way.starts_with("status.") == of_status);
-    form::check(chosen, object, "", errors);
+fn check_field_formats(kind: &Kind, in_status: bool, object: &Value, errors: &mut Errors) {
+    let all = kind.rules().field_formats().iter();
+    let chosen = all.filter(|(path, _)| path.starts_with("status.") == in_status);
+    field_format::check(chosen, object, "", errors);
 }
 
 /// What is odd about an object, though it is allowed.
@@ -115,38 +123,44 @@ pub fn warnings(kind: &Kind, object: &Value) -> Vec<String> {
 
 /// Faults of a changed object: those it has, and changes its kind does not allow.
 pub fn update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
-    judge(kind, new, Some(old)).0
+    with_warnings(kind, new, Some(old)).0
 }
 
 /// Faults of a changed status. Everything beside the status is as stored already.
 pub fn status_update(kind: &Kind, new: &Value, old: &Value) -> Vec<FieldError> {
-    judge_status(kind, new, old).0
+    status_with_warnings(kind, new, old).0
 }
 
 /// As [`judge`], of a changed status.
-pub fn judge_status(kind: &Kind, new: &Value, old: &Value) -> (Vec<FieldError>, Vec<String>) {
+pub fn status_with_warnings(
+    kind: &Kind,
+    new: &Value,
+    old: &Value,
+) -> (Vec<FieldError>, Vec<String>) {
     let mut errors = Errors::new();
     metadata::update(kind, new, old, &mut errors);
-    let warnings = kind.rules().judge_status(new, old, &mut errors);
-    forms(kind, true, new, &mut errors);
+    let warnings = kind
+        .rules()
+        .validate_status_with_warnings(new, old, &mut errors);
+    check_field_formats(kind, true, new, &mut errors);
     if !errors.is_empty() && !kind.is_custom() {
-        let mut known = Errors::new();
-        kind.rules().check_status(old, old, &mut known);
-        forms(kind, true, old, &mut known);
-        remove_known(&mut errors, &known);
+        let mut existing = Errors::new();
+        kind.rules().validate_status(old, old, &mut existing);
+        check_field_formats(kind, true, old, &mut existing);
+        remove_known(&mut errors, &existing);
     }
     (errors, warnings)
 }
 
 /// Faults of a change made through `pods/ephemeralcontainers`: existing ones stay as they are.
 pub fn ephemeral_containers_update(new: &Value, old: &Value) -> Vec<FieldError> {
-    if mirror::is_mirror(old) {
+    if mirror_pod::is_mirror(old) {
         let detail = "static pods do not support ephemeral containers";
         return vec![FieldError::forbidden("", detail)];
     }
     let mut errors = Errors::new();
     metadata::update(kinds::POD, new, old, &mut errors);
-    further_faults(kinds::POD, new, old, &mut errors);
+    ratcheted_errors(kinds::POD, new, old, &mut errors);
     pod::ephemeral_update(new, old, &mut errors);
     errors
 }
@@ -236,7 +250,13 @@ pub(crate) fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 }
 
 /// Complains about a field that changed.
-pub(crate) fn fixed(new: &Value, old: &Value, path: &[&str], detail: &str, errors: &mut Errors) {
+pub(crate) fn check_immutable(
+    new: &Value,
+    old: &Value,
+    path: &[&str],
+    detail: &str,
+    errors: &mut Errors,
+) {
     let at = |object: &Value| {
         path.iter()
             .fold(object.clone(), |value, field| value[*field].clone())

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attachments_are_called_as_in_kubernetes() {
+    fn attachment_names_match_kubernetes() {
         // `printf vdn | sha256sum`
         let digest = "f6543f8bea2891cc00a459964655191915ab214b9a56d0f1d7bd1a2d56de77d7";
         assert_eq!(attachment_name("d", "v", "n"), format!("csi-{digest}"));

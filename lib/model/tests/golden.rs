@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use trireme_model::kinds::custom::Definition;
+use trireme_model::kinds::custom::ParsedCrd;
 use trireme_model::kinds::{self, Kinds};
 use trireme_model::schema::FieldValidation;
 use trireme_model::status::Status;
@@ -33,7 +33,7 @@ fn admit(
     let mut warnings =
         schema::check_parsed(kind, &mut object, duplicates, FieldValidation::Strict)?;
     // Views of one storage are kept in one form.
-    let kind = &kind.worked();
+    let kind = &kind.working_version();
     object["apiVersion"] = kind.api_version().into();
     if kind.is_namespaced() && meta::namespace(&object).is_empty() {
         meta::set_namespace(&mut object, "default");
@@ -45,8 +45,8 @@ fn admit(
         Some(old) => strategy::prepare_update(kind, &mut object, old),
     }
     warnings.extend(validate::warnings(kind, &object));
-    let (errors, odd) = validate::judge(kind, &object, old);
-    warnings.extend(odd);
+    let (errors, validation_warnings) = validate::with_warnings(kind, &object, old);
+    warnings.extend(validation_warnings);
     if errors.is_empty() {
         Ok((object, warnings))
     } else {
@@ -54,7 +54,7 @@ fn admit(
     }
 }
 
-fn refusal(status: &Status) -> String {
+fn format_error(status: &Status) -> String {
     let mut text = format!("{} {}\n", status.code, status.reason);
     let causes = status
         .details
@@ -128,14 +128,14 @@ fn run(text: &str) -> String {
                     if kind == kinds::CUSTOM_RESOURCE_DEFINITION {
                         // One that nobody has judged yet is served.
                         meta::map_mut(&mut again).remove("status");
-                        let definition = Definition::read(&again).expect("a definition");
+                        let definition = ParsedCrd::read(&again).expect("a definition");
                         table = Arc::new(Kinds::with(&[definition]).expect("a table"));
                     }
                     stored = Some(object);
                 }
                 Err(status) => {
                     out.push_str("--- refused\n");
-                    out.push_str(&refusal(&status));
+                    out.push_str(&format_error(&status));
                 }
             }
         }
@@ -144,11 +144,11 @@ fn run(text: &str) -> String {
 }
 
 #[test]
-fn manifests_become_what_the_files_say() {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
+fn manifests_match_the_golden_files() {
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
     let mut files = 0;
-    let mut wrong = Vec::new();
-    for entry in std::fs::read_dir(folder).expect("the golden folder") {
+    let mut mismatches = Vec::new();
+    for entry in std::fs::read_dir(dir).expect("the golden folder") {
         let path = entry.expect("an entry").path();
         if path.extension().is_none_or(|extension| extension != "txt") {
             continue;
@@ -163,12 +163,12 @@ fn manifests_become_what_the_files_say() {
                 .lines()
                 .zip(expected.lines())
                 .find(|(actual, expected)| actual != expected);
-            wrong.push(format!(
+            mismatches.push(format!(
                 "{}: first difference (is, should be): {first:?}",
                 path.display()
             ));
         }
     }
-    assert!(files > 0, "no golden files in {folder}");
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(files > 0, "no golden files in {dir}");
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }

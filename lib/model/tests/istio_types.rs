@@ -26,16 +26,18 @@ fn stored() -> Vec<Value> {
     objects
 }
 
-fn again<S: Default + DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(object: &Value) {
+fn assert_round_trip<S: Default + DeserializeOwned + Serialize + PartialEq + std::fmt::Debug>(
+    object: &Value,
+) {
     let read: Object<S> = Object::read(object).expect("an object that is stored can be read");
     let written = serde_json::to_value(&read).expect("and written");
     let second: Object<S> = Object::read(&written).expect("and read again");
     assert_eq!(second, read);
-    fields_kept(&object["spec"], &written["spec"], "spec");
+    assert_fields_kept(&object["spec"], &written["spec"], "spec");
 }
 
 /// Every field is there again, except where it says what its absence says; durations may be spelt otherwise.
-fn fields_kept(before: &Value, after: &Value, path: &str) {
+fn assert_fields_kept(before: &Value, after: &Value, path: &str) {
     match (before, after) {
         (Value::Object(before), Value::Object(after)) => {
             for (name, value) in before {
@@ -54,7 +56,7 @@ fn fields_kept(before: &Value, after: &Value, path: &str) {
                     Value::Object(map) => map.is_empty(),
                 };
                 match after.get(name) {
-                    Some(other) => fields_kept(value, other, &format!("{path}.{name}")),
+                    Some(other) => assert_fields_kept(value, other, &format!("{path}.{name}")),
                     None => assert!(empty, "{path}.{name} is lost"),
                 }
             }
@@ -62,7 +64,7 @@ fn fields_kept(before: &Value, after: &Value, path: &str) {
         (Value::Array(before), Value::Array(after)) => {
             assert_eq!(before.len(), after.len(), "{path}");
             for (index, (before, after)) in before.iter().zip(after).enumerate() {
-                fields_kept(before, after, &format!("{path}[{index}]"));
+                assert_fields_kept(before, after, &format!("{path}[{index}]"));
             }
         }
         (Value::String(before), Value::String(after)) if before != after => {
@@ -82,13 +84,13 @@ fn stored_objects_are_read_without_loss() {
     for object in stored() {
         let kind = object["kind"].as_str().expect("a kind").to_owned();
         match kind.as_str() {
-            "VirtualService" => again::<VirtualServiceSpec>(&object),
-            "DestinationRule" => again::<DestinationRuleSpec>(&object),
-            "Gateway" => again::<GatewaySpec>(&object),
-            "ServiceEntry" => again::<ServiceEntrySpec>(&object),
-            "WorkloadEntry" => again::<WorkloadEntrySpec>(&object),
-            "Sidecar" => again::<SidecarSpec>(&object),
-            "EnvoyFilter" => again::<EnvoyFilterSpec>(&object),
+            "VirtualService" => assert_round_trip::<VirtualServiceSpec>(&object),
+            "DestinationRule" => assert_round_trip::<DestinationRuleSpec>(&object),
+            "Gateway" => assert_round_trip::<GatewaySpec>(&object),
+            "ServiceEntry" => assert_round_trip::<ServiceEntrySpec>(&object),
+            "WorkloadEntry" => assert_round_trip::<WorkloadEntrySpec>(&object),
+            "Sidecar" => assert_round_trip::<SidecarSpec>(&object),
+            "EnvoyFilter" => assert_round_trip::<EnvoyFilterSpec>(&object),
             other => panic!("no type for {other}"),
         }
         seen.insert(kind);

@@ -6,9 +6,9 @@ use trireme_model::schema::FieldValidation;
 use trireme_model::{Value, defaults, kinds, meta, openapi, protobuf, schema, strategy, validate};
 
 fn manifests() -> Vec<Value> {
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden");
     let mut manifests = Vec::new();
-    for entry in std::fs::read_dir(folder).expect("the golden folder") {
+    for entry in std::fs::read_dir(dir).expect("the golden folder") {
         let text = std::fs::read_to_string(entry.expect("an entry").path()).expect("a golden file");
         for block in text
             .split("\n--- ")
@@ -27,18 +27,18 @@ fn manifests() -> Vec<Value> {
 }
 
 /// Every place in the value, as JSON pointers.
-fn places(value: &Value, pointer: &str, found: &mut Vec<String>) {
+fn pointers(value: &Value, pointer: &str, found: &mut Vec<String>) {
     found.push(pointer.to_owned());
     match value {
         Value::Object(map) => {
             for (key, value) in map {
                 let key = key.replace('~', "~0").replace('/', "~1");
-                places(value, &format!("{pointer}/{key}"), found);
+                pointers(value, &format!("{pointer}/{key}"), found);
             }
         }
         Value::Array(list) => {
             for (index, value) in list.iter().enumerate() {
-                places(value, &format!("{pointer}/{index}"), found);
+                pointers(value, &format!("{pointer}/{index}"), found);
             }
         }
         _ => {}
@@ -102,7 +102,7 @@ fn no_odd_value_panics() {
             .cloned()
             .expect("a kind");
         let mut found = Vec::new();
-        places(old, "", &mut found);
+        pointers(old, "", &mut found);
         for pointer in &found {
             for value in &odd {
                 let mut object = old.clone();
@@ -144,7 +144,7 @@ fn stored_objects_survive_protobuf() {
 }
 
 #[test]
-fn documents_are_the_same_each_time() {
+fn openapi_documents_are_deterministic() {
     let kinds = kinds::Kinds::built_in();
     let first = openapi::v2(&kinds);
     assert_eq!(first.hash, openapi::v2(&kinds).hash);

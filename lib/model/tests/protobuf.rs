@@ -35,7 +35,7 @@ fn envelope(api_version: &str, kind: &str, message: &impl Message) -> Vec<u8> {
     bytes
 }
 
-fn opened(bytes: &[u8]) -> Vec<u8> {
+fn envelope_payload(bytes: &[u8]) -> Vec<u8> {
     Unknown::decode(&bytes[4..])
         .expect("an envelope")
         .raw
@@ -165,16 +165,17 @@ fn pod_json() -> serde_json::Value {
 }
 
 #[test]
-fn a_pod_reads_as_its_json() {
+fn pod_decodes_to_its_json() {
     let bytes = envelope("v1", "Pod", &pod());
     assert!(protobuf::is_envelope(&bytes));
     assert_eq!(protobuf::decode(&bytes).unwrap(), pod_json());
 }
 
 #[test]
-fn a_pod_is_written_as_go_clients_read_it() {
+fn pod_encodes_as_go_clients_expect() {
     let decoded =
-        core::Pod::decode(opened(&protobuf::encode(&pod_json()).unwrap()).as_slice()).unwrap();
+        core::Pod::decode(envelope_payload(&protobuf::encode(&pod_json()).unwrap()).as_slice())
+            .unwrap();
     let spec = decoded.spec.unwrap();
     let original = pod();
     assert_eq!(spec.volumes, original.spec.as_ref().unwrap().volumes);
@@ -193,7 +194,7 @@ fn a_pod_is_written_as_go_clients_read_it() {
 }
 
 #[test]
-fn other_kinds_keep_their_own_shapes() {
+fn decodes_other_kinds() {
     let deployment = apps::Deployment {
         spec: Some(apps::DeploymentSpec {
             replicas: Some(0),
@@ -273,7 +274,7 @@ fn other_kinds_keep_their_own_shapes() {
 }
 
 #[test]
-fn an_api_service_is_read_as_aggregated_servers_install_it() {
+fn decodes_api_service() {
     let object = apiregistration::APIService {
         spec: Some(apiregistration::APIServiceSpec {
             service: Some(apiregistration::ServiceReference {
@@ -299,7 +300,7 @@ fn an_api_service_is_read_as_aggregated_servers_install_it() {
 }
 
 #[test]
-fn requests_that_are_no_kind_of_the_table() {
+fn decodes_options_and_subresource_types() {
     let options = meta::DeleteOptions {
         grace_period_seconds: Some(0),
         orphan_dependents: Some(false),
@@ -340,7 +341,7 @@ fn requests_that_are_no_kind_of_the_table() {
 }
 
 #[test]
-fn damaged_bytes_are_errors_and_never_more() {
+fn corrupt_input_does_not_panic() {
     let bytes = envelope("v1", "Pod", &pod());
     for end in 0..bytes.len() {
         let _ = protobuf::decode(&bytes[..end]);
@@ -363,11 +364,11 @@ fn damaged_bytes_are_errors_and_never_more() {
 }
 
 #[test]
-fn lists_go_both_ways() {
+fn lists_round_trip() {
     let list = json!({"apiVersion": "v1", "kind": "PodList", "metadata": {"resourceVersion": "7"},
         "items": [{"metadata": {"name": "a"}}, {"metadata": {"name": "b"}, "spec": {"containers": [{"name": "c"}]}}]});
     let bytes = protobuf::encode(&list).unwrap();
     assert_eq!(protobuf::decode(&bytes).unwrap(), list);
-    let decoded = core::PodList::decode(opened(&bytes).as_slice()).unwrap();
+    let decoded = core::PodList::decode(envelope_payload(&bytes).as_slice()).unwrap();
     assert_eq!(decoded.items.len(), 2);
 }

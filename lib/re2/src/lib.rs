@@ -18,11 +18,11 @@ pub const MAX_PATTERN_BYTES: usize = 64 * 1024;
 pub const MAX_CLASS_COST: u64 = 500_000;
 
 /// Most bytes that one compiled expression may take. Definitions of 1000 kinds have thousands of them.
-const SIZE_MAX: usize = 1024 * 1024;
+const MAX_COMPILED_BYTES: usize = 1024 * 1024;
 
 /// Most bytes of one that proxies match requests by: a table of a thousand routes stays within tens of megabytes. Who
 /// admits objects for proxies goes by the same limit.
-pub const PROXY_SIZE_MAX: usize = 256 * 1024;
+pub const MAX_PROXY_COMPILED_BYTES: usize = 256 * 1024;
 
 /// The reason that a pattern does not compile.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,18 +40,18 @@ pub enum Error {
 
 /// Compiles a pattern. The error is one line.
 pub fn compile(pattern: &str) -> Result<Regex, Error> {
-    compile_within(pattern, SIZE_MAX)
+    compile_with_limit(pattern, MAX_COMPILED_BYTES)
 }
 
 /// The pattern for the whole of a text, as a proxy has it.
-pub fn compile_whole(pattern: &str) -> Result<Regex, Error> {
+pub fn compile_full_match(pattern: &str) -> Result<Regex, Error> {
     // What is wrong is told of the pattern as it was written.
-    compile_within(pattern, PROXY_SIZE_MAX)?;
-    compile_within(&format!(r"\A(?:{pattern})\z"), PROXY_SIZE_MAX)
+    compile_with_limit(pattern, MAX_PROXY_COMPILED_BYTES)?;
+    compile_with_limit(&format!(r"\A(?:{pattern})\z"), MAX_PROXY_COMPILED_BYTES)
 }
 
 /// The same, with at most so many bytes when compiled.
-pub fn compile_within(pattern: &str, size_max: usize) -> Result<Regex, Error> {
+pub fn compile_with_limit(pattern: &str, size_limit: usize) -> Result<Regex, Error> {
     if pattern.len() > MAX_PATTERN_BYTES {
         return Err(Error::TooLong {
             bytes: pattern.len(),
@@ -61,28 +61,28 @@ pub fn compile_within(pattern: &str, size_max: usize) -> Result<Regex, Error> {
     if cost > MAX_CLASS_COST {
         return Err(Error::TooManyClasses { cost });
     }
-    RegexBuilder::new(&translated(pattern))
-        .size_limit(size_max)
-        .dfa_size_limit(size_max)
+    RegexBuilder::new(&translate(pattern))
+        .size_limit(size_limit)
+        .dfa_size_limit(size_limit)
         .build()
         .map_err(|error| {
-            let shown = error.to_string();
-            let why = shown.lines().last().unwrap_or_default();
-            let why = why.strip_prefix("error: ").unwrap_or(why);
+            let message = error.to_string();
+            let reason = message.lines().last().unwrap_or_default();
+            let reason = reason.strip_prefix("error: ").unwrap_or(reason);
             Error::Invalid {
                 pattern: pattern.to_owned(),
-                reason: why.to_owned(),
+                reason: reason.to_owned(),
             }
         })
 }
 
-fn translated(pattern: &str) -> String {
+fn translate(pattern: &str) -> String {
     let mut out = String::with_capacity(pattern.len());
     let mut rest = pattern;
     let mut class = false;
-    while let Some(letter) = rest.chars().next() {
-        let length = letter.len_utf8();
-        match letter {
+    while let Some(ch) = rest.chars().next() {
+        let length = ch.len_utf8();
+        match ch {
             '\\' => {
                 let escaped = rest[1..].chars().next();
                 let taken = 1 + escaped.map_or(0, char::len_utf8);
@@ -93,7 +93,7 @@ fn translated(pattern: &str) -> String {
                     false => taken,
                 };
                 match escaped.and_then(|escaped| ascii_class(escaped, class)) {
-                    Some(meant) => out.push_str(meant),
+                    Some(replacement) => out.push_str(replacement),
                     None => out.push_str(&rest[..taken]),
                 }
                 rest = &rest[taken..];
@@ -129,10 +129,10 @@ fn translated(pattern: &str) -> String {
             }
             '&' | '~' if class => {
                 out.push('\\');
-                out.push(letter);
+                out.push(ch);
             }
             '{' if !class && repetition(&rest[1..]).is_none() => out.push_str("\\{"),
-            _ => out.push(letter),
+            _ => out.push(ch),
         }
         rest = &rest[length..];
     }
@@ -140,8 +140,8 @@ fn translated(pattern: &str) -> String {
 }
 
 /// What a class stands for, in a class or alone.
-fn ascii_class(letter: char, within: bool) -> Option<&'static str> {
-    Some(match (letter, within) {
+fn ascii_class(ch: char, in_class: bool) -> Option<&'static str> {
+    Some(match (ch, in_class) {
         ('d', false) => "[0-9]",
         ('d', true) => "0-9",
         ('D', _) => "[^0-9]",
@@ -180,8 +180,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_they_mean_in_go() {
-        for (pattern, text, fits) in [
+    fn patterns_match_like_go() {
+        for (pattern, text, expected) in [
             (r"^\d+$", "12", true),
             (r"^\d+$", "١٢", false),
             (r"^[\w.-]+$", "a_b.c-d", true),
@@ -198,19 +198,19 @@ mod tests {
             ("^a\\/b$", "a/b", true),
         ] {
             let compiled = compile(pattern).expect(pattern);
-            assert_eq!(compiled.is_match(text), fits, "{pattern} {text}");
+            assert_eq!(compiled.is_match(text), expected, "{pattern} {text}");
         }
     }
 
     #[test]
-    fn what_is_no_pattern_is_told_in_one_line() {
-        let why = compile("a(").map(|_| ()).expect_err("an open group");
+    fn invalid_pattern_yields_single_line_error() {
+        let reason = compile("a(").map(|_| ()).expect_err("an open group");
         assert_eq!(
-            why.to_string(),
+            reason.to_string(),
             "error parsing regexp: unclosed group: `a(`"
         );
         assert!(compile("(?:(?:(?:a{1000}){1000}){1000})").is_err());
-        assert!(compile_whole(r"/v\w{8}/[^/]+").is_ok_and(|it| it.is_match("/vabcdefgh/x")));
-        assert!(compile_whole("a{1000}{1000}").is_err());
+        assert!(compile_full_match(r"/v\w{8}/[^/]+").is_ok_and(|it| it.is_match("/vabcdefgh/x")));
+        assert!(compile_full_match("a{1000}{1000}").is_err());
     }
 }

@@ -1,7 +1,7 @@
 //! Constructs the subsystems, starts their tasks, and waits for the tasks at shutdown.
 
 use crate::config::AgentConfig;
-use crate::context::object_cache::References;
+use crate::context::object_cache::ObjectCache;
 use crate::context::pod_index::PodIndexWriter;
 use crate::context::token::Tokens;
 use crate::context::{NodeContext, events};
@@ -19,7 +19,7 @@ use crate::node::image_gc::{self, ImageGc};
 use crate::node::registration::{self, StatusReporter};
 use crate::plugin_watcher::{self, PluginWatcher};
 use crate::pod::{PodManager, dispatcher};
-use crate::security::userns::PodUsers;
+use crate::security::userns::UserNamespaces;
 use crate::volumes::csi::{self, Drivers};
 use crate::volumes::{self, VolumeManager};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -37,7 +37,7 @@ use trireme_network::{Address, PodNetwork, PodNetworkConfig};
 /// cgroups; more at once only makes all of them slower.
 const STARTS_PER_CPU: usize = 4;
 /// How long tasks get to end when the agent does.
-const SHUTDOWN: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn registries(config: &AgentConfig) -> Result<Registries, AgentError> {
     match &config.registries {
@@ -92,7 +92,7 @@ pub(crate) async fn run(
             detail: "no API server address is given".to_owned(),
         });
     }
-    if let Err(detail) = config.check_ranges() {
+    if let Err(detail) = config.check_cidrs() {
         let name = config.name;
         return Err(AgentError::Config { name, detail });
     }
@@ -129,7 +129,7 @@ pub(crate) async fn run(
     import_builtin(&mut config, &images).await?;
     let network = PodNetworkConfig {
         directory: config.data.join("netns"),
-        node_ip: Ipv4Addr::of(config.internal_ip).unwrap_or(Ipv4Addr::UNSPECIFIED),
+        node_ip: Ipv4Addr::from_ip(config.internal_ip).unwrap_or(Ipv4Addr::UNSPECIFIED),
         mtu: None,
     };
     let pod_network = tokio::task::spawn_blocking(move || PodNetwork::new(network))
@@ -142,11 +142,11 @@ pub(crate) async fn run(
         watch::channel(Arc::new(Snapshot::new(&config.cluster_domain, Vec::new())));
     let dns = start_dns(&config, names_receiver).await?;
     let (events, event_writer) = events::channel(client.clone(), &config.name);
-    let (references, reference_changes) = References::new(client.clone());
+    let (references, reference_changes) = ObjectCache::new(client.clone());
     let (node_sender, node) = watch::channel(None);
     let range_file = config.data.join("pod-cidr.json");
-    let range = ipam::recorded_range(&range_file);
-    let ipv6 = ipv6::kept(&config.data).await;
+    let range = ipam::recorded_cidr(&range_file);
+    let ipv6 = ipv6::restore(&config.data).await;
     let records = checkpoint::records(&config.data).unwrap_or_else(|error| {
         tracing::error!(%error, "the pods of an earlier agent could not be listed");
         Vec::new()
@@ -203,10 +203,10 @@ pub(crate) async fn run(
         volumes: volumes.clone(),
         references,
         tokens: Tokens::new(context.client.clone()),
-        users: PodUsers::new(&context.config, &records),
+        users: UserNamespaces::new(&context.config, &records),
         starts: Semaphore::new(cpus * STARTS_PER_CPU),
-        room: tokio::sync::Mutex::default(),
-        room_changed: Notify::new(),
+        allocation_lock: tokio::sync::Mutex::default(),
+        allocation_changed: Notify::new(),
     });
     let status_reporter = Arc::new(StatusReporter {
         context: context.clone(),
@@ -240,24 +240,30 @@ pub(crate) async fn run(
     // handle is therefore moved into the last task that uses it, except `pod_manager`, which is dropped at shutdown.
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(event_writer.run());
-    tasks.spawn(ipam::follow_range(
+    tasks.spawn(ipam::watch_pod_cidrs(
         network.clone(),
         range_file,
         shutdown.clone(),
     ));
-    tasks.spawn(registration::follow_node(
+    tasks.spawn(registration::watch_node(
         context.clone(),
         device_manager.clone(),
         node_sender,
         shutdown.clone(),
     ));
-    tasks.spawn(registration::keep_status(status_reporter, shutdown.clone()));
-    tasks.spawn(registration::keep_lease(context.clone(), shutdown.clone()));
+    tasks.spawn(registration::run_status_updates(
+        status_reporter,
+        shutdown.clone(),
+    ));
+    tasks.spawn(registration::run_lease_renewal(
+        context.clone(),
+        shutdown.clone(),
+    ));
     tasks.spawn(devices::registration::serve(
         device_manager,
         shutdown.clone(),
     ));
-    tasks.spawn(services::follow(
+    tasks.spawn(services::run(
         network.clone(),
         Published { view, names },
         shutdown.clone(),
@@ -266,12 +272,12 @@ pub(crate) async fn run(
         network.clone(),
         shutdown.clone(),
     ));
-    tasks.spawn(routes::follow(network.clone(), shutdown.clone()));
-    tasks.spawn(loadbalancer::follow(network.clone(), shutdown.clone()));
-    tasks.spawn(network_policy::follow(network.clone(), shutdown.clone()));
-    tasks.spawn(ambient::follow(ambient, shutdown.clone()));
+    tasks.spawn(routes::run(network.clone(), shutdown.clone()));
+    tasks.spawn(loadbalancer::run(network.clone(), shutdown.clone()));
+    tasks.spawn(network_policy::run(network.clone(), shutdown.clone()));
+    tasks.spawn(ambient::run(ambient, shutdown.clone()));
     let pod_network = network.pod_network.clone();
-    tasks.spawn(firewall::keep_told(network, shutdown.clone()));
+    tasks.spawn(firewall::run(network, shutdown.clone()));
     tasks.spawn(kubelet_api::serve(
         context.clone(),
         pods,
@@ -281,12 +287,12 @@ pub(crate) async fn run(
         serving,
         shutdown.clone(),
     ));
-    tasks.spawn(image_gc::collect(image_gc, shutdown.clone()));
-    tasks.spawn(eviction::watch(eviction_manager, shutdown.clone()));
-    tasks.spawn(volumes::reclaim::follow(context, shutdown.clone()));
-    tasks.spawn(plugin_watcher::follow(plugin_watcher, shutdown.clone()));
-    tasks.spawn(csi::republish::keep(volumes, shutdown.clone()));
-    tasks.spawn(dispatcher::follow(
+    tasks.spawn(image_gc::run(image_gc, shutdown.clone()));
+    tasks.spawn(eviction::run(eviction_manager, shutdown.clone()));
+    tasks.spawn(volumes::reclaim::run(context, shutdown.clone()));
+    tasks.spawn(plugin_watcher::run(plugin_watcher, shutdown.clone()));
+    tasks.spawn(csi::republish::run(volumes, shutdown.clone()));
+    tasks.spawn(dispatcher::run(
         pod_manager.clone(),
         index_writer,
         records,
@@ -295,7 +301,7 @@ pub(crate) async fn run(
     ));
 
     shutdown.cancelled().await;
-    let ended = tokio::time::timeout(SHUTDOWN, async {
+    let ended = tokio::time::timeout(SHUTDOWN_TIMEOUT, async {
         drop(pod_manager);
         while let Some(result) = tasks.join_next().await {
             if let Err(error) = result {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 use trireme_client::KnownServers;
-use trireme_identity::{Live, Trust};
-use trireme_model::range::Range;
+use trireme_identity::{ReloadableCertificate, TrustStore};
+use trireme_model::cidr::IpRange;
 use trireme_network::Cidr;
 use trireme_node_lifecycle::eviction::Thresholds;
 
@@ -36,11 +36,11 @@ pub struct AgentConfig {
     /// The addresses known at start-up. The agent publishes every change of the members here.
     pub known_servers: watch::Sender<KnownServers>,
     /// The cluster's authorities: those of the API servers and of clients of port 10250.
-    pub trust: Arc<Trust>,
+    pub trust: Arc<TrustStore>,
     /// Hears when the agent works.
     pub ready: Arc<Notify>,
     /// What it shows to servers and serves with: `CN=system:node:<name>, O=system:nodes`.
-    pub identity: Arc<Live>,
+    pub identity: Arc<ReloadableCertificate>,
     /// Where the agent's HTTPS server listens, usually `0.0.0.0:10250`.
     pub listen: SocketAddr,
     /// The address that other nodes reach this one by, of the cluster's first family.
@@ -90,19 +90,19 @@ pub struct AgentConfig {
 
 impl AgentConfig {
     /// The cluster's ranges of IPv4, of pods and of services; none where it has IPv6 alone.
-    pub(crate) fn ipv4_ranges(&self) -> Option<(Cidr, Cidr)> {
+    pub(crate) fn ipv4_cidrs(&self) -> Option<(Cidr, Cidr)> {
         let of = |all: &str| all.split(',').find_map(|range| range.parse().ok());
         of(&self.cluster_cidr).zip(of(&self.service_cidr))
     }
 
     /// Says why the node cannot work with these ranges at its address.
-    pub(crate) fn check_ranges(&self) -> Result<(), String> {
+    pub(crate) fn check_cidrs(&self) -> Result<(), String> {
         let address = self.internal_ip;
         for (name, all) in [
             ("service", &self.service_cidr),
             ("cluster", &self.cluster_cidr),
         ] {
-            let first: Range = (all.split(',').next().unwrap_or_default().parse())
+            let first: IpRange = (all.split(',').next().unwrap_or_default().parse())
                 .map_err(|error| format!("{name} range {all:?}: {error}"))?;
             if first.is_ipv6() != address.is_ipv6() {
                 let family = first.family();
@@ -119,8 +119,8 @@ impl AgentConfig {
         name: &str,
         data: impl Into<PathBuf>,
         internal_ip: IpAddr,
-        identity: Arc<Live>,
-        trust: Arc<Trust>,
+        identity: Arc<ReloadableCertificate>,
+        trust: Arc<TrustStore>,
     ) -> Self {
         let data = data.into();
         AgentConfig {

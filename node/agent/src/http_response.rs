@@ -9,12 +9,12 @@ use std::convert::Infallible;
 
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-pub(crate) fn whole(bytes: impl Into<Bytes>) -> Body {
+pub(crate) fn full_body(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).boxed_unsync()
 }
 
 pub(crate) fn text(status: StatusCode, text: impl Into<String>) -> Response<Body> {
-    let mut response = Response::new(whole(text.into()));
+    let mut response = Response::new(full_body(text.into()));
     *response.status_mut() = status;
     let value = http::HeaderValue::from_static("text/plain; charset=utf-8");
     response
@@ -24,7 +24,7 @@ pub(crate) fn text(status: StatusCode, text: impl Into<String>) -> Response<Body
 }
 
 pub(crate) fn document(value: &Value) -> Response<Body> {
-    let mut response = Response::new(whole(value.to_string()));
+    let mut response = Response::new(full_body(value.to_string()));
     let kind = http::HeaderValue::from_static("application/json");
     response
         .headers_mut()

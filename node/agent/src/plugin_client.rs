@@ -10,7 +10,7 @@ use trireme_proto::registration::registration_client::RegistrationClient;
 use trireme_proto::registration::{InfoRequest, PluginInfo, RegistrationStatus};
 
 /// How long a driver gets to say who it is.
-pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A socket, by way of its directory: its own path may be longer than an address holds.
 pub(crate) struct Socket {
@@ -37,39 +37,42 @@ impl Socket {
 }
 
 /// Waits for an answer. What goes wrong is told as the kubelet tells it.
-pub(crate) async fn answer<T>(
+pub(crate) async fn call_with_timeout<T>(
     call: &str,
     limit: Duration,
-    asked: impl Future<Output = Result<Response<T>, Status>>,
+    pending: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, String> {
-    let (code, why) = match tokio::time::timeout(limit, asked).await {
-        Ok(Ok(answer)) => return Ok(answer.into_inner()),
+    let (code, message) = match tokio::time::timeout(limit, pending).await {
+        Ok(Ok(response)) => return Ok(response.into_inner()),
         Ok(Err(status)) => (format!("{:?}", status.code()), status.message().to_owned()),
         Err(_) => {
-            let why = format!("no answer within {} s", limit.as_secs());
-            ("DeadlineExceeded".to_owned(), why)
+            let message = format!("no answer within {} s", limit.as_secs());
+            ("DeadlineExceeded".to_owned(), message)
         }
     };
-    Err(format!("{call}: rpc error: code = {code} desc = {why}"))
+    Err(format!("{call}: rpc error: code = {code} desc = {message}"))
 }
 
 /// Who listens at a socket of the registrations' directory.
-pub(super) async fn who(path: &Path) -> Result<PluginInfo, String> {
+pub(super) async fn get_info(path: &Path) -> Result<PluginInfo, String> {
     let socket = Socket::at(path)?;
     let mut plugin = RegistrationClient::new(socket.channel.clone());
-    answer("GetInfo", ANSWER_LIMIT, plugin.get_info(InfoRequest {})).await
+    call_with_timeout("GetInfo", QUERY_TIMEOUT, plugin.get_info(InfoRequest {})).await
 }
 
 /// Tells it whether the node took it.
-pub(super) async fn tell(path: &Path, outcome: Result<(), &str>) -> Result<(), String> {
+pub(super) async fn notify_registration_status(
+    path: &Path,
+    outcome: Result<(), &str>,
+) -> Result<(), String> {
     let socket = Socket::at(path)?;
     let mut plugin = RegistrationClient::new(socket.channel.clone());
     let status = RegistrationStatus {
         plugin_registered: outcome.is_ok(),
         error: outcome.err().unwrap_or_default().to_owned(),
     };
-    let told = plugin.notify_registration_status(status);
-    answer("NotifyRegistrationStatus", ANSWER_LIMIT, told)
+    let pending = plugin.notify_registration_status(status);
+    call_with_timeout("NotifyRegistrationStatus", QUERY_TIMEOUT, pending)
         .await
         .map(drop)
 }

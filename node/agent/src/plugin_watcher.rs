@@ -1,7 +1,7 @@
 //! Finding drivers of storage and of devices: each shows a socket in the node's directory of registrations while it lives.
 
 use crate::context::NodeContext;
-use crate::context::mailbox::Mail;
+use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::PodIndex;
 use crate::devices::dra::{self, DraManager};
 use crate::host::kubelet_dir;
@@ -19,14 +19,14 @@ use trireme_node_lifecycle::Report;
 /// Directories that drivers' pods want to find, by the kubelet's names.
 const DIRECTORIES: [&str; 3] = ["plugins", "plugins_registry", "pods"];
 /// How often the directory is looked at. What a driver's pod took to start was longer.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a driver of devices is asked whether it lives: one that was killed leaves its socket behind.
-const STILL_THERE: Duration = Duration::from_secs(10);
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Sockets that are looked at: more than a node has drivers.
-const SOCKETS_MAX: usize = 100;
+const MAX_SOCKETS: usize = 100;
 /// Pauses before a driver that could not be taken is tried again; they double.
-const RETRY_FIRST: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The subsystems that the plugin watcher registers CSI and DRA drivers with.
 pub(crate) struct PluginWatcher {
@@ -38,40 +38,40 @@ pub(crate) struct PluginWatcher {
 
 /// One socket. Another one with the same path is another driver, or the same one after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Seen {
+struct SocketId {
     inode: u64,
     changed: (i64, i64),
 }
 
 struct Plugin {
-    seen: Seen,
+    socket_id: SocketId,
     /// The driver that it turned out to be.
-    name: Option<Name>,
-    is_asked: bool,
+    name: Option<DriverName>,
+    in_flight: bool,
     /// When it is to be asked again, and how long after that.
-    again: Option<Instant>,
-    pause: Duration,
+    next_query: Option<Instant>,
+    backoff: Duration,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Name {
-    Storage(String),
-    Devices(String),
+enum DriverName {
+    Csi(String),
+    Dra(String),
 }
 
-impl std::fmt::Display for Name {
+impl std::fmt::Display for DriverName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Name::Storage(name) => write!(f, "{name} (CSI)"),
-            Name::Devices(name) => write!(f, "{name} (DRA)"),
+            DriverName::Csi(name) => write!(f, "{name} (CSI)"),
+            DriverName::Dra(name) => write!(f, "{name} (DRA)"),
         }
     }
 }
 
 /// A driver that was taken, with its name.
-enum Taken {
-    Storage(String, csi::registration::Met),
-    Devices(String, dra::Driver),
+enum RegisteredDriver {
+    Csi(String, csi::registration::ConnectedDriver),
+    Dra(String, dra::Driver),
 }
 
 /// Makes the directories in which drivers and the node meet.
@@ -80,10 +80,10 @@ pub(crate) fn prepare(node: &Path) -> std::io::Result<()> {
     all.try_for_each(|name| std::fs::create_dir_all(node.join(name)))
 }
 
-type Answer = (PathBuf, Seen, Result<Taken, String>);
+type QueryResult = (PathBuf, SocketId, Result<RegisteredDriver, String>);
 
 /// Every socket in the directory and in those below; names with a dot are unfinished.
-fn sockets(directory: &Path) -> BTreeMap<PathBuf, Seen> {
+fn sockets(directory: &Path) -> BTreeMap<PathBuf, SocketId> {
     let mut found = BTreeMap::new();
     let mut left = vec![directory.to_owned()];
     while let Some(directory) = left.pop() {
@@ -95,14 +95,14 @@ fn sockets(directory: &Path) -> BTreeMap<PathBuf, Seen> {
             let Ok(metadata) = entry.metadata() else {
                 continue;
             };
-            if metadata.is_dir() && left.len() < SOCKETS_MAX {
+            if metadata.is_dir() && left.len() < MAX_SOCKETS {
                 left.push(entry.path());
-            } else if metadata.file_type().is_socket() && found.len() < SOCKETS_MAX {
-                let seen = Seen {
+            } else if metadata.file_type().is_socket() && found.len() < MAX_SOCKETS {
+                let socket_id = SocketId {
                     inode: metadata.ino(),
                     changed: (metadata.ctime(), metadata.ctime_nsec()),
                 };
-                found.insert(entry.path(), seen);
+                found.insert(entry.path(), socket_id);
             }
         }
     }
@@ -110,21 +110,21 @@ fn sockets(directory: &Path) -> BTreeMap<PathBuf, Seen> {
 }
 
 /// Asks whoever listens at a socket who it is, and tells it whether the node takes it.
-async fn register(watcher: &PluginWatcher, socket: &Path) -> Result<Taken, String> {
-    let taken = take(watcher, socket).await;
-    let outcome = match &taken {
+async fn register(watcher: &PluginWatcher, socket: &Path) -> Result<RegisteredDriver, String> {
+    let registered = query_driver(watcher, socket).await;
+    let outcome = match &registered {
         Ok(_) => Ok(()),
         Err(error) => Err(error.as_str()),
     };
     // One that does not want to know is taken all the same.
-    if let Err(error) = plugin_client::tell(socket, outcome).await {
+    if let Err(error) = plugin_client::notify_registration_status(socket, outcome).await {
         tracing::debug!(socket = %socket.display(), error, "a driver was not told of its registration");
     }
-    taken
+    registered
 }
 
-async fn take(watcher: &PluginWatcher, socket: &Path) -> Result<Taken, String> {
-    let plugin = plugin_client::who(socket).await?;
+async fn query_driver(watcher: &PluginWatcher, socket: &Path) -> Result<RegisteredDriver, String> {
+    let plugin = plugin_client::get_info(socket).await?;
     let (name, versions) = (plugin.name, plugin.supported_versions);
     let endpoint = match plugin.endpoint.as_str() {
         "" => socket.to_owned(),
@@ -132,13 +132,13 @@ async fn take(watcher: &PluginWatcher, socket: &Path) -> Result<Taken, String> {
     };
     match plugin.r#type.as_str() {
         "CSIPlugin" => {
-            let met =
-                csi::registration::meet(&watcher.volumes, &name, &versions, &endpoint).await?;
-            Ok(Taken::Storage(name, met))
+            let info =
+                csi::registration::connect(&watcher.volumes, &name, &versions, &endpoint).await?;
+            Ok(RegisteredDriver::Csi(name, info))
         }
         "DRAPlugin" => {
             let driver = dra::Driver::at(&endpoint, &versions)?;
-            Ok(Taken::Devices(name, driver))
+            Ok(RegisteredDriver::Dra(name, driver))
         }
         other => Err(format!(
             "no handler registered for plugin type: {other} at socket {}",
@@ -151,90 +151,100 @@ async fn take(watcher: &PluginWatcher, socket: &Path) -> Result<Taken, String> {
 async fn wake_pods(watcher: &PluginWatcher) {
     for handle in watcher.pods.all() {
         // An error means that the pod's worker has ended.
-        let _ = handle.mail.send(Mail::report(Report::TryAgain)).await;
+        let _ = handle
+            .mailbox
+            .send(PodMessage::report(Report::TryAgain))
+            .await;
     }
 }
 
 #[derive(Default)]
 struct Plugins {
     plugins: BTreeMap<PathBuf, Plugin>,
-    storage: csi::registration::Roll,
+    storage: csi::registration::DriverRegistry,
 }
 
 impl Plugins {
     /// Forgets drivers whose sockets are gone or replaced; answers which sockets are to be asked.
-    fn look(
+    fn scan(
         &mut self,
         watcher: &PluginWatcher,
-        found: &BTreeMap<PathBuf, Seen>,
-    ) -> Vec<(PathBuf, Seen)> {
-        let (kept, gone): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.plugins)
+        found: &BTreeMap<PathBuf, SocketId>,
+    ) -> Vec<(PathBuf, SocketId)> {
+        let (kept, removed): (BTreeMap<_, _>, BTreeMap<_, _>) = std::mem::take(&mut self.plugins)
             .into_iter()
-            .partition(|(path, plugin)| found.get(path) == Some(&plugin.seen));
+            .partition(|(path, plugin)| found.get(path) == Some(&plugin.socket_id));
         self.plugins = kept;
-        for (path, plugin) in gone {
+        for (path, plugin) in removed {
             let Some(name) = &plugin.name else { continue };
             tracing::info!(driver = %name, "a driver has left");
             match name {
-                Name::Storage(_) if self.plugins.values().any(|it| it.name == plugin.name) => {}
-                Name::Storage(name) => self.storage.leave(&watcher.volumes, name),
-                Name::Devices(_) => watcher.dra.claims.leave(&path),
+                DriverName::Csi(_) if self.plugins.values().any(|it| it.name == plugin.name) => {}
+                DriverName::Csi(name) => self.storage.deregister(&watcher.volumes, name),
+                DriverName::Dra(_) => watcher.dra.claims.deregister_driver(&path),
             }
         }
         let now = Instant::now();
         let mut due = Vec::new();
-        for (path, seen) in found {
+        for (path, socket_id) in found {
             let plugin = self.plugins.entry(path.clone()).or_insert(Plugin {
-                seen: *seen,
+                socket_id: *socket_id,
                 name: None,
-                is_asked: false,
-                again: Some(now),
-                pause: RETRY_FIRST,
+                in_flight: false,
+                next_query: Some(now),
+                backoff: INITIAL_BACKOFF,
             });
-            if !plugin.is_asked && plugin.again.is_some_and(|at| at <= now) {
-                plugin.is_asked = true;
-                due.push((path.clone(), *seen));
+            if !plugin.in_flight && plugin.next_query.is_some_and(|at| at <= now) {
+                plugin.in_flight = true;
+                due.push((path.clone(), *socket_id));
             }
         }
         due
     }
 
     /// Takes in what became of one; true if a driver is new.
-    fn learn(&mut self, watcher: &PluginWatcher, (path, seen, answer): Answer) -> bool {
+    fn apply_result(
+        &mut self,
+        watcher: &PluginWatcher,
+        (path, socket_id, result): QueryResult,
+    ) -> bool {
         let plugin = self.plugins.get_mut(&path);
-        let Some(plugin) = plugin.filter(|plugin| plugin.seen == seen) else {
+        let Some(plugin) = plugin.filter(|plugin| plugin.socket_id == socket_id) else {
             return false;
         };
-        plugin.is_asked = false;
-        let taken = match answer {
-            Ok(taken) => taken,
+        plugin.in_flight = false;
+        let registered = match result {
+            Ok(registered) => registered,
             Err(error) => {
                 tracing::warn!(socket = %path.display(), error, "a driver is not taken");
                 if plugin
                     .name
-                    .take_if(|it| matches!(it, Name::Devices(_)))
+                    .take_if(|it| matches!(it, DriverName::Dra(_)))
                     .is_some()
                 {
-                    watcher.dra.claims.leave(&path);
+                    watcher.dra.claims.deregister_driver(&path);
                 }
-                plugin.again = Some(Instant::now() + plugin.pause);
-                plugin.pause = (plugin.pause * 2).min(RETRY_MAX);
+                plugin.next_query = Some(Instant::now() + plugin.backoff);
+                plugin.backoff = (plugin.backoff * 2).min(MAX_BACKOFF);
                 return false;
             }
         };
-        let (name, period) = match taken {
-            Taken::Storage(name, met) => {
-                let period = met.period;
-                self.storage.come(&watcher.volumes, name.clone(), met);
-                (Name::Storage(name), period)
+        let (name, period) = match registered {
+            RegisteredDriver::Csi(name, info) => {
+                let period = info.period;
+                self.storage.register(&watcher.volumes, name.clone(), info);
+                (DriverName::Csi(name), period)
             }
-            Taken::Devices(name, driver) => {
-                watcher.dra.claims.come(path, name.clone(), driver);
-                (Name::Devices(name), Some(STILL_THERE))
+            RegisteredDriver::Dra(name, driver) => {
+                watcher
+                    .dra
+                    .claims
+                    .register_driver(path, name.clone(), driver);
+                (DriverName::Dra(name), Some(LIVENESS_INTERVAL))
             }
         };
-        plugin.again = period.map(|period| Instant::now() + period);
-        plugin.pause = RETRY_FIRST;
+        plugin.next_query = period.map(|period| Instant::now() + period);
+        plugin.backoff = INITIAL_BACKOFF;
         let is_new = plugin.name.is_none();
         if is_new {
             tracing::info!(driver = %name, "a driver has come");
@@ -245,42 +255,42 @@ impl Plugins {
 }
 
 /// Finds drivers and tells the cluster of them, until `shutdown`.
-pub(crate) async fn follow(watcher: Arc<PluginWatcher>, shutdown: CancellationToken) {
+pub(crate) async fn run(watcher: Arc<PluginWatcher>, shutdown: CancellationToken) {
     let directory = watcher.context.config.data.join("plugins_registry");
     let mut plugins = Plugins::default();
-    let mut asked: JoinSet<Answer> = JoinSet::new();
+    let mut queries: JoinSet<QueryResult> = JoinSet::new();
     let mut slices = dra::Slices::open(&watcher.context.config.data);
     loop {
-        for (path, seen) in plugins.look(&watcher, &sockets(&directory)) {
+        for (path, socket_id) in plugins.scan(&watcher, &sockets(&directory)) {
             let watcher = watcher.clone();
-            let is_told = plugins
+            let is_registered = plugins
                 .plugins
                 .get(&path)
                 .is_some_and(|it| it.name.is_some());
-            asked.spawn(async move {
-                let answer = match is_told {
-                    true => take(&watcher, &path).await,
+            queries.spawn(async move {
+                let result = match is_registered {
+                    true => query_driver(&watcher, &path).await,
                     false => register(&watcher, &path).await,
                 };
-                (path, seen, answer)
+                (path, socket_id, result)
             });
         }
         plugins
             .storage
-            .publish(&watcher.volumes, asked.is_empty())
+            .publish(&watcher.volumes, queries.is_empty())
             .await;
-        slices.tidy(&watcher.dra).await;
+        slices.clean_up(&watcher.dra).await;
         tokio::select! {
-            Some(answer) = asked.join_next() => match answer {
-                Ok(answer) => {
-                    if plugins.learn(&watcher, answer) {
+            Some(result) = queries.join_next() => match result {
+                Ok(result) => {
+                    if plugins.apply_result(&watcher, result) {
                         wake_pods(&watcher).await;
                     }
                 }
                 Err(error) => tracing::error!(%error, "a driver's registration failed"),
             },
-            () = tokio::time::sleep(LOOK) => {}
-            () = shutdown.cancelled() => return csi::expand::end(&watcher.volumes),
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = shutdown.cancelled() => return csi::expand::stop_all(&watcher.volumes),
         }
     }
 }
@@ -291,7 +301,7 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     #[test]
-    fn sockets_are_found_where_drivers_put_them() {
+    fn finds_sockets_in_subdirectories() {
         let root = tempfile::tempdir().unwrap();
         let below = root.path().join("driver");
         std::fs::create_dir(&below).unwrap();

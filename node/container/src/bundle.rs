@@ -44,7 +44,7 @@ const READONLY_PATHS: &[&str] = &[
 
 /// Whether a volume at `/dev` has its devices already, as the host's own has. libcontainer would make them once more, and
 /// fail: it works above the volume, and what it made there is taken away before the program starts.
-pub(crate) fn brings_devices(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
+pub(crate) fn dev_volume_has_nodes(spec: &ContainerSpec, binds: &[Option<PathBuf>]) -> bool {
     let mut volumes = spec.mounts.iter().zip(binds);
     volumes.any(|(mount, bind)| {
         let source = bind.as_ref();
@@ -60,26 +60,26 @@ pub(crate) fn config(
     binds: &[Option<PathBuf>],
 ) -> Result<Value, ContainerError> {
     let devices = devices(spec)?;
-    let is_covered = brings_devices(spec, binds);
+    let is_covered = dev_volume_has_nodes(spec, binds);
     let is_cover = |mount: &Value| {
-        let place = mount["destination"].as_str().unwrap_or_default();
-        is_covered && place.starts_with("/dev")
+        let destination = mount["destination"].as_str().unwrap_or_default();
+        is_covered && destination.starts_with("/dev")
     };
     let standard = standard_mounts(spec.privileged).into_iter();
     let (cover, mut mounts): (Vec<Value>, Vec<Value>) = standard.partition(is_cover);
-    mounts.extend(own_cgroups(spec));
+    mounts.extend(cgroup_v1_mounts(spec));
     // Who is root in a user namespace makes no devices: libcontainer shows the host's in their place, under their own names.
     // Outside of `/dev` it makes none at all.
-    let is_shown = |device: &&Device| {
-        let has_users = spec.namespaces.users.is_some();
-        (has_users && device.host_path != device.container_path)
+    let needs_bind = |device: &&Device| {
+        let has_userns = spec.namespaces.users.is_some();
+        (has_userns && device.host_path != device.container_path)
             || !device.container_path.starts_with("/dev")
     };
-    let shown: Vec<&Device> = spec.devices.iter().filter(is_shown).collect();
-    let is_made = |node: &Value| {
+    let bound: Vec<&Device> = spec.devices.iter().filter(needs_bind).collect();
+    let is_created = |node: &Value| {
         let path = Path::new(node["path"].as_str().unwrap_or_default());
-        let mut shown = shown.iter();
-        !shown.any(|device| path.starts_with(&device.container_path))
+        let mut bound = bound.iter();
+        !bound.any(|device| path.starts_with(&device.container_path))
     };
     for (mount, bind) in spec.mounts.iter().zip(binds) {
         // A later mount at the same place replaces ours.
@@ -91,14 +91,14 @@ pub(crate) fn config(
         let mut taken = spec.mounts.iter();
         !taken.any(|mount| mount.destination == device.container_path)
     };
-    mounts.extend(shown.iter().filter(is_free).map(|device| {
+    mounts.extend(bound.iter().filter(is_free).map(|device| {
         json!({"destination": device.container_path, "type": "bind",
                "source": device.host_path, "options": ["bind"]})
     }));
     mounts.extend(cover);
     if let Some(label) = &spec.selinux.files {
-        let is_made = |it: &&mut Value| it["type"] == "tmpfs" || it["type"] == "devpts";
-        for mount in mounts.iter_mut().filter(is_made) {
+        let is_created = |it: &&mut Value| it["type"] == "tmpfs" || it["type"] == "devpts";
+        for mount in mounts.iter_mut().filter(is_created) {
             if let Some(options) = mount["options"].as_array_mut() {
                 options.push(format!("context={label}").into());
             }
@@ -124,8 +124,8 @@ pub(crate) fn config(
     let masked = !spec.privileged && !spec.unmasked_proc;
     let paths = |list: &[&str]| -> Value { if masked { json!(list) } else { json!([]) } };
     // Else libcontainer cuts what ties a volume's mounts to the host's.
-    let goes_both_ways = |mount: &Mount| mount.propagation == Propagation::Bidirectional;
-    let propagation = match spec.mounts.iter().any(goes_both_ways) {
+    let is_bidirectional = |mount: &Mount| mount.propagation == Propagation::Bidirectional;
+    let propagation = match spec.mounts.iter().any(is_bidirectional) {
         true => "shared",
         false => "slave",
     };
@@ -144,7 +144,7 @@ pub(crate) fn config(
             "rootfsPropagation": propagation,
             "cgroupsPath": spec.cgroup_path(),
             "resources": {"devices": device_rules},
-            "devices": devices.iter().map(|(node, _)| node).filter(|it| is_made(it)).collect::<Vec<_>>(),
+            "devices": devices.iter().map(|(node, _)| node).filter(|it| is_created(it)).collect::<Vec<_>>(),
             "sysctl": spec.sysctls,
             "seccomp": seccomp::filter(&spec.seccomp, &capabilities)?,
             "maskedPaths": paths(MASKED_PATHS),
@@ -262,7 +262,7 @@ fn standard_mounts(privileged: bool) -> Vec<Value> {
         json!({"destination": "/sys", "type": "sysfs", "source": "sysfs",
                        "options": system}),
     );
-    // On v1 libcontainer ignores `ro`: see `own_cgroups`.
+    // On v1 libcontainer ignores `ro`: see `cgroup_v1_mounts`.
     if hierarchy::is_unified() {
         mounts.push(json!({"destination": "/sys/fs/cgroup", "type": "cgroup",
                            "source": "cgroup", "options": system}));
@@ -271,24 +271,24 @@ fn standard_mounts(privileged: bool) -> Vec<Value> {
 }
 
 /// On v1, the container's own cgroups where programs look for their limits.
-fn own_cgroups(spec: &ContainerSpec) -> Vec<Value> {
-    let place = Path::new("/sys/fs/cgroup");
+fn cgroup_v1_mounts(spec: &ContainerSpec) -> Vec<Value> {
+    let destination = Path::new("/sys/fs/cgroup");
     let is_hidden = spec
         .mounts
         .iter()
-        .any(|it| place.starts_with(&it.destination));
+        .any(|it| destination.starts_with(&it.destination));
     if hierarchy::is_unified() || is_hidden {
         return Vec::new();
     }
     let mut mounts = vec![
-        json!({"destination": place, "type": "tmpfs", "source": "tmpfs",
+        json!({"destination": destination, "type": "tmpfs", "source": "tmpfs",
         "options": ["nosuid", "noexec", "nodev", "mode=555", "size=4k"]}),
     ];
     let cgroup = Cgroup::new(spec.cgroup_path());
     let mode = if spec.privileged { "rw" } else { "ro" };
     for name in ["cpu", "cpuacct", "cpuset", "memory", "pids"] {
         mounts.extend(cgroup.controller(name).map(|source| {
-            json!({"destination": place.join(name), "type": "bind", "source": source, "options": ["bind", mode]})
+            json!({"destination": destination.join(name), "type": "bind", "source": source, "options": ["bind", mode]})
         }));
     }
     mounts
@@ -348,17 +348,17 @@ fn devices(spec: &ContainerSpec) -> Result<Vec<(Value, String)>, ContainerError>
             }
         }
     }
-    for device in spec.devices.iter().flat_map(nodes_of) {
+    for device in spec.devices.iter().flat_map(expand_device) {
         let node = device_node(&device)?;
         // A path is made once, also where a privileged container has it anyway.
-        list.retain(|(known, _)| known["path"] != node["path"]);
+        list.retain(|(existing, _)| existing["path"] != node["path"]);
         list.push((node, device.permissions));
     }
     Ok(list)
 }
 
 /// A device node, or all that a directory such as `/dev/snd` has.
-fn nodes_of(device: &Device) -> Vec<Device> {
+fn expand_device(device: &Device) -> Vec<Device> {
     if !device.host_path.is_dir() {
         return vec![device.clone()];
     }

@@ -53,10 +53,10 @@ pub struct Stats {
 const CPU_PERIOD_US: u64 = 100_000;
 /// A dying process holds its cgroup for a moment after its parent reaped it;
 /// observed under 20 ms, so 200 tries of 5 ms tell a leak from a delay.
-const REMOVE_TRIES: u32 = 200;
-const REMOVE_PAUSE: Duration = Duration::from_millis(5);
+const MAX_REMOVE_ATTEMPTS: u32 = 200;
+const REMOVE_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// Depth below which we follow cgroups a container made for itself.
-const TREE_DEPTH: u32 = 16;
+const MAX_TREE_DEPTH: u32 = 16;
 
 /// One cgroup in all hierarchies.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,35 +82,37 @@ impl Cgroup {
         }
     }
 
-    fn below(&self, mount: &Path) -> PathBuf {
+    fn directory_in(&self, mount: &Path) -> PathBuf {
         mount.join(self.path.trim_start_matches('/'))
     }
 
     /// The directories of this cgroup, one per hierarchy.
     fn directories(&self) -> Vec<PathBuf> {
         match layout() {
-            Layout::Unified(root) => vec![self.below(root)],
-            Layout::Split {
+            Layout::Unified(root) => vec![self.directory_in(root)],
+            Layout::Hybrid {
                 mounts, unified, ..
             } => mounts
                 .iter()
                 .chain(unified.iter())
-                .map(|m| self.below(m))
+                .map(|m| self.directory_in(m))
                 .collect(),
         }
     }
 
     pub(crate) fn controller(&self, name: &str) -> Option<PathBuf> {
         match layout() {
-            Layout::Unified(root) => Some(self.below(root)),
-            Layout::Split { controllers, .. } => controllers.get(name).map(|m| self.below(m)),
+            Layout::Unified(root) => Some(self.directory_in(root)),
+            Layout::Hybrid { controllers, .. } => {
+                controllers.get(name).map(|m| self.directory_in(m))
+            }
         }
     }
 
     pub(crate) fn unified(&self) -> Option<PathBuf> {
         match layout() {
-            Layout::Unified(root) => Some(self.below(root)),
-            Layout::Split { unified, .. } => unified.as_ref().map(|m| self.below(m)),
+            Layout::Unified(root) => Some(self.directory_in(root)),
+            Layout::Hybrid { unified, .. } => unified.as_ref().map(|m| self.directory_in(m)),
         }
     }
 
@@ -118,7 +120,7 @@ impl Cgroup {
     pub fn create(&self) -> Result<(), ContainerError> {
         match layout() {
             Layout::Unified(root) => self.create_unified(root),
-            Layout::Split {
+            Layout::Hybrid {
                 controllers,
                 mounts,
                 unified,
@@ -127,12 +129,13 @@ impl Cgroup {
                     if controllers.get("cpuset") == Some(mount) {
                         self.create_cpuset(mount)?;
                     } else {
-                        let directory = self.below(mount);
+                        let directory = self.directory_in(mount);
                         fs::create_dir_all(&directory).map_err(|e| self.error("create", e))?;
                     }
                 }
                 if let Some(mount) = unified {
-                    fs::create_dir_all(self.below(mount)).map_err(|e| self.error("create", e))?;
+                    fs::create_dir_all(self.directory_in(mount))
+                        .map_err(|e| self.error("create", e))?;
                 }
                 Ok(())
             }
@@ -183,14 +186,14 @@ impl Cgroup {
         if is_unified() {
             self.apply_unified(limits)
         } else {
-            self.apply_split(limits)
+            self.apply_v1(limits)
         }
     }
 
     /// On v2, when memory is short, the kernel kills all of it or nothing: for a container, whose
     /// parent process may not notice a child's end. Not for a pod, where the kernel would take the
     /// containers that have room with the one that has none.
-    pub(crate) fn end_together(&self) {
+    pub(crate) fn enable_oom_group_kill(&self) {
         if is_unified() {
             // Absent before Linux 4.19, and where this host has no memory controller.
             let _ = self.write("memory", "memory.oom.group", "1");
@@ -198,7 +201,7 @@ impl Cgroup {
     }
 
     /// The sum of a number that each cgroup directly below has in a file.
-    pub(crate) fn sum_below(&self, controller: &str, file: &str) -> u64 {
+    pub(crate) fn sum_over_children(&self, controller: &str, file: &str) -> u64 {
         let directory = self.controller(controller).map(fs::read_dir);
         let children = directory.into_iter().flatten().flatten().flatten();
         children
@@ -242,7 +245,7 @@ impl Cgroup {
         Ok(())
     }
 
-    fn apply_split(&self, limits: &Limits) -> Result<(), ContainerError> {
+    fn apply_v1(&self, limits: &Limits) -> Result<(), ContainerError> {
         if let Some(bytes) = limits.memory_bytes {
             // Absent where the kernel has no swap accounting. It is never less than the other, so
             // which of the two can be set first depends on where they were.
@@ -269,9 +272,9 @@ impl Cgroup {
     /// does.
     pub(crate) fn restrict_devices(&self, rules: &[DeviceRule]) -> Result<(), ContainerError> {
         match layout() {
-            Layout::Unified(root) => devices::restrict(&self.below(root), rules)
+            Layout::Unified(root) => devices::restrict(&self.directory_in(root), rules)
                 .map_err(|e| self.error("restrict its devices", e)),
-            Layout::Split { .. } => Ok(()),
+            Layout::Hybrid { .. } => Ok(()),
         }
     }
 
@@ -286,8 +289,8 @@ impl Cgroup {
 
     /// Moves a process in those hierarchies libcontainer does not see to: on
     /// the hybrid layout, v2's and the named ones.
-    pub fn join_uncontrolled(&self, pid: u32) -> Result<(), ContainerError> {
-        let Layout::Split {
+    pub fn join_unmanaged(&self, pid: u32) -> Result<(), ContainerError> {
+        let Layout::Hybrid {
             controllers,
             mounts,
             unified,
@@ -297,8 +300,11 @@ impl Cgroup {
         };
         let controlled = |mount: &PathBuf| controllers.values().any(|c| c == mount);
         for mount in mounts.iter().filter(|m| !controlled(m)).chain(unified) {
-            fs::write(self.below(mount).join("cgroup.procs"), pid.to_string())
-                .map_err(|e| self.error(&format!("move process {pid} in"), e))?;
+            fs::write(
+                self.directory_in(mount).join("cgroup.procs"),
+                pid.to_string(),
+            )
+            .map_err(|e| self.error(&format!("move process {pid} in"), e))?;
         }
         Ok(())
     }
@@ -311,7 +317,7 @@ impl Cgroup {
     pub fn processes(&self) -> Vec<u32> {
         let mut found = Vec::new();
         for directory in self.directories() {
-            collect_processes(&directory, TREE_DEPTH, &mut found);
+            collect_processes(&directory, MAX_TREE_DEPTH, &mut found);
         }
         found.sort_unstable();
         found.dedup();
@@ -328,7 +334,7 @@ impl Cgroup {
         }
         // v1, or a kernel before 5.14: repeated, since a process may fork
         // between the listing and the signal.
-        for _ in 0..KILL_ROUNDS {
+        for _ in 0..MAX_KILL_ROUNDS {
             let processes = self.processes();
             if processes.is_empty() {
                 return;
@@ -346,12 +352,12 @@ impl Cgroup {
         for directory in self.directories() {
             let mut tries = 0;
             loop {
-                match remove_tree(&directory, TREE_DEPTH) {
+                match remove_tree(&directory, MAX_TREE_DEPTH) {
                     Ok(()) => break,
-                    Err(e) if tries >= REMOVE_TRIES => return Err(self.error("remove", e)),
+                    Err(e) if tries >= MAX_REMOVE_ATTEMPTS => return Err(self.error("remove", e)),
                     Err(_) => {
                         tries += 1;
-                        std::thread::sleep(REMOVE_PAUSE);
+                        std::thread::sleep(REMOVE_RETRY_INTERVAL);
                     }
                 }
             }
@@ -414,7 +420,7 @@ impl Cgroup {
 }
 
 /// Enough for a fork bomb under a pids limit to run out of parents.
-const KILL_ROUNDS: u32 = 20;
+const MAX_KILL_ROUNDS: u32 = 20;
 
 fn make_directory(directory: &Path) -> std::io::Result<()> {
     match fs::create_dir(directory) {
@@ -475,7 +481,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn weights_keep_the_ends_of_the_scale() {
+    fn shares_map_to_full_weight_range() {
         assert_eq!(shares_to_weight(0), 1);
         assert_eq!(shares_to_weight(2), 1);
         assert_eq!(shares_to_weight(1024), 39);

@@ -13,32 +13,32 @@ use crate::cgroup::Cgroup;
 use crate::runtime::Runtime;
 
 /// Between moves: sooner than the kernel becomes quiet again.
-const PERIOD: Duration = Duration::from_millis(3);
+const WARMUP_INTERVAL: Duration = Duration::from_millis(3);
 /// How long moves are expected from a pod's or a container's beginning on; later ones only take longer.
-const AHEAD: Duration = Duration::from_millis(100);
+const WARMUP_DURATION: Duration = Duration::from_millis(100);
 
 impl Runtime {
     /// A container is to start soon.
-    pub(crate) fn expect_moves(&self) {
-        let until = Instant::now() + AHEAD;
-        if self.moves_until().replace(until).is_some() {
+    pub(crate) fn warm_cgroup_migration(&self) {
+        let until = Instant::now() + WARMUP_DURATION;
+        if self.warmup_deadline().replace(until).is_some() {
             return;
         }
         let runtime = self.clone();
         tokio::task::spawn_blocking(move || {
-            let mut own = own_group();
-            while runtime.are_moves_ahead() {
+            let mut own = open_own_cgroup_procs();
+            while runtime.is_warmup_active() {
                 if let Some(group) = &mut own {
                     // Refused or not: the others wait no longer.
                     let _ = group.write_all(b"0");
                 }
-                std::thread::sleep(PERIOD);
+                std::thread::sleep(WARMUP_INTERVAL);
             }
         });
     }
 
-    fn are_moves_ahead(&self) -> bool {
-        let mut until = self.moves_until();
+    fn is_warmup_active(&self) -> bool {
+        let mut until = self.warmup_deadline();
         if until.is_some_and(|until| until <= Instant::now()) {
             *until = None;
         }
@@ -47,7 +47,7 @@ impl Runtime {
 }
 
 /// Where this process is moved to that group which it is in; none where that cannot be known.
-fn own_group() -> Option<File> {
+fn open_own_cgroup_procs() -> Option<File> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let path = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
     let processes = Cgroup::new(path).unified()?.join("cgroup.procs");
@@ -63,13 +63,13 @@ fn own_group() -> Option<File> {
 
 #[cfg(test)]
 mod tests {
-    use super::own_group;
+    use super::open_own_cgroup_procs;
 
     #[test]
-    fn a_process_stays_where_it_is() {
+    fn warmup_does_not_change_cgroup() {
         let groups = || std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         let before = groups();
-        if let Some(mut group) = own_group() {
+        if let Some(mut group) = open_own_cgroup_procs() {
             let _ = std::io::Write::write_all(&mut group, b"0");
         }
         assert_eq!(groups(), before);

@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_keep_their_edges_and_carry_descriptors() {
+    fn packets_preserve_boundaries_and_carry_descriptors() {
         let (one, two) = pair().expect("pair");
         let file = std::fs::File::open("/dev/null").expect("open");
         send(one.as_raw_fd(), b"first", &[file.as_raw_fd(); 3]).expect("send");

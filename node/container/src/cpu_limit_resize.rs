@@ -1,21 +1,21 @@
 //! Other limits for what runs.
 
 use crate::cgroup::{Cgroup, Limits};
+use crate::cpu_weight;
 use crate::error::ContainerError;
 use crate::runtime::Runtime;
 use crate::sandbox::{PodSandbox, SANDBOX_FILE};
 use crate::state::{SPEC_FILE, read_json, write_json};
-use crate::weight;
 
 impl Limits {
     /// These, and the others' where these say nothing.
-    fn or(&self, others: &Limits) -> Limits {
+    fn or(&self, fallback: &Limits) -> Limits {
         Limits {
-            memory_bytes: self.memory_bytes.or(others.memory_bytes),
-            cpu_shares: self.cpu_shares.or(others.cpu_shares),
-            cpu_quota_us: self.cpu_quota_us.or(others.cpu_quota_us),
-            cpu_period_us: self.cpu_period_us.or(others.cpu_period_us),
-            pids: self.pids.or(others.pids),
+            memory_bytes: self.memory_bytes.or(fallback.memory_bytes),
+            cpu_shares: self.cpu_shares.or(fallback.cpu_shares),
+            cpu_quota_us: self.cpu_quota_us.or(fallback.cpu_quota_us),
+            cpu_period_us: self.cpu_period_us.or(fallback.cpu_period_us),
+            pids: self.pids.or(fallback.pids),
         }
     }
 }
@@ -45,7 +45,7 @@ impl Runtime {
         };
         Cgroup::new(sandbox.cgroup_parent.clone()).apply(limits)?;
         let qos = sandbox.spec.qos;
-        weight::balance(&Cgroup::new(self.class_cgroup(qos)), qos)?;
+        cpu_weight::update_qos_weight(&Cgroup::new(self.qos_cgroup(qos)), qos)?;
         sandbox.spec.limits = limits.or(&sandbox.spec.limits);
         write_json(&file, &sandbox, false)
     }

@@ -10,20 +10,20 @@ use crate::error::ContainerError;
 use crate::hierarchy::is_unified;
 
 /// The kernel's smallest and largest: `cpu.weight` and `cpu.shares`.
-const UNIFIED: (&str, u64, u64) = ("cpu.weight", 1, 10_000);
-const SPLIT: (&str, u64, u64) = ("cpu.shares", 2, 262_144);
+const V2_WEIGHT: (&str, u64, u64) = ("cpu.weight", 1, 10_000);
+const V1_SHARES: (&str, u64, u64) = ("cpu.shares", 2, 262_144);
 
 /// Whoever weighs last has seen all pods that were there before.
-static WEIGHING: Mutex<()> = Mutex::new(());
+static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 /// Gives the cgroup of a class, `parent`, the weight of the pods below it. Pods that are Guaranteed have none.
-pub(crate) fn balance(parent: &Cgroup, class: Qos) -> Result<(), ContainerError> {
-    let (file, least, most) = if is_unified() { UNIFIED } else { SPLIT };
-    let _one = WEIGHING.lock().unwrap_or_else(PoisonError::into_inner);
+pub(crate) fn update_qos_weight(parent: &Cgroup, class: Qos) -> Result<(), ContainerError> {
+    let (file, min, max) = if is_unified() { V2_WEIGHT } else { V1_SHARES };
+    let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let weight = match class {
         Qos::Guaranteed => return Ok(()),
-        Qos::BestEffort => least,
-        Qos::Burstable => parent.sum_below("cpu", file).clamp(least, most),
+        Qos::BestEffort => min,
+        Qos::Burstable => parent.sum_over_children("cpu", file).clamp(min, max),
     };
     parent.write("cpu", file, &weight.to_string())
 }

@@ -223,7 +223,7 @@ mod tests {
     /// On a real v2 cgroup: a process in it opens what the rules allow, and
     /// nothing else.
     #[test]
-    fn the_kernel_keeps_to_the_rules() {
+    fn kernel_enforces_device_rules() {
         // SAFETY: plain system call.
         if unsafe { libc::geteuid() } != 0 {
             return;
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn jumps_lead_behind_their_rule() {
+    fn jumps_skip_to_end_of_rule() {
         let code = program(&default_rules());
         for (index, step) in code.iter().enumerate() {
             if step.offset > 0

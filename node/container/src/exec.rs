@@ -200,8 +200,8 @@ async fn read_limited(stream: Option<Reader>, limit: usize) -> Vec<u8> {
         if count == 0 {
             break;
         }
-        let room = limit.saturating_sub(kept.len());
-        kept.extend_from_slice(&buffer[..count.min(room)]);
+        let remaining = limit.saturating_sub(kept.len());
+        kept.extend_from_slice(&buffer[..count.min(remaining)]);
     }
     kept
 }

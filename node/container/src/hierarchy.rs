@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 pub(crate) enum Layout {
     Unified(PathBuf),
-    Split {
+    Hybrid {
         /// Controller name to the mount of its hierarchy.
         controllers: BTreeMap<String, PathBuf>,
         /// Each v1 hierarchy once, named ones too.
@@ -57,13 +57,13 @@ fn parse_layout(mounts: &str, controllers_of: impl Fn(&Path) -> String) -> Layou
         }
     }
     if let Some(root) = &unified {
-        let carried = controllers_of(root);
-        let carried: Vec<&str> = carried.split_whitespace().collect();
-        if NEEDED_CONTROLLERS.iter().all(|c| carried.contains(c)) {
+        let available = controllers_of(root);
+        let available: Vec<&str> = available.split_whitespace().collect();
+        if REQUIRED_CONTROLLERS.iter().all(|c| available.contains(c)) {
             return Layout::Unified(root.clone());
         }
     }
-    Layout::Split {
+    Layout::Hybrid {
         controllers,
         mounts: list,
         unified,
@@ -86,7 +86,7 @@ const KNOWN_CONTROLLERS: &[&str] = &[
 ];
 
 /// Without these no container gets its limits, and its processes cannot be told from others.
-const NEEDED_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
+const REQUIRED_CONTROLLERS: [&str; 3] = ["cpu", "memory", "pids"];
 
 /// Controllers that containers need and no mounted hierarchy of this host has.
 pub fn missing_controllers() -> Vec<&'static str> {
@@ -96,7 +96,7 @@ pub fn missing_controllers() -> Vec<&'static str> {
 fn missing(layout: &Layout) -> Vec<&'static str> {
     match layout {
         Layout::Unified(_) => Vec::new(),
-        Layout::Split { controllers, .. } => NEEDED_CONTROLLERS
+        Layout::Hybrid { controllers, .. } => REQUIRED_CONTROLLERS
             .into_iter()
             .filter(|name| !controllers.contains_key(*name))
             .collect(),
@@ -113,13 +113,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hybrid_hosts_are_not_taken_for_v2() {
+    fn hybrid_layout_is_not_detected_as_v2() {
         let mounts = "tmpfs /sys/fs/cgroup tmpfs rw 0 0\n\
             cgroup /sys/fs/cgroup/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\n\
             cgroup /sys/fs/cgroup/memory cgroup rw,memory 0 0\n\
             cgroup /sys/fs/cgroup/systemd cgroup rw,name=systemd 0 0\n\
             cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
-        let Layout::Split {
+        let Layout::Hybrid {
             controllers,
             mounts,
             unified,
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_control_groups_says_what_is_missing() {
+    fn reports_missing_controllers() {
         let nothing = parse_layout("sysfs /sys sysfs rw 0 0\n", |_| String::new());
         assert_eq!(missing(&nothing), ["cpu", "memory", "pids"]);
         let unified = parse_layout("cgroup2 /sys/fs/cgroup cgroup2 rw 0 0\n", |_| {
@@ -154,7 +154,7 @@ mod tests {
         ));
         assert!(matches!(
             parse_layout(mounts, |_| "cpu pids".to_string()),
-            Layout::Split { .. }
+            Layout::Hybrid { .. }
         ));
     }
 }

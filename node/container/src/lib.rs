@@ -25,18 +25,19 @@
 mod attach;
 mod bundle;
 mod cgroup;
-mod code;
+mod cgroup_migration;
 mod control;
+mod cpu_limit_resize;
+mod cpu_weight;
 mod devices;
 mod error;
 mod exec;
 mod hierarchy;
 mod mounts;
-mod moves;
 mod overlay;
 mod pipes;
 mod process;
-mod resize;
+mod release_pages;
 mod runtime;
 mod sandbox;
 mod seccomp;
@@ -46,26 +47,26 @@ mod spec;
 mod state;
 mod subpath;
 mod terminal;
-mod users;
+mod userns;
 mod watch;
-mod weight;
 
 pub use attach::AttachHandle;
 pub use cgroup::{Cgroup, Limits, Qos, Stats};
-pub use code::let_go_of_code;
 pub use error::ContainerError;
 pub use exec::{
     ExecHandle, ExecOutput, ExecSpec, ExecStatus, Reader, Terminal, TerminalSize, Writer,
 };
 pub use hierarchy::missing_controllers;
 pub use mounts::{MountPoint, mount_points, remove_tree, share, unshare};
+pub use release_pages::release_code_pages;
 pub use runtime::{ContainerExit, Runtime, RuntimeConfig, Started};
 pub use sandbox::{PodSandbox, SandboxSpec};
 pub use selinux::LABEL_ATTRIBUTE;
 pub use shim::shim_main;
 pub use spec::{
     Capabilities, ContainerSpec, DEFAULT_CAPABILITIES, Device, Hook, LogSpec, Mount, MountSource,
-    Namespaces, PidNamespace, Propagation, SeLinux, Seccomp, USERS, User, Users, capability_names,
+    Namespaces, PidNamespace, Propagation, SeLinux, Seccomp, USERNS_ID_COUNT, User, Users,
+    capability_names,
 };
 pub use state::{ContainerState, ContainerStatus, Exit};
-pub use users::can_have_users;
+pub use userns::supports_user_namespaces;

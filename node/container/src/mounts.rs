@@ -25,7 +25,7 @@ pub struct MountPoint {
 
 impl MountPoint {
     /// Whether it shows what would be there without it.
-    fn repeats_its_place(&self, all: &[MountPoint]) -> bool {
+    fn is_self_bind(&self, all: &[MountPoint]) -> bool {
         let Some(parent) = all.iter().find(|mount| mount.id == self.parent) else {
             return false;
         };
@@ -39,30 +39,30 @@ impl MountPoint {
 /// is gone holds nobody up.
 pub fn mount_points() -> io::Result<Vec<MountPoint>> {
     let text = std::fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(text.lines().filter_map(read).collect())
+    Ok(text.lines().filter_map(parse_line).collect())
 }
 
 /// `36 35 98:0 /part /mnt rw,noatime shared:1 - ext4 /dev/sda1 rw`; any number of words is where
 /// `shared:1` is.
-fn read(line: &str) -> Option<MountPoint> {
-    let mut words = line.split(' ');
-    let mut next = || words.next();
+fn parse_line(line: &str) -> Option<MountPoint> {
+    let mut fields = line.split(' ');
+    let mut next = || fields.next();
     let (id, parent) = (next()?.parse().ok()?, next()?.parse().ok()?);
     let (device, root, path) = (next()?.to_owned(), next()?, next()?);
     Some(MountPoint {
         id,
         parent,
         device,
-        root: plain(root),
-        path: plain(path),
-        shared: words
-            .take_while(|word| *word != "-")
-            .any(|word| word.starts_with("shared:")),
+        root: unescape_path(root),
+        path: unescape_path(path),
+        shared: fields
+            .take_while(|field| *field != "-")
+            .any(|field| field.starts_with("shared:")),
     })
 }
 
 /// A path whose blanks and backslashes are written as three octal digits.
-fn plain(text: &str) -> PathBuf {
+fn unescape_path(text: &str) -> PathBuf {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&first, after)) = rest.split_first() {
@@ -81,11 +81,11 @@ fn plain(text: &str) -> PathBuf {
 /// elsewhere the directory is mounted on itself. That hides what is mounted in it, so nothing may be.
 pub fn share(directory: &Path) -> io::Result<()> {
     let directory = directory.canonicalize()?;
-    let holder = holder(&directory)?;
-    if holder.shared {
+    let containing = containing_mount(&directory)?;
+    if containing.shared {
         return Ok(());
     }
-    if holder.path != directory {
+    if containing.path != directory {
         let inside = |mount: &MountPoint| mount.path.starts_with(&directory);
         if let Some(inner) = mount_points()?.into_iter().find(inside) {
             let inner = inner.path.display();
@@ -106,7 +106,7 @@ pub fn unshare(directory: &Path) -> io::Result<()> {
         found => found?,
     };
     let all = mount_points()?;
-    let own = |mount: &MountPoint| mount.path == directory && mount.repeats_its_place(&all);
+    let own = |mount: &MountPoint| mount.path == directory && mount.is_self_bind(&all);
     if all.iter().any(own) {
         umount2(&directory, MntFlags::MNT_DETACH)?;
     }
@@ -124,11 +124,11 @@ pub fn remove_tree(directory: &Path) -> io::Result<()> {
         };
         let inside = |mount: &MountPoint| mount.path.starts_with(&real);
         if let Some(mount) = mount_points()?.into_iter().find(inside) {
-            let why = format!(
+            let message = format!(
                 "{} is a mount point; unmount it first",
                 mount.path.display()
             );
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
         }
         std::fs::remove_dir_all(directory)
     };
@@ -139,7 +139,7 @@ pub fn remove_tree(directory: &Path) -> io::Result<()> {
 }
 
 /// The mount that a file lies in.
-fn holder(path: &Path) -> io::Result<MountPoint> {
+fn containing_mount(path: &Path) -> io::Result<MountPoint> {
     let status = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID)?;
     mount_points()?
         .into_iter()
@@ -150,15 +150,18 @@ fn holder(path: &Path) -> io::Result<MountPoint> {
 /// Refuses a volume from which no mount would reach the machine: a storage driver would seem to
 /// work, and its volumes be empty.
 pub(crate) fn require_shared(path: &Path) -> Result<(), ContainerError> {
-    let holder = holder(path).map_err(|e| {
-        ContainerError::create(format!("failed to mount {path:?}: {}", error::words(&e)))
+    let containing = containing_mount(path).map_err(|e| {
+        ContainerError::create(format!(
+            "failed to mount {path:?}: {}",
+            error::os_message(&e)
+        ))
     })?;
-    if holder.shared {
+    if containing.shared {
         return Ok(());
     }
     Err(ContainerError::create(format!(
         "path {path:?} is mounted on {:?} but it is not a shared mount",
-        holder.path
+        containing.path
     )))
 }
 
@@ -167,17 +170,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_of_the_kernel_are_understood() {
+    fn parses_mountinfo() {
         let text = "22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n\
                     40 22 8:1 /var/lib/a\\040b /var/lib/a\\040b rw,noatime - ext4 /dev/sda1 rw\n\
                     41 22 8:1 /other /srv rw master:3 - ext4 shared:9 rw\n\
                     42 22 8:2 /srv /srv rw master:3 shared:4 - ext4 /dev/sdb1 rw";
-        let all: Vec<MountPoint> = text.lines().filter_map(read).collect();
+        let all: Vec<MountPoint> = text.lines().filter_map(parse_line).collect();
         let shared: Vec<bool> = all.iter().map(|mount| mount.shared).collect();
         assert_eq!(shared, [true, false, false, true]);
         assert_eq!(all[1].path, Path::new("/var/lib/a b"));
-        let repeated: Vec<bool> = all.iter().map(|m| m.repeats_its_place(&all)).collect();
+        let repeated: Vec<bool> = all.iter().map(|m| m.is_self_bind(&all)).collect();
         assert_eq!(repeated, [false, true, false, false]);
-        assert_eq!(read("no mount"), None);
+        assert_eq!(parse_line("no mount"), None);
     }
 }

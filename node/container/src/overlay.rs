@@ -12,7 +12,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags};
 use crate::error::ContainerError;
 
 /// The kernel's own limit of layers in one overlay (OVL_MAX_STACK).
-const LAYERS_MAX: usize = 500;
+const MAX_LAYERS: usize = 500;
 
 /// Mounts `layers` (the base first) with `upper` and `work` at `target`; all
 /// three are made. All its files show the `label` of SELinux, whatever those of the layers are.
@@ -23,11 +23,11 @@ pub(crate) fn mount(
     target: &Path,
     label: Option<&str>,
 ) -> Result<(), ContainerError> {
-    if layers.len() > LAYERS_MAX {
+    if layers.len() > MAX_LAYERS {
         return Err(ContainerError::InvalidSpec {
             field: "image".to_string(),
             message: format!(
-                "it has {} layers; the kernel mounts at most {LAYERS_MAX}",
+                "it has {} layers; the kernel mounts at most {MAX_LAYERS}",
                 layers.len()
             ),
         });
@@ -44,10 +44,10 @@ pub(crate) fn mount(
     }
     let upper_handle = File::open(upper).map_err(|e| ContainerError::io("open", upper, e))?;
     let work_handle = File::open(work).map_err(|e| ContainerError::io("open", work, e))?;
-    match by_fsopen(&lower, &upper_handle, &work_handle, target, label) {
+    match mount_with_fsopen(&lower, &upper_handle, &work_handle, target, label) {
         Ok(()) => Ok(()),
         // Kernels before 6.5 know no `lowerdir+`.
-        Err(_) => by_mount(&lower, &upper_handle, &work_handle, target, label)
+        Err(_) => mount_legacy(&lower, &upper_handle, &work_handle, target, label)
             .map_err(|e| ContainerError::io("mount the root file system at", target, e)),
     }
 }
@@ -63,7 +63,7 @@ fn copy_root_attributes(layers: &[PathBuf], upper: &Path) -> Result<(), Containe
     Ok(())
 }
 
-fn by_fsopen(
+fn mount_with_fsopen(
     lower: &[File],
     upper: &File,
     work: &File,
@@ -105,27 +105,27 @@ fn set_directory(context: &OwnedFd, key: &str, directory: &File) -> Result<(), r
         Ok(()) => Ok(()),
         // Before 6.5: the kernel would take any text, and complain of it in its log in the end.
         Err(error @ rustix::io::Errno::OPNOTSUPP) => Err(error),
-        Err(_) => rustix::mount::fsconfig_set_string(context.as_fd(), key, short_path(directory)),
+        Err(_) => rustix::mount::fsconfig_set_string(context.as_fd(), key, fd_path(directory)),
     }
 }
 
-fn short_path(directory: &File) -> String {
+fn fd_path(directory: &File) -> String {
     format!("/proc/self/fd/{}", directory.as_raw_fd())
 }
 
-fn by_mount(
+fn mount_legacy(
     lower: &[File],
     upper: &File,
     work: &File,
     target: &Path,
     label: Option<&str>,
 ) -> std::io::Result<()> {
-    let list: Vec<String> = lower.iter().map(short_path).collect();
+    let list: Vec<String> = lower.iter().map(fd_path).collect();
     let mut options = format!(
         "lowerdir={},upperdir={},workdir={}",
         list.join(":"),
-        short_path(upper),
-        short_path(work)
+        fd_path(upper),
+        fd_path(work)
     );
     // In quotes, as a level has commas.
     options.extend(label.map(|label| format!(",context=\"{label}\"")));

@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_process_is_found_and_a_wrong_start_time_is_not() {
+    fn identity_requires_matching_start_time() {
         let me = ProcessIdentity::of(std::process::id()).expect("own process");
         assert!(me.is_alive());
         assert!(me.open().is_some());

@@ -25,7 +25,7 @@ use crate::state::{
     ContainerState, ContainerStatus, EXIT_FILE, Exit, RunningState, SHIM_FILE, SHIM_LOG, SPEC_FILE,
     STATE_FILE, read_json, write_json,
 };
-use crate::watch::{ShimProcess, had_a_shim, lost, read_exit};
+use crate::watch::{ShimProcess, lost_exit, read_exit, shim_was_started};
 
 /// Where the runtime keeps its state and how it starts shims.
 #[derive(Debug, Clone)]
@@ -77,9 +77,9 @@ struct Inner {
     config: RuntimeConfig,
     exits: broadcast::Sender<ContainerExit>,
     /// Containers not yet deleted whose exit this process has seen or awaits.
-    known: Mutex<BTreeMap<String, watch::Receiver<Option<Exit>>>>,
+    watchers: Mutex<BTreeMap<String, watch::Receiver<Option<Exit>>>>,
     /// Until when processes are expected to change their control groups; none where nobody sees to it.
-    moves_until: Mutex<Option<Instant>>,
+    warmup_deadline: Mutex<Option<Instant>>,
 }
 
 impl Runtime {
@@ -95,8 +95,8 @@ impl Runtime {
                 inner: Arc::new(Inner {
                     config,
                     exits,
-                    known: Mutex::new(BTreeMap::new()),
-                    moves_until: Mutex::default(),
+                    watchers: Mutex::new(BTreeMap::new()),
+                    warmup_deadline: Mutex::default(),
                 }),
             };
             for id in runtime.ids()? {
@@ -115,13 +115,16 @@ impl Runtime {
         self.inner.exits.subscribe()
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<String, watch::Receiver<Option<Exit>>>> {
+    fn watchers(&self) -> MutexGuard<'_, BTreeMap<String, watch::Receiver<Option<Exit>>>> {
         // A panic while holding it leaves the map as it was.
-        self.inner.known.lock().unwrap_or_else(|e| e.into_inner())
+        self.inner
+            .watchers
+            .lock()
+            .unwrap_or_else(|e| e.into_inner())
     }
 
-    pub(crate) fn moves_until(&self) -> MutexGuard<'_, Option<Instant>> {
-        let until = self.inner.moves_until.lock();
+    pub(crate) fn warmup_deadline(&self) -> MutexGuard<'_, Option<Instant>> {
+        let until = self.inner.warmup_deadline.lock();
         until.unwrap_or_else(|e| e.into_inner())
     }
 
@@ -144,28 +147,28 @@ impl Runtime {
     async fn adopt(&self, id: &str) -> Result<(), ContainerError> {
         let directory = self.directory(id);
         let spec = read_json::<ContainerSpec>(&directory.join(SPEC_FILE))?;
-        let begun = spec.is_some() && had_a_shim(&directory, START_TIMEOUT).await;
-        let Some(spec) = spec.filter(|_| begun) else {
+        let has_shim = spec.is_some() && shim_was_started(&directory, START_TIMEOUT).await;
+        let Some(spec) = spec.filter(|_| has_shim) else {
             // Its creation was interrupted before anything was started.
             return fs::remove_dir_all(&directory)
                 .map_err(|e| ContainerError::io("remove", &directory, e));
         };
         if let Some(exit) = read_json::<Exit>(&directory.join(EXIT_FILE))? {
             let (_, receiver) = watch::channel(Some(exit));
-            self.known().insert(id.to_string(), receiver);
+            self.watchers().insert(id.to_string(), receiver);
             return Ok(());
         }
         let shim = read_json::<ProcessIdentity>(&directory.join(SHIM_FILE))?;
         let pidfd = shim.and_then(|s| s.open());
-        let sender = self.expect_exit(id);
+        let sender = self.register_exit_watcher(id);
         self.watch(spec, ShimProcess::Adopted(pidfd), sender);
         Ok(())
     }
 
     /// From now on its end can be waited for.
-    fn expect_exit(&self, id: &str) -> watch::Sender<Option<Exit>> {
+    fn register_exit_watcher(&self, id: &str) -> watch::Sender<Option<Exit>> {
         let (sender, receiver) = watch::channel(None);
-        self.known().insert(id.to_string(), receiver);
+        self.watchers().insert(id.to_string(), receiver);
         sender
     }
 
@@ -173,11 +176,11 @@ impl Runtime {
         let directory = self.directory(&spec.id);
         let exits = self.inner.exits.clone();
         tokio::spawn(async move {
-            shim.ended().await;
+            shim.exited().await;
             let id = spec.id.clone();
             let exit = tokio::task::spawn_blocking(move || read_exit(&directory, &spec))
                 .await
-                .unwrap_or_else(|e| lost(&id, &e.to_string(), None));
+                .unwrap_or_else(|e| lost_exit(&id, &e.to_string(), None));
             // Nobody listening is fine: the exit is on disk.
             let _ = sender.send(Some(exit.clone()));
             let _ = exits.send(ContainerExit { id, exit });
@@ -227,7 +230,7 @@ impl Runtime {
         match self.start_shim(spec, &directory).await {
             Ok(started) => Ok(started),
             Err(error) => {
-                self.forget(spec).await?;
+                self.clean_up(spec).await?;
                 Err(error)
             }
         }
@@ -239,7 +242,7 @@ impl Runtime {
         directory: &Path,
     ) -> Result<Started, ContainerError> {
         let failed = |e: std::io::Error| ContainerError::shim(&spec.id, "starting it", e);
-        self.expect_moves();
+        self.warm_cgroup_migration();
         write_json(&directory.join(SPEC_FILE), spec, false)?;
         let (near, far) = control::pair().map_err(failed)?;
         let log_path = directory.join(SHIM_LOG);
@@ -250,7 +253,7 @@ impl Runtime {
             .map_err(|e| ContainerError::io("lock", &log_path, e))?;
         let path = directory.display().to_string();
         // The shim writes that it runs before we hear of it: whoever reads that may wait for its end, or kill it.
-        let sender = self.expect_exit(&spec.id);
+        let sender = self.register_exit_watcher(&spec.id);
         let child = self
             .shim_command(
                 &["run", &path, &self.inner.config.cgroup_root],
@@ -271,13 +274,16 @@ impl Runtime {
                 })
             }
             Ok(Ok(Some((ShimReply::Failed(error), _)))) => {
-                shim.ended().await;
+                shim.exited().await;
                 Err(error)
             }
             Ok(Ok(None)) => {
-                shim.ended().await;
-                let words = fs::read_to_string(&log_path).unwrap_or_default();
-                let cause = words.lines().last().unwrap_or("it ended without an answer");
+                shim.exited().await;
+                let log_text = fs::read_to_string(&log_path).unwrap_or_default();
+                let cause = log_text
+                    .lines()
+                    .last()
+                    .unwrap_or("it ended without an answer");
                 Err(ContainerError::shim(&spec.id, "starting it", cause))
             }
             Ok(Err(e)) => {
@@ -346,7 +352,7 @@ impl Runtime {
 
     /// What a container changed in its root, as an overlay's upper directory
     /// has it; there until `delete`.
-    pub fn changes(&self, id: &str) -> PathBuf {
+    pub fn upper_dir(&self, id: &str) -> PathBuf {
         self.directory(id).join("upper")
     }
 
@@ -354,7 +360,7 @@ impl Runtime {
     /// cancelled and called again.
     pub fn wait<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<Exit, ContainerError>> {
         Box::pin(async move {
-            let receiver = self.known().get(id).cloned();
+            let receiver = self.watchers().get(id).cloned();
             let Some(mut receiver) = receiver else {
                 return Err(ContainerError::NotFound { id: id.to_string() });
             };
@@ -417,25 +423,25 @@ impl Runtime {
                 Err(ContainerError::NotFound { .. }) => return Ok(()),
                 Err(e) => return Err(e),
             };
-            let ended = self
-                .known()
+            let exited = self
+                .watchers()
                 .get(id)
                 .is_some_and(|receiver| receiver.borrow().is_some());
-            if !ended {
+            if !exited {
                 match self.kill(id).await {
                     Ok(_) | Err(ContainerError::NotFound { .. }) => {}
                     Err(e) => return Err(e),
                 }
             }
-            self.forget(&spec).await
+            self.clean_up(&spec).await
         })
     }
 
     /// Removes cgroup and state directory; the shim has ended.
-    async fn forget(&self, spec: &ContainerSpec) -> Result<(), ContainerError> {
+    async fn clean_up(&self, spec: &ContainerSpec) -> Result<(), ContainerError> {
         let directory = self.directory(&spec.id);
         let cgroup = Cgroup::new(spec.cgroup_path());
-        self.known().remove(&spec.id);
+        self.watchers().remove(&spec.id);
         tokio::task::spawn_blocking(move || {
             cgroup.kill();
             cgroup.remove()?;
@@ -484,8 +490,8 @@ impl Runtime {
             self.running(id)?;
             let failed = |e: std::io::Error| ContainerError::shim(id, "starting an exec", e);
             let directory = self.directory(id);
-            let order = directory.join(format!("exec-{}.json", unique()));
-            write_json(&order, exec, false)?;
+            let request_path = directory.join(format!("exec-{}.json", unique_suffix()));
+            write_json(&request_path, exec, false)?;
             let (near, far) = control::pair().map_err(failed)?;
             let log_path = directory.join("exec.log");
             let log = fs::File::create(&log_path)
@@ -495,7 +501,7 @@ impl Runtime {
                     &[
                         "exec",
                         &directory.display().to_string(),
-                        &order.display().to_string(),
+                        &request_path.display().to_string(),
                     ],
                     far,
                     Stdio::from(log),
@@ -507,7 +513,7 @@ impl Runtime {
             let reply =
                 tokio::time::timeout(EXEC_START_TIMEOUT, control.receive::<HelperReply>()).await;
             // The helper removes it once read; it may have died before.
-            let _ = fs::remove_file(&order);
+            let _ = fs::remove_file(&request_path);
             match reply {
                 Ok(Ok(Some((HelperReply::Started { pid }, mut descriptors)))) => {
                     match (exec.tty, descriptors.pop()) {
@@ -533,8 +539,11 @@ impl Runtime {
                 }
                 Ok(Ok(_)) => {
                     let _ = helper.wait().await;
-                    let words = fs::read_to_string(&log_path).unwrap_or_default();
-                    let cause = words.lines().last().unwrap_or("it ended without an answer");
+                    let log_text = fs::read_to_string(&log_path).unwrap_or_default();
+                    let cause = log_text
+                        .lines()
+                        .last()
+                        .unwrap_or("it ended without an answer");
                     Err(ContainerError::shim(id, "starting an exec", cause))
                 }
                 Ok(Err(e)) => Err(failed(e)),
@@ -573,8 +582,8 @@ impl Runtime {
             let handle = tokio::time::timeout(timeout, self.exec(id, &spec))
                 .await
                 .map_err(|_| timed_out())??;
-            let left = timeout.saturating_sub(started.elapsed());
-            exec::collect(handle, left, output_limit_bytes)
+            let remaining = timeout.saturating_sub(started.elapsed());
+            exec::collect(handle, remaining, output_limit_bytes)
                 .await
                 .map_err(|e| match e {
                     ContainerError::Timeout { .. } => timed_out(),
@@ -585,7 +594,7 @@ impl Runtime {
 }
 
 /// Unique within this process and among its successors on one state directory.
-fn unique() -> String {
+fn unique_suffix() -> String {
     use std::sync::atomic::{AtomicU64, Ordering};
     static NEXT: AtomicU64 = AtomicU64::new(0);
     format!(

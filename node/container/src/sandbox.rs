@@ -18,12 +18,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::cgroup::{Cgroup, Limits, Qos};
 use crate::control;
+use crate::cpu_weight;
 use crate::error::ContainerError;
 use crate::process::{self, ProcessIdentity};
 use crate::runtime::Runtime;
 use crate::spec::{Namespaces, PidNamespace, Users, validate_id};
 use crate::state::{read_json, write_json};
-use crate::weight;
 
 /// What a pod's sandbox is to be.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ impl Runtime {
     }
 
     /// The cgroup that holds those of all pods of a class.
-    pub(crate) fn class_cgroup(&self, class: Qos) -> String {
+    pub(crate) fn qos_cgroup(&self, class: Qos) -> String {
         let root = self.config().cgroup_root.trim_end_matches('/');
         let class = match class {
             Qos::Guaranteed => "",
@@ -116,12 +116,13 @@ impl Runtime {
             let runtime = self.clone();
             let spec = spec.clone();
             let uid = spec.pod_uid.clone();
-            let made = tokio::task::spawn_blocking(move || runtime.create_sandbox_blocking(&spec))
-                .await
-                .unwrap_or_else(|e| Err(ContainerError::shim(uid, "creating its sandbox", e)));
+            let created =
+                tokio::task::spawn_blocking(move || runtime.create_sandbox_blocking(&spec))
+                    .await
+                    .unwrap_or_else(|e| Err(ContainerError::shim(uid, "creating its sandbox", e)));
             // Only now: the first move would keep the pod's own group from being made.
-            self.expect_moves();
-            made
+            self.warm_cgroup_migration();
+            created
         })
     }
 
@@ -158,9 +159,9 @@ impl Runtime {
             }
         }
         for class in [Qos::Burstable, Qos::BestEffort] {
-            let cgroup = Cgroup::new(self.class_cgroup(class));
+            let cgroup = Cgroup::new(self.qos_cgroup(class));
             if cgroup.exists() {
-                weight::balance(&cgroup, class)?;
+                cpu_weight::update_qos_weight(&cgroup, class)?;
             }
         }
         list.sort_by(|a, b| a.spec.pod_uid.cmp(&b.spec.pod_uid));
@@ -171,17 +172,17 @@ impl Runtime {
         validate_id(&spec.pod_uid)?;
         let directory = self.pod_directory(&spec.pod_uid);
         if let Some(sandbox) = read_json::<PodSandbox>(&directory.join(SANDBOX_FILE))? {
-            if sandbox.stands() {
+            if sandbox.is_intact() {
                 return Ok(sandbox);
             }
             self.remove_sandbox_blocking(&spec.pod_uid)?;
         }
         fs::create_dir_all(&directory).map_err(|e| ContainerError::io("create", &directory, e))?;
-        let made = self.build_sandbox(spec, &directory).and_then(|sandbox| {
+        let created = self.build_sandbox(spec, &directory).and_then(|sandbox| {
             write_json(&directory.join(SANDBOX_FILE), &sandbox, false)?;
             Ok(sandbox)
         });
-        match made {
+        match created {
             Ok(sandbox) => Ok(sandbox),
             // Also one that could not be written down, as on a full disk: the next try begins anew.
             Err(error) => {
@@ -198,11 +199,11 @@ impl Runtime {
         spec: &SandboxSpec,
         directory: &Path,
     ) -> Result<PodSandbox, ContainerError> {
-        let class = self.class_cgroup(spec.qos);
+        let class = self.qos_cgroup(spec.qos);
         let cgroup = Cgroup::new(format!("{class}/pod{}", spec.pod_uid));
         cgroup.create()?;
         cgroup.apply(&spec.limits)?;
-        weight::balance(&Cgroup::new(class), spec.qos)?;
+        cpu_weight::update_qos_weight(&Cgroup::new(class), spec.qos)?;
         let ipc = (!spec.host_ipc).then(|| directory.join("ipc"));
         // The host's name is the pod's under hostNetwork, as in Kubernetes.
         let uts = (!spec.host_network).then(|| directory.join("uts"));
@@ -211,7 +212,7 @@ impl Runtime {
             first,
         });
         match &users {
-            Some(_) => self.make_owned_namespaces(spec, directory)?,
+            Some(_) => self.create_userns_namespaces(spec, directory)?,
             None => pin_namespaces(ipc.as_deref(), uts.as_deref(), spec)?,
         }
         let shm = if spec.host_ipc {
@@ -307,12 +308,12 @@ impl Runtime {
             let _ = umount2(&directory.join(name), MntFlags::MNT_DETACH);
         }
         for qos in [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort] {
-            let class = self.class_cgroup(qos);
+            let class = self.qos_cgroup(qos);
             let cgroup = Cgroup::new(format!("{class}/pod{pod_uid}"));
             if cgroup.exists() {
                 cgroup.kill();
                 cgroup.remove()?;
-                weight::balance(&Cgroup::new(class), qos)?;
+                cpu_weight::update_qos_weight(&Cgroup::new(class), qos)?;
             }
         }
         match fs::remove_dir_all(&directory) {
@@ -332,7 +333,7 @@ impl Runtime {
 
 impl PodSandbox {
     /// Whether its namespaces and mounts still exist.
-    pub fn stands(&self) -> bool {
+    pub fn is_intact(&self) -> bool {
         let pid = match &self.pid {
             PidNamespace::Shared(path) => Some(path),
             PidNamespace::Host | PidNamespace::Private => None,
@@ -343,15 +344,15 @@ impl PodSandbox {
         let mut pinned = own.chain(pid).chain(users);
         self.boot_id == process::boot_id()
             && self.pid_init.is_none_or(|p| p.is_alive())
-            && pinned.all(|path| is_on(path, NSFS_MAGIC))
+            && pinned.all(|path| has_fs_type(path, NSFS_MAGIC))
             // Without an ipc namespace it is the host's.
-            && (self.ipc.is_none() || is_on(&self.shm, TMPFS_MAGIC))
+            && (self.ipc.is_none() || has_fs_type(&self.shm, TMPFS_MAGIC))
     }
 }
 
 /// Whether a path is on a file system of this type: where something was mounted that has been unmounted since, what lies
 /// below it shows.
-fn is_on(path: &Path, magic: FsType) -> bool {
+fn has_fs_type(path: &Path, magic: FsType) -> bool {
     statfs(path).is_ok_and(|found| found.filesystem_type() == magic)
 }
 
@@ -376,7 +377,7 @@ fn pin_namespaces(
             ContainerError::create(format!("cannot create the pod's namespaces: {e}"))
         })?;
         if uts.is_some() {
-            set_name(spec)?;
+            set_hostname(spec)?;
         }
         set_sysctls(spec)?;
         for (kind, target) in [("ipc", ipc), ("uts", uts)] {
@@ -399,7 +400,7 @@ fn pin_namespaces(
 }
 
 /// In the uts namespace that the calling thread is in.
-pub(crate) fn set_name(spec: &SandboxSpec) -> Result<(), ContainerError> {
+pub(crate) fn set_hostname(spec: &SandboxSpec) -> Result<(), ContainerError> {
     let name = &spec.hostname;
     nix::unistd::sethostname(name)
         .map_err(|e| ContainerError::create(format!("cannot set hostname {name:?}: {e}")))

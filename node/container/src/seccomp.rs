@@ -14,7 +14,7 @@ use crate::error::ContainerError;
 use crate::spec::Seccomp;
 
 /// Calls that a capability opens, each by any that names it; those of an empty name stay closed.
-const CLOSED: &[(&str, &[&str])] = &[
+const RESTRICTED_SYSCALLS: &[(&str, &[&str])] = &[
     // Keys, pages and rings of the kernel belong to no namespace; the rest is of kernels long gone.
     (
         "",
@@ -104,7 +104,7 @@ const CLOSED: &[(&str, &[&str])] = &[
 ];
 
 /// Numbers above this are no system call on any of our architectures.
-const NUMBER_MAX: i32 = 1024;
+const MAX_SYSCALL_NUMBER: i32 = 1024;
 /// CLONE_NEWNS, CGROUP, UTS, IPC, USER, PID and NET: a new namespace of any kind.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
 /// Linux, BSD-like and 32-bit Linux, and the question which it is.
@@ -118,33 +118,35 @@ pub(crate) fn filter(
     match wanted {
         Seccomp::Unconfined => Ok(None),
         Seccomp::RuntimeDefault => Ok(Some(runtime_default(capabilities))),
-        Seccomp::Localhost(path) => localhost(path).map(Some),
+        Seccomp::Localhost(path) => load_localhost_profile(path).map(Some),
     }
 }
 
 fn runtime_default(capabilities: &[String]) -> Value {
     let has = |name: &str| capabilities.iter().any(|one| one == name);
-    let opened = |call: &str| {
-        let mut gates = CLOSED.iter().filter(|(_, calls)| calls.contains(&call));
+    let is_granted = |call: &str| {
+        let mut gates = RESTRICTED_SYSCALLS
+            .iter()
+            .filter(|(_, calls)| calls.contains(&call));
         gates.any(|(capability, _)| has(capability))
     };
-    let mut closed: Vec<&str> = CLOSED
+    let mut denied: Vec<&str> = RESTRICTED_SYSCALLS
         .iter()
         .flat_map(|(_, calls)| calls.iter().copied())
-        .filter(|call| !opened(call))
+        .filter(|call| !is_granted(call))
         .collect();
-    closed.sort_unstable();
-    closed.dedup();
+    denied.sort_unstable();
+    denied.dedup();
     let may_make_namespaces = has("CAP_SYS_ADMIN");
     // Allowed by their arguments; clone3's are in memory, where no filter sees them.
-    let mut particular = vec!["personality", "socket"];
+    let mut conditional = vec!["personality", "socket"];
     if !may_make_namespaces {
-        particular.extend(["clone", "clone3"]);
+        conditional.extend(["clone", "clone3"]);
     }
     let (names, native) = architectures();
-    let open: Vec<String> = known_calls(&native)
+    let allowed: Vec<String> = known_syscalls(&native)
         .into_iter()
-        .filter(|name| !closed.contains(&name.as_str()) && !particular.contains(&name.as_str()))
+        .filter(|name| !denied.contains(&name.as_str()) && !conditional.contains(&name.as_str()))
         .collect();
     let allow = |call: &str, operator: &str, value: u64, second: u64| {
         json!({"names": [call], "action": "SCMP_ACT_ALLOW",
@@ -152,8 +154,8 @@ fn runtime_default(capabilities: &[String]) -> Value {
     };
     let (alg, vsock) = (libc::AF_ALG as u64, libc::AF_VSOCK as u64);
     let mut rules = vec![
-        json!({"names": open, "action": "SCMP_ACT_ALLOW"}),
-        json!({"names": closed, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::EPERM}),
+        json!({"names": allowed, "action": "SCMP_ACT_ALLOW"}),
+        json!({"names": denied, "action": "SCMP_ACT_ERRNO", "errnoRet": libc::EPERM}),
         // The kernel's ciphers and the hypervisor's sockets know no network namespace.
         allow("socket", "SCMP_CMP_LT", alg, 0),
         allow("socket", "SCMP_CMP_EQ", alg + 1, 0),
@@ -161,7 +163,7 @@ fn runtime_default(capabilities: &[String]) -> Value {
     ];
     rules.extend(PERSONALITIES.map(|value| allow("personality", "SCMP_CMP_EQ", value, 0)));
     if !may_make_namespaces {
-        rules.push(masked(allow(
+        rules.push(swap_mask_operands(allow(
             "clone",
             "SCMP_CMP_MASKED_EQ",
             NEW_NAMESPACES,
@@ -177,22 +179,23 @@ fn runtime_default(capabilities: &[String]) -> Value {
 }
 
 /// A profile from the node's disk, in the runtime specification's form.
-fn localhost(path: &Path) -> Result<Value, ContainerError> {
-    let refuse = |cause: &dyn std::fmt::Display| {
+fn load_localhost_profile(path: &Path) -> Result<Value, ContainerError> {
+    let load_error = |cause: &dyn std::fmt::Display| {
         ContainerError::create(format!("cannot load seccomp profile {path:?}: {cause}"))
     };
-    let text = std::fs::read_to_string(path).map_err(|e| refuse(&crate::error::words(&e)))?;
-    let mut profile: Value = serde_json::from_str(&text).map_err(|e| refuse(&e))?;
+    let text =
+        std::fs::read_to_string(path).map_err(|e| load_error(&crate::error::os_message(&e)))?;
+    let mut profile: Value = serde_json::from_str(&text).map_err(|e| load_error(&e))?;
     if let Some(rules) = profile.get_mut("syscalls").and_then(Value::as_array_mut) {
         for rule in rules {
-            *rule = masked(rule.take());
+            *rule = swap_mask_operands(rule.take());
         }
     }
     Ok(profile)
 }
 
 /// libcontainer 0.7 takes a masked comparison's value for its mask and the other way round.
-fn masked(mut rule: Value) -> Value {
+fn swap_mask_operands(mut rule: Value) -> Value {
     for condition in rule["args"].as_array_mut().into_iter().flatten() {
         if condition["op"] == "SCMP_CMP_MASKED_EQ" {
             let (mask, value) = (condition["value"].take(), condition["valueTwo"].take());
@@ -221,11 +224,11 @@ fn architectures() -> (Vec<&'static str>, Vec<ScmpArch>) {
 }
 
 /// Every system call that the installed libseccomp has a name for.
-fn known_calls(architectures: &[ScmpArch]) -> Vec<String> {
+fn known_syscalls(architectures: &[ScmpArch]) -> Vec<String> {
     let mut names: Vec<String> = architectures
         .iter()
         .flat_map(|architecture| {
-            (0..NUMBER_MAX).filter_map(|number| {
+            (0..MAX_SYSCALL_NUMBER).filter_map(|number| {
                 ScmpSyscall::from_raw_syscall(number)
                     .get_name_by_arch(*architecture)
                     .ok()

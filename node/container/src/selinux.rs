@@ -15,11 +15,11 @@ use crate::spec::ContainerSpec;
 pub const LABEL_ATTRIBUTE: &str = "security.selinux";
 const PROC_ROOT_INODE: u64 = 1;
 const MQUEUE_MAGIC: FsWord = 0x1980_0202;
-const QUEUES: &str = "/dev/mqueue";
+const MQUEUE_PATH: &str = "/dev/mqueue";
 
 /// The next program of this process runs with the label. `/proc` is the container's by now: nothing that is mounted there
 /// may swallow what is written.
-pub(crate) fn label_next_program(label: &str) -> io::Result<()> {
+pub(crate) fn set_exec_label(label: &str) -> io::Result<()> {
     let proc = directory("/proc")?;
     if rustix::fs::fstatfs(&proc)?.f_type != PROC_SUPER_MAGIC
         || rustix::fs::fstat(&proc)?.st_ino != PROC_ROOT_INODE
@@ -33,18 +33,23 @@ pub(crate) fn label_next_program(label: &str) -> io::Result<()> {
 
 /// Labels the directory of the pod's message queues, while the container's first process waits to be started. The kernel has
 /// mounted it with the namespace, so it takes no options.
-pub(crate) fn label_queues(spec: &ContainerSpec, pid: i32) -> Result<(), ContainerError> {
+pub(crate) fn label_mqueue(spec: &ContainerSpec, pid: i32) -> Result<(), ContainerError> {
     let mut volumes = spec.mounts.iter();
     let is_own = spec.namespaces.ipc.is_some()
-        && !volumes.any(|mount| Path::new(QUEUES).starts_with(&mount.destination));
+        && !volumes.any(|mount| Path::new(MQUEUE_PATH).starts_with(&mount.destination));
     let Some(label) = spec.selinux.queues.as_ref().filter(|_| is_own) else {
         return Ok(());
     };
     let label_them = || -> io::Result<()> {
         let root = directory(&format!("/proc/{pid}/root"))?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let queues =
-            rustix::fs::openat2(&root, QUEUES, flags, Mode::empty(), ResolveFlags::IN_ROOT)?;
+        let queues = rustix::fs::openat2(
+            &root,
+            MQUEUE_PATH,
+            flags,
+            Mode::empty(),
+            ResolveFlags::IN_ROOT,
+        )?;
         if rustix::fs::fstatfs(&queues)?.f_type == MQUEUE_MAGIC {
             rustix::fs::fsetxattr(
                 &queues,
@@ -55,7 +60,7 @@ pub(crate) fn label_queues(spec: &ContainerSpec, pid: i32) -> Result<(), Contain
         }
         Ok(())
     };
-    label_them().map_err(|e| ContainerError::io("label", Path::new(QUEUES), e))
+    label_them().map_err(|e| ContainerError::io("label", Path::new(MQUEUE_PATH), e))
 }
 
 fn directory(path: &str) -> rustix::io::Result<OwnedFd> {

@@ -109,7 +109,7 @@ pub struct Namespaces {
 }
 
 /// How many users and groups a pod has of its own: as with the kubelet.
-pub const USERS: u32 = 65_536;
+pub const USERNS_ID_COUNT: u32 = 65_536;
 
 /// Users and groups of a pod's own: 0 to 65,535 in it are `first` and those that follow for the host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -329,7 +329,7 @@ pub fn capability_names(
     capabilities: &Capabilities,
     privileged: bool,
 ) -> Result<Vec<String>, ContainerError> {
-    let normal = |field: &str, name: &str| -> Result<String, ContainerError> {
+    let normalize = |field: &str, name: &str| -> Result<String, ContainerError> {
         let upper = name.to_ascii_uppercase();
         let bare = upper.strip_prefix("CAP_").unwrap_or(&upper);
         if bare == "ALL" || ALL_CAPABILITIES.contains(&bare) {
@@ -347,12 +347,12 @@ pub fn capability_names(
     let add = capabilities
         .add
         .iter()
-        .map(|n| normal("add", n))
+        .map(|n| normalize("add", n))
         .collect::<Result<Vec<_>, _>>()?;
     let drop = capabilities
         .drop
         .iter()
-        .map(|n| normal("drop", n))
+        .map(|n| normalize("drop", n))
         .collect::<Result<Vec<_>, _>>()?;
     let mut set: Vec<String> = if add.iter().any(|c| c == "ALL") {
         ALL_CAPABILITIES.iter().map(|c| c.to_string()).collect()
@@ -380,12 +380,12 @@ fn sorted_names(names: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 /// Longest id: it names a directory and a cgroup, both with a suffix.
-const ID_MAX_BYTES: usize = 120;
+const MAX_ID_BYTES: usize = 120;
 
 impl ContainerSpec {
     /// What can be refused before anything is made.
     pub fn validate(&self) -> Result<(), ContainerError> {
-        let refuse = |field: &str, message: &str| {
+        let invalid = |field: &str, message: &str| {
             Err(ContainerError::InvalidSpec {
                 field: field.to_string(),
                 message: message.to_string(),
@@ -393,51 +393,52 @@ impl ContainerSpec {
         };
         validate_id(&self.id)?;
         if self.args.is_empty() || self.args[0].is_empty() {
-            return refuse("command", "no command specified");
+            return invalid("command", "no command specified");
         }
         if self.args.iter().any(|a| a.contains('\0')) {
-            return refuse("command", "a zero byte cannot be passed to a program");
+            return invalid("command", "a zero byte cannot be passed to a program");
         }
-        let with_zero =
+        let has_nul =
             |(name, value): &&(String, String)| name.contains('\0') || value.contains('\0');
-        if let Some((name, _)) = self.env.iter().find(with_zero) {
+        if let Some((name, _)) = self.env.iter().find(has_nul) {
             let message = format!("the value of {name:?} holds a zero byte, which no variable can");
-            return refuse("env", &message);
+            return invalid("env", &message);
         }
         if self.layers.is_empty() {
-            return refuse("image", "the image has no layers");
+            return invalid("image", "the image has no layers");
         }
         if !self.cwd.as_os_str().is_empty() && !self.cwd.is_absolute() {
-            return refuse("workingDir", "must be an absolute path");
+            return invalid("workingDir", "must be an absolute path");
         }
         if !self.cgroup_parent.starts_with('/') || self.cgroup_parent.contains("..") {
-            return refuse("cgroupParent", "must be an absolute path without '..'");
+            return invalid("cgroupParent", "must be an absolute path without '..'");
         }
         if !(-1000..=1000).contains(&self.oom_score_adj) {
-            return refuse("oomScoreAdj", "must be between -1000 and 1000");
+            return invalid("oomScoreAdj", "must be between -1000 and 1000");
         }
         for mount in &self.mounts {
             if !mount.destination.is_absolute() {
-                return refuse("volumeMounts.mountPath", "must be an absolute path");
+                return invalid("volumeMounts.mountPath", "must be an absolute path");
             }
             if mount
                 .destination
                 .components()
                 .any(|c| c == std::path::Component::ParentDir)
             {
-                return refuse("volumeMounts.mountPath", "must not contain '..'");
+                return invalid("volumeMounts.mountPath", "must not contain '..'");
             }
         }
         let ids = [self.user.uid, self.user.gid].into_iter();
         let mut ids = ids.chain(self.user.supplemental_gids.iter().copied());
         if self.namespaces.users.is_some()
-            && let Some(id) = ids.find(|id| *id >= USERS)
+            && let Some(id) = ids.find(|id| *id >= USERNS_ID_COUNT)
         {
-            let message = format!("{id} is not among the {USERS} users and groups of the pod");
-            return refuse("securityContext", &message);
+            let message =
+                format!("{id} is not among the {USERNS_ID_COUNT} users and groups of the pod");
+            return invalid("securityContext", &message);
         }
         if self.log.max_files == 0 || self.log.max_bytes == 0 {
-            return refuse("log", "limits must be positive");
+            return invalid("log", "limits must be positive");
         }
         capability_names(&self.capabilities, self.privileged)?;
         Ok(())
@@ -451,7 +452,7 @@ impl ContainerSpec {
 
 pub(crate) fn validate_id(id: &str) -> Result<(), ContainerError> {
     let valid = !id.is_empty()
-        && id.len() <= ID_MAX_BYTES
+        && id.len() <= MAX_ID_BYTES
         && !id.starts_with('.')
         && id
             .bytes()

@@ -81,7 +81,7 @@ pub(crate) fn write_json<T: Serialize>(
     let bytes = serde_json::to_vec(value).map_err(|e| ContainerError::io("encode", path, e))?;
     let written = match durable {
         true => trireme_atomic_file::replace(path, &bytes),
-        false => trireme_atomic_file::replace_soon(path, &bytes),
+        false => trireme_atomic_file::replace_unsynced(path, &bytes),
     };
     written.map_err(|e| ContainerError::io("write", path, e))
 }

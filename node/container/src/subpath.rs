@@ -12,31 +12,31 @@ use crate::error::ContainerError;
 
 /// Finds `sub_path` beneath `volume`, making missing directories, which belong to `owner` where that is given; answers a mount
 /// of it that is attached nowhere yet.
-pub(crate) fn tree(
+pub(crate) fn clone_or_create(
     volume: &Path,
     sub_path: &Path,
     owner: Option<u32>,
 ) -> Result<OwnedFd, ContainerError> {
-    let refuse = |cause: &dyn std::fmt::Display| refused(volume, sub_path, cause);
+    let invalid = |cause: &dyn std::fmt::Display| subpath_error(volume, sub_path, cause);
     // A user that may write to the volume may write to what is made in it, as the kubelet has it:
     // pods that do not run as root depend on that.
     let mode = rustix::fs::stat(volume)
         .map(|status| Mode::from_raw_mode(status.st_mode & 0o3777))
-        .map_err(|e| refuse(&e))?;
-    let found = resolve(volume, sub_path, mode, owner).map_err(|e| refuse(&e))?;
+        .map_err(|e| invalid(&e))?;
+    let found = resolve(volume, sub_path, mode, owner).map_err(|e| invalid(&e))?;
     // The tree of exactly the file we resolved: its path is not used again.
-    clone_tree(&found, "").map_err(|e| refuse(&e))
+    clone_tree(&found, "").map_err(|e| invalid(&e))
 }
 
 /// The same where nothing is to be made.
-pub(crate) fn existing(volume: &Path, sub_path: &Path) -> Result<OwnedFd, ContainerError> {
+pub(crate) fn clone_existing(volume: &Path, sub_path: &Path) -> Result<OwnedFd, ContainerError> {
     rustix::fs::open(volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
-        .and_then(|root| beneath(&root, sub_path))
+        .and_then(|root| open_in_root(&root, sub_path))
         .and_then(|found| clone_tree(found, ""))
-        .map_err(|cause| refused(volume, sub_path, &cause))
+        .map_err(|cause| subpath_error(volume, sub_path, &cause))
 }
 
-fn refused(volume: &Path, sub_path: &Path, cause: &dyn std::fmt::Display) -> ContainerError {
+fn subpath_error(volume: &Path, sub_path: &Path, cause: &dyn std::fmt::Display) -> ContainerError {
     ContainerError::InvalidSpec {
         field: "volumeMounts".to_string(),
         message: format!("failed to prepare subPath {sub_path:?} of volume {volume:?}: {cause}"),
@@ -44,7 +44,7 @@ fn refused(volume: &Path, sub_path: &Path, cause: &dyn std::fmt::Display) -> Con
 }
 
 /// The same of a file or directory as it is.
-pub(crate) fn whole(path: &Path) -> Result<OwnedFd, ContainerError> {
+pub(crate) fn clone_mount(path: &Path) -> Result<OwnedFd, ContainerError> {
     clone_tree(rustix::fs::CWD, path).map_err(|e| ContainerError::io("open", path, e))
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn attach(tree: &OwnedFd, target: &Path) -> Result<(), ContainerError
     let status = rustix::fs::fstat(tree).map_err(failed)?;
     let is_directory =
         rustix::fs::FileType::from_raw_mode(status.st_mode) == rustix::fs::FileType::Directory;
-    let made = if is_directory {
+    let created = if is_directory {
         std::fs::create_dir_all(target)
     } else {
         target
@@ -73,7 +73,7 @@ pub(crate) fn attach(tree: &OwnedFd, target: &Path) -> Result<(), ContainerError
             .map_or(Ok(()), std::fs::create_dir_all)
             .and_then(|()| std::fs::File::create(target).map(drop))
     };
-    made.map_err(|e| ContainerError::io("create", target, e))?;
+    created.map_err(|e| ContainerError::io("create", target, e))?;
     rustix::mount::move_mount(
         tree.as_fd(),
         "",
@@ -85,7 +85,7 @@ pub(crate) fn attach(tree: &OwnedFd, target: &Path) -> Result<(), ContainerError
 }
 
 /// Makes directories beneath `root` as `mkdir -p` would inside a chroot; they belong to `owner` where that is given.
-pub(crate) fn make_directories(root: &Path, path: &Path, owner: Option<u32>) -> io::Result<()> {
+pub(crate) fn create_directories(root: &Path, path: &Path, owner: Option<u32>) -> io::Result<()> {
     resolve(root, path, Mode::from_raw_mode(0o755), owner).map(drop)
 }
 
@@ -99,19 +99,19 @@ fn resolve(root: &Path, path: &Path, mode: Mode, owner: Option<u32>) -> io::Resu
         OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
         Mode::empty(),
     )?;
-    match beneath(&root, path) {
+    match open_in_root(&root, path) {
         Err(e) if e == rustix::io::Errno::NOENT => {}
         other => return Ok(other?),
     }
-    let mut made = std::path::PathBuf::new();
+    let mut created = std::path::PathBuf::new();
     for component in path.components() {
         let Component::Normal(name) = component else {
             continue;
         };
-        let parent = if made.as_os_str().is_empty() {
+        let parent = if created.as_os_str().is_empty() {
             root.try_clone()?
         } else {
-            beneath(&root, &made)?
+            open_in_root(&root, &created)?
         };
         match rustix::fs::mkdirat(&parent, name, mode) {
             // Whatever this process's umask takes away.
@@ -126,12 +126,12 @@ fn resolve(root: &Path, path: &Path, mode: Mode, owner: Option<u32>) -> io::Resu
             Err(rustix::io::Errno::EXIST) => {}
             Err(e) => return Err(e.into()),
         }
-        made.push(name);
+        created.push(name);
     }
-    Ok(beneath(&root, path)?)
+    Ok(open_in_root(&root, path)?)
 }
 
-fn beneath(root: &OwnedFd, path: &Path) -> Result<OwnedFd, rustix::io::Errno> {
+fn open_in_root(root: &OwnedFd, path: &Path) -> Result<OwnedFd, rustix::io::Errno> {
     let relative = path.strip_prefix("/").unwrap_or(path);
     let relative = if relative.as_os_str().is_empty() {
         Path::new(".")
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn symlinks_never_lead_outside() {
+    fn symlinks_cannot_escape_volume() {
         let volume = tempfile::tempdir().expect("directory");
         let root = volume.path().canonicalize().expect("path");
         std::os::unix::fs::symlink("/etc", root.join("absolute")).expect("link");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_taken_as_they_are() {
+    fn subpath_can_be_a_file() {
         let volume = tempfile::tempdir().expect("directory");
         let root = volume.path().canonicalize().expect("path");
         std::fs::write(root.join("file"), "x").expect("write");
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_has_exactly_the_mode_asked_for() {
+    fn created_directories_ignore_umask() {
         use std::os::unix::fs::PermissionsExt;
         let volume = tempfile::tempdir().expect("directory");
         std::fs::create_dir(volume.path().join("old")).expect("directory");

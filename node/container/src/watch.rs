@@ -19,7 +19,7 @@ use crate::state::{
 /// The exit code where nobody saw the program end.
 pub(crate) const LOST_EXIT_CODE: i32 = 255;
 /// A shim names itself within milliseconds, and tells only the agent that started it.
-const LOOK_PAUSE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(crate) enum ShimProcess {
     Child(Child),
@@ -28,7 +28,7 @@ pub(crate) enum ShimProcess {
 }
 
 impl ShimProcess {
-    pub async fn ended(mut self) {
+    pub async fn exited(mut self) {
         self.wait().await;
     }
 
@@ -57,19 +57,20 @@ impl ShimProcess {
 }
 
 /// Whether an earlier agent got as far as starting a shim. One that is starting is waited for until it has named itself.
-pub(crate) async fn had_a_shim(directory: &Path, patience: Duration) -> bool {
-    let deadline = Instant::now() + patience;
+pub(crate) async fn shim_was_started(directory: &Path, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
     loop {
         // Before its traces are looked for: it leaves none once it has let go of the lock.
-        let lives = File::open(directory.join(SHIM_LOG)).is_ok_and(|log| log.try_lock().is_err());
-        let traces = [SHIM_FILE, STATE_FILE, EXIT_FILE];
-        if traces.iter().any(|file| directory.join(file).exists()) {
+        let is_locked =
+            File::open(directory.join(SHIM_LOG)).is_ok_and(|log| log.try_lock().is_err());
+        let state_files = [SHIM_FILE, STATE_FILE, EXIT_FILE];
+        if state_files.iter().any(|file| directory.join(file).exists()) {
             return true;
         }
-        if !lives || Instant::now() >= deadline {
-            return lives;
+        if !is_locked || Instant::now() >= deadline {
+            return is_locked;
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -79,14 +80,14 @@ pub(crate) fn read_exit(directory: &Path, spec: &ContainerSpec) -> Exit {
     match read_json::<Exit>(&path) {
         Ok(Some(exit)) => return exit,
         Ok(None) => {}
-        Err(e) => return lost(&spec.id, &e.to_string(), None),
+        Err(e) => return lost_exit(&spec.id, &e.to_string(), None),
     }
     let started_at = read_json::<RunningState>(&directory.join(STATE_FILE))
         .ok()
         .flatten()
         .map(|s| s.started_at);
     Cgroup::new(spec.cgroup_path()).kill();
-    let exit = lost(
+    let exit = lost_exit(
         &spec.id,
         "it ended before the container did; the container was killed",
         started_at,
@@ -97,7 +98,7 @@ pub(crate) fn read_exit(directory: &Path, spec: &ContainerSpec) -> Exit {
     exit
 }
 
-pub(crate) fn lost(id: &str, cause: &str, started_at: Option<Timestamp>) -> Exit {
+pub(crate) fn lost_exit(id: &str, cause: &str, started_at: Option<Timestamp>) -> Exit {
     Exit {
         exit_code: LOST_EXIT_CODE,
         signal: None,

@@ -18,7 +18,7 @@ use crate::store::Inner;
 use crate::unpack;
 
 /// Manifests, indexes and configurations.
-const DOCUMENT_MAX_BYTES: u64 = 8 * 1024 * 1024;
+const MAX_DOCUMENT_BYTES: u64 = 8 * 1024 * 1024;
 /// Where containerd's tools keep the full name.
 const NAME_ANNOTATION: &str = "io.containerd.image.name";
 const TAG_ANNOTATION: &str = "org.opencontainers.image.ref.name";
@@ -48,59 +48,59 @@ pub(crate) fn import(
     archive: &Path,
     name: Option<&Reference>,
 ) -> Result<Vec<Imported>, ImageError> {
-    let opened = Opened::new(store, archive)?;
+    let opened = ExtractedArchive::new(store, archive)?;
     // Many archives have both. An index says more, but may name no image.
     let docker = opened.document("manifest.json")?;
     if let Some(bytes) = opened.document("index.json")?
-        && (docker.is_none() || opened.names_all(&bytes)?)
+        && (docker.is_none() || opened.all_entries_named(&bytes)?)
     {
         return opened.layout(&bytes, name);
     }
     match docker {
         Some(bytes) => opened.docker(&bytes, name),
-        None => Err(opened.refuse("it has neither manifest.json nor index.json")),
+        None => Err(opened.invalid("it has neither manifest.json nor index.json")),
     }
 }
 
 /// The full name that an entry of an index has; a bare tag is none.
-fn own_name(entry: &Descriptor) -> Option<&String> {
+fn annotated_name(entry: &Descriptor) -> Option<&String> {
     let annotation = |name| entry.annotations.get(name);
     annotation(NAME_ANNOTATION)
         .or_else(|| annotation(TAG_ANNOTATION).filter(|tag| tag.contains(['/', ':'])))
 }
 
 /// The archive's files, in a directory that goes away with this.
-struct Opened<'a> {
+struct ExtractedArchive<'a> {
     store: &'a Inner,
     root: PathBuf,
-    shown: String,
+    display_name: String,
 }
 
-impl Drop for Opened<'_> {
+impl Drop for ExtractedArchive<'_> {
     fn drop(&mut self) {
         // What stays is taken away by the next start.
         let _ = fs::remove_dir_all(&self.root);
     }
 }
 
-impl<'a> Opened<'a> {
+impl<'a> ExtractedArchive<'a> {
     fn new(store: &'a Inner, archive: &Path) -> Result<Self, ImageError> {
         let file = File::open(archive).map_err(|e| ImageError::io("open", archive, e))?;
         let root = store.layers.temporary("archive");
         fs::create_dir_all(&root).map_err(|e| ImageError::io("create", &root, e))?;
-        let opened = Opened {
+        let opened = ExtractedArchive {
             store,
             root,
-            shown: archive.display().to_string(),
+            display_name: archive.display().to_string(),
         };
         let plain = decompress(file).map_err(|e| ImageError::io("read", archive, e))?;
         unpack::unpack(plain, &opened.root, "archive")?;
         Ok(opened)
     }
 
-    fn refuse(&self, cause: impl std::fmt::Display) -> ImageError {
+    fn invalid(&self, cause: impl std::fmt::Display) -> ImageError {
         ImageError::InvalidImage {
-            reference: self.shown.clone(),
+            reference: self.display_name.clone(),
             cause: cause.to_string(),
         }
     }
@@ -110,21 +110,21 @@ impl<'a> Opened<'a> {
     fn file(&self, name: &str) -> Result<File, ImageError> {
         match unpack::open_in_root(&self.root, name) {
             Ok(Some(file)) => Ok(file),
-            Ok(None) => Err(self.refuse(format!("{name} is not a file"))),
-            Err(e) => Err(self.refuse(format!("{name}: {e}"))),
+            Ok(None) => Err(self.invalid(format!("{name} is not a file"))),
+            Err(e) => Err(self.invalid(format!("{name}: {e}"))),
         }
     }
 
     fn read(&self, name: &str) -> Result<Vec<u8>, ImageError> {
         let mut bytes = Vec::new();
         self.file(name)?
-            .take(DOCUMENT_MAX_BYTES + 1)
+            .take(MAX_DOCUMENT_BYTES + 1)
             .read_to_end(&mut bytes)
-            .map_err(|e| self.refuse(format!("{name}: {e}")))?;
-        if bytes.len() as u64 > DOCUMENT_MAX_BYTES {
+            .map_err(|e| self.invalid(format!("{name}: {e}")))?;
+        if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
             return Err(ImageError::TooLarge {
-                what: format!("{name} of {}", self.shown),
-                limit: DOCUMENT_MAX_BYTES,
+                what: format!("{name} of {}", self.display_name),
+                limit: MAX_DOCUMENT_BYTES,
             });
         }
         Ok(bytes)
@@ -135,7 +135,7 @@ impl<'a> Opened<'a> {
             Ok(Some(_)) => self.read(name).map(Some),
             Ok(None) => Ok(None),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(self.refuse(format!("{name}: {e}"))),
+            Err(e) => Err(self.invalid(format!("{name}: {e}"))),
         }
     }
 
@@ -143,9 +143,9 @@ impl<'a> Opened<'a> {
         format!("blobs/{}", descriptor.digest.replace(':', "/"))
     }
 
-    fn names_all(&self, index: &[u8]) -> Result<bool, ImageError> {
-        Ok(match manifest::parse(index, &self.shown)? {
-            Document::Index(list) => list.iter().all(|entry| own_name(entry).is_some()),
+    fn all_entries_named(&self, index: &[u8]) -> Result<bool, ImageError> {
+        Ok(match manifest::parse(index, &self.display_name)? {
+            Document::Index(list) => list.iter().all(|entry| annotated_name(entry).is_some()),
             Document::Manifest(_) => false,
         })
     }
@@ -162,7 +162,7 @@ impl<'a> Opened<'a> {
 
     /// Keeps an image as the archive has it, where the store does: its configuration, its layers' files, and its manifest
     /// or one made of these.
-    fn keep(
+    fn store_blobs(
         &self,
         config: &[u8],
         layers: &[String],
@@ -172,41 +172,41 @@ impl<'a> Opened<'a> {
             return Ok(None);
         };
         let temporary = self.store.layers.temporary("blob");
-        let mut kept = Vec::new();
+        let mut stored = Vec::new();
         for name in layers {
-            kept.push(blobs.keep_layer(self.file(name)?, manifest.is_none(), &temporary)?);
+            stored.push(blobs.store_layer(self.file(name)?, manifest.is_none(), &temporary)?);
         }
         blobs.put(config, &temporary)?;
         let Some(manifest) = manifest else {
             return blobs
-                .put(&manifest::write(config, &kept), &temporary)
+                .put(&manifest::write(config, &stored), &temporary)
                 .map(Some);
         };
-        let named = manifest::read(manifest, &self.shown)?.layers;
-        for (kept, named) in kept.iter().zip(&named) {
-            digest::compare("a layer's file", &kept.digest, &named.digest)?;
+        let named = manifest::read(manifest, &self.display_name)?.layers;
+        for (stored, named) in stored.iter().zip(&named) {
+            digest::compare("a layer's file", &stored.digest, &named.digest)?;
         }
         blobs.put(manifest, &temporary).map(Some)
     }
 
     fn docker(&self, bytes: &[u8], name: Option<&Reference>) -> Result<Vec<Imported>, ImageError> {
         let entries: Vec<DockerEntry> = serde_json::from_slice(bytes)
-            .map_err(|e| self.refuse(format!("manifest.json: {e}")))?;
+            .map_err(|e| self.invalid(format!("manifest.json: {e}")))?;
         let mut images = Vec::new();
         for entry in &entries {
             let bytes = self.read(&entry.config)?;
             let config: ConfigFile = serde_json::from_slice(&bytes)
-                .map_err(|e| self.refuse(format!("{}: {e}", entry.config)))?;
+                .map_err(|e| self.invalid(format!("{}: {e}", entry.config)))?;
             if config.rootfs.diff_ids.len() != entry.layers.len() {
-                return Err(self.refuse("its configuration and manifest name different layers"));
+                return Err(self.invalid("its configuration and manifest name different layers"));
             }
             for (layer, diff_id) in entry.layers.iter().zip(&config.rootfs.diff_ids) {
                 if !crate::reference::is_digest(diff_id) {
-                    return Err(self.refuse(format!("unsupported layer digest {diff_id:?}")));
+                    return Err(self.invalid(format!("unsupported layer digest {diff_id:?}")));
                 }
                 self.unpack_layer(layer, diff_id)?;
             }
-            let manifest = self.keep(&bytes, &entry.layers, None)?;
+            let manifest = self.store_blobs(&bytes, &entry.layers, None)?;
             let mut names = Vec::new();
             for tag in entry.repo_tags.iter().flatten() {
                 names.push(Reference::parse(tag)?);
@@ -222,15 +222,15 @@ impl<'a> Opened<'a> {
     }
 
     fn layout(&self, bytes: &[u8], name: Option<&Reference>) -> Result<Vec<Imported>, ImageError> {
-        let Document::Index(list) = manifest::parse(bytes, &self.shown)? else {
-            return Err(self.refuse("index.json is no index"));
+        let Document::Index(list) = manifest::parse(bytes, &self.display_name)? else {
+            return Err(self.invalid("index.json is no index"));
         };
         let distinct: BTreeSet<&String> = list.iter().map(|entry| &entry.digest).collect();
         let mut images: Vec<Imported> = Vec::new();
         for entry in &list {
             let manifest_bytes = self.manifest(entry)?;
-            let manifest = manifest::read(&manifest_bytes, &self.shown)?;
-            let own = own_name(entry)
+            let manifest = manifest::read(&manifest_bytes, &self.display_name)?;
+            let own = annotated_name(entry)
                 .map(|text| Reference::parse(text))
                 .transpose()?;
             // Another name of the same image.
@@ -240,13 +240,13 @@ impl<'a> Opened<'a> {
             }
             let config_bytes = self.read(&self.blob(&manifest.config))?;
             digest::verify("configuration", &config_bytes, &manifest.config.digest)?;
-            let config = parse_config(&config_bytes, &manifest, &self.shown)?;
+            let config = parse_config(&config_bytes, &manifest, &self.display_name)?;
             let files: Vec<String> = manifest.layers.iter().map(|it| self.blob(it)).collect();
             for (file, diff_id) in files.iter().zip(&config.rootfs.diff_ids) {
                 self.unpack_layer(file, diff_id)?;
             }
             images.push(Imported {
-                manifest: self.keep(&config_bytes, &files, Some(&manifest_bytes))?,
+                manifest: self.store_blobs(&config_bytes, &files, Some(&manifest_bytes))?,
                 id: manifest.config.digest.clone(),
                 names: self.names(own.into_iter().collect(), name, distinct.len())?,
                 config,
@@ -262,9 +262,9 @@ impl<'a> Opened<'a> {
             digest::verify("manifest", &bytes, &entry.digest).map(|()| bytes)
         };
         let bytes = read(entry)?;
-        match manifest::parse(&bytes, &self.shown)? {
+        match manifest::parse(&bytes, &self.display_name)? {
             Document::Manifest(_) => Ok(bytes),
-            Document::Index(list) => read(&manifest::choose(&list, &self.shown)?),
+            Document::Index(list) => read(&manifest::select_platform(&list, &self.display_name)?),
         }
     }
 
@@ -276,11 +276,11 @@ impl<'a> Opened<'a> {
         images: usize,
     ) -> Result<Vec<Reference>, ImageError> {
         match wanted {
-            Some(_) if images > 1 => Err(self.refuse(format!(
+            Some(_) if images > 1 => Err(self.invalid(format!(
                 "it holds {images} images; one name cannot be all theirs"
             ))),
             Some(wanted) => Ok(vec![wanted.clone()]),
-            None if own.is_empty() => Err(self.refuse("it names no image; give it a name")),
+            None if own.is_empty() => Err(self.invalid("it names no image; give it a name")),
             None => Ok(own),
         }
     }

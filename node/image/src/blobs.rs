@@ -15,17 +15,17 @@ use crate::error::ImageError;
 use crate::manifest::Descriptor;
 
 /// Manifests and configurations: far above any real one.
-const DOCUMENT_MAX_BYTES: u64 = 8 * 1024 * 1024;
+const MAX_DOCUMENT_BYTES: u64 = 8 * 1024 * 1024;
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 /// Of gzip's nine: the next ones take twice the time for a few percent.
-pub(crate) const PACKING_LEVEL: u32 = 4;
+pub(crate) const GZIP_LEVEL: u32 = 4;
 
 pub(crate) struct Blobs {
     root: PathBuf,
 }
 
 /// How a layer is packed, as its media type says it: by its first bytes.
-fn packing(start: &[u8]) -> &'static str {
+fn compression_suffix(start: &[u8]) -> &'static str {
     match start {
         [0x1f, 0x8b, ..] => "+gzip",
         [0x28, 0xb5, 0x2f, 0xfd, ..] => "+zstd",
@@ -48,7 +48,7 @@ impl Blobs {
     }
 
     /// Takes a finished file of the same file system, whose content has this digest.
-    pub fn take(&self, file: &Path, digest: &str) -> Result<(), ImageError> {
+    pub fn commit(&self, file: &Path, digest: &str) -> Result<(), ImageError> {
         let target = self.path(digest);
         File::open(file)
             .and_then(|file| file.sync_all())
@@ -61,14 +61,14 @@ impl Blobs {
         let digest = digest::of(bytes);
         if !self.has(&digest) {
             fs::write(temporary, bytes).map_err(|e| ImageError::io("write", temporary, e))?;
-            self.take(temporary, &digest)?;
+            self.commit(temporary, &digest)?;
         }
         Ok(digest)
     }
 
     /// Keeps a layer of an archive; answers what a manifest says of it. `pack` one that is not packed yet, if no manifest
     /// names it as it is.
-    pub fn keep_layer(
+    pub fn store_layer(
         &self,
         layer: File,
         pack: bool,
@@ -76,10 +76,10 @@ impl Blobs {
     ) -> Result<Descriptor, ImageError> {
         let failed = |e: io::Error| ImageError::io("write", temporary, e);
         let mut layer = BufReader::new(layer);
-        let packing = packing(layer.fill_buf().map_err(failed)?);
+        let suffix = compression_suffix(layer.fill_buf().map_err(failed)?);
         let mut target = Hashing::new(BufWriter::new(File::create(temporary).map_err(failed)?));
-        if pack && packing.is_empty() {
-            let mut packed = GzEncoder::new(target, Compression::new(PACKING_LEVEL));
+        if pack && suffix.is_empty() {
+            let mut packed = GzEncoder::new(target, Compression::new(GZIP_LEVEL));
             io::copy(&mut layer, &mut packed).map_err(failed)?;
             target = packed.finish().map_err(failed)?;
         } else {
@@ -87,7 +87,7 @@ impl Blobs {
         }
         let (mut file, digest) = target.finish();
         file.flush().map_err(failed)?;
-        self.take(temporary, &digest)?;
+        self.commit(temporary, &digest)?;
         self.layer(&digest)
     }
 
@@ -95,7 +95,7 @@ impl Blobs {
         let path = self.path(digest);
         let mut bytes = Vec::new();
         File::open(&path)
-            .and_then(|file| file.take(DOCUMENT_MAX_BYTES).read_to_end(&mut bytes))
+            .and_then(|file| file.take(MAX_DOCUMENT_BYTES).read_to_end(&mut bytes))
             .map_err(|e| ImageError::io("read", &path, e))?;
         digest::verify("a document of the store", &bytes, digest)?;
         Ok(bytes)
@@ -110,7 +110,7 @@ impl Blobs {
         let mut start = Vec::new();
         file.take(4).read_to_end(&mut start).map_err(failed)?;
         Ok(Descriptor {
-            media_type: format!("{LAYER_TYPE}{}", packing(&start)),
+            media_type: format!("{LAYER_TYPE}{}", compression_suffix(&start)),
             digest: digest.to_owned(),
             size,
             platform: None,
@@ -133,12 +133,12 @@ impl Blobs {
     }
 
     /// Whoever brings an image holds this, so that nothing of it is swept before it has a name.
-    pub fn hold(&self) -> Result<File, ImageError> {
+    pub fn lock_shared(&self) -> Result<File, ImageError> {
         self.lock(FlockOperation::LockShared)
     }
 
     /// Nobody brings an image while this is held.
-    pub fn hold_alone(&self) -> Result<File, ImageError> {
+    pub fn try_lock_exclusive(&self) -> Result<File, ImageError> {
         self.lock(FlockOperation::NonBlockingLockExclusive)
             .map_err(|_| ImageError::Busy {
                 store: self.root.parent().unwrap_or(&self.root).to_path_buf(),

@@ -1,12 +1,12 @@
 //! Images from Dockerfiles.
 //!
-//! **In:** a folder with a Dockerfile, and a [`Workshop`] that runs programs and hears how it goes. **Out:** an image
+//! **In:** a folder with a Dockerfile, and a [`BuildExecutor`] that runs programs and hears how it goes. **Out:** an image
 //! of the store, or a [`BuildError`] that names the line.
 //!
 //! Every instruction that changes files makes a layer. What it made is found again by what it was, what it was done on
 //! and the content that it was done with; the same input makes the same digests.
 //!
-//! Deliberately not here: running containers (a [`Workshop`] does), and what only Docker's BuildKit knows of
+//! Deliberately not here: running containers (a [`BuildExecutor`] does), and what only Docker's BuildKit knows of
 //! (`RUN --mount`, `ONBUILD`, addresses in `ADD`): refused by name.
 
 mod cache;
@@ -26,8 +26,8 @@ use futures_util::future::BoxFuture;
 
 use crate::blobs::Blobs;
 use crate::credentials::PullSecrets;
-use crate::dockerfile::pattern::Ignored;
-use crate::dockerfile::{self, Instruction, Mistake, Order, words};
+use crate::dockerfile::pattern::IgnoreRules;
+use crate::dockerfile::{self, DockerfileError, Instruction, InstructionKind, words};
 use crate::error::ImageError;
 use crate::index::Record;
 use crate::manifest;
@@ -52,12 +52,12 @@ pub struct BuildOptions {
     /// The stage to end with, by name or number; the last one where not given.
     pub target: Option<String>,
     /// Do everything again.
-    pub anew: bool,
+    pub no_cache: bool,
 }
 
 /// A program to be run in an image's root.
 #[derive(Debug, Clone)]
-pub struct RunOrder {
+pub struct RunRequest {
     /// Directories, the base first.
     pub layers: Vec<PathBuf>,
     pub args: Vec<String>,
@@ -68,7 +68,7 @@ pub struct RunOrder {
 
 /// What became of it.
 #[derive(Debug, Clone)]
-pub struct Ran {
+pub struct RunResult {
     pub exit_code: i32,
     /// What it changed, as an overlay's upper directory has it. It stays until the next run.
     pub changes: PathBuf,
@@ -79,19 +79,19 @@ pub struct Ran {
 /// How a build goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Progress<'a> {
-    Begins {
+    StepStarted {
         step: usize,
         steps: usize,
         instruction: &'a str,
     },
-    Pulls {
+    Pulling {
         image: &'a str,
     },
-    Ends {
+    StepFinished {
         /// It was there from an earlier build.
-        found: bool,
+        cached: bool,
     },
-    Warns(&'a str),
+    Warning(&'a str),
 }
 
 /// The container for a `RUN` instruction could not be started.
@@ -100,10 +100,10 @@ pub enum Progress<'a> {
 pub struct RunError(pub String);
 
 /// Where a build's programs run, and who hears of it.
-pub trait Workshop: Send + Sync {
+pub trait BuildExecutor: Send + Sync {
     /// Runs a program to its end. An error is one of starting it.
-    fn run(&self, order: RunOrder) -> BoxFuture<'_, Result<Ran, RunError>>;
-    fn hear(&self, progress: Progress<'_>);
+    fn run(&self, request: RunRequest) -> BoxFuture<'_, Result<RunResult, RunError>>;
+    fn on_progress(&self, progress: Progress<'_>);
 }
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -134,19 +134,19 @@ struct Builder<'a> {
     store: &'a ImageStore,
     blobs: &'a Blobs,
     options: &'a BuildOptions,
-    workshop: &'a dyn Workshop,
+    executor: &'a dyn BuildExecutor,
     escape: char,
     context: Root,
-    ignored: Arc<Ignored>,
+    ignored: Arc<IgnoreRules>,
     stages: Vec<Stage<'a>>,
     /// Of the `ARG`s before the first `FROM`, and what every build knows.
     globals: BTreeMap<String, String>,
     /// `ARG`s that took a value of the command line.
-    taken: BTreeSet<String>,
+    used_args: BTreeSet<String>,
     /// By the stage's number.
     built: BTreeMap<usize, Draft>,
     /// `SOURCE_DATE_EPOCH`: files get no later time than this.
-    latest_s: Option<u64>,
+    source_date_epoch: Option<u64>,
 }
 
 impl ImageStore {
@@ -154,7 +154,7 @@ impl ImageStore {
     pub fn build<'a>(
         &'a self,
         options: &'a BuildOptions,
-        workshop: &'a dyn Workshop,
+        executor: &'a dyn BuildExecutor,
     ) -> BoxFuture<'a, Result<Image, BuildError>> {
         Box::pin(async move {
             let blobs = self.inner.blobs.as_ref().ok_or_else(|| {
@@ -173,42 +173,47 @@ impl ImageStore {
                     reference => Ok(key(&reference)),
                 })
                 .collect::<Result<Vec<_>, _>>()?;
-            let _held = blobs.hold()?;
+            let _held = blobs.lock_shared()?;
             let context = context(&options.context)?;
-            let (place, bytes) = dockerfile(&context, options.dockerfile.as_deref())?;
-            let shown = place.strip_prefix(&context).unwrap_or(&place);
-            let file = shown.display().to_string();
-            let wrong = |it: Mistake| BuildError::Line {
+            let (dockerfile_path, bytes) = dockerfile(&context, options.dockerfile.as_deref())?;
+            let display_path = dockerfile_path
+                .strip_prefix(&context)
+                .unwrap_or(&dockerfile_path);
+            let file = display_path.display().to_string();
+            let line_error = |it: DockerfileError| BuildError::Line {
                 file: file.clone(),
                 line: it.line,
                 message: it.message,
             };
-            let parsed = dockerfile::parse(&bytes).map_err(wrong)?;
-            let ignored = ignored(&context, &place)?;
+            let parsed = dockerfile::parse(&bytes).map_err(line_error)?;
+            let ignored = ignored(&context, &dockerfile_path)?;
             let mut builder = Builder {
                 store: self,
                 blobs,
                 options,
-                workshop,
+                executor,
                 escape: parsed.escape,
                 context: Root::context(context),
                 ignored: Arc::new(ignored),
                 stages: stages(&parsed.instructions),
-                globals: known_everywhere(),
-                taken: BTreeSet::new(),
+                globals: platform_args(),
+                used_args: BTreeSet::new(),
                 built: BTreeMap::new(),
-                latest_s: options
+                source_date_epoch: options
                     .arguments
                     .get("SOURCE_DATE_EPOCH")
                     .and_then(|it| it.parse().ok()),
             };
-            let draft = builder.all(&parsed.instructions).await.map_err(wrong)?;
+            let draft = builder
+                .build_stages(&parsed.instructions)
+                .await
+                .map_err(line_error)?;
             let unused = options
                 .arguments
                 .keys()
-                .filter(|name| !builder.taken.contains(*name));
-            for name in unused.filter(|name| !stage::is_known_beforehand(name)) {
-                workshop.hear(Progress::Warns(&format!(
+                .filter(|name| !builder.used_args.contains(*name));
+            for name in unused.filter(|name| !stage::is_predefined_arg(name)) {
+                executor.on_progress(Progress::Warning(&format!(
                     "--build-arg {name}: no ARG of {file} has this name"
                 )));
             }
@@ -281,43 +286,43 @@ fn dockerfile(context: &Path, given: Option<&Path>) -> Result<(PathBuf, Vec<u8>)
         .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|name| name.to_lowercase().contains("dockerfile"))
         .min();
-    let advice = match similar {
+    let hint = match similar {
         Some(name) => format!("rename {name} to Dockerfile, or name it: -f {name}"),
         None => "make one, or name it by -f".to_owned(),
     };
     Err(BuildError::Context(format!(
-        "there is no Dockerfile in {}: {advice}",
+        "there is no Dockerfile in {}: {hint}",
         context.display()
     )))
 }
 
 /// `NAME.dockerignore` beside a Dockerfile of that name, else the folder's own.
-fn ignored(context: &Path, dockerfile: &Path) -> Result<Ignored, BuildError> {
-    let mut beside = dockerfile.as_os_str().to_owned();
-    beside.push(".dockerignore");
-    for path in [PathBuf::from(beside), context.join(".dockerignore")] {
+fn ignored(context: &Path, dockerfile: &Path) -> Result<IgnoreRules, BuildError> {
+    let mut sibling = dockerfile.as_os_str().to_owned();
+    sibling.push(".dockerignore");
+    for path in [PathBuf::from(sibling), context.join(".dockerignore")] {
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
             Err(e) => return Err(BuildError::Context(format!("{}: {e}", path.display()))),
         };
-        return Ignored::parse(&bytes).map_err(|it| BuildError::Line {
+        return IgnoreRules::parse(&bytes).map_err(|it| BuildError::Line {
             file: path.display().to_string(),
             line: it.line,
             message: it.message,
         });
     }
-    Ok(Ignored::default())
+    Ok(IgnoreRules::default())
 }
 
 fn stages(instructions: &[Instruction]) -> Vec<Stage<'_>> {
-    let is_from = |it: &Instruction| matches!(it.order, Order::From { .. });
+    let is_from = |it: &Instruction| matches!(it.kind, InstructionKind::From { .. });
     let mut found = Vec::new();
     let mut rest = instructions;
     while let Some(begin) = rest.iter().position(is_from) {
         let (from, after) = (&rest[begin], &rest[begin + 1..]);
         let end = after.iter().position(is_from).unwrap_or(after.len());
-        if let Order::From { image, name, .. } = &from.order {
+        if let InstructionKind::From { image, name, .. } = &from.kind {
             found.push(Stage {
                 name: name.as_deref(),
                 image,
@@ -331,33 +336,36 @@ fn stages(instructions: &[Instruction]) -> Vec<Stage<'_>> {
 }
 
 /// Docker's own `ARG`s about the machine.
-fn known_everywhere() -> BTreeMap<String, String> {
+fn platform_args() -> BTreeMap<String, String> {
     let architecture = crate::config::architecture();
     let platform = format!("linux/{architecture}");
-    let mut known = BTreeMap::new();
+    let mut variables = BTreeMap::new();
     for side in ["TARGET", "BUILD"] {
-        known.insert(format!("{side}PLATFORM"), platform.clone());
-        known.insert(format!("{side}OS"), "linux".to_owned());
-        known.insert(format!("{side}ARCH"), architecture.to_owned());
-        known.insert(format!("{side}VARIANT"), String::new());
+        variables.insert(format!("{side}PLATFORM"), platform.clone());
+        variables.insert(format!("{side}OS"), "linux".to_owned());
+        variables.insert(format!("{side}ARCH"), architecture.to_owned());
+        variables.insert(format!("{side}VARIANT"), String::new());
     }
-    known
+    variables
 }
 
 impl<'a> Builder<'a> {
-    async fn all(&mut self, instructions: &[Instruction]) -> Result<Draft, Mistake> {
+    async fn build_stages(
+        &mut self,
+        instructions: &[Instruction],
+    ) -> Result<Draft, DockerfileError> {
         let at = |it: &Instruction, message: String| {
-            let advice = match message.contains("No space left on device") {
+            let hint = match message.contains("No space left on device") {
                 true => ": `trireme image prune` frees what no image needs",
                 false => "",
             };
-            Mistake {
+            DockerfileError {
                 line: it.line,
-                message: format!("{}: {message}{advice}", it.text),
+                message: format!("{}: {message}{hint}", it.text),
             }
         };
         for instruction in instructions {
-            let Order::Arg(list) = &instruction.order else {
+            let InstructionKind::Arg(list) = &instruction.kind else {
                 break;
             };
             for (name, default) in list {
@@ -369,9 +377,9 @@ impl<'a> Builder<'a> {
         }
         let target = match &self.options.target {
             None => self.stages.len() - 1,
-            Some(wanted) => self.earlier(wanted, self.stages.len()).ok_or_else(|| {
+            Some(wanted) => self.find_stage(wanted, self.stages.len()).ok_or_else(|| {
                 let names: Vec<&str> = self.stages.iter().filter_map(|it| it.name).collect();
-                Mistake {
+                DockerfileError {
                     line: 1,
                     message: format!(
                         "there is no stage {wanted:?}; FROM … AS names {}",
@@ -383,7 +391,7 @@ impl<'a> Builder<'a> {
                 }
             })?,
         };
-        let needed = self.needed(target);
+        let needed = self.required_stages(target);
         let steps = needed
             .iter()
             .map(|number| 1 + self.stages[*number].rest.len())
@@ -391,28 +399,30 @@ impl<'a> Builder<'a> {
         let mut step = 0;
         for number in needed {
             let (from, rest) = (self.stages[number].from, self.stages[number].rest);
-            self.begins(&mut step, steps, from);
+            self.report_step(&mut step, steps, from);
             let base = self.base(number).await.map_err(|it| at(from, it))?;
-            self.workshop.hear(Progress::Ends { found: false });
-            let mut work = stage::Work::new(base);
+            self.executor
+                .on_progress(Progress::StepFinished { cached: false });
+            let mut work = stage::StageBuilder::new(base);
             for instruction in rest {
-                self.begins(&mut step, steps, instruction);
-                let found = work.follow(self, number, instruction).await;
+                self.report_step(&mut step, steps, instruction);
+                let found = work.execute(self, number, instruction).await;
                 let found = found.map_err(|it| at(instruction, it))?;
-                self.workshop.hear(Progress::Ends { found });
+                self.executor
+                    .on_progress(Progress::StepFinished { cached: found });
             }
             self.built.insert(number, work.draft);
         }
         // The last one that was needed is the target.
-        self.built.remove(&target).ok_or_else(|| Mistake {
+        self.built.remove(&target).ok_or_else(|| DockerfileError {
             line: 1,
             message: "nothing was built".to_owned(),
         })
     }
 
-    fn begins(&self, step: &mut usize, steps: usize, instruction: &Instruction) {
+    fn report_step(&self, step: &mut usize, steps: usize, instruction: &Instruction) {
         *step += 1;
-        self.workshop.hear(Progress::Begins {
+        self.executor.on_progress(Progress::StepStarted {
             step: *step,
             steps,
             instruction: &instruction.text,
@@ -424,24 +434,24 @@ impl<'a> Builder<'a> {
         &mut self,
         name: &str,
         default: Option<&str>,
-        known: &BTreeMap<String, String>,
+        variables: &BTreeMap<String, String>,
     ) -> Result<Option<String>, String> {
         if let Some(value) = self.options.arguments.get(name) {
-            self.taken.insert(name.to_owned());
+            self.used_args.insert(name.to_owned());
             return Ok(Some(value.clone()));
         }
         match default {
-            Some(text) => self.expand(text, known).map(Some),
+            Some(text) => self.expand(text, variables).map(Some),
             None => Ok(self.globals.get(name).cloned()),
         }
     }
 
-    fn expand(&self, word: &str, known: &BTreeMap<String, String>) -> Result<String, String> {
-        words::expand(word, self.escape, &|name| known.get(name).cloned())
+    fn expand(&self, word: &str, variables: &BTreeMap<String, String>) -> Result<String, String> {
+        words::expand(word, self.escape, &|name| variables.get(name).cloned())
     }
 
     /// The stage of this name or number among the first `before`.
-    fn earlier(&self, word: &str, before: usize) -> Option<usize> {
+    fn find_stage(&self, word: &str, before: usize) -> Option<usize> {
         let stages = &self.stages[..before];
         let wanted = word.to_lowercase();
         let named = stages
@@ -461,15 +471,17 @@ impl<'a> Builder<'a> {
     }
 
     /// The target and all that it takes from, in the order of the file.
-    fn needed(&self, target: usize) -> BTreeSet<usize> {
+    fn required_stages(&self, target: usize) -> BTreeSet<usize> {
         let mut needed = BTreeSet::from([target]);
         let mut pending = vec![target];
         while let Some(number) = pending.pop() {
             let copied = self.stages[number]
                 .rest
                 .iter()
-                .filter_map(|it| match &it.order {
-                    Order::Copy(copying) => self.earlier(copying.from.as_deref()?, number),
+                .filter_map(|it| match &it.kind {
+                    InstructionKind::Copy(copying) => {
+                        self.find_stage(copying.from.as_deref()?, number)
+                    }
                     _ => None,
                 });
             for other in copied.chain(self.base_stage(number)) {
@@ -490,10 +502,10 @@ impl<'a> Builder<'a> {
         if image.is_empty() {
             return Err("the image's name is empty: give its ARG a value".to_owned());
         }
-        if let Order::From {
+        if let InstructionKind::From {
             platform: Some(platform),
             ..
-        } = &stage.from.order
+        } = &stage.from.kind
         {
             let platform = self.expand(platform, &self.globals)?;
             let own = &self.globals["BUILDPLATFORM"];
@@ -511,13 +523,13 @@ impl<'a> Builder<'a> {
 
     /// An image of the store or of a registry, to build on or copy from.
     async fn image(&self, name: &str) -> Result<Draft, String> {
-        let words = |e: ImageError| e.to_string();
-        let here = self.store.get(name).map_err(words)?;
+        let to_message = |e: ImageError| e.to_string();
+        let here = self.store.get(name).map_err(to_message)?;
         let whole = |image: Image| self.layers_of(&image).ok().flatten();
         if let Some((config, layers)) = here.and_then(whole) {
-            return Draft::on(&config, layers);
+            return Draft::from_base(&config, layers);
         }
-        self.workshop.hear(Progress::Pulls { image: name });
+        self.executor.on_progress(Progress::Pulling { image: name });
         let pulled = self.store.pull(name, &PullSecrets::none()).await;
         let image = pulled.map_err(|e| {
             format!(
@@ -525,9 +537,9 @@ impl<'a> Builder<'a> {
                  or password belongs into --registries"
             )
         })?;
-        let found = self.layers_of(&image).map_err(words)?;
+        let found = self.layers_of(&image).map_err(to_message)?;
         let (config, layers) = found.ok_or("it did not come whole: try again")?;
-        Draft::on(&config, layers)
+        Draft::from_base(&config, layers)
     }
 
     /// Its configuration and layers, if the store has all of it.

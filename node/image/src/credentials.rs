@@ -63,13 +63,14 @@ impl PullSecrets {
 
     /// Adds the content of a `.dockerconfigjson` key.
     pub fn add_docker_config_json(&mut self, json: &[u8]) -> Result<(), ImageError> {
-        let config: DockerConfig = serde_json::from_slice(json).map_err(refused)?;
+        let config: DockerConfig = serde_json::from_slice(json).map_err(invalid_secret)?;
         self.add_auths(config.auths)
     }
 
     /// Adds the content of a legacy `.dockercfg` key.
     pub fn add_docker_cfg(&mut self, json: &[u8]) -> Result<(), ImageError> {
-        let auths: BTreeMap<String, DockerAuth> = serde_json::from_slice(json).map_err(refused)?;
+        let auths: BTreeMap<String, DockerAuth> =
+            serde_json::from_slice(json).map_err(invalid_secret)?;
         self.add_auths(auths)
     }
 
@@ -89,13 +90,13 @@ impl PullSecrets {
     pub fn matching(&self, reference: &Reference) -> Vec<Credential> {
         self.entries
             .iter()
-            .filter(|(key, _)| covers(key, reference))
+            .filter(|(key, _)| key_matches(key, reference))
             .map(|(_, credential)| credential.clone())
             .collect()
     }
 }
 
-fn refused(cause: impl std::fmt::Display) -> ImageError {
+fn invalid_secret(cause: impl std::fmt::Display) -> ImageError {
     ImageError::PullSecret {
         cause: cause.to_string(),
     }
@@ -116,7 +117,7 @@ fn credential(key: &str, auth: DockerAuth) -> Result<Option<Credential>, ImageEr
         return Ok(None);
     };
     decode_basic(&encoded).map(Some).ok_or_else(|| {
-        refused(format!(
+        invalid_secret(format!(
             "auths[{key:?}].auth is not base64 of user:password"
         ))
     })
@@ -137,7 +138,7 @@ pub(crate) fn decode_basic(encoded: &str) -> Option<Credential> {
 
 /// Whether an entry named `key` (host, `https://host/v1/`, `host/path`,
 /// `*.host`) is meant for this image.
-fn covers(key: &str, reference: &Reference) -> bool {
+fn key_matches(key: &str, reference: &Reference) -> bool {
     let bare = key
         .trim_start_matches("https://")
         .trim_start_matches("http://")
@@ -173,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_particular_entry_comes_first() {
+    fn most_specific_entry_comes_first() {
         let mut secrets = PullSecrets::none();
         secrets
             .add_docker_config_json(
@@ -199,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_secret_names_its_entry() {
+    fn invalid_secret_error_names_the_entry() {
         let error = PullSecrets::none()
             .add_docker_config_json(br#"{"auths":{"reg.io":{"auth":"%%"}}}"#)
             .expect_err("accepted");

@@ -2,7 +2,7 @@
 //!
 //! `text` makes text of bytes, `lines` makes instructions of lines, `instruction` says what each asks for, `words`
 //! puts variables in when it is done, `pattern` says which files a pattern or a `.dockerignore` means. Whatever the
-//! bytes are, the answer is a file's instructions or one [`Mistake`] that names the line and what would be right.
+//! bytes are, the answer is a file's instructions or one [`DockerfileError`] that names the line and what would be right.
 
 mod instruction;
 mod lines;
@@ -10,19 +10,19 @@ pub(crate) mod pattern;
 mod text;
 pub(crate) mod words;
 
-pub(crate) use instruction::{Command, Copying, Instruction, Order, Source};
+pub(crate) use instruction::{Command, CopyArgs, Instruction, InstructionKind, Source};
 
 /// What is wrong with a Dockerfile, and where.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mistake {
+pub(crate) struct DockerfileError {
     /// The first is 1.
     pub line: usize,
     pub message: String,
 }
 
-impl Mistake {
+impl DockerfileError {
     fn new(line: usize, message: impl Into<String>) -> Self {
-        Mistake {
+        DockerfileError {
             line,
             message: message.into(),
         }
@@ -38,24 +38,24 @@ pub(crate) struct Dockerfile {
     pub instructions: Vec<Instruction>,
 }
 
-pub(crate) fn parse(bytes: &[u8]) -> Result<Dockerfile, Mistake> {
+pub(crate) fn parse(bytes: &[u8]) -> Result<Dockerfile, DockerfileError> {
     let text = text::decode(bytes)?;
-    let (escape, lines) = lines::logical(&text)?;
+    let (escape, lines) = lines::logical_lines(&text)?;
     let instructions = lines
         .into_iter()
         .map(|line| instruction::read(line, escape))
         .collect::<Result<Vec<_>, _>>()?;
     let Some(first) = instructions
         .iter()
-        .find(|one| !matches!(one.order, Order::Arg(_)))
+        .find(|one| !matches!(one.kind, InstructionKind::Arg(_)))
     else {
-        return Err(Mistake::new(
+        return Err(DockerfileError::new(
             1,
             "it has no FROM, which says what the image is built on (`FROM scratch` is nothing)",
         ));
     };
-    if !matches!(first.order, Order::From { .. }) {
-        return Err(Mistake::new(
+    if !matches!(first.kind, InstructionKind::From { .. }) {
+        return Err(DockerfileError::new(
             first.line,
             format!(
                 "{} comes before any FROM, which says what the image is built on",

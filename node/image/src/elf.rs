@@ -24,7 +24,7 @@ const DEFAULT_DIRECTORIES: [&str; 8] = [
     "/usr/lib",
 ];
 /// A program with more libraries than this is none of ours.
-const LIBRARIES_MAX: usize = 64;
+const MAX_LIBRARIES: usize = 64;
 
 const SEGMENT_LOAD: u32 = 1;
 const SEGMENT_DYNAMIC: u32 = 2;
@@ -162,7 +162,7 @@ fn read_cache(bytes: &[u8]) -> BTreeMap<String, Vec<PathBuf>> {
 
 /// A file that a program needs: where it lies here, and where it is to lie beside the program.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Needed {
+pub(crate) struct Dependency {
     pub path: PathBuf,
     pub bytes: Vec<u8>,
 }
@@ -173,7 +173,7 @@ pub(crate) struct Needed {
 ///
 /// # Errors
 /// The file is no 64-bit program, or a library is nowhere.
-pub(crate) fn closure(program: &Path) -> Result<(Vec<u8>, Vec<Needed>), ImageError> {
+pub(crate) fn dependency_closure(program: &Path) -> Result<(Vec<u8>, Vec<Dependency>), ImageError> {
     let read = |path: &Path| fs::read(path).map_err(|e| ImageError::io("read", path, e));
     let invalid = |path: &Path, cause: String| ImageError::InvalidImage {
         reference: path.display().to_string(),
@@ -199,10 +199,10 @@ pub(crate) fn closure(program: &Path) -> Result<(Vec<u8>, Vec<Needed>), ImageErr
             if !names.insert(name.clone()) {
                 continue;
             }
-            if names.len() > LIBRARIES_MAX {
+            if names.len() > MAX_LIBRARIES {
                 return Err(invalid(
                     program,
-                    format!("it needs more than {LIBRARIES_MAX} libraries"),
+                    format!("it needs more than {MAX_LIBRARIES} libraries"),
                 ));
             }
             let fits = |candidate: &PathBuf| -> Option<(PathBuf, Vec<u8>, Headers)> {
@@ -220,7 +220,7 @@ pub(crate) fn closure(program: &Path) -> Result<(Vec<u8>, Vec<Needed>), ImageErr
     }
     let needed = needed
         .into_iter()
-        .map(|(path, bytes)| Needed { path, bytes });
+        .map(|(path, bytes)| Dependency { path, bytes });
     Ok((bytes, needed.collect()))
 }
 
@@ -262,10 +262,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dynamic_program_brings_its_interpreter_and_libraries() {
+    fn closure_includes_interpreter_and_libraries() {
         // This test itself: whoever runs it, it is a program that runs here.
         let own = std::env::current_exe().unwrap();
-        let (bytes, needed) = closure(&own).unwrap();
+        let (bytes, needed) = dependency_closure(&own).unwrap();
         assert_eq!(bytes, fs::read(&own).unwrap());
         let names: Vec<String> = needed.iter().map(|one| file_name(&one.path)).collect();
         assert!(
@@ -281,10 +281,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_program_is_refused_and_damaged_ones_do_not_panic() {
-        let error = closure(Path::new("/etc/passwd")).unwrap_err();
+    fn invalid_elf_is_rejected_without_panic() {
+        let error = dependency_closure(Path::new("/etc/passwd")).unwrap_err();
         assert!(error.to_string().contains("/etc/passwd"), "{error}");
-        assert!(closure(Path::new("/nowhere/at/all")).is_err());
+        assert!(dependency_closure(Path::new("/nowhere/at/all")).is_err());
         let whole = fs::read(std::env::current_exe().unwrap()).unwrap();
         for length in 0..200 {
             let _ = headers(&whole[..length]);

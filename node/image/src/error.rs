@@ -45,10 +45,10 @@ pub enum ImageError {
     Absent { reference: String },
     /// Another process swept the store between a layer's coming and its image's.
     #[error("layer {layer} was removed while its image came: try again")]
-    LayerGone { layer: String },
+    LayerRemoved { layer: String },
     /// The store keeps the image for its own containers only, or not whole.
     #[error("image {reference:?} is not whole here: `trireme image pull` fetches what is missing")]
-    NotWhole { reference: String },
+    Incomplete { reference: String },
     #[error("another `trireme image` is at work in {store}: let it end, or interrupt it", store = store.display())]
     Busy { store: PathBuf },
     #[error("failed to push image {reference:?}: {cause}")]

@@ -14,7 +14,7 @@ use crate::reference::Reference;
 use crate::store::{ImageStore, key};
 
 /// Where containerd and Docker look for the whole name, and others for the tag.
-const NAMES: [&str; 2] = [
+const NAME_ANNOTATIONS: [&str; 2] = [
     "io.containerd.image.name",
     "org.opencontainers.image.ref.name",
 ];
@@ -29,11 +29,11 @@ impl ImageStore {
             let image = self.get(reference)?.ok_or_else(|| ImageError::Absent {
                 reference: reference.clone(),
             })?;
-            let not_whole = || ImageError::NotWhole {
+            let incomplete = || ImageError::Incomplete {
                 reference: reference.clone(),
             };
-            let blobs = self.inner.blobs.as_ref().ok_or_else(not_whole)?;
-            let digest = self.find(&image.id)?.manifest.ok_or_else(not_whole)?;
+            let blobs = self.inner.blobs.as_ref().ok_or_else(incomplete)?;
+            let digest = self.find(&image.id)?.manifest.ok_or_else(incomplete)?;
             let bytes = blobs.read(&digest)?;
             let manifest = manifest::read(&bytes, reference)?;
             // Asked for by its id, it goes without a name.
@@ -44,7 +44,10 @@ impl ImageStore {
             let mut annotations = BTreeMap::new();
             if let Some(name) = &name {
                 let tag = name.tag.clone().unwrap_or_else(|| "latest".to_owned());
-                annotations.extend([(NAMES[0].to_owned(), key(name)), (NAMES[1].to_owned(), tag)]);
+                annotations.extend([
+                    (NAME_ANNOTATIONS[0].to_owned(), key(name)),
+                    (NAME_ANNOTATIONS[1].to_owned(), tag),
+                ]);
             }
             index.push(Descriptor {
                 media_type: MANIFEST_TYPE.to_owned(),
@@ -53,9 +56,9 @@ impl ImageStore {
                 platform: None,
                 annotations,
             });
-            let layers = manifest.layers.iter().map(|it| place(&it.digest));
+            let layers = manifest.layers.iter().map(|it| blob_path(&it.digest));
             docker.push(json!({
-                "Config": place(&manifest.config.digest),
+                "Config": blob_path(&manifest.config.digest),
                 "RepoTags": name.iter().map(key).collect::<Vec<_>>(),
                 "Layers": layers.collect::<Vec<_>>(),
             }));
@@ -84,7 +87,7 @@ fn failed(cause: io::Error) -> ImageError {
     ImageError::io("write", "the archive", cause)
 }
 
-fn place(digest: &str) -> String {
+fn blob_path(digest: &str) -> String {
     format!("blobs/{}", digest.replace(':', "/"))
 }
 
@@ -94,10 +97,10 @@ fn blob(
     digest: &str,
 ) -> Result<(), ImageError> {
     let path = blobs.path(digest);
-    let unread = |e: io::Error| ImageError::io("read", &path, e);
-    let file = File::open(&path).map_err(unread)?;
-    let size = file.metadata().map_err(unread)?.len();
-    put(archive, &place(digest), size, file).map_err(failed)
+    let read_error = |e: io::Error| ImageError::io("read", &path, e);
+    let file = File::open(&path).map_err(read_error)?;
+    let size = file.metadata().map_err(read_error)?.len();
+    put(archive, &blob_path(digest), size, file).map_err(failed)
 }
 
 fn put(

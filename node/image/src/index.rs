@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::ImageConfig;
 use crate::error::ImageError;
 use crate::layer::{Layers, lock};
-use crate::own::exclusively;
+use crate::staging::flock_exclusive;
 
 const FILE: &str = "images.json";
 
@@ -55,20 +55,20 @@ struct Stamp {
 }
 
 #[derive(Default)]
-struct Seen {
+struct CachedIndex {
     stamp: Option<Stamp>,
     index: Index,
 }
 
 pub(crate) struct IndexFile {
     root: PathBuf,
-    seen: Mutex<Seen>,
+    cached: Mutex<CachedIndex>,
 }
 
 /// The index as it is now; nobody of this process changes it meanwhile.
-pub(crate) struct Reading<'a>(MutexGuard<'a, Seen>);
+pub(crate) struct IndexGuard<'a>(MutexGuard<'a, CachedIndex>);
 
-impl std::ops::Deref for Reading<'_> {
+impl std::ops::Deref for IndexGuard<'_> {
     type Target = Index;
 
     fn deref(&self) -> &Index {
@@ -81,20 +81,20 @@ impl IndexFile {
     pub fn new(root: &Path) -> Self {
         IndexFile {
             root: root.to_path_buf(),
-            seen: Mutex::default(),
+            cached: Mutex::default(),
         }
     }
 
-    pub fn read(&self, layers: &Layers) -> Result<Reading<'_>, ImageError> {
-        let mut seen = lock(&self.seen);
-        self.refresh(&mut seen, layers)?;
-        Ok(Reading(seen))
+    pub fn read(&self, layers: &Layers) -> Result<IndexGuard<'_>, ImageError> {
+        let mut cached = lock(&self.cached);
+        self.refresh(&mut cached, layers)?;
+        Ok(IndexGuard(cached))
     }
 
-    fn refresh(&self, seen: &mut Seen, layers: &Layers) -> Result<(), ImageError> {
+    fn refresh(&self, cached: &mut CachedIndex, layers: &Layers) -> Result<(), ImageError> {
         let path = self.root.join(FILE);
         let stamp = stamp(&path)?;
-        if stamp == seen.stamp {
+        if stamp == cached.stamp {
             return Ok(());
         }
         let mut index = match fs::read(&path) {
@@ -109,7 +109,7 @@ impl IndexFile {
             .retain(|_, r| r.layers.iter().all(|l| layers.size_bytes(l).is_some()));
         let images = &index.images;
         index.names.retain(|_, n| images.contains_key(&n.id));
-        *seen = Seen { stamp, index };
+        *cached = CachedIndex { stamp, index };
         Ok(())
     }
 
@@ -119,10 +119,11 @@ impl IndexFile {
         layers: &Layers,
         change: impl FnOnce(&mut Index) -> Result<T, ImageError>,
     ) -> Result<T, ImageError> {
-        let mut seen = lock(&self.seen);
-        let _alone = exclusively(&self.root).map_err(|e| ImageError::io("lock", &self.root, e))?;
-        self.refresh(&mut seen, layers)?;
-        let mut next = seen.index.clone();
+        let mut cached = lock(&self.cached);
+        let _lock =
+            flock_exclusive(&self.root).map_err(|e| ImageError::io("lock", &self.root, e))?;
+        self.refresh(&mut cached, layers)?;
+        let mut next = cached.index.clone();
         let changed = change(&mut next)?;
         let path = self.root.join(FILE);
         let text = |index: &Index| {
@@ -130,11 +131,11 @@ impl IndexFile {
         };
         let new = text(&next)?;
         // What is known already costs no wait for the disk.
-        if seen.stamp.is_some() && new == text(&seen.index)? {
+        if cached.stamp.is_some() && new == text(&cached.index)? {
             return Ok(changed);
         }
         trireme_atomic_file::replace(&path, &new).map_err(|e| ImageError::io("write", &path, e))?;
-        *seen = Seen {
+        *cached = CachedIndex {
             stamp: stamp(&path)?,
             index: next,
         };

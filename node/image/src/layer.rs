@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::{self, Hashing};
 use crate::error::ImageError;
-use crate::own::OwnDirectory;
+use crate::staging::StagingDir;
 use crate::unpack;
 
 const CONTENT: &str = "content";
@@ -27,7 +27,7 @@ struct Record {
 /// The directory of layers.
 pub(crate) struct Layers {
     root: PathBuf,
-    own: OwnDirectory,
+    staging: StagingDir,
     /// One at a time per layer: the second waits and finds it there.
     locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Layers of pulls under way, which no collection may take.
@@ -61,11 +61,11 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Layers {
     /// `own` is on the same file system, for what is unfinished.
-    pub fn open(root: PathBuf, own: OwnDirectory) -> Result<Self, ImageError> {
+    pub fn open(root: PathBuf, staging: StagingDir) -> Result<Self, ImageError> {
         fs::create_dir_all(&root).map_err(|e| ImageError::io("create", &root, e))?;
         Ok(Layers {
             root,
-            own,
+            staging,
             locks: Mutex::new(BTreeMap::new()),
             pinned: Mutex::new(BTreeMap::new()),
         })
@@ -119,7 +119,7 @@ impl Layers {
     pub fn temporary(&self, kind: &str) -> PathBuf {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        self.own.path().join(format!("{kind}-{number}"))
+        self.staging.path().join(format!("{kind}-{number}"))
     }
 
     /// Unpacks an archive (plain, gzip or zstd) whose plain form must have
@@ -160,12 +160,12 @@ impl Layers {
         let text = serde_json::to_vec(&Record { size_bytes })
             .map_err(|e| ImageError::io("encode", &record, e))?;
         fs::write(&record, text).map_err(|e| ImageError::io("write", &record, e))?;
-        self.settle(building, digest)?;
+        self.commit(building, digest)?;
         Ok(size_bytes)
     }
 
     /// Makes a layer count that was built whole in a directory of our own.
-    fn settle(&self, building: &Path, digest: &str) -> Result<(), ImageError> {
+    fn commit(&self, building: &Path, digest: &str) -> Result<(), ImageError> {
         // One sync for all its files, then the name that makes it count.
         let handle = File::open(building).map_err(|e| ImageError::io("open", building, e))?;
         rustix::fs::syncfs(&handle).map_err(|e| ImageError::io("sync", building, e))?;
@@ -191,7 +191,7 @@ impl Layers {
         let building = self.temporary("layer");
         let shared = link_tree(&source, &building)
             .map_err(|e| ImageError::io("link the files of", &source, e))
-            .and_then(|()| self.settle(&building, digest));
+            .and_then(|()| self.commit(&building, digest));
         if shared.is_err() {
             let _ = fs::remove_dir_all(&building);
         }
@@ -211,8 +211,8 @@ impl Layers {
 
     /// Takes it out of the store, unless a pull of this process needs it; returns where it is now, to be deleted, and
     /// its bytes.
-    pub fn take_out(&self, digest: &str) -> Result<Option<(PathBuf, u64)>, ImageError> {
-        let doomed = self.temporary("removed");
+    pub fn move_for_deletion(&self, digest: &str) -> Result<Option<(PathBuf, u64)>, ImageError> {
+        let trash = self.temporary("removed");
         let size_bytes = self.size_bytes(digest).unwrap_or(0);
         // Held over the rename, so that no pull pins it in between.
         let pinned = lock(&self.pinned);
@@ -220,8 +220,8 @@ impl Layers {
             return Ok(None);
         }
         let directory = self.directory(digest);
-        fs::rename(&directory, &doomed).map_err(|e| ImageError::io("remove", &directory, e))?;
-        Ok(Some((doomed, size_bytes)))
+        fs::rename(&directory, &trash).map_err(|e| ImageError::io("remove", &directory, e))?;
+        Ok(Some((trash, size_bytes)))
     }
 }
 
@@ -230,10 +230,10 @@ fn link_tree(source: &Path, target: &Path) -> io::Result<()> {
     fs::create_dir(target)?;
     for entry in fs::read_dir(source)? {
         let entry = entry?;
-        let beside = target.join(entry.file_name());
+        let destination = target.join(entry.file_name());
         match entry.file_type()?.is_dir() {
-            true => link_tree(&entry.path(), &beside)?,
-            false => fs::hard_link(entry.path(), beside)?,
+            true => link_tree(&entry.path(), &destination)?,
+            false => fs::hard_link(entry.path(), destination)?,
         }
     }
     let metadata = fs::metadata(source)?;

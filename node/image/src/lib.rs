@@ -33,7 +33,6 @@ mod export;
 mod index;
 mod layer;
 mod manifest;
-mod own;
 mod padding;
 mod program;
 mod pull;
@@ -41,18 +40,21 @@ mod push;
 mod reference;
 mod registries;
 mod registry;
+mod staging;
 mod store;
 mod unpack;
 mod user;
 
-pub use build::{BuildError, BuildOptions, Progress, Ran, RunError, RunOrder, Workshop};
+pub use build::{
+    BuildError, BuildExecutor, BuildOptions, Progress, RunError, RunRequest, RunResult,
+};
 pub use config::ImageConfig;
 pub use credentials::{Credential, PullSecrets};
 pub use error::ImageError;
-pub use own::OwnDirectory;
 pub use program::{ProgramLayer, program_layer};
 pub use pull::PullProgress;
 pub use reference::Reference;
 pub use registries::Registries;
+pub use staging::StagingDir;
 pub use store::{Image, ImageStore};
 pub use user::{ResolvedUser, resolve_user};

@@ -8,7 +8,7 @@ use crate::config::architecture;
 use crate::error::ImageError;
 
 /// The most layers an overlay can stack.
-pub(crate) const LAYERS_MAX: usize = 500;
+pub(crate) const MAX_LAYERS: usize = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -58,11 +58,11 @@ struct Raw {
 
 /// Tells by its fields what it is: media types are often missing.
 pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageError> {
-    let refuse = |cause: String| ImageError::InvalidImage {
+    let invalid = |cause: String| ImageError::InvalidImage {
         reference: reference.to_string(),
         cause,
     };
-    let raw: Raw = serde_json::from_slice(bytes).map_err(|e| refuse(format!("manifest: {e}")))?;
+    let raw: Raw = serde_json::from_slice(bytes).map_err(|e| invalid(format!("manifest: {e}")))?;
     let all = raw
         .config
         .iter()
@@ -70,7 +70,7 @@ pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageErro
         .chain(raw.manifests.iter().flatten());
     for descriptor in all {
         if !crate::reference::is_digest(&descriptor.digest) {
-            return Err(refuse(format!(
+            return Err(invalid(format!(
                 "manifest: unsupported digest {:?}",
                 descriptor.digest
             )));
@@ -86,14 +86,14 @@ pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageErro
             layers: Some(layers),
             ..
         } => {
-            if layers.len() > LAYERS_MAX {
-                return Err(refuse(format!(
-                    "it has {} layers; at most {LAYERS_MAX} can be mounted",
+            if layers.len() > MAX_LAYERS {
+                return Err(invalid(format!(
+                    "it has {} layers; at most {MAX_LAYERS} can be mounted",
                     layers.len()
                 )));
             }
             if let Some(layer) = layers.iter().find(|l| l.media_type.contains("encrypted")) {
-                return Err(refuse(format!(
+                return Err(invalid(format!(
                     "layer type {} is not supported",
                     layer.media_type
                 )));
@@ -102,10 +102,10 @@ pub(crate) fn parse(bytes: &[u8], reference: &str) -> Result<Document, ImageErro
         }
         Raw {
             schema_version: 1, ..
-        } => Err(refuse(
+        } => Err(invalid(
             "manifest: schema 1 is not supported; push it again with a current tool".to_string(),
         )),
-        _ => Err(refuse(
+        _ => Err(invalid(
             "manifest: neither an image nor an index".to_string(),
         )),
     }
@@ -142,9 +142,12 @@ pub(crate) fn read(bytes: &[u8], reference: &str) -> Result<Manifest, ImageError
 }
 
 /// The entry of an index for this machine.
-pub(crate) fn choose(list: &[Descriptor], reference: &str) -> Result<Descriptor, ImageError> {
+pub(crate) fn select_platform(
+    list: &[Descriptor],
+    reference: &str,
+) -> Result<Descriptor, ImageError> {
     let wanted = architecture();
-    let mut fitting: Vec<&Descriptor> = list
+    let mut matching: Vec<&Descriptor> = list
         .iter()
         .filter(|d| {
             d.platform
@@ -153,13 +156,13 @@ pub(crate) fn choose(list: &[Descriptor], reference: &str) -> Result<Descriptor,
         })
         .collect();
     // The plainest variant first: every machine of the architecture runs it.
-    fitting.sort_by_key(|d| {
+    matching.sort_by_key(|d| {
         d.platform
             .as_ref()
             .and_then(|p| p.variant.clone())
             .unwrap_or_default()
     });
-    if let Some(descriptor) = fitting.first() {
+    if let Some(descriptor) = matching.first() {
         return Ok((*descriptor).clone());
     }
     // An index of one image without a platform, as archives have.
@@ -196,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entry_of_this_machine_is_chosen() {
+    fn selects_host_platform() {
         let other = if architecture() == "amd64" {
             "arm64"
         } else {
@@ -215,8 +218,11 @@ mod tests {
         let Ok(Document::Index(list)) = parse(text.as_bytes(), "x") else {
             panic!("no index");
         };
-        assert_eq!(choose(&list, "x").expect("choice").digest, digest("b"));
-        let error = choose(&list[..1], "x").expect_err("choice");
+        assert_eq!(
+            select_platform(&list, "x").expect("choice").digest,
+            digest("b")
+        );
+        let error = select_platform(&list[..1], "x").expect_err("choice");
         assert!(
             error.to_string().contains(&format!("linux/{other}")),
             "{error}"
@@ -224,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_pulled_says_why() {
+    fn unsupported_manifests_are_rejected() {
         for (text, words) in [
             (r#"{"schemaVersion":1,"fsLayers":[]}"#, "schema 1"),
             (r#"{"schemaVersion":2}"#, "neither"),

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_block_is_filled_and_no_more() {
+    fn pads_only_the_last_block() {
         for (length, padded) in [(0, 0), (1, 512), (512, 512), (513, 1024)] {
             let bytes = vec![7; length];
             let mut read = Vec::new();

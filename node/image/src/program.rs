@@ -10,15 +10,15 @@ use crate::elf;
 use crate::error::ImageError;
 
 /// Libraries that the C library opens by name when it looks up hosts, where they exist.
-const NAME_SERVICES: [&str; 3] = ["libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2"];
+const NSS_LIBRARIES: [&str; 3] = ["libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2"];
 /// Where distributions keep the authorities that the public trusts, in one file.
-const AUTHORITIES: [&str; 3] = [
+const CA_BUNDLE_PATHS: [&str; 3] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
 ];
 /// Where programs look for them.
-const AUTHORITIES_TARGET: &str = "etc/ssl/certs/ca-certificates.crt";
+const CA_BUNDLE_TARGET: &str = "etc/ssl/certs/ca-certificates.crt";
 
 /// One layer, and what the image's environment has to say for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +68,7 @@ impl ProgramLayer {
         tools: &[&str],
         links: &[(&str, &str)],
     ) -> Result<ProgramLayer, ImageError> {
-        let (bytes, mut needed) = elf::closure(program)?;
+        let (bytes, mut needed) = elf::dependency_closure(program)?;
         let failed = |e: std::io::Error| ImageError::io("pack", program, e);
         let mut archive = tar::Builder::new(Vec::with_capacity(bytes.len()));
         let mut put = |path: &str, mode: u32, bytes: &[u8]| -> Result<(), ImageError> {
@@ -83,7 +83,7 @@ impl ProgramLayer {
         for tool in tools {
             let mut places = ["/usr/bin", "/bin"].into_iter();
             let Some((bytes, mut more)) =
-                places.find_map(|it| elf::closure(&Path::new(it).join(tool)).ok())
+                places.find_map(|it| elf::dependency_closure(&Path::new(it).join(tool)).ok())
             else {
                 continue;
             };
@@ -99,7 +99,7 @@ impl ProgramLayer {
             }
         }
         for directory in &directories {
-            for name in NAME_SERVICES {
+            for name in NSS_LIBRARIES {
                 let path = directory.join(name);
                 if needed.iter().any(|file| file.path == path) {
                     continue;
@@ -115,8 +115,11 @@ impl ProgramLayer {
         let group = format!("root:x:0:\n{name}:x:{number}:\n");
         put("etc/group", 0o644, group.as_bytes())?;
         put("etc/nsswitch.conf", 0o644, b"hosts: files dns\n")?;
-        if let Some(authorities) = AUTHORITIES.iter().find_map(|path| std::fs::read(path).ok()) {
-            put(AUTHORITIES_TARGET, 0o644, &authorities)?;
+        if let Some(authorities) = CA_BUNDLE_PATHS
+            .iter()
+            .find_map(|path| std::fs::read(path).ok())
+        {
+            put(CA_BUNDLE_TARGET, 0o644, &authorities)?;
         }
         for alias in aliases {
             let target = Path::new(target.trim_start_matches('/'));
@@ -157,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layer_is_the_same_each_time_and_runs_alone() {
+    fn layer_is_reproducible_and_self_contained() {
         let program = Path::new("/bin/true");
         let layer = program_layer(program, "/usr/local/bin/true", &["yes"], ("row", 1337)).unwrap();
         assert_eq!(

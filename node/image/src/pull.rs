@@ -21,9 +21,9 @@ use crate::store::{Image, Inner};
 
 /// Layers of one pull in transfer at a time, as other engines have it: more
 /// only divide the line.
-const LAYERS_AT_ONCE: usize = 3;
+const MAX_CONCURRENT_DOWNLOADS: usize = 3;
 /// Far above any real configuration (tens of kilobytes).
-const CONFIG_MAX_BYTES: u64 = 8 * 1024 * 1024;
+const MAX_CONFIG_BYTES: u64 = 8 * 1024 * 1024;
 
 /// How far a pull has come. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -51,14 +51,14 @@ impl PullProgress {
     }
 }
 
-pub(crate) enum Answer {
+pub(crate) enum Resolution {
     /// The name still stands for the image that is here.
-    Same(Image),
-    Other(Found),
+    UpToDate(Image),
+    Remote(RemoteImage),
 }
 
 /// What a registry has under a name.
-pub(crate) struct Found {
+pub(crate) struct RemoteImage {
     session: Session,
     /// Of the manifest or index the name stands for.
     pub digest: String,
@@ -70,12 +70,12 @@ pub(crate) struct Found {
 }
 
 /// Asks every endpoint with every credential, in order, until one answers.
-pub(crate) async fn find(
+pub(crate) async fn resolve(
     registries: &Registries,
     reference: &Reference,
     secrets: &PullSecrets,
-    here: Option<&Image>,
-) -> Result<Answer, ImageError> {
+    local: Option<&Image>,
+) -> Result<Resolution, ImageError> {
     let mut failures: Vec<RegistryError> = Vec::new();
     for endpoint in registries.endpoints(&reference.registry, &reference.repository) {
         let reached = |f: &RegistryError| f.kind != RegistryErrorKind::Unreachable;
@@ -86,21 +86,25 @@ pub(crate) async fn find(
         for credential in candidates(&endpoint, host.credential.as_ref(), reference, secrets) {
             let attempt = async {
                 let session = Session::new(endpoint.clone(), &host, credential)?;
-                if let Some(image) = here
-                    && let Some((_, known)) = image.digest_reference.split_once('@')
-                    && session.digest(reference.version()).await?.as_deref() == Some(known)
+                if let Some(image) = local
+                    && let Some((_, local_digest)) = image.digest_reference.split_once('@')
+                    && session.digest(reference.version()).await?.as_deref() == Some(local_digest)
                 {
-                    return Ok(Ok(Answer::Same(image.clone())));
+                    return Ok(Ok(Resolution::UpToDate(image.clone())));
                 }
                 let (bytes, _) = session.manifest(reference.version()).await?;
-                Ok::<_, RegistryError>(read(session, bytes, reference).await.map(Answer::Other))
+                Ok::<_, RegistryError>(
+                    read(session, bytes, reference)
+                        .await
+                        .map(Resolution::Remote),
+                )
             };
             match attempt.await {
-                Ok(answer) => return answer,
+                Ok(resolution) => return resolution,
                 Err(error) => {
-                    tracing::debug!(image = %reference, error = error.words, "pull attempt failed");
+                    tracing::debug!(image = %reference, error = error.message, "pull attempt failed");
                     let denied = error.kind == RegistryErrorKind::Denied;
-                    if !failures.iter().any(|f| f.words == error.words) {
+                    if !failures.iter().any(|f| f.message == error.message) {
                         failures.push(error);
                     }
                     if !denied {
@@ -111,7 +115,7 @@ pub(crate) async fn find(
             }
         }
     }
-    Err(refusal(reference, &failures))
+    Err(pull_error(reference, &failures))
 }
 
 /// Pull secrets go to the image's own registry alone, never to a mirror.
@@ -133,10 +137,10 @@ fn candidates(
 }
 
 /// The registry's own answer decides the kind; mirrors' words come before it.
-fn refusal(reference: &Reference, failures: &[RegistryError]) -> ImageError {
+fn pull_error(reference: &Reference, failures: &[RegistryError]) -> ImageError {
     let cause = failures
         .iter()
-        .map(|f| f.words.as_str())
+        .map(|f| f.message.as_str())
         .collect::<Vec<_>>()
         .join("; ");
     let reference = reference.to_string();
@@ -154,28 +158,28 @@ async fn read(
     session: Session,
     bytes: Vec<u8>,
     reference: &Reference,
-) -> Result<Found, ImageError> {
+) -> Result<RemoteImage, ImageError> {
     let name = reference.to_string();
     let top = digest::of(&bytes);
     if let Some(wanted) = &reference.digest {
         digest::compare(&format!("manifest of {name}"), &top, wanted)?;
     }
-    let failed = |e: RegistryError| refusal(reference, &[e]);
+    let failed = |e: RegistryError| pull_error(reference, &[e]);
     let (manifest, manifest_bytes) = match manifest::parse(&bytes, &name)? {
         Document::Manifest(manifest) => (manifest, bytes),
         Document::Index(list) => {
-            let entry = manifest::choose(&list, &name)?;
+            let entry = manifest::select_platform(&list, &name)?;
             let (bytes, _) = session.manifest(&entry.digest).await.map_err(failed)?;
             digest::verify(&format!("manifest of {name}"), &bytes, &entry.digest)?;
             (manifest::read(&bytes, &name)?, bytes)
         }
     };
     let config_bytes = session
-        .blob(&manifest.config.digest, CONFIG_MAX_BYTES)
+        .blob(&manifest.config.digest, MAX_CONFIG_BYTES)
         .await
         .map_err(failed)?;
     let config = parse_config(&config_bytes, &manifest, &name)?;
-    Ok(Found {
+    Ok(RemoteImage {
         session,
         digest: top,
         manifest,
@@ -191,31 +195,33 @@ pub(crate) fn parse_config(
     manifest: &Manifest,
     reference: &str,
 ) -> Result<ConfigFile, ImageError> {
-    let refuse = |cause: String| ImageError::InvalidImage {
+    let invalid = |cause: String| ImageError::InvalidImage {
         reference: reference.to_string(),
         cause,
     };
     let config: ConfigFile =
-        serde_json::from_slice(bytes).map_err(|e| refuse(format!("configuration: {e}")))?;
+        serde_json::from_slice(bytes).map_err(|e| invalid(format!("configuration: {e}")))?;
     if config.rootfs.diff_ids.len() != manifest.layers.len() {
-        return Err(refuse(format!(
+        return Err(invalid(format!(
             "its configuration names {} layers, its manifest {}",
             config.rootfs.diff_ids.len(),
             manifest.layers.len()
         )));
     }
-    if let Some(wrong) = config
+    if let Some(invalid_digest) = config
         .rootfs
         .diff_ids
         .iter()
         .find(|d| !crate::reference::is_digest(d))
     {
-        return Err(refuse(format!("unsupported layer digest {wrong:?}")));
+        return Err(invalid(format!(
+            "unsupported layer digest {invalid_digest:?}"
+        )));
     }
     Ok(config)
 }
 
-impl Found {
+impl RemoteImage {
     /// Digest of the configuration.
     pub fn id(&self) -> &str {
         &self.manifest.config.digest
@@ -225,16 +231,16 @@ impl Found {
 /// Brings every layer that is not here.
 pub(crate) async fn fetch_layers(
     store: &Arc<Inner>,
-    found: Found,
+    remote: RemoteImage,
     reference: &Reference,
     progress: &PullProgress,
 ) -> Result<(), ImageError> {
     let (mut total, mut missing) = (0u64, 0u64);
-    for (layer, diff_id) in found
+    for (layer, diff_id) in remote
         .manifest
         .layers
         .iter()
-        .zip(&found.config.rootfs.diff_ids)
+        .zip(&remote.config.rootfs.diff_ids)
     {
         total = total.saturating_add(layer.size);
         if store.layers.size_bytes(diff_id).is_none() {
@@ -256,21 +262,21 @@ pub(crate) async fn fetch_layers(
         });
     }
     progress.begin(total);
-    let session = Arc::new(found.session);
-    let places = Arc::new(Semaphore::new(LAYERS_AT_ONCE));
+    let session = Arc::new(remote.session);
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_DOWNLOADS));
     // Dropped with this future: what is under way is aborted.
     let mut tasks = JoinSet::new();
-    for (descriptor, diff_id) in found
+    for (descriptor, diff_id) in remote
         .manifest
         .layers
         .into_iter()
-        .zip(found.config.rootfs.diff_ids)
+        .zip(remote.config.rootfs.diff_ids)
     {
-        let (session, store, places) = (session.clone(), store.clone(), places.clone());
+        let (session, store, permits) = (session.clone(), store.clone(), permits.clone());
         let (reference, progress) = (reference.clone(), progress.clone());
         tasks.spawn(async move {
             // Never closed.
-            let _place = places.acquire().await;
+            let _permit = permits.acquire().await;
             fetch_layer(
                 &session,
                 &store,
@@ -310,7 +316,7 @@ async fn fetch_layer(
     session
         .download(&descriptor.digest, descriptor.size, &blob.0, progress)
         .await
-        .map_err(|e| refusal(reference, &[e]))?;
+        .map_err(|e| pull_error(reference, &[e]))?;
     let (store, diff_id) = (store.clone(), diff_id.to_string());
     let digest = descriptor.digest.clone();
     let reference = reference.to_string();
@@ -322,7 +328,7 @@ async fn fetch_layer(
             store.layers.unpack(file, &diff_id)?;
         }
         match &store.blobs {
-            Some(blobs) => blobs.take(&blob.0, &digest),
+            Some(blobs) => blobs.commit(&blob.0, &digest),
             None => Ok(()),
         }
     })

@@ -20,7 +20,7 @@ use crate::registry::{RegistryError, RegistryErrorKind, Session};
 use crate::store::ImageStore;
 
 /// Read from the disk at a time.
-const PIECE_BYTES: usize = 128 * 1024;
+const CHUNK_BYTES: usize = 128 * 1024;
 
 impl ImageStore {
     /// Gives an image of this name to the registry that the name says; answers the manifest's digest. What the registry
@@ -35,11 +35,11 @@ impl ImageStore {
             let image = self.get(reference)?.ok_or_else(|| ImageError::Absent {
                 reference: reference.to_string(),
             })?;
-            let not_whole = || ImageError::NotWhole {
+            let incomplete = || ImageError::Incomplete {
                 reference: reference.to_string(),
             };
-            let blobs = self.inner.blobs.as_ref().ok_or_else(not_whole)?;
-            let digest = self.find(&image.id)?.manifest.ok_or_else(not_whole)?;
+            let blobs = self.inner.blobs.as_ref().ok_or_else(incomplete)?;
+            let digest = self.find(&image.id)?.manifest.ok_or_else(incomplete)?;
             let bytes = blobs.read(&digest)?;
             let manifest = manifest::read(&bytes, reference)?;
             let mut digests: Vec<&str> = manifest.layers.iter().map(|it| &*it.digest).collect();
@@ -65,13 +65,15 @@ impl ImageStore {
                         for digest in &digests {
                             session.upload(blobs, digest).await?;
                         }
-                        session.name(&bytes, &manifest_type(&bytes), tag).await
+                        session
+                            .put_manifest(&bytes, &manifest_type(&bytes), tag)
+                            .await
                     };
                     match sent.await {
                         Ok(()) => return Ok(digest),
                         Err(error) => {
                             let denied = error.kind == RegistryErrorKind::Denied;
-                            if !failures.iter().any(|f| f.words == error.words) {
+                            if !failures.iter().any(|f| f.message == error.message) {
                                 failures.push(error);
                             }
                             if !denied {
@@ -81,17 +83,17 @@ impl ImageStore {
                     }
                 }
             }
-            let words: Vec<&str> = failures.iter().map(|it| it.words.as_str()).collect();
+            let messages: Vec<&str> = failures.iter().map(|it| it.message.as_str()).collect();
             let denied = failures
                 .iter()
                 .any(|it| it.kind == RegistryErrorKind::Denied);
-            let advice = match denied {
+            let hint = match denied {
                 true => "; name and password belong into --registries, under configs",
                 false => "",
             };
             Err(ImageError::Push {
                 reference: parsed.to_string(),
-                cause: format!("{}{advice}", words.join("; ")),
+                cause: format!("{}{hint}", messages.join("; ")),
             })
         })
     }
@@ -106,54 +108,59 @@ fn manifest_type(bytes: &[u8]) -> String {
 
 impl Session {
     async fn upload(&self, blobs: &Blobs, digest: &str) -> Result<(), RegistryError> {
-        let there = self.url("blobs", digest)?;
-        let known = self
-            .ask(|client| client.request(Method::HEAD, there.clone()))
+        let blob_url = self.url("blobs", digest)?;
+        let head_response = self
+            .send_authenticated(|client| client.request(Method::HEAD, blob_url.clone()))
             .await?;
-        match known.status() {
+        match head_response.status() {
             status if status.is_success() => return Ok(()),
             StatusCode::NOT_FOUND => {}
-            _ => return Err(self.refusal(known).await),
+            _ => return Err(self.response_error(head_response).await),
         }
         let begin = self.url("blobs", "uploads/")?;
         let begun = self
-            .ask(|client| client.post(begin.clone()).header(CONTENT_LENGTH, 0))
+            .send_authenticated(|client| client.post(begin.clone()).header(CONTENT_LENGTH, 0))
             .await?;
-        let begun = self.successful(begun).await?;
-        let place = begun
+        let begun = self.require_success(begun).await?;
+        let location = begun
             .headers()
             .get(LOCATION)
             .and_then(|it| it.to_str().ok());
-        let place = place.and_then(|it| begin.join(it).ok());
-        let mut place: Url =
-            place.ok_or_else(|| self.other("it does not say where to send a layer".to_string()))?;
-        place.query_pairs_mut().append_pair("digest", digest);
+        let location = location.and_then(|it| begin.join(it).ok());
+        let mut location: Url = location
+            .ok_or_else(|| self.other("it does not say where to send a layer".to_string()))?;
+        location.query_pairs_mut().append_pair("digest", digest);
         let path = blobs.path(digest);
         let disk = |e: io::Error| self.other(format!("read {}: {e}", path.display()));
         let size = std::fs::metadata(&path).map_err(disk)?.len();
         let sent = self
-            .ask(|client| {
+            .send_authenticated(|client| {
                 client
-                    .put(place.clone())
+                    .put(location.clone())
                     .header(CONTENT_TYPE, "application/octet-stream")
                     .header(CONTENT_LENGTH, size)
                     .body(reqwest::Body::wrap(FileBody::new(&path, size)))
             })
             .await?;
-        self.successful(sent).await.map(drop)
+        self.require_success(sent).await.map(drop)
     }
 
-    async fn name(&self, manifest: &[u8], kind: &str, tag: &str) -> Result<(), RegistryError> {
+    async fn put_manifest(
+        &self,
+        manifest: &[u8],
+        kind: &str,
+        tag: &str,
+    ) -> Result<(), RegistryError> {
         let url = self.url("manifests", tag)?;
         let sent = self
-            .ask(|client| {
+            .send_authenticated(|client| {
                 client
                     .put(url.clone())
                     .header(CONTENT_TYPE, kind)
                     .body(manifest.to_vec())
             })
             .await?;
-        self.successful(sent).await.map(drop)
+        self.require_success(sent).await.map(drop)
     }
 }
 
@@ -161,7 +168,7 @@ impl Session {
 struct FileBody {
     path: PathBuf,
     file: Option<std::fs::File>,
-    left: u64,
+    remaining: u64,
 }
 
 impl FileBody {
@@ -169,24 +176,24 @@ impl FileBody {
         FileBody {
             path: path.to_path_buf(),
             file: None,
-            left: size,
+            remaining: size,
         }
     }
 
-    fn piece(&mut self) -> io::Result<Bytes> {
+    fn read_chunk(&mut self) -> io::Result<Bytes> {
         let mut file = match self.file.take() {
             Some(file) => file,
             None => std::fs::File::open(&self.path)?,
         };
-        let mut piece = Vec::new();
-        let wanted = self.left.min(PIECE_BYTES as u64);
-        file.by_ref().take(wanted).read_to_end(&mut piece)?;
-        if piece.is_empty() {
+        let mut chunk = Vec::new();
+        let wanted = self.remaining.min(CHUNK_BYTES as u64);
+        file.by_ref().take(wanted).read_to_end(&mut chunk)?;
+        if chunk.is_empty() {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
         }
         self.file = Some(file);
-        self.left -= piece.len() as u64;
-        Ok(Bytes::from(piece))
+        self.remaining -= chunk.len() as u64;
+        Ok(Bytes::from(chunk))
     }
 }
 
@@ -199,14 +206,14 @@ impl Body for FileBody {
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         // From a local disk, a piece comes sooner than a thread for it would.
-        Poll::Ready((self.left > 0).then(|| self.piece().map(Frame::data)))
+        Poll::Ready((self.remaining > 0).then(|| self.read_chunk().map(Frame::data)))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining)
     }
 }

@@ -18,20 +18,20 @@ pub struct Reference {
 
 pub(crate) const DEFAULT_REGISTRY: &str = "docker.io";
 /// The distribution specification's limit of a whole name.
-const NAME_MAX_BYTES: usize = 255;
-const TAG_MAX_BYTES: usize = 128;
+const MAX_NAME_BYTES: usize = 255;
+const MAX_TAG_BYTES: usize = 128;
 
 impl Reference {
     /// Parses and normalises: `nginx` is `docker.io/library/nginx:latest`.
     pub fn parse(text: &str) -> Result<Self, ImageError> {
-        let refuse = |cause: &str| ImageError::InvalidReference {
+        let invalid = |cause: &str| ImageError::InvalidReference {
             reference: text.to_string(),
             cause: cause.to_string(),
         };
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) => {
                 if !is_digest(digest) {
-                    return Err(refuse("invalid digest"));
+                    return Err(invalid("invalid digest"));
                 }
                 (rest, Some(digest.to_string()))
             }
@@ -45,7 +45,7 @@ impl Reference {
             _ => (rest, None),
         };
         if tag.as_deref().is_some_and(|t| !is_tag(t)) {
-            return Err(refuse("invalid reference format: bad tag"));
+            return Err(invalid("invalid reference format: bad tag"));
         }
         let (registry, path) = match name.split_once('/') {
             Some((first, path))
@@ -65,21 +65,21 @@ impl Reference {
         } else {
             path
         };
-        if repository.len() + registry.len() > NAME_MAX_BYTES {
-            return Err(refuse(
+        if repository.len() + registry.len() > MAX_NAME_BYTES {
+            return Err(invalid(
                 "repository name must not be more than 255 characters",
             ));
         }
         if !is_registry(&registry) {
-            return Err(refuse("invalid reference format: bad registry"));
+            return Err(invalid("invalid reference format: bad registry"));
         }
         if repository.bytes().any(|b| b.is_ascii_uppercase()) {
-            return Err(refuse(
+            return Err(invalid(
                 "invalid reference format: repository name must be lowercase",
             ));
         }
         if !is_repository(&repository) {
-            return Err(refuse("invalid reference format"));
+            return Err(invalid("invalid reference format"));
         }
         let tag = match (tag, &digest) {
             (None, None) => Some("latest".to_string()),
@@ -166,7 +166,7 @@ fn is_separator(text: &str) -> bool {
 
 fn is_tag(text: &str) -> bool {
     !text.is_empty()
-        && text.len() <= TAG_MAX_BYTES
+        && text.len() <= MAX_TAG_BYTES
         && !text.starts_with(['.', '-'])
         && text
             .bytes()
@@ -186,7 +186,7 @@ pub(crate) fn is_digest(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn shown(text: &str) -> String {
+    fn normalized(text: &str) -> String {
         match Reference::parse(text) {
             Ok(reference) => reference.to_string(),
             Err(error) => format!("! {error}"),
@@ -194,9 +194,9 @@ mod tests {
     }
 
     #[test]
-    fn names_are_normalised_as_docker_does() {
+    fn normalization_matches_docker() {
         let digest = format!("sha256:{}", "a".repeat(64));
-        for (written, meant) in [
+        for (written, expected) in [
             ("nginx", "docker.io/library/nginx:latest"),
             ("nginx:1.27", "docker.io/library/nginx:1.27"),
             ("bitnami/redis", "docker.io/bitnami/redis:latest"),
@@ -206,20 +206,20 @@ mod tests {
             ("quay.io/a__b/c-d.e", "quay.io/a__b/c-d.e:latest"),
             ("trireme.local/hello:1", "trireme.local/hello:1"),
         ] {
-            assert_eq!(shown(written), meant);
+            assert_eq!(normalized(written), expected);
         }
         assert_eq!(
-            shown(&format!("reg.io/a:v1@{digest}")),
+            normalized(&format!("reg.io/a:v1@{digest}")),
             format!("reg.io/a:v1@{digest}")
         );
         assert_eq!(
-            shown(&format!("reg.io/a@{digest}")),
+            normalized(&format!("reg.io/a@{digest}")),
             format!("reg.io/a@{digest}")
         );
     }
 
     #[test]
-    fn malformed_names_are_refused() {
+    fn malformed_names_are_rejected() {
         for wrong in [
             "",
             ":",
@@ -241,7 +241,7 @@ mod tests {
                     Err(ImageError::InvalidReference { .. })
                 ),
                 "{wrong:?} was accepted as {}",
-                shown(wrong)
+                normalized(wrong)
             );
         }
     }

@@ -101,11 +101,12 @@ impl Registries {
 
     /// Parses `text`; `path` is for messages.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ImageError> {
-        let refuse = |cause: String| ImageError::Registries {
+        let invalid = |cause: String| ImageError::Registries {
             path: path.to_path_buf(),
             cause,
         };
-        let file: Option<File> = trireme_yaml::from_str(text).map_err(|e| refuse(e.to_string()))?;
+        let file: Option<File> =
+            trireme_yaml::from_str(text).map_err(|e| invalid(e.to_string()))?;
         let file = file.unwrap_or_default();
         let mut registries = Registries::default();
         for (name, mirror) in file.mirrors.unwrap_or_default() {
@@ -113,7 +114,7 @@ impl Registries {
             let mut endpoints = Vec::new();
             for endpoint in &mirror.endpoint {
                 if split_endpoint(endpoint).is_none() {
-                    return Err(refuse(format!(
+                    return Err(invalid(format!(
                         "mirrors.{name}.endpoint: {endpoint:?} is not http://host or https://host"
                     )));
                 }
@@ -122,7 +123,7 @@ impl Registries {
             let mut rewrites = Vec::new();
             for (pattern, replacement) in mirror.rewrite {
                 let regex = Regex::new(&pattern)
-                    .map_err(|e| refuse(format!("mirrors.{name}.rewrite: {e}")))?;
+                    .map_err(|e| invalid(format!("mirrors.{name}.rewrite: {e}")))?;
                 rewrites.push((regex, replacement));
             }
             registries.mirrors.insert(
@@ -136,7 +137,7 @@ impl Registries {
         for (host, config) in file.configs.unwrap_or_default() {
             let config = config.unwrap_or_default();
             let parsed = host_config(&config)
-                .map_err(|cause| refuse(format!("configs.{host:?}.{cause}")))?;
+                .map_err(|cause| invalid(format!("configs.{host:?}.{cause}")))?;
             registries.configs.insert(host, parsed);
         }
         Ok(registries)
@@ -313,7 +314,7 @@ configs:
     }
 
     #[test]
-    fn a_registry_that_is_its_own_mirror_is_asked_once() {
+    fn self_mirror_is_not_duplicated() {
         let registries =
             parse("mirrors: {\"10.0.0.1:5000\": {endpoint: [\"http://10.0.0.1:5000\"]}}")
                 .expect("parse");
@@ -324,7 +325,7 @@ configs:
     }
 
     #[test]
-    fn only_loopback_registries_are_asked_without_tls() {
+    fn only_loopback_registries_allow_plain_http() {
         let urls = |registry: &str| -> Vec<String> {
             Registries::default()
                 .endpoints(registry, "app")
@@ -343,7 +344,7 @@ configs:
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_config_errors_name_the_field() {
         for (text, word) in [
             ("mirors: {}", "mirors"),
             ("mirrors: {a: {endpoint: [\"ftp://x\"]}}", "ftp://x"),

@@ -20,22 +20,22 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json";
 
 /// The limit registries themselves set for manifests.
-const MANIFEST_MAX_BYTES: u64 = 4 * 1024 * 1024;
-const ERROR_BODY_MAX_BYTES: u64 = 64 * 1024;
-const TOKEN_MAX_BYTES: u64 = 1024 * 1024;
+const MAX_MANIFEST_BYTES: u64 = 4 * 1024 * 1024;
+const MAX_ERROR_BODY_BYTES: u64 = 64 * 1024;
+const MAX_TOKEN_BYTES: u64 = 1024 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Without a byte for this long, a transfer has died.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Of a download broken off in the middle, or a server error.
-const TRIES: u32 = 3;
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+const MAX_ATTEMPTS: u32 = 3;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 
 /// What a registry said, or why it said nothing.
 #[derive(Debug, Clone)]
 pub(crate) struct RegistryError {
     pub kind: RegistryErrorKind,
     /// `https://host: 404 Not Found: manifest unknown`.
-    pub words: String,
+    pub message: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(crate) enum RegistryErrorKind {
 }
 
 impl RegistryError {
-    fn is_passing(&self) -> bool {
+    fn is_retryable(&self) -> bool {
         matches!(
             self.kind,
             RegistryErrorKind::Transient | RegistryErrorKind::Unreachable
@@ -68,7 +68,7 @@ pub(crate) struct Session {
 }
 
 #[derive(Deserialize)]
-struct TokenAnswer {
+struct TokenResponse {
     token: Option<String>,
     access_token: Option<String>,
 }
@@ -97,7 +97,7 @@ impl Session {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let failed = |e: reqwest::Error| RegistryError {
             kind: RegistryErrorKind::Other,
-            words: format!("{}: {}", endpoint.url, chain(&e)),
+            message: format!("{}: {}", endpoint.url, chain(&e)),
         };
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("trireme/", env!("CARGO_PKG_VERSION")))
@@ -137,17 +137,17 @@ impl Session {
         Ok(url)
     }
 
-    pub fn other(&self, words: String) -> RegistryError {
+    pub fn other(&self, message: String) -> RegistryError {
         RegistryError {
             kind: RegistryErrorKind::Other,
-            words,
+            message,
         }
     }
 
     fn network(&self, error: &reqwest::Error) -> RegistryError {
         RegistryError {
             kind: RegistryErrorKind::Unreachable,
-            words: format!("{}: {}", self.endpoint.url, chain(error)),
+            message: format!("{}: {}", self.endpoint.url, chain(error)),
         }
     }
 
@@ -161,7 +161,7 @@ impl Session {
             .and_then(|v| v.to_str().ok())
             .unwrap_or_default()
             .to_string();
-        let bytes = self.body(response, MANIFEST_MAX_BYTES).await?;
+        let bytes = self.body(response, MAX_MANIFEST_BYTES).await?;
         Ok((bytes, media_type))
     }
 
@@ -170,7 +170,7 @@ impl Session {
     pub async fn digest(&self, version: &str) -> Result<Option<String>, RegistryError> {
         let url = self.url("manifests", version)?;
         let response = self
-            .ask(|client| client.head(url.clone()).header(ACCEPT, MANIFEST_TYPES))
+            .send_authenticated(|client| client.head(url.clone()).header(ACCEPT, MANIFEST_TYPES))
             .await?;
         let digest = response.headers().get("docker-content-digest");
         let digest = digest.filter(|_| response.status().is_success());
@@ -195,23 +195,23 @@ impl Session {
         progress: &PullProgress,
     ) -> Result<(), RegistryError> {
         // What comes once more is no progress.
-        let mut most = 0;
+        let mut high_water = 0;
         let mut reached = |bytes: u64| {
-            progress.advance(bytes.saturating_sub(most));
-            most = most.max(bytes);
+            progress.advance(bytes.saturating_sub(high_water));
+            high_water = high_water.max(bytes);
         };
-        let mut pause = RETRY_PAUSE;
-        let mut tries = 1;
+        let mut backoff = INITIAL_BACKOFF;
+        let mut attempts = 1;
         loop {
             match self
                 .download_once(name, size_bytes, target, &mut reached)
                 .await
             {
-                Err(e) if e.is_passing() && tries < TRIES => {
-                    tracing::debug!(blob = name, error = e.words, "download broken off");
-                    tokio::time::sleep(pause).await;
-                    pause *= 2;
-                    tries += 1;
+                Err(e) if e.is_retryable() && attempts < MAX_ATTEMPTS => {
+                    tracing::debug!(blob = name, error = e.message, "download broken off");
+                    tokio::time::sleep(backoff).await;
+                    backoff *= 2;
+                    attempts += 1;
                 }
                 other => return other,
             }
@@ -258,17 +258,17 @@ impl Session {
 
     async fn get(&self, url: Url) -> Result<Response, RegistryError> {
         let response = self
-            .ask(|client| client.get(url.clone()).header(ACCEPT, MANIFEST_TYPES))
+            .send_authenticated(|client| client.get(url.clone()).header(ACCEPT, MANIFEST_TYPES))
             .await?;
-        self.successful(response).await
+        self.require_success(response).await
     }
 
     /// Sends a request, and again if a challenge can be met.
-    pub async fn ask(
+    pub async fn send_authenticated(
         &self,
-        make: impl Fn(&reqwest::Client) -> RequestBuilder,
+        build_request: impl Fn(&reqwest::Client) -> RequestBuilder,
     ) -> Result<Response, RegistryError> {
-        let response = self.send(make(&self.client)).await?;
+        let response = self.send(build_request(&self.client)).await?;
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
@@ -279,11 +279,11 @@ impl Session {
             .filter_map(|v| v.to_str().ok())
             .map(str::to_string)
             .collect();
-        let Some(header) = self.answer(&challenges).await? else {
+        let Some(header) = self.authenticate(&challenges).await? else {
             return Ok(response);
         };
         *self.authorization.lock().await = Some(header);
-        self.send(make(&self.client)).await
+        self.send(build_request(&self.client)).await
     }
 
     async fn send(&self, mut request: RequestBuilder) -> Result<Response, RegistryError> {
@@ -293,14 +293,14 @@ impl Session {
         request.send().await.map_err(|e| self.network(&e))
     }
 
-    pub async fn successful(&self, response: Response) -> Result<Response, RegistryError> {
+    pub async fn require_success(&self, response: Response) -> Result<Response, RegistryError> {
         if response.status().is_success() {
             return Ok(response);
         }
-        Err(self.refusal(response).await)
+        Err(self.response_error(response).await)
     }
 
-    pub async fn refusal(&self, response: Response) -> RegistryError {
+    pub async fn response_error(&self, response: Response) -> RegistryError {
         let status = response.status();
         let kind = match status {
             StatusCode::NOT_FOUND => RegistryErrorKind::NotFound,
@@ -310,12 +310,12 @@ impl Session {
             _ => RegistryErrorKind::Other,
         };
         let body = self
-            .body(response, ERROR_BODY_MAX_BYTES)
+            .body(response, MAX_ERROR_BODY_BYTES)
             .await
             .unwrap_or_default();
         RegistryError {
             kind,
-            words: format!("{}: {status}{}", self.endpoint.url, error_words(&body)),
+            message: format!("{}: {status}{}", self.endpoint.url, error_messages(&body)),
         }
     }
 
@@ -339,7 +339,7 @@ impl Session {
 
     /// The `Authorization` header that meets one of the challenges; `None`
     /// where we have nothing to offer.
-    async fn answer(&self, challenges: &[String]) -> Result<Option<String>, RegistryError> {
+    async fn authenticate(&self, challenges: &[String]) -> Result<Option<String>, RegistryError> {
         if let Some(Credential::Bearer(token)) = &self.credential {
             return Ok(Some(format!("Bearer {token}")));
         }
@@ -399,16 +399,16 @@ impl Session {
         };
         let response = request.send().await.map_err(|e| self.network(&e))?;
         if !response.status().is_success() {
-            let mut error = self.refusal(response).await;
-            error.words = format!("{}: no token from {realm}", error.words);
+            let mut error = self.response_error(response).await;
+            error.message = format!("{}: no token from {realm}", error.message);
             return Err(error);
         }
-        let body = self.body(response, TOKEN_MAX_BYTES).await?;
-        let answer: TokenAnswer = serde_json::from_slice(&body)
+        let body = self.body(response, MAX_TOKEN_BYTES).await?;
+        let parsed: TokenResponse = serde_json::from_slice(&body)
             .map_err(|e| self.other(format!("token from {realm}: {e}")))?;
-        answer
+        parsed
             .token
-            .or(answer.access_token)
+            .or(parsed.access_token)
             .map(|token| format!("Bearer {token}"))
             .ok_or_else(|| self.other(format!("no token in the answer of {realm}")))
     }
@@ -440,11 +440,11 @@ fn challenge_parameter(parameters: &str, name: &str) -> Option<String> {
 }
 
 /// The registry's own words from its error body.
-fn error_words(body: &[u8]) -> String {
+fn error_messages(body: &[u8]) -> String {
     let parsed = serde_json::from_slice::<ErrorBody>(body)
         .map(|b| b.errors)
         .unwrap_or_default();
-    let words: Vec<String> = parsed
+    let message: Vec<String> = parsed
         .iter()
         .map(|e| {
             if e.message.is_empty() {
@@ -455,10 +455,10 @@ fn error_words(body: &[u8]) -> String {
         })
         .filter(|w| !w.is_empty())
         .collect();
-    if words.is_empty() {
+    if message.is_empty() {
         String::new()
     } else {
-        format!(": {}", words.join("; "))
+        format!(": {}", message.join("; "))
     }
 }
 
@@ -467,9 +467,9 @@ fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
-        let words = inner.to_string();
-        if !text.contains(&words) {
-            text = format!("{text}: {words}");
+        let message = inner.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
         }
         cause = inner.source();
     }
@@ -481,7 +481,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenges_are_read_whole() {
+    fn parses_challenge_parameters() {
         let text =
             r#"realm="https://auth.io/token",service="reg.io",scope="repository:a/b:pull,push""#;
         assert_eq!(
@@ -496,9 +496,9 @@ mod tests {
     }
 
     #[test]
-    fn the_registrys_words_are_kept() {
+    fn registry_error_message_is_preserved() {
         let body = br#"{"errors":[{"code":"MANIFEST_UNKNOWN","message":"manifest unknown"}]}"#;
-        assert_eq!(error_words(body), ": manifest unknown");
-        assert_eq!(error_words(b"<html>"), "");
+        assert_eq!(error_messages(body), ": manifest unknown");
+        assert_eq!(error_messages(b"<html>"), "");
     }
 }

@@ -10,25 +10,25 @@ use rustix::fs::{FlockOperation, flock};
 
 /// A directory that is this process's alone, and goes with this value.
 #[derive(Debug)]
-pub struct OwnDirectory {
+pub struct StagingDir {
     path: PathBuf,
     _lock: File,
 }
 
-impl OwnDirectory {
+impl StagingDir {
     /// Makes one in `parent`, which is made, too.
     pub fn new(parent: &Path) -> io::Result<Self> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         fs::create_dir_all(parent)?;
         // Until it is locked, it would look abandoned.
-        let _alone = exclusively(parent)?;
+        let _parent_lock = flock_exclusive(parent)?;
         loop {
             let number = NEXT.fetch_add(1, Ordering::Relaxed);
             let path = parent.join(format!("{}-{number}", std::process::id()));
             match fs::create_dir(&path) {
                 Ok(()) => {
-                    let lock = exclusively(&path)?;
-                    return Ok(OwnDirectory { path, _lock: lock });
+                    let lock = flock_exclusive(&path)?;
+                    return Ok(StagingDir { path, _lock: lock });
                 }
                 // Of a process that had our number before.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -42,7 +42,7 @@ impl OwnDirectory {
         if !parent.exists() {
             return Ok(Vec::new());
         }
-        let _alone = exclusively(parent)?;
+        let _parent_lock = flock_exclusive(parent)?;
         let mut found = Vec::new();
         for entry in fs::read_dir(parent)?.flatten() {
             let path = entry.path();
@@ -53,7 +53,7 @@ impl OwnDirectory {
             }
             let lock = File::open(&path)?;
             if flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok() {
-                found.push(OwnDirectory { path, _lock: lock });
+                found.push(StagingDir { path, _lock: lock });
             }
         }
         Ok(found)
@@ -64,7 +64,7 @@ impl OwnDirectory {
     }
 }
 
-impl Drop for OwnDirectory {
+impl Drop for StagingDir {
     fn drop(&mut self) {
         // What stays is taken away by the next one.
         let _ = fs::remove_dir_all(&self.path);
@@ -72,7 +72,7 @@ impl Drop for OwnDirectory {
 }
 
 /// Waits until no other process has a directory to itself; it is ours until the answer is dropped.
-pub(crate) fn exclusively(directory: &Path) -> io::Result<File> {
+pub(crate) fn flock_exclusive(directory: &Path) -> io::Result<File> {
     let handle = File::open(directory)?;
     loop {
         match flock(&handle, FlockOperation::LockExclusive) {
@@ -87,13 +87,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_use_is_not_abandoned() {
+    fn locked_directory_is_not_abandoned() {
         let parent = tempfile::tempdir().expect("directory");
-        let own = OwnDirectory::new(parent.path()).expect("made");
+        let own = StagingDir::new(parent.path()).expect("made");
         fs::write(own.path().join("file"), "x").expect("write");
         fs::create_dir(parent.path().join("1-0")).expect("directory");
         fs::write(parent.path().join("blob-1-0"), "x").expect("write");
-        let left = OwnDirectory::abandoned(parent.path()).expect("looked");
+        let left = StagingDir::abandoned(parent.path()).expect("looked");
         assert_eq!(left.len(), 1);
         assert_eq!(left[0].path(), parent.path().join("1-0"));
         drop(left);

@@ -16,10 +16,10 @@ use crate::digest;
 use crate::error::ImageError;
 use crate::index::{Index, IndexFile, Name, Record};
 use crate::layer::Layers;
-use crate::own::OwnDirectory;
-use crate::pull::{self, Answer, PullProgress};
+use crate::pull::{self, PullProgress, Resolution};
 use crate::reference::Reference;
 use crate::registries::Registries;
+use crate::staging::StagingDir;
 
 /// An image that is on this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ pub(crate) struct Inner {
 
 const TEMPORARY_DIR: &str = "unfinished";
 /// How often an image comes anew whose layers another process takes away meanwhile: once is rare already.
-const TRIES: u32 = 3;
+const MAX_PULL_ATTEMPTS: u32 = 3;
 
 impl ImageStore {
     /// Opens (or makes) a store; what an interrupted pull left is removed.
@@ -67,21 +67,27 @@ impl ImageStore {
     }
 
     /// The same for one that keeps all that an image is made of, so that it can be built on, pushed and exported.
-    pub fn open_whole<'a>(
+    pub fn open_with_blobs<'a>(
         root: &'a Path,
         registries: Registries,
     ) -> BoxFuture<'a, Result<Self, ImageError>> {
         Box::pin(async move { Self::open_with(root, registries, true) })
     }
 
-    fn open_with(root: &Path, registries: Registries, whole: bool) -> Result<Self, ImageError> {
+    fn open_with(
+        root: &Path,
+        registries: Registries,
+        retain_blobs: bool,
+    ) -> Result<Self, ImageError> {
         let unfinished = root.join(TEMPORARY_DIR);
-        let own = OwnDirectory::abandoned(&unfinished)
+        let own = StagingDir::abandoned(&unfinished)
             .map(drop)
-            .and_then(|()| OwnDirectory::new(&unfinished))
+            .and_then(|()| StagingDir::new(&unfinished))
             .map_err(|e| ImageError::io("prepare", &unfinished, e))?;
         let layers = Layers::open(root.join("layers"), own)?;
-        let blobs = whole.then(|| Blobs::open(root.join("blobs"))).transpose()?;
+        let blobs = retain_blobs
+            .then(|| Blobs::open(root.join("blobs")))
+            .transpose()?;
         let index = IndexFile::new(root);
         index.read(&layers).map(drop)?;
         Ok(ImageStore {
@@ -113,11 +119,11 @@ impl ImageStore {
         reference: &'a str,
         secrets: &'a PullSecrets,
     ) -> BoxFuture<'a, Result<Image, ImageError>> {
-        self.pull_watched(reference, secrets, PullProgress::default())
+        self.pull_with_progress(reference, secrets, PullProgress::default())
     }
 
     /// The same for who wants to know how far it has come.
-    pub fn pull_watched<'a>(
+    pub fn pull_with_progress<'a>(
         &'a self,
         reference: &'a str,
         secrets: &'a PullSecrets,
@@ -125,11 +131,18 @@ impl ImageStore {
     ) -> BoxFuture<'a, Result<Image, ImageError>> {
         Box::pin(async move {
             let parsed = Reference::parse(reference)?;
-            let _held = self.inner.blobs.as_ref().map(Blobs::hold).transpose()?;
-            let mut tries = 1;
+            let _held = self
+                .inner
+                .blobs
+                .as_ref()
+                .map(Blobs::lock_shared)
+                .transpose()?;
+            let mut attempts = 1;
             loop {
                 match self.pull_once(&parsed, secrets, &progress).await {
-                    Err(ImageError::LayerGone { .. }) if tries < TRIES => tries += 1,
+                    Err(ImageError::LayerRemoved { .. }) if attempts < MAX_PULL_ATTEMPTS => {
+                        attempts += 1
+                    }
                     result => return result,
                 }
             }
@@ -143,14 +156,14 @@ impl ImageStore {
         progress: &PullProgress,
     ) -> Result<Image, ImageError> {
         // A store that keeps images whole may lack parts of one that it has.
-        let here = self
+        let local = self
             .get(&key(parsed))?
             .filter(|_| self.inner.blobs.is_none());
-        let found = match pull::find(&self.inner.registries, parsed, secrets, here.as_ref()).await?
-        {
-            Answer::Same(image) => return Ok(image),
-            Answer::Other(found) => found,
-        };
+        let found =
+            match pull::resolve(&self.inner.registries, parsed, secrets, local.as_ref()).await? {
+                Resolution::UpToDate(image) => return Ok(image),
+                Resolution::Remote(found) => found,
+            };
         let id = found.id().to_string();
         let mut record = Record {
             config: found.config.image_config(),
@@ -226,12 +239,17 @@ impl ImageStore {
         name: Option<&'a str>,
     ) -> BoxFuture<'a, Result<Vec<Image>, ImageError>> {
         Box::pin(async move {
-            let _held = self.inner.blobs.as_ref().map(Blobs::hold).transpose()?;
+            let _held = self
+                .inner
+                .blobs
+                .as_ref()
+                .map(Blobs::lock_shared)
+                .transpose()?;
             let inner = self.inner.clone();
             let path = archive.to_path_buf();
-            let shown = archive.display().to_string();
+            let display_name = archive.display().to_string();
             let wanted = name.map(Reference::parse).transpose()?;
-            let imported = blocking(&shown, move || {
+            let imported = blocking(&display_name, move || {
                 archive::import(&inner, &path, wanted.as_ref())
             })
             .await?;
@@ -355,8 +373,8 @@ impl ImageStore {
         used_layers: &'a BTreeSet<PathBuf>,
     ) -> BoxFuture<'a, Result<u64, ImageError>> {
         Box::pin(async move {
-            let alone = self.inner.blobs.as_ref().map(Blobs::hold_alone);
-            let _alone = alone.transpose()?;
+            let lock = self.inner.blobs.as_ref().map(Blobs::try_lock_exclusive);
+            let _lock = lock.transpose()?;
             let used = used.clone();
             let keep =
                 move |index: &Index, id: &str, _: &Record| index.is_named(id) || used.contains(id);
@@ -397,7 +415,7 @@ impl ImageStore {
         blocking("garbage", move || {
             let layers = &store.inner.layers;
             // Out of the store while nobody else changes it, deleted after that.
-            let doomed = store.change(|index| {
+            let trash = store.change(|index| {
                 let kept: BTreeSet<String> = index
                     .images
                     .iter()
@@ -408,17 +426,17 @@ impl ImageStore {
                 index.names.retain(|_, n| kept.contains(&n.id));
                 let needed: BTreeSet<&String> =
                     index.images.values().flat_map(|r| &r.layers).collect();
-                let mut doomed = Vec::new();
+                let mut trash = Vec::new();
                 for digest in layers.list()? {
                     if !needed.contains(&digest) && !used_layers.contains(&layers.content(&digest))
                     {
-                        doomed.extend(layers.take_out(&digest)?);
+                        trash.extend(layers.move_for_deletion(&digest)?);
                     }
                 }
-                Ok(doomed)
+                Ok(trash)
             })?;
             let mut freed = 0;
-            for (directory, bytes) in doomed {
+            for (directory, bytes) in trash {
                 fs::remove_dir_all(&directory)
                     .map_err(|e| ImageError::io("remove", &directory, e))?;
                 freed += bytes;
@@ -428,7 +446,7 @@ impl ImageStore {
         .await
     }
 
-    fn index(&self) -> Result<crate::index::Reading<'_>, ImageError> {
+    fn index(&self) -> Result<crate::index::IndexGuard<'_>, ImageError> {
         self.inner.index.read(&self.inner.layers)
     }
 
@@ -484,13 +502,13 @@ impl ImageStore {
     ) -> Result<Image, ImageError> {
         let layers = &self.inner.layers;
         self.change(|index| {
-            if let Some(gone) = record
+            if let Some(missing) = record
                 .layers
                 .iter()
                 .find(|layer| layers.size_bytes(layer).is_none())
             {
-                return Err(ImageError::LayerGone {
-                    layer: gone.clone(),
+                return Err(ImageError::LayerRemoved {
+                    layer: missing.clone(),
                 });
             }
             let old = index.images.get(id);

@@ -21,10 +21,10 @@ use crate::error::ImageError;
 use crate::padding::Padded;
 
 /// Entries of one layer: the largest images known have some 300,000.
-const ENTRIES_MAX: u64 = 4_000_000;
+const MAX_ENTRIES: u64 = 4_000_000;
 /// Bytes of one layer once unpacked: more than any real layer, less than a
 /// bomb of a few kilobytes can unfold to.
-const LAYER_MAX_BYTES: u64 = 64 * 1024 * 1024 * 1024;
+const MAX_LAYER_BYTES: u64 = 64 * 1024 * 1024 * 1024;
 
 const WHITEOUT_PREFIX: &str = ".wh.";
 const OPAQUE_MARKER: &str = ".wh..wh..opq";
@@ -50,10 +50,10 @@ pub(crate) fn unpack(tar: impl Read, root: &Path, layer: &str) -> Result<u64, Im
         cause: format!("damaged archive: {e}"),
     };
     for (count, entry) in archive.entries().map_err(damaged)?.enumerate() {
-        if count as u64 >= ENTRIES_MAX {
+        if count as u64 >= MAX_ENTRIES {
             return Err(ImageError::TooLarge {
                 what: format!("number of entries of layer {layer}"),
-                limit: ENTRIES_MAX,
+                limit: MAX_ENTRIES,
             });
         }
         let mut entry = entry.map_err(damaged)?;
@@ -80,11 +80,11 @@ struct Attributes {
     uid: u32,
     gid: u32,
     modified_s: u64,
-    extended: Vec<(String, Vec<u8>)>,
+    xattrs: Vec<(String, Vec<u8>)>,
 }
 
 impl Unpacker {
-    fn refuse(&self, name: &[u8], cause: impl std::fmt::Display) -> ImageError {
+    fn entry_error(&self, name: &[u8], cause: impl std::fmt::Display) -> ImageError {
         ImageError::Layer {
             layer: self.layer.clone(),
             path: String::from_utf8_lossy(name).into_owned(),
@@ -103,20 +103,20 @@ impl Unpacker {
         ) {
             return Ok(());
         }
-        let path = relative(name).map_err(|cause| self.refuse(name, cause))?;
+        let path = relative(name).map_err(|cause| self.entry_error(name, cause))?;
         let attributes = self.attributes(entry, name)?;
         let Some(file_name) = path.file_name().map(OsStr::to_os_string) else {
             // The root itself.
             if kind.is_dir() {
                 self.set_directory_attributes(&path, &attributes)
-                    .map_err(|e| self.refuse(name, e))?;
+                    .map_err(|e| self.entry_error(name, e))?;
             }
             return Ok(());
         };
         let parent_path = path.parent().unwrap_or(Path::new("")).to_path_buf();
         let parent = self
             .parent(&parent_path)
-            .map_err(|e| self.refuse(name, e))?;
+            .map_err(|e| self.entry_error(name, e))?;
         let done = match file_name.to_str() {
             Some(OPAQUE_MARKER) => {
                 // The descriptor's name is itself a symlink.
@@ -126,11 +126,11 @@ impl Unpacker {
             Some(text) if text.starts_with(WHITEOUT_PREFIX) => {
                 let hidden = &text[WHITEOUT_PREFIX.len()..];
                 if hidden.is_empty() || hidden == "." || hidden == ".." {
-                    return Err(self.refuse(name, "a whiteout of nothing"));
+                    return Err(self.entry_error(name, "a whiteout of nothing"));
                 }
                 whiteout(&parent, hidden)
             }
-            _ => self.make(entry, kind, &parent, &file_name, &path, &attributes),
+            _ => self.create_entry(entry, kind, &parent, &file_name, &path, &attributes),
         };
         // The cached parent may be the very directory that was replaced.
         if !kind.is_file() {
@@ -141,7 +141,7 @@ impl Unpacker {
         done.map_err(
             |e| match e.get_ref().and_then(|i| i.downcast_ref::<ImageError>()) {
                 Some(inner) => inner.clone(),
-                None => self.refuse(name, e),
+                None => self.entry_error(name, e),
             },
         )
     }
@@ -161,18 +161,20 @@ impl Unpacker {
             value
                 .ok()
                 .and_then(|v| u32::try_from(v).ok())
-                .ok_or_else(|| self.refuse(name, format!("bad {what}")))
+                .ok_or_else(|| self.entry_error(name, format!("bad {what}")))
         };
         let mut attributes = Attributes {
             mode: number(&old.mode, header.mode().map(u64::from), "mode")? & 0o7777,
             uid: number(&old.uid, header.uid(), "owner")?,
             gid: number(&old.gid, header.gid(), "group")?,
             modified_s: header.mtime().unwrap_or(0),
-            extended: Vec::new(),
+            xattrs: Vec::new(),
         };
-        let extensions = entry.pax_extensions().map_err(|e| self.refuse(name, e))?;
+        let extensions = entry
+            .pax_extensions()
+            .map_err(|e| self.entry_error(name, e))?;
         for extension in extensions.into_iter().flatten() {
-            let extension = extension.map_err(|e| self.refuse(name, e))?;
+            let extension = extension.map_err(|e| self.entry_error(name, e))?;
             let (Ok(key), value) = (extension.key(), extension.value_bytes()) else {
                 continue;
             };
@@ -191,7 +193,7 @@ impl Unpacker {
                         && !attribute.starts_with("trusted.")
                     {
                         attributes
-                            .extended
+                            .xattrs
                             .push((attribute.to_string(), value.to_vec()));
                     }
                 }
@@ -207,24 +209,24 @@ impl Unpacker {
         {
             return Ok(handle);
         }
-        match beneath(&self.root, path) {
+        match open_dir_in_root(&self.root, path) {
             Err(e) if e == rustix::io::Errno::NOENT => {}
             other => return Ok(other?),
         }
-        let mut made = PathBuf::new();
+        let mut created = PathBuf::new();
         let mut current = self.root.try_clone()?;
         for component in path.components() {
             match rustix::fs::mkdirat(&current, component.as_os_str(), Mode::from_raw_mode(0o755)) {
                 Ok(()) | Err(rustix::io::Errno::EXIST) => {}
                 Err(e) => return Err(e.into()),
             }
-            made.push(component);
-            current = beneath(&self.root, &made)?;
+            created.push(component);
+            current = open_dir_in_root(&self.root, &created)?;
         }
         Ok(current)
     }
 
-    fn make<R: Read>(
+    fn create_entry<R: Read>(
         &mut self,
         entry: &mut Entry<'_, R>,
         kind: EntryType,
@@ -265,12 +267,12 @@ impl Unpacker {
                     Mode::from_raw_mode(0o600),
                 )?;
                 let mut file = File::from(file);
-                let allowed = LAYER_MAX_BYTES - self.bytes;
+                let allowed = MAX_LAYER_BYTES - self.bytes;
                 let copied = io::copy(&mut entry.take(allowed + 1), &mut file)?;
                 if copied > allowed {
                     return Err(io::Error::other(ImageError::TooLarge {
                         what: format!("unpacked size of layer {}", self.layer),
-                        limit: LAYER_MAX_BYTES,
+                        limit: MAX_LAYER_BYTES,
                     }));
                 }
                 self.bytes += copied;
@@ -285,7 +287,8 @@ impl Unpacker {
                 let target_name = target
                     .file_name()
                     .ok_or_else(|| io::Error::other("a hard link to the root directory"))?;
-                let directory = beneath(&self.root, target.parent().unwrap_or(Path::new("")))?;
+                let directory =
+                    open_dir_in_root(&self.root, target.parent().unwrap_or(Path::new("")))?;
                 rustix::fs::linkat(&directory, target_name, parent, name, AtFlags::empty())?;
                 Ok(())
             }
@@ -335,7 +338,7 @@ impl Unpacker {
             AtFlags::SYMLINK_NOFOLLOW,
         )?;
         let path = descriptor_path(parent).join(name);
-        for (key, value) in &attributes.extended {
+        for (key, value) in &attributes.xattrs {
             match xattr::set(&path, key, value) {
                 Err(e) if e.kind() == io::ErrorKind::Unsupported => {}
                 Err(e) if e.raw_os_error() == Some(rustix::io::Errno::PERM.raw_os_error()) => {}
@@ -368,9 +371,9 @@ impl Unpacker {
         // Children before parents.
         let times = std::mem::take(&mut self.times);
         for (path, modified_s) in times.iter().rev() {
-            match beneath(&self.root, path) {
+            match open_dir_in_root(&self.root, path) {
                 Ok(directory) => set_time(&directory, OsStr::new("."), *modified_s)
-                    .map_err(|e| self.refuse(path.as_os_str().as_bytes(), e))?,
+                    .map_err(|e| self.entry_error(path.as_os_str().as_bytes(), e))?,
                 // Replaced by a later entry.
                 Err(_) => continue,
             }
@@ -410,7 +413,7 @@ fn open_directory(path: &Path) -> Result<OwnedFd, rustix::io::Errno> {
 }
 
 /// The directory at `path`, symlinks resolved as in a chroot of `root`.
-fn beneath(root: &OwnedFd, path: &Path) -> Result<OwnedFd, rustix::io::Errno> {
+fn open_dir_in_root(root: &OwnedFd, path: &Path) -> Result<OwnedFd, rustix::io::Errno> {
     let path = if path.as_os_str().is_empty() {
         Path::new(".")
     } else {

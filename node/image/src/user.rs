@@ -24,7 +24,7 @@ pub fn resolve_user(layers: &[PathBuf], user: &str) -> Result<ResolvedUser, Imag
 }
 
 /// Larger account files than this are no account files.
-const ACCOUNT_FILE_MAX_BYTES: u64 = 4 * 1024 * 1024;
+const MAX_ACCOUNT_FILE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The file as the topmost layer has it; empty where none has.
 fn read_from_layers(layers: &[PathBuf], name: &str) -> Result<String, ImageError> {
@@ -33,7 +33,7 @@ fn read_from_layers(layers: &[PathBuf], name: &str) -> Result<String, ImageError
         match crate::unpack::open_in_root(layer, name) {
             Ok(Some(file)) => {
                 let mut bytes = Vec::new();
-                file.take(ACCOUNT_FILE_MAX_BYTES)
+                file.take(MAX_ACCOUNT_FILE_BYTES)
                     .read_to_end(&mut bytes)
                     .map_err(|e| ImageError::io("read", layer.join(name), e))?;
                 return Ok(String::from_utf8_lossy(&bytes).into_owned());

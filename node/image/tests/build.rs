@@ -11,31 +11,36 @@ use std::sync::Mutex;
 use futures_util::future::BoxFuture;
 use support::{Registry, run};
 use trireme_image::{
-    BuildOptions, Image, ImageStore, Progress, PullSecrets, Ran, Registries, RunError, RunOrder,
-    Workshop,
+    BuildExecutor, BuildOptions, Image, ImageStore, Progress, PullSecrets, Registries, RunError,
+    RunRequest, RunResult,
 };
 
 /// Runs nothing: what a program would change is written by the test.
 #[derive(Default)]
-struct Bench {
-    heard: Mutex<Vec<String>>,
+struct FakeExecutor {
+    events: Mutex<Vec<String>>,
     changes: Option<PathBuf>,
 }
 
-impl Workshop for Bench {
-    fn run(&self, order: RunOrder) -> BoxFuture<'_, Result<Ran, RunError>> {
+impl BuildExecutor for FakeExecutor {
+    fn run(&self, request: RunRequest) -> BoxFuture<'_, Result<RunResult, RunError>> {
         Box::pin(async move {
             let Some(changes) = self.changes.clone() else {
                 return Err(RunError("nothing runs here".to_owned()));
             };
-            let env: Vec<String> = order
+            let env: Vec<String> = request
                 .env
                 .iter()
                 .map(|(name, value)| format!("{name}={value}"))
                 .collect();
-            let text = format!("{:?} {} {}", order.args, env.join(" "), order.cwd.display());
-            self.heard.lock().expect("heard").push(text);
-            Ok(Ran {
+            let text = format!(
+                "{:?} {} {}",
+                request.args,
+                env.join(" "),
+                request.cwd.display()
+            );
+            self.events.lock().expect("heard").push(text);
+            Ok(RunResult {
                 exit_code: 0,
                 changes,
                 mounted: vec!["proc".into()],
@@ -43,28 +48,28 @@ impl Workshop for Bench {
         })
     }
 
-    fn hear(&self, progress: Progress<'_>) {
+    fn on_progress(&self, progress: Progress<'_>) {
         let text = match progress {
-            Progress::Ends { found: true } => "as before".to_owned(),
-            Progress::Warns(text) => text.to_owned(),
+            Progress::StepFinished { cached: true } => "as before".to_owned(),
+            Progress::Warning(text) => text.to_owned(),
             _ => return,
         };
-        self.heard.lock().expect("heard").push(text);
+        self.events.lock().expect("heard").push(text);
     }
 }
 
-impl Bench {
-    fn heard(&self) -> Vec<String> {
-        std::mem::take(&mut *self.heard.lock().expect("heard"))
+impl FakeExecutor {
+    fn events(&self) -> Vec<String> {
+        std::mem::take(&mut *self.events.lock().expect("heard"))
     }
 }
 
-struct Stand {
+struct Fixture {
     scratch: tempfile::TempDir,
     store: ImageStore,
 }
 
-impl Stand {
+impl Fixture {
     async fn new(registries: &str) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             trireme_skip::skip("unpacking image layers requires root");
@@ -72,7 +77,7 @@ impl Stand {
         }
         let scratch = tempfile::tempdir().expect("directory");
         let store = open(&scratch.path().join("store"), registries).await;
-        Some(Stand { scratch, store })
+        Some(Fixture { scratch, store })
     }
 
     fn write(&self, path: &str, text: impl AsRef<[u8]>) {
@@ -89,25 +94,25 @@ impl Stand {
         }
     }
 
-    async fn build(&self, tag: &str, bench: &Bench) -> Result<Image, String> {
-        let built = self.store.build(&self.options(tag), bench).await;
+    async fn build(&self, tag: &str, executor: &FakeExecutor) -> Result<Image, String> {
+        let built = self.store.build(&self.options(tag), executor).await;
         built.map_err(|error| error.to_string())
     }
 }
 
 async fn open(root: &Path, registries: &str) -> ImageStore {
     let registries = Registries::parse(registries, Path::new("registries.yaml")).expect("yaml");
-    ImageStore::open_whole(root, registries)
+    ImageStore::open_with_blobs(root, registries)
         .await
         .expect("open")
 }
 
 /// The file as the topmost layer has it.
 fn find(image: &Image, path: &str) -> PathBuf {
-    let places = image.layers.iter().rev().map(|layer| layer.join(path));
-    places
+    let paths = image.layers.iter().rev().map(|layer| layer.join(path));
+    paths
         .into_iter()
-        .find(|place| place.symlink_metadata().is_ok())
+        .find(|candidate| candidate.symlink_metadata().is_ok())
         .unwrap_or_else(|| panic!("no {path}"))
 }
 
@@ -127,23 +132,23 @@ CMD [\"./hello.sh\"]
 ";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_become_layers_and_are_found_again() {
-    let Some(stand) = Stand::new("").await else {
+async fn builds_layers_and_reuses_cache() {
+    let Some(fixture) = Fixture::new("").await else {
         return;
     };
-    stand.write("hello.sh", "echo hello");
-    stand.write("Dockerfile", DOCKERFILE);
-    stand.write("inner/file", "packed");
-    let context = stand.scratch.path().join("context");
+    fixture.write("hello.sh", "echo hello");
+    fixture.write("Dockerfile", DOCKERFILE);
+    fixture.write("inner/file", "packed");
+    let context = fixture.scratch.path().join("context");
     run(Command::new("tar")
         .args(["-C"])
         .arg(context.join("inner"))
         .arg("-cf")
         .arg(context.join("more.tar"))
         .arg("file"));
-    let bench = Bench::default();
-    let image = stand.build("app:1", &bench).await.expect("built");
-    assert_eq!(bench.heard(), [""; 0]);
+    let executor = FakeExecutor::default();
+    let image = fixture.build("app:1", &executor).await.expect("built");
+    assert_eq!(executor.events(), [""; 0]);
     assert_eq!(image.references, ["docker.io/library/app:1"]);
     assert_eq!(image.config.cmd, ["./hello.sh"]);
     assert_eq!(image.config.env, ["TEXT=hi there"]);
@@ -161,48 +166,48 @@ async fn files_become_layers_and_are_found_again() {
     );
 
     // The same again, and in another store: times of directories do not count.
-    let again = stand.build("app:2", &bench).await.expect("built");
+    let again = fixture.build("app:2", &executor).await.expect("built");
     assert_eq!(again.id, image.id);
-    assert_eq!(bench.heard().len(), 5, "what made layers");
-    let other = open(&stand.scratch.path().join("other"), "").await;
-    let options = stand.options("app");
-    let other = other.build(&options, &bench).await.expect("built");
+    assert_eq!(executor.events().len(), 5, "what made layers");
+    let other = open(&fixture.scratch.path().join("other"), "").await;
+    let options = fixture.options("app");
+    let other = other.build(&options, &executor).await.expect("built");
     assert_eq!(other.id, image.id);
 
     // Only what follows a change is done again.
-    bench.heard();
-    stand.write("Dockerfile", DOCKERFILE.replace("7:8", "7:9"));
-    let changed = stand.build("app:1", &bench).await.expect("built");
+    executor.events();
+    fixture.write("Dockerfile", DOCKERFILE.replace("7:8", "7:9"));
+    let changed = fixture.build("app:1", &executor).await.expect("built");
     assert_ne!(changed.id, image.id);
-    assert_eq!(bench.heard().len(), 3);
+    assert_eq!(executor.events().len(), 3);
     assert_eq!(changed.layers[..2], image.layers[..2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_programs_changes_are_a_layer() {
-    let Some(stand) = Stand::new("").await else {
+async fn run_changes_become_a_layer() {
+    let Some(fixture) = Fixture::new("").await else {
         return;
     };
-    stand.write("a", "a");
-    stand.write(
+    fixture.write("a", "a");
+    fixture.write(
         "Dockerfile",
         "FROM scratch\nCOPY a b/\nARG X=1\nENV Y=$X\nRUN touch it\nSHELL [\"/s\"]\nRUN [\"again\"]",
     );
-    let refused = stand
-        .build("x", &Bench::default())
+    let message = fixture
+        .build("x", &FakeExecutor::default())
         .await
         .expect_err("built");
-    assert_eq!(refused, "Dockerfile:5: RUN touch it: nothing runs here");
-    let changes = stand.scratch.path().join("changes");
+    assert_eq!(message, "Dockerfile:5: RUN touch it: nothing runs here");
+    let changes = fixture.scratch.path().join("changes");
     std::fs::create_dir_all(changes.join("proc")).expect("directory");
     std::fs::write(changes.join("it"), "").expect("file");
-    let bench = Bench {
+    let executor = FakeExecutor {
         changes: Some(changes),
-        ..Bench::default()
+        ..FakeExecutor::default()
     };
-    let image = stand.build("x", &bench).await.expect("built");
+    let image = fixture.build("x", &executor).await.expect("built");
     assert_eq!(
-        bench.heard(),
+        executor.events(),
         [
             "as before",
             "[\"/bin/sh\", \"-c\", \"touch it\"] X=1 Y=1 /",
@@ -217,17 +222,17 @@ async fn a_programs_changes_are_a_layer() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_name_the_line() {
-    let Some(stand) = Stand::new("").await else {
+    let Some(fixture) = Fixture::new("").await else {
         return;
     };
-    stand.write("there", "x");
-    let bench = Bench::default();
-    let refused = stand.build("x", &bench).await.expect_err("built");
-    assert!(refused.contains("there is no Dockerfile"), "{refused}");
-    stand.write("Dockerfile.txt", "FROM scratch");
-    let refused = stand.build("x", &bench).await.expect_err("built");
-    assert!(refused.contains("rename Dockerfile.txt"), "{refused}");
-    for (text, words) in [
+    fixture.write("there", "x");
+    let executor = FakeExecutor::default();
+    let message = fixture.build("x", &executor).await.expect_err("built");
+    assert!(message.contains("there is no Dockerfile"), "{message}");
+    fixture.write("Dockerfile.txt", "FROM scratch");
+    let message = fixture.build("x", &executor).await.expect_err("built");
+    assert!(message.contains("rename Dockerfile.txt"), "{message}");
+    for (text, expected) in [
         (
             "FROM scratch\nCOPY hello.sh /app",
             "Dockerfile:2: COPY hello.sh /app: there is no hello.sh",
@@ -254,58 +259,65 @@ async fn errors_name_the_line() {
             "there is no nosuch.tar",
         ),
     ] {
-        stand.write("Dockerfile", text);
-        let refused = stand.build("x", &bench).await.expect_err(text);
-        assert!(refused.contains(words), "{refused}");
+        fixture.write("Dockerfile", text);
+        let message = fixture.build("x", &executor).await.expect_err(text);
+        assert!(message.contains(expected), "{message}");
     }
-    let mut options = stand.options("x");
-    stand.write(
+    let mut options = fixture.options("x");
+    fixture.write(
         "Dockerfile",
         "FROM scratch AS one\nCOPY there /\nFROM one AS two\n",
     );
     options.target = Some("three".to_owned());
-    let refused = stand
+    let message = fixture
         .store
-        .build(&options, &bench)
+        .build(&options, &executor)
         .await
         .expect_err("built")
         .to_string();
-    assert!(refused.contains("names one, two"), "{refused}");
+    assert!(message.contains("names one, two"), "{message}");
     options.target = Some("ONE".to_owned());
     options
         .arguments
         .insert("NOSUCH".to_owned(), "x".to_owned());
-    stand.store.build(&options, &bench).await.expect("built");
+    fixture
+        .store
+        .build(&options, &executor)
+        .await
+        .expect("built");
     assert_eq!(
-        bench.heard().last().expect("a warning"),
+        executor.events().last().expect("a warning"),
         "--build-arg NOSUCH: no ARG of Dockerfile has this name"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn images_go_on_from_here() {
+async fn built_images_can_be_pushed_exported_and_shared() {
     let registry = Registry::plain();
     let yaml = format!(
         "mirrors: {{\"{0}\": {{endpoint: [\"http://{0}\"]}}}}",
         registry.address
     );
-    let Some(stand) = Stand::new(&yaml).await else {
+    let Some(fixture) = Fixture::new(&yaml).await else {
         return;
     };
-    stand.write("file", "content");
-    stand.write("Dockerfile", "FROM scratch\nCOPY file /\nLABEL a=b");
+    fixture.write("file", "content");
+    fixture.write("Dockerfile", "FROM scratch\nCOPY file /\nLABEL a=b");
     let name = format!("{}/team/app:1", registry.address);
-    let built = stand.build(&name, &Bench::default()).await.expect("built");
+    let built = fixture
+        .build(&name, &FakeExecutor::default())
+        .await
+        .expect("built");
     let none = PullSecrets::none();
-    let digest = stand.store.push(&name, &none).await.expect("pushed");
+    let digest = fixture.store.push(&name, &none).await.expect("pushed");
     assert_eq!(
-        stand.store.push(&name, &none).await.expect("pushed"),
+        fixture.store.push(&name, &none).await.expect("pushed"),
         digest,
         "again"
     );
 
     // A store that has never seen it, and a tool of others.
-    let other = open(&stand.scratch.path().join("other"), &yaml).await;
+    let other = open(&fixture.scratch.path().join("other"), &yaml).await;
     let pulled = other.pull(&name, &none).await.expect("pulled");
     assert_eq!(pulled.id, built.id);
     assert!(pulled.digest_reference.ends_with(&digest));
@@ -313,23 +325,23 @@ async fn images_go_on_from_here() {
     run(Command::new("skopeo").args(["inspect", "--tls-verify=false", &reference]));
 
     // Built on: the base's layers are pushed as they came.
-    stand.write("Dockerfile", format!("FROM {name}\nCOPY file /second"));
+    fixture.write("Dockerfile", format!("FROM {name}\nCOPY file /second"));
     let next = format!("{}/team/app:2", registry.address);
-    let options = stand.options(&next);
+    let options = fixture.options(&next);
     let second = other
-        .build(&options, &Bench::default())
+        .build(&options, &FakeExecutor::default())
         .await
         .expect("built");
     assert_eq!(second.layers.len(), 2);
     other.push(&next, &none).await.expect("pushed");
 
     // By an archive, which others read, too.
-    let archive = stand.scratch.path().join("archive.tar");
+    let archive = fixture.scratch.path().join("archive.tar");
     let file = std::fs::File::create(&archive).expect("file");
     other
         .export(&[name.clone(), next.clone()], file)
         .expect("exported");
-    let third = open(&stand.scratch.path().join("third"), &yaml).await;
+    let third = open(&fixture.scratch.path().join("third"), &yaml).await;
     let imported = third
         .import_archive(&archive, None)
         .await
@@ -342,13 +354,13 @@ async fn images_go_on_from_here() {
             "docker-archive" => format!("{form}:{}:{name}", archive.display()),
             _ => format!("{form}:{}:1", archive.display()),
         };
-        let to = format!("dir:{}", stand.scratch.path().join(form).display());
+        let to = format!("dir:{}", fixture.scratch.path().join(form).display());
         run(Command::new("skopeo").args(["--insecure-policy", "copy", "--quiet", &from, &to]));
     }
 
     // A node shares the files, and keeps them when the image is gone here.
-    let node = open_node(&stand.scratch.path().join("node")).await;
-    let second_process = open_node(&stand.scratch.path().join("node")).await;
+    let node = open_node(&fixture.scratch.path().join("node")).await;
+    let second_process = open_node(&fixture.scratch.path().join("node")).await;
     assert!(second_process.list().expect("list").is_empty());
     let shared = node.share(&other, &next).await.expect("shared");
     assert_eq!(shared.references, std::slice::from_ref(&next));

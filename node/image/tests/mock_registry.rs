@@ -80,13 +80,13 @@ async fn serve(stub: Arc<Stub>) -> String {
     let own = address.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(answer(stream, stub.clone(), own.clone()));
+            tokio::spawn(respond(stream, stub.clone(), own.clone()));
         }
     });
     address
 }
 
-async fn answer(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
+async fn respond(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
     let mut request = Vec::new();
     let mut buffer = [0u8; 4096];
     while !request.windows(4).any(|w| w == b"\r\n\r\n") {
@@ -116,8 +116,8 @@ async fn answer(mut stream: TcpStream, stub: Arc<Stub>, address: String) {
         if authorization == format!("Basic {expected}") {
             ("200 OK", String::new(), br#"{"token":"granted"}"#.to_vec())
         } else {
-            let words = br#"{"errors":[{"code":"DENIED","message":"wrong password, friend"}]}"#;
-            ("401 Unauthorized", String::new(), words.to_vec())
+            let message = br#"{"errors":[{"code":"DENIED","message":"wrong password, friend"}]}"#;
+            ("401 Unauthorized", String::new(), message.to_vec())
         }
     } else if stub.bearer && authorization != "Bearer granted" {
         let challenge = format!(
@@ -210,7 +210,7 @@ async fn concurrent_pulls_download_a_layer_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn content_must_be_what_it_is_called() {
+async fn digest_and_size_mismatches_are_rejected() {
     // A blob that is not its digest's.
     let mut stub = Stub::with_layer(|plain| plain.to_vec());
     let path = stub.blob_path();
@@ -280,7 +280,7 @@ async fn content_must_be_what_it_is_called() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unreachable_registry_is_named() {
+async fn unreachable_registry_is_reported() {
     let root = tempfile::tempdir().expect("directory");
     let images = store(root.path(), "127.0.0.1:1").await;
     let error = images
@@ -303,7 +303,7 @@ async fn an_unreachable_registry_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_that_is_the_same_is_not_fetched_again() {
+async fn unchanged_image_is_not_downloaded_again() {
     let stub = Arc::new(Stub::with_layer(gzip));
     let address = serve(stub.clone()).await;
     let root = tempfile::tempdir().expect("directory");
@@ -311,7 +311,7 @@ async fn an_image_that_is_the_same_is_not_fetched_again() {
     let (name, none) = (format!("{address}/app:v1"), PullSecrets::none());
     let progress = PullProgress::default();
     let first = images
-        .pull_watched(&name, &none, progress.clone())
+        .pull_with_progress(&name, &none, progress.clone())
         .await
         .expect("pull");
     let size = stub.content[&stub.blob_path()].len() as u64;
@@ -332,15 +332,17 @@ async fn an_image_that_is_the_same_is_not_fetched_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn layers_that_end_early_or_fit_on_no_disk_are_refused() {
-    for (said, words, asked) in [(100_000, "ends after", 1), (1u64 << 60, "too large", 0)] {
+async fn truncated_or_oversized_layers_are_rejected() {
+    for (declared_size, message, expected_requests) in
+        [(100_000, "ends after", 1), (1u64 << 60, "too large", 0)]
+    {
         let mut stub = Stub::with_layer(gzip);
         let manifest = stub
             .content
             .get_mut("/v2/app/manifests/v1")
             .expect("manifest");
         let mut changed: serde_json::Value = serde_json::from_slice(manifest).expect("JSON");
-        changed["layers"][0]["size"] = said.into();
+        changed["layers"][0]["size"] = declared_size.into();
         *manifest = changed.to_string().into_bytes();
         let stub = Arc::new(stub);
         let address = serve(stub.clone()).await;
@@ -351,8 +353,8 @@ async fn layers_that_end_early_or_fit_on_no_disk_are_refused() {
             .pull(&name, &PullSecrets::none())
             .await
             .expect_err("pulled");
-        assert!(error.to_string().contains(words), "{error}");
-        assert_eq!(stub.requests(&stub.blob_path()), asked);
+        assert!(error.to_string().contains(message), "{error}");
+        assert_eq!(stub.requests(&stub.blob_path()), expected_requests);
         assert_eq!(images.list().expect("list"), []);
     }
 }

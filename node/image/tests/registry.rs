@@ -229,7 +229,7 @@ async fn tls_and_basic_authentication() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn mirrors_stand_in_and_rewrite() {
+async fn mirrors_fail_over_and_rewrite_names() {
     if !is_root() {
         return;
     }

@@ -101,10 +101,10 @@ impl EventRecord {
 /// One thing to begin. The answer to each, where there is one, is a [`crate::Report`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Give the pod the devices that its containers ask for. Answer: `DevicesGiven` or `DevicesRefused`.
+    /// Give the pod the devices that its containers ask for. Answer: `DevicesAllocated` or `DeviceAllocationFailed`.
     AllocateDevices,
     /// Others may have its devices. No answer.
-    ReturnDevices,
+    ReleaseDevices,
     /// Have its claims of devices prepared, and set up every volume. Answer: `VolumesReady`, `ClaimsFailed` or `VolumesFailed`.
     PrepareVolumes,
     /// Make the shared namespaces and the pod's network. Answer: `SandboxReady` or `SandboxFailed`.
@@ -196,13 +196,13 @@ pub enum Action {
     /// `DeleteFailed`.
     DeleteObject,
     /// Remove every trace of the pod from this node: the last action.
-    Forget,
+    CleanUp,
     /// Tell the user. No answer.
     Event(EventRecord),
     /// Bookkeeping: all containers have ended in order to run again, from the first init container on.
-    BeginAnew,
+    RestartAll,
     /// Bookkeeping: the wait between restarts was told of.
-    BackOffTold {
+    BackOffReported {
         /// The container.
         container: String,
     },
@@ -210,14 +210,14 @@ pub enum Action {
 
 impl Action {
     /// Whether there is more of the pod afterwards.
-    pub fn builds_up(&self) -> bool {
+    pub fn creates_resources(&self) -> bool {
         match self {
             Action::AllocateDevices
             | Action::PrepareVolumes
             | Action::CreateSandbox
             | Action::EnsureImage { .. }
             | Action::Start { .. } => true,
-            Action::ReturnDevices
+            Action::ReleaseDevices
             | Action::Hook { .. }
             | Action::Probe { .. }
             | Action::Resize { .. }
@@ -227,10 +227,10 @@ impl Action {
             | Action::RemoveSandbox
             | Action::RemoveVolumes
             | Action::DeleteObject
-            | Action::BeginAnew
-            | Action::Forget
+            | Action::RestartAll
+            | Action::CleanUp
             | Action::Event(_)
-            | Action::BackOffTold { .. } => false,
+            | Action::BackOffReported { .. } => false,
         }
     }
 }

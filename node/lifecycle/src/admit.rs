@@ -67,14 +67,14 @@ pub fn requests(pod: &Pod) -> Requests {
     }
     // What its runtime class takes beside it.
     let overhead = |name| amount(spec.overhead.as_ref(), name);
-    let beside = Requests {
+    let pod_overhead = Requests {
         cpu_milli: overhead("cpu").map_or(0, |q| q.milli()),
         memory_bytes: overhead("memory").map_or(0, |q| q.value()),
     };
-    add(total, beside)
+    add(total, pod_overhead)
 }
 
-fn refuse(reason: &str, message: String) -> Result<(), Outcome> {
+fn reject(reason: &str, message: String) -> Result<(), Outcome> {
     Err(Outcome {
         phase: "Failed".to_owned(),
         reason: reason.to_owned(),
@@ -88,8 +88,8 @@ fn refuse(reason: &str, message: String) -> Result<(), Outcome> {
 pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
     let labels = node.metadata.labels.clone().unwrap_or_default();
     let name = node.metadata.name.clone().unwrap_or_default();
-    if !selected(pod, &labels, &name) {
-        return refuse(
+    if !matches_node(pod, &labels, &name) {
+        return reject(
             "NodeAffinity",
             "Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector"
                 .to_owned(),
@@ -98,20 +98,20 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
     let system = pod.spec.as_ref().and_then(|spec| spec.os.as_ref());
     if system.is_some_and(|system| system.name != "linux") {
         let message = "Failed to admit pod as the OS field doesn't match node OS";
-        return refuse("PodOSNotSupported", message.to_owned());
+        return reject("PodOSNotSupported", message.to_owned());
     }
     if host_ports(pod).any(|wanted| {
         let mut taken = others.iter().flat_map(|other| host_ports(other));
-        taken.any(|held| collide(wanted, held))
+        taken.any(|held| ports_conflict(wanted, held))
     }) {
         let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
-        return refuse("NodePorts", message.to_owned());
+        return reject("NodePorts", message.to_owned());
     }
     let allocatable = node.status.as_ref().and_then(|s| s.allocatable.as_ref());
     if let Some(pods) = amount(allocatable, "pods") {
         let used = i128::try_from(others.len()).unwrap_or(i128::MAX);
         if used >= pods.value() {
-            return refuse(
+            return reject(
                 "OutOfpods",
                 format!(
                     "Node didn't have enough resource: pods, requested: 1, used: {used}, capacity: {}",
@@ -144,7 +144,7 @@ pub fn admit(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Outcome> {
     for (resource, wanted, used, capacity) in rows {
         let Some(capacity) = capacity else { continue };
         if wanted > 0 && used.saturating_add(wanted) > capacity {
-            return refuse(
+            return reject(
                 &format!("OutOf{resource}"),
                 format!(
                     "Node didn't have enough resource: {resource}, requested: {wanted}, used: {used}, capacity: {capacity}"
@@ -172,13 +172,13 @@ fn host_ports(pod: &Pod) -> impl Iterator<Item = (&str, &str, i32)> {
         })
 }
 
-fn collide(one: (&str, &str, i32), other: (&str, &str, i32)) -> bool {
+fn ports_conflict(one: (&str, &str, i32), other: (&str, &str, i32)) -> bool {
     let same_address = one.1 == other.1 || one.1.is_empty() || other.1.is_empty();
     (one.0, one.2) == (other.0, other.2) && same_address
 }
 
 /// Whether the pod's node selector and required node affinity choose a node with these labels.
-pub fn selected(pod: &Pod, labels: &BTreeMap<String, String>, node_name: &str) -> bool {
+pub fn matches_node(pod: &Pod, labels: &BTreeMap<String, String>, node_name: &str) -> bool {
     let Some(spec) = &pod.spec else { return true };
     let selector = spec.node_selector.as_ref();
     if selector

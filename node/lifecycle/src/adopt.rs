@@ -7,7 +7,7 @@ use crate::runtime::{
 use jiff::Timestamp;
 
 /// Done again at once; and if the pod is to end first, what is there of it is taken away.
-pub(crate) fn half_done() -> VolumeState {
+pub(crate) fn interrupted_volume_state() -> VolumeState {
     VolumeState::Failed(Failure {
         reason: "FailedMount".to_owned(),
         message: "it was interrupted".to_owned(),
@@ -21,12 +21,12 @@ impl PodRuntime {
     /// are: the agent reports `Started`, `Exited` or `StartFailed` for what it finds.
     ///
     /// `known` says whether the runtime knows an instance of a container, by name and attempt.
-    pub fn adopt(&mut self, known: impl Fn(&str, u32) -> bool) {
+    pub fn adopt(&mut self, exists: impl Fn(&str, u32) -> bool) {
         if self.devices == DeviceState::Asked {
             self.devices = DeviceState::Doubtful;
         }
         if self.volumes == VolumeState::Preparing {
-            self.volumes = half_done();
+            self.volumes = interrupted_volume_state();
         } else if self.volumes == VolumeState::Removing {
             self.volumes = VolumeState::Ready;
         }
@@ -49,7 +49,7 @@ impl PodRuntime {
                 record.image = ImageState::Unknown;
             }
             match &mut record.instance {
-                Instance::Starting { attempt } if !known(name, *attempt) => {
+                Instance::Starting { attempt } if !exists(name, *attempt) => {
                     record.instance = Instance::None;
                 }
                 Instance::Running {

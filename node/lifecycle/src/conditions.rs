@@ -8,11 +8,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition, PodStatus};
 
 /// What a condition says: status, reason, message.
-struct Verdict(bool, &'static str, String);
+struct ConditionState(bool, &'static str, String);
 
-impl Verdict {
-    fn yes() -> Self {
-        Verdict(true, "", String::new())
+impl ConditionState {
+    fn satisfied() -> Self {
+        ConditionState(true, "", String::new())
     }
 }
 
@@ -28,13 +28,13 @@ pub(crate) fn conditions(
     let sandbox = matches!(runtime.sandbox, SandboxState::Ready { .. });
     let containers_ready = containers_ready(phase, containers, status);
     let ready = match &containers_ready {
-        Verdict(true, ..) => gates(pod),
-        Verdict(_, reason, message) => Verdict(false, reason, message.clone()),
+        ConditionState(true, ..) => readiness_gates(pod),
+        ConditionState(_, reason, message) => ConditionState(false, reason, message.clone()),
     };
     let mut computed = vec![
         (
             "PodReadyToStartContainers",
-            Verdict(sandbox, "", String::new()),
+            ConditionState(sandbox, "", String::new()),
         ),
         ("Initialized", initialized(phase, containers, runtime)),
         ("Ready", ready),
@@ -44,21 +44,21 @@ pub(crate) fn conditions(
     if let Some(outcome) = runtime
         .outcome
         .as_ref()
-        .filter(|it| eviction::is_for_shortage(it))
+        .filter(|it| eviction::is_node_pressure_eviction(it))
     {
-        let verdict = Verdict(true, "TerminationByKubelet", outcome.message.clone());
-        computed.push(("DisruptionTarget", verdict));
+        let state = ConditionState(true, "TerminationByKubelet", outcome.message.clone());
+        computed.push(("DisruptionTarget", state));
     }
-    if restart::is_possible(containers) {
-        let verdict = match runtime
+    if restart::has_rule(containers) {
+        let state = match runtime
             .restarting
             .clone()
             .filter(|_| runtime.termination.is_none())
         {
-            Some(why) => Verdict(true, "RestartAllContainersStarted", why),
-            None => Verdict(false, "", String::new()),
+            Some(why) => ConditionState(true, "RestartAllContainersStarted", why),
+            None => ConditionState(false, "", String::new()),
         };
-        computed.push(("AllContainersRestarting", verdict));
+        computed.push(("AllContainersRestarting", state));
     }
     let before = |name: &str| -> Option<PodCondition> {
         let find = |list: &[PodCondition]| list.iter().find(|c| c.type_ == name).cloned();
@@ -67,8 +67,8 @@ pub(crate) fn conditions(
     };
     let mut list: Vec<PodCondition> = computed
         .into_iter()
-        .map(|(name, Verdict(holds, reason, message))| {
-            let value = if holds { "True" } else { "False" };
+        .map(|(name, ConditionState(is_true, reason, message))| {
+            let value = if is_true { "True" } else { "False" };
             let since = before(name)
                 .filter(|old| old.status == value)
                 .and_then(|old| old.last_transition_time)
@@ -111,9 +111,9 @@ pub(crate) fn conditions(
     list
 }
 
-fn initialized(phase: &str, containers: &[SpecContainer], runtime: &PodRuntime) -> Verdict {
+fn initialized(phase: &str, containers: &[SpecContainer], runtime: &PodRuntime) -> ConditionState {
     if phase == "Succeeded" {
-        return Verdict(true, "PodCompleted", String::new());
+        return ConditionState(true, "PodCompleted", String::new());
     }
     // Init containers do not run again while the application runs.
     let app_ran = containers.iter().any(|found| {
@@ -125,7 +125,7 @@ fn initialized(phase: &str, containers: &[SpecContainer], runtime: &PodRuntime) 
                     .is_some_and(|exit| exit.sandbox == runtime.sandbox_attempt))
     });
     if app_ran {
-        return Verdict::yes();
+        return ConditionState::satisfied();
     }
     let incomplete: Vec<&str> = containers
         .iter()
@@ -140,20 +140,24 @@ fn initialized(phase: &str, containers: &[SpecContainer], runtime: &PodRuntime) 
         .map(|found| found.container.name.as_str())
         .collect();
     if incomplete.is_empty() {
-        return Verdict::yes();
+        return ConditionState::satisfied();
     }
     let message = format!(
         "containers with incomplete status: [{}]",
         incomplete.join(" ")
     );
-    Verdict(false, "ContainersNotInitialized", message)
+    ConditionState(false, "ContainersNotInitialized", message)
 }
 
 /// Application containers and sidecars count (KEP-753); init containers that end do not.
-fn containers_ready(phase: &str, containers: &[SpecContainer], status: &PodStatus) -> Verdict {
+fn containers_ready(
+    phase: &str,
+    containers: &[SpecContainer],
+    status: &PodStatus,
+) -> ConditionState {
     match phase {
-        "Succeeded" => return Verdict(false, "PodCompleted", String::new()),
-        "Failed" => return Verdict(false, "PodFailed", String::new()),
+        "Succeeded" => return ConditionState(false, "PodCompleted", String::new()),
+        "Failed" => return ConditionState(false, "PodFailed", String::new()),
         _ => {}
     }
     let is_sidecar = |s: &&ContainerStatus| {
@@ -168,14 +172,14 @@ fn containers_ready(phase: &str, containers: &[SpecContainer], status: &PodStatu
         .map(|s| s.name.as_str())
         .collect();
     if unready.is_empty() {
-        return Verdict::yes();
+        return ConditionState::satisfied();
     }
     let message = format!("containers with unready status: [{}]", unready.join(" "));
-    Verdict(false, "ContainersNotReady", message)
+    ConditionState(false, "ContainersNotReady", message)
 }
 
 /// Readiness gates: conditions that others set.
-fn gates(pod: &Pod) -> Verdict {
+fn readiness_gates(pod: &Pod) -> ConditionState {
     let gates = pod.spec.as_ref().and_then(|s| s.readiness_gates.as_ref());
     let set = pod.status.as_ref().and_then(|s| s.conditions.as_ref());
     let mut problems = Vec::new();
@@ -193,7 +197,7 @@ fn gates(pod: &Pod) -> Verdict {
         }
     }
     if problems.is_empty() {
-        return Verdict::yes();
+        return ConditionState::satisfied();
     }
-    Verdict(false, "ReadinessGatesNotReady", problems.join(", "))
+    ConditionState(false, "ReadinessGatesNotReady", problems.join(", "))
 }

@@ -14,7 +14,7 @@ use trireme_model::volumes::digest;
 
 /// A volume, as a node asks its driver for it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct DriverVolume {
+pub struct CsiVolume {
     /// The PersistentVolume's name, or how the pod calls the volume that it describes itself.
     pub name: String,
     pub driver: String,
@@ -49,12 +49,12 @@ pub enum VolumeModeError {
     },
 }
 
-impl DriverVolume {
+impl CsiVolume {
     /// What a claim leads to, if that is a driver's.
-    pub fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<DriverVolume> {
+    pub fn persistent(volume: &PersistentVolume, read_only: bool) -> Option<CsiVolume> {
         let spec = volume.spec.as_ref()?;
         let source = spec.csi.as_ref()?;
-        Some(DriverVolume {
+        Some(CsiVolume {
             name: volume.metadata.name.clone().unwrap_or_default(),
             driver: source.driver.clone(),
             handle: source.volume_handle.clone(),
@@ -72,11 +72,11 @@ impl DriverVolume {
     }
 
     /// What the pod describes itself, if that is a driver's.
-    pub fn inline(pod: &Pod, volume: &Volume) -> Option<DriverVolume> {
+    pub fn inline(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
         let source = volume.csi.as_ref()?;
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let secret = source.node_publish_secret_ref.as_ref();
-        Some(DriverVolume {
+        Some(CsiVolume {
             name: volume.name.clone(),
             driver: source.driver.clone(),
             handle: format!("csi-{}", digest(&format!("{uid}{}", volume.name))),
@@ -89,7 +89,7 @@ impl DriverVolume {
                 name: Some(secret.name.clone()),
                 namespace: pod.metadata.namespace.clone(),
             }),
-            ..DriverVolume::default()
+            ..CsiVolume::default()
         })
     }
 
@@ -122,13 +122,16 @@ impl DriverVolume {
     }
 
     /// Whether an attacher has to bring it to the node first.
-    pub fn is_attached(&self, driver: Option<&CSIDriverSpec>) -> bool {
+    pub fn requires_attach(&self, driver: Option<&CSIDriverSpec>) -> bool {
         !self.inline && driver.is_none_or(|driver| driver.attach_required != Some(false))
     }
 
     /// The interface's word for the first of the access modes. `precise` are drivers that tell one pod from one node.
-    pub fn access(&self, precise: bool) -> &'static str {
-        match (self.access_modes.first().map(String::as_str), precise) {
+    pub fn access_mode(&self, single_node_multi_writer: bool) -> &'static str {
+        match (
+            self.access_modes.first().map(String::as_str),
+            single_node_multi_writer,
+        ) {
             (Some("ReadOnlyMany"), _) => "MULTI_NODE_READER_ONLY",
             (Some("ReadWriteMany"), _) => "MULTI_NODE_MULTI_WRITER",
             (Some("ReadWriteOncePod"), true) => "SINGLE_NODE_SINGLE_WRITER",
@@ -138,7 +141,7 @@ impl DriverVolume {
     }
 
     /// Whether the node gives all files to the pod's group, where the driver does not do that itself.
-    pub fn goes_to_group(&self, driver: Option<&CSIDriverSpec>) -> bool {
+    pub fn needs_fs_group(&self, driver: Option<&CSIDriverSpec>) -> bool {
         let policy = driver.and_then(|driver| driver.fs_group_policy.as_deref());
         let one_node = |mode: &String| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod";
         !self.read_only
@@ -151,7 +154,11 @@ impl DriverVolume {
     }
 
     /// What is said of the volume to publish it, and of the pod where the driver wants to know.
-    pub fn context(&self, pod: &Pod, driver: Option<&CSIDriverSpec>) -> BTreeMap<String, String> {
+    pub fn volume_context(
+        &self,
+        pod: &Pod,
+        driver: Option<&CSIDriverSpec>,
+    ) -> BTreeMap<String, String> {
         let mut context = self.attributes.clone();
         if driver.is_some_and(|driver| driver.pod_info_on_mount == Some(true)) {
             let metadata = &pod.metadata;
@@ -183,28 +190,28 @@ pub fn may_mount(node: &Node, name: &str) -> bool {
 }
 
 /// The states of a claim whose volume has grown, but not yet its file system.
-const TO_GROW: [&str; 2] = ["NodeResizePending", "NodeResizeInProgress"];
+const NODE_RESIZE_STATES: [&str; 2] = ["NodeResizePending", "NodeResizeInProgress"];
 /// The conditions that are over when it has.
-const GROWING: [&str; 2] = ["FileSystemResizePending", "Resizing"];
+const RESIZE_CONDITIONS: [&str; 2] = ["FileSystemResizePending", "Resizing"];
 
 /// Whether the driver has enlarged the volume of a claim, and the file system is left for the node to enlarge.
-pub fn is_to_grow(claim: &PersistentVolumeClaim) -> bool {
+pub fn needs_node_expansion(claim: &PersistentVolumeClaim) -> bool {
     let Some(status) = &claim.status else {
         return false;
     };
     let states = status.allocated_resource_statuses.as_ref();
     let state = states.and_then(|states| states.get("storage"));
     let mut conditions = status.conditions.iter().flatten();
-    state.is_some_and(|state| TO_GROW.contains(&state.as_str()))
+    state.is_some_and(|state| NODE_RESIZE_STATES.contains(&state.as_str()))
         || conditions.any(|it| it.type_ == "FileSystemResizePending" && it.status == "True")
 }
 
 /// The change to the status of a claim whose file system has the volume's capacity now.
-pub fn grown(claim: &Value, capacity: &str) -> Value {
+pub fn expanded_status_patch(claim: &Value, capacity: &str) -> Value {
     let conditions = claim.pointer("/status/conditions");
     let conditions = conditions.and_then(Value::as_array).into_iter().flatten();
     let left: Vec<&Value> = conditions
-        .filter(|it| !GROWING.iter().any(|over| it["type"] == *over))
+        .filter(|it| !RESIZE_CONDITIONS.iter().any(|over| it["type"] == *over))
         .collect();
     json!({
         "metadata": {"resourceVersion": claim["metadata"]["resourceVersion"]},
@@ -224,12 +231,12 @@ mod tests {
         serde_json::from_value(value).expect("an object")
     }
 
-    fn volume(modes: &[&str], fs_type: &str) -> DriverVolume {
+    fn volume(modes: &[&str], fs_type: &str) -> CsiVolume {
         let volume: PersistentVolume = read(json!({"metadata": {"name": "pv"}, "spec": {
             "accessModes": modes, "mountOptions": ["noatime"],
             "csi": {"driver": "d", "volumeHandle": "h", "fsType": fs_type,
                 "volumeAttributes": {"a": "1"}}}}));
-        DriverVolume::persistent(&volume, false).expect("a driver's")
+        CsiVolume::persistent(&volume, false).expect("a driver's")
     }
 
     fn pod() -> Pod {
@@ -240,48 +247,50 @@ mod tests {
         )
     }
 
-    fn inline() -> DriverVolume {
+    fn inline() -> CsiVolume {
         let pod = pod();
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref());
-        DriverVolume::inline(&pod, &volumes.expect("one")[0]).expect("a driver's")
+        CsiVolume::inline(&pod, &volumes.expect("one")[0]).expect("a driver's")
     }
 
     #[test]
-    fn a_pods_own_volume_has_a_handle_of_its_own() {
+    fn inline_volume_has_unique_handle() {
         let volume = inline();
         // `printf uv | sha256sum`
         let digest = "e6184ce10e266134fdcfa401e8f1a95005bcd4f18d16b62b757323e2833fe9a9";
         assert_eq!(volume.handle, format!("csi-{digest}"));
-        assert_eq!(volume.access(false), "SINGLE_NODE_WRITER");
+        assert_eq!(volume.access_mode(false), "SINGLE_NODE_WRITER");
         let secret = volume.publish_secret.expect("it names one");
         assert_eq!(secret.namespace.as_deref(), Some("n"));
     }
 
     #[test]
-    fn drivers_are_used_as_they_say() {
+    fn honors_csi_driver_spec() {
         let of = |modes: Value| read(json!({"volumeLifecycleModes": modes}));
         let (claimed, own) = (volume(&["ReadWriteOnce"], ""), inline());
         assert_eq!(claimed.check(None), Ok(()));
-        let refusal = own
+        let error = own
             .check(None)
             .expect_err("nothing is known of it")
             .to_string();
-        let words = "volume mode \"Ephemeral\" not supported by driver d (no CSIDriver object)";
-        assert_eq!(refusal, words);
+        let expected = "volume mode \"Ephemeral\" not supported by driver d (no CSIDriver object)";
+        assert_eq!(error, expected);
         let both: CSIDriverSpec = of(json!(["Persistent", "Ephemeral"]));
         assert_eq!(
             (claimed.check(Some(&both)), own.check(Some(&both))),
             (Ok(()), Ok(()))
         );
         assert!(own.check(Some(&of(json!(["Persistent"])))).is_err());
-        assert!(claimed.is_attached(None) && !own.is_attached(None));
-        let alone: CSIDriverSpec = read(json!({"attachRequired": false}));
-        assert!(!claimed.is_attached(Some(&alone)));
+        assert!(claimed.requires_attach(None) && !own.requires_attach(None));
+        let no_attach: CSIDriverSpec = read(json!({"attachRequired": false}));
+        assert!(!claimed.requires_attach(Some(&no_attach)));
     }
 
     #[test]
-    fn access_has_the_interfaces_words() {
-        let of = |mode: &str, precise| volume(&[mode], "").access(precise);
+    fn maps_access_modes_to_csi() {
+        let of = |mode: &str, single_node_multi_writer| {
+            volume(&[mode], "").access_mode(single_node_multi_writer)
+        };
         assert_eq!(of("ReadWriteOnce", false), "SINGLE_NODE_WRITER");
         assert_eq!(of("ReadWriteOncePod", false), "SINGLE_NODE_WRITER");
         assert_eq!(of("ReadWriteOnce", true), "SINGLE_NODE_MULTI_WRITER");
@@ -291,37 +300,37 @@ mod tests {
     }
 
     #[test]
-    fn the_group_gets_what_no_other_node_writes() {
+    fn fs_group_applies_to_single_node_volumes() {
         let of = |policy: &str| -> CSIDriverSpec { read(json!({"fsGroupPolicy": policy})) };
         let usual = volume(&["ReadWriteOnce"], "ext4");
-        assert!(usual.goes_to_group(None));
-        assert!(!usual.goes_to_group(Some(&of("None"))));
-        assert!(!volume(&["ReadWriteOnce"], "").goes_to_group(None));
+        assert!(usual.needs_fs_group(None));
+        assert!(!usual.needs_fs_group(Some(&of("None"))));
+        assert!(!volume(&["ReadWriteOnce"], "").needs_fs_group(None));
         let shared = volume(&["ReadWriteMany"], "ext4");
-        assert!(!shared.goes_to_group(None));
-        assert!(shared.goes_to_group(Some(&of("File"))));
-        let read_only = DriverVolume {
+        assert!(!shared.needs_fs_group(None));
+        assert!(shared.needs_fs_group(Some(&of("File"))));
+        let read_only = CsiVolume {
             read_only: true,
             ..usual
         };
-        assert!(!read_only.goes_to_group(Some(&of("File"))));
-        let device = DriverVolume {
+        assert!(!read_only.needs_fs_group(Some(&of("File"))));
+        let device = CsiVolume {
             read_only: false,
             block: true,
             ..read_only
         };
-        assert!(!device.goes_to_group(Some(&of("File"))));
+        assert!(!device.needs_fs_group(Some(&of("File"))));
     }
 
     #[test]
-    fn a_driver_hears_of_the_pod_where_it_wants_to() {
-        let curious: CSIDriverSpec = read(json!({"podInfoOnMount": true}));
+    fn pod_info_on_mount_adds_pod_context() {
+        let with_pod_info: CSIDriverSpec = read(json!({"podInfoOnMount": true}));
         let volume = volume(&["ReadWriteOnce"], "");
         assert_eq!(
-            volume.context(&pod(), None),
+            volume.volume_context(&pod(), None),
             BTreeMap::from([("a".into(), "1".into())])
         );
-        let context = volume.context(&pod(), Some(&curious));
+        let context = volume.volume_context(&pod(), Some(&with_pod_info));
         let expected = [
             ("a", "1"),
             ("csi.storage.k8s.io/ephemeral", "false"),
@@ -335,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_mounted_when_both_sides_know() {
+    fn mount_requires_in_use_and_attached() {
         let node = |used: &[&str], attached: &[&str]| -> Node {
             let attached: Vec<Value> = attached
                 .iter()
@@ -349,9 +358,9 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_says_whose_turn_it_is_to_enlarge_it() {
+    fn pvc_status_triggers_node_expansion() {
         let claim = |status: Value| json!({"metadata": {"resourceVersion": "7"}, "status": status});
-        let is_due = |status: Value| is_to_grow(&read(claim(status)));
+        let is_due = |status: Value| needs_node_expansion(&read(claim(status)));
         let state = |state: &str| json!({"allocatedResourceStatuses": {"storage": state}});
         let waiting = json!({"type": "FileSystemResizePending", "status": "True"});
         let other = json!({"type": "Other", "status": "True"});
@@ -359,10 +368,10 @@ mod tests {
         assert!(!is_due(state("ControllerResizeInProgress")));
         assert!(is_due(json!({"conditions": [waiting]})));
         assert!(!is_due(json!({"conditions": [other]})));
-        let patch = grown(&claim(json!({"conditions": [waiting, other]})), "2Gi");
+        let patch = expanded_status_patch(&claim(json!({"conditions": [waiting, other]})), "2Gi");
         assert_eq!(patch["status"]["conditions"], json!([other]));
         assert_eq!(patch["status"]["capacity"]["storage"], "2Gi");
         assert_eq!(patch["metadata"]["resourceVersion"], "7");
-        assert!(grown(&claim(json!({})), "2Gi")["status"]["conditions"].is_null());
+        assert!(expanded_status_patch(&claim(json!({})), "2Gi")["status"]["conditions"].is_null());
     }
 }

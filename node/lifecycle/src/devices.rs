@@ -14,10 +14,10 @@ use trireme_model::quantity::Quantity;
 use trireme_model::validate::name::qualified;
 
 /// How long a plugin may be away before the node has no such devices any more: the kubelet's number.
-const AWAY_MAX_S: i64 = 300;
+const DISCONNECT_GRACE_PERIOD_S: i64 = 300;
 
 /// Devices of one resource, by the identifiers that their plugin gave them.
-pub type Ids = BTreeSet<String>;
+pub type DeviceIds = BTreeSet<String>;
 
 /// How devices are, by container, resource and identifier.
 pub type DeviceHealth = BTreeMap<String, BTreeMap<String, BTreeMap<String, Health>>>;
@@ -66,7 +66,7 @@ pub fn is_extended(resource: &str) -> bool {
 }
 
 /// How much of which extended resources a container asks for. Nobody may ask for more than the limit, so that says it.
-pub fn wanted(container: &Container) -> BTreeMap<String, usize> {
+pub fn requested(container: &Container) -> BTreeMap<String, usize> {
     let resources = container.resources.as_ref();
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     limits
@@ -82,12 +82,12 @@ pub fn wanted(container: &Container) -> BTreeMap<String, usize> {
 
 /// Whether no container of the pod waits for devices.
 pub(crate) fn ready(containers: &[SpecContainer], runtime: &PodRuntime) -> bool {
-    let asks = |found: &SpecContainer| !wanted(&found.container).is_empty();
-    runtime.devices == DeviceState::Given || !containers.iter().any(asks)
+    let requests_devices = |found: &SpecContainer| !requested(&found.container).is_empty();
+    runtime.devices == DeviceState::Given || !containers.iter().any(requests_devices)
 }
 
 /// What becomes of a pod that cannot have its devices, and what its user is told.
-pub(crate) fn refused(cause: &str) -> (Outcome, EventRecord) {
+pub(crate) fn allocation_failure(cause: &str) -> (Outcome, EventRecord) {
     const REASON: &str = "UnexpectedAdmissionError";
     let message = format!("Allocate failed due to {cause}, which is unexpected");
     let outcome = Outcome {
@@ -119,7 +119,7 @@ pub(crate) fn status(container: &str, health: &DeviceHealth) -> Option<Vec<Resou
 
 /// What one container asks for of one resource.
 #[derive(Clone, Copy, Debug)]
-pub struct Order<'a> {
+pub struct DeviceRequest<'a> {
     /// The pod's.
     pub uid: &'a str,
     /// Its name.
@@ -129,20 +129,20 @@ pub struct Order<'a> {
     /// How many devices.
     pub count: usize,
     /// Those of the pod's containers that have ended by the time this one starts.
-    pub left: &'a Ids,
+    pub reusable: &'a DeviceIds,
 }
 
 /// What a container can have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Offer {
     /// It has its devices already.
-    Held(Ids),
+    AlreadyAllocated(DeviceIds),
     /// All that were left to it, and as many of those that are free as it still needs.
     Choice {
         /// Left to it.
-        left: Ids,
+        reusable: DeviceIds,
         /// Nobody's.
-        free: Ids,
+        free: DeviceIds,
     },
 }
 
@@ -151,12 +151,15 @@ struct Resource {
     /// Whether each is healthy.
     devices: BTreeMap<String, bool>,
     /// When its plugin went.
-    away_since: Option<Timestamp>,
+    disconnected_since: Option<Timestamp>,
 }
 
 impl Resource {
-    fn healthy(&self) -> Ids {
-        let devices = self.devices.iter().filter(|_| self.away_since.is_none());
+    fn healthy(&self) -> DeviceIds {
+        let devices = self
+            .devices
+            .iter()
+            .filter(|_| self.disconnected_since.is_none());
         devices
             .filter(|(_, healthy)| **healthy)
             .map(|(id, _)| id.clone())
@@ -164,7 +167,7 @@ impl Resource {
     }
 
     fn health(&self, id: &str) -> Health {
-        match (self.away_since, self.devices.get(id)) {
+        match (self.disconnected_since, self.devices.get(id)) {
             (Some(_), _) => Health::Unknown,
             (None, Some(true)) => Health::Healthy,
             (None, _) => Health::Unhealthy,
@@ -177,7 +180,7 @@ impl Resource {
 pub struct Ledger {
     resources: BTreeMap<String, Resource>,
     /// By pod, container and resource.
-    held: BTreeMap<String, BTreeMap<String, BTreeMap<String, Ids>>>,
+    allocated: BTreeMap<String, BTreeMap<String, BTreeMap<String, DeviceIds>>>,
 }
 
 /// The reason that devices cannot be allocated to a container. The messages are those of the kubelet's device manager.
@@ -213,44 +216,46 @@ pub enum AllocationError {
 
 impl Ledger {
     /// A plugin's whole list: whether each device is healthy.
-    pub fn list(&mut self, resource: &str, devices: BTreeMap<String, bool>) {
-        let told = Resource {
+    pub fn update_devices(&mut self, resource: &str, devices: BTreeMap<String, bool>) {
+        let listed = Resource {
             devices,
-            away_since: None,
+            disconnected_since: None,
         };
-        self.resources.insert(resource.to_owned(), told);
+        self.resources.insert(resource.to_owned(), listed);
     }
 
     /// The resource's plugin went, or has not come yet.
-    pub fn lose(&mut self, resource: &str, now: Timestamp) {
-        let known = self.resources.entry(resource.to_owned()).or_default();
-        known.away_since = Some(now);
+    pub fn disconnect(&mut self, resource: &str, now: Timestamp) {
+        let entry = self.resources.entry(resource.to_owned()).or_default();
+        entry.disconnected_since = Some(now);
     }
 
     /// Resources whose plugin has been away for too long.
-    pub fn given_up(&self, now: Timestamp) -> Vec<String> {
-        let is_over = |resource: &Resource| {
-            let since = resource.away_since;
-            since.is_some_and(|since| now.duration_since(since).as_secs() > AWAY_MAX_S)
+    pub fn expired(&self, now: Timestamp) -> Vec<String> {
+        let is_expired = |resource: &Resource| {
+            let since = resource.disconnected_since;
+            since.is_some_and(|since| {
+                now.duration_since(since).as_secs() > DISCONNECT_GRACE_PERIOD_S
+            })
         };
-        let over = self.resources.iter().filter(|(_, it)| is_over(it));
+        let over = self.resources.iter().filter(|(_, it)| is_expired(it));
         over.map(|(name, _)| name.clone()).collect()
     }
 
     /// The node has no such devices any more.
-    pub fn forget(&mut self, resource: &str) {
+    pub fn remove(&mut self, resource: &str) {
         self.resources.remove(resource);
     }
 
     /// Whether a plugin has, or had lately, devices of this resource.
-    pub fn knows(&self, resource: &str) -> bool {
+    pub fn has_resource(&self, resource: &str) -> bool {
         self.resources.contains_key(resource)
     }
 
     /// Whether devices of this resource are a plugin's to give; others are only counted.
     pub fn manages(&self, resource: &str) -> bool {
-        let mut held = self.held.values().flat_map(BTreeMap::values);
-        self.knows(resource) || held.any(|resources| resources.contains_key(resource))
+        let mut allocated = self.allocated.values().flat_map(BTreeMap::values);
+        self.has_resource(resource) || allocated.any(|resources| resources.contains_key(resource))
     }
 
     /// Every resource that plugins have devices of.
@@ -259,62 +264,65 @@ impl Ledger {
     }
 
     /// Of each resource, how many devices there are, and how many pods may have.
-    pub fn amounts(&self) -> BTreeMap<String, (usize, usize)> {
+    pub fn counts(&self) -> BTreeMap<String, (usize, usize)> {
         let amount = |it: &Resource| (it.devices.len(), it.healthy().len());
         let all = self.resources.iter();
         all.map(|(name, it)| (name.clone(), amount(it))).collect()
     }
 
-    fn in_use(&self, resource: &str) -> Ids {
-        let containers = self.held.values().flat_map(BTreeMap::values);
-        let held = containers.filter_map(|resources| resources.get(resource));
-        held.flatten().cloned().collect()
+    fn in_use(&self, resource: &str) -> DeviceIds {
+        let containers = self.allocated.values().flat_map(BTreeMap::values);
+        let allocated = containers.filter_map(|resources| resources.get(resource));
+        allocated.flatten().cloned().collect()
     }
 
-    fn held_by(&self, order: &Order<'_>) -> Option<&Ids> {
-        let containers = self.held.get(order.uid)?;
-        containers.get(order.container)?.get(order.resource)
+    fn allocated_to(&self, request: &DeviceRequest<'_>) -> Option<&DeviceIds> {
+        let containers = self.allocated.get(request.uid)?;
+        containers.get(request.container)?.get(request.resource)
     }
 
     /// Whether a container has devices whose plugin is away.
-    pub fn awaits_plugin(&self, order: &Order<'_>) -> bool {
-        let known = self.resources.get(order.resource);
-        let is_away = known.is_none_or(|known| known.away_since.is_some());
-        is_away && self.held_by(order).is_some()
+    pub fn awaits_plugin(&self, request: &DeviceRequest<'_>) -> bool {
+        let entry = self.resources.get(request.resource);
+        let is_away = entry.is_none_or(|entry| entry.disconnected_since.is_some());
+        is_away && self.allocated_to(request).is_some()
     }
 
     /// What a container can have; otherwise why it cannot have what it asks for.
-    pub fn offer(&self, order: &Order<'_>) -> Result<Offer, AllocationError> {
-        let (resource, wanted) = (order.resource, order.count);
-        let held = self.held_by(order);
-        if let Some(count) = held.map(Ids::len).filter(|count| *count != wanted) {
+    pub fn offer(&self, request: &DeviceRequest<'_>) -> Result<Offer, AllocationError> {
+        let (resource, wanted) = (request.resource, request.count);
+        let allocated = self.allocated_to(request);
+        if let Some(count) = allocated
+            .map(DeviceIds::len)
+            .filter(|count| *count != wanted)
+        {
             return Err(AllocationError::RequestChanged {
-                uid: order.uid.to_owned(),
-                container: order.container.to_owned(),
+                uid: request.uid.to_owned(),
+                container: request.container.to_owned(),
                 resource: resource.to_owned(),
                 from: count,
                 to: wanted,
             });
         }
-        let Some(known) = self.resources.get(resource) else {
+        let Some(entry) = self.resources.get(resource) else {
             return Err(AllocationError::Unregistered(resource.to_owned()));
         };
-        let healthy = known.healthy();
+        let healthy = entry.healthy();
         if healthy.is_empty() {
             return Err(AllocationError::NoneHealthy(resource.to_owned()));
         }
-        if let Some(held) = held {
-            return match held.is_subset(&healthy) {
-                true => Ok(Offer::Held(held.clone())),
+        if let Some(allocated) = allocated {
+            return match allocated.is_subset(&healthy) {
+                true => Ok(Offer::AlreadyAllocated(allocated.clone())),
                 false => Err(AllocationError::NoLongerHealthy(resource.to_owned())),
             };
         }
-        let left: Ids = order.left.iter().take(wanted).cloned().collect();
-        let free: Ids = healthy
+        let reusable: DeviceIds = request.reusable.iter().take(wanted).cloned().collect();
+        let free: DeviceIds = healthy
             .difference(&self.in_use(resource))
             .cloned()
             .collect();
-        let needed = wanted - left.len();
+        let needed = wanted - reusable.len();
         if free.len() < needed {
             return Err(AllocationError::Insufficient {
                 resource: resource.to_owned(),
@@ -322,60 +330,74 @@ impl Ledger {
                 available: free.len(),
             });
         }
-        Ok(Offer::Choice { left, free })
+        Ok(Offer::Choice { reusable, free })
     }
 
     /// Gives a container its devices, of those that are free the preferred ones first.
-    pub fn take(
+    pub fn allocate(
         &mut self,
-        order: &Order<'_>,
+        request: &DeviceRequest<'_>,
         preferred: &[String],
-    ) -> Result<Ids, AllocationError> {
-        let (mut chosen, free) = match self.offer(order)? {
-            Offer::Held(held) => return Ok(held),
-            Offer::Choice { left, free } => (left, free),
+    ) -> Result<DeviceIds, AllocationError> {
+        let (mut chosen, free) = match self.offer(request)? {
+            Offer::AlreadyAllocated(allocated) => return Ok(allocated),
+            Offer::Choice { reusable, free } => (reusable, free),
         };
         let first = preferred.iter().filter(|id| free.contains(*id));
         for id in first.chain(&free) {
-            if chosen.len() == order.count {
+            if chosen.len() == request.count {
                 break;
             }
             chosen.insert(id.clone());
         }
-        self.hold(order.uid, order.container, order.resource, chosen.clone());
+        self.record_allocation(
+            request.uid,
+            request.container,
+            request.resource,
+            chosen.clone(),
+        );
         Ok(chosen)
     }
 
     /// Takes note of what a container has.
-    pub fn hold(&mut self, uid: &str, container: &str, resource: &str, devices: Ids) {
-        let containers = self.held.entry(uid.to_owned()).or_default();
+    pub fn record_allocation(
+        &mut self,
+        uid: &str,
+        container: &str,
+        resource: &str,
+        devices: DeviceIds,
+    ) {
+        let containers = self.allocated.entry(uid.to_owned()).or_default();
         let resources = containers.entry(container.to_owned()).or_default();
         resources.insert(resource.to_owned(), devices);
     }
 
     /// The pod needs its devices no more.
-    pub fn give_back(&mut self, uid: &str) {
-        self.held.remove(uid);
+    pub fn release(&mut self, uid: &str) {
+        self.allocated.remove(uid);
     }
 
     /// Pods that have devices of this resource.
     pub fn holders(&self, resource: &str) -> Vec<String> {
-        let has = |containers: &BTreeMap<String, BTreeMap<String, Ids>>| {
+        let has = |containers: &BTreeMap<String, BTreeMap<String, DeviceIds>>| {
             let mut containers = containers.values();
             containers.any(|resources| resources.contains_key(resource))
         };
-        let pods = self.held.iter().filter(|(_, containers)| has(containers));
+        let pods = self
+            .allocated
+            .iter()
+            .filter(|(_, containers)| has(containers));
         pods.map(|(uid, _)| uid.clone()).collect()
     }
 
     /// How a pod's devices are.
     pub fn health(&self, uid: &str) -> DeviceHealth {
         let of = |resource: &str, id: &String| {
-            let known = self.resources.get(resource);
-            known.map_or(Health::Unknown, |known| known.health(id))
+            let entry = self.resources.get(resource);
+            entry.map_or(Health::Unknown, |entry| entry.health(id))
         };
         let mut all = DeviceHealth::new();
-        for (container, resources) in self.held.get(uid).into_iter().flatten() {
+        for (container, resources) in self.allocated.get(uid).into_iter().flatten() {
             for (resource, ids) in resources {
                 let health = ids.iter().map(|id| (id.clone(), of(resource, id)));
                 let resources = all.entry(container.clone()).or_default();

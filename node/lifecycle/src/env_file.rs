@@ -22,20 +22,20 @@ pub fn value<'a>(file: &'a str, key: &str) -> Result<Option<&'a str>, InvalidEnt
             rest = first_line(entry).1;
             continue;
         }
-        let wrong = || {
+        let invalid = || {
             let line = file[..file.len() - entry.len()].matches('\n').count() + 1;
             InvalidEntry { line }
         };
-        let (name, after) = entry.split_once('=').ok_or_else(wrong)?;
+        let (name, after) = entry.split_once('=').ok_or_else(invalid)?;
         let (value, after) = match after.strip_prefix('\'') {
-            Some(quoted) => quoted.split_once('\'').ok_or_else(wrong)?,
+            Some(quoted) => quoted.split_once('\'').ok_or_else(invalid)?,
             None => ("", after),
         };
         let (tail, next) = first_line(after);
-        let remark = tail.trim_start_matches(BLANKS);
-        let ends_well = remark.is_empty() || (remark.starts_with('#') && remark != tail);
-        if name.is_empty() || name.contains('\n') || name.ends_with(BLANKS) || !ends_well {
-            return Err(wrong());
+        let comment = tail.trim_start_matches(BLANKS);
+        let has_valid_tail = comment.is_empty() || (comment.starts_with('#') && comment != tail);
+        if name.is_empty() || name.contains('\n') || name.ends_with(BLANKS) || !has_valid_tail {
+            return Err(invalid());
         }
         if name == key {
             return Ok(Some(value));
@@ -49,7 +49,7 @@ mod tests {
     use super::value;
 
     #[test]
-    fn values_are_quoted_and_taken_as_they_are() {
+    fn quoted_values_are_literal() {
         let file = "# it's\n\n  A='$1 \\n' # one\r\nB='two\nC=lines'\nD= # none\nA='again'";
         assert_eq!(value(file, "A"), Ok(Some("$1 \\n")));
         assert_eq!(value(file, "B"), Ok(Some("two\nC=lines")));
@@ -58,10 +58,10 @@ mod tests {
         for line in [
             "B", "B\nC='1'", "B=1", "B='1", "B ='1'", "B= '1'", "B='1'#", "='1'",
         ] {
-            let told = value(&format!("A=''\n{line}"), "B")
+            let message = value(&format!("A=''\n{line}"), "B")
                 .unwrap_err()
                 .to_string();
-            assert!(told.contains("line 2"), "{line}: {told}");
+            assert!(message.contains("line 2"), "{line}: {message}");
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::admit;
 use crate::runtime::Outcome;
 
 /// Pods of this priority and above belong to the system, and stay.
-const CRITICAL: i32 = 2_000_000_000;
+const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 const REASON: &str = "Evicted";
 const STORAGE: &str = "ephemeral-storage";
 
@@ -110,19 +110,22 @@ impl Thresholds {
     }
 
     /// What is short of all that was measured.
-    pub fn short(&self, supplies: &[Supply]) -> Vec<Shortage> {
-        let short = supplies.iter().filter_map(|supply| {
-            let (_, threshold) = self.0.iter().find(|(signal, _)| *signal == supply.signal)?;
+    pub fn shortages(&self, observations: &[Observation]) -> Vec<Shortage> {
+        let short = observations.iter().filter_map(|observation| {
+            let (_, threshold) = self
+                .0
+                .iter()
+                .find(|(signal, _)| *signal == observation.signal)?;
             let threshold = match threshold {
                 Threshold::Amount(amount) => *amount,
                 Threshold::Percent(percent) => {
-                    let share = u128::from(supply.total) * u128::from(*percent) / 100;
+                    let share = u128::from(observation.total) * u128::from(*percent) / 100;
                     u64::try_from(share).unwrap_or(u64::MAX)
                 }
             };
-            (supply.available < threshold).then_some(Shortage {
-                signal: supply.signal,
-                available: supply.available,
+            (observation.available < threshold).then_some(Shortage {
+                signal: observation.signal,
+                available: observation.available,
                 threshold,
             })
         });
@@ -132,7 +135,7 @@ impl Thresholds {
 
 /// How much there is of something: bytes, inodes or processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Supply {
+pub struct Observation {
     pub signal: Signal,
     pub available: u64,
     pub total: u64,
@@ -216,36 +219,36 @@ fn requested(pod: &Pod, signal: Signal) -> u64 {
     }
 }
 
-const SHORT: &str = "The node was low on resource";
+const LOW_RESOURCE_MESSAGE: &str = "The node was low on resource";
 
 /// Whether a pod had to go for the node's sake, not for being over a limit of its own.
-pub(crate) fn is_for_shortage(outcome: &Outcome) -> bool {
-    is_eviction(outcome) && outcome.message.starts_with(SHORT)
+pub(crate) fn is_node_pressure_eviction(outcome: &Outcome) -> bool {
+    is_eviction(outcome) && outcome.message.starts_with(LOW_RESOURCE_MESSAGE)
 }
 
 /// Which of the pods has to go, and what it is told: who takes more than it asked for, before those who do not; of these
 /// the least important; of equally important ones who takes most beyond its request.
-pub fn victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(usize, Outcome)> {
+pub fn select_victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(usize, Outcome)> {
     let signal = shortage.signal;
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0);
     let candidates = pods
         .iter()
         .enumerate()
-        .filter(|(_, (pod, _))| priority(pod) < CRITICAL);
+        .filter(|(_, (pod, _))| priority(pod) < CRITICAL_PRIORITY);
     let (index, (pod, usage)) = candidates.min_by_key(|(index, (pod, usage))| {
-        let (used, asked) = (usage.of(signal), requested(pod, signal));
-        let beyond = i128::from(used) - i128::from(asked);
+        let (used, request) = (usage.of(signal), requested(pod, signal));
+        let beyond = i128::from(used) - i128::from(request);
         (beyond <= 0, priority(pod), Reverse(beyond), *index)
     })?;
-    let shown = |number: u64| match signal {
+    let display = |number: u64| match signal {
         Signal::Memory | Signal::Disk => bytes(number),
         Signal::Inodes | Signal::Processes => number.to_string(),
     };
     let mut message = format!(
-        "{SHORT}: {}. Threshold quantity: {}, available: {}. ",
+        "{LOW_RESOURCE_MESSAGE}: {}. Threshold quantity: {}, available: {}. ",
         signal.resource(),
-        shown(shortage.threshold),
-        shown(shortage.available)
+        display(shortage.threshold),
+        display(shortage.available)
     );
     let by_container = match signal {
         Signal::Memory => Some(&usage.memory_bytes),
@@ -254,13 +257,13 @@ pub fn victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(usize, Ou
     };
     for container in pod.spec.iter().flat_map(|spec| &spec.containers) {
         let used = by_container.and_then(|used| used.get(&container.name));
-        let asked = amount(container, false, signal.resource()).unwrap_or(0);
-        if let Some(used) = used.filter(|used| **used > asked) {
+        let request = amount(container, false, signal.resource()).unwrap_or(0);
+        if let Some(used) = used.filter(|used| **used > request) {
             message += &format!(
                 "Container {} was using {}, request is {}, has larger consumption of {}. ",
                 container.name,
                 bytes(*used),
-                bytes(asked),
+                bytes(request),
                 signal.resource()
             );
         }
@@ -269,7 +272,7 @@ pub fn victim(shortage: &Shortage, pods: &[(&Pod, &Usage)]) -> Option<(usize, Ou
 }
 
 /// What a pod is told that took more of the disk than it may.
-pub fn over_its_limit(pod: &Pod, usage: &Usage) -> Option<Outcome> {
+pub fn check_storage_limits(pod: &Pod, usage: &Usage) -> Option<Outcome> {
     let spec = pod.spec.as_ref()?;
     for volume in spec.volumes.iter().flatten() {
         let limit = volume
@@ -277,9 +280,9 @@ pub fn over_its_limit(pod: &Pod, usage: &Usage) -> Option<Outcome> {
             .as_ref()
             .and_then(|it| it.size_limit.as_ref());
         let Some(limit) = limit else { continue };
-        let most = Quantity::parse(&limit.0).ok().map(|it| it.value());
+        let max_bytes = Quantity::parse(&limit.0).ok().map(|it| it.value());
         let used = usage.volume_bytes.get(&volume.name).copied().unwrap_or(0);
-        if most.is_some_and(|most| most > 0 && i128::from(used) > most) {
+        if max_bytes.is_some_and(|max_bytes| max_bytes > 0 && i128::from(used) > max_bytes) {
             let message = format!(
                 "Usage of EmptyDir volume {:?} exceeds the limit {:?}. ",
                 volume.name, limit.0
@@ -287,10 +290,10 @@ pub fn over_its_limit(pod: &Pod, usage: &Usage) -> Option<Outcome> {
             return Some(evicted(message));
         }
     }
-    let mut together = Some(0u64);
+    let mut total_limit = Some(0u64);
     for container in &spec.containers {
         let limit = amount(container, true, STORAGE);
-        together = together.and_then(|sum| sum.checked_add(limit?));
+        total_limit = total_limit.and_then(|sum| sum.checked_add(limit?));
         let used = usage.disk_bytes.get(&container.name).copied().unwrap_or(0);
         if let Some(limit) = limit.filter(|limit| used > *limit) {
             let message = format!(
@@ -301,7 +304,7 @@ pub fn over_its_limit(pod: &Pod, usage: &Usage) -> Option<Outcome> {
             return Some(evicted(message));
         }
     }
-    let limit = together.filter(|limit| usage.disk() > *limit)?;
+    let limit = total_limit.filter(|limit| usage.disk() > *limit)?;
     Some(evicted(format!(
         "Pod ephemeral local storage usage exceeds the total limit of containers {}. ",
         bytes(limit)
@@ -309,7 +312,7 @@ pub fn over_its_limit(pod: &Pod, usage: &Usage) -> Option<Outcome> {
 }
 
 /// Whether anything bounds what the pod takes of the disk.
-pub fn is_bounded(pod: &Pod) -> bool {
+pub fn has_storage_limit(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| {
         let limited = |it: &Container| amount(it, true, STORAGE).is_some();
         let volumes = spec.volumes.iter().flatten();
@@ -349,7 +352,7 @@ mod tests {
         Pod::read(json!({"metadata": {"name": "p"}, "spec": spec})).expect("a pod")
     }
 
-    fn asking(memory: &str, priority: i32) -> Pod {
+    fn requesting(memory: &str, priority: i32) -> Pod {
         let container = json!({"name": "c", "resources": {"requests": {"memory": memory}}});
         pod(json!({"priority": priority, "containers": [container]}))
     }
@@ -362,20 +365,20 @@ mod tests {
     }
 
     #[test]
-    fn thresholds_are_the_kubelets_and_read_as_its_option() {
+    fn thresholds_use_kubelet_defaults_and_syntax() {
         let mut thresholds = Thresholds::default();
-        let supply = |signal, available, total| Supply {
+        let observation = |signal, available, total| Observation {
             signal,
             available,
             total,
         };
-        let supplies = [
-            supply(Signal::Memory, 99 << 20, 8 << 30),
-            supply(Signal::Disk, 10, 100),
-            supply(Signal::Inodes, 4, 100),
+        let observations = [
+            observation(Signal::Memory, 99 << 20, 8 << 30),
+            observation(Signal::Disk, 10, 100),
+            observation(Signal::Inodes, 4, 100),
         ];
         let short = |thresholds: &Thresholds| -> Vec<Signal> {
-            let short = thresholds.short(&supplies);
+            let short = thresholds.shortages(&observations);
             short.iter().map(|shortage| shortage.signal).collect()
         };
         assert_eq!(short(&thresholds), [Signal::Memory, Signal::Inodes]);
@@ -387,36 +390,46 @@ mod tests {
             assert_eq!(thresholds.set(text), Ok(()));
         }
         assert_eq!(short(&thresholds), [Signal::Disk]);
-        for wrong in [
+        for invalid in [
             "memory",
             "memory.free<1Gi",
             "memory.available<much",
             "nodefs.available<101%",
         ] {
-            assert!(thresholds.set(wrong).is_err(), "{wrong}");
+            assert!(thresholds.set(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn who_takes_more_than_it_asked_for_goes_first() {
+    fn pods_exceeding_requests_are_evicted_first() {
         let shortage = Shortage {
             signal: Signal::Memory,
             available: 50 << 20,
             threshold: 100 << 20,
         };
         let (modest, greedy, important, system) = (
-            asking("1Gi", 0),
-            asking("1Mi", 0),
-            asking("0", 5),
-            asking("0", CRITICAL),
+            requesting("1Gi", 0),
+            requesting("1Mi", 0),
+            requesting("0", 5),
+            requesting("0", CRITICAL_PRIORITY),
         );
         let (little, much) = (using(900 << 20), using(1 << 30));
-        let goes = |pods: &[(&Pod, &Usage)]| victim(&shortage, pods).map(|(index, _)| index);
-        assert_eq!(goes(&[(&modest, &little), (&greedy, &little)]), Some(1));
-        assert_eq!(goes(&[(&important, &much), (&greedy, &little)]), Some(1));
-        assert_eq!(goes(&[(&important, &much), (&modest, &little)]), Some(0));
-        assert_eq!(goes(&[(&system, &much)]), None);
-        let (_, outcome) = victim(&shortage, &[(&greedy, &much)]).expect("somebody");
+        let evicted_index =
+            |pods: &[(&Pod, &Usage)]| select_victim(&shortage, pods).map(|(index, _)| index);
+        assert_eq!(
+            evicted_index(&[(&modest, &little), (&greedy, &little)]),
+            Some(1)
+        );
+        assert_eq!(
+            evicted_index(&[(&important, &much), (&greedy, &little)]),
+            Some(1)
+        );
+        assert_eq!(
+            evicted_index(&[(&important, &much), (&modest, &little)]),
+            Some(0)
+        );
+        assert_eq!(evicted_index(&[(&system, &much)]), None);
+        let (_, outcome) = select_victim(&shortage, &[(&greedy, &much)]).expect("somebody");
         assert_eq!(
             outcome.message,
             "The node was low on resource: memory. Threshold quantity: 100Mi, available: 50Mi. \
@@ -425,24 +438,32 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_the_disk_are_kept() {
+    fn enforces_ephemeral_storage_limits() {
         let limited = pod(json!({
             "volumes": [{"name": "cache", "emptyDir": {"sizeLimit": "1Mi"}}],
             "containers": [{"name": "c", "resources": {"limits": {STORAGE: "2Mi"}}}],
         }));
-        let told = |layer: u64, volume: u64| {
+        let eviction_message = |layer: u64, volume: u64| {
             let usage = Usage {
                 disk_bytes: BTreeMap::from([("c".to_owned(), layer)]),
                 volume_bytes: BTreeMap::from([("cache".to_owned(), volume)]),
                 ..Usage::default()
             };
-            over_its_limit(&limited, &usage).map(|outcome| outcome.message)
+            check_storage_limits(&limited, &usage).map(|outcome| outcome.message)
         };
         const MI: u64 = 1 << 20;
-        assert_eq!(told(MI, MI), None);
-        assert!(told(0, MI + 1).is_some_and(|it| it.contains("EmptyDir volume \"cache\"")));
-        assert!(told(2 * MI + 1, 0).is_some_and(|it| it.starts_with("Container c exceeded")));
-        assert!(told(2 * MI, MI).is_some_and(|it| it.contains("total limit of containers 2Mi")));
-        assert!(is_bounded(&limited) && !is_bounded(&asking("1Mi", 0)));
+        assert_eq!(eviction_message(MI, MI), None);
+        assert!(
+            eviction_message(0, MI + 1).is_some_and(|it| it.contains("EmptyDir volume \"cache\""))
+        );
+        assert!(
+            eviction_message(2 * MI + 1, 0)
+                .is_some_and(|it| it.starts_with("Container c exceeded"))
+        );
+        assert!(
+            eviction_message(2 * MI, MI)
+                .is_some_and(|it| it.contains("total limit of containers 2Mi"))
+        );
+        assert!(has_storage_limit(&limited) && !has_storage_limit(&requesting("1Mi", 0)));
     }
 }

@@ -18,7 +18,7 @@
 //!   actions were begun does not repeat them.
 //!
 //! Beside it, what concerns the node as a whole: [`admit`], [`eviction`], and whose turn it is to answer for a load
-//! balancer's address ([`turns`]).
+//! balancer's address ([`l2_election`]).
 //!
 //! Deliberately not here: how anything is done (mounts, namespaces, HTTP), who else runs on the
 //! node (but for [`admit`]), and any clock.
@@ -30,11 +30,12 @@ pub mod admit;
 mod adopt;
 pub mod backoff;
 mod conditions;
-pub mod confinement;
+pub mod csi;
 pub mod devices;
-pub mod drivers;
 pub mod env_file;
 pub mod eviction;
+pub mod l2_election;
+pub mod lsm;
 pub mod manifest;
 mod observe;
 mod phase;
@@ -49,8 +50,7 @@ mod spec;
 mod status;
 pub mod sysctl;
 mod termination;
-pub mod turns;
-pub mod users;
+pub mod userns;
 
 pub use action::{Action, EventRecord, EventType, HookKind, ProbeKind, StopReason};
 pub use plan::{PodPlan, decide};

@@ -64,7 +64,7 @@ pub fn app_armor(pod: &Pod, container: &Container) -> Profile {
 /// # Errors
 /// How the pod ends instead.
 pub fn admit(pod: &Pod, host: Modules) -> Result<(), Outcome> {
-    let refuse = |reason: &str, message: &str| {
+    let reject = |reason: &str, message: &str| {
         Err(Outcome {
             phase: "Failed".to_owned(),
             reason: reason.to_owned(),
@@ -80,10 +80,10 @@ pub fn admit(pod: &Pod, host: Modules) -> Result<(), Outcome> {
             .flatten()
             .chain(&spec.containers)
     };
-    let asks = |it| matches!(app_armor(pod, it), Profile::Default | Profile::Named(_));
-    if !host.app_armor && containers().any(asks) {
+    let needs_profile = |it| matches!(app_armor(pod, it), Profile::Default | Profile::Named(_));
+    if !host.app_armor && containers().any(needs_profile) {
         let why = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
-        return refuse("AppArmor", why);
+        return reject("AppArmor", why);
     }
     Ok(())
 }
@@ -94,14 +94,14 @@ mod tests {
 
     use super::*;
 
-    fn verdict(context: Value, host: Modules) -> Result<(), String> {
+    fn admission(context: Value, host: Modules) -> Result<(), String> {
         let pod = json!({"spec": {"containers": [{"name": "a", "securityContext": context}]}});
         let pod: Pod = serde_json::from_value(pod).unwrap();
         admit(&pod, host).map_err(|outcome| outcome.reason)
     }
 
     #[test]
-    fn a_profile_is_enforced_or_the_pod_refused() {
+    fn rejects_profile_that_cannot_be_enforced() {
         let (none, both) = (
             Modules::default(),
             Modules {
@@ -112,21 +112,24 @@ mod tests {
         let profile =
             |kind: &str| json!({"appArmorProfile": {"type": kind, "localhostProfile": "p"}});
         for host in [none, both] {
-            assert_eq!(verdict(json!({}), host), Ok(()));
-            assert_eq!(verdict(profile("Unconfined"), host), Ok(()));
-            let default = verdict(profile("RuntimeDefault"), host);
+            assert_eq!(admission(json!({}), host), Ok(()));
+            assert_eq!(admission(profile("Unconfined"), host), Ok(()));
+            let default = admission(profile("RuntimeDefault"), host);
             assert_eq!(default.is_ok(), host.app_armor);
         }
-        assert_eq!(verdict(profile("Localhost"), both), Ok(()));
-        assert_eq!(verdict(profile("Localhost"), none).unwrap_err(), "AppArmor");
+        assert_eq!(admission(profile("Localhost"), both), Ok(()));
+        assert_eq!(
+            admission(profile("Localhost"), none).unwrap_err(),
+            "AppArmor"
+        );
         // Without SELinux there is nothing to label, as in Kubernetes.
         let label = json!({"seLinuxOptions": {"level": "s0:c1"}});
-        assert_eq!(verdict(label.clone(), none), Ok(()));
-        assert_eq!(verdict(label, both), Ok(()));
+        assert_eq!(admission(label.clone(), none), Ok(()));
+        assert_eq!(admission(label, both), Ok(()));
     }
 
     #[test]
-    fn a_profile_is_the_containers_then_the_pods_then_an_annotation() {
+    fn profile_precedence_is_container_pod_annotation() {
         let read = |pod: Value| {
             let pod: Pod = serde_json::from_value(pod).unwrap();
             app_armor(&pod, &pod.spec.as_ref().unwrap().containers[0])

@@ -9,10 +9,10 @@ use sha2::{Digest, Sha256};
 use trireme_model::kinds::POD;
 use trireme_model::schema::{self, FieldValidation};
 use trireme_model::typed::Typed;
-use trireme_model::{defaults, meta, mirror, strategy, validate};
+use trireme_model::{defaults, meta, mirror_pod, strategy, validate};
 
-/// As [`mirror::SOURCE`] says of them.
-const FILE: &str = "file";
+/// As [`mirror_pod::SOURCE`] says of them.
+const FILE_SOURCE: &str = "file";
 /// Bytes of the hash that tells one content from another.
 const HASH_BYTES: usize = 16;
 
@@ -67,7 +67,7 @@ pub fn read(
     if meta::name(&object).is_empty() {
         return Err(ManifestError::MissingName);
     }
-    if let Some(what) = mirror::reference(&object) {
+    if let Some(what) = mirror_pod::referenced_resource(&object) {
         return Err(ManifestError::ForbiddenReference(what.to_owned()));
     }
     let uid = uid_of(&object, path, node);
@@ -76,16 +76,16 @@ pub fn read(
     if meta::namespace(&object).is_empty() {
         meta::set_namespace(&mut object, "default");
     }
-    meta::set_annotation(&mut object, mirror::SOURCE, FILE);
-    meta::set_annotation(&mut object, mirror::HASH, &uid);
-    meta::set_annotation(&mut object, mirror::SEEN, &meta::timestamp(now));
+    meta::set_annotation(&mut object, mirror_pod::SOURCE, FILE_SOURCE);
+    meta::set_annotation(&mut object, mirror_pod::HASH, &uid);
+    meta::set_annotation(&mut object, mirror_pod::SEEN, &meta::timestamp(now));
     object["spec"]["nodeName"] = node.into();
     // What is wrong with the node is no reason to end what makes it work.
-    let stays = json!({"operator": "Exists", "effect": "NoExecute"});
+    let toleration = json!({"operator": "Exists", "effect": "NoExecute"});
     match object["spec"]["tolerations"].as_array_mut() {
-        Some(list) if !list.contains(&stays) => list.push(stays),
+        Some(list) if !list.contains(&toleration) => list.push(toleration),
         Some(_) => {}
-        None => object["spec"]["tolerations"] = json!([stays]),
+        None => object["spec"]["tolerations"] = json!([toleration]),
     }
     defaults::apply(POD, &mut object);
     strategy::prepare_create(POD, &mut object, &uid, now);
@@ -118,21 +118,21 @@ fn annotation<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
 
 /// Whether the node has the pod from a file.
 pub fn is_static(pod: &Pod) -> bool {
-    annotation(pod, mirror::SOURCE) == Some(FILE) && !is_mirror(pod)
+    annotation(pod, mirror_pod::SOURCE) == Some(FILE_SOURCE) && !is_mirror(pod)
 }
 
 /// Whether the API has the pod only to show a static one.
 pub fn is_mirror(pod: &Pod) -> bool {
-    annotation(pod, mirror::MIRROR).is_some()
+    annotation(pod, mirror_pod::MIRROR).is_some()
 }
 
 /// What comes from the API comes from no file, whatever is written on it. Who wrote which of its fields is half of a pod, and
 /// matters to no node.
-pub fn from_api(pod: &mut Pod) {
+pub fn sanitize_api_pod(pod: &mut Pod) {
     pod.metadata.managed_fields = None;
     if is_static(pod)
         && let Some(annotations) = &mut pod.metadata.annotations
     {
-        annotations.remove(mirror::SOURCE);
+        annotations.remove(mirror_pod::SOURCE);
     }
 }

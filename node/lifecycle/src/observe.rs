@@ -26,15 +26,15 @@ impl PodRuntime {
     pub fn begin(&mut self, action: &Action, now: Timestamp) {
         match action {
             Action::AllocateDevices => self.devices = DeviceState::Asked,
-            Action::ReturnDevices => self.devices = DeviceState::Absent,
+            Action::ReleaseDevices => self.devices = DeviceState::Absent,
             Action::PrepareVolumes => self.volumes = VolumeState::Preparing,
             Action::CreateSandbox => self.sandbox = SandboxState::Creating,
             Action::RemoveSandbox => self.sandbox = SandboxState::Removing,
             Action::RemoveVolumes => self.volumes = VolumeState::Removing,
             Action::DeleteObject => self.deletion = DeletionState::Asked,
-            Action::BeginAnew => {
+            Action::RestartAll => {
                 self.restarting = None;
-                self.begin_anew();
+                self.next_sandbox_attempt();
             }
             Action::EnsureImage {
                 container, image, ..
@@ -116,7 +116,7 @@ impl PodRuntime {
                                 stage: StopStage::Begun,
                             });
                         }
-                        Some(stopping) => shorten(stopping, *grace_s, now),
+                        Some(stopping) => shorten_grace_period(stopping, *grace_s, now),
                     }
                 }
             }
@@ -152,9 +152,9 @@ impl PodRuntime {
                         });
                     }
                     Some(termination) => {
-                        let passed = seconds_between(termination.since, now);
+                        let elapsed = seconds_between(termination.since, now);
                         termination.grace_s =
-                            termination.grace_s.min(passed.saturating_add(*grace_s));
+                            termination.grace_s.min(elapsed.saturating_add(*grace_s));
                     }
                 }
                 if self.outcome.is_none() {
@@ -166,8 +166,8 @@ impl PodRuntime {
                     resizing.begun = true;
                 }
             }
-            Action::BackOffTold { container } => self.record(container).back_off_told = true,
-            Action::Event(_) | Action::Forget => {}
+            Action::BackOffReported { container } => self.record(container).back_off_told = true,
+            Action::Event(_) | Action::CleanUp => {}
         }
     }
 
@@ -175,30 +175,30 @@ impl PodRuntime {
     pub fn observe(&mut self, pod: &Pod, report: Report, now: Timestamp) -> Vec<EventRecord> {
         let mut events = Vec::new();
         match report {
-            Report::DevicesGiven(health) => {
+            Report::DevicesAllocated(health) => {
                 self.devices = DeviceState::Given;
                 self.device_health = health;
             }
-            Report::DevicesRefused(cause) => {
+            Report::DeviceAllocationFailed(cause) => {
                 self.devices = DeviceState::Absent;
                 if self.outcome.is_none() && self.termination.is_none() {
-                    let (outcome, told) = devices::refused(&cause);
-                    events.push(told);
+                    let (outcome, event) = devices::allocation_failure(&cause);
+                    events.push(event);
                     self.outcome = Some(outcome);
                 }
             }
             Report::DeviceHealth(health) => self.device_health = health,
             Report::VolumesReady => self.volumes = VolumeState::Ready,
             Report::VolumesFailed(problems) => {
-                return self.unprepared("FailedMount", problems, now);
+                return self.fail_volume_setup("FailedMount", problems, now);
             }
             Report::ClaimsFailed(cause) => {
                 let problem = format!("Failed to prepare dynamic resources: {cause}");
-                return self.unprepared("FailedPrepareDynamicResources", vec![problem], now);
+                return self.fail_volume_setup("FailedPrepareDynamicResources", vec![problem], now);
             }
             Report::VolumesLost => {
                 if self.volumes == VolumeState::Ready {
-                    self.volumes = adopt::half_done();
+                    self.volumes = adopt::interrupted_volume_state();
                 }
             }
             Report::VolumesRemoved => {
@@ -210,7 +210,7 @@ impl PodRuntime {
                 self.second_ip = second_ip;
                 self.sandbox = SandboxState::Ready { ip };
                 self.failed_sandboxes = 0;
-                self.begin_anew();
+                self.next_sandbox_attempt();
             }
             Report::Evicted(outcome) => {
                 if self.outcome.is_none() && self.termination.is_none() {
@@ -340,7 +340,7 @@ impl PodRuntime {
                     probes.readiness.next_at = None;
                 }
                 if stopping.is_none() || kind == crate::ProbeKind::Readiness {
-                    let told = match outcome {
+                    let event = match outcome {
                         ProbeOutcome::Success => None,
                         ProbeOutcome::Warning(output) => {
                             let message = format!("{} probe warning: {output}", kind.title());
@@ -359,16 +359,17 @@ impl PodRuntime {
                             kind.title()
                         )),
                     };
-                    if let Some(message) = told {
+                    if let Some(message) = event {
                         events.push(EventRecord::warning("Unhealthy", message, Some(&container)));
                     }
                 }
             }
-            Report::ResizeJudged {
-                wish,
+            Report::ResizeEvaluated {
+                requested,
                 generation,
-                refusal,
-            } => events.extend(self.observe_judged(pod, *wish, generation, refusal, now)),
+                rejection,
+            } => events
+                .extend(self.observe_resize_admission(pod, *requested, generation, rejection, now)),
             Report::Resized(done) => events.extend(self.observe_resized(pod, *done, now)),
             Report::TryAgain => {
                 if let VolumeState::Failed(failure) = &mut self.volumes {
@@ -400,14 +401,14 @@ impl PodRuntime {
     }
 
     /// Init containers and sidecars have their turns again.
-    fn begin_anew(&mut self) {
+    fn next_sandbox_attempt(&mut self) {
         self.sandbox_attempt = self.sandbox_attempt.saturating_add(1);
         for record in self.containers.values_mut() {
             record.was_started = false;
         }
     }
 
-    fn unprepared(
+    fn fail_volume_setup(
         &mut self,
         reason: &str,
         problems: Vec<String>,
@@ -416,8 +417,8 @@ impl PodRuntime {
         let failure = failure(self.failed_mounts, reason, problems.join("; "), now);
         self.failed_mounts = failure.failures;
         self.volumes = VolumeState::Failed(failure);
-        let told = |problem| EventRecord::warning(reason, problem, None);
-        problems.into_iter().map(told).collect()
+        let event = |problem| EventRecord::warning(reason, problem, None);
+        problems.into_iter().map(event).collect()
     }
 
     fn observe_image(
@@ -456,19 +457,19 @@ impl PodRuntime {
                 record.image = ImageState::Ready { reference, id };
             }
             ImageOutcome::Failed { reason, message } => {
-                let told = match reason.as_str() {
+                let event = match reason.as_str() {
                     "ErrImageNeverPull" => message.clone(),
                     "InvalidImageName" => {
                         format!("Failed to apply default image tag \"{image}\": {message}")
                     }
                     _ => format!("Failed to pull image \"{image}\": {message}"),
                 };
-                let told_reason = match reason.as_str() {
+                let event_reason = match reason.as_str() {
                     "ErrImageNeverPull" => "ErrImageNeverPull",
                     "InvalidImageName" => "InspectFailed",
                     _ => "Failed",
                 };
-                events.push(EventRecord::warning(told_reason, told, name));
+                events.push(EventRecord::warning(event_reason, event, name));
                 events.push(EventRecord::warning(
                     "Failed",
                     format!("Error: {reason}"),
@@ -634,9 +635,9 @@ impl ContainerRuntime {
 }
 
 /// A shorter grace period than the one under way, counted from now.
-fn shorten(stopping: &mut Stopping, grace_s: u64, now: Timestamp) {
-    let passed = seconds_between(stopping.since, now);
-    stopping.grace_s = stopping.grace_s.min(passed.saturating_add(grace_s));
+fn shorten_grace_period(stopping: &mut Stopping, grace_s: u64, now: Timestamp) {
+    let elapsed = seconds_between(stopping.since, now);
+    stopping.grace_s = stopping.grace_s.min(elapsed.saturating_add(grace_s));
     if let StopStage::Signalled { kill_at } = &mut stopping.stage {
         let sooner = backoff::after_s(now, i64::try_from(grace_s).unwrap_or(i64::MAX / 1000));
         *kill_at = (*kill_at).min(sooner);

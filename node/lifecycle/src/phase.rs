@@ -15,13 +15,13 @@ pub(crate) fn init_done(record: &ContainerRuntime, runtime: &PodRuntime) -> bool
 }
 
 /// Whether the container has ended and will not be started again.
-fn over(pod: &Pod, found: &SpecContainer, record: &ContainerRuntime) -> bool {
+fn is_done(pod: &Pod, found: &SpecContainer, record: &ContainerRuntime) -> bool {
     !record.alive()
         && !record.replace
         && record
             .last_exit
             .as_ref()
-            .is_some_and(|exit| !spec::restarts(pod, found, exit.exit_code))
+            .is_some_and(|exit| !spec::should_restart(pod, found, exit.exit_code))
 }
 
 /// Whether an init container failed for good.
@@ -32,7 +32,7 @@ fn init_failed(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime) ->
         .any(|found| {
             let record = runtime.container(&found.container.name);
             let failed = record.last_exit.as_ref().is_some_and(|e| e.exit_code != 0);
-            failed && over(pod, found, &record)
+            failed && is_done(pod, found, &record)
         })
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn finished(pod: &Pod, containers: &[SpecContainer], runtime: &PodRun
     }
     let mut any = false;
     for found in containers.iter().filter(|c| c.class == ContainerClass::App) {
-        if !over(pod, found, &runtime.container(&found.container.name)) {
+        if !is_done(pod, found, &runtime.container(&found.container.name)) {
             return false;
         }
         any = true;

@@ -20,10 +20,10 @@ pub(crate) const RUN_ERROR: &str = "RunContainerError";
 /// The signal that nothing survives.
 pub(crate) const KILL: &str = "SIGKILL";
 /// A container gets at least this long after a hook that used its grace up: the kubelet's number.
-const AFTER_HOOK_S: u64 = 2;
+const MIN_GRACE_AFTER_HOOK_S: u64 = 2;
 /// A killed container that is still there is killed again after this long: only processes that
 /// the kernel holds take longer.
-const KILL_AGAIN_S: i64 = 10;
+const KILL_RETRY_INTERVAL_S: i64 = 10;
 
 /// What to do for a pod, and what to say of it.
 #[derive(Clone, Debug, PartialEq)]
@@ -37,13 +37,13 @@ pub struct PodPlan {
 }
 
 /// A plan in the making.
-pub(crate) struct Draft {
+pub(crate) struct PlanBuilder {
     pub actions: Vec<Action>,
     pub wake_at: Option<Timestamp>,
     pub now: Timestamp,
 }
 
-impl Draft {
+impl PlanBuilder {
     pub fn push(&mut self, action: Action) {
         self.actions.push(action);
     }
@@ -64,71 +64,71 @@ impl Draft {
 
 /// Decides what to begin for the pod now. Pure: the same input gives the same plan.
 pub fn decide(pod: &Pod, runtime: &PodRuntime, now: Timestamp) -> PodPlan {
-    let mut draft = Draft {
+    let mut builder = PlanBuilder {
         actions: Vec::new(),
         wake_at: None,
         now,
     };
     let containers = spec::containers(pod);
-    if termination::wanted(pod, runtime, &mut draft) {
-        termination::plan(pod, &containers, runtime, &mut draft);
+    if termination::should_terminate(pod, runtime, &mut builder) {
+        termination::plan(pod, &containers, runtime, &mut builder);
     } else if runtime.restarting.is_some() {
-        restart::plan(&containers, runtime, &mut draft);
+        restart::plan(&containers, runtime, &mut builder);
     } else if phase::finished(pod, &containers, runtime) {
-        termination::finish(pod, &containers, runtime, &mut draft);
+        termination::finish(pod, &containers, runtime, &mut builder);
     } else {
-        run(pod, &containers, runtime, &mut draft);
+        run(pod, &containers, runtime, &mut builder);
     }
     let status = status::status(pod, &containers, runtime, now);
     PodPlan {
-        actions: draft.actions,
+        actions: builder.actions,
         status,
-        wake_at: draft.wake_at,
+        wake_at: builder.wake_at,
     }
 }
 
 /// A pod that is to run.
-fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, draft: &mut Draft) {
+fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, builder: &mut PlanBuilder) {
     // Before anything else: without them it may not be here at all.
     if !devices::ready(containers, runtime) {
         if runtime.devices != DeviceState::Asked {
-            draft.push(Action::AllocateDevices);
+            builder.push(Action::AllocateDevices);
         }
         for found in containers {
             let record = runtime.container(&found.container.name);
-            tend(pod, found, &record, runtime, draft);
+            sync_container(pod, found, &record, runtime, builder);
         }
         return;
     }
     match &runtime.volumes {
-        VolumeState::Absent => draft.push(Action::PrepareVolumes),
+        VolumeState::Absent => builder.push(Action::PrepareVolumes),
         VolumeState::Failed(failure) => {
             let again = backoff::after_ms(failure.at, backoff::retry_delay_ms(failure.failures));
-            if draft.due(again) {
-                draft.push(Action::PrepareVolumes);
+            if builder.due(again) {
+                builder.push(Action::PrepareVolumes);
             }
         }
         VolumeState::Preparing | VolumeState::Ready | VolumeState::Removing => {}
     }
     let blocked = matches!(runtime.volumes, VolumeState::Failed(_));
     match &runtime.sandbox {
-        SandboxState::Absent if !blocked => draft.push(Action::CreateSandbox),
+        SandboxState::Absent if !blocked => builder.push(Action::CreateSandbox),
         SandboxState::Failed(failure) => {
             let again = backoff::after_ms(failure.at, backoff::retry_delay_ms(failure.failures));
-            if draft.due(again) {
-                draft.push(Action::CreateSandbox);
+            if builder.due(again) {
+                builder.push(Action::CreateSandbox);
             }
         }
         _ => {}
     }
-    resize::plan(containers, runtime, draft);
+    resize::plan(containers, runtime, builder);
     for found in containers {
         let record = runtime.container(&found.container.name);
-        tend(pod, found, &record, runtime, draft);
+        sync_container(pod, found, &record, runtime, builder);
     }
     // What a container gets must fit into what the pod has.
-    let is_narrow = runtime.resizing.as_ref().is_some_and(|it| !it.widened);
-    if blocked || is_narrow {
+    let awaits_pod_resize = runtime.resizing.as_ref().is_some_and(|it| !it.widened);
+    if blocked || awaits_pod_resize {
         return;
     }
     // Init containers one after the other; sidecars among them stay.
@@ -139,17 +139,17 @@ fn run(pod: &Pod, containers: &[SpecContainer], runtime: &PodRuntime, draft: &mu
                 if phase::init_done(&record, runtime) {
                     continue;
                 }
-                start_if_due(pod, found, &record, runtime, draft);
+                start_if_due(pod, found, &record, runtime, builder);
                 return;
             }
             ContainerClass::Sidecar => {
-                start_if_due(pod, found, &record, runtime, draft);
+                start_if_due(pod, found, &record, runtime, builder);
                 if !status::has_started(found, &record) && !record.was_started {
                     return;
                 }
             }
             ContainerClass::App | ContainerClass::Ephemeral => {
-                start_if_due(pod, found, &record, runtime, draft);
+                start_if_due(pod, found, &record, runtime, builder);
             }
         }
     }
@@ -161,7 +161,7 @@ fn start_if_due(
     found: &SpecContainer,
     record: &ContainerRuntime,
     runtime: &PodRuntime,
-    draft: &mut Draft,
+    builder: &mut PlanBuilder,
 ) {
     let container = &found.container;
     if record.alive() {
@@ -174,14 +174,14 @@ fn start_if_due(
         let again = match found.class {
             // An init container of an earlier sandbox runs again whatever it said.
             ContainerClass::Init if exit.sandbox != runtime.sandbox_attempt => true,
-            _ => spec::restarts(pod, found, exit.exit_code),
+            _ => spec::should_restart(pod, found, exit.exit_code),
         };
         if !again {
             return;
         }
         if let Some(until) = BackOff::until(record.back_off.as_ref(), exit.finished_at)
             && !is_other(&record.started_image)
-            && !draft.due(until)
+            && !builder.due(until)
         {
             if !record.back_off_told {
                 let message = format!(
@@ -189,12 +189,12 @@ fn start_if_due(
                     container.name,
                     spec::pod_title(pod)
                 );
-                draft.event(EventRecord::warning(
+                builder.event(EventRecord::warning(
                     "BackOff",
                     message,
                     Some(&container.name),
                 ));
-                draft.push(Action::BackOffTold {
+                builder.push(Action::BackOffReported {
                     container: container.name.clone(),
                 });
             }
@@ -205,7 +205,7 @@ fn start_if_due(
         && failure.reason != RUN_ERROR
     {
         let again = backoff::after_ms(failure.at, backoff::retry_delay_ms(failure.failures));
-        if !draft.due(again) {
+        if !builder.due(again) {
             return;
         }
     }
@@ -213,37 +213,37 @@ fn start_if_due(
         && matches!(runtime.sandbox, SandboxState::Ready { .. });
     match &record.image {
         ImageState::Ready { .. } | ImageState::Failed(_) if is_other(&record.asked_image) => {
-            draft.push(ensure_image(container));
+            builder.push(ensure_image(container));
         }
-        ImageState::Ready { id, .. } if ready => draft.push(Action::Start {
+        ImageState::Ready { id, .. } if ready => builder.push(Action::Start {
             container: container.name.clone(),
             attempt: record.attempts,
             image: container.image.clone().unwrap_or_default(),
             image_id: id.clone(),
         }),
         ImageState::Ready { .. } | ImageState::Pulling { .. } => {}
-        ImageState::Unknown => draft.push(ensure_image(container)),
+        ImageState::Unknown => builder.push(ensure_image(container)),
         ImageState::Failed(failure) => {
             let until = backoff::after_s(failure.at, backoff::pull_delay_s(failure.failures));
-            if draft.due(until) {
-                draft.push(ensure_image(container));
+            if builder.due(until) {
+                builder.push(ensure_image(container));
             } else if failure.reason == "ErrImagePull" {
                 let shown = backoff::after_s(failure.at, backoff::PULL_ERROR_SHOWN_S);
-                if draft.due(shown) && !record.back_off_told {
+                if builder.due(shown) && !record.back_off_told {
                     let image = container.image.as_deref().unwrap_or_default();
                     let message = format!("Back-off pulling image \"{image}\"");
-                    draft.event(EventRecord::normal(
+                    builder.event(EventRecord::normal(
                         "BackOff",
                         message,
                         Some(&container.name),
                     ));
                     let message = "Error: ImagePullBackOff".to_owned();
-                    draft.event(EventRecord::warning(
+                    builder.event(EventRecord::warning(
                         "Failed",
                         message,
                         Some(&container.name),
                     ));
-                    draft.push(Action::BackOffTold {
+                    builder.push(Action::BackOffReported {
                         container: container.name.clone(),
                     });
                 }
@@ -268,12 +268,12 @@ fn ensure_image(container: &Container) -> Action {
 }
 
 /// Hooks, probes and stopping of a live instance.
-fn tend(
+fn sync_container(
     pod: &Pod,
     found: &SpecContainer,
     record: &ContainerRuntime,
     runtime: &PodRuntime,
-    draft: &mut Draft,
+    builder: &mut PlanBuilder,
 ) {
     let Instance::Running {
         attempt,
@@ -287,12 +287,12 @@ fn tend(
     };
     let container = &found.container;
     if let Some(stopping) = stopping {
-        advance_stop(found, *attempt, stopping, draft);
-        probe(found, record, &[ProbeKind::Readiness], draft);
+        advance_stop(found, *attempt, stopping, builder);
+        probe(found, record, &[ProbeKind::Readiness], builder);
         return;
     }
     if *sandbox != runtime.sandbox_attempt || runtime.sandbox == SandboxState::Absent {
-        draft.push(Action::Stop {
+        builder.push(Action::Stop {
             container: container.name.clone(),
             attempt: *attempt,
             reason: StopReason::SandboxLost,
@@ -306,12 +306,12 @@ fn tend(
             "Container {} definition changed, will be restarted",
             container.name
         );
-        draft.event(EventRecord::normal(
+        builder.event(EventRecord::normal(
             "Killing",
             message,
             Some(&container.name),
         ));
-        draft.push(Action::Stop {
+        builder.push(Action::Stop {
             container: container.name.clone(),
             attempt: *attempt,
             reason: StopReason::ImageChanged,
@@ -321,12 +321,12 @@ fn tend(
     }
     if resize::needs_restart(container, record, runtime) {
         let message = format!("Container {} resize requires restart", container.name);
-        draft.event(EventRecord::normal(
+        builder.event(EventRecord::normal(
             "Killing",
             message,
             Some(&container.name),
         ));
-        draft.push(Action::Stop {
+        builder.push(Action::Stop {
             container: container.name.clone(),
             attempt: *attempt,
             reason: StopReason::Resized,
@@ -339,7 +339,7 @@ fn tend(
         .as_ref()
         .and_then(|l| l.post_start.as_ref());
     if let (Some(hook), None) = (hook, post_start) {
-        draft.push(Action::Hook {
+        builder.push(Action::Hook {
             container: container.name.clone(),
             attempt: *attempt,
             kind: HookKind::PostStart,
@@ -347,7 +347,7 @@ fn tend(
             timeout_s: None,
         });
     }
-    if stop_if_failed(pod, found, record, *attempt, draft) {
+    if stop_if_failed(pod, found, record, *attempt, builder) {
         return;
     }
     probe(
@@ -358,7 +358,7 @@ fn tend(
             ProbeKind::Liveness,
             ProbeKind::Readiness,
         ],
-        draft,
+        builder,
     );
 }
 
@@ -368,7 +368,7 @@ fn stop_if_failed(
     found: &SpecContainer,
     record: &ContainerRuntime,
     attempt: u32,
-    draft: &mut Draft,
+    builder: &mut PlanBuilder,
 ) -> bool {
     let Instance::Running { probes, .. } = &record.instance else {
         return false;
@@ -393,12 +393,12 @@ fn stop_if_failed(
             container.name,
             kind.title().to_lowercase()
         );
-        draft.event(EventRecord::normal(
+        builder.event(EventRecord::normal(
             "Killing",
             message,
             Some(&container.name),
         ));
-        draft.push(Action::Stop {
+        builder.push(Action::Stop {
             container: container.name.clone(),
             attempt,
             reason,
@@ -414,7 +414,7 @@ pub(crate) fn probe(
     found: &SpecContainer,
     record: &ContainerRuntime,
     kinds: &[ProbeKind],
-    draft: &mut Draft,
+    builder: &mut PlanBuilder,
 ) {
     let Instance::Running {
         attempt,
@@ -441,9 +441,9 @@ pub(crate) fn probe(
         }
         let track = probes::track(probes, *kind);
         if let Some(at) = probes::due(track, probe, *started_at)
-            && draft.due(at)
+            && builder.due(at)
         {
-            draft.push(Action::Probe {
+            builder.push(Action::Probe {
                 container: container.name.clone(),
                 attempt: *attempt,
                 kind: *kind,
@@ -457,7 +457,7 @@ pub(crate) fn advance_stop(
     found: &SpecContainer,
     attempt: u32,
     stopping: &Stopping,
-    draft: &mut Draft,
+    builder: &mut PlanBuilder,
 ) {
     let container = &found.container;
     let deadline = backoff::after_s(
@@ -465,14 +465,14 @@ pub(crate) fn advance_stop(
         i64::try_from(stopping.grace_s).unwrap_or(i64::MAX / 1000),
     );
     // Up to whole seconds: rounded down, a grace period would end up to a second early.
-    let left_ms = deadline.duration_since(draft.now).as_millis();
+    let left_ms = deadline.duration_since(builder.now).as_millis();
     let left_s = u64::try_from((left_ms + 999) / 1000).unwrap_or(0);
     let lifecycle = container.lifecycle.as_ref();
-    let signal = |draft: &mut Draft, grace_s: u64| {
+    let signal = |builder: &mut PlanBuilder, grace_s: u64| {
         let name = lifecycle
             .and_then(|l| l.stop_signal.clone())
             .unwrap_or_else(|| "SIGTERM".to_owned());
-        draft.push(Action::Signal {
+        builder.push(Action::Signal {
             container: container.name.clone(),
             attempt,
             signal: if grace_s == 0 { KILL.to_owned() } else { name },
@@ -483,37 +483,37 @@ pub(crate) fn advance_stop(
         StopStage::Begun => {
             let hook = lifecycle.and_then(|l| l.pre_stop.as_ref());
             match hook {
-                Some(hook) if left_s > 0 => draft.push(Action::Hook {
+                Some(hook) if left_s > 0 => builder.push(Action::Hook {
                     container: container.name.clone(),
                     attempt,
                     kind: HookKind::PreStop,
                     handler: Box::new(hook.clone()),
                     timeout_s: Some(left_s),
                 }),
-                _ => signal(draft, left_s),
+                _ => signal(builder, left_s),
             }
         }
         StopStage::Hook => {
-            if draft.due(deadline) {
-                signal(draft, AFTER_HOOK_S);
+            if builder.due(deadline) {
+                signal(builder, MIN_GRACE_AFTER_HOOK_S);
             }
         }
         StopStage::HookDone => {
             let grace_s = if stopping.grace_s == 0 {
                 0
             } else {
-                left_s.max(AFTER_HOOK_S)
+                left_s.max(MIN_GRACE_AFTER_HOOK_S)
             };
-            signal(draft, grace_s);
+            signal(builder, grace_s);
         }
         StopStage::Signalled { kill_at } => {
-            if draft.due(*kill_at) {
-                signal(draft, 0);
+            if builder.due(*kill_at) {
+                signal(builder, 0);
             }
         }
         StopStage::Killed { at } => {
-            if draft.due(backoff::after_s(*at, KILL_AGAIN_S)) {
-                signal(draft, 0);
+            if builder.due(backoff::after_s(*at, KILL_RETRY_INTERVAL_S)) {
+                signal(builder, 0);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::action::{HookKind, ProbeKind};
 use crate::devices::DeviceHealth;
-use crate::resize::{Allocation, Refusal, Resized};
+use crate::resize::{Allocation, ResizeRejection, Resized};
 use crate::runtime::Outcome;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::LinuxContainerUser;
@@ -72,9 +72,9 @@ pub enum ProbeOutcome {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Report {
     /// The pod has its devices; how they are.
-    DevicesGiven(DeviceHealth),
+    DevicesAllocated(DeviceHealth),
     /// It cannot have them, and why.
-    DevicesRefused(String),
+    DeviceAllocationFailed(String),
     /// How its devices are now.
     DeviceHealth(DeviceHealth),
     /// Every volume is ready.
@@ -176,13 +176,13 @@ pub enum Report {
         outcome: ProbeOutcome,
     },
     /// The node has looked at what the pod asks for since it changed.
-    ResizeJudged {
+    ResizeEvaluated {
         /// What it asks for.
-        wish: Box<Allocation>,
+        requested: Box<Allocation>,
         /// The generation of the pod that does.
         generation: Option<i64>,
         /// Why it was not granted, if it was not.
-        refusal: Option<Refusal>,
+        rejection: Option<ResizeRejection>,
     },
     /// What was granted is in force, or as much of it as could be.
     Resized(Box<Resized>),

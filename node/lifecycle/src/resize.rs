@@ -16,7 +16,7 @@ use trireme_model::resize::{DEFERRED, IN_PROGRESS, INFEASIBLE, PENDING};
 
 use crate::action::{Action, EventRecord};
 use crate::admit::{self, amount};
-use crate::plan::Draft;
+use crate::plan::PlanBuilder;
 use crate::runtime::{ContainerRuntime, Failure, Instance, PodRuntime, SandboxState};
 use crate::spec::SpecContainer;
 use crate::{backoff, qos};
@@ -48,7 +48,7 @@ impl Allocation {
 
 /// Why a wish is not granted, or not yet.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct ResizeRejection {
     /// `Deferred` or `Infeasible`.
     pub reason: String,
     /// The same for a person.
@@ -59,7 +59,7 @@ pub struct Refusal {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Pending {
     /// Why.
-    pub refusal: Refusal,
+    pub refusal: ResizeRejection,
     /// The generation of the pod that has the wish.
     pub generation: Option<i64>,
     /// When it was refused first.
@@ -82,7 +82,7 @@ pub struct Resizing {
 }
 
 /// The pod as the node runs it: with what it was granted in the place of what it asks for.
-pub fn given(pod: &Arc<Pod>, runtime: &PodRuntime) -> Arc<Pod> {
+pub fn allocated_pod(pod: &Arc<Pod>, runtime: &PodRuntime) -> Arc<Pod> {
     let Some(allocated) = &runtime.allocated else {
         return pod.clone();
     };
@@ -101,15 +101,21 @@ pub fn given(pod: &Arc<Pod>, runtime: &PodRuntime) -> Arc<Pod> {
 }
 
 /// What a container has been granted.
-pub(crate) fn granted(found: &SpecContainer, runtime: &PodRuntime) -> ResourceRequirements {
+pub(crate) fn allocated_resources(
+    found: &SpecContainer,
+    runtime: &PodRuntime,
+) -> ResourceRequirements {
     let own = runtime.allocated.as_ref().map(|it| &it.containers);
-    let known = own.and_then(|it| it.get(&found.container.name));
-    let asked = found.container.resources.as_ref();
-    known.or(asked).cloned().unwrap_or_default()
+    let recorded = own.and_then(|it| it.get(&found.container.name));
+    let requested = found.container.resources.as_ref();
+    recorded.or(requested).cloned().unwrap_or_default()
 }
 
 /// The same of the pod as a whole, where anything is said of that.
-pub(crate) fn granted_together(pod: &Pod, runtime: &PodRuntime) -> Option<ResourceRequirements> {
+pub(crate) fn allocated_pod_resources(
+    pod: &Pod,
+    runtime: &PodRuntime,
+) -> Option<ResourceRequirements> {
     match &runtime.allocated {
         Some(allocated) => allocated.whole.clone(),
         None => pod.spec.as_ref()?.resources.clone(),
@@ -117,7 +123,7 @@ pub(crate) fn granted_together(pod: &Pod, runtime: &PodRuntime) -> Option<Resour
 }
 
 /// What the pod asks for, where that is something else than it was granted. A pod that ends has no wishes.
-pub fn wish(pod: &Pod, runtime: &PodRuntime) -> Option<Allocation> {
+pub fn pending_request(pod: &Pod, runtime: &PodRuntime) -> Option<Allocation> {
     let ends = pod.metadata.deletion_timestamp.is_some()
         || runtime.gone
         || runtime.outcome.is_some()
@@ -127,15 +133,15 @@ pub fn wish(pod: &Pod, runtime: &PodRuntime) -> Option<Allocation> {
 }
 
 /// Whether the pod has a wish that the node has neither granted nor refused yet.
-pub(crate) fn is_unjudged(pod: &Pod, runtime: &PodRuntime) -> bool {
-    let refused = runtime.pending.as_ref().map(|it| it.generation);
-    refused != Some(pod.metadata.generation) && wish(pod, runtime).is_some()
+pub(crate) fn awaits_admission(pod: &Pod, runtime: &PodRuntime) -> bool {
+    let rejected_generation = runtime.pending.as_ref().map(|it| it.generation);
+    rejected_generation != Some(pod.metadata.generation) && pending_request(pod, runtime).is_some()
 }
 
 /// Whether the node has room for the wish of a pod beside the others that it runs.
-pub fn judge(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Refusal> {
-    let refuse = |reason: &str, message: String| {
-        Err(Refusal {
+pub fn admit_resize(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), ResizeRejection> {
+    let reject = |reason: &str, message: String| {
+        Err(ResizeRejection {
             reason: reason.to_owned(),
             message,
         })
@@ -160,30 +166,32 @@ pub fn judge(node: &Node, others: &[&Pod], pod: &Pod) -> Result<(), Refusal> {
             let message = format!(
                 "Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {capacity}"
             );
-            return refuse(INFEASIBLE, message);
+            return reject(INFEASIBLE, message);
         }
     }
     match admit::admit(node, others, pod) {
         Ok(()) => Ok(()),
         Err(outcome) => {
-            let said = outcome.message;
-            let why = said.strip_prefix("Pod was rejected: ").unwrap_or(&said);
-            refuse(DEFERRED, why.to_owned())
+            let full_message = outcome.message;
+            let cause = full_message
+                .strip_prefix("Pod was rejected: ")
+                .unwrap_or(&full_message);
+            reject(DEFERRED, cause.to_owned())
         }
     }
 }
 
 /// Who is served first: pods that do not ask for more, then by priority and class, then who has waited longest.
-pub type Turn = (bool, Reverse<i32>, bool, Timestamp);
+pub type ResizePriority = (bool, Reverse<i32>, bool, Timestamp);
 
 /// The pod's turn; `given` is the pod as it runs.
-pub fn turn(pod: &Pod, given: &Pod, runtime: &PodRuntime) -> Turn {
-    let (wanted, has) = (admit::requests(pod), admit::requests(given));
-    let asks_more = wanted.cpu_milli > has.cpu_milli || wanted.memory_bytes > has.memory_bytes;
+pub fn resize_priority(pod: &Pod, allocated: &Pod, runtime: &PodRuntime) -> ResizePriority {
+    let (wanted, has) = (admit::requests(pod), admit::requests(allocated));
+    let is_increase = wanted.cpu_milli > has.cpu_milli || wanted.memory_bytes > has.memory_bytes;
     let priority = pod.spec.as_ref().and_then(|it| it.priority);
     let since = runtime.pending.as_ref().map(|it| it.since);
     (
-        asks_more,
+        is_increase,
         Reverse(priority.unwrap_or(0)),
         qos::class(pod) != "Guaranteed",
         since.unwrap_or(Timestamp::MAX),
@@ -191,7 +199,7 @@ pub fn turn(pod: &Pod, given: &Pod, runtime: &PodRuntime) -> Turn {
 }
 
 /// What a container asks for, and what it may have: of its own, or with the others.
-fn share(
+fn request_and_limit(
     own: &ResourceRequirements,
     whole: Option<&ResourceRequirements>,
     name: &str,
@@ -221,12 +229,13 @@ pub(crate) fn needs_restart(
         .filter(|policy| policy.restart_policy == "RestartContainer")
         .any(|policy| {
             let name = policy.resource_name.as_str();
-            share(still, before, name) != share(granted, allocated.whole.as_ref(), name)
+            request_and_limit(still, before, name)
+                != request_and_limit(granted, allocated.whole.as_ref(), name)
         })
 }
 
 /// Brings what was granted into force, in as many steps as restarts of containers make of it.
-pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, draft: &mut Draft) {
+pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: &mut PlanBuilder) {
     let Some(resizing) = &runtime.resizing else {
         return;
     };
@@ -239,7 +248,7 @@ pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, draft: &m
     }
     if let Some(failure) = &resizing.failure {
         let again = backoff::after_ms(failure.at, backoff::retry_delay_ms(failure.failures));
-        if !draft.due(again) {
+        if !builder.due(again) {
             return;
         }
     }
@@ -261,7 +270,7 @@ pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, draft: &m
         }
     }
     if !now.is_empty() || !later || !resizing.widened {
-        draft.push(Action::Resize {
+        builder.push(Action::Resize {
             containers: now,
             last: !later,
         });
@@ -283,9 +292,9 @@ pub(crate) fn conditions(pod: &Pod, runtime: &PodRuntime) -> Vec<PodCondition> {
     };
     let mut list = Vec::new();
     if let Some(pending) = &runtime.pending
-        && wish(pod, runtime).is_some()
+        && pending_request(pod, runtime).is_some()
     {
-        let Refusal { reason, message } = &pending.refusal;
+        let ResizeRejection { reason, message } = &pending.refusal;
         list.push(condition(PENDING, reason, message, pending.generation));
     }
     if let Some(resizing) = &runtime.resizing {
@@ -303,7 +312,7 @@ fn summary(
     generation: Option<i64>,
     error: Option<&str>,
 ) -> String {
-    let mut told = Map::new();
+    let mut reported = Map::new();
     if let Some(spec) = &pod.spec {
         let init = spec.init_containers.iter().flatten();
         let sidecars = init.filter(|it| it.restart_policy.as_deref() == Some("Always"));
@@ -318,53 +327,56 @@ fn summary(
             };
             let all: Vec<Value> = containers.iter().filter_map(one).collect();
             if !all.is_empty() {
-                told.insert(list.to_owned(), all.into());
+                reported.insert(list.to_owned(), all.into());
             }
         }
     }
-    told.insert("generation".to_owned(), json!(generation));
+    reported.insert("generation".to_owned(), json!(generation));
     if let Some(error) = error {
-        told.insert("error".to_owned(), error.into());
+        reported.insert("error".to_owned(), error.into());
     }
-    Value::Object(told).to_string()
+    Value::Object(reported).to_string()
 }
 
 impl PodRuntime {
     /// A wish was granted, or not.
-    pub(crate) fn observe_judged(
+    pub(crate) fn observe_resize_admission(
         &mut self,
         pod: &Pod,
-        wish: Allocation,
+        requested: Allocation,
         generation: Option<i64>,
-        refusal: Option<Refusal>,
+        rejection: Option<ResizeRejection>,
         now: Timestamp,
     ) -> Option<EventRecord> {
-        if let Some(refusal) = refusal {
+        if let Some(rejection) = rejection {
             let before = self.pending.take();
-            let known = before.filter(|it| it.generation == generation);
-            let since = known.as_ref().map_or(now, |it| it.since);
-            let told = known.is_some_and(|it| it.refusal.reason == refusal.reason);
-            let Refusal { reason, message } = &refusal;
-            let event = (!told).then(|| {
-                let all = summary(pod, &wish, generation, Some(message));
+            let recorded = before.filter(|it| it.generation == generation);
+            let since = recorded.as_ref().map_or(now, |it| it.since);
+            let reported = recorded.is_some_and(|it| it.refusal.reason == rejection.reason);
+            let ResizeRejection { reason, message } = &rejection;
+            let event = (!reported).then(|| {
+                let all = summary(pod, &requested, generation, Some(message));
                 let message = format!("Pod resize {reason}: {all}");
                 EventRecord::warning(&format!("Resize{reason}"), message, None)
             });
             self.pending = Some(Pending {
-                refusal,
+                refusal: rejection,
                 generation,
                 since,
             });
             return event;
         }
         self.pending = None;
-        let event = summary(pod, &wish, generation, None);
-        let old = self.allocated.replace(wish.clone()).unwrap_or_default();
+        let event = summary(pod, &requested, generation, None);
+        let old = self
+            .allocated
+            .replace(requested.clone())
+            .unwrap_or_default();
         for (name, record) in &mut self.containers {
             let had = old.containers.get(name);
             if record.alive()
                 && record.still.is_none()
-                && (had != wish.containers.get(name) || old.whole != wish.whole)
+                && (had != requested.containers.get(name) || old.whole != requested.whole)
             {
                 record.still = had.cloned();
             }
@@ -414,12 +426,12 @@ impl PodRuntime {
         }
         resizing.widened |= done.widened;
         let generation = resizing.generation;
-        let told = |error: Option<&str>| summary(pod, &granted, generation, error);
+        let reported = |error: Option<&str>| summary(pod, &granted, generation, error);
         if let Some(error) = done.error {
             let before = resizing.failure.as_ref();
             let new = before.is_none_or(|it| it.message != error);
             let event = new.then(|| {
-                let message = format!("Pod resize error: {}", told(Some(&error)));
+                let message = format!("Pod resize error: {}", reported(Some(&error)));
                 EventRecord::warning("ResizeError", message, None)
             });
             resizing.failure = Some(Failure {
@@ -431,9 +443,9 @@ impl PodRuntime {
             return event;
         }
         resizing.failure = None;
-        let over = done.last && !self.containers.values().any(|it| it.lags());
+        let over = done.last && !self.containers.values().any(|it| it.has_old_resources());
         over.then(|| {
-            let message = format!("Pod resize completed: {}", told(None));
+            let message = format!("Pod resize completed: {}", reported(None));
             self.resizing = None;
             EventRecord::normal("ResizeCompleted", message, None)
         })
@@ -442,7 +454,7 @@ impl PodRuntime {
 
 impl ContainerRuntime {
     /// Whether it lives with what it had before.
-    fn lags(&self) -> bool {
+    fn has_old_resources(&self) -> bool {
         self.alive() && self.still.is_some()
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::action::{Action, StopReason};
 use crate::phase;
-use crate::plan::{self, Draft};
+use crate::plan::{self, PlanBuilder};
 use crate::runtime::{Instance, PodRuntime};
 use crate::spec::{self, ContainerClass, SpecContainer};
 use k8s_openapi::api::core::v1::Pod;
@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 const ACTION: &str = "RestartAllContainers";
 
 /// Whether any of the containers has such a rule.
-pub(crate) fn is_possible(containers: &[SpecContainer]) -> bool {
+pub(crate) fn has_rule(containers: &[SpecContainer]) -> bool {
     let rules = containers
         .iter()
         .flat_map(|it| &it.container.restart_policy_rules);
@@ -23,15 +23,15 @@ impl PodRuntime {
     pub(crate) fn restart_all_after(&mut self, pod: &Pod, name: &str, ended: u32, exit_code: i32) {
         let containers = spec::containers(pod);
         let own = containers.iter().find(|it| it.container.name == name);
-        let ruled = own.and_then(|it| spec::ruled(&it.container, exit_code));
+        let rule_action = own.and_then(|it| spec::matching_rule_action(&it.container, exit_code));
         let record = self.container(name);
-        let is_news = matches!(record.instance, Instance::Starting { attempt } | Instance::Running { attempt, .. } if attempt == ended);
+        let is_current = matches!(record.instance, Instance::Starting { attempt } | Instance::Running { attempt, .. } if attempt == ended);
         // The node itself ends containers for these reasons.
-        let is_wanted = record.replace
+        let is_expected = record.replace
             || self.restarting.is_some()
             || self.termination.is_some()
             || phase::finished(pod, &containers, self);
-        if ruled != Some(ACTION) || !is_news || is_wanted {
+        if rule_action != Some(ACTION) || !is_current || is_expected {
             return;
         }
         self.restarting = Some(format!("container {name} exited with code {exit_code}"));
@@ -48,9 +48,9 @@ impl PodRuntime {
 }
 
 /// Kills what still runs, without hooks or grace.
-pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, draft: &mut Draft) {
+pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, builder: &mut PlanBuilder) {
     if !runtime.any_alive() {
-        draft.push(Action::BeginAnew);
+        builder.push(Action::RestartAll);
     }
     for found in containers {
         let container = found.container.name.clone();
@@ -61,8 +61,8 @@ pub(crate) fn plan(containers: &[SpecContainer], runtime: &PodRuntime, draft: &m
             continue;
         };
         match stopping {
-            Some(stopping) => plan::advance_stop(found, attempt, &stopping, draft),
-            None => draft.push(Action::Stop {
+            Some(stopping) => plan::advance_stop(found, attempt, &stopping, builder),
+            None => builder.push(Action::Stop {
                 container,
                 attempt,
                 reason: StopReason::AllRestart,

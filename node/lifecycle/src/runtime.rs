@@ -349,7 +349,7 @@ impl PodRuntime {
     }
 
     /// Keeps what later decisions need of a status that was computed.
-    pub fn remember(&mut self, status: &k8s_openapi::api::core::v1::PodStatus) {
+    pub fn record_status(&mut self, status: &k8s_openapi::api::core::v1::PodStatus) {
         if let Some(conditions) = &status.conditions {
             self.conditions.clone_from(conditions);
         }

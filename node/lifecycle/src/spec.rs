@@ -81,7 +81,7 @@ pub(crate) fn restart_policy(spec: &PodSpec) -> &str {
 }
 
 /// The action of the container's first rule that is about this code. Each of them starts it again.
-pub(crate) fn ruled(container: &Container, exit_code: i32) -> Option<&str> {
+pub(crate) fn matching_rule_action(container: &Container, exit_code: i32) -> Option<&str> {
     let mut rules = container.restart_policy_rules.iter().flatten();
     rules.find_map(|rule| {
         let codes = rule.exit_codes.as_ref()?;
@@ -101,14 +101,14 @@ pub(crate) fn has_claims(pod: &Pod) -> bool {
 }
 
 /// Whether a container that ended with this code is started again.
-pub(crate) fn restarts(pod: &Pod, found: &SpecContainer, exit_code: i32) -> bool {
+pub(crate) fn should_restart(pod: &Pod, found: &SpecContainer, exit_code: i32) -> bool {
     let container = &found.container;
     match found.class {
         ContainerClass::Sidecar => return true,
         ContainerClass::Ephemeral => return false,
         ContainerClass::Init | ContainerClass::App => {}
     }
-    if ruled(container, exit_code).is_some() {
+    if matching_rule_action(container, exit_code).is_some() {
         return true;
     }
     let policy = container

@@ -74,7 +74,7 @@ fn waiting(reason: &str, message: Option<String>) -> ContainerState {
 
 /// Why a container that is not running and should be is not, if there is more to say than that
 /// it is being created.
-fn trouble(
+fn blocked_state(
     pod: &Pod,
     found: &SpecContainer,
     record: &ContainerRuntime,
@@ -129,7 +129,7 @@ fn container_status(
     found: &SpecContainer,
     runtime: &PodRuntime,
     default_reason: &str,
-    over: bool,
+    is_terminating: bool,
     now: Timestamp,
 ) -> ContainerStatus {
     let record = runtime.container(&found.container.name);
@@ -153,9 +153,9 @@ fn container_status(
             }
         }
         (_, Some(exit)) => {
-            let restarts = spec::restarts(pod, found, exit.exit_code);
-            let again = !over && (restarts || record.replace || record.alive());
-            match trouble(pod, found, &record, now).filter(|_| again) {
+            let restarts = spec::should_restart(pod, found, exit.exit_code);
+            let again = !is_terminating && (restarts || record.replace || record.alive());
+            match blocked_state(pod, found, &record, now).filter(|_| again) {
                 Some(state) => state,
                 // By its policy the end would be for good, and the API would hold it to that.
                 None if again && !restarts => waiting(default_reason, None),
@@ -165,8 +165,8 @@ fn container_status(
                 }
             }
         }
-        (_, None) => trouble(pod, found, &record, now)
-            .filter(|_| !over)
+        (_, None) => blocked_state(pod, found, &record, now)
+            .filter(|_| !is_terminating)
             .unwrap_or_else(|| waiting(default_reason, None)),
     };
     let image = found.container.image.clone().unwrap_or_default();
@@ -175,8 +175,8 @@ fn container_status(
         .clone()
         .unwrap_or((image, String::new()));
     // Of what was never there, there is nothing to say.
-    let granted = (record.attempts > 0).then(|| resize::granted(found, runtime));
-    let still = record.still.clone().filter(|_| record.alive());
+    let allocated = (record.attempts > 0).then(|| resize::allocated_resources(found, runtime));
+    let actual = record.still.clone().filter(|_| record.alive());
     let mounts = found
         .container
         .volume_mounts
@@ -189,8 +189,8 @@ fn container_status(
         name: found.container.name.clone(),
         image,
         image_id,
-        allocated_resources: granted.as_ref().and_then(|it| it.requests.clone()),
-        resources: granted.map(|granted| still.unwrap_or(granted)),
+        allocated_resources: allocated.as_ref().and_then(|it| it.requests.clone()),
+        resources: allocated.map(|allocated| actual.unwrap_or(allocated)),
         container_id: id
             .filter(|id| !id.is_empty())
             .map(|id| format!("{RUNTIME_SCHEME}{id}")),
@@ -206,7 +206,7 @@ fn container_status(
 
 fn mount_status(mount: &VolumeMount) -> VolumeMountStatus {
     let read_only = mount.read_only.filter(|it| *it);
-    let below = match mount.recursive_read_only.as_deref() {
+    let recursive = match mount.recursive_read_only.as_deref() {
         Some("Enabled" | "IfPossible") => "Enabled",
         _ => "Disabled",
     };
@@ -214,13 +214,13 @@ fn mount_status(mount: &VolumeMount) -> VolumeMountStatus {
         name: mount.name.clone(),
         mount_path: mount.mount_path.clone(),
         read_only,
-        recursive_read_only: read_only.map(|_| below.to_owned()),
+        recursive_read_only: read_only.map(|_| recursive.to_owned()),
         ..VolumeMountStatus::default()
     }
 }
 
 /// An address and, behind it, that of the second family.
-fn both<T>(
+fn ip_list<T>(
     ip: &Option<String>,
     second_ip: &Option<String>,
     entry: fn(String) -> T,
@@ -245,12 +245,12 @@ pub(crate) fn status(
     } else {
         "ContainerCreating"
     };
-    let over = runtime.termination.is_some();
+    let is_terminating = runtime.termination.is_some();
     let statuses = |classes: &[ContainerClass]| -> Option<Vec<ContainerStatus>> {
         let list: Vec<_> = containers
             .iter()
             .filter(|found| classes.contains(&found.class))
-            .map(|found| container_status(pod, found, runtime, default_reason, over, now))
+            .map(|found| container_status(pod, found, runtime, default_reason, is_terminating, now))
             .collect();
         (!list.is_empty()).then_some(list)
     };
@@ -265,10 +265,10 @@ pub(crate) fn status(
         };
     }
     // Clients take a generation that was seen, without a condition about resizing, for one that is in force.
-    let is_seen = has_ended || !resize::is_unjudged(pod, runtime);
+    let is_observed = has_ended || !resize::awaits_admission(pod, runtime);
     // A pod that the node refused has no container statuses, as with the kubelet.
-    let refused = runtime.outcome.is_some() && runtime.containers.is_empty();
-    let (init, app, ephemeral) = if refused {
+    let rejected = runtime.outcome.is_some() && runtime.containers.is_empty();
+    let (init, app, ephemeral) = if rejected {
         (None, None, None)
     } else {
         (
@@ -284,24 +284,24 @@ pub(crate) fn status(
         phase: Some(phase.to_owned()),
         reason: runtime.outcome.as_ref().and_then(|o| text(&o.reason)),
         message: runtime.outcome.as_ref().and_then(|o| text(&o.message)),
-        host_ips: both(&host_ip, &runtime.second_host_ip, |ip| HostIP { ip }),
+        host_ips: ip_list(&host_ip, &runtime.second_host_ip, |ip| HostIP { ip }),
         host_ip,
-        pod_ips: both(&ip, &runtime.second_ip, |ip| PodIP { ip }),
+        pod_ips: ip_list(&ip, &runtime.second_ip, |ip| PodIP { ip }),
         pod_ip: ip,
         start_time: runtime.start_time.map(api_time),
         // The API refuses a status with another class than it gave the pod, and all else in it with that.
         qos_class: (pod.status.as_ref().and_then(|it| it.qos_class.clone()))
-            .or_else(|| (!refused).then(|| qos::class(pod).to_owned())),
-        observed_generation: pod.metadata.generation.filter(|_| is_seen),
+            .or_else(|| (!rejected).then(|| qos::class(pod).to_owned())),
+        observed_generation: pod.metadata.generation.filter(|_| is_observed),
         init_container_statuses: init,
         container_statuses: app,
         ephemeral_container_statuses: ephemeral,
         ..PodStatus::default()
     };
-    if let Some(granted) = resize::granted_together(pod, runtime).filter(|_| !refused) {
-        status.allocated_resources = granted.requests.clone();
+    if let Some(allocated) = resize::allocated_pod_resources(pod, runtime).filter(|_| !rejected) {
+        status.allocated_resources = allocated.requests.clone();
         let before = runtime.resizing.as_ref().and_then(|it| it.whole.clone());
-        status.resources = Some(before.unwrap_or(granted));
+        status.resources = Some(before.unwrap_or(allocated));
     }
     status.conditions = Some(conditions::conditions(
         pod, containers, runtime, &status, now,

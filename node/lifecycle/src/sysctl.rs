@@ -64,7 +64,7 @@ pub struct NotNamespaced(String);
 ///
 /// # Errors
 /// When it is a setting of the whole machine.
-pub fn allowable(pattern: &str) -> Result<(), NotNamespaced> {
+pub fn validate_pattern(pattern: &str) -> Result<(), NotNamespaced> {
     let name = normalized(pattern.trim_end_matches('*'));
     match namespace(&name) {
         Some(_) => Ok(()),
@@ -91,7 +91,7 @@ pub fn admit(pod: &Pod, allowed: &[String]) -> Result<(), Outcome> {
                     Some(prefix) => name.starts_with(&normalized(prefix)),
                     None => name == normalized(pattern),
                 });
-        let why = match namespace(&name).filter(|_| is_allowed) {
+        let cause = match namespace(&name).filter(|_| is_allowed) {
             None => "not allowlisted",
             Some(Namespace::Net) if host_network => "not allowed with host net enabled",
             Some(Namespace::Ipc) if host_ipc => "not allowed with host ipc enabled",
@@ -100,7 +100,7 @@ pub fn admit(pod: &Pod, allowed: &[String]) -> Result<(), Outcome> {
         return Err(Outcome {
             phase: "Failed".to_owned(),
             reason: "SysctlForbidden".to_owned(),
-            message: format!("Pod was rejected: forbidden sysctl: {name:?} {why}"),
+            message: format!("Pod was rejected: forbidden sysctl: {name:?} {cause}"),
         });
     }
     Ok(())
@@ -112,7 +112,7 @@ mod tests {
 
     use super::*;
 
-    fn verdict(name: &str, host: bool, allowed: &[&str]) -> Result<(), String> {
+    fn admission(name: &str, host: bool, allowed: &[&str]) -> Result<(), String> {
         let pod = serde_json::from_value(json!({"spec": {
             "hostNetwork": host,
             "hostIPC": host,
@@ -124,13 +124,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_sets_what_is_its_own_and_what_is_allowed() {
-        assert_eq!(verdict("net.ipv4.tcp_syncookies", false, &[]), Ok(()));
-        assert_eq!(verdict("net/ipv4/tcp_syncookies", false, &[]), Ok(()));
-        assert_eq!(verdict("kernel.msgmax", false, &["kernel.msg*"]), Ok(()));
-        assert_eq!(verdict("kernel.sem", false, &["kernel.sem"]), Ok(()));
+    fn admits_only_safe_and_allowlisted_sysctls() {
+        assert_eq!(admission("net.ipv4.tcp_syncookies", false, &[]), Ok(()));
+        assert_eq!(admission("net/ipv4/tcp_syncookies", false, &[]), Ok(()));
+        assert_eq!(admission("kernel.msgmax", false, &["kernel.msg*"]), Ok(()));
+        assert_eq!(admission("kernel.sem", false, &["kernel.sem"]), Ok(()));
         assert_eq!(
-            verdict("kernel.msgmax", false, &[]).unwrap_err(),
+            admission("kernel.msgmax", false, &[]).unwrap_err(),
             "Pod was rejected: forbidden sysctl: \"kernel.msgmax\" not allowlisted"
         );
         // Whatever was allowed, or stored before names were checked.
@@ -141,21 +141,21 @@ mod tests {
             "kernel/../x",
         ] {
             assert!(
-                verdict(name, false, &["*", "vm.*", "kernel.*"]).is_err(),
+                admission(name, false, &["*", "vm.*", "kernel.*"]).is_err(),
                 "{name}"
             );
         }
-        assert!(verdict("net.ipv4.tcp_syncookies", true, &[]).is_err());
-        assert!(verdict("kernel.shm_rmid_forced", true, &[]).is_err());
+        assert!(admission("net.ipv4.tcp_syncookies", true, &[]).is_err());
+        assert!(admission("kernel.shm_rmid_forced", true, &[]).is_err());
     }
 
     #[test]
-    fn only_settings_of_namespaces_can_be_allowed() {
+    fn only_namespaced_sysctls_can_be_allowlisted() {
         for pattern in ["kernel.shm*", "net.core.somaxconn", "net.*", "fs.mqueue.*"] {
-            assert_eq!(allowable(pattern), Ok(()), "{pattern}");
+            assert_eq!(validate_pattern(pattern), Ok(()), "{pattern}");
         }
         for pattern in ["*", "kernel.*", "vm.swappiness", "kernel.panic", ""] {
-            assert!(allowable(pattern).is_err(), "{pattern}");
+            assert!(validate_pattern(pattern).is_err(), "{pattern}");
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::backoff;
 use crate::devices::DeviceState;
 use crate::eviction;
 use crate::observe::seconds_between;
-use crate::plan::{self, Draft};
+use crate::plan::{self, PlanBuilder};
 use crate::runtime::{
     DeletionState, Instance, Outcome, PodRuntime, SandboxState, Termination, VolumeState,
 };
@@ -16,12 +16,12 @@ use k8s_openapi::api::core::v1::Pod;
 const FORCED_GRACE_S: u64 = 1;
 /// Seconds that a sidecar has to end although it waited for the application through the pod's whole
 /// time: the kubelet's least, so that it can close its connections.
-const SIDECAR_LEAST_S: u64 = 2;
+const MIN_SIDECAR_GRACE_S: u64 = 2;
 /// Seconds between two tries to delete the API object.
-const DELETE_AGAIN_S: i64 = 1;
+const DELETE_RETRY_INTERVAL_S: i64 = 1;
 
 /// Whether the pod is to end; begins it (or shortens it) if so.
-pub(crate) fn wanted(pod: &Pod, runtime: &PodRuntime, draft: &mut Draft) -> bool {
+pub(crate) fn should_terminate(pod: &Pod, runtime: &PodRuntime, builder: &mut PlanBuilder) -> bool {
     if runtime.gone {
         // Whoever removed the object by force wants the name free; a pod that was ending keeps
         // the time it had.
@@ -32,11 +32,11 @@ pub(crate) fn wanted(pod: &Pod, runtime: &PodRuntime, draft: &mut Draft) -> bool
         } else {
             FORCED_GRACE_S
         };
-        begin(runtime, grace, None, draft);
+        begin(runtime, grace, None, builder);
         return true;
     }
     if pod.metadata.deletion_timestamp.is_some() {
-        begin(runtime, deletion_grace_s(pod), None, draft);
+        begin(runtime, deletion_grace_s(pod), None, builder);
         return true;
     }
     if runtime.termination.is_some() {
@@ -47,7 +47,7 @@ pub(crate) fn wanted(pod: &Pod, runtime: &PodRuntime, draft: &mut Draft) -> bool
             true => FORCED_GRACE_S,
             false => spec::grace_s(pod),
         };
-        begin(runtime, grace, Some(outcome.clone()), draft);
+        begin(runtime, grace, Some(outcome.clone()), builder);
         return true;
     }
     // Somebody else (the eviction or garbage collection of pods) has declared it over.
@@ -61,7 +61,7 @@ pub(crate) fn wanted(pod: &Pod, runtime: &PodRuntime, draft: &mut Draft) -> bool
         };
         // Our own report of a pod that ended by itself comes back like this, too.
         if !crate::phase::finished(pod, &spec::containers(pod), runtime) {
-            begin(runtime, spec::grace_s(pod), Some(outcome), draft);
+            begin(runtime, spec::grace_s(pod), Some(outcome), builder);
             return true;
         }
         return false;
@@ -72,10 +72,10 @@ pub(crate) fn wanted(pod: &Pod, runtime: &PodRuntime, draft: &mut Draft) -> bool
         .and_then(|spec| spec.active_deadline_seconds);
     if let (Some(seconds), Some(started)) = (deadline, runtime.start_time)
         && !crate::phase::finished(pod, &spec::containers(pod), runtime)
-        && draft.due(backoff::after_s(started, seconds))
+        && builder.due(backoff::after_s(started, seconds))
     {
         let message = "Pod was active on the node longer than the specified deadline".to_owned();
-        draft.event(EventRecord::normal(
+        builder.event(EventRecord::normal(
             "DeadlineExceeded",
             message.clone(),
             None,
@@ -85,7 +85,7 @@ pub(crate) fn wanted(pod: &Pod, runtime: &PodRuntime, draft: &mut Draft) -> bool
             reason: "DeadlineExceeded".to_owned(),
             message,
         };
-        begin(runtime, spec::grace_s(pod), Some(outcome), draft);
+        begin(runtime, spec::grace_s(pod), Some(outcome), builder);
         return true;
     }
     false
@@ -100,17 +100,18 @@ fn deletion_grace_s(pod: &Pod) -> u64 {
 }
 
 /// Begins ending the pod, or shortens the time it has.
-fn begin(runtime: &PodRuntime, grace_s: u64, outcome: Option<Outcome>, draft: &mut Draft) {
+fn begin(runtime: &PodRuntime, grace_s: u64, outcome: Option<Outcome>, builder: &mut PlanBuilder) {
     match &runtime.termination {
         Some(termination) => {
-            let passed = seconds_between(termination.since, draft.now);
+            let elapsed = seconds_between(termination.since, builder.now);
             // The same grace as before, counted from the same beginning, is no news.
-            if grace_s < termination.grace_s && passed.saturating_add(grace_s) < termination.grace_s
+            if grace_s < termination.grace_s
+                && elapsed.saturating_add(grace_s) < termination.grace_s
             {
-                draft.push(Action::Terminate { grace_s, outcome });
+                builder.push(Action::Terminate { grace_s, outcome });
             }
         }
-        None => draft.push(Action::Terminate { grace_s, outcome }),
+        None => builder.push(Action::Terminate { grace_s, outcome }),
     }
 }
 
@@ -119,7 +120,7 @@ pub(crate) fn plan(
     pod: &Pod,
     containers: &[SpecContainer],
     runtime: &PodRuntime,
-    draft: &mut Draft,
+    builder: &mut PlanBuilder,
 ) {
     let Some(termination) = &runtime.termination else {
         return; // just begun: the next plan continues
@@ -129,24 +130,24 @@ pub(crate) fn plan(
         runtime,
         Some(termination),
         spec::grace_s(pod),
-        draft,
+        builder,
     );
-    if !release(runtime, draft) {
+    if !release(runtime, builder) {
         return;
     }
     if runtime.gone {
-        draft.push(Action::Forget);
+        builder.push(Action::CleanUp);
         return;
     }
     if pod.metadata.deletion_timestamp.is_none() {
         return;
     }
     match &runtime.deletion {
-        DeletionState::NotAsked => draft.push(Action::DeleteObject),
+        DeletionState::NotAsked => builder.push(Action::DeleteObject),
         DeletionState::Asked => {}
         DeletionState::Failed(at) => {
-            if draft.due(backoff::after_s(*at, DELETE_AGAIN_S)) {
-                draft.push(Action::DeleteObject);
+            if builder.due(backoff::after_s(*at, DELETE_RETRY_INTERVAL_S)) {
+                builder.push(Action::DeleteObject);
             }
         }
     }
@@ -157,10 +158,10 @@ pub(crate) fn finish(
     pod: &Pod,
     containers: &[SpecContainer],
     runtime: &PodRuntime,
-    draft: &mut Draft,
+    builder: &mut PlanBuilder,
 ) {
-    stop_all(containers, runtime, None, spec::grace_s(pod), draft);
-    release(runtime, draft);
+    stop_all(containers, runtime, None, spec::grace_s(pod), builder);
+    release(runtime, builder);
 }
 
 /// Stops the application's containers together, then sidecars from the last to the first.
@@ -169,7 +170,7 @@ fn stop_all(
     runtime: &PodRuntime,
     termination: Option<&Termination>,
     grace_s: u64,
-    draft: &mut Draft,
+    builder: &mut PlanBuilder,
 ) {
     let alive = |found: &SpecContainer| runtime.container(&found.container.name).alive();
     let others = containers
@@ -191,16 +192,16 @@ fn stop_all(
         // When the pod's time is over nobody waits for anybody.
         let mut left_s = termination.map_or(grace_s, |t| {
             t.grace_s
-                .saturating_sub(seconds_between(t.since, draft.now))
+                .saturating_sub(seconds_between(t.since, builder.now))
         });
         let forced = termination.is_some_and(|t| t.grace_s <= FORCED_GRACE_S);
         if found.class == ContainerClass::Sidecar && !forced {
-            left_s = left_s.max(SIDECAR_LEAST_S);
+            left_s = left_s.max(MIN_SIDECAR_GRACE_S);
         }
         if waits && let Some(t) = termination {
-            let over =
+            let deadline =
                 backoff::after_s(t.since, i64::try_from(t.grace_s).unwrap_or(i64::MAX / 1000));
-            if !draft.due(over) {
+            if !builder.due(deadline) {
                 continue;
             }
         } else if waits {
@@ -209,12 +210,12 @@ fn stop_all(
         match stopping {
             None => {
                 let message = format!("Stopping container {}", found.container.name);
-                draft.event(EventRecord::normal(
+                builder.event(EventRecord::normal(
                     "Killing",
                     message,
                     Some(&found.container.name),
                 ));
-                draft.push(Action::Stop {
+                builder.push(Action::Stop {
                     container: found.container.name.clone(),
                     attempt: *attempt,
                     reason: StopReason::PodEnds,
@@ -223,38 +224,38 @@ fn stop_all(
             }
             Some(stopping) => {
                 // A second of tolerance: both sides are rounded down.
-                let passed = seconds_between(stopping.since, draft.now);
-                if passed.saturating_add(left_s).saturating_add(1) < stopping.grace_s {
-                    draft.push(Action::Stop {
+                let elapsed = seconds_between(stopping.since, builder.now);
+                if elapsed.saturating_add(left_s).saturating_add(1) < stopping.grace_s {
+                    builder.push(Action::Stop {
                         container: found.container.name.clone(),
                         attempt: *attempt,
                         reason: StopReason::PodEnds,
                         grace_s: left_s,
                     });
                 } else {
-                    plan::advance_stop(found, *attempt, stopping, draft);
+                    plan::advance_stop(found, *attempt, stopping, builder);
                 }
             }
         }
-        plan::probe(found, &record, &[ProbeKind::Readiness], draft);
+        plan::probe(found, &record, &[ProbeKind::Readiness], builder);
     }
 }
 
 /// Gives back the devices and takes down the sandbox, then the volumes, once nothing is alive. True when all is released.
-fn release(runtime: &PodRuntime, draft: &mut Draft) -> bool {
+fn release(runtime: &PodRuntime, builder: &mut PlanBuilder) -> bool {
     if runtime.any_alive() {
         return false;
     }
     match runtime.devices {
         DeviceState::Absent => {}
         DeviceState::Asked => return false,
-        DeviceState::Given | DeviceState::Doubtful => draft.push(Action::ReturnDevices),
+        DeviceState::Given | DeviceState::Doubtful => builder.push(Action::ReleaseDevices),
     }
     match &runtime.sandbox {
         SandboxState::Absent => {}
         SandboxState::Creating | SandboxState::Removing => return false,
         SandboxState::Ready { .. } | SandboxState::Failed(_) => {
-            draft.push(Action::RemoveSandbox);
+            builder.push(Action::RemoveSandbox);
             return false;
         }
     }
@@ -262,7 +263,7 @@ fn release(runtime: &PodRuntime, draft: &mut Draft) -> bool {
         VolumeState::Absent => true,
         VolumeState::Preparing | VolumeState::Removing => false,
         VolumeState::Ready | VolumeState::Failed(_) => {
-            draft.push(Action::RemoveVolumes);
+            builder.push(Action::RemoveVolumes);
             false
         }
     }

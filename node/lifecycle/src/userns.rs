@@ -9,7 +9,7 @@ const OWNER: &str = "kubelet";
 
 /// The host's users that are for pods, in ranges of [`PER_POD`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ranges {
+pub struct IdRanges {
     first: u32,
     count: u32,
 }
@@ -33,9 +33,9 @@ pub enum RangeError {
     },
 }
 
-impl Ranges {
+impl IdRanges {
     /// What `/etc/subuid` and `/etc/subgid` say, or those that follow the host's own 65,536.
-    pub fn read(users: &str, groups: &str, max_pods: u32) -> Result<Ranges, RangeError> {
+    pub fn read(users: &str, groups: &str, max_pods: u32) -> Result<IdRanges, RangeError> {
         let range = |text: &str, file: &'static str| {
             let found =
                 range_of(text, OWNER).map_err(|reason| RangeError::InvalidFile { file, reason });
@@ -46,7 +46,7 @@ impl Ranges {
             [None, None] => {
                 // As many as there are numbers, where pods are more.
                 let count = max_pods.min(u32::MAX / PER_POD - 1);
-                return Ok(Ranges {
+                return Ok(IdRanges {
                     first: PER_POD,
                     count,
                 });
@@ -68,14 +68,14 @@ impl Ranges {
                 needed,
             });
         }
-        Ok(Ranges {
+        Ok(IdRanges {
             first,
             count: length / PER_POD,
         })
     }
 
     /// The first user of a range that nobody has.
-    pub fn free(&self, taken: &BTreeSet<u32>) -> Option<u32> {
+    pub fn first_free(&self, taken: &BTreeSet<u32>) -> Option<u32> {
         let all = (0..self.count).map(|index| self.first + index * PER_POD);
         all.into_iter().find(|first| !taken.contains(first))
     }
@@ -105,31 +105,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_pod_gets_its_own() {
-        let ranges = Ranges::read("", "root:1:2\n", 2).unwrap();
+    fn pods_get_distinct_ranges() {
+        let ranges = IdRanges::read("", "root:1:2\n", 2).unwrap();
         let mut taken = BTreeSet::new();
         for expected in [Some(65_536), Some(131_072), None] {
-            let free = ranges.free(&taken);
+            let free = ranges.first_free(&taken);
             assert_eq!(free, expected);
             taken.extend(free);
         }
         taken.remove(&65_536);
-        assert_eq!(ranges.free(&taken), Some(65_536));
-        let many = Ranges::read("", "", u32::MAX).unwrap();
+        assert_eq!(ranges.first_free(&taken), Some(65_536));
+        let many = IdRanges::read("", "", u32::MAX).unwrap();
         assert_eq!(many.count, 65_534);
     }
 
     #[test]
-    fn what_the_host_sets_aside_is_taken() {
+    fn uses_configured_subordinate_ids() {
         let line = "user:100000:65536\nkubelet:1310720:262144\n";
-        let ranges = Ranges::read(line, line, 4).unwrap();
-        assert_eq!(ranges.free(&BTreeSet::new()), Some(1_310_720));
+        let ranges = IdRanges::read(line, line, 4).unwrap();
+        assert_eq!(ranges.first_free(&BTreeSet::new()), Some(1_310_720));
         assert_eq!(ranges.count, 4);
-        let refused =
-            |users: &str, groups: &str| Ranges::read(users, groups, 4).unwrap_err().to_string();
-        assert!(refused(line, "").contains("only users"));
-        assert!(refused(line, "kubelet:65536:262144").contains("other groups"));
-        for (both, words) in [
+        let error_for =
+            |users: &str, groups: &str| IdRanges::read(users, groups, 4).unwrap_err().to_string();
+        assert!(error_for(line, "").contains("only users"));
+        assert!(error_for(line, "kubelet:65536:262144").contains("other groups"));
+        for (both, expected) in [
             ("kubelet:100000:262144", "multiple"),
             ("kubelet:0:262144", "multiple"),
             ("kubelet:65536:65536", "4 pods need 262144"),
@@ -137,8 +137,8 @@ mod tests {
             ("kubelet:4294901760:65537", "cannot be read"),
             ("kubelet:1:1\nkubelet:2:1", "more than one"),
         ] {
-            let refused = refused(both, both);
-            assert!(refused.contains(words), "{refused}");
+            let error_for = error_for(both, both);
+            assert!(error_for.contains(expected), "{error_for}");
         }
     }
 }

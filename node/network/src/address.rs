@@ -12,7 +12,7 @@ const RESERVED_FRONT: u32 = 2;
 /// And at its end: the broadcast address.
 const RESERVED_BACK: u32 = 1;
 /// Of a range of IPv6 no more than these are used: more than a node ever has pods, and they stay short.
-const PLACES_MAX: u32 = 1 << 16;
+const MAX_POOL_SIZE: u32 = 1 << 16;
 
 /// Hands out a node's pod addresses. The agent makes it anew at every start
 /// from the pods that exist; nothing else is stored.
@@ -59,8 +59,8 @@ impl<A: Address> AddressPool<A> {
         // After the highest one in use: the closest to "in turn" that can be
         // known without a record of released addresses.
         let highest = used.keys().rev().find(|address| range.contains(**address));
-        let place = highest.map(|address| address.number() - range.network().number());
-        let next = place.map_or(0, |place| place.min(PLACES_MAX.into()) as u32 + 1);
+        let offset = highest.map(|address| address.number() - range.network().number());
+        let next = offset.map_or(0, |offset| offset.min(MAX_POOL_SIZE.into()) as u32 + 1);
         Ok(AddressPool { range, used, next })
     }
 
@@ -71,7 +71,7 @@ impl<A: Address> AddressPool<A> {
     /// How many pods the range can hold.
     pub fn capacity(&self) -> u32 {
         let last = self.range.last().number() - self.range.network().number();
-        last.min(u128::from(PLACES_MAX - 1)) as u32 + 1 - RESERVED_FRONT - RESERVED_BACK
+        last.min(u128::from(MAX_POOL_SIZE - 1)) as u32 + 1 - RESERVED_FRONT - RESERVED_BACK
     }
 
     pub fn in_use(&self) -> usize {
@@ -102,9 +102,9 @@ impl<A: Address> AddressPool<A> {
     }
 
     /// The address at the same place of the node's range of IPv6: free as long as the pod's own is.
-    pub fn beside(&self, own: A, range: Cidr<Ipv6Addr>) -> Option<Ipv6Addr> {
-        let place = own.number().checked_sub(self.range.network().number())?;
-        range.nth(u32::try_from(place).ok()?)
+    pub fn paired_ipv6(&self, own: A, range: Cidr<Ipv6Addr>) -> Option<Ipv6Addr> {
+        let offset = own.number().checked_sub(self.range.network().number())?;
+        range.nth(u32::try_from(offset).ok()?)
     }
 
     pub fn address_of(&self, pod_uid: &str) -> Option<A> {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_address_comes_back_last() {
+    fn released_address_is_reused_last() {
         let mut pool = AddressPool::new(range("10.42.0.0/29"), []).unwrap();
         assert_eq!(pool.capacity(), 5);
         let first = pool.allocate("a").unwrap();
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_pool_knows_the_pods_that_exist() {
+    fn new_pool_skips_existing_pods() {
         let taken = Ipv4Addr::new(10, 42, 0, 5);
         let mut pool = AddressPool::new(range("10.42.0.0/29"), [(taken, "a".to_owned())]).unwrap();
         assert_eq!(pool.address_of("a"), Some(taken));
@@ -165,25 +165,28 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_second_address_is_its_own_as_the_first_is() {
+    fn paired_ipv6_addresses_are_unique() {
         let mut pool = AddressPool::new(range("10.42.3.0/24"), []).unwrap();
-        let beside: Cidr<Ipv6Addr> = "fd42:0:0:3::/64".parse().unwrap();
+        let ipv6_cidr: Cidr<Ipv6Addr> = "fd42:0:0:3::/64".parse().unwrap();
         let mut found = Vec::new();
         for pod in 0..pool.capacity() {
             let own = pool.allocate(&pod.to_string()).unwrap();
-            found.push(pool.beside(own, beside).unwrap());
+            found.push(pool.paired_ipv6(own, ipv6_cidr).unwrap());
         }
         assert_eq!(found[0], "fd42:0:0:3::2".parse::<Ipv6Addr>().unwrap());
         found.sort();
         found.dedup();
         assert_eq!(found.len(), 253);
-        assert!(found.iter().all(|address| beside.contains(*address)));
-        assert!(!found.contains(&AddressPool::node_address(beside).unwrap()));
-        assert_eq!(pool.beside(Ipv4Addr::new(10, 42, 2, 9), beside), None);
+        assert!(found.iter().all(|address| ipv6_cidr.contains(*address)));
+        assert!(!found.contains(&AddressPool::node_address(ipv6_cidr).unwrap()));
+        assert_eq!(
+            pool.paired_ipv6(Ipv4Addr::new(10, 42, 2, 9), ipv6_cidr),
+            None
+        );
     }
 
     #[test]
-    fn never_hands_out_the_ends_of_the_range() {
+    fn reserved_addresses_are_never_allocated() {
         let mut pool = AddressPool::new(range("10.42.3.0/24"), []).unwrap();
         let mut all: Vec<_> = (0..pool.capacity())
             .map(|pod| pool.allocate(&pod.to_string()).unwrap())
@@ -202,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_of_ipv6_is_used_from_its_beginning() {
+    fn ipv6_pool_uses_start_of_cidr() {
         let ip = |text: &str| text.parse::<Ipv6Addr>().unwrap();
         let range: Cidr<Ipv6Addr> = "fd42:0:0:3::/64".parse().unwrap();
         let mut pool = AddressPool::new(range, []).unwrap();

@@ -6,13 +6,13 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use crate::NetworkError;
 
-pub type Hardware = [u8; 6];
+pub type MacAddress = [u8; 6];
 
-const EVERYBODY: Hardware = [0xff; 6];
+const BROADCAST: MacAddress = [0xff; 6];
 /// An Ethernet frame's payload for IPv4: RFC 826.
 const PACKET_BYTES: usize = 28;
 /// Ethernet, IPv4, and how long their addresses are.
-const HEAD: [u8; 6] = [0, 1, 8, 0, 6, 4];
+const HEADER: [u8; 6] = [0, 1, 8, 0, 6, 4];
 /// In a request nobody reads whom it is for by hardware: there the nodes of a cluster tell each other who they are.
 const MARK: [u8; 4] = [0x02, b'T', b'R', b'I'];
 
@@ -25,16 +25,16 @@ pub enum Operation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Packet {
     pub operation: Operation,
-    pub sender_hardware: Hardware,
+    pub sender_hardware: MacAddress,
     pub sender: Ipv4Addr,
-    pub target_hardware: Hardware,
+    pub target_hardware: MacAddress,
     pub target: Ipv4Addr,
 }
 
 impl Packet {
     /// Tells everybody that `address` is at `hardware`. Some heed requests only and some replies only, so there is one of
     /// each; the first carries this node's `rank`.
-    pub fn announcements(address: Ipv4Addr, hardware: Hardware, rank: u8) -> [Packet; 2] {
+    pub fn announcements(address: Ipv4Addr, hardware: MacAddress, rank: u8) -> [Packet; 2] {
         let reply = Packet {
             operation: Operation::Reply,
             sender_hardware: hardware,
@@ -52,7 +52,7 @@ impl Packet {
 
     /// Asks whether anybody has `address`, without saying anything about it oneself (RFC 5227). With a rank, the other
     /// nodes of the cluster know that they are not meant.
-    pub fn probe(address: Ipv4Addr, hardware: Hardware, rank: Option<u8>) -> Packet {
+    pub fn probe(address: Ipv4Addr, hardware: MacAddress, rank: Option<u8>) -> Packet {
         Packet {
             operation: Operation::Request,
             sender_hardware: hardware,
@@ -63,7 +63,7 @@ impl Packet {
     }
 
     /// The answer to this request: what it asks for is at `hardware`.
-    pub fn answer(&self, hardware: Hardware) -> Packet {
+    pub fn reply(&self, hardware: MacAddress) -> Packet {
         Packet {
             operation: Operation::Reply,
             sender_hardware: hardware,
@@ -83,7 +83,7 @@ impl Packet {
     }
 
     /// Somebody wants to know where the target is.
-    pub fn is_question(&self) -> bool {
+    pub fn is_query(&self) -> bool {
         self.is_request() && !self.is_announcement()
     }
 
@@ -95,10 +95,10 @@ impl Packet {
 
     fn read(bytes: &[u8]) -> Option<Packet> {
         let bytes: &[u8; PACKET_BYTES] = bytes.first_chunk()?;
-        if bytes[..6] != HEAD {
+        if bytes[..6] != HEADER {
             return None;
         }
-        let hardware = |at: usize| Hardware::try_from(&bytes[at..at + 6]).ok();
+        let hardware = |at: usize| MacAddress::try_from(&bytes[at..at + 6]).ok();
         let address = |at: usize| <[u8; 4]>::try_from(&bytes[at..at + 4]).ok();
         Some(Packet {
             operation: match bytes[6..8] {
@@ -118,7 +118,7 @@ impl Packet {
             Operation::Request => 1,
             Operation::Reply => 2,
         };
-        let mut bytes = HEAD.to_vec();
+        let mut bytes = HEADER.to_vec();
         bytes.extend([0, operation]);
         bytes.extend(self.sender_hardware);
         bytes.extend(self.sender.octets());
@@ -128,7 +128,7 @@ impl Packet {
     }
 }
 
-fn mark(rank: u8) -> Hardware {
+fn mark(rank: u8) -> MacAddress {
     let [a, b, c, d] = MARK;
     [a, b, c, d, rank, 0]
 }
@@ -153,13 +153,13 @@ impl ArpSocket {
             }
             // SAFETY: the descriptor is new, and nobody else has it.
             let socket = unsafe { OwnedFd::from_raw_fd(socket) };
-            let own = place(link, [0; 6]);
+            let own = link_address(link, [0; 6]);
             // SAFETY: the address is as long as is said, and lives through the call.
             let bound = unsafe {
                 libc::bind(
                     socket.as_raw_fd(),
                     (&raw const own).cast::<libc::sockaddr>(),
-                    PLACE_BYTES,
+                    SOCKADDR_BYTES,
                 )
             };
             match bound {
@@ -173,9 +173,9 @@ impl ArpSocket {
     }
 
     /// The link's own address, as it is now.
-    pub fn hardware(&self) -> io::Result<Hardware> {
-        let mut own = place(self.link, [0; 6]);
-        let mut length = PLACE_BYTES;
+    pub fn hardware(&self) -> io::Result<MacAddress> {
+        let mut own = link_address(self.link, [0; 6]);
+        let mut length = SOCKADDR_BYTES;
         // SAFETY: the kernel writes no more than `length` bytes, which is what the address has.
         let named = unsafe {
             libc::getsockname(
@@ -195,9 +195,9 @@ impl ArpSocket {
     pub fn send(&self, packet: &Packet) -> io::Result<()> {
         let to = match packet.operation {
             Operation::Reply if !packet.is_announcement() => packet.target_hardware,
-            _ => EVERYBODY,
+            _ => BROADCAST,
         };
-        let (bytes, to) = (packet.write(), place(self.link, to));
+        let (bytes, to) = (packet.write(), link_address(self.link, to));
         // SAFETY: both the bytes and the address are as long as is said, and live through the call.
         let sent = unsafe {
             libc::sendto(
@@ -206,7 +206,7 @@ impl ArpSocket {
                 bytes.len(),
                 0,
                 (&raw const to).cast::<libc::sockaddr>(),
-                PLACE_BYTES,
+                SOCKADDR_BYTES,
             )
         };
         match sent {
@@ -251,10 +251,10 @@ impl AsFd for ArpSocket {
     }
 }
 
-const PLACE_BYTES: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+const SOCKADDR_BYTES: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
 
 /// A link, and who is meant on it.
-fn place(link: u32, hardware: Hardware) -> libc::sockaddr_ll {
+fn link_address(link: u32, hardware: MacAddress) -> libc::sockaddr_ll {
     let [a, b, c, d, e, f] = hardware;
     libc::sockaddr_ll {
         sll_family: libc::AF_PACKET as libc::c_ushort,
@@ -271,12 +271,12 @@ fn place(link: u32, hardware: Hardware) -> libc::sockaddr_ll {
 mod tests {
     use super::*;
 
-    const HERE: Hardware = [2, 0, 0, 0, 0, 1];
+    const LOCAL_MAC: MacAddress = [2, 0, 0, 0, 0, 1];
 
     #[test]
-    fn packets_are_as_the_standard_has_them() {
+    fn encoding_matches_rfc_826() {
         let address = Ipv4Addr::new(192, 0, 2, 7);
-        let probe = Packet::probe(address, HERE, None);
+        let probe = Packet::probe(address, LOCAL_MAC, None);
         let bytes = probe.write();
         let expected = [
             0, 1, 8, 0, 6, 4, 0, 1, 2, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 192, 0, 2, 7,
@@ -293,14 +293,17 @@ mod tests {
     }
 
     #[test]
-    fn nodes_know_each_other_by_their_requests() {
+    fn requests_carry_node_rank() {
         let address = Ipv4Addr::new(192, 0, 2, 7);
-        let [request, reply] = Packet::announcements(address, HERE, 2);
+        let [request, reply] = Packet::announcements(address, LOCAL_MAC, 2);
         assert_eq!((request.rank(), reply.rank()), (Some(2), None));
-        assert_eq!(Packet::probe(address, HERE, Some(0)).rank(), Some(0));
-        let question = Packet::probe(address, HERE, None);
-        assert_eq!(question.rank(), None);
-        let answer = question.answer([2, 0, 0, 0, 0, 9]);
-        assert_eq!((answer.sender, answer.target_hardware), (address, HERE));
+        assert_eq!(Packet::probe(address, LOCAL_MAC, Some(0)).rank(), Some(0));
+        let query = Packet::probe(address, LOCAL_MAC, None);
+        assert_eq!(query.rank(), None);
+        let response = query.reply([2, 0, 0, 0, 0, 9]);
+        assert_eq!(
+            (response.sender, response.target_hardware),
+            (address, LOCAL_MAC)
+        );
     }
 }

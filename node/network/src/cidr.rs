@@ -43,29 +43,29 @@ impl<A: Address> Cidr<A> {
     }
 
     /// The bits that differ within the range.
-    fn free(&self) -> u128 {
+    fn host_mask(&self) -> u128 {
         let fixed = u128::BITS - u32::from(A::BITS - self.prefix);
         u128::MAX.checked_shr(fixed).unwrap_or(0)
     }
 
     /// The first address of the range.
     pub fn network(&self) -> A {
-        A::at(self.address.number() & !self.free())
+        A::from_number(self.address.number() & !self.host_mask())
     }
 
     /// The last address of the range.
     pub fn last(&self) -> A {
-        A::at(self.address.number() | self.free())
+        A::from_number(self.address.number() | self.host_mask())
     }
 
     pub fn contains(&self, address: A) -> bool {
-        (address.number() ^ self.address.number()) & !self.free() == 0
+        (address.number() ^ self.address.number()) & !self.host_mask() == 0
     }
 
     /// The address `offset` places after the first, `None` beyond the range.
     pub fn nth(&self, offset: u32) -> Option<A> {
         let address = self.network().number().checked_add(offset.into())?;
-        (address <= self.last().number()).then(|| A::at(address))
+        (address <= self.last().number()).then(|| A::from_number(address))
     }
 
     /// The same range without host bits.
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knows_its_bounds() {
+    fn ipv4_bounds() {
         let range: Cidr = "10.42.1.7/24".parse().unwrap();
         assert_eq!(range.network(), Ipv4Addr::new(10, 42, 1, 0));
         assert_eq!(range.last(), Ipv4Addr::new(10, 42, 1, 255));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_of_ipv6_are_as_those_of_ipv4() {
+    fn ipv6_bounds() {
         let ip = |text: &str| text.parse::<Ipv6Addr>().unwrap();
         let range: Cidr<Ipv6Addr> = "fd42:0:0:1::7/64".parse().unwrap();
         assert_eq!(range.network(), ip("fd42:0:0:1::"));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_range() {
+    fn rejects_invalid_cidrs() {
         for text in [
             "",
             "10.42.0.0",

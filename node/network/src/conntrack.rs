@@ -31,13 +31,15 @@ pub struct UdpFlow<A = Ipv4Addr> {
     pub client_port: u16,
     pub destination: A,
     pub destination_port: u16,
-    pub answering: A,
-    pub answering_port: u16,
+    pub reply_source: A,
+    pub reply_source_port: u16,
 }
 
 /// Forgets the flows of a family that `stale` picks; returns how many. The next
 /// packet of such a flow meets the rules as they are then.
-pub fn forget_udp<A: Address>(stale: impl Fn(&UdpFlow<A>) -> bool) -> Result<usize, NetworkError> {
+pub fn delete_stale_udp<A: Address>(
+    stale: impl Fn(&UdpFlow<A>) -> bool,
+) -> Result<usize, NetworkError> {
     let mut netfilter =
         Netfilter::open().map_err(NetworkError::netlink("open a connection tracking socket"))?;
     let mut found: Vec<Vec<u8>> = Vec::new();
@@ -45,7 +47,7 @@ pub fn forget_udp<A: Address>(stale: impl Fn(&UdpFlow<A>) -> bool) -> Result<usi
     request.message(
         NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_GET,
         NLM_F_DUMP,
-        A::NUMBER,
+        A::FAMILY,
         0,
         |_| {},
     );
@@ -58,26 +60,26 @@ pub fn forget_udp<A: Address>(stale: impl Fn(&UdpFlow<A>) -> bool) -> Result<usi
             }
         })
         .map_err(NetworkError::netlink("list the tracked connections"))?;
-    let mut forgotten = 0;
+    let mut deleted = 0;
     for original in &found {
         let mut request = Messages::default();
         request.message(
             NFNL_SUBSYS_CTNETLINK << 8 | IPCTNL_MSG_CT_DELETE,
             NLM_F_ACK,
-            A::NUMBER,
+            A::FAMILY,
             0,
             |bytes| {
                 crate::netfilter::attribute(bytes, CTA_TUPLE_ORIG | NESTED, original);
             },
         );
         match netfilter.transact(&request, request.sequence) {
-            Ok(()) => forgotten += 1,
+            Ok(()) => deleted += 1,
             // It timed out in between.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             Err(error) => return Err(NetworkError::netlink("forget a tracked connection")(error)),
         }
     }
-    Ok(forgotten)
+    Ok(deleted)
 }
 
 /// The flow, if it is UDP, and the bytes of its original tuple, by which the
@@ -85,15 +87,15 @@ pub fn forget_udp<A: Address>(stale: impl Fn(&UdpFlow<A>) -> bool) -> Result<usi
 fn read_flow<A: Address>(body: &[u8]) -> Option<(UdpFlow<A>, &[u8])> {
     let (_, original) = attributes(body).find(|(kind, _)| *kind == CTA_TUPLE_ORIG)?;
     let (_, reply) = attributes(body).find(|(kind, _)| *kind == CTA_TUPLE_REPLY)?;
-    let sent = read_tuple(original)?;
-    let answer = read_tuple(reply)?;
+    let original_tuple = read_tuple(original)?;
+    let reply_tuple = read_tuple(reply)?;
     let flow = UdpFlow {
-        client: sent.source,
-        client_port: sent.source_port,
-        destination: sent.destination,
-        destination_port: sent.destination_port,
-        answering: answer.source,
-        answering_port: answer.source_port,
+        client: original_tuple.source,
+        client_port: original_tuple.source_port,
+        destination: original_tuple.destination,
+        destination_port: original_tuple.destination_port,
+        reply_source: reply_tuple.source,
+        reply_source_port: reply_tuple.source_port,
     };
     Some((flow, original))
 }

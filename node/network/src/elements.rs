@@ -87,7 +87,7 @@ pub(crate) fn change<A: Address>(
         messages.message(
             NFNL_SUBSYS_NFTABLES << 8 | kind,
             flags,
-            A::NUMBER,
+            A::FAMILY,
             0,
             |bytes| {
                 string(bytes, NFTA_SET_ELEM_LIST_TABLE, table);

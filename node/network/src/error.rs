@@ -21,7 +21,7 @@ pub enum NetworkError {
 
     /// A kernel setting under /proc/sys could not be written.
     #[error("cannot set {path} to {value:?}: {source}", path = path.display())]
-    Setting {
+    Sysctl {
         path: PathBuf,
         value: String,
         source: io::Error,

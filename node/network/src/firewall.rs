@@ -8,10 +8,10 @@ use crate::service::nft;
 use crate::{Address, Cidr, NetworkError};
 
 /// What our rules for pods are known by.
-const PODS: &str = "trireme: pods";
-const IPV6_PODS: &str = "trireme: IPv6 pods";
+const POD_RULE_COMMENT: &str = "trireme: pods";
+const IPV6_POD_RULE_COMMENT: &str = "trireme: IPv6 pods";
 /// Tables that see both families.
-const BOTH: &str = "inet";
+const INET_FAMILY: &str = "inet";
 
 /// A chain that drops what nobody in it accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,27 +26,27 @@ struct Chain {
 /// Lets pods through, and to the cluster's DNS. To be called again now and then: a firewall that starts again has forgotten
 /// it. Answers which chains were told.
 pub fn admit(pods: Cidr, dns: IpAddr) -> Result<Vec<String>, NetworkError> {
-    tell(PODS, pods, Address::of(dns))
+    insert_accept_rules(POD_RULE_COMMENT, pods, Address::from_ip(dns))
 }
 
 /// The same for pods' addresses of IPv6.
 pub fn admit_ipv6(pods: Cidr<Ipv6Addr>, dns: IpAddr) -> Result<Vec<String>, NetworkError> {
-    tell(IPV6_PODS, pods, Address::of(dns))
+    insert_accept_rules(IPV6_POD_RULE_COMMENT, pods, Address::from_ip(dns))
 }
 
 /// The same for others than pods, whose rules `comment` names.
 pub fn admit_as(comment: &str, pods: Cidr, dns: Ipv4Addr) -> Result<Vec<String>, NetworkError> {
-    tell(comment, pods, Some(dns))
+    insert_accept_rules(comment, pods, Some(dns))
 }
 
-fn tell<A: Address>(
+fn insert_accept_rules<A: Address>(
     comment: &str,
     pods: Cidr<A>,
     dns: Option<A>,
 ) -> Result<Vec<String>, NetworkError> {
-    let mut told = Vec::new();
-    for family in [A::TABLES, BOTH] {
-        for chain in dropping(family, &list(&["chains", family])?) {
+    let mut changed = Vec::new();
+    for family in [A::NFT_FAMILY, INET_FAMILY] {
+        for chain in dropping_chains(family, &list(&["chains", family])?) {
             let Chain { table, name, .. } = &chain;
             let what = match (chain.input, dns) {
                 (true, None) => continue,
@@ -56,29 +56,29 @@ fn tell<A: Address>(
             if list(&["chain", family, table, name])?.contains(comment) {
                 continue;
             }
-            let place = format!("{family} {table} {name}");
+            let chain_path = format!("{family} {table} {name}");
             let rule = |what: String| {
-                let what = A::word(what);
-                format!("insert rule {place} {what} counter accept comment \"{comment}\"\n")
+                let what = A::translate_rules(what);
+                format!("insert rule {chain_path} {what} counter accept comment \"{comment}\"\n")
             };
             let rules: String = what.into_iter().map(rule).collect();
             nft::apply("rules for pods in the host's firewall", &rules)?;
-            told.push(place);
+            changed.push(chain_path);
         }
     }
-    Ok(told)
+    Ok(changed)
 }
 
 /// Takes our rules back.
 pub fn withdraw() -> Result<(), NetworkError> {
-    withdraw_as(PODS)?;
-    withdraw_as(IPV6_PODS)
+    withdraw_as(POD_RULE_COMMENT)?;
+    withdraw_as(IPV6_POD_RULE_COMMENT)
 }
 
 /// Those of [`admit_as`].
 pub fn withdraw_as(comment: &str) -> Result<(), NetworkError> {
-    for family in [Ipv4Addr::TABLES, Ipv6Addr::TABLES, BOTH] {
-        for chain in dropping(family, &list(&["chains", family])?) {
+    for family in [Ipv4Addr::NFT_FAMILY, Ipv6Addr::NFT_FAMILY, INET_FAMILY] {
+        for chain in dropping_chains(family, &list(&["chains", family])?) {
             let Chain { table, name, .. } = &chain;
             let text = list(&["chain", family, table, name, "-a"])?;
             let own = text.lines().filter(|line| line.contains(comment));
@@ -102,7 +102,7 @@ fn list(what: &[&str]) -> Result<String, NetworkError> {
 }
 
 /// Of `nft list chains`: those of others whose policy is to drop, and firewalld's, which reject at their end.
-fn dropping(family: &'static str, text: &str) -> Vec<Chain> {
+fn dropping_chains(family: &'static str, text: &str) -> Vec<Chain> {
     let (mut found, mut table, mut chain) = (Vec::new(), "", "");
     for line in text.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chains_that_drop_are_found() {
+    fn finds_chains_with_drop_policy() {
         let text = "table ip filter {
 	chain INPUT {
 		type filter hook input priority filter; policy accept;
@@ -149,7 +149,7 @@ table ip trireme {
 	}
 }
 ";
-        let found = dropping("ip", text);
+        let found = dropping_chains("ip", text);
         let names: Vec<_> = found.iter().map(|chain| &*chain.name).collect();
         assert_eq!(names, ["FORWARD"]);
         assert!(!found[0].input);

@@ -41,7 +41,7 @@ pub const PASS_THROUGH_SOURCE: &str = "127.0.0.6";
 /// The same of IPv6, which loopback has to be given.
 pub(crate) const PASS_THROUGH_SOURCE_IPV6: Ipv6Addr = Ipv6Addr::new(0, 0, 0, 0, 0, 0, 0, 6);
 /// Ports of the proxy's own, never intercepted: merged statistics, health, metrics.
-const OWN_PORTS: [u16; 3] = [15020, 15021, 15090];
+const PROXY_PORTS: [u16; 3] = [15020, 15021, 15090];
 /// Names are looked up without the proxy.
 const DNS_PORT: u16 = 53;
 /// The mark of the node's probe connections, which leave with [`POD_GATEWAY`] as their source.
@@ -161,7 +161,7 @@ impl Interception {
         let mut script = format!("table ip {TABLE}\ndelete table ip {TABLE}\n");
         run_in(namespace, move || {
             if has_ipv6(&mut Netlink::open()?)? {
-                script += &Ipv6Addr::word(script.clone());
+                script += &Ipv6Addr::translate_rules(script.clone());
             }
             nft::apply("the end of a pod's interception", &script)
         })?
@@ -187,7 +187,7 @@ impl Interception {
         let mut rule = |line: String| {
             let _ = writeln!(script, "\t\t{line}");
         };
-        rule(format!("tcp dport {} return", set(&OWN_PORTS)));
+        rule(format!("tcp dport {} return", set(&PROXY_PORTS)));
         if !self.excluded_inbound_ports.is_empty() {
             rule(format!(
                 "tcp dport {} return",
@@ -249,7 +249,7 @@ impl Interception {
             }
         }
         script.push_str("\t}\n}\n");
-        A::word(script)
+        A::translate_rules(script)
     }
 }
 
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn annotations_are_lists_of_ranges_and_ports() {
+    fn parses_cidr_and_port_annotations() {
         assert_eq!(read(&[]).unwrap(), Interception::default());
         let all = [
             ("includeOutboundIPRanges", "*"),
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn the_proxy_and_the_probes_are_exempt_before_anything_is_redirected() {
+    fn exemptions_precede_redirects() {
         let script = Interception::default().script(|ranges| &ranges.ipv4);
         let (inbound, outbound) = script.split_once("chain outbound").unwrap();
         let redirect = inbound.find("redirect").unwrap();
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn no_user_is_exempt_where_the_proxy_is_known_by_its_mark() {
+    fn no_uid_is_exempt_in_mark_mode() {
         let by_mark = Interception {
             by_mark: true,
             ..Interception::default()

@@ -16,15 +16,15 @@ pub trait Address:
     /// How long an address is.
     const BITS: u8;
     /// The kernel's number of the family (`AF_INET`, `AF_INET6`), which is also nftables'.
-    const NUMBER: u8;
+    const FAMILY: u8;
     /// nft's word for the family's tables.
-    const TABLES: &'static str;
+    const NFT_FAMILY: &'static str;
 
     /// The address as a number.
     fn number(self) -> u128;
 
     /// The address of a number that has no more than [`Address::BITS`].
-    fn at(number: u128) -> Self;
+    fn from_number(number: u128) -> Self;
 
     /// Appends its bytes in the network's order.
     fn write(self, bytes: &mut Vec<u8>);
@@ -33,15 +33,15 @@ pub trait Address:
     fn read(bytes: &[u8]) -> Option<Self>;
 
     /// The same address, if it is of this family.
-    fn of(address: IpAddr) -> Option<Self>;
+    fn from_ip(address: IpAddr) -> Option<Self>;
 
     /// The address of this family among those of a pod or a node.
-    fn among(addresses: &Addresses) -> Option<Self> {
-        addresses.iter().find_map(Self::of)
+    fn select(addresses: &Addresses) -> Option<Self> {
+        addresses.iter().find_map(Self::from_ip)
     }
 
     /// Rules that are written in IPv4's words, in those of this family.
-    fn word(rules: String) -> String;
+    fn translate_rules(rules: String) -> String;
 }
 
 /// The addresses of a pod or a node: one of each family that it has, in the cluster's order.
@@ -66,11 +66,11 @@ impl Addresses {
     }
 
     pub fn ipv4(&self) -> Option<Ipv4Addr> {
-        Ipv4Addr::among(self)
+        Ipv4Addr::select(self)
     }
 
     pub fn ipv6(&self) -> Option<Ipv6Addr> {
-        Ipv6Addr::among(self)
+        Ipv6Addr::select(self)
     }
 }
 
@@ -87,14 +87,14 @@ impl Address for Ipv4Addr {
     const NAME: &'static str = "IPv4";
     const EXAMPLE: &'static str = "10.42.1.0/24";
     const BITS: u8 = 32;
-    const NUMBER: u8 = libc::AF_INET as u8;
-    const TABLES: &'static str = "ip";
+    const FAMILY: u8 = libc::AF_INET as u8;
+    const NFT_FAMILY: &'static str = "ip";
 
     fn number(self) -> u128 {
         u32::from(self).into()
     }
 
-    fn at(number: u128) -> Ipv4Addr {
+    fn from_number(number: u128) -> Ipv4Addr {
         Ipv4Addr::from(number as u32)
     }
 
@@ -106,14 +106,14 @@ impl Address for Ipv4Addr {
         <[u8; 4]>::try_from(bytes).ok().map(Ipv4Addr::from)
     }
 
-    fn of(address: IpAddr) -> Option<Ipv4Addr> {
+    fn from_ip(address: IpAddr) -> Option<Ipv4Addr> {
         match address {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         }
     }
 
-    fn word(rules: String) -> String {
+    fn translate_rules(rules: String) -> String {
         rules
     }
 }
@@ -121,7 +121,7 @@ impl Address for Ipv4Addr {
 /// Words of nft's rules, and of addresses that mean the same in both families: loopback's, a link's own with the
 /// cluster's DNS, the source of a proxy's connections to its application, and the pods' gateway. Spaces keep them
 /// from the ends of mapped addresses that somebody has written into an object.
-const WORDS: [(&str, &str); 11] = [
+const IPV6_SUBSTITUTIONS: [(&str, &str); 11] = [
     ("table ip ", "table ip6 "),
     ("element ip ", "element ip6 "),
     ("ip saddr", "ip6 saddr"),
@@ -139,14 +139,14 @@ impl Address for Ipv6Addr {
     const NAME: &'static str = "IPv6";
     const EXAMPLE: &'static str = "fd42:0:0:1::/64";
     const BITS: u8 = 128;
-    const NUMBER: u8 = libc::AF_INET6 as u8;
-    const TABLES: &'static str = "ip6";
+    const FAMILY: u8 = libc::AF_INET6 as u8;
+    const NFT_FAMILY: &'static str = "ip6";
 
     fn number(self) -> u128 {
         self.into()
     }
 
-    fn at(number: u128) -> Ipv6Addr {
+    fn from_number(number: u128) -> Ipv6Addr {
         Ipv6Addr::from(number)
     }
 
@@ -158,16 +158,16 @@ impl Address for Ipv6Addr {
         <[u8; 16]>::try_from(bytes).ok().map(Ipv6Addr::from)
     }
 
-    fn of(address: IpAddr) -> Option<Ipv6Addr> {
+    fn from_ip(address: IpAddr) -> Option<Ipv6Addr> {
         match address {
             IpAddr::V4(_) => None,
             IpAddr::V6(address) => Some(address),
         }
     }
 
-    fn word(rules: String) -> String {
+    fn translate_rules(rules: String) -> String {
         let translate = |rules: String, (ipv4, ipv6): &(&str, &str)| rules.replace(ipv4, ipv6);
-        WORDS.iter().fold(rules, translate)
+        IPV6_SUBSTITUTIONS.iter().fold(rules, translate)
     }
 }
 
@@ -175,11 +175,11 @@ impl Address for Ipv6Addr {
 mod tests {
     use super::*;
 
-    fn comes_back<A: Address>(text: &str) {
+    fn assert_round_trip<A: Address>(text: &str) {
         let Ok(address) = text.parse::<A>() else {
             panic!("{text} is an address");
         };
-        assert_eq!(A::at(address.number()), address);
+        assert_eq!(A::from_number(address.number()), address);
         let mut bytes = Vec::new();
         address.write(&mut bytes);
         assert_eq!(bytes.len() * 8, usize::from(A::BITS));
@@ -188,29 +188,33 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_numbers_and_bytes() {
+    fn addresses_round_trip() {
         for text in ["0.0.0.0", "10.42.0.5", "255.255.255.255"] {
-            comes_back::<Ipv4Addr>(text);
+            assert_round_trip::<Ipv4Addr>(text);
         }
         for text in ["::", "fd42:0:0:1::5", "ffff:ffff::ffff"] {
-            comes_back::<Ipv6Addr>(text);
+            assert_round_trip::<Ipv6Addr>(text);
         }
     }
 
     #[test]
-    fn rules_are_worded_for_their_family() {
+    fn rules_are_translated_to_ipv6() {
         let rule = "table ip t { ip saddr 10.0.0.0/8 dnat ip to ip daddr map @m }".to_owned();
-        assert_eq!(Ipv4Addr::word(rule.clone()), rule);
+        assert_eq!(Ipv4Addr::translate_rules(rule.clone()), rule);
         assert_eq!(
-            Ipv6Addr::word(rule),
+            Ipv6Addr::translate_rules(rule),
             "table ip6 t { ip6 saddr 10.0.0.0/8 dnat ip6 to ip6 daddr map @m }"
         );
     }
 
     #[test]
-    fn the_words_name_the_addresses_that_are_in_use() {
+    fn substitutions_match_address_constants() {
         use crate::{dns, intercept, pod};
-        let word = |text: &dyn Display| Ipv6Addr::word(format!(" {text} ")).trim().to_owned();
+        let word = |text: &dyn Display| {
+            Ipv6Addr::translate_rules(format!(" {text} "))
+                .trim()
+                .to_owned()
+        };
         assert_eq!(word(&pod::POD_GATEWAY), pod::POD_GATEWAY_IPV6.to_string());
         let source = intercept::PASS_THROUGH_SOURCE_IPV6.to_string();
         assert_eq!(word(&intercept::PASS_THROUGH_SOURCE), source);
@@ -221,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_keep_their_order_and_one_of_each_family() {
+    fn keeps_first_address_of_each_family() {
         let read = |texts: &[&str]| {
             let all = Addresses::read(texts.iter().copied())?.iter();
             Some(all.map(|it| it.to_string()).collect::<Vec<_>>().join(" "))

@@ -41,14 +41,14 @@ pub fn is_same(one: &Path, other: &Path) -> bool {
 
 /// Mounts a namespace that is there already at `path`, too.
 pub fn bind(namespace: &Path, path: &Path) -> Result<(), NetworkError> {
-    make_file(path)?;
+    create_mount_point(path)?;
     let nothing = None::<&str>;
     mount(Some(namespace), path, nothing, MsFlags::MS_BIND, nothing)
         .map_err(io::Error::from)
         .map_err(failed(path, "mount"))
 }
 
-fn make_file(path: &Path) -> Result<(), NetworkError> {
+fn create_mount_point(path: &Path) -> Result<(), NetworkError> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(failed(path, "create the directory of"))?;
     }
@@ -69,10 +69,10 @@ pub fn create(path: &Path) -> Result<(), NetworkError> {
             io::ErrorKind::AlreadyExists,
         )));
     }
-    make_file(path)?;
+    create_mount_point(path)?;
     // A thread of its own is moved, so the process stays where it is; the
     // mount table is shared by all threads.
-    let made = thread::scope(|scope| {
+    let created = thread::scope(|scope| {
         scope
             .spawn(|| -> io::Result<()> {
                 unshare(CloneFlags::CLONE_NEWNET)?;
@@ -88,7 +88,7 @@ pub fn create(path: &Path) -> Result<(), NetworkError> {
             .join()
             .unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
     });
-    made.map_err(|source| {
+    created.map_err(|source| {
         let _ = fs::remove_file(path);
         failed(path, "create")(source)
     })
@@ -163,7 +163,7 @@ pub(crate) fn set_sysctl(name: &str, value: &str) -> Result<(), NetworkError> {
     if fs::read_to_string(&path).is_ok_and(|now| now.trim() == value) {
         return Ok(());
     }
-    fs::write(&path, value).map_err(|source| NetworkError::Setting {
+    fs::write(&path, value).map_err(|source| NetworkError::Sysctl {
         path,
         value: value.to_owned(),
         source,

@@ -105,7 +105,7 @@ impl Netfilter {
             )?;
         }
         self.socket.send(&messages.bytes, 0)?;
-        let mut refused = None;
+        let mut first_error = None;
         let mut buffer = Vec::with_capacity(RECEIVE_BYTES);
         loop {
             buffer.clear();
@@ -117,16 +117,16 @@ impl Netfilter {
                     continue;
                 }
                 let code = error_code(body);
-                if code != 0 && refused.is_none() {
-                    refused = Some(io::Error::from_raw_os_error(-code));
+                if code != 0 && first_error.is_none() {
+                    first_error = Some(io::Error::from_raw_os_error(-code));
                 }
                 if header.sequence >= last {
-                    return refused.map_or(Ok(()), Err);
+                    return first_error.map_or(Ok(()), Err);
                 }
                 // A refusal of the whole batch names its beginning and is all
                 // there will be.
                 if header.sequence == 1
-                    && let Some(error) = refused
+                    && let Some(error) = first_error
                 {
                     return Err(error);
                 }

@@ -1,7 +1,7 @@
 //! A blocking rtnetlink connection: one request, one answer. Answers are read
 //! as raw attributes, so that a newer kernel's additions cannot break parsing.
 
-mod answer;
+mod reply;
 mod rule;
 
 use std::io;
@@ -32,9 +32,9 @@ use netlink_sys::{Socket, SocketAddr};
 
 use crate::namespace::run_in;
 use crate::{Address, Cidr, NetworkError};
-use answer::{Answer, read_link, read_route};
+use reply::{Reply, read_link, read_route};
 
-pub(crate) use answer::{attributes, split_message};
+pub(crate) use reply::{attributes, split_message};
 
 /// The most the kernel sends in one datagram of a dump is 32 KiB; a single
 /// answer with statistics is about 2 KiB.
@@ -109,7 +109,7 @@ impl Netlink {
         run_in(path, Netlink::open)?
     }
 
-    fn request(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<Vec<Answer>> {
+    fn request(&mut self, message: RouteNetlinkMessage, flags: u16) -> io::Result<Vec<Reply>> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut packet =
             NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::from(message));
@@ -119,7 +119,7 @@ impl Netlink {
         let mut bytes = vec![0; packet.buffer_len()];
         packet.serialize(&mut bytes);
         self.socket.send(&bytes, 0)?;
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         loop {
             self.buffer.clear();
             self.socket.recv(&mut self.buffer, 0)?;
@@ -136,13 +136,13 @@ impl Netlink {
                             .and_then(|code| code.try_into().ok())
                             .map_or(0, i32::from_ne_bytes);
                         return if code == 0 {
-                            Ok(answers)
+                            Ok(replies)
                         } else {
                             Err(io::Error::from_raw_os_error(-code))
                         };
                     }
-                    libc::NLMSG_DONE => return Ok(answers),
-                    _ => answers.push(Answer {
+                    libc::NLMSG_DONE => return Ok(replies),
+                    _ => replies.push(Reply {
                         kind: header.kind,
                         body: body.to_vec(),
                     }),
@@ -165,13 +165,13 @@ impl Netlink {
     // Links
 
     pub fn links(&mut self) -> Result<Vec<Link>, NetworkError> {
-        let answers = self
+        let replies = self
             .request(
                 RouteNetlinkMessage::GetLink(LinkMessage::default()),
                 NLM_F_DUMP,
             )
             .map_err(NetworkError::netlink("list the network interfaces"))?;
-        Ok(answers.iter().filter_map(read_link).collect())
+        Ok(replies.iter().filter_map(read_link).collect())
     }
 
     pub fn find_link(&mut self, name: &str) -> Result<Option<Link>, NetworkError> {
@@ -180,7 +180,7 @@ impl Netlink {
             .attributes
             .push(LinkAttribute::IfName(name.to_owned()));
         match self.request(RouteNetlinkMessage::GetLink(message), NLM_F_ACK) {
-            Ok(answers) => Ok(answers.iter().find_map(read_link)),
+            Ok(replies) => Ok(replies.iter().find_map(read_link)),
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
             Err(error) => Err(NetworkError::netlink(format!("look up interface {name}"))(
                 error,
@@ -198,7 +198,7 @@ impl Netlink {
         let mut message = LinkMessage::default();
         message.header.index = index;
         match self.request(RouteNetlinkMessage::GetLink(message), NLM_F_ACK) {
-            Ok(answers) => Ok(answers.iter().find_map(read_link)),
+            Ok(replies) => Ok(replies.iter().find_map(read_link)),
             Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
             Err(error) => Err(NetworkError::netlink(format!("look up interface {index}"))(
                 error,
@@ -354,7 +354,7 @@ impl Netlink {
     ) -> Result<(), NetworkError> {
         let own: IpAddr = address.address().into();
         let mut message = AddressMessage::default();
-        message.header.family = AddressFamily::from(A::NUMBER);
+        message.header.family = AddressFamily::from(A::FAMILY);
         message.header.prefix_len = address.prefix();
         message.header.scope = scope;
         message.header.index = index;
@@ -394,7 +394,7 @@ impl Netlink {
         address: Cidr<A>,
     ) -> Result<(), NetworkError> {
         let mut message = AddressMessage::default();
-        message.header.family = AddressFamily::from(A::NUMBER);
+        message.header.family = AddressFamily::from(A::FAMILY);
         message.header.prefix_len = address.prefix();
         message.header.index = index;
         message
@@ -425,7 +425,7 @@ impl Netlink {
         message.header.family = if forwarding {
             AddressFamily::Bridge
         } else {
-            AddressFamily::from(A::NUMBER)
+            AddressFamily::from(A::FAMILY)
         };
         message.header.ifindex = index;
         message.header.state = NeighbourState::Permanent;
@@ -509,26 +509,26 @@ impl Netlink {
     /// Returns the routes of `table` that carry our protocol number.
     pub fn own_routes_in<A: Address>(&mut self, table: u8) -> Result<Vec<Route<A>>, NetworkError> {
         let mut message = RouteMessage::default();
-        message.header.address_family = AddressFamily::from(A::NUMBER);
-        let answers = self
+        message.header.address_family = AddressFamily::from(A::FAMILY);
+        let replies = self
             .request(RouteNetlinkMessage::GetRoute(message), NLM_F_DUMP)
             .map_err(NetworkError::netlink("list the routes"))?;
-        Ok(answers
+        Ok(replies
             .iter()
-            .filter_map(|answer| read_route(answer, Some(table)))
+            .filter_map(|reply| read_route(reply, Some(table)))
             .collect())
     }
 
     /// The route the kernel would take to `address`; `None` when there is none.
     pub fn route_to<A: Address>(&mut self, address: A) -> Result<Option<Route<A>>, NetworkError> {
         let mut message = RouteMessage::default();
-        message.header.address_family = AddressFamily::from(A::NUMBER);
+        message.header.address_family = AddressFamily::from(A::FAMILY);
         message.header.destination_prefix_length = A::BITS;
         message
             .attributes
             .push(RouteAttribute::Destination(route_address(address)));
         match self.request(RouteNetlinkMessage::GetRoute(message), NLM_F_ACK) {
-            Ok(answers) => Ok(answers.iter().find_map(|answer| read_route(answer, None))),
+            Ok(replies) => Ok(replies.iter().find_map(|reply| read_route(reply, None))),
             Err(error)
                 if matches!(
                     error.raw_os_error(),
@@ -576,7 +576,7 @@ fn route_address<A: Address>(address: A) -> RouteAddress {
 
 fn route_message<A: Address>(table: u8, route: &Route<A>) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header.address_family = AddressFamily::from(A::NUMBER);
+    message.header.address_family = AddressFamily::from(A::FAMILY);
     message.header.table = table;
     message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
     message.header.scope = if route.gateway.is_some() {

@@ -29,7 +29,7 @@ pub const POD_INTERFACE: &str = "eth0";
 
 /// The node's end of every pair: a fixed address, so the pod's static
 /// neighbour never goes stale. Point-to-point links cannot clash.
-const NODE_HARDWARE: [u8; 6] = [0xee; 6];
+const NODE_MAC: [u8; 6] = [0xee; 6];
 
 /// Names of the node's ends: this and twelve digits.
 pub(crate) const LINK_PREFIX: &str = "tp";
@@ -104,12 +104,12 @@ impl PodNetwork {
         {
             let name = interface.map(|interface| interface.file_name());
             let name = name.map_or_else(|_| String::new(), |name| name.to_string_lossy().into());
-            let listens = format!("net/ipv6/conf/{name}/accept_ra");
+            let accept_ra = format!("net/ipv6/conf/{name}/accept_ra");
             if !["all", "default"].contains(&&*name)
                 && !name.starts_with(LINK_PREFIX)
-                && read(&listens).is_ok_and(|value| value.trim() == "1")
+                && read(&accept_ra).is_ok_and(|value| value.trim() == "1")
             {
-                set_sysctl(&listens, "2")?;
+                set_sysctl(&accept_ra, "2")?;
             }
         }
         set_sysctl(FORWARDING, "1")
@@ -136,12 +136,14 @@ impl PodNetwork {
         &self,
         pod_uid: &str,
         addresses: impl Into<Addresses>,
-        lent: Option<&Path>,
+        external: Option<&Path>,
     ) -> Result<PathBuf, NetworkError> {
         let addresses = addresses.into();
         let path = self.checked_path(pod_uid)?;
         let mut node = Netlink::open()?;
-        if namespace::exists(&path) && lent.is_none_or(|lent| namespace::is_same(lent, &path)) {
+        if namespace::exists(&path)
+            && external.is_none_or(|external| namespace::is_same(external, &path))
+        {
             let alias = alias(pod_uid, &addresses);
             if node
                 .links()?
@@ -152,9 +154,9 @@ impl PodNetwork {
             }
         }
         self.teardown(pod_uid)?;
-        match lent {
-            Some(lent) => {
-                namespace::bind(lent, &path)?;
+        match external {
+            Some(external) => {
+                namespace::bind(external, &path)?;
                 run_in(&path, remove_interface).and_then(|removed| removed)?;
             }
             None => namespace::create(&path)?,
@@ -162,8 +164,8 @@ impl PodNetwork {
         match self.attach(&mut node, &path, pod_uid, &addresses) {
             Ok(()) => Ok(path),
             Err(error) => {
-                if let Err(left) = self.teardown(pod_uid) {
-                    tracing::warn!(pod_uid, error = %left, "a half-made pod network could not be removed");
+                if let Err(cleanup_error) = self.teardown(pod_uid) {
+                    tracing::warn!(pod_uid, error = %cleanup_error, "a half-made pod network could not be removed");
                 }
                 Err(error)
             }
@@ -182,17 +184,17 @@ impl PodNetwork {
         let number = number.or(addresses.ipv6().map(Address::number));
         let [.., a, b, c, d] = number.unwrap_or_default().to_be_bytes();
         // Locally administered, and different for every pod address of a node.
-        let pod_hardware = [0x02, 0x54, a, b, c, d];
+        let pod_mac = [0x02, 0x54, a, b, c, d];
         let file = namespace::open(path)?;
         node.add_veth(
             &VethEnd {
                 name: &name,
-                hardware: Some(NODE_HARDWARE),
+                hardware: Some(NODE_MAC),
                 mtu: Some(self.mtu),
             },
             &VethEnd {
                 name: POD_INTERFACE,
-                hardware: Some(pod_hardware),
+                hardware: Some(pod_mac),
                 mtu: Some(self.mtu),
             },
             Some(&file),
@@ -202,19 +204,19 @@ impl PodNetwork {
             .and_then(|inside| inside)
             .and_then(|()| {
                 if let Some(ip) = addresses.ipv4() {
-                    node.add_neighbour(link.index, ip, pod_hardware, false)?;
+                    node.add_neighbour(link.index, ip, pod_mac, false)?;
                     let detail = RouteDetail {
                         source: Some(self.config.node_ip).filter(|ip| !ip.is_unspecified()),
                         ..RouteDetail::default()
                     };
-                    node.add_route(&to(ip, link.index), detail)?;
+                    node.add_route(&host_route(ip, link.index), detail)?;
                 }
                 if let Some(ip) = addresses.ipv6() {
                     set_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
                     // A pod is no router, whatever it says.
                     set_sysctl(&format!("net/ipv6/conf/{name}/accept_ra"), "0")?;
-                    node.add_neighbour(link.index, ip, pod_hardware, false)?;
-                    node.add_route(&to(ip, link.index), RouteDetail::default())?;
+                    node.add_neighbour(link.index, ip, pod_mac, false)?;
+                    node.add_route(&host_route(ip, link.index), RouteDetail::default())?;
                 }
                 // Last: the alias says that everything above is done.
                 node.set_alias(link.index, &alias(pod_uid, addresses))
@@ -274,12 +276,12 @@ impl PodNetwork {
     }
 
     fn checked_path(&self, pod_uid: &str) -> Result<PathBuf, NetworkError> {
-        let good = !pod_uid.is_empty()
+        let valid = !pod_uid.is_empty()
             && pod_uid.len() <= 128
             && pod_uid
                 .bytes()
                 .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
-        if !good {
+        if !valid {
             return Err(NetworkError::Namespace {
                 path: self.config.directory.join(pod_uid),
                 operation: "use the pod's uid as a file name",
@@ -315,11 +317,11 @@ fn configure_pod(addresses: &Addresses) -> Result<(), NetworkError> {
     }
     pod.set_up(link.index)?;
     if addresses.ipv4().is_some() {
-        pod.add_route(&to(POD_GATEWAY, link.index), RouteDetail::default())?;
-        lead_out(&mut pod, link.index, POD_GATEWAY)?;
+        pod.add_route(&host_route(POD_GATEWAY, link.index), RouteDetail::default())?;
+        add_default_route(&mut pod, link.index, POD_GATEWAY)?;
     }
     if addresses.ipv6().is_some() {
-        lead_out(&mut pod, link.index, POD_GATEWAY_IPV6)?;
+        add_default_route(&mut pod, link.index, POD_GATEWAY_IPV6)?;
     }
     // A container without capabilities may listen on port 80 and ping, as
     // under other runtimes: the namespace is the pod's alone.
@@ -328,7 +330,7 @@ fn configure_pod(addresses: &Addresses) -> Result<(), NetworkError> {
 }
 
 /// The route to one address at the other end of a link.
-fn to<A: Address>(address: A, link: u32) -> Route<A> {
+fn host_route<A: Address>(address: A, link: u32) -> Route<A> {
     Route {
         destination: Cidr::single(address),
         gateway: None,
@@ -337,9 +339,13 @@ fn to<A: Address>(address: A, link: u32) -> Route<A> {
 }
 
 /// Sends all that a pod has no other route for to its node.
-fn lead_out<A: Address>(pod: &mut Netlink, link: u32, gateway: A) -> Result<(), NetworkError> {
-    pod.add_neighbour(link, gateway, NODE_HARDWARE, false)?;
-    let everywhere = Cidr::new(A::at(0), 0).expect("0 is a prefix length");
+fn add_default_route<A: Address>(
+    pod: &mut Netlink,
+    link: u32,
+    gateway: A,
+) -> Result<(), NetworkError> {
+    pod.add_neighbour(link, gateway, NODE_MAC, false)?;
+    let everywhere = Cidr::new(A::from_number(0), 0).expect("0 is a prefix length");
     let route = Route {
         destination: everywhere,
         gateway: Some(gateway),

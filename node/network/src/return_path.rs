@@ -33,7 +33,7 @@ pub(crate) fn sync<A: Address>(
     // The rule comes first: a kernel without policy routing rejects it, but would add the routes to the main table.
     // It matches on the source because the outer VXLAN packet inherits the mark and must not enter the tunnel again.
     netlink.add_rule(pod_cidr, MARK, TABLE)?;
-    if A::NUMBER == Ipv4Addr::NUMBER {
+    if A::FAMILY == Ipv4Addr::FAMILY {
         // Packets from the tunnel are marked too. With this setting the reverse-path filter uses the mark, finds the
         // route back through the tunnel, and accepts them even in strict mode.
         let setting = format!("net/ipv4/conf/{VXLAN_INTERFACE}/src_valid_mark");

@@ -48,13 +48,13 @@ pub struct RouteReport {
 pub struct NodeRoutes {
     /// This end of VXLAN.
     node_ip: IpAddr,
-    ipv4: Option<Own<Ipv4Addr>>,
-    ipv6: Option<Own<Ipv6Addr>>,
+    ipv4: Option<FamilyConfig<Ipv4Addr>>,
+    ipv6: Option<FamilyConfig<Ipv6Addr>>,
 }
 
 /// This node's side of one family.
 #[derive(Debug, Clone, Copy)]
-struct Own<A> {
+struct FamilyConfig<A> {
     pod_cidr: Cidr<A>,
     service_cidr: Cidr<A>,
     /// Where its packets come from, to services and to pods on a shared link.
@@ -71,9 +71,9 @@ struct Peer<'a, A> {
     pod_cidr: Cidr<A>,
 }
 
-impl<A: Address> Own<A> {
-    fn new(pod_cidr: Cidr<A>, service_cidr: Cidr<A>, source: A) -> Own<A> {
-        Own {
+impl<A: Address> FamilyConfig<A> {
+    fn new(pod_cidr: Cidr<A>, service_cidr: Cidr<A>, source: A) -> FamilyConfig<A> {
+        FamilyConfig {
             pod_cidr: pod_cidr.subnet(),
             service_cidr: service_cidr.subnet(),
             source,
@@ -82,11 +82,11 @@ impl<A: Address> Own<A> {
 }
 
 impl PeerRoute {
-    fn of<A: Address>(&self, pod_cidr: Option<Cidr<A>>) -> Option<Peer<'_, A>> {
+    fn for_family<A: Address>(&self, pod_cidr: Option<Cidr<A>>) -> Option<Peer<'_, A>> {
         Some(Peer {
             node: &self.node,
             internal_ip: self.addresses.first,
-            neighbour: A::among(&self.addresses),
+            neighbour: A::select(&self.addresses),
             pod_cidr: pod_cidr?,
         })
     }
@@ -105,8 +105,8 @@ impl NodeRoutes {
     /// The same with routes for IPv4; `pod_cidr` is this node's own range. A node whose first address is of IPv6 takes
     /// the first of the range for itself.
     pub fn with_ipv4(mut self, pod_cidr: Cidr, service_cidr: Cidr) -> NodeRoutes {
-        let source = Ipv4Addr::of(self.node_ip).or(AddressPool::node_address(pod_cidr));
-        self.ipv4 = source.map(|source| Own::new(pod_cidr, service_cidr, source));
+        let source = Ipv4Addr::from_ip(self.node_ip).or(AddressPool::node_address(pod_cidr));
+        self.ipv4 = source.map(|source| FamilyConfig::new(pod_cidr, service_cidr, source));
         self
     }
 
@@ -117,7 +117,7 @@ impl NodeRoutes {
         service_cidr: Cidr<Ipv6Addr>,
     ) -> NodeRoutes {
         let source = AddressPool::node_address(pod_cidr);
-        self.ipv6 = source.map(|source| Own::new(pod_cidr, service_cidr, source));
+        self.ipv6 = source.map(|source| FamilyConfig::new(pod_cidr, service_cidr, source));
         self
     }
 
@@ -127,7 +127,7 @@ impl NodeRoutes {
         let mut netlink = Netlink::open()?;
         let mut report = RouteReport::default();
         let mut vxlan_used = false;
-        if let Some(own) = &self.ipv6 {
+        if let Some(local) = &self.ipv6 {
             // It has the node's addresses, whether or not it leads to anybody.
             vxlan_used = true;
             let link = self.vxlan(&mut netlink, uplink_mtu()?.unwrap_or(1500))?;
@@ -135,15 +135,15 @@ impl NodeRoutes {
                 &format!("net/ipv6/conf/{VXLAN_INTERFACE}/disable_ipv6"),
                 "0",
             )?;
-            netlink.add_address(link, Cidr::single(own.source), AddressScope::Universe)?;
+            netlink.add_address(link, Cidr::single(local.source), AddressScope::Universe)?;
         }
-        if let Some(own) = &self.ipv4 {
-            let peers = peers.iter().filter_map(|peer| peer.of(peer.ipv4));
-            vxlan_used |= self.sync_family(&mut netlink, own, peers, &mut report)?;
+        if let Some(local) = &self.ipv4 {
+            let peers = peers.iter().filter_map(|peer| peer.for_family(peer.ipv4));
+            vxlan_used |= self.sync_family(&mut netlink, local, peers, &mut report)?;
         }
-        if let Some(own) = &self.ipv6 {
-            let peers = peers.iter().filter_map(|peer| peer.of(peer.ipv6));
-            self.sync_family(&mut netlink, own, peers, &mut report)?;
+        if let Some(local) = &self.ipv6 {
+            let peers = peers.iter().filter_map(|peer| peer.for_family(peer.ipv6));
+            self.sync_family(&mut netlink, local, peers, &mut report)?;
         }
         if !vxlan_used && let Some(link) = netlink.find_link(VXLAN_INTERFACE)? {
             netlink.delete_link(link.index)?;
@@ -155,24 +155,24 @@ impl NodeRoutes {
     fn sync_family<'a, A: Address>(
         &self,
         netlink: &mut Netlink,
-        own: &Own<A>,
+        local: &FamilyConfig<A>,
         peers: impl Iterator<Item = Peer<'a, A>>,
         report: &mut RouteReport,
     ) -> Result<bool, NetworkError> {
         let loopback = netlink.link("lo")?;
-        let mut wanted: BTreeMap<Cidr<A>, (Route<A>, RouteDetail<A>)> = BTreeMap::new();
+        let mut desired: BTreeMap<Cidr<A>, (Route<A>, RouteDetail<A>)> = BTreeMap::new();
         // Never followed: the rules for the node's output replace the
         // address first. It only has to exist, and to choose the source.
-        wanted.insert(
-            own.service_cidr,
+        desired.insert(
+            local.service_cidr,
             (
                 Route {
-                    destination: own.service_cidr,
+                    destination: local.service_cidr,
                     gateway: None,
                     link: loopback.index,
                 },
                 RouteDetail {
-                    source: Some(own.source),
+                    source: Some(local.source),
                     ..RouteDetail::default()
                 },
             ),
@@ -180,7 +180,7 @@ impl NodeRoutes {
         let mut vxlan_used = false;
         let mut return_routes = Vec::new();
         for peer in peers {
-            match self.route_to_peer(netlink, own, &peer) {
+            match self.route_to_peer(netlink, local, &peer) {
                 Ok((route, detail)) => {
                     vxlan_used |= detail.onlink;
                     if let (true, Some(address)) = (detail.onlink, peer.neighbour) {
@@ -189,7 +189,7 @@ impl NodeRoutes {
                             ..route
                         });
                     }
-                    wanted.insert(route.destination, (route, detail));
+                    desired.insert(route.destination, (route, detail));
                 }
                 Err(error) => report
                     .failed
@@ -203,22 +203,22 @@ impl NodeRoutes {
             .filter(|route: &Route<A>| route.destination.prefix() < A::BITS)
             .collect();
         for route in &present {
-            if wanted
+            if desired
                 .get(&route.destination)
-                .is_none_or(|(wanted, _)| wanted != route)
+                .is_none_or(|(desired, _)| desired != route)
             {
                 netlink.delete_route(route)?;
                 report.removed += 1;
             }
         }
-        for (route, detail) in wanted.values() {
+        for (route, detail) in desired.values() {
             if !present.contains(route) {
                 netlink.add_route(route, *detail)?;
                 report.added += 1;
             }
         }
         // Pod-to-pod traffic does not depend on this, so a failure does not make the node's network unavailable.
-        if let Err(error) = return_path::sync(netlink, own.pod_cidr, &return_routes) {
+        if let Err(error) = return_path::sync(netlink, local.pod_cidr, &return_routes) {
             tracing::warn!(%error, "failed to route replies through VXLAN; Services may be unreachable from other subnets");
         }
         Ok(vxlan_used)
@@ -244,61 +244,61 @@ impl NodeRoutes {
     fn route_to_peer<A: Address>(
         &self,
         netlink: &mut Netlink,
-        own: &Own<A>,
+        local: &FamilyConfig<A>,
         peer: &Peer<'_, A>,
     ) -> Result<(Route<A>, RouteDetail<A>), NetworkError> {
         let destination = peer.pod_cidr.subnet();
-        let refuse = |why| NetworkError::Range {
+        let invalid = |why| NetworkError::Range {
             range: destination.to_string(),
             usage: "a peer's pod range",
             why,
         };
-        if destination.contains(own.pod_cidr.network())
-            || own.pod_cidr.contains(destination.network())
+        if destination.contains(local.pod_cidr.network())
+            || local.pod_cidr.contains(destination.network())
         {
-            return Err(refuse("it overlaps this node's own"));
+            return Err(invalid("it overlaps this node's own"));
         }
         if destination.prefix() > A::BITS - 2 {
-            return Err(refuse("it is smaller than four addresses"));
+            return Err(invalid("it is smaller than four addresses"));
         }
         if let Some(neighbour) = peer.neighbour
-            && let Some(way) = netlink.route_to(neighbour)?
-            && way.gateway.is_none()
+            && let Some(uplink) = netlink.route_to(neighbour)?
+            && uplink.gateway.is_none()
         {
             let route = Route {
                 destination,
                 gateway: Some(neighbour),
-                link: way.link,
+                link: uplink.link,
             };
             return Ok((
                 route,
                 RouteDetail {
-                    source: Some(own.source),
+                    source: Some(local.source),
                     ..RouteDetail::default()
                 },
             ));
         }
-        let way = match (self.node_ip, peer.internal_ip) {
-            (IpAddr::V4(_), IpAddr::V4(end)) => netlink.route_to(end)?.map(|way| way.link),
-            (IpAddr::V6(_), IpAddr::V6(end)) => netlink.route_to(end)?.map(|way| way.link),
+        let uplink = match (self.node_ip, peer.internal_ip) {
+            (IpAddr::V4(_), IpAddr::V4(end)) => netlink.route_to(end)?.map(|uplink| uplink.link),
+            (IpAddr::V6(_), IpAddr::V6(end)) => netlink.route_to(end)?.map(|uplink| uplink.link),
             _ => None,
         };
-        let Some(way) = way else {
-            return Err(refuse("the node's InternalIP cannot be reached"));
+        let Some(uplink) = uplink else {
+            return Err(invalid("the node's InternalIP cannot be reached"));
         };
-        let uplink_mtu = netlink.link_by_index(way)?.map_or(1500, |link| link.mtu);
+        let uplink_mtu = netlink.link_by_index(uplink)?.map_or(1500, |link| link.mtu);
         let link = self.vxlan(netlink, uplink_mtu)?;
         // The peer's own address inside its range; permanent entries instead
         // of learning and ARP, so nothing has to be flooded.
         let inner =
-            AddressPool::node_address(destination).ok_or_else(|| refuse("it is too small"))?;
-        let hardware = vxlan_hardware(peer.internal_ip);
+            AddressPool::node_address(destination).ok_or_else(|| invalid("it is too small"))?;
+        let mac = vxlan_mac(peer.internal_ip);
         match peer.internal_ip {
-            IpAddr::V4(end) => netlink.add_neighbour(link, end, hardware, true)?,
-            IpAddr::V6(end) => netlink.add_neighbour(link, end, hardware, true)?,
+            IpAddr::V4(end) => netlink.add_neighbour(link, end, mac, true)?,
+            IpAddr::V6(end) => netlink.add_neighbour(link, end, mac, true)?,
         }
-        netlink.add_neighbour(link, inner, hardware, false)?;
-        let source = AddressPool::node_address(own.pod_cidr);
+        netlink.add_neighbour(link, inner, mac, false)?;
+        let source = AddressPool::node_address(local.pod_cidr);
         Ok((
             Route {
                 destination,
@@ -327,24 +327,24 @@ impl NodeRoutes {
             VXLAN_ID,
             VXLAN_PORT,
             self.node_ip,
-            vxlan_hardware(self.node_ip),
+            vxlan_mac(self.node_ip),
             mtu,
         )?;
         let link = netlink.link(VXLAN_INTERFACE)?;
         // The source of the node's own packets to far pods: their answers
         // then come back through VXLAN too.
-        if let Some(own) = self
+        if let Some(local) = self
             .ipv4
-            .and_then(|own| AddressPool::node_address(own.pod_cidr))
+            .and_then(|local| AddressPool::node_address(local.pod_cidr))
         {
-            netlink.add_address(link.index, Cidr::single(own), AddressScope::Universe)?;
+            netlink.add_address(link.index, Cidr::single(local), AddressScope::Universe)?;
         }
         Ok(link.index)
     }
 }
 
 /// Derived from the node's address, so that peers need not be told.
-fn vxlan_hardware(node_ip: IpAddr) -> [u8; 6] {
+fn vxlan_mac(node_ip: IpAddr) -> [u8; 6] {
     match node_ip {
         IpAddr::V4(address) => {
             let [a, b, c, d] = address.octets();

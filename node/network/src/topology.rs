@@ -90,7 +90,7 @@ pub fn add_address<A: Address>(
 ) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     let link = netlink.link(name)?;
-    if A::NUMBER != Ipv4Addr::NUMBER {
+    if A::FAMILY != Ipv4Addr::FAMILY {
         set_sysctl(&format!("net/ipv6/conf/{name}/disable_ipv6"), "0")?;
         // Nothing is forwarded over it before the link's own address is ready.
         set_sysctl(&format!("net/ipv6/conf/{name}/accept_dad"), "0")?;
@@ -101,7 +101,7 @@ pub fn add_address<A: Address>(
         return Ok(());
     }
     let route = Route {
-        destination: Cidr::new(A::at(0), 0).expect("0 is a prefix length"),
+        destination: Cidr::new(A::from_number(0), 0).expect("0 is a prefix length"),
         gateway,
         link: link.index,
     };
@@ -116,7 +116,7 @@ pub fn add_address<A: Address>(
 
 /// The setting by which a machine passes packets of a family on.
 fn forwarding<A: Address>() -> &'static str {
-    match A::NUMBER == Ipv4Addr::NUMBER {
+    match A::FAMILY == Ipv4Addr::FAMILY {
         true => "net/ipv4/ip_forward",
         false => "net/ipv6/conf/all/forwarding",
     }
@@ -143,7 +143,7 @@ pub fn delete_link(name: &str) -> Result<(), NetworkError> {
 pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, NetworkError> {
     let was_on = std::fs::read_to_string(Path::new("/proc/sys").join(forwarding::<A>()))
         .is_ok_and(|value| value.trim() == "1");
-    match A::NUMBER == Ipv4Addr::NUMBER {
+    match A::FAMILY == Ipv4Addr::FAMILY {
         true => set_sysctl(forwarding::<A>(), "1")?,
         false => PodNetwork::forward_ipv6()?,
     }
@@ -152,18 +152,18 @@ pub fn share_uplink<A: Address>(table: &str, subnet: Cidr<A>) -> Result<bool, Ne
     // bridges call iptables they meet these rules all the same: a node that
     // sends to another's pod must not get this machine's address.
     let mut netlink = Netlink::open()?;
-    let neighbour = A::at(subnet.last().number().saturating_sub(1));
+    let neighbour = A::from_number(subnet.last().number().saturating_sub(1));
     let own = match netlink.route_to(neighbour)? {
         Some(route) if route.gateway.is_none() => netlink.link_by_index(route.link)?,
         _ => None,
     };
-    let beyond = own.map_or_else(String::new, |link| format!("oifname != \"{}\" ", link.name));
+    let not_bridge = own.map_or_else(String::new, |link| format!("oifname != \"{}\" ", link.name));
     nft::apply(
         "the rules that share the uplink",
-        &A::word(format!(
+        &A::translate_rules(format!(
             "table ip {table}\ndelete table ip {table}\ntable ip {table} {{\n\
              \tchain postrouting {{\n\t\ttype nat hook postrouting priority srcnat; policy accept;\n\
-             \t\t{beyond}ip saddr {subnet} ip daddr != {subnet} masquerade\n\t}}\n}}\n"
+             \t\t{not_bridge}ip saddr {subnet} ip daddr != {subnet} masquerade\n\t}}\n}}\n"
         )),
     )?;
     Ok(was_on)
@@ -176,7 +176,7 @@ pub fn stop_sharing_uplink<A: Address>(
 ) -> Result<(), NetworkError> {
     nft::apply(
         "the removal of the uplink's rules",
-        &A::word(format!("table ip {table}\ndelete table ip {table}\n")),
+        &A::translate_rules(format!("table ip {table}\ndelete table ip {table}\n")),
     )?;
     if !forwarding_was_on {
         set_sysctl(forwarding::<A>(), "0")?;

@@ -38,7 +38,7 @@ fn record(name: &str, address: ServiceAddress, pods: usize) -> ServiceRecord {
     }
 }
 
-fn question(name: &str, kind: RecordType) -> Message {
+fn new_query(name: &str, kind: RecordType) -> Message {
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
     query.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
@@ -51,22 +51,22 @@ fn upstream(socket: UdpSocket) {
         let mut buffer = [0; 2000];
         while let Ok((length, client)) = socket.recv_from(&mut buffer) {
             let query = Message::from_vec(&buffer[..length]).unwrap();
-            let mut answer = query.clone().into_response();
+            let mut response = query.clone().into_response();
             let name = query.queries[0].name().clone();
             if query.queries[0].query_type() == RecordType::A {
-                answer.add_answer(Record::from_rdata(
+                response.add_answer(Record::from_rdata(
                     name,
                     60,
                     RData::A(A(ip("198.51.100.9"))),
                 ));
             }
-            socket.send_to(&answer.to_vec().unwrap(), client).unwrap();
+            socket.send_to(&response.to_vec().unwrap(), client).unwrap();
         }
     });
 }
 
 #[test]
-fn pods_ask_their_node() {
+fn pods_resolve_through_node_dns() {
     if !is_root() {
         return;
     }
@@ -111,15 +111,15 @@ fn pods_ask_their_node() {
                 };
                 let server = Server::start(config, receiver.clone()).await.unwrap();
                 // One that has nobody to ask.
-                let alone = ServerConfig {
+                let without_upstreams = ServerConfig {
                     address: SocketAddr::from((SERVER_ADDRESS, 5353)),
                     upstreams: vec![],
                 };
-                let alone = Server::start(alone, receiver).await.unwrap();
+                let without_upstreams = Server::start(without_upstreams, receiver).await.unwrap();
                 ready.send(()).unwrap();
                 let _ = stopped.await;
                 server.shutdown().await;
-                alone.shutdown().await;
+                without_upstreams.shutdown().await;
             });
         })
         .unwrap();
@@ -129,7 +129,7 @@ fn pods_ask_their_node() {
         .unwrap()
         .unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    let ask_at = |port: u16, query: &Message| {
+    let exchange_at = |port: u16, query: &Message| {
         let mut buffer = [0; 65_535];
         // A datagram may be lost, or answered late on a busy machine: asked again, as every resolver does.
         for _ in 0..ATTEMPTS {
@@ -137,33 +137,33 @@ fn pods_ask_their_node() {
                 .send_to(&query.to_vec().unwrap(), (SERVER_ADDRESS, port))
                 .unwrap();
             while let Ok((length, _)) = socket.recv_from(&mut buffer) {
-                let answer = Message::from_vec(&buffer[..length]).unwrap();
-                if answer.metadata.id == query.metadata.id && answer.queries == query.queries {
-                    return (answer, length);
+                let response = Message::from_vec(&buffer[..length]).unwrap();
+                if response.metadata.id == query.metadata.id && response.queries == query.queries {
+                    return (response, length);
                 }
             }
         }
         panic!("no answer to {query:?} in {ATTEMPTS} attempts");
     };
-    let ask = |query: &Message| ask_at(53, query);
-    let (answer, _) = ask(&question("web.shop.svc.cluster.local.", RecordType::A));
-    assert_eq!(answer.answers[0].data, RData::A(A(ip("10.43.0.10"))));
-    assert_eq!(answer.answers[0].ttl, 5);
-    assert!(answer.metadata.authoritative && answer.metadata.recursion_available);
+    let exchange = |query: &Message| exchange_at(53, query);
+    let (response, _) = exchange(&new_query("web.shop.svc.cluster.local.", RecordType::A));
+    assert_eq!(response.answers[0].data, RData::A(A(ip("10.43.0.10"))));
+    assert_eq!(response.answers[0].ttl, 5);
+    assert!(response.metadata.authoritative && response.metadata.recursion_available);
     // Too many for a datagram: some of them, and the word to ask over TCP.
-    let many = question("many.shop.svc.cluster.local.", RecordType::A);
-    let (answer, length) = ask(&many);
+    let many = new_query("many.shop.svc.cluster.local.", RecordType::A);
+    let (response, length) = exchange(&many);
     assert!(
-        answer.metadata.truncation && length <= 512 && answer.answers.len() > 20,
+        response.metadata.truncation && length <= 512 && response.answers.len() > 20,
         "{length}"
     );
     let mut roomy = many.clone();
     let mut edns = Edns::new();
     edns.set_max_payload(4096);
     roomy.set_edns(edns);
-    let (answer, length) = ask(&roomy);
+    let (response, length) = exchange(&roomy);
     assert!(
-        answer.metadata.truncation && length > 512 && length <= 1232 && answer.edns.is_some(),
+        response.metadata.truncation && length > 512 && length <= 1232 && response.edns.is_some(),
         "{length}"
     );
     let mut stream = run_in(&pod, || TcpStream::connect((SERVER_ADDRESS, 53)))
@@ -182,18 +182,18 @@ fn pods_ask_their_node() {
         assert_eq!(Message::from_vec(&bytes).unwrap().answers.len(), 200);
     }
     // Other names go upstream, aliases too.
-    let (answer, _) = ask(&question("example.org.", RecordType::A));
-    assert_eq!(answer.answers[0].data, RData::A(A(ip("198.51.100.9"))));
-    let (answer, _) = ask(&question("outer.shop.svc.cluster.local.", RecordType::A));
-    let kinds: Vec<RecordType> = answer.answers.iter().map(Record::record_type).collect();
+    let (response, _) = exchange(&new_query("example.org.", RecordType::A));
+    assert_eq!(response.answers[0].data, RData::A(A(ip("198.51.100.9"))));
+    let (response, _) = exchange(&new_query("outer.shop.svc.cluster.local.", RecordType::A));
+    let kinds: Vec<RecordType> = response.answers.iter().map(Record::record_type).collect();
     assert_eq!(kinds, [RecordType::CNAME, RecordType::A]);
-    let (answer, _) = ask_at(5353, &question("example.org.", RecordType::A));
-    assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
-    let (answer, _) = ask_at(
+    let (response, _) = exchange_at(5353, &new_query("example.org.", RecordType::A));
+    assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
+    let (response, _) = exchange_at(
         5353,
-        &question("outer.shop.svc.cluster.local.", RecordType::A),
+        &new_query("outer.shop.svc.cluster.local.", RecordType::A),
     );
-    assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
+    assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
     // Nonsense gets no more than a refusal, and the server lives.
     socket.send_to(&[0xff; 5], (SERVER_ADDRESS, 53)).unwrap();
     socket

@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use lab::{Lab, Node, PATIENCE, call, cidr, ip, is_root, refused};
-use trireme_network::policy::{Allowance, Block, Direction, Gate, Peers, Policy};
+use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
     Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies, PolicyRules,
     Protocol, ServiceRule, ServiceRules, ServiceRulesConfig, run_in, topology,
@@ -19,7 +19,7 @@ use trireme_network::{
 
 const SERVICES: &str = "fd43::/112";
 /// Long enough for a connection on one machine, where none is to come about.
-const SHORT: Duration = Duration::from_millis(200);
+const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 
 fn ip6(text: &str) -> Ipv6Addr {
     text.parse().unwrap()
@@ -52,11 +52,11 @@ fn open_udp(namespace: &Path, port: u16) -> UdpSocket {
 }
 
 /// What a program prints that runs in the namespace.
-fn print(namespace: &Path, program: &str, words: &str) -> String {
+fn stdout_of(namespace: &Path, program: &str, arguments: &str) -> String {
     let mut command = Command::new(program);
-    command.args(words.split(' '));
+    command.args(arguments.split(' '));
     let output = run_in(namespace, || command.output()).unwrap().unwrap();
-    assert!(output.status.success(), "{program} {words}: {output:?}");
+    assert!(output.status.success(), "{program} {arguments}: {output:?}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -71,7 +71,7 @@ fn pod(node: &Node, number: u8, last: u8) -> PathBuf {
 }
 
 /// Two nodes on one link: pods 2, 3 and 4 on the first, 2 on the second.
-struct Two {
+struct TwoNodes {
     one: Node,
     two: Node,
     outside: PathBuf,
@@ -79,8 +79,8 @@ struct Two {
     _lab: Lab,
 }
 
-impl Two {
-    fn new() -> Two {
+impl TwoNodes {
+    fn new() -> TwoNodes {
         let mut lab = Lab::new();
         lab.bridge("br0", "10.99.0.1/24");
         let one = lab.node("one", "br0", "10.99.0.2/24", None);
@@ -89,7 +89,7 @@ impl Two {
         for node in [&one, &two] {
             node.run(PodNetwork::forward_ipv6).unwrap();
         }
-        Two {
+        TwoNodes {
             one,
             two,
             outside,
@@ -149,12 +149,12 @@ fn service(address: &str, endpoints: &[&str]) -> ServiceRule<Ipv6Addr> {
         node_port: None,
         at_loopback: false,
         endpoints: endpoints.iter().map(endpoint).collect(),
-        kept_endpoints: Vec::new(),
+        local_only_endpoints: Vec::new(),
         affinity: Affinity::None,
         external_local: false,
         internal_local: false,
-        guarded_ips: Vec::new(),
-        sole_ips: Vec::new(),
+        restricted_ips: Vec::new(),
+        service_only_ips: Vec::new(),
         sources: Vec::new(),
     }
 }
@@ -170,7 +170,7 @@ fn count(from: &Path, address: &str, port: u16, calls: usize) -> BTreeMap<String
 }
 
 #[test]
-fn a_pod_has_both_addresses_from_its_first_moment() {
+fn both_pod_addresses_are_usable_immediately() {
     if !is_root() {
         return;
     }
@@ -180,7 +180,7 @@ fn a_pod_has_both_addresses_from_its_first_moment() {
     node.run(PodNetwork::forward_ipv6).unwrap();
     let (a, b) = (pod(&node, 0, 2), pod(&node, 0, 3));
     // Nothing to wait for, neither whether somebody else has the address nor who the neighbour is.
-    let shown = print(&a, "ip", "-6 address show dev eth0");
+    let shown = stdout_of(&a, "ip", "-6 address show dev eth0");
     assert!(shown.contains("fd42::2/128"), "{shown}");
     assert!(!shown.contains("tentative"), "{shown}");
     serve(&b, 8080, "b");
@@ -192,26 +192,26 @@ fn a_pod_has_both_addresses_from_its_first_moment() {
     assert_eq!(pod(&node, 0, 3), b);
     assert!(call(&a, "fd42::3", 8080).is_ok());
     node.pod("pod-0-3", "10.42.0.3");
-    assert!(!print(&b, "ip", "-6 address show").contains("fd42"));
+    assert!(!stdout_of(&b, "ip", "-6 address show").contains("fd42"));
 }
 
 #[test]
-fn pods_of_two_nodes_meet_whether_or_not_these_have_ipv6() {
+fn cross_node_ipv6_works_with_or_without_node_ipv6() {
     if !is_root() {
         return;
     }
-    let two = Two::new();
+    let two = TwoNodes::new();
     let (a, b) = (pod(&two.one, 0, 2), pod(&two.two, 1, 2));
     serve(&b, 8080, "b");
-    let way = || print(&two.one.namespace, "ip", "-6 route show fd42:0:0:1::/64");
+    let route = || stdout_of(&two.one.namespace, "ip", "-6 route show fd42:0:0:1::/64");
     two.route([None, None]);
-    assert!(way().contains("trireme-vxlan"), "{}", way());
-    let meet = || {
+    assert!(route().contains("trireme-vxlan"), "{}", route());
+    let assert_connectivity = || {
         let from = |at: &Path| call(at, "fd42:0:0:1::2", 8080).unwrap();
         assert_eq!(from(&a), ("b".into(), "fd42::2".into()));
         assert_eq!(from(&two.one.namespace), ("b".into(), "fd42::1".into()));
     };
-    meet();
+    assert_connectivity();
     // More than one packet, of which the first are too large for VXLAN.
     let large = run_in(&b, || TcpListener::bind("[::]:9000"));
     let large = large.unwrap().unwrap();
@@ -228,23 +228,23 @@ fn pods_of_two_nodes_meet_whether_or_not_these_have_ipv6() {
     // Nodes that have addresses of it lead there themselves.
     for (node, last) in [(&two.one, 2), (&two.two, 3)] {
         let add = format!("-6 address add fd99::{last}/64 dev eth0 nodad");
-        print(&node.namespace, "ip", &add);
+        stdout_of(&node.namespace, "ip", &add);
     }
     two.route([Some("fd99::2"), Some("fd99::3")]);
-    assert!(way().contains("via fd99::3 dev eth0"), "{}", way());
-    meet();
+    assert!(route().contains("via fd99::3 dev eth0"), "{}", route());
+    assert_connectivity();
     two.one.run(NodeRoutes::clear).unwrap();
-    assert_eq!(way(), "");
+    assert_eq!(route(), "");
     let left = two.one.run(|| topology::link_exists("trireme-vxlan"));
     assert!(!left.unwrap());
 }
 
 #[test]
-fn services_lead_to_endpoints_of_ipv6() {
+fn services_route_to_ipv6_endpoints() {
     if !is_root() {
         return;
     }
-    let two = Two::new();
+    let two = TwoNodes::new();
     two.route([None, None]);
     let (a, b, c) = (
         pod(&two.one, 0, 2),
@@ -257,7 +257,7 @@ fn services_lead_to_endpoints_of_ipv6() {
     }
     for (node, last) in [(&two.one.namespace, 2), (&two.outside, 50)] {
         let add = format!("-6 address add fd99::{last}/64 dev eth0 nodad");
-        print(node, "ip", &add);
+        stdout_of(node, "ip", &add);
     }
     let all = ["fd42::3", "fd42::4", "fd42:0:0:1::2"];
     let mut kernel = rules(0);
@@ -296,26 +296,28 @@ fn services_lead_to_endpoints_of_ipv6() {
         let own = vec![ip6("fd99::2")];
         sync(&[ServiceRule {
             external_ips: own.clone(),
-            guarded_ips: own,
+            restricted_ips: own,
             sources: vec![cidr6(source)],
             ..service("fd43::10", &all)
         }]);
         let address = "[fd99::2]:80".parse().unwrap();
-        let tried = run_in(&two.outside, || TcpStream::connect_timeout(&address, SHORT));
+        let tried = run_in(&two.outside, || {
+            TcpStream::connect_timeout(&address, DENIED_TIMEOUT)
+        });
         tried.unwrap().is_ok()
     };
     assert!(guarded("fd99::/64"));
     assert!(!guarded("2001:db8::/32"));
     two.one.run(ServiceRules::clear).unwrap();
-    assert_eq!(print(&two.one.namespace, "nft", "list tables"), "");
+    assert_eq!(stdout_of(&two.one.namespace, "nft", "list tables"), "");
 }
 
 #[test]
-fn clients_of_ipv6_stick_to_their_endpoint() {
+fn ipv6_session_affinity() {
     if !is_root() {
         return;
     }
-    let two = Two::new();
+    let two = TwoNodes::new();
     let (a, b, c) = (
         pod(&two.one, 0, 2),
         pod(&two.one, 0, 3),
@@ -328,7 +330,7 @@ fn clients_of_ipv6_stick_to_their_endpoint() {
         affinity: Affinity::ClientIp { timeout_s: 100 },
         ..service("fd43::11", endpoints)
     };
-    let met = || {
+    let endpoint_seen = || {
         let counts = count(&a, "fd43::11", 80, 10);
         assert_eq!(counts.len(), 1, "{counts:?}");
         counts.into_keys().next().unwrap()
@@ -336,30 +338,30 @@ fn clients_of_ipv6_stick_to_their_endpoint() {
     let mut kernel = rules(0);
     let mut sync = |wanted| two.one.run(|| kernel.sync(&[wanted])).unwrap();
     sync(sticky(&["fd42::3", "fd42::4"]));
-    let first = met();
+    let first = endpoint_seen();
     // The same number is another endpoint now.
     assert!(!sync(sticky(&["fd42::4", "fd42::3"])).rebuilt);
-    assert_eq!(met(), first);
+    assert_eq!(endpoint_seen(), first);
     // All rules anew, by another agent.
     let mut kernel = rules(0);
     let mut sync = |wanted| two.one.run(|| kernel.sync(&[wanted])).unwrap();
     assert!(sync(sticky(&["fd42::3", "fd42::4"])).rebuilt);
-    assert_eq!(met(), first);
+    assert_eq!(endpoint_seen(), first);
     // Whose endpoint is gone meets another, and stays there.
     let left = if first == "b" { "fd42::4" } else { "fd42::3" };
     sync(sticky(&[left]));
-    let second = met();
+    let second = endpoint_seen();
     assert_ne!(second, first);
     sync(sticky(&["fd42::3", "fd42::4"]));
-    assert_eq!(met(), second);
+    assert_eq!(endpoint_seen(), second);
 }
 
 #[test]
-fn udp_clients_of_ipv6_follow_the_endpoints() {
+fn ipv6_udp_flows_follow_endpoint_changes() {
     if !is_root() {
         return;
     }
-    let two = Two::new();
+    let two = TwoNodes::new();
     let (a, b, c) = (
         pod(&two.one, 0, 2),
         pod(&two.one, 0, 3),
@@ -386,21 +388,21 @@ fn udp_clients_of_ipv6_follow_the_endpoints() {
     };
     // One socket, one port: the flow is tracked and would go on for ever.
     let client = open_udp(&a, 0);
-    let ask = || {
+    let query = || {
         client.send_to(b"?", "[fd43::10]:80").unwrap();
         let mut buffer = [0; 10];
         let (length, _) = client.recv_from(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     };
     sync("fd42::3");
-    assert_eq!(ask(), "b");
+    assert_eq!(query(), "b");
     let report = sync("fd42::4");
     assert_eq!((report.flushed_flows, report.flush_failed), (1, None));
-    assert_eq!(ask(), "c");
+    assert_eq!(query(), "c");
 }
 
 #[test]
-fn policies_judge_addresses_of_ipv6() {
+fn policies_are_enforced_for_ipv6() {
     if !is_root() {
         return;
     }
@@ -415,15 +417,17 @@ fn policies_judge_addresses_of_ipv6() {
     let address = |pod: usize| ip6(&format!("fd42::{}", pod + 2));
     let reaches = |from: usize, to: usize| {
         let to: SocketAddr = (address(to), 8080).into();
-        let tried = run_in(&pods[from], || TcpStream::connect_timeout(&to, SHORT));
+        let tried = run_in(&pods[from], || {
+            TcpStream::connect_timeout(&to, DENIED_TIMEOUT)
+        });
         tried.unwrap().is_ok()
     };
     let to_b = |peers: Peers<Ipv6Addr>| Policies {
-        gates: vec![Gate {
+        chains: vec![PolicyChain {
             direction: Direction::Ingress,
             policies: vec![Policy {
                 pods: [address(1)].into(),
-                allowed: vec![Allowance {
+                allowed: vec![AllowRule {
                     peers: Some(peers),
                     ports: None,
                 }],
@@ -449,7 +453,7 @@ fn policies_judge_addresses_of_ipv6() {
         node.run(|| kernel.sync(&policies)).unwrap();
         for from in 0..3 {
             for to in 0..3 {
-                let wanted = policies.allow(address(from), address(to), Protocol::Tcp, 8080);
+                let wanted = policies.allows(address(from), address(to), Protocol::Tcp, 8080);
                 assert_eq!(reaches(from, to), wanted, "{from} to {to}: {policies:#?}");
             }
         }
@@ -458,5 +462,5 @@ fn policies_judge_addresses_of_ipv6() {
     assert!(call(&pods[0], "10.42.0.3", 8080).is_ok());
     node.run(|| kernel.sync(&Policies::default())).unwrap();
     assert!(reaches(0, 1));
-    assert_eq!(print(&node.namespace, "nft", "list tables"), "");
+    assert_eq!(stdout_of(&node.namespace, "nft", "list tables"), "");
 }

@@ -30,7 +30,7 @@ fn as_proxy<T: Send>(namespace: &Path, work: impl FnOnce() -> T + Send) -> T {
 }
 
 /// Listens in the proxy's place and tells where each connection was going.
-fn stand_in(namespace: &Path, port: u16, name: &'static str) {
+fn fake_proxy(namespace: &Path, port: u16, name: &'static str) {
     let listener = run_in(namespace, || {
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
     })
@@ -39,9 +39,9 @@ fn stand_in(namespace: &Path, port: u16, name: &'static str) {
     thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
-            let went = getsockopt(&stream, sockopt::OriginalDst).unwrap();
-            let address = Ipv4Addr::from(u32::from_be(went.sin_addr.s_addr));
-            let port = u16::from_be(went.sin_port);
+            let original = getsockopt(&stream, sockopt::OriginalDst).unwrap();
+            let address = Ipv4Addr::from(u32::from_be(original.sin_addr.s_addr));
+            let port = u16::from_be(original.sin_port);
             let _ = stream.write_all(format!("{name} {address}:{port}").as_bytes());
         }
     });
@@ -78,13 +78,13 @@ fn pod(lab: &mut Lab) -> (Node, std::path::PathBuf) {
     serve_tcp(&path, 8080, "app");
     serve_tcp(&path, 9090, "metrics");
     serve_tcp(&path, 15021, "health");
-    stand_in(&path, 15001, "outbound");
-    stand_in(&path, 15006, "inbound");
+    fake_proxy(&path, 15001, "outbound");
+    fake_proxy(&path, 15006, "inbound");
     (node, path)
 }
 
 #[test]
-fn connections_meet_the_proxy_but_its_own_and_the_probes() {
+fn intercepts_all_but_proxy_and_probe_traffic() {
     if !is_root() {
         return;
     }
@@ -143,7 +143,7 @@ fn connections_meet_the_proxy_but_its_own_and_the_probes() {
 }
 
 #[test]
-fn annotations_leave_ports_and_ranges_alone() {
+fn annotations_exclude_ports_and_cidrs() {
     if !is_root() {
         return;
     }

@@ -21,7 +21,7 @@ fn cidr6(text: &str) -> Cidr<Ipv6Addr> {
     text.parse().unwrap()
 }
 
-fn pods_of(number: usize) -> Cidr<Ipv6Addr> {
+fn pod_cidr_of(number: usize) -> Cidr<Ipv6Addr> {
     cidr6(&format!("fd42:0:0:{number}::/64"))
 }
 
@@ -39,7 +39,7 @@ fn serve(namespace: &Path, name: &'static str) {
 }
 
 /// Nodes at fd98:N::2, each with a pod at the second address of its ranges.
-fn apart(lab: &mut Lab, with_ipv4: bool) -> [(Node, PathBuf); 2] {
+fn routed_nodes(lab: &mut Lab, with_ipv4: bool) -> [(Node, PathBuf); 2] {
     run_in(&lab.machine, PodNetwork::forward_ipv6)
         .unwrap()
         .unwrap();
@@ -49,7 +49,7 @@ fn apart(lab: &mut Lab, with_ipv4: bool) -> [(Node, PathBuf); 2] {
         let node = lab.node_of_ipv6(&bridge, own(1), own(2));
         node.run(PodNetwork::forward_ipv6).unwrap();
         let mut routes =
-            NodeRoutes::new(own(2).address()).with_ipv6(pods_of(number), cidr6("fd43::/112"));
+            NodeRoutes::new(own(2).address()).with_ipv6(pod_cidr_of(number), cidr6("fd43::/112"));
         if with_ipv4 {
             routes = routes.with_ipv4(cidr(&format!("10.42.{number}.0/24")), cidr("10.43.0.0/16"));
         }
@@ -57,13 +57,13 @@ fn apart(lab: &mut Lab, with_ipv4: bool) -> [(Node, PathBuf); 2] {
             node: "peer".into(),
             addresses: ip6(&format!("fd98:{other}::2")).into(),
             ipv4: with_ipv4.then(|| cidr(&format!("10.42.{other}.0/24"))),
-            ipv6: Some(pods_of(other)),
+            ipv6: Some(pod_cidr_of(other)),
         }];
         assert_eq!(node.run(|| routes.sync(&peers)).unwrap().failed, []);
         let again = node.run(|| routes.sync(&peers)).unwrap();
         assert_eq!((again.added, again.removed), (0, 0));
         let addresses = Addresses {
-            first: pods_of(number).nth(2).unwrap().into(),
+            first: pod_cidr_of(number).nth(2).unwrap().into(),
             second: with_ipv4.then(|| ip(&format!("10.42.{number}.2")).into()),
         };
         let pod = node.run(|| node.pods.setup("pod", addresses)).unwrap();
@@ -76,12 +76,12 @@ fn apart(lab: &mut Lab, with_ipv4: bool) -> [(Node, PathBuf); 2] {
 }
 
 #[test]
-fn pods_of_ipv6_alone_meet_through_vxlan() {
+fn ipv6_only_pods_connect_through_vxlan() {
     if !is_root() {
         return;
     }
     let mut lab = Lab::new();
-    let [(one, a), (_two, b)] = apart(&mut lab, false);
+    let [(one, a), (_two, b)] = routed_nodes(&mut lab, false);
     serve(&b, "b");
     let from = |at: &Path| call(at, "fd42:0:0:1::2", 8080).unwrap();
     assert_eq!(from(&a), ("b".into(), "fd42::2".into()));
@@ -117,17 +117,17 @@ fn pods_of_ipv6_alone_meet_through_vxlan() {
             port: 8080,
             local: false,
         }],
-        kept_endpoints: Vec::new(),
+        local_only_endpoints: Vec::new(),
         affinity: Affinity::None,
         external_local: false,
         internal_local: false,
-        guarded_ips: Vec::new(),
-        sole_ips: Vec::new(),
+        restricted_ips: Vec::new(),
+        service_only_ips: Vec::new(),
         sources: Vec::new(),
     };
     let mut rules = ServiceRules::new(ServiceRulesConfig {
         node_ip: ip6("fd42::1"),
-        pod_cidr: pods_of(0),
+        pod_cidr: pod_cidr_of(0),
         cluster_cidr: cidr6("fd42::/56"),
         service_cidr: cidr6("fd43::/112"),
     });
@@ -139,12 +139,12 @@ fn pods_of_ipv6_alone_meet_through_vxlan() {
 }
 
 #[test]
-fn pods_have_ipv4_where_their_nodes_have_none() {
+fn ipv4_pods_work_on_ipv6_only_nodes() {
     if !is_root() {
         return;
     }
     let mut lab = Lab::new();
-    let [(one, a), (_two, b)] = apart(&mut lab, true);
+    let [(one, a), (_two, b)] = routed_nodes(&mut lab, true);
     serve(&b, "b");
     let from = |at: &Path, to: &str| call(at, to, 8080).unwrap().1;
     assert_eq!(from(&a, "fd42:0:0:1::2"), "fd42::2");

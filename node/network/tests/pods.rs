@@ -6,7 +6,7 @@ use lab::{Lab, call, cidr, ip, is_root, serve_tcp};
 use trireme_network::{NodeRoutes, PeerRoute, namespace, run_in, topology};
 
 #[test]
-fn a_pod_network_is_made_found_and_removed() {
+fn pod_network_setup_list_and_teardown() {
     if !is_root() {
         return;
     }
@@ -66,34 +66,34 @@ fn a_pod_network_is_made_found_and_removed() {
 }
 
 #[test]
-fn a_network_is_made_in_a_namespace_that_is_lent() {
+fn setup_in_external_namespace() {
     if !is_root() {
         return;
     }
     let mut lab = Lab::new();
     lab.bridge("br0", "10.99.0.1/24");
     let node = lab.node("one", "br0", "10.99.0.2/24", Some("10.99.0.1"));
-    let lent = node.directory.join("lent");
-    namespace::create(&lent).unwrap();
+    let external = node.directory.join("lent");
+    namespace::create(&external).unwrap();
     let setup = |address: &str| {
         let address = ip(address);
-        node.run(|| node.pods.setup_in("uid-a", address, Some(&lent)))
+        node.run(|| node.pods.setup_in("uid-a", address, Some(&external)))
             .unwrap()
     };
     let path = setup("10.42.0.2");
-    assert!(namespace::is_same(&path, &lent));
-    serve_tcp(&lent, 80, "pod");
+    assert!(namespace::is_same(&path, &external));
+    serve_tcp(&external, 80, "pod");
     assert_eq!(call(&node.namespace, "10.42.0.2", 80).unwrap().0, "pod");
     // Whoever lent it keeps it, and may lend it again.
     setup("10.42.0.9");
     assert_eq!(call(&node.namespace, "10.42.0.9", 80).unwrap().0, "pod");
     node.run(|| node.pods.teardown("uid-a")).unwrap();
-    assert!(!path.exists() && namespace::exists(&lent));
-    namespace::delete(&lent).unwrap();
+    assert!(!path.exists() && namespace::exists(&external));
+    namespace::delete(&external).unwrap();
 }
 
 #[test]
-fn pods_of_two_nodes_in_one_subnet_meet() {
+fn pods_connect_directly_within_a_subnet() {
     if !is_root() {
         return;
     }
@@ -152,7 +152,7 @@ fn pods_of_two_nodes_in_one_subnet_meet() {
 }
 
 #[test]
-fn pods_behind_a_router_meet_through_vxlan() {
+fn pods_connect_through_vxlan_across_subnets() {
     if !is_root() {
         return;
     }
@@ -202,7 +202,7 @@ fn pods_behind_a_router_meet_through_vxlan() {
 }
 
 #[test]
-fn a_topology_reaches_beyond_its_bridge() {
+fn shared_uplink_gives_outbound_access() {
     if !is_root() {
         return;
     }

@@ -11,14 +11,14 @@ use std::time::Duration;
 use lab::{Lab, Node, PATIENCE, call, cidr, ip, is_root, serve_tcp, serve_udp};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
-use trireme_network::policy::{Allowance, Block, Direction, Gate, Peers, Policy, Ports};
+use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain, Ports};
 use trireme_network::{
     Affinity, Endpoint, Policies, PolicyRules, Protocol, ServiceRule, ServiceRules,
     ServiceRulesConfig, run_in,
 };
 
 /// Long enough for a connection on one machine, where none is to come about.
-const SHORT: Duration = Duration::from_millis(200);
+const DENIED_TIMEOUT: Duration = Duration::from_millis(200);
 const PORTS: [u16; 3] = [53, 80, 8080];
 
 fn address(pod: usize) -> Ipv4Addr {
@@ -26,9 +26,9 @@ fn address(pod: usize) -> Ipv4Addr {
 }
 
 /// A generator of numbers that is the same in every run.
-struct Numbers(u64);
+struct Rng(u64);
 
-impl Numbers {
+impl Rng {
     fn below(&mut self, limit: usize) -> usize {
         let next = self.0.wrapping_mul(6_364_136_223_846_793_005);
         self.0 = next.wrapping_add(1_442_695_040_888_963_407);
@@ -54,7 +54,7 @@ impl Numbers {
 
     fn peers(&mut self) -> Peers {
         let ranges = ["0.0.0.0/0", "10.42.0.0/16", "10.42.0.2/31", "10.42.0.3/32"];
-        let block = |of: &mut Numbers| {
+        let block = |of: &mut Rng| {
             let except = (0..of.below(3)).map(|_| cidr(ranges[1 + of.below(3)]));
             Block {
                 except: except.collect(),
@@ -68,21 +68,21 @@ impl Numbers {
     }
 
     fn policies(&mut self) -> Policies {
-        let allowance = |of: &mut Numbers| Allowance {
+        let allowance = |of: &mut Rng| AllowRule {
             peers: (of.below(4) > 0).then(|| of.peers()),
             ports: (of.below(3) > 0).then(|| (0..=of.below(3)).map(|_| of.port()).collect()),
         };
-        let policy = |of: &mut Numbers| Policy {
+        let policy = |of: &mut Rng| Policy {
             pods: of.pods(),
             allowed: (0..of.below(3)).map(|_| allowance(of)).collect(),
         };
-        let gates = [Direction::Ingress, Direction::Egress].map(|direction| Gate {
+        let gates = [Direction::Ingress, Direction::Egress].map(|direction| PolicyChain {
             direction,
             policies: (0..self.below(4)).map(|_| policy(self)).collect(),
         });
-        let port = |of: &mut Numbers, pod| (address(pod), PORTS[of.below(3)]);
+        let port = |of: &mut Rng, pod| (address(pod), PORTS[of.below(3)]);
         Policies {
-            gates: gates.into(),
+            chains: gates.into(),
             groups: (0..2).map(|_| self.pods()).collect(),
             ports: (0..2)
                 .map(|_| (0..3).map(|pod| port(self, pod)).collect())
@@ -104,7 +104,7 @@ fn node(lab: &mut Lab) -> Node {
 }
 
 #[test]
-fn the_kernel_lets_through_what_the_rules_allow() {
+fn kernel_matches_reference_model() {
     if !is_root() {
         return;
     }
@@ -126,12 +126,12 @@ fn the_kernel_lets_through_what_the_rules_allow() {
     let mut kernel = PolicyRules::default();
     let (mut allowed, mut denied) = (0, 0);
     for seed in 0..100 {
-        let mut numbers = Numbers(seed);
+        let mut numbers = Rng(seed);
         let mut policies = numbers.policies();
         // Then the same rules with other pods, as elements.
         for step in 0..3 {
             let report = node.run(|| kernel.sync(&policies)).unwrap();
-            if step == 2 && !policies.gates[0].policies.is_empty() {
+            if step == 2 && !policies.chains[0].policies.is_empty() {
                 assert!(!report.rebuilt, "seed {seed}: {report:?}");
             }
             for (socket, to) in served.iter().zip(0..) {
@@ -141,21 +141,21 @@ fn the_kernel_lets_through_what_the_rules_allow() {
                     let _ = sender.send_to(&[from as u8], (to, port));
                 }
                 marker.send_to(&[9], (to, port)).unwrap();
-                let mut came = BTreeSet::new();
+                let mut received = BTreeSet::new();
                 let mut byte = [0];
                 while socket.recv(&mut byte).unwrap() == 1 && byte != [9] {
-                    came.insert(byte[0] as usize);
+                    received.insert(byte[0] as usize);
                 }
                 for from in 0..3 {
-                    let wanted = policies.allow(address(from), to, Protocol::Udp, port);
+                    let wanted = policies.allows(address(from), to, Protocol::Udp, port);
                     let what = format!("seed {seed}.{step}: {from} to {to}:{port}");
-                    assert_eq!(came.contains(&from), wanted, "{what}: {policies:#?}");
+                    assert_eq!(received.contains(&from), wanted, "{what}: {policies:#?}");
                     *(if wanted { &mut allowed } else { &mut denied }) += 1;
                 }
             }
             if step == 0 {
                 // The table is there from here on.
-                if let Some(policy) = policies.gates[0].policies.first_mut() {
+                if let Some(policy) = policies.chains[0].policies.first_mut() {
                     policy.pods.insert(address(0));
                 }
                 continue;
@@ -163,7 +163,7 @@ fn the_kernel_lets_through_what_the_rules_allow() {
             for group in &mut policies.groups {
                 *group = numbers.pods();
             }
-            let gates = policies.gates.iter_mut();
+            let gates = policies.chains.iter_mut();
             for policy in gates.flat_map(|gate| gate.policies.iter_mut().skip(1)) {
                 policy.pods = numbers.pods();
             }
@@ -176,7 +176,7 @@ fn the_kernel_lets_through_what_the_rules_allow() {
 }
 
 /// Only these may come in to the pod.
-fn guarded(pod: &str, sources: &[&str]) -> Gate {
+fn ingress_from(pod: &str, sources: &[&str]) -> PolicyChain {
     let block = |range: &&str| Block {
         range: cidr(range),
         except: Vec::new(),
@@ -185,11 +185,11 @@ fn guarded(pod: &str, sources: &[&str]) -> Gate {
         groups: Vec::new(),
         blocks: sources.iter().map(block).collect(),
     };
-    Gate {
+    PolicyChain {
         direction: Direction::Ingress,
         policies: vec![Policy {
             pods: [ip(pod)].into(),
-            allowed: vec![Allowance {
+            allowed: vec![AllowRule {
                 peers: Some(peers),
                 ports: None,
             }],
@@ -197,8 +197,8 @@ fn guarded(pod: &str, sources: &[&str]) -> Gate {
     }
 }
 
-fn closed(pod: &str) -> Gate {
-    Gate {
+fn deny_egress(pod: &str) -> PolicyChain {
+    PolicyChain {
         direction: Direction::Egress,
         policies: vec![Policy {
             pods: [ip(pod)].into(),
@@ -209,12 +209,15 @@ fn closed(pod: &str) -> Gate {
 
 fn blocked(from: &Path, address: &str, port: u16) -> bool {
     let address = (ip(address), port).into();
-    let tried = run_in(from, || TcpStream::connect_timeout(&address, SHORT)).unwrap();
+    let tried = run_in(from, || {
+        TcpStream::connect_timeout(&address, DENIED_TIMEOUT)
+    })
+    .unwrap();
     matches!(tried, Err(error) if error.kind() == std::io::ErrorKind::TimedOut)
 }
 
 #[test]
-fn who_comes_through_a_service_is_judged_by_his_own_address() {
+fn service_traffic_is_filtered_by_client_address() {
     if !is_root() {
         return;
     }
@@ -245,24 +248,24 @@ fn who_comes_through_a_service_is_judged_by_his_own_address() {
             port: 8080,
             local: true,
         }],
-        kept_endpoints: Vec::new(),
+        local_only_endpoints: Vec::new(),
         affinity: Affinity::None,
         external_local: false,
         internal_local: false,
-        guarded_ips: Vec::new(),
-        sole_ips: Vec::new(),
+        restricted_ips: Vec::new(),
+        service_only_ips: Vec::new(),
         sources: Vec::new(),
     };
     node.run(|| services.sync(&[web])).unwrap();
     let mut kernel = PolicyRules::default();
-    let mut sync = |gates: Vec<Gate>| {
+    let mut sync = |gates: Vec<PolicyChain>| {
         let policies = Policies {
-            gates,
+            chains: gates,
             ..Policies::default()
         };
         node.run(|| kernel.sync(&policies)).unwrap()
     };
-    assert!(sync(vec![guarded("10.42.0.3", &["10.99.0.50/32"])]).rebuilt);
+    assert!(sync(vec![ingress_from("10.42.0.3", &["10.99.0.50/32"])]).rebuilt);
     assert_eq!(call(&outside, "10.99.0.2", 30080).unwrap().0, "b");
     assert!(blocked(&stranger, "10.99.0.2", 30080));
     assert!(blocked(&a, "10.43.0.10", 80));
@@ -272,21 +275,21 @@ fn who_comes_through_a_service_is_judged_by_his_own_address() {
     assert_eq!(call(&node.namespace, "10.42.0.3", 8080).unwrap().0, "b");
     // Nothing of its own goes out, but answers do, and all that is for its node.
     serve_tcp(&node.namespace, 81, "node");
-    sync(vec![closed("10.42.0.3")]);
+    sync(vec![deny_egress("10.42.0.3")]);
     assert!(blocked(&b, "10.42.0.2", 8080));
     assert_eq!(call(&a, "10.43.0.10", 80).unwrap().0, "b");
     assert_eq!(call(&b, "10.99.0.2", 81).unwrap().0, "node");
     // Not under another's name, either.
-    let lend = ["address", "add", "10.42.0.9/32", "dev", "eth0"];
-    let lent = run_in(&b, || Command::new("ip").args(lend).status()).unwrap();
-    assert!(lent.unwrap().success());
-    let heard = open(&a, 9000);
+    let add_address = ["address", "add", "10.42.0.9/32", "dev", "eth0"];
+    let added = run_in(&b, || Command::new("ip").args(add_address).status()).unwrap();
+    assert!(added.unwrap().success());
+    let receiver = open(&a, 9000);
     let forger = run_in(&b, || UdpSocket::bind("10.42.0.9:0"))
         .unwrap()
         .unwrap();
     forger.send_to(b"forged", "10.42.0.2:9000").unwrap();
-    heard.set_read_timeout(Some(SHORT)).unwrap();
-    assert!(heard.recv(&mut [0; 9]).is_err());
+    receiver.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
+    assert!(receiver.recv(&mut [0; 9]).is_err());
     // No policy, no table.
     sync(Vec::new());
     assert_eq!(call(&b, "10.42.0.2", 8080).unwrap().0, "a");
@@ -296,7 +299,7 @@ fn who_comes_through_a_service_is_judged_by_his_own_address() {
 }
 
 #[test]
-fn rules_outlive_the_agent_and_connections_the_rules() {
+fn rules_survive_restart_and_keep_established_connections() {
     if !is_root() {
         return;
     }
@@ -304,25 +307,25 @@ fn rules_outlive_the_agent_and_connections_the_rules() {
     let node = node(&mut lab);
     let (a, b) = (node.pod("a", "10.42.0.2"), node.pod("b", "10.42.0.3"));
     serve_udp(&b, 53, "b");
-    let ask = |socket: &UdpSocket| {
+    let query = |socket: &UdpSocket| {
         socket.send_to(b"?", "10.42.0.3:53").unwrap();
         socket.recv(&mut [0; 9]).is_ok()
     };
     let policies = |sources: &[&str]| Policies {
-        gates: vec![guarded("10.42.0.3", sources)],
+        chains: vec![ingress_from("10.42.0.3", sources)],
         ..Policies::default()
     };
     let mut kernel = PolicyRules::default();
     let before = open(&a, 0);
     node.run(|| kernel.sync(&policies(&["10.42.0.2/32"])))
         .unwrap();
-    assert!(ask(&before));
+    assert!(query(&before));
     node.run(|| kernel.sync(&policies(&[]))).unwrap();
-    assert!(ask(&before));
+    assert!(query(&before));
     let is_closed = || {
         let after = open(&a, 0);
-        after.set_read_timeout(Some(SHORT)).unwrap();
-        !ask(&after)
+        after.set_read_timeout(Some(DENIED_TIMEOUT)).unwrap();
+        !query(&after)
     };
     assert!(is_closed());
     drop(kernel);
@@ -336,7 +339,7 @@ fn rules_outlive_the_agent_and_connections_the_rules() {
     let flushed = node.run(|| Command::new("nft").args(flush).status());
     assert!(flushed.unwrap().success());
     assert!(!is_closed());
-    assert!(node.run(|| kernel.keep()).unwrap());
+    assert!(node.run(|| kernel.restore_if_missing()).unwrap());
     assert!(is_closed());
-    assert!(!node.run(|| kernel.keep()).unwrap());
+    assert!(!node.run(|| kernel.restore_if_missing()).unwrap());
 }

@@ -40,31 +40,31 @@ fn service(name: &str, address: &str, endpoints: &[(&str, bool)]) -> ServiceRule
                 local: *local,
             })
             .collect(),
-        kept_endpoints: Vec::new(),
+        local_only_endpoints: Vec::new(),
         affinity: Affinity::None,
         external_local: false,
         internal_local: false,
-        guarded_ips: Vec::new(),
-        sole_ips: Vec::new(),
+        restricted_ips: Vec::new(),
+        service_only_ips: Vec::new(),
         sources: Vec::new(),
     }
 }
 
 #[test]
-fn a_load_balancers_address_may_be_kept_for_some() {
+fn load_balancer_source_ranges_are_enforced() {
     if !is_root() {
         return;
     }
-    let two = two();
-    let mut kernel = rules(&two.one, "10.42.0.0/24");
+    let two = two_nodes();
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
     let mut sync = |sources: &[&str]| {
         let wanted = ServiceRule {
-            external_ips: vec![two.one.node_ip],
-            guarded_ips: vec![two.one.node_ip],
+            external_ips: vec![two.first.node_ip],
+            restricted_ips: vec![two.first.node_ip],
             sources: sources.iter().map(|range| cidr(range)).collect(),
             ..service("web", "10.43.0.10", &[("10.42.0.3", true)])
         };
-        two.one.run(|| kernel.sync(&[wanted])).unwrap()
+        two.first.run(|| kernel.sync(&[wanted])).unwrap()
     };
     let reaches = || call(&two.outside, "10.99.0.2", 80).is_ok();
     sync(&[]);
@@ -102,9 +102,9 @@ fn count(from: &Path, address: &str, port: u16, calls: usize) -> BTreeMap<String
 }
 
 /// Two nodes: pods a, b, c on the first, d on the second, all but a serving.
-struct Two {
-    one: Node,
-    two: Node,
+struct TwoNodes {
+    first: Node,
+    second: Node,
     a: std::path::PathBuf,
     b: std::path::PathBuf,
     outside: std::path::PathBuf,
@@ -112,7 +112,7 @@ struct Two {
     _lab: Lab,
 }
 
-fn two() -> Two {
+fn two_nodes() -> TwoNodes {
     let mut lab = Lab::new();
     lab.bridge("br0", "10.99.0.1/24");
     run_in(&lab.machine, || {
@@ -145,9 +145,9 @@ fn two() -> Two {
     };
     routes(&one, "10.42.0.0/24", &two, "10.42.1.0/24");
     routes(&two, "10.42.1.0/24", &one, "10.42.0.0/24");
-    Two {
-        one,
-        two,
+    TwoNodes {
+        first: one,
+        second: two,
         a,
         b,
         outside,
@@ -160,9 +160,9 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     if !is_root() {
         return;
     }
-    let two = two();
-    let mut kernel = rules(&two.one, "10.42.0.0/24");
-    let mut sync = |wanted: &[ServiceRule]| two.one.run(|| kernel.sync(wanted)).unwrap();
+    let two = two_nodes();
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
+    let mut sync = |wanted: &[ServiceRule]| two.first.run(|| kernel.sync(wanted)).unwrap();
     let all = [
         ("10.42.0.3", true),
         ("10.42.0.4", true),
@@ -172,7 +172,7 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     assert!(report.rebuilt);
     assert_eq!(report.conflicts, Vec::<String>::new());
     // 300 draws of 3: 100 each, give or take five standard deviations (8.2).
-    for from in [&two.a, &two.one.namespace] {
+    for from in [&two.a, &two.first.namespace] {
         let counts = count(from, "10.43.0.10", 80, 300);
         assert_eq!(counts.len(), 3, "{counts:?}");
         assert!(
@@ -200,14 +200,14 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     ]);
     assert!(!report.rebuilt);
     assert!(refused(&two.a, "10.43.0.10", 80));
-    assert!(refused(&two.one.namespace, "10.43.0.10", 80));
+    assert!(refused(&two.first.namespace, "10.43.0.10", 80));
     assert_eq!(call(&two.a, "10.43.0.11", 80).unwrap().0, "d");
     // No such port, no such service.
     assert!(refused(&two.a, "10.43.0.11", 81));
     assert!(refused(&two.a, "10.43.9.9", 80));
-    assert!(refused(&two.one.namespace, "10.43.9.9", 80));
+    assert!(refused(&two.first.namespace, "10.43.9.9", 80));
     // Somebody flushes the table: the next change builds it anew.
-    two.one
+    two.first
         .run(|| {
             std::process::Command::new("nft")
                 .args(["delete", "table", "ip", "trireme"])
@@ -234,16 +234,16 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
     let mut thief = service("a-thief", "10.43.0.12", &all[1..]);
     thief.external_ips = vec![ip("10.43.0.10"), balancer_ip];
     let mut web = service("web", "10.43.0.10", &all[..1]);
-    (web.external_ips, web.guarded_ips) = (vec![balancer_ip], vec![balancer_ip]);
+    (web.external_ips, web.restricted_ips) = (vec![balancer_ip], vec![balancer_ip]);
     assert_eq!(sync(&[thief, web]).conflicts.len(), 2);
     for address in ["10.43.0.10", "10.43.0.77"] {
         let reached: Vec<_> = count(&two.a, address, 80, 20).into_keys().collect();
         assert_eq!(reached, ["b"], "{address}");
     }
-    two.one.run(ServiceRules::clear).unwrap();
-    two.one.run(ServiceRules::clear).unwrap();
+    two.first.run(ServiceRules::clear).unwrap();
+    two.first.run(ServiceRules::clear).unwrap();
     let tables = two
-        .one
+        .first
         .run(|| {
             std::process::Command::new("nft")
                 .args(["list", "tables"])
@@ -254,12 +254,12 @@ fn connections_are_spread_evenly_and_updates_are_incremental() {
 }
 
 #[test]
-fn a_pod_reaches_itself_and_clients_stick() {
+fn hairpin_and_session_affinity() {
     if !is_root() {
         return;
     }
-    let two = two();
-    let mut kernel = rules(&two.one, "10.42.0.0/24");
+    let two = two_nodes();
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
     let own = service("own", "10.43.0.10", &[("10.42.0.3", true)]);
     let mut sticky = service(
         "sticky",
@@ -271,58 +271,60 @@ fn a_pod_reaches_itself_and_clients_stick() {
         ],
     );
     sticky.affinity = Affinity::ClientIp { timeout_s: 100 };
-    two.one.run(|| kernel.sync(&[own, sticky.clone()])).unwrap();
+    two.first
+        .run(|| kernel.sync(&[own, sticky.clone()]))
+        .unwrap();
     assert_eq!(
         call(&two.b, "10.43.0.10", 80).unwrap(),
         ("b".into(), "10.99.0.2".into())
     );
     assert_eq!(count(&two.a, "10.43.0.11", 80, 30).len(), 1);
     // The same client on another node would meet the same endpoint.
-    let mut elsewhere = rules(&two.two, "10.42.1.0/24");
-    two.two.run(|| elsewhere.sync(&[sticky])).unwrap();
-    assert_eq!(count(&two.two.namespace, "10.43.0.11", 80, 30).len(), 1);
+    let mut elsewhere = rules(&two.second, "10.42.1.0/24");
+    two.second.run(|| elsewhere.sync(&[sticky])).unwrap();
+    assert_eq!(count(&two.second.namespace, "10.43.0.11", 80, 30).len(), 1);
 }
 
 #[test]
-fn clients_stay_with_their_endpoint_while_a_service_scales() {
+fn session_affinity_survives_scaling() {
     if !is_root() {
         return;
     }
-    let two = two();
-    let mut kernel = rules(&two.one, "10.42.0.0/24");
+    let two = two_nodes();
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
     let all = [
         ("10.42.0.3", true),
         ("10.42.0.4", true),
         ("10.42.1.2", false),
     ];
     // The same number is another endpoint in each of these.
-    let turned = [all[1], all[2], all[0]];
+    let rotated = [all[1], all[2], all[0]];
     let sticky = |endpoints: &[(&str, bool)], timeout_s: u32| ServiceRule {
         affinity: Affinity::ClientIp { timeout_s },
         node_port: Some(30080),
         ..service("sticky", "10.43.0.11", endpoints)
     };
-    let mut sync = |wanted: ServiceRule| two.one.run(|| kernel.sync(&[wanted])).unwrap();
-    let met = |from: &Path, address: &str, port: u16| {
+    let mut sync = |wanted: ServiceRule| two.first.run(|| kernel.sync(&[wanted])).unwrap();
+    let endpoint_seen = |from: &Path, address: &str, port: u16| {
         let counts = count(from, address, port, 10);
         assert_eq!(counts.len(), 1, "{counts:?}");
         counts.into_keys().next().unwrap()
     };
-    let inside = || met(&two.a, "10.43.0.11", 80);
-    let outside = || met(&two.outside, "10.99.0.2", 30080);
+    let inside = || endpoint_seen(&two.a, "10.43.0.11", 80);
+    let outside = || endpoint_seen(&two.outside, "10.99.0.2", 30080);
     sync(sticky(&all, 100));
     let first = (inside(), outside());
-    assert!(!sync(sticky(&turned, 100)).rebuilt);
+    assert!(!sync(sticky(&rotated, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
     // So many that all rules are made anew, and a new agent.
     let many: Vec<String> = (5..30).map(|last| format!("10.42.0.{last}")).collect();
     let many = many.iter().map(|address| (address.as_str(), true));
-    let many: Vec<_> = many.chain(turned).collect();
+    let many: Vec<_> = many.chain(rotated).collect();
     assert!(sync(sticky(&many, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
-    let mut kernel = rules(&two.one, "10.42.0.0/24");
-    let mut sync = |wanted: ServiceRule| two.one.run(|| kernel.sync(&[wanted])).unwrap();
-    assert!(sync(sticky(&turned, 100)).rebuilt);
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
+    let mut sync = |wanted: ServiceRule| two.first.run(|| kernel.sync(&[wanted])).unwrap();
+    assert!(sync(sticky(&rotated, 100)).rebuilt);
     assert_eq!((inside(), outside()), first);
     // Whose endpoint is gone meets another, at once and for good.
     let address_of = |name: &str| match name {
@@ -341,7 +343,7 @@ fn clients_stay_with_their_endpoint_while_a_service_scales() {
     let remembered = || {
         let map = ["list", "map", "ip", "trireme", "affinity"];
         let listed = two
-            .one
+            .first
             .run(|| std::process::Command::new("nft").args(map).output());
         let text = String::from_utf8_lossy(&listed.unwrap().stdout).into_owned();
         text.contains("10.42.0.2 . 10.43.0.11")
@@ -352,23 +354,23 @@ fn clients_stay_with_their_endpoint_while_a_service_scales() {
     }
     let third = inside();
     // One draw of three may well be the last one again; forty are not.
-    let anew = (0..40).any(|_| {
+    let changed = (0..40).any(|_| {
         while remembered() {
             std::thread::yield_now();
         }
         inside() != third
     });
-    assert!(anew, "always {third}");
+    assert!(changed, "always {third}");
 }
 
 #[test]
-fn host_ports_are_the_nodes_own_addresses() {
+fn host_ports_apply_only_to_node_addresses() {
     if !is_root() {
         return;
     }
-    let two = two();
-    let mut kernel = rules(&two.one, "10.42.0.0/24");
-    two.one
+    let two = two_nodes();
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
+    two.first
         .run(|| {
             std::process::Command::new("ip")
                 .args(["address", "add", "10.99.0.77/24", "dev", "eth0"])
@@ -401,39 +403,39 @@ fn host_ports_are_the_nodes_own_addresses() {
         node_port: Some(83),
         ..pod("service", "10.42.0.4")
     };
-    serve_tcp(&two.two.namespace, 81, "two");
+    serve_tcp(&two.second.namespace, 81, "two");
     let wanted = [anywhere, here, inside, service];
-    two.one.run(|| kernel.sync(&wanted)).unwrap();
+    two.first.run(|| kernel.sync(&wanted)).unwrap();
     let seen = |from: &Path, address: &str, port: u16| call(from, address, port).unwrap();
     for address in ["10.99.0.2", "10.99.0.77"] {
         let found = seen(&two.outside, address, 80);
         assert_eq!(found, ("b".into(), "10.99.0.50".into()));
-        assert_eq!(seen(&two.one.namespace, address, 80).0, "b");
+        assert_eq!(seen(&two.first.namespace, address, 80).0, "b");
     }
     assert_eq!(seen(&two.outside, "10.99.0.77", 81).0, "c");
     assert!(refused(&two.outside, "10.99.0.2", 81));
     // Another's address is not taken over, although a pod asks for it.
-    assert_eq!(seen(&two.one.namespace, "10.99.0.3", 81).0, "two");
+    assert_eq!(seen(&two.first.namespace, "10.99.0.3", 81).0, "two");
     // The pod sees an address that it can answer to.
     let own = ("b".to_owned(), "10.99.0.2".to_owned());
-    assert_eq!(seen(&two.one.namespace, "127.0.0.1", 80), own);
-    assert_eq!(seen(&two.one.namespace, "127.0.0.1", 82).0, "c");
+    assert_eq!(seen(&two.first.namespace, "127.0.0.1", 80), own);
+    assert_eq!(seen(&two.first.namespace, "127.0.0.1", 82).0, "c");
     assert!(refused(&two.outside, "10.99.0.2", 82));
     assert_eq!(seen(&two.outside, "10.99.0.2", 83).0, "c");
     for port in [81, 83] {
-        assert!(refused(&two.one.namespace, "127.0.0.1", port));
+        assert!(refused(&two.first.namespace, "127.0.0.1", port));
     }
 }
 
 #[test]
-fn node_ports_serve_the_outside() {
+fn node_ports_serve_external_clients() {
     if !is_root() {
         return;
     }
-    let two = two();
+    let two = two_nodes();
     let (mut at_one, mut at_two) = (
-        rules(&two.one, "10.42.0.0/24"),
-        rules(&two.two, "10.42.1.0/24"),
+        rules(&two.first, "10.42.0.0/24"),
+        rules(&two.second, "10.42.1.0/24"),
     );
     let at = |rule: &ServiceRule, pods: &str| {
         let mut rule = rule.clone();
@@ -449,10 +451,10 @@ fn node_ports_serve_the_outside() {
     );
     web.node_port = Some(30080);
     web.external_ips = vec![ip("203.0.113.7")];
-    two.one
+    two.first
         .run(|| at_one.sync(&[at(&web, "10.42.0.0/24")]))
         .unwrap();
-    two.two
+    two.second
         .run(|| at_two.sync(&[at(&web, "10.42.1.0/24")]))
         .unwrap();
     for node in ["10.99.0.2", "10.99.0.3"] {
@@ -469,14 +471,14 @@ fn node_ports_serve_the_outside() {
     assert_eq!(to_d.1, "10.99.0.2");
     // From a pod, from the node itself, and by an external address.
     assert_eq!(count(&two.a, "10.99.0.2", 30080, 40).len(), 2);
-    assert_eq!(count(&two.one.namespace, "10.99.0.2", 30080, 40).len(), 2);
+    assert_eq!(count(&two.first.namespace, "10.99.0.2", 30080, 40).len(), 2);
     assert_eq!(count(&two.a, "203.0.113.7", 80, 40).len(), 2);
     // Local: only this node's endpoints, which see the client.
     web.external_local = true;
-    two.one
+    two.first
         .run(|| at_one.sync(&[at(&web, "10.42.0.0/24")]))
         .unwrap();
-    two.two
+    two.second
         .run(|| at_two.sync(&[at(&web, "10.42.1.0/24")]))
         .unwrap();
     for _ in 0..10 {
@@ -494,7 +496,7 @@ fn node_ports_serve_the_outside() {
     // No endpoint here: dropped, so that load balancers look elsewhere.
     web.endpoints
         .retain(|endpoint| endpoint.address == ip("10.42.1.2"));
-    two.one
+    two.first
         .run(|| at_one.sync(&[at(&web, "10.42.0.0/24")]))
         .unwrap();
     let address = (ip("10.99.0.2"), 30080).into();
@@ -506,14 +508,14 @@ fn node_ports_serve_the_outside() {
     // The node and its pods have nowhere else to look.
     for affinity in [Affinity::None, Affinity::ClientIp { timeout_s: 60 }] {
         web.affinity = affinity;
-        two.one
+        two.first
             .run(|| at_one.sync(&[at(&web, "10.42.0.0/24")]))
             .unwrap();
         for (address, port) in [("10.99.0.2", 30080), ("203.0.113.7", 80)] {
             let seen = call(&two.a, address, port).unwrap();
             assert_eq!(seen, ("d".into(), "10.42.0.2".into()));
         }
-        let seen = call(&two.one.namespace, "10.99.0.2", 30080).unwrap();
+        let seen = call(&two.first.namespace, "10.99.0.2", 30080).unwrap();
         assert_eq!(seen, ("d".into(), "10.99.0.2".into()));
         let tried = run_in(&two.outside, || {
             TcpStream::connect_timeout(&address, Duration::from_millis(200))
@@ -523,26 +525,26 @@ fn node_ports_serve_the_outside() {
 }
 
 #[test]
-fn an_address_of_its_own_serves_the_services_ports_and_refuses_all_else() {
+fn service_only_ip_rejects_other_ports() {
     if !is_root() {
         return;
     }
-    let two = two();
-    let mut kernel = rules(&two.one, "10.42.0.0/24");
+    let two = two_nodes();
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
     let pool = ip("10.99.0.200");
     let web = ServiceRule {
         external_ips: vec![pool],
-        sole_ips: vec![pool],
+        service_only_ips: vec![pool],
         external_local: true,
         // The other node's is ready; the one here ends, and still serves whom it may not send on.
-        kept_endpoints: vec![Endpoint {
+        local_only_endpoints: vec![Endpoint {
             address: ip("10.42.0.3"),
             port: 8080,
             local: true,
         }],
         ..service("web", "10.43.0.10", &[("10.42.1.2", false)])
     };
-    two.one.run(|| kernel.sync(&[web])).unwrap();
+    two.first.run(|| kernel.sync(&[web])).unwrap();
     // As if the node had announced it.
     let route = ["route", "add", "10.99.0.200/32", "via", "10.99.0.2"];
     let added = run_in(&two.outside, || {
@@ -552,24 +554,24 @@ fn an_address_of_its_own_serves_the_services_ports_and_refuses_all_else() {
     let seen = call(&two.outside, "10.99.0.200", 80).unwrap();
     assert_eq!(seen, ("b".into(), "10.99.0.50".into()));
     assert_eq!(call(&two.a, "10.43.0.10", 80).unwrap().0, "d");
-    for from in [&two.outside, &two.a, &two.one.namespace] {
+    for from in [&two.outside, &two.a, &two.first.namespace] {
         assert!(refused(from, "10.99.0.200", 81));
     }
 }
 
 #[test]
-fn udp_clients_follow_the_endpoints() {
+fn udp_flows_follow_endpoint_changes() {
     if !is_root() {
         return;
     }
-    let two = two();
-    let mut kernel = rules(&two.one, "10.42.0.0/24");
+    let two = two_nodes();
+    let mut kernel = rules(&two.first, "10.42.0.0/24");
     let mut echo = service("echo", "10.43.0.10", &[("10.42.0.3", true)]);
     echo.protocol = Protocol::Udp;
     echo.node_port = Some(30080);
-    two.one.run(|| kernel.sync(&[echo.clone()])).unwrap();
+    two.first.run(|| kernel.sync(&[echo.clone()])).unwrap();
     // One socket, one port: the flow is tracked and would go on for ever.
-    let ask = |socket: &UdpSocket, to: &str, port: u16| {
+    let query = |socket: &UdpSocket, to: &str, port: u16| {
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
         socket.send_to(b"?", (ip(to), port)).unwrap();
         let mut buffer = [0; 100];
@@ -582,22 +584,22 @@ fn udp_clients_follow_the_endpoints() {
             .unwrap()
     };
     let (inside, outside) = (open(&two.a), open(&two.outside));
-    assert_eq!(ask(&inside, "10.43.0.10", 80), "b");
-    assert_eq!(ask(&outside, "10.99.0.2", 30080), "b");
+    assert_eq!(query(&inside, "10.43.0.10", 80), "b");
+    assert_eq!(query(&outside, "10.99.0.2", 30080), "b");
     echo.endpoints[0].address = ip("10.42.0.4");
-    let report = two.one.run(|| kernel.sync(&[echo.clone()])).unwrap();
+    let report = two.first.run(|| kernel.sync(&[echo.clone()])).unwrap();
     assert_eq!((report.flushed_flows, report.flush_failed), (2, None));
-    assert_eq!(ask(&inside, "10.43.0.10", 80), "c");
-    assert_eq!(ask(&outside, "10.99.0.2", 30080), "c");
+    assert_eq!(query(&inside, "10.43.0.10", 80), "c");
+    assert_eq!(query(&outside, "10.99.0.2", 30080), "c");
     // Flows to endpoints that stay are kept.
     echo.endpoints.push(Endpoint {
         address: ip("10.42.0.3"),
         port: 8080,
         local: true,
     });
-    let report = two.one.run(|| kernel.sync(&[echo])).unwrap();
+    let report = two.first.run(|| kernel.sync(&[echo])).unwrap();
     assert_eq!(report.flushed_flows, 0);
-    assert_eq!(ask(&inside, "10.43.0.10", 80), "c");
+    assert_eq!(query(&inside, "10.43.0.10", 80), "c");
 }
 
 #[test]

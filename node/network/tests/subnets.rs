@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use lab::{Lab, Node, PATIENCE, call, cidr, ip, is_root};
-use trireme_network::policy::{Allowance, Block, Direction, Gate, Peers, Policy};
+use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain};
 use trireme_network::{
     Address, Addresses, Affinity, Cidr, Endpoint, NodeRoutes, PeerRoute, PodNetwork, Policies,
     PolicyRules, Protocol, ServiceRule, ServiceRules, ServiceRulesConfig, run_in,
@@ -79,12 +79,12 @@ fn service<A: Address>(cluster_ip: A, node_port: u16, endpoint: Endpoint<A>) -> 
         node_port: Some(node_port),
         at_loopback: false,
         endpoints: vec![endpoint],
-        kept_endpoints: Vec::new(),
+        local_only_endpoints: Vec::new(),
         affinity: Affinity::None,
         external_local: false,
         internal_local: false,
-        guarded_ips: Vec::new(),
-        sole_ips: Vec::new(),
+        restricted_ips: Vec::new(),
+        service_only_ips: Vec::new(),
         sources: Vec::new(),
     }
 }
@@ -326,11 +326,11 @@ fn network_policy_matches_the_address_of_the_forwarding_node() {
             }],
         };
         let policies = Policies {
-            gates: vec![Gate {
+            chains: vec![PolicyChain {
                 direction: Direction::Ingress,
                 policies: vec![Policy {
                     pods: [ip("10.42.1.2")].into(),
-                    allowed: vec![Allowance {
+                    allowed: vec![AllowRule {
                         peers: Some(peers),
                         ports: None,
                     }],

@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::outgoing::Outgoing;
 use crate::sessions::Sessions;
-use crate::status::StatusForm;
+use crate::status::StatusFormat;
 use crate::upgrade::{
-    self, Transport, accept_spdy, accept_websocket, negotiate, refuse_protocol, words,
+    self, Transport, accept_spdy, accept_websocket, header_values, negotiate, reject_protocol,
 };
 use crate::{
     BackendError, Body, ExecBackend, Process, Reader, StreamOptions, TerminalSize, Writer, spdy,
@@ -30,7 +30,7 @@ const CHUNK_BYTES: usize = 32 * 1024;
 /// how long to wait for more of it.
 const OUTPUT_IDLE_AFTER_EXIT: Duration = Duration::from_secs(2);
 /// How long a process may go on with what it was sent when its client has gone; then it is ended, as nobody else would.
-pub(crate) const AFTER_GONE: Duration = Duration::from_secs(5);
+pub(crate) const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// How long the client's streams may take to arrive, as in the kubelet.
 const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,9 +53,9 @@ pub(crate) struct Channels {
     pub stdout: Option<Outgoing>,
     pub stderr: Option<Outgoing>,
     pub error: Option<Outgoing>,
-    pub form: StatusForm,
+    pub status_format: StatusFormat,
     /// Cancelled when the client is gone.
-    pub gone: CancellationToken,
+    pub disconnected: CancellationToken,
 }
 
 /// Answers an exec or attach request: the upgrade's response, and a session
@@ -69,20 +69,21 @@ pub fn serve_exec<B, E: ExecBackend>(
 ) -> Response<Body> {
     let transport = match upgrade::transport(request.headers()) {
         Ok(transport) => transport,
-        Err(refusal) => return refusal,
+        Err(rejection) => return rejection,
     };
-    if !sessions.has_room() {
+    if !sessions.has_capacity() {
         return upgrade::too_many();
     }
     match transport {
         Transport::WebSocket => {
-            let offered: Vec<&str> = words(request.headers(), &SEC_WEBSOCKET_PROTOCOL).collect();
+            let offered: Vec<&str> =
+                header_values(request.headers(), &SEC_WEBSOCKET_PROTOCOL).collect();
             let Some(protocol) = negotiate(&offered, websocket::EXEC_PROTOCOLS) else {
-                return refuse_protocol(transport, &offered, websocket::EXEC_PROTOCOLS);
+                return reject_protocol(transport, &offered, websocket::EXEC_PROTOCOLS);
             };
             let response = match accept_websocket(request.headers(), protocol) {
                 Ok(response) => response,
-                Err(refusal) => return refusal,
+                Err(rejection) => return rejection,
             };
             let upgraded = hyper::upgrade::on(&mut request);
             sessions.spawn(async move {
@@ -96,9 +97,10 @@ pub fn serve_exec<B, E: ExecBackend>(
             response
         }
         Transport::Spdy => {
-            let offered: Vec<&str> = words(request.headers(), &upgrade::STREAM_PROTOCOL).collect();
+            let offered: Vec<&str> =
+                header_values(request.headers(), &upgrade::STREAM_PROTOCOL).collect();
             let Some(protocol) = negotiate(&offered, SPDY_PROTOCOLS) else {
-                return refuse_protocol(transport, &offered, SPDY_PROTOCOLS);
+                return reject_protocol(transport, &offered, SPDY_PROTOCOLS);
             };
             let upgraded = hyper::upgrade::on(&mut request);
             sessions.spawn(async move {
@@ -117,10 +119,10 @@ where
     Io: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + 'static,
     E: ExecBackend,
 {
-    let form = if protocol == "v4.channel.k8s.io" {
-        StatusForm::Json
+    let status_format = if protocol == "v4.channel.k8s.io" {
+        StatusFormat::Json
     } else {
-        StatusForm::Text
+        StatusFormat::Text
     };
     // Terminal sizes came with version 3.
     let resizes = options.tty && !matches!(protocol, "" | "channel.k8s.io" | "v2.channel.k8s.io");
@@ -129,13 +131,13 @@ where
         let mut connection = connection;
         match timeout(
             STREAM_CREATION_TIMEOUT,
-            collect_streams(&mut connection, options, resizes, form),
+            collect_streams(&mut connection, options, resizes, status_format),
         )
         .await
         {
             Ok(Some(channels)) => {
                 // Streams nobody asked for are refused while it runs.
-                let refuse = async {
+                let reset_extra_streams = async {
                     while let Some(stream) = connection.accept().await {
                         stream.sender.reset().await;
                     }
@@ -143,7 +145,7 @@ where
                 };
                 tokio::select! {
                     () = run(channels, options, backend) => {}
-                    () = refuse => {}
+                    () = reset_extra_streams => {}
                 }
             }
             Ok(None) => {}
@@ -158,7 +160,7 @@ async fn collect_streams(
     connection: &mut spdy::Connection,
     options: StreamOptions,
     resizes: bool,
-    form: StatusForm,
+    status_format: StatusFormat,
 ) -> Option<Channels> {
     let mut channels = Channels {
         stdin: None,
@@ -166,8 +168,8 @@ async fn collect_streams(
         stdout: None,
         stderr: None,
         error: None,
-        form,
-        gone: connection.gone(),
+        status_format,
+        disconnected: connection.disconnected(),
     };
     while channels.error.is_none()
         || options.stdin != channels.stdin.is_some()
@@ -204,10 +206,10 @@ pub(crate) async fn run<E: ExecBackend>(
     options: StreamOptions,
     backend: E,
 ) {
-    let gone = channels.gone.clone();
+    let disconnected = channels.disconnected.clone();
     let error = channels.error.take();
     let (stdin, resize) = (channels.stdin.take(), channels.resize.take());
-    let listens = stdin.is_some();
+    let has_stdin = stdin.is_some();
     let (stdout, stderr) = (channels.stdout.take(), channels.stderr.take());
     let outcome = async {
         let process = backend.start(options).await?;
@@ -254,10 +256,10 @@ pub(crate) async fn run<E: ExecBackend>(
     tokio::pin!(outcome);
     let outcome = tokio::select! {
         outcome = &mut outcome => outcome,
-        () = gone.cancelled() => {
+        () = disconnected.cancelled() => {
             // What the client has sent before it went is still for the process, which then has the end of its input.
-            if listens {
-                let _ = timeout(AFTER_GONE, outcome).await;
+            if has_stdin {
+                let _ = timeout(DISCONNECT_GRACE_PERIOD, outcome).await;
             }
             return;
         }
@@ -266,7 +268,7 @@ pub(crate) async fn run<E: ExecBackend>(
         stream.finish().await;
     }
     if let Some(error) = error {
-        let status = channels.form.write(&outcome);
+        let status = channels.status_format.write(&outcome);
         if !status.is_empty() {
             let _ = error.send(status).await;
         }

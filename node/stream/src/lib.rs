@@ -22,7 +22,7 @@
 
 mod backend;
 mod exec;
-mod heard;
+mod liveness;
 mod outgoing;
 mod output;
 mod port_forward;

@@ -9,7 +9,7 @@ use crate::spdy::StreamSender;
 
 /// The client is gone, or does not want the stream any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Gone;
+pub(crate) struct StreamClosed;
 
 pub(crate) enum Outgoing {
     /// Messages that begin with the channel's number.
@@ -22,7 +22,7 @@ pub(crate) enum Outgoing {
 }
 
 impl Outgoing {
-    pub async fn send(&self, data: Bytes) -> Result<(), Gone> {
+    pub async fn send(&self, data: Bytes) -> Result<(), StreamClosed> {
         match self {
             Outgoing::Channel {
                 number,
@@ -35,7 +35,7 @@ impl Outgoing {
                 messages
                     .send(Message::Binary(message.freeze()))
                     .await
-                    .map_err(|_| Gone)
+                    .map_err(|_| StreamClosed)
             }
             Outgoing::Channel {
                 number,
@@ -45,7 +45,10 @@ impl Outgoing {
                 let encoded = base64::engine::general_purpose::STANDARD.encode(&data);
                 let sign = char::from(b'0' + number);
                 let text = Utf8Bytes::from(format!("{sign}{encoded}"));
-                messages.send(Message::Text(text)).await.map_err(|_| Gone)
+                messages
+                    .send(Message::Text(text))
+                    .await
+                    .map_err(|_| StreamClosed)
             }
             Outgoing::Spdy(stream) => stream.send(data).await,
         }

@@ -16,7 +16,7 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
 use crate::Body;
 use crate::sessions::Sessions;
 use crate::upgrade::{
-    self, Transport, accept_websocket, negotiate, refuse, refuse_protocol, words,
+    self, Transport, accept_websocket, error_response, header_values, negotiate, reject_protocol,
 };
 
 const BASE64: &str = "base64.binary.k8s.io";
@@ -25,49 +25,49 @@ const PROTOCOLS: &[&str] = &["binary.k8s.io", BASE64, ""];
 /// Joins the client to `pieces`: the upgrade's response, and a session that ends with either side.
 pub fn serve_output<B>(
     mut request: Request<B>,
-    pieces: mpsc::Receiver<Bytes>,
+    chunks: mpsc::Receiver<Bytes>,
     sessions: &Sessions,
 ) -> Response<Body> {
     let transport = match upgrade::transport(request.headers()) {
         Ok(Transport::WebSocket) => Transport::WebSocket,
         Ok(Transport::Spdy) => {
             let message = "logs are streamed over WebSocket or plain HTTP";
-            return refuse(http::StatusCode::BAD_REQUEST, "BadRequest", message);
+            return error_response(http::StatusCode::BAD_REQUEST, "BadRequest", message);
         }
-        Err(refusal) => return refusal,
+        Err(rejection) => return rejection,
     };
-    if !sessions.has_room() {
+    if !sessions.has_capacity() {
         return upgrade::too_many();
     }
-    let offered: Vec<&str> = words(request.headers(), &SEC_WEBSOCKET_PROTOCOL).collect();
+    let offered: Vec<&str> = header_values(request.headers(), &SEC_WEBSOCKET_PROTOCOL).collect();
     let Some(protocol) = negotiate(&offered, PROTOCOLS) else {
-        return refuse_protocol(transport, &offered, PROTOCOLS);
+        return reject_protocol(transport, &offered, PROTOCOLS);
     };
     let response = match accept_websocket(request.headers(), protocol) {
         Ok(response) => response,
-        Err(refusal) => return refusal,
+        Err(rejection) => return rejection,
     };
     let upgraded = hyper::upgrade::on(&mut request);
     sessions.spawn(async move {
         match upgraded.await {
-            Ok(io) => send(TokioIo::new(io), protocol == BASE64, pieces).await,
+            Ok(io) => send(TokioIo::new(io), protocol == BASE64, chunks).await,
             Err(error) => tracing::debug!(%error, "a log's connection was not upgraded"),
         }
     });
     response
 }
 
-async fn send<Io>(io: Io, base64: bool, mut pieces: mpsc::Receiver<Bytes>)
+async fn send<Io>(io: Io, base64: bool, mut chunks: mpsc::Receiver<Bytes>)
 where
     Io: AsyncRead + AsyncWrite + Unpin,
 {
     let socket = WebSocketStream::from_raw_socket(io, Role::Server, None).await;
     let (mut sink, mut source) = socket.split();
     let writing = async {
-        while let Some(piece) = pieces.recv().await {
+        while let Some(chunk) = chunks.recv().await {
             let message = match base64 {
-                true => Message::text(base64::engine::general_purpose::STANDARD.encode(&piece)),
-                false => Message::Binary(piece),
+                true => Message::text(base64::engine::general_purpose::STANDARD.encode(&chunk)),
+                false => Message::Binary(chunk),
             };
             if sink.send(message).await.is_err() {
                 return;
@@ -80,10 +80,10 @@ where
         let _ = sink.send(Message::Close(Some(frame))).await;
     };
     // Nothing is said there but that the client leaves.
-    let leaving = async { while let Some(Ok(_)) = source.next().await {} };
+    let disconnected = async { while let Some(Ok(_)) = source.next().await {} };
     tokio::select! {
         () = writing => {}
-        () = leaving => {}
+        () = disconnected => {}
     }
 }
 
@@ -92,22 +92,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn each_piece_is_a_message_and_the_end_is_told() {
+    async fn sends_one_message_per_chunk_then_closes() {
         for (base64, first) in [(false, "alive\n"), (true, "YWxpdmUK")] {
             let (near, far) = tokio::io::duplex(1 << 16);
-            let (sender, pieces) = mpsc::channel(2);
+            let (sender, chunks) = mpsc::channel(2);
             sender.send(Bytes::from("alive\n")).await.unwrap();
             sender.send(Bytes::from("well")).await.unwrap();
             drop(sender);
-            tokio::spawn(send(near, base64, pieces));
+            tokio::spawn(send(near, base64, chunks));
             let mut socket = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
-            let mut heard = Vec::new();
+            let mut received = Vec::new();
             while let Some(Ok(message)) = socket.next().await {
-                heard.push(message);
+                received.push(message);
             }
-            assert_eq!((heard.len(), heard[0].is_text()), (3, base64));
-            assert_eq!(heard[0].clone().into_data(), first);
-            assert!(heard[2].is_close());
+            assert_eq!((received.len(), received[0].is_text()), (3, base64));
+            assert_eq!(received[0].clone().into_data(), first);
+            assert!(received[2].is_close());
         }
     }
 }

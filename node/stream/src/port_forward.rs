@@ -16,11 +16,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
-use crate::exec::AFTER_GONE;
+use crate::exec::DISCONNECT_GRACE_PERIOD;
 use crate::outgoing::Outgoing;
 use crate::sessions::Sessions;
 use crate::upgrade::{
-    self, Transport, accept_spdy, accept_websocket, negotiate, refuse_protocol, words,
+    self, Transport, accept_spdy, accept_websocket, header_values, negotiate, reject_protocol,
 };
 use crate::websocket::Multiplex;
 use crate::{Body, PortForwardBackend, spdy, websocket};
@@ -59,34 +59,36 @@ pub fn serve_port_forward<B, P: PortForwardBackend>(
 ) -> Response<Body> {
     let transport = match upgrade::transport(request.headers()) {
         Ok(transport) => transport,
-        Err(refusal) => return refusal,
+        Err(rejection) => return rejection,
     };
-    if !sessions.has_room() {
+    if !sessions.has_capacity() {
         return upgrade::too_many();
     }
-    let (header, known) = match transport {
+    let (header, supported) = match transport {
         Transport::WebSocket => (SEC_WEBSOCKET_PROTOCOL, WEBSOCKET_PROTOCOLS),
         Transport::Spdy => (upgrade::STREAM_PROTOCOL, SPDY_PROTOCOLS),
     };
-    let offered: Vec<&str> = words(request.headers(), &header).collect();
+    let offered: Vec<&str> = header_values(request.headers(), &header).collect();
     // Clients of SPDY may leave the version out.
     let negotiated = match (transport, offered.is_empty()) {
         (Transport::Spdy, true) => Some(SPDY_PROTOCOLS[0]),
-        _ => negotiate(&offered, known),
+        _ => negotiate(&offered, supported),
     };
     let Some(protocol) = negotiated else {
-        return refuse_protocol(transport, &offered, known);
+        return reject_protocol(transport, &offered, supported);
     };
     let has_channels = transport == Transport::WebSocket && protocol != TUNNEL;
     let query = request.uri().query().unwrap_or_default();
     let ports = match has_channels.then(|| ports(query)).transpose() {
         Ok(ports) => ports,
-        Err(why) => return upgrade::refuse(StatusCode::BAD_REQUEST, "BadRequest", &why),
+        Err(reason) => {
+            return upgrade::error_response(StatusCode::BAD_REQUEST, "BadRequest", &reason);
+        }
     };
     let response = match transport {
         Transport::WebSocket => match accept_websocket(request.headers(), protocol) {
             Ok(response) => response,
-            Err(refusal) => return refusal,
+            Err(rejection) => return rejection,
         },
         Transport::Spdy => accept_spdy(protocol),
     };
@@ -142,15 +144,15 @@ async fn serve_channels<Io, P>(
 {
     let mut wire = Multiplex::new(protocol);
     let mut pairs = Vec::new();
-    for (place, port) in (0u8..).zip(ports) {
+    for (index, port) in (0u8..).zip(ports) {
         pairs.push(Pair {
             port,
-            input: wire.incoming(2 * place),
-            data: wire.outgoing(2 * place),
-            error: wire.outgoing(2 * place + 1),
+            input: wire.incoming(2 * index),
+            data: wire.outgoing(2 * index),
+            error: wire.outgoing(2 * index + 1),
         });
     }
-    let gone = wire.gone();
+    let disconnected = wire.disconnected();
     let session = async move {
         let open = TaskTracker::new();
         let mut forwards = Vec::new();
@@ -162,16 +164,16 @@ async fn serve_channels<Io, P>(
             forwards.push(forward(pair, &backend, &options, &open));
         }
         // What the client has sent before it went is still for the pod.
-        let given_up = async {
-            gone.cancelled().await;
-            tokio::time::sleep(AFTER_GONE).await;
+        let grace_expired = async {
+            disconnected.cancelled().await;
+            tokio::time::sleep(DISCONNECT_GRACE_PERIOD).await;
         };
         tokio::select! {
             _ = join_all(forwards) => {}
-            () = given_up => {}
+            () = grace_expired => {}
         }
     };
-    wire.carry(io, session).await;
+    wire.drive(io, session).await;
 }
 
 async fn serve<Io, P>(io: Io, options: PortForwardOptions, backend: P)
@@ -213,8 +215,8 @@ where
                     let (backend, options, open) = (backend.clone(), options.clone(), open.clone());
                     forwards.spawn(async move { forward(pair, &*backend, &options, &open).await });
                 }
-                Added::Refused(why) => {
-                    tracing::debug!(why, "a port-forward stream was refused");
+                Added::Rejected(reason) => {
+                    tracing::debug!(reason, "a port-forward stream was refused");
                     sender.reset().await;
                 }
             }
@@ -241,21 +243,21 @@ struct Unpaired {
 enum Added {
     Waiting,
     Pair(Pair),
-    Refused(&'static str),
+    Rejected(&'static str),
 }
 
 impl Unpaired {
     fn add(&mut self, stream: spdy::Stream) -> Added {
         let kind = stream.header("streamType").unwrap_or_default().to_owned();
         if kind != "data" && kind != "error" {
-            return Added::Refused("the header streamType is neither data nor error");
+            return Added::Rejected("the header streamType is neither data nor error");
         }
         let Some(port) = stream
             .header("port")
             .and_then(|port| port.parse::<u16>().ok())
             .filter(|port| *port > 0)
         else {
-            return Added::Refused("the header port is missing or no port");
+            return Added::Rejected("the header port is missing or no port");
         };
         // Old clients send no identifier: their data stream follows its error
         // stream, two numbers later.
@@ -265,7 +267,7 @@ impl Unpaired {
             None => stream.id().saturating_sub(2).to_string(),
         };
         if !self.waiting.contains_key(&request) && self.waiting.len() >= MAX_UNPAIRED {
-            return Added::Refused("too many streams wait for their pair");
+            return Added::Rejected("too many streams wait for their pair");
         }
         let (_, _, data, error) = self
             .waiting
@@ -273,7 +275,7 @@ impl Unpaired {
             .or_insert_with(|| (port, Instant::now(), None, None));
         let slot = if kind == "data" { data } else { error };
         if slot.is_some() {
-            return Added::Refused("the request has a stream of that type already");
+            return Added::Rejected("the request has a stream of that type already");
         }
         *slot = Some(stream);
         match self.waiting.remove(&request) {
@@ -406,9 +408,9 @@ async fn forward<P: PortForwardBackend>(
         }
         Err(error) => Some(error.to_string()),
     };
-    if let Some(why) = failed {
+    if let Some(reason) = failed {
         let message = format!(
-            "error forwarding port {port} to pod {}, uid {}: {why}",
+            "error forwarding port {port} to pod {}, uid {}: {reason}",
             options.pod, options.uid
         );
         let _ = error.send(Bytes::from(message)).await;

@@ -28,7 +28,7 @@ impl Sessions {
         self.tracker.is_empty()
     }
 
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.len() < MAX_SESSIONS && !self.stop.is_cancelled()
     }
 

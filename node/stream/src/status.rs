@@ -7,18 +7,18 @@ use crate::BackendError;
 
 /// How an outcome is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StatusForm {
+pub(crate) enum StatusFormat {
     /// `metav1.Status` as JSON, since version 4.
     Json,
     /// Text, and nothing for success.
     Text,
 }
 
-impl StatusForm {
+impl StatusFormat {
     pub fn write(self, outcome: &Result<i32, BackendError>) -> Bytes {
         match self {
-            StatusForm::Json => json_status(outcome),
-            StatusForm::Text => text_status(outcome),
+            StatusFormat::Json => json_status(outcome),
+            StatusFormat::Text => text_status(outcome),
         }
     }
 }
@@ -60,14 +60,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_codes_are_causes() {
-        let text = StatusForm::Json.write(&Ok(42));
+    fn exit_code_is_reported_as_cause() {
+        let text = StatusFormat::Json.write(&Ok(42));
         let status: serde_json::Value = serde_json::from_slice(&text).unwrap();
         assert_eq!(status["reason"], "NonZeroExitCode");
         assert_eq!(
             status["details"]["causes"][0],
             json!({"reason": "ExitCode", "message": "42"})
         );
-        assert_eq!(StatusForm::Text.write(&Ok(0)), Bytes::new());
+        assert_eq!(StatusFormat::Text.write(&Ok(0)), Bytes::new());
     }
 }

@@ -19,20 +19,20 @@ pub fn serve_tunnel<B, S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let asked = request.headers().get(header::UPGRADE);
-    if asked.is_none_or(|protocol| protocol != PROTOCOL) {
-        return upgrade::refuse(
+    let requested = request.headers().get(header::UPGRADE);
+    if requested.is_none_or(|protocol| protocol != PROTOCOL) {
+        return upgrade::error_response(
             StatusCode::BAD_REQUEST,
             "BadRequest",
             "a tunnel needs `Upgrade: tcp`",
         );
     }
-    if !sessions.has_room() {
+    if !sessions.has_capacity() {
         return upgrade::too_many();
     }
     let upgraded = hyper::upgrade::on(&mut request);
     sessions.spawn(async move {
-        let ended = match upgraded.await {
+        let result = match upgraded.await {
             Ok(client) => {
                 tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut stream).await
             }
@@ -41,7 +41,7 @@ where
                 return;
             }
         };
-        if let Err(error) = ended {
+        if let Err(error) = result {
             tracing::debug!(%error, "a tunnel was cut");
         }
     });

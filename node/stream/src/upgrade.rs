@@ -24,15 +24,17 @@ pub(crate) enum Transport {
 
 /// What the request asks to be upgraded to.
 pub(crate) fn transport(headers: &HeaderMap) -> Result<Transport, Response<Body>> {
-    let connection = words(headers, &CONNECTION).any(|word| word.eq_ignore_ascii_case("upgrade"));
-    let wanted = |name: &str| words(headers, &UPGRADE).any(|word| word.eq_ignore_ascii_case(name));
+    let connection =
+        header_values(headers, &CONNECTION).any(|word| word.eq_ignore_ascii_case("upgrade"));
+    let wanted =
+        |name: &str| header_values(headers, &UPGRADE).any(|word| word.eq_ignore_ascii_case(name));
     if connection && wanted("websocket") {
         return Ok(Transport::WebSocket);
     }
     if connection && wanted("SPDY/3.1") {
         return Ok(Transport::Spdy);
     }
-    Err(refuse(
+    Err(error_response(
         StatusCode::BAD_REQUEST,
         "BadRequest",
         "Upgrade request required",
@@ -40,7 +42,7 @@ pub(crate) fn transport(headers: &HeaderMap) -> Result<Transport, Response<Body>
 }
 
 /// The words of a comma-separated header, over all its lines.
-pub(crate) fn words<'a>(
+pub(crate) fn header_values<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> impl Iterator<Item = &'a str> {
@@ -55,13 +57,13 @@ pub(crate) fn words<'a>(
 
 /// The first of the client's protocols that is `known`. A client that names
 /// none speaks the first version, whose name is empty.
-pub(crate) fn negotiate<'k>(offered: &[&str], known: &[&'k str]) -> Option<&'k str> {
+pub(crate) fn negotiate<'k>(offered: &[&str], supported: &[&'k str]) -> Option<&'k str> {
     if offered.is_empty() {
-        return known.iter().copied().find(|name| name.is_empty());
+        return supported.iter().copied().find(|name| name.is_empty());
     }
     offered
         .iter()
-        .find_map(|offer| known.iter().copied().find(|name| name == offer))
+        .find_map(|offer| supported.iter().copied().find(|name| name == offer))
 }
 
 pub(crate) fn accept_websocket(
@@ -77,7 +79,7 @@ pub(crate) fn accept_websocket(
                 .is_ok_and(|nonce| nonce.len() == 16)
         });
     let Some(key) = key else {
-        return Err(refuse(
+        return Err(error_response(
             StatusCode::BAD_REQUEST,
             "BadRequest",
             "Sec-WebSocket-Key is missing or not 16 bytes in base64",
@@ -121,19 +123,19 @@ fn switching(to: &'static str) -> Response<Body> {
 }
 
 /// No protocol in common.
-pub(crate) fn refuse_protocol(
+pub(crate) fn reject_protocol(
     transport: Transport,
     offered: &[&str],
-    known: &[&str],
+    supported: &[&str],
 ) -> Response<Body> {
     let message = format!(
-        "unable to upgrade: unable to negotiate protocol: client supports {offered:?}, server accepts {known:?}"
+        "unable to upgrade: unable to negotiate protocol: client supports {offered:?}, server accepts {supported:?}"
     );
     match transport {
-        Transport::WebSocket => refuse(StatusCode::BAD_REQUEST, "BadRequest", &message),
+        Transport::WebSocket => error_response(StatusCode::BAD_REQUEST, "BadRequest", &message),
         Transport::Spdy => {
-            let mut response = refuse(StatusCode::FORBIDDEN, "Forbidden", &message);
-            for name in known.iter().filter(|name| !name.is_empty()) {
+            let mut response = error_response(StatusCode::FORBIDDEN, "Forbidden", &message);
+            for name in supported.iter().filter(|name| !name.is_empty()) {
                 if let Ok(name) = HeaderValue::from_str(name) {
                     response.headers_mut().append(ACCEPTED_PROTOCOLS, name);
                 }
@@ -144,7 +146,7 @@ pub(crate) fn refuse_protocol(
 }
 
 /// A refusal as a Kubernetes Status.
-pub(crate) fn refuse(code: StatusCode, reason: &str, message: &str) -> Response<Body> {
+pub(crate) fn error_response(code: StatusCode, reason: &str, message: &str) -> Response<Body> {
     let status = serde_json::json!({
         "kind": "Status",
         "apiVersion": "v1",
@@ -163,7 +165,7 @@ pub(crate) fn refuse(code: StatusCode, reason: &str, message: &str) -> Response<
 }
 
 pub(crate) fn too_many() -> Response<Body> {
-    refuse(
+    error_response(
         StatusCode::TOO_MANY_REQUESTS,
         "TooManyRequests",
         "this node has as many exec, attach, port-forward and proxy sessions as it allows: end one, or try again later",

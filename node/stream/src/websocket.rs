@@ -14,9 +14,9 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tokio_util::sync::CancellationToken;
 
 use crate::exec::{Channels, run};
-use crate::heard::Heard;
+use crate::liveness::Liveness;
 use crate::outgoing::Outgoing;
-use crate::status::StatusForm;
+use crate::status::StatusFormat;
 use crate::{ExecBackend, StreamOptions};
 
 /// In the order that says nothing: the client's order decides.
@@ -60,10 +60,10 @@ where
     Io: AsyncRead + AsyncWrite + Unpin + Send,
     E: ExecBackend,
 {
-    let form = if protocol.starts_with('v') {
-        StatusForm::Json
+    let status_format = if protocol.starts_with('v') {
+        StatusFormat::Json
     } else {
-        StatusForm::Text
+        StatusFormat::Text
     };
     let mut wire = Multiplex::new(protocol);
     let channels = Channels {
@@ -72,8 +72,8 @@ where
         stdout: options.stdout.then(|| wire.outgoing(STDOUT)),
         stderr: options.stderr.then(|| wire.outgoing(STDERR)),
         error: Some(wire.outgoing(ERROR)),
-        form,
-        gone: wire.gone(),
+        status_format,
+        disconnected: wire.disconnected(),
     };
     let session = async move {
         // Clients wait for a first message: it says that the streams are there.
@@ -86,18 +86,18 @@ where
         }
         run(channels, options, backend).await;
     };
-    wire.carry(io, session).await;
+    wire.drive(io, session).await;
 }
 
 /// Numbered channels in one WebSocket: each message begins with the number of its own.
 pub(crate) struct Multiplex {
     base64: bool,
     /// The client can end single channels.
-    closes: bool,
+    supports_close: bool,
     inputs: BTreeMap<u8, mpsc::Sender<Bytes>>,
     messages: mpsc::Sender<Message>,
     queued: mpsc::Receiver<Message>,
-    gone: CancellationToken,
+    disconnected: CancellationToken,
 }
 
 impl Multiplex {
@@ -105,11 +105,11 @@ impl Multiplex {
         let (messages, queued) = mpsc::channel(QUEUED_MESSAGES);
         Multiplex {
             base64: protocol.contains("base64"),
-            closes: protocol == "v5.channel.k8s.io",
+            supports_close: protocol == "v5.channel.k8s.io",
             inputs: BTreeMap::new(),
             messages,
             queued,
-            gone: CancellationToken::new(),
+            disconnected: CancellationToken::new(),
         }
     }
 
@@ -129,32 +129,32 @@ impl Multiplex {
     }
 
     /// Cancelled when the client is gone.
-    pub fn gone(&self) -> CancellationToken {
-        self.gone.clone()
+    pub fn disconnected(&self) -> CancellationToken {
+        self.disconnected.clone()
     }
 
     /// Carries the channels until `session`, which has their ends, is over.
-    pub async fn carry<Io>(self, io: Io, session: impl Future<Output = ()>)
+    pub async fn drive<Io>(self, io: Io, session: impl Future<Output = ()>)
     where
         Io: AsyncRead + AsyncWrite + Unpin + Send,
     {
         let Multiplex {
             base64,
-            closes,
+            supports_close: closes,
             mut inputs,
             messages,
             mut queued,
-            gone,
+            disconnected,
         } = self;
         drop(messages);
         let socket =
             WebSocketStream::from_raw_socket(io, Role::Server, Some(configuration())).await;
         let (mut sink, mut source) = socket.split();
-        let writer_gone = gone.clone();
+        let writer_disconnected = disconnected.clone();
         let writer = async move {
             while let Some(message) = queued.recv().await {
                 if sink.send(message).await.is_err() {
-                    writer_gone.cancel();
+                    writer_disconnected.cancel();
                     return;
                 }
             }
@@ -165,10 +165,10 @@ impl Multiplex {
             };
             let _ = sink.send(Message::Close(Some(frame))).await;
         };
-        let heard = Heard::default();
+        let liveness = Liveness::default();
         let reader = async {
             while let Some(Ok(message)) = source.next().await {
-                heard.hear();
+                liveness.record_activity();
                 let data = match message {
                     Message::Binary(data) => data,
                     Message::Text(text) => Bytes::from(text),
@@ -189,7 +189,7 @@ impl Multiplex {
             }
             // Each reader has the end of its input after all that came.
             inputs.clear();
-            gone.cancel();
+            disconnected.cancel();
         };
         tokio::pin!(reader);
         let work = async { tokio::join!(session, writer) };
@@ -197,7 +197,7 @@ impl Multiplex {
         tokio::select! {
             // The client is gone; the session notices by its token.
             () = &mut reader => { work.await; }
-            _ = &mut work => heard.until_silent(reader).await,
+            _ = &mut work => liveness.until_idle(reader).await,
         }
     }
 }
@@ -224,7 +224,7 @@ where
     Io: AsyncRead + AsyncWrite + Unpin + Send,
 {
     let (inner, outer) = tokio::io::duplex(TUNNEL_BYTES);
-    let carry = async move {
+    let driver = async move {
         let socket =
             WebSocketStream::from_raw_socket(io, Role::Server, Some(configuration())).await;
         let (mut sink, mut source) = socket.split();
@@ -251,10 +251,10 @@ where
             };
             let _ = sink.send(Message::Close(Some(frame))).await;
         };
-        let heard = Heard::default();
+        let liveness = Liveness::default();
         let inward = async {
             while let Some(Ok(message)) = source.next().await {
-                heard.hear();
+                liveness.record_activity();
                 let Message::Binary(data) = message else {
                     if message.is_close() {
                         break;
@@ -269,9 +269,9 @@ where
         };
         tokio::pin!(inward);
         tokio::select! {
-            () = outward => heard.until_silent(inward).await,
+            () = outward => liveness.until_idle(inward).await,
             () = &mut inward => {}
         }
     };
-    (inner, carry)
+    (inner, driver)
 }

@@ -101,7 +101,7 @@ fn json(value: serde_json::Value) -> Response<Full<Bytes>> {
     response
 }
 
-fn answer(
+fn handle(
     request: Request<Incoming>,
     sessions: &Sessions,
     sizes: &Arc<Mutex<Vec<TerminalSize>>>,
@@ -182,7 +182,7 @@ impl Api {
                 let (owner, seen) = (owner.clone(), seen.clone());
                 tokio::spawn(async move {
                     let service = service_fn(move |request| {
-                        let response = answer(request, &owner, &seen);
+                        let response = handle(request, &owner, &seen);
                         async move { Ok::<_, std::convert::Infallible>(response) }
                     });
                     let _ = hyper::server::conn::http1::Builder::new()
@@ -251,11 +251,11 @@ impl Api {
     }
 
     /// Waits until every session has ended by itself.
-    fn all_ended(&self) {
-        let patience = Instant::now() + Duration::from_secs(20);
+    fn wait_for_sessions(&self) {
+        let deadline = Instant::now() + Duration::from_secs(20);
         while !self.sessions.is_empty() {
             assert!(
-                Instant::now() < patience,
+                Instant::now() < deadline,
                 "{} sessions go on",
                 self.sessions.len()
             );
@@ -330,11 +330,11 @@ fn exec_carries_streams_and_exit_codes() {
             "{client:?}: {stderr}"
         );
     }
-    api.all_ended();
+    api.wait_for_sessions();
 }
 
 #[test]
-fn exec_carries_much_both_ways() {
+fn exec_streams_large_data_both_ways() {
     let api = Api::start();
     let input: Vec<u8> = (0..3_000_000u32)
         .map(|number| (number * 7 / 3) as u8)
@@ -358,11 +358,11 @@ fn exec_carries_much_both_ways() {
         assert_eq!(output.stdout, input[..5], "{client:?}");
         assert!(output.status.success(), "{client:?}");
     }
-    api.all_ended();
+    api.wait_for_sessions();
 }
 
 #[test]
-fn terminals_tell_their_size() {
+fn terminal_size_is_reported() {
     let api = Api::start();
     for client in clients() {
         let inner = format!(
@@ -386,13 +386,13 @@ fn terminals_tell_their_size() {
         };
         let mut stdin = child.stdin.take().unwrap();
         // Typed once the terminal has told its size.
-        let patience = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         while !api.sizes.lock().unwrap().contains(&TerminalSize {
             width: 99,
             height: 33,
         }) {
             assert!(
-                Instant::now() < patience,
+                Instant::now() < deadline,
                 "{client:?}: {:?}",
                 api.sizes.lock().unwrap()
             );
@@ -406,11 +406,11 @@ fn terminals_tell_their_size() {
             "{client:?}: {output:?}"
         );
     }
-    api.all_ended();
+    api.wait_for_sessions();
 }
 
 #[test]
-fn a_client_that_dies_ends_its_process() {
+fn client_disconnect_kills_process() {
     let api = Api::start();
     for client in clients() {
         let mut command = api.kubectl(
@@ -431,13 +431,13 @@ fn a_client_that_dies_ends_its_process() {
                 .success()
         );
         child.wait().unwrap();
-        api.all_ended();
-        let patience = Instant::now() + Duration::from_secs(10);
+        api.wait_for_sessions();
+        let deadline = Instant::now() + Duration::from_secs(10);
         while std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
             .is_ok_and(|line| line.starts_with("sleep"))
         {
             assert!(
-                Instant::now() < patience,
+                Instant::now() < deadline,
                 "{client:?}: process {pid} goes on"
             );
             std::thread::yield_now();
@@ -468,13 +468,13 @@ fn ports_are_forwarded() {
                 return port.parse::<u16>().unwrap();
             }
         };
-        let (open, shut) = (local("8080"), local("9090"));
+        let (open, closed) = (local("8080"), local("9090"));
         // Several connections at once, each with more than any window.
         std::thread::scope(|scope| {
-            for turn in 0..3u8 {
+            for index in 0..3u8 {
                 let client = &client;
                 scope.spawn(move || {
-                    let sent = vec![turn; 600_000];
+                    let sent = vec![index; 600_000];
                     let mut stream = TcpStream::connect(("127.0.0.1", open)).unwrap();
                     stream
                         .set_read_timeout(Some(Duration::from_secs(20)))
@@ -497,62 +497,62 @@ fn ports_are_forwarded() {
                 });
             }
         });
-        let mut stream = TcpStream::connect(("127.0.0.1", shut)).unwrap();
+        let mut stream = TcpStream::connect(("127.0.0.1", closed)).unwrap();
         let _ = stream.read(&mut [0; 10]);
         let mut stderr = std::io::BufReader::new(child.stderr.take().unwrap());
-        let mut told = String::new();
-        while !told.contains("error forwarding port 9090 to pod p_default, uid u: dial tcp4 127.0.0.1:9090: connect: connection refused") {
-            assert!(std::io::BufRead::read_line(&mut stderr, &mut told).unwrap() > 0, "{client:?}: {told}");
+        let mut message = String::new();
+        while !message.contains("error forwarding port 9090 to pod p_default, uid u: dial tcp4 127.0.0.1:9090: connect: connection refused") {
+            assert!(std::io::BufRead::read_line(&mut stderr, &mut message).unwrap() > 0, "{client:?}: {message}");
         }
         // Newer versions end at the first error, older ones go on.
         let _ = Command::new("kill").arg(child.id().to_string()).status();
         child.wait().unwrap();
-        api.all_ended();
+        api.wait_for_sessions();
     }
 }
 
 #[test]
-fn what_is_no_upgrade_is_refused() {
+fn invalid_upgrades_are_rejected() {
     let api = Api::start();
-    let ask = |path: &str, headers: &str| {
+    let send = |path: &str, headers: &str| {
         let mut stream = TcpStream::connect(api.address).unwrap();
         write!(
             stream,
             "GET /api/v1/namespaces/default/pods/p/{path} HTTP/1.1\r\nHost: x\r\n{headers}\r\n"
         )
         .unwrap();
-        let mut answer = vec![0; 4096];
-        let read = stream.read(&mut answer).unwrap();
-        String::from_utf8_lossy(&answer[..read]).into_owned()
+        let mut response = vec![0; 4096];
+        let read = stream.read(&mut response).unwrap();
+        String::from_utf8_lossy(&response[..read]).into_owned()
     };
-    let answer = ask("exec?stdout=1", "");
+    let response = send("exec?stdout=1", "");
     assert!(
-        answer.starts_with("HTTP/1.1 400") && answer.contains("Upgrade request required"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 400") && response.contains("Upgrade request required"),
+        "{response}"
     );
-    let answer = ask(
+    let response = send(
         "exec?stdout=1",
         "Connection: Upgrade\r\nUpgrade: SPDY/3.1\r\nX-Stream-Protocol-Version: v9\r\n",
     );
     assert!(
-        answer.starts_with("HTTP/1.1 403") && answer.contains("unable to negotiate protocol"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 403") && response.contains("unable to negotiate protocol"),
+        "{response}"
     );
-    let answer = ask(
+    let response = send(
         "exec?stdout=1",
         "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Protocol: v4.channel.k8s.io\r\n",
     );
     assert!(
-        answer.starts_with("HTTP/1.1 400") && answer.contains("Sec-WebSocket-Key"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 400") && response.contains("Sec-WebSocket-Key"),
+        "{response}"
     );
-    let answer = ask(
+    let response = send(
         "portforward",
         "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Protocol: other\r\n",
     );
     assert!(
-        answer.starts_with("HTTP/1.1 400") && answer.contains("unable to negotiate protocol"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 400") && response.contains("unable to negotiate protocol"),
+        "{response}"
     );
     assert!(StreamOptions::from_query("tty=1").is_err());
     assert_eq!(
@@ -594,7 +594,7 @@ fn shutting_down_ends_the_sessions() {
 }
 
 #[tokio::test]
-async fn the_oldest_websocket_clients_name_no_protocol() {
+async fn websocket_without_subprotocol_uses_v1() {
     use tokio_tungstenite::tungstenite::Message;
     let api = tokio::task::spawn_blocking(Api::start).await.unwrap();
     let mut stream = tokio::net::TcpStream::connect(api.address).await.unwrap();
@@ -656,7 +656,7 @@ fn ports_are_forwarded_over_the_channels_of_a_websocket() {
         assert_eq!(socket.read().unwrap(), Message::text(message));
     }
     drop(socket);
-    api.all_ended();
+    api.wait_for_sessions();
     for query in ["", "ports=0", "ports=http"] {
         let told = open(query, "v4.channel.k8s.io").unwrap_err();
         assert!(told.contains("400"), "{query}: {told}");

@@ -11,10 +11,10 @@
 mod balancer;
 mod edf;
 mod maglev;
+mod priority_load;
 mod ring;
 mod source;
 mod subsets;
-mod view;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,16 +22,16 @@ use std::sync::Arc;
 pub use balancer::Balancer;
 pub use edf::Edf;
 pub use maglev::MaglevTable;
+pub use priority_load::{PriorityHealth, PriorityLoads};
 pub use ring::Ring;
 pub use subsets::Subsets;
-pub use view::{PriorityLoads, View};
 
 use crate::config::{LbPolicy, SlowStart};
 use crate::upstream::Host;
 
 /// What a choice depends on.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Choice<'a> {
+pub struct LbContext<'a> {
     /// The request's hash; none draws at random where a hash is needed.
     pub hash: Option<u64>,
     /// Labels that the host must have, sorted by key.
@@ -45,19 +45,19 @@ pub struct Choice<'a> {
     /// Whether canary hosts (label `canary` is `true`) are avoided.
     pub omit_canary: bool,
     /// How often another host is drawn when one is to be avoided.
-    pub more_attempts: u32,
+    pub max_reselections: u32,
     /// Whether priorities already tried are avoided, looked at anew after this many attempts.
     pub avoid_priorities_every: Option<u32>,
 }
 
-impl Choice<'_> {
+impl LbContext<'_> {
     /// Whether `host` is to be avoided.
     #[must_use]
     pub fn avoids(&self, host: &Arc<Host>) -> bool {
         // One that left and came back is the same to whoever has asked it.
         let is_same = |other: &Arc<Host>| other.address == host.address;
         let tried = self.avoid_tried
-            && !crate::planted::on(crate::planted::Bug::RetrySameHost)
+            && !crate::planted::is_enabled(crate::planted::Bug::RetrySameHost)
             && self.tried.iter().any(is_same);
         tried || (self.omit_canary && host.labels.get("canary") == Some("true"))
     }

@@ -1,7 +1,7 @@
 //! Circuit breakers: limits of connections, waiting requests, requests and retries, each priority
 //! its own. A limit admits while current < max (Envoy's `ResourceLimit`).
 //!
-//! What was admitted is a [`Token`]; dropping it gives the place back, so that no path, cancelled
+//! What was admitted is a [`Permit`]; dropping it gives the place back, so that no path, cancelled
 //! or failed, can keep one. Counters are atomic: workers share one breaker a cluster, and
 //! together never pass a limit.
 
@@ -56,16 +56,16 @@ impl Counts {
 
 /// A cluster's limits over its counts.
 #[derive(Debug)]
-pub struct Breaker {
+pub struct CircuitBreaker {
     thresholds: Thresholds,
     counts: Arc<Counts>,
 }
 
-impl Breaker {
+impl CircuitBreaker {
     /// A breaker over `counts`, which may be another's that it replaces.
     #[must_use]
-    pub fn new(thresholds: Thresholds, counts: Arc<Counts>) -> Breaker {
-        Breaker { thresholds, counts }
+    pub fn new(thresholds: Thresholds, counts: Arc<Counts>) -> CircuitBreaker {
+        CircuitBreaker { thresholds, counts }
     }
 
     /// The counts, for the breaker that replaces this one.
@@ -135,11 +135,11 @@ impl Breaker {
 
     /// Takes a place; none where the limit is reached.
     #[must_use]
-    pub fn take(&self, priority: Priority, resource: Resource) -> Option<Token> {
+    pub fn try_acquire(&self, priority: Priority, resource: Resource) -> Option<Permit> {
         let max = self.max(priority, resource);
         let counter = self.counts.counter(priority, resource);
         let admits = |current: u32| {
-            if resource == Resource::Retries && planted::on(planted::Bug::BudgetOverflow) {
+            if resource == Resource::Retries && planted::is_enabled(planted::Bug::BudgetOverflow) {
                 current <= max
             } else {
                 current < max
@@ -150,20 +150,20 @@ impl Breaker {
                 admits(current).then(|| current.saturating_add(1))
             })
             .ok()?;
-        Some(self.token(priority, resource))
+        Some(self.permit(priority, resource))
     }
 
     /// Takes a place past the limit: a pool without any connection may always open one, so that
     /// no request waits for a connection that nobody opens.
-    pub fn take_anyway(&self, priority: Priority, resource: Resource) -> Token {
+    pub fn force_acquire(&self, priority: Priority, resource: Resource) -> Permit {
         self.counts
             .counter(priority, resource)
             .fetch_add(1, Ordering::Relaxed);
-        self.token(priority, resource)
+        self.permit(priority, resource)
     }
 
-    fn token(&self, priority: Priority, resource: Resource) -> Token {
-        Token {
+    fn permit(&self, priority: Priority, resource: Resource) -> Permit {
+        Permit {
             counts: self.counts.clone(),
             priority,
             resource,
@@ -174,13 +174,13 @@ impl Breaker {
 /// A place under a limit, given back when dropped.
 #[derive(Debug)]
 #[must_use]
-pub struct Token {
+pub struct Permit {
     counts: Arc<Counts>,
     priority: Priority,
     resource: Resource,
 }
 
-impl Token {
+impl Permit {
     /// What it is a place among.
     #[must_use]
     pub fn resource(&self) -> Resource {
@@ -189,13 +189,15 @@ impl Token {
 
     /// Drops it as a cancelled request does.
     pub fn cancel(self) {
-        if planted::on(planted::Bug::LeakedPendingSlot) && self.resource == Resource::Pending {
+        if planted::is_enabled(planted::Bug::LeakedPendingSlot)
+            && self.resource == Resource::Pending
+        {
             std::mem::forget(self);
         }
     }
 }
 
-impl Drop for Token {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.counts
             .counter(self.priority, self.resource)

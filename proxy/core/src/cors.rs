@@ -20,7 +20,7 @@ const ALLOW_PRIVATE_NETWORK: HeaderName =
 
 /// What a request's origin gets added to its response.
 #[derive(Clone, Debug)]
-pub(crate) struct Grant {
+pub(crate) struct AllowedOrigin {
     origin: HeaderValue,
     credentials: bool,
     expose: Option<Arc<str>>,
@@ -30,18 +30,22 @@ pub(crate) struct Grant {
 #[derive(Clone, Debug)]
 pub(crate) enum Verdict {
     /// It goes on; its response may get headers.
-    Continue(Option<Grant>),
+    Continue(Option<AllowedOrigin>),
     /// It is a preflight, answered with 200 and these headers; the response gets the grant's too.
-    Preflight(Headers, Option<Grant>),
+    Preflight(Headers, Option<AllowedOrigin>),
 }
 
 /// Decides about a request. `policies` has the most specific first; `draw` is the request's
 /// number.
-pub(crate) fn decide(policies: &[&Arc<CorsPolicy>], head: &RequestHead, draw: u64) -> Verdict {
+pub(crate) fn decide(
+    policies: &[&Arc<CorsPolicy>],
+    head: &RequestHead,
+    random_value: u64,
+) -> Verdict {
     let Some(first) = policies.first() else {
         return Verdict::Continue(None);
     };
-    let enforced = first.enabled.is_none_or(|share| share.covers(draw));
+    let enforced = first.enabled.is_none_or(|share| share.covers(random_value));
     let Some(origin) = head.headers.get(ORIGIN).filter(|origin| !origin.is_empty()) else {
         return Verdict::Continue(None);
     };
@@ -61,24 +65,24 @@ pub(crate) fn decide(policies: &[&Arc<CorsPolicy>], head: &RequestHead, draw: u6
             .iter()
             .find_map(|policy| field(policy).as_ref().filter(|text| !text.is_empty()))
     };
-    let grant = allowed.then(|| Grant {
+    let allowed_origin = allowed.then(|| AllowedOrigin {
         origin: origin.clone(),
         credentials,
         expose: text(|policy| &policy.expose_headers).cloned(),
     });
-    let asked = head
+    let requested = head
         .headers
         .get(ACCESS_CONTROL_REQUEST_METHOD)
         .filter(|method| !method.is_empty());
-    let Some(asked) = asked.filter(|_| head.method == Method::OPTIONS) else {
-        return Verdict::Continue(grant);
+    let Some(requested) = requested.filter(|_| head.method == Method::OPTIONS) else {
+        return Verdict::Continue(allowed_origin);
     };
     let forwards = policies
         .iter()
         .find_map(|policy| policy.forward_not_matching_preflights)
         .unwrap_or(true);
     if !allowed && forwards {
-        return Verdict::Continue(grant);
+        return Verdict::Continue(allowed_origin);
     }
     let mut headers = Headers::new();
     if allowed {
@@ -95,12 +99,12 @@ pub(crate) fn decide(policies: &[&Arc<CorsPolicy>], head: &RequestHead, draw: u6
             &mut headers,
             ACCESS_CONTROL_ALLOW_METHODS,
             methods,
-            Some(asked),
+            Some(requested),
         );
     }
     if let Some(names) = text(|policy| &policy.allow_headers) {
-        let asked = head.headers.get(ACCESS_CONTROL_REQUEST_HEADERS);
-        insert(&mut headers, ACCESS_CONTROL_ALLOW_HEADERS, names, asked);
+        let requested = head.headers.get(ACCESS_CONTROL_REQUEST_HEADERS);
+        insert(&mut headers, ACCESS_CONTROL_ALLOW_HEADERS, names, requested);
     }
     if let Some(age) = text(|policy| &policy.max_age) {
         insert(&mut headers, ACCESS_CONTROL_MAX_AGE, age, None);
@@ -112,19 +116,19 @@ pub(crate) fn decide(policies: &[&Arc<CorsPolicy>], head: &RequestHead, draw: u6
     {
         headers.insert(ALLOW_PRIVATE_NETWORK, HeaderValue::from_static("true"));
     }
-    Verdict::Preflight(headers, grant)
+    Verdict::Preflight(headers, allowed_origin)
 }
 
 /// Adds what the origin gets to a response.
-pub(crate) fn grant(grant: &Grant, headers: &mut Headers) {
-    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, grant.origin.clone());
-    if grant.credentials {
+pub(crate) fn add_response_headers(allowed_origin: &AllowedOrigin, headers: &mut Headers) {
+    headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, allowed_origin.origin.clone());
+    if allowed_origin.credentials {
         headers.insert(
             ACCESS_CONTROL_ALLOW_CREDENTIALS,
             HeaderValue::from_static("true"),
         );
     }
-    if let Some(expose) = &grant.expose {
+    if let Some(expose) = &allowed_origin.expose {
         insert(headers, ACCESS_CONTROL_EXPOSE_HEADERS, expose, None);
     }
 }
@@ -140,9 +144,9 @@ fn allows(policy: &CorsPolicy, origin: &HeaderValue) -> bool {
 }
 
 /// Inserts a value; `*` stands for what was asked.
-fn insert(headers: &mut Headers, name: HeaderName, value: &str, asked: Option<&HeaderValue>) {
-    let value = match (value, asked) {
-        ("*", Some(asked)) => Some(asked.clone()),
+fn insert(headers: &mut Headers, name: HeaderName, value: &str, requested: Option<&HeaderValue>) {
+    let value = match (value, requested) {
+        ("*", Some(requested)) => Some(requested.clone()),
         (value, _) => HeaderValue::from_str(value).ok(),
     };
     if let Some(value) = value {

@@ -19,11 +19,11 @@
 //!   dropped, wherever it is.
 //! - Retries stay within the policy, and the cluster's limit or budget.
 
+mod auth;
 mod begin;
 mod connection;
 mod effect;
 mod filters;
-mod guards;
 mod hop;
 mod outcome;
 mod path;
@@ -40,21 +40,21 @@ use http::HeaderValue;
 
 pub use connection::{Connection, Context, PeerCertificate, Protocol};
 pub use effect::{
-    Attempt, Authorization, Consent, Effect, Event, HeaderEdit, Mirrored, RateLimitAnswer,
-    RateLimitQuestion, Reply, ResponseHead,
+    Attempt, Authorization, AuthzMutations, Effect, Event, HeaderEdit, MirrorRequest,
+    RateLimitQuery, RateLimitVerdict, Reply, ResponseHead,
 };
 pub use outcome::Outcome;
 
 use crate::config::{Origin, Priority};
-use crate::cors::Grant;
+use crate::cors::AllowedOrigin;
 use crate::fault::ActiveFault;
 use crate::flags::Flags;
 use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::metadata::Metadata;
-use crate::ratelimit::Standing;
-use crate::retry::Retries;
-use crate::route::Place;
+use crate::ratelimit::BucketStatus;
+use crate::retry_backoff::RetryState;
+use crate::route::MatchedRoute;
 use crate::span::SpanIds;
 use crate::time::Nanos;
 use crate::timeouts::Timeouts;
@@ -68,7 +68,7 @@ enum Stage {
     /// An attempt waits for its answer.
     Waiting,
     /// A retry waits until then.
-    BackOff(Nanos),
+    Backoff(Nanos),
     /// The answer is on its way.
     Streaming,
     /// Over.
@@ -88,7 +88,7 @@ enum Wait {
 
 /// The attempt under way.
 #[derive(Debug)]
-struct Current {
+struct ActiveAttempt {
     host: Arc<Host>,
     /// Once it has a connection.
     lease: Option<Lease>,
@@ -107,15 +107,15 @@ struct Forwarding {
     labels: Vec<(Arc<str>, Arc<str>)>,
     hash: Option<u64>,
     timeouts: Timeouts,
-    retries: Option<Retries>,
+    retries: Option<RetryState>,
     attempts: u32,
-    current: Option<Current>,
+    current: Option<ActiveAttempt>,
     /// The host of the last attempt that had one.
     last_host: Option<Arc<Host>>,
     global: Option<Nanos>,
     set_cookies: Vec<HeaderValue>,
     /// Whether the body is kept for another try.
-    keeps_body: bool,
+    buffers_body: bool,
 }
 
 /// One request and its response.
@@ -127,13 +127,13 @@ pub struct Exchange {
     internal: bool,
     grpc: bool,
     /// Whether the request came with any `x-envoy-…` header that asks for something.
-    envoy: bool,
+    has_control_headers: bool,
     upgrade: Option<Box<str>>,
     /// The request's number, which decides shares.
-    draw: u64,
+    random_value: u64,
     began: Nanos,
     began_unix_nanos: u64,
-    place: Option<Place>,
+    matched_route: Option<MatchedRoute>,
     needs_tls: bool,
     stage: Stage,
     forwarding: Option<Box<Forwarding>>,
@@ -149,9 +149,9 @@ pub struct Exchange {
     transport_failure: Option<Box<str>>,
     status: Option<u16>,
     grpc_status: Option<u64>,
-    answered_here: bool,
-    cors: Option<Grant>,
-    standing: Option<Standing>,
+    is_local_reply: bool,
+    cors: Option<AllowedOrigin>,
+    rate_limit_status: Option<BucketStatus>,
     limit_headers: Option<Box<Headers>>,
     fault: Option<ActiveFault>,
     metadata: Metadata,
@@ -175,21 +175,21 @@ impl Exchange {
 
     /// Whether the request's body must be kept, for retries or mirrors that may follow.
     #[must_use]
-    pub fn keeps_body(&self) -> bool {
+    pub fn buffers_body(&self) -> bool {
         self.forwarding
             .as_ref()
-            .is_some_and(|forwarding| forwarding.keeps_body)
+            .is_some_and(|forwarding| forwarding.buffers_body)
     }
 
     /// The most bytes of the body that are kept; past it, report [`Event::BodyTooLarge`]. None is
     /// the listener's buffer limit.
     #[must_use]
     pub fn body_limit(&self) -> Option<u64> {
-        let place = self.place.as_ref()?;
-        place
+        let matched = self.matched_route.as_ref()?;
+        matched
             .route()
             .request_body_buffer_limit
-            .or(place.virtual_host().request_body_buffer_limit)
+            .or(matched.virtual_host().request_body_buffer_limit)
     }
 
     /// The protocol that the request wants to change to (`websocket`), where that is allowed.
@@ -200,8 +200,8 @@ impl Exchange {
 
     /// The place in the route configuration.
     #[must_use]
-    pub fn place(&self) -> Option<&Place> {
-        self.place.as_ref()
+    pub fn matched_route(&self) -> Option<&MatchedRoute> {
+        self.matched_route.as_ref()
     }
 
     /// The cluster that the request goes to.
@@ -259,7 +259,7 @@ impl Exchange {
     /// The object that decided about the request: the route's, virtual host's or cluster's.
     #[must_use]
     pub fn origin(&self) -> Option<&Origin> {
-        let by_route = self.place.as_ref().and_then(Place::origin);
+        let by_route = self.matched_route.as_ref().and_then(MatchedRoute::origin);
         by_route.or_else(|| self.cluster()?.config.origin.as_ref())
     }
 

@@ -89,7 +89,7 @@ pub fn delay(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) ->
         FaultDelay::Fixed { delay, share } => share.covers(rng.next_u64()).then_some(*delay)?,
         FaultDelay::Header { share } => {
             let millis = parse_number(head.first(DELAY)?)?;
-            at_most(*share, head, DELAY_PERCENTAGE)
+            requested_fraction(*share, head, DELAY_PERCENTAGE)
                 .covers(rng.next_u64())
                 .then(|| Duration::from_millis(millis))?
         }
@@ -122,7 +122,7 @@ pub fn abort(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) ->
                     .map(Abort::Grpc)
             };
             let abort = http.or_else(grpc)?;
-            at_most(*share, head, ABORT_PERCENTAGE)
+            requested_fraction(*share, head, ABORT_PERCENTAGE)
                 .covers(rng.next_u64())
                 .then_some(abort)
         }
@@ -130,13 +130,13 @@ pub fn abort(policy: &FaultPolicy, head: &RequestHead, rng: &mut dyn RngCore) ->
 }
 
 /// The share that the request asks for, at most the configured one.
-fn at_most(share: Fraction, head: &RequestHead, name: &str) -> Fraction {
-    let asked = head
+fn requested_fraction(share: Fraction, head: &RequestHead, name: &str) -> Fraction {
+    let requested = head
         .first(name)
         .and_then(parse_number)
-        .and_then(|asked| u32::try_from(asked).ok());
+        .and_then(|requested| u32::try_from(requested).ok());
     Fraction {
-        numerator: asked.map_or(share.numerator, |asked| asked.min(share.numerator)),
+        numerator: requested.map_or(share.numerator, |requested| requested.min(share.numerator)),
         denominator: share.denominator,
     }
 }

@@ -14,7 +14,7 @@ pub struct Flags {
 }
 
 /// Flags whose order is remembered; no request comes near.
-const ORDERED_MAX: u32 = 12;
+const MAX_ORDERED_FLAGS: u32 = 12;
 
 impl PartialEq for Flags {
     fn eq(&self, other: &Flags) -> bool {
@@ -99,9 +99,9 @@ impl Flags {
     pub fn insert(&mut self, other: Flags) {
         for number in other.numbers() {
             if self.bits & (1 << number) == 0 {
-                let place = self.bits.count_ones();
-                if place < ORDERED_MAX {
-                    self.order |= u64::from(number + 1) << (5 * place);
+                let position = self.bits.count_ones();
+                if position < MAX_ORDERED_FLAGS {
+                    self.order |= u64::from(number + 1) << (5 * position);
                 }
                 self.bits |= 1 << number;
             }
@@ -122,8 +122,8 @@ impl Flags {
 
     /// The numbers of the flags, in their order.
     fn numbers(self) -> impl Iterator<Item = u32> {
-        (0..self.bits.count_ones().min(ORDERED_MAX)).filter_map(move |place| {
-            let number = (self.order >> (5 * place)) & 31;
+        (0..self.bits.count_ones().min(MAX_ORDERED_FLAGS)).filter_map(move |position| {
+            let number = (self.order >> (5 * position)) & 31;
             u32::try_from(number).ok()?.checked_sub(1)
         })
     }
@@ -132,8 +132,8 @@ impl Flags {
         if self.is_empty() {
             return out.write_str("-");
         }
-        for (place, number) in self.numbers().enumerate() {
-            if place > 0 {
+        for (position, number) in self.numbers().enumerate() {
+            if position > 0 {
                 out.write_str(",")?;
             }
             let (short, name) = NAMES[number as usize];

@@ -8,17 +8,17 @@ mod strftime;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-pub use operator::{Operator, StreamFacts};
+pub use operator::{Operator, StreamInfo};
 pub use strftime::strftime;
 
 /// A parsed format string.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Format {
-    pieces: Vec<Piece>,
+    segments: Vec<Segment>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Piece {
+enum Segment {
     Text(Arc<str>),
     Operator {
         operator: Operator,
@@ -37,8 +37,8 @@ impl Format {
     /// # Errors
     /// What is wrong: an operator without end, one that does not exist, a bad argument.
     pub fn parse(text: &str) -> Result<Format, FormatError> {
-        parse::pieces(text)
-            .map(|pieces| Format { pieces })
+        parse::parse_segments(text)
+            .map(|segments| Format { segments })
             .map_err(FormatError)
     }
 
@@ -46,16 +46,16 @@ impl Format {
     #[must_use]
     pub fn text(text: &str) -> Format {
         Format {
-            pieces: vec![Piece::Text(Arc::from(text))],
+            segments: vec![Segment::Text(Arc::from(text))],
         }
     }
 
     /// The text, where the format has no operators.
     #[must_use]
     pub fn as_text(&self) -> Option<&str> {
-        match self.pieces.as_slice() {
+        match self.segments.as_slice() {
             [] => Some(""),
-            [Piece::Text(text)] => Some(text),
+            [Segment::Text(text)] => Some(text),
             _ => None,
         }
     }
@@ -63,23 +63,23 @@ impl Format {
     /// The operator, where the format is nothing else: JSON logs keep its type then.
     #[must_use]
     pub fn as_operator(&self) -> Option<&Operator> {
-        match self.pieces.as_slice() {
-            [Piece::Operator { operator, .. }] => Some(operator),
+        match self.segments.as_slice() {
+            [Segment::Operator { operator, .. }] => Some(operator),
             _ => None,
         }
     }
 
     /// Writes the value; an absent one is `absent` (`-` in access logs, nothing in headers).
-    pub fn write(&self, facts: &StreamFacts<'_>, absent: &str, out: &mut String) {
-        for piece in &self.pieces {
-            match piece {
-                Piece::Text(text) => out.push_str(text),
-                Piece::Operator {
+    pub fn write(&self, info: &StreamInfo<'_>, absent: &str, out: &mut String) {
+        for segment in &self.segments {
+            match segment {
+                Segment::Text(text) => out.push_str(text),
+                Segment::Operator {
                     operator,
                     max_length,
                 } => {
                     let start = out.len();
-                    if !operator.write(facts, out) {
+                    if !operator.write(info, out) {
                         out.truncate(start);
                         out.push_str(absent);
                     } else if let Some(max) = *max_length
@@ -98,9 +98,9 @@ impl Format {
 
     /// The value, with nothing for what is absent.
     #[must_use]
-    pub fn render(&self, facts: &StreamFacts<'_>) -> String {
+    pub fn render(&self, info: &StreamInfo<'_>) -> String {
         let mut out = String::new();
-        self.write(facts, "", &mut out);
+        self.write(info, "", &mut out);
         out
     }
 }

@@ -9,7 +9,7 @@ use twox_hash::XxHash64;
 
 use crate::config::{HashPolicy, HashSource};
 use crate::head::RequestHead;
-use crate::route::Place;
+use crate::route::MatchedRoute;
 
 /// Computes the hash of a request; `set_cookies` gets the cookies that were made for it.
 pub(crate) fn request_hash(
@@ -52,14 +52,14 @@ pub(crate) fn request_hash(
 }
 
 /// The hash of a route's policies; none where it has none.
-pub(crate) fn of_place(
-    place: &Place,
+pub(crate) fn route_hash(
+    matched: &MatchedRoute,
     head: &RequestHead,
     remote: SocketAddr,
     local: SocketAddr,
     set_cookies: &mut Vec<HeaderValue>,
 ) -> Option<u64> {
-    let policies = &place.forward()?.hash_policy;
+    let policies = &matched.forward()?.hash_policy;
     if policies.is_empty() {
         return None;
     }

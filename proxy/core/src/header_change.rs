@@ -3,7 +3,7 @@
 use http::{HeaderName, HeaderValue};
 
 use crate::config::{AppendAction, HeaderAddition, HeaderChanges};
-use crate::format::StreamFacts;
+use crate::format::StreamInfo;
 use crate::head::RequestHead;
 use crate::headers::Headers;
 use crate::rewrite::{set_authority, set_path};
@@ -13,7 +13,7 @@ use crate::rewrite::{set_authority, set_path};
 pub(crate) fn change_request(
     changes: &HeaderChanges,
     head: &mut RequestHead,
-    facts: &StreamFacts<'_>,
+    info: &StreamInfo<'_>,
 ) {
     for name in &changes.request_remove {
         head.headers.remove(name);
@@ -22,9 +22,9 @@ pub(crate) fn change_request(
         return;
     }
     let values: Vec<Option<String>> = {
-        let facts = StreamFacts {
+        let info = StreamInfo {
             request: Some(head),
-            ..*facts
+            ..*info
         };
         changes
             .request_add
@@ -34,7 +34,7 @@ pub(crate) fn change_request(
                     Some(key) => head.headers.contains_key(key),
                     None => head.first(&addition.name).is_some(),
                 };
-                value(addition, exists, &facts)
+                value(addition, exists, &info)
             })
             .collect()
     };
@@ -60,27 +60,27 @@ pub(crate) fn change_request(
 pub(crate) fn change_response(
     changes: &HeaderChanges,
     headers: &mut Headers,
-    facts: &StreamFacts<'_>,
+    info: &StreamInfo<'_>,
 ) {
     for name in &changes.response_remove {
         headers.remove(name);
     }
-    add_to_response(&changes.response_add, headers, facts);
+    add_to_response(&changes.response_add, headers, info);
 }
 
 /// Adds headers to a response.
 pub(crate) fn add_to_response(
     additions: &[HeaderAddition],
     headers: &mut Headers,
-    facts: &StreamFacts<'_>,
+    info: &StreamInfo<'_>,
 ) {
     if additions.is_empty() {
         return;
     }
     let values: Vec<Option<String>> = {
-        let facts = StreamFacts {
+        let info = StreamInfo {
             response: Some(headers),
-            ..*facts
+            ..*info
         };
         additions
             .iter()
@@ -89,7 +89,7 @@ pub(crate) fn add_to_response(
                     .key
                     .as_ref()
                     .is_some_and(|key| headers.contains_key(key));
-                value(addition, exists, &facts)
+                value(addition, exists, &info)
             })
             .collect()
     };
@@ -112,7 +112,7 @@ fn overwrites(action: AppendAction) -> bool {
 }
 
 /// The value to add; none where nothing is added.
-fn value(addition: &HeaderAddition, exists: bool, facts: &StreamFacts<'_>) -> Option<String> {
+fn value(addition: &HeaderAddition, exists: bool, info: &StreamInfo<'_>) -> Option<String> {
     let adds = match addition.action {
         AppendAction::AppendIfExistsOrAdd | AppendAction::OverwriteIfExistsOrAdd => true,
         AppendAction::AddIfAbsent => !exists,
@@ -121,7 +121,7 @@ fn value(addition: &HeaderAddition, exists: bool, facts: &StreamFacts<'_>) -> Op
     if !adds {
         return None;
     }
-    let value = addition.value.render(facts);
+    let value = addition.value.render(info);
     (!value.is_empty() || addition.keep_empty_value).then_some(value)
 }
 

@@ -39,27 +39,27 @@ impl<K: Key + ?Sized> Key for &K {
 }
 
 /// What a header is added by.
-pub trait Named {
+pub trait IntoHeaderName {
     /// # Panics
     /// Where a text of the program's own is no name in lower case.
     fn name(self) -> HeaderName;
 }
 
-impl Named for HeaderName {
+impl IntoHeaderName for HeaderName {
     #[inline]
     fn name(self) -> HeaderName {
         self
     }
 }
 
-impl Named for &HeaderName {
+impl IntoHeaderName for &HeaderName {
     #[inline]
     fn name(self) -> HeaderName {
         self.clone()
     }
 }
 
-impl Named for &'static str {
+impl IntoHeaderName for &'static str {
     fn name(self) -> HeaderName {
         HeaderName::from_static(self)
     }
@@ -75,13 +75,13 @@ impl Headers {
     /// None, with room for so many.
     #[must_use]
     #[inline]
-    pub fn with_capacity(room: usize) -> Self {
-        Self(Vec::with_capacity(room))
+    pub fn with_capacity(capacity: usize) -> Self {
+        Self(Vec::with_capacity(capacity))
     }
 
     /// Makes room for so many more.
-    pub fn reserve(&mut self, more: usize) {
-        self.0.reserve(more);
+    pub fn reserve(&mut self, additional: usize) {
+        self.0.reserve(additional);
     }
 
     /// How many values there are.
@@ -126,12 +126,12 @@ impl Headers {
 
     /// Adds a value to those that the name has.
     #[inline]
-    pub fn append(&mut self, name: impl Named, value: HeaderValue) {
+    pub fn append(&mut self, name: impl IntoHeaderName, value: HeaderValue) {
         self.0.push((name.name(), value));
     }
 
     /// Makes this the name's only value, in the place of its first.
-    pub fn insert(&mut self, name: impl Named, value: HeaderValue) {
+    pub fn insert(&mut self, name: impl IntoHeaderName, value: HeaderValue) {
         let name = name.name();
         let Some(at) = self.position(0, &name) else {
             return self.0.push((name, value));

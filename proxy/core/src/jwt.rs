@@ -3,8 +3,8 @@
 //! Headers that tell the application of claims are taken from every request first, so that no client writes them.
 //! Keys come with the configuration; nothing that a token says of keys (`jwk`, `jku`, `x5c`) is looked at.
 
-mod keys;
-mod reading;
+mod jwks;
+mod parse;
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use trireme_jwt::Token;
 
-pub use keys::Keys;
-pub use reading::Fault;
+pub use jwks::Jwks;
+pub use parse::JwtError;
 
-use crate::config::{Issuer, Requirement, TokenPlace, TokenRules};
+use crate::config::{Issuer, JwtAuthentication, Requirement, TokenLocation};
 use crate::head::{self, RequestHead};
 use crate::metadata::Metadata;
 use crate::rewrite;
@@ -32,19 +32,19 @@ pub const FILTER: &str = "envoy.filters.http.jwt_authn";
 ///
 /// # Errors
 /// Why the request is refused.
-pub fn check(
-    rules: &TokenRules,
+pub fn authenticate(
+    rules: &JwtAuthentication,
     head: &mut RequestHead,
     metadata: &mut Metadata,
     unix_s: u64,
-) -> Result<bool, Fault> {
+) -> Result<bool, JwtError> {
     for issuer in &rules.issuers {
         let of_claims = issuer.claim_headers.iter().map(|(name, _)| name);
         for name in of_claims.chain(&issuer.payload_header) {
             head.headers.remove(name);
         }
     }
-    if rules.spares_preflights && is_preflight(head) {
+    if rules.bypass_cors_preflight && is_preflight(head) {
         return Ok(false);
     }
     let Some((_, requirement)) = rules
@@ -54,15 +54,15 @@ pub fn check(
     else {
         return Ok(false);
     };
-    let mut check = Check {
+    let mut verifier = Verifier {
         issuers: &rules.issuers,
         head,
         metadata,
         unix_s,
-        routes_anew: false,
+        clear_route_cache: false,
     };
-    check.meets(requirement)?;
-    Ok(check.routes_anew)
+    verifier.verify_requirement(requirement)?;
+    Ok(verifier.clear_route_cache)
 }
 
 fn is_preflight(head: &RequestHead) -> bool {
@@ -70,23 +70,26 @@ fn is_preflight(head: &RequestHead) -> bool {
     head.method == Method::OPTIONS && has(ORIGIN) && has(ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-struct Check<'a> {
+struct Verifier<'a> {
     issuers: &'a [Arc<Issuer>],
     head: &'a mut RequestHead,
     metadata: &'a mut Metadata,
     unix_s: u64,
-    routes_anew: bool,
+    clear_route_cache: bool,
 }
 
-impl Check<'_> {
-    fn meets(&mut self, requirement: &Requirement) -> Result<(), Fault> {
+impl Verifier<'_> {
+    fn verify_requirement(&mut self, requirement: &Requirement) -> Result<(), JwtError> {
         match requirement {
-            Requirement::Issuer(issuer) => self.tokens(std::slice::from_ref(issuer), false),
-            Requirement::All(all) => all.iter().try_for_each(|it| self.meets(it)),
-            Requirement::Any(some) => self.any(some),
-            Requirement::GoodOrMissing | Requirement::Whatever => {
-                match self.tokens(self.issuers, *requirement == Requirement::Whatever) {
-                    Err(Fault::Missing) => Ok(()),
+            Requirement::Issuer(issuer) => self.verify_tokens(std::slice::from_ref(issuer), false),
+            Requirement::All(all) => all.iter().try_for_each(|it| self.verify_requirement(it)),
+            Requirement::Any(some) => self.verify_any(some),
+            Requirement::AllowMissing | Requirement::AllowMissingOrFailed => {
+                match self.verify_tokens(
+                    self.issuers,
+                    *requirement == Requirement::AllowMissingOrFailed,
+                ) {
+                    Err(JwtError::Missing) => Ok(()),
                     other => other,
                 }
             }
@@ -94,54 +97,60 @@ impl Check<'_> {
     }
 
     /// Among others, the lenient requirements only excuse how those have failed.
-    fn any(&mut self, some: &[Requirement]) -> Result<(), Fault> {
-        let strict = some
-            .iter()
-            .filter(|it| !matches!(it, Requirement::GoodOrMissing | Requirement::Whatever));
-        let mut worst = None;
+    fn verify_any(&mut self, some: &[Requirement]) -> Result<(), JwtError> {
+        let strict = some.iter().filter(|it| {
+            !matches!(
+                it,
+                Requirement::AllowMissing | Requirement::AllowMissingOrFailed
+            )
+        });
+        let mut reported_error = None;
         for requirement in strict {
-            let Err(fault) = self.meets(requirement) else {
+            let Err(error) = self.verify_requirement(requirement) else {
                 return Ok(());
             };
             // That a token is not this issuer's says least of it.
-            if !matches!(fault, Fault::Missing | Fault::Issuer)
-                || matches!(worst, None | Some(Fault::Missing))
+            if !matches!(error, JwtError::Missing | JwtError::Issuer)
+                || matches!(reported_error, None | Some(JwtError::Missing))
             {
-                worst = Some(fault);
+                reported_error = Some(error);
             }
         }
-        match (worst, some.contains(&Requirement::Whatever)) {
-            (None, true) => self.meets(&Requirement::Whatever),
-            (None, false) => self.meets(&Requirement::GoodOrMissing),
+        match (
+            reported_error,
+            some.contains(&Requirement::AllowMissingOrFailed),
+        ) {
+            (None, true) => self.verify_requirement(&Requirement::AllowMissingOrFailed),
+            (None, false) => self.verify_requirement(&Requirement::AllowMissing),
             (Some(_), true) => Ok(()),
-            (Some(Fault::Missing), _) if some.contains(&Requirement::GoodOrMissing) => Ok(()),
-            (Some(fault), _) => Err(fault),
+            (Some(JwtError::Missing), _) if some.contains(&Requirement::AllowMissing) => Ok(()),
+            (Some(error), _) => Err(error),
         }
     }
 
     /// Every token in these issuers' places must be good, or an application might go by the one that is not.
-    fn tokens(&mut self, issuers: &[Arc<Issuer>], lenient: bool) -> Result<(), Fault> {
-        let mut found: Vec<(&TokenPlace, String)> = Vec::new();
-        for place in issuers.iter().flat_map(|issuer| &issuer.places) {
-            if found.iter().all(|(known, _)| *known != place) {
-                found.extend(find(place, self.head).map(|text| (place, text)));
+    fn verify_tokens(&mut self, issuers: &[Arc<Issuer>], lenient: bool) -> Result<(), JwtError> {
+        let mut found: Vec<(&TokenLocation, String)> = Vec::new();
+        for location in issuers.iter().flat_map(|issuer| &issuer.locations) {
+            if found.iter().all(|(existing, _)| *existing != location) {
+                found.extend(extract_token(location, self.head).map(|text| (location, text)));
             }
         }
         if found.is_empty() {
-            return Err(Fault::Missing);
+            return Err(JwtError::Missing);
         }
-        for (place, text) in found.iter().rev() {
-            let here = issuers.iter().filter(|it| it.places.contains(place));
-            match judge(here.map(|it| &**it), text, self.unix_s) {
-                Ok((issuer, token)) => self.accept(issuer, place, text, &token),
+        for (location, text) in found.iter().rev() {
+            let candidates = issuers.iter().filter(|it| it.locations.contains(location));
+            match verify_token(candidates.map(|it| &**it), text, self.unix_s) {
+                Ok((issuer, token)) => self.accept(issuer, location, text, &token),
                 Err(_) if lenient => {}
-                Err(fault) => return Err(fault),
+                Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
-    fn accept(&mut self, issuer: &Issuer, place: &TokenPlace, text: &str, token: &Token) {
+    fn accept(&mut self, issuer: &Issuer, location: &TokenLocation, text: &str, token: &Token) {
         let headers = &mut self.head.headers;
         if let Some(name) = &issuer.payload_header
             && let Some(Ok(payload)) = text.split('.').nth(1).map(HeaderValue::from_str)
@@ -156,15 +165,15 @@ impl Check<'_> {
                 headers.append(name, value);
             }
         }
-        match place {
+        match location {
             _ if issuer.forward => {}
-            TokenPlace::Header(name, _) => drop(headers.remove(name)),
-            TokenPlace::Parameter(name) => rewrite::set_parameter(self.head, name, None),
-            TokenPlace::Cookie(_) => {}
+            TokenLocation::Header(name, _) => drop(headers.remove(name)),
+            TokenLocation::Parameter(name) => rewrite::set_parameter(self.head, name, None),
+            TokenLocation::Cookie(_) => {}
         }
         if let Some(key) = &issuer.metadata_key {
             let mut claims = token.claims().clone();
-            for name in &issuer.listed_claims {
+            for name in &issuer.space_delimited_claims {
                 if let Some(text) = token.claims()[&**name].as_str() {
                     Arc::make_mut(&mut claims)[&**name] =
                         text.split(' ').filter(|it| !it.is_empty()).collect();
@@ -172,54 +181,54 @@ impl Check<'_> {
             }
             self.metadata.set(FILTER, key.clone(), claims);
         }
-        self.routes_anew |= issuer.routes_anew;
+        self.clear_route_cache |= issuer.clear_route_cache;
     }
 }
 
 /// The signature comes last: it costs most.
-fn judge<'a>(
+fn verify_token<'a>(
     issuers: impl Iterator<Item = &'a Issuer> + Clone,
     text: &str,
     unix_s: u64,
-) -> Result<(&'a Issuer, Arc<Token>), Fault> {
-    let digest = keys::digest(text);
-    let token = match issuers.clone().find_map(|it| it.keys.remembered(&digest)) {
+) -> Result<(&'a Issuer, Arc<Token>), JwtError> {
+    let digest = jwks::digest(text);
+    let token = match issuers.clone().find_map(|it| it.keys.cached(&digest)) {
         Some(token) => token,
-        None => Arc::new(reading::read(text)?),
+        None => Arc::new(parse::parse_token(text)?),
     };
     let named = |name: Option<&str>| issuers.clone().find(|it| it.name.as_deref() == name);
     let issuer = named(token.issuer())
         .or_else(|| named(None))
-        .ok_or(Fault::Issuer)?;
-    reading::is_valid_at(&token, unix_s, issuer.clock_skew_s)?;
-    reading::is_for(&token, &issuer.audiences)?;
+        .ok_or(JwtError::Issuer)?;
+    parse::check_validity_period(&token, unix_s, issuer.clock_skew_s)?;
+    parse::check_audience(&token, &issuer.audiences)?;
     issuer.keys.verify(text, digest, &token)?;
     Ok((issuer, token))
 }
 
-fn find(place: &TokenPlace, head: &RequestHead) -> Option<String> {
-    match place {
-        TokenPlace::Header(name, prefix) => {
+fn extract_token(location: &TokenLocation, head: &RequestHead) -> Option<String> {
+    match location {
+        TokenLocation::Header(name, prefix) => {
             let value = head::joined(&head.headers, name)?;
             if prefix.is_empty() {
                 return Some(value.into_owned());
             }
             let (_, rest) = value.split_once(&**prefix)?;
-            let foreign = |it: char| !it.is_ascii_alphanumeric() && !"-_.".contains(it);
-            Some(rest.trim_start_matches(foreign).to_owned())
+            let is_not_token_char = |it: char| !it.is_ascii_alphanumeric() && !"-_.".contains(it);
+            Some(rest.trim_start_matches(is_not_token_char).to_owned())
         }
-        TokenPlace::Parameter(name) => {
+        TokenLocation::Parameter(name) => {
             // The application decodes names, too.
             let query = head.path.query()?;
             let mut names = query.split('&').filter_map(|pair| pair.split('=').next());
-            let written = names.find(|it| percent_decode_str(it).eq(name.bytes()))?;
+            let raw_name = names.find(|it| percent_decode_str(it).eq(name.bytes()))?;
             Some(
-                percent_decode_str(first_parameter(query, written)?)
+                percent_decode_str(first_parameter(query, raw_name)?)
                     .decode_utf8_lossy()
                     .into_owned(),
             )
         }
-        TokenPlace::Cookie(name) => head.headers.get_all(COOKIE).find_map(|line| {
+        TokenLocation::Cookie(name) => head.headers.get_all(COOKIE).find_map(|line| {
             let line = String::from_utf8_lossy(line.as_bytes());
             let mut cookies = line
                 .split(';')

@@ -22,8 +22,8 @@
 //!
 //! **Invariants**
 //! - Every request gets exactly one answer ([`exchange`]).
-//! - Limits are never exceeded, and whatever was taken is given back on every path ([`breaker`]).
-//! - Ejected hosts are at most the configured share, and return only at sweeps ([`outlier`]).
+//! - Limits are never exceeded, and whatever was taken is given back on every path ([`circuit_breaker`]).
+//! - Ejected hosts are at most the configured share, and return only at sweeps ([`outlier_detection`]).
 //! - A route and the clusters it names come from one [`upstream::Live`].
 //! - The same inputs give the same outputs: no map whose order can be seen, no hidden state.
 //!
@@ -37,9 +37,8 @@
 
 #![forbid(unsafe_code)]
 
-pub mod access;
 pub mod balance;
-pub mod breaker;
+pub mod circuit_breaker;
 pub mod config;
 mod cors;
 pub mod exchange;
@@ -50,19 +49,20 @@ mod hash;
 pub mod head;
 mod header_change;
 pub mod headers;
+pub mod jwt;
 pub mod metadata;
-mod names;
-pub mod outlier;
+mod name_index;
+pub mod outlier_detection;
 pub mod planted;
 pub mod ratelimit;
-pub mod retry;
+pub mod rbac;
+pub mod retry_backoff;
 mod rewrite;
 pub mod route;
 pub mod span;
 mod text;
 mod time;
 mod timeouts;
-pub mod token;
 pub mod upstream;
 
 pub use time::Nanos;

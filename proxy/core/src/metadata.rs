@@ -80,17 +80,17 @@ impl ValueMatch {
         match self {
             ValueMatch::Present(present) => *present,
             ValueMatch::Null => value.is_null(),
-            ValueMatch::Bool(wanted) => value.as_bool() == Some(*wanted),
-            ValueMatch::Number(wanted) => value.as_f64() == Some(*wanted),
+            ValueMatch::Bool(expected) => value.as_bool() == Some(*expected),
+            ValueMatch::Number(expected) => value.as_f64() == Some(*expected),
             ValueMatch::Range(start, end) => value
                 .as_f64()
                 .is_some_and(|it| (*start..*end).contains(&it)),
-            ValueMatch::String(wanted) => {
-                value.as_str().is_some_and(|it| matches_string(wanted, it))
-            }
-            ValueMatch::Element(wanted) => value
+            ValueMatch::String(expected) => value
+                .as_str()
+                .is_some_and(|it| matches_string(expected, it)),
+            ValueMatch::Element(expected) => value
                 .as_array()
-                .is_some_and(|list| list.iter().any(|it| wanted.matches(it))),
+                .is_some_and(|list| list.iter().any(|it| expected.matches(it))),
             ValueMatch::OneOf(some) => some.iter().any(|it| it.matches(value)),
         }
     }

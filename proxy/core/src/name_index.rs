@@ -7,7 +7,7 @@ use twox_hash::XxHash64;
 
 /// An index over distinct names; a name's position is its place in the order given.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Names {
+pub struct NameIndex {
     names: Vec<Arc<str>>,
     /// Open addressing with linear probing; `EMPTY` where there is none, at most half full.
     table: Vec<u32>,
@@ -15,10 +15,10 @@ pub struct Names {
 
 const EMPTY: u32 = u32::MAX;
 
-impl Names {
+impl NameIndex {
     /// Indexes `names`.
     #[must_use]
-    pub fn new(names: impl Iterator<Item = Arc<str>>) -> Names {
+    pub fn new(names: impl Iterator<Item = Arc<str>>) -> NameIndex {
         let names: Vec<Arc<str>> = names.collect();
         let mut table = vec![EMPTY; (names.len() * 2).next_power_of_two().max(2)];
         let mask = table.len() - 1;
@@ -29,7 +29,7 @@ impl Names {
             }
             table[at] = u32::try_from(position).unwrap_or(EMPTY);
         }
-        Names { names, table }
+        NameIndex { names, table }
     }
 
     /// The position of `name`.

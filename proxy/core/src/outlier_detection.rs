@@ -61,7 +61,7 @@ pub enum Reason {
 
 /// What the detector did.
 #[derive(Clone, Debug)]
-pub enum Change {
+pub enum EjectionEvent {
     /// A host was ejected.
     Ejected {
         /// Which.
@@ -70,16 +70,16 @@ pub enum Change {
         reason: Reason,
     },
     /// A host returned.
-    Returned {
+    Unejected {
         /// Which.
         host: Arc<Host>,
     },
 }
 
-impl std::fmt::Display for Change {
+impl std::fmt::Display for EjectionEvent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Change::Ejected { host, reason } => {
+            EjectionEvent::Ejected { host, reason } => {
                 let reason = match reason {
                     Reason::Consecutive5xx => "consecutive 5xx responses",
                     Reason::ConsecutiveGatewayFailure => "consecutive gateway failures",
@@ -91,7 +91,9 @@ impl std::fmt::Display for Change {
                 };
                 write!(f, "ejected host {} ({reason})", host.address)
             }
-            Change::Returned { host } => write!(f, "host {} is no longer ejected", host.address),
+            EjectionEvent::Unejected { host } => {
+                write!(f, "host {} is no longer ejected", host.address)
+            }
         }
     }
 }
@@ -248,13 +250,13 @@ impl Detector {
         outcome: Outcome,
         now: Nanos,
         rng: &mut dyn RngCore,
-    ) -> Option<Change> {
+    ) -> Option<EjectionEvent> {
         let mut change = None;
-        if planted::on(planted::Bug::UnejectBetweenSweeps) {
+        if planted::is_enabled(planted::Bug::UnejectBetweenSweeps) {
             let mut state = self.lock();
-            if self.is_due_back(host, now) {
+            if self.ejection_has_expired(host, now) {
                 self.uneject(&mut state, host, now);
-                change = Some(Change::Returned { host: host.clone() });
+                change = Some(EjectionEvent::Unejected { host: host.clone() });
             }
         }
         let split = self.config.split_external_local_origin_errors;
@@ -307,14 +309,14 @@ impl Detector {
         reason: Reason,
         now: Nanos,
         rng: &mut dyn RngCore,
-    ) -> Option<Change> {
+    ) -> Option<EjectionEvent> {
         let mut state = self.lock();
         if host.is_ejected() || !state.hosts.iter().any(|other| Arc::ptr_eq(other, host)) {
             return None;
         }
         let ejected = self.eject(&mut state, host, reason, now, rng);
         host.monitor.reset_consecutive(reason);
-        ejected.then(|| Change::Ejected {
+        ejected.then(|| EjectionEvent::Ejected {
             host: host.clone(),
             reason,
         })
@@ -331,7 +333,7 @@ impl Detector {
     ) -> bool {
         Counters::add(&self.counters.detected, reason);
         let cap = u64::from(self.config.max_ejection_percent.min(100));
-        let counted = if planted::on(planted::Bug::EjectionCapOffByOne) {
+        let counted = if planted::is_enabled(planted::Bug::EjectionCapOffByOne) {
             state.ejected
         } else {
             state.ejected + 1
@@ -365,8 +367,8 @@ impl Detector {
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    fn is_due_back(&self, host: &Host, now: Nanos) -> bool {
-        host.is_ejected() && now.0 >= host.monitor.due_back(&self.config).0
+    fn ejection_has_expired(&self, host: &Host, now: Nanos) -> bool {
+        host.is_ejected() && now.0 >= host.monitor.ejection_expiry(&self.config).0
     }
 
     fn enforcing(&self, reason: Reason) -> u32 {

@@ -70,6 +70,6 @@ pub fn set(bug: Bug, on: bool) {
 
 /// Whether it is on.
 #[must_use]
-pub fn on(bug: Bug) -> bool {
+pub fn is_enabled(bug: Bug) -> bool {
     ON.get() & bug as u32 != 0
 }

@@ -6,9 +6,9 @@
 mod bucket;
 mod descriptor;
 
-pub use bucket::{Allowance, LimitState, Standing};
+pub use bucket::{BucketStatus, LimitDecision, LimitState};
 pub use descriptor::descriptors;
-pub(crate) use descriptor::of_place;
+pub(crate) use descriptor::route_descriptors;
 
 use crate::config::DescriptorEntry;
 

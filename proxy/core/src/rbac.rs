@@ -7,20 +7,20 @@ use std::sync::Arc;
 
 pub(crate) use index::Index;
 
-use crate::config::{AccessAction, AccessMatch, AccessPolicy, AccessRules, Trial};
+use crate::config::{AccessAction, AccessMatch, AccessPolicy, AccessRules, ShadowRules};
 use crate::exchange::PeerCertificate;
 use crate::head::RequestHead;
 use crate::metadata::Metadata;
 use crate::route::{matches_any, matches_header, matches_string};
 
 /// Under which name trials of requests write metadata,
-pub const OF_REQUESTS: &str = "envoy.filters.http.rbac";
+pub const HTTP_FILTER_NAME: &str = "envoy.filters.http.rbac";
 /// and those of connections.
-pub const OF_CONNECTIONS: &str = "envoy.filters.network.rbac";
+pub const NETWORK_FILTER_NAME: &str = "envoy.filters.network.rbac";
 
 /// Whoever asks, and what for.
 #[derive(Clone, Copy, Debug)]
-pub struct Asking<'a> {
+pub struct RbacContext<'a> {
     /// The request; none where bytes are passed on as they are.
     pub head: Option<&'a RequestHead>,
     /// The directly connected peer.
@@ -39,15 +39,15 @@ pub struct Asking<'a> {
     pub metadata: &'a Metadata,
 }
 
-impl Asking<'_> {
+impl RbacContext<'_> {
     /// All that his certificate calls him.
-    fn names(&self) -> impl Iterator<Item = &str> {
-        let all = self.certificate.into_iter().flat_map(|shown| {
-            shown
+    fn principal_names(&self) -> impl Iterator<Item = &str> {
+        let all = self.certificate.into_iter().flat_map(|certificate| {
+            certificate
                 .uris
                 .iter()
-                .chain(&shown.dns_names)
-                .chain([&shown.subject])
+                .chain(&certificate.dns_names)
+                .chain([&certificate.subject])
         });
         all.map(|name| &**name)
     }
@@ -57,18 +57,18 @@ impl Asking<'_> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Whether policies let him pass.
-    Rules(bool),
+    Rbac(bool),
     /// The policy of this name wants him noted.
     Audited(Arc<str>),
     /// What policies on trial would have done.
-    Tried(Tried),
+    Shadow(ShadowResult),
     /// Whether his tokens, or their absence, let him pass.
-    Tokens(bool),
+    Jwt(bool),
 }
 
-/// What came of a [`Trial`].
+/// What came of a [`ShadowRules`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tried {
+pub struct ShadowResult {
     /// The trial's.
     pub prefix: Arc<str>,
     /// Whether he would have been refused.
@@ -77,7 +77,7 @@ pub struct Tried {
     pub policy: Option<Arc<str>>,
 }
 
-impl Tried {
+impl ShadowResult {
     /// Envoy's word for it.
     #[must_use]
     pub fn result(&self) -> &'static str {
@@ -85,7 +85,7 @@ impl Tried {
     }
 
     /// Writes it where later filters look: by this Istio chooses whom an authorizer is asked about.
-    pub fn note(&self, filter: &'static str, metadata: &mut Metadata) {
+    pub fn write_metadata(&self, filter: &'static str, metadata: &mut Metadata) {
         let mut set = |key: &str, value: &str| {
             metadata.set(
                 filter,
@@ -101,89 +101,95 @@ impl Tried {
 }
 
 /// Whether he is refused, and the name of the first policy that is for him.
-fn decide<'a>(rules: &'a AccessRules, asking: &Asking<'_>) -> (bool, Option<&'a Arc<str>>) {
+fn decide<'a>(rules: &'a AccessRules, context: &RbacContext<'_>) -> (bool, Option<&'a Arc<str>>) {
     let found = rules
         .index
-        .first(asking, |at| is_for(&rules.policies[at], asking));
-    let refused = match rules.action {
+        .first_match(context, |at| policy_matches(&rules.policies[at], context));
+    let denied = match rules.action {
         AccessAction::Allow => found.is_none(),
         AccessAction::Deny => found.is_some(),
         AccessAction::Log => false,
     };
-    (refused, found.map(|at| &rules.policies[at].name))
+    (denied, found.map(|at| &rules.policies[at].name))
 }
 
 /// The verdict, and why he may not, in Envoy's words.
 #[must_use]
-pub fn judge(rules: &AccessRules, asking: &Asking<'_>) -> (Verdict, Option<String>) {
-    match decide(rules, asking) {
+pub fn evaluate(rules: &AccessRules, context: &RbacContext<'_>) -> (Verdict, Option<String>) {
+    match decide(rules, context) {
         (true, policy) => {
             let name = policy
                 .map_or("none", |name| &**name)
                 .replace(char::is_whitespace, "_");
             (
-                Verdict::Rules(false),
+                Verdict::Rbac(false),
                 Some(format!("rbac_access_denied_matched_policy[{name}]")),
             )
         }
         (false, Some(policy)) if rules.action == AccessAction::Log => {
             (Verdict::Audited(policy.clone()), None)
         }
-        (false, _) => (Verdict::Rules(true), None),
+        (false, _) => (Verdict::Rbac(true), None),
     }
 }
 
 /// Why he may not; none if he may.
 #[must_use]
-pub fn refusal(rules: &AccessRules, asking: &Asking<'_>) -> Option<String> {
-    judge(rules, asking).1
+pub fn denial_details(rules: &AccessRules, context: &RbacContext<'_>) -> Option<String> {
+    evaluate(rules, context).1
 }
 
 /// What rules would do with him.
 #[must_use]
-pub fn try_out(trial: &Trial, asking: &Asking<'_>) -> Tried {
-    let (denied, policy) = decide(&trial.rules, asking);
-    Tried {
-        prefix: trial.prefix.clone(),
+pub fn evaluate_shadow(shadow: &ShadowRules, context: &RbacContext<'_>) -> ShadowResult {
+    let (denied, policy) = decide(&shadow.rules, context);
+    ShadowResult {
+        prefix: shadow.prefix.clone(),
         denied,
         policy: policy.cloned(),
     }
 }
 
-fn is_for(policy: &AccessPolicy, asking: &Asking<'_>) -> bool {
-    policy.principals.iter().any(|it| holds(it, asking))
-        && policy.permissions.iter().any(|it| holds(it, asking))
+fn policy_matches(policy: &AccessPolicy, context: &RbacContext<'_>) -> bool {
+    policy
+        .principals
+        .iter()
+        .any(|it| condition_matches(it, context))
+        && policy
+            .permissions
+            .iter()
+            .any(|it| condition_matches(it, context))
 }
 
-fn holds(wanted: &AccessMatch, asking: &Asking<'_>) -> bool {
-    match wanted {
+fn condition_matches(condition: &AccessMatch, context: &RbacContext<'_>) -> bool {
+    match condition {
         AccessMatch::Any => true,
-        AccessMatch::All(all) => all.iter().all(|it| holds(it, asking)),
-        AccessMatch::OneOf(some) => some.iter().any(|it| holds(it, asking)),
-        AccessMatch::Not(other) => !holds(other, asking),
-        AccessMatch::Header(matcher) => match asking.head {
+        AccessMatch::All(all) => all.iter().all(|it| condition_matches(it, context)),
+        AccessMatch::OneOf(some) => some.iter().any(|it| condition_matches(it, context)),
+        AccessMatch::Not(other) => !condition_matches(other, context),
+        AccessMatch::Header(matcher) => match context.head {
             Some(head) => matches_header(matcher, head),
             None => matches_any(matcher, std::iter::empty()),
         },
-        AccessMatch::Path(matcher) => asking
+        AccessMatch::Path(matcher) => context
             .head
             .is_some_and(|head| matches_string(matcher, head.path.path())),
-        AccessMatch::PathTemplate(template) => asking
+        AccessMatch::PathTemplate(template) => context
             .head
             .is_some_and(|head| template.matches(head.path.path())),
-        AccessMatch::DestinationAddress(range) => range.contains(asking.destination.ip()),
+        AccessMatch::DestinationAddress(range) => range.contains(context.destination.ip()),
         AccessMatch::DestinationPorts(first, end) => {
-            (*first..*end).contains(&u32::from(asking.destination.port()))
+            (*first..*end).contains(&u32::from(context.destination.port()))
         }
         AccessMatch::ServerName(matcher) => {
-            matches_string(matcher, asking.server_name.unwrap_or_default())
+            matches_string(matcher, context.server_name.unwrap_or_default())
         }
-        AccessMatch::Authenticated(None) => asking.tls,
-        AccessMatch::Authenticated(Some(matcher)) => {
-            asking.names().any(|name| matches_string(matcher, name))
-        }
-        AccessMatch::Metadata(matcher) => matcher.matches(asking.metadata),
-        AccessMatch::PeerAddress(range) => range.contains(asking.peer),
-        AccessMatch::ClientAddress(range) => range.contains(asking.client),
+        AccessMatch::Authenticated(None) => context.tls,
+        AccessMatch::Authenticated(Some(matcher)) => context
+            .principal_names()
+            .any(|name| matches_string(matcher, name)),
+        AccessMatch::Metadata(matcher) => matcher.matches(context.metadata),
+        AccessMatch::PeerAddress(range) => range.contains(context.peer),
+        AccessMatch::ClientAddress(range) => range.contains(context.client),
     }
 }

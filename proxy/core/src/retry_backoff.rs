@@ -9,7 +9,7 @@ use std::time::Duration;
 use http::HeaderName;
 use rand_core::RngCore;
 
-use crate::breaker::{Breaker, Resource, Token};
+use crate::circuit_breaker::{CircuitBreaker, Permit, Resource};
 use crate::config::{Priority, ResetHeaderFormat, RetryOn, RetryPolicy};
 use crate::head::RequestHead;
 use crate::headers::Headers;
@@ -18,7 +18,7 @@ use crate::text::parse_number;
 use crate::upstream::{ClusterStats, Host};
 
 pub(crate) use condition::grpc_status;
-pub use condition::{Broken, grpc_to_http};
+pub use condition::{ResetReason, grpc_to_http};
 
 const RETRY_ON: HeaderName = HeaderName::from_static("x-envoy-retry-on");
 const RETRY_GRPC_ON: HeaderName = HeaderName::from_static("x-envoy-retry-grpc-on");
@@ -42,30 +42,30 @@ pub enum Decision {
 
 /// A request's retries.
 #[derive(Debug)]
-pub struct Retries {
+pub struct RetryState {
     policy: Arc<RetryPolicy>,
     on: RetryOn,
     remaining: u64,
     extra_codes: Vec<u16>,
     extra_headers: Vec<HeaderName>,
     /// The bound of the next back-off, milliseconds.
-    bound_ms: u64,
+    backoff_bound_ms: u64,
     /// The place of the retry that waits or is under way.
-    token: Option<Token>,
+    permit: Option<Permit>,
     tried: Vec<Arc<Host>>,
 }
 
-impl Retries {
+impl RetryState {
     /// The retries of a request, whose headers that ask for some are taken out; none where
     /// nothing would be retried. `asks` is whether there may be any such header.
     pub fn of(
         policy: Option<&Arc<RetryPolicy>>,
         head: &mut RequestHead,
-        asks: bool,
-    ) -> Option<Retries> {
-        if !asks {
+        has_control_headers: bool,
+    ) -> Option<RetryState> {
+        if !has_control_headers {
             let policy = policy.filter(|policy| policy.retry_on != RetryOn::default())?;
-            return Some(Retries::merged(
+            return Some(RetryState::merged(
                 policy.clone(),
                 policy.retry_on,
                 head,
@@ -77,7 +77,7 @@ impl Retries {
         let on = policy.map_or(RetryOn::default(), |policy| policy.retry_on);
         let retries = (by_header || on != RetryOn::default()).then(|| {
             let policy = policy.cloned().unwrap_or_default();
-            Retries::merged(policy, on, head, true)
+            RetryState::merged(policy, on, head, true)
         });
         for name in [&RETRY_ON, &RETRY_GRPC_ON, &MAX_RETRIES] {
             head.headers.remove(name);
@@ -87,9 +87,15 @@ impl Retries {
         retries
     }
 
-    fn merged(policy: Arc<RetryPolicy>, on: RetryOn, head: &RequestHead, asks: bool) -> Retries {
+    fn merged(
+        policy: Arc<RetryPolicy>,
+        on: RetryOn,
+        head: &RequestHead,
+        has_control_headers: bool,
+    ) -> RetryState {
         let text = |name: &HeaderName| {
-            asks.then(|| head.headers.get(name))
+            has_control_headers
+                .then(|| head.headers.get(name))
                 .flatten()
                 .and_then(|value| value.to_str().ok())
                 .unwrap_or("")
@@ -98,14 +104,14 @@ impl Retries {
         on.0 |= RetryOn::parse_http(text(&RETRY_ON)).0;
         on.0 |= RetryOn::parse_grpc(text(&RETRY_GRPC_ON)).0;
         let headers = &policy.retriable_request_headers;
-        if !headers.is_empty() && !headers.iter().any(|wanted| matches_header(wanted, head)) {
+        if !headers.is_empty() && !headers.iter().any(|matcher| matches_header(matcher, head)) {
             on = RetryOn::default();
         }
         let mut remaining = u64::from(policy.num_retries);
         if on != RetryOn::default()
-            && let Some(asked) = parse_number(text(&MAX_RETRIES))
+            && let Some(requested) = parse_number(text(&MAX_RETRIES))
         {
-            remaining = asked;
+            remaining = requested;
         }
         let list = |name: &HeaderName| {
             text(name)
@@ -116,7 +122,7 @@ impl Retries {
                 .collect::<Vec<String>>()
         };
         let base = millis(policy.base_interval).max(1);
-        Retries {
+        RetryState {
             on,
             remaining,
             extra_codes: list(&RETRIABLE_CODES)
@@ -127,8 +133,8 @@ impl Retries {
                 .iter()
                 .filter_map(|name| name.parse().ok())
                 .collect(),
-            bound_ms: base,
-            token: None,
+            backoff_bound_ms: base,
+            permit: None,
             tried: Vec::new(),
             policy,
         }
@@ -142,7 +148,7 @@ impl Retries {
 
     /// Whether there may be another try.
     #[must_use]
-    pub fn is_open(&self) -> bool {
+    pub fn can_retry(&self) -> bool {
         self.on != RetryOn::default() && self.remaining > 0
     }
 
@@ -153,7 +159,7 @@ impl Retries {
     }
 
     /// Remembers a host that was tried.
-    pub fn remember(&mut self, host: &Arc<Host>) {
+    pub fn record_host(&mut self, host: &Arc<Host>) {
         self.tried.push(host.clone());
     }
 
@@ -166,73 +172,76 @@ impl Retries {
         limits: Limits<'_>,
         rng: &mut dyn RngCore,
     ) -> Decision {
-        if !self.wants_head(status, headers) {
-            return self.settle(limits);
+        if !self.is_retriable_response(status, headers) {
+            return self.no_retry(limits);
         }
-        let asked = self.asked_back_off(headers, unix_nanos);
-        self.again(asked, limits, rng)
+        let requested = self.rate_limited_backoff(headers, unix_nanos);
+        self.try_schedule_retry(requested, limits, rng)
     }
 
     /// Decides about a try that broke before it was answered. `started` is whether the request
     /// reached the host at all.
-    pub fn on_broken(
+    pub fn on_reset(
         &mut self,
-        broken: Broken,
+        reason: ResetReason,
         started: bool,
         limits: Limits<'_>,
         rng: &mut dyn RngCore,
     ) -> Decision {
-        if !self.on.wants_broken(broken, started) {
-            return self.settle(limits);
+        if !self.on.matches_reset(reason, started) {
+            return self.no_retry(limits);
         }
-        self.again(None, limits, rng)
+        self.try_schedule_retry(None, limits, rng)
     }
 
-    fn settle(&mut self, limits: Limits<'_>) -> Decision {
-        if self.token.take().is_some() {
+    fn no_retry(&mut self, limits: Limits<'_>) -> Decision {
+        if self.permit.take().is_some() {
             ClusterStats::inc(&limits.stats.upstream_rq_retry_success);
         }
         Decision::No
     }
 
-    fn again(
+    fn try_schedule_retry(
         &mut self,
-        asked: Option<Duration>,
+        requested: Option<Duration>,
         limits: Limits<'_>,
         rng: &mut dyn RngCore,
     ) -> Decision {
-        self.token = None;
+        self.permit = None;
         if self.remaining == 0 {
             ClusterStats::inc(&limits.stats.upstream_rq_retry_limit_exceeded);
             return Decision::LimitExceeded;
         }
         self.remaining -= 1;
-        let Some(token) = limits.breaker.take(limits.priority, Resource::Retries) else {
+        let Some(permit) = limits
+            .breaker
+            .try_acquire(limits.priority, Resource::Retries)
+        else {
             ClusterStats::inc(&limits.stats.upstream_rq_retry_overflow);
             return Decision::Overflow;
         };
-        self.token = Some(token);
+        self.permit = Some(permit);
         ClusterStats::inc(&limits.stats.upstream_rq_retry);
-        if let Some(asked) = asked {
+        if let Some(requested) = requested {
             ClusterStats::inc(&limits.stats.upstream_rq_retry_backoff_ratelimited);
             // At least what was asked, and up to half as long again, so that not all come at once.
-            let least = millis(asked);
-            let more = rng.next_u64() % (least / 2).max(1);
-            return Decision::After(Duration::from_millis(least.saturating_add(more)));
+            let min_ms = millis(requested);
+            let jitter_ms = rng.next_u64() % (min_ms / 2).max(1);
+            return Decision::After(Duration::from_millis(min_ms.saturating_add(jitter_ms)));
         }
         ClusterStats::inc(&limits.stats.upstream_rq_retry_backoff_exponential);
-        let bound = self.bound_ms;
+        let bound = self.backoff_bound_ms;
         let max = millis(self.policy.max_interval).max(1);
         // As Envoy: doubled while that stays within the maximum, then the maximum itself.
-        self.bound_ms = if bound < max / 2 { bound * 2 } else { max };
+        self.backoff_bound_ms = if bound < max / 2 { bound * 2 } else { max };
         Decision::After(Duration::from_millis(rng.next_u64() % bound))
     }
 
-    fn wants_head(&self, status: u16, headers: &Headers) -> bool {
+    fn is_retriable_response(&self, status: u16, headers: &Headers) -> bool {
         if headers.contains_key(&RATE_LIMITED) {
             return self.on.contains(RetryOn::ENVOY_RATELIMITED);
         }
-        if self.on.wants_status(status) {
+        if self.on.matches_status(status) {
             return true;
         }
         if self.on.contains(RetryOn::RETRIABLE_STATUS_CODES)
@@ -242,17 +251,17 @@ impl Retries {
             return true;
         }
         if self.on.contains(RetryOn::RETRIABLE_HEADERS) {
-            let configured = self
-                .policy
-                .retriable_headers
-                .iter()
-                .any(|wanted| match &wanted.key {
-                    Some(key) => matches_values(wanted, headers, key),
-                    None => {
-                        let own = (&*wanted.name == ":status").then(|| status.to_string());
-                        matches_any(wanted, own.into_iter().map(Cow::Owned))
-                    }
-                });
+            let configured =
+                self.policy
+                    .retriable_headers
+                    .iter()
+                    .any(|matcher| match &matcher.key {
+                        Some(key) => matches_values(matcher, headers, key),
+                        None => {
+                            let own = (&*matcher.name == ":status").then(|| status.to_string());
+                            matches_any(matcher, own.into_iter().map(Cow::Owned))
+                        }
+                    });
             if configured
                 || self
                     .extra_headers
@@ -262,11 +271,11 @@ impl Retries {
                 return true;
             }
         }
-        self.on.wants_grpc(headers)
+        self.on.matches_grpc_status(headers)
     }
 
     /// How long the answer asks to wait; none where it does not, or for too long.
-    fn asked_back_off(&self, headers: &Headers, unix_nanos: u64) -> Option<Duration> {
+    fn rate_limited_backoff(&self, headers: &Headers, unix_nanos: u64) -> Option<Duration> {
         let limited = self.policy.rate_limited_back_off.as_ref()?;
         limited.reset_headers.iter().find_map(|reset| {
             let number = parse_number(headers.get(&reset.name)?.to_str().ok()?)?;
@@ -286,7 +295,7 @@ impl Retries {
 #[derive(Clone, Copy, Debug)]
 pub struct Limits<'a> {
     /// The cluster's breaker.
-    pub breaker: &'a Breaker,
+    pub breaker: &'a CircuitBreaker,
     /// The cluster's counters.
     pub stats: &'a ClusterStats,
     /// The request's priority.

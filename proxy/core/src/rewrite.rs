@@ -8,7 +8,7 @@ use crate::config::{
 };
 use crate::head::RequestHead;
 use crate::headers::Headers;
-use crate::route::Place;
+use crate::route::MatchedRoute;
 
 /// The path before it was rewritten.
 pub(crate) const ORIGINAL_PATH: HeaderName = HeaderName::from_static("x-envoy-original-path");
@@ -56,13 +56,13 @@ pub(crate) fn replace_authority(
     append_forwarded_host: bool,
     keep_original: bool,
 ) {
-    let before = head.authority.clone();
-    if !before.is_empty() {
+    let previous = head.authority.clone();
+    if !previous.is_empty() {
         if append_forwarded_host {
-            append_forwarded(&mut head.headers, &before);
+            append_forwarded(&mut head.headers, &previous);
         }
         if keep_original {
-            head.headers.insert(ORIGINAL_HOST, before);
+            head.headers.insert(ORIGINAL_HOST, previous);
         }
     }
     set_authority(head, authority);
@@ -70,15 +70,15 @@ pub(crate) fn replace_authority(
 
 /// Appends to `x-forwarded-host` what is not its last already.
 fn append_forwarded(headers: &mut Headers, host: &HeaderValue) {
-    let known = headers
+    let existing = headers
         .get(&FORWARDED_HOST)
         .and_then(|value| value.to_str().ok());
-    let next = match (known, host.to_str()) {
-        (Some(known), Ok(host)) if !known.is_empty() => {
-            if known.rsplit(',').next().map(str::trim) == Some(host) {
+    let next = match (existing, host.to_str()) {
+        (Some(existing), Ok(host)) if !existing.is_empty() => {
+            if existing.rsplit(',').next().map(str::trim) == Some(host) {
                 return;
             }
-            HeaderValue::from_str(&format!("{known},{host}")).ok()
+            HeaderValue::from_str(&format!("{existing},{host}")).ok()
         }
         _ => Some(host.clone()),
     };
@@ -88,12 +88,16 @@ fn append_forwarded(headers: &mut Headers, host: &HeaderValue) {
 }
 
 /// The authority that the action gives, but for the chosen host's name, which comes later.
-pub(crate) fn rewrite_authority(place: &Place, head: &mut RequestHead, keep_original: bool) {
-    let Some(forward) = place.forward() else {
+pub(crate) fn rewrite_authority(
+    matched_route: &MatchedRoute,
+    head: &mut RequestHead,
+    keep_original: bool,
+) {
+    let Some(forward) = matched_route.forward() else {
         return;
     };
     // The weighted cluster's comes first and unremarked; the action's may replace it.
-    if let Some(literal) = place
+    if let Some(literal) = matched_route
         .weighted()
         .and_then(|weighted| weighted.host_rewrite_literal.as_ref())
     {
@@ -251,11 +255,11 @@ fn host_for<'a>(head: &'a RequestHead, scheme: &str, other_port: bool) -> &'a st
     };
     let Some(end) = end else { return host };
     let port = &host[end..];
-    let before = head
+    let previous = head
         .first("x-forwarded-proto")
         .unwrap_or_else(|| head.scheme());
-    let default = scheme != before
-        && ((before == "https" && port == ":443") || (before == "http" && port == ":80"));
+    let default = scheme != previous
+        && ((previous == "https" && port == ":443") || (previous == "http" && port == ":80"));
     if other_port || default {
         &host[..end]
     } else {

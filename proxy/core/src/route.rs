@@ -4,15 +4,15 @@
 //! One number a request, drawn at its beginning, decides shares (`runtime_fraction`), weighted
 //! clusters and mirrors alike, as Envoy's stream identifier does.
 
+mod describe;
 mod domains;
 mod matching;
-mod place;
+mod route_match;
 mod trace;
-mod words;
 
 pub use domains::Domains;
 pub(crate) use matching::{first_parameter, matches_any, matches_values};
 pub use matching::{matches_header, matches_query, matches_route, matches_string};
-pub(crate) use place::without_port;
-pub use place::{Lookup, Place, choose_weighted, find, find_with};
+pub(crate) use route_match::without_port;
+pub use route_match::{Lookup, MatchedRoute, choose_weighted, find, find_with};
 pub use trace::{Trace, TraceStep, explain, explain_with};

@@ -31,7 +31,7 @@ pub struct SpanIds {
 }
 
 /// What a caller says.
-struct Told {
+struct IncomingContext {
     /// The trace, and his span.
     ids: Option<(u128, u64)>,
     sampled: Option<bool>,
@@ -39,16 +39,16 @@ struct Told {
 
 /// Begins a span, and makes it the parent of what comes after it. None where the trace is not kept.
 pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) -> Option<SpanIds> {
-    let told = w3c(headers).unwrap_or_else(|| b3(headers));
-    if told.sampled == Some(false) {
+    let incoming = w3c(headers).unwrap_or_else(|| b3(headers));
+    if incoming.sampled == Some(false) {
         return None;
     }
-    let sampled = told.sampled.is_some() || is_chosen(tracing, headers, rng);
+    let sampled = incoming.sampled.is_some() || should_sample(tracing, headers, rng);
     // Zero is no identifier.
-    let mut draw = || rng.next_u64().max(1);
-    let (trace, parent) = told.ids.unzip();
-    let trace = trace.unwrap_or_else(|| (u128::from(draw()) << 64) | u128::from(draw()));
-    let span = draw();
+    let mut random_id = || rng.next_u64().max(1);
+    let (trace, parent) = incoming.ids.unzip();
+    let trace = trace.unwrap_or_else(|| (u128::from(random_id()) << 64) | u128::from(random_id()));
+    let span = random_id();
     let flag = if sampled { "1" } else { "0" };
     set(
         headers,
@@ -76,11 +76,11 @@ pub fn begin(tracing: &Tracing, headers: &mut Headers, rng: &mut dyn RngCore) ->
     })
 }
 
-fn is_chosen(tracing: &Tracing, headers: &Headers, rng: &mut dyn RngCore) -> bool {
-    let wanted = tracing.sampling.covers(rng.next_u64())
+fn should_sample(tracing: &Tracing, headers: &Headers, rng: &mut dyn RngCore) -> bool {
+    let selected = tracing.sampling.covers(rng.next_u64())
         || headers.contains_key(&FORCE_TRACE)
         || (headers.contains_key(&CLIENT_TRACE) && tracing.client_sampling.covers(rng.next_u64()));
-    wanted && tracing.overall_sampling.covers(rng.next_u64())
+    selected && tracing.overall_sampling.covers(rng.next_u64())
 }
 
 fn set(headers: &mut Headers, name: &HeaderName, value: String) {
@@ -90,8 +90,8 @@ fn set(headers: &mut Headers, name: &HeaderName, value: String) {
 }
 
 fn hex(text: &str, digits: usize) -> Option<u128> {
-    let fits = text.len() == digits && !text.starts_with('+');
-    u128::from_str_radix(text, 16).ok().filter(|_| fits)
+    let is_valid = text.len() == digits && !text.starts_with('+');
+    u128::from_str_radix(text, 16).ok().filter(|_| is_valid)
 }
 
 fn ids(trace: u128, span: &str) -> Option<(u128, u64)> {
@@ -99,20 +99,20 @@ fn ids(trace: u128, span: &str) -> Option<(u128, u64)> {
     (trace != 0 && span != 0).then_some((trace, span))
 }
 
-fn w3c(headers: &Headers) -> Option<Told> {
+fn w3c(headers: &Headers) -> Option<IncomingContext> {
     let mut parts = headers.get(&TRACEPARENT)?.to_str().ok()?.split('-');
     let version = hex(parts.next()?, 2)?;
     let ids = ids(hex(parts.next()?, 32)?, parts.next()?)?;
     let flags = hex(parts.next()?, 2)?;
     // Later versions may say more.
-    let whole = version != 0xff && (version > 0 || parts.next().is_none());
-    whole.then_some(Told {
+    let is_valid = version != 0xff && (version > 0 || parts.next().is_none());
+    is_valid.then_some(IncomingContext {
         ids: Some(ids),
         sampled: Some(flags & 1 == 1),
     })
 }
 
-fn b3(headers: &Headers) -> Told {
+fn b3(headers: &Headers) -> IncomingContext {
     let text = |name: &HeaderName| headers.get(name)?.to_str().ok();
     let (trace, span, sampled) = match text(&B3) {
         Some(alone) if alone.len() == 1 => (None, None, Some(alone)),
@@ -125,7 +125,7 @@ fn b3(headers: &Headers) -> Told {
             (text(&B3_TRACE), text(&B3_SPAN), debug.or(text(&B3_SAMPLED)))
         }
     };
-    Told {
+    IncomingContext {
         ids: trace
             .zip(span)
             .and_then(|(trace, span)| ids(hex(trace, 32).or(hex(trace, 16))?, span)),

@@ -34,7 +34,7 @@ pub struct Timeouts {
 }
 
 /// A duration in whole milliseconds, none where zero: zero means unlimited everywhere here.
-fn limited(duration: Duration) -> Option<Duration> {
+fn non_zero_millis(duration: Duration) -> Option<Duration> {
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     (millis > 0).then(|| Duration::from_millis(millis))
 }
@@ -42,7 +42,7 @@ fn limited(duration: Duration) -> Option<Duration> {
 fn take_millis(headers: &mut Headers, name: &HeaderName) -> Option<Option<Duration>> {
     let value = headers.remove(name)?;
     let millis = value.to_str().ok().and_then(parse_number)?;
-    Some(limited(Duration::from_millis(millis)))
+    Some(non_zero_millis(Duration::from_millis(millis)))
 }
 
 impl Timeouts {
@@ -55,26 +55,26 @@ impl Timeouts {
         respect_expected: bool,
         head: &mut RequestHead,
         grpc: bool,
-        asks: bool,
+        has_control_headers: bool,
     ) -> Timeouts {
         let mut timeouts = Timeouts {
             per_try: policy
                 .and_then(|policy| policy.per_try_timeout)
-                .and_then(limited),
+                .and_then(non_zero_millis),
             per_try_idle: policy
                 .and_then(|policy| policy.per_try_idle_timeout)
-                .and_then(limited),
-            upstream_stream: cluster_max_stream.and_then(limited),
+                .and_then(non_zero_millis),
+            upstream_stream: cluster_max_stream.and_then(non_zero_millis),
             ..Timeouts::default()
         };
         if !uses_stream_duration(forward) {
             timeouts.global = match forward.max_grpc_timeout {
                 Some(max) if grpc => grpc_global(head, max, forward.grpc_timeout_offset),
-                _ => limited(forward.timeout.unwrap_or(DEFAULT_TIMEOUT)),
+                _ => non_zero_millis(forward.timeout.unwrap_or(DEFAULT_TIMEOUT)),
             };
         }
-        if asks {
-            timeouts.asked(respect_expected, &mut head.headers);
+        if has_control_headers {
+            timeouts.apply_header_overrides(respect_expected, &mut head.headers);
         }
         // One try that may take as long as everything needs no timeout of its own.
         if let (Some(per_try), Some(global)) = (timeouts.per_try, timeouts.global)
@@ -86,33 +86,33 @@ impl Timeouts {
     }
 
     /// What the request's headers ask for.
-    fn asked(&mut self, respect_expected: bool, headers: &mut Headers) {
+    fn apply_header_overrides(&mut self, respect_expected: bool, headers: &mut Headers) {
         let expected = respect_expected
             .then(|| headers.get(&EXPECTED_TIMEOUT))
             .flatten()
             .and_then(|value| value.to_str().ok())
             .map(parse_number);
         match expected {
-            Some(Some(millis)) => self.global = limited(Duration::from_millis(millis)),
+            Some(Some(millis)) => self.global = non_zero_millis(Duration::from_millis(millis)),
             Some(None) => {}
             None => {
-                if let Some(asked) = take_millis(headers, &TIMEOUT) {
-                    self.global = asked;
+                if let Some(requested) = take_millis(headers, &TIMEOUT) {
+                    self.global = requested;
                 }
             }
         }
-        if let Some(asked) = take_millis(headers, &PER_TRY_TIMEOUT) {
-            self.per_try = asked;
+        if let Some(requested) = take_millis(headers, &PER_TRY_TIMEOUT) {
+            self.per_try = requested;
         }
-        if let Some(asked) = take_millis(headers, &STREAM_DURATION) {
-            self.upstream_stream = asked;
+        if let Some(requested) = take_millis(headers, &STREAM_DURATION) {
+            self.upstream_stream = requested;
         }
         self.alt_response = headers.remove(&ALT_RESPONSE).is_some();
     }
 
     /// Tells the upstream how long it has: `x-envoy-expected-rq-timeout-ms`, and `grpc-timeout`
     /// where the route limits that.
-    pub(crate) fn announce(
+    pub(crate) fn set_upstream_headers(
         &self,
         forward: &RouteForward,
         elapsed: Duration,
@@ -125,7 +125,7 @@ impl Timeouts {
         };
         if let Some(global) = self.global {
             expected = match global.checked_sub(elapsed) {
-                Some(left) if !left.is_zero() => expected.min(left),
+                Some(remaining) if !remaining.is_zero() => expected.min(remaining),
                 // Zero would be unlimited.
                 _ => Duration::from_millis(1),
             };
@@ -139,7 +139,7 @@ impl Timeouts {
         if grpc
             && !uses_stream_duration(forward)
             && forward.max_grpc_timeout.is_some()
-            && let Ok(value) = HeaderValue::from_str(&grpc_text(millis))
+            && let Ok(value) = HeaderValue::from_str(&format_grpc_timeout(millis))
         {
             headers.insert(GRPC_TIMEOUT, value);
         }
@@ -154,13 +154,13 @@ fn uses_stream_duration(forward: &RouteForward) -> bool {
 }
 
 fn grpc_global(head: &RequestHead, max: Duration, offset: Option<Duration>) -> Option<Duration> {
-    let asked = grpc_timeout(head).map(|asked| match offset {
-        Some(offset) if offset < asked => asked - offset,
-        _ => asked,
+    let requested = grpc_timeout(head).map(|requested| match offset {
+        Some(offset) if offset < requested => requested - offset,
+        _ => requested,
     });
-    match (asked.and_then(limited), limited(max)) {
-        (Some(asked), Some(max)) => Some(asked.min(max)),
-        (asked, max) => asked.or(max),
+    match (requested.and_then(non_zero_millis), non_zero_millis(max)) {
+        (Some(requested), Some(max)) => Some(requested.min(max)),
+        (requested, max) => requested.or(max),
     }
 }
 
@@ -170,26 +170,26 @@ pub(crate) fn max_stream_duration(
     forward: Option<&RouteForward>,
     head: &RequestHead,
 ) -> Option<Duration> {
-    let own = forward.and_then(|forward| forward.max_stream_duration);
-    if let Some(own) = own {
-        if let Some(max) = own.grpc_timeout_header_max
-            && let Some(asked) = grpc_timeout(head)
+    let route_setting = forward.and_then(|forward| forward.max_stream_duration);
+    if let Some(route_setting) = route_setting {
+        if let Some(max) = route_setting.grpc_timeout_header_max
+            && let Some(requested) = grpc_timeout(head)
         {
-            let asked = match limited(max) {
-                Some(max) => asked.min(max),
-                None => asked,
+            let requested = match non_zero_millis(max) {
+                Some(max) => requested.min(max),
+                None => requested,
             };
-            let asked = match own.grpc_timeout_header_offset {
-                Some(offset) if offset < asked => asked - offset,
-                _ => asked,
+            let requested = match route_setting.grpc_timeout_header_offset {
+                Some(offset) if offset < requested => requested - offset,
+                _ => requested,
             };
-            return limited(asked);
+            return non_zero_millis(requested);
         }
-        if let Some(duration) = own.max_stream_duration {
-            return limited(duration);
+        if let Some(duration) = route_setting.max_stream_duration {
+            return non_zero_millis(duration);
         }
     }
-    hcm.max_stream_duration.and_then(limited)
+    hcm.max_stream_duration.and_then(non_zero_millis)
 }
 
 /// The time a stream may be silent: the route's, else the connection manager's.
@@ -197,7 +197,7 @@ pub(crate) fn stream_idle(
     hcm: &HttpConnectionManager,
     forward: Option<&RouteForward>,
 ) -> Option<Duration> {
-    limited(
+    non_zero_millis(
         forward
             .and_then(|forward| forward.idle_timeout)
             .unwrap_or(hcm.stream_idle_timeout),
@@ -226,18 +226,18 @@ pub(crate) fn grpc_timeout(head: &RequestHead) -> Option<Duration> {
 }
 
 /// A timeout in gRPC's notation: eight digits at most, so larger units as needed.
-fn grpc_text(millis: u64) -> String {
-    const MOST: u64 = 99_999_999;
-    if millis <= MOST {
+fn format_grpc_timeout(millis: u64) -> String {
+    const MAX_VALUE: u64 = 99_999_999;
+    if millis <= MAX_VALUE {
         return format!("{millis}m");
     }
     let secs = millis / 1000;
-    if secs <= MOST {
+    if secs <= MAX_VALUE {
         return format!("{secs}S");
     }
     let minutes = secs / 60;
-    if minutes <= MOST {
+    if minutes <= MAX_VALUE {
         return format!("{minutes}M");
     }
-    format!("{}H", (minutes / 60).min(MOST))
+    format!("{}H", (minutes / 60).min(MAX_VALUE))
 }

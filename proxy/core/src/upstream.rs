@@ -3,13 +3,15 @@
 mod admission;
 mod cluster;
 mod host;
+mod host_set;
 mod live;
-mod members;
 mod stats;
 
-pub use admission::{Admission, Connection, Lease, PoolView, Waiting, admit, attach, connect};
+pub use admission::{
+    Admission, ConnectionPermit, Lease, PendingPermit, PoolView, admit, attach, connect,
+};
 pub use cluster::ClusterState;
 pub use host::{ActiveRequest, Host, HostTotals, OpenConnection};
-pub use live::Live;
-pub use members::{LocalityHosts, Members, PriorityHosts};
+pub use host_set::{HostSet, LocalityHosts, PriorityHosts};
+pub use live::LiveConfig;
 pub use stats::ClusterStats;

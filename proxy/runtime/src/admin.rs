@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::body::{Body, Response};
-use crate::drain::Drain;
+use crate::graceful_shutdown::Drain;
 use crate::h1::server::{self, Reply, Request};
 use crate::h1::{Transport, head};
 use crate::identity::{self, Identity};
@@ -81,14 +81,14 @@ async fn accept(listener: Box<dyn Listener>, scope: Scope, control: Control) {
                     limits: head::Limits::default(),
                 };
                 let transport = Transport::new(accepted.stream, BytesMut::new());
-                let stranger = scope == Scope::Agent && !accepted.peer.ip().is_loopback();
+                let is_remote = scope == Scope::Agent && !accepted.peer.ip().is_loopback();
                 tokio::task::spawn_local(async move {
                     server::serve(transport, options, |request| {
-                        let reply = if stranger && request.uri.path() == QUIT {
-                            let why = "Only requests from localhost are allowed\n";
-                            plain(StatusCode::FORBIDDEN, why)
+                        let reply = if is_remote && request.uri.path() == QUIT {
+                            let message = "Only requests from localhost are allowed\n";
+                            plain(StatusCode::FORBIDDEN, message)
                         } else {
-                            answer(&request, scope, &control)
+                            handle_request(&request, scope, &control)
                         };
                         async move { reply }
                     })
@@ -122,7 +122,7 @@ fn plain(status: StatusCode, body: impl Into<String>) -> Reply {
 
 /// The answer to one question.
 #[must_use]
-pub fn answer(request: &Request, scope: Scope, control: &Control) -> Reply {
+pub fn handle_request(request: &Request, scope: Scope, control: &Control) -> Reply {
     let shared = &control.shared;
     let path = request.uri.path();
     let query = request.uri.query().unwrap_or_default();
@@ -152,7 +152,7 @@ pub fn answer(request: &Request, scope: Scope, control: &Control) -> Reply {
         (Scope::Everything, "/certs") => text(
             StatusCode::OK,
             "application/json",
-            format!("{:#}\n", identity::described(shared)),
+            format!("{:#}\n", identity::certs_json(shared)),
         ),
         (Scope::Everything, "/clusters") => plain(StatusCode::OK, clusters(shared)),
         (Scope::Everything, "/config_dump") => text(
@@ -167,10 +167,10 @@ pub fn answer(request: &Request, scope: Scope, control: &Control) -> Reply {
         ),
         (Scope::Everything, "/drain_listeners" | "/drain") if request.method == Method::POST => {
             shared.drain();
-            control.drain.ask();
+            control.drain.start();
             // Envoy's listeners close at once unless they are to be drained gracefully.
             if path == "/drain_listeners" && !query.contains("graceful") {
-                control.drain.refuse(query.contains("inboundonly"));
+                control.drain.stop_accepting(query.contains("inboundonly"));
             }
             plain(StatusCode::OK, "OK\n")
         }
@@ -195,9 +195,9 @@ pub fn answer(request: &Request, scope: Scope, control: &Control) -> Reply {
 
 fn metrics(shared: &Shared) -> String {
     let mut out = String::new();
-    let own = Identity::of(shared);
+    let own = Identity::current(shared);
     prometheus::istio(&shared.istio(), own.as_ref().map(|it| &*it.name), &mut out);
-    prometheus::trials(shared, &mut out);
+    prometheus::dry_runs(shared, &mut out);
     prometheus::envoy(shared, &mut out);
     out
 }

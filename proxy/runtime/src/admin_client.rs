@@ -18,35 +18,37 @@ const MAX_HEADERS: usize = 32;
 ///
 /// # Errors
 /// When the words are others, the proxy does not answer, or it answers with an error.
-pub(crate) fn run(words: &[String]) -> anyhow::Result<Vec<u8>> {
-    let [command, method, path] = words else {
+pub(crate) fn run(args: &[String]) -> anyhow::Result<Vec<u8>> {
+    let [command, method, path] = args else {
         bail!(USAGE);
     };
     if command != "request" {
         bail!(USAGE);
     }
-    ask(ADMIN, method, path)
+    send_request(ADMIN, method, path)
 }
 
-fn ask(address: SocketAddr, method: &str, path: &str) -> anyhow::Result<Vec<u8>> {
+fn send_request(address: SocketAddr, method: &str, path: &str) -> anyhow::Result<Vec<u8>> {
     let path = path.trim_start_matches('/');
-    let unanswered = || format!("the proxy at {address} does not answer");
-    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).with_context(unanswered)?;
+    let no_response = || format!("the proxy at {address} does not answer");
+    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT).with_context(no_response)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     // HTTP/1.0: the answer ends with the connection.
     let method = method.to_uppercase();
     let request = format!("{method} /{path} HTTP/1.0\r\nhost: localhost\r\n\r\n");
     // In one piece: `write!` to a socket sends a packet for each of its parts.
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).with_context(unanswered)?;
+    let mut raw_response = Vec::new();
+    stream
+        .read_to_end(&mut raw_response)
+        .with_context(no_response)?;
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);
-    let httparse::Status::Complete(head) = response.parse(&answer)? else {
+    let httparse::Status::Complete(head) = response.parse(&raw_response)? else {
         bail!("the proxy at {address} broke off its answer");
     };
     let status = response.code.unwrap_or(0);
-    let body = answer.split_off(head);
+    let body = raw_response.split_off(head);
     if status != 200 {
         let text = String::from_utf8_lossy(&body);
         bail!("{method} /{path}: {status} {}", text.trim_end());
@@ -58,29 +60,35 @@ fn ask(address: SocketAddr, method: &str, path: &str) -> anyhow::Result<Vec<u8>>
 mod tests {
     use super::*;
 
-    fn answered(answer: &'static str) -> (anyhow::Result<Vec<u8>>, String) {
+    fn request_with_canned_response(
+        raw_response: &'static str,
+    ) -> (anyhow::Result<Vec<u8>>, String) {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port");
         let address = listener.local_addr().expect("its address");
         let server = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().expect("a client");
-            let mut asked = vec![0; 1024];
-            let length = stream.read(&mut asked).expect("a request");
-            stream.write_all(answer.as_bytes()).expect("answered");
-            String::from_utf8_lossy(&asked[..length]).into_owned()
+            let mut received = vec![0; 1024];
+            let length = stream.read(&mut received).expect("a request");
+            stream.write_all(raw_response.as_bytes()).expect("answered");
+            String::from_utf8_lossy(&received[..length]).into_owned()
         });
-        let got = ask(address, "get", "stats");
+        let got = send_request(address, "get", "stats");
         (got, server.join().expect("served"))
     }
 
     #[test]
-    fn bodies_are_returned_and_errors_are_errors() {
-        let (got, asked) = answered("HTTP/1.1 200 OK\r\nserver: envoy\r\n\r\na: 1\nb: 2\n");
-        assert!(asked.starts_with("GET /stats HTTP/1.0\r\n"), "{asked}");
+    fn returns_body_or_status_error() {
+        let (got, received) =
+            request_with_canned_response("HTTP/1.1 200 OK\r\nserver: envoy\r\n\r\na: 1\nb: 2\n");
+        assert!(
+            received.starts_with("GET /stats HTTP/1.0\r\n"),
+            "{received}"
+        );
         assert_eq!(got.expect("an answer"), b"a: 1\nb: 2\n");
-        let (got, _) = answered("HTTP/1.1 404 Not Found\r\n\r\ninvalid path\n");
+        let (got, _) = request_with_canned_response("HTTP/1.1 404 Not Found\r\n\r\ninvalid path\n");
         let error = got.expect_err("an error").to_string();
         assert_eq!(error, "GET /stats: 404 invalid path");
-        let words = ["proxy".to_owned(), "sidecar".to_owned()];
-        assert!(run(&words).is_err());
+        let args = ["proxy".to_owned(), "sidecar".to_owned()];
+        assert!(run(&args).is_err());
     }
 }

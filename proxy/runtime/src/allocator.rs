@@ -16,22 +16,22 @@ const SIZES: usize = 32;
 /// Of every block that is kept.
 const ALIGN: usize = 16;
 /// What a thread keeps of one size: half a MiB of all, at worst.
-const KEPT_BYTES: usize = 16 * 1024;
+const MAX_CACHED_BYTES: usize = 16 * 1024;
 
 /// The proxy's allocator, and the servers'.
 pub struct Allocator;
 
 /// Blocks of one size; each begins with the address of the next.
-struct Stack {
+struct FreeList {
     top: Cell<*mut u8>,
     bytes: Cell<usize>,
 }
 
-struct Kept([Stack; SIZES]);
+struct ThreadCache([FreeList; SIZES]);
 
 thread_local! {
-    static KEPT: Kept = const {
-        Kept([const { Stack { top: Cell::new(null_mut()), bytes: Cell::new(0) } }; SIZES])
+    static KEPT: ThreadCache = const {
+        ThreadCache([const { FreeList { top: Cell::new(null_mut()), bytes: Cell::new(0) } }; SIZES])
     };
 }
 
@@ -58,7 +58,7 @@ fn class(layout: Layout) -> Option<(usize, usize)> {
 
 /// What mimalloc is asked for: a block has the whole size of its class, whoever gets it first.
 #[inline]
-fn whole(layout: Layout) -> Layout {
+fn class_layout(layout: Layout) -> Layout {
     // SAFETY: the sizes of classes are small, and `ALIGN` is a power of two.
     class(layout).map_or(layout, |(_, size)| unsafe {
         Layout::from_size_align_unchecked(size, ALIGN)
@@ -69,21 +69,21 @@ fn whole(layout: Layout) -> Layout {
 /// As [`GlobalAlloc::alloc`]. Apart, so that taking a block that is kept saves no registers.
 #[cold]
 #[inline(never)]
-unsafe fn fresh(layout: Layout) -> *mut u8 {
+unsafe fn alloc_uncached(layout: Layout) -> *mut u8 {
     // SAFETY: the caller's promise.
-    unsafe { MiMalloc.alloc(whole(layout)) }
+    unsafe { MiMalloc.alloc(class_layout(layout)) }
 }
 
 /// # Safety
 /// As [`GlobalAlloc::dealloc`].
 #[cold]
 #[inline(never)]
-unsafe fn free(block: *mut u8, layout: Layout) {
+unsafe fn dealloc_uncached(block: *mut u8, layout: Layout) {
     // SAFETY: the caller's promise.
-    unsafe { MiMalloc.dealloc(block, whole(layout)) }
+    unsafe { MiMalloc.dealloc(block, class_layout(layout)) }
 }
 
-impl Stack {
+impl FreeList {
     #[inline]
     fn pop(&self, size: usize) -> Option<*mut u8> {
         let block = Some(self.top.get()).filter(|top| !top.is_null())?;
@@ -97,7 +97,7 @@ impl Stack {
     /// The block is of this stack's size, and nobody else's from now on.
     #[inline]
     unsafe fn push(&self, block: *mut u8, size: usize) -> bool {
-        if self.bytes.get() >= KEPT_BYTES {
+        if self.bytes.get() >= MAX_CACHED_BYTES {
             return false;
         }
         // SAFETY: every class has room and alignment for an address.
@@ -108,7 +108,7 @@ impl Stack {
 }
 
 /// Threads come and go with the pods that a node's proxy serves.
-impl Drop for Kept {
+impl Drop for ThreadCache {
     fn drop(&mut self) {
         for stack in &self.0 {
             while let Some(block) = stack.pop(0) {
@@ -123,26 +123,26 @@ impl Drop for Kept {
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let kept = class(layout)
-            .and_then(|(stack, size)| KEPT.try_with(|kept| kept.0[stack].pop(size)).ok()?);
+        let cached = class(layout)
+            .and_then(|(stack, size)| KEPT.try_with(|cached| cached.0[stack].pop(size)).ok()?);
         // SAFETY: the caller's promise of a size above zero.
-        kept.unwrap_or_else(|| unsafe { fresh(layout) })
+        cached.unwrap_or_else(|| unsafe { alloc_uncached(layout) })
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         // SAFETY: as above.
-        unsafe { MiMalloc.alloc_zeroed(whole(layout)) }
+        unsafe { MiMalloc.alloc_zeroed(class_layout(layout)) }
     }
 
     #[inline]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        let kept = class(layout).is_some_and(|(stack, size)| {
+        let cached = class(layout).is_some_and(|(stack, size)| {
             // SAFETY: the caller gives up a block that we made for this layout.
-            KEPT.try_with(|kept| unsafe { kept.0[stack].push(block, size) }) == Ok(true)
+            KEPT.try_with(|cached| unsafe { cached.0[stack].push(block, size) }) == Ok(true)
         });
-        if !kept {
+        if !cached {
             // SAFETY: as above.
-            unsafe { free(block, layout) };
+            unsafe { dealloc_uncached(block, layout) };
         }
     }
 
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_size_has_a_class_that_holds_it() {
+    fn every_size_fits_its_class() {
         let mut sizes = [0; SIZES];
         for size in 1..=2048 {
             let (stack, bytes) = class(Layout::from_size_align(size, 8).unwrap()).unwrap();
@@ -186,10 +186,10 @@ mod tests {
     }
 
     #[test]
-    fn blocks_keep_what_they_hold_whatever_happens_to_others() {
+    fn random_operations_preserve_block_contents() {
         let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(1);
         let mut held: Vec<(*mut u8, Layout, u8)> = Vec::new();
-        for turn in 0..20_000_u32 {
+        for iteration in 0..20_000_u32 {
             let size = rng.random_range(1..3000) >> rng.random_range(0..5) | 1;
             // SAFETY: each block is used within its layout, and given back once.
             unsafe {
@@ -203,18 +203,18 @@ mod tests {
                         let bytes = std::slice::from_raw_parts(block, size);
                         bytes.iter().all(|byte: &u8| *byte == mark)
                     };
-                    assert!(marked(block, old.size()), "turn {turn}");
+                    assert!(marked(block, old.size()), "turn {iteration}");
                     if rng.random() {
                         Allocator.dealloc(block, old);
                         continue;
                     }
                     let block = Allocator.realloc(block, old, size);
-                    assert!(marked(block, size.min(old.size())), "turn {turn}");
+                    assert!(marked(block, size.min(old.size())), "turn {iteration}");
                     (block, Layout::from_size_align(size, old.align()).unwrap())
                 };
                 assert_eq!(block.addr() % layout.align(), 0);
-                block.write_bytes(turn as u8, size);
-                held.push((block, layout, turn as u8));
+                block.write_bytes(iteration as u8, size);
+                held.push((block, layout, iteration as u8));
             }
         }
     }

@@ -12,7 +12,7 @@ use http::{HeaderName, HeaderValue, StatusCode};
 use trireme_proxy_core::config::Scheme;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
-use trireme_proxy_core::retry::Broken;
+use trireme_proxy_core::retry_backoff::ResetReason;
 use trireme_proxy_core::upstream::{ClusterState, Lease as Place};
 
 use crate::body::Body;
@@ -22,7 +22,7 @@ use crate::net::{Local, Stream};
 use crate::pool::{HostPool, Lease, PoolError, StreamSlot};
 
 /// A request refused by a connection that was going away goes to another so often. Nothing of it was sent.
-const MAX_MOVES: u32 = 2;
+const MAX_CONNECTION_SWITCHES: u32 = 2;
 
 /// A response whose body follows.
 pub struct Received {
@@ -35,7 +35,7 @@ pub struct Received {
     /// With status 101: the upstream's connection and what was read of it.
     pub upgrade: Option<(Stream, BytesMut)>,
     /// What it occupies until its body has ended.
-    pub holds: Option<Box<dyn Any>>,
+    pub guard: Option<Box<dyn Any>>,
 }
 
 /// Why an attempt failed.
@@ -44,7 +44,7 @@ pub enum Failure {
     /// A limit refused.
     Overflow,
     /// It broke.
-    Broken(Broken, String),
+    Broken(ResetReason, String),
     /// The client's side of the body failed; the client's connection deals with it.
     Client,
 }
@@ -54,8 +54,8 @@ enum Stage {
     Attached(Lease),
     Http1(client::Sending),
     Http2(h2::client::Sending, Option<StreamSlot>),
-    Moved(Local<'static, Result<Received, Failure>>),
-    Over,
+    Resending(Local<'static, Result<Received, Failure>>),
+    Done,
 }
 
 /// What an attempt comes to next.
@@ -78,8 +78,8 @@ pub struct Attempt {
 fn pool_failure(error: PoolError) -> Failure {
     match error {
         PoolError::Overflow => Failure::Overflow,
-        PoolError::Timeout => Failure::Broken(Broken::ConnectionTimeout, String::new()),
-        PoolError::Connect(reason) => Failure::Broken(Broken::RemoteConnectionFailure, reason),
+        PoolError::Timeout => Failure::Broken(ResetReason::ConnectionTimeout, String::new()),
+        PoolError::Connect(reason) => Failure::Broken(ResetReason::RemoteConnectionFailure, reason),
     }
 }
 
@@ -88,8 +88,8 @@ impl Attempt {
     #[must_use]
     pub fn begin(pool: Rc<HostPool>, cluster: Arc<ClusterState>) -> (Self, Option<Progress>) {
         let (stage, progress) = match pool.acquire_ready(&cluster) {
-            Some(Ok((lease, place))) => (Stage::Attached(lease), Some(Progress::Attached(place))),
-            Some(Err(error)) => (Stage::Over, Some(Progress::Failed(pool_failure(error)))),
+            Some(Ok((lease, permit))) => (Stage::Attached(lease), Some(Progress::Attached(permit))),
+            Some(Err(error)) => (Stage::Done, Some(Progress::Failed(pool_failure(error)))),
             None => {
                 let (pool, cluster) = (pool.clone(), cluster.clone());
                 (
@@ -116,11 +116,11 @@ impl Attempt {
         extra: Option<(&HeaderName, &HeaderValue)>,
         body: Body,
     ) {
-        let stage = std::mem::replace(&mut self.stage, Stage::Over);
+        let stage = std::mem::replace(&mut self.stage, Stage::Done);
         self.stage = match stage {
             Stage::Attached(Lease::Http1(connection)) => {
-                let home: Rc<dyn client::Home> = self.pool.clone();
-                Stage::Http1(client::send(connection, head, extra, body, Some(home)))
+                let owner: Rc<dyn client::Recycler> = self.pool.clone();
+                Stage::Http1(client::send(connection, head, extra, body, Some(owner)))
             }
             Stage::Attached(Lease::Http2(sender, slot)) => {
                 let https = match scheme {
@@ -136,7 +136,7 @@ impl Attempt {
                             https,
                             ..head.clone()
                         };
-                        Stage::Moved(Box::pin(moved(pool, cluster, head, extra, body)))
+                        Stage::Resending(Box::pin(resend(pool, cluster, head, extra, body)))
                     }
                 }
             }
@@ -149,33 +149,33 @@ impl Attempt {
         match &mut self.stage {
             Stage::Acquiring(acquiring) => match acquiring.as_mut().poll(context) {
                 Poll::Pending => Poll::Pending,
-                Poll::Ready(Ok((lease, place))) => {
+                Poll::Ready(Ok((lease, permit))) => {
                     self.stage = Stage::Attached(lease);
-                    Poll::Ready(Progress::Attached(place))
+                    Poll::Ready(Progress::Attached(permit))
                 }
                 Poll::Ready(Err(error)) => {
-                    self.stage = Stage::Over;
+                    self.stage = Stage::Done;
                     Poll::Ready(Progress::Failed(pool_failure(error)))
                 }
             },
             Stage::Http1(sending) => match Pin::new(sending).poll(context) {
                 Poll::Pending => Poll::Pending,
                 Poll::Ready(result) => {
-                    self.stage = Stage::Over;
+                    self.stage = Stage::Done;
                     Poll::Ready(match result {
                         Ok(received) => Progress::Head(Box::new(Received {
                             status: received.status,
                             headers: received.headers,
                             body: received.body,
                             upgrade: received.upgrade,
-                            holds: None,
+                            guard: None,
                         })),
                         Err(SendError::Closed(_)) => Progress::Failed(Failure::Broken(
-                            Broken::ConnectionTermination,
+                            ResetReason::ConnectionTermination,
                             String::new(),
                         )),
                         Err(SendError::Protocol(error)) => Progress::Failed(Failure::Broken(
-                            Broken::ProtocolError,
+                            ResetReason::ProtocolError,
                             error.to_string(),
                         )),
                         Err(SendError::Request(_)) => Progress::Failed(Failure::Client),
@@ -186,42 +186,42 @@ impl Attempt {
                 Poll::Pending => Poll::Pending,
                 Poll::Ready(result) => {
                     let slot = slot.take();
-                    self.stage = Stage::Over;
+                    self.stage = Stage::Done;
                     Poll::Ready(match (result, slot) {
                         (Ok(response), Some(slot)) => {
                             Progress::Head(Box::new(received(response, slot)))
                         }
                         (Ok(_), None) => Progress::Failed(Failure::Client),
-                        (Err(error), _) => Progress::Failed(broken(error)),
+                        (Err(error), _) => Progress::Failed(stream_failure(error)),
                     })
                 }
             },
-            Stage::Moved(sending) => match sending.as_mut().poll(context) {
+            Stage::Resending(sending) => match sending.as_mut().poll(context) {
                 Poll::Pending => Poll::Pending,
                 Poll::Ready(result) => {
-                    self.stage = Stage::Over;
+                    self.stage = Stage::Done;
                     Poll::Ready(match result {
                         Ok(received) => Progress::Head(Box::new(received)),
                         Err(failure) => Progress::Failed(failure),
                     })
                 }
             },
-            Stage::Attached(_) | Stage::Over => Poll::Pending,
+            Stage::Attached(_) | Stage::Done => Poll::Pending,
         }
     }
 }
 
 /// What the end of an HTTP/2 stream means for an attempt.
-fn broken(error: h2::client::SendError) -> Failure {
-    let lost = match error {
+fn stream_failure(error: h2::client::SendError) -> Failure {
+    let cause = match error {
         h2::client::SendError::Request => return Failure::Client,
-        h2::client::SendError::Lost(lost) => lost,
+        h2::client::SendError::Lost(cause) => cause,
     };
-    match lost {
-        Lost::Refused => Failure::Broken(Broken::RemoteRefusedStream, String::new()),
-        Lost::Reset(_) => Failure::Broken(Broken::RemoteReset, String::new()),
-        Lost::Protocol(what) => Failure::Broken(Broken::ProtocolError, what.to_owned()),
-        Lost::Connection(_) => Failure::Broken(Broken::ConnectionTermination, String::new()),
+    match cause {
+        Lost::Refused => Failure::Broken(ResetReason::RemoteRefusedStream, String::new()),
+        Lost::Reset(_) => Failure::Broken(ResetReason::RemoteReset, String::new()),
+        Lost::Protocol(reason) => Failure::Broken(ResetReason::ProtocolError, reason.to_owned()),
+        Lost::Connection(_) => Failure::Broken(ResetReason::ConnectionTermination, String::new()),
     }
 }
 
@@ -231,12 +231,12 @@ fn received(response: h2::client::Received, slot: StreamSlot) -> Received {
         headers: response.headers,
         body: response.body,
         upgrade: None,
-        holds: Some(Box::new(slot)),
+        guard: Some(Box::new(slot)),
     }
 }
 
 /// Sends a request that its connection did not take any more on another.
-async fn moved(
+async fn resend(
     pool: Rc<HostPool>,
     cluster: Arc<ClusterState>,
     head: RequestHead,
@@ -244,11 +244,11 @@ async fn moved(
     body: Body,
 ) -> Result<Received, Failure> {
     let mut body = body;
-    for _ in 0..MAX_MOVES {
+    for _ in 0..MAX_CONNECTION_SWITCHES {
         let Lease::Http2(sender, slot) = pool.acquire(&cluster).await.map_err(pool_failure)?.0
         else {
             return Err(Failure::Broken(
-                Broken::ProtocolError,
+                ResetReason::ProtocolError,
                 "the upstream changed its protocol".into(),
             ));
         };
@@ -258,13 +258,13 @@ async fn moved(
                 return sending
                     .await
                     .map(|response| received(response, slot))
-                    .map_err(broken);
+                    .map_err(stream_failure);
             }
             Err(unsent) => body = unsent,
         }
     }
     Err(Failure::Broken(
-        Broken::RemoteRefusedStream,
+        ResetReason::RemoteRefusedStream,
         "connections kept going away".into(),
     ))
 }

@@ -9,10 +9,10 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use http_body::Body as _;
 use prost::Message;
-use trireme_proxy_core::balance::Choice;
-use trireme_proxy_core::config::{Callee, HttpProtocol, Priority, Scheme};
+use trireme_proxy_core::balance::LbContext;
+use trireme_proxy_core::config::{ExternalService, HttpProtocol, Priority, Scheme};
 use trireme_proxy_core::exchange::ResponseHead;
-use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::head::RequestHead;
 use trireme_xds::pb::envoy::config::core::v3::HeaderValue as Header;
 
@@ -22,7 +22,7 @@ use crate::worker::Worker;
 use crate::xds::grpc::{PREFIX_BYTES, framed};
 
 /// An answer may have a page for the client; more than this is none.
-const MAX_ANSWER_BYTES: usize = 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub enum CallError {
 }
 
 /// An answer in full.
-pub struct Answered {
+pub struct CallResponse {
     pub head: ResponseHead,
     pub body: Vec<u8>,
     trailers: HeaderMap,
@@ -64,15 +64,15 @@ pub fn header(header: &Header) -> Option<(HeaderName, HeaderValue)> {
 
 /// The head of a POST, with the service's own headers.
 pub fn head(
-    callee: &Callee,
+    callee: &ExternalService,
     path: &str,
-    facts: &StreamFacts<'_>,
+    facts: &StreamInfo<'_>,
 ) -> Result<RequestHead, CallError> {
-    let of_cluster = callee.cluster.rsplit('|').next();
+    let cluster_host = callee.cluster.rsplit('|').next();
     let authority = callee
         .authority
         .as_deref()
-        .or(of_cluster)
+        .or(cluster_host)
         .unwrap_or_default();
     let mut head =
         RequestHead::get(authority, path).ok_or(CallError::Malformed("its name or path"))?;
@@ -88,10 +88,10 @@ pub fn head(
 /// One request, in the HTTP that the cluster speaks.
 pub async fn http(
     worker: &Worker,
-    callee: &Callee,
+    callee: &ExternalService,
     mut head: RequestHead,
     body: Bytes,
-) -> Result<Answered, CallError> {
+) -> Result<CallResponse, CallError> {
     head.headers.insert(CONTENT_LENGTH, body.len().into());
     let call = tokio::time::timeout(callee.timeout, exchange(worker, callee, head, body, false));
     call.await.map_err(|_| CallError::Timeout)?
@@ -100,7 +100,7 @@ pub async fn http(
 /// One call of gRPC. A message counts only with the status OK after it.
 pub async fn grpc<M: Message + Default>(
     worker: &Worker,
-    callee: &Callee,
+    callee: &ExternalService,
     mut head: RequestHead,
     message: &impl Message,
 ) -> Result<M, CallError> {
@@ -112,7 +112,7 @@ pub async fn grpc<M: Message + Default>(
         callee.timeout,
         exchange(worker, callee, head, framed(message), true),
     );
-    let Answered {
+    let CallResponse {
         head,
         body,
         trailers,
@@ -139,11 +139,11 @@ pub async fn grpc<M: Message + Default>(
 
 async fn exchange(
     worker: &Worker,
-    callee: &Callee,
+    callee: &ExternalService,
     head: RequestHead,
     body: Bytes,
     grpc: bool,
-) -> Result<Answered, CallError> {
+) -> Result<CallResponse, CallError> {
     let now = worker.now();
     let cluster = worker
         .live()
@@ -151,7 +151,7 @@ async fn exchange(
         .cloned()
         .ok_or(CallError::NoHost)?;
     let host = worker
-        .with_rng(|rng| cluster.choose(&Choice::default(), now, rng))
+        .with_rng(|rng| cluster.choose(&LbContext::default(), now, rng))
         .ok_or(CallError::NoHost)?;
     let http2 = match cluster.config.http.protocol {
         HttpProtocol::Alpn if !grpc => None,
@@ -167,7 +167,7 @@ async fn exchange(
     );
     let pool = pool.map_err(|error| CallError::Broken(error.to_string()))?;
     let (mut attempt, mut progress) = Attempt::begin(pool, cluster);
-    let mut place = None;
+    let mut permit = None;
     let mut received = loop {
         let next = match progress.take() {
             Some(next) => next,
@@ -175,12 +175,12 @@ async fn exchange(
         };
         match next {
             Progress::Attached(attached) => {
-                place = Some(attached);
+                permit = Some(attached);
                 attempt.send(&head, Scheme::MatchUpstream, None, Body::text(body.clone()));
             }
             Progress::Head(received) => break received,
-            Progress::Failed(Failure::Broken(how, why)) => {
-                return Err(CallError::Broken(format!("{} {why}", how.text())));
+            Progress::Failed(Failure::Broken(kind, detail)) => {
+                return Err(CallError::Broken(format!("{} {detail}", kind.text())));
             }
             Progress::Failed(_) => {
                 return Err(CallError::Broken(
@@ -200,18 +200,18 @@ async fn exchange(
             Ok(data) => body.extend_from_slice(&data),
             Err(frame) => trailers = frame.into_trailers().unwrap_or_default(),
         }
-        if body.len() > MAX_ANSWER_BYTES {
+        if body.len() > MAX_RESPONSE_BYTES {
             return Err(CallError::Broken(format!(
-                "its answer is longer than {MAX_ANSWER_BYTES} bytes"
+                "its answer is longer than {MAX_RESPONSE_BYTES} bytes"
             )));
         }
     }
-    drop(place);
+    drop(permit);
     let head = ResponseHead {
         status: received.status,
         headers: received.headers,
     };
-    Ok(Answered {
+    Ok(CallResponse {
         head,
         body,
         trailers,

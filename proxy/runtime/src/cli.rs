@@ -23,13 +23,13 @@ use trireme_xds::pb::envoy::config::core::v3::{Locality, Node};
 use trireme_xds::pb::envoy::service::discovery::v3::DiscoveryResponse;
 use trireme_xds::{NodeId, NodeType, parse};
 
-use crate::drain::Drain;
+use crate::graceful_shutdown::Drain;
 use crate::identity::{workload_api, write_files};
 use crate::net::{Net, System};
 use crate::shared::Shared;
 use crate::telemetry::istio::Peer;
 use crate::worker::Worker;
-use crate::{admin, ask, node_proxy, xds};
+use crate::{admin, admin_client, node_proxy, xds};
 
 /// The text of `trireme-proxy --help`.
 pub const USAGE: &str = "usage: trireme-proxy [proxy] sidecar|router|static FILE|node DIRECTORY [OPTIONS]
@@ -69,13 +69,13 @@ Example:
 /// Workers beyond this are a mistake.
 const MAX_CONCURRENCY: usize = 64;
 /// Istio's terminationDrainDuration.
-const DRAIN: Duration = Duration::from_secs(5);
+const DEFAULT_DRAIN_DURATION: Duration = Duration::from_secs(5);
 /// How long a gateway takes new connections at the least after it was asked to end: until no node leads any to it.
-const ROUTER_DRAIN_MIN: Duration = Duration::from_secs(2);
+const MIN_ROUTER_DRAIN_DURATION: Duration = Duration::from_secs(2);
 /// How often is looked whether all connections have gone.
-const DRAIN_POLL: Duration = Duration::from_millis(50);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the machine's clock is looked at, which may have been set; tokens allow for a minute.
-const CLOCK_INTERVAL: Duration = Duration::from_secs(20);
+const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(20);
 /// A task's future and its stack live on the heap; a worker's own stack needs little.
 pub(crate) const WORKER_STACK_BYTES: usize = 1024 * 1024;
 
@@ -96,7 +96,7 @@ struct Options {
     agent: Option<SocketAddr>,
     discovery: Option<String>,
     state_file: Option<PathBuf>,
-    authorities: Option<PathBuf>,
+    ca_file: Option<PathBuf>,
     token: Option<PathBuf>,
     workload_api: PathBuf,
     drain: Duration,
@@ -116,18 +116,18 @@ fn variable(name: &str) -> Option<String> {
 }
 
 fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
-    let mut words = args.into_iter().peekable();
-    words.next_if(|word| word == "proxy");
-    let role = match words.next().as_deref() {
+    let mut arguments = args.into_iter().peekable();
+    arguments.next_if(|argument| argument == "proxy");
+    let role = match arguments.next().as_deref() {
         Some("sidecar") => Role::Member(NodeType::Sidecar),
         Some("router") => Role::Member(NodeType::Router),
-        Some("static") => Role::Static(words.next().context("static needs a file")?.into()),
+        Some("static") => Role::Static(arguments.next().context("static needs a file")?.into()),
         Some("--help" | "-h") | None => bail!("{USAGE}"),
         Some(other) => {
             bail!("{other:?} is none of sidecar, router, static FILE, node DIRECTORY\n{USAGE}")
         }
     };
-    let mut found = Options {
+    let mut parsed = Options {
         agent: matches!(role, Role::Member(_))
             .then(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 15020))),
         role,
@@ -139,53 +139,54 @@ fn options(args: impl IntoIterator<Item = String>) -> anyhow::Result<Options> {
         metrics: Some(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 15090))),
         discovery: variable("DISCOVERY_ADDRESS"),
         state_file: None,
-        authorities: Some("/var/run/secrets/istio/root-cert.pem".into()),
+        ca_file: Some("/var/run/secrets/istio/root-cert.pem".into()),
         token: Some("/var/run/secrets/tokens/istio-token".into()),
         workload_api: workload_api::SOCKET.into(),
         drain: variable("TERMINATION_DRAIN_DURATION_SECONDS")
             .and_then(|text| text.parse().ok())
-            .map_or(DRAIN, Duration::from_secs),
+            .map_or(DEFAULT_DRAIN_DURATION, Duration::from_secs),
     };
-    while let Some(word) = words.next() {
-        let (name, value) = match word.split_once('=') {
+    while let Some(argument) = arguments.next() {
+        let (name, value) = match argument.split_once('=') {
             Some((name, value)) => (name.to_owned(), value.to_owned()),
             None => {
-                let value = words
+                let value = arguments
                     .next()
-                    .with_context(|| format!("{word} needs a value"))?;
-                (word, value)
+                    .with_context(|| format!("{argument} needs a value"))?;
+                (argument, value)
             }
         };
         match name.as_str() {
             "--concurrency" => {
-                found.concurrency = value
+                parsed.concurrency = value
                     .parse()
                     .with_context(|| format!("--concurrency {value}"))?;
             }
-            "--admin" => found.admin = address(&value)?,
-            "--status" => found.status = address(&value)?,
-            "--metrics" => found.metrics = address(&value)?,
-            "--agent" => found.agent = address(&value)?,
-            "--discovery" => found.discovery = Some(value),
-            "--state-file" => found.state_file = Some(value.into()),
+            "--admin" => parsed.admin = address(&value)?,
+            "--status" => parsed.status = address(&value)?,
+            "--metrics" => parsed.metrics = address(&value)?,
+            "--agent" => parsed.agent = address(&value)?,
+            "--discovery" => parsed.discovery = Some(value),
+            "--state-file" => parsed.state_file = Some(value.into()),
             // `--authorities` is the released name.
             "--ca-file" | "--authorities" => {
-                found.authorities =
+                parsed.ca_file =
                     Some(value.into()).filter(|file: &PathBuf| file.as_os_str() != "none")
             }
             "--token" => {
-                found.token = Some(value.into()).filter(|file: &PathBuf| file.as_os_str() != "none")
+                parsed.token =
+                    Some(value.into()).filter(|file: &PathBuf| file.as_os_str() != "none")
             }
-            "--workload-api" => found.workload_api = value.into(),
+            "--workload-api" => parsed.workload_api = value.into(),
             "--drain" => {
                 let seconds = value.parse().with_context(|| format!("--drain {value}"))?;
-                found.drain = Duration::from_secs(seconds);
+                parsed.drain = Duration::from_secs(seconds);
             }
             other => bail!("unknown option {other}\n{USAGE}"),
         }
     }
-    found.concurrency = found.concurrency.clamp(1, MAX_CONCURRENCY);
-    Ok(found)
+    parsed.concurrency = parsed.concurrency.clamp(1, MAX_CONCURRENCY);
+    Ok(parsed)
 }
 
 /// Labels as the downward API writes them: `name="value"` lines, values quoted as Go does.
@@ -307,11 +308,11 @@ fn from_file(file: &Path) -> anyhow::Result<Snapshot> {
     let bytes = std::fs::read(file).with_context(|| format!("reading {}", file.display()))?;
     let response = DiscoveryResponse::decode(bytes.as_slice())
         .with_context(|| format!("{} is no DiscoveryResponse", file.display()))?;
-    let mut known = xds::Known::default();
+    let mut resources = xds::ResourceStore::default();
     for any in &response.resources {
-        known.put(parse::resource(any)?);
+        resources.put(parse::resource(any)?);
     }
-    Ok(Snapshot::default().with(&known.update(&Snapshot::default())))
+    Ok(Snapshot::default().with(&resources.update(&Snapshot::default())))
 }
 
 pub(crate) fn unix_nanos() -> u64 {
@@ -347,16 +348,16 @@ pub fn main_by_name(args: impl IntoIterator<Item = String>) -> ExitCode {
     let name = args.next().unwrap_or_default();
     if Path::new(&name)
         .file_name()
-        .is_none_or(|name| name != ask::AGENT)
+        .is_none_or(|name| name != admin_client::AGENT)
     {
         return main(args);
     }
-    let answer = ask::run(&args.collect::<Vec<_>>());
-    let told = answer.and_then(|text| Ok(std::io::stdout().write_all(&text)?));
-    ended(told)
+    let response = admin_client::run(&args.collect::<Vec<_>>());
+    let content = response.and_then(|text| Ok(std::io::stdout().write_all(&text)?));
+    exit_code(content)
 }
 
-fn ended(result: anyhow::Result<()>) -> ExitCode {
+fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -371,20 +372,22 @@ pub fn main(args: impl IntoIterator<Item = String>) -> ExitCode {
     without_huge_pages();
     start_logging();
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let words: Vec<String> = args.into_iter().collect();
-    let said: Vec<&str> = words.iter().map(String::as_str).collect();
-    if let ["node", directory] | ["proxy", "node", directory] = said[..] {
-        return ended(runtime().and_then(|it| it.block_on(node_proxy::run(Path::new(directory)))));
+    let arguments: Vec<String> = args.into_iter().collect();
+    let argument_refs: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    if let ["node", directory] | ["proxy", "node", directory] = argument_refs[..] {
+        return exit_code(
+            runtime().and_then(|it| it.block_on(node_proxy::run(Path::new(directory)))),
+        );
     }
-    ended(options(words).and_then(run))
+    exit_code(options(arguments).and_then(run))
 }
 
 pub(crate) fn runtime() -> anyhow::Result<tokio::runtime::LocalRuntime> {
-    let runtime = crate::pace::keep(&mut Builder::new_current_thread())
+    let runtime = crate::poll_coalescing::install(&mut Builder::new_current_thread())
         .enable_all()
         .build_local(LocalOptions::default())
         .context("starting a worker")?;
-    runtime.spawn_local(crate::net::outbox::run());
+    runtime.spawn_local(crate::net::write_batch::run());
     Ok(runtime)
 }
 
@@ -396,8 +399,8 @@ fn run(options: Options) -> anyhow::Result<()> {
 async fn serve(options: Options) -> anyhow::Result<()> {
     let (node, shared) = match &options.role {
         Role::Member(node_type) => {
-            let told = std::fs::read_to_string("/etc/istio/pod/labels").unwrap_or_default();
-            let identity = identity(*node_type, &variable, labels(&told))?;
+            let content = std::fs::read_to_string("/etc/istio/pod/labels").unwrap_or_default();
+            let identity = identity(*node_type, &variable, labels(&content))?;
             let shared = Shared::new(identity.peer, rand::random(), unix_nanos());
             let _ = shared.node_address.set(identity.address);
             (Some(identity.node), shared)
@@ -447,9 +450,9 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         }
     }
     crate::spawn_background(&shared, &net);
-    tokio::task::spawn_local(follow_clock(shared.clone()));
+    tokio::task::spawn_local(sync_clock(shared.clone()));
     if let (Some(node), Some(discovery)) = (node, &options.discovery) {
-        show_identity(&shared, &options.workload_api);
+        expose_identity(&shared, &options.workload_api);
         let servers: Vec<String> = discovery
             .split(',')
             .map(str::trim)
@@ -464,7 +467,7 @@ async fn serve(options: Options) -> anyhow::Result<()> {
         };
         let options = xds::Options {
             servers,
-            authorities: options.authorities.clone(),
+            ca_file: options.ca_file.clone(),
             server_name: None,
             token: options.token.clone(),
             node,
@@ -476,23 +479,23 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     }
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let ending = async {
+    let shutdown = async {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
             () = control.quit.cancelled() => {}
         }
         shared.drain();
-        drain.ask();
-        let least = match options.role {
-            Role::Member(NodeType::Router) => ROUTER_DRAIN_MIN.min(options.drain),
+        drain.start();
+        let min_wait = match options.role {
+            Role::Member(NodeType::Router) => MIN_ROUTER_DRAIN_DURATION.min(options.drain),
             Role::Member(NodeType::Sidecar) | Role::Static(_) => Duration::ZERO,
         };
-        finish(&shared, least, options.drain).await;
+        wait_for_drain(&shared, min_wait, options.drain).await;
         drain.close();
         stop.cancel();
     };
-    tokio::join!(worker.run(stop.cancelled()), ending);
+    tokio::join!(worker.run(stop.cancelled()), shutdown);
     for thread in threads {
         match thread.join() {
             Ok(result) => result?,
@@ -502,15 +505,15 @@ async fn serve(options: Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) async fn follow_clock(shared: Arc<Shared>) {
+pub(crate) async fn sync_clock(shared: Arc<Shared>) {
     loop {
-        tokio::time::sleep(CLOCK_INTERVAL).await;
+        tokio::time::sleep(CLOCK_SYNC_INTERVAL).await;
         shared.set_clock(unix_nanos());
     }
 }
 
 /// Where the pod has places for it. Traffic does not depend on either.
-fn show_identity(shared: &Arc<Shared>, socket: &Path) {
+fn expose_identity(shared: &Arc<Shared>, socket: &Path) {
     if let Some(directory) = variable("OUTPUT_CERTS") {
         tokio::task::spawn_local(write_files(shared.clone(), directory.into()));
     }
@@ -522,10 +525,12 @@ fn show_identity(shared: &Arc<Shared>, socket: &Path) {
 }
 
 /// Waits until clients have gone and none can come any more, but no longer than `most`.
-async fn finish(shared: &Arc<Shared>, least: Duration, most: Duration) {
+async fn wait_for_drain(shared: &Arc<Shared>, min_wait: Duration, max_wait: Duration) {
     let begin = Instant::now();
-    while begin.elapsed() < most && (begin.elapsed() < least || shared.active_connections() > 0) {
-        tokio::time::sleep(DRAIN_POLL).await;
+    while begin.elapsed() < max_wait
+        && (begin.elapsed() < min_wait || shared.active_connections() > 0)
+    {
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }
 
@@ -533,26 +538,26 @@ async fn finish(shared: &Arc<Shared>, least: Duration, most: Duration) {
 mod tests {
     use super::*;
 
-    fn of(words: &[&str]) -> anyhow::Result<Options> {
-        options(words.iter().map(|word| (*word).to_owned()))
+    fn of(arguments: &[&str]) -> anyhow::Result<Options> {
+        options(arguments.iter().map(|argument| (*argument).to_owned()))
     }
 
     #[test]
     fn reads_arguments() {
-        let found =
+        let parsed =
             of(&["proxy", "static", "f", "--concurrency", "2", "--admin=none"]).expect("valid");
-        assert_eq!(found.role, Role::Static("f".into()));
-        assert_eq!((found.concurrency, found.admin), (2, None));
+        assert_eq!(parsed.role, Role::Static("f".into()));
+        assert_eq!((parsed.concurrency, parsed.admin), (2, None));
         assert!(of(&["sidecar", "--nonsense", "1"]).is_err());
         assert!(of(&["sidecar", "--admin", "here"]).is_err());
         assert!(of(&["elsewhere"]).is_err());
     }
 
     #[test]
-    fn reads_labels_as_the_downward_interface_writes_them() {
-        let found = labels("app=\"shop\"\nquote=\"a\\\"b\"\nbroken\n");
-        assert_eq!(found.get("app").map(String::as_str), Some("shop"));
-        assert_eq!(found.get("quote").map(String::as_str), Some("a\"b"));
-        assert_eq!(found.len(), 2);
+    fn parses_downward_api_labels() {
+        let parsed = labels("app=\"shop\"\nquote=\"a\\\"b\"\nbroken\n");
+        assert_eq!(parsed.get("app").map(String::as_str), Some("shop"));
+        assert_eq!(parsed.get("quote").map(String::as_str), Some("a\"b"));
+        assert_eq!(parsed.len(), 2);
     }
 }

@@ -84,15 +84,15 @@ pub fn peek(bytes: &[u8]) -> Peeked {
             return Peeked::NotTls;
         }
         let body = &header[RECORD_HEADER..];
-        let there = body.len().min(length);
-        message.extend_from_slice(&body[..there]);
+        let available = body.len().min(length);
+        message.extend_from_slice(&body[..available]);
         if let Some(peeked) = complete(&message) {
             return peeked;
         }
-        if there < length {
+        if available < length {
             break;
         }
-        records.0 = &body[there..];
+        records.0 = &body[available..];
     }
     if bytes.len() >= MAX_BYTES {
         Peeked::NotTls
@@ -123,21 +123,21 @@ fn hello(mut body: Reader<'_>) -> Option<ClientHello> {
     body.vector8()?;
     body.vector16()?;
     body.vector8()?;
-    let mut found = ClientHello::default();
+    let mut parsed = ClientHello::default();
     if body.0.is_empty() {
-        return Some(found);
+        return Some(parsed);
     }
     let mut extensions = body.vector16()?;
     while !extensions.0.is_empty() {
         let kind = extensions.short()?;
         let content = extensions.vector16()?;
         match kind {
-            SERVER_NAME => found.server_name = server_name(content)?,
-            ALPN => found.protocols = protocols(content)?,
+            SERVER_NAME => parsed.server_name = server_name(content)?,
+            ALPN => parsed.protocols = protocols(content)?,
             _ => {}
         }
     }
-    Some(found)
+    Some(parsed)
 }
 
 fn server_name(mut content: Reader<'_>) -> Option<Option<String>> {
@@ -155,12 +155,12 @@ fn server_name(mut content: Reader<'_>) -> Option<Option<String>> {
 
 fn protocols(mut content: Reader<'_>) -> Option<Vec<String>> {
     let mut list = content.vector16()?;
-    let mut found = Vec::new();
-    while !list.0.is_empty() && found.len() < MAX_PROTOCOLS {
+    let mut parsed = Vec::new();
+    while !list.0.is_empty() && parsed.len() < MAX_PROTOCOLS {
         let name = list.vector8()?;
-        found.push(String::from_utf8_lossy(name.0).into_owned());
+        parsed.push(String::from_utf8_lossy(name.0).into_owned());
     }
-    Some(found)
+    Some(parsed)
 }
 
 #[cfg(test)]
@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    fn real(name: &str, protocols: &[&str]) -> Vec<u8> {
+    fn rustls_client_hello(name: &str, protocols: &[&str]) -> Vec<u8> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut config = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -191,8 +191,8 @@ mod tests {
     }
 
     #[test]
-    fn reads_a_real_one() {
-        let bytes = real("Shop.Example.com", &["h2", "http/1.1"]);
+    fn parses_rustls_client_hello() {
+        let bytes = rustls_client_hello("Shop.Example.com", &["h2", "http/1.1"]);
         let expected = ClientHello {
             server_name: Some("shop.example.com".into()),
             protocols: vec!["h2".into(), "http/1.1".into()],
@@ -205,17 +205,17 @@ mod tests {
 
     #[test]
     fn joins_records() {
-        let bytes = real("shop.example.com", &[]);
+        let bytes = rustls_client_hello("shop.example.com", &[]);
         let mut split = Vec::new();
-        for piece in bytes[RECORD_HEADER..].chunks(7) {
+        for chunk in bytes[RECORD_HEADER..].chunks(7) {
             split.extend_from_slice(&[
                 HANDSHAKE,
                 3,
                 1,
                 0,
-                u8::try_from(piece.len()).expect("short"),
+                u8::try_from(chunk.len()).expect("short"),
             ]);
-            split.extend_from_slice(piece);
+            split.extend_from_slice(chunk);
         }
         assert!(
             matches!(peek(&split), Peeked::Hello(hello) if hello.server_name.as_deref() == Some("shop.example.com"))
@@ -223,20 +223,20 @@ mod tests {
     }
 
     #[test]
-    fn an_address_has_no_name() {
-        let bytes = real("127.0.0.1", &[]);
+    fn ip_address_sends_no_sni() {
+        let bytes = rustls_client_hello("127.0.0.1", &[]);
         assert!(matches!(peek(&bytes), Peeked::Hello(hello) if hello.server_name.is_none()));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_give_an_answer(bytes in proptest::collection::vec(any::<u8>(), 0..2048)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2048)) {
             let _ = peek(&bytes);
         }
 
         #[test]
-        fn a_broken_hello_gives_an_answer(at in 0_usize..200, value in any::<u8>()) {
-            let mut bytes = real("shop.example.com", &["h2"]);
+        fn corrupt_hello_does_not_panic(at in 0_usize..200, value in any::<u8>()) {
+            let mut bytes = rustls_client_hello("shop.example.com", &["h2"]);
             if let Some(byte) = bytes.get_mut(at) {
                 *byte = value;
             }
@@ -244,7 +244,7 @@ mod tests {
         }
 
         #[test]
-        fn asks_for_no_more_than_the_limit(filler in any::<u8>()) {
+        fn never_needs_more_than_max_bytes(filler in any::<u8>()) {
             let mut bytes = vec![HANDSHAKE, 3, 1, 0x40, 0, CLIENT_HELLO, 0, 0x3f, 0xff];
             bytes.resize(MAX_BYTES, filler);
             prop_assert_ne!(peek(&bytes), Peeked::Incomplete);

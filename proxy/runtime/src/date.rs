@@ -7,7 +7,7 @@ use http::HeaderValue;
 use tokio::time::Instant;
 
 struct Cached {
-    made: Instant,
+    created: Instant,
     value: HeaderValue,
 }
 
@@ -16,7 +16,7 @@ thread_local! {
 }
 
 /// Age at which it is made again: the header counts seconds.
-const FRESH_MS: u128 = 500;
+const MAX_AGE_MS: u128 = 500;
 
 /// The time as HTTP writes it.
 #[must_use]
@@ -24,14 +24,14 @@ pub fn now() -> HeaderValue {
     CACHED.with_borrow_mut(|cached| {
         let now = Instant::now();
         if let Some(cached) = cached
-            && now.saturating_duration_since(cached.made).as_millis() < FRESH_MS
+            && now.saturating_duration_since(cached.created).as_millis() < MAX_AGE_MS
         {
             return cached.value.clone();
         }
         let text = httpdate::fmt_http_date(SystemTime::now());
         let value = HeaderValue::from_str(&text).unwrap_or_else(|_| HeaderValue::from_static(""));
         *cached = Some(Cached {
-            made: now,
+            created: now,
             value: value.clone(),
         });
         value

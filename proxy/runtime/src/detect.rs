@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_http_from_its_likes() {
+    fn distinguishes_http_from_similar_protocols() {
         assert_eq!(http(b"GET / HTTP/1.1\r\n"), Detected::Http1);
         assert_eq!(http(b"GET /"), Detected::Undecided);
         assert_eq!(http(b"GET key\r\n"), Detected::Other);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_control_byte_or_a_long_line_is_no_request_also_once_its_line_has_ended() {
+    fn control_byte_or_long_line_is_not_http_even_when_complete() {
         for (early, whole) in [
             (&b"GET /\x04"[..], b"GET /\x04 HTTP/1.1\r\n".to_vec()),
             (
@@ -124,7 +124,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_decision_stands_whatever_follows(bytes in proptest::collection::vec(any::<u8>(), 0..64), cut in 0_usize..64) {
+        fn later_bytes_do_not_change_result(bytes in proptest::collection::vec(any::<u8>(), 0..64), cut in 0_usize..64) {
             let cut = cut.min(bytes.len());
             let early = http(&bytes[..cut]);
             if early != Detected::Undecided {
@@ -133,7 +133,7 @@ mod tests {
         }
 
         #[test]
-        fn a_full_line_is_decided(bytes in proptest::collection::vec(any::<u8>(), 0..MAX_LINE_BYTES)) {
+        fn max_length_line_is_never_undecided(bytes in proptest::collection::vec(any::<u8>(), 0..MAX_LINE_BYTES)) {
             let mut bytes = bytes;
             bytes.extend_from_slice(&[b'x'; MAX_LINE_BYTES]);
             prop_assert_ne!(http(&bytes), Detected::Undecided);

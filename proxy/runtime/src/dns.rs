@@ -17,43 +17,43 @@ use crate::net::Net;
 use crate::shared::Shared;
 
 /// A record that holds for less is asked for no more often than this (Envoy's minimum is 1 s, too).
-const MIN_REFRESH: Duration = Duration::from_secs(1);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a name is asked for again that did not resolve.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an answer is waited for (Envoy's resolver: 5 s).
-const TIMEOUT: Duration = Duration::from_secs(5);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) fn is_named(cluster: &Cluster) -> bool {
+pub(crate) fn is_dns_cluster(cluster: &Cluster) -> bool {
     matches!(
         cluster.kind,
         ClusterKind::StrictDns | ClusterKind::LogicalDns
     )
 }
 
-fn family(addresses: Vec<IpAddr>, family: DnsFamily) -> Vec<IpAddr> {
-    let four = |address: &IpAddr| address.is_ipv4();
-    let (fours, sixes): (Vec<IpAddr>, Vec<IpAddr>) = addresses.into_iter().partition(four);
+fn filter_by_ip_family(addresses: Vec<IpAddr>, family: DnsFamily) -> Vec<IpAddr> {
+    let is_v4 = |address: &IpAddr| address.is_ipv4();
+    let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = addresses.into_iter().partition(is_v4);
     match family {
-        DnsFamily::V4Only => fours,
-        DnsFamily::V6Only => sixes,
-        DnsFamily::V4Preferred if !fours.is_empty() => fours,
-        DnsFamily::V4Preferred => sixes,
+        DnsFamily::V4Only => v4,
+        DnsFamily::V6Only => v6,
+        DnsFamily::V4Preferred if !v4.is_empty() => v4,
+        DnsFamily::V4Preferred => v6,
         // Envoy prefers IPv6 here; it is asked for both and takes what there is.
-        DnsFamily::Auto if !sixes.is_empty() => sixes,
-        DnsFamily::Auto => fours,
-        DnsFamily::All => fours.into_iter().chain(sixes).collect(),
+        DnsFamily::Auto if !v6.is_empty() => v6,
+        DnsFamily::Auto => v4,
+        DnsFamily::All => v4.into_iter().chain(v6).collect(),
     }
 }
 
-struct Answers {
-    known: BTreeMap<Arc<str>, Vec<IpAddr>>,
+struct Resolution {
+    addresses: BTreeMap<Arc<str>, Vec<IpAddr>>,
     ttl: Option<Duration>,
     failed: bool,
 }
 
-async fn ask(net: &Rc<dyn Net>, cluster: &Cluster, answers: &mut Answers) {
-    answers.ttl = None;
-    answers.failed = false;
+async fn resolve_all(net: &Rc<dyn Net>, cluster: &Cluster, resolution: &mut Resolution) {
+    resolution.ttl = None;
+    resolution.failed = false;
     let Some(endpoints) = &cluster.endpoints else {
         return;
     };
@@ -66,56 +66,59 @@ async fn ask(net: &Rc<dyn Net>, cluster: &Cluster, answers: &mut Answers) {
             _ => None,
         });
     let names: std::collections::BTreeSet<Arc<str>> = names.collect();
-    answers.known.retain(|name, _| names.contains(name));
+    resolution.addresses.retain(|name, _| names.contains(name));
     for name in names {
-        match tokio::time::timeout(TIMEOUT, net.resolve(&name)).await {
+        match tokio::time::timeout(LOOKUP_TIMEOUT, net.resolve(&name)).await {
             Ok(Ok(resolved)) => {
-                let addresses = family(resolved.addresses, cluster.dns.family);
+                let addresses = filter_by_ip_family(resolved.addresses, cluster.dns.family);
                 if let Some(ttl) = resolved.ttl {
-                    answers.ttl = Some(answers.ttl.map_or(ttl, |least| least.min(ttl)));
+                    resolution.ttl = Some(resolution.ttl.map_or(ttl, |least| least.min(ttl)));
                 }
-                answers.known.insert(name, addresses);
+                resolution.addresses.insert(name, addresses);
             }
             // It is gone, and its addresses may be somebody else's by now.
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => {
-                answers.known.insert(name, Vec::new());
-                answers.failed = true;
+                resolution.addresses.insert(name, Vec::new());
+                resolution.failed = true;
             }
             Ok(Err(error)) => {
                 tracing::debug!(cluster = %cluster.name, %name, %error, "does not resolve");
-                answers.failed = true;
+                resolution.failed = true;
             }
-            Err(_) => answers.failed = true,
+            Err(_) => resolution.failed = true,
         }
     }
 }
 
-fn with_addresses(cluster: &Cluster, known: &BTreeMap<Arc<str>, Vec<IpAddr>>) -> Option<Endpoints> {
+fn with_addresses(
+    cluster: &Cluster,
+    resolved: &BTreeMap<Arc<str>, Vec<IpAddr>>,
+) -> Option<Endpoints> {
     let configured = cluster.endpoints.as_ref()?;
     let mut endpoints = Endpoints::clone(configured);
     endpoints.localities = configured
         .localities
         .iter()
         .map(|group| {
-            let mut found: Vec<Endpoint> = Vec::new();
+            let mut expanded: Vec<Endpoint> = Vec::new();
             for endpoint in &group.endpoints {
                 let Address::Name(inner) = &endpoint.address else {
-                    found.push(endpoint.clone());
+                    expanded.push(endpoint.clone());
                     continue;
                 };
                 let (name, port) = &**inner;
-                let mut addresses = known.get(name).cloned().unwrap_or_default();
+                let mut addresses = resolved.get(name).cloned().unwrap_or_default();
                 if cluster.kind == ClusterKind::LogicalDns {
                     addresses.truncate(1);
                 }
-                found.extend(addresses.into_iter().map(|address| Endpoint {
+                expanded.extend(addresses.into_iter().map(|address| Endpoint {
                     address: Address::from(std::net::SocketAddr::new(address, *port)),
                     hostname: endpoint.hostname.clone().or_else(|| Some(name.clone())),
                     ..endpoint.clone()
                 }));
             }
             LocalityEndpoints {
-                endpoints: found,
+                endpoints: expanded,
                 ..group.clone()
             }
         })
@@ -123,24 +126,24 @@ fn with_addresses(cluster: &Cluster, known: &BTreeMap<Arc<str>, Vec<IpAddr>>) ->
     Some(endpoints)
 }
 
-async fn follow(shared: Arc<Shared>, net: Rc<dyn Net>, cluster: Arc<Cluster>) {
-    let mut answers = Answers {
-        known: BTreeMap::new(),
+async fn refresh_loop(shared: Arc<Shared>, net: Rc<dyn Net>, cluster: Arc<Cluster>) {
+    let mut resolution = Resolution {
+        addresses: BTreeMap::new(),
         ttl: None,
         failed: false,
     };
     loop {
-        ask(&net, &cluster, &mut answers).await;
-        let complete = !answers.failed || !answers.known.is_empty();
-        if complete && let Some(endpoints) = with_addresses(&cluster, &answers.known) {
+        resolve_all(&net, &cluster, &mut resolution).await;
+        let complete = !resolution.failed || !resolution.addresses.is_empty();
+        if complete && let Some(endpoints) = with_addresses(&cluster, &resolution.addresses) {
             shared.resolved(&cluster, endpoints);
         }
-        let pause = match (answers.failed, cluster.dns.respect_ttl, answers.ttl) {
-            (true, _, _) => RETRY,
-            (false, true, Some(ttl)) => ttl.max(MIN_REFRESH),
+        let delay = match (resolution.failed, cluster.dns.respect_ttl, resolution.ttl) {
+            (true, _, _) => RETRY_INTERVAL,
+            (false, true, Some(ttl)) => ttl.max(MIN_REFRESH_INTERVAL),
             _ => cluster.dns.refresh_rate,
         };
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
@@ -148,11 +151,11 @@ async fn follow(shared: Arc<Shared>, net: Rc<dyn Net>, cluster: Arc<Cluster>) {
 pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>) {
     let mut configurations = shared.subscribe();
     configurations.mark_changed();
-    let mut followed: BTreeMap<Arc<str>, (Arc<Cluster>, JoinHandle<()>)> = BTreeMap::new();
+    let mut tasks: BTreeMap<Arc<str>, (Arc<Cluster>, JoinHandle<()>)> = BTreeMap::new();
     while configurations.changed().await.is_ok() {
         configurations.borrow_and_update();
         let clusters = shared.snapshot().clusters;
-        followed.retain(|name, (cluster, task)| {
+        tasks.retain(|name, (cluster, task)| {
             let same = clusters
                 .get(name)
                 .is_some_and(|now| Arc::ptr_eq(now, cluster));
@@ -161,10 +164,16 @@ pub async fn run(shared: Arc<Shared>, net: Rc<dyn Net>) {
             }
             same
         });
-        for (name, cluster) in clusters.iter().filter(|(_, cluster)| is_named(cluster)) {
-            followed.entry(name.clone()).or_insert_with(|| {
-                let task =
-                    tokio::task::spawn_local(follow(shared.clone(), net.clone(), cluster.clone()));
+        for (name, cluster) in clusters
+            .iter()
+            .filter(|(_, cluster)| is_dns_cluster(cluster))
+        {
+            tasks.entry(name.clone()).or_insert_with(|| {
+                let task = tokio::task::spawn_local(refresh_loop(
+                    shared.clone(),
+                    net.clone(),
+                    cluster.clone(),
+                ));
                 (cluster.clone(), task)
             });
         }

@@ -14,23 +14,23 @@ use http_body::{Body as _, Frame, SizeHint};
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Authorizer, HttpProtocol};
 use trireme_proxy_core::exchange::{
-    Attempt as Wanted, Authorization, Context, Effect, Event, Exchange, Mirrored,
+    Attempt as Wanted, Authorization, Context, Effect, Event, Exchange, MirrorRequest,
     Protocol as Spoken, Reply as Local, ResponseHead,
 };
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
-use trireme_proxy_core::retry::Broken;
-use trireme_proxy_core::upstream::Live;
+use trireme_proxy_core::retry_backoff::ResetReason;
+use trireme_proxy_core::upstream::LiveConfig;
 
 use crate::attempt::{Attempt, Failure, Progress, Received};
-use crate::authorizer::{self, Shown};
 use crate::body::{Body, Response, Timed};
 use crate::deadline::Deadline;
+use crate::ext_authz::{self, BodyPrefix};
 use crate::h1::BodyError;
 use crate::h1::server::{Reply, Request};
 use crate::http::HttpConnection;
 use crate::net::{self, Stream};
-use crate::replay::{Arrival, MAX_RECORDED_BYTES, Recorder};
+use crate::replay::{BodyProgress, MAX_RECORDED_BYTES, Recorder};
 use crate::telemetry::istio::Peer;
 use crate::{mirror, rate_limit};
 
@@ -41,31 +41,31 @@ pub static PEER_METADATA: HeaderName = HeaderName::from_static("x-envoy-peer-met
 static HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
 
 /// The answer to give once the request's effects are carried out.
-enum Answer {
+enum DownstreamAction {
     Local(Box<Local>),
     Forward,
     Abort,
 }
 
 /// A request under way.
-pub struct Running {
+pub struct InFlight {
     http: Rc<HttpConnection>,
     exchange: Exchange,
     /// When its task's turn began: all that happens within one happens at once.
     now: Nanos,
     /// Whoever has got it goes on with it in the same turn: the clock need not be read again.
-    handed_on: bool,
+    clock_is_fresh: bool,
     effects: Vec<Effect>,
     deadline: Deadline,
     recorder: Option<Recorder>,
-    arrival: Arrival,
+    arrival: BodyProgress,
     attempt: Option<Attempt>,
     progress: Option<Progress>,
     received: Option<Box<Received>>,
     response_head: ResponseHead,
-    mirrors: Vec<Mirrored>,
+    mirrors: Vec<MirrorRequest>,
     /// What a service that was asked will have answered.
-    question: Option<net::Local<'static, Event<'static>>>,
+    callout: Option<net::Local<'static, Event<'static>>>,
     /// Is asked when enough of the body is there.
     authorizer: Option<Arc<Authorizer>>,
     source: Option<Arc<Peer>>,
@@ -74,9 +74,13 @@ pub struct Running {
 }
 
 /// Lends the surroundings to a decision.
-fn decide<T>(http: &HttpConnection, now: Nanos, then: impl FnOnce(&mut Context<'_>) -> T) -> T {
+fn with_context<T>(
+    http: &HttpConnection,
+    now: Nanos,
+    then: impl FnOnce(&mut Context<'_>) -> T,
+) -> T {
     let worker = &http.worker;
-    let live: Arc<Live> = worker.live();
+    let live: Arc<LiveConfig> = worker.live();
     worker.with_rng(|rng| {
         then(&mut Context {
             live: &live,
@@ -91,7 +95,7 @@ fn decide<T>(http: &HttpConnection, now: Nanos, then: impl FnOnce(&mut Context<'
 
 /// The head of an HTTP/1.1 request as decisions see it. The authority is taken out of `host`, or out of an absolute
 /// target.
-pub fn head_of(request: Request, tls: bool) -> (RequestHead, Body) {
+pub fn split_request(request: Request, tls: bool) -> (RequestHead, Body) {
     let mut headers = request.headers;
     if headers
         .get(UPGRADE)
@@ -124,9 +128,9 @@ pub fn head_of(request: Request, tls: bool) -> (RequestHead, Body) {
     (head, request.body)
 }
 
-impl Running {
-    fn turn(&mut self) {
-        if !std::mem::take(&mut self.handed_on) {
+impl InFlight {
+    fn refresh_clock(&mut self) {
+        if !std::mem::take(&mut self.clock_is_fresh) {
             self.now = self.http.worker.now();
         }
     }
@@ -138,99 +142,101 @@ impl Running {
             effects,
             ..
         } = self;
-        decide(http, self.now, |context| {
+        with_context(http, self.now, |context| {
             exchange.on(event, context, effects)
         });
     }
 
     /// Carries out what is to be done, until it has to be waited.
-    fn carry_out(&mut self) -> Option<Answer> {
-        let mut answer = None;
+    fn run_effects(&mut self) -> Option<DownstreamAction> {
+        let mut outcome = None;
         let mut at = 0;
         // Effects may lead to events, which append effects.
         while at < self.effects.len() {
             let effect = std::mem::replace(&mut self.effects[at], Effect::Cancel);
             at += 1;
             match effect {
-                Effect::Attempt(wanted) => self.begin_attempt(wanted),
+                Effect::Attempt(spec) => self.begin_attempt(spec),
                 Effect::Cancel => {
                     self.attempt = None;
                     self.progress = None;
                     self.received = None;
                 }
-                Effect::Reply(reply) => answer = Some(Answer::Local(Box::new(reply))),
-                Effect::Forward => answer = Some(Answer::Forward),
-                Effect::ResetDownstream => answer = Some(Answer::Abort),
+                Effect::Reply(reply) => outcome = Some(DownstreamAction::Local(Box::new(reply))),
+                Effect::Forward => outcome = Some(DownstreamAction::Forward),
+                Effect::ResetDownstream => outcome = Some(DownstreamAction::Abort),
                 Effect::Mirror(mirrored) => self.mirrors.push(mirrored),
-                Effect::AskRateLimit(question) => {
-                    let answer = rate_limit::ask(&self.http.worker, question);
-                    self.question = Some(Box::pin(async { Event::RateLimit(answer.await) }));
+                Effect::CallRateLimit(question) => {
+                    let outcome = rate_limit::check(&self.http.worker, question);
+                    self.callout = Some(Box::pin(async { Event::RateLimit(outcome.await) }));
                 }
-                Effect::AskAuthorizer(authorizer) => {
-                    if let Some((recorder, wanted)) = self.recorder.as_ref().zip(authorizer.body) {
-                        recorder.keep(wanted.max_bytes);
+                Effect::CallAuthorizer(authorizer) => {
+                    if let Some((recorder, spec)) = self.recorder.as_ref().zip(authorizer.body) {
+                        recorder.raise_limit(spec.max_bytes);
                     }
                     self.authorizer = Some(authorizer);
                 }
-                Effect::Judged(verdict) => self.http.judged(self.exchange.head(), &verdict),
+                Effect::AuthDecision(verdict) => {
+                    self.http.record_verdict(self.exchange.head(), &verdict)
+                }
                 Effect::Ejected(change) => tracing::debug!(%change, "outlier"),
             }
         }
         self.effects.clear();
-        answer
+        outcome
     }
 
     /// False where there is nobody to ask, or not yet.
-    fn ask_authorizer(&mut self) -> bool {
+    fn start_ext_authz(&mut self) -> bool {
         let Some(authorizer) = &self.authorizer else {
             return false;
         };
         let mut body = None;
-        if let Some((recorder, wanted)) = self.recorder.as_ref().zip(authorizer.body)
+        if let Some((recorder, spec)) = self.recorder.as_ref().zip(authorizer.body)
             && self.exchange.upgrade().is_none()
         {
-            let Arrival {
+            let BodyProgress {
                 bytes,
                 complete,
                 overflowed,
             } = self.arrival;
-            let most = wanted.max_bytes as u64;
-            let partial = bytes > most || !complete;
+            let limit = spec.max_bytes as u64;
+            let partial = bytes > limit || !complete;
             let enough =
-                complete || overflowed || bytes > most || (wanted.partial && bytes == most);
+                complete || overflowed || bytes > limit || (spec.partial && bytes == limit);
             if !enough {
                 return false;
             }
-            if partial && !wanted.partial {
+            if partial && !spec.partial {
                 self.authorizer = None;
                 self.on(Event::Authorization(Authorization::TooLarge));
                 return true;
             }
-            body = Some(Shown {
-                bytes: recorder.beginning(wanted.max_bytes),
+            body = Some(BodyPrefix {
+                bytes: recorder.prefix(spec.max_bytes),
                 partial,
             });
         }
         let http = self.http.clone();
-        let answer = authorizer::ask(
+        let outcome = ext_authz::check(
             &http.worker,
             authorizer,
             &http.downstream,
-            &self.exchange.facts(None),
+            &self.exchange.stream_info(None),
             body,
         );
         self.authorizer = None;
-        self.question = Some(Box::pin(async move {
-            let answer = answer.await;
-            http.authorized(&answer);
-            Event::Authorization(answer)
+        self.callout = Some(Box::pin(async move {
+            let outcome = outcome.await;
+            http.record_ext_authz(&outcome);
+            Event::Authorization(outcome)
         }));
         true
     }
 
-    fn begin_attempt(&mut self, wanted: Wanted) {
+    fn begin_attempt(&mut self, spec: Wanted) {
         let http = &self.http;
-        let protocol = match wanted.cluster.config.http.protocol {
+        let protocol = match spec.cluster.config.http.protocol {
             // Changing the protocol is HTTP/1.1's.
             _ if self.exchange.upgrade().is_some() => Some(false),
             HttpProtocol::Http1 => Some(false),
@@ -243,21 +249,22 @@ impl Running {
         };
         let authority = Some(self.exchange.head().authority());
         let pool = http.worker.pool(
-            &wanted.cluster,
-            &wanted.host,
-            wanted.priority,
+            &spec.cluster,
+            &spec.host,
+            spec.priority,
             protocol,
             Some(http.downstream.ends()),
             authority,
         );
         match pool {
             Ok(pool) => {
-                let (attempt, progress) = Attempt::begin(pool, wanted.cluster);
+                let (attempt, progress) = Attempt::begin(pool, spec.cluster);
                 self.attempt = Some(attempt);
                 self.progress = progress;
             }
             Err(error) => {
-                let failure = Failure::Broken(Broken::LocalConnectionFailure, error.to_string());
+                let failure =
+                    Failure::Broken(ResetReason::LocalConnectionFailure, error.to_string());
                 self.progress = Some(Progress::Failed(failure));
             }
         }
@@ -267,8 +274,8 @@ impl Running {
         let body = match &self.recorder {
             None => Body::Empty,
             Some(recorder) => {
-                if !self.exchange.keeps_body() && self.mirrors.is_empty() {
-                    recorder.seal();
+                if !self.exchange.buffers_body() && self.mirrors.is_empty() {
+                    recorder.stop_recording();
                 }
                 Body::Replay(recorder.replay())
             }
@@ -285,12 +292,12 @@ impl Running {
     }
 
     /// Takes what an attempt came to.
-    fn take(&mut self, progress: Progress) {
+    fn on_progress(&mut self, progress: Progress) {
         match progress {
-            Progress::Attached(place) => {
-                self.on(Event::Attached(place));
+            Progress::Attached(permit) => {
+                self.on(Event::Attached(permit));
                 // It may have outgrown its recording while a filter waited, before there were retries to give up.
-                if self.arrival.overflowed && self.exchange.keeps_body() {
+                if self.arrival.overflowed && self.exchange.buffers_body() {
                     self.mirrors.clear();
                     self.on(Event::BodyTooLarge);
                 }
@@ -323,7 +330,7 @@ impl Running {
             }
             Progress::Failed(Failure::Broken(broken, reason)) => {
                 self.attempt = None;
-                self.on(Event::Broken(broken, &reason));
+                self.on(Event::UpstreamReset(broken, &reason));
             }
             // The client's connection is broken; whoever serves it drops this.
             Progress::Failed(Failure::Client) => self.attempt = None,
@@ -331,14 +338,14 @@ impl Running {
     }
 
     /// Tells of the request's body: whether it has come, and whether it is too large.
-    fn look_at_body(&mut self, task: &mut Task<'_>) {
+    fn check_request_body(&mut self, task: &mut Task<'_>) {
         let Some(recorder) = &self.recorder else {
             return;
         };
         if self.arrival.complete {
             return;
         }
-        let arrival = recorder.arrival(task);
+        let arrival = recorder.progress(task);
         let before = std::mem::replace(&mut self.arrival, arrival);
         if arrival.bytes != before.bytes {
             self.exchange.touch(self.now);
@@ -368,9 +375,9 @@ impl Running {
             }
         }
         if let Some(recorder) = &self.recorder
-            && !self.exchange.keeps_body()
+            && !self.exchange.buffers_body()
         {
-            recorder.seal();
+            recorder.stop_recording();
         }
     }
 
@@ -382,38 +389,38 @@ impl Running {
             return Poll::Pending;
         }
         // It may have been reached within this turn.
-        self.turn();
+        self.refresh_clock();
         self.on(Event::Time);
         Poll::Ready(())
     }
 
     /// Drives the request until there is something to answer.
-    fn poll_answer(&mut self, task: &mut Task<'_>) -> Poll<Answer> {
-        self.turn();
+    fn poll_action(&mut self, task: &mut Task<'_>) -> Poll<DownstreamAction> {
+        self.refresh_clock();
         loop {
-            if let Some(answer) = self.carry_out() {
-                return Poll::Ready(answer);
+            if let Some(outcome) = self.run_effects() {
+                return Poll::Ready(outcome);
             }
             if let Some(progress) = self.progress.take() {
-                self.take(progress);
+                self.on_progress(progress);
                 continue;
             }
-            if let Some(question) = &mut self.question
-                && let Poll::Ready(answer) = question.as_mut().poll(task)
+            if let Some(question) = &mut self.callout
+                && let Poll::Ready(outcome) = question.as_mut().poll(task)
             {
-                self.question = None;
-                self.on(answer);
+                self.callout = None;
+                self.on(outcome);
                 continue;
             }
             if let Some(attempt) = &mut self.attempt
                 && let Poll::Ready(progress) = attempt.poll(task)
             {
-                self.look_at_body(task);
-                self.take(progress);
+                self.check_request_body(task);
+                self.on_progress(progress);
                 continue;
             }
-            self.look_at_body(task);
-            if !self.effects.is_empty() || self.ask_authorizer() {
+            self.check_request_body(task);
+            if !self.effects.is_empty() || self.start_ext_authz() {
                 continue;
             }
             if self.poll_time(self.exchange.deadline(), task).is_pending() {
@@ -431,7 +438,7 @@ impl Running {
         let http = self.http.clone();
         http.put_deadline(std::mem::take(&mut self.deadline));
         let request_bytes = self.arrival.bytes;
-        http.finished(
+        http.record_finished(
             &self.exchange,
             self.now,
             self.source.take(),
@@ -442,31 +449,31 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for InFlight {
     fn drop(&mut self) {
         if !self.finished {
-            self.turn();
+            self.refresh_clock();
             self.on(match self.http.resetting.get() {
                 true => Event::DownstreamReset,
-                false => Event::DownstreamGone,
+                false => Event::DownstreamDisconnect,
             });
-            self.carry_out();
+            self.run_effects();
             self.finish();
         }
     }
 }
 
 /// Adds the date where there is none.
-fn dated(headers: &mut Headers) {
+fn ensure_date(headers: &mut Headers) {
     if !headers.contains_key(DATE) {
         headers.insert(DATE, crate::date::now());
     }
 }
 
-fn local(mut running: Box<Running>, reply: Local) -> Reply {
+fn local_reply(mut running: Box<InFlight>, reply: Local) -> Reply {
     let head_only = running.exchange.head().method == Method::HEAD;
     let mut headers = reply.headers;
-    dated(&mut headers);
+    ensure_date(&mut headers);
     let body = if head_only {
         Body::Empty
     } else {
@@ -483,7 +490,7 @@ fn local(mut running: Box<Running>, reply: Local) -> Reply {
         headers: headers.clone(),
     };
     running.on(Event::ResponseEnd);
-    running.carry_out();
+    running.run_effects();
     running.finish();
     Reply::from(Response {
         status: reply.status,
@@ -492,31 +499,31 @@ fn local(mut running: Box<Running>, reply: Local) -> Reply {
     })
 }
 
-fn forwarded(mut running: Box<Running>) -> Reply {
+fn forward_response(mut running: Box<InFlight>) -> Reply {
     let mut headers = std::mem::take(&mut running.response_head.headers);
-    dated(&mut headers);
+    ensure_date(&mut headers);
     let status = running.response_head.status;
-    let (body, upgrade, holds) = match running.received.take() {
-        Some(received) => (received.body, received.upgrade, received.holds),
+    let (body, upgrade, guard) = match running.received.take() {
+        Some(received) => (received.body, received.upgrade, received.guard),
         None => (Body::Empty, None, None),
     };
-    if running.http.logs() {
+    if running.http.needs_response_headers() {
         running.response_head.headers = headers.clone();
     }
     let body = if body.is_end_stream() && upgrade.is_none() {
         // With a request that is still coming, the exchange ends when the client's side does.
         running.on(Event::ResponseEnd);
-        running.carry_out();
+        running.run_effects();
         running.finish();
         Body::Empty
     } else {
         let upgraded = upgrade.is_some();
-        running.handed_on = !upgraded;
-        Body::Timed(Box::pin(Tracked {
+        running.clock_is_fresh = !upgraded;
+        Body::Timed(Box::pin(TrackedBody {
             inner: body,
             running,
             upgraded,
-            _holds: holds,
+            _guard: guard,
         }))
     };
     Reply {
@@ -536,13 +543,13 @@ pub fn handle(
     head: RequestHead,
     body: Body,
 ) -> impl Future<Output = Reply> + use<> {
-    http.began();
+    http.record_start();
     let mut head = head;
     let source = http.inbound_peer(&mut head.headers);
     let ended = body.is_end_stream();
     let mut effects = Vec::with_capacity(4);
     let now = http.worker.now();
-    let exchange = decide(&http, now, |context| {
+    let exchange = with_context(&http, now, |context| {
         Exchange::begin(&http.connection, head, ended, context, &mut effects)
     });
     let recorder = (!ended).then(|| {
@@ -552,14 +559,14 @@ pub fn handle(
         let limit = limit.unwrap_or(http.buffer_limit).min(MAX_RECORDED_BYTES);
         Recorder::new(body, limit)
     });
-    let running = Box::new(Running {
+    let running = Box::new(InFlight {
         deadline: http.take_deadline(),
         exchange,
         now,
-        handed_on: true,
+        clock_is_fresh: true,
         effects,
         recorder,
-        arrival: Arrival {
+        arrival: BodyProgress {
             bytes: 0,
             complete: ended,
             overflowed: false,
@@ -569,31 +576,31 @@ pub fn handle(
         received: None,
         response_head: ResponseHead::default(),
         mirrors: Vec::new(),
-        question: None,
+        callout: None,
         authorizer: None,
         source,
         response_bytes: 0,
         finished: false,
         http,
     });
-    answered(running)
+    drive(running)
 }
 
-async fn answered(mut running: Box<Running>) -> Reply {
-    let answer = std::future::poll_fn(|task| {
-        let answer = running.poll_answer(task);
+async fn drive(mut running: Box<InFlight>) -> Reply {
+    let outcome = std::future::poll_fn(|task| {
+        let outcome = running.poll_action(task);
         if running.arrival.complete {
             running.send_mirrors();
         }
-        answer
+        outcome
     })
     .await;
-    match answer {
-        Answer::Local(reply) => local(running, *reply),
-        Answer::Forward => forwarded(running),
-        Answer::Abort => {
+    match outcome {
+        DownstreamAction::Local(reply) => local_reply(running, *reply),
+        DownstreamAction::Forward => forward_response(running),
+        DownstreamAction::Abort => {
             running.finish();
-            let mut reply = Reply::from(Response::new(Body::Boxed(Box::pin(BrokenOff))));
+            let mut reply = Reply::from(Response::new(Body::Boxed(Box::pin(AbortedBody))));
             reply
                 .response
                 .headers
@@ -605,9 +612,9 @@ async fn answered(mut running: Box<Running>) -> Reply {
 }
 
 /// A body that breaks off.
-struct BrokenOff;
+struct AbortedBody;
 
-impl http_body::Body for BrokenOff {
+impl http_body::Body for AbortedBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -620,17 +627,17 @@ impl http_body::Body for BrokenOff {
 }
 
 /// A response's body on its way to the client.
-struct Tracked {
+struct TrackedBody {
     inner: Body,
-    running: Box<Running>,
+    running: Box<InFlight>,
     upgraded: bool,
-    _holds: Option<Box<dyn Any>>,
+    _guard: Option<Box<dyn Any>>,
 }
 
-impl Tracked {
+impl TrackedBody {
     fn end(&mut self, event: Event<'_>) {
         self.running.on(event);
-        self.running.carry_out();
+        self.running.run_effects();
         if self.running.exchange.is_done() {
             self.running.finish();
         }
@@ -643,7 +650,10 @@ impl Tracked {
         task: &mut Task<'_>,
     ) -> Poll<()> {
         let running = &mut self.running;
-        while !matches!(running.carry_out(), Some(Answer::Abort | Answer::Local(_))) {
+        while !matches!(
+            running.run_effects(),
+            Some(DownstreamAction::Abort | DownstreamAction::Local(_))
+        ) {
             std::task::ready!(running.poll_time(deadline(&running.exchange), task));
         }
         running.finish();
@@ -652,15 +662,17 @@ impl Tracked {
 
     fn failed(&mut self, error: &BodyError) {
         let broken = match error {
-            BodyError::Connection(_) => Broken::ConnectionTermination,
-            BodyError::Truncated | BodyError::Chunk(_) | BodyError::Length => Broken::ProtocolError,
-            BodyError::Reset(_) | BodyError::Cancelled => Broken::RemoteReset,
+            BodyError::Connection(_) => ResetReason::ConnectionTermination,
+            BodyError::Truncated | BodyError::Chunk(_) | BodyError::Length => {
+                ResetReason::ProtocolError
+            }
+            BodyError::Reset(_) | BodyError::Cancelled => ResetReason::RemoteReset,
         };
-        self.end(Event::Broken(broken, ""));
+        self.end(Event::UpstreamReset(broken, ""));
     }
 }
 
-impl http_body::Body for Tracked {
+impl http_body::Body for TrackedBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -672,7 +684,7 @@ impl http_body::Body for Tracked {
         if this.running.finished {
             return Poll::Ready(None);
         }
-        this.running.turn();
+        this.running.refresh_clock();
         match Pin::new(&mut this.inner).poll_frame(task) {
             Poll::Ready(None) => {
                 this.end(Event::ResponseEnd);
@@ -683,7 +695,7 @@ impl http_body::Body for Tracked {
                     this.running.response_bytes += data.len() as u64;
                     this.running.exchange.touch(this.running.now);
                     // It ends when its last piece is taken, as in Envoy.
-                    this.running.handed_on = this.inner.is_end_stream();
+                    this.running.clock_is_fresh = this.inner.is_end_stream();
                 } else if let Some(trailers) = frame.trailers_ref() {
                     this.running.on(Event::Trailers(&trailers.into()));
                 }
@@ -694,7 +706,7 @@ impl http_body::Body for Tracked {
                 Poll::Ready(Some(Err(error)))
             }
             Poll::Pending => {
-                this.running.look_at_body(task);
+                this.running.check_request_body(task);
                 this.poll_aborted(Exchange::deadline, task)
                     .map(|()| Some(Err(BodyError::Cancelled)))
             }
@@ -710,7 +722,7 @@ impl http_body::Body for Tracked {
     }
 }
 
-impl Timed for Tracked {
+impl Timed for TrackedBody {
     fn poll_expired(mut self: Pin<&mut Self>, task: &mut Task<'_>) -> Poll<()> {
         // As in Envoy, the route's timeouts end with the upstream's last byte.
         if self.inner.is_received() {
@@ -721,10 +733,10 @@ impl Timed for Tracked {
     }
 }
 
-impl Drop for Tracked {
+impl Drop for TrackedBody {
     fn drop(&mut self) {
         if !self.running.finished && (self.upgraded || self.inner.is_end_stream()) {
-            self.running.turn();
+            self.running.refresh_clock();
             self.end(Event::ResponseEnd);
         }
     }

@@ -13,8 +13,8 @@ use http::header::{
 };
 use http::{HeaderName, HeaderValue, StatusCode};
 use trireme_proxy_core::config::{AppendAction, Authorizer, HttpAuthorizer, StringMatcher};
-use trireme_proxy_core::exchange::{Authorization, Consent, HeaderEdit, ResponseHead};
-use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::exchange::{Authorization, AuthzMutations, HeaderEdit, ResponseHead};
+use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::route::matches_string;
@@ -26,7 +26,7 @@ use trireme_xds::pb::envoy::service::auth::v3::{
 };
 use trireme_xds::pb::google::protobuf::Timestamp;
 
-use crate::call::{self, Answered, CallError};
+use crate::callout::{self, CallError, CallResponse};
 use crate::listener::Downstream;
 use crate::net::Local;
 use crate::worker::Worker;
@@ -47,43 +47,43 @@ static FRAMING: [HeaderName; 6] = [
 ];
 
 /// The beginning of a request's body.
-pub struct Shown {
+pub struct BodyPrefix {
     pub bytes: Bytes,
     /// Whether there is more.
     pub partial: bool,
 }
 
 /// Asks about the request in `facts`; where there is none, about the connection.
-pub fn ask(
+pub fn check(
     worker: &Rc<Worker>,
     authorizer: &Arc<Authorizer>,
     downstream: &Downstream,
-    facts: &StreamFacts<'_>,
-    body: Option<Shown>,
+    facts: &StreamInfo<'_>,
+    body: Option<BodyPrefix>,
 ) -> Local<'static, Authorization> {
     let (worker, authorizer) = (worker.clone(), authorizer.clone());
     let (head, message) = match authorizer.http.as_ref().zip(facts.request) {
         Some((http, request)) => (
-            likeness(&authorizer, http, request, facts, body.as_ref()),
+            http_check_request(&authorizer, http, request, facts, body.as_ref()),
             CheckRequest::default(),
         ),
         None => (
-            call::head(&authorizer.callee, PATH, facts),
-            question(&authorizer, downstream, facts, body.as_ref()),
+            callout::head(&authorizer.callee, PATH, facts),
+            grpc_check_request(&authorizer, downstream, facts, body.as_ref()),
         ),
     };
     Box::pin(async move {
         let callee = &authorizer.callee;
-        let answer = async {
+        let outcome = async {
             match &authorizer.http {
                 Some(http) => {
                     let body = body.map(|it| it.bytes).unwrap_or_default();
-                    of_http(http, call::http(&worker, callee, head?, body).await?)
+                    from_http_response(http, callout::http(&worker, callee, head?, body).await?)
                 }
-                None => of_grpc(call::grpc(&worker, callee, head?, &message).await?),
+                None => from_grpc_response(callout::grpc(&worker, callee, head?, &message).await?),
             }
         };
-        answer.await.unwrap_or_else(|error| {
+        outcome.await.unwrap_or_else(|error| {
             if worker.may_log("authorizer") {
                 tracing::warn!(cluster = %callee.cluster, %error, fails_open = authorizer.fails_open, "an authorizer gives no verdict");
             }
@@ -92,12 +92,12 @@ pub fn ask(
     })
 }
 
-fn is_named(names: &[StringMatcher], name: &str) -> bool {
+fn matches_any(names: &[StringMatcher], name: &str) -> bool {
     names.iter().any(|it| matches_string(it, name))
 }
 
 /// Those of a message's headers that are wanted in another.
-fn chosen(headers: &Headers, wanted: impl Fn(&HeaderName) -> bool) -> Headers {
+fn select_headers(headers: &Headers, wanted: impl Fn(&HeaderName) -> bool) -> Headers {
     let kept = headers
         .iter()
         .filter(|(name, _)| !FRAMING.contains(name) && wanted(name));
@@ -105,21 +105,21 @@ fn chosen(headers: &Headers, wanted: impl Fn(&HeaderName) -> bool) -> Headers {
         .collect()
 }
 
-fn likeness(
+fn http_check_request(
     authorizer: &Authorizer,
     http: &HttpAuthorizer,
     request: &RequestHead,
-    facts: &StreamFacts<'_>,
-    body: Option<&Shown>,
+    facts: &StreamInfo<'_>,
+    body: Option<&BodyPrefix>,
 ) -> Result<RequestHead, CallError> {
-    let own = call::head(
+    let base = callout::head(
         &authorizer.callee,
         &format!("{}{}", http.path_prefix, request.path),
         facts,
     )?;
-    let shown = authorizer.shown_headers.as_deref().unwrap_or_default();
-    let mut headers = chosen(&request.headers, |name| {
-        name == AUTHORIZATION || is_named(shown, name.as_str())
+    let allowed_headers = authorizer.allowed_headers.as_deref().unwrap_or_default();
+    let mut headers = select_headers(&request.headers, |name| {
+        name == AUTHORIZATION || matches_any(allowed_headers, name.as_str())
     });
     headers.remove(PARTIAL_BODY);
     if let Some(body) = body {
@@ -128,39 +128,42 @@ fn likeness(
             HeaderValue::from_static(if body.partial { "true" } else { "false" }),
         );
     }
-    headers.overwrite(own.headers);
+    headers.overwrite(base.headers);
     Ok(RequestHead {
         method: request.method.clone(),
         https: request.https,
         authority: headers
             .remove(HOST)
             .unwrap_or_else(|| request.authority.clone()),
-        path: own.path,
+        path: base.path,
         headers,
     })
 }
 
-fn of_http(http: &HttpAuthorizer, answered: Answered) -> Result<Authorization, CallError> {
-    let ResponseHead { status, headers } = answered.head;
+fn from_http_response(
+    http: &HttpAuthorizer,
+    response: CallResponse,
+) -> Result<Authorization, CallError> {
+    let ResponseHead { status, headers } = response.head;
     if !(200..500).contains(&status.as_u16()) {
         return Err(CallError::Status(status));
     }
     if status != StatusCode::OK {
-        let names = &http.to_refused;
-        let headers = chosen(&headers, |name| {
+        let names = &http.to_denied_client;
+        let headers = select_headers(&headers, |name| {
             names.is_empty()
                 || name == LOCATION
                 || name == WWW_AUTHENTICATE
-                || is_named(names, name.as_str())
+                || matches_any(names, name.as_str())
         });
         return Ok(Authorization::Denied(
             ResponseHead { status, headers },
-            answered.body,
+            response.body,
         ));
     }
     let edits = |names: &[StringMatcher], action| -> Vec<HeaderEdit> {
-        let named = chosen(&headers, |name| {
-            name != HEADERS_TO_REMOVE && is_named(names, name.as_str())
+        let named = select_headers(&headers, |name| {
+            name != HEADERS_TO_REMOVE && matches_any(names, name.as_str())
         });
         named
             .iter()
@@ -170,7 +173,7 @@ fn of_http(http: &HttpAuthorizer, answered: Answered) -> Result<Authorization, C
     let lists = headers
         .get_all(HEADERS_TO_REMOVE)
         .filter_map(|it| it.to_str().ok());
-    Ok(Authorization::Allowed(Consent {
+    Ok(Authorization::Allowed(AuthzMutations {
         request: edits(&http.to_upstream, AppendAction::OverwriteIfExistsOrAdd),
         removed: removable(lists.flat_map(|list| list.split(','))),
         parameters: Vec::new(),
@@ -183,7 +186,7 @@ fn removable<'a>(names: impl Iterator<Item = &'a str>) -> Vec<HeaderName> {
     names.filter(|name| !FRAMING.contains(name)).collect()
 }
 
-fn party(address: SocketAddr, principal: Option<&str>) -> Option<Peer> {
+fn peer_attributes(address: SocketAddr, principal: Option<&str>) -> Option<Peer> {
     let socket = core::SocketAddress {
         address: address.ip().to_string(),
         port_specifier: Some(core::socket_address::PortSpecifier::PortValue(
@@ -200,11 +203,11 @@ fn party(address: SocketAddr, principal: Option<&str>) -> Option<Peer> {
     })
 }
 
-fn question(
+fn grpc_check_request(
     authorizer: &Authorizer,
     downstream: &Downstream,
-    facts: &StreamFacts<'_>,
-    body: Option<&Shown>,
+    facts: &StreamInfo<'_>,
+    body: Option<&BodyPrefix>,
 ) -> CheckRequest {
     let client = downstream.certificate.as_ref().map(|it| {
         &**it
@@ -213,28 +216,35 @@ fn question(
             .or(it.dns_names.first())
             .unwrap_or(&it.subject)
     });
-    let began = Duration::from_nanos(facts.start_unix_nanos);
+    let start = Duration::from_nanos(facts.start_unix_nanos);
     let request = facts.request.map(|head| Request {
         time: Some(Timestamp {
-            seconds: began.as_secs().cast_signed(),
-            nanos: began.subsec_nanos().cast_signed(),
+            seconds: start.as_secs().cast_signed(),
+            nanos: start.subsec_nanos().cast_signed(),
         }),
         http: Some(HttpRequest {
             protocol: facts.protocol.unwrap_or_default().to_owned(),
-            ..described(authorizer, head, body)
+            ..http_attributes(authorizer, head, body)
         }),
     });
     CheckRequest {
         attributes: Some(AttributeContext {
-            source: party(downstream.peer, client),
-            destination: party(downstream.destination, downstream.own_identity.as_deref()),
+            source: peer_attributes(downstream.peer, client),
+            destination: peer_attributes(
+                downstream.destination,
+                downstream.own_identity.as_deref(),
+            ),
             request,
             ..AttributeContext::default()
         }),
     }
 }
 
-fn described(authorizer: &Authorizer, head: &RequestHead, body: Option<&Shown>) -> HttpRequest {
+fn http_attributes(
+    authorizer: &Authorizer,
+    head: &RequestHead,
+    body: Option<&BodyPrefix>,
+) -> HttpRequest {
     let text = |name: &str| head.first(name).unwrap_or_default().to_owned();
     let mut request = HttpRequest {
         id: text("x-request-id"),
@@ -253,9 +263,9 @@ fn described(authorizer: &Authorizer, head: &RequestHead, body: Option<&Shown>) 
     {
         if name != PARTIAL_BODY
             && authorizer
-                .shown_headers
+                .allowed_headers
                 .as_ref()
-                .is_none_or(|it| is_named(it, name))
+                .is_none_or(|it| matches_any(it, name))
         {
             request.headers.insert(
                 name.to_owned(),
@@ -276,21 +286,21 @@ fn described(authorizer: &Authorizer, head: &RequestHead, body: Option<&Shown>) 
     request
 }
 
-fn of_grpc(response: CheckResponse) -> Result<Authorization, CallError> {
+fn from_grpc_response(response: CheckResponse) -> Result<Authorization, CallError> {
     // Protobuf's default is OK, and some authorizers leave it at that.
     let allowed = response.status.is_none_or(|it| it.code == 0);
     match (allowed, response.http_response) {
         (_, Some(HttpResponse::ErrorResponse(_))) => {
             Err(CallError::Broken("it answered with an error".into()))
         }
-        (_, Some(HttpResponse::DeniedResponse(denied))) => Ok(refusal(denied)),
-        (false, _) => Ok(refusal(DeniedHttpResponse::default())),
-        (true, Some(HttpResponse::OkResponse(ok))) => consent(ok),
-        (true, None) => Ok(Authorization::Allowed(Consent::default())),
+        (_, Some(HttpResponse::DeniedResponse(denied))) => Ok(from_denied_response(denied)),
+        (false, _) => Ok(from_denied_response(DeniedHttpResponse::default())),
+        (true, Some(HttpResponse::OkResponse(ok))) => from_ok_response(ok),
+        (true, None) => Ok(Authorization::Allowed(AuthzMutations::default())),
     }
 }
 
-fn refusal(denied: DeniedHttpResponse) -> Authorization {
+fn from_denied_response(denied: DeniedHttpResponse) -> Authorization {
     let code = denied
         .status
         .and_then(|it| u16::try_from(it.code).ok())
@@ -299,17 +309,17 @@ fn refusal(denied: DeniedHttpResponse) -> Authorization {
     let headers = denied
         .headers
         .iter()
-        .filter_map(|it| call::header(it.header.as_ref()?));
+        .filter_map(|it| callout::header(it.header.as_ref()?));
     let head = ResponseHead {
         status: code
             .and_then(|it| StatusCode::from_u16(it).ok())
             .unwrap_or(StatusCode::FORBIDDEN),
-        headers: chosen(&headers.collect(), |_| true),
+        headers: select_headers(&headers.collect(), |_| true),
     };
     Authorization::Denied(head, denied.body.into_bytes())
 }
 
-fn consent(ok: OkHttpResponse) -> Result<Authorization, CallError> {
+fn from_ok_response(ok: OkHttpResponse) -> Result<Authorization, CallError> {
     let set = ok
         .query_parameters_to_set
         .into_iter()
@@ -318,7 +328,7 @@ fn consent(ok: OkHttpResponse) -> Result<Authorization, CallError> {
         .query_parameters_to_remove
         .into_iter()
         .map(|name| (name, None));
-    Ok(Authorization::Allowed(Consent {
+    Ok(Authorization::Allowed(AuthzMutations {
         // What an authorizer says of the user takes the place of what the user says.
         request: edits(&ok.headers, AppendAction::OverwriteIfExistsOrAdd)?,
         removed: removable(ok.headers_to_remove.iter().map(String::as_str)),
@@ -332,7 +342,7 @@ fn consent(ok: OkHttpResponse) -> Result<Authorization, CallError> {
 
 fn edits(
     options: &[core::HeaderValueOption],
-    unsaid: AppendAction,
+    default_action: AppendAction,
 ) -> Result<Vec<HeaderEdit>, CallError> {
     use core::header_value_option::HeaderAppendAction as Said;
     let mut edits = Vec::with_capacity(options.len());
@@ -340,7 +350,7 @@ fn edits(
         let (name, value) = option
             .header
             .as_ref()
-            .and_then(call::header)
+            .and_then(callout::header)
             .ok_or(CallError::Malformed("a header in its answer"))?;
         #[allow(deprecated)]
         let action = match (
@@ -353,7 +363,7 @@ fn edits(
             }
             (None, Said::AddIfAbsent) => AppendAction::AddIfAbsent,
             (None, Said::OverwriteIfExists) => AppendAction::OverwriteIfExists,
-            (None, Said::AppendIfExistsOrAdd) => unsaid,
+            (None, Said::AppendIfExistsOrAdd) => default_action,
         };
         if !FRAMING.contains(&name) {
             edits.push((name, value, action));

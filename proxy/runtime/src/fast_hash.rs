@@ -5,12 +5,12 @@ use std::hash::{BuildHasherDefault, Hasher};
 
 /// Mixes numbers.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct NumberHasher(u64);
+pub struct FastHasher(u64);
 
-/// Makes [`NumberHasher`]s; every run hashes alike.
-pub type NumberHashing = BuildHasherDefault<NumberHasher>;
+/// Makes [`FastHasher`]s; every run hashes alike.
+pub type FastHashBuilder = BuildHasherDefault<FastHasher>;
 
-impl Hasher for NumberHasher {
+impl Hasher for FastHasher {
     fn finish(&self) -> u64 {
         // The upper bits depend on all; tables look at both ends.
         self.0 ^ (self.0 >> 32)

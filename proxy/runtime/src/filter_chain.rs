@@ -36,7 +36,7 @@ fn narrow<R: Ord + Copy>(
 }
 
 /// Longest prefix first; any address last.
-fn prefix(ranges: &[Cidr], address: std::net::IpAddr) -> Option<i32> {
+fn prefix_rank(ranges: &[Cidr], address: std::net::IpAddr) -> Option<i32> {
     if ranges.is_empty() {
         return Some(-1);
     }
@@ -48,7 +48,7 @@ fn prefix(ranges: &[Cidr], address: std::net::IpAddr) -> Option<i32> {
 }
 
 /// The exact name first, then the longest suffix, any last.
-fn name(patterns: &[std::sync::Arc<str>], name: Option<&str>) -> Option<usize> {
+fn server_name_rank(patterns: &[std::sync::Arc<str>], name: Option<&str>) -> Option<usize> {
     if patterns.is_empty() {
         return Some(0);
     }
@@ -68,23 +68,25 @@ fn name(patterns: &[std::sync::Arc<str>], name: Option<&str>) -> Option<usize> {
 /// The chain that takes the connection, the default one where none matches.
 #[must_use]
 pub fn choose<'a>(listener: &'a Listener, connection: &Connection<'_>) -> Option<&'a FilterChain> {
-    let found: Vec<&FilterChain> = listener.filter_chains.iter().collect();
-    let found = narrow(found, |chain| match chain.matches.destination_port {
+    let candidates: Vec<&FilterChain> = listener.filter_chains.iter().collect();
+    let candidates = narrow(candidates, |chain| match chain.matches.destination_port {
         None => Some(0),
         Some(port) => (port == connection.destination.port()).then_some(1),
     });
-    let found = narrow(found, |chain| {
-        prefix(&chain.matches.prefix_ranges, connection.destination.ip())
+    let candidates = narrow(candidates, |chain| {
+        prefix_rank(&chain.matches.prefix_ranges, connection.destination.ip())
     });
-    let found = narrow(found, |chain| {
-        name(&chain.matches.server_names, connection.server_name)
+    let candidates = narrow(candidates, |chain| {
+        server_name_rank(&chain.matches.server_names, connection.server_name)
     });
     let transport = if connection.tls { "tls" } else { "raw_buffer" };
-    let found = narrow(found, |chain| match &*chain.matches.transport_protocol {
-        "" => Some(0),
-        wanted => (wanted == transport).then_some(1),
+    let candidates = narrow(candidates, |chain| {
+        match &*chain.matches.transport_protocol {
+            "" => Some(0),
+            wanted => (wanted == transport).then_some(1),
+        }
     });
-    let found = narrow(found, |chain| {
+    let candidates = narrow(candidates, |chain| {
         let wanted = &chain.matches.application_protocols;
         if wanted.is_empty() {
             return Some(0);
@@ -97,19 +99,19 @@ pub fn choose<'a>(listener: &'a Listener, connection: &Connection<'_>) -> Option
             .map(|at| connection.protocols.len() - at)
     });
     let source = connection.source.ip();
-    let found = narrow(found, |chain| {
-        prefix(&chain.matches.direct_source_prefix_ranges, source)
+    let candidates = narrow(candidates, |chain| {
+        prefix_rank(&chain.matches.direct_source_prefix_ranges, source)
     });
     let local = source.is_loopback() || source == connection.destination.ip();
-    let found = narrow(found, |chain| match chain.matches.source_type {
+    let candidates = narrow(candidates, |chain| match chain.matches.source_type {
         SourceType::Any => Some(0),
         SourceType::SameIpOrLoopback => local.then_some(1),
         SourceType::External => (!local).then_some(1),
     });
-    let found = narrow(found, |chain| {
-        prefix(&chain.matches.source_prefix_ranges, source)
+    let candidates = narrow(candidates, |chain| {
+        prefix_rank(&chain.matches.source_prefix_ranges, source)
     });
-    let found = narrow(found, |chain| {
+    let candidates = narrow(candidates, |chain| {
         let ports = &chain.matches.source_ports;
         if ports.is_empty() {
             Some(0)
@@ -117,7 +119,7 @@ pub fn choose<'a>(listener: &'a Listener, connection: &Connection<'_>) -> Option
             ports.contains(&connection.source.port()).then_some(1)
         }
     });
-    found
+    candidates
         .first()
         .copied()
         .or(listener.default_filter_chain.as_ref())

@@ -7,10 +7,10 @@ use tokio_util::sync::CancellationToken;
 /// What the connections of one listener watch.
 #[derive(Clone, Debug, Default)]
 pub struct Drain {
-    asked: CancellationToken,
+    started: CancellationToken,
     closed: CancellationToken,
     /// Of listeners for what comes to the workload, and of all others.
-    refused: [CancellationToken; 2],
+    accept_stopped: [CancellationToken; 2],
 }
 
 impl Drain {
@@ -24,45 +24,45 @@ impl Drain {
     #[must_use]
     pub fn child(&self) -> Self {
         Self {
-            asked: self.asked.child_token(),
+            started: self.started.child_token(),
             closed: self.closed.child_token(),
-            refused: self.refused.clone(),
+            accept_stopped: self.accept_stopped.clone(),
         }
     }
 
     /// Asks clients to go from their next response on.
-    pub fn ask(&self) {
-        self.asked.cancel();
+    pub fn start(&self) {
+        self.started.cancel();
     }
 
     /// Closes connections on which nothing happens.
     pub fn close(&self) {
-        self.asked.cancel();
+        self.started.cancel();
         self.closed.cancel();
     }
 
     /// Refuses new connections: those that come to the workload, or all.
-    pub fn refuse(&self, inbound_only: bool) {
-        self.refused[0].cancel();
+    pub fn stop_accepting(&self, inbound_only: bool) {
+        self.accept_stopped[0].cancel();
         if !inbound_only {
-            self.refused[1].cancel();
+            self.accept_stopped[1].cancel();
         }
     }
 
     /// Completes when a listener is to take no new connections.
-    pub fn refused(&self, inbound: bool) -> impl Future<Output = ()> + '_ {
-        self.refused[usize::from(!inbound)].cancelled()
+    pub fn accept_stopped(&self, inbound: bool) -> impl Future<Output = ()> + '_ {
+        self.accept_stopped[usize::from(!inbound)].cancelled()
     }
 
     /// Whether clients are asked to go.
     #[must_use]
     pub fn is_draining(&self) -> bool {
-        self.asked.is_cancelled()
+        self.started.is_cancelled()
     }
 
     /// Completes when clients are to be asked.
-    pub fn asked(&self) -> impl Future<Output = ()> + '_ {
-        self.asked.cancelled()
+    pub fn started(&self) -> impl Future<Output = ()> + '_ {
+        self.started.cancelled()
     }
 
     /// Completes when idle connections are to be closed.

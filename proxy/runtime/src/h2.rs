@@ -11,13 +11,13 @@ pub mod client;
 mod connection;
 mod flow;
 mod frame;
-mod gather;
 pub mod hpack;
 mod message;
 pub mod server;
 mod stream;
 #[doc(hidden)]
-pub mod understood;
+pub mod test_decoder;
+mod write_coalescing;
 
 use std::time::Duration;
 

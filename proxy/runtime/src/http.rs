@@ -9,23 +9,23 @@ use std::time::Duration;
 use http::{HeaderValue, StatusCode};
 use tokio::time::Instant;
 use trireme_proxy_core::Nanos;
-use trireme_proxy_core::access::Verdict;
 use trireme_proxy_core::config::{Codec, HttpConnectionManager, TrafficDirection};
 use trireme_proxy_core::exchange::{Authorization, Connection, Exchange, Protocol as Spoken};
 use trireme_proxy_core::flags::Flags;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
+use trireme_proxy_core::rbac::Verdict;
 
 use crate::deadline::Deadline;
-use crate::exchange::{PEER_METADATA, handle, head_of};
-use crate::guard;
+use crate::exchange::{PEER_METADATA, handle, split_request};
 use crate::h1::server::{self, Ended};
 use crate::h1::{Transport, head};
 use crate::h2;
 use crate::inspect;
 use crate::listener::Downstream;
-use crate::pace;
-use crate::seldom::Seldom;
+use crate::network_rbac;
+use crate::poll_coalescing;
+use crate::poll_on_wake::PollOnWake;
 use crate::telemetry::istio::{self, Labels, Peer, Protocol, Reporter, Service};
 use crate::telemetry::stats::{HttpStat, HttpStats};
 use crate::tls;
@@ -67,7 +67,7 @@ impl HttpConnection {
     }
 
     /// Counts a request that begins.
-    pub(crate) fn began(&self) {
+    pub(crate) fn record_start(&self) {
         self.stats.add(HttpStat::RequestTotal);
         self.stats.add(HttpStat::RequestActive);
         let http2 = self.connection.protocol == Spoken::Http2;
@@ -79,22 +79,28 @@ impl HttpConnection {
     }
 
     /// Counts what a guard has decided.
-    pub(crate) fn judged(&self, head: &RequestHead, verdict: &Verdict) {
+    pub(crate) fn record_verdict(&self, head: &RequestHead, verdict: &Verdict) {
         match verdict {
-            Verdict::Rules(true) => self.stats.add(HttpStat::RulesAllowed),
-            Verdict::Rules(false) => self.stats.add(HttpStat::RulesDenied),
-            Verdict::Tokens(true) => self.stats.add(HttpStat::TokensAllowed),
-            Verdict::Tokens(false) => self.stats.add(HttpStat::TokensDenied),
-            Verdict::Audited(_) | Verdict::Tried(_) => {
-                let place = &self.connection.hcm.stat_prefix;
-                guard::tell(&self.worker, &self.downstream, place, Some(head), verdict);
+            Verdict::Rbac(true) => self.stats.add(HttpStat::RulesAllowed),
+            Verdict::Rbac(false) => self.stats.add(HttpStat::RulesDenied),
+            Verdict::Jwt(true) => self.stats.add(HttpStat::TokensAllowed),
+            Verdict::Jwt(false) => self.stats.add(HttpStat::TokensDenied),
+            Verdict::Audited(_) | Verdict::Shadow(_) => {
+                let stat_prefix = &self.connection.hcm.stat_prefix;
+                network_rbac::report_verdict(
+                    &self.worker,
+                    &self.downstream,
+                    stat_prefix,
+                    Some(head),
+                    verdict,
+                );
             }
         }
     }
 
     /// Counts what an authorizer has.
-    pub(crate) fn authorized(&self, answer: &Authorization) {
-        self.stats.add(match answer {
+    pub(crate) fn record_ext_authz(&self, result: &Authorization) {
+        self.stats.add(match result {
             Authorization::Allowed(_) => HttpStat::AuthorizerOk,
             Authorization::Denied(..) | Authorization::TooLarge => HttpStat::AuthorizerDenied,
             Authorization::Error => HttpStat::AuthorizerError,
@@ -102,7 +108,7 @@ impl HttpConnection {
     }
 
     /// Whether logs or labels may want the headers of responses.
-    pub(crate) fn logs(&self) -> bool {
+    pub(crate) fn needs_response_headers(&self) -> bool {
         !self.connection.hcm.access_logs.is_empty() || !self.downstream.metrics.is_empty()
     }
 
@@ -129,13 +135,13 @@ impl HttpConnection {
     fn service(&self, exchange: &Exchange) -> Option<Arc<Service>> {
         let worker = &self.worker;
         let by_route = exchange
-            .place()
-            .and_then(|place| istio::system_cluster_of_route(&place.route().name));
+            .matched_route()
+            .and_then(|stat_prefix| istio::system_cluster_of_route(&stat_prefix.route().name));
         let cluster = exchange.upstream_cluster();
         if let Some(name) = cluster {
             let live = worker.live();
-            let known = live.cluster(name, worker.now());
-            let service = known.and_then(|cluster| worker.facts(cluster).service);
+            let found_cluster = live.cluster(name, worker.now());
+            let service = found_cluster.and_then(|cluster| worker.facts(cluster).service);
             if service.is_some() {
                 return service;
             }
@@ -146,15 +152,15 @@ impl HttpConnection {
             let name = system.unwrap_or(&own.canonical_service);
             return worker.service(&own.canonical_service, name, &own.namespace);
         }
-        let asked = match self.connection.hcm.use_remote_address {
+        let target = match self.connection.hcm.use_remote_address {
             true => "",
             false => exchange.head().authority(),
         };
-        worker.service(asked, system.unwrap_or(asked), "")
+        worker.service(target, system.unwrap_or(target), "")
     }
 
     /// Counts and logs a request that is over.
-    pub(crate) fn finished(
+    pub(crate) fn record_finished(
         &self,
         exchange: &Exchange,
         now: Nanos,
@@ -165,7 +171,7 @@ impl HttpConnection {
     ) {
         let worker = &self.worker;
         let outcome = exchange.outcome(now);
-        pace::answered(outcome.duration);
+        poll_coalescing::record_response(outcome.duration);
         self.stats.remove(HttpStat::RequestActive);
         self.stats.add(HttpStat::RequestCompleted);
         let code = outcome.status.unwrap_or(0);
@@ -183,8 +189,8 @@ impl HttpConnection {
         {
             self.stats.add(HttpStat::RequestReceivedReset);
         }
-        let facts_of = exchange.cluster().map(|cluster| worker.facts(cluster));
-        if let Some(facts) = &facts_of {
+        let cluster_facts = exchange.cluster().map(|cluster| worker.facts(cluster));
+        if let Some(facts) = &cluster_facts {
             facts.stats.codes().add(code);
             facts.stats.add_many(
                 crate::telemetry::stats::ClusterStat::SentBytes,
@@ -211,7 +217,7 @@ impl HttpConnection {
             } else {
                 host.map(|text| worker.peer(text))
             },
-            service: facts_of
+            service: cluster_facts
                 .and_then(|facts| facts.service)
                 .or_else(|| self.service(exchange)),
             protocol: if exchange.is_grpc() {
@@ -224,10 +230,10 @@ impl HttpConnection {
             grpc_status: outcome
                 .grpc_status
                 .and_then(|status| u8::try_from(status).ok()),
-            mutual: self.inbound && self.connection.peer_certificate.is_some(),
+            mtls: self.inbound && self.connection.peer_certificate.is_some(),
             principal: match exchange.cluster().zip(exchange.host()) {
                 _ if self.inbound => self.client.clone(),
-                Some((cluster, host)) => worker::identity(&cluster.config, host),
+                Some((cluster, host)) => worker::expected_identity(&cluster.config, host),
                 None => None,
             },
             overrides: Vec::new(),
@@ -238,15 +244,15 @@ impl HttpConnection {
             .as_deref()
             .filter(|it| it.collector.is_some() && exchange.span().is_some());
         let stored = exchange.span().filter(|_| collected.is_none());
-        worker.shared.reports.note(
+        worker.shared.reports.record(
             &labels,
             exchange,
             &outcome,
             request_bytes + response_bytes,
             stored,
         );
-        if self.logs() || collected.is_some() {
-            let mut facts = exchange.facts(Some(response));
+        if self.needs_response_headers() || collected.is_some() {
+            let mut facts = exchange.stream_info(Some(response));
             facts.bytes_received = request_bytes;
             facts.bytes_sent = response_bytes;
             facts.hostname = worker.shared.hostname.as_deref();
@@ -270,12 +276,12 @@ impl Drop for Gauge {
     }
 }
 
-fn limited(time: Duration) -> Option<Duration> {
+fn nonzero(time: Duration) -> Option<Duration> {
     Some(time).filter(|time| !time.is_zero())
 }
 
 /// Which HTTP the client speaks; none when it left without saying.
-async fn speaks_http2(
+async fn detect_http2(
     manager: &HttpConnectionManager,
     downstream: &Downstream,
     transport: &mut Transport,
@@ -289,14 +295,14 @@ async fn speaks_http2(
         }
         (Codec::Auto, _) => {
             let waiting = async {
-                match limited(manager.idle_timeout) {
+                match nonzero(manager.idle_timeout) {
                     Some(timeout) => tokio::time::sleep(timeout).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 http2 = inspect::is_http2(transport) => http2.ok(),
-                () = downstream.served.drain.closed() => None,
+                () = downstream.active.drain.closed() => None,
                 () = waiting => None,
             }
         }
@@ -311,7 +317,7 @@ pub async fn serve(
     mut transport: Transport,
     protocol: Option<Vec<u8>>,
 ) {
-    let Some(http2) = speaks_http2(manager, &downstream, &mut transport, protocol.as_deref()).await
+    let Some(http2) = detect_http2(manager, &downstream, &mut transport, protocol.as_deref()).await
     else {
         return;
     };
@@ -322,7 +328,7 @@ pub async fn serve(
         stats.add(HttpStat::ConnectionSslTotal);
     }
     let _gauge = Gauge(stats.clone());
-    let drain = downstream.served.drain.clone();
+    let drain = downstream.active.drain.clone();
     let mut connection = Connection::new(
         manager.clone(),
         downstream.peer,
@@ -338,13 +344,13 @@ pub async fn serve(
     connection.node_address = worker.shared.node_address.get().copied();
     let http = Rc::new(HttpConnection {
         worker: worker.clone(),
-        inbound: downstream.served.listener.direction == TrafficDirection::Inbound,
+        inbound: downstream.active.listener.direction == TrafficDirection::Inbound,
         client: downstream
             .certificate
             .as_ref()
             .and_then(|it| it.identity())
             .map(Arc::from),
-        buffer_limit: usize::try_from(downstream.served.listener.buffer_limit_bytes)
+        buffer_limit: usize::try_from(downstream.active.listener.buffer_limit_bytes)
             .unwrap_or(usize::MAX),
         downstream,
         connection: Arc::new(connection),
@@ -352,17 +358,17 @@ pub async fn serve(
         resetting: Rc::default(),
         deadlines: RefCell::default(),
     });
-    let most = manager.max_connection_duration;
-    let drain = match most {
+    let max = manager.max_connection_duration;
+    let drain = match max {
         None => drain,
         // Asked to go at its age, not closed.
-        Some(most) => {
+        Some(max) => {
             let aged = drain.child();
-            let asked = aged.clone();
+            let target = aged.clone();
             tokio::task::spawn_local(async move {
                 tokio::select! {
-                    () = tokio::time::sleep(most) => asked.ask(),
-                    () = asked.closed() => {}
+                    () = tokio::time::sleep(max) => target.start(),
+                    () = target.closed() => {}
                 }
             });
             aged
@@ -381,14 +387,14 @@ async fn serve_http1(
     http: Rc<HttpConnection>,
     manager: &Arc<HttpConnectionManager>,
     transport: Transport,
-    drain: crate::drain::Drain,
+    drain: crate::graceful_shutdown::Drain,
 ) {
     let options = server::Options {
-        idle_timeout: limited(manager.idle_timeout),
-        tunnel_idle_timeout: limited(manager.stream_idle_timeout),
+        idle_timeout: nonzero(manager.idle_timeout),
+        tunnel_idle_timeout: nonzero(manager.stream_idle_timeout),
         max_requests: manager
             .max_requests_per_connection
-            .filter(|most| *most > 0)
+            .filter(|max| *max > 0)
             .map(u64::from),
         drain,
         server_name: HeaderValue::from_str(&manager.server_name)
@@ -402,19 +408,19 @@ async fn serve_http1(
     };
     let begin = Instant::now();
     let ended = server::serve(transport, options, |request| {
-        let (head, body) = head_of(request, http.downstream.tls);
+        let (head, body) = split_request(request, http.downstream.tls);
         handle(http.clone(), head, body)
     })
     .await;
     match ended {
-        Ended::Refused(error) => refused(&http, &error, begin),
+        Ended::Refused(error) => record_rejected(&http, &error, begin),
         Ended::TimedOut => http.stats.add(HttpStat::ConnectionIdleTimeout),
         _ => {}
     }
 }
 
 /// Counts and logs a request that was none.
-fn refused(http: &HttpConnection, error: &head::HeadError, begin: Instant) {
+fn record_rejected(http: &HttpConnection, error: &head::HeadError, begin: Instant) {
     let status = error.status();
     http.stats.add(HttpStat::RequestTotal);
     http.stats.codes().add(status.as_u16());
@@ -423,7 +429,7 @@ fn refused(http: &HttpConnection, error: &head::HeadError, begin: Instant) {
         http.stats.add(HttpStat::RequestTooLarge);
     }
     let text = error.to_string();
-    let facts = trireme_proxy_core::format::StreamFacts {
+    let facts = trireme_proxy_core::format::StreamInfo {
         response_code: Some(status.as_u16()),
         response_code_details: Some(&text),
         flags: Flags::DOWNSTREAM_PROTOCOL_ERROR,
@@ -434,7 +440,7 @@ fn refused(http: &HttpConnection, error: &head::HeadError, begin: Instant) {
         downstream_direct_remote_address: Some(http.downstream.peer),
         downstream_local_address: Some(http.downstream.destination),
         connection_id: Some(http.downstream.id),
-        ..trireme_proxy_core::format::StreamFacts::default()
+        ..trireme_proxy_core::format::StreamInfo::default()
     };
     http.worker
         .access_log
@@ -445,11 +451,11 @@ async fn serve_http2(
     http: Rc<HttpConnection>,
     manager: &Arc<HttpConnectionManager>,
     transport: Transport,
-    drain: crate::drain::Drain,
+    drain: crate::graceful_shutdown::Drain,
 ) {
     let http2 = manager.http2;
     let window = |size: Option<u32>, default| size.unwrap_or(default).min(i32::MAX.unsigned_abs());
-    let serving = h2::server::Serving {
+    let config = h2::server::ServerConfig {
         options: h2::Options {
             max_streams: http2
                 .max_concurrent_streams
@@ -463,7 +469,7 @@ async fn serve_http2(
                 headers: usize::try_from(manager.max_headers_count).unwrap_or(head::MAX_HEADERS),
             },
         },
-        idle_timeout: limited(manager.idle_timeout),
+        idle_timeout: nonzero(manager.idle_timeout),
         keepalive_interval: http2.keepalive_interval,
         keepalive_timeout: http2.keepalive_timeout.unwrap_or(h2::KEEPALIVE_TIMEOUT),
         drain: drain.clone(),
@@ -482,7 +488,7 @@ async fn serve_http2(
     };
     let closed = pin!(drain.closed());
     tokio::select! {
-        ended = h2::server::serve(transport, serving, handler) => match ended {
+        ended = h2::server::serve(transport, config, handler) => match ended {
             Ok(h2::server::Ended::Closed) => {}
             Ok(h2::server::Ended::TimedOut) => http.stats.add(HttpStat::ConnectionIdleTimeout),
             Err(error) => {
@@ -492,6 +498,6 @@ async fn serve_http2(
                 tracing::trace!(peer = %http.downstream.peer, %error, "HTTP/2");
             }
         },
-        () = Seldom::new(closed) => {}
+        () = PollOnWake::new(closed) => {}
     }
 }

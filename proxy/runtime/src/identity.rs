@@ -13,36 +13,36 @@ use tokio::time::Instant;
 use trireme_proxy_core::format::strftime;
 use x509_parser::parse_x509_certificate;
 
-use crate::peer;
+use crate::peer_cert;
 use crate::shared::Shared;
 use crate::tls::{self, Secret};
 
 /// Istio's names for the secret with a workload's certificate,
-pub const OWN: &str = "default";
+pub const WORKLOAD_SECRET: &str = "default";
 /// and for that with the authorities which it believes.
-pub const AUTHORITIES: &str = "ROOTCA";
+pub const ROOT_CA_SECRET: &str = "ROOTCA";
 /// A proxy whose clock is far ahead takes every certificate for ended, and must not ask without pause.
-const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(2);
+const MIN_RENEWAL_DELAY: Duration = Duration::from_secs(2);
 const DAY_S: u64 = 24 * 3600;
 
 /// A key that waits for its certificate.
-pub(crate) struct Key {
+pub(crate) struct PendingKey {
     pair: rcgen::KeyPair,
     /// PKCS #10 in PEM. It names nobody: the servers go by our token.
-    pub request: String,
+    pub csr: String,
 }
 
-impl Key {
-    pub fn generate() -> Result<Key, rcgen::Error> {
+impl PendingKey {
+    pub fn generate() -> Result<PendingKey, rcgen::Error> {
         let pair = rcgen::KeyPair::generate()?;
-        let mut wanted = rcgen::CertificateParams::default();
-        wanted.distinguished_name = rcgen::DistinguishedName::new();
-        let request = wanted.serialize_request(&pair)?.pem()?;
-        Ok(Key { pair, request })
+        let mut params = rcgen::CertificateParams::default();
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        let csr = params.serialize_request(&pair)?.pem()?;
+        Ok(PendingKey { pair, csr })
     }
 
     /// The key in PEM, if the chain is for it.
-    pub fn of_chain(&self, chain: &[u8]) -> Option<Arc<[u8]>> {
+    pub fn pem_if_certified_by(&self, chain: &[u8]) -> Option<Arc<[u8]>> {
         let chain = tls::chain(chain).ok()?;
         let (_, leaf) = parse_x509_certificate(chain.first()?).ok()?;
         let certified = *leaf.public_key().subject_public_key.data == *self.pair.public_key_raw();
@@ -58,16 +58,17 @@ fn validity(certificate: &CertificateDer<'_>) -> Option<[Duration; 2]> {
 }
 
 /// How long a certificate is valid still.
-fn left(shared: &Shared, certificate: &CertificateDer<'_>) -> Duration {
+fn remaining_lifetime(shared: &Shared, certificate: &CertificateDer<'_>) -> Duration {
     let [_, end] = validity(certificate).unwrap_or_default();
     end.saturating_sub(Duration::from_nanos(shared.unix_nanos(Instant::now())))
 }
 
 /// When a certificate that has just come is to be replaced: after half of its life. Its own beginning says little, since
 /// authorities set that back for the sake of slow clocks.
-pub(crate) fn renewal(shared: &Shared, own: &Secret) -> Option<Instant> {
-    let chain = tls::chain(&own.certificate_chain).ok()?;
-    Instant::now().checked_add((left(shared, chain.first()?) / 2).max(RENEWAL_PAUSE_MIN))
+pub(crate) fn renewal_time(shared: &Shared, secret: &Secret) -> Option<Instant> {
+    let chain = tls::chain(&secret.certificate_chain).ok()?;
+    Instant::now()
+        .checked_add((remaining_lifetime(shared, chain.first()?) / 2).max(MIN_RENEWAL_DELAY))
 }
 
 /// Who the workload is now.
@@ -75,24 +76,24 @@ pub struct Identity {
     /// `spiffe://…`
     pub name: String,
     /// How long its certificate is valid still.
-    pub left: Duration,
-    own: Arc<Secret>,
-    authorities: Arc<[u8]>,
+    pub remaining_lifetime: Duration,
+    secret: Arc<Secret>,
+    ca_bundle: Arc<[u8]>,
 }
 
 impl Identity {
     /// None before both secrets have come.
     #[must_use]
-    pub fn of(shared: &Shared) -> Option<Identity> {
+    pub fn current(shared: &Shared) -> Option<Identity> {
         let (_, secrets) = shared.secrets();
-        let own = secrets.get(OWN)?.clone();
-        let chain = tls::chain(&own.certificate_chain).ok()?;
+        let secret = secrets.get(WORKLOAD_SECRET)?.clone();
+        let chain = tls::chain(&secret.certificate_chain).ok()?;
         let leaf = chain.first()?;
         Some(Identity {
-            name: peer::names(leaf).ok()?.uris.into_iter().next()?,
-            left: left(shared, leaf),
-            own,
-            authorities: secrets.get(AUTHORITIES)?.trusted_ca.clone(),
+            name: peer_cert::names(leaf).ok()?.uris.into_iter().next()?,
+            remaining_lifetime: remaining_lifetime(shared, leaf),
+            secret,
+            ca_bundle: secrets.get(ROOT_CA_SECRET)?.trusted_ca.clone(),
         })
     }
 }
@@ -102,15 +103,15 @@ pub async fn write_files(shared: Arc<Shared>, directory: PathBuf) {
     let mut changes = shared.subscribe_secrets();
     changes.mark_changed();
     while changes.changed().await.is_ok() {
-        let Some(identity) = Identity::of(&shared) else {
+        let Some(identity) = Identity::current(&shared) else {
             continue;
         };
         for (name, content) in [
-            ("root-cert.pem", &identity.authorities),
-            ("cert-chain.pem", &identity.own.certificate_chain),
+            ("root-cert.pem", &identity.ca_bundle),
+            ("cert-chain.pem", &identity.secret.certificate_chain),
         ] {
             let file = directory.join(name);
-            if let Err(error) = trireme_atomic_file::replace_soon(&file, content) {
+            if let Err(error) = trireme_atomic_file::replace_unsynced(&file, content) {
                 tracing::warn!(%error, file = %file.display(), "a certificate cannot be written to OUTPUT_CERTS");
             }
         }
@@ -118,14 +119,14 @@ pub async fn write_files(shared: Arc<Shared>, directory: PathBuf) {
 }
 
 /// All certificates that discovery has brought, as Envoy's `/certs` has them.
-pub(crate) fn described(shared: &Shared) -> Value {
+pub(crate) fn certs_json(shared: &Shared) -> Value {
     let (_, secrets) = shared.secrets();
     let all = secrets.iter().map(|(name, secret)| {
         let each = |pem: &[u8]| -> Vec<Value> {
             let chain = tls::chain(pem).unwrap_or_default();
             chain
                 .iter()
-                .filter_map(|it| details(shared, name, it))
+                .filter_map(|it| certificate_json(shared, name, it))
                 .collect()
         };
         json!({"ca_cert": each(&secret.trusted_ca), "cert_chain": each(&secret.certificate_chain)})
@@ -133,9 +134,13 @@ pub(crate) fn described(shared: &Shared) -> Value {
     json!({"certificates": all.collect::<Vec<_>>()})
 }
 
-fn details(shared: &Shared, secret: &str, certificate: &CertificateDer<'_>) -> Option<Value> {
+fn certificate_json(
+    shared: &Shared,
+    secret: &str,
+    certificate: &CertificateDer<'_>,
+) -> Option<Value> {
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
-    let names = peer::names(certificate).ok()?;
+    let names = peer_cert::names(certificate).ok()?;
     let uris = names.uris.iter().map(|uri| json!({"uri": uri}));
     let names: Vec<Value> = uris
         .chain(names.dns.iter().map(|dns| json!({"dns": dns})))
@@ -153,7 +158,7 @@ fn details(shared: &Shared, secret: &str, certificate: &CertificateDer<'_>) -> O
         "path": secret,
         "serial_number": parsed.serial.to_str_radix(16),
         "subject_alt_names": names,
-        "days_until_expiration": (left(shared, certificate).as_secs() / DAY_S).to_string(),
+        "days_until_expiration": (remaining_lifetime(shared, certificate).as_secs() / DAY_S).to_string(),
         "valid_from": from,
         "expiration_time": until,
     }))

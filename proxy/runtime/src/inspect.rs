@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What was found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct Inspection {
     /// The connection is TLS.
     pub tls: bool,
     /// The server name.
@@ -27,7 +27,7 @@ pub struct Found {
 
 /// What has to be looked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct Inspectors {
     /// TLS.
     pub tls: bool,
     /// HTTP in the clear.
@@ -37,21 +37,21 @@ pub struct Wanted {
 /// What has to be looked for on a connection to this destination: what the listener inspects, as far as the chains
 /// that are left differ by it.
 #[must_use]
-pub fn wanted(listener: &Listener, destination: SocketAddr) -> Wanted {
+pub fn needed_inspectors(listener: &Listener, destination: SocketAddr) -> Inspectors {
     let filters = &listener.listener_filters;
-    let mut wanted = Wanted {
+    let mut inspectors = Inspectors {
         tls: filters.tls_inspector && !filters.tls_inspector_disabled.contains(destination.port()),
         http: filters.http_inspector
             && !filters.http_inspector_disabled.contains(destination.port()),
     };
-    if !wanted.tls && !wanted.http {
-        return wanted;
+    if !inspectors.tls && !inspectors.http {
+        return inspectors;
     }
     let exact = listener
         .filter_chains
         .iter()
         .any(|chain| chain.matches.destination_port == Some(destination.port()));
-    let mut left =
+    let mut candidates =
         listener
             .filter_chains
             .iter()
@@ -60,7 +60,7 @@ pub fn wanted(listener: &Listener, destination: SocketAddr) -> Wanted {
                 None => !exact,
             });
     let (mut tls, mut http) = (false, false);
-    for chain in &mut left {
+    for chain in &mut candidates {
         let matches = &chain.matches;
         let by_protocol = !matches.application_protocols.is_empty();
         tls |= by_protocol
@@ -68,24 +68,24 @@ pub fn wanted(listener: &Listener, destination: SocketAddr) -> Wanted {
             || !matches.transport_protocol.is_empty();
         http |= by_protocol;
     }
-    wanted.tls &= tls;
-    wanted.http &= http;
-    wanted
+    inspectors.tls &= tls;
+    inspectors.http &= http;
+    inspectors
 }
 
 /// What the bytes say so far; none asks for more.
-fn judge(bytes: &[u8], wanted: Wanted) -> Option<Found> {
-    if wanted.tls {
+fn classify(bytes: &[u8], inspectors: Inspectors) -> Option<Inspection> {
+    if inspectors.tls {
         match detect::is_tls(bytes) {
             Detected::Undecided => return None,
             Detected::Tls => {
                 return match client_hello::peek(bytes) {
                     Peeked::Incomplete => None,
-                    Peeked::NotTls => Some(Found::default()),
+                    Peeked::NotTls => Some(Inspection::default()),
                     Peeked::Hello(ClientHello {
                         server_name,
                         protocols,
-                    }) => Some(Found {
+                    }) => Some(Inspection {
                         tls: true,
                         server_name,
                         protocols,
@@ -95,7 +95,7 @@ fn judge(bytes: &[u8], wanted: Wanted) -> Option<Found> {
             _ => {}
         }
     }
-    if wanted.http {
+    if inspectors.http {
         let protocol = match detect::http(bytes) {
             Detected::Undecided => return None,
             Detected::Http1 => {
@@ -110,14 +110,14 @@ fn judge(bytes: &[u8], wanted: Wanted) -> Option<Found> {
                 }
             }
             Detected::Http2 => "h2c",
-            _ => return Some(Found::default()),
+            _ => return Some(Inspection::default()),
         };
-        return Some(Found {
+        return Some(Inspection {
             protocols: vec![protocol.into()],
-            ..Found::default()
+            ..Inspection::default()
         });
     }
-    Some(Found::default())
+    Some(Inspection::default())
 }
 
 /// Reads until the bytes say what was asked, or no more come.
@@ -127,21 +127,21 @@ fn judge(bytes: &[u8], wanted: Wanted) -> Option<Found> {
 pub async fn inspect(
     transport: &mut Transport,
     listener: &Listener,
-    wanted: Wanted,
-) -> io::Result<Found> {
-    if !wanted.tls && !wanted.http {
-        return Ok(Found::default());
+    inspectors: Inspectors,
+) -> io::Result<Inspection> {
+    if !inspectors.tls && !inspectors.http {
+        return Ok(Inspection::default());
     }
     let reading = async {
         loop {
-            if let Some(found) = judge(&transport.input, wanted) {
-                return Ok(found);
+            if let Some(inspection) = classify(&transport.input, inspectors) {
+                return Ok(inspection);
             }
             if fill(transport).await? == 0 {
                 if transport.input.is_empty() {
                     return Err(io::ErrorKind::UnexpectedEof.into());
                 }
-                return Ok(Found::default());
+                return Ok(Inspection::default());
             }
         }
     };
@@ -151,8 +151,8 @@ pub async fn inspect(
         return reading.await;
     }
     match tokio::time::timeout(timeout, reading).await {
-        Ok(found) => found,
-        Err(_) if filters.continue_on_timeout => Ok(Found::default()),
+        Ok(inspection) => inspection,
+        Err(_) if filters.continue_on_timeout => Ok(Inspection::default()),
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     }
 }
@@ -167,11 +167,11 @@ async fn fill(transport: &mut Transport) -> io::Result<usize> {
 /// The connection's.
 pub async fn is_http2(transport: &mut Transport) -> io::Result<bool> {
     loop {
-        let there = transport.input.len().min(detect::PREFACE.len());
-        if transport.input[..there] != detect::PREFACE[..there] {
+        let available = transport.input.len().min(detect::PREFACE.len());
+        if transport.input[..available] != detect::PREFACE[..available] {
             return Ok(false);
         }
-        if there == detect::PREFACE.len() {
+        if available == detect::PREFACE.len() {
             return Ok(true);
         }
         if fill(transport).await? == 0 {

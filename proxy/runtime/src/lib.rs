@@ -10,12 +10,12 @@
 //! an idle connection owns no buffer.
 
 mod admin;
-mod ask;
+mod admin_client;
+mod allocator;
 mod attempt;
-mod authorizer;
 mod body;
-mod call;
-mod chain;
+mod callout;
+mod cli;
 #[doc(hidden)]
 pub mod client_hello;
 mod date;
@@ -23,30 +23,30 @@ mod deadline;
 #[doc(hidden)]
 pub mod detect;
 mod dns;
-mod drain;
 mod exchange;
-mod guard;
+mod ext_authz;
+mod fast_hash;
+mod filter_chain;
+mod graceful_shutdown;
 pub mod h1;
 pub mod h2;
 mod http;
 pub mod identity;
 mod inspect;
 mod listener;
-mod memory;
 mod mirror;
 pub mod net;
+mod network_rbac;
 mod node_proxy;
-mod number;
-mod pace;
-mod peer;
+mod outlier_sweep;
+mod peer_cert;
+mod poll_coalescing;
+mod poll_on_wake;
 mod pool;
-mod program;
 mod proxy_protocol;
 mod rate_limit;
 mod replay;
-mod seldom;
 mod shared;
-mod sweep;
 mod tcp;
 pub mod telemetry;
 mod tls;
@@ -54,11 +54,11 @@ mod tunnel;
 mod worker;
 pub mod xds;
 
-pub use admin::{Control, Scope, answer};
+pub use admin::{Control, Scope, handle_request};
+pub use allocator::Allocator;
 pub use body::{Body, Response};
-pub use drain::Drain;
-pub use memory::Allocator;
-pub use program::{USAGE, main, main_by_name, without_huge_pages};
+pub use cli::{USAGE, main, main_by_name, without_huge_pages};
+pub use graceful_shutdown::Drain;
 pub use shared::Shared;
 pub use tls::Secret;
 pub use worker::Worker;
@@ -69,5 +69,5 @@ use std::sync::Arc;
 /// Starts what runs once a process, on this worker: the resolution of names, and the sweeps of outlier detection.
 pub fn spawn_background(shared: &Arc<Shared>, net: &Rc<dyn net::Net>) {
     tokio::task::spawn_local(dns::run(shared.clone(), net.clone()));
-    tokio::task::spawn_local(sweep::run(shared.clone()));
+    tokio::task::spawn_local(outlier_sweep::run(shared.clone()));
 }

@@ -16,27 +16,27 @@ use trireme_proxy_core::config::{
 use trireme_proxy_core::exchange::PeerCertificate;
 use trireme_proxy_core::planted::{self, Bug};
 
-use crate::chain;
-use crate::drain::Drain;
+use crate::filter_chain;
+use crate::graceful_shutdown::Drain;
 use crate::h1::Transport;
 use crate::inspect;
 use crate::net::{Accepted, ListenOptions, Prefixed, Stream};
-use crate::peer;
-use crate::proxy_protocol::Ends;
+use crate::peer_cert;
+use crate::proxy_protocol::ConnectionAddresses;
 use crate::worker::Worker;
-use crate::{guard, http, tcp, tls};
+use crate::{http, network_rbac, tcp, tls};
 
 /// How long connections of a listener that changed or went away may finish (Istio gives Envoy 45 s).
 pub const DRAIN_TIME: Duration = Duration::from_secs(45);
 /// A pause after accept fails: out of descriptors, most likely.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// A pause before another attempt to listen.
-const LISTEN_PAUSE: Duration = Duration::from_secs(1);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Envoy's default for TLS handshakes of clients.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A listener in force, with the connections that it drains.
-pub struct Served {
+pub struct ActiveListener {
     /// Its configuration.
     pub listener: Arc<Listener>,
     /// For its connections.
@@ -45,11 +45,11 @@ pub struct Served {
 
 #[derive(Default)]
 struct Tables {
-    by_name: BTreeMap<Arc<str>, Rc<Served>>,
+    by_name: BTreeMap<Arc<str>, Rc<ActiveListener>>,
     /// By the address of the socket.
-    bound: BTreeMap<SocketAddr, Rc<Served>>,
+    bound: BTreeMap<SocketAddr, Rc<ActiveListener>>,
     /// By original destination.
-    matching: BTreeMap<SocketAddr, Rc<Served>>,
+    matching: BTreeMap<SocketAddr, Rc<ActiveListener>>,
     sockets: BTreeMap<SocketAddr, CancellationToken>,
 }
 
@@ -72,7 +72,7 @@ impl Listeners {
         let mut next = Tables::default();
         let mut opening = Vec::new();
         for (name, listener) in snapshot.listeners.iter() {
-            let served = match tables.by_name.remove(name) {
+            let active = match tables.by_name.remove(name) {
                 Some(old)
                     if Arc::ptr_eq(&old.listener, listener) || *old.listener == **listener =>
                 {
@@ -80,9 +80,9 @@ impl Listeners {
                 }
                 old => {
                     if let Some(old) = old {
-                        retire(&old);
+                        start_draining(&old);
                     }
-                    Rc::new(Served {
+                    Rc::new(ActiveListener {
                         listener: listener.clone(),
                         drain: drain.child(),
                     })
@@ -104,15 +104,15 @@ impl Listeners {
                         }
                     };
                     next.sockets.insert(address, token);
-                    next.bound.insert(address, served.clone());
+                    next.bound.insert(address, active.clone());
                 } else {
-                    next.matching.insert(address, served.clone());
+                    next.matching.insert(address, active.clone());
                 }
             }
-            next.by_name.insert(name.clone(), served);
+            next.by_name.insert(name.clone(), active);
         }
-        for gone in tables.by_name.values() {
-            retire(gone);
+        for removed in tables.by_name.values() {
+            start_draining(removed);
         }
         for socket in tables.sockets.values() {
             socket.cancel();
@@ -122,16 +122,16 @@ impl Listeners {
     }
 
     /// Whether there is to be a socket at the address.
-    pub fn wants(&self, address: SocketAddr) -> bool {
+    pub fn binds(&self, address: SocketAddr) -> bool {
         self.0.borrow().sockets.contains_key(&address)
     }
 
-    fn at_socket(&self, address: SocketAddr) -> Option<Rc<Served>> {
+    fn at_socket(&self, address: SocketAddr) -> Option<Rc<ActiveListener>> {
         self.0.borrow().bound.get(&address).cloned()
     }
 
     /// The listener of an original destination: that address, or any address of that port.
-    fn at_destination(&self, destination: SocketAddr) -> Option<Rc<Served>> {
+    fn at_destination(&self, destination: SocketAddr) -> Option<Rc<ActiveListener>> {
         let tables = self.0.borrow();
         let any = match destination {
             SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -153,9 +153,9 @@ impl Listeners {
     }
 }
 
-fn retire(served: &Rc<Served>) {
-    served.drain.ask();
-    let drain = served.drain.clone();
+fn start_draining(active: &Rc<ActiveListener>) {
+    active.drain.start();
+    let drain = active.drain.clone();
     tokio::task::spawn_local(async move {
         tokio::time::sleep(DRAIN_TIME).await;
         drain.close();
@@ -177,7 +177,7 @@ pub async fn apply(worker: &Rc<Worker>, snapshot: &Snapshot) {
                 let worker = worker.clone();
                 tokio::task::spawn_local(async move {
                     while !token.is_cancelled() {
-                        tokio::time::sleep(LISTEN_PAUSE).await;
+                        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
                         if let Ok(listener) = worker.net.listen(address, options).await {
                             worker.listening(address, true);
                             return accept(worker, address, listener, token).await;
@@ -198,28 +198,28 @@ async fn accept(
     let inbound = worker
         .listeners
         .at_socket(address)
-        .is_some_and(|served| served.listener.direction == TrafficDirection::Inbound);
+        .is_some_and(|active| active.listener.direction == TrafficDirection::Inbound);
     loop {
         let accepted = tokio::select! {
             biased;
             () = token.cancelled() => return,
-            () = worker.drain.refused(inbound) => return,
+            () = worker.drain.accept_stopped(inbound) => return,
             accepted = listener.accept() => accepted,
         };
         match accepted {
             Ok(accepted) => {
-                let Some(served) = worker.listeners.at_socket(address) else {
+                let Some(active) = worker.listeners.at_socket(address) else {
                     continue;
                 };
                 let worker = worker.clone();
                 tokio::task::spawn_local(async move {
                     let _counted = worker.connections.count();
-                    connection(&worker, served, accepted).await;
+                    connection(&worker, active, accepted).await;
                 });
             }
             Err(error) => {
                 tracing::debug!(%address, %error, "accept");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -228,7 +228,7 @@ async fn accept(
 /// What is known of a client's connection.
 pub struct Downstream {
     /// The listener it came by.
-    pub served: Rc<Served>,
+    pub active: Rc<ActiveListener>,
     /// The peer.
     pub peer: SocketAddr,
     /// Where it was meant to go.
@@ -252,17 +252,17 @@ pub struct Downstream {
 impl Downstream {
     /// From where to where the client connected.
     #[must_use]
-    pub fn ends(&self) -> Ends {
-        Ends {
+    pub fn ends(&self) -> ConnectionAddresses {
+        ConnectionAddresses {
             peer: self.peer,
             destination: self.destination,
         }
     }
 }
 
-async fn connection(worker: &Rc<Worker>, bound: Rc<Served>, accepted: Accepted) {
+async fn connection(worker: &Rc<Worker>, bound: Rc<ActiveListener>, accepted: Accepted) {
     let destination = accepted.original.unwrap_or(accepted.local);
-    let served = if bound.listener.use_original_dst {
+    let active = if bound.listener.use_original_dst {
         worker
             .listeners
             .at_destination(destination)
@@ -271,52 +271,53 @@ async fn connection(worker: &Rc<Worker>, bound: Rc<Served>, accepted: Accepted) 
         bound
     };
     let mut transport = Transport::new(accepted.stream, BytesMut::new());
-    let wanted = inspect::wanted(&served.listener, destination);
-    let found = match inspect::inspect(&mut transport, &served.listener, wanted).await {
-        Ok(found) => found,
+    let inspectors = inspect::needed_inspectors(&active.listener, destination);
+    let inspection = match inspect::inspect(&mut transport, &active.listener, inspectors).await {
+        Ok(inspection) => inspection,
         Err(error) => {
             tracing::trace!(peer = %accepted.peer, %error, "before the filter chain");
             return;
         }
     };
-    let let_in = planted::on(Bug::PlaintextLetIn)
-        && !found.tls
-        && served.listener.direction == TrafficDirection::Inbound;
-    let facts = chain::Connection {
+    let skip_tls = planted::is_enabled(Bug::PlaintextLetIn)
+        && !inspection.tls
+        && active.listener.direction == TrafficDirection::Inbound;
+    let facts = filter_chain::Connection {
         destination,
         source: accepted.peer,
-        server_name: found.server_name.as_deref(),
-        tls: found.tls || let_in,
-        protocols: &found.protocols,
+        server_name: inspection.server_name.as_deref(),
+        tls: inspection.tls || skip_tls,
+        protocols: &inspection.protocols,
     };
-    let Some(chosen) = chain::choose(&served.listener, &facts) else {
-        worker.no_filter_chain(&served, accepted.peer, destination, &found);
+    let Some(selected) = filter_chain::choose(&active.listener, &facts) else {
+        worker.no_filter_chain(&active, accepted.peer, destination, &inspection);
         return;
     };
-    let Some(secured) = secure(worker, chosen, accepted.peer, transport, let_in).await else {
+    let Some(secured) = terminate_tls(worker, selected, accepted.peer, transport, skip_tls).await
+    else {
         return;
     };
     let (mut transport, protocol) = (secured.transport, secured.protocol);
     let downstream = Downstream {
-        served: served.clone(),
+        active: active.clone(),
         peer: accepted.peer,
         destination,
-        tls: chosen.tls.is_some(),
+        tls: selected.tls.is_some(),
         certificate: secured.certificate,
         own_identity: secured.own_identity,
-        metrics: chosen.metrics.clone(),
-        server_name: found.server_name,
-        chain: chosen.name.clone(),
+        metrics: selected.metrics.clone(),
+        server_name: inspection.server_name,
+        chain: selected.name.clone(),
         id: worker.next_connection(),
     };
-    if let Some(details) = guard::refusal(worker, chosen, &downstream).await {
+    if let Some(details) = network_rbac::denial_reason(worker, selected, &downstream).await {
         tracing::debug!(peer = %downstream.peer, %destination, details, "a connection is refused");
-        if let Filter::Tcp(proxy) = &chosen.filter {
-            tcp::refused(worker, &downstream, proxy, &details);
+        if let Filter::Tcp(proxy) = &selected.filter {
+            tcp::log_denied(worker, &downstream, proxy, &details);
         }
         return;
     }
-    match &chosen.filter {
+    match &selected.filter {
         Filter::Http(manager) => {
             http::serve(worker, downstream, manager, transport, protocol).await
         }
@@ -337,14 +338,14 @@ struct Secured {
 }
 
 /// Ends TLS, if the chain does. Only the planted bug has anybody `let_in` without.
-async fn secure(
+async fn terminate_tls(
     worker: &Rc<Worker>,
     chain: &FilterChain,
     from: SocketAddr,
     transport: Transport,
-    let_in: bool,
+    skip_tls: bool,
 ) -> Option<Secured> {
-    let Some(tls) = chain.tls.as_ref().filter(|_| !let_in) else {
+    let Some(tls) = chain.tls.as_ref().filter(|_| !skip_tls) else {
         return Some(Secured {
             transport,
             protocol: None,
@@ -352,15 +353,15 @@ async fn secure(
             own_identity: None,
         });
     };
-    let serving = match worker.server_tls(tls) {
-        Ok(serving) => serving,
+    let server_tls = match worker.server_tls(tls) {
+        Ok(server_tls) => server_tls,
         Err(error) => {
             tracing::warn!(chain = %chain.name, %error, "TLS");
             return None;
         }
     };
     let (io, input, _) = transport.into_parts();
-    let acceptor = tokio_rustls::TlsAcceptor::from(serving.config.clone());
+    let acceptor = tokio_rustls::TlsAcceptor::from(server_tls.config.clone());
     let accepting = acceptor.accept(Prefixed::new(io, input));
     let timeout = chain.handshake_timeout.unwrap_or(HANDSHAKE_TIMEOUT);
     match tokio::time::timeout(timeout, accepting).await {
@@ -371,19 +372,20 @@ async fn secure(
                 Filter::Http(manager) => manager.client_cert_details,
                 Filter::Tcp(_) | Filter::Close => ClientCertDetails::default(),
             };
-            let shown = session.peer_certificates().and_then(<[_]>::first);
-            let certificate = shown.map(|shown| peer::client(shown, details, &serving.uris));
+            let presented = session.peer_certificates().and_then(<[_]>::first);
+            let certificate =
+                presented.map(|presented| peer_cert::client(presented, details, &server_tls.uris));
             // Whose certificate cannot be read is nobody.
             let certificate = certificate.transpose().ok()?.map(Arc::new);
             Some(Secured {
                 transport: Transport::new(Box::new(stream) as Stream, BytesMut::new()),
                 protocol,
                 certificate,
-                own_identity: serving.uris.first().map(|uri| uri.as_str().into()),
+                own_identity: server_tls.uris.first().map(|uri| uri.as_str().into()),
             })
         }
         Ok(Err(error)) => {
-            match tls::refusal(&error) {
+            match tls::rejection_reason(&error) {
                 Some(reason) if worker.may_log(reason) => {
                     tracing::warn!(chain = %chain.name, peer = %from, reason, %error, "a client is refused");
                 }

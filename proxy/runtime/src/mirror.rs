@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::Body as _;
 use trireme_proxy_core::config::{HttpProtocol, Priority};
-use trireme_proxy_core::exchange::{Mirrored, Protocol};
-use trireme_proxy_core::outlier::Outcome;
+use trireme_proxy_core::exchange::{MirrorRequest, Protocol};
+use trireme_proxy_core::outlier_detection::Outcome;
 
 use crate::attempt::{Attempt, Failure, Progress};
 use crate::body::Body;
@@ -18,15 +18,15 @@ use crate::http::HttpConnection;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Sends a copy. It counts for the limits and the health of its cluster as any request does.
-pub fn send(http: &Rc<HttpConnection>, mirrored: Mirrored, body: Bytes) {
+pub fn send(http: &Rc<HttpConnection>, mirrored: MirrorRequest, body: Bytes) {
     let timeout = mirrored.timeout.unwrap_or(TIMEOUT);
     let http = http.clone();
     tokio::task::spawn_local(async move {
-        let _ = tokio::time::timeout(timeout, answered(&http, mirrored, body)).await;
+        let _ = tokio::time::timeout(timeout, send_and_discard(&http, mirrored, body)).await;
     });
 }
 
-async fn answered(http: &Rc<HttpConnection>, mirrored: Mirrored, body: Bytes) {
+async fn send_and_discard(http: &Rc<HttpConnection>, mirrored: MirrorRequest, body: Bytes) {
     let protocol = match mirrored.cluster.config.http.protocol {
         HttpProtocol::Http1 => Some(false),
         HttpProtocol::Http2 => Some(true),
@@ -47,7 +47,7 @@ async fn answered(http: &Rc<HttpConnection>, mirrored: Mirrored, body: Bytes) {
     );
     let Ok(pool) = pool else { return };
     let (mut attempt, mut progress) = Attempt::begin(pool, mirrored.cluster.clone());
-    let mut place = None;
+    let mut permit = None;
     let outcome = loop {
         let next = match progress.take() {
             Some(next) => next,
@@ -55,7 +55,7 @@ async fn answered(http: &Rc<HttpConnection>, mirrored: Mirrored, body: Bytes) {
         };
         match next {
             Progress::Attached(attached) => {
-                place = Some(attached);
+                permit = Some(attached);
                 attempt.send(
                     &mirrored.head,
                     http.connection.hcm.scheme,
@@ -79,5 +79,5 @@ async fn answered(http: &Rc<HttpConnection>, mirrored: Mirrored, body: Bytes) {
     let now = http.worker.now();
     http.worker
         .with_rng(|rng| mirrored.cluster.report(&mirrored.host, outcome, now, rng));
-    drop(place);
+    drop(permit);
 }

@@ -13,10 +13,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use trireme_proxy_core::config::TcpKeepalive;
 
 mod marked;
-pub(crate) mod outbox;
 mod prefixed;
 mod resolve;
 mod system;
+pub(crate) mod write_batch;
 
 pub use marked::Marked;
 pub use prefixed::Prefixed;

@@ -3,33 +3,33 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use trireme_proxy_core::access::{self, Asking, Verdict};
-use trireme_proxy_core::config::{Filter, FilterChain, Guard};
+use trireme_proxy_core::config::{Filter, FilterChain, NetworkAuthzFilter};
 use trireme_proxy_core::exchange::Authorization;
-use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::format::StreamInfo;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::metadata::Metadata;
+use trireme_proxy_core::rbac::{self, RbacContext, Verdict};
 
-use crate::authorizer;
+use crate::ext_authz;
 use crate::listener::Downstream;
 use crate::worker::Worker;
 
 /// Istio's trial that only chooses whom an authorizer is asked about.
-const CHOOSES_AUTHORIZER: &str = "istio_ext_authz_";
+const EXT_AUTHZ_SHADOW_PREFIX: &str = "istio_ext_authz_";
 
 /// Why it may not, in Envoy's words. Nothing of it has been passed on yet.
-pub async fn refusal(
+pub async fn denial_reason(
     worker: &Rc<Worker>,
     chain: &FilterChain,
     downstream: &Downstream,
 ) -> Option<String> {
     let mut metadata = Metadata::default();
-    let place = match &chain.filter {
+    let stat_prefix = match &chain.filter {
         Filter::Tcp(proxy) => &proxy.stat_prefix,
         Filter::Http(_) | Filter::Close => &chain.name,
     };
     for guard in &chain.access {
-        let asking = Asking {
+        let attributes = RbacContext {
             head: None,
             peer: downstream.peer.ip(),
             client: downstream.peer.ip(),
@@ -40,19 +40,25 @@ pub async fn refusal(
             metadata: &metadata,
         };
         match guard {
-            Guard::Rules(rules) => match access::judge(rules, &asking) {
-                (verdict, None) => tell(worker, downstream, place, None, &verdict),
-                (_, refusal) => return refusal,
+            NetworkAuthzFilter::Rules(rules) => match rbac::evaluate(rules, &attributes) {
+                (verdict, None) => report_verdict(worker, downstream, stat_prefix, None, &verdict),
+                (_, denial) => return denial,
             },
-            Guard::Trial(trial) => {
-                let tried = access::try_out(trial, &asking);
-                tried.note(access::OF_CONNECTIONS, &mut metadata);
-                tell(worker, downstream, place, None, &Verdict::Tried(tried));
+            NetworkAuthzFilter::Shadow(shadow_rules) => {
+                let shadow_result = rbac::evaluate_shadow(shadow_rules, &attributes);
+                shadow_result.write_metadata(rbac::NETWORK_FILTER_NAME, &mut metadata);
+                report_verdict(
+                    worker,
+                    downstream,
+                    stat_prefix,
+                    None,
+                    &Verdict::Shadow(shadow_result),
+                );
             }
-            Guard::Authorizer(service) if service.is_asked(&metadata) => {
-                let answer =
-                    authorizer::ask(worker, service, downstream, &StreamFacts::default(), None);
-                match answer.await {
+            NetworkAuthzFilter::Authorizer(service) if service.applies_to(&metadata) => {
+                let check =
+                    ext_authz::check(worker, service, downstream, &StreamInfo::default(), None);
+                match check.await {
                     Authorization::Allowed(_) => {}
                     Authorization::Error if service.fails_open => {}
                     Authorization::Error => return Some("ext_authz_error".to_owned()),
@@ -61,30 +67,33 @@ pub async fn refusal(
                     }
                 }
             }
-            Guard::Authorizer(_) => {}
+            NetworkAuthzFilter::Authorizer(_) => {}
         }
     }
     None
 }
 
 /// Tells of the verdicts that change no answer, and that nobody would see otherwise.
-pub fn tell(
+pub fn report_verdict(
     worker: &Worker,
     downstream: &Downstream,
-    place: &Arc<str>,
+    stat_prefix: &Arc<str>,
     head: Option<&RequestHead>,
     verdict: &Verdict,
 ) {
-    let (policy, what) = match verdict {
+    let (policy, message) = match verdict {
         Verdict::Audited(policy) => (&**policy, "audit"),
-        Verdict::Tried(tried) if *tried.prefix != *CHOOSES_AUTHORIZER => {
+        Verdict::Shadow(shadow_result) if *shadow_result.prefix != *EXT_AUTHZ_SHADOW_PREFIX => {
             let kind = if head.is_some() { "http" } else { "tcp" };
-            worker.shared.registry.tried(kind, place, tried);
-            if !tried.denied || !worker.may_log("dry run") {
+            worker
+                .shared
+                .registry
+                .record_dry_run(kind, stat_prefix, shadow_result);
+            if !shadow_result.denied || !worker.may_log("dry run") {
                 return;
             }
             (
-                tried.policy.as_deref().unwrap_or("none"),
+                shadow_result.policy.as_deref().unwrap_or("none"),
                 "dry run: shadow denied",
             )
         }
@@ -92,5 +101,5 @@ pub fn tell(
     };
     let identity = downstream.certificate.as_ref().and_then(|it| it.identity());
     let (method, path) = head.map(|it| (it.method.as_str(), it.path.path())).unzip();
-    tracing::info!(policy, peer = %downstream.peer, identity, to = %downstream.destination, method, path, "{what}");
+    tracing::info!(policy, peer = %downstream.peer, identity, to = %downstream.destination, method, path, "{message}");
 }

@@ -12,7 +12,7 @@
 //!
 //! It goes on while the agent is away, and ends when no pod is left.
 
-mod seat;
+mod pod_worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -30,44 +30,44 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use seat::Seat;
+use pod_worker::PodWorker;
 
 /// How often the directory and the log are looked at when nobody asks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The log begins anew at this size, and one older file is kept: as with a container's.
-const LOG_MAX_BYTES: u64 = 10 * 1024 * 1024;
+const MAX_LOG_BYTES: u64 = 10 * 1024 * 1024;
 const LOG: &str = "proxy.log";
 
 /// What the agent is told of each pod.
 type States = watch::Sender<BTreeMap<String, Value>>;
 
 /// The pods that have a thread.
-struct Seats {
+struct PodWorkers {
     serving: BTreeMap<String, (CancellationToken, JoinHandle<()>)>,
     /// Threads that send their last reports.
-    ending: Vec<JoinHandle<()>>,
+    stopping: Vec<JoinHandle<()>>,
     states: States,
 }
 
 /// Serves the pods of `directory` until there is none.
 pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
     let within = |name: &str| directory.join(name);
-    let _only = claim(&within("proxy.pid"))
+    let _lock = lock_pid_file(&within("proxy.pid"))
         .with_context(|| format!("becoming the one proxy of {}", directory.display()))?;
-    take_all_descriptors();
+    raise_fd_limit();
     let listener = listen(directory)
         .with_context(|| format!("listening on {}", within("proxy.sock").display()))?;
-    let mut seats = Seats {
+    let mut workers = PodWorkers {
         serving: BTreeMap::new(),
-        ending: Vec::new(),
+        stopping: Vec::new(),
         states: States::default(),
     };
-    let (asking, mut asked) = watch::channel(());
+    let (rescan_sender, mut rescan_requests) = watch::channel(());
     let mut _agent = None;
     loop {
-        if let Err(error) = seats.follow(&within("pods")) {
+        if let Err(error) = workers.reconcile(&within("pods")) {
             tracing::warn!(%error, "the node's pods cannot be listed; going on with those that are known");
-        } else if seats.serving.is_empty() {
+        } else if workers.serving.is_empty() {
             break;
         }
         if let Err(error) = rotate(&within(LOG)) {
@@ -76,57 +76,57 @@ pub(crate) async fn run(directory: &Path) -> anyhow::Result<()> {
         tokio::select! {
             Ok((stream, _)) = listener.accept() => {
                 // A node has one agent: the newest.
-                let talk = converse(stream, asking.clone(), seats.states.subscribe());
-                _agent = Some(AbortOnDropHandle::new(tokio::task::spawn_local(talk)));
+                let connection = serve_agent(stream, rescan_sender.clone(), workers.states.subscribe());
+                _agent = Some(AbortOnDropHandle::new(tokio::task::spawn_local(connection)));
             }
-            _ = asked.changed() => {}
-            () = tokio::time::sleep(LOOK_INTERVAL) => {}
+            _ = rescan_requests.changed() => {}
+            () = tokio::time::sleep(RESCAN_INTERVAL) => {}
         }
     }
-    for thread in seats.ending {
+    for thread in workers.stopping {
         // A panic has been printed.
         let _ = thread.join();
     }
     Ok(())
 }
 
-impl Seats {
+impl PodWorkers {
     /// Begins and ends threads, so that each order has one.
-    fn follow(&mut self, pods: &Path) -> io::Result<()> {
-        let ordered = ordered(pods)?;
-        self.ending.retain(|thread| !thread.is_finished());
+    fn reconcile(&mut self, pods: &Path) -> io::Result<()> {
+        let enrolled = enrolled_pods(pods)?;
+        self.stopping.retain(|thread| !thread.is_finished());
         // One that has failed is begun again.
-        let over = self.serving.extract_if(.., |name, (_, thread)| {
-            !ordered.contains(name) || thread.is_finished()
+        let finished = self.serving.extract_if(.., |name, (_, thread)| {
+            !enrolled.contains(name) || thread.is_finished()
         });
-        for (_, (stop, thread)) in over {
+        for (_, (stop, thread)) in finished {
             stop.cancel();
-            self.ending.push(thread);
+            self.stopping.push(thread);
         }
         self.states.send_if_modified(|states| {
             let before = states.len();
-            states.retain(|name, _| ordered.contains(name));
+            states.retain(|name, _| enrolled.contains(name));
             states.len() != before
         });
-        for name in ordered {
+        for name in enrolled {
             if self.serving.contains_key(&name) {
                 continue;
             }
             let stop = CancellationToken::new();
-            let seat = Seat {
+            let worker = PodWorker {
                 directory: pods.join(&name),
                 name: name.clone(),
                 states: self.states.clone(),
                 stop: stop.clone(),
             };
-            self.serving.insert(name, (stop, seat.start()?));
+            self.serving.insert(name, (stop, worker.start()?));
         }
         Ok(())
     }
 }
 
 /// The names of all pods that have an order.
-fn ordered(pods: &Path) -> io::Result<BTreeSet<String>> {
+fn enrolled_pods(pods: &Path) -> io::Result<BTreeSet<String>> {
     let entries = match std::fs::read_dir(pods) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         entries => entries?,
@@ -134,7 +134,11 @@ fn ordered(pods: &Path) -> io::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for entry in entries {
         let entry = entry?;
-        if entry.path().join(seat::ORDER).try_exists()? {
+        if entry
+            .path()
+            .join(pod_worker::ENROLLMENT_FILE)
+            .try_exists()?
+        {
             names.extend(entry.file_name().into_string());
         }
     }
@@ -142,9 +146,9 @@ fn ordered(pods: &Path) -> io::Result<BTreeSet<String>> {
 }
 
 /// Until the agent goes.
-async fn converse(
+async fn serve_agent(
     mut stream: UnixStream,
-    asking: watch::Sender<()>,
+    rescan_sender: watch::Sender<()>,
     mut states: watch::Receiver<BTreeMap<String, Value>>,
 ) -> io::Result<()> {
     states.mark_changed();
@@ -153,7 +157,7 @@ async fn converse(
         tokio::select! {
             read = stream.read(&mut bytes) => match read? {
                 0 => return Ok(()),
-                _ => asking.send_replace(()),
+                _ => rescan_sender.send_replace(()),
             },
             Ok(()) = states.changed() => {
                 let line = serde_json::to_string(&*states.borrow_and_update())? + "\n";
@@ -164,7 +168,7 @@ async fn converse(
 }
 
 /// Locks the file for as long as the answer lives, and writes our number into it.
-fn claim(path: &Path) -> io::Result<File> {
+fn lock_pid_file(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     let mut file = options
         .write(true)
@@ -187,7 +191,7 @@ fn listen(directory: &Path) -> io::Result<UnixListener> {
 }
 
 /// The connections of all pods count against one limit.
-fn take_all_descriptors() {
+fn raise_fd_limit() {
     let mut limit = libc::rlimit {
         rlim_cur: 0,
         rlim_max: 0,
@@ -203,7 +207,7 @@ fn take_all_descriptors() {
 
 /// Begins the file anew that both outputs lead to, if it is full.
 fn rotate(log: &Path) -> io::Result<()> {
-    if std::fs::metadata(log)?.len() < LOG_MAX_BYTES {
+    if std::fs::metadata(log)?.len() < MAX_LOG_BYTES {
         return Ok(());
     }
     std::fs::rename(log, log.with_extension("log.1"))?;
@@ -222,37 +226,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_has_one_proxy() {
+    fn pid_file_lock_is_exclusive() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("proxy.pid");
-        let _first = claim(&file).unwrap();
-        assert!(claim(&file).is_err());
+        let _first = lock_pid_file(&file).unwrap();
+        assert!(lock_pid_file(&file).is_err());
         let written = std::fs::read_to_string(&file).unwrap();
         assert_eq!(written.trim(), std::process::id().to_string());
     }
 
     #[tokio::test]
-    async fn the_agent_hears_why_a_pod_is_not_served_until_its_order_is_gone() {
+    async fn pod_error_is_reported_until_enrollment_is_removed() {
         let pods = tempfile::tempdir().unwrap();
         for name in ["broken", "half-written"] {
             std::fs::create_dir(pods.path().join(name)).unwrap();
         }
-        let order = pods.path().join("broken").join(seat::ORDER);
-        std::fs::write(&order, r#"{"network": "/nowhere/netns", "mark": 1}"#).unwrap();
-        let mut seats = Seats {
+        let enrollment = pods.path().join("broken").join(pod_worker::ENROLLMENT_FILE);
+        std::fs::write(&enrollment, r#"{"network": "/nowhere/netns", "mark": 1}"#).unwrap();
+        let mut workers = PodWorkers {
             serving: BTreeMap::new(),
-            ending: Vec::new(),
+            stopping: Vec::new(),
             states: States::default(),
         };
-        seats.follow(pods.path()).unwrap();
-        assert_eq!(Vec::from_iter(seats.serving.keys()), ["broken"]);
-        let mut states = seats.states.subscribe();
+        workers.reconcile(pods.path()).unwrap();
+        assert_eq!(Vec::from_iter(workers.serving.keys()), ["broken"]);
+        let mut states = workers.states.subscribe();
         let told = states.wait_for(|it| !it.is_empty()).await.unwrap().clone();
-        let why = told["broken"].as_str().unwrap();
-        assert!(why.contains("/nowhere/netns"), "{why}");
+        let reason = told["broken"].as_str().unwrap();
+        assert!(reason.contains("/nowhere/netns"), "{reason}");
 
-        std::fs::remove_file(order).unwrap();
-        seats.follow(pods.path()).unwrap();
-        assert!(seats.serving.is_empty() && states.borrow().is_empty());
+        std::fs::remove_file(enrollment).unwrap();
+        workers.reconcile(pods.path()).unwrap();
+        assert!(workers.serving.is_empty() && states.borrow().is_empty());
     }
 }

@@ -15,18 +15,18 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::objects::{oid_registry, oid2abbrev};
 
 /// Letters in a line of PEM.
-const LINE: usize = 64;
+const PEM_LINE_LENGTH: usize = 64;
 
 /// What a certificate is for, by kind.
 #[derive(Debug, Default)]
-pub struct Names {
+pub struct SubjectAltNames {
     pub uris: Vec<String>,
     pub dns: Vec<String>,
     /// Addresses, of mail and of IP.
     pub others: Vec<String>,
 }
 
-impl Names {
+impl SubjectAltNames {
     pub fn all(&self) -> impl Iterator<Item = &str> {
         let all = self.uris.iter().chain(&self.dns).chain(&self.others);
         all.map(String::as_str)
@@ -43,40 +43,41 @@ pub fn digest(certificate: &CertificateDer<'_>) -> String {
     text
 }
 
-fn unreadable() -> rustls::Error {
+fn bad_encoding() -> rustls::Error {
     rustls::Error::InvalidCertificate(rustls::CertificateError::BadEncoding)
 }
 
 fn read<T>(
     certificate: &CertificateDer<'_>,
-    look: impl FnOnce(&X509Certificate<'_>) -> Result<T, rustls::Error>,
+    inspect: impl FnOnce(&X509Certificate<'_>) -> Result<T, rustls::Error>,
 ) -> Result<T, rustls::Error> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| unreadable())?;
-    look(&parsed)
+    let (_, parsed) =
+        x509_parser::parse_x509_certificate(certificate).map_err(|_| bad_encoding())?;
+    inspect(&parsed)
 }
 
 /// What a certificate is for (its subject alternative names).
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn names(certificate: &CertificateDer<'_>) -> Result<Names, rustls::Error> {
+pub fn names(certificate: &CertificateDer<'_>) -> Result<SubjectAltNames, rustls::Error> {
     read(certificate, alternative_names)
 }
 
-fn alternative_names(certificate: &X509Certificate<'_>) -> Result<Names, rustls::Error> {
-    let mut names = Names::default();
+fn alternative_names(certificate: &X509Certificate<'_>) -> Result<SubjectAltNames, rustls::Error> {
+    let mut names = SubjectAltNames::default();
     let extension = certificate
         .subject_alternative_name()
-        .map_err(|_| unreadable())?;
+        .map_err(|_| bad_encoding())?;
     for name in extension.iter().flat_map(|it| &it.value.general_names) {
         match name {
             GeneralName::URI(name) => names.uris.push((*name).to_owned()),
             GeneralName::DNSName(name) => names.dns.push((*name).to_owned()),
             GeneralName::RFC822Name(name) => names.others.push((*name).to_owned()),
             GeneralName::IPAddress(bytes) => {
-                let four = <[u8; 4]>::try_from(*bytes).map(|it| Ipv4Addr::from(it).to_string());
-                let six = <[u8; 16]>::try_from(*bytes).map(|it| Ipv6Addr::from(it).to_string());
-                names.others.extend(four.or(six));
+                let v4 = <[u8; 4]>::try_from(*bytes).map(|it| Ipv4Addr::from(it).to_string());
+                let v6 = <[u8; 16]>::try_from(*bytes).map(|it| Ipv6Addr::from(it).to_string());
+                names.others.extend(v4.or(v6));
             }
             _ => {}
         }
@@ -88,15 +89,15 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> Result<Names, rustls:
 ///
 /// # Errors
 /// When its certificate is for somebody else.
-pub fn is(shown: Option<&[CertificateDer<'_>]>, identity: &str) -> io::Result<()> {
-    let names = shown.and_then(<[_]>::first).map(names).transpose();
+pub fn verify_identity(presented: Option<&[CertificateDer<'_>]>, identity: &str) -> io::Result<()> {
+    let names = presented.and_then(<[_]>::first).map(names).transpose();
     let names = names.map_err(io::Error::other)?.unwrap_or_default();
     if names.uris.iter().any(|uri| uri == identity) {
         return Ok(());
     }
-    let shown = names.uris.join(", ");
+    let presented = names.uris.join(", ");
     Err(io::Error::other(format!(
-        "the server is {shown:?}, and not {identity}"
+        "the server is {presented:?}, and not {identity}"
     )))
 }
 
@@ -108,11 +109,11 @@ fn subject(certificate: &X509Certificate<'_>) -> String {
             let kind = kind.map_or_else(|_| attribute.attr_type().to_id_string(), str::to_owned);
             let value = attribute.as_str().unwrap_or_default();
             let mut text = kind + "=";
-            for letter in value.chars() {
-                if matches!(letter, ',' | '+' | '"' | '\\' | '<' | '>' | ';') {
+            for character in value.chars() {
+                if matches!(character, ',' | '+' | '"' | '\\' | '<' | '>' | ';') {
                     text.push('\\');
                 }
-                text.push(letter);
+                text.push(character);
             }
             text
         });
@@ -127,22 +128,22 @@ fn subject(certificate: &X509Certificate<'_>) -> String {
 fn escaped_pem(certificate: &CertificateDer<'_>) -> String {
     let text = STANDARD.encode(certificate);
     let mut pem = String::from("-----BEGIN CERTIFICATE-----\n");
-    for (index, letter) in text.chars().enumerate() {
-        if index > 0 && index % LINE == 0 {
+    for (index, character) in text.chars().enumerate() {
+        if index > 0 && index % PEM_LINE_LENGTH == 0 {
             pem.push('\n');
         }
-        pem.push(letter);
+        pem.push(character);
     }
     pem.push_str("\n-----END CERTIFICATE-----\n");
     let mut escaped = String::with_capacity(pem.len() + 64);
-    for letter in pem.chars() {
-        match letter {
+    for character in pem.chars() {
+        match character {
             '\n' => escaped.push_str("%0A"),
             ' ' => escaped.push_str("%20"),
             '+' => escaped.push_str("%2B"),
             '/' => escaped.push_str("%2F"),
             '=' => escaped.push_str("%3D"),
-            letter => escaped.push(letter),
+            character => escaped.push(character),
         }
     }
     escaped
@@ -156,12 +157,12 @@ fn escaped_pem(certificate: &CertificateDer<'_>) -> String {
 pub fn client(
     certificate: &CertificateDer<'_>,
     details: ClientCertDetails,
-    own: &[String],
+    local_uris: &[String],
 ) -> Result<PeerCertificate, rustls::Error> {
     read(certificate, |parsed| {
         let names = alternative_names(parsed)?;
         let subject = subject(parsed);
-        let mut parts: Vec<String> = own.iter().map(|uri| format!("By={uri}")).collect();
+        let mut parts: Vec<String> = local_uris.iter().map(|uri| format!("By={uri}")).collect();
         parts.push(format!("Hash={}", digest(certificate)));
         if details.certificate {
             parts.push(format!("Cert=\"{}\"", escaped_pem(certificate)));

@@ -21,12 +21,12 @@ impl Wake for Signal {
 
 /// A future that is asked only after it has woken its task. Asking whether a listener drains takes two locks that all workers
 /// share; this takes none. It stays ready once it is.
-pub struct Seldom<'a, F> {
+pub struct PollOnWake<'a, F> {
     future: Option<Pin<&'a mut F>>,
     signal: Option<Arc<Signal>>,
 }
 
-impl<'a, F> Seldom<'a, F> {
+impl<'a, F> PollOnWake<'a, F> {
     pub fn new(future: Pin<&'a mut F>) -> Self {
         Self {
             future: Some(future),
@@ -35,7 +35,7 @@ impl<'a, F> Seldom<'a, F> {
     }
 }
 
-impl<F: Future<Output = ()>> Future for Seldom<'_, F> {
+impl<F: Future<Output = ()>> Future for PollOnWake<'_, F> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {

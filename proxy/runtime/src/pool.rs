@@ -21,15 +21,15 @@ use tokio::time::Instant;
 use trireme_proxy_core::config::{Http2Options, Priority, TcpKeepalive};
 use trireme_proxy_core::planted::{self, Bug};
 use trireme_proxy_core::upstream::{
-    self, Admission, ClusterState, Connection, Host, Lease as Place, PoolView,
-    Waiting as WaitingLimit,
+    self, Admission, ClusterState, ConnectionPermit, Host, Lease as Place,
+    PendingPermit as WaitingLimit, PoolView,
 };
 
 use crate::deadline::Deadline;
 use crate::h1;
 use crate::h2;
 use crate::net::{ConnectOptions, Net, Stream};
-use crate::peer;
+use crate::peer_cert;
 use crate::telemetry::stats::{ClusterStat, ClusterStats};
 use crate::tls;
 
@@ -72,7 +72,7 @@ pub struct Dialer {
     /// TCP keep-alive.
     pub keepalive: Option<TcpKeepalive>,
     /// What is sent before anything else: the PROXY protocol's header.
-    pub announcement: Option<Vec<u8>>,
+    pub proxy_header: Option<Vec<u8>>,
 }
 
 impl Dialer {
@@ -87,8 +87,8 @@ impl Dialer {
                 keepalive: self.keepalive,
             };
             let mut stream = self.net.connect(self.address, options).await?;
-            if let Some(announcement) = &self.announcement {
-                stream.write_all(announcement).await?;
+            if let Some(proxy_header) = &self.proxy_header {
+                stream.write_all(proxy_header).await?;
             }
             match &self.tls {
                 None => Ok((stream, None)),
@@ -96,29 +96,32 @@ impl Dialer {
                     let stream = connector.connect(name.clone(), stream).await?;
                     let session = stream.get_ref().1;
                     if let Some(identity) = &self.identity
-                        && !planted::on(Bug::AnyServerIdentity)
+                        && !planted::is_enabled(Bug::AnyServerIdentity)
                     {
-                        peer::is(session.peer_certificates(), identity)?;
+                        peer_cert::verify_identity(session.peer_certificates(), identity)?;
                     }
-                    let chosen = session.alpn_protocol();
-                    let chosen = chosen
+                    let negotiated = session.alpn_protocol();
+                    let negotiated = negotiated
                         .filter(|protocol| *protocol != tls::MESH_PROTOCOL.as_bytes())
                         .map(|protocol| protocol == b"h2");
-                    Ok((Box::new(stream) as Stream, chosen))
+                    Ok((Box::new(stream) as Stream, negotiated))
                 }
             }
         };
         match tokio::time::timeout(self.timeout, dialing).await {
             Ok(Ok(connected)) => Ok(connected),
-            Ok(Err(error)) => Err(PoolError::Connect(failure(&error, self.tls.is_some()))),
+            Ok(Err(error)) => Err(PoolError::Connect(failure_reason(
+                &error,
+                self.tls.is_some(),
+            ))),
             Err(_) => Err(PoolError::Timeout),
         }
     }
 }
 
 /// The reason in Envoy's words.
-fn failure(error: &io::Error, tls: bool) -> String {
-    let word = match error.kind() {
+fn failure_reason(error: &io::Error, tls: bool) -> String {
+    let reason = match error.kind() {
         io::ErrorKind::ConnectionRefused => "Connection refused",
         io::ErrorKind::ConnectionReset => "Connection reset by peer",
         io::ErrorKind::HostUnreachable => "No route to host",
@@ -126,7 +129,7 @@ fn failure(error: &io::Error, tls: bool) -> String {
         _ if tls => return format!("TLS_error:|{error}"),
         _ => return format!("delayed connect error: {error}"),
     };
-    format!("delayed connect error: {word}")
+    format!("delayed connect error: {reason}")
 }
 
 /// A connection to use for one request.
@@ -138,20 +141,20 @@ pub enum Lease {
 }
 
 /// A stream's place on an HTTP/2 connection.
-pub struct StreamSlot(Rc<Load>);
+pub struct StreamSlot(Rc<Usage>);
 
 impl StreamSlot {
-    fn new(load: &Rc<Load>) -> Self {
-        load.streams.set(load.streams.get() + 1);
-        load.requests.set(load.requests.get() + 1);
-        Self(load.clone())
+    fn new(usage: &Rc<Usage>) -> Self {
+        usage.streams.set(usage.streams.get() + 1);
+        usage.requests.set(usage.requests.get() + 1);
+        Self(usage.clone())
     }
 }
 
 impl Drop for StreamSlot {
     fn drop(&mut self) {
         self.0.streams.set(self.0.streams.get().saturating_sub(1));
-        self.0.since.set(Instant::now());
+        self.0.idle_since.set(Instant::now());
         if self.0.saturated.take() {
             // The connection's task offers the slot, after this request has released its other limits.
             self.0.freed.set(true);
@@ -172,15 +175,15 @@ enum Stalled {
 
 struct Multiplexed {
     sender: h2::Sender,
-    load: Rc<Load>,
+    usage: Rc<Usage>,
 }
 
 /// What an HTTP/2 connection carries.
-struct Load {
-    born: Instant,
+struct Usage {
+    created: Instant,
     streams: Cell<u32>,
     requests: Cell<u64>,
-    since: Cell<Instant>,
+    idle_since: Cell<Instant>,
     closed: Cell<bool>,
     /// A request found no free stream on this connection and may be waiting for one.
     saturated: Cell<bool>,
@@ -196,14 +199,14 @@ struct Idle {
 }
 
 /// What a connection occupies while it lives.
-struct Occupies {
+struct ConnectionGuard {
     pool: Weak<HostPool>,
     stats: Arc<ClusterStats>,
     opened: bool,
-    limits: Option<Connection>,
+    limits: Option<ConnectionPermit>,
 }
 
-impl Drop for Occupies {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         self.stats.remove(ClusterStat::ConnectionActive);
         self.stats.add(ClusterStat::ConnectionDestroy);
@@ -213,13 +216,13 @@ impl Drop for Occupies {
             }
             // Its limit is free from here on: who waits may get a connection of his own.
             self.limits = None;
-            pool.connect_for_waiting();
+            pool.connect_for_pending();
         }
     }
 }
 
-struct Waiting {
-    give: oneshot::Sender<Result<(Lease, Place), PoolError>>,
+struct PendingRequest {
+    sender: oneshot::Sender<Result<(Lease, Place), PoolError>>,
     limit: WaitingLimit,
 }
 
@@ -244,8 +247,8 @@ pub struct HostPool {
     expected_streams: Cell<u32>,
     this: Weak<HostPool>,
     idle: RefCell<Vec<Idle>>,
-    shared: RefCell<Vec<Multiplexed>>,
-    waiting: RefCell<VecDeque<Waiting>>,
+    multiplexed: RefCell<Vec<Multiplexed>>,
+    pending: RefCell<VecDeque<PendingRequest>>,
     connecting: Cell<u32>,
     open: Cell<u32>,
     retired: Cell<bool>,
@@ -267,7 +270,7 @@ impl HostPool {
         let max_streams = http
             .http2
             .max_concurrent_streams
-            .map_or(MAX_STREAMS, |most| most.clamp(1, MAX_STREAMS));
+            .map_or(MAX_STREAMS, |max| max.clamp(1, MAX_STREAMS));
         let pool = Rc::new_cyclic(|this| Self {
             dialer: RefCell::new(Rc::new(dialer)),
             host,
@@ -280,21 +283,21 @@ impl HostPool {
                 .filter(|time| !time.is_zero()),
             max_requests: http
                 .max_requests_per_connection
-                .filter(|most| *most > 0)
+                .filter(|max| *max > 0)
                 .map(u64::from),
             max_age: http.max_connection_duration,
             max_streams,
             expected_streams: Cell::new(max_streams),
             this: this.clone(),
             idle: RefCell::new(Vec::new()),
-            shared: RefCell::new(Vec::new()),
-            waiting: RefCell::new(VecDeque::new()),
+            multiplexed: RefCell::new(Vec::new()),
+            pending: RefCell::new(VecDeque::new()),
             connecting: Cell::new(0),
             open: Cell::new(0),
             retired: Cell::new(false),
             watcher: RefCell::new(None),
         });
-        tokio::task::spawn_local(watch(Rc::downgrade(&pool)));
+        tokio::task::spawn_local(watch_idle(Rc::downgrade(&pool)));
         pool
     }
 
@@ -311,20 +314,20 @@ impl HostPool {
     }
 
     /// New connections are made in this way; those that are open stay.
-    pub fn redial(&self, dialer: Dialer) {
+    pub fn set_dialer(&self, dialer: Dialer) {
         *self.dialer.borrow_mut() = Rc::new(dialer);
     }
 
     /// Whether a connection has lasted as long as it may.
-    fn is_old(&self, born: Instant) -> bool {
-        self.max_age.is_some_and(|most| born.elapsed() >= most)
+    fn is_expired(&self, created: Instant) -> bool {
+        self.max_age.is_some_and(|max| created.elapsed() >= max)
     }
 
     /// Closes what is idle, and everything else when it is done: the host is gone, or the cluster changed.
     pub fn retire(&self) {
         self.retired.set(true);
         self.idle.borrow_mut().clear();
-        self.shared.borrow_mut().clear();
+        self.multiplexed.borrow_mut().clear();
         if let Some(waker) = self.watcher.borrow_mut().take() {
             waker.wake();
         }
@@ -333,7 +336,7 @@ impl HostPool {
     /// Whether nothing is open and nobody waits.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.open.get() == 0 && self.connecting.get() == 0 && self.waiting.borrow().is_empty()
+        self.open.get() == 0 && self.connecting.get() == 0 && self.pending.borrow().is_empty()
     }
 
     /// A connection for one request, with the request's own place under the cluster's limits.
@@ -344,25 +347,30 @@ impl HostPool {
         self: &Rc<Self>,
         cluster: &Arc<ClusterState>,
     ) -> Result<(Lease, Place), PoolError> {
-        if let Some(given) = self.acquire_ready(cluster) {
-            return given;
+        if let Some(acquired) = self.acquire_ready(cluster) {
+            return acquired;
         }
         let Admission::Wait(limit, connection) =
             upstream::admit(cluster, &self.host, self.priority, self.view())
         else {
             return Err(PoolError::Overflow);
         };
-        let (give, take) = oneshot::channel();
-        self.waiting.borrow_mut().push_back(Waiting { give, limit });
-        let mut place = WaitingPlace { pool: self, take };
+        let (sender, receiver) = oneshot::channel();
+        self.pending
+            .borrow_mut()
+            .push_back(PendingRequest { sender, limit });
+        let mut permit = PendingGuard {
+            pool: self,
+            receiver,
+        };
         match connection {
-            Some(connection) => self.open_one(connection),
+            Some(connection) => self.open_connection(connection),
             None => self.offer_any_streams(),
         }
-        let given = (&mut place.take).await;
-        drop(place);
-        match given {
-            Ok(given) => given,
+        let acquired = (&mut permit.receiver).await;
+        drop(permit);
+        match acquired {
+            Ok(acquired) => acquired,
             Err(_) => Err(PoolError::Connect("the pool is gone".into())),
         }
     }
@@ -377,7 +385,7 @@ impl HostPool {
         }
         let lease = self.ready()?;
         Some(match upstream::attach(cluster, &self.host, self.priority) {
-            Some(place) => Ok((lease, place)),
+            Some(permit) => Ok((lease, permit)),
             None => {
                 if let Lease::Http1(connection) = lease {
                     self.put_back(connection);
@@ -398,7 +406,7 @@ impl HostPool {
         PoolView {
             ready: false,
             connecting_capacity: capacity,
-            pending: u32::try_from(self.waiting.borrow().len()).unwrap_or(u32::MAX),
+            pending: u32::try_from(self.pending.borrow().len()).unwrap_or(u32::MAX),
             connections: self.open.get() + connecting,
         }
     }
@@ -411,7 +419,7 @@ impl HostPool {
                 let Some(idle) = self.idle.borrow_mut().pop() else {
                     break;
                 };
-                if !self.is_old(idle.connection.born) {
+                if !self.is_expired(idle.connection.created) {
                     return Some(Lease::Http1(idle.connection));
                 }
             }
@@ -423,25 +431,25 @@ impl HostPool {
     }
 
     fn stream(&self, stalled: Stalled) -> Option<Lease> {
-        let mut shared = self.shared.borrow_mut();
+        let mut shared = self.multiplexed.borrow_mut();
         // One that is old closes with its last stream.
         shared.retain(|one| {
-            one.sender.is_open() && !one.load.closed.get() && !self.is_old(one.load.born)
+            one.sender.is_open() && !one.usage.closed.get() && !self.is_expired(one.usage.created)
         });
         let at = shared.iter().position(|one| {
             let limit = one.sender.max_streams();
             let limit = limit.map_or(self.expected_streams.get(), |it| it.min(self.max_streams));
-            let has_capacity = one.load.streams.get() < limit
+            let has_capacity = one.usage.streams.get() < limit
                 && (stalled == Stalled::Accept || !one.sender.is_stalled());
             if !has_capacity {
-                one.load.saturated.set(true);
+                one.usage.saturated.set(true);
             }
             has_capacity
         })?;
         let one = &shared[at];
-        let lease = Lease::Http2(one.sender.clone(), StreamSlot::new(&one.load));
-        let requests = one.load.requests.get();
-        if self.max_requests.is_some_and(|most| requests >= most) {
+        let lease = Lease::Http2(one.sender.clone(), StreamSlot::new(&one.usage));
+        let requests = one.usage.requests.get();
+        if self.max_requests.is_some_and(|max| requests >= max) {
             // It closes with its last stream.
             self.stats.add(ClusterStat::ConnectionMaxRequests);
             shared.remove(at);
@@ -449,39 +457,39 @@ impl HostPool {
         Some(lease)
     }
 
-    fn open_one(&self, limits: Connection) {
+    fn open_connection(&self, limits: ConnectionPermit) {
         let Some(this) = self.this.upgrade() else {
             return;
         };
         self.connecting.set(self.connecting.get() + 1);
         self.stats.add(ClusterStat::ConnectionActive);
-        let occupies = Occupies {
+        let guard = ConnectionGuard {
             pool: self.this.clone(),
             stats: self.stats.clone(),
             opened: false,
             limits: Some(limits),
         };
-        tokio::task::spawn_local(connect(this, occupies));
+        tokio::task::spawn_local(connect(this, guard));
     }
 
     /// Starts connections for those that wait, as the limits allow.
-    fn connect_for_waiting(&self) {
-        while !self.waiting.borrow().is_empty() {
+    fn connect_for_pending(&self) {
+        while !self.pending.borrow().is_empty() {
             let cluster = self.cluster();
             let Some(limits) = upstream::connect(&cluster, &self.host, self.priority, self.view())
             else {
                 return;
             };
-            self.open_one(limits);
+            self.open_connection(limits);
         }
     }
 
-    fn failed(&self, error: &PoolError) {
-        let waiting = std::mem::take(&mut *self.waiting.borrow_mut());
+    fn fail_pending(&self, error: &PoolError) {
+        let waiting = std::mem::take(&mut *self.pending.borrow_mut());
         let cluster = self.cluster();
         for one in waiting {
             upstream::ClusterStats::inc(&cluster.stats.upstream_rq_pending_failure_eject);
-            let _ = one.give.send(Err(error.clone()));
+            let _ = one.sender.send(Err(error.clone()));
         }
     }
 
@@ -489,30 +497,30 @@ impl HostPool {
     fn put_back(&self, mut connection: Box<h1::client::Connection>) {
         if self
             .max_requests
-            .is_some_and(|most| connection.requests >= most)
+            .is_some_and(|max| connection.requests >= max)
         {
             self.stats.add(ClusterStat::ConnectionMaxRequests);
             return;
         }
-        if self.is_old(connection.born) {
+        if self.is_expired(connection.created) {
             return;
         }
         loop {
-            let Some(next) = self.waiting.borrow_mut().pop_front() else {
+            let Some(next) = self.pending.borrow_mut().pop_front() else {
                 break;
             };
             drop(next.limit);
-            if next.give.is_closed() {
+            if next.sender.is_closed() {
                 continue;
             }
-            let Some(place) = upstream::attach(&self.cluster(), &self.host, self.priority) else {
-                let _ = next.give.send(Err(PoolError::Overflow));
+            let Some(permit) = upstream::attach(&self.cluster(), &self.host, self.priority) else {
+                let _ = next.sender.send(Err(PoolError::Overflow));
                 continue;
             };
-            match next.give.send(Ok((Lease::Http1(connection), place))) {
+            match next.sender.send(Ok((Lease::Http1(connection), permit))) {
                 Ok(()) => {
                     // As Envoy does: those that still wait may have a connection of their own by now.
-                    self.connect_for_waiting();
+                    self.connect_for_pending();
                     return;
                 }
                 Err(Ok((Lease::Http1(back), _))) => connection = back,
@@ -548,50 +556,50 @@ impl HostPool {
     /// Gives streams to pending requests.
     fn offer_streams(&self, stalled: Stalled) {
         loop {
-            if self.waiting.borrow().is_empty() {
+            if self.pending.borrow().is_empty() {
                 return;
             }
             let Some(lease) = self.stream(stalled) else {
                 return;
             };
-            let Some(next) = self.waiting.borrow_mut().pop_front() else {
+            let Some(next) = self.pending.borrow_mut().pop_front() else {
                 return;
             };
             drop(next.limit);
-            let given = match upstream::attach(&self.cluster(), &self.host, self.priority) {
-                Some(place) => Ok((lease, place)),
+            let acquired = match upstream::attach(&self.cluster(), &self.host, self.priority) {
+                Some(permit) => Ok((lease, permit)),
                 None => Err(PoolError::Overflow),
             };
-            let _ = next.give.send(given);
+            let _ = next.sender.send(acquired);
         }
     }
 }
 
-impl h1::client::Home for HostPool {
-    fn give_back(&self, connection: Box<h1::client::Connection>) {
+impl h1::client::Recycler for HostPool {
+    fn recycle(&self, connection: Box<h1::client::Connection>) {
         self.put_back(connection);
     }
 }
 
 /// Takes a request that gave up out of the queue, and its place in the limit with it.
-struct WaitingPlace<'a> {
+struct PendingGuard<'a> {
     pool: &'a HostPool,
-    take: oneshot::Receiver<Result<(Lease, Place), PoolError>>,
+    receiver: oneshot::Receiver<Result<(Lease, Place), PoolError>>,
 }
 
-impl Drop for WaitingPlace<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        self.take.close();
+        self.receiver.close();
         // Given, but not taken any more.
-        if let Ok(Ok((Lease::Http1(connection), _))) = self.take.try_recv() {
+        if let Ok(Ok((Lease::Http1(connection), _))) = self.receiver.try_recv() {
             self.pool.put_back(connection);
         }
-        let mut waiting = self.pool.waiting.borrow_mut();
+        let mut waiting = self.pool.pending.borrow_mut();
         let mut at = 0;
         while at < waiting.len() {
-            if waiting[at].give.is_closed() {
-                if let Some(gone) = waiting.remove(at) {
-                    gone.limit.cancel(&self.pool.cluster());
+            if waiting[at].sender.is_closed() {
+                if let Some(removed) = waiting.remove(at) {
+                    removed.limit.cancel(&self.pool.cluster());
                 }
             } else {
                 at += 1;
@@ -600,11 +608,11 @@ impl Drop for WaitingPlace<'_> {
     }
 }
 
-async fn connect(pool: Rc<HostPool>, mut occupies: Occupies) {
+async fn connect(pool: Rc<HostPool>, mut guard: ConnectionGuard) {
     let dialer = pool.dialer();
     let dialed = dialer.dial().await;
     pool.connecting.set(pool.connecting.get().saturating_sub(1));
-    let (stream, chosen) = match dialed {
+    let (stream, negotiated) = match dialed {
         Ok(connected) => connected,
         Err(error) => {
             let stats = &pool.cluster().stats;
@@ -613,57 +621,57 @@ async fn connect(pool: Rc<HostPool>, mut occupies: Occupies) {
                 upstream::ClusterStats::inc(&stats.upstream_cx_connect_timeout);
             }
             // Those that wait are told before the freed limit makes another attempt for them.
-            pool.failed(&error);
-            drop(occupies);
+            pool.fail_pending(&error);
+            drop(guard);
             return;
         }
     };
     pool.open.set(pool.open.get() + 1);
-    occupies.opened = true;
-    if !pool.http2.or(chosen).unwrap_or(false) {
+    guard.opened = true;
+    if !pool.http2.or(negotiated).unwrap_or(false) {
         pool.stats.add(ClusterStat::ConnectionHttp1Total);
         pool.put_back(Box::new(h1::client::Connection::new(
             stream,
-            Some(Box::new(occupies)),
+            Some(Box::new(guard)),
         )));
         return;
     }
     pool.stats.add(ClusterStat::ConnectionHttp2Total);
     let (sender, connection) = h2::connect(stream, &pool.http2_options);
-    let load = Rc::new(Load {
-        born: Instant::now(),
+    let usage = Rc::new(Usage {
+        created: Instant::now(),
         streams: Cell::new(0),
         requests: Cell::new(0),
-        since: Cell::new(Instant::now()),
+        idle_since: Cell::new(Instant::now()),
         closed: Cell::new(false),
         saturated: Cell::new(false),
         freed: Cell::new(false),
         task: OnceCell::new(),
     });
-    pool.shared.borrow_mut().push(Multiplexed {
+    pool.multiplexed.borrow_mut().push(Multiplexed {
         sender,
-        load: load.clone(),
+        usage: usage.clone(),
     });
     pool.offer_streams(Stalled::Avoid);
     // The requests that did not fit must not depend on this connection's streams, which may stall.
-    pool.connect_for_waiting();
+    pool.connect_for_pending();
     let weak = Rc::downgrade(&pool);
     let idle_timeout = pool.idle_timeout;
     drop(pool);
-    drive(connection, load, &weak, idle_timeout).await;
+    drive(connection, usage, &weak, idle_timeout).await;
     if let Some(pool) = weak.upgrade() {
-        pool.shared
+        pool.multiplexed
             .borrow_mut()
-            .retain(|one| !one.load.closed.get());
+            .retain(|one| !one.usage.closed.get());
     }
-    drop(occupies);
+    drop(guard);
 }
 
 /// Drives an HTTP/2 connection until it ends or was idle for too long. Streams that become available go to the requests
 /// that wait in `pool`.
 async fn drive(
     mut connection: h2::Driver,
-    load: Rc<Load>,
+    usage: Rc<Usage>,
     pool: &Weak<HostPool>,
     idle_timeout: Option<Duration>,
 ) {
@@ -673,10 +681,10 @@ async fn drive(
         if Pin::new(&mut connection).poll(context).is_ready() {
             return Poll::Ready(());
         }
-        load.task.get_or_init(|| context.waker().clone());
+        usage.task.get_or_init(|| context.waker().clone());
         let limit = connection.max_streams();
         let changed = std::mem::replace(&mut advertised, limit) != limit;
-        if (load.freed.take() || changed)
+        if (usage.freed.take() || changed)
             && let Some(pool) = pool.upgrade()
         {
             if let Some(limit) = limit {
@@ -684,32 +692,32 @@ async fn drive(
             }
             if changed {
                 pool.offer_streams(Stalled::Avoid);
-                pool.connect_for_waiting();
+                pool.connect_for_pending();
             }
             pool.offer_any_streams();
         }
         loop {
             deadline.set(idle_timeout.map(|timeout| {
-                let since = if load.streams.get() > 0 {
+                let since = if usage.streams.get() > 0 {
                     Instant::now()
                 } else {
-                    load.since.get()
+                    usage.idle_since.get()
                 };
                 since + timeout
             }));
             match deadline.poll(context) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(()) if load.streams.get() == 0 => return Poll::Ready(()),
+                Poll::Ready(()) if usage.streams.get() == 0 => return Poll::Ready(()),
                 Poll::Ready(()) => {}
             }
         }
     })
     .await;
-    load.closed.set(true);
+    usage.closed.set(true);
 }
 
 /// Watches the idle connections of a pool: those that the upstream closes and those that are idle for too long go.
-async fn watch(pool: Weak<HostPool>) {
+async fn watch_idle(pool: Weak<HostPool>) {
     let mut deadline = Deadline::new();
     std::future::poll_fn(move |context| {
         let Some(pool) = pool.upgrade().filter(|pool| !pool.retired.get()) else {
@@ -717,32 +725,34 @@ async fn watch(pool: Weak<HostPool>) {
         };
         *pool.watcher.borrow_mut() = Some(context.waker().clone());
         loop {
-            let mut gone = Vec::new();
+            let mut removed = Vec::new();
             {
                 let mut idle = pool.idle.borrow_mut();
                 let now = Instant::now();
                 let mut at = 0;
                 while at < idle.len() {
-                    let late = pool
+                    let timed_out = pool
                         .idle_timeout
                         .is_some_and(|timeout| now >= idle[at].since + timeout);
-                    if late {
+                    if timed_out {
                         pool.stats.add(ClusterStat::ConnectionIdleTimeout);
                     }
-                    let old = pool.is_old(idle[at].connection.born);
-                    if late || old || idle[at].connection.poll_idle(context).is_ready() {
-                        gone.push(idle.remove(at));
+                    let old = pool.is_expired(idle[at].connection.created);
+                    if timed_out || old || idle[at].connection.poll_idle(context).is_ready() {
+                        removed.push(idle.remove(at));
                     } else {
                         at += 1;
                     }
                 }
                 let oldest = idle.iter().map(|one| one.since).min();
-                let eldest = idle.iter().map(|one| one.connection.born).min();
-                let aged = eldest.and_then(|born| Some(born + pool.max_age?));
+                let earliest_created = idle.iter().map(|one| one.connection.created).min();
+                let aged = earliest_created.and_then(|created| Some(created + pool.max_age?));
                 deadline.set(
                     oldest
                         .and_then(|since| pool.idle_timeout.map(|timeout| since + timeout))
-                        .map_or(aged, |late| Some(aged.map_or(late, |aged| late.min(aged))))
+                        .map_or(aged, |timed_out| {
+                            Some(aged.map_or(timed_out, |aged| timed_out.min(aged)))
+                        })
                         .or_else(|| {
                             // Nothing is idle: look again when something may be.
                             pool.idle_timeout.map(|timeout| now + timeout)
@@ -750,7 +760,7 @@ async fn watch(pool: Weak<HostPool>) {
                 );
             }
             // Dropped without the borrow: a connection's end may start another.
-            drop(gone);
+            drop(removed);
             if deadline.poll(context).is_pending() {
                 return Poll::Pending;
             }

@@ -13,13 +13,13 @@ const TCP_OVER_IPV6: u8 = 0x21;
 
 /// A client's connection: from where, and to where it was meant to go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ends {
+pub struct ConnectionAddresses {
     pub peer: SocketAddr,
     pub destination: SocketAddr,
 }
 
 /// The header in version 1 or 2; without a client it says that the proxy speaks for itself.
-pub fn header(version: u8, client: Option<Ends>) -> Vec<u8> {
+pub fn header(version: u8, client: Option<ConnectionAddresses>) -> Vec<u8> {
     let both = client.map(|it| (it.peer, it.destination));
     let both = both.filter(|(from, to)| from.is_ipv4() == to.is_ipv4());
     if version == 1 {
@@ -66,17 +66,17 @@ pub fn header(version: u8, client: Option<Ends>) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn ends(peer: &str, destination: &str) -> Option<Ends> {
-        Some(Ends {
+    fn ends(peer: &str, destination: &str) -> Option<ConnectionAddresses> {
+        Some(ConnectionAddresses {
             peer: peer.parse().expect("an address"),
             destination: destination.parse().expect("an address"),
         })
     }
 
     #[test]
-    fn headers_are_as_the_specification_has_them() {
-        let four = ends("10.0.0.1:4000", "10.0.0.2:80");
-        assert_eq!(header(1, four), b"PROXY TCP4 10.0.0.1 10.0.0.2 4000 80\r\n");
+    fn headers_match_specification() {
+        let v4 = ends("10.0.0.1:4000", "10.0.0.2:80");
+        assert_eq!(header(1, v4), b"PROXY TCP4 10.0.0.1 10.0.0.2 4000 80\r\n");
         assert_eq!(
             header(1, ends("[::1]:1", "[::2]:2")),
             b"PROXY TCP6 ::1 ::2 1 2\r\n"
@@ -89,7 +89,7 @@ mod tests {
         let binary = [
             0x21, 0x11, 0, 12, 10, 0, 0, 1, 10, 0, 0, 2, 0x0f, 0xa0, 0, 80,
         ];
-        assert_eq!(rest(header(2, four)), binary);
+        assert_eq!(rest(header(2, v4)), binary);
         assert_eq!(rest(header(2, None)), [0x20, 0, 0, 0]);
         assert_eq!(
             rest(header(2, ends("[::1]:1", "[::2]:2")))[..4],

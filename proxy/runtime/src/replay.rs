@@ -18,12 +18,12 @@ pub const MAX_RECORDED_BYTES: usize = 1024 * 1024;
 
 struct Recording {
     source: Body,
-    pieces: Vec<Bytes>,
+    chunks: Vec<Bytes>,
     bytes: usize,
     limit: usize,
     recording: bool,
     /// An attempt has been given the body.
-    handed: bool,
+    replayed: bool,
     trailers: Option<HeaderMap>,
     complete: bool,
     failed: Option<BodyError>,
@@ -33,7 +33,7 @@ struct Recording {
 
 /// How a body's arrival stands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Arrival {
+pub struct BodyProgress {
     /// So many bytes came.
     pub bytes: u64,
     /// All of it came.
@@ -60,11 +60,11 @@ impl Recorder {
         let complete = source.is_end_stream();
         Self(Rc::new(RefCell::new(Recording {
             source,
-            pieces: Vec::new(),
+            chunks: Vec::new(),
             bytes: 0,
             limit,
             recording: true,
-            handed: false,
+            replayed: false,
             trailers: None,
             complete,
             failed: None,
@@ -75,7 +75,7 @@ impl Recorder {
     /// The body for an attempt, from the start. Only the newest may be read once the recording was dropped.
     #[must_use]
     pub fn replay(&self) -> Replay {
-        self.0.borrow_mut().handed = true;
+        self.0.borrow_mut().replayed = true;
         Replay {
             recorder: self.clone(),
             at: 0,
@@ -87,7 +87,7 @@ impl Recorder {
     /// reads it, it is read here: a request that waits for a connection has come in full all the same, and its time
     /// runs from then on.
     #[must_use]
-    pub fn arrival(&self, context: &mut Context<'_>) -> Arrival {
+    pub fn progress(&self, context: &mut Context<'_>) -> BodyProgress {
         let unread = Rc::strong_count(&self.0) == 1;
         let mut recording = self.0.borrow_mut();
         while unread && recording.may_fill() {
@@ -101,16 +101,16 @@ impl Recorder {
                 None => recording.watcher = Some(context.waker().clone()),
             }
         }
-        recording.arrival()
+        recording.progress()
     }
 
     /// Stops recording: there will be no other attempt.
-    pub fn seal(&self) {
+    pub fn stop_recording(&self) {
         self.0.borrow_mut().recording = false;
     }
 
     /// Keeps at least so much, unless it has given up already.
-    pub fn keep(&self, bytes: usize) {
+    pub fn raise_limit(&self, bytes: usize) {
         let mut recording = self.0.borrow_mut();
         if recording.recording {
             recording.limit = recording.limit.max(bytes);
@@ -119,10 +119,10 @@ impl Recorder {
 
     /// What has come, up to so many bytes. Only before any attempt.
     #[must_use]
-    pub fn beginning(&self, bytes: usize) -> Bytes {
+    pub fn prefix(&self, bytes: usize) -> Bytes {
         self.0
             .borrow()
-            .pieces
+            .chunks
             .iter()
             .flatten()
             .copied()
@@ -137,28 +137,28 @@ impl Recorder {
         if !recording.complete || !recording.recording {
             return None;
         }
-        if let [only] = recording.pieces.as_slice() {
+        if let [only] = recording.chunks.as_slice() {
             return Some(only.clone());
         }
         let mut whole = BytesMut::with_capacity(recording.bytes);
-        for piece in &recording.pieces {
-            whole.extend_from_slice(piece);
+        for chunk in &recording.chunks {
+            whole.extend_from_slice(chunk);
         }
         Some(whole.freeze())
     }
 }
 
 /// Room for the next piece of a body that an earlier attempt has read: over the limit, what was read would be lost.
-const PIECE_BYTES: usize = 64 * 1024;
+const READ_AHEAD_HEADROOM_BYTES: usize = 64 * 1024;
 
 impl Recording {
     fn may_fill(&self) -> bool {
-        let room = !self.handed || self.bytes + PIECE_BYTES <= self.limit;
-        !self.complete && self.failed.is_none() && self.recording && room
+        let has_headroom = !self.replayed || self.bytes + READ_AHEAD_HEADROOM_BYTES <= self.limit;
+        !self.complete && self.failed.is_none() && self.recording && has_headroom
     }
 
-    fn arrival(&self) -> Arrival {
-        Arrival {
+    fn progress(&self) -> BodyProgress {
+        BodyProgress {
             bytes: self.bytes as u64,
             complete: self.complete,
             overflowed: self.bytes > self.limit,
@@ -194,15 +194,15 @@ impl Recording {
                     if self.bytes > self.limit && self.recording {
                         self.recording = false;
                         // What nobody has read yet is still to be sent once.
-                        if self.handed {
-                            self.pieces = Vec::new();
+                        if self.replayed {
+                            self.chunks = Vec::new();
                         } else {
-                            self.pieces.push(data.clone());
+                            self.chunks.push(data.clone());
                         }
                         self.wake();
                     }
                     if self.recording {
-                        self.pieces.push(data.clone());
+                        self.chunks.push(data.clone());
                     }
                 } else if let Some(trailers) = frame.trailers_ref() {
                     self.trailers = Some(trailers.clone());
@@ -230,9 +230,9 @@ impl http_body::Body for Replay {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = &mut *self;
         let mut recording = this.recorder.0.borrow_mut();
-        if let Some(piece) = recording.pieces.get(this.at) {
+        if let Some(chunk) = recording.chunks.get(this.at) {
             this.at += 1;
-            return Poll::Ready(Some(Ok(Frame::data(piece.clone()))));
+            return Poll::Ready(Some(Ok(Frame::data(chunk.clone()))));
         }
         if recording.complete {
             if !this.trailers_sent
@@ -248,7 +248,7 @@ impl http_body::Body for Replay {
             if frame.is_trailers() {
                 this.trailers_sent = true;
             } else {
-                this.at = recording.pieces.len();
+                this.at = recording.chunks.len();
             }
         }
         Poll::Ready(frame)
@@ -257,7 +257,7 @@ impl http_body::Body for Replay {
     fn is_end_stream(&self) -> bool {
         let recording = self.recorder.0.borrow();
         recording.complete
-            && self.at >= recording.pieces.len()
+            && self.at >= recording.chunks.len()
             && (self.trailers_sent || recording.trailers.is_none())
     }
 

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Cluster, Endpoints, Snapshot, Update};
 use trireme_proxy_core::fault::ActiveFaults;
-use trireme_proxy_core::upstream::Live;
+use trireme_proxy_core::upstream::LiveConfig;
 use trireme_xds::Kind;
 
 use crate::telemetry::istio::{Labels, Metrics, Peer, Series};
@@ -53,11 +53,11 @@ pub struct ControlPlane {
 pub struct Shared {
     start: Instant,
     start_unix_nanos: AtomicU64,
-    live: watch::Sender<Arc<Live>>,
+    live: watch::Sender<Arc<LiveConfig>>,
     configuration: Mutex<Configuration>,
     secrets: watch::Sender<(u64, Arc<Secrets>)>,
     /// The same number, for whoever only looks whether it has changed.
-    secrets_number: AtomicU64,
+    secrets_generation: AtomicU64,
     rng: Mutex<ChaCha8Rng>,
     connections: AtomicU64,
     /// Envoy's statistics.
@@ -96,10 +96,10 @@ impl Shared {
         Arc::new(Self {
             start: Instant::now(),
             start_unix_nanos: AtomicU64::new(unix_nanos),
-            live: watch::Sender::new(Arc::new(Live::default())),
+            live: watch::Sender::new(Arc::new(LiveConfig::default())),
             configuration: Mutex::default(),
             secrets: watch::Sender::new((0, Arc::default())),
-            secrets_number: AtomicU64::new(0),
+            secrets_generation: AtomicU64::new(0),
             rng: Mutex::new(ChaCha8Rng::seed_from_u64(seed)),
             connections: AtomicU64::new(0),
             registry: Registry::default(),
@@ -165,14 +165,14 @@ impl Shared {
 
     /// 64 random bits.
     #[must_use]
-    pub fn draw(&self) -> u64 {
+    pub fn random_u64(&self) -> u64 {
         lock(&self.rng).next_u64()
     }
 
     /// A seed for a worker.
     #[must_use]
     pub fn seed(&self) -> u64 {
-        self.draw()
+        self.random_u64()
     }
 
     /// The number of the next connection.
@@ -183,13 +183,13 @@ impl Shared {
 
     /// The configuration in force, to wait for the next.
     #[must_use]
-    pub fn subscribe(&self) -> watch::Receiver<Arc<Live>> {
+    pub fn subscribe(&self) -> watch::Receiver<Arc<LiveConfig>> {
         self.live.subscribe()
     }
 
     /// The configuration in force.
     #[must_use]
-    pub fn live(&self) -> Arc<Live> {
+    pub fn live(&self) -> Arc<LiveConfig> {
         self.live.borrow().clone()
     }
 
@@ -209,14 +209,14 @@ impl Shared {
     pub fn publish(&self, update: &Update) {
         let mut configuration = lock(&self.configuration);
         configuration.raw = configuration.raw.with(update);
-        self.put_in_force(&mut configuration);
+        self.activate(&mut configuration);
     }
 
     /// Puts a whole configuration in force.
     pub fn replace(&self, snapshot: Snapshot) {
         let mut configuration = lock(&self.configuration);
         configuration.raw = snapshot;
-        self.put_in_force(&mut configuration);
+        self.activate(&mut configuration);
     }
 
     /// Takes what the names of a cluster resolved to.
@@ -232,15 +232,15 @@ impl Shared {
             return;
         }
         resolutions.insert(cluster.name.clone(), endpoints);
-        self.put_in_force(&mut configuration);
+        self.activate(&mut configuration);
     }
 
-    fn put_in_force(&self, configuration: &mut Configuration) {
+    fn activate(&self, configuration: &mut Configuration) {
         let Configuration { raw, resolutions } = configuration;
         resolutions.0.retain(|name, _| {
             raw.clusters
                 .get(name)
-                .is_some_and(|one| crate::dns::is_named(one))
+                .is_some_and(|one| crate::dns::is_dns_cluster(one))
         });
         let mut update = Update::default();
         // Under the cluster's name, where the decisions look for them; a changed cluster keeps its hosts
@@ -267,7 +267,7 @@ impl Shared {
             let changed = *current.1 != *secrets;
             if changed {
                 *current = (current.0 + 1, Arc::new(secrets.clone()));
-                self.secrets_number.store(current.0, Ordering::Release);
+                self.secrets_generation.store(current.0, Ordering::Release);
             }
             changed
         });
@@ -281,8 +281,8 @@ impl Shared {
 
     /// Rises with every change of secrets.
     #[must_use]
-    pub fn secrets_number(&self) -> u64 {
-        self.secrets_number.load(Ordering::Acquire)
+    pub fn secrets_generation(&self) -> u64 {
+        self.secrets_generation.load(Ordering::Acquire)
     }
 
     /// Secrets with a number that rises with every change.

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trireme_proxy_core::balance::Choice;
-use trireme_proxy_core::breaker::{Resource, Token};
+use trireme_proxy_core::balance::LbContext;
+use trireme_proxy_core::circuit_breaker::{Permit, Resource};
 use trireme_proxy_core::config::{HashSource, Priority, TcpProxy, TrafficDirection};
 use trireme_proxy_core::flags::Flags;
-use trireme_proxy_core::format::StreamFacts;
-use trireme_proxy_core::outlier;
+use trireme_proxy_core::format::StreamInfo;
+use trireme_proxy_core::outlier_detection;
 use trireme_proxy_core::upstream::{self, ClusterState, Host, OpenConnection};
 
 use crate::h1::Transport;
 use crate::listener::Downstream;
 use crate::net::Stream;
+use crate::poll_on_wake::PollOnWake;
 use crate::pool::PoolError;
-use crate::seldom::Seldom;
 use crate::telemetry::istio::{self, Labels, Metrics, Protocol, Reporter};
 use crate::telemetry::stats::{ClusterStat, ClusterStats, TcpStat, TcpStats};
 use crate::tunnel::{self, Side};
@@ -42,26 +42,27 @@ impl Counter {
         let (received, sent) = (self.received - self.reported.0, self.sent - self.reported.1);
         if received + sent > 0 || closed {
             self.metrics
-                .moved(self.labels.clone(), received, sent, closed);
+                .record_bytes(self.labels.clone(), received, sent, closed);
         }
         self.reported = (self.received, self.sent);
     }
 }
 
-impl tunnel::Count for Counter {
-    fn moved(&mut self, forth: u64, back: u64) {
-        if forth + back == 0 {
+impl tunnel::ByteCounter for Counter {
+    fn record(&mut self, to_upstream: u64, to_downstream: u64) {
+        if to_upstream + to_downstream == 0 {
             return;
         }
-        if forth > 0 {
-            self.received += forth;
-            self.stats.add_many(TcpStat::ReceivedBytes, forth);
-            self.cluster.add_many(ClusterStat::SentBytes, forth);
+        if to_upstream > 0 {
+            self.received += to_upstream;
+            self.stats.add_many(TcpStat::ReceivedBytes, to_upstream);
+            self.cluster.add_many(ClusterStat::SentBytes, to_upstream);
         }
-        if back > 0 {
-            self.sent += back;
-            self.stats.add_many(TcpStat::SentBytes, back);
-            self.cluster.add_many(ClusterStat::ReceivedBytes, back);
+        if to_downstream > 0 {
+            self.sent += to_downstream;
+            self.stats.add_many(TcpStat::SentBytes, to_downstream);
+            self.cluster
+                .add_many(ClusterStat::ReceivedBytes, to_downstream);
         }
         let now = Instant::now();
         if now >= self.next_report {
@@ -77,13 +78,13 @@ fn cluster_name<'a>(worker: &Worker, proxy: &'a TcpProxy) -> &'a Arc<str> {
     if total == 0 {
         return &proxy.cluster;
     }
-    let mut draw = worker.draw() % total;
+    let mut random = worker.random_u64() % total;
     for one in &proxy.weighted {
         let weight = u64::from(one.weight);
-        if draw < weight {
+        if random < weight {
             return &one.name;
         }
-        draw -= weight;
+        random -= weight;
     }
     &proxy.cluster
 }
@@ -93,7 +94,7 @@ struct Connected {
     host: Arc<Host>,
     /// Who it has shown to be.
     identity: Option<Arc<str>>,
-    _token: Token,
+    _token: Permit,
     _open: Option<OpenConnection>,
 }
 
@@ -120,18 +121,18 @@ async fn connect(
     cluster: &Arc<ClusterState>,
     attempts: &mut u32,
 ) -> Result<Connected, Failed> {
-    let most = proxy.max_connect_attempts.max(1);
-    let choice = Choice {
+    let max = proxy.max_connect_attempts.max(1);
+    let choice = LbContext {
         hash: hash(proxy, downstream),
         labels: &proxy.metadata_match,
         destination: Some(downstream.destination),
-        ..Choice::default()
+        ..LbContext::default()
     };
     loop {
         let now = worker.now();
         let Some(token) = cluster
             .breaker
-            .take(Priority::Default, Resource::Connections)
+            .try_acquire(Priority::Default, Resource::Connections)
         else {
             upstream::ClusterStats::inc(&cluster.stats.upstream_cx_overflow);
             return Err(Failed::new(
@@ -157,11 +158,11 @@ async fn connect(
         match dialed {
             Ok((stream, _)) => {
                 worker.with_rng(|rng| {
-                    cluster.report(&host, outlier::Outcome::ConnectedFinal, now, rng)
+                    cluster.report(&host, outlier_detection::Outcome::ConnectedFinal, now, rng)
                 });
                 return Ok(Connected {
                     stream,
-                    identity: worker::identity(&cluster.config, &host),
+                    identity: worker::expected_identity(&cluster.config, &host),
                     host,
                     _token: token,
                     _open: open,
@@ -169,13 +170,13 @@ async fn connect(
             }
             Err(error) => {
                 upstream::ClusterStats::inc(&cluster.stats.upstream_cx_connect_fail);
-                let mut outcome = outlier::Outcome::ConnectFailed;
+                let mut outcome = outlier_detection::Outcome::ConnectFailed;
                 if error == PoolError::Timeout {
                     upstream::ClusterStats::inc(&cluster.stats.upstream_cx_connect_timeout);
-                    outcome = outlier::Outcome::Timeout(None);
+                    outcome = outlier_detection::Outcome::Timeout(None);
                 }
                 worker.with_rng(|rng| cluster.report(&host, outcome, now, rng));
-                if *attempts >= most {
+                if *attempts >= max {
                     let flags =
                         Flags::UPSTREAM_CONNECTION_FAILURE | Flags::UPSTREAM_RETRY_LIMIT_EXCEEDED;
                     return Err(Failed {
@@ -228,11 +229,11 @@ pub async fn serve(
     let live = worker.live();
     let cluster = live.cluster(&name, worker.now()).cloned();
     drop(live);
-    let facts_of = cluster.as_ref().map(|cluster| worker.facts(cluster));
-    let inbound = downstream.served.listener.direction == TrafficDirection::Inbound;
-    let mut facts = StreamFacts {
+    let cluster_facts = cluster.as_ref().map(|cluster| worker.facts(cluster));
+    let inbound = downstream.active.listener.direction == TrafficDirection::Inbound;
+    let mut facts = StreamInfo {
         upstream_cluster: Some(&name),
-        ..begun(worker, &downstream, begin)
+        ..base_facts(worker, &downstream, begin)
     };
     let mut labels = Labels {
         reporter: if inbound {
@@ -242,7 +243,7 @@ pub async fn serve(
         },
         source: (!inbound).then(|| worker.shared.peer.clone()),
         destination: inbound.then(|| worker.shared.peer.clone()),
-        service: match &facts_of {
+        service: match &cluster_facts {
             Some(facts) if facts.service.is_some() => facts.service.clone(),
             _ => istio::system_cluster(&name).and_then(|name| worker.service("", name, "")),
         },
@@ -250,7 +251,7 @@ pub async fn serve(
         code: 0,
         flags: Flags::NONE,
         grpc_status: None,
-        mutual: inbound && downstream.certificate.is_some(),
+        mtls: inbound && downstream.certificate.is_some(),
         principal: facts.peer_identity.filter(|_| inbound).map(Arc::from),
         overrides: istio::overrides(&downstream.metrics, &facts),
     };
@@ -263,7 +264,7 @@ pub async fn serve(
         }
     };
     let mut reason = String::new();
-    match (connected, facts_of) {
+    match (connected, cluster_facts) {
         (Ok(connected), Some(cluster)) => {
             if !inbound {
                 labels.principal = connected.identity;
@@ -316,7 +317,7 @@ pub async fn serve(
             reason = failed.reason;
             labels.flags = failed.flags;
             worker.metrics.opened(labels.clone());
-            worker.metrics.moved(labels, 0, 0, true);
+            worker.metrics.record_bytes(labels, 0, 0, true);
         }
         (Ok(_), None) => {}
     }
@@ -327,8 +328,8 @@ pub async fn serve(
 }
 
 /// What the log tells of every connection.
-fn begun<'a>(worker: &Worker, downstream: &'a Downstream, begin: Instant) -> StreamFacts<'a> {
-    StreamFacts {
+fn base_facts<'a>(worker: &Worker, downstream: &'a Downstream, begin: Instant) -> StreamInfo<'a> {
+    StreamInfo {
         start_unix_nanos: worker.shared.unix_nanos(begin),
         downstream_remote_address: Some(downstream.peer),
         downstream_direct_remote_address: Some(downstream.peer),
@@ -338,16 +339,16 @@ fn begun<'a>(worker: &Worker, downstream: &'a Downstream, begin: Instant) -> Str
         connection_id: Some(downstream.id),
         peer_identity: downstream.certificate.as_ref().and_then(|it| it.identity()),
         response_code: Some(0),
-        ..StreamFacts::default()
+        ..StreamInfo::default()
     }
 }
 
 /// Notes a connection that was refused before it was served.
-pub fn refused(worker: &Worker, downstream: &Downstream, proxy: &TcpProxy, details: &str) {
-    let facts = StreamFacts {
+pub fn log_denied(worker: &Worker, downstream: &Downstream, proxy: &TcpProxy, details: &str) {
+    let facts = StreamInfo {
         connection_termination_details: Some(details),
         duration: Some(Duration::ZERO),
-        ..begun(worker, downstream, Instant::now())
+        ..base_facts(worker, downstream, Instant::now())
     };
     worker.access_log.log(&proxy.access_logs, &facts);
 }
@@ -360,7 +361,7 @@ async fn join(
     counter: &mut Counter,
 ) -> tunnel::Outcome {
     let (io, input, unsent) = transport.into_parts();
-    tunnel::Count::moved(counter, input.len() as u64, 0);
+    tunnel::ByteCounter::record(counter, input.len() as u64, 0);
     let first = Side { io, unsent };
     let second = Side {
         io: upstream,
@@ -368,16 +369,16 @@ async fn join(
     };
     let idle = Some(proxy.idle_timeout).filter(|timeout| !timeout.is_zero());
     let joined = tunnel::join(first, second, idle, counter);
-    let most = async {
+    let max = async {
         match proxy.max_connection_duration {
-            Some(most) => tokio::time::sleep(most).await,
+            Some(max) => tokio::time::sleep(max).await,
             None => std::future::pending().await,
         }
     };
-    let ended = std::pin::pin!(downstream.served.drain.closed());
+    let ended = std::pin::pin!(downstream.active.drain.closed());
     tokio::select! {
         outcome = joined => outcome,
-        () = Seldom::new(ended) => tunnel::Outcome::Idle,
-        () = most => tunnel::Outcome::Finished,
+        () = PollOnWake::new(ended) => tunnel::Outcome::Idle,
+        () = max => tunnel::Outcome::Finished,
     }
 }

@@ -21,7 +21,7 @@ use trireme_proxy_core::config::{
     DownstreamTls, SecretSource, StringMatch, StringMatcher, UpstreamTls, ValidationContext,
 };
 
-use crate::peer;
+use crate::peer_cert;
 
 /// A certificate file larger than this is none.
 const MAX_SECRET_BYTES: u64 = 1024 * 1024;
@@ -66,7 +66,7 @@ pub type Secrets = BTreeMap<Arc<str>, Arc<Secret>>;
 enum Part {
     Chain,
     Key,
-    Authorities,
+    TrustedCa,
 }
 
 fn load(source: &SecretSource, part: Part, secrets: &Secrets) -> Result<Arc<[u8]>, TlsError> {
@@ -92,7 +92,7 @@ fn load(source: &SecretSource, part: Part, secrets: &Secrets) -> Result<Arc<[u8]
             Ok(match part {
                 Part::Chain => secret.certificate_chain.clone(),
                 Part::Key => secret.private_key.clone(),
-                Part::Authorities => secret.trusted_ca.clone(),
+                Part::TrustedCa => secret.trusted_ca.clone(),
             })
         }
     }
@@ -131,12 +131,12 @@ const SYSTEM_ROOTS: &[&str] = &[
     "/etc/pki/tls/certs/ca-bundle.crt",
 ];
 
-fn authorities(
+fn trust_roots(
     context: &ValidationContext,
     secrets: &Secrets,
 ) -> Result<Option<Arc<RootCertStore>>, TlsError> {
     if let Some(source) = &context.trusted_ca {
-        return roots(&load(source, Part::Authorities, secrets)?).map(Some);
+        return roots(&load(source, Part::TrustedCa, secrets)?).map(Some);
     }
     if !context.system_roots {
         return Ok(None);
@@ -153,12 +153,12 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn versions(least: Option<u8>, most: Option<u8>) -> Vec<&'static rustls::SupportedProtocolVersion> {
+fn versions(min: Option<u8>, max: Option<u8>) -> Vec<&'static rustls::SupportedProtocolVersion> {
     let mut versions = Vec::with_capacity(2);
-    if most != Some(12) {
+    if max != Some(12) {
         versions.push(&rustls::version::TLS13);
     }
-    if least != Some(13) {
+    if min != Some(13) {
         versions.push(&rustls::version::TLS12);
     }
     versions
@@ -170,7 +170,7 @@ fn alpn(names: &[Arc<str>]) -> Vec<Vec<u8>> {
 
 /// What a filter chain ends TLS with.
 #[derive(Debug)]
-pub struct Serving {
+pub struct ServerTls {
     /// Makes sessions.
     pub config: Arc<ServerConfig>,
     /// URIs that our own certificate is for.
@@ -206,7 +206,7 @@ const SUITES: [(&str, CipherSuite); 6] = [
 ];
 
 /// The cryptography with these suites alone, which may be grouped as `[A|B]`. What is not known is passed over.
-fn provider_of(names: &[Arc<str>]) -> Arc<CryptoProvider> {
+fn provider_with_suites(names: &[Arc<str>]) -> Arc<CryptoProvider> {
     if names.is_empty() {
         return provider();
     }
@@ -227,11 +227,11 @@ fn provider_of(names: &[Arc<str>]) -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// When a secret is absent or broken.
-pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<Serving>, TlsError> {
-    let builder = ServerConfig::builder_with_provider(provider_of(&tls.cipher_suites))
+pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<ServerTls>, TlsError> {
+    let builder = ServerConfig::builder_with_provider(provider_with_suites(&tls.cipher_suites))
         .with_protocol_versions(&versions(tls.min_version, tls.max_version))?;
     let builder = match &tls.validation {
-        Some(context) => match authorities(context, secrets)? {
+        Some(context) => match trust_roots(context, secrets)? {
             Some(roots) => {
                 let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
                 let verifier = if tls.require_client_certificate {
@@ -244,7 +244,7 @@ pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<Serving>, Tl
                     .map_err(|error| TlsError::Secret(format!("client authorities: {error}")))?;
                 builder.with_client_cert_verifier(Arc::new(ClientVerifier {
                     inner,
-                    wanted: Wanted::of(context),
+                    constraints: CertConstraints::from_context(context),
                 }))
             }
             None => builder.with_no_client_auth(),
@@ -257,11 +257,11 @@ pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<Serving>, Tl
         .ok_or_else(|| TlsError::Secret("the listener has no certificate".into()))?;
     let certificate = chain(&load(certificate, Part::Chain, secrets)?)?;
     let private_key = key(&load(private_key, Part::Key, secrets)?)?;
-    let own = certificate.first().map(peer::names).transpose();
+    let own = certificate.first().map(peer_cert::names).transpose();
     let uris = own.ok().flatten().unwrap_or_default().uris;
     let mut config = builder.with_single_cert(certificate, private_key)?;
     config.alpn_protocols = alpn(&tls.alpn);
-    Ok(Arc::new(Serving {
+    Ok(Arc::new(ServerTls {
         config: Arc::new(config),
         uris,
     }))
@@ -269,36 +269,40 @@ pub fn server(tls: &DownstreamTls, secrets: &Secrets) -> Result<Arc<Serving>, Tl
 
 /// What a peer's certificate has to be beside well signed; each that is empty allows any.
 #[derive(Debug)]
-struct Wanted {
-    names: Vec<StringMatcher>,
+struct CertConstraints {
+    san_matchers: Vec<StringMatcher>,
     hashes: Vec<Arc<str>>,
 }
 
-impl Wanted {
-    fn of(context: &ValidationContext) -> Wanted {
-        Wanted {
-            names: context.subject_alt_names.clone(),
+impl CertConstraints {
+    fn from_context(context: &ValidationContext) -> CertConstraints {
+        CertConstraints {
+            san_matchers: context.subject_alt_names.clone(),
             hashes: context.certificate_hashes.clone(),
         }
     }
 
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), rustls::Error> {
-        let refuse = || {
+        let reject = || {
             let error = rustls::CertificateError::ApplicationVerificationFailure;
             Err(rustls::Error::InvalidCertificate(error))
         };
         if !self.hashes.is_empty() {
-            let digest = peer::digest(certificate);
+            let digest = peer_cert::digest(certificate);
             let plain = |hash: &str| hash.replace(':', "").to_ascii_lowercase();
             if !self.hashes.iter().any(|hash| plain(hash) == digest) {
-                return refuse();
+                return reject();
             }
         }
-        if !self.names.is_empty() {
-            let present = peer::names(certificate)?;
+        if !self.san_matchers.is_empty() {
+            let present = peer_cert::names(certificate)?;
             let mut present = present.all();
-            if !present.any(|name| self.names.iter().any(|wanted| names(wanted, name))) {
-                return refuse();
+            if !present.any(|name| {
+                self.san_matchers
+                    .iter()
+                    .any(|matcher| san_matches(matcher, name))
+            }) {
+                return reject();
             }
         }
         Ok(())
@@ -306,14 +310,14 @@ impl Wanted {
 }
 
 /// Why a handshake failed, if it was for the peer's certificate.
-pub fn refusal(error: &io::Error) -> Option<&'static str> {
+pub fn rejection_reason(error: &io::Error) -> Option<&'static str> {
     use rustls::CertificateError as Fault;
-    let fault = match error.get_ref()?.downcast_ref::<rustls::Error>()? {
+    let cause = match error.get_ref()?.downcast_ref::<rustls::Error>()? {
         rustls::Error::NoCertificatesPresented => return Some("it shows no certificate"),
-        rustls::Error::InvalidCertificate(fault) => fault,
+        rustls::Error::InvalidCertificate(cause) => cause,
         _ => return None,
     };
-    Some(match fault {
+    Some(match cause {
         Fault::Expired | Fault::ExpiredContext { .. } => "its certificate has run out",
         Fault::NotValidYet | Fault::NotValidYetContext { .. } => {
             "its certificate is not valid yet: compare the clocks"
@@ -332,7 +336,7 @@ pub fn refusal(error: &io::Error) -> Option<&'static str> {
 #[derive(Debug)]
 struct ClientVerifier {
     inner: Arc<dyn ClientCertVerifier>,
-    wanted: Wanted,
+    constraints: CertConstraints,
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -353,7 +357,7 @@ impl ClientCertVerifier for ClientVerifier {
         let verified = self
             .inner
             .verify_client_cert(end_entity, intermediates, now)?;
-        self.wanted.check(end_entity)?;
+        self.constraints.check(end_entity)?;
         Ok(verified)
     }
 
@@ -384,26 +388,26 @@ impl ClientCertVerifier for ClientVerifier {
 
 /// Checks a server as Envoy does: the chain where there are authorities, names only where matchers say so.
 #[derive(Debug)]
-struct Verifier {
+struct ServerVerifier {
     roots: Option<Arc<RootCertStore>>,
-    wanted: Wanted,
+    constraints: CertConstraints,
     /// The certificate must be for the name that was sent.
-    sent_name: bool,
+    verify_sni: bool,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 /// Whether a name in a certificate is one that is wanted. A certificate for `*.example.com` is one for each name with
 /// one label more.
-fn names(wanted: &StringMatcher, present: &str) -> bool {
+fn san_matches(matcher: &StringMatcher, present: &str) -> bool {
     let fold = |text: &str| {
-        if wanted.ignore_case {
+        if matcher.ignore_case {
             text.to_ascii_lowercase()
         } else {
             text.to_owned()
         }
     };
     let present = fold(present);
-    match &wanted.pattern {
+    match &matcher.pattern {
         StringMatch::Exact(name) => {
             let name = fold(name);
             let by_wildcard = present.strip_prefix("*.").is_some_and(|parent| {
@@ -419,7 +423,7 @@ fn names(wanted: &StringMatcher, present: &str) -> bool {
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -428,7 +432,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if self.roots.is_some() || self.sent_name {
+        if self.roots.is_some() || self.verify_sni {
             let parsed = rustls::server::ParsedCertificate::try_from(end_entity)?;
             if let Some(roots) = &self.roots {
                 let algorithms = self.algorithms.all;
@@ -440,11 +444,11 @@ impl ServerCertVerifier for Verifier {
                     algorithms,
                 )?;
             }
-            if self.sent_name {
+            if self.verify_sni {
                 rustls::client::verify_server_name(&parsed, server_name)?;
             }
         }
-        self.wanted.check(end_entity)?;
+        self.constraints.check(end_entity)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -480,15 +484,15 @@ pub fn client(
     tls: &UpstreamTls,
     secrets: &Secrets,
     protocols: &[&str],
-    checks_name: bool,
+    verify_sni: bool,
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = provider();
     let algorithms = provider.signature_verification_algorithms;
     let context = tls.validation.clone().unwrap_or_default();
-    let verifier = Verifier {
-        roots: authorities(&context, secrets)?,
-        wanted: Wanted::of(&context),
-        sent_name: tls.auto_san_validation || checks_name,
+    let verifier = ServerVerifier {
+        roots: trust_roots(&context, secrets)?,
+        constraints: CertConstraints::from_context(&context),
+        verify_sni: tls.auto_san_validation || verify_sni,
         algorithms,
     };
     let builder = ClientConfig::builder_with_provider(provider)
@@ -503,18 +507,19 @@ pub fn client(
         }
         None => builder.with_no_client_auth(),
     };
-    let of_mesh = tls.alpn.iter().any(|name| **name == *MESH_PROTOCOL);
-    config.alpn_protocols = if tls.alpn.is_empty() || (of_mesh && !protocols.is_empty()) {
+    let is_mesh = tls.alpn.iter().any(|name| **name == *MESH_PROTOCOL);
+    config.alpn_protocols = if tls.alpn.is_empty() || (is_mesh && !protocols.is_empty()) {
         // The server's proxy is told what is inside before it is agreed on how that is spoken.
-        let told = protocols
+        let istio_alpn = protocols
             .iter()
-            .filter(|_| of_mesh)
+            .filter(|_| is_mesh)
             .map(|name| match *name {
                 "h2" => "istio-h2",
                 _ => "istio-http/1.1",
             });
-        let told = told.chain(of_mesh.then_some(MESH_PROTOCOL));
-        told.chain(protocols.iter().copied())
+        let istio_alpn = istio_alpn.chain(is_mesh.then_some(MESH_PROTOCOL));
+        istio_alpn
+            .chain(protocols.iter().copied())
             .map(|name| name.as_bytes().to_vec())
             .collect()
     } else {

@@ -14,13 +14,13 @@ use tokio::time::Instant;
 
 use crate::deadline::Deadline;
 use crate::net::Stream;
-use crate::pace;
+use crate::poll_coalescing;
 
 /// One read takes at most this much, from a worker's buffer.
 const READ_BYTES: usize = 64 * 1024;
 
 /// A tunnel is busy after so many answers: lending its sockets and taking them back takes eight system calls.
-const BUSY_ANSWERS: u32 = 8;
+const BUSY_ROUND_TRIPS: u32 = 8;
 
 thread_local! {
     static SCRATCH: RefCell<Box<[u8]>> = RefCell::new(vec![0_u8; READ_BYTES].into_boxed_slice());
@@ -48,16 +48,16 @@ pub enum Outcome {
 }
 
 /// Counts what moves.
-pub trait Count {
+pub trait ByteCounter {
     /// So many bytes went from the first side to the second, and so many back.
-    fn moved(&mut self, forth: u64, back: u64);
+    fn record(&mut self, forward: u64, backward: u64);
 }
 
 /// Counts nothing.
-pub struct Uncounted;
+pub struct NoopCounter;
 
-impl Count for Uncounted {
-    fn moved(&mut self, _forth: u64, _back: u64) {}
+impl ByteCounter for NoopCounter {
+    fn record(&mut self, _forward: u64, _backward: u64) {}
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,7 +67,7 @@ enum Flow {
     Ended,
 }
 
-enum Fault {
+enum CopyError {
     Reading(io::ErrorKind),
     Writing(io::ErrorKind),
 }
@@ -80,14 +80,14 @@ fn poll_flow(
     to: &mut Stream,
     unsent: &mut Vec<u8>,
     moved: &mut u64,
-) -> Poll<Result<(), Fault>> {
-    let writing = |error: io::Error| Fault::Writing(error.kind());
+) -> Poll<Result<(), CopyError>> {
+    let writing = |error: io::Error| CopyError::Writing(error.kind());
     loop {
         let mut sent = 0;
         while sent < unsent.len() {
             match Pin::new(&mut *to).poll_write(context, &unsent[sent..]) {
                 Poll::Ready(Ok(0)) => {
-                    return Poll::Ready(Err(Fault::Writing(io::ErrorKind::WriteZero)));
+                    return Poll::Ready(Err(CopyError::Writing(io::ErrorKind::WriteZero)));
                 }
                 Poll::Ready(Ok(written)) => sent += written,
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(writing(error))),
@@ -110,7 +110,7 @@ fn poll_flow(
             Flow::Ended => return Poll::Ready(Ok(())),
         }
         ready!(Pin::new(&mut *to).poll_flush(context)).map_err(writing)?;
-        let read = ready!(poll_pass(context, from, to, unsent))?;
+        let read = ready!(poll_copy_once(context, from, to, unsent))?;
         *moved += read as u64;
         if read == 0 {
             *flow = Flow::Ending;
@@ -119,26 +119,26 @@ fn poll_flow(
 }
 
 /// Reads once and writes as much of it as the other side takes; the rest is kept. 0 says that the reading side ended.
-fn poll_pass(
+fn poll_copy_once(
     context: &mut Context<'_>,
     from: &mut Stream,
     to: &mut Stream,
     unsent: &mut Vec<u8>,
-) -> Poll<Result<usize, Fault>> {
+) -> Poll<Result<usize, CopyError>> {
     SCRATCH.with_borrow_mut(|scratch| {
         let mut buffer = ReadBuf::new(scratch);
         ready!(Pin::new(from).poll_read(context, &mut buffer))
-            .map_err(|error| Fault::Reading(error.kind()))?;
+            .map_err(|error| CopyError::Reading(error.kind()))?;
         let read = buffer.filled();
         if read.is_empty() {
             return Poll::Ready(Ok(0));
         }
         let sent = match Pin::new(to).poll_write(context, read) {
             Poll::Ready(Ok(0)) => {
-                return Poll::Ready(Err(Fault::Writing(io::ErrorKind::WriteZero)));
+                return Poll::Ready(Err(CopyError::Writing(io::ErrorKind::WriteZero)));
             }
             Poll::Ready(Ok(written)) => written,
-            Poll::Ready(Err(error)) => return Poll::Ready(Err(Fault::Writing(error.kind()))),
+            Poll::Ready(Err(error)) => return Poll::Ready(Err(CopyError::Writing(error.kind()))),
             Poll::Pending => 0,
         };
         unsent.extend_from_slice(&read[sent..]);
@@ -151,16 +151,18 @@ pub async fn join(
     first: Side,
     second: Side,
     idle_timeout: Option<Duration>,
-    count: &mut dyn Count,
+    count: &mut dyn ByteCounter,
 ) -> Outcome {
     let mut sides = [first, second];
-    let (mut moved, mut lends_from) = (Instant::now(), Instant::now());
+    let (mut moved, mut relay_after) = (Instant::now(), Instant::now());
     loop {
-        if let Some(outcome) = carry(&mut sides, idle_timeout, moved, lends_from, count).await {
+        if let Some(outcome) =
+            copy_bidirectional(&mut sides, idle_timeout, moved, relay_after, count).await
+        {
             return outcome;
         }
         // What makes the relay stop may come again at once.
-        lends_from = Instant::now() + relay::LOOK;
+        relay_after = Instant::now() + relay::CHECK_INTERVAL;
         (sides, moved) = match Box::pin(relay::lend(sides, count)).await {
             Ok(returned) => returned,
             Err(outcome) => return outcome,
@@ -169,56 +171,57 @@ pub async fn join(
 }
 
 /// Moves bytes until the tunnel ends, or, from `lends_from` on, until the relay would do better. Something `moved` last then.
-async fn carry(
+async fn copy_bidirectional(
     [first, second]: &mut [Side; 2],
     idle_timeout: Option<Duration>,
     mut moved: Instant,
-    lends_from: Instant,
-    count: &mut dyn Count,
+    relay_after: Instant,
+    count: &mut dyn ByteCounter,
 ) -> Option<Outcome> {
-    let (mut forth, mut back) = (Flow::Open, Flow::Open);
+    let (mut forward, mut backward) = (Flow::Open, Flow::Open);
     let mut deadline = Deadline::new();
     deadline.set(idle_timeout.map(|timeout| moved + timeout));
     // When the first side spoke last, until the second does.
-    let mut asked: Option<Instant> = None;
+    let mut request_time: Option<Instant> = None;
     // The relay notices silence after two looks.
-    let patient = idle_timeout.is_none_or(|timeout| timeout >= 2 * relay::LOOK);
-    let mut answers = 0;
+    let timeout_allows_relay =
+        idle_timeout.is_none_or(|timeout| timeout >= 2 * relay::CHECK_INTERVAL);
+    let mut round_trips = 0;
     std::future::poll_fn(|context| {
         // Here, not after a message: that one has left the outbox by now.
-        if answers >= BUSY_ANSWERS
-            && (forth, back) == (Flow::Open, Flow::Open)
-            && relay::takes(first)
-            && relay::takes(second)
-            && moved.elapsed() < relay::LOOK
+        if round_trips >= BUSY_ROUND_TRIPS
+            && (forward, backward) == (Flow::Open, Flow::Open)
+            && relay::is_eligible(first)
+            && relay::is_eligible(second)
+            && moved.elapsed() < relay::CHECK_INTERVAL
         {
             return Poll::Ready(None);
         }
         let (mut sent, mut received) = (0, 0);
-        let going = poll_flow(
+        let forward_result = poll_flow(
             context,
-            &mut forth,
+            &mut forward,
             &mut first.io,
             &mut second.io,
             &mut second.unsent,
             &mut sent,
         );
-        let coming = poll_flow(
+        let backward_result = poll_flow(
             context,
-            &mut back,
+            &mut backward,
             &mut second.io,
             &mut first.io,
             &mut first.unsent,
             &mut received,
         );
-        count.moved(sent, received);
-        match (going, coming) {
-            (Poll::Ready(Err(Fault::Reading(kind))), _)
-            | (_, Poll::Ready(Err(Fault::Writing(kind)))) => {
+        count.record(sent, received);
+        match (forward_result, backward_result) {
+            (Poll::Ready(Err(CopyError::Reading(kind))), _)
+            | (_, Poll::Ready(Err(CopyError::Writing(kind)))) => {
                 return Poll::Ready(Some(Outcome::FirstFailed(kind)));
             }
-            (Poll::Ready(Err(Fault::Writing(kind))), _)
-            | (_, Poll::Ready(Err(Fault::Reading(kind)))) => {
+            (Poll::Ready(Err(CopyError::Writing(kind))), _)
+            | (_, Poll::Ready(Err(CopyError::Reading(kind)))) => {
                 return Poll::Ready(Some(Outcome::SecondFailed(kind)));
             }
             (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => {
@@ -231,18 +234,19 @@ async fn carry(
             moved = now;
             deadline.set(idle_timeout.map(|timeout| now + timeout));
             if received > 0
-                && let Some(asked) = asked.take()
+                && let Some(request_time) = request_time.take()
             {
-                pace::answered(now - asked);
-                let busy = patient && now >= lends_from && pace::is_loaded();
-                answers = if busy {
-                    BUSY_ANSWERS.min(answers + 1)
+                poll_coalescing::record_response(now - request_time);
+                let busy =
+                    timeout_allows_relay && now >= relay_after && poll_coalescing::is_loaded();
+                round_trips = if busy {
+                    BUSY_ROUND_TRIPS.min(round_trips + 1)
                 } else {
                     0
                 };
             }
             if sent > 0 {
-                asked = Some(now);
+                request_time = Some(now);
             }
         }
         deadline.poll(context).map(|()| Some(Outcome::Idle))

@@ -16,17 +16,17 @@ use tokio::time::Instant;
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Cluster, DownstreamTls, Priority, UpstreamBind, UpstreamTls};
 use trireme_proxy_core::flags::Flags;
-use trireme_proxy_core::format::StreamFacts;
-use trireme_proxy_core::upstream::{ClusterState, Host, Live};
+use trireme_proxy_core::format::StreamInfo;
+use trireme_proxy_core::upstream::{ClusterState, Host, LiveConfig};
 use trireme_xds::metadata::IDENTITY;
 
-use crate::drain::Drain;
-use crate::inspect::Found;
-use crate::listener::{self, Listeners, Served};
+use crate::fast_hash::FastHashBuilder;
+use crate::graceful_shutdown::Drain;
+use crate::inspect::Inspection;
+use crate::listener::{self, ActiveListener, Listeners};
 use crate::net::Net;
-use crate::number::NumberHashing;
 use crate::pool::{Dialer, HostPool};
-use crate::proxy_protocol::{self, Ends};
+use crate::proxy_protocol::{self, ConnectionAddresses};
 use crate::shared::Shared;
 use crate::telemetry::access_log::Writer;
 use crate::telemetry::istio::{Metrics, Peer, Service};
@@ -37,10 +37,10 @@ use crate::tls::{self, TlsError};
 /// How often pools without connections are looked for.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// Sessions kept for listeners and clusters; each is made again when it is not there.
-const MAX_SESSIONS: usize = 1024;
+const MAX_TLS_CONFIGS: usize = 1024;
 
 /// Between two lines of the log on one matter that clients can cause at will.
-const LOG_PAUSE: Duration = Duration::from_secs(1);
+const MIN_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Every run hashes alike; keys come from the configuration.
 type Map<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
@@ -66,29 +66,29 @@ struct PoolEntry {
 pub struct Connections(Arc<Shared>);
 
 /// One connection, while it lasts.
-pub struct Counted(Arc<Shared>);
+pub struct OpenConnectionGuard(Arc<Shared>);
 
 impl Connections {
     /// One more.
     #[must_use]
-    pub fn count(&self) -> Counted {
+    pub fn count(&self) -> OpenConnectionGuard {
         self.0.connection_opened();
-        Counted(self.0.clone())
+        OpenConnectionGuard(self.0.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.0.connection_closed();
     }
 }
 
-struct Session<T, C> {
-    of: Arc<T>,
+struct CachedTls<T, C> {
+    context: Arc<T>,
     protocol: Option<bool>,
-    checks_name: bool,
+    verify_sni: bool,
     secrets: u64,
-    made: Arc<C>,
+    config: Arc<C>,
 }
 
 /// What telemetry needs of a cluster, found once.
@@ -120,24 +120,24 @@ pub struct Worker {
     /// Spans on their way to collectors.
     pub spans: Exporter,
     logged: RefCell<Map<&'static str, Instant>>,
-    live: RefCell<Arc<Live>>,
+    live: RefCell<Arc<LiveConfig>>,
     rng: RefCell<ChaCha8Rng>,
-    pools: RefCell<HashMap<PoolKey, PoolEntry, NumberHashing>>,
-    facts: RefCell<HashMap<usize, ClusterFacts, NumberHashing>>,
+    pools: RefCell<HashMap<PoolKey, PoolEntry, FastHashBuilder>>,
+    facts: RefCell<HashMap<usize, ClusterFacts, FastHashBuilder>>,
     peers: RefCell<Map<Arc<str>, Arc<Peer>>>,
-    asked: RefCell<Vec<Arc<Service>>>,
-    server_sessions: RefCell<Vec<Session<DownstreamTls, tls::Serving>>>,
-    client_sessions: RefCell<Vec<Session<UpstreamTls, rustls::ClientConfig>>>,
+    extra_services: RefCell<Vec<Arc<Service>>>,
+    server_tls_cache: RefCell<Vec<CachedTls<DownstreamTls, tls::ServerTls>>>,
+    client_tls_cache: RefCell<Vec<CachedTls<UpstreamTls, rustls::ClientConfig>>>,
     listening: Cell<bool>,
     /// Addresses at which listening has failed, and is tried again.
-    unopened: RefCell<Vec<SocketAddr>>,
+    failed_binds: RefCell<Vec<SocketAddr>>,
 }
 
 /// Peers that are remembered by their text: workloads that call, not requests.
 const MAX_PEERS: usize = 4096;
 /// Services that only clients name are looked through one by one: those that a workload calls outside, or whose routes
 /// answer here. Each makes series of its own.
-const MAX_ASKED: usize = 64;
+const MAX_EXTRA_SERVICES: usize = 64;
 
 impl Worker {
     /// A worker without configuration.
@@ -158,11 +158,11 @@ impl Worker {
             pools: RefCell::default(),
             facts: RefCell::default(),
             peers: RefCell::default(),
-            asked: RefCell::default(),
-            server_sessions: RefCell::default(),
-            client_sessions: RefCell::default(),
+            extra_services: RefCell::default(),
+            server_tls_cache: RefCell::default(),
+            client_tls_cache: RefCell::default(),
             listening: Cell::new(false),
-            unopened: RefCell::default(),
+            failed_binds: RefCell::default(),
             shared,
         })
     }
@@ -192,7 +192,7 @@ impl Worker {
         self.spans.finish(self).await;
     }
 
-    async fn apply(self: &Rc<Self>, live: Arc<Live>) {
+    async fn apply(self: &Rc<Self>, live: Arc<LiveConfig>) {
         *self.live.borrow_mut() = live.clone();
         self.retire_pools(&live);
         listener::apply(self, live.snapshot()).await;
@@ -202,7 +202,7 @@ impl Worker {
     }
 
     /// Pools of hosts that went away, and of clusters that are reached in another way now, close.
-    fn retire_pools(&self, live: &Live) {
+    fn retire_pools(&self, live: &LiveConfig) {
         let clusters = &live.snapshot().clusters;
         let mut gone = Vec::new();
         self.pools.borrow_mut().retain(|_, entry| {
@@ -213,7 +213,7 @@ impl Worker {
                         && now.tls == entry.config.tls
                         && now.tls_matches == entry.config.tls_matches)
             });
-            let keep = same && !entry.pool.host.is_gone();
+            let keep = same && !entry.pool.host.is_removed();
             if !keep {
                 gone.push(entry.pool.clone());
             }
@@ -241,7 +241,7 @@ impl Worker {
 
     /// The configuration in force.
     #[must_use]
-    pub fn live(&self) -> Arc<Live> {
+    pub fn live(&self) -> Arc<LiveConfig> {
         self.live.borrow().clone()
     }
 
@@ -253,7 +253,7 @@ impl Worker {
 
     /// 64 random bits.
     #[must_use]
-    pub fn draw(&self) -> u64 {
+    pub fn random_u64(&self) -> u64 {
         self.rng.borrow_mut().next_u64()
     }
 
@@ -269,31 +269,28 @@ impl Worker {
     }
 
     /// Whether it is time for another line on a matter.
-    pub(crate) fn may_log(&self, matter: &'static str) -> bool {
+    pub(crate) fn may_log(&self, topic: &'static str) -> bool {
         let (mut logged, now) = (self.logged.borrow_mut(), Instant::now());
         let due = logged
-            .get(matter)
-            .is_none_or(|last| now >= *last + LOG_PAUSE);
+            .get(topic)
+            .is_none_or(|last| now >= *last + MIN_LOG_INTERVAL);
         if due {
-            logged.insert(matter, now);
+            logged.insert(topic, now);
         }
         due
     }
 
-    pub(crate) fn listening(&self, address: SocketAddr, well: bool) {
-        tracing::debug!(%address, well, "listen");
-        let mut unopened = self.unopened.borrow_mut();
-        unopened.retain(|it| *it != address && self.listeners.wants(*it));
-        unopened.extend((!well).then_some(address));
+    pub(crate) fn listening(&self, address: SocketAddr, bound: bool) {
+        tracing::debug!(%address, bound, "listen");
+        let mut failed = self.failed_binds.borrow_mut();
+        failed.retain(|it| *it != address && self.listeners.binds(*it));
+        failed.extend((!bound).then_some(address));
     }
 
     /// An address of its configuration at which it cannot listen.
-    pub(crate) fn unopened(&self) -> Option<SocketAddr> {
-        let unopened = self.unopened.borrow();
-        unopened
-            .iter()
-            .copied()
-            .find(|it| self.listeners.wants(*it))
+    pub(crate) fn failed_binds(&self) -> Option<SocketAddr> {
+        let failed = self.failed_binds.borrow();
+        failed.iter().copied().find(|it| self.listeners.binds(*it))
     }
 
     /// What telemetry needs of a cluster.
@@ -328,14 +325,14 @@ impl Worker {
         if host.is_empty() && name.is_empty() {
             return None;
         }
-        let mut asked = self.asked.borrow_mut();
-        let known = asked.iter().find(|service| {
+        let mut services = self.extra_services.borrow_mut();
+        let known = services.iter().find(|service| {
             service.host == host && service.name == name && service.namespace == namespace
         });
         if let Some(service) = known {
             return Some(service.clone());
         }
-        if asked.len() >= MAX_ASKED {
+        if services.len() >= MAX_EXTRA_SERVICES {
             return None;
         }
         let service = Arc::new(Service {
@@ -343,7 +340,7 @@ impl Worker {
             name: name.to_owned(),
             namespace: namespace.to_owned(),
         });
-        asked.push(service.clone());
+        services.push(service.clone());
         Some(service)
     }
 
@@ -351,14 +348,14 @@ impl Worker {
     #[must_use]
     pub fn peer(&self, text: &str) -> Arc<Peer> {
         let mut peers = self.peers.borrow_mut();
-        if let Some(found) = peers.get(text) {
-            return found.clone();
+        if let Some(existing) = peers.get(text) {
+            return existing.clone();
         }
-        let made = Arc::new(Peer::parse(text));
+        let created = Arc::new(Peer::parse(text));
         if peers.len() < MAX_PEERS {
-            peers.insert(Arc::from(text), made.clone());
+            peers.insert(Arc::from(text), created.clone());
         }
-        made
+        created
     }
 
     /// The connections to a host for this kind of request.
@@ -371,7 +368,7 @@ impl Worker {
         host: &Arc<Host>,
         priority: Priority,
         http2: Option<bool>,
-        client: Option<Ends>,
+        client: Option<ConnectionAddresses>,
         authority: Option<&str>,
     ) -> Result<Rc<HostPool>, TlsError> {
         let config = &cluster.config;
@@ -381,7 +378,7 @@ impl Worker {
             UpstreamBind::Downstream => Some(SocketAddr::new(client.peer.ip(), 0)),
             UpstreamBind::Any | UpstreamBind::Address(_) => None,
         });
-        let server_name = match transport(config, host) {
+        let server_name = match tls_context(config, host) {
             Some(tls) if tls.auto_sni || config.http.auto_sni => {
                 authority.map(|name| Arc::from(hostname(name)))
             }
@@ -394,7 +391,7 @@ impl Worker {
             source,
             server_name: server_name.clone(),
         };
-        let secrets = self.shared.secrets_number();
+        let secrets = self.shared.secrets_generation();
         let protocols: &[&str] = match http2 {
             Some(true) => &["h2"],
             Some(false) => &["http/1.1"],
@@ -405,7 +402,7 @@ impl Worker {
         if let Some(entry) = self.pools.borrow().get(&key) {
             // A certificate that was renewed is shown from the next connection on.
             if entry.secrets.get() != secrets && entry.pool.dialer().tls.is_some() {
-                entry.pool.redial(dialer()?);
+                entry.pool.set_dialer(dialer()?);
                 entry.secrets.set(secrets);
             }
             return Ok(entry.pool.clone());
@@ -439,18 +436,18 @@ impl Worker {
         &self,
         cluster: &ClusterState,
         host: &Host,
-        client: Option<Ends>,
+        client: Option<ConnectionAddresses>,
         http2: Option<bool>,
         protocols: &[&str],
         server_name: Option<&str>,
     ) -> Result<Dialer, TlsError> {
         let config = &cluster.config;
-        let tls = match transport(config, host) {
+        let tls = match tls_context(config, host) {
             None => None,
             Some(tls) => {
                 // A name that was taken from the request is what the certificate must be for.
-                let checks_name = config.http.auto_san_validation && server_name.is_some();
-                let session = self.client_session(tls, http2, protocols, checks_name)?;
+                let verify_sni = config.http.auto_san_validation && server_name.is_some();
+                let session = self.client_tls(tls, http2, protocols, verify_sni)?;
                 let name = tls::server_name(server_name.or(tls.sni.as_deref()), host.address.ip())?;
                 Some((tokio_rustls::TlsConnector::from(session), name))
             }
@@ -465,82 +462,84 @@ impl Worker {
                     client.map(|client| SocketAddr::new(client.peer.ip(), 0))
                 }
             },
-            identity: tls.as_ref().and_then(|_| identity(config, host)),
+            identity: tls.as_ref().and_then(|_| expected_identity(config, host)),
             tls,
             timeout: config.connection.connect_timeout,
             keepalive: config.connection.keepalive,
-            announcement: config
+            proxy_header: config
                 .connection
                 .proxy_protocol
                 .map(|version| proxy_protocol::header(version, client)),
         })
     }
 
-    fn client_session(
+    fn client_tls(
         &self,
         tls: &Arc<UpstreamTls>,
         protocol: Option<bool>,
         protocols: &[&str],
-        checks_name: bool,
+        verify_sni: bool,
     ) -> Result<Arc<rustls::ClientConfig>, TlsError> {
-        let (number, secrets) = self.shared.secrets();
-        let mut sessions = self.client_sessions.borrow_mut();
-        sessions.retain(|one| one.secrets == number);
-        if let Some(one) = sessions.iter().find(|one| {
-            Arc::ptr_eq(&one.of, tls) && one.protocol == protocol && one.checks_name == checks_name
+        let (generation, secrets) = self.shared.secrets();
+        let mut cache = self.client_tls_cache.borrow_mut();
+        cache.retain(|one| one.secrets == generation);
+        if let Some(one) = cache.iter().find(|one| {
+            Arc::ptr_eq(&one.context, tls)
+                && one.protocol == protocol
+                && one.verify_sni == verify_sni
         }) {
-            return Ok(one.made.clone());
+            return Ok(one.config.clone());
         }
-        let made = tls::client(tls, &secrets, protocols, checks_name)?;
-        if sessions.len() >= MAX_SESSIONS {
-            sessions.remove(0);
+        let created = tls::client(tls, &secrets, protocols, verify_sni)?;
+        if cache.len() >= MAX_TLS_CONFIGS {
+            cache.remove(0);
         }
-        sessions.push(Session {
-            of: tls.clone(),
+        cache.push(CachedTls {
+            context: tls.clone(),
             protocol,
-            checks_name,
-            secrets: number,
-            made: made.clone(),
+            verify_sni,
+            secrets: generation,
+            config: created.clone(),
         });
-        Ok(made)
+        Ok(created)
     }
 
     /// A session maker for a filter chain.
     ///
     /// # Errors
     /// When a secret is absent or broken.
-    pub fn server_tls(&self, tls: &Arc<DownstreamTls>) -> Result<Arc<tls::Serving>, TlsError> {
-        let (number, secrets) = self.shared.secrets();
-        let mut sessions = self.server_sessions.borrow_mut();
-        sessions.retain(|one| one.secrets == number);
-        if let Some(one) = sessions.iter().find(|one| Arc::ptr_eq(&one.of, tls)) {
-            return Ok(one.made.clone());
+    pub fn server_tls(&self, tls: &Arc<DownstreamTls>) -> Result<Arc<tls::ServerTls>, TlsError> {
+        let (generation, secrets) = self.shared.secrets();
+        let mut cache = self.server_tls_cache.borrow_mut();
+        cache.retain(|one| one.secrets == generation);
+        if let Some(one) = cache.iter().find(|one| Arc::ptr_eq(&one.context, tls)) {
+            return Ok(one.config.clone());
         }
-        let made = tls::server(tls, &secrets)?;
-        if sessions.len() >= MAX_SESSIONS {
-            sessions.remove(0);
+        let created = tls::server(tls, &secrets)?;
+        if cache.len() >= MAX_TLS_CONFIGS {
+            cache.remove(0);
         }
-        sessions.push(Session {
-            of: tls.clone(),
+        cache.push(CachedTls {
+            context: tls.clone(),
             protocol: None,
-            checks_name: false,
-            secrets: number,
-            made: made.clone(),
+            verify_sni: false,
+            secrets: generation,
+            config: created.clone(),
         });
-        Ok(made)
+        Ok(created)
     }
 
     /// Logs a connection that no filter chain takes.
     pub(crate) fn no_filter_chain(
         &self,
-        served: &Served,
+        served: &ActiveListener,
         peer: SocketAddr,
         destination: SocketAddr,
-        found: &Found,
+        existing: &Inspection,
     ) {
         self.access_log.log(
             &served.listener.access_logs,
-            &StreamFacts {
+            &StreamInfo {
                 flags: Flags::NO_ROUTE_FOUND,
                 response_code: Some(0),
                 response_code_details: Some("filter_chain_not_found"),
@@ -548,15 +547,15 @@ impl Worker {
                 downstream_remote_address: Some(peer),
                 downstream_direct_remote_address: Some(peer),
                 downstream_local_address: Some(destination),
-                requested_server_name: found.server_name.as_deref(),
-                ..StreamFacts::default()
+                requested_server_name: existing.server_name.as_deref(),
+                ..StreamInfo::default()
             },
         );
     }
 }
 
 /// TLS towards a host: by its labels, or the cluster's.
-fn transport<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamTls>> {
+fn tls_context<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamTls>> {
     for one in &config.tls_matches {
         let present = &host.labels.transport;
         if one.labels.iter().all(|wanted| present.contains(wanted)) {
@@ -567,10 +566,10 @@ fn transport<'a>(config: &'a Cluster, host: &Host) -> Option<&'a Arc<UpstreamTls
 }
 
 /// Who must be there, where TLS was chosen by what the control plane says of the host.
-pub(crate) fn identity(config: &Cluster, host: &Host) -> Option<Arc<str>> {
-    let told = &host.labels.transport;
-    let told = told.iter().find(|(key, _)| **key == *IDENTITY)?;
-    (!config.tls_matches.is_empty()).then(|| told.1.clone())
+pub(crate) fn expected_identity(config: &Cluster, host: &Host) -> Option<Arc<str>> {
+    let metadata = &host.labels.transport;
+    let metadata = metadata.iter().find(|(key, _)| **key == *IDENTITY)?;
+    (!config.tls_matches.is_empty()).then(|| metadata.1.clone())
 }
 
 /// A host without its port.

@@ -6,5 +6,5 @@ mod client;
 pub(crate) mod grpc;
 mod servers;
 
-pub use assemble::Known;
+pub use assemble::ResourceStore;
 pub use client::{Options, run, run_tracking_members};

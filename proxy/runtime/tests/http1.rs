@@ -16,7 +16,7 @@ use trireme_proxy::h1::{Decoder, Step, Transport, head};
 use trireme_proxy::{Body, Drain, Response};
 
 /// Longer than anything here takes, unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn options(drain: Drain) -> server::Options {
     server::Options {
@@ -60,7 +60,11 @@ fn run<F: Future>(test: F) -> F::Output {
         .enable_all()
         .build_local(LocalOptions::default())
         .expect("runtime");
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, test).await.expect("in time") })
+    runtime.block_on(async {
+        tokio::time::timeout(TEST_TIMEOUT, test)
+            .await
+            .expect("in time")
+    })
 }
 
 async fn serve(drain: Drain) -> SocketAddr {
@@ -76,16 +80,16 @@ async fn serve(drain: Drain) -> SocketAddr {
 }
 
 /// Sends bytes and reads until the server closes.
-async fn converse(address: SocketAddr, bytes: &[u8]) -> String {
+async fn send_raw(address: SocketAddr, bytes: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).await.expect("connect");
     stream.write_all(bytes).await.expect("write");
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response).await;
+    String::from_utf8_lossy(&response).into_owned()
 }
 
-fn statuses(answer: &str) -> Vec<&str> {
-    answer
+fn statuses(response: &str) -> Vec<&str> {
+    response
         .split("HTTP/1.1 ")
         .skip(1)
         .map(|rest| &rest[..3])
@@ -95,7 +99,7 @@ fn statuses(answer: &str) -> Vec<&str> {
 const END: &str = "GET /last HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 
 #[test]
-fn serves_requests_in_turn() {
+fn serves_pipelined_requests_in_order() {
     run(async {
         let address = serve(Drain::new()).await;
         let bytes = format!(
@@ -103,21 +107,21 @@ fn serves_requests_in_turn() {
              \r\nPOST /second HTTP/1.1\r\nhost: a\r\nContent-Length: 5\r\n\r\nhello\
              PUT /third HTTP/1.1\r\nhost: a\r\nTransfer-Encoding: chunked\r\n\r\n3;x=y\r\nabc\r\nA\r\n0123456789\r\n0\r\nt: v\r\n\r\n{END}"
         );
-        let answer = converse(address, bytes.as_bytes()).await;
-        assert_eq!(statuses(&answer), ["200"; 4], "{answer}");
+        let response = send_raw(address, bytes.as_bytes()).await;
+        assert_eq!(statuses(&response), ["200"; 4], "{response}");
         for expected in [
             "GET /first?x=1 0",
             "POST /second 5",
             "PUT /third 13",
             "GET /last 0",
         ] {
-            assert!(answer.contains(expected), "{expected} in {answer}");
+            assert!(response.contains(expected), "{expected} in {response}");
         }
     });
 }
 
 #[test]
-fn refuses_what_is_ambiguous() {
+fn rejects_ambiguous_requests() {
     let head = |more: &str| format!("POST / HTTP/1.1\r\nhost: a\r\n{more}\r\n");
     let many = (0..101)
         .map(|number| format!("x-{number}: v\r\n"))
@@ -228,15 +232,15 @@ fn refuses_what_is_ambiguous() {
         let address = serve(Drain::new()).await;
         for (name, bytes, expected) in cases {
             // Whatever follows is not served: it may be the smuggled request.
-            let answer = converse(address, format!("{bytes}{END}").as_bytes()).await;
-            assert_eq!(statuses(&answer), [expected], "{name}: {answer}");
-            assert!(answer.contains("connection: close"), "{name}: {answer}");
+            let response = send_raw(address, format!("{bytes}{END}").as_bytes()).await;
+            assert_eq!(statuses(&response), [expected], "{name}: {response}");
+            assert!(response.contains("connection: close"), "{name}: {response}");
         }
     });
 }
 
 #[test]
-fn refuses_bad_chunks() {
+fn rejects_invalid_chunks() {
     let cases = [
         ("no size", "\r\nabc\r\n0\r\n\r\n"),
         ("a signed size", "-3\r\nabc\r\n0\r\n\r\n"),
@@ -256,24 +260,24 @@ fn refuses_bad_chunks() {
             let bytes = format!(
                 "POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n{chunks}{END}"
             );
-            let answer = converse(address, bytes.as_bytes()).await;
+            let response = send_raw(address, bytes.as_bytes()).await;
             // The handler saw the body fail, or the connection was refused; nothing after it was served.
-            let seen = statuses(&answer);
-            assert!(seen == ["400"] || seen == ["418"], "{name}: {answer}");
+            let seen = statuses(&response);
+            assert!(seen == ["400"] || seen == ["418"], "{name}: {response}");
         }
         let long = format!(
             "POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n3;{}",
             "x".repeat(1000)
         );
         assert!(matches!(
-            statuses(&converse(address, long.as_bytes()).await)[..],
+            statuses(&send_raw(address, long.as_bytes()).await)[..],
             ["400" | "418"]
         ));
     });
 }
 
 #[test]
-fn answers_expectations_when_the_body_is_wanted() {
+fn sends_100_continue_when_body_is_read() {
     run(async {
         let address = serve(Drain::new()).await;
         let mut stream = TcpStream::connect(address).await.expect("connect");
@@ -283,11 +287,11 @@ fn answers_expectations_when_the_body_is_wanted() {
         stream.read_exact(&mut interim).await.expect("interim");
         assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
         stream.write_all(b"abc").await.expect("write");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("answer");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("answer");
         assert!(
-            answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("POST / 3"),
-            "{answer}"
+            response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("POST / 3"),
+            "{response}"
         );
     });
 }
@@ -300,13 +304,13 @@ fn streams_a_body_through() {
         let head = "POST /echo HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\nconnection: close\r\n\r\n";
         stream.write_all(head.as_bytes()).await.expect("write");
         let mut seen = Vec::new();
-        for piece in ["one", "two", "three"] {
+        for part in ["one", "two", "three"] {
             stream
-                .write_all(format!("{:x}\r\n{piece}\r\n", piece.len()).as_bytes())
+                .write_all(format!("{:x}\r\n{part}\r\n", part.len()).as_bytes())
                 .await
                 .expect("write");
             // The next piece is only sent when this one has come back.
-            while !String::from_utf8_lossy(&seen).contains(piece) {
+            while !String::from_utf8_lossy(&seen).contains(part) {
                 let mut buffer = [0_u8; 1024];
                 let read = stream.read(&mut buffer).await.expect("read");
                 assert!(read > 0, "closed early");
@@ -320,7 +324,7 @@ fn streams_a_body_through() {
 }
 
 #[test]
-fn draining_asks_clients_to_go_and_then_closes() {
+fn drain_sends_connection_close_then_closes_idle() {
     run(async {
         let drain = Drain::new();
         let address = serve(drain.clone()).await;
@@ -335,15 +339,15 @@ fn draining_asks_clients_to_go_and_then_closes() {
             let read = stream.read(&mut buffer).await.expect("read");
             assert!(!String::from_utf8_lossy(&buffer[..read]).contains("connection: close"));
         }
-        drain.ask();
+        drain.start();
         busy.write_all(b"GET /b HTTP/1.1\r\nhost: a\r\n\r\n")
             .await
             .expect("write");
-        let mut answer = String::new();
-        busy.read_to_string(&mut answer).await.expect("answer");
+        let mut response = String::new();
+        busy.read_to_string(&mut response).await.expect("answer");
         assert!(
-            answer.contains("connection: close") && answer.ends_with("GET /b 0"),
-            "{answer}"
+            response.contains("connection: close") && response.ends_with("GET /b 0"),
+            "{response}"
         );
         drain.close();
         assert_eq!(idle.read(&mut [0_u8; 16]).await.expect("closed"), 0);
@@ -351,7 +355,7 @@ fn draining_asks_clients_to_go_and_then_closes() {
 }
 
 fn request(bytes: &[u8]) -> Result<Option<head::RequestHead>, head::HeadError> {
-    match head::HeadEnd::new(head::MAX_HEAD_BYTES).found(bytes)? {
+    match head::HeadEnd::new(head::MAX_HEAD_BYTES).scan(bytes)? {
         Some(length) => head::request(
             &Bytes::copy_from_slice(&bytes[..length]),
             &Limits::default(),
@@ -361,11 +365,11 @@ fn request(bytes: &[u8]) -> Result<Option<head::RequestHead>, head::HeadError> {
     }
 }
 
-fn decode(decoder: Decoder, pieces: &[&[u8]]) -> Result<(Vec<u8>, bool), String> {
+fn decode(decoder: Decoder, parts: &[&[u8]]) -> Result<(Vec<u8>, bool), String> {
     let mut decoder = decoder;
     let (mut buffer, mut data) = (BytesMut::new(), Vec::new());
-    for piece in pieces {
-        buffer.extend_from_slice(piece);
+    for part in parts {
+        buffer.extend_from_slice(part);
         loop {
             match decoder
                 .step(&mut buffer)
@@ -381,17 +385,17 @@ fn decode(decoder: Decoder, pieces: &[&[u8]]) -> Result<(Vec<u8>, bool), String>
 }
 
 #[test]
-fn a_head_has_only_what_a_value_may_have() {
+fn parser_accepts_exactly_valid_header_value_bytes() {
     // The parser looks at long values in other ways than at short ones.
     for (octet, length) in (0..=u8::MAX).flat_map(|it| [(it, 1), (it, 70)]) {
         let value = [&b"a"[..], &[octet], &b"z".repeat(length)].concat();
         let end = [&b"\r\nhost: a\r\nx: "[..], &value, b"\r\n\r\n"].concat();
-        let asked = request(&[b"GET / HTTP/1.1", &end[..]].concat());
-        let answer = Bytes::from([b"HTTP/1.1 200 OK", &end[..]].concat());
+        let parsed = request(&[b"GET / HTTP/1.1", &end[..]].concat());
+        let response = Bytes::from([b"HTTP/1.1 200 OK", &end[..]].concat());
         let allowed = HeaderValue::from_bytes(&value).is_ok();
-        assert_eq!(matches!(asked, Ok(Some(_))), allowed, "{octet}");
+        assert_eq!(matches!(parsed, Ok(Some(_))), allowed, "{octet}");
         assert_eq!(
-            head::response(&answer, &http::Method::GET).is_ok(),
+            head::response(&response, &http::Method::GET).is_ok(),
             allowed,
             "{octet}"
         );
@@ -399,7 +403,7 @@ fn a_head_has_only_what_a_value_may_have() {
 }
 
 #[test]
-fn no_spelling_of_connection_takes_the_client_s_address_away() {
+fn connection_header_cannot_strip_x_forwarded_for() {
     for named in [
         &b"x-forwarded-for"[..],
         b"\xff, X-Forwarded-For",
@@ -417,13 +421,13 @@ fn no_spelling_of_connection_takes_the_client_s_address_away() {
 
 proptest! {
     #[test]
-    fn any_head_gives_an_answer(bytes in proptest::collection::vec(any::<u8>(), 0..2048)) {
+    fn arbitrary_head_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2048)) {
         let _ = request(&bytes);
         let _ = head::response(&Bytes::from(bytes), &http::Method::GET);
     }
 
     #[test]
-    fn a_broken_head_gives_an_answer(at in 0_usize..80, value in any::<u8>()) {
+    fn corrupt_head_is_rejected_or_unambiguous(at in 0_usize..80, value in any::<u8>()) {
         let mut bytes = b"POST /a?b HTTP/1.1\r\nhost: a\r\ncontent-length: 3\r\nx: y\r\n\r\n".to_vec();
         if let Some(byte) = bytes.get_mut(at) {
             *byte = value;
@@ -437,20 +441,20 @@ proptest! {
     }
 
     #[test]
-    fn the_end_of_a_head_does_not_depend_on_how_it_arrives(cut in 0_usize..60) {
+    fn head_end_is_independent_of_segmentation(cut in 0_usize..60) {
         let bytes = b"GET / HTTP/1.1\r\nhost: a\r\nx: y\r\n\r\nGET /next HTTP/1.1\r\n";
-        let whole = head::HeadEnd::new(4096).found(bytes);
+        let whole = head::HeadEnd::new(4096).scan(bytes);
         let mut trickle = head::HeadEnd::new(4096);
         let cut = cut.min(bytes.len());
-        let found = match trickle.found(&bytes[..cut]) {
-            Ok(None) => trickle.found(bytes),
+        let found = match trickle.scan(&bytes[..cut]) {
+            Ok(None) => trickle.scan(bytes),
             other => other,
         };
         prop_assert_eq!(found, whole);
     }
 
     #[test]
-    fn chunks_do_not_depend_on_how_they_arrive(
+    fn chunk_decoding_is_independent_of_segmentation(
         pieces in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..40), 0..5),
         cut in 0_usize..300,
     ) {
@@ -468,7 +472,7 @@ proptest! {
     }
 
     #[test]
-    fn any_chunks_give_an_answer(bytes in proptest::collection::vec(any::<u8>(), 0..1024)) {
+    fn arbitrary_chunks_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..1024)) {
         let _ = decode(Decoder::chunked(), &[&bytes]);
     }
 }

@@ -1,13 +1,13 @@
 //! The whole proxy over real sockets: a configuration, clients on one side, upstreams on the other.
 
 mod proxying {
-    pub mod balancing;
-    pub mod breaking;
+    pub mod circuit_breaking;
     pub mod configuration;
     pub mod discovery;
+    pub mod dns;
     pub mod http2;
     pub mod identity;
-    pub mod names;
+    pub mod load_balancing;
     pub mod network;
     pub mod pools;
     pub mod requests;

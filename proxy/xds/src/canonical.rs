@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_survives() {
+    fn metadata_round_trips() {
         let mut some = None;
         metadata::set_object(&mut some, "/apis/x");
         let bytes = encode(some.as_ref().expect("set"));

@@ -34,7 +34,7 @@ impl Kind {
     }
 
     /// `None` for a type that we do not serve.
-    pub fn of_type_url(url: &str) -> Option<Kind> {
+    pub fn from_type_url(url: &str) -> Option<Kind> {
         Kind::ALL.into_iter().find(|kind| kind.type_url() == url)
     }
 
@@ -74,7 +74,7 @@ mod tests {
     };
 
     #[test]
-    fn urls_are_those_of_the_messages() {
+    fn type_urls_match_message_types() {
         let urls = [
             Cluster::type_url(),
             ClusterLoadAssignment::type_url(),
@@ -84,8 +84,8 @@ mod tests {
         ];
         for (kind, url) in Kind::ALL.into_iter().zip(urls) {
             assert_eq!(kind.type_url(), url);
-            assert_eq!(Kind::of_type_url(&url), Some(kind));
+            assert_eq!(Kind::from_type_url(&url), Some(kind));
         }
-        assert_eq!(Kind::of_type_url("type.googleapis.com/nothing"), None);
+        assert_eq!(Kind::from_type_url("type.googleapis.com/nothing"), None);
     }
 }

@@ -12,7 +12,7 @@ pub const ISTIO: &str = "istio";
 /// Istio's field of a cluster whose service is outside the mesh.
 pub const EXTERNAL: &str = "external";
 /// Ours, of a cluster that speaks as the client: only for gRPC. Envoy and older proxies pass it over.
-pub const GRPC_ALONE: &str = "grpc_alone";
+pub const GRPC_ONLY: &str = "grpc_alone";
 /// The key of `filter_metadata` below which Envoy looks for an endpoint's subset labels.
 pub const ENVOY_LB: &str = "envoy.lb";
 /// The key of `filter_metadata` below which Envoy looks for what chooses a transport socket.
@@ -207,7 +207,7 @@ impl Workload {
     }
 
     /// `None` unless the text has five parts.
-    pub fn of_text(text: &str) -> Option<Workload> {
+    pub fn from_text(text: &str) -> Option<Workload> {
         let mut parts = text.split(';').map(str::to_owned);
         let workload = Workload {
             name: parts.next()?,
@@ -226,17 +226,17 @@ pub fn set_workload(metadata: &mut Option<Metadata>, workload: &Workload) {
 }
 
 pub fn workload(metadata: Option<&Metadata>) -> Option<Workload> {
-    Workload::of_text(text(filter(metadata, ISTIO)?, "workload")?)
+    Workload::from_text(text(filter(metadata, ISTIO)?, "workload")?)
 }
 
 /// By which clusters choose mutual TLS for an endpoint, as Istio has it.
-pub const MUTUAL: (&str, &str) = ("tlsMode", "istio");
+pub const MTLS_LABEL: (&str, &str) = ("tlsMode", "istio");
 /// Beside it: who must be there.
 pub const IDENTITY: &str = "identity";
 
 /// Marks an endpoint that takes mutual TLS, and says who it is.
 pub fn set_identity(metadata: &mut Option<Metadata>, identity: &str) {
-    let (mode, mutual) = MUTUAL;
+    let (mode, mutual) = MTLS_LABEL;
     set(metadata, ENVOY_TRANSPORT_SOCKET_MATCH, mode, string(mutual));
     set(
         metadata,
@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_are_istios() {
+    fn object_reference_uses_istio_format() {
         let reference = object_reference(
             "networking.istio.io",
             "v1",
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_is_read() {
+    fn metadata_round_trips() {
         let mut metadata = None;
         set_object(&mut metadata, "/apis/a");
         let services = [Service {
@@ -315,10 +315,10 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_read_from_nothing() {
+    fn missing_or_malformed_metadata_returns_none() {
         assert_eq!(object(None), None);
         assert_eq!(workload(Some(&Metadata::default())), None);
-        assert_eq!(Workload::of_text("a;b;c"), None);
-        assert_eq!(Workload::of_text("a;b;c;d;e;f"), None);
+        assert_eq!(Workload::from_text("a;b;c"), None);
+        assert_eq!(Workload::from_text("a;b;c;d;e;f"), None);
     }
 }

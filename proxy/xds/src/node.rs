@@ -142,7 +142,7 @@ impl NodeMetadata {
     }
 
     /// What is absent is empty; what is unknown is left out.
-    pub fn of_struct(fields: &Struct) -> NodeMetadata {
+    pub fn from_struct(fields: &Struct) -> NodeMetadata {
         let field = |name| text(fields, name).unwrap_or_default().to_owned();
         let mut labels = BTreeMap::new();
         if let Some(given) = inner(fields, "LABELS") {
@@ -199,7 +199,7 @@ pub fn certificate_request(node: &Node) -> Option<&str> {
 pub fn metadata(node: &Node) -> NodeMetadata {
     node.metadata
         .as_ref()
-        .map(NodeMetadata::of_struct)
+        .map(NodeMetadata::from_struct)
         .unwrap_or_default()
 }
 
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_read_as_written() {
+    fn node_id_round_trips() {
         let text = "sidecar~10.42.0.7~reviews.v1-5d9c.shop~shop.svc.cluster.local";
         let id: NodeId = text.parse().expect("valid");
         assert_eq!(id.pod, "reviews.v1-5d9c");
@@ -222,24 +222,24 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_id_says_why() {
-        let refused = |text: &str| text.parse::<NodeId>().map_err(|error| error.to_string());
+    fn invalid_node_id_reports_cause() {
+        let parse = |text: &str| text.parse::<NodeId>().map_err(|error| error.to_string());
         assert_eq!(
-            refused("sidecar~10.0.0.1~a.b"),
+            parse("sidecar~10.0.0.1~a.b"),
             Err("node id \"sidecar~10.0.0.1~a.b\" is not TYPE~ADDRESS~POD.NAMESPACE~DOMAIN".into())
         );
         assert_eq!(
-            refused("ztunnel~10.0.0.1~a.b~c"),
+            parse("ztunnel~10.0.0.1~a.b~c"),
             Err("node id \"ztunnel~10.0.0.1~a.b~c\": type \"ztunnel\" is neither sidecar nor router".into())
         );
-        assert!(refused("sidecar~here~a.b~c").is_err());
-        assert!(refused("sidecar~10.0.0.1~ab~c").is_err());
-        assert!(refused("sidecar~10.0.0.1~.b~c").is_err());
-        assert!(refused("").is_err());
+        assert!(parse("sidecar~here~a.b~c").is_err());
+        assert!(parse("sidecar~10.0.0.1~ab~c").is_err());
+        assert!(parse("sidecar~10.0.0.1~.b~c").is_err());
+        assert!(parse("").is_err());
     }
 
     #[test]
-    fn metadata_is_read_as_written() {
+    fn node_metadata_round_trips() {
         let metadata = NodeMetadata {
             name: "reviews-1".into(),
             namespace: "shop".into(),
@@ -248,6 +248,6 @@ mod tests {
             workload_name: "reviews".into(),
             ..NodeMetadata::default()
         };
-        assert_eq!(NodeMetadata::of_struct(&metadata.to_struct()), metadata);
+        assert_eq!(NodeMetadata::from_struct(&metadata.to_struct()), metadata);
     }
 }

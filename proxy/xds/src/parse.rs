@@ -5,28 +5,28 @@
 //! that text back as its NACK and keeps what it had. What is honoured is parsed, what would change
 //! behaviour and is not honoured is refused, and what is passed over stands in [`IGNORED`].
 
-mod access;
 mod access_log;
-mod authorizer;
-mod balancing;
 mod cluster;
 mod endpoint;
+mod error;
+mod ext_authz;
 mod filter;
 mod header;
 mod http;
 mod http_filter;
 mod ignored;
+mod jwt;
 mod limits;
 mod listener;
+mod load_balancing;
 mod matcher;
 mod policy;
 mod protocol;
 mod rate_limit;
-mod refusal;
+mod rbac_rules;
 mod route;
 mod telemetry;
 mod tls;
-mod token;
 mod value;
 
 use std::sync::Arc;
@@ -42,11 +42,11 @@ use crate::pb::envoy::extensions::transport_sockets::tls::v3 as tls_proto;
 use crate::pb::google::protobuf::Any;
 use crate::{Kind, unpack};
 
+pub use error::ParseError;
 pub use ignored::IGNORED;
-pub use refusal::ParseError;
 pub use tls::{Secret, SecretContent};
 
-use refusal::Outcome;
+use error::ParseResult;
 
 /// One resource, read.
 #[derive(Clone, Debug, PartialEq)]
@@ -76,20 +76,20 @@ impl Parsed {
 /// # Errors
 /// Where it is of another type, or cannot be applied.
 pub fn resource(any: &Any) -> Result<Parsed, ParseError> {
-    match Kind::of_type_url(&any.type_url) {
-        Some(Kind::Cluster) => cluster(&of_any(Kind::Cluster, any)?)
+    match Kind::from_type_url(&any.type_url) {
+        Some(Kind::Cluster) => cluster(&unpack_resource(Kind::Cluster, any)?)
             .map(Arc::new)
             .map(Parsed::Cluster),
-        Some(Kind::Endpoint) => endpoints(&of_any(Kind::Endpoint, any)?)
+        Some(Kind::Endpoint) => endpoints(&unpack_resource(Kind::Endpoint, any)?)
             .map(Arc::new)
             .map(Parsed::Endpoints),
-        Some(Kind::Listener) => listener(&of_any(Kind::Listener, any)?)
+        Some(Kind::Listener) => listener(&unpack_resource(Kind::Listener, any)?)
             .map(Arc::new)
             .map(Parsed::Listener),
-        Some(Kind::Route) => routes(&of_any(Kind::Route, any)?)
+        Some(Kind::Route) => routes(&unpack_resource(Kind::Route, any)?)
             .map(Arc::new)
             .map(Parsed::Routes),
-        Some(Kind::Secret) => secret(&of_any(Kind::Secret, any)?)
+        Some(Kind::Secret) => secret(&unpack_resource(Kind::Secret, any)?)
             .map(Arc::new)
             .map(Parsed::Secret),
         None => Err(ParseError::unknown_type(&any.type_url)),
@@ -137,15 +137,15 @@ pub fn secret(message: &tls_proto::Secret) -> Result<Secret, ParseError> {
     named(Kind::Secret, &message.name, tls::secret(message))
 }
 
-fn of_any<T: Message + Name + Default>(kind: Kind, any: &Any) -> Result<T, ParseError> {
+fn unpack_resource<T: Message + Name + Default>(kind: Kind, any: &Any) -> Result<T, ParseError> {
     unpack(any).map_err(|error| ParseError::malformed(kind, error))
 }
 
-fn named<T>(kind: Kind, name: &str, outcome: Outcome<T>) -> Result<T, ParseError> {
+fn named<T>(kind: Kind, name: &str, outcome: ParseResult<T>) -> Result<T, ParseError> {
     let outcome = if name.is_empty() {
-        Err(refusal::refused("name", "must not be empty"))
+        Err(error::invalid_field("name", "must not be empty"))
     } else {
         outcome
     };
-    outcome.map_err(|refusal| ParseError::new(kind, name, refusal))
+    outcome.map_err(|error| ParseError::new(kind, name, error))
 }

@@ -11,10 +11,10 @@ use crate::pb::envoy::config::core::v3::Node;
 
 /// Among Envoy's services, since a proxy's token is good for those alone.
 pub const SERVICE: &str = "envoy.service.trireme.v1.Reports";
-/// Its one method: a stream of [`Report`] for one of [`Wish`].
+/// Its one method: a stream of [`Report`] for one of [`ReportSubscription`].
 pub const PATH: &str = "/envoy.service.trireme.v1.Reports/Stream";
 /// Between two reports, while there is something to say.
-pub const INTERVAL: Duration = Duration::from_secs(1);
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Flows in a report, and ejected hosts: a workload speaks with a few dozen others in a second.
 pub const MAX_FLOWS: usize = 512;
 /// Tapped requests in a report, and spans: more than anybody reads, and little work for a server.
@@ -30,7 +30,7 @@ const MAX_BUCKET: u32 = 128;
 
 /// What a server wants to hear from now on.
 #[derive(Clone, PartialEq, Message)]
-pub struct Wish {
+pub struct ReportSubscription {
     /// Flows and ejected hosts.
     #[prost(bool, tag = "1")]
     pub figures: bool,
@@ -52,7 +52,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    pub fn takes(&self, method: &str, path: &str, failed: bool) -> bool {
+    pub fn matches(&self, method: &str, path: &str, failed: bool) -> bool {
         (self.method.is_empty() || self.method.eq_ignore_ascii_case(method))
             && path.starts_with(&self.path)
             && (failed || !self.only_failed)
@@ -92,7 +92,7 @@ pub struct Party {
 /// From whom to whom, and by what.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Way {
+pub struct FlowKey {
     /// The destination's proxy tells of it; else the source's.
     #[prost(bool, tag = "1")]
     pub inbound: bool,
@@ -115,7 +115,7 @@ pub struct Way {
     pub mutual: bool,
 }
 
-impl Way {
+impl FlowKey {
     /// Whose proxy tells of it.
     pub fn reporter(&self) -> &Party {
         match self.inbound {
@@ -129,7 +129,7 @@ impl Way {
 #[derive(Clone, PartialEq, Message)]
 pub struct Flow {
     #[prost(message, required, tag = "1")]
-    pub way: Way,
+    pub way: FlowKey,
     #[prost(message, required, tag = "2")]
     pub counts: Counts,
 }
@@ -153,7 +153,7 @@ pub struct Counts {
     pub outcomes: BTreeMap<String, u64>,
 }
 
-fn raise(count: &mut u64, by: u64) {
+fn increment(count: &mut u64, by: u64) {
     *count = count.saturating_add(by);
 }
 
@@ -161,36 +161,36 @@ impl Counts {
     /// Counts one request.
     pub fn request(&mut self, outcome: &str, failed: bool, duration: Duration, bytes: u64) {
         let microseconds = (duration.as_secs_f64() * 1e6).max(1.0);
-        raise(&mut self.total, 1);
-        raise(&mut self.failed, failed.into());
-        raise(&mut self.bytes, bytes);
-        self.lasted((microseconds.log2() * BUCKETS_PER_DOUBLING) as u32, 1);
-        self.ended(outcome, 1);
+        increment(&mut self.total, 1);
+        increment(&mut self.failed, failed.into());
+        increment(&mut self.bytes, bytes);
+        self.add_duration((microseconds.log2() * BUCKETS_PER_DOUBLING) as u32, 1);
+        self.add_outcome(outcome, 1);
     }
 
     /// The sum keeps to the limits, whatever `other` holds.
     pub fn add(&mut self, other: &Counts) {
-        raise(&mut self.total, other.total);
-        raise(&mut self.failed, other.failed.min(other.total));
-        raise(&mut self.bytes, other.bytes);
+        increment(&mut self.total, other.total);
+        increment(&mut self.failed, other.failed.min(other.total));
+        increment(&mut self.bytes, other.bytes);
         for (bucket, count) in &other.durations {
-            self.lasted(*bucket, *count);
+            self.add_duration(*bucket, *count);
         }
         for (outcome, count) in &other.outcomes {
-            self.ended(clipped(outcome), *count);
+            self.add_outcome(truncated(outcome), *count);
         }
     }
 
-    fn lasted(&mut self, bucket: u32, count: u64) {
-        raise(
+    fn add_duration(&mut self, bucket: u32, count: u64) {
+        increment(
             self.durations.entry(bucket.min(MAX_BUCKET)).or_default(),
             count,
         );
     }
 
-    fn ended(&mut self, outcome: &str, count: u64) {
-        if let Some(known) = self.outcomes.get_mut(outcome) {
-            raise(known, count);
+    fn add_outcome(&mut self, outcome: &str, count: u64) {
+        if let Some(existing) = self.outcomes.get_mut(outcome) {
+            increment(existing, count);
         } else if self.outcomes.len() < MAX_OUTCOMES {
             self.outcomes.insert(outcome.to_owned(), count);
         }
@@ -199,10 +199,10 @@ impl Counts {
     /// The time within which this share of the requests was answered; none without requests.
     pub fn quantile_ms(&self, share: f64) -> Option<f64> {
         let all: f64 = self.durations.values().map(|count| *count as f64).sum();
-        let mut seen = 0.0;
+        let mut cumulative = 0.0;
         let (bucket, _) = self.durations.iter().find(|(_, count)| {
-            seen += **count as f64;
-            seen >= all * share
+            cumulative += **count as f64;
+            cumulative >= all * share
         })?;
         Some(((f64::from(*bucket) + 0.5) / BUCKETS_PER_DOUBLING).exp2() / 1e3)
     }
@@ -213,7 +213,7 @@ impl Counts {
 #[serde(default)]
 pub struct Ejected {
     #[prost(message, required, tag = "1")]
-    pub way: Way,
+    pub way: FlowKey,
     #[prost(string, tag = "2")]
     pub address: String,
 }
@@ -224,7 +224,7 @@ pub struct Ejected {
 pub struct Call {
     #[prost(message, required, tag = "1")]
     #[serde(flatten)]
-    pub way: Way,
+    pub way: FlowKey,
     /// The reporter's; its server says it.
     #[prost(string, tag = "2")]
     pub pod: String,
@@ -262,6 +262,6 @@ pub struct Call {
 }
 
 /// As much of a text as a report carries.
-pub fn clipped(text: &str) -> &str {
+pub fn truncated(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }

@@ -70,14 +70,14 @@ fn eds_cluster() -> cluster::Cluster {
 }
 
 #[test]
-fn what_a_cluster_does_not_say_is_envoys_default() {
+fn unset_cluster_fields_use_envoy_defaults() {
     let mut expected = config::Cluster::new("outbound|80||reviews", ClusterKind::Eds);
     expected.eds_service_name = Some("outbound|80||reviews.shop".into());
     assert_eq!(parse::cluster(&eds_cluster()), Ok(expected));
 }
 
 #[test]
-fn a_cluster_is_read_whole() {
+fn parses_full_cluster() {
     let mut message = eds_cluster();
     message.connect_timeout = seconds(10);
     message.lb_policy = of_cluster::LbPolicy::LeastRequest as i32;
@@ -167,20 +167,20 @@ fn a_cluster_is_read_whole() {
 }
 
 #[test]
-fn clusters_are_refused_by_field_and_object() {
-    let refused = |change: &dyn Fn(&mut cluster::Cluster)| {
+fn cluster_errors_name_field_and_object() {
+    let error_for = |change: &dyn Fn(&mut cluster::Cluster)| {
         let mut message = eds_cluster();
         message.metadata = caused_by("/apis/rule");
         change(&mut message);
         parse::cluster(&message).expect_err("refused").to_string()
     };
     assert_eq!(
-        refused(&|message| message.lb_policy = of_cluster::LbPolicy::ClusterProvided as i32),
+        error_for(&|message| message.lb_policy = of_cluster::LbPolicy::ClusterProvided as i32),
         "CDS \"outbound|80||reviews\": lb_policy: CLUSTER_PROVIDED belongs to ORIGINAL_DST clusters, \
          and they to it (caused by /apis/rule)"
     );
     assert_eq!(
-        refused(&|message| {
+        error_for(&|message| {
             message.outlier_detection = Some(cluster::OutlierDetection {
                 max_ejection_percent: number(101),
                 ..cluster::OutlierDetection::default()
@@ -189,10 +189,10 @@ fn clusters_are_refused_by_field_and_object() {
         "CDS \"outbound|80||reviews\": outlier_detection.max_ejection_percent: 101 must be at most 100 \
          (caused by /apis/rule)"
     );
-    assert!(refused(&|message| message.connect_timeout = seconds(0)).contains("connect_timeout"));
-    assert!(refused(&|message| message.connect_timeout = seconds(-1)).contains("zero or more"));
+    assert!(error_for(&|message| message.connect_timeout = seconds(0)).contains("connect_timeout"));
+    assert!(error_for(&|message| message.connect_timeout = seconds(-1)).contains("zero or more"));
     assert!(
-        refused(&|message| {
+        error_for(&|message| {
             message.health_checks = vec![core::HealthCheck::default()];
         })
         .contains("health_checks: is not supported")
@@ -209,7 +209,7 @@ fn clusters_are_refused_by_field_and_object() {
             ));
         }
     };
-    assert!(refused(&ring(2000, 1000)).contains("ring_hash_lb_config.minimum_ring_size"));
+    assert!(error_for(&ring(2000, 1000)).contains("ring_hash_lb_config.minimum_ring_size"));
     let maglev = |message: &mut cluster::Cluster| {
         message.lb_policy = of_cluster::LbPolicy::Maglev as i32;
         message.lb_config = Some(of_cluster::LbConfig::MaglevLbConfig(
@@ -218,7 +218,7 @@ fn clusters_are_refused_by_field_and_object() {
             },
         ));
     };
-    assert!(refused(&maglev).contains("65536 must be a prime"));
+    assert!(error_for(&maglev).contains("65536 must be a prime"));
 }
 
 // Endpoints
@@ -284,8 +284,8 @@ fn endpoints_of_one_workload_share_their_labels() {
 }
 
 #[test]
-fn endpoints_are_refused_where_failover_would_stall_or_names_stand_for_addresses() {
-    let refused = |endpoints| {
+fn rejects_priority_gaps_and_hostname_endpoints() {
+    let error_for = |endpoints| {
         let message = endpoint::ClusterLoadAssignment {
             cluster_name: "reviews".into(),
             endpoints,
@@ -294,11 +294,11 @@ fn endpoints_are_refused_where_failover_would_stall_or_names_stand_for_addresses
         parse::endpoints(&message).expect_err("refused").to_string()
     };
     assert_eq!(
-        refused(vec![locality(0, vec![]), locality(2, vec![])]),
+        error_for(vec![locality(0, vec![]), locality(2, vec![])]),
         "EDS \"reviews\": endpoints: priorities must have no gap: there is none of priority 1"
     );
     assert_eq!(
-        refused(vec![locality(0, vec![lb_endpoint("example.com", "v1")])]),
+        error_for(vec![locality(0, vec![lb_endpoint("example.com", "v1")])]),
         "EDS \"reviews\": endpoints[0].lb_endpoints[0].endpoint.address.socket_address.address: \
          \"example.com\" is no IP address"
     );
@@ -363,7 +363,7 @@ fn split(change: impl FnOnce(&mut route::RouteAction)) -> route::Route {
 }
 
 #[test]
-fn routes_are_read_with_their_policies() {
+fn parses_route_policies() {
     let mut message = split(|action| {
         action.timeout = seconds(3);
         action.retry_policy = Some(route::RetryPolicy {
@@ -479,14 +479,14 @@ fn routes_are_read_with_their_policies() {
 }
 
 #[test]
-fn routes_are_refused_with_their_object() {
-    let refused = |one: route::Route| {
+fn route_errors_name_source_object() {
+    let error_for = |one: route::Route| {
         parse::routes(&configuration(vec![one]))
             .expect_err("refused")
             .to_string()
     };
     assert_eq!(
-        refused(split(|action| {
+        error_for(split(|action| {
             action.hedge_policy = Some(route::HedgePolicy {
                 hedge_on_per_try_timeout: true,
                 ..route::HedgePolicy::default()
@@ -507,13 +507,13 @@ fn routes_are_refused_with_their_object() {
         )),
         ..route::RouteMatch::default()
     });
-    let text = refused(bad);
+    let text = error_for(bad);
     assert!(
         text.contains("routes[split].match.safe_regex.regex: invalid regular expression \"a(\""),
         "{text}"
     );
     assert!(text.ends_with(&format!("(caused by {OBJECT})")), "{text}");
-    let text = refused(split(|action| {
+    let text = error_for(split(|action| {
         action.retry_policy = Some(route::RetryPolicy {
             retry_host_predicate: vec![route::retry_policy::RetryHostPredicate {
                 name: "mine".into(),
@@ -526,12 +526,12 @@ fn routes_are_refused_with_their_object() {
         text.contains("retry_policy.retry_host_predicate: \"mine\" is not supported"),
         "{text}"
     );
-    let text = refused(split(|action| action.timeout = seconds(-1)));
+    let text = error_for(split(|action| action.timeout = seconds(-1)));
     assert!(
         text.contains("route.timeout: must be a duration of zero or more"),
         "{text}"
     );
-    let text = refused(split(|action| {
+    let text = error_for(split(|action| {
         action.cluster_specifier = Some(route::route_action::ClusterSpecifier::WeightedClusters(
             route::WeightedCluster {
                 clusters: vec![weight("v1", 0)],
@@ -552,7 +552,7 @@ fn routes_are_refused_with_their_object() {
     // Where the route says nothing, its virtual host does.
     let mut anonymous = split(|action| action.timeout = seconds(-1));
     anonymous.metadata = None;
-    assert!(refused(anonymous).ends_with("(caused by /apis/host)"));
+    assert!(error_for(anonymous).ends_with("(caused by /apis/host)"));
 }
 
 // Listeners
@@ -621,7 +621,7 @@ fn listener_filter(config: Any, disabled: Option<i32>) -> listener::ListenerFilt
 }
 
 #[test]
-fn a_listener_is_read_whole() {
+fn parses_full_listener() {
     let tcp = tcp::TcpProxy {
         stat_prefix: "tcp".into(),
         cluster_specifier: Some(tcp::tcp_proxy::ClusterSpecifier::Cluster(
@@ -673,7 +673,7 @@ fn a_listener_is_read_whole() {
 }
 
 #[test]
-fn listeners_are_refused_down_to_an_inline_route() {
+fn listener_errors_include_inline_route_path() {
     let inline =
         hcm::http_connection_manager::RouteSpecifier::RouteConfig(configuration(vec![split(
             |action| action.timeout = seconds(-1),
@@ -684,10 +684,10 @@ fn listeners_are_refused_down_to_an_inline_route() {
         filter_chains: chains,
         ..listener::Listener::default()
     };
-    let refused =
+    let error_for =
         |message: listener::Listener| parse::listener(&message).expect_err("refused").to_string();
     assert_eq!(
-        refused(with(vec![chain(pack(&manager(inline)), 80)])),
+        error_for(with(vec![chain(pack(&manager(inline)), 80)])),
         format!(
             "LDS \"l\": filter_chains[chain-80].filters[filter].typed_config.route_config.\
              virtual_hosts[reviews:80].routes[split].route.timeout: \
@@ -696,20 +696,22 @@ fn listeners_are_refused_down_to_an_inline_route() {
     );
     let mut no_router = manager(rds("80"));
     no_router.http_filters.pop();
-    assert!(refused(with(vec![chain(pack(&no_router), 80)])).contains("must end with the router"));
+    assert!(
+        error_for(with(vec![chain(pack(&no_router), 80)])).contains("must end with the router")
+    );
     let same = || chain(pack(&manager(rds("80"))), 80);
-    assert!(refused(with(vec![same(), same()])).contains("has the same matching rules as"));
+    assert!(error_for(with(vec![same(), same()])).contains("has the same matching rules as"));
     let unknown = Any {
         type_url: "type.googleapis.com/envoy.extensions.filters.network.redis_proxy.v3.RedisProxy"
             .into(),
         value: vec![],
     };
-    assert!(refused(with(vec![chain(unknown, 80)])).contains("network filters of type"));
-    assert!(refused(with(vec![])).contains("filter_chains: must not be empty"));
+    assert!(error_for(with(vec![chain(unknown, 80)])).contains("network filters of type"));
+    assert!(error_for(with(vec![])).contains("filter_chains: must not be empty"));
 }
 
 #[test]
-fn resources_say_what_they_are() {
+fn resource_is_dispatched_by_type_url() {
     let read = parse::resource(&pack(&eds_cluster())).expect("valid");
     assert_eq!(&**read.name(), "outbound|80||reviews");
     let unknown = parse::resource(&Any {
@@ -728,7 +730,7 @@ fn resources_say_what_they_are() {
     assert!(
         parse::IGNORED
             .iter()
-            .all(|(field, why)| !field.is_empty() && !why.is_empty())
+            .all(|(field, reason)| !field.is_empty() && !reason.is_empty())
     );
 }
 

@@ -20,12 +20,12 @@ pub fn differences(findings: &mut Vec<String>) -> Result<()> {
     let everything = features(EVERYTHING)?;
     for (package, sets) in features(PRODUCT)? {
         let all = everything.get(&package).cloned().unwrap_or_default();
-        for alone in sets.difference(&all) {
-            let together: Vec<&str> = all.iter().map(String::as_str).collect();
+        for product_set in sets.difference(&all) {
+            let test_sets: Vec<&str> = all.iter().map(String::as_str).collect();
             findings.push(format!(
-                "{package} is compiled twice: the product has it with the features [{alone}], the tests with [{}]; \
+                "{package} is compiled twice: the product has it with the features [{product_set}], the tests with [{}]; \
                  let a crate of the product ask for what is missing",
-                together.join("] or [")
+                test_sets.join("] or [")
             ));
         }
     }
@@ -39,8 +39,8 @@ fn features(selection: &[&str]) -> Result<BTreeMap<String, BTreeSet<String>>> {
         .args(["tree", "--locked", "--prefix", "none", "-f", "{p}\t{f}\t"])
         .args(selection)
         .output()?;
-    let wrong = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "cargo tree: {wrong}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "cargo tree: {stderr}");
     let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for line in String::from_utf8(output.stdout)?.lines() {
         if let [package, features, _] = *line.split('\t').collect::<Vec<_>>() {

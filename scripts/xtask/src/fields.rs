@@ -15,18 +15,18 @@ const READERS: &[&str] = &["server", "node", "lib/client", "cli", "proxy"];
 type Fields = BTreeMap<String, BTreeSet<String>>;
 
 pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
-    let words = words(root)?;
-    let is_read = |field: &str| words.contains(field) || words.contains(&snake(field));
-    let types = listed(&root.join(TYPES), |line| {
+    let words = source_words(root)?;
+    let is_read = |field: &str| words.contains(field) || words.contains(&snake_case(field));
+    let types = parse_fields(&root.join(TYPES), |line| {
         line.split(' ').nth(1).into_iter().collect()
     })?;
-    let excused = listed(&root.join(UNREAD), |line| line.split(' ').collect())?;
+    let exempt = parse_fields(&root.join(UNREAD), |line| line.split(' ').collect())?;
     for (name, fields) in &types {
-        let excuses = excused.get(name);
+        let exemptions = exempt.get(name);
         // `...` stands for another type's fields.
         for field in fields.iter().filter(|field| *field != "...") {
-            let is_excused = excuses.is_some_and(|it| it.contains(field) || it.contains("*"));
-            if !is_read(field) && !is_excused {
+            let is_exempt = exemptions.is_some_and(|it| it.contains(field) || it.contains("*"));
+            if !is_read(field) && !is_exempt {
                 findings.push(format!(
                     "{name}.{field} is accepted, and no code reads it: do what it says, refuse it, or give the reason \
                      in {UNREAD}"
@@ -34,12 +34,12 @@ pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
             }
         }
     }
-    for (name, fields) in &excused {
+    for (name, fields) in &exempt {
         let known = types.get(name);
         for field in fields {
-            let holds =
+            let is_needed =
                 known.is_some_and(|known| field == "*" || known.contains(field) && !is_read(field));
-            if !holds {
+            if !is_needed {
                 findings.push(format!("{UNREAD}: {name}.{field} needs no excuse"));
             }
         }
@@ -48,21 +48,21 @@ pub fn unread(root: &Path, findings: &mut Vec<String>) -> Result<()> {
 }
 
 /// Types with their fields, out of a file of either form.
-fn listed(path: &Path, fields: impl Fn(&str) -> Vec<&str>) -> Result<Fields> {
+fn parse_fields(path: &Path, fields: impl Fn(&str) -> Vec<&str>) -> Result<Fields> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    let is_excuse = path.ends_with(UNREAD);
-    let (mut found, mut of) = (Fields::new(), String::new());
+    let is_exemption_list = path.ends_with(UNREAD);
+    let (mut found, mut type_name) = (Fields::new(), String::new());
     for line in text.lines() {
         let Some(line) = line.strip_prefix(' ') else {
-            of = line.split(' ').next().unwrap_or_default().to_owned();
+            type_name = line.split(' ').next().unwrap_or_default().to_owned();
             continue;
         };
         let mut names = fields(line.trim());
-        if is_excuse {
-            of = names.remove(0).to_owned();
+        if is_exemption_list {
+            type_name = names.remove(0).to_owned();
         }
         let names = names.into_iter().map(str::to_owned);
-        found.entry(short(&of)).or_default().extend(names);
+        found.entry(short(&type_name)).or_default().extend(names);
     }
     Ok(found)
 }
@@ -76,10 +76,10 @@ fn short(name: &str) -> String {
 }
 
 /// All that code beside tests is made of.
-fn words(root: &Path) -> Result<BTreeSet<String>> {
+fn source_words(root: &Path) -> Result<BTreeSet<String>> {
     let mut words = BTreeSet::new();
-    for room in READERS {
-        for file in crate::sources(&root.join(room))? {
+    for directory in READERS {
+        for file in crate::sources(&root.join(directory))? {
             let is_test = file.components().any(|part| part.as_os_str() == "tests");
             if is_test || file.file_name().is_some_and(|name| name == "tests.rs") {
                 continue;
@@ -97,7 +97,7 @@ fn words(root: &Path) -> Result<BTreeSet<String>> {
 }
 
 /// `hostIPC` as `host_ipc`: typed code names fields so.
-fn snake(field: &str) -> String {
+fn snake_case(field: &str) -> String {
     let mut name = String::new();
     let mut was_upper = true;
     for one in field.chars() {

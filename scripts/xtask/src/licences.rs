@@ -59,8 +59,8 @@ fn packages() -> Result<Vec<(String, String)>> {
         .args(["tree", "--locked", "--workspace", "--prefix", "none"])
         .args(["-e", "normal,build,dev", "-f", "{p}\t{l}\t"])
         .output()?;
-    let wrong = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "cargo tree: {wrong}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "cargo tree: {stderr}");
     let text = String::from_utf8(output.stdout)?;
     let columns = text
         .lines()
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expressions_are_read_as_spdx_means_them() {
+    fn evaluates_spdx_expressions() {
         let allowed = ["MIT".to_owned(), "ISC".to_owned()];
         for (expression, is) in [
             ("MIT", true),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_those_of_the_file() {
+    fn parses_deny_toml() {
         let rules = Rules::of(include_str!("../../../deny.toml")).unwrap();
         assert!(rules.allowed.contains(&"MIT".to_owned()));
         assert!(

@@ -120,7 +120,7 @@ const RANK: &[(&str, u8)] = &[
 const MAX_LINES: usize = 800;
 
 /// Names that say nothing about what a file holds.
-const EMPTY_NAMES: &[&str] = &[
+const GENERIC_NAMES: &[&str] = &[
     "utils", "util", "common", "helpers", "helper", "misc", "manager",
 ];
 
@@ -150,18 +150,18 @@ fn main() -> Result<ExitCode> {
 }
 
 fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
-    for room in PURE {
-        for file in sources(&root.join(room).join("src"))? {
-            purity(root, &file, findings)?;
+    for directory in PURE {
+        for file in sources(&root.join(directory).join("src"))? {
+            check_purity(root, &file, findings)?;
         }
     }
     for file in sources(root)? {
-        size(root, &file, findings)?;
+        check_file_size(root, &file, findings)?;
     }
-    arrows(root, findings)?;
+    check_dependency_ranks(root, findings)?;
     layers::check(root, findings)?;
     for manifest in manifests(root)? {
-        manifests::wasteful(root, &manifest, findings)?;
+        manifests::check(root, &manifest, findings)?;
     }
     features::differences(findings)?;
     fields::unread(root, findings)?;
@@ -174,7 +174,7 @@ fn tidy(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-fn purity(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
+fn check_purity(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
     let text = std::fs::read_to_string(file)?;
     for (number, line) in text.lines().enumerate() {
         // Tests may use what they like: they are the last item of a file, by convention.
@@ -182,10 +182,10 @@ fn purity(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
             break;
         }
         let code = line.split("//").next().unwrap_or("");
-        for (word, why) in FORBIDDEN {
+        for (word, reason) in FORBIDDEN {
             if code.contains(word) {
                 findings.push(format!(
-                    "{}:{}: a pure crate names {word}: {why}; pass it in, or move this to an io crate",
+                    "{}:{}: a pure crate names {word}: {reason}; pass it in, or move this to an io crate",
                     relative(root, file),
                     number + 1
                 ));
@@ -195,7 +195,7 @@ fn purity(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-fn size(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
+fn check_file_size(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
     let lines = std::fs::read_to_string(file)?.lines().count();
     if lines > MAX_LINES {
         findings.push(format!(
@@ -204,7 +204,7 @@ fn size(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
         ));
     }
     let stem = file.file_stem().and_then(|stem| stem.to_str());
-    if stem.is_some_and(|stem| EMPTY_NAMES.contains(&stem)) {
+    if stem.is_some_and(|stem| GENERIC_NAMES.contains(&stem)) {
         findings.push(format!(
             "{}: name it by what it holds",
             relative(root, file)
@@ -213,7 +213,7 @@ fn size(root: &Path, file: &Path, findings: &mut Vec<String>) -> Result<()> {
     Ok(())
 }
 
-fn arrows(root: &Path, findings: &mut Vec<String>) -> Result<()> {
+fn check_dependency_ranks(root: &Path, findings: &mut Vec<String>) -> Result<()> {
     let rank = |name: &str| {
         RANK.iter()
             .find(|(known, _)| *known == name)

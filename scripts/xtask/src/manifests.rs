@@ -7,22 +7,22 @@ use anyhow::{Context, Result};
 use crate::{relative, sources};
 
 /// Dependencies that are there for their features or version alone; the workspace's manifest says why.
-const UNNAMED: &[&str] = &["idna_adapter"];
+const FEATURE_ONLY_DEPENDENCIES: &[&str] = &["idna_adapter"];
 
-pub fn wasteful(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result<()> {
-    let folder = manifest.parent().context("a manifest lies in a folder")?;
+pub fn check(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Result<()> {
+    let directory = manifest.parent().context("a manifest lies in a folder")?;
     let text = std::fs::read_to_string(manifest)?;
-    let own = read(&folder.join("src"))?;
+    let own = read(&directory.join("src"))?;
     if own.is_empty() {
         return Ok(());
     }
-    let tests = ["tests", "examples", "benches"].map(|name| read(&folder.join(name)));
+    let tests = ["tests", "examples", "benches"].map(|name| read(&directory.join(name)));
     let tests = tests.into_iter().collect::<Result<String>>()?;
     // Generated code names crates that no source does.
     let generates = text.contains("tonic-prost-build");
     for section in text.split("\n[").filter(|_| !generates) {
         let (name, lines) = section.split_once("]\n").unwrap_or_default();
-        let (searched, whose) = match name {
+        let (searched, location) = match name {
             "dependencies" => (&[&own][..], "src"),
             "dev-dependencies" => (&[&own, &tests][..], "tests"),
             _ => continue,
@@ -31,10 +31,10 @@ pub fn wasteful(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Res
             let Some((dependency, _)) = line.split_once(" = ") else {
                 continue;
             };
-            let named = searched.iter().any(|text| names(text, dependency));
-            if !named && !UNNAMED.contains(&dependency) {
+            let is_used = searched.iter().any(|text| uses_crate(text, dependency));
+            if !is_used && !FEATURE_ONLY_DEPENDENCIES.contains(&dependency) {
                 findings.push(format!(
-                    "{}: nothing in {whose} names {dependency}; it is waited for all the same",
+                    "{}: nothing in {location} names {dependency}; it is waited for all the same",
                     relative(root, manifest)
                 ));
             }
@@ -51,7 +51,7 @@ pub fn wasteful(root: &Path, manifest: &Path, findings: &mut Vec<String>) -> Res
 }
 
 /// Whether a source uses the crate, rather than something else of that name.
-fn names(text: &str, dependency: &str) -> bool {
+fn uses_crate(text: &str, dependency: &str) -> bool {
     let word = dependency.replace('-', "_");
     text.match_indices(&word).any(|(at, _)| {
         let before = text[..at].chars().next_back().unwrap_or(' ');
@@ -65,10 +65,10 @@ fn names(text: &str, dependency: &str) -> bool {
 }
 
 /// All sources of a folder, without their comments.
-fn read(folder: &Path) -> Result<String> {
+fn read(directory: &Path) -> Result<String> {
     let mut text = String::new();
-    if folder.exists() {
-        for file in sources(folder)? {
+    if directory.exists() {
+        for file in sources(directory)? {
             for line in std::fs::read_to_string(file)?.lines() {
                 text.push_str(line.split("//").next().unwrap_or_default());
                 text.push('\n');

@@ -85,7 +85,7 @@ async fn main() -> Result<(), Failure> {
         mesh_gateways: false,
         extra_grpc: GrpcServices::default(),
         open_grpc_methods: Vec::new(),
-        guests: None,
+        client_verifier: None,
         limits: Limits::default(),
     })?;
     api.ensure_bootstrap()

@@ -1,9 +1,9 @@
 //! Admission: what every write meets between the object that it wants and its commit, as one ordered list of stages.
 //!
 //! A stage is a value with a name that says which requests it is for. There are two sorts:
-//! - [`InnerStage`]s go by this server's own state. They are quick and run again on every attempt, so that what they
+//! - [`BuiltinPlugin`]s go by this server's own state. They are quick and run again on every attempt, so that what they
 //!   say is true of the very object that is committed.
-//! - [`OuterStage`]s may wait, for a call to somewhere else. They are asked once for a decision, which is kept beside
+//! - [`ExternalPlugin`]s may wait, for a call to somewhere else. They are asked once for a decision, which is kept beside
 //!   the write ([`decision`]) and holds for later attempts as long as the request does the same.
 //!
 //! An attempt runs from beginning to end without waiting. Where it meets an outer stage that has not decided, it ends
@@ -26,19 +26,19 @@ use trireme_model::status::Status;
 
 pub(crate) use context::AdmissionContext;
 pub(crate) use decision::{Decisions, Halt};
-pub(crate) use dynamic::Registered;
+pub(crate) use dynamic::DynamicConfig;
 pub(crate) use plugins::rbac_escalation::covered;
 pub(crate) use plugins::token_volume::TOKEN_SECONDS;
 use plugins::{MUTATING, VALIDATING};
+pub(crate) use review::{Feedback, Options, Write};
 pub use review::{Operation, Review};
-pub(crate) use review::{Options, Remarks, Write};
 
 /// A rule that goes by this server's own state.
-pub(crate) trait InnerStage: Sync {
+pub(crate) trait BuiltinPlugin: Sync {
     /// Kubernetes' name for it, where it has one.
     fn name(&self) -> &'static str;
 
-    fn concerns(&self, review: &Review<'_>) -> bool;
+    fn handles(&self, review: &Review<'_>) -> bool;
 
     /// Completes the object or refuses it, in Kubernetes' words. Runs on every attempt, and once more where an outer
     /// stage has changed the object, so that doing it twice must do no more than doing it once.
@@ -51,23 +51,23 @@ pub(crate) trait InnerStage: Sync {
 /// whatever it waits for. How long it waits, and what an answer that does not come means, is its own to decide; the
 /// request as a whole ends after [`crate::Limits::request_timeout`].
 #[async_trait]
-pub trait OuterStage: Send + Sync {
+pub trait ExternalPlugin: Send + Sync {
     /// Refusals name it.
     fn name(&self) -> &str;
 
     /// Asked on every attempt: must be quick.
-    fn concerns(&self, review: &Review<'_>) -> bool;
+    fn handles(&self, review: &Review<'_>) -> bool;
 
     /// What a decision rests on, and so how long it holds.
-    fn ground(&self) -> Ground {
-        Ground::Change
+    fn decision_scope(&self) -> DecisionScope {
+        DecisionScope::Change
     }
 
     /// Refuses the request, or lets it pass; a mutating stage may change the object.
     async fn admit(&self, review: &mut Review<'_>) -> Result<(), Status>;
 
     /// A refusal as the client reads it. For stages that speak for several others, which they name themselves.
-    fn refusal(&self, mut status: Status) -> Status {
+    fn format_rejection(&self, mut status: Status) -> Status {
         status.message = format!(
             "admission {:?} denied the request: {}",
             self.name(),
@@ -79,7 +79,7 @@ pub trait OuterStage: Send + Sync {
 
 /// When the decision of an outer stage still holds for an attempt after the one it was made for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ground {
+pub enum DecisionScope {
     /// As long as the request changes the same places of the same object from the same values to the same values.
     /// What others changed elsewhere meanwhile was admitted with their own requests. Two changes that are right each by
     /// itself and wrong together can both pass, when they race.
@@ -91,35 +91,43 @@ pub enum Ground {
 
 /// The outer stages of a server, in their order.
 #[derive(Clone, Default)]
-pub struct OuterStages {
-    pub mutating: Vec<Arc<dyn OuterStage>>,
+pub struct ExternalPlugins {
+    pub mutating: Vec<Arc<dyn ExternalPlugin>>,
     /// What these do to the object is not kept.
-    pub validating: Vec<Arc<dyn OuterStage>>,
+    pub validating: Vec<Arc<dyn ExternalPlugin>>,
 }
 
-enum Stage {
-    Inner(&'static dyn InnerStage),
-    Outer(Arc<dyn OuterStage>),
+enum Plugin {
+    Builtin(&'static dyn BuiltinPlugin),
+    External(Arc<dyn ExternalPlugin>),
 }
 
 /// All stages of a server, in their order.
 pub(crate) struct Chain {
-    mutating: Vec<Stage>,
-    validating: Vec<Stage>,
+    mutating: Vec<Plugin>,
+    validating: Vec<Plugin>,
 }
 
 impl Chain {
-    pub fn new(outer: OuterStages) -> Chain {
-        let list = |inner: &[&'static dyn InnerStage],
-                    registered: Arc<dyn OuterStage>,
-                    outer: Vec<Arc<dyn OuterStage>>| {
-            let inner = inner.iter().copied().map(Stage::Inner);
-            let outer = std::iter::once(registered).chain(outer);
-            inner.chain(outer.map(Stage::Outer)).collect()
+    pub fn new(external: ExternalPlugins) -> Chain {
+        let list = |builtin: &[&'static dyn BuiltinPlugin],
+                    dynamic_plugin: Arc<dyn ExternalPlugin>,
+                    external: Vec<Arc<dyn ExternalPlugin>>| {
+            let builtin = builtin.iter().copied().map(Plugin::Builtin);
+            let external = std::iter::once(dynamic_plugin).chain(external);
+            builtin.chain(external.map(Plugin::External)).collect()
         };
         Chain {
-            mutating: list(MUTATING, Arc::new(dynamic::Changes), outer.mutating),
-            validating: list(VALIDATING, Arc::new(dynamic::Checks), outer.validating),
+            mutating: list(
+                MUTATING,
+                Arc::new(dynamic::MutatingAdmission),
+                external.mutating,
+            ),
+            validating: list(
+                VALIDATING,
+                Arc::new(dynamic::ValidatingAdmission),
+                external.validating,
+            ),
         }
     }
 }

@@ -29,20 +29,20 @@ use trireme_model::{Value, aggregation, meta};
 use trireme_state::{Event, Revision};
 
 use crate::egress::dial::dial;
-use crate::egress::headers::{HOP, back};
+use crate::egress::headers::{HOP_BY_HOP, rewrite_response_headers};
 use crate::egress::node_client::{self, DIAL_TIMEOUT};
 use crate::egress::{Egress, ca_bundle};
 use crate::request::identity::{Identity, MASTERS};
 use crate::request::pretty;
 use crate::request::respond::Body;
-use crate::storage::store::{Follower, Store, Stored, follow};
+use crate::storage::store::{Store, Stored, WatchCache, spawn_watch_cache};
 
 /// How long a request waits for this server to know what an APIService says: it is at most a watch event behind.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 /// For an answer to a question of this server's own, as kube-apiserver waits.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes of such an answer: several times what the OpenAPI document of Kubernetes itself takes.
-const ANSWER_MAX_BYTES: usize = 32 << 20;
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
 const HTTPS: u16 = 443;
 /// Who is asked on behalf of.
 const USER: &str = "x-remote-user";
@@ -50,9 +50,9 @@ const UID: &str = "x-remote-uid";
 const GROUP: &str = "x-remote-group";
 const EXTRA: &str = "x-remote-extra-";
 /// What clients may not say themselves.
-const TOLD: &str = "x-remote-";
+const IDENTITY_HEADER_PREFIX: &str = "x-remote-";
 /// What cannot stand in a header's name.
-const NOT_IN_NAMES: &AsciiSet = &CONTROLS
+const HEADER_NAME_ESCAPES: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
     .add(b'%')
@@ -84,8 +84,8 @@ pub(crate) struct Remote {
     pub service: String,
     port: u16,
     /// PEM in base64.
-    bundle: String,
-    is_believed: bool,
+    ca_bundle: String,
+    skip_tls_verify: bool,
     is_available: bool,
     /// Those of the group and of the version.
     priority: (i64, i64),
@@ -108,8 +108,8 @@ impl Remote {
             namespace: text(&spec["service"], "namespace"),
             service: text(&spec["service"], "name"),
             port: port.and_then(Result::ok).unwrap_or(HTTPS),
-            bundle: text(spec, "caBundle"),
-            is_believed: spec["insecureSkipTLSVerify"] == true,
+            ca_bundle: text(spec, "caBundle"),
+            skip_tls_verify: spec["insecureSkipTLSVerify"] == true,
             is_available: aggregation::is_available(api_service),
             priority: (number("groupPriorityMinimum"), number("versionPriority")),
         })
@@ -126,7 +126,7 @@ impl Remote {
 }
 
 #[derive(Clone, Default)]
-pub(crate) struct Known {
+pub(crate) struct ApiServices {
     /// By the names of their APIServices.
     remotes: Arc<BTreeMap<String, Arc<Remote>>>,
     revision: Revision,
@@ -135,44 +135,44 @@ pub(crate) struct Known {
 pub(crate) struct Aggregation {
     store: Store,
     egress: Egress,
-    known: watch::Receiver<Known>,
+    api_services: watch::Receiver<ApiServices>,
     certificate: front_proxy::Certificate,
-    said: discovery::Said,
-    _follower: AbortOnDropHandle<()>,
+    discovery_cache: discovery::DiscoveryCache,
+    _watcher: AbortOnDropHandle<()>,
 }
 
 impl Aggregation {
     /// Starts following the APIServices of this replica.
     pub fn start(store: Store, egress: Egress) -> Aggregation {
-        let (sender, known) = watch::channel(Known::default());
+        let (sender, api_services) = watch::channel(ApiServices::default());
         Aggregation {
-            known,
+            api_services,
             certificate: front_proxy::Certificate::default(),
-            said: discovery::Said::default(),
-            _follower: follow(store.clone(), API_SERVICE.prefix(None), sender),
+            discovery_cache: discovery::DiscoveryCache::default(),
+            _watcher: spawn_watch_cache(store.clone(), API_SERVICE.prefix(None), sender),
             store,
             egress,
         }
     }
 
     /// Subscribes to changes of the APIServices.
-    pub fn subscribe(&self) -> watch::Receiver<Known> {
-        self.known.clone()
+    pub fn subscribe(&self) -> watch::Receiver<ApiServices> {
+        self.api_services.clone()
     }
 
     /// Waits until what was written of APIServices at `revision` is known.
-    pub async fn settle(&self, revision: Revision) {
-        let mut known = self.known.clone();
-        let reached = known.wait_for(|known| known.revision >= revision);
-        if tokio::time::timeout(SETTLE_TIMEOUT, reached).await.is_err() {
+    pub async fn wait_for_revision(&self, revision: Revision) {
+        let mut api_services = self.api_services.clone();
+        let reached = api_services.wait_for(|api_services| api_services.revision >= revision);
+        if tokio::time::timeout(SYNC_TIMEOUT, reached).await.is_err() {
             tracing::warn!(revision, "an APIService was not known in time");
         }
     }
 
     /// Who answers for a path, where that is not this program.
-    pub fn behind(&self, path: &str) -> Option<Arc<Remote>> {
-        let known = self.known.borrow();
-        if known.remotes.is_empty() {
+    pub fn remote_for_path(&self, path: &str) -> Option<Arc<Remote>> {
+        let api_services = self.api_services.borrow();
+        if api_services.remotes.is_empty() {
             return None;
         }
         let path = path.strip_prefix("/openapi/v3").unwrap_or(path);
@@ -181,45 +181,59 @@ impl Aggregation {
             return None;
         }
         let (group, version) = (segments.next()?, segments.next()?);
-        known.remotes.get(&format!("{version}.{group}")).cloned()
+        api_services
+            .remotes
+            .get(&format!("{version}.{group}"))
+            .cloned()
     }
 
     /// All of them, those first that clients are to look at first.
     fn remotes(&self) -> Vec<Arc<Remote>> {
-        let mut remotes: Vec<Arc<Remote>> = self.known.borrow().remotes.values().cloned().collect();
+        let mut remotes: Vec<Arc<Remote>> = self
+            .api_services
+            .borrow()
+            .remotes
+            .values()
+            .cloned()
+            .collect();
         remotes.sort_by_key(|remote| std::cmp::Reverse(remote.priority));
         remotes
     }
 }
 
-impl Follower for watch::Sender<Known> {
-    const WHAT: &'static str = "APIServices";
+impl WatchCache for watch::Sender<ApiServices> {
+    const DESCRIPTION: &'static str = "APIServices";
 
-    fn read(&mut self, store: &Store) -> Result<Revision, String> {
+    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store
             .read_prefix(&API_SERVICE.prefix(None))
             .map_err(|status| status.message)?;
         let values = kvs.iter().filter_map(|kv| Stored::new(kv).value().ok());
         let remotes = values.filter_map(|value| Remote::of(&value));
         let remotes = remotes.map(|remote| (remote.name.clone(), Arc::new(remote)));
-        self.send_replace(Known {
+        self.send_replace(ApiServices {
             remotes: Arc::new(remotes.collect()),
             revision,
         });
         Ok(revision)
     }
 
-    fn take(&mut self, store: &Store, events: &[Arc<Event>], _: Revision) -> Result<(), String> {
+    fn apply_events(
+        &mut self,
+        store: &Store,
+        events: &[Arc<Event>],
+        _: Revision,
+    ) -> Result<(), String> {
         // There are few, and they change rarely.
         if !events.is_empty() {
-            self.read(store)?;
+            self.reload(store)?;
         }
         Ok(())
     }
 }
 
 /// Lets the server behind an APIService answer a request that has been authorized.
-pub(crate) async fn pass_on(
+pub(crate) async fn proxy_request(
     aggregator: &Aggregation,
     identity: &Identity,
     remote: &Remote,
@@ -237,50 +251,57 @@ pub(crate) async fn pass_on(
         ));
     }
     let client = request.extensions().get::<OnUpgrade>().cloned();
-    let onward = onward(remote, identity, request)?;
+    let upstream = upstream_request(remote, identity, request)?;
     let mut sender = connect(aggregator, remote)
         .await
         .map_err(|why| unavailable(&why))?;
-    let answer = sender.send_request(onward).await;
-    let answer = answer.map_err(|error| unavailable(&error.to_string()))?;
-    if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return node_client::switch(client, answer);
+    let reply = sender.send_request(upstream).await;
+    let reply = reply.map_err(|error| unavailable(&error.to_string()))?;
+    if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return node_client::proxy_upgrade(client, reply);
     }
-    let (parts, body) = answer.into_parts();
-    let mut response = Response::new(node_client::pass_on(body, sender));
+    let (parts, body) = reply.into_parts();
+    let mut response = Response::new(node_client::stream_body(body, sender));
     *response.status_mut() = parts.status;
-    *response.headers_mut() = back(parts.headers, "");
+    *response.headers_mut() = rewrite_response_headers(parts.headers, "");
     response.extensions_mut().insert(pretty::Verbatim);
     Ok(response)
 }
 
 /// The request as the server gets it.
-fn onward(
+fn upstream_request(
     remote: &Remote,
     identity: &Identity,
     request: Request<Bytes>,
 ) -> Result<Request<Full<Bytes>>, Status> {
     let (parts, body) = request.into_parts();
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-    let mut onward = Request::new(Full::new(body));
-    *onward.method_mut() = parts.method;
-    *onward.uri_mut() = path
+    let mut upstream = Request::new(Full::new(body));
+    *upstream.method_mut() = parts.method;
+    *upstream.uri_mut() = path
         .parse()
         .map_err(|_| Status::bad_request("this path cannot be passed on"))?;
     let upgrades = parts.headers.contains_key(header::UPGRADE);
-    let headers = onward.headers_mut();
+    let headers = upstream.headers_mut();
     for (name, value) in &parts.headers {
-        let kept = !HOP.contains(name) || (upgrades && *name == header::CONNECTION);
-        if kept && !node_client::is_private(name) && !name.as_str().starts_with(TOLD) {
+        let kept = !HOP_BY_HOP.contains(name) || (upgrades && *name == header::CONNECTION);
+        if kept
+            && !node_client::is_credential_header(name)
+            && !name.as_str().starts_with(IDENTITY_HEADER_PREFIX)
+        {
             headers.append(name, value.clone());
         }
     }
-    introduce(remote, identity, headers)?;
-    Ok(onward)
+    set_identity_headers(remote, identity, headers)?;
+    Ok(upstream)
 }
 
 /// Names the server, and who asks it.
-fn introduce(remote: &Remote, identity: &Identity, headers: &mut HeaderMap) -> Result<(), Status> {
+fn set_identity_headers(
+    remote: &Remote,
+    identity: &Identity,
+    headers: &mut HeaderMap,
+) -> Result<(), Status> {
     let value = |text: &str| {
         HeaderValue::from_bytes(text.as_bytes())
             .map_err(|_| Status::bad_request(format!("{text:?} cannot be told to another server")))
@@ -294,7 +315,7 @@ fn introduce(remote: &Remote, identity: &Identity, headers: &mut HeaderMap) -> R
         headers.append(GROUP, value(group)?);
     }
     for (key, values) in &identity.extra {
-        let key = utf8_percent_encode(key, NOT_IN_NAMES);
+        let key = utf8_percent_encode(key, HEADER_NAME_ESCAPES);
         let name = HeaderName::from_bytes(format!("{EXTRA}{key}").as_bytes())
             .map_err(|_| Status::bad_request(format!("{key} cannot be told to another server")))?;
         for one in values {
@@ -309,14 +330,14 @@ async fn connect(
     aggregator: &Aggregation,
     remote: &Remote,
 ) -> Result<SendRequest<Full<Bytes>>, String> {
-    let mut tls = match remote.is_believed {
+    let mut tls = match remote.skip_tls_verify {
         true => trireme_client::unverified_config().map_err(|error| error.to_string())?,
-        false => ca_bundle::config(&remote.bundle)?,
+        false => ca_bundle::config(&remote.ca_bundle)?,
     };
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     tls.client_auth_cert_resolver = aggregator.certificate.get(&aggregator.store)?;
     let tls = Arc::new(tls);
-    let dialled = async {
+    let connecting = async {
         let stream = dial(
             &aggregator.egress,
             &remote.namespace,
@@ -325,15 +346,15 @@ async fn connect(
         )
         .await
         .map_err(|status| status.message)?;
-        node_client::converse(node_client::tls(&tls, &remote.host(), stream).await?).await
+        node_client::handshake(node_client::tls(&tls, &remote.host(), stream).await?).await
     };
-    tokio::time::timeout(DIAL_TIMEOUT, dialled)
+    tokio::time::timeout(DIAL_TIMEOUT, connecting)
         .await
         .unwrap_or_else(|_| Err("timed out".to_owned()))
 }
 
 /// A question of this server's own.
-pub(crate) async fn ask(
+pub(crate) async fn fetch(
     aggregator: &Aggregation,
     remote: &Remote,
     path: &str,
@@ -347,7 +368,7 @@ async fn call(
     method: Method,
     path: &str,
 ) -> Result<Bytes, String> {
-    let asked = async {
+    let exchange = async {
         let mut request = Request::new(Full::default());
         *request.method_mut() = method;
         *request.uri_mut() = path.parse().map_err(|error| format!("{path}: {error}"))?;
@@ -355,29 +376,29 @@ async fn call(
         let json = HeaderValue::from_static("application/json");
         headers.insert(header::ACCEPT, json);
         let identity = Identity::new("system:kube-aggregator", [MASTERS]);
-        introduce(remote, &identity, headers).map_err(|status| status.message)?;
+        set_identity_headers(remote, &identity, headers).map_err(|status| status.message)?;
         let mut sender = connect(aggregator, remote).await?;
-        let answer = sender.send_request(request).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        let code = answer.status();
+        let reply = sender.send_request(request).await;
+        let reply = reply.map_err(|error| error.to_string())?;
+        let code = reply.status();
         if !code.is_success() && !code.is_redirection() {
             return Err(format!("bad status: {}", code.as_u16()));
         }
-        let body = Limited::new(answer.into_body(), ANSWER_MAX_BYTES).collect();
+        let body = Limited::new(reply.into_body(), MAX_RESPONSE_BYTES).collect();
         let body = body.await.map_err(|error| error.to_string())?;
         Ok(body.to_bytes())
     };
-    let answer = tokio::time::timeout(ASK_TIMEOUT, asked)
+    let reply = tokio::time::timeout(REQUEST_TIMEOUT, exchange)
         .await
-        .unwrap_or_else(|_| Err(format!("no answer within {} s", ASK_TIMEOUT.as_secs())));
+        .unwrap_or_else(|_| Err(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs())));
     let (host, port) = (remote.host(), remote.port);
-    answer.map_err(|error| {
+    reply.map_err(|error| {
         format!("failing or missing response from https://{host}:{port}{path}: {error}")
     })
 }
 
 /// What cannot stand in a path.
-const NOT_IN_PATHS: &AsciiSet = &CONTROLS
+const PATH_ESCAPES: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
     .add(b'#')
@@ -387,7 +408,7 @@ const NOT_IN_PATHS: &AsciiSet = &CONTROLS
     .add(b'?');
 
 /// What a server of others says at a path of a group, in whichever version it has; `None` where nobody serves the group.
-pub(crate) async fn ask_group(
+pub(crate) async fn fetch_from_group(
     aggregator: &Aggregation,
     group: &str,
     path: &str,
@@ -401,14 +422,14 @@ pub(crate) async fn ask_group(
         }));
     }
     let query = Serializer::new(String::new()).extend_pairs(query).finish();
-    let path = utf8_percent_encode(path, NOT_IN_PATHS);
-    let answer = ask(
+    let path = utf8_percent_encode(path, PATH_ESCAPES);
+    let reply = fetch(
         aggregator,
         remote,
         &format!("{}/{path}?{query}", remote.root()),
     )
     .await;
-    Some(answer.map_err(RequestError::Failed).and_then(|bytes| {
+    Some(reply.map_err(RequestError::Failed).and_then(|bytes| {
         serde_json::from_slice(&bytes).map_err(|error| RequestError::InvalidJson(error.to_string()))
     }))
 }
@@ -425,16 +446,16 @@ mod tests {
     }
 
     #[test]
-    fn an_api_service_says_who_answers() {
+    fn remote_is_parsed_from_api_service() {
         let remote = remote();
         assert_eq!((remote.host().as_str(), remote.port), ("b.a.svc", 443));
         assert_eq!(remote.root(), "/apis/example.com/v1");
-        assert!(!remote.is_available && !remote.is_believed);
+        assert!(!remote.is_available && !remote.skip_tls_verify);
         assert_eq!(Remote::of(&json!({"spec": {"group": "apps"}})), None);
     }
 
     #[test]
-    fn the_server_is_told_who_asks_and_nothing_that_the_client_claims() {
+    fn identity_headers_replace_client_credentials() {
         let mut identity = Identity::new("jane", ["devs"]);
         let extra = ("example.com/Scopes".to_owned(), vec!["a".to_owned()]);
         identity.extra = BTreeMap::from([extra]);
@@ -446,9 +467,9 @@ mod tests {
             .header("accept", "application/json")
             .body(Bytes::new())
             .unwrap();
-        let onward = onward(&remote(), &identity, request).unwrap();
-        assert_eq!(onward.uri(), "/apis/example.com/v1/tabs?watch=true");
-        let headers = onward.headers();
+        let upstream = upstream_request(&remote(), &identity, request).unwrap();
+        assert_eq!(upstream.uri(), "/apis/example.com/v1/tabs?watch=true");
+        let headers = upstream.headers();
         let all = |name: &str| -> Vec<&str> {
             let values = headers.get_all(name).iter();
             values.map(|value| value.to_str().unwrap()).collect()

@@ -14,14 +14,14 @@ use crate::storage::document::Document;
 use crate::storage::store::Stored;
 
 /// Objects in one question: a page as kubectl asks for it.
-const BATCH_MAX: usize = 500;
+const MAX_BATCH_SIZE: usize = 500;
 const REVIEW: &str = "ConversionReview";
 /// What a webhook may change of an object's metadata.
-const MARKS: [&str; 2] = ["labels", "annotations"];
+const MUTABLE_METADATA: [&str; 2] = ["labels", "annotations"];
 
 /// Whether objects have to be looked into before they are shown.
 pub(crate) fn is_needed(kind: &Kind) -> bool {
-    kind.is_defined() && !kind.shows_stored()
+    kind.is_from_crd() && !kind.serves_stored_form()
 }
 
 /// One object as `kind` shows it.
@@ -33,8 +33,8 @@ pub(crate) async fn document(
     if !is_needed(kind) {
         return Document::of(kind, stored);
     }
-    let mut shown = values(egress, kind, &[stored]).await?;
-    Ok(Document::Value(shown.pop().unwrap_or_default()))
+    let mut converted = values(egress, kind, &[stored]).await?;
+    Ok(Document::Value(converted.pop().unwrap_or_default()))
 }
 
 /// As many objects as there are, in their order, as `kind` shows them.
@@ -47,7 +47,7 @@ pub(crate) async fn values(
     for one in stored {
         let mut object = one.value()?;
         if let Some(own) = kind.in_version(meta::api_version(&object)) {
-            own.renew(&mut object);
+            own.apply_schema(&mut object);
         }
         objects.push(object);
     }
@@ -56,9 +56,13 @@ pub(crate) async fn values(
 }
 
 /// An object of `kind` as it is kept.
-pub(crate) async fn kept(egress: &Egress, kind: &Kind, object: Value) -> Result<Value, Status> {
+pub(crate) async fn to_storage_version(
+    egress: &Egress,
+    kind: &Kind,
+    object: Value,
+) -> Result<Value, Status> {
     let stored = kind.stored();
-    if !kind.is_defined() || stored == *kind {
+    if !kind.is_from_crd() || stored == *kind {
         return Ok(object);
     }
     let mut objects = [object];
@@ -68,7 +72,7 @@ pub(crate) async fn kept(egress: &Egress, kind: &Kind, object: Value) -> Result<
 }
 
 /// An object of `kind` as it would be shown if it were kept: without what the stored version has no place for.
-pub(crate) async fn rehearsed(
+pub(crate) async fn round_trip(
     egress: &Egress,
     kind: &Kind,
     object: Value,
@@ -76,8 +80,8 @@ pub(crate) async fn rehearsed(
     if !is_needed(kind) {
         return Ok(object);
     }
-    let mut object = kept(egress, kind, object).await?;
-    kind.stored().renew(&mut object);
+    let mut object = to_storage_version(egress, kind, object).await?;
+    kind.stored().apply_schema(&mut object);
     convert(egress, kind, std::slice::from_mut(&mut object)).await?;
     Ok(object)
 }
@@ -99,10 +103,10 @@ pub(crate) async fn convert(
         .iter_mut()
         .filter(|object| meta::api_version(object) != wanted)
         .collect();
-    if let Some(webhook) = kind.converter() {
-        for batch in others.chunks_mut(BATCH_MAX) {
+    if let Some(webhook) = kind.conversion_webhook() {
+        for batch in others.chunks_mut(MAX_BATCH_SIZE) {
             let from = meta::api_version(batch[0]).to_owned();
-            ask(egress, webhook, &wanted, batch)
+            call_webhook(egress, webhook, &wanted, batch)
                 .await
                 .map_err(|error| {
                     let message = format!(
@@ -114,13 +118,13 @@ pub(crate) async fn convert(
         }
     }
     for object in others {
-        kind.adopt(object);
+        kind.convert_from_other_version(object);
     }
     Ok(())
 }
 
 /// Has a webhook convert these objects.
-async fn ask(
+async fn call_webhook(
     egress: &Egress,
     webhook: &Value,
     wanted: &str,
@@ -136,22 +140,23 @@ async fn ask(
                 .filter(|it| matches!(*it, "v1" | "v1beta1"))
         })
         .ok_or("failed: no supported conversion review versions")?;
-    let uid = crate::request::uid::draw();
-    let question = json!({
+    let uid = crate::request::uid::generate();
+    let body = json!({
         "apiVersion": format!("apiextensions.k8s.io/{version}"),
         "kind": REVIEW,
         "request": {"uid": uid, "desiredAPIVersion": wanted, "objects": objects},
     });
-    let mut answer = webhook::ask(egress, &webhook["clientConfig"], &question)
+    let mut review = webhook::call(egress, &webhook["clientConfig"], &body)
         .await
         .map_err(|error| format!("failed: {error}"))?;
-    let converted = read(&mut answer, version, &uid).map_err(|error| format!("failed: {error}"))?;
+    let converted =
+        parse_response(&mut review, version, &uid).map_err(|error| format!("failed: {error}"))?;
     let (count, expected) = (converted.len(), objects.len());
     if count != expected {
         return Err(format!("returned {count} objects, expected {expected}"));
     }
     for (index, (object, new)) in objects.iter_mut().zip(converted).enumerate() {
-        let new = take_over(object, new, wanted).map_err(|error| {
+        let new = validate_converted(object, new, wanted).map_err(|error| {
             format!("returned invalid converted object at index {index}: {error}")
         })?;
         **object = new;
@@ -160,8 +165,8 @@ async fn ask(
 }
 
 /// The objects in an answer, where it is one to the question.
-fn read(answer: &mut Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
-    let (own, kind) = (meta::api_version(answer), meta::kind(answer));
+fn parse_response(review: &mut Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
+    let (own, kind) = (meta::api_version(review), meta::kind(review));
     // Older webhooks leave out what they answer to.
     let strict = version == "v1";
     if strict && (own != "apiextensions.k8s.io/v1" || kind != REVIEW) {
@@ -169,7 +174,7 @@ fn read(answer: &mut Value, version: &str, uid: &str) -> Result<Vec<Value>, Stri
             "expected webhook response of apiextensions.k8s.io/v1, Kind={REVIEW}, got {own}, Kind={kind}"
         ));
     }
-    let response = answer.get_mut("response").filter(|it| it.is_object());
+    let response = review.get_mut("response").filter(|it| it.is_object());
     let response = response.ok_or("no response provided")?;
     let given = response["uid"].as_str().unwrap_or("");
     if strict && given != uid {
@@ -192,7 +197,7 @@ fn read(answer: &mut Value, version: &str, uid: &str) -> Result<Vec<Value>, Stri
 }
 
 /// The new form of an object, which stays the same object.
-fn take_over(old: &Value, mut new: Value, wanted: &str) -> Result<Value, String> {
+fn validate_converted(old: &Value, mut new: Value, wanted: &str) -> Result<Value, String> {
     let version = meta::api_version(&new);
     if version != wanted {
         return Err(format!(
@@ -210,15 +215,15 @@ fn take_over(old: &Value, mut new: Value, wanted: &str) -> Result<Value, String>
         }
     }
     let mut metadata = old["metadata"].clone();
-    for field in MARKS {
-        let marks = meta::metadata_mut(&mut new).remove(field);
+    for field in MUTABLE_METADATA {
+        let entries = meta::metadata_mut(&mut new).remove(field);
         let map = meta::map_mut(&mut metadata);
-        match marks {
+        match entries {
             None | Some(Value::Null) => {
                 map.remove(field);
             }
-            Some(Value::Object(marks)) if marks.values().all(Value::is_string) => {
-                map.insert(field.to_owned(), Value::Object(marks));
+            Some(Value::Object(entries)) if entries.values().all(Value::is_string) => {
+                map.insert(field.to_owned(), Value::Object(entries));
             }
             _ => return Err(format!("metadata.{field} must be strings by name")),
         }
@@ -231,35 +236,48 @@ fn take_over(old: &Value, mut new: Value, wanted: &str) -> Result<Value, String>
 mod tests {
     use super::*;
 
-    fn answer(response: Value) -> Value {
+    fn conversion_review(response: Value) -> Value {
         json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "ConversionReview", "response": response})
     }
 
     #[test]
-    fn only_an_answer_to_the_question_counts() {
+    fn response_must_match_request() {
         let objects = json!([{"kind": "Tab"}]);
-        let good =
+        let valid =
             json!({"uid": "u", "result": {"status": "Success"}, "convertedObjects": objects});
-        assert_eq!(read(&mut answer(good.clone()), "v1", "u").unwrap().len(), 1);
-        let other = read(&mut answer(good.clone()), "v1", "x").unwrap_err();
+        assert_eq!(
+            parse_response(&mut conversion_review(valid.clone()), "v1", "u")
+                .unwrap()
+                .len(),
+            1
+        );
+        let other = parse_response(&mut conversion_review(valid.clone()), "v1", "x").unwrap_err();
         assert_eq!(other, "expected response.uid=\"x\", got \"u\"");
         let old =
             json!({"response": {"result": {"status": "Success"}, "convertedObjects": objects}});
-        assert_eq!(read(&mut old.clone(), "v1beta1", "x").unwrap().len(), 1);
-        assert!(read(&mut old.clone(), "v1", "x").is_err());
-        let refused = json!({"uid": "u", "result": {"status": "Failure", "message": "no"}});
-        assert_eq!(read(&mut answer(refused), "v1", "u").unwrap_err(), "no");
+        assert_eq!(
+            parse_response(&mut old.clone(), "v1beta1", "x")
+                .unwrap()
+                .len(),
+            1
+        );
+        assert!(parse_response(&mut old.clone(), "v1", "x").is_err());
+        let failure = json!({"uid": "u", "result": {"status": "Failure", "message": "no"}});
+        assert_eq!(
+            parse_response(&mut conversion_review(failure), "v1", "u").unwrap_err(),
+            "no"
+        );
     }
 
     #[test]
-    fn a_converted_object_is_the_same_object() {
+    fn conversion_preserves_object_identity() {
         let old = json!({"apiVersion": "e/v1", "kind": "Tab", "metadata": {"name": "a", "uid": "u", "generation": 3,
             "labels": {"x": "y"}}, "spec": {"one": 1}});
         let new = |change: fn(&mut Value)| {
             let mut new = json!({"apiVersion": "e/v2", "kind": "Tab", "metadata": {"name": "a", "uid": "u",
                 "generation": 9, "annotations": {"was": "v1"}}, "spec": {"two": 1}});
             change(&mut new);
-            take_over(&old, new, "e/v2")
+            validate_converted(&old, new, "e/v2")
         };
         let taken = new(|_| {}).unwrap();
         assert_eq!(taken["spec"], json!({"two": 1}));

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use crate::auth::authenticate::Authenticator;
 use crate::config::Limits;
 use crate::filters::audit::Auditor;
-use crate::filters::flowcontrol::Turns;
+use crate::filters::flowcontrol::FlowControl;
 use crate::metrics::Metrics;
 use crate::registry::Registry;
 
@@ -24,7 +24,7 @@ pub(crate) struct Handler {
     pub registry: Arc<Registry>,
     pub authenticator: Arc<Authenticator>,
     pub auditor: Auditor,
-    pub turns: Turns,
+    pub flow_control: FlowControl,
     pub metrics: Arc<Metrics>,
     pub limits: Limits,
     /// The server address that discovery reports at `/api`.

@@ -41,7 +41,7 @@ mod request;
 mod server;
 mod storage;
 
-pub use admission::{Ground, Operation, OuterStage, OuterStages, Review};
+pub use admission::{DecisionScope, ExternalPlugin, ExternalPlugins, Operation, Review};
 pub use auth::authenticate::MeshToken;
 pub use config::ConfigError;
 pub use config::Limits;

@@ -12,7 +12,7 @@ use trireme_raft::Replica;
 const BUCKETS: [f64; 10] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1.0, 5.0];
 /// Distinct (verb, resource, code) rows kept: every kind and subresource with every verb and the usual
 /// codes is below 1,000; beyond the limit requests are counted under resource `other`.
-const MAX_ROWS: usize = 4096;
+const MAX_SERIES: usize = 4096;
 
 #[derive(Default)]
 struct Histogram {
@@ -39,7 +39,7 @@ impl Histogram {
 }
 
 #[derive(Default)]
-struct Rows {
+struct Series {
     requests: BTreeMap<(&'static str, String, u16), u64>,
     latency: BTreeMap<&'static str, Histogram>,
     /// By the webhook's name, and whether it answered.
@@ -48,31 +48,31 @@ struct Rows {
 
 #[derive(Default)]
 pub(crate) struct Metrics {
-    rows: Mutex<Rows>,
+    rows: Mutex<Series>,
     connections: Arc<AtomicI64>,
     watchers: Arc<AtomicI64>,
 }
 
 /// Counts one while it lives.
-pub(crate) struct Gauge(Arc<AtomicI64>);
+pub(crate) struct GaugeGuard(Arc<AtomicI64>);
 
-impl Drop for Gauge {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-fn gauge(count: &Arc<AtomicI64>) -> Gauge {
+fn gauge(count: &Arc<AtomicI64>) -> GaugeGuard {
     count.fetch_add(1, Ordering::Relaxed);
-    Gauge(count.clone())
+    GaugeGuard(count.clone())
 }
 
 impl Metrics {
-    pub fn connection(&self) -> Gauge {
+    pub fn connection(&self) -> GaugeGuard {
         gauge(&self.connections)
     }
 
-    pub fn watcher(&self) -> Gauge {
+    pub fn watcher(&self) -> GaugeGuard {
         gauge(&self.watchers)
     }
 
@@ -80,7 +80,7 @@ impl Metrics {
         let Ok(mut rows) = self.rows.lock() else {
             return;
         };
-        let full = rows.requests.len() >= MAX_ROWS;
+        let full = rows.requests.len() >= MAX_SERIES;
         let key = (verb, resource.to_owned(), code);
         match rows.requests.get_mut(&key) {
             Some(count) => *count += 1,
@@ -102,7 +102,7 @@ impl Metrics {
             return;
         };
         let key = (name.to_owned(), answered);
-        if rows.webhooks.len() < MAX_ROWS || rows.webhooks.contains_key(&key) {
+        if rows.webhooks.len() < MAX_SERIES || rows.webhooks.contains_key(&key) {
             rows.webhooks.entry(key).or_default().add(elapsed);
         }
     }

@@ -17,17 +17,17 @@ use crate::aggregation::Aggregation;
 use crate::auth::authenticate::Authenticator;
 use crate::auth::authorize::Authorizer;
 use crate::egress::Egress;
-use crate::filters::flowcontrol::Widths;
+use crate::filters::flowcontrol::WorkEstimator;
 use crate::metrics::Metrics;
-use crate::storage::crd::Definitions;
+use crate::storage::crd::CrdCache;
 use crate::storage::store::Store;
-use resource_metrics::Usage;
+use resource_metrics::ResourceMetrics;
 use verb::watch::FrameCache;
 
 /// The dependencies and caches of the verbs.
 pub(crate) struct Registry {
     pub store: Store,
-    pub definitions: Arc<Definitions>,
+    pub crds: Arc<CrdCache>,
     pub authorizer: Arc<Authorizer>,
     /// Serves TokenRequest and TokenReview.
     pub authenticator: Arc<Authenticator>,
@@ -37,9 +37,9 @@ pub(crate) struct Registry {
     /// Connects to conversion webhooks and node agents.
     pub egress: Egress,
     /// Lists report their size to the work estimator of API Priority and Fairness.
-    pub widths: Arc<Widths>,
+    pub work_estimator: Arc<WorkEstimator>,
     pub frames: FrameCache,
-    pub usage: Usage,
+    pub resource_metrics: ResourceMetrics,
     pub metrics: Arc<Metrics>,
     /// Cancelled when the server shuts down, which ends open watches.
     pub closing: CancellationToken,

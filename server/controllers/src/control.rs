@@ -11,15 +11,15 @@ mod customresourcedefinition;
 mod daemonset;
 mod deployment;
 mod devicetaint;
-pub(crate) mod disrupted;
 mod disruption;
+pub(crate) mod disruption_condition;
 mod endpointmirror;
 mod endpoints;
 mod endpointslice;
 mod ephemeralvolume;
 mod eventttl;
 mod flowcontrol;
-mod garbagecollector;
+mod garbage_collector;
 mod history;
 mod horizontalpodautoscaler;
 mod ipaddress;
@@ -29,8 +29,8 @@ mod loadbalancer;
 mod namespace;
 mod nodeipam;
 mod nodelifecycle;
-mod offspring;
 mod ownership;
+mod pod_control;
 mod podgc;
 mod podgroup;
 mod replicas;
@@ -54,8 +54,8 @@ mod volumeprotection;
 
 use jiff::Timestamp;
 use serde_json::Value;
+use trireme_model::cidr::Ipv6;
 use trireme_model::kinds::{self, Kind};
-use trireme_model::range::Ipv6;
 use trireme_model::typed::Written;
 
 use crate::intent::Plan;
@@ -63,7 +63,7 @@ use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 pub(crate) use disruption::covers as budget_covers;
-pub use horizontalpodautoscaler::questions as metric_questions;
+pub use horizontalpodautoscaler::metric_queries as metric_questions;
 
 /// What the controllers must be told about the cluster.
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ pub trait Controller: Send + Sync {
     ) -> Vec<ObjectKey>;
 
     /// Keys to look at when pods were measured anew ([`View::set_pod_usage`]).
-    fn measured(&self, _view: &View) -> Vec<ObjectKey> {
+    fn enqueue_for_metrics(&self, _view: &View) -> Vec<ObjectKey> {
         Vec::new()
     }
 
@@ -115,75 +115,75 @@ pub trait Controller: Send + Sync {
 /// All controllers.
 pub fn controllers(configuration: &Configuration) -> Vec<Box<dyn Controller>> {
     vec![
-        Box::new(deployment::Deployments),
-        Box::new(replicaset::ReplicaSets),
-        Box::new(replicationcontroller::ReplicationControllers),
-        Box::new(daemonset::DaemonSets),
-        Box::new(statefulset::StatefulSets),
-        Box::new(job::Jobs),
-        Box::new(jobttl::JobLifetimes),
-        Box::new(cronjob::CronJobs),
-        Box::new(disruption::DisruptionBudgets),
-        Box::new(horizontalpodautoscaler::HorizontalPodAutoscalers),
-        Box::new(resourcequota::ResourceQuotas),
-        Box::new(volumebinding::VolumeBinding),
-        Box::new(volumeattachment::VolumeAttachments),
-        Box::new(volumeprotection::VolumeProtection),
-        Box::new(ephemeralvolume::EphemeralVolumes),
-        Box::new(endpointslice::EndpointSlices),
-        Box::new(endpoints::EndpointLists),
-        Box::new(endpointmirror::EndpointMirrors),
-        Box::new(nodelifecycle::NodeLife),
-        Box::new(tainteviction::TaintEviction),
-        Box::new(nodeipam::NodeRanges {
+        Box::new(deployment::DeploymentController),
+        Box::new(replicaset::ReplicaSetController),
+        Box::new(replicationcontroller::ReplicationManager),
+        Box::new(daemonset::DaemonSetController),
+        Box::new(statefulset::StatefulSetController),
+        Box::new(job::JobController),
+        Box::new(jobttl::TtlAfterFinishedController),
+        Box::new(cronjob::CronJobController),
+        Box::new(disruption::DisruptionController),
+        Box::new(horizontalpodautoscaler::HpaController),
+        Box::new(resourcequota::ResourceQuotaController),
+        Box::new(volumebinding::PersistentVolumeController),
+        Box::new(volumeattachment::AttachDetachController),
+        Box::new(volumeprotection::VolumeProtectionController),
+        Box::new(ephemeralvolume::EphemeralVolumeController),
+        Box::new(endpointslice::EndpointSliceController),
+        Box::new(endpoints::EndpointsController),
+        Box::new(endpointmirror::EndpointSliceMirroringController),
+        Box::new(nodelifecycle::NodeLifecycleController),
+        Box::new(tainteviction::TaintEvictionController),
+        Box::new(nodeipam::NodeIpamController {
             cluster_cidr: configuration.cluster_cidr.clone(),
             node_prefix: configuration.node_cidr_prefix,
             ipv6: configuration.ipv6,
         }),
-        Box::new(namespace::Namespaces),
-        Box::new(garbagecollector::GarbageCollector),
-        Box::new(podgc::PodGarbage),
-        Box::new(serviceaccount::ServiceAccounts),
-        Box::new(rootca::RootCas {
+        Box::new(namespace::NamespaceController),
+        Box::new(garbage_collector::GarbageCollector),
+        Box::new(podgc::PodGcController),
+        Box::new(serviceaccount::ServiceAccountController),
+        Box::new(rootca::RootCaPublisher {
             ca_pem: configuration.ca_pem.clone(),
         }),
-        Box::new(secrettoken::SecretTokens {
+        Box::new(secrettoken::TokensController {
             ca_pem: configuration.ca_pem.clone(),
         }),
         Box::new(tokencleaner::TokenCleaner),
-        Box::new(clusterinfo::ClusterInfo),
-        Box::new(certificatesigning::CertificateSigning),
-        Box::new(certificatecleaner::CertificateCleaner),
-        Box::new(eventttl::EventLifetimes),
-        Box::new(loadbalancer::LoadBalancers),
-        Box::new(servicetargets::ServiceTargets),
-        Box::new(clusterrole::Aggregations),
-        Box::new(customresourcedefinition::Definitions),
-        Box::new(customresourcecleanup::Cleanup),
-        Box::new(podgroup::PodGroups),
-        Box::new(flowcontrol::FlowControl),
-        Box::new(ipaddress::IpAddresses),
-        Box::new(servicecidr::ServiceCidrs),
-        Box::new(resourceclaim::ResourceClaims),
-        Box::new(resourceclaimrelease::ClaimRelease),
-        Box::new(devicetaint::DeviceTaints),
+        Box::new(clusterinfo::BootstrapSignerController),
+        Box::new(certificatesigning::CsrSigningController),
+        Box::new(certificatecleaner::CsrCleanerController),
+        Box::new(eventttl::EventTtlController),
+        Box::new(loadbalancer::LoadBalancerController),
+        Box::new(servicetargets::ServiceTargetController),
+        Box::new(clusterrole::ClusterRoleAggregationController),
+        Box::new(customresourcedefinition::CrdNamingController),
+        Box::new(customresourcecleanup::CrdFinalizerController),
+        Box::new(podgroup::PodGroupController),
+        Box::new(flowcontrol::FlowControlController),
+        Box::new(ipaddress::IpAddressController),
+        Box::new(servicecidr::ServiceCidrController),
+        Box::new(resourceclaim::ResourceClaimController),
+        Box::new(resourceclaimrelease::ResourceClaimReleaseController),
+        Box::new(devicetaint::DeviceTaintEvictionController),
     ]
 }
 
 /// Whether a namespace exists and is not being deleted.
-fn staying_namespace(view: &View, name: &str) -> bool {
+fn is_namespace_active(view: &View, name: &str) -> bool {
     view.namespace(name)
         .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_none())
 }
 
 /// Whether a namespace is being deleted: the API takes nothing new for it, so nothing is tried.
-fn leaving_namespace(view: &View, name: &str) -> bool {
+fn is_namespace_terminating(view: &View, name: &str) -> bool {
     view.namespace(name)
         .is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
 }
 
 /// The namespace to look at when it, or its object of one kind and name, changed.
-fn namespace_of_named(
+fn enqueue_namespace(
     wanted: &Kind,
     name: &str,
     kind: &Kind,
@@ -216,6 +216,6 @@ pub(crate) fn nonzero(count: i32) -> Option<i32> {
 
 /// The time as statuses carry it: whole seconds. What is written must equal what is read back, or
 /// every comparison would find a difference.
-pub(crate) fn second(at: Timestamp) -> Timestamp {
+pub(crate) fn truncate_to_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stored_hash_never_changes() {
+    fn stored_hash_is_stable() {
         // A change here would roll out every Deployment of every cluster again.
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"a"), 0xaf63_dc4c_8601_ec8c);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suffix_is_not_the_one_before_moved_by_one() {
+    fn consecutive_suffixes_are_not_shifted_copies() {
         let moved = (0..100)
             .filter(|seed| name_suffix(*seed)[1..] == name_suffix(mix(*seed))[..4])
             .count();

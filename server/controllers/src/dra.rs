@@ -7,7 +7,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::json;
-use trireme_model::devices::{FINALIZER, claims_of, results_of};
+use trireme_model::dra::{FINALIZER, claims_of, results_of};
 use trireme_model::kinds;
 
 use crate::control::object_value;
@@ -17,10 +17,10 @@ use crate::key::ObjectKey;
 use crate::view::View;
 
 /// Of a claim's name before its last five letters, so that the whole can be a label's value.
-const BASE_MAX_BYTES: usize = 57;
+const MAX_NAME_PREFIX_BYTES: usize = 57;
 
 /// The key of something in a pod's namespace.
-pub(crate) fn beside(pod: &Pod, name: &str) -> ObjectKey {
+pub(crate) fn key_in_pod_namespace(pod: &Pod, name: &str) -> ObjectKey {
     ObjectKey::new(pod.metadata.namespace.clone().unwrap_or_default(), name)
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn used_by(pod: &Pod) -> impl Iterator<Item = ObjectKey> {
     let names = claims_of(pod).filter_map(|(_, name)| name);
     names
         .chain(extended.map(|it| it.resource_claim_name.as_str()))
-        .map(|name| beside(pod, name))
+        .map(|name| key_in_pod_namespace(pod, name))
 }
 
 pub(crate) fn allocation_of(claim: &ResourceClaim) -> Option<&AllocationResult> {
@@ -64,7 +64,7 @@ pub(crate) fn metadata_for(pod: &Pod, purpose: &str, variant: &str) -> ObjectMet
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     let base: String = format!("{name}-{purpose}")
         .chars()
-        .take(BASE_MAX_BYTES)
+        .take(MAX_NAME_PREFIX_BYTES)
         .collect();
     let base = format!("{}-", base.trim_end_matches('.'));
     let suffix = name_suffix(fnv1a(format!("{uid}/{purpose}/{variant}").as_bytes()));
@@ -102,7 +102,7 @@ pub(crate) fn write_status(claim: &ResourceClaim) -> Action {
 }
 
 /// Gives a claim the finalizer, or takes it away.
-pub(crate) fn protect(claim: &ResourceClaim, is_wanted: bool) -> Action {
+pub(crate) fn set_finalizer(claim: &ResourceClaim, present: bool) -> Action {
     let metadata = &claim.metadata;
     let others = metadata
         .finalizers
@@ -110,7 +110,7 @@ pub(crate) fn protect(claim: &ResourceClaim, is_wanted: bool) -> Action {
         .flatten()
         .map(String::as_str)
         .filter(|it| *it != FINALIZER);
-    let all: Vec<&str> = others.chain(is_wanted.then_some(FINALIZER)).collect();
+    let all: Vec<&str> = others.chain(present.then_some(FINALIZER)).collect();
     let ObjectKey { namespace, name } = ObjectKey::of(metadata);
     Action::Patch {
         kind: kinds::RESOURCE_CLAIM.clone(),
@@ -141,20 +141,20 @@ pub(crate) fn reserve(claim: &mut ResourceClaim, pod: &Pod) {
 
 /// Ends the reservations of these uids. The devices go with the last one, unless they were given by hand.
 pub(crate) fn release(claim: &ResourceClaim, uids: &[&str]) -> Action {
-    let mut left = consumers(claim).to_vec();
-    left.retain(|it| !uids.contains(&it.uid.as_str()));
+    let mut remaining = consumers(claim).to_vec();
+    remaining.retain(|it| !uids.contains(&it.uid.as_str()));
     let mut updated = claim.clone();
     let status = updated.status.get_or_insert_default();
-    if left.is_empty() && is_protected(claim) {
+    if remaining.is_empty() && is_protected(claim) {
         status.allocation = None;
         status.devices = None;
     }
-    status.reserved_for = (!left.is_empty()).then_some(left);
+    status.reserved_for = (!remaining.is_empty()).then_some(remaining);
     write_status(&updated)
 }
 
 /// From when on a taint is too much for whoever has these tolerations; `None`: never.
-pub(crate) fn unbearable_from(
+pub(crate) fn toleration_expiry(
     taint: &DeviceTaint,
     tolerations: &[DeviceToleration],
 ) -> Option<Timestamp> {
@@ -197,7 +197,7 @@ pub(crate) fn eviction(view: &View, claim: &ResourceClaim) -> Option<(Timestamp,
             .flat_map(|it| it.taints.iter().flatten())
             .filter(|it| it.effect == "NoExecute")
         {
-            let from = unbearable_from(taint, result.tolerations.as_deref().unwrap_or_default());
+            let from = toleration_expiry(taint, result.tolerations.as_deref().unwrap_or_default());
             all.extend(from.map(|at| {
                 (
                     at,

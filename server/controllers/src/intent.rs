@@ -115,14 +115,14 @@ pub enum Action {
     FinalizeNamespace { name: String, object: Value },
     /// Lets a definition go when none of its objects is left: `patch` takes away the finalizer that kept it, with uid and
     /// resourceVersion as its precondition.
-    FinalizeDefinition {
+    FinalizeCrd {
         /// The kind of the objects, where it is served.
         objects: Option<Kind>,
         name: String,
         patch: Value,
     },
     /// Puts a token of a service account into a Secret, which the token dies with.
-    FillToken {
+    PopulateTokenSecret {
         namespace: String,
         /// The Secret's, with its uid as precondition.
         name: String,
@@ -134,7 +134,7 @@ pub enum Action {
     },
     /// Certifies what a CertificateSigningRequest asks for, or says in it why not. It carries uid and resourceVersion as its
     /// precondition.
-    Certify { request: Value },
+    SignCsr { request: Value },
     /// Nothing but the event.
     Record,
 }

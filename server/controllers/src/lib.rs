@@ -19,14 +19,14 @@
 #![forbid(unsafe_code)]
 
 pub mod control;
-mod devices;
 mod digest;
+mod dra;
 mod intent;
 mod key;
 mod labels;
 pub mod planted;
 mod pod;
-pub mod schedule;
+pub mod scheduler;
 mod storage;
 pub mod view;
 
@@ -35,4 +35,6 @@ pub use intent::{
     Absent, Action, EventKind, EventRecord, Intent, Plan, Propagation, Regarding, Subresource,
 };
 pub use key::ObjectKey;
-pub use view::{Answer, Change, Object, Outline, PodUsage, Question, Transition, View, ViewError};
+pub use view::{
+    Change, MetricQuery, MetricResponse, Object, Outline, PodUsage, Transition, View, ViewError,
+};

@@ -29,7 +29,7 @@ pub(crate) fn is_active(pod: &Pod) -> bool {
 }
 
 /// When a pod ended, as exactly as is known.
-pub(crate) fn ended(pod: &Pod) -> Option<Timestamp> {
+pub(crate) fn finished_at(pod: &Pod) -> Option<Timestamp> {
     let status = pod.status.as_ref();
     let containers = status
         .iter()

@@ -6,28 +6,28 @@
 //! looks at nodes until enough of them fit. Pods of a group that needs several at once have one turn together.
 
 mod cluster;
-mod devices;
+mod cycle_state;
 mod diagnosis;
-mod disks;
+mod dra;
+mod equivalent_pods;
 mod explain;
 mod filter;
 mod gang;
-mod images;
+mod image_locality;
 mod interpod;
-mod mounts;
 mod nodeaffinity;
-mod place;
 mod preemption;
-mod profile;
-mod rehearsal;
-mod remedy;
 mod round;
 mod score;
+mod select_node;
 mod shortage;
 mod spread;
-mod streak;
+mod suggestions;
 mod tally;
 mod toleration;
+mod volume_binding;
+mod volume_limits;
+mod what_if;
 
 use std::sync::Arc;
 
@@ -37,21 +37,21 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trireme_model::kinds::{self, Kind};
 use trireme_model::scheduler;
 
-use crate::control::{object_value, second};
+use crate::control::{object_value, truncate_to_seconds};
 use crate::intent::{Action, EventRecord, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::pod::condition;
 use crate::view::View;
 
 pub use explain::{Explanation, NodeExplanation, PluginScore, Reason, explain};
-use gang::Turn;
+use gang::QueueItem;
 pub(crate) use gang::placed as placed_in_group;
-pub(crate) use images::whole_name as whole_image_name;
+pub(crate) use image_locality::normalize_name as whole_image_name;
 pub(crate) use nodeaffinity::allows as allows_node;
 pub(crate) use nodeaffinity::term_matches;
-pub use rehearsal::{Outlook, Prospect, RehearsalError, has_pods, matters, rehearse};
-use round::{Answer, Round};
+use round::{Decision, Round};
 pub(crate) use toleration::tolerates;
+pub use what_if::{Outcome, PodOutcome, WhatIfError, affects_placement, has_pods, simulate};
 
 /// The name pods ask for when they ask for this scheduler; an empty name means it too.
 pub const SCHEDULER_NAME: &str = scheduler::DEFAULT;
@@ -61,13 +61,13 @@ pub const SCHEDULER_NAME: &str = scheduler::DEFAULT;
 const MAX_PODS_PER_PLAN: usize = 2000;
 
 /// Why a pod waits that somebody holds back.
-const GATED: &str = "Scheduling is blocked due to non-empty scheduling gates";
+const GATED_MESSAGE: &str = "Scheduling is blocked due to non-empty scheduling gates";
 
 /// Why a pod waits that nobody holds back; events tell of it.
 const UNSCHEDULABLE: &str = "Unschedulable";
 
 /// Whether a change of an object of this kind may let a pod find its node.
-pub fn concerns(kind: &Kind) -> bool {
+pub fn affects_scheduling(kind: &Kind) -> bool {
     [
         kinds::POD,
         kinds::NODE,
@@ -88,7 +88,7 @@ pub fn concerns(kind: &Kind) -> bool {
 }
 
 /// The kinds whose objects the scheduler looks at: a view that has them decides as the cluster does.
-pub fn reads() -> [&'static Kind; 18] {
+pub fn required_kinds() -> [&'static Kind; 18] {
     [
         kinds::POD,
         kinds::NODE,
@@ -112,7 +112,7 @@ pub fn reads() -> [&'static Kind; 18] {
 }
 
 /// Whether an object says which schedulers there are.
-pub fn configures(kind: &Kind, key: &ObjectKey) -> bool {
+pub fn is_scheduler_config(kind: &Kind, key: &ObjectKey) -> bool {
     kind == kinds::CONFIG_MAP
         && key.name == scheduler::CONFIG_MAP
         && key.namespace == scheduler::CONFIG_NAMESPACE
@@ -141,7 +141,7 @@ fn priority(pod: &Pod) -> i32 {
 }
 
 /// Whose turn it is, the most important first and of equals the oldest. Those whose turn has not come are told so.
-fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<Turn<'a>> {
+fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<QueueItem<'a>> {
     let mut queue: Vec<&Arc<Pod>> = Vec::new();
     let schedulers = view.schedulers();
     for key in &view.index.pending_pods {
@@ -150,7 +150,14 @@ fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<Turn<'a>> {
             continue;
         };
         if is_gated(pod) {
-            wait(view, pod, "SchedulingGated", GATED.to_owned(), None, plan);
+            mark_not_scheduled(
+                view,
+                pod,
+                "SchedulingGated",
+                GATED_MESSAGE.to_owned(),
+                None,
+                plan,
+            );
         } else if let Some(until) = view.backs_off_until(key) {
             plan.requeue(until.duration_since(view.now()));
         } else {
@@ -165,7 +172,7 @@ fn queue<'a>(view: &'a View, plan: &mut Plan) -> Vec<Turn<'a>> {
             ObjectKey::of(&pod.metadata),
         )
     });
-    gang::turns(view, queue)
+    gang::queue_items(view, queue)
 }
 
 /// Places every pending pod it can.
@@ -177,47 +184,53 @@ pub fn plan(view: &View, seed: u64) -> Plan {
     }
     let mut round = Round::new(view, seed);
     let mut binds = 0;
-    for turn in queue {
+    for item in queue {
         if binds >= MAX_PODS_PER_PLAN {
             plan.requeue(SignedDuration::ZERO);
             break;
         }
-        for (pod, answer) in round.take(&turn) {
-            binds += usize::from(matches!(answer, Answer::Goes { wanted: None, .. }));
-            tell(view, pod, answer, &mut plan);
+        for (pod, decision) in round.schedule(&item) {
+            binds += usize::from(matches!(
+                decision,
+                Decision::Scheduled { pre_bind: None, .. }
+            ));
+            apply_decision(view, pod, decision, &mut plan);
         }
     }
-    devices::keep_last_writes(&mut plan.intents);
+    dra::keep_last_writes(&mut plan.intents);
     plan
 }
 
-fn tell(view: &View, pod: &Arc<Pod>, answer: Answer<'_>, plan: &mut Plan) {
-    match answer {
-        Answer::Goes { node, wanted: None } => plan.push(bind(pod, node)),
+fn apply_decision(view: &View, pod: &Arc<Pod>, decision: Decision<'_>, plan: &mut Plan) {
+    match decision {
+        Decision::Scheduled {
+            node,
+            pre_bind: None,
+        } => plan.push(bind(pod, node)),
         // Its room is kept in this plan and, as its turn comes as early, in the next.
-        Answer::Goes {
-            wanted: Some(wanted),
+        Decision::Scheduled {
+            pre_bind: Some(wanted),
             ..
         } => {
             plan.intents.extend(wanted);
-            if let Some(deadline) = devices::deadline(view, pod) {
+            if let Some(deadline) = dra::deadline(view, pod) {
                 plan.requeue(deadline.duration_since(view.now()));
             }
         }
-        Answer::Follows {
+        Decision::Nominated {
             node,
             victims,
             message,
         } => {
-            wait(view, pod, UNSCHEDULABLE, message, Some(node), plan);
+            mark_not_scheduled(view, pod, UNSCHEDULABLE, message, Some(node), plan);
             for victim in victims {
                 plan.intents
                     .extend(preemption::evict(victim, pod, node, view.now()));
             }
         }
-        Answer::Waits(message) => {
-            wait(view, pod, UNSCHEDULABLE, message, None, plan);
-            plan.intents.extend(devices::give_back(view, pod));
+        Decision::Unschedulable(message) => {
+            mark_not_scheduled(view, pod, UNSCHEDULABLE, message, None, plan);
+            plan.intents.extend(dra::release_claims(view, pod));
         }
     }
 }
@@ -245,7 +258,7 @@ fn bind(pod: &Pod, node: &str) -> Intent {
 }
 
 /// Says in the pod's status why it waits, and on which node room is made for it, unless it says so already.
-fn wait(
+fn mark_not_scheduled(
     view: &View,
     pod: &Arc<Pod>,
     reason: &'static str,
@@ -253,21 +266,21 @@ fn wait(
     nominated: Option<&str>,
     plan: &mut Plan,
 ) {
-    let known = condition(pod, "PodScheduled");
-    let same = known.is_some_and(|known| {
-        known.status == "False"
-            && known.reason.as_deref() == Some(reason)
-            && known.message.as_deref() == Some(message.as_str())
+    let existing = condition(pod, "PodScheduled");
+    let same = existing.is_some_and(|existing| {
+        existing.status == "False"
+            && existing.reason.as_deref() == Some(reason)
+            && existing.message.as_deref() == Some(message.as_str())
     });
     let status = pod.status.as_ref();
     let before = status.and_then(|status| status.nominated_node_name.as_deref());
     if same && before == nominated {
         return;
     }
-    let transition = known
-        .filter(|known| known.status == "False")
-        .and_then(|known| known.last_transition_time.clone())
-        .unwrap_or(Time(second(view.now())));
+    let transition = existing
+        .filter(|existing| existing.status == "False")
+        .and_then(|existing| existing.last_transition_time.clone())
+        .unwrap_or(Time(truncate_to_seconds(view.now())));
     let mut updated = Pod::clone(pod);
     let status = updated.status.get_or_insert_default();
     status.nominated_node_name = nominated.map(str::to_owned);

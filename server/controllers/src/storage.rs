@@ -18,7 +18,7 @@ use crate::intent::{Action, Subresource};
 use crate::key::ObjectKey;
 use crate::labels::selects;
 use crate::planted::{self, Bug};
-use crate::schedule::term_matches;
+use crate::scheduler::term_matches;
 use crate::view::View;
 
 /// How classes were named before there was a field for it.
@@ -53,7 +53,10 @@ pub(crate) fn claim_of_volume(volume: &PersistentVolume) -> Option<ObjectKey> {
 }
 
 /// Whether a volume is reserved for this very claim. A reservation without uid is for any claim of that name.
-pub(crate) fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+pub(crate) fn is_reserved_for_claim(
+    volume: &PersistentVolume,
+    claim: &PersistentVolumeClaim,
+) -> bool {
     claim_of_volume(volume).is_some_and(|key| key == ObjectKey::of(&claim.metadata))
         && (reserved_uid(volume).is_none_or(|uid| claim.metadata.uid.as_deref() == Some(uid))
             || planted::is_on(Bug::ClaimUidIgnored))
@@ -65,7 +68,7 @@ pub(crate) fn reserved_uid(volume: &PersistentVolume) -> Option<&str> {
 }
 
 /// What a volume says of the driver that it is of, if it is of one.
-pub(crate) fn disk(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
+pub(crate) fn csi_source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
     volume.spec.as_ref()?.csi.as_ref()
 }
 
@@ -76,7 +79,7 @@ pub(crate) fn attached_volume(attachment: &VolumeAttachment) -> &str {
 }
 
 /// Where the driver of a class has room for the volume of a claim; `None` where it does not say.
-pub(crate) fn room(
+pub(crate) fn sufficient_capacities(
     view: &View,
     class: &StorageClass,
     claim: &PersistentVolumeClaim,
@@ -85,15 +88,15 @@ pub(crate) fn room(
     if driver.spec.storage_capacity != Some(true) {
         return None;
     }
-    let (name, wanted) = (class.metadata.name.as_deref(), size(requested(claim)));
+    let (name, requested_size) = (class.metadata.name.as_deref(), size(requested(claim)));
     let all = view.objects.csi_storage_capacities.values();
-    let has_room = |capacity: &&Arc<CSIStorageCapacity>| {
+    let is_sufficient = |capacity: &&Arc<CSIStorageCapacity>| {
         let largest = capacity.maximum_volume_size.as_ref();
         let size = largest.or(capacity.capacity.as_ref());
         let size = size.and_then(|size| Quantity::parse(&size.0).ok());
-        Some(&*capacity.storage_class_name) == name && size.is_some() && size >= wanted
+        Some(&*capacity.storage_class_name) == name && size.is_some() && size >= requested_size
     };
-    Some(all.filter(has_room).cloned().collect())
+    Some(all.filter(is_sufficient).cloned().collect())
 }
 
 /// The class that a claim names; an empty name asks for a volume without one.
@@ -177,7 +180,7 @@ pub(crate) fn capacity(volume: &PersistentVolume) -> Option<&Amounts> {
 }
 
 /// Whether a volume can be reached from a node.
-pub(crate) fn reaches(volume: &PersistentVolume, node: &Node) -> bool {
+pub(crate) fn is_accessible_from(volume: &PersistentVolume, node: &Node) -> bool {
     let affinity = volume
         .spec
         .as_ref()
@@ -231,7 +234,7 @@ pub(crate) fn candidates<'a>(
     let reserved = view
         .volumes_for(&ObjectKey::of(&claim.metadata))
         .filter(|volume| volume.metadata.deletion_timestamp.is_none())
-        .find(|volume| is_for(volume, claim) && fits(volume, claim).is_ok());
+        .find(|volume| is_reserved_for_claim(volume, claim) && fits(volume, claim).is_ok());
     if let Some(volume) = reserved {
         return vec![volume];
     }
@@ -261,7 +264,7 @@ pub(crate) fn candidates<'a>(
 }
 
 /// Why there is no directory that would do for a claim, whatever the node.
-pub(crate) fn beyond_directories(
+pub(crate) fn local_path_error(
     class: &StorageClass,
     claim: &PersistentVolumeClaim,
 ) -> Option<&'static str> {
@@ -289,7 +292,11 @@ pub(crate) fn beyond_directories(
 }
 
 /// Whether a volume for the claim can be made for a node. Whether another provisioner can do it, it alone knows.
-pub(crate) fn can_make(class: &StorageClass, claim: &PersistentVolumeClaim, node: &Node) -> bool {
+pub(crate) fn can_provision(
+    class: &StorageClass,
+    claim: &PersistentVolumeClaim,
+    node: &Node,
+) -> bool {
     let labels = node.metadata.labels.as_ref();
     let has = |key: &str| labels.and_then(|labels| labels.get(key));
     let topologies = class.allowed_topologies.as_deref().unwrap_or_default();
@@ -303,21 +310,21 @@ pub(crate) fn can_make(class: &StorageClass, claim: &PersistentVolumeClaim, node
             NO_PROVISIONER => false,
             LOCAL_PATH => {
                 annotation(&node.metadata, DIRECTORY).is_some()
-                    && beyond_directories(class, claim).is_none()
+                    && local_path_error(class, claim).is_none()
             }
             _ => true,
         }
 }
 
 /// The first of the candidates that a node reaches and that nobody else was just given.
-pub(crate) fn first_on<'a>(
+pub(crate) fn first_accessible<'a>(
     candidates: &'a [Arc<PersistentVolume>],
     node: &Node,
     taken: &BTreeSet<String>,
 ) -> Option<&'a Arc<PersistentVolume>> {
     candidates.iter().find(|volume| {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
-        !taken.contains(name) && reaches(volume, node)
+        !taken.contains(name) && is_accessible_from(volume, node)
     })
 }
 
@@ -339,7 +346,7 @@ pub(crate) fn reserve(volume: &PersistentVolume, claim: &PersistentVolumeClaim) 
         }},
     });
     // Where a user has reserved it, it stays reserved when the claim goes elsewhere.
-    if !is_for(volume, claim) {
+    if !is_reserved_for_claim(volume, claim) {
         patch["metadata"]["annotations"] = json!({BOUND_BY_CONTROLLER: "yes"});
     }
     Action::Patch {

@@ -2,14 +2,14 @@
 //! up to date change by change. A view never reads a clock: whoever feeds it sets [`View::set_now`].
 
 mod certificate;
-mod definition;
-mod devices;
+mod crd;
+mod dra;
 mod get;
 mod group;
 mod index;
-mod measured;
+mod node_heartbeat;
 mod object;
-mod silence;
+mod pod_metrics;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,23 +22,25 @@ use trireme_model::kinds::{self, Kind, Kinds};
 
 use crate::key::ObjectKey;
 
-pub use certificate::RequestOutline;
-pub use definition::DefinitionOutline;
-pub(crate) use devices::Pool;
-pub use devices::Slice;
+pub use certificate::CsrSummary;
+pub use crd::CrdSummary;
+pub(crate) use dra::Pool;
+pub use dra::Slice;
 pub(crate) use get::in_namespace;
 pub use group::PodGroup;
 pub(crate) use group::group_of;
 use index::Indexes;
 pub(crate) use index::{SERVICE_NAME_LABEL, controller_of, is_finished, node_of, phase_of};
-use measured::Measured;
-pub(crate) use measured::Past;
-pub use measured::{Answer, PodUsage, Question};
+use node_heartbeat::Heartbeats;
+pub(crate) use node_heartbeat::NODE_LEASE_NAMESPACE;
+pub use node_heartbeat::Observation;
 pub(crate) use object::Objects;
-pub use object::{EventTrace, Object, Outline, ROOT_CA_CONFIG_MAP, SchedulerConfig, SecretOutline};
-pub(crate) use silence::NODE_LEASE_NAMESPACE;
-pub use silence::Observation;
-use silence::Silence;
+pub use object::{
+    EventSummary, Object, Outline, ROOT_CA_CONFIG_MAP, SchedulerConfig, SecretSummary,
+};
+use pod_metrics::PodMetrics;
+pub(crate) use pod_metrics::ScalingHistory;
+pub use pod_metrics::{MetricQuery, MetricResponse, PodUsage};
 use usage::Usage;
 pub use usage::{HostPort, NodeUsage, PodDemand, Resources};
 
@@ -71,8 +73,8 @@ pub enum ViewError {
 }
 
 /// Back-off of a pod whose binding was refused, doubling: kube-scheduler's numbers.
-const BINDING_BACK_OFF_FIRST: SignedDuration = SignedDuration::from_secs(1);
-const BINDING_BACK_OFF_MAX: SignedDuration = SignedDuration::from_secs(10);
+const INITIAL_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
+const MAX_BINDING_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
 /// See the module's page.
 #[derive(Clone, Debug)]
@@ -83,18 +85,18 @@ pub struct View {
     pub(crate) objects: Objects,
     pub(crate) index: Indexes,
     pub(crate) usage: Usage,
-    pub(crate) silence: Silence,
+    pub(crate) heartbeats: Heartbeats,
     /// Nodes that are not there while pods are bound to them, and since when by the view's time.
     absent_nodes: BTreeMap<String, Timestamp>,
     /// Pods bound by a plan of ours whose binding the watch has not shown yet: uid and node.
     assumed: BTreeMap<ObjectKey, (String, String)>,
     /// Pods whose binding was refused: how often in a row, and until when they wait.
-    refused_bindings: BTreeMap<ObjectKey, (u32, Timestamp)>,
+    failed_bindings: BTreeMap<ObjectKey, (u32, Timestamp)>,
     /// The last refusal of a controller's write by the API, until one of its writes succeeds.
     failures: BTreeMap<(&'static str, ObjectKey), String>,
-    measured: Option<Measured>,
+    metrics: Option<PodMetrics>,
     /// Of each autoscaler.
-    pasts: BTreeMap<ObjectKey, Past>,
+    scaling_histories: BTreeMap<ObjectKey, ScalingHistory>,
 }
 
 impl View {
@@ -106,33 +108,33 @@ impl View {
             objects: Objects::default(),
             index: Indexes::default(),
             usage: Usage::default(),
-            silence: Silence::default(),
+            heartbeats: Heartbeats::default(),
             absent_nodes: BTreeMap::new(),
             assumed: BTreeMap::new(),
-            refused_bindings: BTreeMap::new(),
+            failed_bindings: BTreeMap::new(),
             failures: BTreeMap::new(),
-            measured: None,
-            pasts: BTreeMap::new(),
+            metrics: None,
+            scaling_histories: BTreeMap::new(),
         }
     }
 
-    /// The table of what is served. Each of [`Kinds::followed`] has to be listed and watched to feed the view.
+    /// The table of what is served. Each of [`Kinds::watchable`] has to be listed and watched to feed the view.
     pub fn kinds(&self) -> &Arc<Kinds> {
         &self.kinds
     }
 
     /// Takes over another table. Objects of kinds that are gone are forgotten: nobody can ask for them any more.
     pub fn set_kinds(&mut self, kinds: Arc<Kinds>) {
-        let followed: BTreeSet<Kind> = kinds.followed().into_iter().collect();
-        let gone: Vec<Kind> = self
+        let watched: BTreeSet<Kind> = kinds.watchable().into_iter().collect();
+        let removed: Vec<Kind> = self
             .objects
             .others
             .keys()
-            .filter(|kind| !followed.contains(kind))
+            .filter(|kind| !watched.contains(kind))
             .cloned()
             .collect();
         self.kinds = kinds;
-        for kind in gone {
+        for kind in removed {
             for key in self.objects.keys(&kind, None) {
                 self.remove(&kind, &key);
             }
@@ -161,15 +163,15 @@ impl View {
             Change::Delete(key) => {
                 let before = self.remove(kind, &key);
                 if let Some(before) = &before {
-                    self.silence.forget(before, &key);
-                    self.look_for_node_of(before);
+                    self.heartbeats.remove(before, &key);
+                    self.track_absent_node(before);
                 }
                 if kind == kinds::POD {
                     self.assumed.remove(&key);
-                    self.refused_bindings.remove(&key);
+                    self.failed_bindings.remove(&key);
                 }
                 if kind == kinds::HORIZONTAL_POD_AUTOSCALER {
-                    self.pasts.remove(&key);
+                    self.scaling_histories.remove(&key);
                 }
                 Ok(Transition {
                     key,
@@ -189,8 +191,8 @@ impl View {
         let key = ObjectKey::of(object.metadata());
         let before = self.remove(object.kind(), &key);
         self.insert(key.clone(), object.clone());
-        self.look_for_node_of(&object);
-        self.note_step(&key, &object);
+        self.track_absent_node(&object);
+        self.record_scale_event(&key, &object);
         Transition {
             key,
             before,
@@ -199,7 +201,7 @@ impl View {
     }
 
     /// After a change of a node, or of a pod on it.
-    fn look_for_node_of(&mut self, object: &Object) {
+    fn track_absent_node(&mut self, object: &Object) {
         let name = match object {
             Object::Node(node) => node.metadata.name.as_deref(),
             Object::Pod(pod) => node_of(pod),
@@ -221,58 +223,58 @@ impl View {
     /// Counts the pod on `node` from now on, before the watch shows the binding: call it when a
     /// [`crate::Action::Bind`] is sent, so that the next plan does not hand the same room out again.
     pub fn assume(&mut self, pod: &ObjectKey, uid: &str, node: &str) {
-        let Some(known) = self.objects.pods.get(pod).cloned() else {
+        let Some(existing) = self.objects.pods.get(pod).cloned() else {
             return;
         };
-        if known.metadata.uid.as_deref() != Some(uid) {
+        if existing.metadata.uid.as_deref() != Some(uid) {
             return;
         }
         self.assumed
             .insert(pod.clone(), (uid.to_owned(), node.to_owned()));
-        self.upsert(Object::Pod(known));
+        self.upsert(Object::Pod(existing));
     }
 
     /// Takes an assumption back: the binding was refused. The pod is pending again, but the scheduler
     /// leaves it alone for a while, so that one pod that can not be bound does not keep it busy.
-    pub fn forget(&mut self, pod: &ObjectKey) {
+    pub fn forget_assumed(&mut self, pod: &ObjectKey) {
         if self.assumed.remove(pod).is_none() {
             return;
         }
         let (count, _) = self
-            .refused_bindings
+            .failed_bindings
             .get(pod)
             .copied()
             .unwrap_or((0, self.now));
-        let doubled = BINDING_BACK_OFF_FIRST * 2i32.saturating_pow(count.min(8));
-        let until = self.now + doubled.min(BINDING_BACK_OFF_MAX);
-        self.refused_bindings
+        let doubled = INITIAL_BINDING_BACKOFF * 2i32.saturating_pow(count.min(8));
+        let until = self.now + doubled.min(MAX_BINDING_BACKOFF);
+        self.failed_bindings
             .insert(pod.clone(), (count.saturating_add(1), until));
-        if let Some(known) = self.objects.pods.get(pod).cloned() {
-            let mut known = Arc::unwrap_or_clone(known);
-            if let Some(spec) = known.spec.as_mut() {
+        if let Some(existing) = self.objects.pods.get(pod).cloned() {
+            let mut existing = Arc::unwrap_or_clone(existing);
+            if let Some(spec) = existing.spec.as_mut() {
                 spec.node_name = None;
             }
-            self.upsert(Object::Pod(Arc::new(known)));
+            self.upsert(Object::Pod(Arc::new(existing)));
         }
     }
 
     /// Notes that the API refused a write of `controller` for `key` (`None`: one succeeded), for
     /// conditions such as `ReplicaFailure`.
-    pub fn note_failure(
+    pub fn record_failure(
         &mut self,
         controller: &'static str,
         key: &ObjectKey,
-        refusal: Option<String>,
+        error: Option<String>,
     ) {
-        match refusal {
-            Some(refusal) => self.failures.insert((controller, key.clone()), refusal),
+        match error {
+            Some(error) => self.failures.insert((controller, key.clone()), error),
             None => self.failures.remove(&(controller, key.clone())),
         };
     }
 
     /// Until when a pod whose binding was refused is left alone.
     pub(crate) fn backs_off_until(&self, pod: &ObjectKey) -> Option<Timestamp> {
-        let (_, until) = self.refused_bindings.get(pod)?;
+        let (_, until) = self.failed_bindings.get(pod)?;
         (*until > self.now).then_some(*until)
     }
 
@@ -294,7 +296,7 @@ impl View {
             .is_some_and(|spec| spec.node_name.as_deref().is_some_and(|n| !n.is_empty()));
         if bound || pod.metadata.uid.as_deref() != Some(uid) {
             self.assumed.remove(&key);
-            self.refused_bindings.remove(&key);
+            self.failed_bindings.remove(&key);
             return pod;
         }
         let mut pod = Arc::unwrap_or_clone(pod);
@@ -307,7 +309,7 @@ impl View {
     fn insert(&mut self, key: ObjectKey, object: Object) {
         self.index.add(&key, &object);
         self.usage.add(&key, &object);
-        self.silence.observe(&key, &object, self.now);
+        self.heartbeats.observe(&key, &object, self.now);
         self.objects.insert(key, object);
     }
 

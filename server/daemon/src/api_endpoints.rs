@@ -21,13 +21,15 @@ fn ready_addresses(status: &ReplicaStatus) -> Vec<SocketAddr> {
     };
     let voters = status.voters.iter();
     voters
-        .filter(|id| **id == status.id || !(status.silent.contains(id) || needs_snapshot(*id)))
+        .filter(|id| {
+            **id == status.id || !(status.unresponsive.contains(id) || needs_snapshot(*id))
+        })
         .filter_map(|id| status.members.get(id)?.api_address.parse().ok())
         .collect()
 }
 
 /// Keeps the endpoints up to date until `ended`.
-pub async fn publish(replica: Arc<Replica>, api: Arc<Api>, ended: CancellationToken) {
+pub async fn publish(replica: Arc<Replica>, api: Arc<Api>, shutdown: CancellationToken) {
     let mut published = Vec::new();
     let status = replica.status();
     // Right after an election, a healthy follower may not have responded yet.
@@ -38,9 +40,9 @@ pub async fn publish(replica: Arc<Replica>, api: Arc<Api>, ended: CancellationTo
     loop {
         tokio::select! {
             () = tokio::time::sleep(delay) => delay = POLL_INTERVAL,
-            () = ended.cancelled() => return,
+            () = shutdown.cancelled() => return,
         }
-        if !published.is_empty() && api.has_lost_its_service() {
+        if !published.is_empty() && api.is_api_service_missing() {
             tracing::info!("recreating the deleted kubernetes Service");
             published.clear();
             if let Err(error) = api.ensure_bootstrap().await {

@@ -12,10 +12,10 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::{Api, ApiConfig, ConfigError};
 use trireme_xds_server::{Ads, MeshSource, Registry};
 
-use crate::{compaction, mesh, workloads};
+use crate::{compaction, mesh, workload_certs};
 
 /// What there has to be before.
-pub struct Materials {
+pub struct AssemblyInputs {
     /// The server's.
     pub name: String,
     /// The gRPC services in it are served beside the discovery service.
@@ -33,44 +33,47 @@ pub struct Assembly {
     pub api: Arc<Api>,
     /// Changes when conditions of the mesh's objects are to be looked at again.
     pub conditions: watch::Receiver<u64>,
-    pub following: JoinHandle<()>,
-    pub compacting: JoinHandle<()>,
+    pub mesh_informer: JoinHandle<()>,
+    pub compaction: JoinHandle<()>,
 }
 
 /// # Errors
 /// Where the API's configuration is wrong.
-pub fn assemble(materials: Materials, ended: CancellationToken) -> Result<Assembly, ConfigError> {
-    let Materials {
+pub fn assemble(
+    inputs: AssemblyInputs,
+    shutdown: CancellationToken,
+) -> Result<Assembly, ConfigError> {
+    let AssemblyInputs {
         name,
         mut api,
         source,
         registry,
         history,
-    } = materials;
-    source.issue_by(Box::new(workloads::issue));
+    } = inputs;
+    source.set_issuer(Box::new(workload_certs::issue));
     let ads = Ads::new(
         &name,
         Arc::new(source.clone()),
         mesh::admit(source.clone()),
         registry,
-        ended.clone(),
+        shutdown.clone(),
     );
     api.extra_grpc = api.extra_grpc.with(ads.into_service());
     let replica = api.replica.clone();
     let api = Api::new(api)?;
     let (changed, conditions) = watch::channel(0);
-    source.identify_by(mesh::identify(&api));
-    let following = mesh::follow(
+    source.set_identifier(mesh::identify(&api));
+    let mesh_informer = mesh::run_informer(
         replica.clone(),
         Arc::downgrade(&api),
         source,
         changed,
-        ended.clone(),
+        shutdown.clone(),
     );
     Ok(Assembly {
         api,
         conditions,
-        following: tokio::spawn(following),
-        compacting: tokio::spawn(compaction::run(replica, history, ended)),
+        mesh_informer: tokio::spawn(mesh_informer),
+        compaction: tokio::spawn(compaction::run(replica, history, shutdown)),
     })
 }

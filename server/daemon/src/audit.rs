@@ -3,7 +3,7 @@
 //! A thread of its own writes the lines. No request waits for it: what a slow or full disk does not take in time is lost, which
 //! is said once, and counted for `/metrics`.
 
-mod file;
+mod rotation;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::{Audit, AuditLog};
 use trireme_model::audit::Policy;
 
-use file::Lines;
-pub use file::Rotation;
+use rotation::RotatingFile;
+pub use rotation::Rotation;
 
 /// Bytes of lines that wait for the disk: some ten seconds of a busy server's.
-const WAITING_MAX_BYTES: usize = 32 << 20;
+const MAX_QUEUED_BYTES: usize = 32 << 20;
 /// Written at once, where so much waits.
 const BATCH_BYTES: usize = 64 << 10;
 /// Between looks at whether the policy's file has changed.
-const LOOK: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// A server that ends waits so long for its last lines.
-const END: Duration = Duration::from_secs(2);
-const END_PAUSE: Duration = Duration::from_millis(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Debug)]
 pub struct AuditOptions {
@@ -41,22 +41,22 @@ pub struct AuditOptions {
 /// What the writer and those who write to it know of each other.
 #[derive(Default)]
 struct Shared {
-    waiting_bytes: AtomicUsize,
+    queued_bytes: AtomicUsize,
     lost: AtomicU64,
     /// That lines are lost has been said.
-    said: AtomicBool,
+    loss_logged: AtomicBool,
 }
 
 impl Shared {
-    fn lose(&self, lines: u64, why: &str) {
+    fn record_loss(&self, lines: u64, reason: &str) {
         self.lost.fetch_add(lines, Ordering::Relaxed);
-        if !self.said.swap(true, Ordering::Relaxed) {
-            tracing::error!(why, "lines of the audit log are lost");
+        if !self.loss_logged.swap(true, Ordering::Relaxed) {
+            tracing::error!(reason, "lines of the audit log are lost");
         }
     }
 
-    fn written(&self) {
-        if self.said.swap(false, Ordering::Relaxed) {
+    fn record_success(&self) {
+        if self.loss_logged.swap(false, Ordering::Relaxed) {
             let lost = self.lost.load(Ordering::Relaxed);
             tracing::info!(lost, "the audit log is written again");
         }
@@ -71,13 +71,13 @@ struct Queue {
 impl AuditLog for Queue {
     fn write(&self, line: Vec<u8>) {
         let bytes = line.len();
-        let waiting = &self.shared.waiting_bytes;
-        if waiting.fetch_add(bytes, Ordering::Relaxed) + bytes > WAITING_MAX_BYTES {
-            waiting.fetch_sub(bytes, Ordering::Relaxed);
-            self.shared.lose(1, "the disk is too slow for them");
+        let queued = &self.shared.queued_bytes;
+        if queued.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_QUEUED_BYTES {
+            queued.fetch_sub(bytes, Ordering::Relaxed);
+            self.shared.record_loss(1, "the disk is too slow for them");
         } else if self.lines.send(line).is_err() {
-            waiting.fetch_sub(bytes, Ordering::Relaxed);
-            self.shared.lose(1, "their writer has ended");
+            queued.fetch_sub(bytes, Ordering::Relaxed);
+            self.shared.record_loss(1, "their writer has ended");
         }
     }
 
@@ -87,7 +87,7 @@ impl AuditLog for Queue {
 }
 
 /// Writes until nobody can send any more.
-fn write(mut file: Lines, lines: &Receiver<Vec<u8>>, shared: &Shared) {
+fn write(mut file: RotatingFile, lines: &Receiver<Vec<u8>>, shared: &Shared) {
     while let Ok(mut batch) = lines.recv() {
         let mut count = 1;
         while batch.len() < BATCH_BYTES
@@ -97,25 +97,25 @@ fn write(mut file: Lines, lines: &Receiver<Vec<u8>>, shared: &Shared) {
             count += 1;
         }
         match file.write(&batch) {
-            Ok(()) => shared.written(),
-            Err(error) => shared.lose(count, &error.to_string()),
+            Ok(()) => shared.record_success(),
+            Err(error) => shared.record_loss(count, &error.to_string()),
         }
         shared
-            .waiting_bytes
+            .queued_bytes
             .fetch_sub(batch.len(), Ordering::Relaxed);
     }
 }
 
 /// An audit log that is written.
-pub struct Auditing {
+pub struct AuditBackend {
     pub audit: Arc<Audit>,
     shared: Arc<Shared>,
 }
 
-impl Auditing {
+impl AuditBackend {
     /// # Errors
     /// Where the policy is wrong, by field, or the file cannot be written.
-    pub fn start(options: &AuditOptions, ended: CancellationToken) -> Result<Auditing> {
+    pub fn start(options: &AuditOptions, shutdown: CancellationToken) -> Result<AuditBackend> {
         let mut text = String::new();
         let policy = match &options.policy {
             None => Policy::standard(),
@@ -127,7 +127,7 @@ impl Auditing {
                 policy
             }
         };
-        let file = Lines::open(&options.log, options.rotation);
+        let file = RotatingFile::open(&options.log, options.rotation);
         let file = file.with_context(|| format!("opening {}", options.log.display()))?;
         let shared = Arc::new(Shared::default());
         let (sender, receiver) = channel();
@@ -142,48 +142,53 @@ impl Auditing {
         };
         let audit = Audit::new(policy, queue);
         if let Some(path) = options.policy.clone() {
-            tokio::spawn(follow(audit.clone(), path, text, ended));
+            tokio::spawn(reload_policy(audit.clone(), path, text, shutdown));
         }
-        Ok(Auditing { audit, shared })
+        Ok(AuditBackend { audit, shared })
     }
 
     /// Waits for the lines that were noted before, for a while.
-    pub async fn settle(&self) {
-        let waiting = || self.shared.waiting_bytes.load(Ordering::Relaxed);
+    pub async fn flush(&self) {
+        let queued = || self.shared.queued_bytes.load(Ordering::Relaxed);
         let written = async {
-            while waiting() > 0 {
-                tokio::time::sleep(END_PAUSE).await;
+            while queued() > 0 {
+                tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
             }
         };
         // What is left by then is lost with the disk that does not take it.
-        let _ = tokio::time::timeout(END, written).await;
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, written).await;
     }
 }
 
 fn parse(text: &str) -> Result<Policy> {
-    Policy::read(text).map_err(|errors| {
+    Policy::parse(text).map_err(|errors| {
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
         anyhow!("{}", errors.join("; "))
     })
 }
 
 /// Takes over what changes in the policy's file. One that is wrong is told of once, and the last that was good goes on.
-async fn follow(audit: Arc<Audit>, path: PathBuf, mut text: String, ended: CancellationToken) {
+async fn reload_policy(
+    audit: Arc<Audit>,
+    path: PathBuf,
+    mut text: String,
+    shutdown: CancellationToken,
+) {
     loop {
         tokio::select! {
-            () = tokio::time::sleep(LOOK) => {}
-            () = ended.cancelled() => return,
+            () = tokio::time::sleep(RELOAD_INTERVAL) => {}
+            () = shutdown.cancelled() => return,
         }
         // Away for a moment while an editor replaces it.
-        let Ok(now) = std::fs::read_to_string(&path) else {
+        let Ok(latest) = std::fs::read_to_string(&path) else {
             continue;
         };
-        if now == text {
+        if latest == text {
             continue;
         }
-        match parse(&now) {
+        match parse(&latest) {
             Ok(policy) => {
-                audit.follow(policy);
+                audit.set_policy(policy);
                 tracing::info!(file = %path.display(), "another audit policy holds");
             }
             Err(error) => {
@@ -191,7 +196,7 @@ async fn follow(audit: Arc<Audit>, path: PathBuf, mut text: String, ended: Cance
                 tracing::error!(%file, error, "the audit policy is wrong; the last one goes on");
             }
         }
-        text = now;
+        text = latest;
     }
 }
 
@@ -208,25 +213,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wrong_policy_is_refused_by_field() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("policy.yaml");
+    async fn invalid_policy_error_names_the_field() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("policy.yaml");
         let text = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: All}]\n";
         std::fs::write(&path, text).unwrap();
         let options = AuditOptions {
             policy: Some(path),
-            ..options(folder.path().join("audit.log"))
+            ..options(directory.path().join("audit.log"))
         };
-        let refused = Auditing::start(&options, CancellationToken::new());
-        let refused = format!("{:#}", refused.err().unwrap());
-        assert!(refused.contains("rules[0].level: Unsupported value: \"All\""));
+        let error = AuditBackend::start(&options, CancellationToken::new());
+        let error = format!("{:#}", error.err().unwrap());
+        assert!(error.contains("rules[0].level: Unsupported value: \"All\""));
     }
 
     #[tokio::test]
-    async fn lines_are_written_in_their_order() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("logs/audit.log");
-        let file = Lines::open(&path, Rotation::default()).unwrap();
+    async fn lines_are_written_in_order() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("logs/audit.log");
+        let file = RotatingFile::open(&path, Rotation::default()).unwrap();
         let shared = Arc::new(Shared::default());
         let (lines, receiver) = channel();
         let queue = Queue {
@@ -236,16 +241,16 @@ mod tests {
         for n in 0..1000 {
             queue.write(format!("{n}\n").into_bytes());
         }
-        assert!(shared.waiting_bytes.load(Ordering::Relaxed) > 0);
+        assert!(shared.queued_bytes.load(Ordering::Relaxed) > 0);
         drop(queue);
         write(file, &receiver, &shared);
-        assert_eq!(shared.waiting_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(shared.queued_bytes.load(Ordering::Relaxed), 0);
         let expected: String = (0..1000).map(|n| format!("{n}\n")).collect();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), expected);
     }
 
     #[test]
-    fn what_there_is_no_room_for_is_lost_and_counted() {
+    fn lines_beyond_queue_capacity_are_dropped_and_counted() {
         let (lines, receiver) = channel();
         let shared = Arc::new(Shared::default());
         let queue = Queue { lines, shared };
@@ -258,9 +263,9 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_loses_lines_and_nothing_else() {
+    fn full_disk_only_drops_lines() {
         // Writes there fail as on a full disk.
-        let file = Lines::open("/dev/full".as_ref(), Rotation::default()).unwrap();
+        let file = RotatingFile::open("/dev/full".as_ref(), Rotation::default()).unwrap();
         let (lines, receiver) = channel();
         let shared = Arc::new(Shared::default());
         let queue = Queue {
@@ -272,6 +277,6 @@ mod tests {
         drop(queue);
         write(file, &receiver, &shared);
         assert_eq!(shared.lost.load(Ordering::Relaxed), 2);
-        assert_eq!(shared.waiting_bytes.load(Ordering::Relaxed), 0);
+        assert_eq!(shared.queued_bytes.load(Ordering::Relaxed), 0);
     }
 }

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::Api;
 
 /// Between two looks at the file.
-const LOOK: Duration = Duration::from_secs(2);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 fn read(file: &Path) -> Result<String> {
     std::fs::read_to_string(file)
@@ -17,27 +17,27 @@ fn read(file: &Path) -> Result<String> {
 }
 
 /// Reads it for the first time. With one that has faults a server does not start.
-pub(crate) fn begin(api: &Api, file: &Path) -> Result<String> {
+pub(crate) fn load(api: &Api, file: &Path) -> Result<String> {
     let text = read(file)?;
-    if let Err(faults) = api.believe(&text) {
+    if let Err(errors) = api.set_authentication_config(&text) {
         let file = file.display();
-        bail!("--authentication-config {file}: {faults}");
+        bail!("--authentication-config {file}: {errors}");
     }
     Ok(text)
 }
 
 /// Believes what the file says until the server ends. Where it has faults or is gone, what it said before goes on.
-pub(crate) async fn follow(
+pub(crate) async fn reload_on_change(
     api: Arc<Api>,
     file: PathBuf,
-    mut known: String,
-    ended: CancellationToken,
+    mut loaded: String,
+    shutdown: CancellationToken,
 ) {
     let mut is_missing = false;
     loop {
         tokio::select! {
-            () = tokio::time::sleep(LOOK) => {}
-            () = ended.cancelled() => return,
+            () = tokio::time::sleep(RELOAD_INTERVAL) => {}
+            () = shutdown.cancelled() => return,
         }
         let text = match read(&file) {
             Ok(text) => text,
@@ -49,17 +49,17 @@ pub(crate) async fn follow(
             }
         };
         is_missing = false;
-        if text == known {
+        if text == loaded {
             continue;
         }
-        match api.believe(&text) {
+        match api.set_authentication_config(&text) {
             Ok(()) => tracing::info!(file = %file.display(), "others are believed anew"),
-            Err(faults) => tracing::error!(
+            Err(errors) => tracing::error!(
                 file = %file.display(),
-                faults = faults.to_string(),
+                errors = errors.to_string(),
                 "it has faults; what it said before goes on"
             ),
         }
-        known = text;
+        loaded = text;
     }
 }

@@ -11,35 +11,37 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use trireme_api::Api;
 use trireme_client::{Client, ListOptions};
-use trireme_controllers::{Answer, ObjectKey, PodUsage, Question, View, metric_questions};
+use trireme_controllers::{
+    MetricQuery, MetricResponse, ObjectKey, PodUsage, View, metric_questions,
+};
 use trireme_model::quantity::Quantity;
 use trireme_model::{kinds, meta};
 
 /// As often as Kubernetes' autoscaler looks.
-const PERIOD: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Namespaces asked about at once, whose nodes are asked once for all, and questions to adapters.
 const CONCURRENT_LISTS: usize = 8;
 
 pub struct Usage {
     pub pods: BTreeMap<ObjectKey, PodUsage>,
-    pub answers: BTreeMap<Question, Answer>,
+    pub answers: BTreeMap<MetricQuery, MetricResponse>,
 }
 
 /// The one measurement that is under way, and when the next is due.
 #[derive(Default)]
-pub struct Measurement {
+pub struct MetricsPoller {
     next: Option<Instant>,
     running: JoinSet<Usage>,
 }
 
-impl Measurement {
+impl MetricsPoller {
     /// When to call [`Measurement::begin_if_due`] next; `None` while nobody wants to know.
     pub fn due(&self) -> Option<Instant> {
         self.next.filter(|_| self.running.is_empty())
     }
 
     /// A new autoscaler does not wait for its turn.
-    pub fn hurry(&mut self) {
+    pub fn poll_now(&mut self) {
         self.next = Some(Instant::now());
     }
 
@@ -50,12 +52,12 @@ impl Measurement {
         let autoscalers = view.keys(kinds::HORIZONTAL_POD_AUTOSCALER, None);
         let namespaces: BTreeSet<String> =
             autoscalers.into_iter().map(|key| key.namespace).collect();
-        self.next = (!namespaces.is_empty()).then(|| Instant::now() + PERIOD);
+        self.next = (!namespaces.is_empty()).then(|| Instant::now() + POLL_INTERVAL);
         if !namespaces.is_empty() {
-            let (client, api, questions) = (client.clone(), api.clone(), metric_questions(view));
+            let (client, api, queries) = (client.clone(), api.clone(), metric_questions(view));
             self.running.spawn(async move {
                 let (pods, answers) =
-                    tokio::join!(measure(client, namespaces), answers(api, questions));
+                    tokio::join!(measure(client, namespaces), answers(api, queries));
                 Usage { pods, answers }
             });
         }
@@ -63,7 +65,7 @@ impl Measurement {
 
     /// What came out of the one that is under way; `None` at once while none is.
     pub async fn finished(&mut self) -> Option<Usage> {
-        crate::control::resume_panic(self.running.join_next().await?)
+        crate::control_loop::resume_panic(self.running.join_next().await?)
     }
 
     pub async fn stop(&mut self) {
@@ -95,17 +97,20 @@ async fn measure(client: Client, namespaces: BTreeSet<String>) -> BTreeMap<Objec
 }
 
 /// What adapters say. Questions that there is none for are left out.
-async fn answers(api: Arc<Api>, questions: BTreeSet<Question>) -> BTreeMap<Question, Answer> {
-    let asked = questions.into_iter().map(|question| {
+async fn answers(
+    api: Arc<Api>,
+    queries: BTreeSet<MetricQuery>,
+) -> BTreeMap<MetricQuery, MetricResponse> {
+    let requests = queries.into_iter().map(|metric_query| {
         let api = api.clone();
         async move {
-            let Question { group, path, query } = &question;
-            let said = api.ask_group(group, path, query).await?;
-            let values = said.map(|list| values(&list));
-            Some((question, values))
+            let MetricQuery { group, path, query } = &metric_query;
+            let response = api.fetch_from_group(group, path, query).await?;
+            let values = response.map(|list| values(&list));
+            Some((metric_query, values))
         }
     });
-    futures_util::stream::iter(asked)
+    futures_util::stream::iter(requests)
         .buffer_unordered(CONCURRENT_LISTS)
         .filter_map(std::future::ready)
         .collect()
@@ -150,7 +155,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn metrics_are_read_as_adapters_write_them() {
+    fn parses_adapter_metric_lists() {
         let list = json!({"items": [
             {"describedObject": {"kind": "Pod", "name": "web"}, "metric": {"name": "hits"}, "value": "1500m"},
             {"metricName": "queue", "value": "3"}, {"metricName": "odd", "value": "many"}]});
@@ -159,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_read_as_the_api_writes_it() {
+    fn parses_pod_metrics() {
         let (key, usage) = read(&json!({
             "metadata": {"namespace": "default", "name": "web"},
             "timestamp": "2026-01-02T03:04:05Z", "window": "15.25s",

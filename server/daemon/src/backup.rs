@@ -19,7 +19,7 @@ pub use file::{Backup, Header};
 pub use restore::{Restore, restore};
 pub use schedule::Schedule;
 pub(crate) use schedule::cluster_id;
-pub(crate) use stream::{Parts, send};
+pub(crate) use stream::{BackupStream, send};
 
 use std::io::{self, Write};
 
@@ -27,7 +27,7 @@ use jiff::Timestamp;
 use trireme_raft::Replica;
 
 use crate::directory::Identity;
-use crate::secrets::SEALING_LEVEL;
+use crate::secrets::ENCRYPTION_CLUSTER_VERSION;
 use crate::secrets::root::Root;
 
 /// Writes what the replica has applied. Behind a read barrier, that is all that was acknowledged before.
@@ -47,14 +47,14 @@ pub(crate) fn write(
                     taken: Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string(),
                     server: identity.name.clone(),
                     revision: meta.revision,
-                    level: meta.level,
+                    level: meta.cluster_version,
                     program: env!("CARGO_PKG_VERSION").to_owned(),
                     cluster_cidr: identity.cluster_cidr.clone(),
                     service_cidr: identity.service_cidr.clone(),
                     cluster_domain: identity.cluster_domain.clone(),
                     cluster_dns: identity.cluster_dns.clone(),
                     ipv6: identity.ipv6.clone(),
-                    secrets: match meta.level < SEALING_LEVEL {
+                    secrets: match meta.cluster_version < ENCRYPTION_CLUSTER_VERSION {
                         true => Root::default(),
                         false => root.clone(),
                     },

@@ -5,17 +5,17 @@ use trireme_client::{Client, Error, EventRecorder, v1};
 use trireme_controllers::{Action, Intent};
 use trireme_model::kinds::Kinds;
 
-use crate::execute::{Failure, Outcome, carry_out, conclude};
+use crate::execute::{Failure, Outcome, execute_intent, report_result};
 
 /// Pods in one call. A call costs about as much as binding one pod does, and is answered when the last has its node.
 const PODS_PER_CALL: usize = 128;
 /// Calls under way at once: while one waits for the disks, the others are decided on. Users' writes find room between them.
-const CALLS_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_CALLS: usize = 4;
 /// Bindings of one part under way at once where each is a call: all parts together then have as many as other plans.
-const ONE_BY_ONE: usize = 16;
+const FALLBACK_CONCURRENCY: usize = 16;
 
 /// Carries out intents that are all bindings.
-pub(crate) async fn all(
+pub(crate) async fn bind_all(
     client: &Client,
     recorder: &EventRecorder,
     kinds: &Kinds,
@@ -23,12 +23,12 @@ pub(crate) async fn all(
 ) -> Outcome {
     let mut rest = intents.into_iter();
     let calls = std::iter::from_fn(move || {
-        let part: Vec<Intent> = rest.by_ref().take(PODS_PER_CALL).collect();
-        (!part.is_empty()).then_some(part)
+        let batch: Vec<Intent> = rest.by_ref().take(PODS_PER_CALL).collect();
+        (!batch.is_empty()).then_some(batch)
     });
     let mut calls = futures_util::stream::iter(calls)
-        .map(|part| call(client, recorder, kinds, part))
-        .buffer_unordered(CALLS_AT_ONCE);
+        .map(|batch| bind_batch(client, recorder, kinds, batch))
+        .buffer_unordered(MAX_CONCURRENT_CALLS);
     let mut outcome = Outcome::default();
     while let Some(failures) = calls.next().await {
         for failure in failures {
@@ -38,7 +38,7 @@ pub(crate) async fn all(
     outcome
 }
 
-async fn call(
+async fn bind_batch(
     client: &Client,
     recorder: &EventRecorder,
     kinds: &Kinds,
@@ -61,13 +61,13 @@ async fn call(
     let manager = intents.first().map_or("", |intent| intent.controller);
     let began = jiff::Timestamp::now();
     let client = client.with_field_manager(manager);
-    let refusals = match client.bind_all(bindings.collect()).await {
-        Ok(refusals) => refusals,
+    let rejections = match client.bind_all(bindings.collect()).await {
+        Ok(rejections) => rejections,
         Err(error) if error.is_unknown_call() => {
             // A server of an older release, while a cluster is upgraded.
             let results = futures_util::stream::iter(intents)
-                .map(|intent| carry_out(&client, recorder, kinds, intent))
-                .buffer_unordered(ONE_BY_ONE);
+                .map(|intent| execute_intent(&client, recorder, kinds, intent))
+                .buffer_unordered(FALLBACK_CONCURRENCY);
             return results
                 .filter_map(|result| std::future::ready(result.err()))
                 .collect()
@@ -79,13 +79,13 @@ async fn call(
             return failures.map(|it| Failure::unknown(it, &error)).collect();
         }
     };
-    let answers = intents.into_iter().zip(refusals);
-    let answers = answers.filter_map(|(intent, refusal)| {
-        let answer = match refusal {
+    let answers = intents.into_iter().zip(rejections);
+    let answers = answers.filter_map(|(intent, rejection)| {
+        let answer = match rejection {
             None => Ok(None),
             Some(status) => Err(Error::Status(status)),
         };
-        conclude(recorder, intent, began, answer).err()
+        report_result(recorder, intent, began, answer).err()
     });
     answers.collect()
 }

@@ -3,7 +3,9 @@
 use crate::cluster::serving_addresses;
 use crate::directory::{Directory, DirectoryError, Identity};
 use crate::token;
-use trireme_identity::{Authority, AuthorityError, Credential, Subject, signing_key_pem};
+use trireme_identity::{
+    AuthorityError, CertificateAuthority, Credential, Subject, signing_key_pem,
+};
 
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
@@ -18,25 +20,25 @@ pub enum BootstrapError {
 /// Writes everything a first server needs into its directory. Identity last: a run that was killed
 /// before that begins again.
 pub fn bootstrap(directory: &Directory, identity: &Identity) -> Result<(), BootstrapError> {
-    let cluster = Authority::generate("trireme-cluster-ca")?;
-    let peer = Authority::generate("trireme-peer-ca")?;
-    write_authority(directory, "ca", &cluster)?;
-    write_authority(directory, "peer-ca", &peer)?;
+    let cluster = CertificateAuthority::generate("trireme-cluster-ca")?;
+    let peer = CertificateAuthority::generate("trireme-peer-ca")?;
+    write_ca(directory, "ca", &cluster)?;
+    write_ca(directory, "peer-ca", &peer)?;
     directory.write("tls/service-account-key.pem", &signing_key_pem()?)?;
     let fingerprint = trireme_client::certificate_sha256(cluster.certificate_pem())?;
     directory.write("token", &token::generate(fingerprint).to_string())?;
-    issue_own(directory, identity, &cluster, &peer)?;
+    issue_server_certificates(directory, identity, &cluster, &peer)?;
     directory.write_identity(identity)?;
     Ok(())
 }
 
 /// Serving and peer certificates of a server that holds the authorities. Called again at a start
 /// when they have passed half of their life.
-pub fn issue_own(
+pub fn issue_server_certificates(
     directory: &Directory,
     identity: &Identity,
-    cluster: &Authority,
-    peer: &Authority,
+    cluster: &CertificateAuthority,
+    peer: &CertificateAuthority,
 ) -> Result<(), BootstrapError> {
     let own = own_addresses(identity);
     directory.write_credential(
@@ -71,16 +73,16 @@ pub fn own_addresses(identity: &Identity) -> Vec<String> {
     own
 }
 
-pub fn write_authority(
+pub fn write_ca(
     directory: &Directory,
     name: &str,
-    authority: &Authority,
+    ca: &CertificateAuthority,
 ) -> Result<(), DirectoryError> {
     directory.write_credential(
         name,
         &Credential {
-            certificate_pem: authority.certificate_pem().to_owned(),
-            key_pem: authority.key_pem().to_owned(),
+            certificate_pem: ca.certificate_pem().to_owned(),
+            key_pem: ca.key_pem().to_owned(),
         },
     )
 }

@@ -8,8 +8,10 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use trireme_api::Permission;
 use trireme_client::JoinToken;
-use trireme_identity::{Authority, Credential, Guests, Proof, Subject};
-use trireme_model::range::Range;
+use trireme_identity::{
+    CertificateAuthority, Credential, OptionalClientAuth, RenewalProof, Subject,
+};
+use trireme_model::cidr::IpRange;
 use trireme_proto::v1::cluster_server::Cluster;
 use trireme_proto::v1::{
     AddServerReply, AddServerRequest, AuthorityReply, AuthorityRequest, BackupRequest, JoinReply,
@@ -24,8 +26,8 @@ use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity as ServerIdentity, TOKEN_PUBLISHED};
 use crate::peers::Peers;
 use crate::secrets::{Keyring, root};
-use crate::token::{self as tokens, Refusal};
-use crate::{ranges, renewal};
+use crate::token::{self as tokens, TokenRejection};
+use crate::{dual_stack_cidr, renewal};
 
 /// How long one server waits for another's word on its health.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -40,7 +42,7 @@ pub struct ClusterService {
     pub identity: ServerIdentity,
     pub replica: Arc<Replica>,
     pub credentials: Arc<Credentials>,
-    pub guests: Arc<Guests>,
+    pub client_auth: Arc<OptionalClientAuth>,
     pub keyring: Arc<Keyring>,
     pub service_account_key_pem: String,
     pub peers: Peers,
@@ -69,23 +71,22 @@ impl Cluster for ClusterService {
         }
         let for_server = request.role() == join_request::Role::Server;
         terms
-            .ok_or(Refusal::Unknown)
+            .ok_or(TokenRejection::Unknown)
             .and_then(|terms| terms.allow(for_server, Timestamp::now()))
-            .map_err(|refusal| Status::unauthenticated(refusal.to_string()))?;
+            .map_err(|rejection| Status::unauthenticated(rejection.to_string()))?;
         check_name(&request.name)?;
         if let Some(address) = request.addresses.iter().find_map(|it| it.parse().ok()) {
-            ranges::check_address(&self.identity.cluster_cidr, address, for_server)
+            dual_stack_cidr::check_address(&self.identity.cluster_cidr, address, for_server)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
         }
-        let authority = self.credentials.authority();
-        let peer_authority = &self.credentials.peer_authority;
-        let sign = |authority: &Authority, pem: &str, subject: &Subject| {
-            authority
-                .sign(pem, subject)
+        let ca = self.credentials.ca();
+        let peer_ca = &self.credentials.peer_ca;
+        let sign = |ca: &CertificateAuthority, pem: &str, subject: &Subject| {
+            ca.sign(pem, subject)
                 .map_err(|error| Status::invalid_argument(format!("certificate request: {error}")))
         };
         let mut reply = JoinReply {
-            ca_pem: authority.certificate_pem().to_owned(),
+            ca_pem: ca.certificate_pem().to_owned(),
             servers: self.servers(),
             service_cidr: self.identity.service_cidr.clone(),
             cluster_cidr: self.identity.cluster_cidr.clone(),
@@ -96,14 +97,13 @@ impl Cluster for ClusterService {
         };
         match request.role() {
             join_request::Role::Node => {
-                self.refuse_taken_name(&request)?;
+                self.check_node_name_available(&request)?;
                 let subject = Subject {
                     common_name: format!("system:node:{}", request.name),
                     organization: Some("system:nodes".to_owned()),
                     addresses: addresses(&request),
                 };
-                reply.certificate_pem =
-                    sign(&authority, &request.certificate_request_pem, &subject)?;
+                reply.certificate_pem = sign(&ca, &request.certificate_request_pem, &subject)?;
             }
             join_request::Role::Server => {
                 let subject = Subject {
@@ -111,18 +111,17 @@ impl Cluster for ClusterService {
                     organization: Some("system:masters".to_owned()),
                     addresses: serving_addresses(&self.identity, &addresses(&request)),
                 };
-                reply.certificate_pem =
-                    sign(&authority, &request.certificate_request_pem, &subject)?;
+                reply.certificate_pem = sign(&ca, &request.certificate_request_pem, &subject)?;
                 let peer = Subject {
                     common_name: request.name.clone(),
                     organization: None,
                     addresses: addresses(&request),
                 };
                 reply.peer_certificate_pem =
-                    sign(peer_authority, &request.peer_certificate_request_pem, &peer)?;
-                reply.peer_ca_pem = peer_authority.certificate_pem().to_owned();
-                reply.ca_key_pem = authority.key_pem().to_owned();
-                reply.peer_ca_key_pem = peer_authority.key_pem().to_owned();
+                    sign(peer_ca, &request.peer_certificate_request_pem, &peer)?;
+                reply.peer_ca_pem = peer_ca.certificate_pem().to_owned();
+                reply.ca_key_pem = ca.key_pem().to_owned();
+                reply.peer_ca_key_pem = peer_ca.key_pem().to_owned();
                 reply.service_account_key_pem = self.service_account_key_pem.clone();
                 let secrets_key = self.directory.read(root::FILE);
                 let secrets_key =
@@ -156,7 +155,7 @@ impl Cluster for ClusterService {
             let reply = self.peers.add_server(&leader, server).await?;
             return Ok(Response::new(reply));
         }
-        self.replace_namesake(&server).await?;
+        self.remove_previous_incarnation(&server).await?;
         let member = Member {
             name: server.name.clone(),
             peer_address: server.peer_address.clone(),
@@ -167,7 +166,7 @@ impl Cluster for ClusterService {
             self.replica
                 .add_learner(server.id, member)
                 .await
-                .map_err(membership)?;
+                .map_err(membership_status)?;
         }
         if !self.replica.status().voters.contains(&server.id) {
             tokio::time::timeout(PROMOTE_TIMEOUT, self.replica.promote(server.id))
@@ -179,7 +178,7 @@ impl Cluster for ClusterService {
                         PROMOTE_TIMEOUT.as_secs()
                     ))
                 })?
-                .map_err(membership)?;
+                .map_err(membership_status)?;
         }
         Ok(Response::new(AddServerReply {
             servers: self.servers(),
@@ -199,7 +198,7 @@ impl Cluster for ClusterService {
         if !self.replica.status().members.contains_key(&id) {
             return Err(Status::not_found(format!("no server has the id {id}")));
         }
-        self.replica.remove(id).await.map_err(membership)?;
+        self.replica.remove(id).await.map_err(membership_status)?;
         Ok(Response::new(RemoveServerReply {
             servers: self.servers(),
         }))
@@ -207,15 +206,15 @@ impl Cluster for ClusterService {
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
         let request = request.into_inner();
-        let proof = Proof {
+        let proof = RenewalProof {
             certificate_pem: request.certificate_pem,
             request_pem: request.certificate_request_pem,
             signature: request.signature.into(),
         };
         let certificate_pem = renewal::renew(
             &self.replica,
-            &self.credentials.authority(),
-            &self.guests,
+            &self.credentials.ca(),
+            &self.client_auth,
             &proof,
         )
         .await?;
@@ -226,7 +225,7 @@ impl Cluster for ClusterService {
         &self,
         _: Request<AuthorityRequest>,
     ) -> Result<Response<AuthorityReply>, Status> {
-        let ca_pem = self.credentials.authority().certificate_pem().to_owned();
+        let ca_pem = self.credentials.ca().certificate_pem().to_owned();
         Ok(Response::new(AuthorityReply { ca_pem }))
     }
 
@@ -240,12 +239,12 @@ impl Cluster for ClusterService {
             certificate_pem: ca_pem,
             key_pem: ca_key_pem,
         };
-        let done = self.credentials.succeed(&next);
+        let done = self.credentials.rotate_ca(&next);
         done.map_err(|error| Status::internal(format!("{error:#}")))?;
         Ok(Response::new(SetAuthorityReply {}))
     }
 
-    type BackupStream = backup::Parts;
+    type BackupStream = backup::BackupStream;
 
     async fn backup(
         &self,
@@ -267,7 +266,7 @@ impl Cluster for ClusterService {
         Permission::EncryptionStatus.require(&request)?;
         let barrier = self.replica.read_barrier().await;
         barrier.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(self.keyring.standing()?))
+        Ok(Response::new(self.keyring.encryption_status()?))
     }
 
     async fn rotate_secrets(
@@ -291,19 +290,19 @@ impl Cluster for ClusterService {
         if only_this {
             servers.push(own);
         } else {
-            let asked = status
+            let pending = status
                 .members
                 .iter()
                 .filter(|(id, _)| **id != status.id)
                 .map(|(id, member)| async move {
-                    let asked = self.peers.status(&member.api_address);
-                    match tokio::time::timeout(STATUS_TIMEOUT, asked).await {
+                    let pending = self.peers.status(&member.api_address);
+                    match tokio::time::timeout(STATUS_TIMEOUT, pending).await {
                         Ok(Ok(status)) => status,
                         Ok(Err(error)) => unreachable_server(*id, member, error.message()),
                         Err(_) => unreachable_server(*id, member, "no answer"),
                     }
                 });
-            servers.extend(futures_util::future::join_all(asked).await);
+            servers.extend(futures_util::future::join_all(pending).await);
             // An unreachable learner does not count towards the quorum.
             for server in &mut servers {
                 if server
@@ -342,7 +341,7 @@ impl ClusterService {
 
     /// A node that joins takes over the Node of its name, as a machine that was set up anew does. One that lives at
     /// another address is somebody else's.
-    fn refuse_taken_name(&self, request: &JoinRequest) -> Result<(), Status> {
+    fn check_node_name_available(&self, request: &JoinRequest) -> Result<(), Status> {
         let node = renewal::node(&self.replica, &request.name)?.unwrap_or_default();
         let entry = |list: &str, kind: &str, field: &str| {
             let all = node["status"][list].as_array()?;
@@ -365,7 +364,7 @@ impl ClusterService {
         let members = self.replica.status().members;
         members
             .iter()
-            .map(|(id, member)| wire(*id, member))
+            .map(|(id, member)| to_proto(*id, member))
             .collect()
     }
 
@@ -379,7 +378,7 @@ impl ClusterService {
                 api_address: self.identity.api_address.clone(),
                 peer_address: self.identity.peer_address.clone(),
             },
-            |member| wire(status.id, member),
+            |member| to_proto(status.id, member),
         );
         let message = if status.disk_full {
             "the disk is full: writes are refused until space is freed"
@@ -398,11 +397,11 @@ impl ClusterService {
             healthy: message.is_empty(),
             message: message.to_owned(),
             pid: std::process::id(),
-            level: status.level,
-            greatest_level: status.greatest_level,
+            level: status.cluster_version,
+            greatest_level: status.max_cluster_version,
             program: self.version.clone(),
-            next_level: status.rise.map_or(0, |rise| rise.level),
-            next_level_seconds: status.rise.map_or(0, |rise| {
+            next_level: status.finalization.map_or(0, |rise| rise.version),
+            next_level_seconds: status.finalization.map_or(0, |rise| {
                 rise.at.saturating_duration_since(Instant::now()).as_secs()
             }),
         }
@@ -427,7 +426,7 @@ impl ClusterService {
 
     /// A server that comes back with an empty disk keeps its name and address but has a new id:
     /// the old one leaves the membership first. A name at another address is somebody else's.
-    async fn replace_namesake(&self, server: &Server) -> Result<(), Status> {
+    async fn remove_previous_incarnation(&self, server: &Server) -> Result<(), Status> {
         let status = self.replica.status();
         for (id, member) in &status.members {
             if *id == server.id || member.name != server.name {
@@ -439,7 +438,7 @@ impl ClusterService {
                     server.name, member.peer_address, server.name
                 )));
             }
-            self.replica.remove(*id).await.map_err(membership)?;
+            self.replica.remove(*id).await.map_err(membership_status)?;
         }
         Ok(())
     }
@@ -464,11 +463,11 @@ pub fn serving_addresses(identity: &ServerIdentity, own: &[String]) -> Vec<Strin
 
 /// The address of Service `kubernetes`: the first of the first range.
 fn first_address(cidr: &str) -> Option<String> {
-    let range: Range = cidr.split(',').next()?.parse().ok()?;
-    Some(range.at(1).to_string())
+    let primary: IpRange = cidr.split(',').next()?.parse().ok()?;
+    Some(primary.at(1).to_string())
 }
 
-fn wire(id: u64, member: &Member) -> Server {
+fn to_proto(id: u64, member: &Member) -> Server {
     Server {
         id,
         name: member.name.clone(),
@@ -477,12 +476,12 @@ fn wire(id: u64, member: &Member) -> Server {
     }
 }
 
-fn unreachable_server(id: u64, member: &Member, why: &str) -> ServerStatus {
+fn unreachable_server(id: u64, member: &Member, cause: &str) -> ServerStatus {
     ServerStatus {
-        server: Some(wire(id, member)),
+        server: Some(to_proto(id, member)),
         role: "follower".to_owned(),
         healthy: false,
-        message: format!("unreachable: {why}"),
+        message: format!("unreachable: {cause}"),
         ..ServerStatus::default()
     }
 }
@@ -514,13 +513,13 @@ fn check_name(name: &str) -> Result<(), Status> {
     )))
 }
 
-fn membership(error: MembershipError) -> Status {
+fn membership_status(error: MembershipError) -> Status {
     match error {
         MembershipError::NoLeader | MembershipError::Stopped(_) => {
             Status::unavailable(error.to_string())
         }
-        MembershipError::Unfinished(_) => Status::deadline_exceeded(error.to_string()),
-        MembershipError::Initialized | MembershipError::Refused(_) => {
+        MembershipError::TimedOut(_) => Status::deadline_exceeded(error.to_string()),
+        MembershipError::Initialized | MembershipError::Rejected(_) => {
             Status::failed_precondition(error.to_string())
         }
     }
@@ -531,7 +530,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_service_address_is_one_past_the_range() {
+    fn kubernetes_service_gets_first_address_of_primary_cidr() {
         assert_eq!(first_address("10.43.0.0/16").as_deref(), Some("10.43.0.1"));
         assert_eq!(
             first_address("fd43::/112,10.43.0.0/16").as_deref(),
@@ -543,8 +542,8 @@ mod tests {
     #[test]
     fn names_are_dns_names() {
         assert!(check_name("node-1.rack").is_ok());
-        for wrong in ["", "-a", "a-", "A", "a b", "a/b", &"a".repeat(64)] {
-            assert!(check_name(wrong).is_err(), "{wrong}");
+        for invalid in ["", "-a", "a-", "A", "a b", "a/b", &"a".repeat(64)] {
+            assert!(check_name(invalid).is_err(), "{invalid}");
         }
     }
 }

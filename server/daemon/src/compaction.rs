@@ -13,25 +13,26 @@ use trireme_state::Command;
 const SAMPLES: u32 = 10;
 
 /// Runs until cancelled, on every server, so that one that becomes the leader knows what is old.
-pub async fn run(replica: Arc<Replica>, history: Duration, ended: CancellationToken) {
+pub async fn run(replica: Arc<Replica>, history: Duration, shutdown: CancellationToken) {
     let mut samples = VecDeque::new();
     let leadership = replica.leadership();
     loop {
         tokio::select! {
             () = tokio::time::sleep(history / SAMPLES) => {}
-            () = ended.cancelled() => return,
+            () = shutdown.cancelled() => return,
         }
         samples.push_back((tokio::time::Instant::now(), replica.revision()));
         let mut due = None;
-        while let Some((noted, revision)) = samples.front().copied() {
-            if noted.elapsed() < history {
+        while let Some((sampled_at, revision)) = samples.front().copied() {
+            if sampled_at.elapsed() < history {
                 break;
             }
             due = Some(revision);
             samples.pop_front();
         }
-        let leads = leadership.borrow().is_leader;
-        let Some(revision) = due.filter(|revision| leads && *revision > replica.compacted()) else {
+        let is_leader = leadership.borrow().is_leader;
+        let Some(revision) = due.filter(|revision| is_leader && *revision > replica.compacted())
+        else {
             continue;
         };
         if let Err(error) = replica.propose(Command::Compact { revision }).await {

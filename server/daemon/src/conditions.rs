@@ -18,9 +18,9 @@ use crate::execute::execute;
 
 /// The least time between two looks at all objects. A burst of changes (`kubectl apply` of a
 /// directory) is looked at once, when what refers to what is there.
-const INTERVAL: Duration = Duration::from_millis(500);
+const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 /// After a write was refused, by a quota or a policy, which seldom changes its mind at once.
-const AFTER_REFUSAL: Duration = Duration::from_secs(3);
+const REJECTION_BACKOFF: Duration = Duration::from_secs(3);
 /// Events expire after an hour. A warning that still applies is recorded again before that.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
@@ -55,7 +55,7 @@ pub async fn run(
     recorder: EventRecorder,
     source: MeshSource,
     mut changes: watch::Receiver<u64>,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 ) {
     // Only built-in objects are written.
     let kinds = Kinds::built_in();
@@ -69,8 +69,8 @@ pub async fn run(
                 repeat_at = Instant::now() + WARNING_INTERVAL;
             }
             changed = changes.changed(), if settled => if changed.is_err() { return },
-            () = tokio::time::sleep(INTERVAL), if !settled => {}
-            () = ended.cancelled() => return,
+            () = tokio::time::sleep(DEBOUNCE_INTERVAL), if !settled => {}
+            () = shutdown.cancelled() => return,
         }
         if settled {
             // Let a burst come in.
@@ -90,10 +90,10 @@ pub async fn run(
         // Looked at again after a pause: by then the view has seen what was written, and a write
         // from a stale view was refused by its precondition.
         let outcome = execute(&client, &recorder, &kinds, plan).await;
-        if let Some(refusal) = outcome.refusal {
-            tracing::warn!(refusal, "writing statuses of the mesh's objects");
-            ended
-                .run_until_cancelled(tokio::time::sleep(AFTER_REFUSAL))
+        if let Some(rejection) = outcome.rejection {
+            tracing::warn!(rejection, "writing statuses of the mesh's objects");
+            shutdown
+                .run_until_cancelled(tokio::time::sleep(REJECTION_BACKOFF))
                 .await;
         }
     }

@@ -18,35 +18,35 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::Api;
 use trireme_client::{Client, EventRecorder};
 use trireme_controllers::{
-    Action, Change, Configuration, Controller, Intent, ObjectKey, Plan, View, schedule,
+    Action, Change, Configuration, Controller, Intent, ObjectKey, Plan, View, scheduler,
 };
-use trireme_identity::Authority;
+use trireme_identity::CertificateAuthority;
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_raft::Replica;
 use trireme_state::{EventKind, Revision};
 
+use crate::autoscaler_metrics::MetricsPoller;
 use crate::execute::{Outcome, execute, is_binding};
-use crate::feed::{self, Feed, News};
-use crate::usage::Measurement;
-use crate::{certify, stored};
+use crate::informer::{self, Informer, InformerUpdate};
+use crate::{csr_signer, stored};
 
 /// Plans carried out at once. Each holds its own writes in flight; more would only queue in Raft.
-const CONCURRENT_PLANS: usize = 64;
+const MAX_CONCURRENT_PLANS: usize = 64;
 /// Back-off of a key whose plan was refused, doubling.
-const BACK_OFF_FIRST: Duration = Duration::from_millis(20);
-const BACK_OFF_MAX: Duration = Duration::from_secs(30);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Plans of the scheduler whose bindings are written while the next one is made. What it decides on counts them as bound; were
 /// there more, a pod that is refused would hear of it late.
-const BINDING_PLANS: usize = 4;
+const MAX_BINDING_PLANS: usize = 4;
 /// Pause of the scheduler after a write was refused that was no binding.
-const SCHEDULER_RETRY: Duration = Duration::from_secs(1);
+const SCHEDULER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// When nothing wakes the loop earlier: clocks of conditions are looked at this often at least.
-const IDLE_WAKE: Duration = Duration::from_secs(10);
+const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A controller's index and the key that it looks at.
-type Item = (usize, ObjectKey);
+type WorkItem = (usize, ObjectKey);
 
-struct Control {
+struct ControlLoop {
     client: Client,
     recorder: EventRecorder,
     view: View,
@@ -56,23 +56,23 @@ struct Control {
     /// Bindings that are to be written next.
     bindings: VecDeque<Plan>,
     /// Those and the ones that are being written.
-    binding: usize,
+    pending_binding_plans: usize,
     /// The scheduler rests as long as its last plan took: where pods wait that fit nowhere, every change would call for a plan,
     /// and nothing else would have a core.
-    rests_until: Instant,
-    ready: BTreeSet<Item>,
-    delayed: BTreeSet<(Instant, Item)>,
+    scheduler_paused_until: Instant,
+    ready: BTreeSet<WorkItem>,
+    delayed: BTreeSet<(Instant, WorkItem)>,
     /// When an item is due, to keep one delay for each.
-    due: BTreeMap<Item, Instant>,
+    due: BTreeMap<WorkItem, Instant>,
     /// Being carried out; true when something changed meanwhile.
-    busy: BTreeMap<Item, bool>,
+    busy: BTreeMap<WorkItem, bool>,
     /// The revision of the last plan's writes, where the view has not reached it.
-    unseen: BTreeMap<Item, Revision>,
+    unobserved_writes: BTreeMap<WorkItem, Revision>,
     /// Consecutive refusals.
-    refusals: BTreeMap<Item, u32>,
+    failures: BTreeMap<WorkItem, u32>,
     /// The revision that the view shows.
-    reached: Revision,
-    measurement: Measurement,
+    view_revision: Revision,
+    measurement: MetricsPoller,
 }
 
 /// Runs until `ended`; the caller starts it when this server has become the leader.
@@ -81,17 +81,17 @@ pub async fn run(
     client: Client,
     recorder: EventRecorder,
     configuration: Configuration,
-    authority: Arc<Authority>,
+    ca: Arc<CertificateAuthority>,
     replica: Arc<Replica>,
     served: watch::Receiver<Arc<Kinds>>,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 ) {
-    let (runtime, ended) = (Handle::current(), ended.child_token());
+    let (runtime, shutdown) = (Handle::current(), shutdown.child_token());
     // A thread does not end by being dropped.
-    let _ending = ended.clone().drop_guard();
+    let _cancel_on_drop = shutdown.clone().drop_guard();
     let thread = tokio::task::spawn_blocking(move || {
-        let control = Control::new(client, recorder, &configuration);
-        runtime.block_on(control.run(api, authority, Feed::new(replica), served, ended));
+        let control = ControlLoop::new(client, recorder, &configuration);
+        runtime.block_on(control.run(api, ca, Informer::new(replica), served, shutdown));
     });
     resume_panic(thread.await);
 }
@@ -104,14 +104,14 @@ pub(crate) fn resume_panic<T>(joined: Result<T, JoinError>) -> Option<T> {
     }
 }
 
-impl Control {
-    fn new(client: Client, recorder: EventRecorder, configuration: &Configuration) -> Control {
+impl ControlLoop {
+    fn new(client: Client, recorder: EventRecorder, configuration: &Configuration) -> ControlLoop {
         let controllers = trireme_controllers::controllers(configuration);
-        Control {
+        ControlLoop {
             scheduler: controllers.len(),
             bindings: VecDeque::new(),
-            binding: 0,
-            rests_until: Instant::now(),
+            pending_binding_plans: 0,
+            scheduler_paused_until: Instant::now(),
             view: View::new(trireme_client::now()),
             client,
             recorder,
@@ -120,43 +120,43 @@ impl Control {
             delayed: BTreeSet::new(),
             due: BTreeMap::new(),
             busy: BTreeMap::new(),
-            unseen: BTreeMap::new(),
-            refusals: BTreeMap::new(),
-            reached: 0,
-            measurement: Measurement::default(),
+            unobserved_writes: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            view_revision: 0,
+            measurement: MetricsPoller::default(),
         }
     }
 
     async fn run(
         mut self,
         api: Arc<Api>,
-        authority: Arc<Authority>,
-        mut feed: Feed,
+        ca: Arc<CertificateAuthority>,
+        mut informer: Informer,
         mut served: watch::Receiver<Arc<Kinds>>,
-        ended: CancellationToken,
+        shutdown: CancellationToken,
     ) {
         served.mark_changed();
-        let mut running: JoinSet<(Item, Outcome)> = JoinSet::new();
+        let mut running: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
         loop {
-            let wake = match feed.reached() {
-                Some(_) => self.wake(),
-                None => Instant::now() + IDLE_WAKE,
+            let wake = match informer.synced_revision() {
+                Some(_) => self.next_wakeup(),
+                None => Instant::now() + IDLE_INTERVAL,
             };
             tokio::select! {
                 biased;
-                () = ended.cancelled() => break,
+                () = shutdown.cancelled() => break,
                 Ok(()) = served.changed() => {
                     let kinds = served.borrow_and_update().clone();
-                    feed.serve(&kinds);
+                    informer.set_kinds(&kinds);
                     self.view.set_kinds(kinds);
                 }
                 Some(usage) = self.measurement.finished() => {
                     self.view.set_now(trireme_client::now());
                     self.view.set_pod_usage(usage.pods);
-                    self.view.set_answers(usage.answers);
+                    self.view.set_metric_responses(usage.answers);
                     self.queue_measured();
                 }
-                news = feed.next() => self.hear(news),
+                update = informer.next() => self.apply_update(update),
                 Some(finished) = running.join_next() => self.finish(finished),
                 () = tokio::time::sleep_until(wake) => {}
             }
@@ -164,7 +164,7 @@ impl Control {
             while let Some(finished) = running.try_join_next() {
                 self.finish(finished);
             }
-            let Some(reached) = feed.reached() else {
+            let Some(reached) = informer.synced_revision() else {
                 continue;
             };
             self.advance(reached);
@@ -172,11 +172,11 @@ impl Control {
                 .begin_if_due(&self.client, &api, &self.view);
             self.release_due();
             self.view.set_now(trireme_client::now());
-            while running.len() < CONCURRENT_PLANS && !ended.is_cancelled() {
+            while running.len() < MAX_CONCURRENT_PLANS && !shutdown.is_cancelled() {
                 let Some((item, mut plan)) = self.decide() else {
                     break;
                 };
-                certify::fulfil(&authority, &mut plan);
+                csr_signer::sign_requests(&ca, &mut plan);
                 let (client, recorder) = (self.client.clone(), self.recorder.clone());
                 let kinds = self.view.kinds().clone();
                 running.spawn(async move {
@@ -190,28 +190,30 @@ impl Control {
     }
 
     /// When there is something to decide although nothing happens.
-    fn wake(&self) -> Instant {
+    fn next_wakeup(&self) -> Instant {
         let delayed = self.delayed.first().map(|(due, _)| *due);
-        let rested = self.scheduler_waits().then_some(self.rests_until);
-        let times = [rested, self.measurement.due()].into_iter().flatten();
+        let resume_at = self
+            .is_scheduler_paused()
+            .then_some(self.scheduler_paused_until);
+        let times = [resume_at, self.measurement.due()].into_iter().flatten();
         times.fold(
-            delayed.unwrap_or_else(|| Instant::now() + IDLE_WAKE),
+            delayed.unwrap_or_else(|| Instant::now() + IDLE_INTERVAL),
             Instant::min,
         )
     }
 
-    fn hear(&mut self, news: News) {
+    fn apply_update(&mut self, update: InformerUpdate) {
         self.view.set_now(trireme_client::now());
-        match news {
-            News::All(kind, all) => {
-                let (gone, changed) = feed::differences(&self.view, &kind, &all);
+        match update {
+            InformerUpdate::Listed(kind, all) => {
+                let (deleted, changed) = informer::diff(&self.view, &kind, &all);
                 let changed = changed.into_iter().filter_map(stored::object);
-                let gone = gone.into_iter().map(Change::Delete);
-                for change in gone.chain(changed.map(Change::Upsert)) {
+                let deleted = deleted.into_iter().map(Change::Delete);
+                for change in deleted.chain(changed.map(Change::Upsert)) {
                     self.observe(&kind, change);
                 }
             }
-            News::Events(events) => {
+            InformerUpdate::Events(events) => {
                 for (kind, event) in events {
                     let change = match event.kind {
                         EventKind::Put => stored::object(&event.kv).map(Change::Upsert),
@@ -235,14 +237,16 @@ impl Control {
         };
         let (before, after) = (transition.before.as_ref(), transition.after.as_ref());
         if kind == kinds::HORIZONTAL_POD_AUTOSCALER && before.is_none() {
-            self.measurement.hurry();
+            self.measurement.poll_now();
         }
         for index in 0..self.controllers.len() {
             for key in self.controllers[index].enqueue(&self.view, kind, before, after) {
                 self.queue((index, key));
             }
         }
-        if schedule::concerns(kind) || schedule::configures(kind, &transition.key) {
+        if scheduler::affects_scheduling(kind)
+            || scheduler::is_scheduler_config(kind, &transition.key)
+        {
             self.queue((self.scheduler, ObjectKey::default()));
         }
     }
@@ -250,22 +254,24 @@ impl Control {
     /// Pods were measured anew.
     fn queue_measured(&mut self) {
         for index in 0..self.controllers.len() {
-            for key in self.controllers[index].measured(&self.view) {
+            for key in self.controllers[index].enqueue_for_metrics(&self.view) {
                 self.queue((index, key));
             }
         }
     }
 
     fn advance(&mut self, reached: Revision) {
-        self.reached = reached;
-        let seen = self.unseen.extract_if(.., |_, written| *written <= reached);
-        let seen: Vec<Item> = seen.map(|(item, _)| item).collect();
+        self.view_revision = reached;
+        let seen = self
+            .unobserved_writes
+            .extract_if(.., |_, written| *written <= reached);
+        let seen: Vec<WorkItem> = seen.map(|(item, _)| item).collect();
         for item in seen {
             self.queue(item);
         }
     }
 
-    fn queue(&mut self, item: Item) {
+    fn queue(&mut self, item: WorkItem) {
         if let Some(changed) = self.busy.get_mut(&item) {
             *changed = true;
             return;
@@ -273,7 +279,7 @@ impl Control {
         self.ready.insert(item);
     }
 
-    fn delay(&mut self, item: Item, after: Duration) {
+    fn delay(&mut self, item: WorkItem, after: Duration) {
         let due = Instant::now() + after;
         if let Some(known) = self.due.get(&item) {
             if *known <= due {
@@ -298,23 +304,25 @@ impl Control {
     }
 
     /// The scheduler has something to decide, and rests.
-    fn scheduler_waits(&self) -> bool {
+    fn is_scheduler_paused(&self) -> bool {
         let item = (self.scheduler, ObjectKey::default());
-        self.ready.contains(&item) && self.rests_until > Instant::now()
+        self.ready.contains(&item) && self.scheduler_paused_until > Instant::now()
     }
 
-    fn may_decide(&self, item: &Item) -> bool {
-        let scheduler_is_free =
-            || self.binding < BINDING_PLANS && self.rests_until <= Instant::now();
-        !self.unseen.contains_key(item)
+    fn may_decide(&self, item: &WorkItem) -> bool {
+        let scheduler_is_free = || {
+            self.pending_binding_plans < MAX_BINDING_PLANS
+                && self.scheduler_paused_until <= Instant::now()
+        };
+        !self.unobserved_writes.contains_key(item)
             && !self.backing_off(item)
             && (item.0 != self.scheduler || scheduler_is_free())
     }
 
     fn schedule(&mut self, seed: u64) -> Plan {
         let began = Instant::now();
-        let mut plan = schedule::plan(&self.view, seed);
-        self.rests_until = Instant::now() + began.elapsed();
+        let mut plan = scheduler::plan(&self.view, seed);
+        self.scheduler_paused_until = Instant::now() + began.elapsed();
         let intents = std::mem::take(&mut plan.intents).into_iter();
         let (bindings, others): (Vec<Intent>, Vec<Intent>) = intents.partition(is_binding);
         plan.intents = others;
@@ -331,7 +339,7 @@ impl Control {
             }
         }
         if !bindings.is_empty() {
-            self.binding += 1;
+            self.pending_binding_plans += 1;
             self.bindings.push_back(Plan {
                 intents: bindings,
                 ..Plan::default()
@@ -341,7 +349,7 @@ impl Control {
     }
 
     /// The next plan that holds something to do.
-    fn decide(&mut self) -> Option<(Item, Plan)> {
+    fn decide(&mut self) -> Option<(WorkItem, Plan)> {
         loop {
             if let Some(bindings) = self.bindings.pop_front() {
                 return Some(((self.scheduler + 1, ObjectKey::default()), bindings));
@@ -358,12 +366,12 @@ impl Control {
                 Some(controller) => controller.reconcile(&self.view, key, seed),
                 None => self.schedule(seed),
             };
-            self.view.note_recommended(key, &plan.recommended);
+            self.view.record_recommendations(key, &plan.recommended);
             if let Some(after) = plan.requeue_after {
                 self.delay(item.clone(), after.unsigned_abs());
             }
             if plan.is_empty() {
-                self.refusals.remove(&item);
+                self.failures.remove(&item);
                 continue;
             }
             self.busy.insert(item.clone(), false);
@@ -373,29 +381,29 @@ impl Control {
 
     /// A refused key waits for its delay even when something changes, so that a write which is
     /// refused again and again costs one request in each interval.
-    fn backing_off(&self, item: &Item) -> bool {
-        self.refusals.contains_key(item)
+    fn backing_off(&self, item: &WorkItem) -> bool {
+        self.failures.contains_key(item)
             && self.due.get(item).is_some_and(|due| *due > Instant::now())
     }
 
-    fn finish(&mut self, finished: Result<(Item, Outcome), JoinError>) {
+    fn finish(&mut self, finished: Result<(WorkItem, Outcome), JoinError>) {
         let Some((item, outcome)) = resume_panic(finished) else {
             return;
         };
         let changed = self.busy.remove(&item).unwrap_or(false);
         for (namespace, name) in &outcome.unbound {
-            self.view.forget(&ObjectKey::new(namespace, name));
+            self.view.forget_assumed(&ObjectKey::new(namespace, name));
         }
         if let Some(controller) = self.controllers.get(item.0) {
             let name = controller.name();
-            if outcome.refusal.is_some() || outcome.written.is_some() {
+            if outcome.rejection.is_some() || outcome.written.is_some() {
                 self.view
-                    .note_failure(name, &item.1, outcome.refusal.clone());
+                    .record_failure(name, &item.1, outcome.rejection.clone());
             }
         }
-        let failed = outcome.conflict || outcome.refusal.is_some();
+        let failed = outcome.conflict || outcome.rejection.is_some();
         if item.0 > self.scheduler {
-            self.binding -= 1;
+            self.pending_binding_plans -= 1;
             // The view makes the refused pods wait (View::forget); the others must not.
             if failed {
                 self.queue((self.scheduler, ObjectKey::default()));
@@ -403,27 +411,27 @@ impl Control {
             return;
         }
         // Also of a plan that failed in part: the next must not give away what this one has given.
-        if let Some(written) = outcome.written.filter(|it| *it > self.reached) {
-            self.unseen.insert(item.clone(), written);
+        if let Some(written) = outcome.written.filter(|it| *it > self.view_revision) {
+            self.unobserved_writes.insert(item.clone(), written);
         }
         if failed && item.0 == self.scheduler {
             // What was refused calls for another look when it changes.
             if changed {
                 self.ready.insert(item);
             } else {
-                self.delay(item, SCHEDULER_RETRY);
+                self.delay(item, SCHEDULER_RETRY_INTERVAL);
             }
             return;
         }
         if failed {
-            let refusals = self.refusals.entry(item.clone()).or_insert(0);
-            let pause = BACK_OFF_FIRST
-                .saturating_mul(2_u32.saturating_pow(*refusals))
-                .min(BACK_OFF_MAX);
-            *refusals = refusals.saturating_add(1);
+            let failures = self.failures.entry(item.clone()).or_insert(0);
+            let pause = INITIAL_BACKOFF
+                .saturating_mul(2_u32.saturating_pow(*failures))
+                .min(MAX_BACKOFF);
+            *failures = failures.saturating_add(1);
             self.delay(item.clone(), pause);
         } else {
-            self.refusals.remove(&item);
+            self.failures.remove(&item);
         }
         if changed {
             self.ready.insert(item);

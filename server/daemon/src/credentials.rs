@@ -7,30 +7,32 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use trireme_identity::{Authority, Credential, Live, Span, Subject, Trust};
+use trireme_identity::{
+    CertificateAuthority, Credential, ReloadableCertificate, Subject, TrustStore, Validity,
+};
 
-use crate::bootstrap::issue_own;
+use crate::bootstrap::issue_server_certificates;
 use crate::directory::{Directory, Identity};
 use crate::kubeconfig::kubeconfig;
 
 /// Longest wait for the next look: the machine may have slept, or its clock been set.
-const LOOK: Duration = Duration::from_secs(3600);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// After a renewal that failed, as for want of disk space.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub struct Credentials {
     pub directory: Directory,
     pub identity: Identity,
-    pub peer_authority: Arc<Authority>,
+    pub peer_ca: Arc<CertificateAuthority>,
     /// Whom this server believes at its API, and others at theirs.
-    pub trust: Arc<Trust>,
-    authority: RwLock<Arc<Authority>>,
+    pub trust: Arc<TrustStore>,
+    ca: RwLock<Arc<CertificateAuthority>>,
     /// Counts the authorities that this server has had.
-    successions: watch::Sender<u64>,
+    ca_rotations: watch::Sender<u64>,
     /// Shown to clients, and to other servers' APIs.
-    pub server: Arc<Live>,
+    pub server: Arc<ReloadableCertificate>,
     /// Shown to peers.
-    pub peer: Arc<Live>,
+    pub peer: Arc<ReloadableCertificate>,
     lifetime: Duration,
 }
 
@@ -42,79 +44,77 @@ impl Credentials {
         lifetime: Duration,
         moved: bool,
     ) -> Result<Credentials> {
-        let authority = |name: &str| -> Result<Arc<Authority>> {
+        let ca = |name: &str| -> Result<Arc<CertificateAuthority>> {
             let credential = required(directory, name)?;
-            let authority = Authority::from_pem(&credential.certificate_pem, &credential.key_pem)?;
-            Ok(Arc::new(authority.with_lifetime(lifetime)))
+            let ca =
+                CertificateAuthority::from_pem(&credential.certificate_pem, &credential.key_pem)?;
+            Ok(Arc::new(ca.with_lifetime(lifetime)))
         };
-        let (authority, peer_authority) = (authority("ca")?, authority("peer-ca")?);
+        let (ca, peer_ca) = (ca("ca")?, ca("peer-ca")?);
         let now = SystemTime::now();
         let due = |name| is_due(directory, name, lifetime, now);
         if moved || due("server")? || due("peer")? {
             tracing::info!("renewing this server's certificates");
-            issue_own(directory, identity, &authority, &peer_authority)?;
+            issue_server_certificates(directory, identity, &ca, &peer_ca)?;
         }
         Ok(Credentials {
-            trust: Trust::of(authority.certificate_pem())?,
-            authority: RwLock::new(authority),
-            successions: watch::Sender::new(0),
-            server: live(directory, "server")?,
-            peer: live(directory, "peer")?,
+            trust: TrustStore::of(ca.certificate_pem())?,
+            ca: RwLock::new(ca),
+            ca_rotations: watch::Sender::new(0),
+            server: load_reloadable(directory, "server")?,
+            peer: load_reloadable(directory, "peer")?,
             directory: directory.clone(),
             identity: identity.clone(),
-            peer_authority,
+            peer_ca,
             lifetime,
         })
     }
 
     /// By which it certifies.
-    pub fn authority(&self) -> Arc<Authority> {
-        let authority = self.authority.read();
-        authority.unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn ca(&self) -> Arc<CertificateAuthority> {
+        let ca = self.ca.read();
+        ca.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Tells of each authority that takes the place of another.
-    pub fn successions(&self) -> watch::Receiver<u64> {
-        self.successions.subscribe()
+    pub fn ca_rotations(&self) -> watch::Receiver<u64> {
+        self.ca_rotations.subscribe()
     }
 
     /// Certifies by another authority from now on, itself first.
-    pub fn succeed(&self, authority: &Credential) -> Result<()> {
-        let next = Authority::from_pem(&authority.certificate_pem, &authority.key_pem)?;
+    pub fn rotate_ca(&self, ca: &Credential) -> Result<()> {
+        let next = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
         let next = Arc::new(next.with_lifetime(self.lifetime));
-        self.directory.write_credential("ca", authority)?;
+        self.directory.write_credential("ca", ca)?;
         // It believes those whom it is about to certify before it does.
         self.trust.replace(next.certificate_pem())?;
-        *self
-            .authority
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = next.clone();
-        issue_own(&self.directory, &self.identity, &next, &self.peer_authority)?;
+        *self.ca.write().unwrap_or_else(PoisonError::into_inner) = next.clone();
+        issue_server_certificates(&self.directory, &self.identity, &next, &self.peer_ca)?;
         self.server.replace(&required(&self.directory, "server")?)?;
         self.directory
-            .write_credential("admin", &administrator(&next)?)?;
+            .write_credential("admin", &issue_admin(&next)?)?;
         self.write_kubeconfig()?;
-        self.successions.send_modify(|count| *count += 1);
+        self.ca_rotations.send_modify(|count| *count += 1);
         tracing::info!("the cluster has another authority");
         Ok(())
     }
 
     /// Renews what is due, for as long as the server runs.
-    pub async fn keep(self: Arc<Self>, ended: CancellationToken) {
+    pub async fn run_renewal(self: Arc<Self>, shutdown: CancellationToken) {
         loop {
-            let pause = match self.renew() {
+            let delay = match self.renew() {
                 Ok(next) => next,
                 Err(error) => {
                     tracing::error!(
                         error = format!("{error:#}"),
                         "renewing certificates; trying again"
                     );
-                    RETRY
+                    RETRY_INTERVAL
                 }
             };
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
-                () = ended.cancelled() => return,
+                () = tokio::time::sleep(delay) => {}
+                () = shutdown.cancelled() => return,
             }
         }
     }
@@ -127,41 +127,37 @@ impl Credentials {
             let Credentials {
                 directory,
                 identity,
-                peer_authority,
+                peer_ca,
                 ..
             } = self;
-            issue_own(directory, identity, &self.authority(), peer_authority)?;
+            issue_server_certificates(directory, identity, &self.ca(), peer_ca)?;
             for (name, live) in [("server", &self.server), ("peer", &self.peer)] {
                 live.replace(&required(directory, name)?)?;
             }
             tracing::info!("this server's certificates are renewed");
         }
         self.write_kubeconfig()?;
-        let admin = live(&self.directory, "admin")?;
-        let next = [&self.server, &self.peer, &admin].map(|live| live.span().due());
+        let admin = load_reloadable(&self.directory, "admin")?;
+        let next = [&self.server, &self.peer, &admin].map(|live| live.validity().renewal_time());
         let next = next.into_iter().min().unwrap_or(now);
-        let pause = next.duration_since(now).unwrap_or_default();
-        Ok(pause.clamp(Duration::from_secs(1), LOOK))
+        let delay = next.duration_since(now).unwrap_or_default();
+        Ok(delay.clamp(Duration::from_secs(1), MAX_CHECK_INTERVAL))
     }
 
     /// The administrator's, on every server: the first may be lost, and with it the only one.
     pub fn write_kubeconfig(&self) -> Result<()> {
         let now = SystemTime::now();
-        let known = self.directory.credential("admin")?;
-        let admin = match known {
+        let stored = self.directory.credential("admin")?;
+        let admin = match stored {
             Some(admin) if !is_due(&self.directory, "admin", self.lifetime, now)? => admin,
             _ => {
-                let admin = administrator(&self.authority())?;
+                let admin = issue_admin(&self.ca())?;
                 self.directory.write_credential("admin", &admin)?;
                 admin
             }
         };
-        let authority = self.authority();
-        let text = kubeconfig(
-            &self.identity.api_address,
-            authority.certificate_pem(),
-            &admin,
-        );
+        let ca = self.ca();
+        let text = kubeconfig(&self.identity.api_address, ca.certificate_pem(), &admin);
         if self.directory.read("kubeconfig")?.as_ref() != Some(&text) {
             self.directory.write("kubeconfig", &text)?;
         }
@@ -169,8 +165,8 @@ impl Credentials {
     }
 }
 
-fn administrator(authority: &Authority) -> Result<Credential> {
-    Ok(authority.issue(&Subject {
+fn issue_admin(ca: &CertificateAuthority) -> Result<Credential> {
+    Ok(ca.issue(&Subject {
         common_name: "kubernetes-admin".to_owned(),
         organization: Some("system:masters".to_owned()),
         addresses: vec![],
@@ -183,8 +179,8 @@ pub fn required(directory: &Directory, name: &str) -> Result<Credential> {
     credential.with_context(|| format!("tls/{name}.pem is missing from the data directory"))
 }
 
-fn live(directory: &Directory, name: &str) -> Result<Arc<Live>> {
-    Ok(Live::new(&required(directory, name)?)?)
+fn load_reloadable(directory: &Directory, name: &str) -> Result<Arc<ReloadableCertificate>> {
+    Ok(ReloadableCertificate::new(&required(directory, name)?)?)
 }
 
 /// At two thirds of its life, or where it would outlive what is asked for now.
@@ -192,6 +188,6 @@ fn is_due(directory: &Directory, name: &str, lifetime: Duration, now: SystemTime
     let Some(credential) = directory.credential(name)? else {
         return Ok(true);
     };
-    let span = Span::of(&credential.certificate_pem)?;
-    Ok(span.is_due(now) || span.ends > now + lifetime)
+    let validity = Validity::of(&credential.certificate_pem)?;
+    Ok(validity.is_due(now) || validity.ends > now + lifetime)
 }

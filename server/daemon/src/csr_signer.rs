@@ -6,20 +6,20 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use trireme_controllers::{Action, Plan};
-use trireme_identity::{Authority, Request};
-use trireme_model::certificates::{Asked, refusal};
+use trireme_identity::{CertificateAuthority, Csr};
+use trireme_model::certificates::{RequestedNames, rejection_reason};
 use trireme_model::kinds;
 
 /// Puts what is to be written in the place of each wish for a certificate.
-pub(crate) fn fulfil(authority: &Authority, plan: &mut Plan) {
+pub(crate) fn sign_requests(ca: &CertificateAuthority, plan: &mut Plan) {
     for intent in &mut plan.intents {
-        let Action::Certify { request } = &mut intent.action else {
+        let Action::SignCsr { request } = &mut intent.action else {
             continue;
         };
         let mut object = request.take();
-        match certificate(authority, &object["spec"]) {
+        match certificate(ca, &object["spec"]) {
             Ok(pem) => object["status"]["certificate"] = STANDARD.encode(pem).into(),
-            Err(why) => fail(&mut object, &why),
+            Err(reason) => fail(&mut object, &reason),
         }
         intent.action = Action::UpdateStatus {
             kind: kinds::CERTIFICATE_SIGNING_REQUEST.clone(),
@@ -28,14 +28,14 @@ pub(crate) fn fulfil(authority: &Authority, plan: &mut Plan) {
     }
 }
 
-fn certificate(authority: &Authority, spec: &Value) -> Result<String, String> {
+fn certificate(ca: &CertificateAuthority, spec: &Value) -> Result<String, String> {
     let encoded = spec["request"].as_str().unwrap_or_default();
     let pem = STANDARD
         .decode(encoded)
         .map_err(|error| error.to_string())?;
     let pem = String::from_utf8(pem).map_err(|error| error.to_string())?;
-    let request = Request::from_pem(&pem).map_err(|error| error.to_string())?;
-    let asked = Asked {
+    let request = Csr::from_pem(&pem).map_err(|error| error.to_string())?;
+    let requested = RequestedNames {
         common_name: request.common_name.clone(),
         organizations: request.organizations.clone(),
         dns_names: request.dns_names.len(),
@@ -47,22 +47,21 @@ fn certificate(authority: &Authority, spec: &Value) -> Result<String, String> {
     let usages = usages.filter_map(|usage| usage.as_str().map(str::to_owned));
     let usages: Vec<String> = usages.collect();
     let signer = spec["signerName"].as_str().unwrap_or_default();
-    if let Some(why) = refusal(signer, &asked, &usages) {
-        return Err(why);
+    if let Some(reason) = rejection_reason(signer, &requested, &usages) {
+        return Err(reason);
     }
     let seconds = spec["expirationSeconds"].as_u64();
-    authority
-        .certify(&request, &usages, seconds.map(Duration::from_secs))
+    ca.sign_csr(&request, &usages, seconds.map(Duration::from_secs))
         .map_err(|error| error.to_string())
 }
 
 /// Says in a request why there will be no certificate.
-fn fail(request: &mut Value, why: &str) {
+fn fail(request: &mut Value, reason: &str) {
     let failed = json!({
         "type": "Failed",
         "status": "True",
         "reason": "SignerValidationFailure",
-        "message": why,
+        "message": reason,
     });
     match request["status"]["conditions"].as_array_mut() {
         Some(conditions) => conditions.push(failed),
@@ -78,7 +77,7 @@ mod tests {
 
     /// What becomes of a request's status.
     fn status(usage: &str) -> Value {
-        let authority = Authority::generate("trireme-cluster").unwrap();
+        let ca = CertificateAuthority::generate("trireme-cluster").unwrap();
         let (_key, pem) = certificate_request().unwrap();
         let request = json!({"metadata": {"name": "eve"}, "spec": {
             "request": STANDARD.encode(pem), "signerName": "kubernetes.io/kube-apiserver-client",
@@ -87,13 +86,13 @@ mod tests {
         plan.intents.push(trireme_controllers::Intent {
             controller: "test",
             reason: String::new(),
-            action: Action::Certify { request },
+            action: Action::SignCsr { request },
             wave: 0,
             event: None,
             absent: Vec::new(),
             failure_event: None,
         });
-        fulfil(&authority, &mut plan);
+        sign_requests(&ca, &mut plan);
         match plan.intents.remove(0).action {
             Action::UpdateStatus { object, .. } => object["status"].clone(),
             other => panic!("{other:?}"),
@@ -101,16 +100,16 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_becomes_a_certificate_or_a_reason() {
+    fn request_gets_a_certificate_or_a_failed_condition() {
         let signed = status("client auth");
         let pem = STANDARD.decode(signed["certificate"].as_str().unwrap());
         let pem = String::from_utf8(pem.unwrap()).unwrap();
         assert_eq!(certificates(&pem).unwrap().len(), 2);
-        let refused = status("server auth");
-        assert!(refused["certificate"].is_null());
-        assert_eq!(refused["conditions"][0]["type"], "Approved");
+        let rejected = status("server auth");
+        assert!(rejected["certificate"].is_null());
+        assert_eq!(rejected["conditions"][0]["type"], "Approved");
         assert_eq!(
-            refused["conditions"][1]["message"],
+            rejected["conditions"][1]["message"],
             "invalid usage for client certificate: server auth"
         );
     }

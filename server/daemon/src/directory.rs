@@ -175,7 +175,7 @@ pub(crate) mod tests {
     }"#;
 
     #[test]
-    fn files_come_back_and_belong_to_the_owner_alone() {
+    fn files_round_trip_with_mode_0600() {
         let folder = tempfile::tempdir().expect("a folder");
         let directory = Directory::open(folder.path()).expect("opens");
         assert!(directory.read("token").expect("reads").is_none());
@@ -193,7 +193,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_identity_that_the_first_release_wrote_is_read() {
+    fn reads_identity_of_first_release() {
         let folder = tempfile::tempdir().expect("a folder");
         let directory = Directory::open(folder.path()).expect("opens");
         directory
@@ -205,7 +205,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_broken_identity_is_named() {
+    fn parse_error_names_the_identity_file() {
         let folder = tempfile::tempdir().expect("a folder");
         let directory = Directory::open(folder.path()).expect("opens");
         directory.write("server.json", "{").expect("writes");

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use trireme_identity::Authority;
-use trireme_raft::alone::{Survivor, look, reclaim};
+use trireme_identity::CertificateAuthority;
+use trireme_raft::force_new_cluster::{Survivor, force_new_cluster, inspect};
 use trireme_raft::rocks::Owner;
 
-use crate::bootstrap::{issue_own, write_authority};
+use crate::bootstrap::{issue_server_certificates, write_ca};
 use crate::credentials::required;
 use crate::directory::{Directory, Identity};
 use crate::replica::cluster;
@@ -28,14 +28,14 @@ fn open(data: &Path) -> Result<(Directory, Identity)> {
 /// What the server in `data`, which is stopped, could go on with.
 pub fn survivor(data: &Path) -> Result<(Identity, Survivor)> {
     let (directory, identity) = open(data)?;
-    let authority = required(&directory, "peer-ca")?;
+    let ca = required(&directory, "peer-ca")?;
     let owner = Owner {
         member: true,
-        cluster: Some(cluster(&authority.certificate_pem)?),
+        cluster: Some(cluster(&ca.certificate_pem)?),
         ..Owner::new(identity.id)
     };
     let store = directory.store();
-    let found = look(&store, &owner).with_context(|| format!("opening {}", store.display()))?;
+    let found = inspect(&store, &owner).with_context(|| format!("opening {}", store.display()))?;
     Ok((identity, found))
 }
 
@@ -50,16 +50,16 @@ pub fn recover(data: &Path, accept_data_loss: bool) -> Result<(Identity, Survivo
         ..Owner::new(identity.id)
     };
     let member = identity.as_member();
-    let found =
-        reclaim(&store, &owner, member).with_context(|| format!("opening {}", store.display()))?;
-    let authority = required(&directory, "ca")?;
-    let authority = Authority::from_pem(&authority.certificate_pem, &authority.key_pem)?;
+    let found = force_new_cluster(&store, &owner, member)
+        .with_context(|| format!("opening {}", store.display()))?;
+    let ca = required(&directory, "ca")?;
+    let ca = CertificateAuthority::from_pem(&ca.certificate_pem, &ca.key_pem)?;
     // Its Secrets are still sealed by what came from the authority that goes now.
-    let sealing = root::text(&root::of(&directory)?);
-    directory.write(root::FILE, &sealing)?;
-    let peer = Authority::generate("trireme-peer-ca")?;
-    write_authority(&directory, "peer-ca", &peer)?;
-    issue_own(&directory, &identity, &authority, &peer)?;
+    let root_key = root::text(&root::of(&directory)?);
+    directory.write(root::FILE, &root_key)?;
+    let peer = CertificateAuthority::generate("trireme-peer-ca")?;
+    write_ca(&directory, "peer-ca", &peer)?;
+    issue_server_certificates(&directory, &identity, &ca, &peer)?;
     identity.member = true;
     identity.others.clear();
     directory.write_identity(&identity)?;

@@ -4,34 +4,34 @@
 use std::net::IpAddr;
 
 use anyhow::{Result, anyhow, bail};
-use trireme_model::range::{Ipv6, Range};
+use trireme_model::cidr::{IpRange, Ipv6};
 
 use crate::directory::Identity;
 
-const PODS: &str = "10.42.0.0/16";
-const SERVICES: &str = "10.43.0.0/16";
+const DEFAULT_POD_CIDR: &str = "10.42.0.0/16";
+const DEFAULT_SERVICE_CIDR: &str = "10.43.0.0/16";
 
 #[derive(Debug)]
-pub(crate) struct Ranges {
+pub(crate) struct ClusterCidrs {
     /// What a cluster begins with and keeps: the range of the first family, and behind one of IPv6 that of IPv4.
     pub pods: String,
     pub services: String,
     /// Wherever they stand.
     pub ipv6: Option<Ipv6>,
     /// They are not merely the defaults.
-    is_named: bool,
+    is_explicit: bool,
 }
 
 fn is_ipv6_first(ranges: &str) -> bool {
     ranges.split(',').next().is_some_and(|it| it.contains(':'))
 }
 
-impl Ranges {
-    pub fn read(cluster_cidr: Option<&str>, service_cidr: Option<&str>) -> Result<Ranges> {
-        let is_named = cluster_cidr.or(service_cidr).is_some();
+impl ClusterCidrs {
+    pub fn read(cluster_cidr: Option<&str>, service_cidr: Option<&str>) -> Result<ClusterCidrs> {
+        let is_explicit = cluster_cidr.or(service_cidr).is_some();
         let (pods, services) = (
-            cluster_cidr.unwrap_or(PODS),
-            service_cidr.unwrap_or(SERVICES),
+            cluster_cidr.unwrap_or(DEFAULT_POD_CIDR),
+            service_cidr.unwrap_or(DEFAULT_SERVICE_CIDR),
         );
         let ipv6_first = is_ipv6_first(pods);
         if ipv6_first != is_ipv6_first(services) {
@@ -39,11 +39,11 @@ impl Ranges {
                 "--cluster-cidr {pods} and --service-cidr {services}: the same family comes first in both"
             );
         }
-        let cut = |text: &str| match text.split_once(',') {
+        let split = |text: &str| match text.split_once(',') {
             Some((first, second)) => (first.trim().to_owned(), Some(second.trim().to_owned())),
             None => (text.trim().to_owned(), None),
         };
-        let ((pods, second_pods), (services, second_services)) = (cut(pods), cut(services));
+        let ((pods, second_pods), (services, second_services)) = (split(pods), split(services));
         if second_pods.is_some() != second_services.is_some() {
             bail!("a second family needs a second range in both --cluster-cidr and --service-cidr");
         }
@@ -54,11 +54,11 @@ impl Ranges {
         };
         if !ipv6_first {
             let ipv6 = second.map(|(pods, services)| read_ipv6(&pods, &services));
-            return Ok(Ranges {
+            return Ok(ClusterCidrs {
                 pods,
                 services,
                 ipv6: ipv6.transpose()?,
-                is_named,
+                is_explicit,
             });
         }
         let ipv6 = read_ipv6(&pods, &services)?;
@@ -67,11 +67,11 @@ impl Ranges {
             pods += &format!(",{}", read_ipv4(&second_pods)?);
             services += &format!(",{}", read_ipv4(&second_services)?);
         }
-        Ok(Ranges {
+        Ok(ClusterCidrs {
             pods,
             services,
             ipv6: Some(ipv6),
-            is_named,
+            is_explicit,
         })
     }
 
@@ -79,7 +79,7 @@ impl Ranges {
     pub fn check_against(&self, identity: &Identity) -> Result<()> {
         let (pods, services) = (&identity.cluster_cidr, &identity.service_cidr);
         let is_same = (pods, services) == (&self.pods, &self.services);
-        if !self.is_named || is_same || !(is_ipv6_first(pods) || is_ipv6_first(&self.pods)) {
+        if !self.is_explicit || is_same || !(is_ipv6_first(pods) || is_ipv6_first(&self.pods)) {
             return Ok(());
         }
         let (rule, remedy) = match is_ipv6_first(pods) {
@@ -103,8 +103,8 @@ impl Ranges {
     }
 }
 
-fn read_ipv4(text: &str) -> Result<Range> {
-    match text.parse::<Range>() {
+fn read_ipv4(text: &str) -> Result<IpRange> {
+    match text.parse::<IpRange>() {
         Ok(range) if range.is_ipv6() => {
             bail!("{text:?}: behind a range of IPv6 only one of IPv4 may follow")
         }
@@ -127,23 +127,23 @@ pub(crate) fn check_address(cluster_cidr: &str, address: IpAddr, is_server: bool
 
 /// Gives a server the ranges of IPv6 that its flags name; says whether it had none. Pods and Services hold addresses of
 /// them from then on, so they never change.
-pub(crate) fn begin_ipv6(identity: &mut Identity, ipv6: Option<Ipv6>) -> Result<bool> {
-    let Some(named) = ipv6.map(|it| it.to_string()) else {
+pub(crate) fn enable_ipv6(identity: &mut Identity, ipv6: Option<Ipv6>) -> Result<bool> {
+    let Some(requested) = ipv6.map(|it| it.to_string()) else {
         return Ok(false);
     };
-    if !identity.ipv6.is_empty() && identity.ipv6 != named {
+    if !identity.ipv6.is_empty() && identity.ipv6 != requested {
         bail!(
-            "the flags name {named} as ranges of IPv6, but the cluster's are {} and cannot change",
+            "the flags name {requested} as ranges of IPv6, but the cluster's are {} and cannot change",
             identity.ipv6
         );
     }
     let is_new = identity.ipv6.is_empty();
-    identity.ipv6 = named;
+    identity.ipv6 = requested;
     Ok(is_new)
 }
 
 /// What Services' addresses are of, as [`trireme_api::ApiConfig`] has it.
-pub(crate) fn of_services(identity: &Identity) -> String {
+pub(crate) fn service_cidrs(identity: &Identity) -> String {
     match identity.ipv6.parse::<Ipv6>() {
         Ok(ipv6) if !is_ipv6_first(&identity.service_cidr) => {
             format!("{},{}", identity.service_cidr, ipv6.services)
@@ -157,12 +157,12 @@ mod tests {
     use super::*;
     use crate::directory::tests::FIRST_RELEASE;
 
-    fn read(pods: &str, services: &str) -> Result<Ranges> {
-        Ranges::read(Some(pods), Some(services))
+    fn read(pods: &str, services: &str) -> Result<ClusterCidrs> {
+        ClusterCidrs::read(Some(pods), Some(services))
     }
 
     #[test]
-    fn ipv6_follows_ipv4_in_both_flags() {
+    fn dual_stack_requires_matching_families_in_both_flags() {
         let one = read("10.42.0.0/16", "10.43.0.0/16").unwrap();
         assert_eq!(
             (&*one.pods, &*one.services, one.ipv6),
@@ -177,7 +177,7 @@ mod tests {
             both.ipv6.map(|it| it.to_string()).as_deref(),
             Some("fd42::/56,fd43::/112")
         );
-        for (pods, services, why) in [
+        for (pods, services, expected) in [
             ("10.42.0.0/16,fd42::/56", "10.43.0.0/16", "in both"),
             ("10.42.0.0/16", "10.43.0.0/16,fd43::/112", "in both"),
             ("fd42::/56", "10.43.0.0/16", "the same family comes first"),
@@ -204,46 +204,46 @@ mod tests {
                 "fd44::/56",
             ),
         ] {
-            let refused = read(pods, services).unwrap_err().to_string();
-            assert!(refused.contains(why), "{pods} {services}: {refused}");
+            let error = read(pods, services).unwrap_err().to_string();
+            assert!(error.contains(expected), "{pods} {services}: {error}");
         }
     }
 
     #[test]
-    fn a_running_cluster_gets_ipv6_once() {
+    fn ipv6_can_be_added_once_to_a_running_cluster() {
         let mut identity: Identity = serde_json::from_str(FIRST_RELEASE).unwrap();
-        assert!(!begin_ipv6(&mut identity, None).unwrap());
-        assert_eq!(of_services(&identity), "10.43.0.0/16");
+        assert!(!enable_ipv6(&mut identity, None).unwrap());
+        assert_eq!(service_cidrs(&identity), "10.43.0.0/16");
         let ranges = |text: &str| Some(text.parse::<Ipv6>().unwrap());
-        assert!(begin_ipv6(&mut identity, ranges("fd42::/56,fd43::/112")).unwrap());
-        assert!(!begin_ipv6(&mut identity, ranges("fd42::/56,fd43::/112")).unwrap());
-        assert!(!begin_ipv6(&mut identity, None).unwrap());
-        let refused = begin_ipv6(&mut identity, ranges("fd52::/56,fd53::/112"));
-        assert!(refused.unwrap_err().to_string().contains("cannot change"));
-        assert_eq!(of_services(&identity), "10.43.0.0/16,fd43::/112");
+        assert!(enable_ipv6(&mut identity, ranges("fd42::/56,fd43::/112")).unwrap());
+        assert!(!enable_ipv6(&mut identity, ranges("fd42::/56,fd43::/112")).unwrap());
+        assert!(!enable_ipv6(&mut identity, None).unwrap());
+        let error = enable_ipv6(&mut identity, ranges("fd52::/56,fd53::/112"));
+        assert!(error.unwrap_err().to_string().contains("cannot change"));
+        assert_eq!(service_cidrs(&identity), "10.43.0.0/16,fd43::/112");
     }
 
     #[test]
-    fn a_cluster_keeps_its_first_family() {
+    fn primary_ip_family_cannot_change() {
         let four: Identity = serde_json::from_str(FIRST_RELEASE).unwrap();
-        let begun = |named: &Ranges| {
+        let begun = |requested: &ClusterCidrs| {
             let mut identity = Identity {
-                cluster_cidr: named.pods.clone(),
-                service_cidr: named.services.clone(),
+                cluster_cidr: requested.pods.clone(),
+                service_cidr: requested.services.clone(),
                 ..four.clone()
             };
-            begin_ipv6(&mut identity, named.ipv6).unwrap();
+            enable_ipv6(&mut identity, requested.ipv6).unwrap();
             identity
         };
         let alone = read("FD42:0::/56", "fd43::/112").unwrap();
         let first = read("fd42::/56, 10.42.0.0/16", "fd43::/112,10.43.0.0/16").unwrap();
         let second = read("10.42.0.0/16,fd42::/56", "10.43.0.0/16,fd43::/112").unwrap();
         let (ipv4, unsaid) = (
-            read(PODS, SERVICES).unwrap(),
-            Ranges::read(None, None).unwrap(),
+            read(DEFAULT_POD_CIDR, DEFAULT_SERVICE_CIDR).unwrap(),
+            ClusterCidrs::read(None, None).unwrap(),
         );
-        assert_eq!(of_services(&begun(&alone)), "fd43::/112");
-        assert_eq!(of_services(&begun(&first)), "fd43::/112,10.43.0.0/16");
+        assert_eq!(service_cidrs(&begun(&alone)), "fd43::/112");
+        assert_eq!(service_cidrs(&begun(&first)), "fd43::/112,10.43.0.0/16");
         for (cluster, taken) in [
             (four.clone(), [true, false, false, true, true]),
             (begun(&second), [true, false, false, true, true]),
@@ -251,19 +251,19 @@ mod tests {
             (begun(&first), [true, false, true, false, false]),
         ] {
             let flags = [&unsaid, &alone, &first, &second, &ipv4];
-            let found = flags.map(|named| named.check_against(&cluster).is_ok());
+            let found = flags.map(|requested| requested.check_against(&cluster).is_ok());
             assert_eq!(found, taken, "{}", cluster.cluster_cidr);
         }
     }
 
     #[test]
-    fn machines_have_addresses_of_the_first_family() {
+    fn machine_address_must_be_in_primary_family() {
         let fits = |ranges: &str, address: &str| {
             [true, false]
                 .map(|is_server| check_address(ranges, address.parse().unwrap(), is_server).is_ok())
         };
-        assert_eq!(fits(PODS, "192.0.2.1"), [true, true]);
-        assert_eq!(fits(PODS, "fd00::1"), [true, false]);
+        assert_eq!(fits(DEFAULT_POD_CIDR, "192.0.2.1"), [true, true]);
+        assert_eq!(fits(DEFAULT_POD_CIDR, "fd00::1"), [true, false]);
         assert_eq!(fits("fd42::/56", "fd00::1"), [true, true]);
         assert_eq!(fits("fd42::/56,10.42.0.0/16", "192.0.2.1"), [false, false]);
     }

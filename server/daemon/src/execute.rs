@@ -11,22 +11,22 @@ use trireme_state::Revision;
 use crate::{bind, event};
 
 /// Writes of one plan under way at once: enough to fill a Raft batch, few enough not to starve users.
-const CONCURRENT_WRITES: usize = 64;
+const MAX_CONCURRENT_WRITES: usize = 64;
 
 /// Of a token that is to last as long as its Secret: the most that can be asked for.
-const TOKEN_SECONDS: u64 = 1 << 32;
+const MAX_TOKEN_LIFETIME_SECONDS: u64 = 1 << 32;
 
 /// What became of a plan.
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// The revision that the view has to reach before the same key is decided again.
-    pub written: Written,
+    pub written: WrittenRevision,
     /// Bindings that were not made: pods to be taken out of the assumptions.
     pub unbound: Vec<(String, String)>,
     /// A precondition failed: the view was stale. Decide again when it has moved on.
     pub conflict: bool,
     /// The first refusal that was no conflict.
-    pub refusal: Option<String>,
+    pub rejection: Option<String>,
 }
 
 /// Wave by wave; a wave begins when the one before has succeeded entirely.
@@ -38,7 +38,7 @@ pub async fn execute(
 ) -> Outcome {
     let mut intents = plan.intents;
     if !intents.is_empty() && intents.iter().all(is_binding) {
-        return bind::all(client, recorder, kinds, intents).await;
+        return bind::bind_all(client, recorder, kinds, intents).await;
     }
     let mut outcome = Outcome::default();
     intents.sort_by_key(|intent| intent.wave);
@@ -49,8 +49,8 @@ pub async fn execute(
             batch.push(intent);
         }
         let mut results = futures_util::stream::iter(batch)
-            .map(|intent| carry_out(client, recorder, kinds, intent))
-            .buffer_unordered(CONCURRENT_WRITES);
+            .map(|intent| execute_intent(client, recorder, kinds, intent))
+            .buffer_unordered(MAX_CONCURRENT_WRITES);
         let mut failed = false;
         while let Some(result) = results.next().await {
             match result {
@@ -93,38 +93,38 @@ impl Outcome {
         self.unbound.extend(failure.unbound);
         if failure.conflict {
             self.conflict = true;
-        } else if self.refusal.is_none() {
-            self.refusal = Some(failure.message);
+        } else if self.rejection.is_none() {
+            self.rejection = Some(failure.message);
         }
     }
 }
 
-pub(crate) type Written = Option<Revision>;
+pub(crate) type WrittenRevision = Option<Revision>;
 
-pub(crate) async fn carry_out(
+pub(crate) async fn execute_intent(
     client: &Client,
     recorder: &EventRecorder,
     kinds: &Kinds,
     intent: Intent,
-) -> Result<Written, Failure> {
+) -> Result<WrittenRevision, Failure> {
     let client = client.with_field_manager(intent.controller);
     for object in &intent.absent {
-        if let Some(failure) = still_there(&client, object, &intent.action).await {
+        if let Some(failure) = check_absent(&client, object, &intent.action).await {
             return Err(failure);
         }
     }
     let began = jiff::Timestamp::now();
     let result = perform(&client, kinds, &intent.action).await;
-    conclude(recorder, intent, began, result)
+    report_result(recorder, intent, began, result)
 }
 
 /// Tells of an intent that was carried out since `began`, or was not.
-pub(crate) fn conclude(
+pub(crate) fn report_result(
     recorder: &EventRecorder,
     intent: Intent,
     began: jiff::Timestamp,
-    result: Result<Written, Error>,
-) -> Result<Written, Failure> {
+    result: Result<WrittenRevision, Error>,
+) -> Result<WrittenRevision, Failure> {
     let Intent {
         controller,
         reason,
@@ -160,7 +160,7 @@ pub(crate) fn conclude(
 }
 
 /// An object that had to be gone and is not, or that could not be looked for.
-async fn still_there(client: &Client, object: &Absent, action: &Action) -> Option<Failure> {
+async fn check_absent(client: &Client, object: &Absent, action: &Action) -> Option<Failure> {
     let (conflict, message) = match client
         .get(&object.kind, &object.namespace, &object.name)
         .await
@@ -179,7 +179,11 @@ async fn still_there(client: &Client, object: &Absent, action: &Action) -> Optio
     })
 }
 
-async fn perform(client: &Client, served: &Kinds, action: &Action) -> Result<Written, Error> {
+async fn perform(
+    client: &Client,
+    served: &Kinds,
+    action: &Action,
+) -> Result<WrittenRevision, Error> {
     let revision = |object: &serde_json::Value| meta::resource_version(object).parse().unwrap_or(0);
     match action {
         Action::Create {
@@ -247,11 +251,12 @@ async fn perform(client: &Client, served: &Kinds, action: &Action) -> Result<Wri
         }
         Action::FinalizeNamespace { name, object } => {
             // Decided from a view, which may not have been told of the newest objects yet.
-            let followed = served.followed().into_iter();
-            let held = first_held(client, followed.filter(Kind::is_namespaced), Some(name));
-            if let Some(held) = held.await? {
+            let watched = served.watchable().into_iter();
+            let remaining =
+                first_nonempty_kind(client, watched.filter(Kind::is_namespaced), Some(name));
+            if let Some(remaining) = remaining.await? {
                 return Err(Error::Request(format!(
-                    "namespace {name} still holds {held}"
+                    "namespace {name} still holds {remaining}"
                 )));
             }
             let stored = client
@@ -264,19 +269,19 @@ async fn perform(client: &Client, served: &Kinds, action: &Action) -> Result<Wri
                 Err(error) => Err(error),
             }
         }
-        Action::FinalizeDefinition {
+        Action::FinalizeCrd {
             objects,
             name,
             patch,
         } => {
             // Decided from a view, too.
             let objects = objects.iter().cloned();
-            if let Some(held) = first_held(client, objects, None).await? {
-                return Err(Error::Request(format!("there are still {held}")));
+            if let Some(remaining) = first_nonempty_kind(client, objects, None).await? {
+                return Err(Error::Request(format!("there are still {remaining}")));
             }
-            let definition = kinds::CUSTOM_RESOURCE_DEFINITION;
+            let crd = kinds::CUSTOM_RESOURCE_DEFINITION;
             let stored = client
-                .patch(definition, "", name, "", PatchType::Merge, patch)
+                .patch(crd, "", name, "", PatchType::Merge, patch)
                 .await;
             match stored {
                 // The last finalizer went and the definition with it: no revision to wait for.
@@ -285,7 +290,7 @@ async fn perform(client: &Client, served: &Kinds, action: &Action) -> Result<Wri
                 Err(error) => Err(error),
             }
         }
-        Action::FillToken {
+        Action::PopulateTokenSecret {
             namespace,
             name,
             uid,
@@ -297,11 +302,11 @@ async fn perform(client: &Client, served: &Kinds, action: &Action) -> Result<Wri
                 "apiVersion": "authentication.k8s.io/v1",
                 "kind": "TokenRequest",
                 "spec": {
-                    "expirationSeconds": TOKEN_SECONDS,
+                    "expirationSeconds": MAX_TOKEN_LIFETIME_SECONDS,
                     "boundObjectRef": {"apiVersion": "v1", "kind": "Secret", "name": name, "uid": uid},
                 },
             });
-            let answer = client
+            let response = client
                 .create_subresource(
                     kinds::SERVICE_ACCOUNT,
                     namespace,
@@ -311,7 +316,7 @@ async fn perform(client: &Client, served: &Kinds, action: &Action) -> Result<Wri
                 )
                 .await?;
             let entries = json!({
-                "token": answer["status"]["token"],
+                "token": response["status"]["token"],
                 "namespace": namespace,
                 "ca.crt": ca_pem,
             });
@@ -322,7 +327,7 @@ async fn perform(client: &Client, served: &Kinds, action: &Action) -> Result<Wri
             Ok(Some(revision(&stored)))
         }
         // Whoever has the authority has signed it before (`certify`).
-        Action::Certify { request } => {
+        Action::SignCsr { request } => {
             let name = meta::name(request);
             Err(Error::Request(format!("nobody has signed for {name}")))
         }
@@ -335,24 +340,24 @@ pub(crate) fn is_binding(intent: &Intent) -> bool {
 }
 
 /// The first of these kinds that has an object, everywhere or in one namespace.
-async fn first_held(
+async fn first_nonempty_kind(
     client: &Client,
     kinds: impl Iterator<Item = Kind>,
     namespace: Option<&String>,
 ) -> Result<Option<String>, Error> {
-    let look = |kind: Kind| async move {
+    let check = |kind: Kind| async move {
         let options = ListOptions {
             namespace: namespace.cloned(),
             ..ListOptions::default()
         };
-        let held = !client.list(&kind, &options).await?.items.is_empty();
-        Ok::<_, Error>(held.then(|| kind.group_resource()))
+        let remaining = !client.list(&kind, &options).await?.items.is_empty();
+        Ok::<_, Error>(remaining.then(|| kind.group_resource()))
     };
-    let looks: Vec<_> = kinds.map(look).collect();
-    let mut looks = futures_util::stream::iter(looks).buffer_unordered(CONCURRENT_WRITES);
-    while let Some(held) = looks.next().await {
-        if let Some(held) = held? {
-            return Ok(Some(held));
+    let checks: Vec<_> = kinds.map(check).collect();
+    let mut checks = futures_util::stream::iter(checks).buffer_unordered(MAX_CONCURRENT_WRITES);
+    while let Some(remaining) = checks.next().await {
+        if let Some(remaining) = remaining? {
+            return Ok(Some(remaining));
         }
     }
     Ok(None)

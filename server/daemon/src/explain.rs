@@ -12,15 +12,15 @@ use trireme_xds_server::MeshSource;
 
 pub fn explain(
     source: &MeshSource,
-    asked: &ExplainRouteRequest,
+    query: &ExplainRouteRequest,
 ) -> Result<ExplainRouteReply, Status> {
-    let request = request(asked)?;
-    let answer = source.with(|mesh| {
-        let workload = workload(mesh, asked)?;
+    let request = request(query)?;
+    let result = source.with(|mesh| {
+        let workload = workload(mesh, query)?;
         let explanation = route(mesh, &workload, &request);
-        Ok(reply(asked, &workload, &explanation))
+        Ok(reply(query, &workload, &explanation))
     });
-    answer.unwrap_or_else(|| {
+    result.unwrap_or_else(|| {
         Err(Status::unavailable(
             "this server has not read the cluster's objects yet; try again",
         ))
@@ -28,10 +28,10 @@ pub fn explain(
 }
 
 /// The pod whose request it is: the one that is named, or any of a Deployment's that runs.
-fn workload(mesh: &Mesh, asked: &ExplainRouteRequest) -> Result<Workload, Status> {
-    let (namespace, name) = (&asked.from_namespace, &asked.from_name);
+fn workload(mesh: &Mesh, query: &ExplainRouteRequest) -> Result<Workload, Status> {
+    let (namespace, name) = (&query.from_namespace, &query.from_name);
     let pods = &mesh.view().pods;
-    let key = match asked.from_kind.to_ascii_lowercase().as_str() {
+    let key = match query.from_kind.to_ascii_lowercase().as_str() {
         "pod" | "pods" | "po" => Some(ObjectKey::new(namespace.clone(), name.clone())),
         "deployment" | "deployments" | "deploy" => {
             let mut of_workload = pods
@@ -51,50 +51,50 @@ fn workload(mesh: &Mesh, asked: &ExplainRouteRequest) -> Result<Workload, Status
         .ok_or_else(|| {
             Status::not_found(format!(
                 "no pod of {} {namespace}/{name} is known",
-                asked.from_kind
+                query.from_kind
             ))
         })
 }
 
-fn request(asked: &ExplainRouteRequest) -> Result<Request, Status> {
-    let wrong = |what: String| Status::invalid_argument(what);
-    let uri: Uri = asked.url.parse().map_err(|error| {
-        wrong(format!(
+fn request(query: &ExplainRouteRequest) -> Result<Request, Status> {
+    let invalid = |message: String| Status::invalid_argument(message);
+    let uri: Uri = query.url.parse().map_err(|error| {
+        invalid(format!(
             "--to {:?} is not http://HOST/PATH: {error}",
-            asked.url
+            query.url
         ))
     })?;
     let https = match uri.scheme_str() {
         Some("http") => false,
         Some("https") => true,
         _ => {
-            return Err(wrong(format!(
+            return Err(invalid(format!(
                 "--to {:?} is not http://HOST/PATH",
-                asked.url
+                query.url
             )));
         }
     };
     let (Some(host), Some(authority)) = (uri.host(), uri.authority()) else {
-        return Err(wrong(format!("--to {:?} names no host", asked.url)));
+        return Err(invalid(format!("--to {:?} names no host", query.url)));
     };
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let mut head = RequestHead::get(authority.as_str(), path)
-        .ok_or_else(|| wrong(format!("--to {:?} is no request", asked.url)))?;
+        .ok_or_else(|| invalid(format!("--to {:?} is no request", query.url)))?;
     head.https = https;
-    if !asked.method.is_empty() {
-        head.method = Method::from_bytes(asked.method.as_bytes())
-            .map_err(|_| wrong(format!("{:?} is no method", asked.method)))?;
+    if !query.method.is_empty() {
+        head.method = Method::from_bytes(query.method.as_bytes())
+            .map_err(|_| invalid(format!("{:?} is no method", query.method)))?;
     }
-    for header in &asked.headers {
+    for header in &query.headers {
         let name = header.name.to_ascii_lowercase();
         let value = HeaderValue::from_str(&header.value)
-            .map_err(|_| wrong(format!("header {name}: {:?} is no value", header.value)))?;
+            .map_err(|_| invalid(format!("header {name}: {:?} is no value", header.value)))?;
         if name == "host" {
             head.authority = value;
             continue;
         }
         let name = HeaderName::from_bytes(name.as_bytes())
-            .map_err(|_| wrong(format!("{:?} is no header name", header.name)))?;
+            .map_err(|_| invalid(format!("{:?} is no header name", header.name)))?;
         head.headers.append(name, value);
     }
     Ok(Request {
@@ -109,7 +109,7 @@ fn request(asked: &ExplainRouteRequest) -> Result<Request, Status> {
 }
 
 fn reply(
-    asked: &ExplainRouteRequest,
+    query: &ExplainRouteRequest,
     workload: &Workload,
     explanation: &Explanation,
 ) -> ExplainRouteReply {
@@ -123,7 +123,7 @@ fn reply(
             "pod": workload.name,
             "workload": workload.workload_name,
         },
-        "to": asked.url,
+        "to": query.url,
         "steps": steps.collect::<Vec<_>>(),
         "outcome": explanation.outcome,
     });
@@ -142,7 +142,7 @@ mod tests {
 
     use super::*;
 
-    fn asked(url: &str) -> ExplainRouteRequest {
+    fn explain_request(url: &str) -> ExplainRouteRequest {
         ExplainRouteRequest {
             url: url.to_owned(),
             headers: vec![ExplainHeader {
@@ -155,26 +155,26 @@ mod tests {
 
     #[test]
     fn a_url_becomes_a_request() {
-        let read = request(&asked("http://reviews:9080/a?b=c")).expect("valid");
+        let read = request(&explain_request("http://reviews:9080/a?b=c")).expect("valid");
         assert_eq!((read.host.as_str(), read.port), ("reviews", 9080));
         assert_eq!(read.head.authority(), "reviews:9080");
         assert_eq!(read.head.path.as_str(), "/a?b=c");
         assert_eq!(read.head.first("end-user"), Some("jason"));
-        let read = request(&asked("https://reviews")).expect("valid");
+        let read = request(&explain_request("https://reviews")).expect("valid");
         assert_eq!((read.port, read.head.path.as_str()), (443, "/"));
     }
 
     #[test]
-    fn what_is_no_request_says_why() {
-        let refused = |url: &str| {
-            request(&asked(url))
+    fn invalid_request_reports_the_cause() {
+        let error_of = |url: &str| {
+            request(&explain_request(url))
                 .expect_err("refused")
                 .message()
                 .to_owned()
         };
-        assert!(refused("reviews/a").contains("is not http://HOST/PATH"));
-        assert!(refused("ftp://reviews/a").contains("is not http://HOST/PATH"));
-        let mut bad = asked("http://a/");
+        assert!(error_of("reviews/a").contains("is not http://HOST/PATH"));
+        assert!(error_of("ftp://reviews/a").contains("is not http://HOST/PATH"));
+        let mut bad = explain_request("http://a/");
         bad.method = "G T".into();
         assert!(request(&bad).is_err());
     }

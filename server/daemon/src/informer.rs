@@ -18,86 +18,85 @@ use trireme_state::{Event, KeyValue, Revision};
 use crate::stored;
 
 /// Events taken into the view before decisions are made on it, so that a burst is decided once.
-const BATCH_MAX: usize = 4096;
+const MAX_BATCH_EVENTS: usize = 4096;
 /// Pause before the objects are read anew after their watch ended.
-const RELOAD_PAUSE: Duration = Duration::from_millis(100);
+const RELIST_DELAY: Duration = Duration::from_millis(100);
 
-pub enum News {
+pub enum InformerUpdate {
     /// All that there is of a kind, in the place of what was known of it.
-    All(Kind, Vec<KeyValue>),
+    Listed(Kind, Vec<KeyValue>),
     Events(Vec<(Kind, Arc<Event>)>),
 }
 
-pub struct Feed {
+pub struct Informer {
     replica: Arc<Replica>,
     /// By what the keys of their objects begin with.
     kinds: BTreeMap<String, Kind>,
     /// Kinds whose objects have yet to be told.
-    untold: BTreeSet<Kind>,
+    unlisted: BTreeSet<Kind>,
     watch: Option<Watch>,
     /// When it may be begun again.
-    begins_at: Instant,
+    restart_at: Instant,
     /// Up to which it was read.
     revision: Revision,
 }
 
-impl Feed {
-    pub fn new(replica: Arc<Replica>) -> Feed {
-        Feed {
+impl Informer {
+    pub fn new(replica: Arc<Replica>) -> Informer {
+        Informer {
             replica,
             kinds: BTreeMap::new(),
-            untold: BTreeSet::new(),
+            unlisted: BTreeSet::new(),
             watch: None,
-            begins_at: Instant::now(),
+            restart_at: Instant::now(),
             revision: 0,
         }
     }
 
     /// Takes over a table of kinds. One of the same name and another version is another kind.
-    pub fn serve(&mut self, served: &Kinds) {
-        let followed = served.followed().into_iter();
-        let now = followed.map(|kind| (kind.prefix(None), kind)).collect();
+    pub fn set_kinds(&mut self, served: &Kinds) {
+        let watched = served.watchable().into_iter();
+        let now = watched.map(|kind| (kind.prefix(None), kind)).collect();
         let old = std::mem::replace(&mut self.kinds, now);
-        let untold = self
-            .kinds
-            .iter()
-            .filter(|(prefix, kind)| old.get(*prefix) != Some(*kind) || self.untold.contains(kind));
-        self.untold = untold.map(|(_, kind)| kind.clone()).collect();
+        let unlisted = self.kinds.iter().filter(|(prefix, kind)| {
+            old.get(*prefix) != Some(*kind) || self.unlisted.contains(kind)
+        });
+        self.unlisted = unlisted.map(|(_, kind)| kind.clone()).collect();
     }
 
     /// The revision that all kinds have been told up to; nothing while they are read.
-    pub fn reached(&self) -> Option<Revision> {
-        (self.watch.is_some() && self.untold.is_empty()).then_some(self.revision)
+    pub fn synced_revision(&self) -> Option<Revision> {
+        (self.watch.is_some() && self.unlisted.is_empty()).then_some(self.revision)
     }
 
     /// Safe to drop half way.
-    pub async fn next(&mut self) -> News {
+    pub async fn next(&mut self) -> InformerUpdate {
         loop {
             match self.try_next().await {
-                Ok(news) => return news,
+                Ok(update) => return update,
                 Err(error) => tracing::debug!(error, "reading the controllers' objects anew"),
             }
             self.watch = None;
-            self.begins_at = Instant::now() + RELOAD_PAUSE;
+            self.restart_at = Instant::now() + RELIST_DELAY;
         }
     }
 
-    async fn try_next(&mut self) -> Result<News, String> {
+    async fn try_next(&mut self) -> Result<InformerUpdate, String> {
         let watch = match &mut self.watch {
             Some(watch) => watch,
             None => {
-                tokio::time::sleep_until(self.begins_at).await;
+                tokio::time::sleep_until(self.restart_at).await;
                 // Who has just begun to lead may not have applied what his predecessor committed.
                 let barrier = self.replica.read_barrier().await;
                 self.revision = barrier.map_err(|error| error.to_string())?;
-                self.untold = self.kinds.values().cloned().collect();
+                self.unlisted = self.kinds.values().cloned().collect();
                 let watch = stored::watch(&self.replica, self.revision)?;
                 self.watch.insert(watch)
             }
         };
-        if let Some(kind) = self.untold.pop_first() {
+        if let Some(kind) = self.unlisted.pop_first() {
             let all = stored::all(&self.replica, &kind, self.revision)?;
-            return Ok(News::All(kind, all));
+            return Ok(InformerUpdate::Listed(kind, all));
         }
         let mut events = Vec::new();
         let mut next = Some(watch.next().await);
@@ -107,23 +106,23 @@ impl Feed {
             self.revision = self.revision.max(batch.revision);
             let known = |event: Arc<Event>| Some((kind_of(&self.kinds, &event.kv.key)?, event));
             events.extend(batch.events.into_iter().filter_map(known));
-            next = match events.len() < BATCH_MAX {
+            next = match events.len() < MAX_BATCH_EVENTS {
                 true => watch.next().now_or_never(),
                 false => None,
             };
         }
-        Ok(News::Events(events))
+        Ok(InformerUpdate::Events(events))
     }
 }
 
 /// What tells a view's objects of a kind from all that there are: those that are gone, and those that are new or changed. One that
 /// was deleted and made anew is both, for it is another object.
-pub fn differences<'a>(
+pub fn diff<'a>(
     view: &View,
     kind: &Kind,
     all: &'a [KeyValue],
 ) -> (BTreeSet<ObjectKey>, Vec<&'a KeyValue>) {
-    let mut gone: BTreeSet<ObjectKey> = view.keys(kind, None).into_iter().collect();
+    let mut deleted: BTreeSet<ObjectKey> = view.keys(kind, None).into_iter().collect();
     let mut changed = Vec::new();
     for kv in all {
         let Some(key) = stored::key(kind, kv) else {
@@ -133,13 +132,13 @@ pub fn differences<'a>(
         let known: Option<Revision> =
             known.and_then(|it| it.metadata().resource_version.as_ref()?.parse().ok());
         if known >= Some(kv.create_revision) {
-            gone.remove(&key);
+            deleted.remove(&key);
         }
         if known != Some(kv.mod_revision) {
             changed.push(kv);
         }
     }
-    (gone, changed)
+    (deleted, changed)
 }
 
 fn kind_of(kinds: &BTreeMap<String, Kind>, key: &[u8]) -> Option<Kind> {
@@ -179,29 +178,29 @@ mod tests {
     }
 
     /// The ConfigMaps that it tells of until it has told all kinds.
-    async fn read(feed: &mut Feed) -> Vec<KeyValue> {
+    async fn read(informer: &mut Informer) -> Vec<KeyValue> {
         let mut maps = None;
-        while maps.is_none() || feed.reached().is_none() {
-            match feed.next().await {
-                News::All(kind, all) if kind == *CONFIG_MAP => maps = Some(all),
-                News::All(..) => {}
-                News::Events(_) => panic!("events before all objects"),
+        while maps.is_none() || informer.synced_revision().is_none() {
+            match informer.next().await {
+                InformerUpdate::Listed(kind, all) if kind == *CONFIG_MAP => maps = Some(all),
+                InformerUpdate::Listed(..) => {}
+                InformerUpdate::Events(_) => panic!("events before all objects"),
             }
         }
         maps.unwrap()
     }
 
     #[tokio::test]
-    async fn all_kinds_come_in_one_order_and_anew_after_a_gap() {
+    async fn delivers_all_kinds_in_order_and_relists_after_gap() {
         let folder = tempfile::tempdir().unwrap();
         let replica = replica(folder.path()).await;
         for name in ["same", "changed", "deleted", "replaced"] {
             put(&replica, CONFIG_MAP, name).await;
         }
-        let mut feed = Feed::new(replica.clone());
-        feed.serve(&Kinds::built_in());
+        let mut informer = Informer::new(replica.clone());
+        informer.set_kinds(&Kinds::built_in());
         let mut view = View::new(jiff::Timestamp::UNIX_EPOCH);
-        for kv in read(&mut feed).await {
+        for kv in read(&mut informer).await {
             let change = Change::Upsert(stored::object(&kv).unwrap());
             view.update(CONFIG_MAP, change).unwrap();
         }
@@ -210,24 +209,24 @@ mod tests {
         for kind in written {
             put(&replica, kind, "changed").await;
         }
-        let News::Events(events) = feed.next().await else {
+        let InformerUpdate::Events(events) = informer.next().await else {
             panic!("no events");
         };
         assert!(events.iter().map(|(kind, _)| kind).eq(written));
-        assert_eq!(feed.reached(), Some(replica.revision()));
+        assert_eq!(informer.synced_revision(), Some(replica.revision()));
 
         // As when it was overtaken by a compaction.
-        feed.watch = None;
-        assert_eq!(feed.reached(), None);
+        informer.watch = None;
+        assert_eq!(informer.synced_revision(), None);
         delete(&replica, "deleted").await;
         delete(&replica, "replaced").await;
         for name in ["replaced", "new"] {
             put(&replica, CONFIG_MAP, name).await;
         }
-        let all = read(&mut feed).await;
-        let (gone, changed) = differences(&view, CONFIG_MAP, &all);
-        let gone = gone.into_iter().map(|key| key.name);
-        assert_eq!(Vec::from_iter(gone), ["deleted", "replaced"]);
+        let all = read(&mut informer).await;
+        let (deleted, changed) = diff(&view, CONFIG_MAP, &all);
+        let deleted = deleted.into_iter().map(|key| key.name);
+        assert_eq!(Vec::from_iter(deleted), ["deleted", "replaced"]);
         let changed = changed
             .iter()
             .map(|kv| stored::key(CONFIG_MAP, kv).unwrap().name);
@@ -236,14 +235,12 @@ mod tests {
     }
 
     #[test]
-    fn a_key_says_whose_it_is() {
-        let followed = Kinds::built_in().followed();
-        let all = followed
-            .iter()
-            .map(|kind| (kind.prefix(None), kind.clone()));
+    fn storage_key_identifies_its_kind() {
+        let watched = Kinds::built_in().watchable();
+        let all = watched.iter().map(|kind| (kind.prefix(None), kind.clone()));
         let kinds: BTreeMap<String, Kind> = all.collect();
-        for kind in &followed {
-            assert!(kind.shows_stored(), "{}", kind.group_resource());
+        for kind in &watched {
+            assert!(kind.serves_stored_form(), "{}", kind.group_resource());
             let namespace = if kind.is_namespaced() { "zz" } else { "" };
             let key = kind.key(namespace, "zz");
             assert_eq!(kind_of(&kinds, key.as_bytes()).as_ref(), Some(kind));

@@ -89,12 +89,12 @@ pub async fn join(
 }
 
 /// What the cluster says of itself first, then what we were told.
-fn addresses(members: &[Server], told: &[String]) -> Vec<String> {
+fn addresses(members: &[Server], configured: &[String]) -> Vec<String> {
     let mut all: Vec<String> = members
         .iter()
         .map(|server| server.api_address.clone())
         .collect();
-    for address in told {
+    for address in configured {
         if !all.contains(address) {
             all.push(address.clone());
         }

@@ -11,27 +11,27 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_api::Api;
 use trireme_client::Client;
-use trireme_mesh::keys::{self, Fetched, SECRET_TYPE};
+use trireme_mesh::jwks::{self, CachedJwks, SECRET_TYPE};
 use trireme_model::istio::mesh_config::NAMESPACE;
 use trireme_model::kinds::SECRET;
 use trireme_xds_server::MeshSource;
 
 /// Keys that an issuer takes back are believed for so long at most, or for as long as its answer may be cached.
-const REFRESH: Duration = Duration::from_secs(300);
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 /// Between two questions at least; doubled after each that fails, up to a minute.
-const PAUSE: Duration = Duration::from_secs(2);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Between two looks at which keys are wanted.
-const LOOK: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// For so long the keys of an issuer that is down stay good: Istio's week.
-const OUTAGE_MAX: SignedDuration = SignedDuration::from_hours(7 * 24);
+const MAX_OUTAGE: SignedDuration = SignedDuration::from_hours(7 * 24);
 /// Each has a task and a Secret; a company has a few.
-const ISSUERS_MAX: usize = 1024;
+const MAX_ISSUERS: usize = 1024;
 /// A set goes into the listeners of every workload that it is for. The largest providers' have 20 KB.
-const KEYS_MAX_BYTES: usize = 64 * 1024;
+const MAX_JWKS_BYTES: usize = 64 * 1024;
 
 #[derive(Clone)]
-struct Keeper {
+struct JwksFetcher {
     api: Arc<Api>,
     client: Client,
     source: MeshSource,
@@ -42,22 +42,22 @@ pub(crate) async fn run(
     api: Arc<Api>,
     client: Client,
     source: MeshSource,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 ) {
-    let keeper = Keeper {
+    let fetcher = JwksFetcher {
         api,
         client,
         source,
     };
-    let mut followers: BTreeMap<(String, Duration), AbortOnDropHandle<()>> = BTreeMap::new();
-    while ended
-        .run_until_cancelled(tokio::time::sleep(LOOK))
+    let mut tasks: BTreeMap<(String, Duration), AbortOnDropHandle<()>> = BTreeMap::new();
+    while shutdown
+        .run_until_cancelled(tokio::time::sleep(SYNC_INTERVAL))
         .await
         .is_some()
     {
-        let seen = keeper.source.with(|mesh| {
-            let wanted = keys::wanted(mesh.view());
-            let kept = mesh.view().issuer_keys.iter();
+        let seen = fetcher.source.with(|mesh| {
+            let wanted = jwks::urls_to_fetch(mesh.view());
+            let kept = mesh.view().jwks.iter();
             let unwanted: Vec<String> = kept
                 .filter(|(_, it)| !wanted.contains_key(&it.url))
                 .map(|(name, _)| name.clone())
@@ -67,20 +67,22 @@ pub(crate) async fn run(
         let Some((wanted, unwanted)) = seen else {
             continue;
         };
-        followers.retain(|(url, timeout), _| wanted.get(url) == Some(timeout));
+        tasks.retain(|(url, timeout), _| wanted.get(url) == Some(timeout));
         for (url, timeout) in wanted {
-            let place = (url.clone(), timeout);
-            if followers.len() < ISSUERS_MAX && !followers.contains_key(&place) {
-                followers.insert(
-                    place,
-                    AbortOnDropHandle::new(tokio::spawn(keeper.clone().follow(url, timeout))),
+            let task_key = (url.clone(), timeout);
+            if tasks.len() < MAX_ISSUERS && !tasks.contains_key(&task_key) {
+                tasks.insert(
+                    task_key,
+                    AbortOnDropHandle::new(tokio::spawn(
+                        fetcher.clone().refresh_loop(url, timeout),
+                    )),
                 );
             }
         }
         for name in unwanted {
             let options = Default::default();
-            let deleting = keeper.client.delete(SECRET, NAMESPACE, &name, &options);
-            if let Some(Err(error)) = ended.run_until_cancelled(deleting).await {
+            let deleting = fetcher.client.delete(SECRET, NAMESPACE, &name, &options);
+            if let Some(Err(error)) = shutdown.run_until_cancelled(deleting).await {
                 tracing::debug!(%error, "deleting keys that nobody needs");
             }
         }
@@ -88,22 +90,27 @@ pub(crate) async fn run(
 }
 
 /// What is kept after a try.
-fn after(url: &str, known: Fetched, outcome: Result<String, String>, now: Timestamp) -> Fetched {
+fn next_state(
+    url: &str,
+    known: CachedJwks,
+    outcome: Result<String, String>,
+    now: Timestamp,
+) -> CachedJwks {
     let url = url.to_owned();
     match outcome {
-        Ok(keys) => Fetched {
+        Ok(keys) => CachedJwks {
             url,
             keys,
-            ..Fetched::default()
+            ..CachedJwks::default()
         },
         Err(error) => {
             let since: Timestamp = known.failing_since.parse().unwrap_or(now);
-            let keys = if now.duration_since(since) > OUTAGE_MAX {
+            let keys = if now.duration_since(since) > MAX_OUTAGE {
                 String::new()
             } else {
                 known.keys
             };
-            Fetched {
+            CachedJwks {
                 url,
                 keys,
                 error,
@@ -113,8 +120,8 @@ fn after(url: &str, known: Fetched, outcome: Result<String, String>, now: Timest
     }
 }
 
-impl Keeper {
-    async fn follow(self, url: String, timeout: Duration) {
+impl JwksFetcher {
+    async fn refresh_loop(self, url: String, timeout: Duration) {
         let digest = Sha256::digest(url.as_bytes());
         let digest = digest
             .iter()
@@ -124,21 +131,21 @@ impl Keeper {
         // `None` while the objects are read anew.
         let known = || {
             self.source
-                .with(|mesh| mesh.view().issuer_keys.get(&name).cloned())
+                .with(|mesh| mesh.view().jwks.get(&name).cloned())
         };
-        let mut pause = PAUSE;
+        let mut backoff = MIN_FETCH_INTERVAL;
         loop {
             let outcome = tokio::time::timeout(timeout, self.fetch(&url)).await;
             let outcome = outcome.unwrap_or_else(|_| Err(format!("no answer within {timeout:?}")));
-            let mut rest = outcome.as_ref().map_or(pause, |(_, good_for)| *good_for);
-            pause = if outcome.is_ok() {
-                PAUSE
+            let mut remaining = outcome.as_ref().map_or(backoff, |(_, max_age)| *max_age);
+            backoff = if outcome.is_ok() {
+                MIN_FETCH_INTERVAL
             } else {
-                PAUSE_MAX.min(2 * pause)
+                MAX_BACKOFF.min(2 * backoff)
             };
             if let Some(before) = known() {
                 let outcome = outcome.map(|(keys, _)| keys);
-                let kept = after(
+                let kept = next_state(
                     &url,
                     before.clone().unwrap_or_default(),
                     outcome,
@@ -148,61 +155,66 @@ impl Keeper {
                     && let Err(error) = self.write(&name, &kept, before.is_some()).await
                 {
                     tracing::warn!(url, %error, "an issuer's keys cannot be kept");
-                    rest = PAUSE;
+                    remaining = MIN_FETCH_INTERVAL;
                 }
             }
             // Who deletes the Secret has them fetched at once.
-            while !rest.is_zero() {
-                tokio::time::sleep(PAUSE).await;
-                rest = known()
-                    .flatten()
-                    .map_or(Duration::ZERO, |_| rest.saturating_sub(PAUSE));
+            while !remaining.is_zero() {
+                tokio::time::sleep(MIN_FETCH_INTERVAL).await;
+                remaining = known().flatten().map_or(Duration::ZERO, |_| {
+                    remaining.saturating_sub(MIN_FETCH_INTERVAL)
+                });
             }
         }
     }
 
     /// The set, and when to ask again.
     async fn fetch(&self, url: &str) -> Result<(String, Duration), String> {
-        let (mut found, mut good_for) = self.api.fetch_document(url).await?;
-        if keys::is_discovery(url) {
-            let there = found["jwks_uri"]
+        let (mut found, mut max_age) = self.api.fetch_document(url).await?;
+        if jwks::is_discovery(url) {
+            let jwks_uri = found["jwks_uri"]
                 .as_str()
                 .ok_or("the answer has no jwks_uri")?
                 .to_owned();
-            if url.starts_with("https:") && !there.starts_with("https:") {
+            if url.starts_with("https:") && !jwks_uri.starts_with("https:") {
                 return Err("its jwks_uri is not https".to_owned());
             }
-            (found, good_for) = self
+            (found, max_age) = self
                 .api
-                .fetch_document(&there)
+                .fetch_document(&jwks_uri)
                 .await
                 .map_err(|error| format!("its jwks_uri: {error}"))?;
         }
-        if !keys::is_usable(&found) {
+        if !jwks::is_usable(&found) {
             return Err("the answer is no JSON Web Key Set with a key".to_owned());
         }
         let mut all = found["keys"].as_array().cloned().unwrap_or_default();
         // Some shuffle them, which would make new listeners each time.
         all.sort_by_cached_key(Value::to_string);
         let set = json!({"keys": all}).to_string();
-        if set.len() > KEYS_MAX_BYTES {
-            return Err(format!("the keys have more than {KEYS_MAX_BYTES} bytes"));
+        if set.len() > MAX_JWKS_BYTES {
+            return Err(format!("the keys have more than {MAX_JWKS_BYTES} bytes"));
         }
-        Ok((set, good_for.unwrap_or(REFRESH).clamp(PAUSE, REFRESH)))
+        Ok((
+            set,
+            max_age
+                .unwrap_or(MAX_REFRESH_INTERVAL)
+                .clamp(MIN_FETCH_INTERVAL, MAX_REFRESH_INTERVAL),
+        ))
     }
 
     async fn write(
         &self,
         name: &str,
-        kept: &Fetched,
-        is_there: bool,
+        kept: &CachedJwks,
+        exists: bool,
     ) -> Result<(), trireme_client::Error> {
         let secret = json!({
             "apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE,
             "metadata": {"name": name, "namespace": NAMESPACE},
             "stringData": {"url": kept.url, "keys": kept.keys, "error": kept.error, "failingSince": kept.failing_since},
         });
-        match is_there {
+        match exists {
             true => self.client.update(SECRET, &secret).await.map(drop),
             false => self
                 .client
@@ -218,14 +230,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_outlast_their_issuer_by_a_week() {
+    fn keys_stay_valid_for_a_week_of_issuer_outage() {
         let day = |number: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_hours(24 * number);
-        let down = |known, number| after("url", known, Err("down".to_owned()), day(number));
-        let good = after("url", Fetched::default(), Ok("keys".to_owned()), day(0));
+        let down = |known, number| next_state("url", known, Err("down".to_owned()), day(number));
+        let good = next_state("url", CachedJwks::default(), Ok("keys".to_owned()), day(0));
         let kept = down(down(good.clone(), 1), 8);
         assert_eq!((kept.keys.as_str(), kept.error.as_str()), ("keys", "down"));
         let lost = down(kept, 9);
         assert_eq!(lost.keys, "");
-        assert_eq!(after("url", lost, Ok("keys".to_owned()), day(10)), good);
+        assert_eq!(
+            next_state("url", lost, Ok("keys".to_owned()), day(10)),
+            good
+        );
     }
 }

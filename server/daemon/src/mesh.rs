@@ -16,14 +16,14 @@ use trireme_raft::Replica;
 use trireme_state::{EventKind, KeyValue};
 use trireme_xds::NodeId;
 use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds_server::mesh::{Identify, Principal};
+use trireme_xds_server::mesh::{IdentifyFn, Principal};
 use trireme_xds_server::{Admit, MeshSource};
 
 use crate::stored::{self, object};
 
 /// Pause before the objects are read anew after their watch ended, or while no leader confirms that
 /// this replica is up to date.
-const RELOAD_PAUSE: Duration = Duration::from_millis(100);
+const RELIST_DELAY: Duration = Duration::from_millis(100);
 /// Where a service account token names the pod that it is bound to.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
 /// The keys of all roles and bindings begin with this.
@@ -31,36 +31,36 @@ const RBAC_PREFIX: &[u8] = b"/registry/rbac.authorization.k8s.io/";
 
 /// Feeds `source` with this replica's objects until `ended`. `conditions` is marked as changed
 /// when conditions of objects are to be looked at again.
-pub async fn follow(
+pub async fn run_informer(
     replica: Arc<Replica>,
     api: Weak<Api>,
     source: MeshSource,
     conditions: watch::Sender<u64>,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 ) {
-    let mut again = false;
+    let mut is_relist = false;
     loop {
         tokio::select! {
-            error = follow_once(&replica, &api, &source, &conditions, again) => {
+            error = list_and_watch(&replica, &api, &source, &conditions, is_relist) => {
                 tracing::debug!(error, "reading the mesh's objects anew");
             }
-            () = ended.cancelled() => return,
+            () = shutdown.cancelled() => return,
         }
-        again = true;
+        is_relist = true;
         tokio::select! {
-            () = tokio::time::sleep(RELOAD_PAUSE) => {}
-            () = ended.cancelled() => return,
+            () = tokio::time::sleep(RELIST_DELAY) => {}
+            () = shutdown.cancelled() => return,
         }
     }
 }
 
 /// Lists, then watches; answers why it ended.
-async fn follow_once(
+async fn list_and_watch(
     replica: &Replica,
     api: &Weak<Api>,
     source: &MeshSource,
     conditions: &watch::Sender<u64>,
-    again: bool,
+    is_relist: bool,
 ) -> String {
     // A server that has just joined knows nothing yet: its emptiness must not reach any proxy.
     if let Err(error) = replica.read_barrier().await {
@@ -76,7 +76,7 @@ async fn follow_once(
         };
         all.extend(
             kvs.iter()
-                .filter(|kv| std::str::from_utf8(&kv.key).is_ok_and(|key| is_read(kind, key)))
+                .filter(|kv| std::str::from_utf8(&kv.key).is_ok_and(|key| is_watched(kind, key)))
                 .filter_map(|kv| Some((*kind, Change::Upsert(read(kind, kv)?)))),
         );
     }
@@ -84,7 +84,7 @@ async fn follow_once(
         Ok(watch) => watch,
         Err(error) => return error,
     };
-    if again {
+    if is_relist {
         source.restart();
     }
     source.apply(all);
@@ -108,7 +108,7 @@ async fn follow_once(
         let changes = batch.events.iter().filter_map(|event| {
             let key = std::str::from_utf8(&event.kv.key).ok()?;
             let kind = kinds.iter().find(|kind| kind.parse_key(key).is_some());
-            let kind = kind.filter(|kind| is_read(kind, key))?;
+            let kind = kind.filter(|kind| is_watched(kind, key))?;
             let change = match event.kind {
                 EventKind::Put => Change::Upsert(read(kind, &event.kv)?),
                 EventKind::Delete => Change::Delete(stored::key(kind, &event.kv)?),
@@ -137,7 +137,7 @@ fn read(kind: &Kind, kv: &KeyValue) -> Option<Value> {
 }
 
 /// Describes the client of a stream that [`admit`] has let in.
-pub fn identify(api: &Arc<Api>) -> Identify {
+pub fn identify(api: &Arc<Api>) -> IdentifyFn {
     // The API owns the discovery service, which owns this function.
     let api = Arc::downgrade(api);
     Box::new(move |extensions: &Extensions| {
@@ -159,7 +159,7 @@ pub fn identify(api: &Arc<Api>) -> Identify {
     })
 }
 
-fn is_read(kind: &Kind, key: &str) -> bool {
+fn is_watched(kind: &Kind, key: &str) -> bool {
     kind.parse_key(key)
         .is_some_and(|(namespace, name)| Mesh::reads(kind, namespace, name))
 }
@@ -174,7 +174,7 @@ pub fn admit(source: MeshSource) -> Admit {
         })?;
         if extensions
             .get::<MeshToken>()
-            .is_some_and(|it| !it.is_good())
+            .is_some_and(|it| !it.is_valid())
         {
             return Err(Status::unauthenticated(
                 "the token of this stream has ended, or its pod or account is gone",
@@ -201,9 +201,9 @@ fn check(
     if identity.is_master() {
         return Ok(());
     }
-    let denied = |why: String| {
+    let denied = |reason: String| {
         Err(Status::permission_denied(format!(
-            "node {:?} is not {:?}: {why}",
+            "node {:?} is not {:?}: {reason}",
             node.id, identity.user
         )))
     };
@@ -215,14 +215,14 @@ fn check(
         .parse()
         .map_err(|error| Status::invalid_argument(format!("{error}")))?;
     let metadata = trireme_xds::node::metadata(node);
-    let told = |told: &str, is: &str| told.is_empty() || told == is;
-    if id.namespace != namespace || !told(&metadata.namespace, namespace) {
+    let claimed = |claimed: &str, actual: &str| claimed.is_empty() || claimed == actual;
+    if id.namespace != namespace || !claimed(&metadata.namespace, namespace) {
         return denied(format!("the token is of namespace {namespace:?}"));
     }
-    if !told(&metadata.service_account, account) {
+    if !claimed(&metadata.service_account, account) {
         return denied(format!("the token is of service account {account:?}"));
     }
-    if !told(&metadata.name, &id.pod) {
+    if !claimed(&metadata.name, &id.pod) {
         return denied("its metadata names another pod".to_owned());
     }
     let bound = identity.extra.get(POD_NAME).and_then(|names| names.first());
@@ -233,8 +233,8 @@ fn check(
         return Ok(());
     }
     match account_of(&ObjectKey::new(id.namespace, id.pod)) {
-        Some(of_pod) if of_pod != account => {
-            denied(format!("that pod is of service account {of_pod:?}"))
+        Some(pod_account) if pod_account != account => {
+            denied(format!("that pod is of service account {pod_account:?}"))
         }
         _ => Ok(()),
     }
@@ -262,16 +262,19 @@ mod tests {
     }
 
     #[test]
-    fn a_token_opens_only_its_own_pods_configuration() {
+    fn bound_token_only_authorizes_its_own_pod() {
         let nothing = |_: &ObjectKey| None;
-        let ask = |identity: &Identity, node: &Node| {
+        let authorize = |identity: &Identity, node: &Node| {
             check(identity, node, nothing).map_err(|status| status.message().to_owned())
         };
-        assert_eq!(ask(&bound("reviews-1"), &node("reviews-1", "shop")), Ok(()));
-        let refused = ask(&bound("reviews-1"), &node("reviews-2", "shop"));
-        assert!(refused.is_err_and(|why| why.contains("bound to pod \"reviews-1\"")));
-        let refused = ask(&bound("reviews-1"), &node("reviews-1", "bank"));
-        assert!(refused.is_err_and(|why| why.contains("of namespace \"shop\"")));
+        assert_eq!(
+            authorize(&bound("reviews-1"), &node("reviews-1", "shop")),
+            Ok(())
+        );
+        let denied = authorize(&bound("reviews-1"), &node("reviews-2", "shop"));
+        assert!(denied.is_err_and(|reason| reason.contains("bound to pod \"reviews-1\"")));
+        let denied = authorize(&bound("reviews-1"), &node("reviews-1", "bank"));
+        assert!(denied.is_err_and(|reason| reason.contains("of namespace \"shop\"")));
         let mut other = node("reviews-1", "shop");
         other.metadata = Some(
             NodeMetadata {
@@ -280,8 +283,8 @@ mod tests {
             }
             .to_struct(),
         );
-        let refused = ask(&bound("reviews-1"), &other);
-        assert!(refused.is_err_and(|why| why.contains("of service account \"reviews\"")));
+        let denied = authorize(&bound("reviews-1"), &other);
+        assert!(denied.is_err_and(|reason| reason.contains("of service account \"reviews\"")));
         other.metadata = Some(
             NodeMetadata {
                 name: "ledger-1".into(),
@@ -289,11 +292,11 @@ mod tests {
             }
             .to_struct(),
         );
-        assert!(ask(&bound("reviews-1"), &other).is_err());
+        assert!(authorize(&bound("reviews-1"), &other).is_err());
     }
 
     #[test]
-    fn a_token_of_no_pod_opens_those_of_its_service_account() {
+    fn unbound_token_authorizes_workloads_of_its_service_account() {
         let unbound = Identity::of_service_account("shop", "reviews", "uid");
         let of = |account: &'static str| move |_: &ObjectKey| Some(account.to_owned());
         assert!(check(&unbound, &node("reviews-1", "shop"), of("reviews")).is_ok());
@@ -302,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn only_administrators_may_be_anyone() {
+    fn only_administrators_may_claim_any_node() {
         let admin = Identity::new("kubernetes-admin", ["system:masters"]);
         assert!(check(&admin, &node("a", "b"), |_| None).is_ok());
         let person = Identity::new("jane", ["developers"]);

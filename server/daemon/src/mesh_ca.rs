@@ -3,7 +3,7 @@
 //!
 //! It is a Secret as Istio has it, so that every server can sign, and a backup holds it.
 
-mod rotation;
+mod ca_rotation;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use trireme_client::Client;
-use trireme_identity::Authority;
-use trireme_mesh::{AUTHORITY_SECRET, BROUGHT_SECRET, IN_USE};
+use trireme_identity::CertificateAuthority;
+use trireme_mesh::{CA_IN_USE_ANNOTATION, PLUG_IN_CA_SECRET, SELF_SIGNED_CA_SECRET};
 use trireme_model::istio::mesh_config::{CONFIG_MAP, MeshConfig};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
@@ -24,86 +24,90 @@ use trireme_state::RangeRequest;
 
 const NAMESPACE: &str = "istio-system";
 /// Without it nobody in the mesh would know another: it goes when somebody has taken this off it.
-const KEPT: &str = "mesh.trireme.io/authority";
+const FINALIZER: &str = "mesh.trireme.io/authority";
 /// From here on all servers of a cluster configure proxies so.
-const LEVEL: trireme_state::Level = 2;
+const MIN_CLUSTER_VERSION: trireme_state::ClusterVersion = 2;
 /// By then every proxy has the authority's certificate; in a younger cluster there is none to wait for.
-const HEARD: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(1);
+const PROPAGATION_DELAY: Duration = Duration::from_secs(60);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs on the leader, until `ended`.
-pub(crate) async fn begin(client: Client, replica: Arc<Replica>, ended: CancellationToken) {
-    let beginning = async {
-        let (mut said, mut has_begun) = (String::new(), false);
+pub(crate) async fn run(client: Client, replica: Arc<Replica>, shutdown: CancellationToken) {
+    let reconciling = async {
+        let (mut last_error, mut is_initialized) = (String::new(), false);
         loop {
-            if replica.level() >= LEVEL {
-                let done = match has_begun {
-                    false => step(&client, &replica).await,
-                    true => keep(&client, &replica).await.map(|()| true),
+            if replica.cluster_version() >= MIN_CLUSTER_VERSION {
+                let done = match is_initialized {
+                    false => initialize(&client, &replica).await,
+                    true => reconcile(&client, &replica).await.map(|()| true),
                 };
                 match done {
-                    Ok(done) => has_begun = done,
+                    Ok(done) => is_initialized = done,
                     Err(error) => {
                         let error = format!("{error:#}");
-                        if error != said {
+                        if error != last_error {
                             tracing::warn!(error, "the mesh's authority");
-                            said = error;
+                            last_error = error;
                         }
                     }
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONCILE_INTERVAL).await;
         }
     };
-    ended.run_until_cancelled(beginning).await;
+    shutdown.run_until_cancelled(reconciling).await;
 }
 
 /// Whether an object is older than what proxies need to hear of something.
-fn is_old(object: &Value) -> bool {
+fn has_propagated(object: &Value) -> bool {
     let created = meta::creation_timestamp(object).parse::<Timestamp>();
-    created.is_ok_and(|created| Timestamp::now().duration_since(created).unsigned_abs() > HEARD)
+    created.is_ok_and(|created| {
+        Timestamp::now().duration_since(created).unsigned_abs() > PROPAGATION_DELAY
+    })
 }
 
 /// Whether the authority is in use.
-async fn step(client: &Client, replica: &Replica) -> Result<bool> {
-    let known = client.get(kinds::SECRET, NAMESPACE, AUTHORITY_SECRET).await;
-    let known = match known {
+async fn initialize(client: &Client, replica: &Replica) -> Result<bool> {
+    let existing = client
+        .get(kinds::SECRET, NAMESPACE, SELF_SIGNED_CA_SECRET)
+        .await;
+    let existing = match existing {
         Err(error) if error.is_not_found() => None,
-        known => Some(known.context("reading it")?),
+        existing => Some(existing.context("reading it")?),
     };
-    let Some(secret) = known else {
-        if stored(replica, kinds::SECRET, BROUGHT_SECRET)
-            .is_some_and(|it| meta::annotations(&it).contains_key(IN_USE))
+    let Some(secret) = existing else {
+        if stored(replica, kinds::SECRET, PLUG_IN_CA_SECRET)
+            .is_some_and(|it| meta::annotations(&it).contains_key(CA_IN_USE_ANNOTATION))
         {
             // Ours was deleted for it.
             return Ok(true);
         }
         let mesh = client.get(kinds::NAMESPACE, "", NAMESPACE).await;
         let mesh = mesh.context("reading its namespace")?;
-        let made = Authority::generate("cluster.local")?;
+        let ca = CertificateAuthority::generate("cluster.local")?;
         let mut secret = json!({
             "apiVersion": "v1", "kind": "Secret", "type": "istio.io/ca-root",
-            "metadata": { "name": AUTHORITY_SECRET, "namespace": NAMESPACE, "finalizers": [KEPT] },
-            "stringData": { "ca-cert.pem": made.certificate_pem(), "ca-key.pem": made.key_pem() },
+            "metadata": { "name": SELF_SIGNED_CA_SECRET, "namespace": NAMESPACE, "finalizers": [FINALIZER] },
+            "stringData": { "ca-cert.pem": ca.certificate_pem(), "ca-key.pem": ca.key_pem() },
         });
-        let new = !is_old(&mesh);
+        let new = !has_propagated(&mesh);
         if new {
-            secret["metadata"]["annotations"] = json!({ IN_USE: "true" });
+            secret["metadata"]["annotations"] = json!({ CA_IN_USE_ANNOTATION: "true" });
         }
         let created = client.create(kinds::SECRET, NAMESPACE, &secret).await;
         created.context("making it")?;
         return Ok(new);
     };
-    take_into_use(client, secret).await
+    activate(client, secret).await
 }
 
 /// Looks after the authorities that are there.
-async fn keep(client: &Client, replica: &Replica) -> Result<()> {
-    let brought = stored(replica, kinds::SECRET, BROUGHT_SECRET);
-    if let Some(brought) = brought {
-        take_into_use(client, brought).await?;
+async fn reconcile(client: &Client, replica: &Replica) -> Result<()> {
+    let provided = stored(replica, kinds::SECRET, PLUG_IN_CA_SECRET);
+    if let Some(provided) = provided {
+        activate(client, provided).await?;
     }
-    let Some(own) = stored(replica, kinds::SECRET, AUTHORITY_SECRET) else {
+    let Some(own) = stored(replica, kinds::SECRET, SELF_SIGNED_CA_SECRET) else {
         return Ok(());
     };
     let lifetime = || {
@@ -111,7 +115,7 @@ async fn keep(client: &Client, replica: &Replica) -> Result<()> {
         let options = MeshConfig::parse(MeshConfig::text_of(&options).unwrap_or_default());
         options.unwrap_or_default().certificate_lifetime()
     };
-    if let Some(next) = rotation::next(own, lifetime, Timestamp::now())? {
+    if let Some(next) = ca_rotation::next_step(own, lifetime, Timestamp::now())? {
         client
             .update(kinds::SECRET, &next)
             .await
@@ -132,13 +136,13 @@ fn stored(replica: &Replica, kind: &Kind, name: &str) -> Option<Value> {
 }
 
 /// Whether it is in use now.
-async fn take_into_use(client: &Client, secret: Value) -> Result<bool> {
-    if meta::annotations(&secret).contains_key(IN_USE) {
+async fn activate(client: &Client, secret: Value) -> Result<bool> {
+    if meta::annotations(&secret).contains_key(CA_IN_USE_ANNOTATION) {
         return Ok(true);
     }
-    if is_old(&secret) {
+    if has_propagated(&secret) {
         let mut secret = secret;
-        secret["metadata"]["annotations"][IN_USE] = "true".into();
+        secret["metadata"]["annotations"][CA_IN_USE_ANNOTATION] = "true".into();
         let updated = client.update(kinds::SECRET, &secret).await;
         updated.context("taking it into use")?;
         return Ok(true);

@@ -34,26 +34,26 @@ impl Mesh for MeshService {
         request: Request<MeshStatusRequest>,
     ) -> Result<Response<MeshStatusReply>, Status> {
         Permission::MeshStatus.require(&request)?;
-        let mut reply = self.own();
+        let mut reply = self.local_status();
         if !request.into_inner().only_this_server {
             let status = self.replica.status();
             let others = status.members.iter().filter(|(id, _)| **id != status.id);
-            let asked = others.map(|(_, member)| async move {
-                let asked = self.peers.mesh_status(&member.api_address);
-                let failed = |why: String| MeshStatusReply {
+            let pending = others.map(|(_, member)| async move {
+                let pending = self.peers.mesh_status(&member.api_address);
+                let failed = |cause: String| MeshStatusReply {
                     servers: vec![MeshServer {
                         name: member.name.clone(),
-                        message: why,
+                        message: cause,
                     }],
                     workloads: Vec::new(),
                 };
-                match tokio::time::timeout(STATUS_TIMEOUT, asked).await {
+                match tokio::time::timeout(STATUS_TIMEOUT, pending).await {
                     Ok(Ok(reply)) => reply,
                     Ok(Err(error)) => failed(format!("unreachable: {}", error.message())),
                     Err(_) => failed("unreachable: no answer".to_owned()),
                 }
             });
-            for other in futures_util::future::join_all(asked).await {
+            for other in futures_util::future::join_all(pending).await {
                 reply.servers.extend(other.servers);
                 reply.workloads.extend(other.workloads);
             }
@@ -77,7 +77,7 @@ impl Mesh for MeshService {
 }
 
 impl MeshService {
-    fn own(&self) -> MeshStatusReply {
+    fn local_status(&self) -> MeshStatusReply {
         let workloads = self.registry.workloads();
         MeshStatusReply {
             servers: vec![MeshServer {
@@ -86,13 +86,13 @@ impl MeshService {
             }],
             workloads: workloads
                 .into_iter()
-                .map(|workload| wire(&self.name, workload))
+                .map(|workload| to_proto(&self.name, workload))
                 .collect(),
         }
     }
 }
 
-fn wire(server: &str, workload: WorkloadStatus) -> MeshWorkload {
+fn to_proto(server: &str, workload: WorkloadStatus) -> MeshWorkload {
     let connected = workload.connected.duration_since(UNIX_EPOCH);
     let kinds = workload.kinds.into_iter().map(|kind| MeshKind {
         service: kind.kind.service().to_owned(),

@@ -8,7 +8,7 @@ use trireme_client::{Client, ClientConfig};
 use trireme_proto::v1::{AddServerReply, MeshStatusReply, RemoveServerReply, Server, ServerStatus};
 
 /// Servers that connections are kept to; a cluster has fewer.
-const PEERS_MAX: usize = 64;
+const MAX_PEERS: usize = 64;
 
 pub struct Peers {
     tls: rustls::ClientConfig,
@@ -39,8 +39,8 @@ impl Peers {
 
     /// The workloads that are connected to the server at `address`.
     pub async fn mesh_status(&self, address: &str) -> Result<MeshStatusReply, Status> {
-        let asked = self.client(address)?.mesh_status(true).await;
-        asked.map_err(|error| Status::unavailable(error.to_string()))
+        let result = self.client(address)?.mesh_status(true).await;
+        result.map_err(|error| Status::unavailable(error.to_string()))
     }
 
     pub async fn add_server(&self, leader: &str, server: Server) -> Result<AddServerReply, Status> {
@@ -48,7 +48,7 @@ impl Peers {
             .client(leader)?
             .add_server(server)
             .await
-            .map_err(forwarded)?;
+            .map_err(forwarded_status)?;
         Ok(AddServerReply { servers })
     }
 
@@ -57,7 +57,7 @@ impl Peers {
             .client(leader)?
             .remove_server(id)
             .await
-            .map_err(forwarded)?;
+            .map_err(forwarded_status)?;
         Ok(RemoveServerReply { servers })
     }
 
@@ -69,7 +69,7 @@ impl Peers {
         let config = ClientConfig::new(vec![address.to_owned()], self.tls.clone(), "trireme");
         let client = Client::fixed(config)
             .map_err(|error| Status::internal(format!("{address}: {error}")))?;
-        if clients.len() >= PEERS_MAX {
+        if clients.len() >= MAX_PEERS {
             clients.clear();
         }
         clients.insert(address.to_owned(), client.clone());
@@ -78,7 +78,7 @@ impl Peers {
 }
 
 /// The leader's answer as ours.
-fn forwarded(error: trireme_client::Error) -> Status {
+fn forwarded_status(error: trireme_client::Error) -> Status {
     match error {
         trireme_client::Error::Protocol { code, message, .. } => Status::new(code, message),
         other => Status::unavailable(other.to_string()),

@@ -8,27 +8,35 @@ use trireme_raft::Replica;
 use crate::directory::Identity;
 
 /// Between two questions to the others, once nothing is heard of them.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// They have to say it so many times: one of them may just have been behind.
-const ANSWERS: u32 = 2;
+const REQUIRED_CONFIRMATIONS: u32 = 2;
 
 /// Ends when the others say that this server is none of them.
-pub async fn removed(identity: &Identity, replica: &Replica, tls: &rustls::ClientConfig) {
-    let mut answers = 0;
-    while answers < ANSWERS {
-        tokio::time::sleep(LOOK).await;
-        if !replica.is_lost() {
-            answers = 0;
+pub async fn wait_until_removed(
+    identity: &Identity,
+    replica: &Replica,
+    tls: &rustls::ClientConfig,
+) {
+    let mut confirmations = 0;
+    while confirmations < REQUIRED_CONFIRMATIONS {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !replica.has_lost_quorum() {
+            confirmations = 0;
             continue;
         }
-        if let Some(is_member) = ask(identity, replica, tls).await {
-            answers = if is_member { 0 } else { answers + 1 };
+        if let Some(is_member) = query_membership(identity, replica, tls).await {
+            confirmations = if is_member { 0 } else { confirmations + 1 };
         }
     }
 }
 
 /// Whether this server is a member, as somebody says who knows a leader.
-async fn ask(identity: &Identity, replica: &Replica, tls: &rustls::ClientConfig) -> Option<bool> {
+async fn query_membership(
+    identity: &Identity,
+    replica: &Replica,
+    tls: &rustls::ClientConfig,
+) -> Option<bool> {
     let members = replica.status().members;
     let others = members.into_iter().filter(|(id, _)| *id != identity.id);
     let mut addresses: Vec<String> = others.map(|(_, member)| member.api_address).collect();
@@ -38,7 +46,7 @@ async fn ask(identity: &Identity, replica: &Replica, tls: &rustls::ClientConfig)
     addresses.retain(|address| *address != identity.api_address);
     let config = ClientConfig::new(addresses, tls.clone(), "trireme-server");
     let status = Client::new(config).ok()?.cluster_status().await.ok()?;
-    let leads = status.servers.iter().any(|it| it.role == "leader");
+    let has_leader = status.servers.iter().any(|it| it.role == "leader");
     let mut servers = status.servers.iter().filter_map(|it| it.server.as_ref());
-    leads.then(|| servers.any(|server| server.id == identity.id))
+    has_leader.then(|| servers.any(|server| server.id == identity.id))
 }

@@ -4,39 +4,41 @@ use std::time::SystemTime;
 
 use serde_json::Value;
 use tonic::Status;
-use trireme_identity::{Authority, Guests, Proof};
+use trireme_identity::{CertificateAuthority, OptionalClientAuth, RenewalProof};
 use trireme_model::kinds;
 use trireme_raft::Replica;
 use trireme_state::RangeRequest;
 
-const NODE: &str = "system:node:";
+const NODE_USER_PREFIX: &str = "system:node:";
 
 /// Who was away for so long that his certificate has ended comes back as long as the cluster still knows his Node.
 pub async fn renew(
     replica: &Replica,
-    authority: &Authority,
-    guests: &Guests,
-    proof: &Proof,
+    ca: &CertificateAuthority,
+    client_auth: &OptionalClientAuth,
+    proof: &RenewalProof,
 ) -> Result<String, Status> {
-    let (subject, span) = proof
-        .check(guests)
+    let (subject, validity) = proof
+        .check(client_auth)
         .map_err(|error| Status::unauthenticated(error.to_string()))?;
-    let name = subject.common_name.strip_prefix(NODE).ok_or_else(|| {
-        Status::permission_denied(format!("{:?} is not a node", subject.common_name))
-    })?;
-    if span.is_over(SystemTime::now()) && !is_known(replica, name).await? {
+    let name = subject
+        .common_name
+        .strip_prefix(NODE_USER_PREFIX)
+        .ok_or_else(|| {
+            Status::permission_denied(format!("{:?} is not a node", subject.common_name))
+        })?;
+    if validity.is_expired(SystemTime::now()) && !node_exists(replica, name).await? {
         return Err(Status::permission_denied(format!(
             "the certificate has ended, and there is no Node {name:?} any more: empty the data directory, and join again with \
              a token"
         )));
     }
     tracing::info!(name, "a node's certificate is renewed");
-    authority
-        .sign(&proof.request_pem, &subject)
+    ca.sign(&proof.request_pem, &subject)
         .map_err(|error| Status::invalid_argument(format!("certificate request: {error}")))
 }
 
-async fn is_known(replica: &Replica, name: &str) -> Result<bool, Status> {
+async fn node_exists(replica: &Replica, name: &str) -> Result<bool, Status> {
     let barrier = replica.read_barrier().await;
     barrier.map_err(|error| Status::unavailable(error.to_string()))?;
     Ok(node(replica, name)?.is_some())

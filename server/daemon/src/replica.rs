@@ -6,14 +6,14 @@ use anyhow::{Context, Result};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use trireme_identity::{Live, Trust, certificates};
+use trireme_identity::{ReloadableCertificate, TrustStore, certificates};
 use trireme_raft::{Replica, ReplicaConfig, Storage, Timing, TlsDial, serve_listener};
 
 use crate::credentials::Credentials;
 use crate::directory::Identity;
 
 /// Of the digest: enough that no two clusters are taken for one, and few enough to be compared by people.
-const CLUSTER_BYTES: usize = 8;
+const CLUSTER_ID_BYTES: usize = 8;
 
 /// Opens the replica and serves its peers until `ended`.
 pub async fn open(
@@ -21,44 +21,44 @@ pub async fn open(
     identity: &Identity,
     timing: Timing,
     listener: TcpListener,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 ) -> Result<(Arc<Replica>, JoinHandle<()>)> {
-    let authority_pem = credentials.peer_authority.certificate_pem();
-    let dial = trireme_client::live_config(Trust::of(authority_pem)?, credentials.peer.clone())?;
+    let ca_pem = credentials.peer_ca.certificate_pem();
+    let dial = trireme_client::live_config(TrustStore::of(ca_pem)?, credentials.peer.clone())?;
     let replica = Replica::open(ReplicaConfig {
         id: identity.id,
         storage: Storage::Directory(credentials.directory.store()),
         dial: Arc::new(TlsDial::new(Arc::new(dial), None)),
         timing,
         free_space: None,
-        cluster: Some(cluster(authority_pem)?),
+        cluster: Some(cluster(ca_pem)?),
         member: identity.member,
     })
     .await
     .with_context(|| format!("opening {}", credentials.directory.store().display()))?;
-    let tls = Arc::new(peer_tls(credentials.peer.clone(), authority_pem)?);
+    let tls = Arc::new(peer_tls(credentials.peer.clone(), ca_pem)?);
     let server = tokio::spawn(serve_listener(
         replica.service(),
         listener,
         Some(tls),
-        ended,
+        shutdown,
     ));
     Ok((replica, server))
 }
 
 /// A cluster's name: a digest of the certificate that its servers know each other by.
-pub fn cluster(authority_pem: &str) -> Result<String> {
-    let digest = trireme_client::certificate_sha256(authority_pem)?;
-    Ok(digest[..CLUSTER_BYTES]
+pub fn cluster(ca_pem: &str) -> Result<String> {
+    let digest = trireme_client::certificate_sha256(ca_pem)?;
+    Ok(digest[..CLUSTER_ID_BYTES]
         .iter()
         .map(|byte| format!("{byte:02x}"))
         .collect())
 }
 
 /// Only certificates of the peer authority may speak here.
-fn peer_tls(own: Arc<Live>, authority_pem: &str) -> Result<rustls::ServerConfig> {
+fn peer_tls(own: Arc<ReloadableCertificate>, ca_pem: &str) -> Result<rustls::ServerConfig> {
     let mut roots = rustls::RootCertStore::empty();
-    for certificate in certificates(authority_pem)? {
+    for certificate in certificates(ca_pem)? {
         roots.add(certificate)?;
     }
     let verifier = rustls::server::WebPkiClientVerifier::builder(Arc::new(roots)).build()?;

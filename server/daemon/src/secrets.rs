@@ -13,22 +13,22 @@
 //! or makes it, no Secret is written in the old form, on whichever server, and one pass over all of them (`upkeep`) is enough.
 //! An old key goes when no revision that can be read needs it.
 //!
-//! A release before [`SEALING_LEVEL`] reads no sealed Secret: until all members have agreed on that level, there is no key,
+//! A release before [`ENCRYPTION_CLUSTER_VERSION`] reads no sealed Secret: until all members have agreed on that level, there is no key,
 //! and Secrets lie there in plain text.
 
 mod keyring;
+mod reencrypt;
 pub mod root;
 #[cfg(test)]
 pub(crate) mod tests;
-mod upkeep;
 
 pub use keyring::Keyring;
 
-use trireme_state::Level;
+use trireme_state::ClusterVersion;
 
 /// The level that a cluster must have agreed on before it seals.
-pub(crate) const SEALING_LEVEL: Level = 2;
-const CURRENT: &str = "/sealing/current";
-const OLD: &str = "/sealing/old/";
+pub(crate) const ENCRYPTION_CLUSTER_VERSION: ClusterVersion = 2;
+const CURRENT_KEY: &str = "/sealing/current";
+const OLD_KEY_PREFIX: &str = "/sealing/old/";
 /// All keys, as a range.
-const ALL: [&str; 2] = ["/sealing/", "/sealing0"];
+const KEY_RANGE: [&str; 2] = ["/sealing/", "/sealing0"];

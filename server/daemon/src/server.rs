@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_api::{Api, ApiConfig, GrpcServices, Limits};
 use trireme_client::{Client, ClientConfig, JoinToken};
 use trireme_dashboard::Dashboard;
-use trireme_identity::{Authority, Guests, Live};
+use trireme_identity::{CertificateAuthority, OptionalClientAuth, ReloadableCertificate};
 use trireme_proto::v1::Server;
 use trireme_proto::v1::cluster_server::ClusterServer;
 use trireme_proto::v1::mesh_server::MeshServer;
@@ -22,42 +22,42 @@ use trireme_raft::{Replica, Timing};
 use trireme_state::RangeRequest;
 use trireme_xds_server::{MeshSource, Registry};
 
-use crate::assembly::{Assembly, Materials, assemble};
-use crate::audit::{AuditOptions, Auditing};
+use crate::assembly::{Assembly, AssemblyInputs, assemble};
+use crate::audit::{AuditBackend, AuditOptions};
 use crate::backup::Schedule;
 use crate::bootstrap::bootstrap;
 use crate::cluster::ClusterService;
 use crate::credentials::Credentials;
 use crate::directory::{Directory, Identity, TOKEN_PUBLISHED};
+use crate::dual_stack_cidr::{ClusterCidrs, enable_ipv6};
 use crate::join::join;
 use crate::mesh_service::MeshService;
 use crate::peers::Peers;
-use crate::ranges::{Ranges, begin_ipv6};
-use crate::removed::removed;
+use crate::removal_detection::wait_until_removed;
 use crate::secrets::{Keyring, root};
-use crate::token::Terms;
-use crate::{authentication, conditions, control, ranges, token};
+use crate::token::TokenRestrictions;
+use crate::{authentication, conditions, control_loop, dual_stack_cidr, token};
 
 /// Kubernetes' own, and the next.
 pub const API_PORT: u16 = 6443;
 pub const PEER_PORT: u16 = 6444;
 /// Pause between attempts to join, to be made a member, or to do a leader's first duties.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Between looks at whether the membership has been read from the log.
-const LOG_PAUSE: Duration = Duration::from_millis(5);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// NodePorts, as Kubernetes' default.
 const NODE_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 /// A new cluster has a leader within this.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Those who call them say themselves who they are.
-const OPEN_METHODS: [&str; 3] = [
+const ANONYMOUS_METHODS: [&str; 3] = [
     "/trireme.v1.Cluster/Join",
     "/trireme.v1.Cluster/Renew",
     "/trireme.v1.Cluster/Authority",
 ];
 /// How long a stopping server waits to hand its leadership over.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a server with an empty directory becomes part of a cluster.
 #[derive(Clone, Debug)]
@@ -104,7 +104,7 @@ pub struct ServerOptions {
 
 /// This server's mesh, and whether something has changed that conditions of its objects depend on.
 #[derive(Clone)]
-struct Noticed {
+struct MeshInputs {
     source: MeshSource,
     changes: tokio::sync::watch::Receiver<u64>,
 }
@@ -117,22 +117,22 @@ pub async fn run(
 ) -> Result<()> {
     // Another part of the process may have installed it already; it is the same one.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let ended = CancellationToken::new();
+    let stop = CancellationToken::new();
     // A wrong policy is refused before anything is begun.
     let auditing = options.audit.as_ref();
-    let auditing = auditing.map(|audit| Auditing::start(audit, ended.clone()));
+    let auditing = auditing.map(|audit| AuditBackend::start(audit, stop.clone()));
     let auditing = auditing.transpose()?;
-    let named = Ranges::read(
+    let cidrs = ClusterCidrs::read(
         options.cluster_cidr.as_deref(),
         options.service_cidr.as_deref(),
     )?;
     let directory = Directory::open(&options.data)?;
-    let mut identity = identify(&directory, &options, &named, &shutdown).await?;
-    named.check_against(&identity)?;
+    let mut identity = load_or_create_identity(&directory, &options, &cidrs, &shutdown).await?;
+    cidrs.check_against(&identity)?;
     if let Some(address) = options.address {
-        ranges::check_address(&identity.cluster_cidr, address, true)?;
+        dual_stack_cidr::check_address(&identity.cluster_cidr, address, true)?;
     }
-    if begin_ipv6(&mut identity, named.ipv6)? {
+    if enable_ipv6(&mut identity, cidrs.ipv6)? {
         directory.write_identity(&identity)?;
         tracing::info!(ranges = identity.ipv6, "the cluster has IPv6 from now on");
     }
@@ -151,20 +151,20 @@ pub async fn run(
     let credentials = Arc::new(credentials);
     let trust = credentials.trust.clone();
     let client_tls = trireme_client::live_config(trust.clone(), credentials.server.clone())?;
-    let guests = Guests::of(trust);
+    let client_auth = OptionalClientAuth::new(trust);
     let listen_all = |port| SocketAddr::from((std::net::Ipv6Addr::UNSPECIFIED, port));
     let api_listener = bind(listen_all(port_of(&identity.api_address)?)).await?;
     let peer_listener = bind(listen_all(port_of(&identity.peer_address)?)).await?;
 
     // Clients are served while leadership is handed over, and then `ended`; peers until the last client has its answer,
     // which may wait for what the leader has to say.
-    let apart = CancellationToken::new();
+    let stop_peers = CancellationToken::new();
     let (replica, peer_server) = crate::replica::open(
         &credentials,
         &identity,
         options.timing.clone(),
         peer_listener,
-        apart.clone(),
+        stop_peers.clone(),
     )
     .await?;
     let keyring = Keyring::attach(&replica, &root::of(&directory)?)?;
@@ -177,7 +177,7 @@ pub async fn run(
         identity: identity.clone(),
         replica: replica.clone(),
         credentials: credentials.clone(),
-        guests: guests.clone(),
+        client_auth: client_auth.clone(),
         keyring: keyring.clone(),
         service_account_key_pem: service_account_key_pem.clone(),
         peers: Peers::new(client_tls.clone()),
@@ -192,17 +192,17 @@ pub async fn run(
         source: members.clone(),
         peers: Peers::new(client_tls.clone()),
     };
-    let dashboard = Dashboard::new(replica.clone(), client_tls.clone(), ended.clone());
-    tokio::spawn(dashboard.clone().keep());
+    let dashboard = Dashboard::new(replica.clone(), client_tls.clone(), stop.clone());
+    tokio::spawn(dashboard.clone().run_expiry());
     let services = GrpcServices::default()
         .with(dashboard.reports(crate::mesh::admit(members.clone())))
         .with(ClusterServer::new(cluster))
         .with(MeshServer::new(mesh_service));
-    let materials = Materials {
+    let inputs = AssemblyInputs {
         name: identity.name.clone(),
         api: ApiConfig {
             replica: replica.clone(),
-            service_cidr: ranges::of_services(&identity),
+            service_cidr: dual_stack_cidr::service_cidrs(&identity),
             node_port_range: NODE_PORTS,
             cluster_domain: identity.cluster_domain.clone(),
             node_tls: Arc::new(node_tls(client_tls.clone())),
@@ -210,8 +210,8 @@ pub async fn run(
             server_addresses: vec![],
             mesh_gateways: true,
             extra_grpc: services,
-            open_grpc_methods: OPEN_METHODS.map(str::to_owned).to_vec(),
-            guests: Some(guests.clone()),
+            open_grpc_methods: ANONYMOUS_METHODS.map(str::to_owned).to_vec(),
+            client_verifier: Some(client_auth.clone()),
             limits: Limits::default(),
         },
         source: members.clone(),
@@ -221,26 +221,26 @@ pub async fn run(
     let Assembly {
         api,
         conditions,
-        following,
-        compacting,
-    } = assemble(materials, ended.clone())?;
+        mesh_informer: following,
+        compaction: compacting,
+    } = assemble(inputs, stop.clone())?;
     if let Some(file) = options.authentication {
-        let known = authentication::begin(&api, &file)?;
-        let following = authentication::follow(api.clone(), file, known, ended.clone());
+        let known = authentication::load(&api, &file)?;
+        let following = authentication::reload_on_change(api.clone(), file, known, stop.clone());
         tokio::spawn(following);
     }
     if let Some(auditing) = &auditing {
-        api.audit_by(auditing.audit.clone());
+        api.enable_audit(auditing.audit.clone());
     }
     api.offload_to(Arc::new(trireme_api::BlockingPool));
-    let tls = serving_tls(credentials.server.clone(), guests);
+    let tls = serving_tls(credentials.server.clone(), client_auth);
     let api_server = tokio::spawn(trireme_api::serve(
         api_listener,
         Arc::new(tls),
         dashboard.port(api.clone()),
-        ended.clone(),
+        stop.clone(),
     ));
-    let noticed = Noticed {
+    let mesh_inputs = MeshInputs {
         source: members,
         changes: conditions,
     };
@@ -253,32 +253,32 @@ pub async fn run(
 
     become_member(&directory, &mut identity, &replica, &client_tls, &shutdown).await?;
     credentials.write_kubeconfig()?;
-    let (begun, stopped) = (replica.clone(), ended.clone());
+    let (begun, stopped) = (replica.clone(), stop.clone());
     tokio::spawn(async move {
-        if has_begun(&begun, &stopped).await.is_ok() {
+        if wait_for_bootstrap(&begun, &stopped).await.is_ok() {
             ready.notify_one();
         }
     });
-    tokio::spawn(credentials.clone().keep(ended.clone()));
+    tokio::spawn(credentials.clone().run_renewal(stop.clone()));
     if let Some(schedule) = options.backups {
         let root = keyring.root(schedule.without_key);
-        let making = schedule.run(
+        let backups = schedule.run(
             replica.clone(),
             identity.clone(),
             cluster_id,
             root,
-            ended.clone(),
+            stop.clone(),
         );
-        tokio::spawn(making);
+        tokio::spawn(backups);
     }
-    tokio::spawn(keyring.keep(replica.clone(), ended.clone()));
+    tokio::spawn(keyring.run_reencryption(replica.clone(), stop.clone()));
     let failure = tokio::select! {
-        () = lead_when_leader(
-            &directory, &identity, &replica, &api, &credentials, &client_tls, &noticed, &shutdown,
+        () = supervise_leader_tasks(
+            &directory, &identity, &replica, &api, &credentials, &client_tls, &mesh_inputs, &shutdown,
         ) => None,
         // A replica whose store has failed must not go on; whoever supervises starts it again.
         failure = replica.failed() => Some(format!("the store has failed: {failure}")),
-        () = removed(&identity, &replica, &client_tls) => Some(format!(
+        () = wait_until_removed(&identity, &replica, &client_tls) => Some(format!(
             "server {} (id {}) was taken out of the cluster; to enter it again, empty {} and start with --join",
             identity.name,
             identity.id,
@@ -288,27 +288,27 @@ pub async fn run(
     if let Some(failure) = failure {
         bail!(failure);
     }
-    hand_over(&replica).await;
-    ended.cancel();
+    transfer_leadership(&replica).await;
+    stop.cancel();
     // A panic in a server task has been reported by the panic hook; here everything ends anyway.
     let _ = api_server.await;
     let _ = compacting.await;
     let _ = following.await;
-    apart.cancel();
+    stop_peers.cancel();
     replica.shutdown().await;
     let _ = peer_server.await;
     if let Some(auditing) = auditing {
-        auditing.settle().await;
+        auditing.flush().await;
     }
     tracing::info!("stopped");
     Ok(())
 }
 
 /// The identity in the directory, or a new one by bootstrap or joining.
-async fn identify(
+async fn load_or_create_identity(
     directory: &Directory,
     options: &ServerOptions,
-    named: &Ranges,
+    cidrs: &ClusterCidrs,
     shutdown: &CancellationToken,
 ) -> Result<Identity> {
     if let Some(mut identity) = directory.identity()? {
@@ -338,26 +338,26 @@ async fn identify(
         name: options.name.clone(),
         api_address: address(options.api_port.unwrap_or(API_PORT))?,
         peer_address: address(options.peer_port.unwrap_or(PEER_PORT))?,
-        cluster_cidr: named.pods.clone(),
-        service_cidr: named.services.clone(),
+        cluster_cidr: cidrs.pods.clone(),
+        service_cidr: cidrs.services.clone(),
         cluster_domain: options.cluster_domain.clone(),
-        cluster_dns: named.dns_address().to_owned(),
+        cluster_dns: cidrs.dns_address().to_owned(),
         bootstrap: matches!(options.start, Start::Bootstrap),
         member: false,
         others: Vec::new(),
         restored: false,
-        ipv6: named.ipv6.map(|it| it.to_string()).unwrap_or_default(),
+        ipv6: cidrs.ipv6.map(|it| it.to_string()).unwrap_or_default(),
     };
     match &options.start {
         Start::Bootstrap => {
             if let Some(address) = options.address {
-                ranges::check_address(&named.pods, address, true)?;
+                dual_stack_cidr::check_address(&cidrs.pods, address, true)?;
             }
             bootstrap(directory, &fresh)?;
             Ok(fresh)
         }
         Start::Join { servers, token } => {
-            let mut pause = RETRY_PAUSE;
+            let mut backoff = INITIAL_BACKOFF;
             loop {
                 match join(directory, fresh.clone(), servers, token).await {
                     Ok(identity) => return Ok(identity),
@@ -366,7 +366,7 @@ async fn identify(
                     }
                     Err(error) => return Err(error.into()),
                 }
-                wait(&mut pause, shutdown).await?;
+                sleep_with_backoff(&mut backoff, shutdown).await?;
             }
         }
         Start::Resume => bail!(
@@ -407,7 +407,7 @@ async fn become_member(
         // The log is read behind the open replica.
         let read = async {
             while replica.status().members.is_empty() {
-                tokio::time::sleep(LOG_PAUSE).await;
+                tokio::time::sleep(LOG_POLL_INTERVAL).await;
             }
         };
         let _ = tokio::time::timeout(LEADER_TIMEOUT, read).await;
@@ -429,8 +429,8 @@ async fn become_member(
         }
         // Before anything is written: Secrets lie encrypted from the first one on.
         let begun = async {
-            while !replica.begin_at_greatest_level().await {
-                tokio::time::sleep(LOG_PAUSE).await;
+            while !replica.start_at_max_cluster_version().await {
+                tokio::time::sleep(LOG_POLL_INTERVAL).await;
             }
         };
         if tokio::time::timeout(LEADER_TIMEOUT, begun).await.is_err() {
@@ -445,7 +445,7 @@ async fn become_member(
         servers.sort();
         servers.dedup();
         let client = Client::new(ClientConfig::new(servers, tls.clone(), "trireme-server"))?;
-        let mut pause = RETRY_PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         loop {
             let server = Server {
                 id: identity.id,
@@ -457,7 +457,7 @@ async fn become_member(
                 Ok(_) => break,
                 Err(error) => tracing::warn!(%error, "not a member yet"),
             }
-            wait(&mut pause, shutdown).await?;
+            sleep_with_backoff(&mut backoff, shutdown).await?;
         }
     }
     identity.member = true;
@@ -466,68 +466,68 @@ async fn become_member(
 }
 
 /// Starts a leader's duties when this server becomes the leader and ends them when it no longer is.
-async fn lead_when_leader(
+async fn supervise_leader_tasks(
     directory: &Directory,
     identity: &Identity,
     replica: &Arc<Replica>,
     api: &Arc<Api>,
     credentials: &Credentials,
     tls: &rustls::ClientConfig,
-    noticed: &Noticed,
+    mesh_inputs: &MeshInputs,
     shutdown: &CancellationToken,
 ) {
     let mut leadership = replica.leadership();
     // Controllers publish the authority.
-    let mut successions = credentials.successions();
+    let mut ca_rotations = credentials.ca_rotations();
     let mut leading: Option<((u64, u64), CancellationToken, JoinHandle<()>)> = None;
     loop {
         let now = *leadership.borrow_and_update();
-        let reign = (now.term, *successions.borrow_and_update());
+        let epoch = (now.term, *ca_rotations.borrow_and_update());
         let same_term = leading
             .as_ref()
-            .is_some_and(|(own, ..)| now.is_leader && *own == reign);
-        if !same_term && let Some((_, ended, duties)) = leading.take() {
-            ended.cancel();
+            .is_some_and(|(own, ..)| now.is_leader && *own == epoch);
+        if !same_term && let Some((_, stop, tasks)) = leading.take() {
+            stop.cancel();
             // Its panics were reported by the panic hook.
-            let _ = duties.await;
+            let _ = tasks.await;
         }
         if now.is_leader && leading.is_none() {
             tracing::info!(term = now.term, "leading");
-            let ended = shutdown.child_token();
-            let duties = tokio::spawn(lead(
+            let stop = shutdown.child_token();
+            let tasks = tokio::spawn(run_leader_tasks(
                 replica.clone(),
                 api.clone(),
                 identity.clone(),
                 directory.clone(),
-                credentials.authority(),
+                credentials.ca(),
                 tls.clone(),
-                noticed.clone(),
-                ended.clone(),
+                mesh_inputs.clone(),
+                stop.clone(),
             ));
-            leading = Some((reign, ended, duties));
+            leading = Some((epoch, stop, tasks));
         }
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { break },
-            Ok(()) = successions.changed() => {}
+            Ok(()) = ca_rotations.changed() => {}
             () = shutdown.cancelled() => break,
         }
     }
-    if let Some((_, ended, duties)) = leading {
-        ended.cancel();
-        let _ = duties.await;
+    if let Some((_, stop, tasks)) = leading {
+        stop.cancel();
+        let _ = tasks.await;
     }
 }
 
 /// A leader's duties: what every cluster has, then controllers, published addresses.
-async fn lead(
+async fn run_leader_tasks(
     replica: Arc<Replica>,
     api: Arc<Api>,
     identity: Identity,
     directory: Directory,
-    authority: Arc<Authority>,
+    ca: Arc<CertificateAuthority>,
     tls: rustls::ClientConfig,
-    noticed: Noticed,
-    ended: CancellationToken,
+    mesh_inputs: MeshInputs,
+    stop: CancellationToken,
 ) {
     let own = format!(
         "127.0.0.1:{}",
@@ -541,63 +541,63 @@ async fn lead(
             return;
         }
     };
-    let mut pause = RETRY_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         match api.ensure_bootstrap().await {
             Ok(()) => break,
             Err(error) => tracing::warn!(%error, "the first objects are not written yet"),
         }
-        if wait(&mut pause, &ended).await.is_err() {
+        if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
             return;
         }
     }
     let (recorder, writer) = trireme_client::events(client.clone(), &identity.name);
-    let ca_pem = authority.certificate_pem().to_owned();
+    let ca_pem = ca.certificate_pem().to_owned();
     let configuration = trireme_controllers::Configuration {
         ca_pem: ca_pem.clone(),
         cluster_cidr: identity.cluster_cidr.clone(),
         ipv6: identity.ipv6.parse().ok(),
         ..trireme_controllers::Configuration::default()
     };
-    let writing = ended.clone();
+    let writing = stop.clone();
     tokio::join!(
         writing.run_until_cancelled(writer.run()),
-        api.keep_api_services(&ca_pem, &writing),
-        crate::issuers::run(
+        api.run_api_service_controller(&ca_pem, &writing),
+        crate::jwks::run(
             api.clone(),
             client.clone(),
-            noticed.source.clone(),
-            ended.clone()
+            mesh_inputs.source.clone(),
+            stop.clone()
         ),
         conditions::run(
             client.clone(),
             recorder.clone(),
-            noticed.source,
-            noticed.changes,
-            ended.clone(),
+            mesh_inputs.source,
+            mesh_inputs.changes,
+            stop.clone(),
         ),
-        control::run(
+        control_loop::run(
             api.clone(),
             client.clone(),
             recorder,
             configuration,
-            authority,
+            ca,
             replica.clone(),
-            api.follow_kinds(),
-            ended.clone()
+            api.subscribe_kinds(),
+            stop.clone()
         ),
-        crate::identities::begin(client.clone(), replica.clone(), ended.clone()),
-        crate::api_endpoints::publish(replica, api.clone(), ended.clone()),
-        keep_first_token(client, directory, identity.restored, ended),
+        crate::mesh_ca::run(client.clone(), replica.clone(), stop.clone()),
+        crate::api_endpoints::publish(replica, api.clone(), stop.clone()),
+        publish_initial_token(client, directory, identity.restored, stop),
     );
 }
 
 /// Makes the first token known to all servers, once: after that, deleting its Secret revokes it.
-async fn keep_first_token(
+async fn publish_initial_token(
     client: Client,
     directory: Directory,
     restored: bool,
-    ended: CancellationToken,
+    stop: CancellationToken,
 ) {
     let token = match (directory.read(TOKEN_PUBLISHED), directory.read("token")) {
         (Ok(None), Ok(Some(text))) => text.parse::<JoinToken>(),
@@ -611,20 +611,20 @@ async fn keep_first_token(
     let object = token::object(
         &name,
         &token,
-        &Terms::default(),
+        &TokenRestrictions::default(),
         "made when the cluster began",
     );
-    let mut pause = RETRY_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let made = client
+        let created = client
             .create(trireme_model::kinds::SECRET, token::NAMESPACE, &object)
             .await;
-        match made {
+        match created {
             Ok(_) => break,
             Err(error) if error.is_already_exists() => break,
             Err(error) => tracing::warn!(%error, "publishing the join token"),
         }
-        if wait(&mut pause, &ended).await.is_err() {
+        if sleep_with_backoff(&mut backoff, &stop).await.is_err() {
             return;
         }
     }
@@ -635,25 +635,25 @@ async fn keep_first_token(
 
 /// Waits for the namespace that every cluster has. A new one makes it when it has a leader, and who has started this
 /// server writes there at once.
-async fn has_begun(replica: &Replica, stopped: &CancellationToken) -> Result<()> {
+async fn wait_for_bootstrap(replica: &Replica, stopped: &CancellationToken) -> Result<()> {
     let key = trireme_model::kinds::NAMESPACE.key("", token::NAMESPACE);
     let request = RangeRequest {
         start: key.into_bytes().into(),
         limit: 1,
         ..RangeRequest::default()
     };
-    let mut pause = RETRY_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     while !replica
         .range(&request)
         .is_ok_and(|found| !found.kvs.is_empty())
     {
-        wait(&mut pause, stopped).await?;
+        sleep_with_backoff(&mut backoff, stopped).await?;
     }
     Ok(())
 }
 
 /// A stopping leader hands over, so that the cluster need not notice its absence first.
-async fn hand_over(replica: &Replica) {
+async fn transfer_leadership(replica: &Replica) {
     let status = replica.status();
     if status.leader != Some(status.id) {
         return;
@@ -661,19 +661,22 @@ async fn hand_over(replica: &Replica) {
     let best = status
         .voters
         .iter()
-        .filter(|id| **id != status.id && !status.silent.contains(id))
+        .filter(|id| **id != status.id && !status.unresponsive.contains(id))
         .max_by_key(|id| status.matched.get(id).copied().unwrap_or(0));
     let Some(to) = best.copied() else { return };
-    match tokio::time::timeout(HANDOVER_TIMEOUT, replica.transfer_leader(to)).await {
+    match tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, replica.transfer_leader(to)).await {
         Ok(Ok(())) => tracing::info!(to, "leadership handed over"),
         Ok(Err(error)) => tracing::warn!(%error, "leadership was not handed over"),
         Err(_) => tracing::warn!("leadership was not handed over in time"),
     }
 }
 
-fn serving_tls(own: Arc<Live>, guests: Arc<Guests>) -> rustls::ServerConfig {
+fn serving_tls(
+    own: Arc<ReloadableCertificate>,
+    client_auth: Arc<OptionalClientAuth>,
+) -> rustls::ServerConfig {
     let mut tls = rustls::ServerConfig::builder()
-        .with_client_cert_verifier(guests)
+        .with_client_cert_verifier(client_auth)
         .with_cert_resolver(own);
     tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     tls
@@ -698,9 +701,9 @@ fn port_of(address: &str) -> Result<u16> {
         .with_context(|| format!("{address:?} is not host:port"))
 }
 
-async fn wait(pause: &mut Duration, shutdown: &CancellationToken) -> Result<()> {
-    let now = *pause;
-    *pause = (now * 2).min(RETRY_PAUSE_MAX);
+async fn sleep_with_backoff(backoff: &mut Duration, shutdown: &CancellationToken) -> Result<()> {
+    let now = *backoff;
+    *backoff = (now * 2).min(MAX_BACKOFF);
     tokio::select! {
         () = tokio::time::sleep(now) => Ok(()),
         () = shutdown.cancelled() => bail!("stopped before it was part of a cluster"),

@@ -12,21 +12,21 @@ use trireme_state::{KeyValue, RangeRequest, Revision};
 const REGISTRY: &str = "/registry/";
 
 /// The keys below a prefix that ends with a slash; '0' is the byte after it.
-fn below(prefix: &str) -> (Bytes, Bytes) {
+fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
     let end = format!("{}0", prefix.trim_end_matches('/'));
     (prefix.to_owned().into(), end.into())
 }
 
 /// What happens to any object after a revision.
 pub fn watch(replica: &Replica, after: Revision) -> Result<Watch, String> {
-    let (start, end) = below(REGISTRY);
+    let (start, end) = prefix_range(REGISTRY);
     let watch = replica.watch(start, end, after);
     watch.map_err(|error| error.to_string())
 }
 
 /// The objects of a kind at a revision.
 pub fn all(replica: &Replica, kind: &Kind, revision: Revision) -> Result<Vec<KeyValue>, String> {
-    let (start, end) = below(&kind.prefix(None));
+    let (start, end) = prefix_range(&kind.prefix(None));
     let reply = replica.range(&RangeRequest {
         start,
         end,

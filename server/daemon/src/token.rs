@@ -27,8 +27,8 @@ pub fn first_name(token: &JoinToken, restored: bool) -> String {
     if !restored {
         return FIRST_NAME.to_owned();
     }
-    let authority = token.ca_sha256();
-    let digits = authority[..4].iter().map(|byte| format!("{byte:02x}"));
+    let ca_hash = token.ca_sha256();
+    let digits = ca_hash[..4].iter().map(|byte| format!("{byte:02x}"));
     format!("{FIRST_NAME}-{}", digits.collect::<String>())
 }
 
@@ -40,61 +40,66 @@ pub fn generate(ca_sha256: [u8; 32]) -> JoinToken {
 
 /// What a token opens, and until when.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Terms {
+pub struct TokenRestrictions {
     /// Nodes alone: the authorities' keys are for servers.
     pub nodes_only: bool,
     /// `None`: until it is revoked.
-    pub ends: Option<Timestamp>,
+    pub expires_at: Option<Timestamp>,
 }
 
 /// Why a token opens nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum TokenRejection {
     #[error(
         "this cluster does not know the token (revoked, or of another cluster); `trireme token` on a server prints a valid one"
     )]
     Unknown,
     #[error("the token ended at {0}; `trireme token create` on a server makes another")]
-    Ended(Timestamp),
+    Expired(Timestamp),
     #[error(
         "the token is for nodes, and this is a server; `trireme token create --for server` makes one"
     )]
-    ForNodes,
+    NodesOnly,
 }
 
-impl Terms {
-    pub fn allow(&self, server: bool, now: Timestamp) -> Result<(), Refusal> {
-        match self.ends {
-            Some(ends) if now >= ends => Err(Refusal::Ended(ends)),
-            _ if self.nodes_only && server => Err(Refusal::ForNodes),
+impl TokenRestrictions {
+    pub fn allow(&self, server: bool, now: Timestamp) -> Result<(), TokenRejection> {
+        match self.expires_at {
+            Some(ends) if now >= ends => Err(TokenRejection::Expired(ends)),
+            _ if self.nodes_only && server => Err(TokenRejection::NodesOnly),
             _ => Ok(()),
         }
     }
 
     /// Of a token's Secret.
-    pub fn of(object: &Value) -> Terms {
+    pub fn of(object: &Value) -> TokenRestrictions {
         let text = |field: &str| {
             let encoded = object["data"][field].as_str()?;
             String::from_utf8(STANDARD.decode(encoded).ok()?).ok()
         };
-        Terms {
+        TokenRestrictions {
             nodes_only: text("for").as_deref() == Some("node"),
             // One that cannot be read is over: it was to end.
-            ends: text("ends").map(|ends| ends.parse().unwrap_or(Timestamp::UNIX_EPOCH)),
+            expires_at: text("ends").map(|ends| ends.parse().unwrap_or(Timestamp::UNIX_EPOCH)),
         }
     }
 }
 
 /// The Secret object that makes a token valid.
-pub fn object(name: &str, token: &JoinToken, terms: &Terms, description: &str) -> Value {
+pub fn object(
+    name: &str,
+    token: &JoinToken,
+    restrictions: &TokenRestrictions,
+    description: &str,
+) -> Value {
     let mut data = json!({
         "secret": STANDARD.encode(token.secret()),
         "description": STANDARD.encode(description),
     });
-    if terms.nodes_only {
+    if restrictions.nodes_only {
         data["for"] = STANDARD.encode("node").into();
     }
-    if let Some(ends) = terms.ends {
+    if let Some(ends) = restrictions.expires_at {
         data["ends"] = STANDARD.encode(ends.to_string()).into();
     }
     json!({
@@ -110,7 +115,7 @@ pub fn object(name: &str, token: &JoinToken, terms: &Terms, description: &str) -
 pub fn terms(
     replica: &Replica,
     token: &JoinToken,
-) -> Result<Option<Terms>, trireme_state::RangeError> {
+) -> Result<Option<TokenRestrictions>, trireme_state::RangeError> {
     let start = kinds::SECRET.prefix(Some(NAMESPACE)).into_bytes();
     let mut end = start.clone();
     // The prefix ends in '/', whose successor bounds every key below it.
@@ -130,13 +135,13 @@ pub fn terms(
             && object["metadata"]["deletionTimestamp"].is_null()
             && object["data"]["secret"]
                 .as_str()
-                .is_some_and(|known| equal(known.as_bytes(), expected.as_bytes()));
-        known.then(|| Terms::of(&object))
+                .is_some_and(|known| constant_time_eq(known.as_bytes(), expected.as_bytes()));
+        known.then(|| TokenRestrictions::of(&object))
     }))
 }
 
 /// Compares in time that depends on the lengths only.
-fn equal(left: &[u8], right: &[u8]) -> bool {
+fn constant_time_eq(left: &[u8], right: &[u8]) -> bool {
     left.len() == right.len()
         && left
             .iter()
@@ -150,33 +155,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn equal_is_equality() {
-        assert!(equal(b"abc", b"abc"));
-        assert!(!equal(b"abc", b"abd"));
-        assert!(!equal(b"abc", b"ab"));
-        assert!(equal(b"", b""));
+    fn constant_time_eq_matches_equality() {
+        assert!(constant_time_eq(b"abc", b"abc"));
+        assert!(!constant_time_eq(b"abc", b"abd"));
+        assert!(!constant_time_eq(b"abc", b"ab"));
+        assert!(constant_time_eq(b"", b""));
     }
 
     #[test]
-    fn no_two_tokens_are_the_same() {
+    fn generated_tokens_are_unique() {
         assert_ne!(generate([1; 32]), generate([1; 32]));
     }
 
     #[test]
-    fn a_token_ends_and_keeps_to_what_it_is_for() {
+    fn token_enforces_expiry_and_role() {
         let token = generate([1; 32]);
         let now = Timestamp::now();
-        let terms = Terms {
+        let restrictions = TokenRestrictions {
             nodes_only: true,
-            ends: Some(now),
+            expires_at: Some(now),
         };
-        let kept = Terms::of(&object("x", &token, &terms, ""));
-        assert_eq!(kept, terms);
+        let stored = TokenRestrictions::of(&object("x", &token, &restrictions, ""));
+        assert_eq!(stored, restrictions);
         let before = now - jiff::SignedDuration::from_secs(1);
-        assert_eq!(kept.allow(false, before), Ok(()));
-        assert_eq!(kept.allow(true, before), Err(Refusal::ForNodes));
-        assert_eq!(kept.allow(false, now), Err(Refusal::Ended(now)));
-        let first = Terms::of(&object("x", &token, &Terms::default(), ""));
+        assert_eq!(stored.allow(false, before), Ok(()));
+        assert_eq!(stored.allow(true, before), Err(TokenRejection::NodesOnly));
+        assert_eq!(stored.allow(false, now), Err(TokenRejection::Expired(now)));
+        let first = TokenRestrictions::of(&object("x", &token, &TokenRestrictions::default(), ""));
         assert_eq!(first.allow(true, now), Ok(()));
     }
 }

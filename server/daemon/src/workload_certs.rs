@@ -1,25 +1,27 @@
 //! Certificates for the mesh's workloads, by which their proxies know each other.
 
-use trireme_identity::{Authority, AuthorityError};
-use trireme_xds_server::mesh::Order;
+use trireme_identity::{AuthorityError, CertificateAuthority};
+use trireme_xds_server::mesh::CertificateOrder;
 
 /// A certificate, and a new key unless the workload has its own; both in PEM.
-pub(crate) fn issue(order: &Order) -> Option<(Vec<u8>, Vec<u8>)> {
-    let made = certified(order).inspect_err(|error| {
+pub(crate) fn issue(order: &CertificateOrder) -> Option<(Vec<u8>, Vec<u8>)> {
+    let result = try_issue(order).inspect_err(|error| {
         tracing::error!(%error, identity = order.identity, "a workload gets no certificate");
     });
-    made.ok()
+    result.ok()
 }
 
-fn certified(order: &Order) -> Result<(Vec<u8>, Vec<u8>), AuthorityError> {
+fn try_issue(order: &CertificateOrder) -> Result<(Vec<u8>, Vec<u8>), AuthorityError> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let Order { by, identity, .. } = order;
-    let authority = Authority::from_pem(&text(&by.certificate), &text(&by.private_key))?;
-    let authority = authority.with_lifetime(order.lifetime);
-    let (certificate, key) = match &order.request {
-        Some(request) => (authority.identify_by(request, identity)?, String::new()),
-        None => authority
-            .identify(identity)
+    let CertificateOrder {
+        ca: by, identity, ..
+    } = order;
+    let ca = CertificateAuthority::from_pem(&text(&by.certificate), &text(&by.private_key))?;
+    let ca = ca.with_lifetime(order.lifetime);
+    let (certificate, key) = match &order.csr {
+        Some(request) => (ca.sign_spiffe(request, identity)?, String::new()),
+        None => ca
+            .issue_spiffe(identity)
             .map(|it| (it.certificate_pem, it.key_pem))?,
     };
     let mut chain = certificate.into_bytes();
@@ -30,32 +32,32 @@ fn certified(order: &Order) -> Result<(Vec<u8>, Vec<u8>), AuthorityError> {
 #[cfg(test)]
 mod tests {
     use trireme_identity::{certificate_request, certificates};
-    use trireme_mesh::Authority as Signing;
+    use trireme_mesh::SigningCa as Signing;
     use x509_parser::extensions::GeneralName;
 
     use super::*;
 
     #[test]
-    fn a_workload_is_certified_as_what_it_is_and_nothing_else() {
-        let authority = Authority::generate("cluster.local").unwrap();
+    fn certificate_contains_only_the_spiffe_identity() {
+        let ca = CertificateAuthority::generate("cluster.local").unwrap();
         let by = Signing {
-            certificate: authority.certificate_pem().into(),
-            private_key: authority.key_pem().into(),
+            certificate: ca.certificate_pem().into(),
+            private_key: ca.key_pem().into(),
             chain: Vec::new(),
             roots: Vec::new(),
             in_use: true,
         };
         let identity = "spiffe://cluster.local/ns/shop/sa/reviews";
-        let mut order = Order {
-            by,
+        let mut order = CertificateOrder {
+            ca: by,
             identity: identity.to_owned(),
             lifetime: std::time::Duration::from_secs(60),
-            request: None,
+            csr: None,
         };
         assert!(!issue(&order).unwrap().1.is_empty());
-        order.request = Some("no request".to_owned());
+        order.csr = Some("no request".to_owned());
         assert_eq!(issue(&order), None);
-        order.request = Some(certificate_request().unwrap().1);
+        order.csr = Some(certificate_request().unwrap().1);
         let (chain, key) = issue(&order).unwrap();
         assert!(key.is_empty(), "who has a key is sent none");
         let chain = certificates(std::str::from_utf8(&chain).unwrap()).unwrap();
@@ -63,7 +65,7 @@ mod tests {
         assert_eq!(leaf.subject().to_string(), "");
         let names = leaf.subject_alternative_name().unwrap().unwrap();
         assert_eq!(names.value.general_names, [GeneralName::URI(identity)]);
-        order.by.private_key = b"none".to_vec();
+        order.ca.private_key = b"none".to_vec();
         assert_eq!(issue(&order), None);
     }
 }

@@ -7,7 +7,7 @@ use http::{Response, StatusCode, header};
 pub const ROOT: &str = "/dashboard/";
 
 /// Its own files and its own server; no text ever becomes HTML or code, and no other site frames it.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 macro_rules! embedded {
@@ -41,7 +41,7 @@ pub fn file(path: &str) -> Option<Response<Bytes>> {
     };
     Response::builder()
         .header(header::CONTENT_TYPE, media_type)
-        .header(header::CONTENT_SECURITY_POLICY, POLICY)
+        .header(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY)
         .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
         .header(header::CACHE_CONTROL, "no-cache")
         .header("cross-origin-opener-policy", "same-origin")
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_small_and_all_of_it_is_here() {
+    fn page_is_small_and_all_imports_are_embedded() {
         let bytes: usize = FILES.iter().map(|(_, content)| content.len()).sum();
         assert!(bytes < 200_000, "{bytes} bytes");
         for (name, content) in FILES {

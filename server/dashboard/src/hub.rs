@@ -6,7 +6,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use trireme_xds::report::{
-    Call, MAX_CALLS, MAX_FLOWS, MAX_TEXT_BYTES, Party, Report, Way, Wish, clipped,
+    Call, FlowKey, MAX_CALLS, MAX_FLOWS, MAX_TEXT_BYTES, Party, Report, ReportSubscription,
+    truncated,
 };
 
 use crate::tap::Taps;
@@ -14,10 +15,10 @@ use crate::traces::Store;
 use crate::traffic::Window;
 
 /// How long a question holds: several times what a round takes in which a server does not answer.
-pub const HOLD_S: u64 = 10;
+pub const QUERY_TTL_SECONDS: u64 = 10;
 
 /// A proxy, as far as it has proven who it is.
-pub struct Member {
+pub struct ProxyIdentity {
     pub workload: Party,
     pub pod: String,
 }
@@ -27,21 +28,21 @@ pub struct State {
     pub traffic: Window,
     pub taps: Taps,
     pub traces: Store,
-    asked_s: u64,
+    last_query_s: u64,
 }
 
 impl State {
-    fn questions(&self) -> usize {
-        self.traffic.looks() + self.taps.count()
+    fn active_queries(&self) -> usize {
+        self.traffic.subscriptions() + self.taps.count()
     }
 }
 
 pub struct Hub {
     start: Instant,
     state: Mutex<State>,
-    asked: Notify,
+    queried: Notify,
     /// Changes when some proxy's wish may have.
-    pub wishes: watch::Sender<()>,
+    pub subscription_changes: watch::Sender<()>,
 }
 
 impl Default for Hub {
@@ -49,8 +50,8 @@ impl Default for Hub {
         Hub {
             start: Instant::now(),
             state: Mutex::default(),
-            asked: Notify::new(),
-            wishes: watch::Sender::new(()),
+            queried: Notify::new(),
+            subscription_changes: watch::Sender::new(()),
         }
     }
 }
@@ -63,74 +64,76 @@ impl Hub {
     /// `change` is told the second that it is; it begins questions or ends them, not both.
     fn with<T>(&self, change: impl FnOnce(&mut State, u64) -> T) -> T {
         let mut state = self.lock();
-        let before = state.questions();
+        let before = state.active_queries();
         let result = change(&mut state, self.start.elapsed().as_secs());
-        if state.questions() != before {
-            self.wishes.send_replace(());
+        if state.active_queries() != before {
+            self.subscription_changes.send_replace(());
         }
         result
     }
 
     /// Answers a question, which is forgotten in time.
-    pub fn ask<T>(&self, question: impl FnOnce(&mut State, u64) -> T) -> T {
-        self.asked.notify_one();
+    pub fn query<T>(&self, run: impl FnOnce(&mut State, u64) -> T) -> T {
+        self.queried.notify_one();
         self.with(|state, now_s| {
-            state.asked_s = now_s;
-            question(state, now_s)
+            state.last_query_s = now_s;
+            run(state, now_s)
         })
     }
 
     /// Waits for a question, and then until none holds any more.
-    pub async fn visit(&self) {
-        self.asked.notified().await;
+    pub async fn expire_queries(&self) {
+        self.queried.notified().await;
         let expire = |state: &mut State, now_s| {
             state.traffic.expire(now_s);
             state.taps.expire(now_s);
-            now_s < state.asked_s + HOLD_S
+            now_s < state.last_query_s + QUERY_TTL_SECONDS
         };
         while self.with(expire) {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }
 
-    pub fn join(&self, member: Member) -> Arc<Member> {
+    pub fn join(&self, member: ProxyIdentity) -> Arc<ProxyIdentity> {
         let member = Arc::new(member);
         self.lock().taps.join(Arc::downgrade(&member));
         member
     }
 
-    pub fn wish(&self, member: &Member) -> Wish {
+    pub fn subscription(&self, member: &ProxyIdentity) -> ReportSubscription {
         let state = self.lock();
-        Wish {
-            figures: state.traffic.wants(&member.workload.namespace),
+        ReportSubscription {
+            figures: state.traffic.is_observed(&member.workload.namespace),
             taps: state.taps.filters(member),
         }
     }
 
-    pub fn take(&self, member: &Member, report: Report) {
+    pub fn ingest(&self, member: &ProxyIdentity, report: Report) {
         self.with(|state, now_s| {
             for mut flow in report.flows.into_iter().take(MAX_FLOWS) {
-                member.sign(&mut flow.way);
+                member.attribute(&mut flow.way);
                 state.traffic.add(flow, now_s);
             }
             for mut host in report.ejected.into_iter().take(MAX_FLOWS) {
-                member.sign(&mut host.way);
-                tame(&mut host.address);
+                member.attribute(&mut host.way);
+                sanitize(&mut host.address);
                 state.traffic.eject(host, now_s);
             }
-            state
-                .taps
-                .add(member, &member.signed(report.tapped), report.skipped);
-            for span in member.signed(report.spans) {
+            state.taps.add(
+                member,
+                &member.attribute_calls(report.tapped),
+                report.skipped,
+            );
+            for span in member.attribute_calls(report.spans) {
                 state.traces.add(span);
             }
         });
     }
 }
 
-impl Member {
-    fn sign(&self, way: &mut Way) {
-        let Way {
+impl ProxyIdentity {
+    fn attribute(&self, way: &mut FlowKey) {
+        let FlowKey {
             source,
             destination,
             service,
@@ -143,13 +146,13 @@ impl Member {
             false => source.clone_from(&self.workload),
         }
         for Party { namespace, name } in [source, destination] {
-            tame(namespace);
-            tame(name);
+            sanitize(namespace);
+            sanitize(name);
         }
-        [service, route, subset].into_iter().for_each(tame);
+        [service, route, subset].into_iter().for_each(sanitize);
     }
 
-    fn signed(&self, mut calls: Vec<Call>) -> Vec<Call> {
+    fn attribute_calls(&self, mut calls: Vec<Call>) -> Vec<Call> {
         calls.truncate(MAX_CALLS);
         for call in &mut calls {
             let Call {
@@ -166,21 +169,21 @@ impl Member {
                 parent,
                 ..
             } = call;
-            self.sign(way);
+            self.attribute(way);
             pod.clone_from(&self.pod);
             let texts = [
                 pod, method, authority, path, outcome, details, address, trace, span, parent,
             ];
-            texts.into_iter().for_each(tame);
+            texts.into_iter().for_each(sanitize);
         }
         calls
     }
 }
 
 /// Leaves a text short, and without anything that a terminal would obey.
-fn tame(text: &mut String) {
+fn sanitize(text: &mut String) {
     if text.len() > MAX_TEXT_BYTES || text.contains(char::is_control) {
-        *text = clipped(text).replace(char::is_control, "?");
+        *text = truncated(text).replace(char::is_control, "?");
     }
 }
 
@@ -189,8 +192,8 @@ pub(crate) mod tests {
     use super::*;
     use crate::tap::Tap;
 
-    pub fn member(namespace: &str, name: &str) -> Member {
-        Member {
+    pub fn member(namespace: &str, name: &str) -> ProxyIdentity {
+        ProxyIdentity {
             workload: Party {
                 namespace: namespace.to_owned(),
                 name: name.to_owned(),
@@ -200,37 +203,37 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn proxies_are_asked_only_while_somebody_looks_at_their_namespace() {
+    async fn proxies_report_only_while_their_namespace_is_queried() {
         let hub = Hub::default();
         let (web, other) = (member("shop", "web"), member("bank", "web"));
-        let mut wishes = hub.wishes.subscribe();
-        assert_eq!(hub.wish(&web), Wish::default());
+        let mut changes = hub.subscription_changes.subscribe();
+        assert_eq!(hub.subscription(&web), ReportSubscription::default());
         let tap = Tap {
             namespace: "shop".to_owned(),
             ..Tap::default()
         };
-        hub.ask(|state, now_s| state.traffic.look("shop", now_s))
+        hub.query(|state, now_s| state.traffic.observe("shop", now_s))
             .unwrap();
-        hub.ask(|state, now_s| state.taps.drain(tap, now_s))
+        hub.query(|state, now_s| state.taps.drain(tap, now_s))
             .unwrap();
-        assert!(wishes.borrow_and_update().has_changed());
-        assert!(hub.wish(&web).figures && hub.wish(&web).taps.len() == 1);
-        assert_eq!(hub.wish(&other), Wish::default());
-        hub.visit().await;
-        assert_eq!(hub.start.elapsed().as_secs(), HOLD_S);
-        assert!(wishes.borrow_and_update().has_changed());
-        assert_eq!(hub.wish(&web), Wish::default());
+        assert!(changes.borrow_and_update().has_changed());
+        assert!(hub.subscription(&web).figures && hub.subscription(&web).taps.len() == 1);
+        assert_eq!(hub.subscription(&other), ReportSubscription::default());
+        hub.expire_queries().await;
+        assert_eq!(hub.start.elapsed().as_secs(), QUERY_TTL_SECONDS);
+        assert!(changes.borrow_and_update().has_changed());
+        assert_eq!(hub.subscription(&web), ReportSubscription::default());
     }
 
     #[test]
-    fn a_proxy_speaks_for_itself_and_briefly() {
+    fn reports_are_attributed_to_their_proxy_and_truncated() {
         let mut call = Call {
             path: format!("/\x1b[2J{}", "é".repeat(4000)),
             ..Call::default()
         };
         call.way.source = member("bank", "vault").workload;
         let web = member("shop", "web");
-        let calls = web.signed(vec![call; MAX_CALLS + 1]);
+        let calls = web.attribute_calls(vec![call; MAX_CALLS + 1]);
         assert_eq!(calls.len(), MAX_CALLS);
         assert_eq!(
             (calls[0].way.reporter(), &*calls[0].pod),

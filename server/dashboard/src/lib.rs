@@ -17,7 +17,7 @@
 mod files;
 mod hub;
 mod placement;
-mod question;
+mod query;
 mod servers;
 mod stream;
 mod tap;
@@ -33,7 +33,7 @@ use trireme_api::{Api, Port};
 use trireme_raft::Replica;
 
 pub use files::{ROOT, file};
-pub use question::{Answer, path_of};
+pub use query::{QueryResponse, path_of};
 pub use stream::Reports;
 pub use tap::Tapped;
 pub use traffic::{Row, Traffic};
@@ -44,7 +44,7 @@ pub struct Dashboard {
     servers: servers::Servers,
     /// An explanation reads all pods and nodes: one at a time.
     explaining: Semaphore,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl Dashboard {
@@ -52,43 +52,43 @@ impl Dashboard {
     pub fn new(
         replica: Arc<Replica>,
         tls: rustls::ClientConfig,
-        ended: CancellationToken,
+        shutdown: CancellationToken,
     ) -> Arc<Dashboard> {
         Arc::new(Dashboard {
             hub: Arc::default(),
             servers: servers::Servers::new(replica, tls),
             explaining: Semaphore::new(1),
-            ended,
+            shutdown,
         })
     }
 
     /// The gRPC service that proxies report to; `admit` says whether one is who it claims to be.
     pub fn reports(&self, admit: stream::Admit) -> Reports {
-        Reports::new(self.hub.clone(), admit, self.ended.clone())
+        Reports::new(self.hub.clone(), admit, self.shutdown.clone())
     }
 
     /// The API's port with the dashboard on it.
     pub fn port(self: Arc<Self>, api: Arc<Api>) -> Port {
-        Port::new(api.clone()).with_pages(
+        Port::new(api.clone()).with_dashboard(
             file,
-            question::QUESTIONS,
-            Box::new(move |who, uri| {
+            query::QUERY_PREFIX,
+            Box::new(move |user, uri| {
                 let (dashboard, api) = (self.clone(), api.clone());
-                Box::pin(async move { question::answer(&dashboard, &api, &who, &uri).await })
+                Box::pin(async move { query::handle(&dashboard, &api, &user, &uri).await })
             }),
         )
     }
 
     /// Forgets what nobody asks for any more, until the server ends.
-    pub fn keep(self: Arc<Self>) -> BoxFuture<'static, ()> {
+    pub fn run_expiry(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             while self
-                .ended
-                .run_until_cancelled(self.hub.visit())
+                .shutdown
+                .run_until_cancelled(self.hub.expire_queries())
                 .await
                 .is_some()
             {
-                self.servers.hang_up();
+                self.servers.close_connections();
             }
         })
     }

@@ -2,7 +2,7 @@
 
 use trireme_api::{Api, Identity};
 use trireme_client::ListOptions;
-use trireme_controllers::schedule::{self, Explanation};
+use trireme_controllers::scheduler::{self, Explanation};
 use trireme_controllers::{Change, ObjectKey, View};
 use trireme_model::kinds::{CONFIG_MAP, POD};
 use trireme_model::scheduler;
@@ -15,17 +15,17 @@ use crate::servers::unavailable;
 pub async fn explain(
     dashboard: &Dashboard,
     api: &Api,
-    who: &Identity,
+    user: &Identity,
     namespace: &str,
     name: &str,
 ) -> Result<Explanation, Status> {
-    let kinds = schedule::reads();
+    let kinds = scheduler::required_kinds();
     for kind in &kinds {
-        api.permits(who, "list", kind, "", "")?;
+        api.permits(user, "list", kind, "", "")?;
     }
     let busy = |_| Status::too_many_requests("another pod is being explained", 1);
-    let _turn = dashboard.explaining.try_acquire().map_err(busy)?;
-    let client = dashboard.servers.own()?;
+    let _permit = dashboard.explaining.try_acquire().map_err(busy)?;
+    let client = dashboard.servers.local_client()?;
     let mut options = ListOptions::default();
     let mut lists = Vec::new();
     for kind in kinds {
@@ -45,17 +45,17 @@ pub async fn explain(
         found => lists.push((CONFIG_MAP, vec![found.map_err(unavailable)?])),
     }
     let key = ObjectKey::new(namespace, name);
-    let decided = tokio::task::spawn_blocking(move || {
+    let explained = tokio::task::spawn_blocking(move || {
         let mut view = View::new(trireme_client::now());
         for (kind, objects) in lists {
             for object in objects {
-                let taken = view.update(kind, Change::Upsert(object));
-                taken.map_err(|error| Status::internal(error.to_string()))?;
+                let updated = view.update(kind, Change::Upsert(object));
+                updated.map_err(|error| Status::internal(error.to_string()))?;
             }
         }
-        Ok::<_, Status>(schedule::explain(&view, &key))
+        Ok::<_, Status>(scheduler::explain(&view, &key))
     });
-    let explanation = decided
+    let explanation = explained
         .await
         .map_err(|error| Status::internal(error.to_string()))??;
     explanation.ok_or_else(|| Status::not_found(POD, name))

@@ -12,25 +12,25 @@ use trireme_xds::report::{Call, Filter, MAX_TEXT_BYTES};
 
 use crate::hub::Hub;
 use crate::tap::{Tap, Tapped};
-use crate::traces::{self, Found, MAX_TRACES, Search};
-use crate::traffic::{Part, Traffic};
+use crate::traces::{self, MAX_TRACES, Search, TraceHit};
+use crate::traffic::{PartialTraffic, Traffic};
 use crate::{Dashboard, placement};
 
-pub const QUESTIONS: &str = "/dashboard/api/";
+pub const QUERY_PREFIX: &str = "/dashboard/api/";
 /// Below it, servers ask each other for their parts.
-const PARTS: &str = "part/";
+const PARTIAL_PREFIX: &str = "part/";
 
 /// What all servers say together.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Answer<T> {
+pub struct QueryResponse<T> {
     pub found: T,
     /// The servers whose part it lacks, and why.
     pub missing: BTreeMap<String, String>,
 }
 
-impl<T> Answer<T> {
-    fn map<U>(self, change: impl FnOnce(T) -> U) -> Answer<U> {
-        Answer {
+impl<T> QueryResponse<T> {
+    fn map<U>(self, change: impl FnOnce(T) -> U) -> QueryResponse<U> {
+        QueryResponse {
             found: change(self.found),
             missing: self.missing,
         }
@@ -38,11 +38,11 @@ impl<T> Answer<T> {
 }
 
 /// Where a question is asked.
-pub fn path_of(question: &str, parameters: &[(&str, &str)]) -> String {
+pub fn path_of(endpoint: &str, parameters: &[(&str, &str)]) -> String {
     let query = form_urlencoded::Serializer::new(String::new())
         .extend_pairs(parameters)
         .finish();
-    format!("{QUESTIONS}{question}?{query}")
+    format!("{QUERY_PREFIX}{endpoint}?{query}")
 }
 
 /// A question's parameters, and this server's part of each answer.
@@ -57,16 +57,16 @@ impl Query {
         self.0.insert(name.to_owned(), value);
     }
 
-    fn only(&self, known: &[&str]) -> Result<(), Status> {
+    fn allow_only(&self, known: &[&str]) -> Result<(), Status> {
         for (name, value) in &self.0 {
-            let why = if !known.contains(&name.as_str()) {
+            let problem = if !known.contains(&name.as_str()) {
                 format!("is none of {}", known.join(", "))
             } else if value.len() > MAX_TEXT_BYTES {
                 format!("is longer than {MAX_TEXT_BYTES} bytes")
             } else {
                 continue;
             };
-            return Err(Status::bad_request(format!("parameter {name:?} {why}")));
+            return Err(Status::bad_request(format!("parameter {name:?} {problem}")));
         }
         Ok(())
     }
@@ -85,12 +85,15 @@ impl Query {
     }
 
     /// Where the others have their part.
-    fn onward(&self, question: &str) -> String {
+    fn peer_path(&self, endpoint: &str) -> String {
         let pairs = self
             .0
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_str()));
-        path_of(&format!("{PARTS}{question}"), &pairs.collect::<Vec<_>>())
+        path_of(
+            &format!("{PARTIAL_PREFIX}{endpoint}"),
+            &pairs.collect::<Vec<_>>(),
+        )
     }
 
     fn filter(&self) -> Result<Filter, Status> {
@@ -101,8 +104,8 @@ impl Query {
         })
     }
 
-    fn traffic(&self, hub: &Hub) -> Result<Part, Status> {
-        hub.ask(|state, now_s| state.traffic.look(self.text("namespace"), now_s))
+    fn traffic(&self, hub: &Hub) -> Result<PartialTraffic, Status> {
+        hub.query(|state, now_s| state.traffic.observe(self.text("namespace"), now_s))
     }
 
     fn tap(&self, hub: &Hub) -> Result<Tapped, Status> {
@@ -116,59 +119,59 @@ impl Query {
             pod,
             filter: self.filter()?,
         };
-        hub.ask(|state, now_s| state.taps.drain(tap, now_s))
+        hub.query(|state, now_s| state.taps.drain(tap, now_s))
     }
 
-    fn traces(&self, hub: &Hub) -> Result<Vec<Found>, Status> {
+    fn traces(&self, hub: &Hub) -> Result<Vec<TraceHit>, Status> {
         let search = Search {
             namespace: self.text("namespace"),
             workload: self.text("workload"),
             filter: self.filter()?,
-            least_us: self
+            min_duration_us: self
                 .parsed::<u64>("least_ms", "a whole number")?
                 .saturating_mul(1000),
         };
-        Ok(hub.ask(|state, _| state.traces.find(&search)))
+        Ok(hub.query(|state, _| state.traces.find(&search)))
     }
 
     fn spans(&self, hub: &Hub) -> Vec<Call> {
         let traces: Vec<&str> = self.text("id").split(',').take(MAX_TRACES).collect();
-        hub.ask(|state, _| state.traces.spans(&traces))
+        hub.query(|state, _| state.traces.spans(&traces))
     }
 }
 
-fn json(answer: impl Serialize) -> Result<Vec<u8>, Status> {
-    serde_json::to_vec(&answer).map_err(|error| Status::internal(error.to_string()))
+fn json(response: impl Serialize) -> Result<Vec<u8>, Status> {
+    serde_json::to_vec(&response).map_err(|error| Status::internal(error.to_string()))
 }
 
-pub async fn answer(
+pub async fn handle(
     dashboard: &Dashboard,
     api: &Api,
-    who: &Identity,
+    user: &Identity,
     uri: &Uri,
 ) -> Result<Vec<u8>, Status> {
     let Dashboard { hub, servers, .. } = dashboard;
-    let question = uri.path().strip_prefix(QUESTIONS).unwrap_or_default();
+    let endpoint = uri.path().strip_prefix(QUERY_PREFIX).unwrap_or_default();
     let query = uri.query().unwrap_or_default().as_bytes();
     let mut query = Query(form_urlencoded::parse(query).into_owned().collect());
-    if let Some(question) = question.strip_prefix(PARTS) {
-        Permission::ProxyDashboard.check(api, who)?;
-        return part(hub, question, &query);
+    if let Some(endpoint) = endpoint.strip_prefix(PARTIAL_PREFIX) {
+        Permission::ProxyDashboard.check(api, user)?;
+        return partial_result(hub, endpoint, &query);
     }
     // Any question may open connections, which are closed after the last.
-    hub.ask(|_, _| ());
+    hub.query(|_, _| ());
     let namespace = query.text("namespace").to_owned();
-    match question {
+    match endpoint {
         "traffic" => {
-            query.only(&["namespace"])?;
-            api.permits(who, "list", POD, "", &namespace)?;
+            query.allow_only(&["namespace"])?;
+            api.permits(user, "list", POD, "", &namespace)?;
             let parts = servers
-                .gather(query.traffic(hub)?, &query.onward(question))
+                .fan_out(query.traffic(hub)?, &query.peer_path(endpoint))
                 .await;
             json(parts.map(Traffic::of))
         }
         "tap" => {
-            query.only(&[
+            query.allow_only(&[
                 "id",
                 "namespace",
                 "workload",
@@ -177,15 +180,15 @@ pub async fn answer(
                 "path",
                 "failed",
             ])?;
-            api.permits(who, "get", POD, "log", &namespace)?;
-            query.set("user", who.user.clone());
+            api.permits(user, "get", POD, "log", &namespace)?;
+            query.set("user", user.user.clone());
             let parts = servers
-                .gather(query.tap(hub)?, &query.onward(question))
+                .fan_out(query.tap(hub)?, &query.peer_path(endpoint))
                 .await;
             json(parts.map(Tapped::of))
         }
         "traces" => {
-            query.only(&[
+            query.allow_only(&[
                 "namespace",
                 "workload",
                 "method",
@@ -193,19 +196,19 @@ pub async fn answer(
                 "failed",
                 "least_ms",
             ])?;
-            api.permits(who, "get", POD, "log", &namespace)?;
+            api.permits(user, "get", POD, "log", &namespace)?;
             let parts = servers
-                .gather(query.traces(hub)?, &query.onward(question))
+                .fan_out(query.traces(hub)?, &query.peer_path(endpoint))
                 .await;
             let (_, ids): (Vec<u64>, Vec<String>) =
                 traces::newest(parts.found.concat()).into_iter().unzip();
             query.set("id", ids.join(","));
-            let mut answer = spans(dashboard, api, who, &query).await;
-            answer.missing.extend(parts.missing);
-            json(answer)
+            let mut response = spans(dashboard, api, user, &query).await;
+            response.missing.extend(parts.missing);
+            json(response)
         }
         "trace" => {
-            query.only(&["id"])?;
+            query.allow_only(&["id"])?;
             // B3's ids may have half the digits.
             query.set(
                 "id",
@@ -216,23 +219,23 @@ pub async fn answer(
                     "a trace's id is at most 32 hexadecimal digits",
                 ));
             }
-            json(spans(dashboard, api, who, &query).await)
+            json(spans(dashboard, api, user, &query).await)
         }
         "servers" => {
-            query.only(&[])?;
-            api.permits_path(who, "/metrics")?;
+            query.allow_only(&[])?;
+            api.permits_path(user, "/metrics")?;
             json(servers.health().await?)
         }
         "placement" => {
-            query.only(&["namespace", "pod"])?;
-            json(placement::explain(dashboard, api, who, &namespace, query.text("pod")).await?)
+            query.allow_only(&["namespace", "pod"])?;
+            json(placement::explain(dashboard, api, user, &namespace, query.text("pod")).await?)
         }
         _ => Err(Status::path_not_found()),
     }
 }
 
-fn part(hub: &Hub, question: &str, query: &Query) -> Result<Vec<u8>, Status> {
-    match question {
+fn partial_result(hub: &Hub, endpoint: &str, query: &Query) -> Result<Vec<u8>, Status> {
+    match endpoint {
         "traffic" => json(query.traffic(hub)?),
         "tap" => json(query.tap(hub)?),
         "traces" => json(query.traces(hub)?),
@@ -245,18 +248,21 @@ fn part(hub: &Hub, question: &str, query: &Query) -> Result<Vec<u8>, Status> {
 async fn spans(
     dashboard: &Dashboard,
     api: &Api,
-    who: &Identity,
+    user: &Identity,
     query: &Query,
-) -> Answer<Vec<Call>> {
+) -> QueryResponse<Vec<Call>> {
     let own = query.spans(&dashboard.hub);
-    let parts = dashboard.servers.gather(own, &query.onward("spans")).await;
+    let parts = dashboard
+        .servers
+        .fan_out(own, &query.peer_path("spans"))
+        .await;
     parts.map(|parts| {
-        let mut open = BTreeMap::new();
+        let mut allowed = BTreeMap::new();
         let mut spans: Vec<Call> = parts.into_iter().flatten().collect();
         spans.retain(|span| {
-            let known = open.entry(span.way.reporter().namespace.clone());
+            let known = allowed.entry(span.way.reporter().namespace.clone());
             *known.or_insert_with_key(|namespace| {
-                api.permits(who, "get", POD, "log", namespace).is_ok()
+                api.permits(user, "get", POD, "log", namespace).is_ok()
             })
         });
         spans.sort_by_key(|span| span.start_unix_us);

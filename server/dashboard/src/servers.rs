@@ -11,7 +11,7 @@ use trireme_client::{Client, ClientConfig, Error};
 use trireme_model::status::Status;
 use trireme_raft::Replica;
 
-use crate::question::Answer;
+use crate::query::QueryResponse;
 
 /// How long an answer waits for a server's part.
 const PART_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -55,18 +55,22 @@ impl Servers {
     }
 
     /// Open connections cost pings.
-    pub fn hang_up(&self) {
+    pub fn close_connections(&self) {
         self.clients().clear();
     }
 
     /// A client of this server, with a server's rights.
-    pub fn own(&self) -> Result<Client, Status> {
+    pub fn local_client(&self) -> Result<Client, Status> {
         let own = self.replica.member(self.replica.status().id);
         let own = own.ok_or_else(|| Status::unavailable("this server is no member yet"))?;
         self.client(&own.api_address).map_err(unavailable)
     }
 
-    async fn part<T: DeserializeOwned>(&self, address: &str, path: &str) -> Result<T, String> {
+    async fn fetch_partial<T: DeserializeOwned>(
+        &self,
+        address: &str,
+        path: &str,
+    ) -> Result<T, String> {
         let client = self.client(address).map_err(|error| error.to_string())?;
         match tokio::time::timeout(PART_TIMEOUT, client.page(path)).await {
             Ok(Ok(json)) => serde_json::from_slice(&json).map_err(|error| error.to_string()),
@@ -77,30 +81,34 @@ impl Servers {
     }
 
     /// This server's part, and what the others have at `path`.
-    pub async fn gather<T: DeserializeOwned>(&self, own: T, path: &str) -> Answer<Vec<T>> {
+    pub async fn fan_out<T: DeserializeOwned>(&self, own: T, path: &str) -> QueryResponse<Vec<T>> {
         let mut status = self.replica.status();
         status.members.remove(&status.id);
-        let mut asked = Vec::new();
+        let mut requests = Vec::new();
         for member in status.members.values() {
-            asked.push(self.part(&member.api_address, path));
+            requests.push(self.fetch_partial(&member.api_address, path));
         }
-        let parts = join_all(asked).await;
-        let mut answer = Answer {
+        let parts = join_all(requests).await;
+        let mut response = QueryResponse {
             found: vec![own],
             missing: BTreeMap::new(),
         };
         for (member, part) in status.members.values().zip(parts) {
             match part {
-                Ok(part) => answer.found.push(part),
-                Err(why) => drop(answer.missing.insert(member.name.clone(), why)),
+                Ok(part) => response.found.push(part),
+                Err(cause) => drop(response.missing.insert(member.name.clone(), cause)),
             }
         }
-        answer
+        response
     }
 
     /// What `trireme status` says of them.
     pub async fn health(&self) -> Result<Value, Status> {
-        let reply = self.own()?.cluster_status().await.map_err(unavailable)?;
+        let reply = self
+            .local_client()?
+            .cluster_status()
+            .await
+            .map_err(unavailable)?;
         let voters = self.replica.status().voters;
         let servers = reply.servers.into_iter().map(|status| {
             let server = status.server.unwrap_or_default();

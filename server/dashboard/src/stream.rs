@@ -15,20 +15,20 @@ use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Extensions, Request, Response, Status, Streaming};
 use trireme_xds::NodeId;
 use trireme_xds::pb::envoy::config::core::v3::Node;
-use trireme_xds::report::{PATH, Party, Report, SERVICE, Wish, clipped};
+use trireme_xds::report::{PATH, Party, Report, ReportSubscription, SERVICE, truncated};
 
-use crate::hub::{Hub, Member};
+use crate::hub::{Hub, ProxyIdentity};
 
 /// As many as streams of configuration.
 const MAX_STREAMS: usize = 4096;
 /// A report with all that it may hold has some 300 KB.
 const MAX_REPORT_BYTES: usize = 1 << 20;
 /// A proxy says who it is as it opens its stream.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a token that was shown once counts: a little longer than for the configuration, with which a proxy ends this, too.
 const MAX_AGE: Duration = Duration::from_secs(75 * 60);
 /// After a report, the next waits so long: no proxy keeps a server busy.
-const PAUSE: Duration = Duration::from_millis(200);
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Says whether the caller may be this node.
 pub type Admit = Arc<dyn Fn(&Extensions, &Node) -> Result<(), Status> + Send + Sync>;
@@ -39,23 +39,23 @@ pub struct Reports {
     hub: Arc<Hub>,
     admit: Admit,
     streams: Arc<Semaphore>,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl Reports {
-    pub(crate) fn new(hub: Arc<Hub>, admit: Admit, ended: CancellationToken) -> Reports {
+    pub(crate) fn new(hub: Arc<Hub>, admit: Admit, shutdown: CancellationToken) -> Reports {
         let streams = Arc::new(Semaphore::new(MAX_STREAMS));
         Reports {
             hub,
             admit,
             streams,
-            ended,
+            shutdown,
         }
     }
 
-    async fn open(self, request: Request<Streaming<Report>>) -> Result<Open, Status> {
+    async fn open(self, request: Request<Streaming<Report>>) -> Result<ReportStream, Status> {
         let (_, extensions, mut reports) = request.into_parts();
-        let first = tokio::time::timeout(GREETING_TIMEOUT, reports.message()).await;
+        let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, reports.message()).await;
         let node = first.unwrap_or(Ok(None))?.and_then(|first| first.node);
         let node =
             node.ok_or_else(|| Status::invalid_argument("the first report names no node"))?;
@@ -68,75 +68,76 @@ impl Reports {
             ))
         })?;
         let name = trireme_xds::node::metadata(&node).workload_name;
-        let name = clipped(if name.is_empty() { &id.pod } else { &name }).to_owned();
-        let member = Member {
+        let name = truncated(if name.is_empty() { &id.pod } else { &name }).to_owned();
+        let member = ProxyIdentity {
             workload: Party {
                 namespace: id.namespace,
                 name,
             },
-            pod: clipped(&id.pod).to_owned(),
+            pod: truncated(&id.pod).to_owned(),
         };
-        let mut changes = self.hub.wishes.subscribe();
+        let mut changes = self.hub.subscription_changes.subscribe();
         changes.mark_changed();
-        Ok(Open {
+        Ok(ReportStream {
             member: self.hub.join(member),
             service: self,
             reports,
             changes,
-            sent: Wish::default(),
+            sent: ReportSubscription::default(),
             expires: Instant::now() + MAX_AGE,
             _slot: slot,
         })
     }
 }
 
-struct Open {
+struct ReportStream {
     service: Reports,
-    member: Arc<Member>,
+    member: Arc<ProxyIdentity>,
     reports: Streaming<Report>,
     changes: watch::Receiver<()>,
-    sent: Wish,
+    sent: ReportSubscription,
     expires: Instant,
     _slot: OwnedSemaphorePermit,
 }
 
-impl Open {
+impl ReportStream {
     /// Takes reports until there is another wish.
-    async fn next(mut self) -> Result<Option<(Wish, Open)>, Status> {
-        let wish = loop {
+    async fn next(mut self) -> Result<Option<(ReportSubscription, ReportStream)>, Status> {
+        let subscription = loop {
             tokio::select! {
-                () = self.service.ended.cancelled() => return Ok(None),
+                () = self.service.shutdown.cancelled() => return Ok(None),
                 () = tokio::time::sleep_until(self.expires) => return Ok(None),
                 Ok(()) = self.changes.changed() => {
-                    let wish = self.service.hub.wish(&self.member);
-                    if wish != self.sent {
-                        break wish;
+                    let subscription = self.service.hub.subscription(&self.member);
+                    if subscription != self.sent {
+                        break subscription;
                     }
                 }
                 report = self.reports.message() => {
                     let Some(report) = report? else { return Ok(None) };
-                    self.service.hub.take(&self.member, report);
-                    tokio::time::sleep(PAUSE).await;
+                    self.service.hub.ingest(&self.member, report);
+                    tokio::time::sleep(MIN_REPORT_INTERVAL).await;
                 }
             }
         };
-        self.sent = wish.clone();
-        Ok(Some((wish, self)))
+        self.sent = subscription.clone();
+        Ok(Some((subscription, self)))
     }
 }
 
 struct Method(Reports);
 
 impl StreamingService<Report> for Method {
-    type Response = Wish;
-    type ResponseStream = BoxStream<'static, Result<Wish, Status>>;
+    type Response = ReportSubscription;
+    type ResponseStream = BoxStream<'static, Result<ReportSubscription, Status>>;
     type Future = BoxFuture<'static, Result<Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<Report>>) -> Self::Future {
         let opening = self.0.clone().open(request);
         Box::pin(async move {
-            let wishes: Self::ResponseStream = Box::pin(try_unfold(opening.await?, Open::next));
-            Ok(Response::new(wishes))
+            let subscriptions: Self::ResponseStream =
+                Box::pin(try_unfold(opening.await?, ReportStream::next));
+            Ok(Response::new(subscriptions))
         })
     }
 }
@@ -160,7 +161,7 @@ impl tower_service::Service<http::Request<Body>> for Reports {
             if request.uri().path() != PATH {
                 return Ok(Status::unimplemented(format!("there is only {PATH}")).into_http());
             }
-            let codec = tonic_prost::ProstCodec::<Wish, Report>::default();
+            let codec = tonic_prost::ProstCodec::<ReportSubscription, Report>::default();
             let mut grpc = Grpc::new(codec).max_decoding_message_size(MAX_REPORT_BYTES);
             Ok(grpc.streaming(method, request).await)
         })

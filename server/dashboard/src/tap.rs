@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use trireme_model::status::Status;
 use trireme_xds::report::{Call, Filter};
 
-use crate::hub::{HOLD_S, Member};
+use crate::hub::{ProxyIdentity, QUERY_TTL_SECONDS};
 
 /// Each is a test on every request of its proxies.
 const MAX_TAPS: usize = 64;
 /// So that nobody takes them all; who changes his filter leaves one behind for a few seconds.
-const MAX_TAPS_OF_USER: usize = 16;
+const MAX_TAPS_PER_USER: usize = 16;
 /// Requests that wait for one tap's next question: a few screens, 300 KB.
-const MAX_WAITING: usize = 500;
+const MAX_BUFFERED_CALLS: usize = 500;
 
 /// Who wants which requests of which proxies; what is empty means any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,8 +29,8 @@ pub struct Tap {
 }
 
 impl Tap {
-    fn is_on(&self, member: &Member) -> bool {
-        let fits = |wanted: &str, is: &str| wanted.is_empty() || wanted == is;
+    fn matches(&self, member: &ProxyIdentity) -> bool {
+        let fits = |wanted: &str, actual: &str| wanted.is_empty() || wanted == actual;
         fits(&self.namespace, &member.workload.namespace)
             && fits(&self.workload, &member.workload.name)
             && fits(&self.pod, &member.pod)
@@ -66,7 +66,7 @@ pub struct Taps {
     /// With the second in which each ends.
     open: BTreeMap<Tap, (u64, Tapped)>,
     /// Those whose streams have ended go when the next one comes.
-    members: Vec<Weak<Member>>,
+    members: Vec<Weak<ProxyIdentity>>,
 }
 
 impl Taps {
@@ -75,26 +75,26 @@ impl Taps {
     }
 
     /// Counts a proxy for as long as it lives.
-    pub fn join(&mut self, member: Weak<Member>) {
+    pub fn join(&mut self, member: Weak<ProxyIdentity>) {
         self.members.retain(|known| known.strong_count() > 0);
         self.members.push(member);
     }
 
-    pub fn filters(&self, member: &Member) -> Vec<Filter> {
-        let on = self.open.keys().filter(|tap| tap.is_on(member));
-        on.map(|tap| tap.filter.clone()).collect()
+    pub fn filters(&self, member: &ProxyIdentity) -> Vec<Filter> {
+        let matching = self.open.keys().filter(|tap| tap.matches(member));
+        matching.map(|tap| tap.filter.clone()).collect()
     }
 
-    pub fn add(&mut self, member: &Member, calls: &[Call], skipped: u32) {
-        for (tap, (_, waiting)) in self.open.iter_mut().filter(|(tap, _)| tap.is_on(member)) {
-            waiting.skipped += u64::from(skipped);
+    pub fn add(&mut self, member: &ProxyIdentity, calls: &[Call], skipped: u32) {
+        for (tap, (_, buffer)) in self.open.iter_mut().filter(|(tap, _)| tap.matches(member)) {
+            buffer.skipped += u64::from(skipped);
             for call in calls
                 .iter()
-                .filter(|it| tap.filter.takes(&it.method, &it.path, it.failed))
+                .filter(|it| tap.filter.matches(&it.method, &it.path, it.failed))
             {
-                match waiting.calls.len() < MAX_WAITING {
-                    true => waiting.calls.push(call.clone()),
-                    false => waiting.skipped += 1,
+                match buffer.calls.len() < MAX_BUFFERED_CALLS {
+                    true => buffer.calls.push(call.clone()),
+                    false => buffer.skipped += 1,
                 }
             }
         }
@@ -107,16 +107,18 @@ impl Taps {
     /// Takes what waits for a tap; the first time opens it.
     pub fn drain(&mut self, tap: Tap, now_s: u64) -> Result<Tapped, Status> {
         let own = self.open.keys().filter(|it| it.user == tap.user).count();
-        if (own >= MAX_TAPS_OF_USER || self.count() >= MAX_TAPS) && !self.open.contains_key(&tap) {
-            let why = format!(
+        if (own >= MAX_TAPS_PER_USER || self.count() >= MAX_TAPS) && !self.open.contains_key(&tap) {
+            let message = format!(
                 "{} taps are open, {own} of them yours; end one",
                 self.count()
             );
-            return Err(Status::too_many_requests(why, HOLD_S as u32));
+            return Err(Status::too_many_requests(message, QUERY_TTL_SECONDS as u32));
         }
         let members = self.members.iter().filter_map(|member| member.upgrade());
-        let proxies = members.filter(|member| tap.is_on(member)).count();
-        let before = self.open.insert(tap, (now_s + HOLD_S, Tapped::default()));
+        let proxies = members.filter(|member| tap.matches(member)).count();
+        let before = self
+            .open
+            .insert(tap, (now_s + QUERY_TTL_SECONDS, Tapped::default()));
         Ok(Tapped {
             proxies,
             ..before.unwrap_or_default().1
@@ -143,14 +145,14 @@ mod tests {
     }
 
     #[test]
-    fn a_tap_gets_its_own_requests_once_and_is_told_of_the_rest() {
+    fn tap_returns_matching_requests_once_and_counts_dropped_ones() {
         let mut taps = Taps::default();
         let calls = vec![
             Call {
                 path: "/cart/7".to_owned(),
                 ..Call::default()
             };
-            MAX_WAITING + 2
+            MAX_BUFFERED_CALLS + 2
         ];
         taps.drain(tap("ann", "/cart"), 0).unwrap();
         taps.drain(tap("ann", "/pay"), 0).unwrap();
@@ -158,19 +160,19 @@ mod tests {
             taps.add(&member(namespace, name), &calls, 5);
         }
         let got = taps.drain(tap("ann", "/cart"), 1).unwrap();
-        assert_eq!((got.calls.len(), got.skipped), (MAX_WAITING, 7));
+        assert_eq!((got.calls.len(), got.skipped), (MAX_BUFFERED_CALLS, 7));
         for path in ["/cart", "/pay"] {
             assert!(taps.drain(tap("ann", path), 1).unwrap().calls.is_empty());
         }
     }
 
     #[test]
-    fn nobody_takes_all_taps() {
+    fn taps_are_limited_per_user_and_in_total() {
         let mut taps = Taps::default();
         let opened = (0..100).filter(|it| taps.drain(tap("ann", &it.to_string()), 0).is_ok());
-        assert_eq!(opened.count(), MAX_TAPS_OF_USER);
+        assert_eq!(opened.count(), MAX_TAPS_PER_USER);
         let opened = (0..100).filter(|it| taps.drain(tap(&it.to_string(), "/"), 0).is_ok());
-        assert_eq!(opened.count(), MAX_TAPS - MAX_TAPS_OF_USER);
+        assert_eq!(opened.count(), MAX_TAPS - MAX_TAPS_PER_USER);
         assert!(taps.drain(tap("ann", "0"), 1).is_ok());
     }
 }

@@ -19,21 +19,21 @@ pub struct Search<'a> {
     pub namespace: &'a str,
     pub workload: &'a str,
     pub filter: Filter,
-    pub least_us: u64,
+    pub min_duration_us: u64,
 }
 
 /// When a span began, and its trace.
-pub type Found = (u64, String);
+pub type TraceHit = (u64, String);
 
 #[derive(Default)]
-struct Shelf {
+struct NamespaceSpans {
     spans: VecDeque<Call>,
     bytes: usize,
 }
 
 #[derive(Default)]
 pub struct Store {
-    namespaces: BTreeMap<String, Shelf>,
+    namespaces: BTreeMap<String, NamespaceSpans>,
     bytes: usize,
 }
 
@@ -59,37 +59,39 @@ impl Store {
             return;
         }
         let bytes = bytes_of(&span);
-        let shelf = self
+        let buffer = self
             .namespaces
             .entry(span.way.reporter().namespace.clone())
             .or_default();
-        shelf.spans.push_back(span);
-        shelf.bytes += bytes;
+        buffer.spans.push_back(span);
+        buffer.bytes += bytes;
         self.bytes += bytes;
         while self.bytes > MAX_BYTES
-            && let Some(shelf) = self.namespaces.values_mut().max_by_key(|it| it.bytes)
-            && let Some(oldest) = shelf.spans.pop_front()
+            && let Some(buffer) = self.namespaces.values_mut().max_by_key(|it| it.bytes)
+            && let Some(oldest) = buffer.spans.pop_front()
         {
             let bytes = bytes_of(&oldest);
-            shelf.bytes -= bytes;
+            buffer.bytes -= bytes;
             self.bytes -= bytes;
-            if shelf.spans.is_empty() {
+            if buffer.spans.is_empty() {
                 self.namespaces.remove(&oldest.way.reporter().namespace);
-            } else if shelf.spans.capacity() > 3 * shelf.spans.len() {
-                shelf.spans.shrink_to_fit();
+            } else if buffer.spans.capacity() > 3 * buffer.spans.len() {
+                buffer.spans.shrink_to_fit();
             }
         }
     }
 
-    pub fn find(&self, search: &Search<'_>) -> Vec<Found> {
-        let shelves = self.namespaces.iter();
-        let shelves =
-            shelves.filter(|(name, _)| search.namespace.is_empty() || *name == search.namespace);
-        let spans = shelves.flat_map(|(_, shelf)| &shelf.spans).filter(|span| {
-            (search.workload.is_empty() || span.way.reporter().name == search.workload)
-                && span.duration_us >= search.least_us
-                && search.filter.takes(&span.method, &span.path, span.failed)
-        });
+    pub fn find(&self, search: &Search<'_>) -> Vec<TraceHit> {
+        let buffers = self.namespaces.iter();
+        let buffers =
+            buffers.filter(|(name, _)| search.namespace.is_empty() || *name == search.namespace);
+        let spans = buffers
+            .flat_map(|(_, buffer)| &buffer.spans)
+            .filter(|span| {
+                (search.workload.is_empty() || span.way.reporter().name == search.workload)
+                    && span.duration_us >= search.min_duration_us
+                    && search.filter.matches(&span.method, &span.path, span.failed)
+            });
         let found = newest(
             spans
                 .map(|span| (span.start_unix_us, &span.trace))
@@ -103,12 +105,15 @@ impl Store {
 
     pub fn spans(&self, traces: &[&str]) -> Vec<Call> {
         let mut spans = Vec::new();
-        for shelf in self.namespaces.values() {
-            let mut room: BTreeMap<&str, usize> =
+        for buffer in self.namespaces.values() {
+            let mut remaining: BTreeMap<&str, usize> =
                 traces.iter().map(|id| (*id, MAX_SPANS)).collect();
-            for span in &shelf.spans {
-                if let Some(room) = room.get_mut(span.trace.as_str()).filter(|room| **room > 0) {
-                    *room -= 1;
+            for span in &buffer.spans {
+                if let Some(remaining) = remaining
+                    .get_mut(span.trace.as_str())
+                    .filter(|remaining| **remaining > 0)
+                {
+                    *remaining -= 1;
                     spans.push(span.clone());
                 }
             }
@@ -134,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loud_namespace_loses_its_own_oldest() {
+    fn largest_namespace_evicts_its_own_oldest_spans() {
         let mut store = Store::default();
         store.add(span("quiet", 0));
         (1..=50_000).for_each(|number| store.add(span("loud", number)));
@@ -153,7 +158,7 @@ mod tests {
         );
         assert_eq!(
             count(Search {
-                least_us: 49_998,
+                min_duration_us: 49_998,
                 ..Search::default()
             }),
             3
@@ -168,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endless_trace_is_found_once_and_cut() {
+    fn oversized_trace_is_found_once_and_truncated() {
         let mut store = Store::default();
         (0..2 * MAX_SPANS).for_each(|_| store.add(span("shop", 7)));
         store.add(Call {

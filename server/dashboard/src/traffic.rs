@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use trireme_model::status::Status;
-use trireme_xds::report::{Counts, Ejected, Flow, Party, Way};
+use trireme_xds::report::{Counts, Ejected, Flow, FlowKey, Party};
 
-use crate::hub::HOLD_S;
+use crate::hub::QUERY_TTL_SECONDS;
 
 /// What rates are the mean of: steady at a few requests a second, and quick to show a change.
-const WINDOW_S: u64 = 15;
+const WINDOW_SECONDS: u64 = 15;
 /// From a wish to the first whole second that all proxies report in.
-const LEAD_S: u64 = 2;
+const WARMUP_SECONDS: u64 = 2;
 /// An ejected host is reported every second; one that was not for so long is back.
-const EJECTED_S: u64 = 3;
+const EJECTION_TTL_SECONDS: u64 = 3;
 /// Ways, and ejected hosts: with some 10 KB for each way's seconds, 40 MB while somebody looks at a large mesh.
-const MAX_WAYS: usize = 4096;
+const MAX_TRACKED_FLOWS: usize = 4096;
 /// Namespaces that are looked at, each by itself.
-const MAX_LOOKS: usize = 256;
+const MAX_SUBSCRIPTIONS: usize = 256;
 
-struct Look {
+struct NamespaceSubscription {
     since_s: u64,
     until_s: u64,
 }
@@ -28,75 +28,86 @@ struct Look {
 #[derive(Default)]
 pub struct Window {
     /// By namespace; the empty one is all.
-    looks: BTreeMap<String, Look>,
+    subscriptions: BTreeMap<String, NamespaceSubscription>,
     /// By the second in which they were reported.
-    flows: BTreeMap<Way, BTreeMap<u64, Counts>>,
+    flows: BTreeMap<FlowKey, BTreeMap<u64, Counts>>,
     ejected: BTreeMap<Ejected, u64>,
 }
 
 /// One server's answer.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Part {
+pub struct PartialTraffic {
     seconds: u64,
-    flows: Vec<(Way, Counts)>,
+    flows: Vec<(FlowKey, Counts)>,
     ejected: Vec<Ejected>,
     full: bool,
 }
 
 impl Window {
-    pub fn looks(&self) -> usize {
-        self.looks.len()
+    pub fn subscriptions(&self) -> usize {
+        self.subscriptions.len()
     }
 
-    pub fn wants(&self, namespace: &str) -> bool {
-        self.looks.contains_key("") || self.looks.contains_key(namespace)
+    pub fn is_observed(&self, namespace: &str) -> bool {
+        self.subscriptions.contains_key("") || self.subscriptions.contains_key(namespace)
     }
 
     pub fn add(&mut self, Flow { way, counts }: Flow, now_s: u64) {
-        let fits = self.flows.len() < MAX_WAYS || self.flows.contains_key(&way);
-        if fits && self.wants(&way.reporter().namespace) {
+        let fits = self.flows.len() < MAX_TRACKED_FLOWS || self.flows.contains_key(&way);
+        if fits && self.is_observed(&way.reporter().namespace) {
             let seconds = self.flows.entry(way).or_default();
             seconds.entry(now_s).or_default().add(&counts);
         }
     }
 
     pub fn eject(&mut self, host: Ejected, now_s: u64) {
-        let fits = self.ejected.len() < MAX_WAYS || self.ejected.contains_key(&host);
-        if fits && self.wants(&host.way.reporter().namespace) {
+        let fits = self.ejected.len() < MAX_TRACKED_FLOWS || self.ejected.contains_key(&host);
+        if fits && self.is_observed(&host.way.reporter().namespace) {
             self.ejected.insert(host, now_s);
         }
     }
 
     pub fn expire(&mut self, now_s: u64) {
-        self.looks.retain(|_, look| now_s < look.until_s);
-        if self.looks.is_empty() {
+        self.subscriptions
+            .retain(|_, subscription| now_s < subscription.until_s);
+        if self.subscriptions.is_empty() {
             *self = Window::default();
         }
-        self.ejected.retain(|_, seen_s| now_s < *seen_s + EJECTED_S);
+        self.ejected
+            .retain(|_, seen_s| now_s < *seen_s + EJECTION_TTL_SECONDS);
         self.flows.retain(|_, seconds| {
-            seconds.retain(|second, _| now_s <= second + WINDOW_S);
+            seconds.retain(|second, _| now_s <= second + WINDOW_SECONDS);
             !seconds.is_empty()
         });
     }
 
     /// What the proxies of a namespace have reported in whole seconds; from now on they do.
-    pub fn look(&mut self, namespace: &str, now_s: u64) -> Result<Part, Status> {
-        if self.looks.len() >= MAX_LOOKS && !self.looks.contains_key(namespace) {
-            let why = format!("the traffic of {MAX_LOOKS} namespaces is looked at already");
-            return Err(Status::too_many_requests(why, HOLD_S as u32));
+    pub fn observe(&mut self, namespace: &str, now_s: u64) -> Result<PartialTraffic, Status> {
+        if self.subscriptions.len() >= MAX_SUBSCRIPTIONS
+            && !self.subscriptions.contains_key(namespace)
+        {
+            let message =
+                format!("the traffic of {MAX_SUBSCRIPTIONS} namespaces is looked at already");
+            return Err(Status::too_many_requests(message, QUERY_TTL_SECONDS as u32));
         }
-        let since_s = self.looks.get("").map_or(now_s + LEAD_S, |all| all.since_s);
-        let look = self.looks.entry(namespace.to_owned());
-        let look = look.or_insert(Look {
+        let since_s = self
+            .subscriptions
+            .get("")
+            .map_or(now_s + WARMUP_SECONDS, |all| all.since_s);
+        let subscription = self.subscriptions.entry(namespace.to_owned());
+        let subscription = subscription.or_insert(NamespaceSubscription {
             since_s,
             until_s: 0,
         });
-        look.until_s = now_s + HOLD_S;
-        let from_s = look.since_s.clamp(now_s.saturating_sub(WINDOW_S), now_s);
-        let is_meant = |way: &Way| namespace.is_empty() || way.reporter().namespace == namespace;
+        subscription.until_s = now_s + QUERY_TTL_SECONDS;
+        let from_s = subscription
+            .since_s
+            .clamp(now_s.saturating_sub(WINDOW_SECONDS), now_s);
+        let is_selected =
+            |way: &FlowKey| namespace.is_empty() || way.reporter().namespace == namespace;
         let mut flows = Vec::new();
-        for (way, seconds) in self.flows.iter().filter(|(way, _)| is_meant(way)) {
+        for (way, seconds) in self.flows.iter().filter(|(way, _)| is_selected(way)) {
             let mut sum = Counts::default();
             seconds
                 .range(from_s..now_s)
@@ -105,16 +116,16 @@ impl Window {
                 flows.push((way.clone(), sum));
             }
         }
-        Ok(Part {
+        Ok(PartialTraffic {
             seconds: now_s - from_s,
             flows,
             ejected: self
                 .ejected
                 .keys()
-                .filter(|it| is_meant(&it.way))
+                .filter(|it| is_selected(&it.way))
                 .cloned()
                 .collect(),
-            full: self.flows.len() >= MAX_WAYS,
+            full: self.flows.len() >= MAX_TRACKED_FLOWS,
         })
     }
 }
@@ -124,7 +135,7 @@ impl Window {
 #[serde(default)]
 pub struct Row {
     #[serde(flatten)]
-    pub way: Way,
+    pub way: FlowKey,
     /// Requests or connections a second.
     pub rate: f64,
     pub bytes_rate: f64,
@@ -144,7 +155,7 @@ pub struct Traffic {
 }
 
 /// Who is at the ends of a way, as both of its proxies know it: a plain connection does not tell its source.
-fn ends(way: &Way) -> (Option<Party>, Party) {
+fn ends(way: &FlowKey) -> (Option<Party>, Party) {
     (
         (!way.tcp).then(|| way.source.clone()),
         way.destination.clone(),
@@ -152,12 +163,12 @@ fn ends(way: &Way) -> (Option<Party>, Party) {
 }
 
 impl Traffic {
-    pub(crate) fn of(parts: Vec<Part>) -> Traffic {
+    pub(crate) fn of(parts: Vec<PartialTraffic>) -> Traffic {
         let mut traffic = Traffic {
             seconds: parts.iter().map(|part| part.seconds).min().unwrap_or(0),
             ..Traffic::default()
         };
-        let mut rows = BTreeMap::<Way, Row>::new();
+        let mut rows = BTreeMap::<FlowKey, Row>::new();
         for part in parts {
             traffic.full |= part.full;
             traffic.ejected.extend(part.ejected);
@@ -169,12 +180,15 @@ impl Traffic {
                 row.counts.add(&counts);
             }
         }
-        let ends_of = |is_meant: fn(&Way) -> bool| -> BTreeSet<_> {
-            rows.keys().filter(|way| is_meant(way)).map(ends).collect()
+        let ends_of = |is_selected: fn(&FlowKey) -> bool| -> BTreeSet<_> {
+            rows.keys()
+                .filter(|way| is_selected(way))
+                .map(ends)
+                .collect()
         };
         let sent = ends_of(|way| !way.inbound);
-        let proven = ends_of(|way| way.inbound && way.mutual);
-        let clear = ends_of(|way| way.inbound && !way.mutual);
+        let mtls = ends_of(|way| way.inbound && way.mutual);
+        let plaintext = ends_of(|way| way.inbound && !way.mutual);
         for (mut way, row) in rows {
             let ends = ends(&way);
             // A connection in the clear may be anybody's.
@@ -182,7 +196,7 @@ impl Traffic {
                 continue;
             }
             if !way.inbound {
-                way.mutual = proven.contains(&ends) && !clear.contains(&ends);
+                way.mutual = mtls.contains(&ends) && !plaintext.contains(&ends);
             }
             traffic.rows.push(Row { way, ..row });
         }
@@ -207,29 +221,29 @@ mod tests {
             member("shop", "web").workload,
             member("bank", "vault").workload,
         );
-        let way = Way {
+        let way = FlowKey {
             inbound,
             mutual: inbound,
             source,
             destination,
-            ..Way::default()
+            ..FlowKey::default()
         };
         Flow { way, counts }
     }
 
-    fn measured(inbound: bool, seconds: u64, namespace: &str) -> Part {
+    fn measured(inbound: bool, seconds: u64, namespace: &str) -> PartialTraffic {
         let mut window = Window::default();
         for now_s in 0..=seconds {
-            window.look("", now_s).unwrap();
+            window.observe("", now_s).unwrap();
             window.add(flow(inbound), now_s);
             window.expire(now_s);
         }
-        let sent = serde_json::to_vec(&window.look(namespace, seconds).unwrap());
+        let sent = serde_json::to_vec(&window.observe(namespace, seconds).unwrap());
         serde_json::from_slice(&sent.unwrap()).unwrap()
     }
 
     #[test]
-    fn servers_add_up_and_a_request_counts_once() {
+    fn servers_are_summed_and_requests_counted_once() {
         let parts = vec![
             measured(false, 40, ""),
             measured(false, 5, ""),
@@ -239,8 +253,8 @@ mod tests {
         let [row] = &traffic.rows[..] else {
             panic!("{traffic:?}")
         };
-        assert_eq!((traffic.seconds, row.rate), (5 - LEAD_S, 20.0));
-        assert_eq!(row.counts.total, 10 * (WINDOW_S + 5 - LEAD_S));
+        assert_eq!((traffic.seconds, row.rate), (5 - WARMUP_SECONDS, 20.0));
+        assert_eq!(row.counts.total, 10 * (WINDOW_SECONDS + 5 - WARMUP_SECONDS));
         assert!(row.way.mutual && !row.way.inbound);
         assert_eq!(row.counts.failed * 10, row.counts.total);
         for (share, true_ms) in [(0.5, 50.0), (0.99, 100.0)] {
@@ -250,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_sees_what_its_own_proxies_say() {
+    fn namespace_only_sees_reports_of_its_own_proxies() {
         let seen = |namespace| {
             let parts = vec![measured(false, 9, namespace), measured(true, 9, namespace)];
             Traffic::of(parts)
@@ -266,27 +280,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_has_limits_and_an_end() {
+    fn window_is_bounded_and_expires() {
         let mut window = Window::default();
         window.add(flow(false), 0);
         assert!(window.flows.is_empty());
-        window.look("", 0).unwrap();
+        window.observe("", 0).unwrap();
         window.eject(Ejected::default(), 3);
-        for number in 0..=MAX_WAYS {
+        for number in 0..=MAX_TRACKED_FLOWS {
             let mut flow = flow(false);
             flow.way.route = number.to_string();
             window.add(flow, 3);
         }
-        let part = window.look("", 4).unwrap();
+        let part = window.observe("", 4).unwrap();
         assert_eq!(
             (part.full, part.flows.len(), part.ejected.len()),
-            (true, MAX_WAYS, 1)
+            (true, MAX_TRACKED_FLOWS, 1)
         );
-        window.expire(3 + EJECTED_S);
+        window.expire(3 + EJECTION_TTL_SECONDS);
         assert!(window.ejected.is_empty());
-        window.expire(4 + HOLD_S);
+        window.expire(4 + QUERY_TTL_SECONDS);
         assert!(window.flows.is_empty());
-        let looks = (0..2 * MAX_LOOKS).filter(|it| window.look(&it.to_string(), 20).is_ok());
-        assert_eq!(looks.count(), MAX_LOOKS);
+        let subscriptions =
+            (0..2 * MAX_SUBSCRIPTIONS).filter(|it| window.observe(&it.to_string(), 20).is_ok());
+        assert_eq!(subscriptions.count(), MAX_SUBSCRIPTIONS);
     }
 }

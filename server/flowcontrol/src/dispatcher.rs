@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::hand::flow_number;
-use crate::level::{Level, LevelSpec, Response, Shares};
-use crate::observed::{DURATION_BOUNDS, FlowReport, LevelReport, Refusal, WIDTH_BOUNDS};
+use crate::level::{Level, LevelSpec, LimitResponse, Shares};
+use crate::metrics::{DURATION_BOUNDS, FlowReport, LevelReport, RejectReason, WIDTH_BOUNDS};
 use crate::rules::{Distinguisher, Request, Schema};
+use crate::shuffle_sharding::flow_hash;
 
 /// Level and schema for what no schema is for.
-const LAST: usize = 0;
+const CATCH_ALL_INDEX: usize = 0;
 const CATCH_ALL: &str = "catch-all";
 
 /// What is in force. Schemas whose level is not among the levels are left out.
@@ -20,12 +20,12 @@ pub struct Configuration {
 
 /// What a request was classified as, for its client: uids, since names might say more than he should know.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Mark {
+pub struct Classification {
     pub schema_uid: String,
     pub level_uid: String,
 }
 
-/// A request that has come and not gone. Each is given back once, by [`Fairness::leave`].
+/// A request that has come and not gone. Each is given back once, by [`Dispatcher::finish`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket(usize);
 
@@ -37,16 +37,16 @@ impl Ticket {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
-    Begins(Ticket),
-    Waits(Ticket),
-    Refused { retry_after_seconds: u32 },
+pub enum Admission {
+    Execute(Ticket),
+    Queued(Ticket),
+    Rejected { retry_after_seconds: u32 },
 }
 
 #[derive(Clone, Debug)]
-pub struct Arrived {
-    pub turn: Turn,
-    pub mark: Arc<Mark>,
+pub struct Arrival {
+    pub admission: Admission,
+    pub classification: Arc<Classification>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ enum State {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct Slot {
     state: State,
     flow: usize,
     queue: usize,
@@ -72,8 +72,8 @@ struct Place {
 struct Flow {
     schema: Schema,
     level: usize,
-    in_force: bool,
-    mark: Arc<Mark>,
+    active: bool,
+    classification: Arc<Classification>,
     report: FlowReport,
 }
 
@@ -85,22 +85,22 @@ impl Flow {
 
 /// See the crate's page.
 #[derive(Debug)]
-pub struct Fairness {
+pub struct Dispatcher {
     /// Of all levels together.
     seats: u64,
     levels: Vec<Level>,
     flows: Vec<Flow>,
     /// Those in force, as they are asked.
     order: Vec<usize>,
-    places: Vec<Place>,
+    slots: Vec<Slot>,
     free: Vec<usize>,
     now_us: u64,
 }
 
-impl Fairness {
+impl Dispatcher {
     /// `seats` is the number of requests that the server works on at once, exempt ones aside. Until it is configured, all
     /// requests belong to one level.
-    pub fn new(seats: u64) -> Fairness {
+    pub fn new(seats: u64) -> Dispatcher {
         let level = LevelSpec {
             name: CATCH_ALL.to_owned(),
             uid: String::new(),
@@ -109,7 +109,7 @@ impl Fairness {
                 lendable_percent: 0,
                 borrowing_percent: None,
             },
-            response: Response::Reject,
+            response: LimitResponse::Reject,
         };
         let schema = Schema {
             name: CATCH_ALL.to_owned(),
@@ -119,30 +119,30 @@ impl Fairness {
             distinguisher: Distinguisher::None,
             rules: Vec::new(),
         };
-        let mut fairness = Fairness {
+        let mut dispatcher = Dispatcher {
             seats,
             levels: vec![Level::new(level)],
             flows: Vec::new(),
             order: Vec::new(),
-            places: Vec::new(),
+            slots: Vec::new(),
             free: Vec::new(),
             now_us: 0,
         };
-        fairness.enact(schema, LAST);
-        fairness.share_out();
-        fairness
+        dispatcher.apply_schema(schema, CATCH_ALL_INDEX);
+        dispatcher.allocate_seats();
+        dispatcher
     }
 
     /// Puts another configuration into force. Requests under way or waiting stay where they are. Answers who begins.
     pub fn configure(&mut self, configuration: Configuration, now_us: u64) -> Vec<Ticket> {
-        for level in &mut self.levels[LAST + 1..] {
-            level.in_force = false;
+        for level in &mut self.levels[CATCH_ALL_INDEX + 1..] {
+            level.active = false;
         }
         for spec in configuration.levels {
-            self.establish(spec);
+            self.apply_level(spec);
         }
         for flow in &mut self.flows {
-            flow.in_force = false;
+            flow.active = false;
         }
         self.order.clear();
         let mut schemas = configuration.schemas;
@@ -151,17 +151,17 @@ impl Fairness {
         });
         for schema in schemas {
             let mut levels = self.levels.iter();
-            if let Some(level) = levels.position(|it| it.in_force && it.spec.name == schema.level) {
-                let flow = self.enact(schema, level);
+            if let Some(level) = levels.position(|it| it.active && it.spec.name == schema.level) {
+                let flow = self.apply_schema(schema, level);
                 self.order.push(flow);
             }
         }
-        self.share_out();
+        self.allocate_seats();
         self.advance(now_us);
-        self.begin_waiting()
+        self.dispatch_queued()
     }
 
-    fn establish(&mut self, spec: LevelSpec) {
+    fn apply_level(&mut self, spec: LevelSpec) {
         let mut levels = self.levels.iter();
         if let Some(index) = levels.position(|it| it.spec.name == spec.name) {
             self.levels[index].configure(spec);
@@ -169,7 +169,7 @@ impl Fairness {
         }
         // The place of one that is gone and has nothing left to do.
         let mut levels = self.levels.iter();
-        match levels.position(|level| !level.in_force && level.is_idle()) {
+        match levels.position(|level| !level.active && level.is_idle()) {
             Some(index) => {
                 self.levels[index] = Level::new(spec);
                 // Its schemas are none of the new one's.
@@ -180,8 +180,8 @@ impl Fairness {
         }
     }
 
-    fn enact(&mut self, schema: Schema, level: usize) -> usize {
-        let mark = Arc::new(Mark {
+    fn apply_schema(&mut self, schema: Schema, level: usize) -> usize {
+        let classification = Arc::new(Classification {
             schema_uid: schema.uid.clone(),
             level_uid: self.levels[level].spec.uid.clone(),
         });
@@ -189,7 +189,7 @@ impl Fairness {
         let same = flows.position(|it| it.schema.name == schema.name && it.level == level);
         if let Some(index) = same {
             let flow = &mut self.flows[index];
-            (flow.schema, flow.mark, flow.in_force) = (schema, mark, true);
+            (flow.schema, flow.classification, flow.active) = (schema, classification, true);
             return index;
         }
         let flow = Flow {
@@ -200,11 +200,11 @@ impl Fairness {
             },
             schema,
             level,
-            in_force: true,
-            mark,
+            active: true,
+            classification,
         };
-        let flows = self.flows.iter().enumerate().skip(LAST + 1);
-        let mut idle = flows.filter(|(_, flow)| !flow.in_force && flow.is_idle());
+        let flows = self.flows.iter().enumerate().skip(CATCH_ALL_INDEX + 1);
+        let mut idle = flows.filter(|(_, flow)| !flow.active && flow.is_idle());
         let idle = idle.next().map(|(index, _)| index);
         match idle {
             Some(index) => {
@@ -218,11 +218,11 @@ impl Fairness {
         }
     }
 
-    fn share_out(&mut self) {
-        let in_force = self.levels.iter().filter(|level| level.in_force);
-        let shares = in_force.map(|level| level.spec.shares.nominal).sum();
+    fn allocate_seats(&mut self) {
+        let active = self.levels.iter().filter(|level| level.active);
+        let shares = active.map(|level| level.spec.shares.nominal).sum();
         for level in &mut self.levels {
-            level.share_out(self.seats, shares);
+            level.allocate_seats(self.seats, shares);
         }
     }
 
@@ -243,41 +243,44 @@ impl Fairness {
         let mut flows = self.order.iter().copied();
         flows
             .find(|flow| self.flows[*flow].schema.matches(request))
-            .unwrap_or(LAST)
+            .unwrap_or(CATCH_ALL_INDEX)
     }
 
     /// A request comes that takes `width` seats, or as many as its level allows. It waits until its ticket is among those
     /// that another call answers with.
-    pub fn arrive(&mut self, request: &Request<'_>, width: u64, now_us: u64) -> Arrived {
+    pub fn arrive(&mut self, request: &Request<'_>, width: u64, now_us: u64) -> Arrival {
         self.advance(now_us);
         let now_us = self.now_us;
         let index = self.classify(request);
         let unclaimed = self.unclaimed();
         let flow = &mut self.flows[index];
         let level = &mut self.levels[flow.level];
-        let mark = flow.mark.clone();
+        let classification = flow.classification.clone();
         let number = match level.spec.response {
-            Response::Queue { .. } => flow_number(&flow.schema.name, flow.schema.flow(request)),
+            LimitResponse::Queue { .. } => flow_hash(&flow.schema.name, flow.schema.flow(request)),
             // There is one queue.
-            Response::Exempt | Response::Reject => 0,
+            LimitResponse::Exempt | LimitResponse::Reject => 0,
         };
-        let width = width.clamp(1, level.width_max());
-        flow.report.widths.note(&WIDTH_BOUNDS, width);
-        let queue = level.choose(number, now_us);
-        let begins = level.has_room(unclaimed);
-        if !begins && level.is_full(queue) {
-            let refusal = match level.spec.response {
-                Response::Queue { .. } => Refusal::QueueFull,
-                Response::Exempt | Response::Reject => Refusal::ConcurrencyLimit,
+        let width = width.clamp(1, level.max_width());
+        flow.report.widths.observe(&WIDTH_BOUNDS, width);
+        let queue = level.choose_queue(number, now_us);
+        let can_start = level.has_free_seat(unclaimed);
+        if !can_start && level.is_full(queue) {
+            let reason = match level.spec.response {
+                LimitResponse::Queue { .. } => RejectReason::QueueFull,
+                LimitResponse::Exempt | LimitResponse::Reject => RejectReason::ConcurrencyLimit,
             };
-            flow.report.refused[refusal as usize] += 1;
-            let retry_after_seconds = level.refusals.note(now_us);
-            let turn = Turn::Refused {
+            flow.report.rejected[reason as usize] += 1;
+            let retry_after_seconds = level.retry_after.record_rejection(now_us);
+            let admission = Admission::Rejected {
                 retry_after_seconds,
             };
-            return Arrived { turn, mark };
+            return Arrival {
+                admission,
+                classification,
+            };
         }
-        let place = Place {
+        let slot = Slot {
             state: State::Waiting,
             flow: index,
             queue,
@@ -287,124 +290,129 @@ impl Fairness {
         };
         let number = match self.free.pop() {
             Some(number) => {
-                self.places[number] = place;
+                self.slots[number] = slot;
                 number
             }
             None => {
-                self.places.push(place);
-                self.places.len() - 1
+                self.slots.push(slot);
+                self.slots.len() - 1
             }
         };
-        let turn = if begins {
-            self.begin(number);
-            Turn::Begins(Ticket(number))
+        let admission = if can_start {
+            self.dispatch(number);
+            Admission::Execute(Ticket(number))
         } else {
             flow.report.waiting += 1;
             flow.report.waiting_seats += width;
-            level.wait(queue, number, width);
-            Turn::Waits(Ticket(number))
+            level.enqueue(queue, number, width);
+            Admission::Queued(Ticket(number))
         };
-        Arrived { turn, mark }
+        Arrival {
+            admission,
+            classification,
+        }
     }
 
     /// Whether a request has begun.
-    pub fn has_begun(&self, ticket: Ticket) -> bool {
-        self.places[ticket.0].state == State::Running
+    pub fn is_executing(&self, ticket: Ticket) -> bool {
+        self.slots[ticket.0].state == State::Running
     }
 
     /// A request that has waited long enough goes; answers after how many seconds it may come again, and who begins now.
     /// `None` where it has just begun itself.
-    pub fn give_up(&mut self, ticket: Ticket, now_us: u64) -> Option<(u32, Vec<Ticket>)> {
-        if self.has_begun(ticket) {
+    pub fn time_out(&mut self, ticket: Ticket, now_us: u64) -> Option<(u32, Vec<Ticket>)> {
+        if self.is_executing(ticket) {
             return None;
         }
-        let level = self.flows[self.places[ticket.0].flow].level;
-        let begun = self.leave(ticket, now_us);
-        let seconds = self.levels[level].refusals.note(self.now_us);
-        Some((seconds, begun))
+        let level = self.flows[self.slots[ticket.0].flow].level;
+        let started = self.finish(ticket, now_us);
+        let seconds = self.levels[level].retry_after.record_rejection(self.now_us);
+        Some((seconds, started))
     }
 
     /// A request goes, whether it has begun or not. Answers who begins now.
-    pub fn leave(&mut self, ticket: Ticket, now_us: u64) -> Vec<Ticket> {
+    pub fn finish(&mut self, ticket: Ticket, now_us: u64) -> Vec<Ticket> {
         self.advance(now_us);
         let now_us = self.now_us;
-        let place = self.places[ticket.0];
-        let flow = &mut self.flows[place.flow];
+        let slot = self.slots[ticket.0];
+        let flow = &mut self.flows[slot.flow];
         let level = &mut self.levels[flow.level];
-        let passed = now_us - place.since_us;
-        match place.state {
+        let elapsed = now_us - slot.since_us;
+        match slot.state {
             State::Free => return Vec::new(),
             State::Waiting => {
-                level.give_up(place.queue, ticket.0, place.width);
+                level.remove_queued(slot.queue, ticket.0, slot.width);
                 flow.report.waiting -= 1;
-                flow.report.waiting_seats -= place.width;
-                flow.report.refused[Refusal::TimeOut as usize] += 1;
-                flow.report.waited_in_vain.note(&DURATION_BOUNDS, passed);
+                flow.report.waiting_seats -= slot.width;
+                flow.report.rejected[RejectReason::TimeOut as usize] += 1;
+                flow.report
+                    .waited_rejected
+                    .observe(&DURATION_BOUNDS, elapsed);
             }
             State::Running => {
-                level.end(place.queue, place.width, place.since_us, now_us);
+                level.finish_request(slot.queue, slot.width, slot.since_us, now_us);
                 flow.report.executing -= 1;
-                flow.report.executing_seats -= place.width;
-                let executed = match place.is_watch {
-                    true => &mut flow.report.watches_begun,
+                flow.report.executing_seats -= slot.width;
+                let executed = match slot.is_watch {
+                    true => &mut flow.report.watch_setup,
                     false => &mut flow.report.executed,
                 };
-                executed.note(&DURATION_BOUNDS, passed);
+                executed.observe(&DURATION_BOUNDS, elapsed);
             }
         }
-        self.places[ticket.0].state = State::Free;
+        self.slots[ticket.0].state = State::Free;
         self.free.push(ticket.0);
-        self.begin_waiting()
+        self.dispatch_queued()
     }
 
-    fn begin(&mut self, number: usize) {
-        let place = &mut self.places[number];
-        let flow = &mut self.flows[place.flow];
-        let waited = self.now_us - place.since_us;
-        (place.state, place.since_us) = (State::Running, self.now_us);
+    fn dispatch(&mut self, number: usize) {
+        let slot = &mut self.slots[number];
+        let flow = &mut self.flows[slot.flow];
+        let waited = self.now_us - slot.since_us;
+        (slot.state, slot.since_us) = (State::Running, self.now_us);
         flow.report.dispatched += 1;
         flow.report.executing += 1;
-        flow.report.executing_seats += place.width;
-        flow.report.waited.note(&DURATION_BOUNDS, waited);
-        self.levels[flow.level].begin(place.queue, place.width, self.now_us);
+        flow.report.executing_seats += slot.width;
+        flow.report.waited.observe(&DURATION_BOUNDS, waited);
+        self.levels[flow.level].start_request(slot.queue, slot.width, self.now_us);
     }
 
     /// Begins as many as there is room for: first in levels that have least of their own.
-    fn begin_waiting(&mut self) -> Vec<Ticket> {
-        let mut begun = Vec::new();
+    fn dispatch_queued(&mut self) -> Vec<Ticket> {
+        let mut started = Vec::new();
         while self.levels.iter().any(|level| level.waiting > 0) {
             let unclaimed = self.unclaimed();
             let levels = self.levels.iter_mut();
-            let ready = levels.filter(|level| level.waiting > 0 && level.has_room(unclaimed));
+            let ready = levels.filter(|level| level.waiting > 0 && level.has_free_seat(unclaimed));
             let Some(level) = ready.min_by_key(|level| level.load()) else {
                 break;
             };
-            let places = &self.places;
-            let Some(number) = level.next(self.now_us, |number| places[number].width) else {
+            let slots = &self.slots;
+            let Some(number) = level.dequeue(self.now_us, |number| slots[number].width) else {
                 break;
             };
-            let place = self.places[number];
-            let report = &mut self.flows[place.flow].report;
+            let slot = self.slots[number];
+            let report = &mut self.flows[slot.flow].report;
             report.waiting -= 1;
-            report.waiting_seats -= place.width;
-            self.begin(number);
-            begun.push(Ticket(number));
+            report.waiting_seats -= slot.width;
+            self.dispatch(number);
+            started.push(Ticket(number));
         }
-        begun
+        started
     }
 
     /// Of each schema and level that is in force, or has requests.
     pub fn flows(&self) -> impl Iterator<Item = &FlowReport> {
         let flows = self.flows.iter();
         flows
-            .filter(|flow| flow.in_force || !flow.is_idle())
+            .filter(|flow| flow.active || !flow.is_idle())
             .map(|flow| &flow.report)
     }
 
     /// Of each level in force.
     pub fn levels(&self) -> impl Iterator<Item = LevelReport> {
         let unclaimed = self.unclaimed().max(0) as u64;
-        let levels = self.levels.iter().filter(|level| level.in_force);
+        let levels = self.levels.iter().filter(|level| level.active);
         levels.map(move |level| LevelReport {
             name: level.spec.name.clone(),
             nominal: level.nominal,

@@ -1,7 +1,7 @@
 //! Whose request a server works on next: Kubernetes' priority and fairness as a value without a clock.
 //!
-//! **In:** the flow schemas and priority levels in force ([`Configuration`]), requests that come ([`Fairness::arrive`]) and
-//! go ([`Fairness::leave`]), and the time of each. **Out:** whether a request begins, waits or is refused, and who begins
+//! **In:** the flow schemas and priority levels in force ([`Configuration`]), requests that come ([`Dispatcher::arrive`]) and
+//! go ([`Dispatcher::leave`]), and the time of each. **Out:** whether a request begins, waits or is refused, and who begins
 //! when another has gone.
 //!
 //! A flow schema says which priority level a request belongs to, and which requests are one flow. A level has seats by its
@@ -19,13 +19,15 @@
 
 #![forbid(unsafe_code)]
 
-mod fairness;
-mod hand;
+mod dispatcher;
 mod level;
-mod observed;
+mod metrics;
 mod rules;
+mod shuffle_sharding;
 
-pub use fairness::{Arrived, Configuration, Fairness, Mark, Ticket, Turn};
-pub use level::{LevelSpec, Response, Shares};
-pub use observed::{DURATION_BOUNDS, FlowReport, Histogram, LevelReport, Refusal, WIDTH_BOUNDS};
+pub use dispatcher::{Admission, Arrival, Classification, Configuration, Dispatcher, Ticket};
+pub use level::{LevelSpec, LimitResponse, Shares};
+pub use metrics::{
+    DURATION_BOUNDS, FlowReport, Histogram, LevelReport, RejectReason, WIDTH_BOUNDS,
+};
 pub use rules::{Distinguisher, PathRule, Request, ResourceRule, Rule, Schema, Subject, Target};

@@ -17,10 +17,10 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    pub(crate) fn note(&mut self, bounds: &[u64], value: u64) {
-        let place = bounds.partition_point(|bound| *bound < value);
-        if place < bounds.len() {
-            self.counts[place] += 1;
+    pub(crate) fn observe(&mut self, bounds: &[u64], value: u64) {
+        let bucket = bounds.partition_point(|bound| *bound < value);
+        if bucket < bounds.len() {
+            self.counts[bucket] += 1;
         }
         self.sum += value;
         self.total += 1;
@@ -29,25 +29,25 @@ impl Histogram {
 
 /// Why a request did not begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum RejectReason {
     QueueFull,
     ConcurrencyLimit,
     /// Its client, or the server's patience, came to an end first.
     TimeOut,
 }
 
-impl Refusal {
-    pub const ALL: [Refusal; 3] = [
-        Refusal::QueueFull,
-        Refusal::ConcurrencyLimit,
-        Refusal::TimeOut,
+impl RejectReason {
+    pub const ALL: [RejectReason; 3] = [
+        RejectReason::QueueFull,
+        RejectReason::ConcurrencyLimit,
+        RejectReason::TimeOut,
     ];
 
     pub fn name(self) -> &'static str {
         match self {
-            Refusal::QueueFull => "queue-full",
-            Refusal::ConcurrencyLimit => "concurrency-limit",
-            Refusal::TimeOut => "time-out",
+            RejectReason::QueueFull => "queue-full",
+            RejectReason::ConcurrencyLimit => "concurrency-limit",
+            RejectReason::TimeOut => "time-out",
         }
     }
 }
@@ -58,8 +58,8 @@ pub struct FlowReport {
     pub schema: String,
     pub level: String,
     pub dispatched: u64,
-    /// By [`Refusal::ALL`].
-    pub refused: [u64; Refusal::ALL.len()],
+    /// By [`RejectReason::ALL`].
+    pub rejected: [u64; RejectReason::ALL.len()],
     pub waiting: u64,
     pub waiting_seats: u64,
     pub executing: u64,
@@ -67,10 +67,10 @@ pub struct FlowReport {
     /// Of those that began.
     pub waited: Histogram,
     /// Of those that did not.
-    pub waited_in_vain: Histogram,
+    pub waited_rejected: Histogram,
     pub executed: Histogram,
     /// Watches, until they have begun.
-    pub watches_begun: Histogram,
+    pub watch_setup: Histogram,
     pub widths: Histogram,
 }
 

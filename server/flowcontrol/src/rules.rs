@@ -1,8 +1,8 @@
 //! Flow schemas: which requests each is for.
 
 /// Stands for every name.
-const EVERY: &str = "*";
-const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
+const WILDCARD: &str = "*";
+const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
 /// A request as flow schemas see it.
 #[derive(Clone, Copy, Debug)]
@@ -94,12 +94,12 @@ pub struct PathRule {
     pub paths: Vec<String>,
 }
 
-fn is_every(names: &[String]) -> bool {
-    matches!(names, [name] if name == EVERY)
+fn is_wildcard(names: &[String]) -> bool {
+    matches!(names, [name] if name == WILDCARD)
 }
 
-fn holds(names: &[String], wanted: &str) -> bool {
-    is_every(names) || names.iter().any(|name| name == wanted)
+fn list_matches(names: &[String], value: &str) -> bool {
+    is_wildcard(names) || names.iter().any(|name| name == value)
 }
 
 impl Schema {
@@ -133,14 +133,14 @@ impl Rule {
 impl Subject {
     fn matches(&self, request: &Request<'_>) -> bool {
         match self {
-            Subject::User(name) => name == EVERY || name == request.user,
-            Subject::Group(name) => name == EVERY || request.groups.contains(name),
+            Subject::User(name) => name == WILDCARD || name == request.user,
+            Subject::Group(name) => name == WILDCARD || request.groups.contains(name),
             Subject::ServiceAccount { namespace, name } => {
-                let account = request.user.strip_prefix(SERVICE_ACCOUNT);
+                let account = request.user.strip_prefix(SERVICE_ACCOUNT_PREFIX);
                 account
                     .and_then(|account| account.split_once(':'))
                     .is_some_and(|(own, account)| {
-                        own == namespace && (name == EVERY || name == account)
+                        own == namespace && (name == WILDCARD || name == account)
                     })
             }
         }
@@ -165,12 +165,12 @@ impl ResourceRule {
                 .and_then(|rest| rest.strip_prefix('/'))
                 .is_some_and(|rest| rest == part),
         };
-        holds(&self.verbs, request.verb)
-            && holds(&self.groups, group)
-            && (is_every(&self.resources) || self.resources.iter().any(named))
+        list_matches(&self.verbs, request.verb)
+            && list_matches(&self.groups, group)
+            && (is_wildcard(&self.resources) || self.resources.iter().any(named))
             && match namespace {
                 "" => self.cluster_scope,
-                namespace => holds(&self.namespaces, namespace),
+                namespace => list_matches(&self.namespaces, namespace),
             }
     }
 }
@@ -180,9 +180,9 @@ impl PathRule {
         let covers = |own: &String| {
             let stem = own.trim_end_matches('*').trim_end_matches('/');
             let below = path.strip_prefix(stem);
-            own == path || own == EVERY || below.is_some_and(|rest| rest.starts_with('/'))
+            own == path || own == WILDCARD || below.is_some_and(|rest| rest.starts_with('/'))
         };
-        holds(&self.verbs, verb) && self.paths.iter().any(covers)
+        list_matches(&self.verbs, verb) && self.paths.iter().any(covers)
     }
 }
 
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_name_verbs_resources_and_places() {
+    fn resource_rule_matches_verbs_resources_and_namespaces() {
         let rule = ResourceRule {
             verbs: names("get list"),
             groups: vec![String::new()],
@@ -212,7 +212,7 @@ mod tests {
             namespaces: names("a b"),
             cluster_scope: false,
         };
-        let asks = |verb, target| {
+        let matches = |verb, target| {
             rule.matches(&Request {
                 user: "u",
                 groups: &[],
@@ -220,17 +220,17 @@ mod tests {
                 target,
             })
         };
-        assert!(asks("get", resource("pods", "", "a")));
-        assert!(!asks("watch", resource("pods", "", "a")));
-        assert!(!asks("get", resource("pods", "", "c")));
-        assert!(!asks("get", resource("pods", "", "")));
-        assert!(!asks("get", resource("pods", "log", "a")));
-        assert!(asks("get", resource("nodes", "status", "a")));
-        assert!(!asks("get", resource("nodes", "", "a")));
+        assert!(matches("get", resource("pods", "", "a")));
+        assert!(!matches("watch", resource("pods", "", "a")));
+        assert!(!matches("get", resource("pods", "", "c")));
+        assert!(!matches("get", resource("pods", "", "")));
+        assert!(!matches("get", resource("pods", "log", "a")));
+        assert!(matches("get", resource("nodes", "status", "a")));
+        assert!(!matches("get", resource("nodes", "", "a")));
     }
 
     #[test]
-    fn a_path_has_all_below_it() {
+    fn path_rule_matches_subpaths() {
         let rule = PathRule {
             verbs: names("get"),
             paths: names("/healthz /logs/*"),
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_are_subjects_by_their_names() {
+    fn subjects_match_by_name() {
         let account = |namespace: &str, name: &str| Subject::ServiceAccount {
             namespace: namespace.to_owned(),
             name: name.to_owned(),

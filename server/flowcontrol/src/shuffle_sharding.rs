@@ -1,10 +1,10 @@
 //! Shuffle sharding: each flow has a few queues of many, always the same.
 
 /// More than any valid configuration has: the hands that there are must fit into 60 bits.
-pub(crate) const HAND_MAX: usize = 20;
+pub(crate) const MAX_HAND_SIZE: usize = 20;
 
 /// A flow's number, of which every bit depends on every byte of both names (FNV-1a, and splitmix64's last steps).
-pub(crate) fn flow_number(schema: &str, flow: &str) -> u64 {
+pub(crate) fn flow_hash(schema: &str, flow: &str) -> u64 {
     let bytes = schema.bytes().chain([0]).chain(flow.bytes());
     let mut number = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
@@ -18,24 +18,24 @@ pub(crate) fn flow_number(schema: &str, flow: &str) -> u64 {
 pub(crate) fn deal(
     mut number: u64,
     deck: usize,
-    wanted: usize,
-    hand: &mut [usize; HAND_MAX],
+    hand_size: usize,
+    hand: &mut [usize; MAX_HAND_SIZE],
 ) -> usize {
-    let wanted = wanted.min(deck).min(HAND_MAX);
-    for count in 0..wanted {
-        let left = (deck - count) as u64;
+    let hand_size = hand_size.min(deck).min(MAX_HAND_SIZE);
+    for count in 0..hand_size {
+        let remaining = (deck - count) as u64;
         // Which one of those that are left, the drawn ones being sorted.
-        let mut card = (number % left) as usize;
-        number /= left;
-        let mut place = 0;
-        while place < count && hand[place] <= card {
+        let mut card = (number % remaining) as usize;
+        number /= remaining;
+        let mut position = 0;
+        while position < count && hand[position] <= card {
             card += 1;
-            place += 1;
+            position += 1;
         }
-        hand.copy_within(place..count, place + 1);
-        hand[place] = card;
+        hand.copy_within(position..count, position + 1);
+        hand[position] = card;
     }
-    wanted
+    hand_size
 }
 
 #[cfg(test)]
@@ -46,8 +46,8 @@ mod tests {
     fn hands_have_different_cards_and_use_the_whole_deck() {
         let mut seen = [0_u32; 32];
         for flow in 0..2000 {
-            let mut hand = [0; HAND_MAX];
-            let count = deal(flow_number("s", &flow.to_string()), 32, 4, &mut hand);
+            let mut hand = [0; MAX_HAND_SIZE];
+            let count = deal(flow_hash("s", &flow.to_string()), 32, 4, &mut hand);
             let hand = &hand[..count];
             assert_eq!(hand.len(), 4);
             assert!(hand.is_sorted_by(|one, other| one < other), "{hand:?}");
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn a_hand_may_be_the_whole_deck() {
-        let mut hand = [0; HAND_MAX];
+        let mut hand = [0; MAX_HAND_SIZE];
         assert_eq!(deal(u64::MAX, 3, 8, &mut hand), 3);
         assert_eq!(hand[..3], [0, 1, 2]);
     }

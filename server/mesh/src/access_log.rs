@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use trireme_model::istio::StringMatch;
-use trireme_model::istio::expression::{self, Test};
+use trireme_model::istio::expression::{self, LogCondition};
 use trireme_xds::metadata::{Fields, string};
 
-use crate::mesh_config::{MeshConfig, OWN_LOG};
-use crate::proto::{accesslog, core, extensions, inline, literal, path_header, route};
+use crate::mesh_config::{BUILT_IN_ACCESS_LOG, MeshConfig};
+use crate::proto::{accesslog, core, escape_regex, extensions, inline, path_header, route};
 
 use accesslog::access_log_filter::FilterSpecifier;
 use accesslog::comparison_filter::Op;
@@ -63,14 +63,15 @@ const JSON_FIELDS: [(&str, &str); 24] = [
 pub fn access_logs(mesh: &MeshConfig) -> Vec<accesslog::AccessLog> {
     match mesh.access_log_file.as_str() {
         "" => Vec::new(),
-        path => vec![to_file(path, usual(mesh))],
+        path => vec![to_file(path, mesh_format(mesh))],
     }
 }
 
 /// The log of a provider, if it is one of logs.
-pub fn of_provider(mesh: &MeshConfig, name: &str) -> Option<accesslog::AccessLog> {
+pub fn for_provider(mesh: &MeshConfig, name: &str) -> Option<accesslog::AccessLog> {
     let Some(provider) = mesh.provider(name) else {
-        return (name == OWN_LOG).then(|| to_file(&mesh.access_log_file, usual(mesh)));
+        return (name == BUILT_IN_ACCESS_LOG)
+            .then(|| to_file(&mesh.access_log_file, mesh_format(mesh)));
     };
     let log = provider.envoy_file_access_log.as_ref()?;
     let labels = log.log_format.labels.as_ref();
@@ -80,13 +81,13 @@ pub fn of_provider(mesh: &MeshConfig, name: &str) -> Option<accesslog::AccessLog
     ))
 }
 
-fn usual(mesh: &MeshConfig) -> Format {
+fn mesh_format(mesh: &MeshConfig) -> Format {
     if !mesh.access_log_encoding.eq_ignore_ascii_case("JSON") {
         return text(&mesh.access_log_format);
     }
-    let written: BTreeMap<String, serde_json::Value> =
+    let configured: BTreeMap<String, serde_json::Value> =
         serde_json::from_str(&mesh.access_log_format).unwrap_or_default();
-    let fields = written.into_iter().map(|(name, value)| {
+    let fields = configured.into_iter().map(|(name, value)| {
         (
             name,
             value
@@ -97,12 +98,12 @@ fn usual(mesh: &MeshConfig) -> Format {
     json(&fields.collect())
 }
 
-fn json(written: &BTreeMap<String, String>) -> Format {
+fn json(configured: &BTreeMap<String, String>) -> Format {
     let mut fields = Fields::new();
-    for (name, value) in written {
+    for (name, value) in configured {
         fields.set(name, string(value));
     }
-    if written.is_empty() {
+    if configured.is_empty() {
         for (name, value) in JSON_FIELDS {
             fields.set(name, string(value));
         }
@@ -141,8 +142,8 @@ fn to_file(path: &str, format: Format) -> accesslog::AccessLog {
 
 /// The filter of a Telemetry's expression.
 pub fn filter(text: &str) -> Option<accesslog::AccessLogFilter> {
-    let ways = expression::log_filter(text).ok()?;
-    Some(any(ways
+    let alternatives = expression::log_filter(text).ok()?;
+    Some(any(alternatives
         .iter()
         .map(|tests| all(tests.iter().map(test).collect()))
         .collect()))
@@ -183,22 +184,22 @@ pub fn status(op: Op, code: u32) -> accesslog::AccessLogFilter {
     ))
 }
 
-fn test(test: &Test) -> accesslog::AccessLogFilter {
+fn test(test: &LogCondition) -> accesslog::AccessLogFilter {
     let of = |header| {
         by(FilterSpecifier::HeaderFilter(accesslog::HeaderFilter {
             header: Some(header),
         }))
     };
     match test {
-        Test::CodeFrom(code) => status(Op::Ge, *code),
-        Test::CodeTo(code) => status(Op::Le, *code),
-        Test::Code { code, equal: true } => status(Op::Eq, *code),
-        Test::Code { code, .. } => any(vec![
+        LogCondition::CodeAtLeast(code) => status(Op::Ge, *code),
+        LogCondition::CodeAtMost(code) => status(Op::Le, *code),
+        LogCondition::Code { code, equal: true } => status(Op::Eq, *code),
+        LogCondition::Code { code, .. } => any(vec![
             status(Op::Le, code.saturating_sub(1)),
             status(Op::Ge, code + 1),
         ]),
-        Test::Path { value, equal } => of(path_header(&literal(value), *equal)),
-        Test::Header { name, value, equal } => of(route::HeaderMatcher {
+        LogCondition::Path { value, equal } => of(path_header(&escape_regex(value), *equal)),
+        LogCondition::Header { name, value, equal } => of(route::HeaderMatcher {
             invert_match: !equal,
             treat_missing_header_as_empty: true,
             ..crate::route::header(name, &StringMatch::Exact(value.clone()))

@@ -12,7 +12,7 @@ const CONNECT_FAILURE: &str = "connect-failure";
 const RETRIABLE_HEADERS: &str = "retriable-headers";
 
 /// Marks the answers of a connection manager that stands before an application.
-pub fn marked() -> hcm::LocalReplyConfig {
+pub fn local_reply_config() -> hcm::LocalReplyConfig {
     use accesslog::access_log_filter::FilterSpecifier;
     let failed = accesslog::ResponseFlagFilter {
         flags: vec![CONNECTION_FAILURE.to_owned()],
@@ -39,7 +39,7 @@ pub fn marked() -> hcm::LocalReplyConfig {
 }
 
 /// Lets a policy that retries failures to connect retry marked answers.
-pub fn retried(policy: &mut route::RetryPolicy) {
+pub fn add_retry_condition(policy: &mut route::RetryPolicy) {
     use route::header_matcher::HeaderMatchSpecifier;
     let mut conditions = policy.retry_on.split(',').map(str::trim);
     if !conditions.any(|condition| condition == CONNECT_FAILURE) {
@@ -54,7 +54,7 @@ pub fn retried(policy: &mut route::RetryPolicy) {
 }
 
 /// The conditions of a policy as its author knows them.
-pub fn conditions(policy: &route::RetryPolicy) -> &str {
+pub fn user_conditions(policy: &route::RetryPolicy) -> &str {
     let all = policy.retry_on.as_str();
     all.strip_suffix(RETRIABLE_HEADERS)
         .and_then(|rest| rest.strip_suffix(','))

@@ -38,7 +38,7 @@ pub fn locality_setting(mesh: &MeshConfig, policy: &TrafficPolicy) -> Option<Loc
 }
 
 /// Whether two clients in different places may get different assignments.
-pub fn depends_on_place(mesh: &MeshConfig, policy: &TrafficPolicy) -> bool {
+pub fn depends_on_locality(mesh: &MeshConfig, policy: &TrafficPolicy) -> bool {
     locality_setting(mesh, policy)
         .is_some_and(|it| !it.distribute.is_empty() || policy.outlier_detection.is_some())
 }
@@ -72,12 +72,12 @@ pub fn localities(
             distributed(grouped(endpoints, |_| 0), setting, client.locality)
         }
         Some(setting) if policy.outlier_detection.is_some() => {
-            let rank = |endpoint: &Endpoint| preference(endpoint, setting, client);
+            let rank = |endpoint: &Endpoint| failover_priority(endpoint, setting, client);
             grouped(endpoints, rank)
         }
         _ => grouped(endpoints, |_| 0),
     };
-    close_gaps(&mut groups);
+    compact_priorities(&mut groups);
     groups
         .into_iter()
         .map(|group| pb::LocalityLbEndpoints {
@@ -107,12 +107,12 @@ fn grouped(endpoints: &[Endpoint], rank: impl Fn(&Endpoint) -> u32) -> Vec<Group
             endpoints: Vec::new(),
         });
         group.weight = group.weight.saturating_add(endpoint.weight);
-        group.endpoints.push(one(endpoint));
+        group.endpoints.push(lb_endpoint(endpoint));
     }
     groups.into_values().collect()
 }
 
-fn one(endpoint: &Endpoint) -> pb::LbEndpoint {
+fn lb_endpoint(endpoint: &Endpoint) -> pb::LbEndpoint {
     let mut metadata = None;
     metadata::set_workload(&mut metadata, &endpoint.workload);
     if let Some(identity) = &endpoint.identity {
@@ -130,13 +130,13 @@ fn one(endpoint: &Endpoint) -> pb::LbEndpoint {
 }
 
 /// Envoy wants priorities without gaps.
-fn close_gaps(groups: &mut [Group]) {
-    let mut known: Vec<u32> = groups.iter().map(|group| group.priority).collect();
-    known.sort_unstable();
-    known.dedup();
+fn compact_priorities(groups: &mut [Group]) {
+    let mut priorities: Vec<u32> = groups.iter().map(|group| group.priority).collect();
+    priorities.sort_unstable();
+    priorities.dedup();
     for group in groups.iter_mut() {
-        let place = known.partition_point(|priority| *priority < group.priority);
-        group.priority = u32::try_from(place).unwrap_or(u32::MAX);
+        let position = priorities.partition_point(|priority| *priority < group.priority);
+        group.priority = u32::try_from(position).unwrap_or(u32::MAX);
     }
 }
 
@@ -176,15 +176,15 @@ fn depth(pattern: &str) -> usize {
 }
 
 /// How far down an endpoint stands in a client's preference: 0 is first.
-fn preference(endpoint: &Endpoint, setting: &LocalityLbSetting, client: Client<'_>) -> u32 {
+fn failover_priority(endpoint: &Endpoint, setting: &LocalityLbSetting, client: Client<'_>) -> u32 {
     if !setting.failover_priority.is_empty() {
         let total = setting.failover_priority.len();
-        let alike = setting
+        let matching = setting
             .failover_priority
             .iter()
-            .take_while(|entry| alike(entry, endpoint, client))
+            .take_while(|entry| matches_priority_label(entry, endpoint, client))
             .count();
-        return u32::try_from(total - alike).unwrap_or(u32::MAX);
+        return u32::try_from(total - matching).unwrap_or(u32::MAX);
     }
     if client.locality.is_unknown() {
         return 0;
@@ -205,7 +205,7 @@ fn preference(endpoint: &Endpoint, setting: &LocalityLbSetting, client: Client<'
 }
 
 /// Whether client and endpoint have the same value of a label, or the endpoint the one that is asked for.
-fn alike(entry: &str, endpoint: &Endpoint, client: Client<'_>) -> bool {
+fn matches_priority_label(entry: &str, endpoint: &Endpoint, client: Client<'_>) -> bool {
     let (name, wanted) = match entry.split_once('=') {
         Some((name, value)) => (name, Some(value.to_owned())),
         None => (entry, None),
@@ -221,12 +221,12 @@ fn value(
     locality: &Locality,
     node: &str,
 ) -> Option<String> {
-    let place = match name {
+    let position = match name {
         "topology.kubernetes.io/region" => &locality.region,
         "topology.kubernetes.io/zone" => &locality.zone,
         "topology.istio.io/subzone" => &locality.sub_zone,
         "kubernetes.io/hostname" => return Some(node.to_owned()),
         _ => return labels.get(name).cloned(),
     };
-    Some(place.clone())
+    Some(position.clone())
 }

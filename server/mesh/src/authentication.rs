@@ -7,26 +7,26 @@ pub mod origins;
 use trireme_model::istio::JwtRule;
 
 use crate::proto::{accesslog, extensions, hcm, http_filter, inline, protobuf, route};
-use crate::route::anything;
+use crate::route::match_any;
 use crate::view::View;
 use crate::workload::{Role, Workload};
-use crate::{access_log, claims, keys};
+use crate::{access_log, claims, jwks};
 
 use extensions::filters::http::jwt_authn::v3 as jwt;
 use jwt::jwt_requirement::RequiresType;
-use origins::Seat;
+use origins::WorkloadPort;
 
 /// Claims that are always taken for lists with spaces.
-const LISTS: [&str; 2] = ["scope", "permission"];
+const SPACE_DELIMITED_CLAIMS: [&str; 2] = ["scope", "permission"];
 
 /// Whether some requests to the port need a token.
 pub fn is_required(view: &View, workload: &Workload, port: u32) -> bool {
-    let policy = Seat::of(view, workload, port).policy(view);
+    let policy = WorkloadPort::of(view, workload, port).policy(view);
     policy.is_some_and(|it| !it.spec.origins.is_empty() && !it.spec.origin_is_optional)
 }
 
 /// Gives refusals the words that they had in Istio 1.4.
-pub fn former_words() -> hcm::ResponseMapper {
+pub fn legacy_error_body() -> hcm::ResponseMapper {
     hcm::ResponseMapper {
         filter: Some(access_log::status(
             accesslog::comparison_filter::Op::Eq,
@@ -39,7 +39,7 @@ pub fn former_words() -> hcm::ResponseMapper {
 
 /// `None` where nothing speaks of tokens.
 pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFilter> {
-    let policy = Seat::of(view, workload, port).policy(view);
+    let policy = WorkloadPort::of(view, workload, port).policy(view);
     let origins = policy.map_or(&[][..], |it| &it.spec.origins);
     let mut rules: Vec<JwtRule> = origins.iter().map(|it| it.jwt.rule()).collect();
     for object in view.targeting(&view.request_authentications, workload) {
@@ -61,19 +61,19 @@ pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFi
     for (headers, triggered) in origins::triggers(origins) {
         let requirement = match triggered.is_empty() {
             true if others.is_empty() => continue,
-            true => good_or_missing(others.clone()),
+            true => valid_or_missing(others.clone()),
             false => {
-                let mut ways: Vec<_> = triggered
+                let mut alternatives: Vec<_> = triggered
                     .into_iter()
                     .chain(others.clone())
-                    .map(by)
+                    .map(require_provider)
                     .collect();
                 if policy.is_some_and(|it| it.spec.origin_is_optional) {
-                    ways.push(requires(RequiresType::AllowMissingOrFailed(
+                    alternatives.push(requires(RequiresType::AllowMissingOrFailed(
                         protobuf::Empty {},
                     )));
                 }
-                any(ways)
+                any(alternatives)
             }
         };
         filter.rules.push(jwt::RequirementRule {
@@ -81,7 +81,7 @@ pub fn filter(view: &View, workload: &Workload, port: u32) -> Option<hcm::HttpFi
                 headers,
                 // Also `OPTIONS *`.
                 path_specifier: Some(route::route_match::PathSpecifier::Prefix(String::new())),
-                ..anything()
+                ..match_any()
             }),
             requirement_type: Some(jwt::requirement_rule::RequirementType::Requires(
                 requirement,
@@ -95,13 +95,13 @@ fn name(index: usize) -> String {
     format!("origins-{index}")
 }
 
-fn requires(what: RequiresType) -> jwt::JwtRequirement {
+fn requires(requires_type: RequiresType) -> jwt::JwtRequirement {
     jwt::JwtRequirement {
-        requires_type: Some(what),
+        requires_type: Some(requires_type),
     }
 }
 
-fn by(index: usize) -> jwt::JwtRequirement {
+fn require_provider(index: usize) -> jwt::JwtRequirement {
     requires(RequiresType::ProviderName(name(index)))
 }
 
@@ -115,26 +115,29 @@ fn any(mut requirements: Vec<jwt::JwtRequirement>) -> jwt::JwtRequirement {
 }
 
 /// One issuer finds a good token, or none finds a bad one.
-fn good_or_missing(issuers: std::ops::Range<usize>) -> jwt::JwtRequirement {
+fn valid_or_missing(issuers: std::ops::Range<usize>) -> jwt::JwtRequirement {
     let missing = || requires(RequiresType::AllowMissing(protobuf::Empty {}));
-    let each = issuers.clone().map(|index| any(vec![by(index), missing()]));
+    let each = issuers
+        .clone()
+        .map(|index| any(vec![require_provider(index), missing()]));
     let rest = match issuers.len() {
         1 => missing(),
         _ => requires(RequiresType::RequiresAll(jwt::JwtRequirementAndList {
             requirements: each.collect(),
         })),
     };
-    any(issuers.map(by).chain([rest]).collect())
+    any(issuers.map(require_provider).chain([rest]).collect())
 }
 
 fn provider(view: &View, workload: &Workload, rule: &JwtRule) -> jwt::JwtProvider {
     use jwt::jwt_provider::{JwksSourceSpecifier, NormalizePayload};
-    let keys = keys::known(view, rule).map_or_else(|| inline(&keys::nobodys()), inline);
+    let keys =
+        jwks::usable_jwks(view, rule).map_or_else(|| inline(&jwks::reject_all_jwks()), inline);
     let headers = rule.from_headers.iter().map(|it| jwt::JwtHeader {
         name: it.name.clone(),
         value_prefix: it.prefix.clone(),
     });
-    let told = rule
+    let claim_headers = rule
         .output_claim_to_headers
         .iter()
         .map(|it| jwt::JwtClaimToHeader {
@@ -142,7 +145,7 @@ fn provider(view: &View, workload: &Workload, rule: &JwtRule) -> jwt::JwtProvide
             claim_name: it.claim.clone(),
             ..jwt::JwtClaimToHeader::default()
         });
-    let mut space_delimited_claims = LISTS.map(str::to_owned).to_vec();
+    let mut space_delimited_claims = SPACE_DELIMITED_CLAIMS.map(str::to_owned).to_vec();
     space_delimited_claims.extend_from_slice(&rule.space_delimited_claims);
     jwt::JwtProvider {
         issuer: rule.issuer.clone(),
@@ -153,7 +156,7 @@ fn provider(view: &View, workload: &Workload, rule: &JwtRule) -> jwt::JwtProvide
         from_headers: headers.collect(),
         from_params: rule.from_params.clone(),
         from_cookies: rule.from_cookies.clone(),
-        claim_to_headers: told.collect(),
+        claim_to_headers: claim_headers.collect(),
         payload_in_metadata: claims::PAYLOAD.to_owned(),
         normalize_payload_in_metadata: Some(NormalizePayload {
             space_delimited_claims,

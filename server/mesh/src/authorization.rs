@@ -19,12 +19,12 @@ use crate::proto::{extensions, hcm, http_filter, listener, network_filter, rbac}
 use crate::view::View;
 use crate::workload::Workload;
 
-pub use rule::everybody;
+pub use rule::match_all;
 
 use extensions::filters::http::rbac::v3 as of_requests;
 use extensions::filters::network::rbac::v3 as of_connections;
 use rbac::rbac::Action;
-use rule::Maker;
+use rule::PolicyBuilder;
 
 const HTTP_FILTER: &str = "envoy.filters.http.rbac";
 const NETWORK_FILTER: &str = "envoy.filters.network.rbac";
@@ -57,8 +57,8 @@ type Policies = BTreeMap<String, rbac::Policy>;
 pub struct Rules {
     action: Action,
     enforced: Option<Policies>,
-    tried: Option<Policies>,
-    noted_as: &'static str,
+    shadow: Option<Policies>,
+    shadow_prefix: &'static str,
 }
 
 impl Rules {
@@ -66,14 +66,14 @@ impl Rules {
         Rules {
             action: Action::Deny,
             enforced: Some(policies),
-            tried: None,
-            noted_as: "",
+            shadow: None,
+            shadow_prefix: "",
         }
     }
 
     /// Refuses everybody; the log says `why`.
-    pub fn closed(why: &str) -> Rules {
-        Rules::denying([(why.to_owned(), everybody())].into())
+    pub fn deny_all(reason: &str) -> Rules {
+        Rules::denying([(reason.to_owned(), match_all())].into())
     }
 
     fn message(self) -> of_requests::Rbac {
@@ -82,20 +82,20 @@ impl Rules {
             policies: policies.into_iter().collect(),
             ..rbac::Rbac::default()
         };
-        let noted_as = self.tried.as_ref().map_or("", |_| self.noted_as);
+        let shadow_prefix = self.shadow.as_ref().map_or("", |_| self.shadow_prefix);
         of_requests::Rbac {
             rules: self.enforced.map(whole),
-            shadow_rules: self.tried.map(whole),
-            shadow_rules_stat_prefix: noted_as.to_owned(),
+            shadow_rules: self.shadow.map(whole),
+            shadow_rules_stat_prefix: shadow_prefix.to_owned(),
             ..of_requests::Rbac::default()
         }
     }
 
-    pub fn of_requests(self) -> hcm::HttpFilter {
+    pub fn into_http_filter(self) -> hcm::HttpFilter {
         http_filter(HTTP_FILTER, &self.message())
     }
 
-    fn of_connections(self) -> listener::Filter {
+    fn into_network_filter(self) -> listener::Filter {
         let same = self.message();
         let filter = of_connections::Rbac {
             rules: same.rules,
@@ -112,50 +112,50 @@ impl Rules {
 pub fn http_filters(view: &View, workload: &Workload, port: u32) -> Vec<hcm::HttpFilter> {
     let mut filters = Vec::new();
     for name in providers(view, workload) {
-        let asked = custom::of_requests(view, name);
-        let gate = gate(view, workload, name, true, asked.is_some());
-        filters.extend([gate.of_requests()].into_iter().chain(asked));
+        let ext_authz = custom::http_ext_authz(view, name);
+        let gate = provider_rules(view, workload, name, true, ext_authz.is_some());
+        filters.extend([gate.into_http_filter()].into_iter().chain(ext_authz));
     }
     filters.extend(authentication::filter(view, workload, port));
     filters.extend(
         rules(view, workload, port, true)
             .into_iter()
-            .map(Rules::of_requests),
+            .map(Rules::into_http_filter),
     );
     filters
 }
 
 /// Where bytes are passed on.
 #[derive(Clone, Copy, Default)]
-pub struct Door {
+pub struct TcpPort {
     pub port: u32,
     /// Requests are taken here, too. Who is slow or odd enough not to be seen as one must not pass by that.
-    pub detects: bool,
+    pub detects_http: bool,
 }
 
 /// A filter that passes bytes on, behind those that say whose.
-pub fn guarded(
+pub fn network_filters(
     view: &View,
     workload: &Workload,
-    door: Door,
+    tcp_port: TcpPort,
     last: listener::Filter,
 ) -> Vec<listener::Filter> {
     let mut filters = Vec::new();
     for name in providers(view, workload) {
-        let asked = custom::of_connections(view, name);
-        let judges_requests_alone = asked.is_none() && custom::of_requests(view, name).is_some();
-        if door.detects || !judges_requests_alone {
-            let gate = gate(view, workload, name, false, asked.is_some());
-            filters.extend([gate.of_connections()].into_iter().chain(asked));
+        let ext_authz = custom::network_ext_authz(view, name);
+        let is_http_only = ext_authz.is_none() && custom::http_ext_authz(view, name).is_some();
+        if tcp_port.detects_http || !is_http_only {
+            let gate = provider_rules(view, workload, name, false, ext_authz.is_some());
+            filters.extend([gate.into_network_filter()].into_iter().chain(ext_authz));
         }
     }
-    if door.detects && authentication::is_required(view, workload, door.port) {
-        filters.push(Rules::closed("origin-authentication").of_connections());
+    if tcp_port.detects_http && authentication::is_required(view, workload, tcp_port.port) {
+        filters.push(Rules::deny_all("origin-authentication").into_network_filter());
     }
     filters.extend(
-        rules(view, workload, door.port, false)
+        rules(view, workload, tcp_port.port, false)
             .into_iter()
-            .map(Rules::of_connections),
+            .map(Rules::into_network_filter),
     );
     filters.push(last);
     filters
@@ -182,7 +182,7 @@ pub fn needs_identities(spec: &AuthorizationPolicySpec) -> bool {
     })
 }
 
-fn is_tried(policy: &AuthorizationPolicy) -> bool {
+fn is_dry_run(policy: &AuthorizationPolicy) -> bool {
     let annotations = policy.metadata.annotations.as_ref();
     annotations.is_some_and(|all| all.get(DRY_RUN).is_some_and(|value| value == "true"))
 }
@@ -192,17 +192,17 @@ pub fn policies<'a>(
     view: &'a View,
     workload: &Workload,
     action: AuthorizationAction,
-    tried: bool,
+    dry_run: bool,
 ) -> Vec<&'a AuthorizationPolicy> {
     let mut all = view.targeting(&view.authorization_policies, workload);
-    all.retain(|it| it.spec.action == action && is_tried(it) == tried);
+    all.retain(|it| it.spec.action == action && is_dry_run(it) == dry_run);
     all
 }
 
 /// Envoy's policies for the rules of one of ours.
-pub fn made(view: &View, policy: &AuthorizationPolicy, http: bool) -> Policies {
+pub fn rbac_policies(view: &View, policy: &AuthorizationPolicy, http: bool) -> Policies {
     let (namespace, name) = (policy.namespace(), policy.name());
-    let maker = Maker {
+    let builder = PolicyBuilder {
         domain: &view.mesh.trust_domain,
         namespace,
         http,
@@ -212,13 +212,13 @@ pub fn made(view: &View, policy: &AuthorizationPolicy, http: bool) -> Policies {
         ),
     };
     let rules = policy.spec.rules.iter().enumerate();
-    let made = rules.filter_map(|(index, rule)| {
+    let translated = rules.filter_map(|(index, rule)| {
         Some((
             format!("ns[{namespace}]-policy[{name}]-rule[{index}]"),
-            maker.policy(rule).ok()?,
+            builder.policy(rule).ok()?,
         ))
     });
-    made.collect()
+    translated.collect()
 }
 
 /// The object and the number of the rule that one of Envoy's policies is named after, in any text with that name.
@@ -241,49 +241,56 @@ fn provider(policy: &AuthorizationPolicy) -> &str {
 }
 
 fn providers<'a>(view: &'a View, workload: &Workload) -> BTreeSet<&'a str> {
-    let asking = policies(view, workload, AuthorizationAction::Custom, false);
-    asking.into_iter().map(provider).collect()
+    let custom_policies = policies(view, workload, AuthorizationAction::Custom, false);
+    custom_policies.into_iter().map(provider).collect()
 }
 
 /// Notes whom a provider is to be asked about; where it cannot be, those are refused.
-fn gate(view: &View, workload: &Workload, name: &str, http: bool, is_there: bool) -> Rules {
+fn provider_rules(
+    view: &View,
+    workload: &Workload,
+    name: &str,
+    http: bool,
+    is_available: bool,
+) -> Rules {
     let all = policies(view, workload, AuthorizationAction::Custom, false);
-    let mine = all.into_iter().filter(|it| provider(it) == name);
-    let rules = mine.flat_map(|it| made(view, it, http));
+    let matching = all.into_iter().filter(|it| provider(it) == name);
+    let rules = matching.flat_map(|it| rbac_policies(view, it, http));
     let rules = rules
-        .map(|(rule, policy)| (custom::mark(name) + &rule, policy))
+        .map(|(rule, policy)| (custom::policy_prefix(name) + &rule, policy))
         .collect();
-    match is_there {
+    match is_available {
         true => Rules {
             action: Action::Deny,
             enforced: None,
-            tried: Some(rules),
-            noted_as: custom::NOTED_AS,
+            shadow: Some(rules),
+            shadow_prefix: custom::SHADOW_STAT_PREFIX,
         },
         false => Rules::denying(rules),
     }
 }
 
 fn rules(view: &View, workload: &Workload, port: u32, http: bool) -> Vec<Rules> {
-    let each = ACTIONS.into_iter().map(|(ours, action, noted_as)| {
-        let make = |tried: bool| {
+    let each = ACTIONS.into_iter().map(|(ours, action, shadow_prefix)| {
+        let make = |dry_run: bool| {
             let mut all = match action {
-                Action::Allow => roles::allowed(view, workload, port, http, tried),
+                Action::Allow => roles::allowed(view, workload, port, http, dry_run),
                 _ => None,
             };
-            for policy in policies(view, workload, ours, tried) {
+            for policy in policies(view, workload, ours, dry_run) {
                 // Where somebody is allowed and by no rule, nobody is.
-                all.get_or_insert_default().extend(made(view, policy, http));
+                all.get_or_insert_default()
+                    .extend(rbac_policies(view, policy, http));
             }
             all
         };
         Rules {
             action,
             enforced: make(false),
-            tried: make(true),
-            noted_as,
+            shadow: make(true),
+            shadow_prefix,
         }
     });
-    each.filter(|it| it.enforced.is_some() || it.tried.is_some())
+    each.filter(|it| it.enforced.is_some() || it.shadow.is_some())
         .collect()
 }

@@ -16,7 +16,11 @@ fn value(pattern: MatchPattern) -> matcher::ValueMatcher {
 }
 
 /// Anything that a filter has noted.
-pub fn noted(filter: &str, path: &[&str], pattern: MatchPattern) -> matcher::MetadataMatcher {
+pub fn metadata_matcher(
+    filter: &str,
+    path: &[&str],
+    pattern: MatchPattern,
+) -> matcher::MetadataMatcher {
     let segment = |key: &&str| PathSegment {
         segment: Some(Segment::Key((*key).to_owned())),
     };
@@ -37,5 +41,5 @@ pub fn claim(path: &[&str], wanted: matcher::StringMatcher) -> matcher::Metadata
     };
     let value_matchers = vec![value(MatchPattern::ListMatch(Box::new(list))), text];
     let either = MatchPattern::OrMatch(matcher::OrMatcher { value_matchers });
-    noted(FILTER, &[&[PAYLOAD][..], path].concat(), either)
+    metadata_matcher(FILTER, &[&[PAYLOAD][..], path].concat(), either)
 }

@@ -13,7 +13,7 @@ use crate::service::{Origin, Service};
 use crate::{ObjectKey, reference};
 
 pub use inbound::inbound;
-pub use outbound::{depends_on_place, outbound, targets};
+pub use outbound::{depends_on_locality, outbound, targets};
 
 /// Traffic to what nobody knows goes to the address that the client chose.
 pub const PASSTHROUGH: &str = "PassthroughCluster";
@@ -47,18 +47,22 @@ pub fn parse_name(name: &str) -> Option<(u32, &str, &str)> {
 }
 
 /// A cluster under construction, with the HTTP options that become an extension of it at the end.
-pub(crate) struct Draft {
+pub(crate) struct ClusterBuilder {
     pub cluster: pb::Cluster,
     pub http: Option<upstream::HttpProtocolOptions>,
 }
 
-impl Draft {
-    fn new(name: String, discovery: pb::cluster::DiscoveryType, mesh: &MeshConfig) -> Draft {
+impl ClusterBuilder {
+    fn new(
+        name: String,
+        discovery: pb::cluster::DiscoveryType,
+        mesh: &MeshConfig,
+    ) -> ClusterBuilder {
         let lb_policy = match discovery {
             pb::cluster::DiscoveryType::OriginalDst => pb::cluster::LbPolicy::ClusterProvided,
             _ => pb::cluster::LbPolicy::RoundRobin,
         };
-        Draft {
+        ClusterBuilder {
             cluster: pb::Cluster {
                 name,
                 cluster_discovery_type: Some(pb::cluster::ClusterDiscoveryType::Type(
@@ -94,7 +98,7 @@ impl Draft {
     }
 
     /// Speaks HTTP/2 from the first byte.
-    fn speak_http2(&mut self) {
+    fn use_http2(&mut self) {
         use upstream::http_protocol_options as options;
         let http = self.http.get_or_insert_default();
         http.upstream_protocol_options = Some(
@@ -109,7 +113,7 @@ impl Draft {
     }
 
     /// Speaks what the client speaks.
-    fn speak_as_client(&mut self) {
+    fn use_downstream_protocol(&mut self) {
         use upstream::http_protocol_options as options;
         let http = self.http.get_or_insert_default();
         http.upstream_protocol_options = Some(
@@ -138,7 +142,7 @@ impl Draft {
         }
     }
 
-    fn stands_for(&mut self, services: &[&Service]) {
+    fn set_services(&mut self, services: &[&Service]) {
         let services: Vec<metadata::Service> = services
             .iter()
             .map(|service| metadata::Service {

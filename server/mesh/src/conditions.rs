@@ -5,7 +5,7 @@ mod addresses;
 mod gateways;
 mod ownership;
 mod policies;
-mod refusals;
+mod rejections;
 mod routing;
 mod rules;
 mod status;
@@ -21,7 +21,7 @@ use crate::service::Service;
 
 pub use ownership::warnings;
 pub(crate) use policies::policy_kind;
-pub use status::{CONTROLLER, Due, due, plan};
+pub use status::{CONTROLLER, StatusUpdate, pending_updates, plan};
 
 /// What a finding is about; each is a type of condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,7 +113,7 @@ impl<'a> Findings<'a> {
         }
     }
 
-    fn refused(&mut self, message: String) {
+    fn rejected(&mut self, message: String) {
         self.add(Concern::Refused, "", "RefusedByProxies", message);
     }
 
@@ -134,7 +134,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     found.extend(rules::findings(mesh));
     found.extend(gateways::findings(mesh));
     found.extend(policies::findings(mesh));
-    found.extend(refusals::findings(mesh));
+    found.extend(rejections::findings(mesh));
     found.extend(ownership::findings(mesh));
     found.sort();
     found

@@ -6,7 +6,7 @@ use trireme_model::istio::WorkloadEntrySpec;
 use trireme_xds::metadata;
 
 use crate::locality::{LOCALITY_LABEL, Locality};
-use crate::mutual;
+use crate::mtls;
 use crate::service::{Origin, Port, Resolution, Service, TargetPort};
 use crate::view::{Pod, View, canonical, selects};
 use crate::workload::CLUSTER_ID;
@@ -27,18 +27,18 @@ pub struct Endpoint {
 }
 
 fn identity_of(view: &View, pod: &Pod, port: u32) -> Option<String> {
-    mutual::takes(view, pod, port)
-        .then(|| mutual::identity(view, &pod.namespace, &pod.service_account))
+    mtls::accepts_mtls(view, pod, port)
+        .then(|| mtls::identity(view, &pod.namespace, &pod.service_account))
 }
 
 /// The endpoints that take new connections, in a fixed order. Costs what this service has, and no more.
 pub fn endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     let mut found = match service.origin {
-        Origin::Kubernetes => of_slices(view, service, port),
-        Origin::ServiceEntry => of_entry(view, service, port),
+        Origin::Kubernetes => slice_endpoints(view, service, port),
+        Origin::ServiceEntry => service_entry_endpoints(view, service, port),
     };
     if !service.selector.is_empty() {
-        of_workload_entries(view, service, port, &mut found);
+        add_workload_entries(view, service, port, &mut found);
     }
     found.sort_by(|one, other| {
         let rank = |it: &Endpoint| (it.locality.clone(), it.address.clone(), it.port);
@@ -48,7 +48,7 @@ pub fn endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     found
 }
 
-fn of_slices(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
+fn slice_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     let mut found = Vec::new();
     // A pod is one endpoint, at its address of the first family; where clients choose, they may choose either.
     let count = if service.is_headless() {
@@ -70,7 +70,7 @@ fn of_slices(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
                 continue;
             }
             let pod = endpoint.pod.as_ref().and_then(|key| view.pods.get(key));
-            if endpoint.pod.is_some() && pod.is_none() && view.identifies() {
+            if endpoint.pod.is_some() && pod.is_none() && view.issues_identities() {
                 // Its slice has not heard yet that it is gone; without its identity, clients would speak in the clear.
                 continue;
             }
@@ -102,7 +102,7 @@ fn of_slices(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     found
 }
 
-fn of_entry(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
+fn service_entry_endpoints(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     let target = match port.target {
         TargetPort::Number(number) => number,
         TargetPort::Name(_) => port.number,
@@ -110,13 +110,13 @@ fn of_entry(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     let mut found: Vec<Endpoint> = service
         .endpoints
         .iter()
-        .filter_map(|entry| written(entry, service, port, target, &service.name))
+        .filter_map(|entry| from_workload_entry(entry, service, port, target, &service.name))
         .collect();
-    let by_name = matches!(
+    let uses_dns = matches!(
         service.resolution,
         Resolution::Dns | Resolution::DnsRoundRobin
     );
-    if by_name && found.is_empty() && service.selector.is_empty() {
+    if uses_dns && found.is_empty() && service.selector.is_empty() {
         // A wildcard is no name that DNS knows.
         if crate::host::is_wildcard(&service.host) {
             return found;
@@ -155,7 +155,7 @@ fn of_entry(view: &View, service: &Service, port: &Port) -> Vec<Endpoint> {
     found
 }
 
-fn of_workload_entries(view: &View, service: &Service, port: &Port, found: &mut Vec<Endpoint>) {
+fn add_workload_entries(view: &View, service: &Service, port: &Port, found: &mut Vec<Endpoint>) {
     let from = trireme_controllers::ObjectKey::new(service.namespace.clone(), String::new());
     let in_namespace = view.workload_entries.range(from..);
     for (key, entry) in in_namespace.take_while(|(key, _)| key.namespace == service.namespace) {
@@ -166,11 +166,17 @@ fn of_workload_entries(view: &View, service: &Service, port: &Port, found: &mut 
             TargetPort::Number(number) => *number,
             TargetPort::Name(name) => *entry.spec.ports.get(name).unwrap_or(&port.number),
         };
-        found.extend(written(&entry.spec, service, port, target, &key.name));
+        found.extend(from_workload_entry(
+            &entry.spec,
+            service,
+            port,
+            target,
+            &key.name,
+        ));
     }
 }
 
-fn written(
+fn from_workload_entry(
     entry: &WorkloadEntrySpec,
     service: &Service,
     port: &Port,

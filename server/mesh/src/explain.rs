@@ -4,15 +4,15 @@
 //! decision (`trireme_proxy_core::route`), so that this cannot say anything else than what happens.
 
 mod access;
-mod arrival;
 mod destination;
 mod entry;
+mod inbound;
 
 use std::fmt;
 use std::sync::Arc;
 
 use trireme_proxy_core::head::RequestHead;
-use trireme_proxy_core::route::{self as decide, Lookup, Place};
+use trireme_proxy_core::route::{self as decide, Lookup, MatchedRoute};
 use trireme_xds::parse;
 
 use crate::Kind;
@@ -61,7 +61,7 @@ impl Explanation {
         });
     }
 
-    fn end(mut self, outcome: impl Into<String>) -> Explanation {
+    fn with_outcome(mut self, outcome: impl Into<String>) -> Explanation {
         self.outcome = outcome.into();
         self
     }
@@ -88,37 +88,38 @@ fn object_name(reference: &str) -> String {
     };
     let mut spelled = String::with_capacity(kind.len());
     for word in kind.split('-') {
-        let mut letters = word.chars();
-        spelled.extend(letters.next().map(|letter| letter.to_ascii_uppercase()));
-        spelled.extend(letters);
+        let mut chars = word.chars();
+        spelled.extend(chars.next().map(|ch| ch.to_ascii_uppercase()));
+        spelled.extend(chars);
     }
     format!("{spelled} {namespace}/{name}")
 }
 
 /// What the request would meet on its way from the workload.
 pub fn route(mesh: &Mesh, workload: &Workload, request: &Request) -> Explanation {
-    let mut told = Explanation::default();
+    let mut explanation = Explanation::default();
     let scope = mesh.scope(workload);
     let pod = mesh.view().pods.get(&workload.key());
     if workload.role == Role::Sidecar && pod.is_some_and(|pod| !pod.meshed) {
-        return entry::without_proxy(mesh, &scope, workload, request, told);
+        return entry::without_proxy(mesh, &scope, workload, request, explanation);
     }
-    match entry::find(mesh, &scope, workload, request, &mut told) {
-        entry::Entry::Routes(name) => through_routes(mesh, workload, request, &name, told),
+    match entry::find(mesh, &scope, workload, request, &mut explanation) {
+        entry::Entry::Routes(name) => through_routes(mesh, workload, request, &name, explanation),
         entry::Entry::Clusters(clusters) => {
             for (weight, name) in &clusters {
-                destination::cluster(mesh, workload, name, Some(*weight), &mut told);
+                destination::cluster(mesh, workload, name, Some(*weight), &mut explanation);
             }
             if let [(_, only)] = clusters.as_slice()
-                && let Some(refusal) = arrival::by_cluster(mesh, workload, request, only, &mut told)
+                && let Some(denial) =
+                    inbound::at_cluster(mesh, workload, request, only, &mut explanation)
             {
-                return told.end(refusal);
+                return explanation.with_outcome(denial);
             }
             let names: Vec<&str> = clusters.iter().map(|(_, name)| name.as_str()).collect();
             let outcome = format!("passed on as TCP to {}", names.join(" or "));
-            told.end(outcome)
+            explanation.with_outcome(outcome)
         }
-        entry::Entry::Nothing(outcome) => told.end(outcome),
+        entry::Entry::Unhandled(outcome) => explanation.with_outcome(outcome),
     }
 }
 
@@ -127,84 +128,93 @@ fn through_routes(
     workload: &Workload,
     request: &Request,
     name: &str,
-    mut told: Explanation,
+    mut explanation: Explanation,
 ) -> Explanation {
     let names = Subscription::Names([name.to_owned()].into());
-    let made = mesh.generate(workload, Kind::Route, &names);
-    let message: Option<pb::RouteConfiguration> = made
+    let generated = mesh.generate(workload, Kind::Route, &names);
+    let message: Option<pb::RouteConfiguration> = generated
         .first()
         .and_then(|it| trireme_xds::unpack(&it.body).ok());
     let Some(message) = message else {
-        return told.end(format!("the proxy has no routes {name}: 404"));
+        return explanation.with_outcome(format!("the proxy has no routes {name}: 404"));
     };
     let configuration = match parse::routes(&message) {
         Ok(configuration) => Arc::new(configuration),
-        Err(error) => return told.end(format!("the proxy refuses routes {name}: {error}")),
+        Err(error) => {
+            return explanation.with_outcome(format!("the proxy refuses routes {name}: {error}"));
+        }
     };
-    let mut visit = access::Visit::new(mesh, workload, request);
+    let mut check = access::AccessCheck::new(mesh, workload, request);
     if workload.role == Role::Router
-        && let Some(refusal) = visit.at_gateway(name, &mut told)
+        && let Some(denial) = check.at_gateway(name, &mut explanation)
     {
-        return told.end(refusal);
+        return explanation.with_outcome(denial);
     }
     // Tokens were taken off it, and claims put on.
-    let request = &visit.request;
+    let request = &check.request;
     let (lookup, trace) = decide::explain_with(
         &configuration,
         &request.head,
-        &visit.metadata,
+        &check.metadata,
         true,
         request.draw,
     );
     for step in trace.steps {
         let object = step.origin.as_ref().map(|it| it.path().to_owned());
-        told.add(step.what, step.result, object.as_deref());
+        explanation.add(step.subject, step.result, object.as_deref());
     }
-    let place = match lookup {
-        Lookup::Found(place) => place,
-        Lookup::NeedsTls(_) => return told.end("redirected to https (301)"),
-        Lookup::NoRoute(_) => return told.end("404: no route of the virtual host matches"),
-        Lookup::NoVirtualHost => return told.end("404: no virtual host has this authority"),
+    let matched = match lookup {
+        Lookup::Found(matched) => matched,
+        Lookup::NeedsTls(_) => return explanation.with_outcome("redirected to https (301)"),
+        Lookup::NoRoute(_) => {
+            return explanation.with_outcome("404: no route of the virtual host matches");
+        }
+        Lookup::NoVirtualHost => {
+            return explanation.with_outcome("404: no virtual host has this authority");
+        }
     };
-    let Some(written) = written(&message, &place) else {
-        return told.end("the route is not in the configuration any more");
+    let Some(envoy) = envoy_route(&message, &matched) else {
+        return explanation.with_outcome("the route is not in the configuration any more");
     };
-    let object = place.origin().map(|it| it.path().to_owned());
+    let object = matched.origin().map(|it| it.path().to_owned());
     let object = object.as_deref();
-    if let Some(fault) = place.fault() {
-        destination::fault(fault, object, &mut told);
+    if let Some(fault) = matched.fault() {
+        destination::fault(fault, object, &mut explanation);
     }
-    match &written.action {
+    match &envoy.action {
         Some(pb::route::Action::Route(action)) => {
-            destination::policies(action, object, &mut told);
-            destination::all(mesh, workload, action, &mut told);
-            let cluster = place.cluster(&request.head).unwrap_or("").to_owned();
-            let onward = arrival::rewritten(request, &place);
-            let refusal = arrival::by_cluster(mesh, workload, &onward, &cluster, &mut told);
-            let outcome = refusal.unwrap_or_else(|| destination::outcome(mesh, workload, &cluster));
-            told.end(outcome)
+            destination::policies(action, object, &mut explanation);
+            destination::clusters(mesh, workload, action, &mut explanation);
+            let cluster = matched.cluster(&request.head).unwrap_or("").to_owned();
+            let onward = inbound::rewritten(request, &matched);
+            let denial = inbound::at_cluster(mesh, workload, &onward, &cluster, &mut explanation);
+            let outcome = denial.unwrap_or_else(|| destination::outcome(mesh, workload, &cluster));
+            explanation.with_outcome(outcome)
         }
-        Some(pb::route::Action::DirectResponse(answer)) => {
-            let outcome = format!("answered {} by the proxy itself", answer.status);
-            told.end(outcome)
+        Some(pb::route::Action::DirectResponse(response)) => {
+            let outcome = format!("answered {} by the proxy itself", response.status);
+            explanation.with_outcome(outcome)
         }
-        Some(pb::route::Action::Redirect(_)) => told.end("redirected"),
-        _ => told.end("404: the route leads nowhere"),
+        Some(pb::route::Action::Redirect(_)) => explanation.with_outcome("redirected"),
+        _ => explanation.with_outcome("404: the route leads nowhere"),
     }
 }
 
 /// The route as it was written, of which the proxy's form has less.
-fn written<'a>(message: &'a pb::RouteConfiguration, place: &Place) -> Option<&'a pb::Route> {
-    let host = place.virtual_host();
+fn envoy_route<'a>(
+    message: &'a pb::RouteConfiguration,
+    matched: &MatchedRoute,
+) -> Option<&'a pb::Route> {
+    let host = matched.virtual_host();
     let index = host
         .routes
         .iter()
-        .position(|it| Arc::ptr_eq(it, place.route()))?;
+        .position(|it| Arc::ptr_eq(it, matched.route()))?;
     let mut hosts = message.virtual_hosts.iter();
     hosts.find(|it| *it.name == *host.name)?.routes.get(index)
 }
 
-fn length(duration: &protobuf::Duration) -> String {
+fn format_duration(duration: &protobuf::Duration) -> String {
     let millis = duration.seconds * 1000 + i64::from(duration.nanos / 1_000_000);
     match millis % 1000 {
         0 => format!("{}s", millis / 1000),

@@ -9,7 +9,7 @@ use crate::proto::{hcm, route};
 use crate::resource::Resource;
 use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
-use crate::{ObjectKey, reference, vet};
+use crate::{ObjectKey, reference, validate};
 
 /// Where a filter would go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,8 +20,8 @@ pub enum Context {
 }
 
 impl Context {
-    fn is(self, asked: PatchContext) -> bool {
-        match asked {
+    fn matches_context(self, patch_context: PatchContext) -> bool {
+        match patch_context {
             PatchContext::Any => true,
             PatchContext::SidecarInbound => self == Context::SidecarInbound,
             PatchContext::SidecarOutbound => self == Context::SidecarOutbound,
@@ -82,7 +82,7 @@ pub fn http_filters(
                 .iter()
                 .all(|it| *it == 0 || *it == port)
         });
-        if !context.is(matched.context) || !on_port {
+        if !context.matches_context(matched.context) || !on_port {
             continue;
         }
         let Some(patch) = &patch.patch else { continue };
@@ -109,7 +109,7 @@ pub fn routes(
             continue;
         };
         for host in &mut configuration.virtual_hosts {
-            if !host_is_meant(patch, host) {
+            if !matches_virtual_host(patch, host) {
                 continue;
             }
             host.rate_limits.extend(rate_limit::rate_limits(value));
@@ -131,7 +131,7 @@ pub fn routes(
             .map(|it| it.name.clone())
             .unwrap_or_default();
         for host in &mut configuration.virtual_hosts {
-            if !host_is_meant(patch, host) {
+            if !matches_virtual_host(patch, host) {
                 continue;
             }
             let routes = host.routes.iter_mut();
@@ -159,7 +159,7 @@ fn value<'a>(
     configuration: &route::RouteConfiguration,
 ) -> Option<&'a Fields> {
     let matched = patch.r#match.clone().unwrap_or_default();
-    if !context.is(matched.context) {
+    if !context.matches_context(matched.context) {
         return None;
     }
     if let Some(wanted) = &matched.route_configuration {
@@ -178,7 +178,7 @@ fn value<'a>(
     Some(&patch.patch.as_ref()?.value)
 }
 
-fn host_is_meant(patch: &ConfigPatch, host: &route::VirtualHost) -> bool {
+fn matches_virtual_host(patch: &ConfigPatch, host: &route::VirtualHost) -> bool {
     let wanted = patch
         .r#match
         .as_ref()
@@ -191,24 +191,25 @@ fn host_is_meant(patch: &ConfigPatch, host: &route::VirtualHost) -> bool {
 }
 
 /// What a proxy says to one patch by itself.
-pub fn tried(patch: &ConfigPatch) -> vet::Verdict {
+pub fn validate_patch(patch: &ConfigPatch) -> validate::ValidationResult {
     let Some(value) = patch.patch.as_ref().map(|it| &it.value) else {
         return Ok(());
     };
     match patch.apply_to {
         ApplyTo::HttpFilter => {
-            rate_limit::http_filter(value).map_or(Ok(()), |it| vet::of_filter(&it))
+            rate_limit::http_filter(value).map_or(Ok(()), |it| validate::check_filter(&it))
         }
-        ApplyTo::Cluster => rate_limit::cluster(value)
-            .map_or(Ok(()), |it| vet::verdict(trireme_xds::parse::cluster(&it))),
+        ApplyTo::Cluster => rate_limit::cluster(value).map_or(Ok(()), |it| {
+            validate::summarize(trireme_xds::parse::cluster(&it))
+        }),
         _ => {
             let inner = rate_limit::field(value, "route").and_then(|it| it.as_object());
             let mut action = crate::route::to_cluster(crate::cluster::BLACK_HOLE.to_owned());
             action
                 .rate_limits
                 .extend(rate_limit::rate_limits(inner.unwrap_or(value)));
-            vet::of_route(&route::Route {
-                r#match: Some(crate::route::anything()),
+            validate::check_route(&route::Route {
+                r#match: Some(crate::route::match_any()),
                 action: Some(route::route::Action::Route(action)),
                 typed_per_filter_config: rate_limit::overrides(value).into_iter().collect(),
                 ..route::Route::default()
@@ -218,10 +219,10 @@ pub fn tried(patch: &ConfigPatch) -> vet::Verdict {
 }
 
 /// Hosts of the mesh's own services that rate limit filters ask.
-pub fn asked_hosts(view: &View, workload: &Workload) -> Vec<String> {
+pub fn rate_limit_hosts(view: &View, workload: &Workload) -> Vec<String> {
     let filters = patches(view, workload, ApplyTo::HttpFilter).into_iter();
     let names =
-        filters.filter_map(|(_, patch)| rate_limit::asked_cluster(&patch.patch.as_ref()?.value));
+        filters.filter_map(|(_, patch)| rate_limit::service_cluster(&patch.patch.as_ref()?.value));
     names
         .filter_map(|name| crate::cluster::parse_name(&name).map(|(_, _, host)| host.to_owned()))
         .collect()
@@ -236,13 +237,15 @@ pub fn clusters(view: &View, workload: &Workload) -> Vec<Resource> {
     };
     let mut found: Vec<Resource> = Vec::new();
     for (object, patch) in patches(view, workload, ApplyTo::Cluster) {
-        let asked = patch
+        let patch_context = patch
             .r#match
             .as_ref()
             .map(|it| it.context)
             .unwrap_or_default();
         let Some(value) = &patch.patch else { continue };
-        if value.operation != Operation::Add || !contexts.iter().any(|it| it.is(asked)) {
+        if value.operation != Operation::Add
+            || !contexts.iter().any(|it| it.matches_context(patch_context))
+        {
             continue;
         }
         if let Some(mut cluster) = rate_limit::cluster(&value.value)

@@ -13,9 +13,11 @@ use std::sync::Arc;
 use trireme_model::istio::{self, ServerTlsMode};
 use trireme_model::kinds;
 
-use crate::authorization::{Door, guarded};
+use crate::authorization::{TcpPort, network_filters};
 use crate::host;
-use crate::listener::{Chain, Edge, Manager, Routes, http, manager, name, tls_inspector, weighted};
+use crate::listener::{
+    Chain, ListenerClass, ManagerOptions, Routes, http, manager, name, tls_inspector, weighted,
+};
 use crate::ownership::{self, GatewayOwners, Source};
 use crate::proto::{core, listener as pb};
 use crate::protocol::{Protocol, Treatment};
@@ -79,8 +81,8 @@ impl Server {
         }
     }
 
-    pub fn passes_tls(&self) -> bool {
-        passes_tls(&self.server)
+    pub fn is_tls_passthrough(&self) -> bool {
+        is_tls_passthrough(&self.server)
     }
 
     pub fn has_http_routes(&self) -> bool {
@@ -94,7 +96,7 @@ impl Server {
         !host::is_wildcard(host)
             || match self.traffic() {
                 Traffic::Http => self.server.tls.as_ref().is_some_and(|it| it.https_redirect),
-                Traffic::Tls => !self.passes_tls(),
+                Traffic::Tls => !self.is_tls_passthrough(),
                 Traffic::Tcp => true,
             }
     }
@@ -173,7 +175,7 @@ pub fn servers(view: &View, workload: &Workload) -> Servers {
     let owners = ownership::enforced(view, workload);
     let add = |servers: &mut Servers, all: Vec<Server>| {
         for one in all.into_iter().filter_map(|it| owners.restrict(view, it)) {
-            share(
+            add_if_compatible(
                 view,
                 servers.entry((one.bind.clone(), one.port)).or_default(),
                 one,
@@ -220,13 +222,13 @@ pub fn istio_servers(view: &View, workload: &Workload) -> Vec<Server> {
     servers
 }
 
-fn share(view: &View, on_port: &mut Vec<Server>, one: Server) {
+fn add_if_compatible(view: &View, on_port: &mut Vec<Server>, one: Server) {
     // A passthrough wildcard claims no host, so it must not displace another namespace's server.
     let is_independent = |other: &Server| {
         view.ownership.is_enforced
             && other.source.key.namespace != one.source.key.namespace
             && [other, &one].iter().all(|it| it.traffic() == Traffic::Tls)
-            && (other.passes_tls() || one.passes_tls())
+            && (other.is_tls_passthrough() || one.is_tls_passthrough())
     };
     if on_port
         .iter()
@@ -281,7 +283,7 @@ pub fn terminates_tls(server: &istio::Server) -> bool {
     })
 }
 
-fn passes_tls(server: &istio::Server) -> bool {
+fn is_tls_passthrough(server: &istio::Server) -> bool {
     server.tls.as_ref().is_some_and(|tls| {
         matches!(
             tls.mode,
@@ -294,14 +296,14 @@ fn passes_tls(server: &istio::Server) -> bool {
 /// else wants its port alone.
 fn can_share(old: &Server, new: &Server) -> bool {
     let http = |it: &Server| it.protocol.treatment() == Treatment::Http;
-    let by_name = |it: &Server| it.protocol.is_tls() && it.server.tls.is_some();
+    let uses_sni = |it: &Server| it.protocol.is_tls() && it.server.tls.is_some();
     if http(old) && http(new) {
         return true;
     }
-    if !(by_name(old) && by_name(new)) {
+    if !(uses_sni(old) && uses_sni(new)) {
         return false;
     }
-    if passes_tls(&old.server) && passes_tls(&new.server) {
+    if is_tls_passthrough(&old.server) && is_tls_passthrough(&new.server) {
         // Their names are those that VirtualServices match.
         return true;
     }
@@ -338,7 +340,7 @@ pub fn routings<'a>(
     server: &Server,
     workload: &Workload,
 ) -> Vec<&'a Arc<Routing>> {
-    let bound = index.of_gateway(&server.gateway).iter();
+    let bound = index.for_gateway(&server.gateway).iter();
     bound
         .filter(|routing| routing.visibility.includes(&workload.namespace))
         .filter(|routing| !shared_hosts(server, routing).is_empty())
@@ -383,7 +385,7 @@ pub fn listeners(
         listener.filter_chains = chains.into_iter().map(Chain::build).collect();
         listeners.push(listener);
     }
-    crate::listener::finish(view, workload, Edge::Gateway, listeners)
+    crate::listener::finish(view, workload, ListenerClass::Gateway, listeners)
 }
 
 fn chains_of(
@@ -407,10 +409,10 @@ fn chains_of(
     let with_manager = |stat_prefix: String| {
         let manager = manager(
             view,
-            Manager {
-                edge: Edge::Gateway,
+            ManagerOptions {
+                class: ListenerClass::Gateway,
                 stat_prefix,
-                routes: Routes::Named(server.route_name.clone()),
+                routes: Routes::Rds(server.route_name.clone()),
                 port,
                 workload,
             },
@@ -436,11 +438,11 @@ fn chains_of(
     if server.listener.is_some() && server.protocol == Protocol::Tls {
         return api::chains(&context, server, owners);
     }
-    if passes_tls(&server.server) {
-        return by_server_name(&context, index, server, owners);
+    if is_tls_passthrough(&server.server) {
+        return sni_chains(&context, index, server, owners);
     }
     let transport_socket = match (&server.certificate, &server.server.tls) {
-        (Some(secret), _) => Some(tls::showing(secret, true)),
+        (Some(secret), _) => Some(tls::with_certificate(secret, true)),
         (None, Some(settings)) => {
             match tls::downstream(view, settings, server.protocol == Protocol::Https) {
                 Some(socket) => Some(socket),
@@ -472,7 +474,7 @@ fn chains_of(
             true => names,
             false => Vec::new(),
         },
-        filters: guarded(view, workload, Door::default(), filter),
+        filters: network_filters(view, workload, TcpPort::default(), filter),
         metadata,
         transport_socket,
         ..Chain::default()
@@ -495,12 +497,12 @@ fn tcp_route<'a>(
         }
         for route in routing.spec.tcp.iter().filter(|it| !it.route.is_empty()) {
             let mut matches = route.r#match.iter();
-            let meant = route.r#match.is_empty()
+            let applies = route.r#match.is_empty()
                 || matches.any(|it| {
                     (it.port == 0 || it.port == server.number)
                         && (it.gateways.is_empty() || it.gateways.contains(&server.gateway))
                 });
-            if meant {
+            if applies {
                 let prefix = format!("{}.{}", routing.key.name, routing.key.namespace);
                 return Some((routing, weighted(context, &route.route, &prefix)));
             }
@@ -509,7 +511,7 @@ fn tcp_route<'a>(
     None
 }
 
-fn by_server_name(
+fn sni_chains(
     context: &Context<'_>,
     index: &RoutingIndex,
     server: &Server,
@@ -519,7 +521,7 @@ fn by_server_name(
     for routing in routings(index, server, context.workload) {
         for route in routing.spec.tls.iter().filter(|it| !it.route.is_empty()) {
             for matched in &route.r#match {
-                let meant = (matched.port == 0 || matched.port == server.number)
+                let applies = (matched.port == 0 || matched.port == server.number)
                     && (matched.gateways.is_empty() || matched.gateways.contains(&server.gateway));
                 let namespace = &routing.key.namespace;
                 let permits =
@@ -529,7 +531,7 @@ fn by_server_name(
                 // A chain without names matches all.
                 let is_denied =
                     server_names.is_empty() && !(matched.sni_hosts.is_empty() && permits("*"));
-                if !meant || is_denied {
+                if !applies || is_denied {
                     continue;
                 }
                 let prefix = format!("{}.{}", routing.key.name, routing.key.namespace);
@@ -537,10 +539,10 @@ fn by_server_name(
                 trireme_xds::metadata::set_object(&mut metadata, &routing.reference);
                 let chain = Chain {
                     server_names,
-                    filters: guarded(
+                    filters: network_filters(
                         context.view,
                         context.workload,
-                        Door::default(),
+                        TcpPort::default(),
                         weighted(context, &route.route, &prefix),
                     ),
                     metadata,

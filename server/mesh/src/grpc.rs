@@ -92,7 +92,7 @@ pub fn routes(
     name: &str,
 ) -> pb::RouteConfiguration {
     let hosts = match cluster::parse_name(name) {
-        Some((port, "", host)) => route::of_service(view, scope, workload, host, port),
+        Some((port, "", host)) => route::service_virtual_hosts(view, scope, workload, host, port),
         _ => Vec::new(),
     };
     pb::RouteConfiguration {

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wildcards_meet_and_cover() {
+    fn wildcards_match_and_cover() {
         assert!(matches("*.example.com", "a.example.com"));
         assert!(matches("a.example.com", "*.example.com"));
         assert!(matches("*.com", "*.example.com"));
@@ -89,14 +89,14 @@ mod tests {
     }
 
     #[test]
-    fn a_short_name_is_a_service_beside_the_object() {
+    fn short_name_resolves_in_object_namespace() {
         assert_eq!(resolve("reviews", "shop"), "reviews.shop.svc.cluster.local");
         assert_eq!(resolve("reviews.shop", "x"), "reviews.shop");
         assert_eq!(resolve("*", "shop"), "*");
     }
 
     #[test]
-    fn aliases_depend_on_where_the_client_is() {
+    fn aliases_depend_on_client_namespace() {
         let host = "web.shop.svc.cluster.local";
         assert_eq!(aliases(host, "shop"), ["web", "web.shop", "web.shop.svc"]);
         assert_eq!(aliases(host, "other"), ["web.shop", "web.shop.svc"]);

@@ -14,7 +14,7 @@ use crate::{ObjectKey, reference};
 
 /// One such port.
 #[derive(Debug, Clone)]
-pub struct Ingress {
+pub struct InboundPort {
     /// Of the pod.
     pub number: u32,
     pub protocol: Protocol,
@@ -34,21 +34,21 @@ pub struct Ingress {
 }
 
 /// All of them, by port.
-pub fn ingress(view: &View, scope: &Scope, workload: &Workload) -> Vec<Ingress> {
-    let served = served(view, scope, workload);
+pub fn inbound_ports(view: &View, scope: &Scope, workload: &Workload) -> Vec<InboundPort> {
+    let served = service_ports(view, scope, workload);
     let sidecar = match &scope.sidecar {
         Some(sidecar) if !sidecar.spec.ingress.is_empty() => sidecar,
         _ => return served.into_values().collect(),
     };
     let reference = reference("Sidecar", &ObjectKey::of(&sidecar.metadata));
     let common = sidecar.spec.inbound_connection_pool.as_ref();
-    let written = sidecar.spec.ingress.iter();
-    written
+    let listeners = sidecar.spec.ingress.iter();
+    listeners
         .filter_map(|listener| {
             let port = listener.port.as_ref()?;
-            let known = served.get(&port.number);
+            let existing = served.get(&port.number);
             let pool = listener.connection_pool.as_ref().or(common).cloned();
-            Some(Ingress {
+            Some(InboundPort {
                 number: port.number,
                 protocol: match (Protocol::parse(&port.protocol), &listener.tls) {
                     (Protocol::Https, Some(_)) => Protocol::Http,
@@ -56,10 +56,10 @@ pub fn ingress(view: &View, scope: &Scope, workload: &Workload) -> Vec<Ingress> 
                     (protocol, _) => protocol,
                 },
                 tls: listener.tls.clone(),
-                services: known.map(|it| it.services.clone()).unwrap_or_default(),
-                service_port: known.map_or(port.number, |it| it.service_port),
+                services: existing.map(|it| it.services.clone()).unwrap_or_default(),
+                service_port: existing.map_or(port.number, |it| it.service_port),
                 endpoint: endpoint(listener, workload),
-                connection_pool: pool.or_else(|| known?.connection_pool.clone()),
+                connection_pool: pool.or_else(|| existing?.connection_pool.clone()),
                 reference: Some(reference.clone()),
                 bind: (listener.capture_mode == trireme_model::istio::CaptureMode::None).then(
                     || match listener.bind.as_str() {
@@ -89,7 +89,7 @@ fn endpoint(listener: &IngressListener, workload: &Workload) -> Option<(String, 
     Some((host.to_owned(), port.parse().ok()?))
 }
 
-fn served(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u32, Ingress> {
+fn service_ports(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u32, InboundPort> {
     let mut services: Vec<&Arc<Service>> = view
         .registry
         .selecting(&workload.namespace, &workload.labels);
@@ -98,7 +98,7 @@ fn served(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u32, Ingr
         .sidecar
         .as_ref()
         .and_then(|it| it.spec.inbound_connection_pool.clone());
-    let mut ports: BTreeMap<u32, Ingress> = BTreeMap::new();
+    let mut ports: BTreeMap<u32, InboundPort> = BTreeMap::new();
     for service in services {
         debug_assert!(selects(&service.selector, &workload.labels));
         for port in &service.ports {
@@ -109,11 +109,11 @@ fn served(view: &View, scope: &Scope, workload: &Workload) -> BTreeMap<u32, Ingr
                 continue;
             }
             match ports.get_mut(&number) {
-                Some(known) => known.services.push(service.clone()),
+                Some(existing) => existing.services.push(service.clone()),
                 None => {
                     let rule = scope.rule(&service.host);
                     let own = rule.map(|rule| rule.policy(port.number, None));
-                    let ingress = Ingress {
+                    let ingress = InboundPort {
                         number,
                         protocol: port.protocol,
                         services: vec![service.clone()],

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use trireme_controllers::ObjectKey;
 use trireme_xds::Kind;
 
-use crate::sight::Sight;
+use crate::scope_cache::ScopeVersion;
 
 /// A set of kinds of resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -20,7 +20,7 @@ impl Types {
     pub const ROUTES: Types = Types(16);
     pub const ALL: Types = Types(31);
 
-    pub const fn and(self, other: Types) -> Types {
+    pub const fn union(self, other: Types) -> Types {
         Types(self.0 | other.0)
     }
 
@@ -28,7 +28,7 @@ impl Types {
         self.0 & other.0 == other.0
     }
 
-    pub fn meets(self, other: Types) -> bool {
+    pub fn intersects(self, other: Types) -> bool {
         self.0 & other.0 != 0
     }
 
@@ -47,9 +47,9 @@ impl Types {
     }
 }
 
-/// The outcome of [`crate::Mesh::update`]; several may be put together with [`Stale::merge`] before anything is sent.
+/// The outcome of [`crate::Mesh::update`]; several may be put together with [`Invalidation::merge`] before anything is sent.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Stale {
+pub struct Invalidation {
     /// Hosts whose endpoints changed and nothing else about them.
     pub endpoints: BTreeSet<String>,
     /// Types of which any resource of any workload may have changed.
@@ -62,13 +62,13 @@ pub struct Stale {
     pub conditions: bool,
 }
 
-impl Stale {
+impl Invalidation {
     /// These types and the conditions, if anything has changed.
-    pub(crate) fn when(changed: bool, types: Types) -> Stale {
-        Stale {
+    pub(crate) fn when(changed: bool, types: Types) -> Invalidation {
+        Invalidation {
             types: if changed { types } else { Types::NONE },
             conditions: changed,
-            ..Stale::default()
+            ..Invalidation::default()
         }
     }
 
@@ -76,16 +76,16 @@ impl Stale {
         self.endpoints.is_empty() && self.types.is_empty() && self.workloads.is_empty()
     }
 
-    pub fn merge(&mut self, other: Stale) {
+    pub fn merge(&mut self, other: Invalidation) {
         self.endpoints.extend(other.endpoints);
-        self.types = self.types.and(other.types);
+        self.types = self.types.union(other.types);
         self.workloads.extend(other.workloads);
         self.objects.extend(other.objects);
         self.conditions |= other.conditions;
     }
 }
 
-/// What of a [`Stale`] concerns one workload.
+/// What of a [`Invalidation`] concerns one workload.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Affected {
     /// To be generated again for everything subscribed.
@@ -93,7 +93,7 @@ pub struct Affected {
     /// Names of endpoint resources to be generated again besides.
     pub endpoints: BTreeSet<String>,
     /// What the workload sees now.
-    pub sight: Sight,
+    pub scope_version: ScopeVersion,
 }
 
 impl Affected {

@@ -12,31 +12,31 @@ use crate::workload::Workload;
 const ANY_ADDRESS_IPV6: &str = "::";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Family {
+pub enum IpFamily {
     Ipv4,
     Ipv6,
 }
 
-impl Family {
-    pub fn of(address: &str) -> Family {
+impl IpFamily {
+    pub fn of(address: &str) -> IpFamily {
         match address.contains(':') {
-            true => Family::Ipv6,
-            false => Family::Ipv4,
+            true => IpFamily::Ipv6,
+            false => IpFamily::Ipv4,
         }
     }
 
     /// As the API calls it. Endpoints that are names go with IPv4.
-    pub fn named(name: &str) -> Family {
+    pub fn from_name(name: &str) -> IpFamily {
         match name {
-            "IPv6" => Family::Ipv6,
-            _ => Family::Ipv4,
+            "IPv6" => IpFamily::Ipv6,
+            _ => IpFamily::Ipv4,
         }
     }
 }
 
 /// See the module's page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Families {
+pub enum IpFamilies {
     #[default]
     Ipv4,
     Ipv4First,
@@ -44,53 +44,53 @@ pub enum Families {
     Ipv6,
 }
 
-impl Families {
+impl IpFamilies {
     /// The first is that of the address by which it introduces itself; of a second its pod knows.
-    pub fn of(view: &View, workload: &Workload) -> Families {
+    pub fn of(view: &View, workload: &Workload) -> IpFamilies {
         match (
-            Family::of(&workload.address),
+            IpFamily::of(&workload.address),
             second_address(view, workload),
         ) {
-            (Family::Ipv4, None) => Families::Ipv4,
-            (Family::Ipv4, Some(_)) => Families::Ipv4First,
-            (Family::Ipv6, Some(_)) => Families::Ipv6First,
-            (Family::Ipv6, None) => Families::Ipv6,
+            (IpFamily::Ipv4, None) => IpFamilies::Ipv4,
+            (IpFamily::Ipv4, Some(_)) => IpFamilies::Ipv4First,
+            (IpFamily::Ipv6, Some(_)) => IpFamilies::Ipv6First,
+            (IpFamily::Ipv6, None) => IpFamilies::Ipv6,
         }
     }
 
-    pub fn in_order(self) -> &'static [Family] {
+    pub fn in_order(self) -> &'static [IpFamily] {
         match self {
-            Families::Ipv4 => &[Family::Ipv4],
-            Families::Ipv4First => &[Family::Ipv4, Family::Ipv6],
-            Families::Ipv6First => &[Family::Ipv6, Family::Ipv4],
-            Families::Ipv6 => &[Family::Ipv6],
+            IpFamilies::Ipv4 => &[IpFamily::Ipv4],
+            IpFamilies::Ipv4First => &[IpFamily::Ipv4, IpFamily::Ipv6],
+            IpFamilies::Ipv6First => &[IpFamily::Ipv6, IpFamily::Ipv4],
+            IpFamilies::Ipv6 => &[IpFamily::Ipv6],
         }
     }
 
     /// Which addresses of a name are used.
     pub fn lookup(self) -> DnsLookupFamily {
         match self {
-            Families::Ipv4 => DnsLookupFamily::V4Only,
-            Families::Ipv4First => DnsLookupFamily::V4Preferred,
+            IpFamilies::Ipv4 => DnsLookupFamily::V4Only,
+            IpFamilies::Ipv4First => DnsLookupFamily::V4Preferred,
             // Envoy's word for preferring IPv6.
-            Families::Ipv6First => DnsLookupFamily::Auto,
-            Families::Ipv6 => DnsLookupFamily::V6Only,
+            IpFamilies::Ipv6First => DnsLookupFamily::Auto,
+            IpFamilies::Ipv6 => DnsLookupFamily::V6Only,
         }
     }
 
     /// Leaves to Kubernetes' Services the families that they share with these, in the order of these; one that shares none
     /// goes.
-    pub fn narrow(self, services: &mut BTreeMap<String, Arc<Service>>) {
+    pub fn restrict_services(self, services: &mut BTreeMap<String, Arc<Service>>) {
         services.retain(|_, service| {
             let own = &service.families;
             let shared = self.in_order().iter().filter(|family| own.contains(family));
             if shared.clone().eq(own) {
                 return true;
             }
-            let families: Vec<Family> = shared.copied().collect();
+            let families: Vec<IpFamily> = shared.copied().collect();
             let addresses = families.iter().flat_map(|family| {
                 let all = service.addresses.iter();
-                all.filter(|address| Family::of(address) == *family)
+                all.filter(|address| IpFamily::of(address) == *family)
                     .cloned()
             });
             *service = Arc::new(Service {
@@ -103,7 +103,7 @@ impl Families {
     }
 
     /// Has a listener for any address listen in each family. It keeps its name.
-    pub fn widen(self, listener: &mut listener::Listener) {
+    pub fn bind_all_families(self, listener: &mut listener::Listener) {
         use core::address::Address::SocketAddress;
         use core::socket_address::PortSpecifier::PortValue;
         let Some(SocketAddress(socket)) =
@@ -117,9 +117,9 @@ impl Families {
             return;
         };
         match self {
-            Families::Ipv4 => {}
-            Families::Ipv6 => ANY_ADDRESS_IPV6.clone_into(&mut socket.address),
-            Families::Ipv4First | Families::Ipv6First => {
+            IpFamilies::Ipv4 => {}
+            IpFamilies::Ipv6 => ANY_ADDRESS_IPV6.clone_into(&mut socket.address),
+            IpFamilies::Ipv4First | IpFamilies::Ipv6First => {
                 listener
                     .additional_addresses
                     .push(listener::AdditionalAddress {
@@ -135,6 +135,6 @@ impl Families {
 pub fn second_address<'a>(view: &'a View, workload: &Workload) -> Option<&'a String> {
     let pod = view.pods.get(&workload.key())?;
     let mut all = [&pod.address].into_iter().chain(&pod.second_address);
-    let first = Family::of(&workload.address);
-    all.find(|address| pod.second_address.is_some() && Family::of(address) != first)
+    let first = IpFamily::of(&workload.address);
+    all.find(|address| pod.second_address.is_some() && IpFamily::of(address) != first)
 }

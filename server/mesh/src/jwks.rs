@@ -14,13 +14,13 @@ use crate::view::View;
 /// The type of these Secrets, which lie in `istio-system`.
 pub const SECRET_TYPE: &str = "mesh.trireme.io/issuer-keys";
 /// Where an issuer says where its keys are.
-const DISCOVERY: &str = "/.well-known/openid-configuration";
+const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 /// Istio's, where a rule says nothing.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What such a Secret holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Fetched {
+pub struct CachedJwks {
     pub url: String,
     /// The last good set; empty where there is none.
     pub keys: String,
@@ -32,7 +32,10 @@ pub struct Fetched {
 /// Where a rule's keys are fetched, unless it has them itself.
 pub fn url(rule: &JwtRule) -> Option<String> {
     match (rule.jwks.as_str(), rule.jwks_uri.as_str()) {
-        ("", "") => Some(format!("{}{DISCOVERY}", rule.issuer.trim_end_matches('/'))),
+        ("", "") => Some(format!(
+            "{}{DISCOVERY_PATH}",
+            rule.issuer.trim_end_matches('/')
+        )),
         ("", url) => Some(url.to_owned()),
         _ => None,
     }
@@ -40,11 +43,11 @@ pub fn url(rule: &JwtRule) -> Option<String> {
 
 /// Whether what is at this URL is not the keys, but says where they are.
 pub fn is_discovery(url: &str) -> bool {
-    url.ends_with(DISCOVERY)
+    url.ends_with(DISCOVERY_PATH)
 }
 
 /// All that is to be fetched, each with how long it may take.
-pub fn wanted(view: &View) -> BTreeMap<String, Duration> {
+pub fn urls_to_fetch(view: &View) -> BTreeMap<String, Duration> {
     let new = view
         .request_authentications
         .values()
@@ -55,7 +58,12 @@ pub fn wanted(view: &View) -> BTreeMap<String, Duration> {
         .flat_map(|it| &it.spec.origins);
     let rules = new.chain(old.map(|it| it.jwt.rule()));
     rules
-        .filter_map(|it| Some((url(&it)?, it.timeout.map_or(TIMEOUT, Duration::from))))
+        .filter_map(|it| {
+            Some((
+                url(&it)?,
+                it.timeout.map_or(DEFAULT_FETCH_TIMEOUT, Duration::from),
+            ))
+        })
         .collect()
 }
 
@@ -76,12 +84,12 @@ pub fn is_usable(set: &Value) -> bool {
     })
 }
 
-pub(crate) fn fetched<'a>(view: &'a View, url: &str) -> Option<&'a Fetched> {
-    view.issuer_keys.values().find(|it| it.url == url)
+pub(crate) fn fetched<'a>(view: &'a View, url: &str) -> Option<&'a CachedJwks> {
+    view.jwks.values().find(|it| it.url == url)
 }
 
 /// A rule's keys, where it has usable ones.
-pub(crate) fn known<'a>(view: &'a View, rule: &'a JwtRule) -> Option<&'a str> {
+pub(crate) fn usable_jwks<'a>(view: &'a View, rule: &'a JwtRule) -> Option<&'a str> {
     let text = match url(rule) {
         Some(url) => &fetched(view, &url)?.keys,
         None => &rule.jwks,
@@ -90,7 +98,7 @@ pub(crate) fn known<'a>(view: &'a View, rule: &'a JwtRule) -> Option<&'a str> {
 }
 
 /// A set by which no token is good; Envoy refuses an empty one. Its public key is a sentence, so nobody has the private one.
-pub(crate) fn nobodys() -> String {
+pub(crate) fn reject_all_jwks() -> String {
     let x = URL_SAFE_NO_PAD.encode("keys of the issuer are not known");
     json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "alg": "EdDSA", "kid": "unknown", "x": x}]})
         .to_string()

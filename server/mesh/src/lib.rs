@@ -2,7 +2,7 @@
 //!
 //! **In:** changes of objects ([`Mesh::update`]), as watches deliver them, and a [`Workload`] that asks. **Out:** xDS
 //! resources ([`Mesh::generate`]) in the names and shapes of Istio 1.2x, each with a version that is a digest of its
-//! bytes, and of each change the names of what it makes stale ([`Stale`]), so that whoever streams them sends no more
+//! bytes, and of each change the names of what it makes stale ([`Invalidation`]), so that whoever streams them sends no more
 //! than that.
 //!
 //! Kept here:
@@ -19,6 +19,7 @@
 #![forbid(unsafe_code)]
 
 mod access_log;
+mod app_unreachable;
 mod assignment;
 mod authentication;
 mod authorization;
@@ -27,17 +28,18 @@ mod cluster;
 pub mod conditions;
 mod endpoint;
 pub mod explain;
-mod family;
 mod filters;
 mod gateway;
 mod grpc;
 mod host;
-mod ingress;
-pub mod keys;
+mod inbound_port;
+mod invalidation;
+mod ip_family;
+pub mod jwks;
 mod listener;
 mod locality;
 mod mesh;
-pub mod mutual;
+pub mod mtls;
 mod ownership;
 mod proto;
 mod protocol;
@@ -47,28 +49,28 @@ mod route;
 mod routing;
 mod rules;
 mod scope;
+mod scope_cache;
 pub mod secret;
 mod service;
-mod sight;
-mod stale;
 mod telemetry;
-mod unreached;
-mod vet;
+mod validate;
 mod view;
 mod workload;
 
 use trireme_model::istio::mesh_config;
 
+pub use invalidation::{Affected, Invalidation, Types};
 pub use locality::Locality;
 pub use mesh::Mesh;
 pub use mesh_config::MeshConfig;
 pub use resource::{Resource, Subscription};
 pub use scope::Scope;
-pub use sight::Sight;
-pub use stale::{Affected, Stale, Types};
+pub use scope_cache::ScopeVersion;
 pub use trireme_controllers::{Change, ObjectKey};
 pub use trireme_xds::Kind;
-pub use view::{AUTHORITY_SECRET, Authority, BROUGHT_SECRET, IN_USE, MeshError, View};
+pub use view::{
+    CA_IN_USE_ANNOTATION, MeshError, PLUG_IN_CA_SECRET, SELF_SIGNED_CA_SECRET, SigningCa, View,
+};
 pub use workload::{Role, Workload};
 
 /// How metadata names an object of Istio's networking group.

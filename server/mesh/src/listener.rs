@@ -4,20 +4,20 @@
 mod chain;
 mod connection;
 mod inbound;
-mod offer;
 mod outbound;
+mod service_port;
 mod tcp;
 
-use crate::family::Families;
+use crate::ip_family::IpFamilies;
 use crate::proto::{address, boolean, core, duration, extensions, listener as pb, network_filter};
 use crate::resource::Resource;
 use crate::telemetry::Settings;
-use crate::vet;
+use crate::validate;
 use crate::view::View;
 use crate::workload::Workload;
 
 pub use chain::{Chain, listener_filters};
-pub use connection::{Edge, Manager, ROUTER_FILTER, Routes, manager};
+pub use connection::{ListenerClass, ManagerOptions, ROUTER_FILTER, Routes, manager};
 pub use inbound::inbound;
 pub use outbound::{outbound, route_names};
 pub use tcp::{single, weighted};
@@ -39,18 +39,18 @@ const DETECTION_TIMEOUT_MS: u64 = 500;
 pub fn finish(
     view: &View,
     workload: &Workload,
-    edge: Edge,
+    edge: ListenerClass,
     listeners: Vec<pb::Listener>,
 ) -> Vec<Resource> {
     let telemetry = Settings::of(view, workload, edge);
-    let families = Families::of(view, workload);
+    let families = IpFamilies::of(view, workload);
     let finished = listeners.into_iter().map(|mut listener| {
-        families.widen(&mut listener);
+        families.bind_all_families(&mut listener);
         if let Some(telemetry) = &telemetry {
-            telemetry.onto(&mut listener);
+            telemetry.apply_to(&mut listener);
         }
-        view.passed
-            .resource(listener.name.clone(), listener, vet::listener)
+        view.validation_cache
+            .resource(listener.name.clone(), listener, validate::repair_listener)
     });
     finished.collect()
 }
@@ -64,10 +64,10 @@ pub fn name(bind: &str, port: u32) -> String {
 pub(crate) fn detection_timeout(
     mesh: &crate::mesh_config::MeshConfig,
 ) -> Option<crate::proto::protobuf::Duration> {
-    let told = mesh
+    let configured = mesh
         .protocol_detection_timeout
         .map(std::time::Duration::from);
-    duration(told.unwrap_or(std::time::Duration::from_millis(DETECTION_TIMEOUT_MS)))
+    duration(configured.unwrap_or(std::time::Duration::from_millis(DETECTION_TIMEOUT_MS)))
 }
 
 fn base(name: &str, bind: &str, port: u32, direction: core::TrafficDirection) -> pb::Listener {

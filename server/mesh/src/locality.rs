@@ -27,7 +27,7 @@ impl Locality {
         }
     }
 
-    pub fn of_node_labels<'a>(label: impl Fn(&str) -> Option<&'a String>) -> Locality {
+    pub fn from_node_labels<'a>(label: impl Fn(&str) -> Option<&'a String>) -> Locality {
         let read = |name| label(name).cloned().unwrap_or_default();
         Locality {
             region: read(REGION_LABEL),
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_stop_at_a_star_or_at_their_end() {
+    fn patterns_match_by_prefix_or_wildcard() {
         let here = Locality::parse("eu/a/1");
         for pattern in ["eu", "eu/*", "eu/a", "eu/a/*", "eu/a/1", "*"] {
             assert!(here.matches(pattern), "{pattern}");

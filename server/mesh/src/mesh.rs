@@ -12,23 +12,23 @@ use trireme_xds::pb::envoy::config::core::v3::Node;
 use crate::assignment::{self, Client};
 use crate::cluster;
 use crate::endpoint::{endpoints, locality_of};
-use crate::family::{Families, second_address};
-use crate::ingress::ingress;
+use crate::inbound_port::inbound_ports;
+use crate::invalidation::{Affected, Invalidation, Types};
+use crate::ip_family::{IpFamilies, second_address};
 use crate::resource::{Resource, Subscription};
 use crate::routing::RoutingIndex;
 use crate::rules::RuleIndex;
-use crate::scope::{Made, Scope, ScopeKey};
+use crate::scope::{CacheSlot, Scope, ScopeKey};
+use crate::scope_cache::{ScopeCache, ScopeVersion};
 use crate::secret::Requester;
 use crate::service::Service;
-use crate::sight::{Scopes, Sight};
-use crate::stale::{Affected, Stale, Types};
-use crate::view::{Authority, MeshError, View, selects};
+use crate::view::{MeshError, SigningCa, View, selects};
 use crate::workload::{CLUSTER_ID, Role, Workload};
-use crate::{gateway, grpc, listener, mutual, route, secret, vet};
+use crate::{gateway, grpc, listener, mtls, route, secret, validate};
 
 /// Assignments that are kept: those of 5,000 services for two places, about 40 MB of endpoints at ten a service.
 /// Beyond that the oldest names go, and cost their making again when asked for.
-const ASSIGNMENTS_KEPT: usize = 20_000;
+const MAX_CACHED_ASSIGNMENTS: usize = 20_000;
 
 /// What an assignment depends on besides its service: host, cluster, who asks.
 type AssignmentKey = (String, String, ScopeKey, String);
@@ -39,10 +39,10 @@ pub struct Mesh {
     view: View,
     routings: OnceLock<RoutingIndex>,
     rules: OnceLock<RuleIndex>,
-    scopes: Mutex<Scopes>,
+    scopes: Mutex<ScopeCache>,
     assignments: Mutex<BTreeMap<AssignmentKey, Resource>>,
-    /// What proxies refuse of each object, as [`Stale::objects`] names it; an entry goes when its object changes.
-    refusals: Mutex<BTreeMap<String, Vec<String>>>,
+    /// What proxies refuse of each object, as [`Invalidation::objects`] names it; an entry goes when its object changes.
+    rejections: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
 impl Mesh {
@@ -70,31 +70,31 @@ impl Mesh {
         &mut self,
         kind: &'static ObjectKind,
         change: Change,
-    ) -> Result<Stale, MeshError> {
-        let stale = self.view.update(kind, change)?;
-        let refusals = self
-            .refusals
+    ) -> Result<Invalidation, MeshError> {
+        let invalidation = self.view.update(kind, change)?;
+        let rejections = self
+            .rejections
             .get_mut()
             .unwrap_or_else(PoisonError::into_inner);
-        for object in &stale.objects {
-            refusals.remove(object);
+        for object in &invalidation.objects {
+            rejections.remove(object);
         }
         // Where pods run and what Secrets hold is not part of what a scope keeps.
-        let kept = Types::CLUSTERS.and(Types::LISTENERS).and(Types::ROUTES);
-        if stale.types.meets(kept) {
+        let scope_types = Types::CLUSTERS.union(Types::LISTENERS).union(Types::ROUTES);
+        if invalidation.types.intersects(scope_types) {
             self.routings = OnceLock::new();
             self.rules = OnceLock::new();
             let scopes = self.scopes.get_mut();
-            scopes.unwrap_or_else(PoisonError::into_inner).forget();
+            scopes.unwrap_or_else(PoisonError::into_inner).clear();
         }
         let assignments = self.assignments.get_mut();
         let assignments = assignments.unwrap_or_else(PoisonError::into_inner);
-        if stale.types.contains(Types::ENDPOINTS) {
+        if invalidation.types.contains(Types::ENDPOINTS) {
             assignments.clear();
         } else {
-            for host in &stale.endpoints {
-                let of_host =
-                    assignments.range((host.clone(), String::new(), first(), String::new())..);
+            for host in &invalidation.endpoints {
+                let of_host = assignments
+                    .range((host.clone(), String::new(), min_scope_key(), String::new())..);
                 let of_host = of_host.take_while(|((other, ..), _)| other == host);
                 let keys: Vec<AssignmentKey> = of_host.map(|(key, _)| key.clone()).collect();
                 for key in keys {
@@ -102,7 +102,7 @@ impl Mesh {
                 }
             }
         }
-        Ok(stale)
+        Ok(invalidation)
     }
 
     /// The workload behind a node, completed by what the cluster knows of its pod.
@@ -118,21 +118,21 @@ impl Mesh {
             workload.workload_name.clone_from(&pod.workload);
             workload.service_account.clone_from(&pod.service_account);
         } else if workload.locality.is_unknown()
-            && let Some(known) = self.view.localities.get(&workload.node_name)
+            && let Some(cached) = self.view.localities.get(&workload.node_name)
         {
-            workload.locality = known.clone();
+            workload.locality = cached.clone();
         }
         Ok(workload)
     }
 
     /// Who a workload is, and who certifies that.
-    pub fn identity(&self, workload: &Workload) -> Option<(&Authority, String)> {
-        let authority = self.view.authority()?;
+    pub fn identity(&self, workload: &Workload) -> Option<(&SigningCa, String)> {
+        let ca = self.view.signing_ca()?;
         // Of a pod it is known; whoever is none has proven it.
         let pod = self.view.pods.get(&workload.key());
         let account = pod.map_or(&workload.service_account, |pod| &pod.service_account);
-        let identity = mutual::identity(&self.view, &workload.namespace, account);
-        (!account.is_empty()).then_some((authority, identity))
+        let identity = mtls::identity(&self.view, &workload.namespace, account);
+        (!account.is_empty()).then_some((ca, identity))
     }
 
     /// The workload that a pod's proxy would be.
@@ -204,18 +204,24 @@ impl Mesh {
     }
 
     /// What of a change concerns a workload. `sight` is what its scope had when it was last asked for.
-    pub fn affected(&self, stale: &Stale, workload: &Workload, sight: Sight) -> Affected {
+    pub fn affected(
+        &self,
+        invalidation: &Invalidation,
+        workload: &Workload,
+        scope_version: ScopeVersion,
+    ) -> Affected {
         let scope = self.scope(workload);
-        let all = stale.workloads.contains(&workload.key()) || scope.sight != sight;
+        let all =
+            invalidation.workloads.contains(&workload.key()) || scope.version != scope_version;
         let mut affected = Affected {
-            types: if all { Types::ALL } else { stale.types },
+            types: if all { Types::ALL } else { invalidation.types },
             endpoints: BTreeSet::new(),
-            sight: scope.sight,
+            scope_version: scope.version,
         };
         if affected.types.contains(Types::ENDPOINTS) {
             return affected;
         }
-        for host in &stale.endpoints {
+        for host in &invalidation.endpoints {
             if let Some(service) = scope.service(host) {
                 affected.endpoints.extend(assignment_names(&scope, service));
             }
@@ -224,14 +230,17 @@ impl Mesh {
     }
 
     /// What proxies refuse of an object; `find` is asked once after each of its changes.
-    pub(crate) fn refusals(
+    pub(crate) fn rejections(
         &self,
         kind: &str,
         key: &ObjectKey,
         find: impl FnOnce() -> Vec<String>,
     ) -> Vec<String> {
-        let mut known = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
-        known
+        let mut cached = self
+            .rejections
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        cached
             .entry(format!("{kind} {key}"))
             .or_insert_with(find)
             .clone()
@@ -254,24 +263,24 @@ impl Mesh {
             return scope;
         }
         let built = Scope::build(&self.view, self.routings(), self.rules(), workload, key);
-        scopes().keep(built)
+        scopes().insert(built)
     }
 
     fn clusters(&self, scope: &Scope, workload: &Workload) -> Vec<Resource> {
         let client = client(workload);
-        let place = match cluster::depends_on_place(&self.view, scope) {
-            true => place(workload),
+        let location = match cluster::depends_on_locality(&self.view, scope) {
+            true => client_location_key(workload),
             false => String::new(),
         };
-        let mut clusters = scope.once(Made::OutboundClusters, &place, || {
-            let mut made = cluster::outbound(&self.view, scope, client);
-            made.extend(crate::filters::clusters(&self.view, workload));
-            made
+        let mut clusters = scope.cached(CacheSlot::OutboundClusters, &location, || {
+            let mut generated = cluster::outbound(&self.view, scope, client);
+            generated.extend(crate::filters::clusters(&self.view, workload));
+            generated
         });
         if workload.role == Role::Sidecar {
             clusters.extend(cluster::inbound(
                 &self.view,
-                &ingress(&self.view, scope, workload),
+                &inbound_ports(&self.view, scope, workload),
                 scope.key.families,
             ));
         }
@@ -281,7 +290,7 @@ impl Mesh {
     fn listeners(&self, scope: &Scope, workload: &Workload) -> Vec<Resource> {
         match workload.role {
             Role::Sidecar => {
-                let mut listeners = scope.once(Made::OutboundListeners, "", || {
+                let mut listeners = scope.cached(CacheSlot::OutboundListeners, "", || {
                     listener::outbound(&self.view, scope, workload)
                 });
                 // To itself a pod connects without a proxy.
@@ -295,10 +304,10 @@ impl Mesh {
                 listeners.extend(listener::inbound(&self.view, scope, workload));
                 listeners
             }
-            Role::Router => scope.once(Made::GatewayListeners, "", || {
+            Role::Router => scope.cached(CacheSlot::GatewayListeners, "", || {
                 gateway::listeners(&self.view, self.routings(), scope, workload)
             }),
-            Role::Grpc => scope.once(Made::ApiListener, "", || grpc::listeners(scope)),
+            Role::Grpc => scope.cached(CacheSlot::ApiListener, "", || grpc::listeners(scope)),
         }
     }
 
@@ -318,7 +327,7 @@ impl Mesh {
             }
         };
         let make = |name: &String| {
-            scope.once(Made::Routes, name, || {
+            scope.cached(CacheSlot::Routes, name, || {
                 let route = match workload.role {
                     Role::Sidecar => route::outbound(&self.view, scope, workload, name),
                     Role::Router => {
@@ -326,7 +335,11 @@ impl Mesh {
                     }
                     Role::Grpc => grpc::routes(&self.view, scope, workload, name),
                 };
-                vec![self.view.passed.resource(name.clone(), route, vet::routes)]
+                vec![self.view.validation_cache.resource(
+                    name.clone(),
+                    route,
+                    validate::repair_routes,
+                )]
             })
         };
         names.iter().flat_map(make).collect()
@@ -360,19 +373,24 @@ impl Mesh {
             subset => Some(rule?.subset(subset)?),
         };
         let policy = rule.map(|it| it.policy(number, subset)).unwrap_or_default();
-        let preferred = assignment::depends_on_place(&self.view.mesh, &policy);
-        let place = match preferred || service.node_local {
-            true => place(workload),
+        let is_locality_aware = assignment::depends_on_locality(&self.view.mesh, &policy);
+        let location = match is_locality_aware || service.node_local {
+            true => client_location_key(workload),
             false => String::new(),
         };
-        let key = (host.to_owned(), name.to_owned(), scope.key.clone(), place);
+        let key = (
+            host.to_owned(),
+            name.to_owned(),
+            scope.key.clone(),
+            location,
+        );
         let lock = || {
             self.assignments
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
-        if let Some(known) = lock().get(&key) {
-            return Some(known.clone());
+        if let Some(cached) = lock().get(&key) {
+            return Some(cached.clone());
         }
         let mut found = endpoints(&self.view, service, port);
         found.retain(|it| subset.is_none_or(|subset| selects(&subset.labels, &it.labels)));
@@ -381,7 +399,7 @@ impl Mesh {
         let load = assignment::assignment(name, &found, &self.view.mesh, &policy, client);
         let resource = Resource::new(name, &load);
         let mut assignments = lock();
-        if assignments.len() >= ASSIGNMENTS_KEPT {
+        if assignments.len() >= MAX_CACHED_ASSIGNMENTS {
             assignments.pop_first();
         }
         assignments.insert(key, resource.clone());
@@ -390,13 +408,13 @@ impl Mesh {
 }
 
 /// The least key of a host's assignments.
-fn first() -> ScopeKey {
+fn min_scope_key() -> ScopeKey {
     ScopeKey {
         role: Role::Sidecar,
         namespace: String::new(),
         sidecar: None,
         labels: BTreeMap::new(),
-        families: Families::Ipv4,
+        families: IpFamilies::Ipv4,
         is_pod: false,
     }
 }
@@ -423,7 +441,7 @@ pub(crate) fn client(workload: &Workload) -> Client<'_> {
 }
 
 /// What of a client preferences among endpoints look at.
-fn place(workload: &Workload) -> String {
+fn client_location_key(workload: &Workload) -> String {
     let labels: Vec<String> = workload
         .labels
         .iter()

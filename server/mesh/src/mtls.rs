@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use trireme_model::istio::former::{PeerMode, Policy};
+use trireme_model::istio::v1alpha1_security::{PeerMode, Policy};
 use trireme_model::istio::{MutualTlsMode, PeerAuthentication};
 
-use crate::authentication::origins::Seat;
+use crate::authentication::origins::WorkloadPort;
 use crate::cluster::transport::{TLS_SOCKET, named, san, socket, versions};
 use crate::endpoint::endpoints;
 use crate::proto::{boolean, core, matcher, tls};
@@ -17,13 +17,13 @@ use crate::service::{Port, Service};
 use crate::view::{Pod, View, in_namespace, selects};
 
 /// The secret with a workload's own certificate, and the one with the authorities that it believes.
-pub const OWN: &str = "default";
-pub const AUTHORITIES: &str = "ROOTCA";
+pub const WORKLOAD_CERT_SECRET: &str = "default";
+pub const ROOT_CA_SECRET: &str = "ROOTCA";
 /// By which proxies tell each other what is inside: HTTP in its versions, and anything.
-pub const HTTP_PROTOCOLS: [&str; 3] = ["istio-http/1.0", "istio-http/1.1", "istio-h2"];
-pub const ANY_PROTOCOLS: [&str; 2] = ["istio-peer-exchange", "istio"];
+pub const HTTP_ALPN: [&str; 3] = ["istio-http/1.0", "istio-http/1.1", "istio-h2"];
+pub const TCP_ALPN: [&str; 2] = ["istio-peer-exchange", "istio"];
 /// All of them.
-pub const OWN_PROTOCOLS: [&str; 5] = [
+pub const ISTIO_ALPN: [&str; 5] = [
     "istio-http/1.0",
     "istio-http/1.1",
     "istio-h2",
@@ -61,7 +61,7 @@ pub fn identity(view: &View, namespace: &str, account: &str) -> String {
 pub fn mode(view: &View, namespace: &str, labels: &BTreeMap<String, String>, port: u32) -> Mode {
     mode_at(
         view,
-        Seat {
+        WorkloadPort {
             namespace,
             labels,
             pod: None,
@@ -70,19 +70,19 @@ pub fn mode(view: &View, namespace: &str, labels: &BTreeMap<String, String>, por
     )
 }
 
-pub(crate) fn mode_at(view: &View, seat: Seat<'_>) -> Mode {
-    if view.authority().is_none() {
+pub(crate) fn mode_at(view: &View, workload_port: WorkloadPort<'_>) -> Mode {
+    if view.signing_ca().is_none() {
         return Mode::Plain;
     }
-    let asked = asked(view, seat).map(|(mode, _)| mode);
-    match asked.or_else(|| seat.policy(view).map(of_peers)) {
+    let configured = peer_authentication(view, workload_port).map(|(mode, _)| mode);
+    match configured.or_else(|| workload_port.policy(view).map(legacy_mode)) {
         // Nobody could show anything yet.
-        Some(Mode::Strict) if !view.identifies() => Mode::Permissive,
+        Some(Mode::Strict) if !view.issues_identities() => Mode::Permissive,
         mode => mode.unwrap_or(Mode::Permissive),
     }
 }
 
-fn of_peers(policy: &Policy) -> Mode {
+fn legacy_mode(policy: &Policy) -> Mode {
     match policy.spec.peers.first().map(|it| it.mtls.mode) {
         None => Mode::Plain,
         Some(PeerMode::Strict) if !policy.spec.peer_is_optional => Mode::Strict,
@@ -92,24 +92,27 @@ fn of_peers(policy: &Policy) -> Mode {
 
 /// The nearest PeerAuthentication that says something: for the port, for the workload, its namespace, the mesh; of
 /// several, the oldest.
-pub(crate) fn asked<'a>(view: &'a View, seat: Seat<'_>) -> Option<(Mode, &'a PeerAuthentication)> {
-    let Seat {
+pub(crate) fn peer_authentication<'a>(
+    view: &'a View,
+    workload_port: WorkloadPort<'_>,
+) -> Option<(Mode, &'a PeerAuthentication)> {
+    let WorkloadPort {
         namespace,
         labels,
         port,
         ..
-    } = seat;
+    } = workload_port;
     let root = view.mesh.root_namespace.as_str();
     let mut all: Vec<_> = in_namespace(&view.peer_authentications, namespace).collect();
     if root != namespace {
         all.extend(in_namespace(&view.peer_authentications, root));
     }
-    all.sort_by_key(|&it| it.seniority());
-    let own = |it: &PeerAuthentication| {
+    all.sort_by_key(|&it| it.creation_order());
+    let selects_workload = |it: &PeerAuthentication| {
         let selector = it.spec.selector.as_ref();
         selector.is_some_and(|it| !it.match_labels.is_empty() && selects(&it.match_labels, labels))
     };
-    let whole = |it: &PeerAuthentication| {
+    let is_namespace_wide = |it: &PeerAuthentication| {
         let selector = it.spec.selector.as_ref();
         selector.is_none_or(|it| it.match_labels.is_empty())
     };
@@ -117,15 +120,15 @@ pub(crate) fn asked<'a>(view: &'a View, seat: Seat<'_>) -> Option<(Mode, &'a Pee
     let of_workload = all
         .iter()
         .copied()
-        .find(|it| it.namespace() == namespace && own(it));
+        .find(|it| it.namespace() == namespace && selects_workload(it));
     let of_port =
         of_workload.and_then(|it| Some((mode_of(it.spec.port_level_mtls.get(&port)?.mode)?, it)));
-    let within = |place: &str| {
-        let there = all
+    let within = |policy_namespace: &str| {
+        let policy = all
             .iter()
             .copied()
-            .find(|it| it.namespace() == place && whole(it));
-        there.and_then(general)
+            .find(|it| it.namespace() == policy_namespace && is_namespace_wide(it));
+        policy.and_then(general)
     };
     of_port
         .or_else(|| of_workload.and_then(general))
@@ -134,18 +137,20 @@ pub(crate) fn asked<'a>(view: &'a View, seat: Seat<'_>) -> Option<(Mode, &'a Pee
 }
 
 /// Whether a pod takes mutual TLS on a port.
-pub fn takes(view: &View, pod: &Pod, port: u32) -> bool {
-    let seat = Seat {
+pub fn accepts_mtls(view: &View, pod: &Pod, port: u32) -> bool {
+    let workload_port = WorkloadPort {
         namespace: &pod.namespace,
         labels: &pod.labels,
         pod: Some(pod),
         port,
     };
-    view.identifies() && pod.is_behind_proxy(port) && mode_at(view, seat) != Mode::Plain
+    view.issues_identities()
+        && pod.is_behind_proxy(port)
+        && mode_at(view, workload_port) != Mode::Plain
 }
 
 /// Whether every endpoint of a service takes mutual TLS.
-pub fn all_take(view: &View, service: &Service, port: &Port) -> bool {
+pub fn all_accept_mtls(view: &View, service: &Service, port: &Port) -> bool {
     let found = endpoints(view, service, port);
     !found.is_empty()
         && view.mesh.enable_auto_mtls != Some(false)
@@ -157,14 +162,14 @@ fn common(alpn: &[&str], names: Vec<tls::SubjectAltNameMatcher>) -> tls::CommonT
     tls::CommonTlsContext {
         tls_params: Some(versions()),
         alpn_protocols: alpn.iter().map(|it| (*it).to_owned()).collect(),
-        tls_certificate_sds_secret_configs: vec![named(OWN.to_owned())],
+        tls_certificate_sds_secret_configs: vec![named(WORKLOAD_CERT_SECRET.to_owned())],
         validation_context_type: Some(ValidationContextType::CombinedValidationContext(
             CombinedCertificateValidationContext {
                 default_validation_context: Some(tls::CertificateValidationContext {
                     match_typed_subject_alt_names: names,
                     ..tls::CertificateValidationContext::default()
                 }),
-                validation_context_sds_secret_config: Some(named(AUTHORITIES.to_owned())),
+                validation_context_sds_secret_config: Some(named(ROOT_CA_SECRET.to_owned())),
                 ..CombinedCertificateValidationContext::default()
             },
         )),
@@ -173,7 +178,7 @@ fn common(alpn: &[&str], names: Vec<tls::SubjectAltNameMatcher>) -> tls::CommonT
 }
 
 /// Identities that begin so.
-fn beginning(text: String) -> tls::SubjectAltNameMatcher {
+fn uri_prefix(text: String) -> tls::SubjectAltNameMatcher {
     tls::SubjectAltNameMatcher {
         san_type: tls::subject_alt_name_matcher::SanType::Uri as i32,
         matcher: Some(matcher::StringMatcher {
@@ -191,7 +196,7 @@ pub fn downstream(view: &View, http: bool) -> core::TransportSocket {
         true => &["h2", "http/1.1", "istio"],
         false => &[],
     };
-    let names = vec![beginning(format!("spiffe://{}/", view.mesh.trust_domain))];
+    let names = vec![uri_prefix(format!("spiffe://{}/", view.mesh.trust_domain))];
     let context = tls::DownstreamTlsContext {
         common_tls_context: Some(common(alpn, names)),
         require_client_certificate: boolean(true),
@@ -209,13 +214,13 @@ pub fn upstream(
     names: &[String],
 ) -> core::TransportSocket {
     let names = match names.is_empty() {
-        true => vec![beginning(identity(view, namespace, ""))],
+        true => vec![uri_prefix(identity(view, namespace, ""))],
         false => names.iter().map(|name| san(name)).collect(),
     };
     let alpn: &[&str] = match (protocol.is_http2(), protocol.treatment()) {
         (true, _) => &["istio-h2", "istio", "h2"],
         (false, Treatment::Http) => &["istio-http/1.1", "istio", "http/1.1"],
-        _ => &ANY_PROTOCOLS,
+        _ => &TCP_ALPN,
     };
     let context = tls::UpstreamTlsContext {
         common_tls_context: Some(common(alpn, names)),

@@ -70,7 +70,7 @@ impl Source {
 
 /// The reason why a namespace may not use a host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Objection {
+pub enum DenialReason {
     /// The host belongs to this object's namespace.
     OwnedBy(Source),
     /// The host has the name of a Service in this namespace, which does not exist.
@@ -87,7 +87,7 @@ pub struct Violation {
     pub offender: Source,
     /// For messages: `host shop.example.com`, `port 8443`, `address 10.43.0.7`.
     pub subject: String,
-    pub objection: Objection,
+    pub objection: DenialReason,
     /// Whether the claim is on a gateway, and not in the sidecars.
     pub is_on_gateway: bool,
 }
@@ -174,8 +174,8 @@ fn gateway_owners(view: &View, workload: &Workload) -> Arc<GatewayOwners> {
         let locked = view.owners.gateways.lock();
         locked.unwrap_or_else(PoisonError::into_inner)
     };
-    if let Some(known) = cached().get(&key) {
-        return known.clone();
+    if let Some(owners) = cached().get(&key) {
+        return owners.clone();
     }
     let built = Arc::new(GatewayOwners::build(view, workload));
     let mut cached = cached();

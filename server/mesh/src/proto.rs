@@ -165,7 +165,7 @@ pub fn text_match(pattern: matcher::string_matcher::MatchPattern) -> matcher::St
 }
 
 /// Whole, or by the beginning or end that is before or after a `*`; a lone one is anything that is there.
-pub fn starred(value: &str) -> matcher::StringMatcher {
+pub fn wildcard_match(value: &str) -> matcher::StringMatcher {
     use matcher::string_matcher::MatchPattern;
     text_match(
         match (value, value.strip_suffix('*'), value.strip_prefix('*')) {
@@ -178,20 +178,23 @@ pub fn starred(value: &str) -> matcher::StringMatcher {
 }
 
 /// A regular expression that matches this text alone.
-pub fn literal(text: &str) -> String {
+pub fn escape_regex(text: &str) -> String {
     let mut pattern = String::with_capacity(text.len());
-    for letter in text.chars() {
-        if r"\.+*?()|[]{}^$".contains(letter) {
+    for ch in text.chars() {
+        if r"\.+*?()|[]{}^$".contains(ch) {
             pattern.push('\\');
         }
-        pattern.push(letter);
+        pattern.push(ch);
     }
     pattern
 }
 
 /// The same, but that `*` stands for anything.
-pub fn starred_pattern(text: &str) -> String {
-    text.split('*').map(literal).collect::<Vec<_>>().join(".*")
+pub fn wildcard_regex(text: &str) -> String {
+    text.split('*')
+        .map(escape_regex)
+        .collect::<Vec<_>>()
+        .join(".*")
 }
 
 /// That the path matches an expression, or does not, whatever query follows it.

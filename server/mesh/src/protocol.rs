@@ -52,7 +52,7 @@ impl Protocol {
     }
 
     /// Of a port of a Kubernetes Service.
-    pub fn of_port(
+    pub fn from_service_port(
         number: u32,
         name: &str,
         transport: &str,
@@ -131,8 +131,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_app_protocols_say_what_a_port_speaks() {
-        let of = |name, app| Protocol::of_port(8080, name, "TCP", app);
+    fn protocol_is_selected_by_name_and_app_protocol() {
+        let of = |name, app| Protocol::from_service_port(8080, name, "TCP", app);
         assert_eq!(of("http-web", None), Protocol::Http);
         assert_eq!(of("HTTP2", None), Protocol::Http2);
         assert_eq!(of("grpc-web-x", None), Protocol::GrpcWeb);
@@ -141,7 +141,13 @@ mod tests {
         assert_eq!(of("tcp-x", Some("http")), Protocol::Http);
         assert_eq!(of("x", Some("kubernetes.io/h2c")), Protocol::Http2);
         assert_eq!(of("http", Some("unknown.example/x")), Protocol::Http);
-        assert_eq!(Protocol::of_port(3306, "db", "TCP", None), Protocol::Tcp);
-        assert_eq!(Protocol::of_port(53, "dns", "UDP", None), Protocol::Udp);
+        assert_eq!(
+            Protocol::from_service_port(3306, "db", "TCP", None),
+            Protocol::Tcp
+        );
+        assert_eq!(
+            Protocol::from_service_port(53, "dns", "UDP", None),
+            Protocol::Udp
+        );
     }
 }

@@ -13,26 +13,28 @@ use crate::view::View;
 use crate::workload::Role;
 
 /// A provider whose service is there.
-pub struct Callee<'a> {
+pub struct ProviderService<'a> {
     pub service: &'a Arc<Service>,
     port: u32,
 }
 
-impl<'a> Callee<'a> {
-    pub fn of(view: &'a View, provider: &Provider) -> Option<Callee<'a>> {
+impl<'a> ProviderService<'a> {
+    pub fn of(view: &'a View, provider: &Provider) -> Option<ProviderService<'a>> {
         let (host, port) = provider.service()?;
         let root = &view.mesh.root_namespace;
-        let named = view.registry.of_host(host).iter();
+        let named = view.registry.for_host(host).iter();
         // The mesh's options may name the namespace; otherwise only the host's owner can provide it.
         let mut named = named.filter(|it| {
             provider.namespace().is_some() || ownership::is_visible(view, it, root, Role::Router)
         });
         let service =
             named.find(|it| provider.namespace().is_none_or(|only| it.namespace == only))?;
-        service.port(port).map(|_| Callee { service, port })
+        service
+            .port(port)
+            .map(|_| ProviderService { service, port })
     }
 
-    pub fn speaks_grpc(&self) -> bool {
+    pub fn supports_grpc(&self) -> bool {
         self.service
             .port(self.port)
             .is_some_and(|it| it.protocol.is_http2())

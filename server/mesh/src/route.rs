@@ -19,10 +19,10 @@ use crate::view::View;
 use crate::workload::Workload;
 
 pub use action::{
-    Context, answer, default_route, destination_cluster, inbound_route, routes, to_cluster,
+    Context, default_route, destination_cluster, inbound_route, respond_with, routes, to_cluster,
     translate,
 };
-pub use matching::{anything, header, is_catch_all, route_match};
+pub use matching::{header, is_catch_all, match_any, route_match};
 
 /// Istio's bound for the body of a direct response.
 const DIRECT_RESPONSE_MAX_BYTES: u32 = 1024 * 1024;
@@ -73,7 +73,7 @@ pub fn outbound(
 }
 
 /// The virtual host of one service's port, under all its names with and without the port.
-pub fn of_service(
+pub fn service_virtual_hosts(
     view: &View,
     scope: &Scope,
     workload: &Workload,
@@ -195,7 +195,7 @@ fn groups(
     let mut groups = Vec::new();
     let mut routed: BTreeSet<&str> = BTreeSet::new();
     for (index, routing) in egress.routings.iter().enumerate() {
-        let mine = chosen.get(&index).map_or(&[][..], Vec::as_slice);
+        let selected = chosen.get(&index).map_or(&[][..], Vec::as_slice);
         let unregistered: Vec<String> = routing
             .hosts
             .iter()
@@ -209,14 +209,14 @@ fn groups(
             .cloned()
             .collect();
         let plain = port == UNREGISTERED_HOSTS_PORT && only.is_none() && !unregistered.is_empty();
-        if mine.is_empty() && !plain {
+        if selected.is_empty() && !plain {
             continue;
         }
         let routes = action::routes(routing, &context);
         if routes.is_empty() {
             continue;
         }
-        let services: Vec<(Arc<Service>, Port)> = mine
+        let services: Vec<(Arc<Service>, Port)> = selected
             .iter()
             .filter_map(|host| on_port.get(host))
             .filter(|(_, port)| port.protocol.is_http_or_detected())
@@ -264,7 +264,7 @@ fn choose<'a>(
             continue;
         }
         for name in &routing.hosts {
-            let meant: Vec<&'a str> = match host::is_wildcard(name) {
+            let matched: Vec<&'a str> = match host::is_wildcard(name) {
                 true => on_port
                     .keys()
                     .filter(|it| host::covers(name, it))
@@ -275,18 +275,18 @@ fn choose<'a>(
                     found.map(|(host, _)| *host).into_iter().collect()
                 }
             };
-            for host in meant {
+            for host in matched {
                 if !ownership::may_route(view, &routing.key.namespace, client, host) {
                     continue;
                 }
-                let better = chosen.get(host).is_none_or(|(known, rival)| {
+                let better = chosen.get(host).is_none_or(|(current_name, current)| {
                     let is_own = routing.key.namespace == client;
-                    if is_own != (routings[*rival].key.namespace == client)
+                    if is_own != (routings[*current].key.namespace == client)
                         && ownership::prefers_own_route(view, client, host)
                     {
                         return is_own;
                     }
-                    host::by_specificity(name, known) == std::cmp::Ordering::Less
+                    host::by_specificity(name, current_name) == std::cmp::Ordering::Less
                 });
                 if better {
                     chosen.insert(host, (name.clone(), index));
@@ -377,7 +377,7 @@ fn catch_all(scope: &Scope, port: u32) -> pb::VirtualHost {
         domains: vec!["*".to_owned()],
         routes: vec![pb::Route {
             name: name.to_owned(),
-            r#match: Some(matching::anything()),
+            r#match: Some(matching::match_any()),
             metadata: metadata.clone(),
             action: Some(action),
             ..pb::Route::default()

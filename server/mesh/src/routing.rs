@@ -56,7 +56,7 @@ pub struct RoutingIndex {
     all: Vec<Arc<Routing>>,
     by_gateway: BTreeMap<String, Vec<Arc<Routing>>>,
     /// Some look at their clients' labels, so that two pods of one namespace may get different routes.
-    pub looks_at_labels: bool,
+    pub uses_source_labels: bool,
 }
 
 impl RoutingIndex {
@@ -64,7 +64,7 @@ impl RoutingIndex {
         let mut index = RoutingIndex::default();
         let with_hosts = view.virtual_services.values();
         for object in with_hosts.filter(|object| !object.spec.hosts.is_empty()) {
-            index.all.push(Arc::new(ready(view, object)));
+            index.all.push(Arc::new(preprocess(view, object)));
         }
         index.all.sort_by(|one, other| {
             let rank = |it: &Routing| (it.created, it.key.name.clone(), it.key.namespace.clone());
@@ -75,7 +75,7 @@ impl RoutingIndex {
                 let bound = index.by_gateway.entry(gateway.clone());
                 bound.or_default().push(routing.clone());
             }
-            index.looks_at_labels |= looks_at_labels(&routing.spec);
+            index.uses_source_labels |= uses_source_labels(&routing.spec);
         }
         index
     }
@@ -85,12 +85,12 @@ impl RoutingIndex {
     }
 
     /// Those bound to a gateway (`mesh`, `namespace/name`), the oldest first.
-    pub fn of_gateway(&self, gateway: &str) -> &[Arc<Routing>] {
+    pub fn for_gateway(&self, gateway: &str) -> &[Arc<Routing>] {
         self.by_gateway.get(gateway).map_or(&[], Vec::as_slice)
     }
 }
 
-fn looks_at_labels(spec: &istio::VirtualServiceSpec) -> bool {
+fn uses_source_labels(spec: &istio::VirtualServiceSpec) -> bool {
     let http = spec.http.iter().flat_map(|route| &route.r#match);
     let tls = spec.tls.iter().flat_map(|route| &route.r#match);
     let tcp = spec.tcp.iter().flat_map(|route| &route.r#match);
@@ -99,7 +99,7 @@ fn looks_at_labels(spec: &istio::VirtualServiceSpec) -> bool {
         || tcp.clone().any(|it| !it.source_labels.is_empty())
 }
 
-fn ready(view: &View, object: &istio::VirtualService) -> Routing {
+fn preprocess(view: &View, object: &istio::VirtualService) -> Routing {
     let namespace = object.namespace();
     let mut spec = object.spec.clone();
     spec.http = spec
@@ -109,28 +109,28 @@ fn ready(view: &View, object: &istio::VirtualService) -> Routing {
             Some(delegate) => delegated(view, namespace, &route, delegate),
             None => {
                 let mut route = route;
-                complete_http(&mut route, namespace);
+                qualify_http_route(&mut route, namespace);
                 vec![route]
             }
         })
         .collect();
     for route in &mut spec.tls {
         for matched in &mut route.r#match {
-            complete_gateways(&mut matched.gateways, namespace);
+            qualify_gateways(&mut matched.gateways, namespace);
         }
-        complete_destinations(&mut route.route, namespace);
+        qualify_destinations(&mut route.route, namespace);
     }
     for route in &mut spec.tcp {
         for matched in &mut route.r#match {
-            complete_gateways(&mut matched.gateways, namespace);
+            qualify_gateways(&mut matched.gateways, namespace);
         }
-        complete_destinations(&mut route.route, namespace);
+        qualify_destinations(&mut route.route, namespace);
     }
     let mut gateways = spec.gateways.clone();
     if gateways.is_empty() {
         gateways.push(MESH_GATEWAY.to_owned());
     }
-    complete_gateways(&mut gateways, namespace);
+    qualify_gateways(&mut gateways, namespace);
     let export_to = match object.spec.export_to.is_empty() {
         true => &view.mesh.default_virtual_service_export_to,
         false => &object.spec.export_to,
@@ -151,7 +151,7 @@ fn ready(view: &View, object: &istio::VirtualService) -> Routing {
 }
 
 /// `name` is a Gateway beside the VirtualService.
-pub(crate) fn complete_gateways(gateways: &mut [String], namespace: &str) {
+pub(crate) fn qualify_gateways(gateways: &mut [String], namespace: &str) {
     for gateway in gateways {
         if gateway != MESH_GATEWAY && !gateway.contains('/') {
             *gateway = format!("{namespace}/{gateway}");
@@ -159,28 +159,28 @@ pub(crate) fn complete_gateways(gateways: &mut [String], namespace: &str) {
     }
 }
 
-fn complete_destinations(routes: &mut [istio::RouteDestination], namespace: &str) {
+fn qualify_destinations(routes: &mut [istio::RouteDestination], namespace: &str) {
     for route in routes {
-        complete(&mut route.destination, namespace);
+        qualify_destination(&mut route.destination, namespace);
     }
 }
 
-fn complete(destination: &mut istio::Destination, namespace: &str) {
+fn qualify_destination(destination: &mut istio::Destination, namespace: &str) {
     destination.host = host::resolve(&destination.host, namespace);
 }
 
-fn complete_http(route: &mut HttpRoute, namespace: &str) {
+fn qualify_http_route(route: &mut HttpRoute, namespace: &str) {
     for matched in &mut route.r#match {
-        complete_gateways(&mut matched.gateways, namespace);
+        qualify_gateways(&mut matched.gateways, namespace);
     }
     for destination in &mut route.route {
-        complete(&mut destination.destination, namespace);
+        qualify_destination(&mut destination.destination, namespace);
     }
     for mirror in &mut route.mirrors {
-        complete(&mut mirror.destination, namespace);
+        qualify_destination(&mut mirror.destination, namespace);
     }
     if let Some(mirror) = &mut route.mirror {
-        complete(mirror, namespace);
+        qualify_destination(mirror, namespace);
     }
 }
 
@@ -207,10 +207,10 @@ fn delegated(
     let mut routes = Vec::new();
     for route in object.spec.http.iter().filter(|it| it.delegate.is_none()) {
         let mut merged = route.clone();
-        complete_http(&mut merged, within);
+        qualify_http_route(&mut merged, within);
         let mut outer = root.r#match.clone();
         for matched in &mut outer {
-            complete_gateways(&mut matched.gateways, namespace);
+            qualify_gateways(&mut matched.gateways, namespace);
         }
         merged.r#match = match (outer.is_empty(), merged.r#match.is_empty()) {
             (true, _) => merged.r#match,
@@ -219,7 +219,7 @@ fn delegated(
                 let pairs = outer.iter().flat_map(|outer| {
                     let inner = merged.r#match.iter();
                     inner
-                        .filter_map(|inner| both(outer, inner))
+                        .filter_map(|inner| intersect(outer, inner))
                         .collect::<Vec<_>>()
                 });
                 let narrowed: Vec<HttpMatchRequest> = pairs.collect();
@@ -283,7 +283,7 @@ fn inherit(route: &mut HttpRoute, root: &HttpRoute) {
 }
 
 /// The match that both of two hold for; `None` where they contradict each other.
-fn both(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpMatchRequest> {
+fn intersect(outer: &HttpMatchRequest, inner: &HttpMatchRequest) -> Option<HttpMatchRequest> {
     fn either<T: Clone>(outer: &Option<T>, inner: &Option<T>) -> Option<Option<T>> {
         match (outer, inner) {
             (Some(_), Some(_)) => None,

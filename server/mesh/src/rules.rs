@@ -34,7 +34,7 @@ impl Rule {
 
     /// The policy of a port, for a subset or the whole service.
     pub fn policy(&self, port: u32, subset: Option<&Subset>) -> TrafficPolicy {
-        let mut policy = of_port(self.policy.as_ref(), port);
+        let mut policy = port_policy(self.policy.as_ref(), port);
         if let Some(own) = subset.and_then(|subset| subset.traffic_policy.as_ref()) {
             overlay(&mut policy, own, port);
         }
@@ -43,10 +43,10 @@ impl Rule {
 }
 
 /// A port that is named takes nothing of the four from the rest.
-fn of_port(policy: Option<&TrafficPolicy>, port: u32) -> TrafficPolicy {
+fn port_policy(policy: Option<&TrafficPolicy>, port: u32) -> TrafficPolicy {
     let mut policy = policy.cloned().unwrap_or_default();
     if let Some(own) = port_settings(&policy, port).cloned() {
-        take(&mut policy, own);
+        replace_port_settings(&mut policy, own);
     }
     policy.port_level_settings.clear();
     policy
@@ -57,7 +57,7 @@ fn port_settings(policy: &TrafficPolicy, port: u32) -> Option<&PortTrafficPolicy
     settings.find(|it| it.port.as_ref().is_some_and(|it| it.number == port))
 }
 
-fn take(policy: &mut TrafficPolicy, own: PortTrafficPolicy) {
+fn replace_port_settings(policy: &mut TrafficPolicy, own: PortTrafficPolicy) {
     policy.load_balancer = own.load_balancer;
     policy.connection_pool = own.connection_pool;
     policy.outlier_detection = own.outlier_detection;
@@ -79,7 +79,7 @@ fn overlay(policy: &mut TrafficPolicy, subset: &TrafficPolicy, port: u32) {
     or(&mut policy.proxy_protocol, &subset.proxy_protocol);
     or(&mut policy.retry_budget, &subset.retry_budget);
     if let Some(own) = port_settings(subset, port).cloned() {
-        take(policy, own);
+        replace_port_settings(policy, own);
     }
 }
 
@@ -89,7 +89,7 @@ pub struct RuleIndex {
     exact: BTreeMap<(String, String), Vec<Arc<Rule>>>,
     /// For each namespace, the most specific first.
     wildcards: BTreeMap<String, Vec<Arc<Rule>>>,
-    pub looks_at_labels: bool,
+    pub uses_workload_selector: bool,
 }
 
 impl RuleIndex {
@@ -104,7 +104,7 @@ impl RuleIndex {
             )
         });
         let mut merged: BTreeMap<(String, String), Vec<Rule>> = BTreeMap::new();
-        let mut looks_at_labels = false;
+        let mut uses_workload_selector = false;
         for object in objects {
             let namespace = object.namespace().to_owned();
             let host = host::resolve(&object.spec.host, &namespace);
@@ -117,7 +117,7 @@ impl RuleIndex {
             let selector = selector
                 .map(|it| it.match_labels.clone())
                 .unwrap_or_default();
-            looks_at_labels |= !selector.is_empty();
+            uses_workload_selector |= !selector.is_empty();
             let key = ObjectKey::of(&object.metadata);
             let rules = merged.entry((namespace.clone(), host.clone())).or_default();
             let same = rules
@@ -156,7 +156,7 @@ impl RuleIndex {
             }
         }
         let mut index = RuleIndex {
-            looks_at_labels,
+            uses_workload_selector,
             ..RuleIndex::default()
         };
         for ((namespace, host), mut rules) in merged {
@@ -189,21 +189,21 @@ impl RuleIndex {
                 continue;
             }
             tried.push(namespace);
-            let fits = |rule: &&Arc<Rule>| {
+            let applies = |rule: &&Arc<Rule>| {
                 // A selector means workloads of the rule's own namespace.
                 let selected = rule.selector.is_empty()
                     || (namespace == client_namespace
                         && crate::view::selects(&rule.selector, client_labels));
-                let seen =
+                let is_visible =
                     namespace == client_namespace || rule.visibility.includes(client_namespace);
-                selected && seen && host::covers(&rule.host, &service.host)
+                selected && is_visible && host::covers(&rule.host, &service.host)
             };
             let exact = self
                 .exact
                 .get(&(namespace.to_owned(), service.host.clone()));
             let exact = exact.into_iter().flatten();
             let wildcards = self.wildcards.get(namespace).into_iter().flatten();
-            if let Some(rule) = exact.chain(wildcards).find(fits) {
+            if let Some(rule) = exact.chain(wildcards).find(applies) {
                 return Some(rule);
             }
         }

@@ -7,22 +7,22 @@ use std::sync::{Arc, Mutex};
 use trireme_controllers::ObjectKey;
 use trireme_model::istio::{self, OutboundTrafficMode};
 
-use crate::family::Families;
 use crate::host;
+use crate::ip_family::IpFamilies;
 use crate::ownership;
 use crate::protocol::Protocol;
-use crate::provider::Callee;
+use crate::provider::ProviderService;
 use crate::resource::Resource;
 use crate::routing::{MESH_GATEWAY, Routing, RoutingIndex};
 use crate::rules::{Rule, RuleIndex};
+use crate::scope_cache::ScopeVersion;
 use crate::service::{Resolution, Service};
-use crate::sight::Sight;
 use crate::view::{View, selects};
 use crate::workload::{Role, Workload};
 
 /// Things that a scope keeps: clients may ask for routes by any name, and a mesh has fewer ports and detected services
 /// than this. What is beyond is made again when asked for.
-const MADE_KEPT: usize = 16_384;
+const MAX_CACHED_RESULTS: usize = 16_384;
 
 /// What tells scopes apart.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ pub struct ScopeKey {
     pub sidecar: Option<ObjectKey>,
     /// Empty unless some object looks at them.
     pub labels: BTreeMap<String, String>,
-    pub families: Families,
+    pub families: IpFamilies,
     /// A client outside a pod describes itself, so nothing that is generated for it is reused for pods.
     pub is_pod: bool,
 }
@@ -63,7 +63,7 @@ pub struct Scope {
     /// All of them together, and those that their routes lead to.
     pub services: Arc<BTreeMap<String, Arc<Service>>>,
     /// Another wherever the workload sees other services than before.
-    pub sight: Sight,
+    pub version: ScopeVersion,
     /// Services that are other names of one, by its host.
     pub aliases: BTreeMap<String, Vec<Arc<Service>>>,
     pub rules: BTreeMap<String, Arc<Rule>>,
@@ -72,11 +72,11 @@ pub struct Scope {
     pub egress_proxy: Option<istio::Destination>,
     pub sidecar: Option<Arc<istio::Sidecar>>,
     /// What was made for this scope, by what it is and its name.
-    pub(crate) made: Mutex<BTreeMap<(Made, String), Vec<Resource>>>,
+    pub(crate) generated: Mutex<BTreeMap<(CacheSlot, String), Vec<Resource>>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Made {
+pub(crate) enum CacheSlot {
     OutboundClusters,
     OutboundListeners,
     Routes,
@@ -93,18 +93,18 @@ impl Scope {
                 namespace: String::new(),
                 sidecar: None,
                 labels: BTreeMap::new(),
-                families: Families::default(),
+                families: IpFamilies::default(),
                 is_pod: false,
             },
             egress: Vec::new(),
             services: Arc::default(),
-            sight: Sight::default(),
+            version: ScopeVersion::default(),
             aliases: BTreeMap::new(),
             rules: BTreeMap::new(),
             allow_any: false,
             egress_proxy: None,
             sidecar: None,
-            made: Mutex::default(),
+            generated: Mutex::default(),
         }
     }
 
@@ -129,25 +129,25 @@ impl Scope {
     }
 
     /// Makes something once for all workloads of the scope.
-    pub(crate) fn once(
+    pub(crate) fn cached(
         &self,
-        what: Made,
+        slot: CacheSlot,
         name: &str,
         make: impl FnOnce() -> Vec<Resource>,
     ) -> Vec<Resource> {
-        let key = (what, name.to_owned());
-        let made = |it: &Mutex<BTreeMap<_, Vec<Resource>>>| match it.lock() {
-            Ok(made) => made.get(&key).cloned(),
+        let key = (slot, name.to_owned());
+        let entries = |it: &Mutex<BTreeMap<_, Vec<Resource>>>| match it.lock() {
+            Ok(entries) => entries.get(&key).cloned(),
             Err(_) => None,
         };
-        if let Some(resources) = made(&self.made) {
+        if let Some(resources) = entries(&self.generated) {
             return resources;
         }
         let resources = make();
-        if let Ok(mut made) = self.made.lock()
-            && made.len() < MADE_KEPT
+        if let Ok(mut entries) = self.generated.lock()
+            && entries.len() < MAX_CACHED_RESULTS
         {
-            made.insert(key, resources.clone());
+            entries.insert(key, resources.clone());
         }
         resources
     }
@@ -159,10 +159,10 @@ impl Scope {
         workload: &Workload,
     ) -> ScopeKey {
         let filters = view.envoy_filters.values();
-        let looks_at_labels = workload.role == Role::Router
-            || routings.looks_at_labels
-            || rules.looks_at_labels
-            || view.telemetries.values().any(|it| crate::telemetry::is_narrow(it))
+        let depends_on_labels = workload.role == Role::Router
+            || routings.uses_source_labels
+            || rules.uses_workload_selector
+            || view.telemetries.values().any(|it| crate::telemetry::is_workload_scoped(it))
             // Spans say whose they are.
             || view.mesh.extension_providers.iter().any(|it| it.opentelemetry.is_some())
             || filters
@@ -170,11 +170,11 @@ impl Scope {
                 .any(|it| it.spec.workload_selector.is_some());
         ScopeKey {
             role: workload.role,
-            families: Families::of(view, workload),
+            families: IpFamilies::of(view, workload),
             is_pod: view.pods.contains_key(&workload.key()),
             namespace: workload.namespace.clone(),
             sidecar: sidecar_of(view, workload).map(|it| ObjectKey::of(&it.metadata)),
-            labels: match looks_at_labels {
+            labels: match depends_on_labels {
                 true => workload.labels.clone(),
                 false => BTreeMap::new(),
             },
@@ -195,19 +195,19 @@ impl Scope {
             namespace,
             role: key.role,
         };
-        let mine: Vec<Arc<Routing>> = routings
-            .of_gateway(MESH_GATEWAY)
+        let visible_routings: Vec<Arc<Routing>> = routings
+            .for_gateway(MESH_GATEWAY)
             .iter()
             .filter(|routing| routing.visibility.includes(namespace))
             .cloned()
             .collect();
-        let written = sidecar.map_or(&[][..], |it| &it.spec.egress);
+        let listeners = sidecar.map_or(&[][..], |it| &it.spec.egress);
         let mut services = BTreeMap::new();
-        let mut egress: Vec<Egress> = match written.is_empty() {
+        let mut egress: Vec<Egress> = match listeners.is_empty() {
             true => {
                 let all = visible.all();
                 services = match key.role {
-                    Role::Router => led_to(view, routings, workload, visible),
+                    Role::Router => gateway_destinations(view, routings, workload, visible),
                     Role::Sidecar | Role::Grpc => all.clone(),
                 };
                 vec![Egress {
@@ -215,17 +215,17 @@ impl Scope {
                     bind: String::new(),
                     bound: false,
                     services: all,
-                    routings: mine,
+                    routings: visible_routings,
                 }]
             }
             false => {
-                let narrow = |listener| narrowed(listener, visible, &mine);
-                let egress: Vec<Egress> = written.iter().map(narrow).collect();
+                let narrow = |listener| narrowed(listener, visible, &visible_routings);
+                let egress: Vec<Egress> = listeners.iter().map(narrow).collect();
                 for listener in &egress {
                     let own = listener.services.iter();
                     services.extend(own.map(|(host, service)| (host.clone(), service.clone())));
-                    let led = listener.routings.iter().flat_map(|it| it.destinations());
-                    for destination in led {
+                    let destinations = listener.routings.iter().flat_map(|it| it.destinations());
+                    for destination in destinations {
                         if let Some(service) = visible.get(&destination.host) {
                             services.insert(service.host.clone(), service.clone());
                         }
@@ -236,12 +236,12 @@ impl Scope {
         };
         // Whatever a namespace sees or says of their hosts: its proxies ask the mesh's providers.
         let providers = view.mesh.extension_providers.iter();
-        for callee in providers.filter_map(|it| Callee::of(view, it)) {
-            services.insert(callee.service.host.clone(), callee.service.clone());
+        for provider in providers.filter_map(|it| ProviderService::of(view, it)) {
+            services.insert(provider.service.host.clone(), provider.service.clone());
         }
-        key.families.narrow(&mut services);
+        key.families.restrict_services(&mut services);
         for listener in &mut egress {
-            key.families.narrow(&mut listener.services);
+            key.families.restrict_services(&mut listener.services);
         }
         let found = services.iter().filter_map(|(host, service)| {
             let root = view.mesh.root_namespace.as_str();
@@ -265,7 +265,7 @@ impl Scope {
             key,
             egress,
             services: Arc::new(services),
-            sight: Sight::default(),
+            version: ScopeVersion::default(),
             allow_any: policy.is_none_or(|it| it.mode == OutboundTrafficMode::AllowAny),
             egress_proxy: policy
                 .and_then(|it| it.egress_proxy.clone())
@@ -274,7 +274,7 @@ impl Scope {
                     destination
                 }),
             sidecar: sidecar.cloned(),
-            made: Mutex::default(),
+            generated: Mutex::default(),
         }
     }
 }
@@ -310,7 +310,7 @@ impl<'a> Visible<'a> {
 }
 
 /// What a gateway's routes lead to, and what its rate limits ask: it has no use for the rest of the mesh.
-fn led_to(
+fn gateway_destinations(
     view: &View,
     routings: &RoutingIndex,
     workload: &Workload,
@@ -319,7 +319,7 @@ fn led_to(
     let gateways = crate::gateway::selecting(view, workload).into_iter();
     let bound = gateways.flat_map(|gateway| {
         let name = ObjectKey::of(&gateway.metadata).to_string();
-        routings.of_gateway(&name).iter()
+        routings.for_gateway(&name).iter()
     });
     let bound = bound.filter(|it| it.visibility.includes(&workload.namespace));
     let mut hosts: Vec<String> = bound
@@ -328,14 +328,14 @@ fn led_to(
         .collect();
     hosts.extend(crate::gateway::ingress::destinations(view, workload));
     hosts.extend(crate::gateway::api::destinations(view, workload));
-    hosts.extend(crate::filters::asked_hosts(view, workload));
+    hosts.extend(crate::filters::rate_limit_hosts(view, workload));
     let mut services = BTreeMap::new();
     for host in hosts {
         let Some(service) = visible.get(&host) else {
             continue;
         };
-        if let Some(behind) = visible.get(&service.external_name) {
-            services.insert(behind.host.clone(), behind.clone());
+        if let Some(target) = visible.get(&service.external_name) {
+            services.insert(target.host.clone(), target.clone());
         }
         services.insert(host, service.clone());
     }
@@ -401,7 +401,7 @@ fn narrowed(
     let mut services = BTreeMap::new();
     let mut pick = |name: &String, service: &Arc<Service>| {
         // Another namespace's service of that name may be the one that is asked for.
-        let candidates = view.registry.of_host(name).iter();
+        let candidates = view.registry.for_host(name).iter();
         let picked = [service].into_iter().chain(candidates);
         let mut picked = picked.filter(|it| {
             it.visibility.includes(namespace) && picks(it) && visible.is_permitted(it)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::ObjectKey;
 use crate::cluster::transport::SECRET_PREFIX;
 use crate::gateway;
-use crate::mutual;
+use crate::mtls;
 use crate::proto::{core, tls};
 use crate::resource::{Resource, Subscription};
 use crate::scope::Scope;
@@ -13,7 +13,7 @@ use crate::view::{Credential, View};
 use crate::workload::{Role, Workload};
 
 /// What a Secret with authorities alone is called beside the one with the certificate.
-pub const AUTHORITY_SUFFIX: &str = "-cacert";
+pub const CA_SECRET_SUFFIX: &str = "-cacert";
 
 /// The authenticated client of an xDS stream.
 pub struct Requester<'a> {
@@ -48,79 +48,79 @@ pub fn secrets(
     let mut referenced: BTreeMap<&str, bool> = BTreeMap::new();
     for server in &servers {
         let key = &server.source.key;
-        let is_chosen = key.namespace == workload.namespace
+        let is_selected = key.namespace == workload.namespace
             && view
                 .gateways
                 .get(key)
                 .is_some_and(|it| !it.spec.selector.is_empty());
         let tls = server.server.tls.iter();
         for name in tls.flat_map(|it| it.credential_names.iter().chain([&it.credential_name])) {
-            *referenced.entry(name).or_default() |= is_gateway || (can_be_gateway && is_chosen);
+            *referenced.entry(name).or_default() |= is_gateway || (can_be_gateway && is_selected);
         }
     }
     for name in client_credentials(scope, workload) {
         *referenced.entry(name).or_default() |= is_gateway;
     }
-    let mut beside = BTreeMap::new();
-    for (written, is_served) in referenced.into_iter().filter(|(it, _)| !it.is_empty()) {
-        let base = written.strip_prefix(SECRET_PREFIX).unwrap_or(written);
-        for plain in [base.to_owned(), format!("{base}{AUTHORITY_SUFFIX}")] {
+    let mut local = BTreeMap::new();
+    for (reference, is_served) in referenced.into_iter().filter(|(it, _)| !it.is_empty()) {
+        let base = reference.strip_prefix(SECRET_PREFIX).unwrap_or(reference);
+        for plain in [base.to_owned(), format!("{base}{CA_SECRET_SUFFIX}")] {
             let name = format!("{SECRET_PREFIX}{plain}");
             if names.contains(&name)
                 && let Some((key, secret)) = find(view, &workload.namespace, &name, &plain)
             {
                 // A CA bundle contains no key.
-                let is_public = pod.is_some() && plain.ends_with(AUTHORITY_SUFFIX);
+                let is_public = pod.is_some() && plain.ends_with(CA_SECRET_SUFFIX);
                 if is_served || is_public || (requester.may_read)(&key) {
-                    beside.insert(name.clone(), Resource::new(name, &secret));
+                    local.insert(name.clone(), Resource::new(name, &secret));
                 }
             }
         }
     }
-    let beside = beside.into_values();
-    let shown: BTreeSet<&ObjectKey> = servers
+    let local = local.into_values();
+    let certificates: BTreeSet<&ObjectKey> = servers
         .iter()
         .filter_map(|it| it.certificate.as_ref())
         .collect();
-    let shown = shown.into_iter().filter_map(|key| {
+    let certificates = certificates.into_iter().filter_map(|key| {
         let name = gateway::secret_name(key);
         let is_sent = names.contains(&name) && (can_be_gateway || (requester.may_read)(key));
-        let shown = view.certificate(key).filter(|_| is_sent)?;
+        let certificates = view.certificate(key).filter(|_| is_sent)?;
         let secret = tls::Secret {
             name: name.clone(),
-            r#type: Some(tls::secret::Type::TlsCertificate(certificate(shown))),
+            r#type: Some(tls::secret::Type::TlsCertificate(certificate(certificates))),
         };
         Some(Resource::new(name, &secret))
     });
-    let believed = view
-        .authority()
-        .filter(|_| names.contains(mutual::AUTHORITIES));
-    let believed = believed.map(|_| {
+    let root_ca = view
+        .signing_ca()
+        .filter(|_| names.contains(mtls::ROOT_CA_SECRET));
+    let root_ca = root_ca.map(|_| {
         let secret = tls::Secret {
-            name: mutual::AUTHORITIES.to_owned(),
+            name: mtls::ROOT_CA_SECRET.to_owned(),
             r#type: Some(tls::secret::Type::ValidationContext(
                 tls::CertificateValidationContext {
-                    trusted_ca: Some(bytes(&view.believed())),
+                    trusted_ca: Some(bytes(&view.trust_bundle())),
                     ..tls::CertificateValidationContext::default()
                 },
             )),
         };
-        Resource::new(mutual::AUTHORITIES, &secret)
+        Resource::new(mtls::ROOT_CA_SECRET, &secret)
     });
-    beside.chain(shown).chain(believed).collect()
+    local.chain(certificates).chain(root_ca).collect()
 }
 
 /// A workload's own certificate, in PEM. The key is empty where the workload has made it.
-pub fn own(certificate: &[u8], private_key: &[u8]) -> Resource {
+pub fn workload_certificate(certificate: &[u8], private_key: &[u8]) -> Resource {
     let secret = tls::Secret {
-        name: mutual::OWN.to_owned(),
+        name: mtls::WORKLOAD_CERT_SECRET.to_owned(),
         r#type: Some(tls::secret::Type::TlsCertificate(tls::TlsCertificate {
             certificate_chain: Some(bytes(certificate)),
             private_key: (!private_key.is_empty()).then(|| bytes(private_key)),
             ..tls::TlsCertificate::default()
         })),
     };
-    Resource::new(mutual::OWN, &secret)
+    Resource::new(mtls::WORKLOAD_CERT_SECRET, &secret)
 }
 
 /// Returns the `credentialName`s of the workload's DestinationRules.
@@ -154,11 +154,11 @@ fn find(view: &View, namespace: &str, name: &str, plain: &str) -> Option<(Object
         view.credentials
             .get_key_value(&ObjectKey::new(namespace, name))
     };
-    let (key, content) = match plain.strip_suffix(AUTHORITY_SUFFIX) {
+    let (key, content) = match plain.strip_suffix(CA_SECRET_SUFFIX) {
         Some(base) => {
             let mut both = [plain, base].into_iter().filter_map(of);
-            let (key, found) = both.find(|(_, it)| !it.authorities.is_empty())?;
-            (key, Type::ValidationContext(authorities(found)))
+            let (key, found) = both.find(|(_, it)| !it.ca_bundle.is_empty())?;
+            (key, Type::ValidationContext(ca_bundle(found)))
         }
         None => {
             let (key, found) = of(plain).filter(|(_, it)| !it.certificate.is_empty())?;
@@ -187,9 +187,9 @@ fn certificate(credential: &Credential) -> tls::TlsCertificate {
     }
 }
 
-fn authorities(credential: &Credential) -> tls::CertificateValidationContext {
+fn ca_bundle(credential: &Credential) -> tls::CertificateValidationContext {
     tls::CertificateValidationContext {
-        trusted_ca: Some(bytes(&credential.authorities)),
+        trusted_ca: Some(bytes(&credential.ca_bundle)),
         ..tls::CertificateValidationContext::default()
     }
 }

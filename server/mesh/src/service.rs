@@ -8,8 +8,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trireme_controllers::ObjectKey;
 use trireme_model::istio;
 
-use crate::family::Family;
 use crate::host;
+use crate::ip_family::IpFamily;
 use crate::protocol::Protocol;
 
 /// The address of a service that has none: anything on its port.
@@ -106,12 +106,12 @@ pub struct Service {
     /// Virtual addresses, possibly ranges; empty for a service without.
     pub addresses: Vec<String>,
     /// Of a Kubernetes Service that is no alias: those of its addresses and endpoints.
-    pub families: Vec<Family>,
+    pub families: Vec<IpFamily>,
     pub resolution: Resolution,
     pub mesh_external: bool,
     pub visibility: Visibility,
     /// It says itself where it is seen; else the mesh's options do.
-    pub says_visibility: bool,
+    pub has_export_to: bool,
     pub selector: BTreeMap<String, String>,
     /// What an alias stands for.
     pub external_name: String,
@@ -148,7 +148,7 @@ impl Service {
     }
 
     /// `None` for a Service without a name.
-    pub fn of_kubernetes(service: &core::Service) -> Option<Service> {
+    pub fn from_kubernetes(service: &core::Service) -> Option<Service> {
         let name = service.metadata.name.clone()?;
         let namespace = service.metadata.namespace.clone().unwrap_or_default();
         let spec = service.spec.clone().unwrap_or_default();
@@ -162,20 +162,20 @@ impl Service {
         }
         let headless = addresses.iter().any(|address| address == "None");
         addresses.retain(|address| !address.is_empty() && address != "None");
-        let mut families: Vec<Family> = match addresses.is_empty() {
+        let mut families: Vec<IpFamily> = match addresses.is_empty() {
             true => spec
                 .ip_families
                 .iter()
                 .flatten()
-                .map(|name| Family::named(name))
+                .map(|name| IpFamily::from_name(name))
                 .collect(),
             false => addresses
                 .iter()
-                .map(|address| Family::of(address))
+                .map(|address| IpFamily::of(address))
                 .collect(),
         };
         if families.is_empty() && external_name.is_empty() {
-            families.push(Family::Ipv4);
+            families.push(IpFamily::Ipv4);
         }
         let resolution = match (external_name.is_empty(), headless) {
             (false, _) => Resolution::Alias,
@@ -188,7 +188,12 @@ impl Service {
             let transport = port.protocol.as_deref().unwrap_or("TCP");
             Port {
                 number,
-                protocol: Protocol::of_port(number, &name, transport, port.app_protocol.as_deref()),
+                protocol: Protocol::from_service_port(
+                    number,
+                    &name,
+                    transport,
+                    port.app_protocol.as_deref(),
+                ),
                 target: match port.target_port {
                     Some(IntOrString::Int(0)) | None => TargetPort::Number(number),
                     Some(IntOrString::Int(target)) => {
@@ -207,7 +212,7 @@ impl Service {
             .map_or("", String::as_str);
         Some(Service {
             host: host::service(&name, &namespace),
-            says_visibility: !export_to.is_empty(),
+            has_export_to: !export_to.is_empty(),
             visibility: Visibility::read(export_to.split(','), &namespace),
             source: ObjectKey::new(namespace.clone(), name.clone()),
             name,
@@ -229,7 +234,7 @@ impl Service {
     }
 
     /// One service for each host.
-    pub fn of_entry(entry: &istio::ServiceEntry) -> Vec<Service> {
+    pub fn from_service_entry(entry: &istio::ServiceEntry) -> Vec<Service> {
         let spec = &entry.spec;
         let resolution = match spec.resolution {
             istio::Resolution::Static => Resolution::Endpoints,
@@ -244,7 +249,7 @@ impl Service {
                 number: port.number,
                 name: port.name.clone(),
                 protocol: match port.protocol.as_str() {
-                    "" => Protocol::of_port(port.number, &port.name, "TCP", None),
+                    "" => Protocol::from_service_port(port.number, &port.name, "TCP", None),
                     text => Protocol::parse(text),
                 },
                 target: TargetPort::Number(match port.target_port {
@@ -267,7 +272,7 @@ impl Service {
                 families: Vec::new(),
                 resolution,
                 mesh_external: spec.location == istio::Location::MeshExternal,
-                says_visibility: !spec.export_to.is_empty(),
+                has_export_to: !spec.export_to.is_empty(),
                 visibility: Visibility::read(
                     spec.export_to.iter().map(String::as_str),
                     entry.namespace(),

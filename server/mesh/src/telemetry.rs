@@ -10,8 +10,8 @@ use trireme_model::istio::{
 use trireme_xds::pb::stats;
 
 use crate::access_log;
-use crate::listener::Edge;
-use crate::mesh_config::{MeshConfig, OWN_LOG, OWN_METRICS};
+use crate::listener::ListenerClass;
+use crate::mesh_config::{BUILT_IN_ACCESS_LOG, BUILT_IN_METRICS, MeshConfig};
 use crate::proto::{TcpProxy, accesslog, edit, hcm, listener as pb};
 use crate::view::View;
 use crate::workload::Workload;
@@ -39,7 +39,7 @@ pub struct Settings {
 }
 
 /// Whether it is for some workloads, and not for a namespace.
-pub fn is_narrow(object: &Telemetry) -> bool {
+pub fn is_workload_scoped(object: &Telemetry) -> bool {
     object.spec.labels().is_some() || !object.spec.targets().is_empty()
 }
 
@@ -53,33 +53,33 @@ fn levels<'a>(view: &'a View, workload: &Workload) -> Vec<&'a TelemetrySpec> {
     let found = [(root, false), (own, false), (own, true)]
         .into_iter()
         .filter_map(|level| {
-            let there = all
+            let candidates = all
                 .iter()
                 .copied()
-                .filter(|it| (it.namespace(), is_narrow(it)) == level);
-            there.min_by_key(|&it| it.seniority())
+                .filter(|it| (it.namespace(), is_workload_scoped(it)) == level);
+            candidates.min_by_key(|&it| it.creation_order())
         });
     found.map(|it| &it.spec).collect()
 }
 
-fn is_at(mode: WorkloadMode, edge: Edge) -> bool {
+fn mode_applies(mode: WorkloadMode, class: ListenerClass) -> bool {
     mode == WorkloadMode::ClientAndServer
-        || (mode == WorkloadMode::Server) == (edge == Edge::Inbound)
+        || (mode == WorkloadMode::Server) == (class == ListenerClass::Inbound)
 }
 
 impl Settings {
     /// `None` where nothing asks for more than listeners have anyway.
-    pub fn of(view: &View, workload: &Workload, edge: Edge) -> Option<Settings> {
+    pub fn of(view: &View, workload: &Workload, class: ListenerClass) -> Option<Settings> {
         let levels = levels(view, workload);
-        let is_asked = !levels.is_empty() || view.mesh.default_providers != Default::default();
-        is_asked.then(|| Settings {
-            logs: logs(&view.mesh, &levels, edge),
-            metrics: metrics(&levels, edge),
-            tracing: tracing::of(view, workload, &levels, edge),
+        let is_configured = !levels.is_empty() || view.mesh.default_providers != Default::default();
+        is_configured.then(|| Settings {
+            logs: logs(&view.mesh, &levels, class),
+            metrics: metrics(&levels, class),
+            tracing: tracing::of(view, workload, &levels, class),
         })
     }
 
-    pub fn onto(&self, listener: &mut pb::Listener) {
+    pub fn apply_to(&self, listener: &mut pb::Listener) {
         for chain in listener
             .filter_chains
             .iter_mut()
@@ -108,20 +108,27 @@ impl Settings {
 }
 
 /// A level that speaks of logs says all about them; where it names no provider, it means those of the level above.
-fn logs(mesh: &MeshConfig, levels: &[&TelemetrySpec], edge: Edge) -> Vec<accesslog::AccessLog> {
+fn logs(
+    mesh: &MeshConfig,
+    levels: &[&TelemetrySpec],
+    class: ListenerClass,
+) -> Vec<accesslog::AccessLog> {
     let defaults = mesh.default_providers.access_logging.iter();
     // Whether each is on, and its filter.
     let mut chosen: BTreeMap<&str, (bool, Option<&str>)> =
         defaults.map(|it| (it.as_str(), (true, None))).collect();
     if chosen.is_empty() {
-        chosen.insert(OWN_LOG, (!mesh.access_log_file.is_empty(), None));
+        chosen.insert(
+            BUILT_IN_ACCESS_LOG,
+            (!mesh.access_log_file.is_empty(), None),
+        );
     }
     for level in levels {
         let mut own = BTreeMap::new();
         for logging in level
             .access_logging
             .iter()
-            .filter(|it| is_at(it.r#match.mode, edge))
+            .filter(|it| mode_applies(it.r#match.mode, class))
         {
             let mut names: Vec<&str> = logging
                 .providers
@@ -143,7 +150,7 @@ fn logs(mesh: &MeshConfig, levels: &[&TelemetrySpec], edge: Edge) -> Vec<accessl
         }
     }
     let logs = chosen.into_iter().filter_map(|(name, (is_on, filter))| {
-        let log = access_log::of_provider(mesh, name).filter(|_| is_on)?;
+        let log = access_log::for_provider(mesh, name).filter(|_| is_on)?;
         Some(accesslog::AccessLog {
             filter: filter.and_then(access_log::filter),
             ..log
@@ -152,23 +159,23 @@ fn logs(mesh: &MeshConfig, levels: &[&TelemetrySpec], edge: Edge) -> Vec<accessl
     logs.collect()
 }
 
-fn metrics(levels: &[&TelemetrySpec], edge: Edge) -> Vec<stats::MetricConfig> {
+fn metrics(levels: &[&TelemetrySpec], class: ListenerClass) -> Vec<stats::MetricConfig> {
     let all = levels.iter().flat_map(|it| &it.metrics);
     let ours = all.filter(|it| {
-        it.providers.is_empty() || it.providers.iter().any(|it| it.name == OWN_METRICS)
+        it.providers.is_empty() || it.providers.iter().any(|it| it.name == BUILT_IN_METRICS)
     });
     let overrides: Vec<_> = ours
         .flat_map(|it| &it.overrides)
-        .filter(|it| is_at(it.r#match.mode, edge))
+        .filter(|it| mode_applies(it.r#match.mode, class))
         .collect();
-    let each = METRICS.into_iter().filter_map(|(written, name)| {
+    let each = METRICS.into_iter().filter_map(|(api_name, name)| {
         let mut config = stats::MetricConfig {
             name: name.to_owned(),
             ..stats::MetricConfig::default()
         };
         let mut tags: BTreeMap<String, TagOverride> = BTreeMap::new();
         for one in &overrides {
-            if ["", "ALL_METRICS", written].contains(&one.r#match.metric.as_str()) {
+            if ["", "ALL_METRICS", api_name].contains(&one.r#match.metric.as_str()) {
                 config.drop = one.disabled.unwrap_or(config.drop);
                 tags.extend(one.tag_overrides.clone());
             }

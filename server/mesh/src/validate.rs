@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use trireme_xds::parse;
 
-use crate::authorization::{Rules, everybody};
+use crate::authorization::{Rules, match_all};
 use crate::cluster::BLACK_HOLE;
 use crate::listener::{ROUTER_FILTER, TCP_PROXY, http};
 use crate::proto::{
@@ -23,25 +23,25 @@ use hcm::HttpConnectionManager as Manager;
 use hcm::http_connection_manager::RouteSpecifier;
 
 /// Why a part is refused, if it is.
-pub type Verdict = Result<(), String>;
+pub type ValidationResult = Result<(), String>;
 
 /// Of what a part is tried in.
-const TRIAL: &str = "trial";
+const PLACEHOLDER_NAME: &str = "trial";
 
 /// Digests that are remembered, in about a megabyte: several times the listeners and routes of a large mesh.
-const PASSED_KEPT: usize = 65_536;
+const MAX_CACHED_DIGESTS: usize = 65_536;
 
 /// What the reader has taken. Reading compiles expressions, and most of what is made was made before.
 #[derive(Debug, Default)]
-pub struct Passed(Mutex<BTreeSet<u64>>);
+pub struct ValidationCache(Mutex<BTreeSet<u64>>);
 
-impl Passed {
+impl ValidationCache {
     /// The message as a resource, mended if a proxy would refuse it.
     pub fn resource<M: prost::Message + prost::Name>(
         &self,
         name: String,
         mut message: M,
-        mend: fn(&mut M),
+        repair: fn(&mut M),
     ) -> Resource {
         let passed = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let resource = Resource::new(name, &message);
@@ -49,11 +49,11 @@ impl Passed {
             return resource;
         }
         if parse::resource(&resource.body).is_err() {
-            mend(&mut message);
+            repair(&mut message);
             return Resource::new(resource.name, &message);
         }
         let mut passed = passed();
-        if passed.len() >= PASSED_KEPT {
+        if passed.len() >= MAX_CACHED_DIGESTS {
             passed.clear();
         }
         passed.insert(resource.version);
@@ -61,29 +61,32 @@ impl Passed {
     }
 }
 
-pub fn verdict<T>(read: Result<T, parse::ParseError>) -> Verdict {
+pub fn summarize<T>(read: Result<T, parse::ParseError>) -> ValidationResult {
     read.map(drop).map_err(|error| {
         let field = error.field.rsplit('.').next().unwrap_or_default();
         format!("{field}: {}", error.reason)
     })
 }
 
-fn of_host(host: route::VirtualHost) -> Verdict {
-    verdict(parse::routes(&configuration(TRIAL, vec![host])))
+fn check_virtual_host(host: route::VirtualHost) -> ValidationResult {
+    summarize(parse::routes(&configuration(PLACEHOLDER_NAME, vec![host])))
 }
 
-pub fn of_route(one: &route::Route) -> Verdict {
-    of_host(route::VirtualHost {
-        name: TRIAL.to_owned(),
+pub fn check_route(one: &route::Route) -> ValidationResult {
+    check_virtual_host(route::VirtualHost {
+        name: PLACEHOLDER_NAME.to_owned(),
         domains: vec!["*".to_owned()],
         routes: vec![one.clone()],
         ..route::VirtualHost::default()
     })
 }
 
-fn of_chain(filters: Vec<pb::Filter>, transport_socket: Option<core::TransportSocket>) -> Verdict {
-    verdict(parse::listener(&pb::Listener {
-        name: TRIAL.to_owned(),
+fn check_chain(
+    filters: Vec<pb::Filter>,
+    transport_socket: Option<core::TransportSocket>,
+) -> ValidationResult {
+    summarize(parse::listener(&pb::Listener {
+        name: PLACEHOLDER_NAME.to_owned(),
         address: Some(address(ANY_ADDRESS, 1)),
         filter_chains: vec![pb::FilterChain {
             filters,
@@ -94,15 +97,15 @@ fn of_chain(filters: Vec<pb::Filter>, transport_socket: Option<core::TransportSo
     }))
 }
 
-pub fn of_socket(socket: Option<core::TransportSocket>) -> Verdict {
-    of_chain(vec![nowhere()], socket)
+pub fn check_socket(socket: Option<core::TransportSocket>) -> ValidationResult {
+    check_chain(vec![black_hole_filter()], socket)
 }
 
-fn of_manager(add: impl FnOnce(&mut Manager)) -> Verdict {
+fn check_manager(add: impl FnOnce(&mut Manager)) -> ValidationResult {
     let mut manager = Manager {
-        stat_prefix: TRIAL.to_owned(),
+        stat_prefix: PLACEHOLDER_NAME.to_owned(),
         route_specifier: Some(RouteSpecifier::RouteConfig(configuration(
-            TRIAL,
+            PLACEHOLDER_NAME,
             Vec::new(),
         ))),
         ..Manager::default()
@@ -111,22 +114,24 @@ fn of_manager(add: impl FnOnce(&mut Manager)) -> Verdict {
     manager
         .http_filters
         .push(proto::http_filter(ROUTER_FILTER, &Router::default()));
-    of_chain(vec![http(&manager)], None)
+    check_chain(vec![http(&manager)], None)
 }
 
-pub fn of_filter(filter: &hcm::HttpFilter) -> Verdict {
-    of_manager(|it| it.http_filters.push(filter.clone()))
+pub fn check_filter(filter: &hcm::HttpFilter) -> ValidationResult {
+    check_manager(|it| it.http_filters.push(filter.clone()))
 }
 
-pub fn of_log(log: &accesslog::AccessLog) -> Verdict {
-    of_manager(|it| it.access_log.push(log.clone()))
+pub fn check_access_log(log: &accesslog::AccessLog) -> ValidationResult {
+    check_manager(|it| it.access_log.push(log.clone()))
 }
 
-pub fn of_policy(policy: &rbac::Policy) -> Verdict {
-    of_filter(&Rules::denying([(TRIAL.to_owned(), policy.clone())].into()).of_requests())
+pub fn check_policy(policy: &rbac::Policy) -> ValidationResult {
+    check_filter(
+        &Rules::denying([(PLACEHOLDER_NAME.to_owned(), policy.clone())].into()).into_http_filter(),
+    )
 }
 
-fn nowhere() -> pb::Filter {
+fn black_hole_filter() -> pb::Filter {
     let proxy = TcpProxy {
         stat_prefix: BLACK_HOLE.to_owned(),
         cluster_specifier: Some(ClusterSpecifier::Cluster(BLACK_HOLE.to_owned())),
@@ -135,37 +140,37 @@ fn nowhere() -> pb::Filter {
     proto::network_filter(TCP_PROXY, &proxy)
 }
 
-fn limits_rates(filter: &str) -> bool {
+fn is_rate_limit(filter: &str) -> bool {
     filter.contains("ratelimit")
 }
 
 /// Takes out rate limits, routes and hosts that are refused.
-pub fn routes(all: &mut route::RouteConfiguration) {
+pub fn repair_routes(all: &mut route::RouteConfiguration) {
     all.virtual_hosts.retain_mut(|host| {
-        if of_host(host.clone()).is_ok() {
+        if check_virtual_host(host.clone()).is_ok() {
             return true;
         }
         host.routes.retain_mut(|one| {
-            if of_route(one).is_ok() {
+            if check_route(one).is_ok() {
                 return true;
             }
             one.typed_per_filter_config
-                .retain(|name, _| !limits_rates(name));
+                .retain(|name, _| !is_rate_limit(name));
             if let Some(route::route::Action::Route(action)) = &mut one.action {
                 action.rate_limits.clear();
             }
-            of_route(one).is_ok()
+            check_route(one).is_ok()
         });
-        if of_host(host.clone()).is_err() {
+        if check_virtual_host(host.clone()).is_err() {
             host.typed_per_filter_config.clear();
             host.rate_limits.clear();
         }
-        of_host(host.clone()).is_ok()
+        check_virtual_host(host.clone()).is_ok()
     });
 }
 
 /// A chain that cannot be mended stays and closes its connections, which would else go to a wider one.
-pub fn listener(listener: &mut pb::Listener) {
+pub fn repair_listener(listener: &mut pb::Listener) {
     for chain in listener
         .filter_chains
         .iter_mut()
@@ -173,12 +178,12 @@ pub fn listener(listener: &mut pb::Listener) {
     {
         for filter in &mut chain.filters {
             edit(filter, |it: &mut TcpProxy| {
-                it.access_log.retain(|log| of_log(log).is_ok())
+                it.access_log.retain(|log| check_access_log(log).is_ok())
             });
-            edit(filter, manager);
+            edit(filter, repair_manager);
         }
-        if of_chain(chain.filters.clone(), chain.transport_socket.clone()).is_err() {
-            chain.filters = vec![nowhere()];
+        if check_chain(chain.filters.clone(), chain.transport_socket.clone()).is_err() {
+            chain.filters = vec![black_hole_filter()];
             chain.transport_socket = None;
         }
     }
@@ -194,16 +199,18 @@ pub fn listener(listener: &mut pb::Listener) {
     }
 }
 
-fn manager(manager: &mut Manager) {
-    manager.access_log.retain(|log| of_log(log).is_ok());
-    if of_manager(|it| it.tracing.clone_from(&manager.tracing)).is_err() {
+fn repair_manager(manager: &mut Manager) {
+    manager
+        .access_log
+        .retain(|log| check_access_log(log).is_ok());
+    if check_manager(|it| it.tracing.clone_from(&manager.tracing)).is_err() {
         manager.tracing = None;
     }
-    if let Some(RouteSpecifier::RouteConfig(here)) = &mut manager.route_specifier {
-        routes(here);
+    if let Some(RouteSpecifier::RouteConfig(inline)) = &mut manager.route_specifier {
+        repair_routes(inline);
     }
     manager.http_filters.retain_mut(|filter| {
-        if filter.name == ROUTER_FILTER || of_filter(filter).is_ok() {
+        if filter.name == ROUTER_FILTER || check_filter(filter).is_ok() {
             return true;
         }
         let Some(hcm::http_filter::ConfigType::TypedConfig(any)) = &mut filter.config_type else {
@@ -215,24 +222,26 @@ fn manager(manager: &mut Manager) {
                     .rules
                     .iter_mut()
                     .chain(&mut config.shadow_rules)
-                    .for_each(rules);
+                    .for_each(repair_rbac);
                 *any = trireme_xds::pack(&config);
             }
-            Err(_) if limits_rates(&any.type_url) => return false,
-            Err(_) => *filter = Rules::closed(&format!("refused-{}", filter.name)).of_requests(),
+            Err(_) if is_rate_limit(&any.type_url) => return false,
+            Err(_) => {
+                *filter = Rules::deny_all(&format!("refused-{}", filter.name)).into_http_filter()
+            }
         }
         true
     });
 }
 
 /// A rule that is refused allows nobody, or denies everybody.
-fn rules(rules: &mut rbac::Rbac) {
+fn repair_rbac(rules: &mut rbac::Rbac) {
     let denies = rules.action == rbac::rbac::Action::Deny as i32;
     rules.policies.retain(|_, policy| {
-        if of_policy(policy).is_ok() {
+        if check_policy(policy).is_ok() {
             return true;
         }
-        *policy = everybody();
+        *policy = match_all();
         denies
     });
 }

@@ -1,6 +1,6 @@
 //! The objects that configuration is made from, typed and indexed, kept up to date change by change.
 
-mod authority;
+mod ca;
 mod gateways;
 mod ingress;
 mod ownership;
@@ -17,23 +17,23 @@ use k8s_openapi::api::discovery::v1 as discovery;
 use k8s_openapi::api::networking::v1 as networking;
 use serde_json::Value;
 use trireme_controllers::{Change, ObjectKey};
+use trireme_model::cidr::IpRange;
 use trireme_model::ingress::classes::Classes;
-use trireme_model::istio::{former, gateway_api};
+use trireme_model::istio::{gateway_api, v1alpha1_security};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::range::Range;
 use trireme_model::{istio, typed};
 
-use crate::keys::Fetched;
+use crate::invalidation::{Invalidation, Types};
+use crate::jwks::CachedJwks;
 use crate::locality::Locality;
 use crate::mesh_config::{self, MeshConfig};
-use crate::mutual;
+use crate::mtls;
 use crate::ownership::{Cache, Settings, Source};
 use crate::service::{Origin, Service};
-use crate::stale::{Stale, Types};
 
-pub use authority::{AUTHORITY_SECRET, Authority, BROUGHT_SECRET, IN_USE};
-pub use gateways::{GatewayApi, MADE_FOR};
-pub use ingress::{ENTRANCE, is_entrance};
+pub use ca::{CA_IN_USE_ANNOTATION, PLUG_IN_CA_SECRET, SELF_SIGNED_CA_SECRET, SigningCa};
+pub use gateways::{DIGEST_ANNOTATION, GatewayApi};
+pub use ingress::{INGRESS_GATEWAY_SERVICE, is_ingress_gateway};
 pub use ownership::address_range;
 pub use pod::{Pod, canonical};
 pub use policies::in_namespace;
@@ -59,7 +59,7 @@ pub type Typed<T> = BTreeMap<ObjectKey, Arc<T>>;
 pub struct Credential {
     pub certificate: Vec<u8>,
     pub private_key: Vec<u8>,
-    pub authorities: Vec<u8>,
+    pub ca_bundle: Vec<u8>,
 }
 
 /// See the module's page.
@@ -76,26 +76,26 @@ pub struct View {
     pub namespaces: BTreeMap<String, BTreeMap<String, String>>,
     pub credentials: Typed<Credential>,
     /// By the name of its Secret.
-    authorities: BTreeMap<String, Authority>,
+    cas: BTreeMap<String, SigningCa>,
     pub peer_authentications: Typed<istio::PeerAuthentication>,
     pub authorization_policies: Typed<istio::AuthorizationPolicy>,
     pub request_authentications: Typed<istio::RequestAuthentication>,
     /// By the name of its Secret.
-    pub issuer_keys: BTreeMap<String, Fetched>,
+    pub jwks: BTreeMap<String, CachedJwks>,
     /// Without a namespace, the MeshPolicy.
-    pub authentication_policies: Typed<former::Policy>,
-    pub rbac_configs: Typed<former::ClusterRbacConfig>,
-    pub roles: Typed<former::ServiceRole>,
-    pub role_bindings: Typed<former::ServiceRoleBinding>,
+    pub authentication_policies: Typed<v1alpha1_security::Policy>,
+    pub rbac_configs: Typed<v1alpha1_security::ClusterRbacConfig>,
+    pub roles: Typed<v1alpha1_security::ServiceRole>,
+    pub role_bindings: Typed<v1alpha1_security::ServiceRoleBinding>,
     pub telemetries: Typed<istio::Telemetry>,
     pub api: GatewayApi,
-    pub(crate) passed: crate::vet::Passed,
+    pub(crate) validation_cache: crate::validate::ValidationCache,
     /// Headless Services all of whose endpoints take mutual TLS.
-    secured_headless: BTreeSet<ObjectKey>,
+    mtls_headless: BTreeSet<ObjectKey>,
     pub ingresses: Typed<networking::Ingress>,
     pub ingress_classes: Classes,
     /// Where Ingresses are reached.
-    pub entrance: Vec<networking::IngressLoadBalancerIngress>,
+    pub ingress_addresses: Vec<networking::IngressLoadBalancerIngress>,
     pub virtual_services: Typed<istio::VirtualService>,
     pub destination_rules: Typed<istio::DestinationRule>,
     pub gateways: Typed<istio::Gateway>,
@@ -108,7 +108,7 @@ pub struct View {
     /// Each Service, and the namespaces with which it shares its hosts.
     pub(crate) service_owners: BTreeMap<ObjectKey, (Source, Vec<String>)>,
     /// The addresses and pod CIDRs of each node.
-    pub(crate) node_ranges: BTreeMap<String, Vec<Range>>,
+    pub(crate) node_ranges: BTreeMap<String, Vec<IpRange>>,
 }
 
 /// Everything that the view is fed with.
@@ -155,14 +155,14 @@ impl View {
     }
 
     /// Takes in one change and answers what it makes stale. A malformed object leaves the view as it was.
-    pub fn update(&mut self, kind: &Kind, change: Change) -> Result<Stale, MeshError> {
+    pub fn update(&mut self, kind: &Kind, change: Change) -> Result<Invalidation, MeshError> {
         let (key, value) = match change {
             Change::Upsert(value) => (key_of(&value), Some(value)),
             Change::Delete(key) => (key, None),
         };
-        let of_gateway = self.api.update_part(kind, &key, value.as_ref());
+        let affects_gateway = self.api.update_part(kind, &key, value.as_ref());
         let claimed_before = self.claims_hosts(kind, &key);
-        let mut stale = match (kind.group(), kind.kind()) {
+        let mut invalidation = match (kind.group(), kind.kind()) {
             ("", "Service") => self.update_service(&key, read(kind, &key, value)?),
             ("discovery.k8s.io", "EndpointSlice") => {
                 self.update_slice(&key, read(kind, &key, value)?)
@@ -170,9 +170,9 @@ impl View {
             ("", "Pod") => self.update_pod(&key, read(kind, &key, value)?),
             ("", "Node") => {
                 let node = read(kind, &key, value)?;
-                let mut stale = self.update_node_ranges(&key.name, node.as_ref());
-                stale.merge(self.update_node(&key, node));
-                stale
+                let mut invalidation = self.update_node_ranges(&key.name, node.as_ref());
+                invalidation.merge(self.update_node(&key, node));
+                invalidation
             }
             ("", "Secret") => self.update_secret(&key, read(kind, &key, value)?),
             ("", "ConfigMap") => self.update_config(&key, read(kind, &key, value)?)?,
@@ -181,20 +181,25 @@ impl View {
                 self.update_ingress_class(&key.name, read(kind, &key, value)?)
             }
             ("", "Namespace") => {
-                let mut stale = self.update_settings(&key.name, value.as_ref());
-                stale.merge(self.update_namespace(&key.name, value.as_ref()));
-                stale
+                let mut invalidation = self.update_settings(&key.name, value.as_ref());
+                invalidation.merge(self.update_namespace(&key.name, value.as_ref()));
+                invalidation
             }
             (istio::GROUP, _) => self.update_istio(kind, &key, value)?,
             (gateway_api::GROUP, _) => self.api.update(kind, &key, value)?,
             _ => self.update_policy(kind, &key, value)?,
         };
-        stale.conditions |= of_gateway;
-        self.invalidate_owners(claimed_before || self.claims_hosts(kind, &key), &mut stale);
-        if !stale.is_empty() || stale.conditions {
-            stale.objects.insert(format!("{} {key}", kind.kind()));
+        invalidation.conditions |= affects_gateway;
+        self.invalidate_owners(
+            claimed_before || self.claims_hosts(kind, &key),
+            &mut invalidation,
+        );
+        if !invalidation.is_empty() || invalidation.conditions {
+            invalidation
+                .objects
+                .insert(format!("{} {key}", kind.kind()));
         }
-        Ok(stale)
+        Ok(invalidation)
     }
 
     fn update_istio(
@@ -202,20 +207,20 @@ impl View {
         kind: &Kind,
         key: &ObjectKey,
         value: Option<Value>,
-    ) -> Result<Stale, MeshError> {
-        const ROUTING: Types = Types::ROUTES.and(Types::LISTENERS);
-        const SENDING: Types = Types::CLUSTERS.and(Types::ENDPOINTS).and(Types::ROUTES);
+    ) -> Result<Invalidation, MeshError> {
+        const ROUTING: Types = Types::ROUTES.union(Types::LISTENERS);
+        const SENDING: Types = Types::CLUSTERS.union(Types::ENDPOINTS).union(Types::ROUTES);
         let types = match kind.kind() {
             "VirtualService" => {
                 // Listeners know of it only where it routes what is no HTTP.
-                let by_listener = |view: &View| {
-                    let known = view.virtual_services.get(key);
-                    known.is_some_and(|it| !it.spec.tcp.is_empty() || !it.spec.tls.is_empty())
+                let affects_listeners = |view: &View| {
+                    let existing = view.virtual_services.get(key);
+                    existing.is_some_and(|it| !it.spec.tcp.is_empty() || !it.spec.tls.is_empty())
                 };
-                let before = by_listener(self);
+                let before = affects_listeners(self);
                 let object = read(kind, key, value)?;
                 let changed = changed(&mut self.virtual_services, key, object);
-                changed.then(|| match before || by_listener(self) {
+                changed.then(|| match before || affects_listeners(self) {
                     true => ROUTING,
                     false => Types::ROUTES,
                 })
@@ -223,15 +228,18 @@ impl View {
             "DestinationRule" => changed(&mut self.destination_rules, key, read(kind, key, value)?)
                 .then_some(SENDING),
             "Gateway" => changed(&mut self.gateways, key, read(kind, key, value)?)
-                .then_some(ROUTING.and(Types::SECRETS)),
+                .then_some(ROUTING.union(Types::SECRETS)),
             "Sidecar" => {
                 changed(&mut self.sidecars, key, read(kind, key, value)?).then_some(Types::ALL)
             }
             "EnvoyFilter" => changed(&mut self.envoy_filters, key, read(kind, key, value)?)
-                .then_some(ROUTING.and(Types::CLUSTERS)),
+                .then_some(ROUTING.union(Types::CLUSTERS)),
             "ServiceEntry" => {
                 let entry: Option<istio::ServiceEntry> = read(kind, key, value)?;
-                let services = entry.as_ref().map(Service::of_entry).unwrap_or_default();
+                let services = entry
+                    .as_ref()
+                    .map(Service::from_service_entry)
+                    .unwrap_or_default();
                 // Its annotations decide who owns its hosts.
                 let edited = changed(&mut self.service_entries, key, entry);
                 let replaced = self.registry.replace(Origin::ServiceEntry, key, services);
@@ -240,47 +248,51 @@ impl View {
             "WorkloadEntry" => {
                 let before = self.workload_entries.get(key).cloned();
                 if !changed(&mut self.workload_entries, key, read(kind, key, value)?) {
-                    return Ok(Stale::default());
+                    return Ok(Invalidation::default());
                 }
                 let after = self.workload_entries.get(key).cloned();
-                let mut stale = Stale {
+                let mut invalidation = Invalidation {
                     conditions: true,
-                    ..Stale::default()
+                    ..Invalidation::default()
                 };
                 for labels in [before, after].iter().flatten().map(|it| &it.spec.labels) {
-                    self.endpoints_of_selected(&key.namespace, labels, &mut stale);
+                    self.invalidate_selecting_services(&key.namespace, labels, &mut invalidation);
                 }
-                return Ok(stale);
+                return Ok(invalidation);
             }
             _ => None,
         };
-        Ok(Stale {
+        Ok(Invalidation {
             types: types.unwrap_or_default(),
             conditions: types.is_some(),
-            ..Stale::default()
+            ..Invalidation::default()
         })
     }
 
-    fn update_service(&mut self, key: &ObjectKey, service: Option<core::Service>) -> Stale {
-        let moved = self.update_entrance(key, service.as_ref());
+    fn update_service(&mut self, key: &ObjectKey, service: Option<core::Service>) -> Invalidation {
+        let moved = self.update_ingress_addresses(key, service.as_ref());
         let shared = self.update_service_owner(key, service.as_ref());
-        let services = service.as_ref().and_then(Service::of_kubernetes);
+        let services = service.as_ref().and_then(Service::from_kubernetes);
         let changed =
             self.registry
                 .replace(Origin::Kubernetes, key, services.into_iter().collect());
         let changed = changed || shared;
-        Stale {
+        Invalidation {
             types: if changed { Types::ALL } else { Types::NONE },
             conditions: changed || moved,
-            ..Stale::default()
+            ..Invalidation::default()
         }
     }
 
-    fn update_slice(&mut self, key: &ObjectKey, slice: Option<discovery::EndpointSlice>) -> Stale {
+    fn update_slice(
+        &mut self,
+        key: &ObjectKey,
+        slice: Option<discovery::EndpointSlice>,
+    ) -> Invalidation {
         let after = slice.as_ref().and_then(Slice::read).map(Arc::new);
         let before = self.slices.get(key).cloned();
         if before == after {
-            return Stale::default();
+            return Invalidation::default();
         }
         if let Some(before) = &before {
             unlink(&mut self.slices_of_service, &before.service, key);
@@ -298,27 +310,27 @@ impl View {
             }
             self.slices.insert(key.clone(), after.clone());
         }
-        let mut stale = Stale::default();
+        let mut invalidation = Invalidation::default();
         for slice in [before, after].into_iter().flatten() {
-            self.endpoints_of_service(&slice.service, &mut stale);
-            self.secure_headless(&slice.service, &mut stale);
+            self.invalidate_service_endpoints(&slice.service, &mut invalidation);
+            self.update_headless_mtls(&slice.service, &mut invalidation);
         }
-        stale
+        invalidation
     }
 
-    fn update_pod(&mut self, key: &ObjectKey, pod: Option<core::Pod>) -> Stale {
+    fn update_pod(&mut self, key: &ObjectKey, pod: Option<core::Pod>) -> Invalidation {
         let after = pod.as_ref().map(Pod::read).map(Arc::new);
         let before = self.pods.get(key).cloned();
         if before == after {
-            return Stale::default();
+            return Invalidation::default();
         }
         match after.clone() {
             Some(after) => drop(self.pods.insert(key.clone(), after)),
             None => drop(self.pods.remove(key)),
         }
-        let mut stale = Stale::default();
+        let mut invalidation = Invalidation::default();
         // Whether it is ready, a Service's endpoints say in their slices.
-        let told = |pod: &Option<Arc<Pod>>| {
+        let endpoint_fields = |pod: &Option<Arc<Pod>>| {
             pod.as_ref().map(|it| {
                 (
                     it.labels.clone(),
@@ -328,9 +340,9 @@ impl View {
                 )
             })
         };
-        if told(&before) != told(&after) {
+        if endpoint_fields(&before) != endpoint_fields(&after) {
             // Selectors may find it now, or no longer.
-            stale.conditions = true;
+            invalidation.conditions = true;
             let services: BTreeSet<ObjectKey> = self
                 .slices_of_pod
                 .get(key)
@@ -339,14 +351,14 @@ impl View {
                 .filter_map(|slice| Some(self.slices.get(slice)?.service.clone()))
                 .collect();
             for service in &services {
-                self.endpoints_of_service(service, &mut stale);
-                self.secure_headless(service, &mut stale);
+                self.invalidate_service_endpoints(service, &mut invalidation);
+                self.update_headless_mtls(service, &mut invalidation);
             }
         }
         for pod in [&before, &after].into_iter().flatten() {
-            self.endpoints_of_selected_pods(&key.namespace, &pod.labels, &mut stale);
+            self.invalidate_selecting_entries(&key.namespace, &pod.labels, &mut invalidation);
         }
-        let shape = |pod: &Option<Arc<Pod>>| {
+        let proxy_fields = |pod: &Option<Arc<Pod>>| {
             pod.as_ref().map(|pod| {
                 (
                     pod.labels.clone(),
@@ -356,42 +368,40 @@ impl View {
                 )
             })
         };
-        if shape(&before) != shape(&after) {
-            stale.workloads.insert(key.clone());
+        if proxy_fields(&before) != proxy_fields(&after) {
+            invalidation.workloads.insert(key.clone());
         }
-        stale
+        invalidation
     }
 
-    fn update_node(&mut self, key: &ObjectKey, node: Option<core::Node>) -> Stale {
+    fn update_node(&mut self, key: &ObjectKey, node: Option<core::Node>) -> Invalidation {
         let after = node.map(|node| {
             let labels = node.metadata.labels.unwrap_or_default();
-            Locality::of_node_labels(|name| labels.get(name))
+            Locality::from_node_labels(|name| labels.get(name))
         });
         let before = self.localities.get(&key.name).cloned();
         if before == after {
-            return Stale::default();
+            return Invalidation::default();
         }
         match after {
             Some(after) => drop(self.localities.insert(key.name.clone(), after)),
             None => drop(self.localities.remove(&key.name)),
         }
         // Its pods' proxies prefer other endpoints from now on.
-        let here = self.pods.iter().filter(|(_, pod)| pod.node == key.name);
-        Stale {
+        let pods_on_node = self.pods.iter().filter(|(_, pod)| pod.node == key.name);
+        Invalidation {
             types: Types::ENDPOINTS,
-            workloads: here.map(|(key, _)| key.clone()).collect(),
-            ..Stale::default()
+            workloads: pods_on_node.map(|(key, _)| key.clone()).collect(),
+            ..Invalidation::default()
         }
     }
 
-    fn update_secret(&mut self, key: &ObjectKey, secret: Option<core::Secret>) -> Stale {
-        if key.namespace == mesh_config::NAMESPACE
-            && authority::AUTHORITIES.contains(&key.name.as_str())
-        {
-            return self.update_authority(&key.name, secret.as_ref());
+    fn update_secret(&mut self, key: &ObjectKey, secret: Option<core::Secret>) -> Invalidation {
+        if key.namespace == mesh_config::NAMESPACE && ca::CA_SECRETS.contains(&key.name.as_str()) {
+            return self.update_ca(&key.name, secret.as_ref());
         }
-        if let Some(stale) = self.update_keys(key, secret.as_ref()) {
-            return stale;
+        if let Some(invalidation) = self.update_jwks(key, secret.as_ref()) {
+            return invalidation;
         }
         // Generic secrets serve as well when they have these keys, as in Istio.
         let credential = secret.and_then(|secret| {
@@ -400,30 +410,31 @@ impl View {
                 let mut found = names.iter().filter_map(|name| data.get(*name));
                 found.next().map(|bytes| bytes.0.clone())
             };
-            let authorities = take(&["ca.crt", "cacert"]);
+            let ca_bundle = take(&["ca.crt", "cacert"]);
             let certificate = take(&["tls.crt", "cert"]);
             let private_key = take(&["tls.key", "key"]);
             let usable = (certificate.is_some() && private_key.is_some())
-                || (authorities.is_some() && secret.type_.as_deref() == Some("Opaque"));
+                || (ca_bundle.is_some() && secret.type_.as_deref() == Some("Opaque"));
             usable.then(|| Credential {
                 certificate: certificate.unwrap_or_default(),
                 private_key: private_key.unwrap_or_default(),
-                authorities: authorities.unwrap_or_default(),
+                ca_bundle: ca_bundle.unwrap_or_default(),
             })
         });
         let had = self.certificate(key).is_some();
         let changed = changed(&mut self.credentials, key, credential);
         // An Ingress has TLS as soon as its certificate is there.
-        let comes_or_goes =
-            (had != self.certificate(key).is_some() && self.is_shown(key)) || self.api.shows(key);
-        Stale {
-            types: match (changed, comes_or_goes) {
+        let affects_listeners = (had != self.certificate(key).is_some()
+            && self.is_ingress_secret(key))
+            || self.api.references_secret(key);
+        Invalidation {
+            types: match (changed, affects_listeners) {
                 (false, _) => Types::NONE,
                 (true, false) => Types::SECRETS,
-                (true, true) => ingress::SERVING,
+                (true, true) => ingress::GATEWAY_TYPES,
             },
             conditions: changed,
-            ..Stale::default()
+            ..Invalidation::default()
         }
     }
 
@@ -431,9 +442,9 @@ impl View {
         &mut self,
         key: &ObjectKey,
         config: Option<core::ConfigMap>,
-    ) -> Result<Stale, MeshError> {
+    ) -> Result<Invalidation, MeshError> {
         if key.namespace != mesh_config::NAMESPACE || key.name != mesh_config::CONFIG_MAP {
-            return Ok(Stale::default());
+            return Ok(Invalidation::default());
         }
         let yaml = config
             .and_then(|config| config.data)
@@ -442,29 +453,29 @@ impl View {
         let mesh = MeshConfig::parse(&yaml).map_err(|source| MeshError::MeshConfig { source })?;
         let changed = self.mesh != mesh;
         self.registry
-            .export_by_default(&mesh.default_service_export_to);
+            .set_default_export_to(&mesh.default_service_export_to);
         self.mesh = mesh;
-        Ok(Stale {
+        Ok(Invalidation {
             types: if changed { Types::ALL } else { Types::NONE },
             conditions: changed,
-            ..Stale::default()
+            ..Invalidation::default()
         })
     }
 
     /// Notes whether clients of a headless Service speak mutual TLS with it now: that is part of its cluster.
-    fn secure_headless(&mut self, key: &ObjectKey, stale: &mut Stale) {
-        let services = self.registry.of_source(Origin::Kubernetes, key);
+    fn update_headless_mtls(&mut self, key: &ObjectKey, invalidation: &mut Invalidation) {
+        let services = self.registry.for_source(Origin::Kubernetes, key);
         let Some(service) = services.iter().find(|it| it.is_headless()) else {
             return;
         };
         let mut ports = service.ports.iter();
-        let secured = ports.any(|port| mutual::all_take(self, service, port));
+        let secured = ports.any(|port| mtls::all_accept_mtls(self, service, port));
         let changed = match secured {
-            true => self.secured_headless.insert(key.clone()),
-            false => self.secured_headless.remove(key),
+            true => self.mtls_headless.insert(key.clone()),
+            false => self.mtls_headless.remove(key),
         };
         if changed {
-            stale.types = stale.types.and(Types::CLUSTERS);
+            invalidation.types = invalidation.types.union(Types::CLUSTERS);
         }
     }
 
@@ -474,51 +485,51 @@ impl View {
         keys.filter_map(|key| self.slices.get(key))
     }
 
-    fn endpoints_of_service(&self, key: &ObjectKey, stale: &mut Stale) {
-        for service in self.registry.of_source(Origin::Kubernetes, key) {
-            note_endpoints(service, stale);
+    fn invalidate_service_endpoints(&self, key: &ObjectKey, invalidation: &mut Invalidation) {
+        for service in self.registry.for_source(Origin::Kubernetes, key) {
+            invalidate_endpoints(service, invalidation);
         }
     }
 
     /// Services, of either origin, whose endpoints a WorkloadEntry with these labels is.
-    fn endpoints_of_selected(
+    fn invalidate_selecting_services(
         &self,
         namespace: &str,
         labels: &BTreeMap<String, String>,
-        stale: &mut Stale,
+        invalidation: &mut Invalidation,
     ) {
         for service in self.registry.selecting(namespace, labels) {
-            note_endpoints(service, stale);
+            invalidate_endpoints(service, invalidation);
         }
     }
 
-    fn endpoints_of_selected_pods(
+    fn invalidate_selecting_entries(
         &self,
         namespace: &str,
         labels: &BTreeMap<String, String>,
-        stale: &mut Stale,
+        invalidation: &mut Invalidation,
     ) {
         for service in self.registry.entries_selecting(namespace, labels) {
-            note_endpoints(service, stale);
+            invalidate_endpoints(service, invalidation);
         }
     }
 }
 
 /// A headless service's pods have listeners of their own for what is no HTTP, and endpoints of DNS clusters are part of
 /// the cluster.
-fn note_endpoints(service: &Service, stale: &mut Stale) {
+fn invalidate_endpoints(service: &Service, invalidation: &mut Invalidation) {
     use crate::protocol::Treatment;
     use crate::service::Resolution;
-    stale.endpoints.insert(service.host.clone());
+    invalidation.endpoints.insert(service.host.clone());
     let mut ports = service.ports.iter();
     if service.is_headless() && ports.any(|it| it.protocol.treatment() != Treatment::Http) {
-        stale.types = stale.types.and(Types::LISTENERS);
+        invalidation.types = invalidation.types.union(Types::LISTENERS);
     }
     if matches!(
         service.resolution,
         Resolution::Dns | Resolution::DnsRoundRobin
     ) {
-        stale.types = stale.types.and(Types::CLUSTERS);
+        invalidation.types = invalidation.types.union(Types::CLUSTERS);
     }
 }
 
@@ -553,16 +564,16 @@ fn read<T: typed::Typed>(
 }
 
 /// What of an object configuration is made from: changes of anything else are no changes.
-trait Essence: PartialEq + Sized {
-    fn same(&self, other: &Self) -> bool {
+trait ConfigEq: PartialEq + Sized {
+    fn config_eq(&self, other: &Self) -> bool {
         self == other
     }
 }
 
-impl Essence for Credential {}
+impl ConfigEq for Credential {}
 
-impl<S: Default + PartialEq, T: Default + PartialEq> Essence for istio::Object<S, T> {
-    fn same(&self, other: &Self) -> bool {
+impl<S: Default + PartialEq, T: Default + PartialEq> ConfigEq for istio::Object<S, T> {
+    fn config_eq(&self, other: &Self) -> bool {
         self.spec == other.spec
             && self.metadata.uid == other.metadata.uid
             && self.metadata.labels == other.metadata.labels
@@ -572,12 +583,12 @@ impl<S: Default + PartialEq, T: Default + PartialEq> Essence for istio::Object<S
 }
 
 /// Puts the object in or takes it out; whether that makes a difference.
-fn changed<T: Essence>(objects: &mut Typed<T>, key: &ObjectKey, object: Option<T>) -> bool {
+fn changed<T: ConfigEq>(objects: &mut Typed<T>, key: &ObjectKey, object: Option<T>) -> bool {
     match object {
         Some(object) => match objects.get_mut(key) {
-            Some(known) => {
-                let same = known.same(&object);
-                *known = Arc::new(object);
+            Some(existing) => {
+                let same = existing.config_eq(&object);
+                *existing = Arc::new(object);
                 !same
             }
             None => {

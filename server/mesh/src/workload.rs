@@ -65,9 +65,9 @@ impl Workload {
     pub fn from_node(node: &Node) -> Result<Workload, NodeIdError> {
         let id: NodeId = node.id.parse()?;
         let metadata = trireme_xds::node::metadata(node);
-        let or = |told: String, otherwise: &str| match told.is_empty() {
+        let or = |reported: String, otherwise: &str| match reported.is_empty() {
             true => otherwise.to_owned(),
-            false => told,
+            false => reported,
         };
         let locality = node.locality.as_ref().map(|it| Locality {
             region: it.region.clone(),

@@ -7,29 +7,29 @@ use jiff::Timestamp;
 use serde_json::json;
 use support::{apply, documents, mesh};
 use trireme_controllers::Action;
-use trireme_mesh::conditions::{due, findings, plan};
+use trireme_mesh::conditions::{findings, pending_updates, plan};
 
 const BASE: &str = include_str!("golden/base.yaml");
 
-fn said(yaml: &str) -> Vec<String> {
+fn finding_messages(yaml: &str) -> Vec<String> {
     let all = findings(&mesh(&format!("{BASE}\n---\n{yaml}")));
     all.iter().map(ToString::to_string).collect()
 }
 
 #[track_caller]
-fn says(yaml: &str, wanted: &[&str]) {
-    let said = said(yaml);
-    for text in wanted {
+fn assert_findings(yaml: &str, expected: &[&str]) {
+    let messages = finding_messages(yaml);
+    for text in expected {
         assert!(
-            said.iter().any(|it| it.contains(text)),
-            "{text:?} is not in {said:#?}"
+            messages.iter().any(|it| it.contains(text)),
+            "{text:?} is not in {messages:#?}"
         );
     }
-    assert_eq!(said.len(), wanted.len(), "{said:#?}");
+    assert_eq!(messages.len(), expected.len(), "{messages:#?}");
 }
 
 #[test]
-fn whole_objects_are_not_spoken_of() {
+fn valid_objects_have_no_findings() {
     let yaml = "
 kind: VirtualService
 metadata: {name: a}
@@ -42,11 +42,11 @@ spec: {host: reviews, subsets: [{name: v1, labels: {version: v1}}]}
 kind: Sidecar
 metadata: {name: a}
 spec: {egress: [{hosts: ['./*', 'istio-system/*']}]}";
-    says(yaml, &[]);
+    assert_findings(yaml, &[]);
 }
 
 #[test]
-fn references_to_nothing_are_named() {
+fn reports_unresolved_references() {
     let yaml = "
 kind: VirtualService
 metadata: {name: a}
@@ -63,7 +63,7 @@ spec:
 kind: VirtualService
 metadata: {name: b}
 spec: {hosts: [ghost], http: [{route: [{destination: {host: ratings}}]}]}";
-    says(
+    assert_findings(
         yaml,
         &[
             "[IST0101] Referenced gateway not found: \"default/nowhere\"",
@@ -78,7 +78,7 @@ spec: {hosts: [ghost], http: [{route: [{destination: {host: ratings}}]}]}";
 }
 
 #[test]
-fn rules_and_gateways_that_mean_nobody_are_named() {
+fn reports_selectors_and_hosts_that_match_nothing() {
     let yaml = "
 kind: DestinationRule
 metadata: {name: a}
@@ -99,7 +99,7 @@ spec: {hosts: [b.example.com], gateways: [g], http: [{route: [{destination: {hos
 kind: Sidecar
 metadata: {name: s}
 spec: {workloadSelector: {labels: {app: nobody}}, egress: [{hosts: [other/missing.example.com]}]}";
-    says(
+    assert_findings(
         yaml,
         &[
             "[IST0174] No service of the mesh has the host nobody.default.svc.cluster.local",
@@ -114,7 +114,7 @@ spec: {workloadSelector: {labels: {app: nobody}}, egress: [{hosts: [other/missin
 }
 
 #[test]
-fn conflicts_and_what_is_never_reached_are_named() {
+fn reports_conflicts_and_unreachable_routes() {
     let yaml = "
 kind: VirtualService
 metadata: {name: a}
@@ -145,7 +145,7 @@ spec: {}
 kind: Sidecar
 metadata: {name: b}
 spec: {}";
-    says(
+    assert_findings(
         yaml,
         &[
             "VirtualService default/a: [IST0109] VirtualServices default/a, default/b have the same host",
@@ -176,7 +176,7 @@ spec: {selector: {istio: ingressgateway}, servers: [{port: {number: 443, name: h
 kind: Gateway
 metadata: {name: b}
 spec: {selector: {istio: ingressgateway}, servers: [{port: {number: 443, name: https, protocol: HTTPS}, hosts: [a.example.com], tls: {mode: PASSTHROUGH}}, {port: {number: 443, name: http, protocol: HTTP}, hosts: ['*']}]}";
-    says(
+    assert_findings(
         yaml,
         &[
             "Gateway default/b: [IST0145] Hosts a.example.com on port 443 are those of the older Gateway default/a",
@@ -187,13 +187,13 @@ spec: {selector: {istio: ingressgateway}, servers: [{port: {number: 443, name: h
 }
 
 #[test]
-fn a_status_is_written_once_and_taken_back_when_things_are_well() {
+fn condition_is_written_once_and_cleared_when_fixed() {
     let now: Timestamp = "2026-02-01T00:00:00Z".parse().expect("a time");
     let later: Timestamp = "2026-02-02T00:00:00Z".parse().expect("a time");
     let mut mesh = mesh(BASE);
     let mut object = documents("kind: VirtualService\nmetadata: {name: a, uid: u1, resourceVersion: '7'}\nspec: {hosts: [reviews], http: [{route: [{destination: {host: ghost}}]}]}").remove(0);
     apply(&mut mesh, &object);
-    let first = due(&mesh, now);
+    let first = pending_updates(&mesh, now);
     assert_eq!(first.len(), 1);
     assert_eq!(
         (
@@ -228,11 +228,15 @@ fn a_status_is_written_once_and_taken_back_when_things_are_well() {
         apply(&mut mesh, &object).is_empty(),
         "a status changes no configuration"
     );
-    assert_eq!(due(&mesh, later), [], "nothing more is to be said");
+    assert_eq!(
+        pending_updates(&mesh, later),
+        [],
+        "nothing more is to be said"
+    );
 
     let ghost = documents("kind: Service\nmetadata: {name: ghost}\nspec: {clusterIP: 10.96.9.9, selector: {app: ghost}, ports: [{name: http, port: 9080}]}").remove(0);
     apply(&mut mesh, &ghost);
-    let healed = due(&mesh, later);
+    let healed = pending_updates(&mesh, later);
     assert_eq!(healed.len(), 1);
     assert_eq!(healed[0].warnings, []);
     assert_eq!(healed[0].status["conditions"][0]["status"], "True");
@@ -242,7 +246,7 @@ fn a_status_is_written_once_and_taken_back_when_things_are_well() {
     );
     object["status"] = healed[0].status.clone();
     apply(&mut mesh, &object);
-    assert_eq!(due(&mesh, later), []);
+    assert_eq!(pending_updates(&mesh, later), []);
     assert!(
         healed[0]
             .status
@@ -252,7 +256,7 @@ fn a_status_is_written_once_and_taken_back_when_things_are_well() {
 }
 
 #[test]
-fn an_ingress_says_where_it_is_reached() {
+fn ingress_status_reports_gateway_addresses() {
     let now: Timestamp = "2026-02-01T00:00:00Z".parse().expect("a time");
     let mut mesh = mesh(BASE);
     let mut ingress = documents("kind: Ingress\nmetadata: {name: a, uid: u1, resourceVersion: '7'}\nspec: {defaultBackend: {service: {name: reviews, port: {number: 9080}}}}").remove(0);
@@ -270,8 +274,8 @@ fn an_ingress_says_where_it_is_reached() {
         panic!("no patch");
     };
     let status = json!({"loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}});
-    let wanted = json!({"metadata": {"uid": "u1", "resourceVersion": "7"}, "status": status});
-    assert_eq!((kind.kind(), patch), ("Ingress", wanted));
+    let expected = json!({"metadata": {"uid": "u1", "resourceVersion": "7"}, "status": status});
+    assert_eq!((kind.kind(), patch), ("Ingress", expected));
     assert_eq!(intents.len(), 0);
 
     ingress["status"] = status;
@@ -289,7 +293,7 @@ fn an_ingress_says_where_it_is_reached() {
 }
 
 #[test]
-fn a_strict_policy_says_when_nobody_has_an_identity() {
+fn strict_policy_reports_missing_identities() {
     let strict = "
 kind: PeerAuthentication
 metadata: {name: strict}

@@ -12,7 +12,7 @@ const ENDPOINTS: usize = 10;
 /// Changes that are measured; the median counts, so that a busy machine does not.
 const ROUNDS: usize = 201;
 /// A map's depth grows with its size, and so do cache misses; a walk over all services would be 50 times as much.
-const MOST: f64 = 4.0;
+const MAX_SLOWDOWN: f64 = 4.0;
 
 fn service(index: usize) -> Value {
     json!({
@@ -33,7 +33,7 @@ fn pods(index: usize, changed: usize) -> Vec<Value> {
         .collect()
 }
 
-fn built(services: usize) -> (Mesh, Vec<Workload>) {
+fn build_mesh(services: usize) -> (Mesh, Vec<Workload>) {
     let mut mesh = Mesh::new();
     for index in 0..services {
         let service = service(index);
@@ -47,9 +47,9 @@ fn built(services: usize) -> (Mesh, Vec<Workload>) {
         .map(|index| workload(&format!("sidecar default app=c{index}")))
         .collect();
     // Everybody has what there is.
-    for who in &workloads {
+    for client in &workloads {
         mesh.generate(
-            who,
+            client,
             Kind::Endpoint,
             &Subscription::Names(["outbound|80||s7.default.svc.cluster.local".to_owned()].into()),
         );
@@ -57,18 +57,18 @@ fn built(services: usize) -> (Mesh, Vec<Workload>) {
     (mesh, workloads)
 }
 
-fn one(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> Duration {
+fn time_endpoint_change(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> Duration {
     let change = slice(&service(7), &pods(7, round)).expect("a slice");
-    let sight = mesh.scope(&workloads[0]).sight;
-    let begun = Instant::now();
-    let stale = apply(mesh, &change);
-    for who in workloads {
-        let affected = mesh.affected(&stale, who, sight);
+    let scope_version = mesh.scope(&workloads[0]).version;
+    let start = Instant::now();
+    let invalidation = apply(mesh, &change);
+    for client in workloads {
+        let affected = mesh.affected(&invalidation, client, scope_version);
         assert!(affected.types.is_empty());
         assert_eq!(affected.endpoints.len(), 1);
         assert_eq!(
             mesh.generate(
-                who,
+                client,
                 Kind::Endpoint,
                 &Subscription::Names(affected.endpoints)
             )
@@ -76,17 +76,17 @@ fn one(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> Duration {
             1
         );
     }
-    begun.elapsed()
+    start.elapsed()
 }
 
 #[test]
-fn an_endpoints_change_costs_the_same_with_fifty_times_as_many_services() {
-    let (mut few, workloads) = built(100);
-    let (mut many, others) = built(5_000);
+fn endpoint_change_cost_is_independent_of_service_count() {
+    let (mut few, workloads) = build_mesh(100);
+    let (mut many, others) = build_mesh(5_000);
     let (mut small, mut large) = (Vec::new(), Vec::new());
     for round in 1..=ROUNDS {
-        small.push(one(&mut few, &workloads, round));
-        large.push(one(&mut many, &others, round));
+        small.push(time_endpoint_change(&mut few, &workloads, round));
+        large.push(time_endpoint_change(&mut many, &others, round));
     }
     small.sort();
     large.sort();
@@ -95,30 +95,32 @@ fn an_endpoints_change_costs_the_same_with_fifty_times_as_many_services() {
     println!(
         "one endpoint's change for 100 proxies: {small:?} with 100 services, {large:?} with 5,000, {ratio:.2} times"
     );
-    assert!(ratio < MOST, "{small:?} became {large:?}");
+    assert!(ratio < MAX_SLOWDOWN, "{small:?} became {large:?}");
 }
 
 /// How long it takes until everybody has the routes of a VirtualService's change.
-fn routed(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> Duration {
+fn time_route_change(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> Duration {
     let change = json!({
         "kind": "VirtualService", "metadata": {"name": "v", "namespace": "default"},
         "spec": {"hosts": ["s7"], "http": [{"route": [{"destination": {"host": format!("s{round}")}}]}]},
     });
-    let sight = mesh.scope(&workloads[0]).sight;
-    let begun = Instant::now();
-    let stale = apply(mesh, &change);
-    for who in workloads {
-        let affected = mesh.affected(&stale, who, sight);
+    let scope_version = mesh.scope(&workloads[0]).version;
+    let start = Instant::now();
+    let invalidation = apply(mesh, &change);
+    for client in workloads {
+        let affected = mesh.affected(&invalidation, client, scope_version);
         assert!(affected.types.contains(Types::ROUTES));
         assert!(
-            !affected
-                .types
-                .meets(Types::CLUSTERS.and(Types::LISTENERS).and(Types::ENDPOINTS)),
+            !affected.types.intersects(
+                Types::CLUSTERS
+                    .union(Types::LISTENERS)
+                    .union(Types::ENDPOINTS)
+            ),
             "only routes changed"
         );
         assert_eq!(
             mesh.generate(
-                who,
+                client,
                 Kind::Route,
                 &Subscription::Names(["80".to_owned()].into())
             )
@@ -126,17 +128,17 @@ fn routed(mesh: &mut Mesh, workloads: &[Workload], round: usize) -> Duration {
             1
         );
     }
-    begun.elapsed()
+    start.elapsed()
 }
 
 #[test]
-fn a_routes_change_is_made_once_for_all_proxies_that_see_the_same() {
+fn route_change_is_generated_once_per_scope() {
     const FEWER_ROUNDS: usize = 15;
-    let (mut mesh, workloads) = built(1_000);
+    let (mut mesh, workloads) = build_mesh(1_000);
     let (mut one, mut hundred) = (Vec::new(), Vec::new());
     for round in 1..=FEWER_ROUNDS {
-        one.push(routed(&mut mesh, &workloads[..1], 2 * round));
-        hundred.push(routed(&mut mesh, &workloads, 2 * round + 1));
+        one.push(time_route_change(&mut mesh, &workloads[..1], 2 * round));
+        hundred.push(time_route_change(&mut mesh, &workloads, 2 * round + 1));
     }
     one.sort();
     hundred.sort();

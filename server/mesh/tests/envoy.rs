@@ -18,10 +18,10 @@ use trireme_xds::pb::envoy::extensions::filters::network::http_connection_manage
 use trireme_xds::{pack, unpack};
 
 /// Everything in one file: routes in their listeners, endpoints in their clusters.
-fn bootstrap_of(mesh: &Mesh, who: &Workload) -> Bootstrap {
+fn bootstrap_of(mesh: &Mesh, client: &Workload) -> Bootstrap {
     let (mut listeners, mut clusters, mut routes, mut loads) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    for (kind, resource) in everything(mesh, who) {
+    for (kind, resource) in everything(mesh, client) {
         match kind {
             Kind::Listener => {
                 listeners.push(unpack::<Listener>(&resource.body).expect("a listener"))
@@ -90,7 +90,7 @@ fn bootstrap_of(mesh: &Mesh, who: &Workload) -> Bootstrap {
 }
 
 #[test]
-fn envoy_accepts_what_golden_files_become() {
+fn envoy_accepts_golden_configuration() {
     let variable = |name| std::env::var(name).ok();
     let peers = variable("TRIREME_PEERS").unwrap_or_else(|| {
         format!(
@@ -106,8 +106,8 @@ fn envoy_accepts_what_golden_files_become() {
     let base = std::fs::read_to_string(folder.join("base.yaml")).expect("base.yaml");
     let scratch = std::env::temp_dir().join(format!("trireme-mesh-envoy-{}", std::process::id()));
     std::fs::create_dir_all(&scratch).expect("a folder");
-    let mut refusals = Vec::new();
-    let mut asked = 0;
+    let mut rejections = Vec::new();
+    let mut validated = 0;
     for entry in std::fs::read_dir(&folder).expect("the folder") {
         let path = entry.expect("an entry").path();
         if path.extension().is_none_or(|it| it != "yaml") || path.ends_with("base.yaml") {
@@ -116,12 +116,12 @@ fn envoy_accepts_what_golden_files_become() {
         let text = std::fs::read_to_string(&path).expect("YAML");
         let mesh = mesh(&format!("{base}\n---\n{text}"));
         for line in text.lines().filter_map(|line| line.strip_prefix("# for: ")) {
-            let who = workload(line);
-            if who.role == Role::Grpc {
+            let client = workload(line);
+            if client.role == Role::Grpc {
                 continue;
             }
             let file = scratch.join("bootstrap.pb");
-            std::fs::write(&file, bootstrap_of(&mesh, &who).encode_to_vec()).expect("written");
+            std::fs::write(&file, bootstrap_of(&mesh, &client).encode_to_vec()).expect("written");
             let output = Command::new(&envoy)
                 .args([
                     "--mode",
@@ -137,11 +137,11 @@ fn envoy_accepts_what_golden_files_become() {
                 .arg(&file)
                 .output()
                 .expect("Envoy runs");
-            asked += 1;
+            validated += 1;
             if !output.status.success() {
-                let why = String::from_utf8_lossy(&output.stderr).into_owned();
-                refusals.push(format!(
-                    "{} for {line}: {}{why}",
+                let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+                rejections.push(format!(
+                    "{} for {line}: {}{stderr}",
                     path.display(),
                     String::from_utf8_lossy(&output.stdout)
                 ));
@@ -149,7 +149,7 @@ fn envoy_accepts_what_golden_files_become() {
         }
     }
     std::fs::remove_dir_all(&scratch).expect("removed");
-    println!("Envoy was asked {asked} times");
-    assert!(asked > 20);
-    assert!(refusals.is_empty(), "{}", refusals.join("\n"));
+    println!("Envoy was asked {validated} times");
+    assert!(validated > 20);
+    assert!(rejections.is_empty(), "{}", rejections.join("\n"));
 }

@@ -74,7 +74,7 @@ fn explanations_name_every_step_and_object() {
     let mesh = mesh(&format!("{BASE}\n---\n{OBJECTS}"));
     let client = workload("sidecar default app=client");
     let gateway = workload("router istio-system istio=ingressgateway");
-    let asked = [
+    let cases = [
         (
             &client,
             request("reviews", 9080, "/", &[("end-user", "jason")]),
@@ -95,16 +95,16 @@ fn explanations_name_every_step_and_object() {
         (&gateway, request("blog.example.com", 80, "/lost/1", &[])),
     ];
     let mut got = String::new();
-    for (who, request) in &asked {
+    for (source, request) in &cases {
         got += &format!(
             "# {} {}:{}{} {:?}\n",
-            who.namespace,
+            source.namespace,
             request.host,
             request.port,
             request.head.path,
             request.head.headers.get("end-user")
         );
-        got += &route(&mesh, who, request).to_string();
+        got += &route(&mesh, source, request).to_string();
         got += "\n";
     }
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/explain.txt");
@@ -117,16 +117,16 @@ fn explanations_name_every_step_and_object() {
 }
 
 #[test]
-fn who_has_no_proxy_meets_no_rules() {
+fn client_without_sidecar_bypasses_routing_rules() {
     let mesh = mesh(&format!("{BASE}\n---\n{OBJECTS}"));
     let pods = &mesh.view().pods;
     let (key, _) = pods.iter().next().expect("a pod");
     let workload = mesh.workload_of_pod(key).expect("known");
-    let asked = |host: &str, port| route(&mesh, &workload, &request(host, port, "/gone", &[]));
-    let told = asked("reviews", 9080).to_string();
-    assert!(told.contains("has no sidecar"), "{told}");
-    assert!(told.contains("=> goes straight to any of"), "{told}");
-    let told = asked("reviews", 81).outcome;
-    assert!(told.ends_with("has the ports 9080"), "{told}");
-    assert!(asked("www.example.org", 80).outcome.contains("DNS"));
+    let cases = |host: &str, port| route(&mesh, &workload, &request(host, port, "/gone", &[]));
+    let output = cases("reviews", 9080).to_string();
+    assert!(output.contains("has no sidecar"), "{output}");
+    assert!(output.contains("=> goes straight to any of"), "{output}");
+    let output = cases("reviews", 81).outcome;
+    assert!(output.ends_with("has the ports 9080"), "{output}");
+    assert!(cases("www.example.org", 80).outcome.contains("DNS"));
 }

@@ -14,13 +14,13 @@ use trireme_xds::pb::envoy::config::core::v3::address::Address;
 use trireme_xds::pb::envoy::config::listener::v3::Listener;
 use trireme_xds::unpack;
 
-fn shown(text: &str, yaml: &str) -> String {
+fn render_case(text: &str, yaml: &str) -> String {
     let mesh = mesh(yaml);
     let mut out = String::new();
-    let mut who = workload("sidecar default");
+    let mut client = workload("sidecar default");
     for line in text.lines().take_while(|line| line.starts_with('#')) {
         if let Some(text) = line.strip_prefix("# for: ") {
-            who = workload(text);
+            client = workload(text);
             out += &format!("## for {text}\n");
         }
         if let Some(text) = line.strip_prefix("# show: ") {
@@ -33,7 +33,7 @@ fn shown(text: &str, yaml: &str) -> String {
                 other => panic!("no kind {other}"),
             };
             let mut found = false;
-            for (of, resource) in everything(&mesh, &who) {
+            for (of, resource) in everything(&mesh, &client) {
                 if of == kind
                     && (resource.name == part
                         || (part.len() > 5 && resource.name.contains(part))
@@ -52,7 +52,7 @@ fn shown(text: &str, yaml: &str) -> String {
 }
 
 #[test]
-fn objects_become_what_the_golden_files_say() {
+fn generated_config_matches_golden_files() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let write = std::env::var("MESH_GOLDEN").is_ok_and(|it| it == "write");
     let base = std::fs::read_to_string(folder.join("base.yaml")).expect("base.yaml");
@@ -67,7 +67,7 @@ fn objects_become_what_the_golden_files_say() {
     assert!(names.len() >= 10, "golden files are missing");
     for path in names {
         let text = std::fs::read_to_string(&path).expect("YAML");
-        let got = shown(&text, &format!("{base}\n---\n{text}"));
+        let got = render_case(&text, &format!("{base}\n---\n{text}"));
         let expected = path.with_extension("txt");
         if write {
             std::fs::write(&expected, &got).expect("written");
@@ -86,17 +86,21 @@ fn objects_become_what_the_golden_files_say() {
 
 /// A node's labels may come after its pods: their proxies are told what is near from then on.
 #[test]
-fn a_nodes_new_place_concerns_the_proxies_on_it() {
+fn node_locality_change_invalidates_its_proxies() {
     let base = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/base.yaml");
     let mut mesh = mesh(&std::fs::read_to_string(base).expect("base.yaml"));
     let node = serde_json::json!({"apiVersion": "v1", "kind": "Node", "metadata": {
         "name": "node-2", "labels": {"topology.kubernetes.io/region": "asia"}}});
-    let stale = support::apply(&mut mesh, &node);
+    let invalidation = support::apply(&mut mesh, &node);
     let pods = mesh.view().pods.iter();
-    let there: Vec<_> = pods.filter(|(_, pod)| pod.node == "node-2").collect();
-    assert!(!there.is_empty());
-    assert_eq!(stale.workloads.len(), there.len());
-    assert!(there.iter().all(|(key, _)| stale.workloads.contains(key)));
+    let pods_on_node: Vec<_> = pods.filter(|(_, pod)| pod.node == "node-2").collect();
+    assert!(!pods_on_node.is_empty());
+    assert_eq!(invalidation.workloads.len(), pods_on_node.len());
+    assert!(
+        pods_on_node
+            .iter()
+            .all(|(key, _)| invalidation.workloads.contains(key))
+    );
     assert!(support::apply(&mut mesh, &node).is_empty());
 }
 
@@ -111,10 +115,10 @@ fn add_ipv6(mesh: &mut Mesh, base: &str) {
             "labels": {"kubernetes.io/service-name": "reviews"}},
         "addressType": "IPv6", "ports": [{"name": "http", "port": 9080}],
         "endpoints": [{"addresses": ["fd42::1"], "conditions": {"ready": true}}]});
-    let alone = json!({"apiVersion": "v1", "kind": "Service",
+    let ipv6_only = json!({"apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "six", "namespace": "default"},
         "spec": {"clusterIP": "fd43::6", "clusterIPs": ["fd43::6"], "ports": [{"name": "tcp", "port": 70}]}});
-    for object in [reviews, slice, alone] {
+    for object in [reviews, slice, ipv6_only] {
         support::apply(mesh, &object);
     }
 }
@@ -125,19 +129,19 @@ fn base() -> String {
 }
 
 #[test]
-fn proxies_of_ipv4_hear_nothing_of_ipv6() {
+fn ipv4_proxies_receive_no_ipv6_config() {
     let mut mesh = mesh(&base());
-    let told = |mesh: &Mesh| {
+    let resources = |mesh: &Mesh| {
         let all = everything(mesh, &workload("sidecar default")).into_iter();
         all.map(|(_, resource)| resource.body).collect::<Vec<_>>()
     };
-    let before = told(&mesh);
+    let before = resources(&mesh);
     add_ipv6(&mut mesh, &base());
-    assert!(told(&mesh) == before);
+    assert!(resources(&mesh) == before);
 }
 
 #[test]
-fn a_proxy_listens_and_connects_in_the_families_of_its_pod() {
+fn proxy_uses_its_pods_ip_families() {
     let mut mesh = mesh(&base());
     add_ipv6(&mut mesh, &base());
     let both = json!({"apiVersion": "v1", "kind": "Service",
@@ -168,15 +172,17 @@ fn a_proxy_listens_and_connects_in_the_families_of_its_pod() {
         ),
         (&["fd42::99"], [false, true, true], &["::"], true, &["::6"]),
     ] {
-        let mut who = workload("sidecar default");
-        own[0].clone_into(&mut who.address);
+        let mut client = workload("sidecar default");
+        own[0].clone_into(&mut client.address);
         let all: Vec<_> = own.iter().map(|ip| json!({"ip": ip})).collect();
-        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": who.name, "namespace": "default"},
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": client.name, "namespace": "default"},
             "status": {"podIP": own[0], "podIPs": all}});
         support::apply(&mut mesh, &pod);
-        let told = everything(&mesh, &who);
+        let resources = everything(&mesh, &client);
         let find = |kind: Kind, name: &str| {
-            let found = told.iter().find(|it| it.0 == kind && it.1.name == name);
+            let found = resources
+                .iter()
+                .find(|it| it.0 == kind && it.1.name == name);
             found.map(|(_, resource)| &resource.body)
         };
         let names = ["10.96.7.7_71", "fd43::77_71", "fd43::6_70"];

@@ -5,14 +5,14 @@ mod support;
 use std::collections::BTreeMap;
 
 use support::{KINDS, apply, documents, mesh, workload};
-use trireme_mesh::mutual::{Mode, mode};
+use trireme_mesh::mtls::{Mode, mode};
 use trireme_mesh::{Kind, Mesh, Subscription};
 use trireme_proxy_core::config::{Filter, FilterChain};
 use trireme_xds::parse::{self, Parsed};
 
 const BASE: &str = include_str!("golden/base.yaml");
 /// The certificate and the key are looked into by nobody here.
-const AUTHORITY: &str = "
+const CA_SECRET: &str = "
 kind: Secret
 metadata: {name: istio-ca-secret, namespace: istio-system, annotations: {mesh.trireme.io/in-use: 'true'}}
 data: {ca-cert.pem: YQ==, ca-key.pem: Yg==}";
@@ -22,7 +22,7 @@ fn labels(text: &str) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn the_nearest_word_counts() {
+fn most_specific_peer_authentication_wins() {
     let policies = "
 kind: PeerAuthentication
 metadata: {name: default, namespace: istio-system}
@@ -40,19 +40,19 @@ kind: PeerAuthentication
 metadata: {name: db, namespace: shop}
 spec: {selector: {matchLabels: {app: db}}, mtls: {mode: DISABLE}, portLevelMtls: {5432: {mode: STRICT}, 80: {mode: UNSET}}}";
     let plain = mesh(&format!("{BASE}\n---\n{policies}"));
-    let told = |mesh: &Mesh, namespace: &str, app: &str, port: u32| {
+    let mode_of = |mesh: &Mesh, namespace: &str, app: &str, port: u32| {
         mode(mesh.view(), namespace, &labels(app), port)
     };
     assert_eq!(
-        told(&plain, "bank", "app=a", 80),
+        mode_of(&plain, "bank", "app=a", 80),
         Mode::Plain,
         "without an authority"
     );
     let mut secured = plain;
-    for object in documents(AUTHORITY) {
+    for object in documents(CA_SECRET) {
         assert!(!apply(&mut secured, &object).is_empty());
     }
-    for (namespace, app, port, wanted) in [
+    for (namespace, app, port, expected) in [
         ("bank", "app=a", 80, Mode::Strict),
         ("shop", "app=a", 80, Mode::Permissive),
         ("shop", "app=db", 1, Mode::Plain),
@@ -60,8 +60,8 @@ spec: {selector: {matchLabels: {app: db}}, mtls: {mode: DISABLE}, portLevelMtls:
         ("shop", "app=db", 5432, Mode::Strict),
     ] {
         assert_eq!(
-            told(&secured, namespace, app, port),
-            wanted,
+            mode_of(&secured, namespace, app, port),
+            expected,
             "{namespace} {app} {port}"
         );
     }
@@ -88,21 +88,23 @@ fn inbound(mesh: &Mesh) -> (Vec<FilterChain>, bool) {
 }
 
 #[test]
-fn strict_workloads_have_no_way_in_that_is_plain() {
+fn strict_mode_has_no_plaintext_chain() {
     let strict = "
 kind: PeerAuthentication
 metadata: {name: strict}
 spec: {mtls: {mode: STRICT}}";
-    let leads_in = |chain: &FilterChain| match &chain.filter {
+    let reaches_app = |chain: &FilterChain| match &chain.filter {
         Filter::Tcp(proxy) => &*proxy.cluster != "BlackHoleCluster",
         Filter::Http(_) => true,
         Filter::Close => false,
     };
     let open = |chains: &[FilterChain]| {
-        let plain = chains.iter().filter(|it| it.tls.is_none() && leads_in(it));
+        let plain = chains
+            .iter()
+            .filter(|it| it.tls.is_none() && reaches_app(it));
         plain.count()
     };
-    let mut mesh = mesh(&format!("{BASE}\n---\n{AUTHORITY}"));
+    let mut mesh = mesh(&format!("{BASE}\n---\n{CA_SECRET}"));
     let (chains, rest) = inbound(&mesh);
     assert!(open(&chains) > 0 && rest);
     assert!(chains.iter().any(|it| it.tls.is_some()));
@@ -120,37 +122,41 @@ spec: {mtls: {mode: STRICT}}";
 }
 
 #[test]
-fn everything_is_as_proxies_read_it() {
-    let mesh = mesh(&format!("{BASE}\n---\n{AUTHORITY}"));
-    for who in [
+fn proxy_accepts_all_mtls_resources() {
+    let mesh = mesh(&format!("{BASE}\n---\n{CA_SECRET}"));
+    for description in [
         "sidecar default app=reviews",
         "router istio-system istio=ingressgateway",
     ] {
         for kind in KINDS {
-            for resource in mesh.generate(&workload(who), kind, &Subscription::All) {
+            for resource in mesh.generate(&workload(description), kind, &Subscription::All) {
                 let read = parse::resource(&resource.body);
-                assert!(read.is_ok(), "{who} {kind} {}: {read:?}", resource.name);
+                assert!(
+                    read.is_ok(),
+                    "{description} {kind} {}: {read:?}",
+                    resource.name
+                );
             }
         }
     }
 }
 
 #[test]
-fn an_authority_that_is_brought_is_believed_before_it_signs() {
-    let mut mesh = mesh(AUTHORITY);
-    let brought = AUTHORITY
+fn plug_in_ca_is_trusted_before_it_signs() {
+    let mut mesh = mesh(CA_SECRET);
+    let plug_in = CA_SECRET
         .replace("istio-ca-secret", "cacerts")
         .replace("YQ==", "Yw==");
-    apply(&mut mesh, &documents(&brought.replace("in-use", "new"))[0]);
-    assert_eq!(mesh.view().believed(), b"c\na\n");
-    assert_eq!(mesh.view().authority().unwrap().certificate, b"a");
-    apply(&mut mesh, &documents(&brought)[0]);
-    assert_eq!(mesh.view().authority().unwrap().certificate, b"c");
+    apply(&mut mesh, &documents(&plug_in.replace("in-use", "new"))[0]);
+    assert_eq!(mesh.view().trust_bundle(), b"c\na\n");
+    assert_eq!(mesh.view().signing_ca().unwrap().certificate, b"a");
+    apply(&mut mesh, &documents(&plug_in)[0]);
+    assert_eq!(mesh.view().signing_ca().unwrap().certificate, b"c");
 }
 
 #[test]
-fn a_pod_that_is_gone_is_no_endpoint_while_its_slice_lags() {
-    let mut mesh = mesh(&format!("{BASE}\n---{AUTHORITY}"));
+fn deleted_pod_is_dropped_despite_stale_slice() {
+    let mut mesh = mesh(&format!("{BASE}\n---{CA_SECRET}"));
     let is_named = |mesh: &Mesh| {
         let all = mesh.generate(
             &workload("sidecar default"),
@@ -169,7 +175,7 @@ fn a_pod_that_is_gone_is_no_endpoint_while_its_slice_lags() {
 }
 
 #[test]
-fn clients_speak_mutual_tls_to_a_pod_without_a_sidecar_while_its_node_says_that_it_serves_it() {
+fn clients_use_mtls_only_while_ambient_pod_is_served() {
     let services = "
 kind: Service
 metadata: {name: web}
@@ -183,40 +189,40 @@ kind: Pods
 metadata: {name: web}
 labels: {app: web, istio.io/dataplane-mode: ambient}
 addresses: [10.42.1.1]";
-    let mut mesh = mesh(&format!("{services}\n---\n{AUTHORITY}"));
+    let mut mesh = mesh(&format!("{services}\n---\n{CA_SECRET}"));
     let client = workload("sidecar default app=client");
-    let says = |mesh: &Mesh, kind: Kind, service: &str, words: &str| {
+    let contains = |mesh: &Mesh, kind: Kind, service: &str, text: &str| {
         let name = format!("outbound|80||{service}.default.svc.cluster.local");
-        let made = mesh.generate(&client, kind, &Subscription::Names([name].into()));
-        String::from_utf8_lossy(&made[0].body.value).contains(words)
+        let generated = mesh.generate(&client, kind, &Subscription::Names([name].into()));
+        String::from_utf8_lossy(&generated[0].body.value).contains(text)
     };
-    let mutual = |mesh: &Mesh| {
+    let uses_mtls = |mesh: &Mesh| {
         [
-            says(
+            contains(
                 mesh,
                 Kind::Endpoint,
                 "web",
                 "spiffe://cluster.local/ns/default/sa/default",
             ),
-            says(mesh, Kind::Cluster, "each", "ROOTCA"),
+            contains(mesh, Kind::Cluster, "each", "ROOTCA"),
         ]
     };
-    assert_eq!(mutual(&mesh), [false; 2], "by the label alone");
+    assert_eq!(uses_mtls(&mesh), [false; 2], "by the label alone");
     let mut objects = documents(services).into_iter();
     let mut pod = objects.find(|it| it["kind"] == "Pod").unwrap();
     // A sidecar would leave the port alone.
     pod["metadata"]["annotations"]["traffic.sidecar.istio.io/excludeInboundPorts"] = "80".into();
-    for (status, wanted) in [("True", true), ("False", false)] {
+    for (status, expected) in [("True", true), ("False", false)] {
         let condition = &mut pod["status"]["conditions"][0];
         condition["type"] = trireme_model::ambient::CONDITION.into();
         condition["status"] = status.into();
         apply(&mut mesh, &pod);
-        assert_eq!(mutual(&mesh), [wanted; 2], "{status}");
+        assert_eq!(uses_mtls(&mesh), [expected; 2], "{status}");
     }
 }
 
 #[test]
-fn a_sidecar_reaches_a_gateways_server_by_mutual_tls_and_its_name() {
+fn sidecar_reaches_gateway_server_with_mtls_and_sni() {
     let objects = "
 kind: Gateway
 metadata: {name: out}
@@ -229,9 +235,9 @@ metadata: {name: out}
 spec:
   host: istio-egressgateway.istio-system.svc.cluster.local
   trafficPolicy: {tls: {mode: ISTIO_MUTUAL, sni: news.test}}";
-    let mesh = mesh(&format!("{BASE}\n---\n{AUTHORITY}\n---\n{objects}"));
-    let read = |who: &str, kind| -> Vec<Parsed> {
-        let all = mesh.generate(&workload(who), kind, &Subscription::All);
+    let mesh = mesh(&format!("{BASE}\n---\n{CA_SECRET}\n---\n{objects}"));
+    let read = |description: &str, kind| -> Vec<Parsed> {
+        let all = mesh.generate(&workload(description), kind, &Subscription::All);
         all.iter()
             .map(|it| parse::resource(&it.body).expect("as a proxy reads it"))
             .collect()
@@ -246,11 +252,11 @@ spec:
     assert!(chain.tls.as_ref().expect("TLS").require_client_certificate);
     assert_eq!(read(gateway, Kind::Route).len(), 1);
     let clusters = read("sidecar default app=reviews", Kind::Cluster);
-    let asked = clusters.iter().find_map(|it| match it {
+    let sni = clusters.iter().find_map(|it| match it {
         Parsed::Cluster(it) if it.name.contains("443||istio-egressgateway") => {
             it.tls.as_ref()?.sni.clone()
         }
         _ => None,
     });
-    assert_eq!(chain.matches.server_names, [asked.expect("a name")]);
+    assert_eq!(chain.matches.server_names, [sni.expect("a name")]);
 }

@@ -202,12 +202,12 @@ fn identity(object: &Value) -> (String, String, String) {
 fn state(mesh: &Mesh) -> Vec<(Kind, String, u64)> {
     let all = workloads()
         .into_iter()
-        .flat_map(|who| everything(mesh, &who));
+        .flat_map(|client| everything(mesh, &client));
     all.map(|(kind, it)| (kind, it.name, it.version)).collect()
 }
 
 /// Clusters that routes name.
-fn named(routes: &route::RouteConfiguration) -> Vec<String> {
+fn referenced_clusters(routes: &route::RouteConfiguration) -> Vec<String> {
     use route::route_action::ClusterSpecifier;
     let routes = routes.virtual_hosts.iter().flat_map(|it| &it.routes);
     let actions = routes.filter_map(|it| match &it.action {
@@ -226,7 +226,7 @@ fn named(routes: &route::RouteConfiguration) -> Vec<String> {
 }
 
 /// Whether the objects leave open where a cluster's name leads: no such service, port or subset.
-fn left_open(objects: &BTreeMap<(String, String, String), Value>, cluster: &str) -> bool {
+fn may_be_unresolved(objects: &BTreeMap<(String, String, String), Value>, cluster: &str) -> bool {
     let parts: Vec<&str> = cluster.split('|').collect();
     let (port, subset, host) = (parts[1], parts[2], parts[3]);
     let Some((name, rest)) = host.split_once('.') else {
@@ -249,15 +249,15 @@ fn left_open(objects: &BTreeMap<(String, String, String), Value>, cluster: &str)
 
 fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
     let narrowed = objects.values().any(|it| it["kind"] == "Sidecar");
-    for who in workloads() {
+    for client in workloads() {
         let mut clusters = BTreeSet::new();
         let mut discovered = BTreeSet::new();
         let mut endpoints = BTreeSet::new();
         let mut wanted = BTreeSet::new();
         let mut routes = BTreeMap::new();
-        for (kind, resource) in everything(mesh, &who) {
+        for (kind, resource) in everything(mesh, &client) {
             if let Err(error) = parse::resource(&resource.body) {
-                panic!("{who:?} would refuse {kind} {}: {error}", resource.name);
+                panic!("{client:?} would refuse {kind} {}: {error}", resource.name);
             }
             match kind {
                 Kind::Cluster => {
@@ -301,21 +301,21 @@ fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
         for name in &discovered {
             assert!(
                 endpoints.contains(name),
-                "{who:?}: cluster {name} has no endpoints to wait for"
+                "{client:?}: cluster {name} has no endpoints to wait for"
             );
         }
         for name in &wanted {
             assert!(
                 routes.contains_key(name),
-                "{who:?}: routes {name} are not there"
+                "{client:?}: routes {name} are not there"
             );
         }
         for (name, configuration) in &routes {
-            for cluster in named(configuration) {
-                let there = clusters.contains(&cluster);
+            for cluster in referenced_clusters(configuration) {
+                let exists = clusters.contains(&cluster);
                 assert!(
-                    there || narrowed || left_open(objects, &cluster),
-                    "{who:?}: routes {name} name cluster {cluster}"
+                    exists || narrowed || may_be_unresolved(objects, &cluster),
+                    "{client:?}: routes {name} name cluster {cluster}"
                 );
             }
             for host in &configuration.virtual_hosts {
@@ -330,7 +330,7 @@ fn check(mesh: &Mesh, objects: &BTreeMap<(String, String, String), Value>) {
                             .filter_map(|it| it.weight)
                             .map(|it| it.value)
                             .sum();
-                        assert_eq!(sum, 100, "{who:?}: {name} {}", host.name);
+                        assert_eq!(sum, 100, "{client:?}: {name} {}", host.name);
                     }
                 }
             }
@@ -371,7 +371,7 @@ proptest! {
         let mut mesh = Mesh::new();
         for object in &changes {
             let before: Vec<_> = workloads().iter().map(|who| everything(&mesh, who)).collect();
-            let sights: Vec<_> = workloads().iter().map(|who| mesh.scope(who).sight).collect();
+            let sights: Vec<_> = workloads().iter().map(|who| mesh.scope(who).version).collect();
             let stale = apply(&mut mesh, object);
             for ((who, before), sight) in workloads().iter().zip(before).zip(sights) {
                 let affected = mesh.affected(&stale, who, sight);

@@ -29,17 +29,17 @@ metadata: {name: a-cert, namespace: default}
 type: kubernetes.io/tls
 data: {tls.crt: QQ==, tls.key: Qg==}";
 
-fn names(who: &str, wanted: &Subscription) -> Vec<String> {
+fn names(description: &str, wanted: &Subscription) -> Vec<String> {
     let mesh = mesh(OBJECTS);
-    let made = mesh.generate(&workload(who), Kind::Secret, wanted);
-    for one in &made {
+    let generated = mesh.generate(&workload(description), Kind::Secret, wanted);
+    for one in &generated {
         assert!(parse::resource(&one.body).is_ok());
     }
-    made.into_iter().map(|it| it.name).collect()
+    generated.into_iter().map(|it| it.name).collect()
 }
 
 #[test]
-fn a_gateway_gets_what_its_servers_name() {
+fn gateway_receives_secrets_its_servers_reference() {
     let all = names(
         "router istio-system istio=ingressgateway",
         &Subscription::All,
@@ -48,7 +48,7 @@ fn a_gateway_gets_what_its_servers_name() {
 }
 
 #[test]
-fn an_ingress_shows_a_certificate_of_its_own_namespace() {
+fn ingress_uses_certificate_from_its_namespace() {
     const NAME: &str = "kubernetes-gateway://default/a-cert";
     let objects = "
 kind: Service
@@ -60,42 +60,48 @@ metadata: {name: a}
 spec: {tls: [{secretName: a-cert}], defaultBackend: {service: {name: a, port: {number: 80}}}}";
     let gateway = workload("router istio-system istio=ingressgateway");
     let mut mesh = mesh(&format!("{OBJECTS}\n---\n{objects}"));
-    let shown = |mesh: &Mesh| {
-        let made = mesh.generate(&gateway, Kind::Secret, &Subscription::All);
-        made.into_iter().find(|it| it.name == NAME)
+    let certificate = |mesh: &Mesh| {
+        let generated = mesh.generate(&gateway, Kind::Secret, &Subscription::All);
+        generated.into_iter().find(|it| it.name == NAME)
     };
-    let first = shown(&mesh).expect("a certificate");
+    let first = certificate(&mesh).expect("a certificate");
     let mut secret = documents(OBJECTS).pop().expect("the Secret beside it");
     secret["data"]["tls.crt"] = "Qw==".into();
     let renewed = apply(&mut mesh, &secret);
     assert_eq!(renewed.types, Types::SECRETS);
-    assert_ne!(shown(&mesh).expect("another").version, first.version);
+    assert_ne!(certificate(&mesh).expect("another").version, first.version);
     // A listener that waits for a certificate would serve nobody.
-    let gone = delete(&mut mesh, &secret);
-    assert!(gone.types.contains(Types::LISTENERS));
-    assert_eq!(shown(&mesh), None);
-    let asked = Subscription::Names([NAME.to_owned()].into());
-    assert!(names("router istio-system istio=ingressgateway", &asked).is_empty());
+    let deleted = delete(&mut mesh, &secret);
+    assert!(deleted.types.contains(Types::LISTENERS));
+    assert_eq!(certificate(&mesh), None);
+    let subscription = Subscription::Names([NAME.to_owned()].into());
+    assert!(names("router istio-system istio=ingressgateway", &subscription).is_empty());
 }
 
 #[test]
-fn nobody_gets_another_secret_by_asking() {
-    let ask =
+fn unreferenced_secrets_are_not_served() {
+    let subscribe =
         |names: &[&str]| Subscription::Names(names.iter().map(|it| (*it).to_owned()).collect());
-    let other = ask(&["kubernetes://other", "kubernetes://istio-system/other"]);
+    let other = subscribe(&["kubernetes://other", "kubernetes://istio-system/other"]);
     assert!(names("router istio-system istio=ingressgateway", &other).is_empty());
     assert!(
         names(
             "router istio-system istio=egressgateway",
-            &ask(&["kubernetes://a-cert"])
+            &subscribe(&["kubernetes://a-cert"])
         )
         .is_empty()
     );
-    assert!(names("sidecar default app=client", &ask(&["kubernetes://a-cert"])).is_empty());
+    assert!(
+        names(
+            "sidecar default app=client",
+            &subscribe(&["kubernetes://a-cert"])
+        )
+        .is_empty()
+    );
     assert!(
         names(
             "sidecar istio-system istio=ingressgateway",
-            &ask(&["kubernetes://a-cert"])
+            &subscribe(&["kubernetes://a-cert"])
         )
         .is_empty()
     );

@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use tokio::sync::Notify;
-use trireme_state::{Event, Level, Meta, Revision, in_range};
+use trireme_state::{ClusterVersion, Event, Meta, Revision, in_range};
 
-use crate::steady::Steady;
+use crate::read_cache::ReadCache;
 
 /// Events kept in memory for watchers; whoever is further behind reads the store.
-const RECENT_BYTES: usize = 8 << 20;
+const MAX_BUFFERED_BYTES: usize = 8 << 20;
 /// Small events cost memory beyond their bytes.
-const RECENT_REVISIONS: usize = 8192;
+const MAX_BUFFERED_REVISIONS: usize = 8192;
 
 /// Where applying stands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Progress {
     pub revision: Revision,
     pub compacted: Revision,
     /// What all members have agreed to understand.
-    pub level: Level,
+    pub cluster_version: ClusterVersion,
 }
 
 impl Progress {
@@ -31,26 +31,26 @@ impl Progress {
             index,
             revision: meta.revision,
             compacted: meta.compacted,
-            level: meta.level,
+            cluster_version: meta.cluster_version,
         }
     }
 }
 
 /// All events of one revision, shared by those who watch.
-pub struct Happened {
+pub struct RevisionEvents {
     pub revision: Revision,
     pub events: Vec<Arc<Event>>,
     bytes: usize,
 }
 
-impl Happened {
-    pub fn new(revision: Revision, events: Vec<Event>) -> Happened {
+impl RevisionEvents {
+    pub fn new(revision: Revision, events: Vec<Event>) -> RevisionEvents {
         let bytes = events.iter().map(|event| {
             let previous = event.previous.as_ref().map_or(0, |kv| kv.value.len());
             2 * event.kv.key.len() + event.kv.value.len() + previous + 128
         });
         let bytes = bytes.sum();
-        Happened {
+        RevisionEvents {
             revision,
             events: events.into_iter().map(Arc::new).collect(),
             bytes,
@@ -70,13 +70,13 @@ pub struct Watcher {
 /// Written by applying, read by everybody.
 pub struct Applied {
     progress: tokio::sync::watch::Sender<Progress>,
-    recent: Mutex<Recent>,
-    pub steady: Steady,
+    recent: Mutex<EventBuffer>,
+    pub read_cache: ReadCache,
 }
 
 #[derive(Default)]
-struct Recent {
-    happened: VecDeque<Arc<Happened>>,
+struct EventBuffer {
+    revisions: VecDeque<Arc<RevisionEvents>>,
     bytes: usize,
     /// Everything after this revision is in memory.
     since: Revision,
@@ -87,10 +87,10 @@ struct Recent {
 }
 
 /// What a watcher finds in memory.
-pub enum Look {
+pub enum BufferPoll {
     /// Matching revisions, and up to where that is all.
-    Found {
-        happened: Vec<Arc<Happened>>,
+    Ready {
+        happened: Vec<Arc<RevisionEvents>>,
         through: Revision,
     },
     /// It is too far behind for memory.
@@ -100,19 +100,19 @@ pub enum Look {
 
 impl Applied {
     pub fn new(index: u64, meta: Meta) -> Applied {
-        let recent = Recent {
+        let recent = EventBuffer {
             since: meta.revision,
             newest: meta.revision,
-            ..Recent::default()
+            ..EventBuffer::default()
         };
         Applied {
             progress: tokio::sync::watch::Sender::new(Progress::new(index, meta)),
             recent: Mutex::new(recent),
-            steady: Steady::default(),
+            read_cache: ReadCache::default(),
         }
     }
 
-    fn recent(&self) -> MutexGuard<'_, Recent> {
+    fn recent(&self) -> MutexGuard<'_, EventBuffer> {
         self.recent
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
@@ -122,33 +122,35 @@ impl Applied {
         *self.progress.borrow()
     }
 
-    pub fn follow(&self) -> tokio::sync::watch::Receiver<Progress> {
+    pub fn subscribe(&self) -> tokio::sync::watch::Receiver<Progress> {
         self.progress.subscribe()
     }
 
     /// After a write to the store: what it did, in order.
-    pub fn publish(&self, index: u64, meta: Meta, happened: Vec<Happened>) {
+    pub fn publish(&self, index: u64, meta: Meta, revision_events: Vec<RevisionEvents>) {
         {
             let mut recent = self.recent();
-            for happened in happened {
+            for revision_events in revision_events {
                 for watcher in recent.watchers.values() {
-                    let matches = happened
+                    let matches = revision_events
                         .events
                         .iter()
                         .any(|event| in_range(&event.kv.key, &watcher.start, &watcher.end));
                     if matches {
                         watcher
                             .first_match
-                            .fetch_min(happened.revision, Ordering::AcqRel);
+                            .fetch_min(revision_events.revision, Ordering::AcqRel);
                         watcher.wake.notify_one();
                     }
                 }
-                recent.bytes += happened.bytes;
-                recent.happened.push_back(Arc::new(happened));
+                recent.bytes += revision_events.bytes;
+                recent.revisions.push_back(Arc::new(revision_events));
             }
             recent.newest = meta.revision;
-            while recent.bytes > RECENT_BYTES || recent.happened.len() > RECENT_REVISIONS {
-                let Some(oldest) = recent.happened.pop_front() else {
+            while recent.bytes > MAX_BUFFERED_BYTES
+                || recent.revisions.len() > MAX_BUFFERED_REVISIONS
+            {
+                let Some(oldest) = recent.revisions.pop_front() else {
                     break;
                 };
                 recent.bytes -= oldest.bytes;
@@ -162,7 +164,7 @@ impl Applied {
     pub fn replace(&self, index: u64, meta: Meta) {
         {
             let mut recent = self.recent();
-            recent.happened.clear();
+            recent.revisions.clear();
             recent.bytes = 0;
             recent.since = meta.revision;
             recent.newest = meta.revision;
@@ -207,31 +209,31 @@ impl Applied {
     }
 
     /// What happened after `after` that matters to the watcher, at most `limit` revisions of it.
-    pub fn look(&self, watcher: &Watcher, after: Revision, limit: usize) -> Look {
+    pub fn poll_events(&self, watcher: &Watcher, after: Revision, limit: usize) -> BufferPoll {
         let recent = self.recent();
         if recent.closed {
-            return Look::Closed;
+            return BufferPoll::Closed;
         }
         let newest = recent.newest;
         let first_match = watcher.first_match.swap(u64::MAX, Ordering::AcqRel);
         if after >= newest || first_match == u64::MAX {
             // A watcher may wait for a revision that this replica has not reached.
-            return Look::Found {
+            return BufferPoll::Ready {
                 happened: Vec::new(),
                 through: after.max(newest),
             };
         }
         if after < recent.since {
             watcher.first_match.fetch_min(first_match, Ordering::AcqRel);
-            return Look::Behind;
+            return BufferPoll::Behind;
         }
         let from = after.max(first_match.saturating_sub(1));
         let skip = recent
-            .happened
-            .partition_point(|happened| happened.revision <= from);
+            .revisions
+            .partition_point(|revision_events| revision_events.revision <= from);
         let mut found = Vec::new();
-        for happened in recent.happened.iter().skip(skip) {
-            let matches = happened
+        for revision_events in recent.revisions.iter().skip(skip) {
+            let matches = revision_events
                 .events
                 .iter()
                 .any(|event| in_range(&event.kv.key, &watcher.start, &watcher.end));
@@ -241,15 +243,15 @@ impl Applied {
             if found.len() == limit {
                 watcher
                     .first_match
-                    .fetch_min(happened.revision, Ordering::AcqRel);
-                return Look::Found {
+                    .fetch_min(revision_events.revision, Ordering::AcqRel);
+                return BufferPoll::Ready {
                     happened: found,
-                    through: happened.revision - 1,
+                    through: revision_events.revision - 1,
                 };
             }
-            found.push(happened.clone());
+            found.push(revision_events.clone());
         }
-        Look::Found {
+        BufferPoll::Ready {
             happened: found,
             through: newest,
         }

@@ -9,54 +9,65 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 /// Proposals that wait to be gathered; more wait in their callers. As many as openraft merges.
-pub const MAX_WAITING: usize = 4096;
+pub const MAX_QUEUED: usize = 4096;
 /// So many that propose at a time are a crowd: more are sure to come.
-const CROWD: usize = 4;
+const MIN_CONCURRENCY: usize = 4;
 /// So many are worth a round of their own.
-const ROUND: usize = 32;
+const TARGET_BATCH_SIZE: usize = 32;
 /// How long a round waits for each that it expects, and for all.
-const EACH: Duration = Duration::from_micros(500);
-const LONGEST: Duration = Duration::from_millis(10);
+const DELAY_PER_PROPOSAL: Duration = Duration::from_micros(500);
+const MAX_DELAY: Duration = Duration::from_millis(10);
 /// A crowd that has not proposed for so long has gone.
-const GONE: Duration = Duration::from_millis(40);
+const CONCURRENCY_TTL: Duration = Duration::from_millis(40);
 
 /// A queue of proposals, which leave it in rounds.
-pub struct Gathering<T> {
+pub struct Batcher<T> {
     queue: mpsc::Receiver<T>,
     /// How many proposed at a time, and when.
-    crowd: usize,
-    seen: Instant,
+    concurrency: usize,
+    last_batch_at: Instant,
 }
 
-impl<T> Gathering<T> {
+impl<T> Batcher<T> {
     pub fn new() -> (mpsc::Sender<T>, Self) {
-        let (sender, queue) = mpsc::channel(MAX_WAITING);
-        let (crowd, seen) = (0, Instant::now());
-        (sender, Gathering { queue, crowd, seen })
+        let (sender, queue) = mpsc::channel(MAX_QUEUED);
+        let (concurrency, last_batch_at) = (0, Instant::now());
+        (
+            sender,
+            Batcher {
+                queue,
+                concurrency,
+                last_batch_at,
+            },
+        )
     }
 
     /// The next round; none when nobody can propose any more. `under_way` counts those of earlier rounds that wait for their
     /// answers. Dropped half way, it loses what it has gathered.
-    pub async fn next(&mut self, under_way: impl FnOnce() -> usize) -> Option<Vec<T>> {
-        let mut round = vec![self.queue.recv().await?];
-        if self.crowd >= CROWD && self.seen.elapsed() < GONE {
-            let wanted = ROUND.min(self.crowd);
-            let patience = LONGEST.min(EACH * u32::try_from(wanted).unwrap_or(u32::MAX));
-            let coming = async {
-                while round.len() < wanted && self.queue.recv_many(&mut round, ROUND).await > 0 {}
+    pub async fn next(&mut self, in_flight: impl FnOnce() -> usize) -> Option<Vec<T>> {
+        let mut batch = vec![self.queue.recv().await?];
+        if self.concurrency >= MIN_CONCURRENCY && self.last_batch_at.elapsed() < CONCURRENCY_TTL {
+            let wanted = TARGET_BATCH_SIZE.min(self.concurrency);
+            let delay =
+                MAX_DELAY.min(DELAY_PER_PROPOSAL * u32::try_from(wanted).unwrap_or(u32::MAX));
+            let fill = async {
+                while batch.len() < wanted
+                    && self.queue.recv_many(&mut batch, TARGET_BATCH_SIZE).await > 0
+                {
+                }
             };
-            timeout(patience, coming).await.ok();
+            timeout(delay, fill).await.ok();
         }
         // A task that wakes another hands it its thread at once: whoever else is ready hands in his, too.
         tokio::task::yield_now().await;
-        while round.len() < MAX_WAITING
+        while batch.len() < MAX_QUEUED
             && let Ok(next) = self.queue.try_recv()
         {
-            round.push(next);
+            batch.push(next);
         }
-        self.crowd = under_way().saturating_add(round.len());
-        self.seen = Instant::now();
-        Some(round)
+        self.concurrency = in_flight().saturating_add(batch.len());
+        self.last_batch_at = Instant::now();
+        Some(batch)
     }
 }
 
@@ -67,36 +78,39 @@ mod tests {
     const MILLI: Duration = Duration::from_millis(1);
 
     /// After a round of so many, with so many more under way.
-    async fn after(round: usize, under_way: usize) -> (mpsc::Sender<()>, Gathering<()>) {
-        let (sender, mut gathering) = Gathering::new();
-        assert_eq!(waited(&sender, &mut gathering, round, under_way).await, 0);
-        (sender, gathering)
+    async fn after_batch(batch: usize, in_flight: usize) -> (mpsc::Sender<()>, Batcher<()>) {
+        let (sender, mut batcher) = Batcher::new();
+        assert_eq!(delay_ms(&sender, &mut batcher, batch, in_flight).await, 0);
+        (sender, batcher)
     }
 
     /// Milliseconds for which so many wait, when nobody else comes.
-    async fn waited(
+    async fn delay_ms(
         sender: &mpsc::Sender<()>,
-        gathering: &mut Gathering<()>,
+        batcher: &mut Batcher<()>,
         count: usize,
-        under_way: usize,
+        in_flight: usize,
     ) -> u128 {
         (0..count).for_each(|_| sender.try_send(()).unwrap());
         let began = Instant::now();
-        assert_eq!(gathering.next(|| under_way).await.unwrap().len(), count);
+        assert_eq!(batcher.next(|| in_flight).await.unwrap().len(), count);
         began.elapsed().as_millis()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn few_wait_for_nobody() {
-        let (sender, mut gathering) = after(1, CROWD - 2).await;
+    async fn low_concurrency_adds_no_delay() {
+        let (sender, mut batcher) = after_batch(1, MIN_CONCURRENCY - 2).await;
         for _ in 0..10 {
-            assert_eq!(waited(&sender, &mut gathering, 1, CROWD - 2).await, 0);
+            assert_eq!(
+                delay_ms(&sender, &mut batcher, 1, MIN_CONCURRENCY - 2).await,
+                0
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_round_leaves_when_the_crowd_is_back() {
-        let (sender, mut gathering) = after(4, 8).await;
+    async fn batch_is_sent_when_the_expected_proposals_arrive() {
+        let (sender, mut batcher) = after_batch(4, 8).await;
         tokio::spawn(async move {
             for _ in 0..4 {
                 (0..4).for_each(|_| sender.try_send(()).unwrap());
@@ -104,23 +118,28 @@ mod tests {
             }
         });
         let began = Instant::now();
-        assert_eq!(gathering.next(|| 0).await.unwrap().len(), 12);
+        assert_eq!(batcher.next(|| 0).await.unwrap().len(), 12);
         assert_eq!(began.elapsed(), 2 * MILLI);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_full_round_does_not_wait_for_a_larger_crowd() {
-        let (sender, mut gathering) = after(1000, 0).await;
-        assert_eq!(waited(&sender, &mut gathering, ROUND, 1000).await, 0);
+    async fn full_batch_is_sent_without_delay() {
+        let (sender, mut batcher) = after_batch(1000, 0).await;
+        assert_eq!(
+            delay_ms(&sender, &mut batcher, TARGET_BATCH_SIZE, 1000).await,
+            0
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_crowd_that_has_gone_is_waited_for_once_at_most() {
-        for (crowd, pause, wanted) in [(8, MILLI, 4), (1000, MILLI, 10), (1000, GONE, 0)] {
-            let (sender, mut gathering) = after(crowd, 0).await;
+    async fn drop_in_concurrency_delays_at_most_one_batch() {
+        for (concurrency, pause, wanted) in
+            [(8, MILLI, 4), (1000, MILLI, 10), (1000, CONCURRENCY_TTL, 0)]
+        {
+            let (sender, mut batcher) = after_batch(concurrency, 0).await;
             tokio::time::advance(pause).await;
-            assert_eq!(waited(&sender, &mut gathering, 1, 0).await, wanted);
-            assert_eq!(waited(&sender, &mut gathering, 1, 0).await, 0);
+            assert_eq!(delay_ms(&sender, &mut batcher, 1, 0).await, wanted);
+            assert_eq!(delay_ms(&sender, &mut batcher, 1, 0).await, 0);
         }
     }
 }

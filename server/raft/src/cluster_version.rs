@@ -26,25 +26,25 @@ use openraft::vote::leader_id_std::CommittedLeaderId;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use trireme_proto::raft::{DescribeRequest, Description};
-use trireme_state::{Command, FIRST_LEVEL, LEVEL, Level, Meta};
+use trireme_state::{ClusterVersion, Command, FIRST_CLUSTER_VERSION, MAX_CLUSTER_VERSION, Meta};
 
 use crate::describe;
 use crate::entry::Proposal;
 use crate::link::Purpose;
-use crate::machine::called_back;
-use crate::member::{Member, Rise};
-use crate::membership::answer;
-use crate::message::{ChangeAnswer, ReadAnswer};
+use crate::member::{Finalization, Member};
+use crate::membership::change_response;
+use crate::message::{ChangeResponse, ReadIndexResponse};
 use crate::replica::Core;
+use crate::state_machine::await_callback;
 
 /// The members are asked this often in the time that the level waits.
-const LOOKS: u32 = 60;
+const POLLS_PER_WINDOW: u32 = 60;
 /// But no more often and no more seldom than this.
-const LOOK_LEAST: Duration = Duration::from_millis(100);
-const LOOK_MOST: Duration = Duration::from_secs(60);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// A server that is to be added has this long to answer: its dial may have failed a moment ago.
-const INTRODUCTION: Duration = Duration::from_secs(5);
-const INTRODUCTION_PAUSE: Duration = Duration::from_millis(100);
+const JOIN_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const JOIN_CHECK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Another release in this one's place. Only the simulator and tests ask for it, on the very build that ships.
 #[doc(hidden)]
@@ -60,29 +60,36 @@ pub enum Release {
 
 impl Release {
     /// The greatest level that it can apply.
-    pub fn level(self) -> Level {
+    pub fn max_cluster_version(self) -> ClusterVersion {
         match self {
-            Release::First => FIRST_LEVEL,
-            Release::This => LEVEL,
-            Release::Next => LEVEL + 1,
+            Release::First => FIRST_CLUSTER_VERSION,
+            Release::This => MAX_CLUSTER_VERSION,
+            Release::Next => MAX_CLUSTER_VERSION + 1,
         }
     }
 }
 
 /// Since when all members have been able to apply a level that is not agreed on yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Able {
-    level: Level,
+struct PendingVersion {
+    version: ClusterVersion,
     since: Instant,
 }
 
 /// After a look: `all` can apply so much, if all have answered.
-fn look(before: Option<Able>, agreed: Level, all: Option<Level>, now: Instant) -> Option<Able> {
+fn update_pending(
+    before: Option<PendingVersion>,
+    current_version: ClusterVersion,
+    all: Option<ClusterVersion>,
+    now: Instant,
+) -> Option<PendingVersion> {
     let Some(all) = all else { return before };
     match before {
-        Some(able) if agreed < able.level && able.level <= all => Some(able),
-        _ => (agreed < all).then_some(Able {
-            level: all,
+        Some(pending) if current_version < pending.version && pending.version <= all => {
+            Some(pending)
+        }
+        _ => (current_version < all).then_some(PendingVersion {
+            version: all,
             since: now,
         }),
     }
@@ -90,37 +97,42 @@ fn look(before: Option<Able>, agreed: Level, all: Option<Level>, now: Instant) -
 
 impl Core {
     /// What all members have agreed to understand, as far as this replica has applied.
-    pub fn agreed(&self) -> Level {
-        self.applied.progress().level
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.applied.progress().cluster_version
     }
 
     /// What this server says of itself.
     pub fn description(&self) -> Description {
         Description {
-            least_level: FIRST_LEVEL,
-            greatest_level: self.timing.release.level(),
+            least_level: FIRST_CLUSTER_VERSION,
+            greatest_level: self.timing.release.max_cluster_version(),
             program: env!("CARGO_PKG_VERSION").to_owned(),
             cluster: self.cluster.clone().unwrap_or_default(),
         }
     }
 
     /// Closes this server's store to releases that do not know this level, if it knows it itself.
-    pub async fn get_ready(&self, level: Level) -> io::Result<()> {
-        if level <= FIRST_LEVEL || level > self.timing.release.level() {
+    pub async fn prepare_for_version(&self, version: ClusterVersion) -> io::Result<()> {
+        if version <= FIRST_CLUSTER_VERSION || version > self.timing.release.max_cluster_version() {
             return Ok(());
         }
-        called_back(|done| self.engine.raise(level, done)).await
+        await_callback(|done| self.engine.require_cluster_version(version, done)).await
     }
 
     /// What a server can apply, once it is ready for `level`.
-    async fn ask(&self, id: u64, member: &Member, level: Level) -> Result<Description, Status> {
+    async fn describe_peer(
+        &self,
+        id: u64,
+        member: &Member,
+        version: ClusterVersion,
+    ) -> Result<Description, Status> {
         let mut client = self.links.get(id, member, Purpose::Log).client();
-        let asked = client.describe(DescribeRequest { ready_for: level });
-        match tokio::time::timeout(self.timing.election(), asked).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+        let request = client.describe(DescribeRequest { ready_for: version });
+        match tokio::time::timeout(self.timing.election(), request).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(Description {
-                least_level: FIRST_LEVEL,
-                greatest_level: FIRST_LEVEL,
+                least_level: FIRST_CLUSTER_VERSION,
+                greatest_level: FIRST_CLUSTER_VERSION,
                 ..Description::default()
             }),
             Ok(Err(status)) => Err(status),
@@ -129,25 +141,27 @@ impl Core {
     }
 
     /// The greatest level that every member can apply, once all are ready for `level`; `None` while one does not answer.
-    async fn all_can_apply(&self, level: Level) -> Option<Level> {
-        if self.timing.raise_unasked {
-            return Some(self.timing.release.level());
+    async fn max_common_version(&self, version: ClusterVersion) -> Option<ClusterVersion> {
+        if self.timing.finalize_unchecked {
+            return Some(self.timing.release.max_cluster_version());
         }
-        self.get_ready(level).await.ok()?;
+        self.prepare_for_version(version).await.ok()?;
         let members = self.status().members;
         let others = members.iter().filter(|(id, _)| **id != self.id);
-        let asked = others.map(|(id, member)| self.ask(*id, member, level));
-        let answers = futures_util::future::join_all(asked).await;
-        let own = self.timing.release.level();
-        answers.into_iter().try_fold(own, |least, answer| {
-            answer.ok().map(|answer| least.min(answer.greatest_level))
+        let request = others.map(|(id, member)| self.describe_peer(*id, member, version));
+        let responses = futures_util::future::join_all(request).await;
+        let own = self.timing.release.max_cluster_version();
+        responses.into_iter().try_fold(own, |least, response| {
+            response
+                .ok()
+                .map(|response| least.min(response.greatest_level))
         })
     }
 
     /// This server's term as the leader, once everything is applied that earlier leaders may have agreed on.
-    async fn settled(&self) -> Option<CommittedLeaderId<u64>> {
+    async fn established_term(&self) -> Option<CommittedLeaderId<u64>> {
         let term = self.raft.as_leader().ok()?.to_committed_leader_id();
-        let ReadAnswer::Index(index) = self.read_index_as_leader().await else {
+        let ReadIndexResponse::Index(index) = self.read_index_as_leader().await else {
             return None;
         };
         let deadline = Instant::now() + self.timing.read();
@@ -155,29 +169,29 @@ impl Core {
     }
 
     /// Raises the level when it is time, for as long as this replica runs.
-    pub async fn keep_agreeing(self: Arc<Self>) {
-        let wait = Duration::from_millis(self.timing.raise_ms);
-        let pause = (wait / LOOKS).clamp(LOOK_LEAST, LOOK_MOST);
+    pub async fn run_version_finalizer(self: Arc<Self>) {
+        let wait = Duration::from_millis(self.timing.finalize_ms);
+        let pause = (wait / POLLS_PER_WINDOW).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         let mut leadership = self.leadership.clone();
-        let mut able = None;
+        let mut pending = None;
         loop {
-            let leads = leadership.borrow_and_update().is_leader;
-            if !leads || self.agreed() >= self.timing.release.level() {
-                able = None;
-                self.tell_rise(able, wait);
+            let is_leader = leadership.borrow_and_update().is_leader;
+            if !is_leader || self.cluster_version() >= self.timing.release.max_cluster_version() {
+                pending = None;
+                self.publish_finalization(pending, wait);
                 tokio::select! {
                     () = self.stop.cancelled() => return,
                     changed = leadership.changed() => if changed.is_err() { return },
                 }
                 continue;
             }
-            let all = self.all_can_apply(FIRST_LEVEL).await;
-            able = look(able, self.agreed(), all, Instant::now());
-            self.tell_rise(able, wait);
-            if let Some(Able { level, since }) = able
+            let all = self.max_common_version(FIRST_CLUSTER_VERSION).await;
+            pending = update_pending(pending, self.cluster_version(), all, Instant::now());
+            self.publish_finalization(pending, wait);
+            if let Some(PendingVersion { version, since }) = pending
                 && since.elapsed() >= wait
             {
-                self.raise(level).await;
+                self.finalize_version(version).await;
             }
             tokio::select! {
                 () = self.stop.cancelled() => return,
@@ -186,44 +200,45 @@ impl Core {
         }
     }
 
-    fn tell_rise(&self, able: Option<Able>, wait: Duration) {
-        self.rise.send_replace(able.map(|able| Rise {
-            level: able.level,
-            at: able.since + wait,
-        }));
+    fn publish_finalization(&self, pending: Option<PendingVersion>, wait: Duration) {
+        self.finalization
+            .send_replace(pending.map(|pending| Finalization {
+                version: pending.version,
+                at: pending.since + wait,
+            }));
     }
 
     /// Without the wait, which is for the sake of what an older release has stored.
-    pub async fn begin_at_greatest_level(&self) -> bool {
-        let greatest = self.timing.release.level();
+    pub async fn start_at_max_cluster_version(&self) -> bool {
+        let max_version = self.timing.release.max_cluster_version();
         let is_used = || self.applied.progress().revision > Meta::default().revision;
-        if !is_used() && self.agreed() < greatest {
-            self.raise(greatest).await;
+        if !is_used() && self.cluster_version() < max_version {
+            self.finalize_version(max_version).await;
         }
-        is_used() || self.agreed() >= greatest
+        is_used() || self.cluster_version() >= max_version
     }
 
     /// Raises the level, if all members can apply it at this very moment.
-    async fn raise(&self, level: Level) {
-        let _alone = self.agreement.lock().await;
-        let Some(term) = self.settled().await else {
+    async fn finalize_version(&self, version: ClusterVersion) {
+        let _guard = self.version_lock.lock().await;
+        let Some(term) = self.established_term().await else {
             return;
         };
-        if self.agreed() >= level {
+        if self.cluster_version() >= version {
             return;
         }
         // Nobody is asked to get ready in vain, as long as that can be known.
-        for ready_for in [FIRST_LEVEL, level] {
+        for ready_for in [FIRST_CLUSTER_VERSION, version] {
             if self
-                .all_can_apply(ready_for)
+                .max_common_version(ready_for)
                 .await
-                .is_none_or(|all| all < level)
+                .is_none_or(|all| all < version)
             {
                 return;
             }
         }
         let (responder, written) = ProgressResponder::complete_only();
-        let command = Proposal::encode(&Command::Raise { level });
+        let command = Proposal::encode(&Command::FinalizeVersion { version });
         let proposed = self.raft.write(command).with_leader(term);
         // Waited for to the end: only then may a server be added again.
         let raised = match proposed.responder(responder).await {
@@ -234,37 +249,37 @@ impl Core {
             }
         };
         match raised {
-            Ok(Ok(_)) => tracing::info!(level, "all members have agreed on a level"),
+            Ok(Ok(_)) => tracing::info!(version, "all members have agreed on a level"),
             Ok(Err(error)) => {
-                tracing::warn!(level, error = %describe::write(&error), "the level was not raised")
+                tracing::warn!(version, error = %describe::write(&error), "the level was not raised")
             }
             Err(_) => {}
         }
     }
 
     /// Adds a server that can apply what is agreed on, and waits until it is sent the log.
-    pub async fn add_as_leader(self: Arc<Self>, id: u64, member: Member) -> ChangeAnswer {
-        let adding = self.agreement.lock().await;
-        let Some(term) = self.settled().await else {
-            return ChangeAnswer::NotLeader { leader: None };
+    pub async fn add_as_leader(self: Arc<Self>, id: u64, member: Member) -> ChangeResponse {
+        let adding = self.version_lock.lock().await;
+        let Some(term) = self.established_term().await else {
+            return ChangeResponse::NotLeader { leader: None };
         };
-        if let Err(why) = self.introduce(id, &member).await {
-            return ChangeAnswer::Refused { why };
+        if let Err(reason) = self.check_joining_server(id, &member).await {
+            return ChangeResponse::Rejected { reason };
         }
         let new = ChangeMembers::AddNodes(BTreeMap::from([(id, member)]));
         let this_term = Precondition::CommittedLeaderId {
             committed_leader_id: term,
         };
-        let added = answer(self.raft.change_membership_if(new, true, [this_term]).await);
+        let added = change_response(self.raft.change_membership_if(new, true, [this_term]).await);
         drop(adding);
-        if matches!(added, ChangeAnswer::Done) {
+        if matches!(added, ChangeResponse::Done) {
             let metrics = self.raft.wait(None);
             let sent = metrics.metrics(
                 |metrics| {
                     let members = metrics.membership_config.membership();
-                    let followed = metrics.replication.as_ref();
+                    let replication = metrics.replication.as_ref();
                     members.get_node(&id).is_none()
-                        || followed.is_none_or(|followed| followed.contains_key(&id))
+                        || replication.is_none_or(|replication| replication.contains_key(&id))
                 },
                 "a new member is followed",
             );
@@ -275,36 +290,36 @@ impl Core {
     }
 
     /// Asks a server that is to be added what it can apply; an error says why it cannot be added.
-    async fn introduce(&self, id: u64, member: &Member) -> Result<(), String> {
-        let deadline = Instant::now() + INTRODUCTION;
+    async fn check_joining_server(&self, id: u64, member: &Member) -> Result<(), String> {
+        let deadline = Instant::now() + JOIN_CHECK_TIMEOUT;
         let described = loop {
-            match self.ask(id, member, self.agreed()).await {
+            match self.describe_peer(id, member, self.cluster_version()).await {
                 Ok(described) => break described,
                 Err(status) if Instant::now() >= deadline => {
-                    let why = describe::status(&status);
+                    let reason = describe::status(&status);
                     return Err(format!(
-                        "server {member} does not say what it can apply: {why}"
+                        "server {member} does not say what it can apply: {reason}"
                     ));
                 }
-                Err(_) => tokio::time::sleep(INTRODUCTION_PAUSE).await,
+                Err(_) => tokio::time::sleep(JOIN_CHECK_RETRY_INTERVAL).await,
             }
         };
-        let agreed = self.agreed();
+        let current_version = self.cluster_version();
         let Description {
             least_level,
             greatest_level,
             program,
             cluster,
         } = described;
-        if agreed > greatest_level {
+        if current_version > greatest_level {
             return Err(format!(
-                "the servers have agreed on level {agreed}, and the release that {member} runs applies no more than \
+                "the servers have agreed on level {current_version}, and the release that {member} runs applies no more than \
                  level {greatest_level}: start it with a release as new as theirs"
             ));
         }
-        if agreed < least_level {
+        if current_version < least_level {
             return Err(format!(
-                "the servers have agreed on level {agreed}, and trireme {program}, which {member} runs, applies no less \
+                "the servers have agreed on level {current_version}, and trireme {program}, which {member} runs, applies no less \
                  than level {least_level}: upgrade them to a release between first"
             ));
         }
@@ -322,27 +337,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_waits_from_when_all_could_apply_it() {
+    fn rollback_window_starts_when_all_members_support_the_version() {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
-        let able = |level, seconds| {
-            Some(Able {
-                level,
+        let pending = |version, seconds| {
+            Some(PendingVersion {
+                version,
                 since: after(seconds),
             })
         };
-        assert_eq!(look(None, 1, Some(1), after(0)), None);
-        assert_eq!(look(None, 1, None, after(1)), None);
-        assert_eq!(look(None, 1, Some(2), after(2)), able(2, 2));
+        assert_eq!(update_pending(None, 1, Some(1), after(0)), None);
+        assert_eq!(update_pending(None, 1, None, after(1)), None);
+        assert_eq!(update_pending(None, 1, Some(2), after(2)), pending(2, 2));
         // One is away, as while it is started again.
-        assert_eq!(look(able(2, 2), 1, None, after(3)), able(2, 2));
+        assert_eq!(
+            update_pending(pending(2, 2), 1, None, after(3)),
+            pending(2, 2)
+        );
         // One has come back as an older release, and then as this one.
-        assert_eq!(look(able(2, 2), 1, Some(1), after(4)), None);
-        assert_eq!(look(None, 1, Some(2), after(5)), able(2, 5));
+        assert_eq!(update_pending(pending(2, 2), 1, Some(1), after(4)), None);
+        assert_eq!(update_pending(None, 1, Some(2), after(5)), pending(2, 5));
         // All can apply even more: what they could apply before comes first.
-        assert_eq!(look(able(2, 5), 1, Some(3), after(6)), able(2, 5));
-        assert_eq!(look(able(2, 5), 2, Some(3), after(7)), able(3, 7));
-        assert_eq!(look(able(3, 7), 1, Some(2), after(8)), able(2, 8));
-        assert_eq!(look(able(3, 7), 3, Some(3), after(9)), None);
+        assert_eq!(
+            update_pending(pending(2, 5), 1, Some(3), after(6)),
+            pending(2, 5)
+        );
+        assert_eq!(
+            update_pending(pending(2, 5), 2, Some(3), after(7)),
+            pending(3, 7)
+        );
+        assert_eq!(
+            update_pending(pending(3, 7), 1, Some(2), after(8)),
+            pending(2, 8)
+        );
+        assert_eq!(update_pending(pending(3, 7), 3, Some(3), after(9)), None);
     }
 }

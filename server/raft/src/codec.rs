@@ -44,30 +44,30 @@ impl From<Malformed> for io::Error {
 }
 
 /// A value with a closed form.
-pub trait Form: Sized {
+pub trait Codec: Sized {
     /// At least as many bytes as [`put`](Self::put) writes, and not many more.
     fn room(&self) -> usize;
     fn put(&self, out: &mut Vec<u8>);
     fn take(from: &mut &[u8]) -> Result<Self, Malformed>;
 }
 
-pub fn encode<T: Form>(value: &T) -> Bytes {
+pub fn encode<T: Codec>(value: &T) -> Bytes {
     let mut out = Vec::with_capacity(value.room());
     value.put(&mut out);
     out.into()
 }
 
 /// Reads the closed form, and leaves what a later release may have added.
-pub fn decode<T: Form>(mut bytes: &[u8]) -> Result<T, Malformed> {
+pub fn decode<T: Codec>(mut bytes: &[u8]) -> Result<T, Malformed> {
     T::take(&mut bytes)
 }
 
 /// Most bytes of a number.
-const NUMBER: usize = 10;
+const MAX_VARINT_BYTES: usize = 10;
 
-impl Form for u64 {
+impl Codec for u64 {
     fn room(&self) -> usize {
-        NUMBER
+        MAX_VARINT_BYTES
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -81,11 +81,11 @@ impl Form for u64 {
 
     fn take(from: &mut &[u8]) -> Result<u64, Malformed> {
         let mut number = 0;
-        for at in 0..NUMBER {
+        for at in 0..MAX_VARINT_BYTES {
             let (&byte, rest) = from.split_first().ok_or(Malformed::Short)?;
             *from = rest;
             let bits = u64::from(byte & 0x7F);
-            if at == NUMBER - 1 && byte > 1 {
+            if at == MAX_VARINT_BYTES - 1 && byte > 1 {
                 break;
             }
             number |= bits << (7 * at);
@@ -97,7 +97,7 @@ impl Form for u64 {
     }
 }
 
-impl Form for bool {
+impl Codec for bool {
     fn room(&self) -> usize {
         1
     }
@@ -128,9 +128,9 @@ fn put_slice(slice: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(slice);
 }
 
-impl Form for Bytes {
+impl Codec for Bytes {
     fn room(&self) -> usize {
-        NUMBER + self.len()
+        MAX_VARINT_BYTES + self.len()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -143,9 +143,9 @@ impl Form for Bytes {
     }
 }
 
-impl Form for String {
+impl Codec for String {
     fn room(&self) -> usize {
-        NUMBER + self.len()
+        MAX_VARINT_BYTES + self.len()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -158,7 +158,7 @@ impl Form for String {
     }
 }
 
-impl Form for () {
+impl Codec for () {
     fn room(&self) -> usize {
         0
     }
@@ -170,7 +170,7 @@ impl Form for () {
     }
 }
 
-impl<T: Form> Form for Option<T> {
+impl<T: Codec> Codec for Option<T> {
     fn room(&self) -> usize {
         1 + self.as_ref().map_or(0, T::room)
     }
@@ -187,7 +187,7 @@ impl<T: Form> Form for Option<T> {
     }
 }
 
-impl<T: Form, E: Form> Form for Result<T, E> {
+impl<T: Codec, E: Codec> Codec for Result<T, E> {
     fn room(&self) -> usize {
         1 + match self {
             Ok(value) => value.room(),
@@ -211,7 +211,7 @@ impl<T: Form, E: Form> Form for Result<T, E> {
     }
 }
 
-impl<T: Form, U: Form> Form for (T, U) {
+impl<T: Codec, U: Codec> Codec for (T, U) {
     fn room(&self) -> usize {
         self.0.room() + self.1.room()
     }
@@ -227,15 +227,15 @@ impl<T: Form, U: Form> Form for (T, U) {
 }
 
 /// A list's length, and then its items as they come.
-fn take_list<T: Form, L: FromIterator<T>>(from: &mut &[u8]) -> Result<L, Malformed> {
+fn take_list<T: Codec, L: FromIterator<T>>(from: &mut &[u8]) -> Result<L, Malformed> {
     let length = u64::take(from)?;
     // Nothing is taken on trust: a length that lies ends with the bytes.
     (0..length).map(|_| T::take(from)).collect()
 }
 
-impl<T: Form> Form for Vec<T> {
+impl<T: Codec> Codec for Vec<T> {
     fn room(&self) -> usize {
-        NUMBER + self.iter().map(T::room).sum::<usize>()
+        MAX_VARINT_BYTES + self.iter().map(T::room).sum::<usize>()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -248,9 +248,9 @@ impl<T: Form> Form for Vec<T> {
     }
 }
 
-impl<T: Form + Ord> Form for BTreeSet<T> {
+impl<T: Codec + Ord> Codec for BTreeSet<T> {
     fn room(&self) -> usize {
-        NUMBER + self.iter().map(T::room).sum::<usize>()
+        MAX_VARINT_BYTES + self.iter().map(T::room).sum::<usize>()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -263,9 +263,9 @@ impl<T: Form + Ord> Form for BTreeSet<T> {
     }
 }
 
-impl<K: Form + Ord, V: Form> Form for BTreeMap<K, V> {
+impl<K: Codec + Ord, V: Codec> Codec for BTreeMap<K, V> {
     fn room(&self) -> usize {
-        NUMBER + self.iter().map(|(k, v)| k.room() + v.room()).sum::<usize>()
+        MAX_VARINT_BYTES + self.iter().map(|(k, v)| k.room() + v.room()).sum::<usize>()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -284,7 +284,7 @@ impl<K: Form + Ord, V: Form> Form for BTreeMap<K, V> {
 /// The closed form of a structure: these fields, in this order.
 macro_rules! fields {
     ($type:ident { $($field:ident),* $(,)? }) => {
-        impl $crate::form::Form for $type {
+        impl $crate::form::Codec for $type {
             fn room(&self) -> usize {
                 0 $(+ self.$field.room())*
             }
@@ -294,7 +294,7 @@ macro_rules! fields {
             }
 
             fn take(from: &mut &[u8]) -> Result<Self, $crate::form::Malformed> {
-                Ok($type { $($field: $crate::form::Form::take(from)?),* })
+                Ok($type { $($field: $crate::form::Codec::take(from)?),* })
             }
         }
     };
@@ -304,7 +304,7 @@ macro_rules! fields {
 macro_rules! variants {
     ($type:ident { $($number:literal: $variant:ident
         $({ $($field:ident),* })? $(( $($item:ident),* ))?),* $(,)? }) => {
-        impl $crate::form::Form for $type {
+        impl $crate::form::Codec for $type {
             fn room(&self) -> usize {
                 1 + match self {
                     $($type::$variant $({ $($field),* })? $(( $($item),* ))? => {
@@ -325,8 +325,8 @@ macro_rules! variants {
             fn take(from: &mut &[u8]) -> Result<Self, $crate::form::Malformed> {
                 Ok(match u64::take(from)? {
                     $($number => {
-                        $($(let $field = $crate::form::Form::take(from)?;)*)?
-                        $($(let $item = $crate::form::Form::take(from)?;)*)?
+                        $($(let $field = $crate::form::Codec::take(from)?;)*)?
+                        $($(let $item = $crate::form::Codec::take(from)?;)*)?
                         $type::$variant $({ $($field),* })? $(( $($item),* ))?
                     })*
                     other => return Err($crate::form::Malformed::Kind(other)),
@@ -343,28 +343,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_as_short_as_they_can_be_and_come_back() {
-        for (number, form) in [
+    fn varints_are_minimal_and_round_trip() {
+        for (number, encoded) in [
             (0, &[0][..]),
             (0x7F, &[0x7F]),
             (0x80, &[0x80, 1]),
             (300, &[0xAC, 2]),
             (u64::MAX, &[255, 255, 255, 255, 255, 255, 255, 255, 255, 1]),
         ] {
-            assert_eq!(encode(&number), form);
-            assert_eq!(decode(form), Ok(number));
+            assert_eq!(encode(&number), encoded);
+            assert_eq!(decode(encoded), Ok(number));
         }
-        let mut too_large = [0xFF; NUMBER];
+        let mut too_large = [0xFF; MAX_VARINT_BYTES];
         assert_eq!(decode::<u64>(&too_large), Err(Malformed::Number));
-        too_large[NUMBER - 1] = 2;
+        too_large[MAX_VARINT_BYTES - 1] = 2;
         assert_eq!(decode::<u64>(&too_large), Err(Malformed::Number));
     }
 
     #[test]
-    fn lengths_that_lie_allocate_nothing() {
-        let lying = encode(&u64::MAX);
-        assert_eq!(decode::<Bytes>(&lying), Err(Malformed::Short));
-        assert_eq!(decode::<Vec<u64>>(&lying), Err(Malformed::Short));
-        assert_eq!(decode::<BTreeMap<u64, bool>>(&lying), Err(Malformed::Short));
+    fn overstated_lengths_do_not_allocate() {
+        let overstated = encode(&u64::MAX);
+        assert_eq!(decode::<Bytes>(&overstated), Err(Malformed::Short));
+        assert_eq!(decode::<Vec<u64>>(&overstated), Err(Malformed::Short));
+        assert_eq!(
+            decode::<BTreeMap<u64, bool>>(&overstated),
+            Err(Malformed::Short)
+        );
     }
 }

@@ -5,30 +5,30 @@ use std::sync::Arc;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use tempfile::TempDir;
-use trireme_state::LEVEL;
+use trireme_state::MAX_CLUSTER_VERSION;
 
 use crate::engine::Engine;
 use crate::entry::Types;
 use crate::log::LogStore;
-use crate::machine::Machine;
 use crate::rocks::{Owner, RocksEngine};
+use crate::state_machine::StateMachine;
 
 struct Builder;
 
-impl StoreBuilder<Types, LogStore, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<Types>> {
+impl StoreBuilder<Types, LogStore, StateMachine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<Types>> {
         let directory = TempDir::new().unwrap();
         let engine: Arc<dyn Engine> =
             Arc::new(RocksEngine::open(directory.path(), &Owner::new(1)).unwrap());
         let log = LogStore::open(engine.clone(), 1 << 20).unwrap();
-        let machine = Machine::open(engine, log.clone(), LEVEL).unwrap();
+        let machine = StateMachine::open(engine, log.clone(), MAX_CLUSTER_VERSION).unwrap();
         Ok((directory, log, machine))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn openrafts_suite_passes() {
-    Suite::<Types, LogStore, Machine, Builder, TempDir>::test_all(Builder)
+    Suite::<Types, LogStore, StateMachine, Builder, TempDir>::test_all(Builder)
         .await
         .unwrap();
 }

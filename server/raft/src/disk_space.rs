@@ -2,7 +2,7 @@
 //!
 //! A failed write would end a replica, so none is let happen: below [`RESERVE_BYTES`] a replica
 //! says that it is low. A leader that is low lets another lead (`heir.rs`), and refuses proposals when too few others
-//! are left for a quorum; below [`LAST_BYTES`] a replica takes no more entries from a leader
+//! are left for a quorum; below [`CRITICAL_BYTES`] a replica takes no more entries from a leader
 //! either, and lets nobody wait for what it has not got. Votes, which are tiny, still fit. Reads go on throughout: where
 //! the replica is behind, at the others.
 
@@ -17,40 +17,40 @@ use tokio_util::sync::CancellationToken;
 /// Room for all memtables, a write-ahead log at its limit and a compaction's output.
 pub const RESERVE_BYTES: u64 = 64 << 20;
 /// Room for what is already in memory, and for votes.
-pub const LAST_BYTES: u64 = 24 << 20;
+pub const CRITICAL_BYTES: u64 = 24 << 20;
 /// Often enough that a fast disk cannot write the reserve in between.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Tells how many bytes are free.
 pub type FreeSpace = Arc<dyn Fn() -> io::Result<u64> + Send + Sync>;
 
 #[derive(Default)]
-pub struct Space {
+pub struct DiskMonitor {
     low: AtomicBool,
-    out: AtomicBool,
+    critical: AtomicBool,
     changed: Notify,
 }
 
-impl Space {
+impl DiskMonitor {
     /// Proposals are refused.
     pub fn low(&self) -> bool {
         self.low.load(Ordering::Acquire)
     }
 
     /// Ends once proposals are refused.
-    pub async fn shortage(&self) {
-        self.until(Space::low).await;
+    pub async fn wait_until_low(&self) {
+        self.until(DiskMonitor::low).await;
     }
 
     /// Ends once entries are refused.
-    pub async fn exhaustion(&self) {
-        self.until(Space::out).await;
+    pub async fn wait_until_critical(&self) {
+        self.until(DiskMonitor::critical).await;
     }
 
-    async fn until(&self, holds: fn(&Space) -> bool) {
+    async fn until(&self, condition: fn(&DiskMonitor) -> bool) {
         loop {
             let changed = self.changed.notified();
-            if holds(self) {
+            if condition(self) {
                 return;
             }
             changed.await;
@@ -58,11 +58,11 @@ impl Space {
     }
 
     /// Entries are refused.
-    pub fn out(&self) -> bool {
-        self.out.load(Ordering::Acquire)
+    pub fn critical(&self) -> bool {
+        self.critical.load(Ordering::Acquire)
     }
 
-    pub fn look(&self, free: &FreeSpace) {
+    pub fn refresh(&self, free: &FreeSpace) {
         let free = match free() {
             Ok(free) => free,
             Err(error) => {
@@ -79,19 +79,19 @@ impl Space {
                 tracing::info!(free, "disk space is back: accepting writes");
             }
         }
-        let out = free < LAST_BYTES;
-        if self.out.swap(out, Ordering::AcqRel) != out {
+        let critical = free < CRITICAL_BYTES;
+        if self.critical.swap(critical, Ordering::AcqRel) != critical {
             self.changed.notify_waiters();
         }
     }
 
-    pub async fn keep_looking(&self, free: FreeSpace, stop: CancellationToken) {
-        let mut ticks = tokio::time::interval(LOOK_EVERY);
+    pub async fn run(&self, free: FreeSpace, stop: CancellationToken) {
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                _ = ticks.tick() => self.look(&free),
+                _ = ticks.tick() => self.refresh(&free),
             }
         }
     }

@@ -14,7 +14,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use trireme_state::{Level, View};
+use trireme_state::{ClusterVersion, View};
 
 /// Where a key lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,14 +83,14 @@ pub trait Engine: Send + Sync + 'static {
     fn current_checkpoint(&self) -> Option<Arc<dyn Checkpoint>>;
 
     /// A place to receive a copy made by another replica.
-    fn receive(&self) -> io::Result<Box<dyn Incoming>>;
+    fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>>;
 
     /// Replaces the state column by the checkpoint's and writes `with` (to other columns), at once
     /// or not at all, durably; then makes the checkpoint the current one.
     fn install(&self, checkpoint: Arc<dyn Checkpoint>, with: Vec<Write>, done: Done);
 
     /// Durably closes the store to releases that do not know this level, and never opens it to them again.
-    fn raise(&self, level: Level, done: Done);
+    fn require_cluster_version(&self, version: ClusterVersion, done: Done);
 
     /// Nothing is written any more: whoever opens the store next finds it whole, or is told that it is not.
     fn close(&self, done: Done);
@@ -115,7 +115,7 @@ pub trait Checkpoint: Send + Sync + 'static {
 }
 
 /// A copy being received. Dropped before it is finished, it leaves nothing.
-pub trait Incoming: Send {
+pub trait IncomingCheckpoint: Send {
     fn write(&mut self, file: &str, offset: u64, data: &[u8]) -> io::Result<()>;
 
     /// Everything has been written: make it readable. An error says that it is not a whole copy.

@@ -15,7 +15,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = Member,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
-        AsyncRuntime = crate::pace::Pace,
+        AsyncRuntime = crate::timer::CoarseTimerRuntime,
 );
 
 pub type LogId = openraft::alias::LogIdOf<Types>;

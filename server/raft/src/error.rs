@@ -1,6 +1,6 @@
 //! What can go wrong, by operation.
 
-use trireme_state::{Level, RangeError, Revision};
+use trireme_state::{ClusterVersion, RangeError, Revision};
 
 /// Why a proposal was not answered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -20,10 +20,13 @@ pub enum ProposeError {
         "the command is of level {needed}, and the servers have agreed on no more than level {agreed}; `trireme status` \
          shows which of them hold it back"
     )]
-    Level { needed: Level, agreed: Level },
+    ClusterVersion {
+        needed: ClusterVersion,
+        agreed: ClusterVersion,
+    },
     /// Surely not proposed: a value could not be brought into the form in which it is kept.
     #[error("nothing was written, for it could not be encrypted: {0}")]
-    Unsealed(String),
+    Encryption(String),
     /// Proposed, or perhaps proposed, but its outcome is not known: it may still be applied.
     /// Only a caller whose command carries its own precondition may repeat it.
     #[error("the outcome of the command is unknown: {0}")]
@@ -35,7 +38,7 @@ pub enum ProposeError {
 
 impl ProposeError {
     /// Whether it is certain that the command was not, and will not be, applied.
-    pub fn surely_not_applied(&self) -> bool {
+    pub fn definitely_not_applied(&self) -> bool {
         !matches!(self, ProposeError::Unknown(_))
     }
 }
@@ -86,9 +89,9 @@ pub enum MembershipError {
     #[error("the cluster is initialized already")]
     Initialized,
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     #[error("the change did not finish within {0} ms; it may still do so")]
-    Unfinished(u64),
+    TimedOut(u64),
     #[error("this server has stopped: {0}")]
     Stopped(String),
 }

@@ -10,15 +10,15 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use openraft::vote::leader_id_std::CommittedLeaderId;
-use trireme_state::{LEVEL, Revision};
+use trireme_state::{MAX_CLUSTER_VERSION, Revision};
 
+use crate::codec::{decode, encode};
 use crate::engine::{Column, Done, Engine, Write};
 use crate::entry::{LogId, Membership, StoredMembership, Vote};
-use crate::form::{decode, encode};
 use crate::log::{END, LogStore, PURGED, VOTE};
-use crate::machine::{APPLIED, AppliedState, Machine, meta, writes};
 use crate::member::Member;
 use crate::rocks::{Owner, RocksEngine};
+use crate::state_machine::{APPLIED, AppliedState, StateMachine, meta, writes};
 
 /// Of a state that is copied in, written at once.
 const BATCH_BYTES: usize = 4 << 20;
@@ -36,7 +36,7 @@ pub struct Survivor {
 pub type Pair = (Bytes, Bytes);
 
 /// Makes a store in `directory`, which holds none, with this state and `member` as the only one.
-pub fn found(
+pub fn restore_store(
     directory: &Path,
     owner: &Owner,
     member: Member,
@@ -45,8 +45,8 @@ pub fn found(
     std::fs::create_dir_all(directory)?;
     let engine = RocksEngine::open(directory, owner)?;
     if engine.last(Column::State)?.is_some() || engine.get(Column::Meta, VOTE)?.is_some() {
-        let taken = format!("{} holds a store already", directory.display());
-        return Err(io::Error::new(io::ErrorKind::AlreadyExists, taken));
+        let message = format!("{} holds a store already", directory.display());
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
     }
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for pair in state {
@@ -64,7 +64,7 @@ pub fn found(
     }
     engine.write(batch)?;
     let first = LogId::new(CommittedLeaderId::new(1), 1);
-    settle(
+    reset_to_single_member(
         &engine,
         owner.server,
         member,
@@ -74,7 +74,7 @@ pub fn found(
 }
 
 /// What there is to be saved. Changes nothing of what the store holds.
-pub fn look(directory: &Path, owner: &Owner) -> io::Result<Survivor> {
+pub fn inspect(directory: &Path, owner: &Owner) -> io::Result<Survivor> {
     let engine = Arc::new(RocksEngine::open(directory, owner)?);
     let (log, machine) = open(&engine)?;
     let (applied, membership) = machine.last_applied().clone();
@@ -91,7 +91,7 @@ pub fn look(directory: &Path, owner: &Owner) -> io::Result<Survivor> {
 }
 
 /// Makes `member`, whose store this is, the only one of its cluster. All that its log has is applied.
-pub fn reclaim(directory: &Path, owner: &Owner, member: Member) -> io::Result<Survivor> {
+pub fn force_new_cluster(directory: &Path, owner: &Owner, member: Member) -> io::Result<Survivor> {
     let engine = Arc::new(RocksEngine::open(directory, owner)?);
     let (log, mut machine) = open(&engine)?;
     let unapplied = machine.catch_up()?;
@@ -109,7 +109,7 @@ pub fn reclaim(directory: &Path, owner: &Owner, member: Member) -> io::Result<Su
     let term = vote
         .map_or(0, |vote| vote.leader_id.term)
         .max(last.leader_id.term);
-    settle(
+    reset_to_single_member(
         &engine,
         owner.server,
         member,
@@ -119,9 +119,9 @@ pub fn reclaim(directory: &Path, owner: &Owner, member: Member) -> io::Result<Su
     Ok(survivor)
 }
 
-fn open(engine: &Arc<RocksEngine>) -> io::Result<(LogStore, Machine)> {
+fn open(engine: &Arc<RocksEngine>) -> io::Result<(LogStore, StateMachine)> {
     let log = LogStore::open(engine.clone(), u64::MAX)?;
-    let machine = Machine::open(engine.clone(), log.clone(), LEVEL)?;
+    let machine = StateMachine::open(engine.clone(), log.clone(), MAX_CLUSTER_VERSION)?;
     Ok((log, machine))
 }
 
@@ -139,7 +139,7 @@ fn survivor(
 }
 
 /// Ends the history before this, and leaves the log empty behind `last`.
-fn settle(
+fn reset_to_single_member(
     engine: &RocksEngine,
     id: u64,
     member: Member,
@@ -148,7 +148,7 @@ fn settle(
 ) -> io::Result<()> {
     loop {
         let mut step = None;
-        engine.with_state(&mut |view| step = Some(trireme_state::leap(view)));
+        engine.with_state(&mut |view| step = Some(trireme_state::bump_revision(view)));
         let step = step.ok_or_else(|| io::Error::other("the state was not lent"))?;
         let (mutations, done) = step.map_err(io::Error::other)?;
         engine.write(writes(mutations))?;
@@ -156,9 +156,9 @@ fn settle(
             break;
         }
     }
-    let alone = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, member)]))
+    let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, member)]))
         .map_err(io::Error::other)?;
-    let state: AppliedState = (Some(last), StoredMembership::new(Some(last), alone));
+    let state: AppliedState = (Some(last), StoredMembership::new(Some(last), membership));
     let put = |key: &'static [u8], value| Write::Put {
         column: Column::Meta,
         key: Bytes::from_static(key),
@@ -180,10 +180,11 @@ fn settle(
 
 /// Waits for an engine's callback.
 fn wait(start: impl FnOnce(Done)) -> io::Result<()> {
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     start(Box::new(move |result| {
-        tell.send(result).ok();
+        sender.send(result).ok();
     }));
-    told.recv()
+    receiver
+        .recv()
         .unwrap_or_else(|_| Err(io::Error::other("the disk was closed")))
 }

@@ -13,66 +13,66 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Response, Status};
 use trireme_proto::raft::{Payload, Payloads};
 
-use crate::gather::Gathering;
+use crate::batch_delay::Batcher;
 use crate::link::Link;
 
 /// In one call. Each answer may hold an object that was replaced, and so many of the largest fit into a message.
-const CALL_PROPOSALS: usize = 32;
+const MAX_BATCH_PROPOSALS: usize = 32;
 /// No further proposal joins a call that has so many bytes.
-const CALL_BYTES: usize = 256 << 10;
+const MAX_BATCH_BYTES: usize = 256 << 10;
 
-type Answer = Result<Payload, Status>;
+type ForwardResult = Result<Payload, Status>;
 
-struct Waiting {
+struct PendingProposal {
     leader: Arc<Link>,
     message: Payload,
-    answer: oneshot::Sender<Answer>,
+    responder: oneshot::Sender<ForwardResult>,
 }
 
 /// Where proposals are handed in.
-pub struct Forwarding {
-    queue: mpsc::Sender<Waiting>,
+pub struct ForwardQueue {
+    queue: mpsc::Sender<PendingProposal>,
 }
 
 /// The other end, for the task that sends them.
-pub struct Forwarded {
-    rounds: Gathering<Waiting>,
+pub struct ForwardWorker {
+    batches: Batcher<PendingProposal>,
 }
 
-impl Forwarding {
-    pub fn new() -> (Forwarding, Forwarded) {
-        let (queue, rounds) = Gathering::new();
-        (Forwarding { queue }, Forwarded { rounds })
+impl ForwardQueue {
+    pub fn new() -> (ForwardQueue, ForwardWorker) {
+        let (queue, rounds) = Batcher::new();
+        (ForwardQueue { queue }, ForwardWorker { batches: rounds })
     }
 
     /// The leader's answer to one proposal.
-    pub async fn ask(&self, leader: Arc<Link>, message: Payload) -> Answer {
-        let (answer, answered) = oneshot::channel();
-        let waiting = Waiting {
+    pub async fn forward(&self, leader: Arc<Link>, message: Payload) -> ForwardResult {
+        let (answer, response) = oneshot::channel();
+        let pending = PendingProposal {
             leader,
             message,
-            answer,
+            responder: answer,
         };
         // Nobody sends it after a stop: the dropped sender says so.
-        self.queue.send(waiting).await.ok();
-        answered
+        self.queue.send(pending).await.ok();
+        response
             .await
             .unwrap_or_else(|_| Err(Status::cancelled("the call was given up")))
     }
 }
 
-impl Forwarded {
+impl ForwardWorker {
     /// Sends what arrives until `stop`. A call is given up after `limit`, when nobody waits for it any more.
-    pub async fn send(mut self, limit: Duration, stop: CancellationToken) {
+    pub async fn run(mut self, limit: Duration, stop: CancellationToken) {
         // Each ends with the number of its proposals.
         let mut calls: JoinSet<usize> = JoinSet::new();
-        let mut under_way = 0;
+        let mut in_flight = 0;
         loop {
-            let round = self.rounds.next(|| {
+            let round = self.batches.next(|| {
                 while let Some(ended) = calls.try_join_next() {
-                    under_way -= ended.unwrap_or(0);
+                    in_flight -= ended.unwrap_or(0);
                 }
-                under_way
+                in_flight
             });
             let Some(Some(round)) = stop.run_until_cancelled(round).await else {
                 break;
@@ -81,20 +81,18 @@ impl Forwarded {
             while let Some(first) = rest.next() {
                 let leader = first.leader.clone();
                 let mut bytes = first.message.data.len();
-                let mut together = vec![first];
-                while together.len() < CALL_PROPOSALS
-                    && bytes < CALL_BYTES
+                let mut batch = vec![first];
+                while batch.len() < MAX_BATCH_PROPOSALS
+                    && bytes < MAX_BATCH_BYTES
                     && let Some(next) = rest.next_if(|next| Arc::ptr_eq(&next.leader, &leader))
                 {
                     bytes += next.message.data.len();
-                    together.push(next);
+                    batch.push(next);
                 }
-                let count = together.len();
-                under_way += count;
+                let count = batch.len();
+                in_flight += count;
                 calls.spawn(async move {
-                    tokio::time::timeout(limit, call(&leader, together))
-                        .await
-                        .ok();
+                    tokio::time::timeout(limit, call(&leader, batch)).await.ok();
                     count
                 });
             }
@@ -103,26 +101,29 @@ impl Forwarded {
     }
 }
 
-async fn call(leader: &Arc<Link>, together: Vec<Waiting>) {
-    if together.len() > 1 {
-        let all = together.iter().map(|it| it.message.clone()).collect();
-        let answers: Option<Vec<Answer>> = match leader.client().propose_all(Payloads { all }).await
-        {
-            Ok(answers) => Some(answers.into_inner().all.into_iter().map(Ok).collect()),
-            // A leader of the first release.
-            Err(status) if status.code() == Code::Unimplemented => None,
-            Err(status) => Some(vec![Err(status); together.len()]),
-        };
-        if let Some(answers) = answers {
-            for (waiting, answer) in together.into_iter().zip(answers) {
-                waiting.answer.send(answer).ok();
+async fn call(leader: &Arc<Link>, batch: Vec<PendingProposal>) {
+    if batch.len() > 1 {
+        let all = batch.iter().map(|it| it.message.clone()).collect();
+        let responses: Option<Vec<ForwardResult>> =
+            match leader.client().propose_all(Payloads { all }).await {
+                Ok(responses) => Some(responses.into_inner().all.into_iter().map(Ok).collect()),
+                // A leader of the first release.
+                Err(status) if status.code() == Code::Unimplemented => None,
+                Err(status) => Some(vec![Err(status); batch.len()]),
+            };
+        if let Some(responses) = responses {
+            for (pending, answer) in batch.into_iter().zip(responses) {
+                pending.responder.send(answer).ok();
             }
             return;
         }
     }
-    join_all(together.into_iter().map(|waiting| async move {
-        let answer = leader.client().propose(waiting.message).await;
-        waiting.answer.send(answer.map(Response::into_inner)).ok();
+    join_all(batch.into_iter().map(|pending| async move {
+        let answer = leader.client().propose(pending.message).await;
+        pending
+            .responder
+            .send(answer.map(Response::into_inner))
+            .ok();
     }))
     .await;
 }

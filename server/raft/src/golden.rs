@@ -3,7 +3,7 @@
 //!
 //! The newest of them is written by this file: `TRIREME_RECORD=FILE cargo test -p trireme-raft recorded`.
 
-mod released;
+mod first_release;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -18,28 +18,28 @@ use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 use trireme_proto::raft::{DescribeRequest, Description, Payload, Payloads, SnapshotChunk};
 use trireme_state::{Command, Compare, KeyValue, Operation, OperationResult, Reply, Txn, TxnReply};
 
+use crate::codec::{Codec, Malformed, decode, encode};
 use crate::entry::{
     Entry, LogId, Membership, Proposal, SnapshotMeta, StoredMembership, Types, Vote,
 };
-use crate::form::{Form, Malformed, decode, encode};
 use crate::member::Member;
 use crate::message::{
-    ChangeAnswer, ChangeMessage, ProposeAnswer, ProposeMessage, ReadAnswer, SnapshotHeader,
-    VoteMessage,
+    ChangeMessage, ChangeResponse, ProposeMessage, ProposeResponse, ReadIndexResponse,
+    SnapshotHeader, VoteMessage,
 };
 
 /// A value as it is written, and what comes of reading it and writing it again.
 struct Sample {
     name: &'static str,
     bytes: Bytes,
-    again: fn(&[u8]) -> Result<Bytes, Malformed>,
+    reencode: fn(&[u8]) -> Result<Bytes, Malformed>,
 }
 
-fn sample<T: Form>(name: &'static str, value: T) -> Sample {
+fn sample<T: Codec>(name: &'static str, value: T) -> Sample {
     Sample {
         name,
         bytes: encode(&value),
-        again: |bytes| Ok(encode(&decode::<T>(bytes)?)),
+        reencode: |bytes| Ok(encode(&decode::<T>(bytes)?)),
     }
 }
 
@@ -156,12 +156,12 @@ fn applied_nothing() -> (Option<LogId>, StoredMembership) {
 }
 
 fn consensus() -> Vec<Sample> {
-    let ask = VoteRequest::<Types> {
+    let request = VoteRequest::<Types> {
         vote: vote(false),
         last_log_id: Some(log_id(299, 1002)),
         leadership_transfer: true,
     };
-    let answer = VoteResponse::<Types> {
+    let response = VoteResponse::<Types> {
         vote: vote(true),
         vote_granted: true,
         last_log_id: None,
@@ -173,17 +173,17 @@ fn consensus() -> Vec<Sample> {
         leader_commit: Some(log_id(299, 998)),
     };
     let transfer = TransferLeaderRequest::<Types>::new(vote(true), 2, Some(log_id(300, 1002)));
-    let transferred = |answer: TransferLeaderResponse<Types>| answer;
-    let appended = |answer: StreamAppendResult<Types>| answer;
+    let transferred = |response: TransferLeaderResponse<Types>| response;
+    let appended = |response: StreamAppendResult<Types>| response;
     let (last_log_id, last_membership) = applied(1002);
     let meta = SnapshotMeta {
         last_log_id,
         last_membership,
     };
     vec![
-        sample("vote", VoteMessage::Vote(ask.clone())),
-        sample("vote before", VoteMessage::PreVote(ask)),
-        sample("vote answer", answer),
+        sample("vote", VoteMessage::Vote(request.clone())),
+        sample("vote before", VoteMessage::PreVote(request)),
+        sample("vote answer", response),
         sample("append", append(entries())),
         sample("append nothing", append(Vec::new())),
         sample("append done", appended(Ok(Some(log_id(300, 1002))))),
@@ -227,8 +227,8 @@ fn consensus() -> Vec<Sample> {
 }
 
 fn requests() -> Vec<Sample> {
-    let why = || "because".to_owned();
-    let applied = |reply| ProposeAnswer::Applied { index: 1001, reply };
+    let reason = || "because".to_owned();
+    let applied = |reply| ProposeResponse::Applied { index: 1001, reply };
     let member = Member {
         name: "d".into(),
         peer_address: "[fd00::4]:6444".into(),
@@ -242,31 +242,52 @@ fn requests() -> Vec<Sample> {
             "propose compacted",
             applied(Reply::Compacted { revision: 700 }),
         ),
-        sample("propose refused", applied(Reply::Refused { reason: why() })),
+        sample(
+            "propose refused",
+            applied(Reply::Rejected { reason: reason() }),
+        ),
         sample(
             "propose not leader",
-            ProposeAnswer::NotLeader { leader: Some(2) },
+            ProposeResponse::NotLeader { leader: Some(2) },
         ),
-        sample("propose disk full", ProposeAnswer::DiskFull { why: why() }),
-        sample("propose unknown", ProposeAnswer::Unknown { why: why() }),
-        sample("read index", ReadAnswer::Index(1002)),
-        sample("read not leader", ReadAnswer::NotLeader { leader: None }),
-        sample("read failed", ReadAnswer::Failed { why: why() }),
+        sample(
+            "propose disk full",
+            ProposeResponse::DiskFull { reason: reason() },
+        ),
+        sample(
+            "propose unknown",
+            ProposeResponse::Unknown { reason: reason() },
+        ),
+        sample("read index", ReadIndexResponse::Index(1002)),
+        sample(
+            "read not leader",
+            ReadIndexResponse::NotLeader { leader: None },
+        ),
+        sample(
+            "read failed",
+            ReadIndexResponse::Failed { reason: reason() },
+        ),
         sample("change add", ChangeMessage::AddLearner { id: 4, member }),
         sample("change promote", ChangeMessage::Promote { id: 4 }),
         sample("change remove", ChangeMessage::Remove { id: 4 }),
         sample("change transfer", ChangeMessage::TransferLeader { to: 4 }),
-        sample("change done", ChangeAnswer::Done),
+        sample("change done", ChangeResponse::Done),
         sample(
             "change not leader",
-            ChangeAnswer::NotLeader { leader: Some(2) },
+            ChangeResponse::NotLeader { leader: Some(2) },
         ),
-        sample("change refused", ChangeAnswer::Refused { why: why() }),
+        sample(
+            "change refused",
+            ChangeResponse::Rejected { reason: reason() },
+        ),
         sample(
             "change unfinished",
-            ChangeAnswer::Unfinished { after_ms: 60_000 },
+            ChangeResponse::TimedOut { after_ms: 60_000 },
         ),
-        sample("change stopped", ChangeAnswer::Stopped { why: why() }),
+        sample(
+            "change stopped",
+            ChangeResponse::Stopped { reason: reason() },
+        ),
     ]
 }
 
@@ -292,17 +313,17 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 /// Level 2 and the protobuf envelopes, first recorded for release 5c8f601f.
-fn level_2_samples() -> Vec<Sample> {
+fn version_2_samples() -> Vec<Sample> {
     fn message<T: prost::Message + Default>(name: &'static str, value: T) -> Sample {
         Sample {
             name,
             bytes: value.encode_to_vec().into(),
-            again: |bytes| Ok(T::decode(bytes).unwrap().encode_to_vec().into()),
+            reencode: |bytes| Ok(T::decode(bytes).unwrap().encode_to_vec().into()),
         }
     }
     let raise = Entry {
         log_id: log_id(300, 1003),
-        payload: EntryPayload::Normal(Proposal::encode(&Command::Raise { level: 2 })),
+        payload: EntryPayload::Normal(Proposal::encode(&Command::FinalizeVersion { version: 2 })),
     };
     let payload = Payload {
         data: "data".into(),
@@ -341,7 +362,7 @@ fn assert_recorded(samples: Vec<Sample>, recording: &str) {
     for sample in samples {
         let (name, expected) = (sample.name, recorded[sample.name]);
         assert_eq!(hex(&sample.bytes), expected, "{name}");
-        let reencoded = (sample.again)(&bytes(expected)).unwrap();
+        let reencoded = (sample.reencode)(&bytes(expected)).unwrap();
         assert_eq!(hex(&reencoded), expected, "{name}");
     }
 }
@@ -355,7 +376,7 @@ fn encodings_match_release_12b4c14() {
 #[test]
 fn encodings_match_release_5c8f601f() {
     let mut samples = samples();
-    samples.extend(level_2_samples());
+    samples.extend(version_2_samples());
     if let Some(file) = std::env::var_os("TRIREME_RECORD") {
         let lines = samples
             .iter()
@@ -368,23 +389,37 @@ fn encodings_match_release_5c8f601f() {
 }
 
 /// A field that no release knows: number 15, the text "later".
-const LATER: &[u8] = b"\x7A\x05later";
+const UNKNOWN_FIELD: &[u8] = b"\x7A\x05later";
 
 #[test]
-fn what_a_later_release_adds_is_left_by_this_one_and_by_the_first() {
-    for Sample { name, bytes, again } in samples() {
-        let later = [&bytes, LATER].concat();
-        assert_eq!(hex(&again(&later).unwrap()), hex(&bytes), "{name}");
-        assert_eq!(hex(&released::read(name, &later)), hex(&bytes), "{name}");
+fn unknown_trailing_fields_are_ignored_by_this_and_the_first_release() {
+    for Sample {
+        name,
+        bytes,
+        reencode,
+    } in samples()
+    {
+        let later = [&bytes, UNKNOWN_FIELD].concat();
+        assert_eq!(hex(&reencode(&later).unwrap()), hex(&bytes), "{name}");
+        assert_eq!(
+            hex(&first_release::read(name, &later)),
+            hex(&bytes),
+            "{name}"
+        );
     }
 }
 
 #[test]
-fn what_is_cut_short_is_refused() {
-    for Sample { name, bytes, again } in samples() {
+fn truncated_input_is_rejected() {
+    for Sample {
+        name,
+        bytes,
+        reencode,
+    } in samples()
+    {
         for length in 0..bytes.len() {
             assert_eq!(
-                again(&bytes[..length]),
+                reencode(&bytes[..length]),
                 Err(Malformed::Short),
                 "{name}: {length}"
             );

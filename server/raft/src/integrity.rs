@@ -5,43 +5,43 @@
 
 use std::io;
 
-use trireme_state::Level;
+use trireme_state::ClusterVersion;
 
+use crate::codec::{Codec, decode};
 use crate::engine::{Column, Engine};
 use crate::entry::{LogId, StoredMembership, Vote};
-use crate::form::{Form, decode};
 use crate::log::{END, PURGED, VOTE, key};
-use crate::machine::APPLIED;
+use crate::state_machine::APPLIED;
 
 /// How far a store goes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reach {
+pub struct StoreBounds {
     /// The last entry of the log, also where it was purged since.
     pub last: Option<u64>,
     /// The last entry that is no longer kept.
     pub purged: Option<u64>,
     pub applied: Option<u64>,
-    pub level: Level,
+    pub cluster_version: ClusterVersion,
 }
 
-fn record<T: Form>(engine: &dyn Engine, key: &'static [u8]) -> io::Result<Option<T>> {
+fn read_record<T: Codec>(engine: &dyn Engine, key: &'static [u8]) -> io::Result<Option<T>> {
     let found = engine.get(Column::Meta, key)?;
     let read = found.map(|bytes| decode::<T>(&bytes)).transpose();
-    read.map_err(|malformed| {
+    read.map_err(|error| {
         let name = String::from_utf8_lossy(key);
-        damaged(format!("the record {name:?} cannot be read: {malformed}"))
+        damaged(format!("the record {name:?} cannot be read: {error}"))
     })
 }
 
-fn damaged(what: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn damaged(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 /// An error says what is missing.
-pub fn examine(engine: &dyn Engine) -> io::Result<Reach> {
-    let vote: Option<Vote> = record(engine, VOTE)?;
-    let purged: Option<LogId> = record(engine, PURGED)?;
-    let applied: Option<(Option<LogId>, StoredMembership)> = record(engine, APPLIED)?;
+pub fn check_integrity(engine: &dyn Engine) -> io::Result<StoreBounds> {
+    let vote: Option<Vote> = read_record(engine, VOTE)?;
+    let purged: Option<LogId> = read_record(engine, PURGED)?;
+    let applied: Option<(Option<LogId>, StoredMembership)> = read_record(engine, APPLIED)?;
     let applied = applied.and_then(|(log_id, _)| log_id).map(|id| id.index);
     let purged = purged.map(|id| id.index);
 
@@ -77,11 +77,13 @@ pub fn examine(engine: &dyn Engine) -> io::Result<Reach> {
     let mut meta = None;
     engine.with_state(&mut |view| meta = Some(trireme_state::meta(view)));
     let meta = meta.ok_or_else(|| io::Error::other("the state was not lent"))?;
-    let level = meta.map_err(|error| damaged(error.to_string()))?.level;
-    Ok(Reach {
+    let cluster_version = meta
+        .map_err(|error| damaged(error.to_string()))?
+        .cluster_version;
+    Ok(StoreBounds {
         last,
         purged,
         applied,
-        level,
+        cluster_version,
     })
 }

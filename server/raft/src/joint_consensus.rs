@@ -16,26 +16,26 @@ use crate::entry::LogId;
 use crate::replica::Core;
 
 /// A change that is between its steps at two looks is one that nobody goes on with.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Core {
     /// Where the log has the first step of a change without its second.
-    fn half_done(&self) -> Option<LogId> {
+    fn joint_config_id(&self) -> Option<LogId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let config = &metrics.membership_config;
-        let half = config.membership().get_joint_config().len() > 1;
-        half.then(|| *config.log_id()).flatten()
+        let is_joint = config.membership().get_joint_config().len() > 1;
+        is_joint.then(|| *config.log_id()).flatten()
     }
 
     /// For as long as this replica runs.
-    pub async fn finish_changes(self: Arc<Self>) {
+    pub async fn complete_joint_consensus(self: Arc<Self>) {
         let mut leadership = self.leadership.clone();
-        let mut before = None;
+        let mut previous = None;
         loop {
-            let leads = leadership.borrow_and_update().is_leader;
-            let half_done = self.half_done().filter(|_| leads);
-            if half_done.is_some() && half_done == before {
+            let is_leader = leadership.borrow_and_update().is_leader;
+            let joint_id = self.joint_config_id().filter(|_| is_leader);
+            if joint_id.is_some() && joint_id == previous {
                 // To the voters that there are to be anyway.
                 let second_step = ChangeMembers::AddVoterIds(BTreeSet::new());
                 match self.raft.change_membership(second_step, false).await {
@@ -45,11 +45,11 @@ impl Core {
                     }
                 }
             }
-            before = half_done;
+            previous = joint_id;
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = tokio::time::sleep(LOOK), if leads => {}
-                changed = leadership.changed(), if !leads => if changed.is_err() { return },
+                () = tokio::time::sleep(POLL_INTERVAL), if is_leader => {}
+                changed = leadership.changed(), if !is_leader => if changed.is_err() { return },
             }
         }
     }

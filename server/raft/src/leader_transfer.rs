@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 
-use crate::message::ChangeAnswer;
+use crate::message::ChangeResponse;
 use crate::replica::Core;
 
 /// Before each try. By then every follower has said whether its own disk is full: disks that many write the same to fill
 /// up at the same time, and a leader that is elected among full disks can serve nobody, while one that stays can be read.
-const PAUSE: Duration = Duration::from_millis(500);
+const TRANSFER_DELAY: Duration = Duration::from_millis(500);
 
 impl Core {
     /// Who is to lead in this full leader's place: the furthest of the voters with room, if those are a quorum.
-    pub fn heir(&self) -> Option<u64> {
+    pub fn transfer_target(&self) -> Option<u64> {
         if !self.space.low() || !self.leadership.borrow().is_leader {
             return None;
         }
-        let mut full = self.links.full();
+        let mut full = self.links.peers_with_full_disk();
         full.push(self.id);
         if !self.is_quorum_without(&full) {
             return None;
@@ -36,23 +36,23 @@ impl Core {
     }
 
     /// For as long as this replica runs.
-    pub async fn make_way(self: Arc<Self>) {
+    pub async fn transfer_when_disk_full(self: Arc<Self>) {
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = self.space.shortage() => {}
+                () = self.space.wait_until_low() => {}
             }
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = tokio::time::sleep(PAUSE) => {}
+                () = tokio::time::sleep(TRANSFER_DELAY) => {}
             }
-            if let Some(heir) = self.heir() {
-                match self.transfer_as_leader(heir).await {
-                    ChangeAnswer::Done => {
-                        tracing::warn!(heir, "this server's disk is full: another leads now");
+            if let Some(transferee) = self.transfer_target() {
+                match self.transfer_as_leader(transferee).await {
+                    ChangeResponse::Done => {
+                        tracing::warn!(transferee, "this server's disk is full: another leads now");
                     }
-                    answer => {
-                        tracing::debug!(heir, %answer, "nobody leads in this full server's place")
+                    response => {
+                        tracing::debug!(transferee, %response, "nobody leads in this full server's place")
                     }
                 }
             }

@@ -9,7 +9,7 @@
 //! - An error that does not say [`Unknown`](ProposeError::Unknown) means that nothing was done.
 //! - A watch has no gap and no repeat, on whichever replica it goes on.
 //! - A full disk refuses writes before it can break anything; reads go on.
-//! - What a [`Sealing`] seals on its way in lies sealed everywhere, and is opened on its way out.
+//! - What a [`Encryption`] seals on its way in lies sealed everywhere, and is opened on its way out.
 //!
 //! The disk is an [`Engine`](engine::Engine): [`RocksEngine`](rocks::RocksEngine), or a
 //! simulator's. The network is a [`Dial`](dial::Dial) outwards and, inwards, whatever stream of
@@ -21,59 +21,59 @@
 
 #![forbid(unsafe_code)]
 
-mod contact;
 pub mod dial;
+pub mod disk_space;
 pub mod engine;
+mod quorum_health;
 pub mod rocks;
-pub mod space;
 
-mod agreement;
-pub mod alone;
 mod applied;
-mod barrier;
+mod batch_delay;
+mod cluster_version;
+mod codec;
 #[cfg(test)]
 mod conformance;
 mod describe;
+mod encryption_at_rest;
 mod entry;
 mod error;
-mod extent;
-mod form;
+pub mod force_new_cluster;
 mod forward;
-mod gather;
+#[cfg(test)]
+mod golden;
 mod heartbeat;
-mod heir;
-mod intake;
+mod integrity;
+mod joint_consensus;
+mod leader_transfer;
 mod link;
 mod log;
-mod machine;
+#[cfg(test)]
+mod log_buffer;
+mod log_size;
 mod member;
 mod membership;
 mod message;
 mod network;
-mod pace;
+mod proposal_queue;
 mod propose;
 mod quorum_check;
-#[cfg(test)]
-mod recorded;
+mod read_cache;
+mod read_index;
 mod replica;
-mod sealing;
 mod service;
-mod steady;
+mod state_machine;
+mod timer;
 mod timing;
-mod unfinished;
-#[cfg(test)]
-mod unwritten;
 mod watch;
-mod whole;
 
 #[doc(hidden)]
-pub use agreement::Release;
+pub use cluster_version::Release;
 pub use dial::{Dial, NoDial, PeerStream, TcpDial, TlsDial};
+pub use encryption_at_rest::Encryption;
 pub use error::{MembershipError, OpenError, ProposeError, ReadError, WatchError};
-pub use member::{Leadership, Member, ReplicaStatus, Rise, Role};
+pub use member::{Finalization, Leadership, Member, ReplicaStatus, Role};
 pub use propose::MAX_COMMAND_BYTES;
 pub use replica::{Replica, ReplicaConfig, Storage};
-pub use sealing::Sealing;
 pub use service::{RaftService, serve_connection, serve_listener};
 pub use timing::{HEARTBEAT_MIN_MS, Timing};
 pub use watch::{Watch, WatchBatch};

@@ -25,11 +25,11 @@ use crate::member::Member;
 use crate::timing::Timing;
 
 /// First pause after a failed dial; doubles with each further one.
-const DIAL_PAUSE_MS: u64 = 25;
+const INITIAL_DIAL_BACKOFF_MS: u64 = 25;
 /// Last pause: a peer that comes back is found within this.
-const DIAL_PAUSE_MAX_MS: u64 = 800;
+const MAX_DIAL_BACKOFF_MS: u64 = 800;
 /// Dials in a row that fail before the log says so: about a second.
-const REPORTED_FAILURES: u32 = 4;
+const FAILURES_BEFORE_WARNING: u32 = 4;
 /// The largest message between servers: a batch of entries of which one may be very large.
 pub const MAX_MESSAGE_BYTES: usize = 64 << 20;
 /// What a peer may send ahead on one stream, and on the connection.
@@ -50,16 +50,16 @@ impl Error for NotSent {}
 /// Names, in a request, the server that it is meant for. Another may answer at its address: one that came with a
 /// wiped disk and a new id, of which the sender has not heard. Did that one answer for its predecessor, it would
 /// have promised what the predecessor promised otherwise.
-pub const ADDRESSEE: &str = "trireme-server-id";
+pub const SERVER_ID_HEADER: &str = "trireme-server-id";
 /// Names, in a request, the level of its forms: see [`form`](crate::form). Without it they are those of level 1, as all are
 /// that this release sends.
-pub const FORMS: &str = "trireme-level";
+pub const ENCODING_VERSION_HEADER: &str = "trireme-level";
 /// The code of the refusal to answer for another server, or to read what only a later release can.
-pub const REFUSED: tonic::Code = tonic::Code::FailedPrecondition;
+pub const REJECTED_CODE: tonic::Code = tonic::Code::FailedPrecondition;
 
 /// Whether a failed call certainly never reached the peer.
 pub fn not_sent(status: &tonic::Status) -> bool {
-    if status.code() == REFUSED {
+    if status.code() == REJECTED_CODE {
         return true;
     }
     let mut cause = status.source();
@@ -103,12 +103,12 @@ impl Links {
         let link = links
             .entry((id, purpose))
             .or_insert_with(|| self.link(id, member));
-        link.follow(member);
+        link.update_member(member);
         link.clone()
     }
 
     /// Peers that have said that their disks are full.
-    pub fn full(&self) -> Vec<u64> {
+    pub fn peers_with_full_disk(&self) -> Vec<u64> {
         let links = self
             .links
             .lock()
@@ -167,7 +167,7 @@ impl State {
 
 impl Link {
     /// Where the peer is now. Whoever holds the link goes on with the new address.
-    fn follow(&self, member: &Member) {
+    fn update_member(&self, member: &Member) {
         let mut state = self.state();
         if state.member != *member {
             *state = State::of(member);
@@ -206,36 +206,37 @@ impl Link {
                     {
                         return Err(NotSent(format!("server {} was just unreachable", self.id)));
                     }
-                    let (tell, dialing) = watch::channel(None);
+                    let (result_sender, dialing) = watch::channel(None);
                     state.dialing = Some(dialing.clone());
-                    tokio::spawn(self.clone().connect(tell));
+                    tokio::spawn(self.clone().connect(result_sender));
                     dialing
                 }
             }
         };
-        let gone = || NotSent("the dial was abandoned".into());
+        let cancelled = || NotSent("the dial was abandoned".into());
         let dialed = dialing
             .wait_for(Option::is_some)
             .await
-            .map_err(|_| gone())?;
-        dialed.clone().unwrap_or_else(|| Err(gone()))
+            .map_err(|_| cancelled())?;
+        dialed.clone().unwrap_or_else(|| Err(cancelled()))
     }
 
     /// Ends by itself at its deadline.
-    async fn connect(self: Arc<Self>, tell: watch::Sender<Dialed>) {
+    async fn connect(self: Arc<Self>, result_sender: watch::Sender<Dialed>) {
         let deadline = Duration::from_millis(self.timing.dial_ms);
         let member = self.state().member.clone();
         let result = match tokio::time::timeout(deadline, self.handshake(&member)).await {
             Ok(result) => result,
             Err(_) => Err(format!("no connection within {} ms", self.timing.dial_ms)),
         };
-        let result = result.map_err(|why| NotSent(format!("server {}: {why}", self.id)));
+        let result = result.map_err(|error| NotSent(format!("server {}: {error}", self.id)));
         {
             let mut state = self.state();
             if state.member != member {
                 // What was found at the old address says nothing about the new one.
                 drop(state);
-                tell.send_replace(Some(Err(NotSent(format!("server {} has moved", self.id)))));
+                result_sender
+                    .send_replace(Some(Err(NotSent(format!("server {} has moved", self.id)))));
                 return;
             }
             state.dialing = None;
@@ -249,21 +250,21 @@ impl Link {
                     state.failures = 0;
                     state.not_before = None;
                 }
-                Err(NotSent(why)) => {
+                Err(NotSent(error)) => {
                     // Once, however long it lasts; not where it was only busy for a moment.
-                    if state.failures == REPORTED_FAILURES && !state.is_reported {
-                        tracing::warn!(server = %member, %why, "unreachable");
+                    if state.failures == FAILURES_BEFORE_WARNING && !state.is_reported {
+                        tracing::warn!(server = %member, %error, "unreachable");
                         state.is_reported = true;
                     }
-                    let pause = DIAL_PAUSE_MS << state.failures.min(5);
-                    let pause = pause.min(DIAL_PAUSE_MAX_MS);
-                    let pause = rand::random_range(pause / 2..=pause);
+                    let backoff = INITIAL_DIAL_BACKOFF_MS << state.failures.min(5);
+                    let backoff = backoff.min(MAX_DIAL_BACKOFF_MS);
+                    let backoff = rand::random_range(backoff / 2..=backoff);
                     state.failures += 1;
-                    state.not_before = Some(Instant::now() + Duration::from_millis(pause));
+                    state.not_before = Some(Instant::now() + Duration::from_millis(backoff));
                 }
             }
         }
-        tell.send_replace(Some(result));
+        result_sender.send_replace(Some(result));
     }
 
     async fn handshake(&self, member: &Member) -> Result<Sender, String> {
@@ -308,7 +309,9 @@ impl tower_service::Service<http::Request<Body>> for Connection {
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let link = self.0.clone();
-        request.headers_mut().insert(ADDRESSEE, link.id.into());
+        request
+            .headers_mut()
+            .insert(SERVER_ID_HEADER, link.id.into());
         Box::pin(async move {
             let mut sender = link.sender().await?;
             if let Err(error) = sender.ready().await {
@@ -326,18 +329,18 @@ mod tests {
     use super::*;
     use crate::dial::Dialing;
 
-    struct Dead;
+    struct FailingDial;
 
-    impl Dial for Dead {
+    impl Dial for FailingDial {
         fn dial(&self, _id: u64, _member: &Member) -> Dialing {
             Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) })
         }
     }
 
     #[derive(Clone, Default)]
-    struct Said(Arc<Mutex<Vec<u8>>>);
+    struct LogCapture(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Said {
+    impl Write for LogCapture {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().expect("one thread").write(bytes)
         }
@@ -348,13 +351,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_dead_server_is_logged_once_in_an_hour() {
-        let said = Said::default();
-        let to = said.clone();
+    async fn unreachable_peer_is_logged_once_in_an_hour() {
+        let logs = LogCapture::default();
+        let to = logs.clone();
         let log = tracing_subscriber::fmt().with_writer(move || to.clone());
         let _log = tracing::subscriber::set_default(log.finish());
         let timing = Timing::default();
-        let links = Links::new(Arc::new(Dead), timing.clone());
+        let links = Links::new(Arc::new(FailingDial), timing.clone());
         let member = Member {
             name: "server-2".into(),
             ..Member::default()
@@ -366,11 +369,11 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(timing.heartbeat_ms)).await;
         }
         assert!(link.state().failures > 1000, "it was dialled all the time");
-        let said = String::from_utf8(said.0.lock().expect("one thread").clone()).expect("text");
-        assert_eq!(said.lines().count(), 1, "{said}");
+        let logs = String::from_utf8(logs.0.lock().expect("one thread").clone()).expect("text");
+        assert_eq!(logs.lines().count(), 1, "{logs}");
         assert!(
-            said.contains("unreachable") && said.contains("server-2"),
-            "{said}"
+            logs.contains("unreachable") && logs.contains("server-2"),
+            "{logs}"
         );
     }
 }

@@ -15,23 +15,23 @@ use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend, RaftLogReader};
 use tokio::sync::{Notify, oneshot};
 
+use crate::codec::{decode, encode};
 use crate::engine::{Column, Engine, Write};
 use crate::entry::{Entry, LogId, Types, Vote};
-use crate::extent::Extent;
-use crate::form::{decode, encode};
+use crate::log_size::LogSize;
 
 pub const VOTE: &[u8] = b"vote";
 pub const PURGED: &[u8] = b"purged";
 
 /// Entries kept in memory besides those on disk: a few seconds of writes.
-const RECENT_BYTES: usize = 4 << 20;
+const MAX_CACHED_BYTES: usize = 4 << 20;
 /// Small entries cost memory beyond their bytes.
-const RECENT_ENTRIES: usize = 4096;
+const MAX_CACHED_ENTRIES: usize = 4096;
 /// Entries that wait to be written: appending waits while there are more, for a disk that is slower
 /// than what arrives must not cost memory. A second of what the fastest network brings.
-const UNWRITTEN_BYTES: usize = 64 << 20;
+const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 /// In one message to a follower, unless a single entry is larger.
-const READ_BYTES: usize = 1 << 20;
+const MAX_READ_BYTES: usize = 1 << 20;
 
 #[derive(Clone)]
 pub struct LogStore {
@@ -54,7 +54,7 @@ struct Shared {
     recent: VecDeque<Entry>,
     recent_bytes: usize,
     unwritten_bytes: usize,
-    extent: Extent,
+    log_size: LogSize,
 }
 
 fn size(entry: &Entry) -> usize {
@@ -81,7 +81,7 @@ impl Shared {
     /// True when the log has grown by a good part of its limit.
     fn push(&mut self, entry: Entry) -> bool {
         let bytes = size(&entry) as u64;
-        let grown = self.extent.append(entry.log_id.index, bytes);
+        let grown = self.log_size.append(entry.log_id.index, bytes);
         self.last = Some(entry.log_id);
         self.recent_bytes += size(&entry);
         self.unwritten_bytes += size(&entry);
@@ -90,9 +90,9 @@ impl Shared {
     }
 
     /// Entries up to this one are on the disk: memory keeps only the newest of them.
-    fn forget(&mut self, written: LogId) {
-        while (self.recent.len() > RECENT_ENTRIES
-            || (self.recent_bytes > RECENT_BYTES && self.recent.len() > 1))
+    fn evict(&mut self, written: LogId) {
+        while (self.recent.len() > MAX_CACHED_ENTRIES
+            || (self.recent_bytes > MAX_CACHED_BYTES && self.recent.len() > 1))
             && self
                 .first_recent()
                 .is_some_and(|first| first <= written.index)
@@ -135,13 +135,13 @@ impl LogStore {
         let mut shared = Shared {
             vote: read(VOTE)?.map(|bytes| decode(&bytes)).transpose()?,
             purged: read(PURGED)?.map(|bytes| decode(&bytes)).transpose()?,
-            extent: Extent::new(limit_bytes),
+            log_size: LogSize::new(limit_bytes),
             ..Shared::default()
         };
         let purged = shared.purged.map_or(0, |id| id.index + 1);
         engine.scan(Column::Log, &key(purged), &END, &mut |key, value| {
             if let Ok(index) = key.try_into().map(u64::from_be_bytes) {
-                shared.extent.append(index, value.len() as u64);
+                shared.log_size.append(index, value.len() as u64);
             }
             true
         })?;
@@ -164,11 +164,11 @@ impl LogStore {
     }
 
     /// Bytes ever appended, and up to where to purge so that the limit is kept.
-    pub fn extent(&self) -> (u64, Option<u64>) {
+    pub fn size_and_purge_index(&self) -> (u64, Option<u64>) {
         let shared = self.shared();
         (
-            shared.extent.appended(),
-            shared.extent.excess(self.limit_bytes),
+            shared.log_size.appended(),
+            shared.log_size.excess(self.limit_bytes),
         )
     }
 
@@ -204,7 +204,7 @@ impl LogStore {
                 // Memory may move on meanwhile; what it drops stays on the disk.
                 first.min(end)
             };
-            let mut broken = None;
+            let mut decode_error = None;
             self.engine.scan(
                 Column::Log,
                 &key(at),
@@ -216,12 +216,12 @@ impl LogStore {
                         bytes < limit
                     }
                     Err(error) => {
-                        broken = Some(error);
+                        decode_error = Some(error);
                         false
                     }
                 },
             )?;
-            if let Some(error) = broken {
+            if let Some(error) = decode_error {
                 return Err(error.into());
             }
             at = until;
@@ -244,10 +244,10 @@ impl LogStore {
     }
 
     /// Waits while too much waits to be written.
-    async fn room(&self) {
+    async fn wait_for_capacity(&self) {
         loop {
             let written = self.written.notified();
-            if self.shared().unwritten_bytes < UNWRITTEN_BYTES {
+            if self.shared().unwritten_bytes < MAX_UNWRITTEN_BYTES {
                 return;
             }
             written.await;
@@ -274,7 +274,7 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start, end, READ_BYTES)
+        self.read(start, end, MAX_READ_BYTES)
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -325,7 +325,7 @@ impl RaftLogStorage<Types> for LogStore {
                 value,
             });
         }
-        self.room().await;
+        self.wait_for_capacity().await;
         let bytes: usize = entries.iter().map(size).sum();
         let last = entries.last().map(|entry| entry.log_id);
         {
@@ -344,7 +344,7 @@ impl RaftLogStorage<Types> for LogStore {
                 let mut shared = locked(&shared);
                 shared.unwritten_bytes -= bytes;
                 if let (Ok(()), Some(last)) = (&result, last) {
-                    shared.forget(last);
+                    shared.evict(last);
                 }
             }
             written.notify_one();
@@ -374,7 +374,7 @@ impl RaftLogStorage<Types> for LogStore {
         {
             shared.pop_back();
         }
-        shared.extent.truncate(from);
+        shared.log_size.truncate(from);
         shared.last = last_log_id.max(shared.purged);
         Ok(())
     }
@@ -404,7 +404,7 @@ impl RaftLogStorage<Types> for LogStore {
             }),
         );
         let mut shared = self.shared();
-        shared.extent.purge(log_id.index);
+        shared.log_size.purge(log_id.index);
         shared.purged = shared.purged.max(Some(log_id));
         shared.last = shared.last.max(Some(log_id));
         while shared

@@ -9,9 +9,9 @@ use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::OneshotReceiverOf;
 use openraft::{EntryPayload, RaftLogReader};
 use tempfile::TempDir;
-use trireme_state::{Level, View};
+use trireme_state::{ClusterVersion, View};
 
-use crate::engine::{Checkpoint, Column, Done, Engine, Incoming, Write};
+use crate::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
 use crate::entry::{Entry, LogId, Proposal, Types};
 use crate::log::LogStore;
 use crate::rocks::{Owner, RocksEngine};
@@ -24,7 +24,7 @@ struct SlowEngine {
 
 impl SlowEngine {
     /// Ends the oldest wait, with this error or with success.
-    fn end_one(&self, error: Option<io::Error>) {
+    fn complete_one(&self, error: Option<io::Error>) {
         let (batch, done) = self.waiting.lock().unwrap().remove(0);
         match error {
             Some(error) => done(Err(error)),
@@ -75,7 +75,7 @@ impl Engine for SlowEngine {
         self.disk.current_checkpoint()
     }
 
-    fn receive(&self) -> io::Result<Box<dyn Incoming>> {
+    fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>> {
         self.disk.receive()
     }
 
@@ -83,8 +83,8 @@ impl Engine for SlowEngine {
         self.disk.install(checkpoint, with, done);
     }
 
-    fn raise(&self, level: Level, done: Done) {
-        self.disk.raise(level, done);
+    fn require_cluster_version(&self, level: ClusterVersion, done: Done) {
+        self.disk.require_cluster_version(level, done);
     }
 
     fn close(&self, done: Done) {
@@ -130,9 +130,9 @@ async fn append(
     log: &mut LogStore,
     indexes: std::ops::Range<u64>,
 ) -> OneshotReceiverOf<Types, io::Result<()>> {
-    let (told, durable) = Types::oneshot();
+    let (notification, durable) = Types::oneshot();
     let entries: Vec<Entry> = indexes.map(|index| entry(index, 1 << 20)).collect();
-    log.append(entries, IOFlushed::<Types>::signal(told))
+    log.append(entries, IOFlushed::<Types>::signal(notification))
         .await
         .unwrap();
     durable
@@ -154,7 +154,7 @@ async fn entries_are_readable_before_they_are_written() {
     let durable = append(&mut log, 0..20).await;
     assert_eq!(engine.last(Column::Log).unwrap(), None);
     assert_eq!(indexes(&mut log, 20).await, (0..20).collect::<Vec<_>>());
-    engine.end_one(None);
+    engine.complete_one(None);
     durable.await.unwrap().unwrap();
     assert_eq!(indexes(&mut log, 20).await, (0..20).collect::<Vec<_>>());
     assert!(engine.last(Column::Log).unwrap().is_some());
@@ -173,33 +173,36 @@ async fn appending_waits_while_too_much_is_unwritten() {
     // It does all it can before this task runs again.
     tokio::task::yield_now().await;
     assert_eq!(engine.waiting.lock().unwrap().len(), 1);
-    engine.end_one(None);
+    engine.complete_one(None);
     first.await.unwrap().unwrap();
     while engine.waiting.lock().unwrap().is_empty() {
         tokio::task::yield_now().await;
     }
-    engine.end_one(None);
+    engine.complete_one(None);
     second.await.unwrap().unwrap().unwrap();
     assert_eq!(indexes(&mut log, 65).await.len(), 65);
 }
 
 #[tokio::test]
-async fn a_failed_write_is_told_and_holds_nobody_up() {
+async fn failed_write_is_reported_and_releases_backpressure() {
     let Fixture {
         _directory,
         engine,
         mut log,
     } = fixture();
     let first = append(&mut log, 0..64).await;
-    engine.end_one(Some(io::Error::other("the disk is broken")));
-    let told = first.await.unwrap().unwrap_err();
-    assert!(told.to_string().contains("the disk is broken"), "{told}");
+    engine.complete_one(Some(io::Error::other("the disk is broken")));
+    let notification = first.await.unwrap().unwrap_err();
+    assert!(
+        notification.to_string().contains("the disk is broken"),
+        "{notification}"
+    );
     append(&mut log, 64..65).await;
 }
 
 /// A leader applies what the others have written. Killed then, it would find more applied than its log has.
 #[test]
-fn what_is_queued_is_written_before_what_is_written_at_once() {
+fn queued_writes_precede_unsynced_writes() {
     let directory = TempDir::new().unwrap();
     let engine = RocksEngine::open(directory.path(), &Owner::new(1)).unwrap();
     let put = |column, key: &Bytes| Write::Put {
@@ -207,11 +210,11 @@ fn what_is_queued_is_written_before_what_is_written_at_once() {
         key: key.clone(),
         value: Bytes::new(),
     };
-    let (told, durable) = std::sync::mpsc::channel();
+    let (notification, durable) = std::sync::mpsc::channel();
     for index in 0..1_000 {
         let key = crate::log::key(index);
-        let told = told.clone();
-        let done = Box::new(move |result| told.send(result).unwrap());
+        let notification = notification.clone();
+        let done = Box::new(move |result| notification.send(result).unwrap());
         engine.persist(vec![put(Column::Log, &key)], done);
         engine.write(vec![put(Column::State, &key)]).unwrap();
         let entry = engine.get(Column::Log, &key).unwrap();

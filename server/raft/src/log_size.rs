@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 /// Of the limit that is watched: what is kept is known this exactly.
-const MARKS: u64 = 32;
+const MARKS_PER_LIMIT: u64 = 32;
 
 /// The end of a stretch of log.
 struct Mark {
@@ -15,7 +15,7 @@ struct Mark {
 
 /// Marks in the log, some of its limit apart.
 #[derive(Default)]
-pub struct Extent {
+pub struct LogSize {
     marks: VecDeque<Mark>,
     /// Bytes that have been purged.
     start: u64,
@@ -25,11 +25,11 @@ pub struct Extent {
     stride: u64,
 }
 
-impl Extent {
-    pub fn new(limit: u64) -> Extent {
-        Extent {
-            stride: (limit / MARKS).max(1),
-            ..Extent::default()
+impl LogSize {
+    pub fn new(limit: u64) -> LogSize {
+        LogSize {
+            stride: (limit / MARKS_PER_LIMIT).max(1),
+            ..LogSize::default()
         }
     }
 
@@ -80,41 +80,41 @@ impl Extent {
 
 #[cfg(test)]
 mod tests {
-    use super::Extent;
+    use super::LogSize;
 
     #[test]
     fn excess_leaves_no_more_than_the_limit() {
-        let mut extent = Extent::new(320);
+        let mut size = LogSize::new(320);
         for index in 1..=100 {
-            extent.append(index, 10);
+            size.append(index, 10);
         }
         // 1000 bytes, of which the last 320 begin after entry 68.
-        assert_eq!(extent.excess(320), Some(68));
-        extent.purge(68);
-        assert_eq!(extent.excess(320), None);
-        extent.append(101, 10);
-        assert_eq!(extent.excess(320), Some(69));
+        assert_eq!(size.excess(320), Some(68));
+        size.purge(68);
+        assert_eq!(size.excess(320), None);
+        size.append(101, 10);
+        assert_eq!(size.excess(320), Some(69));
     }
 
     #[test]
-    fn truncation_takes_bytes_away() {
-        let mut extent = Extent::new(320);
+    fn truncation_reduces_the_size() {
+        let mut size = LogSize::new(320);
         for index in 1..=40 {
-            extent.append(index, 10);
+            size.append(index, 10);
         }
-        assert_eq!(extent.appended(), 400);
-        extent.truncate(21);
-        assert_eq!(extent.appended(), 200);
-        assert_eq!(extent.excess(320), None);
-        extent.truncate(1);
-        assert_eq!(extent.appended(), 0);
+        assert_eq!(size.appended(), 400);
+        size.truncate(21);
+        assert_eq!(size.appended(), 200);
+        assert_eq!(size.excess(320), None);
+        size.truncate(1);
+        assert_eq!(size.appended(), 0);
     }
 
     #[test]
-    fn one_large_entry_is_a_stretch() {
-        let mut extent = Extent::new(320);
-        assert!(extent.append(1, 5000));
+    fn one_large_entry_completes_a_segment() {
+        let mut size = LogSize::new(320);
+        assert!(size.append(1, 5000));
         // It is the newest: there is nothing to keep besides it, and it may go once it is in a snapshot.
-        assert_eq!(extent.excess(320), Some(1));
+        assert_eq!(size.excess(320), Some(1));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use tokio::time::Instant;
-use trireme_state::{Level, Revision};
+use trireme_state::{ClusterVersion, Revision};
 
 /// One server, as the membership in the Raft log records it. An id stands for a disk and what was promised on it: a server
 /// whose disk was wiped is removed and added under a new id, one that only moved keeps its own.
@@ -62,28 +62,28 @@ pub struct ReplicaStatus {
     pub members: BTreeMap<u64, Member>,
     pub voters: Vec<u64>,
     /// A change of the voters is between its two steps: a majority of those before it has to agree, too.
-    pub changing: bool,
+    pub in_joint_consensus: bool,
     pub learners: Vec<u64>,
     /// Watches that are open here.
     pub watchers: usize,
     /// Proposals are refused here for want of disk space.
     pub disk_full: bool,
     /// What all members have agreed to understand, as far as this replica has applied.
-    pub level: Level,
+    pub cluster_version: ClusterVersion,
     /// The greatest level that this replica can apply.
-    pub greatest_level: Level,
+    pub max_cluster_version: ClusterVersion,
     /// On the leader, while all members can apply more than is agreed on.
-    pub rise: Option<Rise>,
+    pub finalization: Option<Finalization>,
     /// On the leader: members that have not responded recently, or not yet in this term.
-    pub silent: Vec<u64>,
+    pub unresponsive: Vec<u64>,
     /// On the leader: how far each other member's log is known to match, by id.
     pub matched: BTreeMap<u64, u64>,
 }
 
 /// When the level rises, if every member answers then and still can apply it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rise {
-    pub level: Level,
+pub struct Finalization {
+    pub version: ClusterVersion,
     pub at: Instant,
 }
 

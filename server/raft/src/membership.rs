@@ -9,18 +9,18 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, InitializeError, RaftError};
 use tokio::time::Instant;
 
-use crate::agreement::Release;
+use crate::cluster_version::Release;
 use crate::describe;
 use crate::entry::Types;
 use crate::error::MembershipError;
 use crate::link::{Purpose, not_sent};
 use crate::member::Member;
-use crate::message::{ChangeAnswer, ChangeMessage, parse, payload};
+use crate::message::{ChangeMessage, ChangeResponse, parse, payload};
 use crate::replica::Core;
 
 /// A new server is sent the whole state within this.
-const CHANGE_LIMIT: Duration = Duration::from_secs(60);
-const TRANSFER_LIMIT: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 type ChangeError = RaftError<Types, ClientWriteError<Types>>;
 
@@ -32,7 +32,7 @@ impl Core {
                 Err(MembershipError::Initialized)
             }
             Err(RaftError::APIError(error)) => {
-                Err(MembershipError::Refused(describe::initialize(&error)))
+                Err(MembershipError::Rejected(describe::initialize(&error)))
             }
             Err(RaftError::Fatal(error)) => Err(MembershipError::Stopped(error.to_string())),
         }
@@ -63,17 +63,19 @@ impl Core {
         let deadline = Instant::now() + self.timing.propose();
         loop {
             match self.try_change(&message).await? {
-                ChangeAnswer::Done => return Ok(()),
-                ChangeAnswer::NotLeader { .. } => {
-                    if !self.pause_before(deadline).await {
+                ChangeResponse::Done => return Ok(()),
+                ChangeResponse::NotLeader { .. } => {
+                    if !self.wait_before_retry(deadline).await {
                         return Err(MembershipError::NoLeader);
                     }
                 }
-                ChangeAnswer::Refused { why } => return Err(MembershipError::Refused(why)),
-                ChangeAnswer::Unfinished { after_ms } => {
-                    return Err(MembershipError::Unfinished(after_ms));
+                ChangeResponse::Rejected { reason } => {
+                    return Err(MembershipError::Rejected(reason));
                 }
-                ChangeAnswer::Stopped { why } => return Err(MembershipError::Stopped(why)),
+                ChangeResponse::TimedOut { after_ms } => {
+                    return Err(MembershipError::TimedOut(after_ms));
+                }
+                ChangeResponse::Stopped { reason } => return Err(MembershipError::Stopped(reason)),
             }
         }
     }
@@ -81,33 +83,33 @@ impl Core {
     async fn try_change(
         self: &Arc<Self>,
         message: &ChangeMessage,
-    ) -> Result<ChangeAnswer, MembershipError> {
+    ) -> Result<ChangeResponse, MembershipError> {
         let leadership = *self.leadership.borrow();
         if leadership.is_leader {
             return Ok(self.change_as_leader(message.clone()).await);
         }
         let known = leadership.leader.filter(|leader| *leader != self.id);
         let Some((leader, member)) = known.and_then(|id| Some((id, self.member(id)?))) else {
-            return Ok(ChangeAnswer::NotLeader { leader: None });
+            return Ok(ChangeResponse::NotLeader { leader: None });
         };
-        let failed = |status: tonic::Status| MembershipError::Refused(describe::status(&status));
+        let failed = |status: tonic::Status| MembershipError::Rejected(describe::status(&status));
         let message = payload(message);
         let mut client = self.links.get(leader, &member, Purpose::Log).client();
-        let limit = CHANGE_LIMIT + TRANSFER_LIMIT;
+        let limit = CHANGE_TIMEOUT + LEADER_TRANSFER_TIMEOUT;
         match tokio::time::timeout(limit, client.change(message)).await {
-            Ok(Ok(answer)) => parse(answer.get_ref()).map_err(failed),
-            Ok(Err(status)) if not_sent(&status) => Ok(ChangeAnswer::NotLeader { leader: None }),
+            Ok(Ok(response)) => parse(response.get_ref()).map_err(failed),
+            Ok(Err(status)) if not_sent(&status) => Ok(ChangeResponse::NotLeader { leader: None }),
             Ok(Err(status)) => Err(failed(status)),
-            Err(_) => Ok(ChangeAnswer::Unfinished {
+            Err(_) => Ok(ChangeResponse::TimedOut {
                 after_ms: limit.as_millis() as u64,
             }),
         }
     }
 
-    pub async fn change_as_leader(self: &Arc<Self>, message: ChangeMessage) -> ChangeAnswer {
+    pub async fn change_as_leader(self: &Arc<Self>, message: ChangeMessage) -> ChangeResponse {
         let leadership = *self.leadership.borrow();
         if !leadership.is_leader {
-            return ChangeAnswer::NotLeader {
+            return ChangeResponse::NotLeader {
                 leader: leadership.leader,
             };
         }
@@ -116,38 +118,40 @@ impl Core {
                 ChangeMessage::AddLearner { id, member } => {
                     let known = self.member(id);
                     if known.is_some_and(|known| known != member) {
-                        return self.move_as_leader(id, member).await;
+                        return self.update_member_as_leader(id, member).await;
                     }
                     if self.timing.release == Release::First {
-                        return answer(self.raft.add_learner(id, member, true).await);
+                        return change_response(self.raft.add_learner(id, member, true).await);
                     }
                     // On its own, so that nobody who stops waiting leaves it half done.
                     let adding = self.tasks.spawn(self.clone().add_as_leader(id, member));
-                    adding.await.unwrap_or_else(|ended| ChangeAnswer::Stopped {
-                        why: ended.to_string(),
-                    })
+                    adding
+                        .await
+                        .unwrap_or_else(|error| ChangeResponse::Stopped {
+                            reason: error.to_string(),
+                        })
                 }
                 ChangeMessage::Promote { id } => {
                     if let Err(failure) = self.wait_until_caught_up(id).await {
                         return failure;
                     }
                     let voters = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-                    answer(self.raft.change_membership(voters, true).await)
+                    change_response(self.raft.change_membership(voters, true).await)
                 }
                 ChangeMessage::Remove { id } => self.remove_as_leader(id).await,
                 ChangeMessage::TransferLeader { to } => self.transfer_as_leader(to).await,
             }
         };
-        match tokio::time::timeout(CHANGE_LIMIT, changing).await {
-            Ok(answer) => answer,
-            Err(_) => ChangeAnswer::Unfinished {
-                after_ms: CHANGE_LIMIT.as_millis() as u64,
+        match tokio::time::timeout(CHANGE_TIMEOUT, changing).await {
+            Ok(response) => response,
+            Err(_) => ChangeResponse::TimedOut {
+                after_ms: CHANGE_TIMEOUT.as_millis() as u64,
             },
         }
     }
 
     /// A member that has another address or name now.
-    async fn move_as_leader(&self, id: u64, member: Member) -> ChangeAnswer {
+    async fn update_member_as_leader(&self, id: u64, member: Member) -> ChangeResponse {
         let nodes = BTreeMap::from([(id, member.clone())]);
         let changed = self
             .raft
@@ -159,23 +163,23 @@ impl Core {
                 self.links.get(id, &member, purpose);
             }
         }
-        answer(changed)
+        change_response(changed)
     }
 
-    async fn remove_as_leader(&self, id: u64) -> ChangeAnswer {
+    async fn remove_as_leader(&self, id: u64) -> ChangeResponse {
         let is_voter = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             let membership = metrics.membership_config.membership();
             if membership.get_node(&id).is_none() {
-                return ChangeAnswer::Refused {
-                    why: format!("server {id} is not a member"),
+                return ChangeResponse::Rejected {
+                    reason: format!("server {id} is not a member"),
                 };
             }
             let voters: BTreeSet<u64> = membership.voter_ids().collect();
             if voters.len() == 1 && voters.contains(&id) {
-                return ChangeAnswer::Refused {
-                    why: format!("server {id} is the only voter"),
+                return ChangeResponse::Rejected {
+                    reason: format!("server {id} is the only voter"),
                 };
             }
             voters.contains(&id)
@@ -189,12 +193,12 @@ impl Core {
         } else {
             ChangeMembers::RemoveNodes(members)
         };
-        answer(self.raft.change_membership(change, false).await)
+        change_response(self.raft.change_membership(change, false).await)
     }
 
-    pub async fn transfer_as_leader(&self, to: u64) -> ChangeAnswer {
+    pub async fn transfer_as_leader(&self, to: u64) -> ChangeResponse {
         if to == self.id {
-            return ChangeAnswer::Done;
+            return ChangeResponse::Done;
         }
         let is_voter = {
             let metrics = self.raft.metrics();
@@ -206,44 +210,44 @@ impl Core {
                 .any(|id| id == to)
         };
         if !is_voter {
-            return ChangeAnswer::Refused {
-                why: format!("server {to} is not a voter"),
+            return ChangeResponse::Rejected {
+                reason: format!("server {to} is not a voter"),
             };
         }
         if let Err(error) = self.raft.trigger().transfer_leader(to).await {
-            return ChangeAnswer::Stopped {
-                why: error.to_string(),
+            return ChangeResponse::Stopped {
+                reason: error.to_string(),
             };
         }
         let mut leadership = self.leadership.clone();
-        let deadline = Instant::now() + TRANSFER_LIMIT;
+        let deadline = Instant::now() + LEADER_TRANSFER_TIMEOUT;
         let moved = leadership.wait_for(|now| now.leader == Some(to));
         match tokio::time::timeout_at(deadline, moved).await {
-            Ok(Ok(_)) => ChangeAnswer::Done,
-            _ => ChangeAnswer::Unfinished {
-                after_ms: TRANSFER_LIMIT.as_millis() as u64,
+            Ok(Ok(_)) => ChangeResponse::Done,
+            _ => ChangeResponse::TimedOut {
+                after_ms: LEADER_TRANSFER_TIMEOUT.as_millis() as u64,
             },
         }
     }
 }
 
-pub fn answer<T>(result: Result<T, ChangeError>) -> ChangeAnswer {
+pub fn change_response<T>(result: Result<T, ChangeError>) -> ChangeResponse {
     match result {
-        Ok(_) => ChangeAnswer::Done,
+        Ok(_) => ChangeResponse::Done,
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => {
-            ChangeAnswer::NotLeader {
+            ChangeResponse::NotLeader {
                 leader: to.leader_id,
             }
         }
         // It was meant for this server's leadership in an earlier term.
         Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_))) => {
-            ChangeAnswer::NotLeader { leader: None }
+            ChangeResponse::NotLeader { leader: None }
         }
-        Err(RaftError::APIError(error)) => ChangeAnswer::Refused {
-            why: describe::write(&error),
+        Err(RaftError::APIError(error)) => ChangeResponse::Rejected {
+            reason: describe::write(&error),
         },
-        Err(RaftError::Fatal(error)) => ChangeAnswer::Stopped {
-            why: error.to_string(),
+        Err(RaftError::Fatal(error)) => ChangeResponse::Stopped {
+            reason: error.to_string(),
         },
     }
 }

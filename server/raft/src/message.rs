@@ -5,8 +5,8 @@ use tonic::Status;
 use trireme_proto::raft::Payload;
 use trireme_state::Reply;
 
+use crate::codec::{Codec, decode, encode};
 use crate::entry::{SnapshotMeta, Types, Vote};
-use crate::form::{Form, decode, encode};
 use crate::member::Member;
 
 pub enum VoteMessage {
@@ -25,7 +25,7 @@ pub struct ProposeMessage {
 }
 
 #[derive(Clone, Debug)]
-pub enum ProposeAnswer {
+pub enum ProposeResponse {
     Applied {
         index: u64,
         reply: Reply,
@@ -36,19 +36,19 @@ pub enum ProposeAnswer {
     },
     /// Not proposed.
     DiskFull {
-        why: String,
+        reason: String,
     },
     /// Perhaps proposed.
     Unknown {
-        why: String,
+        reason: String,
     },
 }
 
 #[derive(Clone, Debug)]
-pub enum ReadAnswer {
+pub enum ReadIndexResponse {
     Index(u64),
     NotLeader { leader: Option<u64> },
-    Failed { why: String },
+    Failed { reason: String },
 }
 
 #[derive(Clone, Debug)]
@@ -60,36 +60,36 @@ pub enum ChangeMessage {
 }
 
 #[derive(Clone, Debug)]
-pub enum ChangeAnswer {
+pub enum ChangeResponse {
     Done,
     NotLeader { leader: Option<u64> },
-    Refused { why: String },
-    Unfinished { after_ms: u64 },
-    Stopped { why: String },
+    Rejected { reason: String },
+    TimedOut { after_ms: u64 },
+    Stopped { reason: String },
 }
 
-impl std::fmt::Display for ChangeAnswer {
+impl std::fmt::Display for ChangeResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            ChangeAnswer::Done => f.write_str("done"),
-            ChangeAnswer::NotLeader { .. } => f.write_str("this server is not the leader"),
-            ChangeAnswer::Refused { why } => write!(f, "rejected: {why}"),
-            ChangeAnswer::Unfinished { after_ms } => write!(f, "timed out after {after_ms} ms"),
-            ChangeAnswer::Stopped { why } => write!(f, "this server has stopped: {why}"),
+            ChangeResponse::Done => f.write_str("done"),
+            ChangeResponse::NotLeader { .. } => f.write_str("this server is not the leader"),
+            ChangeResponse::Rejected { reason: why } => write!(f, "rejected: {why}"),
+            ChangeResponse::TimedOut { after_ms } => write!(f, "timed out after {after_ms} ms"),
+            ChangeResponse::Stopped { reason: why } => write!(f, "this server has stopped: {why}"),
         }
     }
 }
 
-pub fn payload<T: Form>(message: &T) -> Payload {
+pub fn payload<T: Codec>(message: &T) -> Payload {
     Payload {
         data: encode(message),
         ..Payload::default()
     }
 }
 
-pub fn parse<T: Form>(payload: &Payload) -> Result<T, Status> {
-    decode(&payload.data).map_err(|malformed| {
-        let what = std::any::type_name::<T>();
-        Status::invalid_argument(format!("a message ({what}) cannot be read: {malformed}"))
+pub fn parse<T: Codec>(payload: &Payload) -> Result<T, Status> {
+    decode(&payload.data).map_err(|error| {
+        let type_name = std::any::type_name::<T>();
+        Status::invalid_argument(format!("a message ({type_name}) cannot be read: {error}"))
     })
 }

@@ -19,14 +19,14 @@ use tonic::{Code, Status};
 use trireme_proto::raft::SnapshotChunk;
 
 use crate::applied::Applied;
+use crate::codec::encode;
 use crate::describe;
 use crate::entry::{Types, Vote};
-use crate::form::encode;
 use crate::heartbeat::Heartbeats;
 use crate::link::{Link, Links, Purpose, not_sent};
-use crate::machine::{Snapshot, SnapshotData};
 use crate::member::Member;
 use crate::message::{SnapshotHeader, VoteMessage, parse, payload};
+use crate::state_machine::{Snapshot, SnapshotData};
 use crate::timing::Timing;
 
 /// A piece of a snapshot's file.
@@ -34,7 +34,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Pieces sent ahead of what the connection has taken.
 const CHUNKS_AHEAD: usize = 4;
 /// Between attempts at a peer that cannot be reached; the link spaces out dials besides.
-const RETRY_PAUSES_MS: [u64; 4] = [10, 25, 50, 100];
+const RETRY_BACKOFF_MS: [u64; 4] = [10, 25, 50, 100];
 
 pub struct Network {
     links: Arc<Links>,
@@ -101,7 +101,7 @@ fn rpc_error(status: Status) -> RpcError {
 
 impl PeerNetwork {
     /// One question with one answer, within a time that covers a new connection.
-    async fn ask<T, F>(&self, option: &RPCOption, call: F) -> Result<T, RpcError>
+    async fn call_with_timeout<T, F>(&self, option: &RPCOption, call: F) -> Result<T, RpcError>
     where
         F: Future<Output = Result<T, Status>>,
     {
@@ -109,7 +109,7 @@ impl PeerNetwork {
             .soft_ttl()
             .max(Duration::from_millis(self.timing.dial_ms));
         match tokio::time::timeout(limit, call).await {
-            Ok(answer) => answer.map_err(rpc_error),
+            Ok(response) => response.map_err(rpc_error),
             Err(_) => {
                 let error = AnyError::error(format!("no answer within {} ms", limit.as_millis()));
                 Err(RPCError::Network(NetworkError::new(&error)))
@@ -123,9 +123,9 @@ impl PeerNetwork {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
         let mut client = self.link.client();
-        self.ask(&option, async move {
-            let answer = client.vote(payload(&message)).await?;
-            parse(&answer.into_inner())
+        self.call_with_timeout(&option, async move {
+            let response = client.vote(payload(&message)).await?;
+            parse(&response.into_inner())
         })
         .await
     }
@@ -134,7 +134,7 @@ impl PeerNetwork {
 /// Lets everybody else run before a request that brings no entries, only how far the log is committed:
 /// the answer to who proposed goes out first. By then there may be another request, which brings
 /// that too and goes in its place.
-fn commits_after<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
+fn defer_commit_updates<S>(requests: S) -> impl Stream<Item = AppendEntriesRequest<Types>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
 {
@@ -177,8 +177,8 @@ impl RaftNetworkV2<Types> for PeerNetwork {
             .await?
             .next()
             .await;
-        let gone = || RPCError::Network(NetworkError::new(&AnyError::error("no answer")));
-        match results.ok_or_else(gone)?? {
+        let closed = || RPCError::Network(NetworkError::new(&AnyError::error("no answer")));
+        match results.ok_or_else(closed)?? {
             Ok(matched) if matched == sent => Ok(AppendEntriesResponse::Success),
             Ok(matched) => Ok(AppendEntriesResponse::PartialSuccess(matched)),
             Err(openraft::raft::StreamAppendError::Conflict(_)) => {
@@ -210,18 +210,18 @@ impl RaftNetworkV2<Types> for PeerNetwork {
                 let result = heartbeats.send(payload(&first)).await.map_err(rpc_error)?;
                 return Ok(stream::iter([Ok(result)]).boxed());
             }
-            let requests = commits_after(stream::iter([first]).chain(input));
+            let requests = defer_commit_updates(stream::iter([first]).chain(input));
             let payloads = requests.map(|request| payload(&request));
             let mut client = self.link.client();
-            let answers = self
-                .ask(&option, client.append(payloads))
+            let responses = self
+                .call_with_timeout(&option, client.append(payloads))
                 .await?
                 .into_inner();
             let link = self.link.clone();
-            let results = answers.map(move |answer| {
-                let answer = answer.map_err(rpc_error)?;
-                link.disk_full.store(answer.disk_full, Ordering::Release);
-                parse(&answer).map_err(rpc_error)
+            let results = responses.map(move |response| {
+                let response = response.map_err(rpc_error)?;
+                link.disk_full.store(response.disk_full, Ordering::Release);
+                parse(&response).map_err(rpc_error)
             });
             Ok(results.boxed())
         }
@@ -258,7 +258,7 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         let first = SnapshotChunk {
             header: encode(&header),
             // No snapshot is of a greater one than was applied.
-            level: self.applied.progress().level,
+            level: self.applied.progress().cluster_version,
             ..SnapshotChunk::default()
         };
         let (chunks, receiver) = tokio::sync::mpsc::channel(CHUNKS_AHEAD);
@@ -268,15 +268,15 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         let installing = async move {
             // Both end with the other: a broken connection closes the channel.
-            let (sent, answer) = tokio::join!(sending, client.install_snapshot(stream));
-            let answer = answer.map_err(rpc_error)?.into_inner();
+            let (sent, response) = tokio::join!(sending, client.install_snapshot(stream));
+            let response = response.map_err(rpc_error)?.into_inner();
             sent.map_err(|error| RPCError::Network(NetworkError::from_string(error)))?;
-            parse(&answer).map_err(rpc_error)
+            parse(&response).map_err(rpc_error)
         };
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            answer = installing => Ok(answer?),
+            response = installing => Ok(response?),
         }
     }
 
@@ -286,16 +286,16 @@ impl RaftNetworkV2<Types> for PeerNetwork {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RpcError> {
         let mut client = self.link.client();
-        self.ask(&option, async move {
-            let answer = client.transfer_leader(payload(&request)).await?;
-            parse(&answer.into_inner())
+        self.call_with_timeout(&option, async move {
+            let response = client.transfer_leader(payload(&request)).await?;
+            parse(&response.into_inner())
         })
         .await
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        let last = RETRY_PAUSES_MS[RETRY_PAUSES_MS.len() - 1];
-        let pauses = RETRY_PAUSES_MS.into_iter().chain(std::iter::repeat(last));
+        let last = RETRY_BACKOFF_MS[RETRY_BACKOFF_MS.len() - 1];
+        let pauses = RETRY_BACKOFF_MS.into_iter().chain(std::iter::repeat(last));
         Some(Backoff::new(pauses.map(Duration::from_millis)))
     }
 }
@@ -364,7 +364,7 @@ mod tests {
     /// Each request as it goes out: after which entry, how many, what is committed.
     async fn sent(requests: Vec<AppendEntriesRequest<Types>>) -> Vec<(u64, usize, u64)> {
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-        commits_after(stream::iter(requests))
+        defer_commit_updates(stream::iter(requests))
             .map(|it| {
                 (
                     index(it.prev_log_id),
@@ -377,23 +377,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_commit_goes_with_the_entries_that_follow() {
+    async fn commit_update_is_piggybacked_on_following_entries() {
         let requests = vec![request(7, 7, 7), request(7, 9, 7), request(9, 9, 9)];
         assert_eq!(sent(requests).await, [(7, 2, 7), (9, 0, 9)]);
     }
 
     #[tokio::test]
-    async fn a_commit_is_not_lost_to_entries_that_are_sent_again() {
+    async fn commit_update_is_not_replaced_by_a_retransmission() {
         let requests = vec![request(7, 7, 7), request(5, 9, 7)];
         assert_eq!(sent(requests).await, [(7, 0, 7), (5, 4, 7)]);
     }
 
     #[tokio::test]
-    async fn a_commit_lets_the_answer_go_first() {
-        let (told, mut answer) = tokio::sync::oneshot::channel();
-        tokio::spawn(async move { told.send(()).ok() });
-        let mut requests = std::pin::pin!(commits_after(stream::iter([request(7, 7, 7)])));
+    async fn commit_update_yields_to_the_client_response() {
+        let (sender, mut response) = tokio::sync::oneshot::channel();
+        tokio::spawn(async move { sender.send(()).ok() });
+        let mut requests = std::pin::pin!(defer_commit_updates(stream::iter([request(7, 7, 7)])));
         assert!(requests.next().await.is_some());
-        assert!(answer.try_recv().is_ok());
+        assert!(response.try_recv().is_ok());
     }
 }

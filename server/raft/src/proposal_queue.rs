@@ -12,68 +12,68 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::applied::Progress;
+use crate::batch_delay::Batcher;
 use crate::entry::{Proposal, Types};
-use crate::gather::Gathering;
-use crate::machine::Machine;
+use crate::state_machine::StateMachine;
 
 /// Tells the outcome; broken when Raft has stopped.
-pub type Written = OneshotReceiverOf<Types, ClientWriteResult<Types>>;
+pub type WriteReceiver = OneshotReceiverOf<Types, ClientWriteResult<Types>>;
 
-struct Waiting {
+struct PendingProposal {
     proposal: Proposal,
     responder: ProgressResponder<Types, ClientWriteResult<Types>>,
 }
 
 /// Where proposals are handed in.
-pub struct Intake {
-    queue: mpsc::Sender<Waiting>,
+pub struct ProposalQueue {
+    queue: mpsc::Sender<PendingProposal>,
 }
 
 /// The other end, for the task that takes them in.
-pub struct Proposals {
-    rounds: Gathering<Waiting>,
+pub struct ProposalWorker {
+    batches: Batcher<PendingProposal>,
 }
 
-impl Intake {
-    pub fn new() -> (Intake, Proposals) {
-        let (queue, rounds) = Gathering::new();
-        (Intake { queue }, Proposals { rounds })
+impl ProposalQueue {
+    pub fn new() -> (ProposalQueue, ProposalWorker) {
+        let (queue, rounds) = Batcher::new();
+        (ProposalQueue { queue }, ProposalWorker { batches: rounds })
     }
 
     /// Queues a proposal, waiting while there are too many.
-    pub async fn hand_in(&self, proposal: Proposal) -> Written {
+    pub async fn enqueue(&self, proposal: Proposal) -> WriteReceiver {
         let (responder, written) = ProgressResponder::complete_only();
-        let waiting = Waiting {
+        let pending = PendingProposal {
             proposal,
             responder,
         };
         // Nobody takes it in after a stop: the dropped responder says so.
-        self.queue.send(waiting).await.ok();
+        self.queue.send(pending).await.ok();
         written
     }
 }
 
-impl Proposals {
+impl ProposalWorker {
     /// Hands over what arrives until `stop`, or until Raft itself has stopped.
-    pub async fn take_in(
+    pub async fn run(
         mut self,
-        raft: Raft<Types, Machine>,
+        raft: Raft<Types, StateMachine>,
         applied: watch::Receiver<Progress>,
         stop: CancellationToken,
     ) {
         let metrics = raft.metrics();
-        let under_way = || {
+        let in_flight = || {
             let last = metrics.borrow_watched().last_log_index.unwrap_or(0);
             usize::try_from(last.saturating_sub(applied.borrow().index)).unwrap_or(usize::MAX)
         };
-        while let Some(Some(round)) = stop.run_until_cancelled(self.rounds.next(under_way)).await {
-            for Waiting {
+        while let Some(Some(batch)) = stop.run_until_cancelled(self.batches.next(in_flight)).await {
+            for PendingProposal {
                 proposal,
                 responder,
-            } in round
+            } in batch
             {
-                let handed = raft.client_write_ff(proposal, Some(responder)).await;
-                if let Err(fatal) = handed {
+                let submitted = raft.client_write_ff(proposal, Some(responder)).await;
+                if let Err(fatal) = submitted {
                     tracing::debug!(%fatal, "proposing");
                     return;
                 }

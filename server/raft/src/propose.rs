@@ -9,22 +9,22 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use tokio::time::Instant;
 use trireme_proto::raft::Payload;
-use trireme_state::{Command, Level, Reply, Revision};
+use trireme_state::{ClusterVersion, Command, Reply, Revision};
 
 use crate::describe;
 use crate::entry::Proposal;
 use crate::error::{ProposeError, ReadError};
 use crate::link::{Purpose, not_sent};
-use crate::message::{ProposeAnswer, ProposeMessage, ReadAnswer, parse, payload};
+use crate::message::{ProposeMessage, ProposeResponse, ReadIndexResponse, parse, payload};
 use crate::replica::Core;
 
 /// A log entry. Kubernetes' largest object is 1.5 MiB; a transaction of many smaller ones fits.
 pub const MAX_COMMAND_BYTES: usize = 8 << 20;
 /// Between attempts while there is no leader and nothing is heard of one.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The same where others have waited in vain: nobody is kept, nor let come back at once.
-const LOST_PAUSE: Duration = Duration::from_millis(500);
+const NO_QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How one attempt ended.
 enum Attempt<T> {
@@ -38,7 +38,8 @@ impl Core {
         if self.stop.is_cancelled() {
             return Err(ProposeError::Stopped("shutting down".into()));
         }
-        self.understood(command.level()).await?;
+        self.check_cluster_version(command.required_version())
+            .await?;
         let encoded = Proposal::encode(&command);
         let bytes = encoded.0.len();
         if bytes > MAX_COMMAND_BYTES {
@@ -55,9 +56,9 @@ impl Core {
                     self.wait_applied(index, deadline).await;
                     return Ok(reply);
                 }
-                Attempt::Retry(why) => {
-                    if !self.pause_before(deadline).await {
-                        return Err(self.no_leader(why));
+                Attempt::Retry(reason) => {
+                    if !self.wait_before_retry(deadline).await {
+                        return Err(self.no_leader(reason));
                     }
                 }
             }
@@ -65,43 +66,53 @@ impl Core {
     }
 
     /// Refuses what not every member understands. The level never falls, so what this replica has seen of it holds.
-    async fn understood(self: &Arc<Self>, needed: Level) -> Result<(), ProposeError> {
-        if needed > self.agreed() {
+    async fn check_cluster_version(
+        self: &Arc<Self>,
+        needed: ClusterVersion,
+    ) -> Result<(), ProposeError> {
+        if needed > self.cluster_version() {
             // It may have risen already, and this replica be behind.
             self.read_barrier().await.ok();
         }
-        match self.agreed() {
-            agreed if needed > agreed => Err(ProposeError::Level { needed, agreed }),
+        match self.cluster_version() {
+            current if needed > current => Err(ProposeError::ClusterVersion {
+                needed,
+                agreed: current,
+            }),
             _ => Ok(()),
         }
     }
 
-    fn no_leader(&self, why: String) -> ProposeError {
-        match self.ended() {
-            Some(why) => ProposeError::Stopped(why.into()),
-            None => ProposeError::NoLeader(why),
+    fn no_leader(&self, reason: String) -> ProposeError {
+        match self.stop_reason() {
+            Some(reason) => ProposeError::Stopped(reason.into()),
+            None => ProposeError::NoLeader(reason),
         }
     }
 
     /// Why there will be no leader any more, as far as this replica is concerned.
-    fn ended(&self) -> Option<&'static str> {
+    fn stop_reason(&self) -> Option<&'static str> {
         if self.stop.is_cancelled() {
             return Some("shutting down");
         }
         // Nobody tells of leaders any more.
-        let raft_ended = self.leadership.has_changed().is_err();
-        raft_ended.then_some("Raft has ended, as after a failed write to the disk")
+        let raft_stopped = self.leadership.has_changed().is_err();
+        raft_stopped.then_some("Raft has ended, as after a failed write to the disk")
     }
 
     /// Waits for news of a leader, or a little; false when there is no time left, or nothing to wait for.
-    pub async fn pause_before(&self, deadline: Instant) -> bool {
+    pub async fn wait_before_retry(&self, deadline: Instant) -> bool {
         let mut leadership = self.leadership.clone();
         leadership.mark_unchanged();
-        let lost = self.is_lost();
-        let pause = if lost { LOST_PAUSE } else { RETRY_PAUSE };
+        let lost = self.has_lost_quorum();
+        let pause = if lost {
+            NO_QUORUM_TIMEOUT
+        } else {
+            RETRY_INTERVAL
+        };
         tokio::select! {
             () = self.stop.cancelled() => return false,
-            news = tokio::time::timeout(pause, leadership.changed()) => match news {
+            changed = tokio::time::timeout(pause, leadership.changed()) => match changed {
                 Ok(Ok(())) => {}
                 // An end is no news to come back with at once, again and again.
                 Ok(Err(_)) => return false,
@@ -118,22 +129,22 @@ impl Core {
         deadline: Instant,
     ) -> Result<Attempt<(u64, Reply)>, ProposeError> {
         let leadership = *self.leadership.borrow();
-        let answer = match leadership.leader {
+        let response = match leadership.leader {
             None => return Ok(Attempt::Retry("none is known".into())),
             Some(leader) if leader == self.id => self.propose_as_leader(command.clone()).await,
             Some(leader) => match self.forward(leader, command, deadline).await? {
-                Attempt::Done(answer) => answer,
-                Attempt::Retry(why) => return Ok(Attempt::Retry(why)),
+                Attempt::Done(response) => response,
+                Attempt::Retry(reason) => return Ok(Attempt::Retry(reason)),
             },
         };
-        match answer {
-            ProposeAnswer::Applied { index, reply } => Ok(Attempt::Done((index, reply))),
-            ProposeAnswer::NotLeader { leader } => Ok(Attempt::Retry(match leader {
+        match response {
+            ProposeResponse::Applied { index, reply } => Ok(Attempt::Done((index, reply))),
+            ProposeResponse::NotLeader { leader } => Ok(Attempt::Retry(match leader {
                 Some(leader) => format!("it is moving to server {leader}"),
                 None => "it is being elected".into(),
             })),
-            ProposeAnswer::DiskFull { why } => Err(ProposeError::DiskFull(why)),
-            ProposeAnswer::Unknown { why } => Err(ProposeError::Unknown(why)),
+            ProposeResponse::DiskFull { reason } => Err(ProposeError::DiskFull(reason)),
+            ProposeResponse::Unknown { reason } => Err(ProposeError::Unknown(reason)),
         }
     }
 
@@ -142,7 +153,7 @@ impl Core {
         leader: u64,
         command: &Bytes,
         deadline: Instant,
-    ) -> Result<Attempt<ProposeAnswer>, ProposeError> {
+    ) -> Result<Attempt<ProposeResponse>, ProposeError> {
         let Some(member) = self.member(leader) else {
             return Ok(Attempt::Retry(format!(
                 "server {leader} is not in the membership"
@@ -152,16 +163,16 @@ impl Core {
             command: command.clone(),
         });
         let link = self.links.get(leader, &member, Purpose::Log);
-        let asked = tokio::time::timeout_at(deadline, self.forwarding.ask(link, message));
-        let answer = tokio::select! {
+        let request = tokio::time::timeout_at(deadline, self.forward_queue.forward(link, message));
+        let response = tokio::select! {
             () = self.stop.cancelled() => {
                 return Err(ProposeError::Unknown("shutting down".into()));
             }
-            answer = asked => answer,
+            response = request => response,
         };
-        match answer {
-            Ok(Ok(answer)) => match parse(&answer) {
-                Ok(answer) => Ok(Attempt::Done(answer)),
+        match response {
+            Ok(Ok(response)) => match parse(&response) {
+                Ok(response) => Ok(Attempt::Done(response)),
                 Err(status) => Err(ProposeError::Unknown(describe::status(&status))),
             },
             Ok(Err(status)) if not_sent(&status) => {
@@ -169,8 +180,8 @@ impl Core {
             }
             Ok(Err(status)) => {
                 let cause = describe::status(&status);
-                let why = format!("server {leader}, the leader, did not answer: {cause}");
-                Err(ProposeError::Unknown(why))
+                let reason = format!("server {leader}, the leader, did not answer: {cause}");
+                Err(ProposeError::Unknown(reason))
             }
             Err(_) => Err(ProposeError::Unknown(format!(
                 "server {leader} did not answer in time"
@@ -178,57 +189,57 @@ impl Core {
         }
     }
 
-    pub async fn propose_as_leader(&self, command: Bytes) -> ProposeAnswer {
-        if let Some(why) = self.short_of_space() {
-            return match self.heir() {
+    pub async fn propose_as_leader(&self, command: Bytes) -> ProposeResponse {
+        if let Some(reason) = self.disk_full_reason() {
+            return match self.transfer_target() {
                 // It leads in a moment.
-                Some(_) => ProposeAnswer::NotLeader { leader: None },
-                None => ProposeAnswer::DiskFull { why },
+                Some(_) => ProposeResponse::NotLeader { leader: None },
+                None => ProposeResponse::DiskFull { reason },
             };
         }
-        let written = async { self.intake.hand_in(Proposal(command)).await.await };
+        let written = async { self.proposals.enqueue(Proposal(command)).await.await };
         let written = match tokio::time::timeout(self.timing.propose(), written).await {
             Ok(Ok(written)) => written,
             Ok(Err(_)) => {
-                let why = "Raft has stopped".into();
-                return ProposeAnswer::Unknown { why };
+                let reason = "Raft has stopped".into();
+                return ProposeResponse::Unknown { reason };
             }
             Err(_) => {
-                let why = format!("not committed within {} ms", self.timing.propose_ms);
-                return ProposeAnswer::Unknown { why };
+                let reason = format!("not committed within {} ms", self.timing.propose_ms);
+                return ProposeResponse::Unknown { reason };
             }
         };
         match written {
             Ok(response) => match response.data {
-                Some(reply) => ProposeAnswer::Applied {
+                Some(reply) => ProposeResponse::Applied {
                     index: response.log_id.index,
                     reply,
                 },
-                None => ProposeAnswer::Unknown {
-                    why: "applied without an answer".into(),
+                None => ProposeResponse::Unknown {
+                    reason: "applied without an answer".into(),
                 },
             },
-            Err(ClientWriteError::ForwardToLeader(to)) => ProposeAnswer::NotLeader {
+            Err(ClientWriteError::ForwardToLeader(to)) => ProposeResponse::NotLeader {
                 leader: to.leader_id,
             },
-            Err(error) => ProposeAnswer::Unknown {
-                why: describe::write(&error),
+            Err(error) => ProposeResponse::Unknown {
+                reason: describe::write(&error),
             },
         }
     }
 
     /// Why proposals are refused for want of disk space, if they are.
-    fn short_of_space(&self) -> Option<String> {
+    fn disk_full_reason(&self) -> Option<String> {
         if self.space.low() {
-            let reserve = crate::space::RESERVE_BYTES >> 20;
+            let reserve = crate::disk_space::RESERVE_BYTES >> 20;
             let id = self.id;
             return Some(format!(
                 "less than {reserve} MiB are free on server {id}, the leader"
             ));
         }
-        let full = self.links.full();
-        let refused = !full.is_empty() && !self.is_quorum_without(&full);
-        refused.then(|| {
+        let full = self.links.peers_with_full_disk();
+        let rejected = !full.is_empty() && !self.is_quorum_without(&full);
+        rejected.then(|| {
             format!(
                 "servers {} are full, which leaves no quorum",
                 describe::list(&full)
@@ -255,22 +266,22 @@ impl Core {
             // A round serves whoever waits then: it has a time of its own, not that of the read that began them all.
             async move { core.confirm(Instant::now() + core.timing.read()).await }
         };
-        let waiting = self.barrier.wait(&self.tasks, confirm);
+        let waiting = self.read_index_batcher.wait(&self.tasks, confirm);
         let index = match tokio::time::timeout_at(deadline, waiting).await {
             Ok(confirmed) => confirmed?,
             Err(_) => {
                 let leader = self.leadership.borrow().leader;
-                let why = leader.map_or("none is known".to_owned(), |leader| {
+                let reason = leader.map_or("none is known".to_owned(), |leader| {
                     format!("server {leader} did not confirm it in time")
                 });
-                return Err(ReadError::NoLeader(why));
+                return Err(ReadError::NoLeader(reason));
             }
         };
         if self.wait_applied(index, deadline).await {
             Ok(self.applied.progress().revision)
         } else if self.stop.is_cancelled() {
             Err(ReadError::Stopped("shutting down".into()))
-        } else if self.space.out() {
+        } else if self.space.critical() {
             Err(ReadError::DiskFull { index })
         } else {
             Err(ReadError::Behind { index })
@@ -281,67 +292,69 @@ impl Core {
     async fn confirm(&self, deadline: Instant) -> Result<u64, ReadError> {
         loop {
             let leader = self.leadership.borrow().leader;
-            let why = match leader {
+            let reason = match leader {
                 None => "none is known".to_owned(),
                 Some(leader) => {
-                    let answer = if leader == self.id {
+                    let response = if leader == self.id {
                         self.read_index_as_leader().await
                     } else {
-                        self.ask_read_index(leader, deadline).await
+                        self.request_read_index(leader, deadline).await
                     };
-                    match answer {
-                        ReadAnswer::Index(index) => return Ok(index),
-                        ReadAnswer::NotLeader { .. } => "it is being elected".to_owned(),
-                        ReadAnswer::Failed { why } => why,
+                    match response {
+                        ReadIndexResponse::Index(index) => return Ok(index),
+                        ReadIndexResponse::NotLeader { .. } => "it is being elected".to_owned(),
+                        ReadIndexResponse::Failed { reason } => reason,
                     }
                 }
             };
-            if !self.pause_before(deadline).await {
-                return Err(match self.ended() {
-                    Some(why) => ReadError::Stopped(why.into()),
-                    None => ReadError::NoLeader(why),
+            if !self.wait_before_retry(deadline).await {
+                return Err(match self.stop_reason() {
+                    Some(reason) => ReadError::Stopped(reason.into()),
+                    None => ReadError::NoLeader(reason),
                 });
             }
         }
     }
 
-    async fn ask_read_index(&self, leader: u64, deadline: Instant) -> ReadAnswer {
+    async fn request_read_index(&self, leader: u64, deadline: Instant) -> ReadIndexResponse {
         let Some(member) = self.member(leader) else {
-            return ReadAnswer::NotLeader { leader: None };
+            return ReadIndexResponse::NotLeader { leader: None };
         };
         let mut client = self.links.get(leader, &member, Purpose::Log).client();
         // A leader that died is replaced long before this.
         let limit = deadline.min(Instant::now() + 2 * self.timing.election());
         match tokio::time::timeout_at(limit, client.read_index(Payload::default())).await {
-            Ok(Ok(answer)) => parse(answer.get_ref()).unwrap_or_else(|status| ReadAnswer::Failed {
-                why: describe::status(&status),
-            }),
-            Ok(Err(status)) => ReadAnswer::Failed {
-                why: describe::status(&status),
+            Ok(Ok(response)) => {
+                parse(response.get_ref()).unwrap_or_else(|status| ReadIndexResponse::Failed {
+                    reason: describe::status(&status),
+                })
+            }
+            Ok(Err(status)) => ReadIndexResponse::Failed {
+                reason: describe::status(&status),
             },
-            Err(_) => ReadAnswer::Failed {
-                why: format!("server {leader} did not answer in time"),
+            Err(_) => ReadIndexResponse::Failed {
+                reason: format!("server {leader} did not answer in time"),
             },
         }
     }
 
-    pub async fn read_index_as_leader(&self) -> ReadAnswer {
+    pub async fn read_index_as_leader(&self) -> ReadIndexResponse {
         // A leader that has lost its quorum, or its leadership, will not be confirmed any more.
         let limit = self.timing.election();
         let confirmed = self.raft.get_read_log_id(ReadPolicy::ReadIndex);
         match tokio::time::timeout(limit, confirmed).await {
-            Ok(Ok((read, _))) => ReadAnswer::Index(read.index()),
+            Ok(Ok((read, _))) => ReadIndexResponse::Index(read.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to)))) => {
-                ReadAnswer::NotLeader {
+                ReadIndexResponse::NotLeader {
                     leader: to.leader_id,
                 }
             }
-            Ok(Err(error)) => ReadAnswer::Failed {
-                why: describe::raft(&error, describe::read),
+            Ok(Err(error)) => ReadIndexResponse::Failed {
+                reason: describe::raft(&error, describe::read),
             },
             Err(_) => {
-                let why = format!("no quorum answered within {} ms", limit.as_millis());
-                ReadAnswer::Failed { why }
+                let reason = format!("no quorum answered within {} ms", limit.as_millis());
+                ReadIndexResponse::Failed { reason }
             }
         }
     }

@@ -11,7 +11,7 @@ use openraft::{Instant as _, RaftMetrics};
 use tokio::time::Instant;
 
 use crate::entry::Types;
-use crate::message::ChangeAnswer;
+use crate::message::ChangeResponse;
 use crate::replica::Core;
 
 /// Shorter than a heartbeat interval, so that a check adds no noticeable delay.
@@ -31,16 +31,16 @@ impl Core {
     fn as_leader<T>(
         &self,
         check: impl FnOnce(&RaftMetrics<Types>) -> T,
-    ) -> Result<T, ChangeAnswer> {
+    ) -> Result<T, ChangeResponse> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         if let Err(fatal) = &metrics.running_state {
-            let why = fatal.to_string();
-            return Err(ChangeAnswer::Stopped { why });
+            let reason = fatal.to_string();
+            return Err(ChangeResponse::Stopped { reason });
         }
         if !metrics.state.is_leader() {
             let leader = metrics.current_leader;
-            return Err(ChangeAnswer::NotLeader { leader });
+            return Err(ChangeResponse::NotLeader { leader });
         }
         Ok(check(&metrics))
     }
@@ -49,7 +49,7 @@ impl Core {
     ///
     /// The learner catches up in rounds, each to the end of the log at the start of the round. It is ready when a round
     /// takes less than an election (Ongaro's dissertation, section 4.2.1), and it has responded during that round.
-    pub async fn wait_until_caught_up(&self, id: u64) -> Result<(), ChangeAnswer> {
+    pub async fn wait_until_caught_up(&self, id: u64) -> Result<(), ChangeResponse> {
         loop {
             let start = Instant::now();
             let target = self.as_leader(|metrics| metrics.last_log_index)?;
@@ -70,7 +70,7 @@ impl Core {
     }
 
     /// Rejects the removal of a voter unless a quorum of the remaining voters is responding.
-    pub async fn check_removal(&self, id: u64) -> Result<(), ChangeAnswer> {
+    pub async fn check_removal(&self, id: u64) -> Result<(), ChangeResponse> {
         let start = Instant::now();
         loop {
             let (remaining, unresponsive) = self.as_leader(|metrics| {
@@ -90,12 +90,12 @@ impl Core {
             // Long enough for a peer that has just restarted to be dialled again.
             if start.elapsed() > self.timing.propose() / 4 {
                 let name = self.member(id).map_or(id.to_string(), |member| member.name);
-                let why = format!(
+                let reason = format!(
                     "cannot remove server {name}: the remaining servers would have no quorum while {} is not responding; \
                      restart or remove the unresponsive servers first",
                     unresponsive.join(", ")
                 );
-                return Err(ChangeAnswer::Refused { why });
+                return Err(ChangeResponse::Rejected { reason });
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

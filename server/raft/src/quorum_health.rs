@@ -12,52 +12,53 @@ use tokio::time::Instant;
 
 use crate::replica::Core;
 
-pub struct Contact {
+pub struct LeaderContact {
     start: Instant,
     /// When a leader was last heard, in milliseconds from the start.
-    heard_ms: AtomicU64,
+    last_contact_ms: AtomicU64,
 }
 
-impl Default for Contact {
-    fn default() -> Contact {
-        Contact {
+impl Default for LeaderContact {
+    fn default() -> LeaderContact {
+        LeaderContact {
             start: Instant::now(),
-            heard_ms: AtomicU64::new(0),
+            last_contact_ms: AtomicU64::new(0),
         }
     }
 }
 
-impl Contact {
+impl LeaderContact {
     /// A leader has just been heard.
-    pub fn hear(&self) {
+    pub fn record(&self) {
         let now_ms = self.start.elapsed().as_millis() as u64;
-        self.heard_ms.store(now_ms, Ordering::Relaxed);
+        self.last_contact_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    fn silence(&self) -> Duration {
-        let heard = Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
-        self.start.elapsed().saturating_sub(heard)
+    fn elapsed(&self) -> Duration {
+        let last_contact = Duration::from_millis(self.last_contact_ms.load(Ordering::Relaxed));
+        self.start.elapsed().saturating_sub(last_contact)
     }
 }
 
 impl Core {
     /// Returns the peers that have not responded to this leader for half of the proposal timeout, or not at all in its term.
-    pub fn silent<'a, T: openraft::Instant + 'a>(
+    pub fn unresponsive_peers<'a, T: openraft::Instant + 'a>(
         &self,
-        answers: impl Iterator<Item = (&'a u64, &'a Option<SerdeInstant<T>>)>,
+        responses: impl Iterator<Item = (&'a u64, &'a Option<SerdeInstant<T>>)>,
     ) -> Vec<u64> {
         let limit = self.timing.propose() / 2;
-        let is_silent = |at: &Option<SerdeInstant<T>>| at.is_none_or(|at| at.elapsed() > limit);
-        answers
-            .filter(|(id, at)| **id != self.id && is_silent(at))
+        let is_unresponsive =
+            |at: &Option<SerdeInstant<T>>| at.is_none_or(|at| at.elapsed() > limit);
+        responses
+            .filter(|(id, at)| **id != self.id && is_unresponsive(at))
             .map(|(id, _)| *id)
             .collect()
     }
 
     /// For longer than a proposal waits for a leader, there has been none, or it has had no quorum.
-    pub fn is_lost(&self) -> bool {
-        let leads = self.leadership.borrow().is_leader;
-        let silence = match leads {
+    pub fn has_lost_quorum(&self) -> bool {
+        let is_leader = self.leadership.borrow().is_leader;
+        let since_contact = match is_leader {
             true => {
                 let metrics = self.raft.metrics();
                 let metrics = metrics.borrow_watched();
@@ -66,8 +67,8 @@ impl Core {
                     .as_ref()
                     .map(|acked| acked.elapsed())
             }
-            false => Some(self.contact.silence()),
+            false => Some(self.contact.elapsed()),
         };
-        silence.is_some_and(|silence| silence > self.timing.propose())
+        since_contact.is_some_and(|since_contact| since_contact > self.timing.propose())
     }
 }

@@ -12,95 +12,95 @@ use trireme_state::{RangeError, RangeReply, RangeRequest, Revision};
 use crate::rocks::locked;
 
 /// Of one answer: whoever reads more spends his time on its content.
-const ANSWER_BYTES: usize = 16 << 10;
+const MAX_REPLY_BYTES: usize = 16 << 10;
 /// Of all: enough for a thousand namespaces. With more, all are forgotten, and those in use come back.
-const ALL_BYTES: usize = 2 << 20;
+const MAX_TOTAL_BYTES: usize = 2 << 20;
 /// What an answer, and each key in it, costs beside its bytes.
 const OVERHEAD_BYTES: usize = 128;
 
 #[derive(Default)]
-pub struct Steady(Mutex<Kept>);
+pub struct ReadCache(Mutex<Entries>);
 
 #[derive(Default)]
-struct Kept {
+struct Entries {
     /// By place: a key, or a prefix that ends with a slash.
-    answers: BTreeMap<Bytes, RangeReply>,
+    replies: BTreeMap<Bytes, RangeReply>,
     bytes: usize,
     /// The revision that the store has, or is about to.
     announced: Revision,
 }
 
-fn bytes_of(place: &[u8], answer: &RangeReply) -> usize {
-    let kvs = answer
+fn bytes_of(key: &[u8], reply: &RangeReply) -> usize {
+    let kvs = reply
         .kvs
         .iter()
         .map(|kv| OVERHEAD_BYTES + kv.key.len() + kv.value.len());
-    OVERHEAD_BYTES + place.len() + kvs.sum::<usize>()
+    OVERHEAD_BYTES + key.len() + kvs.sum::<usize>()
 }
 
-impl Steady {
+impl ReadCache {
     /// What is at a place now. `applied` is a revision that the store had before this call.
     pub fn read(
         &self,
-        place: &[u8],
+        key: &[u8],
         applied: Revision,
         store: impl FnOnce(&RangeRequest) -> Result<RangeReply, RangeError>,
     ) -> Result<RangeReply, RangeError> {
-        if let Some(known) = locked(&self.0).answers.get(place) {
+        if let Some(cached) = locked(&self.0).replies.get(key) {
             return Ok(RangeReply {
-                revision: known.revision.max(applied),
-                ..known.clone()
+                revision: cached.revision.max(applied),
+                ..cached.clone()
             });
         }
         // '0' is the byte after the slash.
-        let end = place
+        let end = key
             .strip_suffix(b"/")
             .map(|stem| [stem, b"0".as_slice()].concat());
         let request = RangeRequest {
-            start: Bytes::copy_from_slice(place),
+            start: Bytes::copy_from_slice(key),
             end: end.unwrap_or_default().into(),
             ..RangeRequest::default()
         };
-        let answer = store(&request)?;
-        let bytes = bytes_of(place, &answer);
-        let mut kept = locked(&self.0);
-        if bytes <= ANSWER_BYTES && answer.revision >= kept.announced {
-            kept.forget(place);
-            if kept.bytes + bytes > ALL_BYTES {
-                kept.answers.clear();
-                kept.bytes = 0;
+        let reply = store(&request)?;
+        let bytes = bytes_of(key, &reply);
+        let mut entries = locked(&self.0);
+        if bytes <= MAX_REPLY_BYTES && reply.revision >= entries.announced {
+            entries.evict(key);
+            if entries.bytes + bytes > MAX_TOTAL_BYTES {
+                entries.replies.clear();
+                entries.bytes = 0;
             }
-            kept.bytes += bytes;
-            kept.answers.insert(request.start, answer.clone());
+            entries.bytes += bytes;
+            entries.replies.insert(request.start, reply.clone());
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     /// Before a write that changes these keys and brings the store to `revision`.
-    pub fn announce<'a>(&self, revision: Revision, keys: impl Iterator<Item = &'a [u8]>) {
-        let mut kept = locked(&self.0);
-        kept.announced = revision;
+    pub fn invalidate<'a>(&self, revision: Revision, keys: impl Iterator<Item = &'a [u8]>) {
+        let mut entries = locked(&self.0);
+        entries.announced = revision;
         for key in keys {
-            kept.forget(key);
+            entries.evict(key);
             for (slash, _) in key.iter().enumerate().filter(|(_, byte)| **byte == b'/') {
-                kept.forget(&key[..=slash]);
+                entries.evict(&key[..=slash]);
             }
         }
     }
 
     /// Before the store is replaced as a whole: nothing is kept until the next write.
     pub fn suspend(&self) {
-        *locked(&self.0) = Kept {
+        *locked(&self.0) = Entries {
             announced: Revision::MAX,
-            ..Kept::default()
+            ..Entries::default()
         };
     }
 }
 
-impl Kept {
-    fn forget(&mut self, place: &[u8]) {
-        if let Some(answer) = self.answers.remove(place) {
-            self.bytes -= bytes_of(place, &answer);
+impl Entries {
+    fn evict(&mut self, key: &[u8]) {
+        if let Some(reply) = self.replies.remove(key) {
+            self.bytes -= bytes_of(key, &reply);
         }
     }
 }
@@ -110,54 +110,54 @@ mod tests {
     use super::*;
 
     /// Whether the store, which is at `revision`, had to be asked.
-    fn asks(steady: &Steady, place: &str, revision: Revision) -> bool {
-        let mut asked = false;
-        let answer = steady.read(place.as_bytes(), revision, |_| {
-            asked = true;
+    fn misses(cache: &ReadCache, key: &str, revision: Revision) -> bool {
+        let mut missed = false;
+        let reply = cache.read(key.as_bytes(), revision, |_| {
+            missed = true;
             Ok(RangeReply {
                 revision,
                 ..RangeReply::default()
             })
         });
-        assert_eq!(answer.unwrap().revision, revision);
-        asked
+        assert_eq!(reply.unwrap().revision, revision);
+        missed
     }
 
-    fn write(steady: &Steady, key: &str, revision: Revision) {
-        steady.announce(revision, std::iter::once(key.as_bytes()));
-    }
-
-    #[test]
-    fn a_write_ends_the_answers_that_it_is_part_of() {
-        let steady = Steady::default();
-        let places = ["/a/", "/a/b/", "/a/b/c", "/a/b", "/a/b/cd", "/a/bc/"];
-        assert_eq!(places.map(|place| asks(&steady, place, 1)), [true; 6]);
-        write(&steady, "/a/b/c", 2);
-        let asked = places.map(|place| asks(&steady, place, 2));
-        assert_eq!(asked, [true, true, true, false, false, false]);
+    fn write(cache: &ReadCache, key: &str, revision: Revision) {
+        cache.invalidate(revision, std::iter::once(key.as_bytes()));
     }
 
     #[test]
-    fn what_is_read_while_the_store_changes_is_not_kept() {
-        let steady = Steady::default();
-        write(&steady, "/a", 2);
+    fn write_invalidates_overlapping_entries() {
+        let cache = ReadCache::default();
+        let keys = ["/a/", "/a/b/", "/a/b/c", "/a/b", "/a/b/cd", "/a/bc/"];
+        assert_eq!(keys.map(|key| misses(&cache, key, 1)), [true; 6]);
+        write(&cache, "/a/b/c", 2);
+        let missed = keys.map(|key| misses(&cache, key, 2));
+        assert_eq!(missed, [true, true, true, false, false, false]);
+    }
+
+    #[test]
+    fn read_concurrent_with_a_write_is_not_cached() {
+        let cache = ReadCache::default();
+        write(&cache, "/a", 2);
         assert_eq!(
-            [1, 2, 2].map(|at| asks(&steady, "/a", at)),
+            [1, 2, 2].map(|at| misses(&cache, "/a", at)),
             [true, true, false]
         );
-        steady.suspend();
-        assert_eq!([2, 9].map(|at| asks(&steady, "/a", at)), [true, true]);
-        write(&steady, "/b", 10);
-        assert_eq!([10, 10].map(|at| asks(&steady, "/a", at)), [true, false]);
+        cache.suspend();
+        assert_eq!([2, 9].map(|at| misses(&cache, "/a", at)), [true, true]);
+        write(&cache, "/b", 10);
+        assert_eq!([10, 10].map(|at| misses(&cache, "/a", at)), [true, false]);
     }
 
     #[test]
-    fn answers_have_a_limit() {
-        let steady = Steady::default();
-        for number in 0..ALL_BYTES / OVERHEAD_BYTES {
-            asks(&steady, &format!("/{number}"), 1);
-            assert!(locked(&steady.0).bytes <= ALL_BYTES);
+    fn cache_size_is_bounded() {
+        let cache = ReadCache::default();
+        for number in 0..MAX_TOTAL_BYTES / OVERHEAD_BYTES {
+            misses(&cache, &format!("/{number}"), 1);
+            assert!(locked(&cache.0).bytes <= MAX_TOTAL_BYTES);
         }
-        assert!(asks(&steady, "/0", 1));
+        assert!(misses(&cache, "/0", 1));
     }
 }

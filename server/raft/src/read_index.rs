@@ -16,7 +16,7 @@ pub type Confirmed = Result<u64, ReadError>;
 type Round = watch::Sender<Option<Confirmed>>;
 
 #[derive(Default)]
-pub struct Barrier {
+pub struct ReadIndexBatcher {
     state: Mutex<State>,
 }
 
@@ -27,7 +27,7 @@ struct State {
     next: Option<Round>,
 }
 
-impl Barrier {
+impl ReadIndexBatcher {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state
             .lock()

@@ -14,32 +14,34 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use trireme_proto::raft::raft_server::RaftServer;
-use trireme_state::{Command, Level, RangeError, RangeReply, RangeRequest, Reply, Revision};
+use trireme_state::{
+    ClusterVersion, Command, RangeError, RangeReply, RangeRequest, Reply, Revision,
+};
 
 use crate::applied::Applied;
-use crate::barrier::Barrier;
-use crate::contact::Contact;
 use crate::dial::{Dial, NoDial};
+use crate::disk_space::{DiskMonitor, FreeSpace};
+use crate::encryption_at_rest::{Encryption, decrypt_all, decrypt_reply};
 use crate::engine::Engine;
 use crate::entry::Types;
 use crate::error::{MembershipError, OpenError, ProposeError, ReadError};
-use crate::forward::Forwarding;
-use crate::intake::Intake;
+use crate::forward::ForwardQueue;
+use crate::integrity::check_integrity;
 use crate::link::Links;
 use crate::log::LogStore;
-use crate::machine::{Machine, called_back};
-use crate::member::{Leadership, Member, ReplicaStatus, Rise, Role};
+use crate::member::{Finalization, Leadership, Member, ReplicaStatus, Role};
 use crate::network::Network;
+use crate::proposal_queue::ProposalQueue;
+use crate::quorum_health::LeaderContact;
+use crate::read_index::ReadIndexBatcher;
 use crate::rocks::{Owner, RocksEngine};
-use crate::sealing::{Sealing, open_all, open_reply};
 use crate::service::RaftService;
-use crate::space::{FreeSpace, Space};
+use crate::state_machine::{StateMachine, await_callback};
 use crate::timing::Timing;
 use crate::watch::Watch;
-use crate::whole::examine;
 
 /// Entries that a replica has are applied within this, where its disk is not slow as well as full.
-const APPLY_MAX: Duration = Duration::from_millis(250);
+const APPLY_GRACE_PERIOD: Duration = Duration::from_millis(250);
 
 /// Where the replica keeps its data.
 pub enum Storage {
@@ -81,27 +83,27 @@ impl ReplicaConfig {
 /// One member's copy of the cluster's state.
 pub struct Replica {
     core: Arc<Core>,
-    sealing: OnceLock<Arc<dyn Sealing>>,
+    encryption: OnceLock<Arc<dyn Encryption>>,
 }
 
 /// Shared with the service and with background tasks.
 pub(crate) struct Core {
     pub id: u64,
-    pub raft: Raft<Types, Machine>,
+    pub raft: Raft<Types, StateMachine>,
     pub engine: Arc<dyn Engine>,
     pub applied: Arc<Applied>,
-    pub intake: Intake,
-    pub forwarding: Forwarding,
+    pub proposals: ProposalQueue,
+    pub forward_queue: ForwardQueue,
     pub links: Arc<Links>,
-    pub space: Arc<Space>,
-    pub contact: Contact,
+    pub space: Arc<DiskMonitor>,
+    pub contact: LeaderContact,
     pub timing: Timing,
-    pub barrier: Arc<Barrier>,
+    pub read_index_batcher: Arc<ReadIndexBatcher>,
     pub cluster: Option<String>,
     /// Held while a member is added or the level raised.
-    pub agreement: tokio::sync::Mutex<()>,
+    pub version_lock: tokio::sync::Mutex<()>,
     /// When the level rises, as far as this replica, the leader, knows.
-    pub rise: watch::Sender<Option<Rise>>,
+    pub finalization: watch::Sender<Option<Finalization>>,
     pub leadership: watch::Receiver<Leadership>,
     pub tasks: TaskTracker,
     pub stop: CancellationToken,
@@ -151,18 +153,22 @@ impl Replica {
                         server: id,
                         cluster: cluster.clone(),
                         member,
-                        level: timing.release.level(),
+                        max_cluster_version: timing.release.max_cluster_version(),
                         accept_data_loss: false,
                     };
                     Arc::new(RocksEngine::open(&directory, &owner)?)
                 }
                 Storage::Engine(engine) => {
-                    examine(&*engine)?;
+                    check_integrity(&*engine)?;
                     engine
                 }
             };
             let log = LogStore::open(engine.clone(), timing.log_bytes)?;
-            let machine = Machine::open(engine.clone(), log.clone(), timing.release.level())?;
+            let machine = StateMachine::open(
+                engine.clone(),
+                log.clone(),
+                timing.release.max_cluster_version(),
+            )?;
             let applied = machine.applied();
             let links = Arc::new(Links::new(dial, timing.clone()));
             let network = Network::new(links.clone(), applied.clone(), timing.clone());
@@ -175,58 +181,61 @@ impl Replica {
                 let engine = engine.clone();
                 Arc::new(move || engine.free_bytes())
             });
-            let space = Arc::new(Space::default());
-            space.look(&free_space);
-            let (tell, leadership) = watch::channel(Leadership::default());
-            let (intake, proposals) = Intake::new();
-            let (forwarding, forwarded) = Forwarding::new();
+            let space = Arc::new(DiskMonitor::default());
+            space.refresh(&free_space);
+            let (sender, leadership) = watch::channel(Leadership::default());
+            let (proposal_queue, proposals) = ProposalQueue::new();
+            let (forward_queue, forward_worker) = ForwardQueue::new();
             let core = Arc::new(Core {
                 id,
                 raft,
                 engine,
                 applied,
-                intake,
-                forwarding,
+                proposals: proposal_queue,
+                forward_queue,
                 links,
                 space,
-                contact: Contact::default(),
+                contact: LeaderContact::default(),
                 timing,
-                barrier: Arc::default(),
+                read_index_batcher: Arc::default(),
                 cluster,
-                agreement: tokio::sync::Mutex::default(),
-                rise: watch::Sender::default(),
+                version_lock: tokio::sync::Mutex::default(),
+                finalization: watch::Sender::default(),
                 leadership,
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),
             });
-            let watching = core.space.clone();
+            let monitor = core.space.clone();
             let stop = core.stop.clone();
             core.tasks
-                .spawn(async move { watching.keep_looking(free_space, stop).await });
-            core.tasks.spawn(core.clone().follow_leadership(tell));
-            let taking_in =
-                proposals.take_in(core.raft.clone(), core.applied.follow(), core.stop.clone());
-            core.tasks.spawn(taking_in);
+                .spawn(async move { monitor.run(free_space, stop).await });
+            core.tasks.spawn(core.clone().publish_leadership(sender));
+            let proposal_task = proposals.run(
+                core.raft.clone(),
+                core.applied.subscribe(),
+                core.stop.clone(),
+            );
+            core.tasks.spawn(proposal_task);
             core.tasks
-                .spawn(forwarded.send(core.timing.propose(), core.stop.clone()));
-            core.tasks.spawn(core.clone().bound_log(log));
-            core.tasks.spawn(core.clone().keep_agreeing());
-            core.tasks.spawn(core.clone().finish_changes());
-            core.tasks.spawn(core.clone().make_way());
+                .spawn(forward_worker.run(core.timing.propose(), core.stop.clone()));
+            core.tasks.spawn(core.clone().limit_log_size(log));
+            core.tasks.spawn(core.clone().run_version_finalizer());
+            core.tasks.spawn(core.clone().complete_joint_consensus());
+            core.tasks.spawn(core.clone().transfer_when_disk_full());
             Ok(Arc::new(Replica {
                 core,
-                sealing: OnceLock::new(),
+                encryption: OnceLock::new(),
             }))
         })
     }
 
     /// Lets everything that is written and read here pass through `sealing`: to be said before anything is, and once.
-    pub fn seal_by(&self, sealing: Arc<dyn Sealing>) {
-        self.sealing.set(sealing).ok();
+    pub fn set_encryption(&self, encryption: Arc<dyn Encryption>) {
+        self.encryption.set(encryption).ok();
     }
 
-    fn sealing(&self) -> Option<&dyn Sealing> {
-        self.sealing.get().map(|sealing| &**sealing)
+    fn encryption(&self) -> Option<&dyn Encryption> {
+        self.encryption.get().map(|encryption| &**encryption)
     }
 
     /// The Raft service for this server's peers, to be mounted on the peer listener.
@@ -237,18 +246,18 @@ impl Replica {
     /// Replicates and applies a command, through the leader wherever that is. When it returns, the
     /// command is also applied here: what is read next from this replica includes it.
     pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Reply, ProposeError>> {
-        let Some(sealing) = self.sealing() else {
+        let Some(encryption) = self.encryption() else {
             return Box::pin(self.core.propose(command));
         };
         Box::pin(async move {
             let command = match command {
-                Command::Txn(txn) if sealing.concerns(&txn) => {
-                    Command::Txn(sealing.seal(txn).await?)
+                Command::Txn(txn) if encryption.applies_to(&txn) => {
+                    Command::Txn(encryption.encrypt(txn).await?)
                 }
                 other => other,
             };
             let mut reply = self.core.propose(command).await?;
-            open_reply(sealing, &mut reply);
+            decrypt_reply(encryption, &mut reply);
             Ok(reply)
         })
     }
@@ -261,26 +270,30 @@ impl Replica {
 
     /// Keys as this replica has them, at a revision.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
-        self.range_as_kept(request).map(|reply| self.opened(reply))
+        self.range_raw(request).map(|reply| self.decrypted(reply))
     }
 
     /// The newest of one key, or of all below a `place` that ends with a slash; for what is read far more often than it
     /// changes, which is answered from memory until it does.
-    pub fn steady(&self, place: &[u8]) -> Result<RangeReply, RangeError> {
-        let read = |request: &RangeRequest| self.range_as_kept(request);
-        let reply = self.core.applied.steady.read(place, self.revision(), read);
-        reply.map(|reply| self.opened(reply))
+    pub fn cached_range(&self, key: &[u8]) -> Result<RangeReply, RangeError> {
+        let read = |request: &RangeRequest| self.range_raw(request);
+        let reply = self
+            .core
+            .applied
+            .read_cache
+            .read(key, self.revision(), read);
+        reply.map(|reply| self.decrypted(reply))
     }
 
-    fn opened(&self, mut reply: RangeReply) -> RangeReply {
-        if let Some(sealing) = self.sealing() {
-            open_all(sealing, reply.kvs.iter_mut());
+    fn decrypted(&self, mut reply: RangeReply) -> RangeReply {
+        if let Some(encryption) = self.encryption() {
+            decrypt_all(encryption, reply.kvs.iter_mut());
         }
         reply
     }
 
     /// A [range](Self::range) with the values as they lie in the store.
-    pub fn range_as_kept(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
+    pub fn range_raw(&self, request: &RangeRequest) -> Result<RangeReply, RangeError> {
         let mut reply = Err(RangeError::Storage("the state was not lent".into()));
         self.core
             .engine
@@ -295,7 +308,7 @@ impl Replica {
 
     /// Waits until this replica has applied a revision; false when it has not within the limit.
     pub async fn wait_for_revision(&self, revision: Revision, limit: Duration) -> bool {
-        let mut progress = self.core.applied.follow();
+        let mut progress = self.core.applied.subscribe();
         let reached = progress.wait_for(|progress| progress.revision >= revision);
         tokio::select! {
             reached = tokio::time::timeout(limit, reached) => matches!(reached, Ok(Ok(_))),
@@ -316,7 +329,7 @@ impl Replica {
         Watch::start(
             core.applied.clone(),
             core.engine.clone(),
-            self.sealing.get().cloned(),
+            self.encryption.get().cloned(),
             start,
             end,
             after,
@@ -353,14 +366,14 @@ impl Replica {
     }
 
     /// What all members have agreed to understand, as far as this replica has applied.
-    pub fn level(&self) -> Level {
-        self.core.agreed()
+    pub fn cluster_version(&self) -> ClusterVersion {
+        self.core.cluster_version()
     }
 
     /// Lets a new cluster, of this server alone and with nothing stored, begin at the greatest level that it knows: there
     /// is no release to go back to. False where it has to be tried again.
-    pub fn begin_at_greatest_level(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.core.begin_at_greatest_level())
+    pub fn start_at_max_cluster_version(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.core.start_at_max_cluster_version())
     }
 
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
@@ -419,8 +432,8 @@ impl Replica {
     }
 
     /// Whether this server has been without a leader, or led without a quorum, for longer than a proposal waits.
-    pub fn is_lost(&self) -> bool {
-        self.core.is_lost()
+    pub fn has_lost_quorum(&self) -> bool {
+        self.core.has_lost_quorum()
     }
 
     /// Hands leadership to a voter, and waits until it has it.
@@ -442,9 +455,9 @@ impl Replica {
         Box::pin(async move {
             // The metrics that hold the reason change with every heartbeat; these seldom do, and end
             // with Raft.
-            let mut seldom = self.core.raft.server_metrics();
-            while seldom.changed().await.is_ok() {
-                seldom.borrow_and_update();
+            let mut server_metrics = self.core.raft.server_metrics();
+            while server_metrics.changed().await.is_ok() {
+                server_metrics.borrow_and_update();
             }
             match &self.core.raft.metrics().borrow_watched().running_state {
                 Err(fatal) => fatal.to_string(),
@@ -464,7 +477,7 @@ impl Replica {
             self.core.tasks.close();
             self.core.tasks.wait().await;
             let engine = self.core.engine.clone();
-            if let Err(error) = called_back(|done| engine.close(done)).await {
+            if let Err(error) = await_callback(|done| engine.close(done)).await {
                 tracing::warn!(%error, "closing the store");
             }
         })
@@ -494,21 +507,21 @@ impl Core {
         if self.applied.progress().index >= index {
             return true;
         }
-        let mut progress = self.applied.follow();
+        let mut progress = self.applied.subscribe();
         let reached = progress.wait_for(|progress| progress.index >= index);
         tokio::select! {
             reached = tokio::time::timeout_at(deadline, reached) => matches!(reached, Ok(Ok(_))),
-            () = self.left_behind() => false,
+            () = self.stalled_on_full_disk() => false,
             () = self.stop.cancelled() => false,
         }
     }
 
     /// Ends when this replica takes no more entries, and has had the time to apply those that it has.
-    async fn left_behind(&self) {
+    async fn stalled_on_full_disk(&self) {
         loop {
-            self.space.exhaustion().await;
-            tokio::time::sleep(APPLY_MAX).await;
-            if self.space.out() {
+            self.space.wait_until_critical().await;
+            tokio::time::sleep(APPLY_GRACE_PERIOD).await;
+            if self.space.critical() {
                 return;
             }
         }
@@ -537,30 +550,30 @@ impl Core {
                 .map(|(id, member)| (*id, member.clone()))
                 .collect(),
             voters: membership.voter_ids().collect(),
-            changing: membership.get_joint_config().len() > 1,
+            in_joint_consensus: membership.get_joint_config().len() > 1,
             learners: membership.learner_ids().collect(),
             watchers: self.applied.watchers(),
             disk_full: self.space.low(),
-            level: progress.level,
-            greatest_level: self.timing.release.level(),
-            rise: self
-                .rise
+            cluster_version: progress.cluster_version,
+            max_cluster_version: self.timing.release.max_cluster_version(),
+            finalization: self
+                .finalization
                 .borrow()
-                .filter(|rise| rise.level > progress.level),
-            silent: self.silent(metrics.heartbeat.iter().flatten()),
+                .filter(|rise| rise.version > progress.cluster_version),
+            unresponsive: self.unresponsive_peers(metrics.heartbeat.iter().flatten()),
             matched: matched.map(|(id, matched)| (*id, index(matched))).collect(),
         }
     }
 
     /// Makes snapshots and purges by the bytes of log, as openraft does by entries.
-    async fn bound_log(self: Arc<Self>, log: LogStore) {
+    async fn limit_log_size(self: Arc<Self>, log: LogStore) {
         let mut snapshotted = 0;
         loop {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = log.grown() => {}
             }
-            let (appended, excess) = log.extent();
+            let (appended, excess) = log.size_and_purge_index();
             // A truncation takes bytes away.
             snapshotted = snapshotted.min(appended);
             if appended - snapshotted >= self.timing.log_bytes / 2 {
@@ -578,7 +591,7 @@ impl Core {
         }
     }
 
-    async fn follow_leadership(self: Arc<Self>, tell: watch::Sender<Leadership>) {
+    async fn publish_leadership(self: Arc<Self>, sender: watch::Sender<Leadership>) {
         let mut metrics = self.raft.server_metrics();
         loop {
             let now = {
@@ -589,9 +602,9 @@ impl Core {
                     is_leader: metrics.state == ServerState::Leader,
                 }
             };
-            tell.send_if_modified(|told| {
-                let changed = *told != now;
-                *told = now;
+            sender.send_if_modified(|published| {
+                let changed = *published != now;
+                *published = now;
                 changed
             });
             tokio::select! {

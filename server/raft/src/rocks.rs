@@ -5,17 +5,17 @@
 //! up, so it goes on while the next entries become durable. A second thread makes checkpoints and
 //! imports.
 
-mod checkpoint;
-mod label;
 mod lock;
+mod open_rollback;
 mod options;
-mod space;
+mod reclaim;
+mod snapshot_install;
+mod store_metadata;
 mod sync_marker;
 mod threads;
 mod verify;
 mod view;
 mod wal;
-mod way_back;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -23,19 +23,21 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 
 use bytes::Bytes;
 use rocksdb::{ColumnFamilyDescriptor, DBWithThreadMode, MultiThreaded, ReadOptions, WriteBatch};
-use trireme_state::{FIRST_LEVEL, Level, View};
+use trireme_state::{ClusterVersion, FIRST_CLUSTER_VERSION, View};
 
-use crate::engine::{Checkpoint, Column, Done, Engine, Incoming, Write};
-use crate::machine::{APPLIED, snapshot};
-use crate::whole::{Reach, examine};
-use checkpoint::RocksCheckpoint;
-use label::{Closed, DAMAGED, Label};
+use crate::engine::{Checkpoint, Column, Done, Engine, IncomingCheckpoint, Write};
+use crate::integrity::{StoreBounds, check_integrity};
+use crate::state_machine::{APPLIED, snapshot};
 use lock::Lock;
-use options::{count_nothing, family_options, level_options, options, write_buffer_bytes};
+use open_rollback::OpenRollback;
+use options::{
+    disable_perf_counters, family_options, options, version_marker_options, write_buffer_bytes,
+};
+use snapshot_install::RocksCheckpoint;
+use store_metadata::{Closed, DAMAGED, StoreMetadata};
 use sync_marker::{COUNTER_KEY, SyncMarker, Synced};
 use threads::{Worker, Writer};
 use view::{RocksView, Unreadable};
-use way_back::WayBack;
 
 type Database = DBWithThreadMode<MultiThreaded>;
 type Family<'a> = Arc<rocksdb::BoundColumnFamily<'a>>;
@@ -45,12 +47,12 @@ const META: &str = "meta";
 /// The state column's family is replaced when a snapshot is installed; its name is kept here.
 const STATE_FAMILY_KEY: &[u8] = b"state_family";
 const STATE_PREFIX: &str = "state-";
-/// An empty family says which level the store is of, for the first release, which reads no [`Label`]: it opens no family that is
+/// An empty family says which level the store is of, for the first release, which reads no [`StoreMetadata`]: it opens no family that is
 /// ordered otherwise than it knows, and repeats the order's name.
-const LEVEL_PREFIX: &str = "level-";
+const VERSION_FAMILY_PREFIX: &str = "level-";
 
 /// Free on the disk when a store is opened.
-const OPEN_BYTES: u64 = 1 << 20;
+const MIN_FREE_BYTES_TO_OPEN: u64 = 1 << 20;
 
 /// RocksDB in a directory.
 #[derive(Clone)]
@@ -85,7 +87,7 @@ pub struct Owner {
     /// The cluster counts on this server: its store cannot be empty.
     pub member: bool,
     /// The greatest level that this program can read.
-    pub level: Level,
+    pub max_cluster_version: ClusterVersion,
     /// Open the store even if it has lost synced writes. Only for disaster recovery, when no intact copy is left.
     pub accept_data_loss: bool,
 }
@@ -97,29 +99,29 @@ impl Owner {
             server,
             cluster: None,
             member: false,
-            level: trireme_state::LEVEL,
+            max_cluster_version: trireme_state::MAX_CLUSTER_VERSION,
             accept_data_loss: false,
         }
     }
 }
 
 /// What was found wrong with a store.
-fn refused(what: impl std::fmt::Display) -> io::Error {
+fn damaged(what: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{what}: {DAMAGED}"))
 }
 
 /// RocksDB makes files of its own first, and does not live through a disk without room for them.
-fn has_room(directory: &Path) -> io::Result<()> {
+fn check_free_space(directory: &Path) -> io::Result<()> {
     let free = free_bytes(directory)?;
-    if free >= OPEN_BYTES {
+    if free >= MIN_FREE_BYTES_TO_OPEN {
         return Ok(());
     }
-    let why = format!(
+    let reason = format!(
         "its disk is full: {} KiB are free, and it takes {} to open a store; free space there",
         free >> 10,
-        OPEN_BYTES >> 10
+        MIN_FREE_BYTES_TO_OPEN >> 10
     );
-    Err(io::Error::new(io::ErrorKind::StorageFull, why))
+    Err(io::Error::new(io::ErrorKind::StorageFull, reason))
 }
 
 fn free_bytes(directory: &Path) -> io::Result<u64> {
@@ -136,7 +138,7 @@ fn is_new(database: &Path) -> io::Result<bool> {
         let name = entry?.file_name();
         if name.as_encoded_bytes().ends_with(b".log") || name.as_encoded_bytes().ends_with(b".sst")
         {
-            return Err(refused("db/CURRENT is missing"));
+            return Err(damaged("db/CURRENT is missing"));
         }
     }
     Ok(true)
@@ -148,16 +150,16 @@ impl RocksEngine {
     pub fn open(directory: &Path, owner: &Owner) -> io::Result<RocksEngine> {
         let path = directory.join("db");
         std::fs::create_dir_all(&path)?;
-        has_room(directory)?;
-        let label = Label::read(directory)?;
-        if let Some(label) = &label {
-            label.admit(owner, &path)?;
+        check_free_space(directory)?;
+        let metadata = StoreMetadata::read(directory)?;
+        if let Some(metadata) = &metadata {
+            metadata.validate(owner, &path)?;
         }
         // Kept here, too: the way back is nobody else's.
-        let lock = Arc::new(Lock::take(&path)?);
+        let lock = Arc::new(Lock::acquire(&path)?);
         let new = is_new(&path)?;
-        if new && (owner.member || label.is_some()) {
-            return Err(refused(
+        if new && (owner.member || metadata.is_some()) {
+            return Err(damaged(
                 "the cluster counts on this server, and its store is empty",
             ));
         }
@@ -168,33 +170,34 @@ impl RocksEngine {
         if !new && !owner.accept_data_loss {
             verify::files(&path, &synced)?;
         }
-        let way_back = match new {
+        let rollback = match new {
             true => None,
-            false => Some(WayBack::keep(directory, &path)?),
+            false => Some(OpenRollback::prepare(directory, &path)?),
         };
-        let opened = RocksEngine::recover(directory, &path, owner, label.is_some(), lock.clone());
-        let opened = opened.and_then(|(engine, reach)| {
+        let opened =
+            RocksEngine::recover(directory, &path, owner, metadata.is_some(), lock.clone());
+        let opened = opened.and_then(|(engine, bounds)| {
             verify::content(&engine.inner, &synced)?;
-            Ok((engine, reach))
+            Ok((engine, bounds))
         });
-        let (engine, reach) = match (opened, way_back) {
-            (Ok(opened), way_back) => {
-                way_back.map_or(Ok(()), WayBack::forget)?;
+        let (engine, bounds) = match (opened, rollback) {
+            (Ok(opened), rollback) => {
+                rollback.map_or(Ok(()), OpenRollback::commit)?;
                 opened
             }
-            (Err(error), way_back) => {
-                way_back.map_or(Ok(()), WayBack::go)?;
+            (Err(error), rollback) => {
+                rollback.map_or(Ok(()), OpenRollback::roll_back)?;
                 return Err(error);
             }
         };
         let inner = &engine.inner;
         let marker = SyncMarker::start(directory, &path, inner.stored_sync_counter()?)?;
         inner.sync_marker.get_or_init(|| marker);
-        *locked(&inner.current) = newest_checkpoint(directory, reach.purged)?;
-        inner.raise(reach.level)?;
-        if let Some(purged) = reach.purged {
+        *locked(&inner.current) = newest_checkpoint(directory, bounds.purged)?;
+        inner.require_cluster_version(bounds.cluster_version)?;
+        if let Some(purged) = bounds.purged {
             // What an earlier release, or a crash, left behind.
-            inner.free_log(&(purged + 1).to_be_bytes())?;
+            inner.delete_purged_files(&(purged + 1).to_be_bytes())?;
         }
         Ok(engine)
     }
@@ -204,27 +207,28 @@ impl RocksEngine {
         directory: &Path,
         path: &Path,
         owner: &Owner,
-        labelled: bool,
+        has_metadata: bool,
         lock: Arc<Lock>,
-    ) -> io::Result<(RocksEngine, Reach)> {
+    ) -> io::Result<(RocksEngine, StoreBounds)> {
         let write_buffer_bytes = write_buffer_bytes(owner.server);
         let mut options = options();
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         let mut names: Vec<String> = match path.join("CURRENT").exists() {
-            true => Database::list_cf(&options, path).map_err(unopened)?,
+            true => Database::list_cf(&options, path).map_err(open_error)?,
             false => Vec::new(),
         };
         for name in ["default", LOG, META] {
             if !names.iter().any(|present| present == name) {
                 if has_data(path)? {
-                    return Err(refused(format!("column family {name} is missing")));
+                    return Err(damaged(format!("column family {name} is missing")));
                 }
                 names.push(name.to_owned());
             }
         }
         let families = descriptors(&names, write_buffer_bytes);
-        let database = Database::open_cf_descriptors(&options, path, families).map_err(unopened)?;
+        let database =
+            Database::open_cf_descriptors(&options, path, families).map_err(open_error)?;
         let state_family = choose_state_family(&database, &names, write_buffer_bytes)?;
         let never_installed = state_family == format!("{STATE_PREFIX}0");
         let inner = Arc::new(Inner {
@@ -243,35 +247,35 @@ impl RocksEngine {
             worker: Arc::new(Worker::start()?),
             inner,
         };
-        let reach = examine(&engine).map_err(refused)?;
+        let bounds = check_integrity(&engine).map_err(damaged)?;
         // Only a snapshot of another server's brings the state further than the log. The first release, which wrote no
         // label, also applied what it had not written yet.
-        if labelled && never_installed && reach.applied > reach.last {
-            return Err(refused("the log ends before what was applied of it"));
+        if has_metadata && never_installed && bounds.applied > bounds.last {
+            return Err(damaged("the log ends before what was applied of it"));
         }
-        if owner.member && reach.last.max(reach.applied).is_none() {
-            return Err(refused(
+        if owner.member && bounds.last.max(bounds.applied).is_none() {
+            return Err(damaged(
                 "the cluster counts on this server, and its store is empty",
             ));
         }
-        if reach.level > owner.level {
+        if bounds.cluster_version > owner.max_cluster_version {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!(
                     "it was written by a newer release (level {}; this program reads up to level {}): start the release \
                      that the other servers run",
-                    reach.level, owner.level
+                    bounds.cluster_version, owner.max_cluster_version
                 ),
             ));
         }
-        Ok((engine, reach))
+        Ok((engine, bounds))
     }
 }
 
 fn descriptors(names: &[String], write_buffer_bytes: usize) -> Vec<ColumnFamilyDescriptor> {
     let descriptor = |name: &String| {
-        let options = match name.strip_prefix(LEVEL_PREFIX) {
-            Some(level) => level_options(level),
+        let options = match name.strip_prefix(VERSION_FAMILY_PREFIX) {
+            Some(version) => version_marker_options(version),
             None => family_options(column_of(name), write_buffer_bytes),
         };
         ColumnFamilyDescriptor::new(name, options)
@@ -287,7 +291,7 @@ fn newest_checkpoint(
     let Some(newest) = RocksCheckpoint::newest(directory)? else {
         return Ok(None);
     };
-    let why = match snapshot(newest.clone()) {
+    let reason = match snapshot(newest.clone()) {
         Ok(found) if found.meta.last_log_id.map(|id| id.index) >= purged => {
             return Ok(Some(newest));
         }
@@ -295,7 +299,7 @@ fn newest_checkpoint(
         Err(error) => error.to_string(),
     };
     tracing::warn!(
-        why,
+        reason,
         "the snapshot for other servers is damaged and is made again"
     );
     newest.discard();
@@ -316,10 +320,10 @@ fn has_data(path: &Path) -> io::Result<bool> {
 }
 
 /// RocksDB's words, which name the file.
-fn unopened(error: rocksdb::Error) -> io::Error {
+fn open_error(error: rocksdb::Error) -> io::Error {
     match error.kind() {
-        rocksdb::ErrorKind::Corruption => refused(error),
-        _ => failed(error),
+        rocksdb::ErrorKind::Corruption => damaged(error),
+        _ => to_io_error(error),
     }
 }
 
@@ -330,7 +334,9 @@ fn choose_state_family(
     write_buffer_bytes: usize,
 ) -> io::Result<String> {
     let meta = database.cf_handle(META).ok_or_else(|| missing(META))?;
-    let named = database.get_cf(&meta, STATE_FAMILY_KEY).map_err(failed)?;
+    let named = database
+        .get_cf(&meta, STATE_FAMILY_KEY)
+        .map_err(to_io_error)?;
     let chosen = match named {
         Some(name) => String::from_utf8(name)
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "name of the state family"))?,
@@ -338,16 +344,20 @@ fn choose_state_family(
     };
     for name in names {
         if name.starts_with(STATE_PREFIX) && *name != chosen {
-            database.drop_cf(name).map_err(failed)?;
+            database.drop_cf(name).map_err(to_io_error)?;
         }
     }
     if !names.contains(&chosen) {
-        if database.get_cf(&meta, APPLIED).map_err(failed)?.is_some() {
-            return Err(refused(format!("column family {chosen} is missing")));
+        if database
+            .get_cf(&meta, APPLIED)
+            .map_err(to_io_error)?
+            .is_some()
+        {
+            return Err(damaged(format!("column family {chosen} is missing")));
         }
         database
             .create_cf(&chosen, &family_options(Column::State, write_buffer_bytes))
-            .map_err(failed)?;
+            .map_err(to_io_error)?;
     }
     Ok(chosen)
 }
@@ -361,7 +371,7 @@ fn column_of(family: &str) -> Column {
     }
 }
 
-pub(crate) fn failed(error: rocksdb::Error) -> io::Error {
+pub(crate) fn to_io_error(error: rocksdb::Error) -> io::Error {
     io::Error::other(error.into_string())
 }
 
@@ -386,17 +396,17 @@ impl Inner {
             .clone()
     }
 
-    fn named(&self, name: &str) -> io::Result<Family<'_>> {
+    fn family_by_name(&self, name: &str) -> io::Result<Family<'_>> {
         self.database.cf_handle(name).ok_or_else(|| missing(name))
     }
 
     fn family(&self, column: Column) -> io::Result<Family<'_>> {
         match column {
-            Column::Log => self.named(LOG),
-            Column::Meta => self.named(META),
+            Column::Log => self.family_by_name(LOG),
+            Column::Meta => self.family_by_name(META),
             Column::State => {
                 let name = self.state_family.read().unwrap_or_else(|p| p.into_inner());
-                self.named(&name)
+                self.family_by_name(&name)
             }
         }
     }
@@ -424,19 +434,19 @@ impl Inner {
     }
 
     pub(crate) fn write(&self, writes: Vec<Write>) -> io::Result<()> {
-        count_nothing();
+        disable_perf_counters();
         let batch = self.batch(writes)?;
         let written = {
             let closed = self.closed.read().unwrap_or_else(|p| p.into_inner());
             match &*closed {
-                Some(why) => return Err(io::Error::other(why.clone())),
-                None => self.database.write(batch).map_err(failed),
+                Some(reason) => return Err(io::Error::other(reason.clone())),
+                None => self.database.write(batch).map_err(to_io_error),
             }
         };
-        self.end_if_failed(written)
+        self.close_on_error(written)
     }
 
-    fn end_if_failed(&self, written: io::Result<()>) -> io::Result<()> {
+    fn close_on_error(&self, written: io::Result<()>) -> io::Result<()> {
         if let Err(error) = &written {
             let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
             closed.get_or_insert_with(|| format!("an earlier write failed: {error}"));
@@ -449,74 +459,82 @@ impl Inner {
     fn read_failed(&self, error: rocksdb::Error) -> io::Error {
         if error.kind() == rocksdb::ErrorKind::Corruption {
             let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
-            closed.get_or_insert_with(|| refused(&error).to_string());
+            closed.get_or_insert_with(|| damaged(&error).to_string());
         }
-        failed(error)
+        to_io_error(error)
     }
 
     /// Returns the number of the last group commit in the database; 0 if only earlier releases have written to it.
     fn stored_sync_counter(&self) -> io::Result<u64> {
-        let stored = self.database.get_cf(&self.named(META)?, COUNTER_KEY);
-        let Some(bytes) = stored.map_err(unopened)? else {
+        let stored = self
+            .database
+            .get_cf(&self.family_by_name(META)?, COUNTER_KEY);
+        let Some(bytes) = stored.map_err(open_error)? else {
             return Ok(0);
         };
         let counter = bytes.try_into().map(u64::from_be_bytes);
-        counter.map_err(|_| refused("the sync counter is malformed"))
+        counter.map_err(|_| damaged("the sync counter is malformed"))
     }
 
     /// Syncs the write-ahead log, which contains the group commit with this number, and records that in the sync marker.
     fn sync_commit(&self, counter: u64) -> io::Result<()> {
         self.sync_now()?;
         let marker = self.sync_marker.get();
-        self.end_if_failed(marker.map_or(Ok(()), |marker| marker.advance(counter)))
+        self.close_on_error(marker.map_or(Ok(()), |marker| marker.advance(counter)))
     }
 
     /// Says on the disk that the store is of this level at least.
-    fn raise(&self, level: Level) -> io::Result<()> {
-        let before = Label::read(&self.directory)?;
-        let level = level.max(before.as_ref().map_or(FIRST_LEVEL, |label| label.level));
-        let label = Label::new(&self.owner, level);
-        if before.as_ref() != Some(&label) {
-            label.write(&self.directory)?;
+    fn require_cluster_version(&self, version: ClusterVersion) -> io::Result<()> {
+        let before = StoreMetadata::read(&self.directory)?;
+        let version = version.max(
+            before
+                .as_ref()
+                .map_or(FIRST_CLUSTER_VERSION, |metadata| metadata.level),
+        );
+        let metadata = StoreMetadata::new(&self.owner, version);
+        if before.as_ref() != Some(&metadata) {
+            metadata.write(&self.directory)?;
         }
-        let name = format!("{LEVEL_PREFIX}{level}");
-        if level > FIRST_LEVEL && self.database.cf_handle(&name).is_none() {
-            let options = level_options(&level.to_string());
-            self.database.create_cf(&name, &options).map_err(failed)?;
+        let name = format!("{VERSION_FAMILY_PREFIX}{version}");
+        if version > FIRST_CLUSTER_VERSION && self.database.cf_handle(&name).is_none() {
+            let options = version_marker_options(&version.to_string());
+            self.database
+                .create_cf(&name, &options)
+                .map_err(to_io_error)?;
         }
         Ok(())
     }
 
     fn close(&self) -> io::Result<()> {
         let mut closed = self.closed.write().unwrap_or_else(|p| p.into_inner());
-        if let Some(why) = closed.replace("the store is closed".to_owned()) {
-            return Err(io::Error::other(why));
+        if let Some(reason) = closed.replace("the store is closed".to_owned()) {
+            return Err(io::Error::other(reason));
         }
-        self.database.flush_wal(true).map_err(failed)?;
+        self.database.flush_wal(true).map_err(to_io_error)?;
         self.database.cancel_all_background_work(true);
-        let label = Label::read(&self.directory)?;
-        let label = label.ok_or_else(|| io::Error::other("the store has lost its label"))?;
-        let files = Closed::look(&self.directory.join("db"))?;
-        Label {
+        let metadata = StoreMetadata::read(&self.directory)?;
+        let metadata = metadata.ok_or_else(|| io::Error::other("the store has lost its label"))?;
+        let files = Closed::measure(&self.directory.join("db"))?;
+        StoreMetadata {
             closed: Some(files),
-            ..label
+            ..metadata
         }
         .write(&self.directory)
     }
 
     pub(crate) fn sync_now(&self) -> io::Result<()> {
-        let synced = self.database.flush_wal(true).map_err(failed);
-        self.end_if_failed(synced)
+        let synced = self.database.flush_wal(true).map_err(to_io_error);
+        self.close_on_error(synced)
     }
 
     fn checkpoint(&self) -> io::Result<Arc<RocksCheckpoint>> {
-        let made = RocksCheckpoint::make(&self.directory, &self.database)?;
-        self.keep(made.clone())?;
-        Ok(made)
+        let created = RocksCheckpoint::create(&self.directory, &self.database)?;
+        self.set_current_checkpoint(created.clone())?;
+        Ok(created)
     }
 
-    fn keep(&self, checkpoint: Arc<RocksCheckpoint>) -> io::Result<()> {
-        checkpoint.keep(&self.directory)?;
+    fn set_current_checkpoint(&self, checkpoint: Arc<RocksCheckpoint>) -> io::Result<()> {
+        checkpoint.persist(&self.directory)?;
         let replaced = locked(&self.current).replace(checkpoint.clone());
         if let Some(replaced) = replaced
             && !Arc::ptr_eq(&replaced, &checkpoint)
@@ -535,20 +553,20 @@ impl Inner {
         let new = format!("{STATE_PREFIX}{}", number + 1);
         if self.database.cf_handle(&new).is_some() {
             // An install that failed half way.
-            self.database.drop_cf(&new).map_err(failed)?;
+            self.database.drop_cf(&new).map_err(to_io_error)?;
         }
         self.database
             .create_cf(
                 &new,
                 &family_options(Column::State, self.write_buffer_bytes),
             )
-            .map_err(failed)?;
-        checkpoint.import(&self.directory, &self.database, &self.named(&new)?)?;
+            .map_err(to_io_error)?;
+        checkpoint.import(&self.directory, &self.database, &self.family_by_name(&new)?)?;
         {
             // Nobody may write to the old family once the batch is under way.
             let mut name = self.state_family.write().unwrap_or_else(|p| p.into_inner());
-            let meta = self.named(META)?;
-            let log = self.named(LOG)?;
+            let meta = self.family_by_name(META)?;
+            let log = self.family_by_name(LOG)?;
             let mut batch = WriteBatch::default();
             for write in with {
                 match write {
@@ -570,12 +588,12 @@ impl Inner {
                 }
             }
             batch.put_cf(&meta, STATE_FAMILY_KEY, &new);
-            self.database.write(batch).map_err(failed)?;
+            self.database.write(batch).map_err(to_io_error)?;
             self.sync_now()?;
             *name = new;
         }
-        self.database.drop_cf(&old).map_err(failed)?;
-        self.keep(checkpoint)
+        self.database.drop_cf(&old).map_err(to_io_error)?;
+        self.set_current_checkpoint(checkpoint)
     }
 }
 
@@ -635,9 +653,9 @@ impl Engine for RocksEngine {
     }
 
     fn with_state(&self, read: &mut dyn FnMut(&dyn View)) {
-        count_nothing();
+        disable_perf_counters();
         match self.inner.family(Column::State) {
-            Ok(family) => RocksView::lend(&self.inner, family, read),
+            Ok(family) => RocksView::with_snapshot(&self.inner, family, read),
             Err(error) => read(&Unreadable(error.to_string())),
         }
     }
@@ -645,7 +663,11 @@ impl Engine for RocksEngine {
     fn checkpoint(&self, done: Done<Arc<dyn Checkpoint>>) {
         let inner = self.inner.clone();
         self.worker.run(Box::new(move || {
-            done(inner.checkpoint().map(|made| made as Arc<dyn Checkpoint>));
+            done(
+                inner
+                    .checkpoint()
+                    .map(|created| created as Arc<dyn Checkpoint>),
+            );
         }));
     }
 
@@ -655,8 +677,8 @@ impl Engine for RocksEngine {
             .map(|current| current as Arc<dyn Checkpoint>)
     }
 
-    fn receive(&self) -> io::Result<Box<dyn Incoming>> {
-        Ok(Box::new(checkpoint::Receiving::begin(
+    fn receive(&self) -> io::Result<Box<dyn IncomingCheckpoint>> {
+        Ok(Box::new(snapshot_install::CheckpointReceiver::begin(
             &self.inner.directory,
         )?))
     }
@@ -675,9 +697,11 @@ impl Engine for RocksEngine {
         }));
     }
 
-    fn raise(&self, level: Level, done: Done) {
+    fn require_cluster_version(&self, version: ClusterVersion, done: Done) {
         let inner = self.inner.clone();
-        self.worker.run(Box::new(move || done(inner.raise(level))));
+        self.worker.run(Box::new(move || {
+            done(inner.require_cluster_version(version))
+        }));
     }
 
     fn close(&self, done: Done) {

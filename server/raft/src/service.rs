@@ -11,16 +11,16 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use trireme_proto::raft::raft_server::{Raft, RaftServer};
 use trireme_proto::raft::{DescribeRequest, Description, Payload, Payloads, SnapshotChunk};
-use trireme_state::Level;
+use trireme_state::ClusterVersion;
 
-use crate::agreement::Release;
+use crate::cluster_version::Release;
 use crate::describe;
 use crate::dial::{PeerStream, buffered};
 use crate::entry::Types;
-use crate::link::{ADDRESSEE, FORMS, MAX_MESSAGE_BYTES, REFUSED};
-use crate::machine::snapshot;
+use crate::link::{ENCODING_VERSION_HEADER, MAX_MESSAGE_BYTES, REJECTED_CODE, SERVER_ID_HEADER};
 use crate::message::{ChangeMessage, ProposeMessage, SnapshotHeader, VoteMessage, parse, payload};
 use crate::replica::Core;
+use crate::state_machine::snapshot;
 
 /// The Raft service of one replica, to be mounted where only peers can connect.
 pub struct RaftService {
@@ -38,37 +38,46 @@ impl RaftService {
 impl RaftService {
     /// Refuses what is meant for another server that was at this address, and what only a later release can read. A
     /// server of a version that named no addressee is answered.
-    fn addressed<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let forms = request.metadata().get(FORMS);
-        let forms = forms.map(|level| level.to_str().ok().and_then(|level| level.parse().ok()));
-        if let Some(level) = forms {
-            self.knows(level, "a message")?;
+    fn check_headers<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let encoding_version = request.metadata().get(ENCODING_VERSION_HEADER);
+        let encoding_version = encoding_version.map(|version| {
+            version
+                .to_str()
+                .ok()
+                .and_then(|version| version.parse().ok())
+        });
+        if let Some(version) = encoding_version {
+            self.check_cluster_version(version, "a message")?;
         }
-        let Some(addressee) = request.metadata().get(ADDRESSEE) else {
+        let Some(recipient) = request.metadata().get(SERVER_ID_HEADER) else {
             return Ok(());
         };
         let id = self.core.id.to_string();
-        if addressee.as_bytes() == id.as_bytes() {
+        if recipient.as_bytes() == id.as_bytes() {
             return Ok(());
         }
-        let addressee = String::from_utf8_lossy(addressee.as_bytes());
-        let why = format!("meant for server {addressee:?}, and this is server {id}");
-        Err(Status::new(REFUSED, why))
+        let recipient = String::from_utf8_lossy(recipient.as_bytes());
+        let message = format!("meant for server {recipient:?}, and this is server {id}");
+        Err(Status::new(REJECTED_CODE, message))
     }
 
     /// Refuses what is of a level, or of none that can be read, that this release does not know.
-    fn knows(&self, level: Option<Level>, what: &str) -> Result<(), Status> {
-        let greatest = self.core.timing.release.level();
-        if level.is_some_and(|level| level <= greatest) {
+    fn check_cluster_version(
+        &self,
+        version: Option<ClusterVersion>,
+        what: &str,
+    ) -> Result<(), Status> {
+        let max_version = self.core.timing.release.max_cluster_version();
+        if version.is_some_and(|version| version <= max_version) {
             return Ok(());
         }
-        let level = level.map_or("unknown".to_owned(), |level| level.to_string());
-        let why = format!(
-            "{what} of a later release, of level {level}: server {} runs trireme {}, which knows levels up to {greatest}",
+        let version = version.map_or("unknown".to_owned(), |version| version.to_string());
+        let message = format!(
+            "{what} of a later release, of level {version}: server {} runs trireme {}, which knows levels up to {max_version}",
             self.core.id,
             env!("CARGO_PKG_VERSION")
         );
-        Err(Status::new(REFUSED, why))
+        Err(Status::new(REJECTED_CODE, message))
     }
 }
 
@@ -76,51 +85,51 @@ fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }
 
-type Answer = Result<Response<Payload>, Status>;
+type RpcResult = Result<Response<Payload>, Status>;
 
 #[tonic::async_trait]
 impl Raft for RaftService {
     type AppendStream = Pin<Box<dyn Stream<Item = Result<Payload, Status>> + Send>>;
 
-    async fn vote(&self, request: Request<Payload>) -> Answer {
-        self.addressed(&request)?;
-        let answer = match parse(request.get_ref())? {
+    async fn vote(&self, request: Request<Payload>) -> RpcResult {
+        self.check_headers(&request)?;
+        let response = match parse(request.get_ref())? {
             VoteMessage::Vote(vote) => self.core.raft.vote(vote).await,
             VoteMessage::PreVote(vote) => self.core.raft.pre_vote(vote).await,
         };
-        Ok(Response::new(payload(&answer.map_err(internal)?)))
+        Ok(Response::new(payload(&response.map_err(internal)?)))
     }
 
-    async fn transfer_leader(&self, request: Request<Payload>) -> Answer {
-        self.addressed(&request)?;
+    async fn transfer_leader(&self, request: Request<Payload>) -> RpcResult {
+        self.check_headers(&request)?;
         let message: TransferLeaderRequest<Types> = parse(request.get_ref())?;
-        let answer = self
+        let response = self
             .core
             .raft
             .handle_transfer_leader(message)
             .await
             .map_err(internal)?;
-        Ok(Response::new(payload(&answer)))
+        Ok(Response::new(payload(&response)))
     }
 
     async fn append(
         &self,
         request: Request<Streaming<Payload>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        self.addressed(&request)?;
+        self.check_headers(&request)?;
         let core = self.core.clone();
-        let refused = Arc::new(AtomicBool::new(false));
-        let refuse = refused.clone();
+        let rejected = Arc::new(AtomicBool::new(false));
+        let reject = rejected.clone();
         let requests = request.into_inner().scan((), move |(), message| {
             let message =
                 message.and_then(|message| parse::<AppendEntriesRequest<Types>>(&message));
             let accepted = match message {
-                Ok(message) if core.space.out() && !message.entries.is_empty() => {
-                    refuse.store(true, Ordering::Release);
+                Ok(message) if core.space.critical() && !message.entries.is_empty() => {
+                    reject.store(true, Ordering::Release);
                     None
                 }
                 Ok(message) => {
-                    core.contact.hear();
+                    core.contact.record();
                     Some(message)
                 }
                 Err(status) => {
@@ -131,38 +140,38 @@ impl Raft for RaftService {
             std::future::ready(accepted)
         });
         let space = self.core.space.clone();
-        let answers = self.core.raft.stream_append(requests).map(move |answer| {
-            let answer = payload(&answer.map_err(internal)?);
+        let responses = self.core.raft.stream_append(requests).map(move |response| {
+            let response = payload(&response.map_err(internal)?);
             Ok(Payload {
                 disk_full: space.low(),
-                ..answer
+                ..response
             })
         });
-        let refusal = stream::once(async move {
-            refused
+        let rejection = stream::once(async move {
+            rejected
                 .load(Ordering::Acquire)
                 .then(|| Err(Status::resource_exhausted("disk full")))
         });
-        let answers = answers.chain(refusal.filter_map(std::future::ready));
-        Ok(Response::new(Box::pin(answers)))
+        let responses = responses.chain(rejection.filter_map(std::future::ready));
+        Ok(Response::new(Box::pin(responses)))
     }
 
-    async fn install_snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Answer {
-        self.addressed(&request)?;
+    async fn install_snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> RpcResult {
+        self.check_headers(&request)?;
         if self.core.space.low() {
             return Err(Status::resource_exhausted("disk full"));
         }
         let mut chunks = request.into_inner();
-        let cut = || Status::invalid_argument("the snapshot ended early");
-        let first = chunks.message().await?.ok_or_else(cut)?;
-        self.knows(Some(first.level), "a snapshot")?;
+        let truncated = || Status::invalid_argument("the snapshot ended early");
+        let first = chunks.message().await?.ok_or_else(truncated)?;
+        self.check_cluster_version(Some(first.level), "a snapshot")?;
         let header: SnapshotHeader = parse(&Payload {
             data: first.header,
             ..Payload::default()
         })?;
         let mut incoming = self.core.engine.receive().map_err(internal)?;
         loop {
-            let chunk = chunks.message().await?.ok_or_else(cut)?;
+            let chunk = chunks.message().await?.ok_or_else(truncated)?;
             if chunk.last {
                 break;
             }
@@ -173,9 +182,10 @@ impl Raft for RaftService {
         let snapshot = incoming.finish().and_then(snapshot).map_err(internal)?;
         // Files that lost their end on the leader's disk open as an earlier state, which must not be installed as a later one.
         if snapshot.meta.last_log_id != header.meta.last_log_id {
-            let why = "the received snapshot does not contain the state that the leader announced";
-            tracing::warn!("{why}");
-            return Err(Status::data_loss(why));
+            let message =
+                "the received snapshot does not contain the state that the leader announced";
+            tracing::warn!("{message}");
+            return Err(Status::data_loss(message));
         }
         let installed = self
             .core
@@ -185,51 +195,54 @@ impl Raft for RaftService {
         Ok(Response::new(payload(&installed.map_err(internal)?)))
     }
 
-    async fn propose(&self, request: Request<Payload>) -> Answer {
-        self.addressed(&request)?;
+    async fn propose(&self, request: Request<Payload>) -> RpcResult {
+        self.check_headers(&request)?;
         let message: ProposeMessage = parse(request.get_ref())?;
-        let answer = self.core.propose_as_leader(message.command).await;
-        Ok(Response::new(payload(&answer)))
+        let response = self.core.propose_as_leader(message.command).await;
+        Ok(Response::new(payload(&response)))
     }
 
     async fn propose_all(&self, request: Request<Payloads>) -> Result<Response<Payloads>, Status> {
-        self.addressed(&request)?;
+        self.check_headers(&request)?;
         if matches!(self.core.timing.release, Release::First) {
             return Err(Status::unimplemented(""));
         }
         let messages = request.get_ref().all.iter().map(parse::<ProposeMessage>);
         let messages = messages.collect::<Result<Vec<_>, _>>()?.into_iter();
-        let answers = join_all(messages.map(|it| self.core.propose_as_leader(it.command))).await;
-        let all = answers.iter().map(payload).collect();
+        let responses = join_all(messages.map(|it| self.core.propose_as_leader(it.command))).await;
+        let all = responses.iter().map(payload).collect();
         Ok(Response::new(Payloads { all }))
     }
 
-    async fn read_index(&self, request: Request<Payload>) -> Answer {
-        self.addressed(&request)?;
-        let answer = self.core.read_index_as_leader().await;
-        Ok(Response::new(payload(&answer)))
+    async fn read_index(&self, request: Request<Payload>) -> RpcResult {
+        self.check_headers(&request)?;
+        let response = self.core.read_index_as_leader().await;
+        Ok(Response::new(payload(&response)))
     }
 
     async fn describe(
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<Description>, Status> {
-        self.addressed(&request)?;
+        self.check_headers(&request)?;
         match self.core.timing.release {
             Release::First => Err(Status::unimplemented("")),
             _ => {
-                let ready = self.core.get_ready(request.get_ref().ready_for).await;
+                let ready = self
+                    .core
+                    .prepare_for_version(request.get_ref().ready_for)
+                    .await;
                 ready.map_err(internal)?;
                 Ok(Response::new(self.core.description()))
             }
         }
     }
 
-    async fn change(&self, request: Request<Payload>) -> Answer {
-        self.addressed(&request)?;
+    async fn change(&self, request: Request<Payload>) -> RpcResult {
+        self.check_headers(&request)?;
         let message: ChangeMessage = parse(request.get_ref())?;
-        let answer = self.core.change_as_leader(message).await;
-        Ok(Response::new(payload(&answer)))
+        let response = self.core.change_as_leader(message).await;
+        Ok(Response::new(payload(&response)))
     }
 }
 
@@ -275,9 +288,9 @@ pub fn serve_listener(
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         /// A peer that has connected must say who it is within this.
-        const HANDSHAKE: std::time::Duration = std::time::Duration::from_secs(5);
+        const HANDSHAKE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
         /// After an error of accept itself, as when file descriptors run out.
-        const PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+        const ACCEPT_BACKOFF: std::time::Duration = std::time::Duration::from_millis(50);
 
         let acceptor = tls.map(tokio_rustls::TlsAcceptor::from);
         let connections = tokio_util::task::TaskTracker::new();
@@ -290,7 +303,7 @@ pub fn serve_listener(
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     tracing::warn!(%error, "accepting a peer");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                     continue;
                 }
             };
@@ -303,7 +316,9 @@ pub fn serve_listener(
                 let Some(acceptor) = acceptor else {
                     return serve_connection(service, stream, stop).await;
                 };
-                match tokio::time::timeout(HANDSHAKE, acceptor.accept(buffered(stream))).await {
+                match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(buffered(stream)))
+                    .await
+                {
                     Ok(Ok(stream)) => serve_connection(service, stream, stop).await,
                     Ok(Err(error)) => tracing::debug!(%error, "TLS from a peer"),
                     Err(_) => tracing::debug!("TLS from a peer took too long"),

@@ -8,21 +8,21 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::oneshot;
-use trireme_state::{Command, Level, Meta, Mutation, Reply, StateError, Transition, View};
+use trireme_state::{ClusterVersion, Command, Meta, Mutation, Reply, StateError, Transition, View};
 
-use crate::applied::{Applied, Happened};
+use crate::applied::{Applied, RevisionEvents};
+use crate::codec::{decode, encode};
 use crate::engine::{Checkpoint, Column, Done, Engine, Write};
 use crate::entry::{Entry, LogId, Proposal, SnapshotMeta, StoredMembership, Types};
-use crate::form::{decode, encode};
 use crate::log::LogStore;
 
 pub const APPLIED: &[u8] = b"applied";
 
 /// Entries applied by one write. Those who wait for the first are answered while the next are
 /// applied: with 256 clients, a quarter more puts than with 256 entries a write.
-const APPLY_ENTRIES: usize = 64;
+const MAX_APPLY_BATCH: usize = 64;
 /// Where entries are read for it.
-const APPLY_BYTES: usize = 1 << 20;
+const APPLY_READ_BYTES: usize = 1 << 20;
 
 /// A snapshot is a checkpoint, wherever it came from.
 pub type SnapshotData = Arc<dyn Checkpoint>;
@@ -32,7 +32,7 @@ pub type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotData>;
 pub type AppliedState = (Option<LogId>, StoredMembership);
 
 #[derive(Clone)]
-pub struct Machine {
+pub struct StateMachine {
     engine: Arc<dyn Engine>,
     log: LogStore,
     applied: Arc<Applied>,
@@ -40,7 +40,7 @@ pub struct Machine {
     /// As it stands in the store.
     meta: Meta,
     /// The greatest level that can be applied.
-    greatest_level: Level,
+    max_cluster_version: ClusterVersion,
 }
 
 fn applied_state(bytes: Option<Bytes>) -> io::Result<AppliedState> {
@@ -72,24 +72,24 @@ pub fn writes(mutations: Vec<Mutation>) -> Vec<Write> {
     mutations.into_iter().map(write).collect()
 }
 
-impl Machine {
+impl StateMachine {
     /// Applies commands of `log` up to `greatest_level`, and stops at others.
     pub fn open(
         engine: Arc<dyn Engine>,
         log: LogStore,
-        greatest_level: Level,
-    ) -> io::Result<Machine> {
+        max_cluster_version: ClusterVersion,
+    ) -> io::Result<StateMachine> {
         let state = applied_state(engine.get(Column::Meta, APPLIED)?)?;
         let index = state.0.map_or(0, |id| id.index);
         let meta = meta(&*engine)?;
         let applied = Arc::new(Applied::new(index, meta));
-        Ok(Machine {
+        Ok(StateMachine {
             engine,
             log,
             applied,
             state,
             meta,
-            greatest_level,
+            max_cluster_version,
         })
     }
 
@@ -102,7 +102,7 @@ impl Machine {
         let mut applied = 0;
         loop {
             let next = self.state.0.map_or(0, |id| id.index + 1);
-            let entries = self.log.read(next, u64::MAX, APPLY_BYTES)?;
+            let entries = self.log.read(next, u64::MAX, APPLY_READ_BYTES)?;
             if entries.is_empty() {
                 return Ok(applied);
             }
@@ -138,15 +138,17 @@ impl Machine {
             key,
             value: encode(&state),
         });
-        let events = outcome.happened.iter().flat_map(|it| &it.events);
+        let events = outcome.revisions.iter().flat_map(|it| &it.events);
         let keys = events.map(|event| &event.kv.key[..]);
-        self.applied.steady.announce(outcome.meta.revision, keys);
+        self.applied
+            .read_cache
+            .invalidate(outcome.meta.revision, keys);
         self.engine.write(batch)?;
 
         self.state = state;
         self.meta = outcome.meta;
         let index = self.state.0.map_or(0, |id| id.index);
-        self.applied.publish(index, outcome.meta, outcome.happened);
+        self.applied.publish(index, outcome.meta, outcome.revisions);
         for ((_, responder), reply) in entries.into_iter().zip(outcome.replies) {
             if let Some(responder) = responder {
                 responder.send(reply);
@@ -156,52 +158,52 @@ impl Machine {
     }
 }
 
-impl Machine {
+impl StateMachine {
     fn transition(
         &self,
         view: &dyn View,
         entries: &[(Entry, Option<ApplyResponder<Types>>)],
     ) -> io::Result<Outcome> {
-        let broken = |error: StateError| io::Error::other(error);
+        let to_io_error = |error: StateError| io::Error::other(error);
         let mut transition = Transition::at(view, self.meta);
         let mut replies = Vec::with_capacity(entries.len());
-        let mut happened = Vec::new();
+        let mut revisions = Vec::new();
         for (entry, _) in entries {
             let EntryPayload::Normal(proposal) = &entry.payload else {
                 replies.push(None);
                 continue;
             };
-            let command = self.known(entry.log_id.index, proposal)?;
-            let step = transition.apply(&command).map_err(broken)?;
+            let command = self.decode_supported(entry.log_id.index, proposal)?;
+            let step = transition.apply(&command).map_err(to_io_error)?;
             if !step.events.is_empty() {
-                happened.push(Happened::new(transition.meta().revision, step.events));
+                revisions.push(RevisionEvents::new(transition.meta().revision, step.events));
             }
             replies.push(Some(step.reply));
         }
         let meta = transition.meta();
         Ok(Outcome {
             replies,
-            happened,
+            revisions,
             mutations: transition.finish(),
             meta,
         })
     }
 
     /// A committed command, if this release can apply it. Going on without it would set this server apart from the others.
-    fn known(&self, index: u64, proposal: &Proposal) -> io::Result<Command> {
-        let unknown = |why: String| {
+    fn decode_supported(&self, index: u64, proposal: &Proposal) -> io::Result<Command> {
+        let unknown = |reason: String| {
             io::Error::other(format!(
-                "log entry {index} cannot be applied by this release, {why}: start this server with the release that the \
+                "log entry {index} cannot be applied by this release, {reason}: start this server with the release that the \
                  others run"
             ))
         };
         let command = proposal
             .decode()
             .map_err(|error| unknown(error.to_string()))?;
-        match command.level() {
-            level if level > self.greatest_level => Err(unknown(format!(
-                "for it is of level {level}, and this release knows levels up to {}",
-                self.greatest_level
+        match command.required_version() {
+            version if version > self.max_cluster_version => Err(unknown(format!(
+                "for it is of level {version}, and this release knows levels up to {}",
+                self.max_cluster_version
             ))),
             _ => Ok(command),
         }
@@ -210,13 +212,13 @@ impl Machine {
 
 struct Outcome {
     replies: Vec<Option<Reply>>,
-    happened: Vec<Happened>,
+    revisions: Vec<RevisionEvents>,
     mutations: Vec<Mutation>,
     meta: Meta,
 }
 
 /// Waits for an engine's callback.
-pub async fn called_back<T: Send + 'static>(start: impl FnOnce(Done<T>)) -> io::Result<T> {
+pub async fn await_callback<T: Send + 'static>(start: impl FnOnce(Done<T>)) -> io::Result<T> {
     let (done, result) = oneshot::channel();
     start(Box::new(move |result| {
         done.send(result).ok();
@@ -239,18 +241,18 @@ pub fn snapshot(checkpoint: Arc<dyn Checkpoint>) -> io::Result<Snapshot> {
     })
 }
 
-impl RaftSnapshotBuilder<Types> for Machine {
+impl RaftSnapshotBuilder<Types> for StateMachine {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let engine = self.engine.clone();
-        snapshot(called_back(|done| engine.checkpoint(done)).await?)
+        snapshot(await_callback(|done| engine.checkpoint(done)).await?)
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for StateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Machine;
+    type SnapshotBuilder = StateMachine;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok(self.state.clone())
@@ -260,14 +262,14 @@ impl RaftStateMachine<Types> for Machine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut chunks = entries.ready_chunks(APPLY_ENTRIES);
+        let mut chunks = entries.ready_chunks(MAX_APPLY_BATCH);
         while let Some(chunk) = chunks.next().await {
             self.apply_entries(chunk.into_iter().collect::<io::Result<_>>()?)?;
         }
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Machine {
+    async fn get_snapshot_builder(&mut self) -> StateMachine {
         self.clone()
     }
 
@@ -284,8 +286,8 @@ impl RaftStateMachine<Types> for Machine {
             value: encode(&state),
         }];
         let engine = self.engine.clone();
-        self.applied.steady.suspend();
-        called_back(|done| engine.install(checkpoint, with, done)).await?;
+        self.applied.read_cache.suspend();
+        await_callback(|done| engine.install(checkpoint, with, done)).await?;
         self.state = state;
         let index = self.state.0.map_or(0, |id| id.index);
         self.meta = self::meta(&*self.engine)?;

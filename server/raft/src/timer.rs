@@ -11,9 +11,9 @@ use openraft_rt_tokio::TokioRuntime;
 use crate::timing::HEARTBEAT_MIN_MS;
 
 /// Between two looks at the timeouts: half of the shortest heartbeat, which is then due at every second look.
-const LOOK: Duration = Duration::from_millis(HEARTBEAT_MIN_MS / 2);
+const TICK_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MIN_MS / 2);
 /// openraft waits a microsecond for more of the disk's answers to come: that is no look, and stays as short as it is.
-const NO_LOOK: Duration = Duration::from_micros(10);
+const MIN_TICK_SLEEP: Duration = Duration::from_micros(10);
 
 /// openraft allows a heartbeat one heartbeat interval for its round trip, and has no separate setting. A peer that is
 /// further away, or slower, would never confirm a read. Its other timeouts, for votes and leader transfers, only limit how
@@ -22,9 +22,9 @@ const MIN_RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Tokio's runtime, except for [`sleep_until`](AsyncRuntime::sleep_until) and [`timeout`](AsyncRuntime::timeout).
 #[derive(Debug)]
-pub struct Pace(TokioRuntime);
+pub struct CoarseTimerRuntime(TokioRuntime);
 
-impl AsyncRuntime for Pace {
+impl AsyncRuntime for CoarseTimerRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -44,7 +44,7 @@ impl AsyncRuntime for Pace {
             true => deadline - now,
             false => Duration::ZERO,
         };
-        TokioRuntime::sleep(pause(left))
+        TokioRuntime::sleep(sleep_duration(left))
     }
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
@@ -82,7 +82,7 @@ impl AsyncRuntime for Pace {
     }
 
     fn new(threads: usize) -> Self {
-        Pace(TokioRuntime::new(threads))
+        CoarseTimerRuntime(TokioRuntime::new(threads))
     }
 
     fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
@@ -92,10 +92,10 @@ impl AsyncRuntime for Pace {
 
 /// How long to sleep when a deadline is `left` away. Never less: where time stands still between two steps, as in the
 /// simulator, who wakes too early would wake for ever (seed 27 of its proxies).
-fn pause(left: Duration) -> Duration {
-    match left < NO_LOOK {
+fn sleep_duration(left: Duration) -> Duration {
+    match left < MIN_TICK_SLEEP {
         true => left,
-        false => left.max(LOOK),
+        false => left.max(TICK_INTERVAL),
     }
 }
 
@@ -104,12 +104,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn looks_are_apart_and_nobody_wakes_before_the_deadline() {
-        assert_eq!(pause(Duration::ZERO), Duration::ZERO);
-        assert_eq!(pause(Duration::from_micros(1)), Duration::from_micros(1));
-        assert_eq!(pause(Duration::from_millis(10)), LOOK);
+    fn ticks_are_spaced_and_never_fire_early() {
+        assert_eq!(sleep_duration(Duration::ZERO), Duration::ZERO);
         assert_eq!(
-            pause(Duration::from_millis(400)),
+            sleep_duration(Duration::from_micros(1)),
+            Duration::from_micros(1)
+        );
+        assert_eq!(sleep_duration(Duration::from_millis(10)), TICK_INTERVAL);
+        assert_eq!(
+            sleep_duration(Duration::from_millis(400)),
             Duration::from_millis(400)
         );
     }

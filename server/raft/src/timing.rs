@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::agreement::Release;
+use crate::cluster_version::Release;
 
 /// The shortest heartbeat: more often nobody looks whether one is due.
 pub const HEARTBEAT_MIN_MS: u64 = 70;
@@ -34,13 +34,13 @@ pub struct Timing {
     pub log_bytes: u64,
     /// The [level](trireme_state::level) rises when all members have been able to apply more for so long: the time in which
     /// an upgrade can be taken back.
-    pub raise_ms: u64,
+    pub finalize_ms: u64,
     /// What this replica knows, and does not.
     #[doc(hidden)]
     pub release: Release,
     /// Puts a bug in: the level rises without anybody being asked.
     #[doc(hidden)]
-    pub raise_unasked: bool,
+    pub finalize_unchecked: bool,
     /// Puts a known bug back: a restarted leader resumes its old term. Only the simulator sets it, on the
     /// very build that ships.
     #[doc(hidden)]
@@ -65,9 +65,9 @@ impl Default for Timing {
             // The same in bytes for objects of 1.5 KiB, and little beside the disk space that is held in
             // reserve; entries may have up to 8 MiB each.
             log_bytes: 128 << 20,
-            raise_ms: 3_600_000,
+            finalize_ms: 3_600_000,
             release: Release::This,
-            raise_unasked: false,
+            finalize_unchecked: false,
             restore_leader: false,
         }
     }

@@ -11,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use trireme_state::{Event, EventPage, RangeError, Revision, in_range};
 
-use crate::applied::{Applied, Look, Watcher};
+use crate::applied::{Applied, BufferPoll, Watcher};
+use crate::encryption_at_rest::{Encryption, decrypt_event};
 use crate::engine::Engine;
 use crate::error::WatchError;
-use crate::sealing::{Sealing, open_event};
 
 /// Revisions taken at a time: bounds what one watcher holds.
 const PAGE_REVISIONS: usize = 256;
@@ -30,7 +30,7 @@ pub struct WatchBatch {
 pub struct Watch {
     applied: Arc<Applied>,
     engine: Arc<dyn Engine>,
-    sealing: Option<Arc<dyn Sealing>>,
+    encryption: Option<Arc<dyn Encryption>>,
     id: u64,
     watcher: Arc<Watcher>,
     /// Everything up to this revision is delivered or queued.
@@ -39,14 +39,14 @@ pub struct Watch {
     reported: Revision,
     queue: VecDeque<WatchBatch>,
     progress: Duration,
-    over: bool,
+    terminated: bool,
 }
 
 impl Watch {
     pub(crate) fn start(
         applied: Arc<Applied>,
         engine: Arc<dyn Engine>,
-        sealing: Option<Arc<dyn Sealing>>,
+        encryption: Option<Arc<dyn Encryption>>,
         start: Bytes,
         end: Bytes,
         after: Revision,
@@ -63,14 +63,14 @@ impl Watch {
         Ok(Watch {
             applied,
             engine,
-            sealing,
+            encryption,
             id,
             watcher,
             after,
             reported: after,
             queue: VecDeque::new(),
             progress,
-            over: false,
+            terminated: false,
         })
     }
 
@@ -82,15 +82,15 @@ impl Watch {
                 self.reported = self.reported.max(batch.revision);
                 return Some(Ok(batch));
             }
-            if self.over {
+            if self.terminated {
                 return None;
             }
             match self.fill() {
                 Ok(true) => continue,
-                Ok(false) if self.over => return None,
+                Ok(false) if self.terminated => return None,
                 Ok(false) => {}
                 Err(error) => {
-                    self.over = true;
+                    self.terminated = true;
                     return Some(Err(error));
                 }
             }
@@ -116,47 +116,57 @@ impl Watch {
 
     /// Queues what there is; false when there is nothing yet.
     fn fill(&mut self) -> Result<bool, WatchError> {
-        match self.applied.look(&self.watcher, self.after, PAGE_REVISIONS) {
-            Look::Closed => {
-                self.over = true;
+        match self
+            .applied
+            .poll_events(&self.watcher, self.after, PAGE_REVISIONS)
+        {
+            BufferPoll::Closed => {
+                self.terminated = true;
                 Ok(false)
             }
-            Look::Found { happened, through } => {
+            BufferPoll::Ready {
+                happened: revision_events,
+                through,
+            } => {
                 self.after = self.after.max(through);
                 let (start, end) = (&self.watcher.start, &self.watcher.end);
-                let sealing = self.sealing.as_deref();
-                self.queue.extend(happened.iter().map(|happened| {
-                    WatchBatch {
-                        revision: happened.revision,
-                        events: happened
-                            .events
-                            .iter()
-                            .filter(|event| in_range(&event.kv.key, start, end))
-                            .map(|event| opened(sealing, event))
-                            .collect(),
-                    }
-                }));
-                Ok(!happened.is_empty())
+                let encryption = self.encryption.as_deref();
+                self.queue
+                    .extend(revision_events.iter().map(|revision_events| {
+                        WatchBatch {
+                            revision: revision_events.revision,
+                            events: revision_events
+                                .events
+                                .iter()
+                                .filter(|event| in_range(&event.kv.key, start, end))
+                                .map(|event| decrypted(encryption, event))
+                                .collect(),
+                        }
+                    }));
+                Ok(!revision_events.is_empty())
             }
-            Look::Behind => {
-                let page = self.older()?;
+            BufferPoll::Behind => {
+                let page = self.read_from_store()?;
                 self.after = self.after.max(page.through);
-                let sealing = self.sealing.as_deref();
+                let encryption = self.encryption.as_deref();
                 let events = |events: Vec<Event>| -> Vec<Arc<Event>> {
                     let events = events.into_iter().map(Arc::new);
-                    events.map(|event| opened(sealing, &event)).collect()
+                    events.map(|event| decrypted(encryption, &event)).collect()
                 };
-                self.queue
-                    .extend(page.revisions.into_iter().map(|happened| WatchBatch {
-                        revision: happened.revision,
-                        events: events(happened.events),
-                    }));
+                self.queue.extend(
+                    page.revisions
+                        .into_iter()
+                        .map(|revision_events| WatchBatch {
+                            revision: revision_events.revision,
+                            events: events(revision_events.events),
+                        }),
+                );
                 Ok(true)
             }
         }
     }
 
-    fn older(&self) -> Result<EventPage, WatchError> {
+    fn read_from_store(&self) -> Result<EventPage, WatchError> {
         let mut found = None;
         self.engine.with_state(&mut |view| {
             let (start, end) = (&self.watcher.start, &self.watcher.end);
@@ -175,8 +185,11 @@ impl Watch {
     }
 }
 
-fn opened(sealing: Option<&dyn Sealing>, event: &Arc<Event>) -> Arc<Event> {
-    sealing.map_or_else(|| event.clone(), |sealing| open_event(sealing, event))
+fn decrypted(encryption: Option<&dyn Encryption>, event: &Arc<Event>) -> Arc<Event> {
+    encryption.map_or_else(
+        || event.clone(),
+        |encryption| decrypt_event(encryption, event),
+    )
 }
 
 impl Drop for Watch {

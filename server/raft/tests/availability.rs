@@ -92,13 +92,13 @@ async fn a_removal_that_would_lose_the_quorum_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_reports_its_dead_predecessor_as_silent() {
+async fn a_new_leader_reports_its_dead_predecessor_as_unresponsive() {
     let mut fleet = Fleet::of_three(Timing::default()).await;
     let dead = fleet.leader().await;
     fleet.kill(dead).await;
     let leader = fleet.leader().await;
     until(fleet.at(leader), "only it is silent", |status| {
-        status.silent == [dead]
+        status.unresponsive == [dead]
     })
     .await;
     fleet.kill_all().await;

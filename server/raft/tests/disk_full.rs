@@ -47,7 +47,7 @@ impl Drop for Tmpfs {
 /// How long reads wait at most.
 const READ_MS: u64 = 5_000;
 /// Free bytes with which a replica takes no more entries, and can still write those that it has.
-const STOPPED: u64 = 16 << 20;
+const CRITICAL_FREE_BYTES: u64 = 16 << 20;
 
 /// Leaves this much of the disk, also when there was more again after the last time.
 fn fill(path: &Path, leave: u64) {
@@ -60,7 +60,7 @@ fn fill(path: &Path, leave: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_disks_refuse_writes_serve_reads_and_recover() {
+async fn full_disks_reject_writes_serve_reads_and_recover() {
     let mut fleet = Fleet::new(Timing {
         propose_ms: 2_000,
         read_ms: READ_MS,
@@ -89,7 +89,7 @@ async fn full_disks_refuse_writes_serve_reads_and_recover() {
     let leader = fleet.leader().await;
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let other = 6 - leader - follower;
-    fill(&fleet.path(follower), STOPPED);
+    fill(&fleet.path(follower), CRITICAL_FREE_BYTES);
     until(fleet.at(follower), "the follower is full", |status| {
         status.disk_full
     })
@@ -103,12 +103,12 @@ async fn full_disks_refuse_writes_serve_reads_and_recover() {
     }
     // It lets nobody wait for what it has not got: who reads there goes to another one, and who writes there is answered.
     // What its store no longer needs may have made room for all that came so far.
-    let mut begun;
+    let mut start;
     let behind = loop {
-        fill(&fleet.path(follower), STOPPED);
+        fill(&fleet.path(follower), CRITICAL_FREE_BYTES);
         let more = put("/more", "1");
         fleet.at(leader).propose(more).await.unwrap();
-        begun = Instant::now();
+        start = Instant::now();
         if let Err(error) = fleet.at(follower).read_barrier().await {
             break error;
         }
@@ -116,18 +116,18 @@ async fn full_disks_refuse_writes_serve_reads_and_recover() {
     assert!(matches!(behind, ReadError::DiskFull { .. }), "{behind:?}");
     let through = fleet.at(follower).propose(put("/through", "1")).await;
     through.unwrap();
-    let took = begun.elapsed();
+    let took = start.elapsed();
     assert!(took < Duration::from_millis(READ_MS), "{took:?}");
     // Two of three: no quorum could store it.
-    fill(&fleet.path(other), STOPPED);
+    fill(&fleet.path(other), CRITICAL_FREE_BYTES);
     until(fleet.at(other), "the other is full", |status| {
         status.disk_full
     })
     .await;
-    let refused = async {
+    let rejected = async {
         loop {
             match fleet.at(leader).propose(put("/refused", "1")).await {
-                Err(ProposeError::DiskFull(why)) => return why,
+                Err(ProposeError::DiskFull(reason)) => return reason,
                 // The leader hears of it with the next heartbeat: what it took before that waits for
                 // space and has no outcome yet.
                 Err(ProposeError::Unknown(_)) => {}
@@ -136,10 +136,10 @@ async fn full_disks_refuse_writes_serve_reads_and_recover() {
             }
         }
     };
-    let why = tokio::time::timeout(fleet::LIMIT, refused)
+    let reason = tokio::time::timeout(fleet::TIMEOUT, rejected)
         .await
         .expect("a refusal");
-    assert!(why.contains("leaves no quorum"), "{why}");
+    assert!(reason.contains("leaves no quorum"), "{reason}");
     std::fs::remove_file(fleet.path(other).join("ballast")).unwrap();
     until(fleet.at(other), "the other has space", |status| {
         !status.disk_full
@@ -147,14 +147,16 @@ async fn full_disks_refuse_writes_serve_reads_and_recover() {
     .await;
 
     // The leader.
-    fill(&fleet.path(leader), STOPPED);
+    fill(&fleet.path(leader), CRITICAL_FREE_BYTES);
     until(fleet.at(leader), "the leader is full", |status| {
         status.disk_full
     })
     .await;
     for at in [leader, other] {
         match fleet.at(at).propose(put("/refused", "2")).await {
-            Err(ProposeError::DiskFull(why)) => assert!(why.contains("the leader"), "{why}"),
+            Err(ProposeError::DiskFull(reason)) => {
+                assert!(reason.contains("the leader"), "{reason}")
+            }
             unexpected => panic!("{unexpected:?}"),
         }
         fleet.at(at).read_barrier().await.unwrap();
@@ -173,7 +175,7 @@ async fn full_disks_refuse_writes_serve_reads_and_recover() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(fleet::LIMIT, written)
+    tokio::time::timeout(fleet::TIMEOUT, written)
         .await
         .expect("a write");
     assert_ne!(fleet.leader().await, leader);
@@ -209,9 +211,9 @@ fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
         engine.write(vec![put])
     };
     let persist = |engine: &RocksEngine| {
-        let (tell, told) = std::sync::mpsc::channel();
-        engine.persist(vec![], Box::new(move |result| tell.send(result).unwrap()));
-        told.recv().unwrap()
+        let (sender, receiver) = std::sync::mpsc::channel();
+        engine.persist(vec![], Box::new(move |result| sender.send(result).unwrap()));
+        receiver.recv().unwrap()
     };
     let engine = RocksEngine::open(&store, &Owner::new(1)).unwrap();
     write(&engine, 0).unwrap();
@@ -227,8 +229,8 @@ fn a_disk_that_is_full_to_the_last_byte_is_an_error() {
     drop(engine);
     let engine = RocksEngine::open(&store, &Owner::new(1)).unwrap();
     let key = |number: u64| number.to_be_bytes();
-    let there = |number| engine.get(Column::State, &key(number)).unwrap().is_some();
-    assert!(there(0) && !there(failed) && !there(failed + 1));
+    let exists = |number| engine.get(Column::State, &key(number)).unwrap().is_some();
+    assert!(exists(0) && !exists(failed) && !exists(failed + 1));
     write(&engine, failed).unwrap();
     persist(&engine).unwrap();
 }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use fleet::{Fleet, LIMIT, create, prefix, until};
-use trireme_raft::alone::{self, Pair};
+use fleet::{Fleet, TIMEOUT, create, prefix, until};
+use trireme_raft::force_new_cluster::{self, Pair};
 use trireme_raft::rocks::Owner;
 use trireme_raft::{Member, Replica, ReplicaConfig, Timing};
 use trireme_state::{RangeError, Revision};
@@ -27,19 +27,23 @@ fn contents(replica: &Replica) -> BTreeMap<Bytes, Bytes> {
 }
 
 /// It serves what it should, writes, and tells those that know another history to begin anew.
-async fn goes_on(replica: &Replica, expected: &BTreeMap<Bytes, Bytes>, known: Revision) {
-    assert!(replica.wait_for_leader(LIMIT).await.is_some());
+async fn assert_recovered(
+    replica: &Replica,
+    expected: &BTreeMap<Bytes, Bytes>,
+    last_revision: Revision,
+) {
+    assert!(replica.wait_for_leader(TIMEOUT).await.is_some());
     assert_eq!(&contents(replica), expected);
     assert_eq!(replica.status().voters, [replica.id()]);
     replica.propose(create("/later", "x")).await.unwrap();
     // Somebody had seen a little more than there is.
-    let watch = replica.watch("/".into(), "0".into(), known + 10);
-    let refused = watch.err().expect("a watch from a history that is gone");
-    assert!(matches!(refused, RangeError::Compacted { .. }), "{refused}");
+    let watch = replica.watch("/".into(), "0".into(), last_revision + 10);
+    let error = watch.err().expect("a watch from a history that is gone");
+    assert!(matches!(error, RangeError::Compacted { .. }), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_a_copy_of_the_state() {
+async fn restores_from_a_backup() {
     let mut fleet = Fleet::new(Timing::default());
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
@@ -48,30 +52,35 @@ async fn from_a_copy_of_the_state() {
         let put = create(format!("/{number}"), "x".repeat(number * 100));
         fleet.at(1).propose(put).await.unwrap();
     }
-    let (expected, known) = (contents(fleet.at(1)), fleet.at(1).revision());
+    let (expected, last_revision) = (contents(fleet.at(1)), fleet.at(1).revision());
     let copy = state(fleet.at(1));
 
     let place = tempfile::tempdir().unwrap();
     let (owner, member) = (Owner::new(7), Member::default());
-    alone::found(place.path(), &owner, member.clone(), &mut copy.into_iter()).unwrap();
-    let again = alone::found(place.path(), &owner, member, &mut std::iter::empty());
+    force_new_cluster::restore_store(place.path(), &owner, member.clone(), &mut copy.into_iter())
+        .unwrap();
+    let again =
+        force_new_cluster::restore_store(place.path(), &owner, member, &mut std::iter::empty());
     assert_eq!(again.unwrap_err().kind(), io::ErrorKind::AlreadyExists);
     let mut config = ReplicaConfig::single(7, place.path());
     config.member = true;
     let replica = Replica::open(config).await.unwrap();
-    goes_on(&replica, &expected, known).await;
+    assert_recovered(&replica, &expected, last_revision).await;
     replica.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_the_last_survivor() {
+async fn recovers_from_the_last_survivor() {
     let mut fleet = Fleet::of_three(Timing::default()).await;
     for number in 0..50 {
         let put = create(format!("/{number}"), "x");
         fleet.at(1).propose(put).await.unwrap();
     }
-    let known = fleet.at(1).revision();
-    until(fleet.at(2), "all of it", |status| status.revision == known).await;
+    let last_revision = fleet.at(1).revision();
+    until(fleet.at(2), "all of it", |status| {
+        status.revision == last_revision
+    })
+    .await;
     let expected = contents(fleet.at(1));
     fleet.kill_all().await;
 
@@ -81,14 +90,17 @@ async fn from_the_last_survivor() {
         ..Owner::new(2)
     };
     for _ in 0..2 {
-        let survivor = alone::look(&store, &owner).unwrap();
-        assert_eq!((survivor.revision, survivor.members.len()), (known, 3));
+        let survivor = force_new_cluster::inspect(&store, &owner).unwrap();
+        assert_eq!(
+            (survivor.revision, survivor.members.len()),
+            (last_revision, 3)
+        );
     }
     let member = fleet.members[&2].clone();
-    let survivor = alone::reclaim(&store, &owner, member).unwrap();
-    assert_eq!(survivor.revision, known);
+    let survivor = force_new_cluster::force_new_cluster(&store, &owner, member).unwrap();
+    assert_eq!(survivor.revision, last_revision);
     fleet.start(2).await;
-    goes_on(fleet.at(2), &expected, known).await;
+    assert_recovered(fleet.at(2), &expected, last_revision).await;
     // The others have lost their disks, and come again.
     fleet.start(4).await;
     let newcomer = fleet.members[&4].clone();

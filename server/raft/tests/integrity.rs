@@ -53,7 +53,7 @@ async fn close(replica: std::sync::Arc<Replica>, store: &Path) {
 }
 
 /// Where a file is cut: everywhere in a small one, and in many places of a large one.
-fn cuts(bytes: usize) -> Vec<usize> {
+fn truncation_lengths(bytes: usize) -> Vec<usize> {
     match bytes {
         0..300 => (0..bytes).collect(),
         _ => {
@@ -64,7 +64,7 @@ fn cuts(bytes: usize) -> Vec<usize> {
 }
 
 /// What a store can do without: RocksDB's notes, the sync marker, and the copy for other servers.
-fn can_be_missed(path: &Path) -> bool {
+fn is_optional(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_str().unwrap();
     let note = name.starts_with("OPTIONS") || name.starts_with("LOG");
     let copy = path.to_str().unwrap().contains("/snapshot-");
@@ -73,36 +73,36 @@ fn can_be_missed(path: &Path) -> bool {
 
 /// Cuts every file of a store in many places. It is refused, and then left as it was; or else what it holds is a
 /// beginning of what there was, and only the end of a write-ahead log was cut, which may not have been synced.
-async fn cut_everywhere(store: &Path, id: u64, closed_in_order: bool) {
-    let whole = contents(store);
-    let (mut refusals, mut beginnings) = (0, 0);
-    let original = copy(&whole, store);
+async fn truncate_every_file(store: &Path, id: u64, clean_shutdown: bool) {
+    let intact = contents(store);
+    let (mut rejections, mut prefixes) = (0, 0);
+    let original = copy(&intact, store);
     let original = original.path();
     let replica = open(original, id).await.unwrap();
-    for (path, bytes) in &whole {
+    for (path, bytes) in &intact {
         let name = path.file_name().unwrap().to_str().unwrap();
-        for length in cuts(bytes.len()) {
-            let damaged = copy(&whole, store);
+        for length in truncation_lengths(bytes.len()) {
+            let damaged = copy(&intact, store);
             let path = damaged.path().join(path.strip_prefix(store).unwrap());
             std::fs::write(&path, &bytes[..length]).unwrap();
             let before = contents(damaged.path());
             let case = format!("{name} cut to {length} of {} bytes", bytes.len());
             match open(damaged.path(), id).await {
                 Err(error) => {
-                    refusals += 1;
-                    assert!(!can_be_missed(&path), "{case}: {error}");
+                    rejections += 1;
+                    assert!(!is_optional(&path), "{case}: {error}");
                     let after = contents(damaged.path());
                     let names: Vec<_> = after.keys().collect();
                     assert!(before == after, "{case}: {error}: now there are {names:?}");
                     assert!(error.to_string().contains("damaged"), "{case}: {error}");
                 }
                 Ok(opened) => {
-                    let end_of_log = name.ends_with(".log") && !closed_in_order;
-                    assert!(end_of_log || can_be_missed(&path), "{case}: opened");
-                    beginnings += u64::from(end_of_log);
+                    let end_of_log = name.ends_with(".log") && !clean_shutdown;
+                    assert!(end_of_log || is_optional(&path), "{case}: opened");
+                    prefixes += u64::from(end_of_log);
                     let revision = opened.revision();
                     assert!(revision <= replica.revision(), "{case}");
-                    if can_be_missed(&path) {
+                    if is_optional(&path) {
                         assert_eq!(objects(&opened), objects(&replica), "{case}");
                     }
                     let at = trireme_state::RangeRequest {
@@ -120,20 +120,20 @@ async fn cut_everywhere(store: &Path, id: u64, closed_in_order: bool) {
             }
         }
     }
-    assert!(refusals > 20, "{refusals}");
-    assert_eq!(beginnings > 0, !closed_in_order);
+    assert!(rejections > 20, "{rejections}");
+    assert_eq!(prefixes > 0, !clean_shutdown);
     close(replica, original).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_releases_store_cut_short() {
+async fn truncation_of_a_first_release_store_is_detected() {
     let recorded = Recorded::unpack(FIRST);
     let name = "server-2";
-    cut_everywhere(&recorded.store(name), recorded.ids[name], false).await;
+    truncate_every_file(&recorded.store(name), recorded.ids[name], false).await;
 }
 
 /// A server that has written so much that there are files of all kinds.
-async fn write_much(store: &Path) -> std::sync::Arc<Replica> {
+async fn populate(store: &Path) -> std::sync::Arc<Replica> {
     let config = ReplicaConfig {
         storage: Storage::Directory(store.to_owned()),
         cluster: Some("this".into()),
@@ -157,26 +157,26 @@ async fn write_much(store: &Path) -> std::sync::Arc<Replica> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_was_closed_in_order_cut_short() {
+async fn truncation_after_a_clean_shutdown_is_detected() {
     let store = TempDir::new().unwrap();
-    let replica = write_much(store.path()).await;
+    let replica = populate(store.path()).await;
     close(replica, store.path()).await;
-    cut_everywhere(store.path(), 1, true).await;
+    truncate_every_file(store.path(), 1, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_is_not_for_this_server() {
+async fn a_store_of_another_owner_is_rejected() {
     let store = TempDir::new().unwrap();
-    let replica = write_much(store.path()).await;
-    let refused = open(store.path(), 1).await.err().unwrap().to_string();
-    assert!(refused.contains("has it open already"), "{refused}");
+    let replica = populate(store.path()).await;
+    let error = open(store.path(), 1).await.err().unwrap().to_string();
+    assert!(error.contains("has it open already"), "{error}");
     let after = replica.propose(create("/after", "")).await;
     after.unwrap();
     close(replica, store.path()).await;
-    let label = store.path().join("store.json");
-    let text = std::fs::read_to_string(&label).unwrap();
+    let metadata_path = store.path().join("store.json");
+    let text = std::fs::read_to_string(&metadata_path).unwrap();
     let before = contents(store.path());
-    for (from, to, id, why) in [
+    for (from, to, id, expected) in [
         ("\"level\": 1", "\"level\": 9", 1, "newer release (trireme"),
         (
             "\"this\"",
@@ -187,39 +187,42 @@ async fn a_store_that_is_not_for_this_server() {
         ("", "", 2, "of another server (id 1; this one is 2)"),
     ] {
         let changed = text.replacen(from, to, 1);
-        std::fs::write(&label, &changed).unwrap();
-        let refused = open(store.path(), id).await.err().unwrap().to_string();
-        assert!(refused.contains(why), "{refused}");
-        assert_eq!(std::fs::read_to_string(&label).unwrap(), changed);
-        std::fs::write(&label, &text).unwrap();
-        assert!(contents(store.path()) == before, "{why}");
+        std::fs::write(&metadata_path, &changed).unwrap();
+        let error = open(store.path(), id).await.err().unwrap().to_string();
+        assert!(error.contains(expected), "{error}");
+        assert_eq!(std::fs::read_to_string(&metadata_path).unwrap(), changed);
+        std::fs::write(&metadata_path, &text).unwrap();
+        assert!(contents(store.path()) == before, "{expected}");
     }
     // Its database is gone, or has lost what names the rest.
     let empty = TempDir::new().unwrap();
-    let refused = open(empty.path(), 1).await.err().unwrap().to_string();
-    assert!(refused.contains("its store is empty"), "{refused}");
+    let error = open(empty.path(), 1).await.err().unwrap().to_string();
+    assert!(error.contains("its store is empty"), "{error}");
     std::fs::remove_file(store.path().join("db/CURRENT")).unwrap();
-    let refused = open(store.path(), 1).await.err().unwrap().to_string();
-    assert!(refused.contains("db/CURRENT is missing"), "{refused}");
+    let error = open(store.path(), 1).await.err().unwrap().to_string();
+    assert!(error.contains("db/CURRENT is missing"), "{error}");
 }
 
 /// The level is in the state itself, also where the label does not tell it, as after a copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_of_a_newer_release_without_its_label() {
+async fn a_store_of_a_newer_release_is_rejected_without_its_metadata() {
     let mut fleet = fleet::Fleet::new(Timing {
         release: Release::Next,
-        raise_ms: 0,
+        finalize_ms: 0,
         ..Timing::default()
     });
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
     fleet.at(1).initialize(members).await.unwrap();
-    until(fleet.at(1), "the level", |status| status.level == 3).await;
+    until(fleet.at(1), "the level", |status| {
+        status.cluster_version == 3
+    })
+    .await;
     fleet.kill(1).await;
     let store = fleet.path(1);
     std::fs::remove_file(store.join("store.json")).unwrap();
     let before = contents(&store);
-    let refused = open(&store, 1).await.err().unwrap().to_string();
-    assert!(refused.contains("newer release"), "{refused}");
+    let error = open(&store, 1).await.err().unwrap().to_string();
+    assert!(error.contains("newer release"), "{error}");
     assert!(contents(&store) == before);
 }

@@ -238,7 +238,7 @@ fn a_wal_that_rocksdb_deleted_is_not_a_loss() {
     engine.checkpoint(Box::new(move |made| done.send(made.map(drop)).unwrap()));
     result.recv().unwrap().unwrap();
     let wal = store.path().join(&files_with(&before, ".log")[0]);
-    let deadline = Instant::now() + fleet::LIMIT;
+    let deadline = Instant::now() + fleet::TIMEOUT;
     while wal.exists() {
         assert!(Instant::now() < deadline, "{wal:?} is never deleted");
         std::thread::sleep(Duration::from_millis(5));

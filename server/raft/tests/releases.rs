@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use fleet::recorded::{FIRST, Recorded, SECOND, expected, objects};
-use fleet::{ANY_PORT, LIMIT, closed, create, txn, until, value};
+use fleet::{ANY_PORT, TIMEOUT, closed, create, txn, until, value};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use trireme_raft::dial::Dialing;
@@ -17,7 +17,7 @@ use trireme_raft::{
 use trireme_state::Command;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_store_of_every_release_opens_whole() {
+async fn the_store_of_every_release_opens_intact() {
     for commit in [FIRST, SECOND] {
         let mut cluster = Cluster::new(commit).await;
         let mut expected = expected(commit);
@@ -43,9 +43,9 @@ async fn the_store_of_every_release_opens_whole() {
 
 /// Finds servers by their ids: the membership holds the addresses that they once had.
 #[derive(Clone)]
-struct Here(Arc<BTreeMap<u64, String>>);
+struct DialById(Arc<BTreeMap<u64, String>>);
 
-impl Dial for Here {
+impl Dial for DialById {
     fn dial(&self, id: u64, member: &Member) -> Dialing {
         let address = self.0.get(&id).unwrap_or(&member.peer_address);
         let member = Member {
@@ -63,7 +63,7 @@ struct Server {
 
 struct Cluster {
     recorded: Recorded,
-    addresses: Here,
+    addresses: DialById,
     running: BTreeMap<u64, Server>,
 }
 
@@ -77,7 +77,7 @@ impl Cluster {
         }
         Cluster {
             recorded,
-            addresses: Here(Arc::new(addresses)),
+            addresses: DialById(Arc::new(addresses)),
             running: BTreeMap::new(),
         }
     }
@@ -116,17 +116,20 @@ impl Cluster {
         &self.running.values().next().unwrap().replica
     }
 
-    async fn agree(&self, level: u32) {
+    async fn wait_for_version(&self, level: u32) {
         for server in self.running.values() {
-            until(&server.replica, "the level", |status| status.level == level).await;
+            until(&server.replica, "the level", |status| {
+                status.cluster_version == level
+            })
+            .await;
         }
     }
 }
 
-fn timing(release: Release, raise_ms: u64) -> Timing {
+fn timing(release: Release, finalize_ms: u64) -> Timing {
     Timing {
         release,
-        raise_ms,
+        finalize_ms,
         ..Timing::default()
     }
 }
@@ -135,7 +138,7 @@ const NAMES: [&str; 3] = ["server-1", "server-2", "server-3"];
 
 /// Upgraded and taken back server by server, and upgraded again; then the level rises, and there is no way back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn servers_of_two_releases_are_one_cluster_until_they_agree_on_more() {
+async fn mixed_release_cluster_works_until_the_version_is_finalized() {
     let mut cluster = Cluster::new(FIRST).await;
     let (first, this) = (timing(Release::First, 0), timing(Release::This, 0));
     for name in NAMES {
@@ -148,7 +151,7 @@ async fn servers_of_two_releases_are_one_cluster_until_they_agree_on_more() {
         let written = cluster.any().propose(create(key.clone(), "x")).await;
         assert!(txn(written.unwrap()).succeeded);
         assert_eq!(value(cluster.any(), &key).unwrap(), "x");
-        assert_eq!(cluster.any().status().level, 1);
+        assert_eq!(cluster.any().status().cluster_version, 1);
     };
     let there = NAMES[..2].iter().map(|name| (name, &this));
     let back = NAMES[..2].iter().map(|name| (name, &first));
@@ -165,69 +168,75 @@ async fn servers_of_two_releases_are_one_cluster_until_they_agree_on_more() {
         cluster.start(name, &this).await.unwrap();
         write(&cluster).await;
         let newer = &cluster.running[&cluster.recorded.ids[*name]].replica;
-        let refused = newer.propose(Command::Raise { level: 2 }).await;
-        let level = ProposeError::Level {
+        let rejected = newer.propose(Command::FinalizeVersion { version: 2 }).await;
+        let level = ProposeError::ClusterVersion {
             needed: 2,
             agreed: 1,
         };
-        assert_eq!(refused, Err(level));
+        assert_eq!(rejected, Err(level));
     }
     cluster.stop(NAMES[2]).await;
     cluster.start(NAMES[2], &this).await.unwrap();
-    cluster.agree(2).await;
+    cluster.wait_for_version(2).await;
     let objects = objects(cluster.any());
     assert!(expected(FIRST).is_subset(&objects));
 
     // Nobody goes back, and nothing is changed by who tries.
     cluster.stop(NAMES[0]).await;
-    let refused = cluster.start(NAMES[0], &first).await.unwrap_err();
-    assert!(refused.to_string().contains("newer release"), "{refused}");
+    let rejected = cluster.start(NAMES[0], &first).await.unwrap_err();
+    assert!(rejected.to_string().contains("newer release"), "{rejected}");
 
     // And so on, with a command of the next release.
     let next = timing(Release::Next, 0);
     cluster.start(NAMES[0], &next).await.unwrap();
     for name in &NAMES[1..] {
         let newer = &cluster.running[&cluster.recorded.ids[NAMES[0]]].replica;
-        let level = ProposeError::Level {
+        let level = ProposeError::ClusterVersion {
             needed: 3,
             agreed: 2,
         };
-        assert_eq!(newer.propose(Command::Later).await, Err(level));
+        assert_eq!(newer.propose(Command::Future).await, Err(level));
         cluster.stop(name).await;
         cluster.start(name, &next).await.unwrap();
     }
-    cluster.agree(3).await;
+    cluster.wait_for_version(3).await;
     for server in cluster.running.values() {
-        server.replica.propose(Command::Later).await.unwrap();
+        server.replica.propose(Command::Future).await.unwrap();
     }
 }
 
 /// A server is asked what it can apply before it is added.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_cannot_apply_what_is_agreed_on_is_not_added() {
+async fn a_server_without_support_for_the_cluster_version_is_not_added() {
     let mut fleet = fleet::Fleet::new(timing(Release::This, 0));
     fleet.start(1).await;
     let members = BTreeMap::from([(1, fleet.members[&1].clone())]);
     fleet.at(1).initialize(members).await.unwrap();
-    until(fleet.at(1), "the level", |status| status.level == 2).await;
+    until(fleet.at(1), "the level", |status| {
+        status.cluster_version == 2
+    })
+    .await;
     fleet.timing.release = Release::First;
     fleet.start(2).await;
     let second = fleet.members[&2].clone();
-    let refused = fleet.at(1).add_learner(2, second.clone()).await;
-    let MembershipError::Refused(why) = refused.unwrap_err() else {
+    let rejected = fleet.at(1).add_learner(2, second.clone()).await;
+    let MembershipError::Rejected(reason) = rejected.unwrap_err() else {
         panic!("it was not refused");
     };
-    let words = "agreed on level 2, and the release that s2";
+    let expected = "agreed on level 2, and the release that s2";
     assert!(
-        why.contains(words) && why.contains("no more than level 1"),
-        "{why}"
+        reason.contains(expected) && reason.contains("no more than level 1"),
+        "{reason}"
     );
     assert!(!fleet.at(1).status().members.contains_key(&2));
 
     fleet.kill(2).await;
     fleet.timing.release = Release::This;
     fleet.start(2).await;
-    let added = tokio::time::timeout(LIMIT, fleet.at(1).add_learner(2, second)).await;
+    let added = tokio::time::timeout(TIMEOUT, fleet.at(1).add_learner(2, second)).await;
     added.unwrap().unwrap();
-    until(fleet.at(2), "the level", |status| status.level == 2).await;
+    until(fleet.at(2), "the level", |status| {
+        status.cluster_version == 2
+    })
+    .await;
 }

@@ -5,11 +5,11 @@ mod fleet;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use fleet::{Fleet, LIMIT, create, prefix, put, txn, until, value};
+use fleet::{Fleet, TIMEOUT, create, prefix, put, txn, until, value};
 use trireme_raft::{Member, ProposeError, Replica, ReplicaConfig, Timing};
 use trireme_state::{Command, RangeError, RangeRequest, Reply};
 
-async fn alone(fleet: &mut Fleet) {
+async fn start_single(fleet: &mut Fleet) {
     fleet.start(1).await;
     fleet
         .at(1)
@@ -26,7 +26,7 @@ async fn restart_loses_nothing() {
         keep_entries: 10,
         ..Timing::default()
     });
-    alone(&mut fleet).await;
+    start_single(&mut fleet).await;
     for round in 0..4 {
         for n in 0..50 {
             let command = create(format!("/r{round}/k{n}"), format!("value {n}"));
@@ -44,12 +44,12 @@ async fn restart_loses_nothing() {
         assert_eq!(all.kvs.len(), 50 * (round + 1));
     }
     // Snapshots are made and the log behind them is dropped.
-    let dropping = async {
+    let purging = async {
         while fleet.at(1).status().purged_index == 0 {
             fleet.at(1).propose(put("/more", "and more")).await.unwrap();
         }
     };
-    tokio::time::timeout(LIMIT, dropping)
+    tokio::time::timeout(TIMEOUT, purging)
         .await
         .expect("the log is dropped");
     let again = fleet.at(1).initialize(fleet.members.clone()).await;
@@ -58,18 +58,18 @@ async fn restart_loses_nothing() {
 
 /// What an older release has stored is for it to come back to; where nothing is, nobody waits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_cluster_begins_at_the_greatest_level() {
-    for (stored, level) in [(false, trireme_state::LEVEL), (true, 1)] {
+async fn a_new_cluster_starts_at_the_highest_cluster_version() {
+    for (stored, level) in [(false, trireme_state::MAX_CLUSTER_VERSION), (true, 1)] {
         let mut fleet = Fleet::new(Timing::default());
-        alone(&mut fleet).await;
-        assert_eq!(fleet.at(1).level(), 1);
+        start_single(&mut fleet).await;
+        assert_eq!(fleet.at(1).cluster_version(), 1);
         if stored {
             fleet.at(1).propose(put("/a", "1")).await.unwrap();
         }
-        let begun = async { while !fleet.at(1).begin_at_greatest_level().await {} };
-        let begun = tokio::time::timeout(LIMIT, begun).await;
-        begun.expect("it begins");
-        assert_eq!(fleet.at(1).level(), level);
+        let started = async { while !fleet.at(1).start_at_max_cluster_version().await {} };
+        let started = tokio::time::timeout(TIMEOUT, started).await;
+        started.expect("it begins");
+        assert_eq!(fleet.at(1).cluster_version(), level);
     }
 }
 
@@ -80,7 +80,7 @@ async fn the_log_is_bounded_by_its_bytes() {
         log_bytes: 1 << 20,
         ..Timing::default()
     });
-    alone(&mut fleet).await;
+    start_single(&mut fleet).await;
     let large = vec![b'v'; 100_000];
     for n in 0..30 {
         fleet
@@ -103,7 +103,7 @@ async fn the_log_is_bounded_by_its_bytes() {
                 .unwrap();
         }
     };
-    tokio::time::timeout(LIMIT, purging)
+    tokio::time::timeout(TIMEOUT, purging)
         .await
         .expect("the log is dropped");
     let before = fleet.at(1).digest().unwrap();
@@ -125,13 +125,13 @@ fn size(directory: &std::path::Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_overwritten_frees_its_disk() {
+async fn overwritten_values_free_their_disk_space() {
     const WRITTEN: u64 = 400 << 20;
     let mut fleet = Fleet::new(Timing {
         log_bytes: 8 << 20,
         ..Timing::default()
     });
-    alone(&mut fleet).await;
+    start_single(&mut fleet).await;
     let large = vec![b'v'; 1 << 20];
     for n in 0..WRITTEN >> 20 {
         let key = format!("/k{}", n % 4);
@@ -147,7 +147,7 @@ async fn what_is_overwritten_frees_its_disk() {
             fleet.at(1).propose(more).await.unwrap();
         }
     };
-    let freed = tokio::time::timeout(LIMIT, freed).await;
+    let freed = tokio::time::timeout(TIMEOUT, freed).await;
     freed.unwrap_or_else(|_| panic!("{} MiB are left", size(&fleet.path(1)) >> 20));
     let before = fleet.at(1).digest().unwrap();
     fleet.kill(1).await;
@@ -159,7 +159,7 @@ async fn what_is_overwritten_frees_its_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_makes_old_revisions_unreadable() {
     let mut fleet = Fleet::new(Timing::default());
-    alone(&mut fleet).await;
+    start_single(&mut fleet).await;
     let replica = fleet.at(1);
     // An empty store is at revision 1.
     for n in 1..100 {
@@ -200,7 +200,7 @@ async fn compaction_makes_old_revisions_unreadable() {
         .watch(Bytes::from_static(b"/"), Bytes::from_static(b"0"), 60)
         .unwrap();
     for n in 60..100 {
-        let batch = tokio::time::timeout(LIMIT, watch.next())
+        let batch = tokio::time::timeout(TIMEOUT, watch.next())
             .await
             .unwrap()
             .unwrap()
@@ -216,7 +216,7 @@ async fn compaction_makes_old_revisions_unreadable() {
 async fn a_slow_watcher_misses_nothing() {
     const WRITES: u64 = 10_000; // more than memory holds
     let mut fleet = Fleet::new(Timing::default());
-    alone(&mut fleet).await;
+    start_single(&mut fleet).await;
     let replica = fleet.at(1).clone();
     let range = (Bytes::from_static(b"/"), Bytes::from_static(b"0"));
     let mut slow = replica.watch(range.0.clone(), range.1.clone(), 0).unwrap();
@@ -237,7 +237,7 @@ async fn a_slow_watcher_misses_nothing() {
     }
     // An empty store is at revision 1.
     for revision in 2..=WRITES + 1 {
-        let batch = tokio::time::timeout(LIMIT, slow.next())
+        let batch = tokio::time::timeout(TIMEOUT, slow.next())
             .await
             .unwrap()
             .unwrap()
@@ -245,7 +245,7 @@ async fn a_slow_watcher_misses_nothing() {
         assert_eq!((batch.revision, batch.events.len()), (revision, 1));
     }
     // One that has nothing to report says how far it has come.
-    let batch = tokio::time::timeout(LIMIT, idle.next())
+    let batch = tokio::time::timeout(TIMEOUT, idle.next())
         .await
         .unwrap()
         .unwrap()
@@ -258,7 +258,7 @@ async fn a_slow_watcher_misses_nothing() {
         .propose(Command::Compact { revision: 500 })
         .await
         .unwrap();
-    let error = tokio::time::timeout(LIMIT, late.next())
+    let error = tokio::time::timeout(TIMEOUT, late.next())
         .await
         .unwrap()
         .unwrap()
@@ -276,7 +276,7 @@ async fn a_slow_watcher_misses_nothing() {
     assert_eq!(replica.status().watchers, 2);
     replica.shutdown().await;
     assert!(
-        tokio::time::timeout(LIMIT, slow.next())
+        tokio::time::timeout(TIMEOUT, slow.next())
             .await
             .unwrap()
             .is_none()
@@ -284,7 +284,7 @@ async fn a_slow_watcher_misses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_refuses_writes_and_recovers() {
+async fn a_full_disk_rejects_writes_and_recovers() {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
     let directory = tempfile::TempDir::new().unwrap();
@@ -303,7 +303,7 @@ async fn a_full_disk_refuses_writes_and_recovers() {
     free.store(1 << 20, Ordering::SeqCst);
     until(&replica, "is full", |status| status.disk_full).await;
     match replica.propose(put("/a", "2")).await {
-        Err(ProposeError::DiskFull(why)) => assert!(why.contains("64 MiB"), "{why}"),
+        Err(ProposeError::DiskFull(reason)) => assert!(reason.contains("64 MiB"), "{reason}"),
         other => panic!("{other:?}"),
     }
     replica.read_barrier().await.unwrap();
@@ -319,6 +319,6 @@ async fn a_full_disk_refuses_writes_and_recovers() {
     ));
     replica.shutdown().await;
     assert!(
-        matches!(replica.propose(put("/a", "4")).await, Err(error) if error.surely_not_applied())
+        matches!(replica.propose(put("/a", "4")).await, Err(error) if error.definitely_not_applied())
     );
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use fleet::{Fleet, LIMIT, create, prefix, put, txn, until, value};
+use fleet::{Fleet, TIMEOUT, create, prefix, put, txn, until, value};
 use trireme_raft::{Member, ProposeError, Release, Replica, Timing, WatchBatch};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,7 +55,7 @@ async fn the_leader_dies_and_nothing_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_is_found_at_its_new_address() {
+async fn a_member_is_reachable_at_its_new_address() {
     let mut fleet = Fleet::of_three(Timing::default()).await;
     // One after the other, each of them once the leader.
     for _ in 0..3 {
@@ -147,7 +147,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_come_and_go() {
+async fn members_are_added_and_removed() {
     // Nobody else is elected because a busy machine let the leader sleep.
     let timing = Timing {
         election_min_ms: 1_000,
@@ -185,11 +185,8 @@ async fn members_come_and_go() {
     fleet.at(4).propose(put("/a", "2")).await.unwrap();
     assert_eq!(value(fleet.at(4), "/a").unwrap(), "2");
     assert!(!fleet.at(4).status().members.contains_key(&other));
-    let refused = fleet.at(now).remove(99).await.unwrap_err();
-    assert!(
-        refused.to_string().contains("99 is not a member"),
-        "{refused}"
-    );
+    let error = fleet.at(now).remove(99).await.unwrap_err();
+    assert!(error.to_string().contains("99 is not a member"), "{error}");
     // Asked for while nobody leads.
     fleet.kill(now).await;
     let (left, _) = fleet
@@ -204,7 +201,7 @@ async fn members_come_and_go() {
 /// A server that comes back with an empty disk under a new id neither votes nor takes entries for the one that was
 /// at its address: that would be a second promise of the same member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_answers_for_a_predecessor_at_the_same_address() {
+async fn a_server_rejects_requests_for_its_predecessor_at_the_same_address() {
     let mut fleet = Fleet::of_three(Timing {
         propose_ms: 2_000,
         ..Timing::default()
@@ -224,8 +221,8 @@ async fn nobody_answers_for_a_predecessor_at_the_same_address() {
         fleet.start(id).await;
     }
     fleet.start(1).await;
-    let refused = fleet.at(1).propose(put("/a", "2")).await.unwrap_err();
-    assert!(matches!(refused, ProposeError::NoLeader(_)), "{refused}");
+    let error = fleet.at(1).propose(put("/a", "2")).await.unwrap_err();
+    assert!(matches!(error, ProposeError::NoLeader(_)), "{error}");
     assert_eq!(fleet.at(4).status().last_log_index, 0);
 
     // With one of its own fellows it leads again.
@@ -243,7 +240,7 @@ async fn collect(replica: &Arc<Replica>, after: u64, until: u64) -> Vec<WatchBat
     let mut watch = replica.watch(start, end, after).unwrap();
     let mut seen = Vec::new();
     while watch.revision() < until {
-        let batch = tokio::time::timeout(LIMIT, watch.next())
+        let batch = tokio::time::timeout(TIMEOUT, watch.next())
             .await
             .expect("an event in time");
         let batch = batch.expect("the watch goes on").unwrap();
@@ -255,7 +252,7 @@ async fn collect(replica: &Arc<Replica>, after: u64, until: u64) -> Vec<WatchBat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_has_no_gap_and_no_repeat() {
+async fn a_watch_has_no_gaps_or_duplicates() {
     let timing = Timing {
         progress_ms: 50,
         ..Timing::default()
@@ -291,7 +288,7 @@ async fn a_watch_has_no_gap_and_no_repeat() {
     }
     // An empty store is at 1.
     assert_eq!(written, 121);
-    let seen = tokio::time::timeout(LIMIT, watching)
+    let seen = tokio::time::timeout(TIMEOUT, watching)
         .await
         .unwrap()
         .unwrap();
@@ -310,7 +307,7 @@ async fn a_watch_has_no_gap_and_no_repeat() {
 
 /// The first waits for a leader; who comes when there has been none for so long is told at once, and goes elsewhere.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_server_keeps_nobody_waiting() {
+async fn a_server_without_quorum_fails_fast() {
     let timing = Timing {
         propose_ms: 4_000,
         ..Timing::default()
@@ -322,30 +319,30 @@ async fn a_lost_server_keeps_nobody_waiting() {
     for id in (1..=3).filter(|id| *id != left) {
         fleet.kill(id).await;
     }
-    let asked = tokio::time::Instant::now();
+    let start = tokio::time::Instant::now();
     fleet.at(left).propose(put("/a", "1")).await.unwrap_err();
-    assert!(asked.elapsed() >= limit / 2, "{:?}", asked.elapsed());
+    assert!(start.elapsed() >= limit / 2, "{:?}", start.elapsed());
     let lost = async {
-        while !fleet.at(left).is_lost() {
+        while !fleet.at(left).has_lost_quorum() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     tokio::time::timeout(limit, lost).await.expect("it is lost");
-    let asked = tokio::time::Instant::now();
+    let start = tokio::time::Instant::now();
     fleet.at(left).propose(put("/a", "1")).await.unwrap_err();
     fleet.at(left).read_barrier().await.unwrap_err();
-    assert!(asked.elapsed() < limit / 2, "{:?}", asked.elapsed());
+    assert!(start.elapsed() < limit / 2, "{:?}", start.elapsed());
     for id in (1..=3).filter(|id| *id != left) {
         fleet.start(id).await;
     }
     fleet.leader().await;
     fleet.at(left).propose(put("/a", "2")).await.unwrap();
-    assert!(!fleet.at(left).is_lost());
+    assert!(!fleet.at(left).has_lost_quorum());
     fleet.kill_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_knows_who_is_silent() {
+async fn a_leader_reports_unresponsive_peers() {
     let timing = Timing {
         propose_ms: 2_000,
         ..Timing::default()
@@ -354,17 +351,17 @@ async fn a_leader_knows_who_is_silent() {
     let leader = fleet.leader().await;
     let lost = (1..=3).find(|id| *id != leader).unwrap();
     until(fleet.at(leader), "all have responded", |status| {
-        status.silent.is_empty()
+        status.unresponsive.is_empty()
     })
     .await;
     fleet.kill(lost).await;
     until(fleet.at(leader), "it is silent", |status| {
-        status.silent == [lost]
+        status.unresponsive == [lost]
     })
     .await;
     fleet.start(lost).await;
     until(fleet.at(leader), "it answers again", |status| {
-        status.silent.is_empty()
+        status.unresponsive.is_empty()
     })
     .await;
     fleet.kill_all().await;
@@ -372,7 +369,7 @@ async fn a_leader_knows_who_is_silent() {
 
 /// Reads that never leave a moment without one: each is confirmed by itself, however long that goes on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_answers_reads_that_never_cease() {
+async fn a_follower_serves_continuously_overlapping_reads() {
     const READERS: u64 = 8;
     let timing = Timing {
         read_ms: 1_000,
@@ -403,7 +400,7 @@ async fn a_follower_answers_reads_that_never_cease() {
 
 /// Proposals travel to the leader together, or one by one where it knows no other way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_of_many_proposals_through_a_follower_has_its_own_answer() {
+async fn each_forwarded_proposal_gets_its_own_reply() {
     const KEYS: usize = 100;
     for release in [Release::This, Release::First] {
         let mut fleet = Fleet::of_three(Timing {
@@ -413,7 +410,7 @@ async fn each_of_many_proposals_through_a_follower_has_its_own_answer() {
         .await;
         let leader = fleet.leader().await;
         let follower = fleet.at(leader % 3 + 1).clone();
-        assert!(follower.steady(b"/race/").unwrap().kvs.is_empty());
+        assert!(follower.cached_range(b"/race/").unwrap().kvs.is_empty());
         // Two race for each key.
         let key = |racer: usize| format!("/race/{}", racer / 2);
         let racers =
@@ -423,7 +420,7 @@ async fn each_of_many_proposals_through_a_follower_has_its_own_answer() {
             let won = value(&follower, &key(racer)) == Some(racer.to_string().into());
             assert_eq!(txn(reply.unwrap()).succeeded, won, "racer {racer}");
         }
-        assert_eq!(follower.steady(b"/race/").unwrap().kvs.len(), KEYS);
+        assert_eq!(follower.cached_range(b"/race/").unwrap().kvs.len(), KEYS);
         drop(follower);
         fleet.kill_all().await;
     }

@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 
+use crate::cluster_version::ClusterVersion;
 use crate::command::{
     Command, Compare, Event, EventKind, KeyValue, Operation, OperationResult, Reply, Revision, Txn,
     TxnReply,
 };
+use crate::compaction::{COMPACT_REVISIONS, SWEEP_REVISIONS, sweep};
 use crate::layout::{
     Change, META_KEY, Meta, Record, changes_key, encode_changes, history_key, live_key,
 };
-use crate::level::Level;
-use crate::sweep::{COMPACT_REVISIONS, SWEEP_REVISIONS, sweep};
 use crate::view::{Mutation, Overlay, StateError, View};
 
 /// Operations in one list of a transaction, and comparisons: as many as a scheduler binds at once
@@ -79,8 +79,8 @@ impl<'v> Transition<'v> {
                 step
             }
             Command::Compact { revision } => self.compact(*revision)?,
-            Command::Raise { level } => self.raise(*level),
-            Command::Later => self.raise(0),
+            Command::FinalizeVersion { version } => self.finalize_version(*version),
+            Command::Future => self.finalize_version(0),
         };
         if self.meta != before {
             self.store
@@ -97,7 +97,7 @@ impl<'v> Transition<'v> {
     fn compact(&mut self, revision: Revision) -> Result<Step, StateError> {
         if revision > self.meta.revision {
             let newest = self.meta.revision;
-            return Ok(refused(format!(
+            return Ok(rejected(format!(
                 "cannot compact at revision {revision}: the store is at {newest}"
             )));
         }
@@ -112,9 +112,9 @@ impl<'v> Transition<'v> {
         })
     }
 
-    fn raise(&mut self, level: Level) -> Step {
-        let succeeded = level > self.meta.level;
-        self.meta.level = self.meta.level.max(level);
+    fn finalize_version(&mut self, version: ClusterVersion) -> Step {
+        let succeeded = version > self.meta.cluster_version;
+        self.meta.cluster_version = self.meta.cluster_version.max(version);
         let reply = Reply::Txn(TxnReply {
             revision: self.meta.revision,
             succeeded,
@@ -127,12 +127,12 @@ impl<'v> Transition<'v> {
     }
 
     fn txn(&mut self, txn: &Txn) -> Result<Step, StateError> {
-        if let Err(reason) = check(txn) {
-            return Ok(refused(reason));
+        if let Err(reason) = validate(txn) {
+            return Ok(rejected(reason));
         }
         let mut succeeded = true;
         for compare in &txn.compare {
-            if !self.holds(compare)? {
+            if !self.compare_holds(compare)? {
                 succeeded = false;
                 break;
             }
@@ -183,7 +183,7 @@ impl<'v> Transition<'v> {
         Ok(Step { reply, events })
     }
 
-    fn holds(&self, compare: &Compare) -> Result<bool, StateError> {
+    fn compare_holds(&self, compare: &Compare) -> Result<bool, StateError> {
         Ok(match compare {
             Compare::ModRevision { key, equals } => {
                 let record = self.record(key)?;
@@ -213,7 +213,7 @@ impl<'v> Transition<'v> {
         value: &Bytes,
         revision: Revision,
     ) -> Result<(Change, Event), StateError> {
-        let previous = self.retire(key)?;
+        let previous = self.move_to_history(key)?;
         let record = Record {
             create_revision: previous
                 .as_ref()
@@ -241,7 +241,7 @@ impl<'v> Transition<'v> {
         key: &Bytes,
         revision: Revision,
     ) -> Result<Option<(Change, Event)>, StateError> {
-        let Some(previous) = self.retire(key)? else {
+        let Some(previous) = self.move_to_history(key)? else {
             return Ok(None);
         };
         let deletion = Record::deletion(revision);
@@ -262,7 +262,7 @@ impl<'v> Transition<'v> {
     }
 
     /// Moves the newest version of a key into its history.
-    fn retire(&mut self, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
+    fn move_to_history(&mut self, key: &Bytes) -> Result<Option<KeyValue>, StateError> {
         let Some(record) = self.record(key)? else {
             return Ok(None);
         };
@@ -272,15 +272,15 @@ impl<'v> Transition<'v> {
     }
 }
 
-fn refused(reason: String) -> Step {
+fn rejected(reason: String) -> Step {
     Step {
-        reply: Reply::Refused { reason },
+        reply: Reply::Rejected { reason },
         events: Vec::new(),
     }
 }
 
 /// Refuses what has no meaning, whichever list would run.
-fn check(txn: &Txn) -> Result<(), String> {
+fn validate(txn: &Txn) -> Result<(), String> {
     for (what, count) in [
         ("comparisons", txn.compare.len()),
         ("operations", txn.success.len()),

@@ -11,8 +11,8 @@ use crate::command::{Command, Compare, Operation, Txn};
 
 const TXN: u8 = 1;
 const COMPACT: u8 = 2;
-const RAISE: u8 = 3;
-const LATER: u8 = 255;
+const FINALIZE_VERSION: u8 = 3;
+const FUTURE: u8 = 255;
 
 const MOD_REVISION: u8 = 1;
 const EXISTS: u8 = 2;
@@ -40,11 +40,11 @@ impl Command {
                 out.put_u8(COMPACT);
                 out.put_u64(*revision);
             }
-            Command::Raise { level } => {
-                out.put_u8(RAISE);
+            Command::FinalizeVersion { version: level } => {
+                out.put_u8(FINALIZE_VERSION);
                 out.put_u32(*level);
             }
-            Command::Later => out.put_u8(LATER),
+            Command::Future => out.put_u8(FUTURE),
             Command::Txn(txn) => {
                 out.put_u8(TXN);
                 out.put_u32(txn.compare.len() as u32);
@@ -91,8 +91,8 @@ impl Command {
         let txn = match self {
             Command::Txn(txn) => txn,
             Command::Compact { .. } => return 9,
-            Command::Raise { .. } => return 5,
-            Command::Later => return 1,
+            Command::FinalizeVersion { .. } => return 5,
+            Command::Future => return 1,
         };
         let compare = txn.compare.iter().map(|compare| match compare {
             Compare::ModRevision { key, .. } => 13 + key.len(),
@@ -112,10 +112,10 @@ impl Command {
             COMPACT => Command::Compact {
                 revision: take_u64(from)?,
             },
-            RAISE => Command::Raise {
-                level: take_u32(from)?,
+            FINALIZE_VERSION => Command::FinalizeVersion {
+                version: take_u32(from)?,
             },
-            LATER => Command::Later,
+            FUTURE => Command::Future,
             TXN => Command::Txn(Txn {
                 compare: take_list(from, take_compare)?,
                 success: take_list(from, take_operation)?,
@@ -205,23 +205,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_forms_of_other_commands_are_fixed() {
-        for (command, form) in [
+    fn encodings_of_other_commands_are_stable() {
+        for (command, encoded) in [
             (
                 Command::Compact { revision: 7 },
                 &[2, 0, 0, 0, 0, 0, 0, 0, 7][..],
             ),
-            (Command::Raise { level: 2 }, &[3, 0, 0, 0, 2]),
-            (Command::Later, &[255]),
+            (Command::FinalizeVersion { version: 2 }, &[3, 0, 0, 0, 2]),
+            (Command::Future, &[255]),
         ] {
-            assert_eq!(command.encode(), form);
-            assert_eq!(command.encoded_bytes(), form.len());
-            assert_eq!(Command::decode(Bytes::from_static(form)), Ok(command));
+            assert_eq!(command.encode(), encoded);
+            assert_eq!(command.encoded_bytes(), encoded.len());
+            assert_eq!(Command::decode(Bytes::from_static(encoded)), Ok(command));
         }
     }
 
     #[test]
-    fn the_form_of_a_transaction_is_fixed() {
+    fn encoding_of_a_transaction_is_stable() {
         let command = Command::Txn(Txn {
             compare: vec![Compare::ModRevision {
                 key: "k".into(),
@@ -253,7 +253,7 @@ mod tests {
             Command::decode(Bytes::from_static(&[9])),
             Err(CodecError::Unknown(9))
         );
-        let lying = Bytes::from_static(b"\x01\xff\xff\xff\xff");
-        assert_eq!(Command::decode(lying), Err(CodecError::Short));
+        let overstated = Bytes::from_static(b"\x01\xff\xff\xff\xff");
+        assert_eq!(Command::decode(overstated), Err(CodecError::Short));
     }
 }

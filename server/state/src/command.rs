@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::level::Level;
+use crate::cluster_version::ClusterVersion;
 
 /// The store's logical clock, as etcd's: one per transaction that changes something, from 1.
 /// A Kubernetes `resourceVersion` is the decimal form of the object's `mod_revision`.
@@ -17,10 +17,10 @@ pub enum Command {
     Compact { revision: Revision },
     /// All members understand this [level](crate::level): what it brings may be proposed from now on. Answered as a
     /// transaction without operations, which succeeds where the level was lower.
-    Raise { level: Level },
+    FinalizeVersion { version: ClusterVersion },
     /// A command of a release to come: changes nothing. For tests of levels.
     #[doc(hidden)]
-    Later,
+    Future,
 }
 
 /// etcd's transaction: `success` when every comparison holds, `failure` otherwise.
@@ -54,7 +54,7 @@ pub enum Reply {
         revision: Revision,
     },
     /// The command could not be applied as asked; nothing changed.
-    Refused {
+    Rejected {
         reason: String,
     },
 }
@@ -127,7 +127,7 @@ pub struct RangeRequest {
     /// Bytes of values after which no further key is taken; 0: no limit.
     pub limit_bytes: usize,
     /// Leave out how many keys remain: counting them reads them all.
-    pub uncounted: bool,
+    pub skip_count: bool,
     /// Count and revisions only.
     pub keys_only: bool,
 }

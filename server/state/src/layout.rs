@@ -15,8 +15,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
+use crate::cluster_version::{ClusterVersion, FIRST_CLUSTER_VERSION};
 use crate::command::{EventKind, KeyValue, Revision};
-use crate::level::{FIRST_LEVEL, Level};
 use crate::view::{StateError, View};
 
 pub const META_KEY: &[u8] = b"m";
@@ -36,7 +36,7 @@ pub struct Meta {
     /// What only revisions up to this one needed has been deleted; runs after `compacted`.
     pub swept: Revision,
     /// What all members [understand](crate::level).
-    pub level: Level,
+    pub cluster_version: ClusterVersion,
 }
 
 /// Follows the three numbers of [`Meta`] from level 2 on. The first release knows nothing behind them: it does not open
@@ -44,7 +44,7 @@ pub struct Meta {
 #[derive(Clone, PartialEq, Message)]
 struct MetaSince2 {
     #[prost(uint32, tag = "1")]
-    level: Level,
+    level: ClusterVersion,
 }
 
 /// Of the three numbers.
@@ -57,7 +57,7 @@ impl Default for Meta {
             revision: 1,
             compacted: 0,
             swept: 0,
-            level: FIRST_LEVEL,
+            cluster_version: FIRST_CLUSTER_VERSION,
         }
     }
 }
@@ -78,8 +78,13 @@ impl Meta {
         out.put_u64(self.revision);
         out.put_u64(self.compacted);
         out.put_u64(self.swept);
-        if self.level > FIRST_LEVEL {
-            out.put_slice(&MetaSince2 { level: self.level }.encode_to_vec());
+        if self.cluster_version > FIRST_CLUSTER_VERSION {
+            out.put_slice(
+                &MetaSince2 {
+                    level: self.cluster_version,
+                }
+                .encode_to_vec(),
+            );
         }
         out.freeze()
     }
@@ -90,7 +95,7 @@ impl Meta {
             revision: u64_at(value, 0)?,
             compacted: u64_at(value, 8)?,
             swept: u64_at(value, 16)?,
-            level: since_2.level.max(FIRST_LEVEL),
+            cluster_version: since_2.level.max(FIRST_CLUSTER_VERSION),
         })
     }
 }
@@ -315,19 +320,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_the_store_stands_is_told_as_ever_until_the_level_rises() {
+    fn meta_encoding_is_unchanged_at_the_first_cluster_version() {
         let mut meta = Meta {
             revision: 3,
             compacted: 2,
             swept: 1,
-            level: 1,
+            cluster_version: 1,
         };
         let first = [
             0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 1,
         ];
         assert_eq!(meta.encode(), &first[..]);
         assert_eq!(Meta::decode(&first), Some(meta));
-        meta.level = 2;
+        meta.cluster_version = 2;
         let second = [&first[..], &[8, 2]].concat();
         assert_eq!(meta.encode(), second);
         // And a field of a later release.
@@ -360,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_come_back_and_cut_ones_are_refused() {
+    fn changes_round_trip_and_truncated_ones_are_rejected() {
         let changes = vec![
             Change {
                 kind: EventKind::Put,

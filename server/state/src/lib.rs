@@ -9,35 +9,35 @@
 //! store is unreadable or not ours; whoever applies the log must stop, not go on.
 //!
 //! How the store is laid out, and why listing the newest state needs no history, is told in [`layout`]; how servers of
-//! two releases apply one log, in [`level`]. Deliberately not here: disks, threads, sockets, time, Raft.
+//! two releases apply one log, in [`cluster_version`]. Deliberately not here: disks, threads, sockets, time, Raft.
 
 #![forbid(unsafe_code)]
 
 mod apply;
+pub mod cluster_version;
 mod codec;
 mod command;
+mod compaction;
 mod digest;
 mod history;
 pub mod layout;
-mod leap;
-pub mod level;
 mod range;
-mod sweep;
+mod revision_bump;
 mod view;
 
 pub use apply::{Applied, MAX_KEY_BYTES, MAX_TXN_OPERATIONS, Step, Transition, apply};
+pub use cluster_version::{ClusterVersion, FIRST_CLUSTER_VERSION, MAX_CLUSTER_VERSION};
 pub use codec::CodecError;
 pub use command::{
     Command, Compare, Event, EventKind, KeyValue, Operation, OperationResult, RangeError,
     RangeReply, RangeRequest, Reply, Revision, Txn, TxnReply,
 };
+pub use compaction::{COMPACT_REVISIONS, SWEEP_REVISIONS};
 pub use digest::digest;
 pub use history::{EventPage, RevisionEvents, events, in_range};
 pub use layout::Meta;
-pub use leap::leap;
-pub use level::{FIRST_LEVEL, LEVEL, Level};
 pub use range::range;
-pub use sweep::{COMPACT_REVISIONS, SWEEP_REVISIONS};
+pub use revision_bump::bump_revision;
 pub use view::{MemoryView, Mutation, Overlay, Pairs, StateError, View};
 
 /// Where the store stands: its revision, and how far it is compacted.

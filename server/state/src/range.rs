@@ -53,7 +53,7 @@ pub fn range(view: &dyn View, request: &RangeRequest) -> Result<RangeReply, Rang
                 || request.limit_bytes > 0 && bytes >= request.limit_bytes
             {
                 reply.more = true;
-                reply.remaining = match request.uncounted {
+                reply.remaining = match request.skip_count {
                     true => 0,
                     // Nobody needs their values.
                     false if is_newest => {
@@ -66,7 +66,7 @@ pub fn range(view: &dyn View, request: &RangeRequest) -> Result<RangeReply, Rang
             bytes += kv.value.len();
             reply.kvs.push(kv);
         }
-        if !request.uncounted && !is_newest {
+        if !request.skip_count && !is_newest {
             for kv in found {
                 kv?;
                 reply.remaining += 1;

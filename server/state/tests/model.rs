@@ -74,14 +74,14 @@ proptest! {
     }
 
     #[test]
-    fn commands_come_back_from_the_log(command in command()) {
+    fn commands_round_trip(command in command()) {
         let encoded = command.encode();
         prop_assert_eq!(encoded.len(), command.encoded_bytes());
         prop_assert_eq!(Command::decode(encoded), Ok(command));
     }
 
     #[test]
-    fn batches_do_not_matter(
+    fn batching_does_not_change_the_result(
         commands in prop::collection::vec(command(), 0..60),
         sizes in prop::collection::vec(1..7usize, 60),
     ) {
@@ -151,7 +151,7 @@ fn compaction_leaves_nothing_behind() {
 }
 
 #[test]
-fn nonsense_is_refused_and_changes_nothing() {
+fn invalid_commands_are_rejected_and_change_nothing() {
     let view = MemoryView::new();
     let twice = Command::Txn(Txn {
         success: vec![
@@ -165,7 +165,7 @@ fn nonsense_is_refused_and_changes_nothing() {
     });
     let empty = put("", "1");
     let far = Command::Compact { revision: 7 };
-    for (command, words) in [
+    for (command, expected) in [
         (twice, "written twice"),
         (empty, "empty key"),
         (far, "the store is at 1"),
@@ -173,7 +173,7 @@ fn nonsense_is_refused_and_changes_nothing() {
         let applied = apply(&view, &command).unwrap();
         assert!(applied.mutations.is_empty() && applied.events.is_empty());
         match applied.reply {
-            Reply::Refused { reason } => assert!(reason.contains(words), "{reason}"),
+            Reply::Rejected { reason } => assert!(reason.contains(expected), "{reason}"),
             other => panic!("{other:?}"),
         }
     }
@@ -215,7 +215,7 @@ fn operations_see_those_before_them() {
 }
 
 #[test]
-fn a_malformed_store_is_an_error_not_a_guess() {
+fn a_malformed_store_is_an_error() {
     use trireme_state::Mutation;
     let mut view = MemoryView::new();
     view.write([Mutation {

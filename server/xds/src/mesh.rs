@@ -14,8 +14,8 @@ use tokio::sync::watch;
 use tonic::Extensions;
 use trireme_mesh::secret::Requester;
 use trireme_mesh::{
-    Affected, Authority, Change, Mesh, ObjectKey, Scope, Sight, Stale, Subscription, Types,
-    Workload as MeshWorkload,
+    Affected, Change, Invalidation, Mesh, ObjectKey, Scope, ScopeVersion, SigningCa, Subscription,
+    Types, Workload as MeshWorkload,
 };
 use trireme_model::kinds::Kind as ObjectKind;
 use trireme_xds::Kind;
@@ -25,20 +25,20 @@ use crate::source::{ChangeLog, Resource, Resources, Source, SourceError, View, W
 
 /// Changes that are remembered for streams which have not looked yet. One that is further behind
 /// makes everything of its workload again: 1,024 batches are seconds of heavy churn.
-const STALES_REMEMBERED: usize = 1024;
+const MAX_RETAINED_INVALIDATIONS: usize = 1024;
 
 /// What a workload's certificate is to be.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Order {
-    pub by: Authority,
+pub struct CertificateOrder {
+    pub ca: SigningCa,
     pub identity: String,
     pub lifetime: Duration,
     /// For a key that the workload has made: PKCS #10, in PEM.
-    pub request: Option<String>,
+    pub csr: Option<String>,
 }
 
 /// Makes a certificate and its key, both in PEM; the key is empty where there is a request.
-pub type Issue = Box<dyn Fn(&Order) -> Option<(Vec<u8>, Vec<u8>)> + Send + Sync>;
+pub type IssueFn = Box<dyn Fn(&CertificateOrder) -> Option<(Vec<u8>, Vec<u8>)> + Send + Sync>;
 
 /// The authenticated client of a stream.
 pub struct Principal {
@@ -51,7 +51,7 @@ pub struct Principal {
 }
 
 /// Finds the principal in the extensions of a stream's request.
-pub type Identify = Box<dyn Fn(&Extensions) -> Option<Principal> + Send + Sync>;
+pub type IdentifyFn = Box<dyn Fn(&Extensions) -> Option<Principal> + Send + Sync>;
 
 /// Shared by all streams of a server.
 #[derive(Clone, Default)]
@@ -62,8 +62,8 @@ pub struct MeshSource {
 #[derive(Default)]
 struct Shared {
     state: RwLock<State>,
-    issue: OnceLock<Issue>,
-    identify: OnceLock<Identify>,
+    issue: OnceLock<IssueFn>,
+    identify: OnceLock<IdentifyFn>,
     /// The newest generation.
     changes: watch::Sender<u64>,
 }
@@ -75,9 +75,9 @@ struct State {
     complete: bool,
     generation: u64,
     /// Generation and content of each change, the newest last.
-    stales: VecDeque<(u64, Stale)>,
+    invalidations: VecDeque<(u64, Invalidation)>,
     /// The newest generation that is no longer remembered.
-    forgotten: u64,
+    discarded: u64,
 }
 
 impl MeshSource {
@@ -86,13 +86,13 @@ impl MeshSource {
     }
 
     /// From now on workloads that ask for a certificate get one made so.
-    pub fn issue_by(&self, issue: Issue) {
+    pub fn set_issuer(&self, issue: IssueFn) {
         // Told once, when the server is put together.
         let _ = self.shared.issue.set(issue);
     }
 
     /// Sets how clients are identified. A client without a principal gets no Secrets.
-    pub fn identify_by(&self, identify: Identify) {
+    pub fn set_identifier(&self, identify: IdentifyFn) {
         // Set once, when the server is assembled.
         let _ = self.shared.identify.set(identify);
     }
@@ -100,25 +100,28 @@ impl MeshSource {
     /// Has every stream authorize its Secrets again, after a change of RBAC.
     pub fn reauthorize(&self) {
         let state = self.shared.state.write();
-        let stale = Stale {
+        let invalidation = Invalidation {
             types: Types::SECRETS,
-            ..Stale::default()
+            ..Invalidation::default()
         };
-        self.announce(state.unwrap_or_else(PoisonError::into_inner), stale);
+        self.announce(state.unwrap_or_else(PoisonError::into_inner), invalidation);
     }
 
     /// Takes in a batch of changes as one and wakes the streams. Answers what it made stale.
     /// Objects that cannot be understood are logged and leave things as they were.
-    pub fn apply(&self, batch: impl IntoIterator<Item = (&'static ObjectKind, Change)>) -> Stale {
+    pub fn apply(
+        &self,
+        batch: impl IntoIterator<Item = (&'static ObjectKind, Change)>,
+    ) -> Invalidation {
         let mut state = self
             .shared
             .state
             .write()
             .unwrap_or_else(PoisonError::into_inner);
-        let mut all = Stale::default();
+        let mut all = Invalidation::default();
         for (kind, change) in batch {
             match state.mesh.update(kind, change) {
-                Ok(stale) => all.merge(stale),
+                Ok(invalidation) => all.merge(invalidation),
                 Err(error) => tracing::warn!(%error, "an object of the mesh cannot be understood"),
             }
         }
@@ -128,14 +131,14 @@ impl MeshSource {
         all
     }
 
-    fn announce(&self, mut state: RwLockWriteGuard<'_, State>, stale: Stale) {
+    fn announce(&self, mut state: RwLockWriteGuard<'_, State>, invalidation: Invalidation) {
         state.generation += 1;
         let generation = state.generation;
-        state.stales.push_back((generation, stale));
-        if state.stales.len() > STALES_REMEMBERED
-            && let Some((oldest, _)) = state.stales.pop_front()
+        state.invalidations.push_back((generation, invalidation));
+        if state.invalidations.len() > MAX_RETAINED_INVALIDATIONS
+            && let Some((oldest, _)) = state.invalidations.pop_front()
         {
-            state.forgotten = oldest;
+            state.discarded = oldest;
         }
         drop(state);
         self.shared.changes.send_replace(generation);
@@ -164,15 +167,15 @@ impl MeshSource {
         let generation = state.generation + 1;
         *state = State {
             generation,
-            forgotten: generation,
+            discarded: generation,
             ..State::default()
         };
     }
 
     /// Lends the mesh, for explanations and conditions. `None` before everything was listed.
-    pub fn with<R>(&self, look: impl FnOnce(&Mesh) -> R) -> Option<R> {
+    pub fn with<R>(&self, inspect: impl FnOnce(&Mesh) -> R) -> Option<R> {
         let state = self.shared.read();
-        state.complete.then(|| look(&state.mesh))
+        state.complete.then(|| inspect(&state.mesh))
     }
 }
 
@@ -185,7 +188,7 @@ impl Shared {
 
 impl Source for MeshSource {
     fn workload(&self, node: &Node) -> Result<Arc<dyn Workload>, SourceError> {
-        self.member(node, None)
+        self.connect_workload(node, None)
     }
 
     fn workload_for(
@@ -194,13 +197,17 @@ impl Source for MeshSource {
         extensions: &Extensions,
     ) -> Result<Arc<dyn Workload>, SourceError> {
         let identify = self.shared.identify.get();
-        self.member(node, identify.and_then(|it| it(extensions)))
+        self.connect_workload(node, identify.and_then(|it| it(extensions)))
     }
 }
 
 /// Returns whether a workload is one that the principal has proven to be. A pod's labels come from the pod and never from
 /// the client, and a name that a client chose gives it nothing of a pod that another service account creates later.
-fn is_proven(mesh: &Mesh, workload: &MeshWorkload, principal: Option<&Principal>) -> bool {
+fn is_authenticated_as(
+    mesh: &Mesh,
+    workload: &MeshWorkload,
+    principal: Option<&Principal>,
+) -> bool {
     principal.is_none_or(|principal| match mesh.view().pods.get(&workload.key()) {
         Some(pod) => principal
             .service_account
@@ -211,7 +218,7 @@ fn is_proven(mesh: &Mesh, workload: &MeshWorkload, principal: Option<&Principal>
 }
 
 impl MeshSource {
-    fn member(
+    fn connect_workload(
         &self,
         node: &Node,
         principal: Option<Principal>,
@@ -224,217 +231,228 @@ impl MeshSource {
         }
         let workload = state.mesh.workload(node);
         let workload = workload.map_err(|error| SourceError::Node(error.to_string()))?;
-        if !is_proven(&state.mesh, &workload, principal.as_ref()) {
+        if !is_authenticated_as(&state.mesh, &workload, principal.as_ref()) {
             return Err(SourceError::NotReady(format!(
                 "this server has not seen pod {} with the client's service account yet; try again",
                 workload.key()
             )));
         }
-        let sight = state.mesh.scope(&workload).sight;
-        Ok(Arc::new(Member {
+        let scope_version = state.mesh.scope(&workload).version;
+        Ok(Arc::new(ConnectedWorkload {
             shared: self.shared.clone(),
             node: node.clone(),
             principal,
-            made: Mutex::new(Made {
+            generated: Mutex::new(Generated {
                 workload,
-                sight,
-                seen: state.generation,
+                scope_version,
+                applied: state.generation,
                 clusters: None,
                 listeners: None,
                 logs: BTreeMap::new(),
-                clusters_before: Arc::default(),
-                listeners_before: Arc::default(),
-                request: trireme_xds::node::certificate_request(node).map(str::to_owned),
-                own: None,
+                previous_clusters: Arc::default(),
+                previous_listeners: Arc::default(),
+                csr: trireme_xds::node::certificate_request(node).map(str::to_owned),
+                certificate: None,
             }),
         }))
     }
 }
 
 /// One connected workload.
-struct Member {
+struct ConnectedWorkload {
     shared: Arc<Shared>,
     node: Node,
     principal: Option<Principal>,
-    made: Mutex<Made>,
+    generated: Mutex<Generated>,
 }
 
 /// What was made for a workload.
-struct Made {
+struct Generated {
     workload: MeshWorkload,
-    sight: Sight,
+    scope_version: ScopeVersion,
     /// The generation up to which changes were taken in.
-    seen: u64,
+    applied: u64,
     /// `None` when they have to be made anew.
     clusters: Option<Arc<Resources>>,
     listeners: Option<Arc<Resources>>,
     /// Of the kinds that are looked up.
     logs: BTreeMap<Kind, ChangeLog>,
     /// What was made before, of which the same resources are kept.
-    clusters_before: Arc<Resources>,
-    listeners_before: Arc<Resources>,
+    previous_clusters: Arc<Resources>,
+    previous_listeners: Arc<Resources>,
     /// For the key that it has made last.
-    request: Option<String>,
+    csr: Option<String>,
     /// Its certificate. A stream that asks for no other ends before that does.
-    own: Option<(Order, Arc<Resource>)>,
+    certificate: Option<(CertificateOrder, Arc<Resource>)>,
 }
 
-impl Member {
-    fn made(&self) -> MutexGuard<'_, Made> {
-        self.made.lock().unwrap_or_else(PoisonError::into_inner)
+impl ConnectedWorkload {
+    fn generated(&self) -> MutexGuard<'_, Generated> {
+        self.generated
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Workload for Member {
+impl Workload for ConnectedWorkload {
     fn changes(&self) -> watch::Receiver<u64> {
         self.shared.changes.subscribe()
     }
 
     fn certificate_lifetime(&self) -> Option<Duration> {
-        self.made().own.as_ref().map(|(order, _)| order.lifetime)
+        self.generated()
+            .certificate
+            .as_ref()
+            .map(|(order, _)| order.lifetime)
     }
 
     fn renew(&self, request: &str) {
-        let mut made = self.made();
-        made.request = Some(request.to_owned());
+        let mut made = self.generated();
+        made.csr = Some(request.to_owned());
         let secrets = made.logs.entry(Kind::Secret).or_default();
-        secrets.note(trireme_mesh::mutual::OWN.into());
+        secrets.record(trireme_mesh::mtls::WORKLOAD_CERT_SECRET.into());
     }
 
-    fn look(&self, at: &mut dyn FnMut(&mut dyn View)) {
+    fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View)) {
         let state = self.shared.read();
         if !state.complete {
             // Objects are being listed anew: what is missing now is not gone.
             return;
         }
-        let mut made = self.made();
+        let mut made = self.generated();
         made.catch_up(&state, &self.node, self.principal.as_ref());
-        at(&mut Seen {
+        visit(&mut WorkloadView {
             mesh: &state.mesh,
             issue: self.shared.issue.get(),
             principal: self.principal.as_ref(),
-            made: &mut made,
+            generated: &mut made,
             scope: None,
         });
     }
 }
 
-impl Made {
+impl Generated {
     fn catch_up(&mut self, state: &State, node: &Node, principal: Option<&Principal>) {
-        if self.seen == state.generation {
+        if self.applied == state.generation {
             return;
         }
-        let affected = if self.seen < state.forgotten {
+        let affected = if self.applied < state.discarded {
             None
         } else {
-            let newer = state.stales.iter().rev();
-            let newer = newer.take_while(|(generation, _)| *generation > self.seen);
-            let mut stale = Stale::default();
+            let newer = state.invalidations.iter().rev();
+            let newer = newer.take_while(|(generation, _)| *generation > self.applied);
+            let mut invalidation = Invalidation::default();
             for (_, one) in newer {
-                stale.merge(one.clone());
+                invalidation.merge(one.clone());
             }
-            let itself = stale.workloads.contains(&self.workload.key());
-            (!itself).then(|| state.mesh.affected(&stale, &self.workload, self.sight))
+            let is_own_pod = invalidation.workloads.contains(&self.workload.key());
+            (!is_own_pod).then(|| {
+                state
+                    .mesh
+                    .affected(&invalidation, &self.workload, self.scope_version)
+            })
         };
-        self.seen = state.generation;
+        self.applied = state.generation;
         let affected = affected.unwrap_or_else(|| {
             // Its own pod has changed, or too much has: labels and place are read anew.
             if let Ok(workload) = state.mesh.workload(node)
-                && is_proven(&state.mesh, &workload, principal)
+                && is_authenticated_as(&state.mesh, &workload, principal)
             {
                 self.workload = workload;
             }
             Affected {
                 types: Types::ALL,
                 endpoints: BTreeSet::new(),
-                sight: state.mesh.scope(&self.workload).sight,
+                scope_version: state.mesh.scope(&self.workload).version,
             }
         });
-        self.sight = affected.sight;
+        self.scope_version = affected.scope_version;
         if affected.types.contains(Types::CLUSTERS)
             && let Some(before) = self.clusters.take()
         {
-            self.clusters_before = before;
+            self.previous_clusters = before;
         }
         if affected.types.contains(Types::LISTENERS)
             && let Some(before) = self.listeners.take()
         {
-            self.listeners_before = before;
+            self.previous_listeners = before;
         }
         for kind in [Kind::Route, Kind::Endpoint, Kind::Secret] {
             if affected.types.contains(Types::of(kind)) {
-                self.logs.entry(kind).or_default().note_all();
+                self.logs.entry(kind).or_default().record_all();
             }
         }
         let endpoints = self.logs.entry(Kind::Endpoint).or_default();
         for name in &affected.endpoints {
-            endpoints.note(name.as_str().into());
+            endpoints.record(name.as_str().into());
         }
     }
 }
 
 /// What a workload's stream sees while the mesh is lent to it.
-struct Seen<'a> {
+struct WorkloadView<'a> {
     mesh: &'a Mesh,
-    issue: Option<&'a Issue>,
+    issue: Option<&'a IssueFn>,
     principal: Option<&'a Principal>,
-    made: &'a mut Made,
+    generated: &'a mut Generated,
     /// Found once: a stream that begins asks for the endpoints of every cluster.
     scope: Option<Arc<Scope>>,
 }
 
-impl Seen<'_> {
+impl WorkloadView<'_> {
     fn secret(&mut self, name: &str) -> Option<Arc<Resource>> {
         let principal = self.principal;
-        if !is_proven(self.mesh, &self.made.workload, principal) {
+        if !is_authenticated_as(self.mesh, &self.generated.workload, principal) {
             return None;
         }
-        if name == trireme_mesh::mutual::OWN {
-            return self.own();
+        if name == trireme_mesh::mtls::WORKLOAD_CERT_SECRET {
+            return self.workload_certificate();
         }
         let requester = Requester {
             is_pod: principal.is_some_and(|it| it.is_pod),
             may_read: &|key| principal.is_some_and(|it| (it.may_read)(key)),
         };
         let names = Subscription::Names(BTreeSet::from([name.to_owned()]));
-        let found = self.mesh.secrets(&self.made.workload, &names, &requester);
+        let found = self
+            .mesh
+            .secrets(&self.generated.workload, &names, &requester);
         let found = found.into_iter().find(|resource| resource.name == name);
         found.map(|resource| Arc::new(resource_of(Kind::Secret, resource)))
     }
 
     /// The workload's own certificate.
-    fn own(&mut self) -> Option<Arc<Resource>> {
-        let (authority, identity) = self.mesh.identity(&self.made.workload)?;
-        let order = Order {
-            by: authority.clone(),
+    fn workload_certificate(&mut self) -> Option<Arc<Resource>> {
+        let (ca, identity) = self.mesh.identity(&self.generated.workload)?;
+        let order = CertificateOrder {
+            ca: ca.clone(),
             identity,
             lifetime: self.mesh.view().mesh.certificate_lifetime(),
-            request: self.made.request.clone(),
+            csr: self.generated.csr.clone(),
         };
-        if let Some((known, made)) = &self.made.own
-            && *known == order
+        if let Some((existing, made)) = &self.generated.certificate
+            && *existing == order
         {
             return Some(made.clone());
         }
         let (certificate, key) = self.issue?(&order)?;
-        let made = trireme_mesh::secret::own(&certificate, &key);
+        let made = trireme_mesh::secret::workload_certificate(&certificate, &key);
         let made = Arc::new(resource_of(Kind::Secret, made));
-        self.made.own = Some((order, made.clone()));
+        self.generated.certificate = Some((order, made.clone()));
         Some(made)
     }
 
-    fn make(&self, kind: Kind, before: &Arc<Resources>) -> Arc<Resources> {
+    fn generate_table(&self, kind: Kind, before: &Arc<Resources>) -> Arc<Resources> {
         let generated = self
             .mesh
-            .generate(&self.made.workload, kind, &Subscription::All);
+            .generate(&self.generated.workload, kind, &Subscription::All);
         let mut same = generated.len() == before.len();
         let mut table = Resources::new();
         for resource in generated {
-            let known = before.get(resource.name.as_str());
-            let known = known.filter(|known| known.version == resource.version);
-            same &= known.is_some();
-            let resource = match known {
-                Some(known) => known.clone(),
+            let existing = before.get(resource.name.as_str());
+            let existing = existing.filter(|existing| existing.version == resource.version);
+            same &= existing.is_some();
+            let resource = match existing {
+                Some(existing) => existing.clone(),
                 None => Arc::new(resource_of(kind, resource)),
             };
             table.insert(resource.name.clone(), resource);
@@ -458,22 +476,22 @@ fn resource_of(kind: Kind, resource: trireme_mesh::Resource) -> Resource {
     }
 }
 
-impl View for Seen<'_> {
+impl View for WorkloadView<'_> {
     fn all(&mut self, kind: Kind) -> Option<Arc<Resources>> {
         match kind {
             Kind::Cluster => {
-                if self.made.clusters.is_none() {
-                    let before = std::mem::take(&mut self.made.clusters_before);
-                    self.made.clusters = Some(self.make(kind, &before));
+                if self.generated.clusters.is_none() {
+                    let before = std::mem::take(&mut self.generated.previous_clusters);
+                    self.generated.clusters = Some(self.generate_table(kind, &before));
                 }
-                self.made.clusters.clone()
+                self.generated.clusters.clone()
             }
             Kind::Listener => {
-                if self.made.listeners.is_none() {
-                    let before = std::mem::take(&mut self.made.listeners_before);
-                    self.made.listeners = Some(self.make(kind, &before));
+                if self.generated.listeners.is_none() {
+                    let before = std::mem::take(&mut self.generated.previous_listeners);
+                    self.generated.listeners = Some(self.generate_table(kind, &before));
                 }
-                self.made.listeners.clone()
+                self.generated.listeners.clone()
             }
             Kind::Route | Kind::Endpoint | Kind::Secret => None,
         }
@@ -487,23 +505,26 @@ impl View for Seen<'_> {
             return self.secret(name);
         }
         if kind == Kind::Endpoint {
-            let (mesh, workload) = (self.mesh, &self.made.workload);
+            let (mesh, workload) = (self.mesh, &self.generated.workload);
             let scope = self.scope.get_or_insert_with(|| mesh.scope(workload));
             let found = mesh.assignment(scope, workload, name);
             return found.map(|resource| Arc::new(resource_of(kind, resource)));
         }
         let names = Subscription::Names(BTreeSet::from([name.to_owned()]));
-        let generated = self.mesh.generate(&self.made.workload, kind, &names);
+        let generated = self.mesh.generate(&self.generated.workload, kind, &names);
         let found = generated.into_iter().find(|resource| resource.name == name);
         found.map(|resource| Arc::new(resource_of(kind, resource)))
     }
 
     fn generation(&self, kind: Kind) -> u64 {
-        self.made.logs.get(&kind).map_or(0, ChangeLog::generation)
+        self.generated
+            .logs
+            .get(&kind)
+            .map_or(0, ChangeLog::generation)
     }
 
     fn changed_since(&self, kind: Kind, generation: u64) -> Option<Vec<Arc<str>>> {
-        match self.made.logs.get(&kind) {
+        match self.generated.logs.get(&kind) {
             Some(log) => log.since(generation),
             None => Some(Vec::new()),
         }

@@ -30,7 +30,7 @@ const MAX_REQUEST_BYTES: usize = 8 * 1024 * 1024;
 /// How long an identity that was proven once is believed: after that the client must connect
 /// again, with a token that is still good. Some minutes are added, different for each.
 const MAX_STREAM_AGE: Duration = Duration::from_secs(3600);
-const MAX_STREAM_AGE_SPREAD_S: u64 = 600;
+const MAX_STREAM_AGE_JITTER_SECS: u64 = 600;
 
 /// Says whether the caller, known by what the transport left in the extensions, may be this node.
 /// Asked at a stream's beginning, and before each response with secrets.
@@ -91,7 +91,7 @@ impl Ads {
             session: Session::new(W::PROTOCOL),
             connected: None,
             expires: Instant::now() + MAX_STREAM_AGE,
-            certified: Instant::now(),
+            certificate_requested: Instant::now(),
             ended: false,
             _slot: slot,
         };
@@ -129,7 +129,7 @@ pub trait Wire: Send + 'static {
     type Response: Send + 'static;
 
     fn node(request: &Self::Request) -> Option<&Node>;
-    fn take(session: &mut Session, request: &Self::Request) -> Result<(), SessionError>;
+    fn handle(session: &mut Session, request: &Self::Request) -> Result<(), SessionError>;
     fn response(response: Response, server: &str) -> Self::Response;
 }
 
@@ -144,7 +144,7 @@ impl Wire for StateOfTheWorld {
         request.node.as_ref()
     }
 
-    fn take(session: &mut Session, request: &Self::Request) -> Result<(), SessionError> {
+    fn handle(session: &mut Session, request: &Self::Request) -> Result<(), SessionError> {
         session.on_request(request)
     }
 
@@ -164,7 +164,7 @@ impl Wire for Delta {
         request.node.as_ref()
     }
 
-    fn take(session: &mut Session, request: &Self::Request) -> Result<(), SessionError> {
+    fn handle(session: &mut Session, request: &Self::Request) -> Result<(), SessionError> {
         session.on_delta(request)
     }
 
@@ -188,7 +188,7 @@ struct OpenStream<W: Wire> {
     session: Session,
     connected: Option<Connected>,
     /// When it last asked for a certificate.
-    certified: Instant,
+    certificate_requested: Instant,
     expires: Instant,
     ended: bool,
     _slot: OwnedSemaphorePermit,
@@ -215,9 +215,11 @@ impl<W: Wire> OpenStream<W> {
                 return Some((Ok(response), self));
             }
             let connected = self.connected.as_ref();
-            let life = connected.and_then(|it| it.workload.certificate_lifetime());
+            let lifetime = connected.and_then(|it| it.workload.certificate_lifetime());
             // Our proxy asks for the next one at half of it; others have to be made to.
-            let due = life.map_or(self.expires, |life| self.certified + life * 2 / 3);
+            let deadline = lifetime.map_or(self.expires, |lifetime| {
+                self.certificate_requested + lifetime * 2 / 3
+            });
             let changed = async {
                 match &mut self.connected {
                     Some(connected) => connected.changes.changed().await.is_ok(),
@@ -226,11 +228,11 @@ impl<W: Wire> OpenStream<W> {
             };
             let failure = tokio::select! {
                 request = self.requests.message() => match request {
-                    Ok(Some(request)) => self.take(&request).err(),
+                    Ok(Some(request)) => self.handle_request(&request).err(),
                     Ok(None) | Err(_) => return None,
                 },
-                there = changed => (!there).then(|| Status::unavailable("the source of configuration has ended")),
-                () = tokio::time::sleep_until(self.expires.min(due)) => Some(Status::unavailable(
+                is_open = changed => (!is_open).then(|| Status::unavailable("the source of configuration has ended")),
+                () = tokio::time::sleep_until(self.expires.min(deadline)) => Some(Status::unavailable(
                     "this stream is old; connect again to prove the identity again",
                 )),
                 () = self.ads.closing.cancelled() => Some(Status::unavailable("the server is stopping")),
@@ -249,25 +251,25 @@ impl<W: Wire> OpenStream<W> {
         let session = &mut self.session;
         connected
             .workload
-            .look(&mut |view| response = session.next(view));
+            .with_view(&mut |view| response = session.next(view));
         if response.is_some() {
             connected.registered.update(self.session.status());
         }
         response
     }
 
-    fn take(&mut self, request: &W::Request) -> Result<(), Status> {
+    fn handle_request(&mut self, request: &W::Request) -> Result<(), Status> {
         match &self.connected {
             None => self.connect(W::node(request))?,
             Some(connected) => {
-                if let Some(wanted) = W::node(request).and_then(certificate_request) {
+                if let Some(csr) = W::node(request).and_then(certificate_request) {
                     (self.ads.admit)(&self.extensions, &connected.node)?;
-                    connected.workload.renew(wanted);
-                    self.certified = Instant::now();
+                    connected.workload.renew(csr);
+                    self.certificate_requested = Instant::now();
                 }
             }
         }
-        W::take(&mut self.session, request).map_err(|error| match error {
+        W::handle(&mut self.session, request).map_err(|error| match error {
             SessionError::TooManyNames { .. } => Status::resource_exhausted(error.to_string()),
             SessionError::Nonce(_) => Status::invalid_argument(error.to_string()),
         })?;
@@ -297,7 +299,7 @@ impl<W: Wire> OpenStream<W> {
             connected: SystemTime::now(),
             kinds: Vec::new(),
         });
-        self.expires += Duration::from_secs(registered.id() % MAX_STREAM_AGE_SPREAD_S);
+        self.expires += Duration::from_secs(registered.id() % MAX_STREAM_AGE_JITTER_SECS);
         let changes = workload.changes();
         self.connected = Some(Connected {
             node: node.clone(),

@@ -87,7 +87,7 @@ impl Session {
         &mut self,
         request: &discovery::DiscoveryRequest,
     ) -> Result<(), SessionError> {
-        let Some(kind) = Kind::of_type_url(&request.type_url) else {
+        let Some(kind) = Kind::from_type_url(&request.type_url) else {
             return Ok(());
         };
         let subscription = self.of_mut(kind);
@@ -95,8 +95,8 @@ impl Session {
             // The client's first of this kind, or it has begun the kind anew.
             subscription.in_flight = None;
         } else {
-            let refused = request.error_detail.as_ref().map(text);
-            if !subscription.answer(nonce(&request.response_nonce)?, refused)
+            let nack = request.error_detail.as_ref().map(nack_message);
+            if !subscription.on_ack(nonce(&request.response_nonce)?, nack)
                 && subscription.in_flight.is_some()
             {
                 // Written before the response in flight arrived; its answer will say it again.
@@ -112,14 +112,14 @@ impl Session {
         &mut self,
         request: &discovery::DeltaDiscoveryRequest,
     ) -> Result<(), SessionError> {
-        let Some(kind) = Kind::of_type_url(&request.type_url) else {
+        let Some(kind) = Kind::from_type_url(&request.type_url) else {
             return Ok(());
         };
         self.resumed |= kind == Kind::Cluster && !request.initial_resource_versions.is_empty();
         let subscription = self.of_mut(kind);
         if !request.response_nonce.is_empty() {
-            let refused = request.error_detail.as_ref().map(text);
-            subscription.answer(nonce(&request.response_nonce)?, refused);
+            let nack = request.error_detail.as_ref().map(nack_message);
+            subscription.on_ack(nonce(&request.response_nonce)?, nack);
         }
         let first = !subscription.requested;
         let changes = !request.resource_names_subscribe.is_empty()
@@ -170,23 +170,23 @@ impl Session {
         let state_of_the_world = self.protocol == Protocol::StateOfTheWorld;
         let nonce = self.last_nonce + 1;
         let subscription = self.of_mut(kind);
-        let told = if state_of_the_world && !kind.is_complete() {
+        let should_send = if state_of_the_world && !kind.is_complete() {
             // Absence cannot be said.
             !change.changed.is_empty()
         } else {
-            !change.is_empty() || subscription.answer_due
+            !change.is_empty() || subscription.response_due
         };
-        if !told {
-            subscription.note_absent(&change);
-            subscription.note_seen(view, &change);
+        if !should_send {
+            subscription.mark_absent(&change);
+            subscription.mark_compared(view, &change);
             return None;
         }
         let resources = if state_of_the_world && kind.is_complete() {
-            subscription.whole(view, &change)
+            subscription.full_state(view, &change)
         } else {
             change.changed.clone()
         };
-        subscription.sent(nonce, view, &change);
+        subscription.mark_sent(nonce, view, &change);
         let version = subscription.digest();
         self.last_nonce = nonce;
         if kind == Kind::Cluster {
@@ -197,7 +197,7 @@ impl Session {
                 .iter()
                 .filter_map(|cluster| cluster.endpoints.as_ref())
             {
-                self.endpoints.renew(name);
+                self.endpoints.resend(name);
             }
         }
         Some(Response {
@@ -232,15 +232,15 @@ impl Session {
                 return true;
             }
         }
-        self.endpoints.in_flight.is_some() && self.endpoints.awaits()
+        self.endpoints.in_flight.is_some() && self.endpoints.has_pending()
     }
 
     /// How far the client has followed, for each kind that it asked for.
     pub fn status(&self) -> Vec<KindStatus> {
-        let asked = Kind::ALL
+        let subscribed = Kind::ALL
             .into_iter()
             .filter(|kind| self.of(*kind).requested);
-        asked.map(|kind| self.of(kind).status()).collect()
+        subscribed.map(|kind| self.of(kind).status()).collect()
     }
 
     fn of(&self, kind: Kind) -> &Subscription {
@@ -276,7 +276,7 @@ impl Subscription {
     }
 
     fn status(&self) -> KindStatus {
-        let state = match (self.refused(), self.in_flight, self.acknowledged()) {
+        let state = match (self.rejected(), self.in_flight, self.acknowledged()) {
             (Some(_), _, _) => KindState::Refused,
             (None, Some(_), _) => KindState::Stale,
             (None, None, Some(_)) => KindState::Synced,
@@ -287,7 +287,7 @@ impl Subscription {
             state,
             version: self.acknowledged().map(version).unwrap_or_default(),
             sent_version: version(self.digest()),
-            error: self.refused().unwrap_or_default().to_owned(),
+            error: self.rejected().unwrap_or_default().to_owned(),
             resources: self.count(),
         }
     }
@@ -303,7 +303,7 @@ fn nonce(text: &str) -> Result<u64, SessionError> {
         .map_err(|_| SessionError::Nonce(text.to_owned()))
 }
 
-fn text(status: &rpc::Status) -> String {
+fn nack_message(status: &rpc::Status) -> String {
     if status.message.is_empty() {
         format!("refused with code {} and no message", status.code)
     } else {
@@ -322,7 +322,7 @@ impl Response {
                 .collect(),
             type_url: self.kind.type_url().to_owned(),
             nonce: self.nonce.to_string(),
-            control_plane: Some(identified(control_plane)),
+            control_plane: Some(control_plane_id(control_plane)),
             ..discovery::DiscoveryResponse::default()
         }
     }
@@ -340,13 +340,13 @@ impl Response {
             type_url: self.kind.type_url().to_owned(),
             removed_resources: self.removed.iter().map(|name| name.to_string()).collect(),
             nonce: self.nonce.to_string(),
-            control_plane: Some(identified(control_plane)),
+            control_plane: Some(control_plane_id(control_plane)),
             ..discovery::DeltaDiscoveryResponse::default()
         }
     }
 }
 
-fn identified(name: &str) -> ControlPlane {
+fn control_plane_id(name: &str) -> ControlPlane {
     ControlPlane {
         identifier: name.to_owned(),
     }

@@ -102,11 +102,11 @@ pub trait Source: Send + Sync + 'static {
 
 /// The configuration of one connected node. Dropped when its stream ends.
 pub trait Workload: Send + Sync + 'static {
-    /// Marked as changed whenever [`Workload::look`] may show something else.
+    /// Marked as changed whenever [`Workload::with_view`] may show something else.
     fn changes(&self) -> watch::Receiver<u64>;
     /// Shows what the workload should have now; nothing changes while it is shown. Called by the
     /// stream when it can send, not for every change.
-    fn look(&self, at: &mut dyn FnMut(&mut dyn View));
+    fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View));
     /// Of the certificate that it got over this stream.
     fn certificate_lifetime(&self) -> Option<std::time::Duration> {
         None
@@ -117,7 +117,7 @@ pub trait Workload: Send + Sync + 'static {
 
 /// Changes of one kind that are remembered by name. A stream that is further behind compares all
 /// that it is subscribed to: 4,096 names are 64 KB of pointers and a second of heavy churn.
-const CHANGES_REMEMBERED: usize = 4096;
+const MAX_RETAINED_CHANGES: usize = 4096;
 
 /// Which names changed lately.
 #[derive(Clone, Debug, Default)]
@@ -126,24 +126,24 @@ pub struct ChangeLog {
     /// Generation and name of each change, the newest last.
     changes: VecDeque<(u64, Arc<str>)>,
     /// The newest generation whose changes are not known by name.
-    forgotten: u64,
+    discarded: u64,
 }
 
 impl ChangeLog {
-    pub fn note(&mut self, name: Arc<str>) {
+    pub fn record(&mut self, name: Arc<str>) {
         self.generation += 1;
         self.changes.push_back((self.generation, name));
-        if self.changes.len() > CHANGES_REMEMBERED
+        if self.changes.len() > MAX_RETAINED_CHANGES
             && let Some((oldest, _)) = self.changes.pop_front()
         {
-            self.forgotten = oldest;
+            self.discarded = oldest;
         }
     }
 
     /// Anything may have changed.
-    pub fn note_all(&mut self) {
+    pub fn record_all(&mut self) {
         self.generation += 1;
-        self.forgotten = self.generation;
+        self.discarded = self.generation;
         self.changes.clear();
     }
 
@@ -153,7 +153,7 @@ impl ChangeLog {
 
     /// `None` where it is not known.
     pub fn since(&self, generation: u64) -> Option<Vec<Arc<str>>> {
-        if generation < self.forgotten {
+        if generation < self.discarded {
             return None;
         }
         let newer = self.changes.iter().rev();
@@ -193,7 +193,7 @@ impl Tables {
             Some(resource) => table.insert(name.clone(), resource),
             None => table.remove(&name),
         };
-        log.note(name);
+        log.record(name);
     }
 }
 
@@ -258,9 +258,9 @@ impl StaticSource {
                 Kind::Cluster => tables.clusters = Arc::new(table),
                 Kind::Listener => tables.listeners = Arc::new(table),
                 Kind::Route | Kind::Endpoint | Kind::Secret => {
-                    let known = tables.by_name.entry(kind).or_default();
-                    let gone = known.0.keys().filter(|name| !table.contains_key(*name));
-                    for name in gone.cloned().collect::<Vec<_>>() {
+                    let existing = tables.by_name.entry(kind).or_default();
+                    let removed = existing.0.keys().filter(|name| !table.contains_key(*name));
+                    for name in removed.cloned().collect::<Vec<_>>() {
                         tables.set(kind, &name, None);
                     }
                     for (name, resource) in table {
@@ -303,8 +303,8 @@ impl Workload for StaticSource {
         self.shared.changes.subscribe()
     }
 
-    fn look(&self, at: &mut dyn FnMut(&mut dyn View)) {
-        at(&mut *self.lock());
+    fn with_view(&self, visit: &mut dyn FnMut(&mut dyn View)) {
+        visit(&mut *self.lock());
     }
 }
 
@@ -313,27 +313,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_remembered_up_to_the_limit() {
+    fn change_log_is_bounded() {
         let mut log = ChangeLog::default();
-        log.note("a".into());
+        log.record("a".into());
         let before = log.generation();
         assert_eq!(log.since(before), Some(vec![]));
-        log.note("b".into());
-        log.note("a".into());
+        log.record("b".into());
+        log.record("a".into());
         assert_eq!(log.since(before), Some(vec!["a".into(), "b".into()]));
-        for _ in 0..=CHANGES_REMEMBERED {
-            log.note("c".into());
+        for _ in 0..=MAX_RETAINED_CHANGES {
+            log.record("c".into());
         }
         assert_eq!(log.since(before), None, "too long ago");
         let last = log.generation() - 1;
         assert_eq!(log.since(last), Some(vec!["c".into()]));
-        log.note_all();
+        log.record_all();
         assert_eq!(log.since(last), None);
         assert_eq!(log.since(log.generation()), Some(vec![]));
     }
 
     #[test]
-    fn what_is_set_again_is_no_change() {
+    fn setting_identical_resource_is_not_a_change() {
         let source = StaticSource::new();
         let one = || Resource::new("a", Any::default());
         source.set_one(Kind::Endpoint, "a", Some(one()));

@@ -12,7 +12,7 @@ use crate::source::{Resource, Resources, View};
 /// once; 65,536 are far more than a mesh has services and bound a stream's state to some MB.
 pub(crate) const MAX_NAMES: usize = 65_536;
 /// Of a NACK's text that is kept: enough for the resource, the field and the reason.
-const NACK_TEXT_BYTES: usize = 2048;
+const MAX_NACK_BYTES: usize = 2048;
 
 /// A response that the client has yet to acknowledge or refuse.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,7 @@ impl Change {
 
 /// The newest thing compared, so that what is the same need not be compared again.
 #[derive(Clone)]
-enum Seen {
+enum LastCompared {
     All(Arc<Resources>),
     Generation(u64),
 }
@@ -68,7 +68,7 @@ pub(crate) struct Subscription {
     /// To be sent although the client may hold them: just asked for, or their cluster has changed.
     due: BTreeSet<Arc<str>>,
     /// To be answered even with nothing.
-    pub answer_due: bool,
+    pub response_due: bool,
     pub in_flight: Option<InFlight>,
     /// Sum of the digests of what is held: the version of the whole.
     digest: u64,
@@ -77,14 +77,14 @@ pub(crate) struct Subscription {
     acknowledged: Option<u64>,
     /// Names in refused responses of which the client has not accepted anything since: of these it
     /// has what it had before.
-    refused: BTreeSet<Arc<str>>,
+    rejected: BTreeSet<Arc<str>>,
     /// The words of the newest refusal, while something is refused.
     nack: Option<String>,
-    seen: Option<Seen>,
+    last_compared: Option<LastCompared>,
     /// The client's words changed what is wanted: compare everything again.
     stale: bool,
     /// Clusters wait to be withdrawn.
-    put_off: bool,
+    has_deferred_removals: bool,
     /// Resources that the client holds.
     count: usize,
 }
@@ -99,16 +99,16 @@ impl Subscription {
             names: BTreeSet::new(),
             held: BTreeMap::new(),
             due: BTreeSet::new(),
-            answer_due: false,
+            response_due: false,
             in_flight: None,
             digest: 0,
             sent_names: Vec::new(),
             acknowledged: None,
-            refused: BTreeSet::new(),
+            rejected: BTreeSet::new(),
             nack: None,
-            seen: None,
+            last_compared: None,
             stale: false,
-            put_off: false,
+            has_deferred_removals: false,
             count: 0,
         }
     }
@@ -136,7 +136,7 @@ impl Subscription {
             self.drop_unwanted();
         }
         // A complete kind says by its answer what there is not.
-        self.answer_due |= self.kind.is_complete() && (first || added);
+        self.response_due |= self.kind.is_complete() && (first || added);
     }
 
     /// A delta request's changes of names; `initial` on the first request of the kind.
@@ -144,7 +144,7 @@ impl Subscription {
         if !self.requested && subscribe.is_empty() && self.kind.is_complete() {
             self.wildcard = true;
         }
-        self.answer_due |= !self.requested && self.kind.is_complete();
+        self.response_due |= !self.requested && self.kind.is_complete();
         self.requested = true;
         for name in subscribe {
             if name == "*" {
@@ -166,7 +166,7 @@ impl Subscription {
                 continue;
             }
             self.names.remove(name.as_str());
-            let held = self.forget(name);
+            let held = self.untrack(name);
             if self.wildcard && held {
                 // Still wanted by the wildcard: it must be sent, or its absence be told.
                 self.due.insert(name.as_str().into());
@@ -194,34 +194,34 @@ impl Subscription {
     }
 
     /// Sends this again even where the client holds it (its cluster has changed and waits for it).
-    pub fn renew(&mut self, name: &Arc<str>) {
+    pub fn resend(&mut self, name: &Arc<str>) {
         if self.is_wanted(name) {
             self.due.insert(name.clone());
         }
     }
 
     /// Takes an acknowledgement or refusal. `false` for a nonce that is not the last one.
-    pub fn answer(&mut self, nonce: u64, refused: Option<String>) -> bool {
+    pub fn on_ack(&mut self, nonce: u64, refused: Option<String>) -> bool {
         let Some(sent) = self.in_flight.filter(|sent| sent.nonce == nonce) else {
             return false;
         };
         self.in_flight = None;
         match refused {
             Some(mut text) => {
-                if text.len() > NACK_TEXT_BYTES {
-                    let mut end = (0..=NACK_TEXT_BYTES).rev();
+                if text.len() > MAX_NACK_BYTES {
+                    let mut end = (0..=MAX_NACK_BYTES).rev();
                     let end = end.find(|end| text.is_char_boundary(*end));
                     text.truncate(end.unwrap_or(0));
                 }
                 self.nack = Some(text);
-                self.refused.extend(self.sent_names.drain(..));
+                self.rejected.extend(self.sent_names.drain(..));
             }
             None => {
                 // Other names that were refused before are still as they were.
                 for name in self.sent_names.drain(..) {
-                    self.refused.remove(&name);
+                    self.rejected.remove(&name);
                 }
-                if self.refused.is_empty() {
+                if self.rejected.is_empty() {
                     self.acknowledged = Some(sent.digest);
                     self.nack = None;
                 }
@@ -263,15 +263,15 @@ impl Subscription {
     fn differing<'a>(&'a self, all: &'a Resources, names: &mut BTreeSet<&'a Arc<str>>) {
         let mut held = self.held.iter().peekable();
         for (name, now) in all {
-            while let Some((gone, _)) = held.next_if(|(other, _)| *other < name) {
-                names.insert(gone);
+            while let Some((deleted, _)) = held.next_if(|(other, _)| *other < name) {
+                names.insert(deleted);
             }
             match held.next_if(|(other, _)| *other == name) {
                 Some((_, Held::Present(version, _))) if *version == now.version => {}
                 _ => drop(names.insert(name)),
             }
         }
-        names.extend(held.map(|(gone, _)| gone));
+        names.extend(held.map(|(deleted, _)| deleted));
     }
 
     fn compare(&self, name: &Arc<str>, view: &mut dyn View, change: &mut Change) {
@@ -297,29 +297,31 @@ impl Subscription {
         if self.stale {
             return Candidates::All;
         }
-        match (&self.seen, view.all(self.kind)) {
-            (Some(Seen::All(seen)), Some(now)) if Arc::ptr_eq(seen, &now) => {
+        match (&self.last_compared, view.all(self.kind)) {
+            (Some(LastCompared::All(seen)), Some(now)) if Arc::ptr_eq(seen, &now) => {
                 // What was put off is looked at again.
-                if self.put_off {
+                if self.has_deferred_removals {
                     Candidates::All
                 } else {
                     Candidates::Names(BTreeSet::new())
                 }
             }
-            (Some(Seen::Generation(seen)), None) => match view.changed_since(self.kind, *seen) {
-                Some(names) => {
-                    let wanted = names.into_iter().filter(|name| self.is_wanted(name));
-                    Candidates::Names(wanted.collect())
+            (Some(LastCompared::Generation(seen)), None) => {
+                match view.changed_since(self.kind, *seen) {
+                    Some(names) => {
+                        let wanted = names.into_iter().filter(|name| self.is_wanted(name));
+                        Candidates::Names(wanted.collect())
+                    }
+                    None => Candidates::All,
                 }
-                None => Candidates::All,
-            },
+            }
             _ => Candidates::All,
         }
     }
 
     /// All that is wanted and there, and what the client holds that is not withdrawn yet: a
     /// state-of-the-world response of a complete kind.
-    pub fn whole(&self, view: &mut dyn View, change: &Change) -> Vec<Arc<Resource>> {
+    pub fn full_state(&self, view: &mut dyn View, change: &Change) -> Vec<Arc<Resource>> {
         let mut whole: BTreeMap<Arc<str>, Arc<Resource>> = BTreeMap::new();
         for name in &change.withdrawn {
             if let Some(Held::Present(_, Some(resource))) = self.held.get(name) {
@@ -349,7 +351,7 @@ impl Subscription {
     }
 
     /// Notes that `change`, made from `view`, is sent under `nonce`.
-    pub fn sent(&mut self, nonce: u64, view: &mut dyn View, change: &Change) {
+    pub fn mark_sent(&mut self, nonce: u64, view: &mut dyn View, change: &Change) {
         let adds = self.adds(change);
         for resource in &change.changed {
             // Only a cluster is ever needed again, while its withdrawal waits.
@@ -360,7 +362,7 @@ impl Subscription {
             if self.names.contains(name) {
                 self.hold(name.clone(), Held::Absent);
             } else {
-                self.forget(name);
+                self.untrack(name);
             }
         }
         self.sent_names = change
@@ -368,9 +370,9 @@ impl Subscription {
             .iter()
             .map(|resource| resource.name.clone())
             .collect();
-        self.note_seen(view, change);
+        self.mark_compared(view, change);
         self.due.clear();
-        self.answer_due = false;
+        self.response_due = false;
         self.in_flight = Some(InFlight {
             nonce,
             digest: self.digest,
@@ -379,38 +381,38 @@ impl Subscription {
     }
 
     /// Notes that all of `view` was compared.
-    pub fn note_seen(&mut self, view: &mut dyn View, change: &Change) {
+    pub fn mark_compared(&mut self, view: &mut dyn View, change: &Change) {
         if !self.requested {
             return;
         }
         self.stale = false;
-        self.put_off = !change.withdrawn.is_empty();
-        self.seen = Some(match view.all(self.kind) {
-            Some(all) => Seen::All(all),
-            None => Seen::Generation(view.generation(self.kind)),
+        self.has_deferred_removals = !change.withdrawn.is_empty();
+        self.last_compared = Some(match view.all(self.kind) {
+            Some(all) => LastCompared::All(all),
+            None => LastCompared::Generation(view.generation(self.kind)),
         });
     }
 
     /// In state of the world, what is asked for in vain is simply not answered.
-    pub fn note_absent(&mut self, change: &Change) {
+    pub fn mark_absent(&mut self, change: &Change) {
         for name in &change.removed {
             if self.names.contains(name) {
                 self.hold(name.clone(), Held::Absent);
             } else {
-                self.forget(name);
+                self.untrack(name);
             }
             self.due.remove(name);
         }
     }
 
     /// Something was asked for that the client does not hold yet.
-    pub fn awaits(&self) -> bool {
+    pub fn has_pending(&self) -> bool {
         self.stale || !self.due.is_empty()
     }
 
     /// The client has everything as sent, and accepted it.
     pub fn is_settled(&self) -> bool {
-        !self.requested || self.in_flight.is_none() && self.refused().is_none()
+        !self.requested || self.in_flight.is_none() && self.rejected().is_none()
     }
 
     pub fn kind(&self) -> Kind {
@@ -426,7 +428,7 @@ impl Subscription {
     }
 
     /// The words of a refusal that stands.
-    pub fn refused(&self) -> Option<&str> {
+    pub fn rejected(&self) -> Option<&str> {
         self.nack.as_deref()
     }
 
@@ -454,7 +456,7 @@ impl Subscription {
             .cloned()
             .collect();
         for name in unwanted {
-            self.forget(&name);
+            self.untrack(&name);
         }
         self.due.retain(|name| self.names.contains(name));
     }
@@ -466,7 +468,7 @@ impl Subscription {
                 self.digest = self.digest.wrapping_add(digest(&name, version));
                 self.count += 1;
             }
-            Held::Absent => self.no_longer_refused(&name),
+            Held::Absent => self.clear_rejection(&name),
         }
         if let Some(before) = self.held.insert(name.clone(), held) {
             self.uncount(&name, &before);
@@ -474,15 +476,15 @@ impl Subscription {
     }
 
     /// Whether it was held.
-    fn forget(&mut self, name: &str) -> bool {
-        self.no_longer_refused(name);
+    fn untrack(&mut self, name: &str) -> bool {
+        self.clear_rejection(name);
         let before = self.held.remove(name);
         before.inspect(|it| self.uncount(name, it)).is_some()
     }
 
     /// What is no longer there is no longer refused.
-    fn no_longer_refused(&mut self, name: &str) {
-        if self.refused.remove(name) && self.refused.is_empty() {
+    fn clear_rejection(&mut self, name: &str) {
+        if self.rejected.remove(name) && self.rejected.is_empty() {
             self.nack = None;
         }
     }

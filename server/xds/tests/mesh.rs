@@ -131,19 +131,19 @@ impl Objects {
     }
 
     /// What a mesh that never saw anything else gives, of what the client follows.
-    fn made_anew(&self, kind_of: Kind, client: &Client) -> BTreeMap<String, u64> {
+    fn from_scratch(&self, kind_of: Kind, client: &Client) -> BTreeMap<String, u64> {
         let mut mesh = Mesh::new();
         for ((name, _), object) in &self.objects {
-            let told = mesh.update(kind(name), Change::Upsert(object.clone()));
-            told.expect("our own objects are understood");
+            let result = mesh.update(kind(name), Change::Upsert(object.clone()));
+            result.expect("our own objects are understood");
         }
         let workload = mesh.workload(&node()).expect("a sidecar");
         let names = match kind_of {
             Kind::Cluster | Kind::Listener => Subscription::All,
-            other => Subscription::Names(client.asked(other)),
+            other => Subscription::Names(client.subscribed(other)),
         };
-        let made = mesh.generate(&workload, kind_of, &names).into_iter();
-        made.map(|one| (one.name, one.version)).collect()
+        let generated = mesh.generate(&workload, kind_of, &names).into_iter();
+        generated.map(|one| (one.name, one.version)).collect()
     }
 }
 
@@ -173,7 +173,7 @@ fn refers(resource: &Resource) -> Vec<String> {
 
 fn drain(client: &mut Client, workload: &Arc<dyn Workload>) -> usize {
     let mut sent = 0;
-    workload.look(&mut |view| {
+    workload.with_view(&mut |view| {
         for response in client.drain(view) {
             sent += response.resources.len();
             for resource in &response.resources {
@@ -248,14 +248,14 @@ proptest! {
         for client in &mut clients {
             drain(client, &workload);
             for kind in [Kind::Cluster, Kind::Listener, Kind::Route, Kind::Endpoint] {
-                prop_assert_eq!(client.held(kind), objects.made_anew(kind, client), "{}", kind);
+                prop_assert_eq!(client.held(kind), objects.from_scratch(kind, client), "{}", kind);
             }
         }
     }
 }
 
 #[test]
-fn one_services_endpoints_are_all_that_its_change_sends() {
+fn endpoint_change_sends_only_that_service() {
     let mut objects = Objects::new();
     for number in 0..4 {
         for object in service(number, 2) {
@@ -278,7 +278,7 @@ fn one_services_endpoints_are_all_that_its_change_sends() {
 }
 
 #[test]
-fn nobody_is_answered_before_the_objects_are_read() {
+fn source_rejects_clients_until_synced() {
     let source = MeshSource::new();
     assert!(source.workload(&node()).is_err());
     source.complete();

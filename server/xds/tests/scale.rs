@@ -135,7 +135,7 @@ impl Member {
     fn drain(&mut self) -> Vec<Kind> {
         let mut kinds = Vec::new();
         let client = &mut self.client;
-        self.workload.look(&mut |view| {
+        self.workload.with_view(&mut |view| {
             kinds.extend(client.drain(view).iter().map(|response| response.kind));
         });
         kinds
@@ -164,7 +164,7 @@ fn endpoint_change(services: usize) -> Duration {
 }
 
 #[test]
-fn an_endpoints_change_costs_the_same_however_many_services_there_are() {
+fn endpoint_change_cost_is_independent_of_service_count() {
     // Other work on the machine can only add to it.
     let least = |services| (0..3).map(|_| endpoint_change(services)).min().unwrap();
     let (few, many) = (least(100), least(2000));
@@ -188,15 +188,15 @@ fn sidecar() -> Value {
 }
 
 #[test]
-fn a_routes_change_reaches_a_hundred_workloads() {
-    routes_change("that know all", &[]);
-    routes_change("that know five services", &[sidecar()]);
+fn route_change_reaches_100_workloads() {
+    time_route_change("that know all", &[]);
+    time_route_change("that know five services", &[sidecar()]);
 }
 
-fn routes_change(who: &str, beside: &[Value]) {
+fn time_route_change(description: &str, extra_objects: &[Value]) {
     let source = cluster_of(1000);
     put(&source, vec![virtual_service(0)]);
-    put(&source, beside.to_vec());
+    put(&source, extra_objects.to_vec());
     let mut members = members(&source, 100);
     let mut times = Vec::new();
     for round in 0..10 {
@@ -208,7 +208,7 @@ fn routes_change(who: &str, beside: &[Value]) {
         times.push(begin.elapsed());
     }
     println!(
-        "a VirtualService's change at 1,000 services: {:?} of one core until the last of 100 workloads {who} has it (median of 10)",
+        "a VirtualService's change at 1,000 services: {:?} of one core until the last of 100 workloads {description} has it (median of 10)",
         median(times)
     );
 }

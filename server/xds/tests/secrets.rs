@@ -30,7 +30,7 @@ impl Fixture {
     fn new() -> Fixture {
         let (source, may_read) = (MeshSource::new(), Arc::new(AtomicBool::new(false)));
         let rbac = may_read.clone();
-        source.identify_by(Box::new(move |extensions| {
+        source.set_identifier(Box::new(move |extensions| {
             let rbac = rbac.clone();
             Some(Principal {
                 service_account: Some("default".to_owned()),
@@ -38,7 +38,7 @@ impl Fixture {
                 may_read: Box::new(move |_| rbac.load(Ordering::SeqCst)),
             })
         }));
-        source.issue_by(Box::new(|order| {
+        source.set_issuer(Box::new(|order| {
             Some((order.identity.clone().into(), Vec::new()))
         }));
         source.complete();
@@ -120,7 +120,7 @@ impl Fixture {
 
 fn has(workload: &dyn Workload, name: &str) -> bool {
     let mut found = false;
-    workload.look(&mut |view| found = view.get(Kind::Secret, name).is_some());
+    workload.with_view(&mut |view| found = view.get(Kind::Secret, name).is_some());
     found
 }
 
@@ -173,7 +173,7 @@ fn rbac_grants_and_revokes_keys_on_an_open_stream() {
         .unwrap();
     let generation = || {
         let mut generation = 0;
-        external.look(&mut |view| generation = view.generation(Kind::Secret));
+        external.with_view(&mut |view| generation = view.generation(Kind::Secret));
         generation
     };
     for may_read in [true, false] {
@@ -211,7 +211,7 @@ fn a_name_claimed_in_advance_does_not_get_a_later_pods_identity() {
     let stream = fixture.connect("sidecar", "shop/db-0", false).unwrap();
     let pod = |account: &str| json!({"spec": {"serviceAccountName": account, "containers": []}});
     fixture.put(kinds::POD, "shop/db-0", pod("database"));
-    assert!(!has(&*stream, trireme_mesh::mutual::OWN));
+    assert!(!has(&*stream, trireme_mesh::mtls::WORKLOAD_CERT_SECRET));
     fixture.put(kinds::POD, "shop/db-0", pod("default"));
-    assert!(has(&*stream, trireme_mesh::mutual::OWN));
+    assert!(has(&*stream, trireme_mesh::mtls::WORKLOAD_CERT_SECRET));
 }

@@ -28,7 +28,7 @@ fn world(clusters: &[&str]) -> World {
 }
 
 #[test]
-fn a_client_gets_everything_that_it_needs_and_nothing_else() {
+fn client_receives_exactly_what_it_needs() {
     for protocol in BOTH {
         let mut world = world(&["a", "b"]);
         world.set_endpoints("nobody-asks", 1);
@@ -67,7 +67,7 @@ fn only_what_changed_is_sent() {
 }
 
 #[test]
-fn the_state_of_the_world_is_whole_for_clusters_and_partial_for_endpoints() {
+fn sotw_sends_all_clusters_but_only_changed_endpoints() {
     let mut world = world(&["a", "b"]);
     let mut client = Client::new(Protocol::StateOfTheWorld);
     client.connect();
@@ -88,7 +88,7 @@ fn the_state_of_the_world_is_whole_for_clusters_and_partial_for_endpoints() {
 }
 
 #[test]
-fn a_new_cluster_comes_before_its_route_and_an_old_one_goes_after() {
+fn clusters_are_added_before_and_removed_after_routes() {
     for protocol in BOTH {
         let mut world = world(&["old"]);
         let mut client = Client::new(protocol);
@@ -103,7 +103,7 @@ fn a_new_cluster_comes_before_its_route_and_an_old_one_goes_after() {
             client.next(&mut world).is_none(),
             "{protocol:?}: routes wait until the cluster is taken in"
         );
-        client.take(&first, None);
+        client.receive(&first, None);
         let kinds: Vec<Kind> = client
             .drain(&mut world)
             .iter()
@@ -115,7 +115,7 @@ fn a_new_cluster_comes_before_its_route_and_an_old_one_goes_after() {
 }
 
 #[test]
-fn routes_wait_for_clusters_that_are_new_and_not_for_those_that_only_change() {
+fn routes_wait_only_for_new_clusters() {
     let mut world = world(&["a"]);
     let mut client = Client::new(Protocol::Delta);
     client.connect();
@@ -126,56 +126,56 @@ fn routes_wait_for_clusters_that_are_new_and_not_for_those_that_only_change() {
     assert_eq!((first.kind, names(&first)), (Kind::Cluster, vec!["a"]));
     while let Some(response) = client.next(&mut world) {
         assert_eq!(response.kind, Kind::Endpoint, "a is not acknowledged");
-        client.take(&response, None);
+        client.receive(&response, None);
     }
     // While that is under way, the route is led to a new cluster.
     world.set_route("r0", "b");
-    client.take(&first, None);
+    client.receive(&first, None);
     let second = client.next(&mut world).expect("a cluster");
     assert_eq!((second.kind, names(&second)), (Kind::Cluster, vec!["b"]));
     while let Some(response) = client.next(&mut world) {
         assert_eq!(response.kind, Kind::Endpoint, "b is not acknowledged");
-        client.take(&response, None);
+        client.receive(&response, None);
     }
-    client.take(&second, None);
+    client.receive(&second, None);
     let kinds: Vec<Kind> = client.drain(&mut world).iter().map(|it| it.kind).collect();
     assert_eq!(kinds, [Kind::Endpoint, Kind::Route, Kind::Cluster]);
 
     // Under way, and another comes that cannot be sent yet.
     world.set_cluster("b", 1);
     let third = client.next(&mut world).expect("a cluster");
-    client.take(&third, None);
+    client.receive(&third, None);
     world.set_cluster("b", 2);
     let fourth = client.next(&mut world).expect("a cluster");
     world.set_route("r0", "c");
     while let Some(response) = client.next(&mut world) {
         assert_eq!(response.kind, Kind::Endpoint, "c is not sent yet");
-        client.take(&response, None);
+        client.receive(&response, None);
     }
-    client.take(&fourth, None);
+    client.receive(&fourth, None);
     client.drain(&mut world);
 
     // One that changes all the time keeps nothing away.
     world.set_cluster("c", 1);
     let fifth = client.next(&mut world).expect("a cluster");
     while let Some(response) = client.next(&mut world) {
-        client.take(&response, None);
+        client.receive(&response, None);
     }
     world.touch_route("r0");
     world.set_cluster("c", 2);
-    client.take(&fifth, None);
+    client.receive(&fifth, None);
     let sixth = client.next(&mut world).expect("a cluster");
     assert_eq!(sixth.kind, Kind::Cluster);
     let mut kinds = Vec::new();
     while let Some(response) = client.next(&mut world) {
         kinds.push(response.kind);
-        client.take(&response, None);
+        client.receive(&response, None);
     }
     assert!(kinds.contains(&Kind::Route), "{kinds:?}");
 }
 
 #[test]
-fn a_client_that_is_slow_to_answer_costs_one_response_of_a_kind() {
+fn slow_client_has_one_response_in_flight_per_type() {
     for protocol in BOTH {
         let mut world = world(&["a"]);
         let mut client = Client::new(protocol);
@@ -190,7 +190,7 @@ fn a_client_that_is_slow_to_answer_costs_one_response_of_a_kind() {
         // One of clusters, one of endpoints, however often they changed.
         assert_eq!(sent.len(), 2, "{protocol:?}");
         for response in sent {
-            client.take(&response, None);
+            client.receive(&response, None);
         }
         let rest = client.drain(&mut world);
         assert_eq!(
@@ -203,7 +203,7 @@ fn a_client_that_is_slow_to_answer_costs_one_response_of_a_kind() {
 }
 
 #[test]
-fn a_refusal_is_kept_with_its_words_and_not_sent_again() {
+fn nack_is_recorded_and_not_resent() {
     for protocol in BOTH {
         let mut world = world(&["a"]);
         let mut client = Client::new(protocol);
@@ -212,7 +212,7 @@ fn a_refusal_is_kept_with_its_words_and_not_sent_again() {
         let before = client.status(Kind::Route).version;
         world.set_route_text("r0", "a", "bad");
         let response = client.next(&mut world).expect("the route");
-        client.take(&response, Some("virtual_hosts[0]: no"));
+        client.receive(&response, Some("virtual_hosts[0]: no"));
         assert!(client.next(&mut world).is_none(), "{protocol:?}");
         let status = client.status(Kind::Route);
         assert_eq!(status.state, KindState::Refused);
@@ -237,7 +237,7 @@ fn a_refusal_is_kept_with_its_words_and_not_sent_again() {
 }
 
 #[test]
-fn a_refusal_stands_while_other_routes_are_accepted() {
+fn nack_persists_while_other_routes_are_acked() {
     for protocol in BOTH {
         let mut world = world(&["a", "b"]);
         let mut client = Client::new(protocol);
@@ -260,7 +260,7 @@ fn a_refusal_stands_while_other_routes_are_accepted() {
 }
 
 #[test]
-fn a_client_that_reconnects_is_sent_only_what_differs() {
+fn reconnect_sends_only_differences() {
     let mut world = world(&["a", "b"]);
     let mut client = Client::new(Protocol::Delta);
     client.connect();
@@ -282,10 +282,10 @@ fn a_client_that_reconnects_is_sent_only_what_differs() {
 }
 
 #[test]
-fn what_is_asked_for_and_is_not_there_is_said_once() {
+fn missing_resource_is_reported_once() {
     let mut world = world(&["a"]);
     let mut session = Session::new(Protocol::Delta);
-    let ask = |subscribe: &[&str], unsubscribe: &[&str], nonce: &str| DeltaDiscoveryRequest {
+    let request = |subscribe: &[&str], unsubscribe: &[&str], nonce: &str| DeltaDiscoveryRequest {
         type_url: Kind::Endpoint.type_url().into(),
         resource_names_subscribe: subscribe.iter().map(|name| (*name).into()).collect(),
         resource_names_unsubscribe: unsubscribe.iter().map(|name| (*name).into()).collect(),
@@ -293,21 +293,21 @@ fn what_is_asked_for_and_is_not_there_is_said_once() {
         ..DeltaDiscoveryRequest::default()
     };
     session
-        .on_delta(&ask(&["a", "absent"], &[], ""))
+        .on_delta(&request(&["a", "absent"], &[], ""))
         .expect("valid");
     let sent = world.next(&mut session).expect("both answers");
     assert_eq!(names(&sent), ["a"]);
     assert_eq!(sent.removed, ["absent".into()]);
     session
-        .on_delta(&ask(&[], &[], &sent.nonce.to_string()))
+        .on_delta(&request(&[], &[], &sent.nonce.to_string()))
         .expect("valid");
     assert!(world.next(&mut session).is_none());
     // Asking again is asking to be sent it again.
-    session.on_delta(&ask(&["a"], &[], "")).expect("valid");
+    session.on_delta(&request(&["a"], &[], "")).expect("valid");
     let sent = world.next(&mut session).expect("again");
     assert_eq!(names(&sent), ["a"]);
     session
-        .on_delta(&ask(&[], &["a"], &sent.nonce.to_string()))
+        .on_delta(&request(&[], &["a"], &sent.nonce.to_string()))
         .expect("valid");
     world.set_endpoints("a", 9);
     assert!(world.next(&mut session).is_none(), "nobody is subscribed");
@@ -317,9 +317,9 @@ fn what_is_asked_for_and_is_not_there_is_said_once() {
 }
 
 #[test]
-fn wildcards_are_explicit_or_the_old_form() {
+fn supports_explicit_and_legacy_wildcards() {
     let mut world = world(&["a", "b"]);
-    let ask = |names: &[&str], nonce: u64| DiscoveryRequest {
+    let request = |names: &[&str], nonce: u64| DiscoveryRequest {
         type_url: Kind::Cluster.type_url().into(),
         resource_names: names.iter().map(|name| (*name).into()).collect(),
         response_nonce: if nonce == 0 {
@@ -331,58 +331,62 @@ fn wildcards_are_explicit_or_the_old_form() {
     };
     // No names at all: everything.
     let mut session = Session::new(Protocol::StateOfTheWorld);
-    session.on_request(&ask(&[], 0)).expect("valid");
+    session.on_request(&request(&[], 0)).expect("valid");
     let sent = world.next(&mut session).expect("all");
     assert_eq!(names(&sent), ["a", "b"]);
     // A name: that one. Then none: nothing, as something has been named before.
-    session.on_request(&ask(&["b"], sent.nonce)).expect("valid");
+    session
+        .on_request(&request(&["b"], sent.nonce))
+        .expect("valid");
     let sent = world.next(&mut session).expect("one");
     assert_eq!(names(&sent), ["b"]);
-    session.on_request(&ask(&[], sent.nonce)).expect("valid");
+    session
+        .on_request(&request(&[], sent.nonce))
+        .expect("valid");
     assert!(world.next(&mut session).is_none());
     world.set_cluster("b", 7);
     assert!(world.next(&mut session).is_none());
     // The star, also beside a name that is not there.
     session
-        .on_request(&ask(&["*", "absent"], sent.nonce))
+        .on_request(&request(&["*", "absent"], sent.nonce))
         .expect("valid");
     let sent = world.next(&mut session).expect("all");
     assert_eq!(names(&sent), ["a", "b"]);
 }
 
 #[test]
-fn answers_to_earlier_responses_are_passed_over() {
+fn stale_nonces_are_ignored() {
     let mut world = world(&["a"]);
     let mut session = Session::new(Protocol::StateOfTheWorld);
-    let ask = |names: &[&str], nonce: &str| DiscoveryRequest {
+    let request = |names: &[&str], nonce: &str| DiscoveryRequest {
         type_url: Kind::Endpoint.type_url().into(),
         resource_names: names.iter().map(|name| (*name).into()).collect(),
         response_nonce: nonce.into(),
         ..DiscoveryRequest::default()
     };
-    session.on_request(&ask(&["a"], "")).expect("valid");
+    session.on_request(&request(&["a"], "")).expect("valid");
     let first = world.next(&mut session).expect("a");
     session
-        .on_request(&ask(&["a"], &first.nonce.to_string()))
+        .on_request(&request(&["a"], &first.nonce.to_string()))
         .expect("valid");
     world.set_endpoints("a", 2);
     let second = world.next(&mut session).expect("a again");
     // Written before the second arrived: it must not count as its answer, nor end what was asked.
     session
-        .on_request(&ask(&[], &first.nonce.to_string()))
+        .on_request(&request(&[], &first.nonce.to_string()))
         .expect("valid");
     assert!(world.next(&mut session).is_none());
     session
-        .on_request(&ask(&["a"], &second.nonce.to_string()))
+        .on_request(&request(&["a"], &second.nonce.to_string()))
         .expect("valid");
     world.set_endpoints("a", 3);
     assert!(world.next(&mut session).is_some());
-    let error = session.on_request(&ask(&["a"], "not a number"));
+    let error = session.on_request(&request(&["a"], "not a number"));
     assert_eq!(error, Err(SessionError::Nonce("not a number".into())));
 }
 
 #[test]
-fn names_have_a_limit() {
+fn subscription_size_is_limited() {
     let mut session = Session::new(Protocol::Delta);
     let request = DeltaDiscoveryRequest {
         type_url: Kind::Endpoint.type_url().into(),
@@ -396,7 +400,7 @@ fn names_have_a_limit() {
 }
 
 #[test]
-fn long_refusals_are_cut_between_letters() {
+fn long_nack_is_truncated_at_char_boundary() {
     let mut world = world(&["a"]);
     let mut session = Session::new(Protocol::Delta);
     let mut request = DeltaDiscoveryRequest {
@@ -417,7 +421,7 @@ fn long_refusals_are_cut_between_letters() {
 }
 
 #[test]
-fn types_that_are_not_served_are_passed_over() {
+fn unsupported_types_are_ignored() {
     let mut world = world(&["a"]);
     let mut session = Session::new(Protocol::StateOfTheWorld);
     let request = DiscoveryRequest {
@@ -447,7 +451,7 @@ enum Event {
     /// This many responses are made and taken.
     Exchange(u8),
     /// The next response is refused if it is of routes.
-    Refuse,
+    Nack,
     Reconnect,
 }
 
@@ -458,12 +462,12 @@ fn event() -> impl Strategy<Value = Event> {
         2 => (0..5_u8, 0..4_u8).prop_map(|(cluster, version)| Event::Cluster { cluster, version }),
         3 => (0..5_u8, 0..4_u8).prop_map(|(cluster, version)| Event::Endpoints { cluster, version }),
         4 => (0..4_u8).prop_map(Event::Exchange),
-        1 => Just(Event::Refuse),
+        1 => Just(Event::Nack),
         1 => Just(Event::Reconnect),
     ]
 }
 
-fn play(protocol: Protocol, events: &[Event]) -> (Client, World) {
+fn run_events(protocol: Protocol, events: &[Event]) -> (Client, World) {
     let mut world = World::default();
     let mut client = Client::new(protocol);
     client.connect();
@@ -482,13 +486,13 @@ fn play(protocol: Protocol, events: &[Event]) -> (Client, World) {
             Event::Exchange(count) => {
                 for _ in 0..*count {
                     if let Some(response) = client.next(&mut world) {
-                        client.take(&response, None);
+                        client.receive(&response, None);
                     }
                 }
             }
-            Event::Refuse => {
+            Event::Nack => {
                 if let Some(response) = client.next(&mut world) {
-                    client.take(&response, (response.kind == Kind::Route).then_some("no"));
+                    client.receive(&response, (response.kind == Kind::Route).then_some("no"));
                 }
             }
             Event::Reconnect => client.reconnect(),
@@ -510,8 +514,8 @@ proptest! {
     /// (the client checks it after every response).
     #[test]
     fn every_history_ends_with_what_a_new_client_gets(events in prop::collection::vec(event(), 0..40)) {
-        let (delta, world) = play(Protocol::Delta, &events);
-        let (whole, _) = play(Protocol::StateOfTheWorld, &events);
+        let (delta, world) = run_events(Protocol::Delta, &events);
+        let (whole, _) = run_events(Protocol::StateOfTheWorld, &events);
         for kind in [Kind::Cluster, Kind::Listener, Kind::Route, Kind::Endpoint] {
             prop_assert_eq!(delta.held(kind), world.needed(kind, &delta), "delta, {}", kind);
             prop_assert_eq!(whole.held(kind), world.needed(kind, &whole), "state of the world, {}", kind);

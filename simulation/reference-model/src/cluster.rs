@@ -9,7 +9,7 @@ mod clock;
 mod disks;
 mod eviction;
 pub mod invariants;
-mod late;
+mod late_writes;
 mod machines;
 mod objects;
 
@@ -18,10 +18,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use trireme_controllers::{
-    Action, Change, Configuration, Controller, Intent, ObjectKey, Plan, View, controllers, schedule,
+    Action, Change, Configuration, Controller, Intent, ObjectKey, Plan, View, controllers,
+    scheduler,
 };
+use trireme_model::cidr::Ipv6;
 use trireme_model::kinds::{self, Kind};
-use trireme_model::range::Ipv6;
 
 use crate::scenario;
 
@@ -31,7 +32,7 @@ pub use machines::{Machines, Running, Task};
 pub type Id = (Kind, ObjectKey);
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// The model's own schema or validation refuses it, with these words.
     Invalid(Vec<String>),
     Conflict,
@@ -60,7 +61,7 @@ pub struct World {
     schedule_after: u64,
     pub events: Vec<(String, String)>,
     pub writes: u64,
-    pub refused: u64,
+    pub rejected: u64,
     pub binds: BTreeMap<String, u32>,
     /// Node agents run pods on these nodes.
     pub alive: BTreeSet<String>,
@@ -76,28 +77,28 @@ pub struct World {
     /// It does so while the next writes are on their way: they arrive when another one leads.
     pub late_writes: bool,
     late: Vec<Intent>,
-    dies: bool,
+    crash_pending: bool,
     pub crashes: u64,
     /// Plans made, by controllers and the scheduler.
     pub decisions: u64,
     /// Nothing is left to chance: everything is seen at once, and the first that is due comes next.
-    pub calm: bool,
+    pub deterministic: bool,
     /// Objects go through the model's schema, defaults, strategy and validation on their way in.
-    pub admits: bool,
+    pub validates: bool,
     /// So they do through the stages that go by other objects: see `admission`.
-    pub stages: bool,
+    pub admission_plugins: bool,
     /// What really runs on nodes, where that is told apart from what the API says of it.
     pub machines: Option<Machines>,
     /// Writes of controllers, as scenarios tell them.
     pub log: Vec<(&'static str, String)>,
     /// How much each controller has written.
-    pub authors: BTreeMap<&'static str, u64>,
+    pub writes_by_controller: BTreeMap<&'static str, u64>,
     /// Why the last plan was refused for good.
     forbidden: Option<String>,
     /// When nodes gave a sign of life for the last time, while time goes from event to event.
-    beat: Timestamp,
+    last_heartbeat: Timestamp,
     /// What the view was told to be there.
-    shown: BTreeSet<Id>,
+    delivered: BTreeSet<Id>,
     /// What each container of pods with this label `app` uses, by resource in thousandths.
     pub usage: BTreeMap<String, BTreeMap<String, i64>>,
 }
@@ -129,7 +130,7 @@ impl World {
             schedule_after: 0,
             events: Vec::new(),
             writes: 0,
-            refused: 0,
+            rejected: 0,
             binds: BTreeMap::new(),
             alive: BTreeSet::new(),
             pods_get_ready: true,
@@ -140,23 +141,23 @@ impl World {
             crashes: 0,
             late_writes: false,
             late: Vec::new(),
-            dies: false,
+            crash_pending: false,
             decisions: 0,
-            shown: BTreeSet::new(),
+            delivered: BTreeSet::new(),
             usage: BTreeMap::new(),
-            calm: false,
-            admits: false,
-            stages: false,
+            deterministic: false,
+            validates: false,
+            admission_plugins: false,
             machines: None,
             log: Vec::new(),
-            authors: BTreeMap::new(),
+            writes_by_controller: BTreeMap::new(),
             forbidden: None,
-            beat: now,
+            last_heartbeat: now,
         }
     }
 
     pub fn random(&mut self, below: u64) -> u64 {
-        if self.calm {
+        if self.deterministic {
             return 0;
         }
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -180,15 +181,15 @@ impl World {
             return;
         };
         if self.repeated_per_mille > 0 && self.random(1000) < self.repeated_per_mille {
-            self.show(kind, change.clone());
+            self.apply_to_view(kind, change.clone());
         }
-        self.show(kind, change);
+        self.apply_to_view(kind, change);
     }
 
     /// A watch has ended: what it had not delivered yet is lost, and everything is listed. As an informer does, it
     /// tells first what is gone, then what is there in the order in which it changed.
     fn relist(&mut self, kind: &Kind) {
-        let mut there: Vec<(u64, ObjectKey, Value)> = self
+        let mut existing: Vec<(u64, ObjectKey, Value)> = self
             .objects
             .iter()
             .filter(|((other, _), _)| other == kind)
@@ -198,16 +199,16 @@ impl World {
                 (version.unwrap_or(0), key.clone(), object.clone())
             })
             .collect();
-        there.sort_by_key(|(version, ..)| *version);
-        let gone = self
-            .shown
+        existing.sort_by_key(|(version, ..)| *version);
+        let deleted = self
+            .delivered
             .iter()
-            .filter(|(other, key)| other == kind && !there.iter().any(|(_, it, _)| it == key));
-        let mut changes: VecDeque<(u64, Change)> = gone
+            .filter(|(other, key)| other == kind && !existing.iter().any(|(_, it, _)| it == key));
+        let mut changes: VecDeque<(u64, Change)> = deleted
             .map(|(_, key)| (1, Change::Delete(key.clone())))
             .collect();
-        let there = there.into_iter();
-        changes.extend(there.map(|(version, _, object)| (version, Change::Upsert(object))));
+        let existing = existing.into_iter();
+        changes.extend(existing.map(|(version, _, object)| (version, Change::Upsert(object))));
         self.pending.insert(kind.clone(), changes);
     }
 
@@ -232,19 +233,19 @@ impl World {
             other
         });
         // One that came and went was never there.
-        let is_news = match newest {
+        let is_visible = match newest {
             Change::Upsert(_) => true,
-            Change::Delete(_) => self.shown.contains(&(kind.clone(), of)),
+            Change::Delete(_) => self.delivered.contains(&(kind.clone(), of)),
         };
-        if is_news {
+        if is_visible {
             changes.push_front((revision, newest));
         }
     }
 
-    fn show(&mut self, kind: &Kind, change: Change) {
+    fn apply_to_view(&mut self, kind: &Kind, change: Change) {
         match &change {
-            Change::Upsert(object) => self.shown.insert(Self::id(kind, object)),
-            Change::Delete(key) => self.shown.remove(&(kind.clone(), key.clone())),
+            Change::Upsert(object) => self.delivered.insert(Self::id(kind, object)),
+            Change::Delete(key) => self.delivered.remove(&(kind.clone(), key.clone())),
         };
         self.view.set_now(self.now);
         let transition = self
@@ -258,13 +259,15 @@ impl World {
                 self.queue.insert((index, key));
             }
         }
-        if schedule::concerns(kind) || schedule::configures(kind, &transition.key) {
+        if scheduler::affects_scheduling(kind)
+            || scheduler::is_scheduler_config(kind, &transition.key)
+        {
             self.schedule_due = true;
         }
     }
 
     /// The newest revision below which the view has seen everything.
-    fn seen(&self) -> u64 {
+    fn view_revision(&self) -> u64 {
         let oldest = self.pending.values().filter_map(|changes| changes.front());
         oldest
             .map(|(revision, _)| revision - 1)
@@ -274,34 +277,34 @@ impl World {
 
     /// Carries out a plan, all of it or (a crash) only its first intents. Answers the revision the
     /// view has to reach before the key may be looked at again.
-    fn carry_out(&mut self, plan: &Plan, limit: usize) -> u64 {
+    fn execute_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
         let mut failed_wave = None;
         let mut intents: Vec<&Intent> = plan.intents.iter().collect();
         intents.sort_by_key(|intent| intent.wave);
         intents.truncate(limit);
-        for (place, intent) in intents.iter().copied().enumerate() {
+        for (position, intent) in intents.iter().copied().enumerate() {
             if failed_wave.is_some_and(|wave| intent.wave > wave) {
                 break;
             }
             if self.crash_after == Some(0) {
-                self.leave(&intents[place..]);
+                self.crash_in_flight(&intents[position..]);
                 break;
             }
             let before = self.revision;
-            let written = if self.calm {
+            let written = if self.deterministic {
                 scenario::describe(intent, self.subject(intent))
             } else {
                 None
             };
             match self.execute(intent) {
                 Ok(()) => {
-                    let told = written.map(|written| (intent.controller, written));
-                    self.log.extend(told);
+                    let entry = written.map(|written| (intent.controller, written));
+                    self.log.extend(entry);
                     let changed = self.revision > before;
                     assert!(
                         changed
                             || matches!(intent.action, Action::Record)
-                            || self.is_overtaken(intent),
+                            || self.is_superseded(intent),
                         "a write that changes nothing: {intent:?}"
                     );
                     self.count_writes(intent.controller, u64::from(changed));
@@ -310,11 +313,11 @@ impl World {
                             .push((event.reason.to_owned(), event.message.clone()));
                     }
                 }
-                Err(refusal) => {
-                    self.refused += 1;
+                Err(rejection) => {
+                    self.rejected += 1;
                     failed_wave = Some(intent.wave);
-                    if let Refusal::Forbidden(why) = refusal {
-                        self.forbidden = Some(why);
+                    if let Rejection::Forbidden(reason) = rejection {
+                        self.forbidden = Some(reason);
                     }
                 }
             }
@@ -343,7 +346,7 @@ impl World {
 
     /// Whether it is no mistake that nothing came of it: somebody else has deleted the object or said the same of it, of which
     /// the view was not told yet, or the API has counted a quota anew.
-    fn is_overtaken(&self, intent: &Intent) -> bool {
+    fn is_superseded(&self, intent: &Intent) -> bool {
         match &intent.action {
             Action::Delete {
                 kind,
@@ -352,27 +355,28 @@ impl World {
                 ..
             } => {
                 let key = ObjectKey::new(namespace.clone(), name.clone());
-                let shown = self.view.get(kind, &key);
-                shown.is_some_and(|it| it.metadata().deletion_timestamp.is_none())
+                let cached = self.view.get(kind, &key);
+                cached.is_some_and(|it| it.metadata().deletion_timestamp.is_none())
             }
             Action::UpdateStatus { kind, object } => {
                 let (_, key) = Self::id(kind, object);
-                let shown = self.view.get(kind, &key);
-                let shown = shown.and_then(|it| it.metadata().resource_version.clone());
+                let cached = self.view.get(kind, &key);
+                let cached = cached.and_then(|it| it.metadata().resource_version.clone());
                 let stored = self.get(kind, &key.namespace, &key.name);
                 let stored = stored.and_then(|it| it["metadata"]["resourceVersion"].as_str());
-                self.stages && kind == kinds::RESOURCE_QUOTA || shown.as_deref() != stored
+                self.admission_plugins && kind == kinds::RESOURCE_QUOTA
+                    || cached.as_deref() != stored
             }
             _ => false,
         }
     }
 
-    fn count_writes(&mut self, author: &'static str, writes: u64) {
+    fn count_writes(&mut self, controller: &'static str, writes: u64) {
         if writes == 0 {
             return;
         }
         self.writes += writes;
-        *self.authors.entry(author).or_default() += writes;
+        *self.writes_by_controller.entry(controller).or_default() += writes;
         if let Some(left) = &mut self.crash_after {
             *left = left.saturating_sub(writes);
         }
@@ -392,9 +396,9 @@ impl World {
                 "not a function of its inputs"
             );
         }
-        self.view.note_recommended(&key, &plan.recommended);
-        let (refused, writes) = (self.refused, self.writes);
-        let reached = self.carry_out(&plan, limit);
+        self.view.record_recommendations(&key, &plan.recommended);
+        let (rejected, writes) = (self.rejected, self.writes);
+        let reached = self.execute_plan(&plan, limit);
         self.timers.remove(&(index, key.clone()));
         if let Some(after) = plan.requeue_after {
             self.timers.insert((index, key.clone()), self.now + after);
@@ -402,14 +406,14 @@ impl World {
         let forbidden = self.forbidden.take();
         if forbidden.is_some() || self.writes > writes {
             let name = self.controllers[index].name();
-            self.view.note_failure(name, &key, forbidden.clone());
+            self.view.record_failure(name, &key, forbidden.clone());
         }
         if !plan.is_empty() {
             self.waiting.insert((index, key.clone()), reached);
         }
         if forbidden.is_some() {
-            self.try_later((index, key));
-        } else if self.refused > refused {
+            self.requeue_with_backoff((index, key));
+        } else if self.rejected > rejected {
             self.queue.insert((index, key));
         }
     }
@@ -418,7 +422,7 @@ impl World {
         self.schedule_due = false;
         self.view.set_now(self.now);
         let seed = self.random(u64::MAX);
-        let plan = schedule::plan(&self.view, seed);
+        let plan = scheduler::plan(&self.view, seed);
         self.decisions += 1;
         let mut failed_wave = None;
         let mut intents: Vec<&Intent> = plan.intents.iter().collect();
@@ -426,7 +430,7 @@ impl World {
         for intent in intents {
             let held = failed_wave.is_some_and(|wave| intent.wave > wave);
             if self.crash_after == Some(0) {
-                self.leave(&[]);
+                self.crash_in_flight(&[]);
             }
             if held || self.crash_after == Some(0) {
                 break;
@@ -455,8 +459,8 @@ impl World {
             }
             failed_wave = Some(intent.wave);
             if let Some(key) = bound {
-                self.refused += 1;
-                self.view.forget(&key);
+                self.rejected += 1;
+                self.view.forget_assumed(&key);
                 // The next plan says when the pod may be tried again.
                 self.schedule_due = true;
             }
@@ -469,10 +473,10 @@ impl World {
     }
 
     /// The cluster gets a second family of addresses, by a leader that knows of it.
-    pub fn add_ipv6(&mut self, ranges: Ipv6) {
+    pub fn add_ipv6(&mut self, cidrs: Ipv6) {
         self.controllers = controllers(&Configuration {
             ca_pem: "CA".to_owned(),
-            ipv6: Some(ranges),
+            ipv6: Some(cidrs),
             ..Configuration::default()
         });
         self.restart();
@@ -481,7 +485,7 @@ impl World {
     /// A new leader: everything is listed again, nothing is remembered.
     pub fn restart(&mut self) {
         self.view = View::new(self.now);
-        self.shown.clear();
+        self.delivered.clear();
         self.pending.clear();
         self.queue.clear();
         self.waiting.clear();
@@ -497,7 +501,7 @@ impl World {
         let kinds: Vec<Kind> = self.pending.keys().cloned().collect();
         for kind in kinds {
             for (_, change) in self.pending.remove(&kind).unwrap_or_default() {
-                self.show(&kind, change);
+                self.apply_to_view(&kind, change);
             }
         }
         self.measure();
@@ -507,15 +511,15 @@ impl World {
 
     /// One random step of whatever could happen next. Answers false when nothing is left to do now.
     pub fn step(&mut self) -> bool {
-        if self.dies || self.crash_after == Some(0) && !self.late_writes {
-            self.dies = false;
+        if self.crash_pending || self.crash_after == Some(0) && !self.late_writes {
+            self.crash_pending = false;
             self.crash_after = None;
             self.crashes += 1;
             self.restart();
             return true;
         }
         if !self.late.is_empty() && self.random(32) == 0 {
-            return self.arrive_late();
+            return self.deliver_late_write();
         }
         let kinds: Vec<Kind> = self
             .pending
@@ -523,7 +527,7 @@ impl World {
             .filter(|(_, changes)| !changes.is_empty())
             .map(|(kind, _)| kind.clone())
             .collect();
-        let seen = self.seen();
+        let seen = self.view_revision();
         self.waiting.retain(|_, revision| *revision > seen);
         let now = self.now;
         let due: Vec<(usize, ObjectKey)> = self
@@ -564,13 +568,13 @@ impl World {
                     self.schedule();
                     return true;
                 }
-                3 if self.run_pods() || self.remove_directories() || self.move_disks() => {
+                3 if self.run_pods() || self.remove_directories() || self.step_attachments() => {
                     return true;
                 }
                 _ => {}
             }
         }
-        self.arrive_late()
+        self.deliver_late_write()
     }
 
     /// Stops in the middle of a plan: only its first intents are executed, then a new leader starts.
@@ -607,7 +611,7 @@ impl World {
     }
 
     /// Lets time pass, with heartbeats each second.
-    pub fn pass(&mut self, duration: SignedDuration) {
+    pub fn advance(&mut self, duration: SignedDuration) {
         let end = self.now + duration;
         while self.now < end {
             self.now = (self.now + SignedDuration::from_secs(1)).min(end);

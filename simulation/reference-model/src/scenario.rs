@@ -27,15 +27,15 @@ use std::collections::BTreeMap;
 use jiff::SignedDuration;
 use serde_json::Value;
 use trireme_controllers::{Action, Intent};
+use trireme_model::cidr::Ipv6;
 use trireme_model::kinds::{Kind, Kinds};
 use trireme_model::quantity::Quantity;
-use trireme_model::range::Ipv6;
 use trireme_model::{meta, schema};
 
-use crate::cluster::{Refusal, World, merge};
+use crate::cluster::{Rejection, World, merge};
 
 /// What stands between a step and what comes of it.
-const RULE: &str = "----";
+const SEPARATOR: &str = "----";
 
 /// The reason that a scenario fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,11 +57,11 @@ pub fn run(text: &str) -> Result<String, ScenarioError> {
     let mut scenario = Scenario::default();
     let mut blocks = Vec::new();
     for block in text.trim_end().split("\n\n") {
-        let step = block.split_once(RULE).map_or(block, |(step, _)| step);
-        let outcome = scenario.take(step).map_err(ScenarioError::Step)?;
+        let step = block.split_once(SEPARATOR).map_or(block, |(step, _)| step);
+        let outcome = scenario.run_step(step).map_err(ScenarioError::Step)?;
         blocks.push(match outcome {
             None => block.to_owned(),
-            Some(outcome) => format!("{}\n{RULE}\n{outcome}", step.trim_end()),
+            Some(outcome) => format!("{}\n{SEPARATOR}\n{outcome}", step.trim_end()),
         });
     }
     Ok(blocks.join("\n\n") + "\n")
@@ -74,7 +74,7 @@ pub fn crashes(text: &str) -> Result<u64, ScenarioError> {
         scenario.world.crash_after = crash_after;
         for block in text.trim_end().split("\n\n") {
             scenario
-                .take(block.split_once(RULE).map_or(block, |(step, _)| step))
+                .run_step(block.split_once(SEPARATOR).map_or(block, |(step, _)| step))
                 .map_err(ScenarioError::Step)?;
         }
         Ok::<_, ScenarioError>((summary(&scenario.world), scenario.world.writes))
@@ -102,8 +102,8 @@ struct Scenario {
 impl Default for Scenario {
     fn default() -> Scenario {
         let mut world = World::new(0);
-        world.calm = true;
-        world.admits = true;
+        world.deterministic = true;
+        world.validates = true;
         world.add_namespace("default");
         world.settle();
         Scenario {
@@ -115,7 +115,7 @@ impl Default for Scenario {
 
 impl Scenario {
     /// Takes one step; `None` for one that only sets up.
-    fn take(&mut self, step: &str) -> Result<Option<String>, String> {
+    fn run_step(&mut self, step: &str) -> Result<Option<String>, String> {
         let mut lines = step.lines().filter(|line| !line.starts_with('#'));
         let mut outcome = None;
         while let Some(line) = lines.next() {
@@ -145,7 +145,7 @@ impl Scenario {
                     let code = code
                         .parse()
                         .map_err(|_| format!("{line}: not an exit code"))?;
-                    self.world.end_pods(code);
+                    self.world.terminate_pods(code);
                     Ok(())
                 }
                 ["usage", app, cpu, memory] => {
@@ -160,10 +160,10 @@ impl Scenario {
                     self.world.measure();
                     Ok(())
                 }
-                ["ipv6", ranges] => {
-                    let ranges: Result<Ipv6, String> = ranges.parse();
-                    let ranges = ranges.map_err(|why| format!("{line}: {why}"))?;
-                    self.world.add_ipv6(ranges);
+                ["ipv6", cidrs] => {
+                    let cidrs: Result<Ipv6, String> = cidrs.parse();
+                    let cidrs = cidrs.map_err(|why| format!("{line}: {why}"))?;
+                    self.world.add_ipv6(cidrs);
                     Ok(())
                 }
                 ["create"] => {
@@ -175,19 +175,19 @@ impl Scenario {
                     self.world.create(&kind, object)
                 }
                 ["change", kind, name] => {
-                    let (kind, patch) = (named(kind)?, body()?);
+                    let (kind, patch) = (kind_by_resource(kind)?, body()?);
                     let mut object = self.object(&kind, name)?;
                     merge(&mut object, &patch);
                     self.world.update(&kind, object)
                 }
                 ["status", kind, name] => {
-                    let (kind, patch) = (named(kind)?, body()?);
+                    let (kind, patch) = (kind_by_resource(kind)?, body()?);
                     let mut object = self.object(&kind, name)?;
                     merge(&mut object["status"], &patch);
                     self.world.update_status(&kind, object)
                 }
                 ["delete", kind, name] => {
-                    let kind = named(kind)?;
+                    let kind = kind_by_resource(kind)?;
                     let object = self.object(&kind, name)?;
                     let key = trireme_controllers::ObjectKey::new(meta::namespace(&object), *name);
                     self.world.delete(&kind, key, None, "Background")
@@ -197,20 +197,20 @@ impl Scenario {
                         .parse()
                         .map_err(|_| format!("{line}: not a number of seconds"))?;
                     self.world.log.clear();
-                    self.world.pass(SignedDuration::from_secs(seconds));
-                    return Ok(Some(self.told()));
+                    self.world.advance(SignedDuration::from_secs(seconds));
+                    return Ok(Some(self.drain_writes()));
                 }
                 _ => return Err(format!("no such step: {line}")),
             };
             self.world.log.clear();
-            if let Err(refusal) = result {
-                return Ok(Some(match refusal {
-                    Refusal::Invalid(faults) => format!("refused: {}", faults.join("; ")),
+            if let Err(rejection) = result {
+                return Ok(Some(match rejection {
+                    Rejection::Invalid(errors) => format!("refused: {}", errors.join("; ")),
                     other => format!("refused: {other:?}"),
                 }));
             }
             self.world.settle();
-            outcome = Some(self.told());
+            outcome = Some(self.drain_writes());
             // What is left of the lines was the body.
             break;
         }
@@ -226,7 +226,7 @@ impl Scenario {
     }
 
     /// The controller's writes since the step began, those alike counted together.
-    fn told(&mut self) -> String {
+    fn drain_writes(&mut self) -> String {
         let mut lines: Vec<(String, usize)> = Vec::new();
         for (controller, write) in std::mem::take(&mut self.world.log) {
             if controller != self.controller {
@@ -254,7 +254,7 @@ fn kind(api_version: &str, name: &str) -> Result<Kind, String> {
 }
 
 /// A kind by what follows `get` in kubectl: `deployments.apps`.
-fn named(resource: &str) -> Result<Kind, String> {
+fn kind_by_resource(resource: &str) -> Result<Kind, String> {
     let kinds = Kinds::built_in();
     let mut all = kinds.all().iter();
     let found = all.find(|kind| kind.group_resource() == resource).cloned();
@@ -262,7 +262,7 @@ fn named(resource: &str) -> Result<Kind, String> {
 }
 
 /// A name without the part that was drawn.
-fn plain_name(object: &Value) -> String {
+fn stable_name(object: &Value) -> String {
     match meta::generate_name(object) {
         "" => meta::name(object).to_owned(),
         base => format!("{base}*"),
@@ -270,15 +270,15 @@ fn plain_name(object: &Value) -> String {
 }
 
 /// A write as a scenario tells it; `known` is the object before.
-pub(crate) fn describe(intent: &Intent, known: Option<&Value>) -> Option<String> {
-    let place = |namespace: &str, name: &str| match namespace {
+pub(crate) fn describe(intent: &Intent, current: Option<&Value>) -> Option<String> {
+    let qualified_name = |namespace: &str, name: &str| match namespace {
         "" => name.to_owned(),
         namespace => format!("{namespace}/{name}"),
     };
-    let of = |object: &Value| place(meta::namespace(object), &plain_name(object));
-    let known_as = |namespace: &str, name: &str| match known {
-        Some(known) => of(known),
-        None => place(namespace, name),
+    let of = |object: &Value| qualified_name(meta::namespace(object), &stable_name(object));
+    let known_as = |namespace: &str, name: &str| match current {
+        Some(current) => of(current),
+        None => qualified_name(namespace, name),
     };
     Some(match &intent.action {
         Action::Create { kind, object, .. } => format!("create {} {}", kind.kind(), of(object)),
@@ -318,8 +318,8 @@ pub(crate) fn describe(intent: &Intent, known: Option<&Value>) -> Option<String>
                     .replace('"', "")
                     .into();
             }
-            let place = known_as(namespace, name);
-            format!("patch {} {place} {patch}", kind.kind())
+            let qualified_name = known_as(namespace, name);
+            format!("patch {} {qualified_name} {patch}", kind.kind())
         }
         Action::Delete {
             kind,
@@ -327,11 +327,11 @@ pub(crate) fn describe(intent: &Intent, known: Option<&Value>) -> Option<String>
             name,
             ..
         } => format!("delete {} {}", kind.kind(), known_as(namespace, name)),
-        Action::FillToken {
+        Action::PopulateTokenSecret {
             namespace, name, ..
         } => format!("token for {}", known_as(namespace, name)),
-        Action::FinalizeDefinition { name, .. } => format!("finalize {name}"),
-        Action::Certify { request } => format!("certify {}", of(request)),
+        Action::FinalizeCrd { name, .. } => format!("finalize {name}"),
+        Action::SignCsr { request } => format!("certify {}", of(request)),
         Action::Bind { .. } | Action::FinalizeNamespace { .. } | Action::Record => return None,
     })
 }
@@ -349,11 +349,11 @@ fn without_times(value: &mut Value) {
 
 /// What is there, whatever it was called and whenever it was made.
 fn summary(world: &World) -> String {
-    let mut there: BTreeMap<String, usize> = BTreeMap::new();
+    let mut counts_by_object: BTreeMap<String, usize> = BTreeMap::new();
     for ((kind, _), object) in &world.objects {
         let mut object = object.clone();
         // Volumes are called after the uids of their claims, which count all writes.
-        let name = plain_name(&object);
+        let name = stable_name(&object);
         let name = name.split("uid-").next().unwrap_or_default();
         let line = format!("{} {name}", kind.kind());
         let status = object["status"].take();
@@ -365,9 +365,9 @@ fn summary(world: &World) -> String {
             .into_iter()
             .map(shown)
             .collect();
-        *there.entry(line + &counts.concat()).or_default() += 1;
+        *counts_by_object.entry(line + &counts.concat()).or_default() += 1;
     }
-    there
+    counts_by_object
         .into_iter()
         .map(|(line, count)| format!("{line} ({count})\n"))
         .collect()

@@ -49,7 +49,7 @@ impl Naive {
                 }
             }
             // Levels are no part of what is stored.
-            Command::Raise { .. } | Command::Later => {}
+            Command::FinalizeVersion { .. } | Command::Future => {}
             Command::Txn(txn) => {
                 let holds = txn.compare.iter().all(|compare| match compare {
                     Compare::ModRevision { key, equals } => {
@@ -87,8 +87,8 @@ impl Naive {
 
     fn compare_revisions(&self, view: &MemoryView, start: &[u8], end: &[u8]) -> Result<(), String> {
         let meta = meta(view).map_err(|error| error.to_string())?;
-        same("revision", &meta.revision, &self.revision())?;
-        same("compacted", &meta.compacted, &self.compacted)?;
+        check_equal("revision", &meta.revision, &self.revision())?;
+        check_equal("compacted", &meta.compacted, &self.compacted)?;
         let all = |revision, limit| RangeRequest {
             start: Bytes::copy_from_slice(start),
             end: Bytes::copy_from_slice(end),
@@ -104,7 +104,7 @@ impl Naive {
                     requested: revision,
                     oldest: self.compacted,
                 };
-                same("a compacted revision", &found, &Err(compacted))?;
+                check_equal("a compacted revision", &found, &Err(compacted))?;
                 continue;
             }
             let found: State = found
@@ -116,7 +116,7 @@ impl Naive {
                     (kv.key, entry)
                 })
                 .collect();
-            same(&format!("revision {revision}"), &found, state)?;
+            check_equal(&format!("revision {revision}"), &found, state)?;
             for (key, entry) in state {
                 let one = RangeRequest {
                     start: key.clone(),
@@ -125,24 +125,24 @@ impl Naive {
                 };
                 let one = range(view, &one).map_err(|error| error.to_string())?;
                 let value = one.kvs.first().map(|kv| &kv.value);
-                same("one key", &value, &Some(&entry.0))?;
+                check_equal("one key", &value, &Some(&entry.0))?;
             }
             let page = range(view, &all(revision, 2)).map_err(|error| error.to_string())?;
             let rest = state.len().saturating_sub(2);
-            same("a page", &page.kvs.len(), &state.len().min(2))?;
-            same("more behind a page", &page.more, &(rest > 0))?;
-            same("what is behind a page", &page.remaining, &(rest as u64))?;
+            check_equal("a page", &page.kvs.len(), &state.len().min(2))?;
+            check_equal("more behind a page", &page.more, &(rest > 0))?;
+            check_equal("what is behind a page", &page.remaining, &(rest as u64))?;
             // Nothing is longer than that, and the first key is taken whatever its length.
             for (limit_bytes, wanted) in [(usize::MAX, state.len()), (1, state.len().min(1))] {
                 let page = RangeRequest {
                     limit_bytes,
-                    uncounted: true,
+                    skip_count: true,
                     ..all(revision, 0)
                 };
                 let page = range(view, &page).map_err(|error| error.to_string())?;
-                same("a page by bytes", &page.kvs.len(), &wanted)?;
-                same("more behind it", &page.more, &(wanted < state.len()))?;
-                same("what is not counted", &page.remaining, &0)?;
+                check_equal("a page by bytes", &page.kvs.len(), &wanted)?;
+                check_equal("more behind it", &page.more, &(wanted < state.len()))?;
+                check_equal("what is not counted", &page.remaining, &0)?;
             }
         }
         (self.compacted..=self.revision())
@@ -161,13 +161,13 @@ impl Naive {
         let mut at = after;
         loop {
             let page = events(view, start, end, at, 3).map_err(|error| error.to_string())?;
-            for happened in page.revisions {
-                for event in happened.events {
+            for revision_events in page.revisions {
+                for event in revision_events.events {
                     let previous = state.get(&event.kv.key).map(|old| old.0.clone());
-                    let told = event.previous.map(|kv| kv.value);
-                    same("an event's previous value", &told, &previous)?;
+                    let reported = event.previous.map(|kv| kv.value);
+                    check_equal("an event's previous value", &reported, &previous)?;
                     let revision = event.kv.mod_revision;
-                    same("an event's revision", &revision, &happened.revision)?;
+                    check_equal("an event's revision", &revision, &revision_events.revision)?;
                     match event.kind {
                         EventKind::Delete => {
                             state.remove(&event.kv.key);
@@ -179,8 +179,8 @@ impl Naive {
                         }
                     }
                 }
-                let then = &self.revisions[happened.revision as usize];
-                same("the state after events", &state, then)?;
+                let then = &self.revisions[revision_events.revision as usize];
+                check_equal("the state after events", &state, then)?;
             }
             if page.through >= page.newest {
                 break;
@@ -190,11 +190,15 @@ impl Naive {
             }
             at = page.through;
         }
-        same("the state after all events", &state, self.newest())
+        check_equal("the state after all events", &state, self.newest())
     }
 }
 
-fn same<T: PartialEq + std::fmt::Debug>(what: &str, found: &T, expected: &T) -> Result<(), String> {
+fn check_equal<T: PartialEq + std::fmt::Debug>(
+    what: &str,
+    found: &T,
+    expected: &T,
+) -> Result<(), String> {
     if found == expected {
         return Ok(());
     }

@@ -6,22 +6,22 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use trireme_raft::engine::{Checkpoint, Incoming};
+use trireme_raft::engine::{Checkpoint, IncomingCheckpoint};
 
-use super::{Disk, Pairing};
+use super::{Disk, KeyValueMap};
 
 /// A checkpoint's file.
 const PART_BYTES: usize = 8 << 10;
 
 /// A checkpoint.
 #[derive(Clone)]
-pub struct Image {
-    pub meta: Pairing,
-    pub state: Pairing,
+pub struct SimulatedCheckpoint {
+    pub meta: KeyValueMap,
+    pub state: KeyValueMap,
     files: Arc<Vec<(String, Bytes)>>,
 }
 
-fn write_file(pairs: &Pairing) -> Vec<u8> {
+fn write_file(pairs: &KeyValueMap) -> Vec<u8> {
     let mut bytes = Vec::new();
     for part in pairs.iter().flat_map(|(key, value)| [key, value]) {
         bytes.extend_from_slice(&(part.len() as u32).to_be_bytes());
@@ -30,28 +30,28 @@ fn write_file(pairs: &Pairing) -> Vec<u8> {
     bytes
 }
 
-fn read_file(mut bytes: &[u8]) -> io::Result<Pairing> {
-    let cut = || io::Error::new(io::ErrorKind::UnexpectedEof, "a part of a checkpoint");
+fn read_file(mut bytes: &[u8]) -> io::Result<KeyValueMap> {
+    let truncated = || io::Error::new(io::ErrorKind::UnexpectedEof, "a part of a checkpoint");
     let mut part = || -> io::Result<Option<Bytes>> {
         if bytes.is_empty() {
             return Ok(None);
         }
-        let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(cut)?;
+        let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(truncated)?;
         let length = u32::from_be_bytes(*length) as usize;
-        let (part, rest) = rest.split_at_checked(length).ok_or_else(cut)?;
+        let (part, rest) = rest.split_at_checked(length).ok_or_else(truncated)?;
         bytes = rest;
         Ok(Some(Bytes::copy_from_slice(part)))
     };
-    let mut pairs = Pairing::new();
+    let mut pairs = KeyValueMap::new();
     while let Some(key) = part()? {
-        pairs.insert(key, part()?.ok_or_else(cut)?);
+        pairs.insert(key, part()?.ok_or_else(truncated)?);
     }
     Ok(pairs)
 }
 
-impl Image {
+impl SimulatedCheckpoint {
     /// In several files, so that it takes several messages to send.
-    pub fn new(meta: Pairing, state: Pairing) -> Image {
+    pub fn new(meta: KeyValueMap, state: KeyValueMap) -> SimulatedCheckpoint {
         let bytes = Bytes::from(write_file(&state));
         let parts = bytes.len().div_ceil(PART_BYTES);
         let mut files = vec![("meta".to_owned(), Bytes::from(write_file(&meta)))];
@@ -60,7 +60,7 @@ impl Image {
             (part_name(part, parts), bytes.slice(start..end))
         }));
         let files = Arc::new(files);
-        Image { meta, state, files }
+        SimulatedCheckpoint { meta, state, files }
     }
 }
 
@@ -68,7 +68,7 @@ fn part_name(part: usize, parts: usize) -> String {
     format!("state-{part:04}-of-{parts}")
 }
 
-impl Checkpoint for Image {
+impl Checkpoint for SimulatedCheckpoint {
     fn meta(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         Ok(self.meta.get(key).cloned())
     }
@@ -93,21 +93,21 @@ impl Checkpoint for Image {
     }
 }
 
-pub struct Receiving {
+pub struct CheckpointReceiver {
     disk: Arc<Disk>,
     files: BTreeMap<String, Vec<u8>>,
 }
 
-impl Receiving {
-    pub fn new(disk: Arc<Disk>) -> Receiving {
-        Receiving {
+impl CheckpointReceiver {
+    pub fn new(disk: Arc<Disk>) -> CheckpointReceiver {
+        CheckpointReceiver {
             disk,
             files: BTreeMap::new(),
         }
     }
 }
 
-impl Drop for Receiving {
+impl Drop for CheckpointReceiver {
     fn drop(&mut self) {
         let mut inner = self.disk.inner();
         // None is counted any more after a crash.
@@ -115,9 +115,9 @@ impl Drop for Receiving {
     }
 }
 
-impl Incoming for Receiving {
+impl IncomingCheckpoint for CheckpointReceiver {
     fn write(&mut self, file: &str, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.disk.inner().take(data.len() as u64)?;
+        self.disk.inner().allocate(data.len() as u64)?;
         let bytes = self.files.entry(file.to_owned()).or_default();
         if bytes.len() as u64 != offset {
             return Err(io::Error::other("parts of a checkpoint out of order"));
@@ -136,6 +136,9 @@ impl Incoming for Receiving {
             let bytes = self.files.remove(&name).ok_or_else(|| missing(&name))?;
             state.extend_from_slice(&bytes);
         }
-        Ok(Arc::new(Image::new(read_file(&meta)?, read_file(&state)?)))
+        Ok(Arc::new(SimulatedCheckpoint::new(
+            read_file(&meta)?,
+            read_file(&state)?,
+        )))
     }
 }

@@ -4,28 +4,28 @@ use serde_json::{Value, json};
 use trireme_controllers::ObjectKey;
 use trireme_model::kinds::{self, Kind, Kinds};
 use trireme_model::meta;
-use trireme_reference_model::cluster::{Refusal, World};
+use trireme_reference_model::cluster::{Rejection, World};
 
 /// Names of objects are those of the namespace `default`, or `NAMESPACE/NAME`.
 #[derive(Clone, Debug)]
-pub enum Deed {
+pub enum UserAction {
     Create(Value),
     /// By a merge patch.
-    Change(&'static Kind, &'static str, Value),
+    Patch(&'static Kind, &'static str, Value),
     Delete(&'static Kind, &'static str),
     /// No new pods for a node, and those that it has go as their budgets let them.
     Drain(&'static str),
-    CutOff(&'static str),
+    Partition(&'static str),
     PowerOff(&'static str),
     /// Takes a node that has no power out of the cluster.
-    Remove(&'static str),
-    BringBack(&'static str),
+    RemoveNode(&'static str),
+    Reconnect(&'static str),
     /// What each pod of an application uses of its processor from now on, in thousandths.
-    Burden(&'static str, i64),
+    SetCpuUsage(&'static str, i64),
     /// Allows a certificate.
     Approve(&'static str),
     /// Makes every volume free whose claim is gone.
-    Empty,
+    RecycleVolumes,
 }
 
 /// What a node has, unless a workload says otherwise.
@@ -55,60 +55,62 @@ fn key(kind: &Kind, name: &str) -> ObjectKey {
     }
 }
 
-impl Deed {
+impl UserAction {
     /// Whether it is done: what was refused as things are, a user tries again.
     ///
     /// # Errors
     /// When it can never be done.
     pub fn perform(&self, world: &mut World) -> Result<bool, String> {
         let done = match self {
-            Deed::Create(object) => {
+            UserAction::Create(object) => {
                 let (version, name) = (meta::api_version(object), meta::kind(object));
                 let kind = Kinds::built_in().find_kind(version, name).cloned();
                 let kind = kind.ok_or_else(|| format!("no kind {version} {name}"))?;
                 world.create(&kind, object.clone())
             }
-            Deed::Change(kind, name, patch) => world.change(kind, &key(kind, name), patch),
-            Deed::Delete(kind, name) => world.delete(kind, key(kind, name), None, "Background"),
-            Deed::Drain(node) => return drain(world, node),
-            Deed::CutOff(node) => {
-                world.cut_off(node);
+            UserAction::Patch(kind, name, patch) => world.change(kind, &key(kind, name), patch),
+            UserAction::Delete(kind, name) => {
+                world.delete(kind, key(kind, name), None, "Background")
+            }
+            UserAction::Drain(node) => return drain(world, node),
+            UserAction::Partition(node) => {
+                world.partition(node);
                 Ok(())
             }
-            Deed::PowerOff(node) => {
+            UserAction::PowerOff(node) => {
                 world.power_off(node);
                 Ok(())
             }
-            Deed::Remove(node) => {
+            UserAction::RemoveNode(node) => {
                 world.delete(kinds::NODE, ObjectKey::cluster(*node), None, "Background")
             }
-            Deed::BringBack(node) => {
+            UserAction::Reconnect(node) => {
                 if world.get(kinds::NODE, "", node).is_none() {
                     add_node(world, node, CORES);
                 }
-                world.bring_back(node);
+                world.reconnect(node);
                 Ok(())
             }
-            Deed::Burden(app, cpu) => {
+            UserAction::SetCpuUsage(app, cpu) => {
                 let usage = [("cpu".to_owned(), *cpu)];
                 world.usage.insert((*app).to_owned(), usage.into());
                 world.measure();
                 Ok(())
             }
-            Deed::Approve(name) => {
+            UserAction::Approve(name) => {
                 let kind = kinds::CERTIFICATE_SIGNING_REQUEST;
                 let mut request = world.get(kind, "", name).cloned().unwrap_or_default();
                 request["status"]["conditions"] = json!([{"type": "Approved", "status": "True"}]);
                 world.update_status(kind, request)
             }
-            Deed::Empty => {
-                empty(world);
+            UserAction::RecycleVolumes => {
+                recycle_volumes(world);
                 Ok(())
             }
         };
         match done {
-            Ok(()) | Err(Refusal::NotFound) => Ok(true),
-            Err(Refusal::Invalid(faults)) => Err(format!("{self:?}: {}", faults.join("; "))),
+            Ok(()) | Err(Rejection::NotFound) => Ok(true),
+            Err(Rejection::Invalid(errors)) => Err(format!("{self:?}: {}", errors.join("; "))),
             Err(_) => Ok(false),
         }
     }
@@ -117,7 +119,7 @@ impl Deed {
 fn drain(world: &mut World, node: &str) -> Result<bool, String> {
     let cordon = json!({"spec": {"unschedulable": true}});
     let cordoned = world.change(kinds::NODE, &ObjectKey::cluster(node), &cordon);
-    cordoned.map_err(|refusal| format!("cordoning {node}: {refusal:?}"))?;
+    cordoned.map_err(|rejection| format!("cordoning {node}: {rejection:?}"))?;
     let pods = world.active_pods().into_iter();
     let pods = pods.filter(|pod| pod["spec"]["nodeName"] == node);
     let pods = pods.map(|pod| (meta::namespace(pod).to_owned(), meta::name(pod).to_owned()));
@@ -129,7 +131,7 @@ fn drain(world: &mut World, node: &str) -> Result<bool, String> {
     Ok(is_empty)
 }
 
-fn empty(world: &mut World) {
+fn recycle_volumes(world: &mut World) {
     let volumes = world.all(kinds::PERSISTENT_VOLUME).into_iter();
     let released = volumes.filter(|volume| volume["status"]["phase"] == "Released");
     let released: Vec<String> = released.map(|it| meta::name(it).to_owned()).collect();

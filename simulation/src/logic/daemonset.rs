@@ -3,13 +3,13 @@
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_check::coverage::{Bounds, one_each, within};
+use trireme_check::daemonset::{Bounds, one_pod_per_node, within};
 use trireme_model::kinds;
 use trireme_reference_model::cluster::World;
 
-use super::deed::{CORES, Deed};
-use super::drive::{Pause, Workload, watch};
-use super::seen;
+use super::action::{CORES, UserAction};
+use super::drive::{Pause, Workload, invariant};
+use super::observe;
 
 const SET: &str = "agent";
 
@@ -18,22 +18,22 @@ fn image(number: u64) -> Value {
     json!({"containers": [{"name": "main", "image": image}]})
 }
 
-fn change(number: u64) -> Deed {
+fn change(number: u64) -> UserAction {
     let spec = json!({"template": {"spec": image(number)}});
-    Deed::Change(kinds::DAEMON_SET, SET, json!({"spec": spec}))
+    UserAction::Patch(kinds::DAEMON_SET, SET, json!({"spec": spec}))
 }
 
 /// Every node has one pod of this image that is ready, and nothing else is there.
 fn covers(world: &World, number: u64) -> Result<String, String> {
-    let places = seen::places(world, SET);
-    let is_covered = places.values().all(|it| it.pods == 1 && it.ready == 1);
-    let pods = seen::pods(world, SET);
+    let nodes = observe::pods_per_node(world, SET);
+    let is_covered = nodes.values().all(|it| it.pods == 1 && it.ready == 1);
+    let pods = observe::pods(world, SET);
     let image = format!("agent:{number}");
     let is_new = |pod: &&&Value| pod["spec"]["containers"][0]["image"] == image.as_str();
     let new = pods.iter().filter(is_new).count();
-    match is_covered && new == pods.len() && new == places.len() {
+    match is_covered && new == pods.len() && new == nodes.len() {
         true => Ok(format!("{new} nodes have {image}")),
-        false => Err(format!("{places:?}: {}", seen::state(world, SET))),
+        false => Err(format!("{nodes:?}: {}", observe::state(world, SET))),
     }
 }
 
@@ -50,21 +50,21 @@ fn workload(name: &'static str, bounds: Bounds) -> Workload {
     });
     Workload {
         name,
-        drives: &["daemonset-controller", "generic-garbage-collector"],
+        controllers: &["daemonset-controller", "generic-garbage-collector"],
         nodes: 3,
         cores: CORES,
         tasks: Vec::new(),
         objects: vec![set],
-        deeds: Vec::new(),
-        patience_s: 30,
+        actions: Vec::new(),
+        convergence_s: 30,
         late_writes: false,
-        witness: watch(move |world| {
-            let found = one_each(&seen::places(world, SET), surge);
+        invariant: invariant(move |world| {
+            let found = one_pod_per_node(&observe::pods_per_node(world, SET), surge);
             found.map_err(|it| it.to_string())
         }),
-        end: Box::new(|_| Ok(String::new())),
-        last: vec![Deed::Delete(kinds::DAEMON_SET, SET)],
-        gone: vec![kinds::DAEMON_SET, kinds::CONTROLLER_REVISION, kinds::POD],
+        final_state: Box::new(|_| Ok(String::new())),
+        cleanup: vec![UserAction::Delete(kinds::DAEMON_SET, SET)],
+        cleaned_kinds: vec![kinds::DAEMON_SET, kinds::CONTROLLER_REVISION, kinds::POD],
     }
 }
 
@@ -90,24 +90,24 @@ pub fn rolled_out(random: &mut ChaCha8Rng) -> Workload {
     for _ in 0..random.random_range(1..=3) {
         newest = newest % 3 + 1;
         let steps = random.random_range(0..=200);
-        workload.deeds.push((change(newest), Pause::steps(steps)));
+        workload.actions.push((change(newest), Pause::steps(steps)));
     }
-    workload.witness = watch(move |world| {
+    workload.invariant = invariant(move |world| {
         // Nothing is asked of one that is being taken away.
         if world.get(kinds::DAEMON_SET, "default", SET).is_none() {
             return Ok(());
         }
-        let found = within(&seen::places(world, SET), bounds);
+        let found = within(&observe::pods_per_node(world, SET), bounds);
         found.map_err(|it| it.to_string())
     });
-    workload.end = Box::new(move |world| covers(world, newest));
+    workload.final_state = Box::new(move |world| covers(world, newest));
     workload
 }
 
 /// A node loses its power and is taken out, another one is tainted for a while, a new one comes.
 pub fn on_changing_nodes(random: &mut ChaCha8Rng) -> Workload {
     let mut workload = workload("a DaemonSet on changing nodes", bounds(random));
-    workload.drives = &[
+    workload.controllers = &[
         "daemonset-controller",
         "node-lifecycle-controller",
         "pod-garbage-collector",
@@ -115,18 +115,18 @@ pub fn on_changing_nodes(random: &mut ChaCha8Rng) -> Workload {
     let taint = json!([{"key": "maintenance", "effect": "NoExecute"}]);
     let taints = |taints: Value| {
         let spec = json!({"taints": taints});
-        Deed::Change(kinds::NODE, "n1", json!({"spec": spec}))
+        UserAction::Patch(kinds::NODE, "n1", json!({"spec": spec}))
     };
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=100));
-    workload.deeds = vec![
-        (Deed::PowerOff("n2"), Pause::seconds(30)),
-        (Deed::Remove("n2"), Pause::seconds(100)),
+    workload.actions = vec![
+        (UserAction::PowerOff("n2"), Pause::seconds(30)),
+        (UserAction::RemoveNode("n2"), Pause::seconds(100)),
         (taints(taint), Pause::seconds(10)),
         (change(2), steps(random)),
-        (Deed::BringBack("n4"), steps(random)),
+        (UserAction::Reconnect("n4"), steps(random)),
         (taints(Value::Null), steps(random)),
-        (Deed::BringBack("n2"), steps(random)),
+        (UserAction::Reconnect("n2"), steps(random)),
     ];
-    workload.end = Box::new(|world| covers(world, 2));
+    workload.final_state = Box::new(|world| covers(world, 2));
     workload
 }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_check::budget::{leaves_enough, within_quota};
-use trireme_check::scale;
+use trireme_check::autoscaling;
+use trireme_check::budget::{within_disruption_budget, within_quota};
 use trireme_model::kinds;
 use trireme_reference_model::cluster::World;
 
-use super::deed::{CORES, Deed};
-use super::drive::{Pause, Workload, watch};
-use super::seen;
+use super::action::{CORES, UserAction};
+use super::drive::{Pause, Workload, invariant};
+use super::observe;
 
 fn deployment(app: &str, replicas: i64, cpu: &str) -> Value {
     json!({
@@ -45,24 +45,27 @@ fn budget(app: &str, spec: &Value) -> Value {
 fn workload(name: &'static str, objects: Vec<Value>) -> Workload {
     Workload {
         name,
-        drives: &["deployment-controller", "replicaset-controller"],
+        controllers: &["deployment-controller", "replicaset-controller"],
         nodes: 2,
         cores: CORES,
         tasks: Vec::new(),
         objects,
-        deeds: Vec::new(),
-        patience_s: 60,
+        actions: Vec::new(),
+        convergence_s: 60,
         late_writes: false,
-        witness: watch(|_| Ok(())),
-        end: Box::new(|_| Ok(String::new())),
-        last: vec![Deed::Delete(kinds::DEPLOYMENT, "web")],
-        gone: vec![kinds::DEPLOYMENT, kinds::REPLICA_SET, kinds::POD],
+        invariant: invariant(|_| Ok(())),
+        final_state: Box::new(|_| Ok(String::new())),
+        cleanup: vec![UserAction::Delete(kinds::DEPLOYMENT, "web")],
+        cleaned_kinds: vec![kinds::DEPLOYMENT, kinds::REPLICA_SET, kinds::POD],
     }
 }
 
 fn all_ready(app: &'static str, wanted: i64) -> Box<dyn Fn(&World) -> Result<String, String>> {
     Box::new(move |world| {
-        let (pods, ready) = (seen::pods(world, app).len() as i64, seen::ready(world, app));
+        let (pods, ready) = (
+            observe::pods(world, app).len() as i64,
+            observe::ready(world, app),
+        );
         match pods == wanted && ready == wanted {
             true => Ok(format!("{ready} pods of {app} are ready")),
             false => Err(format!(
@@ -75,36 +78,39 @@ fn all_ready(app: &'static str, wanted: i64) -> Box<dyn Fn(&World) -> Result<Str
 /// Nodes are emptied one after the other, as fast as the budget lets their pods go.
 pub fn drained(random: &mut ChaCha8Rng) -> Workload {
     let replicas = random.random_range(3..=5);
-    let away = random.random_range(1..=2);
+    let max_unavailable = random.random_range(1..=2);
     let rule = match random.random_bool(0.5) {
-        true => json!({"maxUnavailable": away}),
-        false => json!({"minAvailable": replicas - away}),
+        true => json!({"maxUnavailable": max_unavailable}),
+        false => json!({"minAvailable": replicas - max_unavailable}),
     };
     let objects = vec![deployment("web", replicas, "100m"), budget("web", &rule)];
     let mut workload = workload("a drained node", objects);
-    workload.drives = &["disruption-controller", "replicaset-controller"];
+    workload.controllers = &["disruption-controller", "replicaset-controller"];
     workload.late_writes = true;
     for node in ["n1", "n2"] {
         for _ in 0..8 {
             let pause = Pause::steps(random.random_range(0..=15));
-            workload.deeds.push((Deed::Drain(node), pause));
+            workload.actions.push((UserAction::Drain(node), pause));
         }
-        workload.deeds.push((Deed::Drain(node), Pause::seconds(60)));
+        workload
+            .actions
+            .push((UserAction::Drain(node), Pause::seconds(60)));
         let uncordon = json!({"spec": {"unschedulable": null}});
-        let back = Deed::Change(kinds::NODE, node, uncordon);
-        workload.deeds.push((back, Pause::steps(0)));
+        let back = UserAction::Patch(kinds::NODE, node, uncordon);
+        workload.actions.push((back, Pause::steps(0)));
     }
-    workload.witness = watch(move |world| {
+    workload.invariant = invariant(move |world| {
         if world.get(kinds::DEPLOYMENT, "default", "web").is_none() {
             return Ok(());
         }
-        let found = leaves_enough(seen::ready(world, "web"), replicas - away);
+        let found =
+            within_disruption_budget(observe::ready(world, "web"), replicas - max_unavailable);
         found.map_err(|it| it.to_string())
     });
-    workload.end = all_ready("web", replicas);
+    workload.final_state = all_ready("web", replicas);
     workload
-        .last
-        .push(Deed::Delete(kinds::POD_DISRUPTION_BUDGET, "web"));
+        .cleanup
+        .push(UserAction::Delete(kinds::POD_DISRUPTION_BUDGET, "web"));
     workload
 }
 
@@ -129,27 +135,27 @@ pub fn preempted(random: &mut ChaCha8Rng) -> Workload {
             },
         });
         let pause = Pause::steps(random.random_range(0..=40));
-        workload.deeds.push((Deed::Create(pod), pause));
+        workload.actions.push((UserAction::Create(pod), pause));
     }
-    workload.witness = watch(|world| {
+    workload.invariant = invariant(|world| {
         if world.get(kinds::DEPLOYMENT, "default", "guarded").is_none() {
             return Ok(());
         }
-        leaves_enough(seen::ready(world, "guarded"), 2).map_err(|it| it.to_string())
+        within_disruption_budget(observe::ready(world, "guarded"), 2).map_err(|it| it.to_string())
     });
-    workload.end = Box::new(|world| {
-        let ready = ["important", "guarded", "web"].map(|app| seen::ready(world, app));
+    workload.final_state = Box::new(|world| {
+        let ready = ["important", "guarded", "web"].map(|app| observe::ready(world, app));
         let found = format!("ready: {ready:?}");
         match ready == [2, 2, 0] {
             true => Ok(found),
             false => Err(found),
         }
     });
-    workload.last.extend([
-        Deed::Delete(kinds::DEPLOYMENT, "guarded"),
-        Deed::Delete(kinds::POD, "first"),
-        Deed::Delete(kinds::POD, "second"),
-        Deed::Delete(kinds::POD_DISRUPTION_BUDGET, "guarded"),
+    workload.cleanup.extend([
+        UserAction::Delete(kinds::DEPLOYMENT, "guarded"),
+        UserAction::Delete(kinds::POD, "first"),
+        UserAction::Delete(kinds::POD, "second"),
+        UserAction::Delete(kinds::POD_DISRUPTION_BUDGET, "guarded"),
     ]);
     workload
 }
@@ -163,26 +169,26 @@ pub fn limited(random: &mut ChaCha8Rng) -> Workload {
         "spec": {"hard": {"pods": few.to_string(), "requests.cpu": "350m"}},
     });
     let mut workload = workload("a namespace with a quota", vec![quota]);
-    workload.drives = &["resourcequota-controller", "replicaset-controller"];
+    workload.controllers = &["resourcequota-controller", "replicaset-controller"];
     let more = json!({"spec": {"hard": {"pods": "8", "requests.cpu": "800m"}}});
-    workload.deeds = vec![
+    workload.actions = vec![
         (
-            Deed::Create(deployment("web", 5, "100m")),
+            UserAction::Create(deployment("web", 5, "100m")),
             Pause::steps(random.random_range(0..=80)),
         ),
         // One that goes makes room for another one, and for no more.
-        (Deed::Drain("n1"), Pause::seconds(50)),
+        (UserAction::Drain("n1"), Pause::seconds(50)),
         (
-            Deed::Change(kinds::NODE, "n1", json!({"spec": {"unschedulable": null}})),
+            UserAction::Patch(kinds::NODE, "n1", json!({"spec": {"unschedulable": null}})),
             Pause::steps(random.random_range(0..=40)),
         ),
         (
-            Deed::Change(kinds::RESOURCE_QUOTA, "all", more),
+            UserAction::Patch(kinds::RESOURCE_QUOTA, "all", more),
             Pause::steps(random.random_range(0..=40)),
         ),
     ];
-    workload.patience_s = 90;
-    workload.witness = watch(|world| {
+    workload.convergence_s = 90;
+    workload.invariant = invariant(|world| {
         let Some(quota) = world.get(kinds::RESOURCE_QUOTA, "default", "all") else {
             return Ok(());
         };
@@ -190,66 +196,67 @@ pub fn limited(random: &mut ChaCha8Rng) -> Workload {
             let text = quota["spec"]["hard"][name].as_str().unwrap_or_default();
             text.trim_end_matches('m').parse().unwrap_or(0)
         };
-        let pods = seen::pods(world, "web").into_iter();
-        let pods = pods.filter(|pod| !seen::has_ended(pod)).count() as i64;
+        let pods = observe::pods(world, "web").into_iter();
+        let pods = pods.filter(|pod| !observe::is_terminated(pod)).count() as i64;
         let amounts = |pods: i64, cpu: i64| -> BTreeMap<String, i64> {
             [("pods".to_owned(), pods), ("requests.cpu".to_owned(), cpu)].into()
         };
         let hard = amounts(hard("pods"), hard("requests.cpu"));
         within_quota(&amounts(pods, 100 * pods), &hard).map_err(|it| it.to_string())
     });
-    workload.end = all_ready("web", 5);
+    workload.final_state = all_ready("web", 5);
     workload
-        .last
-        .push(Deed::Delete(kinds::RESOURCE_QUOTA, "all"));
-    workload.gone.push(kinds::RESOURCE_QUOTA);
+        .cleanup
+        .push(UserAction::Delete(kinds::RESOURCE_QUOTA, "all"));
+    workload.cleaned_kinds.push(kinds::RESOURCE_QUOTA);
     workload
 }
 
 /// Pods have twice as much to do as they should, then next to nothing.
 pub fn autoscaled(random: &mut ChaCha8Rng) -> Workload {
-    let (least, most) = (2, random.random_range(5..=8));
+    let (min_replicas, max_replicas) = (2, random.random_range(5..=8));
     let autoscaler = json!({
         "apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler",
         "metadata": {"name": "web", "namespace": "default"},
         "spec": {
-            "minReplicas": least, "maxReplicas": most,
+            "minReplicas": min_replicas, "maxReplicas": max_replicas,
             "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
             "metrics": [{"type": "Resource", "resource": {
                 "name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50},
             }}],
         },
     });
-    let objects = vec![deployment("web", least, "100m"), autoscaler];
+    let objects = vec![deployment("web", min_replicas, "100m"), autoscaler];
     let mut workload = workload("an autoscaled Deployment", objects);
-    workload.drives = &["horizontal-pod-autoscaler", "deployment-controller"];
-    workload.deeds = vec![
-        (Deed::Burden("web", 100), Pause::seconds(120)),
+    workload.controllers = &["horizontal-pod-autoscaler", "deployment-controller"];
+    workload.actions = vec![
+        (UserAction::SetCpuUsage("web", 100), Pause::seconds(120)),
         // Twice the time after which pods may go: a new leader counts anew.
-        (Deed::Burden("web", 10), Pause::seconds(640)),
+        (UserAction::SetCpuUsage("web", 10), Pause::seconds(640)),
         // As much as they should have.
-        (Deed::Burden("web", 50), Pause::seconds(0)),
+        (UserAction::SetCpuUsage("web", 50), Pause::seconds(0)),
     ];
-    let (mut before, mut highest) = (least, least);
-    workload.witness = watch(move |world| {
+    let (mut before, mut highest) = (min_replicas, min_replicas);
+    workload.invariant = invariant(move |world| {
         let Some(web) = world.get(kinds::DEPLOYMENT, "default", "web") else {
             return Ok(());
         };
-        let now = seen::number(web, "/spec/replicas");
-        let found = scale::step(before, now, least, most).map_err(|it| it.to_string());
+        let now = observe::number(web, "/spec/replicas");
+        let found =
+            autoscaling::step(before, now, min_replicas, max_replicas).map_err(|it| it.to_string());
         before = now;
         highest = highest.max(now);
         // They go only once there were as many as may be.
-        match now < highest && highest < most {
+        match now < highest && highest < max_replicas {
             true => Err(format!(
-                "there were never more than {highest} pods of {most}"
+                "there were never more than {highest} pods of {max_replicas}"
             )),
             false => found,
         }
     });
-    workload.end = all_ready("web", least);
+    workload.final_state = all_ready("web", min_replicas);
     workload
-        .last
-        .push(Deed::Delete(kinds::HORIZONTAL_POD_AUTOSCALER, "web"));
+        .cleanup
+        .push(UserAction::Delete(kinds::HORIZONTAL_POD_AUTOSCALER, "web"));
     workload
 }

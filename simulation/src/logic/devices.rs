@@ -4,13 +4,13 @@
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_check::devices::{Grant, at_hand, given_once};
+use trireme_check::dra::{Allocation, devices_on_node, not_overallocated};
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::World;
 
-use super::deed::{CORES, Deed};
-use super::drive::{Pause, Workload, watch};
-use super::seen;
+use super::action::{CORES, UserAction};
+use super::drive::{Pause, Workload, invariant};
+use super::observe;
 
 const APP: &str = "train";
 /// Shares of a node's link: fewer than it has cards.
@@ -21,7 +21,7 @@ fn object(kind: &str, name: &str, spec: Value) -> Value {
     json!({"apiVersion": "resource.k8s.io/v1", "kind": kind, "metadata": metadata, "spec": spec})
 }
 
-fn offered(link_taints: Value) -> Value {
+fn slice_devices(link_taints: Value) -> Value {
     let link = json!({
         "name": "link", "allowMultipleAllocations": true, "taints": link_taints,
         "capacity": {"lanes": {"value": LANES.to_string(), "requestPolicy": {"default": "1"}}},
@@ -47,7 +47,7 @@ fn replicas(app: &str, count: u64, template: Value) -> Value {
     })
 }
 
-fn grants(world: &World) -> Vec<Grant> {
+fn grants(world: &World) -> Vec<Allocation> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut grants = Vec::new();
     for claim in world.all(kinds::RESOURCE_CLAIM) {
@@ -57,7 +57,7 @@ fn grants(world: &World) -> Vec<Grant> {
             .into_iter()
             .flatten();
         grants.extend(results.map(|result| {
-            Grant {
+            Allocation {
                 claim: meta::name(claim).to_owned(),
                 device: format!("{}/{}", text(&result["pool"]), text(&result["device"])),
                 node: text(&result["pool"]),
@@ -75,24 +75,26 @@ fn grants(world: &World) -> Vec<Grant> {
     grants
 }
 
-fn look(world: &World) -> Result<(), String> {
+fn check_invariants(world: &World) -> Result<(), String> {
     let grants = grants(world);
     let mut pods = world
         .all(kinds::POD)
         .into_iter()
-        .filter(|pod| !seen::has_ended(pod));
-    let near = pods.try_for_each(|pod| match pod["spec"]["nodeName"].as_str() {
-        Some(node) => at_hand(&grants, meta::uid(pod), node),
+        .filter(|pod| !observe::is_terminated(pod));
+    let on_same_node = pods.try_for_each(|pod| match pod["spec"]["nodeName"].as_str() {
+        Some(node) => devices_on_node(&grants, meta::uid(pod), node),
         None => Ok(()),
     });
-    near.and(given_once(&grants)).map_err(|it| it.to_string())
+    on_same_node
+        .and(not_overallocated(&grants))
+        .map_err(|it| it.to_string())
 }
 
-fn end(world: &World) -> Result<String, String> {
+fn check_final_state(world: &World) -> Result<String, String> {
     let grants = grants(world);
     let found = (
-        seen::ready(world, APP),
-        seen::ready(world, "pair"),
+        observe::ready(world, APP),
+        observe::ready(world, "pair"),
         grants.len(),
     );
     match found == (3, 2, 8) && grants.iter().all(|it| it.node != "n1") {
@@ -119,14 +121,14 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
     ];
     objects.extend(["n1", "n2", "n3"].map(|node| {
         let pool = json!({"name": node, "resourceSliceCount": 1});
-        let spec = json!({"driver": "example.com", "nodeName": node, "pool": pool, "devices": offered(json!([]))});
+        let spec = json!({"driver": "example.com", "nodeName": node, "pool": pool, "devices": slice_devices(json!([]))});
         object("ResourceSlice", node, spec)
     }));
-    let broken = offered(json!([{"key": "broken", "effect": "NoExecute"}]));
+    let broken = slice_devices(json!([{"key": "broken", "effect": "NoExecute"}]));
     let mut soon = || Pause::steps(random.random_range(0..=60));
     Workload {
         name: "pods that claim devices",
-        drives: &[
+        controllers: &[
             "resource-claim-controller",
             "resource-claim-release-controller",
             "device-taint-eviction-controller",
@@ -135,9 +137,9 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
         cores: CORES,
         tasks: Vec::new(),
         objects,
-        deeds: vec![
+        actions: vec![
             (
-                Deed::Create(replicas(
+                UserAction::Create(replicas(
                     "pair",
                     2,
                     template("pair", "resourceClaimName", "common"),
@@ -145,7 +147,7 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
                 soon(),
             ),
             (
-                Deed::Create(replicas(
+                UserAction::Create(replicas(
                     APP,
                     6,
                     template(APP, "resourceClaimTemplateName", "own"),
@@ -153,7 +155,7 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
                 Pause::seconds(20),
             ),
             (
-                Deed::Change(
+                UserAction::Patch(
                     kinds::RESOURCE_SLICE,
                     "n1",
                     json!({"spec": {"devices": broken}}),
@@ -161,19 +163,19 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
                 soon(),
             ),
             (
-                Deed::Change(kinds::REPLICA_SET, APP, json!({"spec": {"replicas": 3}})),
+                UserAction::Patch(kinds::REPLICA_SET, APP, json!({"spec": {"replicas": 3}})),
                 soon(),
             ),
         ],
-        patience_s: 90,
+        convergence_s: 90,
         late_writes: true,
-        witness: watch(look),
-        end: Box::new(end),
-        last: vec![
-            Deed::Delete(kinds::RESOURCE_CLAIM, "common"),
-            Deed::Delete(kinds::REPLICA_SET, APP),
-            Deed::Delete(kinds::REPLICA_SET, "pair"),
+        invariant: invariant(check_invariants),
+        final_state: Box::new(check_final_state),
+        cleanup: vec![
+            UserAction::Delete(kinds::RESOURCE_CLAIM, "common"),
+            UserAction::Delete(kinds::REPLICA_SET, APP),
+            UserAction::Delete(kinds::REPLICA_SET, "pair"),
         ],
-        gone: vec![kinds::RESOURCE_CLAIM, kinds::POD],
+        cleaned_kinds: vec![kinds::RESOURCE_CLAIM, kinds::POD],
     }
 }

@@ -7,9 +7,9 @@ use trireme_check::storage::attached_once;
 use trireme_model::kinds;
 use trireme_reference_model::cluster::World;
 
-use super::deed::{CORES, Deed};
-use super::drive::{Pause, Workload, watch};
-use super::seen;
+use super::action::{CORES, UserAction};
+use super::drive::{Pause, Workload, invariant};
+use super::observe;
 
 const APP: &str = "disk";
 
@@ -51,29 +51,29 @@ pub fn attached(random: &mut ChaCha8Rng) -> Workload {
     });
     Workload {
         name: "a disk for one node at a time",
-        drives: &["attachdetach-controller"],
+        controllers: &["attachdetach-controller"],
         nodes: 2,
         cores: CORES,
         tasks: Vec::new(),
         objects: vec![disk, claim, pod("first", "n1")],
-        deeds: vec![
-            (Deed::Create(pod("second", "n2")), steps(random)),
-            (Deed::Delete(kinds::POD, "first"), steps(random)),
-            (Deed::CutOff("n2"), Pause::seconds(30)),
-            (Deed::Create(pod("third", "n1")), steps(random)),
-            (Deed::BringBack("n2"), steps(random)),
-            (Deed::Delete(kinds::POD, "second"), steps(random)),
+        actions: vec![
+            (UserAction::Create(pod("second", "n2")), steps(random)),
+            (UserAction::Delete(kinds::POD, "first"), steps(random)),
+            (UserAction::Partition("n2"), Pause::seconds(30)),
+            (UserAction::Create(pod("third", "n1")), steps(random)),
+            (UserAction::Reconnect("n2"), steps(random)),
+            (UserAction::Delete(kinds::POD, "second"), steps(random)),
         ],
-        patience_s: 60,
+        convergence_s: 60,
         // The driver would refuse to attach it twice, which a dead leader may ask for.
         late_writes: false,
-        witness: watch(|world| {
+        invariant: invariant(|world| {
             let users = world.running().filter(|it| !it.disks.is_empty());
             let users = users.map(|it| (it.pod.name.as_str(), it.node.as_str()));
             attached_once(&nodes(world), users).map_err(|it| it.to_string())
         }),
-        end: Box::new(|world| {
-            let (nodes, ready) = (nodes(world), seen::ready(world, APP));
+        final_state: Box::new(|world| {
+            let (nodes, ready) = (nodes(world), observe::ready(world, APP));
             match nodes == ["n1"] && ready == 1 {
                 true => Ok("the last pod has it".to_owned()),
                 false => Err(format!(
@@ -81,12 +81,12 @@ pub fn attached(random: &mut ChaCha8Rng) -> Workload {
                 )),
             }
         }),
-        last: vec![
-            Deed::Delete(kinds::POD, "third"),
-            Deed::Delete(kinds::PERSISTENT_VOLUME_CLAIM, "data"),
-            Deed::Delete(kinds::PERSISTENT_VOLUME, "disk"),
+        cleanup: vec![
+            UserAction::Delete(kinds::POD, "third"),
+            UserAction::Delete(kinds::PERSISTENT_VOLUME_CLAIM, "data"),
+            UserAction::Delete(kinds::PERSISTENT_VOLUME, "disk"),
         ],
-        gone: vec![
+        cleaned_kinds: vec![
             kinds::POD,
             kinds::VOLUME_ATTACHMENT,
             kinds::PERSISTENT_VOLUME_CLAIM,

@@ -8,8 +8,8 @@ use trireme_model::kinds::Kind;
 use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted};
 use trireme_reference_model::cluster::{Machines, Task, World};
 
-use super::Tally;
-use super::deed::{Deed, add_node};
+use super::Results;
+use super::action::{UserAction, add_node};
 
 /// Runs of a workload with a crash in each: their number decides how long a seed takes. After which writes it comes is another
 /// matter with each seed, so that many seeds meet all.
@@ -19,19 +19,19 @@ const RETRY_S: i64 = 10;
 /// After the end nobody may write for so long: longer than any timer of a cluster that is well.
 const QUIET_S: i64 = 90;
 /// Until everything is taken away: longer than anybody waits before trying again.
-const LEAVE_S: i64 = 60;
+const CLEANUP_S: i64 = 60;
 
 /// Where users, nodes and the cluster keep their objects.
 const NAMESPACES: [&str; 4] = ["default", "kube-node-lease", "kube-public", "kube-system"];
 
 /// Looks at a moment and remembers what it has to; says what does not hold.
-pub type Witness = Box<dyn FnMut(&World) -> Result<(), String>>;
+pub type Invariant = Box<dyn FnMut(&World) -> Result<(), String>>;
 
 /// The same witness for each run: what it remembers begins anew.
-pub fn watch(
-    look: impl FnMut(&World) -> Result<(), String> + Clone + 'static,
-) -> Box<dyn Fn() -> Witness> {
-    Box::new(move || -> Witness { Box::new(look.clone()) })
+pub fn invariant(
+    check: impl FnMut(&World) -> Result<(), String> + Clone + 'static,
+) -> Box<dyn Fn() -> Invariant> {
+    Box::new(move || -> Invariant { Box::new(check.clone()) })
 }
 
 /// How long nobody does anything else after a deed.
@@ -57,29 +57,29 @@ impl Pause {
 pub struct Workload {
     pub name: &'static str,
     /// Controllers that write something in every run of it.
-    pub drives: &'static [&'static str],
+    pub controllers: &'static [&'static str],
     pub nodes: u64,
     pub cores: &'static str,
     /// What the pods of some applications do.
     pub tasks: Vec<(&'static str, Task)>,
     /// What is there before anything goes wrong.
     pub objects: Vec<Value>,
-    pub deeds: Vec<(Deed, Pause)>,
+    pub actions: Vec<(UserAction, Pause)>,
     /// Until all that follows from the deeds has happened.
-    pub patience_s: i64,
+    pub convergence_s: i64,
     /// Whether what a dead leader had sent may arrive late: then more may be away for a moment than any leader wanted.
     pub late_writes: bool,
-    pub witness: Box<dyn Fn() -> Witness>,
+    pub invariant: Box<dyn Fn() -> Invariant>,
     /// What there is in the end; or what is not as it has to be.
-    pub end: Box<dyn Fn(&World) -> Result<String, String>>,
+    pub final_state: Box<dyn Fn(&World) -> Result<String, String>>,
     /// Takes everything away again, and nothing of these kinds is left.
-    pub last: Vec<Deed>,
-    pub gone: Vec<&'static Kind>,
+    pub cleanup: Vec<UserAction>,
+    pub cleaned_kinds: Vec<&'static Kind>,
 }
 
 /// What goes wrong in every run of a workload.
 #[derive(Debug)]
-struct Manner {
+struct WatchFaults {
     seed: u64,
     lost_per_mille: u64,
     repeated_per_mille: u64,
@@ -87,24 +87,24 @@ struct Manner {
 }
 
 struct Run {
-    end: Result<String, String>,
+    final_state: Result<String, String>,
     writes: u64,
 }
 
 /// Has the witness look at what has changed.
-struct Eye {
-    witness: Witness,
-    seen: Option<u64>,
-    broken: Result<(), String>,
+struct Monitor {
+    invariant: Invariant,
+    last_change: Option<u64>,
+    result: Result<(), String>,
 }
 
-impl Eye {
-    fn look(&mut self, world: &World) {
-        if self.broken.is_err() || self.seen == Some(world.changes()) {
+impl Monitor {
+    fn observe(&mut self, world: &World) {
+        if self.result.is_err() || self.last_change == Some(world.changes()) {
             return;
         }
-        self.seen = Some(world.changes());
-        self.broken = (self.witness)(world).and_then(|()| {
+        self.last_change = Some(world.changes());
+        self.result = (self.invariant)(world).and_then(|()| {
             bound_once(world)
                 .and_then(|()| not_overcommitted(world))
                 .map_err(|error| error.to_string())
@@ -115,42 +115,47 @@ impl Eye {
 /// Users who do one thing after the other, and try again what was refused.
 #[derive(Default)]
 struct Users {
-    refused: Vec<Deed>,
-    mistaken: Option<String>,
+    pending: Vec<UserAction>,
+    error: Option<String>,
 }
 
 impl Users {
-    fn try_one(&mut self, deed: Deed, world: &mut World) {
-        match deed.perform(world) {
+    fn attempt(&mut self, action: UserAction, world: &mut World) {
+        match action.perform(world) {
             Ok(true) => {}
-            Ok(false) => self.refused.push(deed),
-            Err(why) => self.mistaken = Some(why),
+            Ok(false) => self.pending.push(action),
+            Err(error) => self.error = Some(error),
         }
     }
 
-    fn wait(&mut self, seconds: i64, world: &mut World, eye: &mut Eye) {
+    fn wait(&mut self, seconds: i64, world: &mut World, monitor: &mut Monitor) {
         let mut left = seconds;
         while left > 0 {
-            for deed in std::mem::take(&mut self.refused) {
-                self.try_one(deed, world);
-                eye.look(world);
+            for action in std::mem::take(&mut self.pending) {
+                self.attempt(action, world);
+                monitor.observe(world);
             }
-            world.live(left.min(RETRY_S), |world| eye.look(world));
+            world.run_for(left.min(RETRY_S), |world| monitor.observe(world));
             left -= RETRY_S;
         }
     }
 }
 
-fn run(workload: &Workload, manner: &Manner, crash_after: Option<u64>, tally: &mut Tally) -> Run {
-    let mut world = World::new(manner.seed);
-    world.admits = true;
-    world.stages = true;
+fn run(
+    workload: &Workload,
+    faults: &WatchFaults,
+    crash_after: Option<u64>,
+    results: &mut Results,
+) -> Run {
+    let mut world = World::new(faults.seed);
+    world.validates = true;
+    world.admission_plugins = true;
     let tasks = workload.tasks.iter();
     let tasks = tasks.map(|(app, task)| ((*app).to_owned(), *task));
     world.machines = Some(Machines::new(tasks));
-    world.lost_per_mille = manner.lost_per_mille;
-    world.repeated_per_mille = manner.repeated_per_mille;
-    world.merged_per_mille = manner.merged_per_mille;
+    world.lost_per_mille = faults.lost_per_mille;
+    world.repeated_per_mille = faults.repeated_per_mille;
+    world.merged_per_mille = faults.merged_per_mille;
     world.late_writes = workload.late_writes;
     for namespace in NAMESPACES {
         world.add_namespace(namespace);
@@ -159,105 +164,113 @@ fn run(workload: &Workload, manner: &Manner, crash_after: Option<u64>, tally: &m
         add_node(&mut world, &format!("n{number}"), workload.cores);
     }
     let mut users = Users::default();
-    let mut eye = Eye {
-        witness: Box::new(|_| Ok(())),
-        seen: None,
-        broken: Ok(()),
+    let mut monitor = Monitor {
+        invariant: Box::new(|_| Ok(())),
+        last_change: None,
+        result: Ok(()),
     };
     for object in &workload.objects {
-        users.try_one(Deed::Create(object.clone()), &mut world);
+        users.attempt(UserAction::Create(object.clone()), &mut world);
     }
-    users.wait(2 * RETRY_S, &mut world, &mut eye);
+    users.wait(2 * RETRY_S, &mut world, &mut monitor);
 
     world.crash_after = crash_after;
     let before = world.writes;
-    eye.witness = (workload.witness)();
-    eye.seen = None;
-    eye.look(&world);
-    for (deed, pause) in &workload.deeds {
-        users.try_one(deed.clone(), &mut world);
-        eye.look(&world);
+    monitor.invariant = (workload.invariant)();
+    monitor.last_change = None;
+    monitor.observe(&world);
+    for (action, pause) in &workload.actions {
+        users.attempt(action.clone(), &mut world);
+        monitor.observe(&world);
         for _ in 0..pause.steps {
             world.step();
-            eye.look(&world);
+            monitor.observe(&world);
         }
-        users.wait(pause.seconds, &mut world, &mut eye);
+        users.wait(pause.seconds, &mut world, &mut monitor);
     }
-    users.wait(workload.patience_s, &mut world, &mut eye);
-    let end = (workload.end)(&world);
-    let rests = world.rests(QUIET_S).map_err(|error| error.to_string());
-    for deed in &workload.last {
-        users.try_one(deed.clone(), &mut world);
+    users.wait(workload.convergence_s, &mut world, &mut monitor);
+    let end = (workload.final_state)(&world);
+    let quiescent = world
+        .check_quiescent(QUIET_S)
+        .map_err(|error| error.to_string());
+    for action in &workload.cleanup {
+        users.attempt(action.clone(), &mut world);
     }
-    users.wait(LEAVE_S, &mut world, &mut eye);
+    users.wait(CLEANUP_S, &mut world, &mut monitor);
     let writes = world.writes - before;
 
     let at = crash_after.map_or("no crash".to_owned(), |at| {
         format!("a crash after write {at}")
     });
     let name = workload.name;
-    let mistaken = users.mistaken.map_or(Ok(()), Err);
-    tally.hold(&format!("{name}: the deeds of users"), mistaken);
-    tally.hold(&format!("{name} with {at}"), eye.broken);
+    let action_error = users.error.map_or(Ok(()), Err);
+    results.check(&format!("{name}: the deeds of users"), action_error);
+    results.check(&format!("{name} with {at}"), monitor.result);
     let reached = end.clone().map(drop);
-    tally.hold(&format!("{name}: the end with {at}"), reached);
+    results.check(&format!("{name}: the end with {at}"), reached);
     let left = |kind: &&&Kind| !world.all(kind).is_empty();
     let left: Vec<&str> = workload
-        .gone
+        .cleaned_kinds
         .iter()
         .filter(left)
         .map(|it| it.kind())
         .collect();
-    let gone = match left.is_empty() && users.refused.is_empty() {
+    let cleaned = match left.is_empty() && users.pending.is_empty() {
         true => Ok(()),
-        false => Err(format!("{left:?} are left, and {:?} to do", users.refused)),
+        false => Err(format!("{left:?} are left, and {:?} to do", users.pending)),
     };
-    tally.hold(&format!("{name}: nothing stays behind with {at}"), gone);
-    tally.hold(&format!("{name}: no write after the end with {at}"), rests);
+    results.check(&format!("{name}: nothing stays behind with {at}"), cleaned);
+    results.check(
+        &format!("{name}: no write after the end with {at}"),
+        quiescent,
+    );
     if crash_after.is_none() {
-        let idle = |name: &&&str| !world.authors.contains_key(**name);
-        let idle: Vec<&&str> = workload.drives.iter().filter(idle).collect();
+        let idle = |name: &&&str| !world.writes_by_controller.contains_key(**name);
+        let idle: Vec<&&str> = workload.controllers.iter().filter(idle).collect();
         let driven = match idle.is_empty() {
             true => Ok(()),
             false => Err(format!("{idle:?} had nothing to do")),
         };
-        tally.hold(&format!("{name}: its controllers are driven"), driven);
+        results.check(&format!("{name}: its controllers are driven"), driven);
     }
-    tally.count(&format!("{name}, {at}"), &world);
-    Run { end, writes }
+    results.record_run(&format!("{name}, {at}"), &world);
+    Run {
+        final_state: end,
+        writes,
+    }
 }
 
 /// Runs the workload as it is, and again with crashes.
-pub fn drive(workload: &Workload, random: &mut ChaCha8Rng, tally: &mut Tally) {
-    let manner = Manner {
+pub fn drive(workload: &Workload, random: &mut ChaCha8Rng, results: &mut Results) {
+    let faults = WatchFaults {
         seed: random.random(),
         lost_per_mille: random.random_range(0..=20),
         repeated_per_mille: random.random_range(0..=100),
         merged_per_mille: random.random_range(0..=100),
     };
-    tally.note(&format!("{}: {manner:?}", workload.name));
-    for (deed, pause) in &workload.deeds {
-        tally.note(&format!("  {deed:?}, then {pause:?}"));
+    results.log(&format!("{}: {faults:?}", workload.name));
+    for (action, pause) in &workload.actions {
+        results.log(&format!("  {action:?}, then {pause:?}"));
     }
-    let without = run(workload, &manner, None, tally);
-    let crashes = if tally.every_crash {
+    let baseline = run(workload, &faults, None, results);
+    let crashes = if results.every_crash {
         u64::MAX
-    } else if tally.is_search {
+    } else if results.is_search {
         4 * CRASHES
     } else {
         CRASHES
     };
-    let stride = (without.writes / crashes).max(1);
+    let stride = (baseline.writes / crashes).max(1);
     let mut write = random.random_range(1..=stride);
-    while write <= without.writes && !tally.has_enough() {
-        let crashed = run(workload, &manner, Some(write), tally);
-        if let (Ok(one), Ok(other)) = (&without.end, &crashed.end) {
+    while write <= baseline.writes && !results.should_stop() {
+        let crashed = run(workload, &faults, Some(write), results);
+        if let (Ok(one), Ok(other)) = (&baseline.final_state, &crashed.final_state) {
             let same = match one == other {
                 true => Ok(()),
                 false => Err(format!("{other} and not {one}")),
             };
             let property = format!("{}: the same end after write {write}", workload.name);
-            tally.hold(&property, same);
+            results.check(&property, same);
         }
         write += stride;
     }

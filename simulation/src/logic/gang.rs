@@ -7,13 +7,13 @@ use trireme_check::gang::all_or_none;
 use trireme_model::kinds;
 use trireme_reference_model::cluster::World;
 
-use super::deed::Deed;
-use super::drive::{Pause, Workload, watch};
-use super::seen;
+use super::action::UserAction;
+use super::drive::{Pause, Workload, invariant};
+use super::observe;
 
 const GROUP: &str = "train";
 const PODS: [&str; 3] = ["one", "two", "three"];
-const LEAST: i64 = 3;
+const MIN_COUNT: i64 = 3;
 
 fn pod(name: &str, cpu: &str, more: Value) -> Value {
     let mut pod = json!({
@@ -37,11 +37,11 @@ fn placed(world: &World) -> i64 {
         .count() as i64
 }
 
-fn end(world: &World) -> Result<String, String> {
+fn check_final_state(world: &World) -> Result<String, String> {
     let group = world.get(kinds::POD_GROUP, "default", GROUP);
     let condition = group.map(|it| &it["status"]["conditions"][0]["status"]);
-    let ready = seen::ready(world, GROUP);
-    match ready == LEAST && condition.is_some_and(|it| it == "True") {
+    let ready = observe::ready(world, GROUP);
+    match ready == MIN_COUNT && condition.is_some_and(|it| it == "True") {
         true => Ok(format!("{ready} pods have come together")),
         false => Err(format!(
             "{ready} pods are ready, and the group says {condition:?}"
@@ -53,42 +53,42 @@ pub fn placed_together(random: &mut ChaCha8Rng) -> Workload {
     let group = json!({
         "apiVersion": "scheduling.k8s.io/v1alpha2", "kind": "PodGroup",
         "metadata": {"name": GROUP, "namespace": "default"},
-        "spec": {"schedulingPolicy": {"gang": {"minCount": LEAST}}},
+        "spec": {"schedulingPolicy": {"gang": {"minCount": MIN_COUNT}}},
     });
     let created = PODS.map(|name| {
         let more = json!({"schedulingGroup": {"podGroupName": GROUP}});
-        Deed::Create(pod(name, "1", more))
+        UserAction::Create(pod(name, "1", more))
     });
-    let deleted = PODS.map(|name| Deed::Delete(kinds::POD, name));
+    let deleted = PODS.map(|name| UserAction::Delete(kinds::POD, name));
     // They leave room for two.
-    let freed = Deed::Delete(kinds::POD, "large");
-    let deeds = created.into_iter().chain([freed]);
+    let freed = UserAction::Delete(kinds::POD, "large");
+    let actions = created.into_iter().chain([freed]);
     Workload {
         name: "pods that come together",
-        drives: &["pod-group-controller"],
+        controllers: &["pod-group-controller"],
         nodes: 2,
         cores: "2",
         tasks: Vec::new(),
         objects: vec![group, pod("large", "2", json!({}))],
-        deeds: deeds
-            .map(|deed| (deed, Pause::steps(random.random_range(0..=30))))
+        actions: actions
+            .map(|action| (action, Pause::steps(random.random_range(0..=30))))
             .collect(),
-        patience_s: 60,
+        convergence_s: 60,
         late_writes: false,
-        witness: watch(|world| {
+        invariant: invariant(|world| {
             // A leader that dies half way has given nodes to some; the next goes on.
-            let is_whole = world.crashes == 0 && world.crash_after != Some(0);
+            let no_crash = world.crashes == 0 && world.crash_after != Some(0);
             let left = world.get(kinds::POD_GROUP, "default", GROUP).is_some();
-            match is_whole && left {
-                true => all_or_none(placed(world), LEAST).map_err(|it| it.to_string()),
+            match no_crash && left {
+                true => all_or_none(placed(world), MIN_COUNT).map_err(|it| it.to_string()),
                 false => Ok(()),
             }
         }),
-        end: Box::new(end),
-        last: [Deed::Delete(kinds::POD_GROUP, GROUP)]
+        final_state: Box::new(check_final_state),
+        cleanup: [UserAction::Delete(kinds::POD_GROUP, GROUP)]
             .into_iter()
             .chain(deleted)
             .collect(),
-        gone: vec![kinds::POD_GROUP, kinds::POD],
+        cleaned_kinds: vec![kinds::POD_GROUP, kinds::POD],
     }
 }

@@ -10,13 +10,13 @@ use trireme_mesh::conditions::plan;
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{Machines, World};
 
-use super::Tally;
-use super::deed::{CORES, Deed, add_node};
+use super::Results;
+use super::action::{CORES, UserAction, add_node};
 
 /// Looks at the newest objects after which everything has to be said.
-const LOOKS: u32 = 4;
+const MAX_RECONCILES: u32 = 4;
 
-fn ingress(name: &str, class: Option<&str>) -> Deed {
+fn ingress(name: &str, class: Option<&str>) -> UserAction {
     let mut ingress = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
         "metadata": {"name": name, "namespace": "default"},
@@ -28,7 +28,7 @@ fn ingress(name: &str, class: Option<&str>) -> Deed {
     if let Some(class) = class {
         ingress["spec"]["ingressClassName"] = class.into();
     }
-    Deed::Create(ingress)
+    UserAction::Create(ingress)
 }
 
 /// What a server knows of the mesh.
@@ -49,18 +49,24 @@ fn addresses(object: &Value) -> Vec<&str> {
     points.filter_map(|it| it["ip"].as_str()).collect()
 }
 
-fn all_said(world: &World) -> Result<(), String> {
-    let entrance = world.get(kinds::SERVICE, "istio-system", "istio-ingressgateway");
-    let reached = entrance.map(addresses).unwrap_or_default();
+fn check_statuses(world: &World) -> Result<(), String> {
+    let gateway = world.get(kinds::SERVICE, "istio-system", "istio-ingressgateway");
+    let gateway_addresses = gateway.map(addresses).unwrap_or_default();
     for ingress in world.all(kinds::INGRESS) {
         let name = meta::name(ingress);
-        let wanted: &[&str] = if name == "foreign" { &[] } else { &reached };
+        let wanted: &[&str] = if name == "foreign" {
+            &[]
+        } else {
+            &gateway_addresses
+        };
         if addresses(ingress) != wanted {
-            let said = addresses(ingress);
-            return Err(format!("{name} says {said:?} and is reached at {wanted:?}"));
+            let actual = addresses(ingress);
+            return Err(format!(
+                "{name} says {actual:?} and is reached at {wanted:?}"
+            ));
         }
     }
-    match reached.is_empty() {
+    match gateway_addresses.is_empty() {
         true => Err("the gateway has no address".to_owned()),
         false => Ok(()),
     }
@@ -73,7 +79,7 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
     for node in ["n1", "n2", "n3"] {
         add_node(world, node, CORES);
     }
-    let entrance = json!({
+    let gateway = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "istio-ingressgateway", "namespace": "istio-system"},
         "spec": {"type": "LoadBalancer", "selector": {"app": "gateway"}, "ports": [{"port": 80}]},
@@ -82,34 +88,34 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
         "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "metadata": {"name": "foreign"},
         "spec": {"controller": "example.com/ingress"},
     });
-    let deeds = [
-        Deed::Create(entrance),
-        Deed::Create(foreign),
+    let actions = [
+        UserAction::Create(gateway),
+        UserAction::Create(foreign),
         ingress("shop", None),
         ingress("foreign", Some("foreign")),
         // Its address goes with it.
-        Deed::CutOff("n1"),
+        UserAction::Partition("n1"),
         ingress("blog", None),
-        Deed::Delete(kinds::INGRESS, "shop"),
+        UserAction::Delete(kinds::INGRESS, "shop"),
         ingress("shop", None),
     ];
-    for deed in deeds {
-        deed.perform(world)?;
+    for action in actions {
+        action.perform(world)?;
         for _ in 0..random.random_range(0..=30) {
             world.step();
         }
         let before = mesh(world)?;
-        world.live(random.random_range(0..=15), |_| {});
+        world.run_for(random.random_range(0..=15), |_| {});
         // A leader that dies has written a part of it.
         let written = random.random_range(0..=2);
-        world.follow(&plan(&before, world.now), written);
+        world.execute_external_plan(&plan(&before, world.now), written);
     }
-    world.live(20, |_| {});
-    for _ in 0..LOOKS {
+    world.run_for(20, |_| {});
+    for _ in 0..MAX_RECONCILES {
         let due = plan(&mesh(world)?, world.now);
-        world.follow(&due, usize::MAX);
+        world.execute_external_plan(&due, usize::MAX);
     }
-    all_said(world)?;
+    check_statuses(world)?;
     let more = plan(&mesh(world)?, world.now);
     match more.is_empty() {
         true => Ok(()),
@@ -117,12 +123,12 @@ fn run(random: &mut ChaCha8Rng, world: &mut World) -> Result<(), String> {
     }
 }
 
-pub fn announced(random: &mut ChaCha8Rng, tally: &mut Tally) {
+pub fn check_ingress_status(random: &mut ChaCha8Rng, results: &mut Results) {
     let mut world = World::new(random.random());
-    world.admits = true;
-    world.stages = true;
+    world.validates = true;
+    world.admission_plugins = true;
     world.machines = Some(Machines::default());
-    let said = run(random, &mut world);
-    tally.hold("Ingresses say where they are reached", said);
-    tally.count("Ingresses", &world);
+    let actual = run(random, &mut world);
+    results.check("Ingresses say where they are reached", actual);
+    results.record_run("Ingresses", &world);
 }

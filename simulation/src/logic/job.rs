@@ -5,19 +5,20 @@ use std::collections::BTreeMap;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_check::completion::{
-    Limits, Progress, Verdict, alone, counted_once, indexes_alone, is_final, one_a_time, within,
+use trireme_check::job::{
+    Limits, Progress, Verdict, counted_once, is_final, no_concurrent_jobs, one_job_per_schedule,
+    unique_indexes, within,
 };
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{Task, World};
 
-use super::deed::{CORES, Deed};
-use super::drive::{Pause, Workload, watch};
-use super::seen;
+use super::action::{CORES, UserAction};
+use super::drive::{Pause, Workload, invariant};
+use super::observe;
 
 const JOB: &str = "sum";
 /// Nobody gives up after fewer failures than this.
-const FOR_EVER: i64 = 1_000;
+const UNLIMITED_BACKOFF: i64 = 1_000;
 
 fn job(more: Value) -> Value {
     let mut job = json!({
@@ -37,23 +38,23 @@ fn job(more: Value) -> Value {
 fn workload(name: &'static str, job: Value, task: Task) -> Workload {
     Workload {
         name,
-        drives: &["job-controller", "ttl-after-finished-controller"],
+        controllers: &["job-controller", "ttl-after-finished-controller"],
         nodes: 2,
         cores: CORES,
         tasks: vec![(JOB, task)],
         objects: Vec::new(),
-        deeds: vec![(Deed::Create(job), Pause::steps(0))],
-        patience_s: 300,
+        actions: vec![(UserAction::Create(job), Pause::steps(0))],
+        convergence_s: 300,
         late_writes: true,
-        witness: watch(|_| Ok(())),
-        end: Box::new(|_| Ok(String::new())),
+        invariant: invariant(|_| Ok(())),
+        final_state: Box::new(|_| Ok(String::new())),
         // Its pods go with it.
-        last: vec![Deed::Change(
+        cleanup: vec![UserAction::Patch(
             kinds::JOB,
             JOB,
             json!({"spec": {"ttlSecondsAfterFinished": 5}}),
         )],
-        gone: vec![kinds::JOB, kinds::POD],
+        cleaned_kinds: vec![kinds::JOB, kinds::POD],
     }
 }
 
@@ -61,7 +62,7 @@ fn workload(name: &'static str, job: Value, task: Task) -> Workload {
 fn outcome(world: &World) -> Result<String, String> {
     let job = world.get(kinds::JOB, "default", JOB);
     let job = job.ok_or_else(|| "the Job is gone".to_owned())?;
-    let progress = seen::progress(world, JOB).unwrap_or_default();
+    let progress = observe::progress(world, JOB).unwrap_or_default();
     let Progress {
         succeeded,
         failed,
@@ -69,7 +70,7 @@ fn outcome(world: &World) -> Result<String, String> {
         verdict,
         ..
     } = progress;
-    if !seen::is_over(job) {
+    if !observe::is_finished(job) {
         let status = &job["status"];
         return Err(format!("the Job has not ended: {status}"));
     }
@@ -85,7 +86,7 @@ fn outcome(world: &World) -> Result<String, String> {
     })
 }
 
-fn ends(wanted: String) -> Box<dyn Fn(&World) -> Result<String, String>> {
+fn expect_outcome(wanted: String) -> Box<dyn Fn(&World) -> Result<String, String>> {
     Box::new(move |world| {
         let found = outcome(world)?;
         match found == wanted {
@@ -118,8 +119,8 @@ pub fn counted(random: &mut ChaCha8Rng) -> Workload {
         back_off,
     };
     let mut before = None;
-    workload.witness = watch(move |world| {
-        let Some(progress) = seen::progress(world, JOB) else {
+    workload.invariant = invariant(move |world| {
+        let Some(progress) = observe::progress(world, JOB) else {
             return Ok(());
         };
         let found = within(&progress, &limits).and_then(|()| is_final(before, progress.verdict));
@@ -128,7 +129,7 @@ pub fn counted(random: &mut ChaCha8Rng) -> Workload {
     });
     // Each index has its own failures.
     let all = i64::from(failures) * if is_indexed { completions } else { 1 };
-    workload.end = ends(match all > back_off {
+    workload.final_state = expect_outcome(match all > back_off {
         true => "failed".to_owned(),
         false => format!("complete, {completions} ended well, {all} failed"),
     });
@@ -149,32 +150,32 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
         failures: 0,
     };
     let mut workload = workload("a Job on lost nodes", object, task);
-    workload.drives = &[
+    workload.controllers = &[
         "job-controller",
         "node-lifecycle-controller",
         "ttl-after-finished-controller",
     ];
     workload.nodes = 3;
-    workload.deeds.extend([
-        (Deed::CutOff("n1"), Pause::seconds(40)),
-        (Deed::BringBack("n1"), Pause::seconds(10)),
-        (Deed::PowerOff("n2"), Pause::seconds(40)),
-        (Deed::Remove("n2"), Pause::seconds(100)),
-        (Deed::BringBack("n2"), Pause::seconds(10)),
+    workload.actions.extend([
+        (UserAction::Partition("n1"), Pause::seconds(40)),
+        (UserAction::Reconnect("n1"), Pause::seconds(10)),
+        (UserAction::PowerOff("n2"), Pause::seconds(40)),
+        (UserAction::RemoveNode("n2"), Pause::seconds(100)),
+        (UserAction::Reconnect("n2"), Pause::seconds(10)),
     ]);
-    workload.witness = watch(|world| {
+    workload.invariant = invariant(|world| {
         let running = world.running().filter(|it| it.pod.name.starts_with("sum-"));
-        let alone = indexes_alone(running.filter_map(|it| it.index()));
-        let progress = seen::progress(world, JOB).unwrap_or_default();
+        let alone = unique_indexes(running.filter_map(|it| it.index()));
+        let progress = observe::progress(world, JOB).unwrap_or_default();
         let found = alone.and_then(|()| counted_once(&progress));
         found.map_err(|it| it.to_string())
     });
-    workload.end = ends(format!("complete, {completions} ended well, 0 failed"));
+    workload.final_state = expect_outcome(format!("complete, {completions} ended well, 0 failed"));
     workload
 }
 
 /// Users hold the Job up, let it go on, and change how many of its pods run at a time.
-pub fn held_up(random: &mut ChaCha8Rng) -> Workload {
+pub fn suspended(random: &mut ChaCha8Rng) -> Workload {
     let completions = 3;
     let object = job(json!({"completions": completions, "parallelism": 2}));
     let task = Task {
@@ -182,13 +183,13 @@ pub fn held_up(random: &mut ChaCha8Rng) -> Workload {
         failures: 0,
     };
     let mut workload = workload("a Job that is held up", object, task);
-    let spec = |spec: Value| Deed::Change(kinds::JOB, JOB, json!({"spec": spec}));
+    let spec = |spec: Value| UserAction::Patch(kinds::JOB, JOB, json!({"spec": spec}));
     let pause = |random: &mut ChaCha8Rng| Pause {
         steps: random.random_range(0..=60),
         seconds: random.random_range(0..=20),
     };
-    workload.deeds[0].1 = pause(random);
-    workload.deeds.extend([
+    workload.actions[0].1 = pause(random);
+    workload.actions.extend([
         (spec(json!({"suspend": true})), pause(random)),
         (
             spec(json!({"suspend": false, "parallelism": 3})),
@@ -199,17 +200,17 @@ pub fn held_up(random: &mut ChaCha8Rng) -> Workload {
     let limits = Limits {
         completions: Some(completions),
         parallelism: 3,
-        back_off: FOR_EVER,
+        back_off: UNLIMITED_BACKOFF,
     };
-    workload.witness = watch(move |world| {
-        let progress = seen::progress(world, JOB).unwrap_or_default();
+    workload.invariant = invariant(move |world| {
+        let progress = observe::progress(world, JOB).unwrap_or_default();
         within(&progress, &limits).map_err(|it| it.to_string())
     });
-    workload.end = Box::new(move |world| {
+    workload.final_state = Box::new(move |world| {
         let job = world.get(kinds::JOB, "default", JOB);
         let job = job.ok_or_else(|| "the Job is gone".to_owned())?;
-        let succeeded = seen::number(job, "/status/succeeded");
-        match seen::is_over(job) && succeeded == completions {
+        let succeeded = observe::number(job, "/status/succeeded");
+        match observe::is_finished(job) && succeeded == completions {
             true => Ok(format!("{succeeded} ended well")),
             false => Err(format!("the Job is not complete: {}", job["status"])),
         }
@@ -218,7 +219,7 @@ pub fn held_up(random: &mut ChaCha8Rng) -> Workload {
 }
 
 /// A Job each minute, longer or shorter than that, as its policy has it.
-pub fn recurring(random: &mut ChaCha8Rng) -> Workload {
+pub fn cron_job(random: &mut ChaCha8Rng) -> Workload {
     let policies = ["Allow", "Forbid", "Replace"];
     let policy = policies[random.random_range(0..policies.len())];
     let seconds = [20, 90][random.random_range(0..2)];
@@ -246,7 +247,7 @@ pub fn recurring(random: &mut ChaCha8Rng) -> Workload {
     };
     Workload {
         name: "a CronJob",
-        drives: &[
+        controllers: &[
             "cronjob-controller",
             "job-controller",
             "generic-garbage-collector",
@@ -261,39 +262,39 @@ pub fn recurring(random: &mut ChaCha8Rng) -> Workload {
             },
         )],
         objects: Vec::new(),
-        deeds: vec![
-            (Deed::Create(cron), Pause::seconds(200)),
+        actions: vec![
+            (UserAction::Create(cron), Pause::seconds(200)),
             (
-                Deed::Change(kinds::CRON_JOB, "tidy", suspend),
+                UserAction::Patch(kinds::CRON_JOB, "tidy", suspend),
                 Pause::seconds(0),
             ),
         ],
-        patience_s: 150,
+        convergence_s: 150,
         late_writes: true,
-        witness: watch(move |world| {
+        invariant: invariant(move |world| {
             let jobs = world.all(kinds::JOB).into_iter();
-            let open = jobs.filter(|it| !seen::is_over(it));
+            let open = jobs.filter(|it| !observe::is_finished(it));
             let open = open.filter(|it| meta::deletion_timestamp(it).is_none());
             let open: Vec<String> = open.map(|it| meta::name(it).to_owned()).collect();
-            let found = one_a_time(&mut seen_jobs, &seen::uids(world, kinds::JOB));
+            let found = one_job_per_schedule(&mut seen_jobs, &observe::uids(world, kinds::JOB));
             let found = found.and_then(|()| match policy {
                 "Allow" => Ok(()),
-                _ => alone(open),
+                _ => no_concurrent_jobs(open),
             });
             found.map_err(|it| it.to_string())
         }),
-        end: Box::new(move |world| {
+        final_state: Box::new(move |world| {
             let jobs = world.all(kinds::JOB);
-            let over = jobs.iter().filter(|it| seen::is_over(it)).count();
-            match over == kept && jobs.len() == kept {
+            let finished = jobs.iter().filter(|it| observe::is_finished(it)).count();
+            match finished == kept && jobs.len() == kept {
                 true => Ok(format!("{kept} Jobs are kept")),
                 false => Err(format!(
-                    "{over} of {} Jobs have ended; wanted {kept}",
+                    "{finished} of {} Jobs have ended; wanted {kept}",
                     jobs.len()
                 )),
             }
         }),
-        last: vec![Deed::Delete(kinds::CRON_JOB, "tidy")],
-        gone: vec![kinds::CRON_JOB, kinds::JOB, kinds::POD],
+        cleanup: vec![UserAction::Delete(kinds::CRON_JOB, "tidy")],
+        cleaned_kinds: vec![kinds::CRON_JOB, kinds::JOB, kinds::POD],
     }
 }

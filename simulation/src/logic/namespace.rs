@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::World;
 
-use super::deed::{CORES, Deed};
-use super::drive::{Pause, Workload, watch};
+use super::action::{CORES, UserAction};
+use super::drive::{Pause, Workload, invariant};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// 2030-01-01T01:30:00Z.
-const EVENT_END_S: i64 = 1_893_461_400;
+const EVENT_EXPIRY_S: i64 = 1_893_461_400;
 
 fn service(name: &str, spec: &Value) -> Value {
     let mut service = json!({
@@ -25,7 +25,7 @@ fn service(name: &str, spec: &Value) -> Value {
     service
 }
 
-fn definition(plural: &str, kind: &str) -> Value {
+fn crd(plural: &str, kind: &str) -> Value {
     let names = json!({
         "plural": plural, "singular": kind.to_lowercase(), "kind": kind, "listKind": format!("{kind}List"),
         "shortNames": ["x"],
@@ -113,8 +113,8 @@ fn objects() -> Vec<Value> {
                 "volumes": [{"name": "own", "ephemeral": {"volumeClaimTemplate": claim}}],
             },
         }),
-        definition("tabs", "Tab"),
-        definition("tubs", "Tub"),
+        crd("tabs", "Tab"),
+        crd("tubs", "Tub"),
         json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "guest"}}),
         json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "visitor", "namespace": "guest"},
@@ -132,27 +132,27 @@ fn endpoints(world: &World, service: &str) -> usize {
     ready.count()
 }
 
-fn end(world: &World) -> Result<String, String> {
+fn check_final_state(world: &World) -> Result<String, String> {
     let count = |object: Option<&Value>, list: &str| {
         let list = object.and_then(|it| it.pointer(list)?.as_array());
         list.map_or(0, Vec::len)
     };
-    let entrance = world.get(kinds::SERVICE, "default", "entrance");
+    let load_balancer = world.get(kinds::SERVICE, "default", "entrance");
     let reader = world.get(kinds::CLUSTER_ROLE, "", "reader");
     let is_there = |kind, name| usize::from(world.get(kind, "default", name).is_some());
     let guests = world.all(kinds::POD).into_iter();
     let guests = guests.filter(|it| meta::namespace(it) == "guest").count();
     let guest = world.get(kinds::NAMESPACE, "", "guest");
-    let definitions = world.all(kinds::CUSTOM_RESOURCE_DEFINITION).into_iter();
+    let crds = world.all(kinds::CUSTOM_RESOURCE_DEFINITION).into_iter();
     let lost = world.get(kinds::FLOW_SCHEMA, "", "lost");
     let lost = lost.is_some_and(|it| it["status"]["conditions"][0]["status"] == "True");
-    let named = definitions.filter(|it| it["status"]["acceptedNames"]["shortNames"][0] == "x");
+    let named = crds.filter(|it| it["status"]["acceptedNames"]["shortNames"][0] == "x");
     let found = [
         ("pods of the Service", endpoints(world, "web"), 3),
         ("addresses written by hand", endpoints(world, "outside"), 1),
         (
             "entrances",
-            count(entrance, "/status/loadBalancer/ingress"),
+            count(load_balancer, "/status/loadBalancer/ingress"),
             2,
         ),
         ("rules of the reader", count(reader, "/rules"), 0),
@@ -189,12 +189,12 @@ fn end(world: &World) -> Result<String, String> {
     }
 }
 
-pub fn kept(random: &mut ChaCha8Rng) -> Workload {
+pub fn resources(random: &mut ChaCha8Rng) -> Workload {
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=40));
     let replicas = json!({"spec": {"replicas": 3}});
     Workload {
         name: "all that a namespace has",
-        drives: &[
+        controllers: &[
             "clusterrole-aggregation-controller",
             "customresource-cleanup-controller",
             "customresourcedefinition-controller",
@@ -217,34 +217,40 @@ pub fn kept(random: &mut ChaCha8Rng) -> Workload {
         cores: CORES,
         tasks: Vec::new(),
         objects: objects(),
-        deeds: vec![
-            (Deed::CutOff("n1"), Pause::seconds(30)),
-            (Deed::BringBack("n1"), steps(random)),
+        actions: vec![
+            (UserAction::Partition("n1"), Pause::seconds(30)),
+            (UserAction::Reconnect("n1"), steps(random)),
             (
-                Deed::Change(kinds::REPLICATION_CONTROLLER, "web", replicas),
+                UserAction::Patch(kinds::REPLICATION_CONTROLLER, "web", replicas),
                 steps(random),
             ),
-            (Deed::Delete(kinds::POD, "scratch"), steps(random)),
-            (Deed::Delete(kinds::CLUSTER_ROLE, "pods"), steps(random)),
+            (UserAction::Delete(kinds::POD, "scratch"), steps(random)),
             (
-                Deed::Delete(kinds::CUSTOM_RESOURCE_DEFINITION, "tabs.example.com"),
+                UserAction::Delete(kinds::CLUSTER_ROLE, "pods"),
                 steps(random),
             ),
-            (Deed::Delete(kinds::SERVICE_ACCOUNT, "robot"), steps(random)),
-            (Deed::Delete(kinds::NAMESPACE, "guest"), steps(random)),
+            (
+                UserAction::Delete(kinds::CUSTOM_RESOURCE_DEFINITION, "tabs.example.com"),
+                steps(random),
+            ),
+            (
+                UserAction::Delete(kinds::SERVICE_ACCOUNT, "robot"),
+                steps(random),
+            ),
+            (UserAction::Delete(kinds::NAMESPACE, "guest"), steps(random)),
         ],
-        patience_s: 40,
+        convergence_s: 40,
         late_writes: true,
-        witness: watch(|_| Ok(())),
-        end: Box::new(end),
-        last: vec![
-            Deed::Delete(kinds::REPLICATION_CONTROLLER, "web"),
-            Deed::Delete(kinds::SERVICE, "web"),
-            Deed::Delete(kinds::SERVICE, "entrance"),
-            Deed::Delete(kinds::SERVICE, "outside"),
-            Deed::Delete(kinds::ENDPOINTS, "outside"),
+        invariant: invariant(|_| Ok(())),
+        final_state: Box::new(check_final_state),
+        cleanup: vec![
+            UserAction::Delete(kinds::REPLICATION_CONTROLLER, "web"),
+            UserAction::Delete(kinds::SERVICE, "web"),
+            UserAction::Delete(kinds::SERVICE, "entrance"),
+            UserAction::Delete(kinds::SERVICE, "outside"),
+            UserAction::Delete(kinds::ENDPOINTS, "outside"),
         ],
-        gone: vec![
+        cleaned_kinds: vec![
             kinds::REPLICATION_CONTROLLER,
             kinds::POD,
             kinds::ENDPOINT_SLICE,
@@ -256,7 +262,7 @@ pub fn kept(random: &mut ChaCha8Rng) -> Workload {
 
 /// What nobody needs any more after an hour: an event, counted from the second time that it happens; a certificate's request,
 /// which is signed before; a token, and what it has signed.
-pub fn forgotten(random: &mut ChaCha8Rng) -> Workload {
+pub fn expiring(random: &mut ChaCha8Rng) -> Workload {
     let event = json!({
         "apiVersion": "v1", "kind": "Event", "metadata": {"name": "old", "namespace": "default"},
         "involvedObject": {"kind": "Pod", "namespace": "default", "name": "web"},
@@ -288,7 +294,7 @@ pub fn forgotten(random: &mut ChaCha8Rng) -> Workload {
     };
     Workload {
         name: "what is old",
-        drives: &[
+        controllers: &[
             "bootstrap-signer-controller",
             "certificatesigningrequest-cleaner-controller",
             "certificatesigningrequest-signing-controller",
@@ -300,20 +306,20 @@ pub fn forgotten(random: &mut ChaCha8Rng) -> Workload {
         tasks: Vec::new(),
         objects: vec![event, token, signed, request],
         // The event is there until half past one.
-        deeds: vec![
-            (Deed::Approve("eve"), Pause::steps(until.steps)),
-            (Deed::Change(kinds::EVENT, "old", again), until),
+        actions: vec![
+            (UserAction::Approve("eve"), Pause::steps(until.steps)),
+            (UserAction::Patch(kinds::EVENT, "old", again), until),
         ],
-        patience_s: 200,
+        convergence_s: 200,
         late_writes: true,
-        witness: watch(|world| {
-            let is_due = world.now.as_second() >= EVENT_END_S;
+        invariant: invariant(|world| {
+            let is_due = world.now.as_second() >= EVENT_EXPIRY_S;
             match is_due || world.get(kinds::EVENT, "default", "old").is_some() {
                 true => Ok(()),
                 false => Err(format!("the event is gone at {}", world.now)),
             }
         }),
-        end: Box::new(|world| {
+        final_state: Box::new(|world| {
             let old = [
                 kinds::EVENT,
                 kinds::SECRET,
@@ -324,7 +330,7 @@ pub fn forgotten(random: &mut ChaCha8Rng) -> Workload {
                 left => Err(format!("{left:?} objects are left")),
             }
         }),
-        last: Vec::new(),
-        gone: vec![kinds::EVENT],
+        cleanup: Vec::new(),
+        cleaned_kinds: vec![kinds::EVENT],
     }
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde_json::Value;
-use trireme_check::completion::{Progress, Verdict};
-use trireme_check::coverage::Place;
-use trireme_check::identity::{Member, Running};
+use trireme_check::daemonset::NodePods;
+use trireme_check::job::{Progress, Verdict};
+use trireme_check::statefulset::{Member, Running};
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{World, is_ready};
 
@@ -18,7 +18,7 @@ pub fn number(object: &Value, pointer: &str) -> i64 {
 }
 
 /// Whether a pod runs no more.
-pub fn has_ended(pod: &Value) -> bool {
+pub fn is_terminated(pod: &Value) -> bool {
     pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed"
 }
 
@@ -32,7 +32,7 @@ pub fn pods<'a>(world: &'a World, app: &str) -> Vec<&'a Value> {
 /// Those that are to run: nobody has told them to go, and they have not ended.
 pub fn active<'a>(world: &'a World, app: &str) -> Vec<&'a Value> {
     let mut pods = pods(world, app);
-    pods.retain(|pod| meta::deletion_timestamp(pod).is_none() && !has_ended(pod));
+    pods.retain(|pod| meta::deletion_timestamp(pod).is_none() && !is_terminated(pod));
     pods
 }
 
@@ -44,13 +44,13 @@ pub fn ready(world: &World, app: &str) -> i64 {
 /// Names of pods with the image that each has, and whether it serves.
 pub fn state(world: &World, app: &str) -> String {
     let pods = pods(world, app).into_iter();
-    let shown = pods.map(|pod| {
+    let descriptions = pods.map(|pod| {
         let image = pod["spec"]["containers"][0]["image"].as_str();
         let ready = if is_ready(pod) { "ready" } else { "not ready" };
         let name = meta::name(pod);
         format!("{name} {} {ready}", image.unwrap_or_default())
     });
-    shown.collect::<Vec<_>>().join(", ")
+    descriptions.collect::<Vec<_>>().join(", ")
 }
 
 /// What runs on nodes of the pods whose names begin so.
@@ -71,57 +71,57 @@ pub fn members(world: &World, app: &str) -> Vec<Member> {
         Some(Member {
             index: meta::label(pod, INDEX)?.parse().ok()?,
             uid: meta::uid(pod).to_owned(),
-            serves: is_ready(pod) && meta::deletion_timestamp(pod).is_none(),
+            available: is_ready(pod) && meta::deletion_timestamp(pod).is_none(),
         })
     });
     members.collect()
 }
 
 /// The pods of a DaemonSet by the nodes that they are for; every node is there.
-pub fn places(world: &World, app: &str) -> BTreeMap<String, Place> {
+pub fn pods_per_node(world: &World, app: &str) -> BTreeMap<String, NodePods> {
     let nodes = world.all(kinds::NODE).into_iter();
-    let nodes = nodes.map(|node| (meta::name(node).to_owned(), Place::default()));
-    let mut places: BTreeMap<String, Place> = nodes.collect();
+    let nodes = nodes.map(|node| (meta::name(node).to_owned(), NodePods::default()));
+    let mut per_node: BTreeMap<String, NodePods> = nodes.collect();
     for pod in active(world, app) {
         let bound = pod["spec"]["nodeName"].as_str();
         let node = bound.or_else(|| pod.pointer(NODE_OF_DAEMON)?.as_str());
-        if let Some(place) = node.and_then(|node| places.get_mut(node)) {
-            place.pods += 1;
-            place.ready += i64::from(is_ready(pod));
+        if let Some(counts) = node.and_then(|node| per_node.get_mut(node)) {
+            counts.pods += 1;
+            counts.ready += i64::from(is_ready(pod));
         }
     }
-    places
+    per_node
 }
 
-fn holds(job: &Value, condition: &str) -> bool {
+fn has_condition(job: &Value, condition: &str) -> bool {
     let conditions = job["status"]["conditions"].as_array();
     let mut conditions = conditions.into_iter().flatten();
     conditions.any(|it| it["type"] == condition && it["status"] == "True")
 }
 
 /// Whether a Job has ended.
-pub fn is_over(job: &Value) -> bool {
-    holds(job, "Complete") || holds(job, "Failed")
+pub fn is_finished(job: &Value) -> bool {
+    has_condition(job, "Complete") || has_condition(job, "Failed")
 }
 
 /// How far a Job is; nothing where there is none.
 pub fn progress(world: &World, name: &str) -> Option<Progress> {
     let job = world.get(kinds::JOB, "default", name)?;
-    let noted = |how: &str| {
-        let noted = job["status"]["uncountedTerminatedPods"][how].as_array();
-        noted.map_or(0, Vec::len) as i64
+    let uncounted = |how: &str| {
+        let uncounted = job["status"]["uncountedTerminatedPods"][how].as_array();
+        uncounted.map_or(0, Vec::len) as i64
     };
     let machines = world.machines.as_ref();
-    let verdict = if holds(job, "SuccessCriteriaMet") {
+    let verdict = if has_condition(job, "SuccessCriteriaMet") {
         Some(Verdict::Complete)
-    } else if holds(job, "FailureTarget") {
+    } else if has_condition(job, "FailureTarget") {
         Some(Verdict::Failed)
     } else {
         None
     };
     Some(Progress {
-        succeeded: number(job, "/status/succeeded") + noted("succeeded"),
-        failed: number(job, "/status/failed") + noted("failed"),
+        succeeded: number(job, "/status/succeeded") + uncounted("succeeded"),
+        failed: number(job, "/status/failed") + uncounted("failed"),
         active: active(world, name).len() as i64,
         done: machines.map_or(0, |it| it.successes(name)),
         verdict,

@@ -6,13 +6,13 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 use trireme_model::{kinds, metallb};
 use trireme_reference_model::cluster::World;
-use trireme_reference_model::cluster::invariants::addresses_are_single;
+use trireme_reference_model::cluster::invariants::addresses_are_unique;
 
-use super::deed::{CORES, Deed};
-use super::drive::{Pause, Workload, watch};
+use super::action::{CORES, UserAction};
+use super::drive::{Pause, Workload, invariant};
 
 /// The first two go, so that others get their addresses.
-const BALANCED: [&str; 6] = ["first", "second", "third", "fourth", "fifth", "sixth"];
+const LOAD_BALANCERS: [&str; 6] = ["first", "second", "third", "fourth", "fifth", "sixth"];
 
 fn service(name: &str, spec: Value) -> Value {
     json!({
@@ -21,21 +21,27 @@ fn service(name: &str, spec: Value) -> Value {
     })
 }
 
-fn end(world: &World, addresses: usize) -> Result<String, String> {
+fn check_final_state(world: &World, addresses: usize) -> Result<String, String> {
     let services = world.all(kinds::SERVICE).into_iter();
-    let served = services.filter(|it| !metallb::held(it).is_empty()).count();
-    let astray = world.get(kinds::SERVICE, "default", "astray");
-    let conditions = astray.map(|it| &it["status"]["conditions"]);
+    let served = services
+        .filter(|it| !metallb::allocated_ips(it).is_empty())
+        .count();
+    let no_backends = world.get(kinds::SERVICE, "default", "astray");
+    let conditions = no_backends.map(|it| &it["status"]["conditions"]);
     if served != addresses {
         return Err(format!(
             "{served} Services have one of {addresses} addresses"
         ));
     }
-    let shown = world.all(kinds::IP_ADDRESS).into_iter();
-    let owners: Vec<&Value> = shown.map(|it| &it["spec"]["parentRef"]["name"]).collect();
-    let ranges = world.all(kinds::SERVICE_CIDR).len();
-    if owners != ["astray", "heir"] || ranges != 1 {
-        return Err(format!("{owners:?} have the addresses of {ranges} ranges"));
+    let ip_addresses = world.all(kinds::IP_ADDRESS).into_iter();
+    let owners: Vec<&Value> = ip_addresses
+        .map(|it| &it["spec"]["parentRef"]["name"])
+        .collect();
+    let cidr_count = world.all(kinds::SERVICE_CIDR).len();
+    if owners != ["astray", "heir"] || cidr_count != 1 {
+        return Err(format!(
+            "{owners:?} have the addresses of {cidr_count} ranges"
+        ));
     }
     match conditions {
         Some(Value::Null) => Ok(format!("{served} addresses are given")),
@@ -43,7 +49,7 @@ fn end(world: &World, addresses: usize) -> Result<String, String> {
     }
 }
 
-pub fn balanced(random: &mut ChaCha8Rng) -> Workload {
+pub fn load_balancers(random: &mut ChaCha8Rng) -> Workload {
     let addresses = random.random_range(2..=4);
     let pool = json!({
         "apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool",
@@ -55,30 +61,30 @@ pub fn balanced(random: &mut ChaCha8Rng) -> Workload {
         "metadata": {"name": "late", "namespace": "default", "labels": {"app": "late"}},
         "spec": {"containers": [{"name": "main", "image": "web:1"}]},
     });
-    let range = json!({
+    let service_cidr = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR", "metadata": {"name": "more"},
         "spec": {"cidrs": ["10.44.0.0/24"]},
     });
     let inherited = json!({"clusterIP": "10.44.0.8", "ports": [{"port": 80}]});
-    let astray =
+    let no_backends =
         json!({"clusterIP": "10.44.0.7", "selector": {"app": "late"}, "ports": [{"port": 80}]});
-    let created = BALANCED.map(|name| {
+    let created = LOAD_BALANCERS.map(|name| {
         let spec = json!({"type": "LoadBalancer", "ports": [{"port": 80}]});
-        Deed::Create(service(name, spec))
+        UserAction::Create(service(name, spec))
     });
-    let deleted = BALANCED.map(|name| Deed::Delete(kinds::SERVICE, name));
+    let deleted = LOAD_BALANCERS.map(|name| UserAction::Delete(kinds::SERVICE, name));
     let [first, second, ..] = deleted.clone();
-    let deeds = created
+    let actions = created
         .into_iter()
-        .chain([first, second, Deed::Create(pod)])
+        .chain([first, second, UserAction::Create(pod)])
         .chain([
-            Deed::Delete(kinds::SERVICE, "old"),
-            Deed::Create(service("heir", inherited.clone())),
-            Deed::Delete(kinds::SERVICE_CIDR, "more"),
+            UserAction::Delete(kinds::SERVICE, "old"),
+            UserAction::Create(service("heir", inherited.clone())),
+            UserAction::Delete(kinds::SERVICE_CIDR, "more"),
         ]);
     Workload {
         name: "Services with too few addresses",
-        drives: &[
+        controllers: &[
             "ipaddress-controller",
             "service-cidr-controller",
             "service-load-balancer-controller",
@@ -89,26 +95,28 @@ pub fn balanced(random: &mut ChaCha8Rng) -> Workload {
         tasks: Vec::new(),
         objects: vec![
             pool,
-            range,
-            service("astray", astray),
+            service_cidr,
+            service("astray", no_backends),
             service("old", inherited),
         ],
-        deeds: deeds
-            .map(|deed| (deed, Pause::steps(random.random_range(0..=20))))
+        actions: actions
+            .map(|action| (action, Pause::steps(random.random_range(0..=20))))
             .collect(),
-        patience_s: 60,
+        convergence_s: 60,
         late_writes: true,
-        witness: watch(|world| addresses_are_single(world).map_err(|error| error.to_string())),
-        end: Box::new(move |world| end(world, addresses)),
-        last: deleted
+        invariant: invariant(|world| {
+            addresses_are_unique(world).map_err(|error| error.to_string())
+        }),
+        final_state: Box::new(move |world| check_final_state(world, addresses)),
+        cleanup: deleted
             .into_iter()
             .chain([
-                Deed::Delete(kinds::SERVICE, "astray"),
-                Deed::Delete(kinds::SERVICE, "heir"),
-                Deed::Delete(kinds::POD, "late"),
+                UserAction::Delete(kinds::SERVICE, "astray"),
+                UserAction::Delete(kinds::SERVICE, "heir"),
+                UserAction::Delete(kinds::POD, "late"),
             ])
             .collect(),
-        gone: vec![
+        cleaned_kinds: vec![
             kinds::IP_ADDRESS,
             kinds::SERVICE_CIDR,
             kinds::SERVICE,

@@ -3,13 +3,13 @@
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_check::identity::{in_order, kept_below, lives_once};
-use trireme_check::storage::stays_in_use;
+use trireme_check::statefulset::{at_most_one, in_order, unchanged_below_partition};
+use trireme_check::storage::mounted_claims_exist;
 use trireme_model::kinds;
 
-use super::deed::{CORES, Deed};
-use super::drive::{Pause, Workload, watch};
-use super::seen;
+use super::action::{CORES, UserAction};
+use super::drive::{Pause, Workload, invariant};
+use super::observe;
 
 const SET: &str = "db";
 
@@ -36,8 +36,8 @@ fn image(number: u64) -> Value {
     json!({"template": {"spec": {"containers": [{"name": "main", "image": image}]}}})
 }
 
-fn change(spec: Value) -> Deed {
-    Deed::Change(kinds::STATEFUL_SET, SET, json!({"spec": spec}))
+fn change(spec: Value) -> UserAction {
+    UserAction::Patch(kinds::STATEFUL_SET, SET, json!({"spec": spec}))
 }
 
 /// What there is to be in the end: pods with these numbers, each with its image.
@@ -46,7 +46,7 @@ fn pods(images: impl Iterator<Item = (i64, u64)>) -> String {
     pods.collect::<Vec<_>>().join(", ")
 }
 
-fn reaches(found: String, wanted: &str) -> Result<String, String> {
+fn expect_state(found: String, wanted: &str) -> Result<String, String> {
     match found == wanted {
         true => Ok(found),
         false => Err(format!("{found}; wanted {wanted}")),
@@ -56,20 +56,20 @@ fn reaches(found: String, wanted: &str) -> Result<String, String> {
 fn workload(name: &'static str, set: Value) -> Workload {
     Workload {
         name,
-        drives: &["statefulset-controller", "generic-garbage-collector"],
+        controllers: &["statefulset-controller", "generic-garbage-collector"],
         nodes: 3,
         cores: CORES,
         tasks: Vec::new(),
         objects: vec![set],
-        deeds: Vec::new(),
-        patience_s: 30,
+        actions: Vec::new(),
+        convergence_s: 30,
         late_writes: false,
-        witness: watch(|world| {
-            lives_once(&seen::running(world, "db-")).map_err(|it| it.to_string())
+        invariant: invariant(|world| {
+            at_most_one(&observe::running(world, "db-")).map_err(|it| it.to_string())
         }),
-        end: Box::new(|_| Ok(String::new())),
-        last: vec![Deed::Delete(kinds::STATEFUL_SET, SET)],
-        gone: vec![
+        final_state: Box::new(|_| Ok(String::new())),
+        cleanup: vec![UserAction::Delete(kinds::STATEFUL_SET, SET)],
+        cleaned_kinds: vec![
             kinds::STATEFUL_SET,
             kinds::CONTROLLER_REVISION,
             kinds::POD,
@@ -87,7 +87,7 @@ pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
     let mut newest = 1;
     for _ in 0..random.random_range(3..=5) {
         let mut pause = Pause::steps(random.random_range(0..=150));
-        let deed = if random.random_bool(0.6) {
+        let action = if random.random_bool(0.6) {
             // Now and then one that was there before.
             newest = (newest + random.random_range(0..=1)) % 4 + 1;
             change(image(newest))
@@ -95,24 +95,24 @@ pub fn ordered(random: &mut ChaCha8Rng) -> Workload {
             let before = std::mem::replace(&mut replicas, random.random_range(1..=4));
             if replicas < before {
                 pause = Pause::seconds(10);
-                if let Some((_, pause_before)) = workload.deeds.last_mut() {
+                if let Some((_, pause_before)) = workload.actions.last_mut() {
                     *pause_before = pause;
                 }
             }
             change(json!({"replicas": replicas}))
         };
-        workload.deeds.push((deed, pause));
+        workload.actions.push((action, pause));
     }
-    workload.witness = watch(|world| {
-        let mut found = lives_once(&seen::running(world, "db-"));
+    workload.invariant = invariant(|world| {
+        let mut found = at_most_one(&observe::running(world, "db-"));
         // Without their set, all go at once.
         if world.get(kinds::STATEFUL_SET, "default", SET).is_some() {
-            found = found.and_then(|()| in_order(0, &seen::members(world, SET)));
+            found = found.and_then(|()| in_order(0, &observe::members(world, SET)));
         }
         found.map_err(|it| it.to_string())
     });
     let wanted = pods((0..replicas).map(|index| (index, newest)));
-    workload.end = Box::new(move |world| reaches(seen::state(world, SET), &wanted));
+    workload.final_state = Box::new(move |world| expect_state(observe::state(world, SET), &wanted));
     workload
 }
 
@@ -128,25 +128,25 @@ pub fn partitioned(random: &mut ChaCha8Rng) -> Workload {
             spec["template"] = image(2)["template"].take();
         }
         let steps = random.random_range(0..=150);
-        workload.deeds.push((change(spec), Pause::steps(steps)));
+        workload.actions.push((change(spec), Pause::steps(steps)));
     }
     let mut before = None;
-    workload.witness = watch(move |world| {
-        let now = seen::members(world, SET);
+    workload.invariant = invariant(move |world| {
+        let now = observe::members(world, SET);
         let before = before.get_or_insert_with(|| now.clone());
         let Some(set) = world.get(kinds::STATEFUL_SET, "default", SET) else {
             return Ok(());
         };
-        let partition = seen::number(set, "/spec/updateStrategy/rollingUpdate/partition");
+        let partition = observe::number(set, "/spec/updateStrategy/rollingUpdate/partition");
         // Before the first change nobody is to be replaced.
-        let is_new = seen::number(set, "/metadata/generation") > 1;
+        let is_new = observe::number(set, "/metadata/generation") > 1;
         let kept = if is_new { partition } else { replicas };
-        kept_below(start + kept, before, &now).map_err(|it| it.to_string())
+        unchanged_below_partition(start + kept, before, &now).map_err(|it| it.to_string())
     });
     let kept = partitions[1];
     let images = (0..replicas).map(move |index| (start + index, if index < kept { 1 } else { 2 }));
     let wanted = pods(images);
-    workload.end = Box::new(move |world| reaches(seen::state(world, SET), &wanted));
+    workload.final_state = Box::new(move |world| expect_state(observe::state(world, SET), &wanted));
     workload
 }
 
@@ -157,7 +157,7 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let policy = policies[random.random_range(0..policies.len())];
     let first = set(3, json!({"podManagementPolicy": policy}));
     let mut workload = workload("a StatefulSet on lost nodes", first);
-    workload.drives = &[
+    workload.controllers = &[
         "statefulset-controller",
         "node-lifecycle-controller",
         "taint-eviction-controller",
@@ -167,25 +167,25 @@ pub fn on_lost_nodes(random: &mut ChaCha8Rng) -> Workload {
     let is_removed = random.random_bool(0.5);
     let taint = json!([{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]);
     // Both make sure that it has no power first.
-    let given_up = match is_removed {
-        true => Deed::Remove("n2"),
-        false => Deed::Change(kinds::NODE, "n2", json!({"spec": {"taints": taint}})),
+    let decommission = match is_removed {
+        true => UserAction::RemoveNode("n2"),
+        false => UserAction::Patch(kinds::NODE, "n2", json!({"spec": {"taints": taint}})),
     };
-    workload.deeds = vec![
-        (Deed::CutOff("n1"), Pause::seconds(30)),
+    workload.actions = vec![
+        (UserAction::Partition("n1"), Pause::seconds(30)),
         (change(image(2)), steps(random)),
-        (Deed::BringBack("n1"), Pause::seconds(10)),
-        (Deed::PowerOff("n2"), Pause::seconds(30)),
-        (given_up, Pause::seconds(100)),
+        (UserAction::Reconnect("n1"), Pause::seconds(10)),
+        (UserAction::PowerOff("n2"), Pause::seconds(30)),
+        (decommission, Pause::seconds(100)),
         (change(image(3)), steps(random)),
-        (Deed::BringBack("n2"), Pause::seconds(10)),
+        (UserAction::Reconnect("n2"), Pause::seconds(10)),
         (
-            Deed::Change(kinds::NODE, "n2", json!({"spec": {"taints": null}})),
+            UserAction::Patch(kinds::NODE, "n2", json!({"spec": {"taints": null}})),
             steps(random),
         ),
     ];
     let wanted = pods((0..3).map(|index| (index, 3)));
-    workload.end = Box::new(move |world| reaches(seen::state(world, SET), &wanted));
+    workload.final_state = Box::new(move |world| expect_state(observe::state(world, SET), &wanted));
     workload
 }
 
@@ -199,7 +199,7 @@ pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
     let storage =
         json!({"volumeClaimTemplates": templates, "persistentVolumeClaimRetentionPolicy": policy});
     let mut workload = workload("a StatefulSet with claims", set(2, storage));
-    workload.drives = &[
+    workload.controllers = &[
         "statefulset-controller",
         "persistentvolume-binder",
         "persistentvolume-protection",
@@ -218,39 +218,39 @@ pub fn with_claims(random: &mut ChaCha8Rng) -> Workload {
         }),
     );
     let steps = |random: &mut ChaCha8Rng| Pause::steps(random.random_range(0..=120));
-    workload.deeds = vec![
+    workload.actions = vec![
         (
-            Deed::Delete(kinds::PERSISTENT_VOLUME_CLAIM, "data-db-0"),
+            UserAction::Delete(kinds::PERSISTENT_VOLUME_CLAIM, "data-db-0"),
             steps(random),
         ),
-        (Deed::Delete(kinds::POD, "db-0"), steps(random)),
+        (UserAction::Delete(kinds::POD, "db-0"), steps(random)),
         (change(json!({"replicas": 1})), steps(random)),
         (change(json!({"replicas": 2})), steps(random)),
     ];
-    workload.witness = watch(|world| {
-        let claims = seen::uids(world, kinds::PERSISTENT_VOLUME_CLAIM);
+    workload.invariant = invariant(|world| {
+        let claims = observe::uids(world, kinds::PERSISTENT_VOLUME_CLAIM);
         let claims = claims.into_values().collect();
         let mounted = world.running().flat_map(|pod| {
             let claims = pod.claims.keys();
             claims.map(move |claim| (claim.as_str(), pod.pod.name.as_str()))
         });
-        let found = stays_in_use(mounted, &claims).map_err(|it| it.to_string());
-        let once = lives_once(&seen::running(world, "db-")).map_err(|it| it.to_string());
+        let found = mounted_claims_exist(mounted, &claims).map_err(|it| it.to_string());
+        let once = at_most_one(&observe::running(world, "db-")).map_err(|it| it.to_string());
         found.and(once)
     });
     let wanted = pods((0..2).map(|index| (index, 1)));
-    workload.end = Box::new(move |world| {
+    workload.final_state = Box::new(move |world| {
         let claims = world.all(kinds::PERSISTENT_VOLUME_CLAIM);
         let bound = claims.iter().filter(|it| it["status"]["phase"] == "Bound");
         let found = format!(
             "{} with {} claims, {} of them bound, and {} volumes",
-            seen::state(world, SET),
+            observe::state(world, SET),
             claims.len(),
             bound.count(),
             world.all(kinds::PERSISTENT_VOLUME).len()
         );
         let wanted = format!("{wanted} with 2 claims, 2 of them bound, and 2 volumes");
-        reaches(found, &wanted)
+        expect_state(found, &wanted)
     });
     workload
 }

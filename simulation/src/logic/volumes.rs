@@ -4,13 +4,13 @@
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_check::storage::{Binding, Owners, retained, stays_in_use};
+use trireme_check::storage::{Binding, Owners, mounted_claims_exist, retained};
 use trireme_model::{kinds, meta};
 use trireme_reference_model::cluster::{World, is_ready};
 
-use super::deed::{CORES, Deed};
-use super::drive::{Pause, Workload, watch};
-use super::seen;
+use super::action::{CORES, UserAction};
+use super::drive::{Pause, Workload, invariant};
+use super::observe;
 
 const CLASS: &str = "by-hand";
 const DISKS: [&str; 3] = ["disk-1", "disk-2", "disk-3"];
@@ -53,7 +53,7 @@ fn pod(name: &str) -> Value {
 fn bindings(world: &World, owners: &mut Owners) -> Vec<Binding> {
     let volumes = world.all(kinds::PERSISTENT_VOLUME);
     for volume in volumes.iter().filter(|it| it["spec"]["claimRef"].is_null()) {
-        owners.emptied(meta::uid(volume));
+        owners.recycled(meta::uid(volume));
     }
     let claims = world.all(kinds::PERSISTENT_VOLUME_CLAIM).into_iter();
     let bound =
@@ -69,7 +69,7 @@ fn bindings(world: &World, owners: &mut Owners) -> Vec<Binding> {
     bindings.collect()
 }
 
-fn end(world: &World) -> Result<String, String> {
+fn check_final_state(world: &World) -> Result<String, String> {
     let phases = |kind: &kinds::Kind| {
         let objects = world.all(kind).into_iter();
         let phases = objects.map(|it| {
@@ -100,10 +100,10 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
     let (pods, claims) = (kinds::POD, kinds::PERSISTENT_VOLUME_CLAIM);
     let mut owners = Owners::default();
     let mut disks = None;
-    let disk_deeds = DISKS.map(|name| Deed::Delete(kinds::PERSISTENT_VOLUME, name));
+    let delete_disks = DISKS.map(|name| UserAction::Delete(kinds::PERSISTENT_VOLUME, name));
     Workload {
         name: "claims for volumes by hand",
-        drives: &["persistentvolume-binder", "persistentvolume-protection"],
+        controllers: &["persistentvolume-binder", "persistentvolume-protection"],
         nodes: 2,
         cores: CORES,
         tasks: Vec::new(),
@@ -116,45 +116,45 @@ pub fn claimed(random: &mut ChaCha8Rng) -> Workload {
             pod("a"),
             pod("b"),
         ],
-        deeds: vec![
-            (Deed::Delete(claims, "a"), steps(random)),
-            (Deed::Delete(pods, "a"), steps(random)),
-            (Deed::Create(claim("a")), steps(random)),
-            (Deed::Create(pod("a")), Pause::seconds(20)),
+        actions: vec![
+            (UserAction::Delete(claims, "a"), steps(random)),
+            (UserAction::Delete(pods, "a"), steps(random)),
+            (UserAction::Create(claim("a")), steps(random)),
+            (UserAction::Create(pod("a")), Pause::seconds(20)),
             // The volume that the first claim had is free for others only now.
-            (Deed::Empty, steps(random)),
+            (UserAction::RecycleVolumes, steps(random)),
         ],
-        patience_s: 30,
+        convergence_s: 30,
         late_writes: true,
-        witness: watch(move |world| {
+        invariant: invariant(move |world| {
             let bindings = bindings(world, &mut owners);
-            let found = owners.see(&bindings);
-            let claims = seen::uids(world, claims).into_values().collect();
+            let found = owners.observe(&bindings);
+            let claims = observe::uids(world, claims).into_values().collect();
             let mounted = world.running().flat_map(|pod| {
                 let claims = pod.claims.keys();
                 claims.map(move |claim| (claim.as_str(), pod.pod.name.as_str()))
             });
-            let found = found.and_then(|()| stays_in_use(mounted, &claims));
+            let found = found.and_then(|()| mounted_claims_exist(mounted, &claims));
             // Until people delete them.
-            let now = seen::uids(world, kinds::PERSISTENT_VOLUME);
+            let now = observe::uids(world, kinds::PERSISTENT_VOLUME);
             let before = disks.get_or_insert_with(|| now.clone());
-            let leave = world.all(kinds::PERSISTENT_VOLUME).into_iter();
-            for volume in leave.filter(|it| meta::deletion_timestamp(it).is_some()) {
+            let volumes = world.all(kinds::PERSISTENT_VOLUME).into_iter();
+            for volume in volumes.filter(|it| meta::deletion_timestamp(it).is_some()) {
                 before.remove(meta::name(volume));
             }
             let found = found.and_then(|()| retained(before, &now));
             found.map_err(|it| it.to_string())
         }),
-        end: Box::new(end),
-        last: [
-            Deed::Delete(pods, "a"),
-            Deed::Delete(pods, "b"),
-            Deed::Delete(claims, "a"),
-            Deed::Delete(claims, "b"),
+        final_state: Box::new(check_final_state),
+        cleanup: [
+            UserAction::Delete(pods, "a"),
+            UserAction::Delete(pods, "b"),
+            UserAction::Delete(claims, "a"),
+            UserAction::Delete(claims, "b"),
         ]
         .into_iter()
-        .chain(disk_deeds)
+        .chain(delete_disks)
         .collect(),
-        gone: vec![pods, claims, kinds::PERSISTENT_VOLUME],
+        cleaned_kinds: vec![pods, claims, kinds::PERSISTENT_VOLUME],
     }
 }

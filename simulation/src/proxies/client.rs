@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
-use trireme_check::traffic::{Ending, Request};
+use trireme_check::traffic::{Request, RequestOutcome};
 
 use super::objects::{MAIN, SWITCH, VERSION_HEADER, host};
 use super::plan::ROUTE_TIMEOUT_MS;
@@ -22,9 +22,9 @@ use super::wire::Reader;
 use crate::sim::{Exit, TcpStream};
 
 /// Beyond the route's timeout: connecting to a proxy that is down and comes back, and the way there and back.
-const PATIENCE: Duration = Duration::from_millis(ROUTE_TIMEOUT_MS + 4_000);
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(ROUTE_TIMEOUT_MS + 4_000);
 /// What comes this long after an answer was not asked for.
-const AFTER: Duration = Duration::from_millis(1);
+const IDLE_CHECK_TIMEOUT: Duration = Duration::from_millis(1);
 
 #[derive(Clone)]
 pub struct Client {
@@ -42,8 +42,8 @@ pub struct Client {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     Wait,
-    Ask,
-    Rest,
+    Send,
+    Stop,
 }
 
 enum Connection {
@@ -52,13 +52,13 @@ enum Connection {
 }
 
 /// What is asked.
-struct Question {
+struct RequestSpec {
     id: u64,
     service: &'static str,
     body: &'static str,
 }
 
-impl Question {
+impl RequestSpec {
     fn method(&self) -> &'static str {
         if self.body.is_empty() { "GET" } else { "POST" }
     }
@@ -69,18 +69,18 @@ impl Question {
 }
 
 /// How it ended, and the version of the route that the answer names.
-type Answer = (Ending, Option<u64>);
+type RequestResult = (RequestOutcome, Option<u64>);
 
 pub async fn run(mut client: Client) -> Exit {
     client.phase.wait_for(|phase| *phase != Phase::Wait).await?;
     let mut random = ChaCha8Rng::seed_from_u64(client.seed);
-    let mut kept: Option<Connection> = None;
-    while *client.phase.borrow() == Phase::Ask {
+    let mut pooled: Option<Connection> = None;
+    while *client.phase.borrow() == Phase::Send {
         let think = Duration::from_millis(random.random_range(0..=2 * client.think_ms));
         tokio::time::sleep(think).await;
-        kept = still_open(&client, kept).await;
+        pooled = still_open(&client, pooled).await;
         let id = client.numbers.fetch_add(1, Ordering::Relaxed);
-        let question = Question {
+        let spec = RequestSpec {
             id,
             service: if random.random_bool(0.8) {
                 MAIN
@@ -92,44 +92,44 @@ pub async fn run(mut client: Client) -> Exit {
                 false => "",
             },
         };
-        let patience = match random.random_bool(0.1) {
+        let cancel_after = match random.random_bool(0.1) {
             true => Some(Duration::from_millis(random.random_range(1..=150))),
             false => None,
         };
         let began_ms = now_ms();
-        let asked = ask(&client, &mut kept, &question);
-        let answer = tokio::time::timeout(patience.unwrap_or(PATIENCE), asked).await;
-        let (ending, configuration) = match answer {
-            Ok(answer) => answer,
+        let sending = send(&client, &mut pooled, &spec);
+        let result = tokio::time::timeout(cancel_after.unwrap_or(CLIENT_TIMEOUT), sending).await;
+        let (outcome, configuration) = match result {
+            Ok(result) => result,
             Err(_) => {
-                if !matches!(kept, Some(Connection::Http2(_))) {
-                    kept = None;
+                if !matches!(pooled, Some(Connection::Http2(_))) {
+                    pooled = None;
                 }
-                if patience.is_some() {
+                if cancel_after.is_some() {
                     let mut recorded = client.record.lock();
-                    recorded.left += 1;
+                    recorded.cancelled += 1;
                     recorded.note(
                         format_args!("client of {}", name_of(client.proxy)),
                         format_args!("request {id} given up"),
                     );
                     continue;
                 }
-                (Ending::Silence, None)
+                (RequestOutcome::TimedOut, None)
             }
         };
-        if !matches!(ending, Ending::Answered { .. }) || random.random_bool(0.2) {
-            kept = None;
+        if !matches!(outcome, RequestOutcome::Responded { .. }) || random.random_bool(0.2) {
+            pooled = None;
         }
         client.record.ended(Request {
             id,
             proxy: client.proxy,
-            cluster: match question.service {
+            cluster: match spec.service {
                 MAIN => MAIN.to_owned(),
                 _ => String::new(),
             },
             began_ms,
             ended_ms: now_ms(),
-            ending,
+            ending: outcome,
             configuration,
         });
     }
@@ -137,10 +137,10 @@ pub async fn run(mut client: Client) -> Exit {
 }
 
 /// A kept connection, unless it was closed meanwhile; nothing may have come on it that was not asked for.
-async fn still_open(client: &Client, kept: Option<Connection>) -> Option<Connection> {
-    match kept? {
+async fn still_open(client: &Client, pooled: Option<Connection>) -> Option<Connection> {
+    match pooled? {
         Connection::Http1(mut connection) => {
-            match tokio::time::timeout(AFTER, connection.more()).await {
+            match tokio::time::timeout(IDLE_CHECK_TIMEOUT, connection.fill()).await {
                 Err(_) => Some(Connection::Http1(connection)),
                 Ok(Ok(true)) => {
                     let proxy = name_of(client.proxy);
@@ -153,7 +153,7 @@ async fn still_open(client: &Client, kept: Option<Connection>) -> Option<Connect
             }
         }
         Connection::Http2(mut sender) => {
-            let ready = tokio::time::timeout(AFTER, sender.ready()).await;
+            let ready = tokio::time::timeout(IDLE_CHECK_TIMEOUT, sender.ready()).await;
             matches!(ready, Ok(Ok(()))).then_some(Connection::Http2(sender))
         }
     }
@@ -173,39 +173,43 @@ async fn connect(client: &Client) -> Option<Connection> {
     Some(Connection::Http2(sender))
 }
 
-async fn ask(client: &Client, kept: &mut Option<Connection>, question: &Question) -> Answer {
-    if kept.is_none() {
-        *kept = connect(client).await;
+async fn send(
+    client: &Client,
+    pooled: &mut Option<Connection>,
+    spec: &RequestSpec,
+) -> RequestResult {
+    if pooled.is_none() {
+        *pooled = connect(client).await;
     }
-    match kept {
-        None => (Ending::Closed, None),
+    match pooled {
+        None => (RequestOutcome::Closed, None),
         Some(Connection::Http1(connection)) => {
-            let answer = ask_http1(client, connection, question).await;
-            let (ending, configuration, close) = answer;
+            let result = send_http1(client, connection, spec).await;
+            let (outcome, configuration, close) = result;
             if close {
-                *kept = None;
+                *pooled = None;
             }
-            (ending, configuration)
+            (outcome, configuration)
         }
-        Some(Connection::Http2(sender)) => ask_http2(client, sender, question).await,
+        Some(Connection::Http2(sender)) => send_http2(client, sender, spec).await,
     }
 }
 
 /// Also whether the connection is to be closed.
-async fn ask_http1(
+async fn send_http1(
     client: &Client,
     connection: &mut Reader<TcpStream>,
-    question: &Question,
-) -> (Ending, Option<u64>, bool) {
+    spec: &RequestSpec,
+) -> (RequestOutcome, Option<u64>, bool) {
     let request = format!(
         "{} {} HTTP/1.1\r\nhost: {}\r\nx-request-number: {}\r\nx-proxy: {}\r\ncontent-length: {}\r\n\r\n{}",
-        question.method(),
-        question.path(),
-        host(question.service),
-        question.id,
+        spec.method(),
+        spec.path(),
+        host(spec.service),
+        spec.id,
         client.proxy,
-        question.body.len(),
-        question.body,
+        spec.body.len(),
+        spec.body,
     );
     if connection
         .stream
@@ -213,15 +217,15 @@ async fn ask_http1(
         .await
         .is_err()
     {
-        return (Ending::Closed, None, true);
+        return (RequestOutcome::Closed, None, true);
     }
     let head = match connection.head().await {
         Ok(Some(head)) => head,
-        Ok(None) => return (Ending::Closed, None, true),
+        Ok(None) => return (RequestOutcome::Closed, None, true),
         Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => {
-            return (Ending::Closed, None, true);
+            return (RequestOutcome::Closed, None, true);
         }
-        Err(_) => return (Ending::Broken, None, true),
+        Err(_) => return (RequestOutcome::Truncated, None, true),
     };
     let configuration = head.number(VERSION_HEADER);
     let status = head
@@ -230,51 +234,51 @@ async fn ask_http1(
         .nth(1)
         .and_then(|status| status.parse().ok());
     let Some(status) = status else {
-        return (Ending::Surplus, None, true);
+        return (RequestOutcome::Surplus, None, true);
     };
     let Ok(body) = connection.body(&head).await else {
-        return (Ending::Broken, configuration, true);
+        return (RequestOutcome::Truncated, configuration, true);
     };
     if connection.surplus() > 0 {
-        return (Ending::Surplus, configuration, true);
+        return (RequestOutcome::Surplus, configuration, true);
     }
     let close = head.get("connection") == Some("close");
-    (Ending::Answered { status, body }, configuration, close)
+    (
+        RequestOutcome::Responded { status, body },
+        configuration,
+        close,
+    )
 }
 
-async fn ask_http2(
+async fn send_http2(
     client: &Client,
     sender: &mut SendRequest<Full<Bytes>>,
-    question: &Question,
-) -> Answer {
+    spec: &RequestSpec,
+) -> RequestResult {
     let request = http::Request::builder()
-        .method(question.method())
-        .uri(format!(
-            "http://{}{}",
-            host(question.service),
-            question.path()
-        ))
-        .header("x-request-number", question.id)
+        .method(spec.method())
+        .uri(format!("http://{}{}", host(spec.service), spec.path()))
+        .header("x-request-number", spec.id)
         .header("x-proxy", client.proxy)
-        .body(Full::new(Bytes::from_static(question.body.as_bytes())));
+        .body(Full::new(Bytes::from_static(spec.body.as_bytes())));
     let Ok(request) = request else {
-        return (Ending::Surplus, None);
+        return (RequestOutcome::Surplus, None);
     };
     let response = match sender.send_request(request).await {
         Ok(response) => response,
         // A head that waits to be sent is lost when its stream is reset.
-        Err(error) if was_reset(&error) => return (Ending::Broken, None),
-        Err(_) => return (Ending::Closed, None),
+        Err(error) if was_reset(&error) => return (RequestOutcome::Truncated, None),
+        Err(_) => return (RequestOutcome::Closed, None),
     };
     let (head, body) = response.into_parts();
     let version = head.headers.get(VERSION_HEADER);
     let version = version.and_then(|value| value.to_str().ok()?.parse().ok());
     match body.collect().await {
-        Err(_) => (Ending::Broken, version),
+        Err(_) => (RequestOutcome::Truncated, version),
         Ok(body) => {
             let body = String::from_utf8_lossy(&body.to_bytes()).into_owned();
             let status = head.status.as_u16();
-            (Ending::Answered { status, body }, version)
+            (RequestOutcome::Responded { status, body }, version)
         }
     }
 }

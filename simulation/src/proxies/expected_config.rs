@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use bytes::Bytes;
-use trireme_check::configuration::Holding;
+use trireme_check::configuration::ResourceVersions;
 use trireme_check::durability::{self, Violation};
 use trireme_mesh::{Change, Mesh, Resource, Subscription};
 use trireme_model::{kinds, meta};
-use trireme_proxy::xds::Known;
+use trireme_proxy::xds::ResourceStore;
 use trireme_proxy_core::config::Snapshot;
 use trireme_raft::Replica;
 use trireme_state::{KeyValue, RangeRequest};
@@ -17,7 +17,7 @@ use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::{Kind, parse};
 
 /// What a replica holds below a prefix that ends with a slash.
-fn held(replica: &Replica, prefix: &str) -> anyhow::Result<Vec<KeyValue>> {
+fn read_prefix(replica: &Replica, prefix: &str) -> anyhow::Result<Vec<KeyValue>> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
         *last += 1;
@@ -31,20 +31,20 @@ fn held(replica: &Replica, prefix: &str) -> anyhow::Result<Vec<KeyValue>> {
 }
 
 /// Whether the cluster has what every cluster has: the API's own Service is written last, and is part of the mesh.
-pub fn is_set_up(replica: &Replica) -> anyhow::Result<bool> {
+pub fn is_bootstrapped(replica: &Replica) -> anyhow::Result<bool> {
     let key = kinds::SERVICE.key("default", "kubernetes");
-    let services = held(replica, &kinds::SERVICE.prefix(Some("default")))?;
+    let services = read_prefix(replica, &kinds::SERVICE.prefix(Some("default")))?;
     Ok(services.iter().any(|kv| kv.key == key.as_bytes()))
 }
 
 /// The first object of which a replica does not hold the write that was acknowledged last, if there is one. `written` has
 /// revisions by storage key.
-pub fn lost(
+pub fn find_lost_write(
     replica: &Replica,
     written: &BTreeMap<String, u64>,
 ) -> anyhow::Result<Option<Violation>> {
-    let held = held(replica, "/registry/")?;
-    let revisions = held
+    let stored = read_prefix(replica, "/registry/")?;
+    let revisions = stored
         .iter()
         .map(|kv| {
             (
@@ -60,7 +60,7 @@ pub fn lost(
 pub fn mesh(replica: &Replica) -> anyhow::Result<Mesh> {
     let mut mesh = Mesh::new();
     for kind in Mesh::watched() {
-        for kv in held(replica, &kind.prefix(None))? {
+        for kv in read_prefix(replica, &kind.prefix(None))? {
             let mut object = serde_json::from_slice(&kv.value)?;
             meta::set_resource_version(&mut object, &kv.mod_revision.to_string());
             mesh.update(kind, Change::Upsert(object))?;
@@ -70,54 +70,55 @@ pub fn mesh(replica: &Replica) -> anyhow::Result<Mesh> {
 }
 
 /// Made anew for one workload.
-pub struct Anew {
+pub struct ExpectedConfig {
     pub snapshot: Snapshot,
-    pub holding: Holding,
+    pub versions: ResourceVersions,
 }
 
-impl Anew {
-    pub fn make(mesh: &Mesh, node: &Node) -> anyhow::Result<Anew> {
+impl ExpectedConfig {
+    pub fn generate(mesh: &Mesh, node: &Node) -> anyhow::Result<ExpectedConfig> {
         let workload = mesh.workload(node)?;
-        let mut known = Known::default();
-        let mut holding = Holding::new();
+        let mut known = ResourceStore::default();
+        let mut versions = ResourceVersions::new();
         for kind in Kind::ALL {
             let names = match kind {
                 Kind::Cluster | Kind::Listener => Subscription::All,
                 other => {
-                    let wanted = known.wanted(other);
+                    let wanted = known.subscriptions(other);
                     Subscription::Names(wanted.iter().map(ToString::to_string).collect())
                 }
             };
-            let made = mesh.generate(&workload, kind, &names);
-            for resource in &made {
+            let generated = mesh.generate(&workload, kind, &names);
+            for resource in &generated {
                 let parsed = parse::resource(&resource.body);
                 known.put(parsed.with_context(|| format!("{kind} {}", resource.name))?);
             }
-            holding.insert(kind.to_string(), digests(&made));
+            versions.insert(kind.to_string(), digests(&generated));
         }
         let update = known.update(&Snapshot::default());
-        Ok(Anew {
+        Ok(ExpectedConfig {
             snapshot: Snapshot::default().with(&update),
-            holding,
+            versions,
         })
     }
 
     /// The first thing in which a proxy differs.
-    pub fn difference(&self, have: &Snapshot) -> Option<String> {
-        first(&self.snapshot.clusters, &have.clusters, "cluster")
-            .or_else(|| first(&self.snapshot.endpoints, &have.endpoints, "endpoints"))
-            .or_else(|| first(&self.snapshot.listeners, &have.listeners, "listener"))
-            .or_else(|| first(&self.snapshot.routes, &have.routes, "routes"))
+    pub fn difference(&self, actual: &Snapshot) -> Option<String> {
+        first_difference(&self.snapshot.clusters, &actual.clusters, "cluster")
+            .or_else(|| first_difference(&self.snapshot.endpoints, &actual.endpoints, "endpoints"))
+            .or_else(|| first_difference(&self.snapshot.listeners, &actual.listeners, "listener"))
+            .or_else(|| first_difference(&self.snapshot.routes, &actual.routes, "routes"))
     }
 }
 
-fn digests(made: &[Resource]) -> BTreeMap<String, u64> {
-    made.iter()
+fn digests(generated: &[Resource]) -> BTreeMap<String, u64> {
+    generated
+        .iter()
         .map(|resource| (resource.name.clone(), resource.version))
         .collect()
 }
 
-fn first<T: PartialEq>(
+fn first_difference<T: PartialEq>(
     one: &BTreeMap<std::sync::Arc<str>, T>,
     other: &BTreeMap<std::sync::Arc<str>, T>,
     what: &str,

@@ -12,16 +12,16 @@ use anyhow::{Result, anyhow, ensure};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
-use trireme_mesh::{AUTHORITY_SECRET, IN_USE};
+use trireme_mesh::{CA_IN_USE_ANNOTATION, SELF_SIGNED_CA_SECRET};
 use trireme_proxy_core::planted::Bug;
 
 use super::objects::{self, NAMESPACE, PORT, SERVICE_ADDRESS, istio, object};
 use super::plan::{Plan, SERVERS};
 use super::record::{Record, now_ms};
 use super::server::Accounts;
-use super::sidecar::{self, ACCOUNTS, APPLICATION_PORT, Pod, Witness};
-use super::writer::{Order, Orders};
-use super::{CONVERGE_MS, WRITE_MS, control_plane};
+use super::sidecar::{self, ACCOUNTS, APPLICATION_PORT, Monitor, Pod};
+use super::writer::{PendingWrite, WriteQueue};
+use super::{CONVERGENCE_TIMEOUT_MS, WRITE_TIMEOUT_MS, control_plane};
 use crate::machine::{self, Machines};
 use crate::runner::Outcome;
 use crate::sim::{self, Sim};
@@ -31,9 +31,9 @@ use crate::verdict;
 pub const BUGS: [Bug; 3] = [Bug::AnyServerIdentity, Bug::NoRenewal, Bug::PlaintextLetIn];
 const MESH_NAMESPACE: &str = "istio-system";
 /// Machines with a pod each. The first two keep their accounts, so that every Service has an endpoint.
-const PLACES: usize = 4;
+const SLOTS: usize = 4;
 /// Of a certificate.
-const LIFE_MS: u64 = 60_000;
+const CERTIFICATE_TTL_MS: u64 = 60_000;
 /// Together they reach past the first renewals.
 const FAULTS: u32 = 6;
 /// Each of the three parts of a fault, at most.
@@ -42,37 +42,42 @@ const STAGE_MS: u64 = 4_000;
 struct World<'a> {
     sim: Sim<'a>,
     random: ChaCha8Rng,
-    orders: Orders,
+    writes: WriteQueue,
     accounts: Accounts,
     machines: Machines,
-    witness: Rc<Witness>,
+    monitor: Rc<Monitor>,
     pods: Rc<RefCell<Vec<Pod>>>,
 }
 
-fn place_name(place: usize) -> String {
-    format!("place-{place}")
+fn slot_name(slot: usize) -> String {
+    format!("place-{slot}")
 }
 
-fn of_mesh(kind: &str, api_version: &str, name: &str, rest: Value) -> Value {
-    let mut made = object(kind, api_version, name, rest);
-    made["metadata"]["namespace"] = json!(MESH_NAMESPACE);
-    made
+fn mesh_object(kind: &str, api_version: &str, name: &str, rest: Value) -> Value {
+    let mut manifest = object(kind, api_version, name, rest);
+    manifest["metadata"]["namespace"] = json!(MESH_NAMESPACE);
+    manifest
 }
 
-fn authority(name: &str) -> Result<Value> {
+fn ca_secret(name: &str) -> Result<Value> {
     let key = rcgen::KeyPair::generate()?;
-    let mut wanted = rcgen::CertificateParams::default();
-    wanted
+    let mut params = rcgen::CertificateParams::default();
+    params
         .distinguished_name
         .push(rcgen::DnType::CommonName, name);
-    wanted.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let data = json!({ "ca-cert.pem": wanted.self_signed(&key)?.pem(), "ca-key.pem": key.serialize_pem() });
-    Ok(of_mesh("Secret", "v1", name, json!({ "stringData": data })))
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let data = json!({ "ca-cert.pem": params.self_signed(&key)?.pem(), "ca-key.pem": key.serialize_pem() });
+    Ok(mesh_object(
+        "Secret",
+        "v1",
+        name,
+        json!({ "stringData": data }),
+    ))
 }
 
-fn peers(mode: &str) -> Value {
+fn peer_authentication(mode: &str) -> Value {
     let rest = json!({ "spec": { "mtls": { "mode": mode } } });
-    of_mesh(
+    mesh_object(
         "PeerAuthentication",
         "security.istio.io/v1",
         "default",
@@ -81,20 +86,20 @@ fn peers(mode: &str) -> Value {
 }
 
 /// As the leader marks it.
-fn in_use(authority: &Value) -> Value {
-    let mut marked = authority.clone();
-    marked["metadata"]["annotations"] = json!({ IN_USE: "true" });
+fn in_use(ca: &Value) -> Value {
+    let mut marked = ca.clone();
+    marked["metadata"]["annotations"] = json!({ CA_IN_USE_ANNOTATION: "true" });
     marked
 }
 
 impl World<'_> {
     fn put(&self, object: Value) {
-        self.orders.push(object.into());
+        self.writes.push(object.into());
     }
 
     fn delete(&self, object: Value) {
-        self.orders.push(Order {
-            gone: true,
+        self.writes.push(PendingWrite {
+            delete: true,
             ..object.into()
         });
     }
@@ -109,38 +114,38 @@ impl World<'_> {
         Ok(())
     }
 
-    fn a_while(&mut self) -> Result<()> {
+    fn run_random_time(&mut self) -> Result<()> {
         let time_ms = self.random.random_range(0..STAGE_MS);
         self.run(time_ms)
     }
 
-    fn written(&mut self) -> Result<()> {
-        let end_ms = now_ms() + WRITE_MS;
-        while self.orders.waiting() > 0 {
+    fn wait_for_writes(&mut self) -> Result<()> {
+        let end_ms = now_ms() + WRITE_TIMEOUT_MS;
+        while self.writes.waiting() > 0 {
             ensure!(
                 now_ms() < end_ms,
-                "not everything is written within {WRITE_MS} ms"
+                "not everything is written within {WRITE_TIMEOUT_MS} ms"
             );
             self.run(1)?;
         }
         Ok(())
     }
 
-    fn set_up(&mut self, authority: &Value) -> Result<()> {
+    fn set_up(&mut self, ca: &Value) -> Result<()> {
         for name in [MESH_NAMESPACE, NAMESPACE] {
             self.put(
                 json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } }),
             );
         }
-        let options = json!({ "defaultConfig": { "proxyMetadata": { "SECRET_TTL": format!("{}s", LIFE_MS / 1_000) } } });
-        self.put(of_mesh(
+        let options = json!({ "defaultConfig": { "proxyMetadata": { "SECRET_TTL": format!("{}s", CERTIFICATE_TTL_MS / 1_000) } } });
+        self.put(mesh_object(
             "ConfigMap",
             "v1",
             "istio",
             json!({ "data": { "mesh": options.to_string() } }),
         ));
-        self.put(in_use(authority));
-        self.put(peers(match self.witness.permissive.get() {
+        self.put(in_use(ca));
+        self.put(peer_authentication(match self.monitor.permissive.get() {
             true => "PERMISSIVE",
             false => "STRICT",
         }));
@@ -150,33 +155,34 @@ impl World<'_> {
             let port = json!({ "name": "http", "port": PORT, "targetPort": APPLICATION_PORT });
             self.put(object("Service", "v1", name, json!({ "spec": { "clusterIP": format!("{a}.{b}.{c}.{d}"), "selector": { "app": name }, "ports": [port] } })));
             // Certificates count only when a connection begins.
-            let brief = json!({ "connectionPool": { "http": { "maxRequestsPerConnection": 2 } } });
+            let short_connections =
+                json!({ "connectionPool": { "http": { "maxRequestsPerConnection": 2 } } });
             self.put(istio(
                 "DestinationRule",
                 name,
-                json!({ "host": objects::host(name), "trafficPolicy": brief }),
+                json!({ "host": objects::host(name), "trafficPolicy": short_connections }),
             ));
         }
-        for place in 0..PLACES {
-            let pod = self.new_pod(place, ACCOUNTS[place % ACCOUNTS.len()]);
+        for slot in 0..SLOTS {
+            let pod = self.new_pod(slot, ACCOUNTS[slot % ACCOUNTS.len()]);
             self.pods.borrow_mut().push(pod);
         }
         self.put_endpoints();
-        self.written()?;
-        for place in 0..PLACES {
+        self.wait_for_writes()?;
+        for slot in 0..SLOTS {
             let pods = self.pods.clone();
-            self.sim.host(place_name(place), move || {
-                pods.borrow()[place].clone().run()
-            });
+            self.sim
+                .host(slot_name(slot), move || pods.borrow()[slot].clone().run());
         }
         let addresses = self.pods.borrow().iter().map(|pod| pod.address).collect();
-        self.sim.client("stranger", sidecar::stranger(addresses));
-        self.a_while()
+        self.sim
+            .client("stranger", sidecar::plaintext_client(addresses));
+        self.run_random_time()
     }
 
-    fn new_pod(&mut self, place: usize, account: &'static str) -> Pod {
+    fn new_pod(&mut self, slot: usize, account: &'static str) -> Pod {
         let (address, seed) = (
-            self.sim.lookup(place_name(place)),
+            self.sim.lookup(slot_name(slot)),
             self.random.random::<u64>(),
         );
         let name = format!("{account}-{:x}", seed >> 32);
@@ -185,7 +191,7 @@ impl World<'_> {
                 ["application", "istio-proxy"].map(|it| json!({ "name": it, "image": it }));
             order.object["spec"] =
                 json!({ "serviceAccountName": account, "containers": containers });
-            self.orders.push(order);
+            self.writes.push(order);
         }
         self.accounts.borrow_mut().insert(address, account);
         Pod {
@@ -193,7 +199,7 @@ impl World<'_> {
             account,
             address,
             seed,
-            witness: self.witness.clone(),
+            monitor: self.monitor.clone(),
         }
     }
 
@@ -219,110 +225,116 @@ impl World<'_> {
     }
 
     /// Another pod takes an address. The old one's object and its endpoint go later, in either order.
-    fn roll(&mut self) -> Result<()> {
-        let place = self.random.random_range(0..PLACES);
-        let old = self.pods.borrow()[place].clone();
+    fn replace_pod(&mut self) -> Result<()> {
+        let slot = self.random.random_range(0..SLOTS);
+        let old = self.pods.borrow()[slot].clone();
         let other = ACCOUNTS[usize::from(old.account == ACCOUNTS[0])];
-        self.sim.crash(place_name(place));
-        let new = self.new_pod(place, ACCOUNTS.get(place).copied().unwrap_or(other));
-        self.witness.record.fault(format_args!(
+        self.sim.crash(slot_name(slot));
+        let new = self.new_pod(slot, ACCOUNTS.get(slot).copied().unwrap_or(other));
+        self.monitor.record.fault(format_args!(
             "{} takes the address of {}",
             new.name, old.name
         ));
-        self.pods.borrow_mut()[place] = new;
-        self.sim.bounce(place_name(place));
+        self.pods.borrow_mut()[slot] = new;
+        self.sim.bounce(slot_name(slot));
         let object_first = self.random.random_bool(0.5);
         for is_object in [object_first, !object_first] {
-            self.a_while()?;
+            self.run_random_time()?;
             match is_object {
                 true => self.delete(object("Pod", "v1", &old.name, json!({}))),
                 false => self.put_endpoints(),
             }
         }
-        self.a_while()
+        self.run_random_time()
     }
 
     /// A roll-out while a server is down, or while a server or a pod reaches no server.
     fn fault(&mut self) -> Result<()> {
         let server = self.random.random_range(1..=SERVERS);
         let victim = match self.random.random_range(0..3) {
-            0 => return self.roll_without(server),
+            0 => return self.replace_pod_without_server(server),
             1 => machine::name(server),
-            _ => place_name(self.random.random_range(0..PLACES)),
+            _ => slot_name(self.random.random_range(0..SLOTS)),
         };
-        self.witness
+        self.monitor
             .record
             .fault(format_args!("{victim} reaches no server"));
         let others = || (1..=SERVERS).map(machine::name).filter(|it| *it != victim);
         others().for_each(|other| self.sim.partition(&victim, other));
-        self.roll()?;
+        self.replace_pod()?;
         others().for_each(|other| self.sim.repair(&victim, other));
-        self.written()
+        self.wait_for_writes()
     }
 
-    fn roll_without(&mut self, server: u64) -> Result<()> {
+    fn replace_pod_without_server(&mut self, server: u64) -> Result<()> {
         let name = machine::name(server);
-        self.witness.record.fault(format_args!("{name} is down"));
+        self.monitor.record.fault(format_args!("{name} is down"));
         self.sim.crash(&name);
         self.machines.stopped(server);
         if let Some(disk) = self.machines.disk(server) {
             disk.crash();
         }
-        self.roll()?;
+        self.replace_pod()?;
         self.sim.bounce(&name);
-        self.written()
+        self.wait_for_writes()
     }
 
     /// From permissive to strict during a roll-out. It is in force when all has been well for as long as a configuration
     /// may take; the roll-outs and faults that follow must not open anything again.
-    fn tighten(&mut self) -> Result<()> {
-        for place in 0..PLACES {
-            let address = self.pods.borrow()[place].address;
-            self.sim
-                .client(format!("regular-{place}"), sidecar::regular(address));
+    fn switch_to_strict(&mut self) -> Result<()> {
+        for slot in 0..SLOTS {
+            let address = self.pods.borrow()[slot].address;
+            self.sim.client(
+                format!("regular-{slot}"),
+                sidecar::persistent_plaintext_client(address),
+            );
         }
-        self.run(CONVERGE_MS)?;
+        self.run(CONVERGENCE_TIMEOUT_MS)?;
         ensure!(
-            self.witness.plain.get() > 0,
+            self.monitor.plaintext.get() > 0,
             "a permissive mesh lets no stranger in"
         );
         self.fault()?;
-        self.witness
+        self.monitor
             .record
             .fault(format_args!("the mesh becomes strict"));
-        self.put(peers("STRICT"));
+        self.put(peer_authentication("STRICT"));
         self.fault()?;
-        self.run(CONVERGE_MS)?;
-        self.witness.permissive.set(false);
+        self.run(CONVERGENCE_TIMEOUT_MS)?;
+        self.monitor.permissive.set(false);
         Ok(())
     }
 
-    fn play(&mut self) -> Result<()> {
-        let (old, new) = (authority(AUTHORITY_SECRET)?, authority("cacerts")?);
+    fn run_scenario(&mut self) -> Result<()> {
+        let (old, new) = (ca_secret(SELF_SIGNED_CA_SECRET)?, ca_secret("cacerts")?);
         self.set_up(&old)?;
-        if self.witness.permissive.get() {
-            self.tighten()?;
+        if self.monitor.permissive.get() {
+            self.switch_to_strict()?;
         }
-        let comes = self.random.random_range(0..FAULTS);
+        let rotation_at = self.random.random_range(0..FAULTS);
         // In some worlds it signs before all have heard of it: calls may fail then, and nothing else.
-        let hasty = self.random.random_bool(0.3);
+        let signs_early = self.random.random_bool(0.3);
         for number in 0..FAULTS {
-            if number == comes {
-                self.put(if hasty { in_use(&new) } else { new.clone() });
+            if number == rotation_at {
+                self.put(if signs_early {
+                    in_use(&new)
+                } else {
+                    new.clone()
+                });
             }
             self.fault()?;
         }
-        self.run(CONVERGE_MS)?;
-        self.witness.calm.set(true);
+        self.run(CONVERGENCE_TIMEOUT_MS)?;
+        self.monitor.fault_free.set(true);
         self.put(in_use(&new));
         // No certificate of before lasts through this.
-        self.run(LIFE_MS + STAGE_MS)?;
+        self.run(CERTIFICATE_TTL_MS + STAGE_MS)?;
         self.delete(old);
-        self.written()?;
-        let before = self.witness.answered.get();
+        self.wait_for_writes()?;
+        let before = self.monitor.succeeded.get();
         self.run(STAGE_MS)?;
         ensure!(
-            self.witness.answered.get() > before,
+            self.monitor.succeeded.get() > before,
             "no call is answered under the new authority"
         );
         Ok(())
@@ -335,27 +347,27 @@ pub fn run(
     record: Record,
     begins_permissive: bool,
 ) -> Result<Outcome> {
-    let mut sim = Sim::new(sim::Character {
+    let mut sim = Sim::new(sim::NetworkConfig {
         seed: random.random(),
         latency: Duration::from_millis(plan.latency_ms),
     });
-    let (orders, accounts) = (Orders::default(), Accounts::default());
-    let machines = control_plane(&mut sim, plan, &mut random, &orders, &accounts, &record)?;
-    let witness = Rc::new(Witness {
+    let (writes, accounts) = (WriteQueue::default(), Accounts::default());
+    let machines = control_plane(&mut sim, plan, &mut random, &writes, &accounts, &record)?;
+    let monitor = Rc::new(Monitor {
         record: record.clone(),
         permissive: begins_permissive.into(),
-        ..Witness::default()
+        ..Monitor::default()
     });
     let mut world = World {
         sim,
         random,
-        orders,
+        writes,
         accounts,
         machines,
-        witness,
+        monitor,
         pods: Rc::default(),
     };
-    if let Err(error) = world.play() {
+    if let Err(error) = world.run_scenario() {
         record.violation(error);
     }
     verdict::check_consensus(&record.servers());
@@ -365,11 +377,11 @@ pub fn run(
         trace: servers.trace,
         simulated_ms: now_ms(),
         counts: vec![
-            ("proxies", PLACES as u64),
+            ("proxies", SLOTS as u64),
             ("faults", faults),
-            ("requests", world.witness.answered.get()),
-            ("plain requests", world.witness.plain.get()),
-            ("handshakes", world.witness.handshakes.get()),
+            ("requests", world.monitor.succeeded.get()),
+            ("plain requests", world.monitor.plaintext.get()),
+            ("handshakes", world.monitor.handshakes.get()),
         ],
         violations: servers.violations,
     })

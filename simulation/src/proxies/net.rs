@@ -84,7 +84,7 @@ impl Listener for Bound {
     }
 }
 
-async fn share(
+async fn distribute(
     ports: Rc<Ports>,
     port: Weak<Port>,
     listener: TcpListener,
@@ -134,7 +134,7 @@ impl SimulatedNet {
                 let weak = Rc::downgrade(&port);
                 self.ports.open.borrow_mut().insert(address, weak.clone());
                 let ports = self.ports.clone();
-                tokio::task::spawn_local(share(ports, weak, listener, redirected, closed));
+                tokio::task::spawn_local(distribute(ports, weak, listener, redirected, closed));
                 port
             }
         };

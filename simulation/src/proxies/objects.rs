@@ -14,7 +14,7 @@ use super::plan::{
     Balancing, CONNECT_TIMEOUT_MS, PER_TRY_TIMEOUT_MS, Plan, ROUTE_TIMEOUT_MS, color_of,
 };
 use super::upstream::{HTTP1_PORT, HTTP2_PORT, name_of};
-use super::writer::{Order, Orders};
+use super::writer::{PendingWrite, WriteQueue};
 
 pub const NAMESPACE: &str = "shop";
 pub const MAIN: &str = "main";
@@ -30,7 +30,7 @@ pub const SERVICE_ADDRESS: [u8; 4] = [10, 43, 0, 10];
 /// Says by which version of its route a request was sent.
 pub const VERSION_HEADER: &str = "x-configuration";
 /// Hosts that endpoint churn leaves.
-const LEAST_HOSTS: usize = 4;
+const MIN_READY_HOSTS: usize = 4;
 
 pub fn host(service: &str) -> String {
     format!("{service}.{NAMESPACE}.svc.cluster.local")
@@ -46,17 +46,17 @@ pub fn cluster(short: &str) -> String {
 
 /// What becomes of an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Presence {
+enum EndpointState {
     Ready,
     /// Terminating: it still serves, and takes nothing new.
     Draining,
-    Gone,
+    Removed,
 }
 
 /// A header's value in which the API, as Istio, sees nothing, and a proxy a word of its formats that nobody knows.
-const NO_FORMAT: &str = "%NOBODY_KNOWS%";
+const UNKNOWN_FORMAT: &str = "%NOBODY_KNOWS%";
 /// Places in a ring, of which nobody checks the number before the proxies: eight million are allowed.
-const TOO_MANY: u64 = 9_000_000;
+const OVERSIZED_RING: u64 = 9_000_000;
 
 /// What is wrong with an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,9 +69,9 @@ pub enum Invalid {
 
 pub struct Objects {
     plan: Plan,
-    orders: Orders,
+    writes: WriteQueue,
     upstreams: Vec<IpAddr>,
-    presence: Vec<Presence>,
+    endpoint_states: Vec<EndpointState>,
     color: &'static str,
     invalid: Option<Invalid>,
     /// The newest version of any route.
@@ -86,7 +86,7 @@ pub fn object(kind: &str, api_version: &str, name: &str, rest: Value) -> Value {
     if let (Some(object), Value::Object(rest)) = (object.as_object_mut(), rest) {
         for (name, value) in rest {
             match (object.get_mut(&name), value) {
-                (Some(Value::Object(there)), Value::Object(more)) => there.extend(more),
+                (Some(Value::Object(existing)), Value::Object(more)) => existing.extend(more),
                 (_, value) => drop(object.insert(name, value)),
             }
         }
@@ -104,7 +104,7 @@ pub fn istio(kind: &str, name: &str, spec: Value) -> Value {
 }
 
 /// A pod, and then what its node says of it.
-pub fn pod(name: &str, address: IpAddr, labels: Value) -> [Order; 2] {
+pub fn pod(name: &str, address: IpAddr, labels: Value) -> [PendingWrite; 2] {
     let pod = object(
         "Pod",
         "v1",
@@ -114,16 +114,16 @@ pub fn pod(name: &str, address: IpAddr, labels: Value) -> [Order; 2] {
             "spec": { "containers": [{ "name": "application", "image": "application" }] },
         }),
     );
-    let mut runs = pod.clone();
-    runs["status"] = json!({
+    let mut running = pod.clone();
+    running["status"] = json!({
         "phase": "Running", "podIP": address.to_string(), "podIPs": [{ "ip": address.to_string() }],
         "conditions": [{ "type": "Ready", "status": "True" }],
     });
-    let runs = Order {
+    let running = PendingWrite {
         status: true,
-        ..Order::from(runs)
+        ..PendingWrite::from(running)
     };
-    [pod.into(), runs]
+    [pod.into(), running]
 }
 
 fn milliseconds(count: u64) -> String {
@@ -132,19 +132,24 @@ fn milliseconds(count: u64) -> String {
 
 impl Objects {
     /// The cluster as it is at the beginning. `proxies` are the addresses of the plan's.
-    pub fn new(plan: Plan, orders: Orders, upstreams: &[IpAddr], proxies: &[IpAddr]) -> Objects {
+    pub fn new(
+        plan: Plan,
+        writes: WriteQueue,
+        upstreams: &[IpAddr],
+        proxies: &[IpAddr],
+    ) -> Objects {
         let mut objects = Objects {
-            presence: vec![Presence::Ready; upstreams.len()],
+            endpoint_states: vec![EndpointState::Ready; upstreams.len()],
             upstreams: upstreams.to_vec(),
             color: BLUE,
             invalid: None,
             version: 0,
             plan,
-            orders,
+            writes,
         };
         let namespace =
             json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": NAMESPACE } });
-        let mut all: Vec<Order> = vec![namespace.into()];
+        let mut all: Vec<PendingWrite> = vec![namespace.into()];
         for (number, address) in upstreams.iter().enumerate() {
             let labels = json!({ "app": "upstream", "color": color_of(number) });
             all.extend(pod(&name_of(number), *address, labels));
@@ -196,10 +201,10 @@ impl Objects {
     fn slice(&self, service: &str) -> Value {
         let mut endpoints = Vec::new();
         for (number, address) in self.upstreams.iter().enumerate() {
-            let ready = match self.presence[number] {
-                Presence::Ready => true,
-                Presence::Draining => false,
-                Presence::Gone => continue,
+            let ready = match self.endpoint_states[number] {
+                EndpointState::Ready => true,
+                EndpointState::Draining => false,
+                EndpointState::Removed => continue,
             };
             endpoints.push(json!({
                 "addresses": [address.to_string()],
@@ -235,7 +240,7 @@ impl Objects {
         };
         let balancing = match self.plan.balancing {
             _ if self.invalid == Some(Invalid::Cluster) && service == MAIN => {
-                hash(json!({ "ringHash": { "minimumRingSize": TOO_MANY } }))
+                hash(json!({ "ringHash": { "minimumRingSize": OVERSIZED_RING } }))
             }
             Balancing::RoundRobin => json!({ "simple": "ROUND_ROBIN" }),
             Balancing::LeastRequest => json!({ "simple": "LEAST_REQUEST" }),
@@ -273,7 +278,7 @@ impl Objects {
         }
         if let Some(budget) = limits.budget {
             policy["retryBudget"] = json!({
-                "percent": budget.percent, "minRetryConcurrency": budget.least,
+                "percent": budget.percent, "minRetryConcurrency": budget.min_concurrency,
             });
         }
         let subsets: Vec<Value> = match service {
@@ -291,17 +296,17 @@ impl Objects {
     }
 
     /// A new version of a service's route.
-    fn route(&mut self, service: &str) -> Order {
+    fn route(&mut self, service: &str) -> PendingWrite {
         self.version += 1;
         let number = self.version;
         let all = 0..self.upstreams.len();
-        let leads = |upstream: &usize| service == MAIN || color_of(*upstream) == self.color;
+        let is_target = |upstream: &usize| service == MAIN || color_of(*upstream) == self.color;
         let invalid = service == MAIN && self.invalid == Some(Invalid::Route);
         let version = Version {
             number,
             route: service.to_owned(),
             began_ms: 0,
-            hosts: all.filter(leads).map(name_of).collect(),
+            hosts: all.filter(is_target).map(name_of).collect(),
             invalid: false,
         };
         let mut destination = json!({ "host": host(service) });
@@ -326,7 +331,7 @@ impl Objects {
         let mut routes = vec![route.clone()];
         if invalid {
             route["match"] = json!([{ "method": { "regex": "[A-Z]+" } }]);
-            route["headers"] = json!({ "request": { "set": { "x-odd": NO_FORMAT } } });
+            route["headers"] = json!({ "request": { "set": { "x-odd": UNKNOWN_FORMAT } } });
             routes.insert(0, route);
         }
         let object = istio(
@@ -334,15 +339,15 @@ impl Objects {
             service,
             json!({ "hosts": [host(service)], "gateways": ["mesh", "gate"], "http": routes }),
         );
-        Order {
+        PendingWrite {
             version: Some(version),
-            ..Order::from(object)
+            ..PendingWrite::from(object)
         }
     }
 
-    fn put(&self, orders: impl IntoIterator<Item = Order>) {
-        for order in orders {
-            self.orders.push(order);
+    fn put(&self, writes: impl IntoIterator<Item = PendingWrite>) {
+        for write in writes {
+            self.writes.push(write);
         }
     }
 
@@ -368,42 +373,42 @@ impl Objects {
 
     fn slices(&mut self) {
         let slices = [MAIN, SWITCH].map(|service| self.slice(service));
-        self.put(slices.map(Order::from));
+        self.put(slices.map(PendingWrite::from));
     }
 
     /// Drains a host; false where there would be too few.
     pub fn drain(&mut self, host: usize) -> bool {
         let ready = self
-            .presence
+            .endpoint_states
             .iter()
-            .filter(|presence| **presence == Presence::Ready)
+            .filter(|presence| **presence == EndpointState::Ready)
             .count();
-        if self.presence[host] != Presence::Ready || ready <= LEAST_HOSTS {
+        if self.endpoint_states[host] != EndpointState::Ready || ready <= MIN_READY_HOSTS {
             return false;
         }
-        self.presence[host] = Presence::Draining;
+        self.endpoint_states[host] = EndpointState::Draining;
         self.slices();
         true
     }
 
     /// Takes a drained host away.
     pub fn remove(&mut self, host: usize) {
-        if self.presence[host] == Presence::Draining {
-            self.presence[host] = Presence::Gone;
+        if self.endpoint_states[host] == EndpointState::Draining {
+            self.endpoint_states[host] = EndpointState::Removed;
             self.slices();
         }
     }
 
     /// Gives a host back.
     pub fn add(&mut self, host: usize) {
-        if self.presence[host] != Presence::Ready {
-            self.presence[host] = Presence::Ready;
+        if self.endpoint_states[host] != EndpointState::Ready {
+            self.endpoint_states[host] = EndpointState::Ready;
             self.slices();
         }
     }
 
     /// Writes what must be refused; false where something is wrong already.
-    pub fn spoil(&mut self, invalid: Invalid) -> bool {
+    pub fn make_invalid(&mut self, invalid: Invalid) -> bool {
         if self.invalid.is_some() {
             return false;
         }
@@ -413,24 +418,28 @@ impl Objects {
     }
 
     /// Puts right what must be refused.
-    pub fn mend(&mut self) {
+    pub fn make_valid(&mut self) {
         if let Some(invalid) = self.invalid.take() {
             self.rewrite(invalid);
         }
     }
 
     fn rewrite(&mut self, invalid: Invalid) {
-        let order = match invalid {
+        let write = match invalid {
             Invalid::Route => self.route(MAIN),
             Invalid::Cluster => self.rule(MAIN, &[]).into(),
         };
-        self.put([order]);
+        self.put([write]);
     }
 
-    pub fn complete(&mut self) {
-        self.mend();
-        if self.presence.iter().any(|it| *it != Presence::Ready) {
-            self.presence.fill(Presence::Ready);
+    pub fn restore_all(&mut self) {
+        self.make_valid();
+        if self
+            .endpoint_states
+            .iter()
+            .any(|it| *it != EndpointState::Ready)
+        {
+            self.endpoint_states.fill(EndpointState::Ready);
             self.slices();
         }
     }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 use trireme_check::configuration::Client;
-use trireme_proxy::xds::Known;
+use trireme_proxy::xds::ResourceStore;
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::pb::envoy::service::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use trireme_xds::pb::envoy::service::discovery::v3::{DeltaDiscoveryRequest, DiscoveryRequest};
@@ -26,8 +26,8 @@ use crate::sim::{Exit, TcpStream};
 
 /// Turmoil never sends again what was lost: a connection without an answer is given up.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
-const CONNECT: Duration = Duration::from_millis(500);
-const PAUSE: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 /// Requests that wait to be sent.
 const OUTGOING: usize = 64;
 
@@ -39,9 +39,9 @@ pub enum Protocol {
 
 /// Shared with the world, which compares.
 #[derive(Clone, Default)]
-pub struct Held(Arc<Mutex<Client>>);
+pub struct Resources(Arc<Mutex<Client>>);
 
-impl Held {
+impl Resources {
     pub fn lock(&self) -> MutexGuard<'_, Client> {
         self.0
             .lock()
@@ -53,7 +53,7 @@ impl Held {
 pub struct Observer {
     pub protocol: Protocol,
     pub node: Node,
-    pub held: Held,
+    pub resources: Resources,
     pub record: Record,
 }
 
@@ -65,9 +65,9 @@ impl Observer {
 
 /// What it asked for and knows, besides what it holds.
 #[derive(Default)]
-struct Asking {
-    known: Known,
-    asked: BTreeMap<Kind, BTreeSet<String>>,
+struct Subscriptions {
+    known: ResourceStore,
+    subscribed: BTreeMap<Kind, BTreeSet<String>>,
     nonces: BTreeMap<Kind, String>,
 }
 
@@ -76,18 +76,18 @@ const BY_NAME: [Kind; 3] = [Kind::Endpoint, Kind::Route, Kind::Secret];
 
 pub async fn run(observer: Observer) -> Exit {
     let mut server = 0;
-    let mut asking = Asking::default();
+    let mut subscriptions = Subscriptions::default();
     loop {
         server = server % SERVERS + 1;
-        let why = match follow(&observer, server, &mut asking).await {
+        let error = match follow(&observer, server, &mut subscriptions).await {
             Ok(()) => "the stream has ended".to_owned(),
-            Err(why) => why,
+            Err(error) => error,
         };
         observer.record.note(
             observer.name(),
-            format_args!("leaves {}: {why}", name(server)),
+            format_args!("leaves {}: {error}", name(server)),
         );
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_BACKOFF).await;
     }
 }
 
@@ -101,21 +101,26 @@ async fn dial(server: u64) -> Result<Channel, String> {
             .await
             .map(TokioIo::new)
     }));
-    let connected = tokio::time::timeout(CONNECT, dialing).await;
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, dialing).await;
     let connected = connected.map_err(|_| "no connection".to_owned())?;
     connected.map_err(|error| error.to_string())
 }
 
-async fn follow(observer: &Observer, server: u64, asking: &mut Asking) -> Result<(), String> {
+async fn follow(
+    observer: &Observer,
+    server: u64,
+    subscriptions: &mut Subscriptions,
+) -> Result<(), String> {
     let mut client = AggregatedDiscoveryServiceClient::new(dial(server).await?);
-    asking.nonces.clear();
+    subscriptions.nonces.clear();
     match observer.protocol {
         Protocol::Delta => {
             let (send, requests) = mpsc::channel(OUTGOING);
             // What it is subscribed to is asked for anew, with what it has of it.
-            asking.asked.clear();
+            subscriptions.subscribed.clear();
             for kind in [Kind::Cluster, Kind::Listener] {
-                let first = asking.delta(observer, kind, &BTreeSet::new(), &BTreeSet::new(), true);
+                let first =
+                    subscriptions.delta(observer, kind, &BTreeSet::new(), &BTreeSet::new(), true);
                 send.send(first).await.map_err(|_| "closed".to_owned())?;
             }
             let requests = ReceiverStream::new(requests);
@@ -125,50 +130,50 @@ async fn follow(observer: &Observer, server: u64, asking: &mut Asking) -> Result
                 .map_err(|status| status.to_string())?
                 .into_inner();
             loop {
-                for request in asking.follow_delta(observer) {
+                for request in subscriptions.update_delta_subscriptions(observer) {
                     send.send(request).await.map_err(|_| "closed".to_owned())?;
                 }
                 let response = responses.message().await;
                 let Some(response) = response.map_err(|status| status.to_string())? else {
                     return Ok(());
                 };
-                let Some(kind) = Kind::of_type_url(&response.type_url) else {
+                let Some(kind) = Kind::from_type_url(&response.type_url) else {
                     continue;
                 };
                 let mut changed = Vec::new();
                 for resource in &response.resources {
                     if let Some(any) = &resource.resource {
-                        changed.extend(asking.read(kind, &resource.name, any));
+                        changed.extend(subscriptions.read(kind, &resource.name, any));
                     }
                 }
                 for name in &response.removed_resources {
-                    asking.known.remove(kind, name);
+                    subscriptions.known.remove(kind, name);
                 }
                 let removed = response.removed_resources.iter().map(String::as_str);
                 let kind_name = kind.to_string();
                 observer
-                    .held
+                    .resources
                     .lock()
-                    .take_changes(&kind_name, changed, removed);
-                asking.nonces.insert(kind, response.nonce.clone());
-                for request in asking.follow_delta(observer) {
+                    .apply_delta(&kind_name, changed, removed);
+                subscriptions.nonces.insert(kind, response.nonce.clone());
+                for request in subscriptions.update_delta_subscriptions(observer) {
                     send.send(request).await.map_err(|_| "closed".to_owned())?;
                 }
                 let nothing = BTreeSet::new();
-                let answer = DeltaDiscoveryRequest {
+                let ack = DeltaDiscoveryRequest {
                     response_nonce: response.nonce,
-                    ..asking.delta(observer, kind, &nothing, &nothing, false)
+                    ..subscriptions.delta(observer, kind, &nothing, &nothing, false)
                 };
-                send.send(answer).await.map_err(|_| "closed".to_owned())?;
+                send.send(ack).await.map_err(|_| "closed".to_owned())?;
             }
         }
         Protocol::StateOfTheWorld => {
             let (send, requests) = mpsc::channel(OUTGOING);
             // It cannot say what it has, and begins as one that has just started.
-            *asking = Asking::default();
-            observer.held.lock().forget();
+            *subscriptions = Subscriptions::default();
+            observer.resources.lock().reset();
             for kind in [Kind::Cluster, Kind::Listener] {
-                let first = asking.world(observer, kind);
+                let first = subscriptions.state_of_the_world(observer, kind);
                 send.send(first).await.map_err(|_| "closed".to_owned())?;
             }
             let requests = ReceiverStream::new(requests);
@@ -182,38 +187,38 @@ async fn follow(observer: &Observer, server: u64, asking: &mut Asking) -> Result
                 let Some(response) = response.map_err(|status| status.to_string())? else {
                     return Ok(());
                 };
-                let Some(kind) = Kind::of_type_url(&response.type_url) else {
+                let Some(kind) = Kind::from_type_url(&response.type_url) else {
                     continue;
                 };
                 let mut resources = Vec::new();
                 for any in &response.resources {
                     let name = name_in(kind, any).ok_or("a resource without a name")?;
-                    resources.extend(asking.read(kind, &name, any));
+                    resources.extend(subscriptions.read(kind, &name, any));
                 }
                 let complete = kind.is_complete();
                 if complete {
                     let names: BTreeSet<&str> =
                         resources.iter().map(|(name, _)| name.as_str()).collect();
-                    let held = observer.held.lock();
+                    let held = observer.resources.lock();
                     let before = held.held().get(&kind.to_string());
                     for gone in before.into_iter().flatten() {
                         if !names.contains(gone.0.as_str()) {
-                            asking.known.remove(kind, gone.0);
+                            subscriptions.known.remove(kind, gone.0);
                         }
                     }
                 }
                 let kind_name = kind.to_string();
                 observer
-                    .held
+                    .resources
                     .lock()
-                    .take_world(&kind_name, complete, resources);
-                asking.nonces.insert(kind, response.nonce);
-                for other in asking.follow(observer) {
-                    let request = asking.world(observer, other);
+                    .apply_state_of_the_world(&kind_name, complete, resources);
+                subscriptions.nonces.insert(kind, response.nonce);
+                for other in subscriptions.update_subscriptions(observer) {
+                    let request = subscriptions.state_of_the_world(observer, other);
                     send.send(request).await.map_err(|_| "closed".to_owned())?;
                 }
-                let answer = asking.world(observer, kind);
-                send.send(answer).await.map_err(|_| "closed".to_owned())?;
+                let ack = subscriptions.state_of_the_world(observer, kind);
+                send.send(ack).await.map_err(|_| "closed".to_owned())?;
             }
         }
     }
@@ -249,14 +254,14 @@ fn name_in(kind: Kind, any: &Any) -> Option<String> {
     Some(name)
 }
 
-impl Asking {
+impl Subscriptions {
     /// Name and digest; of what can be read, what it refers to is remembered.
     fn read(&mut self, kind: Kind, name: &str, any: &Any) -> Option<(String, u64)> {
         if !kind.is_complete()
             && !self
-                .asked
+                .subscribed
                 .get(&kind)
-                .is_some_and(|asked| asked.contains(name))
+                .is_some_and(|subscribed| subscribed.contains(name))
         {
             // Under way when it was unsubscribed from.
             return None;
@@ -268,36 +273,36 @@ impl Asking {
     }
 
     /// Looks for what is referred to now; the kinds of which that has changed.
-    fn follow(&mut self, observer: &Observer) -> Vec<Kind> {
+    fn update_subscriptions(&mut self, observer: &Observer) -> Vec<Kind> {
         self.known.prune();
         let mut changed = Vec::new();
         for kind in BY_NAME {
             let wanted: BTreeSet<String> = self
                 .known
-                .wanted(kind)
+                .subscriptions(kind)
                 .iter()
                 .map(ToString::to_string)
                 .collect();
-            observer.held.lock().retain(&kind.to_string(), &wanted);
-            let asked = self.asked.entry(kind).or_default();
-            if *asked != wanted {
-                *asked = wanted;
+            observer.resources.lock().retain(&kind.to_string(), &wanted);
+            let subscribed = self.subscribed.entry(kind).or_default();
+            if *subscribed != wanted {
+                *subscribed = wanted;
                 changed.push(kind);
             }
         }
         changed
     }
 
-    fn follow_delta(&mut self, observer: &Observer) -> Vec<DeltaDiscoveryRequest> {
-        let before = self.asked.clone();
-        let changed = self.follow(observer);
+    fn update_delta_subscriptions(&mut self, observer: &Observer) -> Vec<DeltaDiscoveryRequest> {
+        let before = self.subscribed.clone();
+        let changed = self.update_subscriptions(observer);
         let nothing = BTreeSet::new();
         let requests = changed.into_iter().map(|kind| {
             let old = before.get(&kind).unwrap_or(&nothing);
-            let new = self.asked.get(&kind).unwrap_or(&nothing);
+            let new = self.subscribed.get(&kind).unwrap_or(&nothing);
             let added = new.difference(old).cloned().collect();
-            let gone = old.difference(new).cloned().collect();
-            self.delta(observer, kind, &added, &gone, old.is_empty())
+            let removed = old.difference(new).cloned().collect();
+            self.delta(observer, kind, &added, &removed, old.is_empty())
         });
         requests.collect()
     }
@@ -307,20 +312,20 @@ impl Asking {
         observer: &Observer,
         kind: Kind,
         added: &BTreeSet<String>,
-        gone: &BTreeSet<String>,
+        removed: &BTreeSet<String>,
         first: bool,
     ) -> DeltaDiscoveryRequest {
-        let held = observer.held.lock();
+        let held = observer.resources.lock();
         let held = held.held().get(&kind.to_string());
         let versions = held.filter(|_| first).into_iter().flatten();
-        let told = |name: &String| kind.is_complete() || added.contains(name);
+        let is_reported = |name: &String| kind.is_complete() || added.contains(name);
         DeltaDiscoveryRequest {
             node: Some(observer.node.clone()),
             type_url: kind.type_url().to_owned(),
             resource_names_subscribe: added.iter().cloned().collect(),
-            resource_names_unsubscribe: gone.iter().cloned().collect(),
+            resource_names_unsubscribe: removed.iter().cloned().collect(),
             initial_resource_versions: versions
-                .filter(|(name, _)| told(name))
+                .filter(|(name, _)| is_reported(name))
                 .map(|(name, digest)| {
                     let version = trireme_xds_server::session::version(*digest);
                     (name.clone(), version)
@@ -330,8 +335,8 @@ impl Asking {
         }
     }
 
-    fn world(&self, observer: &Observer, kind: Kind) -> DiscoveryRequest {
-        let names = self.asked.get(&kind).into_iter().flatten();
+    fn state_of_the_world(&self, observer: &Observer, kind: Kind) -> DiscoveryRequest {
+        let names = self.subscribed.get(&kind).into_iter().flatten();
         DiscoveryRequest {
             node: Some(observer.node.clone()),
             type_url: kind.type_url().to_owned(),

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
-use trireme_check::traffic::{Bounds, Taken};
+use trireme_check::traffic::{Bounds, BreakerCounts};
 use trireme_raft::Timing;
 use trireme_xds::NodeType;
 
 use super::objects::{BLUE, CLUSTERS, GREEN};
-use crate::disk::Character;
+use crate::disk::DiskProfile;
 
 pub const ROUTE_TIMEOUT_MS: u64 = 1_000;
 pub const PER_TRY_TIMEOUT_MS: u64 = 300;
@@ -36,7 +36,7 @@ pub enum Balancing {
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     pub percent: u32,
-    pub least: u32,
+    pub min_concurrency: u32,
 }
 
 /// Limits of a cluster at one proxy.
@@ -65,7 +65,7 @@ pub struct Plan {
     pub roles: Vec<NodeType>,
     /// Of each proxy.
     pub workers: usize,
-    pub disk: Character,
+    pub disk: DiskProfile,
     pub timing: Timing,
     /// How long the servers keep what is overwritten.
     pub history: Duration,
@@ -92,7 +92,7 @@ impl Plan {
         let tight = random.random_bool(0.6);
         let budget = random.random_bool(0.5).then(|| Budget {
             percent: if random.random_bool(0.5) { 0 } else { 20 },
-            least: random.random_range(1..=2),
+            min_concurrency: random.random_range(1..=2),
         });
         let mut limit = |few: std::ops::RangeInclusive<u32>| match tight {
             true => random.random_range(few),
@@ -115,7 +115,7 @@ impl Plan {
         Plan {
             roles: (0..proxies).map(|_| role(random)).collect(),
             workers: random.random_range(1..=2),
-            disk: Character {
+            disk: DiskProfile {
                 sync_min_us,
                 sync_max_us: sync_min_us + random.random_range(200..=3_000),
             },
@@ -167,7 +167,7 @@ impl Plan {
 
     /// How long after healing a host may stay ejected. A host's n-th ejection in a row lasts n times the base, so
     /// that the time of the faults bounds n.
-    pub fn return_ms(&self) -> u64 {
+    pub fn max_ejection_ms(&self) -> u64 {
         let Outlier {
             base_ms,
             interval_ms,
@@ -187,11 +187,13 @@ impl Plan {
             sweep_ms: self.outlier.interval_ms + SWEEP_LATE_MS,
             max_ejection_percent: u64::from(self.outlier.max_percent),
             panic_percent: u64::from(self.panic_percent),
-            limits: Taken {
+            limits: BreakerCounts {
                 connections: limits.connections,
                 pending: limits.pending,
                 requests: limits.requests,
-                retries: limits.budget.map_or(limits.retries, |budget| budget.least),
+                retries: limits
+                    .budget
+                    .map_or(limits.retries, |budget| budget.min_concurrency),
             },
             retry_budget_percent: limits.budget.map_or(0, |budget| u64::from(budget.percent)),
             retries_per_request: self.retries,

@@ -18,7 +18,7 @@ use super::record::{Record, now_ms};
 use crate::sim::Exit;
 
 /// 2026-01-01T00:00:00Z, as the world's clock has it.
-pub const BEGINNING_UNIX_NANOS: u64 = 1_767_225_600_000_000_000;
+pub const EPOCH_UNIX_NANOS: u64 = 1_767_225_600_000_000_000;
 /// Where a sidecar's redirected connections arrive.
 pub const OUTBOUND_PORT: u16 = 15_001;
 
@@ -58,7 +58,7 @@ pub fn node_of(pod: &str, account: &str, role: NodeType, address: std::net::IpAd
 
 /// A proxy that runs, as the world looks into it.
 #[derive(Clone)]
-pub struct Life {
+pub struct Instance {
     pub number: u64,
     /// When its clock began.
     pub began_ms: u64,
@@ -68,10 +68,10 @@ pub struct Life {
 
 /// The proxies that run.
 #[derive(Clone, Default)]
-pub struct Running(Arc<Mutex<BTreeMap<u64, Life>>>);
+pub struct Running(Arc<Mutex<BTreeMap<u64, Instance>>>);
 
 impl Running {
-    pub fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Life>> {
+    pub fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Instance>> {
         self.0
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
@@ -87,17 +87,17 @@ pub struct Proxy {
     pub node: Node,
     /// Servers of the control plane, in the order of preference.
     pub servers: Vec<String>,
-    pub lives: Arc<AtomicU64>,
+    pub starts: Arc<AtomicU64>,
     pub running: Running,
     pub record: Record,
 }
 
 pub async fn run(proxy: Proxy) -> Exit {
-    let number = 1 + proxy.lives.fetch_add(1, Ordering::Relaxed);
+    let number = 1 + proxy.starts.fetch_add(1, Ordering::Relaxed);
     let seed = proxy.seed.wrapping_add(number);
     let began_ms = now_ms();
     proxy.record.note(name_of(proxy.id), "starts");
-    let unix_nanos = BEGINNING_UNIX_NANOS + began_ms * 1_000_000;
+    let unix_nanos = EPOCH_UNIX_NANOS + began_ms * 1_000_000;
     let shared = Shared::new(Peer::default(), seed, unix_nanos);
     let ports = Ports::new(seed, SocketAddr::from((SERVICE_ADDRESS, PORT)));
     let net = |worker| -> Rc<dyn trireme_proxy::net::Net> {
@@ -107,19 +107,19 @@ pub async fn run(proxy: Proxy) -> Exit {
     trireme_proxy::spawn_background(&shared, &net(0));
     let options = xds::Options {
         servers: proxy.servers,
-        authorities: None,
+        ca_file: None,
         server_name: None,
         token: None,
         node: proxy.node,
     };
     tokio::task::spawn_local(xds::run(shared.clone(), net(0), options));
-    let life = Life {
+    let instance = Instance {
         number,
         began_ms,
         workers: proxy.workers as u32,
         shared: shared.clone(),
     };
-    proxy.running.lock().insert(proxy.id, life);
+    proxy.running.lock().insert(proxy.id, instance);
     let mut workers = tokio::task::JoinSet::new();
     for number in 0..proxy.workers {
         let worker = Worker::new(shared.clone(), net(number), Drain::new());

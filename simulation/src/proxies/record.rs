@@ -5,10 +5,10 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use trireme_check::configuration::Version;
-use trireme_check::traffic::{Arrival, Break, Ending, Outage, Request, Traffic};
+use trireme_check::traffic::{Arrival, Outage, Request, RequestOutcome, Traffic, UpstreamOutage};
 
 use crate::determinism;
-use crate::sim::RESEND;
+use crate::sim::RETRANSMIT_TIMEOUT;
 
 use super::proxy;
 use super::upstream;
@@ -30,7 +30,7 @@ pub struct Recorded {
     holds: BTreeMap<(u64, usize), (u64, u64)>,
     pub faults: u64,
     /// Requests that their clients gave up.
-    pub left: u64,
+    pub cancelled: u64,
 }
 
 pub fn now_ms() -> u64 {
@@ -79,8 +79,8 @@ impl Record {
     }
 
     /// An upstream goes down, or is out of reach of a proxy.
-    pub fn breaks(&self, upstream: usize, proxy: Option<u64>) {
-        self.lock().traffic.breaks.push(Break {
+    pub fn upstream_failed(&self, upstream: usize, proxy: Option<u64>) {
+        self.lock().traffic.upstream_outages.push(UpstreamOutage {
             host: upstream::name_of(upstream),
             proxy,
             from_ms: now_ms(),
@@ -88,9 +88,9 @@ impl Record {
         });
     }
 
-    pub fn mended(&self, upstream: usize, proxy: Option<u64>) {
+    pub fn upstream_recovered(&self, upstream: usize, proxy: Option<u64>) {
         let host = upstream::name_of(upstream);
-        for it in &mut self.lock().traffic.breaks {
+        for it in &mut self.lock().traffic.upstream_outages {
             if it.host == host && it.proxy == proxy && it.to_ms == u64::MAX {
                 it.to_ms = now_ms();
             }
@@ -98,7 +98,7 @@ impl Record {
     }
 
     /// Messages between the two are held up from now on, and longer than now they never were.
-    pub fn held(&self, proxy: u64, upstream: usize) {
+    pub fn delayed(&self, proxy: u64, upstream: usize) {
         self.lock()
             .holds
             .insert((proxy, upstream), (now_ms(), u64::MAX));
@@ -107,7 +107,7 @@ impl Record {
     pub fn released(&self, proxy: u64, upstream: usize) {
         if let Some((_, until_ms)) = self.lock().holds.get_mut(&(proxy, upstream)) {
             // What was lost just before is sent again so much later.
-            *until_ms = now_ms() + RESEND.as_millis() as u64;
+            *until_ms = now_ms() + RETRANSMIT_TIMEOUT.as_millis() as u64;
         }
     }
 
@@ -139,17 +139,17 @@ impl Record {
         recorded.traffic.arrivals.len() - 1
     }
 
-    pub fn cut(&self, place: usize) {
+    pub fn mark_truncated(&self, index: usize) {
         let mut recorded = self.lock();
-        if let Some(arrival) = recorded.traffic.arrivals.get_mut(place) {
-            arrival.cut = true;
+        if let Some(arrival) = recorded.traffic.arrivals.get_mut(index) {
+            arrival.truncated = true;
         }
     }
 
     pub fn ended(&self, request: Request) {
         let mut recorded = self.lock();
         let what = match &request.ending {
-            Ending::Answered { status, body } => format!("{status} {body}"),
+            RequestOutcome::Responded { status, body } => format!("{status} {body}"),
             other => format!("{other:?}"),
         };
         let line = format!(

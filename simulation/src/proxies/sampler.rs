@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use trireme_check::traffic::{Host, Outage, Sample, Taken};
-use trireme_proxy_core::breaker::Resource;
+use trireme_check::traffic::{BreakerCounts, Host, Outage, Sample};
+use trireme_proxy_core::circuit_breaker::Resource;
 use trireme_proxy_core::config::{Cluster, ClusterSpecifier, Priority, RouteAction, Snapshot};
-use trireme_proxy_core::upstream::{ClusterState, Live};
+use trireme_proxy_core::upstream::{ClusterState, LiveConfig};
 
 use super::objects::{CLUSTERS, MAIN, cluster};
 use super::plan::{CONNECT_TIMEOUT_MS, ROUTE_TIMEOUT_MS};
-use super::proxy::{Life, Running, name_of};
+use super::proxy::{Instance, Running, name_of};
 use super::record::{Record, now_ms};
 
 /// Upstreams by address.
@@ -45,11 +45,11 @@ pub struct Sampler {
 }
 
 /// A connection whose pool is closed by a change may still be opened for who waits, and then serve one request.
-const REMAINS_MS: u64 = CONNECT_TIMEOUT_MS + ROUTE_TIMEOUT_MS;
+const CONNECTION_LINGER_MS: u64 = CONNECT_TIMEOUT_MS + ROUTE_TIMEOUT_MS;
 
-fn taken(state: &ClusterState) -> Taken {
+fn breaker_usage(state: &ClusterState) -> BreakerCounts {
     let taken = |resource| state.breaker.current(Priority::Default, resource);
-    Taken {
+    BreakerCounts {
         connections: taken(Resource::Connections),
         pending: taken(Resource::Pending),
         requests: taken(Resource::Requests),
@@ -58,29 +58,29 @@ fn taken(state: &ClusterState) -> Taken {
 }
 
 impl Sampler {
-    pub fn look(&mut self, running: &Running, names: &Names, record: &Record) {
-        for (id, life) in running.lock().iter() {
-            if life.shared.is_ready() {
+    pub fn sample_all(&mut self, running: &Running, names: &Names, record: &Record) {
+        for (id, instance) in running.lock().iter() {
+            if instance.shared.is_ready() {
                 end_outage(*id, record);
             }
-            let (live, truth) = (life.shared.live(), life.shared.snapshot());
+            let (live, received) = (instance.shared.live(), instance.shared.snapshot());
             // A proxy that has started while a cluster was invalid has no good one that could stay.
-            let refused = || life.shared.control_plane().rejected > 0;
-            let dangling = dangling(&live).filter(|name| *name != cluster(MAIN) || !refused());
+            let has_nacked = || instance.shared.control_plane().rejected > 0;
+            let dangling = dangling(&live).filter(|name| *name != cluster(MAIN) || !has_nacked());
             for name in CLUSTERS {
-                let whole = cluster(name);
-                let state = live.in_use().find(|state| *state.config.name == *whole);
-                let mut sample = sample(*id, life, name, &whole, state, &truth, names);
+                let full_name = cluster(name);
+                let state = live.in_use().find(|state| *state.config.name == *full_name);
+                let mut sample = sample(*id, instance, name, &full_name, state, &received, names);
                 sample.dangling.clone_from(&dangling);
                 let key = (*id, name);
-                sample.waiting += self.former(key, life.number, state);
-                sample.pools = names.count() * life.workers * (1 + self.changes(key, state));
-                self.keep(key, sample, record);
+                sample.waiting += self.former(key, instance.number, state);
+                sample.pools = names.count() * instance.workers * (1 + self.changes(key, state));
+                self.record_if_changed(key, sample, record);
             }
         }
     }
 
-    fn keep(&mut self, key: (u64, &'static str), sample: Sample, record: &Record) {
+    fn record_if_changed(&mut self, key: (u64, &'static str), sample: Sample, record: &Record) {
         let before = self.last.get(&key);
         let same = before.is_some_and(|before| {
             Sample {
@@ -110,14 +110,14 @@ impl Sampler {
     fn former(
         &mut self,
         key: (u64, &'static str),
-        life: u64,
+        instance: u64,
         state: Option<&Arc<ClusterState>>,
     ) -> u32 {
         let former = self.former.entry(key).or_default();
-        if let Some((of_life, old)) = self.states.get(&key) {
+        if let Some((old_instance, old)) = self.states.get(&key) {
             let counts = |state: &ClusterState| Arc::as_ptr(state.breaker.counts());
             let same = state.is_some_and(|state| counts(state) == counts(old));
-            if *of_life != life {
+            if *old_instance != instance {
                 former.clear();
                 self.states.remove(&key);
             } else if !same {
@@ -126,10 +126,13 @@ impl Sampler {
             }
         }
         if let Some(state) = state {
-            self.states.insert(key, (life, state.clone()));
+            self.states.insert(key, (instance, state.clone()));
         }
-        former.retain(|state| taken(state) != Taken::default());
-        former.iter().map(|state| taken(state).pending).sum()
+        former.retain(|state| breaker_usage(state) != BreakerCounts::default());
+        former
+            .iter()
+            .map(|state| breaker_usage(state).pending)
+            .sum()
     }
 
     /// How often a cluster's configuration has changed so lately that connections of before may remain.
@@ -145,7 +148,7 @@ impl Sampler {
         let Some((_, changes)) = self.changes.get_mut(&key) else {
             return 0;
         };
-        changes.retain(|at_ms| at_ms + REMAINS_MS >= now_ms());
+        changes.retain(|at_ms| at_ms + CONNECTION_LINGER_MS >= now_ms());
         changes.len() as u32
     }
 
@@ -155,13 +158,13 @@ impl Sampler {
     }
 
     /// What is still counted for clusters that are gone, but for idle connections.
-    pub fn left_over(&self) -> impl Iterator<Item = String> {
+    pub fn leaked_counts(&self) -> impl Iterator<Item = String> {
         self.former.iter().flat_map(|((proxy, name), former)| {
-            let left = former.iter().map(|state| Taken {
+            let left = former.iter().map(|state| BreakerCounts {
                 connections: 0,
-                ..taken(state)
+                ..breaker_usage(state)
             });
-            left.filter(|taken| *taken != Taken::default())
+            left.filter(|taken| *taken != BreakerCounts::default())
                 .map(move |taken| {
                     format!("idle, proxy {proxy} still counts {taken:?} for {name} as it was before its removal")
                 })
@@ -181,19 +184,19 @@ fn end_outage(proxy: u64, record: &Record) {
 }
 
 /// A cluster that a route in force names and that is not in force.
-fn dangling(live: &Live) -> Option<String> {
+fn dangling(live: &LiveConfig) -> Option<String> {
     let snapshot = live.snapshot();
-    let there = |name: &str| snapshot.clusters.contains_key(name);
+    let exists = |name: &str| snapshot.clusters.contains_key(name);
     for routes in snapshot.routes.values() {
         for route in routes.virtual_hosts.iter().flat_map(|host| &host.routes) {
             let RouteAction::Forward(forward) = &route.action else {
                 continue;
             };
             match &forward.cluster {
-                ClusterSpecifier::Cluster(name) if !there(name) => return Some(name.to_string()),
+                ClusterSpecifier::Cluster(name) if !exists(name) => return Some(name.to_string()),
                 ClusterSpecifier::Weighted(weighted) => {
                     let mut named = weighted.clusters.iter().map(|it| &it.name);
-                    if let Some(name) = named.find(|name| !there(name)) {
+                    if let Some(name) = named.find(|name| !exists(name)) {
                         return Some(name.to_string());
                     }
                 }
@@ -206,22 +209,22 @@ fn dangling(live: &Live) -> Option<String> {
 
 fn sample(
     proxy: u64,
-    life: &Life,
+    instance: &Instance,
     name: &str,
-    whole: &str,
+    full_name: &str,
     state: Option<&Arc<ClusterState>>,
-    truth: &Snapshot,
+    received: &Snapshot,
     names: &Names,
 ) -> Sample {
     // What was given to the proxy, not what it made of it; where endpoints were taken away from a cluster that is
     // still there, it goes on with those it had.
-    let configured = truth.clusters.get(whole);
-    let endpoints = configured.and_then(|cluster| truth.endpoints_of(cluster));
-    let told = endpoints
+    let configured = received.clusters.get(full_name);
+    let endpoints = configured.and_then(|cluster| received.endpoints_of(cluster));
+    let assigned = endpoints
         .into_iter()
         .flat_map(|endpoints| &endpoints.localities);
-    let told = told.flat_map(|place| &place.endpoints);
-    let mut addresses: Vec<SocketAddr> = told.filter_map(|one| one.address.socket()).collect();
+    let assigned = assigned.flat_map(|locality| &locality.endpoints);
+    let mut addresses: Vec<SocketAddr> = assigned.filter_map(|one| one.address.socket()).collect();
     if let (Some(_), None, Some(state)) = (configured, endpoints, state) {
         addresses.extend(state.members.iter().map(|host| host.address));
     }
@@ -235,24 +238,24 @@ fn sample(
             name: names.of(address.ip()),
             ejected: ejected.is_some(),
             due_ms: ejected.map_or(0, |(host, outlier)| {
-                life.began_ms + host.monitor.due_back(&outlier).0 / 1_000_000
+                instance.began_ms + host.monitor.ejection_expiry(&outlier).0 / 1_000_000
             }),
         });
     }
     hosts.sort_by(|one, other| one.name.cmp(&other.name));
-    let taken = state.map(|state| taken(state)).unwrap_or_default();
+    let taken = state.map(|state| breaker_usage(state)).unwrap_or_default();
     Sample {
         at_ms: now_ms(),
         proxy,
-        life: life.number,
+        instance: instance.number,
         cluster: name.to_owned(),
-        configuration: truth.generation,
+        configuration: received.generation,
         hosts,
         next_sweep_ns: state
             .and_then(|state| state.detector())
             .map_or(0, |detector| detector.next_sweep().0),
         waiting: taken.pending,
-        taken,
+        counts: taken,
         pools: 0,
         dangling: None,
     }

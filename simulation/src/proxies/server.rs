@@ -10,13 +10,13 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use trireme_api::{Identity, MASTERS, Port};
 use trireme_raft::Replica;
-use trireme_server::assembly::{Materials, assemble};
+use trireme_server::assembly::{AssemblyInputs, assemble};
 use trireme_xds_server::{MeshSource, Registry};
 
 use super::objects::NAMESPACE;
 use super::writer;
 use crate::machine::name;
-use crate::server::{API_PORT, Server, api_config, bootstrap, live, open};
+use crate::server::{API_PORT, Server, api_config, bootstrap, open, supervise};
 use crate::sim;
 use crate::sim::{Exit, TcpListener};
 
@@ -24,12 +24,12 @@ use crate::sim::{Exit, TcpListener};
 pub type Accounts = Rc<RefCell<BTreeMap<IpAddr, &'static str>>>;
 
 pub async fn run(server: Server, accounts: Accounts) -> Exit {
-    live(&server, serve(&server, accounts)).await
+    supervise(&server, serve(&server, accounts)).await
 }
 
 async fn serve(server: &Server, accounts: Accounts) -> anyhow::Result<Arc<Replica>> {
     let replica = open(server).await?;
-    let materials = Materials {
+    let materials = AssemblyInputs {
         name: name(server.machine),
         api: api_config(server, replica.clone())?,
         source: MeshSource::new(),
@@ -57,9 +57,9 @@ fn identity(peer: IpAddr, accounts: &Accounts) -> Identity {
 async fn accept(port: Port, listener: TcpListener, accounts: Accounts) {
     while let Ok((stream, peer)) = listener.accept().await {
         let identity = Some(identity(peer.ip(), &accounts));
-        let conversation = port
-            .clone()
-            .converse(stream, identity, true, CancellationToken::new());
+        let conversation =
+            port.clone()
+                .serve_connection(stream, identity, true, CancellationToken::new());
         tokio::spawn(async move { conversation.await.ok() });
     }
 }

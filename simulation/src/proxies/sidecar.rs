@@ -13,7 +13,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
-use trireme_check::mutual::{self, Seen};
+use trireme_check::mtls::{self, Observation};
 use trireme_proxy::identity::Identity;
 use trireme_proxy::net::{
     Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream,
@@ -25,7 +25,7 @@ use trireme_xds::NodeType;
 use super::net::{Ports, SimulatedNet};
 use super::objects::{NAMESPACE, PORT, SERVICE_ADDRESS, host};
 use super::plan::SERVERS;
-use super::proxy::{BEGINNING_UNIX_NANOS, OUTBOUND_PORT, node_of};
+use super::proxy::{EPOCH_UNIX_NANOS, OUTBOUND_PORT, node_of};
 use super::record::{Record, now_ms};
 use super::wire::Reader;
 use crate::machine;
@@ -39,31 +39,31 @@ const INBOUND_PORT: u16 = 15_006;
 /// Between two calls of a pod, at most.
 const THINK_MS: u64 = 800;
 /// Of a caller.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two looks at a certificate, and two tries of the stranger.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// What is left of a minute's certificate at the least while nothing is wrong: it is renewed at half, and servers would end
 /// its stream only at two thirds.
-const LEFT_MIN: Duration = Duration::from_secs(25);
+const MIN_REMAINING_LIFETIME: Duration = Duration::from_secs(25);
 const PIPE_BYTES: usize = 16 << 10;
 
 /// What all pods of a world share.
 #[derive(Default)]
-pub struct Witness {
+pub struct Monitor {
     pub record: Record,
     /// Nothing is wrong: every call must succeed.
-    pub calm: Cell<bool>,
+    pub fault_free: Cell<bool>,
     /// Who has no identity may still get through.
     pub permissive: Cell<bool>,
     /// Requests of such that did.
-    pub plain: Cell<u64>,
-    pub answered: Cell<u64>,
+    pub plaintext: Cell<u64>,
+    pub succeeded: Cell<u64>,
     pub handshakes: Cell<u64>,
 }
 
-impl Witness {
-    fn sees(&self, seen: Seen<'_>) {
-        if let Some(violation) = mutual::violation(seen) {
+impl Monitor {
+    fn check(&self, seen: Observation<'_>) {
+        if let Some(violation) = mtls::violation(seen) {
             self.record.violation(violation);
         }
     }
@@ -75,7 +75,7 @@ pub struct Pod {
     pub account: &'static str,
     pub address: IpAddr,
     pub seed: u64,
-    pub witness: Rc<Witness>,
+    pub monitor: Rc<Monitor>,
 }
 
 fn identity(account: &str) -> String {
@@ -91,9 +91,9 @@ async fn call(
     let caller = caller
         .map(|it| format!("x-caller: {}\r\n", identity(it)))
         .unwrap_or_default();
-    let (host, meant, claim) = (host(service), identity(service), identity("admin"));
+    let (host, target, forged) = (host(service), identity(service), identity("admin"));
     let request = format!(
-        "GET / HTTP/1.1\r\nhost: {host}\r\n{caller}x-for: {meant}\r\nx-forwarded-client-cert: URI={claim}\r\n\r\n"
+        "GET / HTTP/1.1\r\nhost: {host}\r\n{caller}x-for: {target}\r\nx-forwarded-client-cert: URI={forged}\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await?;
     let mut reader = Reader::new(stream);
@@ -103,29 +103,30 @@ async fn call(
 }
 
 /// Somebody without a proxy, who tries every pod in turn.
-pub async fn stranger(pods: Vec<IpAddr>) -> Exit {
+pub async fn plaintext_client(pods: Vec<IpAddr>) -> Exit {
     for address in pods.into_iter().cycle() {
         let attempt = async {
             let stream = TcpStream::connect(SocketAddr::new(address, INBOUND_PORT)).await?;
             call(stream, None, ACCOUNTS[0]).await
         };
         // If he gets through, the application tells.
-        let _ = timeout(PATIENCE, attempt).await;
-        sleep(PAUSE).await;
+        let _ = timeout(CALL_TIMEOUT, attempt).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Somebody without a proxy, who keeps his connection to a pod for as long as he is answered.
-pub async fn regular(pod: IpAddr) -> Exit {
+pub async fn persistent_plaintext_client(pod: IpAddr) -> Exit {
     loop {
         let connected = TcpStream::connect(SocketAddr::new(pod, INBOUND_PORT));
-        if let Ok(Ok(mut stream)) = timeout(PATIENCE, connected).await {
-            while let Ok(Ok(_)) = timeout(PATIENCE, call(&mut stream, None, ACCOUNTS[0])).await {
-                sleep(PAUSE).await;
+        if let Ok(Ok(mut stream)) = timeout(CALL_TIMEOUT, connected).await {
+            while let Ok(Ok(_)) = timeout(CALL_TIMEOUT, call(&mut stream, None, ACCOUNTS[0])).await
+            {
+                sleep(POLL_INTERVAL).await;
             }
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -134,7 +135,7 @@ impl Pod {
         let shared = Shared::new(
             Peer::default(),
             self.seed,
-            BEGINNING_UNIX_NANOS + now_ms() * 1_000_000,
+            EPOCH_UNIX_NANOS + now_ms() * 1_000_000,
         );
         let ports = Ports::new(self.seed, SocketAddr::new(self.address, APPLICATION_PORT));
         let net: Rc<dyn Net> = Rc::new(Intercepted {
@@ -148,7 +149,7 @@ impl Pod {
         let node = node_of(&self.name, self.account, NodeType::Sidecar, self.address);
         let options = xds::Options {
             servers,
-            authorities: None,
+            ca_file: None,
             server_name: None,
             token: None,
             node,
@@ -158,21 +159,24 @@ impl Pod {
         spawn_local(async move { worker.run(std::future::pending()).await });
         let holder = identity(self.account);
         loop {
-            sleep(PAUSE).await;
-            match Identity::of(&shared) {
-                Some(own) if self.witness.calm.get() && own.left < LEFT_MIN => {
-                    self.witness.record.violation(format_args!(
+            sleep(POLL_INTERVAL).await;
+            match Identity::current(&shared) {
+                Some(own)
+                    if self.monitor.fault_free.get()
+                        && own.remaining_lifetime < MIN_REMAINING_LIFETIME =>
+                {
+                    self.monitor.record.violation(format_args!(
                         "the certificate of {} is not renewed in time",
                         self.name
                     ));
                 }
-                Some(own) => self.witness.sees(Seen::Certificate {
+                Some(own) => self.monitor.check(Observation::Certificate {
                     holder: &holder,
                     names: &own.name,
-                    left_ms: own.left.as_millis(),
+                    left_ms: own.remaining_lifetime.as_millis(),
                 }),
-                None if self.witness.calm.get() => self
-                    .witness
+                None if self.monitor.fault_free.get() => self
+                    .monitor
                     .record
                     .violation(format_args!("{} has no certificate", self.name)),
                 None => {}
@@ -180,39 +184,39 @@ impl Pod {
         }
     }
 
-    async fn ask(self, stream: DuplexStream, service: &str) {
-        let (witness, was_calm) = (&self.witness, self.witness.calm.get());
-        match timeout(PATIENCE, call(stream, Some(self.account), service)).await {
-            Ok(Ok(answer)) if answer.starts_with("HTTP/1.1 200") => {
-                witness.answered.set(witness.answered.get() + 1)
+    async fn call_service(self, stream: DuplexStream, service: &str) {
+        let (monitor, was_fault_free) = (&self.monitor, self.monitor.fault_free.get());
+        match timeout(CALL_TIMEOUT, call(stream, Some(self.account), service)).await {
+            Ok(Ok(response)) if response.starts_with("HTTP/1.1 200") => {
+                monitor.succeeded.set(monitor.succeeded.get() + 1)
             }
-            other if was_calm && witness.calm.get() => {
-                witness.record.violation(format_args!(
+            other if was_fault_free && monitor.fault_free.get() => {
+                monitor.record.violation(format_args!(
                     "nothing is wrong, and {} gets of {service}: {other:?}",
                     self.name
                 ));
             }
-            other => witness
+            other => monitor
                 .record
                 .note(&self.name, format_args!("{service}: {other:?}")),
         }
     }
 
-    async fn answer(self, stream: DuplexStream) -> io::Result<()> {
+    async fn serve_application(self, stream: DuplexStream) -> io::Result<()> {
         let mut reader = Reader::new(stream);
         while let Some(head) = reader.head().await? {
-            let told = head
+            let forwarded = head
                 .get("x-forwarded-client-cert")
                 .and_then(|it| it.rsplit_once("URI="));
-            self.witness.sees(Seen::Request {
+            self.monitor.check(Observation::Request {
                 caller: head.get("x-caller"),
-                told: told.map(|(_, uri)| uri),
+                forwarded: forwarded.map(|(_, uri)| uri),
                 meant_for: head.get("x-for").unwrap_or_default(),
                 reached: &identity(self.account),
-                permissive: self.witness.permissive.get(),
+                permissive: self.monitor.permissive.get(),
             });
             if head.get("x-caller").is_none() {
-                self.witness.plain.set(self.witness.plain.get() + 1);
+                self.monitor.plaintext.set(self.monitor.plaintext.get() + 1);
             }
             reader
                 .stream
@@ -222,15 +226,15 @@ impl Pod {
         Ok(())
     }
 
-    async fn overhear(self, mut near: DuplexStream, mut far: TcpStream) -> io::Result<()> {
+    async fn tap_connection(self, mut near: DuplexStream, mut far: TcpStream) -> io::Result<()> {
         let first_byte = near.read_u8().await?;
-        self.witness.sees(Seen::Wire {
+        self.monitor.check(Observation::Wire {
             from: &self.name,
             first_byte,
         });
-        self.witness
+        self.monitor
             .handshakes
-            .set(self.witness.handshakes.get() + 1);
+            .set(self.monitor.handshakes.get() + 1);
         far.write_u8(first_byte).await?;
         tokio::io::copy_bidirectional(&mut near, &mut far)
             .await
@@ -272,10 +276,10 @@ impl Net for Intercepted {
             let (own, other) = tokio::io::duplex(PIPE_BYTES);
             // What the proxy passes on to its application has a source of its own.
             if options.source.is_some() {
-                spawn_local(self.pod.clone().answer(other));
+                spawn_local(self.pod.clone().serve_application(other));
             } else {
                 let far = TcpStream::connect(SocketAddr::new(address.ip(), INBOUND_PORT)).await?;
-                spawn_local(self.pod.clone().overhear(other, far));
+                spawn_local(self.pod.clone().tap_connection(other, far));
             }
             Ok(Box::new(own) as Stream)
         })
@@ -306,7 +310,7 @@ impl Listener for Calls {
         Box::pin(async move {
             sleep(Duration::from_millis(think_ms)).await;
             let (own, other) = tokio::io::duplex(PIPE_BYTES);
-            spawn_local(self.pod.clone().ask(other, service));
+            spawn_local(self.pod.clone().call_service(other, service));
             Ok(Accepted {
                 stream: Box::new(own),
                 peer: SocketAddr::new(self.pod.address, 0),

@@ -30,8 +30,8 @@ pub fn name_of(upstream: usize) -> String {
 
 /// What an upstream does with requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mood {
-    Well,
+pub enum Behavior {
+    Healthy,
     /// Answers with this status.
     Failing(u16),
     /// Never answers.
@@ -46,31 +46,31 @@ pub enum Mood {
     /// Closes the connection, or resets the stream, instead of answering.
     Closing,
     /// Answers half and closes.
-    Halving,
+    Truncating,
     /// Answers half and says no more.
-    HalfStalling,
+    StallingMidBody,
 }
 
 #[derive(Clone)]
 pub struct Upstream {
     pub number: usize,
-    pub mood: Arc<Mutex<Mood>>,
+    pub behavior: Arc<Mutex<Behavior>>,
     pub record: Record,
 }
 
 /// How an answer goes on after what is said of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Then {
-    End,
-    Break,
-    Silence,
+enum BodyEnd {
+    Complete,
+    Abort,
+    Stall,
 }
 
 /// What is answered.
-struct Answer {
+struct PlannedResponse {
     status: u16,
     body: String,
-    then: Then,
+    end: BodyEnd,
 }
 
 impl Upstream {
@@ -78,47 +78,47 @@ impl Upstream {
         name_of(self.number)
     }
 
-    pub fn set(&self, mood: Mood) {
-        *self.mood.lock().unwrap_or_else(|p| p.into_inner()) = mood;
+    pub fn set(&self, behavior: Behavior) {
+        *self.behavior.lock().unwrap_or_else(|p| p.into_inner()) = behavior;
     }
 
-    fn mood(&self) -> Mood {
-        let mood = *self.mood.lock().unwrap_or_else(|p| p.into_inner());
-        match mood {
-            Mood::Flapping { period_ms } => match (now_ms() / period_ms).is_multiple_of(2) {
-                true => Mood::Well,
-                false => Mood::Failing(503),
+    fn behavior(&self) -> Behavior {
+        let behavior = *self.behavior.lock().unwrap_or_else(|p| p.into_inner());
+        match behavior {
+            Behavior::Flapping { period_ms } => match (now_ms() / period_ms).is_multiple_of(2) {
+                true => Behavior::Healthy,
+                false => Behavior::Failing(503),
             },
             other => other,
         }
     }
 
     /// None closes, or says nothing, without an answer.
-    async fn answer(&self, place: usize) -> Option<Answer> {
+    async fn respond(&self, index: usize) -> Option<PlannedResponse> {
         let color = color_of(self.number);
-        let whole = |status| {
+        let full = |status| {
             let body = format!("{} here, colored {color}", self.name());
-            Answer {
+            PlannedResponse {
                 status,
                 body,
-                then: Then::End,
+                end: BodyEnd::Complete,
             }
         };
-        let half = |then| {
-            self.record.cut(place);
-            Some(Answer { then, ..whole(200) })
+        let half = |end| {
+            self.record.mark_truncated(index);
+            Some(PlannedResponse { end, ..full(200) })
         };
-        match self.mood() {
-            Mood::Well | Mood::Flapping { .. } => Some(whole(200)),
-            Mood::Failing(status) => Some(whole(status)),
-            Mood::Slow { milliseconds } => {
+        match self.behavior() {
+            Behavior::Healthy | Behavior::Flapping { .. } => Some(full(200)),
+            Behavior::Failing(status) => Some(full(status)),
+            Behavior::Slow { milliseconds } => {
                 tokio::time::sleep(Duration::from_millis(milliseconds)).await;
-                Some(whole(200))
+                Some(full(200))
             }
-            Mood::Stalling => std::future::pending().await,
-            Mood::Closing => None,
-            Mood::Halving => half(Then::Break),
-            Mood::HalfStalling => half(Then::Silence),
+            Behavior::Stalling => std::future::pending().await,
+            Behavior::Closing => None,
+            Behavior::Truncating => half(BodyEnd::Abort),
+            Behavior::StallingMidBody => half(BodyEnd::Stall),
         }
     }
 
@@ -135,7 +135,7 @@ impl Upstream {
             request: number("x-request-number").unwrap_or_default(),
             attempt: number("x-envoy-attempt-count").unwrap_or(1) as u32,
             host: self.name(),
-            cut: false,
+            truncated: false,
             transit_ms: self.record.transit_ms(proxy, self.number),
             configuration: number(VERSION_HEADER),
         })
@@ -166,28 +166,28 @@ async fn serve_http1(upstream: Upstream, stream: TcpStream) -> std::io::Result<(
     while let Some(head) = reader.head().await? {
         reader.body(&head).await?;
         let path = head.first_line.split(' ').nth(1).unwrap_or_default();
-        let place = upstream.arrived(path, |name| head.get(name));
-        let answer = tokio::select! {
+        let index = upstream.arrived(path, |name| head.get(name));
+        let planned = tokio::select! {
             biased;
-            answer = upstream.answer(place) => answer,
+            planned = upstream.respond(index) => planned,
             // The proxy has had enough of it.
-            () = reader.ended() => return Ok(()),
+            () = reader.closed() => return Ok(()),
         };
-        let Some(Answer { status, body, then }) = answer else {
+        let Some(PlannedResponse { status, body, end }) = planned else {
             return Ok(());
         };
-        let whole = format!(
+        let full = format!(
             "HTTP/1.1 {status} Said\r\ncontent-length: {}\r\ncontent-type: text/plain\r\n\r\n{body}",
             body.len()
         );
-        if then == Then::End {
-            reader.stream.write_all(whole.as_bytes()).await?;
+        if end == BodyEnd::Complete {
+            reader.stream.write_all(full.as_bytes()).await?;
             continue;
         }
-        let half = whole.len() - body.len() / 2;
-        reader.stream.write_all(&whole.as_bytes()[..half]).await?;
-        if then == Then::Silence {
-            reader.ended().await;
+        let half = full.len() - body.len() / 2;
+        reader.stream.write_all(&full.as_bytes()[..half]).await?;
+        if end == BodyEnd::Stall {
+            reader.closed().await;
         }
         return Ok(());
     }
@@ -195,37 +195,37 @@ async fn serve_http1(upstream: Upstream, stream: TcpStream) -> std::io::Result<(
 }
 
 /// A body in pieces, and what comes after them.
-struct Pieces {
+struct ChunkedBody {
     left: VecDeque<Bytes>,
-    then: Then,
+    then: BodyEnd,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum ResponseError {
     #[error("no answer")]
-    NoAnswer,
+    NoResponse,
     #[error("half an answer")]
-    Half,
+    Truncated,
     #[error("half a request")]
     Request,
     #[error("{0}")]
     Head(#[from] http::Error),
 }
 
-impl Body for Pieces {
+impl Body for ChunkedBody {
     type Data = Bytes;
-    type Error = Refusal;
+    type Error = ResponseError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         _context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Refusal>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, ResponseError>>> {
         match (self.left.pop_front(), self.then) {
-            (Some(piece), _) => Poll::Ready(Some(Ok(Frame::data(piece)))),
-            (None, Then::End) => Poll::Ready(None),
-            (None, Then::Break) => Poll::Ready(Some(Err(Refusal::Half))),
+            (Some(chunk), _) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
+            (None, BodyEnd::Complete) => Poll::Ready(None),
+            (None, BodyEnd::Abort) => Poll::Ready(Some(Err(ResponseError::Truncated))),
             // Nobody waits for more: the proxy resets the stream.
-            (None, Then::Silence) => Poll::Pending,
+            (None, BodyEnd::Stall) => Poll::Pending,
         }
     }
 }
@@ -233,7 +233,7 @@ impl Body for Pieces {
 async fn serve_http2(upstream: Upstream, stream: TcpStream) {
     let service = hyper::service::service_fn(move |request| {
         let upstream = upstream.clone();
-        async move { answer_http2(upstream, request).await }
+        async move { respond_http2(upstream, request).await }
     });
     let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
@@ -245,27 +245,30 @@ async fn serve_http2(upstream: Upstream, stream: TcpStream) {
     let _: Result<(), hyper::Error> = served;
 }
 
-async fn answer_http2(
+async fn respond_http2(
     upstream: Upstream,
     request: http::Request<Incoming>,
-) -> Result<http::Response<Pieces>, Refusal> {
+) -> Result<http::Response<ChunkedBody>, ResponseError> {
     let (head, body) = request.into_parts();
-    body.collect().await.map_err(|_| Refusal::Request)?;
-    let place = upstream.arrived(head.uri.path(), |name| {
+    body.collect().await.map_err(|_| ResponseError::Request)?;
+    let index = upstream.arrived(head.uri.path(), |name| {
         head.headers.get(name).and_then(|value| value.to_str().ok())
     });
-    let answer = upstream.answer(place).await.ok_or(Refusal::NoAnswer)?;
-    let body = Bytes::from(answer.body);
-    let said = match answer.then {
-        Then::End => body.clone(),
-        Then::Break | Then::Silence => body.slice(..body.len() / 2),
+    let planned = upstream
+        .respond(index)
+        .await
+        .ok_or(ResponseError::NoResponse)?;
+    let body = Bytes::from(planned.body);
+    let sent = match planned.end {
+        BodyEnd::Complete => body.clone(),
+        BodyEnd::Abort | BodyEnd::Stall => body.slice(..body.len() / 2),
     };
     let response = http::Response::builder()
-        .status(answer.status)
+        .status(planned.status)
         .header("content-length", body.len())
         .header("content-type", "text/plain");
-    Ok(response.body(Pieces {
-        left: VecDeque::from([said]),
-        then: answer.then,
+    Ok(response.body(ChunkedBody {
+        left: VecDeque::from([sent]),
+        then: planned.end,
     })?)
 }

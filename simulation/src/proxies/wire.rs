@@ -49,12 +49,12 @@ impl<S: AsyncRead + Unpin> Reader<S> {
     }
 
     /// Completes when the other side has closed, or failed.
-    pub async fn ended(&mut self) {
-        while matches!(self.more().await, Ok(true)) {}
+    pub async fn closed(&mut self) {
+        while matches!(self.fill().await, Ok(true)) {}
     }
 
     /// False at the end of the stream.
-    pub async fn more(&mut self) -> io::Result<bool> {
+    pub async fn fill(&mut self) -> io::Result<bool> {
         Ok(self.stream.read_buf(&mut self.buffer).await? > 0)
     }
 
@@ -67,7 +67,7 @@ impl<S: AsyncRead + Unpin> Reader<S> {
             if self.buffer.len() > MAX_HEAD_BYTES {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "a long head"));
             }
-            if !self.more().await? {
+            if !self.fill().await? {
                 return match self.buffer.is_empty() {
                     true => Ok(None),
                     false => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -91,7 +91,7 @@ impl<S: AsyncRead + Unpin> Reader<S> {
     pub async fn body(&mut self, head: &Head) -> io::Result<String> {
         let length = head.number("content-length").unwrap_or_default() as usize;
         while self.buffer.len() < length {
-            if !self.more().await? {
+            if !self.fill().await? {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }

@@ -25,66 +25,66 @@ use crate::sim::Exit;
 
 pub const HOST: &str = "writer";
 /// Without an answer for so long it asks another server.
-const PATIENCE: Duration = Duration::from_millis(1_000);
-const PAUSE_MS: u64 = 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
+const RETRY_BACKOFF_MS: u64 = 20;
 /// Tells the writes of one object apart.
-const MARK: &str = "simulation/write";
+const SEQUENCE_ANNOTATION: &str = "simulation/write";
 
 /// An object as it is to be.
 #[derive(Clone)]
-pub struct Order {
+pub struct PendingWrite {
     pub object: Value,
     /// The version of a route that comes into being by it; its time is when it is first sent.
     pub version: Option<Version>,
     /// Only its status is written.
     pub status: bool,
     /// It is deleted, and never written again.
-    pub gone: bool,
+    pub delete: bool,
 }
 
-impl From<Value> for Order {
-    fn from(object: Value) -> Order {
-        Order {
+impl From<Value> for PendingWrite {
+    fn from(object: Value) -> PendingWrite {
+        PendingWrite {
             object,
             version: None,
             status: false,
-            gone: false,
+            delete: false,
         }
     }
 }
 
 /// Shared by the world, which orders, and the writer.
 #[derive(Clone, Default)]
-pub struct Orders {
+pub struct WriteQueue {
     inner: Arc<Mutex<Inner>>,
-    come: Arc<Notify>,
+    enqueued: Arc<Notify>,
 }
 
 #[derive(Default)]
 struct Inner {
-    waiting: VecDeque<Order>,
-    ordered: u64,
+    waiting: VecDeque<PendingWrite>,
+    sequence: u64,
     /// Revisions of the objects as they were acknowledged, by storage key.
     written: BTreeMap<String, u64>,
 }
 
-impl Orders {
+impl WriteQueue {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner
             .lock()
             .unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    pub fn push(&self, mut order: Order) {
+    pub fn push(&self, mut pending: PendingWrite) {
         let mut inner = self.lock();
-        inner.ordered += 1;
-        let mark = inner.ordered.to_string();
-        match order.status {
-            true => order.object["status"]["message"] = json!(mark),
-            false => order.object["metadata"]["annotations"][MARK] = json!(mark),
+        inner.sequence += 1;
+        let mark = inner.sequence.to_string();
+        match pending.status {
+            true => pending.object["status"]["message"] = json!(mark),
+            false => pending.object["metadata"]["annotations"][SEQUENCE_ANNOTATION] = json!(mark),
         }
-        inner.waiting.push_back(order);
-        self.come.notify_one();
+        inner.waiting.push_back(pending);
+        self.enqueued.notify_one();
     }
 
     /// Those that are not acknowledged yet.
@@ -98,12 +98,12 @@ impl Orders {
     }
 
     /// The oldest; it stays until it is finished.
-    async fn first(&self) -> Order {
+    async fn first(&self) -> PendingWrite {
         loop {
             let first = self.lock().waiting.front().cloned();
             match first {
-                Some(order) => return order,
-                None => self.come.notified().await,
+                Some(pending) => return pending,
+                None => self.enqueued.notified().await,
             }
         }
     }
@@ -120,11 +120,11 @@ impl Orders {
 #[derive(Clone)]
 pub struct Writer {
     pub seed: u64,
-    pub orders: Orders,
+    pub writes: WriteQueue,
     pub record: Record,
 }
 
-struct Work {
+struct WriterState {
     writer: Writer,
     random: ChaCha8Rng,
     connection: Connection,
@@ -132,15 +132,15 @@ struct Work {
 }
 
 pub async fn run(writer: Writer) -> Exit {
-    let mut work = Work {
+    let mut work = WriterState {
         random: ChaCha8Rng::seed_from_u64(writer.seed),
         connection: Connection::default(),
         server: 1,
         writer,
     };
     loop {
-        let order = work.writer.orders.first().await;
-        let object = &order.object;
+        let pending = work.writer.writes.first().await;
+        let object = &pending.object;
         let Some(kind) = Kinds::built_in()
             .find_kind(meta::api_version(object), meta::kind(object))
             .cloned()
@@ -148,8 +148,8 @@ pub async fn run(writer: Writer) -> Exit {
             return Err(format!("no kind {}", meta::kind(object)).into());
         };
         let key = kind.key(meta::namespace(object), meta::name(object));
-        let revision = work.write(&order, &kind, &key).await;
-        work.writer.orders.finish(key, revision);
+        let revision = work.write(&pending, &kind, &key).await;
+        work.writer.writes.finish(key, revision);
     }
 }
 
@@ -172,82 +172,87 @@ fn paths(kind: &Kind, object: &Value) -> (String, String) {
 }
 
 /// The first place where `there` lacks something of `wanted`; it may have more.
-fn lacks(wanted: &Value, there: &Value, place: &str) -> Option<String> {
-    match (wanted, there) {
-        (Value::Object(wanted), Value::Object(there)) => wanted.iter().find_map(|(name, value)| {
-            let found = there.get(name).unwrap_or(&Value::Null);
-            // What a Secret is given so, it has as `data`.
-            lacks(value, found, &format!("{place}.{name}")).filter(|_| name != "stringData")
-        }),
-        (Value::Array(wanted), Value::Array(there)) if wanted.len() == there.len() => {
-            let mut pairs = wanted.iter().zip(there).enumerate();
-            pairs.find_map(|(at, (wanted, there))| lacks(wanted, there, &format!("{place}[{at}]")))
+fn first_mismatch(wanted: &Value, actual: &Value, field_path: &str) -> Option<String> {
+    match (wanted, actual) {
+        (Value::Object(wanted), Value::Object(actual)) => {
+            wanted.iter().find_map(|(name, value)| {
+                let found = actual.get(name).unwrap_or(&Value::Null);
+                // What a Secret is given so, it has as `data`.
+                first_mismatch(value, found, &format!("{field_path}.{name}"))
+                    .filter(|_| name != "stringData")
+            })
         }
-        (wanted, there) => {
-            (wanted != there).then(|| format!("{place} is {there}, and was to be {wanted}"))
+        (Value::Array(wanted), Value::Array(actual)) if wanted.len() == actual.len() => {
+            let mut pairs = wanted.iter().zip(actual).enumerate();
+            pairs.find_map(|(at, (wanted, actual))| {
+                first_mismatch(wanted, actual, &format!("{field_path}[{at}]"))
+            })
+        }
+        (wanted, actual) => {
+            (wanted != actual).then(|| format!("{field_path} is {actual}, and was to be {wanted}"))
         }
     }
 }
 
-impl Work {
+impl WriterState {
     /// The revision that the object has then; `None` when it was refused, or is gone.
-    async fn write(&mut self, order: &Order, kind: &Kind, key: &str) -> Option<u64> {
+    async fn write(&mut self, pending: &PendingWrite, kind: &Kind, key: &str) -> Option<u64> {
         let record = self.writer.record.clone();
-        if let Some(version) = &order.version {
+        if let Some(version) = &pending.version {
             record.version(Version {
                 began_ms: now_ms(),
                 ..version.clone()
             });
         }
-        let (all, one) = paths(kind, &order.object);
-        if order.gone {
+        let (all, one) = paths(kind, &pending.object);
+        if pending.delete {
             self.delete(&one).await;
             return None;
         }
-        let known = self.writer.orders.lock().written.get(key).copied();
-        let mut object = order.object.clone();
-        let (method, path) = match &known {
+        let last_revision = self.writer.writes.lock().written.get(key).copied();
+        let mut object = pending.object.clone();
+        let (method, path) = match &last_revision {
             None => ("POST", all),
-            Some(_) if order.status => ("PUT", format!("{one}/status")),
+            Some(_) if pending.status => ("PUT", format!("{one}/status")),
             Some(_) => ("PUT", one.clone()),
         };
-        if let Some(revision) = known {
+        if let Some(revision) = last_revision {
             meta::set_resource_version(&mut object, &revision.to_string());
         }
         let began_ms = now_ms();
         loop {
-            let Some((code, answer)) = self.ask(method, &path, Some(&object)).await else {
+            let Some((code, response)) = self.send(method, &path, Some(&object)).await else {
                 continue;
             };
-            let there = match code {
-                200 | 201 => answer,
+            let actual = match code {
+                200 | 201 => response,
                 409 => self.read(&one).await,
                 _ => {
-                    let why = &answer["message"];
-                    record.violation(format_args!("{method} {path} was refused: {code} {why}"));
+                    let reason = &response["message"];
+                    record.violation(format_args!("{method} {path} was refused: {code} {reason}"));
                     return None;
                 }
             };
-            let lacks = match order.status {
-                true => lacks(&order.object["status"], &there["status"], "status"),
-                false => lacks(&order.object, &there, kind.kind()),
+            let mismatch = match pending.status {
+                true => first_mismatch(&pending.object["status"], &actual["status"], "status"),
+                false => first_mismatch(&pending.object, &actual, kind.kind()),
             };
-            if let Some(lacks) = lacks {
-                record.violation(format_args!("{method} {path}, answered {code}: {lacks}"));
+            if let Some(mismatch) = mismatch {
+                record.violation(format_args!("{method} {path}, answered {code}: {mismatch}"));
             }
-            let revision = meta::resource_version(&there);
+            let revision = meta::resource_version(&actual);
             let Ok(revision) = revision.parse::<u64>() else {
                 record.violation(format_args!("{method} {path}: revision {revision:?}"));
                 return None;
             };
-            let told = match code {
+            let outcome = match code {
                 409 => "had taken effect",
                 _ => "is acknowledged",
             };
             record.note(
                 HOST,
                 format_args!(
-                    "{method} {path} {told} as {revision}, sent at {began_ms} ms, by {}",
+                    "{method} {path} {outcome} as {revision}, sent at {began_ms} ms, by {}",
                     name(self.server)
                 ),
             );
@@ -258,12 +263,12 @@ impl Work {
     async fn delete(&mut self, path: &str) {
         let record = self.writer.record.clone();
         loop {
-            match self.ask("DELETE", path, None).await {
+            match self.send("DELETE", path, None).await {
                 None => {}
                 Some((200 | 404, _)) => return record.note(HOST, format_args!("{path} is gone")),
-                Some((code, why)) => {
+                Some((code, reason)) => {
                     return record
-                        .violation(format_args!("DELETE {path} was refused: {code} {why}"));
+                        .violation(format_args!("DELETE {path} was refused: {code} {reason}"));
                 }
             }
         }
@@ -272,38 +277,40 @@ impl Work {
     /// What an object is now.
     async fn read(&mut self, path: &str) -> Value {
         loop {
-            if let Some((_, answer)) = self.ask("GET", path, None).await {
-                return answer;
+            if let Some((_, response)) = self.send("GET", path, None).await {
+                return response;
             }
         }
     }
 
     /// An answer that decides something; without one, the next server is asked next.
-    async fn ask(
+    async fn send(
         &mut self,
         method: &str,
         path: &str,
         body: Option<&Value>,
     ) -> Option<(u16, Value)> {
-        let asked = self
-            .connection
-            .ask(self.server, request(method, path, body), PATIENCE);
-        let why = match asked.await {
-            Ok((code, answer)) => {
-                let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
+        let sending =
+            self.connection
+                .send(self.server, request(method, path, body), REQUEST_TIMEOUT);
+        let reason = match sending.await {
+            Ok((code, response)) => {
+                let response: Value = serde_json::from_slice(&response).unwrap_or_default();
                 if code != 429 && code < 500 {
-                    return Some((code, answer));
+                    return Some((code, response));
                 }
-                format!("{code} {}", answer["message"])
+                format!("{code} {}", response["message"])
             }
             Err(failure) => format!("{failure:?}"),
         };
         let server = name(self.server);
         self.writer
             .record
-            .note(HOST, format_args!("{method} {path} of {server}: {why}"));
+            .note(HOST, format_args!("{method} {path} of {server}: {reason}"));
         self.server = 1 + self.server % SERVERS;
-        let pause_ms = self.random.random_range(PAUSE_MS / 2..=PAUSE_MS);
+        let pause_ms = self
+            .random
+            .random_range(RETRY_BACKOFF_MS / 2..=RETRY_BACKOFF_MS);
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         None
     }

@@ -13,16 +13,16 @@ use std::time::Duration;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::Character;
+use super::NetworkConfig;
 use super::tcp::{Connection, Port};
 use crate::determinism;
 
 /// No message is faster.
 const LATENCY_NS: u64 = 200_000;
 /// What arrives in the same so many nanoseconds is there at once: a machine then wakes up once for it.
-const GRAIN_NS: u64 = 500_000;
+const ARRIVAL_GRANULARITY_NS: u64 = 500_000;
 /// After this a lost segment is sent again: Linux' shortest.
-pub const RESEND: Duration = Duration::from_millis(200);
+pub const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 
 thread_local! {
     static NETWORK: RefCell<Network> = RefCell::new(Network::default());
@@ -44,20 +44,20 @@ pub struct Event {
     pub connection: u64,
     /// Who sent it: 0 who called, 1 who was called.
     pub side: usize,
-    pub what: What,
+    pub packet: Packet,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum What {
+pub enum Packet {
     /// The oldest segment that has not arrived.
     Segment,
     /// There is room again for who waits with more.
-    Room,
+    WindowUpdate,
     /// Nobody reads what was sent.
     Reset,
-    Call,
-    Answer {
-        taken: bool,
+    Syn,
+    SynAck {
+        accepted: bool,
     },
 }
 
@@ -66,7 +66,7 @@ pub struct Machine {
     powered: bool,
     due_ns: u64,
     /// Of those that are due at once, the lowest goes first.
-    draw: u16,
+    tie_breaker: u16,
     pub ports: BTreeMap<u16, Port>,
 }
 
@@ -79,11 +79,11 @@ pub struct Link {
 #[derive(Default)]
 pub struct Network {
     /// The machine that runs now.
-    pub here: usize,
+    pub current: usize,
     pub machines: Vec<Machine>,
     pub connections: BTreeMap<u64, Connection>,
     /// Connections since ever.
-    pub calls: u64,
+    pub connections_opened: u64,
     random: Option<ChaCha8Rng>,
     latency_ns: u64,
     /// Those with which something is the matter, or was.
@@ -117,17 +117,17 @@ pub fn machine_at(address: IpAddr) -> Option<usize> {
 }
 
 impl Network {
-    pub fn begin(&mut self, character: Character) {
+    pub fn reset(&mut self, config: NetworkConfig) {
         *self = Network {
-            random: Some(ChaCha8Rng::seed_from_u64(character.seed)),
-            latency_ns: character.latency.as_nanos() as u64,
+            random: Some(ChaCha8Rng::seed_from_u64(config.seed)),
+            latency_ns: config.latency.as_nanos() as u64,
             ..Network::default()
         };
     }
 
     fn random(&mut self) -> &mut ChaCha8Rng {
-        let begun = || ChaCha8Rng::seed_from_u64(0);
-        self.random.get_or_insert_with(begun)
+        let default_random = || ChaCha8Rng::seed_from_u64(0);
+        self.random.get_or_insert_with(default_random)
     }
 
     /// The machine of that name, which has its address from when it is first named.
@@ -138,7 +138,7 @@ impl Network {
                 name: name.to_owned(),
                 powered: true,
                 due_ns: u64::MAX,
-                draw: 0,
+                tie_breaker: 0,
                 ports: BTreeMap::new(),
             });
             self.machines.len() - 1
@@ -159,7 +159,7 @@ impl Network {
         let event = self.events.peek();
         let event_ns = event.map_or(u64::MAX, |Reverse((at_ns, ..))| *at_ns);
         let machines = self.machines.iter().enumerate();
-        let first = machines.min_by_key(|(_, machine)| (machine.due_ns, machine.draw));
+        let first = machines.min_by_key(|(_, machine)| (machine.due_ns, machine.tie_breaker));
         match first {
             Some((number, machine)) if machine.due_ns < event_ns => (machine.due_ns, Some(number)),
             _ => (event_ns, None),
@@ -167,22 +167,22 @@ impl Network {
     }
 
     /// The machine has something to do now.
-    pub fn rouse(&mut self, machine: usize) {
-        self.rest(machine, determinism::elapsed_ns());
+    pub fn schedule_now(&mut self, machine: usize) {
+        self.schedule_host(machine, determinism::elapsed_ns());
     }
 
     /// The machine has nothing to do until then.
-    pub fn rest(&mut self, machine: usize, due_ns: u64) {
-        let draw = self.random().random();
+    pub fn schedule_host(&mut self, machine: usize, due_ns: u64) {
+        let tie_breaker = self.random().random();
         let machine = &mut self.machines[machine];
         machine.due_ns = due_ns;
-        machine.draw = draw;
+        machine.tie_breaker = tie_breaker;
     }
 
     pub fn wake(&mut self, machine: usize, waker: Option<Waker>) {
         if let Some(waker) = waker {
             self.woken.push(waker);
-            self.rouse(machine);
+            self.schedule_now(machine);
         }
     }
 
@@ -222,13 +222,15 @@ impl Network {
         let share: f64 = self.random().random();
         let more_ns = slowest_ns.saturating_sub(LATENCY_NS) as f64 * share.powi(4);
         let at_ns = determinism::elapsed_ns() + LATENCY_NS + more_ns as u64;
-        let at_ns = at_ns.max(not_before_ns).next_multiple_of(GRAIN_NS);
+        let at_ns = at_ns
+            .max(not_before_ns)
+            .next_multiple_of(ARRIVAL_GRANULARITY_NS);
         self.schedule(at_ns, event);
         at_ns
     }
 
     /// The next event arrives, if it can.
-    pub fn happen(&mut self) {
+    pub fn deliver_next(&mut self) {
         let Some(Reverse((now_ns, _, event))) = self.events.pop() else {
             return;
         };
@@ -246,7 +248,7 @@ impl Network {
         match self.delay(
             &event,
             if lost {
-                now_ns + RESEND.as_nanos() as u64
+                now_ns + RETRANSMIT_TIMEOUT.as_nanos() as u64
             } else {
                 0
             },

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::network::{Event, Network, What, address, machine_at, with};
+use super::network::{Event, Network, Packet, address, machine_at, with};
 use crate::determinism;
 
 /// What is sent and not read yet, at most.
@@ -30,7 +30,7 @@ struct Segment {
 #[derive(Default)]
 struct Pipe {
     /// Sent and not arrived.
-    under_way: VecDeque<Segment>,
+    in_flight: VecDeque<Segment>,
     /// The last of them was sent, and arrives, then.
     sent_ns: u64,
     arrives_ns: u64,
@@ -42,17 +42,17 @@ struct Pipe {
     reader: Option<Waker>,
     writer: Option<Waker>,
     /// The end was sent, and has arrived.
-    ended: bool,
-    heard: bool,
+    fin_sent: bool,
+    fin_received: bool,
     /// Nobody reads, or writes, any more.
-    unread: bool,
-    unwritten: bool,
+    reader_closed: bool,
+    writer_closed: bool,
     reset: bool,
 }
 
 #[derive(Clone, Copy)]
-enum Stage {
-    Calling,
+enum ConnectionState {
+    Connecting,
     Open,
     Refused,
 }
@@ -61,8 +61,8 @@ pub struct Connection {
     /// Who called, and who was called.
     pub machines: [usize; 2],
     port: u16,
-    stage: Stage,
-    caller: Option<Waker>,
+    state: ConnectionState,
+    connect_waker: Option<Waker>,
     /// What each of them says.
     pipes: [Pipe; 2],
 }
@@ -70,7 +70,7 @@ pub struct Connection {
 /// Where a program listens.
 #[derive(Default)]
 pub struct Port {
-    calls: VecDeque<u64>,
+    backlog: VecDeque<u64>,
     waker: Option<Waker>,
 }
 
@@ -85,46 +85,46 @@ impl Network {
         pipe.delayed_ns
     }
 
-    fn call(&mut self, to: usize, port: u16) -> u64 {
-        self.calls += 1;
+    fn connect(&mut self, to: usize, port: u16) -> u64 {
+        self.connections_opened += 1;
         let connection = Connection {
-            machines: [self.here, to],
+            machines: [self.current, to],
             port,
-            stage: Stage::Calling,
-            caller: None,
+            state: ConnectionState::Connecting,
+            connect_waker: None,
             pipes: Default::default(),
         };
-        self.connections.insert(self.calls, connection);
-        self.tell(self.calls, 0, What::Call);
-        self.calls
+        self.connections.insert(self.connections_opened, connection);
+        self.send_control(self.connections_opened, 0, Packet::Syn);
+        self.connections_opened
     }
 
-    fn tell(&mut self, connection: u64, side: usize, what: What) {
+    fn send_control(&mut self, connection: u64, side: usize, packet: Packet) {
         let event = Event {
             connection,
             side,
-            what,
+            packet,
         };
         self.send(0, event);
     }
 
     /// Sends a piece, or the end.
-    fn say(&mut self, id: u64, side: usize, bytes: &[u8], last: bool) {
+    fn send_data(&mut self, id: u64, side: usize, bytes: &[u8], last: bool) {
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
         let pipe = &mut connection.pipes[side];
         pipe.bytes += bytes.len();
-        pipe.ended |= last;
+        pipe.fin_sent |= last;
         let now_ns = determinism::elapsed_ns();
         if pipe.sent_ns == now_ns
-            && let Some(segment) = pipe.under_way.back_mut()
+            && let Some(segment) = pipe.in_flight.back_mut()
         {
             segment.bytes.extend_from_slice(bytes);
             segment.last |= last;
             return;
         }
-        pipe.under_way.push_back(Segment {
+        pipe.in_flight.push_back(Segment {
             bytes: BytesMut::from(bytes),
             last,
         });
@@ -133,7 +133,7 @@ impl Network {
         let event = Event {
             connection: id,
             side,
-            what: What::Segment,
+            packet: Packet::Segment,
         };
         let arrives_ns = self.send(after_ns, event);
         if let Some(connection) = self.connections.get_mut(&id) {
@@ -148,102 +148,102 @@ impl Network {
             return;
         };
         let to = connection.machines[1 - side];
-        match event.what {
-            What::Segment => {
+        match event.packet {
+            Packet::Segment => {
                 let pipe = &mut connection.pipes[side];
-                let segment = pipe.under_way.pop_front().unwrap_or_default();
-                if pipe.unread {
-                    if !pipe.unwritten {
-                        self.tell(id, 1 - side, What::Reset);
+                let segment = pipe.in_flight.pop_front().unwrap_or_default();
+                if pipe.reader_closed {
+                    if !pipe.writer_closed {
+                        self.send_control(id, 1 - side, Packet::Reset);
                     }
                     return;
                 }
                 if !segment.bytes.is_empty() {
                     pipe.arrived.push_back(segment.bytes.freeze());
                 }
-                pipe.heard |= segment.last;
+                pipe.fin_received |= segment.last;
                 let reader = pipe.reader.take();
                 self.wake(to, reader);
             }
-            What::Room => {
+            Packet::WindowUpdate => {
                 let writer = connection.pipes[1 - side].writer.take();
                 self.wake(to, writer);
             }
-            What::Reset => {
+            Packet::Reset => {
                 let pipes = &mut connection.pipes;
                 pipes.iter_mut().for_each(|pipe| pipe.reset = true);
                 let (reader, writer) = (pipes[side].reader.take(), pipes[1 - side].writer.take());
                 self.wake(to, reader);
                 self.wake(to, writer);
             }
-            What::Call => {
+            Packet::Syn => {
                 let port = connection.port;
                 let port = self.machines[to].ports.get_mut(&port);
-                let taken = port.is_some();
+                let accepted = port.is_some();
                 let waker = port.and_then(|port| {
-                    port.calls.push_back(id);
+                    port.backlog.push_back(id);
                     port.waker.take()
                 });
                 self.wake(to, waker);
-                self.tell(id, 1, What::Answer { taken });
+                self.send_control(id, 1, Packet::SynAck { accepted });
             }
-            What::Answer { taken } => {
-                connection.stage = match taken {
-                    true => Stage::Open,
-                    false => Stage::Refused,
+            Packet::SynAck { accepted } => {
+                connection.state = match accepted {
+                    true => ConnectionState::Open,
+                    false => ConnectionState::Refused,
                 };
-                let waker = connection.caller.take();
+                let waker = connection.connect_waker.take();
                 self.wake(to, waker);
-                if !taken {
-                    self.hang_up(id, 1);
+                if !accepted {
+                    self.close(id, 1);
                 }
             }
         }
     }
 
     /// One of both does not use the connection any more. A machine without power does not say so.
-    fn hang_up(&mut self, id: u64, side: usize) {
+    fn close(&mut self, id: u64, side: usize) {
         let Some(connection) = self.connections.get_mut(&id) else {
             return;
         };
         let me = connection.machines[side];
-        let heard = &mut connection.pipes[1 - side];
-        heard.unread = true;
-        heard.arrived.clear();
-        let said = &mut connection.pipes[side];
-        said.unwritten = true;
-        let silent = said.ended || said.reset;
+        let incoming = &mut connection.pipes[1 - side];
+        incoming.reader_closed = true;
+        incoming.arrived.clear();
+        let outgoing = &mut connection.pipes[side];
+        outgoing.writer_closed = true;
+        let finished = outgoing.fin_sent || outgoing.reset;
         let mut pipes = connection.pipes.iter();
-        if pipes.all(|pipe| pipe.unread && pipe.unwritten) {
+        if pipes.all(|pipe| pipe.reader_closed && pipe.writer_closed) {
             self.connections.remove(&id);
-        } else if !silent && self.is_powered(me) {
-            self.say(id, side, &[], true);
+        } else if !finished && self.is_powered(me) {
+            self.send_data(id, side, &[], true);
         }
     }
 }
 
 /// A machine and a port on it.
 pub trait Address {
-    fn find(self) -> Option<(usize, u16)>;
+    fn resolve(self) -> Option<(usize, u16)>;
 }
 
 impl Address for SocketAddr {
-    fn find(self) -> Option<(usize, u16)> {
+    fn resolve(self) -> Option<(usize, u16)> {
         Some((machine_at(self.ip())?, self.port()))
     }
 }
 
 impl Address for (String, u16) {
-    fn find(self) -> Option<(usize, u16)> {
+    fn resolve(self) -> Option<(usize, u16)> {
         Some((with(|network| network.machine(&self.0)), self.1))
     }
 }
 
 /// `name:port`.
 impl Address for String {
-    fn find(self) -> Option<(usize, u16)> {
+    fn resolve(self) -> Option<(usize, u16)> {
         let (name, port) = self.rsplit_once(':')?;
-        (name.to_owned(), port.parse().ok()?).find()
+        (name.to_owned(), port.parse().ok()?).resolve()
     }
 }
 
@@ -255,9 +255,9 @@ pub struct TcpStream {
 
 impl TcpStream {
     pub async fn connect(address: impl Address) -> io::Result<TcpStream> {
-        let machine = address.find().ok_or(io::ErrorKind::HostUnreachable)?;
+        let machine = address.resolve().ok_or(io::ErrorKind::HostUnreachable)?;
         let stream = TcpStream {
-            connection: with(|network| network.call(machine.0, machine.1)),
+            connection: with(|network| network.connect(machine.0, machine.1)),
             side: 0,
         };
         std::future::poll_fn(|context| stream.poll_open(context)).await?;
@@ -265,13 +265,13 @@ impl TcpStream {
     }
 
     fn poll_open(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.with(|connection| match connection.stage {
-            Stage::Calling => {
-                connection.caller = Some(context.waker().clone());
+        self.with(|connection| match connection.state {
+            ConnectionState::Connecting => {
+                connection.connect_waker = Some(context.waker().clone());
                 Poll::Pending
             }
-            Stage::Open => Poll::Ready(Ok(())),
-            Stage::Refused => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
+            ConnectionState::Open => Poll::Ready(Ok(())),
+            ConnectionState::Refused => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
         })?
     }
 
@@ -287,7 +287,7 @@ impl TcpStream {
 
 impl Drop for TcpStream {
     fn drop(&mut self) {
-        with(|network| network.hang_up(self.connection, self.side));
+        with(|network| network.close(self.connection, self.side));
     }
 }
 
@@ -311,7 +311,7 @@ impl AsyncRead for TcpStream {
                 }
                 pipe.bytes -= length;
             }
-            if buffer.remaining() < before || pipe.heard {
+            if buffer.remaining() < before || pipe.fin_received {
                 return Poll::Ready(Ok(pipe.writer.is_some() && pipe.bytes <= WINDOW_BYTES / 2));
             }
             if pipe.reset {
@@ -320,9 +320,11 @@ impl AsyncRead for TcpStream {
             pipe.reader = Some(context.waker().clone());
             Poll::Pending
         })?;
-        read.map_ok(|room| {
-            if room {
-                with(|network| network.tell(self.connection, self.side, What::Room));
+        read.map_ok(|window| {
+            if window {
+                with(|network| {
+                    network.send_control(self.connection, self.side, Packet::WindowUpdate)
+                });
             }
         })
     }
@@ -336,20 +338,20 @@ impl AsyncWrite for TcpStream {
     ) -> Poll<io::Result<usize>> {
         let length = self.with(|connection| {
             let pipe = &mut connection.pipes[self.side];
-            if pipe.reset || pipe.ended {
+            if pipe.reset || pipe.fin_sent {
                 return Poll::Ready(Err(io::Error::from(io::ErrorKind::BrokenPipe)));
             }
-            let room = WINDOW_BYTES.saturating_sub(pipe.bytes);
-            if room == 0 {
+            let window = WINDOW_BYTES.saturating_sub(pipe.bytes);
+            if window == 0 {
                 pipe.writer = Some(context.waker().clone());
                 return Poll::Pending;
             }
-            Poll::Ready(Ok(bytes.len().min(room)))
+            Poll::Ready(Ok(bytes.len().min(window)))
         })?;
         length.map_ok(|length| {
             if length > 0 {
-                let said = &bytes[..length];
-                with(|network| network.say(self.connection, self.side, said, false));
+                let outgoing = &bytes[..length];
+                with(|network| network.send_data(self.connection, self.side, outgoing, false));
             }
             length
         })
@@ -360,12 +362,12 @@ impl AsyncWrite for TcpStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let silent = self.with(|connection| {
+        let finished = self.with(|connection| {
             let pipe = &connection.pipes[self.side];
-            pipe.ended || pipe.reset
+            pipe.fin_sent || pipe.reset
         })?;
-        if !silent {
-            with(|network| network.say(self.connection, self.side, &[], true));
+        if !finished {
+            with(|network| network.send_data(self.connection, self.side, &[], true));
         }
         Poll::Ready(Ok(()))
     }
@@ -380,7 +382,7 @@ impl TcpListener {
     /// On all addresses of the machine that runs now.
     pub fn bind(port: u16) -> io::Result<TcpListener> {
         with(|network| {
-            let machine = network.here;
+            let machine = network.current;
             let ports = &mut network.machines[machine].ports;
             if ports.contains_key(&port) {
                 return Err(io::ErrorKind::AddrInUse.into());
@@ -390,13 +392,13 @@ impl TcpListener {
         })
     }
 
-    fn poll_call(&self, context: &mut Context<'_>) -> Poll<(u64, usize)> {
+    fn poll_accept(&self, context: &mut Context<'_>) -> Poll<(u64, usize)> {
         with(|network| {
             let port = network.machines[self.machine].ports.get_mut(&self.port);
             let Some(port) = port else {
                 return Poll::Pending;
             };
-            let Some(call) = port.calls.pop_front() else {
+            let Some(call) = port.backlog.pop_front() else {
                 port.waker = Some(context.waker().clone());
                 return Poll::Pending;
             };
@@ -406,7 +408,7 @@ impl TcpListener {
     }
 
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
-        let (connection, caller) = std::future::poll_fn(|context| self.poll_call(context)).await;
+        let (connection, caller) = std::future::poll_fn(|context| self.poll_accept(context)).await;
         let port = (FIRST_PORT + connection % PORTS) as u16;
         let stream = TcpStream {
             connection,
@@ -420,8 +422,8 @@ impl Drop for TcpListener {
     fn drop(&mut self) {
         with(|network| {
             let port = network.machines[self.machine].ports.remove(&self.port);
-            for connection in port.into_iter().flat_map(|port| port.calls) {
-                network.hang_up(connection, 1);
+            for connection in port.into_iter().flat_map(|port| port.backlog) {
+                network.close(connection, 1);
             }
         });
     }

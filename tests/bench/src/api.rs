@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use crate::control_plane::ControlPlane;
-use crate::figures::{self, Figure};
+use crate::metrics::{self, Metric};
 use crate::release::client::JSON;
 use crate::release::load::{Cost, LISTED, Load, Write};
 use crate::{mesh, release, until_interrupted};
@@ -65,48 +65,48 @@ const DOCUMENTS: [(&str, &str, &str); 4] = [
 ];
 /// Lists, and documents, that are measured together.
 const LISTS: u32 = 5;
-const READINGS: u32 = 100;
+const DOCUMENT_READS: u32 = 100;
 
 pub async fn run(options: Options) -> anyhow::Result<()> {
-    figures::print(
+    metrics::print(
         &until_interrupted(measure_all(&options)).await?,
         options.json,
     );
     Ok(())
 }
 
-async fn measure_all(options: &Options) -> anyhow::Result<Vec<Figure>> {
+async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     // The servers inherit it.
     watchers::allow_connections(options.watchers)?;
     let data = tempfile::Builder::new()
         .prefix("bench-api-")
         .tempdir_in(&options.directory)?;
-    let (program, ports) = (mesh::beside("trireme")?, release::free_ports()?);
+    let (program, ports) = (mesh::sibling_binary("trireme")?, release::free_ports()?);
     let plane = ControlPlane::start(&program, data.path(), Ipv4Addr::LOCALHOST, &ports).await?;
     let mut load = Load::begin(plane, options.listed).await?;
     eprintln!("bench: three servers with {} objects", load.objects);
 
-    let mut figures = creates(options, &mut load).await?;
+    let mut metrics = creates(options, &mut load).await?;
     eprintln!("bench: {} objects after creates", load.objects);
     // What the store still has to compact is no cost of lists.
     load.plane.settle().await?;
-    figures.extend(lists(options, &load).await?);
-    for (what, path, accept) in DOCUMENTS {
-        let (_, cpu) = load.read(accept, path, READINGS).await?;
-        figures.push(Figure::time(format!("{what}: CPU"), cpu));
+    metrics.extend(lists(options, &load).await?);
+    for (label, path, accept) in DOCUMENTS {
+        let (_, cpu) = load.read(accept, path, DOCUMENT_READS).await?;
+        metrics.push(Metric::time(format!("{label}: CPU"), cpu));
     }
     let (median, p99) = watchers::measure(&load, options.watchers, options.events).await?;
-    let what = format!("an event to {} watchers", options.watchers);
-    figures.push(Figure::time(format!("{what}: median"), median));
-    figures.push(Figure::time(format!("{what}: p99"), p99).at_most(50.0));
-    eprintln!("bench: {what}");
+    let label = format!("an event to {} watchers", options.watchers);
+    metrics.push(Metric::time(format!("{label}: median"), median));
+    metrics.push(Metric::time(format!("{label}: p99"), p99).at_most(50.0));
+    eprintln!("bench: {label}");
 
     load.grow(options.objects).await?;
     load.plane.settle().await?;
     let largest = load.plane.resident_bytes()?.into_iter().max();
-    let what = format!("RSS of the largest server with {} objects", load.objects);
-    figures.push(Figure::memory(what, largest.context("no server")?).at_most(1000.0));
-    Ok(figures)
+    let label = format!("RSS of the largest server with {} objects", load.objects);
+    metrics.push(Metric::memory(label, largest.context("no server")?).at_most(1000.0));
+    Ok(metrics)
 }
 
 fn median(mut values: Vec<f64>) -> f64 {
@@ -114,7 +114,7 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-async fn creates(options: &Options, load: &mut Load) -> anyhow::Result<Vec<Figure>> {
+async fn creates(options: &Options, load: &mut Load) -> anyhow::Result<Vec<Metric>> {
     let mut costs: Vec<Cost> = Vec::new();
     for _ in 0..options.rounds {
         let (clients, time) = (options.clients.into(), Duration::from_secs(options.seconds));
@@ -122,32 +122,32 @@ async fn creates(options: &Options, load: &mut Load) -> anyhow::Result<Vec<Figur
     }
     let of = |part: fn(&Cost) -> f64| median(costs.iter().map(part).collect());
     let millis = |millis: f64| Duration::from_secs_f64(millis / 1e3);
-    let what = format!("a create by {} clients", options.clients);
+    let label = format!("a create by {} clients", options.clients);
     // Not the median, which could miss the store's compactions.
     let sum = |part: fn(&Cost) -> f64| costs.iter().map(part).sum::<f64>();
     let cpu = millis(sum(|it| it.cpu_us * it.per_second) / sum(|it| it.per_second) / 1e3);
     Ok(vec![
-        Figure::fine_time(format!("{what}: CPU of all servers"), cpu).at_most(0.5),
-        Figure::time(format!("{what}: p99"), millis(of(|cost| cost.p99_ms))),
-        Figure::time(
-            format!("{what}: a thousand take"),
+        Metric::fine_time(format!("{label}: CPU of all servers"), cpu).at_most(0.5),
+        Metric::time(format!("{label}: p99"), millis(of(|cost| cost.p99_ms))),
+        Metric::time(
+            format!("{label}: a thousand take"),
             Duration::from_secs_f64(1e3 / of(|cost| cost.per_second)),
         ),
     ])
 }
 
-async fn lists(options: &Options, load: &Load) -> anyhow::Result<Vec<Figure>> {
+async fn lists(options: &Options, load: &Load) -> anyhow::Result<Vec<Metric>> {
     let path = format!("/api/v1/namespaces/{LISTED}/configmaps");
-    let what = format!("a list of {}", options.listed);
-    let mut figures = Vec::new();
-    for (form, accept, limit_ms) in [("JSON", JSON, 40.0), ("a Table", TABLE, 50.0)] {
+    let label = format!("a list of {}", options.listed);
+    let mut metrics = Vec::new();
+    for (encoding, accept, limit_ms) in [("JSON", JSON, 40.0), ("a Table", TABLE, 50.0)] {
         let (time, cpu) = load.read(accept, &path, LISTS).await?;
-        figures.push(Figure::time(format!("{what} as {form}: CPU"), cpu).at_most(limit_ms));
-        figures.push(Figure::time(format!("{what} as {form}: time"), time));
+        metrics.push(Metric::time(format!("{label} as {encoding}: CPU"), cpu).at_most(limit_ms));
+        metrics.push(Metric::time(format!("{label} as {encoding}: time"), time));
     }
     let page = format!("{path}?limit={PAGE}");
     let (_, cpu) = load.read(TABLE, &page, LISTS).await?;
     let name = format!("the first {PAGE} of {} as a Table: CPU", options.listed);
-    figures.push(Figure::time(name, cpu));
-    Ok(figures)
+    metrics.push(Metric::time(name, cpu));
+    Ok(metrics)
 }

@@ -15,15 +15,15 @@ use trireme_client::{Client, ClientConfig, client_config};
 use crate::process::Process;
 
 /// How long anything that has to come may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Between looks at a condition.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Servers are settled when what they use in a window of this length stays the same.
 const WINDOW: Duration = Duration::from_secs(2);
 /// "The same", as a share of the window before.
-const SAME: f64 = 0.2;
+const STABLE_TOLERANCE: f64 = 0.2;
 /// And this much is nothing: 2 % of a core.
-const NOTHING: f64 = 0.02;
+const IDLE_THRESHOLD: f64 = 0.02;
 
 /// Where a server listens, at every address.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +45,7 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// Starts a server for each of `ports`; returns when all are healthy voters.
     pub async fn start(
-        program: &Path,
+        binary: &Path,
         directory: &Path,
         address: Ipv4Addr,
         ports: &[Ports],
@@ -54,7 +54,7 @@ impl ControlPlane {
         let mut servers = Vec::new();
         let mut addresses: Vec<String> = Vec::new();
         for (number, ports) in ports.iter().enumerate() {
-            let mut command = Command::new(program);
+            let mut command = Command::new(binary);
             command
                 .arg("server")
                 .args(["--name", &format!("s{number}")])
@@ -77,11 +77,11 @@ impl ControlPlane {
             addresses.push(format!("{address}:{}", ports.api));
             if number == 0 {
                 for file in ["token", "kubeconfig"] {
-                    appears(&data(0).join(file), &mut servers[0], &log).await?;
+                    wait_for_file(&data(0).join(file), &mut servers[0], &log).await?;
                 }
             }
         }
-        let access = Access::read(&data(0).join("kubeconfig"))?;
+        let access = Credentials::read(&data(0).join("kubeconfig"))?;
         let tls = access.tls()?;
         let client = Client::new(ClientConfig::new(addresses.clone(), tls.clone(), "bench"))?;
         let plane = ControlPlane {
@@ -91,12 +91,12 @@ impl ControlPlane {
             tls,
             servers,
         };
-        plane.healthy().await?;
+        plane.wait_until_healthy().await?;
         Ok(plane)
     }
 
-    async fn healthy(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+    async fn wait_until_healthy(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let count = match self.client.cluster_status().await {
                 Ok(status) => {
@@ -113,13 +113,13 @@ impl ControlPlane {
             if Instant::now() > deadline {
                 bail!("{count} of {} servers are healthy", self.servers.len());
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// host:port of the server that leads.
     pub async fn leader(&self) -> anyhow::Result<String> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.client.cluster_status().await?;
             let leader = status.servers.into_iter().find(|one| one.role == "leader");
@@ -129,7 +129,7 @@ impl ControlPlane {
             if Instant::now() > deadline {
                 bail!("no server says that it leads");
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -146,14 +146,15 @@ impl ControlPlane {
     /// Waits until the servers do the same from one window to the next; what they then use, nanoseconds of a core a
     /// second.
     pub async fn settle(&self) -> anyhow::Result<f64> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let mut before = f64::INFINITY;
         loop {
             let (begin, spent) = (Instant::now(), self.cpu_nanos()?);
             tokio::time::sleep(WINDOW).await;
             #[allow(clippy::cast_precision_loss)]
             let used = (self.cpu_nanos()? - spent) as f64 / begin.elapsed().as_secs_f64();
-            let same = (used - before).abs() <= SAME * before || used <= NOTHING * 1e9;
+            let same =
+                (used - before).abs() <= STABLE_TOLERANCE * before || used <= IDLE_THRESHOLD * 1e9;
             if same && before.is_finite() {
                 return Ok(used);
             }
@@ -168,15 +169,15 @@ impl ControlPlane {
     }
 }
 
-async fn appears(file: &Path, server: &mut Process, log: &PathBuf) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_for_file(file: &Path, server: &mut Process, log: &PathBuf) -> anyhow::Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
     while !file.exists() {
-        let said = || std::fs::read_to_string(log).unwrap_or_default();
-        server.check().with_context(said)?;
+        let read_log = || std::fs::read_to_string(log).unwrap_or_default();
+        server.check().with_context(read_log)?;
         if Instant::now() > deadline {
-            bail!("{} does not appear; {}", file.display(), said());
+            bail!("{} does not appear; {}", file.display(), read_log());
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -186,31 +187,32 @@ async fn appears(file: &Path, server: &mut Process, log: &PathBuf) -> anyhow::Re
 /// # Errors
 /// The kubeconfig is none of an administrator.
 pub fn client(kubeconfig: &Path, servers: Vec<String>) -> anyhow::Result<Client> {
-    let tls = Access::read(kubeconfig)?.tls()?;
+    let tls = Credentials::read(kubeconfig)?.tls()?;
     Ok(Client::new(ClientConfig::new(servers, tls, "bench"))?)
 }
 
 /// An administrator's credentials.
-struct Access {
+struct Credentials {
     ca_pem: String,
     certificate_pem: String,
     key_pem: String,
 }
 
-impl Access {
+impl Credentials {
     fn tls(&self) -> anyhow::Result<rustls::ClientConfig> {
         let identity = (self.certificate_pem.as_str(), self.key_pem.as_str());
         Ok(client_config(&self.ca_pem, Some(identity))?)
     }
 
-    fn read(kubeconfig: &Path) -> anyhow::Result<Access> {
+    fn read(kubeconfig: &Path) -> anyhow::Result<Credentials> {
         let document: Value = serde_yaml_ng::from_str(&std::fs::read_to_string(kubeconfig)?)?;
-        let decode = |place: &str| -> anyhow::Result<String> {
-            let text = document.pointer(place).and_then(Value::as_str);
-            let text = text.with_context(|| format!("{} has no {place}", kubeconfig.display()))?;
+        let decode = |pointer: &str| -> anyhow::Result<String> {
+            let text = document.pointer(pointer).and_then(Value::as_str);
+            let text =
+                text.with_context(|| format!("{} has no {pointer}", kubeconfig.display()))?;
             Ok(String::from_utf8(STANDARD.decode(text)?)?)
         };
-        Ok(Access {
+        Ok(Credentials {
             ca_pem: decode("/clusters/0/cluster/certificate-authority-data")?,
             certificate_pem: decode("/users/0/user/client-certificate-data")?,
             key_pem: decode("/users/0/user/client-key-data")?,

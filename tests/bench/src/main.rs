@@ -4,8 +4,8 @@
 
 mod api;
 mod control_plane;
-mod figures;
 mod mesh;
+mod metrics;
 mod node;
 mod process;
 mod proxy;
@@ -23,11 +23,11 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[command(name = "bench", about = "Measures Trireme beside its peers")]
 struct Arguments {
     #[command(subcommand)]
-    what: What,
+    what: Benchmark,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Benchmark {
     /// Kubernetes' API on three real servers: writes, lists, watches, discovery, memory.
     Api(api::Options),
     /// The mesh at size: real servers, a hundred real proxies, up to thousands of services.
@@ -52,14 +52,19 @@ enum What {
 
 fn main() -> anyhow::Result<()> {
     let arguments = Arguments::parse();
-    if matches!(arguments.what, What::Mesh(_)) {
+    if matches!(arguments.what, Benchmark::Mesh(_)) {
         // Before there is another thread, which would stay outside.
         mesh::isolate()?;
     }
     let threads = match &arguments.what {
-        What::Mesh(_) | What::Node(_) | What::Proxy(_) | What::ProxyBare(_) => 1,
-        What::Api(_) | What::Release(_) | What::Scheduler(_) | What::Store(_) => 2,
-        What::StoreMember(options) => options.threads,
+        Benchmark::Mesh(_) | Benchmark::Node(_) | Benchmark::Proxy(_) | Benchmark::ProxyBare(_) => {
+            1
+        }
+        Benchmark::Api(_)
+        | Benchmark::Release(_)
+        | Benchmark::Scheduler(_)
+        | Benchmark::Store(_) => 2,
+        Benchmark::StoreMember(options) => options.threads,
     };
     let mut builder = match threads {
         1 => tokio::runtime::Builder::new_current_thread(),
@@ -67,15 +72,15 @@ fn main() -> anyhow::Result<()> {
     };
     let runtime = builder.worker_threads(threads).enable_all().build()?;
     match arguments.what {
-        What::Api(options) => runtime.block_on(api::run(options)),
-        What::Mesh(options) => runtime.block_on(mesh::run(options)),
-        What::Node(options) => runtime.block_on(node::run(options)),
-        What::Proxy(options) => runtime.block_on(proxy::run(options)),
-        What::ProxyBare(options) => proxy::bare::run(&options),
-        What::Release(options) => runtime.block_on(release::run(options)),
-        What::Scheduler(options) => runtime.block_on(scheduler::run(options)),
-        What::Store(options) => runtime.block_on(store::run(options)),
-        What::StoreMember(options) => runtime.block_on(store::member::run(options)),
+        Benchmark::Api(options) => runtime.block_on(api::run(options)),
+        Benchmark::Mesh(options) => runtime.block_on(mesh::run(options)),
+        Benchmark::Node(options) => runtime.block_on(node::run(options)),
+        Benchmark::Proxy(options) => runtime.block_on(proxy::run(options)),
+        Benchmark::ProxyBare(options) => proxy::bare::run(&options),
+        Benchmark::Release(options) => runtime.block_on(release::run(options)),
+        Benchmark::Scheduler(options) => runtime.block_on(scheduler::run(options)),
+        Benchmark::Store(options) => runtime.block_on(store::run(options)),
+        Benchmark::StoreMember(options) => runtime.block_on(store::member::run(options)),
     }
 }
 

@@ -64,7 +64,7 @@ const FIRST_PORTS: Ports = Ports {
     peer: 7443,
 };
 /// Where the servers and the upstream are, for the pods.
-const MACHINE: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
+const HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 /// Every address in it is this machine's: endpoints of the services are.
 const ENDPOINTS: &str = "10.96.0.0/11";
 /// Route changes that are timed where every proxy is told everything: they take longer.
@@ -90,14 +90,14 @@ pub fn isolate() -> anyhow::Result<()> {
         None::<&str>,
     )
     .context("a mount table of our own")?;
-    let address = format!("{MACHINE}/32");
-    for words in [
+    let address = format!("{HOST_ADDRESS}/32");
+    for args in [
         ["link", "set", "lo", "up"].as_slice(),
         &["address", "add", &address, "dev", "lo"],
         &["route", "add", "local", ENDPOINTS, "dev", "lo"],
     ] {
-        let status = Command::new("ip").args(words).status().context("ip")?;
-        ensure!(status.success(), "ip {} failed: {status}", words.join(" "));
+        let status = Command::new("ip").args(args).status().context("ip")?;
+        ensure!(status.success(), "ip {} failed: {status}", args.join(" "));
     }
     Ok(())
 }
@@ -121,7 +121,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// It was not built.
-pub fn beside(program: &str) -> anyhow::Result<PathBuf> {
+pub fn sibling_binary(program: &str) -> anyhow::Result<PathBuf> {
     let path = std::env::current_exe()?.with_file_name(program);
     ensure!(
         path.exists(),
@@ -144,8 +144,8 @@ async fn start_servers(options: &Options, directory: &Path) -> anyhow::Result<Co
             peer: FIRST_PORTS.peer + number,
         })
         .collect();
-    let program = beside("trireme")?;
-    let plane = ControlPlane::start(&program, directory, MACHINE, &ports).await?;
+    let program = sibling_binary("trireme")?;
+    let plane = ControlPlane::start(&program, directory, HOST_ADDRESS, &ports).await?;
     eprintln!("bench: {} servers have a leader", options.servers);
     Ok(plane)
 }
@@ -169,7 +169,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Report> {
     objects.grow(options.services[0]).await?;
     let mut pods = Pods::new(
         directory.path(),
-        &beside("trireme-proxy")?,
+        &sibling_binary("trireme-proxy")?,
         &plane,
         objects.called().to_vec(),
     )
@@ -197,7 +197,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Report> {
         costs.push(cost);
         if at == 1 {
             report = Some(
-                at_size(options, &plane, &mut objects, &mut pods, &mut members)
+                measure_at_scale(options, &plane, &mut objects, &mut pods, &mut members)
                     .await
                     .with_context(|| format!("at {services} services"))?,
             );
@@ -210,7 +210,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Report> {
 }
 
 /// Memory of a proxy, and how long a route's change takes, at the number of services that counts.
-async fn at_size(
+async fn measure_at_scale(
     options: &Options,
     plane: &ControlPlane,
     objects: &mut Objects,
@@ -234,7 +234,7 @@ async fn at_size(
     plane.settle().await?;
     let wide = measure::route_changes(plane, objects, members, WIDE_CHANGES).await?;
     eprintln!("bench: {wide}");
-    objects.make_sidecar().await?;
+    objects.create_sidecar().await?;
     plane.settle().await?;
     Ok(Report {
         services: objects.count(),
@@ -250,4 +250,4 @@ async fn at_size(
 }
 
 /// How long anything that has to come may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 /// A number, and what is asked of it.
-pub struct Figure {
+pub struct Metric {
     what: String,
     value: f64,
     unit: &'static str,
@@ -14,9 +14,9 @@ pub struct Figure {
     limit: Option<f64>,
 }
 
-impl Figure {
-    fn new(what: impl Into<String>, value: f64, unit: &'static str, digits: usize) -> Figure {
-        Figure {
+impl Metric {
+    fn new(what: impl Into<String>, value: f64, unit: &'static str, digits: usize) -> Metric {
+        Metric {
             what: what.into(),
             value,
             unit,
@@ -25,71 +25,71 @@ impl Figure {
         }
     }
 
-    pub fn time(what: impl Into<String>, time: Duration) -> Figure {
-        Figure::new(what, time.as_secs_f64() * 1e3, "ms", 1)
+    pub fn time(what: impl Into<String>, time: Duration) -> Metric {
+        Metric::new(what, time.as_secs_f64() * 1e3, "ms", 1)
     }
 
     /// One of microseconds.
-    pub fn fine_time(what: impl Into<String>, time: Duration) -> Figure {
-        Figure {
+    pub fn fine_time(what: impl Into<String>, time: Duration) -> Metric {
+        Metric {
             digits: 3,
-            ..Figure::time(what, time)
+            ..Metric::time(what, time)
         }
     }
 
     #[allow(clippy::cast_precision_loss)]
-    pub fn memory(what: impl Into<String>, bytes: u64) -> Figure {
-        Figure::new(what, bytes as f64 / 1e6, "MB", 1)
+    pub fn memory(what: impl Into<String>, bytes: u64) -> Metric {
+        Metric::new(what, bytes as f64 / 1e6, "MB", 1)
     }
 
-    pub fn count(what: impl Into<String>, count: u32) -> Figure {
-        Figure::new(what, f64::from(count), "", 0)
+    pub fn count(what: impl Into<String>, count: u32) -> Metric {
+        Metric::new(what, f64::from(count), "", 0)
     }
 
     /// The first to the second.
-    pub fn ratio(what: impl Into<String>, first: Duration, second: Duration) -> Figure {
-        Figure::new(what, first.as_secs_f64() / second.as_secs_f64(), "", 2)
+    pub fn ratio(what: impl Into<String>, first: Duration, second: Duration) -> Metric {
+        Metric::new(what, first.as_secs_f64() / second.as_secs_f64(), "", 2)
     }
 
     /// In the figure's own unit.
-    pub fn at_most(mut self, limit: f64) -> Figure {
+    pub fn at_most(mut self, limit: f64) -> Metric {
         self.limit = Some(limit);
         self
     }
 
-    fn holds(&self) -> Option<bool> {
+    fn is_within_limit(&self) -> Option<bool> {
         self.limit.map(|limit| self.value <= limit)
     }
 }
 
-pub fn print(figures: &[Figure], as_json: bool) {
+pub fn print(metrics: &[Metric], as_json: bool) {
     if as_json {
-        println!("{:#}", values(figures));
+        println!("{:#}", values(metrics));
         return;
     }
-    for figure in figures {
-        let verdict = match (figure.limit, figure.holds()) {
+    for metric in metrics {
+        let verdict = match (metric.limit, metric.is_within_limit()) {
             (Some(limit), Some(true)) => format!("at most {limit}: holds"),
             (Some(limit), _) => format!("at most {limit}: MISSED"),
             _ => String::new(),
         };
         let line = format!(
             "{:<62} {:>9.*} {:<2}  {verdict}",
-            figure.what, figure.digits, figure.value, figure.unit
+            metric.what, metric.digits, metric.value, metric.unit
         );
         println!("{}", line.trim_end());
     }
 }
 
-fn values(figures: &[Figure]) -> Value {
-    let value = |figure: &Figure| {
+fn values(metrics: &[Metric]) -> Value {
+    let value = |metric: &Metric| {
         json!({
-            "what": figure.what,
-            "value": figure.value,
-            "unit": figure.unit,
-            "limit": figure.limit,
-            "holds": figure.holds(),
+            "what": metric.what,
+            "value": metric.value,
+            "unit": metric.unit,
+            "limit": metric.limit,
+            "holds": metric.is_within_limit(),
         })
     };
-    figures.iter().map(value).collect()
+    metrics.iter().map(value).collect()
 }

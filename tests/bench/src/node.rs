@@ -19,7 +19,7 @@ use anyhow::{Context as _, ensure};
 use cluster::Cluster;
 use pods::Pods;
 
-use crate::figures::{self, Figure};
+use crate::metrics::{self, Metric};
 use crate::until_interrupted;
 
 #[derive(clap::Args)]
@@ -54,49 +54,49 @@ pub struct Options {
 }
 
 /// How long anything that has to come may take.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn run(options: Options) -> anyhow::Result<()> {
     ensure!(
         nix::unistd::geteuid().is_root(),
         "containers and network namespaces need root: sudo bench node"
     );
-    figures::print(
+    metrics::print(
         &until_interrupted(measure_all(&options)).await?,
         options.json,
     );
     Ok(())
 }
 
-async fn measure_all(options: &Options) -> anyhow::Result<Vec<Figure>> {
+async fn measure_all(options: &Options) -> anyhow::Result<Vec<Metric>> {
     // Before there is a cluster on the same cores.
-    let mut figures = containers::measure(options.containers).await?;
+    let mut metrics = containers::measure(options.containers).await?;
     let cluster = Cluster::up(options.servers).await?;
     eprintln!("bench: a cluster of {} servers is up", options.servers);
 
-    let mut pods = Pods::follow(&cluster.client);
-    figures.extend(pods.one_by_one(options.pods).await?);
+    let mut pods = Pods::watch(&cluster.client);
+    metrics.extend(pods.one_by_one(options.pods).await?);
     eprintln!("bench: {} pods ran one after the other", options.pods);
-    figures.push(pods.at_once(options.at_once).await?);
-    figures.extend(memory::measure(&cluster.node, options.at_once).await?);
+    metrics.push(pods.at_once(options.at_once).await?);
+    metrics.extend(memory::measure(&cluster.node, options.at_once).await?);
     eprintln!("bench: {} pods ran at once", options.at_once);
     pods.remove_all().await?;
     // Nobody reads its changes any more.
     drop(pods);
 
-    figures.extend(rollout::measure(&cluster, options.replicas, options.rate).await?);
+    metrics.extend(rollout::measure(&cluster, options.replicas, options.rate).await?);
     let (services, changes) = (options.services, options.endpoint_changes);
-    figures.extend(services::measure(&cluster, services, changes).await?);
-    Ok(figures)
+    metrics.extend(services::measure(&cluster, services, changes).await?);
+    Ok(metrics)
 }
 
 /// Waits for what has to come.
-async fn within<T>(
+async fn with_timeout<T>(
     what: &str,
-    wanted: impl Future<Output = anyhow::Result<T>>,
+    future: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    tokio::time::timeout(PATIENCE, wanted)
+    tokio::time::timeout(TIMEOUT, future)
         .await
-        .with_context(|| format!("{what}: not within {PATIENCE:?}"))?
+        .with_context(|| format!("{what}: not within {TIMEOUT:?}"))?
         .with_context(|| what.to_owned())
 }

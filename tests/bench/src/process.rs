@@ -32,21 +32,21 @@ impl Process {
     }
 
     /// The process and those it started (nginx's worker).
-    fn family(&self) -> Vec<u32> {
-        let mut family = vec![self.id()];
+    fn process_tree(&self) -> Vec<u32> {
+        let mut pids = vec![self.id()];
         let children = format!("/proc/{0}/task/{0}/children", self.id());
         if let Ok(text) = std::fs::read_to_string(children) {
-            family.extend(
+            pids.extend(
                 text.split_whitespace()
                     .filter_map(|id| id.parse::<u32>().ok()),
             );
         }
-        family
+        pids
     }
 
     /// Time on a core so far, nanoseconds; also that of threads which have ended.
     pub fn cpu_nanos(&self) -> anyhow::Result<u64> {
-        self.family()
+        self.process_tree()
             .into_iter()
             .map(cpu_nanos)
             .sum::<std::io::Result<u64>>()
@@ -54,12 +54,15 @@ impl Process {
     }
 
     pub fn resident_bytes(&self) -> anyhow::Result<u64> {
-        self.family().into_iter().map(resident_bytes).sum()
+        self.process_tree().into_iter().map(resident_bytes).sum()
     }
 
     /// Resident memory of which shared pages count by share.
     pub fn proportional_bytes(&self) -> anyhow::Result<u64> {
-        self.family().into_iter().map(proportional_bytes).sum()
+        self.process_tree()
+            .into_iter()
+            .map(proportional_bytes)
+            .sum()
     }
 }
 
@@ -107,9 +110,9 @@ pub fn cpu_nanos(id: u32) -> std::io::Result<u64> {
         tv_nsec: 0,
     };
     // SAFETY: both calls only write where they are shown, to values of the right types.
-    let refused = unsafe { libc::clock_getcpuclockid(id, &raw mut clock) };
-    if refused != 0 {
-        return Err(std::io::Error::from_raw_os_error(refused));
+    let errno = unsafe { libc::clock_getcpuclockid(id, &raw mut clock) };
+    if errno != 0 {
+        return Err(std::io::Error::from_raw_os_error(errno));
     }
     // SAFETY: as above.
     if unsafe { libc::clock_gettime(clock, &raw mut time) } != 0 {
@@ -123,7 +126,7 @@ pub fn cpu_nanos(id: u32) -> std::io::Result<u64> {
 impl Drop for Process {
     fn drop(&mut self) {
         // nginx's master first: it would replace its worker. Some may have ended by themselves.
-        for id in self.family() {
+        for id in self.process_tree() {
             let _ = Command::new("kill")
                 .arg("-9")
                 .arg(id.to_string())

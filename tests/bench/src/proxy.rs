@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 
-use load::{Measured, Protocol};
+use load::{Measurement, Protocol};
 use peer::{Peer, System};
 
 use crate::process::Process;
@@ -82,7 +82,7 @@ fn default_envoy() -> anyhow::Result<PathBuf> {
 pub struct Row {
     system: System,
     /// By protocol, by round.
-    rounds: Vec<(Protocol, Vec<Measured>)>,
+    rounds: Vec<(Protocol, Vec<Measurement>)>,
     idle_bytes: u64,
     held_bytes: u64,
     /// Median latency at [`LATENCY_RATE`], by round, less that of the upstream alone.
@@ -101,7 +101,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
         Some(proxy) => proxy.clone(),
         None => std::env::current_exe()?.with_file_name("trireme-proxy"),
     };
-    secure::certify(directory.path())?;
+    secure::write_certificates(directory.path())?;
     let mut peers = Vec::new();
     for system in &options.systems {
         let peer = Peer::start(*system, directory.path(), &proxy, &envoy, PROXY_CORE)
@@ -131,7 +131,7 @@ pub async fn run(options: Options) -> anyhow::Result<()> {
     for round in 0..options.rounds {
         for (at, protocol) in options.protocols.iter().enumerate() {
             for (row, peer) in rows.iter_mut().zip(&peers) {
-                if !peer.system.speaks(*protocol) {
+                if !peer.system.supports(*protocol) {
                     continue;
                 }
                 let address = peer.address(*protocol);
@@ -186,9 +186,9 @@ fn pinned(cores: &str, program: &std::path::Path) -> std::process::Command {
 
 /// Waits until something listens.
 fn wait_for(address: std::net::SocketAddr, process: &mut Process) -> anyhow::Result<()> {
-    const PATIENCE: std::time::Duration = std::time::Duration::from_secs(10);
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
     let begin = std::time::Instant::now();
-    while begin.elapsed() < PATIENCE {
+    while begin.elapsed() < TIMEOUT {
         if std::net::TcpStream::connect(address).is_ok() {
             return Ok(());
         }

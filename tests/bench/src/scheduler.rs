@@ -83,7 +83,7 @@ async fn measure_all(options: &Options) -> anyhow::Result<Vec<Line>> {
 }
 
 /// What it took to bind the pods of a workload.
-pub struct Bound {
+pub struct BindResult {
     pub per_second: f64,
     /// Of all servers, for each pod.
     pub cpu_micros: f64,
@@ -91,13 +91,13 @@ pub struct Bound {
     pub preemptors: usize,
 }
 
-async fn measure(options: &Options, workload: &Workload) -> anyhow::Result<Bound> {
+async fn measure(options: &Options, workload: &Workload) -> anyhow::Result<BindResult> {
     let data = tempfile::Builder::new()
         .prefix("bench-scheduler-")
         .tempdir_in(&options.directory)?;
     let mut ports = release::free_ports()?;
     ports.truncate(usize::from(options.servers));
-    let program = mesh::beside("trireme")?;
+    let program = mesh::sibling_binary("trireme")?;
     let plane = ControlPlane::start(&program, data.path(), Ipv4Addr::LOCALHOST, &ports).await?;
     let cluster = Cluster::new(plane.client.clone(), workload);
     cluster.prepare(options.nodes).await?;
@@ -107,8 +107,8 @@ async fn measure(options: &Options, workload: &Workload) -> anyhow::Result<Bound
     );
     plane.settle().await?;
     let (begin, spent) = (Instant::now(), plane.cpu_nanos()?);
-    cluster.release().await?;
-    let important = cluster.important();
+    cluster.enable_scheduler().await?;
+    let important = cluster.spawn_preemptors();
     cluster.all_bound().await?;
     let (seconds, spent) = (begin.elapsed().as_secs_f64(), plane.cpu_nanos()? - spent);
     match important.is_finished() {
@@ -116,7 +116,7 @@ async fn measure(options: &Options, workload: &Workload) -> anyhow::Result<Bound
         false => important.abort(),
     }
     let pods = workload.measured as f64;
-    Ok(Bound {
+    Ok(BindResult {
         per_second: pods / seconds,
         cpu_micros: spent as f64 / 1e3 / pods,
         preemptors: cluster.check().await?,

@@ -73,12 +73,12 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
         .max_by_key(|list| list.len())
         .unwrap_or_default();
     // Where each element stands in the one list.
-    let mut places = BTreeMap::new();
+    let mut indexes = BTreeMap::new();
     // Of the elements so far, the one that was begun last.
     let mut latest: Option<(usize, u64)> = None;
     for (place, value) in longest.iter().enumerate() {
         let value = *value;
-        if places.insert(value, place).is_some() {
+        if indexes.insert(value, place).is_some() {
             return Err(Violation::Twice { value });
         }
         let (append, outcome) = appends.get(&value).ok_or(Violation::Invented { value })?;
@@ -116,14 +116,14 @@ pub fn check(operations: &[Operation]) -> Result<(), Violation> {
     });
     let mut acknowledged: Vec<(usize, u64)> = acknowledged.collect();
     acknowledged.sort_unstable();
-    least_lengths(&reads, &acknowledged, &places)
+    check_read_lengths(&reads, &acknowledged, &indexes)
 }
 
 /// No read is shorter than what was acknowledged or read before it began.
-fn least_lengths(
+fn check_read_lengths(
     reads: &[(&Operation, &Vec<u64>)],
     acknowledged: &[(usize, u64)],
-    places: &BTreeMap<u64, usize>,
+    indexes: &BTreeMap<u64, usize>,
 ) -> Result<(), Violation> {
     let mut ended: Vec<(usize, usize)> = reads
         .iter()
@@ -144,7 +144,7 @@ fn least_lengths(
             before = before.max(*length);
         }
         while let Some((_, value)) = acknowledged.next_if(|(returned, _)| *returned < invoked) {
-            let place = places.get(value).copied().unwrap_or(usize::MAX);
+            let place = indexes.get(value).copied().unwrap_or(usize::MAX);
             needed = needed.max(Some((place, *value)));
         }
         if let Some((_, value)) = needed.filter(|(place, _)| *place >= found) {
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn beginnings_of_one_list_are_right() {
+    fn prefixes_of_one_list_are_valid() {
         let history = [
             append(1, 0, 3, Outcome::Done),
             append(2, 1, 2, Outcome::Done),
@@ -189,14 +189,14 @@ mod tests {
         ];
         // 1 and 2 ran side by side, but 1 was acknowledged before the first read.
         assert_eq!(check(&history), Err(Violation::Lost { value: 1 }));
-        let mut right = history.to_vec();
-        right[2] = read(&[2, 1], 4, 9);
-        assert_eq!(check(&right), Ok(()));
+        let mut valid = history.to_vec();
+        valid[2] = read(&[2, 1], 4, 9);
+        assert_eq!(check(&valid), Ok(()));
         assert_eq!(check(&[]), Ok(()));
     }
 
     #[test]
-    fn every_broken_promise_is_found() {
+    fn every_anomaly_is_detected() {
         let two = [
             append(1, 0, 1, Outcome::Done),
             append(2, 2, 3, Outcome::Done),

@@ -9,7 +9,7 @@ pub enum Violation {
 }
 
 /// More than this is never added at once to a few pods; many pods are doubled at most.
-const ADDED_MAX: i64 = 4;
+const MAX_ADDED_PODS: i64 = 4;
 
 /// A size that an autoscaler has chosen, after another one.
 pub fn step(before: i64, now: i64, least: i64, most: i64) -> Result<(), Violation> {
@@ -20,7 +20,7 @@ pub fn step(before: i64, now: i64, least: i64, most: i64) -> Result<(), Violatio
             most,
         });
     }
-    if now > (2 * before).max(before + ADDED_MAX) {
+    if now > (2 * before).max(before + MAX_ADDED_PODS) {
         return Err(Violation::TooFast { before, now });
     }
     Ok(())

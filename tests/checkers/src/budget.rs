@@ -11,7 +11,7 @@ pub enum Violation {
 }
 
 /// Holds while evictions alone take pods: as many healthy ones are left as the budget asks for.
-pub fn leaves_enough(healthy: i64, desired: i64) -> Result<(), Violation> {
+pub fn within_disruption_budget(healthy: i64, desired: i64) -> Result<(), Violation> {
     if healthy < desired {
         return Err(Violation::TooFewPods { healthy, desired });
     }
@@ -42,14 +42,14 @@ mod tests {
 
     #[test]
     fn enough_pods_are_left() {
-        assert_eq!(leaves_enough(2, 2), Ok(()));
-        let found = leaves_enough(1, 2);
+        assert_eq!(within_disruption_budget(2, 2), Ok(()));
+        let found = within_disruption_budget(1, 2);
         let (healthy, desired) = (1, 2);
         assert_eq!(found, Err(Violation::TooFewPods { healthy, desired }));
     }
 
     #[test]
-    fn a_quota_limits_what_it_names() {
+    fn a_quota_limits_only_its_resources() {
         let amounts = |list: &[(&str, i64)]| -> BTreeMap<String, i64> {
             let owned = list
                 .iter()

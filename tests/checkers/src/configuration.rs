@@ -2,31 +2,31 @@
 //!
 //! The law of the protocols: whatever happened on the way, a client that was told changes holds what a client
 //! holds that was told everything, and both hold what is made anew from the objects. [`Client`] is what a client
-//! holds by either protocol's rules, [`law`] compares.
+//! holds by either protocol's rules, [`check_convergence`] compares.
 //!
-//! And of requests: each is served by one version of its route that existed ([`served`]), never by half of one and
-//! half of another; while nothing but the control plane is gone, all are served ([`survived`]).
+//! And of requests: each is served by one version of its route that existed ([`check_route_versions`]), never by half of one and
+//! half of another; while nothing but the control plane is gone, all are served ([`check_outage`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::traffic::{Arrival, Ending, Request};
+use crate::traffic::{Arrival, Request, RequestOutcome};
 
 /// Digests of resources by kind and name.
-pub type Holding = BTreeMap<String, BTreeMap<String, u64>>;
+pub type ResourceVersions = BTreeMap<String, BTreeMap<String, u64>>;
 
 /// What a client of a configuration protocol holds.
 #[derive(Clone, Debug, Default)]
 pub struct Client {
-    held: Holding,
+    held: ResourceVersions,
 }
 
 impl Client {
-    pub fn held(&self) -> &Holding {
+    pub fn held(&self) -> &ResourceVersions {
         &self.held
     }
 
     /// Delta: what changed is there, what was removed is not, everything else is as it was.
-    pub fn take_changes<'a>(
+    pub fn apply_delta<'a>(
         &mut self,
         kind: &str,
         changed: impl IntoIterator<Item = (String, u64)>,
@@ -41,7 +41,7 @@ impl Client {
 
     /// State of the world: of a complete kind what is not named is gone; of the others only what is named is
     /// spoken of.
-    pub fn take_world(
+    pub fn apply_state_of_the_world(
         &mut self,
         kind: &str,
         complete: bool,
@@ -62,7 +62,7 @@ impl Client {
     }
 
     /// A client that has just started.
-    pub fn forget(&mut self) {
+    pub fn reset(&mut self) {
         self.held.clear();
     }
 }
@@ -82,7 +82,7 @@ pub struct Version {
 
 /// A time in which nothing was wrong but that no server of the control plane ran.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Loss {
+pub struct ControlPlaneOutage {
     pub from_ms: u64,
     pub to_ms: u64,
 }
@@ -90,7 +90,7 @@ pub struct Loss {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("{client} holds {held:?} of {kind} {name}, made anew it is {anew:?}")]
-    Law {
+    Diverged {
         client: String,
         kind: String,
         name: String,
@@ -109,19 +109,26 @@ pub enum Violation {
     #[error(
         "request {request} was served by version {number} of its route and arrived at {host}, where that does not lead"
     )]
-    ElsewhereThanConfigured {
+    WrongHost {
         request: u64,
         number: u64,
         host: String,
     },
     #[error("request {request} got {ending:?} while only the control plane was gone")]
-    DidNotSurvive { request: u64, ending: Ending },
+    FailedDuringOutage {
+        request: u64,
+        ending: RequestOutcome,
+    },
     #[error("proxy {proxy} served no request while only the control plane was gone")]
     Idle { proxy: u64 },
 }
 
 /// Where what a client holds is not what would be made anew; the first such resource.
-pub fn law(client: &str, held: &Holding, anew: &Holding) -> Option<Violation> {
+pub fn check_convergence(
+    client: &str,
+    held: &ResourceVersions,
+    anew: &ResourceVersions,
+) -> Option<Violation> {
     let kinds: BTreeSet<&String> = held.keys().chain(anew.keys()).collect();
     let empty = BTreeMap::new();
     for kind in kinds {
@@ -130,7 +137,7 @@ pub fn law(client: &str, held: &Holding, anew: &Holding) -> Option<Violation> {
         let names: BTreeSet<&String> = held.keys().chain(anew.keys()).collect();
         for name in names {
             if held.get(name) != anew.get(name) {
-                return Some(Violation::Law {
+                return Some(Violation::Diverged {
                     client: client.to_owned(),
                     kind: kind.clone(),
                     name: name.clone(),
@@ -144,7 +151,7 @@ pub fn law(client: &str, held: &Holding, anew: &Holding) -> Option<Violation> {
 }
 
 /// Whether each request was served by one version of its route that existed then; the first that was not.
-pub fn served(
+pub fn check_route_versions(
     versions: &[Version],
     requests: &[Request],
     arrivals: &[Arrival],
@@ -185,7 +192,7 @@ pub fn served(
             return no("came later");
         }
         if !version.hosts.contains(&arrival.host) {
-            return Some(Violation::ElsewhereThanConfigured {
+            return Some(Violation::WrongHost {
                 request,
                 number,
                 host: arrival.host.clone(),
@@ -209,18 +216,22 @@ pub fn served(
 const OVERFLOW: &str = "overflow";
 
 /// Whether all requests within a loss were answered well, or refused by a limit, and each of `proxies` had some.
-pub fn survived(loss: Loss, proxies: u64, requests: &[Request]) -> Vec<Violation> {
+pub fn check_outage(
+    outage: ControlPlaneOutage,
+    proxies: u64,
+    requests: &[Request],
+) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut served = BTreeSet::new();
     let within =
-        |request: &&Request| request.began_ms >= loss.from_ms && request.ended_ms <= loss.to_ms;
+        |request: &&Request| request.began_ms >= outage.from_ms && request.ended_ms <= outage.to_ms;
     for request in requests.iter().filter(within) {
         match &request.ending {
-            Ending::Answered { status: 200, .. } => {
+            RequestOutcome::Responded { status: 200, .. } => {
                 served.insert(request.proxy);
             }
-            Ending::Answered { body, .. } if body.contains(OVERFLOW) => {}
-            ending if found.is_empty() => found.push(Violation::DidNotSurvive {
+            RequestOutcome::Responded { body, .. } if body.contains(OVERFLOW) => {}
+            ending if found.is_empty() => found.push(Violation::FailedDuringOutage {
                 request: request.id,
                 ending: ending.clone(),
             }),

@@ -8,26 +8,26 @@ fn resources(all: &[(&str, u64)]) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn changes_and_the_whole_world_come_to_the_same() {
+fn delta_and_state_of_the_world_converge() {
     let mut delta = Client::default();
     let mut world = Client::default();
-    delta.take_changes("cds", resources(&[("a", 1), ("b", 1)]), []);
-    world.take_world("cds", true, resources(&[("a", 1), ("b", 1)]));
-    delta.take_changes("cds", resources(&[("c", 3)]), ["a"]);
-    world.take_world("cds", true, resources(&[("b", 1), ("c", 3)]));
+    delta.apply_delta("cds", resources(&[("a", 1), ("b", 1)]), []);
+    world.apply_state_of_the_world("cds", true, resources(&[("a", 1), ("b", 1)]));
+    delta.apply_delta("cds", resources(&[("c", 3)]), ["a"]);
+    world.apply_state_of_the_world("cds", true, resources(&[("b", 1), ("c", 3)]));
     assert_eq!(delta.held(), world.held());
     // Of a kind that is asked for by name, silence means nothing.
-    world.take_world("eds", false, resources(&[("b", 1)]));
-    world.take_world("eds", false, resources(&[("c", 1)]));
-    delta.take_changes("eds", resources(&[("b", 1), ("c", 1), ("gone", 1)]), []);
+    world.apply_state_of_the_world("eds", false, resources(&[("b", 1)]));
+    world.apply_state_of_the_world("eds", false, resources(&[("c", 1)]));
+    delta.apply_delta("eds", resources(&[("b", 1), ("c", 1), ("gone", 1)]), []);
     assert!(matches!(
-        law("it", delta.held(), world.held()),
-        Some(Violation::Law { name, held: Some(1), anew: None, .. }) if name == "gone"
+        check_convergence("it", delta.held(), world.held()),
+        Some(Violation::Diverged { name, held: Some(1), anew: None, .. }) if name == "gone"
     ));
     delta.retain("eds", &BTreeSet::from(["b".to_owned(), "c".to_owned()]));
-    assert_eq!(law("it", delta.held(), world.held()), None);
-    delta.forget();
-    assert!(law("it", delta.held(), world.held()).is_some());
+    assert_eq!(check_convergence("it", delta.held(), world.held()), None);
+    delta.reset();
+    assert!(check_convergence("it", delta.held(), world.held()).is_some());
 }
 
 fn arrival(at_ms: u64, request: u64, configuration: u64, host: &str) -> Arrival {
@@ -39,13 +39,13 @@ fn arrival(at_ms: u64, request: u64, configuration: u64, host: &str) -> Arrival 
 }
 
 fn request(id: u64, configuration: u64) -> Request {
-    let answered = Ending::Answered {
+    let response = RequestOutcome::Responded {
         status: 200,
         body: String::new(),
     };
     Request {
         configuration: Some(configuration),
-        ..tests::request(id, answered)
+        ..tests::request(id, response)
     }
 }
 
@@ -66,8 +66,9 @@ fn versions() -> Vec<Version> {
 
 #[test]
 fn a_request_has_one_version_of_its_route() {
-    let check =
-        |arrivals: &[Arrival], requests: &[Request]| served(&versions(), requests, arrivals);
+    let check = |arrivals: &[Arrival], requests: &[Request]| {
+        check_route_versions(&versions(), requests, arrivals)
+    };
     assert_eq!(
         check(
             &[arrival(10, 1, 1, "a"), arrival(150, 2, 2, "b")],
@@ -89,7 +90,7 @@ fn a_request_has_one_version_of_its_route() {
     ));
     assert!(matches!(
         check(&[arrival(110, 1, 1, "b")], &[]),
-        Some(Violation::ElsewhereThanConfigured { .. })
+        Some(Violation::WrongHost { .. })
     ));
     for (at_ms, number) in [(10, 2), (300, 3), (300, 4)] {
         assert!(matches!(
@@ -100,29 +101,29 @@ fn a_request_has_one_version_of_its_route() {
 }
 
 #[test]
-fn a_loss_of_the_control_plane_is_not_seen() {
-    let loss = Loss {
+fn a_control_plane_outage_must_not_affect_requests() {
+    let outage = ControlPlaneOutage {
         from_ms: 400,
         to_ms: 700,
     };
-    assert_eq!(survived(loss, 1, &[request(1, 1)]), []);
+    assert_eq!(check_outage(outage, 1, &[request(1, 1)]), []);
     assert_eq!(
-        survived(loss, 2, &[request(1, 1)]),
+        check_outage(outage, 2, &[request(1, 1)]),
         [Violation::Idle { proxy: 2 }]
     );
-    let answered = |body: &str| Request {
-        ending: Ending::Answered {
+    let response = |body: &str| Request {
+        ending: RequestOutcome::Responded {
             status: 503,
             body: body.to_owned(),
         },
         ..request(2, 1)
     };
-    let overflow = answered(
+    let overflow = response(
         "upstream connect error or disconnect/reset before headers. reset reason: overflow",
     );
-    assert_eq!(survived(loss, 1, &[request(1, 1), overflow]), []);
+    assert_eq!(check_outage(outage, 1, &[request(1, 1), overflow]), []);
     assert!(matches!(
-        survived(loss, 1, &[request(1, 1), answered("no healthy upstream")])[..],
-        [Violation::DidNotSurvive { request: 2, .. }]
+        check_outage(outage, 1, &[request(1, 1), response("no healthy upstream")])[..],
+        [Violation::FailedDuringOutage { request: 2, .. }]
     ));
 }

@@ -22,7 +22,7 @@ pub struct Applied {
 
 /// What a server's state machine said that all members had agreed to understand, at an index of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Agreed {
+pub struct VersionObservation {
     pub server: u64,
     pub index: u64,
     pub level: u32,
@@ -33,7 +33,7 @@ pub enum Violation {
     #[error(
         "at index {index} server {server} said that level {level} was agreed on, and before that it had been {before}"
     )]
-    Fell {
+    VersionDecreased {
         index: u64,
         server: u64,
         level: u32,
@@ -80,19 +80,19 @@ pub fn check_states(seen: &[Applied]) -> Result<(), Violation> {
 
 /// What is agreed on is the same for everybody at an index, and never less than at one before: a command of that level may
 /// be there.
-pub fn check_levels(seen: &[Agreed]) -> Result<(), Violation> {
+pub fn check_cluster_versions(seen: &[VersionObservation]) -> Result<(), Violation> {
     let mut in_order = seen.to_vec();
     // Of an index the greatest first, so that a lesser one beside it counts as a fall.
-    in_order.sort_by_key(|agreed| (agreed.index, std::cmp::Reverse(agreed.level)));
+    in_order.sort_by_key(|observed| (observed.index, std::cmp::Reverse(observed.level)));
     let mut before = 0;
-    for Agreed {
+    for VersionObservation {
         server,
         index,
         level,
     } in in_order
     {
         if level < before {
-            return Err(Violation::Fell {
+            return Err(Violation::VersionDecreased {
                 index,
                 server,
                 level,
@@ -109,28 +109,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_that_falls_is_found() {
-        let agreed = |server, index, level| Agreed {
+    fn a_decreasing_cluster_version_is_found() {
+        let observed = |server, index, level| VersionObservation {
             server,
             index,
             level,
         };
-        let rises = [
-            agreed(1, 9, 2),
-            agreed(2, 5, 1),
-            agreed(2, 9, 2),
-            agreed(1, 7, 1),
+        let increasing = [
+            observed(1, 9, 2),
+            observed(2, 5, 1),
+            observed(2, 9, 2),
+            observed(1, 7, 1),
         ];
-        assert_eq!(check_levels(&rises), Ok(()));
-        for wrong in [agreed(3, 9, 1), agreed(3, 10, 1)] {
-            let seen = [&rises[..], &[wrong]].concat();
-            let fell = Violation::Fell {
+        assert_eq!(check_cluster_versions(&increasing), Ok(()));
+        for wrong in [observed(3, 9, 1), observed(3, 10, 1)] {
+            let seen = [&increasing[..], &[wrong]].concat();
+            let decreased = Violation::VersionDecreased {
                 index: wrong.index,
                 server: 3,
                 level: 1,
                 before: 2,
             };
-            assert_eq!(check_levels(&seen), Err(fell));
+            assert_eq!(check_cluster_versions(&seen), Err(decreased));
         }
     }
 
@@ -169,9 +169,9 @@ mod tests {
             applied(1, 5, "a"),
         ];
         assert_eq!(check_states(&same), Ok(()));
-        let apart = [applied(1, 5, "a"), applied(2, 5, "b")];
+        let diverged = [applied(1, 5, "a"), applied(2, 5, "b")];
         assert_eq!(
-            check_states(&apart),
+            check_states(&diverged),
             Err(Violation::Diverged {
                 index: 5,
                 first: 1,

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_lies_between_what_was_and_what_may_have_been_added() {
+    fn a_read_is_between_the_acknowledged_and_the_possible_sum() {
         let adds = [
             add(1, 0, 1, Outcome::Done),
             add(2, 2, usize::MAX, Outcome::Unknown),

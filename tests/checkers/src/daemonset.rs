@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// A node's pods of one DaemonSet: those that nobody has told to go.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct NodePods {
     pub pods: i64,
     pub ready: i64,
 }
@@ -34,12 +34,15 @@ pub enum Violation {
 }
 
 /// One pod a node; two where the new one comes before the old one goes.
-pub fn one_each(places: &BTreeMap<String, Place>, surge: i64) -> Result<(), Violation> {
+pub fn one_pod_per_node(by_node: &BTreeMap<String, NodePods>, surge: i64) -> Result<(), Violation> {
     let allowed = if surge > 0 { 2 } else { 1 };
-    match places.iter().find(|(_, place)| place.pods > allowed) {
-        Some((node, place)) => Err(Violation::TooMany {
+    match by_node
+        .iter()
+        .find(|(_, node_pods)| node_pods.pods > allowed)
+    {
+        Some((node, node_pods)) => Err(Violation::TooMany {
             node: node.clone(),
-            pods: place.pods,
+            pods: node_pods.pods,
             allowed,
         }),
         None => Ok(()),
@@ -47,21 +50,21 @@ pub fn one_each(places: &BTreeMap<String, Place>, surge: i64) -> Result<(), Viol
 }
 
 /// Holds while nodes, and those who run on them, are well.
-pub fn within(places: &BTreeMap<String, Place>, bounds: Bounds) -> Result<(), Violation> {
+pub fn within(by_node: &BTreeMap<String, NodePods>, bounds: Bounds) -> Result<(), Violation> {
     let Bounds { surge, unavailable } = bounds;
-    one_each(places, surge)?;
-    let nodes = |is_meant: fn(&Place) -> bool| -> Vec<String> {
-        let meant = places.iter().filter(|(_, place)| is_meant(place));
-        meant.map(|(node, _)| node.clone()).collect()
+    one_pod_per_node(by_node, surge)?;
+    let nodes = |predicate: fn(&NodePods) -> bool| -> Vec<String> {
+        let matching = by_node.iter().filter(|(_, node_pods)| predicate(node_pods));
+        matching.map(|(node, _)| node.clone()).collect()
     };
-    let double = nodes(|place| place.pods > 1);
+    let double = nodes(|node_pods| node_pods.pods > 1);
     if double.len() as i64 > surge {
         return Err(Violation::Surge {
             nodes: double,
             surge,
         });
     }
-    let without = nodes(|place| place.ready == 0);
+    let without = nodes(|node_pods| node_pods.ready == 0);
     if without.len() as i64 > unavailable {
         return Err(Violation::Unavailable {
             nodes: without,
@@ -75,21 +78,27 @@ pub fn within(places: &BTreeMap<String, Place>, bounds: Bounds) -> Result<(), Vi
 mod tests {
     use super::*;
 
-    fn places(pods: &[(i64, i64)]) -> BTreeMap<String, Place> {
-        let places = pods.iter().enumerate();
-        let places = places.map(|(number, (pods, ready))| {
+    fn pods_by_node(pods: &[(i64, i64)]) -> BTreeMap<String, NodePods> {
+        let by_node = pods.iter().enumerate();
+        let by_node = by_node.map(|(number, (pods, ready))| {
             let (pods, ready) = (*pods, *ready);
-            (format!("n{number}"), Place { pods, ready })
+            (format!("n{number}"), NodePods { pods, ready })
         });
-        places.collect()
+        by_node.collect()
     }
 
     #[test]
     fn a_node_has_one_pod() {
-        assert_eq!(one_each(&places(&[(1, 1), (0, 0)]), 0), Ok(()));
-        assert!(one_each(&places(&[(1, 1), (2, 1)]), 0).is_err());
-        assert_eq!(one_each(&places(&[(1, 1), (2, 1)]), 1), Ok(()));
-        assert!(one_each(&places(&[(3, 1)]), 1).is_err());
+        assert_eq!(
+            one_pod_per_node(&pods_by_node(&[(1, 1), (0, 0)]), 0),
+            Ok(())
+        );
+        assert!(one_pod_per_node(&pods_by_node(&[(1, 1), (2, 1)]), 0).is_err());
+        assert_eq!(
+            one_pod_per_node(&pods_by_node(&[(1, 1), (2, 1)]), 1),
+            Ok(())
+        );
+        assert!(one_pod_per_node(&pods_by_node(&[(3, 1)]), 1).is_err());
     }
 
     #[test]
@@ -98,14 +107,14 @@ mod tests {
             surge: 0,
             unavailable: 1,
         };
-        assert_eq!(within(&places(&[(1, 1), (1, 0)]), one_gone), Ok(()));
-        assert!(within(&places(&[(0, 0), (1, 0)]), one_gone).is_err());
+        assert_eq!(within(&pods_by_node(&[(1, 1), (1, 0)]), one_gone), Ok(()));
+        assert!(within(&pods_by_node(&[(0, 0), (1, 0)]), one_gone).is_err());
         let one_more = Bounds {
             surge: 1,
             unavailable: 0,
         };
-        assert_eq!(within(&places(&[(2, 1), (1, 1)]), one_more), Ok(()));
-        assert!(within(&places(&[(2, 1), (2, 1)]), one_more).is_err());
-        assert!(within(&places(&[(1, 0), (1, 1)]), one_more).is_err());
+        assert_eq!(within(&pods_by_node(&[(2, 1), (1, 1)]), one_more), Ok(()));
+        assert!(within(&pods_by_node(&[(2, 1), (2, 1)]), one_more).is_err());
+        assert!(within(&pods_by_node(&[(1, 0), (1, 1)]), one_more).is_err());
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// A device, or a share of it, in a claim.
 #[derive(Clone, Debug)]
-pub struct Grant {
+pub struct Allocation {
     pub claim: String,
     pub device: String,
     /// Where the device is.
@@ -19,20 +19,20 @@ pub struct Grant {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("device {device} is not enough for the claims {claims:?}")]
-    Twice { device: String, claims: Vec<String> },
+    Overallocated { device: String, claims: Vec<String> },
     #[error("pod {pod} is on {node}, and its devices are not")]
-    Without { pod: String, node: String },
+    WrongNode { pod: String, node: String },
 }
 
-pub fn given_once(grants: &[Grant]) -> Result<(), Violation> {
+pub fn not_overallocated(allocations: &[Allocation]) -> Result<(), Violation> {
     let mut given: BTreeMap<&str, (u64, Vec<String>)> = BTreeMap::new();
-    for grant in grants {
-        let (sum, claims) = given.entry(&grant.device).or_default();
-        *sum += grant.share;
-        claims.push(grant.claim.clone());
-        if *sum > grant.of {
-            return Err(Violation::Twice {
-                device: grant.device.clone(),
+    for allocation in allocations {
+        let (sum, claims) = given.entry(&allocation.device).or_default();
+        *sum += allocation.share;
+        claims.push(allocation.claim.clone());
+        if *sum > allocation.of {
+            return Err(Violation::Overallocated {
+                device: allocation.device.clone(),
                 claims: claims.clone(),
             });
         }
@@ -41,14 +41,14 @@ pub fn given_once(grants: &[Grant]) -> Result<(), Violation> {
 }
 
 /// Holds of a pod that needs devices, from its binding to its end.
-pub fn at_hand(grants: &[Grant], pod: &str, node: &str) -> Result<(), Violation> {
-    let mut own = grants
+pub fn devices_on_node(allocations: &[Allocation], pod: &str, node: &str) -> Result<(), Violation> {
+    let mut own = allocations
         .iter()
-        .filter(|grant| grant.pods.iter().any(|it| it == pod))
+        .filter(|allocation| allocation.pods.iter().any(|it| it == pod))
         .peekable();
-    match own.peek().is_some() && own.all(|grant| grant.node == node) {
+    match own.peek().is_some() && own.all(|allocation| allocation.node == node) {
         true => Ok(()),
-        false => Err(Violation::Without {
+        false => Err(Violation::WrongNode {
             pod: pod.to_owned(),
             node: node.to_owned(),
         }),
@@ -59,8 +59,8 @@ pub fn at_hand(grants: &[Grant], pod: &str, node: &str) -> Result<(), Violation>
 mod tests {
     use super::*;
 
-    fn grant(share: u64, of: u64) -> Grant {
-        Grant {
+    fn grant(share: u64, of: u64) -> Allocation {
+        Allocation {
             claim: "c".into(),
             device: "d".into(),
             node: "n".into(),
@@ -71,12 +71,12 @@ mod tests {
     }
 
     #[test]
-    fn too_much_and_too_far_are_found() {
-        assert!(given_once(&[grant(1, 1), grant(1, 1)]).is_err());
-        assert!(given_once(&[grant(2, 4), grant(3, 4)]).is_err());
-        assert_eq!(given_once(&[grant(2, 4), grant(2, 4)]), Ok(()));
-        assert_eq!(at_hand(&[grant(1, 1)], "p", "n"), Ok(()));
-        assert!(at_hand(&[grant(1, 1)], "p", "m").is_err());
-        assert!(at_hand(&[grant(1, 1)], "q", "n").is_err());
+    fn overallocation_and_remote_devices_are_found() {
+        assert!(not_overallocated(&[grant(1, 1), grant(1, 1)]).is_err());
+        assert!(not_overallocated(&[grant(2, 4), grant(3, 4)]).is_err());
+        assert_eq!(not_overallocated(&[grant(2, 4), grant(2, 4)]), Ok(()));
+        assert_eq!(devices_on_node(&[grant(1, 1)], "p", "n"), Ok(()));
+        assert!(devices_on_node(&[grant(1, 1)], "p", "m").is_err());
+        assert!(devices_on_node(&[grant(1, 1)], "q", "n").is_err());
     }
 }

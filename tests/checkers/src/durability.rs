@@ -23,9 +23,9 @@ pub enum Violation {
 /// Every acknowledged write must be in the history of what the store holds, at the revision that
 /// the acknowledgement named.
 pub fn check(acknowledged: &[Write], stored: &[Write]) -> Result<(), Violation> {
-    let mut by_place: BTreeMap<(u64, &str), &Write> = BTreeMap::new();
+    let mut by_revision_and_key: BTreeMap<(u64, &str), &Write> = BTreeMap::new();
     for write in stored {
-        if by_place
+        if by_revision_and_key
             .insert((write.revision, write.key.as_str()), write)
             .is_some()
         {
@@ -36,7 +36,7 @@ pub fn check(acknowledged: &[Write], stored: &[Write]) -> Result<(), Violation> 
         }
     }
     for write in acknowledged {
-        match by_place.get(&(write.revision, write.key.as_str())) {
+        match by_revision_and_key.get(&(write.revision, write.key.as_str())) {
             None => {
                 return Err(Violation::Lost {
                     acknowledged: write.clone(),
@@ -58,10 +58,10 @@ pub fn check(acknowledged: &[Write], stored: &[Write]) -> Result<(), Violation> 
 /// revisions by key; keys of others may be held, too.
 pub fn check_newest(
     acknowledged: &BTreeMap<String, u64>,
-    held: &BTreeMap<String, u64>,
+    stored_revisions: &BTreeMap<String, u64>,
 ) -> Result<(), Violation> {
     for (key, revision) in acknowledged {
-        let found = held.get(key).copied();
+        let found = stored_revisions.get(key).copied();
         if found != Some(*revision) {
             return Err(Violation::State {
                 key: key.clone(),
@@ -143,8 +143,8 @@ mod tests {
     fn a_store_without_the_newest_write_is_found() {
         let of = |pairs: &[(&str, u64)]| pairs.iter().map(|(k, v)| (k.to_string(), *v)).collect();
         let acknowledged = of(&[("a", 3), ("b", 5)]);
-        let held = of(&[("a", 3), ("b", 5), ("c", 4)]);
-        assert_eq!(check_newest(&acknowledged, &held), Ok(()));
+        let stored_revisions = of(&[("a", 3), ("b", 5), ("c", 4)]);
+        assert_eq!(check_newest(&acknowledged, &stored_revisions), Ok(()));
         assert!(check_newest(&acknowledged, &of(&[("a", 3), ("b", 4)])).is_err());
         assert!(check_newest(&acknowledged, &of(&[("a", 3)])).is_err());
     }

@@ -101,17 +101,17 @@ mod tests {
 
     #[test]
     fn one_holder_at_a_time_and_greater_tokens() {
-        let right = [tenure("a", 1, 0, 10), tenure("b", 2, 10, 30)];
+        let valid = [tenure("a", 1, 0, 10), tenure("b", 2, 10, 30)];
         let write = |revision, token| Guarded { revision, token };
         assert_eq!(
-            check(&right, &[write(7, 2), write(3, 1), write(5, 1)]),
+            check(&valid, &[write(7, 2), write(3, 1), write(5, 1)]),
             Ok(())
         );
         assert!(matches!(
-            check(&right, &[write(3, 2), write(5, 1)]),
+            check(&valid, &[write(3, 2), write(5, 1)]),
             Err(Violation::NotFenced { revision: 5, .. })
         ));
-        let with = |other| check(&[right.as_slice(), &[other]].concat(), &[]);
+        let with = |other| check(&[valid.as_slice(), &[other]].concat(), &[]);
         assert!(matches!(
             with(tenure("c", 3, 29, 40)),
             Err(Violation::Together { .. })

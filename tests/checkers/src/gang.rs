@@ -2,15 +2,15 @@
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{placed} pods of a group have nodes, and fewer than {least} are of no use")]
-pub struct Apart {
+pub struct PartialGang {
     pub placed: i64,
     pub least: i64,
 }
 
 /// Holds between the scheduler's plans, as long as nobody takes pods away.
-pub fn all_or_none(placed: i64, least: i64) -> Result<(), Apart> {
+pub fn all_or_none(placed: i64, least: i64) -> Result<(), PartialGang> {
     if placed > 0 && placed < least {
-        return Err(Apart { placed, least });
+        return Err(PartialGang { placed, least });
     }
     Ok(())
 }
@@ -20,11 +20,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_comes_together() {
+    fn a_partially_bound_group_is_found() {
         for placed in [0, 3, 4] {
             assert_eq!(all_or_none(placed, 3), Ok(()));
         }
         let (placed, least) = (2, 3);
-        assert_eq!(all_or_none(placed, least), Err(Apart { placed, least }));
+        assert_eq!(
+            all_or_none(placed, least),
+            Err(PartialGang { placed, least })
+        );
     }
 }

@@ -88,7 +88,7 @@ pub enum HistoryError {
     Line { line: usize, cause: String },
 }
 
-fn fits(action: Action, outcome: Outcome) -> bool {
+fn is_valid_outcome(action: Action, outcome: Outcome) -> bool {
     match outcome {
         Outcome::Failed | Outcome::Unknown => true,
         Outcome::Done => action != Action::Read,
@@ -147,7 +147,7 @@ impl History {
                     else {
                         return Err(HistoryError::NotInvoked { position, client });
                     };
-                    if !fits(operation.action, outcome) {
+                    if !is_valid_outcome(operation.action, outcome) {
                         let action = operation.action;
                         return Err(HistoryError::Outcome {
                             position,
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_read_back() {
+    fn lines_round_trip() {
         let mut history = History::default();
         history.invoke(1, "x", Action::Write(Some(3)));
         history.invoke(2, "x", Action::Read);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_histories_are_named() {
+    fn malformed_histories_have_specific_errors() {
         let mut twice = History::default();
         twice.invoke(1, "x", Action::Read);
         twice.invoke(1, "y", Action::Read);

@@ -61,7 +61,7 @@ pub enum Violation {
         other: String,
     },
     #[error("{running:?} run at once and exclude each other")]
-    Together { running: Vec<String> },
+    Concurrent { running: Vec<String> },
 }
 
 /// Holds while nobody but the Job takes its pods away.
@@ -120,7 +120,7 @@ pub fn is_final(before: Option<Verdict>, now: Option<Verdict>) -> Result<(), Vio
 }
 
 /// Of a Job that replaces only pods that have ended, no index runs twice, counted on the nodes.
-pub fn indexes_alone(running: impl IntoIterator<Item = i64>) -> Result<(), Violation> {
+pub fn unique_indexes(running: impl IntoIterator<Item = i64>) -> Result<(), Violation> {
     let mut indexes: Vec<i64> = running.into_iter().collect();
     indexes.sort_unstable();
     match indexes.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -130,7 +130,7 @@ pub fn indexes_alone(running: impl IntoIterator<Item = i64>) -> Result<(), Viola
 }
 
 /// Takes in the Jobs of a CronJob by name, which says their time, and uid. `seen` remembers all that there ever were.
-pub fn one_a_time(
+pub fn one_job_per_schedule(
     seen: &mut BTreeMap<String, String>,
     jobs: &BTreeMap<String, String>,
 ) -> Result<(), Violation> {
@@ -148,9 +148,9 @@ pub fn one_a_time(
 }
 
 /// Jobs that exclude each other: those that have not ended and that nobody has told to go.
-pub fn alone(running: Vec<String>) -> Result<(), Violation> {
+pub fn no_concurrent_jobs(running: Vec<String>) -> Result<(), Violation> {
     if running.len() > 1 {
-        return Err(Violation::Together { running });
+        return Err(Violation::Concurrent { running });
     }
     Ok(())
 }
@@ -183,19 +183,19 @@ mod tests {
             ..LIMITS
         };
         assert_eq!(within(&progress(4, 0, 0, 4), &any), Ok(()));
-        for (wrong, word) in [
+        for (wrong, expected) in [
             (progress(0, 0, 3, 0), "3 pods at a time of 2"),
             (progress(4, 0, 0, 4), "4 completions of 3"),
             (progress(0, 4, 0, 0), "4 pods failed"),
             (progress(2, 0, 0, 1), "2 pods are counted"),
         ] {
             let found = within(&wrong, &LIMITS).unwrap_err().to_string();
-            assert!(found.starts_with(word), "{found}");
+            assert!(found.starts_with(expected), "{found}");
         }
     }
 
     #[test]
-    fn an_end_is_final() {
+    fn the_outcome_is_final() {
         let (complete, failed) = (Some(Verdict::Complete), Some(Verdict::Failed));
         assert_eq!(is_final(None, complete), Ok(()));
         assert_eq!(is_final(complete, complete), Ok(()));
@@ -205,24 +205,24 @@ mod tests {
 
     #[test]
     fn an_index_runs_once() {
-        assert_eq!(indexes_alone([2, 0, 1]), Ok(()));
-        let twice = indexes_alone([2, 0, 2]);
+        assert_eq!(unique_indexes([2, 0, 1]), Ok(()));
+        let twice = unique_indexes([2, 0, 2]);
         assert_eq!(twice, Err(Violation::IndexTwice { index: 2 }));
     }
 
     #[test]
-    fn a_time_has_one_job() {
+    fn a_scheduled_time_has_one_job() {
         let jobs = |uid: &str| BTreeMap::from([("tidy-5".to_owned(), uid.to_owned())]);
         let mut seen = BTreeMap::new();
-        assert_eq!(one_a_time(&mut seen, &jobs("a")), Ok(()));
-        assert_eq!(one_a_time(&mut seen, &BTreeMap::new()), Ok(()));
-        assert_eq!(one_a_time(&mut seen, &jobs("a")), Ok(()));
-        assert!(one_a_time(&mut seen, &jobs("b")).is_err());
+        assert_eq!(one_job_per_schedule(&mut seen, &jobs("a")), Ok(()));
+        assert_eq!(one_job_per_schedule(&mut seen, &BTreeMap::new()), Ok(()));
+        assert_eq!(one_job_per_schedule(&mut seen, &jobs("a")), Ok(()));
+        assert!(one_job_per_schedule(&mut seen, &jobs("b")).is_err());
     }
 
     #[test]
-    fn jobs_that_exclude_each_other_are_alone() {
-        assert_eq!(alone(vec!["tidy-5".to_owned()]), Ok(()));
-        assert!(alone(vec!["tidy-5".to_owned(), "tidy-6".to_owned()]).is_err());
+    fn concurrent_jobs_are_detected() {
+        assert_eq!(no_concurrent_jobs(vec!["tidy-5".to_owned()]), Ok(()));
+        assert!(no_concurrent_jobs(vec!["tidy-5".to_owned(), "tidy-6".to_owned()]).is_err());
     }
 }

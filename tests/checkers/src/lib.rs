@@ -14,17 +14,17 @@
 //! - [`consensus`]: one leader a term, equal states at equal indexes, an agreed level that never falls
 //! - [`append`], [`counter`]: lists that are appended to and counters that are added to lose nothing and invent nothing
 //! - [`fencing`]: a lease has one holder at a time, whose token keeps older ones out
-//! - [`lives`]: a pod runs once, and not after its end
-//! - [`identity`]: a StatefulSet's pod never lives twice, counted on nodes; its pods go one by one
-//! - [`completion`]: Jobs count what ends once and stay within their limits; a CronJob's time has one Job
-//! - [`coverage`]: a DaemonSet has a pod on each node, and rolls within its bounds
+//! - [`pod_lifetime`]: a pod runs once, and not after its end
+//! - [`statefulset`]: a StatefulSet's pod never lives twice, counted on nodes; its pods go one by one
+//! - [`job`]: Jobs count what ends once and stay within their limits; a CronJob's time has one Job
+//! - [`daemonset`]: a DaemonSet has a pod on each node, and rolls within its bounds
 //! - [`storage`]: a volume has one claim, and nobody gets another one's data
-//! - [`devices`]: no device is given twice, nor more of a shared one than it has; a pod on a node has its devices there
+//! - [`dra`]: no device is given twice, nor more of a shared one than it has; a pod on a node has its devices there
 //! - [`budget`]: evictions leave enough pods, and quotas are kept
 //! - [`gang`]: pods that only come together do
-//! - [`scale`]: an autoscaler's sizes stay in their bounds and grow step by step
+//! - [`autoscaling`]: an autoscaler's sizes stay in their bounds and grow step by step
 //! - [`traffic`]: what proxies do with requests, hosts and limits
-//! - [`mutual`]: a strict mesh has nothing in the clear, no wrong identity, no certificate that has run out
+//! - [`mtls`]: a strict mesh has nothing in the clear, no wrong identity, no certificate that has run out
 //! - [`configuration`]: what clients of a configuration protocol hold, and by which version requests are served
 //!
 //! Invariants: pure and deterministic; every search has a named limit and says when it met it.
@@ -33,23 +33,23 @@
 #![forbid(unsafe_code)]
 
 pub mod append;
+pub mod autoscaling;
 pub mod budget;
-pub mod completion;
 pub mod configuration;
 pub mod consensus;
 pub mod counter;
-pub mod coverage;
-pub mod devices;
+pub mod daemonset;
+pub mod dra;
 pub mod durability;
 pub mod fencing;
 pub mod gang;
 pub mod history;
-pub mod identity;
+pub mod job;
 pub mod linearizability;
 pub mod listing;
-pub mod lives;
-pub mod mutual;
-pub mod scale;
+pub mod mtls;
+pub mod pod_lifetime;
+pub mod statefulset;
 pub mod storage;
 pub mod traffic;
 pub mod watch;

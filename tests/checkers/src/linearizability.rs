@@ -16,10 +16,10 @@ use crate::history::{Action, History, HistoryError, Operation, Outcome, Value};
 
 /// Configurations that the search of one key remembers: at some 200 bytes each, 200 MB. Histories
 /// of our workloads need thousands.
-pub const CONFIGURATIONS_MAX: usize = 1_000_000;
+pub const MAX_CONFIGURATIONS: usize = 1_000_000;
 
 /// Comparisons of configurations in the search of one key: some seconds.
-pub const COMPARISONS_MAX: usize = 10_000_000;
+pub const MAX_COMPARISONS: usize = 10_000_000;
 
 /// Why a history is not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +40,7 @@ pub enum Violation {
         stuck: Vec<Operation>,
     },
     #[error(
-        "key {key:?}: undecided after {CONFIGURATIONS_MAX} configurations or {COMPARISONS_MAX} comparisons"
+        "key {key:?}: undecided after {MAX_CONFIGURATIONS} configurations or {MAX_COMPARISONS} comparisons"
     )]
     Undecided { key: String },
 }
@@ -83,12 +83,12 @@ type Used = Vec<(u32, u32)>;
 /// Where the search stands: which operations have taken effect, and the value.
 #[derive(Clone)]
 struct Configuration {
-    place: Place,
+    frontier: Frontier,
     used: Used,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct Frontier {
     /// All completed operations before this one have taken effect,
     first: u32,
     /// and these behind it, in order.
@@ -96,7 +96,7 @@ struct Place {
     value: Value,
 }
 
-impl Place {
+impl Frontier {
     fn depth(&self) -> usize {
         self.first as usize + self.beyond.len()
     }
@@ -117,8 +117,8 @@ struct Search {
     setters: BTreeMap<Value, Vec<u32>>,
     /// What was tried in vain. From the same place more used operations help no more than fewer,
     /// so only what no other entry is contained in is kept.
-    failed: BTreeMap<Place, Vec<Used>>,
-    remembered: usize,
+    failed: BTreeMap<Frontier, Vec<Used>>,
+    memoized: usize,
     comparisons_left: usize,
     initial: Value,
     deepest: usize,
@@ -176,8 +176,8 @@ impl Search {
             classes,
             setters,
             failed: BTreeMap::new(),
-            remembered: 0,
-            comparisons_left: COMPARISONS_MAX,
+            memoized: 0,
+            comparisons_left: MAX_COMPARISONS,
             initial,
             deepest: 0,
             deepest_values: BTreeSet::new(),
@@ -187,7 +187,7 @@ impl Search {
 
     fn run(&mut self) -> Verdict {
         let start = Configuration {
-            place: Place {
+            frontier: Frontier {
                 first: 0,
                 beyond: Vec::new(),
                 value: self.initial,
@@ -201,19 +201,19 @@ impl Search {
                 stack.pop();
                 continue;
             };
-            if configuration.place.first as usize == self.completed.len() {
+            if configuration.frontier.first as usize == self.completed.len() {
                 return Verdict::Linearizable;
             }
-            if self.is_hopeless(&configuration) {
+            if self.is_known_to_fail(&configuration) {
                 continue;
             }
-            if self.remembered >= CONFIGURATIONS_MAX || self.comparisons_left == 0 {
+            if self.memoized >= MAX_CONFIGURATIONS || self.comparisons_left == 0 {
                 return Verdict::Exhausted;
             }
             let mut next = self.successors(&configuration);
             // Each step makes the depth larger, so whenever this is met again, its successors
             // have been tried: it can be remembered as failed from now on.
-            self.remember(configuration);
+            self.memoize(configuration);
             // The earliest return first: that is most often the order in which things happened.
             next.reverse();
             stack.push(next);
@@ -221,35 +221,38 @@ impl Search {
         Verdict::Stuck
     }
 
-    fn is_hopeless(&self, configuration: &Configuration) -> bool {
-        self.failed.get(&configuration.place).is_some_and(|failed| {
-            failed
-                .iter()
-                .any(|less| contained(less, &configuration.used))
-        })
+    fn is_known_to_fail(&self, configuration: &Configuration) -> bool {
+        self.failed
+            .get(&configuration.frontier)
+            .is_some_and(|failed| {
+                failed
+                    .iter()
+                    .any(|less| contained(less, &configuration.used))
+            })
     }
 
-    fn remember(&mut self, configuration: Configuration) {
-        let failed = self.failed.entry(configuration.place).or_default();
+    fn memoize(&mut self, configuration: Configuration) {
+        let failed = self.failed.entry(configuration.frontier).or_default();
         let before = failed.len();
         self.comparisons_left = self.comparisons_left.saturating_sub(before);
         failed.retain(|more| !contained(&configuration.used, more));
-        self.remembered -= before - failed.len();
+        self.memoized -= before - failed.len();
         failed.push(configuration.used);
-        self.remembered += 1;
+        self.memoized += 1;
     }
 
     /// The configurations one completed operation later.
     fn successors(&mut self, from: &Configuration) -> Vec<Configuration> {
-        let place = &from.place;
+        let frontier = &from.frontier;
         // Whatever comes next takes effect before the earliest open return.
         let mut candidates = Vec::new();
         let mut earliest_return = usize::MAX;
-        for (index, operation) in (place.first..).zip(&self.completed[place.first as usize..]) {
+        for (index, operation) in (frontier.first..).zip(&self.completed[frontier.first as usize..])
+        {
             if operation.invoked > earliest_return {
                 break;
             }
-            if place.beyond.binary_search(&index).is_err() {
+            if frontier.beyond.binary_search(&index).is_err() {
                 candidates.push(index);
                 earliest_return = earliest_return.min(operation.returned);
             }
@@ -257,14 +260,14 @@ impl Search {
         let operation = |index: &u32| &self.completed[*index as usize];
         candidates.retain(|index| operation(index).invoked < earliest_return);
         candidates.sort_by_key(|index| operation(index).returned);
-        let depth = place.depth();
+        let depth = frontier.depth();
         if depth > self.deepest || self.deepest_stuck.is_empty() {
             self.deepest = depth;
             self.deepest_values.clear();
             self.deepest_stuck = candidates.iter().map(|i| *operation(i)).collect();
         }
         if depth == self.deepest {
-            self.deepest_values.insert(place.value);
+            self.deepest_values.insert(frontier.value);
         }
         let mut next = Vec::new();
         // An answer that the present value explains changes nothing, so it can as well be given
@@ -272,19 +275,19 @@ impl Search {
         let explained = candidates.iter().find(|index| {
             let operation = operation(index);
             match (operation.action, operation.outcome) {
-                (Action::Read, Outcome::Read(value)) => value == place.value,
+                (Action::Read, Outcome::Read(value)) => value == frontier.value,
                 (Action::CompareAndSwap { expected, .. }, Outcome::Mismatch) => {
-                    expected != place.value
+                    expected != frontier.value
                 }
                 _ => false,
             }
         });
         if let Some(index) = explained {
-            self.take(from, *index, earliest_return, &mut next);
+            self.linearize(from, *index, earliest_return, &mut next);
             return next;
         }
         for index in candidates {
-            self.take(from, index, earliest_return, &mut next);
+            self.linearize(from, index, earliest_return, &mut next);
         }
         // Fewer unknown operations first: where those fail, more of them need not be tried.
         next.sort_by_key(|configuration| {
@@ -295,23 +298,29 @@ impl Search {
     }
 
     /// Lets a completed operation take effect, after as few unknown ones as its answer needs.
-    fn take(&self, from: &Configuration, index: u32, before: usize, next: &mut Vec<Configuration>) {
+    fn linearize(
+        &self,
+        from: &Configuration,
+        index: u32,
+        before: usize,
+        next: &mut Vec<Configuration>,
+    ) {
         let operation = &self.completed[index as usize];
-        let present = from.place.value;
+        let present = from.frontier.value;
         let mut reached = |used: Used, value: Value| {
-            let mut place = from.place.clone();
-            place.value = value;
-            if let Err(position) = place.beyond.binary_search(&index) {
-                place.beyond.insert(position, index);
+            let mut frontier = from.frontier.clone();
+            frontier.value = value;
+            if let Err(position) = frontier.beyond.binary_search(&index) {
+                frontier.beyond.insert(position, index);
             }
-            let passed = (place.first..)
-                .zip(&place.beyond)
+            let passed = (frontier.first..)
+                .zip(&frontier.beyond)
                 .take_while(|(first, index)| first == *index)
                 .count();
-            place.beyond.drain(..passed);
+            frontier.beyond.drain(..passed);
             // A history with more operations than u32 holds does not fit into memory.
-            place.first += passed as u32;
-            next.push(Configuration { place, used });
+            frontier.first += passed as u32;
+            next.push(Configuration { frontier, used });
         };
         match (operation.action, operation.outcome) {
             (Action::Write(new), _) => reached(from.used.clone(), new),

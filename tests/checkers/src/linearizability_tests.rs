@@ -35,7 +35,7 @@ fn execution(
     let mut history = History::default();
     let mut states = vec![State::Idle; clients as usize];
     // Operations whose answer was lost before they took effect; they may still.
-    let mut limbo: Vec<Action> = Vec::new();
+    let mut indeterminate: Vec<Action> = Vec::new();
     let mut register: Value = None;
     let mut invoked = 0;
     let act = |action: Action, register: &mut Value| match action {
@@ -51,8 +51,8 @@ fn execution(
         Action::CompareAndSwap { .. } => Outcome::Mismatch,
     };
     while invoked < operations || states.iter().any(|state| !matches!(state, State::Idle)) {
-        if !limbo.is_empty() && random.below(20) == 0 {
-            let late = limbo.swap_remove(random.below(limbo.len() as u64) as usize);
+        if !indeterminate.is_empty() && random.below(20) == 0 {
+            let late = indeterminate.swap_remove(random.below(indeterminate.len() as u64) as usize);
             act(late, &mut register);
         }
         let client = random.below(clients) as usize;
@@ -81,15 +81,15 @@ fn execution(
             }
             State::Idle => State::Idle,
             State::Invoked(action) if random.below(100) < lost_percent => {
-                limbo.push(action);
+                indeterminate.push(action);
                 history.finish(client as u64, "x", Outcome::Unknown);
                 State::Idle
             }
             State::Invoked(action) => State::Effective(act(action, &mut register)),
             State::Effective(outcome) => {
                 let lost = random.below(100) < lost_percent;
-                let told = if lost { Outcome::Unknown } else { outcome };
-                history.finish(client as u64, "x", told);
+                let reported = if lost { Outcome::Unknown } else { outcome };
+                history.finish(client as u64, "x", reported);
                 State::Idle
             }
         };
@@ -147,7 +147,7 @@ fn accepted(operations: &[Operation]) -> bool {
 }
 
 #[test]
-fn true_executions_are_accepted() {
+fn valid_executions_are_accepted() {
     for seed in 0..300 {
         let history = execution(seed, 2 + seed % 6, 60, 4, seed % 30);
         assert!(
@@ -159,7 +159,7 @@ fn true_executions_are_accepted() {
 }
 
 #[test]
-fn agrees_with_brute_force_on_damaged_executions() {
+fn agrees_with_brute_force_on_corrupted_executions() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..4000 {
         let mut history = execution(seed, 4, 9, 2, 25);
@@ -204,17 +204,13 @@ fn a_thousand_operations_by_ten_clients_need_few_configurations() {
             let operations = operations(&history);
             let mut search = Search::new(&operations, None);
             assert!(matches!(search.run(), Verdict::Linearizable));
-            assert!(
-                search.remembered < 50_000,
-                "seed {seed}: {}",
-                search.remembered
-            );
+            assert!(search.memoized < 50_000, "seed {seed}: {}", search.memoized);
         }
     }
 }
 
 #[test]
-fn one_wrong_answer_among_a_thousand_operations_is_found() {
+fn one_wrong_response_among_a_thousand_operations_is_found() {
     // With few values and lost answers almost anything can be explained, so there it is the
     // true executions above that count.
     for seed in 0..10 {
@@ -235,7 +231,7 @@ fn one_wrong_answer_among_a_thousand_operations_is_found() {
             let operations = operations(&history);
             let mut search = Search::new(&operations, None);
             let verdict = search.run();
-            let remembered = search.remembered;
+            let remembered = search.memoized;
             assert!(
                 matches!(verdict, Verdict::Stuck),
                 "seed {seed} {values} {lost_percent}"
@@ -249,7 +245,7 @@ fn one_wrong_answer_among_a_thousand_operations_is_found() {
 }
 
 #[test]
-fn a_search_that_grows_too_large_says_so() {
+fn a_search_that_exceeds_its_limit_is_undecided() {
     let mut history = execution(3, 10, 1000, 5, 20);
     history.invoke(90, "x", Action::Read);
     history.finish(90, "x", Outcome::Read(Some(99)));
@@ -260,7 +256,7 @@ fn a_search_that_grows_too_large_says_so() {
 }
 
 #[test]
-fn keys_are_checked_apart_and_the_violation_says_what_is_stuck() {
+fn keys_are_checked_separately_and_the_violation_names_the_stuck_operations() {
     let mut history = History::default();
     history.invoke(1, "x", Action::Write(Some(1)));
     history.invoke(2, "y", Action::Write(Some(2)));
@@ -293,7 +289,7 @@ fn keys_are_checked_apart_and_the_violation_says_what_is_stuck() {
 }
 
 #[test]
-fn malformed_histories_are_refused() {
+fn malformed_histories_are_rejected() {
     let mut history = History::default();
     history.finish(1, "x", Outcome::Done);
     assert!(matches!(

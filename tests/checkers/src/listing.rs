@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_token_goes_on_at_a_newer_revision() {
+    fn a_list_continues_at_a_newer_revision_after_an_expired_token() {
         let first = page(2, &[("a/x", 1)], true);
         let rest = Page {
             after_expiry: true,
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn every_broken_page_is_found() {
+    fn every_invalid_page_is_found() {
         let one = |page| verdict(0, vec![page], 0).unwrap_err();
         // Left out, outdated, and there no more.
         assert!(matches!(

@@ -3,11 +3,11 @@
 //! while a quorum of servers lives. While a mesh is still permissive, who has no identity is let in, and taken for nobody.
 
 /// Begins a record of TLS' handshake.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE: u8 = 0x16;
 
 /// Something that was seen. Workloads are named by their identities.
 #[derive(Clone, Copy, Debug)]
-pub enum Seen<'a> {
+pub enum Observation<'a> {
     /// A proxy began to speak to another workload.
     Wire { from: &'a str, first_byte: u8 },
     /// An application got a request.
@@ -15,7 +15,7 @@ pub enum Seen<'a> {
         /// Who sent it; none is somebody without a proxy.
         caller: Option<&'a str>,
         /// Who the application is told that it was.
-        told: Option<&'a str>,
+        forwarded: Option<&'a str>,
         meant_for: &'a str,
         reached: &'a str,
         /// The mesh lets in who has no identity, or not every proxy can have heard yet that it does no more.
@@ -30,33 +30,33 @@ pub enum Seen<'a> {
 }
 
 /// Why that must not be.
-pub fn violation(seen: Seen<'_>) -> Option<String> {
-    Some(match seen {
-        Seen::Wire { from, first_byte } if first_byte != HANDSHAKE => {
+pub fn violation(observation: Observation<'_>) -> Option<String> {
+    Some(match observation {
+        Observation::Wire { from, first_byte } if first_byte != TLS_HANDSHAKE => {
             format!("the proxy of {from} speaks in the clear")
         }
-        Seen::Request {
+        Observation::Request {
             caller: None,
             permissive: false,
             reached,
             ..
         } => format!("somebody without an identity has reached {reached}"),
-        Seen::Request {
+        Observation::Request {
             caller: Some(_),
             meant_for,
             reached,
             ..
         } if meant_for != reached => format!("a request for {meant_for} has reached {reached}"),
-        Seen::Request {
+        Observation::Request {
             caller,
-            told,
+            forwarded,
             reached,
             ..
-        } if caller != told => format!("{reached} takes {caller:?} for {told:?}"),
-        Seen::Certificate { holder, names, .. } if holder != names => {
+        } if caller != forwarded => format!("{reached} takes {caller:?} for {forwarded:?}"),
+        Observation::Certificate { holder, names, .. } if holder != names => {
             format!("{holder} has a certificate of {names}")
         }
-        Seen::Certificate {
+        Observation::Certificate {
             holder, left_ms: 0, ..
         } => format!("the certificate of {holder} has run out"),
         _ => return None,
@@ -68,18 +68,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stranger_passes_only_while_the_mesh_is_permissive_and_only_as_nobody() {
-        let stranger = |told, permissive| {
-            violation(Seen::Request {
+    fn plaintext_is_allowed_only_in_permissive_mode_and_without_an_identity() {
+        let plaintext = |forwarded, permissive| {
+            violation(Observation::Request {
                 caller: None,
-                told,
+                forwarded,
                 meant_for: "web",
                 reached: "web",
                 permissive,
             })
         };
-        assert_eq!(stranger(None, true), None);
-        assert!(stranger(None, false).is_some());
-        assert!(stranger(Some("admin"), true).is_some());
+        assert_eq!(plaintext(None, true), None);
+        assert!(plaintext(None, false).is_some());
+        assert!(plaintext(Some("admin"), true).is_some());
     }
 }

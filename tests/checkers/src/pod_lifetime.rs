@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A container's process as it was seen, by one clock for all.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
+pub struct ProcessLifetime {
     /// The pod's uid.
     pub pod: String,
     pub process: i32,
@@ -15,7 +15,7 @@ pub struct Life {
 
 /// When the API had told that a pod is there no more.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gone {
+pub struct Deletion {
     pub pod: String,
     pub at_ms: u64,
 }
@@ -23,14 +23,17 @@ pub struct Gone {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("the pod {} ran twice at once: {one:?} {other:?}", .one.pod)]
-    Twice { one: Life, other: Life },
+    Twice {
+        one: ProcessLifetime,
+        other: ProcessLifetime,
+    },
     #[error("the pod {} was started {} ms after it had been deleted: {life:?}", .life.pod, .life.from_ms - .gone_ms)]
-    Again { life: Life, gone_ms: u64 },
+    Again { life: ProcessLifetime, gone_ms: u64 },
 }
 
 /// Checks pods of one container each.
-pub fn check(lives: &[Life], gone: &[Gone]) -> Result<(), Violation> {
-    let mut lives: Vec<&Life> = lives.iter().collect();
+pub fn check(lives: &[ProcessLifetime], gone: &[Deletion]) -> Result<(), Violation> {
+    let mut lives: Vec<&ProcessLifetime> = lives.iter().collect();
     lives.sort_by(|a, b| (&a.pod, a.from_ms).cmp(&(&b.pod, b.from_ms)));
     for pair in lives.windows(2) {
         let (one, other) = (pair[0], pair[1]);
@@ -59,8 +62,8 @@ pub fn check(lives: &[Life], gone: &[Gone]) -> Result<(), Violation> {
 mod tests {
     use super::*;
 
-    fn life(pod: &str, process: i32, from_ms: u64, until_ms: u64) -> Life {
-        Life {
+    fn life(pod: &str, process: i32, from_ms: u64, until_ms: u64) -> ProcessLifetime {
+        ProcessLifetime {
             pod: pod.to_owned(),
             process,
             from_ms,
@@ -69,13 +72,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_lives_in_one_place_and_not_after_its_end() {
+    fn a_pod_runs_at_most_once_and_not_after_deletion() {
         let restarted = [
             life("a", 1, 0, 10),
             life("b", 2, 5, 40),
             life("a", 3, 11, 20),
         ];
-        let gone = |at_ms| Gone {
+        let gone = |at_ms| Deletion {
             pod: "a".into(),
             at_ms,
         };

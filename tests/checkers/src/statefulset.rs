@@ -17,7 +17,7 @@ pub struct Member {
     pub index: i64,
     pub uid: String,
     /// It serves, and nobody has told it to go.
-    pub serves: bool,
+    pub available: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -35,7 +35,7 @@ pub enum Violation {
 }
 
 /// No name runs twice, counted on the nodes.
-pub fn lives_once(running: &[Running]) -> Result<(), Violation> {
+pub fn at_most_one(running: &[Running]) -> Result<(), Violation> {
     let mut by_name: BTreeMap<&str, &Running> = BTreeMap::new();
     for one in running {
         if let Some(other) = by_name.insert(&one.name, one) {
@@ -54,8 +54,8 @@ pub fn in_order(first: i64, members: &[Member]) -> Result<(), Violation> {
     let Some(last) = members.iter().map(|it| it.index).max() else {
         return Ok(());
     };
-    let serves = |index: &i64| members.iter().any(|it| it.index == *index && it.serves);
-    let missing: Vec<i64> = (first..=last).filter(|index| !serves(index)).collect();
+    let available = |index: &i64| members.iter().any(|it| it.index == *index && it.available);
+    let missing: Vec<i64> = (first..=last).filter(|index| !available(index)).collect();
     if missing.len() > 1 {
         return Err(Violation::OutOfOrder {
             missing,
@@ -67,7 +67,11 @@ pub fn in_order(first: i64, members: &[Member]) -> Result<(), Violation> {
 }
 
 /// Pods that were there before and lie below the partition are the same now. `partition` is a pod's number.
-pub fn kept_below(partition: i64, before: &[Member], now: &[Member]) -> Result<(), Violation> {
+pub fn unchanged_below_partition(
+    partition: i64,
+    before: &[Member],
+    now: &[Member],
+) -> Result<(), Violation> {
     let below = before.iter().filter(|it| it.index < partition);
     for old in below {
         let is_same = |new: &Member| new.index == old.index && new.uid == old.uid;
@@ -91,30 +95,30 @@ mod tests {
         }
     }
 
-    fn member(index: i64, uid: &str, serves: bool) -> Member {
+    fn member(index: i64, uid: &str, available: bool) -> Member {
         Member {
             index,
             uid: uid.to_owned(),
-            serves,
+            available,
         }
     }
 
     #[test]
-    fn a_name_lives_in_one_place() {
-        let right = [running("db-0", "a", "n1"), running("db-1", "b", "n1")];
-        assert_eq!(lives_once(&right), Ok(()));
-        let again = [&right[..], &[running("db-0", "c", "n2")]].concat();
-        let Err(Violation::Twice { one, other }) = lives_once(&again) else {
+    fn a_pod_name_runs_at_most_once() {
+        let valid = [running("db-0", "a", "n1"), running("db-1", "b", "n1")];
+        assert_eq!(at_most_one(&valid), Ok(()));
+        let again = [&valid[..], &[running("db-0", "c", "n2")]].concat();
+        let Err(Violation::Twice { one, other }) = at_most_one(&again) else {
             panic!("nothing was found");
         };
         assert_eq!((one.uid.as_str(), other.uid.as_str()), ("a", "c"));
     }
 
     #[test]
-    fn one_pod_at_a_time_is_missing() {
+    fn at_most_one_pod_is_unavailable() {
         let pods = |serving: [bool; 3]| {
             let pods = serving.iter().zip(5..);
-            let pods = pods.map(|(serves, index)| member(index, "u", *serves));
+            let pods = pods.map(|(available, index)| member(index, "u", *available));
             pods.collect::<Vec<Member>>()
         };
         assert_eq!(in_order(5, &[]), Ok(()));
@@ -135,11 +139,11 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_below_the_partition_stays() {
+    fn pods_below_the_partition_are_not_replaced() {
         let before = [member(0, "a", true), member(1, "b", true)];
         let rolled = [member(0, "a", true), member(1, "c", false)];
-        assert_eq!(kept_below(1, &before, &rolled), Ok(()));
-        assert!(kept_below(2, &before, &rolled).is_err());
-        assert!(kept_below(1, &before, &rolled[1..]).is_err());
+        assert_eq!(unchanged_below_partition(1, &before, &rolled), Ok(()));
+        assert!(unchanged_below_partition(2, &before, &rolled).is_err());
+        assert!(unchanged_below_partition(1, &before, &rolled[1..]).is_err());
     }
 }

@@ -21,7 +21,7 @@ pub enum Violation {
         other: String,
     },
     #[error("volume {volume} holds what claim {before} wrote, and claim {now} has it")]
-    NotItsOwn {
+    ForeignData {
         volume: String,
         before: String,
         now: String,
@@ -42,7 +42,7 @@ pub struct Owners(BTreeMap<String, String>);
 
 impl Owners {
     /// Somebody has made the volume free for others.
-    pub fn emptied(&mut self, volume: &str) {
+    pub fn recycled(&mut self, volume: &str) {
         self.0.remove(volume);
     }
 
@@ -50,7 +50,7 @@ impl Owners {
     ///
     /// # Errors
     /// When a volume has two claims, or one whose data it does not hold.
-    pub fn see(&mut self, bindings: &[Binding]) -> Result<(), Violation> {
+    pub fn observe(&mut self, bindings: &[Binding]) -> Result<(), Violation> {
         let mut now: BTreeMap<&str, &str> = BTreeMap::new();
         for Binding { claim, volume } in bindings {
             if let Some(other) = now.insert(volume, claim) {
@@ -63,7 +63,7 @@ impl Owners {
             let owner = self.0.entry(volume.clone());
             let owner = owner.or_insert_with(|| claim.clone());
             if *owner != *claim {
-                return Err(Violation::NotItsOwn {
+                return Err(Violation::ForeignData {
                     volume: volume.clone(),
                     before: owner.clone(),
                     now: claim.clone(),
@@ -75,7 +75,7 @@ impl Owners {
 }
 
 /// Claims that pods mount on their nodes are there. `mounted`: uid of the claim and name of the pod.
-pub fn stays_in_use<'a>(
+pub fn mounted_claims_exist<'a>(
     mounted: impl IntoIterator<Item = (&'a str, &'a str)>,
     claims: &BTreeSet<String>,
 ) -> Result<(), Violation> {
@@ -135,22 +135,22 @@ mod tests {
     fn a_volume_has_one_claim() {
         let mut owners = Owners::default();
         let apart = [binding("a", "v1"), binding("b", "v2")];
-        assert_eq!(owners.see(&apart), Ok(()));
+        assert_eq!(owners.observe(&apart), Ok(()));
         let shared = [binding("a", "v1"), binding("c", "v1")];
-        let found = owners.see(&shared);
+        let found = owners.observe(&shared);
         assert!(matches!(found, Err(Violation::TwoClaims { .. })));
     }
 
     #[test]
-    fn data_stay_with_their_claim_until_the_volume_is_emptied() {
+    fn a_volume_keeps_its_owner_until_it_is_recycled() {
         let mut owners = Owners::default();
-        assert_eq!(owners.see(&[binding("a", "v")]), Ok(()));
-        assert_eq!(owners.see(&[]), Ok(()));
+        assert_eq!(owners.observe(&[binding("a", "v")]), Ok(()));
+        assert_eq!(owners.observe(&[]), Ok(()));
         let other = [binding("b", "v")];
-        let found = owners.see(&other);
-        assert!(matches!(found, Err(Violation::NotItsOwn { .. })));
-        owners.emptied("v");
-        assert_eq!(owners.see(&other), Ok(()));
+        let found = owners.observe(&other);
+        assert!(matches!(found, Err(Violation::ForeignData { .. })));
+        owners.recycled("v");
+        assert_eq!(owners.observe(&other), Ok(()));
     }
 
     #[test]
@@ -164,10 +164,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_used_or_retained_stays() {
+    fn mounted_and_retained_objects_must_exist() {
         let claims = BTreeSet::from(["a".to_owned()]);
-        assert_eq!(stays_in_use([("a", "db-0")], &claims), Ok(()));
-        assert!(stays_in_use([("a", "db-0"), ("b", "db-1")], &claims).is_err());
+        assert_eq!(mounted_claims_exist([("a", "db-0")], &claims), Ok(()));
+        assert!(mounted_claims_exist([("a", "db-0"), ("b", "db-1")], &claims).is_err());
         let volume = |uid: &str| BTreeMap::from([("disk".to_owned(), uid.to_owned())]);
         assert_eq!(retained(&volume("1"), &volume("1")), Ok(()));
         assert!(retained(&volume("1"), &volume("2")).is_err());

@@ -21,7 +21,7 @@ pub struct Host {
 
 /// Places taken under a cluster's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Taken {
+pub struct BreakerCounts {
     pub connections: u32,
     pub pending: u32,
     pub requests: u32,
@@ -34,7 +34,7 @@ pub struct Sample {
     pub at_ms: u64,
     pub proxy: u64,
     /// Rises with every start of the proxy.
-    pub life: u64,
+    pub instance: u64,
     pub cluster: String,
     /// Rises with every change that the proxy was told of.
     pub configuration: u64,
@@ -42,7 +42,7 @@ pub struct Sample {
     pub hosts: Vec<Host>,
     /// When outlier detection next sweeps; it stays until it has swept.
     pub next_sweep_ns: u64,
-    pub taken: Taken,
+    pub counts: BreakerCounts,
     /// Requests that wait for a connection, also those of this cluster's that was removed and is back.
     pub waiting: u32,
     /// Pools that may still have connections: one for each host, configured or not, at each worker; and as many again for
@@ -65,7 +65,7 @@ pub struct Arrival {
     pub attempt: u32,
     pub host: String,
     /// The upstream broke off its answer half way.
-    pub cut: bool,
+    pub truncated: bool,
     /// How long its message may have been under way.
     pub transit_ms: u64,
     /// The version of its route.
@@ -74,15 +74,15 @@ pub struct Arrival {
 
 /// How a request ended for its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum RequestOutcome {
     /// One whole answer.
-    Answered { status: u16, body: String },
+    Responded { status: u16, body: String },
     /// The answer began and was broken off.
-    Broken,
+    Truncated,
     /// The connection was closed without an answer.
     Closed,
     /// Neither answer nor end within the client's patience.
-    Silence,
+    TimedOut,
     /// More bytes than one answer has.
     Surplus,
 }
@@ -95,7 +95,7 @@ pub struct Request {
     pub cluster: String,
     pub began_ms: u64,
     pub ended_ms: u64,
-    pub ending: Ending,
+    pub ending: RequestOutcome,
     /// The version of its route that its answer names.
     pub configuration: Option<u64>,
 }
@@ -110,7 +110,7 @@ pub struct Outage {
 
 /// A time in which an upstream was down, or out of reach of a proxy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Break {
+pub struct UpstreamOutage {
     pub host: String,
     /// None is all of them.
     pub proxy: Option<u64>,
@@ -128,7 +128,7 @@ pub struct Bounds {
     pub max_ejection_percent: u64,
     /// Fewer healthy hosts than this are not preferred any more.
     pub panic_percent: u64,
-    pub limits: Taken,
+    pub limits: BreakerCounts,
     /// Retries as a share of requests, percent, where there is a budget; `limits.retries` is its minimum then.
     pub retry_budget_percent: u64,
     pub retries_per_request: u32,
@@ -137,12 +137,12 @@ pub struct Bounds {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     #[error("request {id} got {ending:?} instead of one answer")]
-    NotOneAnswer { id: u64, ending: Ending },
+    NotOneResponse { id: u64, ending: RequestOutcome },
     #[error("{failed} of {requests} requests were not answered well, the first: {first:?}")]
     Disturbed {
         failed: usize,
         requests: usize,
-        first: Ending,
+        first: RequestOutcome,
     },
     #[error(
         "at {at_ms} ms request {request} arrived at {host}, which proxy {proxy} had ejected since {since_ms} ms"
@@ -191,10 +191,10 @@ pub enum Violation {
         limit: u32,
     },
     #[error("idle, proxy {proxy} still counts {taken:?} for {cluster}")]
-    NotGivenBack {
+    LeakedCounts {
         proxy: u64,
         cluster: String,
-        taken: Taken,
+        taken: BreakerCounts,
     },
     #[error("request {request} was tried {attempts} times, {allowed} are allowed")]
     Amplified {
@@ -226,7 +226,7 @@ pub enum Violation {
     #[error(
         "at {at_ms} ms proxy {proxy} had {host} of {cluster} still ejected, whose time was over at {due_ms} ms and a sweep has been since"
     )]
-    Overstayed {
+    EjectionOverdue {
         at_ms: u64,
         proxy: u64,
         cluster: String,
@@ -234,7 +234,7 @@ pub enum Violation {
         due_ms: u64,
     },
     #[error("proxy {proxy} had {host} of {cluster} still ejected at {at_ms} ms, healed long ago")]
-    NotReturned {
+    StillEjected {
         at_ms: u64,
         proxy: u64,
         cluster: String,
@@ -243,12 +243,12 @@ pub enum Violation {
 }
 
 /// Everything that was seen of one cluster at one proxy, in order of time.
-struct Story<'a> {
+struct Timeline<'a> {
     bounds: &'a Bounds,
     samples: Vec<&'a Sample>,
 }
 
-impl<'a> Story<'a> {
+impl<'a> Timeline<'a> {
     /// The samples in force between two moments, with the one that was so when the first began.
     fn between(&self, from_ms: u64, to_ms: u64) -> &[&'a Sample] {
         let end = self.samples.partition_point(|sample| sample.at_ms <= to_ms);
@@ -270,36 +270,36 @@ impl<'a> Story<'a> {
     }
 
     /// Since when the newest samples all say so, if they do.
-    fn since(&self, samples: &[&Sample], says: impl Fn(&Sample) -> bool) -> Option<u64> {
+    fn since(&self, samples: &[&Sample], predicate: impl Fn(&Sample) -> bool) -> Option<u64> {
         let first = samples.first()?;
         samples
             .iter()
-            .all(|sample| says(sample))
+            .all(|sample| predicate(sample))
             .then_some(first.at_ms)
     }
 
     /// The first moment at which an arrival's host may have been chosen. Whoever was chosen before a moment in
     /// which nobody waited was sent before it, and has arrived by the time that a message takes.
-    fn chosen_from(&self, arrival: &Arrival) -> u64 {
+    fn earliest_selection(&self, arrival: &Arrival) -> u64 {
         let sent_ms = arrival.at_ms.saturating_sub(arrival.transit_ms);
-        let least_ms = sent_ms.saturating_sub(self.bounds.wait_ms);
+        let earliest_ms = sent_ms.saturating_sub(self.bounds.wait_ms);
         let end = self
             .samples
             .partition_point(|sample| sample.at_ms <= sent_ms);
         let mut from_ms = sent_ms;
         for sample in self.samples[..end].iter().rev() {
-            if sample.waiting == 0 || from_ms <= least_ms {
+            if sample.waiting == 0 || from_ms <= earliest_ms {
                 break;
             }
             from_ms = sample.at_ms;
         }
         // Samples are taken after what they show.
-        from_ms.max(least_ms).saturating_sub(STEP_MS)
+        from_ms.max(earliest_ms).saturating_sub(STEP_MS)
     }
 
-    fn arrival(&self, arrival: &Arrival) -> Result<(), Violation> {
+    fn check_arrival(&self, arrival: &Arrival) -> Result<(), Violation> {
         let (at_ms, request, proxy) = (arrival.at_ms, arrival.request, arrival.proxy);
-        let from_ms = self.chosen_from(arrival);
+        let from_ms = self.earliest_selection(arrival);
         let samples = self.between(from_ms, at_ms);
         if samples.first().is_none_or(|first| first.at_ms > from_ms) {
             // It had no view of the cluster for the whole time.
@@ -316,8 +316,8 @@ impl<'a> Story<'a> {
                 since_ms,
             });
         }
-        let refused = |sample: &Sample| known(sample) && !self.available(sample, &host);
-        if let Some(since_ms) = self.since(samples, refused) {
+        let unavailable = |sample: &Sample| known(sample) && !self.available(sample, &host);
+        if let Some(since_ms) = self.since(samples, unavailable) {
             return Err(Violation::ToEjected {
                 at_ms,
                 request,
@@ -330,7 +330,7 @@ impl<'a> Story<'a> {
     }
 
     /// The arrivals of one request.
-    fn retries(&self, arrivals: &[&Arrival]) -> Result<(), Violation> {
+    fn check_retries(&self, arrivals: &[&Arrival]) -> Result<(), Violation> {
         let allowed = 1 + self.bounds.retries_per_request;
         let (Some(first), Some(last)) = (arrivals.first(), arrivals.last()) else {
             return Ok(());
@@ -347,7 +347,7 @@ impl<'a> Story<'a> {
         let mut tried: BTreeSet<&str> = BTreeSet::new();
         for arrival in arrivals {
             if tried.contains(arrival.host.as_str()) {
-                let from_ms = self.chosen_from(first);
+                let from_ms = self.earliest_selection(first);
                 let samples = self.between(from_ms, arrival.at_ms);
                 let names = samples.first().map_or(&[][..], |sample| &sample.hosts);
                 let mut untried = names.iter().map(|host| host.name.as_str()).filter(|name| {
@@ -370,16 +370,16 @@ impl<'a> Story<'a> {
         Ok(())
     }
 
-    fn limits(&self, sample: &Sample, budget: u32) -> Result<(), Violation> {
+    fn check_limits(&self, sample: &Sample, budget: u32) -> Result<(), Violation> {
         let limits = self.bounds.limits;
-        let taken = sample.taken;
+        let taken = sample.counts;
         // A pool without any connection may always have one, so that nobody waits for ever.
-        let lonely = sample.pools;
+        let pool_allowance = sample.pools;
         for (what, taken, limit) in [
             (
                 "connections",
                 taken.connections,
-                limits.connections + lonely,
+                limits.connections + pool_allowance,
             ),
             ("waiting requests", taken.pending, limits.pending),
             ("requests", taken.requests, limits.requests),
@@ -399,7 +399,7 @@ impl<'a> Story<'a> {
         Ok(())
     }
 
-    fn changes(&self) -> Result<(), Violation> {
+    fn check_transitions(&self) -> Result<(), Violation> {
         let mut most = 0;
         for (index, sample) in self.samples.iter().enumerate() {
             let (at_ms, proxy, cluster) = (sample.at_ms, sample.proxy, sample.cluster.clone());
@@ -410,17 +410,19 @@ impl<'a> Story<'a> {
                     cluster: missing.clone(),
                 });
             }
-            most = most.max(sample.taken.requests + sample.taken.pending);
+            most = most.max(sample.counts.requests + sample.counts.pending);
             let share = u64::from(most) * self.bounds.retry_budget_percent / 100;
-            self.limits(sample, u32::try_from(share).unwrap_or(u32::MAX))?;
+            self.check_limits(sample, u32::try_from(share).unwrap_or(u32::MAX))?;
             let Some(before) = index.checked_sub(1).map(|index| self.samples[index]) else {
                 continue;
             };
             let count =
                 |sample: &Sample| sample.hosts.iter().filter(|it| it.ejected).count() as u64;
             for host in before.hosts.iter().filter(|host| host.ejected) {
-                if sample.at_ms > host.due_ms + self.bounds.sweep_ms && before.life == sample.life {
-                    return Err(Violation::Overstayed {
+                if sample.at_ms > host.due_ms + self.bounds.sweep_ms
+                    && before.instance == sample.instance
+                {
+                    return Err(Violation::EjectionOverdue {
                         at_ms,
                         proxy,
                         cluster,
@@ -430,7 +432,7 @@ impl<'a> Story<'a> {
                 }
             }
             // Hosts that went and came within one step are others.
-            if (before.life, before.configuration) != (sample.life, sample.configuration) {
+            if (before.instance, before.configuration) != (sample.instance, sample.configuration) {
                 continue;
             }
             let (ejected, hosts) = (count(sample), sample.hosts.len() as u64);
@@ -460,8 +462,8 @@ impl<'a> Story<'a> {
     }
 
     /// A request that found no host, where panic is on and there were hosts all the time.
-    fn answer(&self, request: &Request) -> Result<(), Violation> {
-        let Ending::Answered { body, .. } = &request.ending else {
+    fn check_no_host(&self, request: &Request) -> Result<(), Violation> {
+        let RequestOutcome::Responded { body, .. } = &request.ending else {
             return Ok(());
         };
         if self.bounds.panic_percent == 0 || body != NO_HOST {
@@ -493,12 +495,12 @@ pub struct Traffic {
     pub arrivals: Vec<Arrival>,
     pub samples: Vec<Sample>,
     pub outages: Vec<Outage>,
-    pub breaks: Vec<Break>,
+    pub upstream_outages: Vec<UpstreamOutage>,
 }
 
 impl Traffic {
     /// One whole answer; or none, or half of one, where something between was down meanwhile.
-    fn answered(&self, request: &Request, arrivals: &[&Arrival]) -> bool {
+    fn has_valid_outcome(&self, request: &Request, arrivals: &[&Arrival]) -> bool {
         let out = || {
             self.outages.iter().any(|outage| {
                 outage.proxy == request.proxy
@@ -507,8 +509,8 @@ impl Traffic {
             })
         };
         let broken = |arrival: &&Arrival| {
-            arrival.cut
-                || self.breaks.iter().any(|it| {
+            arrival.truncated
+                || self.upstream_outages.iter().any(|it| {
                     it.host == arrival.host
                         && it.proxy.is_none_or(|proxy| proxy == arrival.proxy)
                         && it.from_ms <= request.ended_ms
@@ -516,30 +518,30 @@ impl Traffic {
                 })
         };
         match request.ending {
-            Ending::Answered { .. } => true,
-            Ending::Broken => out() || arrivals.iter().any(broken),
-            Ending::Closed => out(),
-            Ending::Silence | Ending::Surplus => false,
+            RequestOutcome::Responded { .. } => true,
+            RequestOutcome::Truncated => out() || arrivals.iter().any(broken),
+            RequestOutcome::Closed => out(),
+            RequestOutcome::TimedOut | RequestOutcome::Surplus => false,
         }
     }
 }
 
 /// Checks all properties; the first violation of each kind of look.
 pub fn check(traffic: &Traffic, bounds: &BTreeMap<String, Bounds>) -> Vec<Violation> {
-    let mut stories: BTreeMap<u64, BTreeMap<&str, Story<'_>>> = BTreeMap::new();
+    let mut timelines: BTreeMap<u64, BTreeMap<&str, Timeline<'_>>> = BTreeMap::new();
     for sample in &traffic.samples {
         let Some(bounds) = bounds.get(&sample.cluster) else {
             continue;
         };
-        let story = stories
+        let timeline = timelines
             .entry(sample.proxy)
             .or_default()
             .entry(&sample.cluster)
-            .or_insert_with(|| Story {
+            .or_insert_with(|| Timeline {
                 bounds,
                 samples: Vec::new(),
             });
-        story.samples.push(sample);
+        timeline.samples.push(sample);
     }
     let mut by_request: BTreeMap<u64, Vec<&Arrival>> = BTreeMap::new();
     for arrival in &traffic.arrivals {
@@ -548,38 +550,39 @@ pub fn check(traffic: &Traffic, bounds: &BTreeMap<String, Bounds>) -> Vec<Violat
     let mut found = Vec::new();
     found.extend(first(traffic.requests.iter().map(|request| {
         let arrivals = by_request.get(&request.id).map_or(&[][..], Vec::as_slice);
-        if traffic.answered(request, arrivals) {
+        if traffic.has_valid_outcome(request, arrivals) {
             return Ok(());
         }
-        Err(Violation::NotOneAnswer {
+        Err(Violation::NotOneResponse {
             id: request.id,
             ending: request.ending.clone(),
         })
     })));
     fn find<'a, 'b>(
-        stories: &'b BTreeMap<u64, BTreeMap<&'a str, Story<'a>>>,
+        timelines: &'b BTreeMap<u64, BTreeMap<&'a str, Timeline<'a>>>,
         proxy: u64,
         cluster: &str,
-    ) -> Option<&'b Story<'a>> {
-        stories.get(&proxy)?.get(cluster)
+    ) -> Option<&'b Timeline<'a>> {
+        timelines.get(&proxy)?.get(cluster)
     }
     found.extend(first(traffic.requests.iter().map(|request| {
-        find(&stories, request.proxy, &request.cluster)
-            .map_or(Ok(()), |story| story.answer(request))
+        find(&timelines, request.proxy, &request.cluster)
+            .map_or(Ok(()), |timeline| timeline.check_no_host(request))
     })));
     found.extend(first(traffic.arrivals.iter().map(|arrival| {
-        find(&stories, arrival.proxy, &arrival.cluster)
-            .map_or(Ok(()), |story| story.arrival(arrival))
+        find(&timelines, arrival.proxy, &arrival.cluster)
+            .map_or(Ok(()), |timeline| timeline.check_arrival(arrival))
     })));
     found.extend(first(by_request.values().map(|arrivals| {
         let of = arrivals[0];
-        find(&stories, of.proxy, &of.cluster).map_or(Ok(()), |story| story.retries(arrivals))
+        find(&timelines, of.proxy, &of.cluster)
+            .map_or(Ok(()), |timeline| timeline.check_retries(arrivals))
     })));
     found.extend(first(
-        stories
+        timelines
             .values()
             .flat_map(BTreeMap::values)
-            .map(Story::changes),
+            .map(Timeline::check_transitions),
     ));
     found
 }
@@ -589,9 +592,10 @@ fn first(results: impl IntoIterator<Item = Result<(), Violation>>) -> Option<Vio
 }
 
 /// While nothing fails, and pods, routes and subsets are replaced all the same, every request is answered with 200.
-pub fn check_undisturbed(endings: &[Ending]) -> Result<(), Violation> {
-    let well = |ending: &&Ending| matches!(ending, Ending::Answered { status: 200, .. });
-    let mut failed = endings.iter().filter(|ending| !well(ending));
+pub fn check_undisturbed(endings: &[RequestOutcome]) -> Result<(), Violation> {
+    let is_success =
+        |ending: &&RequestOutcome| matches!(ending, RequestOutcome::Responded { status: 200, .. });
+    let mut failed = endings.iter().filter(|ending| !is_success(ending));
     match failed.next() {
         None => Ok(()),
         Some(first) => Err(Violation::Disturbed {
@@ -604,26 +608,26 @@ pub fn check_undisturbed(endings: &[Ending]) -> Result<(), Violation> {
 
 /// After everything has healed and nothing is asked: no host is ejected, and no place is taken but by idle
 /// connections. `samples` are the last of each cluster at each proxy.
-pub fn check_rest<'a>(
+pub fn check_idle<'a>(
     samples: impl IntoIterator<Item = &'a Sample>,
     now_ms: u64,
 ) -> Vec<Violation> {
     let mut found = Vec::new();
     for sample in samples {
         let (proxy, cluster) = (sample.proxy, sample.cluster.clone());
-        let taken = Taken {
+        let taken = BreakerCounts {
             connections: 0,
-            ..sample.taken
+            ..sample.counts
         };
-        if taken != Taken::default() {
-            found.push(Violation::NotGivenBack {
+        if taken != BreakerCounts::default() {
+            found.push(Violation::LeakedCounts {
                 proxy,
                 cluster: cluster.clone(),
-                taken: sample.taken,
+                taken: sample.counts,
             });
         }
         if let Some(host) = sample.hosts.iter().find(|host| host.ejected) {
-            found.push(Violation::NotReturned {
+            found.push(Violation::StillEjected {
                 at_ms: now_ms,
                 proxy,
                 cluster,

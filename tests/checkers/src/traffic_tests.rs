@@ -6,7 +6,7 @@ fn bounds() -> BTreeMap<String, Bounds> {
         sweep_ms: 10,
         max_ejection_percent: 50,
         panic_percent: 50,
-        limits: Taken {
+        limits: BreakerCounts {
             connections: 2,
             pending: 3,
             requests: 5,
@@ -28,12 +28,12 @@ fn sample(at_ms: u64, hosts: &str, next_sweep_ns: u64) -> Sample {
     Sample {
         at_ms,
         proxy: 1,
-        life: 1,
+        instance: 1,
         cluster: "c".into(),
         configuration: 0,
         hosts: hosts.chars().map(host).collect(),
         next_sweep_ns,
-        taken: Taken::default(),
+        counts: BreakerCounts::default(),
         waiting: 0,
         pools: 0,
         dangling: None,
@@ -49,13 +49,13 @@ pub(crate) fn arrival(at_ms: u64, request: u64, attempt: u32, host: &str) -> Arr
         request,
         attempt,
         host: host.into(),
-        cut: false,
+        truncated: false,
         transit_ms: 100,
         configuration: None,
     }
 }
 
-pub(crate) fn request(id: u64, ending: Ending) -> Request {
+pub(crate) fn request(id: u64, ending: RequestOutcome) -> Request {
     Request {
         id,
         proxy: 1,
@@ -78,36 +78,40 @@ fn found(samples: Vec<Sample>, arrivals: Vec<Arrival>, requests: Vec<Request>) -
 }
 
 #[test]
-fn one_answer_each() {
-    let answered = || Ending::Answered {
+fn each_request_gets_one_response() {
+    let response = || RequestOutcome::Responded {
         status: 503,
         body: String::new(),
     };
-    assert_eq!(found(vec![], vec![], vec![request(1, answered())]), []);
+    assert_eq!(found(vec![], vec![], vec![request(1, response())]), []);
     for ending in [
-        Ending::Closed,
-        Ending::Silence,
-        Ending::Surplus,
-        Ending::Broken,
+        RequestOutcome::Closed,
+        RequestOutcome::TimedOut,
+        RequestOutcome::Surplus,
+        RequestOutcome::Truncated,
     ] {
-        let requests = vec![request(1, answered()), request(2, ending.clone())];
+        let requests = vec![request(1, response()), request(2, ending.clone())];
         assert_eq!(
             found(vec![], vec![], requests),
-            [Violation::NotOneAnswer { id: 2, ending }]
+            [Violation::NotOneResponse { id: 2, ending }]
         );
     }
     let cut = Arrival {
-        cut: true,
+        truncated: true,
         ..arrival(550, 2, 1, "a")
     };
     assert_eq!(
-        found(vec![], vec![cut], vec![request(2, Ending::Broken)]),
+        found(
+            vec![],
+            vec![cut],
+            vec![request(2, RequestOutcome::Truncated)]
+        ),
         []
     );
 }
 
 #[test]
-fn ejected_hosts_get_what_was_chosen_before_and_what_panic_allows() {
+fn ejected_hosts_receive_only_earlier_or_panic_mode_requests() {
     let samples = || vec![sample(0, "abc", 1), sample(1000, "Abc", 1)];
     assert_eq!(found(samples(), vec![arrival(1050, 1, 1, "a")], vec![]), []);
     assert!(matches!(
@@ -120,7 +124,7 @@ fn ejected_hosts_get_what_was_chosen_before_and_what_panic_allows() {
 }
 
 #[test]
-fn removed_hosts_get_nothing() {
+fn removed_hosts_receive_no_requests() {
     let samples = || vec![sample(0, "abc", 1), sample(1000, "bc", 1)];
     assert_eq!(found(samples(), vec![arrival(1101, 1, 1, "a")], vec![]), []);
     assert!(matches!(
@@ -130,7 +134,7 @@ fn removed_hosts_get_nothing() {
 }
 
 #[test]
-fn who_waits_was_chosen_before() {
+fn pending_requests_extend_the_selection_window() {
     let waiting = |at_ms: u64, hosts: &str, waiting: u32| Sample {
         waiting,
         ..sample(at_ms, hosts, 1)
@@ -165,14 +169,14 @@ fn who_waits_was_chosen_before() {
 }
 
 #[test]
-fn what_was_down_explains_what_is_missing() {
-    let asked = |ending: Ending| vec![request(1, ending)];
-    let with = |outages: Vec<Outage>, breaks: Vec<Break>, requests: Vec<Request>| {
+fn outages_explain_missing_responses() {
+    let requests_with = |ending: RequestOutcome| vec![request(1, ending)];
+    let with = |outages: Vec<Outage>, breaks: Vec<UpstreamOutage>, requests: Vec<Request>| {
         let traffic = Traffic {
             requests,
             arrivals: vec![arrival(550, 1, 1, "a")],
             outages,
-            breaks,
+            upstream_outages: breaks,
             ..Traffic::default()
         };
         check(&traffic, &bounds())
@@ -185,31 +189,49 @@ fn what_was_down_explains_what_is_missing() {
         }]
     };
     let broken = |host: &str, proxy, from_ms| {
-        vec![Break {
+        vec![UpstreamOutage {
             host: host.into(),
             proxy,
             from_ms,
             to_ms: 2 * from_ms,
         }]
     };
-    assert_eq!(with(outage(1, 590, 700), vec![], asked(Ending::Closed)), []);
-    assert_eq!(with(outage(1, 400, 500), vec![], asked(Ending::Closed)), []);
     assert_eq!(
-        with(vec![], broken("a", None, 590), asked(Ending::Broken)),
+        with(
+            outage(1, 590, 700),
+            vec![],
+            requests_with(RequestOutcome::Closed)
+        ),
+        []
+    );
+    assert_eq!(
+        with(
+            outage(1, 400, 500),
+            vec![],
+            requests_with(RequestOutcome::Closed)
+        ),
+        []
+    );
+    assert_eq!(
+        with(
+            vec![],
+            broken("a", None, 590),
+            requests_with(RequestOutcome::Truncated)
+        ),
         []
     );
     for (outages, breaks, ending) in [
-        (outage(2, 590, 700), vec![], Ending::Closed),
-        (outage(1, 601, 700), vec![], Ending::Closed),
-        (outage(1, 590, 700), vec![], Ending::Silence),
-        (vec![], broken("a", None, 590), Ending::Closed),
-        (vec![], broken("b", None, 590), Ending::Broken),
-        (vec![], broken("a", Some(2), 590), Ending::Broken),
-        (vec![], broken("a", Some(1), 601), Ending::Broken),
+        (outage(2, 590, 700), vec![], RequestOutcome::Closed),
+        (outage(1, 601, 700), vec![], RequestOutcome::Closed),
+        (outage(1, 590, 700), vec![], RequestOutcome::TimedOut),
+        (vec![], broken("a", None, 590), RequestOutcome::Closed),
+        (vec![], broken("b", None, 590), RequestOutcome::Truncated),
+        (vec![], broken("a", Some(2), 590), RequestOutcome::Truncated),
+        (vec![], broken("a", Some(1), 601), RequestOutcome::Truncated),
     ] {
         assert!(matches!(
-            with(outages, breaks, asked(ending))[..],
-            [Violation::NotOneAnswer { id: 1, .. }]
+            with(outages, breaks, requests_with(ending))[..],
+            [Violation::NotOneResponse { id: 1, .. }]
         ));
     }
 }
@@ -235,17 +257,17 @@ fn an_ejection_ends_with_the_first_sweep_after_its_time() {
             vec![],
             vec![]
         )[..],
-        [Violation::Overstayed { due_ms: 100, .. }]
+        [Violation::EjectionOverdue { due_ms: 100, .. }]
     ));
-    let reborn = Sample {
-        life: 2,
+    let restarted = Sample {
+        instance: 2,
         ..sample(111, "ab", 111)
     };
-    assert_eq!(found(vec![ejected(0, 100), reborn], vec![], vec![]), []);
+    assert_eq!(found(vec![ejected(0, 100), restarted], vec![], vec![]), []);
 }
 
 #[test]
-fn ejections_keep_to_the_cap_and_end_at_sweeps() {
+fn ejections_respect_the_maximum_and_end_at_sweeps() {
     let fine = vec![
         sample(0, "abcd", 1),
         sample(1, "ABcd", 1),
@@ -277,14 +299,14 @@ fn ejections_keep_to_the_cap_and_end_at_sweeps() {
 
 #[test]
 fn limits_hold() {
-    let with = |taken: Taken, pools: u32| Sample {
-        taken,
+    let with = |taken: BreakerCounts, pools: u32| Sample {
+        counts: taken,
         pools,
         ..sample(0, "ab", 1)
     };
-    let connections = |connections| Taken {
+    let connections = |connections| BreakerCounts {
         connections,
-        ..Taken::default()
+        ..BreakerCounts::default()
     };
     assert_eq!(found(vec![with(connections(4), 2)], vec![], vec![]), []);
     assert!(matches!(
@@ -294,9 +316,9 @@ fn limits_hold() {
             ..
         }]
     ));
-    let retries = Taken {
+    let retries = BreakerCounts {
         retries: 2,
-        ..Taken::default()
+        ..BreakerCounts::default()
     };
     assert!(matches!(
         found(vec![with(retries, 0)], vec![], vec![])[..],
@@ -308,7 +330,7 @@ fn limits_hold() {
 }
 
 #[test]
-fn retries_go_elsewhere_and_end() {
+fn retries_avoid_previous_hosts_and_are_limited() {
     let samples = || vec![sample(0, "abc", 1)];
     let to = |hosts: &[(u32, &str)]| {
         let arrivals = hosts.iter().zip(1000..);
@@ -342,8 +364,8 @@ fn retries_go_elsewhere_and_end() {
 }
 
 #[test]
-fn panic_finds_a_host() {
-    let none = || Ending::Answered {
+fn panic_mode_finds_a_host() {
+    let none = || RequestOutcome::Responded {
         status: 503,
         body: NO_HOST.into(),
     };
@@ -359,7 +381,7 @@ fn panic_finds_a_host() {
 }
 
 #[test]
-fn configuration_is_whole() {
+fn a_dangling_cluster_reference_is_found() {
     let half = Sample {
         dangling: Some("green".into()),
         ..sample(0, "a", 1)
@@ -371,40 +393,40 @@ fn configuration_is_whole() {
 }
 
 #[test]
-fn rest_is_rest() {
+fn an_idle_proxy_has_no_counts_or_ejections() {
     let quiet = Sample {
-        taken: Taken {
+        counts: BreakerCounts {
             connections: 3,
-            ..Taken::default()
+            ..BreakerCounts::default()
         },
         ..sample(0, "ab", 1)
     };
-    assert_eq!(check_rest([&quiet], 9), []);
+    assert_eq!(check_idle([&quiet], 9), []);
     let leaked = Sample {
-        taken: Taken {
+        counts: BreakerCounts {
             pending: 1,
-            ..Taken::default()
+            ..BreakerCounts::default()
         },
         ..sample(0, "Ab", 1)
     };
     assert!(matches!(
-        check_rest([&leaked], 9)[..],
+        check_idle([&leaked], 9)[..],
         [
-            Violation::NotGivenBack { .. },
-            Violation::NotReturned { .. }
+            Violation::LeakedCounts { .. },
+            Violation::StillEjected { .. }
         ]
     ));
 }
 
 #[test]
-fn undisturbed_requests_are_all_answered_well() {
-    let answered = |status| Ending::Answered {
+fn all_requests_succeed_without_faults() {
+    let response = |status| RequestOutcome::Responded {
         status,
         body: String::new(),
     };
-    assert_eq!(check_undisturbed(&[answered(200), answered(200)]), Ok(()));
-    for first in [answered(503), Ending::Closed] {
-        let endings = [answered(200), first.clone(), Ending::Silence];
+    assert_eq!(check_undisturbed(&[response(200), response(200)]), Ok(()));
+    for first in [response(503), RequestOutcome::Closed] {
+        let endings = [response(200), first.clone(), RequestOutcome::TimedOut];
         let expected = Violation::Disturbed {
             failed: 2,
             requests: 3,

@@ -190,7 +190,7 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
         let gap = |received: &BTreeMap<(u64, &str), ()>, complete: u64, up_to: u64, seen: u64| {
             expected
                 .range((complete + 1, "")..(up_to.saturating_add(1), ""))
-                .find(|(place, _)| !received.contains_key(place))
+                .find(|(position, _)| !received.contains_key(position))
                 .map(|(_, write)| Violation::Gap {
                     watcher: watcher.name.clone(),
                     write: (*write).clone(),
@@ -200,7 +200,7 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
         for observation in &session.observations {
             match observation {
                 Observation::Event(event) => {
-                    let place = (event.revision, event.key.as_str());
+                    let position = (event.revision, event.key.as_str());
                     if !event.key.starts_with(&watcher.prefix) {
                         return Err(Violation::Foreign {
                             watcher: name(),
@@ -208,7 +208,7 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
                             prefix: watcher.prefix.clone(),
                         });
                     }
-                    match expected.get(&place) {
+                    match expected.get(&position) {
                         None => {
                             return Err(Violation::Invented {
                                 watcher: name(),
@@ -224,7 +224,7 @@ pub fn check(watcher: &Watcher, writes: &[Write], compacted: u64) -> Result<(), 
                         }
                         Some(_) => {}
                     }
-                    if received.insert(place, ()).is_some() {
+                    if received.insert(position, ()).is_some() {
                         return Err(Violation::Repeated {
                             watcher: name(),
                             event: event.clone(),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_watch_with_a_resumption() {
+    fn a_complete_watch_with_a_resumption_is_valid() {
         let observed = watcher(vec![
             (
                 0,
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn every_broken_promise_is_found() {
+    fn every_anomaly_is_detected() {
         let one = |observations| check(&watcher(vec![(0, observations)]), &truth(), 0).unwrap_err();
         assert!(matches!(
             one(vec![event(3, "a/x", 3)]),
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_compacted_is_listed_anew() {
+    fn a_compacted_watch_relists() {
         let mut observed = watcher(vec![
             (0, vec![event(1, "a/x", 1)]),
             (1, vec![]),

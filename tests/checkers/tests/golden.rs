@@ -7,7 +7,7 @@ use trireme_check::history::History;
 use trireme_check::linearizability::{Violation, check};
 
 #[test]
-fn verdicts_are_those_of_the_labels() {
+fn verdicts_match_the_labels() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let mut checked = 0;
     for entry in std::fs::read_dir(directory).unwrap() {
@@ -24,8 +24,8 @@ fn verdicts_are_those_of_the_labels() {
                 "{}",
                 path.display()
             );
-            let refused = matches!(verdict, Err(Violation::NotLinearizable { .. }));
-            assert!(refused, "{}: {verdict:?}", path.display());
+            let rejected = matches!(verdict, Err(Violation::NotLinearizable { .. }));
+            assert!(rejected, "{}: {verdict:?}", path.display());
         }
         checked += 1;
     }

@@ -13,7 +13,7 @@ use super::{is_mounted, unbind};
 /// How the file is called in its volume, and the device where it is staged.
 const NAME: &str = "disk";
 /// Of a disk that nobody has enlarged.
-const BYTES: u64 = 16 << 20;
+const INITIAL_BYTES: u64 = 16 << 20;
 
 // The requests of linux/loop.h.
 nix::ioctl_none_bad!(next_free, 0x4C82);
@@ -43,7 +43,7 @@ fn attach(file: &Path) -> io::Result<PathBuf> {
     }
 }
 
-fn show(device: &Path, target: &Path) -> io::Result<()> {
+fn bind_device(device: &Path, target: &Path) -> io::Result<()> {
     if is_mounted(target)? {
         return Ok(());
     }
@@ -61,13 +61,13 @@ pub fn stage(volume: &Path, target: &Path) -> io::Result<()> {
     std::fs::create_dir_all(volume)?;
     let file = volume.join(NAME);
     if !file.exists() {
-        File::create(&file)?.set_len(BYTES)?;
+        File::create(&file)?.set_len(INITIAL_BYTES)?;
     }
-    show(&attach(&file)?, &staged)
+    bind_device(&attach(&file)?, &staged)
 }
 
 pub fn publish(staged: &Path, target: &Path) -> io::Result<()> {
-    show(&staged.join(NAME), target)
+    bind_device(&staged.join(NAME), target)
 }
 
 pub fn unstage(target: &Path) -> io::Result<()> {
@@ -86,7 +86,7 @@ pub fn unstage(target: &Path) -> io::Result<()> {
 }
 
 /// Enlarges a volume's disk, if it is one, and the device of it that is published at a place.
-pub fn enlarge(volume: &Path, published: &Path, bytes: u64) -> io::Result<()> {
+pub fn expand(volume: &Path, published: &Path, bytes: u64) -> io::Result<()> {
     let file = volume.join(NAME);
     if !file.exists() {
         return Ok(());

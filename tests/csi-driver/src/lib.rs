@@ -47,7 +47,7 @@ use trireme_proto::registration::{
 /// What nodes call their own directory.
 const KUBELET: &str = "/var/lib/kubelet";
 /// Between looks at an order to wait.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One driver on one machine.
 #[derive(Clone, Debug)]
@@ -123,15 +123,15 @@ impl Driver {
         }
         let own = Listener::at(self.home().join("csi.sock"))?;
         let registry = self.kubelet.join("plugins_registry");
-        let shown = Listener::at(registry.join(format!("{}-reg.sock", self.name)))?;
+        let registration = Listener::at(registry.join(format!("{}-reg.sock", self.name)))?;
         tokio::join!(
             own.serve(NodeServer::new(self.clone())),
-            shown.serve(RegistrationServer::new(self))
+            registration.serve(RegistrationServer::new(self))
         );
         Ok(())
     }
 
-    fn here(&self, path: &str) -> PathBuf {
+    fn local_path(&self, path: &str) -> PathBuf {
         match Path::new(path).strip_prefix(KUBELET) {
             Ok(below) => self.kubelet.join(below),
             Err(_) => PathBuf::from(path),
@@ -139,7 +139,7 @@ impl Driver {
     }
 
     /// Writes down what was asked, and does what is ordered to go wrong.
-    async fn asked(&self, call: &str, words: &str) -> Result<(), Status> {
+    async fn record_call(&self, call: &str, words: &str) -> Result<(), Status> {
         let write = || {
             let path = self.home().join("calls");
             let mut calls = File::options().create(true).append(true).open(path)?;
@@ -150,8 +150,8 @@ impl Driver {
         let order = self.home().join("orders").join(call);
         while let Ok(words) = std::fs::read_to_string(&order) {
             match words.trim() {
-                "wait" => tokio::time::sleep(LOOK).await,
-                refusal => return Err(Status::internal(refusal)),
+                "wait" => tokio::time::sleep(POLL_INTERVAL).await,
+                message => return Err(Status::internal(message)),
             }
         }
         Ok(())
@@ -167,7 +167,7 @@ fn is_block(capability: Option<&VolumeCapability>) -> bool {
     matches!(access, Some(AccessType::Block(_)))
 }
 
-fn words(handle: &str, context: &BTreeMap<String, String>) -> String {
+fn describe_volume(handle: &str, context: &BTreeMap<String, String>) -> String {
     let context = context
         .iter()
         .map(|(name, value)| format!(" {name}={value}"));
@@ -209,10 +209,10 @@ impl Node for Driver {
         request: Request<NodeStageVolumeRequest>,
     ) -> Result<Response<NodeStageVolumeResponse>, Status> {
         let request = request.into_inner();
-        let words = words(&request.volume_id, &request.publish_context);
-        self.asked("NodeStageVolume", &words).await?;
+        let words = describe_volume(&request.volume_id, &request.publish_context);
+        self.record_call("NodeStageVolume", &words).await?;
         let volume = self.home().join("volumes").join(&request.volume_id);
-        let target = self.here(&request.staging_target_path);
+        let target = self.local_path(&request.staging_target_path);
         let staged = match is_block(request.volume_capability.as_ref()) {
             true => disk::stage(&volume, &target),
             false => bind(&volume, &target, false),
@@ -226,8 +226,9 @@ impl Node for Driver {
         request: Request<NodeUnstageVolumeRequest>,
     ) -> Result<Response<NodeUnstageVolumeResponse>, Status> {
         let request = request.into_inner();
-        self.asked("NodeUnstageVolume", &request.volume_id).await?;
-        let target = self.here(&request.staging_target_path);
+        self.record_call("NodeUnstageVolume", &request.volume_id)
+            .await?;
+        let target = self.local_path(&request.staging_target_path);
         disk::unstage(&target)
             .and_then(|()| unbind(&target))
             .map_err(failed)?;
@@ -239,14 +240,14 @@ impl Node for Driver {
         request: Request<NodePublishVolumeRequest>,
     ) -> Result<Response<NodePublishVolumeResponse>, Status> {
         let request = request.into_inner();
-        let words = words(&request.volume_id, &request.volume_context);
-        self.asked("NodePublishVolume", &words).await?;
+        let words = describe_volume(&request.volume_id, &request.volume_context);
+        self.record_call("NodePublishVolume", &words).await?;
         // What a pod describes itself is not staged.
         let source = match request.staging_target_path.as_str() {
             "" => self.home().join("volumes").join(&request.volume_id),
-            staged => self.here(staged),
+            staged => self.local_path(staged),
         };
-        let target = self.here(&request.target_path);
+        let target = self.local_path(&request.target_path);
         let published = match is_block(request.volume_capability.as_ref()) {
             true => disk::publish(&source, &target),
             false => bind(&source, &target, request.readonly),
@@ -261,8 +262,8 @@ impl Node for Driver {
     ) -> Result<Response<NodeUnpublishVolumeResponse>, Status> {
         let request = request.into_inner();
         let handle = &request.volume_id;
-        self.asked("NodeUnpublishVolume", handle).await?;
-        let target = self.here(&request.target_path);
+        self.record_call("NodeUnpublishVolume", handle).await?;
+        let target = self.local_path(&request.target_path);
         unbind(&target).map_err(failed)?;
         let removed = match std::fs::symlink_metadata(&target) {
             Ok(found) if found.is_dir() => std::fs::remove_dir(&target),
@@ -283,14 +284,15 @@ impl Node for Driver {
         request: Request<NodeExpandVolumeRequest>,
     ) -> Result<Response<NodeExpandVolumeResponse>, Status> {
         let request = request.into_inner();
-        self.asked("NodeExpandVolume", &request.volume_id).await?;
-        let place = self.here(&request.volume_path);
+        self.record_call("NodeExpandVolume", &request.volume_id)
+            .await?;
+        let place = self.local_path(&request.volume_path);
         if !is_mounted(&place).map_err(failed)? {
             return Err(Status::not_found(request.volume_path));
         }
         let capacity_bytes = request.capacity_range.unwrap_or_default().required_bytes;
         let volume = self.home().join("volumes").join(&request.volume_id);
-        disk::enlarge(&volume, &place, capacity_bytes.unsigned_abs()).map_err(failed)?;
+        disk::expand(&volume, &place, capacity_bytes.unsigned_abs()).map_err(failed)?;
         let size = self.home().join("sizes").join(&request.volume_id);
         std::fs::write(size, capacity_bytes.to_string()).map_err(failed)?;
         Ok(Response::new(NodeExpandVolumeResponse { capacity_bytes }))
@@ -342,11 +344,11 @@ impl Registration for Driver {
         status: Request<RegistrationStatus>,
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
         let status = status.into_inner();
-        let said = match status.plugin_registered {
+        let result = match status.plugin_registered {
             true => "yes",
             false => &status.error,
         };
-        std::fs::write(self.home().join("registered"), said).map_err(failed)?;
+        std::fs::write(self.home().join("registered"), result).map_err(failed)?;
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }

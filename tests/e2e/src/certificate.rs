@@ -11,14 +11,14 @@ use rcgen::{
 use crate::rest::Credential;
 
 /// An authority that signs certificates of users.
-pub struct Authority {
+pub struct TestCa {
     issuer: Issuer<'static, KeyPair>,
     certificate_pem: String,
 }
 
-impl Authority {
+impl TestCa {
     /// One that no cluster knows.
-    pub fn unknown() -> Result<Self> {
+    pub fn untrusted() -> Result<Self> {
         let key = KeyPair::generate()?;
         let mut parameters = CertificateParams::default();
         parameters.distinguished_name = common_name("somebody else's authority");

@@ -29,8 +29,9 @@ pub fn trireme() -> Result<PathBuf> {
         return Ok(PathBuf::from(path));
     }
     let own = std::env::current_exe()?;
-    let mut places = own.ancestors().skip(1).take(2);
-    let found = places.find_map(|place| Some(place.join("trireme")).filter(|path| path.is_file()));
+    let mut directories = own.ancestors().skip(1).take(2);
+    let found = directories
+        .find_map(|directory| Some(directory.join("trireme")).filter(|path| path.is_file()));
     found.with_context(|| {
         let own = own.display();
         format!("there is no trireme beside {own}; build it first (scripts/build.sh)")
@@ -85,11 +86,11 @@ impl Cluster {
 
     /// Runs `trireme up` (again).
     pub fn start(&mut self, arguments: &[&str]) -> Result<()> {
-        self.start_by(&trireme()?, arguments)
+        self.start_with_binary(&trireme()?, arguments)
     }
 
     /// The same by another program, which its machines then run, too.
-    pub fn start_by(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
+    pub fn start_with_binary(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
         let begin = Instant::now();
         let output = Command::new(program)
             .args(["up", "--data"])
@@ -201,43 +202,47 @@ impl Cluster {
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr)
         );
-        let left = self.left(&state)?;
-        ensure!(left.is_empty(), "trireme down left: {}", left.join("; "));
+        let leftovers = self.leftovers(&state)?;
+        ensure!(
+            leftovers.is_empty(),
+            "trireme down left: {}",
+            leftovers.join("; ")
+        );
         Ok(())
     }
 
     /// What is still there of a cluster.
-    fn left(&self, state: &Value) -> Result<Vec<String>> {
-        let mut left = Vec::new();
+    fn leftovers(&self, state: &Value) -> Result<Vec<String>> {
+        let mut leftovers = Vec::new();
         let data = self.data().display().to_string();
         for entry in std::fs::read_dir("/proc")?.flatten() {
             let Ok(command) = std::fs::read(entry.path().join("cmdline")) else {
                 continue;
             };
             if String::from_utf8_lossy(&command).contains(&data) {
-                left.push(format!("process {}", entry.file_name().to_string_lossy()));
+                leftovers.push(format!("process {}", entry.file_name().to_string_lossy()));
             }
         }
         for line in std::fs::read_to_string("/proc/self/mountinfo")?.lines() {
             if line.contains(&data) {
-                left.push(format!("mount {line}"));
+                leftovers.push(format!("mount {line}"));
             }
         }
         let id = state["id"].as_str().context("the state has an id")?;
         for entry in std::fs::read_dir("/run/netns")?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.starts_with(&format!("trireme-{id}-")) {
-                left.push(format!("namespace {name}"));
+                leftovers.push(format!("namespace {name}"));
             }
         }
         let bridge = state["bridge"].as_str().context("the state has a bridge")?;
         for entry in std::fs::read_dir("/sys/class/net")?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let cable = state["machines"]
+            let is_veth = state["machines"]
                 .as_array()
                 .is_some_and(|machines| machines.iter().any(|machine| machine["link"] == name));
-            if name == bridge || cable {
-                left.push(format!("link {name}"));
+            if name == bridge || is_veth {
+                leftovers.push(format!("link {name}"));
             }
         }
         let tables = Command::new("nft").args(["list", "tables"]).output()?;
@@ -246,7 +251,7 @@ impl Cluster {
             .lines()
             .any(|table| table.ends_with(&format!("trireme_{id}")))
         {
-            left.push(format!("nft tables {tables}"));
+            leftovers.push(format!("nft tables {tables}"));
         }
         // On cgroup v2 the directory is the only hierarchy, otherwise it holds one each.
         let cgroups = Path::new("/sys/fs/cgroup");
@@ -258,19 +263,24 @@ impl Cluster {
             for entry in entries.flatten() {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if name.starts_with(&format!("{id}-")) {
-                    left.push(format!("cgroup {}", entry.path().display()));
+                    leftovers.push(format!("cgroup {}", entry.path().display()));
                 }
             }
         }
         // Another cluster may have the number by now, and what is called after it.
         let record = std::fs::read_to_string(format!("/run/trireme/{id}.json"));
         if record.is_ok_and(|record| !record.contains(&data)) {
-            left.retain(|it| it.starts_with("process ") || it.starts_with("mount "));
+            leftovers.retain(|it| it.starts_with("process ") || it.starts_with("mount "));
         }
         if self.data().exists() {
-            left.push(format!("directory {data}"));
+            leftovers.push(format!("directory {data}"));
         }
-        Ok(left)
+        Ok(leftovers)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `start_with_binary`")]
+    pub fn start_by(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
+        self.start_with_binary(program, arguments)
     }
 }
 

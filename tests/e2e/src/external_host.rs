@@ -16,7 +16,7 @@ const DNS_PORT: u16 = 53;
 /// Bytes of a request that are read before it is answered.
 const REQUEST_MAX_BYTES: usize = 16 * 1024;
 
-pub struct Outside {
+pub struct ExternalHost {
     namespace: PathBuf,
     bridge: String,
     pub address: Ipv4Addr,
@@ -25,7 +25,7 @@ pub struct Outside {
     scratch: tempfile::TempDir,
 }
 
-impl Outside {
+impl ExternalHost {
     /// Starts it at 10.87.`number`.2: HTTP on port 80 and the names of `zone` (every name below it is
     /// this machine).
     pub fn start(number: u8, zone: &'static str) -> Result<Self> {
@@ -41,7 +41,7 @@ impl Outside {
         topology::delete_namespace(&namespace)?;
         topology::create_bridge(&bridge, cidr(gateway)?)?;
         topology::create_namespace(&namespace)?;
-        let outside = Self {
+        let host_fixture = Self {
             namespace,
             bridge,
             address,
@@ -49,24 +49,24 @@ impl Outside {
             scratch,
         };
         topology::connect(
-            &outside.bridge,
-            &outside.namespace,
-            &format!("{}v", outside.bridge),
+            &host_fixture.bridge,
+            &host_fixture.namespace,
+            &format!("{}v", host_fixture.bridge),
             "eth0",
             cidr(address)?,
             Some(gateway),
         )?;
-        let (listener, socket) = run_in(&outside.namespace, || -> std::io::Result<_> {
+        let (listener, socket) = run_in(&host_fixture.namespace, || -> std::io::Result<_> {
             Ok((
                 TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?,
                 UdpSocket::bind((Ipv4Addr::UNSPECIFIED, DNS_PORT))?,
             ))
         })??;
-        let requests = outside.requests.clone();
+        let requests = host_fixture.requests.clone();
         // Both end with the test's process; their sockets keep the namespace until then.
         thread::spawn(move || serve_http(&listener, &requests));
-        thread::spawn(move || serve_names(&socket, zone, address));
-        Ok(outside)
+        thread::spawn(move || serve_dns(&socket, zone, address));
+        Ok(host_fixture)
     }
 
     /// A `resolv.conf` that names this machine's resolver.
@@ -88,12 +88,12 @@ impl Outside {
         })??)
     }
 
-    pub fn answered(&self) -> usize {
+    pub fn request_count(&self) -> usize {
         self.requests.load(Ordering::SeqCst)
     }
 }
 
-impl Drop for Outside {
+impl Drop for ExternalHost {
     fn drop(&mut self) {
         let _ = topology::delete_namespace(&self.namespace);
         let _ = topology::delete_link(&self.bridge);
@@ -139,36 +139,36 @@ fn serve_http(listener: &TcpListener, requests: &Arc<AtomicUsize>) {
 }
 
 /// Answers A questions about names in `zone`; other names do not exist.
-fn serve_names(socket: &UdpSocket, zone: &str, address: Ipv4Addr) {
+fn serve_dns(socket: &UdpSocket, zone: &str, address: Ipv4Addr) {
     let mut buffer = [0; 1500];
     while let Ok((length, client)) = socket.recv_from(&mut buffer) {
-        if let Some(answer) = answer(&buffer[..length], zone, address) {
+        if let Some(answer) = dns_response(&buffer[..length], zone, address) {
             // The client asks again when this is lost.
             let _ = socket.send_to(&answer, client);
         }
     }
 }
 
-fn answer(question: &[u8], zone: &str, address: Ipv4Addr) -> Option<Vec<u8>> {
+fn dns_response(query: &[u8], zone: &str, address: Ipv4Addr) -> Option<Vec<u8>> {
     let mut labels = Vec::new();
     let mut at = 12;
     loop {
-        let length = usize::from(*question.get(at)?);
+        let length = usize::from(*query.get(at)?);
         if length == 0 {
             break;
         }
-        let label = question.get(at + 1..at + 1 + length)?;
+        let label = query.get(at + 1..at + 1 + length)?;
         labels.push(String::from_utf8_lossy(label).to_ascii_lowercase());
         at += 1 + length;
     }
     let name = labels.join(".");
     let end = at + 5;
-    let is_address = question.get(at + 1..at + 3)? == [0, 1];
+    let is_address = query.get(at + 1..at + 3)? == [0, 1];
     let ours = name == zone || name.ends_with(&format!(".{zone}"));
-    let mut answer = question.get(..2)?.to_vec();
+    let mut answer = query.get(..2)?.to_vec();
     answer.extend_from_slice(&[0x85, if ours { 0x80 } else { 0x83 }, 0, 1]);
     answer.extend_from_slice(&[0, u8::from(ours && is_address), 0, 0, 0, 0]);
-    answer.extend_from_slice(question.get(12..end)?);
+    answer.extend_from_slice(query.get(12..end)?);
     if ours && is_address {
         answer.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
         answer.extend_from_slice(&address.octets());

@@ -8,9 +8,9 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 /// Does `work` on a thread that has left this machine's network; the processes that it starts are there, too.
-pub fn apart<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub fn in_private_network<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let inside = || {
-        leave().context("a network of our own (needs root)")?;
+        enter_namespaces().context("a network of our own (needs root)")?;
         work()
     };
     std::thread::scope(|scope| match scope.spawn(inside).join() {
@@ -19,15 +19,15 @@ pub fn apart<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     })
 }
 
-fn leave() -> Result<()> {
+fn enter_namespaces() -> Result<()> {
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)?;
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
     // Clusters and network namespaces are written down in /run; /sys shows the interfaces of the network that it was
     // mounted in.
-    let fresh = |kind: &str, place: &str| {
-        let mounted = mount(Some(kind), place, Some(kind), MsFlags::empty(), none);
-        mounted.with_context(|| format!("mounting {place}"))
+    let fresh = |kind: &str, target: &str| {
+        let mounted = mount(Some(kind), target, Some(kind), MsFlags::empty(), none);
+        mounted.with_context(|| format!("mounting {target}"))
     };
     let bind = |from: &str, to: &str| {
         let mounted = mount(
@@ -39,12 +39,12 @@ fn leave() -> Result<()> {
         );
         mounted.with_context(|| format!("mounting {from} at {to}"))
     };
-    const GROUPS: &str = "/sys/fs/cgroup";
+    const CGROUP_ROOT: &str = "/sys/fs/cgroup";
     fresh("tmpfs", "/run")?;
     std::fs::create_dir("/run/groups")?;
-    bind(GROUPS, "/run/groups")?;
+    bind(CGROUP_ROOT, "/run/groups")?;
     fresh("sysfs", "/sys")?;
-    bind("/run/groups", GROUPS)?;
+    bind("/run/groups", CGROUP_ROOT)?;
     let up = Command::new("ip")
         .args(["link", "set", "lo", "up"])
         .status()?;

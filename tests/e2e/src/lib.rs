@@ -8,22 +8,22 @@
 
 pub mod certificate;
 pub mod cluster;
+pub mod external_host;
 pub mod http;
+pub mod isolation;
 pub mod kubectl;
 pub mod machine;
-pub mod outside;
-pub mod program;
+pub mod process;
 pub mod registry;
 pub mod release;
 pub mod rest;
-pub mod room;
 pub mod servers;
 pub mod stream;
 pub mod wait;
 
 pub use cluster::Cluster;
+pub use external_host::ExternalHost;
 pub use kubectl::Kubectl;
-pub use outside::Outside;
 pub use registry::Registry;
 pub use rest::Rest;
 pub use wait::eventually;

@@ -17,13 +17,13 @@ use crate::eventually;
 
 /// Of the machines' network.
 const GATEWAY: &str = "192.0.2.1";
-const BOOT_LIMIT: Duration = Duration::from_secs(60);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Paths of this machine that the others are to do without.
 const HIDDEN: [&str; 3] = ["work", "root/.cargo", "root/.cache"];
 /// Here services of this machine would start, too.
 const WANTS: &str = "etc/systemd/system/multi-user.target.wants";
 /// Control groups can be changed inside only when they are mounted anew.
-const GROUPS: &str = "[Unit]
+const CGROUP_REMOUNT_UNIT: &str = "[Unit]
 DefaultDependencies=no
 Before=basic.target
 [Service]
@@ -56,8 +56,8 @@ struct Running {
 fn run(program: &str, arguments: &[&str]) -> Result<()> {
     let output = Command::new(program).args(arguments).output();
     let output = output.with_context(|| format!("starting {program}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} {arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{program} {arguments:?}: {stderr}");
     Ok(())
 }
 
@@ -67,8 +67,8 @@ pub fn package(directory: &Path) -> Result<PathBuf> {
     let output = Command::new(root.join("scripts/package.sh"))
         .arg(directory)
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "scripts/package.sh: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "scripts/package.sh: {stderr}");
     let entries = std::fs::read_dir(directory)?;
     let mut paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     let is_one = |path: &PathBuf| path.extension().is_some_and(|it| it == "deb");
@@ -124,7 +124,7 @@ impl Rack {
         let _ = fs::remove_file(root.join("var/lib/man-db/auto-update"));
         let units = root.join("etc/systemd/system");
         fs::create_dir_all(units.join("basic.target.wants"))?;
-        fs::write(units.join("groups.service"), GROUPS)?;
+        fs::write(units.join("groups.service"), CGROUP_REMOUNT_UNIT)?;
         symlink(
             "../groups.service",
             units.join("basic.target.wants/groups.service"),
@@ -147,15 +147,15 @@ impl Rack {
         run("ip", &[&["link", "add", &port][..], &inside].concat())?;
         run("ip", &["link", "set", &port, "master", "rack", "up"])?;
         let own = format!("{address}/24");
-        for words in [
+        for args in [
             &["link", "set", "lo", "up"][..],
             &["addr", "add", &own, "dev", "eth0"],
             &["link", "set", "eth0", "up"],
             &["route", "add", "default", "via", GATEWAY],
         ] {
-            run("ip", &[&["-n", name][..], words].concat())?;
+            run("ip", &[&["-n", name][..], args].concat())?;
         }
-        self.switch_on(name)
+        self.power_on(name)
     }
 
     fn machine(&mut self, name: &str) -> Result<&mut Machine> {
@@ -167,7 +167,7 @@ impl Rack {
         Ok(self.machine(name)?.address.clone())
     }
 
-    pub fn switch_on(&mut self, name: &str) -> Result<()> {
+    pub fn power_on(&mut self, name: &str) -> Result<()> {
         let machine = self.machine(name)?;
         let console = machine.home.join("console");
         let log = fs::File::options()
@@ -197,7 +197,7 @@ impl Rack {
             .context("systemd-nspawn, of systemd-container")?;
         let of = nspawn.id();
         machine.running = Some(Running { nspawn, init: None });
-        let (init, _) = eventually(&format!("{name} has booted"), BOOT_LIMIT, || {
+        let (init, _) = eventually(&format!("{name} has booted"), BOOT_TIMEOUT, || {
             let children = fs::read_to_string(format!("/proc/{of}/task/{of}/children"))?;
             let console = || fs::read_to_string(&console).unwrap_or_default();
             let init = children.split_whitespace().next().with_context(console)?;
@@ -242,7 +242,7 @@ impl Rack {
         running
             .with_context(|| format!("{name} is off"))?
             .end(Signal::SIGTERM)?;
-        self.switch_on(name)
+        self.power_on(name)
     }
 
     /// What a script prints there; an error where one of its commands fails.

@@ -16,35 +16,35 @@ use serde_json::json;
 use crate::{Cluster, eventually};
 
 /// A server hands its leadership over and closes its store; a loaded machine takes its time.
-const END_LIMIT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {
     /// Ends a machine's process and starts `program` in its place, with the same words. Its containers, links and data
     /// stay. Answers the new process's number.
     pub fn replace(&self, machine: &str, program: &Path, signal: Signal) -> Result<i32> {
-        let words = self.end(machine, signal)?;
-        self.go_on(machine, program, &words)
+        let args = self.stop_machine(machine, signal)?;
+        self.start_machine(machine, program, &args)
     }
 
     /// Ends a machine's process; answers the words that it was started with.
-    pub fn end(&self, machine: &str, signal: Signal) -> Result<Vec<String>> {
+    pub fn stop_machine(&self, machine: &str, signal: Signal) -> Result<Vec<String>> {
         let pid = self.pid_of(machine)?;
-        let words = words_of(pid, &self.data())?;
-        end_process(pid, signal).with_context(|| format!("ending {machine}"))?;
-        Ok(words)
+        let args = process_args(pid, &self.data())?;
+        stop_process(pid, signal).with_context(|| format!("ending {machine}"))?;
+        Ok(args)
     }
 
     /// Starts `program` on a machine whose process has ended.
-    pub fn go_on(&self, machine: &str, program: &Path, words: &[String]) -> Result<i32> {
-        self.go_on_with(machine, program, words, &[])
+    pub fn start_machine(&self, machine: &str, program: &Path, args: &[String]) -> Result<i32> {
+        self.start_machine_with(machine, program, args, &[])
     }
 
     /// The same with an environment of its own beside that of all machines.
-    pub fn go_on_with(
+    pub fn start_machine_with(
         &self,
         machine: &str,
         program: &Path,
-        words: &[String],
+        args: &[String],
         environment: &[(&str, &str)],
     ) -> Result<i32> {
         let entry = self.machine(machine)?;
@@ -55,7 +55,7 @@ impl Cluster {
         let log = File::options().append(true).open(path("log")?)?;
         let mut command = Command::new(program);
         command
-            .args(words)
+            .args(args)
             .envs(self.environment())
             .envs(environment.iter().copied())
             .stdin(Stdio::null())
@@ -65,13 +65,13 @@ impl Cluster {
             .process_group(0);
         let child = trireme_network::spawn_in_netns(&mut command, &path("namespace")?)?;
         let pid = i32::try_from(child.id())?;
-        self.write_down(machine, pid)?;
+        self.record_process(machine, pid)?;
         Ok(pid)
     }
 
     /// Ends all processes and leaves what they have stored, so that `start` takes it up again. For clusters without
     /// nodes.
-    pub fn end_all(&self) -> Result<()> {
+    pub fn stop_all(&self) -> Result<()> {
         let state = self.state()?;
         let machines = state["machines"].as_array().context("machines")?;
         let processes = machines.iter().map(|machine| &machine["process"]);
@@ -84,17 +84,18 @@ impl Cluster {
             })
             .collect::<Result<_>>()?;
         for pid in &pids {
-            words_of(*pid, &self.data()).or_else(|_| words_of(*pid, Path::new("balance")))?;
+            process_args(*pid, &self.data())
+                .or_else(|_| process_args(*pid, Path::new("balance")))?;
             kill(Pid::from_raw(*pid), Signal::SIGTERM)?;
         }
         for pid in pids {
-            gone(pid)?;
+            wait_for_exit(pid)?;
         }
         Ok(())
     }
 
     /// Where `trireme up`, `down` and `status` look for the process.
-    fn write_down(&self, machine: &str, pid: i32) -> Result<()> {
+    fn record_process(&self, machine: &str, pid: i32) -> Result<()> {
         let mut state = self.state()?;
         let machines = state["machines"].as_array_mut().context("machines")?;
         let entry = machines.iter_mut().find(|entry| entry["name"] == machine);
@@ -105,33 +106,59 @@ impl Cluster {
         let path = self.data().join("up.json");
         Ok(std::fs::write(path, serde_json::to_vec_pretty(&state)?)?)
     }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `stop_machine`")]
+    pub fn end(&self, machine: &str, signal: Signal) -> Result<Vec<String>> {
+        self.stop_machine(machine, signal)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `start_machine`")]
+    pub fn go_on(&self, machine: &str, program: &Path, args: &[String]) -> Result<i32> {
+        self.start_machine(machine, program, args)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `start_machine_with`")]
+    pub fn go_on_with(
+        &self,
+        machine: &str,
+        program: &Path,
+        args: &[String],
+        environment: &[(&str, &str)],
+    ) -> Result<i32> {
+        self.start_machine_with(machine, program, args, environment)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `stop_all`")]
+    pub fn end_all(&self) -> Result<()> {
+        self.stop_all()
+    }
 }
 
 /// What a process was started with, without its program; an error when it has nothing to do with `data`: numbers are
 /// used again.
-fn words_of(pid: i32, data: &Path) -> Result<Vec<String>> {
+fn process_args(pid: i32, data: &Path) -> Result<Vec<String>> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline"))?;
     let line = String::from_utf8(line)?;
-    let words: Vec<String> = line
+    let args: Vec<String> = line
         .split_terminator('\0')
         .skip(1)
         .map(str::to_owned)
         .collect();
-    let of_ours = |word: &String| Path::new(word).starts_with(data);
+    let of_ours = |arg: &String| Path::new(arg).starts_with(data);
     ensure!(
-        words.iter().any(of_ours),
-        "process {pid} is none of this cluster's: {words:?}"
+        args.iter().any(of_ours),
+        "process {pid} is none of this cluster's: {args:?}"
     );
-    Ok(words)
+    Ok(args)
 }
 
-fn end_process(pid: i32, signal: Signal) -> Result<()> {
+fn stop_process(pid: i32, signal: Signal) -> Result<()> {
     kill(Pid::from_raw(pid), signal)?;
-    gone(pid)
+    wait_for_exit(pid)
 }
 
-fn gone(pid: i32) -> Result<()> {
-    let look = || {
+fn wait_for_exit(pid: i32) -> Result<()> {
+    let check = || {
         // Where it is a child of ours it has to be waited for; others are by who started them.
         let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
         match stat(pid) {
@@ -142,7 +169,7 @@ fn gone(pid: i32) -> Result<()> {
             _ => Ok(()),
         }
     };
-    eventually("it ends", END_LIMIT, look)?;
+    eventually("it ends", STOP_TIMEOUT, check)?;
     Ok(())
 }
 

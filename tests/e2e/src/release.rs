@@ -19,7 +19,7 @@ pub const LATEST: &str = "5c8f601f";
 
 /// An object that is in the store.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stored {
+pub struct StoredObject {
     pub kind: String,
     /// Empty for what is in none.
     pub namespace: String,
@@ -33,12 +33,12 @@ pub fn find(commit: &str, name: &str, shows: &str) -> Option<PathBuf> {
     let kept = tests.join("../data/releases");
     let shared = std::env::var_os("TRIREME_RELEASES")
         .map_or_else(|| tests.join("../../../shared/releases"), PathBuf::from);
-    let places = [kept, shared].map(|folder| folder.join(commit).join(name));
-    let found = places.iter().find(|path| path.exists()).cloned();
+    let candidates = [kept, shared].map(|folder| folder.join(commit).join(name));
+    let found = candidates.iter().find(|path| path.exists()).cloned();
     if found.is_none() {
         trireme_skip::skip(format!(
             "{shows}: {} is missing; set TRIREME_RELEASES to a directory that contains {commit}/",
-            places[1].display()
+            candidates[1].display()
         ));
     }
     found
@@ -67,18 +67,18 @@ pub fn program(commit: &str, scratch: &Path, shows: &str) -> Result<Option<PathB
 }
 
 /// Unpacks the recorded store of three servers to `data`, where `trireme up --data` finds it, and answers what is in it.
-pub fn store(commit: &str, data: &Path, shows: &str) -> Result<Option<Vec<Stored>>> {
+pub fn store(commit: &str, data: &Path, shows: &str) -> Result<Option<Vec<StoredObject>>> {
     let packed = find(commit, "store.tar.zst", shows);
     let (Some(packed), Some(objects)) = (packed, objects(commit, shows)?) else {
         return Ok(None);
     };
-    let beside = data.with_extension("unpacked");
+    let staging = data.with_extension("unpacked");
     let unpack = || -> Result<()> {
         let stream = zstd::Decoder::new(BufReader::new(File::open(&packed)?))?;
-        tar::Archive::new(stream).unpack(&beside)?;
+        tar::Archive::new(stream).unpack(&staging)?;
         let home = format!("trireme-{commit}");
-        std::fs::rename(beside.join(&home).join("up"), data)?;
-        std::fs::remove_dir_all(&beside)?;
+        std::fs::rename(staging.join(&home).join("up"), data)?;
+        std::fs::remove_dir_all(&staging)?;
         // It is not where it was written, so that several may be looked at at once.
         let record = data.join("up.json");
         let old_home = format!("/var/tmp/{home}/up");
@@ -92,19 +92,19 @@ pub fn store(commit: &str, data: &Path, shows: &str) -> Result<Option<Vec<Stored
 }
 
 /// Returns the objects in a release's recorded store and backup.
-pub fn objects(commit: &str, shows: &str) -> Result<Option<Vec<Stored>>> {
+pub fn objects(commit: &str, shows: &str) -> Result<Option<Vec<StoredObject>>> {
     let Some(objects) = find(commit, "store.objects", shows) else {
         return Ok(None);
     };
     let lines = std::fs::read_to_string(&objects)?;
-    let stored: Result<Vec<Stored>> = lines.lines().map(of_line).collect();
+    let stored: Result<Vec<StoredObject>> = lines.lines().map(parse_line).collect();
     Ok(Some(stored.with_context(|| objects.display().to_string())?))
 }
 
-fn of_line(line: &str) -> Result<Stored> {
+fn parse_line(line: &str) -> Result<StoredObject> {
     let fields: [Option<String>; 4] = serde_json::from_str(line)?;
     let [kind, namespace, name, uid] = fields.map(Option::unwrap_or_default);
-    Ok(Stored {
+    Ok(StoredObject {
         kind,
         namespace,
         name,
@@ -112,7 +112,7 @@ fn of_line(line: &str) -> Result<Stored> {
     })
 }
 
-impl Stored {
+impl StoredObject {
     /// As the API shows it.
     pub fn of(object: &Value) -> Self {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

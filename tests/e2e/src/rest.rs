@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 /// Longest that curl waits for an answer.
-const PATIENCE_S: &str = "30";
+const TIMEOUT_SECONDS: &str = "30";
 
 /// Who asks.
 #[derive(Clone, Debug)]
@@ -24,18 +24,18 @@ pub enum Credential {
 #[derive(Clone, Debug)]
 pub struct Rest {
     pub server: String,
-    pub authority: PathBuf,
+    pub ca_file: PathBuf,
     pub credential: Credential,
 }
 
 /// An answer that came, whatever it says.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct RestResponse {
     pub code: u16,
     pub text: String,
 }
 
-impl Answer {
+impl RestResponse {
     /// The body as JSON; of a watch, its first event.
     pub fn json(&self) -> Result<Value> {
         let mut documents = serde_json::Deserializer::from_str(&self.text).into_iter();
@@ -66,7 +66,7 @@ impl Rest {
                 .as_str()
                 .context("the kubeconfig has no server")?
                 .to_owned(),
-            authority: write("authority.pem", &cluster["certificate-authority-data"])?,
+            ca_file: write("authority.pem", &cluster["certificate-authority-data"])?,
             credential: Credential::Certificate {
                 certificate: write("user.pem", &user["client-certificate-data"])?,
                 key: write("user-key.pem", &user["client-key-data"])?,
@@ -84,9 +84,9 @@ impl Rest {
     fn command(&self) -> Command {
         let mut command = Command::new("curl");
         command
-            .args(["--silent", "--show-error", "--max-time", PATIENCE_S])
+            .args(["--silent", "--show-error", "--max-time", TIMEOUT_SECONDS])
             .arg("--cacert")
-            .arg(&self.authority);
+            .arg(&self.ca_file);
         match &self.credential {
             Credential::None => {}
             Credential::Certificate { certificate, key } => {
@@ -100,7 +100,13 @@ impl Rest {
     }
 
     /// One request. An error is one of the connection, with curl's words.
-    pub fn send(&self, method: &str, path: &str, media_type: &str, body: &[u8]) -> Result<Answer> {
+    pub fn send(
+        &self,
+        method: &str,
+        path: &str,
+        media_type: &str,
+        body: &[u8],
+    ) -> Result<RestResponse> {
         let mut command = self.command();
         command
             .args(["--request", method, "--write-out", "\n%{http_code}"])
@@ -124,7 +130,7 @@ impl Rest {
             bail!("{}", String::from_utf8_lossy(&output.stderr).trim());
         }
         let (text, code) = text.rsplit_once('\n').context("curl printed no code")?;
-        Ok(Answer {
+        Ok(RestResponse {
             code: code.parse()?,
             text: text.to_owned(),
         })

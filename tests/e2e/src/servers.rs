@@ -10,7 +10,7 @@ use trireme_client::{Client, ClientConfig};
 use crate::{Cluster, eventually};
 
 /// A server that comes back has little to catch up with; a loaded machine takes its time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Servers {
     runtime: Runtime,
@@ -58,7 +58,7 @@ impl Servers {
 
     /// Their names, the leader's first.
     pub fn leader_first(&self) -> Result<Vec<String>> {
-        let (leader, _) = eventually("a leader is known", PATIENCE, || {
+        let (leader, _) = eventually("a leader is known", TIMEOUT, || {
             let all = self.status()?;
             let leader = all.iter().find(|one| one.role == "leader");
             let server = leader.and_then(|one| one.server.clone());
@@ -72,8 +72,8 @@ impl Servers {
     }
 
     /// Waits until the process `pid` serves as a member that has what the others have.
-    pub fn serves(&self, pid: i32) -> Result<()> {
-        eventually("the server is a healthy member again", PATIENCE, || {
+    pub fn wait_until_serving(&self, pid: i32) -> Result<()> {
+        eventually("the server is a healthy member again", TIMEOUT, || {
             let all = self.status()?;
             let own = all.iter().find(|one| i64::from(one.pid) == i64::from(pid));
             let own = own.with_context(|| format!("it does not answer: {all:?}"))?;
@@ -102,6 +102,11 @@ impl Servers {
     fn status(&self) -> Result<Vec<ServerStatus>> {
         let status = self.runtime.block_on(self.client.cluster_status())?;
         Ok(status.servers)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `wait_until_serving`")]
+    pub fn serves(&self, pid: i32) -> Result<()> {
+        self.wait_until_serving(pid)
     }
 }
 

@@ -15,9 +15,9 @@ use crate::rest::{Credential, Rest};
 use crate::{Kubectl, eventually, kubectl};
 
 /// For what is on its way on a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Before a watch that was refused asks again.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A write that has happened for certain.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub struct Writer {
     child: Child,
     /// Closed to end it.
     input: Option<ChildStdin>,
-    told: Arc<Mutex<Vec<Acknowledged>>>,
+    acknowledged: Arc<Mutex<Vec<Acknowledged>>>,
     reader: Option<JoinHandle<Result<()>>>,
 }
 
@@ -55,9 +55,9 @@ impl Writer {
             .context("the Python client (scripts/peers.sh fetches it)")?;
         let input = child.stdin.take();
         let output = BufReader::new(child.stdout.take().context("piped")?);
-        let told: Arc<Mutex<Vec<Acknowledged>>> = Arc::default();
+        let writes: Arc<Mutex<Vec<Acknowledged>>> = Arc::default();
         let reader = std::thread::spawn({
-            let told = told.clone();
+            let writes = writes.clone();
             move || {
                 for line in output.lines() {
                     let line: Value = serde_json::from_str(&line?)?;
@@ -72,7 +72,7 @@ impl Writer {
                         waited: Duration::from_secs_f64(seconds),
                         at: Instant::now(),
                     };
-                    locked(&told).push(acknowledged);
+                    locked(&writes).push(acknowledged);
                 }
                 Ok(())
             }
@@ -80,21 +80,21 @@ impl Writer {
         Ok(Self {
             child,
             input,
-            told,
+            acknowledged: writes,
             reader: Some(reader),
         })
     }
 
     /// How many writes have happened.
     pub fn count(&self) -> usize {
-        locked(&self.told).len()
+        locked(&self.acknowledged).len()
     }
 
     /// Waits until a write that began after this call has happened.
-    pub fn goes_on(&self) -> Result<()> {
+    pub fn wait_for_progress(&self) -> Result<()> {
         // One may have been on its way.
         let wanted = self.count() + 2;
-        eventually("writes go on", PATIENCE, || {
+        eventually("writes go on", TIMEOUT, || {
             let count = self.count();
             ensure!(count >= wanted, "{count} writes so far");
             Ok(())
@@ -104,8 +104,8 @@ impl Writer {
 
     /// The longest that any write since `begin` had to wait.
     pub fn longest_wait_since(&self, begin: Instant) -> Duration {
-        let told = locked(&self.told);
-        let since = told.iter().rev().take_while(|one| one.at >= begin);
+        let writes = locked(&self.acknowledged);
+        let since = writes.iter().rev().take_while(|one| one.at >= begin);
         since.map(|one| one.waited).max().unwrap_or_default()
     }
 
@@ -118,7 +118,7 @@ impl Writer {
             .join()
             .map_err(|_| anyhow::anyhow!("the reader panicked"))??;
         ensure!(status.success(), "the writer: {status}, see above");
-        Ok(locked(&self.told).clone())
+        Ok(locked(&self.acknowledged).clone())
     }
 }
 
@@ -162,7 +162,7 @@ impl Watch {
         );
         let reader = std::thread::spawn({
             let (shared, rest) = (shared.clone(), rest.clone());
-            move || follow(&shared, &rest, &url)
+            move || run_watch(&shared, &rest, &url)
         });
         Self {
             shared,
@@ -172,7 +172,7 @@ impl Watch {
 
     /// Waits until it has been told of `revision`; answers all that it was told.
     pub fn finish(mut self, revision: u64) -> Result<Watcher> {
-        eventually("the watch is told of the last write", PATIENCE, || {
+        eventually("the watch is told of the last write", TIMEOUT, || {
             let newest = locked(&self.shared).newest;
             let ended = self.reader.as_ref().is_none_or(JoinHandle::is_finished);
             ensure!(
@@ -208,7 +208,7 @@ impl Drop for Watch {
     }
 }
 
-fn follow(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
+fn run_watch(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
     loop {
         let output = {
             let mut shared = locked(shared);
@@ -219,7 +219,7 @@ fn follow(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
             let mut command = Command::new("curl");
             command
                 .args(["--silent", "--no-buffer", "--cacert"])
-                .arg(&rest.authority);
+                .arg(&rest.ca_file);
             if let Credential::Certificate { certificate, key } = &rest.credential {
                 command.arg("--cert").arg(certificate).arg("--key").arg(key);
             }
@@ -258,7 +258,7 @@ fn follow(shared: &Mutex<Shared>, rest: &Rest, url: &str) -> Result<()> {
             let _ = curl.kill();
             curl.wait()?;
         }
-        std::thread::sleep(RETRY_PAUSE);
+        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
@@ -287,8 +287,8 @@ fn observation(event: &Value) -> Result<Option<Observation>> {
             } else {
                 object
             };
-            let again = matches!(status["code"].as_u64(), Some(429 | 500 | 503 | 504));
-            ensure!(again, "the watch was told: {event}");
+            let is_retryable = matches!(status["code"].as_u64(), Some(429 | 500 | 503 | 504));
+            ensure!(is_retryable, "the watch was told: {event}");
             Ok(None)
         }
     }

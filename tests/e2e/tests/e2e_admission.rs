@@ -20,9 +20,9 @@ use serde_json::{Value, json};
 
 const UP: [&str; 5] = ["--servers", "3", "--nodes", "0", "--no-sample"];
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// What is registered holds on every server within this.
-const IN_FORCE: Duration = Duration::from_secs(1);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SERVICE: &str = "hook.default.svc";
 
 /// A webhook outside the cluster's machines, where they reach the machine that they are all on.
@@ -55,7 +55,7 @@ impl Webhook {
             for stream in listener.incoming().flatten() {
                 let config = config.clone();
                 thread::spawn(move || {
-                    if let Err(error) = converse(config, stream) {
+                    if let Err(error) = handle_review(config, stream) {
                         println!("the webhook: {error:#}");
                     }
                 });
@@ -82,8 +82,8 @@ impl Webhook {
 }
 
 /// One question and its answer.
-fn converse(config: Arc<ServerConfig>, stream: TcpStream) -> Result<()> {
-    stream.set_read_timeout(Some(PATIENCE))?;
+fn handle_review(config: Arc<ServerConfig>, stream: TcpStream) -> Result<()> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut stream = BufReader::new(StreamOwned::new(ServerConnection::new(config)?, stream));
     let (mut path, mut length) = (String::new(), 0);
     loop {
@@ -104,31 +104,31 @@ fn converse(config: Arc<ServerConfig>, stream: TcpStream) -> Result<()> {
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body)?;
-    let question: Value = serde_json::from_slice(&body)?;
+    let review: Value = serde_json::from_slice(&body)?;
     let mut response = match path.split('?').next() {
-        Some("/change") => changed(),
-        _ => judged(&question["request"]["object"]),
+        Some("/change") => mutation_response(),
+        _ => validation_response(&review["request"]["object"]),
     };
-    response["uid"] = question["request"]["uid"].clone();
-    let answer = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
-    let answer = answer.to_string();
+    response["uid"] = review["request"]["uid"].clone();
+    let reply = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response});
+    let reply = reply.to_string();
     let stream = stream.get_mut();
     write!(
         stream,
-        "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{answer}",
-        answer.len()
+        "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{reply}",
+        reply.len()
     )?;
     stream.conn.send_close_notify();
     stream.flush()?;
     Ok(())
 }
 
-fn changed() -> Value {
+fn mutation_response() -> Value {
     let steps = json!([{"op": "add", "path": "/metadata/annotations", "value": {"example.com/seen": "yes"}}]);
     json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(steps.to_string())})
 }
 
-fn judged(pod: &Value) -> Value {
+fn validation_response(pod: &Value) -> Value {
     match pod["metadata"]["name"] == "bad" {
         true => json!({"allowed": false, "status": {"message": "no bad pods", "code": 403}}),
         false => json!({"allowed": true, "warnings": ["pods are seen"]}),
@@ -136,7 +136,7 @@ fn judged(pod: &Value) -> Value {
 }
 
 #[test]
-fn writes_are_held_against_what_users_register() -> Result<()> {
+fn webhooks_and_policies_are_enforced() -> Result<()> {
     let cluster = Cluster::up(&UP)?;
     all(&cluster).with_context(|| cluster.logs())?;
     cluster.down()
@@ -145,11 +145,11 @@ fn writes_are_held_against_what_users_register() -> Result<()> {
 #[test]
 #[ignore = "the same once more, in a cluster of IPv6"]
 fn webhooks_are_reached_over_ipv6() -> Result<()> {
-    let ranges = [
+    let cidrs = [
         ("TRIREME_CLUSTER_CIDR", "fd42::/56"),
         ("TRIREME_SERVICE_CIDR", "fd43::/112"),
     ];
-    let cluster = Cluster::up_with(&UP, &ranges)?;
+    let cluster = Cluster::up_with(&UP, &cidrs)?;
     webhooks(&cluster).with_context(|| cluster.logs())?;
     cluster.down()
 }
@@ -162,8 +162,8 @@ fn all(cluster: &Cluster) -> Result<()> {
 fn webhooks(cluster: &Cluster) -> Result<()> {
     let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
     let webhook = Webhook::start(cluster)?;
-    changes(&new, &old, &webhook)?;
-    checks(&new, &webhook)
+    check_mutation(&new, &old, &webhook)?;
+    check_validation(&new, &webhook)
 }
 
 fn run(kubectl: &Kubectl, name: &str) -> Result<std::process::Output> {
@@ -171,7 +171,7 @@ fn run(kubectl: &Kubectl, name: &str) -> Result<std::process::Output> {
 }
 
 /// A pod that a webhook behind a Service has changed, and one that the cluster's own controllers have made.
-fn changes(new: &Kubectl, old: &Kubectl, webhook: &Webhook) -> Result<()> {
+fn check_mutation(new: &Kubectl, old: &Kubectl, webhook: &Webhook) -> Result<()> {
     let (address, port) = (webhook.address.ip(), webhook.address.port());
     let family = if address.is_ipv6() { "IPv6" } else { "IPv4" };
     new.apply(&format!(
@@ -205,7 +205,7 @@ ports: [{{name: https, port: {port}}}]
         "many",
         "--image=trireme.local/hello",
     ])?;
-    eventually("the deployment's pod is changed, too", PATIENCE, || {
+    eventually("the deployment's pod is changed, too", TIMEOUT, || {
         let pods = new.json(&["get", "pods", "-l", "app=many"])?;
         ensure!(
             pods["items"]
@@ -218,18 +218,18 @@ ports: [{{name: https, port: {port}}}]
     Ok(())
 }
 
-fn checks(kubectl: &Kubectl, webhook: &Webhook) -> Result<()> {
+fn check_validation(kubectl: &Kubectl, webhook: &Webhook) -> Result<()> {
     let client = json!({"url": format!("https://{}/check", webhook.address)});
     let kind = "ValidatingWebhookConfiguration";
     kubectl.apply(&webhook.configuration(kind, "/check", &client))?;
-    let refused = kubectl.fails(&["run", "bad", "--image=trireme.local/hello"])?;
-    let told = "admission webhook \"check.example.com\" denied the request: no bad pods";
-    ensure!(refused.contains(told), "{refused}");
+    let error = kubectl.fails(&["run", "bad", "--image=trireme.local/hello"])?;
+    let expected = "admission webhook \"check.example.com\" denied the request: no bad pods";
+    ensure!(error.contains(expected), "{error}");
     let output = run(kubectl, "good")?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
-        output.status.success() && said.contains("Warning: pods are seen"),
-        "{said}"
+        output.status.success() && stderr.contains("Warning: pods are seen"),
+        "{stderr}"
     );
     Ok(())
 }
@@ -254,7 +254,7 @@ metadata: {name: few}
 spec: {policyName: few, validationActions: [Deny]}
 ",
     )?;
-    let told =
+    let expected =
         "ValidatingAdmissionPolicy 'few' with binding 'few' denied request: at most 3, not 5";
     for server in SERVERS {
         let address = cluster.machine(server)?["address"].clone();
@@ -269,9 +269,9 @@ spec: {policyName: few, validationActions: [Deny]}
             "--image=trireme.local/hello",
             "--dry-run=server",
         ];
-        let (_, took) = eventually("the policy is in force", IN_FORCE, || {
-            let refused = kubectl.fails(&arguments)?;
-            ensure!(refused.contains(told), "{refused}");
+        let (_, took) = eventually("the policy is in force", PROPAGATION_TIMEOUT, || {
+            let error = kubectl.fails(&arguments)?;
+            ensure!(error.contains(expected), "{error}");
             Ok(())
         })?;
         println!("in force at {server} after {took:?}");

@@ -14,7 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const CONDITION: &str = "mesh.trireme.io/Ambient";
 const LABEL: &str = "istio.io/dataplane-mode";
 const NODES: [&str; 2] = ["node-1", "node-2"];
@@ -70,8 +70,8 @@ fn text(value: &Value) -> Result<&str> {
         .with_context(|| format!("{value} is no text"))
 }
 
-fn soon<T>(what: &str, look: impl FnMut() -> Result<T>) -> Result<T> {
-    Ok(eventually(what, PATIENCE, look)?.0)
+fn wait_for<T>(what: &str, check: impl FnMut() -> Result<T>) -> Result<T> {
+    Ok(eventually(what, TIMEOUT, check)?.0)
 }
 
 struct Mesh {
@@ -93,13 +93,13 @@ impl Mesh {
         Ok(command)
     }
 
-    fn prints(&self, line: &str, words: &[&str]) -> Result<()> {
-        soon(line, || {
+    fn prints(&self, line: &str, args: &[&str]) -> Result<()> {
+        wait_for(line, || {
             let output = self.trireme(line)?.output()?;
             let printed = String::from_utf8_lossy(&output.stdout);
             ensure!(
-                words.iter().all(|it| printed.contains(it)),
-                "{words:?}: {output:?}"
+                args.iter().all(|it| printed.contains(it)),
+                "{args:?}: {output:?}"
             );
             Ok(())
         })
@@ -119,7 +119,7 @@ impl Mesh {
     }
 
     /// Asks a port of the pod from inside, as `kubectl port-forward` does.
-    fn ask(&self, pod: &Value, port: u16, path: &str) -> Result<Response> {
+    fn request(&self, pod: &Value, port: u16, path: &str) -> Result<Response> {
         let networks = self.data_of(text(&pod["spec"]["nodeName"])?).join("netns");
         let network = networks.join(text(&pod["metadata"]["uid"])?);
         let address = SocketAddr::from(([127, 0, 0, 1], port));
@@ -128,46 +128,46 @@ impl Mesh {
 
     /// Has one application call another, which answers the headers that it got.
     fn call(&self, from: &Value, App(name, namespace): App) -> Result<Response> {
-        self.ask(from, 8080, &format!("/call/{name}.{namespace}/headers"))
+        self.request(from, 8080, &format!("/call/{name}.{namespace}/headers"))
     }
 
-    fn comes_to(
+    fn expect_call(
         &self,
         from: App,
         to: App,
         how: &str,
-        is_so: impl Fn(&Response) -> bool,
+        predicate: impl Fn(&Response) -> bool,
     ) -> Result<()> {
         let pod = self.pod(from)?;
-        soon(&format!("{} calls {} {how}", from.0, to.0), || {
-            let answer = self.call(&pod, to)?;
-            ensure!(is_so(&answer), "{answer:?}");
+        wait_for(&format!("{} calls {} {how}", from.0, to.0), || {
+            let response = self.call(&pod, to)?;
+            ensure!(predicate(&response), "{response:?}");
             Ok(())
         })
     }
 
     /// The server's proxy tells the application both ends of mutual TLS.
-    fn is_mutual(&self, from: App, to: App) -> Result<()> {
+    fn expect_mtls(&self, from: App, to: App) -> Result<()> {
         let identity =
             |App(name, namespace)| format!("spiffe://cluster.local/ns/{namespace}/sa/{name}");
         let ends = [
             format!("URI={}", identity(from)),
             format!("By={}", identity(to)),
         ];
-        self.comes_to(from, to, "by mutual TLS", |it| {
+        self.expect_call(from, to, "by mutual TLS", |it| {
             it.status == 200 && ends.iter().all(|end| it.body.contains(end))
         })
     }
 
-    fn is_plain(&self, from: App, to: App) -> Result<()> {
-        self.comes_to(from, to, "in the clear", |it| {
+    fn expect_plaintext(&self, from: App, to: App) -> Result<()> {
+        self.expect_call(from, to, "in the clear", |it| {
             it.status == 200 && !it.body.contains("spiffe://")
         })
     }
 
     /// Waits until the pod's condition is so; answers the pod.
-    fn stands(&self, app: App, status: Option<&str>) -> Result<Value> {
-        soon(&format!("{}'s condition is {status:?}", app.0), || {
+    fn wait_for_condition(&self, app: App, status: Option<&str>) -> Result<Value> {
+        wait_for(&format!("{}'s condition is {status:?}", app.0), || {
             let pod = self.pod(app)?;
             ensure!(
                 condition(&pod, CONDITION)["status"].as_str() == status,
@@ -182,17 +182,17 @@ impl Mesh {
     fn proxy(&self, node: &str) -> Option<i32> {
         let directory = self.data_of(node).join("mesh");
         let pid = std::fs::read_to_string(directory.join("proxy.pid")).ok()?;
-        let words = std::fs::read_to_string(format!("/proc/{}/cmdline", pid.trim())).ok()?;
+        let args = std::fs::read_to_string(format!("/proc/{}/cmdline", pid.trim())).ok()?;
         pid.trim()
             .parse()
             .ok()
-            .filter(|_| words.contains(&*directory.to_string_lossy()))
+            .filter(|_| args.contains(&*directory.to_string_lossy()))
     }
 
     fn kill_proxy(&self, node: &str) -> Result<()> {
         let pid = self.proxy(node).context("no proxy runs")?;
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
-        soon("the proxy has ended", || {
+        wait_for("the proxy has ended", || {
             let threads = std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
             ensure!(self.proxy(node) != Some(pid) && threads <= 1, "it runs");
             Ok(())
@@ -243,14 +243,14 @@ fn start(mesh: &Mesh) -> Result<()> {
             && warned.contains("excludeInboundPorts]: has no effect without a sidecar"),
         "{warned}"
     );
-    for (app, is_served) in [
+    for (app, is_enrolled) in [
         (CALLER, true),
         (WEB, true),
         (OUTSIDER, false),
         (SIDE, false),
         (LATE, false),
     ] {
-        let pod = soon(&format!("{} is ready", app.0), || {
+        let pod = wait_for(&format!("{} is ready", app.0), || {
             let pod = mesh.pod(app)?;
             ensure!(
                 condition(&pod, "Ready")["status"] == "True",
@@ -260,11 +260,11 @@ fn start(mesh: &Mesh) -> Result<()> {
             Ok(pod)
         })?;
         ensure!(
-            (condition(&pod, CONDITION)["status"] == "True") == is_served,
+            (condition(&pod, CONDITION)["status"] == "True") == is_enrolled,
             "{pod}"
         );
         ensure!(
-            !is_served || !pod["spec"].to_string().contains("istio"),
+            !is_enrolled || !pod["spec"].to_string().contains("istio"),
             "{pod}"
         );
     }
@@ -275,16 +275,16 @@ fn start(mesh: &Mesh) -> Result<()> {
 }
 
 fn identities(mesh: &Mesh) -> Result<()> {
-    mesh.is_mutual(CALLER, WEB)?;
-    mesh.is_mutual(SIDE, WEB)?;
-    mesh.is_mutual(CALLER, SIDE)?;
-    mesh.is_plain(OUTSIDER, WEB)?;
-    mesh.is_plain(CALLER, OUTSIDER)?;
-    let asked = format!(
+    mesh.expect_mtls(CALLER, WEB)?;
+    mesh.expect_mtls(SIDE, WEB)?;
+    mesh.expect_mtls(CALLER, SIDE)?;
+    mesh.expect_plaintext(OUTSIDER, WEB)?;
+    mesh.expect_plaintext(CALLER, OUTSIDER)?;
+    let command = format!(
         "mesh identity -n shop pod/{}",
         text(&mesh.pod(WEB)?["metadata"]["name"])?
     );
-    mesh.prints(&asked, &["spiffe://cluster.local/ns/shop/sa/web"])
+    mesh.prints(&command, &["spiffe://cluster.local/ns/shop/sa/web"])
 }
 
 fn policies(mesh: &Mesh) -> Result<()> {
@@ -294,7 +294,7 @@ kind: PeerAuthentication
 metadata: {name: strict, namespace: shop}
 spec: {mtls: {mode: STRICT}}",
     )?;
-    mesh.comes_to(OUTSIDER, WEB, "in vain", |it| it.status == 502)?;
+    mesh.expect_call(OUTSIDER, WEB, "in vain", |it| it.status == 502)?;
     mesh.kubectl.apply(
         "apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
@@ -303,8 +303,8 @@ spec:
   selector: {matchLabels: {app: web}}
   rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/caller]}}]}]",
     )?;
-    mesh.comes_to(SIDE, WEB, "and is refused", |it| it.status == 403)?;
-    mesh.is_mutual(CALLER, WEB)?;
+    mesh.expect_call(SIDE, WEB, "and is refused", |it| it.status == 403)?;
+    mesh.expect_mtls(CALLER, WEB)?;
     mesh.prints(
         "explain route -n sidecars --from deploy/side --to http://web.shop/",
         &["=> 403", "callers"],
@@ -324,8 +324,8 @@ fn telemetry(mesh: &Mesh) -> Result<()> {
             "destination_workload=\"web\"".to_owned(),
             format!("response_code=\"{code}\""),
         ];
-        soon(&format!("requests with {labels:?} are counted"), || {
-            let metrics = mesh.ask(pod, 15090, "/stats/prometheus")?.body;
+        wait_for(&format!("requests with {labels:?} are counted"), || {
+            let metrics = mesh.request(pod, 15090, "/stats/prometheus")?.body;
             let mut requests = metrics
                 .lines()
                 .filter(|it| it.starts_with("istio_requests_total"));
@@ -338,7 +338,7 @@ fn telemetry(mesh: &Mesh) -> Result<()> {
     }
     let mut tap = mesh.trireme("mesh tap -n shop deploy/web --count 1")?;
     let mut tap = tap.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-    let seen = soon("a tap sees a request", || {
+    let seen = wait_for("a tap sees a request", || {
         mesh.call(&caller, WEB)?;
         tap.try_wait()?.context("it waits")
     });
@@ -353,8 +353,8 @@ fn telemetry(mesh: &Mesh) -> Result<()> {
 }
 
 fn no_start_without_the_proxy(mesh: &Mesh) -> Result<()> {
-    let pod = soon("the condition says what holds the pod up", || {
-        let pod = mesh.stands(CUT_OFF, Some("False"))?;
+    let pod = wait_for("the condition says what holds the pod up", || {
+        let pod = mesh.wait_for_condition(CUT_OFF, Some("False"))?;
         ensure!(
             text(&condition(&pod, CONDITION)["message"])?.contains("network policy"),
             "{pod}"
@@ -373,16 +373,16 @@ fn no_start_without_the_proxy(mesh: &Mesh) -> Result<()> {
 /// The next agent finds the proxy, and gives it a pod that is labelled meanwhile.
 fn killed_agent(mesh: &Mesh) -> Result<()> {
     let proxy = mesh.proxy("node-2");
-    mesh.is_plain(CALLER, LATE)?;
-    let words = mesh.cluster.end("node-2", Signal::SIGKILL)?;
-    mesh.is_mutual(CALLER, WEB)?;
+    mesh.expect_plaintext(CALLER, LATE)?;
+    let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
+    mesh.expect_mtls(CALLER, WEB)?;
     mesh.kubectl(&format!("label pods -l app=late {LABEL}=ambient"))?;
     // The label alone tells no client to speak TLS.
-    mesh.is_plain(CALLER, LATE)?;
+    mesh.expect_plaintext(CALLER, LATE)?;
     mesh.cluster
-        .go_on("node-2", &e2e::cluster::trireme()?, &words)?;
-    mesh.is_mutual(CALLER, LATE)?;
-    mesh.is_mutual(LATE, SIDE)?;
+        .start_machine("node-2", &e2e::cluster::trireme()?, &args)?;
+    mesh.expect_mtls(CALLER, LATE)?;
+    mesh.expect_mtls(LATE, SIDE)?;
     ensure!(
         proxy.is_some() && mesh.proxy("node-2") == proxy,
         "another proxy"
@@ -394,20 +394,20 @@ fn killed_agent(mesh: &Mesh) -> Result<()> {
 
 fn killed_proxy(mesh: &Mesh) -> Result<()> {
     mesh.kill_proxy("node-2")?;
-    mesh.is_mutual(CALLER, WEB)?;
-    mesh.is_mutual(CALLER, LATE)?;
+    mesh.expect_mtls(CALLER, WEB)?;
+    mesh.expect_mtls(CALLER, LATE)?;
     // Without an agent it stays away: what passed in the clear a moment ago does not pass now.
     let (outsider, late) = (mesh.pod(OUTSIDER)?, mesh.pod(LATE)?);
-    let words = mesh.cluster.end("node-2", Signal::SIGKILL)?;
+    let args = mesh.cluster.stop_machine("node-2", Signal::SIGKILL)?;
     // By addresses: names are answered by the agent.
     let both_ways = || {
         let call = |from, to: &Value| {
             let path = format!("/call/{}:8080/", text(&to["status"]["podIP"])?);
-            anyhow::Ok(mesh.ask(from, 8080, &path)?.status)
+            anyhow::Ok(mesh.request(from, 8080, &path)?.status)
         };
         anyhow::Ok([call(&outsider, &late)?, call(&late, &outsider)?])
     };
-    soon("both ways are open", || {
+    wait_for("both ways are open", || {
         let codes = both_ways()?;
         ensure!(codes == [200; 2], "{codes:?}");
         Ok(())
@@ -416,13 +416,13 @@ fn killed_proxy(mesh: &Mesh) -> Result<()> {
     let codes = both_ways()?;
     ensure!(codes == [502; 2], "without a proxy: {codes:?}");
     mesh.cluster
-        .go_on("node-2", &e2e::cluster::trireme()?, &words)?;
-    mesh.is_mutual(CALLER, LATE)
+        .start_machine("node-2", &e2e::cluster::trireme()?, &args)?;
+    mesh.expect_mtls(CALLER, LATE)
 }
 
-fn leaving(mesh: &Mesh) -> Result<()> {
+fn unenrollment(mesh: &Mesh) -> Result<()> {
     let is_without_proxy = |node: &str| {
-        soon(&format!("{node} has no proxy"), || {
+        wait_for(&format!("{node} has no proxy"), || {
             let orders = std::fs::read_dir(mesh.data_of(node).join("mesh/pods"))?.count();
             ensure!(
                 orders == 0 && mesh.proxy(node).is_none(),
@@ -432,17 +432,17 @@ fn leaving(mesh: &Mesh) -> Result<()> {
         })
     };
     mesh.kubectl(&format!("label pods -l app=late {LABEL}-"))?;
-    mesh.stands(LATE, None)?;
-    mesh.is_plain(CALLER, LATE)?;
+    mesh.wait_for_condition(LATE, None)?;
+    mesh.expect_plaintext(CALLER, LATE)?;
     mesh.kubectl("-n shop delete deployment caller --wait=false")?;
     is_without_proxy("node-1")?;
     mesh.kubectl(&format!("label namespace shop {LABEL}-"))?;
     is_without_proxy("node-2")?;
     for app in [OUTSIDER, SIDE, LATE] {
-        mesh.is_plain(app, WEB)?;
+        mesh.expect_plaintext(app, WEB)?;
     }
     mesh.kubectl(&format!("label namespace shop {LABEL}=ambient"))?;
-    mesh.comes_to(SIDE, WEB, "and is refused again", |it| it.status == 403)?;
+    mesh.expect_call(SIDE, WEB, "and is refused again", |it| it.status == 403)?;
     // Their probes have asked the applications all the time.
     for app in [WEB, LATE] {
         let status = &mesh.pod(app)?["status"];
@@ -455,7 +455,7 @@ fn leaving(mesh: &Mesh) -> Result<()> {
 }
 
 #[test]
-fn a_label_puts_pods_into_the_mesh() -> Result<()> {
+fn label_enrolls_pods_in_ambient_mesh() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--no-sample"])?;
     let kubectl = cluster.kubectl("1.37")?;
     let mesh = Mesh { cluster, kubectl };
@@ -467,7 +467,7 @@ fn a_label_puts_pods_into_the_mesh() -> Result<()> {
         ("no start without the proxy", no_start_without_the_proxy),
         ("killed agent", killed_agent),
         ("killed proxy", killed_proxy),
-        ("leaving", leaving),
+        ("leaving", unenrollment),
     ] {
         let began = Instant::now();
         part(&mesh).with_context(|| format!("{name}\n{}", mesh.logs()))?;
@@ -503,22 +503,25 @@ fn tokens(mesh: &Mesh) -> Result<Vec<String>> {
     Ok(all)
 }
 
-fn is_believed(mesh: &Mesh, token: &str) -> Result<bool> {
+fn is_token_valid(mesh: &Mesh, token: &str) -> Result<bool> {
     let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview",
         "spec": {"token": token, "audiences": ["istio-ca"]}});
-    let words = ["create", "-o", "json", "-f", "-"];
-    let output = mesh.kubectl.with_input(&words, &review.to_string())?;
-    let answer: Value =
+    let args = ["create", "-o", "json", "-f", "-"];
+    let output = mesh.kubectl.with_input(&args, &review.to_string())?;
+    let response: Value =
         serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
-    Ok(answer["status"]["authenticated"] == true)
+    Ok(response["status"]["authenticated"] == true)
 }
 
 /// `set_clock` lets more than a token's life pass, for all but the proxies. Certificates must be short already.
-fn ended_tokens(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Result<()> {
-    let all_are = |good: bool, tokens: &[String]| {
+fn token_renewal(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Result<()> {
+    let all_are = |valid: bool, tokens: &[String]| {
         ensure!(tokens.len() == 2, "{} pods are served", tokens.len());
         for token in tokens {
-            ensure!(is_believed(mesh, token)? == good, "a token is not {good}");
+            ensure!(
+                is_token_valid(mesh, token)? == valid,
+                "a token is not {valid}"
+            );
         }
         Ok(())
     };
@@ -526,11 +529,11 @@ fn ended_tokens(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Res
     all_are(true, &first)?;
     let before = certificates(mesh)?;
     set_clock()?;
-    soon("the first tokens have ended", || all_are(false, &first))?;
-    soon("the proxies have new ones", || {
+    wait_for("the first tokens have ended", || all_are(false, &first))?;
+    wait_for("the proxies have new ones", || {
         all_are(true, &tokens(mesh)?)
     })?;
-    soon("they get certificates by them", || {
+    wait_for("they get certificates by them", || {
         for (now, before) in certificates(mesh)?.iter().zip(&before) {
             let begins = text(&now["chain"][0]["valid_from"])?;
             let ended = text(&before["chain"][0]["expiration_time"])?;
@@ -539,11 +542,11 @@ fn ended_tokens(mesh: &Mesh, set_clock: impl Fn() -> std::io::Result<()>) -> Res
         Ok(())
     })?;
     // By the proxies' clocks those begin in half a day.
-    mesh.comes_to(CALLER, WEB, "in vain", |it| it.status == 503)
+    mesh.expect_call(CALLER, WEB, "in vain", |it| it.status == 503)
 }
 
 /// Makes certificates short, and gives every request a handshake of its own.
-fn new_root(mesh: &Mesh) -> Result<()> {
+fn root_rotation(mesh: &Mesh) -> Result<()> {
     let old = certificates(mesh)?;
     mesh.kubectl.apply(
         "apiVersion: v1
@@ -561,12 +564,12 @@ kind: DestinationRule
 metadata: {name: web, namespace: shop}
 spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnection: 1}}}}",
     )?;
-    mesh.is_mutual(CALLER, WEB)?;
+    mesh.expect_mtls(CALLER, WEB)?;
     mesh.kubectl("-n istio-system annotate secret istio-ca-secret mesh.trireme.io/rotate=now")?;
     let (caller, mut lost) = (mesh.pod(CALLER)?, Vec::new());
-    eventually("only a new root is believed", 4 * PATIENCE, || {
-        let answers = (0..4).map(|_| mesh.call(&caller, WEB));
-        lost.extend(answers.filter(|it| !it.as_ref().is_ok_and(|it| it.status == 200)));
+    eventually("only a new root is believed", 4 * TIMEOUT, || {
+        let responses = (0..4).map(|_| mesh.call(&caller, WEB));
+        lost.extend(responses.filter(|it| !it.as_ref().is_ok_and(|it| it.status == 200)));
         for (now, old) in certificates(mesh)?.iter().zip(&old) {
             let roots = &now["roots"];
             ensure!(
@@ -579,14 +582,14 @@ spec: {host: web, trafficPolicy: {connectionPool: {http: {maxRequestsPerConnecti
         Ok(())
     })?;
     ensure!(lost.is_empty(), "{lost:?}");
-    mesh.is_mutual(CALLER, WEB)
+    mesh.expect_mtls(CALLER, WEB)
 }
 
 /// The clocks of server and agents are five minutes ahead of the proxies', which get nothing of their environment, and then
 /// thirteen hours.
 #[test]
 #[ignore = "waits for tokens and certificates to be renewed"]
-fn pods_outlive_their_tokens_and_a_root_while_clocks_are_apart() -> Result<()> {
+fn pods_survive_token_expiry_and_root_rotation_with_clock_skew() -> Result<()> {
     ensure!(
         std::fs::exists(FAKETIME)?,
         "scripts/setup.sh test installs {FAKETIME}"
@@ -614,11 +617,11 @@ fn pods_outlive_their_tokens_and_a_root_while_clocks_are_apart() -> Result<()> {
         items.extend(manifests(WEB, "node-2", |_| {}));
         let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
         mesh.kubectl.apply(&list.to_string())?;
-        mesh.stands(CALLER, Some("True"))?;
-        mesh.is_mutual(CALLER, WEB)?;
+        mesh.wait_for_condition(CALLER, Some("True"))?;
+        mesh.expect_mtls(CALLER, WEB)?;
         let proxies = NODES.map(|node| mesh.proxy(node));
-        new_root(&mesh)?;
-        ended_tokens(&mesh, || set_clock(b"+780m"))?;
+        root_rotation(&mesh)?;
+        token_renewal(&mesh, || set_clock(b"+780m"))?;
         ensure!(
             NODES.map(|node| mesh.proxy(node)) == proxies,
             "other proxies"

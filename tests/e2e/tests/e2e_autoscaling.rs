@@ -6,8 +6,8 @@ use anyhow::{Context, Result, ensure};
 use e2e::rest::Credential;
 use e2e::{Cluster, Kubectl, Registry, Rest, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const LIMIT: &str = "--timeout=60s";
+const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT_FLAG: &str = "--timeout=60s";
 const KUBECTL: &str = "1.37";
 /// A pod may use four times as much as it asks for.
 const BUSY: &str = "apiVersion: apps/v1
@@ -27,7 +27,7 @@ spec:
 ";
 
 #[test]
-fn a_busy_pod_is_seen_and_gets_company() -> Result<()> {
+fn busy_pod_is_measured_and_autoscaled() -> Result<()> {
     let registry = Registry::start(46, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
     let mirrors = registry.scratch_file(
@@ -51,10 +51,10 @@ fn a_busy_pod_is_seen_and_gets_company() -> Result<()> {
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
         kubectl.apply(&BUSY.replace("IMAGE", &image))?;
-        kubectl.ok(&["rollout", "status", "deployment/busy", LIMIT])?;
-        tops(&kubectl)?;
-        scrapes(&cluster, &kubectl)?;
-        scales(&kubectl)
+        kubectl.ok(&["rollout", "status", "deployment/busy", TIMEOUT_FLAG])?;
+        check_top(&kubectl)?;
+        check_scraping(&cluster, &kubectl)?;
+        check_scaling(&kubectl)
     };
     all().with_context(|| cluster.logs())?;
     cluster.down()
@@ -68,8 +68,8 @@ fn amount(table: &str, column: usize, unit: &str) -> Result<u64> {
     number.parse().with_context(|| format!("{cell} in {table}"))
 }
 
-fn tops(kubectl: &Kubectl) -> Result<()> {
-    eventually("the busy pod shows", PATIENCE, || {
+fn check_top(kubectl: &Kubectl) -> Result<()> {
+    eventually("the busy pod shows", TIMEOUT, || {
         let pods = kubectl.ok(&["top", "pods", "--containers", "--no-headers"])?;
         ensure!(pods.lines().count() == 1, "{pods}");
         ensure!(amount(&pods, 2, "m")? >= 100, "{pods}");
@@ -79,16 +79,16 @@ fn tops(kubectl: &Kubectl) -> Result<()> {
     ensure!(nodes.lines().count() == 1, "{nodes}");
     ensure!(amount(&nodes, 1, "m")? >= 100, "{nodes}");
     ensure!(amount(&nodes, 3, "Mi")? > 0, "{nodes}");
-    let shown = kubectl.ok(&["get", "pods.metrics.k8s.io", "-l", "app=busy"])?;
+    let output = kubectl.ok(&["get", "pods.metrics.k8s.io", "-l", "app=busy"])?;
     ensure!(
-        shown.contains("WINDOW") && shown.contains("busy-"),
-        "{shown}"
+        output.contains("WINDOW") && output.contains("busy-"),
+        "{output}"
     );
     Ok(())
 }
 
 /// A program that a role allows it reads the node's series.
-fn scrapes(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
+fn check_scraping(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let names = kubectl.ok(&["get", "nodes", "-o", "name"])?;
     let node = names.trim().trim_start_matches("node/");
     let path = format!("/api/v1/nodes/{node}/proxy/metrics/resource");
@@ -108,8 +108,8 @@ fn scrapes(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         ..admin.with(Credential::Token(token.trim().to_owned()))
     };
     // A refusal counts for a while, so it is another page that is refused.
-    let refused = agent.send("GET", "/stats/summary", "", b"")?;
-    ensure!(refused.code == 403, "{} {}", refused.code, refused.text);
+    let denied = agent.send("GET", "/stats/summary", "", b"")?;
+    ensure!(denied.code == 403, "{} {}", denied.code, denied.text);
     let role = [
         "create",
         "clusterrole",
@@ -137,10 +137,10 @@ fn scrapes(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn scales(kubectl: &Kubectl) -> Result<()> {
+fn check_scaling(kubectl: &Kubectl) -> Result<()> {
     let size = ["--cpu=50%", "--min=1", "--max=3"];
     kubectl.ok(&[&["autoscale", "deployment", "busy"][..], &size].concat())?;
-    eventually("there are as many as there may be", PATIENCE, || {
+    eventually("there are as many as there may be", TIMEOUT, || {
         let deployment = kubectl.json(&["get", "deployment", "busy"])?;
         let ready = &deployment["status"]["readyReplicas"];
         ensure!(
@@ -150,14 +150,14 @@ fn scales(kubectl: &Kubectl) -> Result<()> {
         );
         Ok(())
     })?;
-    let told = kubectl.ok(&["describe", "hpa", "busy"])?;
+    let description = kubectl.ok(&["describe", "hpa", "busy"])?;
     for part in ["SuccessfulRescale", "TooManyReplicas", "ValidMetricFound"] {
-        ensure!(told.contains(part), "{part} in {told}");
+        ensure!(description.contains(part), "{part} in {description}");
     }
-    let shown = kubectl.ok(&["get", "hpa", "busy", "--no-headers"])?;
+    let output = kubectl.ok(&["get", "hpa", "busy", "--no-headers"])?;
     ensure!(
-        shown.contains("cpu: ") && shown.contains("%/50%"),
-        "{shown}"
+        output.contains("cpu: ") && output.contains("%/50%"),
+        "{output}"
     );
     Ok(())
 }

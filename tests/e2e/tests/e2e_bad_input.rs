@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use e2e::certificate::Authority;
+use e2e::certificate::TestCa;
 use e2e::kubectl::VERSIONS;
 use e2e::rest::Credential;
 use e2e::{Cluster, Kubectl, Rest, eventually};
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
@@ -30,7 +30,7 @@ struct Table {
     rest: Rest,
     collections: Vec<String>,
     rows: Vec<(String, String, String)>,
-    wrong: Vec<String>,
+    failures: Vec<String>,
 }
 
 impl Table {
@@ -42,12 +42,12 @@ impl Table {
         case: impl FnOnce() -> Result<String>,
     ) -> Result<()> {
         let before = versions(&self.rest, &self.collections)?;
-        let refused = case();
+        let outcome = case();
         let after = versions(&self.rest, &self.collections)?;
-        let seen = match refused {
+        let seen = match outcome {
             Ok(seen) => seen,
             Err(error) => {
-                self.wrong.push(format!("{client}, {name}: {error:#}"));
+                self.failures.push(format!("{client}, {name}: {error:#}"));
                 "WRONG".to_owned()
             }
         };
@@ -56,7 +56,7 @@ impl Table {
                 .iter()
                 .filter(|(key, version)| before.get(*key) != Some(*version))
                 .collect();
-            self.wrong
+            self.failures
                 .push(format!("{client}, {name}: changed {changed:?}"));
         }
         self.rows.push((client.to_owned(), name.to_owned(), seen));
@@ -64,9 +64,9 @@ impl Table {
     }
 
     /// What kept a group of cases from its end is one fault among the others.
-    fn note(&mut self, done: Result<()>) {
+    fn record_error(&mut self, done: Result<()>) {
         if let Err(error) = done {
-            self.wrong.push(format!("{error:#}"));
+            self.failures.push(format!("{error:#}"));
         }
     }
 
@@ -75,8 +75,8 @@ impl Table {
         for (client, name, seen) in &self.rows {
             println!("{client:<14} {name:<44} {seen}");
         }
-        println!("{} cases, {} wrong", self.rows.len(), self.wrong.len());
-        ensure!(self.wrong.is_empty(), "{}", self.wrong.join("\n"));
+        println!("{} cases, {} wrong", self.rows.len(), self.failures.len());
+        ensure!(self.failures.is_empty(), "{}", self.failures.join("\n"));
         Ok(())
     }
 }
@@ -121,7 +121,7 @@ fn versions(rest: &Rest, collections: &[String]) -> Result<BTreeMap<String, Stri
 }
 
 #[test]
-fn bad_input_is_refused_as_kubernetes_does_and_changes_nothing() -> Result<()> {
+fn invalid_input_is_rejected_like_kubernetes_without_side_effects() -> Result<()> {
     let cluster = Cluster::up_with(
         &["--servers", "1", "--nodes", "1", "--no-sample"],
         &[HISTORY],
@@ -129,7 +129,7 @@ fn bad_input_is_refused_as_kubernetes_does_and_changes_nothing() -> Result<()> {
     let all = || -> Result<()> {
         let kubectl = cluster.kubectl(VERSIONS[1])?;
         let rest = Rest::of_kubeconfig(kubectl.kubeconfig(), cluster.scratch())?;
-        eventually("the default service account", PATIENCE, || {
+        eventually("the default service account", TIMEOUT, || {
             kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
         kubectl.ok(&["create", "configmap", "there", "--from-literal=key=one"])?;
@@ -137,26 +137,26 @@ fn bad_input_is_refused_as_kubernetes_does_and_changes_nothing() -> Result<()> {
             collections: collections(&rest)?,
             rest: rest.clone(),
             rows: Vec::new(),
-            wrong: Vec::new(),
+            failures: Vec::new(),
         };
         let stale = kubectl.ok(&["get", "configmap", "there", "-o", "json"])?;
         kubectl.ok(&["label", "configmap", "there", "step=two"])?;
         for version in VERSIONS {
-            let by = by_kubectl(&mut table, &cluster.kubectl(version)?, version, &stale);
-            table.note(by);
+            let by = kubectl_cases(&mut table, &cluster.kubectl(version)?, version, &stale);
+            table.record_error(by);
         }
-        let done = raw(&mut table, &rest, &stale);
-        table.note(done);
+        let done = raw_cases(&mut table, &rest, &stale);
+        table.record_error(done);
         let done = limits::rejected(&mut table, &kubectl, &rest);
-        table.note(done);
-        let done = certificates(&mut table, &cluster, &rest);
-        table.note(done);
-        let done = expired(&mut table, &cluster, &rest, &stale);
-        table.note(done);
+        table.record_error(done);
+        let done = credential_cases(&mut table, &cluster, &rest);
+        table.record_error(done);
+        let done = expired_version_cases(&mut table, &cluster, &rest, &stale);
+        table.record_error(done);
         table.finish()?;
         limits::readiness_during_expensive_requests(&rest)?;
         limits::deep_objects_stay_readable(&kubectl, &rest)?;
-        unresolvable(&kubectl)
+        missing_dependency_cases(&kubectl)
     };
     all().with_context(|| cluster.logs())?;
     cluster.down()
@@ -182,7 +182,7 @@ fn pod(name: &str, container: &str, rest: &str) -> String {
 }
 
 /// What kubectl says; the older and the newer word some of it themselves.
-fn by_kubectl(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &str) -> Result<()> {
+fn kubectl_cases(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &str) -> Result<()> {
     let older = version == VERSIONS[0];
     let pick = |one: &'static str, other: &'static str| if older { one } else { other };
     let client = format!("kubectl {version}");
@@ -320,15 +320,15 @@ fn by_kubectl(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &str) 
             vec!["(AlreadyExists)", "configmaps \"there\" already exists"],
         ),
     ];
-    for (name, arguments, input, wanted) in cases {
+    for (name, arguments, input, expected) in cases {
         table.case(&client, name, || {
             let output = kubectl.with_input(arguments, input)?;
             let text = String::from_utf8_lossy(&output.stderr).into_owned();
             ensure!(!output.status.success(), "it was taken");
-            for wanted in &wanted {
-                ensure!(text.contains(wanted), "{wanted:?} is not in {text:?}");
+            for expected in &expected {
+                ensure!(text.contains(expected), "{expected:?} is not in {text:?}");
             }
-            Ok(shown(&text))
+            Ok(first_line(&text))
         })?;
     }
     let by_arguments: [(&str, &[&str], &str); 4] = [
@@ -353,32 +353,32 @@ fn by_kubectl(table: &mut Table, kubectl: &Kubectl, version: &str, stale: &str) 
             "(Forbidden): namespaces \"kube-system\" is forbidden: this namespace may not be deleted",
         ),
     ];
-    for (name, arguments, wanted) in by_arguments {
+    for (name, arguments, expected) in by_arguments {
         table.case(&client, name, || {
             let text = kubectl.fails(arguments)?;
-            ensure!(text.contains(wanted), "{wanted:?} is not in {text:?}");
-            Ok(shown(&text))
+            ensure!(text.contains(expected), "{expected:?} is not in {text:?}");
+            Ok(first_line(&text))
         })?;
     }
     Ok(())
 }
 
 /// The first line, as much of it as a table holds.
-fn shown(text: &str) -> String {
+fn first_line(text: &str) -> String {
     let line = text.lines().next().unwrap_or_default();
     line.chars().take(150).collect()
 }
 
 /// What a refusal must say: code, reason, part of the message, and the field among its causes.
-struct Refusal {
+struct ExpectedError {
     code: u16,
     reason: &'static str,
     message: &'static str,
     field: &'static str,
 }
 
-const fn refusal(code: u16, reason: &'static str, message: &'static str) -> Refusal {
-    Refusal {
+const fn expected_error(code: u16, reason: &'static str, message: &'static str) -> ExpectedError {
+    ExpectedError {
         code,
         reason,
         message,
@@ -386,33 +386,36 @@ const fn refusal(code: u16, reason: &'static str, message: &'static str) -> Refu
     }
 }
 
-const fn invalid(field: &'static str, message: &'static str) -> Refusal {
-    Refusal {
+const fn invalid(field: &'static str, message: &'static str) -> ExpectedError {
+    ExpectedError {
         field,
-        ..refusal(422, "Invalid", message)
+        ..expected_error(422, "Invalid", message)
     }
 }
 
-fn check(answer: &e2e::rest::Answer, wanted: &Refusal) -> Result<String> {
-    let status = answer.json()?;
-    let seen = format!("{} {} {}", answer.code, status["reason"], status["message"]);
-    let right = answer.code == wanted.code
+fn check(response: &e2e::rest::RestResponse, expected: &ExpectedError) -> Result<String> {
+    let status = response.json()?;
+    let seen = format!(
+        "{} {} {}",
+        response.code, status["reason"], status["message"]
+    );
+    let right = response.code == expected.code
         && status["kind"] == "Status"
         && status["status"] == "Failure"
-        && status["code"] == wanted.code
-        && status["reason"] == wanted.reason
+        && status["code"] == expected.code
+        && status["reason"] == expected.reason
         && status["message"]
             .as_str()
-            .is_some_and(|message| message.contains(wanted.message));
-    let named = wanted.field.is_empty()
+            .is_some_and(|message| message.contains(expected.message));
+    let named = expected.field.is_empty()
         || status["details"]["causes"]
             .as_array()
-            .is_some_and(|causes| causes.iter().any(|cause| cause["field"] == wanted.field));
-    ensure!(right && named, "answered {}: {status}", answer.code);
-    Ok(shown(&seen))
+            .is_some_and(|causes| causes.iter().any(|cause| cause["field"] == expected.field));
+    ensure!(right && named, "answered {}: {status}", response.code);
+    Ok(first_line(&seen))
 }
 
-fn raw(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
+fn raw_cases(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
     const JSON: &str = "application/json";
     const YAML: &str = "application/yaml";
     const MERGE: &str = "application/merge-patch+json";
@@ -433,74 +436,74 @@ fn raw(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
     let big = "x".repeat(BIG_BYTES);
     let volume = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "m"}, "spec": {"containers": [
         {"name": "main", "image": "x", "volumeMounts": [{"name": "nothing", "mountPath": "/x"}]}]}});
-    let cases: Vec<(&str, &str, String, &str, String, Refusal)> = vec![
+    let cases: Vec<(&str, &str, String, &str, String, ExpectedError)> = vec![
         ("malformed JSON", "POST", CONFIG_MAPS.into(), JSON, "{\"a\": ".into(),
-            refusal(400, "BadRequest", "json parse error")),
+            expected_error(400, "BadRequest", "json parse error")),
         ("malformed YAML", "POST", CONFIG_MAPS.into(), YAML, "a: [b".into(),
-            refusal(400, "BadRequest", "yaml")),
+            expected_error(400, "BadRequest", "yaml")),
         ("not an object", "POST", CONFIG_MAPS.into(), JSON, "[1]".into(),
-            refusal(400, "BadRequest", "")),
+            expected_error(400, "BadRequest", "")),
         ("media type that is none", "POST", CONFIG_MAPS.into(), "text/plain", "x".into(),
-            refusal(415, "UnsupportedMediaType", "application/json")),
+            expected_error(415, "UnsupportedMediaType", "application/json")),
         ("unknown field", "POST", strict(DEPLOYMENTS), JSON,
             deployment(&|it| it["spec"]["template"]["spec"]["containers"][0]["imag"] = "y".into()),
-            refusal(400, "BadRequest", "unknown field \"spec.template.spec.containers[0].imag\"")),
+            expected_error(400, "BadRequest", "unknown field \"spec.template.spec.containers[0].imag\"")),
         ("unknown field in YAML", "POST", strict(CONFIG_MAPS), YAML,
             "metadata: {name: x}\ndatum: {a: b}\n".into(),
-            refusal(400, "BadRequest", "strict decoding error: unknown field \"datum\"")),
+            expected_error(400, "BadRequest", "strict decoding error: unknown field \"datum\"")),
         ("wrong type", "POST", DEPLOYMENTS.into(), JSON,
             deployment(&|it| it["spec"]["replicas"] = "two".into()),
-            refusal(400, "BadRequest", "spec.replicas of type int32")),
+            expected_error(400, "BadRequest", "spec.replicas of type int32")),
         ("bad name", "POST", CONFIG_MAPS.into(), JSON, config_map("Not_Good", "x"),
             invalid("metadata.name", "metadata.name: Invalid value: \"Not_Good\"")),
         ("missing namespace", "POST", "/api/v1/namespaces/nowhere/configmaps".into(), JSON, config_map("x", "x"),
-            refusal(404, "NotFound", "namespaces \"nowhere\" not found")),
+            expected_error(404, "NotFound", "namespaces \"nowhere\" not found")),
         ("conflicting resourceVersion", "PUT", there.clone(), JSON, stale.into(),
-            refusal(409, "Conflict", "Operation cannot be fulfilled on configmaps \"there\": the object has been modified")),
+            expected_error(409, "Conflict", "Operation cannot be fulfilled on configmaps \"there\": the object has been modified")),
         ("conflicting resourceVersion in a patch", "PATCH", there.clone(), MERGE,
             "{\"metadata\": {\"resourceVersion\": \"1\"}, \"data\": {\"key\": \"two\"}}".into(),
-            refusal(409, "Conflict", "the object has been modified")),
+            expected_error(409, "Conflict", "the object has been modified")),
         ("conflicting resourceVersion in a deletion", "DELETE", there.clone(), JSON,
             "{\"kind\": \"DeleteOptions\", \"apiVersion\": \"v1\", \"preconditions\": {\"resourceVersion\": \"1\"}}".into(),
-            refusal(409, "Conflict", "Precondition failed")),
+            expected_error(409, "Conflict", "Precondition failed")),
         ("oversized object", "POST", CONFIG_MAPS.into(), JSON, config_map("big", &big),
-            refusal(413, "RequestEntityTooLarge", "limit is 1572864")),
+            expected_error(413, "RequestEntityTooLarge", "limit is 1572864")),
         ("mount of a volume that is not named", "POST", PODS.into(), JSON, volume.to_string(),
             invalid("spec.containers[0].volumeMounts[0].name", "Not found: \"nothing\"")),
         ("negative replicas", "POST", DEPLOYMENTS.into(), JSON,
             deployment(&|it| it["spec"]["replicas"] = (-1).into()),
             invalid("spec.replicas", "must be greater than or equal to 0")),
         ("absent object", "PUT", format!("{CONFIG_MAPS}/gone"), JSON, config_map("gone", "x"),
-            refusal(404, "NotFound", "configmaps \"gone\" not found")),
+            expected_error(404, "NotFound", "configmaps \"gone\" not found")),
         ("lease without its version", "PUT",
             "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/node-1".into(), JSON,
             json!({"metadata": {"name": "node-1"}, "spec": {"holderIdentity": "thief"}}).to_string(),
             invalid("metadata.resourceVersion", "must be specified for an update")),
         ("method that is none", "PUT", CONFIG_MAPS.into(), JSON, config_map("x", "x"),
-            refusal(405, "MethodNotAllowed", "")),
+            expected_error(405, "MethodNotAllowed", "")),
         ("unknown resource", "POST", "/api/v1/namespaces/default/widgets".into(), JSON, "{}".into(),
-            refusal(404, "NotFound", "could not find the requested resource")),
+            expected_error(404, "NotFound", "could not find the requested resource")),
         ("dry run of something else", "POST", format!("{CONFIG_MAPS}?dryRun=Some"), JSON, config_map("x", "x"),
-            refusal(422, "Invalid", "dryRun")),
+            expected_error(422, "Invalid", "dryRun")),
     ];
-    for (name, method, path, media_type, body, wanted) in cases {
+    for (name, method, path, media_type, body, expected) in cases {
         table.case("HTTPS", name, || {
             check(
                 &rest.send(method, &path, media_type, body.as_bytes())?,
-                &wanted,
+                &expected,
             )
         })?;
     }
     // A ConfigMap may also grow beyond its own limit by a patch that is within it.
     let half = json!({"data": {"other": "y".repeat(HALF_BYTES)}}).to_string();
-    let answer = rest.send("PATCH", &there, MERGE, half.as_bytes())?;
-    ensure!(answer.code == 200, "half is taken: {}", answer.text);
+    let response = rest.send("PATCH", &there, MERGE, half.as_bytes())?;
+    ensure!(response.code == 200, "half is taken: {}", response.text);
     let other = json!({"data": {"third": "z".repeat(HALF_BYTES)}}).to_string();
     table.case("HTTPS", "object that a patch makes too large", || {
-        let answer = rest.send("PATCH", &there, MERGE, other.as_bytes())?;
+        let response = rest.send("PATCH", &there, MERGE, other.as_bytes())?;
         check(
-            &answer,
-            &refusal(
+            &response,
+            &expected_error(
                 422,
                 "Invalid",
                 "Too long: may not be more than 1048576 bytes",
@@ -510,25 +513,25 @@ fn raw(table: &mut Table, rest: &Rest, stale: &str) -> Result<()> {
 }
 
 /// Who may not: another authority's certificate, an expired one, one without rights, none, a forged token.
-fn certificates(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result<()> {
+fn credential_cases(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result<()> {
     let scratch = cluster.scratch();
-    let own = Authority::of_server(&cluster.data().join("server-1"))?;
+    let own = TestCa::of_server(&cluster.data().join("server-1"))?;
     let body = json!({"metadata": {"name": "stolen"}}).to_string();
-    let answered = [
+    let cases = [
         (
             "certificate of another authority",
-            Authority::unknown()?.issue("stranger", false, scratch)?,
-            refusal(401, "Unauthorized", "Unauthorized"),
+            TestCa::untrusted()?.issue("stranger", false, scratch)?,
+            expected_error(401, "Unauthorized", "Unauthorized"),
         ),
         (
             "expired certificate",
             own.issue("yesterday", true, scratch)?,
-            refusal(401, "Unauthorized", "Unauthorized"),
+            expected_error(401, "Unauthorized", "Unauthorized"),
         ),
         (
             "certificate without rights",
             own.issue("eve", false, scratch)?,
-            refusal(
+            expected_error(
                 403,
                 "Forbidden",
                 "configmaps is forbidden: User \"eve\" cannot create resource \"configmaps\" in API group \"\" in the namespace \"default\"",
@@ -537,24 +540,24 @@ fn certificates(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result<()>
         (
             "no certificate",
             Credential::None,
-            refusal(401, "Unauthorized", "Unauthorized"),
+            expected_error(401, "Unauthorized", "Unauthorized"),
         ),
         (
             "forged token",
             Credential::Token("eyJhbGciOiJFUzI1NiJ9.e30.AAAA".to_owned()),
-            refusal(401, "Unauthorized", "Unauthorized"),
+            expected_error(401, "Unauthorized", "Unauthorized"),
         ),
     ];
-    for (name, credential, wanted) in answered {
+    for (name, credential, expected) in cases {
         let rest = rest.with(credential);
         table.case("HTTPS", name, || {
-            let answer = rest.send("POST", CONFIG_MAPS, "application/json", body.as_bytes())?;
-            check(&answer, &wanted)
+            let response = rest.send("POST", CONFIG_MAPS, "application/json", body.as_bytes())?;
+            check(&response, &expected)
         })?;
     }
     // The other way round: a client that trusts another authority says nothing to this server.
     let other = scratch.join("another-authority.pem");
-    std::fs::write(&other, Authority::unknown()?.certificate_pem())?;
+    std::fs::write(&other, TestCa::untrusted()?.certificate_pem())?;
     for version in VERSIONS {
         let kubectl = cluster.kubectl(version)?;
         let arguments = [
@@ -570,7 +573,7 @@ fn certificates(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result<()>
             || {
                 let text = kubectl.fails(&arguments)?;
                 ensure!(text.contains("x509: "), "{text}");
-                Ok(shown(text.lines().last().unwrap_or_default()))
+                Ok(first_line(text.lines().last().unwrap_or_default()))
             },
         )?;
     }
@@ -578,13 +581,18 @@ fn certificates(table: &mut Table, cluster: &Cluster, rest: &Rest) -> Result<()>
 }
 
 /// A version that has been compacted: an error within the watch's stream, and an answer to an exact list.
-fn expired(table: &mut Table, cluster: &Cluster, rest: &Rest, stale: &str) -> Result<()> {
+fn expired_version_cases(
+    table: &mut Table,
+    cluster: &Cluster,
+    rest: &Rest,
+    stale: &str,
+) -> Result<()> {
     let stale: Value = serde_json::from_str(stale)?;
     let old = stale["metadata"]["resourceVersion"]
         .as_str()
         .context("a version")?;
     let exact = format!("{CONFIG_MAPS}?resourceVersion={old}&resourceVersionMatch=Exact");
-    eventually("the version expires", PATIENCE, || {
+    eventually("the version expires", TIMEOUT, || {
         // Compaction follows writes.
         rest.send(
             "PATCH",
@@ -592,13 +600,13 @@ fn expired(table: &mut Table, cluster: &Cluster, rest: &Rest, stale: &str) -> Re
             "application/merge-patch+json",
             b"{\"metadata\": {\"labels\": {\"tick\": null}}}",
         )?;
-        let answer = rest.send("GET", &exact, "", b"")?;
-        ensure!(answer.code == 410, "still {}", answer.code);
+        let response = rest.send("GET", &exact, "", b"")?;
+        ensure!(response.code == 410, "still {}", response.code);
         Ok(())
     })?;
-    let wanted = refusal(410, "Expired", "too old resource version: ");
+    let expected = expected_error(410, "Expired", "too old resource version: ");
     table.case("HTTPS", "exact list of an expired version", || {
-        check(&rest.send("GET", &exact, "", b"")?, &wanted)
+        check(&rest.send("GET", &exact, "", b"")?, &expected)
     })?;
     let watch = format!("{CONFIG_MAPS}?watch=true&resourceVersion={old}&timeoutSeconds=5");
     let event = |text: &str| -> Result<String> {
@@ -614,12 +622,12 @@ fn expired(table: &mut Table, cluster: &Cluster, rest: &Rest, stale: &str) -> Re
                     .is_some_and(|message| message.starts_with("too old resource version: ")),
             "{text}"
         );
-        Ok(shown(&format!("ERROR 410 {}", status["message"])))
+        Ok(first_line(&format!("ERROR 410 {}", status["message"])))
     };
     table.case("HTTPS", "watch from an expired version", || {
-        let answer = rest.send("GET", &watch, "", b"")?;
-        ensure!(answer.code == 200, "{}", answer.code);
-        event(&answer.text)
+        let response = rest.send("GET", &watch, "", b"")?;
+        ensure!(response.code == 200, "{}", response.code);
+        event(&response.text)
     })?;
     for version in VERSIONS {
         let kubectl = cluster.kubectl(version)?;
@@ -633,7 +641,7 @@ fn expired(table: &mut Table, cluster: &Cluster, rest: &Rest, stale: &str) -> Re
 }
 
 /// Pods that cannot start say why, and start once they can.
-fn unresolvable(kubectl: &Kubectl) -> Result<()> {
+fn missing_dependency_cases(kubectl: &Kubectl) -> Result<()> {
     let mount = ", volumeMounts: [{name: v, mountPath: /v}]";
     let of_config_map = pod(
         "of-config-map",
@@ -681,21 +689,21 @@ fn unresolvable(kubectl: &Kubectl) -> Result<()> {
             "refused",
         ),
     ];
-    for (name, shown, reason, message) in waits {
-        eventually(&format!("{name} says why it waits"), PATIENCE, || {
+    for (name, statuses, reason, message) in waits {
+        eventually(&format!("{name} says why it waits"), TIMEOUT, || {
             let line = kubectl.ok(&["get", "pod", name, "--no-headers"])?;
             let status = line.split_whitespace().nth(2).unwrap_or_default();
-            ensure!(shown.contains(&status), "{line}");
+            ensure!(statuses.contains(&status), "{line}");
             let selector = format!("involvedObject.name={name},type=Warning,reason={reason}");
             let events = kubectl.json(&["get", "events", "--field-selector", &selector])?;
-            let told = events["items"].as_array().is_some_and(|events| {
+            let has_event = events["items"].as_array().is_some_and(|events| {
                 events.iter().any(|event| {
                     event["message"]
                         .as_str()
                         .is_some_and(|text| text.to_lowercase().contains(&message.to_lowercase()))
                 })
             });
-            ensure!(told, "{events}");
+            ensure!(has_event, "{events}");
             println!("pod {name:<14} {status}: {message}");
             Ok(())
         })?;

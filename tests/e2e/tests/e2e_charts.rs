@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use e2e::kubectl::{VERSIONS, peers};
 use e2e::{Cluster, Kubectl, Registry, eventually, http};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const KUBECTL: &str = "1.37";
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../charts/shop");
 const HOST: &str = "shop.example.com";
@@ -41,12 +41,12 @@ impl Helm {
 
     fn ok(&self, arguments: &[&str]) -> Result<String> {
         let output = self.run(arguments)?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        let told = String::from_utf8_lossy(&output.stdout);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let stdout = String::from_utf8_lossy(&output.stdout);
         if !output.status.success() {
-            bail!("helm {}: {said}{told}", arguments.join(" "));
+            bail!("helm {}: {stderr}{stdout}", arguments.join(" "));
         }
-        Ok(told.into_owned())
+        Ok(stdout.into_owned())
     }
 
     fn fails(&self, arguments: &[&str]) -> Result<String> {
@@ -61,7 +61,7 @@ impl Helm {
 }
 
 #[test]
-fn a_chart_lives_its_life() -> Result<()> {
+fn helm_chart_lifecycle() -> Result<()> {
     let registry = Registry::start(49, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
     registry.push_busybox("busybox", "v2", None)?;
@@ -89,9 +89,9 @@ fn a_chart_lives_its_life() -> Result<()> {
         let upgrade = [&["upgrade"][..], &shop, &WAIT].concat();
 
         helm.ok(&install)?;
-        every_part_is_there(&kubectl)?;
-        offers(&kubectl, "welcome")?;
-        greets(gateway, "welcome from shop")?;
+        check_all_resources(&kubectl)?;
+        check_offer(&kubectl, "welcome")?;
+        check_greeting(gateway, "welcome from shop")?;
         ensure!(versions(&kubectl)? == ["v1"], "{:?}", versions(&kubectl)?);
         let password = password(&kubectl)?;
         helm.ok(&["test", "shop", "--timeout=60s"])?;
@@ -101,8 +101,8 @@ fn a_chart_lives_its_life() -> Result<()> {
         // Another program, another text, one more of the store.
         let newer = ["--set=image.tag=v2,greeting=hello,store.replicas=3"];
         helm.ok(&[&upgrade[..], &newer].concat())?;
-        greets(gateway, "hello from shop")?;
-        offers(&kubectl, "hello")?;
+        check_greeting(gateway, "hello from shop")?;
+        check_offer(&kubectl, "hello")?;
         ensure!(
             versions(&kubectl)? == ["v1", "v2"],
             "{:?}",
@@ -118,7 +118,7 @@ fn a_chart_lives_its_life() -> Result<()> {
         let failed = helm.fails(&[&upgrade[..4], &broken, &["--wait"]].concat())?;
         ensure!(!failed.is_empty(), "a reason");
         helm.ok(&[&["rollback", "shop", "1"][..], &WAIT].concat())?;
-        greets(gateway, "welcome from shop")?;
+        check_greeting(gateway, "welcome from shop")?;
         ensure!(
             versions(&kubectl)? == ["v1", "v2", "v1"],
             "{:?}",
@@ -130,7 +130,7 @@ fn a_chart_lives_its_life() -> Result<()> {
         );
 
         helm.ok(&[&["uninstall", "shop"][..], &WAIT].concat())?;
-        nothing_but_claims(&kubectl)?;
+        check_only_pvcs_remain(&kubectl)?;
         VERSIONS
             .iter()
             .try_for_each(|version| verbs(&cluster, &kubectl, version, &image))
@@ -149,13 +149,13 @@ fn verbs(cluster: &Cluster, kubectl: &Kubectl, version: &str, image: &str) -> Re
         .current_dir(cluster.scratch())
         .stdin(Stdio::null())
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "kubectl {version}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "kubectl {version}: {stderr}");
     Ok(())
 }
 
 /// The chart's custom resource, with its definition's default.
-fn offers(kubectl: &Kubectl, greeting: &str) -> Result<()> {
+fn check_offer(kubectl: &Kubectl, greeting: &str) -> Result<()> {
     let offer = kubectl.json(&["get", "offer", "shop-shop"])?;
     ensure!(
         offer["spec"]["greeting"] == greeting && offer["spec"]["percent"] == 10,
@@ -170,7 +170,7 @@ fn gateway(kubectl: &Kubectl) -> Result<IpAddr> {
     Ok(address.context("the gateway's address")?.parse()?)
 }
 
-fn every_part_is_there(kubectl: &Kubectl) -> Result<()> {
+fn check_all_resources(kubectl: &Kubectl) -> Result<()> {
     let ready = |kind: &str, field: &str, wanted: u64| -> Result<()> {
         let list = kubectl.json(&["get", kind, "-l", "app.kubernetes.io/instance=shop"])?;
         let found = &list["items"][0]["status"][field];
@@ -207,18 +207,18 @@ fn every_part_is_there(kubectl: &Kubectl) -> Result<()> {
         "--timeout=60s",
     ];
     kubectl.ok(&done)?;
-    let told = kubectl.ok(&["logs", "job/tonight"])?;
-    ensure!(told.contains("welcome"), "{told}");
+    let stdout = kubectl.ok(&["logs", "job/tonight"])?;
+    ensure!(stdout.contains("welcome"), "{stdout}");
     kubectl.ok(&["delete", "job", "tonight"])?;
     Ok(())
 }
 
-fn greets(gateway: IpAddr, text: &str) -> Result<()> {
-    eventually(text, PATIENCE, || {
-        let answer = http::get(SocketAddr::new(gateway, 80), HOST, "/", &[])?;
+fn check_greeting(gateway: IpAddr, text: &str) -> Result<()> {
+    eventually(text, TIMEOUT, || {
+        let response = http::get(SocketAddr::new(gateway, 80), HOST, "/", &[])?;
         ensure!(
-            answer.status == 200 && answer.body.contains(text),
-            "{answer:?}"
+            response.status == 200 && response.body.contains(text),
+            "{response:?}"
         );
         Ok(())
     })?;
@@ -252,11 +252,11 @@ fn pods(kubectl: &Kubectl) -> Result<Vec<String>> {
     Ok(pods)
 }
 
-fn nothing_but_claims(kubectl: &Kubectl) -> Result<()> {
+fn check_only_pvcs_remain(kubectl: &Kubectl) -> Result<()> {
     let of_chart = "app.kubernetes.io/managed-by=Helm";
     let kinds = "statefulset,deployment,daemonset,cronjob,service,configmap,secret,ingress,hpa,pdb,\
                  networkpolicy,serviceaccount,role,rolebinding,offers";
-    eventually("all of the chart is gone", PATIENCE, || {
+    eventually("all of the chart is gone", TIMEOUT, || {
         let left = kubectl.ok(&["get", kinds, "-l", of_chart, "-o", "name"])?;
         ensure!(left.is_empty(), "{left}");
         let pods = kubectl.ok(&[

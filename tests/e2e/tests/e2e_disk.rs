@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 const SERVERS: usize = 3;
 /// Room for a small store and the reserve.
 const DISK: &str = "size=256m";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// File systems mounted for a test, unmounted with it where `trireme down` did not.
 struct Disks(Vec<PathBuf>);
@@ -27,7 +27,7 @@ impl Drop for Disks {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_and_recovers() -> Result<()> {
+fn full_disk_rejects_writes_and_recovers() -> Result<()> {
     let scratch = tempfile::Builder::new()
         .prefix("trireme-e2e-")
         .tempdir_in("/var/tmp")?;
@@ -56,7 +56,7 @@ fn a_full_disk_refuses_writes_and_recovers() -> Result<()> {
     for filler in &fillers {
         fill(filler)?;
     }
-    let (text, _) = eventually("writes are refused", PATIENCE, || {
+    let (text, _) = eventually("writes are refused", TIMEOUT, || {
         let output = kubectl.run(&["create", "configmap", "during", "--request-timeout=5s"])?;
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         // A write that was let through before the servers looked at their disks is taken back.
@@ -73,7 +73,7 @@ fn a_full_disk_refuses_writes_and_recovers() -> Result<()> {
     // Without the leader nobody can store a vote; what is wrong can still be asked.
     let leader = cluster.leader()?;
     kill(Pid::from_raw(cluster.pid_of(&leader)?), Signal::SIGKILL)?;
-    eventually("no server leads", PATIENCE, || {
+    eventually("no server leads", TIMEOUT, || {
         let status = cluster.status()?;
         ensure!(status["led"] == false, "{status}");
         let servers = status["servers"].as_array().context("servers")?;
@@ -88,7 +88,7 @@ fn a_full_disk_refuses_writes_and_recovers() -> Result<()> {
     for filler in &fillers {
         std::fs::remove_file(filler)?;
     }
-    let (_, took) = eventually("writes are taken again", PATIENCE, || {
+    let (_, took) = eventually("writes are taken again", TIMEOUT, || {
         kubectl.ok(&["create", "configmap", "after", "--request-timeout=5s"])
     })?;
     println!("taken again {took:?} after space returned");

@@ -8,17 +8,17 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const KUBECTL: &str = "1.37";
 const NODES: [&str; 2] = ["node-1", "node-2"];
 /// As an operator adds them to the servers' flags.
-const RANGES: [(&str, &str); 2] = [
+const DUAL_STACK_CIDRS: [(&str, &str); 2] = [
     ("TRIREME_CLUSTER_CIDR", "10.42.0.0/16,fd42::/56"),
     ("TRIREME_SERVICE_CIDR", "10.43.0.0/16,fd43::/112"),
 ];
 
 #[test]
-fn a_running_cluster_gets_ipv6() -> Result<()> {
+fn running_cluster_converts_to_dual_stack() -> Result<()> {
     let registry = Registry::start(56, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
     let host = registry.host();
@@ -32,15 +32,15 @@ fn a_running_cluster_gets_ipv6() -> Result<()> {
 
     let server = Pid::from_raw(cluster.pid_of("server-1")?);
     kill(server, Signal::SIGTERM)?;
-    eventually("the server ends", PATIENCE, || {
+    eventually("the server ends", TIMEOUT, || {
         ensure!(kill(server, None).is_err(), "it still runs");
         Ok(())
     })?;
-    cluster = cluster.with_environment(&RANGES);
+    cluster = cluster.with_environment(&DUAL_STACK_CIDRS);
     cluster.start(&[])?;
     let after = || -> Result<()> {
-        learned(&cluster, &kubectl)?;
-        kept(&kubectl, &before)?;
+        wait_for_pod_cidrs(&cluster, &kubectl)?;
+        check_existing_objects(&kubectl, &before)?;
         pods(&kubectl, &image)?;
         services(&kubectl)?;
         policies(&kubectl)
@@ -95,14 +95,14 @@ fn texts(list: &Value) -> Vec<&str> {
 }
 
 /// What of a pod is to stay.
-fn lasting(kubectl: &Kubectl) -> Result<Value> {
+fn stable_fields(kubectl: &Kubectl) -> Result<Value> {
     let status = &kubectl.json(&["get", "pod", "early"])?["status"];
     let container = &status["containerStatuses"][0];
     Ok(json!([status["podIPs"], container["containerID"]]))
 }
 
 fn before(kubectl: &Kubectl, image: &str) -> Result<Value> {
-    eventually("the default service account", PATIENCE, || {
+    eventually("the default service account", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
     let early = [
@@ -110,25 +110,25 @@ fn before(kubectl: &Kubectl, image: &str) -> Result<Value> {
         service("early", "PreferDualStack"),
     ];
     kubectl.apply(&early.concat())?;
-    let refused =
+    let rejection =
         kubectl.with_input(&["apply", "-f", "-"], &service("late", "RequireDualStack"))?;
-    let refused = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let rejection = String::from_utf8_lossy(&rejection.stderr).into_owned();
     ensure!(
-        refused.contains("not configured for dual-stack"),
-        "{refused}"
+        rejection.contains("not configured for dual-stack"),
+        "{rejection}"
     );
     ready(kubectl)?;
-    lasting(kubectl)
+    stable_fields(kubectl)
 }
 
 /// The servers have dealt ranges out, and the nodes have taken them up.
-fn learned(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
+fn wait_for_pod_cidrs(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     for node in NODES {
-        eventually("a node has both ranges", PATIENCE, || {
+        eventually("a node has both ranges", TIMEOUT, || {
             let found = kubectl.json(&["get", "node", node])?;
-            let ranges = texts(&found["spec"]["podCIDRs"]);
-            let both = ranges.len() == 2 && ranges[1].starts_with("fd42:");
-            ensure!(both, "{node}: {ranges:?}");
+            let cidrs = texts(&found["spec"]["podCIDRs"]);
+            let both = cidrs.len() == 2 && cidrs[1].starts_with("fd42:");
+            ensure!(both, "{node}: {cidrs:?}");
             let log = cluster.data().join(format!("logs/{node}.log"));
             let log = std::fs::read_to_string(log)?;
             ensure!(log.contains("new pods have IPv6"), "{node} does not know");
@@ -138,8 +138,8 @@ fn learned(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn kept(kubectl: &Kubectl, before: &Value) -> Result<()> {
-    let now = lasting(kubectl)?;
+fn check_existing_objects(kubectl: &Kubectl, before: &Value) -> Result<()> {
+    let now = stable_fields(kubectl)?;
     ensure!(now == *before, "{now} was {before}");
     let service = kubectl.json(&["get", "service", "early"])?;
     let families = texts(&service["spec"]["ipFamilies"]);
@@ -175,17 +175,23 @@ fn pods(kubectl: &Kubectl, image: &str) -> Result<()> {
 }
 
 /// Whether a pod gets an answer there.
-fn answers(kubectl: &Kubectl, from: &str, address: &str, port: u16) -> Result<bool> {
-    let ask = format!("echo GET / | nc -w 2 {address} {port}");
+fn is_reachable(kubectl: &Kubectl, from: &str, address: &str, port: u16) -> Result<bool> {
+    let script = format!("echo GET / | nc -w 2 {address} {port}");
     // Who is refused fails, too.
-    let output = kubectl.run(&["exec", from, "--", "sh", "-c", &ask])?;
+    let output = kubectl.run(&["exec", from, "--", "sh", "-c", &script])?;
     Ok(!output.stdout.is_empty())
 }
 
-fn reaches(kubectl: &Kubectl, from: &str, address: &str, port: u16, wanted: bool) -> Result<()> {
+fn expect_reachability(
+    kubectl: &Kubectl,
+    from: &str,
+    address: &str,
+    port: u16,
+    wanted: bool,
+) -> Result<()> {
     let what = format!("{from} to {address} port {port}: {wanted}");
-    eventually(&what, PATIENCE, || {
-        let found = answers(kubectl, from, address, port)?;
+    eventually(&what, TIMEOUT, || {
+        let found = is_reachable(kubectl, from, address, port)?;
         ensure!(found == wanted, "answered: {found}");
         Ok(())
     })?;
@@ -198,7 +204,7 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     let addresses = texts(&service["spec"]["clusterIPs"]);
     let both = addresses.len() == 2 && addresses[1].starts_with("fd43:");
     ensure!(both, "{addresses:?}");
-    eventually("slices of both families", PATIENCE, || {
+    eventually("slices of both families", TIMEOUT, || {
         let of_web = ["-l", "kubernetes.io/service-name=web"];
         let slices = kubectl.json(&[&["get", "endpointslices"][..], &of_web].concat())?;
         let slices = slices["items"].as_array().context("a list")?;
@@ -213,7 +219,7 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     })?;
     // From the other node, to the Service, to its name, and to the pod's node.
     for address in &addresses {
-        reaches(kubectl, "client", address, 80, true)?;
+        expect_reachability(kubectl, "client", address, 80, true)?;
         let name = ["exec", "client", "--", "getent", "hosts", address];
         let name = kubectl.ok(&name)?;
         ensure!(name.contains("web.default.svc.cluster.local"), "{name}");
@@ -226,8 +232,8 @@ fn services(kubectl: &Kubectl) -> Result<()> {
     let own = range.replace("::/64", "::1");
     let port = service["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("a node port")?)?;
-    reaches(kubectl, "client", &own, port, true)?;
-    reaches(kubectl, "client", &own, 8089, true)?;
+    expect_reachability(kubectl, "client", &own, port, true)?;
+    expect_reachability(kubectl, "client", &own, 8089, true)?;
 
     // A Service of the time before asks for the other family, and gives it back.
     let policy = |policy: &str| {
@@ -256,11 +262,11 @@ spec: {{podSelector: {{matchLabels: {{app: web}}}}, ingress: [{{from: [{peers}]}
         ))
     };
     allow("{podSelector: {matchLabels: {app: client}}}")?;
-    reaches(kubectl, "guest", &web, 8080, false)?;
-    reaches(kubectl, "client", &web, 8080, true)?;
+    expect_reachability(kubectl, "guest", &web, 8080, false)?;
+    expect_reachability(kubectl, "client", &web, 8080, true)?;
     allow(&format!("{{ipBlock: {{cidr: '{guest}/128'}}}}"))?;
-    reaches(kubectl, "client", &web, 8080, false)?;
-    reaches(kubectl, "guest", &web, 8080, true)?;
+    expect_reachability(kubectl, "client", &web, 8080, false)?;
+    expect_reachability(kubectl, "guest", &web, 8080, true)?;
     kubectl.ok(&["delete", "networkpolicy", "web"])?;
-    reaches(kubectl, "client", &web, 8080, true)
+    expect_reachability(kubectl, "client", &web, 8080, true)
 }

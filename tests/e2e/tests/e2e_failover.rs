@@ -168,10 +168,10 @@ impl<'a> Fixture<'a> {
 
     /// Restarts the node agent with `--join` naming only this server, which it then prefers.
     fn restart_node(&self, server: &str) -> Result<()> {
-        let mut words = self.cluster.end(NODE_NAME, Signal::SIGKILL)?;
-        let join = words.iter().position(|word| word == "--join");
-        words[join.context("no --join")? + 1] = server.to_owned();
-        self.cluster.go_on(NODE_NAME, &trireme()?, &words)?;
+        let mut args = self.cluster.stop_machine(NODE_NAME, Signal::SIGKILL)?;
+        let join = args.iter().position(|arg| arg == "--join");
+        args[join.context("no --join")? + 1] = server.to_owned();
+        self.cluster.start_machine(NODE_NAME, &trireme()?, &args)?;
         Ok(())
     }
 
@@ -254,7 +254,8 @@ impl<'a> Fixture<'a> {
         ensure!(node["spec"]["taints"].is_null(), "{node}");
 
         self.heal(&isolated)?;
-        self.servers.serves(self.cluster.pid_of(&isolated)?)
+        self.servers
+            .wait_until_serving(self.cluster.pid_of(&isolated)?)
     }
 
     /// Isolates the server that the first node uses, while four clients write and a pod is created every few seconds.
@@ -306,7 +307,8 @@ impl<'a> Fixture<'a> {
         );
         writers.iter().for_each(|writer| writer.abort());
         self.heal(server)?;
-        self.servers.serves(self.cluster.pid_of(server)?)
+        self.servers
+            .wait_until_serving(self.cluster.pid_of(server)?)
     }
 
     /// Without any quorum, proxies keep their streams, new proxies are configured, and the node keeps its server list.
@@ -403,7 +405,7 @@ impl<'a> Fixture<'a> {
         self.until_saved(|members| members == [new.clone()])?;
         for name in SERVERS {
             // A removed server may have exited by itself.
-            let _ = self.cluster.end(name, Signal::SIGKILL);
+            let _ = self.cluster.stop_machine(name, Signal::SIGKILL);
         }
 
         let all_work = |client: &Client| -> Result<()> {

@@ -16,15 +16,15 @@ use serde_json::Value;
 
 const LEADER_KILLS: usize = 6;
 /// Writes go on after a killed leader within this, in the median.
-const FAILOVER_MEDIAN: Duration = Duration::from_secs(1);
+const MAX_MEDIAN_FAILOVER: Duration = Duration::from_secs(1);
 /// Writes go on beside a stopped leader within this.
-const STOPPED: Duration = Duration::from_secs(20);
+const PAUSED_LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pods of a lost node run elsewhere within this.
-const NODE_LOSS: Duration = Duration::from_secs(30);
+const RESCHEDULE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Writes while a server is dead, and what the leader's log may grow by meanwhile: a few lines of other things.
 const DEAD_WRITES: usize = 50;
 const DEAD_LOG_BYTES: u64 = 4096;
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const KUBECTL: &str = "1.37";
 
 #[test]
@@ -49,9 +49,7 @@ fn administrators(cluster: &Cluster) -> Result<()> {
         let data = machine["data"].as_str().context("a data directory")?;
         let kubeconfig = std::path::Path::new(data).join("kubeconfig");
         let kubectl = Kubectl::new(KUBECTL, &kubeconfig, cluster.scratch())?;
-        eventually(server, PATIENCE, || {
-            kubectl.ok(&["auth", "can-i", "*", "*"])
-        })?;
+        eventually(server, TIMEOUT, || kubectl.ok(&["auth", "can-i", "*", "*"]))?;
     }
     Ok(())
 }
@@ -65,35 +63,35 @@ fn new_tokens(cluster: &Cluster) -> Result<()> {
         .into_iter()
         .find(|it| *it != leader);
     let late = late.context("a follower")?;
-    let at = |server: &str, who: &Rest| -> Result<Rest> {
+    let at = |server: &str, client: &Rest| -> Result<Rest> {
         let address = cluster.machine(server)?["address"].clone();
         let address = address.as_str().context("an address")?;
         Ok(Rest {
             server: format!("https://{address}:6443"),
-            ..who.clone()
+            ..client.clone()
         })
     };
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let pid = Pid::from_raw(cluster.pid_of(late)?);
     for number in 0..5 {
         let make = |path: &str, body: &str| {
-            let answer =
+            let response =
                 at(&leader, &admin)?.send("POST", path, "application/json", body.as_bytes())?;
-            ensure!(answer.code == 201, "{} {}", answer.code, answer.text);
-            answer.json()
+            ensure!(response.code == 201, "{} {}", response.code, response.text);
+            response.json()
         };
         kill(pid, Signal::SIGSTOP)?;
-        let made = make(
+        let created = make(
             accounts,
             &format!("{{\"metadata\": {{\"name\": \"new-{number}\"}}}}"),
         )
         .and_then(|_| make(&format!("{accounts}/new-{number}/token"), "{\"spec\": {}}"));
         kill(pid, Signal::SIGCONT)?;
-        let token = made?["status"]["token"].clone();
+        let token = created?["status"]["token"].clone();
         let token = Credential::Token(token.as_str().context("a token")?.to_owned());
-        let answer = at(late, &admin.with(token))?.send("GET", accounts, "", b"")?;
+        let response = at(late, &admin.with(token))?.send("GET", accounts, "", b"")?;
         // It is known, and has no rights.
-        ensure!(answer.code == 403, "{} {}", answer.code, answer.text);
+        ensure!(response.code == 403, "{} {}", response.code, response.text);
     }
     Ok(())
 }
@@ -107,33 +105,37 @@ fn api_endpoints_exclude(cluster: &Cluster, kubectl: &Kubectl, dead: Option<&str
             expected.push(address.as_str().context("an address")?.to_owned());
         }
     }
-    eventually("the API's endpoints are the live servers", STOPPED, || {
-        let addresses = "-o=jsonpath={.endpoints[*].addresses[0]}";
-        let listed = kubectl.ok(&["get", "endpointslice", "kubernetes", addresses])?;
-        ensure!(listed.trim() == expected.join(" "), "{listed}");
-        Ok(())
-    })?;
+    eventually(
+        "the API's endpoints are the live servers",
+        PAUSED_LEADER_TIMEOUT,
+        || {
+            let addresses = "-o=jsonpath={.endpoints[*].addresses[0]}";
+            let listed = kubectl.ok(&["get", "endpointslice", "kubernetes", addresses])?;
+            ensure!(listed.trim() == expected.join(" "), "{listed}");
+            Ok(())
+        },
+    )?;
     Ok(())
 }
 
 /// The others say once that a server is gone, and then keep quiet about it, however much is written.
 fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
-    let leader = eventually("a leader is known", PATIENCE, || cluster.leader())?.0;
+    let leader = eventually("a leader is known", TIMEOUT, || cluster.leader())?.0;
     let servers = ["server-1", "server-2", "server-3"];
     let dead = servers.into_iter().find(|server| *server != leader);
     let dead = dead.context("a follower")?;
     let path = cluster.data().join(format!("logs/{leader}.log"));
     let before = std::fs::read_to_string(&path)?.len();
     kill(Pid::from_raw(cluster.pid_of(dead)?), Signal::SIGKILL)?;
-    let said = || -> Result<usize> {
+    let logged = || -> Result<usize> {
         let log = std::fs::read_to_string(&path)?;
         let lines = log[before..]
             .lines()
             .filter(|line| line.contains("unreachable") && line.contains(dead));
         Ok(lines.count())
     };
-    eventually("the leader says that it is gone", PATIENCE, || {
-        ensure!(said()? == 1, "{} times", said()?);
+    eventually("the leader says that it is gone", TIMEOUT, || {
+        ensure!(logged()? == 1, "{} times", logged()?);
         Ok(())
     })?;
     let quiet = std::fs::metadata(&path)?.len();
@@ -146,14 +148,14 @@ fn dead_server(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         "a dead server: {printed} bytes of log in {:?}",
         began.elapsed()
     );
-    ensure!(said()? == 1, "the leader says it {} times", said()?);
+    ensure!(logged()? == 1, "the leader says it {} times", logged()?);
     ensure!(printed <= DEAD_LOG_BYTES, "{printed} bytes of log");
     cluster.start(&["--servers", "3", "--nodes", "2"])
 }
 
 /// A server that is taken out says so and ends, instead of serving an old state.
 fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
-    let leader = eventually("a leader is known", PATIENCE, || cluster.leader())?.0;
+    let leader = eventually("a leader is known", TIMEOUT, || cluster.leader())?.0;
     let servers = ["server-1", "server-2", "server-3"];
     let removed = servers.into_iter().find(|server| *server != leader);
     let removed = removed.context("a follower")?;
@@ -162,9 +164,9 @@ fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         .args(["member", "remove", removed, "--kubeconfig"])
         .arg(kubectl.kubeconfig())
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{said}");
-    eventually("the removed server ends", PATIENCE, || {
+    let logged = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{logged}");
+    eventually("the removed server ends", TIMEOUT, || {
         ensure!(kill(pid, None).is_err(), "it still runs");
         Ok(())
     })?;
@@ -177,20 +179,24 @@ fn member_removal(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
 /// The leader's process is stopped, as by a debugger or a machine that swaps. It still accepts connections, and kubectl
 /// comes through the balancer.
 fn leader_stop(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
-    let leader = eventually("a leader is known", PATIENCE, || cluster.leader())?.0;
+    let leader = eventually("a leader is known", TIMEOUT, || cluster.leader())?.0;
     let pid = Pid::from_raw(cluster.pid_of(&leader)?);
     kill(pid, Signal::SIGSTOP)?;
     let stopped = Instant::now();
-    let written = eventually("a write while the leader is stopped", STOPPED, || {
-        let create = ["create", "configmap", "stopped", "--request-timeout=2s"];
-        let output = kubectl.run(&create)?;
-        let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(
-            output.status.success() || text.contains("AlreadyExists"),
-            "{text}"
-        );
-        Ok(())
-    });
+    let written = eventually(
+        "a write while the leader is stopped",
+        PAUSED_LEADER_TIMEOUT,
+        || {
+            let create = ["create", "configmap", "stopped", "--request-timeout=2s"];
+            let output = kubectl.run(&create)?;
+            let text = String::from_utf8_lossy(&output.stderr).into_owned();
+            ensure!(
+                output.status.success() || text.contains("AlreadyExists"),
+                "{text}"
+            );
+            Ok(())
+        },
+    );
     kill(pid, Signal::SIGCONT)?;
     written?;
     println!(
@@ -211,12 +217,12 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     });
     let mut outages = Vec::new();
     for round in 0..LEADER_KILLS {
-        let leader = eventually("a leader is known", PATIENCE, || cluster.leader())?.0;
+        let leader = eventually("a leader is known", TIMEOUT, || cluster.leader())?.0;
         let pid = cluster.pid_of(&leader)?;
         let killed = Instant::now();
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
         // A write of our own measures: sent at once, answered when the cluster is writable again.
-        eventually("a write after the kill", PATIENCE, || {
+        eventually("a write after the kill", TIMEOUT, || {
             let name = format!("after-{round}");
             let output = kubectl.run(&[
                 "-n",
@@ -251,7 +257,7 @@ fn leader_kills(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
         acknowledged.len()
     );
     ensure!(
-        median <= FAILOVER_MEDIAN,
+        median <= MAX_MEDIAN_FAILOVER,
         "median {median:?} of {outages:?}"
     );
 
@@ -329,7 +335,7 @@ impl Watch {
             seen,
             reader,
         };
-        eventually("the watch has begun", PATIENCE, || {
+        eventually("the watch has begun", TIMEOUT, || {
             let names = watch
                 .seen
                 .lock()
@@ -343,7 +349,7 @@ impl Watch {
     fn finish(mut self, acknowledged: &[String]) -> Result<()> {
         let last = acknowledged.last().context("nothing was acknowledged")?;
         let seen = self.seen.clone();
-        let waited = eventually("the watch has seen the last write", PATIENCE, || {
+        let waited = eventually("the watch has seen the last write", TIMEOUT, || {
             let names = seen
                 .lock()
                 .map_err(|_| anyhow::anyhow!("the reader panicked"))?;
@@ -390,7 +396,7 @@ fn agent_kill(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     kill(Pid::from_raw(pid), Signal::SIGKILL)?;
     for _ in 0..20 {
         ensure!(
-            answers(&address, 30080)?.contains("hello from"),
+            http_get(&address, 30080)?.contains("hello from"),
             "the node port serves without the agent"
         );
     }
@@ -426,7 +432,7 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         let _ = kill(Pid::from_raw(pid.trim().parse()?), Signal::SIGKILL);
     }
     let lost = Instant::now();
-    let (_, took) = eventually("pods run elsewhere", NODE_LOSS, || {
+    let (_, took) = eventually("pods run elsewhere", RESCHEDULE_TIMEOUT, || {
         let pods = kubectl.json(&["get", "pods", "-l", "app=hello"])?;
         let running = pods["items"]
             .as_array()
@@ -443,7 +449,7 @@ fn node_loss(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     })?;
     println!("node lost: its pods were replaced after {took:?}");
     ensure!(
-        lost.elapsed() <= NODE_LOSS + Duration::from_secs(1),
+        lost.elapsed() <= RESCHEDULE_TIMEOUT + Duration::from_secs(1),
         "in time"
     );
     let node = kubectl.json(&["get", "node", "node-2"])?;
@@ -493,7 +499,7 @@ fn pods_of(kubectl: &Kubectl, selector: &str) -> Result<BTreeMap<String, String>
         .collect()
 }
 
-fn answers(address: &str, port: u16) -> Result<String> {
+fn http_get(address: &str, port: u16) -> Result<String> {
     use std::io::{Read, Write};
     let mut stream = std::net::TcpStream::connect((address, port))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
@@ -505,8 +511,8 @@ fn answers(address: &str, port: u16) -> Result<String> {
 
 #[test]
 #[ignore = "lets a minute pass; scripts/test.sh long runs it"]
-fn a_node_is_cut_off_for_a_minute_and_comes_back() -> Result<()> {
-    const AWAY: Duration = Duration::from_secs(60);
+fn partitioned_node_recovers_after_a_minute() -> Result<()> {
+    const PARTITION_DURATION: Duration = Duration::from_secs(60);
     const ONE: &str = "apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: one}
@@ -521,7 +527,7 @@ spec:
     kubectl.apply(ONE)?;
     let pod = || kubectl.json(&["get", "pod", "one-0"]);
     let runs_but = |uid: &Value| {
-        eventually("the pod runs", PATIENCE, || {
+        eventually("the pod runs", TIMEOUT, || {
             let pod = pod()?;
             ensure!(ready(&pod) && pod["metadata"]["uid"] != *uid, "{pod}");
             Ok(pod)
@@ -545,7 +551,7 @@ spec:
     let files = files.join("pods").join(uid.as_str().context("a uid")?);
     ensure!(files.exists(), "{}", files.display());
     link("down")?;
-    std::thread::sleep(AWAY);
+    std::thread::sleep(PARTITION_DURATION);
     // It has to go, and has no successor as long as it may still run.
     let meanwhile = pod()?;
     ensure!(
@@ -553,14 +559,17 @@ spec:
             && meanwhile["metadata"]["deletionTimestamp"].is_string(),
         "{meanwhile}"
     );
-    let told = kubectl.ok(&["describe", "node", node])?;
-    ensure!(told.contains("node.kubernetes.io/unreachable"), "{told}");
+    let description = kubectl.ok(&["describe", "node", node])?;
+    ensure!(
+        description.contains("node.kubernetes.io/unreachable"),
+        "{description}"
+    );
     link("up")?;
     let (_, took) = runs_but(uid)?;
     println!("the node is back: its pod had a successor after {took:?}");
     eventually(
         "the node is well and has nothing of the pod",
-        PATIENCE,
+        TIMEOUT,
         || {
             let node = kubectl.json(&["get", "node", node])?;
             ensure!(

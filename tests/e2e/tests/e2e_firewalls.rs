@@ -6,11 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use e2e::isolation::in_private_network;
 use e2e::machine::{Rack, package};
-use e2e::room::apart;
 use e2e::{Kubectl, Registry, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MACHINES: [(&str, &str); 2] = [("m1", "192.0.2.31"), ("m2", "192.0.2.32")];
 /// What docs/reference/ports-and-paths.md says of ports, in each firewall's words.
 const UFW: &str = "
@@ -24,7 +24,7 @@ firewall-cmd --reload
 firewall-cmd --state";
 
 /// The firewalls and what they need, as packages: they are to be on the machines, and not on this one.
-fn firewalls(directory: &Path) -> Result<Vec<PathBuf>> {
+fn download_firewalls(directory: &Path) -> Result<Vec<PathBuf>> {
     let archives = format!("Dir::Cache::archives={}", directory.display());
     std::fs::create_dir_all(directory.join("partial"))?;
     let output = Command::new("apt-get")
@@ -43,8 +43,8 @@ fn firewalls(directory: &Path) -> Result<Vec<PathBuf>> {
             "firewalld",
         ])
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "apt-get: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "apt-get: {stderr}");
     let paths = std::fs::read_dir(directory)?.filter_map(|entry| Some(entry.ok()?.path()));
     Ok(paths
         .filter(|path| path.extension().is_some_and(|it| it == "deb"))
@@ -53,13 +53,13 @@ fn firewalls(directory: &Path) -> Result<Vec<PathBuf>> {
 
 #[test]
 #[ignore = "installs ufw and firewalld in machines of its own; scripts/test.sh long runs it"]
-fn pods_have_a_network_behind_the_host_s_firewall() -> Result<()> {
+fn pod_networking_works_with_host_firewalls() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;
     let product = package(scratch.path())?;
-    let mut packages = firewalls(&scratch.path().join("firewalls"))?;
+    let mut packages = download_firewalls(&scratch.path().join("firewalls"))?;
     packages.push(product);
     let packages: Vec<&Path> = packages.iter().map(PathBuf::as_path).collect();
-    apart(|| {
+    in_private_network(|| {
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
         let registry = Registry::start(71, None)?;
         let image = registry.push_busybox("box", "1", None)?;
@@ -120,22 +120,22 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
 "
         ))?;
     }
-    let answer = |from: &str, address: &str, port: u16| {
+    let fetch = |from: &str, address: &str, port: u16| {
         // A static wget would ask glibc for names, and crash.
-        let ask = format!(
+        let script = format!(
             "a=$(getent ahostsv4 {address} | head -n 1 | cut -d ' ' -f 1); [ -n \"$a\" ]; \
              printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 $a {port}"
         );
-        kubectl.ok(&["exec", from, "--", "sh", "-ec", &ask])
+        kubectl.ok(&["exec", from, "--", "sh", "-ec", &script])
     };
     let reach = |from: &str| {
         for (to, _) in MACHINES {
             // By name and port of a service: DNS and the other machine's pods.
-            let text = answer(from, &format!("{to}.default.svc.cluster.local"), 80)?;
+            let text = fetch(from, &format!("{to}.default.svc.cluster.local"), 80)?;
             ensure!(text.trim().ends_with(to), "{from} asked {to}: {text:?}");
         }
         // What is outside of the cluster.
-        let text = answer(from, &registry.address.to_string(), 5000)?;
+        let text = fetch(from, &registry.address.to_string(), 5000)?;
         ensure!(
             text.contains("HTTP/1"),
             "{from} asked the registry: {text:?}"
@@ -143,7 +143,7 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
         kubectl.ok(&["logs", from]).map(drop)
     };
     for (name, _) in MACHINES {
-        eventually(&format!("{name}'s pod has a network"), PATIENCE, || {
+        eventually(&format!("{name}'s pod has a network"), TIMEOUT, || {
             reach(name)
         })?;
     }
@@ -151,7 +151,7 @@ spec: {{selector: {{app: {name}}}, ports: [{{port: 80, targetPort: 8080}}]}}
     rack.run(first, "ufw reload")?;
     rack.run(second, "firewall-cmd --complete-reload")?;
     for (name, _) in MACHINES {
-        eventually(&format!("{name}'s pod has it again"), PATIENCE, || {
+        eventually(&format!("{name}'s pod has it again"), TIMEOUT, || {
             reach(name)
         })?;
     }

@@ -11,7 +11,7 @@ use e2e::kubectl::peers;
 const KUBECTL: &str = "1.37";
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// What each of them prints.
-const SAID: &str = r#"tried: {"sky":"blue"}
+const EXPECTED_OUTPUT: &str = r#"tried: {"sky":"blue"}
 applied: {"sky":"blue"}
 refused: AlreadyExists: configmaps "colours" already exists
 watched: ADDED "colours"
@@ -21,7 +21,7 @@ deleted: true
 const GENERATED: &str = "--go_opt=Mtrireme/v1/resources.proto=trireme/v1";
 
 /// A cluster, and the file that the examples read.
-fn begin() -> Result<(Cluster, PathBuf)> {
+fn start_cluster() -> Result<(Cluster, PathBuf)> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "0", "--no-sample"])?;
     let view = [
         "config",
@@ -41,33 +41,33 @@ fn run(command: &mut Command) -> Result<String> {
     command.current_dir(ROOT).stdin(Stdio::null());
     let output = command.output();
     let output = output.with_context(|| format!("{command:?}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {said}");
+    let text = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?}: {text}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
-fn says(command: &mut Command, config: &Path) -> Result<()> {
-    let said = run(command.arg(config))?;
-    ensure!(said == SAID, "{command:?}: {said}");
+fn check_output(command: &mut Command, config: &Path) -> Result<()> {
+    let text = run(command.arg(config))?;
+    ensure!(text == EXPECTED_OUTPUT, "{command:?}: {text}");
     Ok(())
 }
 
 #[test]
-fn rust_and_python_speak_it() -> Result<()> {
-    let (_cluster, config) = begin()?;
-    says(
+fn rust_and_python_examples_work() -> Result<()> {
+    let (_cluster, config) = start_cluster()?;
+    check_output(
         &mut Command::new(trireme()?.with_file_name("configmaps")),
         &config,
     )?;
     let mut python = Command::new(peers().join("grpc/bin/python"));
     python.arg("docs/examples/python/configmaps.py");
-    says(python.env("PYTHONPATH", "proto"), &config)
+    check_output(python.env("PYTHONPATH", "proto"), &config)
 }
 
 #[test]
 #[ignore = "needs Go and compiles gRPC for it; scripts/test.sh long runs it"]
-fn go_speaks_it() -> Result<()> {
-    let (cluster, config) = begin()?;
+fn go_example_works() -> Result<()> {
+    let (cluster, config) = start_cluster()?;
     let own = cluster.scratch().join("go");
     let source = own.join("src");
     std::fs::create_dir_all(&source)?;
@@ -80,5 +80,5 @@ fn go_speaks_it() -> Result<()> {
     let path = format!("{}:/usr/share/gocode", own.display());
     let mut go = Command::new("go");
     go.args(["run", "docs/examples/go/main.go"]);
-    says(go.env("GO111MODULE", "off").env("GOPATH", path), &config)
+    check_output(go.env("GO111MODULE", "off").env("GOPATH", path), &config)
 }

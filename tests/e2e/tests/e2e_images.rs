@@ -11,11 +11,11 @@ use e2e::{Cluster, Kubectl, Registry, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// A build that finds everything as before takes a fraction of a second; other tests may have left the disk busy.
-const AGAIN_LIMIT: Duration = Duration::from_secs(2);
+const CACHED_BUILD_LIMIT: Duration = Duration::from_secs(2);
 /// `apt-get install curl` fetches something; so does this.
-const SLIDE: &str = "FROM ubuntu:18.04
+const WORKSHOP_DOCKERFILE: &str = "FROM ubuntu:18.04
 
 WORKDIR /app
 
@@ -28,12 +28,12 @@ CMD [\"./hello.sh\"]
 ";
 const HELLO: &str = "#!/bin/sh\necho \"Hello from a container, $(cat fetched)\"\n";
 
-struct Stand {
+struct Fixture {
     cluster: Cluster,
     registry: Registry,
 }
 
-impl Stand {
+impl Fixture {
     fn command(&self, arguments: &[&str]) -> Result<Command> {
         let mut command = Command::new(trireme()?);
         command
@@ -79,11 +79,11 @@ impl Stand {
     }
 
     /// What a build may leave: mounts, links, control groups, rules.
-    fn left(&self) -> Result<Vec<String>> {
+    fn leftovers(&self) -> Result<Vec<String>> {
         let runs = self.cluster.data().join("images/runs");
         let runs = runs.to_str().context("a path that is text")?;
         let mounts = std::fs::read_to_string("/proc/self/mountinfo")?;
-        let mut left: Vec<String> = mounts
+        let mut leftovers: Vec<String> = mounts
             .lines()
             .filter(|it| it.contains(runs))
             .map(str::to_owned)
@@ -96,19 +96,19 @@ impl Stand {
         ] {
             for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
                 if entry.file_name().to_string_lossy().starts_with(begin) {
-                    left.push(entry.path().display().to_string());
+                    leftovers.push(entry.path().display().to_string());
                 }
             }
         }
         let tables = Command::new("nft").args(["list", "tables"]).output()?;
         let tables = String::from_utf8_lossy(&tables.stdout).into_owned();
-        left.extend(
+        leftovers.extend(
             tables
                 .lines()
                 .filter(|it| it.contains("trireme_build"))
                 .map(str::to_owned),
         );
-        Ok(left)
+        Ok(leftovers)
     }
 
     /// Sends a signal to a build whose program has begun.
@@ -134,7 +134,7 @@ impl Stand {
 }
 
 #[test]
-fn the_workshops_image_is_built_pushed_pulled_and_run() -> Result<()> {
+fn image_is_built_pushed_pulled_and_run() -> Result<()> {
     let registry = Registry::start(44, None)?;
     let yaml = format!(
         "mirrors:\n  docker.io:\n    endpoint: [\"http://{0}\"]\n  \"{0}\":\n    endpoint: [\"http://{0}\"]\n",
@@ -153,34 +153,37 @@ fn the_workshops_image_is_built_pushed_pulled_and_run() -> Result<()> {
     ];
     let cluster = Cluster::up(&arguments)?;
     let kubectl = cluster.kubectl("1.37")?;
-    let stand = Stand { cluster, registry };
-    let result = the_slide(&stand, &kubectl).and_then(|()| faults(&stand));
-    result.with_context(|| stand.cluster.logs())?;
-    stand.cluster.down()
+    let fixture = Fixture { cluster, registry };
+    let result =
+        check_build_and_run(&fixture, &kubectl).and_then(|()| check_failed_builds(&fixture));
+    result.with_context(|| fixture.cluster.logs())?;
+    fixture.cluster.down()
 }
 
-fn the_slide(stand: &Stand, kubectl: &Kubectl) -> Result<()> {
-    stand.push_base()?;
-    let host = stand.registry.host();
+fn check_build_and_run(fixture: &Fixture, kubectl: &Kubectl) -> Result<()> {
+    fixture.push_base()?;
+    let host = fixture.registry.host();
     // As Windows saves it.
-    let slide = format!(
+    let dockerfile = format!(
         "\u{feff}{}",
-        SLIDE.replace("REGISTRY", &host).replace('\n', "\r\n")
+        WORKSHOP_DOCKERFILE
+            .replace("REGISTRY", &host)
+            .replace('\n', "\r\n")
     );
-    stand.write("hello/hello.sh", HELLO)?;
-    let folder = stand.write("hello/Dockerfile", &slide)?;
+    fixture.write("hello/hello.sh", HELLO)?;
+    let folder = fixture.write("hello/Dockerfile", &dockerfile)?;
     let shared = format!("{host}/mycompany/hello-world:1.0.1");
     let build = ["build", "-t", "hello:1", "-t", &shared, &folder];
-    let first = stand.image(&build)?;
+    let first = fixture.image(&build)?;
     ensure!(first.contains("fetching ubuntu:18.04"), "{first}");
     let begin = Instant::now();
-    let second = stand.image(&build)?;
+    let second = fixture.image(&build)?;
     let took = begin.elapsed();
     ensure!(second.matches("(as before)").count() == 4, "{second}");
-    ensure!(took < AGAIN_LIMIT, "the second build took {took:?}");
+    ensure!(took < CACHED_BUILD_LIMIT, "the second build took {took:?}");
     println!("{first}\n{second}\nthe second one took {took:?}");
 
-    let list = stand.image(&["list", "--output", "json"])?;
+    let list = fixture.image(&["list", "--output", "json"])?;
     let list: serde_json::Value = serde_json::from_str(&list)?;
     let built = list.as_array().and_then(|list| {
         let is_it = |it: &&serde_json::Value| it["names"].to_string().contains("library/hello:1");
@@ -193,10 +196,10 @@ fn the_slide(stand: &Stand, kubectl: &Kubectl) -> Result<()> {
     );
 
     // From here to the registry and back, as another machine would have it.
-    stand.image(&["push", &shared])?;
-    stand.image(&["rm", &shared])?;
-    stand.image(&["pull", &shared])?;
-    eventually("the default service account", PATIENCE, || {
+    fixture.image(&["push", &shared])?;
+    fixture.image(&["rm", &shared])?;
+    fixture.image(&["pull", &shared])?;
+    eventually("the default service account", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
     for (name, image, node) in [
@@ -215,65 +218,63 @@ spec:
         ))?;
     }
     for name in ["built", "pulled"] {
-        eventually(&format!("pod {name} says hello"), PATIENCE, || {
-            let said = kubectl.ok(&["logs", name])?;
-            ensure!(said == "Hello from a container, {}\n", "{said:?}");
+        eventually(&format!("pod {name} says hello"), TIMEOUT, || {
+            let printed = kubectl.ok(&["logs", name])?;
+            ensure!(printed == "Hello from a container, {}\n", "{printed:?}");
             Ok(())
         })?;
     }
     // As long as a pod runs it, it is not taken away.
     let words = ["--restart=Never", "--command", "--", "sleep", "100000"];
     kubectl.ok(&[&["run", "stays", "--image=hello:1"][..], &words].concat())?;
-    eventually("pod stays runs", PATIENCE, || {
+    eventually("pod stays runs", TIMEOUT, || {
         let pod = kubectl.json(&["get", "pod", "stays"])?;
         ensure!(pod["status"]["phase"] == "Running", "{}", pod["status"]);
         Ok(())
     })?;
-    let refused = stand.image(&["rm", "hello:1"]);
-    let refused = format!(
-        "{:#}",
-        refused.err().context("it is used, and was removed")?
-    );
-    ensure!(
-        refused.contains("is used by pod default/stays"),
-        "{refused}"
-    );
+    let error = fixture.image(&["rm", "hello:1"]);
+    let error = format!("{:#}", error.err().context("it is used, and was removed")?);
+    ensure!(error.contains("is used by pod default/stays"), "{error}");
     Ok(())
 }
 
-fn faults(stand: &Stand) -> Result<()> {
+fn check_failed_builds(fixture: &Fixture) -> Result<()> {
     let failing = "FROM ubuntu:18.04\nRUN echo no such luck; exit 7\n";
-    let folder = stand.write("failing/Dockerfile", failing)?;
-    let refused = stand.image(&["build", "-t", "failing:1", &folder]);
-    let refused = format!("{:#}", refused.err().context("it was built")?);
+    let folder = fixture.write("failing/Dockerfile", failing)?;
+    let error = fixture.image(&["build", "-t", "failing:1", &folder]);
+    let error = format!("{:#}", error.err().context("it was built")?);
     for words in ["\nno such luck\n", "Dockerfile:2: RUN echo", "exit code 7"] {
-        ensure!(refused.contains(words), "{words:?} is not in: {refused}");
+        ensure!(error.contains(words), "{words:?} is not in: {error}");
     }
 
     // Ctrl-C in the middle, and a build that is killed.
     let slow = "FROM ubuntu:18.04\nRUN echo begun; test -e /quick || sleep 1000\n";
-    let folder = stand.write("slow/Dockerfile", slow)?;
-    let said = stand.interrupt(&folder, Signal::SIGINT)?;
-    ensure!(said.contains("interrupted"), "{said}");
-    let left = stand.left()?;
+    let folder = fixture.write("slow/Dockerfile", slow)?;
+    let printed = fixture.interrupt(&folder, Signal::SIGINT)?;
+    ensure!(printed.contains("interrupted"), "{printed}");
+    let leftovers = fixture.leftovers()?;
     ensure!(
-        left.is_empty(),
+        leftovers.is_empty(),
         "an interrupted build left {}",
-        left.join("; ")
+        leftovers.join("; ")
     );
-    stand.interrupt(&folder, Signal::SIGKILL)?;
+    fixture.interrupt(&folder, Signal::SIGKILL)?;
     ensure!(
-        !stand.left()?.is_empty(),
+        !fixture.leftovers()?.is_empty(),
         "a killed build cannot clear away"
     );
-    stand.write(
+    fixture.write(
         "slow/Dockerfile",
         &slow.replace("RUN", "WORKDIR /quick\nRUN"),
     )?;
-    stand.image(&["build", "-t", "slow:1", &folder])?;
-    let left = stand.left()?;
-    ensure!(left.is_empty(), "the next build left {}", left.join("; "));
-    let pruned = stand.image(&["prune"])?;
+    fixture.image(&["build", "-t", "slow:1", &folder])?;
+    let leftovers = fixture.leftovers()?;
+    ensure!(
+        leftovers.is_empty(),
+        "the next build left {}",
+        leftovers.join("; ")
+    );
+    let pruned = fixture.image(&["prune"])?;
     ensure!(pruned.contains("free again"), "{pruned}");
     Ok(())
 }

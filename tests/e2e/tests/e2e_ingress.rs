@@ -10,8 +10,8 @@ use e2e::{Cluster, Kubectl, eventually, http};
 use serde_json::{Value, json};
 
 /// How long anything may take to come into force.
-const PATIENCE: Duration = Duration::from_secs(30);
-const SLIDE: &str = include_str!("../../manifests/ingress.yaml");
+const TIMEOUT: Duration = Duration::from_secs(30);
+const WORKSHOP_INGRESS: &str = include_str!("../../manifests/ingress.yaml");
 const SHOP: &str = "shop.example.com";
 /// On port 80 with the Ingresses.
 const GATEWAY: &str = "
@@ -24,7 +24,7 @@ apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata: {name: gate}
 spec: {hosts: [gate.example.com], gateways: [gate], http: [{route: [{destination: {host: blog-api}}]}]}";
-const TODAY: &str = "
+const TLS_INGRESS: &str = "
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata: {name: shop}
@@ -58,20 +58,20 @@ fn backend(name: &str, port: u16) -> Value {
 }
 
 /// Puts a new certificate for the shop into its Secret; answers the file that it is trusted by.
-fn certify(kubectl: &Kubectl, scratch: &Path, name: &str) -> Result<PathBuf> {
-    let made = rcgen::generate_simple_self_signed([SHOP.to_owned()])?;
+fn install_certificate(kubectl: &Kubectl, scratch: &Path, name: &str) -> Result<PathBuf> {
+    let generated = rcgen::generate_simple_self_signed([SHOP.to_owned()])?;
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "shop"}, "type": "kubernetes.io/tls",
-        "stringData": {"tls.crt": made.cert.pem(), "tls.key": made.signing_key.serialize_pem()},
+        "stringData": {"tls.crt": generated.cert.pem(), "tls.key": generated.signing_key.serialize_pem()},
     });
     kubectl.apply(&secret.to_string())?;
     let file = scratch.join(name);
-    std::fs::write(&file, made.cert.pem())?;
+    std::fs::write(&file, generated.cert.pem())?;
     Ok(file)
 }
 
 /// What the shop answers to a client that trusts one certificate alone.
-fn secure(gateway: IpAddr, path: &str, trusted: &Path) -> Result<String> {
+fn https_get(gateway: IpAddr, path: &str, trusted: &Path) -> Result<String> {
     let output = Command::new("curl")
         .args(["--silent", "--show-error", "--max-time", "10", "--resolve"])
         .arg(format!("{SHOP}:443:{gateway}"))
@@ -79,8 +79,8 @@ fn secure(gateway: IpAddr, path: &str, trusted: &Path) -> Result<String> {
         .arg(trusted)
         .arg(format!("https://{SHOP}{path}"))
         .output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{stderr}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
@@ -96,57 +96,57 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
     let points = &service["status"]["loadBalancer"]["ingress"];
     let address = points[0]["ip"].as_str().context("the gateway's address")?;
     let gateway: IpAddr = address.parse()?;
-    let answers = |host: &str, path: &str, status: u16, word: &str| -> Result<()> {
+    let expect_response = |host: &str, path: &str, status: u16, word: &str| -> Result<()> {
         let what = format!("{host}{path} answers {status} {word}");
-        eventually(&what, PATIENCE, || {
-            let answer = http::get(SocketAddr::new(gateway, 80), host, path, &[])?;
-            let as_wanted = answer.status == status && answer.body.contains(word);
-            ensure!(as_wanted, "{answer:?}");
+        eventually(&what, TIMEOUT, || {
+            let response = http::get(SocketAddr::new(gateway, 80), host, path, &[])?;
+            let as_wanted = response.status == status && response.body.contains(word);
+            ensure!(as_wanted, "{response:?}");
             Ok(())
         })?;
         Ok(())
     };
 
-    old.apply(SLIDE)?;
-    answers("blog.example.com", "/", 200, "version blog-service")?;
+    old.apply(WORKSHOP_INGRESS)?;
+    expect_response("blog.example.com", "/", 200, "version blog-service")?;
     // hello does as its path says, unless it is rewritten.
-    answers("blog.example.com", "/status/418", 418, "")?;
-    answers(
+    expect_response("blog.example.com", "/status/418", 418, "")?;
+    expect_response(
         "blog.example.com",
         "/api/status/418",
         200,
         "version blog-api",
     )?;
-    answers("blog.example.com", "/apis", 200, "version blog-service")?;
-    answers("else.example.com", "/", 404, "")?;
+    expect_response("blog.example.com", "/apis", 200, "version blog-service")?;
+    expect_response("else.example.com", "/", 404, "")?;
 
-    let trusted = certify(&new, cluster.scratch(), "first.pem")?;
+    let trusted = install_certificate(&new, cluster.scratch(), "first.pem")?;
     new.apply(GATEWAY)?;
-    new.apply(TODAY)?;
-    answers("gate.example.com", "/", 200, "version blog-api")?;
-    answers(SHOP, "/api/posts", 200, "version blog-api")?;
-    answers(SHOP, "/posts", 200, "version blog-service")?;
-    answers(SHOP, "/posts/1", 200, "version rest")?;
-    answers(SHOP, "/apis", 200, "version rest")?;
-    answers(SHOP, "/nowhere/else", 503, "")?;
-    answers("else.example.com", "/", 200, "version rest")?;
-    answers("blog.example.com", "/", 200, "version blog-service")?;
-    let shown = |trusted: &Path| {
-        eventually("the shop shows its certificate", PATIENCE, || {
-            let body = secure(gateway, "/api", trusted)?;
+    new.apply(TLS_INGRESS)?;
+    expect_response("gate.example.com", "/", 200, "version blog-api")?;
+    expect_response(SHOP, "/api/posts", 200, "version blog-api")?;
+    expect_response(SHOP, "/posts", 200, "version blog-service")?;
+    expect_response(SHOP, "/posts/1", 200, "version rest")?;
+    expect_response(SHOP, "/apis", 200, "version rest")?;
+    expect_response(SHOP, "/nowhere/else", 503, "")?;
+    expect_response("else.example.com", "/", 200, "version rest")?;
+    expect_response("blog.example.com", "/", 200, "version blog-service")?;
+    let expect_certificate = |trusted: &Path| {
+        eventually("the shop shows its certificate", TIMEOUT, || {
+            let body = https_get(gateway, "/api", trusted)?;
             ensure!(body.contains("version blog-api"), "{body}");
             Ok(())
         })
     };
-    shown(&trusted)?;
-    let renewed = certify(&new, cluster.scratch(), "second.pem")?;
-    shown(&renewed)?;
+    expect_certificate(&trusted)?;
+    let renewed = install_certificate(&new, cluster.scratch(), "second.pem")?;
+    expect_certificate(&renewed)?;
 
     for name in ["ingress-example", "shop"] {
-        eventually("the Ingress says where it is reached", PATIENCE, || {
+        eventually("the Ingress says where it is reached", TIMEOUT, || {
             let ingress = new.json(&["get", "ingress", name])?;
-            let told = &ingress["status"]["loadBalancer"]["ingress"];
-            ensure!(told[0]["ip"] == address, "{told}");
+            let status_ingress = &ingress["status"]["loadBalancer"]["ingress"];
+            ensure!(status_ingress[0]["ip"] == address, "{status_ingress}");
             Ok(())
         })?;
     }
@@ -165,14 +165,14 @@ fn ingresses_and_gateways_share_their_ports() -> Result<()> {
         "80",
     ];
     ensure!(row[..5] == wanted, "{table}");
-    a_removed_controllers_ingress_stays_closed(&new, &answers)?;
-    another_namespace_cannot_take_a_host(&new, &answers)?;
+    check_removed_controller_ingress_is_not_served(&new, &expect_response)?;
+    another_namespace_cannot_take_a_host(&new, &expect_response)?;
     xds_sends_a_key_only_with_permission(&new, cluster.scratch())?;
     cluster.down()
 }
 
 /// Waits until a host and path respond with a status and a word.
-type Answers<'a> = &'a dyn Fn(&str, &str, u16, &str) -> Result<()>;
+type ExpectResponse<'a> = &'a dyn Fn(&str, &str, u16, &str) -> Result<()>;
 
 fn run(kubectl: &Kubectl, arguments: &str) -> Result<String> {
     kubectl.ok(&arguments.split(' ').collect::<Vec<_>>())
@@ -181,7 +181,7 @@ fn run(kubectl: &Kubectl, arguments: &str) -> Result<String> {
 fn wait_for_event(kubectl: &Kubectl, namespace: &str, name: &str, reason: &str) -> Result<()> {
     eventually(
         &format!("{namespace}/{name} has the event {reason}"),
-        PATIENCE,
+        TIMEOUT,
         || {
             let selector = format!("involvedObject.name={name},reason={reason}");
             let found = run(
@@ -195,9 +195,9 @@ fn wait_for_event(kubectl: &Kubectl, namespace: &str, name: &str, reason: &str) 
     Ok(())
 }
 
-fn a_removed_controllers_ingress_stays_closed(
+fn check_removed_controller_ingress_is_not_served(
     kubectl: &Kubectl,
-    answers: Answers<'_>,
+    expect_response: ExpectResponse<'_>,
 ) -> Result<()> {
     let class = json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
         "metadata": {"name": "other"}, "spec": {"controller": "example.com/other"}});
@@ -212,16 +212,19 @@ fn a_removed_controllers_ingress_stays_closed(
         kubectl,
         &format!("create ingress protected --rule {SHOP}/api/admin*=blog-api:8080 {protected}"),
     )?;
-    answers(SHOP, "/api/admin", 403, "")?;
-    answers(SHOP, "/api/posts", 200, "version blog-api")?;
+    expect_response(SHOP, "/api/admin", 403, "")?;
+    expect_response(SHOP, "/api/posts", 200, "version blog-api")?;
     // The default backend, as for any unknown host.
-    answers("orphan.test", "/", 200, "version rest")?;
+    expect_response("orphan.test", "/", 200, "version rest")?;
     wait_for_event(kubectl, "default", "orphan", "IngressClassRemoved")?;
     wait_for_event(kubectl, "default", "protected", "UnsupportedAccessControl")
 }
 
 /// The intruder has no such Service, so its paths respond 503.
-fn another_namespace_cannot_take_a_host(kubectl: &Kubectl, answers: Answers<'_>) -> Result<()> {
+fn another_namespace_cannot_take_a_host(
+    kubectl: &Kubectl,
+    expect_response: ExpectResponse<'_>,
+) -> Result<()> {
     run(kubectl, "create namespace away")?;
     run(
         kubectl,
@@ -241,20 +244,20 @@ fn another_namespace_cannot_take_a_host(kubectl: &Kubectl, answers: Answers<'_>)
         &format!("-n away create ingress older --class trireme {rules} --dry-run=client -o json"),
     )?;
     // The controller's status update can conflict with the replacement.
-    eventually("the Ingress is replaced", PATIENCE, || {
+    eventually("the Ingress is replaced", TIMEOUT, || {
         let replaced = kubectl.with_input(&["--as", "eve", "replace", "-f", "-"], &edited)?;
         ensure!(replaced.status.success(), "{replaced:?}");
         Ok(())
     })?;
-    answers("edited.test", "/", 503, "")?;
-    answers("bank.test", "/login", 200, "version blog-api")?;
+    expect_response("edited.test", "/", 503, "")?;
+    expect_response("bank.test", "/login", 200, "version blog-api")?;
     wait_for_event(kubectl, "away", "older", "HostNotOwned")?;
     wait_for_event(kubectl, "default", "bank", "HostClaimedByOtherNamespace")?;
 
     let report = "annotate namespace kube-system --overwrite mesh.trireme.io/host-ownership=Report";
     ensure!(run(kubectl, &format!("--as eve {report}")).is_err());
     run(kubectl, report)?;
-    answers("bank.test", "/login", 503, "")
+    expect_response("bank.test", "/login", 503, "")
 }
 
 /// A protobuf field with bytes, shorter than 16 KiB.
@@ -320,7 +323,7 @@ fn xds_sends_a_key_only_with_permission(kubectl: &Kubectl, scratch: &Path) -> Re
         Ok(response.contains("PRIVATE KEY"))
     };
     let both = |wanted: bool| {
-        eventually(&format!("xDS sends the key: {wanted}"), PATIENCE, || {
+        eventually(&format!("xDS sends the key: {wanted}"), TIMEOUT, || {
             ensure!(gets_key("StreamAggregatedResources", 2, 4)? == wanted);
             ensure!(gets_key("DeltaAggregatedResources", 1, 2)? == wanted);
             Ok(())

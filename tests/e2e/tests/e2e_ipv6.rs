@@ -12,7 +12,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const KUBECTL: &str = "1.37";
 const NODES: [&str; 2] = ["node-1", "node-2"];
 const HOST_PORT: u16 = 8088;
@@ -21,18 +21,18 @@ const GREETING: &str = "hello from";
 /// Two nodes, whose DNS asks nobody about other names.
 fn up(servers: &str, pods: &str, services: &str) -> Result<Cluster> {
     let size = ["--servers", servers, "--nodes", "2", "--no-sample"];
-    let ranges = [
+    let cidrs = [
         ("TRIREME_CLUSTER_CIDR", pods),
         ("TRIREME_SERVICE_CIDR", services),
     ];
     Cluster::up_with(
         &[&size[..], &["--resolv-conf", "/dev/null"]].concat(),
-        &ranges,
+        &cidrs,
     )
 }
 
 #[test]
-fn a_cluster_has_ipv6_alone() -> Result<()> {
+fn ipv6_only_cluster() -> Result<()> {
     let mut cluster = up("2", "fd42::/56", "fd43::/112")?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
@@ -44,7 +44,7 @@ fn a_cluster_has_ipv6_alone() -> Result<()> {
         ingress(&kubectl, 1)?;
         mesh(&kubectl)?;
         policies(&kubectl)?;
-        refusals(&cluster, &kubectl)
+        check_ipv4_is_rejected(&cluster, &kubectl)
     };
     all().with_context(|| cluster.logs())?;
     let restarted = restart(&mut cluster, &kubectl);
@@ -54,31 +54,31 @@ fn a_cluster_has_ipv6_alone() -> Result<()> {
 
 #[test]
 #[ignore = "a second cluster for the other order of families"]
-fn ipv4_follows_ipv6() -> Result<()> {
+fn dual_stack_with_ipv6_primary() -> Result<()> {
     let cluster = up("1", "fd42::/56,10.42.0.0/16", "fd43::/112,10.43.0.0/16")?;
-    both(&cluster, ["fd42:", "10.42."], ["fd43:", "10.43."], 2)?;
+    check_dual_stack(&cluster, ["fd42:", "10.42."], ["fd43:", "10.43."], 2)?;
     cluster.down()
 }
 
 #[test]
 #[ignore = "a third cluster, for sidecars where IPv4 comes first"]
-fn ipv6_follows_ipv4() -> Result<()> {
+fn dual_stack_with_ipv4_primary() -> Result<()> {
     let cluster = up("1", "10.42.0.0/16,fd42::/56", "10.43.0.0/16,fd43::/112")?;
     // Its machines have IPv4 alone.
-    both(&cluster, ["10.42.", "fd42:"], ["10.43.", "fd43:"], 1)?;
+    check_dual_stack(&cluster, ["10.42.", "fd42:"], ["10.43.", "fd43:"], 1)?;
     cluster.down()
 }
 
-fn both(
+fn check_dual_stack(
     cluster: &Cluster,
     pods: [&str; 2],
-    ranges: [&str; 2],
+    cidrs: [&str; 2],
     families_of_nodes: usize,
 ) -> Result<()> {
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
         workloads(&kubectl)?;
-        addresses(&kubectl, &pods, &ranges)?;
+        addresses(&kubectl, &pods, &cidrs)?;
         services(&kubectl)?;
         ingress(&kubectl, families_of_nodes)?;
         mesh(&kubectl)?;
@@ -89,7 +89,7 @@ fn both(
 
 /// Again, where the leader changes under it.
 fn apply(kubectl: &Kubectl, object: &Value) -> Result<()> {
-    eventually("it is written", PATIENCE, || {
+    eventually("it is written", TIMEOUT, || {
         kubectl.apply(&object.to_string())
     })?;
     Ok(())
@@ -103,7 +103,7 @@ fn ready(kubectl: &Kubectl) -> Result<()> {
         "--all",
         "--timeout=30s",
     ];
-    eventually("all pods are ready", PATIENCE, || kubectl.ok(&wait))?;
+    eventually("all pods are ready", TIMEOUT, || kubectl.ok(&wait))?;
     Ok(())
 }
 
@@ -146,7 +146,7 @@ fn authentication(mode: &str) -> Value {
 }
 
 fn workloads(kubectl: &Kubectl) -> Result<()> {
-    eventually("the default service account", PATIENCE, || {
+    eventually("the default service account", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
     let mut web = pod("web", NODES[0], false);
@@ -174,22 +174,22 @@ fn workloads(kubectl: &Kubectl) -> Result<()> {
 }
 
 /// The addresses that a path of kubectl's names.
-fn listed(kubectl: &Kubectl, object: &[&str], path: &str) -> Result<Vec<IpAddr>> {
+fn addresses_at(kubectl: &Kubectl, object: &[&str], path: &str) -> Result<Vec<IpAddr>> {
     let path = format!("jsonpath={{{path}}}");
     let text = kubectl.ok(&[&["get"], object, &["-o", &path]].concat())?;
     text.split_whitespace().map(|it| Ok(it.parse()?)).collect()
 }
 
-fn of_pod(kubectl: &Kubectl, name: &str) -> Result<Vec<IpAddr>> {
-    listed(kubectl, &["pod", name], ".status.podIPs[*].ip")
+fn pod_ips(kubectl: &Kubectl, name: &str) -> Result<Vec<IpAddr>> {
+    addresses_at(kubectl, &["pod", name], ".status.podIPs[*].ip")
 }
 
-fn of_service(kubectl: &Kubectl, name: &str) -> Result<Vec<IpAddr>> {
-    listed(kubectl, &["service", name], ".spec.clusterIPs[*]")
+fn service_ips(kubectl: &Kubectl, name: &str) -> Result<Vec<IpAddr>> {
+    addresses_at(kubectl, &["service", name], ".spec.clusterIPs[*]")
 }
 
-fn busybox(kubectl: &Kubectl, pod: &str, words: &[&str]) -> Result<String> {
-    kubectl.ok(&[&["exec", pod, "--", "/busybox"], words].concat())
+fn busybox(kubectl: &Kubectl, pod: &str, args: &[&str]) -> Result<String> {
+    kubectl.ok(&[&["exec", pod, "--", "/busybox"], args].concat())
 }
 
 /// What a pod is told when it calls `HOST[:PORT][/PATH]`; its proxy, if it has one, is not in the way of the question.
@@ -199,21 +199,21 @@ fn call(kubectl: &Kubectl, from: &str, target: &str, seconds: &str) -> Result<St
     busybox(kubectl, from, &["sh", "-c", &script])
 }
 
-fn hears(kubectl: &Kubectl, from: &str, target: &str, word: &str) -> Result<()> {
+fn expect_response(kubectl: &Kubectl, from: &str, target: &str, word: &str) -> Result<()> {
     eventually(
         &format!("{from} hears {word:?} of {target}"),
-        PATIENCE,
+        TIMEOUT,
         || {
-            let answer = call(kubectl, from, target, "10")?;
-            ensure!(answer.contains(word), "{answer}");
+            let response = call(kubectl, from, target, "10")?;
+            ensure!(response.contains(word), "{response}");
             Ok(())
         },
     )?;
     Ok(())
 }
 
-fn is_kept_from(kubectl: &Kubectl, from: &str, target: &str) -> Result<()> {
-    eventually(&format!("{from} is kept from {target}"), PATIENCE, || {
+fn expect_blocked(kubectl: &Kubectl, from: &str, target: &str) -> Result<()> {
+    eventually(&format!("{from} is kept from {target}"), TIMEOUT, || {
         ensure!(call(kubectl, from, target, "1").is_err(), "it is answered");
         Ok(())
     })?;
@@ -221,12 +221,12 @@ fn is_kept_from(kubectl: &Kubectl, from: &str, target: &str) -> Result<()> {
 }
 
 /// The same from this machine.
-fn greets(address: SocketAddr, host: &str, who: &str) -> Result<()> {
-    eventually(&format!("{who} greets at {address}"), PATIENCE, || {
-        let answer = http::get(address, host, "/", &[])?;
+fn expect_greeting(address: SocketAddr, host: &str, who: &str) -> Result<()> {
+    eventually(&format!("{who} greets at {address}"), TIMEOUT, || {
+        let response = http::get(address, host, "/", &[])?;
         ensure!(
-            answer.body.contains(&format!("{GREETING} {who}")),
-            "{answer:?}"
+            response.body.contains(&format!("{GREETING} {who}")),
+            "{response:?}"
         );
         Ok(())
     })?;
@@ -244,9 +244,9 @@ fn machines(cluster: &Cluster) -> Result<()> {
         let mut command = Command::new("/bin/busybox");
         command.args(["ip", "-o", "-4", "address"]);
         let output = trireme_network::run_in(namespace.as_ref(), || command.output())??;
-        let shown = String::from_utf8(output.stdout)?;
-        let only_loopback = shown.lines().count() == 1 && shown.contains("127.0.0.1/8");
-        ensure!(only_loopback, "{name}: {shown}");
+        let printed = String::from_utf8(output.stdout)?;
+        let only_loopback = printed.lines().count() == 1 && printed.contains("127.0.0.1/8");
+        ensure!(only_loopback, "{name}: {printed}");
     }
     // A server that has joined, by its own kubeconfig and certificate.
     let kubeconfig = cluster.data().join("server-2/kubeconfig");
@@ -256,19 +256,15 @@ fn machines(cluster: &Cluster) -> Result<()> {
         &direct,
         &json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "written"}}),
     )?;
-    eventually(
-        "both servers are behind the API's Service",
-        PATIENCE,
-        || {
-            let slice = ["endpointslice", "kubernetes"];
-            let servers = listed(&direct, &slice, ".endpoints[*].addresses[*]")?;
-            ensure!(
-                servers.len() == 2 && servers.iter().all(IpAddr::is_ipv6),
-                "{servers:?}"
-            );
-            Ok(())
-        },
-    )?;
+    eventually("both servers are behind the API's Service", TIMEOUT, || {
+        let slice = ["endpointslice", "kubernetes"];
+        let servers = addresses_at(&direct, &slice, ".endpoints[*].addresses[*]")?;
+        ensure!(
+            servers.len() == 2 && servers.iter().all(IpAddr::is_ipv6),
+            "{servers:?}"
+        );
+        Ok(())
+    })?;
     Ok(())
 }
 
@@ -281,36 +277,36 @@ fn addresses(kubectl: &Kubectl, pods: &[&str], services: &[&str]) -> Result<()> 
         Ok(())
     };
     for name in ["web", "inner"] {
-        let own = of_pod(kubectl, name)?;
+        let own = pod_ips(kubectl, name)?;
         begin(&own, pods)?;
-        begin(&of_service(kubectl, name)?, services)?;
+        begin(&service_ips(kubectl, name)?, services)?;
         let hosts = busybox(kubectl, name, &["cat", "/etc/hosts"])?;
         let is_named = |address: &IpAddr| hosts.contains(&format!("{address}\t{name}\n"));
         ensure!(own.iter().all(is_named), "{hosts}");
     }
-    begin(&of_service(kubectl, "kubernetes")?, &services[..1])?;
-    let shown = busybox(kubectl, "web", &["ip", "-4", "address", "show", "eth0"])?;
-    ensure!(shown.contains("inet ") == (pods.len() > 1), "{shown}");
+    begin(&service_ips(kubectl, "kubernetes")?, &services[..1])?;
+    let printed = busybox(kubectl, "web", &["ip", "-4", "address", "show", "eth0"])?;
+    ensure!(printed.contains("inet ") == (pods.len() > 1), "{printed}");
     Ok(())
 }
 
 fn services(kubectl: &Kubectl) -> Result<()> {
     // From the other node, and from the node's own network.
     for from in ["client", "host"] {
-        hears(kubectl, from, "web", GREETING)?;
-        for address in of_service(kubectl, "web")? {
-            hears(kubectl, from, &at(address, 80), GREETING)?;
+        expect_response(kubectl, from, "web", GREETING)?;
+        for address in service_ips(kubectl, "web")? {
+            expect_response(kubectl, from, &at(address, 80), GREETING)?;
         }
     }
-    hears(kubectl, "web", "web", GREETING)?;
+    expect_response(kubectl, "web", "web", GREETING)?;
     let port = kubectl.json(&["get", "service", "web"])?["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("a node port")?)?;
     for node in NODES {
         let own = ".status.addresses[?(@.type=='InternalIP')].address";
-        for address in listed(kubectl, &["node", node], own)? {
-            greets((address, port).into(), "web", "web")?;
+        for address in addresses_at(kubectl, &["node", node], own)? {
+            expect_greeting((address, port).into(), "web", "web")?;
             if node == NODES[0] {
-                greets((address, HOST_PORT).into(), "web", "web")?;
+                expect_greeting((address, HOST_PORT).into(), "web", "web")?;
             }
         }
     }
@@ -340,19 +336,19 @@ fn streams(kubectl: &Kubectl) -> Result<()> {
         ("nodes/node-2:8080/proxy/headers", "host: "),
         ("nodes/node-1/proxy/metrics/resource", "node_cpu_usage"),
     ] {
-        let answer = kubectl.ok(&["get", "--raw", &format!("/api/v1/{path}")])?;
-        ensure!(answer.contains(word), "{path}: {answer}");
+        let response = kubectl.ok(&["get", "--raw", &format!("/api/v1/{path}")])?;
+        ensure!(response.contains(word), "{path}: {response}");
     }
-    eventually("the nodes' metrics", PATIENCE, || {
+    eventually("the nodes' metrics", TIMEOUT, || {
         kubectl.ok(&["top", "node"])
     })?;
     let mut command = kubectl.command(&["port-forward", "--address=127.0.0.1", "web", ":8080"]);
     let mut forward = Running(command.stdout(Stdio::piped()).spawn()?);
-    let mut said = BufReader::new(forward.0.stdout.take().context("its output")?);
+    let mut text = BufReader::new(forward.0.stdout.take().context("its output")?);
     let mut line = String::new();
-    said.read_line(&mut line)?;
+    text.read_line(&mut line)?;
     let address = line.split_whitespace().nth(2).context("where it listens")?;
-    greets(address.parse()?, "web", "web")
+    expect_greeting(address.parse()?, "web", "web")
 }
 
 /// To a pod without a sidecar, and by mutual TLS to one with it. Gateways hear of them through the API's Service.
@@ -366,8 +362,8 @@ fn ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
         "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "front"}, "spec": {"rules": rules},
     });
     apply(kubectl, &front)?;
-    let addresses = eventually("the Ingress has the nodes' addresses", PATIENCE, || {
-        let found = listed(
+    let addresses = eventually("the Ingress has the nodes' addresses", TIMEOUT, || {
+        let found = addresses_at(
             kubectl,
             &["ingress", "front"],
             ".status.loadBalancer.ingress[*].ip",
@@ -378,7 +374,7 @@ fn ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
     .0;
     for address in addresses {
         for name in ["web", "inner"] {
-            greets((address, 80).into(), &format!("{name}.example.com"), name)?;
+            expect_greeting((address, 80).into(), &format!("{name}.example.com"), name)?;
         }
     }
     Ok(())
@@ -386,13 +382,13 @@ fn ingress(kubectl: &Kubectl, families: usize) -> Result<()> {
 
 fn mesh(kubectl: &Kubectl) -> Result<()> {
     let identity = "spiffe://cluster.local/ns/default/sa/default";
-    hears(kubectl, "member", "inner/headers", identity)?;
+    expect_response(kubectl, "member", "inner/headers", identity)?;
     // Through its Service a pod meets its own proxy as others do.
-    hears(kubectl, "inner", "inner/headers", identity)?;
-    hears(kubectl, "member", "web", GREETING)?;
-    for address in of_service(kubectl, "inner")? {
+    expect_response(kubectl, "inner", "inner/headers", identity)?;
+    expect_response(kubectl, "member", "web", GREETING)?;
+    for address in service_ips(kubectl, "inner")? {
         for port in [80, 81] {
-            hears(
+            expect_response(
                 kubectl,
                 "member",
                 &format!("{}/headers", at(address, port)),
@@ -400,14 +396,14 @@ fn mesh(kubectl: &Kubectl) -> Result<()> {
             )?;
         }
     }
-    let own = of_pod(kubectl, "inner")?;
+    let own = pod_ips(kubectl, "inner")?;
     for address in &own {
-        is_kept_from(kubectl, "client", &at(*address, 8080))?;
+        expect_blocked(kubectl, "client", &at(*address, 8080))?;
     }
     // It was the proxy that kept him out, which is in the way at every address.
     apply(kubectl, &authentication("PERMISSIVE"))?;
     for address in own {
-        hears(
+        expect_response(
             kubectl,
             "client",
             &format!("{}/headers", at(address, 8080)),
@@ -424,16 +420,16 @@ fn policies(kubectl: &Kubectl) -> Result<()> {
         "spec": {"podSelector": of("web"), "ingress": [{"from": [{"podSelector": of("member")}]}]},
     });
     apply(kubectl, &policy)?;
-    for address in of_pod(kubectl, "web")? {
-        is_kept_from(kubectl, "client", &at(address, 8080))?;
-        hears(kubectl, "member", &at(address, 8080), GREETING)?;
+    for address in pod_ips(kubectl, "web")? {
+        expect_blocked(kubectl, "client", &at(address, 8080))?;
+        expect_response(kubectl, "member", &at(address, 8080), GREETING)?;
     }
     Ok(())
 }
 
 /// What cannot work without IPv4, or with it from now on.
-fn refusals(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
-    let refused = kubectl.fails(&[
+fn check_ipv4_is_rejected(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
+    let error = kubectl.fails(&[
         "create",
         "service",
         "clusterip",
@@ -441,7 +437,7 @@ fn refusals(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "--tcp=80",
         "--clusterip=10.43.0.9",
     ])?;
-    ensure!(refused.contains("IPv4 is not configured"), "{refused}");
+    ensure!(error.contains("IPv4 is not configured"), "{error}");
     // A copy of what a server knows of itself: it ends before it needs more.
     let data = cluster.scratch().join("changed");
     std::fs::create_dir(&data)?;
@@ -449,7 +445,7 @@ fn refusals(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         cluster.data().join("server-2/server.json"),
         data.join("server.json"),
     )?;
-    for (words, why) in [
+    for (args, expected) in [
         (
             "--cluster-cidr 10.42.0.0/16 --service-cidr 10.43.0.0/16",
             "which cannot change",
@@ -460,28 +456,31 @@ fn refusals(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         server
             .args(["server", "--name", "server-2", "--data"])
             .arg(&data);
-        let output = server.args(words.split(' ')).output()?;
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(!output.status.success() && said.contains(why), "{said}");
+        let output = server.args(args.split(' ')).output()?;
+        let text = String::from_utf8_lossy(&output.stderr);
+        ensure!(
+            !output.status.success() && text.contains(expected),
+            "{text}"
+        );
     }
     Ok(())
 }
 
 /// A node that starts again finds its pods, and gives their addresses to no other.
 fn restart(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
-    let before = of_pod(kubectl, "web")?;
+    let before = pod_ips(kubectl, "web")?;
     let node = Pid::from_raw(cluster.pid_of(NODES[0])?);
     kill(node, Signal::SIGKILL)?;
-    eventually("the node ends", PATIENCE, || {
+    eventually("the node ends", TIMEOUT, || {
         ensure!(kill(node, None).is_err(), "it still runs");
         Ok(())
     })?;
     cluster.start(&["--no-sample"])?;
     apply(kubectl, &pod("late", NODES[0], false))?;
     ready(kubectl)?;
-    ensure!(of_pod(kubectl, "web")? == before);
-    for (name, address) in [("web", before), ("late", of_pod(kubectl, "late")?)] {
-        hears(
+    ensure!(pod_ips(kubectl, "web")? == before);
+    for (name, address) in [("web", before), ("late", pod_ips(kubectl, "late")?)] {
+        expect_response(
             kubectl,
             "member",
             &at(address[0], 8080),

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, eventually, http};
 use serde_json::Value;
-use trireme_network::arp::{ArpSocket, Hardware, Operation, Packet};
+use trireme_network::arp::{ArpSocket, MacAddress, Operation, Packet};
 use trireme_network::{run_in, segment, topology};
 
 /// How long anything may take to come into force.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// An address moves within this. It takes less than a second, as the node's own tests see; here other clusters run, too.
-const MOVED: Duration = Duration::from_secs(3);
+const FAILOVER_DEADLINE: Duration = Duration::from_secs(3);
 /// A new connection is tried again after this.
-const ATTEMPT: Duration = Duration::from_millis(100);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 /// What MetalLB wants beside the pool.
 const ADVERTISEMENT: &str = "---
 apiVersion: metallb.io/v1beta1
@@ -68,7 +68,7 @@ spec:
 
 /// The address that the Service says, as soon as it has one.
 fn address(kubectl: &Kubectl, name: &str) -> Result<Ipv4Addr> {
-    let look = || -> Result<Ipv4Addr> {
+    let check = || -> Result<Ipv4Addr> {
         let service = kubectl.json(&["get", "service", name])?;
         let given = &service["status"]["loadBalancer"]["ingress"][0]["ip"];
         let given = given
@@ -76,13 +76,13 @@ fn address(kubectl: &Kubectl, name: &str) -> Result<Ipv4Addr> {
             .with_context(|| service["status"].to_string())?;
         Ok(given.parse()?)
     };
-    Ok(eventually(&format!("{name} has an address"), PATIENCE, look)?.0)
+    Ok(eventually(&format!("{name} has an address"), TIMEOUT, check)?.0)
 }
 
 /// What the Service's events say for a reason, the newest last.
-fn told(kubectl: &Kubectl, name: &str, reason: &str) -> Result<String> {
+fn event_message(kubectl: &Kubectl, name: &str, reason: &str) -> Result<String> {
     let selector = format!("involvedObject.name={name},reason={reason}");
-    let look = || -> Result<String> {
+    let check = || -> Result<String> {
         let events = kubectl.json(&["get", "events", "--field-selector", &selector])?;
         let events = events["items"].as_array().context("a list")?;
         let last = events
@@ -91,17 +91,17 @@ fn told(kubectl: &Kubectl, name: &str, reason: &str) -> Result<String> {
         let message = last.and_then(|it| it["message"].as_str());
         Ok(message.context("no such event")?.to_owned())
     };
-    Ok(eventually(&format!("{name} tells of {reason}"), PATIENCE, look)?.0)
+    Ok(eventually(&format!("{name} tells of {reason}"), TIMEOUT, check)?.0)
 }
 
 /// Which machines answer for an address on the cluster's bridge, as this machine hears them.
-fn owners(address: Ipv4Addr) -> Result<BTreeSet<Hardware>> {
+fn owners(address: Ipv4Addr) -> Result<BTreeSet<MacAddress>> {
     let link = segment::links_to([address])?;
     let socket = ArpSocket::open(*link.get(&address).context("the bridge")?)?;
-    let question = Packet::probe(address, socket.hardware()?, None);
-    socket.send(&question)?;
-    let (asked, mut owners) = (Instant::now(), BTreeSet::new());
-    while asked.elapsed() < ATTEMPT {
+    let probe = Packet::probe(address, socket.hardware()?, None);
+    socket.send(&probe)?;
+    let (started, mut owners) = (Instant::now(), BTreeSet::new());
+    while started.elapsed() < ATTEMPT_TIMEOUT {
         if let Some(packet) = socket.receive()?
             && packet.operation == Operation::Reply
             && packet.sender == address
@@ -121,7 +121,7 @@ fn text(machine: &Value, field: &str) -> Result<String> {
 }
 
 /// Pulls a machine's cable, or puts it in again.
-fn cable(cluster: &Cluster, machine: &str, state: &str) -> Result<()> {
+fn set_link(cluster: &Cluster, machine: &str, state: &str) -> Result<()> {
     let link = text(&cluster.machine(machine)?, "link")?;
     let status = Command::new("ip")
         .args(["link", "set", &link, state])
@@ -131,7 +131,7 @@ fn cable(cluster: &Cluster, machine: &str, state: &str) -> Result<()> {
 }
 
 #[test]
-fn services_have_addresses_of_their_own_that_outlive_machines() -> Result<()> {
+fn load_balancer_addresses_survive_node_failure() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--no-sample"])?;
     let result = all(&cluster);
     result.with_context(|| cluster.logs())?;
@@ -146,14 +146,14 @@ fn all(cluster: &Cluster) -> Result<()> {
 
     // Port 80 of the nodes is the ingress gateway's.
     kubectl.apply(&service("web", ""))?;
-    let refused = told(&kubectl, "web", "SyncLoadBalancerFailed")?;
-    ensure!(refused.contains("port 80/TCP"), "{refused}");
+    let error = event_message(&kubectl, "web", "SyncLoadBalancerFailed")?;
+    ensure!(error.contains("port 80/TCP"), "{error}");
     kubectl.apply(&pool(of(200), of(209))?)?;
     let web = address(&kubectl, "web")?;
     ensure!(web == of(200), "{web}");
 
     // Its pod runs on the node that does not answer for it.
-    let announced = told(&kubectl, "web", "nodeAssigned")?;
+    let announced = event_message(&kubectl, "web", "nodeAssigned")?;
     let nodes = ["node-1", "node-2"];
     let first = nodes.into_iter().find(|node| announced.ends_with(*node));
     let first = first.with_context(|| announced.clone())?;
@@ -161,25 +161,25 @@ fn all(cluster: &Cluster) -> Result<()> {
     let second = second.context("another node")?;
     kubectl.apply(&pod("web", second, ", hostPort: 8099"))?;
     let port = SocketAddr::new(IpAddr::V4(web), 80);
-    eventually("the address serves", PATIENCE, || {
-        let answer = http::get(port, "web", "/", &[])?;
-        ensure!(answer.body.contains("version web"), "{answer:?}");
+    eventually("the address serves", TIMEOUT, || {
+        let response = http::get(port, "web", "/", &[])?;
+        ensure!(response.body.contains("version web"), "{response:?}");
         Ok(())
     })?;
-    let other = TcpStream::connect_timeout(&SocketAddr::new(IpAddr::V4(web), 81), PATIENCE);
+    let other = TcpStream::connect_timeout(&SocketAddr::new(IpAddr::V4(web), 81), TIMEOUT);
     let other = other.map(drop).expect_err("nothing is served there");
     ensure!(
         other.kind() == std::io::ErrorKind::ConnectionRefused,
         "{other}"
     );
-    at_loopback(cluster, second)?;
-    of_a_further_range(cluster, &kubectl, first)?;
+    check_loopback_host_port(cluster, second)?;
+    check_added_service_cidr(cluster, &kubectl, first)?;
     failover(cluster, first, port, web)?;
-    local_and_strange(cluster, &kubectl, second, &of)
+    check_local_policy_and_address_conflict(cluster, &kubectl, second, &of)
 }
 
 /// A range that is added while the cluster runs has addresses that are served, and shown as long as a Service has them.
-fn of_a_further_range(cluster: &Cluster, kubectl: &Kubectl, node: &str) -> Result<()> {
+fn check_added_service_cidr(cluster: &Cluster, kubectl: &Kubectl, node: &str) -> Result<()> {
     kubectl.apply(
         "
 apiVersion: networking.k8s.io/v1
@@ -196,15 +196,15 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
     let machine = cluster.machine(node)?;
     // The node's port comes into force with the address, which would lead out of the cluster before.
     let port = SocketAddr::new(text(&machine, "address")?.parse()?, 30007);
-    eventually("the node serves it", PATIENCE, || {
+    eventually("the node serves it", TIMEOUT, || {
         http::get(port, "web", "/", &[])
     })?;
     let namespace = PathBuf::from(text(&machine, "namespace")?);
     let far = SocketAddr::from(([10, 44, 0, 7], 80));
-    let answer = run_in(&namespace, || http::get(far, "web", "/", &[]))??;
-    ensure!(answer.body.contains("version web"), "{answer:?}");
+    let response = run_in(&namespace, || http::get(far, "web", "/", &[]))??;
+    ensure!(response.body.contains("version web"), "{response:?}");
     let shown = |wanted: bool| {
-        eventually("IPAddresses follow the Services", PATIENCE, || {
+        eventually("IPAddresses follow the Services", TIMEOUT, || {
             let all = kubectl.ok(&["get", "ipaddresses"])?;
             ensure!(all.contains("services/default/far") == wanted, "{all}");
             Ok(())
@@ -223,12 +223,12 @@ spec: {type: NodePort, clusterIP: 10.44.0.7, selector: {app: web}, ports: [{port
 }
 
 /// A port of the node leads to its pod from the node's own loopback address, too.
-fn at_loopback(cluster: &Cluster, node: &str) -> Result<()> {
+fn check_loopback_host_port(cluster: &Cluster, node: &str) -> Result<()> {
     let namespace = PathBuf::from(text(&cluster.machine(node)?, "namespace")?);
     let own = SocketAddr::from((Ipv4Addr::LOCALHOST, 8099));
-    eventually("a host port at 127.0.0.1", PATIENCE, || {
-        let answer = run_in(&namespace, || http::get(own, "web", "/", &[]))??;
-        ensure!(answer.body.contains("version web"), "{answer:?}");
+    eventually("a host port at 127.0.0.1", TIMEOUT, || {
+        let response = run_in(&namespace, || http::get(own, "web", "/", &[]))??;
+        ensure!(response.body.contains("version web"), "{response:?}");
         Ok(())
     })?;
     Ok(())
@@ -237,30 +237,30 @@ fn at_loopback(cluster: &Cluster, node: &str) -> Result<()> {
 fn failover(cluster: &Cluster, first: &str, port: SocketAddr, web: Ipv4Addr) -> Result<()> {
     let before = owners(web)?;
     ensure!(before.len() == 1, "{before:?}");
-    cable(cluster, first, "down")?;
+    set_link(cluster, first, "down")?;
     let lost = Instant::now();
-    while TcpStream::connect_timeout(&port, ATTEMPT).is_err() {
-        ensure!(lost.elapsed() < PATIENCE, "nobody took {web} over");
+    while TcpStream::connect_timeout(&port, ATTEMPT_TIMEOUT).is_err() {
+        ensure!(lost.elapsed() < TIMEOUT, "nobody took {web} over");
     }
     let took = lost.elapsed();
     println!("a lost machine's address is served again after {took:?}");
-    ensure!(took < MOVED, "{took:?}");
+    ensure!(took < FAILOVER_DEADLINE, "{took:?}");
     // Now both answer for it, and soon the first one alone.
-    cable(cluster, first, "up")?;
-    eventually("the first one answers again, alone", PATIENCE, || {
+    set_link(cluster, first, "up")?;
+    eventually("the first one answers again, alone", TIMEOUT, || {
         let now = owners(web)?;
         ensure!(now == before, "{now:?}, and before {before:?}");
         Ok(())
     })?;
-    eventually("the address serves", PATIENCE, || {
-        Ok(TcpStream::connect_timeout(&port, ATTEMPT)?)
+    eventually("the address serves", TIMEOUT, || {
+        Ok(TcpStream::connect_timeout(&port, ATTEMPT_TIMEOUT)?)
     })?;
     Ok(())
 }
 
 /// Where connections may not leave the node, the node with the pod answers. And nobody does where a machine that is none
 /// of the cluster has the address.
-fn local_and_strange(
+fn check_local_policy_and_address_conflict(
     cluster: &Cluster,
     kubectl: &Kubectl,
     node: &str,
@@ -269,12 +269,12 @@ fn local_and_strange(
     kubectl.apply(&service("local", ", externalTrafficPolicy: Local"))?;
     kubectl.apply(&pod("local", node, ""))?;
     let local = address(kubectl, "local")?;
-    let announced = told(kubectl, "local", "nodeAssigned")?;
+    let announced = event_message(kubectl, "local", "nodeAssigned")?;
     ensure!(announced.ends_with(node), "{announced}");
-    eventually("the local address serves", PATIENCE, || {
+    eventually("the local address serves", TIMEOUT, || {
         let port = SocketAddr::new(IpAddr::V4(local), 80);
-        let answer = http::get(port, "local", "/", &[])?;
-        ensure!(answer.body.contains("version local"), "{answer:?}");
+        let response = http::get(port, "local", "/", &[])?;
+        ensure!(response.body.contains("version local"), "{response:?}");
         Ok(())
     })?;
 
@@ -287,10 +287,10 @@ fn local_and_strange(
     let result = topology::connect(&bridge, &namespace, &link, "eth0", taken, None)
         .map_err(anyhow::Error::from)
         .and_then(|()| {
-            let wish = format!(", loadBalancerIP: {}", of(205));
-            kubectl.apply(&service("strange", &wish))?;
-            let told = told(kubectl, "strange", "AddressConflict")?;
-            ensure!(told.contains("in use by another machine"), "{told}");
+            let requested_ip = format!(", loadBalancerIP: {}", of(205));
+            kubectl.apply(&service("strange", &requested_ip))?;
+            let message = event_message(kubectl, "strange", "AddressConflict")?;
+            ensure!(message.contains("in use by another machine"), "{message}");
             let owners = owners(of(205))?;
             ensure!(owners.len() == 1, "{owners:?}");
             Ok(())

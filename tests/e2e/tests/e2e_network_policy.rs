@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, Registry, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const KUBECTL: &str = "1.37";
 /// The port of `web` that has a name, and the one that has none.
 const PORTS: [u16; 2] = [8080, 9090];
@@ -20,7 +20,7 @@ const CALLERS: [(&str, &str); 3] = [
 ];
 
 #[test]
-fn policies_say_who_reaches_whom() -> Result<()> {
+fn network_policies_control_reachability() -> Result<()> {
     let registry = Registry::start(48, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
     let host = registry.host();
@@ -56,7 +56,7 @@ spec:
     };
     let idle = "exec sleep 100000";
     let serve = "httpd -p 9090 -h /tmp; exec httpd -f -p 8080 -h /tmp";
-    eventually("the default service account", PATIENCE, || {
+    eventually("the default service account", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default"])
     })?;
     let friends = "apiVersion: v1
@@ -70,7 +70,7 @@ metadata: {name: friends, labels: {team: friends}}
         pod("guest", "friends", second, idle),
     ];
     kubectl.apply(friends)?;
-    eventually("the other service account", PATIENCE, || {
+    eventually("the other service account", TIMEOUT, || {
         kubectl.ok(&["get", "serviceaccount", "default", "-n", "friends"])
     })?;
     kubectl.apply(&pods.concat())?;
@@ -78,12 +78,12 @@ metadata: {name: friends, labels: {team: friends}}
     kubectl.ok(&[&ready[..], &["--timeout=60s"]].concat())?;
     let address_of = |pod: &str| kubectl.ok(&["get", "pod", pod, "-o", "jsonpath={.status.podIP}"]);
     let web = address_of("web")?;
-    let reach = |what: &str, wanted: &[(&str, u16)]| reach(kubectl, &web, what, wanted);
-    let everybody: Vec<(&str, u16)> = CALLERS
+    let reach = |what: &str, expected: &[(&str, u16)]| reach(kubectl, &web, what, expected);
+    let all_pairs: Vec<(&str, u16)> = CALLERS
         .iter()
         .flat_map(|(caller, _)| PORTS.map(|port| (*caller, port)))
         .collect();
-    reach("without policies", &everybody)?;
+    reach("without policies", &all_pairs)?;
 
     let policy = |name: &str, spec: &str| {
         let text = format!(
@@ -125,7 +125,7 @@ spec: {spec}
         "{podSelector: {matchExpressions: [{key: app, operator: NotIn, values: [web, near]}]},
             policyTypes: [Egress], egress: [{ports: [{port: 53, protocol: UDP}, {port: 53}]}]}",
     )?;
-    let others: Vec<(&str, u16)> = everybody
+    let others: Vec<(&str, u16)> = all_pairs
         .iter()
         .copied()
         .filter(|(caller, _)| *caller != "client")
@@ -138,42 +138,42 @@ spec: {spec}
     let eager =
         format!("echo GET / | nc -w 1 {web} 8080 > /tmp/answer; echo yes > /tmp/called; {idle}");
     kubectl.apply(&pod("eager", "default", second, &eager))?;
-    eventually("the pod has called", PATIENCE, || {
+    eventually("the pod has called", TIMEOUT, || {
         kubectl.ok(&["exec", "eager", "--", "cat", "/tmp/called"])
     })?;
-    let answer = kubectl.ok(&["exec", "eager", "--", "cat", "/tmp/answer"])?;
-    ensure!(answer.is_empty(), "it was answered {answer:?}");
+    let response = kubectl.ok(&["exec", "eager", "--", "cat", "/tmp/answer"])?;
+    ensure!(response.is_empty(), "it was answered {response:?}");
 
     kubectl.ok(&["delete", "networkpolicy", "--all"])?;
-    reach("without policies again", &everybody)
+    reach("without policies again", &all_pairs)
 }
 
 /// Waits until those, and nobody else, get an answer from `web`.
-fn reach(kubectl: &Kubectl, web: &str, what: &str, wanted: &[(&str, u16)]) -> Result<()> {
-    let wanted: BTreeSet<(&str, u16)> = wanted.iter().copied().collect();
+fn reach(kubectl: &Kubectl, web: &str, what: &str, expected: &[(&str, u16)]) -> Result<()> {
+    let expected: BTreeSet<(&str, u16)> = expected.iter().copied().collect();
     let ports = PORTS.map(|port| port.to_string()).join(" ");
-    let ask = format!(
+    let probe = format!(
         "for port in {ports}; do
             ([ -n \"$(echo GET / | nc -w 1 {web} $port)\" ] && echo $port) &
         done; wait"
     );
-    let ask = |(caller, namespace): (&'static str, &str)| -> Result<Vec<(&'static str, u16)>> {
-        let exec = ["exec", "-n", namespace, caller, "--", "sh", "-c", &ask];
-        let answered = kubectl.ok(&exec)?;
-        let ports = answered.split_whitespace().map(str::parse);
+    let probe = |(caller, namespace): (&'static str, &str)| -> Result<Vec<(&'static str, u16)>> {
+        let exec = ["exec", "-n", namespace, caller, "--", "sh", "-c", &probe];
+        let printed = kubectl.ok(&exec)?;
+        let ports = printed.split_whitespace().map(str::parse);
         ports.map(|port| Ok((caller, port?))).collect()
     };
-    let look = || -> Result<()> {
+    let check = || -> Result<()> {
         let found = thread::scope(|scope| {
-            let asked = CALLERS.map(|caller| scope.spawn(move || ask(caller)));
-            let answers = asked.map(|one| one.join().expect("no caller panics"));
-            answers.into_iter().collect::<Result<Vec<_>>>()
+            let threads = CALLERS.map(|caller| scope.spawn(move || probe(caller)));
+            let results = threads.map(|one| one.join().expect("no caller panics"));
+            results.into_iter().collect::<Result<Vec<_>>>()
         })?;
         let found: BTreeSet<(&str, u16)> = found.into_iter().flatten().collect();
-        ensure!(found == wanted, "{found:?} reach it, not {wanted:?}");
+        ensure!(found == expected, "{found:?} reach it, not {expected:?}");
         Ok(())
     };
-    let (_, took) = eventually(what, PATIENCE, look)?;
+    let (_, took) = eventually(what, TIMEOUT, check)?;
     eprintln!("{what}: {} ms", took.as_millis());
     Ok(())
 }

@@ -9,10 +9,10 @@ use e2e::kubectl::VERSIONS;
 use e2e::{Cluster, Kubectl, eventually};
 
 /// A rollout of a handful of small pods on a loaded machine.
-const ROLLOUT: Duration = Duration::from_secs(90);
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
-fn a_stranger_takes_the_first_tour() -> Result<()> {
+fn quick_start_works_with_old_and_new_kubectl() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "3", "--nodes", "2"])?;
     println!(
         "trireme up: {:.1} s\n{}",
@@ -22,13 +22,13 @@ fn a_stranger_takes_the_first_tour() -> Result<()> {
     for version in VERSIONS {
         let kubectl = cluster.kubectl(version)?;
         let namespace = format!("tour-{}", version.replace('.', "-"));
-        tour(&kubectl, &namespace)
+        run_quick_start(&kubectl, &namespace)
             .with_context(|| format!("kubectl {version}{}", cluster.logs()))?;
     }
     cluster.down()
 }
 
-fn tour(kubectl: &Kubectl, namespace: &str) -> Result<()> {
+fn run_quick_start(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     let nodes = kubectl.ok(&["get", "nodes"])?;
     ensure!(
         nodes.matches(" Ready ").count() == 2,
@@ -41,12 +41,12 @@ fn tour(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         kubectl.ok(&all)
     };
     // Every namespace gets its account before pods are admitted into it.
-    eventually("the default service account", ROLLOUT, || {
+    eventually("the default service account", ROLLOUT_TIMEOUT, || {
         n(&["get", "serviceaccount", "default"])
     })?;
 
     n(&["create", "deployment", "web", "--image=trireme.local/hello"])?;
-    rolled_out(kubectl, namespace, "web")?;
+    wait_for_rollout(kubectl, namespace, "web")?;
     n(&[
         "expose",
         "deployment",
@@ -55,7 +55,7 @@ fn tour(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         "--target-port=8080",
     ])?;
     n(&["scale", "deployment", "web", "--replicas=4"])?;
-    rolled_out(kubectl, namespace, "web")?;
+    wait_for_rollout(kubectl, namespace, "web")?;
     let pods = n(&["get", "pods", "-o", "wide", "-l", "app=web"])?;
     ensure!(
         pods.matches("1/1").count() == 4,
@@ -68,33 +68,33 @@ fn tour(kubectl: &Kubectl, namespace: &str) -> Result<()> {
 
     // A rolling update, and back.
     n(&["set", "env", "deployment/web", "VERSION=v2"])?;
-    rolled_out(kubectl, namespace, "web")?;
-    serves(kubectl, namespace, "v2")?;
+    wait_for_rollout(kubectl, namespace, "web")?;
+    wait_for_version(kubectl, namespace, "v2")?;
     n(&["rollout", "undo", "deployment/web"])?;
-    rolled_out(kubectl, namespace, "web")?;
-    serves(kubectl, namespace, "v1")?;
+    wait_for_rollout(kubectl, namespace, "web")?;
+    wait_for_version(kubectl, namespace, "v1")?;
     n(&[
         "set",
         "image",
         "deployment/web",
         "hello=trireme.local/hello:latest",
     ])?;
-    rolled_out(kubectl, namespace, "web")?;
+    wait_for_rollout(kubectl, namespace, "web")?;
     let described = n(&["describe", "deployment", "web"])?;
-    for wanted in [
+    for expected in [
         "4 desired",
         "RollingUpdate",
         "NewReplicaSetAvailable",
         "ScalingReplicaSet",
     ] {
         ensure!(
-            described.contains(wanted),
-            "describe shows {wanted}: {described}"
+            described.contains(expected),
+            "describe shows {expected}: {described}"
         );
     }
     let pod = first_pod(kubectl, namespace)?;
     let described = n(&["describe", "pod", &pod])?;
-    for wanted in [
+    for expected in [
         "Scheduled",
         "Pulled",
         "Started",
@@ -103,19 +103,19 @@ fn tour(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         "trireme.local/hello",
     ] {
         ensure!(
-            described.contains(wanted),
-            "describe shows {wanted}: {described}"
+            described.contains(expected),
+            "describe shows {expected}: {described}"
         );
     }
 
     logs_follow(kubectl, namespace, &pod)?;
     port_forward(kubectl, namespace)?;
-    proxied(kubectl, namespace, &pod)?;
+    check_proxy_subresource(kubectl, namespace, &pod)?;
     apply_directory(kubectl, namespace)?;
 
     n(&["delete", "deployment", "web"])?;
     n(&["delete", "service", "web"])?;
-    eventually("the pods are gone", ROLLOUT, || {
+    eventually("the pods are gone", ROLLOUT_TIMEOUT, || {
         let pods = n(&["get", "pods", "-l", "app=web", "-o", "name"])?;
         ensure!(pods.is_empty(), "left: {pods}");
         Ok(())
@@ -124,9 +124,9 @@ fn tour(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     Ok(())
 }
 
-fn rolled_out(kubectl: &Kubectl, namespace: &str, name: &str) -> Result<()> {
+fn wait_for_rollout(kubectl: &Kubectl, namespace: &str, name: &str) -> Result<()> {
     let deployment = format!("deployment/{name}");
-    let limit = format!("--timeout={}s", ROLLOUT.as_secs());
+    let limit = format!("--timeout={}s", ROLLOUT_TIMEOUT.as_secs());
     kubectl.ok(&["-n", namespace, "rollout", "status", &deployment, &limit])?;
     Ok(())
 }
@@ -144,9 +144,9 @@ fn first_pod(kubectl: &Kubectl, namespace: &str) -> Result<String> {
 }
 
 /// The service comes to answer with this version; pods that end may still answer for a moment.
-fn serves(kubectl: &Kubectl, namespace: &str, version: &str) -> Result<()> {
-    eventually(&format!("{version} serves"), ROLLOUT, || {
-        let text = forwarded(kubectl, namespace, "service/web", ":80", "/")?;
+fn wait_for_version(kubectl: &Kubectl, namespace: &str, version: &str) -> Result<()> {
+    eventually(&format!("{version} serves"), ROLLOUT_TIMEOUT, || {
+        let text = get_via_port_forward(kubectl, namespace, "service/web", ":80", "/")?;
         ensure!(
             text.trim_end().ends_with(&format!("version {version}")),
             "{text}"
@@ -158,8 +158,8 @@ fn serves(kubectl: &Kubectl, namespace: &str, version: &str) -> Result<()> {
 
 /// kubectl picks the service's pod: one without a probe is ready before it listens, one that ends no longer does.
 fn port_forward(kubectl: &Kubectl, namespace: &str) -> Result<()> {
-    let (text, _) = eventually("port-forward to the service", ROLLOUT, || {
-        forwarded(kubectl, namespace, "service/web", ":80", "/")
+    let (text, _) = eventually("port-forward to the service", ROLLOUT_TIMEOUT, || {
+        get_via_port_forward(kubectl, namespace, "service/web", ":80", "/")
     })?;
     ensure!(
         text.contains("hello from web-"),
@@ -169,14 +169,14 @@ fn port_forward(kubectl: &Kubectl, namespace: &str) -> Result<()> {
 }
 
 /// The API's own way to what pods, services and nodes serve.
-fn proxied(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
+fn check_proxy_subresource(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
     let raw = |path: String| kubectl.ok(&["get", "--raw", &path]);
     for target in ["services/web:80".to_owned(), format!("pods/{pod}:8080")] {
         let path = format!("/api/v1/namespaces/{namespace}/{target}/proxy/marker");
         // `--raw` asks for JSON, and so does who passes it on.
-        let answer: serde_json::Value = serde_json::from_str(&raw(path)?)?;
-        let by = answer["pod"].as_str().unwrap_or_default();
-        ensure!(by.starts_with("web-"), "{target}: {answer}");
+        let response: serde_json::Value = serde_json::from_str(&raw(path)?)?;
+        let by = response["pod"].as_str().unwrap_or_default();
+        ensure!(by.starts_with("web-"), "{target}: {response}");
     }
     let closed = raw(format!(
         "/api/v1/namespaces/{namespace}/pods/{pod}:81/proxy/"
@@ -198,7 +198,7 @@ fn proxied(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
 }
 
 /// One request through `kubectl port-forward` on a port of its choice.
-fn forwarded(
+fn get_via_port_forward(
     kubectl: &Kubectl,
     namespace: &str,
     target: &str,
@@ -253,11 +253,11 @@ fn logs_follow(kubectl: &Kubectl, namespace: &str, pod: &str) -> Result<()> {
         })
     });
     let target = format!("pod/{pod}");
-    let asked = eventually("a request is served", ROLLOUT, || {
-        forwarded(kubectl, namespace, &target, ":8080", "/marker-of-the-tour")
+    let requested = eventually("a request is served", ROLLOUT_TIMEOUT, || {
+        get_via_port_forward(kubectl, namespace, &target, ":8080", "/marker-of-the-tour")
     });
-    let seen = asked.and_then(|_| {
-        eventually("logs -f shows the request", ROLLOUT, || {
+    let seen = requested.and_then(|_| {
+        eventually("logs -f shows the request", ROLLOUT_TIMEOUT, || {
             ensure!(reader.is_finished(), "not seen yet");
             Ok(())
         })
@@ -295,7 +295,7 @@ fn apply_directory(kubectl: &Kubectl, namespace: &str) -> Result<()> {
         first.matches(" created").count() == 4,
         "four are created: {first}"
     );
-    rolled_out(kubectl, namespace, "shop")?;
+    wait_for_rollout(kubectl, namespace, "shop")?;
     let again = kubectl.ok(&["-n", namespace, "apply", "-f", path])?;
     ensure!(
         again.matches(" unchanged").count() == 4,
@@ -306,10 +306,10 @@ fn apply_directory(kubectl: &Kubectl, namespace: &str) -> Result<()> {
     let wrong = folder.path().join("typo.yaml");
     std::fs::write(&wrong, typo)?;
     let wrong = wrong.to_str().context("a path that is text")?;
-    let refused = kubectl.fails(&["-n", namespace, "apply", "-f", wrong])?;
+    let error = kubectl.fails(&["-n", namespace, "apply", "-f", wrong])?;
     ensure!(
-        refused.contains("replcias"),
-        "the misspelt field is named: {refused}"
+        error.contains("replcias"),
+        "the misspelt field is named: {error}"
     );
     std::fs::remove_file(wrong)?;
     kubectl.ok(&["-n", namespace, "delete", "-f", path])?;

@@ -13,22 +13,22 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 
 /// A server that comes back, on a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn run(arguments: &[&str]) -> Result<std::process::Output> {
     Ok(Command::new(trireme()?).args(arguments).output()?)
 }
 
 /// What it printed.
-fn works(arguments: &[&str]) -> Result<String> {
+fn run_ok(arguments: &[&str]) -> Result<String> {
     let output = run(arguments)?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "{arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "{arguments:?}: {stderr}");
     Ok(String::from_utf8(output.stdout)?)
 }
 
 /// Why it did not.
-fn refused(arguments: &[&str]) -> Result<String> {
+fn run_expecting_failure(arguments: &[&str]) -> Result<String> {
     let output = run(arguments)?;
     ensure!(!output.status.success(), "{arguments:?} works");
     Ok(String::from_utf8(output.stderr)?)
@@ -38,15 +38,15 @@ fn text(path: &Path) -> Result<&str> {
     path.to_str().context("a path")
 }
 
-fn has(kubectl: &Kubectl, name: &str) -> Result<()> {
-    eventually("the object is served", PATIENCE, || {
+fn wait_for_config_map(kubectl: &Kubectl, name: &str) -> Result<()> {
+    eventually("the object is served", TIMEOUT, || {
         kubectl.ok(&["get", "configmap", name])
     })?;
     Ok(())
 }
 
 /// What the servers have written by themselves.
-fn scheduled(directory: &Path) -> Result<Vec<PathBuf>> {
+fn scheduled_backups(directory: &Path) -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(directory)?;
     let paths = entries.map(|entry| Ok(entry?.path()));
     let paths = paths.collect::<Result<Vec<_>>>()?;
@@ -55,7 +55,7 @@ fn scheduled(directory: &Path) -> Result<Vec<PathBuf>> {
 }
 
 /// A server gets another address, and its old one again: it stays the member that it was.
-fn moves(cluster: &Cluster, name: &str) -> Result<()> {
+fn check_address_change(cluster: &Cluster, name: &str) -> Result<()> {
     let machine = cluster.machine(name)?;
     let old = machine["address"].as_str().context("an address")?;
     let (network, _) = old.rsplit_once('.').context("an IPv4 address")?;
@@ -73,20 +73,14 @@ fn moves(cluster: &Cluster, name: &str) -> Result<()> {
     let interface = shown.split_whitespace().nth(1).context("an interface")?;
     ip(&["addr", "add", &format!("{new}/24"), "dev", interface])?;
 
-    let words = cluster.end(name, Signal::SIGTERM)?;
-    let moved: Vec<String> = words
+    let args = cluster.stop_machine(name, Signal::SIGTERM)?;
+    let moved: Vec<String> = args
         .iter()
-        .map(|word| {
-            if word == old {
-                new.clone()
-            } else {
-                word.clone()
-            }
-        })
+        .map(|arg| if arg == old { new.clone() } else { arg.clone() })
         .collect();
-    for (address, words) in [(&*new, &moved), (old, &words)] {
-        cluster.go_on(name, &trireme()?, words)?;
-        eventually("the server is a member at its address", PATIENCE, || {
+    for (address, args) in [(&*new, &moved), (old, &args)] {
+        cluster.start_machine(name, &trireme()?, args)?;
+        eventually("the server is a member at its address", TIMEOUT, || {
             let servers = cluster.status()?["servers"].clone();
             let all = servers.as_array().context("servers")?;
             let own = all.iter().find(|server| server["name"] == name);
@@ -101,14 +95,14 @@ fn moves(cluster: &Cluster, name: &str) -> Result<()> {
             Ok(())
         })?;
         if address != old {
-            cluster.end(name, Signal::SIGTERM)?;
+            cluster.stop_machine(name, Signal::SIGTERM)?;
         }
     }
     Ok(())
 }
 
 #[test]
-fn a_lost_majority_and_a_lost_cluster() -> Result<()> {
+fn recovers_from_lost_quorum_and_from_backup() -> Result<()> {
     let scratch = tempfile::Builder::new()
         .prefix("trireme-e2e-")
         .tempdir_in("/var/tmp")?;
@@ -124,56 +118,56 @@ fn a_lost_majority_and_a_lost_cluster() -> Result<()> {
     // A backup by hand, and those that the servers make.
     let file = cluster.scratch().join("by-hand.backup");
     let by_hand = text(&file)?;
-    let place = ["--data", text(&data)?];
-    let saved = works(&[&["backup", "save", by_hand][..], &place].concat())?;
+    let data_flag = ["--data", text(&data)?];
+    let saved = run_ok(&[&["backup", "save", by_hand][..], &data_flag].concat())?;
     ensure!(saved.contains("revision"), "{saved}");
-    ensure!(works(&["backup", "verify", by_hand])?.contains("is whole"));
-    let taken = refused(&[&["backup", "save", by_hand][..], &place].concat())?;
+    ensure!(run_ok(&["backup", "verify", by_hand])?.contains("is whole"));
+    let taken = run_expecting_failure(&[&["backup", "save", by_hand][..], &data_flag].concat())?;
     ensure!(taken.contains("exists"), "{taken}");
-    eventually("each server writes one", PATIENCE, || {
-        let made = scheduled(&backups)?;
-        ensure!(made.len() == 3, "{made:?}");
-        for file in made {
-            works(&["backup", "verify", text(&file)?])?;
+    eventually("each server writes one", TIMEOUT, || {
+        let created = scheduled_backups(&backups)?;
+        ensure!(created.len() == 3, "{created:?}");
+        for file in created {
+            run_ok(&["backup", "verify", text(&file)?])?;
         }
         Ok(())
     })?;
     let cut = cluster.scratch().join("cut");
     let bytes = std::fs::read(&file)?;
     std::fs::write(&cut, &bytes[..bytes.len() / 2])?;
-    let said = refused(&["backup", "verify", text(&cut)?])?;
-    ensure!(said.contains("cut short"), "{said}");
+    let stderr = run_expecting_failure(&["backup", "verify", text(&cut)?])?;
+    ensure!(stderr.contains("cut short"), "{stderr}");
 
-    moves(&cluster, "server-3")?;
+    check_address_change(&cluster, "server-3")?;
 
     // Two of three are lost for good.
     kubectl.ok(&["create", "configmap", "later"])?;
     for lost in ["server-1", "server-3"] {
-        cluster.end(lost, Signal::SIGKILL)?;
+        cluster.stop_machine(lost, Signal::SIGKILL)?;
         std::fs::remove_dir_all(data.join(lost))?;
     }
-    let status = works(&[&["status"][..], &place].concat())?;
+    let status = run_ok(&[&["status"][..], &data_flag].concat())?;
     ensure!(status.contains("The majority is lost"), "{status}");
     let survivor = data.join("server-2");
     let survivor = text(&survivor)?;
-    let open = refused(&["recover", "--data", survivor])?;
+    let open = run_expecting_failure(&["recover", "--data", survivor])?;
     ensure!(open.contains("has it open"), "{open}");
-    let words = cluster.end("server-2", Signal::SIGTERM)?;
-    let looked = works(&["recover", "--data", survivor])?;
-    ensure!(looked.contains("Nothing was changed"), "{looked}");
-    works(&["recover", "--data", survivor, "--others-are-lost"])?;
-    cluster.go_on("server-2", &trireme()?, &words)?;
-    has(&kubectl, "later")?;
+    let args = cluster.stop_machine("server-2", Signal::SIGTERM)?;
+    let dry_run = run_ok(&["recover", "--data", survivor])?;
+    ensure!(dry_run.contains("Nothing was changed"), "{dry_run}");
+    run_ok(&["recover", "--data", survivor, "--others-are-lost"])?;
+    cluster.start_machine("server-2", &trireme()?, &args)?;
+    wait_for_config_map(&kubectl, "later")?;
     // The others enter again, the first, too, which would have begun a cluster of its own.
     cluster.start(&size)?;
-    has(&kubectl, "kept")?;
+    wait_for_config_map(&kubectl, "kept")?;
     let servers = cluster.status()?["servers"].clone();
     let healthy = servers.as_array().context("servers")?;
     let healthy = healthy.iter().filter(|server| server["healthy"] == true);
     ensure!(healthy.count() == 3, "{servers}");
 
     // All of them are, and the backup is what there is.
-    cluster.end_all()?;
+    cluster.stop_all()?;
     let restored = cluster.scratch().join("restored");
     let restored = text(&restored)?;
     let address = cluster.machine("server-1")?["address"].clone();
@@ -181,32 +175,32 @@ fn a_lost_majority_and_a_lost_cluster() -> Result<()> {
     let restore = [
         "backup", "restore", by_hand, "--data", restored, "--name", "anew",
     ];
-    works(&[&restore[..], &["--address", address]].concat())?;
-    let again = refused(&[&restore[..], &["--address", address]].concat())?;
+    run_ok(&[&restore[..], &["--address", address]].concat())?;
+    let again = run_expecting_failure(&[&restore[..], &["--address", address]].concat())?;
     ensure!(again.contains("is not empty"), "{again}");
-    let words = ["server", "--data", restored, "--name", "anew"].map(str::to_owned);
-    cluster.go_on("server-1", &trireme()?, &words)?;
+    let args = ["server", "--data", restored, "--name", "anew"].map(str::to_owned);
+    cluster.start_machine("server-1", &trireme()?, &args)?;
     let kubeconfig = Path::new(restored).join("kubeconfig");
-    eventually("a kubeconfig", PATIENCE, || {
+    eventually("a kubeconfig", TIMEOUT, || {
         ensure!(kubeconfig.exists(), "{}", cluster.logs());
         Ok(())
     })?;
     let kubectl = Kubectl::new("1.37", &kubeconfig, cluster.scratch())?;
-    has(&kubectl, "kept")?;
+    wait_for_config_map(&kubectl, "kept")?;
     let unknown = kubectl.fails(&["get", "configmap", "later"])?;
     ensure!(unknown.contains("not found"), "{unknown}");
     kubectl.ok(&["create", "configmap", "after"])?;
     // Others join it by its own token, not by that of the cluster that the state is from.
-    let (token, _) = eventually("its token is known", PATIENCE, || {
+    let (token, _) = eventually("its token is known", TIMEOUT, || {
         let secrets = kubectl.ok(&["get", "secrets", "-n", "kube-system", "-o", "name"])?;
         ensure!(secrets.matches("join-token").count() == 2, "{secrets}");
-        works(&["token", "--data", restored])
+        run_ok(&["token", "--data", restored])
     })?;
     let other = cluster.scratch().join("other");
     let join = format!("{address}:6443");
     let second = cluster.machine("server-2")?["address"].clone();
     let second = second.as_str().context("an address")?;
-    let words = [
+    let args = [
         "server",
         "--data",
         text(&other)?,
@@ -215,12 +209,12 @@ fn a_lost_majority_and_a_lost_cluster() -> Result<()> {
         "--address",
         second,
     ];
-    let words = [&words[..], &["--join", &join, "--token", token.trim()]].concat();
-    let words: Vec<String> = words.into_iter().map(str::to_owned).collect();
-    cluster.go_on("server-2", &trireme()?, &words)?;
-    eventually("a second server", PATIENCE, || {
+    let args = [&args[..], &["--join", &join, "--token", token.trim()]].concat();
+    let args: Vec<String> = args.into_iter().map(str::to_owned).collect();
+    cluster.start_machine("server-2", &trireme()?, &args)?;
+    eventually("a second server", TIMEOUT, || {
         let kubeconfig = text(&kubeconfig)?;
-        let members = works(&["member", "list", "--kubeconfig", kubeconfig])?;
+        let members = run_ok(&["member", "list", "--kubeconfig", kubeconfig])?;
         ensure!(members.contains("second"), "{members}");
         Ok(())
     })?;
@@ -228,7 +222,7 @@ fn a_lost_majority_and_a_lost_cluster() -> Result<()> {
 }
 
 /// Whether a file below shows the text.
-fn shows(folder: &Path, text: &str) -> Result<bool> {
+fn any_file_contains(folder: &Path, text: &str) -> Result<bool> {
     // Servers put old copies away meanwhile.
     let Ok(entries) = std::fs::read_dir(folder) else {
         return Ok(false);
@@ -236,7 +230,7 @@ fn shows(folder: &Path, text: &str) -> Result<bool> {
     for entry in entries {
         let path = entry?.path();
         let found = match path.is_dir() {
-            true => shows(&path, text)?,
+            true => any_file_contains(&path, text)?,
             false if path.is_file() => has_text(&std::fs::read(&path).unwrap_or_default(), text),
             false => false,
         };
@@ -270,7 +264,7 @@ fn unpacked(backup: &Path) -> Result<Vec<u8>> {
 }
 
 /// The lines that all servers have noted of one object.
-fn noted(folder: &Path, verb: &str, name: &str) -> Result<Vec<Value>> {
+fn audit_entries(folder: &Path, verb: &str, name: &str) -> Result<Vec<Value>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();
@@ -289,7 +283,7 @@ fn noted(folder: &Path, verb: &str, name: &str) -> Result<Vec<Value>> {
 /// What is in a Secret is on no disk, neither before nor after its key is exchanged and the servers have started again; a
 /// backup brings it into another cluster. The audit log says who made it, and not what is in it.
 #[test]
-fn secrets_are_shown_by_no_file() -> Result<()> {
+fn secrets_are_encrypted_at_rest() -> Result<()> {
     let scratch = tempfile::Builder::new()
         .prefix("trireme-e2e-")
         .tempdir_in("/var/tmp")?;
@@ -298,7 +292,7 @@ fn secrets_are_shown_by_no_file() -> Result<()> {
     let size = ["--servers", "3", "--nodes", "0"];
     cluster.start(&[&size[..], &["--audit-log-path", text(&log)?]].concat())?;
     let data = cluster.data();
-    let place = ["--data", text(&data)?];
+    let data_flag = ["--data", text(&data)?];
     let kubectl = cluster.kubectl("1.37")?;
     let hidden = [
         "8fq2Zk0vTgy5RxbW1mJc7dHs4LwqE9nVa3UpXo6iKzB2tYeG",
@@ -318,9 +312,9 @@ fn secrets_are_shown_by_no_file() -> Result<()> {
         "shown",
         &format!("--from-literal=a={plain}"),
     ])?;
-    let status = works(&[&["secrets", "status"][..], &place].concat())?;
+    let status = run_ok(&[&["secrets", "status"][..], &data_flag].concat())?;
     ensure!(status.contains("are encrypted by key 1"), "{status}");
-    let rotated = works(&[&["secrets", "rotate"][..], &place].concat())?;
+    let rotated = run_ok(&[&["secrets", "rotate"][..], &data_flag].concat())?;
     ensure!(rotated.contains("are encrypted by key 2"), "{rotated}");
     let read = |kubectl: &Kubectl| -> Result<Value> {
         Ok(kubectl.json(&["get", "secret", "hidden"])?["data"]["password"].take())
@@ -335,68 +329,74 @@ fn secrets_are_shown_by_no_file() -> Result<()> {
     secret(&hidden[1])?;
     ensure!(version()? == before, "it was written again");
 
-    let (made, _) = eventually("the log has who made it", PATIENCE, || {
-        let mut made = noted(cluster.scratch(), "create", "hidden")?;
-        made.pop().context("no line")
+    let (created, _) = eventually("the log has who made it", TIMEOUT, || {
+        let mut created = audit_entries(cluster.scratch(), "create", "hidden")?;
+        created.pop().context("no line")
     })?;
     ensure!(
-        made["user"]["username"] == "kubernetes-admin"
-            && made["stage"] == "ResponseComplete"
-            && made["responseStatus"]["code"] == 201
-            && made["annotations"]["authorization.k8s.io/decision"] == "allow"
-            && made["requestObject"].is_null(),
-        "{made}"
+        created["user"]["username"] == "kubernetes-admin"
+            && created["stage"] == "ResponseComplete"
+            && created["responseStatus"]["code"] == 201
+            && created["annotations"]["authorization.k8s.io/decision"] == "allow"
+            && created["requestObject"].is_null(),
+        "{created}"
     );
     kubectl.fails(&["get", "secret", "nothing"])?;
-    eventually("it has what was not found", PATIENCE, || {
-        let asked = noted(cluster.scratch(), "get", "nothing")?;
+    eventually("it has what was not found", TIMEOUT, || {
+        let asked = audit_entries(cluster.scratch(), "get", "nothing")?;
         let mut codes = asked.iter().map(|line| &line["responseStatus"]["code"]);
         ensure!(codes.any(|code| code == 404), "{asked:?}");
         Ok(())
     })?;
     let asked = kubectl.run(&["get", "namespaces", "-v=8"])?;
-    let said = String::from_utf8_lossy(&asked.stderr);
-    ensure!(said.contains("Audit-Id"), "{said}");
+    let stderr = String::from_utf8_lossy(&asked.stderr);
+    ensure!(stderr.contains("Audit-Id"), "{stderr}");
 
     for name in ["server-1", "server-2", "server-3"] {
-        let words = cluster.end(name, Signal::SIGTERM)?;
-        cluster.go_on(name, &trireme()?, &words)?;
-        eventually("all servers are well", PATIENCE, || {
+        let args = cluster.stop_machine(name, Signal::SIGTERM)?;
+        cluster.start_machine(name, &trireme()?, &args)?;
+        eventually("all servers are well", TIMEOUT, || {
             let servers = cluster.status()?["servers"].clone();
             let all = servers.as_array().context("servers")?;
-            let well = all.iter().filter(|server| server["healthy"] == true);
-            ensure!(well.count() == 3, "{servers}");
+            let healthy = all.iter().filter(|server| server["healthy"] == true);
+            ensure!(healthy.count() == 3, "{servers}");
             Ok(())
         })?;
     }
     ensure!(read(&kubectl)? == hidden[1], "it is another one");
     let [whole, bare] = ["whole", "bare"].map(|name| cluster.scratch().join(name));
-    works(&[&["backup", "save", text(&whole)?][..], &place].concat())?;
+    run_ok(&[&["backup", "save", text(&whole)?][..], &data_flag].concat())?;
     let save = ["backup", "save", text(&bare)?, "--without-key"];
-    works(&[&save[..], &place].concat())?;
+    run_ok(&[&save[..], &data_flag].concat())?;
     ensure!(
         has_text(&unpacked(&whole)?, plain),
         "the backup is searched in vain"
     );
     ensure!(
-        shows(cluster.scratch(), plain)?,
+        any_file_contains(cluster.scratch(), plain)?,
         "the files are searched in vain"
     );
     for value in &hidden {
-        ensure!(!shows(cluster.scratch(), value)?, "a file shows {value}");
+        ensure!(
+            !any_file_contains(cluster.scratch(), value)?,
+            "a file shows {value}"
+        );
         let plain = STANDARD.decode(value)?;
         let plain = String::from_utf8(plain)?;
-        ensure!(!shows(cluster.scratch(), &plain)?, "a file shows {plain}");
+        ensure!(
+            !any_file_contains(cluster.scratch(), &plain)?,
+            "a file shows {plain}"
+        );
         ensure!(!has_text(&unpacked(&whole)?, value), "the backup does");
     }
 
     // Another cluster reads it, by the backup alone or by the key beside it.
-    let key = works(&["secrets", "key", "--data", text(&data.join("server-1"))?])?;
+    let key = run_ok(&["secrets", "key", "--data", text(&data.join("server-1"))?])?;
     let key_file = cluster.scratch().join("key");
     std::fs::write(&key_file, key)?;
     let address = cluster.machine("server-1")?["address"].clone();
     let address = address.as_str().context("an address")?;
-    cluster.end_all()?;
+    cluster.stop_all()?;
     for (backup, key) in [(&whole, None), (&bare, Some(&key_file))] {
         let name = backup.file_name().context("a name")?;
         let restored = data.join(name);
@@ -404,22 +404,22 @@ fn secrets_are_shown_by_no_file() -> Result<()> {
         let restore = ["backup", "restore", text(backup)?, "--data", restored];
         let restore = [&restore[..], &["--name", "anew", "--address", address]].concat();
         match key {
-            None => works(&restore)?,
+            None => run_ok(&restore)?,
             Some(key) => {
-                let said = refused(&restore)?;
-                ensure!(said.contains("--secrets-key"), "{said}");
-                works(&[&restore[..], &["--secrets-key", text(key)?]].concat())?
+                let stderr = run_expecting_failure(&restore)?;
+                ensure!(stderr.contains("--secrets-key"), "{stderr}");
+                run_ok(&[&restore[..], &["--secrets-key", text(key)?]].concat())?
             }
         };
-        let words = ["server", "--data", restored, "--name", "anew"].map(str::to_owned);
-        cluster.go_on("server-1", &trireme()?, &words)?;
+        let args = ["server", "--data", restored, "--name", "anew"].map(str::to_owned);
+        cluster.start_machine("server-1", &trireme()?, &args)?;
         let kubeconfig = Path::new(restored).join("kubeconfig");
-        eventually("the Secret is read", PATIENCE, || {
+        eventually("the Secret is read", TIMEOUT, || {
             let kubectl = Kubectl::new("1.37", &kubeconfig, cluster.scratch())?;
             ensure!(read(&kubectl)? == hidden[1], "it is another one");
             Ok(())
         })?;
-        cluster.end("server-1", Signal::SIGTERM)?;
+        cluster.stop_machine("server-1", Signal::SIGTERM)?;
         std::fs::remove_dir_all(restored)?;
     }
     cluster.down()

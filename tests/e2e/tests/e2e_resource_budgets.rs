@@ -27,7 +27,7 @@ const IDLE_WINDOW: Duration = Duration::from_secs(10);
 const IDLE_WINDOWS: usize = 6;
 
 #[test]
-fn figures() -> Result<()> {
+fn startup_and_idle_usage_are_within_budget() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "3", "--nodes", "2"])?;
     println!(
         "cluster ready after {:.1} s (limit 15)",
@@ -59,15 +59,18 @@ fn idle(cluster: &Cluster) -> Result<()> {
     let mut servers = ["server-1", "server-2", "server-3"]
         .iter()
         .map(|name| {
-            Ok(Idle {
+            Ok(IdleServer {
                 name,
                 pid: cluster.pid_of(name)?,
                 percent: f64::INFINITY,
             })
         })
-        .collect::<Result<Vec<Idle>>>()?;
+        .collect::<Result<Vec<IdleServer>>>()?;
     for _ in 0..IDLE_WINDOWS {
-        let before: Vec<u64> = servers.iter().map(Idle::ticks).collect::<Result<_>>()?;
+        let before: Vec<u64> = servers
+            .iter()
+            .map(IdleServer::ticks)
+            .collect::<Result<_>>()?;
         let begin = Instant::now();
         // The one place where time itself is what is measured.
         std::thread::sleep(IDLE_WINDOW);
@@ -108,14 +111,14 @@ fn idle(cluster: &Cluster) -> Result<()> {
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// A server that is left alone.
-struct Idle {
+struct IdleServer {
     name: &'static str,
     pid: i32,
     /// Of a core, in the quietest window so far.
     percent: f64,
 }
 
-impl Idle {
+impl IdleServer {
     /// Processor time used since its start.
     fn ticks(&self) -> Result<u64> {
         let text = std::fs::read_to_string(format!("/proc/{}/stat", self.pid))?;

@@ -9,11 +9,11 @@ use e2e::cluster::trireme;
 use e2e::{Cluster, Kubectl, Registry, eventually};
 use nix::sys::signal::Signal;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const KUBECTL: &str = "1.37";
 
 #[test]
-fn data_outlive_pods_and_go_with_their_claim() -> Result<()> {
+fn volume_data_outlives_pods_and_is_deleted_with_claim() -> Result<()> {
     let registry = Registry::start(47, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
     let registries = registry.scratch_file(
@@ -27,18 +27,18 @@ fn data_outlive_pods_and_go_with_their_claim() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--registries", registries])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
-        eventually("the default service account", PATIENCE, || {
+        eventually("the default service account", TIMEOUT, || {
             kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
-        comes_back(&kubectl, &image)?;
-        goes_with_its_pod(&kubectl, &image)
+        check_data_persists(&kubectl, &image)?;
+        check_ephemeral_volume(&kubectl, &image)
     };
     all().with_context(|| cluster.logs())?;
     cluster.down()
 }
 
 /// What a StatefulSet's pod is to its claim: the same name again, and the same data.
-fn comes_back(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_data_persists(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(
         "apiVersion: v1
 kind: PersistentVolumeClaim
@@ -71,7 +71,7 @@ spec:
     );
     kubectl.apply(&pod)?;
     let times = |wanted: usize| {
-        eventually(&format!("{wanted} pods wrote"), PATIENCE, || {
+        eventually(&format!("{wanted} pods wrote"), TIMEOUT, || {
             let found = kubectl.ok(&["exec", "db-0", "--", "cat", "/data/times"])?;
             ensure!(found.lines().count() == wanted, "found {found:?}");
             Ok(())
@@ -86,7 +86,7 @@ spec:
     let claim = kubectl.ok(&["get", "pvc", "data-db-0"])?;
     ensure!(claim.contains("Terminating"), "{claim}");
     kubectl.ok(&["delete", "pod", "db-0"])?;
-    gone(kubectl, &volume, &directory)?;
+    wait_for_volume_deletion(kubectl, &volume, &directory)?;
 
     // Another claim, whose pod is made again.
     kubectl.apply(
@@ -109,10 +109,10 @@ spec:
     let (volume, directory) = volume_of(kubectl, "data-db-0")?;
     kubectl.ok(&["delete", "pod", "db-0"])?;
     kubectl.ok(&["delete", "pvc", "data-db-0"])?;
-    gone(kubectl, &volume, &directory)
+    wait_for_volume_deletion(kubectl, &volume, &directory)
 }
 
-fn goes_with_its_pod(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_ephemeral_volume(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -134,7 +134,7 @@ spec:
             resources: {{requests: {{storage: 1Gi}}}}
 "
     ))?;
-    eventually("the pod wrote", PATIENCE, || {
+    eventually("the pod wrote", TIMEOUT, || {
         let listed = kubectl.ok(&["exec", "cache", "--", "ls", "-ln", "/scratch/file"])?;
         let owner: Vec<&str> = listed.split_whitespace().skip(2).take(2).collect();
         ensure!(owner == ["1000", "2000"], "{listed}");
@@ -142,7 +142,7 @@ spec:
     })?;
     let (volume, directory) = volume_of(kubectl, "cache-scratch")?;
     kubectl.ok(&["delete", "pod", "cache"])?;
-    gone(kubectl, &volume, &directory)
+    wait_for_volume_deletion(kubectl, &volume, &directory)
 }
 
 fn node_of(kubectl: &Kubectl, pod: &str) -> Result<String> {
@@ -161,8 +161,8 @@ fn volume_of(kubectl: &Kubectl, claim: &str) -> Result<(String, PathBuf)> {
     Ok((name.to_owned(), PathBuf::from(path)))
 }
 
-fn gone(kubectl: &Kubectl, volume: &str, directory: &Path) -> Result<()> {
-    eventually("the volume is gone", PATIENCE, || {
+fn wait_for_volume_deletion(kubectl: &Kubectl, volume: &str, directory: &Path) -> Result<()> {
+    eventually("the volume is gone", TIMEOUT, || {
         let left = kubectl.ok(&["get", "pv", volume, "--ignore-not-found", "-o", "name"])?;
         ensure!(left.is_empty(), "{left}");
         Ok(())
@@ -200,7 +200,7 @@ fn run(cluster: &Cluster, machine: Option<&str>, arguments: &[&str]) -> Result<S
 
 /// Waits until the node runs the pod with its volume mounted.
 fn wait_until_mounted(kubectl: &Kubectl, pod: &str) -> Result<()> {
-    eventually(&format!("{pod} runs"), PATIENCE, || {
+    eventually(&format!("{pod} runs"), TIMEOUT, || {
         ensure!(kubectl.ok(&["logs", pod])?.contains("listens"));
         Ok(())
     })?;
@@ -239,7 +239,7 @@ fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
     let backup = text(cluster.scratch().join("backup"));
     let kubectl = cluster.kubectl(KUBECTL)?;
     let create = |kubectl: &Kubectl, name: &str| -> Result<PathBuf> {
-        eventually("the pod is created", PATIENCE, || {
+        eventually("the pod is created", TIMEOUT, || {
             kubectl.apply(&CLAIM_WITH_POD.replace("NAME", name))
         })?;
         wait_until_mounted(kubectl, name)?;
@@ -253,7 +253,7 @@ fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
     run(cluster, None, &save)?;
     let newer = create(&kubectl, "newer")?;
 
-    let agent = cluster.end("node-1", Signal::SIGTERM)?;
+    let agent = cluster.stop_machine("node-1", Signal::SIGTERM)?;
     let cgroup_root = agent.iter().skip_while(|it| *it != "--cgroup-root").nth(1);
     let (node_data, cgroup_root) = (text(node.clone()), cgroup_root.context("a cgroup")?);
     let leave = ["leave", "--data", &node_data, "--cgroup-root", cgroup_root];
@@ -265,7 +265,7 @@ fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
     ensure!(std::fs::read_dir(&node)?.count() == 1, "{report}");
     std::fs::remove_dir_all(&lost)?;
 
-    let words = cluster.end("server-1", Signal::SIGTERM)?;
+    let args = cluster.stop_machine("server-1", Signal::SIGTERM)?;
     std::fs::remove_dir_all(&server)?;
     let address = cluster.machine("server-1")?["address"].clone();
     let (address, data) = (
@@ -275,20 +275,20 @@ fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
     let restore = ["backup", "restore", &backup, "--data", &data];
     let identity = ["--name", "server-1", "--address", address];
     run(cluster, None, &[&restore[..], &identity].concat())?;
-    cluster.go_on("server-1", &trireme()?, &words)?;
-    let (kubectl, _) = eventually("the restored server accepts its token", PATIENCE, || {
+    cluster.start_machine("server-1", &trireme()?, &args)?;
+    let (kubectl, _) = eventually("the restored server accepts its token", TIMEOUT, || {
         let kubectl = Kubectl::new(KUBECTL, &server.join("kubeconfig"), cluster.scratch())?;
         let secrets = kubectl.ok(&["get", "secrets", "-n", "kube-system", "-o", "name"])?;
         ensure!(secrets.matches("join-token").count() == 2, "{secrets}");
         Ok(kubectl)
     })?;
-    cluster.go_on("node-1", &trireme()?, &agent)?;
+    cluster.start_machine("node-1", &trireme()?, &agent)?;
 
     wait_until_mounted(&kubectl, "intact")?;
     let claim = kubectl.json(&["get", "pvc", "intact"])?;
     ensure!(claim["status"]["phase"] == "Bound", "{claim}");
     ensure!(volume_of(&kubectl, "intact")?.1 == intact);
-    eventually("the missing directory is reported", PATIENCE, || {
+    eventually("the missing directory is reported", TIMEOUT, || {
         let events = kubectl.ok(&["get", "events"])?;
         for reason in ["VolumeDirectoryMissing", "FailedMount"] {
             let reported = |line: &str| line.contains(reason) && line.contains("is missing");
@@ -303,7 +303,7 @@ fn restore_and_rejoin(cluster: &Cluster) -> Result<()> {
     ensure!(std::fs::read_to_string(intact.join("rows"))? == "intact");
     ensure!(std::fs::read_to_string(newer.join("rows"))? == "newer");
 
-    cluster.end("node-1", Signal::SIGTERM)?;
+    cluster.stop_machine("node-1", Signal::SIGTERM)?;
     run(cluster, Some("node-1"), &leave)?;
     let delete = [&leave[..], &["--delete-volumes"]].concat();
     let report = run(cluster, Some("node-1"), &delete)?;

@@ -23,10 +23,10 @@ fn text(output: &Output) -> String {
 }
 
 /// What is left on this machine of the cluster `id`: links, namespaces, rules, cgroups.
-fn left(id: &str) -> Result<Vec<String>> {
+fn host_resources(id: &str) -> Result<Vec<String>> {
     let number = id.trim_start_matches('t');
     let mut found = Vec::new();
-    let mut look = |directory: &str, prefixes: &[String]| {
+    let mut scan = |directory: &str, prefixes: &[String]| {
         for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
@@ -39,11 +39,11 @@ fn left(id: &str) -> Result<Vec<String>> {
         format!("{id}s"),
         format!("{id}n"),
     ];
-    look("/sys/class/net", &links);
-    look("/run/netns", &[format!("trireme-{id}-")]);
-    look("/run/trireme", &[format!("{id}.json")]);
-    look("/sys/fs/cgroup/trireme", &[format!("{id}-")]);
-    look("/sys/fs/cgroup/memory/trireme", &[format!("{id}-")]);
+    scan("/sys/class/net", &links);
+    scan("/run/netns", &[format!("trireme-{id}-")]);
+    scan("/run/trireme", &[format!("{id}.json")]);
+    scan("/sys/fs/cgroup/trireme", &[format!("{id}-")]);
+    scan("/sys/fs/cgroup/memory/trireme", &[format!("{id}-")]);
     let tables = Command::new("nft").args(["list", "tables"]).output()?;
     let table = format!("table ip trireme_{id}");
     let tables = text(&tables);
@@ -57,17 +57,20 @@ fn left(id: &str) -> Result<Vec<String>> {
 }
 
 #[test]
-fn a_cluster_whose_files_were_deleted_is_ended() -> Result<()> {
+fn down_stops_cluster_whose_files_were_deleted() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     let data = cluster.data();
     let state = cluster.state()?;
     let id = state["id"].as_str().context("an id")?.to_owned();
-    ensure!(!left(&id)?.is_empty(), "{id} is nowhere to be seen");
+    ensure!(
+        !host_resources(&id)?.is_empty(),
+        "{id} is nowhere to be seen"
+    );
 
-    let refused = run(&["up", "--servers", "3"], &data)?;
-    ensure!(!refused.status.success());
+    let rejected = run(&["up", "--servers", "3"], &data)?;
+    ensure!(!rejected.status.success());
     let words = "has 1 servers and 1 nodes, and keeps them";
-    ensure!(text(&refused).contains(words), "{}", text(&refused));
+    ensure!(text(&rejected).contains(words), "{}", text(&rejected));
 
     // As far as it can be: mounts of running containers hold what is below them.
     Command::new("rm").arg("-rf").arg(&data).output()?;
@@ -77,7 +80,7 @@ fn a_cluster_whose_files_were_deleted_is_ended() -> Result<()> {
     ensure!(text(&elsewhere).contains(&named), "{}", text(&elsewhere));
     let ended = run(&["down"], &data)?;
     ensure!(ended.status.success(), "{}", text(&ended));
-    let found = left(&id)?;
+    let found = host_resources(&id)?;
     ensure!(found.is_empty(), "left behind: {found:?}");
     for machine in state["machines"].as_array().into_iter().flatten() {
         let pid = machine["process"]["pid"].as_i64().context("a process")?;
@@ -91,7 +94,7 @@ fn a_cluster_whose_files_were_deleted_is_ended() -> Result<()> {
 
 /// What was written down before this machine's restart, when another cluster has the number.
 #[test]
-fn a_number_is_one_clusters() -> Result<()> {
+fn cluster_id_is_exclusive() -> Result<()> {
     let arguments = ["--servers", "1", "--nodes", "1", "--no-sample"];
     let cluster = Cluster::up(&arguments)?;
     let mut state = cluster.state()?;
@@ -105,13 +108,17 @@ fn a_number_is_one_clusters() -> Result<()> {
         machine["data"] = old.join(name).display().to_string().into();
     }
     std::fs::write(old.join("up.json"), state.to_string())?;
-    let refused = run(&["up"], &old)?;
+    let rejected = run(&["up"], &old)?;
     let named = format!("which the cluster in {} has", cluster.data().display());
-    ensure!(text(&refused).contains(&named), "{}", text(&refused));
-    let there = left(&id)?;
+    ensure!(text(&rejected).contains(&named), "{}", text(&rejected));
+    let there = host_resources(&id)?;
     let ended = run(&["down"], &old)?;
     ensure!(ended.status.success() && !old.exists(), "{}", text(&ended));
-    ensure!(left(&id)? == there, "{:?} of {there:?}", left(&id)?);
+    ensure!(
+        host_resources(&id)? == there,
+        "{:?} of {there:?}",
+        host_resources(&id)?
+    );
     let node = &cluster.status()?["nodes"][0];
     ensure!(node["ready"] == true, "{node}");
 
@@ -126,7 +133,7 @@ fn a_number_is_one_clusters() -> Result<()> {
 }
 
 #[test]
-fn up_that_is_interrupted_at_its_start_leaves_nothing() -> Result<()> {
+fn interrupted_up_leaves_nothing_behind() -> Result<()> {
     let scratch = tempfile::Builder::new()
         .prefix("trireme-e2e-")
         .tempdir_in("/var/tmp")?;
@@ -148,7 +155,7 @@ fn up_that_is_interrupted_at_its_start_leaves_nothing() -> Result<()> {
     kill(Pid::from_raw(i32::try_from(process.id())?), Signal::SIGINT)?;
     let output = process.wait_with_output()?;
     ensure!(output.status.code() == Some(1), "{:?}", output.status);
-    let found = left(state["id"].as_str().context("an id")?)?;
+    let found = host_resources(state["id"].as_str().context("an id")?)?;
     ensure!(found.is_empty(), "left behind: {found:?}");
     ensure!(!data.exists());
     Ok(())
@@ -156,7 +163,7 @@ fn up_that_is_interrupted_at_its_start_leaves_nothing() -> Result<()> {
 
 /// As with `trireme up | head -n 1`, and then as after a node's crash.
 #[test]
-fn up_needs_no_reader_and_starts_again_what_it_started() -> Result<()> {
+fn up_survives_closed_stdout_and_restarts_with_same_flags() -> Result<()> {
     let scratch = tempfile::Builder::new()
         .prefix("trireme-e2e-")
         .tempdir_in("/var/tmp")?;

@@ -10,12 +10,12 @@ use e2e::cluster::trireme;
 use e2e::{Cluster, Kubectl, Registry, eventually};
 
 /// Of pods that start one after the other on a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(90);
-const LIMIT: &str = "--timeout=90s";
+const TIMEOUT: Duration = Duration::from_secs(90);
+const TIMEOUT_FLAG: &str = "--timeout=90s";
 const KUBECTL: &str = "1.37";
 
 #[test]
-fn workloads_run_as_their_manifests_say() -> Result<()> {
+fn workload_controllers_work() -> Result<()> {
     let registry = Registry::start(43, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
     let mirrors = registry.scratch_file(
@@ -30,31 +30,31 @@ fn workloads_run_as_their_manifests_say() -> Result<()> {
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
         // Its time comes within a minute, while the others are tried.
-        nightly(&kubectl, &image)?;
+        create_cron_job(&kubectl, &image)?;
         jobs(&kubectl, &image)?;
-        daemons(&kubectl, &image)?;
-        database(&kubectl, &image)?;
-        drained(&kubectl, &image)?;
-        limited(&kubectl, &image)?;
-        explained(&cluster, &kubectl, &image)?;
-        grouped(&cluster, &kubectl, &image)?;
-        nightly_came(&kubectl)
+        daemon_set(&kubectl, &image)?;
+        stateful_set(&kubectl, &image)?;
+        check_drain(&kubectl, &image)?;
+        check_quota_and_limit_range(&kubectl, &image)?;
+        check_explain(&cluster, &kubectl, &image)?;
+        check_gang_scheduling(&cluster, &kubectl, &image)?;
+        check_cron_job_ran(&kubectl)
     };
     all().with_context(|| cluster.logs())?;
     cluster.down()
 }
 
-fn nightly(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn create_cron_job(kubectl: &Kubectl, image: &str) -> Result<()> {
     let flags = ["--schedule=* * * * *", "--", "true"];
     let image = format!("--image={image}");
     kubectl.ok(&[&["create", "cronjob", "tidy", image.as_str()][..], &flags].concat())?;
     // At once, as people try theirs.
     kubectl.ok(&["create", "job", "now", "--from=cronjob/tidy"])?;
-    complete(kubectl, "now")
+    wait_for_job(kubectl, "now")
 }
 
-fn nightly_came(kubectl: &Kubectl) -> Result<()> {
-    eventually("the minute's job is complete", PATIENCE, || {
+fn check_cron_job_ran(kubectl: &Kubectl) -> Result<()> {
+    eventually("the minute's job is complete", TIMEOUT, || {
         let cron = kubectl.json(&["get", "cronjob", "tidy"])?;
         let last = &cron["status"]["lastSuccessfulTime"];
         ensure!(last.is_string(), "status {}", cron["status"]);
@@ -64,9 +64,9 @@ fn nightly_came(kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn complete(kubectl: &Kubectl, job: &str) -> Result<()> {
+fn wait_for_job(kubectl: &Kubectl, job: &str) -> Result<()> {
     let job = format!("job/{job}");
-    kubectl.ok(&["wait", "--for=condition=complete", &job, LIMIT])?;
+    kubectl.ok(&["wait", "--for=condition=complete", &job, TIMEOUT_FLAG])?;
     Ok(())
 }
 
@@ -98,25 +98,25 @@ spec:
       containers: [{{name: main, image: {image}, command: [sh, -c, 'exit 3']}}]
 "
     ))?;
-    complete(kubectl, "each")?;
+    wait_for_job(kubectl, "each")?;
     let logs = kubectl.ok(&["logs", "-l", "job-name=each", "--tail=-1"])?;
-    let said: BTreeSet<&str> = logs.lines().collect();
+    let printed: BTreeSet<&str> = logs.lines().collect();
     let all = ["0 of each-0", "1 of each-1", "2 of each-2", "3 of each-3"];
-    ensure!(said == all.into(), "every index once: {logs}");
-    let shown = kubectl.ok(&["get", "job", "each", "--no-headers"])?;
+    ensure!(printed == all.into(), "every index once: {logs}");
+    let table = kubectl.ok(&["get", "job", "each", "--no-headers"])?;
     ensure!(
-        shown.contains("Complete") && shown.contains("4/4"),
-        "{shown}"
+        table.contains("Complete") && table.contains("4/4"),
+        "{table}"
     );
-    kubectl.ok(&["wait", "--for=condition=failed", "job/bad", LIMIT])?;
+    kubectl.ok(&["wait", "--for=condition=failed", "job/bad", TIMEOUT_FLAG])?;
     let described = kubectl.ok(&["describe", "job", "bad"])?;
     ensure!(described.contains("BackoffLimitExceeded"), "{described}");
     kubectl.ok(&["delete", "job", "each", "bad"])?;
-    gone(kubectl, "job-name in (each, bad)")
+    wait_for_pods_deleted(kubectl, "job-name in (each, bad)")
 }
 
-fn gone(kubectl: &Kubectl, selector: &str) -> Result<()> {
-    eventually("its pods are gone", PATIENCE, || {
+fn wait_for_pods_deleted(kubectl: &Kubectl, selector: &str) -> Result<()> {
+    eventually("its pods are gone", TIMEOUT, || {
         let pods = kubectl.ok(&["get", "pods", "-l", selector, "-o", "name"])?;
         ensure!(pods.is_empty(), "left: {pods}");
         Ok(())
@@ -124,12 +124,12 @@ fn gone(kubectl: &Kubectl, selector: &str) -> Result<()> {
     Ok(())
 }
 
-fn rolled_out(kubectl: &Kubectl, workload: &str) -> Result<()> {
-    kubectl.ok(&["rollout", "status", workload, LIMIT])?;
+fn wait_for_rollout(kubectl: &Kubectl, workload: &str) -> Result<()> {
+    kubectl.ok(&["rollout", "status", workload, TIMEOUT_FLAG])?;
     Ok(())
 }
 
-fn daemons(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn daemon_set(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&format!(
         "apiVersion: apps/v1
 kind: DaemonSet
@@ -143,32 +143,32 @@ spec:
       containers: [{{name: main, image: {image}, command: [sleep, '1000'], env: [{{name: V, value: one}}]}}]
 "
     ))?;
-    rolled_out(kubectl, "daemonset/agent")?;
-    let places = || -> Result<BTreeSet<String>> {
+    wait_for_rollout(kubectl, "daemonset/agent")?;
+    let placements = || -> Result<BTreeSet<String>> {
         let pods = kubectl.json(&["get", "pods", "-l", "app=agent"])?;
         let pods = pods["items"].as_array().context("a list")?;
-        let place = |pod: &serde_json::Value| {
+        let placement = |pod: &serde_json::Value| {
             let value = &pod["spec"]["containers"][0]["env"][0]["value"];
             format!("{value} on {}", pod["spec"]["nodeName"]).replace('"', "")
         };
-        Ok(pods.iter().map(place).collect())
+        Ok(pods.iter().map(placement).collect())
     };
     let on_both =
         |value: &str| BTreeSet::from([1, 2].map(|node| format!("{value} on node-{node}")));
-    ensure!(places()? == on_both("one"), "{:?}", places()?);
+    ensure!(placements()? == on_both("one"), "{:?}", placements()?);
     kubectl.ok(&["set", "env", "daemonset/agent", "V=two"])?;
-    rolled_out(kubectl, "daemonset/agent")?;
-    ensure!(places()? == on_both("two"), "{:?}", places()?);
+    wait_for_rollout(kubectl, "daemonset/agent")?;
+    ensure!(placements()? == on_both("two"), "{:?}", placements()?);
     kubectl.ok(&["rollout", "undo", "daemonset/agent"])?;
-    rolled_out(kubectl, "daemonset/agent")?;
-    ensure!(places()? == on_both("one"), "{:?}", places()?);
+    wait_for_rollout(kubectl, "daemonset/agent")?;
+    ensure!(placements()? == on_both("one"), "{:?}", placements()?);
     let history = kubectl.ok(&["rollout", "history", "daemonset/agent"])?;
     ensure!(history.contains('3') && !history.contains('1'), "{history}");
     kubectl.ok(&["delete", "daemonset", "agent"])?;
-    gone(kubectl, "app=agent")
+    wait_for_pods_deleted(kubectl, "app=agent")
 }
 
-fn database(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn stateful_set(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Service
@@ -196,36 +196,36 @@ spec:
     spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 10Mi}}}}}}
 "
     ))?;
-    rolled_out(kubectl, "statefulset/db")?;
+    wait_for_rollout(kubectl, "statefulset/db")?;
     let claims = kubectl.ok(&["get", "persistentvolumeclaims", "--no-headers"])?;
     ensure!(claims.matches(" Bound ").count() == 2, "{claims}");
     // The name leads to the pod, whatever its address is.
-    eventually("db-0 finds db-1 by its name", PATIENCE, || {
+    eventually("db-0 finds db-1 by its name", TIMEOUT, || {
         let name = "db-1.db.default.svc.cluster.local";
         kubectl.ok(&["exec", "db-0", "--", "nslookup", name])
     })?;
     kubectl.ok(&["delete", "pod", "db-0"])?;
-    rolled_out(kubectl, "statefulset/db")?;
-    eventually("the new db-0 has the data of the old one", PATIENCE, || {
+    wait_for_rollout(kubectl, "statefulset/db")?;
+    eventually("the new db-0 has the data of the old one", TIMEOUT, || {
         let starts = kubectl.ok(&["exec", "db-0", "--", "cat", "/data/starts"])?;
         ensure!(starts == "db-0\ndb-0\n", "{starts}");
         Ok(())
     })?;
     kubectl.ok(&["scale", "statefulset", "db", "--replicas=1"])?;
-    kubectl.ok(&["wait", "--for=delete", "pod/db-1", LIMIT])?;
+    kubectl.ok(&["wait", "--for=delete", "pod/db-1", TIMEOUT_FLAG])?;
     kubectl.ok(&["delete", "statefulset/db", "service/db"])?;
-    gone(kubectl, "app=db")?;
+    wait_for_pods_deleted(kubectl, "app=db")?;
     let claims = kubectl.ok(&["get", "persistentvolumeclaims", "-o", "name"])?;
     ensure!(
         claims.lines().count() == 2,
         "claims outlive the set: {claims}"
     );
-    kubectl.ok(&["delete", "persistentvolumeclaims", "--all", LIMIT])?;
+    kubectl.ok(&["delete", "persistentvolumeclaims", "--all", TIMEOUT_FLAG])?;
     Ok(())
 }
 
 /// A node is emptied as far as a disruption budget allows.
-fn drained(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_drain(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&format!(
         "apiVersion: apps/v1
 kind: Deployment
@@ -240,33 +240,33 @@ spec:
       containers: [{{name: main, image: {image}, command: [sleep, '1000']}}]
 "
     ))?;
-    rolled_out(kubectl, "deployment/web")?;
+    wait_for_rollout(kubectl, "deployment/web")?;
     let budget = ["create", "poddisruptionbudget", "web", "--selector=app=web"];
     kubectl.ok(&[&budget[..], &["--min-available=2"]].concat())?;
-    eventually("the budget is counted", PATIENCE, || {
+    eventually("the budget is counted", TIMEOUT, || {
         let budget = kubectl.json(&["get", "poddisruptionbudget", "web"])?;
         let healthy = &budget["status"]["currentHealthy"];
         ensure!(*healthy == 2, "status {}", budget["status"]);
         Ok(())
     })?;
     let drain = |limit: &'static str| ["drain", "node-1", "--ignore-daemonsets", "--force", limit];
-    let refused = kubectl.fails(&drain("--timeout=3s"))?;
+    let error = kubectl.fails(&drain("--timeout=3s"))?;
     ensure!(
-        refused.contains("would violate the pod's disruption budget"),
-        "{refused}"
+        error.contains("would violate the pod's disruption budget"),
+        "{error}"
     );
     kubectl.ok(&["delete", "poddisruptionbudget", "web"])?;
-    kubectl.ok(&drain(LIMIT))?;
-    rolled_out(kubectl, "deployment/web")?;
+    kubectl.ok(&drain(TIMEOUT_FLAG))?;
+    wait_for_rollout(kubectl, "deployment/web")?;
     let pods = kubectl.ok(&["get", "pods", "-l", "app=web", "-o", "wide"])?;
     ensure!(!pods.contains("node-1"), "{pods}");
     kubectl.ok(&["uncordon", "node-1"])?;
     kubectl.ok(&["delete", "deployment", "web"])?;
-    gone(kubectl, "app=web")
+    wait_for_pods_deleted(kubectl, "app=web")
 }
 
 /// A namespace has no more than its quota, and its containers what its limits give them.
-fn limited(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_quota_and_limit_range(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.ok(&["create", "namespace", "small"])?;
     kubectl.apply(
         "apiVersion: v1
@@ -295,11 +295,11 @@ spec: {hard: {pods: '1', requests.memory: 40Mi}}
     };
     eventually(
         "the quota is counted and the account there",
-        PATIENCE,
+        TIMEOUT,
         || kubectl.ok(&run("one")),
     )?;
-    let refused = kubectl.fails(&run("two"))?;
-    ensure!(refused.contains("exceeded quota: all"), "{refused}");
+    let error = kubectl.fails(&run("two"))?;
+    ensure!(error.contains("exceeded quota: all"), "{error}");
     let pod = kubectl.json(&["-n", "small", "get", "pod", "one"])?;
     let resources = &pod["spec"]["containers"][0]["resources"];
     ensure!(
@@ -307,18 +307,18 @@ spec: {hard: {pods: '1', requests.memory: 40Mi}}
         "{resources}"
     );
     kubectl.ok(&["-n", "small", "delete", "pod", "one", "--now"])?;
-    kubectl.ok(&["delete", "namespace", "small", LIMIT])?;
+    kubectl.ok(&["delete", "namespace", "small", TIMEOUT_FLAG])?;
     Ok(())
 }
 
 /// `trireme explain` says why a pod waits, also before there is one.
-fn explained(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_explain(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let explain = |arguments: &[&str]| -> Result<String> {
         let mut command = Command::new(trireme()?);
         command.arg("explain").args(arguments);
         let output = command.arg("--data").arg(cluster.data()).output()?;
-        let complaint = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "{arguments:?}: {complaint}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{arguments:?}: {stderr}");
         Ok(String::from_utf8(output.stdout)?)
     };
     let huge = format!(
@@ -331,25 +331,25 @@ spec: {{containers: [{{name: main, image: {image}, resources: {{requests: {{cpu:
     let file = cluster.scratch().join("huge.yaml");
     std::fs::write(&file, &huge)?;
     let file = file.to_str().context("a path that is text")?;
-    let refusal = "Insufficient cpu: wants 1000, free ";
-    let said = explain(&["--what-if", file])?;
+    let reason = "Insufficient cpu: wants 1000, free ";
+    let printed = explain(&["--what-if", file])?;
     ensure!(
-        said.contains("Pod default/huge: 1 pod without a node") && said.contains(refusal),
-        "{said}"
+        printed.contains("Pod default/huge: 1 pod without a node") && printed.contains(reason),
+        "{printed}"
     );
     kubectl.fails(&["get", "pod", "huge"])?;
     kubectl.apply(&huge)?;
-    let said = explain(&["pod/huge"])?;
+    let printed = explain(&["pod/huge"])?;
     ensure!(
-        said.contains("default/huge waits: ") && said.contains(refusal),
-        "{said}"
+        printed.contains("default/huge waits: ") && printed.contains(reason),
+        "{printed}"
     );
     kubectl.ok(&["delete", "pod", "huge"])?;
     Ok(())
 }
 
 /// Two pods that start together, for a scheduler that comes after them.
-fn grouped(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_gang_scheduling(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let member = |name: &str| {
         format!(
             "apiVersion: v1
@@ -382,31 +382,31 @@ spec: {schedulingPolicy: {gang: {minCount: 2}}}
     let profile =
         "profiles: [{schedulerName: packed, plugins: {filter: {enabled: [{name: VolumeZone}]}}}]";
     std::fs::write(&file, format!("{head}{profile}"))?;
-    let refused = kubectl.fails(&create)?;
-    ensure!(refused.contains("VolumeZone"), "{refused}");
+    let error = kubectl.fails(&create)?;
+    ensure!(error.contains("VolumeZone"), "{error}");
     std::fs::write(
         &file,
         format!("{head}profiles: [{{schedulerName: packed}}]"),
     )?;
     kubectl.ok(&create)?;
-    let standing = |wanted: &str| {
-        eventually(&format!("the group is {wanted}"), PATIENCE, || {
-            let words = ["get", "podgroups.scheduling.k8s.io", "pair", "--no-headers"];
-            let shown = kubectl.ok(&words)?;
-            ensure!(shown.contains(wanted), "{shown}");
+    let wait_for_phase = |wanted: &str| {
+        eventually(&format!("the group is {wanted}"), TIMEOUT, || {
+            let args = ["get", "podgroups.scheduling.k8s.io", "pair", "--no-headers"];
+            let table = kubectl.ok(&args)?;
+            ensure!(table.contains(wanted), "{table}");
             Ok(())
         })
     };
-    standing("Unschedulable")?;
+    wait_for_phase("Unschedulable")?;
     kubectl.apply(&member("right"))?;
     kubectl.ok(&[
         "wait",
         "--for=condition=Ready",
         "pod/left",
         "pod/right",
-        LIMIT,
+        TIMEOUT_FLAG,
     ])?;
-    standing("Scheduled")?;
+    wait_for_phase("Scheduled")?;
     kubectl.ok(&["delete", "pod", "left", "right", "--now"])?;
     Ok(())
 }

@@ -13,7 +13,7 @@ use e2e::{Cluster, Kubectl, eventually, http};
 use serde_json::Value;
 
 /// Pods on a loaded machine, and Envoy's start.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const NAMESPACE: &str = "members";
 /// Where the gateway that Envoy is listens, inside the node's namespace.
 const GATEWAY_PORT: u16 = 18080;
@@ -21,7 +21,7 @@ const ADMIN_PORT: u16 = 15900;
 /// The gRPC upstreams' ports there, of version v1 and v2.
 const GRPC_PORTS: [u16; 2] = [19001, 19002];
 /// Requests that a split is measured over. At 75 % the standard deviation is 2.2 %.
-const DRAWS: u32 = 400;
+const SAMPLE_SIZE: u32 = 400;
 /// Five standard deviations.
 const TOLERANCE: f64 = 0.11;
 
@@ -81,7 +81,7 @@ spec:
 
 /// A pod with a sidecar that hears nobody in the clear. Envoy leads to it from two ports, one of which asks for mutual TLS. The pod
 /// knows that one by two Services: `envoy` says who Envoy is, and `impostor` expects somebody else.
-const MUTUAL: &str = "
+const MTLS_MANIFEST: &str = "
 apiVersion: v1
 kind: Namespace
 metadata: {name: sidecars, labels: {istio-injection: enabled}}
@@ -126,7 +126,7 @@ spec:
 ";
 
 /// A Service that leads to Envoy's port for mutual TLS, and takes the service account `account` of Envoy's namespace there.
-fn way_to_envoy(name: &str, account: &str, address: Ipv4Addr) -> String {
+fn envoy_service(name: &str, account: &str, address: Ipv4Addr) -> String {
     format!(
         "
 apiVersion: v1
@@ -205,7 +205,7 @@ impl Drop for Running {
     }
 }
 
-struct Members {
+struct Fixture {
     cluster: Cluster,
     kubectl: Kubectl,
     node: PathBuf,
@@ -214,18 +214,18 @@ struct Members {
 }
 
 #[test]
-fn a_stock_envoy_and_a_grpc_program_are_members() -> Result<()> {
-    let mut members = Members::up()?;
-    let result = members
+fn stock_envoy_and_proxyless_grpc_join_the_mesh() -> Result<()> {
+    let mut fixture = Fixture::up()?;
+    let result = fixture
         .envoy("delta", "server-1")
-        .and_then(|()| members.envoy("state-of-the-world", ""))
-        .and_then(|()| members.grpc())
-        .with_context(|| members.cluster.logs());
+        .and_then(|()| fixture.envoy("state-of-the-world", ""))
+        .and_then(|()| fixture.grpc())
+        .with_context(|| fixture.cluster.logs());
     result?;
-    members.cluster.down()
+    fixture.cluster.down()
 }
 
-impl Members {
+impl Fixture {
     fn up() -> Result<Self> {
         let cluster = Cluster::up(&["--servers", "3", "--nodes", "1"])?;
         let kubectl = cluster.kubectl("1.37")?;
@@ -240,13 +240,13 @@ impl Members {
         kubectl.apply(&manifest)?;
         kubectl.apply(&ROUTING.replace("ADDRESS", &address.to_string()))?;
         kubectl.apply(&virtual_service("web", "web.example", "web", "gate", 25))?;
-        kubectl.apply(MUTUAL)?;
-        kubectl.apply(&way_to_envoy("envoy", "default", address))?;
-        kubectl.apply(&way_to_envoy("impostor", "other", address))?;
+        kubectl.apply(MTLS_MANIFEST)?;
+        kubectl.apply(&envoy_service("envoy", "default", address))?;
+        kubectl.apply(&envoy_service("impostor", "other", address))?;
         let echo = "echo.members.svc.cluster.local";
         kubectl.apply(&virtual_service("echo", echo, echo, "mesh", 25))?;
         let token = cluster.scratch().join("token");
-        let (made, _) = eventually("a token", PATIENCE, || {
+        let (made, _) = eventually("a token", TIMEOUT, || {
             kubectl.ok(&[
                 "-n",
                 NAMESPACE,
@@ -347,13 +347,14 @@ impl Members {
             let lines: Vec<&str> = text.lines().collect();
             lines[lines.len().saturating_sub(30)..].join("\n")
         };
-        let (_, took) = eventually("Envoy serves", PATIENCE, || self.who(&[])).with_context(log)?;
+        let (_, took) = eventually("Envoy serves", TIMEOUT, || self.responding_version(&[]))
+            .with_context(log)?;
         println!(
             "envoy, {protocol}: serving after {:.2} s",
             took.as_secs_f64()
         );
-        self.splits(0.25).with_context(log)?;
-        self.is_either_end_of_mutual_tls().with_context(log)?;
+        self.check_split(0.25).with_context(log)?;
+        self.check_mtls().with_context(log)?;
         let (server, states) = self.all_synced("gate.members")?;
         println!("envoy, {protocol}: connected to {server}: {states:?}");
         for kind in ["CDS", "EDS", "LDS", "RDS"] {
@@ -364,9 +365,9 @@ impl Members {
         self.kubectl
             .apply(&virtual_service("web", "web.example", "web", "gate", 100))?;
         // One in four went there before: so many in a row do not.
-        eventually("all go to v2", PATIENCE, || {
+        eventually("all go to v2", TIMEOUT, || {
             for _ in 0..20 {
-                ensure!(self.who(&[])? == "v2");
+                ensure!(self.responding_version(&[])? == "v2");
             }
             Ok(())
         })?;
@@ -375,15 +376,17 @@ impl Members {
             changed.elapsed().as_secs_f64()
         );
         for _ in 0..50 {
-            ensure!(self.who(&[])? == "v2", "some still go to v1");
+            ensure!(self.responding_version(&[])? == "v2", "some still go to v1");
         }
         if !lost.is_empty() {
-            self.survives_the_loss_of(&server)?;
+            self.check_server_failover(&server)?;
         }
         self.kubectl
             .apply(&virtual_service("web", "web.example", "web", "gate", 25))?;
-        eventually("v1 is back", PATIENCE, || {
-            let mut some = (0..20).map(|_| self.who(&[])).collect::<Result<Vec<_>>>()?;
+        eventually("v1 is back", TIMEOUT, || {
+            let mut some = (0..20)
+                .map(|_| self.responding_version(&[]))
+                .collect::<Result<Vec<_>>>()?;
             some.sort();
             ensure!(some[0] == "v1");
             Ok(())
@@ -392,7 +395,7 @@ impl Members {
     }
 
     /// Envoy calls the pod, which calls Envoy, which calls the pod: each end that takes a connection tells who both are.
-    fn is_either_end_of_mutual_tls(&self) -> Result<()> {
+    fn check_mtls(&self) -> Result<()> {
         let gateway = SocketAddr::from((self.address, GATEWAY_PORT));
         let by = |service: &str| {
             let path = format!("/call/{service}.sidecars/headers");
@@ -400,23 +403,23 @@ impl Members {
         };
         let [envoy, side] = ["members/sa/default", "sidecars/sa/side"]
             .map(|it| format!("spiffe://cluster.local/ns/{it}"));
-        eventually("mutual TLS in both directions", PATIENCE, || {
-            let answer = by("envoy")?;
-            let mut lines = answer.body.lines();
-            let told = lines.find_map(|it| it.strip_prefix("x-forwarded-client-cert: "));
-            let hops: Vec<&str> = told.unwrap_or_default().split(',').collect();
+        eventually("mutual TLS in both directions", TIMEOUT, || {
+            let response = by("envoy")?;
+            let mut lines = response.body.lines();
+            let header = lines.find_map(|it| it.strip_prefix("x-forwarded-client-cert: "));
+            let hops: Vec<&str> = header.unwrap_or_default().split(',').collect();
             for (server, client) in [(&envoy, &side), (&side, &envoy)] {
                 let ends = [format!("By={server}"), format!("URI={client}")];
-                let is_told = |hop: &&str| ends.iter().all(|end| hop.contains(end));
-                ensure!(hops.iter().any(is_told), "{ends:?}: {answer:?}");
+                let has_identities = |hop: &&str| ends.iter().all(|end| hop.contains(end));
+                ensure!(hops.iter().any(has_identities), "{ends:?}: {response:?}");
             }
             Ok(())
         })?;
-        eventually("Envoy is taken for nobody else", PATIENCE, || {
-            let answer = by("impostor")?;
+        eventually("Envoy is taken for nobody else", TIMEOUT, || {
+            let response = by("impostor")?;
             ensure!(
-                answer.status == 503 && answer.body.contains("connection failure"),
-                "{answer:?}"
+                response.status == 503 && response.body.contains("connection failure"),
+                "{response:?}"
             );
             Ok(())
         })
@@ -425,16 +428,17 @@ impl Members {
 
     /// The server that Envoy is connected to is killed: requests go on, and another server tells the
     /// news.
-    fn survives_the_loss_of(&self, server: &str) -> Result<()> {
+    fn check_server_failover(&self, server: &str) -> Result<()> {
         let pid = self.cluster.pid_of(server)?;
         nix::sys::signal::kill(
             nix::unistd::Pid::from_raw(pid),
             nix::sys::signal::Signal::SIGKILL,
         )?;
         for _ in 0..50 {
-            self.who(&[]).context("while its server is gone")?;
+            self.responding_version(&[])
+                .context("while its server is gone")?;
         }
-        let (elsewhere, took) = eventually("Envoy connects to another server", PATIENCE, || {
+        let (elsewhere, took) = eventually("Envoy connects to another server", TIMEOUT, || {
             let (elsewhere, states) = self.all_synced("gate.members")?;
             ensure!(elsewhere != server, "still {server}: {states:?}");
             Ok(elsewhere)
@@ -447,7 +451,7 @@ impl Members {
     }
 
     fn all_synced(&self, workload: &str) -> Result<(String, BTreeMap<String, String>)> {
-        let (found, _) = eventually("it has acknowledged everything", PATIENCE, || {
+        let (found, _) = eventually("it has acknowledged everything", TIMEOUT, || {
             let (server, states) = self.states(workload)?;
             let synced = states
                 .values()
@@ -459,26 +463,26 @@ impl Members {
     }
 
     /// Which version answers through Envoy.
-    fn who(&self, headers: &[(&str, &str)]) -> Result<String> {
+    fn responding_version(&self, headers: &[(&str, &str)]) -> Result<String> {
         let gateway = SocketAddr::from((self.address, GATEWAY_PORT));
-        let answer = http::get(gateway, "web.example", "/", headers)?;
-        ensure!(answer.status == 200, "{answer:?}");
+        let response = http::get(gateway, "web.example", "/", headers)?;
+        ensure!(response.status == 200, "{response:?}");
         let found = ["v1", "v2"]
             .into_iter()
-            .find(|version| answer.body.contains(version));
-        Ok(found.with_context(|| format!("{answer:?}"))?.to_owned())
+            .find(|version| response.body.contains(version));
+        Ok(found.with_context(|| format!("{response:?}"))?.to_owned())
     }
 
-    fn splits(&self, share: f64) -> Result<()> {
+    fn check_split(&self, share: f64) -> Result<()> {
         for _ in 0..20 {
-            let who = self.who(&[("end-user", "jason")])?;
-            ensure!(who == "v2", "jason is answered by {who}");
+            let version = self.responding_version(&[("end-user", "jason")])?;
+            ensure!(version == "v2", "jason is answered by {version}");
         }
         let mut second = 0;
-        for _ in 0..DRAWS {
-            second += u32::from(self.who(&[])? == "v2");
+        for _ in 0..SAMPLE_SIZE {
+            second += u32::from(self.responding_version(&[])? == "v2");
         }
-        within(second, share)
+        check_share(second, share)
     }
 
     fn grpc(&self) -> Result<()> {
@@ -542,24 +546,24 @@ impl Members {
             );
             Ok(serde_json::from_slice(&output.stdout)?)
         };
-        let (_, took) = eventually("gRPC serves", PATIENCE, || call(1, &[]))?;
+        let (_, took) = eventually("gRPC serves", TIMEOUT, || call(1, &[]))?;
         println!("grpc: answered after {:.2} s", took.as_secs_f64());
         let jason = call(20, &["end-user=jason"])?;
         ensure!(
             jason == BTreeMap::from([("v2".to_owned(), 20)]),
             "jason: {jason:?}"
         );
-        let all = call(DRAWS, &[])?;
-        println!("grpc: {all:?} of {DRAWS}");
-        within(all.get("v2").copied().unwrap_or(0), 0.25)
+        let all = call(SAMPLE_SIZE, &[])?;
+        println!("grpc: {all:?} of {SAMPLE_SIZE}");
+        check_share(all.get("v2").copied().unwrap_or(0), 0.25)
     }
 }
 
-fn within(second: u32, share: f64) -> Result<()> {
-    let found = f64::from(second) / f64::from(DRAWS);
+fn check_share(second: u32, share: f64) -> Result<()> {
+    let found = f64::from(second) / f64::from(SAMPLE_SIZE);
     ensure!(
         (found - share).abs() < TOLERANCE,
-        "{second} of {DRAWS} go to v2 where {share} should"
+        "{second} of {SAMPLE_SIZE} go to v2 where {share} should"
     );
     Ok(())
 }

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::client::{self, Request, Response};
-use crate::place::Place;
+use crate::config::Resources;
+use crate::loopback::CaseScope;
 use crate::proxy::Proxy;
-use crate::shape::Resources;
 use crate::statistics;
 use crate::upstream::{Attempt, Upstreams};
 
@@ -37,20 +37,20 @@ impl From<Value> for Observation {
     }
 }
 
-pub type Running = Pin<Box<dyn Future<Output = Result<Observation>> + Send>>;
-pub type Script = Box<dyn Fn(Stand) -> Running + Send + Sync>;
-pub type Configuration = Box<dyn Fn(&Place) -> Resources + Send + Sync>;
+pub type CaseFuture = Pin<Box<dyn Future<Output = Result<Observation>> + Send>>;
+pub type Script = Box<dyn Fn(Fixture) -> CaseFuture + Send + Sync>;
+pub type Configuration = Box<dyn Fn(&CaseScope) -> Resources + Send + Sync>;
 
 /// Requests of which the fastest counts.
-const TIMED: usize = 4;
+const TIMING_SAMPLES: usize = 4;
 /// Times may differ by this share,
-const TIME_SHARE: f64 = 0.05;
+const RELATIVE_TIME_TOLERANCE: f64 = 0.05;
 /// and by what the machine's scheduling adds.
 const TIME_SLACK_MS: f64 = 60.0;
 /// Answers in a row that show a change to be in force.
-const CHANGED: usize = 6;
+const CONFIRMING_RESPONSES: usize = 6;
 /// By then it is, also on a loaded machine.
-const CHANGE_LIMIT: Duration = Duration::from_secs(20);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A configuration and a script of requests.
 pub struct Case {
@@ -73,8 +73,8 @@ impl Case {
         script: S,
     ) -> Case
     where
-        C: Fn(&Place) -> Resources + Send + Sync + 'static,
-        S: Fn(Stand) -> F + Send + Sync + 'static,
+        C: Fn(&CaseScope) -> Resources + Send + Sync + 'static,
+        S: Fn(Fixture) -> F + Send + Sync + 'static,
         F: Future<Output = Result<Observation>> + Send + 'static,
     {
         Case {
@@ -82,7 +82,7 @@ impl Case {
             name: name.into(),
             hosts,
             configuration: Box::new(configuration),
-            script: Box::new(move |stand| Box::pin(script(stand))),
+            script: Box::new(move |fixture| Box::pin(script(fixture))),
             expected: Vec::new(),
         }
     }
@@ -102,33 +102,33 @@ impl Case {
         requests: Vec<Request>,
     ) -> Case
     where
-        C: Fn(&Place) -> Resources + Send + Sync + 'static,
+        C: Fn(&CaseScope) -> Resources + Send + Sync + 'static,
     {
-        Case::new(group, name, hosts, configuration, move |stand| {
+        Case::new(group, name, hosts, configuration, move |fixture| {
             let requests = requests.clone();
-            async move { stand.exchanges(&requests).await }
+            async move { fixture.exchanges(&requests).await }
         })
     }
 }
 
 /// A proxy with a case's configuration, and the servers behind it.
 #[derive(Clone)]
-pub struct Stand {
-    pub place: Place,
+pub struct Fixture {
+    pub scope: CaseScope,
     pub upstreams: Upstreams,
     pub proxy: Arc<Proxy>,
 }
 
-impl Stand {
+impl Fixture {
     /// The key of this side's request of a number.
     pub fn key(&self, number: usize) -> String {
-        format!("{}/{}/{number:05}/", self.place.side, self.place.name)
+        format!("{}/{}/{number:05}/", self.scope.side, self.scope.name)
     }
 
     /// Sends a request under its own key.
     pub async fn send(&self, number: usize, request: &Request) -> Result<Response> {
         let request = request.clone().header("x-key", &self.key(number));
-        client::send(self.place.listener, &request).await
+        client::send(self.scope.listener, &request).await
     }
 
     /// Tells the proxy of changed routes and endpoints, and asks until `there` says of an answer that the change is in
@@ -138,7 +138,7 @@ impl Stand {
         resources: &Resources,
         first: usize,
         request: &Request,
-        there: impl Fn(&Response) -> bool,
+        is_applied: impl Fn(&Response) -> bool,
     ) -> Result<Vec<Response>> {
         self.proxy.change(resources)?;
         let begin = Instant::now();
@@ -147,15 +147,19 @@ impl Stand {
         let mut in_a_row = 0;
         for number in first.. {
             let response = self.send(number, request).await?;
-            in_a_row = if there(&response) { in_a_row + 1 } else { 0 };
+            in_a_row = if is_applied(&response) {
+                in_a_row + 1
+            } else {
+                0
+            };
             seen.push(response);
-            if in_a_row >= CHANGED {
+            if in_a_row >= CONFIRMING_RESPONSES {
                 break;
             }
             ensure!(
-                begin.elapsed() < CHANGE_LIMIT,
+                begin.elapsed() < CHANGE_TIMEOUT,
                 "the change is not in force after {} s",
-                CHANGE_LIMIT.as_secs()
+                CHANGE_TIMEOUT.as_secs()
             );
         }
         Ok(seen)
@@ -167,17 +171,17 @@ impl Stand {
     }
 
     /// Hosts that a request was sent to, and what each was sent.
-    pub fn seen(&self, number: usize) -> Value {
-        self.seen_as(number, true)
+    pub fn upstream_requests(&self, number: usize) -> Value {
+        self.upstream_requests_with(number, true)
     }
 
     /// The same; whether what came later are tries of the first.
-    pub fn seen_as(&self, number: usize, tries: bool) -> Value {
+    pub fn upstream_requests_with(&self, number: usize, are_retries: bool) -> Value {
         let mut list = Vec::new();
         for (index, attempt) in self.attempts(number).into_iter().enumerate() {
-            let mut request = self.without_chance(attempt.seen);
+            let mut request = self.normalize(attempt.request);
             // What is left of the time, to the millisecond.
-            if tries
+            if are_retries
                 && index > 0
                 && let Some(left) = request.pointer_mut("/headers/x-envoy-expected-rq-timeout-ms")
             {
@@ -189,7 +193,7 @@ impl Stand {
     }
 
     /// A request without what differs from run to run and from side to side.
-    fn without_chance(&self, mut seen: Value) -> Value {
+    fn normalize(&self, mut seen: Value) -> Value {
         if let Some(headers) = seen["headers"].as_object_mut() {
             headers.remove("x-key");
             headers.remove("x-plan");
@@ -198,7 +202,7 @@ impl Stand {
                     list.as_array()
                         .into_iter()
                         .flatten()
-                        .map(by_whom)
+                        .map(mask_added_addresses)
                         .collect::<Vec<_>>()
                 );
             }
@@ -209,7 +213,7 @@ impl Stand {
             }
         }
         let text = seen.to_string();
-        let own = self.place.listener.to_string();
+        let own = self.scope.listener.to_string();
         serde_json::from_str(&text.replace(&own, "LISTENER")).unwrap_or(seen)
     }
 
@@ -220,12 +224,12 @@ impl Stand {
         }
         let mut list = Vec::new();
         for (number, (request, response)) in requests.iter().zip(&responses).enumerate() {
-            let own = self.place.listener.to_string();
+            let own = self.scope.listener.to_string();
             let text = response.json().to_string().replace(&own, "LISTENER");
             list.push(json!({
                 "request": format!("{} {}", request.method, request.target),
                 "response": serde_json::from_str::<Value>(&text)?,
-                "upstream": self.seen(number),
+                "upstream": self.upstream_requests(number),
                 "log": self.log(number).await?,
             }));
         }
@@ -236,19 +240,19 @@ impl Stand {
     }
 
     /// Answers and what the servers saw, without waiting for the log.
-    pub async fn answers(&self, requests: &[Request]) -> Result<Value> {
+    pub async fn responses(&self, requests: &[Request]) -> Result<Value> {
         let mut list = Vec::new();
         for (number, request) in requests.iter().enumerate() {
             let response = self.send(number, request).await?;
             list.push(
-                json!({ "response": response.json(), "upstream": self.seen_as(number, false) }),
+                json!({ "response": response.json(), "upstream": self.upstream_requests_with(number, false) }),
             );
         }
         Ok(list.into())
     }
 
     /// All that the access log has of the first requests, with the reasons for their answers.
-    pub async fn lines(&self, count: usize) -> Result<Vec<String>> {
+    pub async fn log_lines(&self, count: usize) -> Result<Vec<String>> {
         let mut lines = Vec::new();
         for key in (0..count).map(|number| self.key(number)) {
             lines.push(self.proxy.log_line(&key).await?.replace(&key, ""));
@@ -259,24 +263,24 @@ impl Stand {
     /// Code, flags and attempts that the access log has of a request.
     pub async fn log(&self, number: usize) -> Result<Value> {
         let line = self.proxy.log_line(&self.key(number)).await?;
-        let mut words = line.split(' ').skip(1);
-        let mut word = || words.next().unwrap_or("?").to_owned();
-        Ok(json!({ "code": word(), "flags": word(), "attempts": word() }))
+        let mut fields = line.split(' ').skip(1);
+        let mut next_field = || fields.next().unwrap_or("?").to_owned();
+        Ok(json!({ "code": next_field(), "flags": next_field(), "attempts": next_field() }))
     }
 
     /// Counters of one of the case's clusters.
     pub async fn counters(&self, cluster: &str, names: &[&str]) -> Result<Value> {
-        self.counted(&format!("cluster.{}.", self.place.cluster(cluster)), names)
+        self.counters_with_prefix(&format!("cluster.{}.", self.scope.cluster(cluster)), names)
             .await
     }
 
     /// Counters of the case's connection manager.
     pub async fn http_counters(&self, names: &[&str]) -> Result<Value> {
-        self.counted(&format!("http.{}.", self.place.name), names)
+        self.counters_with_prefix(&format!("http.{}.", self.scope.name), names)
             .await
     }
 
-    async fn counted(&self, prefix: &str, names: &[&str]) -> Result<Value> {
+    async fn counters_with_prefix(&self, prefix: &str, names: &[&str]) -> Result<Value> {
         let all = self.proxy.statistics(prefix).await?;
         let picked: BTreeMap<&str, u64> = names
             .iter()
@@ -306,17 +310,17 @@ impl Stand {
 
     /// The least time that a request takes of a few, and how far apart the two sides may be: a busy machine makes an
     /// answer later, never earlier. Numbered from 1.
-    pub async fn least_time(&self, request: &Request, first: Duration) -> Result<(f64, f64)> {
-        let mut least = first;
-        for number in 1..TIMED {
-            least = least.min(self.send(number, request).await?.took);
+    pub async fn min_duration(&self, request: &Request, first: Duration) -> Result<(f64, f64)> {
+        let mut shortest = first;
+        for number in 1..TIMING_SAMPLES {
+            shortest = shortest.min(self.send(number, request).await?.duration);
         }
-        let time = milliseconds(least);
-        Ok((time, time * TIME_SHARE + TIME_SLACK_MS))
+        let time = milliseconds(shortest);
+        Ok((time, time * RELATIVE_TIME_TOLERANCE + TIME_SLACK_MS))
     }
 
     /// Sends `count` requests at once, numbered from `first`; answers in their order.
-    pub async fn at_once(
+    pub async fn send_concurrently(
         &self,
         first: usize,
         count: usize,
@@ -329,7 +333,7 @@ impl Stand {
 
 /// Forwarding addresses that a client named stay; those that a proxy adds depend on the machine: for a client
 /// on loopback Envoy names the machine's own address, we name the client's.
-fn by_whom(value: &Value) -> String {
+fn mask_added_addresses(value: &Value) -> String {
     let named = |address: &str| match address.trim() {
         "192.0.2.7" => "192.0.2.7",
         _ => "(added)",
@@ -354,8 +358,8 @@ pub fn compare(case: &Case, envoy: &Observation, own: &Observation) -> Result<()
     }
     for (name, sample) in &envoy.samples {
         let other = own.samples.get(name).cloned().unwrap_or_default();
-        let (statistic, freedom) = statistics::two_samples(sample, &other);
-        let limit = statistics::chi_squared_limit(freedom);
+        let (statistic, degrees_of_freedom) = statistics::two_samples(sample, &other);
+        let limit = statistics::chi_squared_limit(degrees_of_freedom);
         ensure!(
             statistic <= limit,
             "{name}: envoy {sample:?}, ours {other:?}: chi-squared {statistic:.1} over {limit:.1}"
@@ -377,8 +381,8 @@ pub fn compare(case: &Case, envoy: &Observation, own: &Observation) -> Result<()
 pub fn expect(case: &Case, observation: &Observation) -> Result<()> {
     for (name, shares) in &case.expected {
         let sample = observation.samples.get(name).cloned().unwrap_or_default();
-        let (statistic, freedom) = statistics::one_sample(&sample, shares);
-        let limit = statistics::chi_squared_limit(freedom);
+        let (statistic, degrees_of_freedom) = statistics::one_sample(&sample, shares);
+        let limit = statistics::chi_squared_limit(degrees_of_freedom);
         ensure!(
             statistic <= limit,
             "{name}: {sample:?} is not of {shares:?}: chi-squared {statistic:.1} over {limit:.1}"

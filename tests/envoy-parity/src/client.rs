@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 /// No case waits longer for one answer.
-const PATIENCE: Duration = Duration::from_secs(40);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// A head larger than any case has: 431 is answered long before.
 const MAX_HEAD_BYTES: usize = 256 * 1024;
 
@@ -25,7 +25,7 @@ pub struct Head {
 
 impl Head {
     pub fn get(&self, name: &str) -> Option<&str> {
-        let mut named = self.headers.iter().filter(|(own, _)| own == name);
+        let mut named = self.headers.iter().filter(|(key, _)| key == name);
         named.next().map(|(_, value)| value.as_str())
     }
 }
@@ -56,12 +56,12 @@ impl Request {
 
     /// Replaces a header of the name.
     pub fn header(mut self, name: &str, value: &str) -> Request {
-        self.headers.retain(|(own, _)| own != name);
-        self.also(name, value)
+        self.headers.retain(|(key, _)| key != name);
+        self.append_header(name, value)
     }
 
     /// Adds a header, also beside another of the name.
-    pub fn also(mut self, name: &str, value: &str) -> Request {
+    pub fn append_header(mut self, name: &str, value: &str) -> Request {
         self.headers.push((name.to_owned(), value.to_owned()));
         self
     }
@@ -97,13 +97,13 @@ pub struct Response {
     pub headers: Vec<(String, String)>,
     pub body: String,
     /// The body came to its end.
-    pub whole: bool,
-    pub took: Duration,
+    pub complete: bool,
+    pub duration: Duration,
 }
 
 impl Response {
     pub fn get(&self, name: &str) -> Option<&str> {
-        let mut named = self.headers.iter().filter(|(own, _)| own == name);
+        let mut named = self.headers.iter().filter(|(key, _)| key == name);
         named.next().map(|(_, value)| value.as_str())
     }
 
@@ -124,7 +124,7 @@ impl Response {
             "status": self.status,
             "headers": headers,
             "body": self.body,
-            "whole": self.whole,
+            "whole": self.complete,
         })
     }
 }
@@ -145,10 +145,10 @@ pub async fn send_bytes(to: SocketAddr, bytes: &[u8], head_only: bool) -> Result
         let _ = stream.write_all(bytes).await;
         receive(&mut stream, head_only).await
     };
-    let mut response = tokio::time::timeout(PATIENCE, exchange)
+    let mut response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
         .await
         .context("no answer in time")??;
-    response.took = begin.elapsed();
+    response.duration = begin.elapsed();
     Ok(response)
 }
 
@@ -159,8 +159,8 @@ pub async fn receive(stream: &mut TcpStream, head_only: bool) -> Result<Response
         status: 0,
         headers: Vec::new(),
         body: String::new(),
-        whole: false,
-        took: Duration::ZERO,
+        complete: false,
+        duration: Duration::ZERO,
     };
     loop {
         // A reset shows as an error, an orderly end as none; a client cannot do otherwise with either.
@@ -172,15 +172,15 @@ pub async fn receive(stream: &mut TcpStream, head_only: bool) -> Result<Response
         if response.status == 100 {
             continue;
         }
-        let bare = head_only || matches!(response.status, 101 | 204 | 304);
+        let bodiless = head_only || matches!(response.status, 101 | 204 | 304);
         response.headers = head.headers.clone();
-        if bare {
-            response.whole = true;
+        if bodiless {
+            response.complete = true;
             return Ok(response);
         }
         if let Ok(body) = read_body(stream, &mut buffer, &head, true).await {
             response.body = String::from_utf8_lossy(&body).into_owned();
-            response.whole = true;
+            response.complete = true;
         }
         return Ok(response);
     }

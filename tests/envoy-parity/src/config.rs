@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use crate::place::Place;
+use crate::loopback::CaseScope;
 
 /// One line for each request: key, code, flags, attempts, details.
 const ACCESS_LOG: &str = "%REQ(X-KEY)% %RESPONSE_CODE% %RESPONSE_FLAGS% %UPSTREAM_REQUEST_ATTEMPT_COUNT% %RESPONSE_CODE_DETAILS%\n";
@@ -60,14 +60,19 @@ pub fn endpoint(at: SocketAddr, extra: Value) -> Value {
 }
 
 /// A cluster of fixed endpoints, round robin, with `extra` merged in.
-pub fn cluster(place: &Place, name: &str, hosts: &[SocketAddr], extra: Value) -> Value {
+pub fn cluster(scope: &CaseScope, name: &str, hosts: &[SocketAddr], extra: Value) -> Value {
     let endpoints: Vec<Value> = hosts.iter().map(|at| endpoint(*at, json!({}))).collect();
-    assigned(place, name, json!([{ "lb_endpoints": endpoints }]), extra)
+    cluster_with_localities(scope, name, json!([{ "lb_endpoints": endpoints }]), extra)
 }
 
 /// A cluster with its localities spelled out.
-pub fn assigned(place: &Place, name: &str, localities: Value, extra: Value) -> Value {
-    let name = place.cluster(name);
+pub fn cluster_with_localities(
+    scope: &CaseScope,
+    name: &str,
+    localities: Value,
+    extra: Value,
+) -> Value {
+    let name = scope.cluster(name);
     let base = json!({
         "name": name,
         "type": "STATIC",
@@ -79,8 +84,8 @@ pub fn assigned(place: &Place, name: &str, localities: Value, extra: Value) -> V
 }
 
 /// A cluster whose endpoints are discovered, round robin, with `extra` merged in.
-pub fn discovered(place: &Place, name: &str, extra: Value) -> Value {
-    let name = place.cluster(name);
+pub fn eds_cluster(scope: &CaseScope, name: &str, extra: Value) -> Value {
+    let name = scope.cluster(name);
     let base = json!({
         "name": name,
         "type": "EDS",
@@ -92,22 +97,22 @@ pub fn discovered(place: &Place, name: &str, extra: Value) -> Value {
 }
 
 /// The endpoints of such a cluster, each with its weight.
-pub fn endpoints(place: &Place, name: &str, hosts: &[(SocketAddr, u32)]) -> Value {
+pub fn endpoints(scope: &CaseScope, name: &str, hosts: &[(SocketAddr, u32)]) -> Value {
     let endpoints: Vec<Value> = hosts
         .iter()
         .map(|(at, weight)| endpoint(*at, json!({ "load_balancing_weight": weight })))
         .collect();
-    json!({ "cluster_name": place.cluster(name), "endpoints": [{ "lb_endpoints": endpoints }] })
+    json!({ "cluster_name": scope.cluster(name), "endpoints": [{ "lb_endpoints": endpoints }] })
 }
 
 /// A listener whose routes are discovered.
-pub fn routed(place: &Place) -> Value {
+pub fn rds_listener(scope: &CaseScope) -> Value {
     let rds = json!({
-        "route_config_name": place.name,
+        "route_config_name": scope.name,
         "config_source": { "ads": {}, "resource_api_version": "V3" },
     });
     http(
-        place,
+        scope,
         json!([]),
         vec![],
         json!({ "route_config": null, "rds": rds }),
@@ -115,8 +120,8 @@ pub fn routed(place: &Place) -> Value {
 }
 
 /// The routes of such a listener.
-pub fn routes(place: &Place, virtual_hosts: Value) -> Value {
-    json!({ "name": place.name, "virtual_hosts": virtual_hosts })
+pub fn routes(scope: &CaseScope, virtual_hosts: Value) -> Value {
+    json!({ "name": scope.name, "virtual_hosts": virtual_hosts })
 }
 
 /// Speaks HTTP/2 to its endpoints.
@@ -129,21 +134,21 @@ pub fn http2() -> Value {
     }})
 }
 
-fn access_log(place: &Place) -> Value {
+fn access_log(scope: &CaseScope) -> Value {
     json!([{
         "name": "envoy.access_loggers.file",
         "typed_config": typed("envoy.extensions.access_loggers.file.v3.FileAccessLog", json!({
-            "path": place.access_log,
+            "path": scope.access_log,
             "log_format": { "text_format_source": { "inline_string": ACCESS_LOG } },
         })),
     }])
 }
 
 /// A listener with filter chains of its own, that looks into TLS.
-pub fn inspecting(place: &Place, chains: Value) -> Value {
+pub fn tls_inspector_listener(scope: &CaseScope, chains: Value) -> Value {
     json!({
-        "name": place.name,
-        "address": address(place.listener),
+        "name": scope.name,
+        "address": address(scope.listener),
         "listener_filters": [filter(
             "envoy.filters.listener.tls_inspector",
             "envoy.extensions.filters.listener.tls_inspector.v3.TlsInspector",
@@ -153,10 +158,10 @@ pub fn inspecting(place: &Place, chains: Value) -> Value {
     })
 }
 
-fn listener(place: &Place, filters: Value) -> Value {
+fn listener(scope: &CaseScope, filters: Value) -> Value {
     json!({
-        "name": place.name,
-        "address": address(place.listener),
+        "name": scope.name,
+        "address": address(scope.listener),
         "filter_chains": [{ "filters": filters }],
     })
 }
@@ -182,7 +187,7 @@ pub fn policy(layer: &str, field: &str, action: &str, principal: Value) -> Value
 }
 
 /// An HTTP listener with these virtual hosts; `manager` is merged into its connection manager.
-pub fn http(place: &Place, virtual_hosts: Value, filters: Vec<Value>, manager: Value) -> Value {
+pub fn http(scope: &CaseScope, virtual_hosts: Value, filters: Vec<Value>, manager: Value) -> Value {
     let mut filters = filters;
     filters.push(filter(
         "envoy.filters.http.router",
@@ -190,31 +195,31 @@ pub fn http(place: &Place, virtual_hosts: Value, filters: Vec<Value>, manager: V
         json!({}),
     ));
     let base = json!({
-        "stat_prefix": place.name,
+        "stat_prefix": scope.name,
         "codec_type": "AUTO",
-        "route_config": { "name": place.name, "virtual_hosts": virtual_hosts },
+        "route_config": { "name": scope.name, "virtual_hosts": virtual_hosts },
         "http_filters": filters,
-        "access_log": access_log(place),
+        "access_log": access_log(scope),
     });
     let manager = typed(
         "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager",
         merged(base, manager),
     );
     listener(
-        place,
+        scope,
         json!([{ "name": "envoy.filters.network.http_connection_manager", "typed_config": manager }]),
     )
 }
 
 /// A TCP listener.
-pub fn tcp(place: &Place, config: Value) -> Value {
-    let base = json!({ "stat_prefix": place.name, "access_log": access_log(place) });
+pub fn tcp(scope: &CaseScope, config: Value) -> Value {
+    let base = json!({ "stat_prefix": scope.name, "access_log": access_log(scope) });
     let proxy = typed(
         "envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy",
         merged(base, config),
     );
     listener(
-        place,
+        scope,
         json!([{ "name": "envoy.filters.network.tcp_proxy", "typed_config": proxy }]),
     )
 }
@@ -225,16 +230,16 @@ pub fn any_host(routes: Value) -> Value {
 }
 
 /// A route of everything to one of the case's clusters, with `extra` in its action.
-pub fn to(place: &Place, name: &str, extra: Value) -> Value {
-    let action = merged(json!({ "cluster": place.cluster(name) }), extra);
+pub fn route_to(scope: &CaseScope, name: &str, extra: Value) -> Value {
+    let action = merged(json!({ "cluster": scope.cluster(name) }), extra);
     json!({ "match": { "prefix": "/" }, "route": action })
 }
 
 /// An HTTP listener that sends everything to its one cluster, `a`, with `action` in its route.
-pub fn one_route(place: &Place, action: Value, cluster: Value) -> Resources {
-    let routes = any_host(json!([to(place, "a", action)]));
+pub fn one_route(scope: &CaseScope, action: Value, cluster: Value) -> Resources {
+    let routes = any_host(json!([route_to(scope, "a", action)]));
     Resources {
-        listeners: vec![http(place, routes, vec![], json!({}))],
+        listeners: vec![http(scope, routes, vec![], json!({}))],
         clusters: vec![cluster],
         ..Resources::default()
     }

@@ -13,7 +13,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 
-use crate::shape::merged;
+use crate::config::merged;
 
 pub const ALGORITHMS: [&str; 12] = [
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA", "HS256",
@@ -43,7 +43,7 @@ pub fn issuers() -> &'static [Issuer; 2] {
 }
 
 /// A token of HS256 by any secret.
-pub fn by_secret(secret: &[u8], claims: &Value) -> String {
+pub fn hs256_token(secret: &[u8], claims: &Value) -> String {
     let message = format!(
         "{}.{}",
         encoded(r#"{"alg":"HS256"}"#),
@@ -64,7 +64,7 @@ impl Issuer {
             .output()
             .context("running openssl")?;
         let rsa = PrivatePkcs8KeyDer::from_pem_slice(&rsa.stdout)?;
-        let made = |kind| rcgen::KeyPair::generate_for(kind).map(|key| key.serialize_der());
+        let generate = |kind| rcgen::KeyPair::generate_for(kind).map(|key| key.serialize_der());
         let rejected = |error: ring::error::KeyRejected| anyhow!("{error}");
         let curve = |scheme, key: Vec<u8>| {
             EcdsaKeyPair::from_pkcs8(scheme, &key, &SystemRandom::new()).map_err(rejected)
@@ -73,14 +73,15 @@ impl Issuer {
             rsa: RsaKeyPair::from_pkcs8(rsa.secret_pkcs8_der()).map_err(rejected)?,
             p256: curve(
                 &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
-                made(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+                generate(&rcgen::PKCS_ECDSA_P256_SHA256)?,
             )?,
             p384: curve(
                 &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
-                made(&rcgen::PKCS_ECDSA_P384_SHA384)?,
+                generate(&rcgen::PKCS_ECDSA_P384_SHA384)?,
             )?,
-            ed25519: Ed25519KeyPair::from_pkcs8(&made(&rcgen::PKCS_ED25519)?).map_err(rejected)?,
-            secret: made(&rcgen::PKCS_ED25519)?,
+            ed25519: Ed25519KeyPair::from_pkcs8(&generate(&rcgen::PKCS_ED25519)?)
+                .map_err(rejected)?,
+            secret: generate(&rcgen::PKCS_ED25519)?,
         })
     }
 

@@ -11,15 +11,15 @@
 pub mod case;
 pub mod cases;
 pub mod client;
+pub mod config;
 pub mod differences;
 pub mod issuer;
-pub mod place;
+pub mod loopback;
 pub mod proxy;
-pub mod shape;
 pub mod statistics;
 pub mod tls;
 pub mod transcode;
 pub mod upstream;
 
 pub use case::{Case, Observation};
-pub use place::Place;
+pub use loopback::CaseScope;

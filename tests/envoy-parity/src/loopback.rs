@@ -12,14 +12,14 @@ const DEAD_PORT: u16 = 9900;
 /// The addresses of one case for one proxy. The servers are the same for both proxies, as what a hash
 /// picks depends on addresses.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct CaseScope {
     /// Begins the names of all its resources.
     pub name: String,
     /// `envoy` or `trireme`.
     pub side: &'static str,
     pub listener: SocketAddr,
     pub hosts: Vec<SocketAddr>,
-    pub dead: SocketAddr,
+    pub unreachable: SocketAddr,
     /// What the proxy writes its access log to.
     pub access_log: String,
 }
@@ -48,22 +48,22 @@ pub fn name_server(side: &str) -> SocketAddr {
     service(usize::from(side != "envoy"), 53)
 }
 
-impl Place {
+impl CaseScope {
     pub fn new(
         name: &str,
         number: usize,
         hosts: usize,
         side: &'static str,
         access_log: String,
-    ) -> Place {
+    ) -> CaseScope {
         let block = if side == "envoy" { 10 } else { 20 };
         let ports = (HOST_PORT..).take(hosts);
-        Place {
+        CaseScope {
             name: name.to_owned(),
             side,
             listener: address(block, number, LISTENER_PORT),
             hosts: ports.map(|port| address(30, number, port)).collect(),
-            dead: address(30, number, DEAD_PORT),
+            unreachable: address(30, number, DEAD_PORT),
             access_log,
         }
     }

@@ -23,20 +23,20 @@ use trireme_xds::Kind;
 use trireme_xds_server::{Ads, Registry, Resource, StaticSource};
 
 use crate::client::{self, Request};
-use crate::place;
-use crate::shape::Resources;
+use crate::config::Resources;
+use crate::loopback;
 use crate::transcode;
 
 const ADS_PORT: u16 = 7001;
 const ADMIN_PORT: u16 = 7002;
 /// A proxy on a loaded machine with some hundred listeners.
-const START_LIMIT: Duration = Duration::from_secs(60);
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A line reaches the access log within the proxies' flush intervals, a second at most.
-const LOG_LIMIT: Duration = Duration::from_secs(5);
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where a stock Envoy is: `TRIREME_ENVOY`, or where `scripts/peers.sh` puts it.
-pub fn envoy_program() -> Result<PathBuf> {
+pub fn envoy_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_ENVOY") {
         return Ok(PathBuf::from(path));
     }
@@ -47,17 +47,17 @@ pub fn envoy_program() -> Result<PathBuf> {
         },
         PathBuf::from,
     );
-    let program = peers.join("envoy/bin/envoy");
+    let binary = peers.join("envoy/bin/envoy");
     ensure!(
-        program.exists(),
+        binary.exists(),
         "{} is missing; scripts/peers.sh fetches it",
-        program.display()
+        binary.display()
     );
-    Ok(program)
+    Ok(binary)
 }
 
 /// Our proxy: `TRIREME_PROXY`, or beside this test's own program.
-pub fn own_program() -> Result<PathBuf> {
+pub fn trireme_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("TRIREME_PROXY") {
         return Ok(PathBuf::from(path));
     }
@@ -87,13 +87,13 @@ pub struct Proxy {
     log: Mutex<Log>,
     source: StaticSource,
     _process: Child,
-    _ads: Served,
+    _ads: AdsGuard,
 }
 
 /// Ends the ADS server with the proxy.
-struct Served(CancellationToken);
+struct AdsGuard(CancellationToken);
 
-impl Drop for Served {
+impl Drop for AdsGuard {
     fn drop(&mut self) {
         self.0.cancel();
     }
@@ -103,15 +103,15 @@ impl Proxy {
     /// Starts one with the resources of all cases; its files lie below `scratch`.
     pub async fn start(side: &'static str, resources: &Resources, scratch: &Path) -> Result<Proxy> {
         let number = usize::from(side != "envoy");
-        let ads = place::service(number, ADS_PORT);
-        let admin = place::service(number, ADMIN_PORT);
+        let ads = loopback::service(number, ADS_PORT);
+        let admin = loopback::service(number, ADMIN_PORT);
         let source = StaticSource::new();
-        let served = serve(ads, source.clone(), resources).await?;
+        let guard = serve(ads, source.clone(), resources).await?;
         let log = std::fs::File::create(scratch.join(format!("{side}.log")))?;
         let mut command = if side == "envoy" {
             envoy(ads, admin, scratch)?
         } else {
-            own(ads, admin, scratch)?
+            trireme(ads, admin, scratch)?
         };
         let process = command
             .stdin(Stdio::null())
@@ -126,7 +126,7 @@ impl Proxy {
             log: Mutex::new(Log::new(access_log(side, scratch))),
             source,
             _process: process,
-            _ads: served,
+            _ads: guard,
         };
         Ok(proxy)
     }
@@ -154,7 +154,7 @@ impl Proxy {
         let begin = Instant::now();
         for listener in listeners {
             while let Err(error) = tokio::net::TcpStream::connect(listener).await {
-                if begin.elapsed() > START_LIMIT {
+                if begin.elapsed() > START_TIMEOUT {
                     let log = scratch.join(format!("{}.log", self.side));
                     let log = std::fs::read_to_string(log).unwrap_or_default();
                     let lines: Vec<&str> = log.lines().collect();
@@ -164,7 +164,7 @@ impl Proxy {
                         self.side
                     );
                 }
-                tokio::time::sleep(LOOK_PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
@@ -196,10 +196,10 @@ impl Proxy {
             if let Some(line) = self.log.lock().await.line(key).await? {
                 return Ok(line);
             }
-            if begin.elapsed() > LOG_LIMIT {
+            if begin.elapsed() > LOG_TIMEOUT {
                 return Ok(format!("{key} no line"));
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -263,7 +263,7 @@ fn pack(kind: Kind, list: &[Value]) -> Result<Vec<Resource>> {
     packed.collect()
 }
 
-async fn serve(at: SocketAddr, source: StaticSource, resources: &Resources) -> Result<Served> {
+async fn serve(at: SocketAddr, source: StaticSource, resources: &Resources) -> Result<AdsGuard> {
     let mut all = Vec::new();
     for (kind, list) in [
         (Kind::Cluster, &resources.clusters),
@@ -291,18 +291,18 @@ async fn serve(at: SocketAddr, source: StaticSource, resources: &Resources) -> R
     tokio::spawn(async move {
         while let Some(Ok((stream, _))) = ended.run_until_cancelled(listener.accept()).await {
             let (service, ended) = (service.clone(), ended.clone());
-            let answer = service_fn(move |request| service.clone().call(request));
+            let handler = service_fn(move |request| service.clone().call(request));
             let connection = http2::Builder::new(TokioExecutor::new())
-                .serve_connection(TokioIo::new(stream), answer);
+                .serve_connection(TokioIo::new(stream), handler);
             tokio::spawn(ended.run_until_cancelled_owned(connection));
         }
     });
-    Ok(Served(closing))
+    Ok(AdsGuard(closing))
 }
 
 fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> {
-    let address = |at: SocketAddr| crate::shape::address(at);
-    let own = crate::shape::http2();
+    let address = |at: SocketAddr| crate::config::address(at);
+    let own = crate::config::http2();
     let mut cluster = json!({
         "name": "ads",
         "type": "STATIC",
@@ -331,7 +331,7 @@ fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> 
     });
     let path = scratch.join("envoy.json");
     std::fs::write(&path, bootstrap.to_string())?;
-    let mut command = with_name_server(&envoy_program()?, "envoy", scratch)?;
+    let mut command = with_name_server(&envoy_binary()?, "envoy", scratch)?;
     command
         .arg("--config-path")
         .arg(&path)
@@ -341,19 +341,19 @@ fn envoy(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> 
 }
 
 /// Runs a program with a `resolv.conf` of its own.
-fn with_name_server(program: &Path, side: &str, scratch: &Path) -> Result<Command> {
+fn with_name_server(binary: &Path, side: &str, scratch: &Path) -> Result<Command> {
     let file = scratch.join(format!("{side}.resolv.conf"));
-    let server = place::name_server(side).ip();
+    let server = loopback::name_server(side).ip();
     std::fs::write(&file, format!("nameserver {server}\n"))?;
     let script = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", script]);
-    command.arg(file).arg(program);
+    command.arg(file).arg(binary);
     Ok(command)
 }
 
-fn own(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> {
-    let mut command = with_name_server(&own_program()?, "trireme", scratch)?;
+fn trireme(ads: SocketAddr, admin: SocketAddr, scratch: &Path) -> Result<Command> {
+    let mut command = with_name_server(&trireme_binary()?, "trireme", scratch)?;
     command
         .arg("router")
         .args([

@@ -14,38 +14,38 @@ const NAMES: &[&str] = &["a.oracle.test", "b.oracle.test", "oracle.test"];
 
 /// The run's authority and its one certificate, in PEM.
 pub struct Identity {
-    pub authority_pem: String,
+    pub ca_pem: String,
     pub certificate_pem: String,
     pub key_pem: String,
     pub issuer: rcgen::Issuer<'static, rcgen::KeyPair>,
     certificate: rustls::pki_types::CertificateDer<'static>,
     key: Vec<u8>,
-    authority: rustls::pki_types::CertificateDer<'static>,
+    ca: rustls::pki_types::CertificateDer<'static>,
 }
 
 /// Another authority with its certificate.
-pub fn make() -> Result<Identity> {
+pub fn generate() -> Result<Identity> {
     // Another part of the process may have chosen it already; it is the same one.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let authority_key = rcgen::KeyPair::generate()?;
+    let ca_key = rcgen::KeyPair::generate()?;
     // One whose name is also the certificate's would make that one look as if it had signed itself.
     let mut parameters = rcgen::CertificateParams::new(Vec::new())?;
     let name = &mut parameters.distinguished_name;
     name.push(rcgen::DnType::CommonName, "the oracle's authority");
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let authority = parameters.self_signed(&authority_key)?;
-    let issuer = rcgen::Issuer::new(parameters, authority_key);
+    let ca = parameters.self_signed(&ca_key)?;
+    let issuer = rcgen::Issuer::new(parameters, ca_key);
     let key = rcgen::KeyPair::generate()?;
     let names: Vec<String> = NAMES.iter().map(ToString::to_string).collect();
     let certificate = rcgen::CertificateParams::new(names)?.signed_by(&key, &issuer)?;
     Ok(Identity {
         issuer,
-        authority_pem: authority.pem(),
+        ca_pem: ca.pem(),
         certificate_pem: certificate.pem(),
         key_pem: key.serialize_pem(),
         certificate: certificate.der().clone(),
         key: key.serialize_der(),
-        authority: authority.der().clone(),
+        ca: ca.der().clone(),
     })
 }
 
@@ -55,15 +55,15 @@ pub fn make() -> Result<Identity> {
 /// When a key cannot be made.
 pub fn identity() -> &'static Identity {
     static IDENTITY: OnceLock<Identity> = OnceLock::new();
-    IDENTITY.get_or_init(|| make().expect("certificates"))
+    IDENTITY.get_or_init(|| generate().expect("certificates"))
 }
 
 /// An authority that has signed nothing, in PEM.
 ///
 /// # Errors
 /// When a key cannot be made.
-pub fn strange_authority() -> Result<String> {
-    Ok(make()?.authority_pem)
+pub fn untrusted_ca() -> Result<String> {
+    Ok(generate()?.ca_pem)
 }
 
 fn protocols(names: &[&str]) -> Vec<Vec<u8>> {
@@ -75,7 +75,7 @@ pub fn acceptor(alpn: &[&str]) -> Result<TlsAcceptor> {
     let identity = identity();
     let key = PrivateKeyDer::try_from(identity.key.clone()).map_err(anyhow::Error::msg)?;
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(identity.authority.clone())?;
+    roots.add(identity.ca.clone())?;
     let clients = WebPkiClientVerifier::builder(Arc::new(roots)).allow_unauthenticated();
     let mut config = rustls::ServerConfig::builder()
         .with_client_cert_verifier(clients.build()?)
@@ -104,12 +104,12 @@ pub async fn connect_as(
     to: std::net::SocketAddr,
     name: &str,
     alpn: &[&str],
-    shows: bool,
+    present_cert: bool,
 ) -> Result<TlsStream<TcpStream>> {
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(identity().authority.clone())?;
+    roots.add(identity().ca.clone())?;
     let config = rustls::ClientConfig::builder().with_root_certificates(roots);
-    let mut config = match shows {
+    let mut config = match present_cert {
         false => config.with_no_client_auth(),
         true => {
             let key =

@@ -43,13 +43,13 @@ fn message(descriptor: MessageDescriptor, json: &Json) -> Result<DynamicMessage>
         "google.protobuf.Value" => return value(descriptor, json),
         _ => {}
     }
-    let mut made = DynamicMessage::new(descriptor.clone());
+    let mut result = DynamicMessage::new(descriptor.clone());
     let wrapper = descriptor.full_name().starts_with("google.protobuf.")
         && descriptor.full_name().ends_with("Value");
     if wrapper && !json.is_object() {
         let field = descriptor.get_field(1).context("a wrapper has one field")?;
-        made.set_field(&field, single(&field.kind(), json)?);
-        return Ok(made);
+        result.set_field(&field, single(&field.kind(), json)?);
+        return Ok(result);
     }
     let object = json
         .as_object()
@@ -63,9 +63,9 @@ fn message(descriptor: MessageDescriptor, json: &Json) -> Result<DynamicMessage>
             .or_else(|| descriptor.get_field_by_json_name(name))
             .with_context(|| format!("{} has no field {name}", descriptor.full_name()))?;
         let value = field_value(&field, json).with_context(|| name.clone())?;
-        made.set_field(&field, value);
+        result.set_field(&field, value);
     }
-    Ok(made)
+    Ok(result)
 }
 
 fn field_value(field: &FieldDescriptor, json: &Json) -> Result<Value> {
@@ -128,29 +128,29 @@ fn any(descriptor: MessageDescriptor, json: &Json) -> Result<DynamicMessage> {
     let url = json["@type"].as_str().context("an Any without @type")?;
     let name = url.rsplit('/').next().unwrap_or(url);
     let inner = of_type(name, json).with_context(|| name.to_owned())?;
-    let mut made = DynamicMessage::new(descriptor);
-    made.set_field_by_name("type_url", Value::String(url.to_owned()));
-    made.set_field_by_name("value", Value::Bytes(inner.encode_to_vec().into()));
-    Ok(made)
+    let mut result = DynamicMessage::new(descriptor);
+    result.set_field_by_name("type_url", Value::String(url.to_owned()));
+    result.set_field_by_name("value", Value::Bytes(inner.encode_to_vec().into()));
+    Ok(result)
 }
 
 fn duration(descriptor: MessageDescriptor, json: &Json) -> Result<DynamicMessage> {
     let text = json.as_str().context("a duration is text")?;
     let seconds = text.strip_suffix('s').context("a duration ends with s")?;
     let (whole, part) = seconds.split_once('.').unwrap_or((seconds, ""));
-    let mut made = DynamicMessage::new(descriptor);
-    made.set_field_by_name("seconds", Value::I64(whole.parse()?));
-    made.set_field_by_name("nanos", Value::I32(format!("{part:0<9}").parse()?));
-    Ok(made)
+    let mut result = DynamicMessage::new(descriptor);
+    result.set_field_by_name("seconds", Value::I64(whole.parse()?));
+    result.set_field_by_name("nanos", Value::I32(format!("{part:0<9}").parse()?));
+    Ok(result)
 }
 
 fn structure(descriptor: MessageDescriptor, json: &Json) -> Result<DynamicMessage> {
-    let mut made = DynamicMessage::new(descriptor.clone());
+    let mut result = DynamicMessage::new(descriptor.clone());
     let field = descriptor
         .get_field_by_name("fields")
         .context("a struct has fields")?;
-    made.set_field(&field, field_value(&field, json)?);
-    Ok(made)
+    result.set_field(&field, field_value(&field, json)?);
+    Ok(result)
 }
 
 fn value(descriptor: MessageDescriptor, json: &Json) -> Result<DynamicMessage> {
@@ -167,7 +167,7 @@ fn value(descriptor: MessageDescriptor, json: &Json) -> Result<DynamicMessage> {
         }
         Json::Array(_) => bail!("lists are not needed in metadata here"),
     };
-    let mut made = DynamicMessage::new(descriptor);
-    made.set_field_by_name(name, value);
-    Ok(made)
+    let mut result = DynamicMessage::new(descriptor);
+    result.set_field_by_name(name, value);
+    Ok(result)
 }

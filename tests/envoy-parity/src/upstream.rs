@@ -8,8 +8,8 @@
 //! What speaks TLS or HTTP/2 is served by hyper (`http2`); HTTP/1.1 in the clear byte by byte, also
 //! behind a header of the PROXY protocol (`announcement`).
 
-mod announcement;
 mod http2;
+mod proxy_protocol;
 mod services;
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use crate::client::{Head, read_body, read_head};
 
 /// A hanging server gives up, so that no test leaves one behind.
-const HANG_LIMIT: Duration = Duration::from_secs(60);
+const MAX_HANG_DURATION: Duration = Duration::from_secs(60);
 
 /// One request that reached a server.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub struct Attempt {
     pub host: usize,
     pub at: Instant,
     /// Request line, headers and body.
-    pub seen: Value,
+    pub request: Value,
 }
 
 #[derive(Default)]
@@ -75,17 +75,17 @@ impl Upstreams {
     /// Every attempt whose key begins so, in the order in which they came.
     pub fn attempts(&self, key: &str) -> Vec<Attempt> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_key = |attempt: &&Attempt| attempt.key.starts_with(key);
-        state.attempts.iter().filter(of_key).cloned().collect()
+        let has_key = |attempt: &&Attempt| attempt.key.starts_with(key);
+        state.attempts.iter().filter(has_key).cloned().collect()
     }
 
     async fn connection(&self, mut stream: TcpStream, host: usize) -> Result<()> {
         stream.set_nodelay(true)?;
-        let announced = match first_bytes(&stream).await? {
+        let proxy_header = match first_bytes(&stream).await? {
             [0x16, ..] => return http2::serve_tls(self, stream, host).await,
             [b'P', b'R', b'I'] => return http2::serve(self, stream, host, None, true).await,
-            [b'P', b'R', b'O'] => Some(announcement::text(&mut stream).await?),
-            [b'\r', ..] => Some(announcement::binary(&mut stream).await?),
+            [b'P', b'R', b'O'] => Some(proxy_protocol::read_v1(&mut stream).await?),
+            [b'\r', ..] => Some(proxy_protocol::read_v2(&mut stream).await?),
             _ => None,
         };
         let mut buffer = Vec::new();
@@ -94,43 +94,49 @@ impl Upstreams {
                 return Ok(());
             };
             if head.get("upgrade").is_some() {
-                self.note(&head, host, &[], announced.as_ref());
+                self.record(&head, host, &[], proxy_header.as_ref());
                 return upgraded(stream, &head).await;
             }
             let body = read_body(&mut stream, &mut buffer, &head, false).await?;
-            let action = self.note(&head, host, &body, announced.as_ref());
-            if !answer(&mut stream, &head, host, &action).await? {
+            let action = self.record(&head, host, &body, proxy_header.as_ref());
+            if !perform(&mut stream, &head, host, &action).await? {
                 return Ok(());
             }
         }
     }
 
-    fn note(&self, head: &Head, host: usize, body: &[u8], announced: Option<&Value>) -> String {
+    fn record(
+        &self,
+        head: &Head,
+        host: usize,
+        body: &[u8],
+        proxy_header: Option<&Value>,
+    ) -> String {
         let mut headers: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (name, value) in &head.headers {
             headers.entry(name.clone()).or_default().push(value.clone());
         }
-        let mut seen = json!({
+        let mut request = json!({
             "line": head.line,
             "headers": headers,
             "body": String::from_utf8_lossy(body),
         });
-        if let Some(announced) = announced {
-            seen["announced"] = announced.clone();
+        if let Some(proxy_header) = proxy_header {
+            request["announced"] = proxy_header.clone();
         }
         let key = head.get("x-key").unwrap_or_default();
-        self.plan(key, head.get("x-plan").unwrap_or_default(), host, seen)
+        self.plan(key, head.get("x-plan").unwrap_or_default(), host, request)
     }
 
     /// Notes a request, and says what the plan has for it.
-    fn plan(&self, key: &str, plan: &str, host: usize, seen: Value) -> String {
+    fn plan(&self, key: &str, plan: &str, host: usize, request: Value) -> String {
         let key = key.to_owned();
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.attempts.push(Attempt {
             key: key.clone(),
             host,
             at: Instant::now(),
-            seen,
+            request,
         });
         let own = host.to_string();
         let entries = || plan.split(';').filter_map(|entry| entry.split_once('='));
@@ -163,9 +169,9 @@ async fn first_bytes(stream: &TcpStream) -> Result<[u8; 3]> {
 }
 
 /// Carries an action out; false when the connection is over.
-async fn answer(stream: &mut TcpStream, head: &Head, host: usize, action: &str) -> Result<bool> {
+async fn perform(stream: &mut TcpStream, head: &Head, host: usize, action: &str) -> Result<bool> {
     let mut parts = action.split('+');
-    let what = parts.next().unwrap_or("200");
+    let kind = parts.next().unwrap_or("200");
     let mut headers = String::new();
     for part in parts {
         let (name, value) = part.split_once(':').context("NAME:VALUE")?;
@@ -175,7 +181,7 @@ async fn answer(stream: &mut TcpStream, head: &Head, host: usize, action: &str) 
             headers.push_str(&format!("{name}: {value}\r\n"));
         }
     }
-    match what {
+    match kind {
         "reset" => {
             // Closing with nothing to linger for sends a reset.
             nix::sys::socket::setsockopt(
@@ -192,7 +198,7 @@ async fn answer(stream: &mut TcpStream, head: &Head, host: usize, action: &str) 
         "hang" => {
             let mut byte = [0];
             let gone = stream.read(&mut byte);
-            let _ = tokio::time::timeout(HANG_LIMIT, gone).await;
+            let _ = tokio::time::timeout(MAX_HANG_DURATION, gone).await;
             return Ok(false);
         }
         "half" => {
@@ -203,14 +209,14 @@ async fn answer(stream: &mut TcpStream, head: &Head, host: usize, action: &str) 
         }
         _ => {}
     }
-    let status = what.split('-').next().unwrap_or(what);
-    let bare = matches!(what, "204" | "304");
-    let body = if bare {
+    let status = kind.split('-').next().unwrap_or(kind);
+    let bodiless = matches!(kind, "204" | "304");
+    let body = if bodiless {
         String::new()
     } else {
         format!("host {host}\n")
     };
-    let length = if bare {
+    let length = if bodiless {
         String::new()
     } else {
         format!("content-length: {}\r\n", body.len())

@@ -8,41 +8,41 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use envoy_parity::case::{self, Case, Observation, Stand};
+use envoy_parity::case::{self, Case, Fixture, Observation};
+use envoy_parity::config::Resources;
 use envoy_parity::differences;
-use envoy_parity::place::Place;
+use envoy_parity::loopback::CaseScope;
 use envoy_parity::proxy::{self, Proxy};
-use envoy_parity::shape::Resources;
 use envoy_parity::upstream::Upstreams;
 use tokio::sync::Semaphore;
 
 /// Cases under way at once: enough to hide their waiting, few enough that times stay true on two cores.
-const AT_ONCE: usize = 12;
+const CONCURRENCY: usize = 12;
 /// Of one case, whatever it waits for.
-const CASE_LIMIT: Duration = Duration::from_secs(90);
+const CASE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Fewer would not be the oracle.
-const LEAST_CASES: usize = 120;
+const MIN_CASES: usize = 120;
 /// Of those that judge tokens and access.
-const LEAST_VERDICTS: usize = 150;
+const MIN_AUTH_CASES: usize = 150;
 
 struct Outcome {
     group: &'static str,
     name: String,
     result: Result<()>,
-    took: Duration,
+    duration: Duration,
 }
 
 /// The report's column.
-const WRONG: usize = 2;
+const FAILED_COLUMN: usize = 2;
 
 impl Outcome {
     /// The report's column, and a word.
     fn verdict(&self) -> (usize, &'static str) {
         match (&self.result, differences::find(self.group, &self.name)) {
             (Ok(()), None) => (0, "same"),
-            (Ok(()), Some(_)) => (WRONG, "SAME, though listed as different"),
+            (Ok(()), Some(_)) => (FAILED_COLUMN, "SAME, though listed as different"),
             (Err(_), Some(_)) => (1, "different on purpose"),
-            (Err(_), None) => (WRONG, "DIFFERENT"),
+            (Err(_), None) => (FAILED_COLUMN, "DIFFERENT"),
         }
     }
 
@@ -50,7 +50,7 @@ impl Outcome {
         let name = full_name(self.group, &self.name);
         println!(
             "{name:<60} {:>6.1} s  {}",
-            self.took.as_secs_f64(),
+            self.duration.as_secs_f64(),
             self.verdict().1
         );
         if let Err(error) = &self.result {
@@ -63,33 +63,33 @@ impl Outcome {
 }
 
 #[test]
-fn our_proxy_does_what_envoy_does() -> Result<()> {
+fn proxy_matches_envoy() -> Result<()> {
     let begin = Instant::now();
-    let alone = std::env::var("TRIREME_ORACLE").is_ok_and(|which| which == "envoy");
-    let wanted = std::env::var("TRIREME_ORACLE_CASES").unwrap_or_default();
+    let envoy_only = std::env::var("TRIREME_ORACLE").is_ok_and(|which| which == "envoy");
+    let name_filter = std::env::var("TRIREME_ORACLE_CASES").unwrap_or_default();
     let mut cases = envoy_parity::cases::all();
-    ensure!(cases.len() >= LEAST_CASES, "only {} cases", cases.len());
-    let verdicts = cases
+    ensure!(cases.len() >= MIN_CASES, "only {} cases", cases.len());
+    let auth_cases = cases
         .iter()
         .filter(|case| ["tokens", "access"].contains(&case.group));
-    let verdicts = verdicts.count();
-    ensure!(verdicts >= LEAST_VERDICTS, "only {verdicts} verdicts");
-    cases.retain(|case| full_name(case.group, &case.name).contains(&wanted));
-    let sides: &[&'static str] = if alone {
+    let auth_cases = auth_cases.count();
+    ensure!(auth_cases >= MIN_AUTH_CASES, "only {auth_cases} verdicts");
+    cases.retain(|case| full_name(case.group, &case.name).contains(&name_filter));
+    let sides: &[&'static str] = if envoy_only {
         &["envoy"]
     } else {
         &["envoy", "trireme"]
     };
-    let (doubted, mut outcomes): (Vec<_>, Vec<_>) = round(cases, sides)?
+    let (failed_once, mut outcomes): (Vec<_>, Vec<_>) = round(cases, sides)?
         .into_iter()
-        .partition(|outcome| outcome.verdict().0 == WRONG);
+        .partition(|outcome| outcome.verdict().0 == FAILED_COLUMN);
     // What times and chance decide can go astray beside so many others, on a busy machine. What is wrong is so again.
-    if !doubted.is_empty() {
+    if !failed_once.is_empty() {
         println!("\nonce more, with new proxies and nothing beside:");
         let mut cases = envoy_parity::cases::all();
         cases.retain(|case| {
             let same = |one: &&Outcome| (one.group, &one.name) == (case.group, &case.name);
-            doubted
+            failed_once
                 .iter()
                 .find(same)
                 .inspect(|one| one.print())
@@ -118,21 +118,21 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
     let begin = Instant::now();
     let scratch = tempfile::tempdir()?;
     let mut proxies = BTreeMap::new();
-    let mut stands: Vec<Vec<Stand>> = Vec::new();
+    let mut fixtures: Vec<Vec<Fixture>> = Vec::new();
     let mut upstreams = Vec::new();
     for (number, case) in cases.iter().enumerate() {
-        let place = place_of(case, number, "envoy", scratch.path());
-        upstreams.push(Upstreams::start(&place.hosts).await?);
+        let scope = scope_for(case, number, "envoy", scratch.path());
+        upstreams.push(Upstreams::start(&scope.hosts).await?);
     }
     for side in sides {
-        let places: Vec<Place> = cases
+        let places: Vec<CaseScope> = cases
             .iter()
             .enumerate()
-            .map(|(number, case)| place_of(case, number, side, scratch.path()))
+            .map(|(number, case)| scope_for(case, number, side, scratch.path()))
             .collect();
         let mut all = Resources::default();
-        for (case, place) in cases.iter().zip(&places) {
-            let own = (case.configuration)(place);
+        for (case, scope) in cases.iter().zip(&places) {
+            let own = (case.configuration)(scope);
             all.listeners.extend(own.listeners);
             all.clusters.extend(own.clusters);
             all.routes.extend(own.routes);
@@ -140,13 +140,13 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
             all.secrets.extend(own.secrets);
         }
         let proxy = Arc::new(Proxy::start(side, &all, scratch.path()).await?);
-        let listeners: Vec<_> = places.iter().map(|place| place.listener).collect();
+        let listeners: Vec<_> = places.iter().map(|scope| scope.listener).collect();
         proxies.insert(*side, (proxy.clone(), listeners));
         let of_side = places.into_iter().zip(&upstreams);
-        stands.push(
+        fixtures.push(
             of_side
-                .map(|(place, upstreams)| Stand {
-                    place,
+                .map(|(scope, upstreams)| Fixture {
+                    scope,
                     upstreams: upstreams.clone(),
                     proxy: proxy.clone(),
                 })
@@ -161,20 +161,20 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
         cases.len(),
         begin.elapsed().as_secs_f64()
     );
-    let slots = Arc::new(Semaphore::new(AT_ONCE));
+    let slots = Arc::new(Semaphore::new(CONCURRENCY));
     let mut running = Vec::new();
     for (number, case) in cases.into_iter().enumerate() {
-        let stands: Vec<Stand> = stands.iter().map(|side| side[number].clone()).collect();
+        let fixtures: Vec<Fixture> = fixtures.iter().map(|side| side[number].clone()).collect();
         let slots = slots.clone();
         running.push(tokio::spawn(async move {
             let _slot = slots.acquire_owned().await;
             let begin = Instant::now();
-            let result = run(&case, stands).await;
+            let result = run(&case, fixtures).await;
             Outcome {
                 group: case.group,
                 name: case.name,
                 result,
-                took: begin.elapsed(),
+                duration: begin.elapsed(),
             }
         }));
     }
@@ -185,21 +185,26 @@ async fn compare(cases: Vec<Case>, sides: &[&'static str]) -> Result<Vec<Outcome
     Ok(outcomes)
 }
 
-fn place_of(case: &Case, number: usize, side: &'static str, scratch: &std::path::Path) -> Place {
+fn scope_for(
+    case: &Case,
+    number: usize,
+    side: &'static str,
+    scratch: &std::path::Path,
+) -> CaseScope {
     let log = proxy::access_log(side, scratch);
     let name = format!("case{number:03}");
-    Place::new(&name, number, case.hosts, side, log.display().to_string())
+    CaseScope::new(&name, number, case.hosts, side, log.display().to_string())
 }
 
 /// Both sides one after the other, so that neither takes the other's time.
-async fn run(case: &Case, stands: Vec<Stand>) -> Result<()> {
+async fn run(case: &Case, fixtures: Vec<Fixture>) -> Result<()> {
     let mut observed: Vec<Observation> = Vec::new();
-    for stand in stands {
-        let side = stand.place.side;
-        let script = tokio::time::timeout(CASE_LIMIT, (case.script)(stand));
+    for fixture in fixtures {
+        let side = fixture.scope.side;
+        let script = tokio::time::timeout(CASE_TIMEOUT, (case.script)(fixture));
         let observation = script
             .await
-            .with_context(|| format!("{side}: not within {} s", CASE_LIMIT.as_secs()))?
+            .with_context(|| format!("{side}: not within {} s", CASE_TIMEOUT.as_secs()))?
             .with_context(|| side.to_owned())?;
         observed.push(observation);
     }
@@ -210,14 +215,14 @@ async fn run(case: &Case, stands: Vec<Stand>) -> Result<()> {
     }
 }
 
-fn report(outcomes: &[Outcome], took: Duration) -> Result<()> {
+fn report(outcomes: &[Outcome], elapsed: Duration) -> Result<()> {
     let mut groups: BTreeMap<&str, [usize; 3]> = BTreeMap::new();
     let mut failures = Vec::new();
     for outcome in outcomes {
         let (column, _) = outcome.verdict();
         groups.entry(outcome.group).or_default()[column] += 1;
         outcome.print();
-        if column == WRONG {
+        if column == FAILED_COLUMN {
             failures.push(full_name(outcome.group, &outcome.name));
         }
     }
@@ -225,13 +230,13 @@ fn report(outcomes: &[Outcome], took: Duration) -> Result<()> {
         "\n{:<12} {:>6} {:>12} {:>8}",
         "group", "same", "on purpose", "wrong"
     );
-    for (group, [same, deliberate, wrong]) in &groups {
-        println!("{group:<12} {same:>6} {deliberate:>12} {wrong:>8}");
+    for (group, [same, deliberate, failed]) in &groups {
+        println!("{group:<12} {same:>6} {deliberate:>12} {failed:>8}");
     }
     println!(
         "{} cases in {:.0} s, {} wrong",
         outcomes.len(),
-        took.as_secs_f64(),
+        elapsed.as_secs_f64(),
         failures.len()
     );
     ensure!(failures.is_empty(), "wrong: {}", failures.join(", "));

@@ -26,10 +26,10 @@ fn connect(config: &Value) -> Result<Client> {
     let server = cluster["server"].as_str().unwrap_or_default();
     let server = server.strip_prefix("https://");
     let server = server.context("the configuration has no server at https://")?;
-    let authority = pem(cluster, "certificate-authority-data")?;
+    let ca = pem(cluster, "certificate-authority-data")?;
     let certificate = pem(user, "client-certificate-data")?;
     let key = pem(user, "client-key-data")?;
-    let tls = client_config(&authority, Some((&certificate, &key)))?;
+    let tls = client_config(&ca, Some((&certificate, &key)))?;
     let servers = vec![server.to_owned()];
     Ok(Client::new(ClientConfig::new(servers, tls, "example"))?)
 }
@@ -45,12 +45,12 @@ async fn main() -> Result<()> {
         "data": {"sky": "blue"},
     });
 
-    let trial = ApplyOptions {
+    let dry_run = ApplyOptions {
         dry_run: true,
         ..ApplyOptions::default()
     };
-    let tried = client.apply(CONFIG_MAP, &colours, &trial).await?;
-    println!("tried: {}", tried["data"]);
+    let dry_run_result = client.apply(CONFIG_MAP, &colours, &dry_run).await?;
+    println!("tried: {}", dry_run_result["data"]);
 
     let options = ApplyOptions::default();
     let applied = client.apply(CONFIG_MAP, &colours, &options).await?;
@@ -65,28 +65,28 @@ async fn main() -> Result<()> {
         Ok(_) => bail!("it was made twice"),
     }
 
-    let selection = "metadata.name=colours".to_owned();
-    let watched = WatchOptions {
+    let selector = "metadata.name=colours".to_owned();
+    let watch_options = WatchOptions {
         namespace: Some("default".to_owned()),
-        field_selector: selection.clone(),
+        field_selector: selector.clone(),
         ..WatchOptions::default()
     };
-    let mut watch = client.watch(CONFIG_MAP, &watched).await?;
+    let mut watch = client.watch(CONFIG_MAP, &watch_options).await?;
     match watch.next().await.context("the watch ended")?? {
         WatchEvent::Added(object) => println!("watched: ADDED {}", object["metadata"]["name"]),
         other => bail!("{other:?}"),
     }
 
-    let listed = ListOptions {
+    let list_options = ListOptions {
         namespace: Some("default".to_owned()),
-        field_selector: selection,
+        field_selector: selector,
         ..ListOptions::default()
     };
-    let table = client.table(CONFIG_MAP, &listed).await?;
+    let table = client.table(CONFIG_MAP, &list_options).await?;
     println!("shown: {}", table["rows"][0]["cells"][0]);
 
     let options = DeleteOptions::default();
-    let gone = client.delete(CONFIG_MAP, "default", "colours", &options);
-    println!("deleted: {}", gone.await?.deleted);
+    let deletion = client.delete(CONFIG_MAP, "default", "colours", &options);
+    println!("deleted: {}", deletion.await?.deleted);
     Ok(())
 }

@@ -2,8 +2,8 @@
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
-    pub least: u64,
-    pub most: u64,
+    pub min: u64,
+    pub max: u64,
 }
 
 impl Range {
@@ -14,20 +14,20 @@ impl Range {
 
     pub const fn of(size: u64) -> Range {
         Range {
-            least: size,
-            most: size,
+            min: size,
+            max: size,
         }
     }
 
-    pub const fn up_to(most: u64) -> Range {
-        Range { least: 0, most }
+    pub const fn up_to(max: u64) -> Range {
+        Range { min: 0, max }
     }
 
     /// What any union begins with.
     pub const fn none() -> Range {
         Range {
-            least: u64::MAX,
-            most: 0,
+            min: u64::MAX,
+            max: 0,
         }
     }
 
@@ -42,22 +42,22 @@ impl Range {
 
     pub fn union(self, other: Range) -> Range {
         Range {
-            least: self.least.min(other.least),
-            most: self.most.max(other.most),
+            min: self.min.min(other.min),
+            max: self.max.max(other.max),
         }
     }
 
     pub fn plus(self, other: Range) -> Range {
         Range {
-            least: self.least.saturating_add(other.least),
-            most: self.most.saturating_add(other.most),
+            min: self.min.saturating_add(other.min),
+            max: self.max.saturating_add(other.max),
         }
     }
 
     pub fn times(self, other: Range) -> Range {
         Range {
-            least: self.least.saturating_mul(other.least),
-            most: self.most.saturating_mul(other.most),
+            min: self.min.saturating_mul(other.min),
+            max: self.max.saturating_mul(other.max),
         }
     }
 
@@ -66,8 +66,8 @@ impl Range {
         // A conversion stops at the largest number.
         let times = |size: u64| (size as f64 * each).ceil() as u64;
         Range {
-            least: times(self.least),
-            most: times(self.most),
+            min: times(self.min),
+            max: times(self.max),
         }
     }
 }
@@ -77,9 +77,9 @@ mod tests {
     use super::Range;
 
     #[test]
-    fn what_is_too_large_stays_the_largest() {
+    fn arithmetic_saturates() {
         assert_eq!(Range::ANY.factor(2.0), Range::ANY);
-        assert_eq!(Range::ANY.times(Range::of(3)).most, u64::MAX);
+        assert_eq!(Range::ANY.times(Range::of(3)).max, u64::MAX);
         assert_eq!(Range::of(3).factor(0.1), Range::ONE);
         assert_eq!(Range::none().or_zero(), Range::ZERO);
         assert_eq!(Range::none().union(Range::of(2)), Range::of(2));

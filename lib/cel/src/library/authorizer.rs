@@ -5,20 +5,20 @@ use std::rc::Rc;
 
 use trireme_formats::name;
 
-use super::unfit;
+use super::no_such_overload;
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
-use crate::value::{Answer, Value};
+use crate::meter::{EvalError, Meter};
+use crate::value::{EvalResult, Value};
 
 /// Who decides.
-pub trait Authority: Debug {
+pub trait CelAuthorizer: Debug {
     /// Whether it is allowed, and why.
-    fn decide(&self, asked: &Asked) -> (bool, String);
+    fn decide(&self, attributes: &CheckAttributes) -> (bool, String);
 }
 
 /// What somebody wants to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Asked {
+pub struct CheckAttributes {
     /// Namespace and name of a service account, where it is not about who sent the request.
     pub account: Option<(String, String)>,
     /// Set for paths that are no resources; of the fields below only the verb counts then.
@@ -35,43 +35,50 @@ pub struct Asked {
 
 /// A question as far as it has been put.
 #[derive(Clone, Debug)]
-pub struct Question<'a> {
-    authority: &'a dyn Authority,
-    asked: Asked,
+pub struct AuthzCheck<'a> {
+    authorizer: &'a dyn CelAuthorizer,
+    attributes: CheckAttributes,
     stage: Stage,
 }
 
 #[derive(Clone, Debug)]
 enum Stage {
-    Begun,
+    Authorizer,
     Path,
     Group,
     Resource,
     Decided { allowed: bool, reason: String },
 }
 
-impl<'a> Question<'a> {
+impl<'a> AuthzCheck<'a> {
     /// `authorizer`.
-    pub fn begin(authority: &'a dyn Authority) -> Value<'a> {
-        Question::put(authority, Asked::default(), Stage::Begun)
+    pub fn root(authorizer: &'a dyn CelAuthorizer) -> Value<'a> {
+        AuthzCheck::new_value(authorizer, CheckAttributes::default(), Stage::Authorizer)
     }
 
     /// `authorizer.requestResource`: everything is said but the verb.
-    pub fn about(authority: &'a dyn Authority, asked: Asked) -> Value<'a> {
-        Question::put(authority, asked, Stage::Resource)
+    pub fn for_resource(
+        authorizer: &'a dyn CelAuthorizer,
+        attributes: CheckAttributes,
+    ) -> Value<'a> {
+        AuthzCheck::new_value(authorizer, attributes, Stage::Resource)
     }
 
-    fn put(authority: &'a dyn Authority, asked: Asked, stage: Stage) -> Value<'a> {
-        Value::Question(Rc::new(Question {
-            authority,
-            asked,
+    fn new_value(
+        authorizer: &'a dyn CelAuthorizer,
+        attributes: CheckAttributes,
+        stage: Stage,
+    ) -> Value<'a> {
+        Value::AuthzCheck(Rc::new(AuthzCheck {
+            authorizer,
+            attributes,
             stage,
         }))
     }
 
     pub fn type_name(&self) -> &'static str {
         match self.stage {
-            Stage::Begun => "kubernetes.authorization.Authorizer",
+            Stage::Authorizer => "kubernetes.authorization.Authorizer",
             Stage::Path => "kubernetes.authorization.PathCheck",
             Stage::Group => "kubernetes.authorization.GroupCheck",
             Stage::Resource => "kubernetes.authorization.ResourceCheck",
@@ -80,49 +87,55 @@ impl<'a> Question<'a> {
     }
 }
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
-    let Some((Value::Question(question), given)) = values.split_first() else {
-        return unfit(call, &values);
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
+    let Some((Value::AuthzCheck(check), arguments)) = values.split_first() else {
+        return no_such_overload(call, &values);
     };
-    let texts: Vec<&str> = given
+    let texts: Vec<&str> = arguments
         .iter()
         .map_while(|value| match value {
-            Value::Text(text) => Some(&**text),
+            Value::String(text) => Some(&**text),
             _ => None,
         })
         .collect();
-    let mut next = Question::clone(question);
-    let asked = &mut next.asked;
-    match (&question.stage, call.name.as_str(), texts.as_slice()) {
-        (Stage::Begun, "serviceAccount", [namespace, account]) => {
+    let mut next = AuthzCheck::clone(check);
+    let attributes = &mut next.attributes;
+    match (&check.stage, call.name.as_str(), texts.as_slice()) {
+        (Stage::Authorizer, "serviceAccount", [namespace, account]) => {
             if !name::subdomain(account).is_empty() {
-                return Err(Fault::error("Invalid service account name"));
+                return Err(EvalError::error("Invalid service account name"));
             }
             if !name::label(namespace).is_empty() {
-                return Err(Fault::error("Invalid service account namespace"));
+                return Err(EvalError::error("Invalid service account namespace"));
             }
-            asked.account = Some(((*namespace).to_owned(), (*account).to_owned()));
+            attributes.account = Some(((*namespace).to_owned(), (*account).to_owned()));
         }
-        (Stage::Begun, "path", [path]) => {
-            asked.path = Some(there(path, "path")?);
+        (Stage::Authorizer, "path", [path]) => {
+            attributes.path = Some(require_non_empty(path, "path")?);
             next.stage = Stage::Path;
         }
-        (Stage::Begun, "group", [group]) => {
-            asked.group = (*group).to_owned();
+        (Stage::Authorizer, "group", [group]) => {
+            attributes.group = (*group).to_owned();
             next.stage = Stage::Group;
         }
         (Stage::Group, "resource", [resource]) => {
-            asked.resource = there(resource, "resource")?;
+            attributes.resource = require_non_empty(resource, "resource")?;
             next.stage = Stage::Resource;
         }
-        (Stage::Resource, "subresource", [part]) => asked.subresource = (*part).to_owned(),
-        (Stage::Resource, "namespace", [namespace]) => asked.namespace = (*namespace).to_owned(),
-        (Stage::Resource, "name", [name]) => asked.name = (*name).to_owned(),
-        (Stage::Resource, "fieldSelector", [text]) => asked.field_selector = (*text).to_owned(),
-        (Stage::Resource, "labelSelector", [text]) => asked.label_selector = (*text).to_owned(),
+        (Stage::Resource, "subresource", [part]) => attributes.subresource = (*part).to_owned(),
+        (Stage::Resource, "namespace", [namespace]) => {
+            attributes.namespace = (*namespace).to_owned()
+        }
+        (Stage::Resource, "name", [name]) => attributes.name = (*name).to_owned(),
+        (Stage::Resource, "fieldSelector", [text]) => {
+            attributes.field_selector = (*text).to_owned()
+        }
+        (Stage::Resource, "labelSelector", [text]) => {
+            attributes.label_selector = (*text).to_owned()
+        }
         (Stage::Path | Stage::Resource, "check", [verb]) => {
-            asked.verb = (*verb).to_owned();
-            let (allowed, reason) = question.authority.decide(asked);
+            attributes.verb = (*verb).to_owned();
+            let (allowed, reason) = check.authorizer.decide(attributes);
             next.stage = Stage::Decided { allowed, reason };
         }
         (Stage::Decided { allowed, .. }, "allowed", []) => return Ok(Value::Bool(*allowed)),
@@ -130,14 +143,14 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
         // A decision here never fails.
         (Stage::Decided { .. }, "errored", []) => return Ok(Value::Bool(false)),
         (Stage::Decided { .. }, "error", []) => return Ok(Value::text("")),
-        _ => return unfit(call, &values),
+        _ => return no_such_overload(call, &values),
     }
-    Ok(Value::Question(Rc::new(next)))
+    Ok(Value::AuthzCheck(Rc::new(next)))
 }
 
-fn there(text: &str, what: &str) -> Result<String, Fault> {
+fn require_non_empty(text: &str, field: &str) -> Result<String, EvalError> {
     match text.trim().is_empty() {
-        true => Err(Fault::Error(format!("{what} must not be empty"))),
+        true => Err(EvalError::Error(format!("{field} must not be empty"))),
         false => Ok(text.to_owned()),
     }
 }

@@ -2,23 +2,23 @@
 
 use std::fmt::Write;
 
-use super::{texts, unfit};
+use super::{no_such_overload, to_string};
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
+use crate::meter::{EvalError, Meter};
 use crate::types::Type;
-use crate::value::{Answer, Value};
+use crate::value::{EvalResult, Value};
 
 /// Digits behind the point where none are asked for.
 const PRECISION: usize = 6;
 /// Most digits behind the point: more than a number has.
-const PRECISION_MAX: usize = 400;
+const MAX_PRECISION: usize = 400;
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a> {
-    let [Value::Text(template), Value::List(list)] = values.as_slice() else {
-        return unfit(call, &values);
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult<'a> {
+    let [Value::String(template), Value::List(list)] = values.as_slice() else {
+        return no_such_overload(call, &values);
     };
-    let mut given = list.all()?.into_iter();
-    meter.make(template.len())?;
+    let mut arguments = list.all()?.into_iter();
+    meter.allocate(template.len())?;
     let mut out = String::new();
     let mut rest: &str = template;
     while let Some((before, after)) = rest.split_once('%') {
@@ -30,14 +30,14 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
         }
         let (precision, after) = precision(after)?;
         let Some(verb) = after.chars().next() else {
-            return Err(Fault::error("unexpected end of string"));
+            return Err(EvalError::error("unexpected end of string"));
         };
-        let Some(value) = given.next() else {
-            return Err(Fault::error("index out of range: too few arguments"));
+        let Some(value) = arguments.next() else {
+            return Err(EvalError::error("index out of range: too few arguments"));
         };
-        let put = clause(verb, precision, &value, meter)?;
-        meter.make(put.len())?;
-        out.push_str(&put);
+        let formatted_clause = clause(verb, precision, &value, meter)?;
+        meter.allocate(formatted_clause.len())?;
+        out.push_str(&formatted_clause);
         rest = &after[verb.len_utf8()..];
     }
     out.push_str(rest);
@@ -45,7 +45,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
 }
 
 /// What is wrong with a template for values of these types, as far as that is known before there are any.
-pub fn unfit_template(template: &str, types: &[Type]) -> Result<(), Fault> {
+pub fn validate_format_string(template: &str, types: &[Type]) -> Result<(), EvalError> {
     let mut types = types.iter();
     let mut rest = template;
     while let Some((_, after)) = rest.split_once('%') {
@@ -55,14 +55,14 @@ pub fn unfit_template(template: &str, types: &[Type]) -> Result<(), Fault> {
         }
         let mut letters = precision(after)?.1.chars();
         let verb = letters.next();
-        let verb = verb.ok_or_else(|| Fault::error("unexpected end of string"))?;
+        let verb = verb.ok_or_else(|| EvalError::error("unexpected end of string"))?;
         let of = types.next();
         let sample =
-            match of.ok_or_else(|| Fault::error("index out of range: too few arguments"))? {
+            match of.ok_or_else(|| EvalError::error("index out of range: too few arguments"))? {
                 Type::Int => Value::Int(0),
                 Type::Bool => Value::Bool(false),
                 Type::Double => Value::Double(0.0),
-                Type::Text => Value::text("NaN"),
+                Type::String => Value::text("NaN"),
                 _ if matches!(verb, 'f' | 'e') => Value::Double(0.0),
                 _ => Value::Int(0),
             };
@@ -70,34 +70,41 @@ pub fn unfit_template(template: &str, types: &[Type]) -> Result<(), Fault> {
         rest = letters.as_str();
     }
     match types.next() {
-        Some(_) => Err(Fault::error("too many arguments supplied to string.format")),
+        Some(_) => Err(EvalError::error(
+            "too many arguments supplied to string.format",
+        )),
         None => Ok(()),
     }
 }
 
 /// `.3` before a verb.
-fn precision(text: &str) -> Result<(usize, &str), Fault> {
+fn precision(text: &str) -> Result<(usize, &str), EvalError> {
     let Some(after) = text.strip_prefix('.') else {
         return Ok((PRECISION, text));
     };
     let length = after.bytes().take_while(u8::is_ascii_digit).count();
     let (digits, after) = after.split_at(length);
     match digits.parse() {
-        Ok(precision) if precision <= PRECISION_MAX => Ok((precision, after)),
-        _ => Err(Fault::error("unable to parse precision")),
+        Ok(precision) if precision <= MAX_PRECISION => Ok((precision, after)),
+        _ => Err(EvalError::error("unable to parse precision")),
     }
 }
 
-fn clause(verb: char, precision: usize, value: &Value<'_>, meter: &Meter) -> Result<String, Fault> {
+fn clause(
+    verb: char,
+    precision: usize,
+    value: &Value<'_>,
+    meter: &Meter,
+) -> Result<String, EvalError> {
     let only = |names: &str, on: &str| {
         let found = value.type_name();
-        Err(Fault::Error(format!(
+        Err(EvalError::Error(format!(
             "error during formatting: {names} clause can only be used on {on}, was given {found}"
         )))
     };
     let number = match value {
         Value::Double(number) => Some(*number),
-        Value::Text(text) => match &**text {
+        Value::String(text) => match &**text {
             "NaN" => Some(f64::NAN),
             "Infinity" => Some(f64::INFINITY),
             "-Infinity" => Some(f64::NEG_INFINITY),
@@ -110,7 +117,7 @@ fn clause(verb: char, precision: usize, value: &Value<'_>, meter: &Meter) -> Res
         ('d', Value::Int(number), _) => number.to_string(),
         ('d', Value::Uint(number), _) => number.to_string(),
         ('d', ..) => return only("decimal", "integers"),
-        ('f', _, Some(number)) => grouped(&format!("{number:.precision$}")),
+        ('f', _, Some(number)) => group_thousands(&format!("{number:.precision$}")),
         ('f', ..) => return only("fixed-point", "doubles"),
         ('e', _, Some(number)) => scientific(number, precision),
         ('e', ..) => return only("scientific", "doubles"),
@@ -122,21 +129,21 @@ fn clause(verb: char, precision: usize, value: &Value<'_>, meter: &Meter) -> Res
         ('o', Value::Uint(number), _) => format!("{number:o}"),
         ('o', ..) => return only("octal", "integers"),
         ('x' | 'X', ..) => {
-            let shown = match value {
+            let formatted = match value {
                 Value::Int(number) => signed(*number, |size| format!("{size:x}")),
                 Value::Uint(number) => format!("{number:x}"),
-                Value::Text(text) => hexadecimal(text.as_bytes()),
+                Value::String(text) => hexadecimal(text.as_bytes()),
                 Value::Bytes(bytes) => hexadecimal(bytes),
                 _ => return only("hex", "integers, byte buffers, and strings"),
             };
             if verb == 'X' {
-                shown.to_uppercase()
+                formatted.to_uppercase()
             } else {
-                shown
+                formatted
             }
         }
         _ => {
-            return Err(Fault::Error(format!(
+            return Err(EvalError::Error(format!(
                 "unrecognized formatting clause \"{verb}\""
             )));
         }
@@ -157,20 +164,20 @@ fn hexadecimal(bytes: &[u8]) -> String {
 }
 
 /// With a comma before each three digits of the whole part.
-fn grouped(shown: &str) -> String {
-    let (sign, size) = match shown.strip_prefix('-') {
+fn group_thousands(formatted: &str) -> String {
+    let (sign, size) = match formatted.strip_prefix('-') {
         Some(size) => ("-", size),
-        None => ("", shown),
+        None => ("", formatted),
     };
     match size {
         "inf" => return format!("{sign}∞"),
         "NaN" => return size.to_owned(),
         _ => {}
     }
-    let whole = size.split('.').next().unwrap_or_default().len();
+    let integer_len = size.split('.').next().unwrap_or_default().len();
     let mut out = sign.to_owned();
     for (index, letter) in size.chars().enumerate() {
-        if index > 0 && index < whole && (whole - index).is_multiple_of(3) {
+        if index > 0 && index < integer_len && (integer_len - index).is_multiple_of(3) {
             out.push(',');
         }
         out.push(letter);
@@ -181,27 +188,27 @@ fn grouped(shown: &str) -> String {
 /// `1.052033 × 10⁰³`
 fn scientific(number: f64, precision: usize) -> String {
     if !number.is_finite() {
-        return grouped(&format!("{number}"));
+        return group_thousands(&format!("{number}"));
     }
-    let shown = format!("{number:.precision$e}");
-    let (digits, exponent) = shown.split_once('e').unwrap_or((&shown, "0"));
+    let formatted = format!("{number:.precision$e}");
+    let (digits, exponent) = formatted.split_once('e').unwrap_or((&formatted, "0"));
     let (sign, exponent) = match exponent.strip_prefix('-') {
         Some(exponent) => ("⁻", exponent),
         None => ("", exponent),
     };
-    let raised = |digit: char| {
+    let superscript = |digit: char| {
         let index = digit.to_digit(10).unwrap_or(0) as usize;
         "⁰¹²³⁴⁵⁶⁷⁸⁹".chars().nth(index).unwrap_or(digit)
     };
-    let exponent: String = format!("{exponent:0>2}").chars().map(raised).collect();
+    let exponent: String = format!("{exponent:0>2}").chars().map(superscript).collect();
     format!("{digits} × 10{sign}{exponent}")
 }
 
-fn plain(value: &Value<'_>, meter: &Meter) -> Result<String, Fault> {
+fn plain(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
     match value {
         Value::Null => Ok("null".to_owned()),
         Value::List(list) => {
-            let items: Result<Vec<String>, Fault> = list.all()?.iter().map(|item| literal(item, meter)).collect();
+            let items: Result<Vec<String>, EvalError> = list.all()?.iter().map(|item| literal(item, meter)).collect();
             Ok(format!("[{}]", items?.join(", ")))
         }
         Value::Map(map) => {
@@ -213,9 +220,9 @@ fn plain(value: &Value<'_>, meter: &Meter) -> Result<String, Fault> {
             entries.sort();
             Ok(format!("{{{}}}", entries.join(", ")))
         }
-        _ => texts::text(value).ok_or_else(|| {
+        _ => to_string::text(value).ok_or_else(|| {
             let found = value.type_name();
-            Fault::Error(format!(
+            EvalError::Error(format!(
                 "error during formatting: string clause can only be used on strings, bools, bytes, ints, doubles, maps, \
                  lists, types, durations, and timestamps, was given {found}"
             ))
@@ -224,18 +231,18 @@ fn plain(value: &Value<'_>, meter: &Meter) -> Result<String, Fault> {
 }
 
 /// A value within a list or map, as an expression would write it.
-fn literal(value: &Value<'_>, meter: &Meter) -> Result<String, Fault> {
+fn literal(value: &Value<'_>, meter: &Meter) -> Result<String, EvalError> {
     // Lists can share their items, so a cheap value can print as an exponentially long text.
-    meter.make_items(1)?;
-    let shown = plain(value, meter)?;
-    meter.make(shown.len())?;
+    meter.allocate_items(1)?;
+    let formatted = plain(value, meter)?;
+    meter.allocate(formatted.len())?;
     Ok(match value {
-        Value::Text(_) => format!("{shown:?}"),
-        Value::Bytes(_) => format!("b{shown:?}"),
-        Value::Timestamp(_) => format!("timestamp({shown:?})"),
-        Value::Duration(_) => format!("duration({shown:?})"),
+        Value::String(_) => format!("{formatted:?}"),
+        Value::Bytes(_) => format!("b{formatted:?}"),
+        Value::Timestamp(_) => format!("timestamp({formatted:?})"),
+        Value::Duration(_) => format!("duration({formatted:?})"),
         Value::Double(number) if number.is_finite() => format!("{number:.PRECISION$}"),
-        Value::Double(_) => format!("{shown:?}"),
-        _ => shown,
+        Value::Double(_) => format!("{formatted:?}"),
+        _ => formatted,
     })
 }

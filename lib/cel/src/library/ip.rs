@@ -3,50 +3,55 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::unfit;
+use super::no_such_overload;
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
-use crate::value::{Answer, Value};
+use crate::meter::{EvalError, Meter};
+use crate::value::{EvalResult, Value};
 
 /// A network: an address within it, and how many of its first bits all its addresses share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cidr {
     pub address: IpAddr,
-    pub bits: u8,
+    pub prefix_len: u8,
 }
 
 impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.bits)
+        write!(f, "{}/{}", self.address, self.prefix_len)
     }
 }
 
 impl Cidr {
     fn parse(text: &str) -> Result<Cidr, String> {
-        let wrong = |why: &str| format!("netip.ParsePrefix({text:?}): {why}");
+        let parse_error = |error: &str| format!("netip.ParsePrefix({text:?}): {error}");
         let Some((address, bits)) = text.rsplit_once('/') else {
-            return Err(wrong("no '/'"));
+            return Err(parse_error("no '/'"));
         };
-        let address = parse(address).map_err(|why| wrong(&why))?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
+        let address = parse(address).map_err(|error| parse_error(&error))?;
+        let max_bits = if address.is_ipv4() { 32 } else { 128 };
         let plain = !bits.starts_with(['+', '0']) || bits == "0";
         match bits.parse() {
-            Ok(bits) if bits <= most && plain => Ok(Cidr { address, bits }),
-            _ => Err(wrong(&format!("bad bits after slash: {bits:?}"))),
+            Ok(bits) if bits <= max_bits && plain => Ok(Cidr {
+                address,
+                prefix_len: bits,
+            }),
+            _ => Err(parse_error(&format!("bad bits after slash: {bits:?}"))),
         }
     }
 
     fn masked(self) -> Cidr {
         let address = match self.address {
             IpAddr::V4(address) => {
-                let kept = u32::MAX.checked_shl(32 - u32::from(self.bits)).unwrap_or(0);
-                IpAddr::V4(Ipv4Addr::from(u32::from(address) & kept))
+                let mask = u32::MAX
+                    .checked_shl(32 - u32::from(self.prefix_len))
+                    .unwrap_or(0);
+                IpAddr::V4(Ipv4Addr::from(u32::from(address) & mask))
             }
             IpAddr::V6(address) => {
-                let kept = u128::MAX
-                    .checked_shl(128 - u32::from(self.bits))
+                let mask = u128::MAX
+                    .checked_shl(128 - u32::from(self.prefix_len))
                     .unwrap_or(0);
-                IpAddr::V6(Ipv6Addr::from(u128::from(address) & kept))
+                IpAddr::V6(Ipv6Addr::from(u128::from(address) & mask))
             }
         };
         Cidr { address, ..self }
@@ -76,56 +81,56 @@ fn parse(text: &str) -> Result<IpAddr, String> {
     }
 }
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     let name = call.name.as_str();
     let network = |text: &str| {
-        Cidr::parse(text).map_err(|why| {
-            Fault::Error(format!(
-                "network address parse error during conversion from string: {why}"
+        Cidr::parse(text).map_err(|error| {
+            EvalError::Error(format!(
+                "network address parse error during conversion from string: {error}"
             ))
         })
     };
     Ok(match (name, values.as_slice()) {
-        ("ip", [Value::Text(text)]) => Value::Ip(parse(text).map_err(Fault::Error)?),
-        ("isIP", [Value::Text(text)]) => Value::Bool(parse(text).is_ok()),
-        ("ip.isCanonical", [Value::Text(text)]) => {
-            let address = parse(text).map_err(Fault::Error)?;
+        ("ip", [Value::String(text)]) => Value::Ip(parse(text).map_err(EvalError::Error)?),
+        ("isIP", [Value::String(text)]) => Value::Bool(parse(text).is_ok()),
+        ("ip.isCanonical", [Value::String(text)]) => {
+            let address = parse(text).map_err(EvalError::Error)?;
             Value::Bool(address.to_string() == **text)
         }
-        ("cidr", [Value::Text(text)]) => Value::Cidr(network(text)?),
-        ("isCIDR", [Value::Text(text)]) => Value::Bool(Cidr::parse(text).is_ok()),
-        ("ip", [Value::Cidr(range)]) => Value::Ip(range.address),
-        ("prefixLength", [Value::Cidr(range)]) => Value::Int(i64::from(range.bits)),
-        ("masked", [Value::Cidr(range)]) => Value::Cidr(range.masked()),
-        ("containsIP", [Value::Cidr(range), Value::Ip(address)]) => {
-            Value::Bool(range.contains(*address))
+        ("cidr", [Value::String(text)]) => Value::Cidr(network(text)?),
+        ("isCIDR", [Value::String(text)]) => Value::Bool(Cidr::parse(text).is_ok()),
+        ("ip", [Value::Cidr(cidr)]) => Value::Ip(cidr.address),
+        ("prefixLength", [Value::Cidr(cidr)]) => Value::Int(i64::from(cidr.prefix_len)),
+        ("masked", [Value::Cidr(cidr)]) => Value::Cidr(cidr.masked()),
+        ("containsIP", [Value::Cidr(cidr), Value::Ip(address)]) => {
+            Value::Bool(cidr.contains(*address))
         }
-        ("containsIP", [Value::Cidr(range), Value::Text(text)]) => {
-            Value::Bool(range.contains(parse(text).map_err(Fault::Error)?))
+        ("containsIP", [Value::Cidr(cidr), Value::String(text)]) => {
+            Value::Bool(cidr.contains(parse(text).map_err(EvalError::Error)?))
         }
-        ("containsCIDR", [Value::Cidr(range), other]) => {
+        ("containsCIDR", [Value::Cidr(cidr), other]) => {
             let other = match other {
                 Value::Cidr(other) => *other,
-                Value::Text(text) => network(text)?,
-                _ => return unfit(call, &values),
+                Value::String(text) => network(text)?,
+                _ => return no_such_overload(call, &values),
             };
-            Value::Bool(range.bits <= other.bits && range.contains(other.address))
+            Value::Bool(cidr.prefix_len <= other.prefix_len && cidr.contains(other.address))
         }
-        (_, [Value::Ip(address)]) => match told(name, *address) {
+        (_, [Value::Ip(address)]) => match ip_property(name, *address) {
             Some(value) => value,
-            None => return unfit(call, &values),
+            None => return no_such_overload(call, &values),
         },
-        _ => return unfit(call, &values),
+        _ => return no_such_overload(call, &values),
     })
 }
 
 /// What an address tells of itself.
-fn told<'a>(name: &str, address: IpAddr) -> Option<Value<'a>> {
+fn ip_property<'a>(name: &str, address: IpAddr) -> Option<Value<'a>> {
     let link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => address.is_unicast_link_local(),
     };
-    let link_local_group = match address {
+    let link_local_multicast = match address {
         IpAddr::V4(address) => address.octets()[..3] == [224, 0, 0],
         IpAddr::V6(address) => address.segments()[0] & 0xff0f == 0xff02,
     };
@@ -134,7 +139,7 @@ fn told<'a>(name: &str, address: IpAddr) -> Option<Value<'a>> {
         "family" => Value::Int(if address.is_ipv4() { 4 } else { 6 }),
         "isUnspecified" => Value::Bool(address.is_unspecified()),
         "isLoopback" => Value::Bool(address.is_loopback()),
-        "isLinkLocalMulticast" => Value::Bool(link_local_group),
+        "isLinkLocalMulticast" => Value::Bool(link_local_multicast),
         "isLinkLocalUnicast" => Value::Bool(link_local),
         "isGlobalUnicast" => Value::Bool(
             !(address.is_unspecified()

@@ -3,18 +3,18 @@
 use std::cmp::Ordering;
 use std::rc::Rc;
 
-use super::unfit;
+use super::no_such_overload;
 use crate::collection::{Entries, List, Map};
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
+use crate::meter::{EvalError, Meter};
 use crate::types::Type;
-use crate::value::{Answer, Value};
+use crate::value::{EvalResult, Value};
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a> {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult<'a> {
     match (call.name.as_str(), values.as_slice()) {
         ("lists.range", [Value::Int(count)]) => {
             let count = (*count).max(0);
-            meter.make_items(usize::try_from(count).unwrap_or(usize::MAX))?;
+            meter.allocate_items(usize::try_from(count).unwrap_or(usize::MAX))?;
             Ok(Value::list((0..count).map(Value::Int).collect()))
         }
         ("indexOf", [Value::List(list), item]) => {
@@ -31,13 +31,13 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
             Ok(Value::Int(-1))
         }
         ("slice", [Value::List(list), Value::Int(start), Value::Int(end)]) => {
-            meter.make_items(list.len())?;
+            meter.allocate_items(list.len())?;
             slice(list, *start, *end)
         }
         ("flatten", [Value::List(list), depth @ ..]) => {
             let depth = match depth {
                 [Value::Int(depth)] if *depth < 0 => {
-                    return Err(Fault::error("level must be non-negative"));
+                    return Err(EvalError::error("level must be non-negative"));
                 }
                 [Value::Int(depth)] => *depth,
                 _ => 1,
@@ -47,15 +47,15 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
             Ok(Value::list(flat))
         }
         ("@sortByAssociatedKeys", [Value::List(list), Value::List(keys)]) => {
-            meter.make_items(list.len())?;
-            let sorted = sorted(list.all()?.into_iter().zip(keys.all()?).collect())?;
+            meter.allocate_items(list.len())?;
+            let sorted = sort_by_keys(list.all()?.into_iter().zip(keys.all()?).collect())?;
             Ok(Value::list(sorted))
         }
-        ("sets.contains", [Value::List(list), Value::List(part)]) => {
-            holds(list, part, meter).map(Value::Bool)
+        ("sets.contains", [Value::List(list), Value::List(subset)]) => {
+            contains_all(list, subset, meter).map(Value::Bool)
         }
         ("sets.equivalent", [Value::List(one), Value::List(other)]) => Ok(Value::Bool(
-            holds(one, other, meter)? && holds(other, one, meter)?,
+            contains_all(one, other, meter)? && contains_all(other, one, meter)?,
         )),
         ("sets.intersects", [Value::List(one), Value::List(other)]) => {
             for item in one.all()? {
@@ -66,14 +66,14 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
             Ok(Value::Bool(false))
         }
         ("cel.@mapInsert", _) => insert(call, values),
-        (name, [Value::List(list)]) => whole(call, name, list, meter),
-        _ => unfit(call, &values),
+        (name, [Value::List(list)]) => run_unary(call, name, list, meter),
+        _ => no_such_overload(call, &values),
     }
 }
 
 /// Functions of one list and nothing else.
-fn whole<'a>(call: &Call, name: &str, list: &List<'a>, meter: &Meter) -> Answer<'a> {
-    meter.make_items(list.len())?;
+fn run_unary<'a>(call: &Call, name: &str, list: &List<'a>, meter: &Meter) -> EvalResult<'a> {
+    meter.allocate_items(list.len())?;
     let mut items = list.all()?;
     match name {
         "isSorted" => {
@@ -92,7 +92,7 @@ fn whole<'a>(call: &Call, name: &str, list: &List<'a>, meter: &Meter) -> Answer<
             };
             let mut items = items.into_iter();
             let Some(mut best) = items.next() else {
-                return Err(Fault::Error(format!("{name} called on empty list")));
+                return Err(EvalError::Error(format!("{name} called on empty list")));
             };
             for item in items {
                 if order(&item, &best)? == better {
@@ -112,7 +112,7 @@ fn whole<'a>(call: &Call, name: &str, list: &List<'a>, meter: &Meter) -> Answer<
         }
         "sort" => {
             let keyed = items.iter().cloned().zip(items.iter().cloned()).collect();
-            Ok(Value::list(sorted(keyed)?))
+            Ok(Value::list(sort_by_keys(keyed)?))
         }
         "reverse" => {
             items.reverse();
@@ -121,8 +121,8 @@ fn whole<'a>(call: &Call, name: &str, list: &List<'a>, meter: &Meter) -> Answer<
         "distinct" => {
             let mut distinct: Vec<Value<'a>> = Vec::new();
             'items: for item in items {
-                for known in &distinct {
-                    if known.equals(&item, meter)? {
+                for existing in &distinct {
+                    if existing.equals(&item, meter)? {
                         continue 'items;
                     }
                 }
@@ -130,16 +130,16 @@ fn whole<'a>(call: &Call, name: &str, list: &List<'a>, meter: &Meter) -> Answer<
             }
             Ok(Value::list(distinct))
         }
-        _ => unfit(call, &[Value::List(list.clone())]),
+        _ => no_such_overload(call, &[Value::List(list.clone())]),
     }
 }
 
-fn order(one: &Value<'_>, other: &Value<'_>) -> Result<Ordering, Fault> {
+fn order(one: &Value<'_>, other: &Value<'_>) -> Result<Ordering, EvalError> {
     one.compare(other)
-        .ok_or_else(|| Fault::error("list elements must be comparable"))
+        .ok_or_else(|| EvalError::error("list elements must be comparable"))
 }
 
-fn add<'a>(one: Value<'a>, other: Value<'a>) -> Answer<'a> {
+fn add<'a>(one: Value<'a>, other: Value<'a>) -> EvalResult<'a> {
     let sum = match (&one, &other) {
         (Value::Int(one), Value::Int(other)) => one.checked_add(*other).map(Value::Int),
         (Value::Uint(one), Value::Uint(other)) => one.checked_add(*other).map(Value::Uint),
@@ -147,14 +147,14 @@ fn add<'a>(one: Value<'a>, other: Value<'a>) -> Answer<'a> {
             one.checked_add(*other).map(Value::Duration)
         }
         (Value::Double(one), Value::Double(other)) => Some(Value::Double(one + other)),
-        _ => return Err(Fault::error("no such overload")),
+        _ => return Err(EvalError::error("no such overload")),
     };
-    sum.ok_or_else(|| Fault::error("integer overflow"))
+    sum.ok_or_else(|| EvalError::error("integer overflow"))
 }
 
-fn slice<'a>(list: &List<'a>, start: i64, end: i64) -> Answer<'a> {
+fn slice<'a>(list: &List<'a>, start: i64, end: i64) -> EvalResult<'a> {
     let length = list.len();
-    let why = if start < 0 || end < 0 {
+    let reason = if start < 0 || end < 0 {
         "negative indexes not supported".to_owned()
     } else if start > end {
         "start index must be less than or equal to end index".to_owned()
@@ -165,7 +165,9 @@ fn slice<'a>(list: &List<'a>, start: i64, end: i64) -> Answer<'a> {
         let kept = items.skip(start as usize).take((end - start) as usize);
         return Ok(Value::list(kept.collect()));
     };
-    Err(Fault::Error(format!("cannot slice({start}, {end}), {why}")))
+    Err(EvalError::Error(format!(
+        "cannot slice({start}, {end}), {reason}"
+    )))
 }
 
 fn flatten<'a>(
@@ -173,9 +175,9 @@ fn flatten<'a>(
     depth: i64,
     flat: &mut Vec<Value<'a>>,
     meter: &Meter,
-) -> Result<(), Fault> {
+) -> Result<(), EvalError> {
     for item in list.all()? {
-        meter.make_items(1)?;
+        meter.allocate_items(1)?;
         match &item {
             Value::List(inner) if depth > 0 => flatten(inner, depth - 1, flat, meter)?,
             _ => flat.push(item),
@@ -185,12 +187,12 @@ fn flatten<'a>(
 }
 
 /// Items in the order of what is beside them.
-fn sorted<'a>(mut keyed: Vec<(Value<'a>, Value<'a>)>) -> Result<Vec<Value<'a>>, Fault> {
+fn sort_by_keys<'a>(mut keyed: Vec<(Value<'a>, Value<'a>)>) -> Result<Vec<Value<'a>>, EvalError> {
     if let [(_, first), rest @ ..] = keyed.as_slice() {
         for (_, key) in rest {
             // Sorting needs an order of all, so that is settled before.
             if key.type_name() != first.type_name() {
-                return Err(Fault::error("list elements must have the same type"));
+                return Err(EvalError::error("list elements must have the same type"));
             }
             order(first, key)?;
         }
@@ -199,8 +201,8 @@ fn sorted<'a>(mut keyed: Vec<(Value<'a>, Value<'a>)>) -> Result<Vec<Value<'a>>, 
     Ok(keyed.into_iter().map(|(item, _)| item).collect())
 }
 
-fn holds<'a>(list: &List<'a>, part: &List<'a>, meter: &Meter) -> Result<bool, Fault> {
-    for item in part.all()? {
+fn contains_all<'a>(list: &List<'a>, subset: &List<'a>, meter: &Meter) -> Result<bool, EvalError> {
+    for item in subset.all()? {
         if !list.contains(&item, meter)? {
             return Ok(false);
         }
@@ -209,13 +211,13 @@ fn holds<'a>(list: &List<'a>, part: &List<'a>, meter: &Meter) -> Result<bool, Fa
 }
 
 /// A map with one entry more, or with those of another map.
-fn insert<'a>(call: &Call, mut values: Vec<Value<'a>>) -> Answer<'a> {
-    if values.is_empty() || !matches!(values[0], Value::Map(Map::Made(_))) {
-        return unfit(call, &values);
+fn insert<'a>(call: &Call, mut values: Vec<Value<'a>>) -> EvalResult<'a> {
+    if values.is_empty() || !matches!(values[0], Value::Map(Map::Owned(_))) {
+        return no_such_overload(call, &values);
     }
     let added = values.split_off(1);
-    let Some(Value::Map(Map::Made(entries))) = values.pop() else {
-        return unfit(call, &added);
+    let Some(Value::Map(Map::Owned(entries))) = values.pop() else {
+        return no_such_overload(call, &added);
     };
     let mut entries: Entries<'a> = Rc::unwrap_or_clone(entries);
     let pairs = match added.as_slice() {
@@ -229,19 +231,19 @@ fn insert<'a>(call: &Call, mut values: Vec<Value<'a>>) -> Answer<'a> {
             }
             pairs
         }
-        _ => return unfit(call, &added),
+        _ => return no_such_overload(call, &added),
     };
     for (key, value) in pairs {
         let Some(identity) = key.key() else {
-            return Err(Fault::Error(format!(
+            return Err(EvalError::Error(format!(
                 "unsupported key type: {}",
                 key.type_name()
             )));
         };
         if entries.contains_key(&identity) {
-            return Err(Fault::error("insert failed: key already exists"));
+            return Err(EvalError::error("insert failed: key already exists"));
         }
         entries.insert(identity, (key, value));
     }
-    Ok(Value::Map(Map::Made(Rc::new(entries))))
+    Ok(Value::Map(Map::Owned(Rc::new(entries))))
 }

@@ -2,33 +2,33 @@
 
 use trireme_formats::{name, schema, uri};
 
-use super::unfit;
+use super::no_such_overload;
 use crate::expression::Call;
 use crate::meter::Meter;
-use crate::value::{Answer, Value};
+use crate::value::{EvalResult, Value};
 
 #[derive(Debug)]
 pub struct NamedFormat {
     pub name: &'static str,
     /// Why a text does not have the format.
-    faults: fn(&str) -> Vec<String>,
+    validate: fn(&str) -> Vec<String>,
     /// Length of the pattern that checking is charged as.
-    pub pattern: u64,
+    pub regex_len: u64,
 }
 
 /// The beginning of a name, to which more is added.
-fn beginning(text: &str, rule: fn(&str) -> Vec<String>) -> Vec<String> {
+fn validate_prefix(text: &str, rule: fn(&str) -> Vec<String>) -> Vec<String> {
     match text.strip_suffix('-') {
         Some(text) => rule(&format!("{text}a")),
         None => rule(text),
     }
 }
 
-fn unless(fits: bool, why: &str) -> Vec<String> {
-    if fits {
+fn error_unless(is_valid: bool, message: &str) -> Vec<String> {
+    if is_valid {
         Vec::new()
     } else {
-        vec![why.to_owned()]
+        vec![message.to_owned()]
     }
 }
 
@@ -36,92 +36,105 @@ fn unless(fits: bool, why: &str) -> Vec<String> {
 static FORMATS: [NamedFormat; 13] = [
     NamedFormat {
         name: "byte",
-        faults: |text| unless(schema::fits("byte", text), "invalid base64"),
-        pattern: 84,
+        validate: |text| error_unless(schema::matches_format("byte", text), "invalid base64"),
+        regex_len: 84,
     },
     NamedFormat {
         name: "date",
-        faults: |text| unless(schema::fits("date", text), "invalid date"),
-        pattern: 71,
+        validate: |text| error_unless(schema::matches_format("date", text), "invalid date"),
+        regex_len: 71,
     },
     NamedFormat {
         name: "datetime",
-        faults: |text| unless(schema::fits("datetime", text), "invalid datetime"),
-        pattern: 71,
+        validate: |text| error_unless(schema::matches_format("datetime", text), "invalid datetime"),
+        regex_len: 71,
     },
     NamedFormat {
         name: "dns1035Label",
-        faults: name::label_1035,
-        pattern: 30,
+        validate: name::label_1035,
+        regex_len: 30,
     },
     NamedFormat {
         name: "dns1035LabelPrefix",
-        faults: |text| beginning(text, name::label_1035),
-        pattern: 30,
+        validate: |text| validate_prefix(text, name::label_1035),
+        regex_len: 30,
     },
     NamedFormat {
         name: "dns1123Label",
-        faults: name::label,
-        pattern: 30,
+        validate: name::label,
+        regex_len: 30,
     },
     NamedFormat {
         name: "dns1123LabelPrefix",
-        faults: |text| beginning(text, name::label),
-        pattern: 30,
+        validate: |text| validate_prefix(text, name::label),
+        regex_len: 30,
     },
     NamedFormat {
         name: "dns1123Subdomain",
-        faults: name::subdomain,
-        pattern: 60,
+        validate: name::subdomain,
+        regex_len: 60,
     },
     NamedFormat {
         name: "dns1123SubdomainPrefix",
-        faults: |text| beginning(text, name::subdomain),
-        pattern: 60,
+        validate: |text| validate_prefix(text, name::subdomain),
+        regex_len: 60,
     },
     NamedFormat {
         name: "labelValue",
-        faults: name::label_value,
-        pattern: 40,
+        validate: name::label_value,
+        regex_len: 40,
     },
     NamedFormat {
         name: "qualifiedName",
-        faults: name::qualified,
-        pattern: 60,
+        validate: name::qualified,
+        regex_len: 60,
     },
     NamedFormat {
         name: "uri",
-        faults: |text| Vec::from_iter(uri::request(text).err().map(|error| error.to_string())),
-        pattern: 1103,
+        validate: |text| {
+            Vec::from_iter(
+                uri::parse_request_uri(text)
+                    .err()
+                    .map(|error| error.to_string()),
+            )
+        },
+        regex_len: 1103,
     },
     NamedFormat {
         name: "uuid",
-        faults: |text| unless(schema::fits("uuid", text), "does not match the UUID format"),
-        pattern: 70,
+        validate: |text| {
+            error_unless(
+                schema::matches_format("uuid", text),
+                "does not match the UUID format",
+            )
+        },
+        regex_len: 70,
     },
 ];
 
-fn named(name: &str) -> Option<&'static NamedFormat> {
+fn format_by_name(name: &str) -> Option<&'static NamedFormat> {
     FORMATS.iter().find(|format| format.name == name)
 }
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     match values.as_slice() {
-        [Value::Format(format), Value::Text(text)] => {
-            let faults = (format.faults)(text);
-            Ok(if faults.is_empty() {
+        [Value::Format(format), Value::String(text)] => {
+            let errors = (format.validate)(text);
+            Ok(if errors.is_empty() {
                 Value::Optional(None)
             } else {
-                Value::some(Value::list(faults.into_iter().map(Value::text).collect()))
+                Value::some(Value::list(errors.into_iter().map(Value::text).collect()))
             })
         }
-        [Value::Text(name)] => Ok(named(name).map_or(Value::Optional(None), |format| {
-            Value::some(Value::Format(format))
-        })),
-        [] => match call.name.strip_prefix("format.").and_then(named) {
+        [Value::String(name)] => Ok(
+            format_by_name(name).map_or(Value::Optional(None), |format| {
+                Value::some(Value::Format(format))
+            }),
+        ),
+        [] => match call.name.strip_prefix("format.").and_then(format_by_name) {
             Some(format) => Ok(Value::Format(format)),
-            None => unfit(call, &values),
+            None => no_such_overload(call, &values),
         },
-        _ => unfit(call, &values),
+        _ => no_such_overload(call, &values),
     }
 }

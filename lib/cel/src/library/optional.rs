@@ -2,13 +2,13 @@
 
 use std::rc::Rc;
 
+use super::no_such_overload;
 use super::operators::find;
-use super::unfit;
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
-use crate::value::{Answer, Value};
+use crate::meter::{EvalError, Meter};
+use crate::value::{EvalResult, Value};
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     match (call.name.as_str(), values.as_slice()) {
         ("optional.none", []) => Ok(Value::Optional(None)),
         ("optional.of", [value]) => Ok(Value::some(value.clone())),
@@ -28,21 +28,21 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
         }
         ("hasValue", [Value::Optional(value)]) => Ok(Value::Bool(value.is_some())),
         ("value", [Value::Optional(Some(value))]) => Ok((**value).clone()),
-        ("value", [Value::Optional(None)]) => Err(Fault::error("optional.none() dereference")),
+        ("value", [Value::Optional(None)]) => Err(EvalError::error("optional.none() dereference")),
         ("optional.unwrap" | "unwrapOpt", [Value::List(list)]) => {
-            let mut there = Vec::new();
+            let mut present = Vec::new();
             for item in list.all()? {
                 match item {
-                    Value::Optional(value) => there.extend(value.map(Rc::unwrap_or_clone)),
+                    Value::Optional(value) => present.extend(value.map(Rc::unwrap_or_clone)),
                     other => {
                         let found = other.type_name();
-                        return Err(Fault::Error(format!("value {found} is not optional")));
+                        return Err(EvalError::Error(format!("value {found} is not optional")));
                     }
                 }
             }
-            Ok(Value::list(there))
+            Ok(Value::list(present))
         }
-        _ => unfit(call, &values),
+        _ => no_such_overload(call, &values),
     }
 }
 
@@ -54,7 +54,7 @@ fn is_zero(value: &Value<'_>) -> bool {
         Value::Int(number) | Value::Duration(number) => *number == 0,
         Value::Uint(number) => *number == 0,
         Value::Double(number) => *number == 0.0,
-        Value::Text(_) | Value::Bytes(_) | Value::List(_) | Value::Map(_) => value.size() == 0,
+        Value::String(_) | Value::Bytes(_) | Value::List(_) | Value::Map(_) => value.size() == 0,
         _ => false,
     }
 }

@@ -2,33 +2,33 @@
 
 use trireme_formats::quantity::{Format, Quantity};
 
-use super::unfit;
+use super::no_such_overload;
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
-use crate::value::{Answer, Value};
+use crate::meter::{EvalError, Meter};
+use crate::value::{EvalResult, Value};
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     let name = call.name.as_str();
     Ok(match (name, values.as_slice()) {
-        ("quantity", [Value::Text(text)]) => {
-            let read = Quantity::parse(text);
-            Value::Quantity(read.map_err(|error| Fault::Error(error.to_string()))?)
+        ("quantity", [Value::String(text)]) => {
+            let parsed = Quantity::parse(text);
+            Value::Quantity(parsed.map_err(|error| EvalError::Error(error.to_string()))?)
         }
-        ("isQuantity", [Value::Text(text)]) => Value::Bool(Quantity::parse(text).is_ok()),
-        ("sign", [Value::Quantity(amount)]) => Value::Int(amount.nanos().signum() as i64),
-        ("isInteger", [Value::Quantity(amount)]) => Value::Bool(whole(amount).is_some()),
-        ("asInteger", [Value::Quantity(amount)]) => match whole(amount) {
+        ("isQuantity", [Value::String(text)]) => Value::Bool(Quantity::parse(text).is_ok()),
+        ("sign", [Value::Quantity(quantity)]) => Value::Int(quantity.nanos().signum() as i64),
+        ("isInteger", [Value::Quantity(quantity)]) => Value::Bool(as_integer(quantity).is_some()),
+        ("asInteger", [Value::Quantity(quantity)]) => match as_integer(quantity) {
             Some(number) => Value::Int(number),
-            None => return Err(Fault::error("cannot convert value to integer")),
+            None => return Err(EvalError::error("cannot convert value to integer")),
         },
-        ("asApproximateFloat", [Value::Quantity(amount)]) => {
-            Value::Double(amount.nanos() as f64 / 1e9)
+        ("asApproximateFloat", [Value::Quantity(quantity)]) => {
+            Value::Double(quantity.nanos() as f64 / 1e9)
         }
         ("add" | "sub", [Value::Quantity(one), other]) => {
             let other = match other {
                 Value::Quantity(other) => *other,
                 Value::Int(other) => Quantity::from_value(*other, Format::DecimalExponent),
-                _ => return unfit(call, &values),
+                _ => return no_such_overload(call, &values),
             };
             Value::Quantity(if name == "add" {
                 one.add(other)
@@ -36,13 +36,13 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
                 one.sub(other)
             })
         }
-        _ => return unfit(call, &values),
+        _ => return no_such_overload(call, &values),
     })
 }
 
-fn whole(amount: &Quantity) -> Option<i64> {
-    amount
+fn as_integer(quantity: &Quantity) -> Option<i64> {
+    quantity
         .is_whole()
-        .then(|| i64::try_from(amount.value()).ok())
+        .then(|| i64::try_from(quantity.value()).ok())
         .flatten()
 }

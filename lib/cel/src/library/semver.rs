@@ -3,24 +3,24 @@
 use std::cmp::Ordering;
 use std::rc::Rc;
 
-use super::unfit;
+use super::no_such_overload;
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
-use crate::value::{Answer, Value};
+use crate::meter::{EvalError, Meter};
+use crate::value::{EvalResult, Value};
 
 /// A version by the rules of Semantic Versioning 2.
 #[derive(Clone, Debug)]
 pub struct Version {
     numbers: [u64; 3],
     /// What makes it come before the version without it.
-    before: Vec<Part>,
+    prerelease: Vec<Identifier>,
 }
 
 /// Numbers come before words.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Part {
+enum Identifier {
     Number(u64),
-    Word(String),
+    Alphanumeric(String),
 }
 
 impl PartialEq for Version {
@@ -40,11 +40,11 @@ impl PartialOrd for Version {
 impl Ord for Version {
     /// What was built of it does not count.
     fn cmp(&self, other: &Version) -> Ordering {
-        let released = |version: &Version| version.before.is_empty();
+        let released = |version: &Version| version.prerelease.is_empty();
         self.numbers
             .cmp(&other.numbers)
             .then_with(|| released(self).cmp(&released(other)))
-            .then_with(|| self.before.cmp(&other.before))
+            .then_with(|| self.prerelease.cmp(&other.prerelease))
     }
 }
 
@@ -67,9 +67,9 @@ pub enum VersionError {
     ShortWithSuffix,
 }
 
-impl From<VersionError> for Fault {
-    fn from(error: VersionError) -> Fault {
-        Fault::Error(error.to_string())
+impl From<VersionError> for EvalError {
+    fn from(error: VersionError) -> EvalError {
+        EvalError::Error(error.to_string())
     }
 }
 
@@ -88,8 +88,8 @@ impl Version {
             Some((text, build)) => (text, Some(build)),
             None => (text, None),
         };
-        let (numbers, before) = match text.split_once('-') {
-            Some((numbers, before)) => (numbers, Some(before)),
+        let (numbers, prerelease) = match text.split_once('-') {
+            Some((numbers, prerelease)) => (numbers, Some(prerelease)),
             None => (text, None),
         };
         let parts: Vec<&str> = numbers.split('.').collect();
@@ -111,26 +111,29 @@ impl Version {
             return Err(VersionError::BuildMetadata);
         }
         let mut parts = Vec::new();
-        for part in before.into_iter().flat_map(|before| before.split('.')) {
+        for part in prerelease
+            .into_iter()
+            .flat_map(|prerelease| prerelease.split('.'))
+        {
             if !words(part) {
                 return Err(VersionError::Prerelease(part.to_owned()));
             }
             if !part.bytes().all(|byte| byte.is_ascii_digit()) {
-                parts.push(Part::Word(part.to_owned()));
+                parts.push(Identifier::Alphanumeric(part.to_owned()));
             } else if let Some(number) = number(part) {
-                parts.push(Part::Number(number));
+                parts.push(Identifier::Number(number));
             } else {
                 return Err(VersionError::LeadingZero(part.to_owned()));
             }
         }
         Ok(Version {
             numbers,
-            before: parts,
+            prerelease: parts,
         })
     }
 
     /// Also `v1.2` and `01.2.3`.
-    fn tolerant(text: &str) -> Result<Version, VersionError> {
+    fn parse_tolerant(text: &str) -> Result<Version, VersionError> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let mut parts: Vec<String> = text
             .splitn(3, '.')
@@ -154,14 +157,14 @@ impl Version {
     }
 }
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     let read = |text: &str| match values.get(1) {
-        Some(Value::Bool(true)) => Version::tolerant(text),
+        Some(Value::Bool(true)) => Version::parse_tolerant(text),
         _ => Version::parse(text),
     };
     Ok(match (call.name.as_str(), values.as_slice()) {
-        ("semver", [Value::Text(text), ..]) => Value::Version(Rc::new(read(text)?)),
-        ("isSemver", [Value::Text(text), ..]) => Value::Bool(read(text).is_ok()),
+        ("semver", [Value::String(text), ..]) => Value::Version(Rc::new(read(text)?)),
+        ("isSemver", [Value::String(text), ..]) => Value::Bool(read(text).is_ok()),
         (name, [Value::Version(version)]) => {
             let index = match name {
                 "major" => 0,
@@ -170,7 +173,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
             };
             Value::Int(i64::try_from(version.numbers[index]).unwrap_or(i64::MAX))
         }
-        _ => return unfit(call, &values),
+        _ => return no_such_overload(call, &values),
     })
 }
 
@@ -179,7 +182,7 @@ mod tests {
     use super::Version;
 
     #[test]
-    fn versions_have_their_order() {
+    fn versions_are_ordered_by_precedence() {
         let sorted = [
             "1.0.0-1",
             "1.0.0-alpha",
@@ -194,9 +197,9 @@ mod tests {
             assert!(one < other, "{pair:?}");
         }
         assert_eq!(Version::parse("1.0.0+a"), Version::parse("1.0.0+b"));
-        assert_eq!(Version::tolerant("v01.2"), Version::parse("1.2.0"));
-        for wrong in ["", "1.2", "01.2.3", "1.2.3-", "1.2.3-01", "1.2.3+", "a.b.c"] {
-            assert!(Version::parse(wrong).is_err(), "{wrong}");
+        assert_eq!(Version::parse_tolerant("v01.2"), Version::parse("1.2.0"));
+        for invalid in ["", "1.2", "01.2.3", "1.2.3-", "1.2.3-01", "1.2.3+", "a.b.c"] {
+            assert!(Version::parse(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -5,16 +5,16 @@ use std::borrow::Cow;
 use regex::Regex;
 use trireme_re2 as pattern;
 
-use super::unfit;
+use super::no_such_overload;
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
-use crate::value::{Answer, Value};
+use crate::meter::{EvalError, Meter};
+use crate::value::{EvalResult, Value};
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a> {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> EvalResult<'a> {
     let texts: Vec<&str> = values
         .iter()
         .map_while(|value| match value {
-            Value::Text(text) => Some(&**text),
+            Value::String(text) => Some(&**text),
             _ => None,
         })
         .collect();
@@ -27,20 +27,20 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
         .collect();
     if let ("join", Some(Value::List(list))) = (call.name.as_str(), values.first()) {
         let separator = match values.get(1) {
-            Some(Value::Text(separator)) => &**separator,
+            Some(Value::String(separator)) => &**separator,
             _ => "",
         };
         return join(&list.all()?, separator, meter);
     }
     if texts.len() + numbers.len() != values.len() {
-        return unfit(call, &values);
+        return no_such_overload(call, &values);
     }
-    let looks_only = matches!(
+    let is_read_only = matches!(
         call.name.as_str(),
         "startsWith" | "endsWith" | "contains" | "matches" | "indexOf" | "lastIndexOf"
     );
-    if !looks_only {
-        meter.make(texts.first().map_or(0, |text| text.len()))?;
+    if !is_read_only {
+        meter.allocate(texts.first().map_or(0, |text| text.len()))?;
     }
     match (call.name.as_str(), texts.as_slice(), numbers.as_slice()) {
         ("startsWith", [text, part], []) => Ok(Value::Bool(text.starts_with(part))),
@@ -55,37 +55,39 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
                 .map(|found| found.as_str());
             Ok(Value::text(found.unwrap_or_default()))
         }
-        ("findAll", [text, part], most) => {
-            let most = most.first().and_then(|most| usize::try_from(*most).ok());
+        ("findAll", [text, part], limit) => {
+            let limit = limit.first().and_then(|limit| usize::try_from(*limit).ok());
             let regex = regex(call, part, text, meter)?;
-            let found = regex.find_iter(text).take(most.unwrap_or(usize::MAX));
+            let found = regex.find_iter(text).take(limit.unwrap_or(usize::MAX));
             Ok(Value::list(
                 found.map(|it| Value::text(it.as_str())).collect(),
             ))
         }
         ("charAt", [text], [index]) => {
-            let letters: Vec<char> = text.chars().collect();
-            let at = within(*index, letters.len())?;
-            let letter = letters.get(at).map(char::to_string);
-            Ok(Value::text(letter.unwrap_or_default()))
+            let chars: Vec<char> = text.chars().collect();
+            let at = checked_index(*index, chars.len())?;
+            let ch = chars.get(at).map(char::to_string);
+            Ok(Value::text(ch.unwrap_or_default()))
         }
         ("indexOf", [text, part], from) => index(text, part, from.first().copied()),
         ("lastIndexOf", [text, part], from) => last_index(text, part, from.first().copied()),
         ("lowerAscii", [text], []) => Ok(Value::text(text.to_ascii_lowercase())),
         ("upperAscii", [text], []) => Ok(Value::text(text.to_ascii_uppercase())),
         ("trim", [text], []) => Ok(Value::text(text.trim())),
-        ("replace", [text, old, new], most) => {
-            replace(text, old, new, most.first().copied(), meter)
+        ("replace", [text, old, new], limit) => {
+            replace(text, old, new, limit.first().copied(), meter)
         }
-        ("split", [text, separator], most) => split(text, separator, most.first().copied(), meter),
+        ("split", [text, separator], limit) => {
+            split(text, separator, limit.first().copied(), meter)
+        }
         ("substring", [text], [start, end @ ..]) => {
             let length = text.chars().count();
             let end = end.first().copied().unwrap_or(length as i64);
             if *start > end {
-                let why = format!("invalid substring range. start: {start}, end: {end}");
-                return Err(Fault::Error(why));
+                let message = format!("invalid substring range. start: {start}, end: {end}");
+                return Err(EvalError::Error(message));
             }
-            let (start, end) = (within(*start, length)?, within(end, length)?);
+            let (start, end) = (checked_index(*start, length)?, checked_index(end, length)?);
             let part: String = text.chars().skip(start).take(end - start).collect();
             Ok(Value::text(part))
         }
@@ -93,7 +95,7 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, meter: &Meter) -> Answer<'a>
         ("jsonpatch.escapeKey", [key], []) => {
             Ok(Value::text(key.replace('~', "~0").replace('/', "~1")))
         }
-        _ => unfit(call, &values),
+        _ => no_such_overload(call, &values),
     }
 }
 
@@ -111,7 +113,7 @@ fn regex<'c>(
     source: &str,
     text: &str,
     meter: &Meter,
-) -> Result<Cow<'c, Regex>, Fault> {
+) -> Result<Cow<'c, Regex>, EvalError> {
     let visits = |cost: pattern::Cost| cost.states * text.len() as u64;
     if let Some((compiled, cost)) = &call.pattern {
         meter.work(visits(*cost) / CONSTANT_PATTERN_VISITS_PER_STEP)?;
@@ -122,49 +124,49 @@ fn regex<'c>(
     meter.work(visits(cost) / VISITS_PER_STEP)?;
     pattern::compile(source)
         .map(Cow::Owned)
-        .map_err(|error| Fault::Error(error.to_string()))
+        .map_err(|error| EvalError::Error(error.to_string()))
 }
 
 /// An index as one, if it is not beyond the end.
-fn within(index: i64, length: usize) -> Result<usize, Fault> {
+fn checked_index(index: i64, length: usize) -> Result<usize, EvalError> {
     usize::try_from(index)
         .ok()
         .filter(|index| *index <= length)
-        .ok_or_else(|| Fault::Error(format!("index out of range: {index}")))
+        .ok_or_else(|| EvalError::Error(format!("index out of range: {index}")))
 }
 
 /// Characters before a byte.
-fn characters(text: &str, at: usize) -> i64 {
+fn char_index(text: &str, at: usize) -> i64 {
     text[..at].chars().count() as i64
 }
 
 /// Bytes before a character; none if there are fewer.
-fn bytes(text: &str, characters: usize) -> Option<usize> {
+fn byte_offset(text: &str, characters: usize) -> Option<usize> {
     text.char_indices().nth(characters).map(|(at, _)| at)
 }
 
-fn index<'a>(text: &str, part: &str, from: Option<i64>) -> Answer<'a> {
+fn index<'a>(text: &str, part: &str, from: Option<i64>) -> EvalResult<'a> {
     let from = from.unwrap_or(0);
     if part.is_empty() {
         return Ok(Value::Int(from));
     }
-    let start = within(from, usize::MAX)?;
-    let found = bytes(text, start).and_then(|start| {
+    let start = checked_index(from, usize::MAX)?;
+    let found = byte_offset(text, start).and_then(|start| {
         let found = text[start..].find(part)?;
-        Some(characters(text, start + found))
+        Some(char_index(text, start + found))
     });
     Ok(Value::Int(found.unwrap_or(-1)))
 }
 
 /// The last place of a part that does not begin behind a character.
-fn last_index<'a>(text: &str, part: &str, from: Option<i64>) -> Answer<'a> {
+fn last_index<'a>(text: &str, part: &str, from: Option<i64>) -> EvalResult<'a> {
     if part.is_empty() {
         let end = text.chars().count() as i64;
         return Ok(Value::Int(from.unwrap_or(end)));
     }
     let mut end = match from {
         None => text.len(),
-        Some(from) => match bytes(text, within(from, usize::MAX)?) {
+        Some(from) => match byte_offset(text, checked_index(from, usize::MAX)?) {
             // The part may reach beyond its beginning.
             Some(start) => (start + part.len()).min(text.len()),
             None => return Ok(Value::Int(-1)),
@@ -174,55 +176,61 @@ fn last_index<'a>(text: &str, part: &str, from: Option<i64>) -> Answer<'a> {
         end -= 1;
     }
     let found = text[..end].rfind(part);
-    Ok(Value::Int(found.map_or(-1, |at| characters(text, at))))
+    Ok(Value::Int(found.map_or(-1, |at| char_index(text, at))))
 }
 
-fn replace<'a>(text: &str, old: &str, new: &str, most: Option<i64>, meter: &Meter) -> Answer<'a> {
-    let most = match most {
-        Some(most) if most >= 0 => usize::try_from(most).unwrap_or(usize::MAX),
+fn replace<'a>(
+    text: &str,
+    old: &str,
+    new: &str,
+    limit: Option<i64>,
+    meter: &Meter,
+) -> EvalResult<'a> {
+    let limit = match limit {
+        Some(limit) if limit >= 0 => usize::try_from(limit).unwrap_or(usize::MAX),
         _ => usize::MAX,
     };
-    let count = text.matches(old).take(most).count();
-    meter.make(count.saturating_mul(new.len()))?;
-    Ok(Value::text(text.replacen(old, new, most)))
+    let count = text.matches(old).take(limit).count();
+    meter.allocate(count.saturating_mul(new.len()))?;
+    Ok(Value::text(text.replacen(old, new, limit)))
 }
 
-fn split<'a>(text: &str, separator: &str, most: Option<i64>, meter: &Meter) -> Answer<'a> {
-    let most = match most {
+fn split<'a>(text: &str, separator: &str, limit: Option<i64>, meter: &Meter) -> EvalResult<'a> {
+    let limit = match limit {
         Some(0) => return Ok(Value::list(Vec::new())),
-        Some(most) if most > 0 => usize::try_from(most).unwrap_or(usize::MAX),
+        Some(limit) if limit > 0 => usize::try_from(limit).unwrap_or(usize::MAX),
         _ => usize::MAX,
     };
     if !separator.is_empty() {
-        meter.make_items(text.matches(separator).take(most).count())?;
-        let parts = text.splitn(most, separator).map(Value::text);
+        meter.allocate_items(text.matches(separator).take(limit).count())?;
+        let parts = text.splitn(limit, separator).map(Value::text);
         return Ok(Value::list(parts.collect()));
     }
     // Letter by letter; the last part takes what is left.
     let mut parts = Vec::new();
     let mut rest = text;
-    while let Some(letter) = rest.chars().next() {
-        let length = if parts.len() + 1 == most {
+    while let Some(ch) = rest.chars().next() {
+        let length = if parts.len() + 1 == limit {
             rest.len()
         } else {
-            letter.len_utf8()
+            ch.len_utf8()
         };
         let (part, after) = rest.split_at(length);
-        meter.make_items(1)?;
+        meter.allocate_items(1)?;
         parts.push(Value::text(part));
         rest = after;
     }
     Ok(Value::list(parts))
 }
 
-fn join<'a>(items: &[Value<'a>], separator: &str, meter: &Meter) -> Answer<'a> {
+fn join<'a>(items: &[Value<'a>], separator: &str, meter: &Meter) -> EvalResult<'a> {
     let mut joined = String::new();
     for (index, item) in items.iter().enumerate() {
-        let Value::Text(text) = item else {
+        let Value::String(text) = item else {
             let found = item.type_name();
-            return Err(Fault::Error(format!("join: invalid input: {found}")));
+            return Err(EvalError::Error(format!("join: invalid input: {found}")));
         };
-        meter.make(separator.len() + text.len())?;
+        meter.allocate(separator.len() + text.len())?;
         if index > 0 {
             joined.push_str(separator);
         }
@@ -234,8 +242,8 @@ fn join<'a>(items: &[Value<'a>], separator: &str, meter: &Meter) -> Answer<'a> {
 fn quoted(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
-    for letter in text.chars() {
-        match letter {
+    for ch in text.chars() {
+        match ch {
             '\u{7}' => quoted.push_str("\\a"),
             '\u{8}' => quoted.push_str("\\b"),
             '\u{c}' => quoted.push_str("\\f"),
@@ -245,7 +253,7 @@ fn quoted(text: &str) -> String {
             '\u{b}' => quoted.push_str("\\v"),
             '\\' => quoted.push_str("\\\\"),
             '"' => quoted.push_str("\\\""),
-            _ => quoted.push(letter),
+            _ => quoted.push(ch),
         }
     }
     quoted.push('"');

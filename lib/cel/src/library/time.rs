@@ -4,17 +4,17 @@ use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
 use trireme_formats::time;
 
-use super::unfit;
+use super::no_such_overload;
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
-use crate::value::{Answer, Value};
+use crate::meter::{EvalError, Meter};
+use crate::value::{EvalResult, Value};
 
 const SECOND: i64 = 1_000_000_000;
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
-    let unreadable = || {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
+    let conversion_error = || {
         let wanted = &call.name;
-        Fault::Error(format!(
+        EvalError::Error(format!(
             "type conversion error from 'string' to 'google.protobuf.{}'",
             if wanted == "duration" {
                 "Duration"
@@ -25,35 +25,35 @@ pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
     };
     match (call.name.as_str(), values.as_slice()) {
         ("duration", [Value::Duration(nanos) | Value::Int(nanos)]) => Ok(Value::Duration(*nanos)),
-        ("duration", [Value::Text(text)]) => {
-            let read = time::go_duration(text).map(Value::Duration);
-            read.ok_or_else(unreadable)
+        ("duration", [Value::String(text)]) => {
+            let parsed = time::go_duration(text).map(Value::Duration);
+            parsed.ok_or_else(conversion_error)
         }
         ("timestamp", [Value::Timestamp(time)]) => Ok(Value::Timestamp(*time)),
         ("timestamp", [Value::Int(seconds)]) => {
-            let read = Timestamp::from_second(*seconds).map(Value::Timestamp);
-            read.map_err(|_| Fault::error("timestamp overflow"))
+            let parsed = Timestamp::from_second(*seconds).map(Value::Timestamp);
+            parsed.map_err(|_| EvalError::error("timestamp overflow"))
         }
-        ("timestamp", [Value::Text(text)]) => {
+        ("timestamp", [Value::String(text)]) => {
             // Only with a zone: a moment without one is read for schemas alone.
             let zoned = text.ends_with(['Z', 'z']) || text.rfind(['+', '-']) > text.find('T');
-            let read = time::moment(text).filter(|_| zoned);
-            read.map(Value::Timestamp).ok_or_else(unreadable)
+            let parsed = time::date_time(text).filter(|_| zoned);
+            parsed.map(Value::Timestamp).ok_or_else(conversion_error)
         }
         (part, [Value::Duration(nanos)]) => match part {
             "getHours" => Ok(Value::Int(nanos / (3600 * SECOND))),
             "getMinutes" => Ok(Value::Int(nanos / (60 * SECOND))),
             "getSeconds" => Ok(Value::Int(nanos / SECOND)),
             "getMilliseconds" => Ok(Value::Int(nanos / 1_000_000)),
-            _ => unfit(call, &values),
+            _ => no_such_overload(call, &values),
         },
-        (part, [Value::Timestamp(time)]) => part_of(part, *time, TimeZone::UTC),
-        (part, [Value::Timestamp(time), Value::Text(name)]) => {
-            let zone =
-                zone(name).ok_or_else(|| Fault::Error(format!("unknown time zone {}", &**name)))?;
-            part_of(part, *time, zone)
+        (part, [Value::Timestamp(time)]) => timestamp_field(part, *time, TimeZone::UTC),
+        (part, [Value::Timestamp(time), Value::String(name)]) => {
+            let zone = zone(name)
+                .ok_or_else(|| EvalError::Error(format!("unknown time zone {}", &**name)))?;
+            timestamp_field(part, *time, zone)
         }
-        _ => unfit(call, &values),
+        _ => no_such_overload(call, &values),
     }
 }
 
@@ -71,7 +71,7 @@ fn zone(name: &str) -> Option<TimeZone> {
     Some(TimeZone::fixed(Offset::from_seconds(seconds).ok()?))
 }
 
-fn part_of<'a>(part: &str, time: Timestamp, zone: TimeZone) -> Answer<'a> {
+fn timestamp_field<'a>(part: &str, time: Timestamp, zone: TimeZone) -> EvalResult<'a> {
     let time = time.to_zoned(zone);
     Ok(Value::Int(match part {
         "getFullYear" => i64::from(time.year()),

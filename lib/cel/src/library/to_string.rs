@@ -1,34 +1,34 @@
 //! Values as texts.
 
-use super::unfit;
+use super::no_such_overload;
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
-use crate::value::{Answer, Value};
+use crate::meter::{EvalError, Meter};
+use crate::value::{EvalResult, Value};
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     match values.as_slice() {
         [Value::Bytes(bytes)] => match std::str::from_utf8(bytes) {
             Ok(text) => Ok(Value::text(text)),
-            Err(_) => Err(Fault::error(
+            Err(_) => Err(EvalError::error(
                 "invalid UTF-8 in bytes, cannot convert to string",
             )),
         },
         [value] => match text(value) {
             Some(text) => Ok(Value::text(text)),
-            None => unfit(call, &values),
+            None => no_such_overload(call, &values),
         },
-        _ => unfit(call, &values),
+        _ => no_such_overload(call, &values),
     }
 }
 
 /// The text of a value that has one.
 pub fn text(value: &Value<'_>) -> Option<String> {
     Some(match value {
-        Value::Text(text) => String::from(&**text),
+        Value::String(text) => String::from(&**text),
         Value::Bool(value) => value.to_string(),
         Value::Int(number) => number.to_string(),
         Value::Uint(number) => number.to_string(),
-        Value::Double(number) => general(*number),
+        Value::Double(number) => format_double(*number),
         Value::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
         Value::Duration(nanos) => format!("{}s", *nanos as f64 / 1e9),
         Value::Timestamp(time) => time.to_string(),
@@ -40,7 +40,7 @@ pub fn text(value: &Value<'_>) -> Option<String> {
 }
 
 /// A number as Go's `%g` writes it: very large and very small ones with an exponent.
-pub fn general(number: f64) -> String {
+pub fn format_double(number: f64) -> String {
     if number.is_nan() {
         return "NaN".to_owned();
     }
@@ -51,8 +51,8 @@ pub fn general(number: f64) -> String {
     if size == 0.0 || (1e-4..1e6).contains(&size) {
         return number.to_string();
     }
-    let shown = format!("{number:e}");
-    let (digits, exponent) = shown.split_once('e').unwrap_or((&shown, "0"));
+    let formatted = format!("{number:e}");
+    let (digits, exponent) = formatted.split_once('e').unwrap_or((&formatted, "0"));
     let (sign, exponent) = match exponent.strip_prefix('-') {
         Some(exponent) => ('-', exponent),
         None => ('+', exponent),
@@ -62,10 +62,10 @@ pub fn general(number: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::general;
+    use super::format_double;
 
     #[test]
-    fn numbers_are_written_as_go_writes_them() {
+    fn doubles_are_formatted_like_go() {
         for (number, text) in [
             (1.0, "1"),
             (0.5, "0.5"),
@@ -75,7 +75,7 @@ mod tests {
             (123_456_789.0, "1.23456789e+08"),
             (f64::INFINITY, "+Inf"),
         ] {
-            assert_eq!(general(number), text);
+            assert_eq!(format_double(number), text);
         }
     }
 }

@@ -5,45 +5,48 @@ use std::rc::Rc;
 
 use trireme_formats::uri;
 
-use super::unfit;
+use super::no_such_overload;
 use crate::collection::Map;
 use crate::expression::Call;
-use crate::meter::{Fault, Meter};
-use crate::value::{Answer, Key, Text, Value};
+use crate::meter::{EvalError, Meter};
+use crate::value::{CelString, EvalResult, Key, Value};
 
-pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> Answer<'a> {
+pub fn run<'a>(call: &Call, values: Vec<Value<'a>>, _: &Meter) -> EvalResult<'a> {
     let url = match values.as_slice() {
-        [Value::Text(text)] if call.name == "isURL" => {
-            return Ok(Value::Bool(uri::request(text).is_ok()));
+        [Value::String(text)] if call.name == "isURL" => {
+            return Ok(Value::Bool(uri::parse_request_uri(text).is_ok()));
         }
-        [Value::Text(text)] if call.name == "url" => {
-            let read = uri::request(text).map_err(|why| {
-                Fault::Error(format!(
-                    "URL parse error during conversion from string: {why}"
+        [Value::String(text)] if call.name == "url" => {
+            let parsed = uri::parse_request_uri(text).map_err(|error| {
+                EvalError::Error(format!(
+                    "URL parse error during conversion from string: {error}"
                 ))
             });
-            return Ok(Value::Url(Rc::new(read?)));
+            return Ok(Value::Url(Rc::new(parsed?)));
         }
         [Value::Url(url)] => url,
-        _ => return unfit(call, &values),
+        _ => return no_such_overload(call, &values),
     };
     Ok(match call.name.as_str() {
         "getScheme" => Value::text(url.scheme.as_str()),
         "getHost" => Value::text(url.host.as_str()),
-        "getHostname" => Value::text(url.name()),
+        "getHostname" => Value::text(url.hostname()),
         "getPort" => Value::text(url.port()),
         "getEscapedPath" => Value::text(escaped(&url.path)),
         "getQuery" => {
             let entry = |(name, values): (String, Vec<String>)| {
                 let name: Rc<str> = name.into();
                 let values = values.into_iter().map(Value::text).collect();
-                let key = Key::Text(Text::Made(name.clone()));
-                (key, (Value::Text(Text::Made(name)), Value::list(values)))
+                let key = Key::String(CelString::Owned(name.clone()));
+                (
+                    key,
+                    (Value::String(CelString::Owned(name)), Value::list(values)),
+                )
             };
-            let entries: BTreeMap<_, _> = url.queries().into_iter().map(entry).collect();
-            Value::Map(Map::Made(Rc::new(entries)))
+            let entries: BTreeMap<_, _> = url.query_params().into_iter().map(entry).collect();
+            Value::Map(Map::Owned(Rc::new(entries)))
         }
-        _ => return unfit(call, &values),
+        _ => return no_such_overload(call, &values),
     })
 }
 

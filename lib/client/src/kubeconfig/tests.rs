@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::client::ResolvesClientCert;
 use serde_json::{Value, json};
-use trireme_identity::{Authority, Credential, Subject};
+use trireme_identity::{CertificateAuthority, Credential, Subject};
 
 use super::*;
 
@@ -74,7 +74,7 @@ async fn authorization(access: &ClusterAccess) -> String {
 }
 
 fn issue() -> (String, Credential) {
-    let ca = Authority::generate("ca").unwrap();
+    let ca = CertificateAuthority::generate("ca").unwrap();
     let subject = Subject {
         common_name: "eve".to_owned(),
         ..Subject::default()
@@ -112,7 +112,7 @@ async fn the_context_selects_cluster_user_and_namespace() {
 }
 
 #[test]
-fn no_entry_is_a_fallback_for_a_missing_one() {
+fn missing_entry_is_an_error_without_fallback() {
     let files = Files::new();
     let config = Kubeconfig::load(&files.write("config", TWO_CLUSTERS)).unwrap();
     for (context, expected) in [

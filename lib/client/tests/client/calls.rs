@@ -16,7 +16,7 @@ fn config_map(name: &str) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn pods_are_bound_together_and_refused_one_by_one() {
+async fn batch_binding_reports_rejections_per_pod() {
     let cluster = FakeCluster::start(1);
     let client = cluster.client();
     client.bind("default", "b", "u", "node-1").await.unwrap();
@@ -26,16 +26,19 @@ async fn pods_are_bound_together_and_refused_one_by_one() {
         uid: "u".to_owned(),
         node: "node-2".to_owned(),
     });
-    let refusals = client.bind_all(bindings.to_vec()).await.unwrap();
-    assert_eq!(refusals.len(), 3);
-    assert!(refusals[0].is_none() && refusals[2].is_none());
-    let refusal = refusals[1].as_ref().unwrap();
-    assert_eq!((refusal.code, refusal.reason.as_str()), (409, "Conflict"));
-    assert!(refusal.message.contains("already assigned"));
+    let rejections = client.bind_all(bindings.to_vec()).await.unwrap();
+    assert_eq!(rejections.len(), 3);
+    assert!(rejections[0].is_none() && rejections[2].is_none());
+    let rejection = rejections[1].as_ref().unwrap();
+    assert_eq!(
+        (rejection.code, rejection.reason.as_str()),
+        (409, "Conflict")
+    );
+    assert!(rejection.message.contains("already assigned"));
 }
 
 #[tokio::test]
-async fn every_operation_reaches_the_server_and_answers_come_back() {
+async fn every_operation_round_trips() {
     let cluster = FakeCluster::start(1);
     let client = cluster.client();
     let created = client
@@ -128,7 +131,7 @@ async fn errors_carry_kubernetes_statuses() {
 }
 
 #[tokio::test]
-async fn calls_go_to_the_next_server_when_one_is_gone() {
+async fn calls_fail_over_when_a_server_is_down() {
     let cluster = FakeCluster::start(3);
     let client = cluster.client();
     cluster.servers[0].kill();
@@ -149,7 +152,7 @@ async fn calls_go_to_the_next_server_when_one_is_gone() {
 }
 
 #[tokio::test]
-async fn a_leaderless_server_is_left_and_writes_happen_once() {
+async fn write_fails_over_from_leaderless_server_and_executes_once() {
     let cluster = FakeCluster::start(2);
     cluster.servers[0]
         .faults
@@ -165,7 +168,7 @@ async fn a_leaderless_server_is_left_and_writes_happen_once() {
 }
 
 #[tokio::test]
-async fn a_cluster_without_leader_is_waited_for() {
+async fn call_waits_for_leader_election() {
     let cluster = FakeCluster::start(2);
     for server in cluster.servers.iter() {
         server.faults.leaderless.store(true, Ordering::SeqCst);
@@ -189,7 +192,7 @@ async fn a_cluster_without_leader_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_any_leader_the_servers_words_are_reported() {
+async fn server_error_is_returned_when_there_is_no_leader() {
     let cluster = FakeCluster::start(2);
     for server in cluster.servers.iter() {
         server.faults.leaderless.store(true, Ordering::SeqCst);
@@ -201,7 +204,7 @@ async fn without_any_leader_the_servers_words_are_reported() {
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_is_lost_is_not_sent_again() {
+async fn write_with_lost_response_is_not_retried() {
     let cluster = FakeCluster::start(2);
     cluster.servers[0]
         .faults
@@ -228,7 +231,7 @@ async fn a_write_whose_answer_is_lost_is_not_sent_again() {
 }
 
 #[tokio::test]
-async fn an_apply_whose_answer_is_lost_is_repeated() {
+async fn apply_with_lost_response_is_retried() {
     let cluster = FakeCluster::start(2);
     cluster.servers[0]
         .faults
@@ -243,7 +246,7 @@ async fn an_apply_whose_answer_is_lost_is_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unreachable_servers_are_named_by_the_deadline() {
+async fn deadline_error_names_unreachable_servers() {
     let cluster = FakeCluster::start(2);
     for server in cluster.servers.iter() {
         server.kill();

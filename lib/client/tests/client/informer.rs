@@ -10,10 +10,10 @@ use trireme_model::{kinds, meta};
 use crate::support::FakeCluster;
 
 /// What a test waits for must come; this only ends a test that would hang.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn next(changes: &mut Receiver<Change>) -> Change {
-    tokio::time::timeout(PATIENCE, changes.recv())
+    tokio::time::timeout(TEST_TIMEOUT, changes.recv())
         .await
         .expect("a change in time")
         .expect("a running informer")
@@ -41,7 +41,7 @@ async fn until(changes: &mut Receiver<Change>, version: u64) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn lists_then_follows() {
+async fn lists_then_watches() {
     let cluster = FakeCluster::start(1);
     cluster.change(|store| {
         store.put("a", "u1", "");
@@ -64,7 +64,7 @@ async fn lists_then_follows() {
 }
 
 #[tokio::test]
-async fn a_dead_server_costs_no_change_and_repeats_none() {
+async fn server_failure_neither_drops_nor_duplicates_changes() {
     let cluster = FakeCluster::start(3);
     let (_informer, mut changes) = Informer::start(
         cluster.client(),
@@ -91,7 +91,7 @@ async fn a_dead_server_costs_no_change_and_repeats_none() {
 }
 
 #[tokio::test]
-async fn a_compacted_revision_leads_to_a_new_list_and_its_differences() {
+async fn compaction_triggers_relist_and_delivers_diff() {
     let cluster = FakeCluster::start(1);
     cluster.change(|store| {
         store.put("kept", "u1", "");
@@ -161,7 +161,7 @@ async fn a_slow_consumer_loses_nothing() {
 }
 
 #[tokio::test]
-async fn it_ends_with_its_consumer() {
+async fn informer_stops_when_receiver_is_dropped() {
     let cluster = FakeCluster::start(1);
     let (informer, changes) = Informer::start(
         cluster.client(),
@@ -169,7 +169,7 @@ async fn it_ends_with_its_consumer() {
         InformerOptions::default(),
     );
     drop(changes);
-    tokio::time::timeout(PATIENCE, informer.finished())
+    tokio::time::timeout(TEST_TIMEOUT, informer.finished())
         .await
         .expect("the task ends");
 }

@@ -4,7 +4,7 @@ use rcgen::Certificate;
 use sha2::{Digest, Sha256};
 use trireme_client::{Error, JoinToken, certificate_sha256, join, v1};
 
-use crate::support::{Authority, FakeCluster};
+use crate::support::{FakeCluster, TestCa};
 
 fn hash(certificate: &Certificate) -> [u8; 32] {
     Sha256::digest(certificate.der()).into()
@@ -36,7 +36,7 @@ async fn the_right_token_is_sent_to_the_right_cluster() {
 #[tokio::test(start_paused = true)]
 async fn another_clusters_server_never_sees_the_token() {
     let cluster = FakeCluster::start(1);
-    let other = Authority::new("another CA");
+    let other = TestCa::new("another CA");
     let token = JoinToken::new(b"secret".to_vec(), hash(&other.certificate));
     let (tls, _) = trireme_client::pinned_config(*token.ca_sha256()).unwrap();
     let mut config = trireme_client::ClientConfig::new(cluster.addresses(), tls, "x");
@@ -55,11 +55,11 @@ async fn another_clusters_server_never_sees_the_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_leaf_itself_is_no_authority() {
+async fn leaf_must_be_signed_by_pinned_ca() {
     // A server could show the pinned CA's certificate, which is public, behind a leaf of its own:
     // the leaf must be signed by that CA.
     let cluster = FakeCluster::start(1);
-    let impostor = Authority::impostor(&cluster.authority);
+    let impostor = TestCa::impostor(&cluster.authority);
     let impostor = FakeCluster::start_with(1, std::sync::Arc::new(impostor));
     let (tls, _) = trireme_client::pinned_config(hash(&cluster.authority.certificate)).unwrap();
     let mut config = trireme_client::ClientConfig::new(impostor.addresses(), tls, "x");
@@ -72,9 +72,9 @@ async fn the_leaf_itself_is_no_authority() {
 }
 
 #[tokio::test]
-async fn a_token_of_another_cluster_is_refused_at_once() {
+async fn token_of_another_cluster_fails_immediately() {
     let cluster = FakeCluster::start(2);
-    let other = Authority::new("another CA");
+    let other = TestCa::new("another CA");
     let token = JoinToken::new(b"secret".to_vec(), hash(&other.certificate));
     let error = join(cluster.addresses(), &token, request(), cluster.dialer())
         .await

@@ -5,7 +5,7 @@
 
 mod calls;
 mod flow_control;
-mod following;
+mod informer;
 mod joining;
 mod members;
 mod support;

@@ -153,7 +153,7 @@ async fn a_plain_client_tracks_members_and_a_fixed_one_does_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_and_watches_leave_an_isolated_server() {
+async fn calls_and_watches_fail_over_from_isolated_server() {
     let cluster = FakeCluster::start(3);
     set_members(&cluster, &[0, 1, 2]);
     let client = cluster.client();
@@ -226,7 +226,7 @@ async fn a_load_balancer_is_kept_and_redialled_when_members_are_unreachable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_server_is_left_on_request_but_not_repeatedly() {
+async fn requested_failover_is_rate_limited() {
     let cluster = FakeCluster::start(3);
     set_members(&cluster, &[0, 1, 2]);
     let client = cluster.client();

@@ -34,7 +34,7 @@ use trireme_model::status::Status;
 use crate::members::FakeMembers;
 
 /// A CA and a certificate of its for the names `s0` to `s3`.
-pub struct Authority {
+pub struct TestCa {
     pub certificate: Certificate,
     server: rustls::ServerConfig,
     leaf: (CertificateDer<'static>, PrivateKeyDer<'static>),
@@ -55,8 +55,8 @@ fn server_config(
     server
 }
 
-impl Authority {
-    pub fn new(name: &str) -> Authority {
+impl TestCa {
+    pub fn new(name: &str) -> TestCa {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -75,7 +75,7 @@ impl Authority {
         let chain = vec![leaf.der().clone(), certificate.der().clone()];
         let leaf = (leaf.der().clone(), key.clone_key());
         let server = server_config(chain, key);
-        Authority {
+        TestCa {
             certificate,
             server,
             leaf,
@@ -83,8 +83,8 @@ impl Authority {
     }
 
     /// Shows `other`'s CA certificate behind a leaf that `other` did not sign.
-    pub fn impostor(other: &Authority) -> Authority {
-        let mut own = Authority::new("impostor");
+    pub fn impostor(other: &TestCa) -> TestCa {
+        let mut own = TestCa::new("impostor");
         let chain = vec![own.leaf.0.clone(), other.certificate.der().clone()];
         own.server = server_config(chain, own.leaf.1.clone_key());
         own
@@ -171,7 +171,7 @@ impl Server {
 }
 
 pub struct FakeCluster {
-    pub authority: Arc<Authority>,
+    pub authority: Arc<TestCa>,
     pub store: Arc<Mutex<Store>>,
     changed: watch::Sender<u64>,
     pub servers: Arc<Vec<Server>>,
@@ -180,10 +180,10 @@ pub struct FakeCluster {
 
 impl FakeCluster {
     pub fn start(count: usize) -> FakeCluster {
-        FakeCluster::start_with(count, Arc::new(Authority::new("cluster CA")))
+        FakeCluster::start_with(count, Arc::new(TestCa::new("cluster CA")))
     }
 
-    pub fn start_with(count: usize, authority: Arc<Authority>) -> FakeCluster {
+    pub fn start_with(count: usize, authority: Arc<TestCa>) -> FakeCluster {
         let store = Arc::new(Mutex::new(Store::default()));
         let (changed, _) = watch::channel(0);
         let mut tasks = JoinSet::new();
@@ -201,7 +201,7 @@ impl FakeCluster {
             let acceptor = TlsAcceptor::from(Arc::new(authority.server.clone()));
             tasks.spawn(async move {
                 while let Some(stream) = incoming.recv().await {
-                    tokio::spawn(converse(service.clone(), acceptor.clone(), stream));
+                    tokio::spawn(serve_connection(service.clone(), acceptor.clone(), stream));
                 }
             });
             servers.push(Server {
@@ -284,12 +284,12 @@ struct Service {
 }
 
 /// Answers on one connection.
-async fn converse(service: Service, acceptor: TlsAcceptor, stream: DuplexStream) {
+async fn serve_connection(service: Service, acceptor: TlsAcceptor, stream: DuplexStream) {
     // A client that refuses the certificate ends the handshake.
     let Ok(stream) = acceptor.accept(stream).await else {
         return;
     };
-    let answer = service_fn(move |request: hyper::Request<Incoming>| {
+    let handler = service_fn(move |request: hyper::Request<Incoming>| {
         let service = service.clone();
         async move {
             if request.uri().path().starts_with("/trireme.v1.Members/") {
@@ -303,18 +303,18 @@ async fn converse(service: Service, acceptor: TlsAcceptor, stream: DuplexStream)
         }
     });
     let _ = http2::Builder::new(TokioExecutor::new())
-        .serve_connection(TokioIo::new(stream), answer)
+        .serve_connection(TokioIo::new(stream), handler)
         .await;
 }
 
-fn refuse(code: Code, status: &Status) -> tonic::Status {
-    let mut refusal = tonic::Status::new(code, status.message.clone());
+fn grpc_error(code: Code, status: &Status) -> tonic::Status {
+    let mut rejection = tonic::Status::new(code, status.message.clone());
     let json = status.to_value().to_string();
-    refusal.metadata_mut().insert_bin(
+    rejection.metadata_mut().insert_bin(
         "trireme-status-bin",
         MetadataValue::from_bytes(json.as_bytes()),
     );
-    refusal
+    rejection
 }
 
 fn object(value: &Value) -> v1::Object {
@@ -331,13 +331,16 @@ impl Service {
     fn enter(&self) -> Result<(), tonic::Status> {
         self.faults.requests.fetch_add(1, Ordering::SeqCst);
         if self.faults.leaderless.load(Ordering::SeqCst) {
-            return Err(refuse(Code::Unavailable, &Status::unavailable("no leader")));
+            return Err(grpc_error(
+                Code::Unavailable,
+                &Status::unavailable("no leader"),
+            ));
         }
         Ok(())
     }
 
     /// Ends a write: with its answer, or with the server's death.
-    async fn written(&self, value: Value) -> Result<Response<v1::Object>, tonic::Status> {
+    async fn finish_write(&self, value: Value) -> Result<Response<v1::Object>, tonic::Status> {
         self.changed.send_modify(|changes| *changes += 1);
         if self.faults.die_after_write.swap(false, Ordering::SeqCst) {
             self.faults.down.store(true, Ordering::SeqCst);
@@ -360,7 +363,7 @@ impl Resources for Service {
         let name = request.into_inner().name;
         match self.store.lock().unwrap().objects.get(&name) {
             Some(found) => Ok(Response::new(object(found))),
-            None => Err(refuse(
+            None => Err(grpc_error(
                 Code::NotFound,
                 &Status::not_found(kinds::CONFIG_MAP, &name),
             )),
@@ -401,7 +404,7 @@ impl Resources for Service {
         let mut after: u64 = request.resource_version.parse().unwrap();
         if after < self.store.lock().unwrap().compacted {
             let expired = Status::expired("too old resource version");
-            return Err(refuse(Code::OutOfRange, &expired));
+            return Err(grpc_error(Code::OutOfRange, &expired));
         }
         let (events, receiver) = mpsc::channel(16);
         let (store, mut changed) = (self.store.clone(), self.changed.subscribe());
@@ -468,7 +471,7 @@ impl Resources for Service {
                 .unwrap()
                 .put(&format!("bound-{}", request.name), &target, "");
             return self
-                .written(json!({"kind": "Status", "status": "Success"}))
+                .finish_write(json!({"kind": "Status", "status": "Success"}))
                 .await;
         }
         let name = parse(request.object)["metadata"]["name"]
@@ -479,11 +482,11 @@ impl Resources for Service {
             let mut store = self.store.lock().unwrap();
             if store.objects.contains_key(&name) {
                 let exists = Status::already_exists(kinds::CONFIG_MAP, &name);
-                return Err(refuse(Code::AlreadyExists, &exists));
+                return Err(grpc_error(Code::AlreadyExists, &exists));
             }
             store.put(&name, "u1", &request.field_manager)
         };
-        self.written(created).await
+        self.finish_write(created).await
     }
 
     async fn update(
@@ -502,11 +505,11 @@ impl Resources for Service {
                 .unwrap_or_default();
             if sent["metadata"]["resourceVersion"] != current["metadata"]["resourceVersion"] {
                 let conflict = Status::modified(kinds::CONFIG_MAP, &request.name);
-                return Err(refuse(Code::Aborted, &conflict));
+                return Err(grpc_error(Code::Aborted, &conflict));
             }
             store.put(&request.name, "u1", sent["data"]["v"].as_str().unwrap())
         };
-        self.written(updated).await
+        self.finish_write(updated).await
     }
 
     async fn patch(
@@ -525,7 +528,7 @@ impl Resources for Service {
             request.resource.unwrap().subresource
         );
         let patched = self.store.lock().unwrap().put(&request.name, "u1", &data);
-        self.written(patched).await
+        self.finish_write(patched).await
     }
 
     async fn apply(
@@ -536,7 +539,7 @@ impl Resources for Service {
         let request = request.into_inner();
         let data = format!("{} {}", request.field_manager, request.force);
         let applied = self.store.lock().unwrap().put(&request.name, "u1", &data);
-        self.written(applied).await
+        self.finish_write(applied).await
     }
 
     async fn delete(
@@ -550,7 +553,7 @@ impl Resources for Service {
                 object: Some(object(&deleted)),
                 deleted: true,
             })),
-            None => Err(refuse(
+            None => Err(grpc_error(
                 Code::NotFound,
                 &Status::not_found(kinds::CONFIG_MAP, &name),
             )),
@@ -582,9 +585,9 @@ impl Resources for Service {
         let refusals = bindings.map(|binding| {
             let name = format!("bound-{}", binding.name);
             if store.objects.contains_key(&name) {
-                let why = format!("pod {} is already assigned to a node", binding.name);
-                let refusal = Status::conflict(kinds::POD, &binding.name, &why);
-                return object(&refusal.to_value());
+                let message = format!("pod {} is already assigned to a node", binding.name);
+                let rejection = Status::conflict(kinds::POD, &binding.name, &message);
+                return object(&rejection.to_value());
             }
             store.put(&name, &binding.node, &binding.uid);
             v1::Object::default()

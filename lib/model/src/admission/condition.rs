@@ -3,8 +3,8 @@
 use serde_json::Value;
 use trireme_cel::Value as Found;
 
-use super::evaluate::{CONDITIONS_MAX, Data, Evaluator};
-use super::expression::{Expression, Known, Scope, Variable, Wanted};
+use super::evaluate::{AdmissionInput, CONDITIONS_COST_BUDGET, Evaluator};
+use super::expression::{Declarations, ExpectedType, Expression, Scope, Variable};
 use crate::validate::{items, text};
 
 #[derive(Debug, Default)]
@@ -16,48 +16,52 @@ pub enum Match {
     Yes,
     No,
     /// None says no, and some say nothing: it is for the failure policy to decide.
-    Fault(String),
+    Error(String),
 }
 
 impl Conditions {
     /// `matchConditions` of a webhook.
-    pub fn of_webhook(conditions: &Value) -> Conditions {
-        let known = Known {
+    pub fn for_webhook(conditions: &Value) -> Conditions {
+        let options = Declarations {
             authorizer: true,
-            ..Known::default()
+            ..Declarations::default()
         };
-        Conditions::read(conditions, &Scope::new(known))
+        Conditions::compile(conditions, &Scope::new(options))
     }
 
-    pub(super) fn read(conditions: &Value, scope: &Scope) -> Conditions {
-        let read = items(conditions)
+    pub(super) fn compile(conditions: &Value, scope: &Scope) -> Conditions {
+        let compiled = items(conditions)
             .iter()
-            .map(|condition| scope.read(text(condition, "expression"), Wanted::Bool));
-        Conditions(read.collect())
+            .map(|condition| scope.compile(text(condition, "expression"), ExpectedType::Bool));
+        Conditions(compiled.collect())
     }
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn ask(&self, data: &Data<'_>) -> Match {
-        self.ask_with(data, &[])
+    pub fn evaluate(&self, data: &AdmissionInput<'_>) -> Match {
+        self.evaluate_with(data, &[])
     }
 
-    pub(super) fn ask_with<'a>(&'a self, data: &Data<'a>, variables: &'a [Variable]) -> Match {
-        let mut evaluator = Evaluator::new(data, variables, CONDITIONS_MAX);
-        let mut faults = Vec::new();
+    pub(super) fn evaluate_with<'a>(
+        &'a self,
+        data: &AdmissionInput<'a>,
+        variables: &'a [Variable],
+    ) -> Match {
+        let mut evaluator = Evaluator::new(data, variables, CONDITIONS_COST_BUDGET);
+        let mut errors = Vec::new();
         for condition in &self.0 {
             match evaluator.run(condition) {
                 Ok(Found::Bool(true)) => {}
                 Ok(_) => return Match::No,
-                Err(why) => faults.push(why),
+                Err(error) => errors.push(error),
             }
         }
-        match faults.len() {
+        match errors.len() {
             0 => Match::Yes,
-            1 => Match::Fault(faults.remove(0)),
-            _ => Match::Fault(format!("[{}]", faults.join(", "))),
+            1 => Match::Error(errors.remove(0)),
+            _ => Match::Error(format!("[{}]", errors.join(", "))),
         }
     }
 }

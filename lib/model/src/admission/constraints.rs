@@ -32,12 +32,12 @@ fn strings(list: &Value) -> Vec<String> {
     texts.map(str::to_owned).collect()
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
+fn contains_or_wildcard(list: &[String], wanted: &str) -> bool {
     list.iter().any(|one| one == "*" || one == wanted)
 }
 
 impl Rule {
-    fn read(rule: &Value) -> Rule {
+    fn parse(rule: &Value) -> Rule {
         Rule {
             operations: strings(&rule["operations"]),
             groups: strings(&rule["apiGroups"]),
@@ -48,17 +48,17 @@ impl Rule {
         }
     }
 
-    fn covers(&self, request: &Request<'_>, kind: &Kind) -> bool {
+    fn matches(&self, request: &Request<'_>, kind: &Kind) -> bool {
         let resource = self.resources.iter().any(|rule| {
             // `*` alone means no parts.
-            let (resource, part) = rule.split_once('/').unwrap_or((rule.as_str(), ""));
+            let (resource, subresource) = rule.split_once('/').unwrap_or((rule.as_str(), ""));
             (resource == "*" || resource == kind.plural())
-                && (part == "*" || part == request.subresource)
+                && (subresource == "*" || subresource == request.subresource)
         });
         resource
-            && has(&self.operations, request.operation)
-            && has(&self.groups, kind.group())
-            && has(&self.versions, kind.version())
+            && contains_or_wildcard(&self.operations, request.operation)
+            && contains_or_wildcard(&self.groups, kind.group())
+            && contains_or_wildcard(&self.versions, kind.version())
             && match self.scope.as_str() {
                 "Namespaced" => kind.is_namespaced(),
                 "Cluster" => !kind.is_namespaced(),
@@ -74,7 +74,7 @@ pub struct Constraints {
     rules: Vec<Rule>,
     excluded: Vec<Rule>,
     /// Without any rule everything is meant, and not nothing: so it is with bindings.
-    open: bool,
+    empty_matches_all: bool,
     equivalent: bool,
     namespaces: Result<LabelSelector, String>,
     objects: Result<LabelSelector, String>,
@@ -94,11 +94,11 @@ pub struct InvalidSelector(String);
 
 impl Constraints {
     /// Of an entry of a webhook configuration.
-    pub fn of_webhook(webhook: &Value) -> Constraints {
+    pub fn for_webhook(webhook: &Value) -> Constraints {
         Constraints {
-            rules: items(&webhook["rules"]).iter().map(Rule::read).collect(),
+            rules: items(&webhook["rules"]).iter().map(Rule::parse).collect(),
             excluded: Vec::new(),
-            open: false,
+            empty_matches_all: false,
             equivalent: webhook["matchPolicy"] != "Exact",
             namespaces: selector(&webhook["namespaceSelector"]),
             objects: selector(&webhook["objectSelector"]),
@@ -106,14 +106,14 @@ impl Constraints {
     }
 
     /// Of a policy's `matchConstraints` or its binding's `matchResources`.
-    pub fn of_policy(resources: &Value) -> Constraints {
+    pub fn for_policy(resources: &Value) -> Constraints {
         let rules = |field: &str| -> Vec<Rule> {
-            items(&resources[field]).iter().map(Rule::read).collect()
+            items(&resources[field]).iter().map(Rule::parse).collect()
         };
         Constraints {
             rules: rules("resourceRules"),
             excluded: rules("excludeResourceRules"),
-            open: true,
+            empty_matches_all: true,
             equivalent: resources["matchPolicy"] != "Exact",
             namespaces: selector(&resources["namespaceSelector"]),
             objects: selector(&resources["objectSelector"]),
@@ -122,28 +122,28 @@ impl Constraints {
 
     /// The kind as which the request is meant, if it is: one of `kinds`, of which the first is the request's own and the
     /// others are the same objects in other versions.
-    pub fn kind<'a>(&self, request: &Request<'_>, kinds: &'a [Kind]) -> Option<&'a Kind> {
-        let seen = match self.equivalent {
+    pub fn matching_kind<'a>(&self, request: &Request<'_>, kinds: &'a [Kind]) -> Option<&'a Kind> {
+        let candidates = match self.equivalent {
             true => kinds,
             false => kinds.get(..1).unwrap_or_default(),
         };
         let covered = |rules: &[Rule]| {
-            let own = seen.first()?;
-            if rules.iter().any(|rule| rule.covers(request, own)) {
+            let own = candidates.first()?;
+            if rules.iter().any(|rule| rule.matches(request, own)) {
                 return Some(own);
             }
             // The first rule decides which of the others it is.
             let mut others = rules
                 .iter()
-                .flat_map(|rule| seen.iter().skip(1).map(move |kind| (rule, kind)));
-            let found = others.find(|(rule, kind)| rule.covers(request, kind));
+                .flat_map(|rule| candidates.iter().skip(1).map(move |kind| (rule, kind)));
+            let found = others.find(|(rule, kind)| rule.matches(request, kind));
             found.map(|(_, kind)| kind)
         };
         if covered(&self.excluded).is_some() {
             return None;
         }
-        match self.open && self.rules.is_empty() {
-            true => seen.first(),
+        match self.empty_matches_all && self.rules.is_empty() {
+            true => candidates.first(),
             false => covered(&self.rules),
         }
     }

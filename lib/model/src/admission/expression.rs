@@ -3,49 +3,49 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
-use trireme_cel::{ANY, Field, Form, Merge, Program, Shape, Type};
+use trireme_cel::{ANY, Field, ListSemantics, Program, Shape, ShapeKind, Type};
 
 /// What an expression knows beside the variables that all know.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct Declarations {
     pub params: bool,
     pub authorizer: bool,
     /// It can make parts of objects and steps of patches.
-    pub makes: bool,
+    pub patch_types: bool,
 }
 
 /// What an expression has to result in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum ExpectedType {
     Bool,
     Text,
     TextOrNull,
     Object,
     Patch,
-    Anything,
+    Any,
 }
 
-impl Wanted {
-    fn check(self, found: &Type) -> Result<(), String> {
+impl ExpectedType {
+    fn check(self, actual: &Type) -> Result<(), String> {
         let step = Type::Named("JSONPatch");
-        let (wanted, fits) = match self {
-            Wanted::Bool => ("bool", *found == Type::Bool),
-            Wanted::Text => ("string", *found == Type::Text),
-            Wanted::TextOrNull => (
+        let (expected, is_match) = match self {
+            ExpectedType::Bool => ("bool", *actual == Type::Bool),
+            ExpectedType::Text => ("string", *actual == Type::String),
+            ExpectedType::TextOrNull => (
                 "one of [string null_type]",
-                matches!(found, Type::Text | Type::Null),
+                matches!(actual, Type::String | Type::Null),
             ),
-            Wanted::Object => ("Object", *found == Type::Named("Object")),
+            ExpectedType::Object => ("Object", *actual == Type::Named("Object")),
             // A patch without steps says nothing of their type.
-            Wanted::Patch => (
+            ExpectedType::Patch => (
                 "list(JSONPatch)",
-                matches!(found, Type::List(of) if **of == step || **of == Type::Dyn),
+                matches!(actual, Type::List(of) if **of == step || **of == Type::Dyn),
             ),
-            Wanted::Anything => ("anything", true),
+            ExpectedType::Any => ("anything", true),
         };
-        match fits {
+        match is_match {
             true => Ok(()),
-            false => Err(format!("must evaluate to {wanted} but got {found}")),
+            false => Err(format!("must evaluate to {expected} but got {actual}")),
         }
     }
 }
@@ -68,22 +68,22 @@ pub(super) struct Variable {
 pub(super) struct Scope(Vec<(String, Type)>, VariableTypes);
 
 impl Scope {
-    pub fn new(known: Known) -> Scope {
-        Scope::typed(known, Type::Dyn, Type::Dyn)
+    pub fn new(declarations: Declarations) -> Scope {
+        Scope::typed(declarations, Type::Dyn, Type::Dyn)
     }
 
     /// One in which more is known of the objects.
-    pub fn typed(known: Known, object: Type, params: Type) -> Scope {
+    pub fn typed(declarations: Declarations, object: Type, params: Type) -> Scope {
         let mut all = vec![
             ("object", object.clone()),
             ("oldObject", object),
             ("request", REQUEST.type_of()),
             ("namespaceObject", NAMESPACE.type_of()),
         ];
-        if known.params {
+        if declarations.params {
             all.push(("params", params));
         }
-        if known.authorizer {
+        if declarations.authorizer {
             let asked = "kubernetes.authorization.ResourceCheck";
             all.push((
                 "authorizer",
@@ -91,7 +91,7 @@ impl Scope {
             ));
             all.push(("authorizer.requestResource", Type::Named(asked)));
         }
-        if known.makes {
+        if declarations.patch_types {
             for name in ["Object", "JSONPatch"] {
                 all.push((name, Type::Meta(Arc::new(Type::Named(name)))));
             }
@@ -104,29 +104,29 @@ impl Scope {
     pub fn add(&mut self, variables: &[serde_json::Value]) -> Vec<Variable> {
         let mut read = Vec::new();
         for variable in variables {
-            let written = |field: &str| variable[field].as_str().unwrap_or_default();
-            let name = format!("variables.{}", written("name"));
-            let expression = self.read(written("expression"), Wanted::Anything);
+            let source = |field: &str| variable[field].as_str().unwrap_or_default();
+            let name = format!("variables.{}", source("name"));
+            let expression = self.compile(source("expression"), ExpectedType::Any);
             let result = match &expression.program {
                 Ok(program) => program.result().clone(),
                 Err(_) => Type::Dyn,
             };
             self.1
                 .0
-                .insert(written("name").to_owned(), (name.clone(), result));
+                .insert(source("name").to_owned(), (name.clone(), result));
             read.push(Variable { name, expression });
         }
         read
     }
 
-    pub fn read(&self, text: &str, wanted: Wanted) -> Expression {
+    pub fn compile(&self, text: &str, expected: ExpectedType) -> Expression {
         let program = self
             .check(text)
-            .map_err(|why| format!("compilation failed: {why}"));
+            .map_err(|error| format!("compilation failed: {error}"));
         Expression {
             text: text.trim().to_owned(),
             program: program.and_then(|program| {
-                wanted.check(program.result())?;
+                expected.check(program.result())?;
                 Ok(program)
             }),
         }
@@ -139,9 +139,11 @@ impl Scope {
 
     fn check_with(&self, text: &str, variables: &VariableTypes) -> Result<Program, String> {
         // Only the variables that the text may name: a policy can have thousands, and as many expressions.
-        let words = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
-        let words: BTreeSet<&str> = words.collect();
-        let named = words.into_iter().filter_map(|word| variables.0.get(word));
+        let identifiers = text.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+        let identifiers: BTreeSet<&str> = identifiers.collect();
+        let named = identifiers
+            .into_iter()
+            .filter_map(|word| variables.0.get(word));
         let all = self.0.iter().chain(named);
         let all: Vec<(&str, Type)> = all.map(|(name, of)| (name.as_str(), of.clone())).collect();
         Program::compile(text, &ANY, &all).map_err(|error| error.to_string())
@@ -155,11 +157,11 @@ pub(crate) struct VariableTypes(BTreeMap<String, (String, Type)>);
 
 impl VariableTypes {
     /// Adds a variable, which can use those before it.
-    pub fn add(&mut self, known: Known, variable: &serde_json::Value) {
-        let written = |field: &str| variable[field].as_str().unwrap_or_default();
-        let program = Scope::new(known).check_with(written("expression"), self);
+    pub fn add(&mut self, declarations: Declarations, variable: &serde_json::Value) {
+        let source = |field: &str| variable[field].as_str().unwrap_or_default();
+        let program = Scope::new(declarations).check_with(source("expression"), self);
         let result = program.map_or(Type::Dyn, |program| program.result().clone());
-        let name = written("name");
+        let name = source("name");
         self.0
             .insert(name.to_owned(), (format!("variables.{name}"), result));
     }
@@ -168,14 +170,14 @@ impl VariableTypes {
 /// What is wrong with an expression, where `variables` are known to it. Those are judged by themselves.
 pub(crate) fn compile(
     text: &str,
-    known: Known,
+    declarations: Declarations,
     variables: &VariableTypes,
-    wanted: Wanted,
+    expected: ExpectedType,
 ) -> Result<(), String> {
-    let program = Scope::new(known).check_with(text, variables);
-    wanted.check(
+    let program = Scope::new(declarations).check_with(text, variables);
+    expected.check(
         program
-            .map_err(|why| format!("compilation failed: {why}"))?
+            .map_err(|error| format!("compilation failed: {error}"))?
             .result(),
     )
 }
@@ -185,19 +187,19 @@ fn object(fields: Vec<(&str, Shape)>) -> Shape {
         let (name, shape) = (name.to_owned(), Arc::new(shape));
         (name.clone(), Field { name, shape })
     });
-    Shape::of(Form::Object(fields.collect::<BTreeMap<_, _>>()))
+    Shape::of(ShapeKind::Object(fields.collect::<BTreeMap<_, _>>()))
 }
 
 fn text() -> Shape {
-    Shape::of(Form::Text)
+    Shape::of(ShapeKind::String)
 }
 
 fn list(of: Shape) -> Shape {
-    Shape::of(Form::List(Arc::new(of), Merge::Whole))
+    Shape::of(ShapeKind::List(Arc::new(of), ListSemantics::Atomic))
 }
 
 fn map(of: Shape) -> Shape {
-    Shape::of(Form::Map(Arc::new(of)))
+    Shape::of(ShapeKind::Map(Arc::new(of)))
 }
 
 /// An AdmissionRequest without its objects.
@@ -220,13 +222,13 @@ static REQUEST: LazyLock<Arc<Shape>> = LazyLock::new(|| {
         ("namespace", text()),
         ("operation", text()),
         ("userInfo", user),
-        ("dryRun", Shape::of(Form::Bool)),
-        ("options", Shape::of(Form::Any)),
+        ("dryRun", Shape::of(ShapeKind::Bool)),
+        ("options", Shape::of(ShapeKind::Any)),
     ]))
 });
 
 static NAMESPACE: LazyLock<Arc<Shape>> = LazyLock::new(|| {
-    let time = || Shape::of(Form::Any);
+    let time = || Shape::of(ShapeKind::Any);
     let metadata = object(vec![
         ("name", text()),
         ("generateName", text()),
@@ -235,9 +237,9 @@ static NAMESPACE: LazyLock<Arc<Shape>> = LazyLock::new(|| {
         ("annotations", map(text())),
         ("uid", text()),
         ("creationTimestamp", time()),
-        ("deletionGracePeriodSeconds", Shape::of(Form::Int)),
+        ("deletionGracePeriodSeconds", Shape::of(ShapeKind::Int)),
         ("deletionTimestamp", time()),
-        ("generation", Shape::of(Form::Int)),
+        ("generation", Shape::of(ShapeKind::Int)),
         ("resourceVersion", text()),
         ("finalizers", list(text())),
     ]);

@@ -1,11 +1,11 @@
 //! What a MutatingAdmissionPolicy makes of an object.
 
 use serde_json::Value;
-use trireme_cel::Fault;
+use trireme_cel::EvalError;
 
 use super::condition::{Conditions, Match};
-use super::evaluate::{Data, Evaluator, POLICY_MAX};
-use super::expression::{Expression, Known, Scope, Variable, Wanted};
+use super::evaluate::{AdmissionInput, Evaluator, POLICY_COST_BUDGET};
+use super::expression::{Declarations, ExpectedType, Expression, Scope, Variable};
 use crate::kinds::Kind;
 use crate::schema::{self, FieldValidation};
 use crate::validate::{items, text};
@@ -14,7 +14,7 @@ use crate::{apply, defaults, meta, patch};
 #[derive(Debug)]
 pub struct Mutating {
     /// Whether it wants to see what others have changed after it.
-    pub again: bool,
+    pub reinvoke: bool,
     conditions: Conditions,
     variables: Vec<Variable>,
     mutations: Vec<Mutation>,
@@ -35,39 +35,39 @@ pub struct MutationError(String);
 
 impl Mutating {
     /// Reads the `spec` of a policy.
-    pub fn read(spec: &Value) -> Mutating {
-        let mut scope = Scope::new(Known {
+    pub fn compile(spec: &Value) -> Mutating {
+        let mut scope = Scope::new(Declarations {
             params: !spec["paramKind"].is_null(),
             authorizer: true,
-            makes: true,
+            patch_types: true,
         });
         let variables = scope.add(items(&spec["variables"]));
         let mutations = items(&spec["mutations"]).iter().map(|mutation| {
             let read =
-                |field: &str, wanted| scope.read(text(&mutation[field], "expression"), wanted);
+                |field: &str, wanted| scope.compile(text(&mutation[field], "expression"), wanted);
             match text(mutation, "patchType") {
-                "JSONPatch" => Mutation::Patch(read("jsonPatch", Wanted::Patch)),
-                _ => Mutation::Apply(read("applyConfiguration", Wanted::Object)),
+                "JSONPatch" => Mutation::Patch(read("jsonPatch", ExpectedType::Patch)),
+                _ => Mutation::Apply(read("applyConfiguration", ExpectedType::Object)),
             }
         });
         Mutating {
-            again: spec["reinvocationPolicy"] == "IfNeeded",
-            conditions: Conditions::read(&spec["matchConditions"], &scope),
+            reinvoke: spec["reinvocationPolicy"] == "IfNeeded",
+            conditions: Conditions::compile(&spec["matchConditions"], &scope),
             mutations: mutations.collect(),
             variables,
         }
     }
 
-    pub fn matches(&self, data: &Data<'_>) -> Match {
-        self.conditions.ask_with(data, &self.variables)
+    pub fn matches(&self, data: &AdmissionInput<'_>) -> Match {
+        self.conditions.evaluate_with(data, &self.variables)
     }
 
     /// The object of `data` after all mutations, each of which sees what those before it have made. `kind` is the one in
     /// whose form it is.
-    pub fn mutate(&self, kind: &Kind, data: &Data<'_>) -> Result<Value, MutationError> {
+    pub fn mutate(&self, kind: &Kind, data: &AdmissionInput<'_>) -> Result<Value, MutationError> {
         let mut object = data.object.clone();
         for mutation in &self.mutations {
-            let data = Data {
+            let data = AdmissionInput {
                 object: &object,
                 ..*data
             };
@@ -83,28 +83,31 @@ impl Mutation {
     fn run<'a>(
         &'a self,
         kind: &Kind,
-        data: &Data<'a>,
+        data: &AdmissionInput<'a>,
         variables: &'a [Variable],
     ) -> Result<Value, String> {
-        let mut evaluator = Evaluator::new(data, variables, POLICY_MAX);
+        let mut evaluator = Evaluator::new(data, variables, POLICY_COST_BUDGET);
         let (Mutation::Apply(expression) | Mutation::Patch(expression)) = self;
-        let found = evaluator.run(expression)?.to_json().map_err(|fault| {
-            let why = match fault {
-                Fault::Error(why) => why,
-                Fault::Costly => "actual cost limit exceeded".to_owned(),
+        let result = evaluator.run(expression)?.to_json().map_err(|error| {
+            let message = match error {
+                EvalError::Error(message) => message,
+                EvalError::CostLimitExceeded => "actual cost limit exceeded".to_owned(),
             };
-            format!("expression '{}' resulted in error: {why}", expression.text)
+            format!(
+                "expression '{}' resulted in error: {message}",
+                expression.text
+            )
         })?;
         let mut object = match self {
-            Mutation::Apply(_) => apply::merged(kind, data.object, &found)
-                .map_err(|why| format!("error applying patch: {why}"))?,
-            Mutation::Patch(_) => match patched(data.object, &found)? {
+            Mutation::Apply(_) => apply::merge_untracked(kind, data.object, &result)
+                .map_err(|message| format!("error applying patch: {message}"))?,
+            Mutation::Patch(_) => match apply_json_patch(data.object, &result)? {
                 Some(object) => object,
                 None => return Ok(data.object.clone()),
             },
         };
         // It stays the object that it is.
-        for (what, was, is) in [
+        for (field, before, after) in [
             (
                 "apiVersion",
                 meta::api_version(data.object),
@@ -112,8 +115,10 @@ impl Mutation {
             ),
             ("kind", meta::kind(data.object), meta::kind(&object)),
         ] {
-            if was != is {
-                return Err(format!("may not change {what} from {was:?} to {is:?}"));
+            if before != after {
+                return Err(format!(
+                    "may not change {field} from {before:?} to {after:?}"
+                ));
             }
         }
         schema::check(kind, &mut object, FieldValidation::Strict)
@@ -124,13 +129,13 @@ impl Mutation {
 }
 
 /// The object after the steps of a patch; none where a step that only tests says that the patch is not for this object.
-fn patched(object: &Value, steps: &Value) -> Result<Option<Value>, String> {
+fn apply_json_patch(object: &Value, operations: &Value) -> Result<Option<Value>, String> {
     let mut patched = object.clone();
-    for step in items(steps) {
-        let one = Value::Array(vec![step.clone()]);
+    for operation in items(operations) {
+        let one = Value::Array(vec![operation.clone()]);
         match patch::json(&patched, &one) {
             Ok(next) => patched = next,
-            Err(_) if step["op"] == "test" => return Ok(None),
+            Err(_) if operation["op"] == "test" => return Ok(None),
             Err(status) => {
                 let details = status.details.as_ref();
                 let cause = details.and_then(|it| it["causes"][0]["message"].as_str());

@@ -1,31 +1,36 @@
 use serde_json::{Value, json};
-use trireme_cel::{Asked, Authority};
+use trireme_cel::{CelAuthorizer, CheckAttributes};
 
 use super::*;
 use crate::kinds::{self, Kind, Kinds};
 
 /// Allows everybody to get pods, and nothing else.
 #[derive(Debug)]
-struct Pods;
+struct GetPodsAuthorizer;
 
-impl Authority for Pods {
-    fn decide(&self, asked: &Asked) -> (bool, String) {
-        let allowed = asked.resource == "pods" && asked.verb == "get" && asked.account.is_none();
+impl CelAuthorizer for GetPodsAuthorizer {
+    fn decide(&self, evaluate: &CheckAttributes) -> (bool, String) {
+        let allowed =
+            evaluate.resource == "pods" && evaluate.verb == "get" && evaluate.account.is_none();
         (allowed, "as it is".to_owned())
     }
 }
 
-static NOTHING: Value = Value::Null;
+static NULL: Value = Value::Null;
 
 /// What expressions are told about a request for this object.
-fn told<'a>(object: &'a Value, request: &'a Value, params: &'a Value) -> Data<'a> {
-    Data {
+fn admission_input<'a>(
+    object: &'a Value,
+    request: &'a Value,
+    params: &'a Value,
+) -> AdmissionInput<'a> {
+    AdmissionInput {
         object,
-        old_object: &NOTHING,
+        old_object: &NULL,
         request,
         params,
-        namespace: &NOTHING,
-        authority: &Pods,
+        namespace: &NULL,
+        authorizer: &GetPodsAuthorizer,
     }
 }
 
@@ -39,13 +44,13 @@ fn request() -> Value {
         "requestResource": {"group": "", "version": "v1", "resource": "pods"}})
 }
 
-fn judged(spec: Value, object: &Value) -> Judgement {
+fn evaluate_policy(spec: Value, object: &Value) -> PolicyOutcome {
     let params = json!({"data": {"most": 3}});
-    Validating::read(&spec).judge(&told(object, &request(), &params))
+    Validating::compile(&spec).evaluate(&admission_input(object, &request(), &params))
 }
 
 #[test]
-fn a_policy_refuses_what_does_not_fulfil_it() {
+fn policy_denies_request_that_fails_validation() {
     let spec = json!({
         "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"},
         "variables": [{"name": "most", "expression": "params.data.most"},
@@ -58,72 +63,78 @@ fn a_policy_refuses_what_does_not_fulfil_it() {
         "auditAnnotations": [{"key": "count", "valueExpression": "string(object.spec.replicas)"},
             {"key": "none", "valueExpression": "null"}],
     });
-    let judgement = judged(spec, &deployment(5));
-    let refusals: Vec<(usize, &str, &str)> = judgement
-        .refusals
+    let outcome = evaluate_policy(spec, &deployment(5));
+    let denials: Vec<(usize, &str, &str)> = outcome
+        .failures
         .iter()
         .map(|it| (it.index, it.message.as_str(), it.reason.as_str()))
         .collect();
     let expression = "failed expression: object.metadata.namespace != 'n'";
     assert_eq!(
-        refusals,
+        denials,
         [(0, "at most 3", "Forbidden"), (3, expression, "Invalid")]
     );
-    assert_eq!(judgement.notes, [("count".to_owned(), "5".to_owned())]);
-    assert!(judgement.faults.is_empty());
+    assert_eq!(
+        outcome.audit_annotations,
+        [("count".to_owned(), "5".to_owned())]
+    );
+    assert!(outcome.annotation_errors.is_empty());
 }
 
 #[test]
-fn what_cannot_be_judged_is_for_the_failure_policy() {
+fn evaluation_error_follows_failure_policy() {
     let with = |policy: &str| {
         let validations = json!([{"expression": "object.spec.missing == 1"}]);
-        judged(
+        evaluate_policy(
             json!({"failurePolicy": policy, "validations": validations}),
             &deployment(1),
         )
     };
-    let told = "expression 'object.spec.missing == 1' resulted in error: no such key: missing";
-    assert_eq!(with("Fail").refusals[0].message, told);
-    assert!(with("Ignore").refusals.is_empty());
+    let message = "expression 'object.spec.missing == 1' resulted in error: no such key: missing";
+    assert_eq!(with("Fail").failures[0].message, message);
+    assert!(with("Ignore").failures.is_empty());
     // Nobody is held up by a variable that nobody asks for.
     let spec = json!({"variables": [{"name": "bad", "expression": "object.spec.missing"}],
         "validations": [{"expression": "true"}]});
-    assert_eq!(judged(spec, &deployment(1)), Judgement::default());
+    assert_eq!(
+        evaluate_policy(spec, &deployment(1)),
+        PolicyOutcome::default()
+    );
 }
 
 #[test]
-fn a_policy_has_a_budget() {
+fn policy_cost_budget_is_enforced() {
     let long = "lists.range(1000).all(a, lists.range(1000).all(b, a + b >= 0))";
     let spec =
         json!({"failurePolicy": "Fail", "validations": vec![json!({"expression": long}); 20]});
-    let refusals = judged(spec, &deployment(1)).refusals;
-    assert!(refusals[0].message.ends_with("actual cost limit exceeded"));
-    assert!(refusals[19].message.contains("running out of cost budget"));
+    let denials = evaluate_policy(spec, &deployment(1)).failures;
+    assert!(denials[0].message.ends_with("actual cost limit exceeded"));
+    assert!(denials[19].message.contains("running out of cost budget"));
 }
 
 #[test]
-fn conditions_say_no_before_they_say_nothing() {
-    let asked = |conditions: Value| {
-        let read = Conditions::of_webhook(&conditions);
+fn false_condition_takes_precedence_over_error() {
+    let evaluate = |conditions: Value| {
+        let read = Conditions::for_webhook(&conditions);
         let (object, request) = (deployment(1), request());
-        read.ask(&told(&object, &request, &NOTHING))
+        read.evaluate(&admission_input(&object, &request, &NULL))
     };
     let condition = |expression: &str| json!({"name": "x", "expression": expression});
-    let fault = condition("object.missing == 1");
-    assert_eq!(asked(json!([condition("true")])), Match::Yes);
-    assert_eq!(asked(json!([fault, condition("false")])), Match::No);
+    let failing = condition("object.missing == 1");
+    assert_eq!(evaluate(json!([condition("true")])), Match::Yes);
+    assert_eq!(evaluate(json!([failing, condition("false")])), Match::No);
     assert!(matches!(
-        asked(json!([fault, condition("true")])),
-        Match::Fault(_)
+        evaluate(json!([failing, condition("true")])),
+        Match::Error(_)
     ));
 }
 
 #[test]
-fn permissions_are_asked_for() {
-    let asked = |expression: &str| {
+fn expressions_can_query_the_authorizer() {
+    let evaluate = |expression: &str| {
         let conditions = json!([{"name": "x", "expression": expression}]);
         let (object, request) = (deployment(1), request());
-        Conditions::of_webhook(&conditions).ask(&told(&object, &request, &NOTHING))
+        Conditions::for_webhook(&conditions).evaluate(&admission_input(&object, &request, &NULL))
     };
     for (expression, allowed) in [
         (
@@ -145,7 +156,7 @@ fn permissions_are_asked_for() {
         ),
     ] {
         let expected = if allowed { Match::Yes } else { Match::No };
-        assert_eq!(asked(expression), expected, "{expression}");
+        assert_eq!(evaluate(expression), expected, "{expression}");
     }
 }
 
@@ -155,10 +166,10 @@ fn pod() -> Value {
 }
 
 fn mutated(mutation: Value) -> Result<Value, String> {
-    let policy = Mutating::read(&json!({ "mutations": [mutation] }));
+    let policy = Mutating::compile(&json!({ "mutations": [mutation] }));
     let (object, request) = (pod(), request());
     policy
-        .mutate(kinds::POD, &told(&object, &request, &NOTHING))
+        .mutate(kinds::POD, &admission_input(&object, &request, &NULL))
         .map_err(|error| error.to_string())
 }
 
@@ -169,37 +180,34 @@ fn applied(expression: &str) -> Result<Value, String> {
 }
 
 #[test]
-fn a_configuration_is_merged_into_the_object() {
-    let made = applied(
+fn apply_configuration_is_merged_into_object() {
+    let result = applied(
         "Object{metadata: Object.metadata{labels: {'team': request.userInfo.username}}, spec: Object.spec{
             containers: [Object.spec.containers{name: 'side', image: 'b'}]}}",
     )
     .unwrap();
     assert_eq!(
-        made["metadata"]["labels"],
+        result["metadata"]["labels"],
         json!({"x": "y", "team": "jane"})
     );
-    let containers = made["spec"]["containers"].as_array().unwrap();
+    let containers = result["spec"]["containers"].as_array().unwrap();
     assert_eq!(containers.len(), 2);
     assert!(containers.iter().any(|it| it["name"] == "side"));
     // Replacing a list as a whole would lose what others have put there.
     let list = "Object{spec: Object.spec{containers: [Object.spec.containers{name: 'main', command: ['a']}]}}";
-    let refused = applied(list).unwrap_err();
-    assert!(
-        refused.contains("may not mutate atomic arrays"),
-        "{refused}"
-    );
+    let error = applied(list).unwrap_err();
+    assert!(error.contains("may not mutate atomic arrays"), "{error}");
 }
 
 #[test]
-fn a_patch_is_made_of_steps() {
+fn json_patch_mutation_is_applied() {
     let patched = |steps: &str| {
         mutated(json!({"patchType": "JSONPatch", "jsonPatch": {"expression": steps}}))
     };
     let label =
         "JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('a/b'), value: 'c'}";
-    let made = patched(&format!("[{label}]")).unwrap();
-    assert_eq!(made["metadata"]["labels"]["a/b"], "c");
+    let result = patched(&format!("[{label}]")).unwrap();
+    assert_eq!(result["metadata"]["labels"]["a/b"], "c");
     // Who tests for something else means another object.
     let test = "JSONPatch{op: 'test', path: '/metadata/name', value: 'b'}";
     let unchanged = patched(&format!("[{test}, {label}]")).unwrap();
@@ -209,9 +217,9 @@ fn a_patch_is_made_of_steps() {
 }
 
 #[test]
-fn rules_say_what_is_meant() {
+fn rules_and_selectors_match_requests() {
     let constraints = |rule: Value| {
-        Constraints::of_webhook(
+        Constraints::for_webhook(
             &json!({"rules": [rule], "objectSelector": {"matchLabels": {"x": "y"}}}),
         )
     };
@@ -219,28 +227,28 @@ fn rules_say_what_is_meant() {
         json!({"operations": ["CREATE", "UPDATE"], "apiGroups": ["", "autoscaling"], "apiVersions": ["v1"],
             "resources": resources, "scope": scope})
     };
-    let meant = |rule: Value, part: &str, kinds: &[Kind]| {
+    let matched = |rule: Value, part: &str, kinds: &[Kind]| {
         let request = Request {
             operation: "UPDATE",
             subresource: part,
             name: "a",
         };
-        let found = constraints(rule).kind(&request, kinds).cloned();
+        let found = constraints(rule).matching_kind(&request, kinds).cloned();
         found.map(|kind| kind.version().to_owned())
     };
     let pod = [kinds::POD.clone()];
     let yes = Some("v1".to_owned());
-    assert_eq!(meant(rule(json!(["pods"]), "*"), "", &pod), yes);
-    assert_eq!(meant(rule(json!(["*"]), "*"), "status", &pod), None);
-    assert_eq!(meant(rule(json!(["pods/*"]), "*"), "status", &pod), yes);
-    assert_eq!(meant(rule(json!(["pods"]), "Cluster"), "", &pod), None);
+    assert_eq!(matched(rule(json!(["pods"]), "*"), "", &pod), yes);
+    assert_eq!(matched(rule(json!(["*"]), "*"), "status", &pod), None);
+    assert_eq!(matched(rule(json!(["pods/*"]), "*"), "status", &pod), yes);
+    assert_eq!(matched(rule(json!(["pods"]), "Cluster"), "", &pod), None);
     // The same objects in another version.
     let scaler = [
         kinds::HORIZONTAL_POD_AUTOSCALER.clone(),
         kinds::HORIZONTAL_POD_AUTOSCALER_V1.clone(),
     ];
     let any = json!(["horizontalpodautoscalers"]);
-    assert_eq!(meant(rule(any.clone(), "*"), "", &scaler), yes);
+    assert_eq!(matched(rule(any.clone(), "*"), "", &scaler), yes);
     let mut exact = json!({"rules": [rule(any, "*")], "matchPolicy": "Exact"});
     let request = Request {
         operation: "UPDATE",
@@ -248,8 +256,8 @@ fn rules_say_what_is_meant() {
         name: "a",
     };
     let read = |webhook: &Value| {
-        Constraints::of_webhook(webhook)
-            .kind(&request, &scaler)
+        Constraints::for_webhook(webhook)
+            .matching_kind(&request, &scaler)
             .is_some()
     };
     assert!(!read(&exact));
@@ -258,7 +266,7 @@ fn rules_say_what_is_meant() {
     let selects = constraints(rule(json!(["pods"]), "*"));
     let labelled = json!({"metadata": {"labels": {"x": "y"}}});
     assert_eq!(selects.selects_object(&labelled, None), Ok(true));
-    assert_eq!(selects.selects_object(&NOTHING, Some(&labelled)), Ok(true));
+    assert_eq!(selects.selects_object(&NULL, Some(&labelled)), Ok(true));
     assert_eq!(
         selects.selects_object(&json!({"metadata": {}}), None),
         Ok(false)
@@ -266,7 +274,7 @@ fn rules_say_what_is_meant() {
 }
 
 #[test]
-fn types_are_checked_against_the_kinds_that_are_named() {
+fn expressions_are_type_checked_against_matched_kinds() {
     let policy = json!({"spec": {
         "matchConstraints": {"resourceRules": [
             {"apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"], "operations": ["*"]}]},
@@ -274,17 +282,17 @@ fn types_are_checked_against_the_kinds_that_are_named() {
             {"expression": "object.spec.replicsa > 1"}, {"expression": "object.spec.replicas == 'many'"}],
     }});
     let warnings = check_types(&Kinds::built_in(), &policy);
-    let places: Vec<&Value> = warnings.iter().map(|it| &it["fieldRef"]).collect();
+    let paths: Vec<&Value> = warnings.iter().map(|it| &it["fieldRef"]).collect();
     assert_eq!(
-        places,
+        paths,
         [
             "spec.validations[1].expression",
             "spec.validations[2].expression"
         ]
     );
-    let told = warnings[0]["warning"].as_str().unwrap();
+    let message = warnings[0]["warning"].as_str().unwrap();
     assert!(
-        told.starts_with(
+        message.starts_with(
             "apps/v1, Kind=Deployment: ERROR: <input>:1:12: undefined field 'replicsa'"
         )
     );

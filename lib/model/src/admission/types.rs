@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use trireme_cel::{ANY, Field, Form, Merge, Shape, Type};
+use trireme_cel::{ANY, Field, ListSemantics, Shape, ShapeKind, Type};
 
-use super::expression::{Known, Scope};
+use super::expression::{Declarations, Scope};
 use crate::kinds::{Kind, Kinds};
 use crate::schema::tree::{self, Container, Tree};
 use crate::schema::{self, Schema};
 use crate::validate::{items, text};
 
 /// Kinds that one policy is held against.
-const KINDS_MAX: usize = 10;
+const MAX_CHECKED_KINDS: usize = 10;
 const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
 /// The `expressionWarnings` of a ValidatingAdmissionPolicy.
@@ -24,16 +24,16 @@ pub fn check_types(kinds: &Kinds, policy: &Value) -> Vec<Value> {
     let params = kinds
         .find_kind(text(param_kind, "apiVersion"), text(param_kind, "kind"))
         .map(type_of);
-    let known = Known {
+    let declarations = Declarations {
         params: !param_kind.is_null(),
         authorizer: true,
-        makes: false,
+        patch_types: false,
     };
-    let scopes: Vec<(String, Scope)> = concerned(kinds, spec)
+    let scopes: Vec<(String, Scope)> = matched_kinds(kinds, spec)
         .into_iter()
         .map(|kind| {
             let params = params.clone().unwrap_or(Type::Dyn);
-            let mut scope = Scope::typed(known, type_of(kind), params);
+            let mut scope = Scope::typed(declarations, type_of(kind), params);
             scope.add(items(&spec["variables"]));
             let name = format!("{}/{}, Kind={}", kind.group(), kind.version(), kind.kind());
             (name, scope)
@@ -42,18 +42,18 @@ pub fn check_types(kinds: &Kinds, policy: &Value) -> Vec<Value> {
     let mut warnings = Vec::new();
     for (index, validation) in items(&spec["validations"]).iter().enumerate() {
         for field in ["expression", "messageExpression"] {
-            let written = text(validation, field);
-            let faults = scopes.iter().filter_map(|(name, scope)| {
-                let why = scope.check(written).err()?;
-                Some(format!("{name}: {why}\n"))
+            let source = text(validation, field);
+            let errors = scopes.iter().filter_map(|(name, scope)| {
+                let error = scope.check(source).err()?;
+                Some(format!("{name}: {error}\n"))
             });
-            let faults: Vec<String> = match written.is_empty() {
+            let errors: Vec<String> = match source.is_empty() {
                 true => Vec::new(),
-                false => faults.collect(),
+                false => errors.collect(),
             };
-            if !faults.is_empty() {
-                let place = format!("spec.validations[{index}].{field}");
-                warnings.push(json!({"fieldRef": place, "warning": faults.join("\n")}));
+            if !errors.is_empty() {
+                let path = format!("spec.validations[{index}].{field}");
+                warnings.push(json!({"fieldRef": path, "warning": errors.join("\n")}));
             }
         }
     }
@@ -61,7 +61,7 @@ pub fn check_types(kinds: &Kinds, policy: &Value) -> Vec<Value> {
 }
 
 /// The kinds that a policy names, without those that it only covers by `*`.
-fn concerned<'a>(kinds: &'a Kinds, spec: &Value) -> Vec<&'a Kind> {
+fn matched_kinds<'a>(kinds: &'a Kinds, spec: &Value) -> Vec<&'a Kind> {
     let mut found: Vec<&Kind> = Vec::new();
     for rule in items(&spec["matchConstraints"]["resourceRules"]) {
         let of = |field: &str| {
@@ -79,7 +79,7 @@ fn concerned<'a>(kinds: &'a Kinds, spec: &Value) -> Vec<&'a Kind> {
     }
     found.sort();
     found.dedup();
-    found.truncate(KINDS_MAX);
+    found.truncate(MAX_CHECKED_KINDS);
     found
 }
 
@@ -88,20 +88,24 @@ fn type_of(kind: &Kind) -> Type {
     let types = tree::tree();
     let mut fields = match kind.schema() {
         Schema::Type(index) => fields(types, index, &mut Vec::new()),
-        Schema::Structural(schema) => match schema::shape(schema).map(|shape| shape.form) {
-            Some(Form::Object(fields)) => fields,
+        Schema::Structural(schema) => match schema::shape(schema).map(|shape| shape.kind) {
+            Some(ShapeKind::Object(fields)) => fields,
             _ => return Type::Dyn,
         },
         Schema::Unknown => return Type::Dyn,
     };
     for name in ["apiVersion", "kind"] {
-        insert(&mut fields, name, Shape::of(Form::Text));
+        insert(&mut fields, name, Shape::of(ShapeKind::String));
     }
     if let Some(metadata) = types.index(METADATA) {
         let metadata = self::fields(types, metadata, &mut Vec::new());
-        insert(&mut fields, "metadata", Shape::of(Form::Object(metadata)));
+        insert(
+            &mut fields,
+            "metadata",
+            Shape::of(ShapeKind::Object(metadata)),
+        );
     }
-    Type::Object(Arc::new(Shape::of(Form::Object(fields))))
+    Type::Object(Arc::new(Shape::of(ShapeKind::Object(fields))))
 }
 
 fn insert(fields: &mut BTreeMap<String, Field>, name: &str, shape: Shape) {
@@ -113,36 +117,39 @@ fn insert(fields: &mut BTreeMap<String, Field>, name: &str, shape: Shape) {
 }
 
 /// The fields of a type. `within` are those around it: schemas of definitions contain themselves.
-fn fields(types: &Tree, index: usize, within: &mut Vec<usize>) -> BTreeMap<String, Field> {
-    within.push(index);
+fn fields(types: &Tree, index: usize, ancestors: &mut Vec<usize>) -> BTreeMap<String, Field> {
+    ancestors.push(index);
     let mut all = BTreeMap::new();
     for field in &types.types[index].fields {
         if let (true, tree::Shape::Struct(inner)) = (field.inline, field.shape) {
-            all.extend(fields(types, inner, within));
+            all.extend(fields(types, inner, ancestors));
             continue;
         }
-        let one = shape(types, field.shape, within);
+        let one = shape(types, field.shape, ancestors);
         let whole = match field.container {
             Container::One => one,
-            Container::List => Shape::of(Form::List(Arc::new(one), Merge::Whole)),
-            Container::Map => Shape::of(Form::Map(Arc::new(one))),
+            Container::List => Shape::of(ShapeKind::List(Arc::new(one), ListSemantics::Atomic)),
+            Container::Map => Shape::of(ShapeKind::Map(Arc::new(one))),
         };
         insert(&mut all, field.name, whole);
     }
-    within.pop();
+    ancestors.pop();
     all
 }
 
-fn shape(types: &Tree, of: tree::Shape, within: &mut Vec<usize>) -> Shape {
+fn shape(types: &Tree, of: tree::Shape, ancestors: &mut Vec<usize>) -> Shape {
     Shape::of(match of {
-        tree::Shape::String => Form::Text,
-        tree::Shape::Bool => Form::Bool,
-        tree::Shape::Int32 | tree::Shape::Int64 => Form::Int,
-        tree::Shape::Double => Form::Double,
-        tree::Shape::Struct(index) if !within.contains(&index) => {
-            Form::Object(fields(types, index, within))
+        tree::Shape::String => ShapeKind::String,
+        tree::Shape::Bool => ShapeKind::Bool,
+        tree::Shape::Int32 | tree::Shape::Int64 => ShapeKind::Int,
+        tree::Shape::Double => ShapeKind::Double,
+        tree::Shape::Struct(index) if !ancestors.contains(&index) => {
+            ShapeKind::Object(fields(types, index, ancestors))
         }
-        tree::Shape::Strings => Form::List(Arc::new(Shape::of(Form::Text)), Merge::Whole),
+        tree::Shape::Strings => ShapeKind::List(
+            Arc::new(Shape::of(ShapeKind::String)),
+            ListSemantics::Atomic,
+        ),
         // Objects are shown as they are written: times and quantities are text, which functions read.
         _ => return Shape::clone(&ANY),
     })

@@ -7,7 +7,7 @@ use crate::table::cells::{list, string};
 
 /// What another server serves of one group and version.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct RemoteGroupVersion {
     pub group: String,
     pub version: String,
     /// Its `APIResourceList`, as it was last; `None` where it has never answered.
@@ -16,7 +16,7 @@ pub struct Part {
     pub is_current: bool,
 }
 
-fn texts(value: &Value, field: &str) -> Value {
+fn string_list(value: &Value, field: &str) -> Value {
     list(value, field).to_vec().into()
 }
 
@@ -37,15 +37,15 @@ fn scope(resource: &Value) -> &'static str {
 }
 
 /// The resources of an `APIResourceList` as the aggregated form has them: parts stand in what they are parts of.
-fn resources(told: &Value) -> Vec<Value> {
+fn resources(resource_list: &Value) -> Vec<Value> {
     let mut resources: Vec<Value> = Vec::new();
-    for one in list(told, "resources") {
+    for one in list(resource_list, "resources") {
         let (name, part) = match string(one, "name").split_once('/') {
             None => (string(one, "name"), None),
             Some((name, part)) => (name, Some(part)),
         };
-        let known = resources.iter().position(|it| it["resource"] == name);
-        let place = known.unwrap_or_else(|| {
+        let existing = resources.iter().position(|it| it["resource"] == name);
+        let index = existing.unwrap_or_else(|| {
             // Metrics are parts of what is served elsewhere.
             resources.push(json!({
                 "resource": name,
@@ -56,14 +56,14 @@ fn resources(told: &Value) -> Vec<Value> {
             }));
             resources.len() - 1
         });
-        let resource = &mut resources[place];
+        let resource = &mut resources[index];
         let Some(part) = part else {
             resource["responseKind"] = response_kind(one);
             resource["singularResource"] = string(one, "singularName").into();
-            resource["verbs"] = texts(one, "verbs");
+            resource["verbs"] = string_list(one, "verbs");
             for field in ["shortNames", "categories"] {
                 if !list(one, field).is_empty() {
-                    resource[field] = texts(one, field);
+                    resource[field] = string_list(one, field);
                 }
             }
             continue;
@@ -71,7 +71,7 @@ fn resources(told: &Value) -> Vec<Value> {
         let part = json!({
             "subresource": part,
             "responseKind": response_kind(one),
-            "verbs": texts(one, "verbs"),
+            "verbs": string_list(one, "verbs"),
         });
         match resource
             .get_mut("subresources")
@@ -85,21 +85,21 @@ fn resources(told: &Value) -> Vec<Value> {
 }
 
 /// Puts an entry of a list into the place of the one with the same name, or behind all.
-fn put(entries: &mut Value, field: &str, entry: Value) {
+fn upsert(entries: &mut Value, field: &str, entry: Value) {
     let Some(entries) = entries.as_array_mut() else {
         return;
     };
     match entries
         .iter_mut()
-        .find(|known| known[field] == entry[field])
+        .find(|existing| existing[field] == entry[field])
     {
-        Some(known) => *known = entry,
+        Some(existing) => *existing = entry,
         None => entries.push(entry),
     }
 }
 
 /// Adds to an `APIGroupDiscoveryList`.
-pub fn add_aggregated(document: &mut Value, parts: &[Part]) {
+pub fn add_aggregated(document: &mut Value, parts: &[RemoteGroupVersion]) {
     for part in parts {
         let version = json!({
             "version": part.version,
@@ -109,9 +109,9 @@ pub fn add_aggregated(document: &mut Value, parts: &[Part]) {
         let Some(groups) = document["items"].as_array_mut() else {
             return;
         };
-        let mut known = groups.iter_mut();
-        match known.find(|group| group["metadata"]["name"] == part.group.as_str()) {
-            Some(group) => put(&mut group["versions"], "version", version),
+        let mut existing = groups.iter_mut();
+        match existing.find(|group| group["metadata"]["name"] == part.group.as_str()) {
+            Some(group) => upsert(&mut group["versions"], "version", version),
             None => groups.push(json!({
                 "metadata": {"name": part.group, "creationTimestamp": null},
                 "versions": [version],
@@ -121,7 +121,7 @@ pub fn add_aggregated(document: &mut Value, parts: &[Part]) {
 }
 
 /// Adds a version to an `APIGroup`, which may have to be made.
-fn add_version(group: &mut Value, part: &Part) {
+fn add_version(group: &mut Value, part: &RemoteGroupVersion) {
     let version = json!({
         "groupVersion": group_version(&part.group, &part.version),
         "version": part.version,
@@ -129,11 +129,11 @@ fn add_version(group: &mut Value, part: &Part) {
     if group.is_null() {
         *group = json!({"name": part.group, "versions": [], "preferredVersion": version});
     }
-    put(&mut group["versions"], "version", version);
+    upsert(&mut group["versions"], "version", version);
 }
 
 /// Adds to an `APIGroupList`.
-pub fn add_groups(document: &mut Value, parts: &[Part]) {
+pub fn add_groups(document: &mut Value, parts: &[RemoteGroupVersion]) {
     let Some(groups) = document["groups"].as_array_mut() else {
         return;
     };
@@ -153,8 +153,8 @@ pub fn add_groups(document: &mut Value, parts: &[Part]) {
 }
 
 /// An `APIGroup` with what others serve of it; `None` where nobody serves any.
-pub fn group(own: Option<Value>, name: &str, parts: &[Part]) -> Option<Value> {
-    let mut group = own.unwrap_or_default();
+pub fn group(local: Option<Value>, name: &str, parts: &[RemoteGroupVersion]) -> Option<Value> {
+    let mut group = local.unwrap_or_default();
     for part in parts.iter().filter(|part| part.group == name) {
         add_version(&mut group, part);
     }
@@ -167,7 +167,7 @@ pub fn group(own: Option<Value>, name: &str, parts: &[Part]) -> Option<Value> {
 }
 
 /// What another server's OpenAPI v2 document says of one group and version, with its types.
-pub fn piece(document: &Value, group: &str, version: &str) -> Value {
+pub fn extract_openapi(document: &Value, group: &str, version: &str) -> Value {
     let root = format!("/apis/{group}/{version}/");
     // Not the group's own page, which is described nowhere else either.
     let is_own = |path: &str| {
@@ -188,8 +188,8 @@ mod tests {
     use crate::discovery;
     use crate::kinds::Kinds;
 
-    fn part(group: &str, version: &str, resources: Value) -> Part {
-        Part {
+    fn part(group: &str, version: &str, resources: Value) -> RemoteGroupVersion {
+        RemoteGroupVersion {
             group: group.to_owned(),
             version: version.to_owned(),
             resources: Some(json!({"resources": resources})),
@@ -198,27 +198,27 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_of_discovery_say_the_same() {
+    fn legacy_and_aggregated_discovery_agree() {
         let kinds = Kinds::built_in();
         for (group, version) in kinds.groups() {
             if group.is_empty() {
                 continue;
             }
-            let told = discovery::resources(&kinds, group, version).unwrap();
-            let own = discovery::aggregated_apis(&kinds);
-            let mut joined = own.clone();
-            let part = part(group, version, told["resources"].clone());
-            add_aggregated(&mut joined, &[part]);
-            assert_eq!(joined, own, "{group}/{version}");
+            let resource_list = discovery::resources(&kinds, group, version).unwrap();
+            let local = discovery::aggregated_apis(&kinds);
+            let mut merged = local.clone();
+            let part = part(group, version, resource_list["resources"].clone());
+            add_aggregated(&mut merged, &[part]);
+            assert_eq!(merged, local, "{group}/{version}");
         }
     }
 
     #[test]
-    fn metrics_are_parts_of_what_others_serve() {
+    fn subresources_without_parent_are_merged() {
         let metric = json!([{"name": "pods/requests", "singularName": "", "namespaced": true,
             "kind": "MetricValueList", "verbs": ["get"]}]);
         let metrics = part("custom.metrics.k8s.io", "v1beta1", metric);
-        let silent = Part {
+        let silent = RemoteGroupVersion {
             resources: None,
             is_current: false,
             ..part("example.com", "v1", Value::Null)
@@ -248,10 +248,10 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_is_of_one_group() {
+    fn extracted_openapi_has_one_group_version() {
         let document = json!({"definitions": {"a": {}}, "paths": {
             "/apis/example.com/v1/tabs": {}, "/apis/example.com/v1beta1/tabs": {}, "/version": {}}});
-        let piece = piece(&document, "example.com", "v1");
+        let piece = extract_openapi(&document, "example.com", "v1");
         let wanted = json!({"paths": {"/apis/example.com/v1/tabs": {}}, "definitions": {"a": {}}});
         assert_eq!(piece, wanted);
     }

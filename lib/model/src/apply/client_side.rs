@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::set::FieldSet;
 use super::walk::{compare, field_set};
-use super::{Shape, ignore_server_fields, part, shape};
+use super::{Shape, ignore_server_fields, shape, writable_fields};
 use crate::kinds::Kind;
 use crate::meta;
 use crate::schema::{self, FieldValidation};
@@ -30,12 +30,12 @@ pub(super) fn last_applied(kind: &Kind, live: &Value) -> FieldSet {
     {
         return FieldSet::default();
     }
-    let last = part(kind, "", &last);
+    let last = writable_fields(kind, "", &last);
     let root = Some(Shape::Map(shape::root(kind)));
     let Ok(mut set) = field_set(&last, root) else {
         return FieldSet::default();
     };
-    let changed = compare(&last, &part(kind, "", live), root);
+    let changed = compare(&last, &writable_fields(kind, "", live), root);
     set.difference(&changed.modified);
     set.difference(&changed.removed);
     ignore_server_fields(&mut set);
@@ -43,7 +43,7 @@ pub(super) fn last_applied(kind: &Kind, live: &Value) -> FieldSet {
 }
 
 /// Writes what is applied into the annotation, where client-side apply has left one.
-pub(super) fn remember(object: &mut Value, applied: &Value) {
+pub(super) fn update_last_applied(object: &mut Value, applied: &Value) {
     if meta::annotation(object, LAST_APPLIED).is_none_or(str::is_empty) {
         return;
     }

@@ -10,7 +10,7 @@ use crate::status::abbreviated;
 
 /// Managers that only update are remembered up to this many, as in Kubernetes; the oldest are then
 /// merged into one, so that the list cannot grow with every new client name.
-pub const UPDATE_MANAGERS_MAX: usize = 10;
+pub const MAX_UPDATE_MANAGERS: usize = 10;
 
 /// The name under which the oldest update managers are merged.
 pub const ANCIENT_CHANGES: &str = "ancient-changes";
@@ -142,7 +142,7 @@ impl Managers {
             .iter()
             .filter(|(it, _)| it.operation == Operation::Update);
         let mut count = updaters.clone().count();
-        if count <= UPDATE_MANAGERS_MAX {
+        if count <= MAX_UPDATE_MANAGERS {
             return;
         }
         let mut by_age: Vec<(String, Manager)> = updaters
@@ -151,7 +151,7 @@ impl Managers {
             .collect();
         by_age.sort();
         for (_, oldest) in by_age {
-            if count <= UPDATE_MANAGERS_MAX {
+            if count <= MAX_UPDATE_MANAGERS {
                 return;
             }
             let Some(ownership) = self.0.remove(&oldest) else {

@@ -19,7 +19,7 @@ pub(super) struct FieldSet {
 
 /// Deepest nesting read from `managedFields`: deeper than any kind's fields, shallow enough that
 /// recursion is safe.
-const DEPTH_MAX: usize = 64;
+const MAX_DEPTH: usize = 64;
 
 pub(super) fn field_element(name: &str) -> String {
     ["f:", name].concat()
@@ -126,7 +126,7 @@ impl FieldSet {
 
     /// Reads FieldsV1; what it cannot understand it leaves out.
     pub fn from_json(fields: &Value) -> FieldSet {
-        FieldSet::read(fields, false, DEPTH_MAX)
+        FieldSet::read(fields, false, MAX_DEPTH)
     }
 
     fn read(fields: &Value, below_root: bool, depth: usize) -> FieldSet {

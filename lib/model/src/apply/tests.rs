@@ -45,7 +45,7 @@ fn fields(object: &Value, manager: &str) -> Value {
 }
 
 #[test]
-fn the_first_apply_records_what_it_sets() {
+fn first_apply_records_managed_fields() {
     let object = applied(kinds::DEPLOYMENT, None, &deployment(Some(3), "web:1"), "me");
     assert_eq!(
         object["metadata"]["managedFields"],
@@ -72,7 +72,7 @@ fn the_first_apply_records_what_it_sets() {
 }
 
 #[test]
-fn applying_the_same_again_changes_nothing() {
+fn apply_is_idempotent() {
     let config = deployment(Some(3), "web:1");
     let mut live = applied(kinds::DEPLOYMENT, None, &config, "me");
     // What the server adds: defaults and identity.
@@ -93,7 +93,7 @@ fn applying_the_same_again_changes_nothing() {
 }
 
 #[test]
-fn a_conflict_names_field_and_owner_in_kubernetes_words() {
+fn conflict_message_matches_kubernetes() {
     let mut live = deployment(Some(3), "web:1");
     track(
         kinds::DEPLOYMENT,
@@ -103,7 +103,7 @@ fn a_conflict_names_field_and_owner_in_kubernetes_words() {
         "",
         at(0),
     );
-    let refused = apply(
+    let error = apply(
         kinds::DEPLOYMENT,
         Some(&live),
         &deployment(Some(5), "web:1"),
@@ -112,17 +112,17 @@ fn a_conflict_names_field_and_owner_in_kubernetes_words() {
         at(1),
     )
     .unwrap_err();
-    assert_eq!(refused.code, 409);
+    assert_eq!(error.code, 409);
     assert_eq!(
-        refused.message,
+        error.message,
         "Apply failed with 1 conflict: conflict with \"kubectl-client-side-apply\" using apps/v1: .spec.replicas"
     );
     assert_eq!(
-        refused.details.unwrap()["causes"],
+        error.details.unwrap()["causes"],
         json!([{"reason": "FieldManagerConflict", "field": ".spec.replicas",
             "message": "conflict with \"kubectl-client-side-apply\" using apps/v1"}])
     );
-    let refused = apply(
+    let error = apply(
         kinds::DEPLOYMENT,
         Some(&live),
         &deployment(Some(5), "web:2"),
@@ -132,7 +132,7 @@ fn a_conflict_names_field_and_owner_in_kubernetes_words() {
     )
     .unwrap_err();
     assert_eq!(
-        refused.message,
+        error.message,
         "Apply failed with 2 conflicts: conflicts with \"kubectl-client-side-apply\" using apps/v1:\n\
          - .spec.replicas\n\
          - .spec.template.spec.containers[name=\"web\"].image"
@@ -167,7 +167,7 @@ fn client_side(config: &Value) -> Value {
 }
 
 #[test]
-fn kubectl_takes_over_what_it_applied_on_the_client_side() {
+fn kubectl_takes_over_client_side_applied_fields() {
     let live = client_side(&deployment(Some(3), "web:1"));
     let next = deployment(Some(5), "web:2");
     let other = apply(kinds::DEPLOYMENT, Some(&live), &next, "me", false, at(1));
@@ -183,22 +183,22 @@ fn kubectl_takes_over_what_it_applied_on_the_client_side() {
 }
 
 #[test]
-fn kubectl_does_not_take_over_what_others_changed_since() {
+fn kubectl_conflicts_with_later_changes() {
     let live = client_side(&deployment(Some(3), "web:1"));
     let mut scaled = live.clone();
     scaled["spec"]["replicas"] = 4.into();
     let kind = kinds::DEPLOYMENT;
     track(kind, Some(&live), &mut scaled, "scaler", "", at(1));
     let next = deployment(Some(5), "web:2");
-    let refusal = apply(kind, Some(&scaled), &next, "kubectl", false, at(2)).unwrap_err();
+    let error = apply(kind, Some(&scaled), &next, "kubectl", false, at(2)).unwrap_err();
     assert_eq!(
-        refusal.message,
+        error.message,
         "Apply failed with 1 conflict: conflict with \"scaler\" using apps/v1: .spec.replicas"
     );
 }
 
 #[test]
-fn equal_values_are_owned_together() {
+fn equal_values_share_ownership() {
     let mut live = deployment(Some(3), "web:1");
     track(
         kinds::DEPLOYMENT,
@@ -222,7 +222,7 @@ fn equal_values_are_owned_together() {
 }
 
 #[test]
-fn what_is_no_longer_applied_goes_when_nobody_else_owns_it() {
+fn omitted_field_is_pruned_unless_shared() {
     let live = applied(
         kinds::CONFIG_MAP,
         None,
@@ -264,7 +264,7 @@ fn what_is_no_longer_applied_goes_when_nobody_else_owns_it() {
 }
 
 #[test]
-fn a_container_goes_with_its_defaults() {
+fn omitted_container_is_pruned_with_its_defaults() {
     let mut config = deployment(None, "web:1");
     let containers = &mut config["spec"]["template"]["spec"]["containers"];
     containers
@@ -287,7 +287,7 @@ fn a_container_goes_with_its_defaults() {
 }
 
 #[test]
-fn leaving_replicas_to_an_autoscaler() {
+fn replicas_ownership_moves_to_autoscaler() {
     let live = applied(kinds::DEPLOYMENT, None, &deployment(Some(3), "web:1"), "me");
     let mut scaled = live.clone();
     scaled["spec"]["replicas"] = 7.into();
@@ -304,7 +304,7 @@ fn leaving_replicas_to_an_autoscaler() {
         fields(&scaled, "autoscaler"),
         json!({"f:spec": {"f:replicas": {}}})
     );
-    let refused = apply(
+    let error = apply(
         kinds::DEPLOYMENT,
         Some(&scaled),
         &deployment(Some(3), "web:1"),
@@ -314,7 +314,7 @@ fn leaving_replicas_to_an_autoscaler() {
     )
     .unwrap_err();
     assert_eq!(
-        refused.message,
+        error.message,
         "Apply failed with 1 conflict: conflict with \"autoscaler\" with subresource \"scale\" using apps/v1: .spec.replicas"
     );
     let left = applied(
@@ -327,7 +327,7 @@ fn leaving_replicas_to_an_autoscaler() {
 }
 
 #[test]
-fn updates_are_tracked_per_manager_and_unchanged_ones_leave_no_mark() {
+fn updates_are_tracked_per_manager_except_no_ops() {
     let mut live = config_map(json!({"a": "1", "b": "1"}));
     track(kinds::CONFIG_MAP, None, &mut live, "one", "", at(0));
     assert_eq!(
@@ -344,7 +344,7 @@ fn updates_are_tracked_per_manager_and_unchanged_ones_leave_no_mark() {
 }
 
 #[test]
-fn status_and_specification_are_tracked_apart() {
+fn status_and_spec_are_tracked_separately() {
     let mut live = deployment(Some(1), "web:1");
     track(kinds::DEPLOYMENT, None, &mut live, "kubectl", "", at(0));
     let mut new = live.clone();
@@ -372,7 +372,7 @@ fn status_and_specification_are_tracked_apart() {
 }
 
 #[test]
-fn items_of_others_keep_their_place() {
+fn list_items_of_other_managers_keep_their_position() {
     let mut config = deployment(None, "web:1");
     let live = applied(kinds::DEPLOYMENT, None, &config, "me");
     let mut injected = live.clone();
@@ -426,7 +426,7 @@ fn finalizers_are_a_set() {
 }
 
 #[test]
-fn atomic_fields_are_owned_whole() {
+fn atomic_fields_are_owned_as_a_unit() {
     let service = |selector: Value| {
         json!({"apiVersion": "v1", "kind": "Service",
             "metadata": {"name": "s", "namespace": "default"},
@@ -449,29 +449,29 @@ fn atomic_fields_are_owned_whole() {
 }
 
 #[test]
-fn malformed_configurations_are_refused() {
+fn malformed_configurations_are_rejected() {
     let mut config = deployment(None, "web:1");
     let containers = config["spec"]["template"]["spec"]["containers"]
         .as_array_mut()
         .unwrap();
     containers.push(json!({"name": "web"}));
-    let refused = apply(kinds::DEPLOYMENT, None, &config, "me", false, at(0)).unwrap_err();
-    assert_eq!(refused.code, 400);
+    let error = apply(kinds::DEPLOYMENT, None, &config, "me", false, at(0)).unwrap_err();
+    assert_eq!(error.code, 400);
     assert_eq!(
-        refused.message,
+        error.message,
         "failed to create typed patch object (default/web; apps/v1, Kind=Deployment): \
          .spec.template.spec.containers: duplicate entries for key [name=\"web\"]"
     );
     let mut config = config_map(json!({}));
     config["metadata"]["managedFields"] = json!([{"manager": "x"}]);
-    let refused = apply(kinds::CONFIG_MAP, None, &config, "me", false, at(0)).unwrap_err();
-    assert_eq!(refused.message, "metadata.managedFields must be nil");
+    let error = apply(kinds::CONFIG_MAP, None, &config, "me", false, at(0)).unwrap_err();
+    assert_eq!(error.message, "metadata.managedFields must be nil");
 }
 
 #[test]
 fn untracked_objects_belong_to_before_first_apply() {
     let live = config_map(json!({"a": "1"}));
-    let refused = apply(
+    let error = apply(
         kinds::CONFIG_MAP,
         Some(&live),
         &config_map(json!({"a": "2"})),
@@ -481,7 +481,7 @@ fn untracked_objects_belong_to_before_first_apply() {
     )
     .unwrap_err();
     assert_eq!(
-        refused.message,
+        error.message,
         "Apply failed with 1 conflict: conflict with \"before-first-apply\" using v1: .data.a"
     );
 }
@@ -503,7 +503,7 @@ fn update_managers_are_bounded() {
         live = next;
     }
     let entries = live["metadata"]["managedFields"].as_array().unwrap();
-    assert_eq!(entries.len(), UPDATE_MANAGERS_MAX);
+    assert_eq!(entries.len(), MAX_UPDATE_MANAGERS);
     let ancient = fields(&live, ANCIENT_CHANGES);
     assert!(ancient["f:data"].get("f:k00").is_some());
     assert_eq!(fields(&live, "m29"), json!({"f:data": {"f:k29": {}}}));
@@ -527,7 +527,7 @@ fn null_in_a_configuration_removes_the_field() {
 }
 
 #[test]
-fn field_sets_survive_their_json_form() {
+fn field_set_round_trips_through_json() {
     let object = applied(kinds::DEPLOYMENT, None, &deployment(Some(3), "web:1"), "me");
     let json = fields(&object, "me");
     assert_eq!(FieldSet::from_json(&json).to_json(), json);

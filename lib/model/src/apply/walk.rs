@@ -15,15 +15,15 @@ enum View<'a, 's> {
     /// Item by item; the index says where an element is.
     Items(&'a [Value], BTreeMap<String, usize>, Option<List<'s>>),
     /// As a whole.
-    Whole,
+    Atomic,
 }
 
 /// An item of a list that has keys lacks all of them, or two items have the same.
-pub(super) type Fault = String;
+pub(super) type ListKeyError = String;
 
-fn view<'a, 's>(value: &'a Value, shape: Option<Shape<'s>>) -> Result<View<'a, 's>, Fault> {
+fn view<'a, 's>(value: &'a Value, shape: Option<Shape<'s>>) -> Result<View<'a, 's>, ListKeyError> {
     Ok(match (value, shape) {
-        (_, Some(Shape::Atomic)) => View::Whole,
+        (_, Some(Shape::Atomic)) => View::Atomic,
         (Value::Object(map), Some(Shape::Map(fields))) => View::Fields(map, fields),
         (Value::Object(map), _) => View::Fields(map, Fields::Unknown),
         (Value::Array(items), Some(Shape::Items(list))) => {
@@ -42,11 +42,11 @@ fn view<'a, 's>(value: &'a Value, shape: Option<Shape<'s>>) -> Result<View<'a, '
                 .collect();
             View::Items(items, index, None)
         }
-        _ => View::Whole,
+        _ => View::Atomic,
     })
 }
 
-fn item_element(item: &Value, list: List<'_>) -> Result<String, Fault> {
+fn item_element(item: &Value, list: List<'_>) -> Result<String, ListKeyError> {
     let mut keys = Map::new();
     // The map sorts them, as `k:{…}` writes them.
     for key in list.keys() {
@@ -79,17 +79,17 @@ fn item_shape(list: Option<List<'_>>) -> Option<Shape<'_>> {
 }
 
 /// Returns the paths that an applied value sets. A fault's path is built as it is returned, so success builds none.
-pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<FieldSet, Fault> {
+pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<FieldSet, ListKeyError> {
     let mut set = FieldSet::default();
-    match view(value, shape).map_err(|fault| format!(": {fault}"))? {
-        View::Whole => set.member = true,
+    match view(value, shape).map_err(|error| format!(": {error}"))? {
+        View::Atomic => set.member = true,
         View::Fields(map, fields) => {
             for (name, value) in map {
                 let shape = shape::field(fields, name);
                 let mut child =
-                    field_set(value, shape).map_err(|fault| format!(".{name}{fault}"))?;
-                let hollow = value.is_null() || value.as_object().is_some_and(Map::is_empty);
-                if hollow || matches!(fields, Fields::Entries(_)) {
+                    field_set(value, shape).map_err(|error| format!(".{name}{error}"))?;
+                let is_empty = value.is_null() || value.as_object().is_some_and(Map::is_empty);
+                if is_empty || matches!(fields, Fields::Entries(_)) {
                     child.member = true;
                 }
                 set.insert(field_element(name), child);
@@ -108,7 +108,7 @@ pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<Field
             for (element, position) in index {
                 let mut child = match list {
                     Some(_) => field_set(&items[position], item_shape(list))
-                        .map_err(|fault| readable(&element) + &fault)?,
+                        .map_err(|error| readable(&element) + &error)?,
                     None => FieldSet::default(),
                 };
                 child.member = true;
@@ -120,42 +120,47 @@ pub(super) fn field_set(value: &Value, shape: Option<Shape<'_>>) -> Result<Field
 }
 
 /// Every path in a value that was added or removed as a whole.
-fn everything(value: &Value, shape: Option<Shape<'_>>) -> FieldSet {
+fn all_paths(value: &Value, shape: Option<Shape<'_>>) -> FieldSet {
     let mut set = FieldSet::leaf();
     match view(value, shape) {
         Ok(View::Fields(map, fields)) => {
             for (name, value) in map {
-                let child = everything(value, shape::field(fields, name));
+                let child = all_paths(value, shape::field(fields, name));
                 set.insert(field_element(name), child);
             }
         }
         Ok(View::Items(items, index, list)) => {
             for (element, position) in index {
                 let child = match list {
-                    Some(_) => everything(&items[position], item_shape(list)),
+                    Some(_) => all_paths(&items[position], item_shape(list)),
                     None => FieldSet::leaf(),
                 };
                 set.insert(element, child);
             }
         }
-        Ok(View::Whole) | Err(_) => {}
+        Ok(View::Atomic) | Err(_) => {}
     }
     set
 }
 
 /// Adds the paths of the lists and maps in an applied value that would replace what is there as a whole.
-pub(super) fn wholes(value: &Value, shape: Option<Shape<'_>>, path: &str, found: &mut Vec<String>) {
+pub(super) fn collect_atomic_paths(
+    value: &Value,
+    shape: Option<Shape<'_>>,
+    path: &str,
+    found: &mut Vec<String>,
+) {
     match view(value, shape) {
-        Ok(View::Whole) if value.is_object() || value.is_array() => found.push(path.to_owned()),
+        Ok(View::Atomic) if value.is_object() || value.is_array() => found.push(path.to_owned()),
         Ok(View::Fields(map, fields)) => {
             for (name, value) in map {
                 let shape = shape::field(fields, name);
-                wholes(value, shape, &format!("{path}.{name}"), found);
+                collect_atomic_paths(value, shape, &format!("{path}.{name}"), found);
             }
         }
         Ok(View::Items(items, _, Some(list))) => {
             for (index, item) in items.iter().enumerate() {
-                wholes(item, list.item(), &format!("{path}[{index}]"), found);
+                collect_atomic_paths(item, list.item(), &format!("{path}[{index}]"), found);
             }
         }
         _ => {}
@@ -191,8 +196,8 @@ pub(super) fn compare(old: &Value, new: &Value, shape: Option<Shape<'_>>) -> Com
     }
     // A list whose items cannot be told apart is compared as a whole.
     let views = (
-        view(old, shape).unwrap_or(View::Whole),
-        view(new, shape).unwrap_or(View::Whole),
+        view(old, shape).unwrap_or(View::Atomic),
+        view(new, shape).unwrap_or(View::Atomic),
     );
     match views {
         (View::Fields(old, fields), View::Fields(new, _)) => {
@@ -209,14 +214,14 @@ pub(super) fn compare(old: &Value, new: &Value, shape: Option<Shape<'_>>) -> Com
                     (Some(_), None) => {}
                     (None, _) => comparison
                         .removed
-                        .insert(element.clone(), everything(&old[*before], shape)),
+                        .insert(element.clone(), all_paths(&old[*before], shape)),
                 }
             }
             for (element, after) in &new_index {
                 if !old_index.contains_key(element) {
                     comparison
                         .added
-                        .insert(element.clone(), everything(&new[*after], shape));
+                        .insert(element.clone(), all_paths(&new[*after], shape));
                 }
             }
         }
@@ -230,10 +235,10 @@ pub(super) fn compare_fields(
     old: &Map<String, Value>,
     new: &Map<String, Value>,
     fields: Fields<'_>,
-    counts: impl Fn(&str) -> bool,
+    include: impl Fn(&str) -> bool,
 ) -> Comparison {
     let mut comparison = Comparison::default();
-    for (name, before) in old.iter().filter(|(name, _)| counts(name)) {
+    for (name, before) in old.iter().filter(|(name, _)| include(name)) {
         let shape = shape::field(fields, name);
         match new.get(name) {
             Some(after) => {
@@ -242,15 +247,15 @@ pub(super) fn compare_fields(
             }
             None => comparison
                 .removed
-                .insert(field_element(name), everything(before, shape)),
+                .insert(field_element(name), all_paths(before, shape)),
         }
     }
-    for (name, after) in new.iter().filter(|(name, _)| counts(name)) {
+    for (name, after) in new.iter().filter(|(name, _)| include(name)) {
         if !old.contains_key(name) {
             let shape = shape::field(fields, name);
             comparison
                 .added
-                .insert(field_element(name), everything(after, shape));
+                .insert(field_element(name), all_paths(after, shape));
         }
     }
     comparison
@@ -277,21 +282,24 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
             Value::Object(merged)
         }
         Ok(View::Items(applied, named, list)) => {
-            let (live, places) = match view(live, shape) {
-                Ok(View::Items(live, places, _)) => (live, places),
+            let (live, positions) = match view(live, shape) {
+                Ok(View::Items(live, positions, _)) => (live, positions),
                 _ => Default::default(),
             };
             let mut order: Vec<(usize, Option<usize>)> = named
                 .iter()
-                .map(|(element, at)| (*at, places.get(element).copied()))
+                .map(|(element, at)| (*at, positions.get(element).copied()))
                 .collect();
             order.sort_unstable();
-            let mut shared = order.iter().filter_map(|(_, place)| *place).peekable();
+            let mut shared = order
+                .iter()
+                .filter_map(|(_, position)| *position)
+                .peekable();
             let is_foreign = |item: &&Value| !named.contains_key(&element(item, list));
             let mut merged = Vec::with_capacity(live.len() + applied.len());
             let mut passed = 0;
             // The applied order. Others' items come as early as they can without overtaking one that both lists have.
-            for (at, place) in &order {
+            for (at, position) in &order {
                 let until = shared
                     .peek()
                     .copied()
@@ -299,15 +307,15 @@ pub(super) fn merge(live: &Value, applied: &Value, shape: Option<Shape<'_>>) -> 
                     .unwrap_or(live.len());
                 merged.extend(live[passed..until].iter().filter(is_foreign).cloned());
                 passed = until;
-                let before = place
+                let before = position
                     .and_then(|_| shared.next())
-                    .map_or(&Value::Null, |place| &live[place]);
+                    .map_or(&Value::Null, |position| &live[position]);
                 merged.push(merge(before, &applied[*at], item_shape(list)));
             }
             merged.extend(live[passed..].iter().filter(is_foreign).cloned());
             Value::Array(merged)
         }
-        Ok(View::Whole) | Err(_) => applied.clone(),
+        Ok(View::Atomic) | Err(_) => applied.clone(),
     }
 }
 
@@ -320,17 +328,17 @@ pub(super) fn prune(
 ) {
     let managed_child = |element: &str| managed.and_then(|set| set.children.get(element));
     // What has to be known of the value, without holding on to it.
-    enum Seen<'a> {
+    enum Layout<'a> {
         Fields(Fields<'a>),
         Items(BTreeMap<String, usize>, Option<List<'a>>),
     }
     let seen = match view(value, shape) {
-        Ok(View::Fields(_, fields)) => Seen::Fields(fields),
-        Ok(View::Items(_, index, list)) => Seen::Items(index, list),
-        Ok(View::Whole) | Err(_) => return,
+        Ok(View::Fields(_, fields)) => Layout::Fields(fields),
+        Ok(View::Items(_, index, list)) => Layout::Items(index, list),
+        Ok(View::Atomic) | Err(_) => return,
     };
     match seen {
-        Seen::Fields(fields) => {
+        Layout::Fields(fields) => {
             let Value::Object(map) = value else { return };
             for (element, last) in &last.children {
                 let Some(name) = element.strip_prefix("f:") else {
@@ -349,16 +357,16 @@ pub(super) fn prune(
                 }
             }
         }
-        Seen::Items(index, list) => {
+        Layout::Items(index, list) => {
             let Value::Array(items) = value else { return };
-            let mut gone = BTreeSet::new();
+            let mut removed = BTreeSet::new();
             for (element, last) in &last.children {
                 let Some(&position) = index.get(element) else {
                     continue;
                 };
                 match managed_child(element) {
                     None if last.member => {
-                        gone.insert(position);
+                        removed.insert(position);
                     }
                     managed => prune(&mut items[position], last, managed, item_shape(list)),
                 }
@@ -366,7 +374,7 @@ pub(super) fn prune(
             let mut position = 0;
             items.retain(|_| {
                 position += 1;
-                !gone.contains(&(position - 1))
+                !removed.contains(&(position - 1))
             });
         }
     }

@@ -36,8 +36,8 @@ impl<'a> Fields<'a> {
         }
     }
 
-    fn wrong(&mut self, field: &str, value: Value, must: &str) {
-        let error = FieldError::type_invalid(self.path(field), value, must);
+    fn type_error(&mut self, field: &str, value: Value, detail: &str) {
+        let error = FieldError::type_invalid(self.path(field), value, detail);
         self.errors.push(error);
     }
 
@@ -46,29 +46,29 @@ impl<'a> Fields<'a> {
             None | Some(Value::Null) => Vec::new(),
             Some(Value::Array(list)) => list,
             Some(other) => {
-                self.wrong(field, other, "must be a list");
+                self.type_error(field, other, "must be a list");
                 Vec::new()
             }
         }
     }
 
-    fn texts(&mut self, field: &str) -> Vec<String> {
+    fn strings(&mut self, field: &str) -> Vec<String> {
         let mut texts = Vec::new();
         for (at, value) in self.list(field).into_iter().enumerate() {
             match value {
                 Value::String(text) => texts.push(text),
-                other => self.wrong(&format!("{field}[{at}]"), other, "must be a string"),
+                other => self.type_error(&format!("{field}[{at}]"), other, "must be a string"),
             }
         }
         texts
     }
 
-    fn text(&mut self, field: &str) -> String {
+    fn string(&mut self, field: &str) -> String {
         match self.map.remove(field) {
             None | Some(Value::Null) => String::new(),
             Some(Value::String(text)) => text,
             Some(other) => {
-                self.wrong(field, other, "must be a string");
+                self.type_error(field, other, "must be a string");
                 String::new()
             }
         }
@@ -79,7 +79,7 @@ impl<'a> Fields<'a> {
             Value::Null => None,
             Value::Bool(flag) => Some(flag),
             other => {
-                self.wrong(field, other, "must be true or false");
+                self.type_error(field, other, "must be true or false");
                 None
             }
         }
@@ -87,14 +87,14 @@ impl<'a> Fields<'a> {
 
     fn stages(&mut self, field: &str) -> Vec<Stage> {
         let mut stages = Vec::new();
-        for (at, text) in self.texts(field).into_iter().enumerate() {
+        for (at, text) in self.strings(field).into_iter().enumerate() {
             match STAGES.into_iter().find(|stage| stage.name() == text) {
                 Some(stage) => stages.push(stage),
                 None => {
                     let allowed = STAGES.map(Stage::name).join(",");
                     let path = self.path(&format!("{field}[{at}]"));
-                    let why = format!("allowed stages are {allowed}");
-                    self.errors.push(FieldError::invalid(path, text, why));
+                    let detail = format!("allowed stages are {allowed}");
+                    self.errors.push(FieldError::invalid(path, text, detail));
                 }
             }
         }
@@ -102,7 +102,7 @@ impl<'a> Fields<'a> {
     }
 
     /// What nobody has asked for is unknown.
-    fn end(self) {
+    fn finish(self) {
         let Fields { map, path, errors } = self;
         for field in map.into_iter().map(|(field, _)| field) {
             let whole = match path.as_str() {
@@ -115,7 +115,7 @@ impl<'a> Fields<'a> {
 }
 
 pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
-    let unreadable = |why: String| vec![FieldError::invalid("policy", Value::Null, why)];
+    let unreadable = |detail: String| vec![FieldError::invalid("policy", Value::Null, detail)];
     let (value, duplicates) =
         schema::parse_yaml(text.as_bytes()).map_err(|status| unreadable(status.message))?;
     if !duplicates.is_empty() {
@@ -124,7 +124,7 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
     let mut errors = Vec::new();
     let mut fields = Fields::of(value, String::new(), &mut errors);
     for (field, supported) in [("apiVersion", API_VERSION), ("kind", "Policy")] {
-        let own = fields.text(field);
+        let own = fields.string(field);
         if own != supported {
             let error = FieldError::not_supported(field, own, &[supported]);
             fields.errors.push(error);
@@ -142,7 +142,7 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
         omit_stages: fields.stages("omitStages"),
         omit_managed_fields: fields.flag("omitManagedFields").unwrap_or_default(),
     };
-    fields.end();
+    fields.finish();
     for (at, value) in rules.into_iter().enumerate() {
         let fields = Fields::of(value, format!("rules[{at}]"), &mut errors);
         policy.rules.push(rule(fields));
@@ -156,31 +156,31 @@ pub fn policy(text: &str) -> Result<Policy, Vec<FieldError>> {
 fn rule(mut fields: Fields<'_>) -> Rule {
     let rule = Rule {
         level: level(&mut fields),
-        users: fields.texts("users"),
-        groups: fields.texts("userGroups"),
-        verbs: fields.texts("verbs"),
+        users: fields.strings("users"),
+        groups: fields.strings("userGroups"),
+        verbs: fields.strings("verbs"),
         resources: resources(&mut fields),
-        namespaces: fields.texts("namespaces"),
-        paths: fields.texts("nonResourceURLs"),
+        namespaces: fields.strings("namespaces"),
+        paths: fields.strings("nonResourceURLs"),
         omit_stages: fields.stages("omitStages"),
         omit_managed_fields: fields.flag("omitManagedFields"),
     };
     for (at, path) in rule.paths.iter().enumerate() {
-        let mut wrong = |why: &str| {
+        let mut reject = |detail: &str| {
             let field = fields.path(&format!("nonResourceURLs[{at}]"));
-            let error = FieldError::invalid(field, path.as_str(), why);
+            let error = FieldError::invalid(field, path.as_str(), detail);
             fields.errors.push(error);
         };
         if path == "*" {
             continue;
         }
         if !path.starts_with('/') {
-            wrong("non-resource URL rules must begin with a '/' character");
+            reject("non-resource URL rules must begin with a '/' character");
         }
         if path.trim_end_matches('*').len() + 1 < path.len()
             || path.trim_end_matches('*').contains('*')
         {
-            wrong("non-resource URL wildcards '*' must be the final character of the rule");
+            reject("non-resource URL wildcards '*' must be the final character of the rule");
         }
     }
     if !(rule.paths.is_empty() || rule.resources.is_empty() && rule.namespaces.is_empty()) {
@@ -191,12 +191,12 @@ fn rule(mut fields: Fields<'_>) -> Rule {
         );
         fields.errors.push(error);
     }
-    fields.end();
+    fields.finish();
     rule
 }
 
 fn level(fields: &mut Fields<'_>) -> Level {
-    let own = fields.text("level");
+    let own = fields.string("level");
     if let Some(level) = LEVELS.into_iter().find(|level| level.name() == own) {
         return level;
     }
@@ -215,15 +215,15 @@ fn resources(fields: &mut Fields<'_>) -> Vec<Resources> {
         let path = fields.path(&format!("resources[{at}]"));
         let mut own = Fields::of(value, path, fields.errors);
         let resources = Resources {
-            group: own.text("group"),
-            resources: own.texts("resources"),
-            names: own.texts("resourceNames"),
+            group: own.string("group"),
+            resources: own.strings("resources"),
+            names: own.strings("resourceNames"),
         };
         if !resources.group.is_empty() {
-            let faults = subdomain(&resources.group);
-            if !faults.is_empty() {
+            let problems = subdomain(&resources.group);
+            if !problems.is_empty() {
                 let (path, group) = (own.path("group"), resources.group.as_str());
-                let error = FieldError::invalid(path, group, faults.join(","));
+                let error = FieldError::invalid(path, group, problems.join(","));
                 own.errors.push(error);
             }
         }
@@ -235,7 +235,7 @@ fn resources(fields: &mut Fields<'_>) -> Vec<Resources> {
             );
             own.errors.push(error);
         }
-        own.end();
+        own.finish();
         all.push(resources);
     }
     all
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wrong_is_named_by_field() {
+    fn errors_name_the_invalid_field() {
         let head = "apiVersion: audit.k8s.io/v1\nkind: Policy\n";
         for (text, expected) in [
             ("rules: []", "rules: Required value"),
@@ -290,13 +290,13 @@ mod tests {
             ),
         ] {
             let errors = policy(&format!("{head}{text}")).unwrap_err();
-            let said: Vec<String> = errors.iter().map(ToString::to_string).collect();
-            assert!(said[0].starts_with(expected), "{text}: {said:?}");
+            let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
+            assert!(messages[0].starts_with(expected), "{text}: {messages:?}");
         }
     }
 
     #[test]
-    fn other_files_are_no_policies() {
+    fn non_policy_files_are_rejected() {
         for text in ["", "a: [", "[]", "kind: Policy\nrules: [{level: None}]"] {
             assert!(policy(text).is_err(), "{text:?}");
         }

@@ -1,27 +1,27 @@
 //! From what a token claims to a user.
 
 use serde_json::{Map, Value, json};
-use trireme_cel::{self as cel, Fault, Meter, Program};
+use trireme_cel::{self as cel, EvalError, Meter, Program};
 
-use super::check::USER;
+use super::validate::USER;
 use super::{Issuer, Rule, Source, User};
 
 /// Most that one expression may cost, as Kubernetes counts.
-const COST_MAX: u64 = 1_000_000;
+const MAX_COST: u64 = 1_000_000;
 
 fn evaluate<'a>(
     program: &'a Program,
     variable: &'a str,
     value: cel::Value<'a>,
 ) -> Result<cel::Value<'a>, String> {
-    let result = program.evaluate(vec![(variable, value)], &Meter::new(COST_MAX));
-    result.map_err(|fault| match fault {
-        Fault::Error(why) => why,
-        Fault::Costly => "the expression costs too much".to_owned(),
+    let result = program.evaluate(vec![(variable, value)], &Meter::new(MAX_COST));
+    result.map_err(|error| match error {
+        EvalError::Error(message) => message,
+        EvalError::CostLimitExceeded => "the expression costs too much".to_owned(),
     })
 }
 
-fn held(rules: &[Rule], variable: &str, value: &cel::Value<'_>) -> Result<(), String> {
+fn check_rules(rules: &[Rule], variable: &str, value: &cel::Value<'_>) -> Result<(), String> {
     for rule in rules {
         match evaluate(&rule.program, variable, value.clone())? {
             cel::Value::Bool(true) => {}
@@ -32,7 +32,7 @@ fn held(rules: &[Rule], variable: &str, value: &cel::Value<'_>) -> Result<(), St
 }
 
 /// A claim that must be a text.
-fn text<'a>(claims: &'a Value, name: &str) -> Result<&'a str, String> {
+fn string_claim<'a>(claims: &'a Value, name: &str) -> Result<&'a str, String> {
     match claims.get(name) {
         Some(Value::String(text)) => Ok(text),
         Some(_) => Err(format!("claim {name:?} is no text")),
@@ -55,29 +55,29 @@ impl Issuer {
     }
 
     fn map_claims(&self, claims: &Value) -> Result<User, String> {
-        let given = cel::Value::given(claims);
-        for (claim, wanted) in &self.required {
-            if text(claims, claim)? != wanted {
+        let claims_value = cel::Value::from_untyped_json(claims);
+        for (claim, expected) in &self.required_claims {
+            if string_claim(claims, claim)? != expected {
                 return Err(format!(
                     "claim {claim:?} has another value than is required"
                 ));
             }
         }
-        held(&self.claims, "claims", &given)?;
-        let one = |source: &Source| -> Result<String, String> {
+        check_rules(&self.claim_rules, "claims", &claims_value)?;
+        let single = |source: &Source| -> Result<String, String> {
             match source {
-                Source::Nowhere => Ok(String::new()),
-                Source::Claim { name, prefix } => Ok(prefix.clone() + text(claims, name)?),
+                Source::Unset => Ok(String::new()),
+                Source::Claim { name, prefix } => Ok(prefix.clone() + string_claim(claims, name)?),
                 Source::Expression(program) => {
-                    let value = evaluate(program, "claims", given.clone())?;
+                    let value = evaluate(program, "claims", claims_value.clone())?;
                     let text = value.as_text().map(str::to_owned);
                     text.ok_or_else(|| "the expression must return a string".to_owned())
                 }
             }
         };
-        let several = |program: &Program| -> Result<Vec<String>, String> {
-            let value = evaluate(program, "claims", given.clone())?;
-            let texts = value.texts().map(|mut texts| {
+        let map_strings = |program: &Program| -> Result<Vec<String>, String> {
+            let value = evaluate(program, "claims", claims_value.clone())?;
+            let texts = value.to_strings().map(|mut texts| {
                 texts.retain(|text| !text.is_empty());
                 texts
             });
@@ -90,26 +90,27 @@ impl Issuer {
         {
             return Err("email not verified".to_owned());
         }
-        let name = one(&self.username).map_err(|why| format!("username: {why}"))?;
+        let name = single(&self.username).map_err(|message| format!("username: {message}"))?;
         if name.is_empty() {
             return Err("username: it is empty".to_owned());
         }
         let groups = match &self.groups {
-            Source::Nowhere => Ok(Vec::new()),
+            Source::Unset => Ok(Vec::new()),
             Source::Claim { name, prefix } => groups(claims.get(name), prefix),
-            Source::Expression(program) => several(program),
+            Source::Expression(program) => map_strings(program),
         };
         let mut extra = Vec::new();
         for (key, program) in &self.extra {
-            let values = several(program).map_err(|why| format!("extra {key:?}: {why}"))?;
+            let values =
+                map_strings(program).map_err(|message| format!("extra {key:?}: {message}"))?;
             if !values.is_empty() {
                 extra.push((key.clone(), values));
             }
         }
         let user = User {
             name,
-            uid: one(&self.uid).map_err(|why| format!("uid: {why}"))?,
-            groups: groups.map_err(|why| format!("groups: {why}"))?,
+            uid: single(&self.uid).map_err(|message| format!("uid: {message}"))?,
+            groups: groups.map_err(|message| format!("groups: {message}"))?,
             extra,
         };
         self.check(&user)?;
@@ -117,19 +118,19 @@ impl Issuer {
     }
 
     fn check(&self, user: &User) -> Result<(), String> {
-        if self.users.is_empty() {
+        if self.user_rules.is_empty() {
             return Ok(());
         }
         let extra = user.extra.iter();
         let extra: Map<String, Value> = extra
             .map(|(key, values)| (key.clone(), json!(values)))
             .collect();
-        let shown = json!({
+        let user_info = json!({
             "username": user.name, "uid": user.uid, "groups": user.groups, "extra": extra,
         });
-        let value = cel::Value::read(&shown, &USER);
+        let value = cel::Value::from_json(&user_info, &USER);
         let value = value.map_err(|_| "the user cannot be looked at".to_owned())?;
-        held(&self.users, "user", &value)
+        check_rules(&self.user_rules, "user", &value)
     }
 }
 
@@ -138,7 +139,7 @@ fn groups(claim: Option<&Value>, prefix: &str) -> Result<Vec<String>, String> {
     let all = match claim {
         None => return Ok(Vec::new()),
         Some(Value::Array(all)) => all.as_slice(),
-        Some(one) => std::slice::from_ref(one),
+        Some(single) => std::slice::from_ref(single),
     };
     let texts = all.iter().map(|group| match group.as_str() {
         Some(group) => Ok(format!("{prefix}{group}")),

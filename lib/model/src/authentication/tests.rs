@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-const OWN: &str = "https://kubernetes.default.svc.cluster.local";
+const CLUSTER_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 const PLAIN: &str = r#"
 apiVersion: apiserver.config.k8s.io/v1
@@ -18,7 +18,7 @@ jwt:
     groups: {claim: roles, prefix: ""}
 "#;
 
-const CLEVER: &str = r#"
+const WITH_EXPRESSIONS: &str = r#"
 apiVersion: apiserver.config.k8s.io/v1beta1
 kind: AuthenticationConfiguration
 jwt:
@@ -47,22 +47,22 @@ anonymous:
 "#;
 
 fn read(text: &str) -> Configuration {
-    Configuration::parse(text, OWN).unwrap_or_else(|errors| panic!("{errors:?}"))
+    Configuration::parse(text, CLUSTER_ISSUER).unwrap_or_else(|errors| panic!("{errors:?}"))
 }
 
-fn faults(text: &str) -> String {
-    match Configuration::parse(text, OWN) {
+fn validation_errors(text: &str) -> String {
+    match Configuration::parse(text, CLUSTER_ISSUER) {
         Ok(_) => panic!("nothing is wrong with {text}"),
         Err(invalid) => invalid.errors.join("\n"),
     }
 }
 
 #[test]
-fn claims_name_a_user_and_his_groups() {
+fn claims_map_to_user_and_groups() {
     let configuration = read(PLAIN);
     let issuer = &configuration.issuers[0];
-    let place = "https://login.example.com/.well-known/openid-configuration";
-    assert_eq!(issuer.discovery_url, place);
+    let url = "https://login.example.com/.well-known/openid-configuration";
+    assert_eq!(issuer.discovery_url, url);
     let user = |claims: Value| issuer.user(&claims).map_err(|error| error.to_string());
     let eve = user(json!({"sub": "eve", "roles": ["a", "b"]})).unwrap();
     assert_eq!(eve.name, "login:eve");
@@ -77,12 +77,12 @@ fn claims_name_a_user_and_his_groups() {
     ] {
         assert!(user(wrong.clone()).is_err(), "{wrong}");
     }
-    assert!(configuration.anonymous.may_ask("/version"));
+    assert!(configuration.anonymous.allows("/version"));
 }
 
 #[test]
-fn expressions_say_who_somebody_is() {
-    let configuration = read(CLEVER);
+fn expressions_map_and_validate_users() {
+    let configuration = read(WITH_EXPRESSIONS);
     let issuer = &configuration.issuers[0];
     assert_eq!(issuer.discovery_url, "https://inside.example.com/about");
     let claims =
@@ -95,25 +95,25 @@ fn expressions_say_who_somebody_is() {
         extra: vec![("example.com/tenant".to_owned(), vec!["red".to_owned()])],
     };
     assert_eq!(eve, expected);
-    let refused = |field: &str, value: Value| {
+    let rejection = |field: &str, value: Value| {
         let mut claims = claims.clone();
         claims[field] = value;
         issuer.user(&claims).unwrap_err().to_string()
     };
-    assert!(refused("tenant", json!("blue")).contains("tenant"));
-    assert_eq!(refused("exp", json!(90_000)), "tokens may last a day");
+    assert!(rejection("tenant", json!("blue")).contains("tenant"));
+    assert_eq!(rejection("exp", json!(90_000)), "tokens may last a day");
     assert_eq!(
-        refused("name", json!("system:admin")),
+        rejection("name", json!("system:admin")),
         "that name is the cluster's"
     );
-    let masters = refused("roles", json!("system:masters"));
+    let masters = rejection("roles", json!("system:masters"));
     assert!(masters.contains("user.groups.all"), "{masters}");
-    assert!(!configuration.anonymous.may_ask("/version"));
-    assert!(configuration.anonymous.may_ask("/readyz"));
+    assert!(!configuration.anonymous.allows("/version"));
+    assert!(configuration.anonymous.allows("/readyz"));
 }
 
 #[test]
-fn an_address_counts_when_it_was_verified() {
+fn email_must_be_verified() {
     let by_email = PLAIN.replace("claim: sub", "claim: email");
     let configuration = read(&by_email);
     let user = |claims: Value| {
@@ -126,14 +126,14 @@ fn an_address_counts_when_it_was_verified() {
     assert!(user(json!({"email": "eve@example.com", "email_verified": false})).is_err());
     let mapping = "{claim: sub, prefix: \"login:\"}";
     let unverified = PLAIN.replace(mapping, "{expression: claims.email}");
-    assert!(faults(&unverified).contains("claims.email_verified must be used"));
+    assert!(validation_errors(&unverified).contains("claims.email_verified must be used"));
     let verified = "{expression: 'claims.?email_verified.orValue(true) ? claims.email : \"\"'}";
     read(&PLAIN.replace(mapping, verified));
 }
 
 #[test]
-fn a_file_is_refused_by_field() {
-    for (old, new, fault) in [
+fn invalid_configuration_is_rejected_by_field() {
+    for (old, new, expected) in [
         (
             "config.k8s.io/v1",
             "config.k8s.io/v9",
@@ -149,7 +149,11 @@ fn a_file_is_refused_by_field() {
             "url: ''",
             "jwt[0].issuer.url: Required value",
         ),
-        ("https://login.example.com", OWN, "disallowed issuers"),
+        (
+            "https://login.example.com",
+            CLUSTER_ISSUER,
+            "disallowed issuers",
+        ),
         ("[cluster]", "[]", "jwt[0].issuer.audiences: Required value"),
         (
             "[cluster]",
@@ -180,15 +184,15 @@ fn a_file_is_refused_by_field() {
     ] {
         let text = PLAIN.replacen(old, new, 1);
         assert_ne!(text, PLAIN, "{old}");
-        let found = faults(&text);
-        assert!(found.contains(fault), "{fault:?} is not in {found:?}");
+        let found = validation_errors(&text);
+        assert!(found.contains(expected), "{expected:?} is not in {found:?}");
     }
     let rule = "  userValidationRules: [{expression: user.username}]\n";
-    let found = faults(&(PLAIN.to_owned() + rule));
+    let found = validation_errors(&(PLAIN.to_owned() + rule));
     assert!(found.contains("must evaluate to bool"), "{found}");
     let disabled = "anonymous: {enabled: false, conditions: [{path: /x}]}\n";
-    let found = faults(&(PLAIN.to_owned() + disabled));
+    let found = validation_errors(&(PLAIN.to_owned() + disabled));
     assert!(found.contains("anonymous.conditions"), "{found}");
     let closed = read(&(PLAIN.to_owned() + "anonymous: {enabled: false}\n"));
-    assert!(!closed.anonymous.may_ask("/readyz"));
+    assert!(!closed.anonymous.allows("/readyz"));
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use trireme_cel::{Field, Form, Merge, Program, Shape, Type};
+use trireme_cel::{Field, ListSemantics, Program, Shape, ShapeKind, Type};
 
 use super::file::{ClaimRule, Extra, File, Jwt, Mapping, UserRule};
 use super::{Anonymous, Configuration, Issuer, Rule, Source, VERSIONS};
@@ -14,18 +14,18 @@ use crate::status::FieldError;
 use crate::validate::{is_bundle, name};
 
 /// Most issuers of a file.
-const ISSUERS_MAX: usize = 64;
-const BOTH: &str = "claim and expression can't both be set";
+const MAX_ISSUERS: usize = 64;
+const BOTH_SET_MESSAGE: &str = "claim and expression can't both be set";
 
 /// What expressions know of a user.
 pub(super) static USER: LazyLock<Arc<Shape>> = LazyLock::new(|| {
-    let text = || Shape::of(Form::Text);
-    let texts = || Shape::of(Form::List(Arc::new(text()), Merge::Whole));
+    let text = || Shape::of(ShapeKind::String);
+    let texts = || Shape::of(ShapeKind::List(Arc::new(text()), ListSemantics::Atomic));
     let fields = [
         ("username", text()),
         ("uid", text()),
         ("groups", texts()),
-        ("extra", Shape::of(Form::Map(Arc::new(texts())))),
+        ("extra", Shape::of(ShapeKind::Map(Arc::new(texts())))),
     ];
     let fields = fields.map(|(name, shape)| {
         let field = Field {
@@ -34,10 +34,14 @@ pub(super) static USER: LazyLock<Arc<Shape>> = LazyLock::new(|| {
         };
         (name.to_owned(), field)
     });
-    Arc::new(Shape::of(Form::Object(BTreeMap::from(fields))))
+    Arc::new(Shape::of(ShapeKind::Object(BTreeMap::from(fields))))
 });
 
-pub(super) fn configuration(file: File, own: &str, errors: &mut Errors) -> Configuration {
+pub(super) fn configuration(
+    file: File,
+    cluster_issuer: &str,
+    errors: &mut Errors,
+) -> Configuration {
     if !VERSIONS.contains(&file.api_version.as_str()) {
         let given = file.api_version.as_str();
         errors.push(FieldError::not_supported("apiVersion", given, &VERSIONS));
@@ -50,8 +54,8 @@ pub(super) fn configuration(file: File, own: &str, errors: &mut Errors) -> Confi
             &wanted,
         ));
     }
-    if file.jwt.len() > ISSUERS_MAX {
-        errors.push(FieldError::too_many("jwt", file.jwt.len(), ISSUERS_MAX));
+    if file.jwt.len() > MAX_ISSUERS {
+        errors.push(FieldError::too_many("jwt", file.jwt.len(), MAX_ISSUERS));
         return Configuration::default();
     }
     let anonymous = match file.anonymous {
@@ -68,28 +72,28 @@ pub(super) fn configuration(file: File, own: &str, errors: &mut Errors) -> Confi
             }
             match anonymous.enabled && paths.is_empty() {
                 true => Anonymous::Everywhere,
-                false => Anonymous::At(paths),
+                false => Anonymous::Paths(paths),
             }
         }
     };
-    let (mut urls, mut places) = (BTreeSet::new(), BTreeSet::new());
+    let (mut urls, mut discovery_urls) = (BTreeSet::new(), BTreeSet::new());
     let mut issuers = Vec::new();
     for (index, jwt) in file.jwt.into_iter().enumerate() {
         let path = format!("jwt[{index}]");
-        let (url, place) = (jwt.issuer.url.clone(), jwt.issuer.discovery_url.clone());
-        issuers.push(issuer(jwt, own, &path, errors));
+        let (url, discovery_url) = (jwt.issuer.url.clone(), jwt.issuer.discovery_url.clone());
+        issuers.push(issuer(jwt, cluster_issuer, &path, errors));
         if !urls.insert(url.clone()) {
             errors.push(FieldError::duplicate(format!("{path}.issuer.url"), url));
         }
-        if !place.is_empty() && !places.insert(place.clone()) {
+        if !discovery_url.is_empty() && !discovery_urls.insert(discovery_url.clone()) {
             let path = format!("{path}.issuer.discoveryURL");
-            errors.push(FieldError::duplicate(path, place));
+            errors.push(FieldError::duplicate(path, discovery_url));
         }
     }
     Configuration { issuers, anonymous }
 }
 
-fn issuer(jwt: Jwt, own: &str, path: &str, errors: &mut Errors) -> Issuer {
+fn issuer(jwt: Jwt, cluster_issuer: &str, path: &str, errors: &mut Errors) -> Issuer {
     let Jwt {
         issuer,
         claim_validation_rules,
@@ -99,23 +103,24 @@ fn issuer(jwt: Jwt, own: &str, path: &str, errors: &mut Errors) -> Issuer {
     let at = |field: &str| format!("{path}.issuer.{field}");
     match issuer.url.as_str() {
         "" => errors.push(FieldError::required(at("url"), "")),
-        url if url == own => {
-            let detail = format!("URL must not overlap with disallowed issuers: [{own}]");
+        url if url == cluster_issuer => {
+            let detail =
+                format!("URL must not overlap with disallowed issuers: [{cluster_issuer}]");
             errors.push(FieldError::invalid(at("url"), url, detail));
         }
-        url => address(url, &at("url"), errors),
+        url => validate_https_url(url, &at("url"), errors),
     }
     let discovery_url = match issuer.discovery_url.as_str() {
         "" => {
-            let home = issuer.url.trim_end_matches('/');
-            format!("{home}/.well-known/openid-configuration")
+            let base = issuer.url.trim_end_matches('/');
+            format!("{base}/.well-known/openid-configuration")
         }
         url => {
             if url.trim_end_matches('/') == issuer.url.trim_end_matches('/') {
                 let detail = "discoveryURL must be different from URL";
                 errors.push(FieldError::invalid(at("discoveryURL"), url, detail));
             }
-            address(url, &at("discoveryURL"), errors);
+            validate_https_url(url, &at("discoveryURL"), errors);
             url.to_owned()
         }
     };
@@ -125,8 +130,8 @@ fn issuer(jwt: Jwt, own: &str, path: &str, errors: &mut Errors) -> Issuer {
         path,
         errors,
     );
-    let authority = issuer.certificate_authority;
-    if !authority.is_empty() && !is_bundle(&STANDARD.encode(&authority)) {
+    let ca_bundle = issuer.certificate_authority;
+    if !ca_bundle.is_empty() && !is_bundle(&STANDARD.encode(&ca_bundle)) {
         let detail = "data does not contain any valid RSA or ECDSA certificates";
         let path = at("certificateAuthority");
         errors.push(FieldError::invalid(path, "<omitted>", detail));
@@ -143,7 +148,7 @@ fn issuer(jwt: Jwt, own: &str, path: &str, errors: &mut Errors) -> Issuer {
     let source = |mapping, field: &str, errors: &mut Errors| {
         source(mapping, field, &format!("{mappings}.{field}"), errors)
     };
-    let written = claim_mappings.username.expression.clone();
+    let username_expression = claim_mappings.username.expression.clone();
     let username = source(claim_mappings.username, "username", errors);
     let groups = source(claim_mappings.groups, "groups", errors);
     let uid = source(claim_mappings.uid, "uid", errors);
@@ -155,7 +160,7 @@ fn issuer(jwt: Jwt, own: &str, path: &str, errors: &mut Errors) -> Issuer {
         if program.reads("claims", "email") && !verified(program) && !all.any(verified) {
             errors.push(FieldError::invalid(
                 format!("{mappings}.username.expression"),
-                written,
+                username_expression,
                 "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression",
             ));
         }
@@ -163,38 +168,38 @@ fn issuer(jwt: Jwt, own: &str, path: &str, errors: &mut Errors) -> Issuer {
     Issuer {
         url: issuer.url,
         discovery_url,
-        certificate_authority: authority,
+        certificate_authority: ca_bundle,
         audiences: issuer.audiences,
-        required,
-        claims,
+        required_claims: required,
+        claim_rules: claims,
         username,
         groups,
         uid,
         extra,
-        users,
+        user_rules: users,
     }
 }
 
 /// Complains about what cannot be asked by HTTPS.
-fn address(url: &str, path: &str, errors: &mut Errors) {
-    let mut wrong = |detail: &str| errors.push(FieldError::invalid(path, url, detail));
+fn validate_https_url(url: &str, path: &str, errors: &mut Errors) {
+    let mut reject = |detail: &str| errors.push(FieldError::invalid(path, url, detail));
     let Some(rest) = url.strip_prefix("https://") else {
-        return wrong("URL scheme must be https");
+        return reject("URL scheme must be https");
     };
     let (rest, fragment) = rest.split_once('#').unwrap_or((rest, ""));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let host = rest.split('/').next().unwrap_or_default();
     if host.is_empty() {
-        wrong("URL must name a host");
+        reject("URL must name a host");
     }
     if host.contains('@') {
-        wrong("URL must not contain a username or password");
+        reject("URL must not contain a username or password");
     }
     if !query.is_empty() {
-        wrong("URL must not contain a query");
+        reject("URL must not contain a query");
     }
     if !fragment.is_empty() {
-        wrong("URL must not contain a fragment");
+        reject("URL must not contain a fragment");
     }
 }
 
@@ -234,7 +239,7 @@ fn claim_rules(
     for (index, rule) in rules.into_iter().enumerate() {
         let path = format!("{path}[{index}]");
         match (rule.claim.is_empty(), rule.expression.is_empty()) {
-            (false, false) => errors.push(FieldError::invalid(path, rule.claim, BOTH)),
+            (false, false) => errors.push(FieldError::invalid(path, rule.claim, BOTH_SET_MESSAGE)),
             (true, true) => {
                 errors.push(FieldError::required(
                     path,
@@ -268,9 +273,10 @@ fn claim_rules(
                     errors.push(FieldError::duplicate(path, rule.expression));
                     continue;
                 }
-                let program = holds(&rule.expression, &path, false, errors);
-                compiled
-                    .extend(program.map(|program| told(program, rule.message, rule.expression)));
+                let program = compile_predicate(&rule.expression, &path, false, errors);
+                compiled.extend(
+                    program.map(|program| new_rule(program, rule.message, rule.expression)),
+                );
             }
         }
     }
@@ -286,14 +292,15 @@ fn user_rules(rules: Vec<UserRule>, path: &str, errors: &mut Errors) -> Vec<Rule
         } else if !seen.insert(rule.expression.clone()) {
             errors.push(FieldError::duplicate(path, rule.expression));
         } else {
-            let program = holds(&rule.expression, &path, true, errors);
-            compiled.extend(program.map(|program| told(program, rule.message, rule.expression)));
+            let program = compile_predicate(&rule.expression, &path, true, errors);
+            compiled
+                .extend(program.map(|program| new_rule(program, rule.message, rule.expression)));
         }
     }
     compiled
 }
 
-fn told(program: Program, message: String, expression: String) -> Rule {
+fn new_rule(program: Program, message: String, expression: String) -> Rule {
     let message = match message.is_empty() {
         true => format!("validation expression '{expression}' failed"),
         false => message,
@@ -309,7 +316,7 @@ fn source(mapping: Mapping, field: &str, path: &str, errors: &mut Errors) -> Sou
     } = mapping;
     let has_prefix = field != "uid";
     match (claim.is_empty(), expression.is_empty()) {
-        (false, false) => errors.push(FieldError::invalid(path, "", BOTH)),
+        (false, false) => errors.push(FieldError::invalid(path, "", BOTH_SET_MESSAGE)),
         (true, true) if field == "username" => {
             errors.push(FieldError::required(
                 path,
@@ -347,7 +354,7 @@ fn source(mapping: Mapping, field: &str, path: &str, errors: &mut Errors) -> Sou
             }
         }
     }
-    Source::Nowhere
+    Source::Unset
 }
 
 fn extra(extra: Vec<Extra>, path: &str, errors: &mut Errors) -> Vec<(String, Program)> {
@@ -380,8 +387,8 @@ fn extra(extra: Vec<Extra>, path: &str, errors: &mut Errors) -> Vec<(String, Pro
 
 /// Keys name the domain of whoever reads them.
 fn extra_key(key: &str, path: &str, errors: &mut Errors) {
-    for fault in name::domain_path(key) {
-        errors.push(FieldError::invalid(path, key, fault));
+    for problem in name::domain_path(key) {
+        errors.push(FieldError::invalid(path, key, problem));
     }
     if key.chars().any(char::is_uppercase) {
         errors.push(FieldError::invalid(path, key, "must be lowercase"));
@@ -395,7 +402,12 @@ fn extra_key(key: &str, path: &str, errors: &mut Errors) {
 }
 
 /// An expression that says yes or no.
-fn holds(expression: &str, path: &str, of_user: bool, errors: &mut Errors) -> Option<Program> {
+fn compile_predicate(
+    expression: &str,
+    path: &str,
+    of_user: bool,
+    errors: &mut Errors,
+) -> Option<Program> {
     let program = compile(expression, path, of_user, errors)?;
     if matches!(program.result(), Type::Bool) {
         return Some(program);
@@ -409,12 +421,12 @@ fn holds(expression: &str, path: &str, of_user: bool, errors: &mut Errors) -> Op
 fn compile(expression: &str, path: &str, of_user: bool, errors: &mut Errors) -> Option<Program> {
     let variable = match of_user {
         true => ("user", Type::Object(USER.clone())),
-        false => ("claims", Type::map(Type::Text, Type::Dyn)),
+        false => ("claims", Type::map(Type::String, Type::Dyn)),
     };
     match Program::compile(expression, &USER, &[variable]) {
         Ok(program) => Some(program),
-        Err(why) => {
-            let detail = format!("compilation failed: {why}");
+        Err(error) => {
+            let detail = format!("compilation failed: {error}");
             errors.push(FieldError::invalid(path, expression, detail));
             None
         }

@@ -38,12 +38,12 @@ pub fn pod(object: &mut Value) {
             }
         }
     }
-    requests_of_pod(spec);
+    default_pod_level_requests(spec);
     self::spec(spec);
 }
 
 /// A pod that has resources as a whole asks for what its containers ask for together, else for as much as it may use.
-fn requests_of_pod(spec: &mut Map<String, Value>) {
+fn default_pod_level_requests(spec: &mut Map<String, Value>) {
     let containers: Vec<Value> = each(Some(spec), "containers")
         .map(|it| it.clone())
         .collect();
@@ -51,15 +51,15 @@ fn requests_of_pod(spec: &mut Map<String, Value>) {
         return;
     };
     for resource in ["cpu", "memory"] {
-        let asked = |container: &Value| {
+        let requested = |container: &Value| {
             let amount = container["resources"]["requests"][resource].as_str()?;
             Quantity::parse(amount).ok().map(|it| it.milli())
         };
-        let asked: Vec<i128> = containers.iter().filter_map(asked).collect();
+        let requested: Vec<i128> = containers.iter().filter_map(requested).collect();
         let limit = own.get("limits").and_then(|limits| limits.get(resource));
-        let request = match (asked.is_empty(), limit) {
+        let request = match (requested.is_empty(), limit) {
             (false, _) => {
-                let sum = i64::try_from(asked.iter().sum::<i128>()).unwrap_or(i64::MAX);
+                let sum = i64::try_from(requested.iter().sum::<i128>()).unwrap_or(i64::MAX);
                 Quantity::from_milli(sum).to_string().into()
             }
             (true, Some(limit)) => limit.clone(),

@@ -14,13 +14,13 @@ use crate::schema::Schema;
 use crate::schema::tree::{Container, Field, Shape, tree};
 
 /// Items among which one that has moved is looked for: each item of a list may cost as many comparisons.
-const MOVED_MAX: usize = 64;
+const MAX_MOVED_ITEM_SEARCH: usize = 64;
 
 /// What a field says when it is empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Zero {
     /// Something else than when it is missing.
-    Meant,
+    Significant,
     /// Nothing, and Go leaves it out.
     Omitted,
     /// Nothing, but Go writes it.
@@ -38,7 +38,7 @@ fn read() -> Vec<Vec<Zero>> {
     let types = &tree().types;
     let mut all: Vec<_> = types
         .iter()
-        .map(|it| vec![Zero::Meant; it.fields.len()])
+        .map(|it| vec![Zero::Significant; it.fields.len()])
         .collect();
     for line in include_str!("zeros.txt").lines() {
         let mut words = line.split(' ');
@@ -76,25 +76,25 @@ pub(crate) fn is_zero(field: &Field, value: &Value) -> bool {
 }
 
 /// Leaves out of `new` what says nothing. Where the stored object says nothing either, it is said in the same way.
-pub fn settle(kind: &Kind, new: &mut Value, stored: Option<&Value>) {
+pub fn normalize(kind: &Kind, new: &mut Value, stored: Option<&Value>) {
     if let (Schema::Type(index), Value::Object(map)) = (kind.schema(), new) {
-        structure(index, map, stored);
+        normalize_struct(index, map, stored);
     }
 }
 
-fn structure(index: usize, new: &mut Map<String, Value>, stored: Option<&Value>) {
+fn normalize_struct(index: usize, new: &mut Map<String, Value>, stored: Option<&Value>) {
     for (field, zero) in fields(index) {
         // Null where the stored object has this struct without the field.
         let before = stored.map(|stored| &stored[field.name]);
         if let Shape::Struct(inner) | Shape::Or(inner, _) = field.shape {
             if field.inline {
-                structure(inner, new, stored);
+                normalize_struct(inner, new, stored);
             } else if let Some(value) = new.get_mut(field.name) {
-                let before = before.filter(|it| zero != Zero::Meant || !it.is_null());
-                within(field.container, inner, value, before);
+                let before = before.filter(|it| zero != Zero::Significant || !it.is_null());
+                normalize_nested(field.container, inner, value, before);
             }
         }
-        if zero == Zero::Meant || new.get(field.name).is_some_and(|it| !is_zero(field, it)) {
+        if zero == Zero::Significant || new.get(field.name).is_some_and(|it| !is_zero(field, it)) {
             continue;
         }
         match before {
@@ -108,23 +108,23 @@ fn structure(index: usize, new: &mut Map<String, Value>, stored: Option<&Value>)
     }
 }
 
-fn within(container: Container, index: usize, new: &mut Value, stored: Option<&Value>) {
+fn normalize_nested(container: Container, index: usize, new: &mut Value, stored: Option<&Value>) {
     match (container, new) {
         (_, Value::Array(items)) => {
-            for (place, item) in items.iter_mut().enumerate() {
+            for (position, item) in items.iter_mut().enumerate() {
                 // Items that have names may have moved.
                 let all = stored.and_then(Value::as_array).into_iter().flatten();
-                let mut near = stored
-                    .and_then(|it| it.get(place))
+                let mut candidates = stored
+                    .and_then(|it| it.get(position))
                     .into_iter()
-                    .chain(all.take(MOVED_MAX));
-                let before = near.find(|it| it["name"] == item["name"]);
-                within(Container::One, index, item, before);
+                    .chain(all.take(MAX_MOVED_ITEM_SEARCH));
+                let before = candidates.find(|it| it["name"] == item["name"]);
+                normalize_nested(Container::One, index, item, before);
             }
         }
         (Container::Map, Value::Object(entries)) => {
             for (key, entry) in entries {
-                within(
+                normalize_nested(
                     Container::One,
                     index,
                     entry,
@@ -132,7 +132,7 @@ fn within(container: Container, index: usize, new: &mut Value, stored: Option<&V
                 );
             }
         }
-        (_, Value::Object(map)) => structure(index, map, stored),
+        (_, Value::Object(map)) => normalize_struct(index, map, stored),
         _ => {}
     }
 }

@@ -3,41 +3,46 @@
 use std::sync::{Arc, LazyLock};
 
 use serde_json::{Value as Json, json};
-use trireme_cel::{Fault, Field, Form, Meter, Program, Shape, Type, Value};
+use trireme_cel::{EvalError, Field, Meter, Program, Shape, ShapeKind, Type, Value};
 
 /// What one expression may cost for one device: Kubernetes' limit.
-const COST_MAX: u64 = 1_000_000;
+const MAX_COST: u64 = 1_000_000;
 
 /// The variable `device`, with the sizes that a ResourceSlice allows.
 static DEVICE: LazyLock<Arc<Shape>> = LazyLock::new(|| {
     let sized = |form, count_max| {
         Arc::new(Shape {
-            count_max,
+            max_elements: count_max,
             ..Shape::of(form)
         })
     };
-    let domains = |form| sized(Form::Map(sized(Form::Map(sized(form, 64)), 32)), 32);
+    let domains = |form| {
+        sized(
+            ShapeKind::Map(sized(ShapeKind::Map(sized(form, 64)), 32)),
+            32,
+        )
+    };
     let fields = [
-        ("driver", sized(Form::Text, 63)),
-        ("allowMultipleAllocations", sized(Form::Bool, 0)),
-        ("attributes", domains(Form::Attribute)),
-        ("capacity", domains(Form::Quantity)),
+        ("driver", sized(ShapeKind::String, 63)),
+        ("allowMultipleAllocations", sized(ShapeKind::Bool, 0)),
+        ("attributes", domains(ShapeKind::Attribute)),
+        ("capacity", domains(ShapeKind::Quantity)),
     ];
     let fields = fields.map(|(name, shape)| {
         let name = name.to_owned();
         (name.clone(), Field { name, shape })
     });
-    sized(Form::Object(fields.into()), 0)
+    sized(ShapeKind::Object(fields.into()), 0)
 });
 
 /// A device's attributes and capacities by their domains; those that name none are of the driver's.
 #[derive(Clone, Debug)]
-pub struct Traits(Json);
+pub struct DeviceProperties(Json);
 
-impl Traits {
+impl DeviceProperties {
     /// Of an item of a ResourceSlice's `spec.devices`.
-    pub fn of(driver: &str, device: &Json) -> Traits {
-        let mut traits = json!({
+    pub fn of(driver: &str, device: &Json) -> DeviceProperties {
+        let mut properties = json!({
             "driver": driver,
             "allowMultipleAllocations": device["allowMultipleAllocations"] == true,
             "attributes": {},
@@ -46,10 +51,10 @@ impl Traits {
         for field in ["attributes", "capacity"] {
             for (name, entry) in device[field].as_object().into_iter().flatten() {
                 let (domain, name) = name.split_once('/').unwrap_or((driver, name));
-                traits[field][domain][name] = entry.get("value").unwrap_or(entry).clone();
+                properties[field][domain][name] = entry.get("value").unwrap_or(entry).clone();
             }
         }
-        Traits(traits)
+        DeviceProperties(properties)
     }
 
     /// By `domain/name`; two are equal when type and value are.
@@ -89,23 +94,23 @@ impl Selector {
     }
 
     /// Whether there can be a device for which it costs more than it may.
-    pub fn is_too_costly(&self) -> bool {
-        self.0.cost_max() > COST_MAX
+    pub fn exceeds_cost_limit(&self) -> bool {
+        self.0.max_cost() > MAX_COST
     }
 
     /// Whether it picks the device, and what finding out has cost.
-    pub fn picks(&self, device: &Traits) -> (Result<bool, SelectorError>, u64) {
-        let meter = Meter::new(COST_MAX);
+    pub fn matches(&self, device: &DeviceProperties) -> (Result<bool, SelectorError>, u64) {
+        let meter = Meter::new(MAX_COST);
         let variables = vec![
-            ("device", Value::read(&device.0, &DEVICE)),
+            ("device", Value::from_json(&device.0, &DEVICE)),
             ("cel", Ok(Value::Null)),
         ];
-        let answer = match self.0.evaluate_with(variables, &meter) {
-            Ok(Value::Bool(picks)) => Ok(picks),
+        let result = match self.0.evaluate_with(variables, &meter) {
+            Ok(Value::Bool(is_match)) => Ok(is_match),
             Ok(other) => Err(SelectorError::ResultType(other.type_name().to_string())),
-            Err(Fault::Error(why)) => Err(SelectorError::Evaluation(why)),
-            Err(Fault::Costly) => Err(SelectorError::CostLimit),
+            Err(EvalError::Error(message)) => Err(SelectorError::Evaluation(message)),
+            Err(EvalError::CostLimitExceeded) => Err(SelectorError::CostLimit),
         };
-        (answer, meter.cost())
+        (result, meter.cost())
     }
 }

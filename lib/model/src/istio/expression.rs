@@ -21,10 +21,10 @@ const ATTRIBUTES: [&str; 15] = [
 
 /// One comparison in the filter of a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Test {
+pub enum LogCondition {
     /// The status is at least so much; where there is none, it is 0.
-    CodeFrom(u32),
-    CodeTo(u32),
+    CodeAtLeast(u32),
+    CodeAtMost(u32),
     Code {
         code: u32,
         equal: bool,
@@ -69,41 +69,43 @@ pub(crate) fn check_label(text: &str) -> Result<(), String> {
 pub struct UnsupportedFilter(String);
 
 /// The filter of a log: any of the lists, and all that is in it.
-pub fn log_filter(text: &str) -> Result<Vec<Vec<Test>>, UnsupportedFilter> {
+pub fn log_filter(text: &str) -> Result<Vec<Vec<LogCondition>>, UnsupportedFilter> {
     let one = |text: &str| {
         let text = text.trim();
-        test(text).ok_or_else(|| UnsupportedFilter(text.to_owned()))
+        parse_comparison(text).ok_or_else(|| UnsupportedFilter(text.to_owned()))
     };
     text.split("||")
         .map(|all| all.split("&&").map(one).collect())
         .collect()
 }
 
-fn test(text: &str) -> Option<Test> {
+fn parse_comparison(text: &str) -> Option<LogCondition> {
     match text {
-        "has(response.code)" => return Some(Test::CodeFrom(1)),
-        "!has(response.code)" => return Some(Test::CodeTo(0)),
+        "has(response.code)" => return Some(LogCondition::CodeAtLeast(1)),
+        "!has(response.code)" => return Some(LogCondition::CodeAtMost(0)),
         _ => {}
     }
-    const SIGNS: [char; 4] = ['=', '!', '<', '>'];
-    let (left, rest) = text.split_at(text.find(SIGNS)?);
-    let (sign, right) = rest.split_at(rest.find(|it| !SIGNS.contains(&it))?);
-    let (left, right, equal) = (left.trim(), right.trim(), sign == "==");
+    const OPERATOR_CHARS: [char; 4] = ['=', '!', '<', '>'];
+    let (left, rest) = text.split_at(text.find(OPERATOR_CHARS)?);
+    let (operator, right) = rest.split_at(rest.find(|it| !OPERATOR_CHARS.contains(&it))?);
+    let (left, right, equal) = (left.trim(), right.trim(), operator == "==");
     if left == "response.code" {
         let code = u32::from(right.parse::<u16>().ok()?);
-        return match sign {
-            ">=" => Some(Test::CodeFrom(code)),
-            ">" => Some(Test::CodeFrom(code + 1)),
-            "<=" => Some(Test::CodeTo(code)),
-            "<" => code.checked_sub(1).map(Test::CodeTo),
-            "!=" if code == 0 => Some(Test::CodeFrom(1)),
-            "==" | "!=" => Some(Test::Code { code, equal }),
+        return match operator {
+            ">=" => Some(LogCondition::CodeAtLeast(code)),
+            ">" => Some(LogCondition::CodeAtLeast(code + 1)),
+            "<=" => Some(LogCondition::CodeAtMost(code)),
+            "<" => code.checked_sub(1).map(LogCondition::CodeAtMost),
+            "!=" if code == 0 => Some(LogCondition::CodeAtLeast(1)),
+            "==" | "!=" => Some(LogCondition::Code { code, equal }),
             _ => None,
         };
     }
-    let value = quoted(right).filter(|_| equal || sign == "!=")?.to_owned();
+    let value = quoted(right)
+        .filter(|_| equal || operator == "!=")?
+        .to_owned();
     let name = match left {
-        "request.url_path" => return Some(Test::Path { value, equal }),
+        "request.url_path" => return Some(LogCondition::Path { value, equal }),
         "request.path" => ":path",
         "request.method" => ":method",
         "request.host" => ":authority",
@@ -111,7 +113,7 @@ fn test(text: &str) -> Option<Test> {
         other => header(other, "request")?,
     };
     let name = name.to_ascii_lowercase();
-    Some(Test::Header { name, value, equal })
+    Some(LogCondition::Header { name, value, equal })
 }
 
 fn quoted(text: &str) -> Option<&str> {
@@ -123,6 +125,6 @@ fn quoted(text: &str) -> Option<&str> {
 fn header<'a>(text: &'a str, of: &str) -> Option<&'a str> {
     let rest = text.strip_prefix(of)?.strip_prefix(".headers[")?;
     let name = quoted(rest.strip_suffix(']')?)?;
-    let fits = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
-    (!name.is_empty() && name.chars().all(fits)).then_some(name)
+    let is_allowed = |it: char| it.is_ascii_alphanumeric() || "-_.".contains(it);
+    (!name.is_empty() && name.chars().all(is_allowed)).then_some(name)
 }

@@ -190,9 +190,9 @@ pub enum Method {
 
 impl Reference {
     /// Its namespace, where it stands in an object of `own`.
-    pub fn namespace_or<'a>(&'a self, own: &'a str) -> &'a str {
+    pub fn namespace_or<'a>(&'a self, default: &'a str) -> &'a str {
         match self.namespace.as_str() {
-            "" => own,
+            "" => default,
             other => other,
         }
     }

@@ -24,8 +24,8 @@ const NAMES: [&str; 17] = [
 /// The number of a status that is named in capitals or given as its number; `None` where gRPC has none such.
 pub fn grpc_status(text: &str) -> Option<u32> {
     let named = NAMES.iter().position(|name| *name == text);
-    let place = named.or_else(|| text.parse().ok().filter(|number| *number < NAMES.len()));
-    place.and_then(|place| u32::try_from(place).ok())
+    let code = named.or_else(|| text.parse().ok().filter(|number| *number < NAMES.len()));
+    code.and_then(|code| u32::try_from(code).ok())
 }
 
 #[cfg(test)]

@@ -56,9 +56,9 @@ fn camel_case(value: &mut Value, path: &str, warnings: &mut Vec<String>) {
     for (old, mut inner) in std::mem::take(map) {
         let mut words = old.split('_');
         let mut new = words.next().unwrap_or_default().to_owned();
-        for mut letters in words.map(str::chars) {
-            new.extend(letters.next().map(|it| it.to_ascii_uppercase()));
-            new.extend(letters);
+        for mut chars in words.map(str::chars) {
+            new.extend(chars.next().map(|it| it.to_ascii_uppercase()));
+            new.extend(chars);
         }
         if new != old {
             warn(warnings, path, &old, &new);

@@ -23,7 +23,7 @@ const SECRET_TTL: &str = "SECRET_TTL";
 /// In less, a busy proxy may not get the next one; more is over Istio's limit of 90 days.
 const LIFETIMES_SECONDS: std::ops::RangeInclusive<u64> = 10..=90 * 24 * 3600;
 /// Switches for what is always so here.
-const ALWAYS: [&str; 2] = [
+const ALWAYS_ENABLED: [&str; 2] = [
     "enableTracing",
     "defaultConfig.holdApplicationUntilProxyStarts",
 ];
@@ -172,30 +172,30 @@ impl MeshConfig {
     /// The options in a ConfigMap, if it is the mesh's.
     pub fn text_of(config_map: &Value) -> Option<&str> {
         let metadata = &config_map["metadata"];
-        let is_it = metadata["namespace"] == NAMESPACE && metadata["name"] == CONFIG_MAP;
-        config_map["data"][KEY].as_str().filter(|_| is_it)
+        let is_mesh_config = metadata["namespace"] == NAMESPACE && metadata["name"] == CONFIG_MAP;
+        config_map["data"][KEY].as_str().filter(|_| is_mesh_config)
     }
 
     /// What is wrong with the YAML.
     pub fn check(yaml: &str) -> Result<(), MeshConfigError> {
         let config =
             MeshConfig::parse(yaml).map_err(|error| MeshConfigError::Parse(error.to_string()))?;
-        let is_told = config
+        let is_set = config
             .default_config
             .proxy_metadata
             .contains_key(SECRET_TTL);
-        if is_told && config.told_lifetime().is_none() {
+        if is_set && config.configured_lifetime().is_none() {
             return Err(MeshConfigError::SecretTtl);
         }
         providers::check(&config).map_err(MeshConfigError::Provider)
     }
 
     /// The paths of what the YAML says without an effect.
-    pub fn unread(yaml: &str) -> Vec<String> {
-        let written: Value = trireme_yaml::from_str(yaml).unwrap_or_default();
+    pub fn unsupported_fields(yaml: &str) -> Vec<String> {
+        let document: Value = trireme_yaml::from_str(yaml).unwrap_or_default();
         let mut found = Vec::new();
-        unread(&written, "", &|value| value, &mut found);
-        let metadata = written["defaultConfig"]["proxyMetadata"].as_object();
+        collect_unsupported(&document, "", &|value| value, &mut found);
+        let metadata = document["defaultConfig"]["proxyMetadata"].as_object();
         let names = metadata.into_iter().flat_map(|it| it.keys());
         let others = names.filter(|name| ![HTTP10, SECRET_TTL].contains(&name.as_str()));
         found.extend(others.map(|name| format!("defaultConfig.proxyMetadata.{name}")));
@@ -208,20 +208,22 @@ impl MeshConfig {
 
     /// How long a workload's certificate lives: Istio's day unless set.
     pub fn certificate_lifetime(&self) -> std::time::Duration {
-        self.told_lifetime()
+        self.configured_lifetime()
             .unwrap_or(std::time::Duration::from_secs(24 * 3600))
     }
 
-    fn told_lifetime(&self) -> Option<std::time::Duration> {
-        let told = self.default_config.proxy_metadata.get(SECRET_TTL)?;
-        let told: std::time::Duration = told.parse::<Duration>().ok()?.into();
-        LIFETIMES_SECONDS.contains(&told.as_secs()).then_some(told)
+    fn configured_lifetime(&self) -> Option<std::time::Duration> {
+        let configured = self.default_config.proxy_metadata.get(SECRET_TTL)?;
+        let configured: std::time::Duration = configured.parse::<Duration>().ok()?.into();
+        LIFETIMES_SECONDS
+            .contains(&configured.as_secs())
+            .then_some(configured)
     }
 
     /// Whether proxies answer HTTP/1.0.
     pub fn accepts_http10(&self) -> bool {
-        let told = self.default_config.proxy_metadata.get(HTTP10);
-        told.is_some_and(|it| it == "1" || it == "true")
+        let configured = self.default_config.proxy_metadata.get(HTTP10);
+        configured.is_some_and(|it| it == "1" || it == "true")
     }
 
     /// How long a connection may take to come about: Istio's 10 s unless set.
@@ -232,23 +234,28 @@ impl MeshConfig {
 
 /// The types themselves are asked: a field that takes a truth as well as a text is one that they pass over. `whole` makes
 /// options that have nothing but a value at `path`.
-fn unread(value: &Value, path: &str, whole: &dyn Fn(Value) -> Value, found: &mut Vec<String>) {
+fn collect_unsupported(
+    value: &Value,
+    path: &str,
+    wrap: &dyn Fn(Value) -> Value,
+    found: &mut Vec<String>,
+) {
     for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-        unread(
+        collect_unsupported(
             item,
             &format!("{path}[{index}]"),
-            &|it| whole(json!([it])),
+            &|it| wrap(json!([it])),
             found,
         );
     }
     for (name, inner) in value.as_object().into_iter().flatten() {
-        let whole = |it: Value| whole(json!({ name: it }));
-        let takes = |it: Value| MeshConfig::deserialize(whole(it)).is_ok();
+        let wrap = |it: Value| wrap(json!({ name: it }));
+        let accepts = |it: Value| MeshConfig::deserialize(wrap(it)).is_ok();
         let path = format!("{path}.{name}");
         let path = path.trim_start_matches('.');
-        if !takes(true.into()) || !takes("".into()) {
-            unread(inner, path, &whole, found);
-        } else if *inner != true || !ALWAYS.contains(&path) {
+        if !accepts(true.into()) || !accepts("".into()) {
+            collect_unsupported(inner, path, &wrap, found);
+        } else if *inner != true || !ALWAYS_ENABLED.contains(&path) {
             found.push(path.to_owned());
         }
     }

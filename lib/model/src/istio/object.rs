@@ -26,7 +26,7 @@ impl<S: Default + DeserializeOwned> Object<S> {
 
 impl<S: Default, T: Default> Object<S, T> {
     /// Sorts the oldest first: of two that contradict each other, that one holds.
-    pub fn seniority(&self) -> (Option<jiff::Timestamp>, &str, &str) {
+    pub fn creation_order(&self) -> (Option<jiff::Timestamp>, &str, &str) {
         let created = self.metadata.creation_timestamp.as_ref();
         (created.map(|it| it.0), self.namespace(), self.name())
     }

@@ -7,7 +7,7 @@ use super::{AuthorizationCondition, JwtHeader, JwtRule, Object};
 pub const AUTHENTICATION_GROUP: &str = "authentication.istio.io";
 pub const RBAC_GROUP: &str = "rbac.istio.io";
 /// The name of what there is one of in a namespace, or in the mesh.
-pub const ONLY: &str = "default";
+pub const SINGLETON_NAME: &str = "default";
 
 /// Without a namespace, the MeshPolicy.
 pub type Policy = Object<PolicySpec>;

@@ -1,8 +1,8 @@
 //! Kinds that a CustomResourceDefinition brings: its names, and rules made from what it says.
 
 mod columns;
-mod path;
-mod read;
+mod jsonpath;
+mod parse;
 mod scale;
 mod version;
 
@@ -21,12 +21,12 @@ use scale::Scale;
 pub(super) use version::priority;
 
 /// Finalizers of Kubernetes' own, which name no domain.
-const PLAIN_FINALIZERS: [&str; 3] = ["orphan", "foregroundDeletion", "kubernetes"];
+const STANDARD_FINALIZERS: [&str; 3] = ["orphan", "foregroundDeletion", "kubernetes"];
 
 /// Why a definition defines nothing. It names the definition and the field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("definition {definition:?}: {field}: {why}")]
-pub struct DefinitionError {
+pub struct InvalidCrd {
     pub definition: String,
     pub field: String,
     pub why: String,
@@ -34,13 +34,13 @@ pub struct DefinitionError {
 
 /// An `apiextensions.k8s.io/v1` CustomResourceDefinition as far as kinds are concerned.
 #[derive(Clone, Debug)]
-pub struct Definition {
+pub struct ParsedCrd {
     name: String,
     /// One for each version that is served, in discovery's order.
     kinds: Vec<Kind>,
 }
 
-impl Definition {
+impl ParsedCrd {
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -68,8 +68,8 @@ struct Common {
     stored: usize,
     /// Who converts objects between versions, where more changes than their `apiVersion`.
     webhook: Option<Value>,
-    ending: bool,
-    untouched: bool,
+    terminating: bool,
+    single_revision: bool,
 }
 
 struct Version {
@@ -78,7 +78,7 @@ struct Version {
     served: bool,
     subresources: &'static [Subresource],
     /// The schema as it was written. Most kinds are never asked for it, so that it is read when somebody is.
-    written: Box<str>,
+    raw_schema: Box<str>,
     schema: OnceLock<Structural>,
     columns: Vec<PrinterColumn>,
     /// Paths that field selectors may name.
@@ -110,18 +110,18 @@ impl Custom {
         }
     }
 
-    fn own(&self) -> &Version {
+    fn current(&self) -> &Version {
         &self.common.versions[self.index]
     }
 
     common! { definition, group, kind, list_kind, plural, singular, storage, }
 
     pub fn version(&self) -> &str {
-        &self.own().name
+        &self.current().name
     }
 
     pub fn package(&self) -> &str {
-        &self.own().package
+        &self.current().package
     }
 
     pub fn short_names(&self) -> &[String] {
@@ -137,12 +137,12 @@ impl Custom {
     }
 
     pub fn subresources(&self) -> &'static [Subresource] {
-        self.own().subresources
+        self.current().subresources
     }
 
     /// The definition goes, and its objects before it.
-    pub fn is_ending(&self) -> bool {
-        self.common.ending
+    pub fn is_terminating(&self) -> bool {
+        self.common.terminating
     }
 
     /// The kind in whose form objects are kept.
@@ -162,122 +162,132 @@ impl Custom {
     }
 
     /// Whether every object that is kept has this version's form, and nothing that its schema would change.
-    pub fn is_untouched(&self) -> bool {
-        self.common.untouched
+    pub fn has_single_revision(&self) -> bool {
+        self.common.single_revision
     }
 
     /// The schema as it was written.
-    pub fn written(&self) -> Value {
-        serde_json::from_str(&self.own().written).unwrap_or_default()
+    pub fn crd_schema(&self) -> Value {
+        serde_json::from_str(&self.current().raw_schema).unwrap_or_default()
     }
 
     pub fn schema(&self) -> &Structural {
-        self.own()
+        self.current()
             .schema
-            .get_or_init(|| Structural::read(&self.written()))
+            .get_or_init(|| Structural::read(&self.crd_schema()))
     }
 }
 
 impl Rules for Custom {
     fn default(&self, object: &mut Value) {
-        self.schema().fill(object);
+        self.schema().apply_defaults(object);
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn needs_version_on_update(&self) -> bool {
+    fn requires_resource_version(&self) -> bool {
         true
     }
 
-    fn marks_through_status(&self) -> bool {
+    fn status_can_update_metadata(&self) -> bool {
         false
     }
 
     /// None until a controller writes one.
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         None
     }
 
-    fn replicas(&self) -> (&str, &str) {
-        match &self.own().scale {
-            Some(scale) => (&scale.wanted, &scale.current),
+    fn replica_paths(&self) -> (&str, &str) {
+        match &self.current().scale {
+            Some(scale) => (&scale.spec_replicas, &scale.status_replicas),
             None => ("spec.replicas", "status.replicas"),
         }
     }
 
     fn scale_selector(&self, object: &Value) -> Option<String> {
-        let path = self.own().scale.as_ref()?.selector.as_ref()?;
+        let path = self.current().scale.as_ref()?.selector.as_ref()?;
         Some(scale::at(object, path)?.as_str()?.to_owned())
     }
 
-    fn judge(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) -> Vec<String> {
-        let mut warnings = odd_finalizers(new, old);
+    fn validate_with_warnings(
+        &self,
+        new: &Value,
+        old: Option<&Value>,
+        errors: &mut Errors,
+    ) -> Vec<String> {
+        let mut warnings = finalizer_warnings(new, old);
         warnings.extend(self.schema().check(new, old, Part::Whole, errors));
-        if let Some(scale) = &self.own().scale {
-            scale.check_wanted(new, errors);
-            scale.check_current(new, errors);
+        if let Some(scale) = &self.current().scale {
+            scale.check_spec(new, errors);
+            scale.check_status(new, errors);
         }
         warnings
     }
 
-    fn judge_status(&self, new: &Value, old: &Value, errors: &mut Errors) -> Vec<String> {
+    fn validate_status_with_warnings(
+        &self,
+        new: &Value,
+        old: &Value,
+        errors: &mut Errors,
+    ) -> Vec<String> {
         let warnings = self.schema().check(new, Some(old), Part::Status, errors);
-        if let Some(scale) = &self.own().scale {
-            scale.check_current(new, errors);
+        if let Some(scale) = &self.current().scale {
+            scale.check_status(new, errors);
         }
         warnings
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
-        let own = self.own().columns.iter().map(PrinterColumn::column);
+        let own = self.current().columns.iter().map(PrinterColumn::column);
         std::iter::once(Column::NAME).chain(own).collect()
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let own = self.own().columns.iter();
+        let own = self.current().columns.iter();
         std::iter::once(meta::name(object).into())
             .chain(own.map(|column| column.cell(object, now)))
             .collect()
     }
 
     fn fields(&self) -> Option<Vec<&str>> {
-        Some(self.own().fields.iter().map(String::as_str).collect())
+        Some(self.current().fields.iter().map(String::as_str).collect())
     }
 
-    fn successor(&self) -> Option<&str> {
-        self.own().deprecation.as_deref()
+    fn deprecation_warning(&self) -> Option<&str> {
+        self.current().deprecation.as_deref()
     }
 
-    fn unborn(&self) -> Value {
+    fn empty_object(&self) -> Value {
         json!({"metadata": {}})
     }
 }
 
 /// What there is to say about finalizers that an object has now and had not before.
-fn odd_finalizers(new: &Value, old: Option<&Value>) -> Vec<String> {
+fn finalizer_warnings(new: &Value, old: Option<&Value>) -> Vec<String> {
     let before = old.map(meta::finalizers).unwrap_or_default();
     let mut added = meta::finalizers(new);
     added.retain(|one| !before.contains(one));
     added.sort();
     added.dedup();
-    let mut said = Vec::new();
+    let mut warnings = Vec::new();
     for one in added {
-        let say = |what: &str| format!("metadata.finalizers: {one:?}: {what}");
-        said.extend(name::qualified(&one).iter().map(|fault| say(fault)));
-        if one.contains('/') || PLAIN_FINALIZERS.contains(&one.as_str()) {
+        let warning = |what: &str| format!("metadata.finalizers: {one:?}: {what}");
+        warnings.extend(name::qualified(&one).iter().map(|problem| warning(problem)));
+        if one.contains('/') || STANDARD_FINALIZERS.contains(&one.as_str()) {
             continue;
         }
         let path = match one.contains('.') {
             true => " including a path (/)",
             false => "",
         };
-        said.push(say(&format!(
+        warnings.push(warning(&format!(
             "prefer a domain-qualified finalizer name{path} to avoid accidental conflicts with other finalizer writers"
         )));
     }
-    said
+    warnings
 }
 
 #[cfg(test)]
@@ -301,13 +311,13 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_makes_a_kind_for_each_version_that_is_served() {
-        let definition = Definition::read(&definition("crontabs", "CronTab")).unwrap();
+    fn crd_defines_a_kind_per_served_version() {
+        let definition = ParsedCrd::read(&definition("crontabs", "CronTab")).unwrap();
         let kinds = Kinds::with(std::slice::from_ref(&definition)).unwrap();
         let kind = kinds.find("example.com", "", "crontabs").unwrap();
         assert_eq!(kind.api_version(), "example.com/v1");
         assert_eq!(kind.key("a", "b"), "/registry/example.com/crontabs/a/b");
-        assert_eq!(kind.definition(), "com.example.v1.CronTab");
+        assert_eq!(kind.openapi_name(), "com.example.v1.CronTab");
         let older = kinds.find_kind("example.com/v1beta1", "CronTab").unwrap();
         assert_eq!(older.stored(), *kind);
         assert!(kinds.find("example.com", "v2alpha1", "crontabs").is_none());
@@ -319,35 +329,35 @@ mod tests {
         assert_eq!(object["spec"]["size"], 1);
         let now = "2026-01-02T00:00:00Z".parse().unwrap();
         assert_eq!(kind.rules().cells(&object, now), [json!("a"), json!(1)]);
-        assert_eq!(kind.rules().replicas(), ("spec.size", "status.size"));
+        assert_eq!(kind.rules().replica_paths(), ("spec.size", "status.size"));
         assert_eq!(
             kind.rules().fields().unwrap(),
             ["metadata.name", "metadata.namespace", "spec.size"]
         );
-        assert_eq!(kind.rules().successor(), None);
+        assert_eq!(kind.rules().deprecation_warning(), None);
         assert_eq!(
-            older.rules().successor(),
+            older.rules().deprecation_warning(),
             Some("example.com/v1beta1 CronTab is deprecated; use example.com/v1 CronTab")
         );
     }
 
     #[test]
-    fn only_what_was_accepted_is_served() {
+    fn only_accepted_names_are_served() {
         let mut object = definition("crontabs", "CronTab");
         let conditions = |established: &str, terminating: &str| json!([{"type": "Established", "status": established}, {"type": "Terminating", "status": terminating}]);
         let names = json!({"plural": "crontabs", "kind": "CronTab", "listKind": "CronTabList", "singular": "crontab"});
         object["status"] =
             json!({"acceptedNames": names, "conditions": conditions("False", "False")});
-        assert!(Definition::read(&object).unwrap().kinds().is_empty());
+        assert!(ParsedCrd::read(&object).unwrap().kinds().is_empty());
         object["status"]["conditions"] = conditions("True", "True");
-        let kinds = Definition::read(&object).unwrap().kinds();
+        let kinds = ParsedCrd::read(&object).unwrap().kinds();
         assert_eq!(kinds[0].short_names(), [""; 0]);
-        assert!(kinds[0].is_ending());
+        assert!(kinds[0].is_terminating());
     }
 
     #[test]
-    fn a_name_that_is_taken_is_refused_with_who_has_it() {
-        let read = |plural: &str, kind: &str| Definition::read(&definition(plural, kind)).unwrap();
+    fn name_conflict_reports_the_owner() {
+        let read = |plural: &str, kind: &str| ParsedCrd::read(&definition(plural, kind)).unwrap();
         let table = Kinds::with(&[read("crontabs", "CronTab"), read("crons", "CronTab")]);
         let taken = KindsError::Taken {
             definition: "crons.example.com".to_owned(),
@@ -362,7 +372,7 @@ mod tests {
         let mut leases = definition("leases", "Lease");
         leases["spec"]["group"] = json!("coordination.k8s.io");
         leases["metadata"]["name"] = json!("leases.coordination.k8s.io");
-        let leases = Definition::read(&leases).unwrap();
+        let leases = ParsedCrd::read(&leases).unwrap();
         assert!(Kinds::with(&[leases]).is_err_and(|error| {
             error
                 .to_string()
@@ -371,34 +381,34 @@ mod tests {
     }
 
     #[test]
-    fn a_definition_that_cannot_be_served_says_why() {
-        let refused = |change: fn(&mut Value)| {
+    fn invalid_crd_reports_the_cause() {
+        let error_message = |change: fn(&mut Value)| {
             let mut object = definition("crontabs", "CronTab");
             change(&mut object["spec"]);
-            Definition::read(&object).unwrap_err().to_string()
+            ParsedCrd::read(&object).unwrap_err().to_string()
         };
         assert_eq!(
-            refused(|spec| spec["scope"] = json!("Everywhere")),
+            error_message(|spec| spec["scope"] = json!("Everywhere")),
             "definition \"crontabs.example.com\": spec.scope: \"Everywhere\" is not one of Cluster, Namespaced"
         );
         assert_eq!(
-            refused(|spec| spec["versions"][1]["storage"] = json!(false)),
+            error_message(|spec| spec["versions"][1]["storage"] = json!(false)),
             "definition \"crontabs.example.com\": spec.versions: must have exactly one version marked as storage version"
         );
     }
 
     #[test]
-    fn finalizers_without_a_domain_are_odd_once() {
+    fn unqualified_finalizer_warns_only_when_added() {
         let object = |finalizers: Value| json!({"metadata": {"finalizers": finalizers}});
         let new = object(json!(["orphan", "mine", "example.com", "example.com/a"]));
-        let said = odd_finalizers(&new, Some(&object(json!(["mine"]))));
+        let warnings = finalizer_warnings(&new, Some(&object(json!(["mine"]))));
         assert_eq!(
-            said,
+            warnings,
             [
                 "metadata.finalizers: \"example.com\": prefer a domain-qualified finalizer name including a path (/) to avoid \
               accidental conflicts with other finalizer writers"
             ]
         );
-        assert_eq!(odd_finalizers(&new, None).len(), 2);
+        assert_eq!(finalizer_warnings(&new, None).len(), 2);
     }
 }

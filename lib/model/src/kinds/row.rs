@@ -15,7 +15,7 @@ pub(super) const ALL_VERBS: &[&str] = &[
 pub(super) const CREATE: &[&str] = &["create"];
 pub(super) const CREATE_GET: &[&str] = &["create", "get"];
 /// Of `proxy`: a verb for each method that is passed on.
-pub(super) const PASS: &[&str] = &["create", "delete", "get", "patch", "update"];
+pub(super) const PROXY_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
 pub(super) const READ: &[&str] = &["get"];
 pub(super) const GET_LIST: &[&str] = &["get", "list"];
 pub(super) const READ_WRITE: &[&str] = &["get", "patch", "update"];
@@ -39,8 +39,8 @@ pub struct Subresource {
     pub verbs: &'static [&'static str],
 }
 
-pub(super) const STATUS: Subresource = part("status", READ_WRITE);
-pub(super) const SCALE: Subresource = other(
+pub(super) const STATUS: Subresource = subresource("status", READ_WRITE);
+pub(super) const SCALE: Subresource = typed_subresource(
     "scale",
     READ_WRITE,
     "autoscaling",
@@ -49,7 +49,7 @@ pub(super) const SCALE: Subresource = other(
 );
 
 /// A part that is read and written as the object.
-pub(super) const fn part(name: &'static str, verbs: &'static [&'static str]) -> Subresource {
+pub(super) const fn subresource(name: &'static str, verbs: &'static [&'static str]) -> Subresource {
     Subresource {
         name,
         answer: None,
@@ -58,7 +58,7 @@ pub(super) const fn part(name: &'static str, verbs: &'static [&'static str]) -> 
 }
 
 /// A part with a type of its own, of version v1.
-pub(super) const fn other(
+pub(super) const fn typed_subresource(
     name: &'static str,
     verbs: &'static [&'static str],
     group: &'static str,

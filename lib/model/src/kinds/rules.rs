@@ -6,7 +6,7 @@ use crate::meta;
 use crate::selector::LabelSelector;
 use crate::status::FieldError;
 use crate::table::{Column, since};
-use crate::validate::{Forms, name};
+use crate::validate::{FieldFormats, name};
 
 /// Faults found, each with its field.
 pub type Errors = Vec<FieldError>;
@@ -37,27 +37,27 @@ pub trait Rules: Send + Sync {
     // Strategy: what the server itself writes.
 
     /// Whether changes of the specification are counted in `metadata.generation`.
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         false
     }
 
     /// Whether those of the annotations are counted, too.
-    fn counts_annotations(&self) -> bool {
+    fn annotations_bump_generation(&self) -> bool {
         false
     }
 
     /// Whether a PUT of an object that does not exist creates it.
-    fn creates_on_update(&self) -> bool {
+    fn allows_create_on_update(&self) -> bool {
         false
     }
 
     /// Whether an update must say which version it replaces.
-    fn needs_version_on_update(&self) -> bool {
+    fn requires_resource_version(&self) -> bool {
         false
     }
 
     /// Whether who writes the status may also label and annotate: not with custom resources.
-    fn marks_through_status(&self) -> bool {
+    fn status_can_update_metadata(&self) -> bool {
         true
     }
 
@@ -71,7 +71,7 @@ pub trait Rules: Send + Sync {
     fn prepare_create(&self, _object: &mut Value) {}
 
     /// The status of a new object of a kind whose status is a part of its own; `None`: none until someone writes it.
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({}))
     }
 
@@ -85,7 +85,7 @@ pub trait Rules: Send + Sync {
     fn prepare_delete(&self, _object: &mut Value, _now: jiff::Timestamp) {}
 
     /// Where a Scale's numbers are, as fields with dots between them: the one that is wanted, and the one that there is.
-    fn replicas(&self) -> (&str, &str) {
+    fn replica_paths(&self) -> (&str, &str) {
         ("spec.replicas", "status.replicas")
     }
 
@@ -104,44 +104,54 @@ pub trait Rules: Send + Sync {
     // Validation.
 
     /// What single fields must look like, those of the status too.
-    fn forms(&self) -> Forms {
+    fn field_formats(&self) -> FieldFormats {
         &[]
     }
 
     /// Faults of an object's name.
-    fn check_name(&self, name: &str) -> Vec<String> {
+    fn validate_name(&self, name: &str) -> Vec<String> {
         name::subdomain(name)
     }
 
     /// Faults of what is in an object, whether it is new or changed.
-    fn check(&self, _object: &Value, _errors: &mut Errors) {}
+    fn validate(&self, _object: &Value, _errors: &mut Errors) {}
 
     /// Faults that only a new object can have.
-    fn check_new(&self, _object: &Value, _errors: &mut Errors) {}
+    fn validate_create(&self, _object: &Value, _errors: &mut Errors) {}
 
     /// Faults that an object has only where it is written in this version, which is not the stored one. It comes in the
     /// form of that.
-    fn check_written(&self, _new: &Value, _old: Option<&Value>, _errors: &mut Errors) {}
+    fn validate_in_version(&self, _new: &Value, _old: Option<&Value>, _errors: &mut Errors) {}
 
     /// Changes that are not allowed.
-    fn check_update(&self, _new: &Value, _old: &Value, _errors: &mut Errors) {}
+    fn validate_update(&self, _new: &Value, _old: &Value, _errors: &mut Errors) {}
 
     /// All faults of an object, of which `old` is what it was before a change. Answers with what is odd about the change,
     /// though it is allowed.
-    fn judge(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) -> Vec<String> {
-        self.check(new, errors);
+    fn validate_with_warnings(
+        &self,
+        new: &Value,
+        old: Option<&Value>,
+        errors: &mut Errors,
+    ) -> Vec<String> {
+        self.validate(new, errors);
         if let Some(old) = old {
-            self.check_update(new, old, errors);
+            self.validate_update(new, old, errors);
         }
         Vec::new()
     }
 
     /// Faults of a changed status.
-    fn check_status(&self, _new: &Value, _old: &Value, _errors: &mut Errors) {}
+    fn validate_status(&self, _new: &Value, _old: &Value, _errors: &mut Errors) {}
 
     /// All faults of a changed status, and what is odd about it, though it is allowed.
-    fn judge_status(&self, new: &Value, old: &Value, errors: &mut Errors) -> Vec<String> {
-        self.check_status(new, old, errors);
+    fn validate_status_with_warnings(
+        &self,
+        new: &Value,
+        old: &Value,
+        errors: &mut Errors,
+    ) -> Vec<String> {
+        self.validate_status(new, old, errors);
         Vec::new()
     }
 
@@ -185,14 +195,14 @@ pub trait Rules: Send + Sync {
     }
 
     /// What clients are told where there is something better today, in Kubernetes' words.
-    fn successor(&self) -> Option<&str> {
+    fn deprecation_warning(&self) -> Option<&str> {
         None
     }
 
     // Ownership of fields.
 
     /// The parts that an object has before anyone writes them, and that nobody owns as such.
-    fn unborn(&self) -> Value {
+    fn empty_object(&self) -> Value {
         json!({"metadata": {}, "spec": {}, "status": {}})
     }
 
@@ -200,6 +210,96 @@ pub trait Rules: Send + Sync {
 
     fn grants(&self) -> Grants {
         Grants::default()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `tracks_generation`")]
+    fn counts_generations(&self) -> bool {
+        self.tracks_generation()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `annotations_bump_generation`")]
+    fn counts_annotations(&self) -> bool {
+        self.annotations_bump_generation()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `allows_create_on_update`")]
+    fn creates_on_update(&self) -> bool {
+        self.allows_create_on_update()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `requires_resource_version`")]
+    fn needs_version_on_update(&self) -> bool {
+        self.requires_resource_version()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `status_can_update_metadata`")]
+    fn marks_through_status(&self) -> bool {
+        self.status_can_update_metadata()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `initial_status`")]
+    fn first_status(&self, object: &Value) -> Option<Value> {
+        self.initial_status(object)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `replica_paths`")]
+    fn replicas(&self) -> (&str, &str) {
+        self.replica_paths()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `field_formats`")]
+    fn forms(&self) -> FieldFormats {
+        self.field_formats()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `validate_name`")]
+    fn check_name(&self, name: &str) -> Vec<String> {
+        self.validate_name(name)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `validate`")]
+    fn check(&self, object: &Value, errors: &mut Errors) {
+        self.validate(object, errors)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `validate_create`")]
+    fn check_new(&self, object: &Value, errors: &mut Errors) {
+        self.validate_create(object, errors)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `validate_in_version`")]
+    fn check_written(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) {
+        self.validate_in_version(new, old, errors)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `validate_update`")]
+    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        self.validate_update(new, old, errors)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `validate_with_warnings`")]
+    fn judge(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) -> Vec<String> {
+        self.validate_with_warnings(new, old, errors)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `validate_status`")]
+    fn check_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        self.validate_status(new, old, errors)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `validate_status_with_warnings`")]
+    fn judge_status(&self, new: &Value, old: &Value, errors: &mut Errors) -> Vec<String> {
+        self.validate_status_with_warnings(new, old, errors)
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `deprecation_warning`")]
+    fn successor(&self) -> Option<&str> {
+        self.deprecation_warning()
+    }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `empty_object`")]
+    fn unborn(&self) -> Value {
+        self.empty_object()
     }
 }
 

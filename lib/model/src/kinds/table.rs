@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use super::custom::{Definition, DefinitionError, priority};
+use super::custom::{InvalidCrd, ParsedCrd, priority};
 use super::{BUILT_IN, Kind};
 use crate::openapi::Documents;
 
@@ -12,7 +12,7 @@ use crate::openapi::Documents;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KindsError {
     #[error(transparent)]
-    Definition(#[from] DefinitionError),
+    Definition(#[from] InvalidCrd),
     /// Two definitions, or a definition and the program, claim one name.
     #[error("{definition} defines {what} {name}, which {other} defines already")]
     Taken {
@@ -43,9 +43,9 @@ impl std::fmt::Debug for Kinds {
 }
 
 /// Who claims a name of a group, by what the name is for.
-struct Claims(BTreeMap<(&'static str, String), String>);
+struct NameOwners(BTreeMap<(&'static str, String), String>);
 
-impl Claims {
+impl NameOwners {
     fn of(kind: &Kind) -> [(&'static str, String); 2] {
         [
             ("the kind", kind.group_kind()),
@@ -54,17 +54,17 @@ impl Claims {
     }
 
     /// Those of the program itself.
-    fn built_in() -> Claims {
+    fn built_in() -> NameOwners {
         let built_in = Kinds::built_in();
-        let claims = built_in.all.iter().flat_map(Claims::of);
-        Claims(claims.map(|it| (it, "Trireme itself".to_owned())).collect())
+        let claims = built_in.all.iter().flat_map(NameOwners::of);
+        NameOwners(claims.map(|it| (it, "Trireme itself".to_owned())).collect())
     }
 
     /// The kinds of a definition whose names nobody else has.
-    fn grant(&mut self, definition: &Definition) -> Result<Vec<Kind>, KindsError> {
+    fn reserve(&mut self, definition: &ParsedCrd) -> Result<Vec<Kind>, KindsError> {
         let served = definition.kinds();
-        let wanted = served.first().map(Claims::of);
-        for claim in wanted.iter().flatten() {
+        let names = served.first().map(NameOwners::of);
+        for claim in names.iter().flatten() {
             if let Some(other) = self.0.get(claim) {
                 return Err(KindsError::Taken {
                     definition: definition.name().to_owned(),
@@ -74,7 +74,7 @@ impl Claims {
                 });
             }
         }
-        for claim in wanted.into_iter().flatten() {
+        for claim in names.into_iter().flatten() {
             self.0.insert(claim, definition.name().to_owned());
         }
         Ok(served)
@@ -94,41 +94,41 @@ impl Kinds {
     }
 
     /// The built-in kinds, and those of these definitions, which have to agree with each other.
-    pub fn with(definitions: &[Definition]) -> Result<Kinds, KindsError> {
-        let (kinds, mut refused) = Kinds::serving(definitions);
-        match refused.is_empty() {
+    pub fn with(definitions: &[ParsedCrd]) -> Result<Kinds, KindsError> {
+        let (kinds, mut rejected) = Kinds::serving(definitions);
+        match rejected.is_empty() {
             true => Ok(kinds),
-            false => Err(refused.remove(0)),
+            false => Err(rejected.remove(0)),
         }
     }
 
     /// The built-in kinds, and those of each definition that takes no name from anything before it. Answers with what is wrong
     /// with the others, too.
     pub fn serving<'a>(
-        definitions: impl IntoIterator<Item = &'a Definition>,
+        definitions: impl IntoIterator<Item = &'a ParsedCrd>,
     ) -> (Kinds, Vec<KindsError>) {
         let mut all: Vec<Kind> = Kinds::built_in().all.clone();
-        let mut claims = Claims::built_in();
-        let mut refused = Vec::new();
+        let mut claims = NameOwners::built_in();
+        let mut rejected = Vec::new();
         for definition in definitions {
-            match claims.grant(definition) {
+            match claims.reserve(definition) {
                 Ok(kinds) => all.extend(kinds),
-                Err(error) => refused.push(error),
+                Err(error) => rejected.push(error),
             }
         }
-        (Kinds::of(all), refused)
+        (Kinds::of(all), rejected)
     }
 
     fn of(mut all: Vec<Kind>) -> Kinds {
         // Groups as they come, and in them the preferred version first.
-        let mut places: BTreeMap<String, usize> = BTreeMap::new();
+        let mut positions: BTreeMap<String, usize> = BTreeMap::new();
         for kind in &all {
-            let next = places.len();
-            places.entry(kind.group().to_owned()).or_insert(next);
+            let next = positions.len();
+            positions.entry(kind.group().to_owned()).or_insert(next);
         }
         all.sort_by_cached_key(|kind| {
-            let place = places.get(kind.group()).copied();
-            (place, priority(kind.version()))
+            let position = positions.get(kind.group()).copied();
+            (position, priority(kind.version()))
         });
         let (mut by_resource, mut by_kind) = (BTreeMap::new(), BTreeMap::new());
         let mut groups: Vec<Range<usize>> = Vec::new();
@@ -139,7 +139,7 @@ impl Kinds {
             put(&mut by_resource, kind.plural());
             put(&mut by_kind, kind.kind());
             match groups.last_mut() {
-                Some(group) if is_neighbour(&all[group.start], kind) => group.end = index + 1,
+                Some(group) if same_group_version(&all[group.start], kind) => group.end = index + 1,
                 _ => groups.push(index..index + 1),
             }
         }
@@ -190,24 +190,24 @@ impl Kinds {
     }
 
     /// The first of these of a group and version; an empty version is any.
-    fn pick(&self, places: &[usize], group: &str, version: &str) -> Option<&Kind> {
-        places
+    fn pick(&self, positions: &[usize], group: &str, version: &str) -> Option<&Kind> {
+        positions
             .iter()
-            .map(|place| &self.all[*place])
+            .map(|position| &self.all[*position])
             .find(|kind| kind.group() == group && (version.is_empty() || kind.version() == version))
     }
 
     /// A kind, and then the others in whose form the same objects are served.
     pub fn versions_of(&self, kind: &Kind) -> Vec<Kind> {
-        let places = self.by_resource.get(kind.plural()).into_iter().flatten();
-        let others = places
-            .map(|place| &self.all[*place])
+        let positions = self.by_resource.get(kind.plural()).into_iter().flatten();
+        let others = positions
+            .map(|position| &self.all[*position])
             .filter(|other| *other != kind && other.storage() == kind.storage());
         std::iter::once(kind).chain(others).cloned().collect()
     }
 
     /// Every kind whose objects are stored and can be followed, each storage once.
-    pub fn followed(&self) -> Vec<Kind> {
+    pub fn watchable(&self) -> Vec<Kind> {
         let chosen = |kind: &Kind| {
             let stored = kind.stored();
             let (group, plural) = (stored.group(), stored.plural());
@@ -223,7 +223,7 @@ impl Kinds {
     }
 }
 
-fn is_neighbour(one: &Kind, other: &Kind) -> bool {
+fn same_group_version(one: &Kind, other: &Kind) -> bool {
     (one.group(), one.version()) == (other.group(), other.version())
 }
 
@@ -251,7 +251,7 @@ mod tests {
         let versions = kinds.versions_of(kinds::HORIZONTAL_POD_AUTOSCALER_V1);
         let versions: Vec<&str> = versions.iter().map(Kind::version).collect();
         assert_eq!(versions, ["v1", "v2"]);
-        assert!(kinds.followed().contains(kinds::EVENT));
-        assert!(!kinds.followed().contains(kinds::EVENTS_EVENT));
+        assert!(kinds.watchable().contains(kinds::EVENT));
+        assert!(!kinds.watchable().contains(kinds::EVENTS_EVENT));
     }
 }

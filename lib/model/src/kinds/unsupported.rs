@@ -4,7 +4,7 @@
 use super::Kinds;
 
 /// Group, resource (empty: all of the group), and what there is instead.
-const ABSENT: &[(&str, &str, &str)] = &[
+const UNSUPPORTED: &[(&str, &str, &str)] = &[
     (
         "resource.k8s.io",
         "devicetaintrules",
@@ -48,19 +48,18 @@ const ABSENT: &[(&str, &str, &str)] = &[
 ];
 
 /// Where the first kinds beside the core group were, until each got a group of its own.
-const FORMER: &str = "extensions";
+const EXTENSIONS_GROUP: &str = "extensions";
 
 /// What serves the purpose of something that is not served; `None` where nothing is known of it. An empty `plural` asks about
 /// the group.
-pub fn instead(kinds: &Kinds, group: &str, version: &str, plural: &str) -> Option<String> {
-    let is_meant = |absent: &&(&str, &str, &str)| {
-        absent.0 == group && (absent.1.is_empty() || absent.1 == plural)
-    };
-    if let Some((_, _, why)) = ABSENT.iter().find(is_meant) {
-        return Some((*why).to_owned());
+pub fn alternative_for(kinds: &Kinds, group: &str, version: &str, plural: &str) -> Option<String> {
+    let is_match =
+        |entry: &&(&str, &str, &str)| entry.0 == group && (entry.1.is_empty() || entry.1 == plural);
+    if let Some((_, _, alternative)) = UNSUPPORTED.iter().find(is_match) {
+        return Some((*alternative).to_owned());
     }
     let found = match group {
-        FORMER => kinds.all().iter().find(|kind| kind.plural() == plural),
+        EXTENSIONS_GROUP => kinds.all().iter().find(|kind| kind.plural() == plural),
         _ => kinds.find(group, "", plural),
     };
     let found = found.filter(|kind| (kind.group(), kind.version()) != (group, version))?;
@@ -76,7 +75,7 @@ mod tests {
     const KUBERNETES: &str = include_str!("kubernetes.txt");
 
     #[test]
-    fn what_kubernetes_serves_is_served_or_has_its_reason() {
+    fn kubernetes_resources_are_served_or_have_an_alternative() {
         let kinds = Kinds::built_in();
         let (mut group, mut version, mut served) = ("", "", 0);
         for line in KUBERNETES.lines() {
@@ -87,37 +86,41 @@ mod tests {
             let mut words = resource.split(' ');
             let plural = words.next().unwrap_or_default();
             let Some(kind) = kinds.find(group, version, plural) else {
-                let why = instead(&kinds, group, version, plural);
-                assert!(why.is_some(), "{plural} of {group}/{version}");
+                let alternative = alternative_for(&kinds, group, version, plural);
+                assert!(alternative.is_some(), "{plural} of {group}/{version}");
                 continue;
             };
             served += 1;
-            let parts: Vec<&str> = kind.subresources().iter().map(|part| part.name).collect();
-            assert_eq!(parts, words.collect::<Vec<_>>(), "{kind:?}");
+            let subresources: Vec<&str> = kind
+                .subresources()
+                .iter()
+                .map(|subresource| subresource.name)
+                .collect();
+            assert_eq!(subresources, words.collect::<Vec<_>>(), "{kind:?}");
         }
         assert!(served > 50, "only {served} resources");
     }
 
     #[test]
-    fn what_is_served_elsewhere_is_named() {
+    fn moved_resources_name_their_current_version() {
         let kinds = Kinds::built_in();
-        let told = |group, version, plural| instead(&kinds, group, version, plural);
+        let hint = |group, version, plural| alternative_for(&kinds, group, version, plural);
         let named = |text: &str| Some(text.to_owned());
         assert_eq!(
-            told("extensions", "v1beta1", "deployments"),
+            hint("extensions", "v1beta1", "deployments"),
             named("deployments are served as apps/v1")
         );
         assert_eq!(
-            told("batch", "v1beta1", "cronjobs"),
+            hint("batch", "v1beta1", "cronjobs"),
             named("cronjobs are served as batch/v1")
         );
         assert_eq!(
-            told("resource.k8s.io", "v1beta1", "resourceclaims"),
+            hint("resource.k8s.io", "v1beta1", "resourceclaims"),
             named("resourceclaims are served as resource.k8s.io/v1")
         );
-        assert_eq!(told("apps", "v1", "deployments"), None);
-        assert_eq!(told("example.com", "v1", "tabs"), None);
-        for (group, plural, _) in ABSENT {
+        assert_eq!(hint("apps", "v1", "deployments"), None);
+        assert_eq!(hint("example.com", "v1", "tabs"), None);
+        for (group, plural, _) in UNSUPPORTED {
             let is_served = kinds.find(group, "", plural).is_some();
             assert!(!is_served, "{plural} of {group} are served");
         }

@@ -7,9 +7,9 @@ use serde_json::{Error, Map, Value};
 
 /// Reads a map without one field, which is named by the way to it.
 #[derive(Clone, Copy)]
-struct Without<'a>(&'a [&'a str]);
+struct SkipField<'a>(&'a [&'a str]);
 
-impl<'de> DeserializeSeed<'de> for Without<'_> {
+impl<'de> DeserializeSeed<'de> for SkipField<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<Value, D::Error> {
@@ -17,7 +17,7 @@ impl<'de> DeserializeSeed<'de> for Without<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Without<'_> {
+impl<'de> Visitor<'de> for SkipField<'_> {
     type Value = Value;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -32,7 +32,7 @@ impl<'de> Visitor<'de> for Without<'_> {
                     fields.next_value::<IgnoredAny>()?;
                     continue;
                 }
-                [first, rest @ ..] if *first == name => fields.next_value_seed(Without(rest))?,
+                [first, rest @ ..] if *first == name => fields.next_value_seed(SkipField(rest))?,
                 _ => fields.next_value()?,
             };
             map.insert(name, value);
@@ -44,7 +44,7 @@ impl<'de> Visitor<'de> for Without<'_> {
 /// Reads an object's JSON, but for `metadata.managedFields`.
 pub fn read_unmanaged(json: &[u8]) -> Result<Value, Error> {
     let mut input = serde_json::Deserializer::from_slice(json);
-    Without(&["metadata", "managedFields"]).deserialize(&mut input)
+    SkipField(&["metadata", "managedFields"]).deserialize(&mut input)
 }
 
 #[cfg(test)]
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_out_is_one_field() {
+    fn only_managed_fields_are_skipped() {
         let object = json!({"metadata": {"name": "a", "managedFields": [{"manager": "x"}]},
             "data": {"managedFields": "kept", "metadata": "kept"}, "managedFields": 1});
         let mut expected = object.clone();

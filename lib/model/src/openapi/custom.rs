@@ -6,15 +6,15 @@
 use serde_json::{Map, Value, json};
 
 use super::definitions::{META, V2_PREFIX, list_of};
-use super::operations::Form;
+use super::operations::SpecVersion;
 use crate::defaults::child;
 use crate::kinds::Kind;
 
-const OPEN: &str = "x-kubernetes-preserve-unknown-fields";
+const PRESERVE_UNKNOWN_FIELDS: &str = "x-kubernetes-preserve-unknown-fields";
 
 /// The types of a kind and of its lists, by name; references are as in version 2.
-pub fn definitions(kind: &Kind, form: Form) -> Map<String, Value> {
-    let mut object = object(kind, form);
+pub fn definitions(kind: &Kind, spec_version: SpecVersion) -> Map<String, Value> {
+    let mut object = object(kind, spec_version);
     let mut list = list_of(kind);
     for (schema, name) in [(&mut object, kind.kind()), (&mut list, &*kind.list_kind())] {
         schema["x-kubernetes-group-version-kind"] =
@@ -24,22 +24,27 @@ pub fn definitions(kind: &Kind, form: Form) -> Map<String, Value> {
             .filter(|field| !field.starts_with("metadata."))
             .map(|field| json!({ "fieldPath": field }))
             .collect();
-        if form == Form::V3 && !selectable.is_empty() {
+        if spec_version == SpecVersion::V3 && !selectable.is_empty() {
             schema["x-kubernetes-selectable-fields"] = selectable.into();
         }
     }
-    Map::from_iter([(kind.definition(), object), (kind.list_definition(), list)])
+    Map::from_iter([
+        (kind.openapi_name(), object),
+        (kind.list_openapi_name(), list),
+    ])
 }
 
-fn object(kind: &Kind, form: Form) -> Value {
-    let mut schema = kind.written().unwrap_or_default();
-    if !schema.is_object() || form == Form::V2 && schema[OPEN] == true {
+fn object(kind: &Kind, spec_version: SpecVersion) -> Value {
+    let mut schema = kind.crd_schema().unwrap_or_default();
+    if !schema.is_object()
+        || spec_version == SpecVersion::V2 && schema[PRESERVE_UNKNOWN_FIELDS] == true
+    {
         return json!({"type": "object"});
     }
-    if form == Form::V2 {
+    if spec_version == SpecVersion::V2 {
         simplify(&mut schema);
     }
-    embed(&mut schema, form);
+    embed(&mut schema, spec_version);
     add_common(&mut schema);
     schema
 }
@@ -63,7 +68,7 @@ fn add_common(schema: &mut Value) {
 }
 
 /// Calls `visit` with the schema of each value within one.
-fn each_inner(schema: &mut Value, visit: &mut dyn FnMut(&mut Value)) {
+fn for_each_subschema(schema: &mut Value, visit: &mut dyn FnMut(&mut Value)) {
     let Some(map) = schema.as_object_mut() else {
         return;
     };
@@ -78,9 +83,9 @@ fn each_inner(schema: &mut Value, visit: &mut dyn FnMut(&mut Value)) {
 }
 
 /// Objects within the object say what they are.
-fn embed(schema: &mut Value, form: Form) {
-    each_inner(schema, &mut |inner| embed(inner, form));
-    let open = form == Form::V2 && schema[OPEN] == true;
+fn embed(schema: &mut Value, spec_version: SpecVersion) {
+    for_each_subschema(schema, &mut |inner| embed(inner, spec_version));
+    let open = spec_version == SpecVersion::V2 && schema[PRESERVE_UNKNOWN_FIELDS] == true;
     if schema["x-kubernetes-embedded-resource"] != true || open {
         return;
     }
@@ -103,7 +108,7 @@ fn simplify(schema: &mut Value) {
         map.remove(junctor);
     }
     let nullable = map.remove("nullable") == Some(Value::Bool(true));
-    let open = map.get(OPEN) == Some(&Value::Bool(true));
+    let open = map.get(PRESERVE_UNKNOWN_FIELDS) == Some(&Value::Bool(true));
     if nullable || open {
         map.remove("items");
         map.remove("properties");
@@ -128,31 +133,30 @@ fn simplify(schema: &mut Value) {
             map.remove("required");
         }
     }
-    each_inner(schema, &mut simplify);
+    for_each_subschema(schema, &mut simplify);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kinds::custom::Definition;
+    use crate::kinds::custom::ParsedCrd;
 
     fn kind(schema: Value) -> Kind {
         let definition = json!({"metadata": {"name": "tabs.example.com"}, "spec": {"group": "example.com",
             "scope": "Cluster", "names": {"plural": "tabs", "kind": "Tab"},
             "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema},
                 "selectableFields": [{"jsonPath": ".spec.size"}]}]}});
-        Definition::read(&definition).unwrap().kinds().remove(0)
+        ParsedCrd::read(&definition).unwrap().kinds().remove(0)
     }
 
     #[test]
-    fn each_form_says_what_it_can() {
-        let template =
-            json!({"type": "object", "x-kubernetes-embedded-resource": true, OPEN: true});
+    fn v2_omits_unsupported_schema_features() {
+        let template = json!({"type": "object", "x-kubernetes-embedded-resource": true, PRESERVE_UNKNOWN_FIELDS: true});
         let spec = json!({"type": "object", "required": ["size", "none"], "properties": {
             "size": {"type": "integer", "minimum": 1, "anyOf": [{"maximum": 5}, {"minimum": 9}]},
             "none": {"type": "string", "nullable": true}, "template": template}});
         let kind = kind(json!({"type": "object", "properties": {"spec": spec}}));
-        let newer = definitions(&kind, Form::V3);
+        let newer = definitions(&kind, SpecVersion::V3);
         let object = &newer["com.example.v1.Tab"];
         assert_eq!(
             object["x-kubernetes-selectable-fields"],
@@ -168,7 +172,7 @@ mod tests {
             fields["template"]["required"],
             json!(["kind", "apiVersion"])
         );
-        let older = definitions(&kind, Form::V2);
+        let older = definitions(&kind, SpecVersion::V2);
         let spec = &older["com.example.v1.Tab"]["properties"]["spec"];
         assert_eq!(spec["required"], json!(["size"]));
         assert_eq!(
@@ -178,7 +182,7 @@ mod tests {
         assert_eq!(spec["properties"]["none"], json!({}));
         assert_eq!(
             spec["properties"]["template"],
-            json!({"x-kubernetes-embedded-resource": true, OPEN: true})
+            json!({"x-kubernetes-embedded-resource": true, PRESERVE_UNKNOWN_FIELDS: true})
         );
         assert_eq!(
             older["com.example.v1.TabList"]["required"],
@@ -187,11 +191,11 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_takes_anything_is_an_object_to_old_clients() {
-        let kind = kind(json!({"type": "object", OPEN: true}));
-        let older = definitions(&kind, Form::V2);
+    fn schemaless_kind_is_a_plain_object_in_v2() {
+        let kind = kind(json!({"type": "object", PRESERVE_UNKNOWN_FIELDS: true}));
+        let older = definitions(&kind, SpecVersion::V2);
         assert!(older["com.example.v1.Tab"].get("properties").is_none());
-        let newer = definitions(&kind, Form::V3);
+        let newer = definitions(&kind, SpecVersion::V3);
         assert!(newer["com.example.v1.Tab"]["properties"]["metadata"].is_object());
     }
 }

@@ -46,16 +46,16 @@ pub fn definitions() -> Map<String, Value> {
     }
     for each in &tree().types {
         if !each.description.is_empty() {
-            definitions.insert(each.name.to_owned(), written(kinds, each));
+            definitions.insert(each.name.to_owned(), from_type_table(kinds, each));
         } else if !definitions.contains_key(each.name)
-            && let Some(today) = definitions.get(&each.name.replace(OLD_VERSION, ".v1."))
+            && let Some(current) = definitions.get(&each.name.replace(OLD_VERSION, ".v1."))
         {
-            let schema = described_as(written(kinds, each), today);
+            let schema = inherit_descriptions(from_type_table(kinds, each), current);
             definitions.insert(each.name.to_owned(), schema);
         }
     }
     for kind in kinds.all() {
-        definitions.insert(kind.list_definition(), list_of(kind));
+        definitions.insert(kind.list_openapi_name(), list_of(kind));
     }
     for (name, schema) in &mut definitions {
         extend(kinds, name, schema);
@@ -83,10 +83,10 @@ fn describe_by_types(definitions: &mut Map<String, Value>) {
 }
 
 /// A type of a version that Kubernetes describes no more, in the words for its successor.
-fn described_as(mut schema: Value, today: &Value) -> Value {
-    schema["description"] = today["description"].clone();
+fn inherit_descriptions(mut schema: Value, current: &Value) -> Value {
+    schema["description"] = current["description"].clone();
     for (name, property) in schema["properties"].as_object_mut().into_iter().flatten() {
-        if let Some(text) = today["properties"][name]["description"].as_str() {
+        if let Some(text) = current["properties"][name]["description"].as_str() {
             property["description"] = text.into();
         }
     }
@@ -94,12 +94,12 @@ fn described_as(mut schema: Value, today: &Value) -> Value {
 }
 
 /// A type that is described in the table of types itself.
-fn written(kinds: &Kinds, each: &Type) -> Value {
+fn from_type_table(kinds: &Kinds, each: &Type) -> Value {
     let mut properties = Map::new();
     let is_object = kinds
         .all()
         .iter()
-        .any(|kind| kind.definition() == each.name);
+        .any(|kind| kind.openapi_name() == each.name);
     if is_object {
         for (name, description) in [
             (
@@ -114,7 +114,7 @@ fn written(kinds: &Kinds, each: &Type) -> Value {
             );
         }
     }
-    for field in shown(each) {
+    for field in json_fields(each) {
         let one = schema_of(field);
         let mut schema = match field.container {
             Container::One => one,
@@ -122,7 +122,7 @@ fn written(kinds: &Kinds, each: &Type) -> Value {
             Container::Map => json!({"type": "object", "additionalProperties": one}),
         };
         let description = match field.description {
-            "" => usual(field.name),
+            "" => fallback_description(field.name),
             own => own,
         };
         if !description.is_empty() {
@@ -145,7 +145,7 @@ fn written(kinds: &Kinds, each: &Type) -> Value {
 }
 
 /// What is said of fields that nobody describes: parts of every object, and what only a version had that is gone.
-fn usual(field: &str) -> &'static str {
+fn fallback_description(field: &str) -> &'static str {
     match field {
         "metadata" => "Name, labels and whatever else every object has.",
         "spec" => "What is wanted.",
@@ -158,9 +158,9 @@ fn usual(field: &str) -> &'static str {
 }
 
 /// The fields that JSON shows of a type, those of inlined ones among them.
-fn shown(each: &Type) -> Vec<&Field> {
+fn json_fields(each: &Type) -> Vec<&Field> {
     let fields = each.fields.iter().flat_map(|field| match field.shape {
-        Shape::Struct(index) if field.inline => shown(&tree().types[index]),
+        Shape::Struct(index) if field.inline => json_fields(&tree().types[index]),
         _ => vec![field],
     });
     fields.collect()
@@ -227,22 +227,22 @@ pub fn list_of(kind: &Kind) -> Value {
             "items": {
                 "description": format!("List of {} objects.", kind.kind()),
                 "type": "array",
-                "items": {"$ref": format!("{V2_PREFIX}{}", kind.definition())},
+                "items": {"$ref": format!("{V2_PREFIX}{}", kind.openapi_name())},
             },
         },
     })
 }
 
 /// Group, version and kind that each definition stands for, where it is one of an object of its own.
-fn identities(kinds: &Kinds, name: &str) -> Vec<(String, String, String)> {
+fn group_version_kinds(kinds: &Kinds, name: &str) -> Vec<(String, String, String)> {
     let owned = |group: &str, version: &str, kind: &str| {
         vec![(group.to_owned(), version.to_owned(), kind.to_owned())]
     };
     for kind in kinds.all() {
-        if kind.definition() == name {
+        if kind.openapi_name() == name {
             return owned(kind.group(), kind.version(), kind.kind());
         }
-        if kind.list_definition() == name {
+        if kind.list_openapi_name() == name {
             return owned(kind.group(), kind.version(), &kind.list_kind());
         }
     }
@@ -269,7 +269,7 @@ fn identities(kinds: &Kinds, name: &str) -> Vec<(String, String, String)> {
 }
 
 fn extend(kinds: &Kinds, name: &str, schema: &mut Value) {
-    let identities = identities(kinds, name);
+    let identities = group_version_kinds(kinds, name);
     if !identities.is_empty() {
         schema["x-kubernetes-group-version-kind"] = identities
             .iter()
@@ -338,7 +338,7 @@ fn extend_field(field: &Field, schema: &mut Value) {
 }
 
 /// One definition in v3 form; the names it refers to are added to `open`.
-pub fn to_v3(name: &str, definition: &Value, open: &mut Vec<String>) -> Value {
+pub fn to_v3(name: &str, definition: &Value, pending: &mut Vec<String>) -> Value {
     let described = |schema: Value| {
         let mut schema = schema;
         schema["description"] = definition["description"].clone();
@@ -351,11 +351,11 @@ pub fn to_v3(name: &str, definition: &Value, open: &mut Vec<String>) -> Value {
         "io.k8s.apimachinery.pkg.util.intstr.IntOrString" => described(
             json!({"format": "int-or-string", "oneOf": [{"type": "integer"}, {"type": "string"}]}),
         ),
-        _ => convert(definition, open),
+        _ => convert(definition, pending),
     }
 }
 
-fn convert(value: &Value, open: &mut Vec<String>) -> Value {
+fn convert(value: &Value, pending: &mut Vec<String>) -> Value {
     match value {
         Value::Object(map) => {
             let mut converted = Map::new();
@@ -363,7 +363,7 @@ fn convert(value: &Value, open: &mut Vec<String>) -> Value {
                 match (key.as_str(), value) {
                     ("$ref", Value::String(target)) => {
                         let target = target.strip_prefix(V2_PREFIX).unwrap_or(target);
-                        open.push(target.to_owned());
+                        pending.push(target.to_owned());
                         let reference = json!({"$ref": format!("{V3_PREFIX}{target}")});
                         // OpenAPI v3 ignores what stands beside a reference, so one with company is wrapped.
                         if map.len() == 1 {
@@ -372,13 +372,13 @@ fn convert(value: &Value, open: &mut Vec<String>) -> Value {
                         converted.insert("allOf".to_owned(), json!([reference]));
                     }
                     _ => {
-                        converted.insert(key.clone(), convert(value, open));
+                        converted.insert(key.clone(), convert(value, pending));
                     }
                 }
             }
             Value::Object(converted)
         }
-        Value::Array(list) => list.iter().map(|value| convert(value, open)).collect(),
+        Value::Array(list) => list.iter().map(|value| convert(value, pending)).collect(),
         other => other.clone(),
     }
 }
@@ -388,7 +388,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_are_described_as_kubernetes_describes_them() {
+    fn types_have_upstream_descriptions() {
         let described = described();
         for each in tree()
             .types

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use crate::protobuf::wire::{put_bytes, put_number};
 
-fn put_text(out: &mut Vec<u8>, number: u32, value: Option<&Value>) {
+fn put_string(out: &mut Vec<u8>, number: u32, value: Option<&Value>) {
     if let Some(text) = value.and_then(Value::as_str) {
         put_bytes(out, number, text.as_bytes());
     }
@@ -18,9 +18,9 @@ fn put_flag(out: &mut Vec<u8>, number: u32, value: Option<&Value>) {
     }
 }
 
-fn put_texts(out: &mut Vec<u8>, number: u32, value: Option<&Value>) {
+fn put_strings(out: &mut Vec<u8>, number: u32, value: Option<&Value>) {
     for text in value.and_then(Value::as_array).into_iter().flatten() {
-        put_text(out, number, Some(text));
+        put_string(out, number, Some(text));
     }
 }
 
@@ -46,19 +46,19 @@ fn entries(value: Option<&Value>) -> impl Iterator<Item = (&String, &Map<String,
 }
 
 /// Each piece has some of the document's paths and definitions.
-pub fn document(about: &Value, pieces: impl Iterator<Item = Value>) -> Vec<u8> {
+pub fn document(about: &Value, chunks: impl Iterator<Item = Value>) -> Vec<u8> {
     let mut out = Vec::new();
     put_bytes(&mut out, 1, b"2.0");
     let mut info = Vec::new();
-    put_text(&mut info, 1, about.get("title"));
-    put_text(&mut info, 2, about.get("version"));
+    put_string(&mut info, 1, about.get("title"));
+    put_string(&mut info, 2, about.get("version"));
     put_bytes(&mut out, 2, &info);
     let (mut paths, mut definitions) = (Vec::new(), Vec::new());
-    for piece in pieces {
-        for (path, item) in entries(piece.get("paths")) {
+    for chunk in chunks {
+        for (path, item) in entries(chunk.get("paths")) {
             put_bytes(&mut paths, 2, &named(path, &path_item(item)));
         }
-        for (name, definition) in entries(piece.get("definitions")) {
+        for (name, definition) in entries(chunk.get("definitions")) {
             put_bytes(&mut definitions, 1, &named(name, &schema(definition)));
         }
     }
@@ -86,14 +86,14 @@ fn path_item(item: &Map<String, Value>) -> Vec<u8> {
 
 fn operation(operation: &Map<String, Value>) -> Vec<u8> {
     let mut out = Vec::new();
-    put_text(&mut out, 5, operation.get("operationId"));
-    put_texts(&mut out, 6, operation.get("produces"));
-    put_texts(&mut out, 7, operation.get("consumes"));
+    put_string(&mut out, 5, operation.get("operationId"));
+    put_strings(&mut out, 6, operation.get("produces"));
+    put_strings(&mut out, 7, operation.get("consumes"));
     put_parameters(&mut out, 8, operation.get("parameters"));
     let mut responses = Vec::new();
     for (code, response) in entries(operation.get("responses")) {
         let mut body = Vec::new();
-        put_text(&mut body, 1, response.get("description"));
+        put_string(&mut body, 1, response.get("description"));
         if let Some(Value::Object(map)) = response.get("schema") {
             let mut item = Vec::new();
             put_bytes(&mut item, 1, &schema(map));
@@ -123,13 +123,13 @@ fn put_parameters(out: &mut Vec<u8>, number: u32, list: Option<&Value>) {
 
 /// Body, query and path parameters.
 fn parameter(parameter: &Map<String, Value>) -> Vec<u8> {
-    let place = parameter.get("in").and_then(Value::as_str).unwrap_or("");
+    let location = parameter.get("in").and_then(Value::as_str).unwrap_or("");
     let mut out = Vec::new();
-    if place == "body" {
+    if location == "body" {
         let mut body = Vec::new();
-        put_text(&mut body, 1, parameter.get("description"));
-        put_text(&mut body, 2, parameter.get("name"));
-        put_text(&mut body, 3, parameter.get("in"));
+        put_string(&mut body, 1, parameter.get("description"));
+        put_string(&mut body, 2, parameter.get("name"));
+        put_string(&mut body, 3, parameter.get("in"));
         put_flag(&mut body, 4, parameter.get("required"));
         if let Some(Value::Object(map)) = parameter.get("schema") {
             put_bytes(&mut body, 5, &schema(map));
@@ -138,17 +138,17 @@ fn parameter(parameter: &Map<String, Value>) -> Vec<u8> {
         return out;
     }
     // The two differ in that query parameters have one field more before their type.
-    let (variant, kind, unique) = if place == "query" {
+    let (variant, kind, unique) = if location == "query" {
         (3, 6, 20)
     } else {
         (4, 5, 19)
     };
     let mut other = Vec::new();
     put_flag(&mut other, 1, parameter.get("required"));
-    put_text(&mut other, 2, parameter.get("in"));
-    put_text(&mut other, 3, parameter.get("description"));
-    put_text(&mut other, 4, parameter.get("name"));
-    put_text(&mut other, kind, parameter.get("type"));
+    put_string(&mut other, 2, parameter.get("in"));
+    put_string(&mut other, 3, parameter.get("description"));
+    put_string(&mut other, 4, parameter.get("name"));
+    put_string(&mut other, kind, parameter.get("type"));
     put_flag(&mut other, unique, parameter.get("uniqueItems"));
     let mut non_body = Vec::new();
     put_bytes(&mut non_body, variant, &other);
@@ -158,10 +158,10 @@ fn parameter(parameter: &Map<String, Value>) -> Vec<u8> {
 
 fn schema(map: &Map<String, Value>) -> Vec<u8> {
     let mut out = Vec::new();
-    put_text(&mut out, 1, map.get("$ref"));
-    put_text(&mut out, 2, map.get("format"));
-    put_text(&mut out, 4, map.get("description"));
-    put_texts(&mut out, 19, map.get("required"));
+    put_string(&mut out, 1, map.get("$ref"));
+    put_string(&mut out, 2, map.get("format"));
+    put_string(&mut out, 4, map.get("description"));
+    put_strings(&mut out, 19, map.get("required"));
     let mut additional = Vec::new();
     match map.get("additionalProperties") {
         Some(Value::Object(inner)) => put_bytes(&mut additional, 1, &schema(inner)),

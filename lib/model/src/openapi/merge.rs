@@ -25,7 +25,7 @@ pub fn v2_with(kinds: &Kinds, others: &[Value]) -> Document {
         return own;
     };
     let mut text = own.bytes[..middle].to_vec();
-    let others: Vec<Value> = others.iter().map(without_known).collect();
+    let others: Vec<Value> = others.iter().map(without_built_in).collect();
     for other in &others {
         add_entries(&mut text, &other["paths"]);
     }
@@ -48,21 +48,21 @@ pub fn v2_protobuf_with(kinds: &Kinds, others: &[Value]) -> Arc<[u8]> {
         return own;
     }
     // Whoever reads a message twice in the place of one reads both together.
-    let others = gnostic::document(&info(), others.iter().map(without_known));
+    let others = gnostic::document(&info(), others.iter().map(without_built_in));
     [&own[..], &others].concat().into()
 }
 
 /// Another server's paths, and the types that this program does not describe itself.
-fn without_known(other: &Value) -> Value {
-    static KNOWN: OnceLock<BTreeSet<String>> = OnceLock::new();
-    let known = KNOWN.get_or_init(|| {
+fn without_built_in(other: &Value) -> Value {
+    static BUILT_IN: OnceLock<BTreeSet<String>> = OnceLock::new();
+    let built_in = BUILT_IN.get_or_init(|| {
         definitions::definitions()
             .into_iter()
             .map(|it| it.0)
             .collect()
     });
     let definitions = other["definitions"].as_object().into_iter().flatten();
-    let definitions = definitions.filter(|(name, _)| !known.contains(*name));
+    let definitions = definitions.filter(|(name, _)| !built_in.contains(*name));
     let definitions: Map<String, Value> = definitions
         .map(|(name, definition)| (name.clone(), definition.clone()))
         .collect();
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_serve_stands_in_the_same_document() {
+    fn aggregated_apis_are_merged_into_the_document() {
         let kinds = Kinds::built_in();
         assert_eq!(v2_with(&kinds, &[]).hash, v2(&kinds).hash);
         let meta = format!("{}ObjectMeta", definitions::META);

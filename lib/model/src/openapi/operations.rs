@@ -8,7 +8,7 @@ use super::definitions::META;
 use crate::kinds::Kind;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum SpecVersion {
     V2,
     V3,
 }
@@ -112,9 +112,9 @@ struct Operation<'a> {
     /// Definition of the request body.
     body: Option<String>,
     /// Definition of the answer.
-    answer: String,
+    response: String,
     /// Group, version and kind of what it is about.
-    identity: (&'a str, &'a str, &'a str),
+    gvk: (&'a str, &'a str, &'a str),
     /// Whether a strategic merge patch is offered.
     strategic: bool,
 }
@@ -131,51 +131,58 @@ impl<'a> Operation<'a> {
             action,
             parameters,
             body: None,
-            answer: kind.definition(),
-            identity: (kind.group(), kind.version(), kind.kind()),
+            response: kind.openapi_name(),
+            gvk: (kind.group(), kind.version(), kind.kind()),
             strategic: !kind.is_custom(),
         }
     }
 }
 
 /// Adds the paths of a kind; returns the definitions they name.
-pub fn add_paths(kind: &Kind, form: Form, paths: &mut Map<String, Value>) -> BTreeSet<String> {
+pub fn add_paths(
+    kind: &Kind,
+    spec_version: SpecVersion,
+    paths: &mut Map<String, Value>,
+) -> BTreeSet<String> {
     let mut used = BTreeSet::new();
-    for (path, operations) in of_kind(kind) {
+    for (path, operations) in kind_paths(kind) {
         let mut item = Map::new();
         let names: Vec<Value> = ["namespace", "name"]
             .into_iter()
             .filter(|name| path.contains(&format!("{{{name}}}")))
-            .map(|name| path_parameter(name, form))
+            .map(|name| path_parameter(name, spec_version))
             .collect();
         if !names.is_empty() {
             item.insert("parameters".to_owned(), Value::Array(names));
         }
         for operation in operations {
-            used.insert(operation.answer.clone());
+            used.insert(operation.response.clone());
             used.extend(operation.body.clone());
             let id = operation_id(kind, &path, &operation);
-            item.insert(operation.method.to_owned(), render(&operation, &id, form));
+            item.insert(
+                operation.method.to_owned(),
+                render(&operation, &id, spec_version),
+            );
         }
         paths.insert(path, Value::Object(item));
     }
     used
 }
 
-fn of_kind(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
+fn kind_paths(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
     let root = if kind.group().is_empty() {
         format!("/api/{}", kind.version())
     } else {
         format!("/apis/{}/{}", kind.group(), kind.version())
     };
-    let everywhere = format!("{root}/{}", kind.plural());
+    let all_namespaces = format!("{root}/{}", kind.plural());
     let collection = if kind.is_namespaced() {
         format!("{root}/namespaces/{{namespace}}/{}", kind.plural())
     } else {
-        everywhere.clone()
+        all_namespaces.clone()
     };
     let list = || Operation {
-        answer: kind.list_definition(),
+        response: kind.list_openapi_name(),
         ..Operation::of(kind, "get", "list", &LIST)
     };
     let mut in_collection = Vec::new();
@@ -184,45 +191,45 @@ fn of_kind(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
     }
     if kind.has_verb("create") {
         in_collection.push(Operation {
-            body: Some(kind.definition()),
+            body: Some(kind.openapi_name()),
             ..Operation::of(kind, "post", "post", &WRITE)
         });
     }
     if kind.has_verb("deletecollection") {
         in_collection.push(Operation {
             body: Some(format!("{META}DeleteOptions")),
-            answer: format!("{META}Status"),
+            response: format!("{META}Status"),
             ..Operation::of(kind, "delete", "deletecollection", &DELETE)
         });
     }
     let mut paths = vec![(collection.clone(), in_collection)];
     if kind.is_namespaced() && kind.has_verb("list") {
-        paths.push((everywhere, vec![list()]));
+        paths.push((all_namespaces, vec![list()]));
     }
     if kind.has_verb("get") {
         let item = format!("{collection}/{{name}}");
-        let identity = (kind.group(), kind.version(), kind.kind());
+        let gvk = (kind.group(), kind.version(), kind.kind());
         paths.push((
             item.clone(),
-            of_item(kind, kind.verbs(), identity, kind.definition()),
+            item_operations(kind, kind.verbs(), gvk, kind.openapi_name()),
         ));
         for part in kind.subresources() {
             let definition = match &part.answer {
                 Some(other) if !other.definition.is_empty() => other.definition.to_owned(),
-                _ => kind.definition(),
+                _ => kind.openapi_name(),
             };
-            let identity = kind.answer_of(part);
-            let mut operations = of_item(kind, part.verbs, identity, definition.clone());
+            let gvk = kind.subresource_gvk(part);
+            let mut operations = item_operations(kind, part.verbs, gvk, definition.clone());
             if part.verbs.contains(&"create") {
                 let post = Operation::of(kind, "post", "post", &WRITE);
                 operations.push(Operation {
                     body: Some(definition.clone()),
-                    answer: definition,
-                    identity,
+                    response: definition,
+                    gvk,
                     ..post
                 });
             }
-            if identity.2.ends_with("Options") || part.name == "log" {
+            if gvk.2.ends_with("Options") || part.name == "log" {
                 for operation in &mut operations {
                     operation.action = "connect";
                     operation.body = None;
@@ -234,10 +241,10 @@ fn of_kind(kind: &Kind) -> Vec<(String, Vec<Operation<'_>>)> {
     paths
 }
 
-fn of_item<'a>(
+fn item_operations<'a>(
     kind: &'a Kind,
     verbs: &[&str],
-    identity: (&'a str, &'a str, &'a str),
+    gvk: (&'a str, &'a str, &'a str),
     definition: String,
 ) -> Vec<Operation<'a>> {
     let mut operations = Vec::new();
@@ -254,7 +261,7 @@ fn of_item<'a>(
             ),
             _ => continue,
         };
-        let answer = if *verb == "delete" {
+        let response = if *verb == "delete" {
             format!("{META}Status")
         } else {
             definition.clone()
@@ -264,8 +271,8 @@ fn of_item<'a>(
             action,
             parameters,
             body,
-            answer,
-            identity,
+            response,
+            gvk,
             strategic: !kind.is_custom(),
         });
     }
@@ -286,19 +293,19 @@ fn operation_id(kind: &Kind, path: &str, operation: &Operation<'_>) -> String {
         group => group.trim_end_matches(".k8s.io"),
     };
     let tail = path.rsplit('/').next().unwrap_or("");
-    let is_within = path.contains("{namespace}");
+    let in_namespace = path.contains("{namespace}");
     let parts = [
         (true, group),
         (true, kind.version()),
         (verb == "connect", operation.method),
         (operation.action == "deletecollection", "Collection"),
-        (is_within, "Namespaced"),
+        (in_namespace, "Namespaced"),
         (true, kind.kind()),
         (path.contains("{name}/"), tail),
-        (kind.is_namespaced() && !is_within, "ForAllNamespaces"),
+        (kind.is_namespaced() && !in_namespace, "ForAllNamespaces"),
     ];
-    let said = parts.into_iter().filter(|(is_said, _)| *is_said);
-    said.fold(verb.to_owned(), |id, (_, part)| id + &camel(part))
+    let included = parts.into_iter().filter(|(is_included, _)| *is_included);
+    included.fold(verb.to_owned(), |id, (_, part)| id + &camel(part))
 }
 
 fn camel(text: &str) -> String {
@@ -308,37 +315,44 @@ fn camel(text: &str) -> String {
         .collect()
 }
 
-fn path_parameter(name: &str, form: Form) -> Value {
+fn path_parameter(name: &str, spec_version: SpecVersion) -> Value {
     let description = if name == "name" {
         "name of the object"
     } else {
         "namespace of the object"
     };
-    parameter(name, "path", "string", description, form)
+    parameter(name, "path", "string", description, spec_version)
 }
 
-fn parameter(name: &str, place: &str, kind: &str, description: &str, form: Form) -> Value {
-    let mut parameter = json!({"name": name, "in": place, "description": description});
-    if place == "path" {
+fn parameter(
+    name: &str,
+    location: &str,
+    kind: &str,
+    description: &str,
+    spec_version: SpecVersion,
+) -> Value {
+    let mut parameter = json!({"name": name, "in": location, "description": description});
+    if location == "path" {
         parameter["required"] = true.into();
     }
-    match form {
-        Form::V2 => {
+    match spec_version {
+        SpecVersion::V2 => {
             parameter["type"] = kind.into();
             parameter["uniqueItems"] = true.into();
         }
-        Form::V3 => parameter["schema"] = json!({"type": kind, "uniqueItems": true}),
+        SpecVersion::V3 => parameter["schema"] = json!({"type": kind, "uniqueItems": true}),
     }
     parameter
 }
 
-fn render(operation: &Operation<'_>, id: &str, form: Form) -> Value {
+fn render(operation: &Operation<'_>, id: &str, spec_version: SpecVersion) -> Value {
     let mut parameters: Vec<Value> = operation
         .parameters
         .iter()
-        .map(|(name, kind, description)| parameter(name, "query", kind, description, form))
+        .map(|(name, kind, description)| parameter(name, "query", kind, description, spec_version))
         .collect();
-    let identity = json!({"group": operation.identity.0, "version": operation.identity.1, "kind": operation.identity.2});
+    let gvk =
+        json!({"group": operation.gvk.0, "version": operation.gvk.1, "kind": operation.gvk.2});
     let is_patch = operation.method == "patch";
     // Custom resources do not offer strategic merge patches, and kubectl goes by that.
     let patch_types = if operation.strategic {
@@ -349,10 +363,10 @@ fn render(operation: &Operation<'_>, id: &str, form: Form) -> Value {
     let mut rendered = json!({
         "operationId": id,
         "x-kubernetes-action": operation.action,
-        "x-kubernetes-group-version-kind": identity,
+        "x-kubernetes-group-version-kind": gvk,
     });
-    match form {
-        Form::V2 => {
+    match spec_version {
+        SpecVersion::V2 => {
             let reference = |name: &str| json!({"$ref": format!("#/definitions/{name}")});
             if let Some(body) = &operation.body {
                 parameters.push(json!({"name": "body", "in": "body", "required": true, "schema": reference(body)}));
@@ -364,9 +378,9 @@ fn render(operation: &Operation<'_>, id: &str, form: Form) -> Value {
             };
             rendered["produces"] = json!(["application/json", "application/yaml"]);
             rendered["responses"] =
-                json!({"200": {"description": "OK", "schema": reference(&operation.answer)}});
+                json!({"200": {"description": "OK", "schema": reference(&operation.response)}});
         }
-        Form::V3 => {
+        SpecVersion::V3 => {
             let content =
                 |name: &str| json!({"schema": {"$ref": format!("#/components/schemas/{name}")}});
             if let Some(body) = &operation.body {
@@ -378,7 +392,7 @@ fn render(operation: &Operation<'_>, id: &str, form: Form) -> Value {
                 rendered["requestBody"] =
                     json!({"content": bodies, "required": operation.method != "delete"});
             }
-            rendered["responses"] = json!({"200": {"description": "OK", "content": {"application/json": content(&operation.answer)}}});
+            rendered["responses"] = json!({"200": {"description": "OK", "content": {"application/json": content(&operation.response)}}});
         }
     }
     rendered["parameters"] = Value::Array(parameters);

@@ -131,7 +131,7 @@ pub(crate) fn field<'a>(fields: Fields<'a>, name: &str) -> Option<Shape<'a>> {
         Fields::Entries(shape) => return single(shape),
         Fields::Custom(schema) => {
             return match name {
-                "metadata" if schema.whole => metadata(),
+                "metadata" if schema.is_resource => metadata(),
                 _ => schema.child(name).and_then(custom),
             };
         }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_two_ways_to_change_an_object_see_it_differently() {
+    fn apply_and_strategic_merge_use_different_semantics() {
         // Apply owns the whole list, a patch merges it by key.
         assert!(field(at(&["status"]), "hostIPs").is_none());
         assert!(matches!(
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_protocol_is_a_key_of_ports_alone() {
+    fn protocol_is_a_list_key_only_for_ports() {
         for list in tree().types.iter().flat_map(|each| &each.fields) {
             let by_protocol = list.keys.iter().any(|key| default_key(key).is_some());
             assert!(!by_protocol || list.name == "ports", "{}", list.name);

@@ -61,7 +61,9 @@ pub(super) fn merge_map(
         None => {}
         Some(Value::String(directive)) if directive == "merge" => {}
         Some(Value::String(directive)) if directive == "delete" => return Ok(Map::new()),
-        Some(Value::String(directive)) if directive == "replace" => return Ok(plain_map(patch)),
+        Some(Value::String(directive)) if directive == "replace" => {
+            return Ok(strip_map_directives(patch));
+        }
         Some(other) => return Err(unknown_directive(other)),
     }
     retain_keys(&mut original, patch)?;
@@ -97,7 +99,7 @@ fn merge_field(
     }
     let merged = match (original.remove(name), value) {
         (Some(Value::Object(_)), Value::Object(_)) if shape::is_replaced(fields, name) => {
-            plain(value)
+            strip_directives(value)
         }
         (Some(Value::Object(before)), Value::Object(patch)) => Value::Object(merge_map(
             before,
@@ -111,7 +113,7 @@ fn merge_field(
             shape::patched_list(fields, name),
             indexed,
         )?),
-        (_, value) => plain(value),
+        (_, value) => strip_directives(value),
     };
     original.insert(name.to_string(), merged);
     Ok(())
@@ -128,10 +130,10 @@ fn merge_key(fields: Fields<'_>, list: &str) -> Option<&'static str> {
 fn merge_list(
     original: Vec<Value>,
     patch: &[Value],
-    how: Patch,
+    strategy: Patch,
     indexed: &Indexed,
 ) -> Result<Vec<Value>, Status> {
-    match how {
+    match strategy {
         Patch::ByKey(key, fields) => merge_items(original, patch, key, fields, indexed),
         Patch::Add => {
             let mut present = BTreeSet::from_iter(indexed.identities(&original, None)?);
@@ -146,7 +148,7 @@ fn merge_list(
         Patch::Replace => Ok(patch
             .iter()
             .filter(|item| item.get(DIRECTIVE).is_none_or(Value::is_object))
-            .map(plain)
+            .map(strip_directives)
             .collect()),
     }
 }
@@ -160,7 +162,7 @@ fn merge_items(
 ) -> Result<Vec<Value>, Status> {
     let mut deleted = BTreeSet::new();
     let mut additions: Vec<&Map<String, Value>> = Vec::new();
-    let mut is_whole = false;
+    let mut replaces_list = false;
     for item in patch {
         let Value::Object(item) = item else {
             return Err(rejected(&format!(
@@ -172,7 +174,7 @@ fn merge_items(
             Some(Value::String(directive)) if directive == "merge" => additions.push(item),
             Some(Value::String(directive)) if directive == "replace" => {
                 // The other items of the patch become the whole list, also those that share a key.
-                is_whole = true;
+                replaces_list = true;
                 if item.len() > 1 {
                     additions.push(item);
                 }
@@ -183,9 +185,11 @@ fn merge_items(
             Some(other) => return Err(unknown_directive(other)),
         }
     }
-    if is_whole {
+    if replaces_list {
         let items = additions.into_iter();
-        return Ok(items.map(|item| Value::Object(plain_map(item))).collect());
+        return Ok(items
+            .map(|item| Value::Object(strip_map_directives(item)))
+            .collect());
     }
     let (identities, mut merged): (Vec<String>, Vec<Value>) = indexed
         .identities(&original, Some(key))?
@@ -201,10 +205,10 @@ fn merge_items(
             Some((index, Value::Object(existing))) => {
                 merged[index] = Value::Object(merge_map(existing, item, item_fields, indexed)?);
             }
-            Some((index, _)) => merged[index] = Value::Object(plain_map(item)),
+            Some((index, _)) => merged[index] = Value::Object(strip_map_directives(item)),
             None => {
                 positions.insert(wanted, merged.len());
-                merged.push(Value::Object(plain_map(item)));
+                merged.push(Value::Object(strip_map_directives(item)));
             }
         }
     }
@@ -280,8 +284,8 @@ fn check_order(
     let order: BTreeSet<String> = order.iter().map(|entry| identity(entry, key)).collect();
     let items = patch.get(list).and_then(Value::as_array);
     for item in items.into_iter().flatten() {
-        let leaves = item.get(DIRECTIVE).is_some();
-        if !leaves && !order.contains(&identity(item, key)) {
+        let is_directive = item.get(DIRECTIVE).is_some();
+        if !is_directive && !order.contains(&identity(item, key)) {
             return Err(malformed());
         }
     }
@@ -293,7 +297,7 @@ struct Order<'a> {
     list: &'a str,
     key: Option<&'static str>,
     /// What the patch names, by a directive or else by its own items.
-    wanted: &'a [Value],
+    desired: &'a [Value],
     /// The positions of the items before the patch, by identity.
     before: BTreeMap<String, usize>,
 }
@@ -321,7 +325,7 @@ fn orders<'a>(
         Some(before.map(|before| Order {
             list,
             key,
-            wanted,
+            desired: wanted,
             before: positions(before),
         }))
     };
@@ -333,19 +337,19 @@ impl Order<'_> {
     fn arrange(&self, items: Vec<Value>) -> Vec<Value> {
         let mut arranged = Vec::with_capacity(items.len());
         let (mut named, mut others) = (Vec::new(), Vec::new());
-        let ranks = positions(self.wanted.iter().map(|it| identity(it, self.key)));
+        let ranks = positions(self.desired.iter().map(|it| identity(it, self.key)));
         for item in items {
             let own = identity(&item, self.key);
-            let place = self.before.get(&own).copied();
+            let position = self.before.get(&own).copied();
             match ranks.get(&own).copied() {
-                Some(rank) => named.push((rank, place, item)),
-                None => others.push((place, item)),
+                Some(rank) => named.push((rank, position, item)),
+                None => others.push((position, item)),
             }
         }
         named.sort_by_key(|(rank, ..)| *rank);
         let mut others = others.into_iter().peekable();
-        for (_, place, item) in named {
-            while let Some((_, other)) = others.next_if(|(other, _)| *other < place) {
+        for (_, position, item) in named {
+            while let Some((_, other)) = others.next_if(|(other, _)| *other < position) {
                 arranged.push(other);
             }
             arranged.push(item);
@@ -360,9 +364,9 @@ fn unknown_directive(directive: &Value) -> Status {
 }
 
 /// A value of the patch as it is stored where nothing was: without directives and nulls.
-fn plain(value: &Value) -> Value {
+fn strip_directives(value: &Value) -> Value {
     match value {
-        Value::Object(map) => Value::Object(plain_map(map)),
+        Value::Object(map) => Value::Object(strip_map_directives(map)),
         Value::Array(items) => Value::Array(
             items
                 .iter()
@@ -374,14 +378,14 @@ fn plain(value: &Value) -> Value {
                         _ => true,
                     }
                 })
-                .map(plain)
+                .map(strip_directives)
                 .collect(),
         ),
         other => other.clone(),
     }
 }
 
-fn plain_map(map: &Map<String, Value>) -> Map<String, Value> {
+fn strip_map_directives(map: &Map<String, Value>) -> Map<String, Value> {
     map.iter()
         .filter(|(name, value)| {
             let directive = *name == DIRECTIVE
@@ -390,6 +394,6 @@ fn plain_map(map: &Map<String, Value>) -> Map<String, Value> {
                 || name.starts_with(ELEMENT_ORDER);
             !directive && !value.is_null()
         })
-        .map(|(name, value)| (name.clone(), plain(value)))
+        .map(|(name, value)| (name.clone(), strip_directives(value)))
         .collect()
 }

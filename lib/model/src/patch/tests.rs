@@ -24,7 +24,7 @@ fn pod_spec(spec: Value, patch: Value) -> Value {
 }
 
 #[test]
-fn json_patch_and_its_refusals() {
+fn json_patch_is_applied_or_rejected() {
     let object = json!({"metadata": {"labels": {"a": "1"}}});
     let patch = json!([
         {"op": "test", "path": "/metadata/labels/a", "value": "1"},
@@ -65,8 +65,8 @@ fn json_patch_cannot_grow_without_bound() {
     let object = json!({"a": "x".repeat(1000)});
     let copy = |index: usize| json!({"op": "copy", "from": "", "path": format!("/b{index}")});
     let doubling: Vec<Value> = (0..40).map(copy).collect();
-    let refused = super::json(&object, &Value::Array(doubling)).map_err(|status| status.code);
-    assert_eq!(refused.err(), Some(413));
+    let result = super::json(&object, &Value::Array(doubling)).map_err(|status| status.code);
+    assert_eq!(result.err(), Some(413));
     let one = json!({"op": "test", "path": "/a", "value": 1});
     let many = Value::Array(vec![one; JSON_PATCH_MAX_OPERATIONS + 1]);
     assert_eq!(super::json(&object, &many).unwrap_err().code, 413);
@@ -153,9 +153,9 @@ fn directives_delete_and_replace() {
         ),
         json!({"nodeSelector": {}})
     );
-    let wrong = json!({"spec": {"containers": [{"name": "a", "$patch": "explode"}]}});
+    let invalid = json!({"spec": {"containers": [{"name": "a", "$patch": "explode"}]}});
     assert_eq!(
-        strategic(kinds::POD, &json!({"spec": spec}), &wrong)
+        strategic(kinds::POD, &json!({"spec": spec}), &invalid)
             .unwrap_err()
             .code,
         400
@@ -164,7 +164,7 @@ fn directives_delete_and_replace() {
 
 /// A node's addresses are merged by their type, of which it may have two with IPv6.
 #[test]
-fn a_list_that_is_replaced_may_repeat_its_keys() {
+fn replaced_list_may_have_duplicate_keys() {
     let address = |kind: &str, address: &str| json!({"type": kind, "address": address});
     let (ipv4, ipv6) = (
         address("InternalIP", "10.0.0.5"),
@@ -186,7 +186,7 @@ fn a_list_that_is_replaced_may_repeat_its_keys() {
 }
 
 #[test]
-fn primitive_lists_merge_and_lose_items() {
+fn primitive_lists_merge_and_delete_items() {
     let object = json!({"metadata": {"finalizers": ["a", "b"]}});
     let patch = json!({"metadata": {
         "$deleteFromPrimitiveList/finalizers": ["a"],
@@ -205,7 +205,7 @@ fn primitive_lists_merge_and_lose_items() {
 }
 
 #[test]
-fn element_order_moves_items_as_kubectl_apply_asks() {
+fn set_element_order_reorders_items() {
     let spec = json!({"containers": [{"name": "a"}, {"name": "side"}, {"name": "b"}]});
     let patch = json!({
         "$setElementOrder/containers": [{"name": "b"}, {"name": "a"}],
@@ -216,11 +216,11 @@ fn element_order_moves_items_as_kubectl_apply_asks() {
         pod_spec(spec.clone(), patch),
         json!({"containers": [{"name": "side"}, {"name": "b", "image": "2"}, {"name": "a"}]})
     );
-    let wrong = json!({"spec": {
+    let invalid = json!({"spec": {
         "$setElementOrder/containers": [{"name": "a"}],
         "containers": [{"name": "b"}],
     }});
-    let status = strategic(kinds::POD, &json!({"spec": spec}), &wrong).unwrap_err();
+    let status = strategic(kinds::POD, &json!({"spec": spec}), &invalid).unwrap_err();
     assert_eq!(
         status.message,
         "invalid patch format of setElementOrder list"
@@ -228,7 +228,7 @@ fn element_order_moves_items_as_kubectl_apply_asks() {
 }
 
 #[test]
-fn selectors_of_budgets_are_replaced_and_drivers_of_nodes_merged() {
+fn pdb_selector_is_replaced_and_csi_node_drivers_are_merged() {
     let budget = json!({"spec": {"minAvailable": 1, "selector": {"matchLabels": {"app": "web"}}}});
     let patch = json!({"spec": {"selector": {"matchLabels": {"tier": "web"}}}});
     assert_eq!(
@@ -242,7 +242,7 @@ fn selectors_of_budgets_are_replaced_and_drivers_of_nodes_merged() {
 }
 
 #[test]
-fn retained_keys_drop_the_others() {
+fn retain_keys_removes_unlisted_fields() {
     let spec = json!({"strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 1}}});
     let patch = json!({"strategy": {"$retainKeys": ["type"], "type": "Recreate"}});
     assert_eq!(
@@ -266,7 +266,7 @@ fn retained_keys_drop_the_others() {
 }
 
 #[test]
-fn a_missing_merge_key_is_refused() {
+fn missing_merge_key_is_rejected() {
     let object = json!({"spec": {"containers": [{"name": "a"}]}});
     let patch = json!({"spec": {"containers": [{"image": "b"}]}});
     assert_eq!(

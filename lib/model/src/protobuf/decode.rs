@@ -4,11 +4,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Number, Value};
 
-use super::DEPTH_MAX;
+use super::MAX_DEPTH;
 use super::wire::{self, Raw};
 use crate::defaults::zeros::{self, Zero};
 use crate::meta::{micro_timestamp, timestamp};
-use crate::schema::tree::{Container, Field, Instead, Shape, tree};
+use crate::schema::tree::{Alternative, Container, Field, Shape, tree};
 
 pub fn list(index: usize, bytes: &[u8]) -> Result<Map<String, Value>, String> {
     let mut metadata = Map::new();
@@ -17,10 +17,10 @@ pub fn list(index: usize, bytes: &[u8]) -> Result<Map<String, Value>, String> {
         match field? {
             (1, value) => {
                 if let Some(meta) = tree().index("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta") {
-                    metadata = message(meta, value.bytes()?, DEPTH_MAX)?;
+                    metadata = message(meta, value.bytes()?, MAX_DEPTH)?;
                 }
             }
-            (2, value) => objects.push(Value::Object(message(index, value.bytes()?, DEPTH_MAX)?)),
+            (2, value) => objects.push(Value::Object(message(index, value.bytes()?, MAX_DEPTH)?)),
             _ => {}
         }
     }
@@ -45,7 +45,7 @@ fn message_into(
 ) -> Result<(), String> {
     let Some(depth) = depth.checked_sub(1) else {
         return Err(format!(
-            "protobuf: messages are nested too deeply: the limit is {DEPTH_MAX} levels"
+            "protobuf: messages are nested too deeply: the limit is {MAX_DEPTH} levels"
         ));
     };
     for entry in wire::fields(bytes) {
@@ -60,22 +60,22 @@ fn message_into(
             }
             continue;
         }
-        place(field, zero, raw, depth, map)?;
+        decode_field(field, zero, raw, depth, map)?;
     }
     Ok(())
 }
 
-fn place(
+fn decode_field(
     field: &Field,
     empty: Zero,
     raw: Raw<'_>,
     depth: usize,
     map: &mut Map<String, Value>,
 ) -> Result<(), String> {
-    let named = |error: String| format!("{}: {error}", field.name);
+    let with_field_name = |error: String| format!("{}: {error}", field.name);
     match field.container {
         Container::One => {
-            let value = single(field.shape, raw, depth).map_err(named)?;
+            let value = single(field.shape, raw, depth).map_err(with_field_name)?;
             // Protobuf has every field that is no pointer in Go, also those that its JSON leaves out.
             let omitted =
                 value.is_null() || empty == Zero::Omitted && zeros::is_zero(field, &value);
@@ -88,27 +88,31 @@ fn place(
                 .entry(field.name)
                 .or_insert_with(|| Value::Array(Vec::new()));
             let Value::Array(list) = list else {
-                return Err(named("protobuf: field given twice".to_owned()));
+                return Err(with_field_name("protobuf: field given twice".to_owned()));
             };
             // Numbers may come packed.
             if let (Raw::Bytes(mut bytes), Shape::Int32 | Shape::Int64 | Shape::Bool) =
                 (raw, field.shape)
             {
                 while !bytes.is_empty() {
-                    let (value, used) = wire::varint(bytes).map_err(named)?;
-                    list.push(single(field.shape, Raw::Varint(value), depth).map_err(named)?);
+                    let (value, used) = wire::varint(bytes).map_err(with_field_name)?;
+                    list.push(
+                        single(field.shape, Raw::Varint(value), depth).map_err(with_field_name)?,
+                    );
                     bytes = &bytes[used..];
                 }
             } else {
-                list.push(single(field.shape, raw, depth).map_err(named)?);
+                list.push(single(field.shape, raw, depth).map_err(with_field_name)?);
             }
         }
         Container::Map => {
             let (mut key, mut value) = (String::new(), None);
-            for entry in wire::fields(raw.bytes().map_err(named)?) {
-                match entry.map_err(named)? {
-                    (1, raw) => key = raw.text().map_err(named)?,
-                    (2, raw) => value = Some(single(field.shape, raw, depth).map_err(named)?),
+            for entry in wire::fields(raw.bytes().map_err(with_field_name)?) {
+                match entry.map_err(with_field_name)? {
+                    (1, raw) => key = raw.text().map_err(with_field_name)?,
+                    (2, raw) => {
+                        value = Some(single(field.shape, raw, depth).map_err(with_field_name)?)
+                    }
                     _ => {}
                 }
             }
@@ -164,7 +168,7 @@ fn single(shape: Shape, raw: Raw<'_>, depth: usize) -> Result<Value, String> {
         },
         Shape::Bytes => BASE64.encode(raw.bytes()?).into(),
         Shape::Quantity => {
-            let text = first_text(raw.bytes()?)?;
+            let text = first_string(raw.bytes()?)?;
             if text.is_empty() {
                 "0".into()
             } else {
@@ -184,35 +188,40 @@ fn single(shape: Shape, raw: Raw<'_>, depth: usize) -> Result<Value, String> {
             Value::Array(items)
         }
         Shape::Struct(index) => Value::Object(message(index, raw.bytes()?, depth)?),
-        Shape::Or(index, instead) => either(index, instead, raw.bytes()?, depth)?,
+        Shape::Or(index, alternative) => decode_union(index, alternative, raw.bytes()?, depth)?,
     })
 }
 
 /// A message with either the struct or what stands in its place.
-fn either(index: usize, instead: Instead, bytes: &[u8], depth: usize) -> Result<Value, String> {
-    let (mut whole, mut allows, mut list) = (None, false, Vec::new());
+fn decode_union(
+    index: usize,
+    alternative: Alternative,
+    bytes: &[u8],
+    depth: usize,
+) -> Result<Value, String> {
+    let (mut object, mut allows, mut list) = (None, false, Vec::new());
     for field in wire::fields(bytes) {
-        match (field?, instead) {
-            ((1, value), Instead::Bool) => allows = value.varint()? != 0,
-            ((1, value), _) | ((2, value), Instead::Bool) => {
-                whole = Some(Value::Object(message(index, value.bytes()?, depth)?));
+        match (field?, alternative) {
+            ((1, value), Alternative::Bool) => allows = value.varint()? != 0,
+            ((1, value), _) | ((2, value), Alternative::Bool) => {
+                object = Some(Value::Object(message(index, value.bytes()?, depth)?));
             }
-            ((2, value), Instead::Strings) => list.push(Value::from(value.text()?)),
-            ((2, value), Instead::List) => {
+            ((2, value), Alternative::Strings) => list.push(Value::from(value.text()?)),
+            ((2, value), Alternative::List) => {
                 list.push(Value::Object(message(index, value.bytes()?, depth)?));
             }
             _ => {}
         }
     }
-    Ok(match (whole, instead) {
-        (Some(whole), _) => whole,
-        (None, Instead::Bool) => allows.into(),
+    Ok(match (object, alternative) {
+        (Some(object), _) => object,
+        (None, Alternative::Bool) => allows.into(),
         (None, _) => Value::Array(list),
     })
 }
 
 /// The text in field 1.
-fn first_text(bytes: &[u8]) -> Result<String, String> {
+fn first_string(bytes: &[u8]) -> Result<String, String> {
     let mut text = String::new();
     for field in wire::fields(bytes) {
         if let (1, value) = field? {

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value};
 
 use super::wire;
-use crate::schema::tree::{Container, Field, Instead, Shape, tree};
+use crate::schema::tree::{Alternative, Container, Field, Shape, tree};
 
 pub fn list(index: usize, map: &Map<String, Value>) -> Result<Vec<u8>, String> {
     let mut out = Vec::new();
@@ -122,11 +122,13 @@ fn put_single(out: &mut Vec<u8>, number: u32, shape: Shape, value: &Value) -> Re
         (Shape::Or(index, instead), value) => {
             let mut inner = Vec::new();
             match (instead, value) {
-                (Instead::Bool, Value::Bool(_)) => put_single(&mut inner, 1, Shape::Bool, value)?,
-                (Instead::Bool, _) => put_single(&mut inner, 2, Shape::Struct(index), value)?,
+                (Alternative::Bool, Value::Bool(_)) => {
+                    put_single(&mut inner, 1, Shape::Bool, value)?
+                }
+                (Alternative::Bool, _) => put_single(&mut inner, 2, Shape::Struct(index), value)?,
                 (_, Value::Array(items)) => {
                     let shape = match instead {
-                        Instead::List => Shape::Struct(index),
+                        Alternative::List => Shape::Struct(index),
                         _ => Shape::String,
                     };
                     for item in items {

@@ -24,7 +24,7 @@ pub(super) fn has_any(spec: &ResourceQuotaSpec) -> bool {
         || selected(spec).next().is_some()
 }
 
-pub(super) fn holds(spec: &ResourceQuotaSpec, pod: &Pod) -> bool {
+pub(super) fn matches_pod(spec: &ResourceQuotaSpec, pod: &Pod) -> bool {
     let Some(own) = &pod.spec else { return false };
     let exists = |scope: &String| in_scope(own, scope, "Exists", &[]);
     spec.scopes.iter().flatten().all(exists)
@@ -48,7 +48,7 @@ fn in_scope(pod: &PodSpec, scope: &str, operator: &str, values: &[String]) -> bo
         "NotTerminating" => pod.active_deadline_seconds.is_none(),
         "BestEffort" => is_best_effort(pod),
         "NotBestEffort" => !is_best_effort(pod),
-        "CrossNamespacePodAffinity" => looks_elsewhere(pod),
+        "CrossNamespacePodAffinity" => has_cross_namespace_affinity(pod),
         "PriorityClass" => {
             let class = pod.priority_class_name.as_ref();
             let class = class.filter(|class| !class.is_empty());
@@ -67,26 +67,28 @@ fn in_scope(pod: &PodSpec, scope: &str, operator: &str, values: &[String]) -> bo
 
 /// Nobody asked for anything: the first that has to go where memory runs out.
 fn is_best_effort(pod: &PodSpec) -> bool {
-    let asks = |resources: Option<&k8s_openapi::api::core::v1::ResourceRequirements>| {
+    let has_resources = |resources: Option<&k8s_openapi::api::core::v1::ResourceRequirements>| {
         resources.is_some_and(|it| {
             let lists = [it.requests.as_ref(), it.limits.as_ref()];
             lists.into_iter().any(|list| {
-                let asked = read(list);
-                ["cpu", "memory"]
-                    .iter()
-                    .any(|name| asked.get(*name).is_some_and(|amount| !amount.is_zero()))
+                let quantities = read(list);
+                ["cpu", "memory"].iter().any(|name| {
+                    quantities
+                        .get(*name)
+                        .is_some_and(|amount| !amount.is_zero())
+                })
             })
         })
     };
-    let container = |it: &Container| asks(it.resources.as_ref());
-    !asks(pod.resources.as_ref())
+    let container = |it: &Container| has_resources(it.resources.as_ref());
+    !has_resources(pod.resources.as_ref())
         && !pod.containers.iter().any(container)
         && !pod.init_containers.iter().flatten().any(container)
 }
 
 /// Its place depends on pods of other namespaces.
-fn looks_elsewhere(pod: &PodSpec) -> bool {
-    let elsewhere = |term: &PodAffinityTerm| {
+fn has_cross_namespace_affinity(pod: &PodSpec) -> bool {
+    let is_cross_namespace = |term: &PodAffinityTerm| {
         term.namespaces.as_ref().is_some_and(|it| !it.is_empty())
             || term.namespace_selector.is_some()
     };
@@ -108,10 +110,10 @@ fn looks_elsewhere(pod: &PodSpec) -> bool {
     with.into_iter()
         .chain(without)
         .any(|(required, preferred)| {
-            required.iter().flatten().any(elsewhere)
+            required.iter().flatten().any(is_cross_namespace)
                 || preferred
                     .iter()
                     .flatten()
-                    .any(|it| elsewhere(&it.pod_affinity_term))
+                    .any(|it| is_cross_namespace(&it.pod_affinity_term))
         })
 }

@@ -19,7 +19,7 @@ fn container(name: &str, cpu: &str) -> Value {
 }
 
 #[test]
-fn a_pod_uses_what_it_needs_at_its_widest() {
+fn pod_usage_is_its_peak_requirement() {
     let mut sidecar = container("sidecar", "100m");
     sidecar["restartPolicy"] = "Always".into();
     let pod = json!({"metadata": {}, "spec": {
@@ -44,7 +44,7 @@ fn a_pod_uses_what_it_needs_at_its_widest() {
 }
 
 #[test]
-fn services_and_claims_are_counted_by_sort() {
+fn services_and_claims_are_counted_by_type_and_class() {
     let service = json!({"spec": {"type": "LoadBalancer", "ports": [{"port": 80}, {"port": 443}]}});
     let wanted = [
         ("count/services", "1"),
@@ -71,7 +71,7 @@ fn services_and_claims_are_counted_by_sort() {
 }
 
 #[test]
-fn what_an_object_uses_is_charged_to_its_kind() {
+fn usage_is_charged_to_the_objects_kind() {
     let service = json!({"spec": {"type": "NodePort", "ports": [{"port": 80}]}});
     let claim =
         json!({"spec": {"storageClassName": "fast", "resources": {"requests": {"storage": "1"}}}});
@@ -93,7 +93,7 @@ fn what_an_object_uses_is_charged_to_its_kind() {
 }
 
 #[test]
-fn scopes_are_for_certain_pods() {
+fn scopes_select_pods() {
     let pod = |spec: Value| Pod::read(json!({"spec": spec})).unwrap();
     let quota = |spec: Value| serde_json::from_value::<ResourceQuotaSpec>(spec).unwrap();
     let plain = pod(json!({"containers": [{"name": "a"}]}));
@@ -126,24 +126,24 @@ fn scopes_are_for_certain_pods() {
 }
 
 #[test]
-fn each_container_has_to_say_what_is_limited() {
+fn containers_must_specify_constrained_resources() {
     let pod =
         Pod::read(json!({"spec": {"containers": [container("a", "1"), {"name": "b"}]}})).unwrap();
     let names = ["limits.cpu", "memory", "pods", "requests.storage"];
     assert_eq!(
-        unsaid(&pod, names.into_iter()).as_deref(),
+        missing_requirements(&pod, names.into_iter()).as_deref(),
         Some("must specify limits.cpu for: b; memory for: a,b")
     );
-    assert_eq!(unsaid(&pod, ["pods"].into_iter()), None);
+    assert_eq!(missing_requirements(&pod, ["pods"].into_iter()), None);
 }
 
 #[test]
-fn a_tally_knows_what_is_used_of_nothing() {
+fn tally_reports_zero_for_unused_resources() {
     let spec = ResourceQuotaSpec::default();
     let names = ["pods", "secrets", "count/unknown.example.com"];
     let mut tally = Tally::new(&spec, names.into_iter());
-    assert!(tally.follows(kinds::POD) && tally.follows(kinds::SECRET));
-    assert!(!tally.follows(kinds::SERVICE));
+    assert!(tally.track(kinds::POD) && tally.track(kinds::SECRET));
+    assert!(!tally.track(kinds::SERVICE));
     tally.add(kinds::SECRET, Subject::Other, Timestamp::UNIX_EPOCH);
     let used: Vec<(String, String)> = tally
         .used()

@@ -30,23 +30,23 @@ fn resized(change: impl FnOnce(&mut Value)) -> (Value, Vec<String>) {
     let mut new = old.clone();
     change(&mut new);
     prepare(&mut new, &old);
-    let told = faults(&new, &old)
+    let errors = validate_resize(&new, &old)
         .iter()
-        .map(|fault| format!("{}: {}", fault.field, fault.body()))
+        .map(|error| format!("{}: {}", error.field, error.body()))
         .collect();
-    (new, told)
+    (new, errors)
 }
 
 #[test]
-fn amounts_change_and_nothing_else_does() {
-    let (new, told) = resized(|pod| {
+fn only_resources_change() {
+    let (new, errors) = resized(|pod| {
         pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "1500m".into();
         pod["spec"]["containers"][0]["image"] = "other".into();
         pod["spec"]["initContainers"][1]["resources"]["requests"]["cpu"] = "2".into();
         pod["metadata"]["labels"] = json!({"a": "b"});
         pod["status"] = json!({});
     });
-    assert_eq!(told, [""; 0]);
+    assert_eq!(errors, [""; 0]);
     let mut expected = pod();
     expected["metadata"]["generation"] = 4.into();
     expected["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "1500m".into();
@@ -56,61 +56,61 @@ fn amounts_change_and_nothing_else_does() {
 }
 
 #[test]
-fn what_cannot_be_resized_is_named() {
+fn unsupported_changes_are_rejected() {
     let container = |pod: &mut Value, resources: Value| {
         pod["spec"]["containers"][0]["resources"] = resources;
     };
     let same = amounts("1", "1Gi");
-    let (_, told) = resized(|pod| container(pod, json!({"requests": same, "limits": same})));
+    let (_, errors) = resized(|pod| container(pod, json!({"requests": same, "limits": same})));
     assert_eq!(
-        told, [""; 0],
+        errors, [""; 0],
         "the sidecar and the other one keep the class"
     );
-    let (_, told) = resized(|pod| {
+    let (_, errors) = resized(|pod| {
         container(
             pod,
             json!({"requests": {"cpu": "1"}, "limits": {"cpu": "2"}}),
         )
     });
     assert_eq!(
-        told,
+        errors,
         [
             "spec.containers[0].resources.requests: Forbidden: resource requests cannot be removed",
             "spec.containers[0].resources.limits: Forbidden: resource limits cannot be removed",
         ]
     );
-    let (_, told) = resized(|pod| {
+    let (_, errors) = resized(|pod| {
         pod["spec"]["containers"][0]["resources"]["requests"]["ephemeral-storage"] = "1Gi".into();
     });
     assert_eq!(
-        told,
+        errors,
         ["spec: Forbidden: only cpu and memory resources are mutable"]
     );
-    let (_, told) = resized(|pod| {
+    let (_, errors) = resized(|pod| {
         pod["spec"]["initContainers"][0]["resources"]["requests"]["cpu"] = "2".into();
     });
-    assert_eq!(told, [""; 0]);
-    let (_, told) = resized(|pod| {
+    assert_eq!(errors, [""; 0]);
+    let (_, errors) = resized(|pod| {
         let second = pod["spec"]["containers"][0].clone();
         let containers = pod["spec"]["containers"].as_array_mut();
         containers.expect("a list").push(second);
     });
     assert!(
-        told.iter().any(|it| it.contains("added or removed")),
-        "{told:?}"
+        errors.iter().any(|it| it.contains("added or removed")),
+        "{errors:?}"
     );
 }
 
 #[test]
-fn a_pod_stays_in_its_class() {
+fn qos_class_cannot_change() {
     let of = |resources: Value| json!({"spec": {"containers": [{"name": "c", "image": "i", "resources": resources}]}});
     let both = amounts("1", "1Gi");
     let guaranteed = of(json!({"requests": both, "limits": both}));
     let more = of(json!({"requests": both, "limits": amounts("2", "1Gi")}));
-    let told = faults(&more, &guaranteed);
-    let class = told
+    let errors = validate_resize(&more, &guaranteed);
+    let class = errors
         .iter()
-        .find(|fault| fault.field == "spec")
+        .find(|error| error.field == "spec")
         .expect("a fault");
     assert_eq!(
         class.body(),
@@ -119,26 +119,26 @@ fn a_pod_stays_in_its_class() {
 }
 
 #[test]
-fn older_nodes_and_static_pods_are_left_alone() {
+fn older_nodes_and_static_pods_cannot_resize() {
     let mut old = pod();
     old["status"]["containerStatuses"][0]
         .as_object_mut()
         .expect("a status")
         .remove("resources");
-    let told = faults(&old, &old);
+    let errors = validate_resize(&old, &old);
     assert_eq!(
-        told[0].detail,
+        errors[0].detail,
         "Pod running on node without support for resize"
     );
-    meta::set_annotation(&mut old, mirror::MIRROR, "hash");
+    meta::set_annotation(&mut old, mirror_pod::MIRROR, "hash");
     assert_eq!(
-        faults(&old, &old)[0].detail,
+        validate_resize(&old, &old)[0].detail,
         "static pods cannot be resized"
     );
 }
 
 #[test]
-fn a_pod_holds_the_most_of_what_it_wants_and_has() {
+fn effective_resources_are_the_maximum_of_spec_and_status() {
     let cpu = |condition: &str, side: Side| {
         let pod = Pod::read(json!({
             "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "3"}, "limits": {"cpu": "3"}}}]},
@@ -150,7 +150,9 @@ fn a_pod_holds_the_most_of_what_it_wants_and_has() {
         }));
         let pod = pod.expect("a pod");
         let containers = &pod.spec.as_ref().expect("a spec").containers;
-        held(&pod, &containers[0], side)["cpu"].0.clone()
+        effective_resources(&pod, &containers[0], side)["cpu"]
+            .0
+            .clone()
     };
     assert_eq!(cpu(DEFERRED, Side::Requests), "3");
     assert_eq!(cpu(INFEASIBLE, Side::Requests), "1500m");
@@ -158,7 +160,10 @@ fn a_pod_holds_the_most_of_what_it_wants_and_has() {
     let plain =
         json!({"spec": {"resources": {"requests": {"cpu": "2"}}, "containers": [{"name": "c"}]}});
     let plain = Pod::read(plain).expect("a pod");
-    assert_eq!(held_together(&plain, Side::Requests)["cpu"].0, "2");
+    assert_eq!(
+        effective_pod_resources(&plain, Side::Requests)["cpu"].0,
+        "2"
+    );
     let containers = &plain.spec.as_ref().expect("a spec").containers;
-    assert!(held(&plain, &containers[0], Side::Requests).is_empty());
+    assert!(effective_resources(&plain, &containers[0], Side::Requests).is_empty());
 }

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use serde_json::{Value, json};
 
-use super::{API_VERSION, PACKAGE, Remarks, Resource, Scheduler, Strategy};
+use super::{API_VERSION, Diagnostics, PACKAGE, Resource, Scheduler, Strategy};
 use crate::kinds::Errors;
 use crate::schema::{self, FieldValidation};
 use crate::status::FieldError;
@@ -23,10 +23,15 @@ const CONFIGURABLE: [&str; 8] = [
 ];
 
 /// Scores in a shape go up to this, those of nodes to a hundred.
-const SHAPE_SCORE_MAX: i64 = 10;
-const SCORE_MAX: i64 = 100;
+const MAX_SHAPE_SCORE: i64 = 10;
+const MAX_SCORE: i64 = 100;
 
-pub(super) fn read(scheduler: &mut Scheduler, list: &Value, path: &str, remarks: &mut Remarks) {
+pub(super) fn read(
+    scheduler: &mut Scheduler,
+    list: &Value,
+    path: &str,
+    diagnostics: &mut Diagnostics,
+) {
     let mut seen: Vec<&str> = Vec::new();
     for (index, config) in items(list).iter().enumerate() {
         let path = format!("{path}[{index}]");
@@ -34,32 +39,34 @@ pub(super) fn read(scheduler: &mut Scheduler, list: &Value, path: &str, remarks:
         let field = format!("{path}.name");
         if !CONFIGURABLE.contains(&name) {
             let error = FieldError::not_supported(field, name, &CONFIGURABLE);
-            remarks.errors.push(error);
+            diagnostics.errors.push(error);
             continue;
         }
         if seen.contains(&name) {
-            remarks.errors.push(FieldError::duplicate(field, name));
+            diagnostics.errors.push(FieldError::duplicate(field, name));
         }
         seen.push(name);
         let path = format!("{path}.args");
-        match checked(name, &config["args"]) {
-            Ok(args) => apply(scheduler, name, &args, &path, remarks),
-            Err(why) => remarks.errors.push(FieldError::invalid(path, name, why)),
+        match checked_args(name, &config["args"]) {
+            Ok(args) => apply(scheduler, name, &args, &path, diagnostics),
+            Err(why) => diagnostics
+                .errors
+                .push(FieldError::invalid(path, name, why)),
         }
     }
 }
 
 /// The arguments, if they are of the plugin's own type.
-fn checked(plugin: &str, args: &Value) -> Result<Value, String> {
+fn checked_args(plugin: &str, args: &Value) -> Result<Value, String> {
     let mut args = match args {
         Value::Null => json!({}),
         args => args.clone(),
     };
     let kind = format!("{plugin}Args");
-    for (field, wanted) in [("apiVersion", API_VERSION), ("kind", kind.as_str())] {
+    for (field, expected) in [("apiVersion", API_VERSION), ("kind", kind.as_str())] {
         let given = text(&args, field);
-        if ![wanted, ""].contains(&given) {
-            return Err(format!("{field} is {given:?} and must be {wanted:?}"));
+        if ![expected, ""].contains(&given) {
+            return Err(format!("{field} is {given:?} and must be {expected:?}"));
         }
     }
     let definition = format!("{PACKAGE}{kind}");
@@ -69,18 +76,24 @@ fn checked(plugin: &str, args: &Value) -> Result<Value, String> {
     Ok(args)
 }
 
-fn apply(scheduler: &mut Scheduler, name: &str, args: &Value, path: &str, remarks: &mut Remarks) {
-    let errors = &mut remarks.errors;
+fn apply(
+    scheduler: &mut Scheduler,
+    name: &str,
+    args: &Value,
+    path: &str,
+    diagnostics: &mut Diagnostics,
+) {
+    let errors = &mut diagnostics.errors;
     match name {
         "NodeResourcesFit" => fit(scheduler, args, path, errors),
         "NodeResourcesBalancedAllocation" => balance(scheduler, args, path, errors),
         "PodTopologySpread" => spread(scheduler, args, path, errors),
-        "InterPodAffinity" => company(scheduler, args, path, errors),
+        "InterPodAffinity" => inter_pod_affinity(scheduler, args, path, errors),
         "NodeAffinity" => {
             let added = &args["addedAffinity"];
             if !added.is_null() {
                 scheduling::node_affinity(added, &format!("{path}.addedAffinity"), errors);
-                let spec = typed(json!({"affinity": {"nodeAffinity": added}}));
+                let spec = to_pod_spec(json!({"affinity": {"nodeAffinity": added}}));
                 scheduler.added_affinity = spec.affinity.and_then(|it| it.node_affinity);
             }
         }
@@ -89,7 +102,7 @@ fn apply(scheduler: &mut Scheduler, name: &str, args: &Value, path: &str, remark
             let mut given =
                 given.filter(|(field, _)| !["apiVersion", "kind"].contains(&field.as_str()));
             if given.next().is_some() {
-                remarks.warnings.push(format!(
+                diagnostics.warnings.push(format!(
                     "{path} is ignored: {name} has nothing here that could be set"
                 ));
             }
@@ -98,7 +111,7 @@ fn apply(scheduler: &mut Scheduler, name: &str, args: &Value, path: &str, remark
 }
 
 /// What belongs to a pod's specification, as Kubernetes' own type.
-fn typed(mut spec: Value) -> PodSpec {
+fn to_pod_spec(mut spec: Value) -> PodSpec {
     spec["containers"] = json!([]);
     let pod = Pod::read(json!({"metadata": {}, "spec": spec}));
     pod.ok().and_then(|pod| pod.spec).unwrap_or_default()
@@ -139,15 +152,15 @@ fn fit(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Errors)
             return;
         }
     };
-    let most = 100;
-    let weighted = resources(&strategy["resources"], &path, most, errors);
+    let max = 100;
+    let weighted = resources(&strategy["resources"], &path, max, errors);
     if !weighted.is_empty() {
         scheduler.fit.resources = weighted;
     }
 }
 
 /// Resources with their weights, of which none is above `most`.
-fn resources(list: &Value, path: &str, most: i64, errors: &mut Errors) -> Vec<(Resource, i64)> {
+fn resources(list: &Value, path: &str, max: i64, errors: &mut Errors) -> Vec<(Resource, i64)> {
     let mut resources = Vec::new();
     for (index, resource) in items(list).iter().enumerate() {
         let path = format!("{path}.resources[{index}]");
@@ -159,8 +172,8 @@ fn resources(list: &Value, path: &str, most: i64, errors: &mut Errors) -> Vec<(R
             None | Some(0) => 1,
             Some(weight) => weight,
         };
-        if !(1..=most).contains(&weight) {
-            let detail = format!("must be from 1 to {most}");
+        if !(1..=max).contains(&weight) {
+            let detail = format!("must be from 1 to {max}");
             errors.push(FieldError::invalid(
                 format!("{path}.weight"),
                 weight,
@@ -181,17 +194,17 @@ fn shape(list: &Value, path: &str, errors: &mut Errors) -> Vec<(i64, i64)> {
         ));
     }
     for (index, point) in items(list).iter().enumerate() {
-        let mut number = |field: &str, most: i64| {
+        let mut number = |field: &str, max: i64| {
             let number = point[field].as_i64().unwrap_or(0);
-            if !(0..=most).contains(&number) {
+            if !(0..=max).contains(&number) {
                 let field = format!("{path}[{index}].{field}");
-                let detail = format!("must be from 0 to {most}");
+                let detail = format!("must be from 0 to {max}");
                 errors.push(FieldError::invalid(field, number, detail));
             }
             number
         };
         let utilization = number("utilization", 100);
-        let score = number("score", SHAPE_SCORE_MAX) * (SCORE_MAX / SHAPE_SCORE_MAX);
+        let score = number("score", MAX_SHAPE_SCORE) * (MAX_SCORE / MAX_SHAPE_SCORE);
         if points
             .last()
             .is_some_and(|(before, _)| *before >= utilization)
@@ -226,8 +239,8 @@ fn spread(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Erro
                     errors.push(FieldError::forbidden(field, detail));
                 }
             }
-            scheduling::spreading(constraints, &path, errors);
-            let spec = typed(json!({"topologySpreadConstraints": constraints}));
+            scheduling::topology_spread(constraints, &path, errors);
+            let spec = to_pod_spec(json!({"topologySpreadConstraints": constraints}));
             scheduler.spread = Some(spec.topology_spread_constraints.unwrap_or_default());
         }
         given @ ("" | "System") => {
@@ -238,14 +251,14 @@ fn spread(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Erro
     }
 }
 
-fn company(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Errors) {
+fn inter_pod_affinity(scheduler: &mut Scheduler, args: &Value, path: &str, errors: &mut Errors) {
     if let Some(weight) = args["hardPodAffinityWeight"].as_i64() {
         if !(0..=100).contains(&weight) {
             let field = format!("{path}.hardPodAffinityWeight");
             errors.push(FieldError::invalid(field, weight, "must be from 0 to 100"));
         }
-        scheduler.required_affinity_weight = weight;
+        scheduler.hard_pod_affinity_weight = weight;
     }
     let ignores = args["ignorePreferredTermsOfExistingPods"].as_bool();
-    scheduler.ignores_likes_of_placed = ignores.unwrap_or(false);
+    scheduler.ignore_existing_preferred_terms = ignores.unwrap_or(false);
 }

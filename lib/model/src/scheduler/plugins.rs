@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::Remarks;
+use super::Diagnostics;
 use crate::status::FieldError;
 use crate::validate::{items, not_negative, text};
 
@@ -19,56 +19,56 @@ enum Role {
     FiltersAndScores(i64),
     Preempts,
     /// Without it no pod would be bound, or none rightly.
-    Stays,
+    Required,
 }
 
 /// Those that are here.
-const HERE: [(&str, Role); 19] = [
-    ("Coscheduling", Role::Stays),
-    ("DefaultBinder", Role::Stays),
+const SUPPORTED: [(&str, Role); 19] = [
+    ("Coscheduling", Role::Required),
+    ("DefaultBinder", Role::Required),
     (PREEMPTION, Role::Preempts),
     ("DynamicResources", Role::FiltersAndScores(2)),
-    ("GangScheduling", Role::Stays),
+    ("GangScheduling", Role::Required),
     ("ImageLocality", Role::Scores(1)),
     ("InterPodAffinity", Role::FiltersAndScores(2)),
     ("NodeAffinity", Role::FiltersAndScores(2)),
-    ("NodeName", Role::Stays),
+    ("NodeName", Role::Required),
     ("NodePorts", Role::Filters),
     ("NodeResourcesBalancedAllocation", Role::Scores(1)),
     ("NodeResourcesFit", Role::FiltersAndScores(1)),
     ("NodeUnschedulable", Role::Filters),
     ("PodTopologySpread", Role::FiltersAndScores(2)),
-    ("PrioritySort", Role::Stays),
-    ("SchedulingGates", Role::Stays),
+    ("PrioritySort", Role::Required),
+    ("SchedulingGates", Role::Required),
     ("TaintToleration", Role::FiltersAndScores(3)),
-    ("VolumeBinding", Role::Stays),
+    ("VolumeBinding", Role::Required),
     ("VolumeRestrictions", Role::Filters),
 ];
 
 /// Further ones that Kubernetes has: they can be switched off, as they are.
-const ELSEWHERE: [&str; 3] = ["NodeDeclaredFeatures", "NodeVolumeLimits", "VolumeZone"];
+const UNIMPLEMENTED: [&str; 3] = ["NodeDeclaredFeatures", "NodeVolumeLimits", "VolumeZone"];
 
 /// The points where a plugin can be told to do without its part; what it does before and after follows from that.
 const FILTER: &str = "filter";
 const POST_FILTER: &str = "postFilter";
 const SCORE: &str = "score";
-const ALL_POINTS: &str = "multiPoint";
-const POINTS: [&str; 4] = [FILTER, POST_FILTER, SCORE, ALL_POINTS];
+const MULTI_POINT: &str = "multiPoint";
+const POINTS: [&str; 4] = [FILTER, POST_FILTER, SCORE, MULTI_POINT];
 
 impl Role {
-    fn has(self, point: &str) -> bool {
+    fn implements(self, point: &str) -> bool {
         match (self, point) {
             (Role::Filters | Role::FiltersAndScores(_), FILTER) => true,
             (Role::Scores(_) | Role::FiltersAndScores(_), SCORE) => true,
             (Role::Preempts, POST_FILTER) => true,
-            (Role::Stays, _) => true,
+            (Role::Required, _) => true,
             (_, point) => ![FILTER, POST_FILTER, SCORE].contains(&point),
         }
     }
 }
 
 fn role(name: &str) -> Option<Role> {
-    let found = HERE.iter().find(|(known, _)| *known == name);
+    let found = SUPPORTED.iter().find(|(known, _)| *known == name);
     found.map(|(_, role)| *role)
 }
 
@@ -76,7 +76,7 @@ fn role(name: &str) -> Option<Role> {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Plugins {
     /// Those whose filter, or whose preemption, is switched off.
-    off: BTreeSet<&'static str>,
+    disabled: BTreeSet<&'static str>,
     /// Of those that score.
     weights: BTreeMap<&'static str, i64>,
 }
@@ -88,26 +88,26 @@ impl Default for Plugins {
 }
 
 impl Plugins {
-    pub fn read(plugins: &Value, path: &str, remarks: &mut Remarks) -> Plugins {
+    pub fn read(plugins: &Value, path: &str, diagnostics: &mut Diagnostics) -> Plugins {
         for (point, set) in plugins.as_object().into_iter().flatten() {
-            check(point, set, &format!("{path}.{point}"), remarks);
+            check(point, set, &format!("{path}.{point}"), diagnostics);
         }
         Plugins::of(plugins)
     }
 
     fn of(plugins: &Value) -> Plugins {
         let mut found = Plugins {
-            off: BTreeSet::new(),
+            disabled: BTreeSet::new(),
             weights: BTreeMap::new(),
         };
-        for (name, role) in HERE {
+        for (name, role) in SUPPORTED {
             let point = match role {
                 Role::Filters | Role::FiltersAndScores(_) => Some(FILTER),
                 Role::Preempts => Some(POST_FILTER),
-                Role::Scores(_) | Role::Stays => None,
+                Role::Scores(_) | Role::Required => None,
             };
             if point.is_some_and(|point| weight(plugins, point, name, 1) == 0) {
-                found.off.insert(name);
+                found.disabled.insert(name);
             }
             if let Role::Scores(default) | Role::FiltersAndScores(default) = role {
                 let weight = weight(plugins, SCORE, name, default);
@@ -117,8 +117,8 @@ impl Plugins {
         found
     }
 
-    pub fn is_on(&self, name: &str) -> bool {
-        !self.off.contains(name)
+    pub fn is_enabled(&self, name: &str) -> bool {
+        !self.disabled.contains(name)
     }
 
     pub fn weight(&self, name: &str) -> i64 {
@@ -128,7 +128,7 @@ impl Plugins {
 
 /// That of a plugin at a point, 0 if it is off there: what is said of the point goes before what is said of all points.
 fn weight(plugins: &Value, point: &str, name: &str, default: i64) -> i64 {
-    for point in [point, ALL_POINTS] {
+    for point in [point, MULTI_POINT] {
         let set = &plugins[point];
         let mut enabled = items(&set["enabled"]).iter();
         if let Some(plugin) = enabled.find(|it| text(it, "name") == name) {
@@ -143,17 +143,17 @@ fn weight(plugins: &Value, point: &str, name: &str, default: i64) -> i64 {
     default
 }
 
-fn check(point: &str, set: &Value, path: &str, remarks: &mut Remarks) {
-    let here = HERE.map(|(name, _)| name);
+fn check(point: &str, set: &Value, path: &str, diagnostics: &mut Diagnostics) {
+    let supported = SUPPORTED.map(|(name, _)| name);
     let mut seen = BTreeSet::new();
     for (index, plugin) in items(&set["enabled"]).iter().enumerate() {
         let path = format!("{path}.enabled[{index}]");
         let name = text(plugin, "name");
         let field = format!("{path}.name");
-        let errors = &mut remarks.errors;
+        let errors = &mut diagnostics.errors;
         match role(name) {
-            None => errors.push(FieldError::not_supported(field, name, &here)),
-            Some(role) if !role.has(point) => {
+            None => errors.push(FieldError::not_supported(field, name, &supported)),
+            Some(role) if !role.implements(point) => {
                 let detail = format!("has no part in {point}");
                 errors.push(FieldError::invalid(field, name, detail));
             }
@@ -166,11 +166,11 @@ fn check(point: &str, set: &Value, path: &str, remarks: &mut Remarks) {
     for (index, plugin) in disabled.iter().enumerate() {
         let name = text(plugin, "name");
         let field = format!("{path}.disabled[{index}].name");
-        let errors = &mut remarks.errors;
+        let errors = &mut diagnostics.errors;
         match role(name) {
-            _ if name == "*" || ELSEWHERE.contains(&name) => {}
-            None => errors.push(FieldError::not_supported(field, name, &here)),
-            Some(Role::Stays) => {
+            _ if name == "*" || UNIMPLEMENTED.contains(&name) => {}
+            None => errors.push(FieldError::not_supported(field, name, &supported)),
+            Some(Role::Required) => {
                 let detail = "the scheduler cannot do without it";
                 errors.push(FieldError::invalid(field, name, detail));
             }
@@ -178,7 +178,7 @@ fn check(point: &str, set: &Value, path: &str, remarks: &mut Remarks) {
         }
     }
     if !disabled.is_empty() && !POINTS.contains(&point) {
-        remarks.warnings.push(format!(
+        diagnostics.warnings.push(format!(
             "{path}.disabled is ignored: a plugin goes by what is said of {}",
             POINTS.join(", ")
         ));

@@ -2,27 +2,27 @@ use serde_json::json;
 
 use super::*;
 
-fn read(file: &str) -> (Schedulers, Remarks) {
-    Schedulers::of_config_map(&json!({
+fn read(file: &str) -> (Schedulers, Diagnostics) {
+    Schedulers::from_config_map(&json!({
         "metadata": {"name": CONFIG_MAP, "namespace": CONFIG_NAMESPACE},
         "data": {"config.yaml": file},
     }))
 }
 
 /// A file with this after its head.
-fn with(rest: &str) -> (Schedulers, Remarks) {
+fn with(rest: &str) -> (Schedulers, Diagnostics) {
     read(&format!("apiVersion: {API_VERSION}\nkind: {KIND}\n{rest}"))
 }
 
 fn errors(rest: &str) -> Vec<String> {
-    let (schedulers, remarks) = with(rest);
+    let (schedulers, diagnostics) = with(rest);
     assert_eq!(schedulers, Schedulers::default());
-    remarks.errors.iter().map(ToString::to_string).collect()
+    diagnostics.errors.iter().map(ToString::to_string).collect()
 }
 
 #[test]
-fn each_profile_is_a_scheduler_beside_the_default_one() {
-    let (schedulers, remarks) = with("
+fn profiles_are_added_to_the_default_scheduler() {
+    let (schedulers, diagnostics) = with("
 profiles:
 - schedulerName: packed
   plugins:
@@ -36,11 +36,14 @@ profiles:
     args:
       scoringStrategy: {type: MostAllocated, resources: [{name: cpu, weight: 3}, {name: example.com/gpu}]}
 ");
-    assert!(remarks.errors.is_empty(), "{:?}", remarks.errors);
-    assert_eq!(remarks.warnings, [""; 0]);
+    assert!(diagnostics.errors.is_empty(), "{:?}", diagnostics.errors);
+    assert_eq!(diagnostics.warnings, [""; 0]);
     let names: Vec<&str> = schedulers.names().collect();
     assert_eq!(names, [DEFAULT, "packed"]);
-    assert_eq!(**schedulers.named("").unwrap(), Scheduler::plain(DEFAULT));
+    assert_eq!(
+        **schedulers.named("").unwrap(),
+        Scheduler::with_defaults(DEFAULT)
+    );
     assert!(schedulers.named("other").is_none());
     let packed = schedulers.named("packed").unwrap();
     let weights = [
@@ -58,8 +61,8 @@ profiles:
 }
 
 #[test]
-fn what_is_said_of_a_point_goes_before_what_is_said_of_all() {
-    let (schedulers, remarks) = with(
+fn extension_point_overrides_multi_point() {
+    let (schedulers, diagnostics) = with(
         "
 profiles:
 - plugins:
@@ -67,7 +70,7 @@ profiles:
     score: {enabled: [{name: NodeAffinity, weight: 4}], disabled: [{name: TaintToleration}]}
 ",
     );
-    assert!(remarks.errors.is_empty(), "{:?}", remarks.errors);
+    assert!(diagnostics.errors.is_empty(), "{:?}", diagnostics.errors);
     let only = schedulers.named(DEFAULT).unwrap();
     assert!(only.filters_by("TaintToleration") && only.filters_by("NodePorts"));
     assert!(!only.filters_by("NodeAffinity") && !only.preempts());
@@ -78,8 +81,8 @@ profiles:
 }
 
 #[test]
-fn arguments_become_what_the_scheduler_goes_by() {
-    let (schedulers, remarks) = with("
+fn plugin_arguments_are_applied() {
+    let (schedulers, diagnostics) = with("
 profiles:
 - pluginConfig:
   - name: NodeResourcesFit
@@ -103,7 +106,7 @@ profiles:
         requiredDuringSchedulingIgnoredDuringExecution:
           nodeSelectorTerms: [{matchExpressions: [{key: pool, operator: In, values: [batch]}]}]
 ");
-    assert!(remarks.errors.is_empty(), "{:?}", remarks.errors);
+    assert!(diagnostics.errors.is_empty(), "{:?}", diagnostics.errors);
     let only = schedulers.named(DEFAULT).unwrap();
     assert!(only.fit.ignores("example.com/card") && only.fit.ignores("example.org/any"));
     assert!(!only.fit.ignores("example.com/other"));
@@ -114,8 +117,8 @@ profiles:
         (spread[0].max_skew, spread[0].topology_key.as_str()),
         (2, "zone")
     );
-    assert_eq!(only.required_affinity_weight, 9);
-    assert!(only.ignores_likes_of_placed);
+    assert_eq!(only.hard_pod_affinity_weight, 9);
+    assert!(only.ignore_existing_preferred_terms);
     let added = only.added_affinity.as_ref().unwrap();
     let required = added
         .required_during_scheduling_ignored_during_execution
@@ -124,16 +127,17 @@ profiles:
 }
 
 #[test]
-fn what_cannot_be_done_is_refused_by_name() {
+fn unsupported_settings_are_rejected() {
     let unknown = errors("profiles: [{plugins: {filter: {enabled: [{name: NodeVolumeLimits}]}}}]");
     assert_eq!(unknown.len(), 1);
     assert!(unknown[0].starts_with(
         "data[config.yaml].profiles[0].plugins.filter.enabled[0].name: Unsupported value: \"NodeVolumeLimits\""
     ));
-    let stays = errors("profiles: [{plugins: {bind: {disabled: [{name: DefaultBinder}]}}}]");
+    let required_plugin =
+        errors("profiles: [{plugins: {bind: {disabled: [{name: DefaultBinder}]}}}]");
     assert!(
-        stays[0].ends_with("the scheduler cannot do without it"),
-        "{stays:?}"
+        required_plugin[0].ends_with("the scheduler cannot do without it"),
+        "{required_plugin:?}"
     );
     let part = errors("profiles: [{plugins: {score: {enabled: [{name: NodePorts}]}}}]");
     assert!(part[0].ends_with("has no part in score"), "{part:?}");
@@ -161,8 +165,8 @@ fn what_cannot_be_done_is_refused_by_name() {
 }
 
 #[test]
-fn what_a_part_of_a_server_has_no_use_for_is_ignored_with_a_word() {
-    let (_, remarks) = with(
+fn standalone_settings_are_ignored_with_a_warning() {
+    let (_, diagnostics) = with(
         "
 leaderElection: {leaderElect: false}
 percentageOfNodesToScore: 40
@@ -171,16 +175,16 @@ profiles:
   pluginConfig: [{name: VolumeBinding, args: {bindTimeoutSeconds: 60}}]
 ",
     );
-    assert!(remarks.errors.is_empty(), "{:?}", remarks.errors);
-    assert_eq!(remarks.warnings.len(), 3, "{:?}", remarks.warnings);
-    assert!(remarks.warnings[0].ends_with("leaderElection, percentageOfNodesToScore"));
+    assert!(diagnostics.errors.is_empty(), "{:?}", diagnostics.errors);
+    assert_eq!(diagnostics.warnings.len(), 3, "{:?}", diagnostics.warnings);
+    assert!(diagnostics.warnings[0].ends_with("leaderElection, percentageOfNodesToScore"));
 }
 
 #[test]
-fn a_map_has_one_file_of_the_right_kind() {
+fn config_map_must_hold_one_configuration() {
     let of = |data: Value| {
-        let (_, remarks) = Schedulers::of_config_map(&json!({ "data": data }));
-        remarks.errors.len()
+        let (_, diagnostics) = Schedulers::from_config_map(&json!({ "data": data }));
+        diagnostics.errors.len()
     };
     assert_eq!(of(json!({})), 1);
     assert_eq!(of(json!({"a": "", "b": ""})), 1);

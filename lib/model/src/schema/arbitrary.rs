@@ -2,21 +2,21 @@
 
 use serde_json::{Map, Value, json};
 
-use super::tree::{Container, Instead, Shape, tree};
+use super::tree::{Alternative, Container, Shape, tree};
 use super::{FieldValidation, check};
 use crate::kinds::{Kind, Kinds};
 use crate::{patch, protobuf};
 
 const SEEDS: u64 = 12;
 /// Fields of one object. Schemas of definitions are made of themselves, without an end.
-const FIELDS_MAX: u32 = 300;
+const MAX_FIELDS: u32 = 300;
 
-struct Draw {
+struct Generator {
     state: u64,
     left: u32,
 }
 
-impl Draw {
+impl Generator {
     /// SplitMix64.
     fn below(&mut self, end: u64) -> u64 {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -50,11 +50,11 @@ impl Draw {
             Shape::Fields => json!({"f:spec": {self.text(): {}}}),
             Shape::Strings => json!([self.text(), "b"]),
             Shape::Struct(index) => self.message(index).into(),
-            Shape::Or(index, instead) => match (self.below(2), instead) {
+            Shape::Or(index, alternative) => match (self.below(2), alternative) {
                 (0, _) => self.message(index).into(),
-                (_, Instead::Bool) => true.into(),
-                (_, Instead::List) => vec![Value::Object(self.message(index))].into(),
-                (_, Instead::Strings) => json!([self.text()]),
+                (_, Alternative::Bool) => true.into(),
+                (_, Alternative::List) => vec![Value::Object(self.message(index))].into(),
+                (_, Alternative::Strings) => json!([self.text()]),
             },
         }
     }
@@ -91,12 +91,12 @@ impl Draw {
 }
 
 fn object(kind: &Kind, seed: u64) -> Value {
-    let root = tree().index(&kind.definition()).expect("a type");
-    let mut draw = Draw {
+    let root = tree().index(&kind.openapi_name()).expect("a type");
+    let mut generator = Generator {
         state: seed,
-        left: FIELDS_MAX,
+        left: MAX_FIELDS,
     };
-    let mut object = Value::Object(draw.message(root));
+    let mut object = Value::Object(generator.message(root));
     object["apiVersion"] = kind.api_version().into();
     object["kind"] = kind.kind().into();
     object
@@ -129,21 +129,21 @@ fn each(property: impl Fn(&Kind, u64)) {
 }
 
 #[test]
-fn objects_are_what_their_schema_says_and_survive_protobuf() {
+fn objects_pass_the_schema_check_and_round_trip_through_protobuf() {
     each(|kind, seed| {
-        let drawn = object(kind, seed);
-        let mut checked = drawn.clone();
+        let generated = object(kind, seed);
+        let mut checked = generated.clone();
         let warnings = check(kind, &mut checked, FieldValidation::Strict);
         assert_eq!(warnings, Ok(Vec::new()), "{kind:?}, seed {seed}");
-        assert_eq!(checked, drawn, "{kind:?}, seed {seed}");
-        let bytes = protobuf::encode(&drawn).expect("a form in protobuf");
+        assert_eq!(checked, generated, "{kind:?}, seed {seed}");
+        let bytes = protobuf::encode(&generated).expect("a form in protobuf");
         let read = protobuf::decode(&bytes);
-        assert_eq!(read, Ok(drawn), "{kind:?}, seed {seed}");
+        assert_eq!(read, Ok(generated), "{kind:?}, seed {seed}");
     });
 }
 
 #[test]
-fn the_difference_of_two_objects_makes_one_of_the_other() {
+fn merge_patch_of_a_diff_yields_the_target() {
     each(|kind, seed| {
         // Nulls inside say in a merge patch that something goes.
         let [from, to] = [seed, seed + SEEDS].map(|seed| without_nulls(object(kind, seed)));

@@ -23,14 +23,14 @@ fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, Status> {
             .collect();
         String::from_utf16(&units).map(Cow::Owned)
     };
-    let wrong = |what: &str| unreadable(what, &"the text is cut off, or in another encoding");
+    let invalid = |what: &str| parse_error(what, &"the text is cut off, or in another encoding");
     match bytes {
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] if bytes.len() % 2 == 1 => Err(wrong("not UTF-16")),
-        [0xff, 0xfe, ..] => units(u16::from_le_bytes).map_err(|_| wrong("not UTF-16")),
-        [0xfe, 0xff, ..] => units(u16::from_be_bytes).map_err(|_| wrong("not UTF-16")),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] if bytes.len() % 2 == 1 => Err(invalid("not UTF-16")),
+        [0xff, 0xfe, ..] => units(u16::from_le_bytes).map_err(|_| invalid("not UTF-16")),
+        [0xfe, 0xff, ..] => units(u16::from_be_bytes).map_err(|_| invalid("not UTF-16")),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => std::str::from_utf8(rest)
             .map(Cow::Borrowed)
-            .map_err(|_| wrong("not UTF-8")),
+            .map_err(|_| invalid("not UTF-8")),
     }
 }
 
@@ -43,7 +43,7 @@ pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let read = Node {
         path: &mut path,
         duplicates: &mut duplicates,
-        stops: false,
+        fail_on_duplicate: false,
     }
     .deserialize(&mut input);
     match read.and_then(|value| input.end().map(|()| value)) {
@@ -53,9 +53,9 @@ pub fn parse_json(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
             let cause = format!(
                 "nesting exceeds the limit of {MAX_DEPTH} levels at line {line} column {column}"
             );
-            Err(unreadable("json parse error", &cause))
+            Err(parse_error("json parse error", &cause))
         }
-        Err(error) => Err(unreadable("json parse error", &error)),
+        Err(error) => Err(parse_error("json parse error", &error)),
     }
 }
 
@@ -64,38 +64,38 @@ pub fn parse_yaml(bytes: &[u8]) -> Result<(Value, Vec<String>), Status> {
     let mut path = String::new();
     let mut duplicates = Vec::new();
     let text = decoded(bytes)?;
-    let text = Checked::new(&text).map_err(|error| unreadable("yaml parse error", &error))?;
+    let text = Checked::new(&text).map_err(|error| parse_error("yaml parse error", &error))?;
     let input = text.deserializer();
     match (Node {
         path: &mut path,
         duplicates: &mut duplicates,
-        stops: false,
+        fail_on_duplicate: false,
     })
     .deserialize(input)
     {
         Ok(value) => {
             if let Some(first) = duplicates.first_mut()
-                && let Some(place) = first_repetition(&text)
+                && let Some(location) = first_duplicate(&text)
             {
-                first.push_str(&format!(" ({place})"));
+                first.push_str(&format!(" ({location})"));
             }
             Ok((value, duplicates))
         }
-        Err(error) => Err(unreadable("yaml parse error", &error)),
+        Err(error) => Err(parse_error("yaml parse error", &error)),
     }
 }
 
 /// Where a key is repeated first, in the words of Go's reader of YAML. Ours tells lines only of errors.
-fn first_repetition(text: &Checked<'_>) -> Option<String> {
+fn first_duplicate(text: &Checked<'_>) -> Option<String> {
     let node = Node {
         path: &mut String::new(),
         duplicates: &mut Vec::new(),
-        stops: true,
+        fail_on_duplicate: true,
     };
     let error = node.deserialize(text.deserializer()).err()?;
-    let said = error.to_string();
-    let words = said.get(said.find("key \"")?..said.rfind(" at line")?)?;
-    Some(format!("line {}: {words}", error.location()?.line()))
+    let message = error.to_string();
+    let detail = message.get(message.find("key \"")?..message.rfind(" at line")?)?;
+    Some(format!("line {}: {detail}", error.location()?.line()))
 }
 
 /// Parses a file of YAML documents; those without content are passed over. Each is as by [`parse_yaml`], with its number from
@@ -107,7 +107,7 @@ pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>),
     };
     let text = match Checked::new(&text) {
         Ok(text) => text,
-        Err(error) => return vec![(error.document, Err(unreadable("yaml parse error", &error)))],
+        Err(error) => return vec![(error.document, Err(parse_error("yaml parse error", &error)))],
     };
     let mut documents = Vec::new();
     for (number, input) in (1..).zip(text.deserializer()) {
@@ -116,14 +116,14 @@ pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>),
         let read = Node {
             path: &mut path,
             duplicates: &mut duplicates,
-            stops: false,
+            fail_on_duplicate: false,
         }
         .deserialize(input);
         match read {
             Ok(Value::Null) => {}
             Ok(value) => documents.push((number, Ok((value, duplicates)))),
             Err(error) => {
-                documents.push((number, Err(unreadable("yaml parse error", &error))));
+                documents.push((number, Err(parse_error("yaml parse error", &error))));
                 break;
             }
         }
@@ -131,7 +131,7 @@ pub fn parse_documents(bytes: &[u8]) -> Vec<(usize, Result<(Value, Vec<String>),
     documents
 }
 
-fn unreadable(what: &str, error: &dyn std::fmt::Display) -> Status {
+fn parse_error(what: &str, error: &dyn std::fmt::Display) -> Status {
     Status::bad_request(format!(
         "the object provided is unrecognized: couldn't get version/kind; {what}: {error}"
     ))
@@ -142,7 +142,7 @@ struct Node<'a> {
     path: &'a mut String,
     duplicates: &'a mut Vec<String>,
     /// The first repeated key is an error.
-    stops: bool,
+    fail_on_duplicate: bool,
 }
 
 impl<'de> DeserializeSeed<'de> for Node<'_> {
@@ -196,7 +196,7 @@ impl<'de> Visitor<'de> for Node<'_> {
             let item = items.next_element_seed(Node {
                 path: self.path,
                 duplicates: self.duplicates,
-                stops: self.stops,
+                fail_on_duplicate: self.fail_on_duplicate,
             })?;
             self.path.truncate(length);
             match item {
@@ -208,7 +208,7 @@ impl<'de> Visitor<'de> for Node<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let mut map = Map::new();
         let length = self.path.len();
-        while let Some(key) = entries.next_key_seed(Key(self.stops.then_some(&map)))? {
+        while let Some(key) = entries.next_key_seed(Key(self.fail_on_duplicate.then_some(&map)))? {
             if !self.path.is_empty() {
                 self.path.push('.');
             }
@@ -216,7 +216,7 @@ impl<'de> Visitor<'de> for Node<'_> {
             let value = entries.next_value_seed(Node {
                 path: self.path,
                 duplicates: self.duplicates,
-                stops: self.stops,
+                fail_on_duplicate: self.fail_on_duplicate,
             })?;
             if map.insert(key, value).is_some() && self.duplicates.len() < MAX_DUPLICATES {
                 self.duplicates
@@ -273,7 +273,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn repeated_keys_are_named_with_their_path() {
+    fn duplicate_keys_are_reported_with_their_path() {
         let (value, duplicates) = parse_json(br#"{"a":[{"b":1,"b":2}],"c":1,"c":3}"#).unwrap();
         assert_eq!(value, json!({"a": [{"b": 2}], "c": 3}));
         assert_eq!(
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_documents_in_any_encoding() {
+    fn parses_multiple_documents_in_each_encoding() {
         let text = "---\r\na: 1\r\n---\r\n# nothing\r\n---\r\nb: [\r\n---\r\nc: 1\r\n";
         let units = "\u{feff}".encode_utf16().chain(text.encode_utf16());
         let utf16: Vec<u8> = units.flat_map(u16::to_le_bytes).collect();

@@ -4,9 +4,9 @@
 //! unknown fields, drops nulls, fills defaults in and finds faults, in the words of Kubernetes' own validation.
 
 mod check;
+mod constraints;
 mod data;
-mod limits;
-mod old;
+mod ratcheting;
 mod rules;
 
 use std::collections::BTreeMap;
@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 pub use check::Part;
+use constraints::Constraints;
 pub(crate) use data::shape;
-use limits::Limits;
 pub(crate) use rules::{Rule, field_path};
 
 use crate::complexity::encoded_bytes;
@@ -25,7 +25,7 @@ use crate::complexity::encoded_bytes;
 const MAX_DEFAULTED_BYTES: usize = 3 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum SchemaType {
     /// Nothing is said of the type.
     Any,
     Object,
@@ -37,32 +37,32 @@ pub(crate) enum Form {
     IntOrString,
 }
 
-impl Form {
-    fn read(map: &Map<String, Value>) -> Form {
+impl SchemaType {
+    fn read(map: &Map<String, Value>) -> SchemaType {
         if flag(map, "x-kubernetes-int-or-string") {
-            return Form::IntOrString;
+            return SchemaType::IntOrString;
         }
         match text(map, "type") {
-            "object" => Form::Object,
-            "array" => Form::Array,
-            "string" => Form::String,
-            "integer" => Form::Integer,
-            "number" => Form::Number,
-            "boolean" => Form::Boolean,
-            _ => Form::Any,
+            "object" => SchemaType::Object,
+            "array" => SchemaType::Array,
+            "string" => SchemaType::String,
+            "integer" => SchemaType::Integer,
+            "number" => SchemaType::Number,
+            "boolean" => SchemaType::Boolean,
+            _ => SchemaType::Any,
         }
     }
 
     fn name(self) -> &'static str {
         match self {
-            Form::Any => "",
-            Form::Object => "object",
-            Form::Array => "array",
-            Form::String => "string",
-            Form::Integer => "integer",
-            Form::Number => "number",
-            Form::Boolean => "boolean",
-            Form::IntOrString => "integer,string",
+            SchemaType::Any => "",
+            SchemaType::Object => "object",
+            SchemaType::Array => "array",
+            SchemaType::String => "string",
+            SchemaType::Integer => "integer",
+            SchemaType::Number => "number",
+            SchemaType::Boolean => "boolean",
+            SchemaType::IntOrString => "integer,string",
         }
     }
 }
@@ -78,7 +78,7 @@ pub(crate) enum ListType {
 /// One value of a schema.
 #[derive(Debug)]
 pub struct Structural {
-    pub(crate) form: Form,
+    pub(crate) schema_type: SchemaType,
     pub(crate) properties: BTreeMap<String, Structural>,
     /// The values of a map with free keys.
     pub(crate) additional: Option<Box<Structural>>,
@@ -89,13 +89,13 @@ pub struct Structural {
     /// A map that has one owner.
     pub(crate) atomic: bool,
     /// A whole object of Kubernetes, with its own type and metadata: the custom resource, or one within it.
-    pub(crate) whole: bool,
+    pub(crate) is_resource: bool,
     pub(crate) preserves_unknown: bool,
     pub(crate) nullable: bool,
     pub(crate) default: Option<Value>,
     /// The names of the properties that have a default.
     defaulted: Vec<String>,
-    limits: Option<Box<Limits>>,
+    limits: Option<Box<Constraints>>,
     rules: Option<Box<rules::Rules>>,
 }
 
@@ -107,7 +107,7 @@ fn text<'a>(map: &'a Map<String, Value>, name: &str) -> &'a str {
     map.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
-fn texts(map: &Map<String, Value>, name: &str) -> Vec<String> {
+fn strings(map: &Map<String, Value>, name: &str) -> Vec<String> {
     let all = map
         .get(name)
         .and_then(Value::as_array)
@@ -121,15 +121,15 @@ impl Structural {
     /// Reads the `openAPIV3Schema` of a whole resource.
     pub fn read(schema: &Value) -> Structural {
         Structural {
-            whole: true,
+            is_resource: true,
             ..Structural::part(schema)
         }
     }
 
     /// Reads the schema of one value. What is no schema says nothing.
     pub(crate) fn part(schema: &Value) -> Structural {
-        let nothing = Map::new();
-        let map = schema.as_object().unwrap_or(&nothing);
+        let empty = Map::new();
+        let map = schema.as_object().unwrap_or(&empty);
         let boxed = |name: &str| {
             let inner = map.get(name).filter(|inner| inner.is_object());
             inner.map(|inner| Box::new(Structural::part(inner)))
@@ -141,11 +141,11 @@ impl Structural {
             any.preserves_unknown = true;
             additional = Some(Box::new(any));
         }
-        let mut keys = texts(map, "x-kubernetes-list-map-keys");
+        let mut keys = strings(map, "x-kubernetes-list-map-keys");
         // Apply writes the keys of an item in order.
         keys.sort();
         Structural {
-            form: Form::read(map),
+            schema_type: SchemaType::read(map),
             properties: properties
                 .into_iter()
                 .flatten()
@@ -160,21 +160,21 @@ impl Structural {
             },
             keys,
             atomic: text(map, "x-kubernetes-map-type") == "atomic",
-            whole: flag(map, "x-kubernetes-embedded-resource"),
+            is_resource: flag(map, "x-kubernetes-embedded-resource"),
             preserves_unknown: flag(map, "x-kubernetes-preserve-unknown-fields"),
             nullable: flag(map, "nullable"),
             default: map
                 .get("default")
                 .filter(|it| !it.is_null())
                 .cloned()
-                .map(plain_numbers),
+                .map(normalize_numbers),
             defaulted: properties
                 .into_iter()
                 .flatten()
                 .filter(|(_, schema)| !schema["default"].is_null())
                 .map(|(name, _)| name.clone())
                 .collect(),
-            limits: Limits::read(map),
+            limits: Constraints::read(map),
             rules: rules::Rules::read(map),
         }
     }
@@ -189,7 +189,7 @@ impl Structural {
     pub fn prune(&self, object: &mut Value) -> Vec<String> {
         let mut unknown = Vec::new();
         self.prune_at(object, "", &mut unknown);
-        *object = plain_numbers(object.take());
+        *object = normalize_numbers(object.take());
         unknown
     }
 
@@ -199,14 +199,14 @@ impl Structural {
                 map.retain(|name, _| {
                     let kept = self.preserves_unknown
                         || self.child(name).is_some()
-                        || self.whole && is_common(name);
+                        || self.is_resource && is_common(name);
                     if !kept {
                         unknown.push(join(path, name));
                     }
                     kept
                 });
                 for (name, value) in map {
-                    if self.whole && name == "metadata" {
+                    if self.is_resource && name == "metadata" {
                         // The outermost object's is checked as that of every kind.
                         if !path.is_empty() {
                             prune_metadata(value, &join(path, name), unknown);
@@ -257,11 +257,11 @@ impl Structural {
 
     /// Fills defaults in where a field is missing, and where a null is not allowed. Stops after
     /// [`MAX_DEFAULTED_BYTES`], when the object is too large to be stored.
-    pub fn fill(&self, value: &mut Value) {
-        self.fill_within(value, &mut 0);
+    pub fn apply_defaults(&self, value: &mut Value) {
+        self.apply_defaults_bounded(value, &mut 0);
     }
 
-    fn fill_within(&self, value: &mut Value, added_bytes: &mut usize) {
+    fn apply_defaults_bounded(&self, value: &mut Value, added_bytes: &mut usize) {
         if value.is_null()
             && !self.nullable
             && *added_bytes <= MAX_DEFAULTED_BYTES
@@ -285,24 +285,29 @@ impl Structural {
                 }
                 for (name, value) in map {
                     if let Some(child) = self.child(name) {
-                        child.fill_within(value, added_bytes);
+                        child.apply_defaults_bounded(value, added_bytes);
                     }
                 }
             }
             Value::Array(list) => {
                 for item in list {
                     if let Some(items) = &self.items {
-                        items.fill_within(item, added_bytes);
+                        items.apply_defaults_bounded(item, added_bytes);
                     }
                 }
             }
             _ => {}
         }
     }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `apply_defaults`")]
+    pub fn fill(&self, value: &mut Value) {
+        self.apply_defaults(value)
+    }
 }
 
 /// Writes `2.0` as `2`, as Kubernetes does: a client in Go could read no list that has the former in the place of an integer.
-fn plain_numbers(mut value: Value) -> Value {
+fn normalize_numbers(mut value: Value) -> Value {
     match &mut value {
         Value::Number(number) if number.is_f64() => {
             let whole = number
@@ -312,10 +317,10 @@ fn plain_numbers(mut value: Value) -> Value {
         }
         Value::Array(items) => items
             .iter_mut()
-            .for_each(|it| *it = plain_numbers(it.take())),
+            .for_each(|it| *it = normalize_numbers(it.take())),
         Value::Object(map) => map
             .values_mut()
-            .for_each(|it| *it = plain_numbers(it.take())),
+            .for_each(|it| *it = normalize_numbers(it.take())),
         _ => {}
     }
     value

@@ -48,12 +48,12 @@ pub enum Shape {
     /// Index into [`Tree::types`].
     Struct(usize),
     /// The same, in whose place something else may stand.
-    Or(usize, Instead),
+    Or(usize, Alternative),
 }
 
 /// What JSON may have in the place of a struct; protobuf wraps either in a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Instead {
+pub enum Alternative {
     Bool,
     /// Several of the struct.
     List,
@@ -161,13 +161,13 @@ impl Tree {
         let names = text.lines().filter(|line| !line.starts_with(' '));
         let by_name: BTreeMap<&'static str, usize> = names
             .enumerate()
-            .map(|(index, line)| (described(line).0.trim_end_matches(" atomic"), index))
+            .map(|(index, line)| (split_description(line).0.trim_end_matches(" atomic"), index))
             .collect();
         let mut types: Vec<Type> = Vec::with_capacity(by_name.len());
         for line in text.lines() {
             match line.strip_prefix(' ') {
                 None => {
-                    let (head, description) = described(line);
+                    let (head, description) = split_description(line);
                     types.push(Type {
                         name: head.trim_end_matches(" atomic"),
                         atomic: head.ends_with(" atomic"),
@@ -213,12 +213,12 @@ impl Tree {
 }
 
 /// A line and what it says after a `#`.
-fn described(line: &'static str) -> (&'static str, &'static str) {
+fn split_description(line: &'static str) -> (&'static str, &'static str) {
     line.split_once(" # ").unwrap_or((line, ""))
 }
 
 fn parse_field(line: &'static str, by_name: &BTreeMap<&'static str, usize>) -> Field {
-    let (line, description) = described(line);
+    let (line, description) = split_description(line);
     let mut words = line.split(' ');
     let mut word = || {
         words
@@ -250,14 +250,16 @@ fn parse_field(line: &'static str, by_name: &BTreeMap<&'static str, usize>) -> F
         "fields" => Shape::Fields,
         "strings" => Shape::Strings,
         definition => {
-            let (definition, instead) = match definition.split_once('|') {
-                Some((definition, "bool")) => (definition, Some(Instead::Bool)),
-                Some((definition, "list")) => (definition, Some(Instead::List)),
-                Some((definition, _)) => (definition, Some(Instead::Strings)),
+            let (definition, alternative) = match definition.split_once('|') {
+                Some((definition, "bool")) => (definition, Some(Alternative::Bool)),
+                Some((definition, "list")) => (definition, Some(Alternative::List)),
+                Some((definition, _)) => (definition, Some(Alternative::Strings)),
                 None => (definition, None),
             };
             let index = *by_name.get(definition).expect("a field's type is listed");
-            instead.map_or(Shape::Struct(index), |instead| Shape::Or(index, instead))
+            alternative.map_or(Shape::Struct(index), |alternative| {
+                Shape::Or(index, alternative)
+            })
         }
     };
     let mut field = Field {
@@ -318,9 +320,9 @@ mod tests {
     fn every_kind_and_its_subresources_have_a_type() {
         for kind in Kinds::built_in().all() {
             assert!(
-                tree().find(&kind.definition()).is_some(),
+                tree().find(&kind.openapi_name()).is_some(),
                 "{}",
-                kind.definition()
+                kind.openapi_name()
             );
         }
         for definition in [
@@ -350,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_tells_items_of_a_list_apart_is_a_field_of_theirs() {
+    fn list_keys_are_fields_of_the_item_type() {
         let by_keys = |field: &&Field| field.merge == Merge::ByKeys;
         let lists = tree().types.iter().flat_map(|each| &each.fields);
         for list in lists.filter(by_keys) {
@@ -360,14 +362,14 @@ mod tests {
             assert!(!list.keys.is_empty(), "{}", list.name);
             for key in &list.keys {
                 let field = tree().field(item, key);
-                let alone = field.is_some_and(|field| field.container == Container::One);
-                assert!(alone, "{}: {key:?}", list.name);
+                let is_single = field.is_some_and(|field| field.container == Container::One);
+                assert!(is_single, "{}: {key:?}", list.name);
             }
         }
     }
 
     #[test]
-    fn numbers_are_unique_within_a_type() {
+    fn field_numbers_are_unique_within_a_type() {
         for each in &tree().types {
             let mut numbers: Vec<u32> = each
                 .fields

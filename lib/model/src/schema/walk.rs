@@ -5,7 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value};
 
-use super::tree::{Container, Field, Instead, Shape, tree};
+use super::tree::{Alternative, Container, Field, Shape, tree};
 use crate::meta::{micro_timestamp, timestamp};
 use crate::quantity::Quantity;
 
@@ -25,7 +25,7 @@ pub fn walk(root: usize, object: &mut Value) -> Result<Vec<String>, String> {
                     }
                     Some(other) => {
                         let owner = tree().types[root].short_name();
-                        return Err(mismatch(&found(other), owner, field, "string"));
+                        return Err(mismatch(&json_type_name(other), owner, field, "string"));
                     }
                 }
             }
@@ -34,7 +34,7 @@ pub fn walk(root: usize, object: &mut Value) -> Result<Vec<String>, String> {
         other => {
             return Err(format!(
                 "json: cannot unmarshal {} into Go value of type {}",
-                found(other),
+                json_type_name(other),
                 tree().types[root].go_name()
             ));
         }
@@ -54,7 +54,7 @@ struct Walk {
 }
 
 /// What the decoder says it met.
-fn found(value: &Value) -> String {
+fn json_type_name(value: &Value) -> String {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",
@@ -66,8 +66,8 @@ fn found(value: &Value) -> String {
     .to_owned()
 }
 
-fn mismatch(found: &str, owner: &str, path: &str, wanted: &str) -> String {
-    format!("json: cannot unmarshal {found} into Go struct field {owner}.{path} of type {wanted}")
+fn mismatch(found: &str, owner: &str, path: &str, expected: &str) -> String {
+    format!("json: cannot unmarshal {found} into Go struct field {owner}.{path} of type {expected}")
 }
 
 fn go_type(shape: Shape) -> &'static str {
@@ -173,8 +173,8 @@ impl Walk {
                 } else {
                     "map[string]"
                 };
-                let wanted = format!("{prefix}{}", go_type(field.shape));
-                Err(self.mismatch(owner, &found(value), &wanted))
+                let expected = format!("{prefix}{}", go_type(field.shape));
+                Err(self.mismatch(owner, &json_type_name(value), &expected))
             }
         }
     }
@@ -197,18 +197,19 @@ impl Walk {
         self.single(owner, shape, value)
     }
 
-    fn mismatch(&self, owner: usize, found: &str, wanted: &str) -> String {
+    fn mismatch(&self, owner: usize, found: &str, expected: &str) -> String {
         mismatch(
             found,
             tree().types[owner].short_name(),
             &self.go_path(),
-            wanted,
+            expected,
         )
     }
 
     fn single(&mut self, owner: usize, shape: Shape, value: &mut Value) -> Result<(), String> {
-        let wrong =
-            |walk: &Walk, value: &Value| Err(walk.mismatch(owner, &found(value), go_type(shape)));
+        let type_error = |walk: &Walk, value: &Value| {
+            Err(walk.mismatch(owner, &json_type_name(value), go_type(shape)))
+        };
         match (shape, &mut *value) {
             (Shape::String, Value::String(_)) | (Shape::Bool, Value::Bool(_)) | (Shape::Raw, _) => {
                 Ok(())
@@ -254,11 +255,13 @@ impl Walk {
             (Shape::Struct(index) | Shape::Or(index, _), Value::Object(map)) => {
                 self.structure(index, map, false)
             }
-            (Shape::Or(_, Instead::Bool), Value::Bool(_)) => Ok(()),
-            (Shape::Or(_, Instead::Bool), _) => Err("boolean or JSON schema expected".to_owned()),
+            (Shape::Or(_, Alternative::Bool), Value::Bool(_)) => Ok(()),
+            (Shape::Or(_, Alternative::Bool), _) => {
+                Err("boolean or JSON schema expected".to_owned())
+            }
             (Shape::Or(index, instead), Value::Array(items)) => {
                 let shape = match instead {
-                    Instead::List => Shape::Struct(index),
+                    Alternative::List => Shape::Struct(index),
                     _ => Shape::String,
                 };
                 for (index, item) in items.iter_mut().enumerate() {
@@ -268,7 +271,7 @@ impl Walk {
                 }
                 Ok(())
             }
-            (_, value) => wrong(self, value),
+            (_, value) => type_error(self, value),
         }
     }
 
@@ -323,7 +326,7 @@ mod tests {
     use crate::kinds;
     use serde_json::json;
 
-    fn refused(kind: &kinds::Kind, mut object: serde_json::Value) -> String {
+    fn rejection(kind: &kinds::Kind, mut object: serde_json::Value) -> String {
         let status = check(kind, &mut object, FieldValidation::Strict).unwrap_err();
         assert_eq!((status.code, status.reason.as_str()), (400, "BadRequest"));
         let prefix = format!(
@@ -338,10 +341,10 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_are_named_with_their_path() {
+    fn unknown_fields_are_reported_with_their_path() {
         let object = json!({"spec": {"foo": 1, "template": {"spec": {"containers": [{"name": "a", "imagee": "x"}]}}}});
         assert_eq!(
-            refused(kinds::DEPLOYMENT, object.clone()),
+            rejection(kinds::DEPLOYMENT, object.clone()),
             "strict decoding error: unknown field \"spec.foo\", unknown field \"spec.template.spec.containers[0].imagee\""
         );
         let mut pruned = object;
@@ -354,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_types_are_refused_in_the_decoders_words() {
+    fn wrong_types_are_rejected_with_go_decoder_messages() {
         for (object, message) in [
             (
                 json!({"spec": {"replicas": "three"}}),
@@ -385,16 +388,16 @@ mod tests {
                 "json: cannot unmarshal array into Go value of type v1.Deployment",
             ),
         ] {
-            assert_eq!(refused(kinds::DEPLOYMENT, object), message);
+            assert_eq!(rejection(kinds::DEPLOYMENT, object), message);
         }
         assert_eq!(
-            refused(kinds::SECRET, json!({"data": {"a": "###"}})),
+            rejection(kinds::SECRET, json!({"data": {"a": "###"}})),
             "data.a: illegal base64 data at input byte 0"
         );
     }
 
     #[test]
-    fn values_take_their_canonical_form() {
+    fn values_are_canonicalized() {
         let mut pod = json!({"metadata": {"creationTimestamp": null, "labels": {"a": null}}, "spec": {"containers": [
             {"name": "a", "resources": {"requests": {"cpu": 1, "memory": "0.5Gi"}, "limits": {"cpu": "1500m"}}}, null]}});
         check(kinds::POD, &mut pod, FieldValidation::Strict).unwrap();

@@ -47,7 +47,7 @@ impl FieldSelector {
             let value = unescape(value)?;
             let field = kind.rules().field_name(field);
             // Kinds with fields of their own refuse others in the words of their own conversions.
-            let refused = match kind.rules().fields() {
+            let error = match kind.rules().fields() {
                 Some(fields) if fields.contains(&field) => None,
                 Some(_) => Some(format!("field label not supported: {field}")),
                 None if METADATA.contains(&field) => None,
@@ -55,8 +55,8 @@ impl FieldSelector {
                     "{field:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\""
                 )),
             };
-            if let Some(refusal) = refused {
-                return Err(SelectorError(refusal));
+            if let Some(message) = error {
+                return Err(SelectorError(message));
             }
             requirements.push(FieldRequirement {
                 field: field.to_string(),

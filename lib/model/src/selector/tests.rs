@@ -37,7 +37,7 @@ fn canonical_text() {
 }
 
 #[test]
-fn errors_are_those_of_kubernetes() {
+fn errors_match_kubernetes() {
     for (text, want) in [
         (
             ",",
@@ -181,7 +181,7 @@ fn field_selectors_of_pods() {
 }
 
 #[test]
-fn field_selectors_of_events_see_both_forms() {
+fn event_field_selectors_match_both_api_groups() {
     let core = json!({"involvedObject": {"kind": "Pod", "name": "p"}, "reason": "Started",
         "source": {"component": "agent"}});
     let selector = "involvedObject.kind=Pod,involvedObject.name=p,source=agent,reason=Started";

@@ -30,33 +30,42 @@ fn other(family: &str) -> &'static str {
 /// family leaves behind. `served` are the cluster's families, of which the first is the default.
 ///
 /// Answers false where the fields are no sense by themselves: validation says so.
-pub fn settle(new: &mut Value, old: Option<&Value>, served: &[&str]) -> Result<bool, Errors> {
+pub fn init_ip_families(
+    new: &mut Value,
+    old: Option<&Value>,
+    served: &[&str],
+) -> Result<bool, Errors> {
     let spec = &mut new["spec"];
     if text(spec, "type") == "ExternalName" {
         return Ok(true);
     }
     let before = old.map_or(&Value::Null, |old| &old["spec"]);
-    if is_settled(spec, before) {
+    if is_unchanged(spec, before) {
         return Ok(true);
     }
-    let is_selected = spec["selector"]
+    let has_selector = spec["selector"]
         .as_object()
         .is_some_and(|map| !map.is_empty());
     // Endpoints that somebody writes by hand may be of any family, whatever the cluster has.
-    let is_free = text(spec, "clusterIP") == "None" && !is_selected;
+    let is_selectorless_headless = text(spec, "clusterIP") == "None" && !has_selector;
     // An empty one is refused, but may have been stored with an ExternalName.
-    let is_left = spec["ipFamilyPolicy"] == "" && before["ipFamilyPolicy"] == "";
-    if spec["ipFamilyPolicy"].is_null() || is_left {
-        spec["ipFamilyPolicy"] = if is_free { REQUIRE } else { SINGLE }.into();
+    let is_still_empty = spec["ipFamilyPolicy"] == "" && before["ipFamilyPolicy"] == "";
+    if spec["ipFamilyPolicy"].is_null() || is_still_empty {
+        spec["ipFamilyPolicy"] = if is_selectorless_headless {
+            REQUIRE
+        } else {
+            SINGLE
+        }
+        .into();
     }
-    let mut faults = Errors::new();
-    validate::families(spec, &mut faults);
-    if !faults.is_empty() {
+    let mut field_errors = Errors::new();
+    validate::ip_families(spec, &mut field_errors);
+    if !field_errors.is_empty() {
         return Ok(false);
     }
     let policy = text(spec, "ipFamilyPolicy").to_owned();
     let mut errors = Errors::new();
-    let mut refuse = |detail: &str| errors.push(FieldError::invalid(POLICY, &*policy, detail));
+    let mut reject = |detail: &str| errors.push(FieldError::invalid(POLICY, &*policy, detail));
     for (field, one, many) in [
         ("clusterIPs", "cluster IP", "cluster IPs"),
         ("ipFamilies", "IP family", "IP families"),
@@ -64,7 +73,7 @@ pub fn settle(new: &mut Value, old: Option<&Value>, served: &[&str]) -> Result<b
         let (had, has) = (items(&before[field]).len(), items(&spec[field]).len());
         if policy != SINGLE {
             if (1..had).contains(&has) {
-                refuse(&format!(
+                reject(&format!(
                     "must be 'SingleStack' to release the secondary {one}"
                 ));
             }
@@ -73,7 +82,7 @@ pub fn settle(new: &mut Value, old: Option<&Value>, served: &[&str]) -> Result<b
             if spec[field] == before[field] {
                 spec[field] = json!([spec[field][0]]);
             } else {
-                refuse(&format!(
+                reject(&format!(
                     "must be 'RequireDualStack' or 'PreferDualStack' when multiple {many} are specified"
                 ));
             }
@@ -103,7 +112,7 @@ pub fn settle(new: &mut Value, old: Option<&Value>, served: &[&str]) -> Result<b
     if !errors.is_empty() {
         return Err(errors);
     }
-    if !is_free {
+    if !is_selectorless_headless {
         if policy == REQUIRE && served.len() < 2 {
             let detail = "this cluster is not configured for dual-stack services";
             errors.push(FieldError::invalid(POLICY, &*policy, detail));
@@ -123,7 +132,7 @@ pub fn settle(new: &mut Value, old: Option<&Value>, served: &[&str]) -> Result<b
         families.extend(served.first().map(|family| (*family).to_owned()));
     }
     if policy != SINGLE
-        && (is_free || served.len() > 1)
+        && (is_selectorless_headless || served.len() > 1)
         && let [one] = &families[..]
     {
         let second = other(one).to_owned();
@@ -134,7 +143,7 @@ pub fn settle(new: &mut Value, old: Option<&Value>, served: &[&str]) -> Result<b
 }
 
 /// Whether nothing is asked anew: a Service keeps what it was given, also when the cluster gets another family since.
-fn is_settled(spec: &Value, before: &Value) -> bool {
+fn is_unchanged(spec: &Value, before: &Value) -> bool {
     let fields = [
         "type",
         "clusterIP",
@@ -143,12 +152,12 @@ fn is_settled(spec: &Value, before: &Value) -> bool {
         "ipFamilyPolicy",
     ];
     let count = items(&before["ipFamilies"]).len();
-    let is_whole = match text(before, "ipFamilyPolicy") {
+    let is_complete = match text(before, "ipFamilyPolicy") {
         REQUIRE => count == 2,
         PREFER | SINGLE => count > 0,
         _ => false,
     };
-    is_whole && fields.iter().all(|field| spec[*field] == before[*field])
+    is_complete && fields.iter().all(|field| spec[*field] == before[*field])
 }
 
 #[cfg(test)]
@@ -159,10 +168,10 @@ mod tests {
     const ONE: &[&str] = &["IPv4"];
 
     /// The policy and the families, or the first refusal.
-    fn settled(spec: Value, old: Option<Value>, served: &[&str]) -> String {
+    fn outcome(spec: Value, old: Option<Value>, served: &[&str]) -> String {
         let old = old.map(|old| json!({"spec": old}));
         let mut new = json!({"spec": spec});
-        match settle(&mut new, old.as_ref(), served) {
+        match init_ip_families(&mut new, old.as_ref(), served) {
             Ok(true) => {
                 let spec = &new["spec"];
                 let families = items(&spec["ipFamilies"]).iter().filter_map(Value::as_str);
@@ -175,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_open_follows_the_cluster() {
+    fn defaults_follow_the_cluster_families() {
         let selected = |mut spec: Value| {
             spec["selector"] = json!({"app": "web"});
             spec
@@ -208,29 +217,29 @@ mod tests {
                 "SingleStack IPv4",
             ),
         ] {
-            assert_eq!(settled(selected(spec.clone()), None, ONE), one, "{spec}");
-            assert_eq!(settled(selected(spec.clone()), None, BOTH), both, "{spec}");
+            assert_eq!(outcome(selected(spec.clone()), None, ONE), one, "{spec}");
+            assert_eq!(outcome(selected(spec.clone()), None, BOTH), both, "{spec}");
         }
         // Without a selector a headless Service is for whatever endpoints it is given.
         let free = json!({"clusterIP": "None", "clusterIPs": ["None"]});
         assert_eq!(
-            settled(free.clone(), None, ONE),
+            outcome(free.clone(), None, ONE),
             "RequireDualStack IPv4 IPv6"
         );
-        assert_eq!(settled(free, None, BOTH), "RequireDualStack IPv4 IPv6");
+        assert_eq!(outcome(free, None, BOTH), "RequireDualStack IPv4 IPv6");
         let external = json!({"type": "ExternalName"});
-        assert_eq!(settled(external, None, BOTH), " ");
+        assert_eq!(outcome(external, None, BOTH), " ");
     }
 
     #[test]
-    fn both_families_have_to_be_asked_for() {
-        let several = settled(json!({"ipFamilies": ["IPv4", "IPv6"]}), None, BOTH);
+    fn dual_stack_requires_an_explicit_policy() {
+        let several = outcome(json!({"ipFamilies": ["IPv4", "IPv6"]}), None, BOTH);
         assert!(
             several.contains("when multiple IP families are specified"),
             "{several}"
         );
         let twice = json!({"ipFamilies": ["IPv4", "IPv4"], "ipFamilyPolicy": "PreferDualStack"});
-        assert_eq!(settled(twice, None, BOTH), "no sense");
+        assert_eq!(outcome(twice, None, BOTH), "no sense");
     }
 
     fn dual(policy: &str) -> Value {
@@ -239,40 +248,40 @@ mod tests {
     }
 
     #[test]
-    fn a_service_changes_its_families_when_its_policy_says_so() {
+    fn policy_change_upgrades_or_downgrades_a_service() {
         let single = json!({"clusterIP": "10.43.0.9", "clusterIPs": ["10.43.0.9"],
             "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"});
         let mut grown = single.clone();
         grown["ipFamilyPolicy"] = PREFER.into();
-        let found = settled(grown, Some(single.clone()), BOTH);
+        let found = outcome(grown, Some(single.clone()), BOTH);
         assert_eq!(found, "PreferDualStack IPv4 IPv6");
         let mut shrunk = dual(PREFER);
         shrunk["ipFamilyPolicy"] = SINGLE.into();
         let mut new = json!({"spec": shrunk});
         let old = json!({"spec": dual(PREFER)});
-        assert_eq!(settle(&mut new, Some(&old), BOTH), Ok(true));
+        assert_eq!(init_ip_families(&mut new, Some(&old), BOTH), Ok(true));
         assert_eq!(new["spec"], single);
         // A list that is made shorter does not say that by itself.
         for field in ["clusterIPs", "ipFamilies"] {
             let mut less = dual(PREFER);
             less[field] = json!([less[field][0]]);
-            let refused = settled(less, Some(dual(PREFER)), BOTH);
+            let error = outcome(less, Some(dual(PREFER)), BOTH);
             assert!(
-                refused.contains("must be 'SingleStack' to release"),
-                "{refused}"
+                error.contains("must be 'SingleStack' to release"),
+                "{error}"
             );
         }
     }
 
     #[test]
-    fn what_was_given_stays_when_the_cluster_changes() {
+    fn assigned_families_survive_cluster_changes() {
         let mut early = dual(PREFER);
         early["clusterIPs"] = json!(["10.43.0.9"]);
         early["ipFamilies"] = json!(["IPv4"]);
-        let kept = settled(early.clone(), Some(early), BOTH);
+        let kept = outcome(early.clone(), Some(early), BOTH);
         assert_eq!(kept, "PreferDualStack IPv4");
         for policy in [PREFER, REQUIRE] {
-            let kept = settled(dual(policy), Some(dual(policy)), ONE);
+            let kept = outcome(dual(policy), Some(dual(policy)), ONE);
             assert_eq!(kept, format!("{policy} IPv4 IPv6"));
         }
     }

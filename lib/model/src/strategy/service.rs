@@ -32,7 +32,7 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
     };
     let new_type = type_of(Some(&*spec));
     if new_type != "ExternalName" && old_type != "ExternalName" {
-        keep_addresses(spec, old_spec);
+        keep_cluster_ips(spec, old_spec);
     }
     if has_node_ports(&new_type) {
         keep_node_ports(spec, old_spec);
@@ -48,12 +48,12 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
         spec.insert(HEALTH_PORT.to_owned(), port.clone());
     }
     if new_type != old_type {
-        drop_former(spec, old_spec, &new_type, &old_type);
+        drop_type_dependent_fields(spec, old_spec, &new_type, &old_type);
     }
 }
 
 /// A manifest without addresses can be replaced over the stored service.
-fn keep_addresses(spec: &mut Map<String, Value>, old: &Value) {
+fn keep_cluster_ips(spec: &mut Map<String, Value>, old: &Value) {
     for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
         let empty = match spec.get(field) {
             None => true,
@@ -108,7 +108,12 @@ fn drop_unchanged(spec: &mut Map<String, Value>, old: &Value, fields: &[&str]) {
 }
 
 /// A patch of the type alone leaves fields behind that the new type may not have.
-fn drop_former(spec: &mut Map<String, Value>, old: &Value, new_type: &str, old_type: &str) {
+fn drop_type_dependent_fields(
+    spec: &mut Map<String, Value>,
+    old: &Value,
+    new_type: &str,
+    old_type: &str,
+) {
     if new_type == "ExternalName" && unchanged(spec, old, "clusterIP") {
         for field in [
             "clusterIP",
@@ -165,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn allocations_stay_where_a_manifest_is_silent() {
+    fn omitted_allocations_are_preserved() {
         let mut new = json!({"spec": {"type": "NodePort", "ports": [{"port": 80}, {"port": 81}]}});
         prepare_update(&mut new, &node_port());
         assert_eq!(new["spec"]["clusterIP"], "10.43.0.9");
@@ -176,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_patched_type_sheds_what_the_old_one_had() {
+    fn type_change_drops_fields_of_the_old_type() {
         let mut new = node_port();
         new["spec"]["type"] = json!("ClusterIP");
         prepare_update(&mut new, &node_port());

@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 use crate::selector::LabelSelector;
 
 /// How many addresses or ports are listed before `+ n more...`.
-const LISTED_MAX: usize = 3;
+const MAX_LISTED: usize = 3;
 
 pub(crate) fn list<'a>(object: &'a Value, field: &str) -> &'a [Value] {
     object[field].as_array().map_or(&[], Vec::as_slice)
@@ -76,8 +76,8 @@ pub(crate) fn label_map(labels: &Value) -> String {
 
 /// The first few, and how many more there are.
 pub(crate) fn abridged(all: &[String], none: &str) -> String {
-    if all.len() > LISTED_MAX {
-        let (shown, rest) = all.split_at(LISTED_MAX);
+    if all.len() > MAX_LISTED {
+        let (shown, rest) = all.split_at(MAX_LISTED);
         return format!("{} + {} more...", shown.join(","), rest.len());
     }
     or(&all.join(","), none).to_string()

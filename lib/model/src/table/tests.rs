@@ -23,12 +23,12 @@ fn table(
             write_partial(json, |json| write(json, &item["metadata"]));
         };
         let whole = |json: &mut Vec<u8>| write(json, item);
-        let beside: Option<&dyn Fn(&mut Vec<u8>)> = match include {
+        let write_object: Option<&dyn Fn(&mut Vec<u8>)> = match include {
             IncludeObject::None => None,
             IncludeObject::Metadata => Some(&partial),
             IncludeObject::Object => Some(&whole),
         };
-        table.row(kind, item, now, beside);
+        table.row(kind, item, now, write_object);
     }
     serde_json::from_slice(&table.end()).unwrap()
 }
@@ -198,7 +198,7 @@ fn pod_states() {
 }
 
 #[test]
-fn pods_that_are_going() {
+fn terminating_pods() {
     let mut object = with_state("Running", json!({"running": {}}));
     object["metadata"]["deletionTimestamp"] = "2026-01-02T00:00:30Z".into();
     assert_eq!(status_of(&object), "1/1 Terminating 0");
@@ -422,7 +422,7 @@ fn events() {
 }
 
 #[test]
-fn the_small_kinds() {
+fn simple_kinds() {
     let meta = json!({"name": "x", "creationTimestamp": "2026-01-01T00:00:00Z"});
     for (kind, object, want) in [
         (
@@ -468,7 +468,7 @@ fn the_small_kinds() {
 }
 
 #[test]
-fn tables_carry_what_was_asked_for() {
+fn rows_follow_include_object() {
     let object = with_state(
         "Succeeded",
         json!({"terminated": {"reason": "Completed", "exitCode": 0}}),

@@ -6,8 +6,8 @@ use crate::status::FieldError;
 /// An address that traffic can be sent to from elsewhere.
 pub(crate) fn routable(given: &str, path: &str, errors: &mut Errors) {
     let Ok(address) = given.parse::<std::net::IpAddr>() else {
-        for fault in name::address(given) {
-            errors.push(FieldError::invalid(path, given, fault));
+        for detail in name::address(given) {
+            errors.push(FieldError::invalid(path, given, detail));
         }
         return;
     };
@@ -15,7 +15,7 @@ pub(crate) fn routable(given: &str, path: &str, errors: &mut Errors) {
         std::net::IpAddr::V4(address) => address.is_link_local(),
         std::net::IpAddr::V6(address) => address.is_unicast_link_local(),
     };
-    let fault = if address.is_unspecified() {
+    let detail = if address.is_unspecified() {
         format!("may not be unspecified ({given})")
     } else if address.is_loopback() {
         "may not be in the loopback range (127.0.0.0/8, ::1/128)".to_owned()
@@ -24,5 +24,5 @@ pub(crate) fn routable(given: &str, path: &str, errors: &mut Errors) {
     } else {
         return;
     };
-    errors.push(FieldError::invalid(path, given, fault));
+    errors.push(FieldError::invalid(path, given, detail));
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{Errors, items, metadata, name, text, webhook};
-use crate::admission::{Known, VariableTypes, Wanted, compile};
+use crate::admission::{Declarations, ExpectedType, VariableTypes, compile};
 use crate::status::FieldError;
 pub(crate) use policy::{actions, binding, mutating_policy, validating_policy};
 
@@ -18,9 +18,9 @@ const REINVOCATION_POLICIES: [&str; 2] = ["IfNeeded", "Never"];
 const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 const SIDE_EFFECTS: [&str; 2] = ["None", "NoneOnDryRun"];
 /// Seconds that a webhook can ask for.
-const TIMEOUT_MAX: i64 = 30;
+const MAX_TIMEOUT_SECONDS: i64 = 30;
 /// Conditions of one webhook or policy.
-const CONDITIONS_MAX: usize = 64;
+const MAX_MATCH_CONDITIONS: usize = 64;
 
 /// Faults of the webhooks of a configuration. An expression that was there before the change stays as it is.
 pub(crate) fn webhooks(object: &Value, old: Option<&Value>, errors: &mut Errors) {
@@ -33,11 +33,11 @@ pub(crate) fn webhooks(object: &Value, old: Option<&Value>, errors: &mut Errors)
         }
         let before = old.map(|old| &old["webhooks"][index]["matchConditions"]);
         let same = before.is_some_and(|before| *before == webhook["matchConditions"]);
-        one_webhook(webhook, &path, same, errors);
+        check_webhook(webhook, &path, same, errors);
     }
 }
 
-fn one_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut Errors) {
+fn check_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut Errors) {
     qualified_name(text(hook, "name"), &format!("{path}.name"), errors);
     for (index, rule) in items(&hook["rules"]).iter().enumerate() {
         rules::rule(rule, &format!("{path}.rules[{index}]"), errors);
@@ -47,23 +47,23 @@ fn one_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut Err
         ("matchPolicy", MATCH_POLICIES),
         ("reinvocationPolicy", REINVOCATION_POLICIES),
     ] {
-        known(hook, path, field, &allowed, errors);
+        optional_one_of(hook, path, field, &allowed, errors);
     }
     match text(hook, "sideEffects") {
         "" => {
-            let why = format!("must specify one of {}", SIDE_EFFECTS.join(", "));
-            errors.push(FieldError::required(format!("{path}.sideEffects"), why));
+            let detail = format!("must specify one of {}", SIDE_EFFECTS.join(", "));
+            errors.push(FieldError::required(format!("{path}.sideEffects"), detail));
         }
-        _ => known(hook, path, "sideEffects", &SIDE_EFFECTS, errors),
+        _ => optional_one_of(hook, path, "sideEffects", &SIDE_EFFECTS, errors),
     }
     if let Some(seconds) = hook["timeoutSeconds"].as_i64()
-        && !(1..=TIMEOUT_MAX).contains(&seconds)
+        && !(1..=MAX_TIMEOUT_SECONDS).contains(&seconds)
     {
-        let why = "the timeout value must be between 1 and 30 seconds";
+        let detail = "the timeout value must be between 1 and 30 seconds";
         errors.push(FieldError::invalid(
             format!("{path}.timeoutSeconds"),
             seconds,
-            why,
+            detail,
         ));
     }
     for field in ["namespaceSelector", "objectSelector"] {
@@ -75,16 +75,16 @@ fn one_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut Err
         errors,
     );
     if !same_conditions {
-        let known = Known {
+        let known = Declarations {
             authorizer: true,
-            ..Known::default()
+            ..Declarations::default()
         };
-        let place = format!("{path}.matchConditions");
+        let field_path = format!("{path}.matchConditions");
         conditions(
             &hook["matchConditions"],
             known,
             &VariableTypes::default(),
-            &place,
+            &field_path,
             errors,
         );
     }
@@ -93,7 +93,7 @@ fn one_webhook(hook: &Value, path: &str, same_conditions: bool, errors: &mut Err
 }
 
 /// Complains about a word outside the listed ones, if there is any.
-fn known(value: &Value, path: &str, field: &str, allowed: &[&str], errors: &mut Errors) {
+fn optional_one_of(value: &Value, path: &str, field: &str, allowed: &[&str], errors: &mut Errors) {
     let given = text(value, field);
     if !value[field].is_null() && !allowed.contains(&given) {
         let path = format!("{path}.{field}");
@@ -103,14 +103,14 @@ fn known(value: &Value, path: &str, field: &str, allowed: &[&str], errors: &mut 
 
 /// A name with a domain, by which refusals tell who refuses.
 fn qualified_name(given: &str, path: &str, errors: &mut Errors) {
-    let faults = name::subdomain(given);
+    let messages = name::subdomain(given);
     if given.is_empty() {
         errors.push(FieldError::required(path, ""));
-    } else if !faults.is_empty() {
-        errors.push(FieldError::invalid(path, given, faults.join(",")));
+    } else if !messages.is_empty() {
+        errors.push(FieldError::invalid(path, given, messages.join(",")));
     } else if given.split('.').count() < 3 {
-        let why = "should be a domain with at least three segments separated by dots";
-        errors.push(FieldError::invalid(path, given, why));
+        let detail = "should be a domain with at least three segments separated by dots";
+        errors.push(FieldError::invalid(path, given, detail));
     }
 }
 
@@ -118,8 +118,8 @@ fn review_versions(versions: &Value, path: &str, errors: &mut Errors) {
     let all = items(versions);
     let accepted = REVIEW_VERSIONS.join(", ");
     if all.is_empty() {
-        let why = format!("must specify one of {accepted}");
-        return errors.push(FieldError::required(path, why));
+        let detail = format!("must specify one of {accepted}");
+        return errors.push(FieldError::required(path, detail));
     }
     let mut seen = BTreeSet::new();
     for (index, version) in all.iter().enumerate() {
@@ -129,69 +129,69 @@ fn review_versions(versions: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::invalid(path, version, "duplicate version"));
             continue;
         }
-        for fault in name::label_1035(version) {
-            errors.push(FieldError::invalid(path.as_str(), version, fault));
+        for message in name::label_1035(version) {
+            errors.push(FieldError::invalid(path.as_str(), version, message));
         }
     }
     if !REVIEW_VERSIONS.iter().any(|version| seen.contains(version)) {
-        let why = format!("must include at least one of {accepted}");
-        errors.push(FieldError::invalid(path, versions.clone(), why));
+        let detail = format!("must include at least one of {accepted}");
+        errors.push(FieldError::invalid(path, versions.clone(), detail));
     }
 }
 
 /// `matchConditions` of a webhook or policy.
 fn conditions(
     conditions: &Value,
-    known: Known,
+    known: Declarations,
     variables: &VariableTypes,
     path: &str,
     errors: &mut Errors,
 ) {
     let all = items(conditions);
-    if all.len() > CONDITIONS_MAX {
-        errors.push(FieldError::too_many(path, all.len(), CONDITIONS_MAX));
+    if all.len() > MAX_MATCH_CONDITIONS {
+        errors.push(FieldError::too_many(path, all.len(), MAX_MATCH_CONDITIONS));
     }
     let mut names = BTreeSet::new();
     for (index, condition) in all.iter().enumerate() {
         let path = format!("{path}[{index}]");
         let expression = Expression {
-            known,
+            optional_one_of: known,
             variables,
-            wanted: Wanted::Bool,
+            wanted: ExpectedType::Bool,
         };
         expression.check(condition, "expression", &path, "", errors);
         let name = text(condition, "name");
-        let place = format!("{path}.name");
+        let field_path = format!("{path}.name");
         if name.is_empty() {
-            errors.push(FieldError::required(place, ""));
+            errors.push(FieldError::required(field_path, ""));
             continue;
         }
-        for fault in name::qualified(name) {
-            errors.push(FieldError::invalid(place.as_str(), name, fault));
+        for message in name::qualified(name) {
+            errors.push(FieldError::invalid(field_path.as_str(), name, message));
         }
         if !names.insert(name) {
-            errors.push(FieldError::duplicate(place, name));
+            errors.push(FieldError::duplicate(field_path, name));
         }
     }
 }
 
 /// What an expression may say at its place.
 struct Expression<'a> {
-    known: Known,
+    optional_one_of: Declarations,
     variables: &'a VariableTypes,
-    wanted: Wanted,
+    wanted: ExpectedType,
 }
 
 impl Expression<'_> {
     /// Faults of the expression in a field, which has to be there: `missing` says so.
     fn check(&self, value: &Value, field: &str, path: &str, missing: &str, errors: &mut Errors) {
-        let written = text(value, field);
+        let source = text(value, field);
         let path = format!("{path}.{field}");
-        if written.trim().is_empty() {
+        if source.trim().is_empty() {
             return errors.push(FieldError::required(path, missing));
         }
-        if let Err(why) = compile(written, self.known, self.variables, self.wanted) {
-            errors.push(FieldError::invalid(path, written, why));
+        if let Err(detail) = compile(source, self.optional_one_of, self.variables, self.wanted) {
+            errors.push(FieldError::invalid(path, source, detail));
         }
     }
 }

@@ -27,8 +27,8 @@ pub fn access_modes(spec: &Value, path: &str, detail: &str, errors: &mut Errors)
             errors.push(FieldError::not_supported(path.clone(), mode, &ACCESS_MODES));
         }
     }
-    let is_alone = |mode: &Value| mode == "ReadWriteOncePod";
-    if modes.iter().any(is_alone) && !modes.iter().all(is_alone) {
+    let is_once_pod = |mode: &Value| mode == "ReadWriteOncePod";
+    if modes.iter().any(is_once_pod) && !modes.iter().all(is_once_pod) {
         let detail = "may not use ReadWriteOncePod with other access modes";
         errors.push(FieldError::forbidden(path, detail));
     }
@@ -47,8 +47,12 @@ pub fn mode_and_class(spec: &Value, path: &str, errors: &mut Errors) {
         if class.is_empty() {
             continue;
         }
-        for fault in name::subdomain(class) {
-            errors.push(FieldError::invalid(format!("{path}.{field}"), class, fault));
+        for message in name::subdomain(class) {
+            errors.push(FieldError::invalid(
+                format!("{path}.{field}"),
+                class,
+                message,
+            ));
         }
     }
 }
@@ -88,13 +92,13 @@ fn sources(spec: &Value, path: &str, errors: &mut Errors) {
         return;
     }
     let is_same = |part: &str| spec["dataSource"][part] == reference[part];
-    let why = match text(reference, "namespace") {
+    let detail = match text(reference, "namespace") {
         "" if ["apiGroup", "kind", "name"].into_iter().all(is_same) => return,
         "" => "must match dataSourceRef",
         _ => "may not be specified when dataSourceRef.namespace is specified",
     };
     // Kubernetes shows an empty value here.
-    errors.push(FieldError::invalid(path, json!({}), why));
+    errors.push(FieldError::invalid(path, json!({}), detail));
 }
 
 /// Another claim, a snapshot, or what somebody else's kind stands for.
@@ -113,12 +117,16 @@ fn source(source: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::invalid(path, kind, detail));
     }
     let namespace = text(source, "namespace");
-    for (part, given, faults) in [
+    for (part, given, messages) in [
         ("apiGroup", group, name::subdomain(group)),
         ("namespace", namespace, name::label(namespace)),
     ] {
-        for fault in faults.into_iter().filter(|_| !given.is_empty()) {
-            errors.push(FieldError::invalid(format!("{path}.{part}"), given, fault));
+        for message in messages.into_iter().filter(|_| !given.is_empty()) {
+            errors.push(FieldError::invalid(
+                format!("{path}.{part}"),
+                given,
+                message,
+            ));
         }
     }
 }

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{
-    Errors, Form, device, environment, form, index_by, items, name, one_of, pod, probe, resources,
-    text,
+    Errors, FieldFormat, device, environment, field_format, index_by, items, name, one_of, pod,
+    probe, resources, text,
 };
 use crate::status::FieldError;
 
@@ -18,7 +18,7 @@ pub use restart::may_restart;
 pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mut Errors) {
     let mut names: BTreeSet<String> = BTreeSet::new();
     let mut host_ports: BTreeSet<String> = BTreeSet::new();
-    let on_host = spec["hostNetwork"].as_bool().unwrap_or(false);
+    let host_network = spec["hostNetwork"].as_bool().unwrap_or(false);
     let sources = index_by(&spec["volumes"], "name");
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         let all = items(&spec[list]);
@@ -28,7 +28,7 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
         for (index, container) in all.iter().enumerate() {
             let path = format!("{path}.{list}[{index}]");
             let own = text(container, "name");
-            identity(container, &path, errors);
+            name_and_image(container, &path, errors);
             if !own.is_empty() && !names.insert(own.to_owned()) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), own));
             }
@@ -36,7 +36,7 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
             if list == "ephemeralContainers" {
                 ephemeral(container, &path, errors);
             }
-            ports(container, &path, on_host, errors);
+            ports(container, &path, host_network, errors);
             if list == "containers" {
                 host_port_conflicts(container, &path, &mut host_ports, errors);
             } else {
@@ -75,13 +75,13 @@ pub fn containers(spec: &Value, path: &str, volumes: &BTreeSet<String>, errors: 
     }
 }
 
-fn identity(container: &Value, path: &str, errors: &mut Errors) {
+fn name_and_image(container: &Value, path: &str, errors: &mut Errors) {
     let own = text(container, "name");
     if own.is_empty() {
         errors.push(FieldError::required(format!("{path}.name"), ""));
     } else {
-        for fault in name::label(own) {
-            errors.push(FieldError::invalid(format!("{path}.name"), own, fault));
+        for message in name::label(own) {
+            errors.push(FieldError::invalid(format!("{path}.name"), own, message));
         }
     }
     let image = text(container, "image");
@@ -117,14 +117,14 @@ fn resize_policy(container: &Value, path: &str, pod_restarts: &str, errors: &mut
             errors.push(FieldError::duplicate(format!("{path}[{index}]"), resource));
         }
         let restart = text(policy, "restartPolicy");
-        for (given, known) in [
+        for (given, supported) in [
             (resource, ["cpu", "memory"]),
             (restart, ["NotRequired", "RestartContainer"]),
         ] {
             if given.is_empty() {
                 errors.push(FieldError::required(path.clone(), ""));
-            } else if !known.contains(&given) {
-                errors.push(FieldError::not_supported(path.clone(), given, &known));
+            } else if !supported.contains(&given) {
+                errors.push(FieldError::not_supported(path.clone(), given, &supported));
             }
         }
         if pod_restarts == "Never" && restart != "NotRequired" {
@@ -156,42 +156,42 @@ fn ephemeral(container: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-fn ports(container: &Value, path: &str, on_host: bool, errors: &mut Errors) {
+fn ports(container: &Value, path: &str, host_network: bool, errors: &mut Errors) {
     let mut names = BTreeSet::new();
     for (index, port) in items(&container["ports"]).iter().enumerate() {
         let path = format!("{path}.ports[{index}]");
         let own = text(port, "name");
         if !own.is_empty() {
-            let faults = name::port_name(own);
-            if faults.is_empty() && !names.insert(own) {
+            let messages = name::port_name(own);
+            if messages.is_empty() && !names.insert(own) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), own));
             }
-            for fault in faults {
-                errors.push(FieldError::invalid(format!("{path}.name"), own, fault));
+            for message in messages {
+                errors.push(FieldError::invalid(format!("{path}.name"), own, message));
             }
         }
         let number = port["containerPort"].as_i64().unwrap_or(0);
-        let on_node = port["hostPort"].as_i64().unwrap_or(0);
+        let host_port = port["hostPort"].as_i64().unwrap_or(0);
         if number == 0 {
             errors.push(FieldError::required(format!("{path}.containerPort"), ""));
         } else {
-            for fault in name::port_number(number) {
+            for message in name::port_number(number) {
                 errors.push(FieldError::invalid(
                     format!("{path}.containerPort"),
                     number,
-                    fault,
+                    message,
                 ));
             }
         }
-        if on_node != 0 {
-            for fault in name::port_number(on_node) {
+        if host_port != 0 {
+            for message in name::port_number(host_port) {
                 errors.push(FieldError::invalid(
                     format!("{path}.hostPort"),
-                    on_node,
-                    fault,
+                    host_port,
+                    message,
                 ));
             }
-            if on_host && on_node != number {
+            if host_network && host_port != number {
                 let detail = "must match `hostPort` when `hostNetwork` is true";
                 errors.push(FieldError::invalid(
                     format!("{path}.containerPort"),
@@ -230,7 +230,7 @@ fn host_port_conflicts(
 }
 
 fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mut Errors) {
-    let mut places = BTreeSet::new();
+    let mut mount_paths = BTreeSet::new();
     let [device_names, device_paths] =
         ["name", "devicePath"].map(|field| index_by(&container["volumeDevices"], field));
     for (index, mount) in items(&container["volumeMounts"]).iter().enumerate() {
@@ -241,13 +241,13 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
         } else if !volumes.contains(volume) {
             errors.push(FieldError::not_found(format!("{path}.name"), volume));
         }
-        let place = text(mount, "mountPath");
-        if place.is_empty() {
+        let mount_path = text(mount, "mountPath");
+        if mount_path.is_empty() {
             errors.push(FieldError::required(format!("{path}.mountPath"), ""));
-        } else if !places.insert(place) {
+        } else if !mount_paths.insert(mount_path) {
             errors.push(FieldError::invalid(
                 format!("{path}.mountPath"),
-                place,
+                mount_path,
                 "must be unique",
             ));
         }
@@ -255,10 +255,10 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
             let detail = "must not already exist in volumeDevices";
             errors.push(FieldError::invalid(format!("{path}.name"), volume, detail));
         }
-        if !place.is_empty() && device_paths.contains_key(place) {
+        if !mount_path.is_empty() && device_paths.contains_key(mount_path) {
             let detail = "must not already exist as a path in volumeDevices";
             let field = format!("{path}.mountPath");
-            errors.push(FieldError::invalid(field, place, detail));
+            errors.push(FieldError::invalid(field, mount_path, detail));
         }
         for field in ["subPath", "subPathExpr"] {
             relative_path(text(mount, field), &format!("{path}.{field}"), errors);
@@ -272,11 +272,11 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
                 detail,
             ));
         }
-        recursive(mount, &path, errors);
+        recursive_read_only(mount, &path, errors);
         let propagation = text(mount, "mountPropagation");
         if !mount["mountPropagation"].is_null() {
-            let known = Form::OneOf(&["Bidirectional", "HostToContainer", "None"]);
-            form::check(&[("mountPropagation", known)], mount, &path, errors);
+            let supported = FieldFormat::OneOf(&["Bidirectional", "HostToContainer", "None"]);
+            field_format::check(&[("mountPropagation", supported)], mount, &path, errors);
             let privileged = container["securityContext"]["privileged"]
                 .as_bool()
                 .unwrap_or(false);
@@ -293,20 +293,21 @@ fn mounts(container: &Value, path: &str, volumes: &BTreeSet<String>, errors: &mu
 }
 
 /// Whether what is mounted below is read-only, too.
-fn recursive(mount: &Value, path: &str, errors: &mut Errors) {
+fn recursive_read_only(mount: &Value, path: &str, errors: &mut Errors) {
     const FIELD: &str = "recursiveReadOnly";
     let wanted = text(mount, FIELD);
-    let known = Form::OneOf(&["Disabled", "Enabled", "IfPossible"]);
-    form::check(&[(FIELD, known)], mount, path, errors);
+    let supported = FieldFormat::OneOf(&["Disabled", "Enabled", "IfPossible"]);
+    field_format::check(&[(FIELD, supported)], mount, path, errors);
     if wanted.is_empty() {
         return;
     }
-    let mut refuse = |why: &str| errors.push(FieldError::forbidden(format!("{path}.{FIELD}"), why));
+    let mut reject =
+        |detail: &str| errors.push(FieldError::forbidden(format!("{path}.{FIELD}"), detail));
     if wanted != "Disabled" && mount["readOnly"] != true {
-        refuse("may only be specified when readOnly is true");
+        reject("may only be specified when readOnly is true");
     }
     if wanted != "Disabled" && !matches!(text(mount, "mountPropagation"), "" | "None") {
-        refuse("may only be specified when mountPropagation is None or not specified");
+        reject("may only be specified when mountPropagation is None or not specified");
     }
 }
 
@@ -315,10 +316,10 @@ pub fn relative_path(given: &str, path: &str, errors: &mut Errors) {
     if given.starts_with('/') {
         errors.push(FieldError::invalid(path, given, "must be a relative path"));
     }
-    no_upward(given, path, errors);
+    no_backsteps(given, path, errors);
 }
 
-pub fn no_upward(given: &str, path: &str, errors: &mut Errors) {
+pub fn no_backsteps(given: &str, path: &str, errors: &mut Errors) {
     if given.split('/').any(|part| part == "..") {
         errors.push(FieldError::invalid(path, given, "must not contain '..'"));
     }

@@ -21,9 +21,9 @@ pub(crate) fn decoded_bytes(value: &Value) -> Vec<u8> {
         .unwrap_or_default()
 }
 
-pub(crate) fn key_faults(key: &str, path: &str, errors: &mut Errors) {
-    for fault in name::config_key(key) {
-        errors.push(FieldError::invalid(format!("{path}[{key}]"), key, fault));
+pub(crate) fn check_key(key: &str, path: &str, errors: &mut Errors) {
+    for message in name::config_key(key) {
+        errors.push(FieldError::invalid(format!("{path}[{key}]"), key, message));
     }
 }
 

@@ -21,7 +21,7 @@ use crate::status::FieldError;
 const APPROVAL: &str = "api-approved.kubernetes.io";
 const DEPRECATION_MAX_BYTES: usize = 256;
 /// Versions of the question that converting webhooks are asked.
-const REVIEWS: [&str; 2] = ["v1", "v1beta1"];
+const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
 /// Faults of a definition, whether it is new or changed.
 pub(crate) fn check(object: &Value, errors: &mut Errors) {
@@ -38,8 +38,8 @@ pub(crate) fn check(object: &Value, errors: &mut Errors) {
     check_names(names, "spec.names", errors);
     conversion(&spec["conversion"], errors);
     if spec["preserveUnknownFields"] == true {
-        let why = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
-        let error = FieldError::invalid("spec.preserveUnknownFields", true, why);
+        let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
+        let error = FieldError::invalid("spec.preserveUnknownFields", true, detail);
         errors.push(error);
     }
     check_names(
@@ -53,19 +53,23 @@ pub(crate) fn check(object: &Value, errors: &mut Errors) {
 /// Names have the form that paths and types need.
 pub(crate) fn check_names(names: &Value, path: &str, errors: &mut Errors) {
     let mut label = |field: String, given: &str, mixed: bool| {
-        let faults = if mixed {
+        let messages = if mixed {
             name::label_1035(&given.to_lowercase())
         } else {
             name::label_1035(given)
         };
         let is_item = field.ends_with(']');
-        if (is_item || !given.is_empty()) && !faults.is_empty() {
+        if (is_item || !given.is_empty()) && !messages.is_empty() {
             let allowed = match mixed {
                 true => "may have mixed case, but should otherwise match: ",
                 false => "",
             };
-            let why = format!("{allowed}{}", faults.join(","));
-            errors.push(FieldError::invalid(format!("{path}.{field}"), given, why));
+            let detail = format!("{allowed}{}", messages.join(","));
+            errors.push(FieldError::invalid(
+                format!("{path}.{field}"),
+                given,
+                detail,
+            ));
         }
     };
     for (field, mixed) in [
@@ -84,21 +88,25 @@ pub(crate) fn check_names(names: &Value, path: &str, errors: &mut Errors) {
     }
     let (kind, list) = (text(names, "kind"), text(names, "listKind"));
     if !kind.is_empty() && kind == list {
-        let why = "kind and listKind may not be the same";
-        errors.push(FieldError::invalid(format!("{path}.listKind"), list, why));
+        let detail = "kind and listKind may not be the same";
+        errors.push(FieldError::invalid(
+            format!("{path}.listKind"),
+            list,
+            detail,
+        ));
     }
 }
 
 fn group(group: &str, errors: &mut Errors) {
-    let faults = name::subdomain(group);
+    let messages = name::subdomain(group);
     if group.is_empty() {
         errors.push(FieldError::required("spec.group", ""));
-    } else if !faults.is_empty() {
-        let error = FieldError::invalid("spec.group", group, faults.join(","));
+    } else if !messages.is_empty() {
+        let error = FieldError::invalid("spec.group", group, messages.join(","));
         errors.push(error);
     } else if !group.contains('.') {
-        let why = "should be a domain with at least one dot";
-        errors.push(FieldError::invalid("spec.group", group, why));
+        let detail = "should be a domain with at least one dot";
+        errors.push(FieldError::invalid("spec.group", group, detail));
     }
 }
 
@@ -109,7 +117,7 @@ fn versions(versions: &[Value], errors: &mut Errors) {
             errors.push(FieldError::required(path, ""));
         }
     }
-    let alike = |field: &str| {
+    let is_identical = |field: &str| {
         let first = versions.first().map(|version| &version[field]);
         versions
             .iter()
@@ -120,10 +128,10 @@ fn versions(versions: &[Value], errors: &mut Errors) {
     for (index, version) in versions.iter().enumerate() {
         let path = format!("spec.versions[{index}]");
         let given = text(version, "name");
-        let faults = name::label_1035(given);
-        if !faults.is_empty() {
-            let why = faults.join(",");
-            errors.push(FieldError::invalid(format!("{path}.name"), given, why));
+        let messages = name::label_1035(given);
+        if !messages.is_empty() {
+            let detail = messages.join(",");
+            errors.push(FieldError::invalid(format!("{path}.name"), given, detail));
         }
         deprecation(version, &path, errors);
         all.push((path, version, status(version)));
@@ -132,7 +140,7 @@ fn versions(versions: &[Value], errors: &mut Errors) {
     let any_status = versions.iter().any(status);
     let each = |field: &str, common: &str| -> Vec<(String, &Value, bool)> {
         match all.first() {
-            Some((_, version, _)) if alike(field) => {
+            Some((_, version, _)) if is_identical(field) => {
                 vec![(format!("spec.{common}"), *version, any_status)]
             }
             _ => all
@@ -159,8 +167,8 @@ fn versions(versions: &[Value], errors: &mut Errors) {
         .iter()
         .map(|version| text(version, "name"))
         .collect();
-    let mut invalid = |why: &str| {
-        errors.push(FieldError::invalid("spec.versions", json!(names), why));
+    let mut invalid = |detail: &str| {
+        errors.push(FieldError::invalid("spec.versions", json!(names), detail));
     };
     if BTreeSet::from_iter(&names).len() < names.len() {
         invalid("must contain unique version names");
@@ -175,16 +183,16 @@ fn deprecation(version: &Value, path: &str, errors: &mut Errors) {
     let Some(warning) = version["deprecationWarning"].as_str() else {
         return;
     };
-    let mut invalid = |why: String| {
+    let mut invalid = |detail: String| {
         let path = format!("{path}.deprecationWarning");
-        errors.push(FieldError::invalid(path, warning, why));
+        errors.push(FieldError::invalid(path, warning, detail));
     };
     if version["deprecated"] != true {
         return invalid("can only be set for deprecated versions".to_owned());
     }
     if warning.len() > DEPRECATION_MAX_BYTES {
-        let why = format!("must be <= {DEPRECATION_MAX_BYTES} characters long");
-        invalid(why);
+        let detail = format!("must be <= {DEPRECATION_MAX_BYTES} characters long");
+        invalid(detail);
     }
     if warning.is_empty() {
         invalid("must not be an empty string".to_owned());
@@ -205,20 +213,20 @@ fn conversion(conversion: &Value, errors: &mut Errors) {
     let reviews = items(&webhook["conversionReviewVersions"]);
     let reviews_path = format!("{PATH}.conversionReviewVersions");
     if text(conversion, "strategy") != "Webhook" {
-        let why = "should not be set when strategy is not set to Webhook";
+        let detail = "should not be set when strategy is not set to Webhook";
         if config.is_some() {
-            errors.push(FieldError::forbidden(path, why));
+            errors.push(FieldError::forbidden(path, detail));
         }
         if !reviews.is_empty() {
-            errors.push(FieldError::forbidden(reviews_path, why));
+            errors.push(FieldError::forbidden(reviews_path, detail));
         }
         return;
     }
     match config {
         Some(config) => webhook::client(config, &path, errors),
         None => {
-            let why = "required when strategy is set to Webhook";
-            errors.push(FieldError::required(path, why));
+            let detail = "required when strategy is set to Webhook";
+            errors.push(FieldError::required(path, detail));
         }
     }
     if reviews.is_empty() {
@@ -226,22 +234,29 @@ fn conversion(conversion: &Value, errors: &mut Errors) {
     }
     let mut seen = BTreeSet::new();
     for (index, version) in reviews.iter().enumerate() {
-        let mut invalid = |why: String| {
+        let mut invalid = |detail: String| {
             let path = format!("{reviews_path}[{index}]");
-            errors.push(FieldError::invalid(path, version.clone(), why));
+            errors.push(FieldError::invalid(path, version.clone(), detail));
         };
         if !seen.insert(version.as_str()) {
             invalid("duplicate version".to_owned());
             continue;
         }
-        for fault in name::label_1035(version.as_str().unwrap_or("")) {
-            invalid(fault);
+        for message in name::label_1035(version.as_str().unwrap_or("")) {
+            invalid(message);
         }
     }
-    let known = |version: &Value| version.as_str().is_some_and(|it| REVIEWS.contains(&it));
+    let known = |version: &Value| {
+        version
+            .as_str()
+            .is_some_and(|it| REVIEW_VERSIONS.contains(&it))
+    };
     if !reviews.iter().any(known) {
-        let why = format!("must include at least one of {}", REVIEWS.join(", "));
-        errors.push(FieldError::invalid(reviews_path, json!(reviews), why));
+        let detail = format!(
+            "must include at least one of {}",
+            REVIEW_VERSIONS.join(", ")
+        );
+        errors.push(FieldError::invalid(reviews_path, json!(reviews), detail));
     }
 }
 
@@ -251,14 +266,14 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
     let stored = items(&object["status"]["storedVersions"]);
     let versions = items(&object["spec"]["versions"]);
     if stored.is_empty() {
-        let why = "must have at least one stored version";
-        return errors.push(FieldError::invalid(PATH, json!([]), why));
+        let detail = "must have at least one stored version";
+        return errors.push(FieldError::invalid(PATH, json!([]), detail));
     }
     // More than one storage version is an error of its own.
     for version in versions.iter().filter(|it| it["storage"] == true).take(2) {
         if !stored.contains(&version["name"]) {
-            let why = format!("must have the storage version {}", text(version, "name"));
-            errors.push(FieldError::invalid(PATH, json!(stored), why));
+            let detail = format!("must have the storage version {}", text(version, "name"));
+            errors.push(FieldError::invalid(PATH, json!(stored), detail));
         }
     }
     let known: BTreeSet<_> = versions.iter().map(|it| it["name"].as_str()).collect();
@@ -267,11 +282,15 @@ fn stored_versions(object: &Value, errors: &mut Errors) {
             continue;
         }
         let given = version.as_str().unwrap_or("");
-        let why = format!(
+        let detail = format!(
             "missing from spec.versions; {given} was previously a storage version, and must remain in spec.versions until a \
              storage migration ensures no data remains persisted in {given} and removes {given} from status.storedVersions"
         );
-        errors.push(FieldError::invalid(format!("{PATH}[{index}]"), given, why));
+        errors.push(FieldError::invalid(
+            format!("{PATH}[{index}]"),
+            given,
+            detail,
+        ));
     }
 }
 
@@ -309,7 +328,7 @@ pub fn approval(object: &Value) -> Option<(&'static str, &'static str, String)> 
         return None;
     }
     let given = meta::annotation(object, APPROVAL).unwrap_or("");
-    let url = trireme_formats::uri::request(given);
+    let url = trireme_formats::uri::parse_request_uri(given);
     let needed = "protected groups must have approval annotation \"api-approved.kubernetes.io\"";
     let see = "see https://github.com/kubernetes/enhancements/pull/1111";
     Some(if given.is_empty() {
@@ -332,10 +351,10 @@ pub(crate) fn check_approval(new: &Value, old: Option<&Value>, errors: &mut Erro
     let path = format!("metadata.annotations[{APPROVAL}]");
     match approval(new) {
         Some((_, reason_now, _)) if old.and_then(reason) == Some(reason_now) => {}
-        Some((_, "MissingAnnotation", why)) => errors.push(FieldError::required(path, why)),
-        Some((_, "InvalidAnnotation", why)) => {
+        Some((_, "MissingAnnotation", detail)) => errors.push(FieldError::required(path, detail)),
+        Some((_, "InvalidAnnotation", detail)) => {
             let given = meta::annotation(new, APPROVAL).unwrap_or("");
-            errors.push(FieldError::invalid(path, given, why));
+            errors.push(FieldError::invalid(path, given, detail));
         }
         _ => {}
     }

@@ -9,45 +9,49 @@ use crate::status::FieldError;
 
 /// `volumeDevices` of a container; `volumes` are the pod's.
 pub fn devices(container: &Value, path: &str, volumes: &Index<'_>, errors: &mut Errors) {
-    let (mut names, mut places) = (BTreeSet::new(), BTreeSet::new());
+    let (mut names, mut device_paths) = (BTreeSet::new(), BTreeSet::new());
     let [mount_names, mount_paths] =
         ["name", "mountPath"].map(|field| index_by(&container["volumeMounts"], field));
     for (index, device) in items(&container["volumeDevices"]).iter().enumerate() {
         let field = |name: &str| format!("{path}.volumeDevices[{index}].{name}");
-        let (name, place) = (text(device, "name"), text(device, "devicePath"));
-        let mut refuse = |of: &str, value: &str, why: &str| {
-            errors.push(FieldError::invalid(field(of), value, why));
+        let (name, device_path) = (text(device, "name"), text(device, "devicePath"));
+        let mut reject = |of: &str, value: &str, detail: &str| {
+            errors.push(FieldError::invalid(field(of), value, detail));
         };
         if !name.is_empty() && !names.insert(name) {
-            refuse("name", name, "must be unique");
+            reject("name", name, "must be unique");
         }
         let volume = volumes.get(name).copied();
         let has_claim = |volume: &Value| {
             !volume["persistentVolumeClaim"].is_null() || !volume["ephemeral"].is_null()
         };
         if volume.is_some_and(|volume| !has_claim(volume)) {
-            let why = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
-            refuse("name", name, why);
+            let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
+            reject("name", name, detail);
         }
-        if !place.is_empty() && !places.insert(place) {
-            refuse("devicePath", place, "must be unique");
+        if !device_path.is_empty() && !device_paths.insert(device_path) {
+            reject("devicePath", device_path, "must be unique");
         }
-        if place.split('/').any(|part| part == "..") {
-            refuse("devicePath", place, "can not contain backsteps ('..')");
+        if device_path.split('/').any(|part| part == "..") {
+            reject(
+                "devicePath",
+                device_path,
+                "can not contain backsteps ('..')",
+            );
         }
         if !name.is_empty() && mount_names.contains_key(name) {
-            refuse("name", name, "must not already exist in volumeMounts");
+            reject("name", name, "must not already exist in volumeMounts");
         }
-        if !place.is_empty() && mount_paths.contains_key(place) {
-            let why = "must not already exist as a path in volumeMounts";
-            refuse("devicePath", place, why);
+        if !device_path.is_empty() && mount_paths.contains_key(device_path) {
+            let detail = "must not already exist as a path in volumeMounts";
+            reject("devicePath", device_path, detail);
         }
         if name.is_empty() {
             errors.push(FieldError::required(field("name"), ""));
         } else if volume.is_none() {
             errors.push(FieldError::not_found(field("name"), name));
         }
-        if place.is_empty() {
+        if device_path.is_empty() {
             errors.push(FieldError::required(field("devicePath"), ""));
         }
     }
@@ -59,28 +63,28 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_claims_have_devices_and_each_has_one_place() {
+    fn devices_require_a_claim_and_a_unique_path() {
         let volumes = json!([{"name": "disk", "persistentVolumeClaim": {"claimName": "disk"}},
             {"name": "own", "ephemeral": {}}, {"name": "scratch", "emptyDir": {}}]);
-        let told = |devices: Value| {
+        let messages = |devices: Value| {
             let container = json!({"volumeDevices": devices,
                 "volumeMounts": [{"name": "own", "mountPath": "/own"}]});
             let mut errors = Errors::new();
             super::devices(&container, "c", &index_by(&volumes, "name"), &mut errors);
-            let told = errors.iter().map(ToString::to_string);
-            told.collect::<Vec<_>>()
+            let messages = errors.iter().map(ToString::to_string);
+            messages.collect::<Vec<_>>()
         };
         let disk = json!({"name": "disk", "devicePath": "/dev/disk"});
-        assert_eq!(told(json!([disk])), Vec::<String>::new());
+        assert_eq!(messages(json!([disk])), Vec::<String>::new());
         assert_eq!(
-            told(json!([disk, disk])),
+            messages(json!([disk, disk])),
             [
                 "c.volumeDevices[1].name: Invalid value: \"disk\": must be unique",
                 "c.volumeDevices[1].devicePath: Invalid value: \"/dev/disk\": must be unique",
             ]
         );
         assert_eq!(
-            told(json!([{"name": "scratch", "devicePath": "/dev/../x"}, {"name": "none"}])),
+            messages(json!([{"name": "scratch", "devicePath": "/dev/../x"}, {"name": "none"}])),
             [
                 "c.volumeDevices[0].name: Invalid value: \"scratch\": can only use volume source type of \
                  PersistentVolumeClaim or Ephemeral for block mode",
@@ -90,7 +94,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            told(json!([{"name": "own", "devicePath": "/own"}])),
+            messages(json!([{"name": "own", "devicePath": "/own"}])),
             [
                 "c.volumeDevices[0].name: Invalid value: \"own\": must not already exist in volumeMounts",
                 "c.volumeDevices[0].devicePath: Invalid value: \"/own\": must not already exist as a path in \

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{Errors, Form, Forms, Index, container, form, items, name, text};
+use super::{Errors, FieldFormat, FieldFormats, Index, container, field_format, items, name, text};
 use crate::quantity::Quantity;
 use crate::status::FieldError;
 
@@ -29,11 +29,14 @@ const RESOURCE_FIELDS: [&str; 6] = [
     "requests.memory",
 ];
 
-const SOURCES: Forms = &[
-    ("env[].valueFrom.configMapKeyRef.name", Form::SUBDOMAIN),
-    ("env[].valueFrom.secretKeyRef.name", Form::SUBDOMAIN),
-    ("envFrom[].configMapRef.name", Form::SUBDOMAIN),
-    ("envFrom[].secretRef.name", Form::SUBDOMAIN),
+const SOURCES: FieldFormats = &[
+    (
+        "env[].valueFrom.configMapKeyRef.name",
+        FieldFormat::SUBDOMAIN,
+    ),
+    ("env[].valueFrom.secretKeyRef.name", FieldFormat::SUBDOMAIN),
+    ("envFrom[].configMapRef.name", FieldFormat::SUBDOMAIN),
+    ("envFrom[].secretRef.name", FieldFormat::SUBDOMAIN),
 ];
 
 /// What amounts can be shown in.
@@ -43,15 +46,15 @@ const BYTE_UNITS: [&str; 13] = [
 ];
 
 pub fn environment(container: &Value, path: &str, errors: &mut Errors) {
-    form::check(SOURCES, container, path, errors);
+    field_format::check(SOURCES, container, path, errors);
     for (index, variable) in items(&container["env"]).iter().enumerate() {
         let path = format!("{path}.env[{index}]");
         let own = text(variable, "name");
         if own.is_empty() {
             errors.push(FieldError::required(format!("{path}.name"), ""));
         } else {
-            for fault in name::environment_name(own) {
-                errors.push(FieldError::invalid(format!("{path}.name"), own, fault));
+            for message in name::environment_name(own) {
+                errors.push(FieldError::invalid(format!("{path}.name"), own, message));
             }
         }
         if !variable["valueFrom"].is_null() {
@@ -79,8 +82,12 @@ pub fn environment(container: &Value, path: &str, errors: &mut Errors) {
         }
         let prefix = text(source, "prefix");
         if !prefix.is_empty() {
-            for fault in name::environment_name(prefix) {
-                errors.push(FieldError::invalid(format!("{path}.prefix"), prefix, fault));
+            for message in name::environment_name(prefix) {
+                errors.push(FieldError::invalid(
+                    format!("{path}.prefix"),
+                    prefix,
+                    message,
+                ));
             }
         }
     }
@@ -99,7 +106,7 @@ pub fn files(owner: &Value, path: &str, volumes: &Index<'_>, errors: &mut Errors
                 errors.push(FieldError::required(field(name), ""));
             }
         }
-        container::no_upward(text(reference, "path"), &field("path"), errors);
+        container::no_backsteps(text(reference, "path"), &field("path"), errors);
         let name = text(reference, "volumeName");
         match volumes.get(name) {
             Some(volume) if volume["emptyDir"].is_null() => {
@@ -172,8 +179,8 @@ fn value_from(variable: &Value, path: &str, errors: &mut Errors) {
         if key.is_empty() {
             errors.push(FieldError::required(format!("{path}.key"), ""));
         } else {
-            for fault in name::config_key(key) {
-                errors.push(FieldError::invalid(format!("{path}.key"), key, fault));
+            for message in name::config_key(key) {
+                errors.push(FieldError::invalid(format!("{path}.key"), key, message));
             }
         }
     }
@@ -201,13 +208,13 @@ pub fn field_reference(reference: &Value, path: &str, supported: &[&str], errors
         .and_then(|start| start.split_once("['"));
     match subscript {
         Some(("metadata.labels", key)) => {
-            for fault in name::qualified(key) {
-                errors.push(FieldError::invalid(path.clone(), key, fault));
+            for message in name::qualified(key) {
+                errors.push(FieldError::invalid(path.clone(), key, message));
             }
         }
         Some(("metadata.annotations", key)) => {
-            for fault in name::qualified(&key.to_lowercase()) {
-                errors.push(FieldError::invalid(path.clone(), key, fault));
+            for message in name::qualified(&key.to_lowercase()) {
+                errors.push(FieldError::invalid(path.clone(), key, message));
             }
         }
         _ if supported.contains(&field) => {}

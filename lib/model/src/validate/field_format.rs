@@ -6,10 +6,10 @@ use super::{Errors, claim, items, metadata, name, one_of, resources, text};
 use crate::status::FieldError;
 
 /// Ways to fields, with `[]` for every item of a list, and what is asked of those that are there.
-pub type Forms = &'static [(&'static str, Form)];
+pub type FieldFormats = &'static [(&'static str, FieldFormat)];
 
 #[derive(Clone, Copy)]
-pub enum Form {
+pub enum FieldFormat {
     /// A text with these faults; an empty one stands for none.
     Name(fn(&str) -> Vec<String>),
     /// The same where it may not be empty.
@@ -26,51 +26,62 @@ pub enum Form {
     By(fn(&Value, &str, &mut Errors)),
 }
 
-impl Form {
-    pub const LABEL: Form = Form::Name(name::label);
-    pub const SUBDOMAIN: Form = Form::Name(name::subdomain);
-    pub const FILLED_SUBDOMAIN: Form = Form::Filled(name::subdomain);
-    pub const QUALIFIED: Form = Form::Filled(name::qualified);
-    pub const SEGMENT: Form = Form::Name(name::path_segment);
-    pub const LABEL_VALUE: Form = Form::Name(name::label_value);
-    pub const ADDRESS: Form = Form::Name(name::address);
-    pub const LABELS: Form = Form::By(metadata::labels);
-    pub const ANNOTATIONS: Form = Form::By(metadata::annotations);
-    pub const AMOUNTS: Form = Form::By(resources::list);
-    pub const CLAIM: Form = Form::By(claim::spec);
+impl FieldFormat {
+    pub const LABEL: FieldFormat = FieldFormat::Name(name::label);
+    pub const SUBDOMAIN: FieldFormat = FieldFormat::Name(name::subdomain);
+    pub const NON_EMPTY_SUBDOMAIN: FieldFormat = FieldFormat::Filled(name::subdomain);
+    pub const QUALIFIED: FieldFormat = FieldFormat::Filled(name::qualified);
+    pub const SEGMENT: FieldFormat = FieldFormat::Name(name::path_segment);
+    pub const LABEL_VALUE: FieldFormat = FieldFormat::Name(name::label_value);
+    pub const ADDRESS: FieldFormat = FieldFormat::Name(name::address);
+    pub const LABELS: FieldFormat = FieldFormat::By(metadata::labels);
+    pub const ANNOTATIONS: FieldFormat = FieldFormat::By(metadata::annotations);
+    pub const RESOURCE_LIST: FieldFormat = FieldFormat::By(resources::list);
+    pub const CLAIM: FieldFormat = FieldFormat::By(claim::spec);
     /// Those of `metav1`.
-    pub const CONDITIONS: Form = Form::By(conditions);
+    pub const CONDITIONS: FieldFormat = FieldFormat::By(conditions);
 
     pub(crate) fn check(self, value: &Value, path: &str, errors: &mut Errors) {
         let given = value.as_str().unwrap_or_default();
         match self {
-            Form::Name(_) if given.is_empty() => {}
-            Form::Name(faults) | Form::Filled(faults) => {
-                let faults = faults(given).into_iter();
-                errors.extend(faults.map(|fault| FieldError::invalid(path, given, fault)));
+            FieldFormat::Name(_) if given.is_empty() => {}
+            FieldFormat::Name(problems) | FieldFormat::Filled(problems) => {
+                let problems = problems(given).into_iter();
+                errors.extend(problems.map(|message| FieldError::invalid(path, given, message)));
             }
-            Form::OneOf(known) if !known.contains(&given) => {
-                errors.push(FieldError::not_supported(path, given, known));
+            FieldFormat::OneOf(supported) if !supported.contains(&given) => {
+                errors.push(FieldError::not_supported(path, given, supported));
             }
-            Form::With(field) if text(value, field).is_empty() => {
+            FieldFormat::With(field) if text(value, field).is_empty() => {
                 errors.push(FieldError::required(format!("{path}.{field}"), ""));
             }
-            Form::NotNegative if value.as_i64().is_some_and(|number| number < 0) => {
+            FieldFormat::NotNegative if value.as_i64().is_some_and(|number| number < 0) => {
                 let detail = "must be greater than or equal to 0";
                 errors.push(FieldError::invalid(path, value.clone(), detail));
             }
-            Form::Set => repeated(items(value).iter(), path, "", errors),
-            Form::Keyed(field) => {
+            FieldFormat::Set => check_duplicates(items(value).iter(), path, "", errors),
+            FieldFormat::Keyed(field) => {
                 let keys = items(value).iter().map(|item| &item[field]);
-                repeated(keys, path, &format!(".{field}"), errors);
+                check_duplicates(keys, path, &format!(".{field}"), errors);
             }
-            Form::By(check) => check(value, path, errors),
-            Form::OneOf(_) | Form::With(_) | Form::NotNegative => {}
+            FieldFormat::By(check) => check(value, path, errors),
+            FieldFormat::OneOf(_) | FieldFormat::With(_) | FieldFormat::NotNegative => {}
         }
     }
+
+    #[deprecated(since = "0.2.0", note = "renamed to `NON_EMPTY_SUBDOMAIN`")]
+    pub const FILLED_SUBDOMAIN: FieldFormat = Self::NON_EMPTY_SUBDOMAIN;
+
+    #[deprecated(since = "0.2.0", note = "renamed to `RESOURCE_LIST`")]
+    pub const AMOUNTS: FieldFormat = Self::RESOURCE_LIST;
 }
 
-fn repeated<'a>(keys: impl Iterator<Item = &'a Value>, path: &str, end: &str, errors: &mut Errors) {
+fn check_duplicates<'a>(
+    keys: impl Iterator<Item = &'a Value>,
+    path: &str,
+    end: &str,
+    errors: &mut Errors,
+) {
     let mut seen = std::collections::BTreeSet::new();
     for (index, key) in keys.enumerate() {
         if !seen.insert(key.to_string()) {
@@ -83,10 +94,10 @@ fn repeated<'a>(keys: impl Iterator<Item = &'a Value>, path: &str, end: &str, er
 }
 
 fn conditions(list: &Value, path: &str, errors: &mut Errors) {
-    Form::Keyed("type").check(list, path, errors);
+    FieldFormat::Keyed("type").check(list, path, errors);
     for (index, condition) in items(list).iter().enumerate() {
         let path = format!("{path}[{index}]");
-        Form::QUALIFIED.check(&condition["type"], &format!("{path}.type"), errors);
+        FieldFormat::QUALIFIED.check(&condition["type"], &format!("{path}.type"), errors);
         one_of(
             condition,
             &path,
@@ -95,9 +106,9 @@ fn conditions(list: &Value, path: &str, errors: &mut Errors) {
             errors,
         );
         for field in ["lastTransitionTime", "reason"] {
-            Form::With(field).check(condition, &path, errors);
+            FieldFormat::With(field).check(condition, &path, errors);
         }
-        let generation = [("observedGeneration", Form::NotNegative)];
+        let generation = [("observedGeneration", FieldFormat::NotNegative)];
         check(&generation, condition, &path, errors);
         let reason = text(condition, "reason");
         let is_word = reason.starts_with(|first: char| first.is_ascii_alphabetic())
@@ -119,21 +130,27 @@ fn conditions(list: &Value, path: &str, errors: &mut Errors) {
 
 /// Faults of what lies below `value`, which is at `path`; that of an object is empty.
 pub(crate) fn check<'a>(
-    forms: impl IntoIterator<Item = &'a (&'static str, Form)>,
+    formats: impl IntoIterator<Item = &'a (&'static str, FieldFormat)>,
     value: &Value,
     path: &str,
     errors: &mut Errors,
 ) {
-    for (way, form) in forms {
-        follow(way, *form, value, path, errors);
+    for (pattern, field_format) in formats {
+        check_path(pattern, *field_format, value, path, errors);
     }
 }
 
-fn follow(way: &str, form: Form, value: &Value, path: &str, errors: &mut Errors) {
-    if way.is_empty() {
-        return form.check(value, path, errors);
+fn check_path(
+    pattern: &str,
+    field_format: FieldFormat,
+    value: &Value,
+    path: &str,
+    errors: &mut Errors,
+) {
+    if pattern.is_empty() {
+        return field_format.check(value, path, errors);
     }
-    let (step, rest) = way.split_once('.').unwrap_or((way, ""));
+    let (step, rest) = pattern.split_once('.').unwrap_or((pattern, ""));
     let field = step.trim_end_matches("[]");
     let below = &value[field];
     if below.is_null() {
@@ -141,12 +158,25 @@ fn follow(way: &str, form: Form, value: &Value, path: &str, errors: &mut Errors)
     }
     let path = [path, if path.is_empty() { "" } else { "." }, field].concat();
     if field == step {
-        return follow(rest, form, below, &path, errors);
+        return check_path(rest, field_format, below, &path, errors);
     }
     for (index, item) in items(below).iter().enumerate() {
-        follow(rest, form, item, &format!("{path}[{index}]"), errors);
+        check_path(
+            rest,
+            field_format,
+            item,
+            &format!("{path}[{index}]"),
+            errors,
+        );
     }
 }
+
+#[deprecated(since = "0.2.0", note = "renamed to `FieldFormats`")]
+pub type Forms = FieldFormats;
+
+#[doc(hidden)]
+#[deprecated(since = "0.2.0", note = "renamed to `FieldFormat`")]
+pub use self::FieldFormat as Form;
 
 #[cfg(test)]
 mod tests {
@@ -156,22 +186,22 @@ mod tests {
     use crate::validate::{status_update, update};
 
     #[test]
-    fn what_was_stored_with_a_fault_can_be_changed_but_gets_no_further_one() {
+    fn existing_errors_are_ratcheted_and_new_ones_rejected() {
         let named = |hostname: &str, label: &str| {
             json!({"metadata": {"name": "a", "namespace": "b", "labels": {"c": label}},
                 "subsets": [{"addresses": [{"ip": "10.0.0.1", "hostname": hostname}]}]})
         };
-        let faults = |new, old| update(ENDPOINTS, &new, &old).len();
-        assert_eq!(faults(named("A", "new"), named("A", "old")), 0);
-        assert_eq!(faults(named("B", "old"), named("A", "old")), 1);
-        assert_eq!(faults(named("A", "old"), named("a", "old")), 1);
+        let problems = |new, old| update(ENDPOINTS, &new, &old).len();
+        assert_eq!(problems(named("A", "new"), named("A", "old")), 0);
+        assert_eq!(problems(named("B", "old"), named("A", "old")), 1);
+        assert_eq!(problems(named("A", "old"), named("a", "old")), 1);
     }
 
     #[test]
-    fn a_status_has_forms_of_its_own() {
+    fn status_field_formats_are_checked() {
         let at = |address: &str| json!({"metadata": {"name": "a", "namespace": "b"}, "status": {"podIP": address}});
-        let faults = status_update(POD, &at("10.0.0"), &at("10.0.0.1"));
-        let fields: Vec<&str> = faults.iter().map(|it| it.field.as_str()).collect();
+        let problems = status_update(POD, &at("10.0.0"), &at("10.0.0.1"));
+        let fields: Vec<&str> = problems.iter().map(|it| it.field.as_str()).collect();
         assert_eq!(fields, ["status.podIP"]);
         assert_eq!(status_update(POD, &at("10.0.0"), &at("10.0.0")), []);
     }

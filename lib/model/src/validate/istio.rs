@@ -7,7 +7,6 @@
 pub(crate) mod authorization_policy;
 pub(crate) mod destination_rule;
 pub(crate) mod envoy_filter;
-pub(crate) mod former;
 pub(crate) mod gateway;
 pub(crate) mod gateway_api;
 pub(crate) mod gateway_route;
@@ -24,6 +23,7 @@ pub(crate) mod telemetry;
 mod tls;
 mod traffic_policy;
 mod unreachable;
+pub(crate) mod v1alpha1_security;
 pub(crate) mod virtual_service;
 
 use serde::de::DeserializeOwned;
@@ -63,9 +63,9 @@ impl Report {
         &mut self,
         path: &str,
         value: impl Into<Value>,
-        fault: Result<(), impl std::fmt::Display>,
+        result: Result<(), impl std::fmt::Display>,
     ) {
-        if let Err(detail) = fault {
+        if let Err(detail) = result {
             self.invalid(path, value, detail.to_string());
         }
     }

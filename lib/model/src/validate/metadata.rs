@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{Errors, Form, items, name, text};
+use super::{Errors, FieldFormat, items, name, text};
 use crate::kinds::Kind;
 use crate::meta;
 use crate::status::FieldError;
@@ -14,16 +14,16 @@ pub const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
 
 pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
     let own_name = meta::name(object);
-    let rule = |name: &str| kind.rules().check_name(name);
-    beginning(kind, object, errors);
+    let rule = |name: &str| kind.rules().validate_name(name);
+    check_generate_name(kind, object, errors);
     if own_name.is_empty() {
         errors.push(FieldError::required(
             "metadata.name",
             "name or generateName is required",
         ));
     } else {
-        for fault in rule(own_name) {
-            errors.push(FieldError::invalid("metadata.name", own_name, fault));
+        for message in rule(own_name) {
+            errors.push(FieldError::invalid("metadata.name", own_name, message));
         }
     }
     let namespace = meta::namespace(object);
@@ -31,8 +31,12 @@ pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
         if namespace.is_empty() {
             errors.push(FieldError::required("metadata.namespace", ""));
         } else {
-            for fault in name::label(namespace) {
-                errors.push(FieldError::invalid("metadata.namespace", namespace, fault));
+            for message in name::label(namespace) {
+                errors.push(FieldError::invalid(
+                    "metadata.namespace",
+                    namespace,
+                    message,
+                ));
             }
         }
     } else if !namespace.is_empty() {
@@ -45,7 +49,7 @@ pub fn create(kind: &Kind, object: &Value, errors: &mut Errors) {
 }
 
 /// What names are drawn with.
-fn beginning(kind: &Kind, object: &Value, errors: &mut Errors) {
+fn check_generate_name(kind: &Kind, object: &Value, errors: &mut Errors) {
     let given = meta::generate_name(object);
     // The suffix follows, so a trailing dash is fine.
     let checked = match given.strip_suffix('-') {
@@ -53,8 +57,8 @@ fn beginning(kind: &Kind, object: &Value, errors: &mut Errors) {
         None if given.is_empty() => return,
         None => given.to_owned(),
     };
-    for fault in kind.rules().check_name(&checked) {
-        errors.push(FieldError::invalid("metadata.generateName", given, fault));
+    for message in kind.rules().validate_name(&checked) {
+        errors.push(FieldError::invalid("metadata.generateName", given, message));
     }
 }
 
@@ -76,7 +80,7 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
         }
     }
     if meta::generate_name(new) != meta::generate_name(old) {
-        beginning(kind, new, errors);
+        check_generate_name(kind, new, errors);
     }
     if meta::generation(new) < meta::generation(old) {
         errors.push(FieldError::invalid(
@@ -106,9 +110,9 @@ pub fn update(kind: &Kind, new: &Value, old: &Value, errors: &mut Errors) {
     let mut found = Errors::new();
     contents(kind, new, &mut found);
     if !found.is_empty() {
-        let mut known = Errors::new();
-        contents(kind, old, &mut known);
-        super::remove_known(&mut found, &known);
+        let mut existing = Errors::new();
+        contents(kind, old, &mut existing);
+        super::remove_known(&mut found, &existing);
         errors.extend(found);
     }
 }
@@ -118,13 +122,13 @@ fn contents(kind: &Kind, object: &Value, errors: &mut Errors) {
     labels(&metadata["labels"], "metadata.labels", errors);
     annotations(&metadata["annotations"], "metadata.annotations", errors);
     // Of custom resources they are only warned about.
-    let finalizers: &[Value] = match kind.is_defined() {
+    let finalizers: &[Value] = match kind.is_from_crd() {
         true => &[],
         false => items(&metadata["finalizers"]),
     };
     for (index, finalizer) in finalizers.iter().enumerate() {
         let path = format!("metadata.finalizers[{index}]");
-        Form::Filled(name::finalizer).check(finalizer, &path, errors);
+        FieldFormat::Filled(name::finalizer).check(finalizer, &path, errors);
     }
     owners(&metadata["ownerReferences"], errors);
 }
@@ -168,12 +172,12 @@ fn owners(list: &Value, errors: &mut Errors) {
 
 pub fn labels(map: &Value, path: &str, errors: &mut Errors) {
     for (key, value) in map.as_object().into_iter().flatten() {
-        for fault in name::qualified(key) {
-            errors.push(FieldError::invalid(path, key.as_str(), fault));
+        for message in name::qualified(key) {
+            errors.push(FieldError::invalid(path, key.as_str(), message));
         }
         let value = value.as_str().unwrap_or("");
-        for fault in name::label_value(value) {
-            errors.push(FieldError::invalid(path, value, fault));
+        for message in name::label_value(value) {
+            errors.push(FieldError::invalid(path, value, message));
         }
     }
 }
@@ -181,8 +185,8 @@ pub fn labels(map: &Value, path: &str, errors: &mut Errors) {
 pub fn annotations(map: &Value, path: &str, errors: &mut Errors) {
     let mut total_bytes = 0;
     for (key, value) in map.as_object().into_iter().flatten() {
-        for fault in name::qualified(&key.to_lowercase()) {
-            errors.push(FieldError::invalid(path, key.as_str(), fault));
+        for message in name::qualified(&key.to_lowercase()) {
+            errors.push(FieldError::invalid(path, key.as_str(), message));
         }
         total_bytes += key.len() + value.as_str().map_or(0, str::len);
     }
@@ -224,16 +228,16 @@ pub fn selector(selector: &Value, path: &str, errors: &mut Errors) {
             }
         }
         let key = text(expression, "key");
-        for fault in name::qualified(key) {
-            errors.push(FieldError::invalid(format!("{path}.key"), key, fault));
+        for message in name::qualified(key) {
+            errors.push(FieldError::invalid(format!("{path}.key"), key, message));
         }
         for (index, value) in values.iter().enumerate() {
             let value = value.as_str().unwrap_or("");
-            for fault in name::label_value(value) {
+            for message in name::label_value(value) {
                 errors.push(FieldError::invalid(
                     format!("{path}.values[{index}]"),
                     value,
-                    fault,
+                    message,
                 ));
             }
         }

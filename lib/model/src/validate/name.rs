@@ -2,9 +2,9 @@
 
 pub use trireme_formats::name::*;
 
-pub const NO_RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
+pub const INVALID_CIDR: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
 
 pub fn range(text: &str) -> Vec<String> {
-    let fault = text.parse::<crate::range::Range>().err();
-    Vec::from_iter(fault.map(|_| NO_RANGE.to_owned()))
+    let error = text.parse::<crate::cidr::IpRange>().err();
+    Vec::from_iter(error.map(|_| INVALID_CIDR.to_owned()))
 }

@@ -5,32 +5,41 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::{
-    Errors, Form, Forms, container, form, items, metadata, name, one_of, resources, scheduling,
-    text, volume,
+    Errors, FieldFormat, FieldFormats, container, field_format, items, metadata, name, one_of,
+    resources, scheduling, text, volume,
 };
 use crate::status::FieldError;
 
-const POLICY: Form = Form::OneOf(&["Honor", "Ignore"]);
-const FORMS: Forms = &[
-    ("os", Form::With("name")),
-    ("os.name", Form::OneOf(&["linux", "windows"])),
+const POLICY: FieldFormat = FieldFormat::OneOf(&["Honor", "Ignore"]);
+const FIELD_FORMATS: FieldFormats = &[
+    ("os", FieldFormat::With("name")),
+    ("os.name", FieldFormat::OneOf(&["linux", "windows"])),
     (
         "preemptionPolicy",
-        Form::OneOf(&["PreemptLowerPriority", "Never"]),
+        FieldFormat::OneOf(&["PreemptLowerPriority", "Never"]),
     ),
-    ("runtimeClassName", Form::FILLED_SUBDOMAIN),
-    ("dnsConfig.searches[]", Form::Filled(name::search_domain)),
+    ("runtimeClassName", FieldFormat::NON_EMPTY_SUBDOMAIN),
+    (
+        "dnsConfig.searches[]",
+        FieldFormat::Filled(name::search_domain),
+    ),
     ("topologySpreadConstraints[].nodeAffinityPolicy", POLICY),
     ("topologySpreadConstraints[].nodeTaintsPolicy", POLICY),
-    ("volumes[].csi.nodePublishSecretRef", Form::With("name")),
-    ("volumes[].csi.nodePublishSecretRef.name", Form::SUBDOMAIN),
+    (
+        "volumes[].csi.nodePublishSecretRef",
+        FieldFormat::With("name"),
+    ),
+    (
+        "volumes[].csi.nodePublishSecretRef.name",
+        FieldFormat::SUBDOMAIN,
+    ),
     (
         "volumes[].ephemeral.volumeClaimTemplate.metadata.labels",
-        Form::LABELS,
+        FieldFormat::LABELS,
     ),
     (
         "volumes[].ephemeral.volumeClaimTemplate.metadata.annotations",
-        Form::ANNOTATIONS,
+        FieldFormat::ANNOTATIONS,
     ),
 ];
 
@@ -67,28 +76,28 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     named(spec, path, "priorityClassName", name::subdomain, errors);
     for (index, alias) in items(&spec["hostAliases"]).iter().enumerate() {
         let path = format!("{path}.hostAliases[{index}]");
-        for fault in name::address(text(alias, "ip")) {
+        for message in name::address(text(alias, "ip")) {
             errors.push(FieldError::invalid(
                 format!("{path}.ip"),
                 text(alias, "ip"),
-                fault,
+                message,
             ));
         }
         for (index, host) in items(&alias["hostnames"]).iter().enumerate() {
             let host = host.as_str().unwrap_or("");
-            for fault in name::subdomain(host) {
+            for message in name::subdomain(host) {
                 errors.push(FieldError::invalid(
                     format!("{path}.hostnames[{index}]"),
                     host,
-                    fault,
+                    message,
                 ));
             }
         }
     }
     security(&spec["securityContext"], &field("securityContext"), errors);
-    form::check(FORMS, spec, path, errors);
-    shared(spec, path, errors);
-    users(spec, path, errors);
+    field_format::check(FIELD_FORMATS, spec, path, errors);
+    host_namespaces(spec, path, errors);
+    user_namespace(spec, path, errors);
     dns_config(spec, path, errors);
     readiness_gates(spec, path, errors);
     scheduling::rules(spec, path, errors);
@@ -104,7 +113,7 @@ pub fn spec(spec: &Value, path: &str, errors: &mut Errors) {
     }
     if !spec["resources"].is_null() {
         resources::requirements(&spec["resources"], &field("resources"), errors);
-        resources::of_pod(spec, path, errors);
+        resources::pod_level(spec, path, errors);
     }
 }
 
@@ -117,8 +126,12 @@ fn named(
 ) {
     let given = text(spec, field);
     if !given.is_empty() {
-        for fault in rule(given) {
-            errors.push(FieldError::invalid(format!("{path}.{field}"), given, fault));
+        for message in rule(given) {
+            errors.push(FieldError::invalid(
+                format!("{path}.{field}"),
+                given,
+                message,
+            ));
         }
     }
 }
@@ -146,8 +159,8 @@ pub fn profiles(context: &Value, path: &str, errors: &mut Errors) {
             continue;
         }
         let path = format!("{path}.{field}");
-        let known = ["Localhost", "RuntimeDefault", "Unconfined"];
-        one_of(profile, &path, "type", &known, errors);
+        let supported = ["Localhost", "RuntimeDefault", "Unconfined"];
+        one_of(profile, &path, "type", &supported, errors);
         let path = format!("{path}.localhostProfile");
         match (
             profile["type"] == "Localhost",
@@ -170,13 +183,17 @@ pub fn profiles(context: &Value, path: &str, errors: &mut Errors) {
 fn security(context: &Value, path: &str, errors: &mut Errors) {
     ids(context, path, errors);
     profiles(context, path, errors);
-    for (field, known) in [
+    for (field, supported) in [
         ("fsGroupChangePolicy", &["Always", "OnRootMismatch"]),
         ("seLinuxChangePolicy", &["MountOption", "Recursive"]),
         ("supplementalGroupsPolicy", &["Merge", "Strict"]),
     ] {
         if !context[field].is_null() {
-            Form::OneOf(known).check(&context[field], &format!("{path}.{field}"), errors);
+            FieldFormat::OneOf(supported).check(
+                &context[field],
+                &format!("{path}.{field}"),
+                errors,
+            );
         }
     }
     for (index, group) in items(&context["supplementalGroups"]).iter().enumerate() {
@@ -198,8 +215,8 @@ fn security(context: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::required(path, ""));
             continue;
         }
-        for fault in name::sysctl(name) {
-            errors.push(FieldError::invalid(path.clone(), name, fault));
+        for message in name::sysctl(name) {
+            errors.push(FieldError::invalid(path.clone(), name, message));
         }
         if !seen.insert(name) {
             errors.push(FieldError::duplicate(path, name));
@@ -208,15 +225,15 @@ fn security(context: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// Containers see the node's processes, or each other's; and what a pod shares with its node is not its own to set.
-fn shared(spec: &Value, path: &str, errors: &mut Errors) {
-    const OF_IPC: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
+fn host_namespaces(spec: &Value, path: &str, errors: &mut Errors) {
+    const IPC_SYSCTLS: [&str; 4] = ["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."];
     for (index, sysctl) in items(&spec["securityContext"]["sysctls"])
         .iter()
         .enumerate()
     {
         let name = text(sysctl, "name");
         let dotted = name.replace('/', ".");
-        for (host, own) in [("hostNetwork", &["net."][..]), ("hostIPC", &OF_IPC)] {
+        for (host, own) in [("hostNetwork", &["net."][..]), ("hostIPC", &IPC_SYSCTLS)] {
             if spec[host] == true && own.iter().any(|start| dotted.starts_with(start)) {
                 let field = format!("{path}.securityContext.sysctls[{index}].name");
                 let detail = format!("may not be specified when '{host}' is true");
@@ -232,7 +249,7 @@ fn shared(spec: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// Users of its own go with no namespace of the host and no block device, and a `/proc` that hides nothing goes only with them.
-fn users(spec: &Value, path: &str, errors: &mut Errors) {
+fn user_namespace(spec: &Value, path: &str, errors: &mut Errors) {
     let own = spec["hostUsers"] == false;
     for field in ["hostNetwork", "hostPID", "hostIPC"] {
         if own && spec[field] == true {
@@ -249,8 +266,8 @@ fn users(spec: &Value, path: &str, errors: &mut Errors) {
             let context = &container["securityContext"];
             let path = format!("{path}.{list}[{index}].securityContext");
             if !context["procMount"].is_null() {
-                let known = ["Default", "Unmasked"];
-                one_of(context, &path, "procMount", &known, errors);
+                let supported = ["Default", "Unmasked"];
+                one_of(context, &path, "procMount", &supported, errors);
             }
             if !own && context["procMount"] == "Unmasked" {
                 let detail = "`hostUsers` must be false to use `Unmasked`";
@@ -263,8 +280,8 @@ fn users(spec: &Value, path: &str, errors: &mut Errors) {
 
 fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
     /// As glibc's resolver reads them.
-    const NAMESERVERS_MAX: usize = 3;
-    const SEARCHES_MAX: usize = 32;
+    const MAX_NAMESERVERS: usize = 3;
+    const MAX_SEARCHES: usize = 32;
     let path = format!("{path}.dnsConfig");
     let config = &spec["dnsConfig"];
     let servers = items(&config["nameservers"]);
@@ -279,29 +296,29 @@ fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::required(format!("{path}.nameservers"), detail));
         }
     }
-    if servers.len() > NAMESERVERS_MAX {
+    if servers.len() > MAX_NAMESERVERS {
         errors.push(FieldError::too_many(
             format!("{path}.nameservers"),
             servers.len(),
-            NAMESERVERS_MAX,
+            MAX_NAMESERVERS,
         ));
     }
     for (index, server) in servers.iter().enumerate() {
         let server = server.as_str().unwrap_or("");
-        for fault in name::address(server) {
+        for message in name::address(server) {
             errors.push(FieldError::invalid(
                 format!("{path}.nameservers[{index}]"),
                 server,
-                fault,
+                message,
             ));
         }
     }
     let searches = items(&config["searches"]);
-    if searches.len() > SEARCHES_MAX {
+    if searches.len() > MAX_SEARCHES {
         errors.push(FieldError::too_many(
             format!("{path}.searches"),
             searches.len(),
-            SEARCHES_MAX,
+            MAX_SEARCHES,
         ));
     }
     for (index, option) in items(&config["options"]).iter().enumerate() {
@@ -317,17 +334,17 @@ fn dns_config(spec: &Value, path: &str, errors: &mut Errors) {
 fn readiness_gates(spec: &Value, path: &str, errors: &mut Errors) {
     for (index, gate) in items(&spec["readinessGates"]).iter().enumerate() {
         let condition = text(gate, "conditionType");
-        for fault in name::qualified(condition) {
+        for message in name::qualified(condition) {
             let path = format!("{path}.readinessGates[{index}].conditionType");
-            errors.push(FieldError::invalid(path, condition, fault));
+            errors.push(FieldError::invalid(path, condition, message));
         }
     }
     let mut seen = BTreeSet::new();
     for (index, gate) in items(&spec["schedulingGates"]).iter().enumerate() {
         let gate = text(gate, "name");
         let path = format!("{path}.schedulingGates[{index}].name");
-        for fault in name::qualified(gate) {
-            errors.push(FieldError::invalid(path.clone(), gate, fault));
+        for message in name::qualified(gate) {
+            errors.push(FieldError::invalid(path.clone(), gate, message));
         }
         if !seen.insert(gate) {
             errors.push(FieldError::duplicate(path, gate));
@@ -384,22 +401,22 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
     let still_gated = items(&new["schedulingGates"])
         .iter()
         .all(|gate| items(&old["schedulingGates"]).contains(gate));
-    let mut free = vec!["activeDeadlineSeconds", "tolerations"];
+    let mut mutable = vec!["activeDeadlineSeconds", "tolerations"];
     if still_gated {
-        free.push("schedulingGates");
+        mutable.push("schedulingGates");
     } else {
         let detail = "only deletion is allowed, but found new scheduling gate";
         errors.push(FieldError::forbidden("spec.schedulingGates", detail));
     }
     if !items(&old["schedulingGates"]).is_empty() {
-        narrowed(new, old, errors);
-        free.push("nodeSelector");
-        let stays = |field: &str| new["affinity"][field] == old["affinity"][field];
-        if stays("podAffinity") && stays("podAntiAffinity") {
-            free.push("affinity");
+        check_only_narrowed(new, old, errors);
+        mutable.push("nodeSelector");
+        let is_unchanged = |field: &str| new["affinity"][field] == old["affinity"][field];
+        if is_unchanged("podAffinity") && is_unchanged("podAntiAffinity") {
+            mutable.push("affinity");
         }
     }
-    for field in free {
+    for field in mutable {
         match old.get(field) {
             Some(value) => masked[field] = value.clone(),
             None => drop(masked.as_object_mut().and_then(|map| map.remove(field))),
@@ -421,7 +438,7 @@ pub fn update(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 /// A pod that waits at a gate may be given fewer nodes to choose from, never more.
-fn narrowed(new: &Value, old: &Value, errors: &mut Errors) {
+fn check_only_narrowed(new: &Value, old: &Value, errors: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let mut labels = old["nodeSelector"].as_object().into_iter().flatten();
     if labels.any(|(key, value)| new["nodeSelector"][key] != *value) {
@@ -447,17 +464,20 @@ fn narrowed(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 fn tolerations(new: &Value, old: &Value, errors: &mut Errors) {
-    let but_seconds = |toleration: &Value| {
+    let without_seconds = |toleration: &Value| {
         let mut toleration = toleration.clone();
         toleration
             .as_object_mut()
             .map(|map| map.remove("tolerationSeconds"));
         toleration.to_string()
     };
-    let kept: BTreeSet<String> = items(&new["tolerations"]).iter().map(but_seconds).collect();
+    let kept: BTreeSet<String> = items(&new["tolerations"])
+        .iter()
+        .map(without_seconds)
+        .collect();
     if !items(&old["tolerations"])
         .iter()
-        .all(|toleration| kept.contains(&but_seconds(toleration)))
+        .all(|toleration| kept.contains(&without_seconds(toleration)))
     {
         let detail = "existing toleration can not be modified except its tolerationSeconds";
         errors.push(FieldError::forbidden("spec.tolerations", detail));

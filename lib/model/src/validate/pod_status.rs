@@ -2,51 +2,74 @@
 
 use serde_json::Value;
 
-use super::{Errors, Form, Forms, container, form, items, name, text};
+use super::{Errors, FieldFormat, FieldFormats, container, field_format, items, name, text};
 use crate::status::FieldError;
 
-pub const FORMS: Forms = &[
-    ("status.conditions[]", Form::With("type")),
-    ("status.conditions[].type", Form::Name(name::qualified)),
-    ("status.conditions[].observedGeneration", Form::NotNegative),
-    ("status.observedGeneration", Form::NotNegative),
-    ("status.nominatedNodeName", Form::SUBDOMAIN),
-    ("status.podIP", Form::ADDRESS),
-    ("status.podIPs", Form::Set),
-    ("status.podIPs[]", Form::With("ip")),
-    ("status.podIPs[].ip", Form::ADDRESS),
-    ("status.hostIPs", Form::Set),
-    ("status.hostIPs[]", Form::With("ip")),
-    ("status.hostIPs[].ip", Form::ADDRESS),
-    ("status.initContainerStatuses[].user.linux", Form::By(user)),
-    ("status.containerStatuses[].user.linux", Form::By(user)),
+pub const FIELD_FORMATS: FieldFormats = &[
+    ("status.conditions[]", FieldFormat::With("type")),
+    (
+        "status.conditions[].type",
+        FieldFormat::Name(name::qualified),
+    ),
+    (
+        "status.conditions[].observedGeneration",
+        FieldFormat::NotNegative,
+    ),
+    ("status.observedGeneration", FieldFormat::NotNegative),
+    ("status.nominatedNodeName", FieldFormat::SUBDOMAIN),
+    ("status.podIP", FieldFormat::ADDRESS),
+    ("status.podIPs", FieldFormat::Set),
+    ("status.podIPs[]", FieldFormat::With("ip")),
+    ("status.podIPs[].ip", FieldFormat::ADDRESS),
+    ("status.hostIPs", FieldFormat::Set),
+    ("status.hostIPs[]", FieldFormat::With("ip")),
+    ("status.hostIPs[].ip", FieldFormat::ADDRESS),
+    (
+        "status.initContainerStatuses[].user.linux",
+        FieldFormat::By(user),
+    ),
+    (
+        "status.containerStatuses[].user.linux",
+        FieldFormat::By(user),
+    ),
     (
         "status.ephemeralContainerStatuses[].user.linux",
-        Form::By(user),
+        FieldFormat::By(user),
     ),
-    ("status.resourceClaimStatuses", Form::Keyed("name")),
+    ("status.resourceClaimStatuses", FieldFormat::Keyed("name")),
 ];
 
 fn user(user: &Value, path: &str, errors: &mut Errors) {
-    let ids = ["uid", "gid", "supplementalGroups[]"].map(|way| (way, Form::NotNegative));
-    form::check(&ids, user, path, errors);
+    let ids = ["uid", "gid", "supplementalGroups[]"].map(|field| (field, FieldFormat::NotNegative));
+    field_format::check(&ids, user, path, errors);
 }
 
 /// Which claims were made for the entries of the specification.
 fn claims(pod: &Value, errors: &mut Errors) {
     let entries = items(&pod["spec"]["resourceClaims"]);
-    for (index, made) in items(&pod["status"]["resourceClaimStatuses"])
+    for (index, claim_status) in items(&pod["status"]["resourceClaimStatuses"])
         .iter()
         .enumerate()
     {
         // Kubernetes names this field for both.
         let path = format!("status.resourceClaimStatuses[{index}].name");
-        if !made["resourceClaimName"].is_null() {
-            Form::FILLED_SUBDOMAIN.check(&made["resourceClaimName"], &path, errors);
+        if !claim_status["resourceClaimName"].is_null() {
+            FieldFormat::NON_EMPTY_SUBDOMAIN.check(
+                &claim_status["resourceClaimName"],
+                &path,
+                errors,
+            );
         }
-        if entries.iter().all(|entry| entry["name"] != made["name"]) {
+        if entries
+            .iter()
+            .all(|entry| entry["name"] != claim_status["name"])
+        {
             let detail = "must match the name of an entry in `spec.resourceClaims`";
-            errors.push(FieldError::invalid(path, text(made, "name"), detail));
+            errors.push(FieldError::invalid(
+                path,
+                text(claim_status, "name"),
+                detail,
+            ));
         }
     }
 }

@@ -36,11 +36,11 @@ fn handler(handler: &Value, path: &str, allowed: &[&str], errors: &mut Errors) {
             one_of(details, &path, "scheme", &["HTTP", "HTTPS"], errors);
             for (index, header) in items(&details["httpHeaders"]).iter().enumerate() {
                 let header = text(header, "name");
-                for fault in name::http_header(header) {
+                for message in name::http_header(header) {
                     errors.push(FieldError::invalid(
                         format!("{path}.httpHeaders[{index}]"),
                         header,
-                        fault,
+                        message,
                     ));
                 }
             }
@@ -52,7 +52,7 @@ fn handler(handler: &Value, path: &str, allowed: &[&str], errors: &mut Errors) {
 
 /// A port by number or name.
 pub fn port_reference(port: &Value, path: &str, errors: &mut Errors) {
-    let faults = match port {
+    let messages = match port {
         Value::String(text) => name::port_name(text),
         other => name::port_number(other.as_i64().unwrap_or(0)),
     };
@@ -61,8 +61,8 @@ pub fn port_reference(port: &Value, path: &str, errors: &mut Errors) {
     } else {
         port.clone()
     };
-    for fault in faults {
-        errors.push(FieldError::invalid(path, shown.clone(), fault));
+    for message in messages {
+        errors.push(FieldError::invalid(path, shown.clone(), message));
     }
 }
 
@@ -108,24 +108,24 @@ pub fn probe(probe: &Value, path: &str, kind: &str, errors: &mut Errors) {
 
 /// A sleep ends within the pod's `grace_seconds`.
 pub fn lifecycle(lifecycle: &Value, path: &str, grace_seconds: Option<i64>, errors: &mut Errors) {
-    for moment in ["postStart", "preStop"] {
-        if let Some(seconds) = lifecycle[moment]["sleep"]["seconds"].as_i64()
+    for hook in ["postStart", "preStop"] {
+        if let Some(seconds) = lifecycle[hook]["sleep"]["seconds"].as_i64()
             && let Some(grace) = grace_seconds.filter(|grace| !(0..=*grace).contains(&seconds))
         {
             let detail = format!(
                 "must be non-negative and less than terminationGracePeriodSeconds ({grace})"
             );
             errors.push(FieldError::invalid(
-                format!("{path}.{moment}.sleep"),
+                format!("{path}.{hook}.sleep"),
                 seconds,
                 detail,
             ));
         }
-        if !lifecycle[moment].is_null() {
+        if !lifecycle[hook].is_null() {
             let allowed = ["exec", "httpGet", "tcpSocket", "sleep"];
             handler(
-                &lifecycle[moment],
-                &format!("{path}.{moment}"),
+                &lifecycle[hook],
+                &format!("{path}.{hook}"),
                 &allowed,
                 errors,
             );

@@ -15,7 +15,7 @@ fn is_standard(resource: &str) -> bool {
 }
 
 /// What quotas limit by plain names beside that, in whole objects …
-const COUNTED: [&str; 9] = [
+const QUOTA_OBJECT_COUNTS: [&str; 9] = [
     "configmaps",
     "persistentvolumeclaims",
     "pods",
@@ -27,7 +27,7 @@ const COUNTED: [&str; 9] = [
     "services.nodeports",
 ];
 /// … and in amounts.
-const ASKED: [&str; 7] = [
+const QUOTA_REQUESTS_AND_LIMITS: [&str; 7] = [
     "limits.cpu",
     "limits.ephemeral-storage",
     "limits.memory",
@@ -37,61 +37,61 @@ const ASKED: [&str; 7] = [
     "requests.storage",
 ];
 
-fn is_of_quotas(resource: &str) -> bool {
+fn is_quota_resource(resource: &str) -> bool {
     is_standard(resource)
         || resource.starts_with("requests.hugepages-")
-        || COUNTED.contains(&resource)
-        || ASKED.contains(&resource)
+        || QUOTA_OBJECT_COUNTS.contains(&resource)
+        || QUOTA_REQUESTS_AND_LIMITS.contains(&resource)
 }
 
 /// A resource of whatever sort: one with a plain name that everybody knows, or one of somebody's domain.
-pub fn known(resource: &str, path: &str, errors: &mut Errors) -> bool {
-    let faults = name::qualified(resource);
+pub fn resource_name(resource: &str, path: &str, errors: &mut Errors) -> bool {
+    let messages = name::qualified(resource);
     let before = errors.len();
-    if faults.is_empty()
+    if messages.is_empty()
         && !resource.contains('/')
-        && !is_of_quotas(resource)
+        && !is_quota_resource(resource)
         && resource != "storage"
     {
         let detail = "must be a standard resource type or fully qualified";
         errors.push(FieldError::invalid(path, resource, detail));
     }
-    for fault in faults {
-        errors.push(FieldError::invalid(path, resource, fault));
+    for message in messages {
+        errors.push(FieldError::invalid(path, resource, message));
     }
     errors.len() == before
 }
 
 /// One that containers can ask for.
-pub fn of_containers(resource: &str, path: &str, errors: &mut Errors) -> bool {
-    let is_known = known(resource, path, errors);
-    let faults = name::qualified(resource);
-    if faults.is_empty() && !resource.contains('/') && !is_standard(resource) {
+pub fn container_resource_name(resource: &str, path: &str, errors: &mut Errors) -> bool {
+    let is_valid = resource_name(resource, path, errors);
+    let messages = name::qualified(resource);
+    if messages.is_empty() && !resource.contains('/') && !is_standard(resource) {
         let detail = "must be a standard resource for containers";
         errors.push(FieldError::invalid(path, resource, detail));
         return false;
     }
-    is_known
+    is_valid
 }
 
 /// What a quota limits, and how far.
-pub fn of_quota(list: &Value, path: &str, errors: &mut Errors) {
+pub fn quota_resources(list: &Value, path: &str, errors: &mut Errors) {
     for (resource, value) in list.as_object().into_iter().flatten() {
         let path = format!("{path}[{resource}]");
-        known(resource, &path, errors);
-        if !resource.contains('/') && !is_of_quotas(resource) {
+        resource_name(resource, &path, errors);
+        if !resource.contains('/') && !is_quota_resource(resource) {
             let detail = "must be a standard resource for quota";
             errors.push(FieldError::invalid(path.clone(), resource.as_str(), detail));
         }
         let Some(amount) = amount(value) else {
             continue;
         };
-        let is_whole = COUNTED.contains(&resource.as_str())
+        let is_integer = QUOTA_OBJECT_COUNTS.contains(&resource.as_str())
             || !is_native(resource) && !resource.starts_with("requests.");
         if amount.is_negative() {
             let detail = "must be greater than or equal to 0";
             errors.push(FieldError::invalid(path, value.clone(), detail));
-        } else if is_whole && !amount.is_whole() {
+        } else if is_integer && !amount.is_whole() {
             errors.push(FieldError::invalid(
                 path,
                 value.clone(),
@@ -116,15 +116,15 @@ pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
             let detail = "Limit must be set for non overcommitable resources";
             errors.push(FieldError::required(format!("{path}.limits"), detail));
         }
-        let (Some(asked), Some(most)) = (amount(request), amount(limit)) else {
+        let (Some(requested), Some(max)) = (amount(request), amount(limit)) else {
             continue;
         };
         let path = format!("{path}.requests");
         let shown = limit.as_str().unwrap_or("");
-        if !is_native(resource) && asked != most {
+        if !is_native(resource) && requested != max {
             let detail = format!("must be equal to {resource} limit of {shown}");
             errors.push(FieldError::invalid(path, request.clone(), detail));
-        } else if asked.nanos() > most.nanos() {
+        } else if requested.nanos() > max.nanos() {
             let detail = format!("must be less than or equal to {resource} limit of {shown}");
             errors.push(FieldError::invalid(path, request.clone(), detail));
         }
@@ -132,7 +132,7 @@ pub fn requirements(requirements: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// `resources` of a pod as a whole, beside those of its containers.
-pub fn of_pod(spec: &Value, path: &str, errors: &mut Errors) {
+pub fn pod_level(spec: &Value, path: &str, errors: &mut Errors) {
     let (own, containers) = (&spec["resources"], items(&spec["containers"]));
     for side in ["limits", "requests"] {
         for (resource, value) in own[side].as_object().into_iter().flatten() {
@@ -147,11 +147,13 @@ pub fn of_pod(spec: &Value, path: &str, errors: &mut Errors) {
                 ));
                 continue;
             }
-            let Some(whole) = amount(value) else { continue };
+            let Some(pod_amount) = amount(value) else {
+                continue;
+            };
             let of = |container: &Value| amount(&container["resources"][side][resource]);
             if side == "limits" {
                 for (index, container) in containers.iter().enumerate() {
-                    if of(container).is_some_and(|one| one.nanos() > whole.nanos()) {
+                    if of(container).is_some_and(|one| one.nanos() > pod_amount.nanos()) {
                         let field =
                             format!("{path}.containers[{index}].resources.limits[{resource}]");
                         let shown = container["resources"][side][resource].clone();
@@ -169,7 +171,7 @@ pub fn of_pod(spec: &Value, path: &str, errors: &mut Errors) {
                 .filter_map(of)
                 .map(|one| one.milli())
                 .sum();
-            if sum > whole.milli() {
+            if sum > pod_amount.milli() {
                 let shown = Quantity::from_milli(i64::try_from(sum).unwrap_or(i64::MAX));
                 let detail = format!(
                     "must be greater than or equal to aggregate container requests of {shown}"
@@ -191,7 +193,7 @@ fn amount(value: &Value) -> Option<Quantity> {
 fn amounts(list: &Value, path: &str, errors: &mut Errors) {
     for (resource, value) in list.as_object().into_iter().flatten() {
         let path = format!("{path}[{resource}]");
-        of_containers(resource, &path, errors);
+        container_resource_name(resource, &path, errors);
         let Some(amount) = amount(value) else {
             continue;
         };
@@ -215,8 +217,12 @@ fn amounts(list: &Value, path: &str, errors: &mut Errors) {
 pub fn list(list: &Value, path: &str, errors: &mut Errors) {
     for (resource, value) in list.as_object().into_iter().flatten() {
         let path = format!("{path}[{resource}]");
-        for fault in name::qualified(resource) {
-            errors.push(FieldError::invalid(path.clone(), resource.as_str(), fault));
+        for message in name::qualified(resource) {
+            errors.push(FieldError::invalid(
+                path.clone(),
+                resource.as_str(),
+                message,
+            ));
         }
         if amount(value).is_some_and(|amount| amount.is_negative()) {
             errors.push(FieldError::invalid(

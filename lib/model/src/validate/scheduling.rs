@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{Errors, Form, form, items, metadata, name, one_of, text};
+use super::{Errors, FieldFormat, field_format, items, metadata, name, one_of, text};
 use crate::status::FieldError;
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
@@ -22,7 +22,7 @@ pub fn rules(spec: &Value, path: &str, errors: &mut Errors) {
         pod_affinity(&affinity[kind], &format!("{path}.affinity.{kind}"), errors);
     }
     let path = format!("{path}.topologySpreadConstraints");
-    spreading(&spec["topologySpreadConstraints"], &path, errors);
+    topology_spread(&spec["topologySpreadConstraints"], &path, errors);
 }
 
 pub fn tolerations(list: &Value, path: &str, errors: &mut Errors) {
@@ -38,8 +38,8 @@ fn toleration(toleration: &Value, path: &str, errors: &mut Errors) {
         text(toleration, "value"),
     );
     if !key.is_empty() {
-        for fault in name::qualified(key) {
-            errors.push(FieldError::invalid(format!("{path}.key"), key, fault));
+        for message in name::qualified(key) {
+            errors.push(FieldError::invalid(format!("{path}.key"), key, message));
         }
     } else if operator != "Exists" {
         let detail = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
@@ -51,11 +51,11 @@ fn toleration(toleration: &Value, path: &str, errors: &mut Errors) {
     }
     match operator {
         "" | "Equal" => {
-            for fault in name::label_value(value) {
+            for message in name::label_value(value) {
                 errors.push(FieldError::invalid(
                     format!("{path}.operator"),
                     value,
-                    fault,
+                    message,
                 ));
             }
         }
@@ -104,13 +104,16 @@ pub fn node_selector(selector: &Value, path: &str, errors: &mut Errors) {
         ));
     }
     let values = [
-        ("matchExpressions[].values[]", Form::LABEL_VALUE),
-        ("matchFields[].values[]", Form::Filled(name::subdomain)),
+        ("matchExpressions[].values[]", FieldFormat::LABEL_VALUE),
+        (
+            "matchFields[].values[]",
+            FieldFormat::Filled(name::subdomain),
+        ),
     ];
     for (index, term) in terms.iter().enumerate() {
         let path = format!("{path}[{index}]");
         node_term(term, &path, errors);
-        form::check(&values, term, &path, errors);
+        field_format::check(&values, term, &path, errors);
     }
 }
 
@@ -179,8 +182,8 @@ fn node_term(term: &Value, path: &str, errors: &mut Errors) {
             }
         }
         let key = text(requirement, "key");
-        for fault in name::qualified(key) {
-            errors.push(FieldError::invalid(format!("{path}.key"), key, fault));
+        for message in name::qualified(key) {
+            errors.push(FieldError::invalid(format!("{path}.key"), key, message));
         }
     }
     for (index, requirement) in items(&term["matchFields"]).iter().enumerate() {
@@ -246,11 +249,11 @@ fn pod_term(term: &Value, path: &str, errors: &mut Errors) {
     label_keys(term, path, errors);
     for (index, namespace) in items(&term["namespaces"]).iter().enumerate() {
         let namespace = namespace.as_str().unwrap_or("");
-        for fault in name::label(namespace) {
+        for message in name::label(namespace) {
             errors.push(FieldError::invalid(
                 format!("{path}.namespaces[{index}]"),
                 namespace,
-                fault,
+                message,
             ));
         }
     }
@@ -261,11 +264,11 @@ fn pod_term(term: &Value, path: &str, errors: &mut Errors) {
             "can not be empty",
         ));
     } else {
-        for fault in name::qualified(key) {
+        for message in name::qualified(key) {
             errors.push(FieldError::invalid(
                 format!("{path}.topologyKey"),
                 key,
-                fault,
+                message,
             ));
         }
     }
@@ -274,10 +277,10 @@ fn pod_term(term: &Value, path: &str, errors: &mut Errors) {
 /// Labels of the pod's own that narrow a selector.
 fn label_keys(term: &Value, path: &str, errors: &mut Errors) {
     let keys = [
-        ("matchLabelKeys[]", Form::QUALIFIED),
-        ("mismatchLabelKeys[]", Form::QUALIFIED),
+        ("matchLabelKeys[]", FieldFormat::QUALIFIED),
+        ("mismatchLabelKeys[]", FieldFormat::QUALIFIED),
     ];
-    form::check(&keys, term, path, errors);
+    field_format::check(&keys, term, path, errors);
     for field in ["matchLabelKeys", "mismatchLabelKeys"] {
         if !items(&term[field]).is_empty() && term["labelSelector"].is_null() {
             let detail = "must not be specified when labelSelector is not set";
@@ -287,7 +290,7 @@ fn label_keys(term: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// Topology spread constraints.
-pub fn spreading(list: &Value, path: &str, errors: &mut Errors) {
+pub fn topology_spread(list: &Value, path: &str, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for (index, constraint) in items(list).iter().enumerate() {
         let path = format!("{path}[{index}]");
@@ -354,11 +357,11 @@ pub fn taints(list: &Value, path: &str, errors: &mut Errors) {
             text(taint, "value"),
             text(taint, "effect"),
         );
-        for fault in name::qualified(key) {
-            errors.push(FieldError::invalid(format!("{path}.key"), key, fault));
+        for message in name::qualified(key) {
+            errors.push(FieldError::invalid(format!("{path}.key"), key, message));
         }
-        for fault in name::label_value(value) {
-            errors.push(FieldError::invalid(format!("{path}.value"), value, fault));
+        for message in name::label_value(value) {
+            errors.push(FieldError::invalid(format!("{path}.value"), value, message));
         }
         one_of(taint, &path, "effect", &EFFECTS, errors);
         if !seen.insert((key, effect)) {

@@ -62,8 +62,8 @@ fn external_name(spec: &Value, errors: &mut Errors) {
     if target.is_empty() {
         errors.push(FieldError::required("spec.externalName", ""));
     } else {
-        for fault in name::subdomain(target) {
-            errors.push(FieldError::invalid("spec.externalName", target, fault));
+        for message in name::subdomain(target) {
+            errors.push(FieldError::invalid("spec.externalName", target, message));
         }
     }
 }
@@ -71,7 +71,7 @@ fn external_name(spec: &Value, errors: &mut Errors) {
 fn ports(spec: &Value, errors: &mut Errors) {
     let all = items(&spec["ports"]);
     let kind = text(spec, "type");
-    let (mut names, mut numbers, mut on_nodes) =
+    let (mut names, mut numbers, mut node_ports) =
         (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (index, port) in all.iter().enumerate() {
         let path = format!("spec.ports[{index}]");
@@ -81,16 +81,16 @@ fn ports(spec: &Value, errors: &mut Errors) {
                 errors.push(FieldError::required(format!("{path}.name"), ""));
             }
         } else {
-            for fault in name::label(own) {
-                errors.push(FieldError::invalid(format!("{path}.name"), own, fault));
+            for message in name::label(own) {
+                errors.push(FieldError::invalid(format!("{path}.name"), own, message));
             }
             if !names.insert(own) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), own));
             }
         }
         let number = port["port"].as_i64().unwrap_or(0);
-        for fault in name::port_number(number) {
-            errors.push(FieldError::invalid(format!("{path}.port"), number, fault));
+        for message in name::port_number(number) {
+            errors.push(FieldError::invalid(format!("{path}.port"), number, message));
         }
         one_of(port, &path, "protocol", &["SCTP", "TCP", "UDP"], errors);
         if !port["targetPort"].is_null() {
@@ -103,23 +103,23 @@ fn ports(spec: &Value, errors: &mut Errors) {
                 json!({"protocol": protocol, "port": number}),
             ));
         }
-        let on_node = port["nodePort"].as_i64().unwrap_or(0);
-        if on_node == 0 {
+        let node_port = port["nodePort"].as_i64().unwrap_or(0);
+        if node_port == 0 {
             continue;
         }
         if kind == "ClusterIP" || kind == "ExternalName" {
             let detail = format!("may not be used when `type` is '{kind}'");
             errors.push(FieldError::forbidden(format!("{path}.nodePort"), detail));
         }
-        for fault in name::port_number(on_node) {
+        for message in name::port_number(node_port) {
             errors.push(FieldError::invalid(
                 format!("{path}.nodePort"),
-                on_node,
-                fault,
+                node_port,
+                message,
             ));
         }
-        if !on_nodes.insert((protocol, on_node)) {
-            errors.push(FieldError::duplicate(format!("{path}.nodePort"), on_node));
+        if !node_ports.insert((protocol, node_port)) {
+            errors.push(FieldError::duplicate(format!("{path}.nodePort"), node_port));
         }
     }
 }
@@ -142,36 +142,38 @@ fn affinity(spec: &Value, errors: &mut Errors) {
 }
 
 fn addresses(spec: &Value, errors: &mut Errors) {
-    families(spec, errors);
+    ip_families(spec, errors);
     for (index, address) in items(&spec["externalIPs"]).iter().enumerate() {
         let address = address.as_str().unwrap_or("");
-        for fault in name::address(address) {
+        for message in name::address(address) {
             errors.push(FieldError::invalid(
                 format!("spec.externalIPs[{index}]"),
                 address,
-                fault,
+                message,
             ));
         }
     }
 }
 
 /// Cluster addresses and their families, as far as they can be judged without the cluster.
-pub fn families(spec: &Value, errors: &mut Errors) {
+pub fn ip_families(spec: &Value, errors: &mut Errors) {
     const LIST: &str = "spec.clusterIPs";
     /// More than two addresses are an error already, and each further error holds a copy of the whole list.
     const MAX_CHECKED: usize = 8;
     let all = items(&spec["clusterIPs"]);
-    let whole = |detail: &str| FieldError::invalid(LIST, spec["clusterIPs"].clone(), detail);
+    let list_error = |detail: &str| FieldError::invalid(LIST, spec["clusterIPs"].clone(), detail);
     let single = text(spec, "clusterIP");
     if let Some(first) = all.first() {
         if single.is_empty() {
-            errors.push(whole("must be empty when `clusterIP` is not specified"));
+            errors.push(list_error(
+                "must be empty when `clusterIP` is not specified",
+            ));
         } else if first != single {
-            errors.push(whole("first value must match `clusterIP`"));
+            errors.push(list_error("first value must match `clusterIP`"));
         }
     }
     if all.len() > 2 {
-        errors.push(whole("may only hold up to 2 values"));
+        errors.push(list_error("may only hold up to 2 values"));
     }
     let wanted = items(&spec["ipFamilies"]);
     let mut found = BTreeSet::new();
@@ -179,20 +181,22 @@ pub fn families(spec: &Value, errors: &mut Errors) {
         let address = address.as_str().unwrap_or("");
         if address == "None" {
             if all.len() > 1 {
-                errors.push(whole("'None' must be the first and only value"));
+                errors.push(list_error("'None' must be the first and only value"));
             }
             continue;
         }
         let field = format!("{LIST}[{index}]");
-        let faults = name::address(address);
-        if faults.is_empty() {
+        let messages = name::address(address);
+        if messages.is_empty() {
             let family = if address.contains(':') {
                 "IPv6"
             } else {
                 "IPv4"
             };
             if !found.insert(family) {
-                errors.push(whole("may specify no more than one IP for each IP family"));
+                errors.push(list_error(
+                    "may specify no more than one IP for each IP family",
+                ));
             } else if let Some(wanted) = wanted.get(index).and_then(Value::as_str)
                 && wanted != family
             {
@@ -202,8 +206,8 @@ pub fn families(spec: &Value, errors: &mut Errors) {
             }
             continue;
         }
-        for fault in faults {
-            errors.push(FieldError::invalid(field.clone(), address, fault));
+        for message in messages {
+            errors.push(FieldError::invalid(field.clone(), address, message));
         }
     }
     let mut seen = BTreeSet::new();
@@ -240,19 +244,19 @@ fn policies(spec: &Value, kind: &str, errors: &mut Errors) {
         ));
     }
     let distribution = &spec["trafficDistribution"];
-    let known = ["PreferClose", "PreferSameNode", "PreferSameZone"];
-    if !distribution.is_null() && !known.iter().any(|it| distribution == it) {
+    let supported = ["PreferClose", "PreferSameNode", "PreferSameZone"];
+    if !distribution.is_null() && !supported.iter().any(|it| distribution == it) {
         let path = "spec.trafficDistribution";
         errors.push(FieldError::not_supported(
             path,
             distribution.clone(),
-            &known,
+            &supported,
         ));
     }
     let external = !items(&spec["externalIPs"]).is_empty();
-    let reached_from_outside =
+    let is_externally_accessible =
         matches!(kind, "NodePort" | "LoadBalancer") || (kind == "ClusterIP" && external);
-    if !policy.is_empty() && !reached_from_outside {
+    if !policy.is_empty() && !is_externally_accessible {
         let detail = "may only be set for externally-accessible services";
         errors.push(FieldError::invalid(
             "spec.externalTrafficPolicy",

@@ -5,12 +5,12 @@ use serde_json::{Value, json};
 use super::{ephemeral_containers_update, status_update};
 use crate::kinds::{JOB, Kind, NAMESPACE, POD, STATEFUL_SET};
 
-fn judged(kind: &Kind, spec: Value, cases: &[(Value, &str)]) {
+fn assert_status_errors(kind: &Kind, spec: Value, cases: &[(Value, &str)]) {
     let with = |status: &Value| json!({"metadata": {"name": "a"}, "spec": spec, "status": status});
-    for (status, wanted) in cases {
-        let faults = status_update(kind, &with(status), &with(&json!({})));
-        let fields: Vec<&str> = faults.iter().map(|it| it.field.as_str()).collect();
-        assert_eq!(fields.join(" "), *wanted, "{status}");
+    for (status, expected) in cases {
+        let errors = status_update(kind, &with(status), &with(&json!({})));
+        let fields: Vec<&str> = errors.iter().map(|it| it.field.as_str()).collect();
+        assert_eq!(fields.join(" "), *expected, "{status}");
         let mut changed = status.clone();
         changed["message"] = "later".into();
         assert_eq!(status_update(kind, &with(&changed), &with(status)), []);
@@ -18,15 +18,15 @@ fn judged(kind: &Kind, spec: Value, cases: &[(Value, &str)]) {
 }
 
 #[test]
-fn a_job_ends_in_order() {
+fn job_status_must_be_consistent() {
     let time = "2026-01-01T00:00:00Z";
-    let holds = |types: &[&str]| -> Vec<Value> {
+    let true_conditions = |types: &[&str]| -> Vec<Value> {
         let one = |name| json!({"type": name, "status": "True"});
         types.iter().map(one).collect()
     };
     let (complete, failed) = (
-        holds(&["SuccessCriteriaMet", "Complete"]),
-        holds(&["FailureTarget", "Failed"]),
+        true_conditions(&["SuccessCriteriaMet", "Complete"]),
+        true_conditions(&["FailureTarget", "Failed"]),
     );
     let cases = [
         (
@@ -49,11 +49,11 @@ fn a_job_ends_in_order() {
             "status.active",
         ),
         (
-            json!({"conditions": holds(&["Failed"]), "startTime": time}),
+            json!({"conditions": true_conditions(&["Failed"]), "startTime": time}),
             "status.conditions",
         ),
     ];
-    judged(
+    assert_status_errors(
         JOB,
         json!({"completionMode": "Indexed", "completions": 5}),
         &cases,
@@ -61,7 +61,7 @@ fn a_job_ends_in_order() {
 }
 
 #[test]
-fn a_pod_names_one_host_and_its_own_claims() {
+fn pod_host_ips_and_claim_statuses_must_match() {
     let cases = [
         (json!({"hostIP": "10.0.0.1"}), ""),
         (
@@ -81,13 +81,13 @@ fn a_pod_names_one_host_and_its_own_claims() {
             "status.resourceClaimStatuses[0].name",
         ),
     ];
-    judged(POD, json!({"resourceClaims": [{"name": "gpu"}]}), &cases);
+    assert_status_errors(POD, json!({"resourceClaims": [{"name": "gpu"}]}), &cases);
 }
 
 #[test]
-fn counts_and_phases_fit() {
+fn replica_counts_and_namespace_phase_must_be_consistent() {
     let counts = json!({"replicas": 1, "currentReplicas": 2});
-    judged(
+    assert_status_errors(
         STATEFUL_SET,
         json!({}),
         &[(counts, "status.currentReplicas")],
@@ -96,20 +96,20 @@ fn counts_and_phases_fit() {
         (json!({"phase": "Active"}), ""),
         (json!({"phase": "Terminating"}), "status.Phase"),
     ];
-    judged(NAMESPACE, json!({}), &phases);
+    assert_status_errors(NAMESPACE, json!({}), &phases);
 }
 
 #[test]
-fn a_pod_that_was_stored_with_a_fault_can_be_looked_into() {
-    let pod = |visitors: Value| {
-        let spec = json!({"preemptionPolicy": "", "containers": [{"name": "a", "image": "a:1"}], "ephemeralContainers": visitors});
+fn ephemeral_containers_can_be_added_to_an_invalid_stored_pod() {
+    let pod = |ephemeral: Value| {
+        let spec = json!({"preemptionPolicy": "", "containers": [{"name": "a", "image": "a:1"}], "ephemeralContainers": ephemeral});
         let mut pod = json!({"metadata": {"name": "a"}, "spec": spec});
         crate::defaults::apply(POD, &mut pod);
         pod
     };
-    let faults = |name: &str| {
-        let visited = pod(json!([{"name": name, "image": "a:1"}]));
-        ephemeral_containers_update(&visited, &pod(json!([]))).len()
+    let errors = |name: &str| {
+        let updated = pod(json!([{"name": name, "image": "a:1"}]));
+        ephemeral_containers_update(&updated, &pod(json!([]))).len()
     };
-    assert_eq!([faults("look"), faults("Look")], [0, 1]);
+    assert_eq!([errors("look"), errors("Look")], [0, 1]);
 }

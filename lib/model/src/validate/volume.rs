@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::container::{no_upward, relative_path};
+use super::container::{no_backsteps, relative_path};
 use super::environment::{field_reference, resource_reference};
 use super::{Errors, claim, items, name, one_of, text};
 use crate::quantity::Quantity;
@@ -20,7 +20,7 @@ const FILE_FIELDS: [&str; 5] = [
 ];
 
 /// Permission bits: 0777.
-const MODE_MAX: i64 = 0o777;
+const MAX_MODE: i64 = 0o777;
 /// Of a storage driver's name.
 const DRIVER_MAX_BYTES: usize = 63;
 
@@ -33,12 +33,12 @@ pub fn volumes(list: &Value, path: &str, errors: &mut Errors) -> BTreeSet<String
         if own.is_empty() {
             errors.push(FieldError::required(format!("{path}.name"), ""));
         } else {
-            let faults = name::label(own);
-            if faults.is_empty() && !names.insert(own.to_owned()) {
+            let messages = name::label(own);
+            if messages.is_empty() && !names.insert(own.to_owned()) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), own));
             }
-            for fault in faults {
-                errors.push(FieldError::invalid(format!("{path}.name"), own, fault));
+            for message in messages {
+                errors.push(FieldError::invalid(format!("{path}.name"), own, message));
             }
         }
         source(volume, &path, errors);
@@ -114,8 +114,8 @@ fn source(volume: &Value, path: &str, errors: &mut Errors) {
                 required(source, &path, "reference", errors);
             }
             if !text(source, "pullPolicy").is_empty() {
-                let known = ["Always", "IfNotPresent", "Never"];
-                one_of(source, &path, "pullPolicy", &known, errors);
+                let supported = ["Always", "IfNotPresent", "Never"];
+                one_of(source, &path, "pullPolicy", &supported, errors);
             }
         }
         "nfs" => nfs(source, &path, errors),
@@ -132,7 +132,7 @@ fn required(value: &Value, path: &str, field: &str, errors: &mut Errors) {
 
 fn mode(value: &Value, path: &str, field: &str, errors: &mut Errors) {
     if let Some(mode) = value[field].as_i64()
-        && !(0..=MODE_MAX).contains(&mode)
+        && !(0..=MAX_MODE).contains(&mode)
     {
         let detail = "must be a number between 0 and 0777 (octal), both inclusive";
         errors.push(FieldError::invalid(format!("{path}.{field}"), mode, detail));
@@ -145,7 +145,7 @@ pub fn absolute_path(source: &Value, path: &str, errors: &mut Errors) {
     if given.is_empty() {
         errors.push(FieldError::required(format!("{path}.path"), ""));
     } else {
-        no_upward(given, &format!("{path}.path"), errors);
+        no_backsteps(given, &format!("{path}.path"), errors);
     }
 }
 
@@ -193,8 +193,8 @@ pub fn driver(source: &Value, path: &str, field: &str, errors: &mut Errors) {
     if driver.len() > DRIVER_MAX_BYTES {
         errors.push(FieldError::too_long(path.clone(), DRIVER_MAX_BYTES));
     }
-    for fault in name::subdomain(&driver.to_lowercase()) {
-        errors.push(FieldError::invalid(path.clone(), driver, fault));
+    for message in name::subdomain(&driver.to_lowercase()) {
+        errors.push(FieldError::invalid(path.clone(), driver, message));
     }
 }
 

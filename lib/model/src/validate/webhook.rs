@@ -7,7 +7,7 @@ use trireme_formats::uri;
 use super::{Errors, name, text};
 use crate::status::FieldError;
 
-const FORM: &str = "; desired format: https://host[/path]";
+const URL_FORMAT_HINT: &str = "; desired format: https://host[/path]";
 
 /// Faults of a client's configuration, of which `path` is the place.
 pub(crate) fn client(config: &Value, path: &str, errors: &mut Errors) {
@@ -43,28 +43,29 @@ pub fn is_bundle(bundle: &str) -> bool {
 }
 
 fn address(url: &str, path: &str, errors: &mut Errors) {
-    let parsed = match uri::request(url) {
+    let parsed = match uri::parse_request_uri(url) {
         Ok(parsed) => parsed,
-        Err(why) => {
-            let why = format!("url must be a valid URL: {why}{FORM}");
-            return errors.push(FieldError::required(path, why));
+        Err(detail) => {
+            let detail = format!("url must be a valid URL: {detail}{URL_FORMAT_HINT}");
+            return errors.push(FieldError::required(path, detail));
         }
     };
-    let mut invalid = |value: &str, why: String| errors.push(FieldError::invalid(path, value, why));
+    let mut invalid =
+        |value: &str, detail: String| errors.push(FieldError::invalid(path, value, detail));
     if parsed.scheme != "https" {
-        let why = format!("'https' is the only allowed URL scheme{FORM}");
-        invalid(&parsed.scheme, why);
+        let detail = format!("'https' is the only allowed URL scheme{URL_FORMAT_HINT}");
+        invalid(&parsed.scheme, detail);
     }
     if parsed.host.is_empty() {
-        invalid("", format!("host must be specified{FORM}"));
+        invalid("", format!("host must be specified{URL_FORMAT_HINT}"));
     }
     let authority = url
         .split("//")
         .nth(1)
         .and_then(|rest| rest.split('/').next());
     if let Some((user, _)) = authority.and_then(|authority| authority.rsplit_once('@')) {
-        let why = "user information is not permitted in the URL";
-        invalid(user, why.to_owned());
+        let detail = "user information is not permitted in the URL";
+        invalid(user, detail.to_owned());
     }
     if let Some((_, fragment)) = url.split_once('#') {
         invalid(
@@ -73,8 +74,8 @@ fn address(url: &str, path: &str, errors: &mut Errors) {
         );
     }
     if !parsed.query.is_empty() {
-        let why = "query parameters are not permitted in the URL";
-        invalid(&parsed.query, why.to_owned());
+        let detail = "query parameters are not permitted in the URL";
+        invalid(&parsed.query, detail.to_owned());
     }
 }
 
@@ -85,33 +86,33 @@ fn service(service: &Value, path: &str, errors: &mut Errors) {
         }
     }
     let port = service["port"].as_i64().unwrap_or(0);
-    let faults = name::port_number(port);
-    if !faults.is_empty() {
-        let why = format!("port is not valid: {}", faults.join(", "));
-        errors.push(FieldError::invalid(format!("{path}.port"), port, why));
+    let problems = name::port_number(port);
+    if !problems.is_empty() {
+        let detail = format!("port is not valid: {}", problems.join(", "));
+        errors.push(FieldError::invalid(format!("{path}.port"), port, detail));
     }
     let given = text(service, "path");
     if given.is_empty() || given == "/" {
         return;
     }
-    let mut invalid = |why: String| {
-        errors.push(FieldError::invalid(format!("{path}.path"), given, why));
+    let mut invalid = |detail: String| {
+        errors.push(FieldError::invalid(format!("{path}.path"), given, detail));
     };
-    let steps = match given.strip_prefix('/') {
-        Some(steps) => steps,
+    let segments = match given.strip_prefix('/') {
+        Some(segments) => segments,
         None => {
             invalid("must start with a '/'".to_owned());
             given
         }
     };
-    let steps = steps.strip_suffix('/').unwrap_or(steps);
-    for (index, step) in steps.split('/').enumerate() {
-        if step.is_empty() {
+    let segments = segments.strip_suffix('/').unwrap_or(segments);
+    for (index, segment) in segments.split('/').enumerate() {
+        if segment.is_empty() {
             invalid(format!("segment[{index}] may not be empty"));
             continue;
         }
-        for fault in name::subdomain(step) {
-            invalid(format!("segment[{index}]: {fault}"));
+        for message in name::subdomain(segment) {
+            invalid(format!("segment[{index}]: {message}"));
         }
     }
 }
@@ -122,8 +123,8 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_webhook_is_reached_in_one_way() {
-        let faults = |config: Value| {
+    fn client_config_needs_a_valid_url_or_service() {
+        let problems = |config: Value| {
             let mut errors = Errors::new();
             client(&config, "c", &mut errors);
             errors
@@ -131,21 +132,24 @@ mod tests {
                 .map(|error| error.field)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(faults(json!({"url": "https://a.example/convert"})), [""; 0]);
-        let service = json!({"name": "a", "namespace": "b", "port": 443, "path": "/convert"});
-        assert_eq!(faults(json!({"service": service})), [""; 0]);
-        assert_eq!(faults(json!({})), ["c"]);
         assert_eq!(
-            faults(json!({"url": "http://u@a.example?x=1#y"})),
+            problems(json!({"url": "https://a.example/convert"})),
+            [""; 0]
+        );
+        let service = json!({"name": "a", "namespace": "b", "port": 443, "path": "/convert"});
+        assert_eq!(problems(json!({"service": service})), [""; 0]);
+        assert_eq!(problems(json!({})), ["c"]);
+        assert_eq!(
+            problems(json!({"url": "http://u@a.example?x=1#y"})),
             ["c.url"; 4]
         );
         assert_eq!(
-            faults(json!({"service": {"name": "a", "path": "//"}})),
+            problems(json!({"service": {"name": "a", "path": "//"}})),
             ["c.service.namespace", "c.service.port", "c.service.path"]
         );
     }
     #[test]
-    fn a_bundle_has_a_certificate() {
+    fn ca_bundle_needs_a_certificate() {
         let encode = |text: &str| base64::engine::general_purpose::STANDARD.encode(text);
         let block = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n";
         assert!(is_bundle(&encode(block)));

@@ -6,7 +6,7 @@ use super::{Errors, metadata, not_negative, pod, text};
 use crate::status::FieldError;
 
 /// What workloads have before anyone writes them, and nobody owns.
-pub(crate) fn unborn() -> Value {
+pub(crate) fn empty_object() -> Value {
     json!({
         "metadata": {},
         "spec": {"strategy": {}, "template": {"metadata": {}, "spec": {"containers": []}}},
@@ -76,14 +76,14 @@ pub fn template_of(spec: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::required(path, ""));
         return;
     }
-    let of_metadata = &template["metadata"];
+    let template_metadata = &template["metadata"];
     metadata::labels(
-        &of_metadata["labels"],
+        &template_metadata["labels"],
         &format!("{path}.metadata.labels"),
         errors,
     );
     metadata::annotations(
-        &of_metadata["annotations"],
+        &template_metadata["annotations"],
         &format!("{path}.metadata.annotations"),
         errors,
     );
@@ -121,7 +121,7 @@ fn selects_template(spec: &Value, selected: impl Fn(&Value) -> bool, errors: &mu
 }
 
 /// Whether labels have every one of those wanted, both as JSON.
-pub fn carries(wanted: &Value, labels: &Value) -> bool {
+pub fn has_labels(wanted: &Value, labels: &Value) -> bool {
     wanted
         .as_object()
         .into_iter()
@@ -131,7 +131,7 @@ pub fn carries(wanted: &Value, labels: &Value) -> bool {
 
 /// Whether a LabelSelector matches the labels, both as JSON.
 pub fn selects(selector: &Value, labels: &Value) -> bool {
-    carries(&selector["matchLabels"], labels)
+    has_labels(&selector["matchLabels"], labels)
         && super::items(&selector["matchExpressions"])
             .iter()
             .all(|expression| {
@@ -160,7 +160,7 @@ pub fn status(status: &Value, errors: &mut Errors) {
     ];
     not_negative(status, "status", &numbers, errors);
     let number = |field: &str| status[field].as_i64().unwrap_or(0);
-    for (field, most) in [
+    for (field, bound) in [
         ("updatedReplicas", "replicas"),
         ("currentReplicas", "replicas"),
         ("fullyLabeledReplicas", "replicas"),
@@ -168,8 +168,8 @@ pub fn status(status: &Value, errors: &mut Errors) {
         ("availableReplicas", "replicas"),
         ("availableReplicas", "readyReplicas"),
     ] {
-        if number(field) > number(most) {
-            let detail = format!("cannot be greater than status.{most}");
+        if number(field) > number(bound) {
+            let detail = format!("cannot be greater than status.{bound}");
             errors.push(FieldError::invalid(
                 format!("status.{field}"),
                 number(field),

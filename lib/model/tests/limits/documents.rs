@@ -112,7 +112,7 @@ fn duplicate_keys_below_a_long_key_are_bounded() {
 }
 
 #[test]
-fn the_shape_of_an_object_is_limited() {
+fn object_complexity_is_limited() {
     let check = |value: Value| capped(2, 1, || complexity::check(&value));
     check(list(MAX_LIST_OBJECTS, |_| json!({}))).expect("at the limit");
     assert_rejected(
@@ -127,7 +127,7 @@ fn the_shape_of_an_object_is_limited() {
 }
 
 #[test]
-fn only_an_object_that_was_stored_too_deep_may_stay_so() {
+fn stored_depth_limit_is_ratcheted() {
     let deep = |extra: usize| nested(MAX_STORED_DEPTH + extra, json!(1));
     complexity::check_stored_depth(&deep(0), None).expect("at the limit");
     assert_rejected(

@@ -169,7 +169,7 @@ fn updating_a_long_list_with_keys_takes_linear_time() {
 }
 
 #[test]
-fn a_schema_multiplies_neither_errors_nor_defaults_without_limit() {
+fn schema_errors_and_defaults_are_bounded() {
     let required = list(1_000, |it| json!(format!("field{it}")));
     let schema = json!({"type": "array", "items": {"type": "object", "required": required}});
     assert_eq!(
@@ -180,7 +180,7 @@ fn a_schema_multiplies_neither_errors_nor_defaults_without_limit() {
     let item = json!({"type": "object", "properties": {"a": {"type": "string", "default": "x".repeat(100_000)}}});
     let schema = Structural::read(&json!({"type": "array", "items": item}));
     let mut value = list(100_000, |_| json!({}));
-    capped(10, 16, || schema.fill(&mut value));
+    capped(10, 16, || schema.apply_defaults(&mut value));
     assert!(
         value.to_string().len() > MAX_BODY_BYTES,
         "too large to be stored"

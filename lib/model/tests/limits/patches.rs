@@ -164,7 +164,7 @@ fn many_field_managers_take_linear_time() {
             apply::track(CONFIG_MAP, None, &mut new, "last", "", now())
         });
         let expected = if operation == "Update" {
-            apply::UPDATE_MANAGERS_MAX
+            apply::MAX_UPDATE_MANAGERS
         } else {
             8_001
         };

@@ -140,7 +140,7 @@ fn validation_takes_linear_time_in_the_length_of_every_list() {
     let (mut visited, mut quadratic, mut count) = (BTreeSet::new(), Vec::new(), 0);
     for kind in [kinds::POD].into_iter().chain(kinds.all()) {
         let mut lists = Vec::new();
-        if let Some(root) = tree().index(&kind.definition()) {
+        if let Some(root) = tree().index(&kind.openapi_name()) {
             find_lists(root, &Vec::new(), &mut visited, &mut lists);
         }
         for path in lists {

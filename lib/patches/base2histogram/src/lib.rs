@@ -44,7 +44,7 @@ fn bucket(value: u64) -> usize {
 }
 
 /// The least value that falls into a bucket.
-fn least(bucket: usize) -> u64 {
+fn lower_bound(bucket: usize) -> u64 {
     let bucket = bucket as u64;
     match (bucket >> DETAIL_BITS).checked_sub(1) {
         None => bucket,
@@ -84,7 +84,7 @@ impl<T> Histogram<T> {
         for (bucket, count) in self.counts.iter().enumerate() {
             seen += count;
             if seen >= rank {
-                return least(bucket);
+                return lower_bound(bucket);
             }
         }
         0
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_lies_in_its_bucket_and_that_is_no_wider_than_a_quarter() {
+    fn buckets_contain_their_values_within_25_percent() {
         let edges = (0..64).flat_map(|bit| {
             let power = 1_u64 << bit;
             [power - 1, power, power + power / 3]
@@ -188,17 +188,20 @@ mod tests {
         for value in (0..5000).chain(edges).chain([u64::MAX]) {
             let bucket = bucket(value);
             assert!(bucket < BUCKETS, "{value}");
-            assert!(least(bucket) <= value, "{value}");
-            assert!(value - least(bucket) <= least(bucket) / 4, "{value}");
+            assert!(lower_bound(bucket) <= value, "{value}");
+            assert!(
+                value - lower_bound(bucket) <= lower_bound(bucket) / 4,
+                "{value}"
+            );
             if bucket + 1 < BUCKETS {
-                assert!(value < least(bucket + 1), "{value}");
+                assert!(value < lower_bound(bucket + 1), "{value}");
             }
         }
         assert_eq!(bucket(u64::MAX), BUCKETS - 1);
     }
 
     #[test]
-    fn percentiles_are_those_of_the_values() {
+    fn percentiles_match_recorded_values() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats().p99_9, 0);
         for value in 1..=1000 {
@@ -206,13 +209,16 @@ mod tests {
         }
         let stats = histogram.percentile_stats();
         assert_eq!((stats.samples, histogram.total()), (1000, 1000));
-        for (told, exact) in [(stats.p1, 10), (stats.p50, 500), (stats.p99, 990)] {
-            assert!(told <= exact && exact - told <= told / 4, "{told} {exact}");
+        for (reported, exact) in [(stats.p1, 10), (stats.p50, 500), (stats.p99, 990)] {
+            assert!(
+                reported <= exact && exact - reported <= reported / 4,
+                "{reported} {exact}"
+            );
         }
     }
 
     #[test]
-    fn a_chart_tells_every_series() {
+    fn chart_displays_every_series() {
         let mut histogram = Histogram::<()>::new();
         histogram.record_n(7, 3);
         let text = AsciiChart::new().add("appended", histogram).to_string();

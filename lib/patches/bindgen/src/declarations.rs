@@ -4,130 +4,133 @@ use std::fmt::Write as _;
 
 use crate::tokens::{Token, tokens};
 
-type Outcome<T> = Result<T, String>;
+type ParseResult<T> = Result<T, String>;
 
 /// The declarations of a header.
-pub fn translate(header: &str) -> Outcome<String> {
-    let mut reader = Reader {
+pub fn translate(header: &str) -> ParseResult<String> {
+    let mut parser = Parser {
         tokens: tokens(header),
         next: 0,
     };
     let (mut types, mut functions) = (String::new(), String::new());
-    while reader.next < reader.tokens.len() {
-        if reader.takes("typedef") {
-            types += &reader.opaque()?;
-        } else if reader.takes("enum") {
-            types += &reader.constants()?;
+    while parser.next < parser.tokens.len() {
+        if parser.consume_if("typedef") {
+            types += &parser.opaque()?;
+        } else if parser.consume_if("enum") {
+            types += &parser.constants()?;
         } else {
-            functions += &reader.function()?;
+            functions += &parser.function()?;
         }
     }
     Ok(format!("{types}extern \"C\" {{\n{functions}}}\n"))
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     tokens: Vec<Token<'a>>,
     next: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> Parser<'a> {
     /// `typedef struct name name;`
-    fn opaque(&mut self) -> Outcome<String> {
-        self.take("struct")?;
-        let name = self.word()?;
-        self.take(name)?;
-        self.take(";")?;
+    fn opaque(&mut self) -> ParseResult<String> {
+        self.expect_token("struct")?;
+        let name = self.identifier()?;
+        self.expect_token(name)?;
+        self.expect_token(";")?;
         Ok(format!(
             "#[repr(C)]\n#[derive(Copy, Clone)]\npub struct {name} {{\n    _unused: [u8; 0],\n}}\n"
         ))
     }
 
     /// `enum { first = 0, second };`
-    fn constants(&mut self) -> Outcome<String> {
-        let mut written = String::new();
+    fn constants(&mut self) -> ParseResult<String> {
+        let mut output = String::new();
         let mut value: u32 = 0;
-        self.take("{")?;
-        while !self.takes("}") {
-            let name = self.word()?;
-            if self.takes("=") {
-                let number = self.word()?;
+        self.expect_token("{")?;
+        while !self.consume_if("}") {
+            let name = self.identifier()?;
+            if self.consume_if("=") {
+                let number = self.identifier()?;
                 value = number.parse().map_err(|_| self.unexpected())?;
             }
-            let _ = writeln!(written, "pub const {name}: libc::c_uint = {value};");
+            let _ = writeln!(output, "pub const {name}: libc::c_uint = {value};");
             value += 1;
-            if !self.takes(",") {
-                self.take("}")?;
+            if !self.consume_if(",") {
+                self.expect_token("}")?;
                 break;
             }
         }
-        self.take(";")?;
-        Ok(written)
+        self.expect_token(";")?;
+        Ok(output)
     }
 
     /// `extern MACRO type name(parameters);`, where the macro says how Windows finds it. Some lack both.
-    fn function(&mut self) -> Outcome<String> {
-        self.takes("extern");
+    fn function(&mut self) -> ParseResult<String> {
+        self.consume_if("extern");
         if self
             .peek()
             .starts_with(|first: char| first.is_ascii_uppercase())
         {
             self.next += 1;
         }
-        let returned = self.kind()?.name;
-        let name = self.word()?;
+        let returned = self.parse_type()?.name;
+        let name = self.identifier()?;
         let parameters = self.parameters()?;
-        self.take(";")?;
+        self.expect_token(";")?;
         Ok(format!(
             "    pub fn {name}({parameters}){};\n",
-            result(&returned)
+            return_type(&returned)
         ))
     }
 
     /// `(type, type name, type (*name)(parameters))`
-    fn parameters(&mut self) -> Outcome<String> {
-        self.take("(")?;
-        let mut written = Vec::new();
+    fn parameters(&mut self) -> ParseResult<String> {
+        self.expect_token("(")?;
+        let mut output = Vec::new();
         loop {
-            let Kind {
+            let RustType {
                 name: mut kind,
                 constant,
-            } = self.kind()?;
-            if self.takes("(") {
-                self.take("*")?;
-                self.word()?;
-                self.take(")")?;
+            } = self.parse_type()?;
+            if self.consume_if("(") {
+                self.expect_token("*")?;
+                self.identifier()?;
+                self.expect_token(")")?;
                 let inner = self.parameters()?;
-                kind = format!("Option<unsafe extern \"C\" fn({inner}){}>", result(&kind));
+                kind = format!(
+                    "Option<unsafe extern \"C\" fn({inner}){}>",
+                    return_type(&kind)
+                );
             } else if !matches!(self.peek(), "," | ")" | "[") {
-                self.word()?;
+                self.identifier()?;
             }
-            if self.takes("[") {
-                self.take("]")?;
+            if self.consume_if("[") {
+                self.expect_token("]")?;
                 kind = format!("{} {kind}", pointer(constant));
             }
             if kind == VOID {
                 // No parameters, which only stands alone.
-                self.take(")")?;
-                return if written.is_empty() {
+                self.expect_token(")")?;
+                return if output.is_empty() {
                     Ok(String::new())
                 } else {
                     Err(self.unexpected())
                 };
             }
-            written.push(format!("arg{}: {kind}", written.len() + 1));
-            if !self.takes(",") {
-                self.take(")")?;
-                return Ok(written.join(", "));
+            output.push(format!("arg{}: {kind}", output.len() + 1));
+            if !self.consume_if(",") {
+                self.expect_token(")")?;
+                return Ok(output.join(", "));
             }
         }
     }
 
     /// `const char* const*`: what is constant stands before the star that points to it.
-    fn kind(&mut self) -> Outcome<Kind> {
-        let mut constant = self.takes("const");
-        let unsigned = self.takes("unsigned");
-        let base = self.word()?;
-        let mut written = match (unsigned, base) {
+    fn parse_type(&mut self) -> ParseResult<RustType> {
+        let mut constant = self.consume_if("const");
+        let unsigned = self.consume_if("unsigned");
+        let base = self.identifier()?;
+        let mut output = match (unsigned, base) {
             (true, "char") => "libc::c_uchar",
             (true, "int") => "libc::c_uint",
             (true, _) => return Err(self.unexpected()),
@@ -146,13 +149,13 @@ impl<'a> Reader<'a> {
             (false, _) => return Err(self.unexpected()),
         }
         .to_owned();
-        constant |= self.takes("const");
-        while self.takes("*") {
-            written = format!("{} {written}", pointer(constant));
-            constant = self.takes("const");
+        constant |= self.consume_if("const");
+        while self.consume_if("*") {
+            output = format!("{} {output}", pointer(constant));
+            constant = self.consume_if("const");
         }
-        Ok(Kind {
-            name: written,
+        Ok(RustType {
+            name: output,
             constant,
         })
     }
@@ -161,14 +164,14 @@ impl<'a> Reader<'a> {
         self.tokens.get(self.next).map_or("", |token| token.text)
     }
 
-    fn takes(&mut self, expected: &str) -> bool {
-        let is_there = self.peek() == expected;
-        self.next += usize::from(is_there);
-        is_there
+    fn consume_if(&mut self, expected: &str) -> bool {
+        let matches = self.peek() == expected;
+        self.next += usize::from(matches);
+        matches
     }
 
-    fn take(&mut self, expected: &str) -> Outcome<()> {
-        if self.takes(expected) {
+    fn expect_token(&mut self, expected: &str) -> ParseResult<()> {
+        if self.consume_if(expected) {
             return Ok(());
         }
         self.next += 1;
@@ -178,7 +181,7 @@ impl<'a> Reader<'a> {
         ))
     }
 
-    fn word(&mut self) -> Outcome<&'a str> {
+    fn identifier(&mut self) -> ParseResult<&'a str> {
         let word = self.peek();
         self.next += 1;
         if word.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '_') {
@@ -198,7 +201,7 @@ impl<'a> Reader<'a> {
 }
 
 /// A type as Rust writes it, and whether its value is constant, which Rust only says of what is pointed to.
-struct Kind {
+struct RustType {
     name: String,
     constant: bool,
 }
@@ -209,7 +212,7 @@ fn pointer(constant: bool) -> &'static str {
     if constant { "*const" } else { "*mut" }
 }
 
-fn result(kind: &str) -> String {
+fn return_type(kind: &str) -> String {
     if kind == VOID {
         String::new()
     } else {
@@ -222,7 +225,7 @@ mod tests {
     use super::translate;
 
     #[test]
-    fn each_kind_of_declaration_is_written_as_the_original_does() {
+    fn output_matches_bindgen_for_each_declaration_kind() {
         let header = "/* no\n code */\n#ifdef __cplusplus\nextern \"C\" {\n#endif\n\
             typedef struct rocksdb_t rocksdb_t;\n\
             enum { rocksdb_a = 3, rocksdb_b, };  // after 3\n\
@@ -231,8 +234,8 @@ mod tests {
                 const rocksdb_t* db, unsigned char, const char* const names[], size_t sizes[],\n\
                 int (*compare)(void*, const char* a), double);\n\
             #ifdef __cplusplus\n}\n#endif\n";
-        let written = translate(header).unwrap();
-        let (types, functions) = written.split_once("extern \"C\" {\n").unwrap();
+        let output = translate(header).unwrap();
+        let (types, functions) = output.split_once("extern \"C\" {\n").unwrap();
         assert_eq!(
             types,
             "#[repr(C)]\n#[derive(Copy, Clone)]\npub struct rocksdb_t {\n    _unused: [u8; 0],\n}\n\
@@ -248,8 +251,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_with_its_line() {
-        for (header, said) in [
+    fn unsupported_syntax_is_rejected_with_line_number() {
+        for (header, expected) in [
             ("\nstruct rocksdb_t { int a; };", "line 2: \"struct\""),
             ("extern long rocksdb_x(void);", "line 1: \"long\""),
             ("extern unsigned long rocksdb_x(void);", "line 1: \"long\""),
@@ -259,7 +262,7 @@ mod tests {
             ("extern int rocksdb_x(int", "in the middle"),
         ] {
             let error = translate(header).unwrap_err();
-            assert!(error.contains(said), "{header}: {error}");
+            assert!(error.contains(expected), "{header}: {error}");
         }
     }
 }

@@ -47,11 +47,13 @@ impl Builder {
     }
 
     pub fn generate(self) -> Result<Bindings, BindgenError> {
-        let wrong = |what: String| BindgenError(format!("{}: {what}", self.header));
+        let to_error = |cause: String| BindgenError(format!("{}: {cause}", self.header));
         println!("cargo:rerun-if-changed={}", self.header);
         let text =
-            std::fs::read_to_string(&self.header).map_err(|error| wrong(error.to_string()))?;
-        declarations::translate(&text).map(Bindings).map_err(wrong)
+            std::fs::read_to_string(&self.header).map_err(|error| to_error(error.to_string()))?;
+        declarations::translate(&text)
+            .map(Bindings)
+            .map_err(to_error)
     }
 }
 

@@ -27,7 +27,8 @@ pub fn tokens(text: &str) -> Vec<Token<'_>> {
             }
             end
         } else if is_word(first) {
-            rest.find(|letter| !is_word(letter)).unwrap_or(rest.len())
+            rest.find(|character| !is_word(character))
+                .unwrap_or(rest.len())
         } else {
             first.len_utf8()
         };
@@ -45,6 +46,6 @@ pub fn tokens(text: &str) -> Vec<Token<'_>> {
     found
 }
 
-fn is_word(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || letter == '_'
+fn is_word(character: char) -> bool {
+    character.is_ascii_alphanumeric() || character == '_'
 }

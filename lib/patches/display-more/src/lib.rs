@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 
 /// Of a list, so many elements are shown where nothing else is said: the first ones, and the last.
-const SHOWN: usize = 5;
+const DEFAULT_LIMIT: usize = 5;
 
 /// The value, or `None`.
 pub struct DisplayOption<'a, T>(&'a Option<T>);
@@ -59,7 +59,7 @@ impl<'a, T: Display, E: Display> DisplayResultExt<'a, T, E> for Result<T, E> {
 /// `[first,second,..,last]`: at most so many elements.
 pub struct DisplayList<'a, C: ?Sized> {
     list: &'a C,
-    most: usize,
+    limit: usize,
 }
 
 impl<'a, T, C> Display for DisplayList<'a, C>
@@ -73,10 +73,10 @@ where
         f.write_str("[")?;
         for (index, element) in self.list.into_iter().enumerate() {
             let last = index + 1 == count;
-            if count <= self.most || index + 1 < self.most || last && self.most > 0 {
+            if count <= self.limit || index + 1 < self.limit || last && self.limit > 0 {
                 let separator = if index == 0 { "" } else { "," };
                 write!(f, "{separator}{element}")?;
-            } else if index + 1 == self.most.max(1) {
+            } else if index + 1 == self.limit.max(1) {
                 f.write_str(if index == 0 { ".." } else { ",.." })?;
             }
         }
@@ -86,29 +86,29 @@ where
 
 pub trait DisplaySliceExt<'a, T: Display> {
     fn display(&'a self) -> DisplayList<'a, [T]> {
-        self.display_n(SHOWN)
+        self.display_n(DEFAULT_LIMIT)
     }
 
-    fn display_n(&'a self, most: usize) -> DisplayList<'a, [T]>;
+    fn display_n(&'a self, limit: usize) -> DisplayList<'a, [T]>;
 }
 
 impl<'a, T: Display> DisplaySliceExt<'a, T> for [T] {
-    fn display_n(&'a self, most: usize) -> DisplayList<'a, [T]> {
-        DisplayList { list: self, most }
+    fn display_n(&'a self, limit: usize) -> DisplayList<'a, [T]> {
+        DisplayList { list: self, limit }
     }
 }
 
 pub trait DisplayBTreeSetExt<'a, T: Display> {
     fn display(&'a self) -> DisplayList<'a, BTreeSet<T>> {
-        self.display_n(SHOWN)
+        self.display_n(DEFAULT_LIMIT)
     }
 
-    fn display_n(&'a self, most: usize) -> DisplayList<'a, BTreeSet<T>>;
+    fn display_n(&'a self, limit: usize) -> DisplayList<'a, BTreeSet<T>>;
 }
 
 impl<'a, T: Display> DisplayBTreeSetExt<'a, T> for BTreeSet<T> {
-    fn display_n(&'a self, most: usize) -> DisplayList<'a, BTreeSet<T>> {
-        DisplayList { list: self, most }
+    fn display_n(&'a self, limit: usize) -> DisplayList<'a, BTreeSet<T>> {
+        DisplayList { list: self, limit }
     }
 }
 
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_and_their_absence() {
+    fn displays_options_and_results() {
         assert_eq!(DisplayOptionExt::display(&Some(1)).to_string(), "1");
         assert_eq!(DisplayOptionExt::display(&None::<u8>).to_string(), "None");
         let outcome: [Result<u8, &str>; 2] = [Ok(1), Err("no")];
@@ -126,9 +126,9 @@ mod tests {
     }
 
     #[test]
-    fn long_lists_are_cut_before_their_last() {
+    fn long_lists_are_elided_before_last_element() {
         let numbers = [1, 2, 3, 4, 5, 6, 7];
-        for (count, most, text) in [
+        for (count, limit, text) in [
             (0, 5, "[]"),
             (5, 5, "[1,2,3,4,5]"),
             (6, 5, "[1,2,3,4,..,6]"),
@@ -137,7 +137,7 @@ mod tests {
             (7, 1, "[..,7]"),
             (7, 0, "[..]"),
         ] {
-            assert_eq!(numbers[..count].display_n(most).to_string(), text);
+            assert_eq!(numbers[..count].display_n(limit).to_string(), text);
         }
         let set: BTreeSet<u8> = numbers.into();
         assert_eq!(set.display().to_string(), "[1,2,3,4,..,7]");

@@ -7,7 +7,7 @@ use trireme_model::quantity::Quantity;
 
 /// Facts that are not in the pod's object yet.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Facts {
+pub(crate) struct DownwardValues {
     pub node_name: String,
     pub host_ip: String,
     pub second_host_ip: Option<String>,
@@ -56,7 +56,7 @@ fn list(ip: &str, second: &Option<String>) -> String {
 /// The field's value; an error names a field that there is not.
 pub(crate) fn field(
     pod: &Pod,
-    facts: &Facts,
+    facts: &DownwardValues,
     selector: &ObjectFieldSelector,
 ) -> Result<String, String> {
     let path = selector.field_path.as_str();
@@ -100,7 +100,7 @@ pub(crate) fn field(
 pub(crate) fn resource(
     containers: &[Container],
     own: Option<&str>,
-    facts: &Facts,
+    facts: &DownwardValues,
     selector: &ResourceFieldSelector,
 ) -> Result<String, String> {
     let name = selector
@@ -159,7 +159,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn fields_and_resources_are_text() {
+    fn renders_fields_and_resources() {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": "web", "namespace": "n", "uid": "u",
                          "labels": {"b": "2", "a": "say \"hi\""}},
@@ -167,13 +167,13 @@ mod tests {
                 {"name": "app", "resources": {"limits": {"cpu": "1500m", "memory": "64Mi"}}}]}
         }))
         .unwrap();
-        let facts = Facts {
+        let facts = DownwardValues {
             node_name: "n1".into(),
             host_ip: "192.168.1.2".into(),
             pod_ip: "10.42.0.5".into(),
             second_pod_ip: Some("fd42::5".into()),
             node_memory_bytes: 1 << 30,
-            ..Facts::default()
+            ..DownwardValues::default()
         };
         let of = |path: &str| {
             let selector = serde_json::from_value(json!({"fieldPath": path})).unwrap();

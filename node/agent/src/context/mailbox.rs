@@ -9,11 +9,11 @@ use trireme_network::Addresses;
 use trireme_node_lifecycle::Report;
 
 /// What a worker is told.
-pub(crate) enum Mail {
+pub(crate) enum PodMessage {
     /// The pod as the API has it now.
     Pod(Arc<Pod>),
     /// The API has it no more.
-    Gone,
+    Deleted,
     /// A ConfigMap or Secret that it refers to changed.
     ReferenceChanged,
     /// Its namespace's label for the mesh changed, or how far the node's proxy serves it.
@@ -21,26 +21,26 @@ pub(crate) enum Mail {
     /// Something that was begun came to this.
     Report(Box<Report>),
     /// About the mirror of a static pod.
-    Mirror(Seen),
+    Mirror(MirrorEvent),
     /// Its namespaces are ready.
     Sandboxed(Box<Sandboxed>),
     /// The contents of its volumes are up to date, or not.
     Refreshed(Result<(), Vec<String>>),
 }
 
-impl Mail {
+impl PodMessage {
     /// Boxed, as every worker has room for many.
-    pub fn report(report: Report) -> Mail {
-        Mail::Report(Box::new(report))
+    pub fn report(report: Report) -> PodMessage {
+        PodMessage::Report(Box::new(report))
     }
 }
 
 /// What was heard of a mirror.
 #[derive(Clone)]
-pub(crate) enum Seen {
-    There(Arc<Value>),
+pub(crate) enum MirrorEvent {
+    Present(Arc<Value>),
     /// The one with this uid is gone.
-    Gone(String),
+    Deleted(String),
 }
 
 /// A pod's namespaces as they exist.

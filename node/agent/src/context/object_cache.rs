@@ -11,9 +11,9 @@ use trireme_client::{Change, Client, Informer, InformerOptions};
 use trireme_model::kinds;
 
 /// Changes waiting to be handed to pods; beyond it the watches wait.
-const CHANGES_MAX: usize = 256;
+const CHANGE_CHANNEL_CAPACITY: usize = 256;
 /// How long the first list of an object may take before the API is asked for it apart.
-const FIRST_LIST: Duration = Duration::from_secs(1);
+const INITIAL_LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What kind of object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,11 +48,11 @@ pub(crate) struct Reference {
 }
 
 /// None: not known yet. Some(None): it does not exist.
-type Known = Option<Option<Arc<Value>>>;
+type CachedObject = Option<Option<Arc<Value>>>;
 
 struct Entry {
     users: BTreeSet<String>,
-    state: watch::Receiver<Known>,
+    state: watch::Receiver<CachedObject>,
     task: JoinHandle<()>,
 }
 
@@ -63,17 +63,17 @@ impl Drop for Entry {
 }
 
 /// The objects that are referred to.
-pub(crate) struct References {
+pub(crate) struct ObjectCache {
     client: Client,
     entries: Mutex<BTreeMap<Reference, Entry>>,
     changes: mpsc::Sender<Reference>,
 }
 
-impl References {
+impl ObjectCache {
     /// Changes of objects come out of the channel.
     pub fn new(client: Client) -> (Self, mpsc::Receiver<Reference>) {
-        let (changes, receiver) = mpsc::channel(CHANGES_MAX);
-        let references = References {
+        let (changes, receiver) = mpsc::channel(CHANGE_CHANNEL_CAPACITY);
+        let references = ObjectCache {
             client,
             entries: Mutex::new(BTreeMap::new()),
             changes,
@@ -89,7 +89,7 @@ impl References {
     }
 
     /// Says what a pod refers to from now on; an empty set when it is gone.
-    pub fn hold(&self, uid: &str, wanted: &BTreeSet<Reference>) {
+    pub fn set_references(&self, uid: &str, wanted: &BTreeSet<Reference>) {
         let mut entries = self.entries();
         entries.retain(|reference, entry| {
             if !wanted.contains(reference) {
@@ -100,20 +100,20 @@ impl References {
         for reference in wanted {
             let entry = entries
                 .entry(reference.clone())
-                .or_insert_with(|| self.follow(reference));
+                .or_insert_with(|| self.start_watch(reference));
             entry.users.insert(uid.to_owned());
         }
     }
 
     /// Pods that refer to an object.
-    pub fn users(&self, reference: &Reference) -> Vec<String> {
+    pub fn referencing_pods(&self, reference: &Reference) -> Vec<String> {
         self.entries()
             .get(reference)
             .map(|entry| entry.users.iter().cloned().collect())
             .unwrap_or_default()
     }
 
-    fn follow(&self, reference: &Reference) -> Entry {
+    fn start_watch(&self, reference: &Reference) -> Entry {
         let (sender, state) = watch::channel(None);
         let options = InformerOptions {
             namespace: Some(reference.namespace.clone()),
@@ -125,7 +125,7 @@ impl References {
         let task = tokio::spawn(async move {
             let (_informer, mut receiver) = Informer::start(client, reference.kind.kind(), options);
             while let Some(change) = receiver.recv().await {
-                let new: Known = match change {
+                let new: CachedObject = match change {
                     Change::Upsert(object) => Some(Some(Arc::new(object))),
                     Change::Delete(_) => Some(None),
                     // The list is complete: what was not in it does not exist.
@@ -151,13 +151,14 @@ impl References {
             .entries()
             .get(reference)
             .map(|entry| entry.state.clone());
-        let mut known: Known = None;
+        let mut cached: CachedObject = None;
         if let Some(mut state) = state {
-            let listed = tokio::time::timeout(FIRST_LIST, state.wait_for(Option::is_some)).await;
-            known = listed.ok().and_then(|it| it.ok()?.clone());
+            let listed =
+                tokio::time::timeout(INITIAL_LIST_TIMEOUT, state.wait_for(Option::is_some)).await;
+            cached = listed.ok().and_then(|it| it.ok()?.clone());
         }
         // A watch that says "not there" may be a moment behind; the API's word is asked for.
-        if let Some(Some(object)) = known {
+        if let Some(Some(object)) = cached {
             return Ok(Some(object));
         }
         let got = self
@@ -287,7 +288,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn everything_a_pod_names_is_found() {
+    fn finds_all_pod_references() {
         let pod = serde_json::from_value(json!({
             "metadata": {"namespace": "n"},
             "spec": {

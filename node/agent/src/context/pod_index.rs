@@ -1,6 +1,6 @@
 //! The index of this node's pods: each pod's latest state and the mailbox of its worker.
 
-use super::mailbox::Mail;
+use super::mailbox::PodMessage;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -10,16 +10,16 @@ use trireme_node_lifecycle::PodRuntime;
 /// What everybody may know of a pod's worker.
 #[derive(Clone)]
 pub(crate) struct PodHandle {
-    pub mail: mpsc::Sender<Mail>,
-    pub seen: watch::Receiver<PodSeen>,
+    pub mailbox: mpsc::Sender<PodMessage>,
+    pub snapshot: watch::Receiver<PodSnapshot>,
 }
 
 /// A pod with its state, as its worker last saw both.
 #[derive(Clone)]
-pub(crate) struct PodSeen {
+pub(crate) struct PodSnapshot {
     pub pod: Arc<Pod>,
     /// With what the node has granted in the place of what it asks for.
-    pub given: Arc<Pod>,
+    pub allocated: Arc<Pod>,
     pub runtime: Arc<PodRuntime>,
     pub status: Arc<PodStatus>,
 }
@@ -47,29 +47,31 @@ impl PodIndex {
     }
 
     /// Those that the node has taken and that have not ended.
-    pub fn admitted(&self) -> Vec<PodSeen> {
+    pub fn admitted(&self) -> Vec<PodSnapshot> {
         let all = self.all().into_iter();
-        all.map(|handle| handle.seen.borrow().clone())
-            .filter(|seen| !is_terminal(Some(&seen.status)) && seen.runtime.outcome.is_none())
+        all.map(|handle| handle.snapshot.borrow().clone())
+            .filter(|snapshot| {
+                !is_terminal(Some(&snapshot.status)) && snapshot.runtime.outcome.is_none()
+            })
             .collect()
     }
 
     /// The pod of that name; of several the one that is not ending.
-    pub fn find(&self, namespace: &str, name: &str) -> Option<PodSeen> {
-        let mut found: Option<PodSeen> = None;
+    pub fn find(&self, namespace: &str, name: &str) -> Option<PodSnapshot> {
+        let mut found: Option<PodSnapshot> = None;
         for handle in self.all() {
-            let seen = handle.seen.borrow().clone();
-            let metadata = &seen.pod.metadata;
+            let snapshot = handle.snapshot.borrow().clone();
+            let metadata = &snapshot.pod.metadata;
             if metadata.namespace.as_deref() != Some(namespace)
                 || metadata.name.as_deref() != Some(name)
             {
                 continue;
             }
-            let ending = |seen: &PodSeen| {
-                seen.pod.metadata.deletion_timestamp.is_some() || seen.runtime.gone
+            let is_terminating = |snapshot: &PodSnapshot| {
+                snapshot.pod.metadata.deletion_timestamp.is_some() || snapshot.runtime.gone
             };
-            if found.as_ref().is_none_or(ending) {
-                found = Some(seen);
+            if found.as_ref().is_none_or(is_terminating) {
+                found = Some(snapshot);
             }
         }
         found

@@ -9,11 +9,11 @@ use trireme_client::Client;
 use trireme_model::kinds;
 
 /// A token's life when nothing is said.
-const DEFAULT_LIFE_S: i64 = 3600;
+const DEFAULT_TTL_SECONDS: i64 = 3600;
 /// Renewed when this part of its life has passed, in percent: Kubernetes' number.
 const RENEW_PERCENT: i64 = 80;
 /// Nor ever older than this, however long it lives.
-const RENEW_MAX_S: i64 = 24 * 3600;
+const MAX_TOKEN_AGE_SECONDS: i64 = 24 * 3600;
 
 /// Pod uid, volume, path.
 type Key = (String, String, String);
@@ -27,20 +27,20 @@ struct Token {
 /// The tokens of all pods of this node.
 pub(crate) struct Tokens {
     client: Client,
-    held: Mutex<BTreeMap<Key, Token>>,
+    cache: Mutex<BTreeMap<Key, Token>>,
 }
 
 impl Tokens {
     pub fn new(client: Client) -> Self {
         Tokens {
             client,
-            held: Mutex::new(BTreeMap::new()),
+            cache: Mutex::new(BTreeMap::new()),
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<Key, Token>> {
+    fn cache(&self) -> MutexGuard<'_, BTreeMap<Key, Token>> {
         // A panic while holding it leaves the map as it was.
-        self.held
+        self.cache
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
@@ -52,12 +52,12 @@ impl Tokens {
         volume: &str,
         projection: &ServiceAccountTokenProjection,
     ) -> Result<String, String> {
-        let token = self.get_with_end(pod, volume, projection).await;
+        let token = self.get_with_expiry(pod, volume, projection).await;
         token.map(|(text, _)| text)
     }
 
     /// The same, with the time when it is worth nothing any more.
-    pub async fn get_with_end(
+    pub async fn get_with_expiry(
         &self,
         pod: &Pod,
         volume: &str,
@@ -70,7 +70,7 @@ impl Tokens {
             projection.path.clone(),
         );
         let now = trireme_client::now();
-        if let Some(token) = self.held().get(&key)
+        if let Some(token) = self.cache().get(&key)
             && token.renew_at > now
         {
             return Ok((token.text.clone(), token.expires_at));
@@ -78,10 +78,10 @@ impl Tokens {
         match self.request(pod, projection, now).await {
             Ok(token) => {
                 let got = (token.text.clone(), token.expires_at);
-                self.held().insert(key, token);
+                self.cache().insert(key, token);
                 Ok(got)
             }
-            Err(error) => match self.held().get(&key) {
+            Err(error) => match self.cache().get(&key) {
                 Some(token) if token.expires_at > now => Ok((token.text.clone(), token.expires_at)),
                 _ => Err(error),
             },
@@ -101,7 +101,7 @@ impl Tokens {
             .filter(|name| !name.is_empty())
             .unwrap_or_else(|| "default".to_owned());
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-        let life = projection.expiration_seconds.unwrap_or(DEFAULT_LIFE_S);
+        let ttl = projection.expiration_seconds.unwrap_or(DEFAULT_TTL_SECONDS);
         let audiences: Vec<&String> = projection
             .audience
             .iter()
@@ -113,14 +113,14 @@ impl Tokens {
             "metadata": {"name": account, "namespace": namespace},
             "spec": {
                 "audiences": audiences,
-                "expirationSeconds": life,
+                "expirationSeconds": ttl,
                 "boundObjectRef": {
                     "kind": "Pod", "apiVersion": "v1",
                     "name": pod.metadata.name, "uid": pod.metadata.uid,
                 },
             },
         });
-        let answer = self
+        let response = self
             .client
             .create_subresource(
                 kinds::SERVICE_ACCOUNT,
@@ -131,18 +131,18 @@ impl Tokens {
             )
             .await
             .map_err(|error| format!("failed to fetch token: {error}"))?;
-        let text = answer
+        let text = response
             .pointer("/status/token")
             .and_then(|token| token.as_str())
             .filter(|token| !token.is_empty())
             .ok_or_else(|| "failed to fetch token: the API answered none".to_owned())?
             .to_owned();
-        let expires_at = answer
+        let expires_at = response
             .pointer("/status/expirationTimestamp")
             .and_then(|at| at.as_str()?.parse().ok())
-            .unwrap_or_else(|| later(now, life));
-        let life = expires_at.duration_since(now).as_secs().max(0);
-        let renew = (life * RENEW_PERCENT / 100).min(RENEW_MAX_S);
+            .unwrap_or_else(|| later(now, ttl));
+        let ttl = expires_at.duration_since(now).as_secs().max(0);
+        let renew = (ttl * RENEW_PERCENT / 100).min(MAX_TOKEN_AGE_SECONDS);
         Ok(Token {
             text,
             renew_at: later(now, renew),
@@ -152,7 +152,7 @@ impl Tokens {
 
     /// When the first of a pod's tokens is due.
     pub fn next_renewal(&self, uid: &str) -> Option<Timestamp> {
-        self.held()
+        self.cache()
             .iter()
             .filter(|((owner, _, _), _)| owner == uid)
             .map(|(_, token)| token.renew_at)
@@ -160,8 +160,8 @@ impl Tokens {
     }
 
     /// Forgets a pod's tokens.
-    pub fn forget(&self, uid: &str) {
-        self.held().retain(|(owner, _, _), _| owner != uid);
+    pub fn remove_pod(&self, uid: &str) {
+        self.cache().retain(|(owner, _, _), _| owner != uid);
     }
 }
 

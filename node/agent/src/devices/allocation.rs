@@ -10,7 +10,7 @@ use trireme_proto::deviceplugin::ContainerAllocateResponse;
 /// As plugins answer; kept with the pod, for every start of the container.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Given {
+pub(crate) struct ContainerEdits {
     pub environment: BTreeMap<String, String>,
     pub mounts: Vec<Mount>,
     pub nodes: Vec<Device>,
@@ -23,9 +23,9 @@ pub(crate) struct Given {
     pub annotations: BTreeMap<String, String>,
 }
 
-impl Given {
+impl ContainerEdits {
     /// Reads a plugin's answer on the node that keeps its state in `data`.
-    pub fn read(response: ContainerAllocateResponse, data: &Path) -> Given {
+    pub fn from_response(response: ContainerAllocateResponse, data: &Path) -> ContainerEdits {
         // Older plugins name them in annotations.
         let lists = response
             .annotations
@@ -55,18 +55,18 @@ impl Given {
             container_path: PathBuf::from(device.container_path),
             permissions: device.permissions,
         });
-        Given {
+        ContainerEdits {
             named,
             environment: response.envs.into_iter().collect(),
             mounts: mounts.collect(),
             nodes: nodes.collect(),
             annotations: response.annotations.into_iter().collect(),
-            ..Given::default()
+            ..ContainerEdits::default()
         }
     }
 
     /// Adds what another plugin gives the same container. Where both say something of one name or place, the first counts.
-    pub fn add(&mut self, other: &Given) {
+    pub fn merge(&mut self, other: &ContainerEdits) {
         for (own, others) in [
             (&mut self.environment, &other.environment),
             (&mut self.annotations, &other.annotations),
@@ -86,13 +86,13 @@ impl Given {
         self.named.extend_from_slice(&other.named);
         for mount in &other.mounts {
             let mut own = self.mounts.iter();
-            if !own.any(|known| known.destination == mount.destination) {
+            if !own.any(|existing| existing.destination == mount.destination) {
                 self.mounts.push(mount.clone());
             }
         }
         for node in &other.nodes {
             let mut own = self.nodes.iter();
-            if !own.any(|known| known.container_path == node.container_path) {
+            if !own.any(|existing| existing.container_path == node.container_path) {
                 self.nodes.push(node.clone());
             }
         }

@@ -1,6 +1,6 @@
 //! The Container Device Interface: files of the machine say what a container gets for a name like `example.com/card=first`.
 
-use super::Given;
+use super::ContainerEdits;
 use crate::host::kubelet_dir;
 use serde::Deserialize;
 use serde_json::Value;
@@ -54,11 +54,11 @@ fn read(file: &Path) -> Result<Value, String> {
 
 /// Adds what the devices that were given by name stand for, on the node that keeps its state in `data`.
 pub(crate) fn resolve(
-    given: &mut Given,
+    resolved: &mut ContainerEdits,
     directories: &[impl AsRef<Path>],
     data: &Path,
 ) -> Result<(), String> {
-    let names: BTreeSet<String> = given.named.drain(..).collect();
+    let names: BTreeSet<String> = resolved.named.drain(..).collect();
     if names.is_empty() {
         return Ok(());
     }
@@ -91,8 +91,8 @@ pub(crate) fn resolve(
             Some((path, content, device))
         });
         let (path, content, device) = found.next().ok_or_else(|| {
-            let places = DIRECTORIES.join(" or ");
-            format!("unresolvable CDI device {name}: no file in {places} has it{unread}")
+            let spec_dirs = DIRECTORIES.join(" or ");
+            format!("unresolvable CDI device {name}: no file in {spec_dirs} has it{unread}")
         })?;
         let failed = |cause| format!("CDI device {name} of {}: {cause}", path.display());
         if let Some((other, ..)) = found.next().filter(|it| it.0.parent() == path.parent()) {
@@ -105,43 +105,47 @@ pub(crate) fn resolve(
             .into_iter()
             .chain([device])
         {
-            edit(given, &owner["containerEdits"], data).map_err(failed)?;
+            apply_edits(resolved, &owner["containerEdits"], data).map_err(failed)?;
         }
     }
     Ok(())
 }
 
 /// Of two that are about one name or place, the later counts.
-fn edit(given: &mut Given, edits: &Value, data: &Path) -> Result<(), String> {
+fn apply_edits(resolved: &mut ContainerEdits, edits: &Value, data: &Path) -> Result<(), String> {
     let edits = Option::<Edits>::deserialize(edits).map_err(|error| error.to_string())?;
     let edits = edits.unwrap_or_default();
-    let said = |text: Option<String>| text.filter(|it| !it.is_empty());
+    let non_empty = |text: Option<String>| text.filter(|it| !it.is_empty());
     for variable in edits.env.unwrap_or_default() {
         let (name, value) = variable
             .split_once('=')
             .ok_or_else(|| format!("{variable:?} is not NAME=value"))?;
-        given.environment.insert(name.to_owned(), value.to_owned());
+        resolved
+            .environment
+            .insert(name.to_owned(), value.to_owned());
     }
     for node in edits.device_nodes.unwrap_or_default() {
         let container_path = PathBuf::from(&node.path);
-        given.nodes.retain(|it| it.container_path != container_path);
-        given.nodes.push(Device {
+        resolved
+            .nodes
+            .retain(|it| it.container_path != container_path);
+        resolved.nodes.push(Device {
             container_path,
-            host_path: said(node.host_path).unwrap_or(node.path).into(),
-            permissions: said(node.permissions).unwrap_or_else(|| "rwm".to_owned()),
+            host_path: non_empty(node.host_path).unwrap_or(node.path).into(),
+            permissions: non_empty(node.permissions).unwrap_or_else(|| "rwm".to_owned()),
         });
     }
     for mount in edits.mounts.unwrap_or_default() {
-        if let Some(other) = said(mount.r#type).filter(|it| it != "bind" && it != "none") {
+        if let Some(other) = non_empty(mount.r#type).filter(|it| it != "bind" && it != "none") {
             return Err(format!(
                 "a mount of type {other:?}, and this node makes bind mounts alone"
             ));
         }
         let has = |option: &str| mount.options.iter().flatten().any(|it| it == option);
-        given
+        resolved
             .mounts
             .retain(|it| it.destination != mount.container_path);
-        given.mounts.push(Mount {
+        resolved.mounts.push(Mount {
             destination: mount.container_path,
             source: MountSource::Bind {
                 path: kubelet_dir::host_path(data, &mount.host_path),
@@ -163,11 +167,11 @@ fn edit(given: &mut Given, edits: &Value, data: &Path) -> Result<(), String> {
                 Hook::STEPS.join(", ")
             ));
         }
-        given.hooks.push(hook);
+        resolved.hooks.push(hook);
     }
     // Root's group is never given.
     let groups = edits.additional_gids.into_iter().flatten();
-    given.groups.extend(groups.filter(|group| *group != 0));
+    resolved.groups.extend(groups.filter(|group| *group != 0));
     Ok(())
 }
 
@@ -185,21 +189,21 @@ devices:
 ";
 
     #[test]
-    fn names_stand_for_what_their_files_say() {
-        let places = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let write = |place: usize, name: &str, text: &str| {
-            std::fs::write(places[place].path().join(name), text).unwrap()
+    fn resolves_names_from_spec_files() {
+        let spec_dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let write = |dir: usize, name: &str, text: &str| {
+            std::fs::write(spec_dirs[dir].path().join(name), text).unwrap()
         };
         let of = |names: &[&str]| {
             let named = names
                 .iter()
                 .map(|it| format!("example.com/card={it}"))
                 .collect();
-            let mut given = Given {
+            let mut resolved = ContainerEdits {
                 named,
-                ..Given::default()
+                ..ContainerEdits::default()
             };
-            resolve(&mut given, &places, Path::new("/data")).map(|()| given)
+            resolve(&mut resolved, &spec_dirs, Path::new("/data")).map(|()| resolved)
         };
         write(1, "cards.yaml", CARDS);
         write(1, "broken.json", "{");

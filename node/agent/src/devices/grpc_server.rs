@@ -10,15 +10,15 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// What a client's connection begins with.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const HEAD_BYTES: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// A frame's longest payload where nothing else is said.
 const PAYLOAD_MAX_BYTES: usize = 16 * 1024;
 /// A message is a few names.
 const MESSAGE_MAX_BYTES: usize = 16 * 1024;
 /// Calls under way on one connection: plugins make one at a time.
-const STREAMS_MAX: usize = 16;
+const MAX_STREAMS: usize = 16;
 /// Letters of an answer to a call that failed; the whole has to fit into a frame.
-const WORDS_MAX: usize = 2000;
+const MAX_ERROR_CHARS: usize = 2000;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -41,13 +41,13 @@ struct Frame {
     payload: Vec<u8>,
 }
 
-fn wrong(what: &str) -> io::Error {
+fn protocol_error(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
 /// None at the connection's end.
 async fn read(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
-    let mut head = [0; HEAD_BYTES];
+    let mut head = [0; FRAME_HEADER_BYTES];
     match io.read_exact(&mut head).await {
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
@@ -56,7 +56,7 @@ async fn read(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
     let [a, b, c, kind, flags, stream @ ..] = head;
     let length = u32::from_be_bytes([0, a, b, c]) as usize;
     if length > PAYLOAD_MAX_BYTES {
-        return Err(wrong("a frame is longer than was agreed"));
+        return Err(protocol_error("a frame is longer than was agreed"));
     }
     let mut payload = vec![0; length];
     io.read_exact(&mut payload).await?;
@@ -78,7 +78,7 @@ fn put(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
 }
 
 /// A string as RFC 7541 §5.2 has it, in plain letters.
-fn put_text(out: &mut Vec<u8>, text: &str) {
+fn put_string(out: &mut Vec<u8>, text: &str) {
     const PREFIX_MAX: usize = 127;
     let mut rest = text.len();
     if rest < PREFIX_MAX {
@@ -98,8 +98,8 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
 /// A field that neither side remembers (RFC 7541 §6.2.2).
 fn put_field(out: &mut Vec<u8>, name: &str, value: &str) {
     out.push(0);
-    put_text(out, name);
-    put_text(out, value);
+    put_string(out, name);
+    put_string(out, value);
 }
 
 /// The head of every answer.
@@ -113,7 +113,12 @@ fn head() -> Vec<u8> {
 /// As `grpc-message` has it: what is no plain letter is written in hexadecimal.
 fn escaped(text: &str) -> String {
     let mut out = String::new();
-    for byte in text.chars().take(WORDS_MAX).collect::<String>().bytes() {
+    for byte in text
+        .chars()
+        .take(MAX_ERROR_CHARS)
+        .collect::<String>()
+        .bytes()
+    {
         match byte {
             b'%' | ..b' ' | 0x7f.. => out.push_str(&format!("%{byte:02X}")),
             _ => out.push(char::from(byte)),
@@ -123,11 +128,11 @@ fn escaped(text: &str) -> String {
 }
 
 /// The frames of an answer.
-fn answer(out: &mut Vec<u8>, stream: u32, said: Result<Vec<u8>, String>) {
+fn put_response(out: &mut Vec<u8>, stream: u32, result: Result<Vec<u8>, String>) {
     /// gRPC's code for an error without one, which is what the kubelet answers.
     const UNKNOWN: &str = "2";
     let last = END_HEADERS | END_STREAM;
-    match said {
+    match result {
         Ok(message) => {
             put(out, HEADERS, END_HEADERS, stream, &head());
             let mut data = vec![0];
@@ -138,10 +143,10 @@ fn answer(out: &mut Vec<u8>, stream: u32, said: Result<Vec<u8>, String>) {
             put_field(&mut trailers, "grpc-status", "0");
             put(out, HEADERS, last, stream, &trailers);
         }
-        Err(why) => {
+        Err(error) => {
             let mut head = head();
             put_field(&mut head, "grpc-status", UNKNOWN);
-            put_field(&mut head, "grpc-message", &escaped(&why));
+            put_field(&mut head, "grpc-message", &escaped(&error));
             put(out, HEADERS, last, stream, &head);
         }
     }
@@ -171,7 +176,7 @@ where
     let mut preface = [0; PREFACE.len()];
     io.read_exact(&mut preface).await?;
     if preface != *PREFACE {
-        return Err(wrong("this is no HTTP/2"));
+        return Err(protocol_error("this is no HTTP/2"));
     }
     let mut out = Vec::new();
     put(&mut out, SETTINGS, 0, 0, &[]);
@@ -184,7 +189,7 @@ where
         match frame.kind {
             SETTINGS if frame.flags & ACK == 0 => put(&mut out, SETTINGS, ACK, 0, &[]),
             PING if frame.flags & ACK == 0 => put(&mut out, PING, ACK, 0, &frame.payload),
-            HEADERS if calls.len() >= STREAMS_MAX && !calls.contains_key(&stream) => {
+            HEADERS if calls.len() >= MAX_STREAMS && !calls.contains_key(&stream) => {
                 let reason = REFUSED_STREAM.to_be_bytes();
                 put(&mut out, RST_STREAM, 0, stream, &reason);
             }
@@ -196,7 +201,7 @@ where
                 if let Some(data) = calls.get_mut(&stream) {
                     data.extend_from_slice(unpadded(&frame)?);
                     if data.len() > MESSAGE_MAX_BYTES {
-                        return Err(wrong("a message is too long"));
+                        return Err(protocol_error("a message is too long"));
                     }
                 }
                 if all > 0 {
@@ -215,11 +220,11 @@ where
             && frame.flags & END_STREAM != 0
             && let Some(data) = calls.remove(&stream)
         {
-            let said = match message(&data) {
+            let result = match message(&data) {
                 Ok(message) => call(message).await,
-                Err(why) => Err(why),
+                Err(error) => Err(error),
             };
-            answer(&mut out, stream, said);
+            put_response(&mut out, stream, result);
         }
         if !out.is_empty() {
             io.write_all(&out).await?;
@@ -234,9 +239,11 @@ fn unpadded(frame: &Frame) -> io::Result<&[u8]> {
     if frame.flags & PADDED == 0 {
         return Ok(payload);
     }
-    let (fill, data) = payload.split_first().ok_or_else(|| wrong("no padding"))?;
+    let (fill, data) = payload
+        .split_first()
+        .ok_or_else(|| protocol_error("no padding"))?;
     let end = data.len().checked_sub(usize::from(*fill));
-    let end = end.ok_or_else(|| wrong("more padding than data"))?;
+    let end = end.ok_or_else(|| protocol_error("more padding than data"))?;
     Ok(&data[..end])
 }
 
@@ -257,7 +264,7 @@ mod tests {
         let mut head = vec![0x83, 0x86];
         // `:authority`, by its number in the static table, to be remembered.
         head.push(0x41);
-        put_text(&mut head, "/var/lib/kubelet/device-plugins/kubelet.sock");
+        put_string(&mut head, "/var/lib/kubelet/device-plugins/kubelet.sock");
         let mut out = PREFACE.to_vec();
         put(&mut out, SETTINGS, 0, 0, &[]);
         put(&mut out, HEADERS, END_HEADERS, 1, &head);
@@ -268,7 +275,7 @@ mod tests {
     }
 
     /// The answer's frames on the call's own stream.
-    async fn answered(message: &[u8]) -> Vec<Frame> {
+    async fn response_frames(message: &[u8]) -> Vec<Frame> {
         let (mut client, mut server) = tokio::io::duplex(64 * 1024);
         let serving = tokio::spawn(async move { serve(&mut server, echo).await });
         client.write_all(&call(message)).await.unwrap();
@@ -288,8 +295,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_may_name_a_path_as_authority() {
-        let frames = answered(b"abc").await;
+    async fn accepts_socket_path_as_authority() {
+        let frames = response_frames(b"abc").await;
         let kinds: Vec<u8> = frames.iter().map(|frame| frame.kind).collect();
         assert_eq!(kinds, [HEADERS, DATA, HEADERS]);
         assert_eq!(frames[1].payload, b"\0\0\0\0\x03abc");
@@ -297,8 +304,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_is_told_in_words() {
-        let frames = answered(b"").await;
+    async fn error_is_returned_in_grpc_message() {
+        let frames = response_frames(b"").await;
         assert_eq!(frames.len(), 1);
         let head = String::from_utf8_lossy(&frames[0].payload).into_owned();
         assert!(
@@ -308,7 +315,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_call_ends_the_connection() {
+    async fn invalid_input_closes_connection() {
         let long = [0xff, 0xff, 0xff, DATA, 0, 0, 0, 0, 1];
         for bytes in [
             b"GET / HTTP/1.1\r\nhost: x\r\n\r\n".to_vec(),
@@ -322,9 +329,9 @@ mod tests {
     }
 
     #[test]
-    fn long_texts_have_long_lengths() {
+    fn long_strings_use_multibyte_length() {
         let mut out = Vec::new();
-        put_text(&mut out, &"x".repeat(1337));
+        put_string(&mut out, &"x".repeat(1337));
         // 1337 - 127 = 1210 = 9 * 128 + 58.
         assert_eq!(out[..3], [127, 58 | 0x80, 9]);
         assert_eq!(out.len(), 3 + 1337);

@@ -14,7 +14,7 @@ pub(crate) mod registration;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use allocation::Given;
+pub(crate) use allocation::ContainerEdits;
 
 use crate::context::NodeContext;
 use crate::context::pod_index::PodIndex;
@@ -29,13 +29,15 @@ use std::sync::Arc;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
-use trireme_node_lifecycle::devices::{self, DeviceHealth, Ids, Ledger, Offer, Order};
+use trireme_node_lifecycle::devices::{
+    self, DeviceHealth, DeviceIds, DeviceRequest, Ledger, Offer,
+};
 use trireme_node_lifecycle::{ContainerClass, containers};
 
 /// How long a pod that had devices before the machine was started anew waits for their plugin, which is a pod that starts, too.
-const PLUGIN_RETURNS: Duration = Duration::from_secs(60);
+const PLUGIN_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Resources that plugins may have devices of; each is a row of the node's status.
-const RESOURCES_MAX: usize = 256;
+const MAX_RESOURCES: usize = 256;
 
 /// The device plugin state, and what is needed to report its changes to pods and to the node status.
 pub(crate) struct DeviceManager {
@@ -47,8 +49,8 @@ pub(crate) struct DeviceManager {
 /// What a container has of one resource.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Allocation {
-    devices: Ids,
-    given: Given,
+    devices: DeviceIds,
+    given: ContainerEdits,
 }
 
 /// By container and resource.
@@ -67,7 +69,7 @@ struct State {
     plugins: BTreeMap<String, Registered>,
     registrations: u64,
     /// By pod.
-    given: BTreeMap<String, Allocations>,
+    allocations: BTreeMap<String, Allocations>,
 }
 
 /// All devices of this node.
@@ -75,11 +77,11 @@ pub(crate) struct Devices {
     data: PathBuf,
     state: Mutex<State>,
     /// How often plugins have said something.
-    told: watch::Sender<u64>,
+    updates: watch::Sender<u64>,
 }
 
 /// Resources whose plugins may come back.
-fn expected(data: &Path) -> PathBuf {
+fn resources_checkpoint(data: &Path) -> PathBuf {
     data.join("devices.json")
 }
 
@@ -87,9 +89,9 @@ impl Devices {
     /// Begins with what an earlier agent has given to pods.
     pub fn open(data: &Path, now: Timestamp) -> Devices {
         let mut state = State::default();
-        let resources: Option<Vec<String>> = checkpoint::read_json(&expected(data));
+        let resources: Option<Vec<String>> = checkpoint::read_json(&resources_checkpoint(data));
         for resource in resources.unwrap_or_default() {
-            state.ledger.lose(&resource, now);
+            state.ledger.disconnect(&resource, now);
         }
         for uid in checkpoint::pod_uids(data).unwrap_or_default() {
             let record = PodDirectory::new(data, &uid).devices();
@@ -99,15 +101,17 @@ impl Devices {
             for (container, resources) in &pod {
                 for (resource, held) in resources {
                     let devices = held.devices.clone();
-                    state.ledger.hold(&uid, container, resource, devices);
+                    state
+                        .ledger
+                        .record_allocation(&uid, container, resource, devices);
                 }
             }
-            state.given.insert(uid, pod);
+            state.allocations.insert(uid, pod);
         }
         Devices {
             data: data.to_owned(),
             state: Mutex::new(state),
-            told: watch::channel(0).0,
+            updates: watch::channel(0).0,
         }
     }
 
@@ -126,65 +130,69 @@ impl Devices {
     ) -> Result<DeviceHealth, String> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let allocated = self.allocate_all(pod, uid).await;
-        let noted = allocated.and_then(|()| self.note(uid, directory));
-        match noted {
+        let saved = allocated.and_then(|()| self.save_allocations(uid, directory));
+        match saved {
             Ok(()) => Ok(self.health(uid)),
             Err(cause) => {
-                self.give_back(uid, directory);
+                self.release(uid, directory);
                 Err(cause)
             }
         }
     }
 
     async fn allocate_all(&self, pod: &Pod, uid: &str) -> Result<(), String> {
-        let mut left_of: BTreeMap<String, Ids> = BTreeMap::new();
+        let mut reusable_by_resource: BTreeMap<String, DeviceIds> = BTreeMap::new();
         for found in containers(pod) {
-            for (resource, count) in devices::wanted(&found.container) {
+            for (resource, count) in devices::requested(&found.container) {
                 // What an administrator gives a node is counted alone.
-                let is_plugins = self.state().ledger.manages(&resource);
-                if !is_plugins {
+                let is_managed = self.state().ledger.manages(&resource);
+                if !is_managed {
                     continue;
                 }
-                let left = left_of.entry(resource.clone()).or_default();
-                let order = Order {
+                let reusable = reusable_by_resource.entry(resource.clone()).or_default();
+                let request = DeviceRequest {
                     uid,
                     container: &found.container.name,
                     resource: &resource,
                     count,
-                    left,
+                    reusable,
                 };
-                let chosen = self.allocate_one(&order).await?;
+                let chosen = self.allocate_one(&request).await?;
                 match found.class {
-                    ContainerClass::Init => left.extend(chosen),
-                    _ => left.retain(|device| !chosen.contains(device)),
+                    ContainerClass::Init => reusable.extend(chosen),
+                    _ => reusable.retain(|device| !chosen.contains(device)),
                 }
             }
         }
         Ok(())
     }
 
-    async fn allocate_one(&self, order: &Order<'_>) -> Result<Ids, String> {
-        self.plugin_returned(order).await;
+    async fn allocate_one(&self, request: &DeviceRequest<'_>) -> Result<DeviceIds, String> {
+        self.wait_for_plugin(request).await;
         let offer = self
             .state()
             .ledger
-            .offer(order)
+            .offer(request)
             .map_err(|error| error.to_string())?;
-        let (left, free) = match offer {
-            Offer::Held(devices) => return Ok(devices),
-            Offer::Choice { left, free } => (left, free),
+        let (reusable, free) = match offer {
+            Offer::AlreadyAllocated(devices) => return Ok(devices),
+            Offer::Choice { reusable, free } => (reusable, free),
         };
-        let plugin = self.plugin(order.resource);
-        let plugin = plugin.ok_or_else(|| format!("unknown Device Plugin {}", order.resource))?;
-        let preferred = match left.len() < order.count {
-            true => plugin.prefer(&left, &free, order.count).await?,
+        let plugin = self.plugin(request.resource);
+        let plugin = plugin.ok_or_else(|| format!("unknown Device Plugin {}", request.resource))?;
+        let preferred = match reusable.len() < request.count {
+            true => {
+                plugin
+                    .preferred_allocation(&reusable, &free, request.count)
+                    .await?
+            }
             false => Vec::new(),
         };
         // Others may have taken some meanwhile: what is free now counts.
         let devices = self
             .state()
             .ledger
-            .take(order, &preferred)
+            .allocate(request, &preferred)
             .map_err(|error| error.to_string())?;
         let given = plugin.allocate(&devices, &self.data).await?;
         let allocation = Allocation {
@@ -192,30 +200,30 @@ impl Devices {
             given,
         };
         let mut state = self.state();
-        let containers = state.given.entry(order.uid.to_owned()).or_default();
-        let resources = containers.entry(order.container.to_owned()).or_default();
-        resources.insert(order.resource.to_owned(), allocation);
+        let containers = state.allocations.entry(request.uid.to_owned()).or_default();
+        let resources = containers.entry(request.container.to_owned()).or_default();
+        resources.insert(request.resource.to_owned(), allocation);
         Ok(devices)
     }
 
     /// Waits for the plugin of a pod that has its devices already.
-    async fn plugin_returned(&self, order: &Order<'_>) {
-        let mut told = self.told.subscribe();
+    async fn wait_for_plugin(&self, request: &DeviceRequest<'_>) {
+        let mut updates = self.updates.subscribe();
         let returned = async {
             loop {
-                let awaits = self.state().ledger.awaits_plugin(order);
-                if !awaits || told.changed().await.is_err() {
+                let awaits = self.state().ledger.awaits_plugin(request);
+                if !awaits || updates.changed().await.is_err() {
                     return;
                 }
             }
         };
         // Without it the ledger says what is wrong.
-        let _ = tokio::time::timeout(PLUGIN_RETURNS, returned).await;
+        let _ = tokio::time::timeout(PLUGIN_REGISTRATION_TIMEOUT, returned).await;
     }
 
     /// Writes down what a pod has, so that it survives this agent.
-    fn note(&self, uid: &str, directory: &PodDirectory) -> Result<(), String> {
-        let given = self.state().given.get(uid).cloned();
+    fn save_allocations(&self, uid: &str, directory: &PodDirectory) -> Result<(), String> {
+        let given = self.state().allocations.get(uid).cloned();
         let Some(given) = given else { return Ok(()) };
         let path = directory.devices();
         checkpoint::write_json(&path, &given)
@@ -223,31 +231,31 @@ impl Devices {
     }
 
     /// The pod needs its devices no more.
-    pub fn give_back(&self, uid: &str, directory: &PodDirectory) {
+    pub fn release(&self, uid: &str, directory: &PodDirectory) {
         let mut state = self.state();
-        state.ledger.give_back(uid);
-        if state.given.remove(uid).is_some() {
+        state.ledger.release(uid);
+        if state.allocations.remove(uid).is_some() {
             // Where it stays, the next agent finds that the pod has ended.
             let _ = std::fs::remove_file(directory.devices());
         }
     }
 
     /// What a container gets with its devices, which are ready for it then: to be asked for before each start.
-    pub async fn prepare(&self, uid: &str, container: &str) -> Result<Given, String> {
+    pub async fn prepare(&self, uid: &str, container: &str) -> Result<ContainerEdits, String> {
         let held = {
             let state = self.state();
-            let containers = state.given.get(uid);
+            let containers = state.allocations.get(uid);
             containers
                 .and_then(|containers| containers.get(container))
                 .cloned()
         };
-        let mut all = Given::default();
+        let mut all = ContainerEdits::default();
         for (resource, allocation) in held.unwrap_or_default() {
             let plugin = self.plugin(&resource);
             if let Some(plugin) = plugin {
-                plugin.make_ready(&allocation.devices).await?;
+                plugin.pre_start(&allocation.devices).await?;
             }
-            all.add(&allocation.given);
+            all.merge(&allocation.given);
         }
         Ok(all)
     }
@@ -264,37 +272,37 @@ impl Devices {
     }
 
     /// Whether plugins have devices of this resource; others are an administrator's.
-    pub fn knows(&self, resource: &str) -> bool {
-        self.state().ledger.knows(resource)
+    pub fn has_resource(&self, resource: &str) -> bool {
+        self.state().ledger.has_resource(resource)
     }
 
     /// Of each resource, how many devices there are, and how many pods may have. Of those that are given up there are none.
-    pub fn amounts(&self, now: Timestamp) -> Amounts {
+    pub fn device_counts(&self, now: Timestamp) -> DeviceCounts {
         let state = self.state();
-        let given_up = state.ledger.given_up(now);
-        let mut all = state.ledger.amounts();
-        for resource in &given_up {
+        let expired = state.ledger.expired(now);
+        let mut all = state.ledger.counts();
+        for resource in &expired {
             all.insert(resource.clone(), (0, 0));
         }
-        Amounts { all, given_up }
+        DeviceCounts { all, expired }
     }
 
     /// The API has been told that there are none of these any more.
-    fn forget(&self, resources: &[String]) {
+    fn remove_resources(&self, resources: &[String]) {
         let mut state = self.state();
         for resource in resources {
-            state.ledger.forget(resource);
+            state.ledger.remove(resource);
             state.plugins.remove(resource);
         }
-        self.expect_again(&state);
+        self.save_resources(&state);
         drop(state);
-        self.told.send_modify(|count| *count += 1);
+        self.updates.send_modify(|count| *count += 1);
     }
 
     /// Notes whose plugins an agent after this one may expect.
-    fn expect_again(&self, state: &State) {
+    fn save_resources(&self, state: &State) {
         let resources: Vec<&String> = state.ledger.resources().collect();
-        if let Err(error) = checkpoint::write_json(&expected(&self.data), &resources) {
+        if let Err(error) = checkpoint::write_json(&resources_checkpoint(&self.data), &resources) {
             tracing::warn!(%error, "the resources of device plugins were not noted");
         }
     }
@@ -302,9 +310,9 @@ impl Devices {
     /// Takes a plugin in the place of an earlier one; answers the number of its registration.
     fn register(&self, resource: &str, plugin: Plugin) -> Result<u64, String> {
         let mut state = self.state();
-        if !state.plugins.contains_key(resource) && state.plugins.len() >= RESOURCES_MAX {
+        if !state.plugins.contains_key(resource) && state.plugins.len() >= MAX_RESOURCES {
             return Err(format!(
-                "this node has devices of {RESOURCES_MAX} resources, which is the most it takes"
+                "this node has devices of {MAX_RESOURCES} resources, which is the most it takes"
             ));
         }
         state.registrations += 1;
@@ -315,29 +323,29 @@ impl Devices {
     }
 
     /// Takes a plugin's list, unless there is a newer plugin: false then.
-    fn list(&self, resource: &str, number: u64, devices: BTreeMap<String, bool>) -> bool {
+    fn update_devices(&self, resource: &str, number: u64, devices: BTreeMap<String, bool>) -> bool {
         let mut state = self.state();
         if !state.is_newest(resource, number) {
             return false;
         }
-        let is_new = !state.ledger.knows(resource);
-        state.ledger.list(resource, devices);
+        let is_new = !state.ledger.has_resource(resource);
+        state.ledger.update_devices(resource, devices);
         if is_new {
-            self.expect_again(&state);
+            self.save_resources(&state);
         }
         drop(state);
-        self.told.send_modify(|count| *count += 1);
+        self.updates.send_modify(|count| *count += 1);
         true
     }
 
     /// A plugin went, unless there is a newer one: false then.
-    fn lose(&self, resource: &str, number: u64, now: Timestamp) -> bool {
+    fn disconnect(&self, resource: &str, number: u64, now: Timestamp) -> bool {
         let mut state = self.state();
         let is_newest = state.is_newest(resource, number);
         if is_newest {
             state.plugins.remove(resource);
-            if state.ledger.knows(resource) {
-                state.ledger.lose(resource, now);
+            if state.ledger.has_resource(resource) {
+                state.ledger.disconnect(resource, now);
             }
         }
         is_newest
@@ -363,9 +371,9 @@ impl State {
 }
 
 /// The devices of a node as its status shows them.
-pub(crate) struct Amounts {
+pub(crate) struct DeviceCounts {
     /// Capacity and what of it pods may have, by resource.
     pub all: BTreeMap<String, (usize, usize)>,
     /// Told for the last time.
-    pub given_up: Vec<String>,
+    pub expired: Vec<String>,
 }

@@ -1,8 +1,8 @@
 //! Where device plugins leave word, and following those that did.
 
-use super::plugin::{Patience, Plugin};
+use super::plugin::{Plugin, Timeouts};
 use super::{DeviceManager, grpc_server};
-use crate::context::mailbox::Mail;
+use crate::context::mailbox::PodMessage;
 use prost::Message;
 use std::fs::File;
 use std::io;
@@ -26,12 +26,12 @@ const SOCKET: &str = "kubelet.sock";
 /// Of the protocol.
 const VERSION: &str = "v1beta1";
 /// Plugins that speak at once; each says one thing, and some stay connected.
-const CONNECTIONS_MAX: usize = 256;
+const MAX_CONNECTIONS: usize = 256;
 /// Pause after the socket failed, which happens when descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// What every registration needs.
-struct Desk {
+struct Registrar {
     manager: Arc<DeviceManager>,
     directory: File,
     tasks: TaskTracker,
@@ -39,7 +39,7 @@ struct Desk {
 }
 
 /// A socket beside the node's, by a short path: a socket's name has 108 bytes at most, and the directory's may be longer.
-fn beside(directory: &File, name: &str) -> String {
+fn short_socket_path(directory: &File, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())
 }
 
@@ -54,7 +54,7 @@ fn listen(path: &Path) -> io::Result<(File, UnixListener)> {
         }
     }
     let directory = File::open(path)?;
-    let listener = std::os::unix::net::UnixListener::bind(beside(&directory, SOCKET))?;
+    let listener = std::os::unix::net::UnixListener::bind(short_socket_path(&directory, SOCKET))?;
     listener.set_nonblocking(true)?;
     Ok((directory, UnixListener::from_std(listener)?))
 }
@@ -69,13 +69,13 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
             return;
         }
     };
-    let desk = Arc::new(Desk {
+    let registrar = Arc::new(Registrar {
         manager,
         directory,
         tasks: TaskTracker::new(),
         shutdown: shutdown.clone(),
     });
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -85,36 +85,36 @@ pub(crate) async fn serve(manager: Arc<DeviceManager>, shutdown: CancellationTok
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(%error, "a device plugin could not be heard");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        let Ok(permit) = room.clone().try_acquire_owned() else {
-            tracing::warn!(limit = CONNECTIONS_MAX, "too many device plugins at once");
+        let Ok(permit) = slots.clone().try_acquire_owned() else {
+            tracing::warn!(limit = MAX_CONNECTIONS, "too many device plugins at once");
             continue;
         };
-        let of_call = desk.clone();
-        desk.tasks.spawn(async move {
-            let register = |message: Vec<u8>| register(of_call.clone(), message);
+        let shared = registrar.clone();
+        registrar.tasks.spawn(async move {
+            let register = |message: Vec<u8>| register(shared.clone(), message);
             tokio::select! {
                 served = grpc_server::serve(&mut stream, register) => {
                     if let Err(error) = served {
                         tracing::debug!(%error, "a device plugin's connection ended early");
                     }
                 }
-                () = of_call.shutdown.cancelled() => {}
+                () = shared.shutdown.cancelled() => {}
             }
             drop(permit);
         });
     }
-    desk.tasks.close();
-    desk.tasks.wait().await;
+    registrar.tasks.close();
+    registrar.tasks.wait().await;
 }
 
-async fn register(desk: Arc<Desk>, message: Vec<u8>) -> Result<Vec<u8>, String> {
+async fn register(registrar: Arc<Registrar>, message: Vec<u8>) -> Result<Vec<u8>, String> {
     let request = RegisterRequest::decode(&*message).map_err(|error| error.to_string())?;
     let resource = request.resource_name.clone();
-    match take(desk, request).await {
+    match connect_plugin(registrar, request).await {
         Ok(()) => {
             tracing::info!(resource, "a device plugin has registered");
             Ok(Empty {}.encode_to_vec())
@@ -126,17 +126,20 @@ async fn register(desk: Arc<Desk>, message: Vec<u8>) -> Result<Vec<u8>, String> 
     }
 }
 
-async fn take(desk: Arc<Desk>, request: RegisterRequest) -> Result<(), String> {
+async fn connect_plugin(registrar: Arc<Registrar>, request: RegisterRequest) -> Result<(), String> {
     let (resource, endpoint) = (request.resource_name, request.endpoint);
-    check(&request.version, &resource, &endpoint)?;
-    let socket = beside(&desk.directory, &endpoint);
-    let plugin = Plugin::connect(&resource, &socket, Patience::USUAL).await?;
-    let number = desk.manager.devices.register(&resource, plugin.clone())?;
-    let following = desk.clone();
-    desk.tasks.spawn(async move {
-        let shutdown = following.shutdown.clone();
+    validate_registration(&request.version, &resource, &endpoint)?;
+    let socket = short_socket_path(&registrar.directory, &endpoint);
+    let plugin = Plugin::connect(&resource, &socket, Timeouts::DEFAULT).await?;
+    let number = registrar
+        .manager
+        .devices
+        .register(&resource, plugin.clone())?;
+    let watcher = registrar.clone();
+    registrar.tasks.spawn(async move {
+        let shutdown = watcher.shutdown.clone();
         tokio::select! {
-            () = follow(&following.manager, &resource, &plugin, number) => {}
+            () = watch_devices(&watcher.manager, &resource, &plugin, number) => {}
             () = shutdown.cancelled() => {}
         }
     });
@@ -144,7 +147,7 @@ async fn take(desk: Arc<Desk>, request: RegisterRequest) -> Result<(), String> {
 }
 
 /// Whether a registration makes sense; otherwise the kubelet's words.
-fn check(version: &str, resource: &str, endpoint: &str) -> Result<(), String> {
+fn validate_registration(version: &str, resource: &str, endpoint: &str) -> Result<(), String> {
     if version != VERSION {
         return Err(format!(
             "requested API version {version:?} is not supported by kubelet. Supported version is [{VERSION:?}]"
@@ -164,15 +167,15 @@ fn check(version: &str, resource: &str, endpoint: &str) -> Result<(), String> {
 }
 
 /// Takes what a plugin tells of its devices, until it goes or another one comes in its place.
-async fn follow(manager: &DeviceManager, resource: &str, plugin: &Plugin, number: u64) {
-    let why = match plugin.lists().await {
-        Ok(mut lists) => loop {
-            match lists.next().await {
+async fn watch_devices(manager: &DeviceManager, resource: &str, plugin: &Plugin, number: u64) {
+    let reason = match plugin.list_and_watch().await {
+        Ok(mut stream) => loop {
+            match stream.next().await {
                 Ok(devices) => {
-                    if !manager.devices.list(resource, number, devices) {
+                    if !manager.devices.update_devices(resource, number, devices) {
                         return;
                     }
-                    tell(manager, resource).await;
+                    notify_change(manager, resource).await;
                 }
                 Err(cause) => break cause,
             }
@@ -181,57 +184,60 @@ async fn follow(manager: &DeviceManager, resource: &str, plugin: &Plugin, number
     };
     if manager
         .devices
-        .lose(resource, number, trireme_client::now())
+        .disconnect(resource, number, trireme_client::now())
     {
-        tracing::warn!(resource, why, "a device plugin is away");
-        tell(manager, resource).await;
+        tracing::warn!(resource, reason, "a device plugin is away");
+        notify_change(manager, resource).await;
     }
 }
 
 /// Tells the pods that have some how their devices are now, and the API how many there are.
-async fn tell(manager: &DeviceManager, resource: &str) {
+async fn notify_change(manager: &DeviceManager, resource: &str) {
     for (uid, health) in manager.devices.holders(resource) {
         let Some(handle) = manager.pods.get(&uid) else {
             continue;
         };
-        let is_known = handle.seen.borrow().runtime.device_health == health;
-        if !is_known {
+        let is_unchanged = handle.snapshot.borrow().runtime.device_health == health;
+        if !is_unchanged {
             // An error means that the pod's worker has just ended.
             let report = Report::DeviceHealth(health);
-            let _ = handle.mail.send(Mail::report(report)).await;
+            let _ = handle.mailbox.send(PodMessage::report(report)).await;
         }
     }
     manager.context.node_changed.notify_one();
 }
 
 /// The API has been told that the node has none of these any more: their plugins do not come back.
-pub(crate) async fn give_up(manager: &DeviceManager, resources: &[String]) {
+pub(crate) async fn remove_expired(manager: &DeviceManager, resources: &[String]) {
     if resources.is_empty() {
         return;
     }
-    manager.devices.forget(resources);
+    manager.devices.remove_resources(resources);
     for resource in resources {
-        tell(manager, resource).await;
+        notify_change(manager, resource).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::check;
+    use super::validate_registration;
 
     #[test]
-    fn registrations_are_refused_in_the_kubelets_words() {
-        assert_eq!(check("v1beta1", "example.com/x", "x.sock"), Ok(()));
+    fn rejects_invalid_registrations_with_kubelet_messages() {
         assert_eq!(
-            check("v1alpha1", "example.com/x", "x.sock").unwrap_err(),
+            validate_registration("v1beta1", "example.com/x", "x.sock"),
+            Ok(())
+        );
+        assert_eq!(
+            validate_registration("v1alpha1", "example.com/x", "x.sock").unwrap_err(),
             "requested API version \"v1alpha1\" is not supported by kubelet. Supported version is [\"v1beta1\"]"
         );
         assert_eq!(
-            check("v1beta1", "cpu", "x.sock").unwrap_err(),
+            validate_registration("v1beta1", "cpu", "x.sock").unwrap_err(),
             "the ResourceName \"cpu\" is invalid"
         );
         for outside in ["", "/run/x.sock", "../x.sock"] {
-            assert!(check("v1beta1", "example.com/x", outside).is_err());
+            assert!(validate_registration("v1beta1", "example.com/x", outside).is_err());
         }
     }
 }

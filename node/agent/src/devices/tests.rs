@@ -1,7 +1,7 @@
 //! The node's books beside a plugin that speaks the protocol, on a socket as in life.
 
-use super::plugin::{Patience, Plugin};
-use super::{Devices, Given};
+use super::plugin::{Plugin, Timeouts};
+use super::{ContainerEdits, Devices};
 use crate::host::checkpoint::PodDirectory;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -24,48 +24,48 @@ use trireme_proto::deviceplugin::*;
 
 const DONGLE: &str = "example.com/dongle";
 /// Of a plugin that answers, on a busy machine too.
-const PATIENT: Patience = Patience {
-    greeting: Duration::from_secs(30),
-    work: Duration::from_secs(30),
+const LONG_TIMEOUTS: Timeouts = Timeouts {
+    connect: Duration::from_secs(30),
+    call: Duration::from_secs(30),
 };
 /// Of one that does not: everything else has happened by then.
-const IMPATIENT: Patience = Patience {
-    greeting: Duration::from_secs(30),
-    work: Duration::from_millis(50),
+const SHORT_CALL_TIMEOUT: Timeouts = Timeouts {
+    connect: Duration::from_secs(30),
+    call: Duration::from_millis(50),
 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Mood {
+enum Behavior {
     Works,
-    Refuses,
+    Fails,
     Hangs,
 }
 
 /// Devices a to d, of which it prefers the last.
 #[derive(Clone)]
-struct Fake {
-    mood: Mood,
+struct FakePlugin {
+    behavior: Behavior,
     /// What it was asked for.
-    heard: Arc<Mutex<Vec<String>>>,
+    calls: Arc<Mutex<Vec<String>>>,
 }
 
-impl Fake {
-    fn new(mood: Mood) -> Fake {
-        let heard = Arc::default();
-        Fake { mood, heard }
+impl FakePlugin {
+    fn new(behavior: Behavior) -> FakePlugin {
+        let calls = Arc::default();
+        FakePlugin { behavior, calls }
     }
 
-    fn heard(&self) -> Vec<String> {
-        std::mem::take(&mut *self.heard.lock().unwrap())
+    fn calls(&self) -> Vec<String> {
+        std::mem::take(&mut *self.calls.lock().unwrap())
     }
 
-    fn hear(&self, what: &str, devices: &[String]) {
-        let mut heard = self.heard.lock().unwrap();
-        heard.push(format!("{what} {}", devices.join(" ")));
+    fn record_call(&self, what: &str, devices: &[String]) {
+        let mut calls = self.calls.lock().unwrap();
+        calls.push(format!("{what} {}", devices.join(" ")));
     }
 
     /// Serves it in a directory, and reaches it there.
-    async fn reached(&self, directory: &Path, patience: Patience) -> Plugin {
+    async fn serve_and_connect(&self, directory: &Path, timeouts: Timeouts) -> Plugin {
         let socket = directory.join("plugin.sock");
         let _ = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).unwrap();
@@ -82,19 +82,19 @@ impl Fake {
             }
         });
         let socket = socket.display().to_string();
-        Plugin::connect(DONGLE, &socket, patience).await.unwrap()
+        Plugin::connect(DONGLE, &socket, timeouts).await.unwrap()
     }
 }
 
 #[tonic::async_trait]
-impl DevicePlugin for Fake {
+impl DevicePlugin for FakePlugin {
     async fn get_device_plugin_options(
         &self,
         _: Request<Empty>,
     ) -> Result<Response<DevicePluginOptions>, Status> {
         Ok(Response::new(DevicePluginOptions {
             pre_start_required: true,
-            get_preferred_allocation_available: self.mood == Mood::Works,
+            get_preferred_allocation_available: self.behavior == Behavior::Works,
         }))
     }
 
@@ -123,7 +123,7 @@ impl DevicePlugin for Fake {
         request: Request<PreferredAllocationRequest>,
     ) -> Result<Response<PreferredAllocationResponse>, Status> {
         let order = request.into_inner().container_requests.remove(0);
-        self.hear("prefer", &order.available_device_ids);
+        self.record_call("prefer", &order.available_device_ids);
         let last = order.available_device_ids.last().cloned();
         let answer = ContainerPreferredAllocationResponse {
             device_ids: last.into_iter().collect(),
@@ -137,18 +137,18 @@ impl DevicePlugin for Fake {
         &self,
         request: Request<AllocateRequest>,
     ) -> Result<Response<AllocateResponse>, Status> {
-        match self.mood {
-            Mood::Works => {}
-            Mood::Refuses => return Err(Status::unknown("the dongle is asleep")),
-            Mood::Hangs => std::future::pending().await,
+        match self.behavior {
+            Behavior::Works => {}
+            Behavior::Fails => return Err(Status::unknown("the dongle is asleep")),
+            Behavior::Hangs => std::future::pending().await,
         }
         let devices = request
             .into_inner()
             .container_requests
             .remove(0)
             .devices_ids;
-        self.hear("allocate", &devices);
-        let given = ContainerAllocateResponse {
+        self.record_call("allocate", &devices);
+        let edits = ContainerAllocateResponse {
             envs: [("DONGLES".to_owned(), devices.join(","))].into(),
             mounts: vec![Mount {
                 container_path: "/dongle".to_owned(),
@@ -163,7 +163,7 @@ impl DevicePlugin for Fake {
             ..ContainerAllocateResponse::default()
         };
         Ok(Response::new(AllocateResponse {
-            container_responses: vec![given],
+            container_responses: vec![edits],
         }))
     }
 
@@ -171,7 +171,7 @@ impl DevicePlugin for Fake {
         &self,
         request: Request<PreStartContainerRequest>,
     ) -> Result<Response<PreStartContainerResponse>, Status> {
-        self.hear("ready", &request.into_inner().devices_ids);
+        self.record_call("ready", &request.into_inner().devices_ids);
         Ok(Response::new(PreStartContainerResponse {}))
     }
 }
@@ -195,21 +195,21 @@ fn four() -> BTreeMap<String, bool> {
     all.map(|id| (id.to_owned(), true)).collect()
 }
 
-const NOON: Timestamp = Timestamp::UNIX_EPOCH;
+const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
 #[tokio::test]
-async fn devices_are_given_kept_and_given_back() {
+async fn allocates_restores_and_releases_devices() {
     let data = tempfile::tempdir().unwrap();
     let data = data.path();
-    let fake = Fake::new(Mood::Works);
-    let plugin = fake.reached(data, PATIENT).await;
-    let devices = Devices::open(data, NOON);
+    let fake = FakePlugin::new(Behavior::Works);
+    let plugin = fake.serve_and_connect(data, LONG_TIMEOUTS).await;
+    let devices = Devices::open(data, NOW);
     let number = devices.register(DONGLE, plugin.clone()).unwrap();
-    assert!(devices.list(DONGLE, number, four()));
+    assert!(devices.update_devices(DONGLE, number, four()));
 
     let directory = PodDirectory::new(data, "p");
-    let wishes = pod("p", &[("init", 1), ("app", 2)]);
-    let health = devices.allocate(&wishes, &directory).await.unwrap();
+    let requesting_pod = pod("p", &[("init", 1), ("app", 2)]);
+    let health = devices.allocate(&requesting_pod, &directory).await.unwrap();
     assert_eq!(
         health["app"][DONGLE],
         BTreeMap::from([
@@ -223,7 +223,7 @@ async fn devices_are_given_kept_and_given_back() {
         "no plugin has any"
     );
     assert_eq!(
-        fake.heard(),
+        fake.calls(),
         [
             "prefer a b c d",
             "allocate d",
@@ -231,88 +231,93 @@ async fn devices_are_given_kept_and_given_back() {
             "allocate a d"
         ]
     );
-    let given = devices.prepare("p", "app").await.unwrap();
-    assert_eq!(fake.heard(), ["ready a d"]);
-    assert_eq!(given.environment["DONGLES"], "a,d");
-    assert_eq!(given.nodes[0].container_path, Path::new("/dev/dongle"));
-    assert_eq!(devices.prepare("p", "else").await, Ok(Given::default()));
+    let edits = devices.prepare("p", "app").await.unwrap();
+    assert_eq!(fake.calls(), ["ready a d"]);
+    assert_eq!(edits.environment["DONGLES"], "a,d");
+    assert_eq!(edits.nodes[0].container_path, Path::new("/dev/dongle"));
+    assert_eq!(
+        devices.prepare("p", "else").await,
+        Ok(ContainerEdits::default())
+    );
 
     // The next agent knows who has what, and expects the plugin.
     drop(devices);
-    let devices = Devices::open(data, NOON);
-    assert_eq!(devices.amounts(NOON).all[DONGLE], (0, 0));
-    assert_eq!(devices.prepare("p", "app").await.as_ref(), Ok(&given));
+    let devices = Devices::open(data, NOW);
+    assert_eq!(devices.device_counts(NOW).all[DONGLE], (0, 0));
+    assert_eq!(devices.prepare("p", "app").await.as_ref(), Ok(&edits));
     let number = devices.register(DONGLE, plugin.clone()).unwrap();
-    devices.list(DONGLE, number, four());
-    let again = devices.allocate(&wishes, &directory).await;
+    devices.update_devices(DONGLE, number, four());
+    let again = devices.allocate(&requesting_pod, &directory).await;
     assert_eq!(again.as_ref(), Ok(&health));
-    assert_eq!(fake.heard(), Vec::<String>::new(), "nothing is given twice");
+    assert_eq!(fake.calls(), Vec::<String>::new(), "nothing is given twice");
     let other = PodDirectory::new(data, "q");
-    let refused = devices.allocate(&pod("q", &[("app", 3)]), &other).await;
+    let rejected = devices.allocate(&pod("q", &[("app", 3)]), &other).await;
     assert_eq!(
-        refused.unwrap_err(),
+        rejected.unwrap_err(),
         "requested number of devices unavailable for example.com/dongle. Requested: 3, Available: 2"
     );
-    devices.give_back("p", &directory);
+    devices.release("p", &directory);
     assert!(!directory.devices().exists());
     let taken = devices.allocate(&pod("q", &[("app", 4)]), &other).await;
     assert_eq!(taken.unwrap()["app"][DONGLE].len(), 4);
 }
 
 #[tokio::test]
-async fn a_plugin_that_fails_says_why_and_keeps_nothing() {
-    for (mood, patience, why) in [
+async fn failed_allocation_reports_cause_and_releases_devices() {
+    for (behavior, timeouts, expected) in [
         (
-            Mood::Refuses,
-            PATIENT,
+            Behavior::Fails,
+            LONG_TIMEOUTS,
             "rpc error: code = Unknown desc = the dongle is asleep",
         ),
         (
-            Mood::Hangs,
-            IMPATIENT,
+            Behavior::Hangs,
+            SHORT_CALL_TIMEOUT,
             "device plugin of example.com/dongle not answering Allocate within 0.05 s",
         ),
     ] {
         let data = tempfile::tempdir().unwrap();
-        let plugin = Fake::new(mood).reached(data.path(), patience).await;
-        let devices = Devices::open(data.path(), NOON);
+        let plugin = FakePlugin::new(behavior)
+            .serve_and_connect(data.path(), timeouts)
+            .await;
+        let devices = Devices::open(data.path(), NOW);
         let number = devices.register(DONGLE, plugin).unwrap();
-        devices.list(DONGLE, number, four());
+        devices.update_devices(DONGLE, number, four());
         let directory = PodDirectory::new(data.path(), "p");
-        let refused = devices.allocate(&pod("p", &[("app", 1)]), &directory).await;
-        assert_eq!(refused.unwrap_err(), why);
+        let rejected = devices.allocate(&pod("p", &[("app", 1)]), &directory).await;
+        assert_eq!(rejected.unwrap_err(), expected);
         assert!(devices.health("p").is_empty(), "others may have it");
     }
 }
 
 #[tokio::test]
-async fn the_newest_plugin_counts_and_may_be_away_for_a_while() {
+async fn newest_plugin_wins_and_expires_after_grace_period() {
     let data = tempfile::tempdir().unwrap();
-    let fake = Fake::new(Mood::Works);
-    let plugin = fake.reached(data.path(), PATIENT).await;
-    let told = plugin.lists().await.unwrap().next().await.unwrap();
-    let healthy: Vec<bool> = told.values().copied().collect();
+    let fake = FakePlugin::new(Behavior::Works);
+    let plugin = fake.serve_and_connect(data.path(), LONG_TIMEOUTS).await;
+    let listed = plugin.list_and_watch().await.unwrap().next().await.unwrap();
+    let healthy: Vec<bool> = listed.values().copied().collect();
     assert_eq!(healthy, [true, false, false]);
 
-    let devices = Devices::open(data.path(), NOON);
-    assert!(!devices.knows(DONGLE));
+    let devices = Devices::open(data.path(), NOW);
+    assert!(!devices.has_resource(DONGLE));
     let old = devices.register(DONGLE, plugin.clone()).unwrap();
-    assert!(devices.list(DONGLE, old, told.clone()));
+    assert!(devices.update_devices(DONGLE, old, listed.clone()));
     let new = devices.register(DONGLE, plugin).unwrap();
     assert!(
-        !devices.list(DONGLE, old, BTreeMap::new()),
+        !devices.update_devices(DONGLE, old, BTreeMap::new()),
         "nobody asks it"
     );
-    assert!(devices.list(DONGLE, new, told));
-    assert!(!devices.lose(DONGLE, old, NOON), "nobody misses it");
-    assert_eq!(devices.amounts(NOON).all[DONGLE], (3, 1));
-    assert!(devices.lose(DONGLE, new, NOON));
-    assert_eq!(devices.amounts(NOON).all[DONGLE], (3, 0));
-    let late = devices.amounts(NOON + SignedDuration::from_secs(301));
+    assert!(devices.update_devices(DONGLE, new, listed));
+    assert!(!devices.disconnect(DONGLE, old, NOW), "nobody misses it");
+    assert_eq!(devices.device_counts(NOW).all[DONGLE], (3, 1));
+    assert!(devices.disconnect(DONGLE, new, NOW));
+    assert_eq!(devices.device_counts(NOW).all[DONGLE], (3, 0));
+    let late = devices.device_counts(NOW + SignedDuration::from_secs(301));
     assert_eq!(
-        (late.all[DONGLE], &*late.given_up),
+        (late.all[DONGLE], &*late.expired),
         ((0, 0), &[DONGLE.to_owned()][..])
     );
-    devices.forget(&late.given_up);
-    assert!(!devices.knows(DONGLE));
+    devices.remove_resources(&late.expired);
+    assert!(!devices.has_resource(DONGLE));
 }

@@ -107,7 +107,7 @@ impl PodDirectory {
         };
         let log = self.log(container, old);
         let _ = std::fs::remove_file(&log);
-        for rotated in 1..trireme_log_files() {
+        for rotated in 1..max_log_files() {
             let mut name = log.clone().into_os_string();
             name.push(format!(".{rotated}"));
             let _ = std::fs::remove_file(PathBuf::from(name));
@@ -128,7 +128,7 @@ impl PodDirectory {
     /// The pod and its state; none where either is missing or unreadable.
     pub fn load(&self) -> Option<(Pod, PodRuntime)> {
         let path = self.root.join("pod.json");
-        let pod = readable(&path, Pod::read(read_json(&path)?))?;
+        let pod = ok_or_warn(&path, Pod::read(read_json(&path)?))?;
         let runtime = read_json(&self.root.join("runtime.json"))?;
         Some((pod, runtime))
     }
@@ -138,7 +138,7 @@ impl PodDirectory {
     }
 }
 
-fn trireme_log_files() -> u32 {
+fn max_log_files() -> u32 {
     trireme_container::LogSpec::at("").max_files
 }
 
@@ -149,8 +149,8 @@ pub(crate) type Record = (String, Option<(Pod, PodRuntime)>);
 pub(crate) fn records(data: &Path) -> io::Result<Vec<Record>> {
     let uids = pod_uids(data)?.into_iter();
     let record = |uid: String| {
-        let kept = PodDirectory::new(data, &uid).load();
-        (uid, kept)
+        let checkpoint = PodDirectory::new(data, &uid).load();
+        (uid, checkpoint)
     };
     Ok(uids.map(record).collect())
 }
@@ -174,15 +174,15 @@ pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()>
         std::fs::create_dir_all(parent)?;
     }
     let bytes = serde_json::to_vec(value).map_err(io::Error::other)?;
-    trireme_atomic_file::replace_soon(path, &bytes)
+    trireme_atomic_file::replace_unsynced(path, &bytes)
 }
 
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let bytes = std::fs::read(path).ok()?;
-    readable(path, serde_json::from_slice(&bytes))
+    ok_or_warn(path, serde_json::from_slice(&bytes))
 }
 
-fn readable<T>(path: &Path, read: serde_json::Result<T>) -> Option<T> {
+fn ok_or_warn<T>(path: &Path, read: serde_json::Result<T>) -> Option<T> {
     let warn = |error: &serde_json::Error| {
         tracing::warn!(path = %path.display(), %error, "an unreadable state file is ignored");
     };

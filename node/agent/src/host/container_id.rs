@@ -16,7 +16,7 @@ pub(crate) fn parse(id: &str) -> Option<(&str, &str, u32)> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn identifiers_read_back() {
+    fn id_round_trips() {
         let id = super::container_id("0a-1b", "app-1", 12);
         assert_eq!(super::parse(&id), Some(("0a-1b", "app-1", 12)));
         assert_eq!(super::parse("nonsense"), None);

@@ -7,11 +7,11 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 /// Read from a file at once.
-pub(crate) const PIECE_BYTES: usize = 64 * 1024;
+pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
 
 /// What of the log is wanted.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Wanted {
+pub(crate) struct LogOptions {
     pub follow: bool,
     pub previous: bool,
     pub timestamps: bool,
@@ -32,31 +32,31 @@ fn parse_line(line: &[u8]) -> Option<(&[u8], &[u8], bool, &[u8])> {
 
 /// Turns log lines into what the client gets.
 pub(crate) struct Formatter {
-    wanted: Wanted,
-    left: Option<u64>,
+    options: LogOptions,
+    remaining_bytes: Option<u64>,
 }
 
 impl Formatter {
-    pub fn new(wanted: Wanted) -> Self {
+    pub fn new(options: LogOptions) -> Self {
         Formatter {
-            left: wanted.limit_bytes,
-            wanted,
+            remaining_bytes: options.limit_bytes,
+            options,
         }
     }
 
     /// Appends one line; false when the limit is reached.
     pub fn push(&mut self, line: &[u8], out: &mut Vec<u8>) -> bool {
-        let Some((time, stream, whole, text)) = parse_line(line) else {
+        let Some((time, stream, is_full_line, text)) = parse_line(line) else {
             return true;
         };
         if self
-            .wanted
+            .options
             .stream
             .is_some_and(|only| only.as_bytes() != stream)
         {
             return true;
         }
-        if let Some(since) = self.wanted.since {
+        if let Some(since) = self.options.since {
             let at = std::str::from_utf8(time)
                 .ok()
                 .and_then(|text| text.parse::<Timestamp>().ok());
@@ -65,15 +65,15 @@ impl Formatter {
             }
         }
         let before = out.len();
-        if self.wanted.timestamps {
+        if self.options.timestamps {
             out.extend_from_slice(time);
             out.push(b' ');
         }
         out.extend_from_slice(text);
-        if whole {
+        if is_full_line {
             out.push(b'\n');
         }
-        if let Some(left) = &mut self.left {
+        if let Some(left) = &mut self.remaining_bytes {
             let added = (out.len() - before) as u64;
             if added >= *left {
                 out.truncate(before + usize::try_from(*left).unwrap_or(usize::MAX));
@@ -105,13 +105,13 @@ fn files(path: &Path) -> Vec<PathBuf> {
 fn tail_offset(file: &mut File, lines: usize) -> io::Result<(u64, usize)> {
     let mut end = file.seek(SeekFrom::End(0))?;
     let mut found = 0;
-    let mut buffer = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; CHUNK_BYTES];
     let length = end;
     while end > 0 {
-        let size = end.min(PIECE_BYTES as u64);
+        let size = end.min(CHUNK_BYTES as u64);
         let start = end - size;
         file.seek(SeekFrom::Start(start))?;
-        let chunk = &mut buffer[..usize::try_from(size).unwrap_or(PIECE_BYTES)];
+        let chunk = &mut buffer[..usize::try_from(size).unwrap_or(CHUNK_BYTES)];
         file.read_exact(chunk)?;
         for (index, byte) in chunk.iter().enumerate().rev() {
             let position = start + index as u64;
@@ -129,7 +129,7 @@ fn tail_offset(file: &mut File, lines: usize) -> io::Result<(u64, usize)> {
 }
 
 /// The files to read with the offset at which to begin.
-pub(crate) fn beginning(
+pub(crate) fn open_files(
     path: &Path,
     tail_lines: Option<usize>,
 ) -> io::Result<Vec<(PathBuf, File, u64)>> {
@@ -160,8 +160,8 @@ pub(crate) fn beginning(
 /// The end of a log as one text, without times: for termination messages.
 pub(crate) fn tail_text(path: &Path, lines: usize, bytes: u64) -> String {
     let mut out = Vec::new();
-    let mut formatter = Formatter::new(Wanted::default());
-    for (_, mut file, _) in beginning(path, Some(lines)).unwrap_or_default() {
+    let mut formatter = Formatter::new(LogOptions::default());
+    for (_, mut file, _) in open_files(path, Some(lines)).unwrap_or_default() {
         let mut content = Vec::new();
         if file.read_to_end(&mut content).is_err() {
             break;

@@ -6,20 +6,20 @@
 use std::path::{Path, PathBuf};
 
 /// Where manifests look for it.
-const PLACE: &str = "/var/lib/kubelet";
+const KUBELET_DIR: &str = "/var/lib/kubelet";
 
 /// Where a path that a manifest or a plugin names leads to, on the node that keeps its state in `data`.
 pub(crate) fn host_path(data: &Path, path: &str) -> PathBuf {
-    moved(Path::new(path), Path::new(PLACE), data)
+    replace_prefix(Path::new(path), Path::new(KUBELET_DIR), data)
 }
 
 /// How a driver finds a path of this node in its pod.
-pub(crate) fn called(data: &Path, path: &Path) -> String {
-    let path = moved(path, data, Path::new(PLACE));
+pub(crate) fn driver_path(data: &Path, path: &Path) -> String {
+    let path = replace_prefix(path, data, Path::new(KUBELET_DIR));
     path.display().to_string()
 }
 
-fn moved(path: &Path, from: &Path, to: &Path) -> PathBuf {
+fn replace_prefix(path: &Path, from: &Path, to: &Path) -> PathBuf {
     match path.strip_prefix(from) {
         Ok(below) => to.components().chain(below.components()).collect(),
         Err(_) => path.to_owned(),
@@ -31,17 +31,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manifests_lead_to_the_nodes_own_directory() {
+    fn maps_kubelet_dir_to_data_dir() {
         let node = Path::new("/n1");
-        let leads = |path: &str| host_path(node, path);
+        let translate = |path: &str| host_path(node, path);
         assert_eq!(
-            leads("/var/lib/kubelet/device-plugins"),
+            translate("/var/lib/kubelet/device-plugins"),
             Path::new("/n1/device-plugins")
         );
-        assert_eq!(leads("/var/lib/kubelet/"), Path::new("/n1"));
-        assert_eq!(leads("/var/lib/kubelets"), Path::new("/var/lib/kubelets"));
-        assert_eq!(leads("/dev/null"), Path::new("/dev/null"));
-        let told = called(node, Path::new("/n1/pods/u"));
-        assert_eq!(told, "/var/lib/kubelet/pods/u");
+        assert_eq!(translate("/var/lib/kubelet/"), Path::new("/n1"));
+        assert_eq!(
+            translate("/var/lib/kubelets"),
+            Path::new("/var/lib/kubelets")
+        );
+        assert_eq!(translate("/dev/null"), Path::new("/dev/null"));
+        let translated = driver_path(node, Path::new("/n1/pods/u"));
+        assert_eq!(translated, "/var/lib/kubelet/pods/u");
     }
 }

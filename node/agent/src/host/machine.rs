@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use jiff::Timestamp;
-use trireme_node_lifecycle::confinement::Modules;
+use trireme_node_lifecycle::lsm::Modules;
 
 /// A machine as a Node object describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -126,16 +126,16 @@ fn parse_load(stat: &str, meminfo: &str) -> Option<Load> {
 
 /// Processes that exist, and the most there may be.
 pub(crate) fn processes() -> Option<(u64, u64)> {
-    let most: u64 = line("/proc/sys/kernel/pid_max").parse().ok()?;
+    let pid_max: u64 = line("/proc/sys/kernel/pid_max").parse().ok()?;
     let load = line("/proc/loadavg");
     let tasks = load.split(' ').nth(3)?.split_once('/')?.1.parse().ok()?;
-    Some((tasks, most))
+    Some((tasks, pid_max))
 }
 
 /// The most processes and threads of a pod: what the operator says, else half of all, so that one that forks without end
 /// leaves the others room.
-pub(crate) fn pids_of_a_pod(said: Option<u64>) -> Option<u64> {
-    said.or_else(|| Some(processes()?.1 / 2))
+pub(crate) fn pod_pids_limit(configured: Option<u64>) -> Option<u64> {
+    configured.or_else(|| Some(processes()?.1 / 2))
 }
 
 impl Machine {

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 
 /// Opens a plain file or a directory at `path` in `root`. No link leads out of that, and no device or pipe is opened.
 pub(crate) fn open(root: &Path, path: &str) -> io::Result<File> {
-    let (seen, inside) = (
+    let (open_flags, resolve_flags) = (
         OFlags::PATH | OFlags::CLOEXEC,
         ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
     );
     let found = rustix::fs::openat2(
         File::open(root)?,
         format!("/{path}"),
-        seen,
+        open_flags,
         Mode::empty(),
-        inside,
+        resolve_flags,
     )?;
     let found = File::from(found);
     let kind = found.metadata()?.file_type();
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_plain_files_inside_are_opened() {
+    fn opens_only_regular_files_inside_root() {
         let outer = tempfile::tempdir().unwrap();
         let (root, other) = (outer.path().join("root"), outer.path().join("other"));
         std::fs::create_dir(&root).unwrap();

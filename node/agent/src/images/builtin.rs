@@ -9,10 +9,10 @@ use trireme_image::ImageConfig;
 /// The image of sidecars and gateways.
 const PROXY_REFERENCE: &str = "trireme.local/proxy:latest";
 /// The proxy as a program of its own, beside this one.
-const PROXY_PROGRAM: &str = "trireme-proxy";
+const PROXY_BINARY: &str = "trireme-proxy";
 /// What the same program is called by who looks into a proxy as Istio's documentation says:
 /// `kubectl exec POD -c istio-proxy -- pilot-agent request GET stats`.
-const AGENT: &str = "pilot-agent";
+const PILOT_AGENT_ALIAS: &str = "pilot-agent";
 /// What people look at a proxy's certificates with, as far as this machine has it.
 const TOOLS: [&str; 5] = ["sh", "cat", "grep", "ls", "openssl"];
 /// Where they look, and where injection has the proxy write.
@@ -21,16 +21,16 @@ const CERTIFICATES: [(&str, &str); 2] = [
     ("/etc/certs/root-cert.pem", "/dev/shm/root-cert.pem"),
 ];
 /// This program, which is the proxy too where that is missing.
-const OWN_PROGRAM: &str = "/proc/self/exe";
+const SELF_EXE: &str = "/proc/self/exe";
 /// The user that the proxy runs as; the pods' rules exempt it.
 const PROXY_USER: (&str, u32) = ("istio-proxy", trireme_network::intercept::PROXY_USER);
 
 /// The program `trireme-proxy` that lies beside `executable`, else this program.
-pub(crate) fn proxy_program(executable: &Path) -> PathBuf {
-    let beside = Some(executable.with_file_name(PROXY_PROGRAM));
-    beside
+pub(crate) fn proxy_binary(executable: &Path) -> PathBuf {
+    let standalone = Some(executable.with_file_name(PROXY_BINARY));
+    standalone
         .filter(|it| it.is_file())
-        .unwrap_or_else(|| OWN_PROGRAM.into())
+        .unwrap_or_else(|| SELF_EXE.into())
 }
 
 /// The image `trireme.local/proxy`: the program `trireme-proxy` that lies beside `executable`, else
@@ -40,15 +40,15 @@ pub(crate) fn proxy_program(executable: &Path) -> PathBuf {
 /// # Errors
 /// The program or one of its libraries cannot be read.
 pub fn proxy_image(executable: &Path) -> Result<BuiltinImage, AgentError> {
-    let program = proxy_program(executable);
-    let (name, aliases) = if program.ends_with(PROXY_PROGRAM) {
-        (PROXY_PROGRAM, &[AGENT][..])
+    let binary = proxy_binary(executable);
+    let (name, aliases) = if binary.ends_with(PROXY_BINARY) {
+        (PROXY_BINARY, &[PILOT_AGENT_ALIAS][..])
     } else {
         ("trireme", &[][..])
     };
     let target = format!("/usr/local/bin/{name}");
     let layer = trireme_image::ProgramLayer::with_tools(
-        &program,
+        &binary,
         &target,
         aliases,
         PROXY_USER,
@@ -120,17 +120,20 @@ pub(crate) fn config(json: &[u8]) -> Result<ImageConfig, String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_proxys_image_is_what_lies_beside_or_this_program() {
+    fn proxy_image_prefers_standalone_binary() {
         let directory = tempfile::tempdir().unwrap();
         let own = super::proxy_image(&directory.path().join("trireme")).unwrap();
         let read = super::config(&own.config).unwrap();
         assert_eq!(read.entrypoint, ["/usr/local/bin/trireme"]);
         assert_eq!(read.user, "1337:1337");
         std::fs::copy("/bin/true", directory.path().join("trireme-proxy")).unwrap();
-        let beside = super::proxy_image(&directory.path().join("trireme")).unwrap();
-        let read = super::config(&beside.config).unwrap();
+        let standalone = super::proxy_image(&directory.path().join("trireme")).unwrap();
+        let read = super::config(&standalone.config).unwrap();
         assert_eq!(read.entrypoint, ["/usr/local/bin/trireme-proxy"]);
-        assert_ne!(own.layer, beside.layer, "another program, another layer");
+        assert_ne!(
+            own.layer, standalone.layer,
+            "another program, another layer"
+        );
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 pub(crate) mod builtin;
 
-use crate::context::object_cache::{self, Reference, ReferenceKind, References};
+use crate::context::object_cache::{self, ObjectCache, Reference, ReferenceKind};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeSet;
@@ -13,28 +13,28 @@ use trireme_image::{Image, ImageStore, PullProgress, PullSecrets};
 use trireme_node_lifecycle::ImageOutcome;
 
 /// Pulls at once: enough to fill a link, few enough that none starves.
-const PULLS_MAX: usize = 4;
+const MAX_PARALLEL_PULLS: usize = 4;
 /// A pull that takes longer has hung.
 const PULL_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A pull that takes so long says how far it is, and again after twice as long each time: nine events at most.
-const PROGRESS_FIRST: Duration = Duration::from_secs(3);
+const INITIAL_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Of the images that come with the program: no registry has them.
-const BUILTIN: &str = "trireme.local/";
+const BUILTIN_PREFIX: &str = "trireme.local/";
 
 /// What is wrong with a built-in image that is not here.
-fn no_such_builtin(image: &str, here: &[Image]) -> String {
-    let mut names: Vec<&str> = here
+fn no_such_builtin(image: &str, available: &[Image]) -> String {
+    let mut names: Vec<&str> = available
         .iter()
         .flat_map(|image| &image.references)
-        .filter(|name| name.starts_with(BUILTIN) && !name.contains('@'))
+        .filter(|name| name.starts_with(BUILTIN_PREFIX) && !name.contains('@'))
         .map(String::as_str)
         .collect();
     names.sort_unstable();
     format!(
         "{image:?} does not exist: images of {} come with the node, which has {}",
-        BUILTIN.trim_end_matches('/'),
+        BUILTIN_PREFIX.trim_end_matches('/'),
         names.join(", ")
     )
 }
@@ -63,7 +63,7 @@ pub(crate) fn go_duration_ms(milliseconds: i64) -> String {
     }
 }
 
-fn how_far((done, total): (u64, u64)) -> String {
+fn format_progress((done, total): (u64, u64)) -> String {
     let megabytes = |bytes: u64| bytes as f64 / 1e6;
     match total {
         0 => "waiting for the registry".to_owned(),
@@ -72,21 +72,21 @@ fn how_far((done, total): (u64, u64)) -> String {
     }
 }
 
-fn reference_of(image: &Image, asked: &str) -> String {
+fn reference_of(image: &Image, requested: &str) -> String {
     image
         .references
         .iter()
-        .find(|name| name.ends_with(asked) || name.ends_with(&format!("{asked}:latest")))
+        .find(|name| name.ends_with(requested) || name.ends_with(&format!("{requested}:latest")))
         .or(image.references.first())
         .cloned()
-        .unwrap_or_else(|| asked.to_owned())
+        .unwrap_or_else(|| requested.to_owned())
 }
 
 impl Images {
     pub fn new(store: ImageStore) -> Self {
         Images {
             store,
-            pulls: Semaphore::new(PULLS_MAX),
+            pulls: Semaphore::new(MAX_PARALLEL_PULLS),
         }
     }
 
@@ -101,7 +101,7 @@ impl Images {
         policy: &str,
         secrets: impl AsyncFnOnce() -> PullSecrets,
         pulling: impl AsyncFnOnce(),
-        tell: impl Fn(String),
+        report_progress: impl Fn(String),
     ) -> ImageOutcome {
         let failed = |reason: &str, message: String| ImageOutcome::Failed {
             reason: reason.to_owned(),
@@ -115,7 +115,7 @@ impl Images {
             Ok(Err(error)) => return failed(error.reason(), error.to_string()),
             Err(error) => return failed("ErrImagePull", error.to_string()),
         };
-        let builtin = image.starts_with(BUILTIN);
+        let builtin = image.starts_with(BUILTIN_PREFIX);
         match (present, policy) {
             // Images that come with the binary have no registry to ask.
             (Some(present), "Always") if !builtin => {
@@ -134,7 +134,7 @@ impl Images {
             }
             (None, _) if builtin => {
                 return match self.store.list() {
-                    Ok(here) => failed("ErrImagePull", no_such_builtin(image, &here)),
+                    Ok(available) => failed("ErrImagePull", no_such_builtin(image, &available)),
                     Err(error) => failed("ErrImagePull", error.to_string()),
                 };
             }
@@ -145,25 +145,27 @@ impl Images {
         let Ok(_permit) = self.pulls.acquire().await else {
             return failed("ErrImagePull", "the node is shutting down".to_owned());
         };
-        let began = Timestamp::now();
+        let started = Timestamp::now();
         let progress = PullProgress::default();
-        let mut pull = self.store.pull_watched(image, &secrets, progress.clone());
+        let mut pull = self
+            .store
+            .pull_with_progress(image, &secrets, progress.clone());
         let watched = async {
-            let mut pause = PROGRESS_FIRST;
+            let mut interval = INITIAL_PROGRESS_INTERVAL;
             loop {
-                if let Ok(pulled) = tokio::time::timeout(pause, &mut pull).await {
+                if let Ok(pulled) = tokio::time::timeout(interval, &mut pull).await {
                     return pulled;
                 }
-                tell(format!(
+                report_progress(format!(
                     "Pulling image \"{image}\": {}",
-                    how_far(progress.bytes())
+                    format_progress(progress.bytes())
                 ));
-                pause *= 2;
+                interval *= 2;
             }
         };
         match tokio::time::timeout(PULL_TIMEOUT, watched).await {
             Ok(Ok(pulled)) => {
-                let took = Timestamp::now().duration_since(began).as_millis();
+                let took = Timestamp::now().duration_since(started).as_millis();
                 ImageOutcome::Pulled {
                     reference: reference_of(&pulled, image),
                     id: pulled.digest_reference,
@@ -193,7 +195,10 @@ impl Images {
 }
 
 /// The pod's pull secrets; one that is missing or unreadable is left out, and named.
-pub(crate) async fn pull_secrets(pod: &Pod, references: &References) -> (PullSecrets, Vec<String>) {
+pub(crate) async fn pull_secrets(
+    pod: &Pod,
+    references: &ObjectCache,
+) -> (PullSecrets, Vec<String>) {
     let mut secrets = PullSecrets::none();
     let mut problems = Vec::new();
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
@@ -259,32 +264,32 @@ mod tests {
     }
 
     #[test]
-    fn a_builtin_image_that_is_none_is_told_from_those_that_are() {
-        let here = [
+    fn unknown_builtin_error_lists_available_images() {
+        let available = [
             image(&["trireme.local/proxy:latest"]),
             image(&["docker.io/library/busybox:1"]),
             image(&["trireme.local/hello:latest", "trireme.local/hello@sha256:2"]),
         ];
         assert_eq!(
-            no_such_builtin("trireme.local/nosuch", &here),
+            no_such_builtin("trireme.local/nosuch", &available),
             "\"trireme.local/nosuch\" does not exist: images of trireme.local come with the node, \
              which has trireme.local/hello:latest, trireme.local/proxy:latest"
         );
     }
 
     #[test]
-    fn an_image_is_shown_by_the_name_that_was_asked_for() {
+    fn reports_requested_reference() {
         let both = image(&[
             "docker.io/library/busybox:1",
             "docker.io/library/busybox:latest",
         ]);
-        let shown = |asked: &str| reference_of(&both, asked);
+        let shown = |requested: &str| reference_of(&both, requested);
         assert_eq!(shown("busybox"), "docker.io/library/busybox:latest");
         assert_eq!(shown("busybox:1"), "docker.io/library/busybox:1");
     }
 
     #[test]
-    fn durations_look_like_go() {
+    fn formats_durations_like_go() {
         for (milliseconds, text) in [
             (7, "7ms"),
             (1000, "1s"),

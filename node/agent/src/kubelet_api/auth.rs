@@ -1,7 +1,7 @@
 //! Who may read what this node measures: whoever a role allows it. Servers and administrators, who may do everything, are
 //! known by their certificates.
 
-use super::refusal;
+use super::status_error;
 use crate::context::NodeContext;
 use crate::http_response::{Body, text};
 use http::{HeaderMap, Method, Response, StatusCode, header};
@@ -13,26 +13,26 @@ use trireme_client::Error;
 use trireme_model::kinds;
 
 /// A decision counts for so long, as the kubelet's refusals do: who asks every few seconds costs the API little.
-const KEPT: Duration = Duration::from_secs(30);
+const CACHE_TTL: Duration = Duration::from_secs(30);
 /// Decisions kept: more callers than that ask the API each time.
-const KEPT_MAX: usize = 256;
+const MAX_CACHE_ENTRIES: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
     Allowed,
     /// The token is nobody's.
-    Unknown,
+    Unauthenticated,
     Forbidden(String),
 }
 
 /// Decisions by token and by what it was shown for.
 #[derive(Default)]
-pub(crate) struct Access {
-    kept: Mutex<BTreeMap<(String, &'static str), (Instant, Decision)>>,
+pub(crate) struct TokenAuthorizer {
+    cache: Mutex<BTreeMap<(String, &'static str), (Instant, Decision)>>,
 }
 
 /// Parts of `nodes`, of which a role has to allow one. None: no role is enough.
-fn parts(path: &str) -> &'static [&'static str] {
+fn required_subresources(path: &str) -> &'static [&'static str] {
     match path.trim_start_matches('/').split('/').next() {
         Some("metrics") => &["metrics"],
         Some("stats") => &["stats"],
@@ -49,10 +49,10 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
 }
 
-impl Access {
-    fn kept(&self) -> MutexGuard<'_, BTreeMap<(String, &'static str), (Instant, Decision)>> {
+impl TokenAuthorizer {
+    fn cache(&self) -> MutexGuard<'_, BTreeMap<(String, &'static str), (Instant, Decision)>> {
         // A panic while holding it leaves the map as it was.
-        self.kept
+        self.cache
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
@@ -68,40 +68,46 @@ impl Access {
         let Some(token) = bearer(headers) else {
             return Err(text(StatusCode::UNAUTHORIZED, "Unauthorized"));
         };
-        let parts = parts(path);
-        let (Some(first), true) = (parts.first(), method == Method::GET) else {
+        let subresources = required_subresources(path);
+        let (Some(first), true) = (subresources.first(), method == Method::GET) else {
             let why = "Forbidden: this is for the cluster's servers alone";
             return Err(text(StatusCode::FORBIDDEN, why));
         };
         let key = (token.to_owned(), *first);
-        let known = self.kept().get(&key).cloned();
-        let decision = match known.filter(|(at, _)| at.elapsed() < KEPT) {
+        let cached = self.cache().get(&key).cloned();
+        let decision = match cached.filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             Some((_, decision)) => decision,
             None => {
-                let decision = decide(context, token, parts).await.map_err(|error| {
-                    let message = format!("asking the API who this is: {error}");
-                    refusal(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message)
-                })?;
-                let mut kept = self.kept();
-                kept.retain(|_, (at, _)| at.elapsed() < KEPT);
-                if kept.len() < KEPT_MAX {
-                    kept.insert(key, (Instant::now(), decision.clone()));
+                let decision = decide(context, token, subresources)
+                    .await
+                    .map_err(|error| {
+                        let message = format!("asking the API who this is: {error}");
+                        status_error(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message)
+                    })?;
+                let mut cache = self.cache();
+                cache.retain(|_, (at, _)| at.elapsed() < CACHE_TTL);
+                if cache.len() < MAX_CACHE_ENTRIES {
+                    cache.insert(key, (Instant::now(), decision.clone()));
                 }
                 decision
             }
         };
         match decision {
             Decision::Allowed => Ok(()),
-            Decision::Unknown => Err(text(StatusCode::UNAUTHORIZED, "Unauthorized")),
+            Decision::Unauthenticated => Err(text(StatusCode::UNAUTHORIZED, "Unauthorized")),
             Decision::Forbidden(why) => Err(text(StatusCode::FORBIDDEN, why)),
         }
     }
 }
 
 /// Asks the API whose token it is, and what he may do.
-async fn decide(context: &NodeContext, token: &str, parts: &[&str]) -> Result<Decision, Error> {
+async fn decide(
+    context: &NodeContext,
+    token: &str,
+    subresources: &[&str],
+) -> Result<Decision, Error> {
     if token.is_empty() {
-        return Ok(Decision::Unknown);
+        return Ok(Decision::Unauthenticated);
     }
     let review = json!({
         "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token},
@@ -111,11 +117,11 @@ async fn decide(context: &NodeContext, token: &str, parts: &[&str]) -> Result<De
         .create(kinds::TOKEN_REVIEW, "", &review)
         .await?;
     if review["status"]["authenticated"] != true {
-        return Ok(Decision::Unknown);
+        return Ok(Decision::Unauthenticated);
     }
     let user = &review["status"]["user"];
-    for part in parts {
-        let review = question(&context.config.name, user, part);
+    for subresource in subresources {
+        let review = access_review(&context.config.name, user, subresource);
         let kind = kinds::SUBJECT_ACCESS_REVIEW;
         let review = context.client.create(kind, "", &review).await?;
         if review["status"]["allowed"] == true {
@@ -125,18 +131,18 @@ async fn decide(context: &NodeContext, token: &str, parts: &[&str]) -> Result<De
     let name = user["username"].as_str().unwrap_or_default();
     Ok(Decision::Forbidden(format!(
         "Forbidden (user={name}, verb=get, resource=nodes, subresource(s)=[{}])",
-        parts.join(" ")
+        subresources.join(" ")
     )))
 }
 
-fn question(node: &str, user: &Value, part: &str) -> Value {
+fn access_review(node: &str, user: &Value, subresource: &str) -> Value {
     json!({
         "apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview",
         "spec": {
             "user": user["username"],
             "groups": user["groups"],
             "resourceAttributes": {
-                "verb": "get", "version": "v1", "resource": "nodes", "subresource": part, "name": node,
+                "verb": "get", "version": "v1", "resource": "nodes", "subresource": subresource, "name": node,
             },
         },
     })
@@ -147,17 +153,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_opens_measurements_and_nothing_else() {
-        assert_eq!(parts("/metrics/cadvisor"), ["metrics"]);
-        assert_eq!(parts("/stats/summary"), ["stats"]);
-        assert_eq!(parts("/pods"), ["pods", "proxy"]);
+    fn maps_only_read_only_paths_to_subresources() {
+        assert_eq!(required_subresources("/metrics/cadvisor"), ["metrics"]);
+        assert_eq!(required_subresources("/stats/summary"), ["stats"]);
+        assert_eq!(required_subresources("/pods"), ["pods", "proxy"]);
         for closed in ["/exec/default/web/main", "/", "/containerLogs/a/b/c"] {
-            assert_eq!(parts(closed), [""; 0], "{closed}");
+            assert_eq!(required_subresources(closed), [""; 0], "{closed}");
         }
     }
 
     #[test]
-    fn a_token_comes_as_a_bearers() {
+    fn parses_bearer_token() {
         let of = |value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::AUTHORIZATION, value.parse().unwrap());

@@ -20,7 +20,7 @@ pub(super) fn settings(config: &AgentConfig) -> Value {
         "cgroupDriver": "cgroupfs",
         "cgroupRoot": config.cgroup_root,
         "maxPods": config.max_pods,
-        "podPidsLimit": machine::pids_of_a_pod(config.pod_max_pids),
+        "podPidsLimit": machine::pod_pids_limit(config.pod_max_pids),
         "allowedUnsafeSysctls": config.allowed_unsafe_sysctls,
         "containerLogMaxSize": log.max_bytes.to_string(),
         "containerLogMaxFiles": log.max_files,

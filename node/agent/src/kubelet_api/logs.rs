@@ -1,10 +1,10 @@
 //! Containers' logs: CRI lines read back, across rotated files, followed to the container's end.
 
-use super::{Server, refusal};
-use crate::context::pod_index::{PodHandle, PodSeen};
+use super::{Server, status_error};
+use crate::context::pod_index::{PodHandle, PodSnapshot};
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id;
-use crate::host::container_log::{Formatter, PIECE_BYTES, Wanted, beginning};
+use crate::host::container_log::{CHUNK_BYTES, Formatter, LogOptions, open_files};
 use crate::http_response::Body;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
@@ -24,20 +24,20 @@ use tokio::sync::mpsc;
 use trireme_node_lifecycle::Instance;
 
 /// Pieces of a log on their way to the client; a slow client stops the reading.
-const PIECES_MAX: usize = 16;
+const MAX_BUFFERED_CHUNKS: usize = 16;
 /// A line that is longer is sent in parts.
 const LINE_MAX_BYTES: usize = 256 * 1024;
 /// A follower looks at the file this often even if the kernel told it of no change.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-fn on(value: &str) -> bool {
+fn is_true(value: &str) -> bool {
     matches!(value, "1" | "true" | "True" | "TRUE" | "t" | "T")
 }
 
-impl Wanted {
+impl LogOptions {
     /// From the query of the kubelet's API.
-    pub fn from_query(query: &str, now: Timestamp) -> Result<Wanted, String> {
-        let mut wanted = Wanted::default();
+    pub fn from_query(query: &str, now: Timestamp) -> Result<LogOptions, String> {
+        let mut options = LogOptions::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let number = || -> Result<u64, String> {
                 value
@@ -45,24 +45,24 @@ impl Wanted {
                     .map_err(|_| format!("invalid {name}: {value:?} must be a non-negative number"))
             };
             match name.as_ref() {
-                "follow" => wanted.follow = on(&value),
-                "previous" => wanted.previous = on(&value),
-                "timestamps" => wanted.timestamps = on(&value),
-                "tailLines" => wanted.tail_lines = usize::try_from(number()?).ok(),
-                "limitBytes" => wanted.limit_bytes = Some(number()?),
+                "follow" => options.follow = is_true(&value),
+                "previous" => options.previous = is_true(&value),
+                "timestamps" => options.timestamps = is_true(&value),
+                "tailLines" => options.tail_lines = usize::try_from(number()?).ok(),
+                "limitBytes" => options.limit_bytes = Some(number()?),
                 "sinceSeconds" => {
                     let seconds = i64::try_from(number()?).unwrap_or(i64::MAX / 1000);
                     let since = now.checked_sub(SignedDuration::from_secs(seconds));
-                    wanted.since = Some(since.unwrap_or(Timestamp::MIN));
+                    options.since = Some(since.unwrap_or(Timestamp::MIN));
                 }
                 "sinceTime" => {
                     let at = value
                         .parse()
                         .map_err(|error| format!("invalid sinceTime: {error}"))?;
-                    wanted.since = Some(at);
+                    options.since = Some(at);
                 }
                 "stream" => {
-                    wanted.stream = match value.as_ref() {
+                    options.stream = match value.as_ref() {
                         "Stdout" => Some("stdout"),
                         "Stderr" => Some("stderr"),
                         _ => None,
@@ -71,12 +71,12 @@ impl Wanted {
                 _ => {}
             }
         }
-        Ok(wanted)
+        Ok(options)
     }
 }
 
-fn status_of<'a>(seen: &'a PodSeen, container: &str) -> Option<&'a ContainerStatus> {
-    let status = &seen.status;
+fn status_of<'a>(snapshot: &'a PodSnapshot, container: &str) -> Option<&'a ContainerStatus> {
+    let status = &snapshot.status;
     let lists = [
         &status.container_statuses,
         &status.init_container_statuses,
@@ -95,8 +95,13 @@ fn attempt_of(id: Option<&String>) -> Option<u32> {
 }
 
 /// Which instance's log is wanted; an error in the kubelet's words.
-fn choose(seen: &PodSeen, pod: &str, container: &str, previous: bool) -> Result<u32, String> {
-    let Some(status) = status_of(seen, container) else {
+fn select_attempt(
+    snapshot: &PodSnapshot,
+    pod: &str,
+    container: &str,
+    previous: bool,
+) -> Result<u32, String> {
+    let Some(status) = status_of(snapshot, container) else {
         return Err(format!(
             "container {container:?} in pod {pod:?} is not available"
         ));
@@ -128,9 +133,9 @@ fn choose(seen: &PodSeen, pod: &str, container: &str, previous: bool) -> Result<
 }
 
 /// Whether that instance can still write.
-fn is_running(seen: &PodSeen, container: &str, attempt: u32) -> bool {
+fn is_running(snapshot: &PodSnapshot, container: &str, attempt: u32) -> bool {
     matches!(
-        seen.runtime.container(container).instance,
+        snapshot.runtime.container(container).instance,
         Instance::Running { attempt: running, .. } if running == attempt
     )
 }
@@ -144,18 +149,18 @@ pub(crate) fn serve<B>(
     container: &str,
 ) -> Response<Body> {
     let query = request.uri().query().unwrap_or_default();
-    let mut pieces = match begin(server, namespace, pod, container, query) {
-        Ok(pieces) => pieces,
-        Err(refused) => return refused,
+    let mut chunks = match start_reader(server, namespace, pod, container, query) {
+        Ok(chunks) => chunks,
+        Err(rejection) => return rejection,
     };
     if request.headers().contains_key(http::header::UPGRADE) {
-        let response = trireme_stream::serve_output(request, pieces, &server.sessions);
+        let response = trireme_stream::serve_output(request, chunks, &server.sessions);
         return response.map(|body| body.boxed_unsync());
     }
     let frames = futures_util::stream::poll_fn(move |context| {
-        pieces
+        chunks
             .poll_recv(context)
-            .map(|piece| piece.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))))
+            .map(|chunk| chunk.map(|bytes| Ok::<_, Infallible>(Frame::data(bytes))))
     });
     let mut response = Response::new(StreamBody::new(frames).boxed_unsync());
     let kind = http::HeaderValue::from_static("text/plain");
@@ -166,30 +171,30 @@ pub(crate) fn serve<B>(
 }
 
 /// Begins to read a log; what is read comes out of the channel.
-fn begin(
+fn start_reader(
     server: &Server,
     namespace: &str,
     pod: &str,
     container: &str,
     query: &str,
 ) -> Result<mpsc::Receiver<Bytes>, Response<Body>> {
-    let bad = |message| refusal(StatusCode::BAD_REQUEST, "BadRequest", message);
-    let wanted = Wanted::from_query(query, Timestamp::now()).map_err(bad)?;
-    let Some(seen) = server.pods.find(namespace, pod) else {
+    let bad = |message| status_error(StatusCode::BAD_REQUEST, "BadRequest", message);
+    let options = LogOptions::from_query(query, Timestamp::now()).map_err(bad)?;
+    let Some(snapshot) = server.pods.find(namespace, pod) else {
         let message = format!("pod {namespace}/{pod} is not on this node");
-        return Err(refusal(StatusCode::NOT_FOUND, "NotFound", message));
+        return Err(status_error(StatusCode::NOT_FOUND, "NotFound", message));
     };
-    let attempt = choose(&seen, pod, container, wanted.previous).map_err(bad)?;
-    let uid = seen.pod.metadata.uid.clone().unwrap_or_default();
+    let attempt = select_attempt(&snapshot, pod, container, options.previous).map_err(bad)?;
+    let uid = snapshot.pod.metadata.uid.clone().unwrap_or_default();
     let path = PodDirectory::new(&server.context.config.data, &uid).log(container, attempt);
     let follow = server
         .pods
         .get(&uid)
-        .filter(|_| wanted.follow && is_running(&seen, container, attempt));
-    let (sender, pieces) = mpsc::channel::<Bytes>(PIECES_MAX);
+        .filter(|_| options.follow && is_running(&snapshot, container, attempt));
+    let (sender, chunks) = mpsc::channel::<Bytes>(MAX_BUFFERED_CHUNKS);
     let (stop, name) = (server.shutdown.clone(), container.to_owned());
     tokio::spawn(async move {
-        let reading = read(&path, wanted, follow, &name, attempt, &sender);
+        let reading = read(&path, options, follow, &name, attempt, &sender);
         tokio::select! {
             result = reading => if let Err(error) = result {
                 tracing::debug!(path = %path.display(), %error, "a log could not be read to its end");
@@ -197,7 +202,7 @@ fn begin(
             () = stop.cancelled() => {}
         }
     });
-    Ok(pieces)
+    Ok(chunks)
 }
 
 /// A reader of one log file: complete lines out, the rest kept.
@@ -209,7 +214,7 @@ struct Lines {
 impl Lines {
     /// Reads what is there now; false when nothing was.
     fn read(&mut self, formatter: &mut Formatter, out: &mut Vec<u8>) -> io::Result<(bool, bool)> {
-        let mut buffer = vec![0; PIECE_BYTES];
+        let mut buffer = vec![0; CHUNK_BYTES];
         let count = self.file.read(&mut buffer)?;
         if count == 0 {
             return Ok((false, true));
@@ -234,21 +239,21 @@ impl Lines {
 
 async fn read(
     path: &Path,
-    wanted: Wanted,
+    options: LogOptions,
     follow: Option<PodHandle>,
     container: &str,
     attempt: u32,
     sender: &mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
-    let tail = wanted.tail_lines;
-    let mut formatter = Formatter::new(wanted);
+    let tail = options.tail_lines;
+    let mut formatter = Formatter::new(options);
     // Before the first read: what is written after it is told of.
     let mut changes = match (&follow, path.parent()) {
-        (Some(_), Some(directory)) => Some(Changes::of(directory)?),
+        (Some(_), Some(directory)) => Some(DirectoryWatch::new(directory)?),
         _ => None,
     };
     let mut current: Option<Lines> = None;
-    for (_, file, _) in beginning(path, tail)? {
+    for (_, file, _) in open_files(path, tail)? {
         let mut lines = Lines {
             file,
             rest: Vec::new(),
@@ -263,7 +268,7 @@ async fn read(
     };
     loop {
         // Asked before reading: what was written before the end is read after it.
-        let running = is_running(&handle.seen.borrow_and_update(), container, attempt);
+        let running = is_running(&handle.snapshot.borrow_and_update(), container, attempt);
         if let Some(lines) = &mut current
             && !drain(lines, &mut formatter, sender).await?
         {
@@ -298,14 +303,14 @@ async fn read(
         };
         tokio::select! {
             () = changed => {}
-            ended = handle.seen.changed() => if ended.is_err() {
+            ended = handle.snapshot.changed() => if ended.is_err() {
                 // The pod is gone: whatever is left was written before.
                 if let Some(lines) = &mut current {
                     drain(lines, &mut formatter, sender).await?;
                 }
                 return Ok(());
             },
-            () = tokio::time::sleep(LOOK_AGAIN) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = sender.closed() => return Ok(()),
         }
     }
@@ -333,12 +338,12 @@ async fn drain(
 }
 
 /// Tells of changes in a directory.
-struct Changes {
+struct DirectoryWatch {
     events: AsyncFd<std::os::fd::OwnedFd>,
 }
 
-impl Changes {
-    fn of(directory: &Path) -> io::Result<Changes> {
+impl DirectoryWatch {
+    fn new(directory: &Path) -> io::Result<DirectoryWatch> {
         let events = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
         let flags = inotify::WatchFlags::MODIFY
             | inotify::WatchFlags::CREATE
@@ -347,7 +352,7 @@ impl Changes {
         // SAFETY: the descriptor is owned by what is registered, open as long as that lives, and
         // always the same one.
         let events = unsafe { AsyncFd::register(events)? };
-        Ok(Changes { events })
+        Ok(DirectoryWatch { events })
     }
 
     async fn wait(&mut self) {
@@ -378,11 +383,12 @@ mod tests {
     }
 
     fn collect(path: &Path, query: &str) -> String {
-        let wanted = Wanted::from_query(query, "2026-01-01T00:01:00Z".parse().unwrap()).unwrap();
-        let tail = wanted.tail_lines;
-        let mut formatter = Formatter::new(wanted);
+        let options =
+            LogOptions::from_query(query, "2026-01-01T00:01:00Z".parse().unwrap()).unwrap();
+        let tail = options.tail_lines;
+        let mut formatter = Formatter::new(options);
         let mut out = Vec::new();
-        for (_, file, _) in beginning(path, tail).unwrap() {
+        for (_, file, _) in open_files(path, tail).unwrap() {
             let mut lines = Lines {
                 file,
                 rest: Vec::new(),
@@ -401,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn rotated_files_are_one_log() {
+    fn reads_across_rotated_files() {
         let root = tempfile::tempdir().unwrap();
         let path = log(
             root.path(),
@@ -422,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_times_and_parts() {
+    fn applies_limits_time_filters_and_partial_lines() {
         let root = tempfile::tempdir().unwrap();
         let path = log(root.path(), &[("0.log", 0, 9)]);
         assert_eq!(collect(&path, "sinceSeconds=53"), "line 7\nline 8\n");
@@ -439,6 +445,6 @@ mod tests {
         .unwrap();
         assert_eq!(collect(&path, "stream=Stdout"), "one two\n");
         assert_eq!(tail_text(&path, 80, 2048), "one err\ntwo\n");
-        assert!(Wanted::from_query("tailLines=-1", Timestamp::UNIX_EPOCH).is_err());
+        assert!(LogOptions::from_query("tailLines=-1", Timestamp::UNIX_EPOCH).is_err());
     }
 }

@@ -1,6 +1,6 @@
 //! What runs here and what it uses, in Prometheus' text form under the names of the kubelet and of cAdvisor.
 
-use super::usage::{ContainerUse, Interface, Measured, PodUse};
+use super::usage::{ContainerUsage, Interface, PodUsage, UsageSnapshot};
 use jiff::Timestamp;
 use trireme_container::Stats;
 use trireme_metrics::{Encoder, Labels, MetricType};
@@ -24,7 +24,7 @@ impl Page {
     }
 
     /// What containers use.
-    fn containers(&mut self, measured: &Measured) {
+    fn containers(&mut self, measured: &UsageSnapshot) {
         let cpu = containers(measured).map(|(labels, it)| (labels, seconds(it.stats.cpu_usage_ns)));
         self.family(
             "container_cpu_usage_seconds_total",
@@ -61,7 +61,7 @@ const CPU: &str = "Processor time used, in core-seconds.";
 const MEMORY: &str = "Memory in use that cannot be dropped, in bytes.";
 
 /// Every container, with the kubelet's labels.
-fn containers(measured: &Measured) -> impl Iterator<Item = (Labels, &ContainerUse)> {
+fn containers(measured: &UsageSnapshot) -> impl Iterator<Item = (Labels, &ContainerUsage)> {
     measured.pods.iter().flat_map(|pod| {
         pod.containers.iter().map(move |container| {
             let labels = labels(&[
@@ -79,7 +79,7 @@ fn seconds(cpu_ns: u64) -> f64 {
 }
 
 /// `/metrics`: of the agent itself, and what containers use, which the first release has only there.
-pub(crate) fn agent(measured: &Measured) -> String {
+pub(crate) fn agent(measured: &UsageSnapshot) -> String {
     let mut page = Page::new(measured.at);
     let containers = measured
         .pods
@@ -107,7 +107,7 @@ pub(crate) fn agent(measured: &Measured) -> String {
 }
 
 /// `/metrics/resource`: what autoscalers ask for.
-pub(crate) fn resource(measured: &Measured) -> String {
+pub(crate) fn resource(measured: &UsageSnapshot) -> String {
     let mut page = Page::new(measured.at);
     let pods = || {
         measured.pods.iter().map(|pod| {
@@ -166,13 +166,14 @@ struct Row<'a> {
     id: &'a str,
     image: &'a str,
     name: &'a str,
-    pod: Option<&'a PodUse>,
+    pod: Option<&'a PodUsage>,
 }
 
 impl Row<'_> {
     /// `more` goes first: the labels are in their order.
     fn labels(&self, more: &[(&str, &str)]) -> Labels {
-        let of_pod = |field: fn(&PodUse) -> &String| self.pod.map_or("", |pod| field(pod).as_str());
+        let of_pod =
+            |field: fn(&PodUsage) -> &String| self.pod.map_or("", |pod| field(pod).as_str());
         let mut pairs = vec![
             ("container", self.container),
             ("id", self.id),
@@ -188,7 +189,7 @@ impl Row<'_> {
 }
 
 /// `/metrics/cadvisor`: what dashboards ask for. The machine, every pod and every container have a row each.
-pub(crate) fn cadvisor(measured: &Measured, cores: usize) -> String {
+pub(crate) fn cadvisor(measured: &UsageSnapshot, cores: usize) -> String {
     let mut page = Page::new(measured.at);
     let mut rows: Vec<(Row<'_>, Stats)> = Vec::new();
     let whole = |id, pod| Row {
@@ -307,7 +308,7 @@ pub(crate) fn cadvisor(measured: &Measured, cores: usize) -> String {
 mod tests {
     use super::*;
 
-    fn measured() -> Measured {
+    fn measured() -> UsageSnapshot {
         let stats = |cpu_usage_ns| Stats {
             cpu_usage_ns,
             memory_usage_bytes: 30,
@@ -316,12 +317,12 @@ mod tests {
             processes: 1,
         };
         let at = Timestamp::from_second(1000).unwrap();
-        Measured {
+        UsageSnapshot {
             at,
             node: None,
             node_rate: 0,
             incomplete: false,
-            pods: vec![PodUse {
+            pods: vec![PodUsage {
                 namespace: "default".to_owned(),
                 name: "web".to_owned(),
                 uid: "u".to_owned(),
@@ -329,7 +330,7 @@ mod tests {
                 cgroup: "/t/podu".to_owned(),
                 stats: stats(2_500_000_000),
                 rate_nano: 0,
-                containers: vec![ContainerUse {
+                containers: vec![ContainerUsage {
                     name: "main".to_owned(),
                     id: "u_main_0".to_owned(),
                     image: "web:1".to_owned(),
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn the_agents_page_has_what_the_first_release_has() {
+    fn agent_page_keeps_first_release_metrics() {
         let page = agent(&measured());
         let container = "container=\"main\",namespace=\"default\",pod=\"web\"";
         for line in [
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn resources_have_the_kubelets_names() {
+    fn resource_metrics_use_kubelet_names() {
         let page = resource(&measured());
         let container = "container=\"main\",namespace=\"default\",pod=\"web\"";
         has(
@@ -379,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn dashboards_find_cadvisors_labels() {
+    fn cadvisor_metrics_use_cadvisor_labels() {
         let page = cadvisor(&measured(), 2);
         let own = "id=\"/t/podu/u_main_0\",image=\"web:1\",name=\"u_main_0\",namespace=\"default\",pod=\"web\"";
         has(

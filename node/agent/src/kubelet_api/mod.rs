@@ -14,7 +14,7 @@ mod usage;
 
 use crate::config::AgentConfig;
 use crate::context::NodeContext;
-use crate::context::pod_index::{PodIndex, PodSeen};
+use crate::context::pod_index::{PodIndex, PodSnapshot};
 use crate::error::AgentError;
 use crate::http_response::{Body, document, text};
 use http::{Method, Request, Response, StatusCode};
@@ -36,11 +36,11 @@ use trireme_network::PodNetwork;
 use trireme_stream::Sessions;
 
 /// Connections at once; the three API servers keep one per log, exec and forward.
-const CONNECTIONS_MAX: usize = 1024;
+const MAX_CONNECTIONS: usize = 1024;
 /// A peer that has not finished its handshake or its request's head by then never will.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after the listener failed, which happens when descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Who may ask: administrators, and API servers by the names that their certificates carry.
 const GROUPS: &[&str] = &["system:masters"];
@@ -51,7 +51,7 @@ const USERS: &[&str] = &[
 ];
 
 /// An error as a Kubernetes Status, which API servers pass on as it is.
-pub(crate) fn refusal(code: StatusCode, reason: &str, message: String) -> Response<Body> {
+pub(crate) fn status_error(code: StatusCode, reason: &str, message: String) -> Response<Body> {
     let mut response = document(&json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "message": message, "reason": reason, "code": code.as_u16(),
@@ -65,17 +65,17 @@ pub(crate) fn tls(config: &AgentConfig) -> Result<Arc<rustls::ServerConfig>, Age
     let failed =
         |what: &str, error: &dyn std::fmt::Display| AgentError::Tls(format!("{what}: {error}"));
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut made = rustls::ServerConfig::builder_with_provider(provider)
+    let mut server_config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(|error| failed("protocol versions", &error))?
         .with_client_cert_verifier(config.trust.clone())
         .with_cert_resolver(config.identity.clone());
-    made.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Arc::new(made))
+    server_config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Arc::new(server_config))
 }
 
 /// Whether the certificate is one of those that may ask.
-fn may_ask(certificate: &CertificateDer<'_>) -> bool {
+fn is_privileged(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
         return false;
     };
@@ -97,7 +97,7 @@ pub(crate) struct Server {
     pub pod_network: PodNetwork,
     pub sessions: Sessions,
     pub usage: usage::Usage,
-    pub access: auth::Access,
+    pub access: auth::TokenAuthorizer,
     pub shutdown: CancellationToken,
 }
 
@@ -118,12 +118,12 @@ pub(crate) async fn serve(
         pod_network,
         sessions: Sessions::new(),
         usage: usage::Usage::default(),
-        access: auth::Access::default(),
+        access: auth::TokenAuthorizer::default(),
         shutdown: shutdown.clone(),
     });
     let acceptor = TlsAcceptor::from(tls);
     let connections = TaskTracker::new();
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -133,13 +133,13 @@ pub(crate) async fn serve(
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        let Ok(permit) = room.clone().try_acquire_owned() else {
+        let Ok(permit) = slots.clone().try_acquire_owned() else {
             tracing::warn!(
-                limit = CONNECTIONS_MAX,
+                limit = MAX_CONNECTIONS,
                 "too many connections, one is refused"
             );
             continue;
@@ -160,7 +160,7 @@ pub(crate) async fn serve(
 async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStream) {
     // Small frames of terminals must not wait for each other.
     let _ = stream.set_nodelay(true);
-    let stream = match tokio::time::timeout(HEAD_TIMEOUT, acceptor.accept(stream)).await {
+    let stream = match tokio::time::timeout(HEADER_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
             tracing::debug!(%error, "a TLS handshake failed");
@@ -173,15 +173,17 @@ async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStrea
         .1
         .peer_certificates()
         .and_then(|list| list.first());
-    let allowed = peer.is_some_and(may_ask);
-    let named = peer.is_some();
+    let allowed = peer.is_some_and(is_privileged);
+    let has_certificate = peer.is_some();
     let service = hyper::service::service_fn(move |request| {
         let server = server.clone();
-        async move { Ok::<_, Infallible>(answer(server, request, named, allowed).await) }
+        async move {
+            Ok::<_, Infallible>(handle_request(server, request, has_certificate, allowed).await)
+        }
     });
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
+        .header_read_timeout(HEADER_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades()
         .await;
@@ -190,17 +192,17 @@ async fn connection(server: Arc<Server>, acceptor: TlsAcceptor, stream: TcpStrea
     }
 }
 
-async fn answer(
+async fn handle_request(
     server: Arc<Server>,
     request: Request<Incoming>,
-    named: bool,
+    has_certificate: bool,
     allowed: bool,
 ) -> Response<Body> {
     let path = request.uri().path().to_owned();
     if path == "/healthz" {
         return text(StatusCode::OK, "ok");
     }
-    if named && !allowed {
+    if has_certificate && !allowed {
         return text(
             StatusCode::FORBIDDEN,
             "Forbidden: this client certificate may not ask nodes",
@@ -209,8 +211,8 @@ async fn answer(
     if !allowed {
         let (method, headers) = (request.method(), request.headers());
         let context = &server.context;
-        if let Err(refusal) = server.access.check(context, method, &path, headers).await {
-            return refusal;
+        if let Err(rejection) = server.access.check(context, method, &path, headers).await {
+            return rejection;
         }
     }
     let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
@@ -231,7 +233,7 @@ async fn answer(
         }
         ["pods"] | ["pods", ""] if get => document(&pods(&server, |_| true)),
         ["runningpods"] | ["runningpods", ""] if get => {
-            document(&pods(&server, |seen| seen.runtime.any_alive()))
+            document(&pods(&server, |snapshot| snapshot.runtime.any_alive()))
         }
         ["configz"] if get => document(&configz::settings(&server.context.config)),
         ["logs", ref below @ ..] if get => node_logs::serve(
@@ -260,16 +262,16 @@ async fn answer(
     }
 }
 
-fn pods(server: &Server, chosen: fn(&PodSeen) -> bool) -> Value {
+fn pods(server: &Server, filter: fn(&PodSnapshot) -> bool) -> Value {
     let items: Vec<Value> = server
         .pods
         .all()
         .into_iter()
-        .map(|handle| handle.seen.borrow().clone())
-        .filter(chosen)
-        .map(|seen| {
-            let mut pod = seen.pod.as_ref().clone();
-            pod.status = Some(seen.status.as_ref().clone());
+        .map(|handle| handle.snapshot.borrow().clone())
+        .filter(filter)
+        .map(|snapshot| {
+            let mut pod = snapshot.pod.as_ref().clone();
+            pod.status = Some(snapshot.status.as_ref().clone());
             pod.write().unwrap_or_default()
         })
         .collect();

@@ -13,19 +13,19 @@ use tokio_util::io::ReaderStream;
 
 pub(super) const DIRECTORY: &str = "/var/log";
 /// Names of one directory that are listed: more than anybody reads.
-const NAMES_MAX: usize = 10_000;
+const MAX_ENTRIES: usize = 10_000;
 /// What is left means nothing to an address or to HTML.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
 /// A file in `root`, or the names in a directory there.
 pub(super) fn serve(root: &Path, path: &str, query: Option<&str>) -> Response<Body> {
-    let mut asked = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
-    if asked.any(|(name, _)| name == "query") {
-        let why = "this node does not search logs: ask for a file by its path, logs/NAME";
-        return text(StatusCode::BAD_REQUEST, why);
+    let mut params = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+    if params.any(|(name, _)| name == "query") {
+        let message = "this node does not search logs: ask for a file by its path, logs/NAME";
+        return text(StatusCode::BAD_REQUEST, message);
     }
     let path = percent_decode_str(path).decode_utf8_lossy();
-    found(root, &path).unwrap_or_else(|error| {
+    serve_path(root, &path).unwrap_or_else(|error| {
         text(
             StatusCode::NOT_FOUND,
             format!("{}/{path}: {error}", root.display()),
@@ -33,16 +33,16 @@ pub(super) fn serve(root: &Path, path: &str, query: Option<&str>) -> Response<Bo
     })
 }
 
-fn found(root: &Path, path: &str) -> io::Result<Response<Body>> {
+fn serve_path(root: &Path, path: &str) -> io::Result<Response<Body>> {
     let file = safe_open::open(root, path)?;
     if file.metadata()?.is_file() {
-        let pieces = ReaderStream::new(tokio::fs::File::from_std(file));
+        let chunks = ReaderStream::new(tokio::fs::File::from_std(file));
         let frames =
-            pieces.filter_map(|piece| std::future::ready(piece.ok().map(|it| Ok(Frame::data(it)))));
+            chunks.filter_map(|chunk| std::future::ready(chunk.ok().map(|it| Ok(Frame::data(it)))));
         return Ok(text(StatusCode::OK, "").map(|_| StreamBody::new(frames).boxed_unsync()));
     }
     let mut lines = Vec::new();
-    for entry in std::fs::read_dir(safe_open::path_of(&file))?.take(NAMES_MAX) {
+    for entry in std::fs::read_dir(safe_open::path_of(&file))?.take(MAX_ENTRIES) {
         let entry = entry?;
         let name = percent_encode(entry.file_name().as_encoded_bytes(), ESCAPED).to_string();
         let end = if entry.file_type()?.is_dir() { "/" } else { "" };
@@ -63,9 +63,9 @@ mod tests {
     async fn files_are_listed_and_read() {
         let root = tempfile::tempdir().unwrap();
         std::fs::write(root.path().join("a <b>.log"), "a line\n").unwrap();
-        let ask = |path: &str, query| serve(root.path(), path, query);
+        let get = |path: &str, query| serve(root.path(), path, query);
         let body = async |path: &str| {
-            ask(path, None)
+            get(path, None)
                 .into_body()
                 .collect()
                 .await
@@ -79,7 +79,7 @@ mod tests {
         );
         assert_eq!(body("%2e%2e/").await, body("").await);
         assert_eq!(body(name).await, "a line\n");
-        assert_eq!(ask("other", None).status(), 404);
-        assert_eq!(ask("", Some("query=kubelet")).status(), 400);
+        assert_eq!(get("other", None).status(), 404);
+        assert_eq!(get("", Some("query=kubelet")).status(), 400);
     }
 }

@@ -1,9 +1,9 @@
 //! exec, attach, port-forward, and tunnels for the API's `proxy`.
 
 use super::Server;
-use crate::context::pod_index::PodSeen;
+use crate::context::pod_index::PodSnapshot;
 use crate::host::container_id::container_id;
-use crate::http_response::{Body, text, whole};
+use crate::http_response::{Body, full_body, text};
 use crate::pod::probe::dial_error;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -19,27 +19,27 @@ use trireme_stream::{
 };
 
 /// Terminal sizes waiting to be set; the last one counts, so few are enough.
-const SIZES_MAX: usize = 4;
+const RESIZE_QUEUE_CAPACITY: usize = 4;
 
 /// The identifier of a container's live instance.
-fn live(
+fn running_container(
     server: &Server,
     namespace: &str,
     pod: &str,
     container: &str,
-) -> Result<(PodSeen, String), Response<Body>> {
-    let Some(seen) = server.pods.find(namespace, pod) else {
+) -> Result<(PodSnapshot, String), Response<Body>> {
+    let Some(snapshot) = server.pods.find(namespace, pod) else {
         return Err(text(
             StatusCode::NOT_FOUND,
             format!("pod {pod:?} not found in namespace {namespace:?}"),
         ));
     };
-    let record = seen.runtime.container(container);
-    let uid = seen.pod.metadata.uid.clone().unwrap_or_default();
+    let record = snapshot.runtime.container(container);
+    let uid = snapshot.pod.metadata.uid.clone().unwrap_or_default();
     match record.instance {
         Instance::Running { attempt, .. } => {
             let id = container_id(&uid, container, attempt);
-            Ok((seen, id))
+            Ok((snapshot, id))
         }
         _ => Err(text(
             StatusCode::NOT_FOUND,
@@ -52,8 +52,8 @@ fn boxed(response: Response<trireme_stream::Body>) -> Response<Body> {
     response.map(|body| body.boxed_unsync())
 }
 
-fn bad(message: String) -> Response<Body> {
-    let mut response = Response::new(whole(message));
+fn bad_request(message: String) -> Response<Body> {
+    let mut response = Response::new(full_body(message));
     *response.status_mut() = StatusCode::BAD_REQUEST;
     response
 }
@@ -65,7 +65,7 @@ fn failed(error: impl std::fmt::Display) -> BackendError {
 /// Carries sizes to a terminal until either end is gone.
 fn resize(terminal: Option<Terminal>) -> Option<mpsc::Sender<TerminalSize>> {
     let terminal = terminal?;
-    let (sender, mut sizes) = mpsc::channel::<TerminalSize>(SIZES_MAX);
+    let (sender, mut sizes) = mpsc::channel::<TerminalSize>(RESIZE_QUEUE_CAPACITY);
     tokio::spawn(async move {
         while let Some(size) = sizes.recv().await {
             let size = trireme_container::TerminalSize {
@@ -86,13 +86,13 @@ struct Exec {
 
 impl ExecBackend for Exec {
     async fn start(self, streams: StreamOptions) -> Result<Process, BackendError> {
-        let order = ExecSpec {
+        let spec = ExecSpec {
             args: self.command,
             stdin: streams.stdin,
             tty: streams.tty,
             ..ExecSpec::default()
         };
-        let mut handle = self.runtime.exec(&self.id, &order).await.map_err(failed)?;
+        let mut handle = self.runtime.exec(&self.id, &spec).await.map_err(failed)?;
         Ok(Process {
             stdin: handle.stdin.take().map(|stream| Box::into_pin(stream) as _),
             stdout: handle
@@ -124,16 +124,16 @@ pub(crate) fn exec<B>(
     let query = request.uri().query().unwrap_or_default();
     let options = match StreamOptions::from_query(query) {
         Ok(options) => options,
-        Err(error) => return bad(error.to_string()),
+        Err(error) => return bad_request(error.to_string()),
     };
     let command: Vec<String> = form_urlencoded::parse(query.as_bytes())
         .filter(|(name, _)| name == "command")
         .map(|(_, value)| value.into_owned())
         .collect();
     if command.is_empty() {
-        return bad("you must specify at least one command for the container".to_owned());
+        return bad_request("you must specify at least one command for the container".to_owned());
     }
-    let id = match live(server, namespace, pod, container) {
+    let id = match running_container(server, namespace, pod, container) {
         Ok((_, id)) => id,
         Err(response) => return response,
     };
@@ -186,9 +186,9 @@ pub(crate) fn attach<B>(
 ) -> Response<Body> {
     let options = match StreamOptions::from_query(request.uri().query().unwrap_or_default()) {
         Ok(options) => options,
-        Err(error) => return bad(error.to_string()),
+        Err(error) => return bad_request(error.to_string()),
     };
-    let id = match live(server, namespace, pod, container) {
+    let id = match running_container(server, namespace, pod, container) {
         Ok((_, id)) => id,
         Err(response) => return response,
     };
@@ -245,15 +245,15 @@ pub(crate) fn port_forward<B>(
     namespace: &str,
     pod: &str,
 ) -> Response<Body> {
-    let Some(seen) = server.pods.find(namespace, pod) else {
+    let Some(snapshot) = server.pods.find(namespace, pod) else {
         return text(
             StatusCode::NOT_FOUND,
             format!("pod {pod:?} not found in namespace {namespace:?}"),
         );
     };
-    let uid = seen.pod.metadata.uid.clone().unwrap_or_default();
-    let host_network = seen.pod.spec.as_ref().and_then(|s| s.host_network) == Some(true);
-    if !seen.runtime.any_alive() {
+    let uid = snapshot.pod.metadata.uid.clone().unwrap_or_default();
+    let host_network = snapshot.pod.spec.as_ref().and_then(|s| s.host_network) == Some(true);
+    if !snapshot.runtime.any_alive() {
         return text(
             StatusCode::BAD_REQUEST,
             format!("pod {pod:?} is not running"),
@@ -283,15 +283,15 @@ pub(crate) async fn tunnel<B>(
     port: &str,
 ) -> Response<Body> {
     let Ok(port) = port.parse::<u16>() else {
-        return bad(format!("invalid port {port:?}"));
+        return bad_request(format!("invalid port {port:?}"));
     };
-    let Some(seen) = server.pods.find(namespace, pod) else {
+    let Some(snapshot) = server.pods.find(namespace, pod) else {
         return text(
             StatusCode::NOT_FOUND,
             format!("pod {pod:?} not found in namespace {namespace:?}"),
         );
     };
-    let Some(address) = seen.runtime.ip.as_deref().filter(|ip| !ip.is_empty()) else {
+    let Some(address) = snapshot.runtime.ip.as_deref().filter(|ip| !ip.is_empty()) else {
         return text(
             StatusCode::SERVICE_UNAVAILABLE,
             format!("pod {pod:?} has no address yet"),

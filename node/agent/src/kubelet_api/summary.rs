@@ -1,13 +1,13 @@
 //! `/stats/summary`: the kubelet's summary of what is used.
 
-use super::usage::Measured;
+use super::usage::UsageSnapshot;
 use crate::context::NodeContext;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use trireme_container::Stats;
 use trireme_model::meta::micro_timestamp;
 
-pub(crate) fn summary(context: &NodeContext, measured: &Measured) -> Value {
+pub(crate) fn summary(context: &NodeContext, measured: &UsageSnapshot) -> Value {
     // Rates are made of these times: whole seconds would be too coarse.
     let now = micro_timestamp(measured.at);
     let started = |at: Option<Timestamp>| at.map(micro_timestamp);
@@ -29,7 +29,7 @@ pub(crate) fn summary(context: &NodeContext, measured: &Measured) -> Value {
                 "memory": memory(&container.stats),
             })
         });
-        let mut shown = json!({
+        let mut pod_stats = json!({
             "podRef": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
             "startTime": started(pod.started),
             "containers": containers.collect::<Vec<_>>(),
@@ -45,11 +45,11 @@ pub(crate) fn summary(context: &NodeContext, measured: &Measured) -> Value {
         });
         let interfaces: Vec<Value> = interfaces.collect();
         if let Some(first) = interfaces.first() {
-            shown["network"] = first.clone();
-            shown["network"]["time"] = now.as_str().into();
-            shown["network"]["interfaces"] = interfaces.into();
+            pod_stats["network"] = first.clone();
+            pod_stats["network"]["time"] = now.as_str().into();
+            pod_stats["network"]["interfaces"] = interfaces.into();
         }
-        shown
+        pod_stats
     });
     let (disk_free, disk_total) =
         crate::host::machine::disk_bytes(&context.config.data).unwrap_or((0, 0));

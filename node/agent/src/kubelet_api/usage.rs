@@ -10,7 +10,7 @@ use trireme_container::Runtime;
 use trireme_container::{Cgroup, Stats};
 
 /// Rates are computed over at least this long.
-const WINDOW_MIN: SignedDuration = SignedDuration::from_millis(500);
+const MIN_RATE_WINDOW: SignedDuration = SignedDuration::from_millis(500);
 
 struct Sample {
     at: Timestamp,
@@ -25,17 +25,17 @@ pub(crate) struct Usage {
 }
 
 /// Everything at one moment.
-pub(crate) struct Measured {
+pub(crate) struct UsageSnapshot {
     pub at: Timestamp,
     pub node: Option<Load>,
     /// Nano-CPUs in use.
     pub node_rate: u64,
-    pub pods: Vec<PodUse>,
+    pub pods: Vec<PodUsage>,
     /// Something that runs could not be read.
     pub incomplete: bool,
 }
 
-pub(crate) struct PodUse {
+pub(crate) struct PodUsage {
     pub namespace: String,
     pub name: String,
     pub uid: String,
@@ -43,12 +43,12 @@ pub(crate) struct PodUse {
     pub cgroup: String,
     pub stats: Stats,
     pub rate_nano: u64,
-    pub containers: Vec<ContainerUse>,
+    pub containers: Vec<ContainerUsage>,
     /// None of a pod that has the node's.
     pub interfaces: Vec<Interface>,
 }
 
-pub(crate) struct ContainerUse {
+pub(crate) struct ContainerUsage {
     pub name: String,
     pub id: String,
     pub image: String,
@@ -89,10 +89,10 @@ impl Usage {
             cpu_ns: 0,
             rate_nano: 0,
         });
-        let passed = now.duration_since(last.at);
-        if passed >= WINDOW_MIN {
+        let elapsed = now.duration_since(last.at);
+        if elapsed >= MIN_RATE_WINDOW {
             let used = u128::from(cpu_ns.saturating_sub(last.cpu_ns));
-            let rate = used * 1_000_000_000 / passed.as_nanos().unsigned_abs();
+            let rate = used * 1_000_000_000 / elapsed.as_nanos().unsigned_abs();
             *last = Sample {
                 at: now,
                 cpu_ns,
@@ -102,13 +102,13 @@ impl Usage {
         last.rate_nano
     }
 
-    pub fn measure(&self, index: &PodIndex, runtime: &Runtime) -> Measured {
+    pub fn measure(&self, index: &PodIndex, runtime: &Runtime) -> UsageSnapshot {
         let now = Timestamp::now();
         let node = machine::load();
         let node_rate = node
             .as_ref()
             .map_or(0, |load| self.rate("/", load.cpu_ns, load.booted, now));
-        let mut measured = Measured {
+        let mut measured = UsageSnapshot {
             at: now,
             node_rate,
             pods: Vec::new(),
@@ -116,12 +116,12 @@ impl Usage {
             node,
         };
         for handle in index.all() {
-            let seen = handle.seen.borrow().clone();
-            let uid = seen.pod.metadata.uid.clone().unwrap_or_default();
-            let mut pod = PodUse {
-                namespace: seen.pod.metadata.namespace.clone().unwrap_or_default(),
-                name: seen.pod.metadata.name.clone().unwrap_or_default(),
-                started: seen.runtime.start_time,
+            let snapshot = handle.snapshot.borrow().clone();
+            let uid = snapshot.pod.metadata.uid.clone().unwrap_or_default();
+            let mut pod = PodUsage {
+                namespace: snapshot.pod.metadata.namespace.clone().unwrap_or_default(),
+                name: snapshot.pod.metadata.name.clone().unwrap_or_default(),
+                started: snapshot.runtime.start_time,
                 cgroup: String::new(),
                 stats: Stats::default(),
                 rate_nano: 0,
@@ -129,9 +129,13 @@ impl Usage {
                 interfaces: Vec::new(),
                 uid,
             };
-            let shares_network =
-                seen.pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
-            for one in running(runtime, &seen) {
+            let shares_network = snapshot
+                .pod
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.host_network)
+                == Some(true);
+            for one in running(runtime, &snapshot) {
                 let Some(stats) = one.stats else {
                     measured.incomplete = true;
                     continue;
@@ -141,7 +145,7 @@ impl Usage {
                     pod.interfaces = interfaces(&table.unwrap_or_default());
                 }
                 pod.cgroup = one.pod_cgroup;
-                pod.containers.push(ContainerUse {
+                pod.containers.push(ContainerUsage {
                     name: one.name,
                     image: one.image,
                     started: one.started,
@@ -165,12 +169,12 @@ impl Usage {
             }
         }
         // What is gone needs no rate any more.
-        let runs = |id: &String| {
+        let is_running = |id: &String| {
             let mut pods = measured.pods.iter();
             id == "/"
                 || pods.any(|pod| *id == pod.uid || pod.containers.iter().any(|it| it.id == *id))
         };
-        self.samples().retain(|id, _| runs(id));
+        self.samples().retain(|id, _| is_running(id));
         measured
     }
 }
@@ -204,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn traffic_is_read_from_the_kernels_table() {
+    fn parses_proc_net_dev() {
         let table = "Inter-|   Receive                                                |  Transmit
  face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed
     lo:     100       2    0    0    0     0          0         0      100       2    0    0    0     0       0          0
@@ -225,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_of_the_time_since_the_last_look() {
+    fn rate_covers_time_since_previous_sample() {
         let usage = Usage::default();
         let at = |second| Timestamp::from_second(second).unwrap();
         assert_eq!(usage.rate("a", 5_000_000_000, at(0), at(10)), 500_000_000);

@@ -26,8 +26,8 @@ pub(crate) fn is_intercepted(pod: &Pod) -> bool {
         .flatten()
         .chain(&spec.containers);
     let is_gateway = |container: &Container| {
-        let mut words = container.args.iter().chain(&container.command).flatten();
-        words.any(|word| word == GATEWAY_ROLE)
+        let mut args = container.args.iter().chain(&container.command).flatten();
+        args.any(|arg| arg == GATEWAY_ROLE)
     };
     containers.any(|container| container.name == PROXY_CONTAINER && !is_gateway(container))
 }
@@ -36,7 +36,7 @@ pub(crate) fn is_intercepted(pod: &Pod) -> bool {
 ///
 /// # Errors
 /// An annotation that cannot be followed.
-pub(crate) fn of(pod: &Pod) -> Result<Option<Interception>, AnnotationError> {
+pub(crate) fn rules_for(pod: &Pod) -> Result<Option<Interception>, AnnotationError> {
     if !is_intercepted(pod) {
         return Ok(None);
     }
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn annotations_are_followed_or_named() {
+    fn applies_annotations_and_names_invalid_ones() {
         let spec =
             json!({"initContainers": [{"name": "istio-proxy"}], "containers": [{"name": "app"}]});
         let with = |value: &str| {
@@ -87,7 +87,7 @@ mod tests {
                 "sidecar.istio.io/status": "{}",
                 "traffic.sidecar.istio.io/excludeInboundPorts": value
             });
-            of(&pod(annotations, spec.clone()))
+            rules_for(&pod(annotations, spec.clone()))
         };
         assert_eq!(
             with("9090").unwrap().unwrap().excluded_inbound_ports,

@@ -7,30 +7,30 @@ use tokio_util::sync::CancellationToken;
 use trireme_network::{NetworkError, firewall};
 
 /// Docker and firewalld write their rules anew when they start.
-const PERIOD: Duration = Duration::from_secs(10);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(crate) async fn keep_told(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
-    let ipv4 = network.context.config.ipv4_ranges();
+pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
+    let ipv4 = network.context.config.ipv4_cidrs();
     let dns = network.context.config.cluster_dns;
-    let mut ipv6_ranges = network.ipv6.subscribe();
+    let mut ipv6_cidrs = network.ipv6.subscribe();
     let mut failed = false;
     loop {
-        let ipv6 = *ipv6_ranges.borrow_and_update();
-        let telling = tokio::task::spawn_blocking(move || {
-            let mut told = Vec::new();
+        let ipv6 = *ipv6_cidrs.borrow_and_update();
+        let result = tokio::task::spawn_blocking(move || {
+            let mut updated = Vec::new();
             if let Some((pods, _)) = ipv4 {
-                told.extend(firewall::admit(pods, dns)?);
+                updated.extend(firewall::admit(pods, dns)?);
             }
             if let Some(ipv6) = ipv6 {
-                told.extend(firewall::admit_ipv6(ipv6.cluster, dns)?);
+                updated.extend(firewall::admit_ipv6(ipv6.cluster, dns)?);
             }
-            Ok::<_, NetworkError>(told)
+            Ok::<_, NetworkError>(updated)
         })
         .await;
-        match telling {
-            Ok(Ok(told)) => {
+        match result {
+            Ok(Ok(updated)) => {
                 failed = false;
-                for chain in told {
+                for chain in updated {
                     tracing::info!(
                         chain,
                         "the host's firewall drops what it does not know: it was told of pods"
@@ -45,9 +45,9 @@ pub(crate) async fn keep_told(network: Arc<NodeNetwork>, shutdown: CancellationT
             _ => {}
         }
         tokio::select! {
-            () = tokio::time::sleep(PERIOD) => {}
+            () = tokio::time::sleep(RESYNC_INTERVAL) => {}
             // `network` owns the sender, so it outlives this wait.
-            _ = ipv6_ranges.changed() => {}
+            _ = ipv6_cidrs.changed() => {}
             () = shutdown.cancelled() => return,
         }
     }

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use trireme_network::{Address, AddressPool, Addresses, Cidr};
 
 /// Returns the IPv4 pod CIDR that a previous agent process recorded in `file`.
-pub(crate) fn recorded_range(file: &Path) -> Option<Cidr> {
+pub(crate) fn recorded_cidr(file: &Path) -> Option<Cidr> {
     checkpoint::read_json::<String>(file).and_then(|text| text.parse().ok())
 }
 
@@ -18,21 +18,21 @@ impl NodeNetwork {
     /// The node's own addresses; of the second nobody hears unless the cluster has its family.
     pub fn addresses(&self) -> Addresses {
         let first = self.context.config.internal_ip;
-        let has_both = self.ipv6.borrow().is_some() && self.context.config.ipv4_ranges().is_some();
+        let has_both = self.ipv6.borrow().is_some() && self.context.config.ipv4_cidrs().is_some();
         let second = self.context.config.second_ip.filter(|_| has_both);
         Addresses { first, second }
     }
 
     /// Whether the node has a range of each family that its pods cannot do without.
-    fn has_ranges(&self) -> bool {
-        (self.range.borrow().is_some() || self.context.config.ipv4_ranges().is_none())
+    fn has_pod_cidrs(&self) -> bool {
+        (self.ipv4_pod_cidr.borrow().is_some() || self.context.config.ipv4_cidrs().is_none())
             && (self.ipv6.borrow().is_some() || self.context.config.internal_ip.is_ipv4())
     }
 
     /// Waits until the node has its pod ranges, and answers that of IPv4: none where the cluster has IPv6 alone.
     pub async fn pod_cidr(&self) -> Option<Cidr> {
-        let (mut range, mut ipv6) = (self.range.subscribe(), self.ipv6.subscribe());
-        while !self.has_ranges() {
+        let (mut range, mut ipv6) = (self.ipv4_pod_cidr.subscribe(), self.ipv6.subscribe());
+        while !self.has_pod_cidrs() {
             // `self` owns the senders, so they outlive this wait.
             tokio::select! {
                 _ = range.changed() => {}
@@ -55,7 +55,7 @@ impl NodeNetwork {
         let mut pool = lock(&self.pool);
         let pool = self.pool_of(&mut pool, range)?;
         let ipv4 = pool.allocate(uid).map_err(|error| error.to_string())?;
-        let (first, second) = match ipv6.and_then(|ipv6| pool.beside(ipv4, ipv6.pods)) {
+        let (first, second) = match ipv6.and_then(|ipv6| pool.paired_ipv6(ipv4, ipv6.pods)) {
             Some(ipv6) if self.context.config.internal_ip.is_ipv6() => {
                 (ipv6.into(), Some(ipv4.into()))
             }
@@ -67,18 +67,18 @@ impl NodeNetwork {
     /// The pool of a range, made from the pods that exist where it is not the one that was kept.
     fn pool_of<'a, A: Address>(
         &self,
-        kept: &'a mut Option<AddressPool<A>>,
+        cached: &'a mut Option<AddressPool<A>>,
         range: Cidr<A>,
     ) -> Result<&'a mut AddressPool<A>, String> {
-        if let Some(pool) = kept.take_if(|pool| pool.range() == range) {
-            return Ok(kept.insert(pool));
+        if let Some(pool) = cached.take_if(|pool| pool.range() == range) {
+            return Ok(cached.insert(pool));
         }
         let existing = self.pod_network.list().map_err(|error| error.to_string())?;
         let taken = existing
             .into_iter()
-            .filter_map(|a| Some((A::among(&a.address?)?, a.pod_uid)));
+            .filter_map(|a| Some((A::select(&a.address?)?, a.pod_uid)));
         let pool = AddressPool::new(range, taken).map_err(|error| error.to_string())?;
-        Ok(kept.insert(pool))
+        Ok(cached.insert(pool))
     }
 
     /// Gives a pod's addresses back.
@@ -93,14 +93,14 @@ impl NodeNetwork {
 }
 
 /// That of a node's pod ranges, wherever it stands among them.
-fn ipv4_range(node: &Node) -> Option<String> {
+fn ipv4_pod_cidr(node: &Node) -> Option<String> {
     let spec = node.spec.as_ref()?;
     let mut all = spec.pod_cidr.iter().chain(spec.pod_cidrs.iter().flatten());
     all.find(|range| !range.contains(':')).cloned()
 }
 
 /// Keeps the node's pod ranges, on disk too.
-pub(crate) async fn follow_range(
+pub(crate) async fn watch_pod_cidrs(
     network: Arc<NodeNetwork>,
     file: PathBuf,
     shutdown: CancellationToken,
@@ -110,14 +110,14 @@ pub(crate) async fn follow_range(
         let now = node.borrow_and_update().clone();
         if let Some(now) = &now {
             // First: pods that wait for the range of IPv4 are to have both.
-            ipv6::learn(&network, now).await;
+            ipv6::update_from_node(&network, now).await;
         }
-        let text = now.and_then(|node| ipv4_range(&node));
-        if let Some(text) = text.filter(|_| network.context.config.ipv4_ranges().is_some()) {
+        let text = now.and_then(|node| ipv4_pod_cidr(&node));
+        if let Some(text) = text.filter(|_| network.context.config.ipv4_cidrs().is_some()) {
             match text.parse::<Cidr>() {
                 Ok(cidr) => {
                     let new = network
-                        .range
+                        .ipv4_pod_cidr
                         .send_if_modified(|range| range.replace(cidr) != Some(cidr));
                     if new && let Err(error) = checkpoint::write_json(&file, &text) {
                         tracing::warn!(%error, "the node's pod range was not kept");
@@ -126,8 +126,8 @@ pub(crate) async fn follow_range(
                 Err(error) => tracing::warn!(text, %error, "the node's pod range cannot be read"),
             }
         }
-        let lacking = (!network.has_ranges()).then_some("the node has no pod address range yet");
-        network.set_network_problem("network", lacking.map(str::to_owned));
+        let problem = (!network.has_pod_cidrs()).then_some("the node has no pod address range yet");
+        network.set_network_problem("network", problem.map(str::to_owned));
         tokio::select! {
             changed = node.changed() => if changed.is_err() { return },
             () = shutdown.cancelled() => return,

@@ -8,13 +8,13 @@ use crate::network::NodeNetwork;
 use k8s_openapi::api::core::v1::Node;
 use std::net::Ipv6Addr;
 use std::path::Path;
-use trireme_model::range::IPV6_ANNOTATION;
+use trireme_model::cidr::IPV6_ANNOTATION;
 use trireme_network::{Addresses, Cidr, PodNetwork};
 
 const FILE: &str = "ipv6.json";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Ipv6 {
+pub(crate) struct Ipv6Cidrs {
     /// This node's pods.
     pub pods: Cidr<Ipv6Addr>,
     /// All pods.
@@ -22,11 +22,11 @@ pub(crate) struct Ipv6 {
     pub services: Cidr<Ipv6Addr>,
 }
 
-impl Ipv6 {
+impl Ipv6Cidrs {
     /// Reads the ranges in the order of the fields, with commas between them.
-    fn read(text: &str) -> Option<Ipv6> {
+    fn read(text: &str) -> Option<Ipv6Cidrs> {
         let mut ranges = text.split(',').map(|range| range.parse().ok());
-        Some(Ipv6 {
+        Some(Ipv6Cidrs {
             pods: ranges.next()??,
             cluster: ranges.next()??,
             services: ranges.next()??,
@@ -35,7 +35,7 @@ impl Ipv6 {
 }
 
 /// The ranges as the node's object has them; `None` where the cluster has IPv4 alone.
-fn told(node: &Node) -> Option<String> {
+fn cidrs_from_node(node: &Node) -> Option<String> {
     let own = node.spec.as_ref()?.pod_cidrs.as_ref()?;
     let own = own.iter().find(|range| range.contains(':'))?;
     let all = node.metadata.annotations.as_ref()?.get(IPV6_ANNOTATION)?;
@@ -43,21 +43,23 @@ fn told(node: &Node) -> Option<String> {
 }
 
 /// What an earlier agent kept.
-pub(crate) async fn kept(data: &Path) -> Option<Ipv6> {
+pub(crate) async fn restore(data: &Path) -> Option<Ipv6Cidrs> {
     let text: String = checkpoint::read_json(&data.join(FILE))?;
-    let ipv6 = Ipv6::read(&text)?;
-    forwards().await.then_some(ipv6)
+    let ipv6 = Ipv6Cidrs::read(&text)?;
+    enable_forwarding().await.then_some(ipv6)
 }
 
 /// Takes up what the node's object says.
-pub(crate) async fn learn(network: &NodeNetwork, node: &Node) {
-    let Some(text) = told(node) else { return };
-    let Some(ipv6) = Ipv6::read(&text) else {
+pub(crate) async fn update_from_node(network: &NodeNetwork, node: &Node) {
+    let Some(text) = cidrs_from_node(node) else {
+        return;
+    };
+    let Some(ipv6) = Ipv6Cidrs::read(&text) else {
         tracing::warn!(text, "the node's ranges of IPv6 cannot be read");
         return;
     };
-    let known = *network.ipv6.borrow();
-    if known == Some(ipv6) || !forwards().await {
+    let current = *network.ipv6.borrow();
+    if current == Some(ipv6) || !enable_forwarding().await {
         return;
     }
     if let Err(error) = checkpoint::write_json(&network.context.config.data.join(FILE), &text) {
@@ -70,7 +72,7 @@ pub(crate) async fn learn(network: &NodeNetwork, node: &Node) {
 }
 
 /// Has the machine pass packets of IPv6 on; false where it cannot.
-async fn forwards() -> bool {
+async fn enable_forwarding() -> bool {
     let set = tokio::task::spawn_blocking(PodNetwork::forward_ipv6).await;
     let error = match set {
         Ok(Ok(())) => return true,
@@ -92,7 +94,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_nodes_object_tells_of_ipv6() {
+    fn reads_ipv6_cidrs_from_node() {
         let node = |ranges: &[&str], annotations: serde_json::Value| -> Node {
             let spec = json!({"podCIDR": ranges[0], "podCIDRs": ranges});
             let metadata = json!({"name": "n1", "annotations": annotations});
@@ -100,15 +102,15 @@ mod tests {
         };
         let annotation = json!({IPV6_ANNOTATION: "fd42::/56,fd43::/112"});
         let both = ["10.42.1.0/24", "fd42:0:0:1::/64"];
-        let text = told(&node(&both, annotation.clone())).unwrap();
-        let ipv6 = Ipv6::read(&text).unwrap();
+        let text = cidrs_from_node(&node(&both, annotation.clone())).unwrap();
+        let ipv6 = Ipv6Cidrs::read(&text).unwrap();
         assert_eq!(ipv6.pods.to_string(), "fd42:0:0:1::/64");
         assert_eq!(ipv6.cluster.to_string(), "fd42::/56");
         assert_eq!(ipv6.services.to_string(), "fd43::/112");
         // Both have to be there: they come together.
-        assert_eq!(told(&node(&both[..1], annotation)), None);
-        assert_eq!(told(&node(&both, json!({}))), None);
-        assert_eq!(Ipv6::read("fd42:0:0:1::/64,fd42::/56"), None);
-        assert_eq!(Ipv6::read("10.42.1.0/24,fd42::/56,fd43::/112"), None);
+        assert_eq!(cidrs_from_node(&node(&both[..1], annotation)), None);
+        assert_eq!(cidrs_from_node(&node(&both, json!({}))), None);
+        assert_eq!(Ipv6Cidrs::read("fd42:0:0:1::/64,fd42::/56"), None);
+        assert_eq!(Ipv6Cidrs::read("10.42.1.0/24,fd42::/56,fd43::/112"), None);
     }
 }

@@ -11,7 +11,7 @@ pub(crate) mod services;
 use crate::context::NodeContext;
 use crate::host::checkpoint::Record;
 use crate::host::sync::lock;
-use ipv6::Ipv6;
+use ipv6::Ipv6Cidrs;
 use loadbalancer::Candidates;
 use network_policy::Policies;
 use services::Services;
@@ -38,9 +38,9 @@ pub(crate) struct NodeNetwork {
     /// Used only in IPv6-only clusters.
     ipv6_pool: Mutex<Option<AddressPool<Ipv6Addr>>>,
     /// The node's IPv4 pod CIDR, also known while the API server is unreachable.
-    range: watch::Sender<Option<Cidr>>,
+    ipv4_pod_cidr: watch::Sender<Option<Cidr>>,
     /// The IPv6 CIDRs, if the cluster has IPv6.
-    ipv6: watch::Sender<Option<Ipv6>>,
+    ipv6: watch::Sender<Option<Ipv6Cidrs>>,
     /// The errors that keep the node from being ready, by component.
     problems: Mutex<BTreeMap<&'static str, String>>,
 }
@@ -52,7 +52,7 @@ impl NodeNetwork {
         pod_network: PodNetwork,
         services: watch::Receiver<Arc<Services>>,
         range: Option<Cidr>,
-        ipv6: Option<Ipv6>,
+        ipv6: Option<Ipv6Cidrs>,
         records: &[Record],
     ) -> Self {
         NodeNetwork {
@@ -64,19 +64,19 @@ impl NodeNetwork {
             policies: Policies::new(records),
             pool: Mutex::new(None),
             ipv6_pool: Mutex::new(None),
-            range: watch::channel(range).0,
+            ipv4_pod_cidr: watch::channel(range).0,
             ipv6: watch::channel(ipv6).0,
             problems: Mutex::new(BTreeMap::new()),
         }
     }
 
     /// Something that keeps the node from being ready, or that it is over.
-    pub fn set_network_problem(&self, part: &'static str, problem: Option<String>) {
+    pub fn set_network_problem(&self, component: &'static str, problem: Option<String>) {
         let mut problems = lock(&self.problems);
         let before = problems.clone();
         match problem {
-            Some(problem) => problems.insert(part, problem),
-            None => problems.remove(part),
+            Some(problem) => problems.insert(component, problem),
+            None => problems.remove(component),
         };
         if *problems != before {
             self.context.node_changed.notify_one();
@@ -88,7 +88,7 @@ impl NodeNetwork {
         let problems = lock(&self.problems);
         let all: Vec<String> = problems
             .iter()
-            .map(|(part, problem)| format!("{part}: {problem}"))
+            .map(|(component, problem)| format!("{component}: {problem}"))
             .collect();
         (!all.is_empty()).then(|| all.join("; "))
     }

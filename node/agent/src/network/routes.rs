@@ -11,11 +11,11 @@ use trireme_model::{kinds, meta};
 use trireme_network::{Addresses, NodeRoutes, PeerRoute};
 
 /// Nodes come and go seldom; this gathers a whole list into one change.
-const GATHER: Duration = Duration::from_millis(50);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 /// Routes are looked at this often even if nothing changed: somebody may have removed one.
-const RESYNC: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause after routes could not be written.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 fn peer(object: &Value) -> Option<PeerRoute> {
     let list = |path: &str| object.pointer(path).and_then(Value::as_array);
@@ -24,26 +24,26 @@ fn peer(object: &Value) -> Option<PeerRoute> {
         .filter(|address| address["type"] == "InternalIP")
         .filter_map(|address| address["address"].as_str());
     let first = object.pointer("/spec/podCIDR")?;
-    let ranges = [first]
+    let cidrs = [first]
         .into_iter()
         .chain(list("/spec/podCIDRs").into_iter().flatten());
-    let ranges: Vec<&str> = ranges.filter_map(Value::as_str).collect();
+    let cidrs: Vec<&str> = cidrs.filter_map(Value::as_str).collect();
     Some(PeerRoute {
         node: meta::name(object).to_owned(),
         addresses: Addresses::read(addresses)?,
-        ipv4: ranges.iter().find_map(|range| range.parse().ok()),
-        ipv6: ranges.iter().find_map(|range| range.parse().ok()),
+        ipv4: cidrs.iter().find_map(|range| range.parse().ok()),
+        ipv6: cidrs.iter().find_map(|range| range.parse().ok()),
     })
 }
 
 /// Follows the nodes and keeps a route to each, until `shutdown`.
-pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
+pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     let own_cidr = tokio::select! {
         cidr = network.pod_cidr() => cidr,
         () = shutdown.cancelled() => return,
     };
-    let ipv4 = own_cidr.zip(network.context.config.ipv4_ranges());
-    let mut ipv6_ranges = network.ipv6.subscribe();
+    let ipv4 = own_cidr.zip(network.context.config.ipv4_cidrs());
+    let mut ipv6_cidrs = network.ipv6.subscribe();
     let (_informer, mut changes) = Informer::start(
         network.context.client.clone(),
         kinds::NODE,
@@ -51,16 +51,16 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
     );
     let mut peers: BTreeMap<String, PeerRoute> = BTreeMap::new();
     let mut listed = false;
-    let mut pause = RESYNC;
+    let mut delay = RESYNC_INTERVAL;
     loop {
         let mut changed = false;
-        let deadline = tokio::time::sleep(pause);
+        let deadline = tokio::time::sleep(delay);
         tokio::pin!(deadline);
         loop {
             let change = tokio::select! {
                 change = changes.recv() => change,
                 // The sender is the agent's own, which outlives this.
-                _ = ipv6_ranges.changed() => break,
+                _ = ipv6_cidrs.changed() => break,
                 () = &mut deadline => break,
                 () = shutdown.cancelled() => return,
             };
@@ -68,7 +68,7 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
             let before = changed;
             network
                 .candidates
-                .send_if_modified(|all| loadbalancer::take_node(all, &change));
+                .send_if_modified(|all| loadbalancer::apply_node_change(all, &change));
             match change {
                 Change::Upsert(object) => {
                     let name = meta::name(&object).to_owned();
@@ -87,7 +87,7 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
             if changed && !before {
                 deadline
                     .as_mut()
-                    .reset(tokio::time::Instant::now() + GATHER);
+                    .reset(tokio::time::Instant::now() + DEBOUNCE_DELAY);
             }
         }
         if !listed {
@@ -98,30 +98,30 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
         if let Some((pods, (_, services))) = ipv4 {
             routes = routes.with_ipv4(pods, services);
         }
-        let ipv6 = *ipv6_ranges.borrow_and_update();
+        let ipv6 = *ipv6_cidrs.borrow_and_update();
         if let Some(ipv6) = ipv6 {
             routes = routes.with_ipv6(ipv6.pods, ipv6.services);
         }
         let written = tokio::task::spawn_blocking(move || routes.sync(&list)).await;
-        pause = match written {
+        delay = match written {
             Ok(Ok(report)) if report.failed.is_empty() => {
                 network.set_network_problem("routes", None);
-                RESYNC
+                RESYNC_INTERVAL
             }
             Ok(Ok(report)) => {
                 for (node, cause) in &report.failed {
                     tracing::warn!(node, cause, "no route to a node's pods");
                 }
-                RETRY
+                RETRY_INTERVAL
             }
             Ok(Err(error)) => {
                 tracing::error!(%error, "routes could not be written");
                 network.set_network_problem("routes", Some(error.to_string()));
-                RETRY
+                RETRY_INTERVAL
             }
             Err(error) => {
                 tracing::error!(%error, "writing routes failed");
-                RETRY
+                RETRY_INTERVAL
             }
         };
     }
@@ -133,30 +133,30 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_node_tells_the_way_to_its_pods() {
-        let node = |addresses: &[&str], ranges: &[&str]| {
+    fn derives_route_from_node() {
+        let node = |addresses: &[&str], cidrs: &[&str]| {
             let addresses = addresses.iter();
             let addresses = addresses.map(|ip| json!({"type": "InternalIP", "address": ip}));
             peer(&json!({
                 "metadata": {"name": "n2"},
-                "spec": {"podCIDR": ranges[0], "podCIDRs": ranges},
+                "spec": {"podCIDR": cidrs[0], "podCIDRs": cidrs},
                 "status": {"addresses": addresses.collect::<Value>()},
             }))
         };
         let both = ["10.42.2.0/24", "fd42:0:0:2::/64"];
-        let ranges = (both[0].parse().ok(), both[1].parse().ok());
+        let cidrs = (both[0].parse().ok(), both[1].parse().ok());
         let one = node(&["10.0.0.2"], &both[..1]).unwrap();
         assert_eq!(one.addresses.first.to_string(), "10.0.0.2");
-        assert_eq!((one.ipv4, one.ipv6), (ranges.0, None));
+        assert_eq!((one.ipv4, one.ipv6), (cidrs.0, None));
         let far = node(&["10.0.0.2"], &both).unwrap();
-        assert_eq!((far.ipv4, far.ipv6), ranges);
+        assert_eq!((far.ipv4, far.ipv6), cidrs);
         assert_eq!(far.addresses, one.addresses);
         let near = node(&["10.0.0.2", "fd00::2"], &both).unwrap();
         assert_eq!(near.addresses.first, one.addresses.first);
         assert_eq!(near.addresses.second, "fd00::2".parse().ok());
         let alone = node(&["fd00::2"], &both[1..]).unwrap();
         assert_eq!(Some(alone.addresses.first), near.addresses.second);
-        assert_eq!((alone.ipv4, alone.ipv6), (None, ranges.1));
+        assert_eq!((alone.ipv4, alone.ipv6), (None, cidrs.1));
         assert_eq!(node(&[], &both), None);
     }
 }

@@ -15,9 +15,9 @@ use trireme_container::Runtime;
 use trireme_node_lifecycle::EventType;
 
 /// Images are looked at this often: the kubelet's ImageGCPeriod.
-const PERIOD: Duration = Duration::from_secs(300);
+const GC_INTERVAL: Duration = Duration::from_secs(300);
 /// Above this part of the disk in use, in percent, unused images are removed.
-const HIGH_PERCENT: u64 = 85;
+const HIGH_THRESHOLD_PERCENT: u64 = 85;
 
 /// The image store, and the pods and containers whose images must be kept.
 pub(crate) struct ImageGc {
@@ -39,17 +39,17 @@ fn in_use(gc: &ImageGc) -> (BTreeSet<String>, BTreeSet<PathBuf>) {
     let mut names = BTreeSet::new();
     let mut layers = BTreeSet::new();
     for handle in gc.pods.all() {
-        let seen = handle.seen.borrow().clone();
-        for found in trireme_node_lifecycle::containers(&seen.pod) {
+        let snapshot = handle.snapshot.borrow().clone();
+        for found in trireme_node_lifecycle::containers(&snapshot.pod) {
             names.extend(found.container.image);
         }
-        let uid = seen.pod.metadata.uid.as_deref().unwrap_or_default();
+        let uid = snapshot.pod.metadata.uid.as_deref().unwrap_or_default();
         let directory = PodDirectory::new(&gc.context.config.data, uid);
-        for (volume, source) in image::all(&seen.pod) {
+        for (volume, source) in image::all(&snapshot.pod) {
             names.extend(source.reference.clone());
             layers.extend(image::layers(&directory, volume).unwrap_or_default());
         }
-        for record in seen.runtime.containers.values() {
+        for record in snapshot.runtime.containers.values() {
             if let Some((reference, id)) = &record.running_image {
                 names.insert(reference.clone());
                 names.insert(id.clone());
@@ -66,21 +66,21 @@ fn in_use(gc: &ImageGc) -> (BTreeSet<String>, BTreeSet<PathBuf>) {
 }
 
 /// Looks at the disk now and then until `shutdown`.
-pub(crate) async fn collect(gc: Arc<ImageGc>, shutdown: CancellationToken) {
+pub(crate) async fn run(gc: Arc<ImageGc>, shutdown: CancellationToken) {
     loop {
         tokio::select! {
-            () = tokio::time::sleep(PERIOD) => {}
+            () = tokio::time::sleep(GC_INTERVAL) => {}
             () = shutdown.cancelled() => return,
         }
-        let Some((left, total)) = machine::disk_bytes(&gc.context.config.data) else {
+        let Some((available, total)) = machine::disk_bytes(&gc.context.config.data) else {
             continue;
         };
-        if used_percent(left, total) < HIGH_PERCENT {
+        if used_percent(available, total) < HIGH_THRESHOLD_PERCENT {
             continue;
         }
-        if free(&gc).await == Some(0) {
+        if remove_unused_images(&gc).await == Some(0) {
             let message = format!(
-                "Disk usage is over {HIGH_PERCENT}% and no image can be removed: all are in use"
+                "Disk usage is over {HIGH_THRESHOLD_PERCENT}% and no image can be removed: all are in use"
             );
             let reason = "FreeDiskSpaceFailed";
             let name = &gc.context.config.name;
@@ -92,7 +92,7 @@ pub(crate) async fn collect(gc: Arc<ImageGc>, shutdown: CancellationToken) {
 }
 
 /// Removes the images that nobody uses; answers how many bytes that gave.
-pub(crate) async fn free(gc: &ImageGc) -> Option<u64> {
+pub(crate) async fn remove_unused_images(gc: &ImageGc) -> Option<u64> {
     let (names, layers) = in_use(gc);
     match gc.images.collect(&names, &layers).await {
         Ok(freed) => {

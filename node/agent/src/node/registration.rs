@@ -2,7 +2,7 @@
 
 use crate::context::NodeContext;
 use crate::devices::DeviceManager;
-use crate::devices::registration::give_up;
+use crate::devices::registration::remove_expired;
 use crate::host::machine::Machine;
 use crate::images::Images;
 use crate::network::NodeNetwork;
@@ -29,19 +29,19 @@ use trireme_node_lifecycle::eviction::Signal;
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// How often the lease is renewed: a node is given up after 10 s of silence, so that four lost
 /// renewals are forgiven.
-const LEASE_PERIOD: Duration = Duration::from_secs(2);
-/// A renewal that takes longer is also sent to another server. Together with `LEASE_PERIOD` it uses half of the lease.
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// A renewal that takes longer is also sent to another server. Together with `LEASE_RENEW_INTERVAL` it uses half of the lease.
 const LEASE_HEDGE_DELAY: Duration = Duration::from_secs(3);
 /// What the lease says of itself.
 pub(crate) const LEASE_DURATION_S: u64 = 10;
 /// How often the machine is looked at.
-const STATUS_PERIOD: Duration = Duration::from_secs(10);
+const STATUS_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the status is written though nothing changed: the kubelet's nodeStatusReportFrequency.
 const STATUS_REPORT_S: i64 = 300;
 /// Pause after a failed registration.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Images listed in the status: the kubelet's nodeStatusMaxImages.
-const IMAGES_MAX: usize = 50;
+const MAX_STATUS_IMAGES: usize = 50;
 /// The Kubernetes version that this node implements. Trireme's version follows it in `kubeletVersion`.
 const KUBELET_VERSION_PREFIX: &str = "v1.36.0-trireme";
 const RUNTIME_VERSION: &str = "youki://0.7.0";
@@ -67,7 +67,7 @@ fn pressures(reporter: &StatusReporter) -> Pressures {
         .context
         .config
         .eviction
-        .short(&eviction::supplies(&reporter.context.config.data));
+        .shortages(&eviction::observe_signals(&reporter.context.config.data));
     let is_short = |of: &[Signal]| short.iter().any(|it| of.contains(&it.signal));
     Pressures {
         memory: is_short(&[Signal::Memory]),
@@ -89,12 +89,12 @@ fn quantities(machine: &Machine, reporter: &StatusReporter) -> Value {
 fn condition(
     old: Option<&Value>,
     name: &str,
-    holds: bool,
+    is_true: bool,
     reason: &str,
     message: &str,
     now: Timestamp,
 ) -> Value {
-    let status = if holds { "True" } else { "False" };
+    let status = if is_true { "True" } else { "False" };
     let before = old
         .and_then(|node| node.pointer("/status/conditions"))
         .and_then(Value::as_array)
@@ -116,7 +116,7 @@ fn images(reporter: &StatusReporter) -> Vec<Value> {
     images.sort_by_key(|image| std::cmp::Reverse(image.size_bytes));
     images
         .into_iter()
-        .take(IMAGES_MAX)
+        .take(MAX_STATUS_IMAGES)
         .map(|image| {
             let mut names = vec![image.digest_reference.clone()];
             names.extend(image.references.iter().cloned());
@@ -219,7 +219,7 @@ fn status(
         "conditions": conditions,
         "runtimeHandlers": runtime_class::HANDLERS.map(|name| json!({
             "name": name,
-            "features": {"recursiveReadOnlyMounts": true, "userNamespaces": trireme_container::can_have_users()},
+            "features": {"recursiveReadOnlyMounts": true, "userNamespaces": trireme_container::supports_user_namespaces()},
         })),
         "features": {"supplementalGroupsPolicy": true},
         "daemonEndpoints": {"kubeletEndpoint": {"Port": reporter.context.config.listen.port()}},
@@ -339,14 +339,14 @@ async fn register(reporter: &StatusReporter, machine: &Machine) -> Value {
             Ok(node) => return node,
             Err(error) => {
                 tracing::warn!(node = name, %error, "the node could not be registered, trying again");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
 }
 
 /// The status without what changes by itself.
-fn substance(status: &Value) -> Value {
+fn without_heartbeats(status: &Value) -> Value {
     let mut status = status.clone();
     if let Some(list) = status["conditions"].as_array_mut() {
         for condition in list {
@@ -357,7 +357,7 @@ fn substance(status: &Value) -> Value {
 }
 
 /// Registers the node and keeps its status up to date, until `shutdown`.
-pub(crate) async fn keep_status(reporter: Arc<StatusReporter>, shutdown: CancellationToken) {
+pub(crate) async fn run_status_updates(reporter: Arc<StatusReporter>, shutdown: CancellationToken) {
     let machine = Machine::read(&reporter.context.config.data);
     let mut node = tokio::select! {
         node = register(&reporter, &machine) => node,
@@ -372,14 +372,18 @@ pub(crate) async fn keep_status(reporter: Arc<StatusReporter>, shutdown: Cancell
     let mut written: Option<(Value, Timestamp)> = None;
     loop {
         let now = Timestamp::now();
-        let seen = reporter.context.node.borrow().clone();
-        let overruled = seen.as_deref().is_some_and(is_overruled);
-        if overruled && let Some(Ok(object)) = seen.as_deref().map(Written::write) {
+        let cached = reporter.context.node.borrow().clone();
+        let marked_unknown = cached.as_deref().is_some_and(is_marked_unknown);
+        if marked_unknown && let Some(Ok(object)) = cached.as_deref().map(Written::write) {
             // Transition times follow what the API shows, not what was last written.
             node = object;
         }
         let mut status = status(&reporter, &machine, Some(&node), now);
-        for (name, amount) in seen.as_deref().map(extended_resources).unwrap_or_default() {
+        for (name, amount) in cached
+            .as_deref()
+            .map(extended_resources)
+            .unwrap_or_default()
+        {
             status["allocatable"][name] = amount;
         }
         let used = reporter
@@ -390,16 +394,17 @@ pub(crate) async fn keep_status(reporter: Arc<StatusReporter>, shutdown: Cancell
             true => Value::Null,
             false => json!(used),
         };
-        let devices = reporter.device_manager.devices.amounts(now);
+        let devices = reporter.device_manager.devices.device_counts(now);
         for (name, (all, free)) in &devices.all {
             status["capacity"][name] = all.to_string().into();
             status["allocatable"][name] = free.to_string().into();
         }
-        let due = overruled
-            || seen.is_none()
-            || !devices.given_up.is_empty()
+        let due = marked_unknown
+            || cached.is_none()
+            || !devices.expired.is_empty()
             || written.as_ref().is_none_or(|(old, at)| {
-                *old != substance(&status) || now.duration_since(*at).as_secs() >= STATUS_REPORT_S
+                *old != without_heartbeats(&status)
+                    || now.duration_since(*at).as_secs() >= STATUS_REPORT_S
             });
         if due {
             let patch = json!({"status": status});
@@ -418,10 +423,10 @@ pub(crate) async fn keep_status(reporter: Arc<StatusReporter>, shutdown: Cancell
             match patched {
                 Ok(object) => {
                     let version = meta::resource_version(&object).parse().unwrap_or(0);
-                    reporter.volumes.drivers.told(used, version);
+                    reporter.volumes.drivers.reported(used, version);
                     node = object;
-                    written = Some((substance(&status), now));
-                    give_up(&reporter.device_manager, &devices.given_up).await;
+                    written = Some((without_heartbeats(&status), now));
+                    remove_expired(&reporter.device_manager, &devices.expired).await;
                 }
                 Err(error) if error.is_not_found() => {
                     tokio::select! {
@@ -433,14 +438,14 @@ pub(crate) async fn keep_status(reporter: Arc<StatusReporter>, shutdown: Cancell
                 Err(error) => {
                     tracing::warn!(%error, "the node's status was not written");
                     tokio::select! {
-                        () = tokio::time::sleep(RETRY) => continue,
+                        () = tokio::time::sleep(RETRY_INTERVAL) => continue,
                         () = shutdown.cancelled() => return,
                     }
                 }
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(STATUS_PERIOD) => {}
+            () = tokio::time::sleep(STATUS_UPDATE_INTERVAL) => {}
             () = reporter.context.node_changed.notified() => {}
             () = shutdown.cancelled() => return,
         }
@@ -468,8 +473,8 @@ fn lease(name: &str, node_uid: Option<&str>, now: Timestamp) -> Value {
 }
 
 /// Renews the node's lease until `shutdown`.
-pub(crate) async fn keep_lease(context: Arc<NodeContext>, shutdown: CancellationToken) {
-    let mut ticker = tokio::time::interval(LEASE_PERIOD);
+pub(crate) async fn run_lease_renewal(context: Arc<NodeContext>, shutdown: CancellationToken) {
+    let mut ticker = tokio::time::interval(LEASE_RENEW_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -520,7 +525,7 @@ async fn renew_lease(context: &NodeContext) -> Result<Value, trireme_client::Err
 
 /// The control plane heard nothing from this node for a while and says so in its conditions: they are to
 /// be written anew at once, not when the next report is due.
-fn is_overruled(node: &Node) -> bool {
+fn is_marked_unknown(node: &Node) -> bool {
     let conditions = node
         .status
         .as_ref()
@@ -552,7 +557,7 @@ fn extended_resources(node: &Node) -> BTreeMap<String, Value> {
 }
 
 /// Follows this node's own object.
-pub(crate) async fn follow_node(
+pub(crate) async fn watch_node(
     context: Arc<NodeContext>,
     device_manager: Arc<DeviceManager>,
     sender: watch::Sender<Option<Arc<Node>>>,
@@ -572,8 +577,10 @@ pub(crate) async fn follow_node(
             Some(Change::Upsert(object)) => match Node::read(object) {
                 Ok(node) => {
                     let given = extended_resources(&node);
-                    let is_news = given.keys().any(|name| !device_manager.devices.knows(name));
-                    let due = is_overruled(&node) || is_news;
+                    let has_new_resource = given
+                        .keys()
+                        .any(|name| !device_manager.devices.has_resource(name));
+                    let due = is_marked_unknown(&node) || has_new_resource;
                     sender.send_replace(Some(Arc::new(node)));
                     if due {
                         context.node_changed.notify_one();
@@ -616,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_was_given_is_for_its_pods() {
+    fn extended_resource_capacity_becomes_allocatable() {
         let node = |capacity: Value, allocatable: Value| {
             let status = json!({"capacity": capacity, "allocatable": allocatable});
             Node::read(json!({"metadata": {"name": "n"}, "status": status})).expect("a node")
@@ -647,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn taints_read_as_kubectl_writes_them() {
+    fn parses_kubectl_taint_syntax() {
         assert_eq!(
             parse_taint("dedicated=gpu:NoSchedule"),
             Some(json!({"key": "dedicated", "value": "gpu", "effect": "NoSchedule"}))

@@ -1,6 +1,6 @@
 //! Taking over a pod that an earlier agent left: its containers go on as they are.
 
-use crate::context::mailbox::{Mail, Sandboxed};
+use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::host::container_id::{self, container_id};
 use crate::network::ipv6;
 use crate::pod::dispatcher::{Inventory, is_live};
@@ -15,8 +15,8 @@ use trireme_node_lifecycle::{Instance, Report, SandboxState, StartFailure};
 
 /// How often a start that an earlier agent had begun is looked at, and for how long: the runtime's
 /// own limit for a start.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
-const LOOKS_MAX: u32 = 3000;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLLS: u32 = 3000;
 
 impl Worker {
     /// Compares what was recorded with what there is.
@@ -38,7 +38,7 @@ impl Worker {
             // Where the machine was restarted, nothing is mounted either.
             self.observe(Report::VolumesLost);
         }
-        volumes::csi::expand::watch(&self.manager.volumes, &self.pod);
+        volumes::csi::expand::watch_claims(&self.manager.volumes, &self.pod);
         let mut current = Vec::new();
         for (name, record) in self.runtime.containers.clone() {
             let (attempt, starting) = match &record.instance {
@@ -86,7 +86,7 @@ impl Worker {
         let netns = self.manager.network.pod_network.path(&self.uid);
         let sandbox = inventory
             .sandbox(&self.uid)
-            .filter(|sandbox| sandbox.stands());
+            .filter(|sandbox| sandbox.is_intact());
         let network = self.manager.network.pod_network.clone();
         let attachments = tokio::task::spawn_blocking(move || network.list()).await;
         let connected = host_network
@@ -137,14 +137,14 @@ impl Worker {
                         at: *started_at,
                     });
                 }
-                start::watch(self, name, attempt);
+                start::watch_exit(self, name, attempt);
             }
             ContainerState::Exited(exit) => {
                 if starting {
-                    self.observe(ended_start(name, attempt, &id, exit));
+                    self.observe(start_report_for_exited(name, attempt, &id, exit));
                 }
                 // Read like any other end, termination message included.
-                start::watch(self, name, attempt);
+                start::watch_exit(self, name, attempt);
             }
             ContainerState::Creating => self.await_start(name, attempt),
         }
@@ -156,7 +156,7 @@ impl Worker {
         let (runtime, sender) = (self.manager.runtime.clone(), self.sender.clone());
         let name = name.to_owned();
         self.tasks.spawn(async move {
-            for _ in 0..LOOKS_MAX {
+            for _ in 0..MAX_POLLS {
                 let state = runtime
                     .status(&id)
                     .ok()
@@ -164,7 +164,7 @@ impl Worker {
                     .map(|status| status.state);
                 let report = match state {
                     Some(ContainerState::Creating) => {
-                        tokio::time::sleep(LOOK_AGAIN).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                         continue;
                     }
                     Some(ContainerState::Running { started_at, .. }) => Report::Started {
@@ -173,15 +173,17 @@ impl Worker {
                         id,
                         at: started_at,
                     },
-                    Some(ContainerState::Exited(exit)) => ended_start(&name, attempt, &id, &exit),
+                    Some(ContainerState::Exited(exit)) => {
+                        start_report_for_exited(&name, attempt, &id, &exit)
+                    }
                     None => break,
                 };
                 let failed = matches!(report, Report::StartFailed { .. });
-                let _ = sender.send(Mail::report(report)).await;
+                let _ = sender.send(PodMessage::report(report)).await;
                 if failed {
                     // Has what is left of it removed, now that it is known why there is nothing.
                     let left = start::lost(&name, attempt, String::new());
-                    let _ = sender.send(Mail::report(left)).await;
+                    let _ = sender.send(PodMessage::report(left)).await;
                 }
                 return;
             }
@@ -193,13 +195,13 @@ impl Worker {
                 attempt,
                 failure: StartFailure::Create("its start was interrupted".to_owned()),
             };
-            let _ = sender.send(Mail::report(report)).await;
+            let _ = sender.send(PodMessage::report(report)).await;
         });
     }
 }
 
 /// The report of a start whose end is already known.
-fn ended_start(name: &str, attempt: u32, id: &str, exit: &Exit) -> Report {
+fn start_report_for_exited(name: &str, attempt: u32, id: &str, exit: &Exit) -> Report {
     match &exit.error {
         Some(ContainerError::Start { message }) => Report::StartFailed {
             container: name.to_owned(),

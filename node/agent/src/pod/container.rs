@@ -1,6 +1,6 @@
 //! From a pod's container to the runtime's order.
 
-use crate::devices::Given;
+use crate::devices::ContainerEdits;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
 use crate::pod::PodManager;
@@ -72,17 +72,17 @@ fn limits(container: &Container) -> Limits {
 }
 
 /// What a container may use: where it names no limit it has the pod's, so that its programs find it.
-pub(crate) fn limits_in(pod: &Pod, container: &Container) -> Limits {
+pub(crate) fn effective_limits(pod: &Pod, container: &Container) -> Limits {
     let own = limits(container);
     let resources = pod.spec.as_ref().and_then(|spec| spec.resources.clone());
-    let whole = limits(&Container {
+    let pod_level = limits(&Container {
         resources,
         ..Container::default()
     });
     Limits {
-        memory_bytes: own.memory_bytes.or(whole.memory_bytes),
-        cpu_quota_us: own.cpu_quota_us.or(whole.cpu_quota_us),
-        cpu_period_us: own.cpu_period_us.or(whole.cpu_period_us),
+        memory_bytes: own.memory_bytes.or(pod_level.memory_bytes),
+        cpu_quota_us: own.cpu_quota_us.or(pod_level.cpu_quota_us),
+        cpu_period_us: own.cpu_period_us.or(pod_level.cpu_period_us),
         ..own
     }
 }
@@ -176,8 +176,8 @@ fn propagation(mount: &VolumeMount) -> Propagation {
 }
 
 /// Whether what is mounted below is to be read-only, too; kernels can do it since 5.12.
-fn is_read_only_below(mount: &VolumeMount) -> bool {
-    let able = || {
+fn is_recursive_read_only(mount: &VolumeMount) -> bool {
+    let is_supported = || {
         let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let mut numbers = release
             .split(['.', '-'])
@@ -186,7 +186,7 @@ fn is_read_only_below(mount: &VolumeMount) -> bool {
     };
     match mount.recursive_read_only.as_deref() {
         Some("Enabled") => true,
-        Some("IfPossible") => able(),
+        Some("IfPossible") => is_supported(),
         _ => false,
     }
 }
@@ -227,11 +227,11 @@ fn volume_mounts(
             let layers = volumes::image::layers(directory, &volume.name).ok_or_else(missing)?;
             (MountSource::Layers { layers, sub_path }, true)
         } else if volumes::claim::is_claim(volume) {
-            let found = volumes::claim::found(directory, &volume.name).ok_or_else(missing)?;
+            let found = volumes::claim::resolved(directory, &volume.name).ok_or_else(missing)?;
             // Of a container that was added to the pod later.
             if found.block {
-                let why = volumes::block::mistaken(&mount.name, true);
-                return Err(StartFailure::Config(why));
+                let message = volumes::block::mode_mismatch(&mount.name, true);
+                return Err(StartFailure::Config(message));
             }
             let path = found.path;
             (MountSource::Bind { path, sub_path }, found.read_only)
@@ -246,7 +246,7 @@ fn volume_mounts(
             destination: Path::new("/").join(&mount.mount_path),
             source,
             read_only: mount.read_only == Some(true) || read_only,
-            recursive_read_only: is_read_only_below(mount),
+            recursive_read_only: is_recursive_read_only(mount),
             propagation: propagation(mount),
         });
     }
@@ -254,21 +254,21 @@ fn volume_mounts(
 }
 
 /// Of the mounts that come with devices, those that the pod does not mount anything at itself.
-fn besides(taken: &[Mount], mut given: Vec<Mount>) -> Vec<Mount> {
-    given.retain(|mount| {
-        let mut taken = taken.iter();
-        !taken.any(|own| own.destination == mount.destination)
+fn non_conflicting(existing: &[Mount], mut edits: Vec<Mount>) -> Vec<Mount> {
+    edits.retain(|mount| {
+        let mut existing = existing.iter();
+        !existing.any(|own| own.destination == mount.destination)
     });
-    given
+    edits
 }
 
 /// The mounts that every container gets, unless the pod mounts something there itself.
-fn own_mounts(
+fn default_mounts(
     container: &Container,
     directory: &PodDirectory,
     sandbox: &PodSandbox,
     attempt: u32,
-    taken: &[Mount],
+    existing: &[Mount],
 ) -> Vec<Mount> {
     let etc = directory.etc();
     let termination = container
@@ -289,7 +289,9 @@ fn own_mounts(
         .into_iter()
         .filter(|(destination, _)| {
             destination.is_absolute()
-                && !taken.iter().any(|mount| mount.destination == *destination)
+                && !existing
+                    .iter()
+                    .any(|mount| mount.destination == *destination)
         })
         .map(|(destination, path)| Mount {
             destination: destination.to_path_buf(),
@@ -306,11 +308,11 @@ fn own_mounts(
 
 /// What the image declares to be volumes: there and writable, whatever the root is. Their content
 /// is the image's, and goes with the container.
-fn image_volumes(declared: &[String], taken: &[Mount]) -> Vec<Mount> {
+fn image_volumes(declared: &[String], existing: &[Mount]) -> Vec<Mount> {
     declared
         .iter()
         .map(|path| Path::new("/").join(path))
-        .filter(|path| !taken.iter().any(|mount| mount.destination == *path))
+        .filter(|path| !existing.iter().any(|mount| mount.destination == *path))
         .map(|destination| Mount {
             destination,
             source: MountSource::Image,
@@ -322,7 +324,7 @@ fn image_volumes(declared: &[String], taken: &[Mount]) -> Vec<Mount> {
 }
 
 /// The runtime's order for one instance of a container.
-pub(crate) async fn order(
+pub(crate) async fn build_spec(
     manager: &PodManager,
     pod: &Pod,
     container: &Container,
@@ -332,7 +334,7 @@ pub(crate) async fn order(
     network: Option<&Path>,
     directory: &PodDirectory,
     sources: &Sources<'_>,
-    given: Given,
+    edits: ContainerEdits,
 ) -> Result<ContainerSpec, StartFailure> {
     let pod_spec = pod.spec.clone().unwrap_or_default();
     let pod_context = pod_spec.security_context.unwrap_or_default();
@@ -340,10 +342,10 @@ pub(crate) async fn order(
     let own = environment::variables(pod, container, sources)
         .await
         .map_err(StartFailure::Config)?;
-    let known: BTreeMap<String, String> = own.iter().cloned().collect();
+    let env_map: BTreeMap<String, String> = own.iter().cloned().collect();
     let mut identity = security_context::identity(pod, container, image, &pod_context, &context)?;
     let groups = &mut identity.user.supplemental_gids;
-    for group in given.groups {
+    for group in edits.groups {
         if !groups.contains(&group) {
             groups.push(group);
         }
@@ -354,12 +356,12 @@ pub(crate) async fn order(
         container,
         &image.config.entrypoint,
         &image.config.cmd,
-        &known,
+        &env_map,
     );
     if args.is_empty() {
         return Err(StartFailure::Create("no command specified".to_owned()));
     }
-    let (hostname, _) = crate::pod::hosts::names(
+    let (hostname, _) = crate::pod::hosts::hostname_and_fqdn(
         pod,
         &manager.context.config.name,
         &manager.context.config.cluster_domain,
@@ -381,7 +383,7 @@ pub(crate) async fn order(
     if container.tty == Some(true) {
         set("TERM", "xterm", false);
     }
-    for (name, value) in &given.environment {
+    for (name, value) in &edits.environment {
         set(name, value, true);
     }
     for (name, value) in &own {
@@ -389,10 +391,12 @@ pub(crate) async fn order(
     }
     set("HOME", identity.home.as_deref().unwrap_or("/"), false);
 
-    let mut mounts = volume_mounts(pod, container, directory, &known)?;
+    let mut mounts = volume_mounts(pod, container, directory, &env_map)?;
     let disks = volumes::block::devices(container, directory).map_err(StartFailure::Config)?;
-    mounts.extend(besides(&mounts, given.mounts));
-    mounts.extend(own_mounts(container, directory, sandbox, attempt, &mounts));
+    mounts.extend(non_conflicting(&mounts, edits.mounts));
+    mounts.extend(default_mounts(
+        container, directory, sandbox, attempt, &mounts,
+    ));
     mounts.extend(image_volumes(&image.config.volumes, &mounts));
     // Outer paths first, so that inner ones are not hidden.
     mounts.sort_by_key(|mount| mount.destination.components().count());
@@ -412,7 +416,8 @@ pub(crate) async fn order(
         .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
         .collect();
     let mut namespaces = sandbox.namespaces(network);
-    if let Some(target) = security_context::target_processes(&manager.runtime, pod, container)? {
+    if let Some(target) = security_context::target_pid_namespace(&manager.runtime, pod, container)?
+    {
         namespaces.pid = target;
     }
     let layers = &image.layers;
@@ -444,7 +449,7 @@ pub(crate) async fn order(
     let labels = labels.map(|(name, value)| (name.to_owned(), value));
     Ok(ContainerSpec {
         id: container_id(&uid, &container.name, attempt),
-        labels: given.annotations.into_iter().chain(labels).collect(),
+        labels: edits.annotations.into_iter().chain(labels).collect(),
         layers: image.layers.clone(),
         namespaces,
         cgroup_parent: sandbox.cgroup_parent.clone(),
@@ -460,9 +465,9 @@ pub(crate) async fn order(
         read_only_rootfs: context.read_only_root_filesystem == Some(true),
         no_new_privileges: context.allow_privilege_escalation == Some(false),
         mounts,
-        devices: given.nodes.into_iter().chain(disks).collect(),
-        hooks: given.hooks,
-        limits: limits_in(pod, container),
+        devices: edits.nodes.into_iter().chain(disks).collect(),
+        hooks: edits.hooks,
+        limits: effective_limits(pod, container),
         oom_score_adj: oom_score(pod, container, manager.context.node_memory_bytes()),
         tty: container.tty == Some(true),
         stdin: container.stdin == Some(true),
@@ -486,10 +491,10 @@ mod tests {
     }
 
     #[test]
-    fn commands_combine_as_kubernetes_says() {
+    fn combines_command_and_args_like_kubernetes() {
         let of = |value: serde_json::Value| {
-            let known = [("V".to_owned(), "x".to_owned())].into();
-            command(&container(value), &["e".into()], &["c".into()], &known).join(" ")
+            let env_map = [("V".to_owned(), "x".to_owned())].into();
+            command(&container(value), &["e".into()], &["c".into()], &env_map).join(" ")
         };
         assert_eq!(of(json!({"name": "a"})), "e c");
         assert_eq!(of(json!({"name": "a", "args": ["1", "$(V)"]})), "e 1 x");
@@ -501,15 +506,15 @@ mod tests {
     }
 
     #[test]
-    fn limits_become_kernel_numbers() {
-        let made = limits(&container(json!({"name": "a", "resources": {
+    fn converts_resources_to_cgroup_limits() {
+        let result = limits(&container(json!({"name": "a", "resources": {
             "limits": {"cpu": "250m", "memory": "64Mi"}, "requests": {"cpu": "100m"}}})));
-        assert_eq!(made.memory_bytes, Some(64 << 20));
-        assert_eq!(made.cpu_quota_us, Some(25_000));
-        assert_eq!(made.cpu_shares, Some(102));
-        let made = limits(&container(json!({"name": "a"})));
+        assert_eq!(result.memory_bytes, Some(64 << 20));
+        assert_eq!(result.cpu_quota_us, Some(25_000));
+        assert_eq!(result.cpu_shares, Some(102));
+        let result = limits(&container(json!({"name": "a"})));
         assert_eq!(
-            (made.memory_bytes, made.cpu_quota_us, made.cpu_shares),
+            (result.memory_bytes, result.cpu_quota_us, result.cpu_shares),
             (None, None, Some(2))
         );
     }

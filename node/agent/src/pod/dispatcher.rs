@@ -1,6 +1,6 @@
 //! The pods of this node: which there are, and one worker for each.
 
-use crate::context::mailbox::Mail;
+use crate::context::mailbox::PodMessage;
 use crate::context::object_cache::Reference;
 use crate::context::pod_index::{PodIndexWriter, is_terminal};
 use crate::host::checkpoint::{PodDirectory, Record};
@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 use trireme_client::{Change, Informer, InformerOptions};
 use trireme_container::{ContainerState, ContainerStatus, PodSandbox, Runtime};
 use trireme_model::typed::Typed;
-use trireme_model::{kinds, meta, mirror};
+use trireme_model::{kinds, meta, mirror_pod};
 use trireme_node_lifecycle::{
-    EventRecord, EventType, Outcome, PodRuntime, admit, confinement, manifest, sysctl,
+    EventRecord, EventType, Outcome, PodRuntime, admit, lsm, manifest, sysctl,
 };
 
 /// What the runtime had when the agent started.
@@ -79,14 +79,14 @@ pub(crate) struct Dispatcher {
     pub statics: StaticPods,
     workers: JoinSet<String>,
     /// Pods whose state was unreadable, and whose volumes are still here.
-    strays: Vec<String>,
+    orphaned_dirs: Vec<String>,
     /// What else goes on until the end.
-    pub beside: JoinSet<()>,
+    pub background: JoinSet<()>,
     pub shutdown: CancellationToken,
 }
 
 /// Follows the pods bound to this node until `shutdown`.
-pub(crate) async fn follow(
+pub(crate) async fn run(
     manager: Arc<PodManager>,
     index: PodIndexWriter,
     records: Vec<Record>,
@@ -98,12 +98,12 @@ pub(crate) async fn follow(
         index,
         statics: StaticPods::default(),
         workers: JoinSet::new(),
-        strays: Vec::new(),
-        beside: JoinSet::new(),
+        orphaned_dirs: Vec::new(),
+        background: JoinSet::new(),
         shutdown: shutdown.clone(),
     };
     dispatcher.adopt(records).await;
-    let mut manifests = manifests::follow(manager.context.clone(), shutdown.clone());
+    let mut manifests = manifests::spawn_watcher(manager.context.clone(), shutdown.clone());
     let options = InformerOptions {
         field_selector: format!("spec.nodeName={}", manager.context.config.name),
         ..InformerOptions::default()
@@ -118,41 +118,41 @@ pub(crate) async fn follow(
                     if let Some(list) = &mut listed {
                         list.insert(meta::uid(&object).to_owned());
                     }
-                    if mirror::is_mirror(&object) {
-                        dispatcher.mirrored(object).await;
+                    if mirror_pod::is_mirror(&object) {
+                        dispatcher.handle_mirror_update(object).await;
                         continue;
                     }
                     match Pod::read(object) {
                         Ok(mut pod) => {
-                            manifest::from_api(&mut pod);
+                            manifest::sanitize_api_pod(&mut pod);
                             dispatcher.upsert(pod).await;
                         }
                         Err(error) => tracing::warn!(%error, "a pod cannot be read"),
                     }
                 }
-                Some(Change::Delete(object)) => dispatcher.gone(meta::uid(&object)).await,
+                Some(Change::Delete(object)) => dispatcher.handle_deleted(meta::uid(&object)).await,
                 Some(Change::Progress { .. }) => {
                     // The first complete list: whoever is not in it has lost its object.
                     if let Some(list) = listed.take() {
-                        dispatcher.orphans(&list).await;
+                        dispatcher.remove_orphans(&list).await;
                         // Not before: who is not known yet may have the room.
-                        let watch = resize::watch(manager.clone(), shutdown.clone());
-                        dispatcher.beside.spawn(watch);
+                        let watch = resize::run(manager.clone(), shutdown.clone());
+                        dispatcher.background.spawn(watch);
                     }
                 }
                 None => break,
             },
-            Some(found) = manifests.recv() => dispatcher.found(found).await,
+            Some(found) = manifests.recv() => dispatcher.handle_manifest_event(found).await,
             Some(reference) = references.recv() => {
-                for uid in manager.references.users(&reference) {
-                    dispatcher.mail(&uid, Mail::ReferenceChanged).await;
+                for uid in manager.references.referencing_pods(&reference) {
+                    dispatcher.send(&uid, PodMessage::ReferenceChanged).await;
                 }
             }
             Some(ended) = dispatcher.workers.join_next() => match ended {
                 Ok(uid) => {
                     dispatcher.index.remove(&uid);
-                    manager.room_changed.notify_one();
-                    dispatcher.freed().await;
+                    manager.allocation_changed.notify_one();
+                    dispatcher.start_waiting_statics().await;
                 }
                 Err(error) => tracing::error!(%error, "a pod's worker failed"),
             },
@@ -160,7 +160,7 @@ pub(crate) async fn follow(
         }
     }
     while dispatcher.workers.join_next().await.is_some() {}
-    while dispatcher.beside.join_next().await.is_some() {}
+    while dispatcher.background.join_next().await.is_some() {}
 }
 
 impl Dispatcher {
@@ -169,8 +169,8 @@ impl Dispatcher {
         let manager = self.manager.clone();
         let inventory = Arc::new(Inventory::read(&manager.runtime));
         let mut known = BTreeSet::new();
-        for (uid, kept) in records {
-            match kept {
+        for (uid, checkpoint) in records {
+            match checkpoint {
                 Some((pod, runtime)) => {
                     known.insert(uid.clone());
                     self.start(pod, runtime, Some(inventory.clone()));
@@ -178,12 +178,12 @@ impl Dispatcher {
                 None => {
                     tracing::warn!(uid, "a pod directory without a readable state is removed");
                     let directory = PodDirectory::new(&manager.context.config.data, &uid);
-                    manager.device_manager.devices.give_back(&uid, &directory);
+                    manager.device_manager.devices.release(&uid, &directory);
                     if let Err(error) =
                         crate::volumes::remove(&directory).and_then(|()| directory.remove())
                     {
                         tracing::warn!(uid, %error, "a pod directory could not be removed yet");
-                        self.strays.push(uid);
+                        self.orphaned_dirs.push(uid);
                     }
                 }
             }
@@ -228,7 +228,7 @@ impl Dispatcher {
             return;
         };
         if self.manager.pods.get(&uid).is_some() {
-            self.mail(&uid, Mail::Pod(Arc::new(pod))).await;
+            self.send(&uid, PodMessage::Pod(Arc::new(pod))).await;
             return;
         }
         let deleting = pod.metadata.deletion_timestamp.is_some();
@@ -252,15 +252,15 @@ impl Dispatcher {
         runtime.start_time = reported.or(runtime.start_time);
         let manager = self.manager.clone();
         // Until its worker holds the room that it was found to have.
-        let _room = manager.room.lock().await;
+        let _allocation = manager.allocation_lock.lock().await;
         if !deleting && let Err(outcome) = self.admit(&pod) {
-            self.refuse(&pod, &mut runtime, outcome);
+            self.reject(&pod, &mut runtime, outcome);
         }
         self.start(pod, runtime, None);
     }
 
     /// Nothing of it will run here.
-    pub fn refuse(&self, pod: &Pod, runtime: &mut PodRuntime, outcome: Outcome) {
+    pub fn reject(&self, pod: &Pod, runtime: &mut PodRuntime, outcome: Outcome) {
         let record = EventRecord {
             event_type: EventType::Warning,
             reason: outcome.reason.clone(),
@@ -277,15 +277,15 @@ impl Dispatcher {
             return Ok(());
         };
         let others = self.manager.pods.admitted();
-        let others: Vec<&Pod> = others.iter().map(|seen| &*seen.given).collect();
+        let others: Vec<&Pod> = others.iter().map(|snapshot| &*snapshot.allocated).collect();
         admit::admit(&node, &others, pod)?;
-        self.allows(pod)
+        self.check_security(pod)
     }
 
     /// Whether pods may have here what it asks for.
-    pub fn allows(&self, pod: &Pod) -> Result<(), Outcome> {
+    pub fn check_security(&self, pod: &Pod) -> Result<(), Outcome> {
         sysctl::admit(pod, &self.manager.context.config.allowed_unsafe_sysctls)?;
-        confinement::admit(pod, crate::host::machine::security_modules())
+        lsm::admit(pod, crate::host::machine::security_modules())
     }
 
     pub fn start(&mut self, pod: Pod, runtime: PodRuntime, inventory: Option<Arc<Inventory>>) {
@@ -299,26 +299,26 @@ impl Dispatcher {
         });
     }
 
-    pub async fn mail(&self, uid: &str, mail: Mail) {
+    pub async fn send(&self, uid: &str, message: PodMessage) {
         if let Some(handle) = self.manager.pods.get(uid) {
             // An error means that the worker has just ended.
-            let _ = handle.mail.send(mail).await;
+            let _ = handle.mailbox.send(message).await;
         }
     }
 
-    async fn gone(&mut self, uid: &str) {
-        if !self.unmirrored(uid).await {
-            self.mail(uid, Mail::Gone).await;
+    async fn handle_deleted(&mut self, uid: &str) {
+        if !self.handle_mirror_deletion(uid).await {
+            self.send(uid, PodMessage::Deleted).await;
         }
     }
 
     /// Removes what is left of a pod that nobody knows.
-    fn clear(&mut self, uid: String) {
+    fn clean_up_pod(&mut self, uid: String) {
         let (manager, shutdown) = (self.manager.clone(), self.shutdown.clone());
-        self.beside.spawn(async move {
+        self.background.spawn(async move {
             let directory = PodDirectory::new(&manager.context.config.data, &uid);
             tokio::select! {
-                () = crate::volumes::clear(&manager.volumes, None, &directory) => {
+                () = crate::volumes::tear_down(&manager.volumes, None, &directory) => {
                     if let Err(error) = directory.remove() {
                         tracing::warn!(uid, %error, "a pod directory could not be removed");
                     }
@@ -328,23 +328,23 @@ impl Dispatcher {
         });
     }
 
-    async fn orphans(&mut self, listed: &BTreeSet<String>) {
-        for uid in std::mem::take(&mut self.strays) {
+    async fn remove_orphans(&mut self, listed: &BTreeSet<String>) {
+        for uid in std::mem::take(&mut self.orphaned_dirs) {
             if self.manager.pods.get(&uid).is_none() {
-                self.clear(uid);
+                self.clean_up_pod(uid);
             }
         }
         for handle in self.manager.pods.all() {
-            let seen = handle.seen.borrow().clone();
-            let uid = seen.pod.metadata.uid.clone().unwrap_or_default();
-            if !listed.contains(&uid) && !manifest::is_static(&seen.pod) {
+            let snapshot = handle.snapshot.borrow().clone();
+            let uid = snapshot.pod.metadata.uid.clone().unwrap_or_default();
+            if !listed.contains(&uid) && !manifest::is_static(&snapshot.pod) {
                 tracing::info!(
-                    namespace = seen.pod.metadata.namespace,
-                    pod = seen.pod.metadata.name,
+                    namespace = snapshot.pod.metadata.namespace,
+                    pod = snapshot.pod.metadata.name,
                     uid,
                     "the pod was deleted while this agent was away"
                 );
-                self.mail(&uid, Mail::Gone).await;
+                self.send(&uid, PodMessage::Deleted).await;
             }
         }
     }

@@ -1,7 +1,7 @@
 //! A container's environment variables.
 
-use crate::context::downward_api::{self, Facts};
-use crate::context::object_cache::{self, Reference, ReferenceKind, References};
+use crate::context::downward_api::{self, DownwardValues};
+use crate::context::object_cache::{self, ObjectCache, Reference, ReferenceKind};
 use crate::host::checkpoint::PodDirectory;
 use crate::host::safe_open;
 use crate::volumes;
@@ -16,7 +16,7 @@ const FILE_MAX_BYTES: u64 = 1 << 20;
 /// Replaces `$(NAME)` by the variable's value; `$$` stands for one `$`, and what is not known
 /// stays as it is written.
 pub(crate) fn expand(text: &str, variables: &BTreeMap<String, String>) -> String {
-    expand_telling(text, variables, |_| {})
+    expand_with(text, variables, |_| {})
 }
 
 /// As [`expand`], where every variable must have a value; otherwise the kubelet's words.
@@ -25,7 +25,7 @@ pub(crate) fn expand_strictly(
     variables: &BTreeMap<String, String>,
 ) -> Result<String, String> {
     let mut missing = BTreeSet::new();
-    let expanded = expand_telling(text, variables, |name| {
+    let expanded = expand_with(text, variables, |name| {
         missing.insert(name.to_owned());
     });
     if missing.is_empty() {
@@ -36,7 +36,7 @@ pub(crate) fn expand_strictly(
 }
 
 /// Expands, and tells of each variable that is unknown or empty.
-fn expand_telling(
+fn expand_with(
     text: &str,
     variables: &BTreeMap<String, String>,
     mut missing: impl FnMut(&str),
@@ -77,8 +77,8 @@ fn expand_telling(
 
 /// What environments are made from, beside the pod.
 pub(crate) struct Sources<'a> {
-    pub references: &'a References,
-    pub facts: &'a Facts,
+    pub references: &'a ObjectCache,
+    pub facts: &'a DownwardValues,
     pub directory: &'a PodDirectory,
     /// Variables of the namespace's services.
     pub services: BTreeMap<String, String>,
@@ -90,10 +90,10 @@ pub(crate) async fn variables(
     container: &Container,
     sources: &Sources<'_>,
 ) -> Result<Vec<(String, String)>, String> {
-    let mut known = sources.services.clone();
-    let mut order: Vec<String> = known.keys().cloned().collect();
-    let mut set = |known: &mut BTreeMap<String, String>, name: String, value: String| {
-        if known.insert(name.clone(), value).is_none() {
+    let mut defined = sources.services.clone();
+    let mut order: Vec<String> = defined.keys().cloned().collect();
+    let mut set = |defined: &mut BTreeMap<String, String>, name: String, value: String| {
+        if defined.insert(name.clone(), value).is_none() {
             order.push(name);
         }
     };
@@ -108,22 +108,26 @@ pub(crate) async fn variables(
         let content = fetch(pod, kind, name, optional, sources).await?;
         for (key, value) in content.into_iter().flatten() {
             let value = String::from_utf8_lossy(&value).into_owned();
-            set(&mut known, format!("{prefix}{key}"), value);
+            set(&mut defined, format!("{prefix}{key}"), value);
         }
     }
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
-            (Some(value), _) if !value.is_empty() => Some(expand(value, &known)),
+            (Some(value), _) if !value.is_empty() => Some(expand(value, &defined)),
             (_, Some(source)) => from_source(pod, container, source, sources).await?,
             _ => Some(String::new()),
         };
         if let Some(value) = value {
-            set(&mut known, variable.name.clone(), value);
+            set(&mut defined, variable.name.clone(), value);
         }
     }
     Ok(order
         .into_iter()
-        .filter_map(|name| known.get(&name).map(|value| (name.clone(), value.clone())))
+        .filter_map(|name| {
+            defined
+                .get(&name)
+                .map(|value| (name.clone(), value.clone()))
+        })
         .collect())
 }
 
@@ -234,8 +238,8 @@ mod tests {
     use super::{expand, expand_strictly};
 
     #[test]
-    fn variables_expand_as_kubernetes_says() {
-        let known = [("A", "1"), ("B", "two")]
+    fn expands_variables_like_kubernetes() {
+        let defined = [("A", "1"), ("B", "two")]
             .map(|(k, v)| (k.to_owned(), v.to_owned()))
             .into();
         for (text, expected) in [
@@ -247,10 +251,10 @@ mod tests {
             ("$(A", "$(A"),
             ("plain", "plain"),
         ] {
-            assert_eq!(expand(text, &known), expected, "{text}");
+            assert_eq!(expand(text, &defined), expected, "{text}");
         }
-        assert_eq!(expand_strictly("$(A)/$$(C)", &known).unwrap(), "1/$(C)");
-        let refused = expand_strictly("$(NOSUCH)/x", &known).unwrap_err();
-        assert_eq!(refused, "missing value for NOSUCH");
+        assert_eq!(expand_strictly("$(A)/$$(C)", &defined).unwrap(), "1/$(C)");
+        let error = expand_strictly("$(NOSUCH)/x", &defined).unwrap_err();
+        assert_eq!(error, "missing value for NOSUCH");
     }
 }

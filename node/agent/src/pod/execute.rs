@@ -1,7 +1,7 @@
 //! Carrying out what was decided for a pod: each action in a task that reports back.
 
-use crate::context::downward_api::Facts;
-use crate::context::mailbox::{Mail, Sandboxed};
+use crate::context::downward_api::DownwardValues;
+use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::devices::dra;
 use crate::host::checkpoint::PodDirectory;
 use crate::host::container_id::container_id;
@@ -24,16 +24,16 @@ use trireme_model::kinds;
 use trireme_node_lifecycle::{Action, HookKind, ProbeKind, Report, StartFailure, manifest};
 
 /// Pause before a sandbox that could not be taken down is tried again.
-const REMOVE_RETRY: Duration = Duration::from_secs(1);
+const REMOVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn later(at: Timestamp, wait: SignedDuration) -> Timestamp {
     at.checked_add(wait).unwrap_or(Timestamp::MAX)
 }
 
 /// What the downward API needs beside the pod.
-pub(crate) fn facts(worker: &Worker) -> Facts {
+pub(crate) fn downward_values(worker: &Worker) -> DownwardValues {
     let manager = &worker.manager;
-    Facts {
+    DownwardValues {
         node_name: manager.context.config.name.clone(),
         host_ip: manager.context.config.internal_ip.to_string(),
         second_host_ip: manager.network.addresses().second.map(|ip| ip.to_string()),
@@ -53,8 +53,8 @@ pub(crate) struct Context {
     pub pod: Arc<Pod>,
     pub uid: String,
     pub directory: PodDirectory,
-    pub sender: mpsc::Sender<Mail>,
-    pub facts: Facts,
+    pub sender: mpsc::Sender<PodMessage>,
+    pub downward_values: DownwardValues,
     pub sandbox: Option<Sandboxed>,
 }
 
@@ -62,28 +62,28 @@ impl Context {
     pub fn of(worker: &Worker) -> Context {
         Context {
             manager: worker.manager.clone(),
-            pod: worker.given.clone(),
+            pod: worker.allocated_pod.clone(),
             uid: worker.uid.clone(),
             directory: worker.directory.clone(),
             sender: worker.sender.clone(),
-            facts: facts(worker),
+            downward_values: downward_values(worker),
             sandbox: worker.sandbox.clone(),
         }
     }
 
     /// Whether a proxy takes over what enters the pod: its own, or the node's.
     fn is_intercepted(&self) -> bool {
-        intercept::is_intercepted(&self.pod) || self.manager.ambient.has(&self.uid)
+        intercept::is_intercepted(&self.pod) || self.manager.ambient.is_enrolled(&self.uid)
     }
 
     pub async fn report(&self, report: Report) {
         // An error means that the worker has ended with the agent.
-        let _ = self.sender.send(Mail::report(report)).await;
+        let _ = self.sender.send(PodMessage::report(report)).await;
     }
 }
 
 /// Begins an action of a plan.
-pub(crate) fn begin(worker: &mut Worker, action: Action) {
+pub(crate) fn start_action(worker: &mut Worker, action: Action) {
     let context = Context::of(worker);
     match action {
         Action::AllocateDevices => {
@@ -91,20 +91,22 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
                 let devices = &context.manager.device_manager.devices;
                 match devices.allocate(&context.pod, &context.directory).await {
                     Ok(health) => {
-                        context.report(Report::DevicesGiven(health.clone())).await;
+                        context
+                            .report(Report::DevicesAllocated(health.clone()))
+                            .await;
                         // What their plugin has said meanwhile.
                         let now = devices.health(&context.uid);
                         if now != health {
                             context.report(Report::DeviceHealth(now)).await;
                         }
                     }
-                    Err(cause) => context.report(Report::DevicesRefused(cause)).await,
+                    Err(cause) => context.report(Report::DeviceAllocationFailed(cause)).await,
                 }
             });
         }
-        Action::ReturnDevices => {
+        Action::ReleaseDevices => {
             let devices = &context.manager.device_manager.devices;
-            devices.give_back(&context.uid, &context.directory);
+            devices.release(&context.uid, &context.directory);
         }
         Action::PrepareVolumes => {
             worker.tasks.spawn(async move {
@@ -114,7 +116,7 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
         Action::RemoveVolumes => {
             worker.tasks.spawn(async move {
                 let pod = Some(&*context.pod);
-                volumes::clear(&context.manager.volumes, pod, &context.directory).await;
+                volumes::tear_down(&context.manager.volumes, pod, &context.directory).await;
                 context.report(Report::VolumesRemoved).await;
             });
         }
@@ -124,7 +126,7 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
                     Ok(sandboxed) => {
                         let _ = context
                             .sender
-                            .send(Mail::Sandboxed(Box::new(sandboxed)))
+                            .send(PodMessage::Sandboxed(Box::new(sandboxed)))
                             .await;
                     }
                     Err(message) => context.report(Report::SandboxFailed(message)).await,
@@ -143,7 +145,7 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
                         error,
                         "a sandbox could not be taken down, trying again"
                     );
-                    tokio::time::sleep(REMOVE_RETRY).await;
+                    tokio::time::sleep(REMOVE_RETRY_INTERVAL).await;
                 }
                 context.report(Report::SandboxRemoved).await;
             });
@@ -175,13 +177,13 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
             };
             worker.directory.prune(&container, attempt);
             worker.tasks.spawn(async move {
-                let held = ambient::holds(
+                let intercepted = ambient::wait_until_intercepted(
                     &context.manager.ambient,
                     &context.pod,
                     &context.uid,
                     attempt,
                 );
-                match held.await.map_err(StartFailure::Create) {
+                match intercepted.await.map_err(StartFailure::Create) {
                     Ok(()) => start::start(&context, &spec, attempt).await,
                     Err(failure) => {
                         context
@@ -210,18 +212,18 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
                 let target = Target {
                     runtime: &context.manager.runtime,
                     id: &id,
-                    ip: &context.facts.pod_ip,
+                    ip: &context.downward_values.pod_ip,
                     container: &spec,
                     intercepted: context.is_intercepted(),
                 };
                 let timeout = timeout_s.map(Duration::from_secs);
                 let done = probe::hook(&target, &handler, timeout).await;
-                let told = match kind {
+                let hook_name = match kind {
                     HookKind::PostStart => "postStart",
                     HookKind::PreStop => "preStop",
                 };
                 if let Err(error) = &done {
-                    tracing::debug!(id, hook = told, error, "a lifecycle hook failed");
+                    tracing::debug!(id, hook = hook_name, error, "a lifecycle hook failed");
                 }
                 context
                     .report(Report::HookDone {
@@ -242,21 +244,21 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
                 return;
             };
             worker.tasks.spawn(async move {
-                let chosen = match kind {
+                let probe_spec = match kind {
                     ProbeKind::Startup => spec.startup_probe.clone(),
                     ProbeKind::Liveness => spec.liveness_probe.clone(),
                     ProbeKind::Readiness => spec.readiness_probe.clone(),
                 };
-                let Some(chosen) = chosen else { return };
+                let Some(probe_spec) = probe_spec else { return };
                 let id = container_id(&context.uid, &container, attempt);
                 let target = Target {
                     runtime: &context.manager.runtime,
                     id: &id,
-                    ip: &context.facts.pod_ip,
+                    ip: &context.downward_values.pod_ip,
                     container: &spec,
                     intercepted: context.is_intercepted(),
                 };
-                let outcome = probe::probe(&target, &chosen).await;
+                let outcome = probe::probe(&target, &probe_spec).await;
                 context
                     .report(Report::Probe {
                         container,
@@ -280,18 +282,18 @@ pub(crate) fn begin(worker: &mut Worker, action: Action) {
         }
         Action::Resize { containers, last } => {
             worker.tasks.spawn(async move {
-                let done = resize::put_into_force(context.clone(), containers, last).await;
+                let done = resize::apply_resize(context.clone(), containers, last).await;
                 context.report(Report::Resized(Box::new(done))).await;
             });
         }
         // Bookkeeping, done by `begin` of the state; or the worker's own business.
         Action::Stop { .. }
         | Action::Terminate { .. }
-        | Action::BackOffTold { .. }
+        | Action::BackOffReported { .. }
         | Action::Event(_)
-        | Action::BeginAnew
+        | Action::RestartAll
         | Action::DeleteObject
-        | Action::Forget => {}
+        | Action::CleanUp => {}
     }
 }
 
@@ -303,14 +305,14 @@ async fn prepare_volumes(context: &Context) -> Report {
         pod: &context.pod,
         references: &context.manager.references,
         tokens: &context.manager.tokens,
-        facts: &context.facts,
+        facts: &context.downward_values,
     };
     if let Err(problems) =
         volumes::prepare(&context.manager.volumes, &context.directory, &sources).await
     {
         return Report::VolumesFailed(problems);
     }
-    volumes::csi::expand::watch(&context.manager.volumes, &context.pod);
+    volumes::csi::expand::watch_claims(&context.manager.volumes, &context.pod);
     Report::VolumesReady
 }
 
@@ -321,7 +323,7 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         runtime_class::check(&manager.context.client, class).await?;
     }
     let host_network = spec.host_network == Some(true);
-    let (hostname, _) = hosts::names(
+    let (hostname, _) = hosts::hostname_and_fqdn(
         pod,
         &manager.context.config.name,
         &manager.context.config.cluster_domain,
@@ -331,15 +333,15 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         .iter()
         .flat_map(|c| c.sysctls.iter().flatten());
     let first_user = match spec.host_users {
-        Some(false) => Some(manager.users.take(&context.uid, &context.directory)?),
+        Some(false) => Some(manager.users.allocate(&context.uid, &context.directory)?),
         _ => None,
     };
-    let order = SandboxSpec {
+    let sandbox_spec = SandboxSpec {
         pod_uid: context.uid.clone(),
         hostname,
         qos: container::qos_of(pod),
         limits: Limits {
-            pids: machine::pids_of_a_pod(manager.context.config.pod_max_pids),
+            pids: machine::pod_pids_limit(manager.context.config.pod_max_pids),
             ..container::pod_limits(pod)
         },
         host_network,
@@ -352,19 +354,19 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
             .collect(),
         first_user,
     };
-    let network = async |lent: Option<PathBuf>| {
+    let network = async |existing_netns: Option<PathBuf>| {
         if host_network {
             return Ok((None, manager.network.addresses()));
         }
-        let interception = intercept::of(pod).map_err(|error| error.to_string())?;
+        let interception = intercept::rules_for(pod).map_err(|error| error.to_string())?;
         let addresses = manager.network.allocate(&context.uid).await?;
-        let known = manager
+        let generation = manager
             .network
             .policies
-            .know(&context.uid, Some((&**pod, addresses)));
+            .set_pod(&context.uid, Some((&**pod, addresses)));
         let (network, uid) = (manager.network.pod_network.clone(), context.uid.clone());
-        let made = tokio::task::spawn_blocking(move || {
-            let namespace = network.setup_in(&uid, addresses, lent.as_deref())?;
+        let created = tokio::task::spawn_blocking(move || {
+            let namespace = network.setup_in(&uid, addresses, existing_netns.as_deref())?;
             // Before any container starts: no connection of the pod escapes its proxy.
             if let Some(interception) = interception {
                 interception.apply(&namespace)?;
@@ -372,12 +374,16 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
             Ok::<_, trireme_network::NetworkError>(namespace)
         })
         .await;
-        match made {
+        match created {
             Ok(Ok(path)) => {
                 // Likewise: it never speaks with whom it may not.
                 if !manifest::is_static(pod) {
                     // But for those that have to run while no server says what policies there are.
-                    manager.network.policies.in_force(known).await?;
+                    manager
+                        .network
+                        .policies
+                        .wait_until_applied(generation)
+                        .await?;
                 }
                 Ok((Some(path), addresses))
             }
@@ -386,8 +392,8 @@ async fn create_sandbox(context: &Context) -> Result<Sandboxed, String> {
         }
     };
     let sandbox = async {
-        let made = manager.runtime.create_sandbox(&order).await;
-        made.map_err(|error| error.to_string())
+        let created = manager.runtime.create_sandbox(&sandbox_spec).await;
+        created.map_err(|error| error.to_string())
     };
     let (network, sandbox) = if first_user.is_some() {
         // Its users own the network, too.

@@ -13,7 +13,7 @@ use trireme_network::dns::{DnsConfig, DnsPolicy, ResolvConf};
 const HOSTNAME_MAX_BYTES: usize = 63;
 
 /// The pod's host name and its DNS name, which is empty without a subdomain.
-pub(crate) fn names(pod: &Pod, node: &str, domain: &str) -> (String, String) {
+pub(crate) fn hostname_and_fqdn(pod: &Pod, node: &str, domain: &str) -> (String, String) {
     let spec = pod.spec.as_ref();
     if spec.and_then(|s| s.host_network) == Some(true) {
         return (node.to_owned(), String::new());
@@ -40,18 +40,18 @@ pub(crate) fn names(pod: &Pod, node: &str, domain: &str) -> (String, String) {
         return (name, String::new());
     }
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let full = format!("{name}.{subdomain}.{namespace}.svc.{domain}");
-    if spec.and_then(|s| s.set_hostname_as_fqdn) == Some(true) && full.len() <= HOSTNAME_MAX_BYTES {
-        return (full.clone(), full);
+    let fqdn = format!("{name}.{subdomain}.{namespace}.svc.{domain}");
+    if spec.and_then(|s| s.set_hostname_as_fqdn) == Some(true) && fqdn.len() <= HOSTNAME_MAX_BYTES {
+        return (fqdn.clone(), fqdn);
     }
-    (name, full)
+    (name, fqdn)
 }
 
 /// The text of a pod's /etc/hosts.
 pub(crate) fn hosts(
     addresses: &Addresses,
     name: &str,
-    full: &str,
+    fqdn: &str,
     aliases: &[HostAlias],
     host_file: Option<&str>,
 ) -> String {
@@ -67,12 +67,12 @@ pub(crate) fn hosts(
                  fe00::1\tip6-allnodes\n\
                  fe00::2\tip6-allrouters\n",
             );
-            let names = if full.is_empty() {
+            let names = if fqdn.is_empty() {
                 name.to_owned()
             } else {
                 // The short name too where the kernel was told the long one (setHostnameAsFQDN).
                 let short = name.split('.').next().unwrap_or(name);
-                format!("{full}\t{short}")
+                format!("{fqdn}\t{short}")
             };
             for ip in addresses.iter() {
                 text.push_str(&format!("{ip}\t{names}\n"));
@@ -109,11 +109,11 @@ fn dns_config(config: &PodDNSConfig) -> DnsConfig {
 }
 
 /// Writes a file that everybody in a container may read.
-fn show(path: &Path, text: &[u8]) -> io::Result<()> {
+fn write_readable(path: &Path, text: &[u8]) -> io::Result<()> {
     if let Some(etc) = path.parent() {
         std::fs::create_dir_all(etc)?;
     }
-    trireme_atomic_file::replace_soon(path, text)?;
+    trireme_atomic_file::replace_unsynced(path, text)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o644))
 }
 
@@ -125,14 +125,14 @@ pub(crate) fn write(
     directory: &PodDirectory,
 ) -> io::Result<()> {
     let spec = pod.spec.clone().unwrap_or_default();
-    let (name, full) = names(pod, &config.name, &config.cluster_domain);
+    let (name, fqdn) = hostname_and_fqdn(pod, &config.name, &config.cluster_domain);
     let host_network = spec.host_network == Some(true);
     let host_file = host_network.then(|| std::fs::read_to_string("/etc/hosts").unwrap_or_default());
     let aliases = spec.host_aliases.unwrap_or_default();
-    let text = hosts(addresses, &name, &full, &aliases, host_file.as_deref());
+    let text = hosts(addresses, &name, &fqdn, &aliases, host_file.as_deref());
     let etc = directory.etc();
-    show(&etc.join("hosts"), text.as_bytes())?;
-    show(&etc.join("hostname"), format!("{name}\n").as_bytes())?;
+    write_readable(&etc.join("hosts"), text.as_bytes())?;
+    write_readable(&etc.join("hostname"), format!("{name}\n").as_bytes())?;
     let resolv = ResolvConf {
         cluster_domain: config.cluster_domain.clone(),
         server: config.cluster_dns,
@@ -143,7 +143,7 @@ pub(crate) fn write(
     let config = spec.dns_config.as_ref().map(dns_config);
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let text = resolv.text(namespace, policy, host_network, config.as_ref());
-    show(&etc.join("resolv.conf"), text.as_bytes())
+    write_readable(&etc.join("resolv.conf"), text.as_bytes())
 }
 
 #[cfg(test)]
@@ -159,7 +159,7 @@ mod tests {
                 "metadata": {"name": "web-0", "namespace": "n"}, "spec": spec
             }))
             .unwrap();
-            names(&pod, "node-1", "cluster.local")
+            hostname_and_fqdn(&pod, "node-1", "cluster.local")
         };
         let pair = |a: &str, b: &str| (a.to_owned(), b.to_owned());
         assert_eq!(of(json!({"containers": []})), pair("web-0", ""));

@@ -15,31 +15,31 @@ use trireme_node_lifecycle::{EventType, manifest};
 use crate::context::NodeContext;
 
 /// The directory is looked at this often: a look is a list of a few names.
-const PERIOD: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A file that does not hold a pod any more may be on its way to its next content: after so long the pod ends. The kubelet's
 /// number.
-const PATIENCE: Duration = Duration::from_secs(20);
+const INVALID_FILE_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// As the API takes them.
 const MAX_BYTES: u64 = 1536 * 1024;
 /// What may wait for the pods' dispatcher; the next file is read when it has room.
-const FOUND_MAX: usize = 16;
+const CHANNEL_CAPACITY: usize = 16;
 
 /// What a look at the directory came to.
-pub(crate) enum Found {
+pub(crate) enum ManifestEvent {
     /// A file holds this pod.
     Pod(Box<Pod>),
     /// No file holds the pod with this uid any more.
-    Gone(String),
+    Removed(String),
     /// Every file was looked at; these are the pods' uids. Told once.
     Listed(BTreeSet<String>),
 }
 
 /// Follows the directory in a task of its own, until `shutdown`.
-pub(crate) fn follow(
+pub(crate) fn spawn_watcher(
     context: Arc<NodeContext>,
     shutdown: CancellationToken,
-) -> mpsc::Receiver<Found> {
-    let (sender, receiver) = mpsc::channel(FOUND_MAX);
+) -> mpsc::Receiver<ManifestEvent> {
+    let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     let watcher = Watcher {
         directory: context.config.manifests.clone(),
         context,
@@ -71,43 +71,43 @@ struct File {
     /// The pod that its content is, by uid, namespace and name.
     pod: Option<[String; 3]>,
     /// Its content is read and a pod.
-    is_taken: bool,
+    is_loaded: bool,
     /// Since when it has held no pod any more.
-    broken: Option<Instant>,
+    invalid_since: Option<Instant>,
     /// What was told of it last.
-    told: String,
+    last_error: String,
 }
 
 struct Watcher {
     context: Arc<NodeContext>,
     directory: PathBuf,
     files: BTreeMap<PathBuf, File>,
-    sender: mpsc::Sender<Found>,
+    sender: mpsc::Sender<ManifestEvent>,
     /// Why the directory cannot be read.
     problem: String,
 }
 
 /// Nobody wants to know any more.
-struct Over;
+struct ChannelClosed;
 
 impl Watcher {
-    async fn run(mut self) -> Result<(), Over> {
+    async fn run(mut self) -> Result<(), ChannelClosed> {
         // What the last agent ran goes on at once.
-        self.look(true).await?;
-        let held = self.files.values().filter_map(|file| file.pod.as_ref());
-        let held = held.map(|[uid, ..]| uid.clone()).collect();
-        self.tell(Found::Listed(held)).await?;
+        self.poll_directory(true).await?;
+        let uids = self.files.values().filter_map(|file| file.pod.as_ref());
+        let uids = uids.map(|[uid, ..]| uid.clone()).collect();
+        self.send(ManifestEvent::Listed(uids)).await?;
         loop {
-            tokio::time::sleep(PERIOD).await;
-            self.look(false).await?;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.poll_directory(false).await?;
         }
     }
 
-    async fn tell(&self, found: Found) -> Result<(), Over> {
-        self.sender.send(found).await.map_err(|_| Over)
+    async fn send(&self, found: ManifestEvent) -> Result<(), ChannelClosed> {
+        self.sender.send(found).await.map_err(|_| ChannelClosed)
     }
 
-    async fn look(&mut self, is_first: bool) -> Result<(), Over> {
+    async fn poll_directory(&mut self, is_first: bool) -> Result<(), ChannelClosed> {
         let stamps = match stamps(&self.directory) {
             Ok(stamps) => stamps,
             Err(error) => {
@@ -126,32 +126,32 @@ impl Watcher {
         for path in known.iter().filter(|path| !stamps.contains_key(*path)) {
             let file = self.files.remove(path);
             if let Some([uid, ..]) = file.and_then(|file| file.pod) {
-                self.tell(Found::Gone(uid)).await?;
+                self.send(ManifestEvent::Removed(uid)).await?;
             }
         }
         for (path, stamp) in stamps {
             let file = self.files.entry(path.clone()).or_default();
             // Somebody may be writing it: it is read when two looks find the same.
-            let is_quiet = file.stamp.as_ref() == Some(&stamp);
+            let is_unchanged = file.stamp.as_ref() == Some(&stamp);
             file.stamp = Some(stamp);
-            file.is_taken &= is_quiet;
+            file.is_loaded &= is_unchanged;
             // What is wrong with a file may lie elsewhere, so it is read again.
-            if (is_quiet || is_first) && !file.is_taken {
-                self.take(&path).await?;
+            if (is_unchanged || is_first) && !file.is_loaded {
+                self.load(&path).await?;
             }
         }
         Ok(())
     }
 
-    async fn take(&mut self, path: &Path) -> Result<(), Over> {
-        let shown = path.to_string_lossy();
+    async fn load(&mut self, path: &Path) -> Result<(), ChannelClosed> {
+        let display_path = path.to_string_lossy();
         let now = trireme_client::now();
         let found = read(path)
             .and_then(|bytes| {
-                manifest::read(&bytes, &shown, &self.context.config.name, now)
+                manifest::read(&bytes, &display_path, &self.context.config.name, now)
                     .map_err(|error| error.to_string())
             })
-            .and_then(|found| match self.holder(path, &found.pod) {
+            .and_then(|found| match self.conflicting_file(path, &found.pod) {
                 Some(other) => Err(format!("its pod is that of {}", other.display())),
                 None => Ok(found),
             });
@@ -160,40 +160,43 @@ impl Watcher {
         };
         let found = match found {
             Ok(found) => found,
-            Err(why) => {
-                if file.told != why {
-                    tracing::warn!(path = %shown, why, "a static pod's manifest is not taken");
-                    let (node, message) = (&self.context.config.name, format!("{shown}: {why}"));
+            Err(cause) => {
+                if file.last_error != cause {
+                    tracing::warn!(path = %display_path, cause, "a static pod's manifest is not taken");
+                    let (node, message) = (
+                        &self.context.config.name,
+                        format!("{display_path}: {cause}"),
+                    );
                     let events = &self.context.events;
                     events.node(node, EventType::Warning, "InvalidManifest", message);
-                    file.told = why;
+                    file.last_error = cause;
                 }
-                let since = file.broken.get_or_insert_with(Instant::now);
-                if since.elapsed() > PATIENCE
+                let since = file.invalid_since.get_or_insert_with(Instant::now);
+                if since.elapsed() > INVALID_FILE_GRACE_PERIOD
                     && let Some([uid, ..]) = file.pod.take()
                 {
-                    self.tell(Found::Gone(uid)).await?;
+                    self.send(ManifestEvent::Removed(uid)).await?;
                 }
                 return Ok(());
             }
         };
-        (file.is_taken, file.broken) = (true, None);
-        file.told.clear();
+        (file.is_loaded, file.invalid_since) = (true, None);
+        file.last_error.clear();
         for warning in found.warnings {
-            tracing::warn!(path = %shown, warning, "a static pod's manifest");
+            tracing::warn!(path = %display_path, warning, "a static pod's manifest");
         }
         let pod = identity(&found.pod);
         if file.pod.as_ref() == Some(&pod) {
             return Ok(());
         }
         if let Some([uid, ..]) = file.pod.replace(pod) {
-            self.tell(Found::Gone(uid)).await?;
+            self.send(ManifestEvent::Removed(uid)).await?;
         }
-        self.tell(Found::Pod(Box::new(found.pod))).await
+        self.send(ManifestEvent::Pod(Box::new(found.pod))).await
     }
 
     /// Another file that has a pod of the same name.
-    fn holder(&self, path: &Path, pod: &Pod) -> Option<&Path> {
+    fn conflicting_file(&self, path: &Path, pod: &Pod) -> Option<&Path> {
         let [_, namespace, name] = identity(pod);
         let mut others = self.files.iter().filter(|(other, _)| *other != path);
         let found = others.find(|(_, file)| {
@@ -251,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_known_by_what_they_are() {
+    fn detects_changed_files_and_skips_non_manifests() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         assert_eq!(stamps(&root.join("missing")).unwrap().len(), 0);

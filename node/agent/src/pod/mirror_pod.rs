@@ -8,16 +8,16 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use trireme_client::{Client, DeleteOptions, PatchType};
 use trireme_model::typed::Written;
-use trireme_model::{kinds, meta, mirror};
+use trireme_model::{kinds, meta, mirror_pod};
 
 use crate::context::NodeContext;
-use crate::context::mailbox::Seen;
-use crate::pod::status::{RETRY_FIRST, RETRY_MAX, difference, revision};
+use crate::context::mailbox::MirrorEvent;
+use crate::pod::status::{INITIAL_BACKOFF, MAX_BACKOFF, revision, status_patch};
 
 /// Keeps one pod's mirror as long as it lives.
 pub(crate) struct Mirror {
     wanted: watch::Sender<Option<PodStatus>>,
-    seen: watch::Sender<Option<Seen>>,
+    events: watch::Sender<Option<MirrorEvent>>,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -30,21 +30,21 @@ impl Drop for Mirror {
 impl Mirror {
     pub fn start(context: Arc<NodeContext>, pod: &Pod) -> Mirror {
         let (wanted, statuses) = watch::channel(None);
-        let (seen, sights) = watch::channel(None);
+        let (event, events) = watch::channel(None);
         let pod = pod.write().unwrap_or_else(|error| {
             // It was read from JSON.
             tracing::error!(%error, "a static pod cannot be written");
             Value::Null
         });
-        let keeper = Keeper {
+        let syncer = MirrorSyncer {
             context,
             pod,
-            known: None,
+            cached: None,
         };
         Mirror {
             wanted,
-            seen,
-            task: tokio::spawn(keeper.run(statuses, sights)),
+            events: event,
+            task: tokio::spawn(syncer.run(statuses, events)),
         }
     }
 
@@ -58,102 +58,102 @@ impl Mirror {
         });
     }
 
-    pub fn observe(&self, seen: Seen) {
-        self.seen.send_replace(Some(seen));
+    pub fn observe(&self, event: MirrorEvent) {
+        self.events.send_replace(Some(event));
     }
 }
 
-struct Keeper {
+struct MirrorSyncer {
     context: Arc<NodeContext>,
     /// As its file has it.
     pod: Value,
     /// The mirror as far as is known.
-    known: Option<Arc<Value>>,
+    cached: Option<Arc<Value>>,
 }
 
-impl Keeper {
+impl MirrorSyncer {
     async fn run(
         mut self,
         mut statuses: watch::Receiver<Option<PodStatus>>,
-        mut sights: watch::Receiver<Option<Seen>>,
+        mut events: watch::Receiver<Option<MirrorEvent>>,
     ) {
-        let mut pause = RETRY_FIRST;
-        let mut told = String::new();
+        let mut backoff = INITIAL_BACKOFF;
+        let mut last_error = String::new();
         loop {
             let status = statuses.borrow_and_update().clone();
-            let seen = sights.borrow_and_update().clone();
-            self.take(seen);
+            let event = events.borrow_and_update().clone();
+            self.apply_event(event);
             if let Some(status) = status
-                && let Err(why) = self.keep(&status).await
+                && let Err(error) = self.sync(&status).await
             {
-                if told != why {
+                if last_error != error {
                     let (namespace, pod) = (meta::namespace(&self.pod), meta::name(&self.pod));
                     tracing::info!(
                         namespace,
                         pod,
-                        why,
+                        error,
                         "the mirror of a static pod is not right yet"
                     );
-                    told = why;
+                    last_error = error;
                 }
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(RETRY_MAX);
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
                 continue;
             }
-            told.clear();
-            pause = RETRY_FIRST;
+            last_error.clear();
+            backoff = INITIAL_BACKOFF;
             tokio::select! {
                 changed = statuses.changed() => if changed.is_err() { return },
-                changed = sights.changed() => if changed.is_err() { return },
+                changed = events.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    fn take(&mut self, seen: Option<Seen>) {
+    fn apply_event(&mut self, event: Option<MirrorEvent>) {
         let version = |object: &Value| revision(meta::resource_version(object));
-        match seen {
-            Some(Seen::There(object)) => {
-                let known = self.known.as_ref();
-                if known.is_none_or(|known| version(known) < version(&object)) {
-                    self.known = Some(object);
+        match event {
+            Some(MirrorEvent::Present(object)) => {
+                let cached = self.cached.as_ref();
+                if cached.is_none_or(|cached| version(cached) < version(&object)) {
+                    self.cached = Some(object);
                 }
             }
-            Some(Seen::Gone(uid)) => {
-                self.known = self.known.take().filter(|it| meta::uid(it) != uid)
+            Some(MirrorEvent::Deleted(uid)) => {
+                self.cached = self.cached.take().filter(|it| meta::uid(it) != uid)
             }
             None => {}
         }
     }
 
     /// Whether it is the mirror of this very content, and stays.
-    fn is_right(&self, mirrored: &Value) -> bool {
-        let hash = meta::annotation(&self.pod, mirror::HASH);
-        meta::annotation(mirrored, mirror::MIRROR) == hash
+    fn is_current(&self, mirrored: &Value) -> bool {
+        let hash = meta::annotation(&self.pod, mirror_pod::HASH);
+        meta::annotation(mirrored, mirror_pod::MIRROR) == hash
             && meta::deletion_timestamp(mirrored).is_none()
     }
 
-    async fn keep(&mut self, status: &PodStatus) -> Result<(), String> {
-        let known = match self.known.take() {
-            Some(known) if self.is_right(&known) => known,
+    async fn sync(&mut self, status: &PodStatus) -> Result<(), String> {
+        let cached = match self.cached.take() {
+            Some(cached) if self.is_current(&cached) => cached,
             Some(other) => {
                 remove(&self.context.client, &other).await?;
-                self.make().await?
+                self.create().await?
             }
-            None => self.make().await?,
+            None => self.create().await?,
         };
         let status = status.write().map_err(|error| error.to_string())?;
-        let Some(changes) = difference(&known["status"], &status) else {
-            self.known = Some(known);
+        let Some(changes) = status_patch(&cached["status"], &status) else {
+            self.cached = Some(cached);
             return Ok(());
         };
-        let patch = json!({"metadata": {"uid": meta::uid(&known)}, "status": changes});
-        let (namespace, name) = (meta::namespace(&known), meta::name(&known));
+        let patch = json!({"metadata": {"uid": meta::uid(&cached)}, "status": changes});
+        let (namespace, name) = (meta::namespace(&cached), meta::name(&cached));
         let client = &self.context.client;
         let kind = PatchType::StrategicMerge;
         let patched = client.patch(kinds::POD, namespace, name, "status", kind, &patch);
         match patched.await {
             Ok(object) => {
-                self.known = Some(Arc::new(object));
+                self.cached = Some(Arc::new(object));
                 Ok(())
             }
             // Deleted meanwhile, or another one by now: looked for anew.
@@ -161,7 +161,7 @@ impl Keeper {
         }
     }
 
-    async fn make(&mut self) -> Result<Arc<Value>, String> {
+    async fn create(&mut self) -> Result<Arc<Value>, String> {
         let node = self.context.node.borrow().clone();
         let uid = node.and_then(|node| node.metadata.uid.clone());
         let uid = uid.ok_or("the node itself is not known yet")?;
@@ -170,28 +170,28 @@ impl Keeper {
         for field in ["uid", "creationTimestamp", "generation"] {
             meta::metadata_mut(&mut object).remove(field);
         }
-        let hash = meta::annotation(&object, mirror::HASH).unwrap_or_default();
+        let hash = meta::annotation(&object, mirror_pod::HASH).unwrap_or_default();
         let hash = hash.to_owned();
-        meta::set_annotation(&mut object, mirror::MIRROR, &hash);
+        meta::set_annotation(&mut object, mirror_pod::MIRROR, &hash);
         let owner = json!({"apiVersion": "v1", "kind": "Node", "name": self.context.config.name,
             "uid": uid, "controller": true});
         meta::set_owner_references(&mut object, vec![owner]);
         let (namespace, name) = (meta::namespace(&self.pod), meta::name(&self.pod));
         let client = &self.context.client;
         match client.create(kinds::POD, namespace, &object).await {
-            Ok(made) => return Ok(Arc::new(made)),
+            Ok(created) => return Ok(Arc::new(created)),
             Err(error) if error.is_already_exists() => {}
             Err(error) => return Err(error.to_string()),
         }
-        let there = client.get(kinds::POD, namespace, name).await;
-        let there = Arc::new(there.map_err(|error| error.to_string())?);
-        if self.is_right(&there) {
-            return Ok(there);
+        let existing = client.get(kinds::POD, namespace, name).await;
+        let existing = Arc::new(existing.map_err(|error| error.to_string())?);
+        if self.is_current(&existing) {
+            return Ok(existing);
         }
-        if !mirror::is_mirror(&there) {
+        if !mirror_pod::is_mirror(&existing) {
             return Err("a pod of the API has its name".to_owned());
         }
-        self.known = Some(there);
+        self.cached = Some(existing);
         Err("an older mirror has its name".to_owned())
     }
 }
@@ -211,15 +211,15 @@ async fn remove(client: &Client, object: &Value) -> Result<(), String> {
 }
 
 /// Removes the mirror of a pod that runs no more, as soon as a server answers.
-pub(crate) async fn forget(context: Arc<NodeContext>, object: Arc<Value>) {
-    let mut pause: Duration = RETRY_FIRST;
-    while let Err(why) = remove(&context.client, &object).await {
+pub(crate) async fn remove_with_retry(context: Arc<NodeContext>, object: Arc<Value>) {
+    let mut backoff: Duration = INITIAL_BACKOFF;
+    while let Err(error) = remove(&context.client, &object).await {
         tracing::debug!(
             pod = meta::name(&object),
-            why,
+            error,
             "a mirror is not removed yet"
         );
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }

@@ -18,7 +18,7 @@ mod status;
 mod worker;
 
 use crate::context::NodeContext;
-use crate::context::object_cache::References;
+use crate::context::object_cache::ObjectCache;
 use crate::context::pod_index::PodIndex;
 use crate::context::token::Tokens;
 use crate::devices::DeviceManager;
@@ -26,7 +26,7 @@ use crate::devices::dra::DraManager;
 use crate::images::Images;
 use crate::mesh::ambient::Ambient;
 use crate::network::NodeNetwork;
-use crate::security::userns::PodUsers;
+use crate::security::userns::UserNamespaces;
 use crate::volumes::VolumeManager;
 use std::sync::Arc;
 use tokio::sync::{Mutex, Notify, Semaphore};
@@ -43,13 +43,13 @@ pub(crate) struct PodManager {
     pub device_manager: Arc<DeviceManager>,
     pub dra: Arc<DraManager>,
     pub volumes: Arc<VolumeManager>,
-    pub references: References,
+    pub references: ObjectCache,
     pub tokens: Tokens,
-    pub users: PodUsers,
+    pub users: UserNamespaces,
     /// Limits the number of concurrent container starts.
     pub starts: Semaphore,
     /// Held while node resources are allocated to a pod, by admission or by a resize.
-    pub room: Mutex<()>,
+    pub allocation_lock: Mutex<()>,
     /// Signalled when a pod requests a resize or releases resources.
-    pub room_changed: Notify,
+    pub allocation_changed: Notify,
 }

@@ -9,78 +9,88 @@ use trireme_container::{Cgroup, ContainerError, Limits};
 use trireme_node_lifecycle::Report;
 use trireme_node_lifecycle::resize::{self, Allocation, Resized};
 
-use crate::context::mailbox::Mail;
+use crate::context::mailbox::PodMessage;
 use crate::context::pod_index::{PodHandle, is_terminal};
 use crate::host::container_id::container_id;
 use crate::pod::PodManager;
-use crate::pod::container::{limits_in, pod_limits};
+use crate::pod::container::{effective_limits, pod_limits};
 use crate::pod::execute::Context;
 
 /// Wishes that wait are looked at again after this long though nothing seems to have made room: the kubelet's number.
-const AGAIN: Duration = Duration::from_secs(180);
+const RETRY_INTERVAL: Duration = Duration::from_secs(180);
 /// A worker reads its mail within milliseconds. One that does not for so long has ended.
-const PATIENCE: Duration = Duration::from_secs(10);
+const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Grants what there is room for, until `shutdown`.
-pub(crate) async fn watch(manager: Arc<PodManager>, shutdown: CancellationToken) {
+pub(crate) async fn run(manager: Arc<PodManager>, shutdown: CancellationToken) {
     let mut node = manager.context.node.clone();
     loop {
-        grant(&manager).await;
+        admit_pending(&manager).await;
         tokio::select! {
-            () = manager.room_changed.notified() => {}
+            () = manager.allocation_changed.notified() => {}
             Ok(()) = node.changed() => {}
-            () = tokio::time::sleep(AGAIN) => {}
+            () = tokio::time::sleep(RETRY_INTERVAL) => {}
             () = shutdown.cancelled() => return,
         }
     }
 }
 
-async fn grant(manager: &PodManager) {
+async fn admit_pending(manager: &PodManager) {
     let Some(node) = manager.context.node.borrow().clone() else {
         return;
     };
     // Nobody else gets the same room meanwhile.
-    let _room = manager.room.lock().await;
-    let mut waiting: Vec<(resize::Turn, PodHandle)> = Vec::new();
+    let _allocation = manager.allocation_lock.lock().await;
+    let mut waiting: Vec<(resize::ResizePriority, PodHandle)> = Vec::new();
     for handle in manager.pods.all() {
-        let seen = handle.seen.borrow().clone();
-        if !is_terminal(Some(&seen.status)) && resize::wish(&seen.pod, &seen.runtime).is_some() {
-            let turn = resize::turn(&seen.pod, &seen.given, &seen.runtime);
-            waiting.push((turn, handle));
+        let snapshot = handle.snapshot.borrow().clone();
+        if !is_terminal(Some(&snapshot.status))
+            && resize::pending_request(&snapshot.pod, &snapshot.runtime).is_some()
+        {
+            let priority =
+                resize::resize_priority(&snapshot.pod, &snapshot.allocated, &snapshot.runtime);
+            waiting.push((priority, handle));
         }
     }
-    waiting.sort_by_key(|(turn, _)| *turn);
+    waiting.sort_by_key(|(priority, _)| *priority);
     for (_, handle) in waiting {
-        let seen = handle.seen.borrow().clone();
-        let Some(wish) = resize::wish(&seen.pod, &seen.runtime) else {
+        let snapshot = handle.snapshot.borrow().clone();
+        let Some(requested) = resize::pending_request(&snapshot.pod, &snapshot.runtime) else {
             continue;
         };
-        let uid = &seen.pod.metadata.uid;
+        let uid = &snapshot.pod.metadata.uid;
         let others = manager.pods.admitted().into_iter();
         let others: Vec<Arc<Pod>> = others
             .filter(|other| other.pod.metadata.uid != *uid)
-            .map(|other| other.given)
+            .map(|other| other.allocated)
             .collect();
         let others: Vec<&Pod> = others.iter().map(Arc::as_ref).collect();
-        let refusal = resize::judge(&node, &others, &seen.pod).err();
-        let is_granted = refusal.is_none();
-        let report = Report::ResizeJudged {
-            wish: Box::new(wish.clone()),
-            generation: seen.pod.metadata.generation,
-            refusal,
+        let rejection = resize::admit_resize(&node, &others, &snapshot.pod).err();
+        let is_admitted = rejection.is_none();
+        let report = Report::ResizeEvaluated {
+            requested: Box::new(requested.clone()),
+            generation: snapshot.pod.metadata.generation,
+            rejection,
         };
-        if handle.mail.send(Mail::report(report)).await.is_err() || !is_granted {
+        if handle
+            .mailbox
+            .send(PodMessage::report(report))
+            .await
+            .is_err()
+            || !is_admitted
+        {
             continue;
         }
         // The next one is judged beside what this one has now.
-        let mut seen = handle.seen.clone();
-        let taken = seen.wait_for(|seen| seen.runtime.allocated.as_ref() == Some(&wish));
-        let _ = tokio::time::timeout(PATIENCE, taken).await;
+        let mut snapshot = handle.snapshot.clone();
+        let recorded =
+            snapshot.wait_for(|snapshot| snapshot.runtime.allocated.as_ref() == Some(&requested));
+        let _ = tokio::time::timeout(ALLOCATION_TIMEOUT, recorded).await;
     }
 }
 
 /// Gives the named containers what the pod was granted, and then the pod as a whole where `last`.
-pub(crate) async fn put_into_force(
+pub(crate) async fn apply_resize(
     context: Context,
     containers: Vec<(String, u32)>,
     last: bool,
@@ -95,7 +105,7 @@ pub(crate) async fn put_into_force(
     };
     let unchanged = done.clone();
     let work = move || {
-        let tried = try_put_into_force(&context, &containers, last, &mut done);
+        let tried = try_apply_resize(&context, &containers, last, &mut done);
         done.error = tried.err();
         done
     };
@@ -106,7 +116,7 @@ pub(crate) async fn put_into_force(
     })
 }
 
-fn try_put_into_force(
+fn try_apply_resize(
     context: &Context,
     containers: &[(String, u32)],
     last: bool,
@@ -121,34 +131,34 @@ fn try_put_into_force(
         (done.widened, done.last) = (true, last);
         return Ok(());
     };
-    let whole = pod_limits(&context.pod);
-    let wide = widest(&before, &whole);
+    let pod_target = pod_limits(&context.pod);
+    let wide = max_limits(&before, &pod_target);
     runtime.resize_sandbox(&context.uid, &wide).map_err(text)?;
     done.widened = true;
 
     let spec = context.pod.spec.iter();
     let specs = spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers));
     let specs: Vec<&Container> = specs.collect();
-    let mut orders = Vec::new();
+    let mut updates = Vec::new();
     for (name, attempt) in containers {
         if let Some(spec) = specs.iter().find(|it| it.name == *name) {
             let id = container_id(&context.uid, name, *attempt);
-            orders.push((name, *attempt, id, limits_in(&context.pod, spec)));
+            updates.push((name, *attempt, id, effective_limits(&context.pod, spec)));
         }
     }
     // All or nothing: a pod that is half as it was helps nobody.
-    for (name, _, id, limits) in &orders {
+    for (name, _, id, limits) in &updates {
         if let Some(status) = runtime.status(id).map_err(text)? {
-            let who = format!("container {name:?}");
+            let subject = format!("container {name:?}");
             let cgroup = status.spec.cgroup_path();
-            fits(used(cgroup), &status.spec.limits, limits, &who)?;
+            check_memory_limit(memory_usage(cgroup), &status.spec.limits, limits, &subject)?;
         }
     }
     if last {
         let cgroup = sandboxed.sandbox.cgroup_parent.clone();
-        fits(used(cgroup), &wide, &whole, "pod")?;
+        check_memory_limit(memory_usage(cgroup), &wide, &pod_target, "pod")?;
     }
-    for (name, attempt, id, limits) in orders {
+    for (name, attempt, id, limits) in updates {
         match runtime.resize(&id, &limits) {
             // One that has just ended gets it at its next start.
             Ok(()) | Err(ContainerError::NotRunning { .. } | ContainerError::NotFound { .. }) => {
@@ -158,37 +168,44 @@ fn try_put_into_force(
         }
     }
     if last {
-        runtime.resize_sandbox(&context.uid, &whole).map_err(text)?;
+        runtime
+            .resize_sandbox(&context.uid, &pod_target)
+            .map_err(text)?;
         done.last = true;
     }
     Ok(())
 }
 
 /// Bytes of memory; none where the kernel does not say.
-fn used(cgroup: String) -> Option<u64> {
+fn memory_usage(cgroup: String) -> Option<u64> {
     let stats = Cgroup::new(cgroup).stats().ok()?;
     Some(stats.memory_usage_bytes)
 }
 
 /// The kernel would end processes that use more than they may have from now on.
-fn fits(used: Option<u64>, before: &Limits, after: &Limits, who: &str) -> Result<(), String> {
+fn check_memory_limit(
+    used: Option<u64>,
+    before: &Limits,
+    after: &Limits,
+    subject: &str,
+) -> Result<(), String> {
     let is_less = |limit: u64| before.memory_bytes.is_none_or(|before| limit < before);
     match (used, after.memory_bytes) {
         (Some(used), Some(limit)) if used >= limit && is_less(limit) => Err(format!(
-            "cannot decrease memory limits: attempting to set {who} memory limit ({limit}) below current usage ({used})"
+            "cannot decrease memory limits: attempting to set {subject} memory limit ({limit}) below current usage ({used})"
         )),
         _ => Ok(()),
     }
 }
 
 /// Limits that neither keep back what was there nor what comes.
-fn widest(one: &Limits, other: &Limits) -> Limits {
+fn max_limits(one: &Limits, other: &Limits) -> Limits {
     // What has no limit is the wider one.
-    let most = |one: Option<u64>, other: Option<u64>| Some(one?.max(other?));
-    let quota = most(one.cpu_quota_us, other.cpu_quota_us);
+    let larger = |one: Option<u64>, other: Option<u64>| Some(one?.max(other?));
+    let quota = larger(one.cpu_quota_us, other.cpu_quota_us);
     Limits {
-        memory_bytes: most(one.memory_bytes, other.memory_bytes),
-        cpu_shares: most(one.cpu_shares, other.cpu_shares),
+        memory_bytes: larger(one.memory_bytes, other.memory_bytes),
+        cpu_shares: larger(one.cpu_shares, other.cpu_shares),
         cpu_quota_us: quota,
         cpu_period_us: quota.and(one.cpu_period_us),
         pids: None,
@@ -200,37 +217,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_wider_limit_holds_while_a_pod_changes() {
+    fn larger_limit_applies_during_resize() {
         let of = |memory_bytes, cpu_quota_us| Limits {
             memory_bytes,
             cpu_quota_us,
             cpu_period_us: cpu_quota_us.map(|_| 100_000),
             ..Limits::default()
         };
-        let wide = widest(&of(Some(5), Some(9)), &of(Some(7), Some(3)));
+        let wide = max_limits(&of(Some(5), Some(9)), &of(Some(7), Some(3)));
         assert_eq!(wide, of(Some(7), Some(9)));
         assert_eq!(
-            widest(&of(None, None), &of(Some(7), Some(3))),
+            max_limits(&of(None, None), &of(Some(7), Some(3))),
             of(None, None)
         );
     }
 
     #[test]
-    fn memory_in_use_is_not_taken_away() {
+    fn rejects_memory_limit_below_usage() {
         let of = |memory_bytes| Limits {
             memory_bytes,
             ..Limits::default()
         };
         let (none, ten, twenty) = (of(None), of(Some(10)), of(Some(20)));
-        assert_eq!(fits(Some(9), &twenty, &ten, "pod"), Ok(()));
-        assert_eq!(fits(None, &twenty, &ten, "pod"), Ok(()));
-        assert_eq!(fits(Some(99), &none, &none, "pod"), Ok(()));
+        assert_eq!(check_memory_limit(Some(9), &twenty, &ten, "pod"), Ok(()));
+        assert_eq!(check_memory_limit(None, &twenty, &ten, "pod"), Ok(()));
+        assert_eq!(check_memory_limit(Some(99), &none, &none, "pod"), Ok(()));
         // The page cache fills whatever there is.
-        assert_eq!(fits(Some(10), &ten, &ten, "pod"), Ok(()));
-        assert!(fits(Some(10), &none, &ten, "pod").is_err());
-        let refused = fits(Some(10), &twenty, &ten, "container \"a\"").unwrap_err();
+        assert_eq!(check_memory_limit(Some(10), &ten, &ten, "pod"), Ok(()));
+        assert!(check_memory_limit(Some(10), &none, &ten, "pod").is_err());
+        let error = check_memory_limit(Some(10), &twenty, &ten, "container \"a\"").unwrap_err();
         assert_eq!(
-            refused,
+            error,
             "cannot decrease memory limits: attempting to set container \"a\" memory limit (10) below current usage (10)"
         );
     }

@@ -1,13 +1,13 @@
 //! The containers of a pod that run, and what they use now: for whoever shows it, and for whoever ends pods for it.
 
-use crate::context::pod_index::PodSeen;
+use crate::context::pod_index::PodSnapshot;
 use crate::host::container_id::container_id;
 use jiff::Timestamp;
 use trireme_container::{Cgroup, ContainerState, Runtime, Stats};
 use trireme_node_lifecycle::Instance;
 
 /// A container that runs.
-pub(crate) struct Running {
+pub(crate) struct RunningContainer {
     pub name: String,
     pub id: String,
     pub attempt: u32,
@@ -22,9 +22,9 @@ pub(crate) struct Running {
 }
 
 /// Those of a pod; what ends this moment is left out.
-pub(crate) fn running(runtime: &Runtime, seen: &PodSeen) -> Vec<Running> {
-    let uid = seen.pod.metadata.uid.as_deref().unwrap_or_default();
-    let records = seen.runtime.containers.iter();
+pub(crate) fn running(runtime: &Runtime, snapshot: &PodSnapshot) -> Vec<RunningContainer> {
+    let uid = snapshot.pod.metadata.uid.as_deref().unwrap_or_default();
+    let records = snapshot.runtime.containers.iter();
     let found = records.filter_map(|(name, record)| {
         let Instance::Running {
             attempt,
@@ -40,7 +40,7 @@ pub(crate) fn running(runtime: &Runtime, seen: &PodSeen) -> Vec<Running> {
             return None;
         };
         let cgroup = status.spec.cgroup_path();
-        Some(Running {
+        Some(RunningContainer {
             name: name.clone(),
             id,
             attempt: *attempt,

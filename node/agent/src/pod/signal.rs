@@ -76,7 +76,7 @@ mod tests {
     use super::signal_number;
 
     #[test]
-    fn signals_are_read_as_docker_writes_them() {
+    fn parses_docker_signal_names() {
         for (name, number) in [("SIGQUIT", 3), ("QUIT", 3), ("15", 15), ("sigterm", 15)] {
             assert_eq!(signal_number(name), Some(number), "{name}");
         }

@@ -1,6 +1,6 @@
 //! From a wanted container to a running one, and to its end.
 
-use crate::context::mailbox::Mail;
+use crate::context::mailbox::PodMessage;
 use crate::devices::{cdi, dra};
 use crate::host::container_id::container_id;
 use crate::network::services;
@@ -20,7 +20,7 @@ use trireme_node_lifecycle::{
 };
 
 /// How long a start waits for the list of services that its environment needs.
-const SERVICES_WAIT: Duration = Duration::from_secs(5);
+const SERVICE_LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes of a termination message: the kubelet's limit.
 const MESSAGE_MAX_BYTES: u64 = 4096;
 /// Bytes and lines of the log that stand in for one, likewise.
@@ -55,11 +55,11 @@ pub(crate) async fn ensure_image(
         {
             return failed(reason, message);
         }
-        let settled = stored(context, image).await.and_then(|found| {
-            volumes::image::settle(directory, volume, &found.layers)
+        let recorded = stored(context, image).await.and_then(|found| {
+            volumes::image::record_layers(directory, volume, &found.layers)
                 .map_err(|error| error.to_string())
         });
-        if let Err(cause) = settled {
+        if let Err(cause) = recorded {
             return failed("ErrImagePull".to_owned(), cause);
         }
     }
@@ -103,14 +103,14 @@ async fn ensure(context: &Context, container: &str, image: &str, policy: &str) -
             })
             .await;
     };
-    let tell = |message| {
+    let report_progress = |message| {
         let record = EventRecord::normal("Pulling", message, Some(container));
         context.manager.context.events.pod(&context.pod, record);
     };
     context
         .manager
         .images
-        .ensure(image, policy, secrets, pulling, tell)
+        .ensure(image, policy, secrets, pulling, report_progress)
         .await
 }
 
@@ -158,7 +158,7 @@ async fn try_start(
     let listed = async { view.wait_for(|view| view.listed()).await.is_ok() };
     // A static pod may have to run before any server answers.
     if !manifest::is_static(&context.pod)
-        && !tokio::time::timeout(SERVICES_WAIT, listed)
+        && !tokio::time::timeout(SERVICE_LIST_TIMEOUT, listed)
             .await
             .unwrap_or(false)
     {
@@ -174,23 +174,23 @@ async fn try_start(
         .unwrap_or(true);
     let sources = Sources {
         references: &manager.references,
-        facts: &context.facts,
+        facts: &context.downward_values,
         directory: &context.directory,
         services: services::environment(&view, &namespace, links),
     };
-    let given = manager
+    let edits = manager
         .device_manager
         .devices
         .prepare(&context.uid, &spec.name)
         .await;
-    let mut given = given.map_err(StartFailure::Config)?;
+    let mut edits = edits.map_err(StartFailure::Config)?;
     let claimed = dra::devices(&context.pod, spec, &context.directory);
-    given.named.extend(claimed.map_err(StartFailure::Config)?);
-    cdi::resolve(&mut given, &cdi::DIRECTORIES, &manager.context.config.data).map_err(create)?;
+    edits.named.extend(claimed.map_err(StartFailure::Config)?);
+    cdi::resolve(&mut edits, &cdi::DIRECTORIES, &manager.context.config.data).map_err(create)?;
     let log = context.directory.log(&spec.name, attempt);
-    let words = context.directory.termination_log(&spec.name, attempt);
-    prepare_files(&log, &words).map_err(|error| create(error.to_string()))?;
-    let order = container::order(
+    let termination_message = context.directory.termination_log(&spec.name, attempt);
+    prepare_files(&log, &termination_message).map_err(|error| create(error.to_string()))?;
+    let runtime_spec = container::build_spec(
         manager,
         &context.pod,
         spec,
@@ -200,14 +200,14 @@ async fn try_start(
         sandboxed.netns.as_deref(),
         &context.directory,
         &sources,
-        given,
+        edits,
     )
     .await?;
     let Ok(_permit) = manager.starts.acquire().await else {
         return Err(create("the agent is ending".to_owned()));
     };
-    let began = std::time::Instant::now();
-    let mut started = manager.runtime.create_and_start(&order).await;
+    let started_at_instant = std::time::Instant::now();
+    let mut started = manager.runtime.create_and_start(&runtime_spec).await;
     if let Err(ContainerError::Exists { .. }) = started {
         // Half of an earlier try.
         manager
@@ -215,19 +215,23 @@ async fn try_start(
             .delete(id)
             .await
             .map_err(|error| create(error.to_string()))?;
-        started = manager.runtime.create_and_start(&order).await;
+        started = manager.runtime.create_and_start(&runtime_spec).await;
     }
     tracing::debug!(
         id,
-        took_ms = began.elapsed().as_millis(),
+        took_ms = started_at_instant.elapsed().as_millis(),
         "a container's start ended"
     );
     match started {
         Ok(started) => {
-            let groups = order.user.supplemental_gids.into_iter().map(i64::from);
+            let groups = runtime_spec
+                .user
+                .supplemental_gids
+                .into_iter()
+                .map(i64::from);
             let user = LinuxContainerUser {
-                uid: order.user.uid.into(),
-                gid: order.user.gid.into(),
+                uid: runtime_spec.user.uid.into(),
+                gid: runtime_spec.user.gid.into(),
                 supplemental_groups: Some(groups.collect()),
             };
             let container = spec.name.clone();
@@ -245,16 +249,16 @@ async fn try_start(
     }
 }
 
-fn prepare_files(log: &Path, words: &Path) -> std::io::Result<()> {
+fn prepare_files(log: &Path, termination_message: &Path) -> std::io::Result<()> {
     use std::os::unix::fs::PermissionsExt;
-    for file in [log, words] {
+    for file in [log, termination_message] {
         if let Some(parent) = file.parent() {
             std::fs::create_dir_all(parent)?;
         }
     }
-    std::fs::File::create(words)?;
+    std::fs::File::create(termination_message)?;
     // Whatever user the container runs as may leave its last words.
-    std::fs::set_permissions(words, std::fs::Permissions::from_mode(0o666))
+    std::fs::set_permissions(termination_message, std::fs::Permissions::from_mode(0o666))
 }
 
 /// An instance whose end nobody saw.
@@ -271,11 +275,11 @@ pub(crate) fn lost(container: &str, attempt: u32, message: String) -> Report {
 }
 
 /// Has the end of an instance reported. That may be years away: until then nothing is kept for it but names.
-pub(crate) fn watch(worker: &mut Worker, container: &str, attempt: u32) {
+pub(crate) fn watch_exit(worker: &mut Worker, container: &str, attempt: u32) {
     let policy = worker
         .container(container)
         .and_then(|spec| spec.termination_message_policy);
-    let last_words = LastWords {
+    let termination = TerminationMessage {
         file: worker.directory.termination_log(container, attempt),
         log: (policy.as_deref() == Some("FallbackToLogsOnError"))
             .then(|| worker.directory.log(container, attempt)),
@@ -286,7 +290,7 @@ pub(crate) fn watch(worker: &mut Worker, container: &str, attempt: u32) {
     worker.tasks.spawn(async move {
         let report = match runtime.wait(&id).await {
             Ok(exit) => Report::Exited {
-                message: last_words.of(&exit),
+                message: termination.read(&exit),
                 container,
                 attempt,
                 exit_code: exit.exit_code,
@@ -297,23 +301,23 @@ pub(crate) fn watch(worker: &mut Worker, container: &str, attempt: u32) {
             Err(error) => lost(&container, attempt, error.to_string()),
         };
         // An error means that the worker has ended with the agent.
-        let _ = sender.send(Mail::report(report)).await;
+        let _ = sender.send(PodMessage::report(report)).await;
     });
 }
 
 /// Where a container says why it ended.
-struct LastWords {
+struct TerminationMessage {
     /// Its termination message path.
     file: PathBuf,
     /// What stands in where it left nothing there and failed.
     log: Option<PathBuf>,
 }
 
-impl LastWords {
-    fn of(&self, exit: &Exit) -> String {
-        let words = read_start(&self.file, MESSAGE_MAX_BYTES);
-        if !words.is_empty() {
-            return words;
+impl TerminationMessage {
+    fn read(&self, exit: &Exit) -> String {
+        let termination_message = read_start(&self.file, MESSAGE_MAX_BYTES);
+        if !termination_message.is_empty() {
+            return termination_message;
         }
         if let Some(log) = &self.log
             && exit.exit_code != 0

@@ -10,10 +10,10 @@ use serde_json::Value;
 use trireme_model::meta;
 use trireme_node_lifecycle::{PodRuntime, manifest};
 
-use crate::context::mailbox::{Mail, Seen};
+use crate::context::mailbox::{MirrorEvent, PodMessage};
 use crate::pod::dispatcher::Dispatcher;
 use crate::pod::execute::later;
-use crate::pod::manifests::Found;
+use crate::pod::manifests::ManifestEvent;
 use crate::pod::mirror_pod;
 
 /// Namespace and name.
@@ -28,7 +28,7 @@ pub(crate) struct StaticPods {
     /// What the API has of them.
     mirrors: BTreeMap<Name, Arc<Value>>,
     /// Mirrors that are being removed, by uid.
-    leaving: BTreeSet<String>,
+    deleting: BTreeSet<String>,
 }
 
 fn name_of(pod: &Pod) -> Name {
@@ -40,46 +40,47 @@ impl Dispatcher {
     /// The static pod of that name, with its uid.
     fn find_static(&self, name: &Name) -> Option<String> {
         let all = self.manager.pods.all().into_iter();
-        let mut pods = all.map(|handle| handle.seen.borrow().pod.clone());
+        let mut pods = all.map(|handle| handle.snapshot.borrow().pod.clone());
         let found = pods.find(|pod| manifest::is_static(pod) && name_of(pod) == *name);
         found.and_then(|pod| pod.metadata.uid.clone())
     }
 
-    pub async fn found(&mut self, found: Found) {
+    pub async fn handle_manifest_event(&mut self, found: ManifestEvent) {
         match found {
-            Found::Pod(pod) => self.begin_static(*pod).await,
-            Found::Gone(uid) => {
+            ManifestEvent::Pod(pod) => self.add_static(*pod).await,
+            ManifestEvent::Removed(uid) => {
                 let waiting = &mut self.statics.waiting;
                 waiting.retain(|_, pod| pod.metadata.uid.as_ref() != Some(&uid));
-                self.end_static(&uid).await;
+                self.terminate_static(&uid).await;
             }
-            Found::Listed(held) => {
+            ManifestEvent::Listed(uids) => {
                 self.statics.is_listed = true;
                 for handle in self.manager.pods.all() {
-                    let pod = handle.seen.borrow().pod.clone();
+                    let pod = handle.snapshot.borrow().pod.clone();
                     let uid = pod.metadata.uid.clone().unwrap_or_default();
-                    if manifest::is_static(&pod) && !held.contains(&uid) {
-                        self.end_static(&uid).await;
+                    if manifest::is_static(&pod) && !uids.contains(&uid) {
+                        self.terminate_static(&uid).await;
                     }
                 }
-                self.sweep_mirrors();
+                self.delete_orphaned_mirrors();
             }
         }
     }
 
-    async fn begin_static(&mut self, pod: Pod) {
+    async fn add_static(&mut self, pod: Pod) {
         let name = name_of(&pod);
         let Some(running) = self.find_static(&name) else {
             return self.start_static(pod).await;
         };
         let handle = self.manager.pods.get(&running);
-        let known = handle.map(|handle| handle.seen.borrow().pod.clone());
-        let stays = known.filter(|known| {
-            known.metadata.uid == pod.metadata.uid && known.metadata.deletion_timestamp.is_none()
+        let existing = handle.map(|handle| handle.snapshot.borrow().pod.clone());
+        let unchanged = existing.filter(|existing| {
+            existing.metadata.uid == pod.metadata.uid
+                && existing.metadata.deletion_timestamp.is_none()
         });
-        match stays {
+        match unchanged {
             // An earlier agent has left it, and its file is as it was.
-            Some(known) => self.mail(&running, Mail::Pod(known)).await,
+            Some(existing) => self.send(&running, PodMessage::Pod(existing)).await,
             None => drop(self.statics.waiting.insert(name, pod)),
         }
     }
@@ -89,23 +90,24 @@ impl Dispatcher {
         let mut runtime =
             PodRuntime::new(&self.manager.context.config.internal_ip.to_string(), now);
         // Room is no question: the node is there for them first.
-        if let Err(outcome) = self.allows(&pod) {
-            self.refuse(&pod, &mut runtime, outcome);
+        if let Err(outcome) = self.check_security(&pod) {
+            self.reject(&pod, &mut runtime, outcome);
         }
         let mirror = self.statics.mirrors.get(&name_of(&pod)).cloned();
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         self.start(pod, runtime, None);
         if let Some(mirror) = mirror {
-            self.mail(&uid, Mail::Mirror(Seen::There(mirror))).await;
+            self.send(&uid, PodMessage::Mirror(MirrorEvent::Present(mirror)))
+                .await;
         }
     }
 
     /// Its file is gone: it ends as if somebody had deleted it.
-    async fn end_static(&mut self, uid: &str) {
+    async fn terminate_static(&mut self, uid: &str) {
         let Some(handle) = self.manager.pods.get(uid) else {
             return;
         };
-        let mut pod = Pod::clone(&handle.seen.borrow().pod);
+        let mut pod = Pod::clone(&handle.snapshot.borrow().pod);
         if pod.metadata.deletion_timestamp.is_some() {
             return;
         }
@@ -115,11 +117,11 @@ impl Dispatcher {
         let end = later(trireme_client::now(), SignedDuration::from_secs(grace_s));
         pod.metadata.deletion_timestamp = Some(Time(end));
         pod.metadata.deletion_grace_period_seconds = Some(grace_s);
-        self.mail(uid, Mail::Pod(Arc::new(pod))).await;
+        self.send(uid, PodMessage::Pod(Arc::new(pod))).await;
     }
 
     /// A worker has ended: its name is free.
-    pub async fn freed(&mut self) {
+    pub async fn start_waiting_statics(&mut self) {
         let waiting = std::mem::take(&mut self.statics.waiting);
         for (name, pod) in waiting {
             if self.find_static(&name).is_some() {
@@ -128,11 +130,11 @@ impl Dispatcher {
                 self.start_static(pod).await;
             }
         }
-        self.sweep_mirrors();
+        self.delete_orphaned_mirrors();
     }
 
     /// The API has, or shows anew, a mirror of this node's.
-    pub async fn mirrored(&mut self, object: Value) {
+    pub async fn handle_mirror_update(&mut self, object: Value) {
         let name = (
             meta::namespace(&object).to_owned(),
             meta::name(&object).to_owned(),
@@ -140,14 +142,17 @@ impl Dispatcher {
         let object = Arc::new(object);
         self.statics.mirrors.insert(name.clone(), object.clone());
         match self.find_static(&name) {
-            Some(uid) => self.mail(&uid, Mail::Mirror(Seen::There(object))).await,
-            None => self.sweep_mirrors(),
+            Some(uid) => {
+                self.send(&uid, PodMessage::Mirror(MirrorEvent::Present(object)))
+                    .await
+            }
+            None => self.delete_orphaned_mirrors(),
         }
     }
 
     /// Whether the API's object that has gone was a mirror.
-    pub async fn unmirrored(&mut self, uid: &str) -> bool {
-        self.statics.leaving.remove(uid);
+    pub async fn handle_mirror_deletion(&mut self, uid: &str) -> bool {
+        self.statics.deleting.remove(uid);
         let mut mirrors = self.statics.mirrors.iter();
         let found = mirrors.find(|(_, object)| meta::uid(object) == uid);
         let Some(name) = found.map(|(name, _)| name.clone()) else {
@@ -155,18 +160,18 @@ impl Dispatcher {
         };
         self.statics.mirrors.remove(&name);
         if let Some(pod) = self.find_static(&name) {
-            let gone = Seen::Gone(uid.to_owned());
-            self.mail(&pod, Mail::Mirror(gone)).await;
+            let gone = MirrorEvent::Deleted(uid.to_owned());
+            self.send(&pod, PodMessage::Mirror(gone)).await;
         }
         true
     }
 
     /// Removes mirrors of what no file holds.
-    fn sweep_mirrors(&mut self) {
+    fn delete_orphaned_mirrors(&mut self) {
         if !self.statics.is_listed {
             return;
         }
-        let lost: Vec<Arc<Value>> = self
+        let orphaned: Vec<Arc<Value>> = self
             .statics
             .mirrors
             .iter()
@@ -175,16 +180,16 @@ impl Dispatcher {
             })
             .map(|(_, object)| object.clone())
             .collect();
-        for object in lost {
-            if !self.statics.leaving.insert(meta::uid(&object).to_owned()) {
+        for object in orphaned {
+            if !self.statics.deleting.insert(meta::uid(&object).to_owned()) {
                 continue;
             }
             // Those that have ended before.
-            while self.beside.try_join_next().is_some() {}
+            while self.background.try_join_next().is_some() {}
             let (context, shutdown) = (self.manager.context.clone(), self.shutdown.clone());
-            self.beside.spawn(async move {
+            self.background.spawn(async move {
                 tokio::select! {
-                    () = mirror_pod::forget(context, object) => {}
+                    () = mirror_pod::remove_with_retry(context, object) => {}
                     () = shutdown.cancelled() => {}
                 }
             });

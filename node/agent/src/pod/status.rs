@@ -11,19 +11,19 @@ use trireme_model::typed::{Typed, Written};
 use trireme_model::{ambient, kinds, resize};
 
 /// Pauses between tries to write a status.
-pub(crate) const RETRY_FIRST: Duration = Duration::from_millis(100);
-pub(crate) const RETRY_MAX: Duration = Duration::from_secs(5);
+pub(crate) const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How long the first words about a pod wait for better ones. Most pods run by then: one write does for two, and what counts
 /// does not queue behind what no longer does. Nobody sees the difference.
-const BEGINNING: Duration = Duration::from_millis(200);
+const PENDING_STATUS_DELAY: Duration = Duration::from_millis(200);
 
 /// How long a ready pod that names another image may take to be ready with it, before the gap is told. A kubelet says nothing
 /// between one container and the next, and clients count on that.
-const REPLACING: Duration = Duration::from_secs(2);
+const IMAGE_CHANGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// Fields that are the node's alone: removed where the node has nothing to say.
-const OWNED: &[&str] = &[
+const NODE_OWNED_FIELDS: &[&str] = &[
     "reason",
     "message",
     "podIP",
@@ -36,11 +36,11 @@ const OWNED: &[&str] = &[
 ];
 
 /// A version counter and the status to report.
-type Wanted = (u64, Arc<PodStatus>);
+type VersionedStatus = (u64, Arc<PodStatus>);
 
 /// One pod's reporter.
 pub(crate) struct StatusWriter {
-    wanted: watch::Sender<Wanted>,
+    wanted: watch::Sender<VersionedStatus>,
     written: watch::Receiver<u64>,
     base: watch::Sender<Arc<Pod>>,
     task: tokio::task::JoinHandle<()>,
@@ -59,7 +59,7 @@ pub(crate) fn revision(version: &str) -> u64 {
 impl StatusWriter {
     /// Starts with the status that the API has.
     pub fn start(client: Client, pod: &Arc<Pod>) -> Self {
-        let (wanted, wanted_receiver) = watch::channel(Wanted::default());
+        let (wanted, wanted_receiver) = watch::channel(VersionedStatus::default());
         let (written_sender, written) = watch::channel(0);
         let (base, base_receiver) = watch::channel(pod.clone());
         let writer = Task {
@@ -67,8 +67,8 @@ impl StatusWriter {
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
             name: pod.metadata.name.clone().unwrap_or_default(),
             uid: pod.metadata.uid.clone().unwrap_or_default(),
-            known: pod.clone(),
-            replacing: None,
+            baseline: pod.clone(),
+            image_change_deadline: None,
             base: base_receiver,
         };
         let task = tokio::spawn(writer.run(wanted_receiver, written_sender));
@@ -113,10 +113,11 @@ fn revision_of(pod: &Pod) -> u64 {
 }
 
 /// The newest status, after a moment where it says no more than that the node is at it.
-async fn worth_telling(wanted: &mut watch::Receiver<Wanted>) -> Wanted {
-    let says_more = |(_, status): &Wanted| status.phase.as_deref() != Some("Pending");
+async fn next_status(wanted: &mut watch::Receiver<VersionedStatus>) -> VersionedStatus {
+    let is_past_pending =
+        |(_, status): &VersionedStatus| status.phase.as_deref() != Some("Pending");
     // Nothing better came, or nobody is left who could say it.
-    let _ = tokio::time::timeout(BEGINNING, wanted.wait_for(says_more)).await;
+    let _ = tokio::time::timeout(PENDING_STATUS_DELAY, wanted.wait_for(is_past_pending)).await;
     wanted.borrow_and_update().clone()
 }
 
@@ -138,22 +139,26 @@ struct Task {
     name: String,
     uid: String,
     /// The newest that is known to be in the API.
-    known: Arc<Pod>,
+    baseline: Arc<Pod>,
     /// Until when it is not called unready for a new image.
-    replacing: Option<Instant>,
+    image_change_deadline: Option<Instant>,
     base: watch::Receiver<Arc<Pod>>,
 }
 
 impl Task {
-    async fn run(mut self, mut wanted: watch::Receiver<Wanted>, written: watch::Sender<u64>) {
-        let mut pause = RETRY_FIRST;
+    async fn run(
+        mut self,
+        mut wanted: watch::Receiver<VersionedStatus>,
+        written: watch::Sender<u64>,
+    ) {
+        let mut backoff = INITIAL_BACKOFF;
         loop {
-            let (version, status) = worth_telling(&mut wanted).await;
+            let (version, status) = next_status(&mut wanted).await;
             let base = self.base.borrow_and_update().clone();
-            if revision_of(&base) >= revision_of(&self.known) {
-                self.know(base);
+            if revision_of(&base) >= revision_of(&self.baseline) {
+                self.set_baseline(base);
             }
-            if let Some(until) = self.replacing.take_if(|_| !is_ready(&status)) {
+            if let Some(until) = self.image_change_deadline.take_if(|_| !is_ready(&status)) {
                 // Either way the newest is told then.
                 let _ =
                     tokio::time::timeout_at(until, wanted.wait_for(|(_, it)| is_ready(it))).await;
@@ -162,10 +167,10 @@ impl Task {
             if version > 0 {
                 if self.write(&status).await {
                     written.send_replace(version);
-                    pause = RETRY_FIRST;
+                    backoff = INITIAL_BACKOFF;
                 } else {
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(RETRY_MAX);
+                    tokio::time::sleep(backoff).await;
+                    backoff = (backoff * 2).min(MAX_BACKOFF);
                     continue;
                 }
             }
@@ -176,11 +181,11 @@ impl Task {
         }
     }
 
-    fn know(&mut self, pod: Arc<Pod>) {
-        if pod.status.as_ref().is_some_and(is_ready) && images(&pod).ne(images(&self.known)) {
-            self.replacing = Some(Instant::now() + REPLACING);
+    fn set_baseline(&mut self, pod: Arc<Pod>) {
+        if pod.status.as_ref().is_some_and(is_ready) && images(&pod).ne(images(&self.baseline)) {
+            self.image_change_deadline = Some(Instant::now() + IMAGE_CHANGE_GRACE_PERIOD);
         }
-        self.known = pod;
+        self.baseline = pod;
     }
 
     /// True when the API has the status, or has no place for it.
@@ -188,9 +193,9 @@ impl Task {
         let Ok(status) = status.write() else {
             return true;
         };
-        let known = self.known.status.as_ref();
-        let known = known.and_then(|known| known.write().ok());
-        let Some(changes) = difference(&known.unwrap_or_default(), &status) else {
+        let baseline = self.baseline.status.as_ref();
+        let baseline = baseline.and_then(|baseline| baseline.write().ok());
+        let Some(changes) = status_patch(&baseline.unwrap_or_default(), &status) else {
             return true;
         };
         let patch = json!({"metadata": {"uid": self.uid}, "status": changes});
@@ -209,7 +214,7 @@ impl Task {
             Ok(object) => {
                 // What cannot be read comes by the watch, or never mattered.
                 if let Ok(pod) = Pod::read(object) {
-                    self.know(Arc::new(pod));
+                    self.set_baseline(Arc::new(pod));
                 }
                 true
             }
@@ -231,7 +236,7 @@ impl Task {
 }
 
 /// The patch that leads from one status to the other; none if there is nothing to do.
-pub(crate) fn difference(old: &Value, new: &Value) -> Option<Value> {
+pub(crate) fn status_patch(old: &Value, new: &Value) -> Option<Value> {
     let empty = Map::new();
     let old = old.as_object().unwrap_or(&empty);
     let new = new.as_object().unwrap_or(&empty);
@@ -259,7 +264,7 @@ pub(crate) fn difference(old: &Value, new: &Value) -> Option<Value> {
             }
         }
     }
-    for key in OWNED {
+    for key in NODE_OWNED_FIELDS {
         if old.contains_key(*key) && !new.contains_key(*key) {
             patch.insert((*key).to_owned(), Value::Null);
         }
@@ -273,8 +278,8 @@ fn changed_conditions(old: Option<&Value>, new: &Value) -> Option<Value> {
     let mut changed = Vec::new();
     // These are there only while they hold.
     for name in [resize::PENDING, resize::IN_PROGRESS, ambient::CONDITION] {
-        let says = |list: &[Value]| list.iter().any(|it| it["type"] == name);
-        if says(&old) && !says(&new) {
+        let has_condition = |list: &[Value]| list.iter().any(|it| it["type"] == name);
+        if has_condition(&old) && !has_condition(&new) {
             changed.push(json!({"type": name, "$patch": "delete"}));
         }
     }
@@ -301,7 +306,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     #[tokio::test(start_paused = true)]
-    async fn first_words_wait_for_better_ones() {
+    async fn pending_status_is_briefly_delayed() {
         let status = |phase: &str| {
             Arc::new(PodStatus {
                 phase: Some(phase.to_owned()),
@@ -311,18 +316,18 @@ mod tests {
         let (sender, mut wanted) = watch::channel((1, status("Pending")));
         let begin = Instant::now();
         let runs = async {
-            sleep(BEGINNING / 4).await;
+            sleep(PENDING_STATUS_DELAY / 4).await;
             sender.send_replace((2, status("Running")));
         };
-        let (told, ()) = tokio::join!(worth_telling(&mut wanted), runs);
-        assert_eq!(told.0, 2);
-        assert!(begin.elapsed() < BEGINNING);
+        let (next, ()) = tokio::join!(next_status(&mut wanted), runs);
+        assert_eq!(next.0, 2);
+        assert!(begin.elapsed() < PENDING_STATUS_DELAY);
 
         // What goes on for longer is told.
         let begin = Instant::now();
         sender.send_replace((3, status("Pending")));
-        assert_eq!(worth_telling(&mut wanted).await.0, 3);
-        assert!(begin.elapsed() >= BEGINNING);
+        assert_eq!(next_status(&mut wanted).await.0, 3);
+        assert!(begin.elapsed() >= PENDING_STATUS_DELAY);
     }
 
     #[test]
@@ -335,7 +340,7 @@ mod tests {
                 {"type": "example.com/gate", "status": "True"}
             ]
         });
-        assert_eq!(difference(&old, &old), None);
+        assert_eq!(status_patch(&old, &old), None);
         let new = json!({
             "phase": "Running", "qosClass": "BestEffort", "podIPs": [{"ip": "10.42.0.5"}],
             "conditions": [
@@ -344,7 +349,7 @@ mod tests {
             ]
         });
         assert_eq!(
-            difference(&old, &new),
+            status_patch(&old, &new),
             Some(json!({
                 "phase": "Running", "reason": null, "podIPs": [{"ip": "10.42.0.5"}],
                 "conditions": [{"type": "Ready", "status": "True", "reason": null}]
@@ -352,7 +357,7 @@ mod tests {
         );
         let resizing = json!({"conditions": [{"type": "PodResizeInProgress", "status": "True"}]});
         assert_eq!(
-            difference(&resizing, &json!({"conditions": []})),
+            status_patch(&resizing, &json!({"conditions": []})),
             Some(json!({"conditions": [{"type": "PodResizeInProgress", "$patch": "delete"}]}))
         );
     }

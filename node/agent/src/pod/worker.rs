@@ -1,8 +1,8 @@
 //! One pod: decides, carries out, reports, keeps its state on disk.
 
-use crate::context::mailbox::{Mail, Sandboxed};
+use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::context::object_cache;
-use crate::context::pod_index::{PodHandle, PodSeen, is_terminal};
+use crate::context::pod_index::{PodHandle, PodSnapshot, is_terminal};
 use crate::host::checkpoint::PodDirectory;
 use crate::mesh::ambient::{self, Membership, WorkerState};
 use crate::network::services::host_port::PodPorts;
@@ -25,9 +25,9 @@ use trireme_node_lifecycle::{
 
 /// Reports and changes waiting for a worker; whoever sends more waits, as the worker never waits
 /// for a sender.
-const MAIL_MAX: usize = 256;
+const MAILBOX_CAPACITY: usize = 256;
 /// Plans that may follow each other without anything happening; a pod comes to rest within ten.
-const ROUNDS_MAX: u32 = 100;
+const MAX_SYNC_ROUNDS: u32 = 100;
 /// Pause before volumes whose contents could not be renewed are tried again.
 const REFRESH_RETRY_S: i64 = 10;
 
@@ -36,7 +36,7 @@ pub(crate) struct Worker {
     pub manager: Arc<PodManager>,
     pub pod: Arc<Pod>,
     /// The same with what the node has granted to it.
-    pub given: Arc<Pod>,
+    pub allocated_pod: Arc<Pod>,
     pub uid: String,
     pub runtime: PodRuntime,
     pub directory: PodDirectory,
@@ -46,9 +46,9 @@ pub(crate) struct Worker {
     pub tasks: JoinSet<()>,
     /// Containers that are being removed from the runtime.
     pub removals: Vec<JoinHandle<()>>,
-    pub sender: mpsc::Sender<Mail>,
-    mail: mpsc::Receiver<Mail>,
-    seen: watch::Sender<PodSeen>,
+    pub sender: mpsc::Sender<PodMessage>,
+    mailbox: mpsc::Receiver<PodMessage>,
+    snapshot: watch::Sender<PodSnapshot>,
     status: Option<StatusWriter>,
     /// In its place where the pod is static.
     mirror: Option<Mirror>,
@@ -58,7 +58,7 @@ pub(crate) struct Worker {
     refresh_at: Option<Timestamp>,
     /// The API has said that the pod is still wanted. One that an earlier agent left may have been replaced meanwhile: what
     /// runs of it goes on, and nothing is started.
-    wanted: bool,
+    confirmed: bool,
     shutdown: CancellationToken,
 }
 
@@ -71,27 +71,27 @@ impl Worker {
     ) -> (PodHandle, Worker) {
         let pod = Arc::new(pod);
         // A pod that the node takes gets what it asks for.
-        let asked = || Allocation::of(&pod);
-        runtime.allocated.get_or_insert_with(asked);
-        let given = resize::given(&pod, &runtime);
+        let requested = || Allocation::of(&pod);
+        runtime.allocated.get_or_insert_with(requested);
+        let allocated_pod = resize::allocated_pod(&pod, &runtime);
         let uid = pod.metadata.uid.clone().unwrap_or_default();
-        let (sender, mail) = mpsc::channel(MAIL_MAX);
+        let (sender, mail) = mpsc::channel(MAILBOX_CAPACITY);
         let status = pod.status.clone().unwrap_or_default();
-        let (seen, seen_receiver) = watch::channel(PodSeen {
+        let (snapshot, snapshot_receiver) = watch::channel(PodSnapshot {
             pod: pod.clone(),
-            given: given.clone(),
+            allocated: allocated_pod.clone(),
             runtime: Arc::new(runtime.clone()),
             status: Arc::new(status),
         });
         let handle = PodHandle {
-            mail: sender.clone(),
-            seen: seen_receiver,
+            mailbox: sender.clone(),
+            snapshot: snapshot_receiver,
         };
         let worker = Worker {
             directory: PodDirectory::new(&manager.context.config.data, &uid),
             manager,
             pod,
-            given,
+            allocated_pod,
             uid,
             runtime,
             sandbox: None,
@@ -99,15 +99,15 @@ impl Worker {
             tasks: JoinSet::new(),
             removals: Vec::new(),
             sender,
-            mail,
-            seen,
+            mailbox: mail,
+            snapshot,
             status: None,
             mirror: None,
             saved: None,
             refreshing: false,
             refresh_again: false,
             refresh_at: None,
-            wanted: true,
+            confirmed: true,
             shutdown,
         };
         (handle, worker)
@@ -120,7 +120,7 @@ impl Worker {
         }
         self.manager
             .references
-            .hold(&self.uid, &object_cache::references(&self.pod));
+            .set_references(&self.uid, &object_cache::references(&self.pod));
         if manifest::is_static(&self.pod) {
             self.mirror = Some(Mirror::start(self.manager.context.clone(), &self.pod));
         } else {
@@ -130,18 +130,18 @@ impl Worker {
             ));
         }
         if let Some(inventory) = inventory {
-            self.wanted = false;
+            self.confirmed = false;
             self.adopt(&inventory).await;
             // Tokens of the last agent are not known to this one.
             self.refresh_at = Some(trireme_client::now());
         }
         loop {
-            let (forgotten, wake_at) = self.settle();
-            if forgotten {
-                self.forget().await;
+            let (is_finished, wake_at) = self.sync_pod();
+            if is_finished {
+                self.clean_up().await;
                 return;
             }
-            let wake_at = [wake_at, self.refresh_at, self.renewal()]
+            let wake_at = [wake_at, self.refresh_at, self.next_token_renewal()]
                 .into_iter()
                 .flatten()
                 .min();
@@ -156,8 +156,8 @@ impl Worker {
                 }
             };
             tokio::select! {
-                mail = self.mail.recv() => match mail {
-                    Some(mail) => self.take(mail),
+                mail = self.mailbox.recv() => match mail {
+                    Some(mail) => self.handle_message(mail),
                     None => return,
                 },
                 Some(ended) = self.tasks.join_next() => {
@@ -170,40 +170,40 @@ impl Worker {
                 () = self.shutdown.cancelled() => return,
             }
             // Whatever else has arrived is taken into the same decision.
-            while let Ok(mail) = self.mail.try_recv() {
-                self.take(mail);
+            while let Ok(mail) = self.mailbox.try_recv() {
+                self.handle_message(mail);
             }
         }
     }
 
     /// Decides and begins until nothing more is to be begun. True if the pod is to be forgotten.
-    fn settle(&mut self) -> (bool, Option<Timestamp>) {
-        for _ in 0..ROUNDS_MAX {
+    fn sync_pod(&mut self) -> (bool, Option<Timestamp>) {
+        for _ in 0..MAX_SYNC_ROUNDS {
             let now = trireme_client::now();
             let mut plan = decide(&self.pod, &self.runtime, now);
-            if !self.wanted {
-                plan.actions.retain(|action| !action.builds_up());
+            if !self.confirmed {
+                plan.actions.retain(|action| !action.creates_resources());
             }
-            self.runtime.remember(&plan.status);
+            self.runtime.record_status(&plan.status);
             for action in &plan.actions {
                 self.runtime.begin(action, now);
             }
             // Before anything is carried out: whoever comes after must know of it.
             self.save();
             if plan.actions.is_empty() {
-                self.follow_mesh();
+                self.sync_mesh_membership();
                 self.publish(plan.status);
                 return (false, plan.wake_at);
             }
             for action in plan.actions {
                 match action {
-                    Action::Forget => return (true, None),
-                    Action::Event(record) => self.tell(record),
+                    Action::CleanUp => return (true, None),
+                    Action::Event(record) => self.record_event(record),
                     Action::DeleteObject => {
                         self.publish(plan.status.clone());
                         self.delete_object();
                     }
-                    action => execute::begin(self, action),
+                    action => execute::start_action(self, action),
                 }
             }
         }
@@ -218,7 +218,7 @@ impl Worker {
     }
 
     /// Enrolls the pod in the ambient mesh or removes it, according to its labels and its sandbox.
-    fn follow_mesh(&mut self) {
+    fn sync_mesh_membership(&mut self) {
         let state = WorkerState {
             pod: &self.pod,
             uid: &self.uid,
@@ -229,10 +229,10 @@ impl Worker {
             membership: &mut self.membership,
             tasks: &mut self.tasks,
         };
-        ambient::follow_mesh(&self.manager.ambient, state);
+        ambient::sync_membership(&self.manager.ambient, state);
     }
 
-    pub fn tell(&self, record: EventRecord) {
+    pub fn record_event(&self, record: EventRecord) {
         self.manager.context.events.pod(&self.pod, record);
     }
 
@@ -240,7 +240,7 @@ impl Worker {
         if let Some(condition) = self.manager.ambient.condition(&self.uid) {
             status.conditions.get_or_insert_default().push(condition);
         }
-        let mut newest = self.seen.borrow().status.clone();
+        let mut newest = self.snapshot.borrow().status.clone();
         if *newest != status {
             newest = Arc::new(status);
         }
@@ -252,31 +252,32 @@ impl Worker {
             mirror.report(&status);
         }
         let runtime = &self.runtime;
-        let mut gives_room = false;
-        self.seen.send_if_modified(|seen| {
-            let changed = !Arc::ptr_eq(&seen.status, &status)
-                || *seen.runtime != *runtime
-                || !Arc::ptr_eq(&seen.pod, &self.pod);
+        let mut releases_resources = false;
+        self.snapshot.send_if_modified(|snapshot| {
+            let changed = !Arc::ptr_eq(&snapshot.status, &status)
+                || *snapshot.runtime != *runtime
+                || !Arc::ptr_eq(&snapshot.pod, &self.pod);
             if changed {
-                gives_room = is_terminal(Some(&status)) && !is_terminal(Some(&seen.status));
-                *seen = PodSeen {
+                releases_resources =
+                    is_terminal(Some(&status)) && !is_terminal(Some(&snapshot.status));
+                *snapshot = PodSnapshot {
                     pod: self.pod.clone(),
-                    given: self.given.clone(),
+                    allocated: self.allocated_pod.clone(),
                     runtime: Arc::new(runtime.clone()),
                     status,
                 };
             }
             changed
         });
-        if gives_room {
-            self.manager.room_changed.notify_one();
+        if releases_resources {
+            self.manager.allocation_changed.notify_one();
         }
     }
 
     /// Keeps the state on disk; what probes counted is not worth a write each time.
     fn save(&mut self) {
-        let mut kept = self.runtime.clone();
-        for record in kept.containers.values_mut() {
+        let mut persistent = self.runtime.clone();
+        for record in persistent.containers.values_mut() {
             if let Instance::Running { probes, .. } = &mut record.instance {
                 for track in [
                     &mut probes.startup,
@@ -291,11 +292,11 @@ impl Worker {
                 }
             }
         }
-        if self.saved.as_ref() == Some(&kept) {
+        if self.saved.as_ref() == Some(&persistent) {
             return;
         }
-        match self.directory.save_runtime(&kept) {
-            Ok(()) => self.saved = Some(kept),
+        match self.directory.save_runtime(&persistent) {
+            Ok(()) => self.saved = Some(persistent),
             Err(error) => {
                 tracing::error!(uid = self.uid, %error, "a pod's state could not be recorded")
             }
@@ -303,37 +304,43 @@ impl Worker {
     }
 
     pub fn observe(&mut self, report: Report) {
-        let is_granted = matches!(report, Report::ResizeJudged { refusal: None, .. });
+        let is_resize_admitted = matches!(
+            report,
+            Report::ResizeEvaluated {
+                rejection: None,
+                ..
+            }
+        );
         for record in self
             .runtime
             .observe(&self.pod, report, trireme_client::now())
         {
-            self.tell(record);
+            self.record_event(record);
         }
-        if is_granted {
-            self.given = resize::given(&self.pod, &self.runtime);
+        if is_resize_admitted {
+            self.allocated_pod = resize::allocated_pod(&self.pod, &self.runtime);
             self.refresh();
         }
     }
 
-    fn take(&mut self, mail: Mail) {
-        self.wanted |= matches!(mail, Mail::Pod(_) | Mail::Gone);
+    fn handle_message(&mut self, mail: PodMessage) {
+        self.confirmed |= matches!(mail, PodMessage::Pod(_) | PodMessage::Deleted);
         match mail {
-            Mail::Pod(pod) => self.take_pod(pod),
-            Mail::Gone => self.observe(Report::Deleted),
-            Mail::ReferenceChanged => {
+            PodMessage::Pod(pod) => self.handle_pod_update(pod),
+            PodMessage::Deleted => self.observe(Report::Deleted),
+            PodMessage::ReferenceChanged => {
                 self.observe(Report::TryAgain);
                 self.refresh();
             }
             // It is looked at with every decision.
-            Mail::MeshChanged => {}
-            Mail::Report(report) => self.take_report(*report),
-            Mail::Mirror(seen) => {
+            PodMessage::MeshChanged => {}
+            PodMessage::Report(report) => self.handle_report(*report),
+            PodMessage::Mirror(snapshot) => {
                 if let Some(mirror) = &self.mirror {
-                    mirror.observe(seen);
+                    mirror.observe(snapshot);
                 }
             }
-            Mail::Sandboxed(sandboxed) => {
+            PodMessage::Sandboxed(sandboxed) => {
                 let addresses = sandboxed.addresses;
                 self.set_sandbox(Some(*sandboxed));
                 self.observe(Report::SandboxReady {
@@ -341,7 +348,7 @@ impl Worker {
                     second_ip: addresses.second.map(|ip| ip.to_string()),
                 });
             }
-            Mail::Refreshed(result) => {
+            PodMessage::Refreshed(result) => {
                 self.refreshing = false;
                 self.refresh_at = None;
                 if let Err(problems) = result {
@@ -372,17 +379,17 @@ impl Worker {
             all.insert(self.uid.clone(), rules.clone()).as_ref() != Some(&rules)
         });
         self.sandbox = sandbox;
-        self.tell_policies();
+        self.update_network_policies();
     }
 
-    fn tell_policies(&self) {
+    fn update_network_policies(&self) {
         let sandbox = self.sandbox.as_ref();
         let at = sandbox.map(|sandboxed| (self.pod.as_ref(), sandboxed.addresses));
-        self.manager.network.policies.know(&self.uid, at);
+        self.manager.network.policies.set_pod(&self.uid, at);
     }
 
-    fn take_report(&mut self, report: Report) {
-        let whose = match &report {
+    fn handle_report(&mut self, report: Report) {
+        let instance = match &report {
             Report::Started {
                 container, attempt, ..
             }
@@ -396,11 +403,11 @@ impl Worker {
             self.set_sandbox(None);
         }
         self.observe(report);
-        let Some((container, attempt)) = whose else {
+        let Some((container, attempt)) = instance else {
             return;
         };
         if is_start {
-            start::watch(self, &container, attempt);
+            start::watch_exit(self, &container, attempt);
         } else {
             // The exit is on disk here before it is removed there.
             self.save();
@@ -420,7 +427,7 @@ impl Worker {
         }));
     }
 
-    fn take_pod(&mut self, pod: Arc<Pod>) {
+    fn handle_pod_update(&mut self, pod: Arc<Pod>) {
         let (old, new) = (&self.pod.metadata, &pod.metadata);
         let metadata_changed = old.labels != new.labels || old.annotations != new.annotations;
         let spec_changed = self.pod.spec != pod.spec;
@@ -430,7 +437,7 @@ impl Worker {
             writer.observe(&pod);
         }
         self.pod = pod;
-        self.given = resize::given(&self.pod, &self.runtime);
+        self.allocated_pod = resize::allocated_pod(&self.pod, &self.runtime);
         let changed = metadata_changed || spec_changed || deletion_changed;
         if changed && let Err(error) = self.directory.save_pod(&self.pod) {
             tracing::error!(uid = self.uid, %error, "a pod could not be recorded");
@@ -438,20 +445,20 @@ impl Worker {
         if spec_changed {
             self.manager
                 .references
-                .hold(&self.uid, &object_cache::references(&self.pod));
+                .set_references(&self.uid, &object_cache::references(&self.pod));
         }
-        if resize::wish(&self.pod, &self.runtime).is_some() {
-            self.manager.room_changed.notify_one();
+        if resize::pending_request(&self.pod, &self.runtime).is_some() {
+            self.manager.allocation_changed.notify_one();
         }
         if metadata_changed {
             if self.sandbox.is_some() {
-                self.tell_policies();
+                self.update_network_policies();
             }
             self.refresh();
         }
     }
 
-    fn renewal(&self) -> Option<Timestamp> {
+    fn next_token_renewal(&self) -> Option<Timestamp> {
         match self.runtime.volumes {
             VolumeState::Ready if !self.refreshing && self.refresh_at.is_none() => {
                 self.manager.tokens.next_renewal(&self.uid)
@@ -462,7 +469,7 @@ impl Worker {
 
     fn refresh_if_due(&mut self) {
         let now = trireme_client::now();
-        let due = [self.refresh_at, self.renewal()]
+        let due = [self.refresh_at, self.next_token_renewal()]
             .into_iter()
             .flatten()
             .any(|at| at <= now);
@@ -485,10 +492,10 @@ impl Worker {
         self.refreshing = true;
         let (manager, pod, directory) = (
             self.manager.clone(),
-            self.given.clone(),
+            self.allocated_pod.clone(),
             self.directory.clone(),
         );
-        let (sender, facts) = (self.sender.clone(), execute::facts(self));
+        let (sender, facts) = (self.sender.clone(), execute::downward_values(self));
         self.tasks.spawn(async move {
             let sources = volumes::payload::Sources {
                 pod: &pod,
@@ -497,7 +504,7 @@ impl Worker {
                 facts: &facts,
             };
             let result = volumes::refresh(&directory, &sources).await;
-            let _ = sender.send(Mail::Refreshed(result)).await;
+            let _ = sender.send(PodMessage::Refreshed(result)).await;
         });
     }
 
@@ -513,22 +520,24 @@ impl Worker {
         self.tasks.spawn(async move {
             flushed.await;
             if let Some(report) = execute::delete_object(&manager, &pod).await {
-                let _ = sender.send(Mail::report(report)).await;
+                let _ = sender.send(PodMessage::report(report)).await;
             }
         });
     }
 
     /// Removes every trace of the pod.
-    async fn forget(&mut self) {
+    async fn clean_up(&mut self) {
         self.tasks.shutdown().await;
         for removal in self.removals.drain(..) {
             let _ = removal.await;
         }
-        self.manager.references.hold(&self.uid, &BTreeSet::new());
-        self.manager.tokens.forget(&self.uid);
+        self.manager
+            .references
+            .set_references(&self.uid, &BTreeSet::new());
+        self.manager.tokens.remove_pod(&self.uid);
         self.manager.users.release(&self.uid);
         self.manager.ambient.release(&self.uid);
-        self.manager.network.policies.know(&self.uid, None);
+        self.manager.network.policies.set_pod(&self.uid, None);
         let directory = self.directory.clone();
         let removed = tokio::task::spawn_blocking(move || {
             volumes::remove(&directory)?;
@@ -542,7 +551,7 @@ impl Worker {
 
     /// The container's spec by name.
     pub fn container(&self, name: &str) -> Option<k8s_openapi::api::core::v1::Container> {
-        containers(&self.given)
+        containers(&self.allocated_pod)
             .into_iter()
             .map(|found| found.container)
             .find(|container| container.name == name)

@@ -8,16 +8,16 @@ use std::sync::Once;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::Mutex;
-use trireme_node_lifecycle::confinement::{self, Profile};
+use trireme_node_lifecycle::lsm::{self, Profile};
 
 /// As the profile calls itself.
-const NAME: &str = "trireme-default";
+const DEFAULT_PROFILE_NAME: &str = "trireme-default";
 const PROFILE: &str = include_str!("apparmor.profile");
 const PARSER: &str = "apparmor_parser";
 /// The kernel's list, with lines `name (mode)`.
 const PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
 /// It takes a fraction of a second.
-const LOAD_LIMIT: Duration = Duration::from_secs(30);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The name of the container's profile, if it has one, on the node that keeps its state in `data`.
 pub(crate) async fn profile(
@@ -27,35 +27,37 @@ pub(crate) async fn profile(
 ) -> Result<Option<String>, String> {
     let context = container.security_context.as_ref();
     let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
-    match confinement::app_armor(pod, container) {
+    match lsm::app_armor(pod, container) {
         Profile::Named(name) if is_missing(&name) => Err(format!(
             "AppArmor profile {name:?} is not loaded on this node: load it there by {PARSER}"
         )),
         Profile::Named(name) => Ok(Some(name)),
-        Profile::Default if !is_privileged => own(data).await.map(Some),
+        Profile::Default if !is_privileged => default_profile(data).await.map(Some),
         Profile::Unspecified if !is_privileged && machine::security_modules().app_armor => {
             // As with containerd, a machine without the tools runs the pods that ask for nothing.
-            static TOLD: Once = Once::new();
-            let tell = |why: &String| {
-                TOLD.call_once(|| tracing::warn!(why, "containers that name no profile get none"));
+            static WARNED: Once = Once::new();
+            let warn_once = |cause: &String| {
+                WARNED.call_once(|| {
+                    tracing::warn!(cause, "containers that name no profile get none")
+                });
             };
-            Ok(own(data).await.inspect_err(tell).ok())
+            Ok(default_profile(data).await.inspect_err(warn_once).ok())
         }
         _ => Ok(None),
     }
 }
 
 /// The name of the runtime's own. It is loaded by each agent, whose release may have another, and again when it was removed.
-async fn own(data: &Path) -> Result<String, String> {
+async fn default_profile(data: &Path) -> Result<String, String> {
     static LOADED: Mutex<bool> = Mutex::const_new(false);
     let mut loaded = LOADED.lock().await;
-    if !*loaded || is_missing(NAME) {
+    if !*loaded || is_missing(DEFAULT_PROFILE_NAME) {
         load(Command::new(PARSER), data).await.map_err(|cause| {
             format!("cannot load the default AppArmor profile by {PARSER} (of the package apparmor): {cause}")
         })?;
         *loaded = true;
     }
-    Ok(NAME.to_owned())
+    Ok(DEFAULT_PROFILE_NAME.to_owned())
 }
 
 /// Where the list cannot be read, or for a profile of another namespace or a stack of them, the container's start finds out.
@@ -76,7 +78,7 @@ async fn load(mut parser: Command, data: &Path) -> io::Result<()> {
         .args(["--replace", "--skip-cache"])
         .arg(file)
         .kill_on_drop(true);
-    let output = tokio::time::timeout(LOAD_LIMIT, parser.output()).await??;
+    let output = tokio::time::timeout(LOAD_TIMEOUT, parser.output()).await??;
     match output.status.success() {
         true => Ok(()),
         false => Err(io::Error::other(
@@ -90,23 +92,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_profile_is_listed_by_its_whole_name() {
+    fn matches_full_profile_name() {
         let list = "web-2 (enforce)\n/usr/bin/a (b) (complain)\n";
         assert!(is_listed(list, "web-2") && is_listed(list, "/usr/bin/a (b)"));
         assert!(!is_listed(list, "web"));
     }
 
     #[tokio::test]
-    async fn the_parser_gets_the_profile_and_its_refusal_is_told() {
+    async fn passes_profile_to_parser_and_reports_errors() {
         let data = tempfile::tempdir().unwrap();
         let parser = |script: &str| {
             let mut command = Command::new("sh");
             command.args(["-c", script, PARSER]);
             command
         };
-        let reads = parser(&format!("grep -q '^profile {NAME} ' \"$3\""));
+        let reads = parser(&format!(
+            "grep -q '^profile {DEFAULT_PROFILE_NAME} ' \"$3\""
+        ));
         load(reads, data.path()).await.unwrap();
-        let refused = load(parser("echo no interface >&2; exit 1"), data.path()).await;
-        assert_eq!(refused.unwrap_err().to_string(), "no interface");
+        let failure = load(parser("echo no interface >&2; exit 1"), data.path()).await;
+        assert_eq!(failure.unwrap_err().to_string(), "no interface");
     }
 }

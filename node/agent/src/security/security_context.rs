@@ -107,7 +107,7 @@ pub(crate) fn seccomp(pod: &PodSecurityContext, own: &SecurityContext) -> Seccom
 
 /// The process namespace of the container that an ephemeral one is to look into
 /// (`targetContainerName`); none for any other container.
-pub(crate) fn target_processes(
+pub(crate) fn target_pid_namespace(
     runtime: &Runtime,
     pod: &Pod,
     container: &Container,
@@ -152,7 +152,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_containers_own_profile_wins_and_privilege_needs_none() {
+    fn container_profile_overrides_pod_and_privileged_is_unconfined() {
         let pod: PodSecurityContext =
             serde_json::from_value(json!({"seccompProfile": {"type": "RuntimeDefault"}})).unwrap();
         let of = |own: serde_json::Value| seccomp(&pod, &serde_json::from_value(own).unwrap());

@@ -12,13 +12,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Once};
 use trireme_container::{PodSandbox, SeLinux};
-use trireme_node_lifecycle::confinement::labels::{self, Categories, Label, Policy};
+use trireme_node_lifecycle::lsm::labels::{self, Categories, Label, Policy};
 
 const CONFIG: &str = "/etc/selinux/config";
 /// Where a policy for containers that is installed beside the machine's has its labels.
-const OWN_CONTEXTS: &str = "/usr/share/containers/selinux/contexts";
+const CONTAINER_CONTEXTS: &str = "/usr/share/containers/selinux/contexts";
 /// Takes a label that the policy knows, and no other.
-const CHECK: &str = "/sys/fs/selinux/context";
+const CONTEXT_CHECK_FILE: &str = "/sys/fs/selinux/context";
 
 /// The labels of an instance of a container, which its files and volumes then have, too; none on a machine without SELinux.
 pub(crate) async fn prepare(
@@ -35,17 +35,17 @@ pub(crate) async fn prepare(
     }
     let policy = match policy() {
         Ok(policy) => policy,
-        Err(why) if labels::options(pod, container).is_some() => {
-            return Err(format!("seLinuxOptions: {why}"));
+        Err(cause) if labels::options(pod, container).is_some() => {
+            return Err(format!("seLinuxOptions: {cause}"));
         }
-        Err(why) => {
-            static TOLD: Once = Once::new();
-            TOLD.call_once(|| tracing::warn!(why, "SELinux does not keep containers apart"));
+        Err(cause) => {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| tracing::warn!(cause, "SELinux does not keep containers apart"));
             return Ok(SeLinux::default());
         }
     };
     let others = pods.admitted().into_iter();
-    let others: Vec<Arc<Pod>> = others.map(|seen| seen.given).collect();
+    let others: Vec<Arc<Pod>> = others.map(|snapshot| snapshot.allocated).collect();
     let shm = (!sandbox.spec.host_ipc).then(|| sandbox.shm.clone());
     let (pod, container, directory) = (pod.clone(), container.clone(), directory.clone());
     let mut layers = layers.to_vec();
@@ -55,21 +55,21 @@ pub(crate) async fn prepare(
             .labels(&pod, &container, categories)
             .map_err(|error| error.to_string())?;
         for label in own.process.iter().chain([&own.files]) {
-            if !is_known(label) {
+            if !is_valid_label(label) {
                 return Err(format!(
                     "seLinuxOptions: the node's policy knows no label {label}: user, role, type and level must exist and go together"
                 ));
             }
         }
-        let give = |path: &Path, label: Option<Label>| {
+        let relabel = |path: &Path, label: Option<Label>| {
             let label = label.as_ref().unwrap_or(&own.files).to_string();
-            volumes::label::give(path, &label)
+            volumes::label::relabel(path, &label)
                 .map_err(|error| format!("cannot label {} as {label}: {error}", path.display()))
         };
-        give(&directory.termination_log(&container.name, attempt), None)?;
-        let of_all = policy.common(&pod, categories, |_| true);
+        relabel(&directory.termination_log(&container.name, attempt), None)?;
+        let shared_label = policy.shared_label(&pod, categories, |_| true);
         for path in shm.into_iter().chain([directory.etc()]) {
-            give(&path, of_all.clone())?;
+            relabel(&path, shared_label.clone())?;
         }
         for volume in volumes::volumes(&pod) {
             let mounts_it = |container: &Container| {
@@ -80,18 +80,18 @@ pub(crate) async fn prepare(
                 continue;
             }
             layers.extend(volumes::image::layers(&directory, &volume.name).unwrap_or_default());
-            if let Some(path) = volumes::label::place(&directory, volume) {
-                give(&path, policy.common(&pod, categories, mounts_it))?;
+            if let Some(path) = volumes::label::relabel_path(&directory, volume) {
+                relabel(&path, policy.shared_label(&pod, categories, mounts_it))?;
             }
         }
         // The root shows one label for all its files, but for one that a program maps the kernel also goes by the layer's.
         for layer in layers {
-            give(&layer, Some(policy.layers.clone()))?;
+            relabel(&layer, Some(policy.layers.clone()))?;
         }
         Ok(SeLinux {
             process: own.process.as_ref().map(Label::to_string),
             files: Some(own.files.to_string()),
-            queues: of_all.as_ref().map(Label::to_string),
+            queues: shared_label.as_ref().map(Label::to_string),
         })
     };
     let done = tokio::task::spawn_blocking(work).await;
@@ -104,8 +104,8 @@ fn policy() -> Result<Policy, String> {
     let mut lines = config.lines();
     let name = lines.find_map(|line| line.trim().strip_prefix("SELINUXTYPE="));
     let name = name.unwrap_or_default().trim().trim_matches('"');
-    let file = match Path::new(OWN_CONTEXTS).exists() {
-        true => PathBuf::from(OWN_CONTEXTS),
+    let file = match Path::new(CONTAINER_CONTEXTS).exists() {
+        true => PathBuf::from(CONTAINER_CONTEXTS),
         false => Path::new("/etc/selinux")
             .join(name)
             .join("contexts/lxc_contexts"),
@@ -120,7 +120,7 @@ fn policy() -> Result<Policy, String> {
     let policy = policy.ok_or_else(|| missing(format!("{file} lacks `process` or `file`")))?;
     // Debian 12's names types that it does not have.
     let labels = [&policy.process, &policy.files, &policy.layers];
-    let unknown = labels.into_iter().find(|it| !is_known(it));
+    let unknown = labels.into_iter().find(|it| !is_valid_label(it));
     match unknown {
         Some(label) => Err(missing(format!("it knows no label {label}"))),
         None => Ok(policy),
@@ -128,15 +128,15 @@ fn policy() -> Result<Policy, String> {
 }
 
 /// Who may not ask finds out when the label is used.
-fn is_known(label: &Label) -> bool {
-    let asked = std::fs::write(CHECK, label.to_string());
-    !asked.is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
+fn is_valid_label(label: &Label) -> bool {
+    let checked = std::fs::write(CONTEXT_CHECK_FILE, label.to_string());
+    !checked.is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
 }
 
 /// The pod's own, for as long as its directory is there: none that another pod of the node has or names.
 fn categories(directory: &PodDirectory, others: &[Arc<Pod>]) -> Result<Categories, String> {
-    static CHOOSING: Mutex<()> = Mutex::new(());
-    let _alone = lock(&CHOOSING);
+    static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = lock(&ALLOCATION_LOCK);
     let file = directory.categories();
     if let Some(own) = checkpoint::read_json(&file) {
         return Ok(own);
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_keeps_its_categories_and_gets_none_of_anothers() {
+    fn categories_are_unique_and_stable() {
         let data = tempfile::tempdir().unwrap();
         let [one, other] = ["one", "other"].map(|uid| PodDirectory::new(data.path(), uid));
         let wanted = labels::free_categories("one", &BTreeSet::new()).unwrap();

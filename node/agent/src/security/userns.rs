@@ -3,60 +3,60 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
-use trireme_node_lifecycle::users::Ranges;
+use trireme_node_lifecycle::userns::IdRanges;
 
 use crate::config::AgentConfig;
 use crate::host::checkpoint::{self, PodDirectory, Record};
 
-pub(crate) struct PodUsers {
-    ranges: Result<Ranges, String>,
+pub(crate) struct UserNamespaces {
+    ranges: Result<IdRanges, String>,
     /// The first of each pod's, by uid.
-    held: Mutex<BTreeMap<String, u32>>,
+    allocated: Mutex<BTreeMap<String, u32>>,
 }
 
-impl PodUsers {
+impl UserNamespaces {
     /// With what an earlier agent gave.
     pub fn new(config: &AgentConfig, records: &[Record]) -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-        let ranges = Ranges::read(&read("/etc/subuid"), &read("/etc/subgid"), config.max_pods)
+        let ranges = IdRanges::read(&read("/etc/subuid"), &read("/etc/subgid"), config.max_pods)
             .map_err(|error| error.to_string());
         if let Err(problem) = &ranges {
             tracing::warn!(problem, "pods cannot have users of their own");
         }
-        let held = records.iter().filter_map(|(uid, _)| {
+        let allocated = records.iter().filter_map(|(uid, _)| {
             let file = PodDirectory::new(&config.data, uid).users();
             Some((uid.clone(), checkpoint::read_json(&file)?))
         });
-        PodUsers {
+        UserNamespaces {
             ranges,
-            held: Mutex::new(held.collect()),
+            allocated: Mutex::new(allocated.collect()),
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, u32>> {
+    fn allocated(&self) -> MutexGuard<'_, BTreeMap<String, u32>> {
         // A panic while holding it leaves the map as it was.
-        self.held
+        self.allocated
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
     /// The first user of the pod's range; the same each time.
-    pub fn take(&self, uid: &str, directory: &PodDirectory) -> Result<u32, String> {
-        let mut held = self.held();
-        if let Some(first) = held.get(uid) {
+    pub fn allocate(&self, uid: &str, directory: &PodDirectory) -> Result<u32, String> {
+        let mut allocated = self.allocated();
+        if let Some(first) = allocated.get(uid) {
             return Ok(*first);
         }
         let ranges = self.ranges.as_ref().map_err(Clone::clone)?;
-        let taken = held.values().copied().collect();
+        let taken = allocated.values().copied().collect();
         let first = ranges
-            .free(&taken)
+            .first_free(&taken)
             .ok_or("all users that the host has for pods are taken")?;
         checkpoint::write_json(&directory.users(), &first).map_err(|error| error.to_string())?;
-        held.insert(uid.to_owned(), first);
+        allocated.insert(uid.to_owned(), first);
         Ok(first)
     }
 
     pub fn release(&self, uid: &str) {
-        self.held().remove(uid);
+        self.allocated().remove(uid);
     }
 }

@@ -26,12 +26,12 @@ const DATA: &str = "..data";
 /// Whether a path may be in a payload: relative, without `..`.
 pub(crate) fn check_path(path: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(path);
-    let good = !path.as_os_str().is_empty()
+    let is_valid = !path.as_os_str().is_empty()
         && path.components().all(|part| match part {
             Component::Normal(name) => !name.to_string_lossy().starts_with(".."),
             _ => false,
         });
-    if good {
+    if is_valid {
         Ok(path)
     } else {
         Err(format!(
@@ -47,7 +47,7 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
     let data = directory.join(DATA);
     let old = std::fs::read_link(&data).ok();
     if let Some(old) = &old
-        && same(&directory.join(old), payload)
+        && matches_payload(&directory.join(old), payload)
     {
         return Ok(false);
     }
@@ -73,14 +73,14 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
         }
         std::fs::set_permissions(&target, std::fs::Permissions::from_mode(mode))?;
     }
-    let beside = directory.join("..data_tmp");
-    match std::fs::remove_file(&beside) {
+    let temporary_link = directory.join("..data_tmp");
+    match std::fs::remove_file(&temporary_link) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    symlink(&name, &beside)?;
-    std::fs::rename(&beside, &data)?;
-    links(directory, payload)?;
+    symlink(&name, &temporary_link)?;
+    std::fs::rename(&temporary_link, &data)?;
+    update_links(directory, payload)?;
     if let Some(old) = old {
         match std::fs::remove_dir_all(directory.join(old)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -91,7 +91,7 @@ pub(crate) fn write(directory: &Path, payload: &Payload, group: Option<u32>) -> 
 }
 
 /// The visible names: one link for each first part of a path.
-fn links(directory: &Path, payload: &Payload) -> io::Result<()> {
+fn update_links(directory: &Path, payload: &Payload) -> io::Result<()> {
     let wanted: BTreeSet<PathBuf> = payload
         .keys()
         .filter_map(|path| path.components().next())
@@ -114,7 +114,7 @@ fn links(directory: &Path, payload: &Payload) -> io::Result<()> {
     Ok(())
 }
 
-fn same(directory: &Path, payload: &Payload) -> bool {
+fn matches_payload(directory: &Path, payload: &Payload) -> bool {
     let mut count = 0;
     let mut open = vec![directory.to_path_buf()];
     while let Some(current) = open.pop() {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn files_change_together_and_old_ones_go() {
+    fn replaces_files_atomically() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         let read = |name: &str| std::fs::read_to_string(root.join(name)).ok();
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_stay_inside() {
+    fn rejects_escaping_paths() {
         assert!(check_path("a/b").is_ok());
         for bad in ["", "/a", "../a", "a/../b", "..a"] {
             assert!(check_path(bad).is_err(), "{bad}");

@@ -11,16 +11,16 @@ use std::path::{Path, PathBuf};
 use trireme_container::Device;
 
 /// Where drivers put devices: the kubelet's place, which is not among the pods' volumes.
-const PLACE: &str = "plugins/kubernetes.io/csi/volumeDevices";
+const DEVICES_DIR: &str = "plugins/kubernetes.io/csi/volumeDevices";
 
 /// Where a driver prepares a device for all pods.
-pub(super) fn staged(node: &Path, volume: &str) -> PathBuf {
-    node.join(PLACE).join("staging").join(volume)
+pub(super) fn staging_path(node: &Path, volume: &str) -> PathBuf {
+    node.join(DEVICES_DIR).join("staging").join(volume)
 }
 
 /// Where it publishes it to one.
-pub(super) fn published(pod: &PodDirectory, volume: &str) -> PathBuf {
-    let volume = pod.data().join(PLACE).join("publish").join(volume);
+pub(super) fn publish_path(pod: &PodDirectory, volume: &str) -> PathBuf {
+    let volume = pod.data().join(DEVICES_DIR).join("publish").join(volume);
     volume.join(pod.uid())
 }
 
@@ -32,12 +32,12 @@ pub(super) fn clear(published: &Path) {
 }
 
 /// Refuses what is there and is no block device.
-pub(super) fn require(path: &Path) -> io::Result<()> {
-    let wrong = |why: String| io::Error::other(format!("{}: {why}", path.display()));
+pub(super) fn require_block_device(path: &Path) -> io::Result<()> {
+    let invalid = |cause: String| io::Error::other(format!("{}: {cause}", path.display()));
     match std::fs::metadata(path) {
         Ok(found) if found.file_type().is_block_device() => Ok(()),
-        Ok(_) => Err(wrong("not a block device".to_owned())),
-        Err(error) => Err(wrong(error.to_string())),
+        Ok(_) => Err(invalid("not a block device".to_owned())),
+        Err(error) => Err(invalid(error.to_string())),
     }
 }
 
@@ -50,7 +50,7 @@ pub(super) fn check(pod: &Pod, volume: &str, is_block: bool) -> Result<(), Strin
             .flatten()
             .chain(&spec.containers)
     });
-    let is_mistaken = |container: &Container| match is_block {
+    let is_mismatch = |container: &Container| match is_block {
         true => {
             let mut mounts = container.volume_mounts.iter().flatten();
             mounts.any(|mount| mount.name == volume)
@@ -60,13 +60,13 @@ pub(super) fn check(pod: &Pod, volume: &str, is_block: bool) -> Result<(), Strin
             devices.any(|device| device.name == volume)
         }
     };
-    match containers.any(is_mistaken) {
-        true => Err(mistaken(volume, is_block)),
+    match containers.any(is_mismatch) {
+        true => Err(mode_mismatch(volume, is_block)),
         false => Ok(()),
     }
 }
 
-pub(crate) fn mistaken(volume: &str, is_block: bool) -> String {
+pub(crate) fn mode_mismatch(volume: &str, is_block: bool) -> String {
     let (mode, field) = match is_block {
         true => ("Block", "volumeMounts"),
         false => ("Filesystem", "volumeDevices"),
@@ -83,10 +83,10 @@ pub(crate) fn devices(
     wanted
         .map(|wanted| {
             let volume = &wanted.name;
-            let found = claim::found(directory, volume);
+            let found = claim::resolved(directory, volume);
             let found = found.ok_or_else(|| format!("volume {volume:?} is not set up"))?;
             if !found.block {
-                return Err(mistaken(volume, false));
+                return Err(mode_mismatch(volume, false));
             }
             let permissions = if found.read_only { "r" } else { "rwm" };
             Ok(Device {
@@ -104,7 +104,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn containers_use_a_volume_as_what_it_is() {
+    fn usage_must_match_volume_mode() {
         let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [{"name": "a",
             "volumeMounts": [{"name": "files", "mountPath": "/files"}],
             "volumeDevices": [{"name": "disk", "devicePath": "/dev/disk"}]}]}}))
@@ -113,23 +113,23 @@ mod tests {
         assert_eq!(check(&pod, "disk", true), Ok(()));
         assert_eq!(check(&pod, "unused", true), Ok(()));
         let error = check(&pod, "files", true).unwrap_err();
-        let words = "volume files has volumeMode Block, but is specified in volumeMounts";
-        assert_eq!(error, words);
+        let expected = "volume files has volumeMode Block, but is specified in volumeMounts";
+        assert_eq!(error, expected);
         let error = check(&pod, "disk", false).unwrap_err();
-        let words = "volume disk has volumeMode Filesystem, but is specified in volumeDevices";
-        assert_eq!(error, words);
+        let expected = "volume disk has volumeMode Filesystem, but is specified in volumeDevices";
+        assert_eq!(error, expected);
     }
 
     #[test]
-    fn a_container_gets_its_volumes_as_devices() {
+    fn maps_volume_devices() {
         let root = tempfile::tempdir().unwrap();
         let pod = PodDirectory::new(root.path(), "u");
         let container: Container = serde_json::from_value(json!({"name": "a",
             "volumeDevices": [{"name": "disk", "devicePath": "/data"}]}))
         .unwrap();
         assert!(devices(&container, &pod).is_err());
-        let mut found = claim::Found {
-            path: published(&pod, "pv"),
+        let mut found = claim::ResolvedVolume {
+            path: publish_path(&pod, "pv"),
             read_only: true,
             block: true,
             takes_labels: false,
@@ -137,7 +137,7 @@ mod tests {
         let record = pod.claims().join("disk.json");
         crate::host::checkpoint::write_json(&record, &found).unwrap();
         let device = Device {
-            host_path: root.path().join(PLACE).join("publish/pv/u"),
+            host_path: root.path().join(DEVICES_DIR).join("publish/pv/u"),
             container_path: "/data".into(),
             permissions: "r".to_owned(),
         };
@@ -145,7 +145,7 @@ mod tests {
         found.block = false;
         crate::host::checkpoint::write_json(&record, &found).unwrap();
         let error = devices(&container, &pod).unwrap_err();
-        assert_eq!(error, mistaken("disk", false));
-        assert!(require(Path::new("/dev/null")).is_err());
+        assert_eq!(error, mode_mismatch("disk", false));
+        assert!(require_block_device(Path::new("/dev/null")).is_err());
     }
 }

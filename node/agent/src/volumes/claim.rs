@@ -3,9 +3,9 @@
 
 use super::block;
 use super::local_path::{self, Records};
-use super::ownership::Group;
+use super::ownership::FsGroup;
 use super::remote::{self, Entry, Remote};
-use super::{blocking, check_host_path, here};
+use super::{blocking, check_host_path, translate_host_path};
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::volumes::VolumeManager;
 use k8s_openapi::api::core::v1::{
@@ -22,7 +22,7 @@ use trireme_node_lifecycle::EventRecord;
 
 /// Where a claim's volume is on this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Found {
+pub(crate) struct ResolvedVolume {
     pub path: PathBuf,
     pub read_only: bool,
     /// It is a device, without a file system.
@@ -42,16 +42,16 @@ pub(crate) fn is_claim(volume: &Volume) -> bool {
 }
 
 /// What was found when the pod was set up.
-pub(crate) fn found(directory: &PodDirectory, volume: &str) -> Option<Found> {
+pub(crate) fn resolved(directory: &PodDirectory, volume: &str) -> Option<ResolvedVolume> {
     checkpoint::read_json(&record(directory, volume))
 }
 
 /// Every place that claims of a pod lead to.
-pub(super) fn places(directory: &PodDirectory) -> Vec<PathBuf> {
+pub(super) fn volume_paths(directory: &PodDirectory) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(directory.claims()).into_iter().flatten();
     let records = entries.flatten().map(|entry| entry.path());
     records
-        .filter_map(|path| checkpoint::read_json::<Found>(&path))
+        .filter_map(|path| checkpoint::read_json::<ResolvedVolume>(&path))
         .map(|found| found.path)
         .collect()
 }
@@ -63,7 +63,7 @@ pub(super) async fn prepare(
     pod: &Pod,
     volume: &Volume,
 ) -> Result<(), String> {
-    if let Some(found) = found(directory, &volume.name) {
+    if let Some(found) = resolved(directory, &volume.name) {
         // What the machine's last start has unmounted is mounted again, whatever became of the claim.
         return match Entry::read(directory, &volume.name) {
             Some(entry) => {
@@ -98,28 +98,28 @@ pub(super) async fn prepare(
         None => {
             let source = source(&persistent, directory, &manager.context.config.name)?;
             let path = source.path().to_owned();
-            if let Source::Own(_) = source {
+            if let Source::Provisioned(_) = source {
                 provision(manager, pod, &claim, &persistent, &path).await?;
             }
             // What lies on a hostPath is the host's, and a device has no files.
             let has_files = !matches!(source, Source::Host(..) | Source::Device(..));
             let is_ours = !read_only && has_files;
-            let group = Group::of(pod).filter(|_| is_ours);
+            let group = FsGroup::of(pod).filter(|_| is_ours);
             blocking(move || {
                 source.set_up()?;
-                group.map_or(Ok(()), |group| group.own(source.path()))
+                group.map_or(Ok(()), |group| group.apply(source.path()))
             })
             .await?;
             path
         }
     };
     let spec = persistent.spec.as_ref();
-    let is_the_pods = spec.is_some_and(|it| it.csi.is_some() || it.local.is_some());
-    let found = Found {
+    let is_relabelable = spec.is_some_and(|it| it.csi.is_some() || it.local.is_some());
+    let found = ResolvedVolume {
         path,
         read_only,
         block,
-        takes_labels: is_the_pods && !read_only && !block,
+        takes_labels: is_relabelable && !read_only && !block,
     };
     let record = record(directory, &volume.name);
     blocking(move || {
@@ -186,7 +186,7 @@ fn bound_volume<'a>(
 #[derive(Debug)]
 enum Source {
     /// A directory that this node creates: see [`local_path`].
-    Own(PathBuf),
+    Provisioned(PathBuf),
     /// One that is there already.
     Local(PathBuf),
     /// A disk of this machine.
@@ -197,7 +197,7 @@ enum Source {
 impl Source {
     fn path(&self) -> &Path {
         match self {
-            Source::Own(path)
+            Source::Provisioned(path)
             | Source::Local(path)
             | Source::Device(path)
             | Source::Host(_, path) => path,
@@ -206,12 +206,12 @@ impl Source {
 
     fn set_up(&self) -> io::Result<()> {
         match self {
-            Source::Own(path) | Source::Local(path) if !path.try_exists()? => {
-                let why = format!("path {:?} does not exist", path.display().to_string());
-                Err(io::Error::new(io::ErrorKind::NotFound, why))
+            Source::Provisioned(path) | Source::Local(path) if !path.try_exists()? => {
+                let message = format!("path {:?} does not exist", path.display().to_string());
+                Err(io::Error::new(io::ErrorKind::NotFound, message))
             }
-            Source::Own(_) | Source::Local(_) => Ok(()),
-            Source::Device(path) => block::require(path),
+            Source::Provisioned(_) | Source::Local(_) => Ok(()),
+            Source::Device(path) => block::require_block_device(path),
             Source::Host(source, _) => check_host_path(source)
                 .map_err(|error| io::Error::other(format!("hostPath type check failed: {error}"))),
         }
@@ -231,8 +231,8 @@ fn check(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Result<(),
         return Err("the volume belongs to another claim".to_owned());
     }
     if is_block(volume) && spec.csi.is_none() && spec.local.is_none() {
-        let why = "only local volumes and those of storage drivers can be block devices";
-        return Err(why.to_owned());
+        let message = "only local volumes and those of storage drivers can be block devices";
+        return Err(message.to_owned());
     }
     Ok(())
 }
@@ -249,7 +249,7 @@ fn source(
         return Err("Mount options are not supported for volume type".to_owned());
     }
     if let Some(source) = &spec.host_path {
-        let source = here(directory, source);
+        let source = translate_host_path(directory, source);
         let path = PathBuf::from(&source.path);
         return Ok(Source::Host(source, path));
     }
@@ -260,17 +260,17 @@ fn source(
     if is_block(volume) {
         return Ok(Source::Device(path));
     }
-    let mark = |map: &Option<BTreeMap<String, String>>, name: &str| {
+    let lookup = |map: &Option<BTreeMap<String, String>>, name: &str| {
         map.as_ref().and_then(|map| map.get(name)).cloned()
     };
-    if mark(&metadata.annotations, PROVISIONED_BY).as_deref() != Some(LOCAL_PATH) {
+    if lookup(&metadata.annotations, PROVISIONED_BY).as_deref() != Some(LOCAL_PATH) {
         return Ok(Source::Local(path));
     }
     if metadata.deletion_timestamp.is_some() {
         return Err("the volume is being deleted".to_owned());
     }
-    match mark(&metadata.labels, NODE_LABEL) {
-        Some(home) if home == node => Ok(Source::Own(path)),
+    match lookup(&metadata.labels, NODE_LABEL) {
+        Some(home) if home == node => Ok(Source::Provisioned(path)),
         home => Err(format!(
             "the volume is a directory of node {:?}",
             home.unwrap_or_default()
@@ -305,8 +305,8 @@ mod tests {
         let own = |node: &str| json!({"labels": {NODE_LABEL: node}, "annotations": {PROVISIONED_BY: LOCAL_PATH}});
         let pod = PodDirectory::new(root.path(), "u");
         let source = |metadata: &Value| source(&volume(metadata, &spec), &pod, "a");
-        let refusal = source(&own("b")).unwrap_err();
-        assert_eq!(refusal, "the volume is a directory of node \"b\"");
+        let error = source(&own("b")).unwrap_err();
+        assert_eq!(error, "the volume is a directory of node \"b\"");
         let by_hand = source(&json!({})).unwrap();
         assert!(by_hand.set_up().is_err());
         let made = source(&own("a")).unwrap();
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_claim_that_has_a_volume_mounts_it() {
+    fn only_bound_claim_mounts_volume() {
         let mut other = claim();
         other.metadata.uid = Some("d".to_owned());
         let spec = json!({"hostPath": {"path": "/data"}});
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_below_the_nodes_directory_is_this_nodes() {
+    fn kubelet_dir_paths_map_to_data_dir() {
         let pod = PodDirectory::new(Path::new("/data/node-1"), "u");
         let of = |path: &str| {
             let volume = volume(&json!({}), &json!({"hostPath": {"path": path}}));

@@ -20,7 +20,7 @@ pub(crate) fn layers(directory: &PodDirectory, volume: &str) -> Option<Vec<PathB
 }
 
 /// Settles it, unless another container has meanwhile.
-pub(crate) fn settle(
+pub(crate) fn record_layers(
     directory: &PodDirectory,
     volume: &str,
     found: &[PathBuf],

@@ -12,29 +12,29 @@ use std::path::{Path, PathBuf};
 use trireme_container::LABEL_ATTRIBUTE;
 
 /// With a pod's label on one of these the machine would not work any more.
-const MACHINES: [&str; 16] = [
+const SYSTEM_DIRS: [&str; 16] = [
     "/", "/bin", "/boot", "/dev", "/etc", "/home", "/lib", "/proc", "/root", "/run", "/sbin",
     "/sys", "/tmp", "/usr", "/var", "/var/lib",
 ];
 
 /// Where a volume is, if the node is to label it. What is the host's or another machine's keeps the labels that it has, and an
 /// image is not one pod's.
-pub(crate) fn place(directory: &PodDirectory, volume: &Volume) -> Option<PathBuf> {
+pub(crate) fn relabel_path(directory: &PodDirectory, volume: &Volume) -> Option<PathBuf> {
     if claim::is_claim(volume) {
-        let found = claim::found(directory, &volume.name)?;
+        let found = claim::resolved(directory, &volume.name)?;
         return found.takes_labels.then_some(found.path);
     }
-    let is_others = volume.host_path.is_some()
+    let is_exempt = volume.host_path.is_some()
         || volume.nfs.is_some()
         || volume.image.is_some()
         || (volume.csi.is_some() && is_read_only(volume));
-    (!is_others).then(|| host_path(directory, volume))
+    (!is_exempt).then(|| host_path(directory, volume))
 }
 
 /// Labels a file, or a directory with all that is in it. The directory itself comes last, and says from then on that all is done.
-pub(crate) fn give(path: &Path, label: &str) -> io::Result<()> {
+pub(crate) fn relabel(path: &Path, label: &str) -> io::Result<()> {
     let path = path.canonicalize()?;
-    if MACHINES.iter().any(|it| path == Path::new(it)) {
+    if SYSTEM_DIRS.iter().any(|it| path == Path::new(it)) {
         return Err(io::Error::other("the machine needs its labels there"));
     }
     // One that is longer is another.
@@ -75,7 +75,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_what_is_the_pods_gets_its_label() {
+    fn relabels_only_pod_owned_volumes() {
         let pod = PodDirectory::new(Path::new("/n"), "u");
         for (source, expected) in [
             (json!({"emptyDir": {}}), true),
@@ -86,7 +86,7 @@ mod tests {
             (json!({"nfs": {"server": "s", "path": "/"}}), false),
         ] {
             let volume: Volume = serde_json::from_value(source.clone()).unwrap();
-            assert_eq!(place(&pod, &volume).is_some(), expected, "{source}");
+            assert_eq!(relabel_path(&pod, &volume).is_some(), expected, "{source}");
         }
     }
 }

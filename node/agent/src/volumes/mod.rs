@@ -32,8 +32,8 @@ use trireme_model::quantity::Quantity;
 use trireme_node_lifecycle::EventRecord;
 
 /// Pauses before volumes that could not be removed are tried again; they double. Drivers come back after a while.
-const REMOVE_RETRY_FIRST: Duration = Duration::from_secs(1);
-const REMOVE_RETRY_MAX: Duration = Duration::from_secs(30);
+const INITIAL_REMOVE_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_REMOVE_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Mounts and unmounts the volumes of this node's pods.
 pub(crate) struct VolumeManager {
@@ -48,13 +48,13 @@ pub(crate) struct VolumeManager {
 /// Where the volume is on this node, but for those that a pod has by a claim: see [`claim::found`].
 pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
     if let Some(source) = &volume.host_path {
-        return PathBuf::from(here(directory, source).path);
+        return PathBuf::from(translate_host_path(directory, source).path);
     }
     if volume.csi.is_some() {
-        return remote::driven(directory, &volume.name);
+        return remote::csi_mount_path(directory, &volume.name);
     }
     if volume.nfs.is_some() {
-        return remote::exported(directory, &volume.name);
+        return remote::nfs_mount_path(directory, &volume.name);
     }
     let plugin = if volume.config_map.is_some() {
         "kubernetes.io~configmap"
@@ -71,7 +71,10 @@ pub(crate) fn host_path(directory: &PodDirectory, volume: &Volume) -> PathBuf {
 }
 
 /// A hostPath with the place that it has on this node.
-fn here(directory: &PodDirectory, source: &HostPathVolumeSource) -> HostPathVolumeSource {
+fn translate_host_path(
+    directory: &PodDirectory,
+    source: &HostPathVolumeSource,
+) -> HostPathVolumeSource {
     let path = kubelet_dir::host_path(directory.data(), &source.path);
     HostPathVolumeSource {
         path: path.display().to_string(),
@@ -81,10 +84,10 @@ fn here(directory: &PodDirectory, source: &HostPathVolumeSource) -> HostPathVolu
 
 /// Whether containers may not write to it, whatever else they say.
 pub(crate) fn is_read_only(volume: &Volume) -> bool {
-    let driven = volume.csi.as_ref().and_then(|source| source.read_only);
-    let exported = volume.nfs.as_ref().and_then(|source| source.read_only);
+    let csi_read_only = volume.csi.as_ref().and_then(|source| source.read_only);
+    let nfs_read_only = volume.nfs.as_ref().and_then(|source| source.read_only);
     // What comes from the API is the node's to write.
-    payload::is_api_volume(volume) || driven == Some(true) || exported == Some(true)
+    payload::is_api_volume(volume) || csi_read_only == Some(true) || nfs_read_only == Some(true)
 }
 
 /// The group that owns the pod's volumes.
@@ -128,7 +131,7 @@ async fn set_up(
         None if claim::is_claim(volume) => claim::prepare(manager, directory, pod, volume).await,
         // Pulled with the image of the first container that mounts it.
         None if volume.image.is_some() => Ok(()),
-        None => one(directory, volume, sources).await,
+        None => set_up_local(directory, volume, sources).await,
     };
     done.map_err(|cause| format!("MountVolume.SetUp failed for volume {name:?} : {cause}"))
 }
@@ -140,7 +143,7 @@ pub(crate) async fn refresh(
 ) -> Result<(), Vec<String>> {
     let mut problems = Vec::new();
     for volume in volumes(sources.pod).filter(|volume| payload::is_api_volume(volume)) {
-        if let Err(cause) = one(directory, volume, sources).await {
+        if let Err(cause) = set_up_local(directory, volume, sources).await {
             problems.push(format!(
                 "MountVolume.SetUp failed for volume {:?} : {cause}",
                 volume.name
@@ -160,14 +163,14 @@ pub(crate) fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
         .flat_map(|spec| spec.volumes.iter().flatten())
 }
 
-async fn one(
+async fn set_up_local(
     directory: &PodDirectory,
     volume: &Volume,
     sources: &Sources<'_>,
 ) -> Result<(), String> {
     let path = host_path(directory, volume);
     if let Some(source) = &volume.host_path {
-        return check_host_path(&here(directory, source))
+        return check_host_path(&translate_host_path(directory, source))
             .map_err(|error| format!("hostPath type check failed: {error}"));
     }
     if payload::is_api_volume(volume) {
@@ -177,7 +180,7 @@ async fn one(
         return blocking(move || {
             std::fs::create_dir_all(&path)?;
             if secret {
-                mount_memory(&path, None)?;
+                mount_tmpfs(&path, None)?;
             }
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o777))?;
             atomic::write(&path, &files, group).map(|_| ())
@@ -207,7 +210,7 @@ async fn one(
         return blocking(move || {
             std::fs::create_dir_all(&path)?;
             if memory {
-                mount_memory(&path, limit)?;
+                mount_tmpfs(&path, limit)?;
             }
             // Sticky in memory, as a tmpfs is by itself.
             let mut mode = if memory { 0o1777 } else { 0o777 };
@@ -230,7 +233,7 @@ async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Res
 }
 
 /// A tmpfs at the path, unless there is one.
-fn mount_memory(path: &Path, limit_bytes: Option<u64>) -> io::Result<()> {
+fn mount_tmpfs(path: &Path, limit_bytes: Option<u64>) -> io::Result<()> {
     if is_mount_point(path)? {
         return Ok(());
     }
@@ -251,8 +254,8 @@ fn mount_memory(path: &Path, limit_bytes: Option<u64>) -> io::Result<()> {
 fn is_mount_point(path: &Path) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
     let here = std::fs::metadata(path)?;
-    let above = std::fs::metadata(path.parent().unwrap_or(path))?;
-    Ok(here.dev() != above.dev())
+    let parent = std::fs::metadata(path.parent().unwrap_or(path))?;
+    Ok(here.dev() != parent.dev())
 }
 
 /// Checks a hostPath's type, and makes what it asks to be made.
@@ -261,7 +264,7 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
     let kind = source.type_.as_deref().unwrap_or_default();
     let found = std::fs::metadata(path);
     let missing = matches!(&found, Err(error) if error.kind() == io::ErrorKind::NotFound);
-    let refuse = |what: &str| Err(format!("{} is not {what}", source.path));
+    let mismatch = |what: &str| Err(format!("{} is not {what}", source.path));
     let is = |test: &dyn Fn(std::fs::FileType) -> bool| {
         found
             .as_ref()
@@ -286,7 +289,7 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
             if is(&|t| t.is_dir()) {
                 Ok(())
             } else {
-                refuse("a directory")
+                mismatch("a directory")
             }
         }
         "FileOrCreate" => {
@@ -299,19 +302,19 @@ pub(crate) fn check_host_path(source: &HostPathVolumeSource) -> Result<(), Strin
             if is(&|t| t.is_file()) {
                 Ok(())
             } else {
-                refuse("a file")
+                mismatch("a file")
             }
         }
         "Directory" if is(&|t| t.is_dir()) => Ok(()),
-        "Directory" => refuse("a directory"),
+        "Directory" => mismatch("a directory"),
         "File" if is(&|t| t.is_file()) => Ok(()),
-        "File" => refuse("a file"),
+        "File" => mismatch("a file"),
         "Socket" if is(&|t| t.is_socket()) => Ok(()),
-        "Socket" => refuse("a socket"),
+        "Socket" => mismatch("a socket"),
         "CharDevice" if is(&|t| t.is_char_device()) => Ok(()),
-        "CharDevice" => refuse("a character device"),
+        "CharDevice" => mismatch("a character device"),
         "BlockDevice" if is(&|t| t.is_block_device()) => Ok(()),
-        "BlockDevice" => refuse("a block device"),
+        "BlockDevice" => mismatch("a block device"),
         other => Err(format!("{other:?} is an invalid volume type")),
     }
 }
@@ -323,8 +326,12 @@ fn is_mounted(path: &Path) -> io::Result<bool> {
 }
 
 /// Removes every volume of a pod that has ended and gives up its claims of devices, however long those take who have to do it.
-pub(crate) async fn clear(manager: &VolumeManager, pod: Option<&Pod>, directory: &PodDirectory) {
-    let (mut told, mut pause) = (String::new(), REMOVE_RETRY_FIRST);
+pub(crate) async fn tear_down(
+    manager: &VolumeManager,
+    pod: Option<&Pod>,
+    directory: &PodDirectory,
+) {
+    let (mut last_error, mut backoff) = (String::new(), INITIAL_REMOVE_BACKOFF);
     loop {
         // Neither kind of driver waits for the other.
         let unprepared = dra::release(&manager.dra, directory).await;
@@ -340,21 +347,21 @@ pub(crate) async fn clear(manager: &VolumeManager, pod: Option<&Pod>, directory:
         let uid = directory.uid();
         tracing::warn!(uid, error, "volumes could not be removed, trying again");
         if let Some(pod) = pod
-            && told != error
+            && last_error != error
         {
             let record = EventRecord::warning(reason, error.clone(), None);
             manager.context.events.pod(pod, record);
         }
-        told = error;
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(REMOVE_RETRY_MAX);
+        last_error = error;
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_REMOVE_BACKOFF);
     }
 }
 
 /// Removes every volume of a pod but those that drivers or other machines have. A hostPath is the host's and stays, as
 /// does what a claim has.
 pub(crate) fn remove(directory: &PodDirectory) -> io::Result<()> {
-    if !remote::Entry::all(directory).is_empty() || dra::are_held(directory) {
+    if !remote::Entry::all(directory).is_empty() || dra::has_claims(directory) {
         return Err(io::Error::other(
             "drivers have volumes or devices of the pod still",
         ));
@@ -397,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn host_paths_are_what_they_say() {
+    fn checks_host_path_types() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         let file = root.join("file");

@@ -11,10 +11,10 @@ use tokio::process::Command;
 
 const HELPER: &str = "mount.nfs";
 /// The kernel waits for minutes where a server says nothing. Until then the pod would show no reason, and could not be deleted.
-const LIMIT: Duration = Duration::from_secs(30);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Whoever takes a server's last mount away waits until the kernel has taken leave of it: for minutes where it is gone. The
 /// mount itself is gone at once.
-const FAREWELL_LIMIT: Duration = Duration::from_secs(5);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a server has to be mounted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ impl Export {
 
     /// The options for one try in the foreground. The node tries again itself, and tells why; with `bg` the program would report
     /// success before anything is mounted, and the pod write to the node's disk.
-    fn words(&self) -> String {
+    fn mount_options(&self) -> String {
         let all = self.options.iter().flat_map(|it| it.split(','));
         let kept = all.filter(|it| *it != "bg" && !it.starts_with("retry="));
         kept.chain(["retry=0"]).collect::<Vec<_>>().join(",")
@@ -61,17 +61,17 @@ fn has_client(file_systems: &str) -> bool {
 }
 
 pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> {
-    let place = target.to_owned();
-    blocking(move || std::fs::create_dir_all(place)).await?;
+    let path = target.to_owned();
+    blocking(move || std::fs::create_dir_all(path)).await?;
     if is_mounted(target).map_err(|error| error.to_string())? {
         return Ok(());
     }
     let mut command = Command::new(HELPER);
     command.arg(export.source()).arg(target);
-    command.arg("-o").arg(export.words());
+    command.arg("-o").arg(export.mount_options());
     command.stdin(Stdio::null()).kill_on_drop(true);
     let source = export.source();
-    let output = match tokio::time::timeout(LIMIT, command.output()).await {
+    let output = match tokio::time::timeout(MOUNT_TIMEOUT, command.output()).await {
         Ok(Ok(output)) => output,
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => {
             return Err(format!(
@@ -80,7 +80,7 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
         }
         Ok(Err(error)) => return Err(format!("{HELPER} {source}: {error}")),
         Err(_) => {
-            let seconds = LIMIT.as_secs();
+            let seconds = MOUNT_TIMEOUT.as_secs();
             return Err(format!(
                 "{HELPER} {source}: the server has not answered in {seconds} s"
             ));
@@ -91,28 +91,28 @@ pub(super) async fn mount(export: &Export, target: &Path) -> Result<(), String> 
     }
     // The program has the kernel load its client; what is missing after that is not there to be had.
     let file_systems = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
-    let words = String::from_utf8_lossy(&output.stderr);
-    let words = words.trim().replace('\n', "; ");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr = stderr.trim().replace('\n', "; ");
     Err(match has_client(&file_systems) {
-        true => format!("{HELPER} {source}: {words}"),
-        false => format!("this node's kernel has no NFS client to mount {source}: {words}"),
+        true => format!("{HELPER} {source}: {stderr}"),
+        false => format!("this node's kernel has no NFS client to mount {source}: {stderr}"),
     })
 }
 
 /// Also where the server does not answer any more. What the pod's programs wrote was sent when they closed it.
 pub(super) async fn unmount(target: &Path) -> Result<(), String> {
     let (sender, done) = tokio::sync::oneshot::channel();
-    let place = target.to_owned();
+    let path = target.to_owned();
     let work = move || -> io::Result<()> {
-        while is_mounted(&place)? {
-            umount2(&place, MntFlags::MNT_DETACH)?;
+        while is_mounted(&path)? {
+            umount2(&path, MntFlags::MNT_DETACH)?;
         }
         Ok(())
     };
     // Not one of the runtime's, which an agent that ends would wait for.
     let thread = std::thread::Builder::new().spawn(move || drop(sender.send(work())));
     thread.map_err(|error| error.to_string())?;
-    let unmounted = match tokio::time::timeout(FAREWELL_LIMIT, done).await {
+    let unmounted = match tokio::time::timeout(UNMOUNT_TIMEOUT, done).await {
         Ok(Ok(unmounted)) => unmounted,
         _ => is_mounted(target).and_then(|still| match still {
             true => Err(io::ErrorKind::TimedOut.into()),
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_are_written_as_the_program_wants_them() {
+    fn formats_mount_source() {
         let source = |server: &str| {
             let export = Export {
                 name: "v".to_owned(),
@@ -143,18 +143,18 @@ mod tests {
     }
 
     #[test]
-    fn the_program_tries_once_and_in_the_foreground() {
+    fn mounts_once_in_foreground() {
         let export = Export {
             name: "v".to_owned(),
             server: "s".to_owned(),
             path: "/".to_owned(),
             options: vec!["hard,bg".to_owned(), "retry=9".to_owned()],
         };
-        assert_eq!(export.read_only(true).words(), "hard,ro,retry=0");
+        assert_eq!(export.read_only(true).mount_options(), "hard,ro,retry=0");
     }
 
     #[test]
-    fn a_kernel_says_what_it_can_mount() {
+    fn detects_kernel_nfs_client() {
         assert!(has_client("nodev\tsysfs\n\text4\nnodev\tnfs4\n"));
         assert!(!has_client("nodev\tnfsd\n\text4\n"));
     }

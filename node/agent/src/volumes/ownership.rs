@@ -14,48 +14,48 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 /// What the group gets: to read and to write, and that what is made in a directory is its own, too.
-const DIRECTORY: u32 = 0o2770;
-const FILE: u32 = 0o660;
+const DIRECTORY_MODE: u32 = 0o2770;
+const FILE_MODE: u32 = 0o660;
 /// Opens a file of any type, without an effect on it.
-const SEEN: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+const PATH_FLAGS: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
 /// The group that a pod's volumes are for.
 #[derive(Clone, Copy)]
-pub(super) struct Group {
+pub(super) struct FsGroup {
     pub id: u32,
     /// The pod does not trust what a volume's own directory says of the files in it.
-    every_time: bool,
+    always: bool,
 }
 
-impl Group {
-    pub fn of(pod: &Pod) -> Option<Group> {
+impl FsGroup {
+    pub fn of(pod: &Pod) -> Option<FsGroup> {
         let context = pod.spec.as_ref()?.security_context.as_ref()?;
-        Some(Group {
+        Some(FsGroup {
             id: u32::try_from(context.fs_group?).ok()?,
-            every_time: context.fs_group_change_policy.as_deref() != Some("OnRootMismatch"),
+            always: context.fs_group_change_policy.as_deref() != Some("OnRootMismatch"),
         })
     }
 
-    pub fn own(self, volume: &Path) -> io::Result<()> {
-        match !self.every_time && belongs_to(volume, self.id)? {
+    pub fn apply(self, volume: &Path) -> io::Result<()> {
+        match !self.always && root_matches(volume, self.id)? {
             true => Ok(()),
-            false => give_to(volume, self.id),
+            false => set_volume_group(volume, self.id),
         }
     }
 }
 
-/// Whether the volume's own directory is as [`give_to`] leaves it.
-fn belongs_to(volume: &Path, group: u32) -> io::Result<bool> {
+/// Whether the volume's own directory is as [`set_volume_group`] leaves it.
+fn root_matches(volume: &Path, group: u32) -> io::Result<bool> {
     let metadata = std::fs::metadata(volume)?;
-    Ok(metadata.gid() == group && metadata.mode() & DIRECTORY == DIRECTORY)
+    Ok(metadata.gid() == group && metadata.mode() & DIRECTORY_MODE == DIRECTORY_MODE)
 }
 
 /// Gives all that is in a volume to the group.
-fn give_to(volume: &Path, group: u32) -> io::Result<()> {
+fn set_volume_group(volume: &Path, group: u32) -> io::Result<()> {
     let group = Gid::from_raw(group);
-    let top = rustix::fs::open(volume, SEEN, Mode::empty())?;
-    give(&top, group)?;
-    each_file(volume, |file| give(file, group))
+    let top = rustix::fs::open(volume, PATH_FLAGS, Mode::empty())?;
+    set_group(&top, group)?;
+    each_file(volume, |file| set_group(file, group))
 }
 
 /// Visits all that is below a volume's own directory. Links are visited and not followed.
@@ -64,15 +64,15 @@ pub(super) fn each_file(
     visit: impl Fn(&OwnedFd) -> io::Result<()>,
 ) -> io::Result<()> {
     let is_directory = |mode| FileType::from_raw_mode(mode) == FileType::Directory;
-    let top = rustix::fs::open(volume, SEEN, Mode::empty())?;
-    let mut left = Vec::new();
+    let top = rustix::fs::open(volume, PATH_FLAGS, Mode::empty())?;
+    let mut pending = Vec::new();
     if is_directory(rustix::fs::fstat(&top)?.st_mode) {
-        left.push(PathBuf::from("."));
+        pending.push(PathBuf::from("."));
     }
-    while let Some(path) = left.pop() {
+    while let Some(path) = pending.pop() {
         let read = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        let opened = rustix::fs::openat2(&top, &path, read, Mode::empty(), inside);
+        let resolve_flags = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        let opened = rustix::fs::openat2(&top, &path, read, Mode::empty(), resolve_flags);
         let Some(directory) = unless_replaced(opened)? else {
             continue;
         };
@@ -82,14 +82,14 @@ pub(super) fn each_file(
             if matches!(name, b"." | b"..") {
                 continue;
             }
-            let seen = SEEN | OFlags::NOFOLLOW;
-            let opened = rustix::fs::openat(&directory, name, seen, Mode::empty());
+            let flags = PATH_FLAGS | OFlags::NOFOLLOW;
+            let opened = rustix::fs::openat(&directory, name, flags, Mode::empty());
             let Some(file) = unless_replaced(opened)? else {
                 continue;
             };
             visit(&file)?;
             if is_directory(rustix::fs::fstat(&file)?.st_mode) {
-                left.push(path.join(OsStr::from_bytes(name)));
+                pending.push(path.join(OsStr::from_bytes(name)));
             }
         }
     }
@@ -105,15 +105,15 @@ fn unless_replaced(opened: rustix::io::Result<OwnedFd>) -> io::Result<Option<Own
     }
 }
 
-fn give(file: &OwnedFd, group: Gid) -> io::Result<()> {
+fn set_group(file: &OwnedFd, group: Gid) -> io::Result<()> {
     rustix::fs::chownat(file, "", None, Some(group), AtFlags::EMPTY_PATH)?;
     let mode = rustix::fs::fstat(file)?.st_mode;
     let kind = FileType::from_raw_mode(mode);
     let more = match kind {
-        FileType::Directory => DIRECTORY,
+        FileType::Directory => DIRECTORY_MODE,
         // It has no mode of its own.
         FileType::Symlink => return Ok(()),
-        _ => FILE,
+        _ => FILE_MODE,
     };
     // The one way to set the mode of a file that was not opened to be read; it leads to this very file.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_gets_all_that_is_in_a_volume_and_nothing_else() {
+    fn applies_group_only_inside_volume() {
         let root = tempfile::tempdir().unwrap();
         let (volume, outside) = (root.path().join("volume"), root.path().join("outside"));
         std::fs::create_dir_all(volume.join("below")).unwrap();
@@ -141,11 +141,11 @@ mod tests {
         }
         let group = std::fs::metadata(&volume).unwrap().gid();
         let before = mode(&outside);
-        assert!(!belongs_to(&volume, group).unwrap());
-        give_to(&volume, group).unwrap();
-        assert!(belongs_to(&volume, group).unwrap());
-        assert_eq!(mode(&volume.join("below/file")) & FILE, FILE);
-        assert_eq!(mode(&volume.join("below")) & DIRECTORY, DIRECTORY);
+        assert!(!root_matches(&volume, group).unwrap());
+        set_volume_group(&volume, group).unwrap();
+        assert!(root_matches(&volume, group).unwrap());
+        assert_eq!(mode(&volume.join("below/file")) & FILE_MODE, FILE_MODE);
+        assert_eq!(mode(&volume.join("below")) & DIRECTORY_MODE, DIRECTORY_MODE);
         assert_eq!(mode(&outside.join("file")), 0o600);
         assert_eq!(mode(&outside), before);
     }

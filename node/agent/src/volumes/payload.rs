@@ -1,7 +1,7 @@
 //! Contents of volumes that come from the API: configMap, secret, downwardAPI, projected.
 
-use crate::context::downward_api::{self, Facts};
-use crate::context::object_cache::{self, Reference, ReferenceKind, References};
+use crate::context::downward_api::{self, DownwardValues};
+use crate::context::object_cache::{self, ObjectCache, Reference, ReferenceKind};
 use crate::context::token::Tokens;
 use crate::volumes::atomic::{File, Payload, check_path};
 use k8s_openapi::api::core::v1::{
@@ -17,9 +17,9 @@ const PAYLOAD_MAX_BYTES: usize = 16 * 1024 * 1024;
 /// What contents are made from.
 pub(crate) struct Sources<'a> {
     pub pod: &'a Pod,
-    pub references: &'a References,
+    pub references: &'a ObjectCache,
     pub tokens: &'a Tokens,
-    pub facts: &'a Facts,
+    pub facts: &'a DownwardValues,
 }
 
 fn mode(own: Option<i32>, default: u32) -> u32 {
@@ -119,10 +119,10 @@ async fn project(
         let token = sources.tokens.get(sources.pod, volume, source).await?;
         // Where it is known who is to read it, nobody else does.
         let owner = sole_user(sources.pod);
-        let is_known = owner.or(super::fs_group(sources.pod)).is_some();
+        let is_restricted = owner.or(super::fs_group(sources.pod)).is_some();
         let file = File {
             bytes: token.into_bytes(),
-            mode: if is_known { 0o600 } else { default },
+            mode: if is_restricted { 0o600 } else { default },
             owner,
         };
         payload.insert(path, file);

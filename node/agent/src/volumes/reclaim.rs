@@ -20,13 +20,15 @@ use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL, VOLUME_PROTECTION};
 use trireme_model::{kinds, meta};
 
 /// Pause before a directory is looked at again that could not be removed, or that a pod still has.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Whether it is this node's turn: nobody uses the volume any more, and the directory was not removed yet.
 fn is_due(volume: &Value) -> bool {
     let finalizers = meta::finalizers(volume);
-    let holds = |name: &str| finalizers.iter().any(|finalizer| finalizer == name);
-    meta::deletion_timestamp(volume).is_some() && holds(LOCAL_PATH) && !holds(VOLUME_PROTECTION)
+    let has_finalizer = |name: &str| finalizers.iter().any(|finalizer| finalizer == name);
+    meta::deletion_timestamp(volume).is_some()
+        && has_finalizer(LOCAL_PATH)
+        && !has_finalizer(VOLUME_PROTECTION)
 }
 
 /// The directory to remove; none where the volume's data are to be kept.
@@ -49,8 +51,8 @@ fn directory(volume: &Value) -> Result<Option<PathBuf>, String> {
 fn is_mounted(data: &Path, path: &Path) -> io::Result<bool> {
     let mut pods = checkpoint::pod_uids(data)?.into_iter();
     Ok(pods.any(|uid| {
-        let places = claim::places(&PodDirectory::new(data, &uid));
-        places.iter().any(|place| place == path)
+        let paths = claim::volume_paths(&PodDirectory::new(data, &uid));
+        paths.iter().any(|mounted| mounted == path)
     }))
 }
 
@@ -91,7 +93,7 @@ async fn reclaim(context: &NodeContext, volume: &Value) -> Result<(), String> {
 }
 
 /// Follows the volumes that are directories of this node, until `shutdown`.
-pub(crate) async fn follow(context: Arc<NodeContext>, shutdown: CancellationToken) {
+pub(crate) async fn run(context: Arc<NodeContext>, shutdown: CancellationToken) {
     let options = InformerOptions {
         label_selector: format!("{NODE_LABEL}={}", context.config.name),
         ..InformerOptions::default()
@@ -127,7 +129,7 @@ pub(crate) async fn follow(context: Arc<NodeContext>, shutdown: CancellationToke
                 Some(Change::Progress { .. }) => listed = true,
                 None => return,
             },
-            () = tokio::time::sleep(RETRY), if unrecorded || !due.is_empty() => {}
+            () = tokio::time::sleep(RETRY_INTERVAL), if unrecorded || !due.is_empty() => {}
             () = shutdown.cancelled() => return,
         }
         if let (Some(names), true) = (&first_list, listed) {
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_a_volumes_own_directory_is_removed() {
+    fn removes_only_the_volumes_own_directory() {
         let of = |policy: &str, path: &str| directory(&volume(&[LOCAL_PATH], policy, path));
         let own = "/data/pvc-1_default_data";
         assert_eq!(of("Delete", own), Ok(Some(PathBuf::from(own))));
@@ -189,13 +191,13 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_stays_as_long_as_a_pod_here_has_it() {
+    fn keeps_directory_while_a_pod_mounts_it() {
         let root = tempfile::tempdir().unwrap();
         let data = root.path();
         let path = data.join("volumes/pvc-1_default_data");
         std::fs::create_dir_all(path.join("below")).unwrap();
         let pod = PodDirectory::new(data, "u");
-        let found = claim::Found {
+        let found = claim::ResolvedVolume {
             path: path.clone(),
             read_only: false,
             block: false,

@@ -4,7 +4,7 @@
 //! whoever dies in between, the next agent goes on from there.
 
 use super::block;
-use super::csi::{self, Order};
+use super::csi::{self, MountRequest};
 use super::nfs::{self, Export};
 use crate::host::checkpoint::{self, PodDirectory};
 use crate::host::machine;
@@ -15,11 +15,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use trireme_model::volumes::status_name;
-use trireme_node_lifecycle::drivers::DriverVolume;
+use trireme_node_lifecycle::csi::CsiVolume;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Remote {
-    Driver(DriverVolume),
+    Driver(CsiVolume),
     Nfs(Export),
 }
 
@@ -37,7 +37,7 @@ impl Remote {
                 export.read_only(source.read_only == Some(true)),
             ));
         }
-        DriverVolume::inline(pod, volume).map(Remote::Driver)
+        CsiVolume::inline(pod, volume).map(Remote::Driver)
     }
 
     /// What a claim leads to.
@@ -52,25 +52,25 @@ impl Remote {
             };
             return Some(Remote::Nfs(export.read_only(read_only)));
         }
-        DriverVolume::persistent(volume, read_only).map(Remote::Driver)
+        CsiVolume::persistent(volume, read_only).map(Remote::Driver)
     }
 
     /// Where it is mounted for the pod, or its device is.
-    pub fn place(&self, pod: &PodDirectory) -> PathBuf {
+    pub fn target_path(&self, pod: &PodDirectory) -> PathBuf {
         match self {
-            Remote::Driver(volume) if volume.block => block::published(pod, &volume.name),
-            Remote::Driver(volume) => driven(pod, &volume.name),
-            Remote::Nfs(export) => exported(pod, &export.name),
+            Remote::Driver(volume) if volume.block => block::publish_path(pod, &volume.name),
+            Remote::Driver(volume) => csi_mount_path(pod, &volume.name),
+            Remote::Nfs(export) => nfs_mount_path(pod, &export.name),
         }
     }
 }
 
-pub(super) fn driven(pod: &PodDirectory, name: &str) -> PathBuf {
+pub(super) fn csi_mount_path(pod: &PodDirectory, name: &str) -> PathBuf {
     let volumes = pod.volumes().join("kubernetes.io~csi");
     volumes.join(name).join("mount")
 }
 
-pub(super) fn exported(pod: &PodDirectory, name: &str) -> PathBuf {
+pub(super) fn nfs_mount_path(pod: &PodDirectory, name: &str) -> PathBuf {
     pod.volumes().join("kubernetes.io~nfs").join(name)
 }
 
@@ -128,13 +128,13 @@ impl Entry {
             .collect()
     }
 
-    pub fn reach(&mut self, step: Step) -> Result<(), String> {
+    pub fn set_step(&mut self, step: Step) -> Result<(), String> {
         self.record.step = step;
         checkpoint::write_json(&self.file, &self.record)
             .map_err(|error| format!("{}: {error}", self.file.display()))
     }
 
-    pub fn strike_out(&self) -> Result<(), String> {
+    pub fn remove(&self) -> Result<(), String> {
         match std::fs::remove_file(&self.file) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(format!("{}: {error}", self.file.display()))
@@ -144,7 +144,7 @@ impl Entry {
     }
 
     /// Whether nobody has taken the volume from the pod since this was read.
-    pub fn holds(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.file.exists()
     }
 
@@ -157,7 +157,7 @@ impl Entry {
             Remote::Driver(it) => (&it.driver, &it.handle) == (&own.driver, &own.handle),
             Remote::Nfs(_) => false,
         };
-        let entries = everywhere(node).into_iter();
+        let entries = all_entries(node).into_iter();
         entries
             .filter(|entry| entry.file != self.file && is_same(entry))
             .map(|entry| entry.record)
@@ -165,7 +165,7 @@ impl Entry {
     }
 }
 
-fn everywhere(node: &Path) -> Vec<Entry> {
+fn all_entries(node: &Path) -> Vec<Entry> {
     let pods = checkpoint::pod_uids(node).unwrap_or_default();
     let entries = pods
         .iter()
@@ -175,7 +175,7 @@ fn everywhere(node: &Path) -> Vec<Entry> {
 
 /// What the node's status says that it uses, so that nobody takes it away.
 pub(crate) fn in_use(node: &Path) -> BTreeSet<String> {
-    let entries = everywhere(node).into_iter();
+    let entries = all_entries(node).into_iter();
     entries
         .filter(|entry| entry.record.attached)
         .filter_map(|entry| match entry.record.remote {
@@ -193,25 +193,25 @@ pub(super) async fn mount(
     volume: &str,
     remote: Remote,
 ) -> Result<PathBuf, String> {
-    let place = remote.place(directory);
+    let target = remote.target_path(directory);
     let old = Entry::read(directory, volume).map(|entry| entry.record);
     if old.as_ref().is_some_and(Record::is_mounted) {
-        return Ok(place);
+        return Ok(target);
     }
-    let declared = match &remote {
-        Remote::Driver(volume) => csi::declared(manager, &volume.driver).await?,
+    let driver_spec = match &remote {
+        Remote::Driver(volume) => csi::driver_spec(manager, &volume.driver).await?,
         Remote::Nfs(_) => None,
     };
     let attached = match &remote {
         Remote::Driver(volume) => {
             volume
-                .check(declared.as_ref())
+                .check(driver_spec.as_ref())
                 .map_err(|error| error.to_string())?;
-            volume.is_attached(declared.as_ref())
+            volume.requires_attach(driver_spec.as_ref())
         }
         Remote::Nfs(_) => false,
     };
-    let renewed = declared.as_ref().and_then(|it| it.requires_republish);
+    let renewed = driver_spec.as_ref().and_then(|it| it.requires_republish);
     let mut entry = Entry {
         record: Record {
             remote: remote.clone(),
@@ -223,28 +223,28 @@ pub(super) async fn mount(
         file: directory.mounts().join(format!("{volume}.json")),
     };
     // What was mounted before the machine's last start is not, but its driver may have more to take away.
-    entry.reach(old.map_or(Step::Wanted, |old| old.step.min(Step::Begun)))?;
+    entry.set_step(old.map_or(Step::Wanted, |old| old.step.min(Step::Begun)))?;
     if attached {
         manager.context.node_changed.notify_one();
     }
     match &remote {
         Remote::Driver(volume) => {
-            let order = Order {
+            let request = MountRequest {
                 manager,
                 pod,
                 volume,
-                declared: declared.as_ref(),
-                place: &place,
+                driver_spec: driver_spec.as_ref(),
+                target: &target,
             };
-            order.mount(&mut entry).await?;
+            request.mount(&mut entry).await?;
         }
         Remote::Nfs(export) => {
-            entry.reach(Step::Begun)?;
-            nfs::mount(export, &place).await?;
-            entry.reach(Step::Mounted)?;
+            entry.set_step(Step::Begun)?;
+            nfs::mount(export, &target).await?;
+            entry.set_step(Step::Mounted)?;
         }
     }
-    Ok(place)
+    Ok(target)
 }
 
 /// Gives back all that a pod has; one that cannot be given back does not hold up the others.
@@ -254,13 +254,13 @@ pub(super) async fn release(
 ) -> Result<(), String> {
     let mut problems = Vec::new();
     for (name, entry) in Entry::all(directory) {
-        csi::expand::forget(manager, directory.uid(), &name);
-        let place = entry.record.remote.place(directory);
+        csi::expand::stop_watch(manager, directory.uid(), &name);
+        let target = entry.record.remote.target_path(directory);
         let done = match &entry.record.remote {
-            _ if entry.record.step == Step::Wanted => entry.strike_out(),
-            Remote::Driver(volume) => csi::unmount(manager, volume, &entry, &place).await,
-            Remote::Nfs(_) => match nfs::unmount(&place).await {
-                Ok(()) => entry.strike_out(),
+            _ if entry.record.step == Step::Wanted => entry.remove(),
+            Remote::Driver(volume) => csi::unmount(manager, volume, &entry, &target).await,
+            Remote::Nfs(_) => match nfs::unmount(&target).await {
+                Ok(()) => entry.remove(),
                 failed => failed,
             },
         };
@@ -271,7 +271,7 @@ pub(super) async fn release(
             manager.context.node_changed.notify_one();
         }
     }
-    manager.drivers.tokens.forget(directory.uid());
+    manager.drivers.tokens.remove_pod(directory.uid());
     match problems.is_empty() {
         true => Ok(()),
         false => Err(problems.join("; ")),
@@ -283,10 +283,10 @@ mod tests {
     use super::*;
 
     fn entry(node: &Path, uid: &str, handle: &str, step: Step) -> Entry {
-        let volume = DriverVolume {
+        let volume = CsiVolume {
             driver: "d".to_owned(),
             handle: handle.to_owned(),
-            ..DriverVolume::default()
+            ..CsiVolume::default()
         };
         let mut entry = Entry {
             record: Record {
@@ -298,32 +298,30 @@ mod tests {
             },
             file: PodDirectory::new(node, uid).mounts().join("data.json"),
         };
-        entry.reach(step).unwrap();
+        entry.set_step(step).unwrap();
         entry
     }
 
     #[test]
-    fn a_volume_is_in_use_until_the_last_pod_has_given_it_back() {
+    fn volume_is_in_use_until_last_pod_unmounts() {
         let root = tempfile::tempdir().unwrap();
         let node = root.path();
         let first = entry(node, "a", "h", Step::Mounted);
         let second = entry(node, "b", "h", Step::Wanted);
-        entry(node, "c", "other", Step::Mounted)
-            .strike_out()
-            .unwrap();
+        entry(node, "c", "other", Step::Mounted).remove().unwrap();
         let used = || in_use(node).into_iter().collect::<Vec<_>>();
         assert_eq!(used(), ["kubernetes.io/csi/d^h"]);
         assert_eq!(second.others(node), std::slice::from_ref(&first.record));
-        first.strike_out().unwrap();
-        assert!(!first.holds());
+        first.remove().unwrap();
+        assert!(!first.exists());
         assert_eq!(used(), ["kubernetes.io/csi/d^h"]);
         assert_eq!(second.others(node), []);
-        second.strike_out().unwrap();
+        second.remove().unwrap();
         assert_eq!(used(), Vec::<String>::new());
     }
 
     #[test]
-    fn no_mount_outlives_the_machines_start() {
+    fn mounts_do_not_survive_reboot() {
         let root = tempfile::tempdir().unwrap();
         let mut old = entry(root.path(), "a", "h", Step::Mounted);
         assert!(old.record.is_mounted());

@@ -1,7 +1,7 @@
 //! What a node promises, seen from the API.
 
-use crate::fixture::{Stand, condition, container};
-use crate::mock_api::PATIENCE;
+use crate::fixture::{Fixture, condition, container};
+use crate::mock_api::TIMEOUT;
 use serde_json::{Value, json};
 use std::future::Future;
 use std::pin::Pin;
@@ -22,27 +22,27 @@ macro_rules! cases {
 }
 
 cases![
-    a_pod_runs_and_goes,
-    containers_share_and_see_their_environment,
-    configuration_arrives_late_and_changes,
+    pod_runs_and_is_deleted,
+    containers_get_environment_and_volumes,
+    late_and_updated_configuration_is_applied,
     crashes_are_counted_and_previous_logs_kept,
-    a_node_without_power_starts_nothing_that_was_replaced,
+    replaced_pod_does_not_restart_after_power_loss,
     init_containers_and_probes,
-    a_killed_agent_changes_nothing,
-    a_killed_agent_catches_up,
-    policies_hold_without_their_agent,
-    what_cannot_work_says_so,
-    starting_is_quick,
+    agent_restart_does_not_affect_pods,
+    restarted_agent_catches_up,
+    network_policies_survive_agent_restart,
+    start_failures_are_reported,
+    pod_start_latency,
 ];
 
 pub fn shell(name: &str, script: &str) -> Value {
     json!({"name": name, "command": ["sh", "-c", script]})
 }
 
-async fn a_pod_runs_and_goes() {
-    let stand = Stand::new().await;
-    stand.pod("web", json!({"terminationGracePeriodSeconds": 1, "containers": [shell("app", "echo hello; sleep 1000")]}));
-    let pod = stand.running("web").await;
+async fn pod_runs_and_is_deleted() {
+    let fixture = Fixture::new().await;
+    fixture.pod("web", json!({"terminationGracePeriodSeconds": 1, "containers": [shell("app", "echo hello; sleep 1000")]}));
+    let pod = fixture.running("web").await;
     assert_eq!(pod["status"]["phase"], "Running");
     let ip = pod["status"]["podIP"].as_str().unwrap();
     assert!(ip.starts_with("10.42.5."), "{ip}");
@@ -55,25 +55,27 @@ async fn a_pod_runs_and_goes() {
             .unwrap()
             .starts_with("trireme://")
     );
-    assert_eq!(stand.log_with("web", "app", "\n").await, "hello\n");
+    assert_eq!(fixture.log_with("web", "app", "\n").await, "hello\n");
     // Events are written beside the status, so they may come a moment later.
-    let told = async {
+    let recorded = async {
         for reason in ["Pulled", "Created", "Started"] {
             let about = |e: &Value| e["reason"] == reason && e["involvedObject"]["name"] == "web";
-            while !stand.api.list(kinds::EVENT).iter().any(about) {
+            while !fixture.api.list(kinds::EVENT).iter().any(about) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
     };
-    tokio::time::timeout(PATIENCE, told).await.expect("events");
-    let node = stand
+    tokio::time::timeout(TIMEOUT, recorded)
+        .await
+        .expect("events");
+    let node = fixture
         .api
         .wait("node ready", kinds::NODE, "", "node-1", |node| {
             node.is_some_and(|node| condition(node, "Ready") == "True")
         })
         .await;
     assert!(node["status"]["allocatable"]["cpu"].as_str().is_some());
-    stand
+    fixture
         .api
         .wait(
             "lease",
@@ -83,23 +85,23 @@ async fn a_pod_runs_and_goes() {
             |lease| lease.is_some(),
         )
         .await;
-    stand.delete("web").await;
-    stand.finish().await;
+    fixture.delete("web").await;
+    fixture.finish().await;
 }
 
-async fn containers_share_and_see_their_environment() {
-    let stand = Stand::new().await;
-    stand.api.put(
+async fn containers_get_environment_and_volumes() {
+    let fixture = Fixture::new().await;
+    fixture.api.put(
         kinds::CONFIG_MAP,
         json!({"metadata": {"name": "c", "namespace": "default"}, "data": {"k": "v1", "j": "x"}}),
     );
-    stand.api.put(
+    fixture.api.put(
         kinds::SECRET,
         json!({"metadata": {"name": "s", "namespace": "default"}, "data": {"p": "c2VjcmV0"}}),
     );
     let script = "echo A=$A B=$B C=$C POD=$POD CPU=$CPU X=$j HOST=$KUBERNETES_SERVICE_HOST; \
         cat /shared/file /cfg/k /sec/p /pod/labels /one /var/run/secrets/token; echo; hostname; cat /etc/resolv.conf; sleep 1000";
-    stand.pod(
+    fixture.pod(
         "web",
         json!({
             "terminationGracePeriodSeconds": 1, "hostname": "web-host", "serviceAccountName": "robot",
@@ -131,8 +133,8 @@ async fn containers_share_and_see_their_environment() {
             ]
         }),
     );
-    let pod = stand.running("web").await;
-    let log = stand.log_with("web", "app", "nameserver").await;
+    let pod = fixture.running("web").await;
+    let log = fixture.log_with("web", "app", "nameserver").await;
     let lines: Vec<&str> = log.lines().collect();
     assert_eq!(
         lines[0],
@@ -149,12 +151,12 @@ async fn containers_share_and_see_their_environment() {
     let init = container(&pod, "init");
     assert_eq!(init["state"]["terminated"]["reason"], "Completed");
     assert_eq!(pod["status"]["qosClass"], "Burstable");
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn configuration_arrives_late_and_changes() {
-    let stand = Stand::new().await;
-    stand.pod(
+async fn late_and_updated_configuration_is_applied() {
+    let fixture = Fixture::new().await;
+    fixture.pod(
         "late",
         json!({
             "terminationGracePeriodSeconds": 1,
@@ -169,15 +171,15 @@ async fn configuration_arrives_late_and_changes() {
     );
     // Containers wait for volumes; the user is told why.
     let mounts = |event: &Value| event["reason"] == "FailedMount";
-    let told = async {
-        while !stand.api.list(kinds::EVENT).iter().any(mounts) {
+    let recorded = async {
+        while !fixture.api.list(kinds::EVENT).iter().any(mounts) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, told)
+    tokio::time::timeout(TIMEOUT, recorded)
         .await
         .expect("FailedMount");
-    let event = stand
+    let event = fixture
         .api
         .list(kinds::EVENT)
         .into_iter()
@@ -187,11 +189,11 @@ async fn configuration_arrives_late_and_changes() {
         event["message"],
         "MountVolume.SetUp failed for volume \"cfg\" : configmap \"files\" not found"
     );
-    stand.api.put(
+    fixture.api.put(
         kinds::CONFIG_MAP,
         json!({"metadata": {"name": "files", "namespace": "default"}, "data": {"k": "one\n"}}),
     );
-    let pod = stand
+    let pod = fixture
         .wait("configuration error", "late", |pod| {
             container(pod, "app")["state"]["waiting"]["reason"] == "CreateContainerConfigError"
         })
@@ -200,28 +202,28 @@ async fn configuration_arrives_late_and_changes() {
         container(&pod, "app")["state"]["waiting"]["message"],
         "configmap \"env\" not found"
     );
-    stand.api.put(
+    fixture.api.put(
         kinds::CONFIG_MAP,
         json!({"metadata": {"name": "env", "namespace": "default"}, "data": {"b": "1"}}),
     );
-    stand
+    fixture
         .wait("missing key", "late", |pod| {
             container(pod, "app")["state"]["waiting"]["message"]
                 == "couldn't find key a in ConfigMap default/env"
         })
         .await;
-    stand.api.put(
+    fixture.api.put(
         kinds::CONFIG_MAP,
         json!({"metadata": {"name": "env", "namespace": "default"}, "data": {"a": "1"}}),
     );
-    let pod = stand.running("late").await;
+    let pod = fixture.running("late").await;
     assert_eq!(container(&pod, "app")["restartCount"], 0);
-    stand.api.put(
+    fixture.api.put(
         kinds::CONFIG_MAP,
         json!({"metadata": {"name": "files", "namespace": "default"}, "data": {"k": "two\n"}}),
     );
     let changed = async {
-        while !stand
+        while !fixture
             .logs("late", "app", "tailLines=1")
             .await
             .contains("two")
@@ -229,17 +231,17 @@ async fn configuration_arrives_late_and_changes() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, changed)
+    tokio::time::timeout(TIMEOUT, changed)
         .await
         .expect("live update");
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 async fn crashes_are_counted_and_previous_logs_kept() {
-    let stand = Stand::new().await;
+    let fixture = Fixture::new().await;
     let script = "echo run; echo words > /dev/termination-log; sleep 0.2; exit 3";
-    stand.pod("crash", json!({"containers": [shell("app", script)]}));
-    let pod = stand
+    fixture.pod("crash", json!({"containers": [shell("app", script)]}));
+    let pod = fixture
         .wait("back-off", "crash", |pod| {
             container(pod, "app")["state"]["waiting"]["reason"] == "CrashLoopBackOff"
         })
@@ -252,36 +254,36 @@ async fn crashes_are_counted_and_previous_logs_kept() {
         (Some(3), Some("Error"))
     );
     assert_eq!(last["message"], "words\n");
-    assert_eq!(stand.logs("crash", "app", "previous=true").await, "run\n");
-    stand.pod(
+    assert_eq!(fixture.logs("crash", "app", "previous=true").await, "run\n");
+    fixture.pod(
         "never",
         json!({"restartPolicy": "Never", "containers": [shell("app", "exit 0")]}),
     );
-    let pod = stand
+    let pod = fixture
         .wait("done", "never", |pod| pod["status"]["phase"] == "Succeeded")
         .await;
     assert_eq!(
         container(&pod, "app")["state"]["terminated"]["reason"],
         "Completed"
     );
-    stand.pod(
+    fixture.pod(
         "oom",
         json!({"restartPolicy": "Never", "containers": [{
         "name": "app", "command": ["sh", "-c", "x=a; while true; do x=$x$x; done"],
         "resources": {"limits": {"memory": "16Mi"}}}]}),
     );
-    let pod = stand
+    let pod = fixture
         .wait("failed", "oom", |pod| pod["status"]["phase"] == "Failed")
         .await;
     assert_eq!(
         container(&pod, "app")["state"]["terminated"]["reason"],
         "OOMKilled"
     );
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn a_node_without_power_starts_nothing_that_was_replaced() {
-    let mut stand = Stand::new().await;
+async fn replaced_pod_does_not_restart_after_power_loss() {
+    let mut fixture = Fixture::new().await;
     let notes = tempfile::tempdir_in("/var/tmp").unwrap();
     let pod = |name: &str| {
         let mut container = shell("app", &format!("echo begun >> /notes/{name}; sleep 1000"));
@@ -289,45 +291,45 @@ async fn a_node_without_power_starts_nothing_that_was_replaced() {
         json!({"terminationGracePeriodSeconds": 1, "containers": [container],
             "volumes": [{"name": "notes", "hostPath": {"path": notes.path()}}]})
     };
-    stand.pod("replaced", pod("replaced"));
-    stand.pod("kept", pod("kept"));
-    let begun = |name: &str| {
+    fixture.pod("replaced", pod("replaced"));
+    fixture.pod("kept", pod("kept"));
+    let start_count = |name: &str| {
         let text = std::fs::read_to_string(notes.path().join(name));
         text.unwrap_or_default().lines().count()
     };
-    stand.running("replaced").await;
-    let uid = meta::uid(&stand.running("kept").await).to_owned();
-    stand.lose_power();
+    fixture.running("replaced").await;
+    let uid = meta::uid(&fixture.running("kept").await).to_owned();
+    fixture.lose_power();
     // What was written last is often empty after that.
-    let containers = stand.data().join("runtime/containers");
+    let containers = fixture.data().join("runtime/containers");
     let records = std::fs::read_dir(containers).unwrap().flatten();
     for record in records.filter(|entry| entry.file_name().to_string_lossy().contains(&uid)) {
         for name in ["spec.json", "state.json", "shim.json"] {
             std::fs::write(record.path().join(name), "").unwrap();
         }
     }
-    stand.api.delete(kinds::POD, "default", "replaced", 30);
-    stand.start();
+    fixture.api.delete(kinds::POD, "default", "replaced", 30);
+    fixture.start();
     let gone = |pod: Option<&Value>| pod.is_none();
-    let api = &stand.api;
+    let api = &fixture.api;
     api.wait("deleted", kinds::POD, "default", "replaced", gone)
         .await;
-    assert_eq!(begun("replaced"), 1);
+    assert_eq!(start_count("replaced"), 1);
     let again = async {
-        while begun("kept") < 2 {
+        while start_count("kept") < 2 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, again)
+    tokio::time::timeout(TIMEOUT, again)
         .await
         .expect("it runs again");
-    stand.running("kept").await;
-    stand.finish().await;
+    fixture.running("kept").await;
+    fixture.finish().await;
 }
 
 async fn init_containers_and_probes() {
-    let stand = Stand::new().await;
-    stand.pod(
+    let fixture = Fixture::new().await;
+    fixture.pod(
         "probed",
         json!({
             "terminationGracePeriodSeconds": 1,
@@ -341,53 +343,53 @@ async fn init_containers_and_probes() {
             }]
         }),
     );
-    stand
+    fixture
         .wait("started, not ready", "probed", |pod| {
             container(pod, "app")["started"] == true && container(pod, "app")["ready"] == false
         })
         .await;
-    let pod = stand.running("probed").await;
+    let pod = fixture.running("probed").await;
     assert_eq!(container(&pod, "app")["restartCount"], 0);
-    stand.pod(
+    fixture.pod(
         "sick",
         json!({"terminationGracePeriodSeconds": 1, "containers": [{
             "name": "app", "command": ["sleep", "1000"],
             "livenessProbe": {"httpGet": {"path": "/", "port": 8080}, "periodSeconds": 1, "failureThreshold": 1}}]}),
     );
-    stand
+    fixture
         .wait("restarted", "sick", |pod| {
             container(pod, "app")["restartCount"].as_i64() >= Some(1)
         })
         .await;
-    let events = stand.api.list(kinds::EVENT);
-    let told = |reason: &str, text: &str| {
+    let events = fixture.api.list(kinds::EVENT);
+    let recorded = |reason: &str, text: &str| {
         events
             .iter()
             .any(|e| e["reason"] == reason && e["message"].as_str().unwrap().contains(text))
     };
     assert!(
-        told("Unhealthy", "Liveness probe failed: Get"),
+        recorded("Unhealthy", "Liveness probe failed: Get"),
         "{events:#?}"
     );
     assert!(
-        told("Killing", "failed liveness probe, will be restarted"),
+        recorded("Killing", "failed liveness probe, will be restarted"),
         "{events:#?}"
     );
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn a_killed_agent_changes_nothing() {
-    let mut stand = Stand::new().await;
-    stand.pod(
+async fn agent_restart_does_not_affect_pods() {
+    let mut fixture = Fixture::new().await;
+    fixture.pod(
         "stay",
         json!({"terminationGracePeriodSeconds": 1,
         "containers": [shell("app", "i=0; while true; do i=$((i+1)); echo $i; sleep 0.05; done")]}),
     );
-    let before = stand.running("stay").await;
-    stand.kill();
+    let before = fixture.running("stay").await;
+    fixture.kill();
     let at = Instant::now();
     tokio::time::sleep(Duration::from_millis(500)).await;
-    stand.start();
+    fixture.start();
     // The node is registered anew once its agent is there; then the log goes on.
     let lines = async {
         loop {
@@ -395,7 +397,7 @@ async fn a_killed_agent_changes_nothing() {
                 .await
                 .is_ok()
             {
-                let log = stand.logs("stay", "app", "").await;
+                let log = fixture.logs("stay", "app", "").await;
                 let count = log.lines().count();
                 let numbers: Vec<usize> = log.lines().filter_map(|l| l.parse().ok()).collect();
                 if count > 10 && at.elapsed() > Duration::from_secs(2) {
@@ -410,10 +412,10 @@ async fn a_killed_agent_changes_nothing() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, lines)
+    tokio::time::timeout(TIMEOUT, lines)
         .await
         .expect("the log goes on");
-    let after = stand.api.get(kinds::POD, "default", "stay").unwrap();
+    let after = fixture.api.get(kinds::POD, "default", "stay").unwrap();
     let key = |pod: &Value| {
         let app = container(pod, "app");
         (
@@ -425,74 +427,74 @@ async fn a_killed_agent_changes_nothing() {
     };
     assert_eq!(key(&after), key(&before));
     assert_eq!(condition(&after, "Ready"), "True");
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn a_killed_agent_catches_up() {
-    let mut stand = Stand::new().await;
-    stand.pod(
+async fn restarted_agent_catches_up() {
+    let mut fixture = Fixture::new().await;
+    fixture.pod(
         "ends",
         json!({"restartPolicy": "Never", "containers": [shell("app", "sleep 1; exit 7")]}),
     );
-    stand.pod(
+    fixture.pod(
         "gone",
         json!({"terminationGracePeriodSeconds": 1, "containers": [shell("app", "sleep 1000")]}),
     );
-    stand.running("ends").await;
-    stand.running("gone").await;
-    stand.kill();
-    stand.api.delete(kinds::POD, "default", "gone", 0);
+    fixture.running("ends").await;
+    fixture.running("gone").await;
+    fixture.kill();
+    fixture.api.delete(kinds::POD, "default", "gone", 0);
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    stand.start();
-    let pod = stand
+    fixture.start();
+    let pod = fixture
         .wait("the exit is not lost", "ends", |pod| {
             pod["status"]["phase"] == "Failed"
         })
         .await;
     assert_eq!(container(&pod, "app")["state"]["terminated"]["exitCode"], 7);
     // `finish` proves that nothing is left of the pod whose object went.
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn policies_hold_without_their_agent() {
-    let mut stand = Stand::new().await;
+async fn network_policies_survive_agent_restart() {
+    let mut fixture = Fixture::new().await;
     let policy = json!({"metadata": {"name": "nobody", "namespace": "default"},
         "spec": {"podSelector": {}, "policyTypes": ["Ingress"]}});
-    stand.api.put(kinds::NETWORK_POLICY, policy);
+    fixture.api.put(kinds::NETWORK_POLICY, policy);
     let one =
         |container: Value| json!({"terminationGracePeriodSeconds": 0, "containers": [container]});
-    stand.pod("web", one(shell("app", "exec httpd -f -p 8080")));
-    let web = stand.running("web").await;
+    fixture.pod("web", one(shell("app", "exec httpd -f -p 8080")));
+    let web = fixture.running("web").await;
     let call = format!(
         "while true; do
             [ -n \"$(echo GET / | busybox nc -w 1 {} 8080)\" ] && echo yes || echo no
         done",
         web["status"]["podIP"].as_str().unwrap()
     );
-    stand.pod("caller", one(shell("app", &call)));
-    stand.log_with("caller", "app", "no\n").await;
-    stand.kill();
-    stand.start();
+    fixture.pod("caller", one(shell("app", &call)));
+    fixture.log_with("caller", "app", "no\n").await;
+    fixture.kill();
+    fixture.start();
     // It starts when the new agent's own rules are there.
-    stand.pod("later", one(shell("app", "exec sleep 1000")));
-    stand.running("later").await;
-    let log = stand.logs("caller", "app", "").await;
+    fixture.pod("later", one(shell("app", "exec sleep 1000")));
+    fixture.running("later").await;
+    let log = fixture.logs("caller", "app", "").await;
     assert!(!log.contains("yes"), "{log}");
-    stand
+    fixture
         .api
         .delete(kinds::NETWORK_POLICY, "default", "nobody", 0);
-    stand.log_with("caller", "app", "yes\n").await;
-    stand.finish().await;
+    fixture.log_with("caller", "app", "yes\n").await;
+    fixture.finish().await;
 }
 
-async fn what_cannot_work_says_so() {
-    let stand = Stand::new().await;
+async fn start_failures_are_reported() {
+    let fixture = Fixture::new().await;
     let reason = |pod: &Value| container(pod, "app")["state"]["waiting"]["reason"].clone();
-    stand.pod(
+    fixture.pod(
         "noimage",
         json!({"containers": [{"name": "app", "image": "127.0.0.1:1/nosuch:1"}]}),
     );
-    let pod = stand
+    let pod = fixture
         .wait("pull error", "noimage", |pod| reason(pod) == "ErrImagePull")
         .await;
     assert!(
@@ -501,16 +503,16 @@ async fn what_cannot_work_says_so() {
             .unwrap()
             .contains("127.0.0.1:1")
     );
-    stand
+    fixture
         .wait("pull back-off", "noimage", |pod| {
             reason(pod) == "ImagePullBackOff"
         })
         .await;
-    stand.pod(
+    fixture.pod(
         "nocommand",
         json!({"containers": [{"name": "app", "command": ["/nosuch"]}]}),
     );
-    let pod = stand
+    let pod = fixture
         .wait("start error", "nocommand", |pod| {
             container(pod, "app")["lastState"]["terminated"]["reason"] == "StartError"
         })
@@ -519,44 +521,44 @@ async fn what_cannot_work_says_so() {
         container(&pod, "app")["lastState"]["terminated"]["exitCode"],
         128
     );
-    stand.pod(
+    fixture.pod(
         "picky",
         json!({"nodeSelector": {"no": "such"}, "containers": [{"name": "app"}]}),
     );
-    let pod = stand
+    let pod = fixture
         .wait("refused", "picky", |pod| pod["status"]["phase"] == "Failed")
         .await;
     assert_eq!(pod["status"]["reason"], "NodeAffinity");
-    stand.pod(
+    fixture.pod(
         "root",
         json!({"securityContext": {"runAsNonRoot": true}, "containers": [{"name": "app"}]}),
     );
-    stand
+    fixture
         .wait("non-root", "root", |pod| {
             reason(pod) == "CreateContainerConfigError"
         })
         .await;
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn starting_is_quick() {
-    let stand = Stand::new().await;
-    stand.pod(
+async fn pod_start_latency() {
+    let fixture = Fixture::new().await;
+    fixture.pod(
         "first",
         json!({"terminationGracePeriodSeconds": 1, "containers": [shell("app", "sleep 1000")]}),
     );
-    stand.running("first").await;
+    fixture.running("first").await;
     let mut times = Vec::new();
     for number in 0..15 {
         let name = format!("quick-{number}");
         let began = Instant::now();
-        stand.pod(
+        fixture.pod(
             &name,
             json!({"terminationGracePeriodSeconds": 1, "containers": [shell("app", "sleep 1000")]}),
         );
-        stand.running(&name).await;
+        fixture.running(&name).await;
         times.push(began.elapsed().as_millis());
-        assert!(!meta::uid(&stand.api.get(kinds::POD, "default", &name).unwrap()).is_empty());
+        assert!(!meta::uid(&fixture.api.get(kinds::POD, "default", &name).unwrap()).is_empty());
     }
     times.sort_unstable();
     println!(
@@ -565,5 +567,5 @@ async fn starting_is_quick() {
         times[times.len() - 1],
         times.len()
     );
-    stand.finish().await;
+    fixture.finish().await;
 }

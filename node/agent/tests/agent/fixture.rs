@@ -1,7 +1,7 @@
 //! A node of its own: namespaces, directory, certificates, a stand-in API, and the agent as a
 //! process that can be killed.
 
-use crate::mock_api::{Api, PATIENCE};
+use crate::mock_api::{Api, TIMEOUT};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType};
 use serde_json::{Value, json};
 use std::net::Ipv4Addr;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trireme_container::{Cgroup, Runtime, RuntimeConfig};
-use trireme_identity::{Credential, Live, Trust};
+use trireme_identity::{Credential, ReloadableCertificate, TrustStore};
 use trireme_model::kinds;
 use trireme_node::{AgentConfig, BuiltinImage};
 
@@ -19,9 +19,9 @@ pub const NODE_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 pub const NODE: &str = "node-1";
 
 /// Processes of a pod.
-pub const PIDS_MAX: u64 = 64;
+pub const POD_PIDS_LIMIT: u64 = 64;
 
-pub struct Stand {
+pub struct Fixture {
     pub api: Api,
     pub directory: tempfile::TempDir,
     pub client: reqwestless::Client,
@@ -97,8 +97,8 @@ pub fn agent(directory: &Path) {
         certificate_pem: read("node.pem"),
         key_pem: read("node.key"),
     };
-    let identity = Live::new(&identity).unwrap();
-    let trust = Trust::of(&read("ca.pem")).unwrap();
+    let identity = ReloadableCertificate::new(&identity).unwrap();
+    let trust = TrustStore::of(&read("ca.pem")).unwrap();
     let mut config = AgentConfig::new(
         NODE,
         directory.join("data"),
@@ -113,7 +113,7 @@ pub fn agent(directory: &Path) {
         config: br#"{"config":{"Env":["PATH=/bin"],"Cmd":["sleep","1000"]}}"#.to_vec(),
         layer: layer(),
     }];
-    config.pod_max_pids = Some(PIDS_MAX);
+    config.pod_max_pids = Some(POD_PIDS_LIMIT);
     if directory.join("eviction").exists() {
         for threshold in read("eviction").split(',') {
             config.eviction.set(threshold).unwrap();
@@ -135,8 +135,8 @@ pub fn agent(directory: &Path) {
         .unwrap();
 }
 
-impl Stand {
-    pub async fn new() -> Stand {
+impl Fixture {
+    pub async fn new() -> Fixture {
         let directory = tempfile::tempdir_in("/var/tmp").unwrap();
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
@@ -174,15 +174,15 @@ impl Stand {
                    "spec": {"clusterIP": "10.43.0.1", "ports": [{"name": "https", "port": 443}]}}),
         );
         let client = reqwestless::Client::new(&ca_pem, &admin, &admin_key);
-        let mut stand = Stand {
+        let mut fixture = Fixture {
             api,
             directory,
             client,
             agent: None,
             serving,
         };
-        stand.start();
-        stand
+        fixture.start();
+        fixture
     }
 
     pub fn start(&mut self) {
@@ -192,12 +192,12 @@ impl Stand {
             .open(self.directory.path().join("agent.log"))
             .unwrap();
         // A case's own programs first.
-        let programs = self.directory.path().join("bin").display().to_string();
-        let usual = std::env::var("PATH").unwrap_or_default();
+        let bin_dir = self.directory.path().join("bin").display().to_string();
+        let system_path = std::env::var("PATH").unwrap_or_default();
         let child = Command::new(std::env::current_exe().unwrap())
             .arg("agent")
             .arg(self.directory.path())
-            .env("PATH", format!("{programs}:{usual}"))
+            .env("PATH", format!("{bin_dir}:{system_path}"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
@@ -257,22 +257,22 @@ impl Stand {
     }
 
     /// Waits for an event about a pod that has these words.
-    pub async fn told(&self, name: &str, reason: &str, words: &str) {
-        let is_it = |event: &Value| {
+    pub async fn wait_for_event(&self, name: &str, reason: &str, text: &str) {
+        let is_match = |event: &Value| {
             let message = event["message"].as_str().unwrap_or_default();
             event["involvedObject"]["name"] == name
                 && event["reason"] == reason
-                && message.contains(words)
+                && message.contains(text)
         };
-        let told = async {
-            while !self.api.list(kinds::EVENT).iter().any(is_it) {
+        let recorded = async {
+            while !self.api.list(kinds::EVENT).iter().any(is_match) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        if tokio::time::timeout(PATIENCE, told).await.is_err() {
+        if tokio::time::timeout(TIMEOUT, recorded).await.is_err() {
             let all = self.api.list(kinds::EVENT);
             let all: Vec<&Value> = all.iter().map(|it| &it["message"]).collect();
-            panic!("{name} was never told {reason}: {words}: {all:#?}");
+            panic!("{name} was never told {reason}: {text}: {all:#?}");
         }
     }
 
@@ -300,7 +300,7 @@ impl Stand {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        let log = tokio::time::timeout(PATIENCE, written).await;
+        let log = tokio::time::timeout(TIMEOUT, written).await;
         log.unwrap_or_else(|_| panic!("the log never said {wanted:?}"))
     }
 
@@ -342,13 +342,13 @@ impl Stand {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, gone)
+        tokio::time::timeout(TIMEOUT, gone)
             .await
             .expect("pod directories are left");
     }
 }
 
-impl Stand {
+impl Fixture {
     /// Takes away what a failed case left; after a good one there is nothing.
     fn clear(&self) {
         let Ok(cgroup) = std::fs::read_to_string(self.directory.path().join("cgroup")) else {
@@ -365,7 +365,7 @@ impl Stand {
     }
 }
 
-impl Drop for Stand {
+impl Drop for Fixture {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let log = std::fs::read_to_string(self.directory.path().join("agent.log"))

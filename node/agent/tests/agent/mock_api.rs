@@ -18,7 +18,7 @@ use trireme_proto::v1::resources_server::{Resources, ResourcesServer};
 use trireme_proto::v1::*;
 
 /// What is waited for has come by then, on a busy machine too.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Key = (String, String, String);
 
@@ -126,7 +126,7 @@ impl Api {
         kind: &Kind,
         namespace: &str,
         name: &str,
-        make: impl FnOnce(&Value) -> Result<Value, E>,
+        update: impl FnOnce(&Value) -> Result<Value, E>,
     ) -> Option<Result<Value, E>> {
         let mut state = self.state.lock().unwrap();
         let key = (
@@ -135,16 +135,16 @@ impl Api {
             name.to_owned(),
         );
         let old = state.objects.get(&key)?.clone();
-        let mut made = match make(&old) {
-            Ok(made) => made,
+        let mut updated = match update(&old) {
+            Ok(updated) => updated,
             failed => return Some(failed),
         };
-        if made != old {
+        if updated != old {
             let event = watch_event::Type::Modified;
-            self.record(&mut state, event, kind.plural(), &mut made);
-            state.objects.insert(key, made.clone());
+            self.record(&mut state, event, kind.plural(), &mut updated);
+            state.objects.insert(key, updated.clone());
         }
-        Some(Ok(made))
+        Some(Ok(updated))
     }
 
     pub fn get(&self, kind: &Kind, namespace: &str, name: &str) -> Option<Value> {
@@ -216,7 +216,7 @@ impl Api {
                 revision.changed().await.unwrap();
             }
         };
-        match tokio::time::timeout(PATIENCE, waited).await {
+        match tokio::time::timeout(TIMEOUT, waited).await {
             Ok(object) => object,
             Err(_) => {
                 let now = self.get(kind, namespace, name).unwrap_or_default();
@@ -244,9 +244,9 @@ impl Api {
                 let Ok(stream) = acceptor.accept(stream).await else {
                     return;
                 };
-                let answer = service_fn(move |request| service.clone().call(request));
+                let handler = service_fn(move |request| service.clone().call(request));
                 let _ = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
-                    .serve_connection(TokioIo::new(stream), answer)
+                    .serve_connection(TokioIo::new(stream), handler)
                     .await;
             });
         }
@@ -365,8 +365,8 @@ impl Resources for Api {
             _ => patch::strategic(&kind, object, &change),
         });
         let missing = || Err(trireme_model::status::Status::not_found(&kind, name));
-        let made = patched.unwrap_or_else(missing);
-        Ok(reply(&made.map_err(status)?))
+        let updated = patched.unwrap_or_else(missing);
+        Ok(reply(&updated.map_err(status)?))
     }
 
     async fn apply(&self, _: Request<ApplyRequest>) -> Result<Response<Object>, Status> {

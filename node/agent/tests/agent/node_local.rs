@@ -1,18 +1,18 @@
 //! What a node decides by itself: pods from files, more or less for those that run, and whose users they are.
 
-use crate::fixture::{Stand, condition, container};
+use crate::fixture::{Fixture, condition, container};
 use serde_json::{Value, json};
 use trireme_model::{kinds, meta};
 
 cases![
-    files_hold_pods,
+    static_pods_follow_manifests,
     a_running_pod_is_resized,
-    a_pod_has_users_of_its_own,
+    pod_gets_user_namespace,
 ];
 
-async fn files_hold_pods() {
-    let mut stand = Stand::new().await;
-    let manifests = stand.data().join("manifests");
+async fn static_pods_follow_manifests() {
+    let mut fixture = Fixture::new().await;
+    let manifests = fixture.data().join("manifests");
     std::fs::create_dir_all(&manifests).unwrap();
     let file = manifests.join("own.json");
     let container_of = |script: &str| {
@@ -26,79 +26,79 @@ async fn files_hold_pods() {
     };
     let name = "own-node-1";
     write("echo one; sleep 1000");
-    let first = stand.running(name).await;
-    assert_eq!(stand.log_with(name, "app", "\n").await, "one\n");
+    let first = fixture.running(name).await;
+    assert_eq!(fixture.log_with(name, "app", "\n").await, "one\n");
     assert_eq!(first["metadata"]["ownerReferences"][0]["name"], "node-1");
 
     // Its mirror is nothing that keeps it, and neither is the agent.
-    stand.api.delete(kinds::POD, "default", name, 1);
+    fixture.api.delete(kinds::POD, "default", name, 1);
     let is_new =
         |pod: &Value| meta::uid(pod) != meta::uid(&first) && condition(pod, "Ready") == "True";
-    let second = stand.wait("a mirror again", name, is_new).await;
+    let second = fixture.wait("a mirror again", name, is_new).await;
     let id = |pod: &Value| container(pod, "app")["containerID"].clone();
     assert_eq!(id(&second), id(&first));
-    stand.kill();
+    fixture.kill();
     write("echo two; sleep 1000");
-    stand.start();
+    fixture.start();
     let is_next = |pod: &Value| id(pod) != id(&first) && condition(pod, "Ready") == "True";
-    stand.wait("what the file says now", name, is_next).await;
-    assert_eq!(stand.log_with(name, "app", "two").await, "two\n");
+    fixture.wait("what the file says now", name, is_next).await;
+    assert_eq!(fixture.log_with(name, "app", "two").await, "two\n");
     std::fs::remove_file(&file).unwrap();
     let is_gone = |pod: Option<&Value>| pod.is_none();
-    stand
+    fixture
         .api
         .wait("gone with its file", kinds::POD, "default", name, is_gone)
         .await;
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 async fn a_running_pod_is_resized() {
-    let mut stand = Stand::new().await;
+    let mut fixture = Fixture::new().await;
     let resources = |cpu: &str| json!({"requests": {"cpu": "10m"}, "limits": {"cpu": cpu}});
     let mut app =
         json!({"name": "app", "command": ["sleep", "1000"], "resources": resources("100m")});
     app["image"] = "trireme.local/busybox:latest".into();
-    stand.pod(
+    fixture.pod(
         "web",
         json!({"terminationGracePeriodSeconds": 1, "containers": [app]}),
     );
-    let first = stand.running("web").await;
+    let first = fixture.running("web").await;
     let limit = |pod: &Value| container(pod, "app")["resources"]["limits"]["cpu"].clone();
     assert_eq!(limit(&first), "100m");
     for (cpu, restarts) in [("200m", false), ("300m", true)] {
         if restarts {
-            stand.kill();
+            fixture.kill();
         }
-        let mut pod = stand.api.get(kinds::POD, "default", "web").unwrap();
+        let mut pod = fixture.api.get(kinds::POD, "default", "web").unwrap();
         pod["spec"]["containers"][0]["resources"] = resources(cpu);
         let generation = meta::generation(&pod) + 1;
         meta::set_generation(&mut pod, generation);
-        stand.api.put(kinds::POD, pod);
+        fixture.api.put(kinds::POD, pod);
         if restarts {
-            stand.start();
+            fixture.start();
         }
         let is_done =
             |pod: &Value| limit(pod) == cpu && condition(pod, "PodResizeInProgress").is_empty();
-        let after = stand.wait("resized", "web", is_done).await;
+        let after = fixture.wait("resized", "web", is_done).await;
         let (before, after) = (container(&first, "app"), container(&after, "app"));
         assert_eq!(before["containerID"], after["containerID"]);
         assert_eq!(after["allocatedResources"], json!({"cpu": "10m"}));
     }
-    stand.delete("web").await;
-    stand.finish().await;
+    fixture.delete("web").await;
+    fixture.finish().await;
 }
 
-async fn a_pod_has_users_of_its_own() {
-    if !trireme_container::can_have_users() {
+async fn pod_gets_user_namespace() {
+    if !trireme_container::supports_user_namespaces() {
         return trireme_skip::skip("this host does not support user namespaces for pods");
     }
-    let stand = Stand::new().await;
+    let fixture = Fixture::new().await;
     let settings =
         json!({"metadata": {"name": "c", "namespace": "default"}, "data": {"k": "value"}});
-    stand.api.put(kinds::CONFIG_MAP, settings);
+    fixture.api.put(kinds::CONFIG_MAP, settings);
     let script = "cat /proc/self/uid_map /config/k; echo; sleep 1000";
     for (name, first) in [("one", 65_536), ("two", 131_072)] {
-        stand.pod(
+        fixture.pod(
             name,
             json!({"hostUsers": false, "terminationGracePeriodSeconds": 1,
                 "volumes": [{"name": "v", "configMap": {"name": "c"}}],
@@ -106,12 +106,12 @@ async fn a_pod_has_users_of_its_own() {
                     "readinessProbe": {"exec": {"command": ["test", "-e", "/config/k"]}, "periodSeconds": 1},
                     "volumeMounts": [{"name": "v", "mountPath": "/config"}]}]}),
         );
-        stand.running(name).await;
-        let log = stand.log_with(name, "app", "value").await;
+        fixture.running(name).await;
+        let log = fixture.log_with(name, "app", "value").await;
         let numbers: Vec<u32> = log.split_whitespace().flat_map(str::parse).collect();
         assert_eq!(numbers, [0, first, 65_536]);
     }
-    stand.delete("one").await;
-    stand.delete("two").await;
-    stand.finish().await;
+    fixture.delete("one").await;
+    fixture.delete("two").await;
+    fixture.finish().await;
 }

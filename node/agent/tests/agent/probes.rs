@@ -1,7 +1,7 @@
 //! Probes and hooks of every kind. The pods are in the node's network, where the case itself answers for them.
 
 use crate::cases::shell;
-use crate::fixture::{NODE_IP, Stand, container};
+use crate::fixture::{Fixture, NODE_IP, container};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -11,9 +11,9 @@ use hyper_util::server::conn::auto;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-cases![probes_and_hooks_are_answered_redirected_or_left_hanging];
+cases![probes_and_hooks_handle_success_redirects_and_timeouts];
 
-async fn answer(request: Request<Incoming>) -> http::Result<Response<Full<Bytes>>> {
+async fn handle_request(request: Request<Incoming>) -> http::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
     let response = Response::builder();
     let to = |location: &str| {
@@ -28,25 +28,25 @@ async fn answer(request: Request<Incoming>) -> http::Result<Response<Full<Bytes>
         "/circle" => to("/circle"),
         "/far" => to("http://127.0.0.1:1/"),
         "/grpc.health.v1.Health/Check" => {
-            let is_well = body.collect().await.unwrap().to_bytes().ends_with(b"well");
-            let message = vec![0, 0, 0, 0, 2, 8, if is_well { 1 } else { 2 }];
+            let is_healthy = body.collect().await.unwrap().to_bytes().ends_with(b"well");
+            let message = vec![0, 0, 0, 0, 2, 8, if is_healthy { 1 } else { 2 }];
             response.header("grpc-status", "0").body(message.into())
         }
         _ => response.status(500).body("".into()),
     }
 }
 
-async fn probes_and_hooks_are_answered_redirected_or_left_hanging() {
-    let stand = Stand::new().await;
+async fn probes_and_hooks_handle_success_redirects_and_timeouts() {
+    let fixture = Fixture::new().await;
     let listener = tokio::net::TcpListener::bind((NODE_IP, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (note, asked) = watch::channel(Vec::new());
+    let (recorder, requests) = watch::channel(Vec::new());
     let serving = tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let note = note.clone();
+            let recorder = recorder.clone();
             let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-                note.send_modify(|all| all.push(request.uri().to_string()));
-                answer(request)
+                recorder.send_modify(|all| all.push(request.uri().to_string()));
+                handle_request(request)
             });
             let server = auto::Builder::new(TokioExecutor::new());
             tokio::spawn(
@@ -73,11 +73,11 @@ async fn probes_and_hooks_are_answered_redirected_or_left_hanging() {
         "exec",
         json!({"exec": {"command": ["test", "$(WORD)", "=", "yes"]}}),
     );
-    stand.pod(
+    fixture.pod(
         "well",
         json!({"hostNetwork": true, "containers": [hooked, sleeps, named]}),
     );
-    let faults = [
+    let failures = [
         ("near", get("/near"), "statuscode: 500"),
         ("circle", get("/circle"), "stopped after 10 redirects"),
         (
@@ -92,25 +92,25 @@ async fn probes_and_hooks_are_answered_redirected_or_left_hanging() {
             "command timed out",
         ),
     ];
-    for (name, probe, _) in &faults {
-        stand.pod(
+    for (name, probe, _) in &failures {
+        fixture.pod(
             name,
             json!({"hostNetwork": true, "containers": [probed("app", probe.clone())]}),
         );
     }
-    for (name, _, words) in faults {
-        stand.told(name, "Unhealthy", words).await;
+    for (name, _, expected) in failures {
+        fixture.wait_for_event(name, "Unhealthy", expected).await;
     }
-    let well = stand.running("well").await;
+    let well = fixture.running("well").await;
     assert_eq!(container(&well, "far")["restartCount"], 0);
-    stand
-        .told(
+    fixture
+        .wait_for_event(
             "well",
             "ProbeWarning",
             "Probe terminated redirects, Response body: moved",
         )
         .await;
-    stand
+    fixture
         .api
         .delete(trireme_model::kinds::POD, "default", "well", 30);
     let has_both = |all: &Vec<String>| {
@@ -118,7 +118,7 @@ async fn probes_and_hooks_are_answered_redirected_or_left_hanging() {
             .iter()
             .all(|path| all.iter().any(|it| it == path))
     };
-    asked.clone().wait_for(has_both).await.unwrap();
-    stand.finish().await;
+    requests.clone().wait_for(has_both).await.unwrap();
+    fixture.finish().await;
     serving.abort();
 }

@@ -1,7 +1,7 @@
 //! Volumes that others have: a driver in this process, whose mounts the agent sees, and a stand-in for `mount.nfs`.
 
-use crate::fixture::{NODE, Stand};
-use crate::mock_api::PATIENCE;
+use crate::fixture::{Fixture, NODE};
+use crate::mock_api::TIMEOUT;
 use csi_driver::Driver;
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -12,42 +12,42 @@ use trireme_model::volumes::{attachment_name, status_name};
 
 cases![
     drivers_mount_volumes_for_pods,
-    a_drivers_failure_is_told_and_tried_again,
-    a_killed_agent_goes_on_with_what_a_driver_does,
+    driver_failure_is_reported_and_retried,
+    restarted_agent_resumes_csi_operations,
     nothing_is_mounted_before_it_is_attached,
-    file_systems_grow_with_their_volumes,
-    pods_get_disks_without_a_file_system,
-    exports_are_mounted_by_the_program_for_that,
+    file_system_is_expanded_with_volume,
+    pods_get_raw_block_volumes,
+    nfs_volumes_use_mount_helper,
 ];
 
 const DRIVER: &str = "folders.example";
 
 /// A node with a driver.
-struct Place {
-    stand: Stand,
+struct CsiFixture {
+    fixture: Fixture,
     home: PathBuf,
     driver: JoinHandle<()>,
 }
 
-impl Place {
-    async fn new(declared: Value) -> Place {
-        let stand = Stand::new().await;
-        let driver = Driver::new(DRIVER, NODE, stand.data());
+impl CsiFixture {
+    async fn new(driver_spec: Value) -> CsiFixture {
+        let fixture = Fixture::new().await;
+        let driver = Driver::new(DRIVER, NODE, fixture.data());
         let home = driver.home();
-        stand.api.put(
+        fixture.api.put(
             kinds::CSI_DRIVER,
-            json!({"metadata": {"name": DRIVER}, "spec": declared}),
+            json!({"metadata": {"name": DRIVER}, "spec": driver_spec}),
         );
         let driver = tokio::spawn(async move { driver.serve().await.expect("a driver") });
-        let known = |node: Option<&Value>| {
+        let is_registered = |node: Option<&Value>| {
             node.is_some_and(|it| it["spec"]["drivers"][0]["name"] == DRIVER)
         };
-        stand
+        fixture
             .api
-            .wait("registered", kinds::CSI_NODE, "", NODE, known)
+            .wait("registered", kinds::CSI_NODE, "", NODE, is_registered)
             .await;
-        Place {
-            stand,
+        CsiFixture {
+            fixture,
             home,
             driver,
         }
@@ -55,7 +55,7 @@ impl Place {
 
     /// A claim with its volume, which the driver calls the same.
     fn claim(&self, name: &str) {
-        let api = &self.stand.api;
+        let api = &self.fixture.api;
         let claim = api.put(
             kinds::PERSISTENT_VOLUME_CLAIM,
             json!({"metadata": {"name": name, "namespace": "default"},
@@ -75,18 +75,18 @@ impl Place {
         let mut volume = volume.clone();
         volume["name"] = "data".into();
         let script = format!("echo {name} >> /data/names; exec sleep 1000");
-        self.stand.pod(
+        self.fixture.pod(
             name,
             json!({"terminationGracePeriodSeconds": 0, "volumes": [volume], "containers": [{"name": "app",
                 "command": ["sh", "-c", script], "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}),
         );
     }
 
-    fn order(&self, call: &str, what: &str) {
+    fn inject_fault(&self, call: &str, what: &str) {
         std::fs::write(self.home.join("orders").join(call), what).unwrap();
     }
 
-    fn revoke(&self, call: &str) {
+    fn clear_fault(&self, call: &str) {
         std::fs::remove_file(self.home.join("orders").join(call)).unwrap();
     }
 
@@ -98,157 +98,160 @@ impl Place {
     }
 
     async fn finish(self) {
-        for pod in self.stand.api.list(kinds::POD) {
-            self.stand.delete(trireme_model::meta::name(&pod)).await;
+        for pod in self.fixture.api.list(kinds::POD) {
+            self.fixture.delete(trireme_model::meta::name(&pod)).await;
         }
         self.driver.abort();
-        self.stand.finish().await;
+        self.fixture.finish().await;
     }
 }
 
-async fn comes(what: &str, mut is_there: impl FnMut() -> bool) {
-    let coming = async {
-        while !is_there() {
+async fn eventually(what: &str, mut is_done: impl FnMut() -> bool) {
+    let polling = async {
+        while !is_done() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let came = tokio::time::timeout(PATIENCE, coming).await;
-    came.unwrap_or_else(|_| panic!("{what}: never happened"));
+    let result = tokio::time::timeout(TIMEOUT, polling).await;
+    result.unwrap_or_else(|_| panic!("{what}: never happened"));
 }
 
-async fn told(stand: &Stand, reason: &str, words: &str) {
-    comes(&format!("{reason} {words}"), || {
-        let events = stand.api.list(kinds::EVENT).into_iter();
+async fn wait_for_event(fixture: &Fixture, reason: &str, expected: &str) {
+    eventually(&format!("{reason} {expected}"), || {
+        let events = fixture.api.list(kinds::EVENT).into_iter();
         events.filter(|it| it["reason"] == reason).any(|it| {
             let message = it["message"].as_str();
-            message.is_some_and(|message| message.contains(words))
+            message.is_some_and(|message| message.contains(expected))
         })
     })
     .await;
 }
 
-fn claimed(name: &str) -> Value {
+fn pvc_volume(name: &str) -> Value {
     json!({"persistentVolumeClaim": {"claimName": name}})
 }
 
 async fn drivers_mount_volumes_for_pods() {
-    let place = Place::new(json!({"attachRequired": false, "podInfoOnMount": true,
+    let csi = CsiFixture::new(json!({"attachRequired": false, "podInfoOnMount": true,
         "volumeLifecycleModes": ["Persistent", "Ephemeral"]}))
     .await;
-    let stand = &place.stand;
+    let fixture = &csi.fixture;
     let ids = json!({DRIVER: format!("machine-of-{NODE}")}).to_string();
-    stand
+    fixture
         .api
         .wait("marked", kinds::NODE, "", NODE, |node| {
             let marks = node.map(|node| &node["metadata"]["annotations"]);
             marks.is_some_and(|it| it["csi.volume.kubernetes.io/nodeid"] == ids.as_str())
         })
         .await;
-    place.claim("shared");
-    place.pod("one", &claimed("shared"));
-    place.pod("two", &claimed("shared"));
-    place.pod("own", &json!({"csi": {"driver": DRIVER}}));
+    csi.claim("shared");
+    csi.pod("one", &pvc_volume("shared"));
+    csi.pod("two", &pvc_volume("shared"));
+    csi.pod("own", &json!({"csi": {"driver": DRIVER}}));
     for pod in ["one", "two", "own"] {
-        stand.running(pod).await;
+        fixture.running(pod).await;
     }
-    let names = place.home.join("volumes/shared/names");
-    comes("both wrote", || {
+    let names = csi.home.join("volumes/shared/names");
+    eventually("both wrote", || {
         let names = std::fs::read_to_string(&names).unwrap_or_default();
         names.contains("one") && names.contains("two")
     })
     .await;
-    assert_eq!(place.calls("NodeStageVolume"), ["shared"]);
-    let published = place.calls("NodePublishVolume");
-    for words in ["colour=red", "pod.name=two", "ephemeral=true"] {
-        let is_said = published.iter().any(|it| it.contains(words));
-        assert!(is_said, "{words}: {published:?}");
+    assert_eq!(csi.calls("NodeStageVolume"), ["shared"]);
+    let published = csi.calls("NodePublishVolume");
+    for expected in ["colour=red", "pod.name=two", "ephemeral=true"] {
+        let is_present = published.iter().any(|it| it.contains(expected));
+        assert!(is_present, "{expected}: {published:?}");
     }
 
-    stand.delete("one").await;
-    assert_eq!(place.calls("NodeUnstageVolume"), Vec::<String>::new());
-    stand.delete("two").await;
-    assert_eq!(place.calls("NodeUnstageVolume"), ["shared"]);
+    fixture.delete("one").await;
+    assert_eq!(csi.calls("NodeUnstageVolume"), Vec::<String>::new());
+    fixture.delete("two").await;
+    assert_eq!(csi.calls("NodeUnstageVolume"), ["shared"]);
     assert!(names.exists(), "a volume outlives its pods");
-    let volumes = || place.home.join("volumes").read_dir().unwrap().count();
+    let volumes = || csi.home.join("volumes").read_dir().unwrap().count();
     assert_eq!(volumes(), 2);
-    stand.delete("own").await;
+    fixture.delete("own").await;
     assert_eq!(volumes(), 1, "a pod's own volume goes with it");
     // A driver that leaves is not counted on.
-    place.driver.abort();
+    csi.driver.abort();
     let gone = |node: Option<&Value>| node.is_some_and(|it| it["spec"]["drivers"] == json!([]));
     let kind = kinds::CSI_NODE;
-    stand.api.wait("forgotten", kind, "", NODE, gone).await;
-    place.pod("late", &claimed("shared"));
-    let words = "driver name folders.example not found in the list of registered CSI drivers";
-    told(stand, "FailedMount", words).await;
-    place.finish().await;
+    fixture.api.wait("forgotten", kind, "", NODE, gone).await;
+    csi.pod("late", &pvc_volume("shared"));
+    let expected = "driver name folders.example not found in the list of registered CSI drivers";
+    wait_for_event(fixture, "FailedMount", expected).await;
+    csi.finish().await;
 }
 
-async fn a_drivers_failure_is_told_and_tried_again() {
-    let place =
-        Place::new(json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]})).await;
-    place.order("NodeStageVolume", "the disk is on fire");
-    place.claim("data");
-    place.pod("web", &claimed("data"));
-    let words = "NodeStageVolume: rpc error: code = Internal desc = the disk is on fire";
-    told(&place.stand, "FailedMount", words).await;
-    place.revoke("NodeStageVolume");
-    place.stand.running("web").await;
-    place.order("NodeUnpublishVolume", "somebody is in it");
-    place.stand.api.delete(kinds::POD, "default", "web", 1);
-    told(&place.stand, "FailedUnmount", "somebody is in it").await;
+async fn driver_failure_is_reported_and_retried() {
+    let csi =
+        CsiFixture::new(json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]}))
+            .await;
+    csi.inject_fault("NodeStageVolume", "the disk is on fire");
+    csi.claim("data");
+    csi.pod("web", &pvc_volume("data"));
+    let expected = "NodeStageVolume: rpc error: code = Internal desc = the disk is on fire";
+    wait_for_event(&csi.fixture, "FailedMount", expected).await;
+    csi.clear_fault("NodeStageVolume");
+    csi.fixture.running("web").await;
+    csi.inject_fault("NodeUnpublishVolume", "somebody is in it");
+    csi.fixture.api.delete(kinds::POD, "default", "web", 1);
+    wait_for_event(&csi.fixture, "FailedUnmount", "somebody is in it").await;
     // The pod is there as long as its volume is.
-    assert!(place.stand.api.get(kinds::POD, "default", "web").is_some());
-    place.revoke("NodeUnpublishVolume");
-    place.stand.delete("web").await;
-    place.pod("odd", &json!({"csi": {"driver": DRIVER}}));
-    let words = "volume mode \"Ephemeral\" not supported by driver folders.example";
-    told(&place.stand, "FailedMount", words).await;
-    place.finish().await;
+    assert!(csi.fixture.api.get(kinds::POD, "default", "web").is_some());
+    csi.clear_fault("NodeUnpublishVolume");
+    csi.fixture.delete("web").await;
+    csi.pod("odd", &json!({"csi": {"driver": DRIVER}}));
+    let expected = "volume mode \"Ephemeral\" not supported by driver folders.example";
+    wait_for_event(&csi.fixture, "FailedMount", expected).await;
+    csi.finish().await;
 }
 
-async fn a_killed_agent_goes_on_with_what_a_driver_does() {
-    let mut place =
-        Place::new(json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]})).await;
-    place.claim("data");
+async fn restarted_agent_resumes_csi_operations() {
+    let mut csi =
+        CsiFixture::new(json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]}))
+            .await;
+    csi.claim("data");
     for call in ["NodeStageVolume", "NodePublishVolume"] {
-        place.order(call, "wait");
+        csi.inject_fault(call, "wait");
     }
-    place.pod("web", &claimed("data"));
+    csi.pod("web", &pvc_volume("data"));
     for call in ["NodeStageVolume", "NodePublishVolume"] {
-        comes(call, || !place.calls(call).is_empty()).await;
-        place.stand.kill();
-        place.revoke(call);
-        place.stand.start();
+        eventually(call, || !csi.calls(call).is_empty()).await;
+        csi.fixture.kill();
+        csi.clear_fault(call);
+        csi.fixture.start();
     }
-    place.stand.running("web").await;
-    place.stand.kill();
-    place.stand.start();
+    csi.fixture.running("web").await;
+    csi.fixture.kill();
+    csi.fixture.start();
     for call in ["NodeUnpublishVolume", "NodeUnstageVolume"] {
-        place.order(call, "wait");
+        csi.inject_fault(call, "wait");
     }
-    place.stand.api.delete(kinds::POD, "default", "web", 1);
+    csi.fixture.api.delete(kinds::POD, "default", "web", 1);
     for call in ["NodeUnpublishVolume", "NodeUnstageVolume"] {
-        comes(call, || !place.calls(call).is_empty()).await;
-        place.stand.kill();
-        place.revoke(call);
-        place.stand.start();
+        eventually(call, || !csi.calls(call).is_empty()).await;
+        csi.fixture.kill();
+        csi.clear_fault(call);
+        csi.fixture.start();
     }
-    place.finish().await;
+    csi.finish().await;
 }
 
 async fn nothing_is_mounted_before_it_is_attached() {
-    let place =
-        Place::new(json!({"attachRequired": true, "volumeLifecycleModes": ["Persistent"]})).await;
-    let api = &place.stand.api;
-    place.claim("disk");
-    place.pod("web", &claimed("disk"));
+    let csi =
+        CsiFixture::new(json!({"attachRequired": true, "volumeLifecycleModes": ["Persistent"]}))
+            .await;
+    let api = &csi.fixture.api;
+    csi.claim("disk");
+    csi.pod("web", &pvc_volume("disk"));
     let name = status_name(DRIVER, "disk");
     let used =
         |node: Option<&Value>| node.is_some_and(|it| it["status"]["volumesInUse"] == json!([name]));
     api.wait("said to be in use", kinds::NODE, "", NODE, used)
         .await;
-    assert_eq!(place.calls("NodeStageVolume"), Vec::<String>::new());
+    assert_eq!(csi.calls("NodeStageVolume"), Vec::<String>::new());
     let attachment = attachment_name(DRIVER, "disk", NODE);
     api.put(
         kinds::VOLUME_ATTACHMENT,
@@ -262,23 +265,24 @@ async fn nothing_is_mounted_before_it_is_attached() {
         Ok::<_, ()>(node)
     });
     assert!(attached.is_some());
-    place.stand.running("web").await;
-    assert_eq!(place.calls("NodeStageVolume"), ["disk device=sdb"]);
-    place.stand.delete("web").await;
+    csi.fixture.running("web").await;
+    assert_eq!(csi.calls("NodeStageVolume"), ["disk device=sdb"]);
+    csi.fixture.delete("web").await;
     let free = |node: Option<&Value>| node.is_some_and(|it| it["status"]["volumesInUse"].is_null());
     api.wait("free to be detached", kinds::NODE, "", NODE, free)
         .await;
-    place.finish().await;
+    csi.finish().await;
 }
 
-async fn file_systems_grow_with_their_volumes() {
-    let place =
-        Place::new(json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]})).await;
-    let api = &place.stand.api;
-    place.claim("data");
-    place.pod("web", &claimed("data"));
-    place.stand.running("web").await;
-    place.order("NodeExpandVolume", "no room");
+async fn file_system_is_expanded_with_volume() {
+    let csi =
+        CsiFixture::new(json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]}))
+            .await;
+    let api = &csi.fixture.api;
+    csi.claim("data");
+    csi.pod("web", &pvc_volume("data"));
+    csi.fixture.running("web").await;
+    csi.inject_fault("NodeExpandVolume", "no room");
     let kind: &Kind = kinds::PERSISTENT_VOLUME_CLAIM;
     let grown = api.change(kind, "default", "data", |claim| {
         let mut claim = claim.clone();
@@ -286,25 +290,26 @@ async fn file_systems_grow_with_their_volumes() {
         Ok::<_, ()>(claim)
     });
     assert!(grown.is_some());
-    told(&place.stand, "FileSystemResizeFailed", "no room").await;
-    place.revoke("NodeExpandVolume");
+    wait_for_event(&csi.fixture, "FileSystemResizeFailed", "no room").await;
+    csi.clear_fault("NodeExpandVolume");
     let done = |claim: Option<&Value>| {
         claim.is_some_and(|it| it["status"]["capacity"]["storage"] == "2Gi")
     };
     let claim = api.wait("enlarged", kind, "default", "data", done).await;
     assert!(claim["status"]["allocatedResourceStatuses"]["storage"].is_null());
-    let size = std::fs::read_to_string(place.home.join("sizes/data")).unwrap();
+    let size = std::fs::read_to_string(csi.home.join("sizes/data")).unwrap();
     assert_eq!(size, (2u64 << 30).to_string());
-    place.finish().await;
+    csi.finish().await;
 }
 
-async fn pods_get_disks_without_a_file_system() {
+async fn pods_get_raw_block_volumes() {
     use std::io::Read;
-    let place =
-        Place::new(json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]})).await;
-    place.claim("disk");
-    let volume = place
-        .stand
+    let csi =
+        CsiFixture::new(json!({"attachRequired": false, "volumeLifecycleModes": ["Persistent"]}))
+            .await;
+    csi.claim("disk");
+    let volume = csi
+        .fixture
         .api
         .change(kinds::PERSISTENT_VOLUME, "", "disk", |volume| {
             let mut volume = volume.clone();
@@ -312,20 +317,20 @@ async fn pods_get_disks_without_a_file_system() {
             Ok::<_, ()>(volume)
         });
     assert!(volume.is_some());
-    place.pod("mistaken", &claimed("disk"));
-    let words = "volume data has volumeMode Block, but is specified in volumeMounts";
-    told(&place.stand, "FailedMount", words).await;
+    csi.pod("mistaken", &pvc_volume("disk"));
+    let expected = "volume data has volumeMode Block, but is specified in volumeMounts";
+    wait_for_event(&csi.fixture, "FailedMount", expected).await;
     let script = "test -b /disk && echo kept > /disk; exec sleep 1000";
-    place.stand.pod(
+    csi.fixture.pod(
         "raw",
         json!({"terminationGracePeriodSeconds": 0,
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": "disk"}}],
             "containers": [{"name": "app", "command": ["sh", "-c", script],
                 "volumeDevices": [{"name": "data", "devicePath": "/disk"}]}]}),
     );
-    place.stand.running("raw").await;
-    let disk = place.home.join("volumes/disk/disk");
-    comes("the pod wrote to the disk", || {
+    csi.fixture.running("raw").await;
+    let disk = csi.home.join("volumes/disk/disk");
+    eventually("the pod wrote to the disk", || {
         let mut begin = [0; 4];
         let read = std::fs::File::open(&disk).and_then(|mut it| it.read_exact(&mut begin));
         read.is_ok() && begin == *b"kept"
@@ -333,10 +338,10 @@ async fn pods_get_disks_without_a_file_system() {
     .await;
 
     // A disk of this machine, which another pod may read: the same one, where the driver shows it.
-    let api = &place.stand.api;
+    let api = &csi.fixture.api;
     let raw = api.get(kinds::POD, "default", "raw").expect("the pod");
     let uid = trireme_model::meta::uid(&raw);
-    let data = place.stand.data();
+    let data = csi.fixture.data();
     let devices = data.join("plugins/kubernetes.io/csi/volumeDevices");
     let claim = api.put(
         kinds::PERSISTENT_VOLUME_CLAIM,
@@ -352,44 +357,44 @@ async fn pods_get_disks_without_a_file_system() {
     let script =
         "head -n 1 /dev/disk; (echo x > /dev/disk) 2> /dev/null || echo refused; exec sleep 1000";
     let source = json!({"claimName": "local", "readOnly": true});
-    place.stand.pod(
+    csi.fixture.pod(
         "reader",
         json!({"terminationGracePeriodSeconds": 0,
             "volumes": [{"name": "data", "persistentVolumeClaim": source}],
             "containers": [{"name": "app", "command": ["sh", "-c", script],
                 "volumeDevices": [{"name": "data", "devicePath": "/dev/disk"}]}]}),
     );
-    place.stand.running("reader").await;
-    let log = place.stand.log_with("reader", "app", "refused").await;
+    csi.fixture.running("reader").await;
+    let log = csi.fixture.log_with("reader", "app", "refused").await;
     assert!(log.contains("kept"), "{log}");
-    place.stand.delete("reader").await;
-    place.stand.delete("raw").await;
-    assert_eq!(place.calls("NodeUnstageVolume"), ["disk"]);
+    csi.fixture.delete("reader").await;
+    csi.fixture.delete("raw").await;
+    assert_eq!(csi.calls("NodeUnstageVolume"), ["disk"]);
     assert!(!devices.join("publish/disk").exists() && !devices.join("staging/disk").exists());
-    place.finish().await;
+    csi.finish().await;
 }
 
-async fn exports_are_mounted_by_the_program_for_that() {
+async fn nfs_volumes_use_mount_helper() {
     use std::os::unix::fs::PermissionsExt;
-    let stand = Stand::new().await;
+    let fixture = Fixture::new().await;
     let volume = json!({"name": "data", "nfs": {"server": "files.invalid", "path": "/srv", "readOnly": true}});
-    stand.pod(
+    fixture.pod(
         "web",
         json!({"terminationGracePeriodSeconds": 0, "volumes": [volume], "containers": [{"name": "app",
             "command": ["sh", "-c", "cat /data/words; (echo x > /data/x) 2> /dev/null || echo refused; exec sleep 1000"],
             "volumeMounts": [{"name": "data", "mountPath": "/data"}]}]}),
     );
     // Whether the program, the kernel's client or the server is missing here.
-    told(&stand, "FailedMount", "files.invalid:/srv").await;
-    let programs = stand.directory.path().join("bin");
+    wait_for_event(&fixture, "FailedMount", "files.invalid:/srv").await;
+    let programs = fixture.directory.path().join("bin");
     std::fs::create_dir(&programs).unwrap();
     let program = programs.join("mount.nfs");
     let script = "#!/bin/sh\nmount -t tmpfs \"$1\" \"$2\" && echo \"$1 $3 $4\" > \"$2/words\"\n";
     std::fs::write(&program, script).unwrap();
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
-    stand.running("web").await;
-    let log = stand.log_with("web", "app", "refused").await;
+    fixture.running("web").await;
+    let log = fixture.log_with("web", "app", "refused").await;
     assert!(log.contains("files.invalid:/srv -o ro"), "{log}");
-    stand.delete("web").await;
-    stand.finish().await;
+    fixture.delete("web").await;
+    fixture.finish().await;
 }

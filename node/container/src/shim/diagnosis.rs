@@ -37,7 +37,7 @@ impl Diagnosis {
 
     /// The first error line: the innermost step reports first, and those above
     /// repeat it.
-    pub fn words(&mut self) -> Option<String> {
+    pub fn first_error(&mut self) -> Option<String> {
         let mut bytes = Vec::new();
         let mut buffer = [0u8; 4096];
         while let Ok(count) = self.reader.read(&mut buffer) {
@@ -113,7 +113,7 @@ impl Visit for Line {
                 if !self.cause.is_empty() {
                     self.cause.push_str(", ");
                 }
-                let text = plain(&format!("{value:?}"));
+                let text = describe_errno(&format!("{value:?}"));
                 let _ = match name {
                     "err" | "error" | "e" | "ret" => write!(self.cause, "{text}"),
                     _ => write!(self.cause, "{name} {text}"),
@@ -124,8 +124,8 @@ impl Visit for Line {
 }
 
 /// System errors in words instead of `Nix(ENOENT)`.
-fn plain(debug: &str) -> String {
-    for (name, words) in [
+fn describe_errno(debug: &str) -> String {
+    for (name, description) in [
         ("ENOENT", "no such file or directory"),
         ("EACCES", "permission denied"),
         ("EPERM", "operation not permitted"),
@@ -139,7 +139,7 @@ fn plain(debug: &str) -> String {
         ("EBUSY", "device or resource busy"),
     ] {
         if debug == name || debug.ends_with(&format!("({name})")) {
-            return words.to_string();
+            return description.to_string();
         }
     }
     debug.to_string()
@@ -148,9 +148,9 @@ fn plain(debug: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn system_errors_are_put_in_words() {
-        assert_eq!(super::plain("ENOENT"), "no such file or directory");
-        assert_eq!(super::plain("Nix(EACCES)"), "permission denied");
-        assert_eq!(super::plain("\"/x\""), "\"/x\"");
+    fn errno_is_described() {
+        assert_eq!(super::describe_errno("ENOENT"), "no such file or directory");
+        assert_eq!(super::describe_errno("Nix(EACCES)"), "permission denied");
+        assert_eq!(super::describe_errno("\"/x\""), "\"/x\"");
     }
 }

@@ -13,23 +13,23 @@ use crate::control::{self, HelperReply};
 use crate::error::ContainerError;
 use crate::exec::{ExecSpec, ExecStatus};
 use crate::shim::executor::ExecReport;
-use crate::shim::filter::Filter;
 use crate::shim::join::{self, Streams};
+use crate::shim::seccomp_bpf::Filter;
 use crate::shim::{reply, signals, start};
 use crate::spec::{ContainerSpec, Seccomp};
 use crate::state::{RunningState, SPEC_FILE, STATE_FILE, read_json};
 
-pub(crate) fn run(directory: &Path, order: &Path, control: OwnedFd) -> i32 {
+pub(crate) fn run(directory: &Path, request_path: &Path, control: OwnedFd) -> i32 {
     let _ = nix::unistd::setsid();
     let _ = std::env::set_current_dir("/");
     signals::reset();
     // SAFETY: plain system call.
     unsafe { libc::umask(0o022) };
-    let result = start_process(directory, order, &control);
+    let result = start_process(directory, request_path, &control);
     let (pid, children) = match result {
         Ok(started) => started,
         Err(error) => {
-            signals::end_children();
+            signals::kill_children();
             reply(&control, &HelperReply::Failed(error), &[]);
             return 1;
         }
@@ -45,7 +45,7 @@ pub(crate) fn run(directory: &Path, order: &Path, control: OwnedFd) -> i32 {
 
 fn start_process(
     directory: &Path,
-    order: &Path,
+    request_path: &Path,
     control: &OwnedFd,
 ) -> Result<(i32, OwnedFd), ContainerError> {
     let (_, descriptors) = control::receive(control.as_raw_fd())
@@ -54,7 +54,7 @@ fn start_process(
     let missing = |path: &Path| ContainerError::io("read", path, "not found");
     let spec_path = directory.join(SPEC_FILE);
     let spec = read_json::<ContainerSpec>(&spec_path)?.ok_or_else(|| missing(&spec_path))?;
-    let exec = read_json::<ExecSpec>(order)?.ok_or_else(|| missing(order))?;
+    let exec = read_json::<ExecSpec>(request_path)?.ok_or_else(|| missing(request_path))?;
     let mut env = spec.env.clone();
     env.retain(|(name, _)| !exec.env.iter().any(|(n, _)| n == name));
     env.extend(exec.env.iter().cloned());
@@ -62,11 +62,11 @@ fn start_process(
     let process = bundle::process(&spec, &exec.args, &env, user, exec.tty)?;
     // The process has it from this one.
     start::allowed_oom_score(spec.oom_score_adj);
-    start::give(&spec, user, &descriptors);
-    let started = start_beside(directory, &spec, &exec, process, descriptors);
+    start::chown_pipes(&spec, user, &descriptors);
+    let started = start_in_container(directory, &spec, &exec, process, descriptors);
     start::protect_from_oom();
     let (pid, master) = started?;
-    let children = signals::take_over().map_err(failed)?;
+    let children = signals::install_handlers().map_err(failed)?;
     let started = HelperReply::Started { pid: pid as u32 };
     let raw: Vec<i32> = master.iter().map(|m| m.as_raw_fd()).collect();
     reply(control, &started, &raw);
@@ -82,7 +82,7 @@ fn no_streams() -> ContainerError {
 }
 
 /// Answers the process, and the master of its terminal.
-fn start_beside(
+fn start_in_container(
     directory: &Path,
     spec: &ContainerSpec,
     exec: &ExecSpec,
@@ -93,7 +93,7 @@ fn start_beside(
     let not_running = || ContainerError::NotRunning {
         id: spec.id.clone(),
     };
-    let first = state.ok_or_else(not_running)?.init;
+    let init = state.ok_or_else(not_running)?.init;
     let (report, executor) = ExecReport::new(exec.size.filter(|_| exec.tty)).map_err(failed)?;
     let (near, streams) = if exec.tty {
         let (near, far) = control::pair().map_err(failed)?;
@@ -105,10 +105,10 @@ fn start_beside(
     let cgroup = Cgroup::new(spec.cgroup_path());
     let filter = match spec.seccomp {
         Seccomp::Unconfined => None,
-        _ => Some(Filter::of(directory)?),
+        _ => Some(Filter::for_container(directory)?),
     };
     let pid = join::start(
-        &first,
+        &init,
         &cgroup,
         filter.as_ref(),
         process,

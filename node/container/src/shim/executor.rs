@@ -69,8 +69,8 @@ impl ProgramExecutor {
 
 impl Executor for ProgramExecutor {
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        find_program(spec)
-            .and_then(|_| label(spec))
+        find_executable(spec)
+            .and_then(|_| apply_selinux_label(spec))
             .map_err(|text| {
                 self.report(&text);
                 ExecutorValidationError::ArgValidationError(text)
@@ -95,7 +95,7 @@ impl Executor for ProgramExecutor {
             self.report(&text);
             Err(ExecutorError::Other(text))
         };
-        let path = match find_program(spec) {
+        let path = match find_executable(spec) {
             Ok(path) => path,
             Err(text) => return fail(text),
         };
@@ -117,12 +117,12 @@ impl Executor for ProgramExecutor {
 }
 
 /// Here and not when the program starts: the hooks in between are the container's programs, too.
-fn label(spec: &Spec) -> Result<(), String> {
+fn apply_selinux_label(spec: &Spec) -> Result<(), String> {
     let process = spec.process().as_ref();
     let Some(label) = process.and_then(|it| it.selinux_label().as_ref()) else {
         return Ok(());
     };
-    selinux::label_next_program(label)
+    selinux::set_exec_label(label)
         .map_err(|e| format!("cannot take the SELinux label {label}: {e}"))
 }
 
@@ -134,13 +134,13 @@ fn arguments(spec: &Spec) -> &[String] {
 }
 
 /// As `execvp` searches, in the container's own PATH, root and identity.
-fn find_program(spec: &Spec) -> Result<String, String> {
+fn find_executable(spec: &Spec) -> Result<String, String> {
     let name = arguments(spec).first().cloned().unwrap_or_default();
     if name.is_empty() {
         return Err("exec: no command specified".to_string());
     }
     if name.contains('/') {
-        return match check(&name) {
+        return match check_executable(&name) {
             Ok(()) => Ok(name),
             Err(nix::Error::ENOENT) => Err(format!(
                 "exec: {name:?}: stat {name}: no such file or directory"
@@ -162,7 +162,7 @@ fn find_program(spec: &Spec) -> Result<String, String> {
     for directory in path.split(':') {
         let directory = if directory.is_empty() { "." } else { directory };
         let candidate = format!("{directory}/{name}");
-        match check(&candidate) {
+        match check_executable(&candidate) {
             Ok(()) => return Ok(candidate),
             Err(nix::Error::EACCES) if Path::new(&candidate).is_file() => denied = true,
             Err(_) => {}
@@ -177,7 +177,7 @@ fn find_program(spec: &Spec) -> Result<String, String> {
     }
 }
 
-fn check(path: &str) -> Result<(), nix::Error> {
+fn check_executable(path: &str) -> Result<(), nix::Error> {
     let status = nix::sys::stat::stat(path)?;
     if status.st_mode & libc::S_IFMT == libc::S_IFDIR {
         return Err(nix::Error::EISDIR);

@@ -15,28 +15,28 @@ use crate::spec::{ContainerSpec, Namespaces, PidNamespace, Users};
 use crate::subpath;
 
 /// Mounted upon in the start's own mount namespace alone: for the host it stays empty.
-const PASSABLE: &str = "/run/trireme-containers";
+const STAGING_DIR: &str = "/run/trireme-containers";
 
-pub(crate) struct Place {
+pub(crate) struct MountStaging {
     root: PathBuf,
     users: Option<(Users, File)>,
     /// Namespaces that are named by their descriptors.
-    held: Vec<File>,
+    namespace_fds: Vec<File>,
 }
 
-impl Place {
+impl MountStaging {
     /// To be called in the mount namespace of the start.
-    pub fn prepare(directory: &Path, spec: &ContainerSpec) -> Result<Place, ContainerError> {
+    pub fn prepare(directory: &Path, spec: &ContainerSpec) -> Result<MountStaging, ContainerError> {
         let Some(users) = &spec.namespaces.users else {
-            return Ok(Place {
+            return Ok(MountStaging {
                 root: directory.to_path_buf(),
                 users: None,
-                held: Vec::new(),
+                namespace_fds: Vec::new(),
             });
         };
         let path = &users.namespace;
         let namespace = File::open(path).map_err(|e| ContainerError::io("open", path, e))?;
-        let root = PathBuf::from(PASSABLE);
+        let root = PathBuf::from(STAGING_DIR);
         fs::create_dir_all(&root)
             .and_then(|()| fs::set_permissions(&root, Permissions::from_mode(0o755)))
             .map_err(|e| ContainerError::io("create", &root, e))?;
@@ -50,10 +50,10 @@ impl Place {
             options,
         )
         .map_err(|e| ContainerError::io("mount a tmpfs at", &root, e))?;
-        Ok(Place {
+        Ok(MountStaging {
             root,
             users: Some((users.clone(), namespace)),
-            held: Vec::new(),
+            namespace_fds: Vec::new(),
         })
     }
 
@@ -76,19 +76,19 @@ impl Place {
         if self.users.is_none() {
             return Ok(layers.to_vec());
         }
-        let show = |(index, layer): (usize, &PathBuf)| {
+        let map_layer = |(index, layer): (usize, &PathBuf)| {
             let target = self.root.join(name).join(index.to_string());
-            let tree = subpath::whole(layer)?;
-            self.show(&tree)
+            let tree = subpath::clone_mount(layer)?;
+            self.apply_idmap(&tree)
                 .map_err(|e| ContainerError::io("show to the pod's users", layer, e))?;
             subpath::attach(&tree, &target)?;
             Ok(target)
         };
-        layers.iter().enumerate().map(show).collect()
+        layers.iter().enumerate().map(map_layer).collect()
     }
 
     /// Makes a mount that is attached nowhere show the pod's users as owners in the place of the host's.
-    pub fn show(&self, tree: &OwnedFd) -> std::io::Result<()> {
+    pub fn apply_idmap(&self, tree: &OwnedFd) -> std::io::Result<()> {
         let Some((_, namespace)) = &self.users else {
             return Ok(());
         };
@@ -123,7 +123,7 @@ impl Place {
     }
 
     /// The specification with namespaces that the pod's own root can find, as long as this lives.
-    pub fn reachable<'a>(
+    pub fn with_namespace_fds<'a>(
         &mut self,
         spec: &'a ContainerSpec,
     ) -> Result<Cow<'a, ContainerSpec>, ContainerError> {
@@ -133,15 +133,19 @@ impl Place {
         let mut by_descriptor = |path: &PathBuf| {
             let file = File::open(path).map_err(|e| ContainerError::io("open", path, e))?;
             let short = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
-            self.held.push(file);
+            self.namespace_fds.push(file);
             Ok::<_, ContainerError>(short)
         };
-        let known = &spec.namespaces;
+        let original = &spec.namespaces;
         let namespaces = Namespaces {
-            network: known.network.as_ref().map(&mut by_descriptor).transpose()?,
-            ipc: known.ipc.as_ref().map(&mut by_descriptor).transpose()?,
-            uts: known.uts.as_ref().map(&mut by_descriptor).transpose()?,
-            pid: match &known.pid {
+            network: original
+                .network
+                .as_ref()
+                .map(&mut by_descriptor)
+                .transpose()?,
+            ipc: original.ipc.as_ref().map(&mut by_descriptor).transpose()?,
+            uts: original.uts.as_ref().map(&mut by_descriptor).transpose()?,
+            pid: match &original.pid {
                 PidNamespace::Shared(path) => PidNamespace::Shared(by_descriptor(path)?),
                 other => other.clone(),
             },

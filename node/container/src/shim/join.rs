@@ -19,7 +19,7 @@ use crate::cgroup::Cgroup;
 use crate::error::ContainerError;
 use crate::process::ProcessIdentity;
 use crate::shim::executor::{ExecReport, ProgramExecutor};
-use crate::shim::filter::Filter;
+use crate::shim::seccomp_bpf::Filter;
 use crate::shim::{namespaces, start};
 
 /// Where a process's standard streams lead.
@@ -30,7 +30,7 @@ pub(crate) enum Streams {
 }
 
 /// Namespaces in the order of entering: what the mounts hide is needed before.
-const KINDS: [(&str, CloneFlags); 5] = [
+const NAMESPACE_KINDS: [(&str, CloneFlags); 5] = [
     ("ipc", CloneFlags::CLONE_NEWIPC),
     ("uts", CloneFlags::CLONE_NEWUTS),
     ("net", CloneFlags::CLONE_NEWNET),
@@ -38,7 +38,7 @@ const KINDS: [(&str, CloneFlags); 5] = [
     ("mnt", CloneFlags::CLONE_NEWNS),
 ];
 
-struct Doors {
+struct NamespaceFds {
     users: Option<File>,
     others: Vec<(File, CloneFlags)>,
 }
@@ -46,7 +46,7 @@ struct Doors {
 /// Starts what `process` says beside the container's first process; answers its pid, as a child of this process, when its
 /// program runs.
 pub(crate) fn start(
-    first: &ProcessIdentity,
+    init: &ProcessIdentity,
     cgroup: &Cgroup,
     filter: Option<&Filter>,
     process: Value,
@@ -59,14 +59,14 @@ pub(crate) fn start(
     };
     let spec = serde_json::from_value(json!({"ociVersion": "1.2.0", "process": process}));
     let spec: Spec = spec.map_err(|e| failed(&e))?;
-    let doors = Doors::of(first).map_err(|e| failed(&e))?;
+    let namespace_fds = NamespaceFds::open(init).map_err(|e| failed(&e))?;
     // The container sees the child while that still has the host's files: it is not to look into it.
     prctl::set_dumpable(false).map_err(|e| failed(&e))?;
     // SAFETY: this process has one thread.
     let pid = match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => child.as_raw(),
         Ok(ForkResult::Child) => {
-            if let Err(error) = enter(&doors, cgroup, filter, &spec, streams, &executor) {
+            if let Err(error) = enter(&namespace_fds, cgroup, filter, &spec, streams, &executor) {
                 executor.report(&error.to_string());
             }
             std::process::exit(1);
@@ -81,36 +81,36 @@ pub(crate) fn start(
     }
 }
 
-impl Doors {
-    fn of(first: &ProcessIdentity) -> io::Result<Doors> {
+impl NamespaceFds {
+    fn open(init: &ProcessIdentity) -> io::Result<NamespaceFds> {
         let path = |pid: &str, kind: &str| format!("/proc/{pid}/ns/{kind}");
-        let pid = first.pid.to_string();
+        let pid = init.pid.to_string();
         // None where the container has the host's.
-        let door = |kind: &str| -> io::Result<Option<File>> {
-            let door = File::open(path(&pid, kind))?;
+        let ns_file = |kind: &str| -> io::Result<Option<File>> {
+            let ns_file = File::open(path(&pid, kind))?;
             let own = std::fs::metadata(path("self", kind))?;
-            Ok((door.metadata()?.ino() != own.ino()).then_some(door))
+            Ok((ns_file.metadata()?.ino() != own.ino()).then_some(ns_file))
         };
-        let (users, processes) = (door("user")?, door("pid")?);
+        let (users, processes) = (ns_file("user")?, ns_file("pid")?);
         let mut others = Vec::new();
-        for (kind, flag) in KINDS {
-            others.extend(door(kind)?.map(|door| (door, flag)));
+        for (kind, flag) in NAMESPACE_KINDS {
+            others.extend(ns_file(kind)?.map(|ns_file| (ns_file, flag)));
         }
         // All that was opened is of this very process.
-        if first.open().is_none() {
+        if init.open().is_none() {
             return Err(io::Error::other("the container has ended"));
         }
         // Holds for the children of this process.
         if let Some(processes) = processes {
             setns(&processes, CloneFlags::CLONE_NEWPID)?;
         }
-        Ok(Doors { users, others })
+        Ok(NamespaceFds { users, others })
     }
 }
 
 /// Does not return when all goes well.
 fn enter(
-    doors: &Doors,
+    namespace_fds: &NamespaceFds,
     cgroup: &Cgroup,
     filter: Option<&Filter>,
     spec: &Spec,
@@ -121,11 +121,11 @@ fn enter(
     nix::unistd::setsid()?;
     // 0 is whoever writes.
     cgroup.join(0)?;
-    if let Some(users) = &doors.users {
-        namespaces::enter_users(users)?;
+    if let Some(users) = &namespace_fds.users {
+        namespaces::enter_userns(users)?;
     }
-    for (door, flag) in &doors.others {
-        setns(door, *flag)?;
+    for (ns_file, flag) in &namespace_fds.others {
+        setns(ns_file, *flag)?;
     }
     let system = create_syscall();
     match streams {
@@ -143,8 +143,8 @@ fn enter(
             tty::setup_console(&*system, socket.into_raw_fd(), false)?;
         }
     }
-    let gains_nothing = process.no_new_privileges() == Some(true);
-    if gains_nothing {
+    let no_new_privs = process.no_new_privileges() == Some(true);
+    if no_new_privs {
         prctl::set_no_new_privs()?;
     }
     if let Some(profile) = process.apparmor_profile() {
@@ -158,23 +158,18 @@ fn enter(
     // Whatever was opened on the way is not the program's.
     // SAFETY: plain system call.
     unsafe {
-        let (first, last) = (3, libc::c_int::MAX);
-        libc::syscall(
-            libc::SYS_close_range,
-            first,
-            last,
-            libc::CLOSE_RANGE_CLOEXEC,
-        );
+        let (init, last) = (3, libc::c_int::MAX);
+        libc::syscall(libc::SYS_close_range, init, last, libc::CLOSE_RANGE_CLOEXEC);
     }
     capabilities::reset_effective(&*system)?;
     // As late as can be: but for who gains no privileges, it takes a capability that is about to go.
-    if let Some(filter) = filter.filter(|_| !gains_nothing) {
+    if let Some(filter) = filter.filter(|_| !no_new_privs) {
         filter.load()?;
     }
     if let Some(kept) = process.capabilities() {
         capabilities::drop_privileges(kept, &*system)?;
     }
-    if let Some(filter) = filter.filter(|_| gains_nothing) {
+    if let Some(filter) = filter.filter(|_| no_new_privs) {
         filter.load()?;
     }
     let variables = process.env().clone().unwrap_or_default();

@@ -14,17 +14,17 @@ use crate::spec::LogSpec;
 const LINE_MAX_BYTES: usize = 16 * 1024;
 
 /// Cuts one stream into lines.
-pub(crate) struct LineCutter {
+pub(crate) struct LineSplitter {
     stream: &'static str,
     /// The beginning of a line whose end has not come yet.
-    held: Vec<u8>,
+    pending: Vec<u8>,
 }
 
-impl LineCutter {
+impl LineSplitter {
     pub fn new(stream: &'static str) -> Self {
-        LineCutter {
+        LineSplitter {
             stream,
-            held: Vec::new(),
+            pending: Vec::new(),
         }
     }
 
@@ -32,20 +32,20 @@ impl LineCutter {
     pub fn push(&mut self, bytes: &[u8], now: Timestamp) -> Vec<u8> {
         let prefix = format!("{now:.9} {} ", self.stream);
         let mut text = Vec::with_capacity(bytes.len() + 2 * prefix.len());
-        for piece in bytes.split_inclusive(|b| *b == b'\n') {
-            self.held.extend_from_slice(piece);
-            let whole = self.held.last() == Some(&b'\n');
-            if whole {
-                self.held.pop();
+        for chunk in bytes.split_inclusive(|b| *b == b'\n') {
+            self.pending.extend_from_slice(chunk);
+            let is_complete = self.pending.last() == Some(&b'\n');
+            if is_complete {
+                self.pending.pop();
             }
-            while self.held.len() > LINE_MAX_BYTES {
-                let rest = self.held.split_off(LINE_MAX_BYTES);
-                append(&mut text, &prefix, b'P', &self.held);
-                self.held = rest;
+            while self.pending.len() > LINE_MAX_BYTES {
+                let rest = self.pending.split_off(LINE_MAX_BYTES);
+                append(&mut text, &prefix, b'P', &self.pending);
+                self.pending = rest;
             }
-            if whole {
-                append(&mut text, &prefix, b'F', &self.held);
-                self.held.clear();
+            if is_complete {
+                append(&mut text, &prefix, b'F', &self.pending);
+                self.pending.clear();
             }
         }
         text
@@ -54,10 +54,10 @@ impl LineCutter {
     /// The last line, where the stream ended without ending it: a part, so that no reader adds an end.
     pub fn finish(&mut self, now: Timestamp) -> Vec<u8> {
         let mut text = Vec::new();
-        if !self.held.is_empty() {
+        if !self.pending.is_empty() {
             let prefix = format!("{now:.9} {} ", self.stream);
-            append(&mut text, &prefix, b'P', &self.held);
-            self.held.clear();
+            append(&mut text, &prefix, b'P', &self.pending);
+            self.pending.clear();
         }
         text
     }
@@ -114,11 +114,11 @@ impl LogFile {
     /// not stop because its log cannot be written.
     pub fn write(&mut self, mut text: &[u8]) {
         while !text.is_empty() {
-            let room = self.spec.max_bytes.saturating_sub(self.bytes) as usize;
-            let fitting = if text.len() <= room {
+            let remaining = self.spec.max_bytes.saturating_sub(self.bytes) as usize;
+            let fitting = if text.len() <= remaining {
                 text.len()
             } else {
-                line_ends(&text[..room]).next_back().unwrap_or(0)
+                line_ends(&text[..remaining]).next_back().unwrap_or(0)
             };
             let taken = match fitting {
                 0 if self.bytes > 0 => {
@@ -178,36 +178,36 @@ mod tests {
         Timestamp::from_nanosecond(1_767_225_600_000_000_000).expect("time")
     }
 
-    fn shown(bytes: Vec<u8>) -> String {
+    fn to_text(bytes: Vec<u8>) -> String {
         String::from_utf8(bytes).expect("text")
     }
 
     #[test]
     fn lines_are_written_in_cri_format() {
-        let mut cutter = LineCutter::new("stdout");
+        let mut splitter = LineSplitter::new("stdout");
         assert_eq!(
-            shown(cutter.push(b"one\ntw", at_zero())),
+            to_text(splitter.push(b"one\ntw", at_zero())),
             "2026-01-01T00:00:00.000000000Z stdout F one\n"
         );
         assert_eq!(
-            shown(cutter.push(b"o\n\nend", at_zero())),
+            to_text(splitter.push(b"o\n\nend", at_zero())),
             "2026-01-01T00:00:00.000000000Z stdout F two\n\
              2026-01-01T00:00:00.000000000Z stdout F \n"
         );
         assert_eq!(
-            shown(cutter.finish(at_zero())),
+            to_text(splitter.finish(at_zero())),
             "2026-01-01T00:00:00.000000000Z stdout P end\n"
         );
-        assert!(cutter.finish(at_zero()).is_empty());
+        assert!(splitter.finish(at_zero()).is_empty());
     }
 
     #[test]
-    fn long_lines_come_in_parts_and_lose_nothing() {
-        let mut cutter = LineCutter::new("stderr");
+    fn long_lines_are_split_without_loss() {
+        let mut splitter = LineSplitter::new("stderr");
         let line = vec![b'x'; LINE_MAX_BYTES * 2 + 5];
-        let mut text = cutter.push(&line, at_zero());
-        text.extend(cutter.push(b"\n", at_zero()));
-        let text = shown(text);
+        let mut text = splitter.push(&line, at_zero());
+        text.extend(splitter.push(b"\n", at_zero()));
+        let text = to_text(text);
         let tags: Vec<&str> = text.lines().map(|l| &l[38..39]).collect();
         assert_eq!(tags, ["P", "P", "F"]);
         let total: usize = text.lines().map(|l| l.len() - 40).sum();
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn files_rotate_at_the_limit_and_the_oldest_goes() {
+    fn rotation_deletes_oldest_file() {
         let directory = tempfile::tempdir().expect("directory");
         let path = directory.path().join("0.log");
         let mut log = LogFile::open(LogSpec {

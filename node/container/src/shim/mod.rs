@@ -5,12 +5,12 @@
 mod diagnosis;
 mod exec;
 mod executor;
-mod filter;
+mod idmapped_mounts;
 mod join;
 mod log;
 mod namespaces;
 mod pid_init;
-mod place;
+mod seccomp_bpf;
 mod signals;
 mod start;
 mod streams;
@@ -33,20 +33,18 @@ pub fn shim_main(args: &[String]) -> i32 {
             return 2;
         }
     };
-    let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    match words.as_slice() {
+    let arguments: Vec<&str> = args.iter().map(String::as_str).collect();
+    match arguments.as_slice() {
         ["run", directory, cgroup_root] => {
             supervise::run(Path::new(directory), cgroup_root, control)
         }
         // An older agent says more.
-        ["exec", directory, order, ..] => {
-            exec::run(Path::new(directory), Path::new(order), control)
-        }
+        ["exec", directory, spec, ..] => exec::run(Path::new(directory), Path::new(spec), control),
         ["pid-init", cgroup] => pid_init::run(cgroup, None, control),
         ["pid-init", cgroup, users] => pid_init::run(cgroup, Some(Path::new(users)), control),
-        ["namespaces", directory, order] => namespaces::run(Path::new(directory), order, control),
+        ["namespaces", directory, spec] => namespaces::run(Path::new(directory), spec, control),
         _ => {
-            eprintln!("unknown shim subcommand {:?}", words.join(" "));
+            eprintln!("unknown shim subcommand {:?}", arguments.join(" "));
             2
         }
     }

@@ -14,27 +14,27 @@ use crate::control;
 use crate::error::ContainerError;
 use crate::sandbox::{self, SandboxSpec};
 use crate::shim::{reply, signals};
-use crate::spec::USERS;
+use crate::spec::USERNS_ID_COUNT;
 
-type Told = Result<(), ContainerError>;
+type StepResult = Result<(), ContainerError>;
 
 /// Makes those that `order` wants, and keeps them in `directory`.
-pub(crate) fn run(directory: &Path, order: &str, control: OwnedFd) -> i32 {
+pub(crate) fn run(directory: &Path, spec_json: &str, control: OwnedFd) -> i32 {
     let _ = std::env::set_current_dir("/");
     signals::reset();
-    let made = serde_json::from_str::<SandboxSpec>(order)
+    let created = serde_json::from_str::<SandboxSpec>(spec_json)
         .map_err(|e| failed("read the order", &e))
-        .and_then(|spec| make(directory, &spec));
-    reply(&control, &made, &[]);
-    i32::from(made.is_err())
+        .and_then(|spec| create_namespaces(directory, &spec));
+    reply(&control, &created, &[]);
+    i32::from(created.is_err())
 }
 
-fn failed(what: &str, cause: &dyn Display) -> ContainerError {
-    ContainerError::create(format!("cannot {what}: {cause}"))
+fn failed(operation: &str, cause: &dyn Display) -> ContainerError {
+    ContainerError::create(format!("cannot {operation}: {cause}"))
 }
 
 /// A process of its own enters them: the one that says who its users are has to stay outside.
-fn make(directory: &Path, spec: &SandboxSpec) -> Told {
+fn create_namespaces(directory: &Path, spec: &SandboxSpec) -> StepResult {
     let first = spec
         .first_user
         .ok_or_else(|| failed("create the pod's user namespace", &"no users are given"))?;
@@ -44,20 +44,20 @@ fn make(directory: &Path, spec: &SandboxSpec) -> Told {
         Ok(ForkResult::Parent { child }) => child,
         Ok(ForkResult::Child) => {
             drop(near);
-            inside(spec, &far);
+            run_child(spec, &far);
             std::process::exit(0);
         }
         Err(e) => return Err(failed("fork", &e)),
     };
     drop(far);
-    let made = hear(&near).and_then(|()| {
+    let created = receive_result(&near).and_then(|()| {
         for map in ["uid_map", "gid_map"] {
             let file = format!("/proc/{child}/{map}");
-            fs::write(&file, format!("0 {first} {USERS}"))
+            fs::write(&file, format!("0 {first} {USERNS_ID_COUNT}"))
                 .map_err(|e| failed(&format!("write {file}"), &e))?;
         }
-        reply(&near, &Told::Ok(()), &[]);
-        hear(&near)?;
+        reply(&near, &StepResult::Ok(()), &[]);
+        receive_result(&near)?;
         for kind in ["user", "ipc", "uts", "net"] {
             let namespace = format!("/proc/{child}/ns/{kind}");
             sandbox::pin(Path::new(&namespace), &directory.join(kind))?;
@@ -67,35 +67,35 @@ fn make(directory: &Path, spec: &SandboxSpec) -> Told {
     // It ends when it hears no more.
     drop(near);
     let _ = waitpid(child, None);
-    made
+    created
 }
 
-fn hear(socket: &OwnedFd) -> Told {
+fn receive_result(socket: &OwnedFd) -> StepResult {
     let packet = control::receive(socket.as_raw_fd()).ok().flatten();
-    let told = packet.and_then(|(packet, _)| serde_json::from_slice::<Told>(&packet).ok());
-    told.unwrap_or_else(|| {
-        let what = "create the pod's namespaces";
-        Err(failed(what, &"their first process said nothing"))
+    let result = packet.and_then(|(packet, _)| serde_json::from_slice::<StepResult>(&packet).ok());
+    result.unwrap_or_else(|| {
+        let operation = "create the pod's namespaces";
+        Err(failed(operation, &"their first process said nothing"))
     })
 }
 
-fn inside(spec: &SandboxSpec, outside: &OwnedFd) {
+fn run_child(spec: &SandboxSpec, outside: &OwnedFd) {
     let entered = unshare(CloneFlags::CLONE_NEWUSER)
         .map_err(|e| failed("create the pod's user namespace", &e));
     reply(outside, &entered, &[]);
-    if entered.is_err() || hear(outside).is_err() {
+    if entered.is_err() || receive_result(outside).is_err() {
         return;
     }
-    let furnished = become_root()
+    let configured = become_root()
         .map_err(|e| failed("become root in the pod's user namespace", &e))
         .and_then(|()| {
             let kinds =
                 CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWNET;
             unshare(kinds).map_err(|e| failed("create the pod's namespaces", &e))
         })
-        .and_then(|()| sandbox::set_name(spec))
+        .and_then(|()| sandbox::set_hostname(spec))
         .and_then(|()| sandbox::set_sysctls(spec));
-    reply(outside, &furnished, &[]);
+    reply(outside, &configured, &[]);
     // The namespaces live in this process until they are kept.
     let _ = control::receive(outside.as_raw_fd());
 }
@@ -109,7 +109,7 @@ fn become_root() -> std::io::Result<()> {
 }
 
 /// Makes this process, which has one thread, the root of a user namespace.
-pub(crate) fn enter_users(namespace: &File) -> std::io::Result<()> {
+pub(crate) fn enter_userns(namespace: &File) -> std::io::Result<()> {
     // It still holds what is the host's, and nobody there may look into it.
     prctl::set_dumpable(false)?;
     setns(namespace, CloneFlags::CLONE_NEWUSER)?;

@@ -19,7 +19,7 @@ pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
         eprintln!("{e}");
         return 1;
     }
-    let entered = users.map(|users| File::open(users).and_then(|it| namespaces::enter_users(&it)));
+    let entered = users.map(|users| File::open(users).and_then(|it| namespaces::enter_userns(&it)));
     if let Some(Err(e)) = entered {
         eprintln!("cannot enter the pod's user namespace: {e}");
         return 1;
@@ -41,7 +41,7 @@ pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
         Ok(ForkResult::Child) => {
             drop(control);
             let _ = setsid();
-            reap_for_ever()
+            reap_forever()
         }
         Err(e) => {
             eprintln!("cannot fork: {e}");
@@ -50,8 +50,8 @@ pub(crate) fn run(cgroup: &str, users: Option<&Path>, control: OwnedFd) -> i32 {
     }
 }
 
-fn reap_for_ever() -> i32 {
-    let Ok(children) = signals::take_over() else {
+fn reap_forever() -> i32 {
+    let Ok(children) = signals::install_handlers() else {
         return 1;
     };
     let mut poll = [nix::poll::PollFd::new(

@@ -21,15 +21,15 @@ pub(crate) struct Filter(Vec<u8>);
 
 impl Filter {
     /// The one that the container in `directory` was started with, whatever has become of its profile since.
-    pub fn of(directory: &Path) -> Result<Filter, ContainerError> {
+    pub fn for_container(directory: &Path) -> Result<Filter, ContainerError> {
         let path = directory.join(FILE);
         let read = || -> Result<Vec<u8>, Box<dyn Error>> {
             if !path.exists() {
                 let config: Value =
                     serde_json::from_slice(&fs::read(directory.join(CONFIG_FILE))?)?;
-                let beside = path.with_extension(std::process::id().to_string());
-                compile(&config["linux"]["seccomp"])?.export_bpf(File::create(&beside)?)?;
-                fs::rename(beside, &path)?;
+                let temporary = path.with_extension(std::process::id().to_string());
+                compile(&config["linux"]["seccomp"])?.export_bpf(File::create(&temporary)?)?;
+                fs::rename(temporary, &path)?;
             }
             Ok(fs::read(&path)?)
         };
@@ -68,14 +68,14 @@ fn action(name: &Value, errno: &Value) -> Result<ScmpAction, Box<dyn Error>> {
 
 /// Reads a profile as libcontainer does.
 fn compile(profile: &Value) -> Result<ScmpFilterContext, Box<dyn Error>> {
-    let otherwise = action(&profile["defaultAction"], &profile["defaultErrnoRet"])?;
-    let mut filter = ScmpFilterContext::new(otherwise)?;
+    let default_action = action(&profile["defaultAction"], &profile["defaultErrnoRet"])?;
+    let mut filter = ScmpFilterContext::new(default_action)?;
     for architecture in items(&profile["architectures"]) {
         filter.add_arch(text(architecture).parse()?)?;
     }
     for rule in items(&profile["syscalls"]) {
         let action = action(&rule["action"], &rule["errnoRet"])?;
-        if action == otherwise {
+        if action == default_action {
             continue;
         }
         let (mut conditions, mut arguments) = (Vec::new(), BTreeSet::new());

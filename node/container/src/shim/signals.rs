@@ -4,7 +4,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 
 /// What a process left behind when it ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct ChildExit {
     pub exit_code: i32,
     pub signal: Option<i32>,
 }
@@ -35,7 +35,7 @@ pub(crate) fn reset() {
 
 /// From here on this process is only ended by SIGKILL, and hears of its
 /// children through the returned descriptor.
-pub(crate) fn take_over() -> std::io::Result<OwnedFd> {
+pub(crate) fn install_handlers() -> std::io::Result<OwnedFd> {
     // SAFETY: plain system calls with valid, local arguments.
     unsafe {
         for signal in [
@@ -70,7 +70,7 @@ pub(crate) fn drain(descriptor: i32) {
 }
 
 /// Reaps every child that has ended; says how `watched` ended.
-pub(crate) fn reap(watched: i32) -> Option<Ended> {
+pub(crate) fn reap(watched: i32) -> Option<ChildExit> {
     let mut found = None;
     loop {
         let mut status = 0;
@@ -88,7 +88,7 @@ pub(crate) fn reap(watched: i32) -> Option<Ended> {
 /// Kills and reaps every child: after a failed start. A zombie left to the
 /// host's init would hold the container's pid namespace, and with it the end of
 /// the container's first process, until that init cares to reap it.
-pub(crate) fn end_children() {
+pub(crate) fn kill_children() {
     let own = std::process::id();
     let list = std::fs::read_to_string(format!("/proc/self/task/{own}/children"));
     for pid in list
@@ -103,15 +103,15 @@ pub(crate) fn end_children() {
     while unsafe { libc::waitpid(-1, std::ptr::null_mut(), 0) } > 0 {}
 }
 
-fn decode(status: i32) -> Ended {
+fn decode(status: i32) -> ChildExit {
     if libc::WIFSIGNALED(status) {
         let signal = libc::WTERMSIG(status);
-        Ended {
+        ChildExit {
             exit_code: 128 + signal,
             signal: Some(signal),
         }
     } else {
-        Ended {
+        ChildExit {
             exit_code: libc::WEXITSTATUS(status),
             signal: None,
         }

@@ -20,7 +20,7 @@ use crate::overlay;
 use crate::process::ProcessIdentity;
 use crate::shim::diagnosis::Diagnosis;
 use crate::shim::executor::ExecReport;
-use crate::shim::place::Place;
+use crate::shim::idmapped_mounts::MountStaging;
 use crate::shim::signals;
 use crate::spec::{ContainerSpec, MountSource, Propagation, User};
 use crate::state::{RunningState, write_json};
@@ -60,29 +60,29 @@ pub(crate) fn start(
         cpu_quota_us: None,
         ..spec.limits.clone()
     })?;
-    cgroup.end_together();
+    cgroup.enable_oom_group_kill();
     if let Some(rules) = bundle::device_rules(spec)? {
         cgroup.restrict_devices(&rules)?;
     }
     let shared = shared_trees(spec)?;
     let own_mounts = MountNamespace::enter(spec)?;
-    let mut place = Place::prepare(directory, spec)?;
-    let rootfs = place.rootfs();
+    let mut staging = MountStaging::prepare(directory, spec)?;
+    let rootfs = staging.rootfs();
     overlay::mount(
-        &place.layers("layers", &spec.layers)?,
+        &staging.layers("layers", &spec.layers)?,
         &directory.join("upper"),
         &directory.join("work"),
         &rootfs,
         spec.selinux.files.as_deref(),
     )?;
-    let binds = prepare_binds(directory, &place, spec, &rootfs, &shared)?;
-    make_working_directory(spec, &rootfs, place.owner())?;
-    let reachable = place.reachable(spec)?;
+    let binds = prepare_binds(directory, &staging, spec, &rootfs, &shared)?;
+    create_working_directory(spec, &rootfs, staging.owner())?;
+    let reachable = staging.with_namespace_fds(spec)?;
     let mut config = bundle::config(&reachable, &rootfs, &binds)?;
     config["process"]["oomScoreAdj"] = allowed_oom_score(spec.oom_score_adj).into();
     write_json(&directory.join(CONFIG_FILE), &config, false)?;
 
-    let is_covered = bundle::brings_devices(spec, &binds);
+    let is_covered = bundle::dev_volume_has_nodes(spec, &binds);
     let result = launch(directory, spec, &cgroup, is_covered, diagnosis);
     own_mounts.leave()?;
     // libcontainer sets the container's score on this process first.
@@ -91,7 +91,7 @@ pub(crate) fn start(
         Ok(started) => started,
         Err(error) => {
             cgroup.kill();
-            signals::end_children();
+            signals::kill_children();
             return Err(error);
         }
     };
@@ -159,7 +159,7 @@ fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, Contai
         if let MountSource::Bind { path, sub_path } = &mount.source
             && mount.propagation == Propagation::Bidirectional
         {
-            let why = if spec.namespaces.users.is_some() {
+            let reason = if spec.namespaces.users.is_some() {
                 Some("with users of the pod's own")
             } else if mount.destination == Path::new("/dev") {
                 // The host would get the container's own devices.
@@ -167,16 +167,16 @@ fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, Contai
             } else {
                 None
             };
-            if let Some(why) = why {
+            if let Some(reason) = reason {
                 return Err(ContainerError::InvalidSpec {
                     field: "volumeMounts.mountPropagation".to_string(),
-                    message: format!("Bidirectional is not possible {why}"),
+                    message: format!("Bidirectional is not possible {reason}"),
                 });
             }
             mounts::require_shared(path)?;
             let tree = match sub_path {
-                Some(sub_path) => subpath::tree(path, sub_path, None)?,
-                None => subpath::whole(path)?,
+                Some(sub_path) => subpath::clone_or_create(path, sub_path, None)?,
+                None => subpath::clone_mount(path)?,
             };
             trees.insert(index, tree);
         }
@@ -187,7 +187,7 @@ fn shared_trees(spec: &ContainerSpec) -> Result<BTreeMap<usize, OwnedFd>, Contai
 /// The sources of bind mounts, checked, with sub-paths resolved.
 fn prepare_binds(
     directory: &Path,
-    place: &Place,
+    staging: &MountStaging,
     spec: &ContainerSpec,
     rootfs: &Path,
     shared: &BTreeMap<usize, OwnedFd>,
@@ -195,8 +195,8 @@ fn prepare_binds(
     let mut binds = Vec::new();
     for (index, mount) in spec.mounts.iter().enumerate() {
         if let Some(tree) = shared.get(&index) {
-            subpath::attach(tree, &place.bind(index))?;
-            binds.push(Some(place.bind(index)));
+            subpath::attach(tree, &staging.bind(index))?;
+            binds.push(Some(staging.bind(index)));
             continue;
         }
         let (path, sub_path) = match &mount.source {
@@ -210,16 +210,16 @@ fn prepare_binds(
                 let [upper, work, root] =
                     ["upper", "work", "root"].map(|it| directory.join(&name).join(it));
                 let label = spec.selinux.files.as_deref();
-                overlay::mount(&place.layers(&name, layers)?, &upper, &work, &root, label)?;
-                let tree = subpath::existing(&root, &sub_path.clone().unwrap_or_default())?;
-                subpath::attach(&tree, &place.bind(index))?;
-                binds.push(Some(place.bind(index)));
+                overlay::mount(&staging.layers(&name, layers)?, &upper, &work, &root, label)?;
+                let tree = subpath::clone_existing(&root, &sub_path.clone().unwrap_or_default())?;
+                subpath::attach(&tree, &staging.bind(index))?;
+                binds.push(Some(staging.bind(index)));
                 continue;
             }
             MountSource::Image => {
-                let tree = subpath::tree(rootfs, &mount.destination, place.owner())?;
-                subpath::attach(&tree, &place.bind(index))?;
-                binds.push(Some(place.bind(index)));
+                let tree = subpath::clone_or_create(rootfs, &mount.destination, staging.owner())?;
+                subpath::attach(&tree, &staging.bind(index))?;
+                binds.push(Some(staging.bind(index)));
                 continue;
             }
         };
@@ -227,28 +227,28 @@ fn prepare_binds(
             ContainerError::create(format!(
                 "failed to mount {path:?} at {:?}: {}",
                 mount.destination,
-                crate::error::words(e)
+                crate::error::os_message(e)
             ))
         };
         fs::metadata(path).map_err(|e| failed(&e))?;
         let tree = match sub_path {
-            Some(sub_path) => subpath::tree(path, sub_path, None)?,
-            None if place.owner().is_some() => subpath::whole(path)?,
+            Some(sub_path) => subpath::clone_or_create(path, sub_path, None)?,
+            None if staging.owner().is_some() => subpath::clone_mount(path)?,
             None => {
                 binds.push(Some(path.clone()));
                 continue;
             }
         };
-        place.show(&tree).map_err(|e| failed(&e))?;
-        subpath::attach(&tree, &place.bind(index))?;
-        binds.push(Some(place.bind(index)));
+        staging.apply_idmap(&tree).map_err(|e| failed(&e))?;
+        subpath::attach(&tree, &staging.bind(index))?;
+        binds.push(Some(staging.bind(index)));
     }
     Ok(binds)
 }
 
 /// Images may name a working directory they do not have. Beneath a volume it
 /// is the volume's business.
-fn make_working_directory(
+fn create_working_directory(
     spec: &ContainerSpec,
     rootfs: &Path,
     owner: Option<u32>,
@@ -261,11 +261,11 @@ fn make_working_directory(
     {
         return Ok(());
     }
-    subpath::make_directories(rootfs, &spec.cwd, owner).map_err(|e| {
+    subpath::create_directories(rootfs, &spec.cwd, owner).map_err(|e| {
         ContainerError::create(format!(
             "cannot make working directory {:?}: {}",
             spec.cwd,
-            crate::error::words(&e)
+            crate::error::os_message(&e)
         ))
     })
 }
@@ -298,7 +298,7 @@ fn launch(
             (OwnedFd::from(null), None)
         };
         let far = [stdin_far, stdout_far.into(), stderr_far.into()];
-        give(spec, &spec.user, &far);
+        chown_pipes(spec, &spec.user, &far);
         let [stdin_far, stdout_far, stderr_far] = far;
         builder = builder
             .with_stdin(stdin_far)
@@ -315,15 +315,15 @@ fn launch(
         .and_then(|b| b.as_init(directory).with_systemd(false).build());
     let mut container = match created {
         Ok(container) => container,
-        Err(error) => return Err(explain(error, report, diagnosis)),
+        Err(error) => return Err(best_error(error, report, diagnosis)),
     };
     let pid = container
         .pid()
         .map(|p| p.as_raw())
         .ok_or_else(|| ContainerError::create("libcontainer created no process"))?;
     let prepared = match is_covered {
-        true => uncover(pid),
-        false => selinux::label_queues(spec, pid),
+        true => unmount_dev_cover(pid),
+        false => selinux::label_mqueue(spec, pid),
     };
     let quota = Limits {
         cpu_quota_us: spec.limits.cpu_quota_us,
@@ -331,7 +331,7 @@ fn launch(
         ..Limits::default()
     };
     let prepared = prepared.and_then(|()| cgroup.apply(&quota));
-    if let Err(error) = prepared.and_then(|()| cgroup.join_uncontrolled(pid as u32)) {
+    if let Err(error) = prepared.and_then(|()| cgroup.join_unmanaged(pid as u32)) {
         // SAFETY: plain system call; the process is our unreaped child.
         unsafe { libc::kill(pid, libc::SIGKILL) };
         return Err(error);
@@ -339,7 +339,7 @@ fn launch(
     if let Err(error) = container.start() {
         // SAFETY: plain system call; the process is our unreaped child.
         unsafe { libc::kill(pid, libc::SIGKILL) };
-        return Err(explain(error, report, diagnosis));
+        return Err(best_error(error, report, diagnosis));
     }
     if let Some(text) = report.outcome() {
         return Err(start_error(text));
@@ -352,9 +352,9 @@ fn launch(
     Ok((pid as u32, io))
 }
 
-/// Takes away what lies above a volume at `/dev` (see [`bundle::brings_devices`]), while the container's first process waits to
+/// Takes away what lies above a volume at `/dev` (see [`bundle::dev_volume_has_nodes`]), while the container's first process waits to
 /// be started.
-fn uncover(pid: i32) -> Result<(), ContainerError> {
+fn unmount_dev_cover(pid: i32) -> Result<(), ContainerError> {
     let failed = |e: &dyn std::fmt::Display| {
         ContainerError::create(format!("cannot show the volume at /dev: {e}"))
     };
@@ -369,7 +369,7 @@ fn uncover(pid: i32) -> Result<(), ContainerError> {
 }
 
 /// Makes pipes belong to the program's user, who can open `/dev/stdout` only then.
-pub(crate) fn give(spec: &ContainerSpec, user: &User, pipes: &[OwnedFd]) {
+pub(crate) fn chown_pipes(spec: &ContainerSpec, user: &User, pipes: &[OwnedFd]) {
     let first = spec
         .namespaces
         .users
@@ -415,7 +415,7 @@ pub(crate) fn start_error(text: String) -> ContainerError {
 
 /// The program's own error first, then libcontainer's log, then its error with
 /// all its causes.
-fn explain(
+fn best_error(
     error: LibcontainerError,
     report: ExecReport,
     diagnosis: &mut Diagnosis,
@@ -423,15 +423,15 @@ fn explain(
     if let Some(text) = report.outcome() {
         return start_error(text);
     }
-    if let Some(words) = diagnosis.words() {
-        return ContainerError::create(format!("unable to start container process: {words}"));
+    if let Some(message) = diagnosis.first_error() {
+        return ContainerError::create(format!("unable to start container process: {message}"));
     }
     let mut text = error.to_string();
     let mut cause = std::error::Error::source(&error);
     while let Some(inner) = cause {
-        let words = inner.to_string();
-        if !text.contains(&words) {
-            text = format!("{text}: {words}");
+        let message = inner.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
         }
         cause = inner.source();
     }

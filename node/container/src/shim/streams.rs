@@ -14,14 +14,14 @@ use crate::attach::{
     FRAME_STDIN_CLOSE, FRAME_STDOUT, frame,
 };
 use crate::exec::TerminalSize;
-use crate::shim::log::{LineCutter, LogFile};
+use crate::shim::log::{LineSplitter, LogFile};
 use crate::terminal;
 
 /// Output a client may fall behind before it is cut off: the container's
 /// output must not wait for it.
 const CLIENT_QUEUE_BYTES: usize = 1024 * 1024;
 /// Clients of one container at a time.
-const CLIENTS_MAX: usize = 16;
+const MAX_CLIENTS: usize = 16;
 /// Input held for a container that does not read; clients wait beyond it.
 const STDIN_QUEUE_BYTES: usize = 64 * 1024;
 /// One read from the container: a pipe's whole capacity.
@@ -37,7 +37,7 @@ pub(crate) fn bind_in(directory: &Path, name: &str) -> std::io::Result<UnixListe
 pub(crate) struct Output {
     pub descriptor: OwnedFd,
     kind: u8,
-    cutter: LineCutter,
+    splitter: LineSplitter,
 }
 
 impl Output {
@@ -45,7 +45,7 @@ impl Output {
         Output {
             descriptor,
             kind: FRAME_STDOUT,
-            cutter: LineCutter::new("stdout"),
+            splitter: LineSplitter::new("stdout"),
         }
     }
 
@@ -53,7 +53,7 @@ impl Output {
         Output {
             descriptor,
             kind: FRAME_STDERR,
-            cutter: LineCutter::new("stderr"),
+            splitter: LineSplitter::new("stderr"),
         }
     }
 
@@ -70,26 +70,26 @@ impl Output {
         };
         if count > 0 {
             let bytes = &buffer[..count as usize];
-            log.write(&self.cutter.push(bytes, Timestamp::now()));
+            log.write(&self.splitter.push(bytes, Timestamp::now()));
             for client in clients.iter_mut() {
                 client.queue(&frame(self.kind, bytes));
             }
             return true;
         }
-        let again = count < 0
+        let retry = count < 0
             && matches!(
                 std::io::Error::last_os_error().kind(),
                 ErrorKind::WouldBlock | ErrorKind::Interrupted
             );
-        if !again {
-            log.write(&self.cutter.finish(Timestamp::now()));
+        if !retry {
+            log.write(&self.splitter.finish(Timestamp::now()));
         }
-        again
+        retry
     }
 
     /// What is left of a line when the shim stops reading.
     pub fn finish(&mut self, log: &mut LogFile) {
-        log.write(&self.cutter.finish(Timestamp::now()));
+        log.write(&self.splitter.finish(Timestamp::now()));
     }
 }
 
@@ -175,13 +175,13 @@ pub(crate) struct Client {
     outgoing: VecDeque<u8>,
     incoming: Vec<u8>,
     closed_stdin: bool,
-    pub gone: bool,
+    pub disconnected: bool,
 }
 
 /// Takes a new client, unless there are too many.
 pub(crate) fn accept(listener: &UnixListener, clients: &mut Vec<Client>) {
     while let Ok((stream, _)) = listener.accept() {
-        if clients.len() >= CLIENTS_MAX || stream.set_nonblocking(true).is_err() {
+        if clients.len() >= MAX_CLIENTS || stream.set_nonblocking(true).is_err() {
             continue;
         }
         clients.push(Client {
@@ -189,7 +189,7 @@ pub(crate) fn accept(listener: &UnixListener, clients: &mut Vec<Client>) {
             outgoing: VecDeque::new(),
             incoming: Vec::new(),
             closed_stdin: false,
-            gone: false,
+            disconnected: false,
         });
     }
 }
@@ -197,7 +197,7 @@ pub(crate) fn accept(listener: &UnixListener, clients: &mut Vec<Client>) {
 impl Client {
     fn queue(&mut self, bytes: &[u8]) {
         if self.outgoing.len() + bytes.len() > CLIENT_QUEUE_BYTES {
-            self.gone = true;
+            self.disconnected = true;
             return;
         }
         self.outgoing.extend(bytes);
@@ -209,7 +209,7 @@ impl Client {
     }
 
     pub fn flush(&mut self) {
-        while !self.gone && !self.outgoing.is_empty() {
+        while !self.disconnected && !self.outgoing.is_empty() {
             let (front, _) = self.outgoing.as_slices();
             match self.stream.write(front) {
                 Ok(count) => {
@@ -217,7 +217,7 @@ impl Client {
                 }
                 Err(e) if e.kind() == ErrorKind::WouldBlock => return,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(_) => self.gone = true,
+                Err(_) => self.disconnected = true,
             }
         }
     }
@@ -226,15 +226,15 @@ impl Client {
     pub fn receive(&mut self, input: &mut Input) {
         let mut buffer = [0u8; 16 * 1024];
         match self.stream.read(&mut buffer) {
-            Ok(0) => self.gone = true,
+            Ok(0) => self.disconnected = true,
             Ok(count) => {
                 self.incoming.extend_from_slice(&buffer[..count]);
-                self.act(input);
+                self.handle_frames(input);
             }
             Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-            Err(_) => self.gone = true,
+            Err(_) => self.disconnected = true,
         }
-        if self.gone {
+        if self.disconnected {
             self.close_stdin(input);
         }
     }
@@ -246,13 +246,13 @@ impl Client {
         }
     }
 
-    fn act(&mut self, input: &mut Input) {
+    fn handle_frames(&mut self, input: &mut Input) {
         let mut used = 0;
         while let Some(header) = self.incoming.get(used..used + FRAME_HEADER_BYTES) {
             let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
             let kind = header[0];
             if length > FRAME_MAX_BYTES {
-                self.gone = true;
+                self.disconnected = true;
                 break;
             }
             let start = used + FRAME_HEADER_BYTES;
@@ -273,7 +273,7 @@ impl Client {
                     rows: u16::from_be_bytes([data[2], data[3]]),
                 }),
                 _ => {
-                    self.gone = true;
+                    self.disconnected = true;
                     break;
                 }
             }

@@ -16,7 +16,7 @@ use crate::process::ProcessIdentity;
 use crate::shim::diagnosis::Diagnosis;
 use crate::shim::log::LogFile;
 use crate::shim::reply;
-use crate::shim::signals::{self, Ended};
+use crate::shim::signals::{self, ChildExit};
 use crate::shim::start::{self, ContainerIo, Running};
 use crate::shim::streams::{self, Client, Input, Output};
 use crate::spec::ContainerSpec;
@@ -53,7 +53,7 @@ pub(crate) fn run(directory: &Path, cgroup_root: &str, control: OwnedFd) -> i32 
 }
 
 fn serve(directory: &Path, cgroup_root: &str, control: &OwnedFd) -> Result<(), ContainerError> {
-    leave_the_agent(cgroup_root)?;
+    detach_from_agent(cgroup_root)?;
     let shim = ProcessIdentity::of(std::process::id())
         .ok_or_else(|| ContainerError::create("the shim cannot find itself in /proc"))?;
     write_json(&directory.join(SHIM_FILE), &shim, false)?;
@@ -69,14 +69,14 @@ fn serve(directory: &Path, cgroup_root: &str, control: &OwnedFd) -> Result<(), C
         .map_err(|e| ContainerError::create(format!("cannot make a pipe: {e}")))?;
 
     let running = start::start(directory, &spec, shim, &mut diagnosis)?;
-    let children = signals::take_over()
+    let children = signals::install_handlers()
         .map_err(|e| ContainerError::create(format!("cannot watch for the exit: {e}")))?;
     write_json(&directory.join(STATE_FILE), &running.state, false)?;
     reply(control, &ShimReply::Started(running.state.clone()), &[]);
     // What starting needed is not needed again, however long the container runs.
     // SAFETY: plain call; there is no other thread.
     unsafe { libc::malloc_trim(0) };
-    crate::let_go_of_code();
+    crate::release_code_pages();
 
     supervise(directory, &spec, running, &children, &listener, log);
     Ok(())
@@ -84,7 +84,7 @@ fn serve(directory: &Path, cgroup_root: &str, control: &OwnedFd) -> Result<(), C
 
 /// Own session, own cgroup, default signals, and orphans of the container come
 /// to us.
-fn leave_the_agent(cgroup_root: &str) -> Result<(), ContainerError> {
+fn detach_from_agent(cgroup_root: &str) -> Result<(), ContainerError> {
     let _ = nix::unistd::setsid();
     let _ = std::env::set_current_dir("/");
     signals::reset();
@@ -112,9 +112,9 @@ fn supervise(
     let (mut outputs, mut input) = open_streams(io, spec);
     let mut clients: Vec<Client> = Vec::new();
     // It may have ended before SIGCHLD was blocked.
-    let mut ended = signals::reap(init);
-    while ended.is_none() {
-        turn(
+    let mut exited = signals::reap(init);
+    while exited.is_none() {
+        poll_once(
             PollTimeout::NONE,
             children,
             Some(listener),
@@ -124,7 +124,7 @@ fn supervise(
             &mut log,
         );
         signals::drain(children.as_raw_fd());
-        ended = signals::reap(init);
+        exited = signals::reap(init);
     }
     let finished_at = Timestamp::now();
     let cgroup = Cgroup::new(spec.cgroup_path());
@@ -133,12 +133,12 @@ fn supervise(
 
     let deadline = Instant::now() + DRAIN_TIMEOUT;
     while !outputs.is_empty() || clients.iter().any(|c| c.wants_write()) {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
             break;
         }
-        let timeout = PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO);
-        turn(
+        let timeout = PollTimeout::try_from(remaining).unwrap_or(PollTimeout::ZERO);
+        poll_once(
             timeout,
             children,
             None,
@@ -153,7 +153,7 @@ fn supervise(
     for output in &mut outputs {
         output.finish(&mut log);
     }
-    let Ended { exit_code, signal } = ended.unwrap_or(Ended {
+    let ChildExit { exit_code, signal } = exited.unwrap_or(ChildExit {
         exit_code: crate::watch::LOST_EXIT_CODE,
         signal: None,
     });
@@ -201,7 +201,7 @@ fn open_streams(io: ContainerIo, spec: &ContainerSpec) -> (Vec<Output>, Input) {
 }
 
 /// Waits for something to happen and deals with it.
-fn turn(
+fn poll_once(
     timeout: PollTimeout,
     children: &OwnedFd,
     listener: Option<&UnixListener>,
@@ -244,7 +244,7 @@ fn turn(
         // Interrupted: the caller looks again.
         return;
     }
-    let happened: Vec<bool> = list
+    let ready: Vec<bool> = list
         .iter()
         .map(|p| p.revents().is_some_and(|r| !r.is_empty()))
         .collect();
@@ -252,27 +252,27 @@ fn turn(
 
     let mut kept = Vec::with_capacity(outputs.len());
     for (index, mut output) in outputs.drain(..).enumerate() {
-        if !happened[first_output + index] || output.pump(log, clients) {
+        if !ready[first_output + index] || output.pump(log, clients) {
             kept.push(output);
         }
     }
     *outputs = kept;
     for (index, client) in clients.iter_mut().enumerate() {
-        if happened[first_client + index] {
+        if ready[first_client + index] {
             client.flush();
             if !input_full {
                 client.receive(input);
             }
         }
     }
-    clients.retain(|c| !c.gone);
+    clients.retain(|c| !c.disconnected);
     if listener.is_some()
-        && happened[after_clients]
+        && ready[after_clients]
         && let Some(listener) = listener
     {
         streams::accept(listener, clients);
     }
-    if happened.get(after_listener).copied().unwrap_or(false) {
+    if ready.get(after_listener).copied().unwrap_or(false) {
         input.flush();
     }
 }

@@ -7,13 +7,13 @@ use futures_util::FutureExt as _;
 use trireme_container::{ContainerSpec, ContainerState, Runtime};
 
 use crate::cases;
-use crate::stand::{Stand, config};
+use crate::fixture::{Fixture, config};
 
 cases![
-    a_killed_agent_kills_nothing,
-    a_lost_shim_ends_its_container,
+    container_survives_agent_kill,
+    lost_shim_kills_container,
     interrupted_creations_are_cleared,
-    a_shim_that_has_not_named_itself_is_waited_for,
+    adoption_waits_for_starting_shim,
 ];
 
 /// `agent DIRECTORY CGROUP_ROOT SPEC`: starts the container, says so, and
@@ -36,12 +36,12 @@ pub fn agent(args: &[String]) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-async fn a_killed_agent_kills_nothing() {
+async fn container_survives_agent_kill() {
     use std::io::BufRead;
-    let stand = Stand::new().await;
-    let go = stand.directory.join("go");
+    let fixture = Fixture::new().await;
+    let go = fixture.directory.join("go");
     std::fs::create_dir_all(&go).expect("directory");
-    let mut spec = stand.spec(
+    let mut spec = fixture.spec(
         "survivor",
         "while ! test -e /go/now; do usleep 1000; done; echo lived on; exit 42",
     );
@@ -50,11 +50,15 @@ async fn a_killed_agent_kills_nothing() {
         "/go",
         false,
     ));
-    let file = stand.directory.join("spec.json");
+    let file = fixture.directory.join("spec.json");
     std::fs::write(&file, serde_json::to_vec(&spec).expect("spec")).expect("spec");
     let mut agent = std::process::Command::new(std::env::current_exe().expect("own path"))
         .arg("agent")
-        .args([&stand.directory, &PathBuf::from(&stand.cgroup_root), &file])
+        .args([
+            &fixture.directory,
+            &PathBuf::from(&fixture.cgroup_root),
+            &file,
+        ])
         .stdout(std::process::Stdio::piped())
         .spawn()
         .expect("agent");
@@ -66,7 +70,7 @@ async fn a_killed_agent_kills_nothing() {
     agent.kill().expect("kill the agent");
     agent.wait().expect("reap the agent");
 
-    let runtime = Runtime::open(config(&stand.directory, &stand.cgroup_root))
+    let runtime = Runtime::open(config(&fixture.directory, &fixture.cgroup_root))
         .await
         .expect("open again");
     let list = runtime.list().expect("list");
@@ -89,27 +93,31 @@ async fn a_killed_agent_kills_nothing() {
     std::fs::write(go.join("now"), "").expect("go");
     let exit = runtime.wait("survivor").await.expect("wait");
     assert_eq!(exit.exit_code, 42);
-    assert_eq!(stand.log("survivor"), ["stdout F lived on"]);
+    assert_eq!(fixture.log("survivor"), ["stdout F lived on"]);
 
     // A third agent still learns of it.
-    let third = Runtime::open(config(&stand.directory, &stand.cgroup_root))
+    let third = Runtime::open(config(&fixture.directory, &fixture.cgroup_root))
         .await
         .expect("open a third time");
     assert_eq!(third.wait("survivor").await.expect("wait").exit_code, 42);
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn a_lost_shim_ends_its_container() {
-    let stand = Stand::new().await;
-    let spec = stand.spec("orphan", "sleep 1000");
-    let started = stand.runtime.create_and_start(&spec).await.expect("start");
-    let shim = std::fs::read(stand.directory.join("state/containers/orphan/shim.json"))
+async fn lost_shim_kills_container() {
+    let fixture = Fixture::new().await;
+    let spec = fixture.spec("orphan", "sleep 1000");
+    let started = fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect("start");
+    let shim = std::fs::read(fixture.directory.join("state/containers/orphan/shim.json"))
         .expect("shim.json");
     let shim: serde_json::Value = serde_json::from_slice(&shim).expect("shim.json");
     let shim = shim["pid"].as_i64().expect("pid") as i32;
     // SAFETY: plain system call on the shim of this very container.
     unsafe { libc::kill(shim, libc::SIGKILL) };
-    let exit = stand.runtime.wait("orphan").await.expect("wait");
+    let exit = fixture.runtime.wait("orphan").await.expect("wait");
     assert_eq!(exit.exit_code, 255);
     assert!(exit.error.expect("error").to_string().contains("shim"));
     while std::fs::read_to_string(format!("/proc/{}/stat", started.pid))
@@ -117,50 +125,50 @@ async fn a_lost_shim_ends_its_container() {
     {
         tokio::task::yield_now().await;
     }
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 async fn interrupted_creations_are_cleared() {
-    let stand = Stand::new().await;
-    let containers = stand.directory.join("state/containers");
+    let fixture = Fixture::new().await;
+    let containers = fixture.directory.join("state/containers");
     std::fs::create_dir_all(containers.join("empty")).expect("directory");
     std::fs::create_dir_all(containers.join("begun")).expect("directory");
-    let spec = stand.spec("begun", "true");
+    let spec = fixture.spec("begun", "true");
     std::fs::write(
         containers.join("begun/spec.json"),
         serde_json::to_vec(&spec).expect("spec"),
     )
     .expect("spec");
-    let runtime = Runtime::open(config(&stand.directory, &stand.cgroup_root))
+    let runtime = Runtime::open(config(&fixture.directory, &fixture.cgroup_root))
         .await
         .expect("open");
     assert!(!containers.join("empty").exists() && !containers.join("begun").exists());
     assert_eq!(runtime.list().expect("list"), []);
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn a_shim_that_has_not_named_itself_is_waited_for() {
-    let stand = Stand::new().await;
+async fn adoption_waits_for_starting_shim() {
+    let fixture = Fixture::new().await;
     // It stops before it is the shim, and says so.
     let script = r#"echo $$ > "$0"; kill -STOP $$; exec "$@""#;
-    let said = stand.directory.join("stopped");
-    let mut slow = config(&stand.directory, &stand.cgroup_root);
+    let pid_file = fixture.directory.join("stopped");
+    let mut slow = config(&fixture.directory, &fixture.cgroup_root);
     let shim = std::mem::replace(&mut slow.shim_binary, "/bin/sh".into());
-    let [said_text, shim] = [&said, &shim].map(|it| it.display().to_string());
+    let [pid_file_text, shim] = [&pid_file, &shim].map(|it| it.display().to_string());
     slow.shim_args
-        .splice(..0, ["-c".into(), script.into(), said_text, shim]);
+        .splice(..0, ["-c".into(), script.into(), pid_file_text, shim]);
     let earlier = Runtime::open(slow).await.expect("open");
-    let spec = stand.spec("late", "exit 7");
+    let spec = fixture.spec("late", "exit 7");
     let succeeding = async {
         let pid = loop {
-            let pid = std::fs::read_to_string(&said).unwrap_or_default();
+            let pid = std::fs::read_to_string(&pid_file).unwrap_or_default();
             let state = std::fs::read_to_string(format!("/proc/{}/stat", pid.trim()));
             if state.is_ok_and(|it| it.contains(") T ")) {
                 break pid.trim().parse().expect("pid");
             }
             tokio::task::yield_now().await;
         };
-        let mut opening = Runtime::open(config(&stand.directory, &stand.cgroup_root));
+        let mut opening = Runtime::open(config(&fixture.directory, &fixture.cgroup_root));
         let at_once = (&mut opening).now_or_never();
         // SAFETY: plain system call on the shim of this very container.
         unsafe { libc::kill(pid, libc::SIGCONT) };
@@ -170,5 +178,5 @@ async fn a_shim_that_has_not_named_itself_is_waited_for() {
     let (started, runtime) = tokio::join!(earlier.create_and_start(&spec), succeeding);
     started.expect("start");
     assert_eq!(runtime.wait("late").await.expect("wait").exit_code, 7);
-    stand.finish().await;
+    fixture.finish().await;
 }

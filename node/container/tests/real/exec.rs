@@ -6,14 +6,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use trireme_container::{ContainerError, ExecSpec, TerminalSize, User};
 
 use crate::cases;
+use crate::fixture::Fixture;
 use crate::lifecycle::wait_for_log;
-use crate::stand::Stand;
 
 cases![
-    exec_has_streams_and_a_code,
+    exec_returns_streams_and_exit_code,
     exec_has_a_terminal,
     exec_probe_times_out_and_kills,
-    exec_errors_are_in_words,
+    exec_errors_are_descriptive,
     exec_joins_the_container,
     attach_reaches_stdin_and_output,
     attach_reaches_a_terminal,
@@ -27,22 +27,22 @@ fn command(args: &[&str]) -> ExecSpec {
     }
 }
 
-async fn stand_with_sleeper() -> Stand {
-    let stand = Stand::new().await;
-    stand
+async fn fixture_with_sleeper() -> Fixture {
+    let fixture = Fixture::new().await;
+    fixture
         .runtime
-        .create_and_start(&stand.spec("main", "sleep 1000"))
+        .create_and_start(&fixture.spec("main", "sleep 1000"))
         .await
         .expect("start");
-    stand
+    fixture
 }
 
-async fn exec_has_streams_and_a_code() {
-    let stand = stand_with_sleeper().await;
+async fn exec_returns_streams_and_exit_code() {
+    let fixture = fixture_with_sleeper().await;
     let mut spec = command(&["/bin/sh", "-c", "cat; echo $GREETING$EXTRA >&2; exit 9"]);
     spec.stdin = true;
     spec.env = vec![("EXTRA".to_string(), "!".to_string())];
-    let mut exec = stand.runtime.exec("main", &spec).await.expect("exec");
+    let mut exec = fixture.runtime.exec("main", &spec).await.expect("exec");
     let mut stdin = exec.stdin.take().expect("stdin");
     let mut stdout = exec.stdout.take().expect("stdout");
     let mut stderr = exec.stderr.take().expect("stderr");
@@ -65,11 +65,11 @@ async fn exec_has_streams_and_a_code() {
     assert_eq!(status.expect("status").exit_code, 9);
     assert_eq!(out.len(), sent.len());
     assert_eq!(err, "hello!\n");
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 async fn exec_has_a_terminal() {
-    let stand = stand_with_sleeper().await;
+    let fixture = fixture_with_sleeper().await;
     let mut spec = command(&[
         "/bin/sh",
         "-c",
@@ -81,7 +81,7 @@ async fn exec_has_a_terminal() {
         columns: 101,
         rows: 33,
     });
-    let mut exec = stand.runtime.exec("main", &spec).await.expect("exec");
+    let mut exec = fixture.runtime.exec("main", &spec).await.expect("exec");
     let mut stdin = exec.stdin.take().expect("stdin");
     let mut stdout = exec.stdout.take().expect("stdout");
     assert!(exec.stderr.is_none());
@@ -107,13 +107,13 @@ async fn exec_has_a_terminal() {
     let rest = String::from_utf8_lossy(&rest);
     assert!(rest.contains("24 80"), "{rest:?}");
     assert_eq!(exec.wait().await.expect("status").exit_code, 6);
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 async fn exec_probe_times_out_and_kills() {
-    let stand = stand_with_sleeper().await;
+    let fixture = fixture_with_sleeper().await;
     let args = |list: &[&str]| list.iter().map(|a| a.to_string()).collect::<Vec<_>>();
-    let output = stand
+    let output = fixture
         .runtime
         .exec_collect(
             "main",
@@ -126,7 +126,7 @@ async fn exec_probe_times_out_and_kills() {
     assert_eq!(output.status.exit_code, 2);
     assert_eq!(output.output, b"well\n1\n2\n3");
     let begun = Instant::now();
-    let error = stand
+    let error = fixture
         .runtime
         .exec_collect(
             "main",
@@ -141,7 +141,7 @@ async fn exec_probe_times_out_and_kills() {
     assert!(begun.elapsed() < Duration::from_secs(5));
     // The process must go; how soon is the scheduler's affair.
     loop {
-        let output = stand
+        let output = fixture
             .runtime
             .exec_collect("main", &args(&["/bin/ps"]), Duration::from_secs(20), 10_000)
             .await
@@ -150,40 +150,44 @@ async fn exec_probe_times_out_and_kills() {
             break;
         }
     }
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn exec_errors_are_in_words() {
-    let stand = stand_with_sleeper().await;
+async fn exec_errors_are_descriptive() {
+    let fixture = fixture_with_sleeper().await;
     let error = |result: Result<_, ContainerError>| match result {
         Ok(_) => panic!("it started"),
         Err(error) => error,
     };
-    let e = error(stand.runtime.exec("main", &command(&["nosuch"])).await);
+    let e = error(fixture.runtime.exec("main", &command(&["nosuch"])).await);
     assert_eq!(
         e.to_string(),
         "unable to start container process: exec: \"nosuch\": executable file not found in $PATH"
     );
-    let e = error(stand.runtime.exec("main", &command(&[])).await);
+    let e = error(fixture.runtime.exec("main", &command(&[])).await);
     assert!(matches!(e, ContainerError::InvalidSpec { .. }), "{e}");
-    let e = error(stand.runtime.exec("other", &command(&["true"])).await);
+    let e = error(fixture.runtime.exec("other", &command(&["true"])).await);
     assert!(matches!(e, ContainerError::NotFound { .. }), "{e}");
-    stand.runtime.kill("main").await.expect("kill");
-    let e = error(stand.runtime.exec("main", &command(&["true"])).await);
+    fixture.runtime.kill("main").await.expect("kill");
+    let e = error(fixture.runtime.exec("main", &command(&["true"])).await);
     assert!(matches!(e, ContainerError::NotRunning { .. }), "{e}");
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 /// Same namespaces, cgroups, root and identity as the container.
 async fn exec_joins_the_container() {
-    let stand = Stand::new().await;
+    let fixture = Fixture::new().await;
     let script = "for n in mnt pid ipc uts net; do readlink /proc/self/ns/$n; done; \
                   cat /proc/self/cgroup; id -u; pwd; ls /srv";
-    let mut spec = stand.spec("main", &format!("touch /srv/mark; {script}; sleep 1000"));
+    let mut spec = fixture.spec("main", &format!("touch /srv/mark; {script}; sleep 1000"));
     spec.cwd = "/srv".into();
-    stand.runtime.create_and_start(&spec).await.expect("start");
-    wait_for_log(&stand, "main", "stdout F mark").await;
-    let output = stand
+    fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect("start");
+    wait_for_log(&fixture, "main", "stdout F mark").await;
+    let output = fixture
         .runtime
         .exec_collect(
             "main",
@@ -193,7 +197,7 @@ async fn exec_joins_the_container() {
         )
         .await
         .expect("exec");
-    let inside: Vec<String> = stand
+    let inside: Vec<String> = fixture
         .log("main")
         .iter()
         .map(|l| l.trim_start_matches("stdout F ").to_string())
@@ -207,7 +211,7 @@ async fn exec_joins_the_container() {
         gid: 5,
         supplemental_gids: vec![],
     });
-    let mut exec = stand.runtime.exec("main", &other).await.expect("exec");
+    let mut exec = fixture.runtime.exec("main", &other).await.expect("exec");
     let mut out = String::new();
     exec.stdout
         .take()
@@ -217,19 +221,23 @@ async fn exec_joins_the_container() {
         .expect("read");
     exec.wait().await.expect("status");
     assert_eq!(out, "1234\n");
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 async fn attach_reaches_stdin_and_output() {
-    let stand = Stand::new().await;
-    let mut spec = stand.spec(
+    let fixture = Fixture::new().await;
+    let mut spec = fixture.spec(
         "cat",
         "while read l; do echo got $l; done; echo end; exit 8",
     );
     spec.stdin = true;
     spec.stdin_once = true;
-    stand.runtime.create_and_start(&spec).await.expect("start");
-    let mut attached = stand.runtime.attach("cat").await.expect("attach");
+    fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect("start");
+    let mut attached = fixture.runtime.attach("cat").await.expect("attach");
     let mut stdin = attached.stdin.take().expect("stdin");
     let mut stdout = attached.stdout.take().expect("stdout");
     stdin.write_all(b"one\ntwo\n").await.expect("write");
@@ -238,21 +246,28 @@ async fn attach_reaches_stdin_and_output() {
     let mut text = String::new();
     stdout.read_to_string(&mut text).await.expect("read");
     assert_eq!(text, "got one\ngot two\nend\n");
-    assert_eq!(stand.runtime.wait("cat").await.expect("wait").exit_code, 8);
     assert_eq!(
-        stand.log("cat"),
+        fixture.runtime.wait("cat").await.expect("wait").exit_code,
+        8
+    );
+    assert_eq!(
+        fixture.log("cat"),
         ["stdout F got one", "stdout F got two", "stdout F end"]
     );
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 async fn attach_reaches_a_terminal() {
-    let stand = Stand::new().await;
-    let mut spec = stand.spec("tty", "while read l; do stty size; done");
+    let fixture = Fixture::new().await;
+    let mut spec = fixture.spec("tty", "while read l; do stty size; done");
     spec.stdin = true;
     spec.tty = true;
-    stand.runtime.create_and_start(&spec).await.expect("start");
-    let mut attached = stand.runtime.attach("tty").await.expect("attach");
+    fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect("start");
+    let mut attached = fixture.runtime.attach("tty").await.expect("attach");
     assert!(attached.stderr.is_none());
     let mut stdin = attached.stdin.take().expect("stdin");
     let mut stdout = attached.stdout.take().expect("stdout");
@@ -274,26 +289,30 @@ async fn attach_reaches_a_terminal() {
         assert!(count > 0, "ended early: {seen:?}");
         seen.push_str(&String::from_utf8_lossy(&buffer[..count]));
     }
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 async fn slow_clients_do_not_stop_the_container() {
-    let stand = Stand::new().await;
-    let mut spec = stand.spec(
+    let fixture = Fixture::new().await;
+    let mut spec = fixture.spec(
         "flood",
         "read l; yes 0123456789abcdef | head -n 500000; echo end",
     );
     spec.stdin = true;
-    stand.runtime.create_and_start(&spec).await.expect("start");
+    fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect("start");
     // Attached, and never read.
-    let mut attached = stand.runtime.attach("flood").await.expect("attach");
+    let mut attached = fixture.runtime.attach("flood").await.expect("attach");
     let mut stdin = attached.stdin.take().expect("stdin");
     stdin.write_all(b"go\n").await.expect("write");
-    let exit = stand.runtime.wait("flood").await.expect("wait");
+    let exit = fixture.runtime.wait("flood").await.expect("wait");
     assert_eq!(exit.exit_code, 0);
     assert_eq!(
-        stand.log("flood").last().map(String::as_str),
+        fixture.log("flood").last().map(String::as_str),
         Some("stdout F end")
     );
-    stand.finish().await;
+    fixture.finish().await;
 }

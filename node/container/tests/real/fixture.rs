@@ -19,13 +19,13 @@ pub type Case = (
 #[macro_export]
 macro_rules! cases {
     ($($name:ident),* $(,)?) => {
-        pub fn cases() -> Vec<$crate::stand::Case> {
+        pub fn cases() -> Vec<$crate::fixture::Case> {
             vec![$((stringify!($name), || Box::pin($name()))),*]
         }
     };
 }
 
-pub struct Stand {
+pub struct Fixture {
     pub runtime: Runtime,
     pub directory: PathBuf,
     pub cgroup_root: String,
@@ -35,7 +35,7 @@ pub struct Stand {
     _temporary: tempfile::TempDir,
 }
 
-impl Stand {
+impl Fixture {
     pub async fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -46,7 +46,7 @@ impl Stand {
         let runtime = Runtime::open(config(&directory, &cgroup_root))
             .await
             .expect("open the runtime");
-        let mut stand = Stand {
+        let mut fixture = Fixture {
             runtime,
             directory,
             cgroup_root,
@@ -54,8 +54,8 @@ impl Stand {
             finished: false,
             _temporary: temporary,
         };
-        stand.sandbox = Some(stand.sandbox_with(|_| {}).await);
-        stand
+        fixture.sandbox = Some(fixture.sandbox_with(|_| {}).await);
+        fixture
     }
 
     pub fn sandbox(&self) -> &PodSandbox {
@@ -179,7 +179,7 @@ impl Stand {
         let left: Vec<&str> = mounts.lines().filter(|l| l.contains(&directory)).collect();
         assert!(left.is_empty(), "mounts left: {left:#?}");
         assert_eq!(
-            processes_naming(&directory),
+            processes_matching(&directory),
             Vec::<String>::new(),
             "processes left"
         );
@@ -197,7 +197,7 @@ impl Stand {
 
 /// A case that failed or hung did not `finish`: by its own names, take away what it
 /// left, without a word about how it ought to have gone.
-impl Drop for Stand {
+impl Drop for Fixture {
     fn drop(&mut self) {
         if self.finished {
             return;
@@ -228,7 +228,7 @@ pub fn config(directory: &Path, cgroup_root: &str) -> RuntimeConfig {
 }
 
 /// Command lines that mention `text`.
-fn processes_naming(text: &str) -> Vec<String> {
+fn processes_matching(text: &str) -> Vec<String> {
     let own = std::process::id().to_string();
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").expect("proc").flatten() {

@@ -5,13 +5,13 @@
 
 mod adoption;
 mod exec;
+mod fixture;
 mod isolation;
 mod lifecycle;
 mod parallel;
 mod propagation;
 mod resize;
-mod stand;
-mod users;
+mod userns;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
         parallel::cases(),
         propagation::cases(),
         resize::cases(),
-        users::cases(),
+        userns::cases(),
     ];
     for (name, case) in cases.into_iter().flatten() {
         if filter.is_some_and(|f| !name.contains(f.as_str())) {

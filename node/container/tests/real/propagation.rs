@@ -7,18 +7,18 @@ use nix::mount::{MntFlags, MsFlags};
 use trireme_container::{LogSpec, MountSource, Propagation};
 
 use crate::cases;
+use crate::fixture::Fixture;
 use crate::lifecycle::bind;
-use crate::stand::Stand;
 
-cases![mounts_go_both_ways_where_that_is_ordered];
+cases![bidirectional_mounts_propagate_both_ways];
 
-async fn mounts_go_both_ways_where_that_is_ordered() {
-    let stand = Stand::new().await;
-    let shared = stand.directory.join("shared");
+async fn bidirectional_mounts_propagate_both_ways() {
+    let fixture = Fixture::new().await;
+    let shared = fixture.directory.join("shared");
     for name in ["theirs", "ours"] {
         std::fs::create_dir_all(shared.join(name)).expect("directory");
     }
-    let mut spec = stand.spec(
+    let mut spec = fixture.spec(
         "driver",
         "mount -t tmpfs theirs /shared/theirs && touch /shared/theirs/x; \
          until test -e /below/x; do usleep 20000; done; ls /shared/ours",
@@ -35,34 +35,38 @@ async fn mounts_go_both_ways_where_that_is_ordered() {
         spec.mounts.push(mount);
     }
     // A machine's own mounts may be shared; these never are.
-    let private = stand.directory.join("private");
+    let private = fixture.directory.join("private");
     std::fs::create_dir_all(&private).expect("directory");
     mount_tmpfs(&private);
     let none = None::<&str>;
     let flags = MsFlags::MS_PRIVATE;
     nix::mount::mount(none, &private, none, flags, none).expect("private");
-    let mut refused = spec.clone();
-    refused.id = "refused".to_string();
-    refused.log = LogSpec::at(stand.log_path("refused"));
-    refused.mounts[1].source = MountSource::Bind {
+    let mut rejected = spec.clone();
+    rejected.id = "refused".to_string();
+    rejected.log = LogSpec::at(fixture.log_path("refused"));
+    rejected.mounts[1].source = MountSource::Bind {
         path: private.clone(),
         sub_path: None,
     };
-    let refusal = stand.runtime.create_and_start(&refused).await;
-    let words = refusal.expect_err("nothing would come back").to_string();
-    assert!(words.contains("it is not a shared mount"), "{words}");
+    let result = fixture.runtime.create_and_start(&rejected).await;
+    let message = result.expect_err("nothing would come back").to_string();
+    assert!(message.contains("it is not a shared mount"), "{message}");
 
     trireme_container::share(&shared).expect("share");
     trireme_container::share(&shared).expect("once is enough");
-    stand.runtime.create_and_start(&spec).await.expect("start");
+    fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect("start");
     while !shared.join("theirs/x").exists() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     mount_tmpfs(&shared.join("ours"));
     std::fs::write(shared.join("ours/x"), "").expect("file");
-    let exit = stand.runtime.wait("driver").await.expect("wait");
-    assert_eq!(exit.exit_code, 0, "{:?}", stand.log("driver"));
-    assert_eq!(stand.log("driver"), ["stdout F x"]);
+    let exit = fixture.runtime.wait("driver").await.expect("wait");
+    assert_eq!(exit.exit_code, 0, "{:?}", fixture.log("driver"));
+    assert_eq!(fixture.log("driver"), ["stdout F x"]);
     // A driver may be replaced under the pods that use its volumes.
     assert!(shared.join("theirs/x").exists());
     let lazily = MntFlags::MNT_DETACH;
@@ -71,7 +75,7 @@ async fn mounts_go_both_ways_where_that_is_ordered() {
     }
     assert!(!shared.join("theirs/x").exists());
     trireme_container::unshare(&shared).expect("unshare");
-    stand.finish().await;
+    fixture.finish().await;
 }
 
 fn mount_tmpfs(at: &Path) {

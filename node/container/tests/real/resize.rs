@@ -3,10 +3,13 @@
 use trireme_container::{ContainerError, Limits, Runtime};
 
 use crate::cases;
+use crate::fixture::{Fixture, config};
 use crate::isolation::read_cgroup;
-use crate::stand::{Stand, config};
 
-cases![limits_change_without_a_restart, only_what_runs_is_resized];
+cases![
+    limits_change_without_a_restart,
+    resize_requires_running_container
+];
 
 const MIB: u64 = 1024 * 1024;
 
@@ -20,18 +23,22 @@ fn limits(mib: u64, cpu: u64) -> Limits {
 }
 
 async fn limits_change_without_a_restart() {
-    let stand = Stand::new().await;
-    let sandbox = stand.sandbox_with(|spec| {
+    let fixture = Fixture::new().await;
+    let sandbox = fixture.sandbox_with(|spec| {
         spec.pod_uid = "grows".to_string();
         spec.limits = limits(32, 1);
         spec.limits.pids = Some(50);
     });
     let sandbox = sandbox.await;
-    let mut spec = stand.spec_in(&sandbox, "grows", &["/bin/sleep", "1000"]);
+    let mut spec = fixture.spec_in(&sandbox, "grows", &["/bin/sleep", "1000"]);
     spec.limits = limits(32, 1);
-    let started = stand.runtime.create_and_start(&spec).await.expect("start");
+    let started = fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect("start");
     let (pod, own) = (sandbox.cgroup_parent.clone(), spec.cgroup_path());
-    let shown = |path: &str| {
+    let read_limits = |path: &str| {
         (
             read_cgroup("memory", path, "memory.limit_in_bytes"),
             read_cgroup("cpu", path, "cpu.cfs_quota_us"),
@@ -43,18 +50,18 @@ async fn limits_change_without_a_restart() {
         let [memory, quota, shares] = numbers.map(|it| it.to_string());
         (memory, quota, shares)
     };
-    assert_eq!(shown(&own), expected(32, 1));
+    assert_eq!(read_limits(&own), expected(32, 1));
     // A container never gets more than its pod has.
-    let runtime = &stand.runtime;
+    let runtime = &fixture.runtime;
     runtime
         .resize_sandbox("grows", &limits(64, 2))
         .expect("more room");
     runtime.resize("grows", &limits(64, 2)).expect("more");
     assert_eq!(
-        (shown(&pod), shown(&own)),
+        (read_limits(&pod), read_limits(&own)),
         (expected(64, 2), expected(64, 2))
     );
-    let class = format!("{}/pods/burstable", stand.cgroup_root);
+    let class = format!("{}/pods/burstable", fixture.cgroup_root);
     // With the stand's own pod, which has the kernel's 1024.
     assert_eq!(read_cgroup("cpu", &class, "cpu.shares"), "3072");
     runtime.resize("grows", &limits(16, 1)).expect("less");
@@ -62,7 +69,7 @@ async fn limits_change_without_a_restart() {
         .resize_sandbox("grows", &limits(16, 1))
         .expect("less room");
     assert_eq!(
-        (shown(&pod), shown(&own)),
+        (read_limits(&pod), read_limits(&own)),
         (expected(16, 1), expected(16, 1))
     );
     assert_eq!(read_cgroup("pids", &pod, "pids.max"), "50");
@@ -70,30 +77,33 @@ async fn limits_change_without_a_restart() {
     let state = std::fs::read_to_string(format!("/proc/{}/comm", started.pid));
     assert_eq!(state.expect("it runs").trim(), "sleep");
     // Whoever comes after knows.
-    let next = Runtime::open(config(&stand.directory, &stand.cgroup_root))
+    let next = Runtime::open(config(&fixture.directory, &fixture.cgroup_root))
         .await
         .expect("open");
     let status = next.status("grows").expect("status").expect("exists");
     assert_eq!(status.spec.limits, limits(16, 1));
     let kept = next.sandbox_limits("grows").expect("read").expect("exists");
     assert_eq!((kept.memory_bytes, kept.pids), (Some(16 * MIB), Some(50)));
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn only_what_runs_is_resized() {
-    let stand = Stand::new().await;
-    let (code, _) = stand.run(&stand.spec("brief", "true")).await;
+async fn resize_requires_running_container() {
+    let fixture = Fixture::new().await;
+    let (code, _) = fixture.run(&fixture.spec("brief", "true")).await;
     assert_eq!(code, 0);
-    let ended = stand.runtime.resize("brief", &limits(64, 1));
+    let ended = fixture.runtime.resize("brief", &limits(64, 1));
     assert!(
         matches!(ended, Err(ContainerError::NotRunning { .. })),
         "{ended:?}"
     );
-    let unknown = stand.runtime.resize("nobody", &limits(64, 1));
+    let unknown = fixture.runtime.resize("nobody", &limits(64, 1));
     assert!(
         matches!(unknown, Err(ContainerError::NotFound { .. })),
         "{unknown:?}"
     );
-    assert_eq!(stand.runtime.sandbox_limits("nobody").expect("read"), None);
-    stand.finish().await;
+    assert_eq!(
+        fixture.runtime.sandbox_limits("nobody").expect("read"),
+        None
+    );
+    fixture.finish().await;
 }

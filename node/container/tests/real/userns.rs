@@ -4,51 +4,57 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
-use trireme_container::{ContainerError, ExecSpec, Mount, MountSource, PodSandbox, can_have_users};
+use trireme_container::{
+    ContainerError, ExecSpec, Mount, MountSource, PodSandbox, supports_user_namespaces,
+};
 
 use crate::cases;
+use crate::fixture::Fixture;
 use crate::lifecycle::bind;
-use crate::stand::Stand;
 
 cases![
-    root_is_nobody_outside,
+    root_is_unprivileged_on_host,
     files_keep_their_owners,
-    more_processes_join,
-    users_beyond_the_pods_are_refused,
-    a_process_namespace_is_shared_below,
+    exec_joins_user_namespace,
+    unmapped_ids_are_rejected,
+    shared_pid_namespace_works_with_userns,
 ];
 
 /// Far from what anybody else may use here.
-const FIRST: u32 = 65_536 * 900;
+const FIRST_HOST_ID: u32 = 65_536 * 900;
 
-async fn sandbox(stand: &Stand, first: u32) -> PodSandbox {
-    let made = stand.sandbox_with(|spec| {
+async fn sandbox(fixture: &Fixture, first: u32) -> PodSandbox {
+    let created = fixture.sandbox_with(|spec| {
         spec.pod_uid = format!("users-{first}");
         spec.first_user = Some(first);
         spec.sysctls = [("kernel.msgmax".to_string(), "9000".to_string())].into();
     });
-    made.await
+    created.await
 }
 
-async fn root_is_nobody_outside() {
-    if !can_have_users() {
+async fn root_is_unprivileged_on_host() {
+    if !supports_user_namespaces() {
         return trireme_skip::skip("this host does not support user namespaces for pods");
     }
-    let stand = Stand::new().await;
-    let sandbox = sandbox(&stand, FIRST).await;
+    let fixture = Fixture::new().await;
+    let sandbox = sandbox(&fixture, FIRST_HOST_ID).await;
     let script = "id -u; tr -s ' ' < /proc/self/uid_map; hostname; cat /proc/sys/kernel/msgmax; \
         echo named > /dev/stdout; ip link set lo up && echo network; mknod /tmp/sda b 8 0 || echo no device; \
         echo > /dev/null && echo null; ls /sys/class/net | grep -x lo; sleep 1000";
-    let mut spec = stand.spec_in(&sandbox, "own", &["/bin/sh", "-c", script]);
+    let mut spec = fixture.spec_in(&sandbox, "own", &["/bin/sh", "-c", script]);
     spec.capabilities.add.push("NET_ADMIN".to_string());
-    let started = stand.runtime.create_and_start(&spec).await.expect("start");
-    crate::lifecycle::wait_for_log(&stand, "own", "stdout F lo").await;
-    let texts = stand.log("own");
+    let started = fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect("start");
+    crate::lifecycle::wait_for_log(&fixture, "own", "stdout F lo").await;
+    let texts = fixture.log("own");
     let texts: Vec<&str> = texts
         .iter()
         .filter_map(|it| it.strip_prefix("stdout F "))
         .collect();
-    let map = format!(" 0 {FIRST} 65536");
+    let map = format!(" 0 {FIRST_HOST_ID} 65536");
     assert_eq!(
         texts,
         [
@@ -66,33 +72,36 @@ async fn root_is_nobody_outside() {
     let status = std::fs::read_to_string(format!("/proc/{}/status", started.pid));
     let status = status.expect("status");
     assert!(
-        status.contains(&format!("Uid:\t{FIRST}\t{FIRST}")),
+        status.contains(&format!("Uid:\t{FIRST_HOST_ID}\t{FIRST_HOST_ID}")),
         "{status}"
     );
     // Another pod's are others.
-    let other = self::sandbox(&stand, FIRST + 65_536).await;
-    let (_, text) = stand
-        .run(&stand.spec_in(&other, "other", &["/bin/cat", "/proc/self/gid_map"]))
+    let other = self::sandbox(&fixture, FIRST_HOST_ID + 65_536).await;
+    let (_, text) = fixture
+        .run(&fixture.spec_in(&other, "other", &["/bin/cat", "/proc/self/gid_map"]))
         .await;
-    assert!(text[0].contains(&(FIRST + 65_536).to_string()), "{text:?}");
-    stand.finish().await;
+    assert!(
+        text[0].contains(&(FIRST_HOST_ID + 65_536).to_string()),
+        "{text:?}"
+    );
+    fixture.finish().await;
 }
 
 /// What a volume and an image hold belongs to the same users inside and outside.
 async fn files_keep_their_owners() {
-    if !can_have_users() {
+    if !supports_user_namespaces() {
         return;
     }
-    let stand = Stand::new().await;
-    let sandbox = sandbox(&stand, FIRST).await;
-    let volume = stand.directory.join("volume");
+    let fixture = Fixture::new().await;
+    let sandbox = sandbox(&fixture, FIRST_HOST_ID).await;
+    let volume = fixture.directory.join("volume");
     std::fs::create_dir(&volume).expect("volume");
     let own = volume.join("own");
     std::fs::write(&own, "of user 1000\n").expect("file");
     chown(&own, Some(1000), Some(1000)).expect("chown");
     let script = "stat -c %u:%g /volume/own /bin/busybox /volume/below /image /work; \
         echo x > /volume/new; echo x > /root/new; cat /volume/own";
-    let mut spec = stand.spec_in(&sandbox, "files", &["/bin/sh", "-c", script]);
+    let mut spec = fixture.spec_in(&sandbox, "files", &["/bin/sh", "-c", script]);
     spec.cwd = "/work".into();
     let path = volume.display().to_string();
     spec.mounts.push(bind(&path, "/volume", false));
@@ -109,7 +118,7 @@ async fn files_keep_their_owners() {
         source: MountSource::Image,
         ..bind("", "", false)
     });
-    let (code, text) = stand.run(&spec).await;
+    let (code, text) = fixture.run(&spec).await;
     assert_eq!(code, 0, "{text:?}");
     assert_eq!(
         text,
@@ -119,25 +128,29 @@ async fn files_keep_their_owners() {
     assert_eq!(owner(volume.join("new")), 0);
     // What changed of the image lies there as the host knows the pod's users.
     assert_eq!(
-        owner(stand.runtime.changes("files").join("root/new")),
-        FIRST
+        owner(fixture.runtime.upper_dir("files").join("root/new")),
+        FIRST_HOST_ID
     );
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn more_processes_join() {
-    if !can_have_users() {
+async fn exec_joins_user_namespace() {
+    if !supports_user_namespaces() {
         return;
     }
-    let stand = Stand::new().await;
-    let sandbox = sandbox(&stand, FIRST).await;
-    let spec = stand.spec_in(&sandbox, "main", &["/bin/sleep", "1000"]);
-    let started = stand.runtime.create_and_start(&spec).await.expect("start");
+    let fixture = Fixture::new().await;
+    let sandbox = sandbox(&fixture, FIRST_HOST_ID).await;
+    let spec = fixture.spec_in(&sandbox, "main", &["/bin/sleep", "1000"]);
+    let started = fixture
+        .runtime
+        .create_and_start(&spec)
+        .await
+        .expect("start");
     let script = "for n in user net ipc uts pid mnt; do readlink /proc/self/ns/$n; done; id -u; hostname; \
         echo $GREETING > /dev/stdout; exit 7";
     let arguments = ["/bin/sh", "-c", script].map(str::to_string);
     let limit = Duration::from_secs(20);
-    let output = stand
+    let output = fixture
         .runtime
         .exec_collect("main", &arguments, limit, 4096)
         .await;
@@ -154,7 +167,7 @@ async fn more_processes_join() {
     assert_eq!(text.lines().collect::<Vec<_>>(), expected);
     assert_eq!(output.status.exit_code, 7);
 
-    let missing = stand
+    let missing = fixture
         .runtime
         .exec_collect("main", &["nothing".to_string()], limit, 4096)
         .await;
@@ -162,54 +175,62 @@ async fn more_processes_join() {
         missing.expect_err("no such program").to_string(),
         "unable to start container process: exec: \"nothing\": executable file not found in $PATH"
     );
-    let order = ExecSpec {
+    let exec_spec = ExecSpec {
         args: ["/bin/sh", "-c", "tty"].map(str::to_string).to_vec(),
         tty: true,
         ..ExecSpec::default()
     };
-    let mut exec = stand.runtime.exec("main", &order).await.expect("exec");
+    let mut exec = fixture
+        .runtime
+        .exec("main", &exec_spec)
+        .await
+        .expect("exec");
     let mut seen = Vec::new();
     let mut stdout = exec.stdout.take().expect("stdout");
     stdout.read_to_end(&mut seen).await.expect("read");
     let seen = String::from_utf8_lossy(&seen).into_owned();
     assert!(seen.contains("/dev/pts/"), "{seen:?}");
     assert_eq!(exec.wait().await.expect("status").exit_code, 0);
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn users_beyond_the_pods_are_refused() {
-    let stand = Stand::new().await;
-    let mut spec = stand.spec("beyond", "true");
+async fn unmapped_ids_are_rejected() {
+    let fixture = Fixture::new().await;
+    let mut spec = fixture.spec("beyond", "true");
     spec.user.uid = 65_536;
     spec.namespaces.users = Some(trireme_container::Users {
         namespace: "/proc/self/ns/user".into(),
-        first: FIRST,
+        first: FIRST_HOST_ID,
     });
-    let refused = stand.runtime.create_and_start(&spec).await;
-    let error = refused.expect_err("it has no such user");
+    let rejected = fixture.runtime.create_and_start(&spec).await;
+    let error = rejected.expect_err("it has no such user");
     assert!(
         matches!(error, ContainerError::InvalidSpec { .. }),
         "{error}"
     );
     assert!(error.to_string().contains("65536 is not among"), "{error}");
-    stand.finish().await;
+    fixture.finish().await;
 }
 
-async fn a_process_namespace_is_shared_below() {
-    if !can_have_users() {
+async fn shared_pid_namespace_works_with_userns() {
+    if !supports_user_namespaces() {
         return;
     }
-    let stand = Stand::new().await;
-    let sandbox = stand.sandbox_with(|spec| {
+    let fixture = Fixture::new().await;
+    let sandbox = fixture.sandbox_with(|spec| {
         spec.pod_uid = "shared-users".to_string();
-        spec.first_user = Some(FIRST);
+        spec.first_user = Some(FIRST_HOST_ID);
         spec.share_process_namespace = true;
     });
     let sandbox = sandbox.await;
-    let first = stand.spec_in(&sandbox, "first", &["/bin/sleep", "5152"]);
-    stand.runtime.create_and_start(&first).await.expect("start");
-    let second = stand.spec_in(&sandbox, "second", &["/bin/ps"]);
-    let (_, text) = stand.run(&second).await;
+    let first = fixture.spec_in(&sandbox, "first", &["/bin/sleep", "5152"]);
+    fixture
+        .runtime
+        .create_and_start(&first)
+        .await
+        .expect("start");
+    let second = fixture.spec_in(&sandbox, "second", &["/bin/ps"]);
+    let (_, text) = fixture.run(&second).await;
     assert!(text.iter().any(|line| line.contains("5152")), "{text:#?}");
-    stand.finish().await;
+    fixture.finish().await;
 }

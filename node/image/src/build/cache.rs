@@ -16,13 +16,13 @@ pub(crate) struct Key(String);
 
 impl Key {
     /// `what` is all that the result depends on.
-    pub fn of(what: &impl Serialize) -> Self {
+    pub fn of(inputs: &impl Serialize) -> Self {
         // Strings and lists of them always have a form in JSON.
-        Key(digest::of(&serde_json::to_vec(what).unwrap_or_default()))
+        Key(digest::of(&serde_json::to_vec(inputs).unwrap_or_default()))
     }
 }
 
-fn place(store: &Inner, key: &Key) -> PathBuf {
+fn entry_path(store: &Inner, key: &Key) -> PathBuf {
     store
         .root
         .join("cache")
@@ -31,23 +31,23 @@ fn place(store: &Inner, key: &Key) -> PathBuf {
 
 /// What was made, if all of it is still here; `Some(None)` where it was no layer.
 pub(crate) fn find(store: &Inner, key: &Key) -> Option<Option<Layer>> {
-    let bytes = fs::read(place(store, key)).ok()?;
-    let made: Option<Layer> = serde_json::from_slice(&bytes).ok()?;
-    let is_here = |layer: &Layer| {
+    let bytes = fs::read(entry_path(store, key)).ok()?;
+    let result: Option<Layer> = serde_json::from_slice(&bytes).ok()?;
+    let exists = |layer: &Layer| {
         store.layers.size_bytes(&layer.diff_id).is_some()
             && store
                 .blobs
                 .as_ref()
                 .is_some_and(|blobs| blobs.has(&layer.packed.digest))
     };
-    made.as_ref().is_none_or(is_here).then_some(made)
+    result.as_ref().is_none_or(exists).then_some(result)
 }
 
-pub(crate) fn keep(store: &Inner, key: &Key, made: &Option<Layer>) -> Result<(), ImageError> {
-    let path = place(store, key);
+pub(crate) fn insert(store: &Inner, key: &Key, result: &Option<Layer>) -> Result<(), ImageError> {
+    let path = entry_path(store, key);
     let directory = path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(directory)
-        .and_then(|()| trireme_atomic_file::replace_soon(&path, &serde_json::to_vec(made)?))
+        .and_then(|()| trireme_atomic_file::replace_unsynced(&path, &serde_json::to_vec(result)?))
         .map_err(|e| ImageError::io("write", &path, e))
 }
 

@@ -34,73 +34,73 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn directory(&mut self, place: &Path, path: &Path) -> io::Result<()> {
-        let metadata = fs::symlink_metadata(place)?;
-        let Some(mut entry) = Entry::of(place, &metadata)? else {
+    fn directory(&mut self, host_path: &Path, path: &Path) -> io::Result<()> {
+        let metadata = fs::symlink_metadata(host_path)?;
+        let Some(mut entry) = Entry::of(host_path, &metadata)? else {
             return Ok(());
         };
-        whole(place)?;
-        let below = self.below.look(path)?;
+        require_full_copy_up(host_path)?;
+        let below = self.below.lookup(path)?;
         let below = below.filter(|found| found.metadata.is_dir());
-        let opaque = is_opaque(place)? && below.is_some();
+        let opaque = is_opaque(host_path)? && below.is_some();
         entry.content = Content::Directory { opaque };
         let before = self.files.len();
-        let mut names: Vec<_> = fs::read_dir(place)?
+        let mut names: Vec<_> = fs::read_dir(host_path)?
             .map(|entry| entry.map(|entry| entry.file_name()))
             .collect::<io::Result<_>>()?;
         names.sort();
         for name in names {
-            self.file(&place.join(&name), &path.join(&name))?;
+            self.file(&host_path.join(&name), &path.join(&name))?;
         }
-        let is_place = |mounted: &PathBuf| mounted.starts_with(path);
-        let holds_places = self.mounted.iter().any(is_place);
+        let is_mount_point = |mounted: &PathBuf| mounted.starts_with(path);
+        let has_mount_points = self.mounted.iter().any(is_mount_point);
         let is_empty = self.files.len() == before;
         match below {
             Some(found) => {
-                let old = Entry::of(&found.place, &found.metadata)?;
-                if holds_places && let Some(old) = &old {
+                let old = Entry::of(&found.host_path, &found.metadata)?;
+                if has_mount_points && let Some(old) = &old {
                     // Making a place in it changed its time.
                     entry.modified_s = old.modified_s;
                 }
                 let same = old.is_some_and(|old| {
-                    (old.mode, old.uid, old.gid, &old.extended)
-                        == (entry.mode, entry.uid, entry.gid, &entry.extended)
+                    (old.mode, old.uid, old.gid, &old.xattrs)
+                        == (entry.mode, entry.uid, entry.gid, &entry.xattrs)
                 });
                 // The overlay has it only because it looked into it.
                 if is_empty && same && !opaque {
                     return Ok(());
                 }
             }
-            None if is_empty && holds_places => return Ok(()),
+            None if is_empty && has_mount_points => return Ok(()),
             None => {}
         }
         self.files.insert(path.to_path_buf(), entry);
         Ok(())
     }
 
-    fn file(&mut self, place: &Path, path: &Path) -> io::Result<()> {
-        let metadata = fs::symlink_metadata(place)?;
+    fn file(&mut self, host_path: &Path, path: &Path) -> io::Result<()> {
+        let metadata = fs::symlink_metadata(host_path)?;
         if metadata.is_dir() {
-            return self.directory(place, path);
+            return self.directory(host_path, path);
         }
-        let below = self.below.look(path)?;
-        let is_place = self.mounted.iter().any(|mounted| mounted == path);
-        if is_place && below.is_none() && metadata.len() == 0 {
+        let below = self.below.lookup(path)?;
+        let is_mount_point = self.mounted.iter().any(|mounted| mounted == path);
+        if is_mount_point && below.is_none() && metadata.len() == 0 {
             return Ok(());
         }
         // Sockets are of programs that have ended.
-        let Some(mut entry) = Entry::of(place, &metadata)? else {
+        let Some(mut entry) = Entry::of(host_path, &metadata)? else {
             return Ok(());
         };
         if is_whiteout(&metadata) {
             if below.is_none() {
                 return Ok(());
             }
-            entry.content = Content::Gone;
+            entry.content = Content::Whiteout;
             entry.mode = 0o644;
             entry.modified_s = 0;
         } else if metadata.is_file() {
-            whole(place)?;
+            require_full_copy_up(host_path)?;
             if metadata.nlink() > 1 {
                 let file = (metadata.dev(), metadata.ino());
                 match self.links.get(&file) {
@@ -115,12 +115,12 @@ impl Reader<'_> {
 }
 
 /// Some kernels are told to leave a file's content, or a directory's, where it was.
-fn whole(place: &Path) -> io::Result<()> {
+fn require_full_copy_up(host_path: &Path) -> io::Result<()> {
     for (attribute, parameter) in [
         ("trusted.overlay.metacopy", "metacopy"),
         ("trusted.overlay.redirect", "redirect_dir"),
     ] {
-        if xattr::get(place, OsStr::new(attribute))?.is_some() {
+        if xattr::get(host_path, OsStr::new(attribute))?.is_some() {
             return Err(io::Error::other(format!(
                 "this kernel's overlays keep only a part of what changes: \
                  `echo N > /sys/module/overlay/parameters/{parameter}` and build again"
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_program_did_is_a_change() {
+    fn diff_excludes_mount_points_and_unchanged_directories() {
         if !rustix::process::geteuid().is_root() {
             return;
         }

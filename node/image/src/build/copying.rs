@@ -7,18 +7,18 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use super::pack::{Content, Entry, Files};
-use super::root::{Found, Root};
-use crate::dockerfile::pattern::{self, Ignored};
+use super::root::{FileInfo, Root};
+use crate::dockerfile::pattern::{self, IgnoreRules};
 
 /// Of directories that nobody gave a time: the first that zip archives can hold, so that programs that pack them do not fail.
-pub(crate) const EARLIEST_S: u64 = 315_532_800;
+pub(crate) const DEFAULT_MTIME: u64 = 315_532_800;
 
 /// Whose the copies are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// As at the source: from other images.
-    Kept,
-    Given {
+    Preserve,
+    Set {
         uid: u32,
         gid: u32,
     },
@@ -41,79 +41,85 @@ pub(crate) struct Target {
 }
 
 /// A source that was found, under the name that it was asked for by.
-pub(crate) struct Chosen {
+pub(crate) struct MatchedSource {
     pub name: OsString,
     /// In its root, links followed.
     pub path: PathBuf,
-    pub found: Found,
+    pub found: FileInfo,
 }
 
 /// Most paths that a pattern may match. Symbolic links to a parent directory multiply them with every `*/`.
 const MAX_MATCHES: usize = 200_000;
 
 /// What `source` stands for in `from`, which may be a pattern. What is ignored is not there.
-pub(crate) fn choose(source: &str, from: &Root, ignored: &Ignored) -> Result<Vec<Chosen>, String> {
-    let mut ways = vec![PathBuf::new()];
+pub(crate) fn match_sources(
+    source: &str,
+    from: &Root,
+    ignored: &IgnoreRules,
+) -> Result<Vec<MatchedSource>, String> {
+    let mut candidates = vec![PathBuf::new()];
     let is_pattern = pattern::has_wildcards(source);
     for part in source.split('/').filter(|part| !matches!(*part, "" | ".")) {
         if !pattern::has_wildcards(part) {
-            ways.iter_mut().for_each(|way| way.push(part));
+            candidates
+                .iter_mut()
+                .for_each(|candidate| candidate.push(part));
             continue;
         }
         let wanted = pattern::name(part)?;
         let mut next = Vec::new();
-        for way in ways {
-            let directory = from.resolve(&way)?;
+        for candidate in candidates {
+            let directory = from.resolve(&candidate)?;
             let names = from
                 .list(&directory.path)
-                .map_err(|e| format!("/{}: {e}", way.display()))?;
-            let fitting = names
+                .map_err(|e| format!("/{}: {e}", candidate.display()))?;
+            let matching = names
                 .iter()
                 .filter(|name| wanted.is_match(&name.to_string_lossy()));
-            next.extend(fitting.map(|name| way.join(name)));
+            next.extend(matching.map(|name| candidate.join(name)));
             if next.len() > MAX_MATCHES {
                 return Err(format!(
                     "{source} matches more than the limit of {MAX_MATCHES} paths; copy their directory instead"
                 ));
             }
         }
-        ways = next;
+        candidates = next;
     }
-    let mut chosen = Vec::new();
-    let mut left_out = false;
-    for way in ways {
-        let resolved = from.resolve(&way)?;
+    let mut matched = Vec::new();
+    let mut excluded = false;
+    for candidate in candidates {
+        let resolved = from.resolve(&candidate)?;
         let Some(found) = resolved.found else {
             continue;
         };
-        if is_left_out(&resolved.path, &found, ignored) {
-            left_out = true;
+        if is_excluded(&resolved.path, &found, ignored) {
+            excluded = true;
             continue;
         }
-        chosen.push(Chosen {
-            name: way.file_name().unwrap_or_default().to_owned(),
+        matched.push(MatchedSource {
+            name: candidate.file_name().unwrap_or_default().to_owned(),
             path: resolved.path,
             found,
         });
     }
-    if chosen.is_empty() {
-        return Err(match (left_out, is_pattern) {
+    if matched.is_empty() {
+        return Err(match (excluded, is_pattern) {
             (true, _) => format!("{source}: .dockerignore leaves it out"),
             (false, true) => format!("no file fits {source}"),
-            (false, false) => format!("there is no {source}{}", similar(source, from)),
+            (false, false) => format!("there is no {source}{}", suggest_name(source, from)),
         });
     }
-    Ok(chosen)
+    Ok(matched)
 }
 
 /// A directory may hold what a later line of `.dockerignore` brings back.
-fn is_left_out(path: &Path, found: &Found, ignored: &Ignored) -> bool {
-    ignored.leaves_out(&path.to_string_lossy())
-        && !(found.metadata.is_dir() && ignored.brings_back())
+fn is_excluded(path: &Path, found: &FileInfo, ignored: &IgnoreRules) -> bool {
+    ignored.excludes(&path.to_string_lossy())
+        && !(found.metadata.is_dir() && ignored.has_exceptions())
 }
 
 /// The name in the same directory that differs in its case only: so it is written on other systems.
-fn similar(source: &str, from: &Root) -> String {
+fn suggest_name(source: &str, from: &Root) -> String {
     let path = Path::new(source.trim_matches('/'));
     let directory = path.parent().unwrap_or(Path::new(""));
     let wanted = path.file_name().unwrap_or_default().to_string_lossy();
@@ -132,47 +138,52 @@ fn similar(source: &str, from: &Root) -> String {
 impl Copier<'_> {
     /// `several` things are copied: then it has to be a directory, and say so.
     pub fn target(&self, text: &str, working_dir: &str, several: bool) -> Result<Target, String> {
-        let says_directory =
+        let has_directory_suffix =
             text.ends_with('/') || matches!(text, "." | "..") || text.ends_with("/.");
-        if several && !says_directory {
+        if several && !has_directory_suffix {
             return Err(format!(
                 "several files go to {text}: a directory is wanted then, with a slash at its end: {text}/"
             ));
         }
         let resolved = self.onto.resolve(&Path::new(working_dir).join(text))?;
         let found = resolved.found.map(|found| found.metadata.is_dir());
-        if says_directory && found == Some(false) {
+        if has_directory_suffix && found == Some(false) {
             return Err(format!("{text} is a file in the image, not a directory"));
         }
         Ok(Target {
             path: resolved.path,
-            is_directory: says_directory || found == Some(true),
+            is_directory: has_directory_suffix || found == Some(true),
         })
     }
 
     /// Files under their names, directories by what they hold.
     pub fn copy(
         &mut self,
-        chosen: &Chosen,
+        matched: &MatchedSource,
         from: &Root,
-        ignored: &Ignored,
+        ignored: &IgnoreRules,
         target: &Target,
     ) -> Result<(), String> {
-        if chosen.found.metadata.is_dir() {
-            self.make_way(&target.path)?;
-            return self.directory(from, &chosen.path, ignored, &target.path);
+        if matched.found.metadata.is_dir() {
+            self.create_directories(&target.path)?;
+            return self.directory(from, &matched.path, ignored, &target.path);
         }
         let path = match target.is_directory {
-            true => target.path.join(&chosen.name),
+            true => target.path.join(&matched.name),
             false => target.path.clone(),
         };
-        self.file(&chosen.found, &path)
+        self.file(&matched.found, &path)
     }
 
     /// What was in an archive.
     pub fn unpacked(&mut self, archive: &Root, target: &Target) -> Result<(), String> {
-        self.make_way(&target.path)?;
-        self.directory(archive, Path::new(""), &Ignored::default(), &target.path)
+        self.create_directories(&target.path)?;
+        self.directory(
+            archive,
+            Path::new(""),
+            &IgnoreRules::default(),
+            &target.path,
+        )
     }
 
     /// A file that the Dockerfile holds itself.
@@ -184,7 +195,7 @@ impl Copier<'_> {
         let entry = Entry {
             content: Content::Text(text.into_bytes()),
             mode: 0o644,
-            ..Entry::directory(EARLIEST_S)
+            ..Entry::directory(DEFAULT_MTIME)
         };
         self.put(path, entry)
     }
@@ -193,39 +204,41 @@ impl Copier<'_> {
         &mut self,
         from: &Root,
         source: &Path,
-        ignored: &Ignored,
+        ignored: &IgnoreRules,
         target: &Path,
     ) -> Result<(), String> {
-        let words = |e: io::Error| format!("/{}: {e}", source.display());
-        for name in from.list(source).map_err(words)? {
+        let message = |e: io::Error| format!("/{}: {e}", source.display());
+        for name in from.list(source).map_err(message)? {
             let path = source.join(&name);
-            let Some(found) = from.look(&path).map_err(words)? else {
+            let Some(found) = from.lookup(&path).map_err(message)? else {
                 continue;
             };
-            if is_left_out(&path, &found, ignored) {
+            if is_excluded(&path, &found, ignored) {
                 continue;
             }
-            let beside = target.join(&name);
+            let destination = target.join(&name);
             if !found.metadata.is_dir() {
                 // Of a program that is at work in the folder.
                 if !found.metadata.file_type().is_socket() {
-                    self.file(&found, &beside)?;
+                    self.file(&found, &destination)?;
                 }
                 continue;
             }
-            let resolved = self.onto.resolve(&beside)?;
+            let resolved = self.onto.resolve(&destination)?;
             match &resolved.found {
-                Some(there) if !there.metadata.is_dir() => {
+                Some(existing) if !existing.metadata.is_dir() => {
                     return Err(format!(
                         "/{} is a file in the image, not a directory",
-                        beside.display()
+                        destination.display()
                     ));
                 }
                 // What the image has as a link to a directory, as /lib often is, stays one.
-                Some(_) if resolved.path != beside => self.make_way(&resolved.path)?,
+                Some(_) if resolved.path != destination => {
+                    self.create_directories(&resolved.path)?
+                }
                 // It will be there for what is brought back of it.
-                _ if ignored.leaves_out(&path.to_string_lossy()) => {}
-                _ => self.file(&found, &beside)?,
+                _ if ignored.excludes(&path.to_string_lossy()) => {}
+                _ => self.file(&found, &destination)?,
             }
             self.directory(from, &path, ignored, &resolved.path)?;
         }
@@ -233,13 +246,15 @@ impl Copier<'_> {
     }
 
     /// Also a directory, without what it holds.
-    fn file(&mut self, found: &Found, path: &Path) -> Result<(), String> {
-        let shown = found.place.display();
-        let entry =
-            Entry::of(&found.place, &found.metadata).map_err(|e| format!("{shown}: {e}"))?;
+    fn file(&mut self, found: &FileInfo, path: &Path) -> Result<(), String> {
+        let display_path = found.host_path.display();
+        let entry = Entry::of(&found.host_path, &found.metadata)
+            .map_err(|e| format!("{display_path}: {e}"))?;
         match entry {
             Some(entry) => self.put(path.to_path_buf(), entry),
-            None => Err(format!("{shown} is a socket, which no image can hold")),
+            None => Err(format!(
+                "{display_path} is a socket, which no image can hold"
+            )),
         }
     }
 
@@ -247,9 +262,9 @@ impl Copier<'_> {
         if path.as_os_str().is_empty() {
             return Err("a file cannot take the place of the root directory".to_owned());
         }
-        let there = self.onto.look(&path);
-        let there = there.map_err(|e| format!("/{}: {e}", path.display()))?;
-        let was_directory = there.is_some_and(|found| found.metadata.is_dir())
+        let existing = self.onto.lookup(&path);
+        let existing = existing.map_err(|e| format!("/{}: {e}", path.display()))?;
+        let was_directory = existing.is_some_and(|found| found.metadata.is_dir())
             || self.files.get(&path).is_some_and(Entry::is_directory);
         if was_directory && !entry.is_directory() {
             return Err(format!(
@@ -257,7 +272,7 @@ impl Copier<'_> {
                 path.display()
             ));
         }
-        if let Owner::Given { uid, gid } = self.owner {
+        if let Owner::Set { uid, gid } = self.owner {
             (entry.uid, entry.gid) = (uid, gid);
         }
         if let Some(mode) = self
@@ -267,27 +282,27 @@ impl Copier<'_> {
             entry.mode = mode;
         }
         if let Some(parent) = path.parent() {
-            self.make_way(parent)?;
+            self.create_directories(parent)?;
         }
         self.files.insert(path, entry);
         Ok(())
     }
 
     /// The directories on the way to something, and `path` itself: as the image has them, or new.
-    pub fn make_way(&mut self, path: &Path) -> Result<(), String> {
+    pub fn create_directories(&mut self, path: &Path) -> Result<(), String> {
         for directory in path.ancestors() {
             if self.files.get(directory).is_some_and(Entry::is_directory) {
                 break;
             }
-            let words = |e: io::Error| format!("/{}: {e}", directory.display());
-            let found = self.onto.look(directory).map_err(words)?;
+            let message = |e: io::Error| format!("/{}: {e}", directory.display());
+            let found = self.onto.lookup(directory).map_err(message)?;
             let entry = match found.filter(|found| found.metadata.is_dir()) {
-                Some(found) => Entry::of(&found.place, &found.metadata).map_err(words)?,
+                Some(found) => Entry::of(&found.host_path, &found.metadata).map_err(message)?,
                 None => None,
             };
             let entry = entry.unwrap_or_else(|| {
-                let mut entry = Entry::directory(EARLIEST_S);
-                if let Owner::Given { uid, gid } = self.owner {
+                let mut entry = Entry::directory(DEFAULT_MTIME);
+                if let Owner::Set { uid, gid } = self.owner {
                     (entry.uid, entry.gid) = (uid, gid);
                 }
                 entry
@@ -299,18 +314,18 @@ impl Copier<'_> {
 }
 
 /// Archives in packings that `ADD` does not know would be copied as they are, which nobody wants.
-pub(crate) fn refuse_other_packing(file: &Path) -> Result<(), String> {
-    let words = |e: io::Error| format!("{}: {e}", file.display());
+pub(crate) fn reject_unsupported_compression(file: &Path) -> Result<(), String> {
+    let message = |e: io::Error| format!("{}: {e}", file.display());
     let mut start = Vec::new();
-    let opened = fs::File::open(file).map_err(words)?;
-    opened.take(8).read_to_end(&mut start).map_err(words)?;
-    let (packing, unpack) = match start.as_slice() {
+    let opened = fs::File::open(file).map_err(message)?;
+    opened.take(8).read_to_end(&mut start).map_err(message)?;
+    let (compression, unpack) = match start.as_slice() {
         [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => ("xz", "xz -d"),
         [b'B', b'Z', b'h', b'1'..=b'9', b'1', b'A', b'Y', ..] => ("bzip2", "bzip2 -d"),
         _ => return Ok(()),
     };
     Err(format!(
-        "{0} is packed by {packing}, which ADD does not unpack here: `{unpack} {0}` before, or COPY it",
+        "{0} is packed by {compression}, which ADD does not unpack here: `{unpack} {0}` before, or COPY it",
         file.file_name().unwrap_or_default().display()
     ))
 }
@@ -329,14 +344,14 @@ mod tests {
 
     use super::*;
 
-    struct Stand {
+    struct Fixture {
         _scratch: tempfile::TempDir,
         context: Root,
         image: Root,
     }
 
     /// An image with /app, /bin/sh and /lib as a link, and a context for it.
-    fn stand() -> Stand {
+    fn fixture() -> Fixture {
         let scratch = tempfile::tempdir().expect("directory");
         let write = |path: &str| {
             let path = scratch.path().join(path);
@@ -358,7 +373,7 @@ mod tests {
         ] {
             write(&format!("context/{path}"));
         }
-        Stand {
+        Fixture {
             context: Root::context(scratch.path().join("context")),
             image: Root::image(vec![scratch.path().join("image")]),
             _scratch: scratch,
@@ -366,20 +381,20 @@ mod tests {
     }
 
     fn copy(sources: &[&str], target: &str, ignored: &str) -> Result<Vec<String>, String> {
-        let stand = stand();
-        let ignored = Ignored::parse(ignored.as_bytes()).expect("patterns");
+        let stand = fixture();
+        let ignored = IgnoreRules::parse(ignored.as_bytes()).expect("patterns");
         let mut copier = Copier {
             onto: &stand.image,
-            owner: Owner::Given { uid: 0, gid: 0 },
+            owner: Owner::Set { uid: 0, gid: 0 },
             mode: None,
             files: Files::new(),
         };
-        let mut chosen = Vec::new();
+        let mut matched = Vec::new();
         for source in sources {
-            chosen.extend(choose(source, &stand.context, &ignored)?);
+            matched.extend(match_sources(source, &stand.context, &ignored)?);
         }
-        let target = copier.target(target, "/app", chosen.len() > 1)?;
-        for one in &chosen {
+        let target = copier.target(target, "/app", matched.len() > 1)?;
+        for one in &matched {
             copier.copy(one, &stand.context, &ignored, &target)?;
         }
         let files = copier
@@ -390,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn files_go_where_docker_puts_them() {
+    fn destinations_match_docker() {
         for (sources, target, files) in [
             (&["a.txt"][..], "/app", &["app/a.txt"][..]),
             (&["a.txt"], "/app/", &["app/a.txt"]),
@@ -412,8 +427,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_copied_says_why() {
-        for (sources, target, words) in [
+    fn copy_errors_are_descriptive() {
+        for (sources, target, message) in [
             (&["nosuch"][..], "/app", "there is no nosuch"),
             (&["README"], "/app", "is Readme meant?"),
             (&["*.md"], "/app", "no file fits"),
@@ -423,8 +438,8 @@ mod tests {
             (&["a.txt"], "/bin/sh/", "is a file"),
             (&["a.txt"], "/bin/sh/x", "is a file"),
         ] {
-            let error = copy(sources, target, "**/*.log").expect_err(words);
-            assert!(error.contains(words), "{error}");
+            let error = copy(sources, target, "**/*.log").expect_err(message);
+            assert!(error.contains(message), "{error}");
         }
     }
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::config::architecture;
-use crate::dockerfile::{Command, Order};
+use crate::dockerfile::{Command, InstructionKind};
 use crate::manifest::Descriptor;
 
 /// What runs a command that is written as a plain line, unless `SHELL` says otherwise.
@@ -25,7 +25,7 @@ pub(crate) struct Layer {
 #[derive(Debug, Clone)]
 pub(crate) struct Draft {
     /// The configuration as registries hold it. What the base's says beyond what is known here stays.
-    document: Map<String, Value>,
+    image_config: Map<String, Value>,
     pub layers: Vec<Layer>,
     /// How many of them are the base image's.
     base_layers: usize,
@@ -39,7 +39,7 @@ impl Draft {
         document.insert("architecture".into(), architecture().into());
         document.insert("os".into(), "linux".into());
         Draft {
-            document,
+            image_config: document,
             layers: Vec::new(),
             base_layers: 0,
             has_own_command: false,
@@ -47,11 +47,11 @@ impl Draft {
     }
 
     /// On an image that is there.
-    pub fn on(config: &[u8], layers: Vec<Layer>) -> Result<Self, String> {
+    pub fn from_base(config: &[u8], layers: Vec<Layer>) -> Result<Self, String> {
         let document: Map<String, Value> =
             serde_json::from_slice(config).map_err(|e| format!("its configuration: {e}"))?;
         let mut draft = Draft {
-            document,
+            image_config: document,
             base_layers: layers.len(),
             layers,
             has_own_command: false,
@@ -63,12 +63,12 @@ impl Draft {
             );
         }
         // A history of another length would tell the wrong layers' stories.
-        let told = draft
+        let history_layers = draft
             .history()
             .iter()
             .filter(|it| it["empty_layer"] != true)
             .count();
-        if told != draft.layers.len() {
+        if history_layers != draft.layers.len() {
             let missing = vec![json!({}); draft.layers.len()];
             *draft.history() = missing;
         }
@@ -76,15 +76,15 @@ impl Draft {
     }
 
     fn history(&mut self) -> &mut Vec<Value> {
-        array(&mut self.document, "history")
+        array(&mut self.image_config, "history")
     }
 
     fn config(&mut self) -> &mut Map<String, Value> {
-        object(&mut self.document, "config")
+        object(&mut self.image_config, "config")
     }
 
     fn value(&self, name: &str) -> &Value {
-        let config = self.document.get("config");
+        let config = self.image_config.get("config");
         config.and_then(|it| it.get(name)).unwrap_or(&Value::Null)
     }
 
@@ -134,7 +134,7 @@ impl Draft {
     }
 
     /// Adds what an instruction has made, and its words to the history.
-    pub fn tell(&mut self, text: &str, layer: Option<Layer>) {
+    pub fn record(&mut self, text: &str, layer: Option<Layer>) {
         let mut entry = json!({"created_by": text});
         if layer.is_none() {
             entry["empty_layer"] = true.into();
@@ -146,11 +146,11 @@ impl Draft {
     /// Does what changes the configuration alone. `expand` puts the variables in that were known before.
     pub fn configure(
         &mut self,
-        order: &Order,
+        kind: &InstructionKind,
         expand: &dyn Fn(&str) -> Result<String, String>,
     ) -> Result<(), String> {
-        match order {
-            Order::Env(pairs) => {
+        match kind {
+            InstructionKind::Env(pairs) => {
                 for (name, value) in pairs {
                     let value = expand(value)?;
                     let mut list = self.list("Env");
@@ -163,20 +163,20 @@ impl Draft {
                     self.config().insert("Env".into(), list.into());
                 }
             }
-            Order::Label(pairs) => {
+            InstructionKind::Label(pairs) => {
                 for (name, value) in pairs {
                     let (name, value) = (expand(name)?, expand(value)?);
                     object(self.config(), "Labels").insert(name, value.into());
                 }
             }
-            Order::User(text) => {
+            InstructionKind::User(text) => {
                 let user = expand(text)?;
                 if user.is_empty() {
                     return Err(format!("{text} is empty"));
                 }
                 self.config().insert("User".into(), user.into());
             }
-            Order::StopSignal(text) => {
+            InstructionKind::StopSignal(text) => {
                 let signal = expand(text)?;
                 let is_name = |it: &str| {
                     it.chars()
@@ -191,7 +191,7 @@ impl Draft {
                 }
                 self.config().insert("StopSignal".into(), signal.into());
             }
-            Order::Expose(words) => {
+            InstructionKind::Expose(words) => {
                 for word in words {
                     for word in expand(word)?.split_whitespace() {
                         for port in ports(word)? {
@@ -200,7 +200,7 @@ impl Draft {
                     }
                 }
             }
-            Order::Volume(words) => {
+            InstructionKind::Volume(words) => {
                 for word in words {
                     let path = expand(word)?;
                     if path.is_empty() {
@@ -209,26 +209,26 @@ impl Draft {
                     object(self.config(), "Volumes").insert(path, json!({}));
                 }
             }
-            Order::Cmd(command) => {
+            InstructionKind::Cmd(command) => {
                 let words = self.command(command);
                 self.config().insert("Cmd".into(), words.into());
                 self.has_own_command = true;
             }
-            Order::EntryPoint(command) => {
+            InstructionKind::EntryPoint(command) => {
                 let words = self.command(command);
                 self.config().insert("Entrypoint".into(), words.into());
                 if !self.has_own_command {
                     self.config().remove("Cmd");
                 }
             }
-            Order::Shell(words) => {
+            InstructionKind::Shell(words) => {
                 self.config().insert("Shell".into(), words.clone().into());
             }
-            Order::HealthCheck(None) => {
+            InstructionKind::HealthCheck(None) => {
                 self.config()
                     .insert("Healthcheck".into(), json!({"Test": ["NONE"]}));
             }
-            Order::HealthCheck(Some(health)) => {
+            InstructionKind::HealthCheck(Some(health)) => {
                 let mut test = vec!["CMD".to_owned()];
                 match &health.command {
                     Command::Exec(words) => test.extend(words.clone()),
@@ -243,15 +243,16 @@ impl Draft {
                 }
                 self.config().insert("Healthcheck".into(), check);
             }
-            Order::Maintainer(name) => {
-                self.document.insert("author".into(), name.as_str().into());
+            InstructionKind::Maintainer(name) => {
+                self.image_config
+                    .insert("author".into(), name.as_str().into());
             }
             // These change files, too.
-            Order::From { .. }
-            | Order::Arg(_)
-            | Order::WorkDir(_)
-            | Order::Run(_)
-            | Order::Copy(_) => {}
+            InstructionKind::From { .. }
+            | InstructionKind::Arg(_)
+            | InstructionKind::WorkDir(_)
+            | InstructionKind::Run(_)
+            | InstructionKind::Copy(_) => {}
         }
         Ok(())
     }
@@ -265,13 +266,13 @@ impl Draft {
             .max();
         let newest = newest.and_then(|it| i64::try_from(it).ok());
         if let Some(time) = newest.and_then(|it| jiff::Timestamp::from_second(it).ok()) {
-            self.document
+            self.image_config
                 .insert("created".into(), time.to_string().into());
         }
         let diff_ids: Vec<&String> = self.layers.iter().map(|it| &it.diff_id).collect();
         let rootfs = json!({"type": "layers", "diff_ids": diff_ids});
-        self.document.insert("rootfs".into(), rootfs);
-        Value::Object(self.document).to_string().into_bytes()
+        self.image_config.insert("rootfs".into(), rootfs);
+        Value::Object(self.image_config).to_string().into_bytes()
     }
 }
 
@@ -300,7 +301,7 @@ fn array<'a>(map: &'a mut Map<String, Value>, name: &str) -> &'a mut Vec<Value> 
 
 /// `80`, `53/udp`, `8000-8010`: each as images write it.
 fn ports(word: &str) -> Result<Vec<String>, String> {
-    let wrong = || format!("{word:?} is no port of the container: 80, 53/udp and 8000-8010 are");
+    let invalid = || format!("{word:?} is no port of the container: 80, 53/udp and 8000-8010 are");
     let (range, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
     let protocol = protocol.to_lowercase();
     let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -313,7 +314,7 @@ fn ports(word: &str) -> Result<Vec<String>, String> {
                 .map(|port| format!("{port}/{protocol}"))
                 .collect())
         }
-        _ => Err(wrong()),
+        _ => Err(invalid()),
     }
 }
 
@@ -322,7 +323,7 @@ mod tests {
     use super::*;
 
     fn configured(base: &str, dockerfile: &str) -> Result<Value, String> {
-        let mut draft = Draft::on(base.as_bytes(), Vec::new())?;
+        let mut draft = Draft::from_base(base.as_bytes(), Vec::new())?;
         let text = format!("FROM a\n{dockerfile}");
         let file = crate::dockerfile::parse(text.as_bytes()).map_err(|it| it.message)?;
         for instruction in &file.instructions[1..] {
@@ -330,22 +331,22 @@ mod tests {
             let expand = |word: &str| {
                 crate::dockerfile::words::expand(word, '\\', &|name| known.get(name).cloned())
             };
-            draft.configure(&instruction.order, &expand)?;
-            draft.tell(&instruction.text, None);
+            draft.configure(&instruction.kind, &expand)?;
+            draft.record(&instruction.text, None);
         }
         serde_json::from_slice(&draft.finish()).map_err(|e| e.to_string())
     }
 
     #[test]
-    fn instructions_become_the_configuration_that_docker_writes() {
-        let made = configured(
+    fn image_config_matches_docker() {
+        let built = configured(
             r#"{"architecture":"amd64","config":{"Cmd":["bash"],"Env":["PATH=/bin","A=1"]},"variant":"v8"}"#,
             "ENV A=2 B=\"$A $PATH\"\nLABEL who=me why=\"a b\"\nEXPOSE 80 53/udp 90-91\nVOLUME /data\nUSER web\n\
              STOPSIGNAL SIGQUIT\nENTRYPOINT [\"/run\"]\nHEALTHCHECK --interval=1m30s CMD check it\nSHELL [\"/bin/bash\", \
              \"-c\"]",
         );
         assert_eq!(
-            made.expect("right")["config"],
+            built.expect("right")["config"],
             json!({
                 "Env": ["PATH=/bin", "A=2", "B=1 /bin"],
                 "Labels": {"who": "me", "why": "a b"},
@@ -358,19 +359,19 @@ mod tests {
                 "Shell": ["/bin/bash", "-c"],
             })
         );
-        let made = configured("{}", "CMD a $B\nENTRYPOINT b").expect("right");
+        let built = configured("{}", "CMD a $B\nENTRYPOINT b").expect("right");
         assert_eq!(
-            made["config"],
+            built["config"],
             json!({"Cmd": ["/bin/sh", "-c", "a $B"], "Entrypoint": ["/bin/sh", "-c", "b"]})
         );
         assert_eq!(
-            made["history"][0],
+            built["history"][0],
             json!({"created_by": "CMD a $B", "empty_layer": true})
         );
     }
 
     #[test]
-    fn values_that_mean_nothing_are_refused() {
+    fn invalid_values_are_rejected() {
         for (line, words) in [
             ("EXPOSE 8080:80", "no port"),
             ("EXPOSE 99999", "no port"),

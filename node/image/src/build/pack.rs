@@ -13,7 +13,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{EntryType, Header};
 
-use crate::blobs::PACKING_LEVEL;
+use crate::blobs::GZIP_LEVEL;
 use crate::digest::{self, Hashing};
 
 /// The files of a layer by their paths, relative to the root. What a map's order is, the archive's is.
@@ -27,7 +27,7 @@ pub(crate) struct Entry {
     pub gid: u32,
     pub modified_s: u64,
     /// Extended attributes that belong to the file wherever it is.
-    pub extended: Vec<(String, Vec<u8>)>,
+    pub xattrs: Vec<(String, Vec<u8>)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(crate) enum Content {
     },
     /// A file of this machine.
     File {
-        place: PathBuf,
+        host_path: PathBuf,
         size: u64,
     },
     Text(Vec<u8>),
@@ -51,22 +51,22 @@ pub(crate) enum Content {
     },
     Pipe,
     /// A name of the layers below that is gone.
-    Gone,
+    Whiteout,
 }
 
 impl Entry {
     /// As a file is on this machine; `None` for a socket, which no archive can hold.
-    pub fn of(place: &Path, metadata: &Metadata) -> io::Result<Option<Self>> {
+    pub fn of(host_path: &Path, metadata: &Metadata) -> io::Result<Option<Self>> {
         let kind = metadata.file_type();
         let content = if kind.is_dir() {
             Content::Directory { opaque: false }
         } else if kind.is_file() {
             Content::File {
-                place: place.to_path_buf(),
+                host_path: host_path.to_path_buf(),
                 size: metadata.len(),
             }
         } else if kind.is_symlink() {
-            Content::Symlink(fs::read_link(place)?.into_os_string())
+            Content::Symlink(fs::read_link(host_path)?.into_os_string())
         } else if kind.is_fifo() {
             Content::Pipe
         } else if kind.is_block_device() || kind.is_char_device() {
@@ -77,7 +77,7 @@ impl Entry {
         } else {
             return Ok(None);
         };
-        let names: Vec<OsString> = match xattr::list(place) {
+        let names: Vec<OsString> = match xattr::list(host_path) {
             Ok(names) => names.collect(),
             // The disk that it is on has none.
             Err(e) if e.kind() == io::ErrorKind::Unsupported => Vec::new(),
@@ -87,7 +87,7 @@ impl Entry {
         for name in names {
             let Some(text) = name.to_str() else { continue };
             if (text.starts_with("user.") || text == "security.capability")
-                && let Some(value) = xattr::get(place, &name)?
+                && let Some(value) = xattr::get(host_path, &name)?
             {
                 extended.push((text.to_owned(), value));
             }
@@ -99,7 +99,7 @@ impl Entry {
             uid: metadata.uid(),
             gid: metadata.gid(),
             modified_s: u64::try_from(metadata.mtime()).unwrap_or(0),
-            extended,
+            xattrs: extended,
         }))
     }
 
@@ -111,7 +111,7 @@ impl Entry {
             uid: 0,
             gid: 0,
             modified_s,
-            extended: Vec::new(),
+            xattrs: Vec::new(),
         }
     }
 
@@ -134,9 +134,9 @@ pub(crate) fn digest_of(files: &Files) -> io::Result<String> {
     let mut all = Hashing::new(io::sink());
     for (path, entry) in files {
         let content = match &entry.content {
-            Content::File { place, .. } => {
+            Content::File { host_path, .. } => {
                 let mut file = Hashing::new(io::sink());
-                io::copy(&mut File::open(place)?, &mut file)?;
+                io::copy(&mut File::open(host_path)?, &mut file)?;
                 format!("file {}", file.digest())
             }
             Content::Text(text) => format!("file {}", digest::of(text)),
@@ -146,7 +146,7 @@ pub(crate) fn digest_of(files: &Files) -> io::Result<String> {
             mode,
             uid,
             gid,
-            extended,
+            xattrs: extended,
             ..
         } = entry;
         writeln!(all, "{path:?} {content} {mode:o} {uid} {gid} {extended:?}")?;
@@ -155,12 +155,12 @@ pub(crate) fn digest_of(files: &Files) -> io::Result<String> {
 }
 
 /// Writes the layer to `target`. `latest_s`, where given, is the newest time that a file in it has.
-pub(crate) fn pack(files: &Files, target: &Path, latest_s: Option<u64>) -> io::Result<Packed> {
+pub(crate) fn pack(files: &Files, target: &Path, max_mtime: Option<u64>) -> io::Result<Packed> {
     let file = Hashing::new(BufWriter::new(File::create(target)?));
-    let packed = GzEncoder::new(file, Compression::new(PACKING_LEVEL));
+    let packed = GzEncoder::new(file, Compression::new(GZIP_LEVEL));
     let mut archive = tar::Builder::new(Hashing::new(packed));
     for (path, entry) in files {
-        append(&mut archive, path, entry, latest_s)
+        append(&mut archive, path, entry, max_mtime)
             .map_err(|e| io::Error::new(e.kind(), format!("/{}: {e}", path.display())))?;
     }
     let (packed, diff_id) = archive.into_inner()?.finish();
@@ -173,10 +173,10 @@ fn append<W: Write>(
     archive: &mut tar::Builder<W>,
     path: &Path,
     entry: &Entry,
-    latest_s: Option<u64>,
+    max_mtime: Option<u64>,
 ) -> io::Result<()> {
     let attributes: Vec<(String, &[u8])> = entry
-        .extended
+        .xattrs
         .iter()
         .map(|(name, value)| (format!("SCHILY.xattr.{name}"), value.as_slice()))
         .collect();
@@ -189,13 +189,13 @@ fn append<W: Write>(
     header.set_mode(entry.mode);
     header.set_uid(entry.uid.into());
     header.set_gid(entry.gid.into());
-    header.set_mtime(entry.modified_s.min(latest_s.unwrap_or(u64::MAX)));
+    header.set_mtime(entry.modified_s.min(max_mtime.unwrap_or(u64::MAX)));
     header.set_size(0);
     let mut empty = |mut header: Header, kind: EntryType, path: &Path| {
         header.set_entry_type(kind);
         archive.append_data(&mut header, path, io::empty())
     };
-    let beside = |prefix: &str| {
+    let prefixed = |prefix: &str| {
         let mut name = OsString::from(prefix);
         name.push(path.file_name().unwrap_or_default());
         path.with_file_name(name)
@@ -211,7 +211,7 @@ fn append<W: Write>(
             }
             Ok(())
         }
-        Content::Gone => empty(header, EntryType::Regular, &beside(".wh.")),
+        Content::Whiteout => empty(header, EntryType::Regular, &prefixed(".wh.")),
         Content::Pipe => empty(header, EntryType::Fifo, path),
         Content::Device { block, number } => {
             header.set_device_major(rustix::fs::major(*number))?;
@@ -229,11 +229,11 @@ fn append<W: Write>(
             header.set_size(text.len() as u64);
             archive.append_data(&mut header, path, text.as_slice())
         }
-        Content::File { place, size } => {
+        Content::File { host_path, size } => {
             header.set_entry_type(EntryType::Regular);
             header.set_size(*size);
             // The archive has room for exactly this much.
-            let mut content = Hashing::new(File::open(place)?.take(*size));
+            let mut content = Hashing::new(File::open(host_path)?.take(*size));
             archive.append_data(&mut header, path, &mut content)?;
             match content.bytes == *size {
                 true => Ok(()),
@@ -265,7 +265,7 @@ mod tests {
 
     /// What a layer is unpacked to, packed again, is the same layer.
     #[test]
-    fn packing_undoes_unpacking() {
+    fn pack_and_unpack_round_trip() {
         if !rustix::process::geteuid().is_root() {
             return;
         }
@@ -276,7 +276,7 @@ mod tests {
             uid: 3,
             gid: 4,
             modified_s: 1_000_000,
-            extended: Vec::new(),
+            xattrs: Vec::new(),
         };
         let long = "long/".repeat(40) + "end";
         let mut files = Files::new();
@@ -293,7 +293,7 @@ mod tests {
         put(
             "a/marked",
             Entry {
-                extended: vec![("user.note".into(), b"kept".to_vec())],
+                xattrs: vec![("user.note".into(), b"kept".to_vec())],
                 ..plain(Content::Text(b"x".to_vec()))
             },
         );
@@ -322,9 +322,9 @@ mod tests {
         let again: Files = files
             .keys()
             .map(|path| {
-                let place = root.join(path);
-                let metadata = fs::symlink_metadata(&place).expect("there");
-                let entry = Entry::of(&place, &metadata).expect("read");
+                let host_path = root.join(path);
+                let metadata = fs::symlink_metadata(&host_path).expect("there");
+                let entry = Entry::of(&host_path, &metadata).expect("read");
                 (path.clone(), entry.expect("no socket"))
             })
             .collect();

@@ -10,20 +10,20 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
 /// As many links on the way to a file as the kernel follows.
-const LINKS_MAX: u32 = 40;
+const MAX_SYMLINKS: u32 = 40;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Root {
     /// The base first.
     layers: Vec<PathBuf>,
     /// Whether what leads out is refused; otherwise the root is where `..` and absolute links end, as in a container.
-    bounded: bool,
+    reject_escapes: bool,
 }
 
 /// What is at a path, and where on this machine.
 #[derive(Debug, Clone)]
-pub(crate) struct Found {
-    pub place: PathBuf,
+pub(crate) struct FileInfo {
+    pub host_path: PathBuf,
     pub metadata: Metadata,
 }
 
@@ -32,13 +32,13 @@ pub(crate) struct Found {
 pub(crate) struct Resolved {
     /// Relative to the root, without links.
     pub path: PathBuf,
-    pub found: Option<Found>,
+    pub found: Option<FileInfo>,
 }
 
 /// What one layer says of a path.
-enum Level {
-    Here {
-        found: Found,
+enum LayerLookup {
+    Present {
+        found: FileInfo,
         /// Nothing below this layer shows there.
         last: bool,
     },
@@ -51,47 +51,54 @@ impl Root {
     pub fn image(layers: Vec<PathBuf>) -> Self {
         Root {
             layers,
-            bounded: false,
+            reject_escapes: false,
         }
     }
 
     pub fn context(directory: PathBuf) -> Self {
         Root {
             layers: vec![directory],
-            bounded: true,
+            reject_escapes: true,
         }
     }
 
-    fn level(layer: &Path, path: &Path) -> io::Result<Level> {
-        let mut place = layer.to_path_buf();
+    fn lookup_in_layer(layer: &Path, path: &Path) -> io::Result<LayerLookup> {
+        let mut host_path = layer.to_path_buf();
         let mut metadata = fs::metadata(layer)?;
-        let mut last = is_opaque(&place)?;
+        let mut last = is_opaque(&host_path)?;
         for part in path.components() {
             if !metadata.is_dir() {
-                return Ok(Level::Absent { last: true });
+                return Ok(LayerLookup::Absent { last: true });
             }
-            place.push(part);
-            metadata = match fs::symlink_metadata(&place) {
-                Ok(metadata) if is_whiteout(&metadata) => return Ok(Level::Absent { last: true }),
+            host_path.push(part);
+            metadata = match fs::symlink_metadata(&host_path) {
+                Ok(metadata) if is_whiteout(&metadata) => {
+                    return Ok(LayerLookup::Absent { last: true });
+                }
                 Ok(metadata) => metadata,
-                Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Level::Absent { last }),
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                    return Ok(LayerLookup::Absent { last });
+                }
                 Err(e) => return Err(e),
             };
-            last = last || !metadata.is_dir() || is_opaque(&place)?;
+            last = last || !metadata.is_dir() || is_opaque(&host_path)?;
         }
-        Ok(Level::Here {
-            found: Found { place, metadata },
+        Ok(LayerLookup::Present {
+            found: FileInfo {
+                host_path,
+                metadata,
+            },
             last,
         })
     }
 
     /// What is at exactly this path, which has no links on its way.
-    pub fn look(&self, path: &Path) -> io::Result<Option<Found>> {
+    pub fn lookup(&self, path: &Path) -> io::Result<Option<FileInfo>> {
         for layer in self.layers.iter().rev() {
-            match Self::level(layer, path)? {
-                Level::Here { found, .. } => return Ok(Some(found)),
-                Level::Absent { last: true } => return Ok(None),
-                Level::Absent { last: false } => {}
+            match Self::lookup_in_layer(layer, path)? {
+                LayerLookup::Present { found, .. } => return Ok(Some(found)),
+                LayerLookup::Absent { last: true } => return Ok(None),
+                LayerLookup::Absent { last: false } => {}
             }
         }
         Ok(None)
@@ -101,31 +108,31 @@ impl Root {
     pub fn list(&self, path: &Path) -> io::Result<Vec<OsString>> {
         let mut names: BTreeMap<OsString, bool> = BTreeMap::new();
         for layer in self.layers.iter().rev() {
-            let last = match Self::level(layer, path)? {
-                Level::Here { found, last } if found.metadata.is_dir() => {
-                    for entry in fs::read_dir(&found.place)? {
+            let last = match Self::lookup_in_layer(layer, path)? {
+                LayerLookup::Present { found, last } if found.metadata.is_dir() => {
+                    for entry in fs::read_dir(&found.host_path)? {
                         let entry = entry?;
-                        if let Entry::Vacant(place) = names.entry(entry.file_name()) {
-                            place.insert(!is_whiteout(&entry.metadata()?));
+                        if let Entry::Vacant(host_path) = names.entry(entry.file_name()) {
+                            host_path.insert(!is_whiteout(&entry.metadata()?));
                         }
                     }
                     last
                 }
-                Level::Here { .. } => true,
-                Level::Absent { last } => last,
+                LayerLookup::Present { .. } => true,
+                LayerLookup::Absent { last } => last,
             };
             if last {
                 break;
             }
         }
-        let there = names.into_iter().filter(|(_, is_there)| *is_there);
-        Ok(there.map(|(name, _)| name).collect())
+        let present = names.into_iter().filter(|(_, is_present)| *is_present);
+        Ok(present.map(|(name, _)| name).collect())
     }
 
     /// Follows links, the last one, too; what is missing on the way is taken for directories to be made.
     pub fn resolve(&self, path: &Path) -> Result<Resolved, String> {
-        let words = |e: io::Error| format!("/{}: {e}", path.display());
-        let leads_out = |what: &Path| {
+        let io_error = |e: io::Error| format!("/{}: {e}", path.display());
+        let escape_error = |what: &Path| {
             format!(
                 "{} leads out of the folder that is built from: what is needed has to lie in it",
                 what.display()
@@ -133,37 +140,40 @@ impl Root {
         };
         let mut pending: VecDeque<OsString> = parts(path);
         let mut current = PathBuf::new();
-        let mut found = self.look(&current).map_err(words)?;
+        let mut found = self.lookup(&current).map_err(io_error)?;
         let mut links = 0;
         while let Some(part) = pending.pop_front() {
             if part == OsStr::new("..") {
-                if !current.pop() && self.bounded {
-                    return Err(leads_out(path));
+                if !current.pop() && self.reject_escapes {
+                    return Err(escape_error(path));
                 }
-                found = self.look(&current).map_err(words)?;
+                found = self.lookup(&current).map_err(io_error)?;
                 continue;
             }
             let next = current.join(&part);
-            found = self.look(&next).map_err(words)?;
+            found = self.lookup(&next).map_err(io_error)?;
             match &found {
-                Some(Found { place, metadata }) if metadata.is_symlink() => {
+                Some(FileInfo {
+                    host_path,
+                    metadata,
+                }) if metadata.is_symlink() => {
                     links += 1;
-                    if links > LINKS_MAX {
+                    if links > MAX_SYMLINKS {
                         return Err(format!("/{}: too many links", path.display()));
                     }
-                    let to = fs::read_link(place).map_err(words)?;
+                    let to = fs::read_link(host_path).map_err(io_error)?;
                     if to.is_absolute() {
-                        if self.bounded {
-                            return Err(leads_out(&next));
+                        if self.reject_escapes {
+                            return Err(escape_error(&next));
                         }
                         current = PathBuf::new();
                     }
-                    let mut way = parts(&to);
-                    way.append(&mut pending);
-                    pending = way;
-                    found = self.look(&current).map_err(words)?;
+                    let mut components = parts(&to);
+                    components.append(&mut pending);
+                    pending = components;
+                    found = self.lookup(&current).map_err(io_error)?;
                 }
-                Some(Found { metadata, .. }) if !metadata.is_dir() && !pending.is_empty() => {
+                Some(FileInfo { metadata, .. }) if !metadata.is_dir() && !pending.is_empty() => {
                     return Err(format!("/{} is a file, not a directory", next.display()));
                 }
                 _ => current = next,
@@ -212,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_show_together_what_an_overlay_would() {
+    fn merged_layers_match_overlayfs() {
         if !rustix::process::geteuid().is_root() {
             return;
         }
@@ -237,11 +247,14 @@ mod tests {
         assert_eq!(list("etc"), ["b", "e"]);
         assert_eq!(list("old"), ["f"]);
         assert_eq!(list(""), ["etc", "lib", "lib2", "old", "up", "usr"]);
-        let found = root.look(Path::new("etc/b")).expect("look").expect("there");
-        assert_eq!(found.place, top.join("etc/b"));
+        let found = root
+            .lookup(Path::new("etc/b"))
+            .expect("look")
+            .expect("there");
+        assert_eq!(found.host_path, top.join("etc/b"));
         for gone in ["etc/a", "old/c", "lib2/x"] {
             assert!(
-                root.look(Path::new(gone)).expect("look").is_none(),
+                root.lookup(Path::new(gone)).expect("look").is_none(),
                 "{gone}"
             );
         }
@@ -253,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_has_no_way_out() {
+    fn paths_cannot_escape_build_context() {
         let scratch = tempfile::tempdir().expect("directory");
         let context = scratch.path().join("context");
         write(&context, &["a/b"]);
@@ -263,8 +276,8 @@ mod tests {
         symlink("a/../a/b", context.join("in")).expect("link");
         let root = Root::context(context);
         for path in ["../secret", "out", "absolute", "a/../../secret"] {
-            let refused = root.resolve(Path::new(path)).expect_err(path);
-            assert!(refused.contains("leads out"), "{refused}");
+            let error = root.resolve(Path::new(path)).expect_err(path);
+            assert!(error.contains("leads out"), "{error}");
         }
         let inside = root.resolve(Path::new("in")).expect("resolved");
         assert_eq!(inside.path, Path::new("a/b"));

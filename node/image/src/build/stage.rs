@@ -5,18 +5,18 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use super::cache::{self, Key};
-use super::copying::{self, Copier, EARLIEST_S, Owner};
+use super::copying::{self, Copier, DEFAULT_MTIME, Owner};
 use super::draft::{Draft, Layer};
 use super::pack::{self, Files};
 use super::root::Root;
-use super::{Builder, RunOrder};
-use crate::dockerfile::pattern::Ignored;
-use crate::dockerfile::{Command, Copying, Instruction, Order, Source, words};
+use super::{Builder, RunRequest};
+use crate::dockerfile::pattern::IgnoreRules;
+use crate::dockerfile::{Command, CopyArgs, Instruction, InstructionKind, Source, words};
 use crate::store::Inner;
 use crate::user::{ResolvedUser, resolve_user};
 
 /// Every `RUN` gets these of the command line without an `ARG`, and nothing depends on them.
-const PROXIES: [&str; 5] = [
+const PROXY_ARGS: [&str; 5] = [
     "HTTP_PROXY",
     "HTTPS_PROXY",
     "FTP_PROXY",
@@ -25,18 +25,18 @@ const PROXIES: [&str; 5] = [
 ];
 
 /// Whether a `--build-arg` means something without an `ARG` of its name.
-pub(super) fn is_known_beforehand(name: &str) -> bool {
-    PROXIES.contains(&name.to_uppercase().as_str()) || name == "SOURCE_DATE_EPOCH"
+pub(super) fn is_predefined_arg(name: &str) -> bool {
+    PROXY_ARGS.contains(&name.to_uppercase().as_str()) || name == "SOURCE_DATE_EPOCH"
 }
 
-pub(super) struct Work {
+pub(super) struct StageBuilder {
     pub draft: Draft,
     arguments: BTreeMap<String, String>,
 }
 
-impl Work {
+impl StageBuilder {
     pub fn new(draft: Draft) -> Self {
-        Work {
+        StageBuilder {
             draft,
             arguments: BTreeMap::new(),
         }
@@ -44,42 +44,44 @@ impl Work {
 
     /// What `$NAME` is here: `ENV` counts more than `ARG`.
     fn variables(&self) -> BTreeMap<String, String> {
-        let mut known = self.arguments.clone();
-        known.extend(self.draft.environment());
-        known
+        let mut vars = self.arguments.clone();
+        vars.extend(self.draft.environment());
+        vars
     }
 
     /// Answers whether it was done before.
-    pub async fn follow(
+    pub async fn execute(
         &mut self,
         builder: &mut Builder<'_>,
         stage: usize,
         instruction: &Instruction,
     ) -> Result<bool, String> {
-        let known = self.variables();
-        match &instruction.order {
-            Order::Arg(list) => {
+        let vars = self.variables();
+        match &instruction.kind {
+            InstructionKind::Arg(list) => {
                 for (name, default) in list {
-                    let known = self.variables();
-                    if let Some(value) = builder.argument(name, default.as_deref(), &known)? {
+                    let vars = self.variables();
+                    if let Some(value) = builder.argument(name, default.as_deref(), &vars)? {
                         self.arguments.insert(name.clone(), value);
                     }
                 }
                 return Ok(false);
             }
-            Order::WorkDir(text) => {
-                let text = builder.expand(text, &known)?;
+            InstructionKind::WorkDir(text) => {
+                let text = builder.expand(text, &vars)?;
                 return self.work_dir(builder, &text, &instruction.text).await;
             }
-            Order::Run(command) => return self.run(builder, command, &instruction.text).await,
-            Order::Copy(copying) => {
+            InstructionKind::Run(command) => {
+                return self.run(builder, command, &instruction.text).await;
+            }
+            InstructionKind::Copy(copying) => {
                 return self.copy(builder, stage, copying, &instruction.text).await;
             }
             _ => {}
         }
-        let expand = |word: &str| builder.expand(word, &known);
-        self.draft.configure(&instruction.order, &expand)?;
-        self.draft.tell(&instruction.text, None);
+        let expand = |word: &str| builder.expand(word, &vars);
+        self.draft.configure(&instruction.kind, &expand)?;
+        self.draft.record(&instruction.text, None);
         Ok(false)
     }
 
@@ -101,7 +103,7 @@ impl Work {
         &mut self,
         builder: &Builder<'_>,
         text: &str,
-        shown: &str,
+        instruction_text: &str,
     ) -> Result<bool, String> {
         if text.trim().is_empty() {
             return Err("the directory's name is empty".to_owned());
@@ -111,7 +113,7 @@ impl Work {
         let onto = builder.root_of(&self.draft);
         match onto.resolve(&path)?.found {
             Some(found) if found.metadata.is_dir() => {
-                self.draft.tell(shown, None);
+                self.draft.record(instruction_text, None);
                 return Ok(false);
             }
             Some(_) => return Err(format!("{} is a file in the image", path.display())),
@@ -122,7 +124,7 @@ impl Work {
         let make = move || {
             let mut copier = Copier {
                 onto: &onto,
-                owner: Owner::Given {
+                owner: Owner::Set {
                     uid: user.uid,
                     gid: user.gid,
                 },
@@ -130,17 +132,17 @@ impl Work {
                 files: Files::new(),
             };
             let made = onto.resolve(&path)?.path;
-            copier.make_way(&made)?;
+            copier.create_directories(&made)?;
             Ok(copier.files)
         };
-        self.layer(builder, key, shown, make).await
+        self.layer(builder, key, instruction_text, make).await
     }
 
     async fn run(
         &mut self,
         builder: &Builder<'_>,
         command: &Command,
-        shown: &str,
+        instruction_text: &str,
     ) -> Result<bool, String> {
         let user = self.user(builder)?;
         let env = self.variables();
@@ -152,11 +154,11 @@ impl Work {
             &env,
             &cwd,
             (user.uid, user.gid, &user.supplemental_gids),
-            builder.latest_s,
+            builder.source_date_epoch,
             self.parent(),
         ));
         if let Some(found) = self.find(builder, &key) {
-            self.draft.tell(shown, found);
+            self.draft.record(instruction_text, found);
             return Ok(true);
         }
         let layers = builder.directories(&self.draft);
@@ -166,24 +168,25 @@ impl Work {
             );
         }
         let proxies = builder.options.arguments.iter();
-        let proxies = proxies.filter(|(name, _)| PROXIES.contains(&name.to_uppercase().as_str()));
+        let proxies =
+            proxies.filter(|(name, _)| PROXY_ARGS.contains(&name.to_uppercase().as_str()));
         let env = proxies
             .map(|(name, value)| (name.clone(), value.clone()))
             .chain(env);
-        let order = RunOrder {
+        let request = RunRequest {
             layers,
             args,
             env: env.collect(),
             cwd,
             user,
         };
-        let ran = builder
-            .workshop
-            .run(order)
+        let result = builder
+            .executor
+            .run(request)
             .await
             .map_err(|error| error.to_string())?;
-        if ran.exit_code != 0 {
-            let why = match ran.exit_code {
+        if result.exit_code != 0 {
+            let hint = match result.exit_code {
                 126 => {
                     ": the program is there and cannot be run (is it executable, and for this machine?)"
                 }
@@ -191,22 +194,27 @@ impl Work {
                 137 => ": it was killed, perhaps for want of memory",
                 _ => "",
             };
-            return Err(format!("it ended with exit code {}{why}", ran.exit_code));
+            return Err(format!(
+                "it ended with exit code {}{hint}",
+                result.exit_code
+            ));
         }
         let below = builder.root_of(&self.draft);
-        let read = move || super::changes::changes(&ran.changes, &below, &ran.mounted);
-        self.layer(builder, key, shown, read).await.map(|_| false)
+        let read = move || super::changes::changes(&result.changes, &below, &result.mounted);
+        self.layer(builder, key, instruction_text, read)
+            .await
+            .map(|_| false)
     }
 
     async fn copy(
         &mut self,
         builder: &Builder<'_>,
         stage: usize,
-        copying: &Copying,
-        shown: &str,
+        copying: &CopyArgs,
+        instruction_text: &str,
     ) -> Result<bool, String> {
-        let known = self.variables();
-        let expand = |word: &str| builder.expand(word, &known);
+        let vars = self.variables();
+        let expand = |word: &str| builder.expand(word, &vars);
         let owner = match &copying.owner {
             Some(text) => Some(self.owner(builder, &expand(text)?)?),
             None => None,
@@ -216,7 +224,7 @@ impl Work {
             Some(name) => {
                 let name = expand(name)?;
                 let other = builder
-                    .earlier(&name, stage)
+                    .find_stage(&name, stage)
                     .and_then(|it| builder.built.get(&it));
                 let root = match other {
                     Some(draft) => builder.root_of(draft),
@@ -237,7 +245,7 @@ impl Work {
                     name: name.clone(),
                     content: match expands {
                         true => words::expand_text(content, builder.escape, &|name| {
-                            known.get(name).cloned()
+                            vars.get(name).cloned()
                         })?,
                         false => content.clone(),
                     },
@@ -245,17 +253,17 @@ impl Work {
                 },
             });
         }
-        let job = Job {
+        let job = CopyJob {
             store: builder.store.inner.clone(),
             from,
             ignored,
             onto: builder.root_of(&self.draft),
             owner: match (owner, kept) {
                 (Some(owner), _) => owner,
-                (None, true) => Owner::Kept,
-                (None, false) => Owner::Given { uid: 0, gid: 0 },
+                (None, true) => Owner::Preserve,
+                (None, false) => Owner::Set { uid: 0, gid: 0 },
             },
-            unpacked_owner: owner.unwrap_or(Owner::Kept),
+            unpacked_owner: owner.unwrap_or(Owner::Preserve),
             mode: copying.mode,
             unpacks: copying.unpacks,
             sources,
@@ -263,19 +271,19 @@ impl Work {
             working_dir: self.draft.working_dir().to_owned(),
         };
         // Read before anything is known of it: the content is a part of the key.
-        let (files, digest, scratch) = aside(move || {
+        let (files, digest, scratch) = run_blocking(move || {
             let (files, scratch) = job.files()?;
             let digest = pack::digest_of(&files).map_err(|e| format!("reading the files: {e}"))?;
             Ok((files, digest, scratch))
         })
         .await?;
-        let key = Key::of(&("copy", &digest, builder.latest_s, self.parent()));
+        let key = Key::of(&("copy", &digest, builder.source_date_epoch, self.parent()));
         let read = digest.clone();
         let files = move || match pack::digest_of(&files) {
             Ok(now) if now == read => Ok(files),
             _ => Err("a file changed while it was read: build again".to_owned()),
         };
-        let layered = self.layer(builder, key, shown, files).await;
+        let layered = self.layer(builder, key, instruction_text, files).await;
         // Until here the layer was made of what lies in there.
         drop(scratch);
         layered
@@ -289,11 +297,11 @@ impl Work {
             Ok(number) => number,
             Err(_) => user.gid,
         };
-        Ok(Owner::Given { uid: user.uid, gid })
+        Ok(Owner::Set { uid: user.uid, gid })
     }
 
     fn find(&self, builder: &Builder<'_>, key: &Key) -> Option<Option<Layer>> {
-        let allowed = !builder.options.anew;
+        let allowed = !builder.options.no_cache;
         allowed
             .then(|| cache::find(&builder.store.inner, key))
             .flatten()
@@ -304,63 +312,66 @@ impl Work {
         &mut self,
         builder: &Builder<'_>,
         key: Key,
-        shown: &str,
+        instruction_text: &str,
         files: impl FnOnce() -> Result<Files, String> + Send + 'static,
     ) -> Result<bool, String> {
         if let Some(found) = self.find(builder, &key) {
-            self.draft.tell(shown, found);
+            self.draft.record(instruction_text, found);
             return Ok(true);
         }
-        let (store, latest_s) = (builder.store.inner.clone(), builder.latest_s);
-        let layer = aside(move || {
+        let (store, max_mtime) = (builder.store.inner.clone(), builder.source_date_epoch);
+        let layer = run_blocking(move || {
             let files = files()?;
             let layer = match files.is_empty() {
                 true => None,
-                false => Some(keep(&store, &files, latest_s)?),
+                false => Some(store_layer(&store, &files, max_mtime)?),
             };
-            cache::keep(&store, &key, &layer).map_err(|e| e.to_string())?;
+            cache::insert(&store, &key, &layer).map_err(|e| e.to_string())?;
             Ok(layer)
         })
         .await?;
-        self.draft.tell(shown, layer);
+        self.draft.record(instruction_text, layer);
         Ok(false)
     }
 }
 
 /// Packs the files, and unpacks them where layers are: what containers see is what others will pull.
-fn keep(store: &Inner, files: &Files, latest_s: Option<u64>) -> Result<Layer, String> {
+fn store_layer(store: &Inner, files: &Files, max_mtime: Option<u64>) -> Result<Layer, String> {
     let packed = store.layers.temporary("packed");
     let layer =
-        pack::pack(files, &packed, latest_s).map_err(|e| format!("writing the layer: {e}"))?;
+        pack::pack(files, &packed, max_mtime).map_err(|e| format!("writing the layer: {e}"))?;
     let lock = store.layers.lock_for(&layer.diff_id);
     let _held = lock.blocking_lock();
-    let words = |e: crate::ImageError| e.to_string();
+    let to_message = |e: crate::ImageError| e.to_string();
     if store.layers.size_bytes(&layer.diff_id).is_none() {
         let file = std::fs::File::open(&packed).map_err(|e| format!("reading the layer: {e}"))?;
-        store.layers.unpack(file, &layer.diff_id).map_err(words)?;
+        store
+            .layers
+            .unpack(file, &layer.diff_id)
+            .map_err(to_message)?;
     }
     let blobs = store
         .blobs
         .as_ref()
         .ok_or("this store keeps no images whole")?;
-    blobs.take(&packed, &layer.digest).map_err(words)?;
+    blobs.commit(&packed, &layer.digest).map_err(to_message)?;
     let times = files.values().map(|entry| entry.modified_s);
     let newest_s = times
         .max()
-        .unwrap_or(EARLIEST_S)
-        .min(latest_s.unwrap_or(u64::MAX));
+        .unwrap_or(DEFAULT_MTIME)
+        .min(max_mtime.unwrap_or(u64::MAX));
     Ok(Layer {
-        packed: blobs.layer(&layer.digest).map_err(words)?,
+        packed: blobs.layer(&layer.digest).map_err(to_message)?,
         diff_id: layer.diff_id,
         newest_s,
     })
 }
 
 /// A `COPY` with everything that it needs, for a thread of its own.
-struct Job {
+struct CopyJob {
     store: Arc<Inner>,
     from: Root,
-    ignored: Arc<Ignored>,
+    ignored: Arc<IgnoreRules>,
     onto: Root,
     owner: Owner,
     /// Of what comes out of archives.
@@ -384,14 +395,14 @@ impl Drop for Scratch {
     }
 }
 
-impl Job {
+impl CopyJob {
     fn files(self) -> Result<(Files, Scratch), String> {
-        let mut chosen = Vec::new();
+        let mut matched = Vec::new();
         let mut texts = Vec::new();
         for source in self.sources {
             match source {
                 Source::Path(path) => {
-                    chosen.extend(copying::choose(&path, &self.from, &self.ignored)?);
+                    matched.extend(copying::match_sources(&path, &self.from, &self.ignored)?);
                 }
                 Source::Text { name, content, .. } => texts.push((name, content)),
             }
@@ -402,15 +413,15 @@ impl Job {
             mode: self.mode,
             files: Files::new(),
         };
-        let several = chosen.len() + texts.len() > 1;
+        let several = matched.len() + texts.len() > 1;
         let target = copier.target(&self.target, &self.working_dir, several)?;
         let mut scratch = Scratch(Vec::new());
-        for one in &chosen {
-            let place = &one.found.place;
+        for one in &matched {
+            let host_path = &one.found.host_path;
             let is_archive = self.unpacks && one.found.metadata.is_file() && {
-                let words = |e: std::io::Error| format!("{}: {e}", place.display());
-                copying::refuse_other_packing(place)?;
-                copying::is_archive(place).map_err(words)?
+                let to_message = |e: std::io::Error| format!("{}: {e}", host_path.display());
+                copying::reject_unsupported_compression(host_path)?;
+                copying::is_archive(host_path).map_err(to_message)?
             };
             if !is_archive {
                 copier.copy(one, &self.from, &self.ignored, &target)?;
@@ -418,13 +429,13 @@ impl Job {
             }
             let directory = self.store.layers.temporary("added");
             scratch.0.push(directory.clone());
-            let words = |e: crate::ImageError| e.to_string();
+            let to_message = |e: crate::ImageError| e.to_string();
             let packed = std::fs::create_dir_all(&directory)
-                .and_then(|()| std::fs::File::open(place))
+                .and_then(|()| std::fs::File::open(host_path))
                 .and_then(crate::layer::decompress)
-                .map_err(|e| format!("{}: {e}", place.display()))?;
+                .map_err(|e| format!("{}: {e}", host_path.display()))?;
             let name = one.name.to_string_lossy();
-            crate::unpack::unpack(packed, &directory, &name).map_err(words)?;
+            crate::unpack::unpack(packed, &directory, &name).map_err(to_message)?;
             copier.owner = self.unpacked_owner;
             copier.unpacked(&Root::image(vec![directory]), &target)?;
             copier.owner = self.owner;
@@ -450,7 +461,7 @@ fn clean(path: &Path) -> PathBuf {
 }
 
 /// On a thread of its own, so that signals are heard meanwhile.
-async fn aside<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     let done = tokio::task::spawn_blocking(work).await;

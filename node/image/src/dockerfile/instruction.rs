@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use super::lines::{Heredoc, Line};
-use super::{Mistake, words};
+use super::{DockerfileError, words};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Instruction {
     pub line: usize,
     /// As it is written, on one line: for people, and for the image's history.
     pub text: String,
-    pub order: Order,
+    pub kind: InstructionKind,
 }
 
 impl Instruction {
@@ -21,7 +21,7 @@ impl Instruction {
 
 /// Variables are still in the words: their values are known when it is done.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum InstructionKind {
     From {
         image: String,
         name: Option<String>,
@@ -40,8 +40,8 @@ pub(crate) enum Order {
     EntryPoint(Command),
     Shell(Vec<String>),
     /// `None` for `NONE`, which takes the base image's away.
-    HealthCheck(Option<Health>),
-    Copy(Copying),
+    HealthCheck(Option<HealthCheckArgs>),
+    Copy(CopyArgs),
     Maintainer(String),
 }
 
@@ -53,7 +53,7 @@ pub(crate) enum Command {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Health {
+pub(crate) struct HealthCheckArgs {
     pub command: Command,
     /// Docker's names of the fields, and nanoseconds.
     pub times_ns: Vec<(&'static str, i64)>,
@@ -62,7 +62,7 @@ pub(crate) struct Health {
 
 /// `COPY`, or `ADD`, which also unpacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Copying {
+pub(crate) struct CopyArgs {
     pub unpacks: bool,
     /// A stage or an image in the place of the context.
     pub from: Option<String>,
@@ -105,30 +105,31 @@ const KEYWORDS: [&str; 18] = [
     "WORKDIR",
 ];
 
-pub(super) fn read(line: Line, escape: char) -> Result<Instruction, Mistake> {
-    let refuse = |message: String| Mistake::new(line.number, message);
+pub(super) fn read(line: Line, escape: char) -> Result<Instruction, DockerfileError> {
+    let line_error = |message: String| DockerfileError::new(line.number, message);
     let keyword = line.keyword.as_str();
     if !KEYWORDS.contains(&keyword) {
-        return Err(refuse(unknown(keyword)));
+        return Err(line_error(unknown_instruction_message(keyword)));
     }
     if line.rest.is_empty() {
-        return Err(refuse(format!("{keyword} needs something after it")));
+        return Err(line_error(format!("{keyword} needs something after it")));
     }
-    let order = order(&line, escape).map_err(|message| refuse(format!("{keyword}: {message}")))?;
+    let kind =
+        parse_kind(&line, escape).map_err(|message| line_error(format!("{keyword}: {message}")))?;
     Ok(Instruction {
         line: line.number,
         text: format!(
             "{keyword} {}",
             line.rest.split_whitespace().collect::<Vec<_>>().join(" ")
         ),
-        order,
+        kind,
     })
 }
 
-fn unknown(keyword: &str) -> String {
+fn unknown_instruction_message(keyword: &str) -> String {
     let nearest = KEYWORDS
         .into_iter()
-        .map(|known| (distance(keyword, known), known))
+        .map(|known| (edit_distance(keyword, known), known))
         .min();
     match nearest {
         Some((distance, known)) if distance <= 1 + known.len() / 3 => {
@@ -141,10 +142,10 @@ fn unknown(keyword: &str) -> String {
 }
 
 /// Of Levenshtein, where two letters that have changed places count once, too.
-fn distance(left: &str, right: &str) -> usize {
+fn edit_distance(left: &str, right: &str) -> usize {
     // More letters than this are no typing error.
-    const LETTERS_MAX: usize = 20;
-    let left: Vec<char> = left.chars().take(LETTERS_MAX).collect();
+    const MAX_LETTERS: usize = 20;
+    let left: Vec<char> = left.chars().take(MAX_LETTERS).collect();
     let right: Vec<char> = right.chars().collect();
     let mut rows: Vec<Vec<usize>> = vec![(0..=right.len()).collect()];
     for i in 1..=left.len() {
@@ -164,7 +165,7 @@ fn distance(left: &str, right: &str) -> usize {
     rows[left.len()][right.len()]
 }
 
-fn order(line: &Line, escape: char) -> Result<Order, String> {
+fn parse_kind(line: &Line, escape: char) -> Result<InstructionKind, String> {
     let rest = line.rest.as_str();
     let one = |what: &str| -> Result<String, String> {
         match words::split(rest, escape).as_slice() {
@@ -174,7 +175,7 @@ fn order(line: &Line, escape: char) -> Result<Order, String> {
     };
     Ok(match line.keyword.as_str() {
         "FROM" => from(rest, escape)?,
-        "ARG" => Order::Arg(
+        "ARG" => InstructionKind::Arg(
             words::split(rest, escape)
                 .into_iter()
                 .map(|word| match word.split_once('=') {
@@ -188,28 +189,28 @@ fn order(line: &Line, escape: char) -> Result<Order, String> {
             for (name, _) in &pairs {
                 variable(name)?;
             }
-            Order::Env(pairs)
+            InstructionKind::Env(pairs)
         }
-        "LABEL" => Order::Label(pairs(rest, escape)?),
+        "LABEL" => InstructionKind::Label(pairs(rest, escape)?),
         // Spaces belong to it, as Docker has it.
-        "WORKDIR" => Order::WorkDir(rest.to_owned()),
-        "USER" => Order::User(one("user")?),
-        "STOPSIGNAL" => Order::StopSignal(one("signal")?),
-        "EXPOSE" => Order::Expose(words::split(rest, escape)),
-        "VOLUME" => Order::Volume(match json(rest)? {
+        "WORKDIR" => InstructionKind::WorkDir(rest.to_owned()),
+        "USER" => InstructionKind::User(one("user")?),
+        "STOPSIGNAL" => InstructionKind::StopSignal(one("signal")?),
+        "EXPOSE" => InstructionKind::Expose(words::split(rest, escape)),
+        "VOLUME" => InstructionKind::Volume(match json(rest)? {
             Some(list) => list,
             None => words::split(rest, escape),
         }),
-        "RUN" => Order::Run(run(line, escape)?),
-        "CMD" => Order::Cmd(command(rest)?),
-        "ENTRYPOINT" => Order::EntryPoint(command(rest)?),
+        "RUN" => InstructionKind::Run(run(line, escape)?),
+        "CMD" => InstructionKind::Cmd(command(rest)?),
+        "ENTRYPOINT" => InstructionKind::EntryPoint(command(rest)?),
         "SHELL" => match json(rest)? {
-            Some(list) if !list.is_empty() => Order::Shell(list),
+            Some(list) if !list.is_empty() => InstructionKind::Shell(list),
             _ => return Err("it is written as a list: SHELL [\"/bin/bash\", \"-c\"]".to_owned()),
         },
-        "HEALTHCHECK" => Order::HealthCheck(health(rest)?),
-        "COPY" | "ADD" => Order::Copy(copying(line, escape)?),
-        "MAINTAINER" => Order::Maintainer(rest.to_owned()),
+        "HEALTHCHECK" => InstructionKind::HealthCheck(health(rest)?),
+        "COPY" | "ADD" => InstructionKind::Copy(parse_copy(line, escape)?),
+        "MAINTAINER" => InstructionKind::Maintainer(rest.to_owned()),
         _ => {
             return Err(
                 "instructions for images that are built on this one are not supported: write them \
@@ -260,7 +261,7 @@ fn flags<'a>(rest: &'a str, known: &[&str]) -> Result<(BTreeMap<String, String>,
     Ok((found, rest))
 }
 
-fn from(rest: &str, escape: char) -> Result<Order, String> {
+fn from(rest: &str, escape: char) -> Result<InstructionKind, String> {
     let (mut flags, rest) = flags(rest, &["platform"])?;
     let words = words::split(rest, escape);
     let (image, name) = match words.as_slice() {
@@ -281,7 +282,7 @@ fn from(rest: &str, escape: char) -> Result<Order, String> {
             "{name:?} is no name of a stage: letters, digits, '_', '.' and '-', a letter first"
         ));
     }
-    Ok(Order::From {
+    Ok(InstructionKind::From {
         image: image.clone(),
         name,
         platform: flags.remove("platform"),
@@ -369,7 +370,7 @@ fn run(line: &Line, escape: char) -> Result<Command, String> {
     Ok(Command::Shell(text))
 }
 
-fn health(rest: &str) -> Result<Option<Health>, String> {
+fn health(rest: &str) -> Result<Option<HealthCheckArgs>, String> {
     const TIMES: [(&str, &str); 4] = [
         ("interval", "Interval"),
         ("timeout", "Timeout"),
@@ -401,7 +402,7 @@ fn health(rest: &str) -> Result<Option<Health>, String> {
             .parse()
             .map_err(|_| format!("--retries={value}: a number is wanted"))
     });
-    Ok(Some(Health {
+    Ok(Some(HealthCheckArgs {
         command: command(command_text.trim())?,
         times_ns,
         retries: retries.transpose()?,
@@ -434,7 +435,7 @@ fn duration_ns(text: &str) -> Option<i64> {
     (!text.is_empty()).then_some(total as i64)
 }
 
-fn copying(line: &Line, escape: char) -> Result<Copying, String> {
+fn parse_copy(line: &Line, escape: char) -> Result<CopyArgs, String> {
     let unpacks = line.keyword == "ADD";
     let known: &[&str] = match unpacks {
         true => &["chown", "chmod", "link"],
@@ -457,10 +458,10 @@ fn copying(line: &Line, escape: char) -> Result<Copying, String> {
     }
     let mut heredocs = line.heredocs.iter();
     let sources = words.into_iter().map(|word| {
-        let is_address = ["http://", "https://", "git@", "git://", "ssh://"]
+        let is_url = ["http://", "https://", "git@", "git://", "ssh://"]
             .iter()
             .any(|scheme| word.starts_with(scheme));
-        if is_address {
+        if is_url {
             return Err(format!(
                 "{word}: addresses are not fetched: put the file into the folder, or fetch it by a RUN"
             ));
@@ -476,7 +477,7 @@ fn copying(line: &Line, escape: char) -> Result<Copying, String> {
         }
         Ok(Source::Path(word))
     });
-    Ok(Copying {
+    Ok(CopyArgs {
         unpacks,
         sources: sources.collect::<Result<_, String>>()?,
         target,

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::pattern::{self, Ignored, MAX_IGNORE_RULES, MAX_PATTERN_BYTES};
+use super::pattern::{self, IgnoreRules, MAX_IGNORE_RULES, MAX_PATTERN_BYTES};
 use super::words::{self, MAX_EXPANDED_BYTES};
 
 /// Runs `work`, and fails if it takes more CPU time than linear work on these inputs ever needs.
-fn capped<T>(work: impl FnOnce() -> T) -> T {
+fn with_cpu_budget<T>(work: impl FnOnce() -> T) -> T {
     let now = || {
         let mut time = libc::timespec {
             tv_sec: 0,
@@ -27,7 +27,7 @@ fn capped<T>(work: impl FnOnce() -> T) -> T {
 }
 
 fn expand(word: &str, value: &str) -> Result<String, String> {
-    capped(|| words::expand(word, '\\', &|_| Some(value.to_owned())))
+    with_cpu_budget(|| words::expand(word, '\\', &|_| Some(value.to_owned())))
 }
 
 #[test]
@@ -64,10 +64,10 @@ fn stripping_a_pattern_takes_linear_time() {
 
 #[test]
 fn patterns_and_ignore_rules_are_limited() {
-    assert!(capped(|| pattern::name(&"[".repeat(MAX_PATTERN_BYTES))).is_ok());
+    assert!(with_cpu_budget(|| pattern::name(&"[".repeat(MAX_PATTERN_BYTES))).is_ok());
     let error = pattern::name(&"[".repeat(MAX_PATTERN_BYTES + 1)).expect_err("too long");
     assert!(error.contains("limit of 4096 bytes"), "{error}");
-    let rules = |count| capped(|| Ignored::parse("a\n".repeat(count).as_bytes()));
+    let rules = |count| with_cpu_budget(|| IgnoreRules::parse("a\n".repeat(count).as_bytes()));
     assert!(rules(MAX_IGNORE_RULES).is_ok());
     let error = rules(1_000_000).expect_err("too many rules");
     assert_eq!(error.line, MAX_IGNORE_RULES + 1);
@@ -81,7 +81,7 @@ fn the_largest_dockerfile_parses_in_linear_time() {
         "argument \\\n".repeat(MAX_BYTES / 12)
     );
     text.push_str(&"x".repeat(MAX_BYTES - text.len()));
-    assert!(capped(|| super::parse(text.as_bytes())).is_ok());
+    assert!(with_cpu_budget(|| super::parse(text.as_bytes())).is_ok());
     text.push('x');
     let error = super::parse(text.as_bytes()).expect_err("too large");
     assert!(error.message.contains("at most 4194304"), "{error:?}");

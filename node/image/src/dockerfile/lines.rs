@@ -1,6 +1,6 @@
 //! From lines to instructions: comments, continuations, heredocs.
 
-use super::{Mistake, words};
+use super::{DockerfileError, words};
 
 /// One instruction as it is written.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) struct Heredoc {
 }
 
 /// The character that `# escape=` names, and every instruction.
-pub(super) fn logical(text: &str) -> Result<(char, Vec<Line>), Mistake> {
+pub(super) fn logical_lines(text: &str) -> Result<(char, Vec<Line>), DockerfileError> {
     let escape = directives(text)?;
     let mut found = Vec::new();
     let mut lines = text
@@ -62,7 +62,7 @@ pub(super) fn logical(text: &str) -> Result<(char, Vec<Line>), Mistake> {
         if matches!(keyword.as_str(), "RUN" | "COPY" | "ADD") && !rest.starts_with('[') {
             for mut heredoc in words::split(&rest, escape)
                 .iter()
-                .filter_map(|word| opening(word))
+                .filter_map(|word| parse_heredoc_marker(word))
             {
                 let mut ended = false;
                 for (_, line) in lines.by_ref() {
@@ -78,7 +78,7 @@ pub(super) fn logical(text: &str) -> Result<(char, Vec<Line>), Mistake> {
                     heredoc.content.push('\n');
                 }
                 if !ended {
-                    return Err(Mistake::new(
+                    return Err(DockerfileError::new(
                         number,
                         format!(
                             "<<{0} has no end: a line that holds nothing but {0} is missing",
@@ -105,7 +105,7 @@ fn is_skipped(line: &str) -> bool {
 }
 
 /// `# escape=` among the comments that a file begins with; others (`syntax`, `check`) say nothing to us.
-fn directives(text: &str) -> Result<char, Mistake> {
+fn directives(text: &str) -> Result<char, DockerfileError> {
     for (index, line) in text.lines().enumerate() {
         let Some((name, value)) = line
             .trim()
@@ -122,7 +122,7 @@ fn directives(text: &str) -> Result<char, Mistake> {
             return match value.trim() {
                 "\\" => Ok('\\'),
                 "`" => Ok('`'),
-                other => Err(Mistake::new(
+                other => Err(DockerfileError::new(
                     index + 1,
                     format!("escape={other}: it can be \\ or `"),
                 )),
@@ -139,7 +139,7 @@ fn continued(line: &str, escape: char) -> Option<&str> {
 }
 
 /// `<<EOF`, `<<-EOF`, `<<"EOF"`, maybe with a descriptor's number before.
-fn opening(word: &str) -> Option<Heredoc> {
+fn parse_heredoc_marker(word: &str) -> Option<Heredoc> {
     let rest = word.trim_start_matches(|it: char| it.is_ascii_digit());
     let rest = rest.strip_prefix("<<")?;
     let (rest, indented) = match rest.strip_prefix('-') {

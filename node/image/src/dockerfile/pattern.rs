@@ -131,14 +131,14 @@ pub(super) fn replace(
 
 /// What a `.dockerignore` leaves out of the context.
 #[derive(Debug, Default)]
-pub(crate) struct Ignored {
+pub(crate) struct IgnoreRules {
     /// In their order: the last that matches decides. True for those with a `!`, which bring back.
     rules: Vec<(bool, Regex)>,
 }
 
-impl Ignored {
+impl IgnoreRules {
     /// Errors name the line.
-    pub fn parse(bytes: &[u8]) -> Result<Self, super::Mistake> {
+    pub fn parse(bytes: &[u8]) -> Result<Self, super::DockerfileError> {
         let text = super::text::decode(bytes)?;
         let mut rules = Vec::new();
         for (index, line) in text.lines().enumerate() {
@@ -146,7 +146,7 @@ impl Ignored {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
-            let (back, pattern) = match line.strip_prefix('!') {
+            let (is_exception, pattern) = match line.strip_prefix('!') {
                 Some(rest) => (true, rest.trim()),
                 None => (false, line),
             };
@@ -159,30 +159,30 @@ impl Ignored {
             }
             if rules.len() == MAX_IGNORE_RULES {
                 let message = format!("the rules exceed the limit of {MAX_IGNORE_RULES}");
-                return Err(super::Mistake::new(index + 1, message));
+                return Err(super::DockerfileError::new(index + 1, message));
             }
             let pattern = parts.join("/");
             // What a directory is, all below it is, too.
             let rule = expression(&pattern, "[^/]")
                 .and_then(|it| compile(&format!("^{it}(?:/.*)?$"), &pattern))
-                .map_err(|message| super::Mistake::new(index + 1, message))?;
-            rules.push((back, rule));
+                .map_err(|message| super::DockerfileError::new(index + 1, message))?;
+            rules.push((is_exception, rule));
         }
-        Ok(Ignored { rules })
+        Ok(IgnoreRules { rules })
     }
 
     /// `path` is relative to the context, with slashes.
-    pub fn leaves_out(&self, path: &str) -> bool {
+    pub fn excludes(&self, path: &str) -> bool {
         let decisive = self
             .rules
             .iter()
             .rev()
             .find(|(_, rule)| rule.is_match(path));
-        decisive.is_some_and(|(back, _)| !back)
+        decisive.is_some_and(|(is_exception, _)| !is_exception)
     }
 
     /// Whether something below a directory that is left out may be brought back.
-    pub fn brings_back(&self) -> bool {
-        self.rules.iter().any(|(back, _)| *back)
+    pub fn has_exceptions(&self) -> bool {
+        self.rules.iter().any(|(is_exception, _)| *is_exception)
     }
 }

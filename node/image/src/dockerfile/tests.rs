@@ -2,21 +2,21 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn orders(text: &str) -> Vec<Order> {
+fn parse_kinds(text: &str) -> Vec<InstructionKind> {
     let file = parse(text.as_bytes()).unwrap_or_else(|it| panic!("{}: {}", it.line, it.message));
-    file.instructions.into_iter().map(|it| it.order).collect()
+    file.instructions.into_iter().map(|it| it.kind).collect()
 }
 
-fn refused(text: &str) -> (usize, String) {
-    let mistake = parse(text.as_bytes()).expect_err("it was taken");
-    (mistake.line, mistake.message)
+fn parse_error(text: &str) -> (usize, String) {
+    let error = parse(text.as_bytes()).expect_err("it was taken");
+    (error.line, error.message)
 }
 
 fn list(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
-const SLIDE: &str = r#"FROM ubuntu:18.04
+const SAMPLE: &str = r#"FROM ubuntu:18.04
 
 WORKDIR /app
 
@@ -27,40 +27,40 @@ CMD ["./hello.sh"]
 "#;
 
 #[test]
-fn the_slides_file_is_understood_however_it_was_saved() {
-    let whole = parse(SLIDE.as_bytes()).expect("it is right");
+fn parses_regardless_of_encoding_and_line_endings() {
+    let whole = parse(SAMPLE.as_bytes()).expect("it is right");
     assert_eq!(whole.instructions.len(), 5);
     assert_eq!(whole.instructions[4].line, 8);
     assert_eq!(
-        whole.instructions[4].order,
-        Order::Cmd(Command::Exec(list(&["./hello.sh"])))
+        whole.instructions[4].kind,
+        InstructionKind::Cmd(Command::Exec(list(&["./hello.sh"])))
     );
-    let windows = SLIDE.replace('\n', "\r\n");
+    let windows = SAMPLE.replace('\n', "\r\n");
     let wide =
         |unit: fn(u16) -> [u8; 2]| windows.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
     let marked = |mark: &[u8], rest: &[u8]| [mark, rest].concat();
     for bytes in [
         windows.clone().into_bytes(),
-        SLIDE.replace('\n', "\r").into_bytes(),
-        marked(b"\xef\xbb\xbf", SLIDE.as_bytes()),
+        SAMPLE.replace('\n', "\r").into_bytes(),
+        marked(b"\xef\xbb\xbf", SAMPLE.as_bytes()),
         marked(b"\xff\xfe", &wide(u16::to_le_bytes)),
         marked(b"\xfe\xff", &wide(u16::to_be_bytes)),
         wide(u16::to_le_bytes),
         wide(u16::to_be_bytes),
-        SLIDE
+        SAMPLE
             .replace("FROM ", "\tFROM\t")
             .replace("COPY ", "COPY\t\t")
             .into_bytes(),
-        SLIDE.replace(' ', "\u{a0}").into_bytes(),
-        SLIDE.to_lowercase().into_bytes(),
-        marked(b"# gr\xfc\xdfe\n", SLIDE.as_bytes()),
+        SAMPLE.replace(' ', "\u{a0}").into_bytes(),
+        SAMPLE.to_lowercase().into_bytes(),
+        marked(b"# gr\xfc\xdfe\n", SAMPLE.as_bytes()),
     ] {
         let read = parse(&bytes).expect("it is right");
         let pairs = read.instructions.iter().zip(&whole.instructions);
-        for (read, meant) in pairs {
+        for (read, expected) in pairs {
             assert_eq!(
-                read.order,
-                meant.order,
+                read.kind,
+                expected.kind,
                 "{:?}",
                 String::from_utf8_lossy(&bytes)
             );
@@ -69,27 +69,27 @@ fn the_slides_file_is_understood_however_it_was_saved() {
 }
 
 #[test]
-fn lines_go_on_and_comments_do_not_end_them() {
+fn continuations_skip_comments() {
     let text =
         "FROM a\nRUN one \\\n  # not this\n\n  two \\\n  three\n  # nor this\nRUN last\\\\\n";
     assert_eq!(
-        orders(text)[1..],
+        parse_kinds(text)[1..],
         [
-            Order::Run(Command::Shell("one   two   three".into())),
-            Order::Run(Command::Shell("last\\\\".into()))
+            InstructionKind::Run(Command::Shell("one   two   three".into())),
+            InstructionKind::Run(Command::Shell("last\\\\".into()))
         ]
     );
     let text = "# escape=`\nFROM a\nRUN one `\n two\\\n";
     assert_eq!(
-        orders(text)[1],
-        Order::Run(Command::Shell("one  two\\".into()))
+        parse_kinds(text)[1],
+        InstructionKind::Run(Command::Shell("one  two\\".into()))
     );
 }
 
 #[test]
-fn heredocs_are_scripts_files_or_the_shells() {
+fn heredocs_in_run_and_copy() {
     let text = "FROM a\nRUN <<EOF\na\n# b\nEOF\nRUN cat <<-X > /y\n\tz\n\tX\nCOPY <<\"ONE\" b <<TWO /to/\n$1\nONE\n$2\nTWO\n";
-    let Order::Copy(copying) = &orders(text)[3] else {
+    let InstructionKind::Copy(copying) = &parse_kinds(text)[3] else {
         panic!("no COPY");
     };
     let text_of = |name: &str, content: &str, expands| Source::Text {
@@ -106,21 +106,21 @@ fn heredocs_are_scripts_files_or_the_shells() {
         ]
     );
     assert_eq!(
-        orders(text)[1..3],
+        parse_kinds(text)[1..3],
         [
-            Order::Run(Command::Shell("a\n# b\n".into())),
-            Order::Run(Command::Shell("cat <<-X > /y\nz\nX\n".into()))
+            InstructionKind::Run(Command::Shell("a\n# b\n".into())),
+            InstructionKind::Run(Command::Shell("cat <<-X > /y\nz\nX\n".into()))
         ]
     );
     assert!(
-        refused("FROM a\nRUN <<EOF\nb\n")
+        parse_error("FROM a\nRUN <<EOF\nb\n")
             .1
             .contains("EOF is missing")
     );
 }
 
 #[test]
-fn what_is_wrong_names_the_line_and_what_is_right() {
+fn errors_report_line_and_fix() {
     for (text, line, words) in [
         ("", 1, "no FROM"),
         ("# nothing\n", 1, "no FROM"),
@@ -143,7 +143,7 @@ fn what_is_wrong_names_the_line_and_what_is_right() {
         ("# escape=x\nFROM a", 1, "escape"),
         ("FROM a\nSHELL /bin/bash", 2, "as a list"),
     ] {
-        let (at, message) = refused(text);
+        let (at, message) = parse_error(text);
         assert!(
             message.contains(words) && at == line,
             "{text:?}: {at}: {message}"
@@ -158,15 +158,15 @@ fn what_is_wrong_names_the_line_and_what_is_right() {
 }
 
 #[test]
-fn the_shells_own_bracket_is_no_list() {
+fn shell_test_bracket_is_not_exec_form() {
     assert_eq!(
-        orders("FROM a\nRUN [ \"$B\" = \"c\" ]")[1],
-        Order::Run(Command::Shell("[ \"$B\" = \"c\" ]".into()))
+        parse_kinds("FROM a\nRUN [ \"$B\" = \"c\" ]")[1],
+        InstructionKind::Run(Command::Shell("[ \"$B\" = \"c\" ]".into()))
     );
 }
 
 #[test]
-fn variables_are_as_docker_documents_them() {
+fn variable_expansion_matches_docker() {
     let known = |name: &str| match name {
         "A" => Some("one".to_owned()),
         "E" => Some(String::new()),
@@ -174,7 +174,7 @@ fn variables_are_as_docker_documents_them() {
         _ => None,
     };
     let of = |word: &str| words::expand(word, '\\', &known);
-    for (word, meant) in [
+    for (word, expected) in [
         ("$A", "one"),
         ("${A}s", "ones"),
         ("$As", ""),
@@ -200,7 +200,7 @@ fn variables_are_as_docker_documents_them() {
         ("5$", "5$"),
         ("", ""),
     ] {
-        assert_eq!(of(word).as_deref(), Ok(meant), "{word}");
+        assert_eq!(of(word).as_deref(), Ok(expected), "{word}");
     }
     for (word, words) in [
         ("${X:?set it}", "X: set it"),
@@ -226,8 +226,8 @@ fn a_heredoc_keeps_its_quotes() {
 }
 
 #[test]
-fn a_dockerignore_decides_by_its_last_word() {
-    let ignored = pattern::Ignored::parse(
+fn last_matching_dockerignore_rule_wins() {
+    let ignored = pattern::IgnoreRules::parse(
         b"# a comment\r\n*.log\r\n/target/\nnode_modules\n**/*.tmp\n!keep.log\nd?c[0-9]\n",
     )
     .expect("parse");
@@ -244,7 +244,7 @@ fn a_dockerignore_decides_by_its_last_word() {
         ("docs", false),
         ("node_modules/a/b", true),
     ] {
-        assert_eq!(ignored.leaves_out(path), out, "{path}");
+        assert_eq!(ignored.excludes(path), out, "{path}");
     }
 }
 
@@ -271,7 +271,7 @@ proptest! {
             // No word of it is an endless one.
             let _ = words::expand(line, '\\', &|name| Some(name.repeat(2)));
             let _ = pattern::name(line);
-            let _ = pattern::Ignored::parse(line.as_bytes());
+            let _ = pattern::IgnoreRules::parse(line.as_bytes());
         }
     }
 }

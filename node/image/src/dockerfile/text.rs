@@ -1,14 +1,14 @@
 //! Text, however it was saved: with a byte-order mark, in UTF-16, with the line ends of Windows or of old Macs.
 
-use super::Mistake;
+use super::DockerfileError;
 
 /// Larger files than this are no Dockerfiles.
 const MAX_BYTES: usize = 4 * 1024 * 1024;
 
 /// The text with `\n` at the ends of its lines.
-pub(super) fn decode(bytes: &[u8]) -> Result<String, Mistake> {
+pub(super) fn decode(bytes: &[u8]) -> Result<String, DockerfileError> {
     if bytes.len() > MAX_BYTES {
-        return Err(Mistake::new(
+        return Err(DockerfileError::new(
             1,
             format!(
                 "it has {} bytes, which is no Dockerfile: at most {MAX_BYTES} are read",
@@ -18,24 +18,30 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, Mistake> {
     }
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err(Mistake::new(1, "it is saved as UTF-32: save it as UTF-8"));
+            return Err(DockerfileError::new(
+                1,
+                "it is saved as UTF-32: save it as UTF-8",
+            ));
         }
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes)?,
-        [0xef, 0xbb, 0xbf, rest @ ..] => narrow(rest)?,
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
+        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
         // Without a mark: what begins with a letter shows which half of it comes first.
-        [letter, 0, ..] if *letter != 0 => wide(bytes, u16::from_le_bytes)?,
-        [0, letter, ..] if *letter != 0 => wide(bytes, u16::from_be_bytes)?,
-        _ => narrow(bytes)?,
+        [letter, 0, ..] if *letter != 0 => decode_utf16(bytes, u16::from_le_bytes)?,
+        [0, letter, ..] if *letter != 0 => decode_utf16(bytes, u16::from_be_bytes)?,
+        _ => decode_utf8(bytes)?,
     };
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     match text.lines().position(|line| line.contains('\0')) {
-        Some(index) => Err(Mistake::new(index + 1, "a zero byte: this is no text file")),
+        Some(index) => Err(DockerfileError::new(
+            index + 1,
+            "a zero byte: this is no text file",
+        )),
         None => Ok(text),
     }
 }
 
-fn wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Mistake> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, DockerfileError> {
     let units = bytes.chunks(2).map(|pair| match pair {
         [one, other] => unit([*one, *other]),
         // Half a character, which no text ends with.
@@ -44,7 +50,7 @@ fn wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Mistake> {
     let mut text = String::new();
     for character in char::decode_utf16(units) {
         let Ok(character) = character else {
-            return Err(Mistake::new(
+            return Err(DockerfileError::new(
                 text.matches('\n').count() + 1,
                 "it looks like UTF-16 and is damaged here: save it as UTF-8",
             ));
@@ -55,7 +61,7 @@ fn wide(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Mistake> {
 }
 
 /// What is not UTF-8 is refused, but for comments: there it harms nothing.
-fn narrow(bytes: &[u8]) -> Result<String, Mistake> {
+fn decode_utf8(bytes: &[u8]) -> Result<String, DockerfileError> {
     if let Ok(text) = std::str::from_utf8(bytes) {
         return Ok(text.to_owned());
     }
@@ -68,7 +74,7 @@ fn narrow(bytes: &[u8]) -> Result<String, Mistake> {
             }
             Err(error) => {
                 let byte = line.get(error.valid_up_to()).copied().unwrap_or_default();
-                return Err(Mistake::new(
+                return Err(DockerfileError::new(
                     index + 1,
                     format!(
                         "byte {byte:#04x} is not UTF-8: the file has another encoding (Windows-1252, perhaps); save it \

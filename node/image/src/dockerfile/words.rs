@@ -3,7 +3,7 @@
 use super::pattern;
 
 /// Values within values (`${a:-${b:-c}}`) deeper than anybody writes; each costs stack.
-const DEPTH_MAX: usize = 50;
+const MAX_DEPTH: usize = 50;
 
 /// Most bytes that variables may add to one word or heredoc: Linux's limit on one environment variable or argument.
 /// Each `ENV a=$a$a` doubles a value otherwise.
@@ -60,8 +60,8 @@ pub(crate) fn expand_text(
     while let Some(character) = reader.next() {
         match (character, reader.peek()) {
             ('$', _) => out.push_str(&reader.variable()?),
-            (it, Some(meant)) if it == escape && (meant == '$' || meant == escape) => {
-                out.push(meant);
+            (it, Some(escaped)) if it == escape && (escaped == '$' || escaped == escape) => {
+                out.push(escaped);
                 reader.at += 1;
             }
             (other, _) => out.push(other),
@@ -108,9 +108,9 @@ impl<'a> Reader<'a> {
     /// Up to the character `end` outside of quotes, which is taken, too; to the end of the word for `None`.
     fn until(&mut self, end: Option<char>) -> Result<String, String> {
         self.depth += 1;
-        if self.depth > DEPTH_MAX {
+        if self.depth > MAX_DEPTH {
             return Err(format!(
-                "variables within variables, more than {DEPTH_MAX} deep"
+                "variables within variables, more than {MAX_DEPTH} deep"
             ));
         }
         let mut text = String::new();
@@ -146,8 +146,8 @@ impl<'a> Reader<'a> {
                 Some('"') => return Ok(()),
                 Some('$') => text.push_str(&self.variable()?),
                 Some(character) if character == self.escape => match self.peek() {
-                    Some(meant) if meant == '"' || meant == '$' || meant == self.escape => {
-                        text.push(meant);
+                    Some(escaped) if escaped == '"' || escaped == '$' || escaped == self.escape => {
+                        text.push(escaped);
                         self.at += 1;
                     }
                     _ => text.push(character),
@@ -217,10 +217,10 @@ impl<'a> Reader<'a> {
                 Ok(set.map(|_| other).unwrap_or_default())
             }
             Some('?') => {
-                let why = self.until(Some('}'))?;
-                set.ok_or_else(|| match why.is_empty() {
+                let message = self.until(Some('}'))?;
+                set.ok_or_else(|| match message.is_empty() {
                     true => format!("{name} is not set"),
-                    false => format!("{name}: {why}"),
+                    false => format!("{name}: {message}"),
                 })
             }
             Some(side @ ('#' | '%')) if !colon => {

@@ -67,7 +67,7 @@ fn is_root() -> bool {
 }
 
 #[test]
-fn files_keep_what_they_are() {
+fn file_metadata_is_preserved() {
     if !is_root() {
         return;
     }
@@ -134,7 +134,7 @@ fn files_keep_what_they_are() {
 }
 
 #[test]
-fn whiteouts_and_opaque_directories_are_the_overlays() {
+fn whiteouts_use_overlayfs_format() {
     if !is_root() {
         return;
     }
@@ -253,18 +253,18 @@ fn nothing_is_written_outside() {
         }),
     ];
     for (name, attack) in attacks {
-        let stand = tempfile::tempdir().expect("directory");
-        let outside = stand.path().join("o");
-        let root = stand.path().join("root");
+        let scratch = tempfile::tempdir().expect("directory");
+        let outside = scratch.path().join("o");
+        let root = scratch.path().join("root");
         fs::create_dir(&outside).expect("directory");
         fs::create_dir(&root).expect("directory");
-        for directory in [stand.path(), outside.as_path()] {
+        for directory in [scratch.path(), outside.as_path()] {
             fs::write(directory.join("victim"), "innocent").expect("victim");
         }
         let mut layer = Layer::new();
         attack(&mut layer, &outside.display().to_string());
         let result = layer.unpack(&root);
-        for directory in [stand.path(), outside.as_path()] {
+        for directory in [scratch.path(), outside.as_path()] {
             let victim = directory.join("victim");
             assert_eq!(
                 fs::read_to_string(&victim).expect("victim"),
@@ -294,7 +294,7 @@ fn nothing_is_written_outside() {
 }
 
 #[test]
-fn attributes_of_the_overlay_are_not_taken_from_archives() {
+fn overlay_xattrs_are_ignored() {
     if !is_root() {
         return;
     }
@@ -310,7 +310,7 @@ fn attributes_of_the_overlay_are_not_taken_from_archives() {
 
 /// As `umoci insert` writes them: no end, not even of the last block.
 #[test]
-fn archives_that_were_never_closed_are_taken() {
+fn unterminated_archives_are_accepted() {
     let root = tempfile::tempdir().expect("directory");
     let mut layer = Layer::new();
     layer.entry(EntryType::Regular, "file", "", b"abc");
@@ -321,7 +321,7 @@ fn archives_that_were_never_closed_are_taken() {
 }
 
 #[test]
-fn damage_is_told() {
+fn corruption_is_reported() {
     let root = tempfile::tempdir().expect("directory");
     let mut layer = Layer::new();
     layer.entry(EntryType::Regular, "file", "", &[7; 4096]);

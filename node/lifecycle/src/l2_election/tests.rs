@@ -9,11 +9,11 @@ const STEP: u64 = 10;
 struct Network {
     now_ms: u64,
     /// In the address' order; `None` is a node that is lost.
-    nodes: Vec<Option<Turns>>,
+    nodes: Vec<Option<Election>>,
     /// Pairs that do not hear each other.
     cut: Vec<(usize, usize)>,
     /// Questions are dropped by a firewall; the link itself carries everything.
-    deaf: bool,
+    firewalled: bool,
     contested: usize,
 }
 
@@ -23,7 +23,7 @@ impl Network {
             now_ms: 0,
             nodes: (0..count).map(|_| None).collect(),
             cut: Vec::new(),
-            deaf: false,
+            firewalled: false,
             contested: 0,
         };
         for index in 0..count {
@@ -33,10 +33,10 @@ impl Network {
     }
 
     fn start(&mut self, index: usize) {
-        let mut turns = Turns::default();
+        let mut election = Election::default();
         let ranks = BTreeMap::from([(ADDRESS, index as u8)]);
-        assert!(turns.assign(&ranks, self.now_ms).is_empty());
-        self.nodes[index] = Some(turns);
+        assert!(election.assign(&ranks, self.now_ms).is_empty());
+        self.nodes[index] = Some(election);
     }
 
     fn joined(&self, one: usize, other: usize) -> bool {
@@ -53,9 +53,9 @@ impl Network {
         all.filter(|index| self.holds(*index)).collect()
     }
 
-    fn ask(&mut self, index: usize) {
+    fn poll(&mut self, index: usize) {
         for before in 0..index {
-            if self.deaf || !self.joined(index, before) {
+            if self.firewalled || !self.joined(index, before) {
                 continue;
             }
             let (held, doubles, now_ms) = (self.holds(before), self.holds(index), self.now_ms);
@@ -63,19 +63,19 @@ impl Network {
                 continue;
             };
             if doubles {
-                node.doubled(ADDRESS, now_ms);
+                node.on_duplicate(ADDRESS, now_ms);
             }
             if let Some(node) = &mut self.nodes[index] {
                 if held {
-                    node.heard(ADDRESS, now_ms);
+                    node.on_confirmed(ADDRESS, now_ms);
                 } else {
-                    node.declined(ADDRESS);
+                    node.on_declined(ADDRESS);
                 }
             }
         }
     }
 
-    fn carry_out(&mut self, index: usize, effect: Effect) {
+    fn execute(&mut self, index: usize, effect: Effect) {
         let now_ms = self.now_ms;
         let others: Vec<usize> = (0..self.nodes.len())
             .filter(|other| self.joined(index, *other))
@@ -84,139 +84,149 @@ impl Network {
             Effect::Announce(address) => {
                 for other in others {
                     if let Some(node) = &mut self.nodes[other] {
-                        node.announced(address, index < other, now_ms);
+                        node.on_announcement(address, index < other, now_ms);
                     }
                 }
             }
             Effect::Probe {
                 address,
-                strangers: false,
+                foreign_only: false,
             } if others.iter().any(|other| self.holds(*other)) => {
                 if let Some(node) = &mut self.nodes[index] {
-                    node.claimed(address, now_ms);
+                    node.on_foreign_claim(address, now_ms);
                 }
             }
-            Effect::Contested(_) => self.contested += 1,
+            Effect::Conflict(_) => self.contested += 1,
             _ => {}
         }
     }
 
     /// Lets time pass; each node asks and acts at moments of its own. Stops early where `done` says so, and answers how
     /// long it took.
-    fn pass(&mut self, duration_ms: u64, done: impl Fn(&Network) -> bool) -> u64 {
+    fn run_until(&mut self, duration_ms: u64, done: impl Fn(&Network) -> bool) -> u64 {
         let began = self.now_ms;
         while self.now_ms < began + duration_ms && !done(self) {
             self.now_ms += STEP;
             for index in 0..self.nodes.len() {
                 let phase = 50 * index as u64;
-                if (self.now_ms + phase) % ASK_MS >= STEP {
+                if (self.now_ms + phase) % POLL_INTERVAL_MS >= STEP {
                     continue;
                 }
-                self.ask(index);
+                self.poll(index);
                 let now_ms = self.now_ms;
                 let node = self.nodes[index].as_mut();
                 let effects = node.map_or_else(Vec::new, |node| node.tick(now_ms));
                 for effect in effects {
-                    self.carry_out(index, effect);
+                    self.execute(index, effect);
                 }
             }
         }
         self.now_ms - began
     }
 
-    fn rest(&mut self, duration_ms: u64) {
-        self.pass(duration_ms, |_| false);
+    fn advance(&mut self, duration_ms: u64) {
+        self.run_until(duration_ms, |_| false);
     }
 }
 
 #[test]
-fn the_first_answers_and_is_replaced_within_a_second() {
+fn first_node_announces_and_fails_over_within_a_second() {
     for moment in 0..40 {
         let mut network = Network::new(3);
-        network.rest(2_000 + moment * STEP);
+        network.advance(2_000 + moment * STEP);
         assert_eq!(network.holders(), [0]);
         network.nodes[0] = None;
-        let took = network.pass(5_000, |network| network.holds(1));
+        let took = network.run_until(5_000, |network| network.holds(1));
         assert!(took < 1_000, "{took} ms");
         // The next one is still in time when two go at once.
         network.nodes[1] = None;
-        let took = network.pass(5_000, |network| network.holds(2));
+        let took = network.run_until(5_000, |network| network.holds(2));
         assert!(took < 1_200, "{took} ms");
         // Who comes back has its turn again, and soon nobody else has.
         network.start(0);
-        let took = network.pass(5_000, |network| network.holds(0));
+        let took = network.run_until(5_000, |network| network.holds(0));
         assert!(took < 1_000, "{took} ms");
-        network.rest(2 * ASK_MS);
+        network.advance(2 * POLL_INTERVAL_MS);
         assert_eq!(network.holders(), [0]);
     }
 }
 
 #[test]
-fn one_is_left_when_a_cut_heals() {
+fn one_owner_remains_after_partition_heals() {
     let pairs = [(0, 1), (0, 2), (1, 2)];
     for cuts in 1_u8..8 {
         let cut = pairs.iter().enumerate();
         let cut = cut.filter(|(bit, _)| cuts & (1 << bit) != 0);
         let cut: Vec<(usize, usize)> = cut.map(|(_, pair)| *pair).collect();
-        for deaf in [false, true] {
+        for firewalled in [false, true] {
             let mut network = Network::new(3);
-            network.deaf = deaf;
-            network.rest(3_000);
+            network.firewalled = firewalled;
+            network.advance(3_000);
             assert_eq!(network.holders(), [0]);
             network.cut = cut.clone();
-            network.rest(30_000);
+            network.advance(30_000);
             assert!(network.holds(0), "{cut:?}");
             network.cut.clear();
             // Where questions do not pass, announcements tell, which come once a minute.
-            network.rest(if deaf { 61_000 } else { 2 * ASK_MS });
+            network.advance(if firewalled {
+                61_000
+            } else {
+                2 * POLL_INTERVAL_MS
+            });
             assert_eq!(network.holders(), [0], "{cut:?}");
         }
     }
 }
 
 #[test]
-fn a_firewall_makes_no_second_owner() {
+fn firewall_does_not_cause_two_owners() {
     let mut network = Network::new(3);
-    network.deaf = true;
+    network.firewalled = true;
     let doubled = |network: &Network| network.holders().len() > 1;
-    assert_eq!(network.pass(100_000, doubled), 100_000);
+    assert_eq!(network.run_until(100_000, doubled), 100_000);
     assert_eq!(network.holders(), [0]);
     network.nodes[0] = None;
-    let took = network.pass(60_000, |network| network.holds(1));
+    let took = network.run_until(60_000, |network| network.holds(1));
     assert!(took < 20_000, "{took} ms");
 }
 
 #[test]
-fn whoever_cannot_begin_is_passed_over() {
+fn node_that_cannot_announce_is_skipped() {
     let mut network = Network::new(2);
     // It runs, and has no link to announce the address on.
-    network.nodes[0] = Some(Turns::default());
-    let took = network.pass(20_000, |network| network.holds(1));
+    network.nodes[0] = Some(Election::default());
+    let took = network.run_until(20_000, |network| network.holds(1));
     assert!(took < 5_000, "{took} ms");
 }
 
 #[test]
-fn another_machines_address_is_left_to_it() {
-    let mut turns = Turns::default();
-    turns.assign(&BTreeMap::from([(ADDRESS, 0)]), 0);
+fn yields_address_used_by_foreign_host() {
+    let mut election = Election::default();
+    election.assign(&BTreeMap::from([(ADDRESS, 0)]), 0);
     let probe = Effect::Probe {
         address: ADDRESS,
-        strangers: true,
+        foreign_only: true,
     };
-    assert_eq!(turns.tick(0), [probe]);
-    assert_eq!(turns.claimed(ADDRESS, 1), [Effect::Contested(ADDRESS)]);
-    assert!(turns.tick(CONTEST_MS).is_empty() && !turns.holds(ADDRESS));
+    assert_eq!(election.tick(0), [probe]);
+    assert_eq!(
+        election.on_foreign_claim(ADDRESS, 1),
+        [Effect::Conflict(ADDRESS)]
+    );
+    assert!(election.tick(CONFLICT_RETRY_MS).is_empty() && !election.holds(ADDRESS));
     // It has gone.
-    let again = 1 + CONTEST_MS;
-    assert_eq!(turns.tick(again), [probe]);
-    let begun = [Effect::Began(ADDRESS), Effect::Announce(ADDRESS)];
-    assert_eq!(turns.tick(again + PROBE_MS), begun);
+    let again = 1 + CONFLICT_RETRY_MS;
+    assert_eq!(election.tick(again), [probe]);
+    let begun = [Effect::Started(ADDRESS), Effect::Announce(ADDRESS)];
+    assert_eq!(election.tick(again + PROBE_DURATION_MS), begun);
     // Who comes later is told, once in a while, that the address is in use.
-    let later = again + 2 * PROBE_MS;
-    let defence = [Effect::Announce(ADDRESS), Effect::Contested(ADDRESS)];
-    assert_eq!(turns.claimed(ADDRESS, later), defence);
-    assert!(turns.claimed(ADDRESS, later + 1).is_empty());
-    assert_eq!(turns.claimed(ADDRESS, later + DEFEND_MS), defence);
-    let ended = turns.assign(&BTreeMap::new(), later);
-    assert_eq!(ended, [Effect::Ended(ADDRESS)]);
+    let later = again + 2 * PROBE_DURATION_MS;
+    let defence = [Effect::Announce(ADDRESS), Effect::Conflict(ADDRESS)];
+    assert_eq!(election.on_foreign_claim(ADDRESS, later), defence);
+    assert!(election.on_foreign_claim(ADDRESS, later + 1).is_empty());
+    assert_eq!(
+        election.on_foreign_claim(ADDRESS, later + DEFEND_INTERVAL_MS),
+        defence
+    );
+    let ended = election.assign(&BTreeMap::new(), later);
+    assert_eq!(ended, [Effect::Stopped(ADDRESS)]);
 }

@@ -96,13 +96,13 @@ impl Policy {
         [low, high]: Categories,
     ) -> Result<Labels, InvalidSeLinuxOption> {
         let named = options(pod, container);
-        let part = |field: &'static str, text: Option<&String>, marks: &'static str| {
-            let fits = |it: char| it.is_ascii_alphanumeric() || marks.contains(it);
+        let part = |field: &'static str, text: Option<&String>, punctuation: &'static str| {
+            let fits = |it: char| it.is_ascii_alphanumeric() || punctuation.contains(it);
             match text.filter(|text| !text.is_empty()) {
                 Some(text) if !text.chars().all(fits) => Err(InvalidSeLinuxOption {
                     field,
                     value: text.clone(),
-                    allowed: marks,
+                    allowed: punctuation,
                 }),
                 text => Ok(text.cloned()),
             }
@@ -129,28 +129,28 @@ impl Policy {
         let context = container.security_context.as_ref();
         let is_privileged = context.is_some_and(|it| it.privileged == Some(true));
         // Policies keep a container from just what such a pod has asked for.
-        let is_with_host = pod
+        let shares_host_namespace = pod
             .spec
             .as_ref()
             .is_some_and(|it| it.host_pid == Some(true) || it.host_ipc == Some(true));
-        let is_free = is_privileged || (is_with_host && named.is_none());
+        let is_unconfined = is_privileged || (shares_host_namespace && named.is_none());
         Ok(Labels {
-            process: (!is_free).then_some(process),
+            process: (!is_unconfined).then_some(process),
             files,
         })
     }
 
     /// The label of what some containers of a pod have together: theirs, and no categories where their levels differ. None
     /// where none of them is confined.
-    pub fn common(
+    pub fn shared_label(
         &self,
         pod: &Pod,
         categories: Categories,
-        has_it: impl Fn(&Container) -> bool,
+        includes: impl Fn(&Container) -> bool,
     ) -> Option<Label> {
         let all = containers(pod).into_iter().map(|it| it.container);
         let mut labels = all
-            .filter(has_it)
+            .filter(includes)
             .filter_map(|container| self.labels(pod, &container, categories).ok())
             .filter_map(|labels| labels.process.and(Some(labels.files)));
         let first = labels.next()?;
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn options_take_the_place_of_the_policys_words() {
+    fn options_override_policy_defaults() {
         let named = |options: Value| json!({"seLinuxOptions": options});
         let of_pod = json!({"securityContext": named(json!({"level": "s0:c7", "type": "t"}))});
         let all = named(json!({"user": "x", "role": "y", "type": "z", "level": "s0:c8,c9"}));
@@ -267,21 +267,23 @@ mod tests {
         let plain = labels(&CONTEXTS.replace(":s0", ""), json!({}), json!({}));
         assert_eq!(plain.unwrap(), "u:r:container_t u:o:file_t");
         for (field, text) in [("type", "t:s0"), ("level", "s0\",rw")] {
-            let refused = labels(CONTEXTS, json!({}), named(json!({field: text}))).unwrap_err();
-            assert!(refused.starts_with(&format!("seLinuxOptions.{field}: ")));
+            let error = labels(CONTEXTS, json!({}), named(json!({field: text}))).unwrap_err();
+            assert!(error.starts_with(&format!("seLinuxOptions.{field}: ")));
         }
         assert_eq!(Policy::read(CONTEXTS).unwrap().layers.kind, "ro_t");
         assert_eq!(Policy::read("process = \"u:r:t\""), None);
     }
 
     #[test]
-    fn what_containers_share_is_open_to_all_of_them() {
+    fn shared_label_is_accessible_to_all_containers() {
         let pod = pod(json!({"containers": [{"name": "a"}, {"name": "b"},
             {"name": "other", "securityContext": {"seLinuxOptions": {"level": "s0:c9,c3"}}},
             {"name": "privileged", "securityContext": {"privileged": true}}]}));
         let common = |names: &[&str]| {
-            let has_it = |it: &Container| names.contains(&it.name.as_str());
-            let label = Policy::read(CONTEXTS).unwrap().common(&pod, [1, 2], has_it);
+            let includes = |it: &Container| names.contains(&it.name.as_str());
+            let label = Policy::read(CONTEXTS)
+                .unwrap()
+                .shared_label(&pod, [1, 2], includes);
             label.map(|it| it.level.unwrap())
         };
         assert_eq!(common(&["a", "b"]).unwrap(), "s0:c1,c2");

@@ -19,61 +19,61 @@ pub fn pod(spec: Value) -> Pod {
     .unwrap()
 }
 
-pub struct World {
+pub struct Harness {
     pub pod: Pod,
     pub runtime: PodRuntime,
     pub now: Timestamp,
     pub deleted_at: Option<Timestamp>,
     wake_at: Option<Timestamp>,
-    begun: Vec<String>,
-    told: Vec<EventRecord>,
+    actions: Vec<String>,
+    events: Vec<EventRecord>,
     status: PodStatus,
 }
 
-impl World {
+impl Harness {
     pub fn new(pod: Pod) -> Self {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
-        World {
+        Harness {
             runtime: PodRuntime::new("192.168.1.2", now),
             pod,
             now,
             deleted_at: None,
             wake_at: None,
-            begun: Vec::new(),
-            told: Vec::new(),
+            actions: Vec::new(),
+            events: Vec::new(),
             status: PodStatus::default(),
         }
     }
 
     /// A pod whose containers were all started (init containers ended well), with no event told.
     pub fn running(pod: Pod) -> Self {
-        let mut world = World::new(pod);
-        world.step();
-        world.report(Report::VolumesReady);
-        world.sandbox_ready("10.42.0.5");
-        for found in crate::containers(&world.pod.clone()) {
-            world.step();
+        let mut harness = Harness::new(pod);
+        harness.step();
+        harness.report(Report::VolumesReady);
+        harness.sandbox_ready("10.42.0.5");
+        for found in crate::containers(&harness.pod.clone()) {
+            harness.step();
             let name = &found.container.name;
-            world.image_ready(name);
-            world.step();
-            world.started(name, 0);
+            harness.image_ready(name);
+            harness.step();
+            harness.started(name, 0);
             if found.class == crate::ContainerClass::Init {
-                world.exited(name, 0, 0);
+                harness.exited(name, 0, 0);
             }
         }
-        world.step();
-        world.told.clear();
-        world
+        harness.step();
+        harness.events.clear();
+        harness
     }
 
     /// Decides and begins until nothing more is asked for.
     pub fn step(&mut self) {
-        self.begun.clear();
+        self.actions.clear();
         for round in 0.. {
             assert!(
                 round < 20,
                 "the plan does not come to rest: {:?}",
-                self.begun
+                self.actions
             );
             let plan = decide(&self.pod, &self.runtime, self.now);
             assert_eq!(
@@ -84,14 +84,14 @@ impl World {
             for action in &plan.actions {
                 self.runtime.begin(action, self.now);
                 match action {
-                    Action::Event(event) => self.told.push(event.clone()),
-                    Action::BackOffTold { .. } => {}
-                    _ => self.begun.push(describe(action)),
+                    Action::Event(event) => self.events.push(event.clone()),
+                    Action::BackOffReported { .. } => {}
+                    _ => self.actions.push(describe(action)),
                 }
             }
-            self.runtime.remember(&plan.status);
+            self.runtime.record_status(&plan.status);
             let rest = plan.actions.is_empty();
-            let last = matches!(plan.actions.last(), Some(Action::Forget));
+            let last = matches!(plan.actions.last(), Some(Action::CleanUp));
             self.status = plan.status;
             self.wake_at = plan.wake_at;
             if rest || last {
@@ -100,16 +100,16 @@ impl World {
         }
     }
 
-    pub fn begun(&mut self) -> Vec<String> {
+    pub fn actions(&mut self) -> Vec<String> {
         self.step();
-        self.begun.clone()
+        self.actions.clone()
     }
 
-    pub fn last_begun(&self) -> &[String] {
-        &self.begun
+    pub fn last_actions(&self) -> &[String] {
+        &self.actions
     }
 
-    pub fn told(&self) -> Vec<String> {
+    pub fn events(&self) -> Vec<String> {
         let line = |event: &EventRecord| {
             let kind = match event.event_type {
                 EventType::Normal => "Normal",
@@ -117,12 +117,12 @@ impl World {
             };
             format!("{kind} {} {}", event.reason, event.message)
         };
-        self.told.iter().map(line).collect()
+        self.events.iter().map(line).collect()
     }
 
     pub fn report(&mut self, report: Report) {
         let events = self.runtime.observe(&self.pod, report, self.now);
-        self.told.extend(events);
+        self.events.extend(events);
     }
 
     pub fn sandbox_ready(&mut self, ip: &str) {
@@ -198,11 +198,11 @@ impl World {
     }
 
     /// Answers images and starts until everything that is to run, runs.
-    pub fn settle(&mut self, mut each: impl FnMut(&World)) {
+    pub fn settle(&mut self, mut each: impl FnMut(&Harness)) {
         for _ in 0..100 {
             self.step();
-            let asked: Vec<String> = self.begun.clone();
-            if asked.is_empty() {
+            let pending: Vec<String> = self.actions.clone();
+            if pending.is_empty() {
                 match self.wake_at {
                     Some(at) => {
                         each(self);
@@ -212,9 +212,9 @@ impl World {
                     None => return,
                 }
             }
-            for line in asked {
-                let words: Vec<&str> = line.split(' ').collect();
-                match words[..] {
+            for line in pending {
+                let fields: Vec<&str> = line.split(' ').collect();
+                match fields[..] {
                     ["EnsureImage", name, ..] => self.image_ready_now(name),
                     ["Start", name, attempt] => self.started(name, attempt.parse().unwrap()),
                     _ => {}
@@ -284,7 +284,7 @@ impl World {
 fn describe(action: &Action) -> String {
     match action {
         Action::AllocateDevices => "AllocateDevices".to_owned(),
-        Action::ReturnDevices => "ReturnDevices".to_owned(),
+        Action::ReleaseDevices => "ReturnDevices".to_owned(),
         Action::PrepareVolumes => "PrepareVolumes".to_owned(),
         Action::CreateSandbox => "CreateSandbox".to_owned(),
         Action::EnsureImage {
@@ -325,8 +325,8 @@ fn describe(action: &Action) -> String {
         Action::RemoveSandbox => "RemoveSandbox".to_owned(),
         Action::RemoveVolumes => "RemoveVolumes".to_owned(),
         Action::DeleteObject => "DeleteObject".to_owned(),
-        Action::BeginAnew => "BeginAnew".to_owned(),
-        Action::Forget => "Forget".to_owned(),
-        Action::Event(_) | Action::BackOffTold { .. } => String::new(),
+        Action::RestartAll => "BeginAnew".to_owned(),
+        Action::CleanUp => "Forget".to_owned(),
+        Action::Event(_) | Action::BackOffReported { .. } => String::new(),
     }
 }

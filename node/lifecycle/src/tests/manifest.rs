@@ -21,7 +21,7 @@ fn read(bytes: &[u8]) -> Result<Manifest, String> {
 }
 
 #[test]
-fn a_file_becomes_a_pod_of_the_node() {
+fn manifest_becomes_static_pod() {
     let pod = read(YAML.as_bytes()).expect("a pod").pod;
     assert!(manifest::is_static(&pod) && !manifest::is_mirror(&pod));
     let metadata = &pod.metadata;
@@ -42,12 +42,12 @@ fn a_file_becomes_a_pod_of_the_node() {
     assert_eq!(annotations["kubernetes.io/config.source"], "file");
 
     let mut claimed = pod.clone();
-    manifest::from_api(&mut claimed);
+    manifest::sanitize_api_pod(&mut claimed);
     assert!(!manifest::is_static(&claimed));
 }
 
 #[test]
-fn the_same_content_is_the_same_pod_in_any_encoding() {
+fn uid_is_independent_of_encoding() {
     let uid = |bytes: &[u8]| read(bytes).expect("a pod").pod.metadata.uid;
     let plain = uid(YAML.as_bytes());
     let windows = format!("\u{feff}{}", YAML.replace('\n', "\r\n"));
@@ -69,7 +69,7 @@ fn the_same_content_is_the_same_pod_in_any_encoding() {
 }
 
 #[test]
-fn what_cannot_run_is_told() {
+fn invalid_manifests_are_reported() {
     let two = format!("{YAML}---\n{YAML}");
     let secret = format!("{YAML}  imagePullSecrets: [{{name: s}}]\n");
     let cases: [(&str, &str); 10] = [
@@ -90,9 +90,9 @@ fn what_cannot_run_is_told() {
         ),
         (&YAML[..YAML.len() - 5], "yaml parse error"),
     ];
-    for (text, words) in cases {
-        let refused = read(text.as_bytes()).expect_err(text);
-        assert!(refused.contains(words), "{text}: {refused}");
+    for (text, expected) in cases {
+        let error = read(text.as_bytes()).expect_err(text);
+        assert!(error.contains(expected), "{text}: {error}");
     }
     let odd = YAML.replace("spec:", "spec:\n  replica: 1");
     let warnings = read(odd.as_bytes()).expect("a pod").warnings;

@@ -1,6 +1,6 @@
 //! What holds whatever happens in whatever order.
 
-use super::world::pod;
+use super::harness::pod;
 use crate::resize::{self, Allocation, Resized};
 use crate::{
     Action, ImageOutcome, Instance, PodRuntime, ProbeKind, ProbeOutcome, Report, StartFailure,
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug)]
 enum Step {
     /// Answers one of the requests that are open, well or badly.
-    Answer { pick: usize, good: bool },
+    Complete { pick: usize, good: bool },
     /// A process ends.
     Exit { pick: usize, code: i32 },
     /// Time passes.
@@ -32,7 +32,7 @@ enum Step {
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
-        10 => (any::<usize>(), prop::bool::weighted(0.8)).prop_map(|(pick, good)| Step::Answer { pick, good }),
+        10 => (any::<usize>(), prop::bool::weighted(0.8)).prop_map(|(pick, good)| Step::Complete { pick, good }),
         3 => (any::<usize>(), prop_oneof![Just(0), Just(1), Just(137)]).prop_map(|(pick, code)| Step::Exit { pick, code }),
         3 => (0i64..700).prop_map(|seconds| Step::Pass { seconds }),
         1 => Just(Step::Restart),
@@ -45,7 +45,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 /// The world as it is, beside what the agent believes.
 #[derive(Default)]
-struct Truth {
+struct ActualState {
     /// Processes that live: container and attempt.
     live: BTreeMap<String, u32>,
     /// When each container's latest process ended, and how often it was started.
@@ -60,7 +60,7 @@ struct Truth {
 fn check_and_begin(
     pod: &k8s_openapi::api::core::v1::Pod,
     runtime: &mut PodRuntime,
-    truth: &mut Truth,
+    actual: &mut ActualState,
     now: Timestamp,
 ) -> Result<bool, TestCaseError> {
     for round in 0.. {
@@ -71,25 +71,25 @@ fn check_and_begin(
                 plan.wake_at.is_none_or(|at| at > now),
                 "a plan wakes later, not now"
             );
-            runtime.remember(&plan.status);
+            runtime.record_status(&plan.status);
             return Ok(false);
         }
-        let ending = pod.metadata.deletion_timestamp.is_some() || runtime.gone;
+        let terminating = pod.metadata.deletion_timestamp.is_some() || runtime.gone;
         for action in plan.actions {
             match &action {
                 Action::Start {
                     container, attempt, ..
                 } => {
-                    prop_assert!(!ending, "an ending pod starts nothing");
-                    prop_assert!(!truth.live.contains_key(container), "two of {container}");
-                    let open = truth
+                    prop_assert!(!terminating, "an ending pod starts nothing");
+                    prop_assert!(!actual.live.contains_key(container), "two of {container}");
+                    let open = actual
                         .open
                         .iter()
                         .any(|a| matches!(a, Action::Start { container: c, .. } if c == container));
                     prop_assert!(!open, "two starts of {container}");
-                    let past = truth.starts.entry(container.clone()).or_default();
+                    let past = actual.starts.entry(container.clone()).or_default();
                     if let (Some((_, Some(_))), Some(ended)) =
-                        (past.last(), truth.ended.get(container))
+                        (past.last(), actual.ended.get(container))
                     {
                         let waited = now.duration_since(*ended).as_secs();
                         // Two quick restarts in a row: the second has waited.
@@ -105,34 +105,38 @@ fn check_and_begin(
                         }
                         prop_assert!(waited >= 0);
                     }
-                    truth.open.push(action.clone());
+                    actual.open.push(action.clone());
                 }
                 Action::EnsureImage { .. } | Action::CreateSandbox | Action::PrepareVolumes => {
-                    prop_assert!(!ending, "an ending pod prepares nothing");
-                    truth.open.push(action.clone());
+                    prop_assert!(!terminating, "an ending pod prepares nothing");
+                    actual.open.push(action.clone());
                 }
-                Action::DeleteObject | Action::Forget => {
-                    prop_assert!(truth.live.is_empty(), "deleted while {:?} live", truth.live);
+                Action::DeleteObject | Action::CleanUp => {
+                    prop_assert!(
+                        actual.live.is_empty(),
+                        "deleted while {:?} live",
+                        actual.live
+                    );
                     runtime.begin(&action, now);
                     return Ok(true);
                 }
                 Action::RemoveSandbox => {
-                    prop_assert!(truth.live.is_empty());
-                    truth.open.push(action.clone());
+                    prop_assert!(actual.live.is_empty());
+                    actual.open.push(action.clone());
                 }
                 Action::RemoveVolumes
                 | Action::Probe { .. }
                 | Action::Hook { .. }
                 | Action::Resize { .. } => {
-                    truth.open.push(action.clone());
+                    actual.open.push(action.clone());
                 }
                 _ => {}
             }
             if let Action::Resize { .. } = &action {
-                let open = truth.open.iter();
+                let open = actual.open.iter();
                 let resizes = open.filter(|it| matches!(it, Action::Resize { .. }));
                 prop_assert_eq!(resizes.count(), 1, "two at once");
-                truth.granted = runtime.allocated.clone().unwrap_or_default();
+                actual.granted = runtime.allocated.clone().unwrap_or_default();
             }
             runtime.begin(&action, now);
         }
@@ -140,7 +144,7 @@ fn check_and_begin(
     Ok(false)
 }
 
-fn answer(action: Action, good: bool, truth: &mut Truth, now: Timestamp) -> Report {
+fn report_for(action: Action, good: bool, actual: &mut ActualState, now: Timestamp) -> Report {
     match action {
         Action::PrepareVolumes if good => Report::VolumesReady,
         Action::PrepareVolumes => Report::VolumesFailed(vec!["no".to_owned()]),
@@ -172,8 +176,8 @@ fn answer(action: Action, good: bool, truth: &mut Truth, now: Timestamp) -> Repo
             container, attempt, ..
         } => {
             if good {
-                truth.live.insert(container.clone(), attempt);
-                truth
+                actual.live.insert(container.clone(), attempt);
+                actual
                     .starts
                     .entry(container.clone())
                     .or_default()
@@ -218,7 +222,7 @@ fn answer(action: Action, good: bool, truth: &mut Truth, now: Timestamp) -> Repo
             error: (!good).then(|| "no".to_owned()),
         },
         Action::Resize { containers, last } => Report::Resized(Box::new(Resized {
-            allocation: truth.granted.clone(),
+            allocation: actual.granted.clone(),
             containers: if good { containers } else { Vec::new() },
             widened: good,
             last: good && last,
@@ -252,18 +256,18 @@ proptest! {
         let mut now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let mut runtime = PodRuntime::new("192.168.1.2", now);
         runtime.allocated = Some(Allocation::of(&pod));
-        let mut truth = Truth::default();
+        let mut truth = ActualState::default();
         for step in steps {
             if check_and_begin(&pod, &mut runtime, &mut truth, now)? {
                 return Ok(());
             }
             match step {
-                Step::Answer { pick, good } => {
+                Step::Complete { pick, good } => {
                     if truth.open.is_empty() {
                         continue;
                     }
                     let action = truth.open.remove(pick % truth.open.len());
-                    let report = answer(action, good, &mut truth, now);
+                    let report = report_for(action, good, &mut truth, now);
                     runtime.observe(&pod, report, now);
                 }
                 Step::Exit { pick, code } => {
@@ -309,9 +313,9 @@ proptest! {
                     let asks = json!({"requests": {"cpu": format!("{milli}m")}});
                     let containers = &mut pod.spec.as_mut().unwrap().containers;
                     containers[0].resources = serde_json::from_value(asks).unwrap();
-                    if let Some(wish) = resize::wish(&pod, &runtime) {
+                    if let Some(wish) = resize::pending_request(&pod, &runtime) {
                         let wish = Box::new(wish);
-                        runtime.observe(&pod, Report::ResizeJudged { wish, generation: None, refusal: None }, now);
+                        runtime.observe(&pod, Report::ResizeEvaluated { requested: wish, generation: None, rejection: None }, now);
                     }
                 }
             }

@@ -1,83 +1,86 @@
 //! Who is started again, when it is not the pod's policy that says so.
 
-use super::world::{World, pod};
+use super::harness::{Harness, pod};
 use crate::{ImageOutcome, Report};
 use serde_json::{Value, json};
 
-fn ruled(name: &str, policy: &str, action: &str) -> Value {
+fn with_restart_rule(name: &str, policy: &str, action: &str) -> Value {
     let rule = json!({"action": action, "exitCodes": {"operator": "NotIn", "values": [0, 1]}});
     json!({"name": name, "image": "x", "restartPolicy": policy, "restartPolicyRules": [rule]})
 }
 
 #[test]
-fn a_containers_rules_come_before_its_policy_and_that_before_the_pods() {
-    let mut world = World::running(pod(
-        json!({"containers": [ruled("app", "Never", "Restart")]}),
+fn container_rules_override_restart_policies() {
+    let mut harness = Harness::running(pod(
+        json!({"containers": [with_restart_rule("app", "Never", "Restart")]}),
     ));
-    world.exited("app", 0, 42);
-    world.settle(|_| {});
-    assert_eq!(world.restart_count("app"), 1);
-    world.exited("app", 1, 1);
-    assert_eq!(world.begun(), ["RemoveSandbox"]);
-    assert_eq!(world.phase(), "Failed");
+    harness.exited("app", 0, 42);
+    harness.settle(|_| {});
+    assert_eq!(harness.restart_count("app"), 1);
+    harness.exited("app", 1, 1);
+    assert_eq!(harness.actions(), ["RemoveSandbox"]);
+    assert_eq!(harness.phase(), "Failed");
 }
 
 #[test]
-fn one_containers_end_has_the_whole_pod_begin_anew() {
-    let mut world = World::running(pod(json!({
+fn restart_all_containers_restarts_whole_pod() {
+    let mut harness = Harness::running(pod(json!({
         "restartPolicy": "Never",
-        "initContainers": [{"name": "init", "image": "x"}, ruled("watch", "Always", "RestartAllContainers")],
+        "initContainers": [{"name": "init", "image": "x"}, with_restart_rule("watch", "Always", "RestartAllContainers")],
         "containers": [{"name": "done", "image": "x"}, {"name": "app", "image": "x"}]
     })));
-    world.exited("done", 0, 0);
-    world.exited("watch", 0, 42);
+    harness.exited("done", 0, 0);
+    harness.exited("watch", 0, 42);
     assert_eq!(
-        world.begun(),
+        harness.actions(),
         ["Stop app 0 AllRestart", "Signal app SIGKILL 0"]
     );
     assert_eq!(
-        world.condition("AllContainersRestarting"),
+        harness.condition("AllContainersRestarting"),
         "True RestartAllContainersStarted"
     );
-    world.exited("app", 0, 137);
-    assert_eq!(world.begun(), ["BeginAnew", "EnsureImage init x Always"]);
-    assert_eq!(world.condition("AllContainersRestarting"), "False ");
-    world.image_ready("init");
-    assert_eq!(world.begun(), ["Start init 1"]);
-    world.started("init", 1);
-    world.exited("init", 1, 0);
-    world.settle(|_| {});
+    harness.exited("app", 0, 137);
+    assert_eq!(
+        harness.actions(),
+        ["BeginAnew", "EnsureImage init x Always"]
+    );
+    assert_eq!(harness.condition("AllContainersRestarting"), "False ");
+    harness.image_ready("init");
+    assert_eq!(harness.actions(), ["Start init 1"]);
+    harness.started("init", 1);
+    harness.exited("init", 1, 0);
+    harness.settle(|_| {});
     for name in ["init", "watch", "done", "app"] {
-        assert_eq!(world.restart_count(name), 1, "{name}");
+        assert_eq!(harness.restart_count(name), 1, "{name}");
     }
     // The sidecar's end after the work is done is no reason.
-    world.exited("done", 1, 0);
-    world.exited("app", 1, 0);
-    world.step();
-    world.exited("watch", 1, 143);
-    assert_eq!(world.begun(), ["RemoveSandbox"]);
-    assert_eq!(world.phase(), "Succeeded");
+    harness.exited("done", 1, 0);
+    harness.exited("app", 1, 0);
+    harness.step();
+    harness.exited("watch", 1, 143);
+    assert_eq!(harness.actions(), ["RemoveSandbox"]);
+    assert_eq!(harness.phase(), "Succeeded");
 }
 
 #[test]
-fn a_sidecar_that_is_down_holds_up_no_restart_of_the_application() {
-    let mut world = World::running(pod(json!({
+fn crashed_sidecar_does_not_block_app_restart() {
+    let mut harness = Harness::running(pod(json!({
         "initContainers": [{"name": "side", "image": "x", "restartPolicy": "Always"}],
         "containers": [{"name": "app", "image": "x"}]
     })));
-    world.exited("side", 0, 1);
-    world.exited("app", 0, 1);
+    harness.exited("side", 0, 1);
+    harness.exited("app", 0, 1);
     assert_eq!(
-        world.begun(),
+        harness.actions(),
         ["EnsureImage side x Always", "EnsureImage app x Always"]
     );
 }
 
 #[test]
-fn another_image_is_asked_for_at_once() {
-    let mut world = World::new(pod(json!({"containers": [{"name": "app", "image": "x"}]})));
-    world.step();
-    world.report(Report::Image {
+fn changed_image_is_pulled_immediately() {
+    let mut harness = Harness::new(pod(json!({"containers": [{"name": "app", "image": "x"}]})));
+    harness.step();
+    harness.report(Report::Image {
         container: "app".to_owned(),
         image: "x".to_owned(),
         outcome: ImageOutcome::Failed {
@@ -87,8 +90,11 @@ fn another_image_is_asked_for_at_once() {
     });
     // After one that failed, and after one that is there and has not run yet.
     for image in ["y", "z"] {
-        world.pod.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
-        assert_eq!(world.begun(), [format!("EnsureImage app {image} Always")]);
-        world.image_ready("app");
+        harness.pod.spec.as_mut().unwrap().containers[0].image = Some(image.to_owned());
+        assert_eq!(
+            harness.actions(),
+            [format!("EnsureImage app {image} Always")]
+        );
+        harness.image_ready("app");
     }
 }

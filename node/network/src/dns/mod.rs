@@ -5,8 +5,8 @@
 //! (services, named ports, headless services, pods by address, reverse names),
 //! everything else forwarded to the node's own resolvers.
 
-mod answer;
 mod resolv;
+mod resolver;
 mod server;
 mod snapshot;
 mod upstream;

@@ -61,7 +61,7 @@ impl ResolvConf {
         dns_config: Option<&DnsConfig>,
     ) -> String {
         let node = parse(&self.node);
-        let mut made = match policy {
+        let mut merged = match policy {
             DnsPolicy::None => DnsConfig::default(),
             DnsPolicy::Default => node,
             DnsPolicy::ClusterFirst if host_network => node,
@@ -81,14 +81,14 @@ impl ResolvConf {
             }
         };
         if let Some(extra) = dns_config {
-            made.nameservers.extend(extra.nameservers.iter().cloned());
-            made.searches.extend(extra.searches.iter().cloned());
+            merged.nameservers.extend(extra.nameservers.iter().cloned());
+            merged.searches.extend(extra.searches.iter().cloned());
             for (name, value) in &extra.options {
-                made.options.retain(|(known, _)| known != name);
-                made.options.push((name.clone(), value.clone()));
+                merged.options.retain(|(existing, _)| existing != name);
+                merged.options.push((name.clone(), value.clone()));
             }
         }
-        write(&made)
+        write(&merged)
     }
 }
 
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_own_is_copied() {
+    fn default_policy_copies_node_config() {
         let node =
             "nameserver 192.0.2.53\nnameserver ::1\nsearch example.org\noptions edns0 timeout:1\n";
         assert_eq!(
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_configuration_is_added() {
+    fn pod_dns_config_is_merged() {
         let config = DnsConfig {
             nameservers: vec!["203.0.113.1".into(), "169.254.20.10".into()],
             searches: vec!["svc.cluster.local".into(), "corp.example".into()],
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn upstreams_leave_out_ourselves() {
+    fn upstreams_exclude_own_address() {
         let own = IpAddr::from([169, 254, 20, 10]);
         let text =
             "nameserver 169.254.20.10\nnameserver fd00::1\nnameserver bad\nnameserver 192.0.2.53\n";

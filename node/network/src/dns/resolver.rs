@@ -16,19 +16,19 @@ use crate::service::Protocol;
 const TTL_SECONDS: u32 = 5;
 
 /// ExternalName services may name one another.
-const MAX_ALIASES: usize = 8;
+const MAX_CNAME_CHAIN: usize = 8;
 
 /// The specification's version, which `dns-version.<domain>` tells.
-const SPECIFICATION: &str = "1.1.0";
+const SPEC_VERSION: &str = "1.1.0";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Resolution {
     /// Ours to answer.
-    Known(Reply),
+    Authoritative(Reply),
     /// An ExternalName outside: the aliases so far, and the name to resolve.
     Alias { aliases: Vec<Record>, target: Name },
     /// Somebody else's name.
-    Elsewhere,
+    Forward,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,12 +37,12 @@ pub(super) struct Reply {
     pub answers: Vec<Record>,
     pub additionals: Vec<Record>,
     /// For an answer without records: how long that may be believed.
-    pub authority: Option<Record>,
+    pub soa_record: Option<Record>,
 }
 
 /// What was found at a name.
-enum Found<'a> {
-    Nothing,
+enum Lookup<'a> {
+    NotFound,
     /// The name exists, with records of no or another type.
     Empty,
     Addresses(Vec<IpAddr>),
@@ -61,7 +61,7 @@ pub(super) fn resolve(
     snapshot: &Snapshot,
     name: &Name,
     kind: RecordType,
-    turn: usize,
+    rotation: usize,
 ) -> Resolution {
     let mut aliases: Vec<Record> = Vec::new();
     let mut name = name.clone();
@@ -69,8 +69,12 @@ pub(super) fn resolve(
         let labels = labels(&name);
         if let Some(address) = reverse_address(&labels) {
             return match snapshot.names_of(address) {
-                Some(names) => known(snapshot, aliases, pointers(snapshot, &name, kind, names)),
-                None if aliases.is_empty() => Resolution::Elsewhere,
+                Some(names) => authoritative_reply(
+                    snapshot,
+                    aliases,
+                    ptr_records(snapshot, &name, kind, names),
+                ),
+                None if aliases.is_empty() => Resolution::Forward,
                 None => Resolution::Alias {
                     aliases,
                     target: name,
@@ -79,7 +83,7 @@ pub(super) fn resolve(
         }
         let Some(below) = below_domain(snapshot, &labels) else {
             return if aliases.is_empty() {
-                Resolution::Elsewhere
+                Resolution::Forward
             } else {
                 Resolution::Alias {
                     aliases,
@@ -88,15 +92,15 @@ pub(super) fn resolve(
             };
         };
         let found = find(snapshot, below);
-        if let Found::Service(ServiceRecord {
+        if let Lookup::Service(ServiceRecord {
             address: ServiceAddress::ExternalName(target),
             ..
         }) = &found
         {
             let mut target_name = match Name::from_ascii(target) {
-                Ok(target) if aliases.len() < MAX_ALIASES => target,
+                Ok(target) if aliases.len() < MAX_CNAME_CHAIN => target,
                 _ => {
-                    return known(
+                    return authoritative_reply(
                         snapshot,
                         aliases,
                         (ResponseCode::ServFail, Vec::new(), Vec::new()),
@@ -106,7 +110,7 @@ pub(super) fn resolve(
             target_name.set_fqdn(true);
             aliases.push(record(&name, RData::CNAME(CNAME(target_name.clone()))));
             if kind == RecordType::CNAME {
-                return known(
+                return authoritative_reply(
                     snapshot,
                     aliases,
                     (ResponseCode::NoError, Vec::new(), Vec::new()),
@@ -115,45 +119,45 @@ pub(super) fn resolve(
             name = target_name;
             continue;
         }
-        let records = records(snapshot, &name, kind, found, turn);
-        return known(snapshot, aliases, records);
+        let records = records(snapshot, &name, kind, found, rotation);
+        return authoritative_reply(snapshot, aliases, records);
     }
 }
 
-fn known(
+fn authoritative_reply(
     snapshot: &Snapshot,
     mut answers: Vec<Record>,
     (code, records, additionals): (ResponseCode, Vec<Record>, Vec<Record>),
 ) -> Resolution {
     let authority = records
         .is_empty()
-        .then(|| authority(snapshot))
+        .then(|| soa_record(snapshot))
         .flatten()
         .filter(|_| {
             code != ResponseCode::ServFail && (answers.is_empty() || code == ResponseCode::NXDomain)
         });
     answers.extend(records);
-    Resolution::Known(Reply {
+    Resolution::Authoritative(Reply {
         code,
         answers,
         additionals,
-        authority,
+        soa_record: authority,
     })
 }
 
-fn find<'a>(snapshot: &'a Snapshot, below: &'a [String]) -> Found<'a> {
-    let words: Vec<&str> = below.iter().map(String::as_str).collect();
-    match words.as_slice() {
-        [] | ["svc"] | ["pod"] => Found::Empty,
-        ["dns-version"] => Found::Version,
-        [namespace, "svc" | "pod"] if snapshot.has_namespace(namespace) => Found::Empty,
-        [address, _, "pod"] => match undashed(address) {
-            Some(address) => Found::Addresses(vec![address]),
-            None => Found::Nothing,
+fn find<'a>(snapshot: &'a Snapshot, below: &'a [String]) -> Lookup<'a> {
+    let parts: Vec<&str> = below.iter().map(String::as_str).collect();
+    match parts.as_slice() {
+        [] | ["svc"] | ["pod"] => Lookup::Empty,
+        ["dns-version"] => Lookup::Version,
+        [namespace, "svc" | "pod"] if snapshot.has_namespace(namespace) => Lookup::Empty,
+        [address, _, "pod"] => match parse_dashed_ip(address) {
+            Some(address) => Lookup::Addresses(vec![address]),
+            None => Lookup::NotFound,
         },
         [name, namespace, "svc"] => snapshot
             .service(namespace, name)
-            .map_or(Found::Nothing, Found::Service),
+            .map_or(Lookup::NotFound, Lookup::Service),
         [port, protocol, name, namespace, "svc"]
             if port.starts_with('_') && protocol.starts_with('_') =>
         {
@@ -161,10 +165,10 @@ fn find<'a>(snapshot: &'a Snapshot, below: &'a [String]) -> Found<'a> {
                 "_tcp" => Protocol::Tcp,
                 "_udp" => Protocol::Udp,
                 "_sctp" => Protocol::Sctp,
-                _ => return Found::Nothing,
+                _ => return Lookup::NotFound,
             };
             let Some(service) = snapshot.service(namespace, name) else {
-                return Found::Nothing;
+                return Lookup::NotFound;
             };
             let port = &port[1..];
             let of_endpoints = service
@@ -175,27 +179,27 @@ fn find<'a>(snapshot: &'a Snapshot, below: &'a [String]) -> Found<'a> {
                 .ports
                 .iter()
                 .chain(of_endpoints)
-                .any(|known| named(known, port, protocol))
+                .any(|known| port_matches(known, port, protocol))
             {
-                Found::Ports {
+                Lookup::Ports {
                     service,
                     port,
                     protocol,
                 }
             } else {
-                Found::Nothing
+                Lookup::NotFound
             }
         }
         [host, name, namespace, "svc"] => {
             let Some(service) = snapshot.service(namespace, name) else {
-                return Found::Nothing;
+                return Lookup::NotFound;
             };
             // `_tcp.service`: a node on the way to the port's name.
             if matches!(*host, "_tcp" | "_udp" | "_sctp") {
-                return Found::Empty;
+                return Lookup::Empty;
             }
             if service.address != ServiceAddress::Headless {
-                return Found::Nothing;
+                return Lookup::NotFound;
             }
             let addresses: Vec<IpAddr> = service
                 .endpoints
@@ -204,16 +208,16 @@ fn find<'a>(snapshot: &'a Snapshot, below: &'a [String]) -> Found<'a> {
                 .map(|endpoint| endpoint.address)
                 .collect();
             if addresses.is_empty() {
-                Found::Nothing
+                Lookup::NotFound
             } else {
-                Found::Addresses(addresses)
+                Lookup::Addresses(addresses)
             }
         }
-        _ => Found::Nothing,
+        _ => Lookup::NotFound,
     }
 }
 
-fn named(port: &PortRecord, name: &str, protocol: Protocol) -> bool {
+fn port_matches(port: &PortRecord, name: &str, protocol: Protocol) -> bool {
     !port.name.is_empty() && port.name.eq_ignore_ascii_case(name) && port.protocol == protocol
 }
 
@@ -221,33 +225,35 @@ fn records(
     snapshot: &Snapshot,
     name: &Name,
     kind: RecordType,
-    found: Found<'_>,
-    turn: usize,
+    found: Lookup<'_>,
+    rotation: usize,
 ) -> (ResponseCode, Vec<Record>, Vec<Record>) {
     let wants = |of: RecordType| kind == of || kind == RecordType::ANY;
     let mut answers = Vec::new();
     let mut additionals = Vec::new();
     match found {
-        Found::Nothing => return (ResponseCode::NXDomain, answers, additionals),
-        Found::Empty => {
+        Lookup::NotFound => return (ResponseCode::NXDomain, answers, additionals),
+        Lookup::Empty => {
             if below_domain(snapshot, &labels(name)).is_some_and(<[String]>::is_empty)
                 && wants(RecordType::SOA)
             {
-                answers.extend(authority(snapshot));
+                answers.extend(soa_record(snapshot));
             }
         }
-        Found::Version => {
+        Lookup::Version => {
             if wants(RecordType::TXT) {
                 answers.push(record(
                     name,
-                    RData::TXT(TXT::new(vec![SPECIFICATION.to_owned()])),
+                    RData::TXT(TXT::new(vec![SPEC_VERSION.to_owned()])),
                 ));
             }
         }
-        Found::Addresses(addresses) => {
-            answers.extend(of_kind(kind, addresses).map(|address| located(name, address)));
+        Lookup::Addresses(addresses) => {
+            answers.extend(
+                filter_by_type(kind, addresses).map(|address| address_record(name, address)),
+            );
         }
-        Found::Service(service) => {
+        Lookup::Service(service) => {
             // A headless service without a ready endpoint has no name, as
             // CoreDNS has it: resolvers then go on searching.
             if service.address == ServiceAddress::Headless && service.endpoints.is_empty() {
@@ -262,12 +268,16 @@ fn records(
                         .map(|endpoint| endpoint.address)
                         .collect(),
                 };
-                let mut addresses: Vec<IpAddr> = of_kind(kind, addresses).collect();
+                let mut addresses: Vec<IpAddr> = filter_by_type(kind, addresses).collect();
                 addresses.sort_unstable();
                 addresses.dedup();
                 let count = addresses.len().max(1);
-                addresses.rotate_left(turn % count);
-                answers.extend(addresses.into_iter().map(|address| located(name, address)));
+                addresses.rotate_left(rotation % count);
+                answers.extend(
+                    addresses
+                        .into_iter()
+                        .map(|address| address_record(name, address)),
+                );
             }
             if kind == RecordType::SRV {
                 service_ports(
@@ -280,13 +290,13 @@ fn records(
                 );
             }
         }
-        Found::Ports {
+        Lookup::Ports {
             service,
             port,
             protocol,
         } => {
             if wants(RecordType::SRV) {
-                let wanted = |known: &PortRecord| named(known, port, protocol);
+                let wanted = |known: &PortRecord| port_matches(known, port, protocol);
                 service_ports(
                     snapshot,
                     name,
@@ -310,7 +320,7 @@ fn service_ports(
     additionals: &mut Vec<Record>,
 ) {
     let below = [service.name.as_str(), service.namespace.as_str(), "svc"];
-    let mut told = BTreeSet::new();
+    let mut emitted = BTreeSet::new();
     let mut add =
         |target: Option<Name>, ports: &[PortRecord], addresses: &[IpAddr], weight: u16| {
             let Some(target) = target else { return };
@@ -318,7 +328,7 @@ fn service_ports(
             for port in ports.iter().filter(|port| wanted(port)) {
                 serves = true;
                 // Endpoints may share a hostname: it is one target with several addresses.
-                if told.insert((target.clone(), port.port)) {
+                if emitted.insert((target.clone(), port.port)) {
                     answers.push(record(
                         name,
                         RData::SRV(SRV::new(0, weight, port.port, target.clone())),
@@ -326,7 +336,11 @@ fn service_ports(
                 }
             }
             if serves {
-                additionals.extend(addresses.iter().map(|address| located(&target, *address)));
+                additionals.extend(
+                    addresses
+                        .iter()
+                        .map(|address| address_record(&target, *address)),
+                );
             }
         };
     match &service.address {
@@ -366,7 +380,7 @@ fn endpoint_ports<'a>(
     }
 }
 
-fn pointers(
+fn ptr_records(
     snapshot: &Snapshot,
     name: &Name,
     kind: RecordType,
@@ -382,7 +396,7 @@ fn pointers(
 }
 
 /// Those that a question of this type is about.
-fn of_kind(kind: RecordType, addresses: Vec<IpAddr>) -> impl Iterator<Item = IpAddr> {
+fn filter_by_type(kind: RecordType, addresses: Vec<IpAddr>) -> impl Iterator<Item = IpAddr> {
     addresses.into_iter().filter(move |address| match kind {
         RecordType::A => address.is_ipv4(),
         RecordType::AAAA => address.is_ipv6(),
@@ -390,7 +404,7 @@ fn of_kind(kind: RecordType, addresses: Vec<IpAddr>) -> impl Iterator<Item = IpA
     })
 }
 
-fn located(name: &Name, address: IpAddr) -> Record {
+fn address_record(name: &Name, address: IpAddr) -> Record {
     let data = match address {
         IpAddr::V4(address) => RData::A(A(address)),
         IpAddr::V6(address) => RData::AAAA(AAAA(address)),
@@ -411,7 +425,7 @@ fn name_below<'a>(snapshot: &'a Snapshot, labels: impl Iterator<Item = &'a str>)
     Some(name)
 }
 
-fn authority(snapshot: &Snapshot) -> Option<Record> {
+fn soa_record(snapshot: &Snapshot) -> Option<Record> {
     let domain = name_below(snapshot, std::iter::empty())?;
     let server = name_below(snapshot, ["ns", "dns"].into_iter())?;
     let owner = name_below(snapshot, std::iter::once("hostmaster"))?;
@@ -435,7 +449,7 @@ fn below_domain<'a>(snapshot: &Snapshot, labels: &'a [String]) -> Option<&'a [St
     }
 }
 
-fn undashed(label: &str) -> Option<IpAddr> {
+fn parse_dashed_ip(label: &str) -> Option<IpAddr> {
     let ipv4 = label.replace('-', ".").parse::<Ipv4Addr>();
     let ipv6 = || label.replace('-', ":").parse::<Ipv6Addr>();
     ipv4.map(IpAddr::V4)

@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
-use super::answer::{Reply, Resolution, resolve};
+use super::resolver::{Reply, Resolution, resolve};
 use super::snapshot::Snapshot;
 use super::upstream;
 use crate::netlink::Netlink;
@@ -96,14 +96,14 @@ struct Shared {
     snapshot: watch::Receiver<Arc<Snapshot>>,
     upstreams: Vec<SocketAddr>,
     forwarded: Semaphore,
-    turn: AtomicUsize,
+    rotation: AtomicUsize,
 }
 
 impl Shared {
-    fn answer_locally(&self, question: &Question) -> Option<Message> {
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+    fn answer_locally(&self, request: &DnsRequest) -> Option<Message> {
+        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
         let snapshot = self.snapshot.borrow().clone();
-        answer_locally(&snapshot, question, turn)
+        answer_locally(&snapshot, request, rotation)
     }
 }
 
@@ -126,7 +126,7 @@ impl Server {
                 snapshot,
                 upstreams: config.upstreams,
                 forwarded: Semaphore::new(MAX_FORWARDED),
-                turn: AtomicUsize::new(0),
+                rotation: AtomicUsize::new(0),
             });
             let tasks = vec![
                 tokio::spawn(serve_udp(Arc::new(udp), shared.clone())),
@@ -171,16 +171,23 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
             }
         };
         while waiting.try_join_next().is_some() {}
-        let Some(question) = Question::read(&buffer[..length]) else {
+        let Some(request) = DnsRequest::read(&buffer[..length]) else {
             continue;
         };
-        match shared.answer_locally(&question) {
-            Some(answer) => send(&socket, &fit(answer, question.udp_bytes()), client).await,
+        match shared.answer_locally(&request) {
+            Some(answer) => {
+                send(
+                    &socket,
+                    &encode_truncated(answer, request.udp_bytes()),
+                    client,
+                )
+                .await
+            }
             None => {
                 let (socket, shared) = (socket.clone(), shared.clone());
                 waiting.spawn(async move {
-                    let limit = question.udp_bytes();
-                    let bytes = forward(&shared, question, Some(limit)).await;
+                    let limit = request.udp_bytes();
+                    let bytes = forward(&shared, request, Some(limit)).await;
                     send(&socket, &bytes, client).await;
                 });
             }
@@ -231,12 +238,12 @@ async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> io::Result<
         };
         let mut buffer = vec![0; length];
         timeout(IDLE_TIMEOUT, stream.read_exact(&mut buffer)).await??;
-        let Some(question) = Question::read(&buffer) else {
+        let Some(request) = DnsRequest::read(&buffer) else {
             return Ok(());
         };
-        let bytes = match shared.answer_locally(&question) {
-            Some(answer) => fit(answer, usize::from(u16::MAX)),
-            None => forward(shared, question, None).await,
+        let bytes = match shared.answer_locally(&request) {
+            Some(answer) => encode_truncated(answer, usize::from(u16::MAX)),
+            None => forward(shared, request, None).await,
         };
         let mut framed = (bytes.len() as u16).to_be_bytes().to_vec();
         framed.extend_from_slice(&bytes);
@@ -248,19 +255,19 @@ async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> io::Result<
 /// would have to be asked.
 #[doc(hidden)]
 pub fn answer_datagram(snapshot: &Snapshot, bytes: &[u8]) -> Option<Vec<u8>> {
-    let question = Question::read(bytes)?;
-    let answer = answer_locally(snapshot, &question, 0)?;
-    Some(fit(answer, question.udp_bytes()))
+    let request = DnsRequest::read(bytes)?;
+    let answer = answer_locally(snapshot, &request, 0)?;
+    Some(encode_truncated(answer, request.udp_bytes()))
 }
 
-struct Question {
+struct DnsRequest {
     message: Message,
     bytes: Vec<u8>,
 }
 
-impl Question {
+impl DnsRequest {
     /// `None` for what is no DNS query at all, and gets no answer.
-    fn read(bytes: &[u8]) -> Option<Question> {
+    fn read(bytes: &[u8]) -> Option<DnsRequest> {
         let message = match Message::from_vec(bytes) {
             Ok(message) => message,
             Err(_) if bytes.len() >= 12 && bytes[2] & 0x80 == 0 => {
@@ -274,7 +281,7 @@ impl Question {
         {
             return None;
         }
-        Some(Question {
+        Some(DnsRequest {
             message,
             bytes: bytes.to_vec(),
         })
@@ -304,46 +311,47 @@ impl Question {
 }
 
 /// The answer, where no upstream has to be asked.
-fn answer_locally(snapshot: &Snapshot, question: &Question, turn: usize) -> Option<Message> {
-    let message = &question.message;
+fn answer_locally(snapshot: &Snapshot, request: &DnsRequest, rotation: usize) -> Option<Message> {
+    let message = &request.message;
     if message.metadata.message_type == MessageType::Response {
         return Some(message.clone());
     }
     if message.metadata.op_code != OpCode::Query {
-        return Some(question.response(ResponseCode::NotImp));
+        return Some(request.response(ResponseCode::NotImp));
     }
     if message.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
-        return Some(question.response(ResponseCode::BADVERS));
+        return Some(request.response(ResponseCode::BADVERS));
     }
     let [query] = message.queries.as_slice() else {
-        return Some(question.response(ResponseCode::FormErr));
+        return Some(request.response(ResponseCode::FormErr));
     };
     if query.query_class() != DNSClass::IN {
         return None;
     }
-    match resolve(snapshot, query.name(), query.query_type(), turn) {
-        Resolution::Known(reply) => Some(known(question, reply)),
-        Resolution::Alias { .. } | Resolution::Elsewhere => None,
+    match resolve(snapshot, query.name(), query.query_type(), rotation) {
+        Resolution::Authoritative(reply) => Some(authoritative_response(request, reply)),
+        Resolution::Alias { .. } | Resolution::Forward => None,
     }
 }
 
-fn known(question: &Question, reply: Reply) -> Message {
-    let mut response = question.response(reply.code);
+fn authoritative_response(request: &DnsRequest, reply: Reply) -> Message {
+    let mut response = request.response(reply.code);
     response.metadata.authoritative = true;
     response.add_answers(reply.answers);
     response.add_additionals(reply.additionals);
-    response.add_authorities(reply.authority);
+    response.add_authorities(reply.soa_record);
     response
 }
 
 /// Asks upstream; `udp_bytes` is the room of a client on UDP.
-async fn forward(shared: &Shared, question: Question, udp_bytes: Option<usize>) -> Vec<u8> {
+async fn forward(shared: &Shared, request: DnsRequest, udp_bytes: Option<usize>) -> Vec<u8> {
     let limit = udp_bytes.unwrap_or(usize::from(u16::MAX));
-    let failed = |question: &Question| fit(question.response(ResponseCode::ServFail), limit);
+    let failed =
+        |request: &DnsRequest| encode_truncated(request.response(ResponseCode::ServFail), limit);
     let Ok(_permit) = shared.forwarded.try_acquire() else {
-        return failed(&question);
+        return failed(&request);
     };
-    let alias = question.message.queries.first().and_then(|query| {
+    let alias = request.message.queries.first().and_then(|query| {
         let snapshot = shared.snapshot.borrow().clone();
         match resolve(&snapshot, query.name(), query.query_type(), 0) {
             Resolution::Alias { aliases, target } => Some((aliases, target, query.query_type())),
@@ -352,18 +360,18 @@ async fn forward(shared: &Shared, question: Question, udp_bytes: Option<usize>) 
     });
     match alias {
         Some((aliases, target, kind)) => {
-            let response = resolve_alias(shared, &question, aliases, target, kind).await;
-            fit(response, limit)
+            let response = resolve_alias(shared, &request, aliases, target, kind).await;
+            encode_truncated(response, limit)
         }
         None => {
-            match upstream::ask(&shared.upstreams, &question.bytes, udp_bytes.is_none()).await {
+            match upstream::exchange(&shared.upstreams, &request.bytes, udp_bytes.is_none()).await {
                 // Passed on as it is, unless it is more than the client can take.
                 Some(answer) if answer.len() <= limit => answer,
                 Some(answer) => match Message::from_vec(&answer) {
-                    Ok(message) => fit(message, limit),
-                    Err(_) => failed(&question),
+                    Ok(message) => encode_truncated(message, limit),
+                    Err(_) => failed(&request),
                 },
-                None => failed(&question),
+                None => failed(&request),
             }
         }
     }
@@ -371,7 +379,7 @@ async fn forward(shared: &Shared, question: Question, udp_bytes: Option<usize>) 
 
 async fn resolve_alias(
     shared: &Shared,
-    question: &Question,
+    request: &DnsRequest,
     aliases: Vec<Record>,
     target: Name,
     kind: RecordType,
@@ -380,14 +388,14 @@ async fn resolve_alias(
     query.metadata.recursion_desired = true;
     query.add_query(hickory_proto::op::Query::query(target, kind));
     let answer = match query.to_vec() {
-        Ok(bytes) => upstream::ask(&shared.upstreams, &bytes, false).await,
+        Ok(bytes) => upstream::exchange(&shared.upstreams, &bytes, false).await,
         Err(_) => None,
     };
     let answer = answer.and_then(|answer| Message::from_vec(&answer).ok());
     let code = answer.as_ref().map_or(ResponseCode::ServFail, |answer| {
         answer.metadata.response_code
     });
-    let mut response = question.response(code);
+    let mut response = request.response(code);
     response.add_answers(aliases);
     if let Some(answer) = answer {
         response.add_answers(answer.answers);
@@ -398,14 +406,14 @@ async fn resolve_alias(
 
 /// The message's bytes, with as many answers as there is room for; marked as
 /// truncated where some are missing, so that clients ask again over TCP.
-fn fit(mut message: Message, limit: usize) -> Vec<u8> {
+fn encode_truncated(mut message: Message, limit: usize) -> Vec<u8> {
     let encode = |message: &Message| match message.to_vec() {
         Ok(bytes) => bytes,
         Err(error) => {
             tracing::warn!(%error, "a DNS answer could not be encoded");
             let Metadata { id, op_code, .. } = message.metadata;
-            let refusal = Message::error_msg(id, op_code, ResponseCode::ServFail);
-            refusal.to_vec().unwrap_or_default()
+            let servfail = Message::error_msg(id, op_code, ResponseCode::ServFail);
+            servfail.to_vec().unwrap_or_default()
         }
     };
     let bytes = encode(&message);

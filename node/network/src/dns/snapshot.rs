@@ -19,9 +19,9 @@ pub struct Snapshot {
 #[derive(Debug, Clone, Default)]
 struct Names {
     /// By somebody's wish.
-    given: Vec<Vec<String>>,
+    explicit: Vec<Vec<String>>,
     /// Made of the address.
-    made: Vec<Vec<String>>,
+    generated: Vec<Vec<String>>,
 }
 
 /// A Service as DNS shows it.
@@ -96,7 +96,7 @@ impl Snapshot {
                 ServiceAddress::Cluster(addresses) => {
                     for address in addresses {
                         let names = snapshot.names.entry(*address).or_default();
-                        names.given.push(below.clone());
+                        names.explicit.push(below.clone());
                     }
                 }
                 ServiceAddress::Headless => {
@@ -105,8 +105,8 @@ impl Snapshot {
                         name.extend(below.iter().cloned());
                         let names = snapshot.names.entry(endpoint.address).or_default();
                         match endpoint.hostname {
-                            Some(_) => names.given.push(name),
-                            None => names.made.push(name),
+                            Some(_) => names.explicit.push(name),
+                            None => names.generated.push(name),
                         }
                     }
                 }
@@ -136,9 +136,9 @@ impl Snapshot {
     /// A pod may be in several headless services: those that give it a hostname name it, and where none does, all do.
     pub(super) fn names_of(&self, address: IpAddr) -> Option<&[Vec<String>]> {
         let names = self.names.get(&address)?;
-        Some(match names.given.is_empty() {
-            true => names.made.as_slice(),
-            false => names.given.as_slice(),
+        Some(match names.explicit.is_empty() {
+            true => names.generated.as_slice(),
+            false => names.explicit.as_slice(),
         })
     }
 }

@@ -17,17 +17,21 @@ const MAX_MESSAGE_BYTES: usize = 65_535;
 
 /// The first upstream's answer to `query`, a whole message; `None` when none
 /// answers in time. The answer carries the query's identifier.
-pub(super) async fn ask(upstreams: &[SocketAddr], query: &[u8], over_tcp: bool) -> Option<Vec<u8>> {
+pub(super) async fn exchange(
+    upstreams: &[SocketAddr],
+    query: &[u8],
+    over_tcp: bool,
+) -> Option<Vec<u8>> {
     for upstream in upstreams {
         let attempt = async {
             if over_tcp {
-                ask_tcp(*upstream, query).await
+                exchange_tcp(*upstream, query).await
             } else {
-                ask_udp(*upstream, query).await
+                exchange_udp(*upstream, query).await
             }
         };
         match timeout(ATTEMPT_TIMEOUT, attempt).await {
-            Ok(Ok(answer)) => return Some(answer),
+            Ok(Ok(response)) => return Some(response),
             Ok(Err(error)) => tracing::debug!(%upstream, %error, "an upstream resolver failed"),
             Err(_) => tracing::debug!(%upstream, "an upstream resolver did not answer in time"),
         }
@@ -35,28 +39,28 @@ pub(super) async fn ask(upstreams: &[SocketAddr], query: &[u8], over_tcp: bool) 
     None
 }
 
-async fn ask_udp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn exchange_udp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     // A socket a question: the kernel picks an unpredictable port, which with
     // the identifier is what keeps forged answers out.
-    let own: SocketAddr = if upstream.is_ipv4() {
+    let local: SocketAddr = if upstream.is_ipv4() {
         ([0, 0, 0, 0], 0).into()
     } else {
         ([0u16; 8], 0).into()
     };
-    let socket = UdpSocket::bind(own).await?;
+    let socket = UdpSocket::bind(local).await?;
     socket.connect(upstream).await?;
     socket.send(query).await?;
     let mut buffer = vec![0; MAX_MESSAGE_BYTES];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        if answers(&buffer[..length], query) {
+        if is_response_to(&buffer[..length], query) {
             buffer.truncate(length);
             return Ok(buffer);
         }
     }
 }
 
-async fn ask_tcp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+async fn exchange_tcp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(upstream).await?;
     let length =
         u16::try_from(query.len()).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
@@ -66,7 +70,7 @@ async fn ask_tcp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
     let mut buffer = vec![0; usize::from(length)];
     stream.read_exact(&mut buffer).await?;
-    if answers(&buffer, query) {
+    if is_response_to(&buffer, query) {
         Ok(buffer)
     } else {
         Err(io::Error::other("the answer is to another question"))
@@ -74,6 +78,9 @@ async fn ask_tcp(upstream: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Same identifier, and marked as a response.
-fn answers(answer: &[u8], query: &[u8]) -> bool {
-    answer.len() >= 12 && query.len() >= 12 && answer[..2] == query[..2] && answer[2] & 0x80 != 0
+fn is_response_to(response: &[u8], query: &[u8]) -> bool {
+    response.len() >= 12
+        && query.len() >= 12
+        && response[..2] == query[..2]
+        && response[2] & 0x80 != 0
 }

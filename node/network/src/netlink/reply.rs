@@ -11,7 +11,7 @@ const RTA_DST: u16 = 1;
 const RTA_OIF: u16 = 4;
 const RTA_GATEWAY: u16 = 5;
 
-pub(super) struct Answer {
+pub(super) struct Reply {
     pub kind: u16,
     pub body: Vec<u8>,
 }
@@ -50,15 +50,15 @@ fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(value.strip_suffix(&[0]).unwrap_or(value)).into_owned()
 }
 
-pub(super) fn read_link(answer: &Answer) -> Option<Link> {
-    if answer.kind != libc::RTM_NEWLINK {
+pub(super) fn read_link(reply: &Reply) -> Option<Link> {
+    if reply.kind != libc::RTM_NEWLINK {
         return None;
     }
     let mut link = Link {
-        index: number(answer.body.get(4..8)?)?,
+        index: number(reply.body.get(4..8)?)?,
         ..Link::default()
     };
-    for (kind, value) in attributes(answer.body.get(16..)?) {
+    for (kind, value) in attributes(reply.body.get(16..)?) {
         match kind {
             IFLA_IFNAME => link.name = text(value),
             IFLA_MTU => link.mtu = number(value)?,
@@ -70,19 +70,19 @@ pub(super) fn read_link(answer: &Answer) -> Option<Link> {
 }
 
 /// Parses a route. With `own_table`, only routes of our protocol in that table are returned.
-pub(super) fn read_route<A: Address>(answer: &Answer, own_table: Option<u8>) -> Option<Route<A>> {
-    if answer.kind != libc::RTM_NEWROUTE {
+pub(super) fn read_route<A: Address>(reply: &Reply, own_table: Option<u8>) -> Option<Route<A>> {
+    if reply.kind != libc::RTM_NEWROUTE {
         return None;
     }
-    let header = answer.body.get(..12)?;
+    let header = reply.body.get(..12)?;
     let (prefix, table, found_protocol) = (header[1], header[4], header[5]);
     if own_table.is_some_and(|wanted| wanted != table || found_protocol != ROUTE_PROTOCOL) {
         return None;
     }
-    let mut destination = A::at(0);
+    let mut destination = A::from_number(0);
     let mut gateway = None;
     let mut link = 0;
-    for (kind, value) in attributes(answer.body.get(12..)?) {
+    for (kind, value) in attributes(reply.body.get(12..)?) {
         match kind {
             RTA_DST => destination = A::read(value)?,
             RTA_GATEWAY => gateway = A::read(value),

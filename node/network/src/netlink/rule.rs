@@ -53,7 +53,7 @@ impl Netlink {
 
 fn rule_message<A: Address>(table: u8) -> RuleMessage {
     let mut message = RuleMessage::default();
-    message.header.family = AddressFamily::from(A::NUMBER);
+    message.header.family = AddressFamily::from(A::FAMILY);
     message.header.table = table;
     message.header.action = RuleAction::ToTable;
     message.attributes.extend([

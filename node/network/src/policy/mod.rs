@@ -29,7 +29,7 @@ use table::Key;
 /// All that policies say of this node's pods, by their addresses of one family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policies<A = Ipv4Addr> {
-    pub gates: Vec<Gate<A>>,
+    pub chains: Vec<PolicyChain<A>>,
     /// Pods that [`Peers::groups`] names.
     pub groups: Vec<BTreeSet<A>>,
     /// Pods with their ports that [`Ports::Named`] names.
@@ -39,7 +39,7 @@ pub struct Policies<A = Ipv4Addr> {
 impl<A> Default for Policies<A> {
     fn default() -> Policies<A> {
         Policies {
-            gates: Vec::new(),
+            chains: Vec::new(),
             groups: Vec::new(),
             ports: Vec::new(),
         }
@@ -55,7 +55,7 @@ pub enum Direction {
 /// The policies of one namespace for one direction. They add up: a pod that
 /// any of them is for has only the connections that one of them allows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Gate<A = Ipv4Addr> {
+pub struct PolicyChain<A = Ipv4Addr> {
     pub direction: Direction,
     pub policies: Vec<Policy<A>>,
 }
@@ -65,12 +65,12 @@ pub struct Policy<A = Ipv4Addr> {
     /// This node's pods that it is for.
     pub pods: BTreeSet<A>,
     /// None: nothing is allowed.
-    pub allowed: Vec<Allowance<A>>,
+    pub allowed: Vec<AllowRule<A>>,
 }
 
 /// With whom, and at which ports of whoever is connected to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Allowance<A = Ipv4Addr> {
+pub struct AllowRule<A = Ipv4Addr> {
     /// `None`: with everybody.
     pub peers: Option<Peers<A>>,
     /// `None`: all, and what has no ports.
@@ -111,29 +111,29 @@ pub enum Ports {
 impl<A: Address> Policies<A> {
     /// Whether a connection may begin: what the kernel's rules say, in words
     /// that tests can hold them against.
-    pub fn allow(&self, from: A, to: A, protocol: Protocol, port: u16) -> bool {
+    pub fn allows(&self, from: A, to: A, protocol: Protocol, port: u16) -> bool {
         from == to
-            || self.gates.iter().all(|gate| {
-                let (own, peer) = match gate.direction {
+            || self.chains.iter().all(|chain| {
+                let (own, peer) = match chain.direction {
                     Direction::Ingress => (to, from),
                     Direction::Egress => (from, to),
                 };
-                let mut of_pod = gate
+                let mut of_pod = chain
                     .policies
                     .iter()
                     .filter(|policy| policy.pods.contains(&own))
                     .peekable();
-                let allows = |allowance: &Allowance<A>| {
-                    let peers = allowance.peers.as_ref();
-                    let ports = allowance.ports.as_ref();
-                    peers.is_none_or(|peers| self.has(peers, peer))
-                        && ports.is_none_or(|ports| self.leads(ports, to, protocol, port))
+                let allows = |rule: &AllowRule<A>| {
+                    let peers = rule.peers.as_ref();
+                    let ports = rule.ports.as_ref();
+                    peers.is_none_or(|peers| self.matches_peer(peers, peer))
+                        && ports.is_none_or(|ports| self.matches_port(ports, to, protocol, port))
                 };
                 of_pod.peek().is_none() || of_pod.any(|policy| policy.allowed.iter().any(allows))
             })
     }
 
-    fn has(&self, peers: &Peers<A>, address: A) -> bool {
+    fn matches_peer(&self, peers: &Peers<A>, address: A) -> bool {
         let mut groups = peers.groups.iter();
         groups.any(|group| self.groups[*group].contains(&address))
             || peers.blocks.iter().any(|block| {
@@ -142,7 +142,7 @@ impl<A: Address> Policies<A> {
             })
     }
 
-    fn leads(&self, ports: &[Ports], to: A, protocol: Protocol, port: u16) -> bool {
+    fn matches_port(&self, ports: &[Ports], to: A, protocol: Protocol, port: u16) -> bool {
         ports.iter().any(|one| match one {
             Ports::Numbers(of, first, last) => *of == protocol && (*first..=*last).contains(&port),
             Ports::Named(of, named) => *of == protocol && self.ports[*named].contains(&(to, port)),
@@ -184,14 +184,14 @@ impl<A: Address> PolicyRules<A> {
     /// previous agent left hold until then; on an error the previous ones do,
     /// and the next call makes all of them anew.
     pub fn sync(&mut self, policies: &Policies<A>) -> Result<PolicyReport, NetworkError> {
-        let mut all = policies.gates.iter().flat_map(|gate| &gate.policies);
+        let mut all = policies.chains.iter().flat_map(|chain| &chain.policies);
         let (rules, elements) = match all.any(|policy| !policy.pods.is_empty()) {
             true => (table::rules(policies), table::elements(policies)),
             false => (String::new(), BTreeMap::new()),
         };
         let applied = self.applied.take();
         let report = match applied.filter(|applied| applied.rules == rules) {
-            Some(applied) => match alter(&applied.elements, &elements) {
+            Some(applied) => match update_elements(&applied.elements, &elements) {
                 Some(report) => report,
                 None => rebuild(&rules, &elements)?,
             },
@@ -203,7 +203,7 @@ impl<A: Address> PolicyRules<A> {
 
     /// Finds out whether somebody has removed the table, as who flushes all of
     /// a machine's rules does, and writes it again; answers whether it did.
-    pub fn keep(&mut self) -> Result<bool, NetworkError> {
+    pub fn restore_if_missing(&mut self) -> Result<bool, NetworkError> {
         let Some(Applied { rules, elements }) = &self.applied else {
             return Ok(false);
         };
@@ -221,26 +221,26 @@ impl<A: Address> PolicyRules<A> {
 impl PolicyRules {
     /// Removes the tables of both families.
     pub fn clear() -> Result<(), NetworkError> {
-        let both = table::REMOVE.to_owned() + &Ipv6Addr::word(table::REMOVE.to_owned());
+        let both = table::REMOVE.to_owned() + &Ipv6Addr::translate_rules(table::REMOVE.to_owned());
         nft::apply("the removal of network policies", &both)
     }
 }
 
 /// Changes elements where that is possible.
-fn alter<A: Address>(
+fn update_elements<A: Address>(
     old: &BTreeMap<Key<A>, Option<usize>>,
     new: &BTreeMap<Key<A>, Option<usize>>,
 ) -> Option<PolicyReport> {
-    let beyond = |one: &BTreeMap<Key<A>, Option<usize>>,
-                  other: &BTreeMap<Key<A>, Option<usize>>| {
+    let difference = |one: &BTreeMap<Key<A>, Option<usize>>,
+                      other: &BTreeMap<Key<A>, Option<usize>>| {
         let is_new = |(key, value): &(&Key<A>, &Option<usize>)| other.get(key) != Some(value);
         let missing = one.iter().filter(is_new);
         missing
             .map(|(key, value)| table::element(key, *value))
             .collect::<Vec<Element>>()
     };
-    let removed = beyond(old, new);
-    let added = beyond(new, old);
+    let removed = difference(old, new);
+    let added = difference(new, old);
     let report = PolicyReport {
         added: added.len(),
         removed: removed.len(),

@@ -19,20 +19,20 @@ pub(super) fn union(mut ranges: Vec<Range>) -> Vec<Range> {
 /// What is in the range and in none of the others.
 pub(super) fn without(range: Range, others: Vec<Range>) -> Vec<Range> {
     let (mut next, last) = range;
-    let mut left = Vec::new();
+    let mut remaining = Vec::new();
     for (first, end) in union(others) {
         if first > next && next <= last {
-            left.push((next, last.min(first - 1)));
+            remaining.push((next, last.min(first - 1)));
         }
         match end.checked_add(1) {
             Some(after) => next = next.max(after),
-            None => return left,
+            None => return remaining,
         }
     }
     if next <= last {
-        left.push((next, last));
+        remaining.push((next, last));
     }
-    left
+    remaining
 }
 
 #[cfg(test)]
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_add_up_and_are_cut_as_sets_are() {
+    fn union_and_subtraction_match_set_semantics() {
         let probes = [0, 1, 2, 3, 4, 9, u128::MAX - 3, u128::MAX - 1, u128::MAX];
         for a in small() {
             for b in small() {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use super::ranges::{Range, union, without};
-use super::{Allowance, Direction, Gate, Peers, Policies, Ports};
+use super::{AllowRule, Direction, Peers, Policies, PolicyChain, Ports};
 use crate::elements::{Data, Element, register};
 use crate::pod::LINK_PREFIX;
 use crate::{Address, Cidr, Protocol};
@@ -17,7 +17,7 @@ pub(super) const REMOVE: &str = "table ip trireme_policies\ndelete table ip trir
 
 /// Bits of `ct state`, of linux/netfilter/nf_conntrack_common.h: packets of a connection that was let through, and errors
 /// that belong to one.
-const KNOWN: u8 = 2 | 4;
+const ESTABLISHED_OR_RELATED: u8 = 2 | 4;
 
 /// An element's key, in the set that its variant names; those of one set are neighbours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +25,7 @@ pub(super) enum Key<A> {
     /// Its value is the number of the pod's gate.
     Isolated(Direction, A),
     /// What a pod sends to itself through a service.
-    Itself(A),
+    Hairpin(A),
     /// By gate and policy.
     Pod(usize, usize, A),
     Member(usize, A),
@@ -37,7 +37,7 @@ impl<A> Key<A> {
         match self {
             Key::Isolated(Direction::Ingress, _) => "ingress".to_owned(),
             Key::Isolated(Direction::Egress, _) => "egress".to_owned(),
-            Key::Itself(_) => "itself".to_owned(),
+            Key::Hairpin(_) => "itself".to_owned(),
             Key::Pod(gate, policy, _) => format!("pods_{gate}_{policy}"),
             Key::Member(group, _) => format!("group_{group}"),
             Key::Port(port, ..) => format!("port_{port}"),
@@ -47,11 +47,11 @@ impl<A> Key<A> {
 
 pub(super) fn elements<A: Address>(policies: &Policies<A>) -> BTreeMap<Key<A>, Option<usize>> {
     let mut elements = BTreeMap::new();
-    for (number, gate) in policies.gates.iter().enumerate() {
+    for (number, gate) in policies.chains.iter().enumerate() {
         for (policy, of) in gate.policies.iter().enumerate() {
             for pod in &of.pods {
                 elements.insert(Key::Isolated(gate.direction, *pod), Some(number));
-                elements.insert(Key::Itself(*pod), None);
+                elements.insert(Key::Hairpin(*pod), None);
                 elements.insert(Key::Pod(number, policy, *pod), None);
             }
         }
@@ -68,14 +68,14 @@ pub(super) fn elements<A: Address>(policies: &Policies<A>) -> BTreeMap<Key<A>, O
 
 pub(super) fn element<A: Address>(key: &Key<A>, gate: Option<usize>) -> Element {
     let (Key::Isolated(_, address)
-    | Key::Itself(address)
+    | Key::Hairpin(address)
     | Key::Pod(.., address)
     | Key::Member(_, address)
     | Key::Port(_, address, _)) = key;
     let mut bytes = Vec::with_capacity(32);
     address.write(&mut bytes);
     match key {
-        Key::Itself(_) => address.write(&mut bytes),
+        Key::Hairpin(_) => address.write(&mut bytes),
         Key::Port(.., port) => bytes.extend(register(&port.to_be_bytes())),
         _ => {}
     }
@@ -102,7 +102,7 @@ pub(super) fn script<A: Address>(
         }
         let _ = match key {
             Key::Isolated(_, pod) => write!(script, " {pod}"),
-            Key::Itself(pod) => write!(script, " {pod} . {pod}"),
+            Key::Hairpin(pod) => write!(script, " {pod} . {pod}"),
             Key::Pod(.., pod) | Key::Member(_, pod) => write!(script, " {pod}"),
             Key::Port(_, pod, port) => write!(script, " {pod} . {port}"),
         };
@@ -112,7 +112,7 @@ pub(super) fn script<A: Address>(
         script.push(',');
     }
     script.push_str(if open.is_some() { " }\n" } else { "" });
-    A::word(script)
+    A::translate_rules(script)
 }
 
 /// Sets without their elements, and chains: what changes with policies alone.
@@ -124,7 +124,7 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     set("map", "ingress", "ipv4_addr : verdict");
     set("map", "egress", "ipv4_addr : verdict");
     set("set", "itself", "ipv4_addr . ipv4_addr");
-    for (number, gate) in policies.gates.iter().enumerate() {
+    for (number, gate) in policies.chains.iter().enumerate() {
         for policy in 0..gate.policies.len() {
             set("set", &format!("pods_{number}_{policy}"), "ipv4_addr");
         }
@@ -135,22 +135,22 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     for port in 0..policies.ports.len() {
         set("set", &format!("port_{port}"), "ipv4_addr . inet_service");
     }
-    for (number, gate) in policies.gates.iter().enumerate() {
-        write_gate(&mut text, number, gate);
+    for (number, gate) in policies.chains.iter().enumerate() {
+        write_policy_chain(&mut text, number, gate);
     }
     // Who sends under an address that is not his would meet the policies of another, or none.
     let _ = write!(
         text,
         "\tchain leaving {{
 \t\ttype filter hook forward priority 0; policy accept;
-\t\tct state & {KNOWN} != 0 accept
+\t\tct state & {ESTABLISHED_OR_RELATED} != 0 accept
 \t\tip saddr . ip daddr @itself accept
 \t\tiifname \"{LINK_PREFIX}*\" fib saddr . iif oif missing drop
 \t\tip saddr vmap @egress
 \t}}
 \tchain arriving {{
 \t\ttype filter hook forward priority 0; policy accept;
-\t\tct state & {KNOWN} != 0 accept
+\t\tct state & {ESTABLISHED_OR_RELATED} != 0 accept
 \t\tip saddr . ip daddr @itself accept
 \t\tip daddr vmap @ingress
 \t}}
@@ -160,7 +160,7 @@ pub(super) fn rules<A: Address>(policies: &Policies<A>) -> String {
     text
 }
 
-fn write_gate<A: Address>(text: &mut String, number: usize, gate: &Gate<A>) {
+fn write_policy_chain<A: Address>(text: &mut String, number: usize, gate: &PolicyChain<A>) {
     let (own, peer) = match gate.direction {
         Direction::Ingress => ("daddr", "saddr"),
         Direction::Egress => ("saddr", "daddr"),
@@ -175,9 +175,9 @@ fn write_gate<A: Address>(text: &mut String, number: usize, gate: &Gate<A>) {
     text.push_str("\t\tdrop\n\t}\n");
     for (policy, of) in gate.policies.iter().enumerate() {
         let _ = writeln!(text, "\tchain policy_{number}_{policy} {{");
-        for allowance in &of.allowed {
-            for peers in peers_text(allowance.peers.as_ref(), peer) {
-                for ports in ports_text(allowance) {
+        for allow_rule in &of.allowed {
+            for peers in peers_text(allow_rule.peers.as_ref(), peer) {
+                for ports in ports_text(allow_rule) {
                     let _ = writeln!(text, "\t\t{peers}{ports}accept");
                 }
             }
@@ -207,15 +207,15 @@ fn peers_text<A: Address>(peers: Option<&Peers<A>>, field: &str) -> Vec<String> 
         return vec![String::new()];
     }
     if !ranges.is_empty() {
-        let ranges = listed(&ranges, |address| A::at(address).to_string());
+        let ranges = format_set(&ranges, |address| A::from_number(address).to_string());
         found.push(format!("ip {field} {ranges} "));
     }
     found
 }
 
 /// Likewise.
-fn ports_text<A>(allowance: &Allowance<A>) -> Vec<String> {
-    let Some(ports) = &allowance.ports else {
+fn ports_text<A>(allow_rule: &AllowRule<A>) -> Vec<String> {
+    let Some(ports) = &allow_rule.ports else {
         return vec![String::new()];
     };
     let mut found = Vec::new();
@@ -233,7 +233,7 @@ fn ports_text<A>(allowance: &Allowance<A>) -> Vec<String> {
             continue;
         }
         if !numbers.is_empty() {
-            let numbers = listed(&numbers, |port| port.to_string());
+            let numbers = format_set(&numbers, |port| port.to_string());
             found.push(format!("{name} dport {numbers} "));
         }
         let named = ports.iter().filter_map(|one| match one {
@@ -245,7 +245,7 @@ fn ports_text<A>(allowance: &Allowance<A>) -> Vec<String> {
     found
 }
 
-fn listed(ranges: &[Range], text: impl Fn(u128) -> String) -> String {
+fn format_set(ranges: &[Range], text: impl Fn(u128) -> String) -> String {
     let ranges = ranges.iter().map(|(first, last)| match first == last {
         true => text(*first),
         false => format!("{}-{}", text(*first), text(*last)),
@@ -261,7 +261,7 @@ mod tests {
     use crate::policy::{Block, Policy};
 
     #[test]
-    fn a_policy_is_a_chain_and_its_pods_are_elements() {
+    fn policies_render_as_chains_and_pods_as_elements() {
         let address = |last: u8| Ipv4Addr::new(10, 42, 0, last);
         let range = |text: &str| text.parse().unwrap();
         let from = Peers {
@@ -277,11 +277,11 @@ mod tests {
             Ports::Named(Protocol::Udp, 0),
         ];
         let mut policies: Policies = Policies {
-            gates: vec![Gate {
+            chains: vec![PolicyChain {
                 direction: Direction::Ingress,
                 policies: vec![Policy {
                     pods: [address(2)].into(),
-                    allowed: vec![Allowance {
+                    allowed: vec![AllowRule {
                         peers: Some(from),
                         ports: Some(ports),
                     }],
@@ -321,12 +321,12 @@ add element ip trireme_policies port_0 { 10.42.0.2 . 53, }
             "{script}"
         );
         // Another pod is no other rule.
-        policies.gates[0].policies[0].pods.insert(address(4));
+        policies.chains[0].policies[0].pods.insert(address(4));
         assert_eq!(rules(&policies), text);
     }
 
     #[test]
-    fn blocks_of_ipv6_are_ranges_too() {
+    fn ipv6_blocks_render_as_ranges() {
         let pod: Ipv6Addr = "fd42::5".parse().unwrap();
         let peers = |block: &str, except: &[&str]| {
             let except = except.iter().map(|part| part.parse().unwrap());
@@ -335,11 +335,11 @@ add element ip trireme_policies port_0 { 10.42.0.2 . 53, }
                 except: except.collect(),
             }];
             Policies {
-                gates: vec![Gate {
+                chains: vec![PolicyChain {
                     direction: Direction::Egress,
                     policies: vec![Policy {
                         pods: [pod].into(),
-                        allowed: vec![Allowance {
+                        allowed: vec![AllowRule {
                             peers: Some(Peers {
                                 groups: Vec::new(),
                                 blocks,
@@ -351,12 +351,12 @@ add element ip trireme_policies port_0 { 10.42.0.2 . 53, }
                 ..Policies::default()
             }
         };
-        let worded = |policies: &Policies<Ipv6Addr>| script(&rules(policies), &elements(policies));
-        let some = worded(&peers("2001:db8::/32", &["2001:db8::/33"]));
+        let render = |policies: &Policies<Ipv6Addr>| script(&rules(policies), &elements(policies));
+        let some = render(&peers("2001:db8::/32", &["2001:db8::/33"]));
         let rule = "ip6 daddr { 2001:db8:8000::-2001:db8:ffff:ffff:ffff:ffff:ffff:ffff } accept";
         assert!(some.contains(rule), "{some}");
         assert!(some.contains("element ip6 trireme_policies egress { fd42::5 : goto gate_0, }"));
-        let all = worded(&peers("::/0", &[]));
+        let all = render(&peers("::/0", &[]));
         assert!(all.contains("policy_0_0 {\n\t\taccept\n"), "{all}");
     }
 }

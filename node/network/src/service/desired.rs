@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::table::{Chain, Clients, Draw, Lookup};
+use super::table::{Chain, Clients, Lookup, Selection};
 use super::{Affinity, Endpoint, Protocol, ServiceRule};
 use crate::{Address, Cidr};
 
@@ -36,14 +36,14 @@ pub(super) enum Key<A> {
     /// The endpoint of a number.
     Endpoint(Front<A>, u32),
     /// The mark of a number, where clients stick to their endpoints.
-    Draw(Front<A>, u32),
+    AffinityMark(Front<A>, u32),
     /// The endpoint of a mark.
-    Marked(Front<A>, u32),
+    MarkedEndpoint(Front<A>, u32),
     Hairpin(A),
     /// A port of every address that is served at the loopback address, too.
     Loopback(Protocol, u16),
     /// An address on which nothing is served but what services have there.
-    Sole(A),
+    ServiceOnly(A),
 }
 
 impl<A> Key<A> {
@@ -56,11 +56,11 @@ impl<A> Key<A> {
             Key::Front(front) => by(front, "services", "node_ports"),
             Key::HostPort(_) => "host_ports",
             Key::Endpoint(front, _) => by(front, "endpoints", "node_port_endpoints"),
-            Key::Draw(front, _) => by(front, "draws", "node_port_draws"),
-            Key::Marked(front, _) => by(front, "marked", "node_port_marked"),
+            Key::AffinityMark(front, _) => by(front, "draws", "node_port_draws"),
+            Key::MarkedEndpoint(front, _) => by(front, "marked", "node_port_marked"),
             Key::Hairpin(_) => "hairpin",
             Key::Loopback(..) => "loopback_ports",
-            Key::Sole(_) => "sole",
+            Key::ServiceOnly(_) => "sole",
         }
     }
 
@@ -69,10 +69,10 @@ impl<A> Key<A> {
             Key::Front(front)
             | Key::HostPort(front)
             | Key::Endpoint(front, _)
-            | Key::Draw(front, _)
-            | Key::Marked(front, _) => front.protocol == Protocol::Udp,
+            | Key::AffinityMark(front, _)
+            | Key::MarkedEndpoint(front, _) => front.protocol == Protocol::Udp,
             Key::Loopback(protocol, _) => *protocol == Protocol::Udp,
-            Key::Hairpin(_) | Key::Sole(_) => false,
+            Key::Hairpin(_) | Key::ServiceOnly(_) => false,
         }
     }
 }
@@ -97,7 +97,7 @@ impl<A> Value<A> {
 
 /// An address and port that only some may reach.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Guard<A> {
+pub(super) struct SourceFilter<A> {
     pub address: A,
     pub protocol: Protocol,
     pub port: u16,
@@ -109,18 +109,18 @@ pub(super) struct Desired<A> {
     /// What all else is made of.
     pub rules: Vec<Arc<ServiceRule<A>>>,
     pub elements: BTreeMap<Key<A>, Value<A>>,
-    pub guards: Vec<Guard<A>>,
+    pub source_filters: Vec<SourceFilter<A>>,
     pub conflicts: Vec<String>,
 }
 
 /// How a front's endpoints are chosen.
 #[derive(Clone, Copy)]
 struct Choice<'a, A> {
-    among: &'a [Endpoint<A>],
-    draw: Draw,
+    candidates: &'a [Endpoint<A>],
+    selection: Selection,
     clients: Clients,
     /// Where there is none.
-    nobody: Chain,
+    no_endpoints: Chain,
 }
 
 impl<A: Address> Desired<A> {
@@ -131,11 +131,11 @@ impl<A: Address> Desired<A> {
         let mut desired = Desired {
             rules: Vec::new(),
             elements: BTreeMap::new(),
-            guards: Vec::new(),
+            source_filters: Vec::new(),
             conflicts: Vec::new(),
         };
         let allocated = rules.iter().flat_map(|rule| {
-            let addresses = rule.cluster_ips.iter().chain(&rule.guarded_ips);
+            let addresses = rule.cluster_ips.iter().chain(&rule.restricted_ips);
             addresses.map(|address| (*address, rule.protocol, rule.port))
         });
         let allocated: BTreeSet<_> = allocated.collect();
@@ -149,28 +149,28 @@ impl<A: Address> Desired<A> {
         let local: Vec<Endpoint<A>> = local(rule).copied().collect();
         let all = rule.endpoints.as_slice();
         let inside = Choice {
-            among: if rule.internal_local { &local } else { all },
-            draw: match rule.affinity {
-                Affinity::None => Draw::Random,
-                Affinity::ClientIp { timeout_s } => Draw::Sticky { timeout_s },
+            candidates: if rule.internal_local { &local } else { all },
+            selection: match rule.affinity {
+                Affinity::None => Selection::Random,
+                Affinity::ClientIp { timeout_s } => Selection::Sticky { timeout_s },
             },
             clients: Clients::All,
             // Nobody in the cluster is refused for where he is: no local
             // endpoint means the packet is dropped, as Kubernetes has it.
-            nobody: if all.is_empty() {
-                Chain::Refuse
+            no_endpoints: if all.is_empty() {
+                Chain::Reject
             } else {
                 Chain::Discard
             },
         };
-        let (among, clients) = match (rule.external_local, local.as_slice()) {
+        let (candidates, clients) = match (rule.external_local, local.as_slice()) {
             (false, _) => (all, Clients::Masqueraded),
             // No load balancer stands between this node's own and the address, that could take them to another node.
-            (true, []) => (all, Clients::Own),
+            (true, []) => (all, Clients::NodeLocal),
             (true, local) => (local, Clients::All),
         };
         let outside = Choice {
-            among,
+            candidates,
             clients,
             ..inside
         };
@@ -180,14 +180,14 @@ impl<A: Address> Desired<A> {
             port,
         };
         for address in &rule.cluster_ips {
-            self.lead(rule, Key::Front(front(Some(*address), rule.port)), inside);
+            self.add_frontend(rule, Key::Front(front(Some(*address), rule.port)), inside);
         }
         for address in &rule.external_ips {
             let front = front(Some(*address), rule.port);
-            if rule.guarded_ips.contains(address)
+            if rule.restricted_ips.contains(address)
                 || !allocated.contains(&(*address, rule.protocol, rule.port))
             {
-                self.lead(rule, Key::Front(front), outside);
+                self.add_frontend(rule, Key::Front(front), outside);
             } else {
                 let conflict = format!(
                     "{}: {} is allocated to another Service",
@@ -199,26 +199,26 @@ impl<A: Address> Desired<A> {
         }
         for address in &rule.host_ips {
             let key = Key::HostPort(front(Some(*address), rule.port));
-            self.lead(rule, key, outside);
+            self.add_frontend(rule, key, outside);
         }
         if let Some(node_port) = rule.node_port {
-            self.lead(rule, Key::Front(front(None, node_port)), outside);
+            self.add_frontend(rule, Key::Front(front(None, node_port)), outside);
         }
         if !rule.sources.is_empty() {
-            let guards = rule.guarded_ips.iter().map(|address| Guard {
+            let guards = rule.restricted_ips.iter().map(|address| SourceFilter {
                 address: *address,
                 protocol: rule.protocol,
                 port: rule.port,
                 sources: rule.sources.clone(),
             });
-            self.guards.extend(guards);
+            self.source_filters.extend(guards);
         }
         self.elements
             .extend(members(rule).map(|key| (key, Value::Member)));
     }
 
     /// From a front, which `key` has, to its endpoints.
-    fn lead(&mut self, rule: &ServiceRule<A>, key: Key<A>, choice: Choice<'_, A>) {
+    fn add_frontend(&mut self, rule: &ServiceRule<A>, key: Key<A>, choice: Choice<'_, A>) {
         let (Key::Front(front) | Key::HostPort(front)) = key else {
             return;
         };
@@ -230,30 +230,31 @@ impl<A: Address> Desired<A> {
             ));
             return;
         }
-        let chain = match u32::try_from(choice.among.len()) {
-            Ok(0) | Err(_) => choice.nobody,
+        let chain = match u32::try_from(choice.candidates.len()) {
+            Ok(0) | Err(_) => choice.no_endpoints,
             Ok(count) => Chain::Pick {
                 lookup: match front.address {
                     Some(_) => Lookup::Address,
                     None => Lookup::NodePort,
                 },
-                draw: choice.draw,
+                selection: choice.selection,
                 clients: choice.clients,
                 count,
             },
         };
         self.elements.insert(key, Value::Goto(chain));
-        for (endpoint, number) in choice.among.iter().zip(0..) {
+        for (endpoint, number) in choice.candidates.iter().zip(0..) {
             let Endpoint { address, port, .. } = *endpoint;
-            let there = Value::Endpoint(address, port);
-            if choice.draw == Draw::Random {
-                self.elements.insert(Key::Endpoint(front, number), there);
+            let target = Value::Endpoint(address, port);
+            if choice.selection == Selection::Random {
+                self.elements.insert(Key::Endpoint(front, number), target);
                 continue;
             }
             let mark = mark(address, port);
             self.elements
-                .insert(Key::Draw(front, number), Value::Mark(mark));
-            self.elements.insert(Key::Marked(front, mark), there);
+                .insert(Key::AffinityMark(front, number), Value::Mark(mark));
+            self.elements
+                .insert(Key::MarkedEndpoint(front, mark), target);
         }
     }
 }
@@ -261,28 +262,28 @@ impl<A: Address> Desired<A> {
 /// A rule's endpoints on this node.
 fn local<A>(rule: &ServiceRule<A>) -> impl Iterator<Item = &Endpoint<A>> {
     let local = rule.endpoints.iter().filter(|endpoint| endpoint.local);
-    local.chain(&rule.kept_endpoints)
+    local.chain(&rule.local_only_endpoints)
 }
 
 /// What a rule puts into sets.
 pub(super) fn members<A: Address>(rule: &ServiceRule<A>) -> impl Iterator<Item = Key<A>> {
     let at_loopback = rule.node_port.filter(|_| rule.at_loopback);
     let loopback = at_loopback.map(|port| Key::Loopback(rule.protocol, port));
-    let sole = rule.sole_ips.iter().copied().map(Key::Sole);
+    let sole = rule.service_only_ips.iter().copied().map(Key::ServiceOnly);
     let hairpins = local(rule).map(|endpoint| Key::Hairpin(endpoint.address));
     loopback.into_iter().chain(sole).chain(hairpins)
 }
 
 /// An odd number without a pattern, from the golden ratio: the highest bits of its products depend on all bits of what it
 /// is multiplied by.
-const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
 /// What an endpoint is remembered by, whichever others there are.
 fn mark<A: Address>(address: A, port: u16) -> u32 {
     let mut number = address.number();
     if A::BITS > 32 {
         // Two endpoints that get the same mark share their clients.
-        number = number.wrapping_mul(SPREAD) >> 96;
+        number = number.wrapping_mul(HASH_MULTIPLIER) >> 96;
     }
     number as u32 ^ (u32::from(port) << 16)
 }

@@ -16,8 +16,8 @@ pub(super) struct Difference<A> {
 impl<A: Address> Difference<A> {
     fn between(old: &Desired<A>, new: &Desired<A>) -> Difference<A> {
         Difference {
-            removed: beyond(&old.elements, &new.elements),
-            added: beyond(&new.elements, &old.elements),
+            removed: missing_from(&old.elements, &new.elements),
+            added: missing_from(&new.elements, &old.elements),
         }
     }
 
@@ -27,7 +27,7 @@ impl<A: Address> Difference<A> {
 }
 
 /// What one has and the other has not, or has otherwise.
-fn beyond<A: Address>(
+fn missing_from<A: Address>(
     one: &BTreeMap<Key<A>, Value<A>>,
     other: &BTreeMap<Key<A>, Value<A>>,
 ) -> Vec<(Key<A>, Value<A>)> {
@@ -38,8 +38,8 @@ fn beyond<A: Address>(
 
 impl<A: Address> Desired<A> {
     /// Becomes what [`Desired::new`] makes of `rules`.
-    pub fn follow(&mut self, rules: Vec<Arc<ServiceRule<A>>>) -> Difference<A> {
-        let Some(difference) = self.in_part(&rules) else {
+    pub fn update(&mut self, rules: Vec<Arc<ServiceRule<A>>>) -> Difference<A> {
+        let Some(difference) = self.partial_diff(&rules) else {
             let old = std::mem::replace(self, Desired::new(rules));
             return Difference::between(&old, self);
         };
@@ -52,7 +52,7 @@ impl<A: Address> Desired<A> {
     }
 
     /// By the rules from the first that differs to the last; nothing where these claim what others have, too.
-    fn in_part(&self, rules: &[Arc<ServiceRule<A>>]) -> Option<Difference<A>> {
+    fn partial_diff(&self, rules: &[Arc<ServiceRule<A>>]) -> Option<Difference<A>> {
         let pairs = self.rules.iter().zip(rules);
         let first = pairs.take_while(|(old, new)| old == new).count();
         let (old, new) = (&self.rules[first..], &rules[first..]);
@@ -60,18 +60,19 @@ impl<A: Address> Desired<A> {
         let last = pairs.take_while(|(old, new)| old == new).count();
         let [old, new] = [old, new].map(|part| Desired::new(part[..part.len() - last].to_vec()));
 
-        let is_had = |key: &Key<A>| self.elements.contains_key(key);
-        let is_anothers = |key: &Key<A>| is_had(key) && !old.elements.contains_key(key);
+        let exists = |key: &Key<A>| self.elements.contains_key(key);
+        let belongs_to_other_rule = |key: &Key<A>| exists(key) && !old.elements.contains_key(key);
         // A pod's port at a service's address has its endpoints under the same keys.
         let is_contested = |key: &Key<A>| match *key {
             Key::Front(front) | Key::HostPort(front) => {
-                is_anothers(&Key::Front(front)) || is_anothers(&Key::HostPort(front))
+                belongs_to_other_rule(&Key::Front(front))
+                    || belongs_to_other_rule(&Key::HostPort(front))
             }
             _ => false,
         };
         let mut keys = old.elements.keys().chain(new.elements.keys());
         if !(self.conflicts.is_empty() && new.conflicts.is_empty())
-            || old.guards != new.guards
+            || old.source_filters != new.source_filters
             || keys.any(is_contested)
         {
             return None;
@@ -84,7 +85,9 @@ impl<A: Address> Desired<A> {
             let wanted: BTreeSet<Key<A>> = rules.iter().flat_map(|rule| members(rule)).collect();
             difference.removed.retain(|(key, _)| !wanted.contains(key));
         }
-        difference.added.retain(|(key, _)| !is_anothers(key));
+        difference
+            .added
+            .retain(|(key, _)| !belongs_to_other_rule(key));
         Some(difference)
     }
 }
@@ -96,9 +99,9 @@ mod tests {
     use super::super::{Affinity, Endpoint, Protocol};
     use super::*;
 
-    struct Chance(u64);
+    struct Rng(u64);
 
-    impl Chance {
+    impl Rng {
         fn below(&mut self, bound: u8) -> u8 {
             self.0 = self
                 .0
@@ -108,7 +111,7 @@ mod tests {
         }
 
         /// An address, once in so many times.
-        fn seldom(&mut self, times: u8, third: u8) -> Vec<Ipv4Addr> {
+        fn maybe_address(&mut self, times: u8, third: u8) -> Vec<Ipv4Addr> {
             let address = Ipv4Addr::new(10, 0, third, self.below(6));
             Vec::from_iter((self.below(times) == 0).then_some(address))
         }
@@ -121,26 +124,26 @@ mod tests {
                 local: self.below(2) == 0,
             });
             let endpoints = endpoints.collect();
-            let external_ips = self.seldom(4, 1);
+            let external_ips = self.maybe_address(4, 1);
             Arc::new(ServiceRule {
                 name: "a/b:c".to_owned(),
                 protocol: Protocol::Tcp,
                 cluster_ips: vec![Ipv4Addr::new(10, 43, 0, self.below(200))],
-                guarded_ips: external_ips.clone(),
+                restricted_ips: external_ips.clone(),
                 external_ips,
-                host_ips: self.seldom(6, 1),
+                host_ips: self.maybe_address(6, 1),
                 port: 80,
                 node_port: (self.below(4) == 0).then(|| self.below(30).into()),
                 at_loopback: self.below(2) == 0,
                 endpoints,
-                kept_endpoints: Vec::new(),
+                local_only_endpoints: Vec::new(),
                 affinity: match self.below(4) {
                     0 => Affinity::ClientIp { timeout_s: 5 },
                     _ => Affinity::None,
                 },
                 external_local: self.below(2) == 0,
                 internal_local: false,
-                sole_ips: self.seldom(3, 2),
+                service_only_ips: self.maybe_address(3, 2),
                 sources: Vec::from_iter(
                     (self.below(4) == 0).then(|| "10.0.0.0/8".parse().unwrap()),
                 ),
@@ -149,25 +152,25 @@ mod tests {
     }
 
     #[test]
-    fn change_by_change_comes_to_what_all_rules_make() {
+    fn incremental_updates_match_full_computation() {
         let (mut in_part, mut whole) = (0, 0);
         for seed in 0..200 {
-            let mut chance = Chance(seed);
-            let mut rules: Vec<Arc<ServiceRule>> = (0..6).map(|_| chance.rule()).collect();
-            let mut followed = Desired::new(rules.clone());
-            let mut kernel = followed.elements.clone();
+            let mut rng = Rng(seed);
+            let mut rules: Vec<Arc<ServiceRule>> = (0..6).map(|_| rng.rule()).collect();
+            let mut updated = Desired::new(rules.clone());
+            let mut kernel = updated.elements.clone();
             for _ in 0..30 {
-                let place = usize::from(chance.below(rules.len() as u8));
-                match chance.below(4) {
-                    0 if rules.len() < 10 => rules.insert(place, chance.rule()),
-                    1 if rules.len() > 1 => drop(rules.remove(place)),
-                    _ => rules[place] = chance.rule(),
+                let index = usize::from(rng.below(rules.len() as u8));
+                match rng.below(4) {
+                    0 if rules.len() < 10 => rules.insert(index, rng.rule()),
+                    1 if rules.len() > 1 => drop(rules.remove(index)),
+                    _ => rules[index] = rng.rule(),
                 }
-                match followed.in_part(&rules) {
+                match updated.partial_diff(&rules) {
                     Some(_) => in_part += 1,
                     None => whole += 1,
                 }
-                let difference = followed.follow(rules.clone());
+                let difference = updated.update(rules.clone());
                 for (key, value) in difference.removed {
                     assert_eq!(kernel.remove(&key), Some(value), "seed {seed}");
                 }
@@ -176,9 +179,9 @@ mod tests {
                 }
                 let fresh = Desired::new(rules.clone());
                 assert_eq!(kernel, fresh.elements, "seed {seed}");
-                assert_eq!(followed.elements, fresh.elements, "seed {seed}");
-                assert_eq!(followed.guards, fresh.guards, "seed {seed}");
-                assert_eq!(followed.conflicts, fresh.conflicts, "seed {seed}");
+                assert_eq!(updated.elements, fresh.elements, "seed {seed}");
+                assert_eq!(updated.source_filters, fresh.source_filters, "seed {seed}");
+                assert_eq!(updated.conflicts, fresh.conflicts, "seed {seed}");
             }
         }
         assert!(in_part > 1000 && whole > 300, "{in_part} and {whole}");

@@ -35,7 +35,9 @@ fn key_bytes<A: Address>(key: &Key<A>) -> Vec<u8> {
     };
     match key {
         Key::Front(of) | Key::HostPort(of) => front(of),
-        Key::Endpoint(of, number) | Key::Draw(of, number) | Key::Marked(of, number) => {
+        Key::Endpoint(of, number)
+        | Key::AffinityMark(of, number)
+        | Key::MarkedEndpoint(of, number) => {
             front(of);
             bytes.extend(number.to_ne_bytes());
         }
@@ -47,7 +49,7 @@ fn key_bytes<A: Address>(key: &Key<A>) -> Vec<u8> {
             bytes.extend(register(&[protocol.number()]));
             bytes.extend(register(&port.to_be_bytes()));
         }
-        Key::Sole(address) => address.write(&mut bytes),
+        Key::ServiceOnly(address) => address.write(&mut bytes),
     }
     bytes
 }

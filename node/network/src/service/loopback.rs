@@ -12,7 +12,7 @@ use crate::pod::LINK_PREFIX;
 use crate::{Address, NetworkError};
 
 /// Tells the links of pods that are served there. What fails is tried again with the next change of any rule.
-pub(super) fn open<A: Address, R: Borrow<ServiceRule<A>>>(rules: &[R]) {
+pub(super) fn enable<A: Address, R: Borrow<ServiceRule<A>>>(rules: &[R]) {
     let served = rules.iter().map(Borrow::borrow).filter(|rule| {
         let at_all = rule.at_loopback && rule.node_port.is_some();
         let mut host_ips = rule.host_ips.iter().map(|ip| -> IpAddr { (*ip).into() });
@@ -22,13 +22,13 @@ pub(super) fn open<A: Address, R: Borrow<ServiceRule<A>>>(rules: &[R]) {
         .flat_map(|rule| rule.endpoints.iter().map(|endpoint| endpoint.address))
         .collect();
     if !pods.is_empty()
-        && let Err(error) = tell(&pods)
+        && let Err(error) = set_route_localnet(&pods)
     {
         tracing::warn!(%error, "ports of pods are not served at 127.0.0.1");
     }
 }
 
-fn tell<A: Address>(pods: &BTreeSet<A>) -> Result<(), NetworkError> {
+fn set_route_localnet<A: Address>(pods: &BTreeSet<A>) -> Result<(), NetworkError> {
     let mut netlink = Netlink::open()?;
     for pod in pods {
         let Some(route) = netlink.route_to(*pod)? else {

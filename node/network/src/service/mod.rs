@@ -23,7 +23,7 @@
 //! chain that refers to one can only be made together with it.
 
 mod desired;
-mod difference;
+mod diff;
 mod element;
 mod loopback;
 pub(crate) mod nft;
@@ -114,7 +114,7 @@ pub struct ServiceRule<A = Ipv4Addr> {
     /// Whom connections are led to, wherever they come from.
     pub endpoints: Vec<Endpoint<A>>,
     /// Further endpoints on this node, for connections that may not leave it.
-    pub kept_endpoints: Vec<Endpoint<A>>,
+    pub local_only_endpoints: Vec<Endpoint<A>>,
     pub affinity: Affinity,
     /// `externalTrafficPolicy: Local`: from outside only to this node's
     /// endpoints, keeping the client's address. Where it has none, the node and its pods reach those of others.
@@ -122,9 +122,9 @@ pub struct ServiceRule<A = Ipv4Addr> {
     /// `internalTrafficPolicy: Local`.
     pub internal_local: bool,
     /// Of the external addresses, those that only `sources` may reach from outside this node.
-    pub guarded_ips: Vec<A>,
+    pub restricted_ips: Vec<A>,
     /// Of the external addresses, those that no machine has: all else on them is refused.
-    pub sole_ips: Vec<A>,
+    pub service_only_ips: Vec<A>,
     /// `loadBalancerSourceRanges`.
     pub sources: Vec<Cidr<A>>,
 }
@@ -189,7 +189,7 @@ impl<A: Address> ServiceRules<A> {
     {
         let report = self.write(rules.iter().cloned().map(Into::into).collect())?;
         // Not before the table is there, which keeps the loopback address from others.
-        loopback::open(rules);
+        loopback::enable(rules);
         Ok(report)
     }
 
@@ -201,18 +201,19 @@ impl<A: Address> ServiceRules<A> {
         else {
             return self.rebuild(Desired::new(rules));
         };
-        let guards = desired.guards.clone();
-        let difference = desired.follow(rules);
+        let guards = desired.source_filters.clone();
+        let difference = desired.update(rules);
         let (removed, added) = (&difference.removed, &difference.added);
         let needed = Chains::for_all(added.iter().filter_map(|(_, value)| value.chain()));
         if removed.len() + added.len() > MAX_BATCH_ELEMENTS
-            || !chains.cover(&needed)
-            || guards != desired.guards
+            || !chains.covers(&needed)
+            || guards != desired.source_filters
         {
             return self.rebuild(desired);
         }
         if (!removed.is_empty() || !added.is_empty())
-            && let Err(error) = elements::change::<A>(TABLE, &written(removed), &written(added))
+            && let Err(error) =
+                elements::change::<A>(TABLE, &encode_elements(removed), &encode_elements(added))
         {
             // Somebody else changed the table, most likely.
             tracing::warn!(%error, "service rules are rebuilt: the kernel refused a change to them");
@@ -225,20 +226,22 @@ impl<A: Address> ServiceRules<A> {
             ..SyncReport::default()
         };
         if difference.all().any(|(key, _)| key.is_udp()) {
-            self.forget_udp_flows(&desired.elements, &mut report);
+            self.clear_stale_conntrack(&desired.elements, &mut report);
         }
         self.applied = Some(Applied { desired, chains });
         Ok(report)
     }
 
     fn rebuild(&mut self, desired: Desired<A>) -> Result<SyncReport, NetworkError> {
-        let (elements, guards) = (&desired.elements, &desired.guards);
+        let (elements, guards) = (&desired.elements, &desired.source_filters);
         let chains = Chains::for_all(elements.values().filter_map(Value::chain));
         let apply = |affinity: &str| {
             let script = table::script(&self.config, &chains, elements, guards, affinity);
             nft::apply("the service rules", &script)
         };
-        let sticky = elements.keys().any(|key| matches!(key, Key::Draw(..)));
+        let sticky = elements
+            .keys()
+            .any(|key| matches!(key, Key::AffinityMark(..)));
         let affinity = match sticky {
             true => nft::elements::<A>(TABLE, table::AFFINITY),
             false => String::new(),
@@ -258,7 +261,7 @@ impl<A: Address> ServiceRules<A> {
             ..SyncReport::default()
         };
         if elements.keys().any(Key::is_udp) {
-            self.forget_udp_flows(elements, &mut report);
+            self.clear_stale_conntrack(elements, &mut report);
         }
         self.applied = Some(Applied { desired, chains });
         Ok(report)
@@ -266,7 +269,11 @@ impl<A: Address> ServiceRules<A> {
 
     /// UDP has no handshake: a client that goes on from the same port would
     /// be sent to its old endpoint for as long as it keeps sending.
-    fn forget_udp_flows(&self, elements: &BTreeMap<Key<A>, Value<A>>, report: &mut SyncReport) {
+    fn clear_stale_conntrack(
+        &self,
+        elements: &BTreeMap<Key<A>, Value<A>>,
+        report: &mut SyncReport,
+    ) {
         let stale = |flow: &UdpFlow<A>| {
             let front = |address| Front {
                 address,
@@ -280,20 +287,21 @@ impl<A: Address> ServiceRules<A> {
             if !is_service {
                 of = front(None);
                 // Led elsewhere, or to be: to an address of this node, then.
-                let is_own =
-                    flow.destination == self.config.node_ip || flow.destination != flow.answering;
+                let is_own = flow.destination == self.config.node_ip
+                    || flow.destination != flow.reply_source;
                 if !is_own || !elements.contains_key(&Key::Front(of)) {
                     return false;
                 }
             }
-            let answering = Value::Endpoint(flow.answering, flow.answering_port);
-            let drawn = elements.range(Key::Endpoint(of, 0)..=Key::Endpoint(of, u32::MAX));
-            let marked = elements.range(Key::Marked(of, 0)..=Key::Marked(of, u32::MAX));
-            drawn
+            let reply_endpoint = Value::Endpoint(flow.reply_source, flow.reply_source_port);
+            let indexed = elements.range(Key::Endpoint(of, 0)..=Key::Endpoint(of, u32::MAX));
+            let marked =
+                elements.range(Key::MarkedEndpoint(of, 0)..=Key::MarkedEndpoint(of, u32::MAX));
+            indexed
                 .chain(marked)
-                .all(|(_, endpoint)| *endpoint != answering)
+                .all(|(_, endpoint)| *endpoint != reply_endpoint)
         };
-        match conntrack::forget_udp(stale) {
+        match conntrack::delete_stale_udp(stale) {
             Ok(count) => report.flushed_flows = count,
             Err(error) => {
                 tracing::warn!(%error, "UDP clients may keep talking to endpoints that are gone");
@@ -306,12 +314,12 @@ impl<A: Address> ServiceRules<A> {
 impl ServiceRules {
     /// Removes the tables of both families; established connections go on.
     pub fn clear() -> Result<(), NetworkError> {
-        let both = table::REMOVE.to_owned() + &Ipv6Addr::word(table::REMOVE.to_owned());
+        let both = table::REMOVE.to_owned() + &Ipv6Addr::translate_rules(table::REMOVE.to_owned());
         nft::apply("the removal of the service rules", &both)
     }
 }
 
-fn written<A: Address>(elements: &[(Key<A>, Value<A>)]) -> Vec<Element> {
-    let written = elements.iter().map(|(key, value)| element(key, value));
-    written.collect()
+fn encode_elements<A: Address>(elements: &[(Key<A>, Value<A>)]) -> Vec<Element> {
+    let encoded = elements.iter().map(|(key, value)| element(key, value));
+    encoded.collect()
 }

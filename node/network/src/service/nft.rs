@@ -32,7 +32,7 @@ pub(crate) fn apply(what: &'static str, script: &str) -> Result<(), NetworkError
 /// empty where there are none, or no such map.
 pub(crate) fn elements<A: Address>(table: &str, map: &str) -> String {
     let listed = Command::new("nft")
-        .args(["list", "map", A::TABLES, table, map])
+        .args(["list", "map", A::NFT_FAMILY, table, map])
         .output();
     let text = listed.map_or_else(
         |_| String::new(),

@@ -5,7 +5,7 @@ use std::fmt::{self, Write};
 use std::net::Ipv4Addr;
 
 use super::ServiceRulesConfig;
-use super::desired::{Front, Guard, Key, Value};
+use super::desired::{Front, Key, SourceFilter, Value};
 use crate::intercept::PROBE_MARK;
 use crate::pod::{LINK_PREFIX, POD_GATEWAY};
 use crate::route::VXLAN_INTERFACE;
@@ -25,7 +25,7 @@ const MASQUERADE_MARK: &str = "0x4000";
 pub(super) const AFFINITY: &str = "affinity";
 /// Clients that are remembered at once, 6 MiB of them; whoever is not drawn by
 /// a hash of his address, which changes with the endpoints.
-const AFFINITY_MAX: u32 = 65_536;
+const MAX_AFFINITY_ENTRIES: u32 = 65_536;
 /// What a client of a service is known by there.
 const CLIENT: &str = "ip saddr . ip daddr . meta l4proto . th dport";
 const CLIENT_TYPE: &str = "type ipv4_addr . ipv4_addr . inet_proto . inet_service : mark";
@@ -39,7 +39,7 @@ pub(super) enum Lookup {
 
 /// How a number is drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Draw {
+pub(super) enum Selection {
     Random,
     /// Whom the client met last, if that was no longer ago; otherwise from its
     /// address, the same on every node.
@@ -56,17 +56,17 @@ pub(super) enum Clients {
     /// All, under this node's.
     Masqueraded,
     /// This node and its pods; others' packets are dropped.
-    Own,
+    NodeLocal,
 }
 
 /// A chain that map elements lead to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Chain {
-    Refuse,
+    Reject,
     Discard,
     Pick {
         lookup: Lookup,
-        draw: Draw,
+        selection: Selection,
         clients: Clients,
         count: u32,
     },
@@ -75,11 +75,11 @@ pub(super) enum Chain {
 impl fmt::Display for Chain {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Chain::Refuse => formatter.write_str("refuse"),
+            Chain::Reject => formatter.write_str("refuse"),
             Chain::Discard => formatter.write_str("discard"),
             Chain::Pick {
                 lookup,
-                draw,
+                selection: draw,
                 clients,
                 count,
             } => {
@@ -89,11 +89,11 @@ impl fmt::Display for Chain {
                 formatter.write_str(match clients {
                     Clients::All => "",
                     Clients::Masqueraded => "masquerade_",
-                    Clients::Own => "own_",
+                    Clients::NodeLocal => "own_",
                 })?;
                 match draw {
-                    Draw::Random => write!(formatter, "random_{count}"),
-                    Draw::Sticky { timeout_s } => {
+                    Selection::Random => write!(formatter, "random_{count}"),
+                    Selection::Sticky { timeout_s } => {
                         write!(formatter, "sticky_{timeout_s}s_{count}")
                     }
                 }
@@ -105,11 +105,11 @@ impl fmt::Display for Chain {
 impl Chain {
     fn body(&self) -> String {
         match self {
-            Chain::Refuse => "meta l4proto tcp reject with tcp reset\n\t\treject".to_owned(),
+            Chain::Reject => "meta l4proto tcp reject with tcp reset\n\t\treject".to_owned(),
             Chain::Discard => "drop".to_owned(),
             Chain::Pick {
                 lookup,
-                draw,
+                selection: draw,
                 clients,
                 count,
             } => {
@@ -118,7 +118,7 @@ impl Chain {
                     Clients::Masqueraded => {
                         ("", format!("meta mark set meta mark | {MASQUERADE_MARK} "))
                     }
-                    Clients::Own => ("jump own_clients\n\t\t", String::new()),
+                    Clients::NodeLocal => ("jump own_clients\n\t\t", String::new()),
                 };
                 let (front, endpoints, draws, marked) = match lookup {
                     Lookup::Address => (
@@ -134,7 +134,7 @@ impl Chain {
                         "node_port_marked",
                     ),
                 };
-                let Draw::Sticky { timeout_s } = draw else {
+                let Selection::Sticky { timeout_s } = draw else {
                     return format!(
                         "{first}{mark}dnat ip to {front} . numgen random mod {count} map @{endpoints}"
                     );
@@ -142,16 +142,16 @@ impl Chain {
                 // A rule ends where it finds nothing, and the next one goes on.
                 let keep =
                     format!("update @{AFFINITY} {{ {CLIENT} timeout {timeout_s}s : ct mark }}");
-                let go = format!("dnat ip to {front} . ct mark map @{marked}");
+                let dnat = format!("dnat ip to {front} . ct mark map @{marked}");
                 // Who was forgotten meets anybody, as who is new does.
                 let number = format!("numgen random mod {count}");
                 let rules = [
-                    format!("{first}{mark}ct mark set {CLIENT} map @{AFFINITY} {keep} {go}"),
+                    format!("{first}{mark}ct mark set {CLIENT} map @{AFFINITY} {keep} {dnat}"),
                     // Met last is one that is gone.
                     format!("delete @{AFFINITY} {{ {CLIENT} : ct mark }}"),
-                    format!("{mark}ct mark set {front} . {number} map @{draws} {keep} {go}"),
+                    format!("{mark}ct mark set {front} . {number} map @{draws} {keep} {dnat}"),
                     // No more clients can be remembered.
-                    go,
+                    dnat,
                 ];
                 rules.join("\n\t\t")
             }
@@ -162,13 +162,13 @@ impl Chain {
 /// Up to how many endpoints there are chains, by what else tells chains apart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Chains {
-    ceilings: BTreeMap<(Lookup, Draw, Clients), u32>,
+    ceilings: BTreeMap<(Lookup, Selection, Clients), u32>,
 }
 
 /// Chains made for a start: few services have more endpoints, and sixteen
 /// chains of each kind take the kernel no measurable time. Those for clients
 /// that stick, and for this node's own, are made when a service asks for them.
-const LEAST_CEILING: u32 = 16;
+const MIN_CEILING: u32 = 16;
 
 impl Chains {
     /// Chains for `needed` and for growth: a new table each time the number
@@ -177,20 +177,20 @@ impl Chains {
         let mut ceilings = BTreeMap::new();
         for lookup in [Lookup::Address, Lookup::NodePort] {
             for clients in [Clients::All, Clients::Masqueraded] {
-                ceilings.insert((lookup, Draw::Random, clients), LEAST_CEILING);
+                ceilings.insert((lookup, Selection::Random, clients), MIN_CEILING);
             }
         }
         for chain in needed {
             if let Chain::Pick {
                 lookup,
-                draw,
+                selection: draw,
                 clients,
                 count,
             } = chain
             {
                 let ceiling = ceilings
                     .entry((lookup, draw, clients))
-                    .or_insert(LEAST_CEILING);
+                    .or_insert(MIN_CEILING);
                 *ceiling = (*ceiling).max(count.checked_next_power_of_two().unwrap_or(count));
             }
         }
@@ -198,7 +198,7 @@ impl Chains {
     }
 
     /// Whether every chain of `other` is among these.
-    pub fn cover(&self, other: &Chains) -> bool {
+    pub fn covers(&self, other: &Chains) -> bool {
         other
             .ceilings
             .iter()
@@ -211,7 +211,7 @@ impl Chains {
             .flat_map(|((lookup, draw, clients), ceiling)| {
                 (1..=*ceiling).map(|count| Chain::Pick {
                     lookup: *lookup,
-                    draw: *draw,
+                    selection: *draw,
                     clients: *clients,
                     count,
                 })
@@ -224,7 +224,7 @@ pub(super) fn script<A: Address>(
     config: &ServiceRulesConfig<A>,
     chains: &Chains,
     elements: &BTreeMap<Key<A>, Value<A>>,
-    guards: &[Guard<A>],
+    guards: &[SourceFilter<A>],
     affinity: &str,
 ) -> String {
     let ServiceRulesConfig {
@@ -307,14 +307,14 @@ pub(super) fn script<A: Address>(
         script,
         "\tmap {AFFINITY} {{
 \t\t{CLIENT_TYPE}
-\t\tsize {AFFINITY_MAX}
+\t\tsize {MAX_AFFINITY_ENTRIES}
 \t\tflags dynamic,timeout\n"
     );
     if !affinity.is_empty() {
         let _ = writeln!(script, "\t\telements = {{ {affinity} }}");
     }
     script.push_str("\t}\n");
-    let guarded = write_guards(&mut script, guards);
+    let guarded = write_source_filters(&mut script, guards);
     // The node may speak from an address to which others know no way back.
     let _ = write!(
         script,
@@ -323,12 +323,12 @@ pub(super) fn script<A: Address>(
 \t\tip saddr != {pod_cidr} drop
 \t}}\n"
     );
-    write_chain(&mut script, &Chain::Refuse);
+    write_chain(&mut script, &Chain::Reject);
     write_chain(&mut script, &Chain::Discard);
     for chain in chains.iter() {
         write_chain(&mut script, &chain);
     }
-    let is_ipv4 = A::NUMBER == Ipv4Addr::NUMBER;
+    let is_ipv4 = A::FAMILY == Ipv4Addr::FAMILY;
     let unknown = match is_ipv4 {
         true => "forward priority 0",
         // What has no way on is not forwarded, and its sender hears of that late.
@@ -336,7 +336,7 @@ pub(super) fn script<A: Address>(
     };
     let marked = format!("meta mark & {MASQUERADE_MARK} == {MASQUERADE_MARK}");
     // To an address of the pods' range only nodes know the way back.
-    let beyond = match pod_cidr.contains(*node_ip) {
+    let outside_cluster = match pod_cidr.contains(*node_ip) {
         true => format!("\t\t{marked} ip daddr != {cluster_cidr} masquerade\n"),
         false => String::new(),
     };
@@ -387,7 +387,7 @@ pub(super) fn script<A: Address>(
 \tchain postrouting {{
 \t\ttype nat hook postrouting priority 100; policy accept;
 \t\tmeta mark & {PROBE_MARK} == {PROBE_MARK} snat to {POD_GATEWAY}
-{beyond}\t\t{marked} snat to {node_ip}
+{outside_cluster}\t\t{marked} snat to {node_ip}
 \t\tct status dnat ip saddr . ip daddr @hairpin snat to {node_ip}
 \t\tct status dnat ip saddr 127.0.0.0/8 snat to {node_ip}
 \t\tip saddr {pod_cidr} ip daddr != {cluster_cidr} masquerade
@@ -408,14 +408,14 @@ pub(super) fn script<A: Address>(
 "
     );
     if !is_ipv4 {
-        script = digested(&script);
+        script = hash_affinity_keys(&script);
     }
-    A::word(script)
+    A::translate_rules(script)
 }
 
 /// Keys of elements that rules write have at most 16 bytes with nft 1.0. A client of IPv6 has more, and is known by two
 /// hashes instead: who had both in common with another would be led to where that one was.
-fn digested(script: &str) -> String {
+fn hash_affinity_keys(script: &str) -> String {
     let hash = |seed: u8| format!("jhash {CLIENT} mod {} seed {seed}", u32::MAX);
     script
         .replace(CLIENT, &format!("{} . {}", hash(1), hash(2)))
@@ -425,12 +425,12 @@ fn digested(script: &str) -> String {
 /// Who may reach the guarded addresses; answers the rules that keep all others away.
 ///
 /// Each protocol has its own sets. In a key with ranges, nft 1.0 would have the protocol's one byte swapped, which newer kernels refuse.
-fn write_guards<A: Address>(script: &mut String, guards: &[Guard<A>]) -> String {
+fn write_source_filters<A: Address>(script: &mut String, guards: &[SourceFilter<A>]) -> String {
     let mut by_protocol = BTreeMap::<_, (String, String)>::new();
     for guard in guards {
         let (guarded, allowed) = by_protocol.entry(guard.protocol.number()).or_default();
-        let place = format!("{} . {}", guard.address, guard.port);
-        let _ = write!(guarded, " {place},");
+        let frontend = format!("{} . {}", guard.address, guard.port);
+        let _ = write!(guarded, " {frontend},");
         // Ranges within others are refused by the kernel.
         let inner = |own: &Cidr<A>| {
             let wider =
@@ -442,7 +442,7 @@ fn write_guards<A: Address>(script: &mut String, guards: &[Guard<A>]) -> String 
         sources.sort();
         sources.dedup();
         for source in sources {
-            let _ = write!(allowed, " {place} . {source},");
+            let _ = write!(allowed, " {frontend} . {source},");
         }
     }
     let mut rules = String::new();
@@ -480,13 +480,13 @@ impl<A: Address> fmt::Display for ElementText<'_, A> {
         match self.0 {
             Key::Front(front) | Key::HostPort(front) => write!(formatter, "{front}"),
             Key::Endpoint(front, number)
-            | Key::Draw(front, number)
-            | Key::Marked(front, number) => {
+            | Key::AffinityMark(front, number)
+            | Key::MarkedEndpoint(front, number) => {
                 write!(formatter, "{front} . {number}")
             }
             Key::Hairpin(address) => write!(formatter, "{address} . {address}"),
             Key::Loopback(protocol, port) => write!(formatter, "{} . {port}", protocol.name()),
-            Key::Sole(address) => write!(formatter, "{address}"),
+            Key::ServiceOnly(address) => write!(formatter, "{address}"),
         }?;
         match self.1 {
             Value::Goto(chain) => write!(formatter, " : goto {chain}"),

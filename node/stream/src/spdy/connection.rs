@@ -12,14 +12,14 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::heard::Heard;
+use crate::liveness::Liveness;
 
 use super::frame::{
     FLAG_FIN, Frame, FrameHeader, GOAWAY, HEADER_BYTES, PING, PROTOCOL_ERROR, REFUSED_STREAM,
     RST_STREAM, SETTINGS, SYN_STREAM, WINDOW_UPDATE, is_supported, read_header,
 };
 use super::header::{Decoder, Encoder};
-use super::stream::{INITIAL_WINDOW_BYTES, Outlet, Stream, StreamSender, Window};
+use super::stream::{INITIAL_WINDOW_BYTES, SendState, Stream, StreamSender, Window};
 
 /// Streams at once: port-forward takes two a connection, browsers behind it
 /// rarely more than a few dozen.
@@ -27,10 +27,10 @@ const MAX_STREAMS: usize = 512;
 /// Control frames carry headers of at most a few hundred bytes.
 const MAX_CONTROL_BYTES: usize = 64 * 1024;
 /// Data frames may be 16 MiB: they are handed on in pieces of this size.
-const PIECE_BYTES: usize = 32 * 1024;
+const CHUNK_BYTES: usize = 32 * 1024;
 /// Pieces of one stream that wait for their reader. When they are used up the
 /// whole connection waits: the protocol, as it is spoken, has no other way.
-const QUEUED_PIECES: usize = 16;
+const QUEUED_CHUNKS: usize = 16;
 /// Frames that wait to be written.
 const QUEUED_FRAMES: usize = 16;
 /// Streams that wait to be accepted.
@@ -59,7 +59,7 @@ fn lock(streams: &Streams) -> MutexGuard<'_, BTreeMap<u32, Entry>> {
 /// The server's end of a connection.
 pub(crate) struct Connection {
     accepted: mpsc::Receiver<Stream>,
-    outlet: Arc<Outlet>,
+    shared: Arc<SendState>,
 }
 
 impl Connection {
@@ -71,30 +71,30 @@ impl Connection {
     {
         let (frames, queued) = mpsc::channel(QUEUED_FRAMES);
         let (accept, accepted) = mpsc::channel(QUEUED_STREAMS);
-        let gone = CancellationToken::new();
-        let outlet = Arc::new(Outlet {
+        let disconnected = CancellationToken::new();
+        let shared = Arc::new(SendState {
             frames,
             window: Window::new(INITIAL_WINDOW_BYTES),
-            heeded: false.into(),
-            gone: gone.clone(),
+            flow_control: false.into(),
+            disconnected: disconnected.clone(),
         });
         let streams = Streams::default();
-        let heard = Arc::new(Heard::default());
-        let reading = Reading {
+        let liveness = Arc::new(Liveness::default());
+        let frame_reader = FrameReader {
             streams: streams.clone(),
-            outlet: outlet.clone(),
+            shared: shared.clone(),
             accept,
             headers: Decoder::new(),
             initial_window: INITIAL_WINDOW_BYTES,
             last_stream: 0,
-            heard: heard.clone(),
+            liveness: liveness.clone(),
         };
         let driver = async move {
             let (input, output) = tokio::io::split(io);
             let reader = async {
-                let result = reading.run(input).await;
+                let result = frame_reader.run(input).await;
                 // Whoever sends, waits or reads learns that nobody is there.
-                gone.cancel();
+                disconnected.cancel();
                 for entry in lock(&streams).values_mut() {
                     entry.data = None;
                     entry.reset.cancel();
@@ -104,15 +104,15 @@ impl Connection {
                     tracing::debug!(%error, "a SPDY connection ended");
                 }
             };
-            let writer = write_frames(output, queued, &streams, &gone);
+            let writer = write_frames(output, queued, &streams, &disconnected);
             tokio::pin!(reader);
             tokio::pin!(writer);
             tokio::select! {
                 () = &mut reader => { let _ = timeout(CLOSE_TIMEOUT, writer).await; }
-                () = &mut writer => heard.until_silent(reader).await,
+                () = &mut writer => liveness.until_idle(reader).await,
             }
         };
-        (Connection { accepted, outlet }, driver)
+        (Connection { accepted, shared }, driver)
     }
 
     /// The next stream the client opens; `None` when it is gone.
@@ -121,8 +121,8 @@ impl Connection {
     }
 
     /// Cancelled when the client is gone.
-    pub fn gone(&self) -> CancellationToken {
-        self.outlet.gone.clone()
+    pub fn disconnected(&self) -> CancellationToken {
+        self.shared.disconnected.clone()
     }
 
     /// Says goodbye after everything that was sent before.
@@ -132,8 +132,8 @@ impl Connection {
             code: 0,
         };
         tokio::select! {
-            _ = self.outlet.frames.send(frame) => {}
-            () = self.outlet.gone.cancelled() => {}
+            _ = self.shared.frames.send(frame) => {}
+            () = self.shared.disconnected.cancelled() => {}
         }
     }
 }
@@ -142,7 +142,7 @@ async fn write_frames(
     mut output: impl AsyncWrite + Unpin,
     mut queued: mpsc::Receiver<Frame>,
     streams: &Streams,
-    gone: &CancellationToken,
+    disconnected: &CancellationToken,
 ) {
     let result: io::Result<()> = async {
         let mut headers = Encoder::new().map_err(io::Error::other)?;
@@ -150,7 +150,7 @@ async fn write_frames(
         loop {
             let frame = tokio::select! {
                 frame = queued.recv() => frame,
-                () = gone.cancelled() => None,
+                () = disconnected.cancelled() => None,
             };
             let Some(frame) = frame else { break };
             let block = match frame {
@@ -190,21 +190,21 @@ async fn write_frames(
     .await;
     if let Err(error) = result {
         tracing::debug!(%error, "a SPDY connection could not be written to");
-        gone.cancel();
+        disconnected.cancel();
     }
 }
 
-struct Reading {
+struct FrameReader {
     streams: Streams,
-    outlet: Arc<Outlet>,
+    shared: Arc<SendState>,
     accept: mpsc::Sender<Stream>,
     headers: Decoder,
     initial_window: i64,
     last_stream: u32,
-    heard: Arc<Heard>,
+    liveness: Arc<Liveness>,
 }
 
-impl Reading {
+impl FrameReader {
     async fn run(mut self, mut input: impl AsyncRead + Unpin) -> io::Result<()> {
         loop {
             let mut header = [0; HEADER_BYTES];
@@ -213,7 +213,7 @@ impl Reading {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 Err(error) => return Err(error),
             }
-            self.heard.hear();
+            self.liveness.record_activity();
             match read_header(header) {
                 FrameHeader::Data {
                     stream,
@@ -237,25 +237,28 @@ impl Reading {
                         // The client opens no more streams; those there go on.
                         continue;
                     }
-                    if let Err(why) = self.control(kind, flags, &body).await {
-                        return self.fail(&why).await;
+                    if let Err(reason) = self.control(kind, flags, &body).await {
+                        return self.fail(&reason).await;
                     }
                 }
             }
         }
     }
 
-    async fn fail(&self, why: &str) -> io::Result<()> {
+    async fn fail(&self, reason: &str) -> io::Result<()> {
         self.put(Frame::GoAway {
             last_stream: self.last_stream,
             code: PROTOCOL_ERROR,
         })
         .await;
-        Err(io::Error::new(io::ErrorKind::InvalidData, why.to_owned()))
+        Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            reason.to_owned(),
+        ))
     }
 
     async fn put(&self, frame: Frame) {
-        let _ = self.outlet.frames.send(frame).await;
+        let _ = self.shared.frames.send(frame).await;
     }
 
     async fn data(
@@ -268,15 +271,15 @@ impl Reading {
         let sender = lock(&self.streams)
             .get(&stream)
             .and_then(|entry| entry.data.clone());
-        let mut left = length;
-        while left > 0 {
-            let mut piece = BytesMut::zeroed(left.min(PIECE_BYTES));
-            input.read_exact(&mut piece).await?;
-            left -= piece.len();
-            let bytes = piece.len() as u32;
+        let mut remaining = length;
+        while remaining > 0 {
+            let mut chunk = BytesMut::zeroed(remaining.min(CHUNK_BYTES));
+            input.read_exact(&mut chunk).await?;
+            remaining -= chunk.len();
+            let bytes = chunk.len() as u32;
             if let Some(sender) = &sender {
                 // Fails when its reader has had enough: dropped, as if read.
-                let _ = sender.send(piece.freeze()).await;
+                let _ = sender.send(chunk.freeze()).await;
                 self.put(Frame::WindowUpdate { stream, bytes }).await;
             }
             self.put(Frame::WindowUpdate { stream: 0, bytes }).await;
@@ -325,7 +328,7 @@ impl Reading {
                     .await;
                     return Ok(());
                 }
-                let (sender, data) = mpsc::channel(QUEUED_PIECES);
+                let (sender, data) = mpsc::channel(QUEUED_CHUNKS);
                 let window = Arc::new(Window::new(self.initial_window));
                 let reset = CancellationToken::new();
                 let open = flags & FLAG_FIN == 0;
@@ -338,7 +341,7 @@ impl Reading {
                 lock(&self.streams).insert(stream, entry);
                 let sender = StreamSender {
                     id: stream,
-                    outlet: self.outlet.clone(),
+                    shared: self.shared.clone(),
                     window,
                     reset,
                 };
@@ -370,9 +373,9 @@ impl Reading {
                     number(0)? & 0x7fff_ffff,
                     i64::from(number(4)? & 0x7fff_ffff),
                 );
-                self.outlet.heeded.store(true, Ordering::Release);
+                self.shared.flow_control.store(true, Ordering::Release);
                 if stream == 0 {
-                    self.outlet.window.add(bytes);
+                    self.shared.window.add(bytes);
                 } else if let Some(entry) = lock(&self.streams).get(&stream) {
                     entry.window.add(bytes);
                 }
@@ -383,7 +386,7 @@ impl Reading {
                     let value =
                         i64::from(u32::from_be_bytes([entry[4], entry[5], entry[6], entry[7]]));
                     if id == SETTINGS_INITIAL_WINDOW {
-                        self.outlet.heeded.store(true, Ordering::Release);
+                        self.shared.flow_control.store(true, Ordering::Release);
                         let change = value - self.initial_window;
                         self.initial_window = value;
                         lock(&self.streams)

@@ -15,7 +15,7 @@ struct Client {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Heard {
+enum Received {
     Reply(u32),
     Data(u32, Bytes, bool),
     Reset(u32),
@@ -78,13 +78,13 @@ impl Client {
     }
 
     /// The next frame, leaving out window updates.
-    async fn hear(&mut self) -> Heard {
+    async fn receive(&mut self) -> Received {
         loop {
             let mut header = [0; 8];
             if self.io.read_exact(&mut header).await.is_err() {
-                return Heard::End;
+                return Received::End;
             }
-            let (length, heard) = match read_header(header) {
+            let (length, frame_type) = match read_header(header) {
                 FrameHeader::Data {
                     stream,
                     flags,
@@ -92,21 +92,21 @@ impl Client {
                 } => {
                     let mut body = vec![0; length];
                     self.io.read_exact(&mut body).await.unwrap();
-                    return Heard::Data(stream, body.into(), flags == 1);
+                    return Received::Data(stream, body.into(), flags == 1);
                 }
                 FrameHeader::Control { kind, length, .. } => (length, kind),
             };
             let mut body = vec![0; length];
             self.io.read_exact(&mut body).await.unwrap();
             let first = u32::from_be_bytes(body[..4].try_into().unwrap());
-            return match heard {
+            return match frame_type {
                 SYN_REPLY => {
                     assert_eq!(self.replies.decode(&body[4..]).unwrap(), []);
-                    Heard::Reply(first)
+                    Received::Reply(first)
                 }
-                RST_STREAM => Heard::Reset(first),
-                PING => Heard::Ping(first),
-                GOAWAY => Heard::GoAway,
+                RST_STREAM => Received::Reset(first),
+                PING => Received::Ping(first),
+                GOAWAY => Received::GoAway,
                 WINDOW_UPDATE => continue,
                 other => panic!("unexpected frame of type {other}"),
             };
@@ -129,11 +129,11 @@ async fn streams_carry_data_and_half_close() {
     let stdout = accept(&mut connection).await;
     assert_eq!((stdin.header("streamType"), stdin.id()), (Some("stdin"), 1));
     assert_eq!(
-        (client.hear().await, client.hear().await),
-        (Heard::Reply(1), Heard::Reply(3))
+        (client.receive().await, client.receive().await),
+        (Received::Reply(1), Received::Reply(3))
     );
     client.numbers(PING, &[7]).await;
-    assert_eq!(client.hear().await, Heard::Ping(7));
+    assert_eq!(client.receive().await, Received::Ping(7));
     client.data(1, b"some", false).await;
     client.data(1, b"thing", true).await;
     assert_eq!(stdin.data.recv().await.unwrap(), "some");
@@ -145,17 +145,20 @@ async fn streams_carry_data_and_half_close() {
         .await
         .unwrap();
     stdout.sender.finish().await;
-    assert_eq!(client.hear().await, Heard::Data(3, "answer".into(), false));
-    assert_eq!(client.hear().await, Heard::Data(3, "".into(), true));
+    assert_eq!(
+        client.receive().await,
+        Received::Data(3, "answer".into(), false)
+    );
+    assert_eq!(client.receive().await, Received::Data(3, "".into(), true));
     connection.close().await;
-    assert_eq!(client.hear().await, Heard::GoAway);
-    assert_eq!(client.hear().await, Heard::End);
+    assert_eq!(client.receive().await, Received::GoAway);
+    assert_eq!(client.receive().await, Received::End);
     drop(client);
     driver.await.unwrap();
 }
 
 #[tokio::test]
-async fn a_reset_stream_takes_no_more() {
+async fn send_fails_after_reset() {
     let (mut client, mut connection, _driver) = Client::connect();
     client.open(1, "stdout").await;
     let stream = accept(&mut connection).await;
@@ -167,20 +170,20 @@ async fn a_reset_stream_takes_no_more() {
     accept(&mut connection).await.sender.reset().await;
     assert_eq!(
         (
-            client.hear().await,
-            client.hear().await,
-            client.hear().await
+            client.receive().await,
+            client.receive().await,
+            client.receive().await
         ),
-        (Heard::Reply(1), Heard::Reply(3), Heard::Reset(3))
+        (Received::Reply(1), Received::Reply(3), Received::Reset(3))
     );
 }
 
 #[tokio::test]
-async fn a_window_is_heeded_once_the_peer_keeps_one() {
+async fn flow_control_starts_with_first_window_update() {
     let (mut client, mut connection, _driver) = Client::connect();
     client.open(1, "stdout").await;
     let stream = accept(&mut connection).await;
-    assert_eq!(client.hear().await, Heard::Reply(1));
+    assert_eq!(client.receive().await, Received::Reply(1));
     // Far beyond the initial window: nobody has said that it counts.
     for _ in 0..4 {
         stream
@@ -188,30 +191,33 @@ async fn a_window_is_heeded_once_the_peer_keeps_one() {
             .send(Bytes::from(vec![1; 32 * 1024]))
             .await
             .unwrap();
-        assert!(matches!(client.hear().await, Heard::Data(1, ..)));
+        assert!(matches!(client.receive().await, Received::Data(1, ..)));
     }
     // The first update counts what has been sent: 64 KiB too much, less one.
     client.numbers(WINDOW_UPDATE, &[1, 1]).await;
     client.numbers(PING, &[1]).await;
-    assert_eq!(client.hear().await, Heard::Ping(1));
+    assert_eq!(client.receive().await, Received::Ping(1));
     let sender = stream.sender.clone();
     let sending = tokio::spawn(async move { sender.send(Bytes::from_static(b"later")).await });
     client.numbers(WINDOW_UPDATE, &[1, 64 * 1024]).await;
     client.numbers(PING, &[3]).await;
-    assert_eq!(client.hear().await, Heard::Ping(3));
+    assert_eq!(client.receive().await, Received::Ping(3));
     // The connection has a window too.
     client.numbers(WINDOW_UPDATE, &[0, 128 * 1024]).await;
-    assert_eq!(client.hear().await, Heard::Data(1, "later".into(), false));
+    assert_eq!(
+        client.receive().await,
+        Received::Data(1, "later".into(), false)
+    );
     sending.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_vanished_client_is_noticed() {
+async fn client_disconnect_is_detected() {
     let (mut client, mut connection, driver) = Client::connect();
     client.open(1, "stdin").await;
     let mut stream = accept(&mut connection).await;
     drop(client);
-    connection.gone().cancelled().await;
+    connection.disconnected().cancelled().await;
     assert_eq!(stream.data.recv().await, None);
     assert!(stream.sender.send(Bytes::from_static(b"x")).await.is_err());
     assert!(connection.accept().await.is_none());
@@ -219,7 +225,7 @@ async fn a_vanished_client_is_noticed() {
 }
 
 #[tokio::test]
-async fn nonsense_ends_the_connection() {
+async fn protocol_errors_close_the_connection() {
     for bytes in [
         &b"\x80\x02\x00\x01\x00\x00\x00\x00"[..],
         b"\x80\x03\x00\x01\x00\x00\x00\x02ab",

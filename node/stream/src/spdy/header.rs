@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_dictionary_is_the_specifications() {
+    fn dictionary_matches_specification() {
         // The zlib identifier every SPDY/3 peer puts before its first block.
         let (mut a, mut b) = (1u32, 0u32);
         for byte in dictionary() {
@@ -238,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn blocks_follow_one_another_in_one_stream() {
+    fn blocks_share_one_zlib_stream() {
         let (mut encoder, mut decoder) = (Encoder::new().unwrap(), Decoder::new());
-        for turn in 0..50 {
-            let headers: Headers = (0..turn)
+        for round in 0..50 {
+            let headers: Headers = (0..round)
                 .map(|header| {
                     (
                         format!("name-{header}"),
-                        format!("value {}", "x".repeat(header * turn)),
+                        format!("value {}", "x".repeat(header * round)),
                     )
                 })
                 .collect();
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_blocks_are_refused() {
+    fn malformed_blocks_are_rejected() {
         assert!(Decoder::new().decode(b"not zlib").is_err());
         assert!(Decoder::new().decode(b"").is_err());
         let mut encoder = Encoder::new().unwrap();

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::frame::{CANCEL, Frame};
 use super::header::Headers;
-use crate::outgoing::Gone;
+use crate::outgoing::StreamClosed;
 
 /// The specification's, before any SETTINGS.
 pub(super) const INITIAL_WINDOW_BYTES: i64 = 64 * 1024;
@@ -31,7 +31,7 @@ impl Stream {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers
             .iter()
-            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+            .find(|(header_name, _)| header_name.eq_ignore_ascii_case(name))
             .map(|(_, value)| value.as_str())
     }
 }
@@ -61,12 +61,12 @@ impl Window {
     }
 
     /// Waits until something may be sent, if the peer cares at all.
-    async fn wait(&self, heeded: &AtomicBool) {
+    async fn wait(&self, flow_control: &AtomicBool) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if !heeded.load(Ordering::Acquire) || self.available.load(Ordering::Acquire) > 0 {
+            if !flow_control.load(Ordering::Acquire) || self.available.load(Ordering::Acquire) > 0 {
                 return;
             }
             changed.await;
@@ -80,29 +80,29 @@ impl Window {
 
 /// What all streams of a connection share.
 #[derive(Debug)]
-pub(super) struct Outlet {
+pub(super) struct SendState {
     pub frames: mpsc::Sender<Frame>,
     pub window: Window,
     /// The peer has shown that it does flow control.
-    pub heeded: AtomicBool,
-    pub gone: CancellationToken,
+    pub flow_control: AtomicBool,
+    pub disconnected: CancellationToken,
 }
 
 /// The sending half of a stream.
 #[derive(Debug, Clone)]
 pub(crate) struct StreamSender {
     pub(super) id: u32,
-    pub(super) outlet: Arc<Outlet>,
+    pub(super) shared: Arc<SendState>,
     pub(super) window: Arc<Window>,
     /// The client has reset the stream.
     pub(super) reset: CancellationToken,
 }
 
 impl StreamSender {
-    async fn put(&self, frame: Frame) -> Result<(), Gone> {
+    async fn put(&self, frame: Frame) -> Result<(), StreamClosed> {
         tokio::select! {
-            sent = self.outlet.frames.send(frame) => sent.map_err(|_| Gone),
-            () = self.outlet.gone.cancelled() => Err(Gone),
+            sent = self.shared.frames.send(frame) => sent.map_err(|_| StreamClosed),
+            () = self.shared.disconnected.cancelled() => Err(StreamClosed),
         }
     }
 
@@ -113,26 +113,26 @@ impl StreamSender {
 
     /// Sends data, waiting for room in the connection and, where the peer
     /// keeps one, its window.
-    pub async fn send(&self, bytes: Bytes) -> Result<(), Gone> {
+    pub async fn send(&self, bytes: Bytes) -> Result<(), StreamClosed> {
         if self.reset.is_cancelled() {
-            return Err(Gone);
+            return Err(StreamClosed);
         }
         if bytes.is_empty() {
             return Ok(());
         }
-        let room = async {
-            self.window.wait(&self.outlet.heeded).await;
-            self.outlet.window.wait(&self.outlet.heeded).await;
+        let windows_open = async {
+            self.window.wait(&self.shared.flow_control).await;
+            self.shared.window.wait(&self.shared.flow_control).await;
         };
         tokio::select! {
-            () = room => {}
-            () = self.reset.cancelled() => return Err(Gone),
-            () = self.outlet.gone.cancelled() => return Err(Gone),
+            () = windows_open => {}
+            () = self.reset.cancelled() => return Err(StreamClosed),
+            () = self.shared.disconnected.cancelled() => return Err(StreamClosed),
         }
         // A window may go below zero by one piece: pieces are small, and the
         // peers that count are allowed to be told less than they have.
         self.window.take(bytes.len());
-        self.outlet.window.take(bytes.len());
+        self.shared.window.take(bytes.len());
         self.put(Frame::Data {
             stream: self.id,
             bytes,

@@ -5,22 +5,22 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use rand_core::RngCore;
 
-use super::Choice;
+use super::LbContext;
 use super::edf::Edf;
 use super::maglev::MaglevTable;
+use super::priority_load::PriorityHealth;
 use super::ring::Ring;
-use super::source::{Source, TURNS_SKIPPED_MAX};
-use super::view::View;
+use super::source::{MAX_INITIAL_PICKS, Source};
 use crate::config::{CommonLb, LbPolicy, LocalityLb};
 use crate::time::Nanos;
-use crate::upstream::{ClusterStats, Host, Members, PriorityHosts};
+use crate::upstream::{ClusterStats, Host, HostSet, PriorityHosts};
 
 /// The balancer of one set of hosts.
 #[derive(Debug)]
 pub struct Balancer {
     policy: LbPolicy,
     common: CommonLb,
-    members: Arc<Members>,
+    members: Arc<HostSet>,
     state: Mutex<Option<State>>,
 }
 
@@ -28,7 +28,7 @@ pub struct Balancer {
 struct State {
     /// The health that this was built from.
     generation: u64,
-    view: View,
+    view: PriorityHealth,
     priorities: Vec<PriorityState>,
 }
 
@@ -40,14 +40,14 @@ struct PriorityState {
     all: Source,
     /// Healthy and degraded hosts by place, with the schedule of places; only where places are
     /// weighted.
-    healthy_places: Option<Places>,
-    degraded_places: Option<Places>,
+    healthy_localities: Option<LocalitySchedule>,
+    degraded_localities: Option<LocalitySchedule>,
     /// Ring or table, made on first use.
-    hashed: Option<Hashed>,
+    hash_table: Option<HashTable>,
 }
 
 #[derive(Debug)]
-struct Places {
+struct LocalitySchedule {
     schedule: Edf,
     /// Effective weights.
     weights: Vec<f64>,
@@ -55,7 +55,7 @@ struct Places {
 }
 
 #[derive(Debug)]
-enum Hashed {
+enum HashTable {
     Ring(Ring),
     Maglev(MaglevTable),
 }
@@ -63,7 +63,7 @@ enum Hashed {
 impl Balancer {
     /// A balancer over `members`.
     #[must_use]
-    pub fn new(policy: LbPolicy, common: CommonLb, members: Arc<Members>) -> Balancer {
+    pub fn new(policy: LbPolicy, common: CommonLb, members: Arc<HostSet>) -> Balancer {
         Balancer {
             policy,
             common,
@@ -74,19 +74,19 @@ impl Balancer {
 
     /// The hosts.
     #[must_use]
-    pub fn members(&self) -> &Arc<Members> {
+    pub fn members(&self) -> &Arc<HostSet> {
         &self.members
     }
 
     /// The health of priorities as the balancer sees it now.
-    pub fn view(&self) -> View {
-        View::new(&self.members, &self.common)
+    pub fn view(&self) -> PriorityHealth {
+        PriorityHealth::new(&self.members, &self.common)
     }
 
     /// Chooses a host. `generation` is that of the hosts' health.
     pub fn choose(
         &self,
-        choice: &Choice<'_>,
+        context: &LbContext<'_>,
         generation: &AtomicU64,
         stats: &ClusterStats,
         now: Nanos,
@@ -105,18 +105,18 @@ impl Balancer {
         let state = state.as_mut()?;
         let by_hash = matches!(self.policy, LbPolicy::RingHash(_) | LbPolicy::Maglev(_));
         let hash = if by_hash {
-            choice.hash.unwrap_or_else(|| rng.next_u64())
+            context.hash.unwrap_or_else(|| rng.next_u64())
         } else {
             0
         };
         let mut host = None;
-        for attempt in 0..=choice.more_attempts {
+        for attempt in 0..=context.max_reselections {
             let next = if by_hash {
-                self.by_hash(state, choice, hash, attempt, stats)
+                self.choose_by_hash(state, context, hash, attempt, stats)
             } else {
-                self.in_turn(state, choice, stats, now, rng)
+                self.choose_without_hash(state, context, stats, now, rng)
             }?;
-            let avoided = choice.avoids(&next);
+            let avoided = context.avoids(&next);
             host = Some(next);
             if !avoided {
                 return host;
@@ -124,50 +124,56 @@ impl Balancer {
         }
         // Every draw was one to avoid. Envoy takes the last; here another is looked for first,
         // since a retry on a host already tried is of no use while there is another.
-        self.untried(state, choice, rng).or(host)
+        self.find_untried(state, context, rng).or(host)
     }
 
-    fn in_turn(
+    fn choose_without_hash(
         &self,
         state: &mut State,
-        choice: &Choice<'_>,
+        context: &LbContext<'_>,
         stats: &ClusterStats,
         now: Nanos,
         rng: &mut dyn RngCore,
     ) -> Option<Arc<Host>> {
-        let (priority, degraded) = state.priority(choice, |_| rng.next_u64())?;
-        let own = state.priorities.get_mut(priority)?;
+        let (priority, degraded) = state.priority(context, |_| rng.next_u64())?;
+        let priority_state = state.priorities.get_mut(priority)?;
         if state.view.panic[priority] {
             ClusterStats::inc(&stats.lb_healthy_panic);
             if self.common.fail_traffic_on_panic {
                 return None;
             }
-            return own.all.choose(&self.policy, now, rng).cloned();
+            return priority_state.all.choose(&self.policy, now, rng).cloned();
         }
-        let (places, source) = if degraded {
-            (&mut own.degraded_places, &mut own.degraded)
+        let (localities, source) = if degraded {
+            (
+                &mut priority_state.degraded_localities,
+                &mut priority_state.degraded,
+            )
         } else {
-            (&mut own.healthy_places, &mut own.healthy)
+            (
+                &mut priority_state.healthy_localities,
+                &mut priority_state.healthy,
+            )
         };
-        if let Some(places) = places {
-            let weights = &places.weights;
-            let place = places.schedule.next(|index| weights[index as usize])?;
-            return places.sources[place as usize]
+        if let Some(localities) = localities {
+            let weights = &localities.weights;
+            let locality = localities.schedule.next(|index| weights[index as usize])?;
+            return localities.sources[locality as usize]
                 .choose(&self.policy, now, rng)
                 .cloned();
         }
         source.choose(&self.policy, now, rng).cloned()
     }
 
-    fn by_hash(
+    fn choose_by_hash(
         &self,
         state: &mut State,
-        choice: &Choice<'_>,
+        context: &LbContext<'_>,
         hash: u64,
         attempt: u32,
         stats: &ClusterStats,
     ) -> Option<Arc<Host>> {
-        let (priority, _) = state.priority(choice, |_| hash)?;
+        let (priority, _) = state.priority(context, |_| hash)?;
         let panic = state.view.panic[priority];
         if panic {
             ClusterStats::inc(&stats.lb_healthy_panic);
@@ -175,28 +181,30 @@ impl Balancer {
                 return None;
             }
         }
-        let own = state.priorities.get_mut(priority)?;
+        let priority_state = state.priorities.get_mut(priority)?;
         let hosts = &self.members.priorities[priority];
-        let hashed = own.hashed.get_or_insert_with(|| self.hashed(hosts, panic));
+        let hashed = priority_state
+            .hash_table
+            .get_or_insert_with(|| self.build_hash_table(hosts, panic));
         match hashed {
-            Hashed::Ring(ring) => ring.choose(hash, attempt),
-            Hashed::Maglev(table) => table.choose(hash, attempt),
+            HashTable::Ring(ring) => ring.choose(hash, attempt),
+            HashTable::Maglev(table) => table.choose(hash, attempt),
         }
         .cloned()
     }
 
     /// Some host that is not to be avoided, in the priority of the draw first.
-    fn untried(
+    fn find_untried(
         &self,
         state: &State,
-        choice: &Choice<'_>,
+        context: &LbContext<'_>,
         rng: &mut dyn RngCore,
     ) -> Option<Arc<Host>> {
-        for (priority, own) in state.priorities.iter().enumerate() {
+        for (priority, priority_state) in state.priorities.iter().enumerate() {
             let hosts = if state.view.panic[priority] {
-                &own.all.hosts
+                &priority_state.all.hosts
             } else {
-                &own.healthy.hosts
+                &priority_state.healthy.hosts
             };
             if hosts.is_empty() || state.view.loads.healthy.get(priority) == Some(&0) {
                 continue;
@@ -204,7 +212,7 @@ impl Balancer {
             let start = usize::try_from(rng.next_u64() % hosts.len() as u64).unwrap_or(0);
             let found = (0..hosts.len())
                 .map(|step| &hosts[(start + step) % hosts.len()])
-                .find(|host| !choice.avoids(host));
+                .find(|host| !context.avoids(host));
             if let Some(host) = found {
                 return Some(host.clone());
             }
@@ -215,12 +223,12 @@ impl Balancer {
     fn build(
         &self,
         generation: u64,
-        before: Option<&State>,
+        previous: Option<&State>,
         now: Nanos,
         rng: &mut dyn RngCore,
     ) -> State {
-        let view = View::new(&self.members, &self.common);
-        let seed = match before {
+        let view = PriorityHealth::new(&self.members, &self.common);
+        let seed = match previous {
             Some(_) => 0,
             None => rng.next_u64(),
         };
@@ -231,8 +239,8 @@ impl Balancer {
             .iter()
             .enumerate()
             .map(|(index, priority)| {
-                let before = before.and_then(|state| state.priorities.get(index));
-                self.priority_state(priority, before, seed, by_hash, now)
+                let previous = previous.and_then(|state| state.priorities.get(index));
+                self.priority_state(priority, previous, seed, by_hash, now)
             })
             .collect();
         State {
@@ -245,13 +253,13 @@ impl Balancer {
     fn priority_state(
         &self,
         priority: &PriorityHosts,
-        before: Option<&PriorityState>,
+        previous: Option<&PriorityState>,
         seed: u64,
         by_hash: bool,
         now: Nanos,
     ) -> PriorityState {
         let rotation = |source: fn(&PriorityState) -> &Source| {
-            before.map_or(seed, |state| source(state).rotation())
+            previous.map_or(seed, |state| source(state).rotation())
         };
         let pick = |keep: fn(&Host) -> bool| -> Vec<Arc<Host>> {
             priority
@@ -269,70 +277,72 @@ impl Balancer {
             ..PriorityState::default()
         };
         if self.common.locality == LocalityLb::Weighted && !by_hash {
-            state.healthy_places = self.places(priority, Host::is_healthy, seed, now);
-            state.degraded_places = self.places(priority, Host::is_degraded, seed, now);
+            state.healthy_localities =
+                self.locality_schedule(priority, Host::is_healthy, seed, now);
+            state.degraded_localities =
+                self.locality_schedule(priority, Host::is_degraded, seed, now);
         }
         state
     }
 
     /// Places by effective weight: weight · min(1, overprovisioning · available / all).
     #[allow(clippy::cast_precision_loss)]
-    fn places(
+    fn locality_schedule(
         &self,
         priority: &PriorityHosts,
         keep: fn(&Host) -> bool,
         seed: u64,
         now: Nanos,
-    ) -> Option<Places> {
+    ) -> Option<LocalitySchedule> {
         let factor = f64::from(self.members.overprovisioning_factor) / 100.0;
         let mut weights = Vec::new();
         let mut sources = Vec::new();
-        for place in &priority.localities {
-            let all = &priority.hosts[place.range.clone()];
+        for locality in &priority.localities {
+            let all = &priority.hosts[locality.range.clone()];
             let hosts: Vec<Arc<Host>> = all.iter().filter(|host| keep(host)).cloned().collect();
-            if hosts.is_empty() || place.weight == 0 {
+            if hosts.is_empty() || locality.weight == 0 {
                 continue;
             }
             let share = (factor * hosts.len() as f64 / all.len() as f64).min(1.0);
-            weights.push(f64::from(place.weight) * share);
+            weights.push(f64::from(locality.weight) * share);
             sources.push(Source::new(hosts, &self.policy, seed, now));
         }
         if sources.is_empty() {
             return None;
         }
-        let schedule = Edf::after(&weights, seed % TURNS_SKIPPED_MAX);
-        Some(Places {
+        let schedule = Edf::with_picks(&weights, seed % MAX_INITIAL_PICKS);
+        Some(LocalitySchedule {
             schedule,
             weights,
             sources,
         })
     }
 
-    fn hashed(&self, priority: &PriorityHosts, panic: bool) -> Hashed {
-        let shares = self.shares(priority, panic);
+    fn build_hash_table(&self, priority: &PriorityHosts, panic: bool) -> HashTable {
+        let shares = self.normalized_weights(priority, panic);
         let weights = || shares.iter().map(|(_, share)| *share);
         let by_name = self.common.use_hostname_for_hashing;
         match &self.policy {
-            LbPolicy::Maglev(maglev) => Hashed::Maglev(MaglevTable::new(
+            LbPolicy::Maglev(maglev) => HashTable::Maglev(MaglevTable::new(
                 &shares,
                 weights().fold(0.0, f64::max),
                 maglev.table_size,
                 by_name,
             )),
-            LbPolicy::RingHash(ring) => Hashed::Ring(Ring::new(
+            LbPolicy::RingHash(ring) => HashTable::Ring(Ring::new(
                 &shares,
                 weights().fold(1.0, f64::min),
                 ring,
                 by_name,
             )),
             // Only hash policies come here.
-            _ => Hashed::Ring(Ring::default()),
+            _ => HashTable::Ring(Ring::default()),
         }
     }
 
     /// Hosts with their shares of everything, by place where places are weighted.
     #[allow(clippy::cast_precision_loss)]
-    fn shares(&self, priority: &PriorityHosts, panic: bool) -> Vec<(Arc<Host>, f64)> {
+    fn normalized_weights(&self, priority: &PriorityHosts, panic: bool) -> Vec<(Arc<Host>, f64)> {
         let mut shares = Vec::new();
         let mut add = |hosts: &[Arc<Host>], part: f64| {
             let usable = || hosts.iter().filter(|host| panic || host.is_healthy());
@@ -342,17 +352,21 @@ impl Balancer {
                 shares.push((host.clone(), share));
             }
         };
-        let by_place = self.common.locality == LocalityLb::Weighted;
+        let by_locality = self.common.locality == LocalityLb::Weighted;
         let sum: u64 = priority
             .localities
             .iter()
-            .map(|place| u64::from(place.weight))
+            .map(|locality| u64::from(locality.weight))
             .sum();
-        if by_place && sum > 0 {
-            for place in priority.localities.iter().filter(|place| place.weight > 0) {
+        if by_locality && sum > 0 {
+            for locality in priority
+                .localities
+                .iter()
+                .filter(|locality| locality.weight > 0)
+            {
                 add(
-                    &priority.hosts[place.range.clone()],
-                    f64::from(place.weight) / sum as f64,
+                    &priority.hosts[locality.range.clone()],
+                    f64::from(locality.weight) / sum as f64,
                 );
             }
         } else {
@@ -364,20 +378,24 @@ impl Balancer {
 
 impl State {
     /// The priority for a draw, which is only made where several share the load.
-    fn priority(&self, choice: &Choice<'_>, draw: impl FnOnce(()) -> u64) -> Option<(usize, bool)> {
-        if let Some(every) = choice.avoid_priorities_every.filter(|every| *every > 0)
-            && choice.tried.len() >= every as usize
+    fn priority(
+        &self,
+        context: &LbContext<'_>,
+        random: impl FnOnce(()) -> u64,
+    ) -> Option<(usize, bool)> {
+        if let Some(every) = context.avoid_priorities_every.filter(|every| *every > 0)
+            && context.tried.len() >= every as usize
         {
-            let counted = choice.tried.len() / every as usize * every as usize;
-            let tried = &choice.tried[..counted];
+            let counted = context.tried.len() / every as usize * every as usize;
+            let tried = &context.tried[..counted];
             let loads = self.view.loads_without(|priority| {
                 tried.iter().any(|host| host.priority as usize == priority)
             });
-            return loads.choose(draw(()));
+            return loads.choose(random(()));
         }
         match self.view.loads.only() {
             Some(priority) => Some((priority, false)),
-            None => self.view.loads.choose(draw(())),
+            None => self.view.loads.choose(random(())),
         }
     }
 }

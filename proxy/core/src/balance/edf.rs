@@ -6,29 +6,29 @@ use std::collections::BinaryHeap;
 
 /// An entry and its next turn; of equal deadlines the one added first comes first.
 #[derive(Clone, Copy, Debug)]
-struct Turn {
+struct EdfEntry {
     deadline: f64,
     order: u64,
     index: u32,
 }
 
-impl PartialEq for Turn {
-    fn eq(&self, other: &Turn) -> bool {
+impl PartialEq for EdfEntry {
+    fn eq(&self, other: &EdfEntry) -> bool {
         self.cmp(other) == Ordering::Equal
     }
 }
 
-impl Eq for Turn {}
+impl Eq for EdfEntry {}
 
-impl PartialOrd for Turn {
-    fn partial_cmp(&self, other: &Turn) -> Option<Ordering> {
+impl PartialOrd for EdfEntry {
+    fn partial_cmp(&self, other: &EdfEntry) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Turn {
+impl Ord for EdfEntry {
     /// The earlier is the greater: the heap gives its greatest.
-    fn cmp(&self, other: &Turn) -> Ordering {
+    fn cmp(&self, other: &EdfEntry) -> Ordering {
         other
             .deadline
             .total_cmp(&self.deadline)
@@ -39,13 +39,13 @@ impl Ord for Turn {
 /// A schedule over indices.
 #[derive(Clone, Debug, Default)]
 pub struct Edf {
-    turns: BinaryHeap<Turn>,
+    queue: BinaryHeap<EdfEntry>,
     now: f64,
     order: u64,
 }
 
 /// The least weight: a host in slow start or far busier than others still gets its turn some day.
-const LEAST_WEIGHT: f64 = 1e-9;
+const MIN_WEIGHT: f64 = 1e-9;
 
 impl Edf {
     /// A schedule of indices 0.. with `weights`.
@@ -61,18 +61,18 @@ impl Edf {
     /// A schedule as it is after this many turns, without taking each: proxies that begin at
     /// random places in the cycle do not all begin with the heaviest.
     #[must_use]
-    pub fn after(weights: &[f64], turns: u64) -> Edf {
-        let sum: f64 = weights.iter().map(|weight| weight.max(LEAST_WEIGHT)).sum();
+    pub fn with_picks(weights: &[f64], picks: u64) -> Edf {
+        let sum: f64 = weights.iter().map(|weight| weight.max(MIN_WEIGHT)).sum();
         #[allow(clippy::cast_precision_loss)]
-        let share = |weight: f64| (weight * turns as f64 / sum).floor();
+        let share = |weight: f64| (weight * picks as f64 / sum).floor();
         let mut edf = Edf::default();
         let mut taken = 0.0;
         for (index, weight) in weights.iter().enumerate() {
-            let weight = weight.max(LEAST_WEIGHT);
+            let weight = weight.max(MIN_WEIGHT);
             let own = share(weight);
             taken += own;
             edf.now = edf.now.max(own / weight);
-            edf.turns.push(Turn {
+            edf.queue.push(EdfEntry {
                 deadline: (own + 1.0) / weight,
                 order: edf.order,
                 index: u32::try_from(index).unwrap_or(u32::MAX),
@@ -81,33 +81,33 @@ impl Edf {
         }
         // Fewer than there are entries are left.
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-        for _ in taken as u64..turns {
+        for _ in taken as u64..picks {
             edf.next(|index| weights[index as usize]);
         }
         edf
     }
 
     fn add(&mut self, index: u32, weight: f64) {
-        let turn = Turn {
-            deadline: self.now + 1.0 / weight.max(LEAST_WEIGHT),
+        let entry = EdfEntry {
+            deadline: self.now + 1.0 / weight.max(MIN_WEIGHT),
             order: self.order,
             index,
         };
         self.order += 1;
-        self.turns.push(turn);
+        self.queue.push(entry);
     }
 
     /// The next index; it is put back with the weight that `weight` gives it now.
     pub fn next(&mut self, weight: impl FnOnce(u32) -> f64) -> Option<u32> {
-        let turn = self.turns.pop()?;
-        self.now = turn.deadline;
-        self.add(turn.index, weight(turn.index));
-        Some(turn.index)
+        let entry = self.queue.pop()?;
+        self.now = entry.deadline;
+        self.add(entry.index, weight(entry.index));
+        Some(entry.index)
     }
 
     /// Whether there is nothing to schedule.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.turns.is_empty()
+        self.queue.is_empty()
     }
 }

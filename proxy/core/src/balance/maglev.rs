@@ -16,7 +16,7 @@ pub struct MaglevTable {
 }
 
 /// A host's walk through the table.
-struct Walk {
+struct Permutation {
     offset: u64,
     skip: u64,
     next: u64,
@@ -31,7 +31,7 @@ impl MaglevTable {
     #[must_use]
     pub fn new(
         shares: &[(Arc<Host>, f64)],
-        greatest: f64,
+        max_weight: f64,
         table_size: u64,
         by_name: bool,
     ) -> MaglevTable {
@@ -41,11 +41,11 @@ impl MaglevTable {
         if shares.is_empty() || length < 2 {
             return MaglevTable::default();
         }
-        let mut walks: Vec<Walk> = shares
+        let mut permutations: Vec<Permutation> = shares
             .iter()
             .map(|(host, share)| {
                 let key = key(host, by_name);
-                Walk {
+                Permutation {
                     offset: XxHash64::oneshot(0, key.as_bytes()) % table_size,
                     skip: XxHash64::oneshot(1, key.as_bytes()) % (table_size - 1) + 1,
                     next: 0,
@@ -58,18 +58,19 @@ impl MaglevTable {
         let mut filled = 0;
         let mut round = 1.0;
         while filled < length {
-            for (index, walk) in walks.iter_mut().enumerate() {
+            for (index, permutation) in permutations.iter_mut().enumerate() {
                 if filled == length {
                     break;
                 }
                 // A host with a third of the greatest share takes every third turn.
-                if round * walk.share < walk.target {
+                if round * permutation.share < permutation.target {
                     continue;
                 }
-                walk.target += greatest;
+                permutation.target += max_weight;
                 loop {
-                    let at = (walk.offset + walk.skip * walk.next) % table_size;
-                    walk.next += 1;
+                    let at =
+                        (permutation.offset + permutation.skip * permutation.next) % table_size;
+                    permutation.next += 1;
                     // In bounds: below table_size.
                     let entry = &mut entries[usize::try_from(at).unwrap_or(0)];
                     if *entry == FREE {

@@ -3,7 +3,7 @@
 
 use crate::config::CommonLb;
 use crate::planted;
-use crate::upstream::{Members, PriorityHosts};
+use crate::upstream::{HostSet, PriorityHosts};
 
 /// How a hundred parts of load fall on priorities.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,8 +17,8 @@ pub struct PriorityLoads {
 impl PriorityLoads {
     /// The priority for a draw, and whether its degraded hosts are meant.
     #[must_use]
-    pub fn choose(&self, draw: u64) -> Option<(usize, bool)> {
-        let part = draw % 100 + 1;
+    pub fn choose(&self, random: u64) -> Option<(usize, bool)> {
+        let part = random % 100 + 1;
         let mut sum = 0u64;
         for (loads, degraded) in [(&self.healthy, false), (&self.degraded, true)] {
             for (priority, load) in loads.iter().enumerate() {
@@ -40,7 +40,7 @@ impl PriorityLoads {
 
 /// Health of all priorities at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct View {
+pub struct PriorityHealth {
     /// Availability of healthy hosts by priority, percent, with overprovisioning.
     pub health: Vec<u32>,
     /// The same of degraded hosts.
@@ -76,16 +76,16 @@ fn count(priority: &PriorityHosts, by_weight: bool) -> Counts {
     counts
 }
 
-impl View {
+impl PriorityHealth {
     /// The view of `members` now.
     #[must_use]
-    pub fn new(members: &Members, common: &CommonLb) -> View {
+    pub fn new(members: &HostSet, common: &CommonLb) -> PriorityHealth {
         let factor = u64::from(members.overprovisioning_factor);
         let availability = |part: u64, total: u64| -> u32 {
             let percent = (factor * part).checked_div(total).unwrap_or(0);
             u32::try_from(percent.min(100)).unwrap_or(100)
         };
-        let mut view = View::default();
+        let mut view = PriorityHealth::default();
         for priority in &members.priorities {
             let counts = count(priority, members.weighted_priority_health);
             view.health.push(availability(counts.healthy, counts.total));
@@ -108,7 +108,7 @@ impl View {
     }
 
     /// Nothing is healthy: every priority uses all hosts, loaded by their number.
-    fn total_panic(&mut self, members: &Members) {
+    fn total_panic(&mut self, members: &HostSet) {
         self.panic.fill(true);
         let hosts: u64 = members.len() as u64;
         self.loads.degraded = vec![0; members.priorities.len()];
@@ -117,7 +117,7 @@ impl View {
             self.loads.healthy[0] = 100;
             return;
         }
-        let mut rest = 100u64;
+        let mut remaining = 100u64;
         let mut first = None;
         for (index, priority) in members.priorities.iter().enumerate() {
             let own = priority.hosts.len() as u64;
@@ -125,11 +125,11 @@ impl View {
                 first.get_or_insert(index);
             }
             let load = 100 * own / hosts;
-            rest -= load;
+            remaining -= load;
             self.loads.healthy[index] = u32::try_from(load).unwrap_or(100);
         }
         if let Some(first) = first {
-            self.loads.healthy[first] += u32::try_from(rest).unwrap_or(0);
+            self.loads.healthy[first] += u32::try_from(remaining).unwrap_or(0);
         }
     }
 
@@ -156,7 +156,7 @@ impl View {
 #[allow(clippy::cast_precision_loss)]
 fn is_panicking(priority: &PriorityHosts, threshold: f64) -> bool {
     let mut counts = count(priority, false);
-    if planted::on(planted::Bug::PanicMiscount) {
+    if planted::is_enabled(planted::Bug::PanicMiscount) {
         counts.healthy = counts.healthy.saturating_sub(1);
     }
     let percent = |part: u64| {
@@ -180,13 +180,13 @@ fn loads(health: &[u32], degraded: &[u32], total: u32) -> PriorityLoads {
             degraded: vec![0; degraded.len()],
         };
     }
-    let mut rest = 100;
+    let mut remaining = 100;
     let mut distribute = |availability: &[u32]| -> Vec<u32> {
         availability
             .iter()
             .map(|own| {
-                let load = (own * 100 / total).min(rest);
-                rest -= load;
+                let load = (own * 100 / total).min(remaining);
+                remaining -= load;
                 load
             })
             .collect()
@@ -194,11 +194,11 @@ fn loads(health: &[u32], degraded: &[u32], total: u32) -> PriorityLoads {
     let mut healthy = distribute(health);
     let mut degraded_loads = distribute(degraded);
     // What rounding left goes to the first that is available.
-    if rest > 0 {
+    if remaining > 0 {
         if let Some(first) = health.iter().position(|own| *own > 0) {
-            healthy[first] += rest;
+            healthy[first] += remaining;
         } else if let Some(first) = degraded.iter().position(|own| *own > 0) {
-            degraded_loads[first] += rest;
+            degraded_loads[first] += remaining;
         }
     }
     PriorityLoads {

@@ -29,7 +29,7 @@ impl Ring {
     #[must_use]
     pub fn new(
         shares: &[(Arc<Host>, f64)],
-        least: f64,
+        min_weight: f64,
         settings: &RingHash,
         by_name: bool,
     ) -> Ring {
@@ -38,7 +38,7 @@ impl Ring {
         }
         // So many hashes that the host with the least share gets a whole number of them.
         #[allow(clippy::cast_precision_loss)]
-        let scale = ((least * settings.minimum_ring_size as f64).ceil() / least)
+        let scale = ((min_weight * settings.minimum_ring_size as f64).ceil() / min_weight)
             .min(settings.maximum_ring_size as f64);
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
         let mut entries = Vec::with_capacity(scale.ceil() as usize);

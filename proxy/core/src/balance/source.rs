@@ -21,7 +21,7 @@ pub(super) struct Source {
 
 /// A schedule begins within so many turns of its beginning: enough for any cycle of weights, few
 /// enough that deadlines stay exact.
-pub(super) const TURNS_SKIPPED_MAX: u64 = 1 << 20;
+pub(super) const MAX_INITIAL_PICKS: u64 = 1 << 20;
 
 impl Source {
     /// A source over `hosts`; `rotation` is where its rotation goes on.
@@ -42,7 +42,7 @@ impl Source {
                 .iter()
                 .map(|host| weight(host, policy, slow, now))
                 .collect();
-            let edf = Edf::after(&weights, rotation % TURNS_SKIPPED_MAX);
+            let edf = Edf::with_picks(&weights, rotation % MAX_INITIAL_PICKS);
             source.edf = Some(edf);
         }
         source
@@ -77,8 +77,8 @@ impl Source {
             return self.hosts.get(index as usize);
         }
         match policy {
-            LbPolicy::LeastRequest(least) => self.least(least, rng),
-            LbPolicy::Random => self.draw(rng),
+            LbPolicy::LeastRequest(least) => self.least_request(least, rng),
+            LbPolicy::Random => self.random_host(rng),
             _ => {
                 let at = self.rotation % self.hosts.len() as u64;
                 self.rotation = self.rotation.wrapping_add(1);
@@ -87,13 +87,13 @@ impl Source {
         }
     }
 
-    fn draw(&self, rng: &mut dyn RngCore) -> Option<&Arc<Host>> {
+    fn random_host(&self, rng: &mut dyn RngCore) -> Option<&Arc<Host>> {
         let at = rng.next_u64() % self.hosts.len() as u64;
         self.hosts.get(usize::try_from(at).unwrap_or(0))
     }
 
     /// The least busy of a few drawn with replacement; of equally busy ones the first drawn.
-    fn least(&self, least: &LeastRequest, rng: &mut dyn RngCore) -> Option<&Arc<Host>> {
+    fn least_request(&self, least: &LeastRequest, rng: &mut dyn RngCore) -> Option<&Arc<Host>> {
         if least.full_scan {
             let fewest = self.hosts.iter().map(|host| host.active()).min()?;
             let ties = self
@@ -109,9 +109,9 @@ impl Source {
                 .nth(at)
                 .or_else(|| self.hosts.first());
         }
-        let mut best = self.draw(rng)?;
+        let mut best = self.random_host(rng)?;
         for _ in 1..least.choice_count.max(1) {
-            let other = self.draw(rng)?;
+            let other = self.random_host(rng)?;
             if other.active() < best.active() {
                 best = other;
             }
@@ -123,29 +123,31 @@ impl Source {
 /// A host's weight in a schedule: less where it is busy (least request) or new (slow start).
 #[allow(clippy::cast_precision_loss)]
 fn weight(host: &Host, policy: &LbPolicy, slow: Option<&SlowStart>, now: Nanos) -> f64 {
-    let own = f64::from(host.weight());
-    let own = match policy {
+    let base_weight = f64::from(host.weight());
+    let base_weight = match policy {
         LbPolicy::LeastRequest(least) => {
             let busy = host.active().saturating_add(1) as f64;
             // The first two without `powf`, which costs more than the rest of a choice.
             if least.active_request_bias == 1.0 {
-                own / busy
+                base_weight / busy
             } else if least.active_request_bias == 0.0 {
-                own
+                base_weight
             } else {
-                own / busy.powf(least.active_request_bias)
+                base_weight / busy.powf(least.active_request_bias)
             }
         }
-        _ => own,
+        _ => base_weight,
     };
     match slow {
-        Some(slow) if host.is_healthy() => own * slow_factor(slow, now.since(host.created)),
-        _ => own,
+        Some(slow) if host.is_healthy() => {
+            base_weight * slow_start_factor(slow, now.since(host.created))
+        }
+        _ => base_weight,
     }
 }
 
 /// The share of its weight that a host of this age has.
-fn slow_factor(slow: &SlowStart, age: std::time::Duration) -> f64 {
+fn slow_start_factor(slow: &SlowStart, age: std::time::Duration) -> f64 {
     if age >= slow.window {
         return 1.0;
     }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::matcher::HeaderMatcher;
-use crate::format::{Format, StreamFacts};
+use crate::format::{Format, StreamInfo};
 use crate::route::{matches_any, matches_header};
 
 /// One access log.
@@ -40,29 +40,27 @@ pub enum LogFilter {
 impl LogFilter {
     /// Whether this gets a line.
     #[must_use]
-    pub fn takes(&self, facts: &StreamFacts<'_>) -> bool {
+    pub fn matches(&self, info: &StreamInfo<'_>) -> bool {
         match self {
-            LogFilter::Status(range) => {
-                range.contains(&u64::from(facts.response_code.unwrap_or(0)))
-            }
-            LogFilter::Duration(range) => facts.duration.is_some_and(|it| {
+            LogFilter::Status(range) => range.contains(&u64::from(info.response_code.unwrap_or(0))),
+            LogFilter::Duration(range) => info.duration.is_some_and(|it| {
                 range.contains(&u64::try_from(it.as_millis()).unwrap_or(u64::MAX))
             }),
-            LogFilter::Flags(_) if facts.flags.is_empty() => false,
+            LogFilter::Flags(_) if info.flags.is_empty() => false,
             LogFilter::Flags(wanted) => {
-                let shown = facts.flags.to_string();
+                let flags = info.flags.to_string();
                 wanted.is_empty()
-                    || shown
+                    || flags
                         .split(',')
                         .any(|flag| wanted.iter().any(|it| &**it == flag))
             }
-            LogFilter::Header(matcher) => match facts.request {
+            LogFilter::Header(matcher) => match info.request {
                 Some(head) => matches_header(matcher, head),
                 None => matches_any(matcher, std::iter::empty()),
             },
-            LogFilter::Not(other) => !other.takes(facts),
-            LogFilter::All(all) => all.iter().all(|it| it.takes(facts)),
-            LogFilter::OneOf(some) => some.iter().any(|it| it.takes(facts)),
+            LogFilter::Not(other) => !other.matches(info),
+            LogFilter::All(all) => all.iter().all(|it| it.matches(info)),
+            LogFilter::OneOf(some) => some.iter().any(|it| it.matches(info)),
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::metadata::{Metadata, MetadataMatcher};
 
 /// A service that the proxy calls for itself.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Callee {
+pub struct ExternalService {
     /// Where it is.
     pub cluster: Arc<str>,
     /// What it is called; none is the host in the cluster's name.
@@ -26,27 +26,27 @@ pub struct Callee {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Authorizer {
     /// Who is asked.
-    pub callee: Callee,
+    pub callee: ExternalService,
     /// How, if not by gRPC.
     pub http: Option<HttpAuthorizer>,
     /// About whom; none is everybody.
     pub only_if: Option<MetadataMatcher>,
     /// The headers that it is shown; none is all by gRPC, and `authorization` by HTTP.
-    pub shown_headers: Option<Vec<StringMatcher>>,
+    pub allowed_headers: Option<Vec<StringMatcher>>,
     /// What it is shown of the body.
-    pub body: Option<BodyShown>,
+    pub body: Option<BodyBuffering>,
     /// Whether everybody passes while it gives no answer.
     pub fails_open: bool,
     /// What requests get otherwise.
     pub status_on_error: u16,
     /// Whether the route is looked for again after its changes.
-    pub routes_anew: bool,
+    pub clear_route_cache: bool,
 }
 
 impl Authorizer {
     /// Whether it is asked about somebody of whom this is known.
     #[must_use]
-    pub fn is_asked(&self, metadata: &Metadata) -> bool {
+    pub fn applies_to(&self, metadata: &Metadata) -> bool {
         self.only_if.as_ref().is_none_or(|it| it.matches(metadata))
     }
 }
@@ -61,12 +61,12 @@ pub struct HttpAuthorizer {
     /// and those that are added to the response.
     pub to_client: Vec<StringMatcher>,
     /// Headers of its refusal that the client gets; empty is all.
-    pub to_refused: Vec<StringMatcher>,
+    pub to_denied_client: Vec<StringMatcher>,
 }
 
 /// How much of a body is waited for and shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BodyShown {
+pub struct BodyBuffering {
     /// No more than this.
     pub max_bytes: usize,
     /// Whether the beginning of a longer one will do; else it gets 413.

@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::access::{AccessRules, Trial};
 use super::access_log::AccessLog;
-use super::authorizer::Authorizer;
+use super::ext_authz::Authorizer;
 use super::filter::{CorsPolicy, FaultPolicy};
 use super::header_change::HeaderAddition;
+use super::jwt::JwtAuthentication;
 use super::listener::Cidr;
 use super::rate_limit::{LocalRateLimit, RateLimitFilter};
+use super::rbac::{AccessRules, ShadowRules};
 use super::route::RouteConfiguration;
 use super::telemetry::Tracing;
-use super::token::TokenRules;
 use crate::format::Format;
 
 /// Which HTTP a connection speaks.
@@ -111,7 +111,7 @@ pub struct Http1Options {
     /// Whether the spelling of header names is kept.
     pub preserve_header_case: bool,
     /// Whether absolute URLs are refused; Envoy accepts them by default.
-    pub refuse_absolute_url: bool,
+    pub reject_absolute_url: bool,
     /// Whether trailers are kept.
     pub enable_trailers: bool,
 }
@@ -183,28 +183,28 @@ pub enum HttpFilter {
         filter: Arc<RateLimitFilter>,
     },
     /// Who may do what.
-    Access {
+    Rbac {
         /// The filter's name.
         name: Arc<str>,
         /// The policies.
         rules: Arc<AccessRules>,
     },
     /// Who would be refused.
-    Trial {
+    ShadowRbac {
         /// The filter's name.
         name: Arc<str>,
         /// The policies.
-        trial: Arc<Trial>,
+        shadow: Arc<ShadowRules>,
     },
     /// Who the user is.
-    Tokens {
+    JwtAuthn {
         /// The filter's name.
         name: Arc<str>,
         /// Issuers, and what is asked of which request.
-        rules: Arc<TokenRules>,
+        rules: Arc<JwtAuthentication>,
     },
     /// A service that is asked whether the request may pass.
-    Authorizer {
+    ExtAuthz {
         /// The filter's name.
         name: Arc<str>,
         /// The service and its ways.

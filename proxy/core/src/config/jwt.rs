@@ -5,17 +5,17 @@ use std::sync::Arc;
 use http::HeaderName;
 
 use super::route::RouteMatch;
-use crate::token::Keys;
+use crate::jwt::Jwks;
 
 /// The filter.
 #[derive(Clone, Debug, PartialEq)]
-pub struct TokenRules {
+pub struct JwtAuthentication {
     /// In the order of their names.
     pub issuers: Vec<Arc<Issuer>>,
     /// The first that matches a request counts; without one, nothing is asked of it.
     pub rules: Vec<(RouteMatch, Requirement)>,
     /// Whether a browser's question before a request from another origin needs no token.
-    pub spares_preflights: bool,
+    pub bypass_cors_preflight: bool,
 }
 
 /// Envoy's provider.
@@ -26,11 +26,11 @@ pub struct Issuer {
     /// A token must be for one of these, if there are any.
     pub audiences: Vec<Arc<str>>,
     /// What it signs with.
-    pub keys: Keys,
+    pub keys: Jwks,
     /// How far its clock and ours may be apart.
     pub clock_skew_s: u64,
     /// Where its tokens are looked for.
-    pub places: Vec<TokenPlace>,
+    pub locations: Vec<TokenLocation>,
     /// Whether the token stays in the request.
     pub forward: bool,
     /// The header that gets the payload as it is in the token.
@@ -40,14 +40,14 @@ pub struct Issuer {
     /// The key of the claims in the request's metadata.
     pub metadata_key: Option<Arc<str>>,
     /// Claims that are lists there, of the words in their text.
-    pub listed_claims: Vec<Arc<str>>,
+    pub space_delimited_claims: Vec<Arc<str>>,
     /// Whether the route is looked for again, now that claims are known.
-    pub routes_anew: bool,
+    pub clear_route_cache: bool,
 }
 
 /// Where a request has a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TokenPlace {
+pub enum TokenLocation {
     /// In a header, after this text.
     Header(HeaderName, Arc<str>),
     /// In the query.
@@ -66,7 +66,7 @@ pub enum Requirement {
     /// All of these.
     All(Vec<Requirement>),
     /// No token, or good ones.
-    GoodOrMissing,
+    AllowMissing,
     /// Nothing, but good tokens count.
-    Whatever,
+    AllowMissingOrFailed,
 }

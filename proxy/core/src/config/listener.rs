@@ -4,11 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::access::Guard;
 use super::access_log::AccessLog;
 use super::http::HttpConnectionManager;
 use super::origin::Origin;
 use super::policy::HashPolicy;
+use super::rbac::NetworkAuthzFilter;
 use super::route::WeightedCluster;
 use super::telemetry::MetricOverride;
 use super::tls::DownstreamTls;
@@ -85,13 +85,13 @@ pub struct ListenerFilters {
 /// the control plane makes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PortRanges {
-    ranges: [(u16, u16); PORT_RANGES_MAX],
+    ranges: [(u16, u16); MAX_PORT_RANGES],
     count: u8,
 }
 
 /// Ports a listener may exempt from inspection; a pod with more server-first ports than this has
 /// the rest inspected with a timeout.
-const PORT_RANGES_MAX: usize = 16;
+const MAX_PORT_RANGES: usize = 16;
 
 impl PortRanges {
     /// Adds `[start, end)`; false where there is no room left.
@@ -188,7 +188,7 @@ pub struct FilterChain {
     /// How long the TLS handshake may take.
     pub handshake_timeout: Option<Duration>,
     /// Who of them may be here: all of these must let a connection pass.
-    pub access: Vec<Guard>,
+    pub access: Vec<NetworkAuthzFilter>,
     /// How Istio's metrics of them differ from the usual, in this order.
     pub metrics: Arc<[MetricOverride]>,
     /// What happens to them.

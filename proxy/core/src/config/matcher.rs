@@ -11,8 +11,8 @@ use super::ConfigError;
 #[derive(Clone)]
 pub struct Regex {
     source: Arc<str>,
-    whole: Arc<regex::Regex>,
-    anywhere: Arc<regex::Regex>,
+    anchored: Arc<regex::Regex>,
+    unanchored: Arc<regex::Regex>,
 }
 
 impl Regex {
@@ -25,13 +25,14 @@ impl Regex {
             pattern: source.to_owned(),
             reason: error.to_string(),
         };
-        let whole = trireme_re2::compile_whole(source).map_err(failed)?;
-        let anywhere = trireme_re2::compile_within(source, trireme_re2::PROXY_SIZE_MAX);
-        let (whole, anywhere) = (Arc::new(whole), Arc::new(anywhere.map_err(failed)?));
+        let anchored = trireme_re2::compile_full_match(source).map_err(failed)?;
+        let unanchored =
+            trireme_re2::compile_with_limit(source, trireme_re2::MAX_PROXY_COMPILED_BYTES);
+        let (anchored, unanchored) = (Arc::new(anchored), Arc::new(unanchored.map_err(failed)?));
         Ok(Regex {
             source: Arc::from(source),
-            whole,
-            anywhere,
+            anchored,
+            unanchored,
         })
     }
 
@@ -44,7 +45,7 @@ impl Regex {
     /// Whether the whole of `text` matches.
     #[must_use]
     pub fn matches(&self, text: &str) -> bool {
-        self.whole.is_match(text)
+        self.anchored.is_match(text)
     }
 
     /// Replaces every match in `text`; `substitution` in RE2's spelling (`\1` a group, `\0` the
@@ -53,13 +54,13 @@ impl Regex {
     pub fn replace_all(&self, text: &str, substitution: &str) -> String {
         let mut out = String::with_capacity(text.len());
         let mut last = 0;
-        for found in self.anywhere.captures_iter(text) {
+        for found in self.unanchored.captures_iter(text) {
             let Some(all) = found.get(0) else { continue };
             out.push_str(&text[last..all.start()]);
             let mut chars = substitution.chars();
-            while let Some(letter) = chars.next() {
-                if letter != '\\' {
-                    out.push(letter);
+            while let Some(ch) = chars.next() {
+                if ch != '\\' {
+                    out.push(ch);
                     continue;
                 }
                 match chars.next() {
@@ -228,7 +229,7 @@ impl Fraction {
     /// Whether `draw` (uniform in 64 bits) falls within the share: `draw % denominator <
     /// numerator`, as Envoy evaluates it.
     #[must_use]
-    pub fn covers(self, draw: u64) -> bool {
-        self.denominator != 0 && draw % u64::from(self.denominator) < u64::from(self.numerator)
+    pub fn covers(self, random: u64) -> bool {
+        self.denominator != 0 && random % u64::from(self.denominator) < u64::from(self.numerator)
     }
 }

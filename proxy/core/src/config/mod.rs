@@ -4,28 +4,26 @@
 //! that Envoy's reference explains each. Everything is `Arc`-shared: a new [`Snapshot`] shares
 //! what did not change with the one before.
 
-mod access;
 mod access_log;
-mod authorizer;
 mod cluster;
 mod endpoint;
+mod ext_authz;
 mod filter;
 mod header_change;
 mod http;
+mod jwt;
 mod listener;
 mod matcher;
 mod origin;
 mod policy;
 mod rate_limit;
+mod rbac;
 mod route;
 mod snapshot;
 mod telemetry;
 mod tls;
-mod token;
 
-pub use access::{AccessAction, AccessMatch, AccessPolicy, AccessRules, Guard, Trial};
 pub use access_log::{AccessLog, AccessLogFormat, AccessLogSink, LogFilter};
-pub use authorizer::{Authorizer, BodyShown, Callee, HttpAuthorizer};
 pub use cluster::{
     Cluster, ClusterKind, CommonLb, DnsFamily, DnsOptions, HashFunction, HttpProtocol,
     HttpProtocolOptions, LbPolicy, LeastRequest, LocalityLb, Maglev, OutlierDetection,
@@ -35,6 +33,7 @@ pub use cluster::{
 pub use endpoint::{
     Address, Endpoint, EndpointHealth, Endpoints, Labels, Locality, LocalityEndpoints,
 };
+pub use ext_authz::{Authorizer, BodyBuffering, ExternalService, HttpAuthorizer};
 pub use filter::{CorsPolicy, FaultAbort, FaultDelay, FaultPolicy, FilterOverrides};
 pub use header_change::{AppendAction, HeaderAddition, HeaderChanges};
 pub use http::{
@@ -42,6 +41,7 @@ pub use http::{
     HttpConnectionManager, HttpFilter, LocalReplyMapper, RouteSource, RouterFilter, Scheme,
     ServerHeader, StripPort, Upgrade,
 };
+pub use jwt::{Issuer, JwtAuthentication, Requirement, TokenLocation};
 pub use listener::{
     Cidr, Filter, FilterChain, FilterChainMatch, Listener, ListenerFilters, PortRanges, SourceType,
     TcpProxy, TrafficDirection,
@@ -52,13 +52,16 @@ pub use matcher::{
 };
 pub use origin::Origin;
 pub use policy::{
-    Direct, HashPolicy, HashSource, HostRewrite, MaxStreamDuration, Mirror, PathRewrite, Priority,
-    RateLimitedBackOff, Redirect, RegexRewrite, ResetHeader, ResetHeaderFormat, RetryOn,
+    DirectResponse, HashPolicy, HashSource, HostRewrite, MaxStreamDuration, Mirror, PathRewrite,
+    Priority, RateLimitedBackOff, Redirect, RegexRewrite, ResetHeader, ResetHeaderFormat, RetryOn,
     RetryPolicy,
 };
 pub use rate_limit::{
     Descriptor, DescriptorAction, DescriptorEntry, HeaderValueMatch, LocalRateLimit, RateLimit,
     RateLimitFilter, TokenBucket,
+};
+pub use rbac::{
+    AccessAction, AccessMatch, AccessPolicy, AccessRules, NetworkAuthzFilter, ShadowRules,
 };
 pub(crate) use route::DEFAULT_TIMEOUT;
 pub use route::{
@@ -68,7 +71,6 @@ pub use route::{
 pub use snapshot::{Snapshot, Update};
 pub use telemetry::{Collector, MetricChange, MetricOverride, SpanTag, TagSource, Tracing};
 pub use tls::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
-pub use token::{Issuer, Requirement, TokenPlace, TokenRules};
 
 /// Why a configuration is refused; the text becomes the NACK's detail.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

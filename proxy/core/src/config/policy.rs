@@ -210,7 +210,7 @@ pub struct Redirect {
 
 /// A direct response.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Direct {
+pub struct DirectResponse {
     /// The status.
     pub status: StatusCode,
     /// The body; a format string where `format` is set.

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use super::authorizer::Authorizer;
+use super::ext_authz::Authorizer;
 use super::listener::Cidr;
 use super::matcher::{HeaderMatcher, Regex, StringMatcher};
-use crate::access::Index;
 use crate::metadata::MetadataMatcher;
+use crate::rbac::Index;
 
 /// What becomes of whoever a policy is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl AccessRules {
 
 /// Rules that refuse nobody: what they would do is counted and noted (Envoy's shadow rules).
 #[derive(Clone, Debug, PartialEq)]
-pub struct Trial {
+pub struct ShadowRules {
     /// Begins its names in statistics and metadata.
     pub prefix: Arc<str>,
     /// What is tried.
@@ -59,11 +59,11 @@ pub struct Trial {
 
 /// What a connection has to pass before it is served.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Guard {
+pub enum NetworkAuthzFilter {
     /// Policies.
     Rules(Arc<AccessRules>),
     /// Policies on trial.
-    Trial(Arc<Trial>),
+    Shadow(Arc<ShadowRules>),
     /// A service that is asked.
     Authorizer(Arc<Authorizer>),
 }

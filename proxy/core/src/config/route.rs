@@ -11,8 +11,8 @@ use super::http::Upgrade;
 use super::matcher::{Fraction, HeaderMatcher, PathMatch, QueryMatcher};
 use super::origin::Origin;
 use super::policy::{
-    Direct, HashPolicy, HostRewrite, MaxStreamDuration, Mirror, PathRewrite, Priority, Redirect,
-    RetryPolicy,
+    DirectResponse, HashPolicy, HostRewrite, MaxStreamDuration, Mirror, PathRewrite, Priority,
+    Redirect, RetryPolicy,
 };
 use super::rate_limit::RateLimit;
 use super::{ConfigError, CorsPolicy};
@@ -182,7 +182,7 @@ pub enum RouteAction {
     /// Redirects.
     Redirect(Box<Redirect>),
     /// Answers itself.
-    Direct(Direct),
+    Direct(DirectResponse),
     /// Nothing that this proxy does (`non_forwarding_action`): 503.
     NonForwarding,
 }

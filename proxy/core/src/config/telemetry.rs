@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::authorizer::Callee;
+use super::ext_authz::ExternalService;
 use super::matcher::Fraction;
 use crate::format::Format;
 
@@ -27,7 +27,7 @@ pub struct Tracing {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Collector {
     /// Who it is.
-    pub callee: Callee,
+    pub callee: ExternalService,
     /// Where they are posted; none is gRPC.
     pub http_path: Option<Arc<str>>,
     /// Whose they are; none is the workload's.
@@ -76,11 +76,11 @@ pub enum MetricChange<T> {
 
 impl<T> MetricOverride<T> {
     /// The same with another value.
-    pub fn map<U>(&self, make: impl FnOnce(&T) -> U) -> MetricOverride<U> {
+    pub fn map<U>(&self, convert: impl FnOnce(&T) -> U) -> MetricOverride<U> {
         let change = match &self.change {
             MetricChange::Drop => MetricChange::Drop,
             MetricChange::Remove(label) => MetricChange::Remove(label.clone()),
-            MetricChange::Set(label, value) => MetricChange::Set(label.clone(), make(value)),
+            MetricChange::Set(label, value) => MetricChange::Set(label.clone(), convert(value)),
         };
         MetricOverride {
             metric: self.metric.clone(),

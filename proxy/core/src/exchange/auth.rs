@@ -8,23 +8,25 @@ use http::header::WWW_AUTHENTICATE;
 
 use super::connection::Context;
 use super::effect::{Authorization, Effect, HeaderEdit};
-use super::filters::Said;
+use super::filters::FilterStatus;
 use super::reply::LocalReply;
 use super::{Exchange, Stage, Wait};
-use crate::access::{self, Asking, Verdict};
-use crate::config::{AccessRules, AppendAction, Authorizer, HttpFilter, TokenRules, Trial};
+use crate::config::{
+    AccessRules, AppendAction, Authorizer, HttpFilter, JwtAuthentication, ShadowRules,
+};
 use crate::flags::Flags;
 use crate::headers::Headers;
+use crate::jwt::{self, JwtError};
+use crate::rbac::{self, RbacContext, Verdict};
 use crate::rewrite;
-use crate::token::{self, Fault};
 
 /// Of the path that a challenge repeats, as in Envoy.
-const REALM_PATH_BYTES_MAX: usize = 256;
+const MAX_REALM_PATH_BYTES: usize = 256;
 
 impl Exchange {
-    fn asking(&self) -> Asking<'_> {
+    fn rbac_context(&self) -> RbacContext<'_> {
         let connection = &self.connection;
-        Asking {
+        RbacContext {
             head: Some(&self.head),
             peer: connection.remote.ip(),
             client: self.remote.ip(),
@@ -36,78 +38,86 @@ impl Exchange {
         }
     }
 
-    pub(super) fn access_filter(&mut self, rules: &AccessRules, effects: &mut Vec<Effect>) -> Said {
-        let (verdict, refusal) = access::judge(rules, &self.asking());
-        effects.push(Effect::Judged(verdict));
-        let Some(details) = refusal else {
-            return Said::Continue;
+    pub(super) fn rbac_filter(
+        &mut self,
+        rules: &AccessRules,
+        effects: &mut Vec<Effect>,
+    ) -> FilterStatus {
+        let (verdict, denial) = rbac::evaluate(rules, &self.rbac_context());
+        effects.push(Effect::AuthDecision(verdict));
+        let Some(details) = denial else {
+            return FilterStatus::Continue;
         };
         self.reply(
             LocalReply::new(403, "RBAC: access denied", details),
             effects,
         );
-        Said::Stop
+        FilterStatus::Stop
     }
 
-    pub(super) fn trial_filter(&mut self, trial: &Trial, effects: &mut Vec<Effect>) -> Said {
-        let tried = access::try_out(trial, &self.asking());
-        tried.note(access::OF_REQUESTS, &mut self.metadata);
-        effects.push(Effect::Judged(Verdict::Tried(tried)));
-        Said::Continue
-    }
-
-    pub(super) fn token_filter(
+    pub(super) fn shadow_rbac_filter(
         &mut self,
-        rules: &TokenRules,
+        shadow: &ShadowRules,
+        effects: &mut Vec<Effect>,
+    ) -> FilterStatus {
+        let result = rbac::evaluate_shadow(shadow, &self.rbac_context());
+        result.write_metadata(rbac::HTTP_FILTER_NAME, &mut self.metadata);
+        effects.push(Effect::AuthDecision(Verdict::Shadow(result)));
+        FilterStatus::Continue
+    }
+
+    pub(super) fn jwt_filter(
+        &mut self,
+        rules: &JwtAuthentication,
         context: &Context<'_>,
         effects: &mut Vec<Effect>,
-    ) -> Said {
+    ) -> FilterStatus {
         let unix_s = Duration::from_nanos(context.unix_nanos).as_secs();
-        let asked = self.head.path.clone();
-        let checked = token::check(rules, &mut self.head, &mut self.metadata, unix_s);
-        effects.push(Effect::Judged(Verdict::Tokens(checked.is_ok())));
+        let original_path = self.head.path.clone();
+        let checked = jwt::authenticate(rules, &mut self.head, &mut self.metadata, unix_s);
+        effects.push(Effect::AuthDecision(Verdict::Jwt(checked.is_ok())));
         match checked {
-            Ok(true) => self.route_anew(context),
+            Ok(true) => self.reselect_route(context),
             Ok(false) => {}
-            Err(fault) => {
-                self.reply(self.challenge(fault, asked.as_str()), effects);
-                return Said::Stop;
+            Err(error) => {
+                self.reply(self.challenge(error, original_path.as_str()), effects);
+                return FilterStatus::Stop;
             }
         }
-        Said::Continue
+        FilterStatus::Continue
     }
 
     /// RFC 6750, 3.
-    fn challenge(&self, fault: Fault, path: &str) -> LocalReply {
-        let path = &path[..path.floor_char_boundary(REALM_PATH_BYTES_MAX)];
+    fn challenge(&self, error: JwtError, path: &str) -> LocalReply {
+        let path = &path[..path.floor_char_boundary(MAX_REALM_PATH_BYTES)];
         let (scheme, authority) = (self.head.scheme(), self.head.authority());
         let mut challenge = format!("Bearer realm=\"{scheme}://{authority}{path}\"");
-        if fault != Fault::Missing {
+        if error != JwtError::Missing {
             challenge.push_str(", error=\"invalid_token\"");
         }
         let header = HeaderValue::try_from(challenge).map(|value| (WWW_AUTHENTICATE, value));
-        let words = fault.to_string();
-        let details = format!("jwt_authn_access_denied{{{}}}", words.replace(' ', "_"));
-        LocalReply::new(fault.status(), words, details).headers(header.into_iter().collect())
+        let message = error.to_string();
+        let details = format!("jwt_authn_access_denied{{{}}}", message.replace(' ', "_"));
+        LocalReply::new(error.status(), message, details).headers(header.into_iter().collect())
     }
 
-    pub(super) fn ask_authorizer(
+    pub(super) fn ext_authz_filter(
         &mut self,
         index: usize,
         authorizer: &Arc<Authorizer>,
         effects: &mut Vec<Effect>,
-    ) -> Said {
-        if !authorizer.is_asked(&self.metadata) {
-            return Said::Continue;
+    ) -> FilterStatus {
+        if !authorizer.applies_to(&self.metadata) {
+            return FilterStatus::Continue;
         }
         self.stage = Stage::Filter(index, Wait::Authorizer);
-        effects.push(Effect::AskAuthorizer(authorizer.clone()));
-        Said::Stop
+        effects.push(Effect::CallAuthorizer(authorizer.clone()));
+        FilterStatus::Stop
     }
 
-    pub(super) fn authorized(
+    pub(super) fn on_authz_response(
         &mut self,
-        answer: Authorization,
+        response: Authorization,
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
     ) {
@@ -115,30 +125,30 @@ impl Exchange {
             return;
         };
         let hcm = self.connection.hcm.clone();
-        let Some(HttpFilter::Authorizer { authorizer, .. }) = hcm.filters.get(index) else {
+        let Some(HttpFilter::ExtAuthz { authorizer, .. }) = hcm.filters.get(index) else {
             return;
         };
-        self.see(context.now);
-        let refusal = |status, details: &'static str| {
+        self.advance_time(context.now);
+        let denial = |status, details: &'static str| {
             LocalReply::new(status, "", details).flags(Flags::UNAUTHORIZED_EXTERNAL)
         };
-        match answer {
-            Authorization::Allowed(consent) => {
-                edit(&mut self.head.headers, &consent.request);
-                for name in &consent.removed {
+        match response {
+            Authorization::Allowed(mutations) => {
+                apply_header_edits(&mut self.head.headers, &mutations.request);
+                for name in &mutations.removed {
                     self.head.headers.remove(name);
                 }
-                for (name, value) in &consent.parameters {
+                for (name, value) in &mutations.parameters {
                     rewrite::set_parameter(&mut self.head, name, value.as_deref());
                 }
-                self.response_edits.extend(consent.response);
-                if authorizer.routes_anew {
-                    self.route_anew(context);
+                self.response_edits.extend(mutations.response);
+                if authorizer.clear_route_cache {
+                    self.reselect_route(context);
                 }
-                self.filters(index + 1, context, effects);
+                self.run_filters(index + 1, context, effects);
             }
             Authorization::Denied(head, body) => {
-                let reply = refusal(head.status.as_u16(), "ext_authz_denied");
+                let reply = denial(head.status.as_u16(), "ext_authz_denied");
                 self.reply(reply.headers(head.headers).body(body), effects);
             }
             Authorization::TooLarge => self.reply(
@@ -146,17 +156,17 @@ impl Exchange {
                 effects,
             ),
             Authorization::Error if authorizer.fails_open => {
-                self.filters(index + 1, context, effects)
+                self.run_filters(index + 1, context, effects)
             }
             Authorization::Error => self.reply(
-                refusal(authorizer.status_on_error, "ext_authz_error"),
+                denial(authorizer.status_on_error, "ext_authz_error"),
                 effects,
             ),
         }
     }
 }
 
-pub(super) fn edit(headers: &mut Headers, edits: &[HeaderEdit]) {
+pub(super) fn apply_header_edits(headers: &mut Headers, edits: &[HeaderEdit]) {
     for (name, value, action) in edits {
         match (action, headers.contains_key(name)) {
             (AppendAction::AddIfAbsent, true) | (AppendAction::OverwriteIfExists, false) => {}

@@ -33,8 +33,9 @@ impl Exchange {
             .as_ref()
             .map(|configuration| configuration.internal_only_headers.as_slice())
             .unwrap_or_default();
-        let arrival = hop::arrive(connection, &mut head, internal_only, context.rng);
-        let draw = context.rng.next_u64();
+        let arrival =
+            hop::mutate_request_headers(connection, &mut head, internal_only, context.rng);
+        let random_value = context.rng.next_u64();
         let span = hcm
             .tracing
             .as_ref()
@@ -46,11 +47,11 @@ impl Exchange {
             remote: arrival.remote,
             internal: arrival.internal,
             upgrade: arrival.upgrade,
-            envoy: arrival.envoy,
-            draw,
+            has_control_headers: arrival.has_control_headers,
+            random_value,
             began: context.now,
             began_unix_nanos: context.unix_nanos,
-            place: None,
+            matched_route: None,
             needs_tls: false,
             // Not in a filter yet; the first is entered below.
             stage: Stage::Filter(0, Wait::Delay(Nanos::ZERO)),
@@ -68,27 +69,27 @@ impl Exchange {
             transport_failure: None,
             status: None,
             grpc_status: None,
-            answered_here: false,
+            is_local_reply: false,
             cors: None,
-            standing: None,
+            rate_limit_status: None,
             limit_headers: None,
             fault: None,
             metadata: Metadata::default(),
             response_edits: Vec::new(),
             span: span.map(Box::new),
         };
-        if exchange.refuses(&hcm, effects) {
+        if exchange.reject_invalid_request(&hcm, effects) {
             return exchange;
         }
-        exchange.find_place(configuration.as_ref());
-        if exchange.refuses_upgrade(&hcm, effects) {
+        exchange.select_route(configuration.as_ref());
+        if exchange.reject_disallowed_upgrade(&hcm, effects) {
             return exchange;
         }
         // What changes its protocol has no end of its own: nothing is counted from it.
         if ended && exchange.upgrade.is_none() {
             exchange.request_ended = Some(context.now);
         }
-        exchange.filters(0, context, effects);
+        exchange.run_filters(0, context, effects);
         exchange
     }
 
@@ -102,45 +103,56 @@ impl Exchange {
             Event::BodyTooLarge => self.body_too_large(context, effects),
             Event::Attached(lease) => {
                 self.touch(context.now);
-                self.attached(lease, context, effects);
+                self.on_attached(lease, context, effects);
             }
             Event::Overflow => {
-                self.broken(crate::retry::Broken::Overflow, "", context, effects);
+                self.on_upstream_reset(
+                    crate::retry_backoff::ResetReason::Overflow,
+                    "",
+                    context,
+                    effects,
+                );
             }
-            Event::Broken(broken, detail) => self.broken(broken, detail, context, effects),
+            Event::UpstreamReset(reason, detail) => {
+                self.on_upstream_reset(reason, detail, context, effects)
+            }
             Event::Informational => {
                 self.touch(context.now);
                 if let Some(forwarding) = &mut self.forwarding {
                     // What was begun cannot be begun again.
                     forwarding.retries = None;
-                    forwarding.keeps_body = false;
+                    forwarding.buffers_body = false;
                 }
             }
             Event::Head { head, end } => {
                 self.touch(context.now);
-                self.answered(head, end, context, effects);
+                self.on_response_head(head, end, context, effects);
             }
             Event::Trailers(trailers) => {
                 self.touch(context.now);
-                self.grpc_status = crate::retry::grpc_status(trailers).or(self.grpc_status);
+                self.grpc_status = crate::retry_backoff::grpc_status(trailers).or(self.grpc_status);
             }
             Event::ResponseEnd => self.response_end(context, effects),
-            Event::DownstreamGone => {
+            Event::DownstreamDisconnect => {
                 let flag = Flags::DOWNSTREAM_CONNECTION_TERMINATION;
-                self.left(flag, "downstream_remote_disconnect", context, effects);
+                self.downstream_closed(flag, "downstream_remote_disconnect", context, effects);
             }
             Event::DownstreamReset => {
                 let flag = Flags::DOWNSTREAM_REMOTE_RESET;
-                self.left(flag, "http2.remote_reset", context, effects);
+                self.downstream_closed(flag, "http2.remote_reset", context, effects);
             }
-            Event::RateLimit(answer) => self.rate_limit_answered(answer, context, effects),
-            Event::Authorization(answer) => self.authorized(answer, context, effects),
-            Event::Time => self.time(context, effects),
+            Event::RateLimit(response) => self.on_rate_limit_response(response, context, effects),
+            Event::Authorization(response) => self.on_authz_response(response, context, effects),
+            Event::Time => self.on_time(context, effects),
         }
     }
 
     /// Refuses what no route could make right.
-    fn refuses(&mut self, hcm: &HttpConnectionManager, effects: &mut Vec<Effect>) -> bool {
+    fn reject_invalid_request(
+        &mut self,
+        hcm: &HttpConnectionManager,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
         if self.head.authority.is_empty() {
             self.reply(LocalReply::new(400, "", "missing_host_header"), effects);
             return true;
@@ -163,7 +175,7 @@ impl Exchange {
                 );
                 true
             }
-            Normalised::Refused => {
+            Normalised::Rejected => {
                 self.reply(
                     LocalReply::new(400, "", "path_normalization_failed"),
                     effects,
@@ -173,25 +185,29 @@ impl Exchange {
         }
     }
 
-    fn refuses_upgrade(&mut self, hcm: &HttpConnectionManager, effects: &mut Vec<Effect>) -> bool {
-        let Some(wanted) = &self.upgrade else {
+    fn reject_disallowed_upgrade(
+        &mut self,
+        hcm: &HttpConnectionManager,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let Some(requested) = &self.upgrade else {
             return false;
         };
         let by_route = self
-            .place
+            .matched_route
             .as_ref()
-            .and_then(|place| place.forward())
+            .and_then(|matched| matched.forward())
             .and_then(|forward| {
                 forward
                     .upgrades
                     .iter()
-                    .find(|upgrade| upgrade.kind.eq_ignore_ascii_case(wanted))
+                    .find(|upgrade| upgrade.kind.eq_ignore_ascii_case(requested))
             });
         let allowed = by_route
             .or_else(|| {
                 hcm.upgrades
                     .iter()
-                    .find(|upgrade| upgrade.kind.eq_ignore_ascii_case(wanted))
+                    .find(|upgrade| upgrade.kind.eq_ignore_ascii_case(requested))
             })
             .is_some_and(|upgrade| upgrade.enabled);
         if !allowed {
@@ -202,25 +218,35 @@ impl Exchange {
     }
 
     /// The route, and the times that go by it.
-    fn find_place(&mut self, configuration: Option<&Arc<RouteConfiguration>>) {
-        let lookup = configuration
-            .map(|it| find_with(it, &self.head, &self.metadata, self.internal, self.draw));
+    fn select_route(&mut self, configuration: Option<&Arc<RouteConfiguration>>) {
+        let lookup = configuration.map(|it| {
+            find_with(
+                it,
+                &self.head,
+                &self.metadata,
+                self.internal,
+                self.random_value,
+            )
+        });
         self.needs_tls = matches!(lookup, Some(Lookup::NeedsTls(_)));
-        self.place = match lookup {
-            Some(Lookup::Found(place)) => Some(place),
+        self.matched_route = match lookup {
+            Some(Lookup::Found(matched)) => Some(matched),
             _ => None,
         };
         let hcm = &self.connection.hcm;
-        let forward = self.place.as_ref().and_then(|place| place.forward());
+        let forward = self
+            .matched_route
+            .as_ref()
+            .and_then(|matched| matched.forward());
         self.idle = timeouts::stream_idle(hcm, forward);
         self.stream_deadline = timeouts::max_stream_duration(hcm, forward, &self.head)
-            .map(|longest| self.began.after(longest));
+            .map(|max_duration| self.began.after(max_duration));
     }
 
     /// A filter has changed what routes go by.
-    pub(super) fn route_anew(&mut self, context: &Context<'_>) {
+    pub(super) fn reselect_route(&mut self, context: &Context<'_>) {
         let configuration = routes(&self.connection.hcm, context).cloned();
-        self.find_place(configuration.as_ref());
+        self.select_route(configuration.as_ref());
     }
 
     fn request_end(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
@@ -234,13 +260,13 @@ impl Exchange {
         if let Some(forwarding) = &mut self.forwarding
             && forwarding.retries.is_none()
         {
-            forwarding.keeps_body = false;
+            forwarding.buffers_body = false;
         }
         let _ = effects;
     }
 
     /// The client wants no answer any more.
-    fn left(
+    fn downstream_closed(
         &mut self,
         flag: Flags,
         details: &'static str,
@@ -270,7 +296,7 @@ impl Exchange {
         if let Some(forwarding) = &mut self.forwarding {
             forwarding.current = None;
             forwarding.retries = None;
-            forwarding.keeps_body = false;
+            forwarding.buffers_body = false;
         }
     }
 }

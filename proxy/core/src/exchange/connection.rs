@@ -10,7 +10,7 @@ use crate::config::HttpConnectionManager;
 use crate::fault::ActiveFaults;
 use crate::ratelimit::LimitState;
 use crate::time::Nanos;
-use crate::upstream::Live;
+use crate::upstream::LiveConfig;
 
 /// The HTTP of a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,7 +119,7 @@ impl Connection {
 /// What is the case when an event happens.
 pub struct Context<'a> {
     /// The configuration in force now; a retry sees a newer one than the request's beginning.
-    pub live: &'a Live,
+    pub live: &'a LiveConfig,
     /// The time.
     pub now: Nanos,
     /// The time of day, nanoseconds since 1970.

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use http::{HeaderName, HeaderValue, StatusCode};
 
-use crate::access::Verdict;
 use crate::config::{AppendAction, Authorizer, Origin, Priority, RateLimitFilter};
 use crate::flags::Flags;
 use crate::head::RequestHead;
 use crate::headers::Headers;
-use crate::outlier::Change;
+use crate::outlier_detection::EjectionEvent;
 use crate::ratelimit::Entries;
-use crate::retry::Broken;
+use crate::rbac::Verdict;
+use crate::retry_backoff::ResetReason;
 use crate::upstream::{ClusterState, Host, Lease};
 
 /// A response without its body.
@@ -37,7 +37,7 @@ pub enum Event<'a> {
     /// A limit of the pool refused the attempt.
     Overflow,
     /// The attempt broke: no connection, or a reset. The detail is the transport's own word.
-    Broken(Broken, &'a str),
+    UpstreamReset(ResetReason, &'a str),
     /// An informational answer (1xx, not 101) came and is passed on.
     Informational,
     /// The answer's head came; where it is passed on it is changed in place.
@@ -52,11 +52,11 @@ pub enum Event<'a> {
     /// The answer has come in full and was passed on.
     ResponseEnd,
     /// The client went away.
-    DownstreamGone,
+    DownstreamDisconnect,
     /// The client reset its stream.
     DownstreamReset,
     /// The rate limit service answered.
-    RateLimit(RateLimitAnswer),
+    RateLimit(RateLimitVerdict),
     /// The authorizer answered, or did not in time.
     Authorization(Authorization),
     /// Time passed.
@@ -78,15 +78,15 @@ pub enum Effect {
     /// Break off the answer that is on its way.
     ResetDownstream,
     /// Send a copy of the request, body included, and ignore its answer.
-    Mirror(Mirrored),
+    Mirror(MirrorRequest),
     /// Ask the rate limit service.
-    AskRateLimit(RateLimitQuestion),
+    CallRateLimit(RateLimitQuery),
     /// Ask an authorizer, once as much of the body is there as it wants to see; its time runs from then on.
-    AskAuthorizer(Arc<Authorizer>),
+    CallAuthorizer(Arc<Authorizer>),
     /// A guard has decided: for statistics and logs.
-    Judged(Verdict),
+    AuthDecision(Verdict),
     /// Outlier detection ejected a host: for logs.
-    Ejected(Change),
+    Ejected(EjectionEvent),
 }
 
 /// An attempt to begin.
@@ -121,7 +121,7 @@ pub struct Reply {
 
 /// A copy of a request to send.
 #[derive(Clone, Debug)]
-pub struct Mirrored {
+pub struct MirrorRequest {
     /// The cluster.
     pub cluster: Arc<ClusterState>,
     /// The host.
@@ -134,7 +134,7 @@ pub struct Mirrored {
 
 /// A question to the rate limit service.
 #[derive(Clone, Debug)]
-pub struct RateLimitQuestion {
+pub struct RateLimitQuery {
     /// The service and its ways.
     pub filter: Arc<RateLimitFilter>,
     /// The request's descriptors.
@@ -143,7 +143,7 @@ pub struct RateLimitQuestion {
 
 /// What the rate limit service answered.
 #[derive(Clone, Debug)]
-pub enum RateLimitAnswer {
+pub enum RateLimitVerdict {
     /// The request may pass.
     Ok {
         /// Added to the request.
@@ -166,7 +166,7 @@ pub enum RateLimitAnswer {
 #[derive(Clone, Debug)]
 pub enum Authorization {
     /// The request may pass.
-    Allowed(Consent),
+    Allowed(AuthzMutations),
     /// It is answered so, with this body.
     Denied(ResponseHead, Vec<u8>),
     /// Its body is longer than what may be shown.
@@ -177,7 +177,7 @@ pub enum Authorization {
 
 /// What an authorizer wants changed of a request that it allows.
 #[derive(Clone, Debug, Default)]
-pub struct Consent {
+pub struct AuthzMutations {
     /// Headers of the request,
     pub request: Vec<HeaderEdit>,
     /// and those that it loses after that.

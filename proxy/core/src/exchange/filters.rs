@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError};
 use http::{HeaderName, HeaderValue};
 
 use super::connection::Context;
-use super::effect::{Effect, RateLimitAnswer, RateLimitQuestion};
+use super::effect::{Effect, RateLimitQuery, RateLimitVerdict};
 use super::reply::LocalReply;
 use super::{Exchange, Stage, Wait};
 use crate::config::{FaultPolicy, HttpFilter, LocalRateLimit, RateLimitFilter};
@@ -23,10 +23,10 @@ const RATE_LIMITED: HeaderName = HeaderName::from_static("x-envoy-ratelimited");
 const RESOURCE_EXHAUSTED: u32 = 8;
 
 /// Connections' own buckets that one connection keeps: as many limits as a chain may have.
-const CONNECTION_LIMITS_MAX: usize = 16;
+const MAX_LIMITS_PER_CONNECTION: usize = 16;
 
 /// What a filter says.
-pub(super) enum Said {
+pub(super) enum FilterStatus {
     /// The next, please.
     Continue,
     /// It waits, or has answered.
@@ -35,7 +35,7 @@ pub(super) enum Said {
 
 impl Exchange {
     /// Goes through the filters from `first` on, and then the router.
-    pub(super) fn filters(
+    pub(super) fn run_filters(
         &mut self,
         first: usize,
         context: &mut Context<'_>,
@@ -43,15 +43,15 @@ impl Exchange {
     ) {
         let hcm = self.connection.hcm.clone();
         for (index, filter) in hcm.filters.iter().enumerate().skip(first) {
-            let said = match filter {
+            let status = match filter {
                 HttpFilter::Cors { name, .. }
                 | HttpFilter::Fault { name, .. }
                 | HttpFilter::LocalRateLimit { name, .. }
                 | HttpFilter::RateLimit { name, .. }
-                | HttpFilter::Access { name, .. }
-                | HttpFilter::Trial { name, .. }
-                | HttpFilter::Tokens { name, .. }
-                | HttpFilter::Authorizer { name, .. }
+                | HttpFilter::Rbac { name, .. }
+                | HttpFilter::ShadowRbac { name, .. }
+                | HttpFilter::JwtAuthn { name, .. }
+                | HttpFilter::ExtAuthz { name, .. }
                     if self.is_disabled(name) =>
                 {
                     continue;
@@ -64,18 +64,18 @@ impl Exchange {
                     self.local_rate_limit(limit, context, effects)
                 }
                 HttpFilter::RateLimit { filter, .. } => {
-                    self.ask_rate_limit(index, filter, context, effects)
+                    self.global_rate_limit(index, filter, context, effects)
                 }
-                HttpFilter::Access { rules, .. } => self.access_filter(rules, effects),
-                HttpFilter::Trial { trial, .. } => self.trial_filter(trial, effects),
-                HttpFilter::Tokens { rules, .. } => self.token_filter(rules, context, effects),
-                HttpFilter::Authorizer { authorizer, .. } => {
-                    self.ask_authorizer(index, authorizer, effects)
+                HttpFilter::Rbac { rules, .. } => self.rbac_filter(rules, effects),
+                HttpFilter::ShadowRbac { shadow, .. } => self.shadow_rbac_filter(shadow, effects),
+                HttpFilter::JwtAuthn { rules, .. } => self.jwt_filter(rules, context, effects),
+                HttpFilter::ExtAuthz { authorizer, .. } => {
+                    self.ext_authz_filter(index, authorizer, effects)
                 }
                 HttpFilter::Router(_) => break,
-                HttpFilter::Other(_) => Said::Continue,
+                HttpFilter::Other(_) => FilterStatus::Continue,
             };
-            if matches!(said, Said::Stop) {
+            if matches!(status, FilterStatus::Stop) {
                 return;
             }
         }
@@ -83,80 +83,80 @@ impl Exchange {
     }
 
     fn is_disabled(&self, filter: &str) -> bool {
-        self.place
+        self.matched_route
             .as_ref()
-            .is_some_and(|place| place.disables(filter))
+            .is_some_and(|matched| matched.disables(filter))
     }
 
     fn cors_filter(
         &mut self,
-        own: Option<&Arc<crate::config::CorsPolicy>>,
+        filter_default: Option<&Arc<crate::config::CorsPolicy>>,
         effects: &mut Vec<Effect>,
-    ) -> Said {
+    ) -> FilterStatus {
         // Nearly every request is none of CORS's.
         if !self.head.headers.contains_key(http::header::ORIGIN) {
-            return Said::Continue;
+            return FilterStatus::Continue;
         }
-        let Some(place) = self
-            .place
+        let Some(matched) = self
+            .matched_route
             .as_ref()
-            .filter(|place| place.forward().is_some())
+            .filter(|matched| matched.forward().is_some())
         else {
-            return Said::Continue;
+            return FilterStatus::Continue;
         };
-        let mut policies = place.cors();
+        let mut policies = matched.cors();
         if policies.is_empty() {
-            policies.extend(own);
+            policies.extend(filter_default);
         }
-        match cors::decide(&policies, &self.head, self.draw) {
-            cors::Verdict::Continue(grant) => {
-                self.cors = grant;
-                Said::Continue
+        match cors::decide(&policies, &self.head, self.random_value) {
+            cors::Verdict::Continue(allowed_origin) => {
+                self.cors = allowed_origin;
+                FilterStatus::Continue
             }
-            cors::Verdict::Preflight(headers, grant) => {
-                self.cors = grant;
+            cors::Verdict::Preflight(headers, allowed_origin) => {
+                self.cors = allowed_origin;
                 self.reply(
                     LocalReply::new(200, "", "cors_response")
                         .headers(headers)
                         .plain(),
                     effects,
                 );
-                Said::Stop
+                FilterStatus::Stop
             }
         }
     }
 
-    fn fault_policy(&self, own: &Arc<FaultPolicy>) -> Arc<FaultPolicy> {
-        self.place
+    fn fault_policy(&self, filter_default: &Arc<FaultPolicy>) -> Arc<FaultPolicy> {
+        self.matched_route
             .as_ref()
-            .and_then(|place| place.fault())
-            .unwrap_or(own)
+            .and_then(|matched| matched.fault())
+            .unwrap_or(filter_default)
             .clone()
     }
 
     fn fault_filter(
         &mut self,
         index: usize,
-        own: &Arc<FaultPolicy>,
+        filter_default: &Arc<FaultPolicy>,
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
-    ) -> Said {
-        let policy = self.fault_policy(own);
+    ) -> FilterStatus {
+        let policy = self.fault_policy(filter_default);
         if policy.delay.is_none() && policy.abort.is_none() {
-            return Said::Continue;
+            return FilterStatus::Continue;
         }
         let cluster = self
-            .place
+            .matched_route
             .as_ref()
-            .and_then(|place| place.cluster(&self.head));
+            .and_then(|matched| matched.cluster(&self.head));
         if !fault::applies(&policy, &self.head, cluster, context.faults.count()) {
-            return Said::Continue;
+            return FilterStatus::Continue;
         }
         if let Some(delay) = fault::delay(&policy, &self.head, context.rng) {
             self.fault = Some(context.faults.begin());
             self.flags.insert(Flags::DELAY_INJECTED);
             self.stage = Stage::Filter(index, Wait::Delay(context.now.after(delay)));
-            return Said::Stop;
+            return FilterStatus::Stop;
         }
         self.abort(&policy, context, effects)
     }
@@ -166,9 +166,9 @@ impl Exchange {
         policy: &FaultPolicy,
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
-    ) -> Said {
+    ) -> FilterStatus {
         let Some(abort) = fault::abort(policy, &self.head, context.rng) else {
-            return Said::Continue;
+            return FilterStatus::Continue;
         };
         let (status, grpc) = match abort {
             Abort::Http(status) => (status, None),
@@ -181,7 +181,7 @@ impl Exchange {
                 .grpc(grpc),
             effects,
         );
-        Said::Stop
+        FilterStatus::Stop
     }
 
     /// The delay is over: an abort may follow, else the next filter.
@@ -194,46 +194,46 @@ impl Exchange {
         let hcm = self.connection.hcm.clone();
         if let Some(HttpFilter::Fault { policy, .. }) = hcm.filters.get(index) {
             let policy = self.fault_policy(policy);
-            if let Said::Stop = self.abort(&policy, context, effects) {
+            if let FilterStatus::Stop = self.abort(&policy, context, effects) {
                 return;
             }
         }
-        self.filters(index + 1, context, effects);
+        self.run_filters(index + 1, context, effects);
     }
 
     fn local_rate_limit(
         &mut self,
-        own: &Arc<LocalRateLimit>,
+        filter_default: &Arc<LocalRateLimit>,
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
-    ) -> Said {
+    ) -> FilterStatus {
         let limit = self
-            .place
+            .matched_route
             .as_ref()
-            .and_then(|place| place.local_rate_limit())
-            .unwrap_or(own)
+            .and_then(|matched| matched.local_rate_limit())
+            .unwrap_or(filter_default)
             .clone();
         if limit.bucket.is_none() && limit.descriptors.is_empty() {
-            return Said::Continue;
+            return FilterStatus::Continue;
         }
         if !limit.enabled.covers(context.rng.next_u64()) {
-            return Said::Continue;
+            return FilterStatus::Continue;
         }
-        let descriptors = match &self.place {
+        let descriptors = match &self.matched_route {
             _ if limit.descriptors.is_empty() => Vec::new(),
-            place if !limit.rate_limits.is_empty() => ratelimit::descriptors(
+            matched if !limit.rate_limits.is_empty() => ratelimit::descriptors(
                 &limit.rate_limits,
                 limit.stage,
                 &self.head,
                 self.remote.ip(),
-                place
+                matched
                     .as_ref()
-                    .and_then(|place| place.cluster(&self.head))
+                    .and_then(|matched| matched.cluster(&self.head))
                     .unwrap_or(""),
                 context.service_cluster,
             ),
-            Some(place) => ratelimit::of_place(
-                place,
+            Some(matched) => ratelimit::route_descriptors(
+                matched,
                 limit.stage,
                 &self.head,
                 self.remote.ip(),
@@ -248,10 +248,10 @@ impl Exchange {
             limit.state.take(&limit, &descriptors, context.now)
         };
         if limit.ratelimit_headers {
-            self.standing = allowance.standing;
+            self.rate_limit_status = allowance.status;
         }
         if allowance.allowed {
-            return Said::Continue;
+            return FilterStatus::Continue;
         }
         if !limit.enforced.covers(context.rng.next_u64()) {
             let changes = crate::config::HeaderChanges {
@@ -259,9 +259,9 @@ impl Exchange {
                 ..crate::config::HeaderChanges::default()
             };
             let mut head = self.head.clone();
-            change_request(&changes, &mut head, &self.facts(None));
+            change_request(&changes, &mut head, &self.stream_info(None));
             self.head = head;
-            return Said::Continue;
+            return FilterStatus::Continue;
         }
         let grpc = limit
             .rate_limited_as_resource_exhausted
@@ -273,7 +273,7 @@ impl Exchange {
                 .grpc(grpc),
             effects,
         );
-        Said::Stop
+        FilterStatus::Stop
     }
 
     /// The buckets of this connection alone.
@@ -287,7 +287,7 @@ impl Exchange {
         if let Some((_, state)) = limits.iter().find(|(of, _)| *of == key) {
             return state.clone();
         }
-        if limits.len() >= CONNECTION_LIMITS_MAX {
+        if limits.len() >= MAX_LIMITS_PER_CONNECTION {
             limits.remove(0);
         }
         let state = ratelimit::LimitState::default();
@@ -295,39 +295,39 @@ impl Exchange {
         state
     }
 
-    fn ask_rate_limit(
+    fn global_rate_limit(
         &mut self,
         index: usize,
         filter: &Arc<RateLimitFilter>,
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
-    ) -> Said {
-        let Some(place) = &self.place else {
-            return Said::Continue;
+    ) -> FilterStatus {
+        let Some(matched) = &self.matched_route else {
+            return FilterStatus::Continue;
         };
-        let descriptors = ratelimit::of_place(
-            place,
+        let descriptors = ratelimit::route_descriptors(
+            matched,
             filter.stage,
             &self.head,
             self.remote.ip(),
             context.service_cluster,
         );
         if descriptors.is_empty() {
-            return Said::Continue;
+            return FilterStatus::Continue;
         }
         let until = context.now.after(filter.timeout);
         self.stage = Stage::Filter(index, Wait::RateLimit(until));
-        effects.push(Effect::AskRateLimit(RateLimitQuestion {
+        effects.push(Effect::CallRateLimit(RateLimitQuery {
             filter: filter.clone(),
             descriptors,
         }));
-        Said::Stop
+        FilterStatus::Stop
     }
 
     /// The rate limit service answered, or did not in time.
-    pub(super) fn rate_limit_answered(
+    pub(super) fn on_rate_limit_response(
         &mut self,
-        answer: RateLimitAnswer,
+        response: RateLimitVerdict,
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
     ) {
@@ -338,10 +338,10 @@ impl Exchange {
         let Some(HttpFilter::RateLimit { filter, .. }) = hcm.filters.get(index) else {
             return;
         };
-        self.see(context.now);
-        self.count_rate_limit(&answer, filter.failure_mode_deny, context);
-        match answer {
-            RateLimitAnswer::Ok {
+        self.advance_time(context.now);
+        self.count_rate_limit(&response, filter.failure_mode_deny, context);
+        match response {
+            RateLimitVerdict::Ok {
                 request_headers,
                 response_headers,
             } => {
@@ -349,9 +349,9 @@ impl Exchange {
                 if !response_headers.is_empty() {
                     self.limit_headers = Some(Box::new(response_headers));
                 }
-                self.filters(index + 1, context, effects);
+                self.run_filters(index + 1, context, effects);
             }
-            RateLimitAnswer::OverLimit {
+            RateLimitVerdict::OverLimit {
                 response_headers,
                 body,
             } => {
@@ -371,27 +371,27 @@ impl Exchange {
                     effects,
                 );
             }
-            RateLimitAnswer::Error if filter.failure_mode_deny => self.reply(
+            RateLimitVerdict::Error if filter.failure_mode_deny => self.reply(
                 LocalReply::new(500, "", "rate_limiter_error")
                     .flags(Flags::RATE_LIMIT_SERVICE_ERROR),
                 effects,
             ),
-            RateLimitAnswer::Error => self.filters(index + 1, context, effects),
+            RateLimitVerdict::Error => self.run_filters(index + 1, context, effects),
         }
     }
 
     /// Counted at the cluster that the request is for, as Envoy does.
-    fn count_rate_limit(&self, answer: &RateLimitAnswer, denies: bool, context: &Context<'_>) {
-        let place = self.place.as_ref();
-        let name = place.and_then(|place| place.cluster(&self.head));
+    fn count_rate_limit(&self, response: &RateLimitVerdict, denies: bool, context: &Context<'_>) {
+        let matched = self.matched_route.as_ref();
+        let name = matched.and_then(|matched| matched.cluster(&self.head));
         let Some(cluster) = name.and_then(|name| context.live.cluster(name, context.now)) else {
             return;
         };
         let stats = &cluster.stats;
-        match answer {
-            RateLimitAnswer::Ok { .. } => ClusterStats::inc(&stats.ratelimit_ok),
-            RateLimitAnswer::OverLimit { .. } => ClusterStats::inc(&stats.ratelimit_over_limit),
-            RateLimitAnswer::Error => {
+        match response {
+            RateLimitVerdict::Ok { .. } => ClusterStats::inc(&stats.ratelimit_ok),
+            RateLimitVerdict::OverLimit { .. } => ClusterStats::inc(&stats.ratelimit_over_limit),
+            RateLimitVerdict::Error => {
                 ClusterStats::inc(&stats.ratelimit_error);
                 if !denies {
                     ClusterStats::inc(&stats.ratelimit_failure_mode_allowed);

@@ -47,13 +47,13 @@ const EDGE_ONLY: [&str; 3] = [
 ];
 
 /// How names of headers that ask for something begin after `x-envoy-`; others only tell.
-const ASKING: [&str; 11] = [
+const CONTROL_HEADER_PREFIXES: [&str; 11] = [
     "re", "max", "up", "exp", "force", "ip", "orig", "hedge", "int", "dec", "down",
 ];
 
 /// Which headers of interest a map has, found in one pass.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Seen {
+pub(super) struct PresentHeaders {
     /// Headers that end at a hop.
     hop: bool,
     forwarded_for: bool,
@@ -62,43 +62,46 @@ pub(super) struct Seen {
     request_id: bool,
     te: bool,
     /// Any `x-envoy-…` that asks for something.
-    pub envoy: bool,
+    pub has_control_headers: bool,
 }
 
-impl Seen {
-    fn of(headers: &Headers) -> Seen {
-        let mut seen = Seen::default();
+impl PresentHeaders {
+    fn of(headers: &Headers) -> PresentHeaders {
+        let mut present = PresentHeaders::default();
         for name in headers.keys() {
             if *name == CONNECTION || *name == UPGRADE || *name == TRANSFER_ENCODING {
-                seen.hop = true;
+                present.hop = true;
             } else if *name == TE {
-                seen.te = true;
+                present.te = true;
             } else {
                 let name = name.as_str();
                 if let Some(rest) = name.strip_prefix("x-") {
                     match rest {
-                        "forwarded-for" => seen.forwarded_for = true,
-                        "forwarded-proto" => seen.forwarded_proto = true,
-                        "forwarded-client-cert" => seen.client_cert = true,
-                        "request-id" => seen.request_id = true,
+                        "forwarded-for" => present.forwarded_for = true,
+                        "forwarded-proto" => present.forwarded_proto = true,
+                        "forwarded-client-cert" => present.client_cert = true,
+                        "request-id" => present.request_id = true,
                         _ => {
-                            seen.envoy |= rest
-                                .strip_prefix("envoy-")
-                                .is_some_and(|rest| ASKING.iter().any(|ask| rest.starts_with(ask)));
+                            present.has_control_headers |=
+                                rest.strip_prefix("envoy-").is_some_and(|rest| {
+                                    CONTROL_HEADER_PREFIXES
+                                        .iter()
+                                        .any(|prefix| rest.starts_with(prefix))
+                                });
                         }
                     }
                 } else if name == "keep-alive" || name == "proxy-connection" {
-                    seen.hop = true;
+                    present.hop = true;
                 }
             }
         }
-        seen
+        present
     }
 }
 
 /// What a request's beginning tells.
 #[derive(Clone, Debug)]
-pub(super) struct Arrival {
+pub(super) struct RequestProperties {
     /// The client's address.
     pub remote: SocketAddr,
     /// Whether it counts as internal.
@@ -106,38 +109,38 @@ pub(super) struct Arrival {
     /// The protocol it wants to change to.
     pub upgrade: Option<Box<str>>,
     /// Whether it has any `x-envoy-…` header that asks for something.
-    pub envoy: bool,
+    pub has_control_headers: bool,
 }
 
 /// Cleans a request's head as it comes in, adds what a proxy adds, and tells whose it is.
-pub(super) fn arrive(
+pub(super) fn mutate_request_headers(
     connection: &Connection,
     head: &mut RequestHead,
     internal_only: &[HeaderName],
     rng: &mut dyn RngCore,
-) -> Arrival {
+) -> RequestProperties {
     let hcm = &*connection.hcm;
     let headers = &mut head.headers;
-    let seen = Seen::of(headers);
+    let present = PresentHeaders::of(headers);
     let mut upgrade = None;
-    if seen.hop {
-        remove_named(headers);
+    if present.hop {
+        remove_connection_headers(headers);
         upgrade = upgrade_of(headers);
         let upgrades = upgrade.is_some();
         headers.remove_all(|name| {
-            ends_here(name) || (!upgrades && (name == CONNECTION || name == UPGRADE))
+            is_hop_by_hop(name) || (!upgrades && (name == CONNECTION || name == UPGRADE))
         });
     }
-    if seen.te {
+    if present.te {
         keep_trailers_only(headers);
     }
-    if seen.envoy {
+    if present.has_control_headers {
         headers.remove(&INTERNAL);
     }
     let scheme = HeaderValue::from_static(if connection.tls { "https" } else { "http" });
     let hops = hcm.xff_num_trusted_hops as usize;
     let (address, single) = if hcm.use_remote_address {
-        let single = !seen.forwarded_for;
+        let single = !present.forwarded_for;
         let trusted = match hops.checked_sub(1) {
             Some(skip) => last_forwarded(headers, skip).map(|(address, _)| address),
             None => None,
@@ -145,11 +148,11 @@ pub(super) fn arrive(
         if !hcm.skip_xff_append {
             append_forwarded_for(headers, connection);
         }
-        if hops == 0 || !seen.forwarded_proto {
+        if hops == 0 || !present.forwarded_proto {
             headers.insert(FORWARDED_PROTO, scheme.clone());
         }
         (Some(trusted.unwrap_or(connection.remote.ip())), single)
-    } else if seen.forwarded_for {
+    } else if present.forwarded_for {
         match last_forwarded(headers, hops) {
             Some((address, single)) => (Some(address), single),
             None => (None, false),
@@ -157,7 +160,7 @@ pub(super) fn arrive(
     } else {
         (None, false)
     };
-    if !seen.forwarded_proto && !hcm.use_remote_address {
+    if !present.forwarded_proto && !hcm.use_remote_address {
         headers.insert(FORWARDED_PROTO, scheme);
     }
     // HTTP/1 says no scheme of its own: a trusted proxy's word counts, then the connection.
@@ -185,7 +188,7 @@ pub(super) fn arrive(
     if internal {
         headers.insert(INTERNAL, HeaderValue::from_static("true"));
     } else {
-        if seen.envoy {
+        if present.has_control_headers {
             for name in INTERNAL_ONLY {
                 headers.remove(name);
             }
@@ -206,11 +209,12 @@ pub(super) fn arrive(
         headers.insert(EXTERNAL_ADDRESS, value);
     }
     append_via(headers, hcm.via.as_deref());
-    if hcm.generate_request_id && ((edge && !hcm.preserve_external_request_id) || !seen.request_id)
+    if hcm.generate_request_id
+        && ((edge && !hcm.preserve_external_request_id) || !present.request_id)
     {
         headers.insert(REQUEST_ID, request_id(rng));
     }
-    if seen.client_cert || connection.peer_certificate.is_some() {
+    if present.client_cert || connection.peer_certificate.is_some() {
         client_certificate(connection, headers);
     }
     strip_authority(connection, head);
@@ -218,21 +222,25 @@ pub(super) fn arrive(
         Some(address) if address != connection.remote.ip() => SocketAddr::new(address, 0),
         _ => connection.remote,
     };
-    Arrival {
+    RequestProperties {
         remote,
         internal,
         upgrade,
-        envoy: seen.envoy,
+        has_control_headers: present.has_control_headers,
     }
 }
 
 /// Cleans a response's headers and adds what a proxy adds.
-pub(super) fn leave(connection: &Connection, request: &RequestHead, headers: &mut Headers) {
+pub(super) fn mutate_response_headers(
+    connection: &Connection,
+    request: &RequestHead,
+    headers: &mut Headers,
+) {
     let hcm = &*connection.hcm;
-    if Seen::of(headers).hop {
-        remove_named(headers);
+    if PresentHeaders::of(headers).hop {
+        remove_connection_headers(headers);
         let upgrades = upgrade_of(&request.headers).is_some() && upgrade_of(headers).is_some();
-        headers.remove_all(|name| ends_here(name) || (!upgrades && name == CONNECTION));
+        headers.remove_all(|name| is_hop_by_hop(name) || (!upgrades && name == CONNECTION));
     }
     let server = match hcm.server_header {
         ServerHeader::Overwrite => true,
@@ -259,12 +267,12 @@ pub(super) fn leave(connection: &Connection, request: &RequestHead, headers: &mu
 }
 
 /// Whether a header is for one hop alone, also where the protocol changes.
-fn ends_here(name: &HeaderName) -> bool {
+fn is_hop_by_hop(name: &HeaderName) -> bool {
     name == TRANSFER_ENCODING || name == KEEP_ALIVE || name == PROXY_CONNECTION
 }
 
 /// Removes the headers that `connection` names, which are for this hop alone (RFC 9110 §7.6.1).
-fn remove_named(headers: &mut Headers) {
+fn remove_connection_headers(headers: &mut Headers) {
     if headers.get_all(CONNECTION).all(|it| it == "keep-alive") {
         return;
     }
@@ -283,13 +291,13 @@ fn remove_named(headers: &mut Headers) {
 
 /// What the headers want to upgrade to: `connection` names `upgrade`, and that names it.
 fn upgrade_of(headers: &Headers) -> Option<Box<str>> {
-    let wanted = headers.get(UPGRADE)?.to_str().ok()?;
+    let protocol = headers.get(UPGRADE)?.to_str().ok()?;
     let named = headers
         .get_all(CONNECTION)
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .any(|token| token.trim().eq_ignore_ascii_case("upgrade"));
-    named.then(|| wanted.into())
+    named.then(|| protocol.into())
 }
 
 /// `te` may only say `trailers` past one hop.
@@ -404,13 +412,13 @@ fn strip_authority(connection: &Connection, head: &mut RequestHead) {
 fn request_id(rng: &mut dyn RngCore) -> HeaderValue {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     /// Where the digits of each octet begin.
-    const PLACES: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
+    const OFFSETS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
     let mut random = [0u8; 16];
     rng.fill_bytes(&mut random);
     random[6] = random[6] & 0x0f | 0x40;
     random[8] = random[8] & 0x3f | 0x80;
     let mut text = [b'-'; 36];
-    for (at, byte) in PLACES.into_iter().zip(random) {
+    for (at, byte) in OFFSETS.into_iter().zip(random) {
         text[at] = DIGITS[usize::from(byte >> 4)];
         text[at + 1] = DIGITS[usize::from(byte & 0x0f)];
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::Exchange;
 use crate::flags::Flags;
-use crate::format::StreamFacts;
+use crate::format::StreamInfo;
 use crate::headers::Headers;
 use crate::time::Nanos;
 
@@ -19,7 +19,7 @@ pub struct Outcome {
     /// Response flags.
     pub flags: Flags,
     /// Whether the proxy answered itself.
-    pub answered_here: bool,
+    pub is_local_reply: bool,
     /// Attempts.
     pub attempts: u32,
     /// From the request's head to the response's end.
@@ -34,7 +34,7 @@ impl Exchange {
             status: self.status,
             grpc_status: self.grpc_status,
             flags: self.flags,
-            answered_here: self.answered_here,
+            is_local_reply: self.is_local_reply,
             attempts: self.attempts(),
             duration: self.ended.unwrap_or(now).since(self.began),
         }
@@ -59,10 +59,10 @@ impl Exchange {
 
     /// What formats need; the driver adds what only it knows (bytes, the upstream's local end).
     #[must_use]
-    pub fn facts<'a>(&'a self, response: Option<&'a Headers>) -> StreamFacts<'a> {
+    pub fn stream_info<'a>(&'a self, response: Option<&'a Headers>) -> StreamInfo<'a> {
         let connection = &*self.connection;
         let text = |text: &'a str| Some(text).filter(|text| !text.is_empty());
-        StreamFacts {
+        StreamInfo {
             request: Some(&self.head),
             response,
             response_code: self.status,
@@ -86,9 +86,9 @@ impl Exchange {
             downstream_local_address: Some(connection.local),
             requested_server_name: connection.server_name.as_deref(),
             route_name: self
-                .place
+                .matched_route
                 .as_ref()
-                .and_then(|place| text(&place.route().name)),
+                .and_then(|matched| text(&matched.route().name)),
             filter_chain_name: text(&connection.filter_chain),
             connection_id: Some(connection.id),
             metadata: Some(&self.metadata),
@@ -97,7 +97,7 @@ impl Exchange {
                 .as_ref()
                 .and_then(|it| it.identity()),
             trace: self.span().map(|it| it.trace),
-            ..StreamFacts::default()
+            ..StreamInfo::default()
         }
     }
 
@@ -115,7 +115,7 @@ impl Exchange {
             ),
             // A filter answered: the route had chosen a cluster by then, as Envoy's logs tell.
             None if self.flags.contains(Flags::NO_CLUSTER_FOUND) => None,
-            None => self.place.as_ref()?.cluster(&self.head),
+            None => self.matched_route.as_ref()?.cluster(&self.head),
         }
     }
 

@@ -12,7 +12,7 @@ pub(super) enum Normalised {
     /// The client is sent there.
     Redirect(String),
     /// It is refused.
-    Refused,
+    Rejected,
 }
 
 /// Settings of the connection manager.
@@ -24,10 +24,10 @@ pub(super) struct Rules {
 }
 
 /// Normalises path and query; the query stays as it is.
-pub(super) fn normalise(whole: &str, rules: Rules) -> Normalised {
-    let (path, query) = match whole.split_once('?') {
+pub(super) fn normalise(target: &str, rules: Rules) -> Normalised {
+    let (path, query) = match target.split_once('?') {
         Some((path, query)) => (path, Some(query)),
-        None => (whole, None),
+        None => (target, None),
     };
     let mut next = path.to_owned();
     let mut redirect = false;
@@ -35,7 +35,7 @@ pub(super) fn normalise(whole: &str, rules: Rules) -> Normalised {
     if has_escaped {
         match rules.escaped_slashes {
             EscapedSlashes::Keep => {}
-            EscapedSlashes::Reject => return Normalised::Refused,
+            EscapedSlashes::Reject => return Normalised::Rejected,
             EscapedSlashes::UnescapeAndForward => next = unescape_slashes(&next),
             EscapedSlashes::UnescapeAndRedirect => {
                 next = unescape_slashes(&next);
@@ -46,7 +46,7 @@ pub(super) fn normalise(whole: &str, rules: Rules) -> Normalised {
     if rules.normalize {
         match canonical(&next) {
             Some(path) => next = path,
-            None => return Normalised::Refused,
+            None => return Normalised::Rejected,
         }
     }
     if rules.merge_slashes {
@@ -86,9 +86,9 @@ fn unescape_slashes(path: &str) -> String {
 
 fn merge_slashes(path: &str) -> String {
     let mut out = String::with_capacity(path.len());
-    for letter in path.chars() {
-        if letter != '/' || !out.ends_with('/') {
-            out.push(letter);
+    for ch in path.chars() {
+        if ch != '/' || !out.ends_with('/') {
+            out.push(ch);
         }
     }
     out

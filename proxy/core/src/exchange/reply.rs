@@ -8,7 +8,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::effect::{Effect, Reply};
 use super::{Exchange, Stage, hop};
-use crate::config::{Direct, HeaderAddition};
+use crate::config::{DirectResponse, HeaderAddition};
 use crate::flags::Flags;
 use crate::header_change::{add_to_response, change_response};
 use crate::headers::Headers;
@@ -60,7 +60,7 @@ impl LocalReply {
     }
 
     /// A direct response of a route.
-    pub fn direct(direct: &Direct) -> LocalReply {
+    pub fn direct(direct: &DirectResponse) -> LocalReply {
         let mut reply = LocalReply::new(direct.status.as_u16(), "", "direct_response");
         reply.body = Cow::Owned(direct.body.to_vec());
         if let Some(kind) = &direct.content_type
@@ -148,7 +148,7 @@ impl Exchange {
         reply.flags = self.flags;
         self.details = reply.details.clone();
         self.status = Some(reply.status.as_u16());
-        self.answered_here = true;
+        self.is_local_reply = true;
         let now = self.last_activity;
         self.response_began = Some(now);
         self.finish(now);
@@ -158,27 +158,27 @@ impl Exchange {
     fn build(&mut self, local: LocalReply) -> Reply {
         let mut headers = Headers::new();
         if !local.is_plain
-            && let Some(place) = &self.place
+            && let Some(matched) = &self.matched_route
         {
-            let facts = self.facts(None);
-            for changes in place.header_changes() {
-                change_response(changes, &mut headers, &facts);
+            let info = self.stream_info(None);
+            for changes in matched.header_changes() {
+                change_response(changes, &mut headers, &info);
             }
         }
         for (name, value) in &local.headers {
             headers.append(name.clone(), value.clone());
         }
-        add_to_response(&local.additions, &mut headers, &self.facts(None));
+        add_to_response(&local.additions, &mut headers, &self.stream_info(None));
         if local.is_attempt
-            && let Some(place) = &self.place
-            && place.virtual_host().include_attempt_count_in_response
+            && let Some(matched) = &self.matched_route
+            && matched.virtual_host().include_attempt_count_in_response
         {
             headers.insert(ATTEMPT_COUNT, HeaderValue::from(self.attempts().max(1)));
         }
         let mut status = local.status;
         let mut body = local.body;
         if !local.is_plain {
-            self.map(&mut status, &mut body, &mut headers, local.flags);
+            self.apply_local_reply_rules(&mut status, &mut body, &mut headers, local.flags);
         }
         let grpc = self.grpc && !local.is_plain;
         if grpc {
@@ -199,8 +199,8 @@ impl Exchange {
         if !bodiless {
             headers.insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
         }
-        self.encode(&mut headers);
-        hop::leave(&self.connection, &self.head, &mut headers);
+        self.add_filter_headers(&mut headers);
+        hop::mutate_response_headers(&self.connection, &self.head, &mut headers);
         Reply {
             status,
             headers,
@@ -212,14 +212,14 @@ impl Exchange {
     }
 
     /// The connection manager's changes to local replies: the first that fits.
-    fn map(
+    fn apply_local_reply_rules(
         &self,
         status: &mut u16,
         body: &mut Cow<'static, [u8]>,
         headers: &mut Headers,
         flags: Flags,
     ) {
-        let fits = |mapper: &&crate::config::LocalReplyMapper| {
+        let is_match = |mapper: &&crate::config::LocalReplyMapper| {
             let shown = flags.to_string();
             (mapper.statuses.is_empty() || mapper.statuses.contains(status))
                 && (mapper.flags.is_empty()
@@ -229,22 +229,22 @@ impl Exchange {
                         .any(|flag| shown.split(',').any(|own| own == &**flag)))
         };
         let hcm = &*self.connection.hcm;
-        let Some(mapper) = hcm.local_replies.iter().find(fits) else {
+        let Some(mapper) = hcm.local_replies.iter().find(is_match) else {
             return;
         };
         let text = String::from_utf8_lossy(body).into_owned();
-        let facts = |code: u16| crate::format::StreamFacts {
+        let info = |code: u16| crate::format::StreamInfo {
             response_code: Some(code),
             local_reply_body: Some(&text),
-            ..self.facts(None)
+            ..self.stream_info(None)
         };
         // In this order, so that headers see the status as it was and the body as it becomes.
-        add_to_response(&mapper.headers_to_add, headers, &facts(*status));
+        add_to_response(&mapper.headers_to_add, headers, &info(*status));
         if let Some(code) = mapper.status {
             *status = code;
         }
         if let Some(format) = &mapper.body {
-            *body = Cow::Owned(format.render(&facts(*status)).into_bytes());
+            *body = Cow::Owned(format.render(&info(*status)).into_bytes());
         }
         if let Some(kind) = &mapper.content_type
             && let Ok(value) = HeaderValue::from_str(kind)
@@ -254,18 +254,18 @@ impl Exchange {
     }
 
     /// What filters add to every answer.
-    pub(super) fn encode(&self, headers: &mut Headers) {
-        super::guards::edit(headers, &self.response_edits);
-        if let Some(grant) = &self.cors {
-            crate::cors::grant(grant, headers);
+    pub(super) fn add_filter_headers(&self, headers: &mut Headers) {
+        super::auth::apply_header_edits(headers, &self.response_edits);
+        if let Some(allowed_origin) = &self.cors {
+            crate::cors::add_response_headers(allowed_origin, headers);
         }
-        if let Some(standing) = &self.standing {
+        if let Some(limit_status) = &self.rate_limit_status {
             let mut add = |name: &'static str, value: u64| {
                 headers.append(name, HeaderValue::from(value));
             };
-            add("x-ratelimit-limit", u64::from(standing.limit));
-            add("x-ratelimit-remaining", standing.remaining);
-            add("x-ratelimit-reset", standing.reset_secs);
+            add("x-ratelimit-limit", u64::from(limit_status.limit));
+            add("x-ratelimit-remaining", limit_status.remaining);
+            add("x-ratelimit-reset", limit_status.reset_secs);
         }
         for (name, value) in self.limit_headers.iter().flat_map(|headers| headers.iter()) {
             headers.append(name.clone(), value.clone());
@@ -273,7 +273,7 @@ impl Exchange {
     }
 
     /// Time as the exchange last saw it.
-    pub(super) fn see(&mut self, now: Nanos) {
+    pub(super) fn advance_time(&mut self, now: Nanos) {
         self.last_activity = self.last_activity.max(now);
     }
 }

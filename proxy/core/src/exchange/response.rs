@@ -11,15 +11,15 @@ use super::reply::ATTEMPT_COUNT;
 use super::{Exchange, Stage, hop};
 use crate::header_change::change_response;
 use crate::headers;
-use crate::outlier::Outcome;
-use crate::retry::{Limits, grpc_status, grpc_to_http};
+use crate::outlier_detection::Outcome;
+use crate::retry_backoff::{Limits, grpc_status, grpc_to_http};
 use crate::upstream::ClusterStats;
 
 const SERVICE_TIME: HeaderName = HeaderName::from_static("x-envoy-upstream-service-time");
 
 impl Exchange {
     /// The answer's head came: passed on, or tried again.
-    pub(super) fn answered(
+    pub(super) fn on_response_head(
         &mut self,
         head: &mut ResponseHead,
         end: bool,
@@ -61,7 +61,7 @@ impl Exchange {
                 limits,
                 context.rng,
             );
-            if self.decided(decision, context.now) {
+            if self.apply_retry_decision(decision, context.now) {
                 ClusterStats::inc(&host.totals.errors);
                 self.cancel(effects);
                 return;
@@ -96,8 +96,8 @@ impl Exchange {
         if let Some(forwarding) = &mut self.forwarding {
             // Whatever may still come is no reason to try again: their places are free.
             forwarding.retries = None;
-            forwarding.keeps_body = false;
-            forwarding.cluster.stats.answered(status);
+            forwarding.buffers_body = false;
+            forwarding.cluster.stats.record_response(status);
             for cookie in forwarding.set_cookies.drain(..) {
                 head.headers.append(SET_COOKIE, cookie);
             }
@@ -111,17 +111,17 @@ impl Exchange {
             let millis = u64::try_from(context.now.since(ended).as_millis()).unwrap_or(u64::MAX);
             head.headers.insert(SERVICE_TIME, headers::number(millis));
         }
-        if let Some(place) = &self.place {
-            for changes in place.header_changes() {
-                change_response(changes, &mut head.headers, &self.facts(None));
+        if let Some(matched) = &self.matched_route {
+            for changes in matched.header_changes() {
+                change_response(changes, &mut head.headers, &self.stream_info(None));
             }
-            if place.virtual_host().include_attempt_count_in_response {
+            if matched.virtual_host().include_attempt_count_in_response {
                 head.headers
                     .insert(ATTEMPT_COUNT, HeaderValue::from(self.attempts()));
             }
         }
-        self.encode(&mut head.headers);
-        hop::leave(&self.connection, &self.head, &mut head.headers);
+        self.add_filter_headers(&mut head.headers);
+        hop::mutate_response_headers(&self.connection, &self.head, &mut head.headers);
     }
 
     /// The answer has come in full.
@@ -129,7 +129,7 @@ impl Exchange {
         if self.stage != Stage::Streaming {
             return;
         }
-        self.see(context.now);
+        self.advance_time(context.now);
         if self.request_ended.is_none() {
             // The rest of the request is of no use to the host any more.
             self.cancel(effects);

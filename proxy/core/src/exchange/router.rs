@@ -6,19 +6,19 @@ use std::sync::Arc;
 use http::{HeaderName, HeaderValue};
 
 use super::connection::Context;
-use super::effect::{Attempt, Effect, Mirrored};
+use super::effect::{Attempt, Effect, MirrorRequest};
 use super::hop::INTERNAL;
 use super::reply::{ATTEMPT_COUNT, LocalReply, OVERLOADED};
-use super::{Current, Exchange, Forwarding, Stage};
-use crate::balance::Choice;
+use super::{ActiveAttempt, Exchange, Forwarding, Stage};
+use crate::balance::LbContext;
 use crate::config::{HostRewrite, RetryPolicy, RouteAction};
 use crate::flags::Flags;
-use crate::format::StreamFacts;
+use crate::format::StreamInfo;
 use crate::head::RequestHead;
 use crate::header_change::change_request;
-use crate::outlier::Outcome;
-use crate::retry::{Broken, Decision, Limits, Retries};
-use crate::route::Place;
+use crate::outlier_detection::Outcome;
+use crate::retry_backoff::{Decision, Limits, ResetReason, RetryState};
+use crate::route::MatchedRoute;
 use crate::time::Nanos;
 use crate::timeouts::Timeouts;
 use crate::upstream::{ClusterStats, Lease};
@@ -30,9 +30,9 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 impl Exchange {
     /// What the route wants.
     pub(super) fn route(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
-        self.see(context.now);
+        self.advance_time(context.now);
         let envoy_headers = !self.connection.hcm.router().suppress_envoy_headers;
-        let Some(place) = self.place.clone() else {
+        let Some(matched) = self.matched_route.clone() else {
             if self.needs_tls {
                 let location = rewrite::https_location(&self.head);
                 self.reply(
@@ -47,11 +47,11 @@ impl Exchange {
             }
             return;
         };
-        match &place.route().action {
+        match &matched.route().action {
             RouteAction::Direct(direct) => self.reply(LocalReply::direct(direct), effects),
             RouteAction::Redirect(redirect) => {
                 let location =
-                    rewrite::redirect(redirect, place.route(), &mut self.head, envoy_headers);
+                    rewrite::redirect(redirect, matched.route(), &mut self.head, envoy_headers);
                 self.reply(
                     LocalReply::new(redirect.status.as_u16(), "", "direct_response")
                         .location(location),
@@ -63,21 +63,21 @@ impl Exchange {
                 LocalReply::new(503, "", "cluster_not_found").flags(Flags::NO_CLUSTER_FOUND),
                 effects,
             ),
-            RouteAction::Forward(_) => self.forward(&place, envoy_headers, context, effects),
+            RouteAction::Forward(_) => self.forward(&matched, envoy_headers, context, effects),
         }
     }
 
     fn forward(
         &mut self,
-        place: &Place,
+        matched: &MatchedRoute,
         envoy_headers: bool,
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(forward) = place.forward() else {
+        let Some(forward) = matched.forward() else {
             return;
         };
-        let name: Arc<str> = Arc::from(place.cluster(&self.head).unwrap_or(""));
+        let name: Arc<str> = Arc::from(matched.cluster(&self.head).unwrap_or(""));
         let Some(cluster) = context.live.cluster(&name, context.now).cloned() else {
             self.reply(
                 LocalReply::new(forward.cluster_not_found_status, "", "cluster_not_found")
@@ -87,8 +87,8 @@ impl Exchange {
             return;
         };
         let mut set_cookies = Vec::new();
-        let request_hash = hash::of_place(
-            place,
+        let request_hash = hash::route_hash(
+            matched,
             &self.head,
             self.remote,
             self.connection.local,
@@ -96,7 +96,7 @@ impl Exchange {
         );
         self.forwarding = Some(Box::new(Forwarding {
             priority: forward.priority,
-            labels: place.labels(),
+            labels: matched.labels(),
             hash: request_hash,
             timeouts: Timeouts::default(),
             retries: None,
@@ -105,7 +105,7 @@ impl Exchange {
             last_host: None,
             global: None,
             set_cookies,
-            keeps_body: false,
+            buffers_body: false,
             cluster,
             name,
         }));
@@ -116,10 +116,10 @@ impl Exchange {
             self.no_healthy_upstream(effects);
             return;
         };
-        let policy = place.retry_policy();
-        self.prepare(place, policy, envoy_headers);
-        self.mirror(place, context, effects);
-        self.attempt(place, host, context, effects);
+        let policy = matched.retry_policy();
+        self.prepare(matched, policy, envoy_headers);
+        self.mirror(matched, context, effects);
+        self.attempt(matched, host, context, effects);
     }
 
     /// A share of requests that the control plane asked to drop.
@@ -149,7 +149,7 @@ impl Exchange {
     fn no_healthy_upstream(&mut self, effects: &mut Vec<Effect>) {
         if let Some(forwarding) = &mut self.forwarding {
             forwarding.attempts = forwarding.attempts.max(1);
-            forwarding.cluster.stats.answered(503);
+            forwarding.cluster.stats.record_response(503);
         }
         self.reply(
             LocalReply::new(503, "no healthy upstream", "no_healthy_upstream")
@@ -160,8 +160,13 @@ impl Exchange {
     }
 
     /// Headers, timeouts and retries of the request as it goes upstream.
-    fn prepare(&mut self, place: &Place, policy: Option<&Arc<RetryPolicy>>, envoy_headers: bool) {
-        let Some(forward) = place.forward() else {
+    fn prepare(
+        &mut self,
+        matched: &MatchedRoute,
+        policy: Option<&Arc<RetryPolicy>>,
+        envoy_headers: bool,
+    ) {
+        let Some(forward) = matched.forward() else {
             return;
         };
         let Some(mut forwarding) = self.forwarding.take() else {
@@ -175,59 +180,64 @@ impl Exchange {
             respect,
             &mut self.head,
             self.grpc,
-            self.envoy,
+            self.has_control_headers,
         );
-        forwarding.timeouts.announce(
+        forwarding.timeouts.set_upstream_headers(
             forward,
             std::time::Duration::ZERO,
             envoy_headers,
             self.grpc,
             &mut self.head.headers,
         );
-        if place.virtual_host().include_request_attempt_count {
+        if matched.virtual_host().include_request_attempt_count {
             self.head
                 .headers
                 .insert(ATTEMPT_COUNT, HeaderValue::from_static("1"));
         }
         let connection = self.connection.clone();
-        let mut envoy = self.envoy;
-        for changes in place.header_changes() {
+        let mut has_control_headers = self.has_control_headers;
+        for changes in matched.header_changes() {
             // What is added may ask for retries too.
-            envoy = true;
-            let facts = StreamFacts {
+            has_control_headers = true;
+            let info = StreamInfo {
                 upstream_cluster: Some(&forwarding.name),
                 downstream_remote_address: Some(self.remote),
                 downstream_direct_remote_address: Some(connection.remote),
                 downstream_local_address: Some(connection.local),
                 protocol: Some(connection.protocol.text()),
                 requested_server_name: connection.server_name.as_deref(),
-                route_name: Some(&place.route().name),
+                route_name: Some(&matched.route().name),
                 start_unix_nanos: self.began_unix_nanos,
                 connection_id: Some(connection.id),
                 filter_chain_name: Some(&connection.filter_chain),
                 flags: self.flags,
-                ..StreamFacts::default()
+                ..StreamInfo::default()
             };
-            change_request(changes, &mut self.head, &facts);
+            change_request(changes, &mut self.head, &info);
         }
-        rewrite::rewrite_authority(place, &mut self.head, envoy_headers);
-        rewrite::rewrite_path(forward, place.route(), &mut self.head, envoy_headers);
-        forwarding.retries = Retries::of(policy, &mut self.head, envoy);
-        forwarding.keeps_body = forwarding
+        rewrite::rewrite_authority(matched, &mut self.head, envoy_headers);
+        rewrite::rewrite_path(forward, matched.route(), &mut self.head, envoy_headers);
+        forwarding.retries = RetryState::of(policy, &mut self.head, has_control_headers);
+        forwarding.buffers_body = forwarding
             .retries
             .as_ref()
-            .is_some_and(|retries| retries.is_open())
+            .is_some_and(|retries| retries.can_retry())
             && self.upgrade.is_none();
         self.forwarding = Some(forwarding);
     }
 
     /// Copies for mirrors, each to a host of its own.
-    fn mirror(&mut self, place: &Place, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
+    fn mirror(
+        &mut self,
+        matched: &MatchedRoute,
+        context: &mut Context<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
         if self.head.method == http::Method::CONNECT || self.upgrade.is_some() {
             return;
         }
-        for mirror in place.mirrors() {
-            if !mirror.share.covers(self.draw) {
+        for mirror in matched.mirrors() {
+            if !mirror.share.covers(self.random_value) {
                 continue;
             }
             let name = match &mirror.cluster_header {
@@ -247,7 +257,7 @@ impl Exchange {
             let Some(cluster) = context.live.cluster(name, context.now).cloned() else {
                 continue;
             };
-            let Some(host) = cluster.choose(&Choice::default(), context.now, context.rng) else {
+            let Some(host) = cluster.choose(&LbContext::default(), context.now, context.rng) else {
                 continue;
             };
             let mut head = self.head.clone();
@@ -265,9 +275,9 @@ impl Exchange {
                 .and_then(|forwarding| forwarding.timeouts.global);
             if let Some(forwarding) = &mut self.forwarding {
                 // A mirror needs the body too, but no longer than it comes.
-                forwarding.keeps_body |= self.request_ended.is_none();
+                forwarding.buffers_body |= self.request_ended.is_none();
             }
-            effects.push(Effect::Mirror(Mirrored {
+            effects.push(Effect::Mirror(MirrorRequest {
                 cluster,
                 host,
                 head,
@@ -278,40 +288,44 @@ impl Exchange {
 
     fn choose(&self, context: &mut Context<'_>) -> Option<Arc<crate::upstream::Host>> {
         let forwarding = self.forwarding.as_ref()?;
-        let choice = Choice {
+        let lb_context = LbContext {
             hash: forwarding.hash,
             labels: &forwarding.labels,
             destination: self.connection.original_destination,
-            ..Choice::default()
+            ..LbContext::default()
         };
         let Some(retries) = forwarding
             .retries
             .as_ref()
             .filter(|_| forwarding.attempts > 0)
         else {
-            return forwarding.cluster.choose(&choice, context.now, context.rng);
+            return forwarding
+                .cluster
+                .choose(&lb_context, context.now, context.rng);
         };
         let policy = retries.policy();
-        let choice = Choice {
+        let lb_context = LbContext {
             tried: retries.tried(),
             avoid_tried: policy.avoid_previous_hosts,
             omit_canary: policy.omit_canary_hosts,
-            more_attempts: policy.host_selection_max_attempts,
+            max_reselections: policy.host_selection_max_attempts,
             avoid_priorities_every: policy.previous_priorities_update_frequency,
-            ..choice
+            ..lb_context
         };
-        forwarding.cluster.choose(&choice, context.now, context.rng)
+        forwarding
+            .cluster
+            .choose(&lb_context, context.now, context.rng)
     }
 
     fn attempt(
         &mut self,
-        place: &Place,
+        matched: &MatchedRoute,
         host: Arc<crate::upstream::Host>,
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
     ) {
         let envoy_headers = !self.connection.hcm.router().suppress_envoy_headers;
-        if let Some(forward) = place.forward()
+        if let Some(forward) = matched.forward()
             && matches!(forward.host_rewrite, Some(HostRewrite::Auto))
             && let Some(name) = host.hostname.clone().filter(|name| !name.is_empty())
         {
@@ -327,7 +341,7 @@ impl Exchange {
         };
         forwarding.attempts += 1;
         forwarding.last_host = None;
-        forwarding.current = Some(Current {
+        forwarding.current = Some(ActiveAttempt {
             host: host.clone(),
             lease: None,
             attached_at: None,
@@ -346,7 +360,7 @@ impl Exchange {
     }
 
     /// The attempt has a stream.
-    pub(super) fn attached(
+    pub(super) fn on_attached(
         &mut self,
         lease: Lease,
         context: &mut Context<'_>,
@@ -364,14 +378,14 @@ impl Exchange {
         current.attached_at = Some(context.now);
         current.stream = timeouts
             .upstream_stream
-            .map(|longest| context.now.after(longest));
+            .map(|timeout| context.now.after(timeout));
         if ended {
-            current.per_try = timeouts.per_try.map(|longest| context.now.after(longest));
+            current.per_try = timeouts.per_try.map(|timeout| context.now.after(timeout));
         }
         let host = current.host.clone();
         forwarding.last_host = Some(host.clone());
         if let Some(retries) = &mut forwarding.retries {
-            retries.remember(&host);
+            retries.record_host(&host);
         }
         let change = forwarding
             .cluster
@@ -392,22 +406,22 @@ impl Exchange {
             return;
         };
         if forwarding.global.is_none() {
-            forwarding.global = timeouts.global.map(|longest| ended.after(longest));
+            forwarding.global = timeouts.global.map(|timeout| ended.after(timeout));
         }
         if current.attached_at.is_some() && current.per_try.is_none() {
-            current.per_try = timeouts.per_try.map(|longest| now.after(longest));
+            current.per_try = timeouts.per_try.map(|timeout| now.after(timeout));
         }
     }
 
     /// The attempt broke: again, or the answer is an error.
-    pub(super) fn broken(
+    pub(super) fn on_upstream_reset(
         &mut self,
-        broken: Broken,
+        reason: ResetReason,
         detail: &str,
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        self.see(context.now);
+        self.advance_time(context.now);
         let streaming = self.stage == Stage::Streaming;
         let Some(forwarding) = &mut self.forwarding else {
             return;
@@ -418,7 +432,7 @@ impl Exchange {
         let started = current.lease.is_some();
         let host = current.host.clone();
         drop(current);
-        if broken != Broken::Overflow {
+        if reason != ResetReason::Overflow {
             forwarding.last_host = Some(host.clone());
             host_failed(&host);
             let change =
@@ -428,21 +442,21 @@ impl Exchange {
             effects.extend(change.map(Effect::Ejected));
         }
         if !started && let Some(retries) = &mut forwarding.retries {
-            retries.remember(&host);
+            retries.record_host(&host);
         }
-        if !streaming && self.retries_broken(broken, started, context) {
+        if !streaming && self.maybe_retry_reset(reason, started, context) {
             return;
         }
         let Some(forwarding) = &self.forwarding else {
             return;
         };
-        let status = if broken == Broken::ProtocolError {
+        let status = if reason == ResetReason::ProtocolError {
             502
         } else {
             503
         };
         if !streaming {
-            forwarding.cluster.stats.answered(status);
+            forwarding.cluster.stats.record_response(status);
         }
         let retried = if forwarding.attempts > 1 {
             "retried and the latest "
@@ -451,7 +465,7 @@ impl Exchange {
         };
         let body = format!(
             "upstream connect error or disconnect/reset before headers. {retried}reset reason: {}",
-            broken.text()
+            reason.text()
         );
         let when = if streaming {
             "upstream_reset_after_response_started"
@@ -464,23 +478,23 @@ impl Exchange {
             format!("|{detail}")
         };
         let details =
-            format!("{when}{{{}{more}}}", broken.text()).replace(char::is_whitespace, "_");
+            format!("{when}{{{}{more}}}", reason.text()).replace(char::is_whitespace, "_");
         if !detail.is_empty() {
             self.transport_failure = Some(detail.replace(char::is_whitespace, "_").into());
         }
         let mut reply = LocalReply::new(status, body, details)
-            .flags(broken_flag(broken))
+            .flags(reset_flag(reason))
             .attempt();
-        if broken == Broken::Overflow && !self.connection.hcm.router().suppress_envoy_headers {
+        if reason == ResetReason::Overflow && !self.connection.hcm.router().suppress_envoy_headers {
             reply = reply.header(OVERLOADED, "true");
         }
         self.reply(reply, effects);
     }
 
     /// Decides about a retry after a break; true where one will follow.
-    pub(super) fn retries_broken(
+    pub(super) fn maybe_retry_reset(
         &mut self,
-        broken: Broken,
+        reason: ResetReason,
         started: bool,
         context: &mut Context<'_>,
     ) -> bool {
@@ -495,15 +509,15 @@ impl Exchange {
             stats: &forwarding.cluster.stats,
             priority: forwarding.priority,
         };
-        let decision = retries.on_broken(broken, started, limits, context.rng);
-        self.decided(decision, context.now)
+        let decision = retries.on_reset(reason, started, limits, context.rng);
+        self.apply_retry_decision(decision, context.now)
     }
 
     /// Takes over a decision; true where a retry will follow.
-    pub(super) fn decided(&mut self, decision: Decision, now: Nanos) -> bool {
+    pub(super) fn apply_retry_decision(&mut self, decision: Decision, now: Nanos) -> bool {
         match decision {
             Decision::After(wait) => {
-                self.stage = Stage::BackOff(now.after(wait));
+                self.stage = Stage::Backoff(now.after(wait));
                 return true;
             }
             Decision::Overflow => self.flags.insert(Flags::UPSTREAM_OVERFLOW),
@@ -514,8 +528,8 @@ impl Exchange {
     }
 
     /// The back-off is over: another attempt, on the cluster as it is now.
-    pub(super) fn again(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
-        let Some(place) = self.place.clone() else {
+    pub(super) fn start_retry(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
+        let Some(matched) = self.matched_route.clone() else {
             return;
         };
         let Some(forwarding) = &mut self.forwarding else {
@@ -535,7 +549,7 @@ impl Exchange {
         };
         let envoy_headers = !self.connection.hcm.router().suppress_envoy_headers;
         let number = self.attempts() + 1;
-        if place.virtual_host().include_request_attempt_count {
+        if matched.virtual_host().include_request_attempt_count {
             self.head
                 .headers
                 .insert(ATTEMPT_COUNT, HeaderValue::from(number));
@@ -543,8 +557,8 @@ impl Exchange {
         let elapsed = self
             .request_ended
             .map_or(std::time::Duration::ZERO, |ended| context.now.since(ended));
-        if let (Some(forward), Some(forwarding)) = (place.forward(), &self.forwarding) {
-            forwarding.timeouts.announce(
+        if let (Some(forward), Some(forwarding)) = (matched.forward(), &self.forwarding) {
+            forwarding.timeouts.set_upstream_headers(
                 forward,
                 elapsed,
                 envoy_headers,
@@ -552,20 +566,20 @@ impl Exchange {
                 &mut self.head.headers,
             );
         }
-        self.attempt(&place, host, context, effects);
+        self.attempt(&matched, host, context, effects);
     }
 
     /// The body can no longer be kept: no more retries; and where one waits, no answer can come.
     pub(super) fn body_too_large(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
-        self.see(context.now);
-        let waits = matches!(self.stage, Stage::BackOff(_));
+        self.advance_time(context.now);
+        let in_backoff = matches!(self.stage, Stage::Backoff(_));
         let Some(forwarding) = &mut self.forwarding else {
             return;
         };
         ClusterStats::inc(&forwarding.cluster.stats.retry_or_shadow_abandoned);
         forwarding.retries = None;
-        forwarding.keeps_body = false;
-        if waits {
+        forwarding.buffers_body = false;
+        if in_backoff {
             self.reply(
                 LocalReply::new(
                     507,
@@ -583,16 +597,16 @@ fn host_failed(host: &crate::upstream::Host) {
     ClusterStats::inc(&host.totals.errors);
 }
 
-fn broken_flag(broken: Broken) -> Flags {
-    match broken {
-        Broken::Overflow => Flags::UPSTREAM_OVERFLOW,
-        Broken::LocalConnectionFailure
-        | Broken::RemoteConnectionFailure
-        | Broken::ConnectionTimeout => Flags::UPSTREAM_CONNECTION_FAILURE,
-        Broken::ConnectionTermination => Flags::UPSTREAM_CONNECTION_TERMINATION,
-        Broken::RemoteReset | Broken::RemoteRefusedStream => Flags::UPSTREAM_REMOTE_RESET,
-        Broken::LocalReset => Flags::LOCAL_RESET,
-        Broken::ProtocolError => Flags::UPSTREAM_PROTOCOL_ERROR,
+fn reset_flag(reason: ResetReason) -> Flags {
+    match reason {
+        ResetReason::Overflow => Flags::UPSTREAM_OVERFLOW,
+        ResetReason::LocalConnectionFailure
+        | ResetReason::RemoteConnectionFailure
+        | ResetReason::ConnectionTimeout => Flags::UPSTREAM_CONNECTION_FAILURE,
+        ResetReason::ConnectionTermination => Flags::UPSTREAM_CONNECTION_TERMINATION,
+        ResetReason::RemoteReset | ResetReason::RemoteRefusedStream => Flags::UPSTREAM_REMOTE_RESET,
+        ResetReason::LocalReset => Flags::LOCAL_RESET,
+        ResetReason::ProtocolError => Flags::UPSTREAM_PROTOCOL_ERROR,
     }
 }
 

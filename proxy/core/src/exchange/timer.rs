@@ -1,12 +1,12 @@
 //! What happens when time passes.
 
 use super::connection::Context;
-use super::effect::{Effect, RateLimitAnswer};
+use super::effect::{Effect, RateLimitVerdict};
 use super::reply::LocalReply;
 use super::{Exchange, Stage, Wait};
 use crate::flags::Flags;
-use crate::outlier::Outcome;
-use crate::retry::Broken;
+use crate::outlier_detection::Outcome;
+use crate::retry_backoff::ResetReason;
 use crate::time::Nanos;
 use crate::upstream::ClusterStats;
 
@@ -18,13 +18,13 @@ impl Exchange {
         if self.stage == Stage::Done {
             return None;
         }
-        let back_off = match self.stage {
-            Stage::BackOff(until) => Some(until),
+        let backoff = match self.stage {
+            Stage::Backoff(until) => Some(until),
             _ => None,
         };
         [
             self.filter_deadline(),
-            back_off,
+            backoff,
             self.stream_deadline,
             self.idle_deadline(),
             self.request_deadline,
@@ -74,12 +74,12 @@ impl Exchange {
         Some(current.last_activity.after(idle))
     }
 
-    pub(super) fn time(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
+    pub(super) fn on_time(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         let now = context.now;
         let due = |deadline: Option<Nanos>| deadline.is_some_and(|deadline| deadline <= now);
         if due(self.stream_deadline) {
             let status = self.timeout_status();
-            self.see(now);
+            self.advance_time(now);
             self.reply(
                 LocalReply::new(
                     status,
@@ -91,14 +91,14 @@ impl Exchange {
             );
         } else if due(self.idle_deadline()) {
             let status = self.timeout_status();
-            self.see(now);
+            self.advance_time(now);
             self.reply(
                 LocalReply::new(status, "stream timeout", "stream_idle_timeout")
                     .flags(Flags::STREAM_IDLE_TIMEOUT),
                 effects,
             );
         } else if due(self.request_deadline) {
-            self.see(now);
+            self.advance_time(now);
             self.reply(
                 LocalReply::new(408, "request timeout", "request_overall_timeout"),
                 effects,
@@ -106,20 +106,20 @@ impl Exchange {
         } else if due(self.filter_deadline()) {
             match self.stage {
                 Stage::Filter(index, Wait::Delay(_)) => {
-                    self.see(now);
+                    self.advance_time(now);
                     self.after_delay(index, context, effects);
                 }
                 Stage::Filter(_, Wait::RateLimit(_)) => {
-                    self.rate_limit_answered(RateLimitAnswer::Error, context, effects);
+                    self.on_rate_limit_response(RateLimitVerdict::Error, context, effects);
                 }
                 _ => {}
             }
         } else {
-            self.attempt_time(context, effects);
+            self.check_attempt_deadlines(context, effects);
         }
     }
 
-    fn attempt_time(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
+    fn check_attempt_deadlines(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
         let now = context.now;
         let due = |deadline: Option<Nanos>| deadline.is_some_and(|deadline| deadline <= now);
         let Some(forwarding) = &self.forwarding else {
@@ -128,12 +128,12 @@ impl Exchange {
         let current = forwarding.current.as_ref();
         if due(forwarding.global) {
             self.global_timeout(context, effects);
-        } else if let Stage::BackOff(until) = self.stage {
+        } else if let Stage::Backoff(until) = self.stage {
             if until <= now {
-                self.again(context, effects);
+                self.start_retry(context, effects);
             }
         } else if due(current.and_then(|current| current.stream)) {
-            self.attempt_lasted(context, effects);
+            self.on_max_stream_duration(context, effects);
         } else if due(current.and_then(|current| current.per_try)) {
             ClusterStats::inc(&forwarding.cluster.stats.upstream_rq_per_try_timeout);
             self.attempt_timeout("upstream_per_try_timeout", context, effects);
@@ -174,7 +174,7 @@ impl Exchange {
 
     /// The whole request took too long.
     fn global_timeout(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
-        self.see(context.now);
+        self.advance_time(context.now);
         let waiting = self.stage == Stage::Waiting;
         let status = self.alternative_status();
         if let Some(forwarding) = &self.forwarding {
@@ -193,7 +193,10 @@ impl Exchange {
                 }
             }
             if self.stage != Stage::Streaming {
-                forwarding.cluster.stats.answered(status.unwrap_or(504));
+                forwarding
+                    .cluster
+                    .stats
+                    .record_response(status.unwrap_or(504));
             }
         }
         let reply = self.upstream_timeout_reply("response_timeout");
@@ -207,7 +210,7 @@ impl Exchange {
         context: &mut Context<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        self.see(context.now);
+        self.advance_time(context.now);
         let streaming = self.stage == Stage::Streaming;
         let status = self.alternative_status();
         if let Some(forwarding) = &self.forwarding
@@ -223,27 +226,30 @@ impl Exchange {
             effects.extend(change.map(Effect::Ejected));
         }
         self.cancel(effects);
-        if !streaming && self.retries_broken(Broken::LocalReset, true, context) {
+        if !streaming && self.maybe_retry_reset(ResetReason::LocalReset, true, context) {
             return;
         }
         if let Some(forwarding) = &self.forwarding
             && !streaming
         {
-            forwarding.cluster.stats.answered(status.unwrap_or(504));
+            forwarding
+                .cluster
+                .stats
+                .record_response(status.unwrap_or(504));
         }
         let reply = self.upstream_timeout_reply(details);
         self.reply(reply, effects);
     }
 
     /// One attempt's stream lasted too long.
-    fn attempt_lasted(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
-        self.see(context.now);
+    fn on_max_stream_duration(&mut self, context: &mut Context<'_>, effects: &mut Vec<Effect>) {
+        self.advance_time(context.now);
         let streaming = self.stage == Stage::Streaming;
         if let Some(forwarding) = &self.forwarding {
             ClusterStats::inc(&forwarding.cluster.stats.upstream_rq_max_duration_reached);
         }
         self.cancel(effects);
-        if !streaming && self.retries_broken(Broken::LocalReset, true, context) {
+        if !streaming && self.maybe_retry_reset(ResetReason::LocalReset, true, context) {
             return;
         }
         let status = self.timeout_status();

@@ -12,7 +12,7 @@ use crate::metadata::Metadata;
 
 /// What is known of a stream when a format is written. A field that is not known yet is none.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct StreamFacts<'a> {
+pub struct StreamInfo<'a> {
     /// The request.
     pub request: Option<&'a RequestHead>,
     /// Response headers.
@@ -215,10 +215,10 @@ impl Operator {
     }
 
     /// Writes the value; false, and nothing written, where it is absent.
-    pub fn write(&self, facts: &StreamFacts<'_>, out: &mut String) -> bool {
+    pub fn write(&self, info: &StreamInfo<'_>, out: &mut String) -> bool {
         match self {
             Operator::Request(name, other) => {
-                let Some(request) = facts.request else {
+                let Some(request) = info.request else {
                     return false;
                 };
                 text(
@@ -229,7 +229,7 @@ impl Operator {
                 )
             }
             Operator::RequestWithoutQuery(name, other) => {
-                let Some(request) = facts.request else {
+                let Some(request) = info.request else {
                     return false;
                 };
                 let value = request
@@ -239,71 +239,70 @@ impl Operator {
             }
             Operator::Response(name, other) => {
                 if &**name == ":status" {
-                    return number(facts.response_code, out);
+                    return number(info.response_code, out);
                 }
-                text(header(facts.response, name, other.as_deref()), out)
+                text(header(info.response, name, other.as_deref()), out)
             }
             Operator::Trailer(name, other) => {
-                text(header(facts.trailers, name, other.as_deref()), out)
+                text(header(info.trailers, name, other.as_deref()), out)
             }
             Operator::StartTime(format) => {
-                strftime(format, facts.start_unix_nanos, out);
+                strftime(format, info.start_unix_nanos, out);
                 true
             }
-            Operator::Duration => millis(facts.duration, out),
-            Operator::RequestDuration => millis(facts.request_duration, out),
-            Operator::ResponseDuration => millis(facts.response_duration, out),
-            Operator::ResponseTxDuration => millis(facts.response_tx_duration, out),
-            Operator::BytesReceived => number(Some(facts.bytes_received), out),
-            Operator::BytesSent => number(Some(facts.bytes_sent), out),
-            Operator::Protocol => text(facts.protocol, out),
-            Operator::ResponseCode => number(Some(facts.response_code.unwrap_or(0)), out),
-            Operator::ResponseCodeDetails => text(facts.response_code_details, out),
+            Operator::Duration => millis(info.duration, out),
+            Operator::RequestDuration => millis(info.request_duration, out),
+            Operator::ResponseDuration => millis(info.response_duration, out),
+            Operator::ResponseTxDuration => millis(info.response_tx_duration, out),
+            Operator::BytesReceived => number(Some(info.bytes_received), out),
+            Operator::BytesSent => number(Some(info.bytes_sent), out),
+            Operator::Protocol => text(info.protocol, out),
+            Operator::ResponseCode => number(Some(info.response_code.unwrap_or(0)), out),
+            Operator::ResponseCodeDetails => text(info.response_code_details, out),
             Operator::ConnectionTerminationDetails => {
-                text(facts.connection_termination_details, out)
+                text(info.connection_termination_details, out)
             }
-            Operator::ResponseFlags => flags(facts.flags, false, out),
-            Operator::ResponseFlagsLong => flags(facts.flags, true, out),
-            Operator::UpstreamHost => number(facts.upstream_host, out),
-            Operator::UpstreamHostIp => number(facts.upstream_host.map(|host| host.ip()), out),
-            Operator::UpstreamCluster => text(facts.upstream_cluster, out),
-            Operator::UpstreamLocalAddress => number(facts.upstream_local_address, out),
+            Operator::ResponseFlags => flags(info.flags, false, out),
+            Operator::ResponseFlagsLong => flags(info.flags, true, out),
+            Operator::UpstreamHost => number(info.upstream_host, out),
+            Operator::UpstreamHostIp => number(info.upstream_host.map(|host| host.ip()), out),
+            Operator::UpstreamCluster => text(info.upstream_cluster, out),
+            Operator::UpstreamLocalAddress => number(info.upstream_local_address, out),
             Operator::UpstreamTransportFailureReason => {
-                text(facts.upstream_transport_failure_reason, out)
+                text(info.upstream_transport_failure_reason, out)
             }
-            Operator::UpstreamAttempts => number(Some(facts.upstream_attempts), out),
-            Operator::DownstreamRemoteAddress => number(facts.downstream_remote_address, out),
+            Operator::UpstreamAttempts => number(Some(info.upstream_attempts), out),
+            Operator::DownstreamRemoteAddress => number(info.downstream_remote_address, out),
             Operator::DownstreamRemoteIp => {
-                number(facts.downstream_remote_address.map(|peer| peer.ip()), out)
+                number(info.downstream_remote_address.map(|peer| peer.ip()), out)
             }
             Operator::DownstreamRemotePort => {
-                number(facts.downstream_remote_address.map(|peer| peer.port()), out)
+                number(info.downstream_remote_address.map(|peer| peer.port()), out)
             }
             Operator::DownstreamDirectRemoteAddress => {
-                number(facts.downstream_direct_remote_address, out)
+                number(info.downstream_direct_remote_address, out)
             }
             Operator::DownstreamDirectRemoteIp => number(
-                facts.downstream_direct_remote_address.map(|peer| peer.ip()),
+                info.downstream_direct_remote_address.map(|peer| peer.ip()),
                 out,
             ),
-            Operator::DownstreamLocalAddress => number(facts.downstream_local_address, out),
+            Operator::DownstreamLocalAddress => number(info.downstream_local_address, out),
             Operator::DownstreamLocalIp => {
-                number(facts.downstream_local_address.map(|local| local.ip()), out)
+                number(info.downstream_local_address.map(|local| local.ip()), out)
             }
-            Operator::DownstreamLocalPort => number(
-                facts.downstream_local_address.map(|local| local.port()),
-                out,
-            ),
-            Operator::RequestedServerName => text(facts.requested_server_name, out),
-            Operator::RouteName => text(facts.route_name, out),
-            Operator::FilterChainName => text(facts.filter_chain_name, out),
-            Operator::Hostname => text(facts.hostname, out),
-            Operator::ConnectionId => number(facts.connection_id, out),
-            Operator::StreamId => text(facts.stream_id, out),
-            Operator::GrpcStatus(as_number) => grpc_status(facts, *as_number, out),
-            Operator::LocalReplyBody => text(facts.local_reply_body, out),
+            Operator::DownstreamLocalPort => {
+                number(info.downstream_local_address.map(|local| local.port()), out)
+            }
+            Operator::RequestedServerName => text(info.requested_server_name, out),
+            Operator::RouteName => text(info.route_name, out),
+            Operator::FilterChainName => text(info.filter_chain_name, out),
+            Operator::Hostname => text(info.hostname, out),
+            Operator::ConnectionId => number(info.connection_id, out),
+            Operator::StreamId => text(info.stream_id, out),
+            Operator::GrpcStatus(as_number) => grpc_status(info, *as_number, out),
+            Operator::LocalReplyBody => text(info.local_reply_body, out),
             Operator::Metadata(filter, path) => {
-                match facts.metadata.and_then(|it| it.get(filter, path)) {
+                match info.metadata.and_then(|it| it.get(filter, path)) {
                     // A claim does not get to begin a line of the log.
                     Some(serde_json::Value::String(value)) if !value.contains(char::is_control) => {
                         text(Some(value), out)
@@ -311,8 +310,8 @@ impl Operator {
                     other => number(other, out),
                 }
             }
-            Operator::PeerIdentity => text(facts.peer_identity, out),
-            Operator::Trace => number(facts.trace.map(|it| format!("{it:032x}")), out),
+            Operator::PeerIdentity => text(info.peer_identity, out),
+            Operator::Trace => number(info.trace.map(|it| format!("{it:032x}")), out),
             Operator::Absent(_) => false,
         }
     }
@@ -358,9 +357,9 @@ fn header<'a>(map: Option<&'a Headers>, name: &str, other: Option<&str>) -> Opti
     find(name).or_else(|| other.and_then(find))
 }
 
-fn grpc_status(facts: &StreamFacts<'_>, as_number: bool, out: &mut String) -> bool {
-    let status = header(facts.trailers, "grpc-status", None)
-        .or_else(|| header(facts.response, "grpc-status", None));
+fn grpc_status(info: &StreamInfo<'_>, as_number: bool, out: &mut String) -> bool {
+    let status = header(info.trailers, "grpc-status", None)
+        .or_else(|| header(info.response, "grpc-status", None));
     let Some(status) = status.and_then(|status| status.parse::<usize>().ok()) else {
         return false;
     };

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::Piece;
+use super::Segment;
 use super::operator::Operator;
 
 /// Splits `text` into pieces.
-pub(super) fn pieces(text: &str) -> Result<Vec<Piece>, String> {
-    let mut pieces = Vec::new();
+pub(super) fn parse_segments(text: &str) -> Result<Vec<Segment>, String> {
+    let mut segments = Vec::new();
     let mut literal = String::new();
     let mut rest = text;
     while let Some(at) = rest.find('%') {
@@ -19,23 +19,23 @@ pub(super) fn pieces(text: &str) -> Result<Vec<Piece>, String> {
             continue;
         }
         if !literal.is_empty() {
-            pieces.push(Piece::Text(Arc::from(std::mem::take(&mut literal))));
+            segments.push(Segment::Text(Arc::from(std::mem::take(&mut literal))));
         }
-        let (piece, after) = operator(rest)?;
-        pieces.push(piece);
+        let (segment, after) = operator(rest)?;
+        segments.push(segment);
         rest = after;
     }
     literal.push_str(rest);
     if !literal.is_empty() {
-        pieces.push(Piece::Text(Arc::from(literal)));
+        segments.push(Segment::Text(Arc::from(literal)));
     }
-    Ok(pieces)
+    Ok(segments)
 }
 
 /// One operator after its opening percent sign, and what follows its closing one.
-fn operator(text: &str) -> Result<(Piece, &str), String> {
+fn operator(text: &str) -> Result<(Segment, &str), String> {
     let name_end = text
-        .find(|letter: char| !(letter.is_ascii_alphanumeric() || letter == '_'))
+        .find(|ch: char| !(ch.is_ascii_alphanumeric() || ch == '_'))
         .ok_or_else(|| format!("no closing % after {text:?}"))?;
     let (name, mut rest) = text.split_at(name_end);
     if name.is_empty() {
@@ -64,9 +64,9 @@ fn operator(text: &str) -> Result<(Piece, &str), String> {
     let rest = rest
         .strip_prefix('%')
         .ok_or_else(|| format!("no closing % after {name}"))?;
-    let operator = named(name, argument)?;
+    let operator = operator_by_name(name, argument)?;
     Ok((
-        Piece::Operator {
+        Segment::Operator {
             operator,
             max_length,
         },
@@ -74,7 +74,7 @@ fn operator(text: &str) -> Result<(Piece, &str), String> {
     ))
 }
 
-fn named(name: &str, argument: Option<&str>) -> Result<Operator, String> {
+fn operator_by_name(name: &str, argument: Option<&str>) -> Result<Operator, String> {
     let headers = || -> Result<(Arc<str>, Option<Arc<str>>), String> {
         let argument = argument
             .filter(|argument| !argument.is_empty())

@@ -14,13 +14,13 @@ pub fn strftime(format: &str, unix_nanos: u64, out: &mut String) {
     let fraction = unix_nanos % 1_000_000_000;
     let (year, month, day) = civil(seconds / 86_400);
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    let mut letters = format.chars();
-    while let Some(letter) = letters.next() {
-        if letter != '%' {
-            out.push(letter);
+    let mut chars = format.chars();
+    while let Some(ch) = chars.next() {
+        if ch != '%' {
+            out.push(ch);
             continue;
         }
-        match letters.next() {
+        match chars.next() {
             Some('Y') => put(out, year),
             Some('y') => put(out, format_args!("{:02}", year % 100)),
             Some('m') => put(out, format_args!("{month:02}")),
@@ -38,7 +38,7 @@ pub fn strftime(format: &str, unix_nanos: u64, out: &mut String) {
             Some('f') => put(out, format_args!("{fraction:09}")),
             Some(digit @ '1'..='9') => {
                 let digits = digit as usize - '0' as usize;
-                if letters.next() == Some('f') {
+                if chars.next() == Some('f') {
                     let all = format!("{fraction:09}");
                     out.push_str(&all[..digits]);
                 }

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use serde_json::Value;
 use trireme_jwt::{Dialect, Key, Token, parse_jwks};
 
-use super::reading::Fault;
+use super::parse::JwtError;
 
 /// Tokens whose signature is not checked again, and the longest of them: the defaults of Envoy's cache.
-const REMEMBERED_MAX: usize = 100;
-const REMEMBERED_BYTES_MAX: usize = 4096;
+const MAX_CACHED_TOKENS: usize = 100;
+const MAX_CACHED_TOKEN_BYTES: usize = 4096;
 
 /// Stands for a token, so that the time of a search tells nothing of others' tokens.
 pub(super) type Digest = [u8; 32];
@@ -24,32 +24,32 @@ pub(super) fn digest(text: &str) -> Digest {
 
 /// A set of keys. What it remembers goes with it, so a key that is withdrawn opens nothing any more.
 #[derive(Default)]
-pub struct Keys {
+pub struct Jwks {
     keys: Vec<Key>,
-    signed: Mutex<VecDeque<(Digest, Arc<Token>)>>,
+    verified: Mutex<VecDeque<(Digest, Arc<Token>)>>,
 }
 
-impl PartialEq for Keys {
-    fn eq(&self, other: &Keys) -> bool {
+impl PartialEq for Jwks {
+    fn eq(&self, other: &Jwks) -> bool {
         self.keys == other.keys
     }
 }
 
 /// Without the keys, which may be secrets.
-impl fmt::Debug for Keys {
+impl fmt::Debug for Jwks {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{} keys", self.keys.len())
     }
 }
 
-impl Keys {
+impl Jwks {
     /// Reads a JWKS. What is no key that can be used is left out: its tokens are refused, and all else goes on.
     #[must_use]
-    pub fn read(jwks: &[u8]) -> Keys {
+    pub fn parse(jwks: &[u8]) -> Jwks {
         let set: Value = serde_json::from_slice(jwks).unwrap_or_default();
-        Keys {
+        Jwks {
             keys: parse_jwks(&set, Dialect::Envoy),
-            signed: Mutex::default(),
+            verified: Mutex::default(),
         }
     }
 
@@ -59,12 +59,12 @@ impl Keys {
         self.keys.is_empty()
     }
 
-    fn signed(&self) -> MutexGuard<'_, VecDeque<(Digest, Arc<Token>)>> {
-        self.signed.lock().unwrap_or_else(PoisonError::into_inner)
+    fn verified(&self) -> MutexGuard<'_, VecDeque<(Digest, Arc<Token>)>> {
+        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn remembered(&self, digest: &Digest) -> Option<Arc<Token>> {
-        self.signed()
+    pub(super) fn cached(&self, digest: &Digest) -> Option<Arc<Token>> {
+        self.verified()
             .iter()
             .find(|(of, _)| of == digest)
             .map(|(_, token)| token.clone())
@@ -75,15 +75,15 @@ impl Keys {
         text: &str,
         digest: Digest,
         token: &Arc<Token>,
-    ) -> Result<(), Fault> {
-        if self.remembered(&digest).is_some() {
+    ) -> Result<(), JwtError> {
+        if self.cached(&digest).is_some() {
             return Ok(());
         }
         token.verify(&self.keys)?;
-        if text.len() <= REMEMBERED_BYTES_MAX {
-            let mut signed = self.signed();
-            signed.truncate(REMEMBERED_MAX - 1);
-            signed.push_front((digest, token.clone()));
+        if text.len() <= MAX_CACHED_TOKEN_BYTES {
+            let mut cache = self.verified();
+            cache.truncate(MAX_CACHED_TOKENS - 1);
+            cache.push_front((digest, token.clone()));
         }
         Ok(())
     }

@@ -6,11 +6,11 @@ use trireme_jwt::{Algorithm, Dialect, ParseError, Token, VerifyError};
 
 /// Why a request's tokens do not do, in the words that clients know from Envoy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
+pub enum JwtError {
     #[error("Jwt is missing")]
     Missing,
     #[error("Jwt is not in the form of Header.Payload.Signature with two dots and 3 sections")]
-    Form,
+    BadFormat,
     #[error("Jwt {0} is an invalid Base64url encoded")]
     Base64(&'static str),
     #[error("Jwt {0} is an invalid JSON")]
@@ -20,13 +20,13 @@ pub enum Fault {
     #[error("Jwt header [alg] is not supported")]
     Algorithm,
     #[error("Jwt header [kid] field is not a string")]
-    KeyName,
+    KeyId,
     #[error("Jwt payload [{0}] field is not {1}")]
     Claim(&'static str, &'static str),
     #[error("Jwt issuer is not configured")]
     Issuer,
     #[error("Jwt not yet valid")]
-    Early,
+    NotYetValid,
     #[error("Jwt is expired")]
     Expired,
     #[error("Audiences in Jwt are not allowed")]
@@ -39,40 +39,40 @@ pub enum Fault {
     Signature,
 }
 
-impl Fault {
+impl JwtError {
     /// What the request is answered with.
     #[must_use]
     pub fn status(self) -> u16 {
-        if self == Fault::Audience { 403 } else { 401 }
+        if self == JwtError::Audience { 403 } else { 401 }
     }
 }
 
-impl From<ParseError> for Fault {
-    fn from(error: ParseError) -> Fault {
+impl From<ParseError> for JwtError {
+    fn from(error: ParseError) -> JwtError {
         match error {
-            ParseError::Segments => Fault::Form,
-            ParseError::Base64(segment) => Fault::Base64(segment),
-            ParseError::Json(segment) => Fault::Json(segment),
-            ParseError::MissingAlgorithm => Fault::NoAlgorithm,
-            ParseError::UnacceptedAlgorithm => Fault::Algorithm,
-            ParseError::KeyId => Fault::KeyName,
-            ParseError::ClaimType { name, expected } => Fault::Claim(name, expected),
+            ParseError::Segments => JwtError::BadFormat,
+            ParseError::Base64(segment) => JwtError::Base64(segment),
+            ParseError::Json(segment) => JwtError::Json(segment),
+            ParseError::MissingAlgorithm => JwtError::NoAlgorithm,
+            ParseError::UnacceptedAlgorithm => JwtError::Algorithm,
+            ParseError::KeyId => JwtError::KeyId,
+            ParseError::ClaimType { name, expected } => JwtError::Claim(name, expected),
         }
     }
 }
 
-impl From<VerifyError> for Fault {
-    fn from(error: VerifyError) -> Fault {
+impl From<VerifyError> for JwtError {
+    fn from(error: VerifyError) -> JwtError {
         match error {
-            VerifyError::NoKeys => Fault::NoKeys,
-            VerifyError::NoMatchingKey => Fault::NoSuchKey,
-            VerifyError::Signature => Fault::Signature,
+            VerifyError::NoKeys => JwtError::NoKeys,
+            VerifyError::NoMatchingKey => JwtError::NoSuchKey,
+            VerifyError::Signature => JwtError::Signature,
         }
     }
 }
 
 /// Audiences that are addresses are the same without their scheme and last slash.
-fn bare(audience: &str) -> &str {
+fn normalize_audience(audience: &str) -> &str {
     let rest = ["http://", "https://"]
         .iter()
         .find_map(|it| audience.strip_prefix(it));
@@ -81,24 +81,32 @@ fn bare(audience: &str) -> &str {
 }
 
 /// Parses a token without verifying it. Accepts Envoy's algorithms, except ES512.
-pub(super) fn read(text: &str) -> Result<Token, Fault> {
+pub(super) fn parse_token(text: &str) -> Result<Token, JwtError> {
     Ok(Token::parse(text, Dialect::Envoy, Algorithm::ALL)?)
 }
 
-pub(super) fn is_valid_at(token: &Token, unix_s: u64, skew_s: u64) -> Result<(), Fault> {
+pub(super) fn check_validity_period(
+    token: &Token,
+    unix_s: u64,
+    skew_s: u64,
+) -> Result<(), JwtError> {
     let time = |name: &str| token.claims()[name].as_f64().map(|it| it as u64);
     if time("nbf").is_some_and(|first| unix_s.saturating_add(skew_s) < first) {
-        return Err(Fault::Early);
+        return Err(JwtError::NotYetValid);
     }
     if time("exp").is_some_and(|last| unix_s > last.saturating_add(skew_s)) {
-        return Err(Fault::Expired);
+        return Err(JwtError::Expired);
     }
     Ok(())
 }
 
-pub(super) fn is_for(token: &Token, allowed: &[Arc<str>]) -> Result<(), Fault> {
-    let mut named = token.audiences();
-    let fits =
-        allowed.is_empty() || named.any(|name| allowed.iter().any(|it| bare(it) == bare(name)));
-    fits.then_some(()).ok_or(Fault::Audience)
+pub(super) fn check_audience(token: &Token, allowed: &[Arc<str>]) -> Result<(), JwtError> {
+    let mut audiences = token.audiences();
+    let is_allowed = allowed.is_empty()
+        || audiences.any(|name| {
+            allowed
+                .iter()
+                .any(|it| normalize_audience(it) == normalize_audience(name))
+        });
+    is_allowed.then_some(()).ok_or(JwtError::Audience)
 }

@@ -37,7 +37,7 @@ pub struct Monitor {
     ejected: AtomicBool,
     ejected_at: AtomicU64,
     /// When it returned last; zero where it never did.
-    returned_at: AtomicU64,
+    unejected_at: AtomicU64,
     jitter: AtomicU64,
     /// How many base times the ejection lasts; falls again while the host stays in.
     backoff: AtomicU32,
@@ -70,14 +70,14 @@ impl Monitor {
 
     /// When its time is over: the first sweep from then on brings it back.
     #[must_use]
-    pub fn due_back(&self, config: &OutlierDetection) -> Nanos {
-        let times = self.backoff.load(Ordering::Relaxed);
-        let lasting = config
+    pub fn ejection_expiry(&self, config: &OutlierDetection) -> Nanos {
+        let multiplier = self.backoff.load(Ordering::Relaxed);
+        let ejection_time = config
             .base_ejection_time
-            .saturating_mul(times)
+            .saturating_mul(multiplier)
             .min(config.max_ejection_time.max(config.base_ejection_time));
         self.ejected_at()
-            .after(lasting)
+            .after(ejection_time)
             .after(Duration::from_nanos(self.jitter.load(Ordering::Relaxed)))
     }
 
@@ -87,7 +87,7 @@ impl Monitor {
             to.store(from.load(Ordering::Relaxed), Ordering::Relaxed);
         };
         copy(&self.ejected_at, &other.ejected_at);
-        copy(&self.returned_at, &other.returned_at);
+        copy(&self.unejected_at, &other.unejected_at);
         copy(&self.jitter, &other.jitter);
         self.backoff
             .store(other.backoff.load(Ordering::Relaxed), Ordering::Relaxed);
@@ -147,19 +147,19 @@ impl Monitor {
             Ordering::Relaxed,
         );
         self.ejections.fetch_add(1, Ordering::Relaxed);
-        let times = self.backoff.load(Ordering::Relaxed);
+        let multiplier = self.backoff.load(Ordering::Relaxed);
         let max = config.max_ejection_time.max(config.base_ejection_time);
-        if config.base_ejection_time.saturating_mul(times)
+        if config.base_ejection_time.saturating_mul(multiplier)
             < max.saturating_add(config.base_ejection_time)
         {
             self.backoff
-                .store(times.saturating_add(1), Ordering::Relaxed);
+                .store(multiplier.saturating_add(1), Ordering::Relaxed);
         }
         self.ejected.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn uneject(&self, now: Nanos) {
-        self.returned_at.store(now.0.max(1), Ordering::Relaxed);
+        self.unejected_at.store(now.0.max(1), Ordering::Relaxed);
         self.consecutive_5xx.store(0, Ordering::Relaxed);
         self.consecutive_gateway.store(0, Ordering::Relaxed);
         self.consecutive_local.store(0, Ordering::Relaxed);
@@ -168,14 +168,14 @@ impl Monitor {
 
     /// A sweep, at least an interval after the host's return, finds it in: the next ejection
     /// lasts a base time less.
-    pub(super) fn forgive(&self, now: Nanos, interval: Duration) {
-        let returned = Nanos(self.returned_at.load(Ordering::Relaxed));
+    pub(super) fn decrease_backoff(&self, now: Nanos, interval: Duration) {
+        let returned = Nanos(self.unejected_at.load(Ordering::Relaxed));
         if returned == Nanos::ZERO || now.since(returned) < interval {
             return;
         }
-        let times = self.backoff.load(Ordering::Relaxed);
+        let multiplier = self.backoff.load(Ordering::Relaxed);
         self.backoff
-            .store(times.saturating_sub(1), Ordering::Relaxed);
+            .store(multiplier.saturating_sub(1), Ordering::Relaxed);
     }
 
     pub(super) fn take_external(&self) -> (u64, u64) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rand_core::RngCore;
 
-use super::{Change, Detector, Reason, State};
+use super::{Detector, EjectionEvent, Reason, State};
 use crate::time::Nanos;
 use crate::upstream::Host;
 
@@ -17,7 +17,7 @@ struct Rate {
 
 impl Detector {
     /// Sweeps if it is time; what changed. The next sweep is an interval after this one.
-    pub fn sweep(&self, now: Nanos, rng: &mut dyn RngCore) -> Vec<Change> {
+    pub fn sweep(&self, now: Nanos, rng: &mut dyn RngCore) -> Vec<EjectionEvent> {
         let mut changes = Vec::new();
         let mut state = self.lock();
         if now < state.next_sweep {
@@ -28,14 +28,14 @@ impl Detector {
         let mut external = Vec::new();
         let mut local = Vec::new();
         for host in &hosts {
-            if self.is_due_back(host, now) {
+            if self.ejection_has_expired(host, now) {
                 self.uneject(&mut state, host, now);
-                changes.push(Change::Returned { host: host.clone() });
+                changes.push(EjectionEvent::Unejected { host: host.clone() });
             }
             external.extend(rate(host, host.monitor.take_external()));
             local.extend(rate(host, host.monitor.take_local()));
         }
-        self.judge(
+        self.eject_outliers(
             &mut state,
             &external,
             [Reason::SuccessRate, Reason::FailurePercentage],
@@ -43,7 +43,7 @@ impl Detector {
             rng,
             &mut changes,
         );
-        self.judge(
+        self.eject_outliers(
             &mut state,
             &local,
             [
@@ -56,20 +56,20 @@ impl Detector {
         );
         for host in &hosts {
             if !host.is_ejected() {
-                host.monitor.forgive(now, self.config.interval);
+                host.monitor.decrease_backoff(now, self.config.interval);
             }
         }
         changes
     }
 
-    fn judge(
+    fn eject_outliers(
         &self,
         state: &mut State,
         rates: &[Rate],
         [by_rate, by_percentage]: [Reason; 2],
         now: Nanos,
         rng: &mut dyn RngCore,
-        changes: &mut Vec<Change>,
+        changes: &mut Vec<EjectionEvent>,
     ) {
         let config = &self.config;
         let hosts = state.hosts.len();
@@ -90,7 +90,7 @@ impl Detector {
         let by_failure = with_volume(config.failure_percentage_request_volume);
         let mut eject = |state: &mut State, host: &Arc<Host>, reason: Reason| {
             if !host.is_ejected() && self.eject(state, host, reason, now, rng) {
-                changes.push(Change::Ejected {
+                changes.push(EjectionEvent::Ejected {
                     host: host.clone(),
                     reason,
                 });

@@ -30,7 +30,7 @@ struct State {
 
 /// Distinct values of wildcards that are remembered; Envoy's `max_dynamic_descriptors` default.
 /// The one used longest ago gives way.
-const WILDCARDS_MAX: usize = 20;
+const MAX_DYNAMIC_DESCRIPTORS: usize = 20;
 
 impl PartialEq for LimitState {
     fn eq(&self, _other: &LimitState) -> bool {
@@ -40,7 +40,7 @@ impl PartialEq for LimitState {
 
 /// What a bucket says of itself in `x-ratelimit-*` headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct BucketStatus {
     /// The most it holds.
     pub limit: u32,
     /// What it holds, in whole tokens.
@@ -51,17 +51,22 @@ pub struct Standing {
 
 /// Whether a request may pass, and by which bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Allowance {
+pub struct LimitDecision {
     /// Whether it may.
     pub allowed: bool,
     /// What the bucket that decided says.
-    pub standing: Option<Standing>,
+    pub status: Option<BucketStatus>,
 }
 
 impl LimitState {
     /// Takes a token for a request with `descriptors` from every bucket it falls under.
     #[must_use]
-    pub fn take(&self, limit: &LocalRateLimit, descriptors: &[Entries], now: Nanos) -> Allowance {
+    pub fn take(
+        &self,
+        limit: &LocalRateLimit,
+        descriptors: &[Entries],
+        now: Nanos,
+    ) -> LimitDecision {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if state.descriptors.len() != limit.descriptors.len() {
             state.descriptors = vec![None; limit.descriptors.len()];
@@ -72,7 +77,7 @@ impl LimitState {
                 let index = limit
                     .descriptors
                     .iter()
-                    .position(|descriptor| fits(&descriptor.entries, entries))?;
+                    .position(|descriptor| descriptor_matches(&descriptor.entries, entries))?;
                 Some((index, entries))
             })
             .collect();
@@ -85,12 +90,12 @@ impl LimitState {
         for (index, entries) in &matched {
             let bucket = limit.descriptors[*index].bucket;
             let level = state.level(limit, *index, entries);
-            let (allowed, standing) = consume(level, &bucket, now);
-            first.get_or_insert(standing);
+            let (allowed, status) = consume(level, &bucket, now);
+            first.get_or_insert(status);
             if !allowed {
-                return Allowance {
+                return LimitDecision {
                     allowed: false,
-                    standing: Some(standing),
+                    status: Some(status),
                 };
             }
         }
@@ -98,19 +103,19 @@ impl LimitState {
             && let Some(bucket) = limit.bucket
         {
             let level = state.default.get_or_insert(full(&bucket, now));
-            let (allowed, standing) = consume(level, &bucket, now);
-            return Allowance {
+            let (allowed, status) = consume(level, &bucket, now);
+            return LimitDecision {
                 allowed,
-                standing: if allowed {
-                    first.or(Some(standing))
+                status: if allowed {
+                    first.or(Some(status))
                 } else {
-                    Some(standing)
+                    Some(status)
                 },
             };
         }
-        Allowance {
+        LimitDecision {
             allowed: true,
-            standing: first,
+            status: first,
         }
     }
 }
@@ -128,14 +133,14 @@ impl State {
         {
             return self.descriptors[index].get_or_insert(fresh);
         }
-        let known = self
+        let existing = self
             .wildcards
             .iter()
             .position(|(of, own, _)| *of == index && own == entries);
-        let entry = match known {
+        let entry = match existing {
             Some(position) => self.wildcards.remove(position),
             None => {
-                if self.wildcards.len() >= WILDCARDS_MAX {
+                if self.wildcards.len() >= MAX_DYNAMIC_DESCRIPTORS {
                     self.wildcards.remove(0);
                 }
                 (index, entries.clone(), fresh)
@@ -148,10 +153,11 @@ impl State {
 }
 
 /// Whether a request's entries are the descriptor's; an empty value stands for any.
-fn fits(wanted: &[DescriptorEntry], entries: &[DescriptorEntry]) -> bool {
-    wanted.len() == entries.len()
-        && wanted.iter().zip(entries).all(|(wanted, entry)| {
-            wanted.key == entry.key && (wanted.value.is_empty() || wanted.value == entry.value)
+fn descriptor_matches(configured: &[DescriptorEntry], entries: &[DescriptorEntry]) -> bool {
+    configured.len() == entries.len()
+        && configured.iter().zip(entries).all(|(configured, entry)| {
+            configured.key == entry.key
+                && (configured.value.is_empty() || configured.value == entry.value)
         })
 }
 
@@ -172,7 +178,7 @@ fn rate(bucket: &TokenBucket) -> f64 {
     }
 }
 
-fn consume(level: &mut Level, bucket: &TokenBucket, now: Nanos) -> (bool, Standing) {
+fn consume(level: &mut Level, bucket: &TokenBucket, now: Nanos) -> (bool, BucketStatus) {
     let rate = rate(bucket);
     let gained = if rate.is_finite() {
         now.since(level.at).as_secs_f64() * rate
@@ -186,7 +192,7 @@ fn consume(level: &mut Level, bucket: &TokenBucket, now: Nanos) -> (bool, Standi
         level.tokens -= 1.0;
     }
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-    let standing = Standing {
+    let status = BucketStatus {
         limit: bucket.max_tokens,
         remaining: level.tokens as u64,
         reset_secs: if level.tokens >= 1.0 || rate == 0.0 {
@@ -195,5 +201,5 @@ fn consume(level: &mut Level, bucket: &TokenBucket, now: Nanos) -> (bool, Standi
             ((1.0 - level.tokens) / rate).ceil() as u64
         },
     };
-    (allowed, standing)
+    (allowed, status)
 }

@@ -6,26 +6,26 @@ use std::sync::Arc;
 use super::Entries;
 use crate::config::{DescriptorAction, DescriptorEntry, RateLimit};
 use crate::head::RequestHead;
-use crate::route::{Place, matches_header, matches_query};
+use crate::route::{MatchedRoute, matches_header, matches_query};
 
 /// The descriptors that a place's actions of `stage` make: the route's, and the virtual host's
 /// where the route has none or includes them.
-pub(crate) fn of_place(
-    place: &Place,
+pub(crate) fn route_descriptors(
+    matched_route: &MatchedRoute,
     stage: u32,
     head: &RequestHead,
     remote: IpAddr,
     local_cluster: &str,
 ) -> Vec<Entries> {
-    let Some(forward) = place.forward() else {
+    let Some(forward) = matched_route.forward() else {
         return Vec::new();
     };
-    let cluster = place.cluster(head).unwrap_or("");
-    let make =
+    let cluster = matched_route.cluster(head).unwrap_or("");
+    let generate =
         |limits: &[RateLimit]| descriptors(limits, stage, head, remote, cluster, local_cluster);
-    let mut all = make(&forward.rate_limits);
+    let mut all = generate(&forward.rate_limits);
     if forward.rate_limits.is_empty() || forward.include_vh_rate_limits {
-        all.extend(make(&place.virtual_host().rate_limits));
+        all.extend(generate(&matched_route.virtual_host().rate_limits));
     }
     all
 }
@@ -47,9 +47,9 @@ pub fn descriptors(
             let mut entries = Vec::with_capacity(limit.actions.len());
             for action in &limit.actions {
                 match entry(action, head, remote, cluster, local_cluster) {
-                    Made::Entry(entry) => entries.push(entry),
-                    Made::Skip => {}
-                    Made::Nothing => return None,
+                    ActionResult::Entry(entry) => entries.push(entry),
+                    ActionResult::Skip => {}
+                    ActionResult::NoDescriptor => return None,
                 }
             }
             (!entries.is_empty()).then_some(entries)
@@ -57,12 +57,12 @@ pub fn descriptors(
         .collect()
 }
 
-enum Made {
+enum ActionResult {
     Entry(DescriptorEntry),
     /// None, and the descriptor goes on without.
     Skip,
     /// None, and so no descriptor.
-    Nothing,
+    NoDescriptor,
 }
 
 fn entry(
@@ -71,45 +71,45 @@ fn entry(
     remote: IpAddr,
     cluster: &str,
     local_cluster: &str,
-) -> Made {
-    let made = |key: &str, value: &str| {
-        Made::Entry(DescriptorEntry {
+) -> ActionResult {
+    let new_entry = |key: &str, value: &str| {
+        ActionResult::Entry(DescriptorEntry {
             key: Arc::from(key),
             value: Arc::from(value),
         })
     };
     match action {
-        DescriptorAction::SourceCluster => made("source_cluster", local_cluster),
-        DescriptorAction::DestinationCluster => made("destination_cluster", cluster),
+        DescriptorAction::SourceCluster => new_entry("source_cluster", local_cluster),
+        DescriptorAction::DestinationCluster => new_entry("destination_cluster", cluster),
         DescriptorAction::RequestHeader {
             header,
             key,
             skip_if_absent,
         } => match head.first(header) {
-            Some(value) => made(key, value),
-            None if *skip_if_absent => Made::Skip,
-            None => Made::Nothing,
+            Some(value) => new_entry(key, value),
+            None if *skip_if_absent => ActionResult::Skip,
+            None => ActionResult::NoDescriptor,
         },
-        DescriptorAction::RemoteAddress => made("remote_address", &remote.to_string()),
+        DescriptorAction::RemoteAddress => new_entry("remote_address", &remote.to_string()),
         DescriptorAction::MaskedRemoteAddress { v4_bits, v6_bits } => {
-            made("masked_remote_address", &masked(remote, *v4_bits, *v6_bits))
+            new_entry("masked_remote_address", &masked(remote, *v4_bits, *v6_bits))
         }
-        DescriptorAction::GenericKey { key, value } => Made::Entry(DescriptorEntry {
+        DescriptorAction::GenericKey { key, value } => ActionResult::Entry(DescriptorEntry {
             key: key.clone(),
             value: value.clone(),
         }),
-        DescriptorAction::HeaderValueMatch(wanted) => {
-            let matched = wanted
+        DescriptorAction::HeaderValueMatch(condition) => {
+            let matched = condition
                 .headers
                 .iter()
                 .all(|matcher| matches_header(matcher, head));
-            if matched == wanted.expect_match {
-                Made::Entry(DescriptorEntry {
-                    key: wanted.key.clone(),
-                    value: wanted.value.clone(),
+            if matched == condition.expect_match {
+                ActionResult::Entry(DescriptorEntry {
+                    key: condition.key.clone(),
+                    value: condition.value.clone(),
                 })
             } else {
-                Made::Nothing
+                ActionResult::NoDescriptor
             }
         }
         DescriptorAction::QueryParameterValueMatch {
@@ -122,12 +122,12 @@ fn entry(
                 .iter()
                 .all(|matcher| matches_query(matcher, head.path.query()));
             if matched == *expect_match {
-                Made::Entry(DescriptorEntry {
+                ActionResult::Entry(DescriptorEntry {
                     key: key.clone(),
                     value: value.clone(),
                 })
             } else {
-                Made::Nothing
+                ActionResult::NoDescriptor
             }
         }
     }

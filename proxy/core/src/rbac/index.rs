@@ -9,34 +9,34 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::Asking;
+use super::RbacContext;
 use crate::config::{AccessMatch, AccessPolicy, HeaderMatch, StringMatch, StringMatcher};
 use crate::metadata::ValueMatch;
 
 /// So many policies are judged sooner than looked up.
-const FEW_POLICIES: usize = 4;
+const MAX_UNINDEXED_POLICIES: usize = 4;
 /// What stands before the namespace in an identity.
 const NAMESPACE: &str = "ns/";
 
 /// A text of whoever asks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Subject {
+enum Attribute {
     Path,
     Header(Arc<str>),
-    Name,
+    Principal,
     /// A name from its namespace on.
     Namespace,
     Metadata(Arc<str>, Vec<Arc<str>>),
 }
 
 /// A subject, and how it begins in lower case.
-type Clue = (Subject, String);
+type IndexKey = (Attribute, String);
 
 #[derive(Clone, Debug, PartialEq)]
 struct Entry {
-    beginning: String,
+    prefix: String,
     /// The longest other entry that this one begins with.
-    within: Option<usize>,
+    parent: Option<usize>,
     policies: Vec<usize>,
 }
 
@@ -44,39 +44,39 @@ struct Entry {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Index {
     /// Entries are sorted.
-    filed: BTreeMap<Subject, Vec<Entry>>,
-    others: Vec<usize>,
+    entries: BTreeMap<Attribute, Vec<Entry>>,
+    unindexed: Vec<usize>,
 }
 
 impl Index {
     pub(crate) fn of(policies: &[AccessPolicy]) -> Index {
         let mut index = Index::default();
-        if policies.len() <= FEW_POLICIES {
-            index.others.extend(0..policies.len());
+        if policies.len() <= MAX_UNINDEXED_POLICIES {
+            index.unindexed.extend(0..policies.len());
             return index;
         }
-        let mut uses = Uses::default();
+        let mut uses = KeyCounts::default();
         for policy in policies {
             uses.count(&policy.permissions);
             uses.count(&policy.principals);
         }
-        let mut filed = BTreeMap::<Clue, Vec<usize>>::new();
+        let mut by_key = BTreeMap::<IndexKey, Vec<usize>>::new();
         for (number, policy) in policies.iter().enumerate() {
             let sides = [&policy.permissions, &policy.principals].into_iter();
-            let Some(clues) = uses.rarest(sides.filter_map(|side| uses.of_any(side))) else {
-                index.others.push(number);
+            let Some(keys) = uses.rarest(sides.filter_map(|side| uses.of_any(side))) else {
+                index.unindexed.push(number);
                 continue;
             };
-            for clue in clues {
-                filed.entry(clue).or_default().push(number);
+            for key in keys {
+                by_key.entry(key).or_default().push(number);
             }
         }
-        for ((subject, beginning), policies) in filed {
-            let entries = index.filed.entry(subject).or_default();
-            let within = beginnings(entries, &beginning).next();
+        for ((attribute, prefix), policies) in by_key {
+            let entries = index.entries.entry(attribute).or_default();
+            let parent = matching_prefixes(entries, &prefix).next();
             entries.push(Entry {
-                beginning,
-                within,
+                prefix,
+                parent,
                 policies,
             });
         }
@@ -84,46 +84,46 @@ impl Index {
     }
 
     /// The lowest number of which `holds` is true.
-    pub(super) fn first(
+    pub(super) fn first_match(
         &self,
-        asking: &Asking<'_>,
-        holds: impl Fn(usize) -> bool,
+        context: &RbacContext<'_>,
+        is_match: impl Fn(usize) -> bool,
     ) -> Option<usize> {
         let mut first = None;
-        let mut judge = |policies: &[usize]| {
+        let mut evaluate = |policies: &[usize]| {
             let end = first.unwrap_or(usize::MAX);
             let mut earlier = policies.iter().copied().take_while(|it| *it < end);
-            first = earlier.find(|it| holds(*it)).or(first);
+            first = earlier.find(|it| is_match(*it)).or(first);
         };
-        for (subject, entries) in &self.filed {
-            subject.texts(asking, &mut |text| {
+        for (attribute, entries) in &self.entries {
+            attribute.for_each_value(context, &mut |text| {
                 let mut text = Cow::Borrowed(text);
-                if text.bytes().any(|letter| letter.is_ascii_uppercase()) {
+                if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
                     text.to_mut().make_ascii_lowercase();
                 }
-                for at in beginnings(entries, &text) {
-                    judge(&entries[at].policies);
+                for at in matching_prefixes(entries, &text) {
+                    evaluate(&entries[at].policies);
                 }
             });
         }
-        judge(&self.others);
+        evaluate(&self.unindexed);
         first
     }
 }
 
 /// The entries that a text begins with, the longest first. The last entry before the text begins with all of them.
-fn beginnings(entries: &[Entry], text: &str) -> impl Iterator<Item = usize> {
-    let before = entries.partition_point(|entry| entry.beginning.as_str() <= text);
-    std::iter::successors(before.checked_sub(1), move |at| entries[*at].within)
-        .filter(move |at| text.starts_with(&entries[*at].beginning))
+fn matching_prefixes(entries: &[Entry], text: &str) -> impl Iterator<Item = usize> {
+    let before = entries.partition_point(|entry| entry.prefix.as_str() <= text);
+    std::iter::successors(before.checked_sub(1), move |at| entries[*at].parent)
+        .filter(move |at| text.starts_with(&entries[*at].prefix))
 }
 
-impl Subject {
-    fn texts(&self, asking: &Asking<'_>, each: &mut dyn FnMut(&str)) {
-        match (self, asking.head) {
-            (Subject::Path | Subject::Header(_), None) => {}
-            (Subject::Path, Some(head)) => each(head.path.path()),
-            (Subject::Header(name), Some(head)) => match head.pseudo(name) {
+impl Attribute {
+    fn for_each_value(&self, context: &RbacContext<'_>, each: &mut dyn FnMut(&str)) {
+        match (self, context.head) {
+            (Attribute::Path | Attribute::Header(_), None) => {}
+            (Attribute::Path, Some(head)) => each(head.path.path()),
+            (Attribute::Header(name), Some(head)) => match head.pseudo(name) {
                 Some(value) => each(value),
                 None => {
                     for value in head.headers.get_all(&**name) {
@@ -131,83 +131,80 @@ impl Subject {
                     }
                 }
             },
-            (Subject::Name, _) => asking.names().for_each(each),
-            (Subject::Namespace, _) => {
-                for name in asking.names() {
+            (Attribute::Principal, _) => context.principal_names().for_each(each),
+            (Attribute::Namespace, _) => {
+                for name in context.principal_names() {
                     for (at, _) in name.match_indices(NAMESPACE) {
                         each(&name[at + NAMESPACE.len()..]);
                     }
                 }
             }
-            (Subject::Metadata(filter, path), _) => {
-                if let Some(value) = asking.metadata.get(filter, path) {
-                    texts_in(value, each);
+            (Attribute::Metadata(filter, path), _) => {
+                if let Some(value) = context.metadata.get(filter, path) {
+                    for_each_string(value, each);
                 }
             }
         }
     }
 }
 
-fn texts_in(value: &Value, each: &mut dyn FnMut(&str)) {
+fn for_each_string(value: &Value, each: &mut dyn FnMut(&str)) {
     match value {
         Value::String(text) => each(text),
-        Value::Array(list) => list.iter().for_each(|value| texts_in(value, each)),
+        Value::Array(list) => list.iter().for_each(|value| for_each_string(value, each)),
         _ => {}
     }
 }
 
 /// How often policies name each clue.
 #[derive(Default)]
-struct Uses(BTreeMap<Clue, usize>);
+struct KeyCounts(BTreeMap<IndexKey, usize>);
 
-impl Uses {
+impl KeyCounts {
     fn count(&mut self, all: &[AccessMatch]) {
-        for wanted in all {
-            if let AccessMatch::All(inner) | AccessMatch::OneOf(inner) = wanted {
+        for condition in all {
+            if let AccessMatch::All(inner) | AccessMatch::OneOf(inner) = condition {
                 self.count(inner);
             }
-            for clue in clues(wanted).unwrap_or_default() {
-                *self.0.entry(clue).or_default() += 1;
+            for key in index_keys(condition).unwrap_or_default() {
+                *self.0.entry(key).or_default() += 1;
             }
         }
     }
 
     /// Clues of which one is true wherever `wanted` holds; none if there are no such.
-    fn of(&self, wanted: &AccessMatch) -> Option<Vec<Clue>> {
-        match wanted {
+    fn of(&self, condition: &AccessMatch) -> Option<Vec<IndexKey>> {
+        match condition {
             AccessMatch::All(all) => self.rarest(all.iter().filter_map(|it| self.of(it))),
             AccessMatch::OneOf(some) => self.of_any(some),
-            single => clues(single),
+            single => index_keys(single),
         }
     }
 
-    fn of_any(&self, some: &[AccessMatch]) -> Option<Vec<Clue>> {
+    fn of_any(&self, some: &[AccessMatch]) -> Option<Vec<IndexKey>> {
         let each: Option<Vec<_>> = some.iter().map(|it| self.of(it)).collect();
         Some(each?.concat())
     }
 
-    fn rarest(&self, choices: impl Iterator<Item = Vec<Clue>>) -> Option<Vec<Clue>> {
-        choices.min_by_key(|clues| {
-            clues
-                .iter()
-                .filter_map(|clue| self.0.get(clue))
-                .sum::<usize>()
-        })
+    fn rarest(&self, choices: impl Iterator<Item = Vec<IndexKey>>) -> Option<Vec<IndexKey>> {
+        choices.min_by_key(|keys| keys.iter().filter_map(|key| self.0.get(key)).sum::<usize>())
     }
 }
 
 /// Of a single condition.
-fn clues(wanted: &AccessMatch) -> Option<Vec<Clue>> {
-    let (subject, texts) = match wanted {
-        AccessMatch::Path(matcher) => (Subject::Path, vec![beginning(matcher)?]),
-        AccessMatch::PathTemplate(template) => (Subject::Path, vec![literal(template.source())?]),
+fn index_keys(condition: &AccessMatch) -> Option<Vec<IndexKey>> {
+    let (attribute, texts) = match condition {
+        AccessMatch::Path(matcher) => (Attribute::Path, vec![matcher_prefix(matcher)?]),
+        AccessMatch::PathTemplate(template) => {
+            (Attribute::Path, vec![literal_prefix(template.source())?])
+        }
         AccessMatch::Header(header) if !header.invert && !header.treat_missing_as_empty => {
             let HeaderMatch::String(matcher) = &header.matcher else {
                 return None;
             };
             (
-                Subject::Header(header.name.clone()),
-                vec![beginning(matcher)?],
+                Attribute::Header(header.name.clone()),
+                vec![matcher_prefix(matcher)?],
             )
         }
         AccessMatch::Authenticated(Some(matcher)) => match &matcher.pattern {
@@ -216,25 +213,25 @@ fn clues(wanted: &AccessMatch) -> Option<Vec<Clue>> {
                     .source()
                     .strip_prefix(".*/")?
                     .strip_prefix(NAMESPACE)?;
-                (Subject::Namespace, vec![literal(rest)?])
+                (Attribute::Namespace, vec![literal_prefix(rest)?])
             }
-            _ => (Subject::Name, vec![beginning(matcher)?]),
+            _ => (Attribute::Principal, vec![matcher_prefix(matcher)?]),
         },
         AccessMatch::Metadata(matcher) if !matcher.invert => (
-            Subject::Metadata(matcher.filter.clone(), matcher.path.clone()),
-            of_value(&matcher.value)?,
+            Attribute::Metadata(matcher.filter.clone(), matcher.path.clone()),
+            value_prefixes(&matcher.value)?,
         ),
         _ => return None,
     };
     Some(
         texts
             .iter()
-            .map(|text| (subject.clone(), text.to_ascii_lowercase()))
+            .map(|text| (attribute.clone(), text.to_ascii_lowercase()))
             .collect(),
     )
 }
 
-fn beginning(matcher: &StringMatcher) -> Option<&str> {
+fn matcher_prefix(matcher: &StringMatcher) -> Option<&str> {
     match &matcher.pattern {
         StringMatch::Exact(text) | StringMatch::Prefix(text) => Some(text),
         _ => None,
@@ -242,20 +239,20 @@ fn beginning(matcher: &StringMatcher) -> Option<&str> {
 }
 
 /// What all begins with that an expression matches.
-fn literal(expression: &str) -> Option<&str> {
+fn literal_prefix(expression: &str) -> Option<&str> {
     let rest =
         expression.trim_start_matches(|it: char| it.is_ascii_alphanumeric() || "/-_".contains(it));
-    let sure = !rest.starts_with(['?', '*', '{', '+']) && !rest.contains('|');
-    sure.then(|| &expression[..expression.len() - rest.len()])
+    let is_certain = !rest.starts_with(['?', '*', '{', '+']) && !rest.contains('|');
+    is_certain.then(|| &expression[..expression.len() - rest.len()])
 }
 
-fn of_value(wanted: &ValueMatch) -> Option<Vec<&str>> {
-    match wanted {
-        ValueMatch::String(matcher) => Some(vec![beginning(matcher)?]),
-        ValueMatch::Element(element) => of_value(element),
+fn value_prefixes(condition: &ValueMatch) -> Option<Vec<&str>> {
+    match condition {
+        ValueMatch::String(matcher) => Some(vec![matcher_prefix(matcher)?]),
+        ValueMatch::Element(element) => value_prefixes(element),
         ValueMatch::OneOf(some) => Some(
             some.iter()
-                .map(of_value)
+                .map(value_prefixes)
                 .collect::<Option<Vec<_>>>()?
                 .concat(),
         ),

@@ -5,7 +5,7 @@ use crate::headers::Headers;
 
 /// How a try broke before it was answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Broken {
+pub enum ResetReason {
     /// A breaker refused it: never retried.
     Overflow,
     /// Connecting failed here.
@@ -26,20 +26,20 @@ pub enum Broken {
     ProtocolError,
 }
 
-impl Broken {
+impl ResetReason {
     /// Envoy's words for it.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
-            Broken::Overflow => "overflow",
-            Broken::LocalConnectionFailure => "local connection failure",
-            Broken::RemoteConnectionFailure => "remote connection failure",
-            Broken::ConnectionTimeout => "connection timeout",
-            Broken::ConnectionTermination => "connection termination",
-            Broken::RemoteReset => "remote reset",
-            Broken::RemoteRefusedStream => "remote refused stream reset",
-            Broken::LocalReset => "local reset",
-            Broken::ProtocolError => "protocol error",
+            ResetReason::Overflow => "overflow",
+            ResetReason::LocalConnectionFailure => "local connection failure",
+            ResetReason::RemoteConnectionFailure => "remote connection failure",
+            ResetReason::ConnectionTimeout => "connection timeout",
+            ResetReason::ConnectionTermination => "connection termination",
+            ResetReason::RemoteReset => "remote reset",
+            ResetReason::RemoteRefusedStream => "remote refused stream reset",
+            ResetReason::LocalReset => "local reset",
+            ResetReason::ProtocolError => "protocol error",
         }
     }
 
@@ -48,9 +48,9 @@ impl Broken {
     pub fn is_connection_failure(self) -> bool {
         matches!(
             self,
-            Broken::LocalConnectionFailure
-                | Broken::RemoteConnectionFailure
-                | Broken::ConnectionTimeout
+            ResetReason::LocalConnectionFailure
+                | ResetReason::RemoteConnectionFailure
+                | ResetReason::ConnectionTimeout
         )
     }
 }
@@ -125,25 +125,26 @@ impl RetryOn {
         self.0 & other.0 == other.0
     }
 
-    pub(super) fn wants_status(self, status: u16) -> bool {
+    pub(super) fn matches_status(self, status: u16) -> bool {
         (self.contains(RetryOn::FIVE_XX) && (500..600).contains(&status))
             || (self.contains(RetryOn::GATEWAY_ERROR) && matches!(status, 502..=504))
             || (self.contains(RetryOn::RETRIABLE_4XX) && status == 409)
     }
 
-    pub(super) fn wants_broken(self, broken: Broken, started: bool) -> bool {
-        if broken == Broken::Overflow {
+    pub(super) fn matches_reset(self, reason: ResetReason, started: bool) -> bool {
+        if reason == ResetReason::Overflow {
             return false;
         }
         self.contains(RetryOn::RESET)
             || (self.contains(RetryOn::RESET_BEFORE_REQUEST) && !started)
             || self.contains(RetryOn::FIVE_XX)
             || self.contains(RetryOn::GATEWAY_ERROR)
-            || (self.contains(RetryOn::REFUSED_STREAM) && broken == Broken::RemoteRefusedStream)
-            || (self.contains(RetryOn::CONNECT_FAILURE) && broken.is_connection_failure())
+            || (self.contains(RetryOn::REFUSED_STREAM)
+                && reason == ResetReason::RemoteRefusedStream)
+            || (self.contains(RetryOn::CONNECT_FAILURE) && reason.is_connection_failure())
     }
 
-    pub(super) fn wants_grpc(self, headers: &Headers) -> bool {
+    pub(super) fn matches_grpc_status(self, headers: &Headers) -> bool {
         const STATUSES: [(u64, RetryOn); 5] = [
             (1, RetryOn::GRPC_CANCELLED),
             (4, RetryOn::GRPC_DEADLINE_EXCEEDED),

@@ -41,12 +41,12 @@ pub fn path(matcher: &PathMatch) -> String {
 
 /// What a header must do, or must not.
 pub fn header(matcher: &HeaderMatcher) -> String {
-    let wanted = match &matcher.matcher {
+    let description = match &matcher.matcher {
         HeaderMatch::Present(present) => presence(*present),
         HeaderMatch::String(matcher) => string(matcher),
         HeaderMatch::Range { start, end } => format!("be a number from {start} to below {end}"),
     };
-    format!("{}{wanted}", if matcher.invert { "not " } else { "" })
+    format!("{}{description}", if matcher.invert { "not " } else { "" })
 }
 
 /// What a query parameter must do.

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::config::{ConfigError, RouteParts};
-use crate::names::Names;
+use crate::name_index::NameIndex;
 
 /// The index of a route configuration's domains. The most specific domain wins, as in Envoy:
 /// exact, then the longest `*.suffix`, then the longest `prefix.*`, then `*`. Case does not count.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Domains {
-    exact: Names,
+    exact: NameIndex,
     /// The virtual host of each exact name.
     exact_hosts: Vec<u32>,
     /// By length, longest first; the text without its star.
@@ -51,7 +51,7 @@ impl Domains {
                 }
             }
         }
-        domains.exact = Names::new(exact.keys().cloned());
+        domains.exact = NameIndex::new(exact.keys().cloned());
         domains.exact_hosts = exact.into_values().collect();
         domains
             .suffixes

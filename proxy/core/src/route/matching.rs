@@ -14,21 +14,21 @@ use crate::headers::Headers;
 /// Whether `text` is as the matcher says.
 #[must_use]
 pub fn matches_string(matcher: &StringMatcher, text: &str) -> bool {
-    let fold = matcher.ignore_case;
+    let ignore_case = matcher.ignore_case;
     match &matcher.pattern {
-        StringMatch::Exact(wanted) => equal(text, wanted, fold),
-        StringMatch::Prefix(wanted) => starts_with(text, wanted, fold),
-        StringMatch::Suffix(wanted) => text
+        StringMatch::Exact(pattern) => equal(text, pattern, ignore_case),
+        StringMatch::Prefix(pattern) => starts_with(text, pattern, ignore_case),
+        StringMatch::Suffix(pattern) => text
             .len()
-            .checked_sub(wanted.len())
+            .checked_sub(pattern.len())
             .and_then(|start| text.get(start..))
-            .is_some_and(|end| equal(end, wanted, fold)),
-        StringMatch::Contains(wanted) => {
-            if fold {
+            .is_some_and(|end| equal(end, pattern, ignore_case)),
+        StringMatch::Contains(pattern) => {
+            if ignore_case {
                 text.to_ascii_lowercase()
-                    .contains(&wanted.to_ascii_lowercase())
+                    .contains(&pattern.to_ascii_lowercase())
             } else {
-                text.contains(&**wanted)
+                text.contains(&**pattern)
             }
         }
         StringMatch::Regex(regex) => regex.matches(text),
@@ -99,18 +99,18 @@ pub(crate) fn first_parameter<'a>(query: &'a str, name: &str) -> Option<&'a str>
 
 /// Whether the request's path is as the match says.
 pub(crate) fn matches_path(path: &PathMatch, case_sensitive: bool, head: &RequestHead) -> bool {
-    let fold = !case_sensitive;
+    let ignore_case = !case_sensitive;
     let text = head.path.path();
     // A CONNECT request has no path that any other match could look at.
     if head.method == http::Method::CONNECT {
         return matches!(path, PathMatch::Connect);
     }
     match path {
-        PathMatch::Prefix(prefix) => starts_with(text, prefix, fold),
-        PathMatch::Exact(exact) => equal(text, exact, fold),
+        PathMatch::Prefix(prefix) => starts_with(text, prefix, ignore_case),
+        PathMatch::Exact(exact) => equal(text, exact, ignore_case),
         PathMatch::Regex(regex) | PathMatch::Template(regex) => regex.matches(text),
         PathMatch::SeparatedPrefix(prefix) => {
-            starts_with(text, prefix, fold)
+            starts_with(text, prefix, ignore_case)
                 && (text.len() == prefix.len() || text.as_bytes()[prefix.len()] == b'/')
         }
         PathMatch::Connect => false,
@@ -119,11 +119,11 @@ pub(crate) fn matches_path(path: &PathMatch, case_sensitive: bool, head: &Reques
 
 /// Whether the request matches, its metadata aside; `draw` is the request's number.
 #[must_use]
-pub fn matches_route(matches: &RouteMatch, head: &RequestHead, draw: u64) -> bool {
+pub fn matches_route(matches: &RouteMatch, head: &RequestHead, random_value: u64) -> bool {
     matches_path(&matches.path, matches.case_sensitive, head)
         && matches
             .runtime_fraction
-            .is_none_or(|fraction| fraction.covers(draw))
+            .is_none_or(|fraction| fraction.covers(random_value))
         && (!matches.grpc || head.is_grpc())
         && matches
             .headers
@@ -135,16 +135,16 @@ pub fn matches_route(matches: &RouteMatch, head: &RequestHead, draw: u64) -> boo
             .all(|matcher| matches_query(matcher, head.path.query()))
 }
 
-fn equal(one: &str, other: &str, fold: bool) -> bool {
-    if fold {
+fn equal(one: &str, other: &str, ignore_case: bool) -> bool {
+    if ignore_case {
         one.eq_ignore_ascii_case(other)
     } else {
         one == other
     }
 }
 
-fn starts_with(text: &str, prefix: &str, fold: bool) -> bool {
-    if fold {
+fn starts_with(text: &str, prefix: &str, ignore_case: bool) -> bool {
+    if ignore_case {
         text.get(..prefix.len())
             .is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     } else {

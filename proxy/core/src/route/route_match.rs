@@ -22,12 +22,12 @@ pub enum Lookup {
     /// The virtual host wants TLS: redirect to https.
     NeedsTls(u32),
     /// This one.
-    Found(Place),
+    Found(MatchedRoute),
 }
 
 /// A route in its configuration, and the cluster chosen of several.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct MatchedRoute {
     /// The configuration.
     pub configuration: Arc<RouteConfiguration>,
     host: u32,
@@ -42,9 +42,15 @@ pub fn find(
     configuration: &Arc<RouteConfiguration>,
     head: &RequestHead,
     internal: bool,
-    draw: u64,
+    random_value: u64,
 ) -> Lookup {
-    find_with(configuration, head, &Metadata::default(), internal, draw)
+    find_with(
+        configuration,
+        head,
+        &Metadata::default(),
+        internal,
+        random_value,
+    )
 }
 
 /// The same, once filters have found out something about the request.
@@ -54,7 +60,7 @@ pub fn find_with(
     head: &RequestHead,
     metadata: &Metadata,
     internal: bool,
-    draw: u64,
+    random_value: u64,
 ) -> Lookup {
     let authority = head.authority();
     let authority = if configuration.ignore_port_in_host_matching {
@@ -68,16 +74,16 @@ pub fn find_with(
     // An index of this configuration's virtual hosts.
     let virtual_host = &configuration.virtual_hosts[host];
     let host = u32::try_from(host).unwrap_or(u32::MAX);
-    let wants_tls = match virtual_host.require_tls {
+    let requires_tls = match virtual_host.require_tls {
         TlsRequirement::None => false,
         TlsRequirement::ExternalOnly => !internal,
         TlsRequirement::All => true,
     };
-    if wants_tls && !is_https(head) {
+    if requires_tls && !is_https(head) {
         return Lookup::NeedsTls(host);
     }
     let found = virtual_host.routes.iter().position(|route| {
-        matches_route(&route.matches, head, draw)
+        matches_route(&route.matches, head, random_value)
             && route.matches.metadata.iter().all(|it| it.matches(metadata))
     });
     let Some(route) = found else {
@@ -86,19 +92,19 @@ pub fn find_with(
     let weighted = match &virtual_host.routes[route].action {
         RouteAction::Forward(forward) => match &forward.cluster {
             ClusterSpecifier::Weighted(weighted) => {
-                let draw = weighted
+                let random_value = weighted
                     .random_value_header
                     .as_ref()
                     .and_then(|name| head.headers.get(name)?.to_str().ok())
                     .and_then(crate::text::parse_number)
-                    .unwrap_or(draw);
-                choose_weighted(&weighted.clusters, draw)
+                    .unwrap_or(random_value);
+                choose_weighted(&weighted.clusters, random_value)
             }
             _ => None,
         },
         _ => None,
     };
-    Lookup::Found(Place {
+    Lookup::Found(MatchedRoute {
         configuration: configuration.clone(),
         host,
         route: u32::try_from(route).unwrap_or(u32::MAX),
@@ -108,7 +114,7 @@ pub fn find_with(
 
 /// The index of the cluster that `draw` falls on.
 #[must_use]
-pub fn choose_weighted(clusters: &[WeightedCluster], draw: u64) -> Option<u32> {
+pub fn choose_weighted(clusters: &[WeightedCluster], random_value: u64) -> Option<u32> {
     let total: u64 = clusters
         .iter()
         .map(|cluster| u64::from(cluster.weight))
@@ -116,7 +122,7 @@ pub fn choose_weighted(clusters: &[WeightedCluster], draw: u64) -> Option<u32> {
     if total == 0 {
         return None;
     }
-    let at = draw % total;
+    let at = random_value % total;
     let mut end = 0;
     let index = clusters.iter().position(|cluster| {
         end += u64::from(cluster.weight);
@@ -145,7 +151,7 @@ pub(crate) fn without_port(authority: &str) -> &str {
     }
 }
 
-impl Place {
+impl MatchedRoute {
     /// The virtual host.
     #[must_use]
     pub fn virtual_host(&self) -> &VirtualHost {

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use super::describe;
 use super::matching::{matches_header, matches_path, matches_query};
-use super::place::{Lookup, find_with};
-use super::words;
+use super::route_match::{Lookup, find_with};
 use crate::config::{Origin, Route, RouteAction, RouteConfiguration, RouteMatch};
 use crate::head::RequestHead;
 use crate::metadata::Metadata;
@@ -20,7 +20,7 @@ pub struct Trace {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TraceStep {
     /// What: `virtual host reviews:9080`, `route 2 (canary)`.
-    pub what: String,
+    pub subject: String,
     /// What came of it.
     pub result: String,
     /// The object behind it.
@@ -29,9 +29,9 @@ pub struct TraceStep {
 
 impl Trace {
     /// Adds a step.
-    pub fn add(&mut self, what: String, result: String, origin: Option<&Origin>) {
+    pub fn add(&mut self, subject: String, result: String, origin: Option<&Origin>) {
         self.steps.push(TraceStep {
-            what,
+            subject,
             result,
             origin: origin.cloned(),
         });
@@ -44,9 +44,15 @@ pub fn explain(
     configuration: &Arc<RouteConfiguration>,
     head: &RequestHead,
     internal: bool,
-    draw: u64,
+    random_value: u64,
 ) -> (Lookup, Trace) {
-    explain_with(configuration, head, &Metadata::default(), internal, draw)
+    explain_with(
+        configuration,
+        head,
+        &Metadata::default(),
+        internal,
+        random_value,
+    )
 }
 
 /// The same, once filters have found out something about the request.
@@ -56,16 +62,16 @@ pub fn explain_with(
     head: &RequestHead,
     metadata: &Metadata,
     internal: bool,
-    draw: u64,
+    random_value: u64,
 ) -> (Lookup, Trace) {
-    let lookup = find_with(configuration, head, metadata, internal, draw);
+    let lookup = find_with(configuration, head, metadata, internal, random_value);
     let mut trace = Trace::default();
     let host = match &lookup {
         Lookup::NoVirtualHost => None,
         Lookup::NoRoute(host) | Lookup::NeedsTls(host) => {
             configuration.virtual_hosts.get(*host as usize)
         }
-        Lookup::Found(place) => Some(place.virtual_host()),
+        Lookup::Found(matched_route) => Some(matched_route.virtual_host()),
     };
     let Some(host) = host else {
         trace.add(
@@ -92,16 +98,20 @@ pub fn explain_with(
         return (lookup, trace);
     }
     for (index, route) in host.routes.iter().enumerate() {
-        let what = if route.name.is_empty() {
+        let subject = if route.name.is_empty() {
             format!("route {}", index + 1)
         } else {
             format!("route {} ({})", index + 1, route.name)
         };
-        if let Some(reason) = mismatch(&route.matches, head, metadata, draw) {
-            trace.add(what, reason, route.origin.as_ref());
+        if let Some(reason) = mismatch(&route.matches, head, metadata, random_value) {
+            trace.add(subject, reason, route.origin.as_ref());
             continue;
         }
-        trace.add(what, matched(route, &lookup, head), route.origin.as_ref());
+        trace.add(
+            subject,
+            matched(route, &lookup, head),
+            route.origin.as_ref(),
+        );
         return (lookup, trace);
     }
     trace.add(
@@ -120,11 +130,11 @@ fn matched(route: &Route, lookup: &Lookup, head: &RequestHead) -> String {
         }
         RouteAction::NonForwarding => "matches: nothing to forward to, 503".to_owned(),
         RouteAction::Forward(_) => {
-            let Lookup::Found(place) = lookup else {
+            let Lookup::Found(matched_route) = lookup else {
                 return "matches".to_owned();
             };
-            let cluster = place.cluster(head).unwrap_or("(no cluster named)");
-            match place.weighted() {
+            let cluster = matched_route.cluster(head).unwrap_or("(no cluster named)");
+            match matched_route.weighted() {
                 Some(weighted) => {
                     format!("matches: cluster {cluster}, of weight {}", weighted.weight)
                 }
@@ -139,17 +149,17 @@ fn mismatch(
     matches: &RouteMatch,
     head: &RequestHead,
     metadata: &Metadata,
-    draw: u64,
+    random_value: u64,
 ) -> Option<String> {
     if !matches_path(&matches.path, matches.case_sensitive, head) {
         return Some(format!(
             "path {:?} must {}",
             head.path.path(),
-            words::path(&matches.path)
+            describe::path(&matches.path)
         ));
     }
     if let Some(fraction) = matches.runtime_fraction
-        && !fraction.covers(draw)
+        && !fraction.covers(random_value)
     {
         return Some(format!(
             "not in the share of {} of {}",
@@ -176,8 +186,8 @@ fn mismatch(
         return Some(format!(
             "header {} is {}, must {}",
             matcher.name,
-            words::Value(value.as_deref()),
-            words::header(matcher)
+            describe::Value(value.as_deref()),
+            describe::header(matcher)
         ));
     }
     matches
@@ -188,7 +198,7 @@ fn mismatch(
             format!(
                 "query parameter {} must {}",
                 matcher.name,
-                words::query(&matcher.matcher)
+                describe::query(&matcher.matcher)
             )
         })
 }

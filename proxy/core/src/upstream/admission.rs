@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::cluster::ClusterState;
 use super::host::{ActiveRequest, Host, OpenConnection};
 use super::stats::ClusterStats;
-use crate::breaker::{Resource, Token};
+use crate::circuit_breaker::{Permit, Resource};
 use crate::config::Priority;
 use crate::planted;
 
@@ -29,7 +29,7 @@ pub enum Admission {
     /// It takes a stream of a ready connection.
     Attach(Lease),
     /// It waits; a connection is to be opened where there is one.
-    Wait(Waiting, Option<Connection>),
+    Wait(PendingPermit, Option<ConnectionPermit>),
     /// A limit refuses it: report an overflow.
     Overflow,
 }
@@ -38,16 +38,16 @@ pub enum Admission {
 #[derive(Debug)]
 #[must_use]
 pub struct Lease {
-    _request: Token,
+    _request: Permit,
     _active: ActiveRequest,
 }
 
 /// A request's place among the waiting; dropped when it gets a connection or fails.
 #[derive(Debug)]
 #[must_use]
-pub struct Waiting(Token);
+pub struct PendingPermit(Permit);
 
-impl Waiting {
+impl PendingPermit {
     /// Gives the place back because the request was cancelled.
     pub fn cancel(self, cluster: &ClusterState) {
         ClusterStats::inc(&cluster.stats.upstream_rq_cancelled);
@@ -58,8 +58,8 @@ impl Waiting {
 /// A connection's place under the limits: held until it is closed.
 #[derive(Debug)]
 #[must_use]
-pub struct Connection {
-    _limit: Token,
+pub struct ConnectionPermit {
+    _limit: Permit,
     _host: OpenConnection,
 }
 
@@ -76,7 +76,7 @@ pub fn admit(
             None => Admission::Overflow,
         };
     }
-    let Some(pending) = cluster.breaker.take(priority, Resource::Pending) else {
+    let Some(pending) = cluster.breaker.try_acquire(priority, Resource::Pending) else {
         ClusterStats::inc(&cluster.stats.upstream_rq_pending_overflow);
         return Admission::Overflow;
     };
@@ -85,13 +85,16 @@ pub fn admit(
         pending: pool.pending + 1,
         ..pool
     };
-    Admission::Wait(Waiting(pending), connect(cluster, host, priority, after))
+    Admission::Wait(
+        PendingPermit(pending),
+        connect(cluster, host, priority, after),
+    )
 }
 
 /// A stream on a connection that can take one; none where the limit of requests refuses.
 #[must_use]
 pub fn attach(cluster: &ClusterState, host: &Arc<Host>, priority: Priority) -> Option<Lease> {
-    let Some(request) = cluster.breaker.take(priority, Resource::Requests) else {
+    let Some(request) = cluster.breaker.try_acquire(priority, Resource::Requests) else {
         ClusterStats::inc(&cluster.stats.upstream_rq_active_overflow);
         return None;
     };
@@ -111,27 +114,32 @@ pub fn connect(
     host: &Arc<Host>,
     priority: Priority,
     pool: PoolView,
-) -> Option<Connection> {
+) -> Option<ConnectionPermit> {
     if pool.pending <= pool.connecting_capacity {
         return None;
     }
     let open = || {
         let per_host = cluster.breaker.max_connections_per_host();
         let host = OpenConnection::new(host, per_host)?;
-        let limit = cluster.breaker.take(priority, Resource::Connections)?;
-        Some(Connection {
+        let limit = cluster
+            .breaker
+            .try_acquire(priority, Resource::Connections)?;
+        Some(ConnectionPermit {
             _limit: limit,
             _host: host,
         })
     };
     let connection = open().or_else(|| {
         ClusterStats::inc(&cluster.stats.upstream_cx_overflow);
-        let lonely = pool.connections == 0 || planted::on(planted::Bug::HalfOpenStampede);
-        if !lonely {
+        let has_no_connections =
+            pool.connections == 0 || planted::is_enabled(planted::Bug::HalfOpenStampede);
+        if !has_no_connections {
             return None;
         }
-        Some(Connection {
-            _limit: cluster.breaker.take_anyway(priority, Resource::Connections),
+        Some(ConnectionPermit {
+            _limit: cluster
+                .breaker
+                .force_acquire(priority, Resource::Connections),
             _host: OpenConnection::new(host, None)?,
         })
     })?;

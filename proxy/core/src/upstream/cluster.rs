@@ -8,18 +8,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rand_core::RngCore;
 
 use super::host::Host;
-use super::members::Members;
+use super::host_set::HostSet;
 use super::stats::ClusterStats;
-use crate::balance::{Choice, Subsets};
-use crate::breaker::{Breaker, Counts};
+use crate::balance::{LbContext, Subsets};
+use crate::circuit_breaker::{CircuitBreaker, Counts};
 use crate::config::{Cluster, ClusterKind, Endpoint, Endpoints, Labels, Locality};
-use crate::outlier::{Change, Detector, Outcome};
+use crate::outlier_detection::{Detector, EjectionEvent, Outcome};
 use crate::planted;
 use crate::time::Nanos;
 
 /// Hosts by original destination that a cluster remembers; past this, those without requests
 /// are forgotten first (Envoy forgets those not used within its clean-up interval).
-const ORIGINAL_DESTINATIONS_MAX: usize = 4096;
+const MAX_ORIGINAL_DESTINATIONS: usize = 4096;
 
 /// One cluster as it runs. A new version of its configuration or endpoints makes a new state that
 /// shares hosts, counts, statistics and detector with the one before.
@@ -28,11 +28,11 @@ pub struct ClusterState {
     /// The configuration.
     pub config: Arc<Cluster>,
     /// The limits.
-    pub breaker: Breaker,
+    pub breaker: CircuitBreaker,
     /// Counters.
     pub stats: Arc<ClusterStats>,
     /// Hosts by priority and place.
-    pub members: Arc<Members>,
+    pub members: Arc<HostSet>,
     endpoints: Option<Arc<Endpoints>>,
     balancer: Subsets,
     detector: Option<Arc<Detector>>,
@@ -47,31 +47,33 @@ impl ClusterState {
     pub fn new(
         config: Arc<Cluster>,
         endpoints: Option<Arc<Endpoints>>,
-        before: Option<&ClusterState>,
+        previous: Option<&ClusterState>,
         now: Nanos,
     ) -> ClusterState {
-        let members = match (&endpoints, before) {
-            (Some(endpoints), Some(before))
-                if planted::on(planted::Bug::StaleEndpointAfterDrain)
-                    && before.members.len()
+        let members = match (&endpoints, previous) {
+            (Some(endpoints), Some(previous))
+                if planted::is_enabled(planted::Bug::StaleEndpointAfterDrain)
+                    && previous.members.len()
                         > endpoints.localities.iter().map(|l| l.endpoints.len()).sum() =>
             {
-                before.members.clone()
+                previous.members.clone()
             }
-            (Some(endpoints), _) => Arc::new(Members::new(
+            (Some(endpoints), _) => Arc::new(HostSet::new(
                 endpoints,
-                before.map(|before| &*before.members),
+                previous.map(|previous| &*previous.members),
                 now,
             )),
             // Endpoints not (yet) known: what was known goes on, as in Envoy until a new
             // cluster is warm.
-            (None, Some(before)) if before.config.kind == config.kind => before.members.clone(),
-            (None, _) => Arc::new(Members::default()),
+            (None, Some(previous)) if previous.config.kind == config.kind => {
+                previous.members.clone()
+            }
+            (None, _) => Arc::new(HostSet::default()),
         };
-        let generation = before.map_or_else(Arc::default, |before| before.generation.clone());
+        let generation = previous.map_or_else(Arc::default, |previous| previous.generation.clone());
         let detector = config.outlier.map(|settings| {
             let hosts: Vec<Arc<Host>> = members.iter().cloned().collect();
-            match before.and_then(|before| before.detector.as_ref()) {
+            match previous.and_then(|previous| previous.detector.as_ref()) {
                 Some(detector) if *detector.config() == settings => {
                     detector.set_hosts(hosts);
                     detector.clone()
@@ -84,12 +86,13 @@ impl ClusterState {
             members.iter().for_each(|host| host.monitor.release());
         }
         let counts: Arc<Counts> =
-            before.map_or_else(Arc::default, |before| before.breaker.counts().clone());
+            previous.map_or_else(Arc::default, |previous| previous.breaker.counts().clone());
         ClusterState {
-            breaker: Breaker::new(config.thresholds, counts),
-            stats: before.map_or_else(Arc::default, |before| before.stats.clone()),
+            breaker: CircuitBreaker::new(config.thresholds, counts),
+            stats: previous.map_or_else(Arc::default, |previous| previous.stats.clone()),
             balancer: Subsets::new(&config, members.clone()),
-            destinations: before.map_or_else(Arc::default, |before| before.destinations.clone()),
+            destinations: previous
+                .map_or_else(Arc::default, |previous| previous.destinations.clone()),
             members,
             endpoints,
             detector,
@@ -113,15 +116,15 @@ impl ClusterState {
     /// Chooses a host; none where there is none to choose.
     pub fn choose(
         &self,
-        choice: &Choice<'_>,
+        context: &LbContext<'_>,
         now: Nanos,
         rng: &mut dyn RngCore,
     ) -> Option<Arc<Host>> {
         let host = if self.config.kind == ClusterKind::OriginalDst {
-            self.destination(choice.destination?, now)
+            self.destination(context.destination?, now)
         } else {
             self.balancer
-                .choose(choice, &self.generation, &self.stats, now, rng)
+                .choose(context, &self.generation, &self.stats, now, rng)
         };
         if host.is_none() {
             ClusterStats::inc(&self.stats.upstream_cx_none_healthy);
@@ -136,7 +139,7 @@ impl ClusterState {
         outcome: Outcome,
         now: Nanos,
         rng: &mut dyn RngCore,
-    ) -> Option<Change> {
+    ) -> Option<EjectionEvent> {
         self.detector.as_ref()?.report(host, outcome, now, rng)
     }
 
@@ -146,20 +149,20 @@ impl ClusterState {
             Some(port) => SocketAddr::new(address.ip(), port),
             None => address,
         };
-        let mut known = self
+        let mut cache = self
             .destinations
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        if let Some(host) = known.get(&address) {
+        if let Some(host) = cache.get(&address) {
             return Some(host.clone());
         }
-        if known.len() >= ORIGINAL_DESTINATIONS_MAX {
-            known.retain(|_, host| host.active() > 0 || host.connections() > 0);
+        if cache.len() >= MAX_ORIGINAL_DESTINATIONS {
+            cache.retain(|_, host| host.active() > 0 || host.connections() > 0);
         }
         let endpoint = Endpoint::new(address, Arc::new(Labels::default()));
         let host = Arc::new(Host::new(&endpoint, Arc::new(Locality::default()), 0, now)?);
-        if known.len() < ORIGINAL_DESTINATIONS_MAX {
-            known.insert(address, host.clone());
+        if cache.len() < MAX_ORIGINAL_DESTINATIONS {
+            cache.insert(address, host.clone());
         }
         Some(host)
     }

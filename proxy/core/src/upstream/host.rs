@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 
 use crate::config::{Endpoint, EndpointHealth, Labels, Locality};
-use crate::outlier::Monitor;
+use crate::outlier_detection::Monitor;
 use crate::time::Nanos;
 
 /// One host of a cluster.
@@ -30,7 +30,7 @@ pub struct Host {
     pub totals: HostTotals,
     weight: AtomicU32,
     health: AtomicU8,
-    gone: AtomicBool,
+    removed: AtomicBool,
     active: AtomicU64,
     connections: AtomicU32,
 }
@@ -68,7 +68,7 @@ impl Host {
             totals: HostTotals::default(),
             weight: AtomicU32::new(endpoint.weight.max(1)),
             health: AtomicU8::new(endpoint.health as u8),
-            gone: AtomicBool::new(false),
+            removed: AtomicBool::new(false),
             active: AtomicU64::new(0),
             connections: AtomicU32::new(0),
         })
@@ -100,8 +100,8 @@ impl Host {
 
     /// Whether the configuration has it no more: finish what is under way, begin nothing.
     #[must_use]
-    pub fn is_gone(&self) -> bool {
-        self.gone.load(Ordering::Relaxed)
+    pub fn is_removed(&self) -> bool {
+        self.removed.load(Ordering::Relaxed)
     }
 
     /// What the control plane says.
@@ -135,15 +135,20 @@ impl Host {
     }
 
     /// Whether `endpoint` is this host, only its weight or health may differ.
-    pub(super) fn is(&self, endpoint: &Endpoint, locality: &Locality, priority: u32) -> bool {
+    pub(super) fn matches_endpoint(
+        &self,
+        endpoint: &Endpoint,
+        locality: &Locality,
+        priority: u32,
+    ) -> bool {
         self.priority == priority
             && *self.locality == *locality
             && self.hostname == endpoint.hostname
             && *self.labels == *endpoint.labels
     }
 
-    pub(super) fn leave(&self) {
-        self.gone.store(true, Ordering::Relaxed);
+    pub(super) fn mark_removed(&self) {
+        self.removed.store(true, Ordering::Relaxed);
     }
 }
 

@@ -32,7 +32,7 @@ pub struct LocalityHosts {
 
 /// All hosts of a cluster.
 #[derive(Clone, Debug)]
-pub struct Members {
+pub struct HostSet {
     /// By priority.
     pub priorities: Vec<PriorityHosts>,
     /// How many hosts count for one, percent.
@@ -41,9 +41,9 @@ pub struct Members {
     pub weighted_priority_health: bool,
 }
 
-impl Default for Members {
-    fn default() -> Members {
-        Members {
+impl Default for HostSet {
+    fn default() -> HostSet {
+        HostSet {
             priorities: vec![PriorityHosts::default()],
             overprovisioning_factor: 140,
             weighted_priority_health: false,
@@ -53,18 +53,18 @@ impl Default for Members {
 
 /// Most priorities a cluster may have; the control plane sends as many as there are places, and
 /// each costs every request a comparison. Later ones join the last.
-const PRIORITIES_MAX: u32 = 128;
+const MAX_PRIORITIES: u32 = 128;
 
-impl Members {
+impl HostSet {
     /// The hosts of `endpoints`, keeping those of `before` that are the same. Of an address that
     /// occurs twice in a priority, the first counts, as in Envoy.
     #[must_use]
-    pub fn new(endpoints: &Endpoints, before: Option<&Members>, now: Nanos) -> Members {
-        let mut known: BTreeMap<SocketAddr, &Arc<Host>> = BTreeMap::new();
-        for host in before.into_iter().flat_map(Members::iter) {
-            known.insert(host.address, host);
+    pub fn new(endpoints: &Endpoints, previous: Option<&HostSet>, now: Nanos) -> HostSet {
+        let mut existing: BTreeMap<SocketAddr, &Arc<Host>> = BTreeMap::new();
+        for host in previous.into_iter().flat_map(HostSet::iter) {
+            existing.insert(host.address, host);
         }
-        let mut members = Members {
+        let mut members = HostSet {
             priorities: vec![PriorityHosts::default()],
             overprovisioning_factor: match endpoints.overprovisioning_factor {
                 0 => 140,
@@ -74,13 +74,13 @@ impl Members {
         };
         let mut seen = BTreeMap::new();
         for group in &endpoints.localities {
-            let priority = group.priority.min(PRIORITIES_MAX - 1);
+            let priority = group.priority.min(MAX_PRIORITIES - 1);
             while members.priorities.len() <= priority as usize {
                 members.priorities.push(PriorityHosts::default());
             }
             let locality = Arc::new(group.locality.clone());
-            let into = &mut members.priorities[priority as usize];
-            let start = into.hosts.len();
+            let target = &mut members.priorities[priority as usize];
+            let start = target.hosts.len();
             for endpoint in &group.endpoints {
                 let Some(address) = endpoint.address.socket() else {
                     continue;
@@ -88,8 +88,8 @@ impl Members {
                 if seen.insert(address, ()).is_some() {
                     continue;
                 }
-                let host = match known.remove(&address) {
-                    Some(host) if host.is(endpoint, &locality, priority) => {
+                let host = match existing.remove(&address) {
+                    Some(host) if host.matches_endpoint(endpoint, &locality, priority) => {
                         host.refresh(endpoint);
                         host.clone()
                     }
@@ -101,22 +101,22 @@ impl Members {
                         };
                         if let Some(other) = other {
                             host.monitor.inherit(&other.monitor);
-                            other.leave();
+                            other.mark_removed();
                         }
                         Arc::new(host)
                     }
                 };
-                into.hosts.push(host);
+                target.hosts.push(host);
             }
-            let range = start..into.hosts.len();
-            into.localities.push(LocalityHosts {
+            let range = start..target.hosts.len();
+            target.localities.push(LocalityHosts {
                 locality,
                 weight: group.weight.unwrap_or(0),
                 range,
             });
         }
-        for host in known.values() {
-            host.leave();
+        for host in existing.values() {
+            host.mark_removed();
         }
         members
     }
@@ -147,30 +147,30 @@ impl Members {
 
     /// The hosts that have all of `labels`, in the same priorities and places.
     #[must_use]
-    pub fn subset(&self, labels: &[(Arc<str>, Arc<str>)]) -> Members {
+    pub fn subset(&self, labels: &[(Arc<str>, Arc<str>)]) -> HostSet {
         let priorities = self
             .priorities
             .iter()
             .map(|priority| {
                 let mut subset = PriorityHosts::default();
-                for place in &priority.localities {
+                for locality_hosts in &priority.localities {
                     let start = subset.hosts.len();
                     subset.hosts.extend(
-                        priority.hosts[place.range.clone()]
+                        priority.hosts[locality_hosts.range.clone()]
                             .iter()
                             .filter(|host| host.labels.contain(labels))
                             .cloned(),
                     );
                     subset.localities.push(LocalityHosts {
-                        locality: place.locality.clone(),
-                        weight: place.weight,
+                        locality: locality_hosts.locality.clone(),
+                        weight: locality_hosts.weight,
                         range: start..subset.hosts.len(),
                     });
                 }
                 subset
             })
             .collect();
-        Members {
+        HostSet {
             priorities,
             overprovisioning_factor: self.overprovisioning_factor,
             weighted_priority_health: self.weighted_priority_health,

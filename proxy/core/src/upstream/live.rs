@@ -7,8 +7,8 @@ use rand_core::RngCore;
 
 use super::cluster::ClusterState;
 use crate::config::{Cluster, ClusterSpecifier, Endpoints, RouteAction, Snapshot};
-use crate::names::Names;
-use crate::outlier::Change;
+use crate::name_index::NameIndex;
+use crate::outlier_detection::EjectionEvent;
 use crate::planted;
 use crate::time::Nanos;
 
@@ -22,27 +22,27 @@ struct Slot {
 }
 
 /// The configuration in force with the running state of its clusters: immutable in its shape,
-/// replaced as a whole. Routes, clusters and endpoints of one `Live` belong together.
+/// replaced as a whole. Routes, clusters and endpoints of one `LiveConfig` belong together.
 #[derive(Debug)]
-pub struct Live {
+pub struct LiveConfig {
     snapshot: Snapshot,
-    names: Arc<Names>,
+    names: Arc<NameIndex>,
     slots: Vec<Arc<Slot>>,
 }
 
-impl Default for Live {
-    fn default() -> Live {
-        Live::new(Snapshot::default(), Nanos::ZERO)
+impl Default for LiveConfig {
+    fn default() -> LiveConfig {
+        LiveConfig::new(Snapshot::default(), Nanos::ZERO)
     }
 }
 
-impl Live {
+impl LiveConfig {
     /// A first configuration.
     #[must_use]
-    pub fn new(snapshot: Snapshot, now: Nanos) -> Live {
-        Live {
+    pub fn new(snapshot: Snapshot, now: Nanos) -> LiveConfig {
+        LiveConfig {
             snapshot: Snapshot::default(),
-            names: Arc::new(Names::default()),
+            names: Arc::new(NameIndex::default()),
             slots: Vec::new(),
         }
         .update(snapshot, now)
@@ -51,37 +51,39 @@ impl Live {
     /// The configuration that follows this one; clusters that did not change are shared, hosts,
     /// limits and ejections of those that did are kept.
     #[must_use]
-    pub fn update(&self, snapshot: Snapshot, now: Nanos) -> Live {
-        if planted::on(planted::Bug::NonAtomicSubsetSwitch) && !self.snapshot.routes.is_empty() {
+    pub fn update(&self, snapshot: Snapshot, now: Nanos) -> LiveConfig {
+        if planted::is_enabled(planted::Bug::NonAtomicSubsetSwitch)
+            && !self.snapshot.routes.is_empty()
+        {
             // Routes first; clusters that they are the first to name with the next update.
             let mut clusters = BTreeMap::clone(&snapshot.clusters);
             clusters
                 .retain(|name, _| self.snapshot.clusters.contains_key(name) || self.names(name));
-            let half = Snapshot {
+            let partial = Snapshot {
                 clusters: Arc::new(clusters),
                 ..snapshot
             };
-            return self.assemble(half, now);
+            return self.assemble(partial, now);
         }
         self.assemble(snapshot, now)
     }
 
-    fn assemble(&self, snapshot: Snapshot, now: Nanos) -> Live {
+    fn assemble(&self, snapshot: Snapshot, now: Nanos) -> LiveConfig {
         let same_names = Arc::ptr_eq(&snapshot.clusters, &self.snapshot.clusters)
             || (snapshot.clusters.len() == self.snapshot.clusters.len()
                 && snapshot.clusters.keys().eq(self.snapshot.clusters.keys()));
         let names = if same_names {
             self.names.clone()
         } else {
-            Arc::new(Names::new(snapshot.clusters.keys().cloned()))
+            Arc::new(NameIndex::new(snapshot.clusters.keys().cloned()))
         };
         let slots = snapshot
             .clusters
             .values()
             .map(|cluster| {
                 let endpoints = snapshot.endpoints_of(cluster).cloned();
-                let before = self.slot(&cluster.name);
-                match before {
+                let previous = self.slot(&cluster.name);
+                match previous {
                     Some(slot)
                         if Arc::ptr_eq(&slot.config, cluster)
                             && same(slot.endpoints.as_ref(), endpoints.as_ref()) =>
@@ -91,7 +93,7 @@ impl Live {
                     _ => {
                         let state = OnceLock::new();
                         // Hosts of a cluster in use, or whose age will count, are known from now.
-                        if let Some(old) = before.and_then(|slot| slot.state.get()) {
+                        if let Some(old) = previous.and_then(|slot| slot.state.get()) {
                             let _ = state.set(Arc::new(ClusterState::new(
                                 cluster.clone(),
                                 endpoints.clone(),
@@ -115,7 +117,7 @@ impl Live {
                 }
             })
             .collect();
-        Live {
+        LiveConfig {
             snapshot,
             names,
             slots,
@@ -157,7 +159,7 @@ impl Live {
     }
 
     /// Sweeps where it is time; what changed.
-    pub fn sweep(&self, now: Nanos, rng: &mut dyn RngCore) -> Vec<Change> {
+    pub fn sweep(&self, now: Nanos, rng: &mut dyn RngCore) -> Vec<EjectionEvent> {
         self.in_use()
             .filter_map(|cluster| cluster.detector())
             .flat_map(|detector| detector.sweep(now, rng))

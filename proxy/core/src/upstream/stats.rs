@@ -69,7 +69,7 @@ impl ClusterStats {
     }
 
     /// Counts an answer by its class.
-    pub fn answered(&self, status: u16) {
+    pub fn record_response(&self, status: u16) {
         Self::inc(&self.upstream_rq_completed);
         match status {
             200..=299 => Self::inc(&self.upstream_rq_2xx),

@@ -8,15 +8,15 @@ use std::time::Duration;
 use proptest::prelude::*;
 use rand_chacha::rand_core::RngCore;
 use trireme_proxy_core::Nanos;
-use trireme_proxy_core::balance::{Choice, Edf, PriorityLoads, View};
+use trireme_proxy_core::balance::{Edf, LbContext, PriorityHealth, PriorityLoads};
 use trireme_proxy_core::config::{
     Cluster, ClusterKind, CommonLb, Endpoint, EndpointHealth, Endpoints, HashFunction, Labels,
     LbPolicy, LeastRequest, Locality, LocalityEndpoints, LocalityLb, Maglev, PanicThreshold,
     RingHash, SlowStart, SubsetFallback, SubsetLb, SubsetSelector,
 };
-use trireme_proxy_core::upstream::{ActiveRequest, ClusterState, Members};
+use trireme_proxy_core::upstream::{ActiveRequest, ClusterState, HostSet};
 
-use crate::world::{address, cluster, endpoints, rng};
+use crate::fixtures::{address, cluster, endpoints, rng};
 
 /// The weights of the golden run: eight backends at 127.0.0.1:19301 and on.
 const WEIGHTS: [u32; 8] = [1, 2, 3, 4, 1, 1, 5, 1];
@@ -57,7 +57,7 @@ fn ring(minimum: u64, hash_function: HashFunction) -> LbPolicy {
 
 /// The hosts that a real Envoy 1.40 chose for `x-key: key-0` to `key-47`.
 #[test]
-fn rings_and_tables_are_envoys() {
+fn ring_hash_and_maglev_match_envoy() {
     let cases: [(&str, LbPolicy, [u32; 8], &str); 6] = [
         (
             "ring",
@@ -104,9 +104,9 @@ fn rings_and_tables_are_envoys() {
                 let hash = twox(&format!("key-{index}"));
                 let host = cluster
                     .choose(
-                        &Choice {
+                        &LbContext {
                             hash: Some(hash),
-                            ..Choice::default()
+                            ..LbContext::default()
                         },
                         Nanos::ZERO,
                         &mut rng,
@@ -139,7 +139,7 @@ fn is_even(sequence: &str) -> bool {
 
 /// Eighteen requests in a cycle; only where it begins is random.
 #[test]
-fn weighted_round_robin_is_envoys() {
+fn weighted_round_robin_matches_envoy() {
     // What a real Envoy 1.40 repeated, and what no schedule would.
     assert!(is_even(&"136236045712366326".repeat(4)));
     assert!(!is_even("666662333322110457"));
@@ -149,7 +149,7 @@ fn weighted_round_robin_is_envoys() {
         let chosen: String = (0..72)
             .map(|_| {
                 let host = cluster
-                    .choose(&Choice::default(), Nanos::ZERO, &mut rng)
+                    .choose(&LbContext::default(), Nanos::ZERO, &mut rng)
                     .expect("a host");
                 char::from(b'0' + u8::try_from(host.address.port() - 19_301).expect("small"))
             })
@@ -198,10 +198,10 @@ proptest! {
 
     /// Beginning later is beginning and taking the turns, but for the order of equal deadlines.
     #[test]
-    fn edf_may_begin_anywhere(weights in prop::collection::vec(1u32..20, 1..8), turns in 0u64..500) {
+    fn edf_can_start_at_any_position(weights in prop::collection::vec(1u32..20, 1..8), turns in 0u64..500) {
         let weights: Vec<f64> = weights.into_iter().map(f64::from).collect();
         let sum = weights.iter().sum::<f64>() as u64;
-        let mut late = Edf::after(&weights, turns);
+        let mut late = Edf::with_picks(&weights, turns);
         let mut counts = vec![0u64; weights.len()];
         for _ in 0..sum * 2 {
             counts[late.next(|index| weights[index as usize]).expect("never empty") as usize] += 1;
@@ -213,9 +213,9 @@ proptest! {
 
     /// Loads always sum to a hundred where anything is there, and only fall on what is available.
     #[test]
-    fn loads_are_whole(priorities in prop::collection::vec((0usize..5, 0usize..5, 0usize..5), 1..5)) {
+    fn priority_loads_sum_to_100(priorities in prop::collection::vec((0usize..5, 0usize..5, 0usize..5), 1..5)) {
         let members = members(&priorities);
-        let view = View::new(&members, &CommonLb::default());
+        let view = PriorityHealth::new(&members, &CommonLb::default());
         let sum: u32 = view.loads.healthy.iter().chain(&view.loads.degraded).sum();
         prop_assert_eq!(sum, 100);
         if !view.panic.iter().all(|panic| *panic) {
@@ -234,7 +234,7 @@ proptest! {
         let config = with_health(&priorities);
         let hosts: usize = priorities.iter().map(|(h, d, u)| h + d + u).sum();
         let cluster = state(config);
-        let chosen = cluster.choose(&Choice::default(), Nanos::ZERO, &mut rng(seed));
+        let chosen = cluster.choose(&LbContext::default(), Nanos::ZERO, &mut rng(seed));
         prop_assert_eq!(chosen.is_some(), hosts > 0);
     }
 
@@ -245,7 +245,7 @@ proptest! {
         let fewer = ring_of(&(1..=20).filter(|n| *n != gone).collect::<Vec<u8>>());
         let mut moved = 0;
         for key in &keys {
-            let choice = Choice { hash: Some(*key), ..Choice::default() };
+            let choice = LbContext { hash: Some(*key), ..LbContext::default() };
             let before = all.choose(&choice, Nanos::ZERO, &mut rng(0)).expect("a host").address;
             let after = fewer.choose(&choice, Nanos::ZERO, &mut rng(0)).expect("a host").address;
             if before != address(gone) && before != after {
@@ -303,9 +303,9 @@ fn with_health(priorities: &[(usize, usize, usize)]) -> Cluster {
     }
 }
 
-fn members(priorities: &[(usize, usize, usize)]) -> Members {
+fn members(priorities: &[(usize, usize, usize)]) -> HostSet {
     let config = with_health(priorities);
-    Members::new(config.endpoints.as_ref().expect("given"), None, Nanos::ZERO)
+    HostSet::new(config.endpoints.as_ref().expect("given"), None, Nanos::ZERO)
 }
 
 fn loads(healthy: &[u32], degraded: &[u32]) -> PriorityLoads {
@@ -327,7 +327,7 @@ fn priorities_share_load_as_documented() {
         (25, 100, [35, 65]),
         (25, 25, [50, 50]),
     ] {
-        let view = View::new(
+        let view = PriorityHealth::new(
             &members(&[hundred(first), hundred(second)]),
             &CommonLb::default(),
         );
@@ -337,14 +337,14 @@ fn priorities_share_load_as_documented() {
             "P0 {first}%, P1 {second}%"
         );
     }
-    let mixed = View::new(&members(&[(25, 0, 75), (25, 0, 75)]), &CommonLb::default());
+    let mixed = PriorityHealth::new(&members(&[(25, 0, 75), (25, 0, 75)]), &CommonLb::default());
     assert_eq!(mixed.health, [35, 35]);
 }
 
 #[test]
-fn panic_needs_both_too_few_and_not_enough_elsewhere() {
+fn panic_requires_low_health_and_low_total_availability() {
     let view = |threshold: f64, hosts: &[(usize, usize, usize)]| {
-        View::new(
+        PriorityHealth::new(
             &members(hosts),
             &CommonLb {
                 panic_threshold: PanicThreshold { percent: threshold },
@@ -388,7 +388,7 @@ fn tally(cluster: &ClusterState, requests: u32, seed: u64) -> BTreeMap<SocketAdd
     let mut counts = BTreeMap::new();
     for _ in 0..requests {
         let host = cluster
-            .choose(&Choice::default(), Nanos::ZERO, &mut rng)
+            .choose(&LbContext::default(), Nanos::ZERO, &mut rng)
             .expect("a host");
         *counts.entry(host.address).or_insert(0) += 1;
     }
@@ -414,7 +414,7 @@ fn random_and_idle_least_request_are_uniform() {
 
 /// Two draws with replacement: the busier of two hosts is taken only when both draws fall on it.
 #[test]
-fn least_request_draws_two_with_replacement() {
+fn least_request_picks_two_with_replacement() {
     let cluster = state(Cluster {
         lb: LbPolicy::LeastRequest(LeastRequest::default()),
         ..cluster("c", 2)
@@ -427,7 +427,7 @@ fn least_request_draws_two_with_replacement() {
 }
 
 #[test]
-fn weighted_least_request_counts_what_is_active() {
+fn weighted_least_request_accounts_for_active_requests() {
     let config = Cluster {
         lb: LbPolicy::LeastRequest(LeastRequest::default()),
         endpoints: Some(Arc::new(endpoints("c", &[2, 1]))),
@@ -445,7 +445,7 @@ fn weighted_least_request_counts_what_is_active() {
 }
 
 #[test]
-fn new_hosts_start_slowly() {
+fn slow_start_ramps_up_new_hosts() {
     let slow = SlowStart {
         window: Duration::from_secs(100),
         aggression: 1.0,
@@ -464,12 +464,12 @@ fn new_hosts_start_slowly() {
         let mut rng = rng(1);
         // Let turns from before this time pass.
         for _ in 0..100 {
-            let _ = cluster.choose(&Choice::default(), at, &mut rng);
+            let _ = cluster.choose(&LbContext::default(), at, &mut rng);
         }
         (0..2_100)
             .filter(|_| {
                 cluster
-                    .choose(&Choice::default(), at, &mut rng)
+                    .choose(&LbContext::default(), at, &mut rng)
                     .is_some_and(|host| host.address == address(3))
             })
             .count()
@@ -483,29 +483,31 @@ fn new_hosts_start_slowly() {
 }
 
 #[test]
-fn places_take_traffic_by_weight_and_health() {
+fn localities_receive_traffic_by_weight_and_health() {
     let labels = Arc::new(Labels::default());
-    let place = |zone: &str, weight: u32, hosts: std::ops::Range<u8>, sick: u8| LocalityEndpoints {
-        locality: Locality {
-            zone: Arc::from(zone),
-            ..Locality::default()
-        },
-        weight: Some(weight),
-        priority: 0,
-        endpoints: hosts
-            .map(|n| Endpoint {
-                health: if n < sick {
-                    EndpointHealth::Unhealthy
-                } else {
-                    EndpointHealth::Healthy
-                },
-                ..Endpoint::new(address(n), labels.clone())
-            })
-            .collect(),
+    let locality = |zone: &str, weight: u32, hosts: std::ops::Range<u8>, first_healthy: u8| {
+        LocalityEndpoints {
+            locality: Locality {
+                zone: Arc::from(zone),
+                ..Locality::default()
+            },
+            weight: Some(weight),
+            priority: 0,
+            endpoints: hosts
+                .map(|n| Endpoint {
+                    health: if n < first_healthy {
+                        EndpointHealth::Unhealthy
+                    } else {
+                        EndpointHealth::Healthy
+                    },
+                    ..Endpoint::new(address(n), labels.clone())
+                })
+                .collect(),
+        }
     };
     let mut all = Endpoints::new("c");
     // The second place has half its hosts: 1.4 · 0.5 = 0.7 of its weight.
-    all.localities = vec![place("a", 1, 1..3, 0), place("b", 2, 10..20, 15)];
+    all.localities = vec![locality("a", 1, 1..3, 0), locality("b", 2, 10..20, 15)];
     let cluster = state(Cluster {
         common_lb: CommonLb {
             locality: LocalityLb::Weighted,
@@ -557,9 +559,9 @@ fn subsets_and_their_fallbacks() {
         let labels = [(Arc::from("version"), Arc::from(version))];
         cluster
             .choose(
-                &Choice {
+                &LbContext {
                     labels: &labels,
-                    ..Choice::default()
+                    ..LbContext::default()
                 },
                 Nanos::ZERO,
                 &mut rng(2),
@@ -584,9 +586,9 @@ fn maglev_is_even() {
     let mut counts = BTreeMap::new();
     for _ in 0..20_000 {
         let hash = rng.next_u64();
-        let choice = Choice {
+        let choice = LbContext {
             hash: Some(hash),
-            ..Choice::default()
+            ..LbContext::default()
         };
         let host = cluster
             .choose(&choice, Nanos::ZERO, &mut rng)
@@ -599,7 +601,7 @@ fn maglev_is_even() {
 }
 
 #[test]
-fn a_changed_health_is_seen_at_once() {
+fn health_change_takes_effect_immediately() {
     let before = state(cluster("c", 3));
     let mut next = endpoints("c", &[1, 1, 1]);
     next.localities[0].endpoints[0].health = EndpointHealth::Draining;

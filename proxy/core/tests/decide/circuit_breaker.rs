@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use trireme_proxy_core::Nanos;
-use trireme_proxy_core::breaker::{Breaker, Resource, Token};
+use trireme_proxy_core::circuit_breaker::{CircuitBreaker, Permit, Resource};
 use trireme_proxy_core::config::{Cluster, Priority, RetryBudget, Threshold, Thresholds};
 use trireme_proxy_core::upstream::{Admission, ClusterState, PoolView, admit};
 
-use crate::world::cluster;
+use crate::fixtures::cluster;
 
-fn breaker(threshold: Threshold) -> Breaker {
-    Breaker::new(
+fn breaker(threshold: Threshold) -> CircuitBreaker {
+    CircuitBreaker::new(
         Thresholds {
             default: threshold,
             ..Thresholds::default()
@@ -30,7 +30,7 @@ const RESOURCES: [Resource; 4] = [
 proptest! {
     /// Limits are never exceeded, and every place comes back.
     #[test]
-    fn limits_hold(
+    fn limits_are_never_exceeded(
         max in 0u32..6,
         steps in prop::collection::vec((0usize..4, any::<bool>(), any::<prop::sample::Index>()), 1..200),
     ) {
@@ -41,12 +41,12 @@ proptest! {
             max_retries: max,
             ..Threshold::default()
         });
-        let mut held: Vec<Token> = Vec::new();
+        let mut held: Vec<Permit> = Vec::new();
         for (resource, take, index) in steps {
             let resource = RESOURCES[resource];
             if take {
                 let before = breaker.current(Priority::Default, resource);
-                let token = breaker.take(Priority::Default, resource);
+                let token = breaker.try_acquire(Priority::Default, resource);
                 prop_assert_eq!(token.is_some(), before < max);
                 held.extend(token);
             } else if !held.is_empty() {
@@ -66,19 +66,19 @@ proptest! {
 
     /// A retry is admitted while there are fewer than the larger of share and minimum.
     #[test]
-    fn budgets_hold(percent in 0f64..100.0, minimum in 0u32..5, requests in 0u32..50, pending in 0u32..50) {
+    fn retry_budget_is_enforced(percent in 0f64..100.0, minimum in 0u32..5, requests in 0u32..50, pending in 0u32..50) {
         let breaker = breaker(Threshold {
             retry_budget: Some(RetryBudget { percent, min_retry_concurrency: minimum }),
             ..Threshold::default()
         });
         let _requests: Vec<_> = (0..requests)
-            .filter_map(|_| breaker.take(Priority::Default, Resource::Requests))
+            .filter_map(|_| breaker.try_acquire(Priority::Default, Resource::Requests))
             .collect();
         let _pending: Vec<_> = (0..pending)
-            .filter_map(|_| breaker.take(Priority::Default, Resource::Pending))
+            .filter_map(|_| breaker.try_acquire(Priority::Default, Resource::Pending))
             .collect();
         let retries: Vec<_> =
-            std::iter::from_fn(|| breaker.take(Priority::Default, Resource::Retries)).collect();
+            std::iter::from_fn(|| breaker.try_acquire(Priority::Default, Resource::Retries)).collect();
         let share = (percent / 100.0 * f64::from(requests + pending)) as usize;
         prop_assert_eq!(retries.len(), share.max(minimum as usize));
     }
@@ -98,7 +98,7 @@ fn state(threshold: Threshold) -> ClusterState {
 
 /// The circuit breaking task of Istio: one connection, one waiting request; the third is refused.
 #[test]
-fn one_connection_and_one_waiting() {
+fn third_request_overflows_one_connection_and_one_pending() {
     let cluster = state(Threshold {
         max_connections: 1,
         max_pending_requests: 1,
@@ -133,7 +133,7 @@ fn one_connection_and_one_waiting() {
 
 /// A pool without connections may open one past the limit, and only one.
 #[test]
-fn a_lonely_pool_may_connect() {
+fn pool_without_connections_may_exceed_limit() {
     let cluster = state(Threshold {
         max_connections: 0,
         ..Threshold::default()

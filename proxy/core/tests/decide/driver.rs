@@ -10,25 +10,25 @@ use std::time::Duration;
 use http::StatusCode;
 use rand_chacha::ChaCha8Rng;
 use trireme_proxy_core::Nanos;
-use trireme_proxy_core::breaker::Resource;
+use trireme_proxy_core::circuit_breaker::Resource;
 use trireme_proxy_core::config::{Priority, Snapshot};
 use trireme_proxy_core::exchange::{
-    Connection, Context, Effect, Event, Exchange, RateLimitAnswer, RateLimitQuestion, Reply,
+    Connection, Context, Effect, Event, Exchange, RateLimitQuery, RateLimitVerdict, Reply,
     ResponseHead,
 };
 use trireme_proxy_core::fault::ActiveFaults;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
-use trireme_proxy_core::retry::Broken;
+use trireme_proxy_core::retry_backoff::ResetReason;
 use trireme_proxy_core::upstream::{
-    Admission, ClusterState, Connection as Place, Host, Lease, Live, PoolView, Waiting, admit,
-    attach, connect,
+    Admission, ClusterState, ConnectionPermit as Place, Host, Lease, LiveConfig, PendingPermit,
+    PoolView, admit, attach, connect,
 };
 
 /// Where a request's attempt is.
 enum Attempt {
     None,
-    Waiting(Waiting),
+    Waiting(PendingPermit),
     Active(Place),
 }
 
@@ -41,13 +41,13 @@ pub struct Request {
     pub replies: Vec<Reply>,
     pub forwarded: Option<ResponseHead>,
     pub resets: u32,
-    pub gone: bool,
+    pub disconnected: bool,
     /// The host of each attempt.
     pub attempts: Vec<SocketAddr>,
     /// The head as each attempt sent it.
     pub sent: Vec<RequestHead>,
     pub mirrored: Vec<RequestHead>,
-    pub asked: Vec<RateLimitQuestion>,
+    pub rate_limit_requests: Vec<RateLimitQuery>,
 }
 
 #[derive(Default)]
@@ -71,7 +71,7 @@ impl Pool {
 }
 
 pub struct Driver {
-    pub live: Live,
+    pub live: LiveConfig,
     pub now: Nanos,
     pub rng: ChaCha8Rng,
     pub requests: Vec<Request>,
@@ -88,9 +88,9 @@ const UNIX_START: u64 = 1_700_000_000_000_000_000;
 impl Driver {
     pub fn new(snapshot: Snapshot, connection: Arc<Connection>, seed: u64) -> Driver {
         Driver {
-            live: Live::new(snapshot, Nanos::ZERO),
+            live: LiveConfig::new(snapshot, Nanos::ZERO),
             now: Nanos::ZERO,
-            rng: crate::world::rng(seed),
+            rng: crate::fixtures::rng(seed),
             requests: Vec::new(),
             connection,
             faults: Arc::default(),
@@ -119,14 +119,14 @@ impl Driver {
             replies: Vec::new(),
             forwarded: None,
             resets: 0,
-            gone: false,
+            disconnected: false,
             attempts: Vec::new(),
             sent: Vec::new(),
             mirrored: Vec::new(),
-            asked: Vec::new(),
+            rate_limit_requests: Vec::new(),
         });
         let request = self.requests.len() - 1;
-        self.carry_out(request, effects, None);
+        self.perform(request, effects, None);
         request
     }
 
@@ -149,11 +149,11 @@ impl Driver {
         self.requests[request]
             .exchange
             .on(event, &mut context, &mut effects);
-        self.carry_out(request, effects, None);
+        self.perform(request, effects, None);
     }
 
     /// The upstream answers with a status and headers; `end` is whether nothing follows.
-    pub fn answer(&mut self, request: usize, status: u16, headers: &[(&str, &str)], end: bool) {
+    pub fn respond(&mut self, request: usize, status: u16, headers: &[(&str, &str)], end: bool) {
         let mut map = Headers::new();
         for (name, value) in headers {
             map.append(
@@ -182,7 +182,7 @@ impl Driver {
             &mut context,
             &mut effects,
         );
-        self.carry_out(request, effects, Some(&head));
+        self.perform(request, effects, Some(&head));
         if end && self.requests[request].forwarded.is_some() {
             self.release(request, true);
         }
@@ -195,19 +195,19 @@ impl Driver {
     }
 
     /// The attempt breaks.
-    pub fn break_off(&mut self, request: usize, broken: Broken, detail: &str) {
+    pub fn reset_upstream(&mut self, request: usize, reason: ResetReason, detail: &str) {
         self.release(request, false);
-        self.on(request, Event::Broken(broken, detail));
+        self.on(request, Event::UpstreamReset(reason, detail));
     }
 
     /// The client goes away.
-    pub fn leave(&mut self, request: usize) {
-        self.requests[request].gone = true;
-        self.on(request, Event::DownstreamGone);
+    pub fn disconnect(&mut self, request: usize) {
+        self.requests[request].disconnected = true;
+        self.on(request, Event::DownstreamDisconnect);
     }
 
     /// Lets time pass, with every deadline and sweep on its way.
-    pub fn pass(&mut self, duration: Duration) {
+    pub fn advance(&mut self, duration: Duration) {
         let end = self.now.after(duration);
         loop {
             let next = self
@@ -268,22 +268,22 @@ impl Driver {
         let Some(pool) = self.pools.get_mut(&host) else {
             return;
         };
-        let Some(place) = pool.connecting.pop() else {
+        let Some(slot) = pool.connecting.pop() else {
             return;
         };
         if success {
-            pool.idle.push(place);
+            pool.idle.push(slot);
             self.serve(host);
             return;
         }
-        drop(place);
+        drop(slot);
         // As Envoy's pools: those that waited fail with the connection.
         let waiting: Vec<usize> = pool.waiting.drain(..).collect();
         for request in waiting {
             self.requests[request].attempt = Attempt::None;
             self.on(
                 request,
-                Event::Broken(Broken::RemoteConnectionFailure, "refused"),
+                Event::UpstreamReset(ResetReason::RemoteConnectionFailure, "refused"),
             );
         }
     }
@@ -315,9 +315,9 @@ impl Driver {
 
     fn take_connection(&mut self, request: usize, host: SocketAddr, lease: Lease) {
         let pool = self.pools.entry(host).or_default();
-        let place = pool.idle.pop().expect("ready");
+        let slot = pool.idle.pop().expect("ready");
         pool.active += 1;
-        self.requests[request].attempt = Attempt::Active(place);
+        self.requests[request].attempt = Attempt::Active(slot);
         let head = self.requests[request].exchange.attempt_head();
         self.requests[request].sent.push(head);
         self.on(request, Event::Attached(lease));
@@ -336,15 +336,15 @@ impl Driver {
                 pool.waiting.retain(|other| *other != request);
                 waiting.cancel(&cluster);
             }
-            Attempt::Active(place) => {
+            Attempt::Active(slot) => {
                 pool.active -= 1;
-                if keep && !host.is_gone() {
-                    pool.idle.push(place);
+                if keep && !host.is_removed() {
+                    pool.idle.push(slot);
                 } else {
-                    drop(place);
+                    drop(slot);
                     // Those that wait may need another connection.
-                    if let Some(place) = connect(&cluster, &host, Priority::Default, pool.view()) {
-                        pool.connecting.push(place);
+                    if let Some(slot) = connect(&cluster, &host, Priority::Default, pool.view()) {
+                        pool.connecting.push(slot);
                     }
                 }
                 self.serve(host.address);
@@ -364,21 +364,21 @@ impl Driver {
         }
     }
 
-    fn carry_out(&mut self, request: usize, effects: Vec<Effect>, head: Option<&ResponseHead>) {
+    fn perform(&mut self, request: usize, effects: Vec<Effect>, head: Option<&ResponseHead>) {
         for effect in effects {
             match effect {
                 Effect::Attempt(attempt) => {
                     let host = attempt.host.address;
                     self.check_attempt(request, &attempt.cluster, &attempt.host);
-                    let known = &mut self.requests[request];
+                    let tracked = &mut self.requests[request];
                     assert!(
-                        matches!(known.attempt, Attempt::None),
+                        matches!(tracked.attempt, Attempt::None),
                         "one attempt at a time"
                     );
-                    known.host = Some((attempt.cluster.clone(), attempt.host.clone()));
-                    known.attempts.push(host);
-                    known.tried.push(attempt.host.clone());
-                    assert_eq!(known.attempts.len(), attempt.number as usize);
+                    tracked.host = Some((attempt.cluster.clone(), attempt.host.clone()));
+                    tracked.attempts.push(host);
+                    tracked.tried.push(attempt.host.clone());
+                    assert_eq!(tracked.attempts.len(), attempt.number as usize);
                     self.begin_attempt(request, &attempt);
                 }
                 Effect::Cancel => self.release(request, false),
@@ -387,18 +387,20 @@ impl Driver {
                 }
                 Effect::Forward => {
                     let head = head.expect("only in answer to a head").clone();
-                    let known = &mut self.requests[request];
-                    assert!(known.forwarded.is_none(), "one answer");
-                    known.forwarded = Some(head);
+                    let tracked = &mut self.requests[request];
+                    assert!(tracked.forwarded.is_none(), "one answer");
+                    tracked.forwarded = Some(head);
                 }
                 Effect::ResetDownstream => self.requests[request].resets += 1,
                 Effect::Mirror(mirrored) => {
                     self.requests[request].mirrored.push(mirrored.head);
                 }
-                Effect::AskRateLimit(question) => {
-                    self.requests[request].asked.push(question);
+                Effect::CallRateLimit(rate_limit_request) => {
+                    self.requests[request]
+                        .rate_limit_requests
+                        .push(rate_limit_request);
                 }
-                Effect::Ejected(_) | Effect::Judged(_) | Effect::AskAuthorizer(_) => {}
+                Effect::Ejected(_) | Effect::AuthDecision(_) | Effect::CallAuthorizer(_) => {}
             }
         }
         self.check(request);
@@ -414,8 +416,8 @@ impl Driver {
             pool.view(),
         ) {
             Admission::Attach(lease) => self.take_connection(request, host, lease),
-            Admission::Wait(waiting, place) => {
-                pool.connecting.extend(place);
+            Admission::Wait(waiting, slot) => {
+                pool.connecting.extend(slot);
                 pool.waiting.push_back(request);
                 self.requests[request].attempt = Attempt::Waiting(waiting);
                 self.settle(host);
@@ -425,8 +427,8 @@ impl Driver {
     }
 
     /// The rate limit service answers.
-    pub fn rate_limit(&mut self, request: usize, answer: RateLimitAnswer) {
-        self.on(request, Event::RateLimit(answer));
+    pub fn rate_limit(&mut self, request: usize, response: RateLimitVerdict) {
+        self.on(request, Event::RateLimit(response));
     }
 
     /// A retry takes a host not tried before where there is a healthy one, and no request begins
@@ -437,11 +439,11 @@ impl Driver {
             .cluster(&cluster.config.name, self.now)
             .expect("a request's cluster is in the configuration");
         let configured = current.endpoints().is_some_and(|endpoints| {
-            endpoints.localities.iter().any(|place| {
+            endpoints.localities.iter().any(|slot| {
                 let here = |endpoint: &trireme_proxy_core::config::Endpoint| {
                     endpoint.address.socket() == Some(host.address)
                 };
-                place.endpoints.iter().any(here)
+                slot.endpoints.iter().any(here)
             })
         });
         assert!(configured, "a request began on a host that is gone");
@@ -457,13 +459,13 @@ impl Driver {
             },
             "a request began on an unhealthy host without panic"
         );
-        let known = &self.requests[request];
-        let avoids = known
+        let tracked = &self.requests[request];
+        let avoids = tracked
             .exchange
-            .place()
-            .and_then(|place| place.retry_policy())
+            .matched_route()
+            .and_then(|slot| slot.retry_policy())
             .is_some_and(|policy| policy.avoid_previous_hosts);
-        let tried = |other: &Arc<Host>| known.tried.iter().any(|it| it.address == other.address);
+        let tried = |other: &Arc<Host>| tracked.tried.iter().any(|it| it.address == other.address);
         if avoids && tried(host) {
             let untried = current
                 .members
@@ -474,20 +476,20 @@ impl Driver {
     }
 
     fn check(&self, request: usize) {
-        let known = &self.requests[request];
-        let answers = known.replies.len() + usize::from(known.forwarded.is_some());
-        assert!(answers <= 1, "one answer");
-        if known.exchange.is_done() {
-            assert!(answers == 1 || known.gone, "an answer");
-            assert!(known.resets == 0 || known.forwarded.is_some());
+        let tracked = &self.requests[request];
+        let responses = tracked.replies.len() + usize::from(tracked.forwarded.is_some());
+        assert!(responses <= 1, "one answer");
+        if tracked.exchange.is_done() {
+            assert!(responses == 1 || tracked.disconnected, "an answer");
+            assert!(tracked.resets == 0 || tracked.forwarded.is_some());
         }
-        let policy = known
+        let policy = tracked
             .exchange
-            .place()
-            .and_then(|place| place.retry_policy())
+            .matched_route()
+            .and_then(|slot| slot.retry_policy())
             .map_or(0, |policy| policy.num_retries as usize);
         assert!(
-            known.attempts.len() <= policy + 1,
+            tracked.attempts.len() <= policy + 1,
             "retries within the policy"
         );
         self.check_limits();
@@ -526,7 +528,7 @@ impl Driver {
     /// Closes everything; nothing may be held any more.
     pub fn close(mut self) {
         for request in self.open() {
-            self.leave(request);
+            self.disconnect(request);
         }
         let clusters: Vec<_> = self.live.in_use().cloned().collect();
         for request in &self.requests {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::{HeaderName, Method, StatusCode};
 use trireme_proxy_core::config::{
-    AppendAction, Cluster, ClusterKind, ClusterSpecifier, CorsPolicy, Direct, Endpoints,
+    AppendAction, Cluster, ClusterKind, ClusterSpecifier, CorsPolicy, DirectResponse, Endpoints,
     FaultAbort, FaultPolicy, FilterOverrides, Fraction, HashPolicy, HashSource, HeaderAddition,
     HeaderChanges, HostRewrite, HttpFilter, LbPolicy, LocalRateLimit, LocalReplyMapper,
     MaxStreamDuration, PathRewrite, Redirect, Regex, RegexRewrite, RetryOn, RetryPolicy, RingHash,
@@ -17,18 +17,18 @@ use trireme_proxy_core::config::{
 use trireme_proxy_core::exchange::Event;
 use trireme_proxy_core::format::Format;
 use trireme_proxy_core::head::RequestHead;
-use trireme_proxy_core::retry::Broken;
+use trireme_proxy_core::retry_backoff::ResetReason;
 
 use crate::driver::Driver;
-use crate::world::{cluster, connection, everything, forward, hcm, route, snapshot};
+use crate::fixtures::{catch_all_host, cluster, connection, forward, hcm, route, snapshot};
 
-fn adds(name: &str, value: &str) -> HeaderAddition {
+fn append_header(name: &str, value: &str) -> HeaderAddition {
     HeaderAddition::new(name, value, AppendAction::AppendIfExistsOrAdd).expect("valid")
 }
 
-fn answers(name: &str, value: &str) -> HeaderChanges {
+fn add_response_header(name: &str, value: &str) -> HeaderChanges {
     HeaderChanges {
-        response_add: vec![adds(name, value)],
+        response_add: vec![append_header(name, value)],
         ..HeaderChanges::default()
     }
 }
@@ -70,15 +70,15 @@ fn with(mut route: Route, filters: FilterOverrides) -> Route {
 
 fn all_routes() -> Vec<Route> {
     let mut nc = to("/nc", named("nope"));
-    nc.headers = answers("x-r", "r");
+    nc.headers = add_response_header("x-r", "r");
     let mut rewritten = to("/echo", |action| {
         action.timeout = Some(Duration::ZERO);
         action.path_rewrite = Some(PathRewrite::Prefix(Arc::from("/x")));
     });
     rewritten.headers.request_add = vec![
-        adds("x-empty", "%REQ(nope)%"),
-        adds("x-mix", "a-%REQ(nope)%-b"),
-        adds("x-remote", "%DOWNSTREAM_REMOTE_ADDRESS%"),
+        append_header("x-empty", "%REQ(nope)%"),
+        append_header("x-mix", "a-%REQ(nope)%-b"),
+        append_header("x-remote", "%DOWNSTREAM_REMOTE_ADDRESS%"),
     ];
     let mut mix = to("/mix", |_| {});
     let mut add = |name: &str, value: &str, action| {
@@ -93,7 +93,7 @@ fn all_routes() -> Vec<Route> {
     mix.headers.request_remove = vec![HeaderName::from_static("x-e")];
     let limit = LocalRateLimit {
         ratelimit_headers: true,
-        response_headers_to_add: vec![adds("x-lrl", "true")],
+        response_headers_to_add: vec![append_header("x-lrl", "true")],
         ..crate::ratelimit::limit(TokenBucket {
             max_tokens: 1,
             tokens_per_fill: 1,
@@ -127,7 +127,7 @@ fn all_routes() -> Vec<Route> {
         }),
         route(
             "/direct",
-            RouteAction::Direct(Direct {
+            RouteAction::Direct(DirectResponse {
                 status: StatusCode::IM_A_TEAPOT,
                 body: Arc::from(*b"teapot"),
                 content_type: None,
@@ -220,13 +220,13 @@ fn configuration() -> Snapshot {
     let host = VirtualHost {
         include_request_attempt_count: true,
         include_attempt_count_in_response: true,
-        headers: answers("x-vh", "vh"),
-        ..everything(all_routes())
+        headers: add_response_header("x-vh", "vh"),
+        ..catch_all_host(all_routes())
     };
     let routes = RouteConfiguration::new(RouteParts {
         name: Arc::from("routes"),
         virtual_hosts: vec![host],
-        headers: answers("x-rc", "rc-%RESPONSE_CODE%-%RESPONSE_FLAGS%"),
+        headers: add_response_header("x-rc", "rc-%RESPONSE_CODE%-%RESPONSE_FLAGS%"),
         ..RouteParts::default()
     })
     .expect("valid");
@@ -280,9 +280,9 @@ fn driver() -> Driver {
 
 /// What is told of an answer, as the golden texts have it: status, details, sorted headers
 /// without `server`, body.
-fn told(driver: &Driver, request: usize) -> String {
-    let known = &driver.requests[request];
-    let (status, headers, body) = match (known.replies.first(), &known.forwarded) {
+fn format_response(driver: &Driver, request: usize) -> String {
+    let tracked = &driver.requests[request];
+    let (status, headers, body) = match (tracked.replies.first(), &tracked.forwarded) {
         (Some(reply), _) => (
             reply.status,
             &reply.headers,
@@ -300,18 +300,18 @@ fn told(driver: &Driver, request: usize) -> String {
     format!(
         "{} {} {}\n{}\n{body}",
         status.as_u16(),
-        known.exchange.flags(),
-        known.exchange.details(),
+        tracked.exchange.flags(),
+        tracked.exchange.details(),
         lines.join("\n")
     )
 }
 
-fn golden(request: &str, seen: String, expected: &str) {
-    assert_eq!(seen.trim_end(), expected.trim(), "\n{request}");
+fn golden(request: &str, actual: String, expected: &str) {
+    assert_eq!(actual.trim_end(), expected.trim(), "\n{request}");
 }
 
 #[test]
-fn without_an_upstream() {
+fn local_replies_match_envoy() {
     let mut driver = driver();
     for (path, expected) in [
         (
@@ -345,13 +345,13 @@ fn without_an_upstream() {
         ("/none", "404 NR route_not_found\ncontent-length: 0"),
     ] {
         let request = driver.get(path);
-        golden(path, told(&driver, request), expected);
+        golden(path, format_response(&driver, request), expected);
     }
     driver.close();
 }
 
 #[test]
-fn grpc_without_an_upstream() {
+fn grpc_local_replies_match_envoy() {
     let mut driver = driver();
     for (path, expected) in [
         (
@@ -372,24 +372,24 @@ fn grpc_without_an_upstream() {
         head.headers
             .insert("content-type", "application/grpc".parse().expect("valid"));
         let request = driver.begin(head, true);
-        golden(path, told(&driver, request), expected);
+        golden(path, format_response(&driver, request), expected);
     }
 }
 
 const RESET: &str = "upstream connect error or disconnect/reset before headers. ";
 
 #[test]
-fn upstreams_that_break() {
+fn upstream_resets_match_envoy() {
     let mut driver = driver();
     let request = driver.get("/refused");
-    driver.break_off(
+    driver.reset_upstream(
         request,
-        Broken::RemoteConnectionFailure,
+        ResetReason::RemoteConnectionFailure,
         "delayed connect error: Connection refused",
     );
     golden(
         "/refused",
-        told(&driver, request),
+        format_response(&driver, request),
         &format!(
             "503 UF upstream_reset_before_response_started{{remote_connection_failure|delayed_connect_error:_Connection_refused}}\ncontent-length: 98\ncontent-type: text/plain\nx-envoy-attempt-count: 1\nx-rc: rc-0-UF\nx-vh: vh\n{RESET}reset reason: remote connection failure"
         ),
@@ -397,21 +397,21 @@ fn upstreams_that_break() {
     let request = driver.get("/retry");
     for attempt in 1..=3 {
         assert_eq!(driver.requests[request].attempts.len(), attempt);
-        driver.break_off(request, Broken::RemoteConnectionFailure, "");
-        driver.pass(Duration::from_millis(250));
+        driver.reset_upstream(request, ResetReason::RemoteConnectionFailure, "");
+        driver.advance(Duration::from_millis(250));
     }
     golden(
         "/retry",
-        told(&driver, request),
+        format_response(&driver, request),
         &format!(
             "503 URX,UF upstream_reset_before_response_started{{remote_connection_failure}}\ncontent-length: 121\ncontent-type: text/plain\nx-envoy-attempt-count: 3\nx-rc: rc-0-URX,UF\nx-vh: vh\n{RESET}retried and the latest reset reason: remote connection failure"
         ),
     );
     let request = driver.get("/reset");
-    driver.break_off(request, Broken::ConnectionTermination, "");
+    driver.reset_upstream(request, ResetReason::ConnectionTermination, "");
     golden(
         "/reset",
-        told(&driver, request),
+        format_response(&driver, request),
         &format!(
             "503 UC upstream_reset_before_response_started{{connection_termination}}\ncontent-length: 95\ncontent-type: text/plain\nx-envoy-attempt-count: 1\nx-rc: rc-0-UC\nx-vh: vh\n{RESET}reset reason: connection termination"
         ),
@@ -420,7 +420,7 @@ fn upstreams_that_break() {
 }
 
 #[test]
-fn upstreams_that_take_too_long() {
+fn timeouts_match_envoy() {
     for (path, millis, expected) in [
         (
             "/hang",
@@ -446,8 +446,8 @@ fn upstreams_that_take_too_long() {
         let mut driver = driver();
         let request = driver.get(path);
         assert!(!driver.requests[request].exchange.is_done());
-        driver.pass(Duration::from_millis(millis));
-        golden(path, told(&driver, request), expected);
+        driver.advance(Duration::from_millis(millis));
+        golden(path, format_response(&driver, request), expected);
         driver.close();
     }
 }
@@ -456,16 +456,16 @@ fn upstreams_that_take_too_long() {
 fn rate_limits() {
     let mut driver = driver();
     let request = driver.get("/rl");
-    driver.answer(request, 200, &[("content-length", "3")], true);
+    driver.respond(request, 200, &[("content-length", "3")], true);
     golden(
         "/rl",
-        told(&driver, request),
+        format_response(&driver, request),
         "200 - via_upstream\ncontent-length: 3\nx-envoy-attempt-count: 1\nx-envoy-upstream-service-time: 0\nx-ratelimit-limit: 1\nx-ratelimit-remaining: 0\nx-ratelimit-reset: 100\nx-rc: rc-200--\nx-vh: vh",
     );
     let request = driver.get("/rl");
     golden(
         "/rl",
-        told(&driver, request),
+        format_response(&driver, request),
         "429 RL local_rate_limited\ncontent-length: 18\ncontent-type: text/plain\nx-lrl: true\nx-ratelimit-limit: 1\nx-ratelimit-remaining: 0\nx-ratelimit-reset: 100\nx-rc: rc-0--\nx-vh: vh\nlocal_rate_limited",
     );
 }
@@ -473,7 +473,7 @@ fn rate_limits() {
 #[test]
 fn cors() {
     let mut driver = driver();
-    let ask = |method: Method, origin: &str| {
+    let request_for = |method: Method, origin: &str| {
         let mut head = RequestHead::get("host", "/cors").expect("valid");
         head.headers
             .insert("origin", origin.parse().expect("valid"));
@@ -486,26 +486,26 @@ fn cors() {
         head.method = method;
         head
     };
-    let request = driver.begin(ask(Method::GET, "http://a"), true);
-    driver.answer(request, 200, &[], true);
+    let request = driver.begin(request_for(Method::GET, "http://a"), true);
+    driver.respond(request, 200, &[], true);
     golden(
         "GET",
-        told(&driver, request),
+        format_response(&driver, request),
         "200 - via_upstream\naccess-control-allow-credentials: true\naccess-control-allow-origin: http://a\naccess-control-expose-headers: e\nx-envoy-attempt-count: 1\nx-envoy-upstream-service-time: 0\nx-rc: rc-200--\nx-vh: vh",
     );
-    let request = driver.begin(ask(Method::OPTIONS, "http://a"), true);
+    let request = driver.begin(request_for(Method::OPTIONS, "http://a"), true);
     golden(
         "OPTIONS",
-        told(&driver, request),
+        format_response(&driver, request),
         "200 - cors_response\naccess-control-allow-credentials: true\naccess-control-allow-headers: h\naccess-control-allow-methods: GET,POST\naccess-control-allow-origin: http://a\naccess-control-expose-headers: e\naccess-control-max-age: 10\ncontent-length: 0",
     );
     // Another origin's preflight goes on.
-    let request = driver.begin(ask(Method::OPTIONS, "http://b"), true);
+    let request = driver.begin(request_for(Method::OPTIONS, "http://b"), true);
     assert_eq!(driver.requests[request].attempts.len(), 1);
 }
 
 /// The head as it was sent, without the random request identifier.
-fn sent(driver: &Driver, request: usize) -> String {
+fn format_sent_request(driver: &Driver, request: usize) -> String {
     let head = driver.requests[request].sent.last().expect("sent");
     let mut lines: Vec<String> = head
         .headers
@@ -524,7 +524,7 @@ fn sent(driver: &Driver, request: usize) -> String {
 }
 
 #[test]
-fn requests_as_they_go_upstream() {
+fn upstream_requests_match_envoy() {
     let mut driver = driver();
     for (path, headers, expected) in [
         (
@@ -565,15 +565,15 @@ fn requests_as_they_go_upstream() {
             .get("x-request-id")
             .expect("made");
         assert_eq!(id.len(), 36);
-        assert_eq!(sent(&driver, request), expected, "{path}");
+        assert_eq!(format_sent_request(&driver, request), expected, "{path}");
     }
 }
 
 #[test]
-fn a_cookie_is_made_as_envoy_makes_it() {
+fn generated_hash_cookie_matches_envoy() {
     let mut driver = driver();
     let request = driver.get("/cookie");
-    driver.answer(request, 200, &[], true);
+    driver.respond(request, 200, &[], true);
     let head = driver.requests[request]
         .forwarded
         .as_ref()
@@ -584,12 +584,12 @@ fn a_cookie_is_made_as_envoy_makes_it() {
     let digits = value.trim_start_matches("sid=\"").trim_end_matches('"');
     assert_eq!(digits.len(), 16, "{cookie}");
     // The client that sends it back goes to the same host, and gets no other.
-    let mut again = RequestHead::get("host", "/cookie").expect("valid");
-    again
+    let mut follow_up = RequestHead::get("host", "/cookie").expect("valid");
+    follow_up
         .headers
         .insert("cookie", format!("a=b; {value}").parse().expect("valid"));
-    let request = driver.begin(again, true);
-    driver.answer(request, 200, &[], true);
+    let request = driver.begin(follow_up, true);
+    driver.respond(request, 200, &[], true);
     assert!(
         !driver.requests[request]
             .forwarded
@@ -604,7 +604,7 @@ fn a_cookie_is_made_as_envoy_makes_it() {
 /// A second run of a real Envoy: faults by header, weighted clusters, mapped replies, what a hop
 /// removes.
 #[test]
-fn odds_and_ends() {
+fn faults_mappers_and_header_sanitizing_match_envoy() {
     let fault = |abort: FaultAbort| FilterOverrides {
         fault: Some(Arc::new(FaultPolicy {
             abort: Some(abort),
@@ -619,8 +619,8 @@ fn odds_and_ends() {
             weight: 1,
             metadata_match: Vec::new(),
             headers: HeaderChanges {
-                request_add: vec![overwrites("x-o", "w")],
-                response_add: vec![overwrites("x-o", "w")],
+                request_add: vec![overwrite_header("x-o", "w")],
+                response_add: vec![overwrite_header("x-o", "w")],
                 ..HeaderChanges::default()
             },
             filters: FilterOverrides::default(),
@@ -630,8 +630,8 @@ fn odds_and_ends() {
     }));
     weighted.host_rewrite = Some(HostRewrite::Literal(Arc::from("rr")));
     let mut split = route("/w", RouteAction::Forward(Box::new(weighted)));
-    split.headers.request_add = vec![overwrites("x-o", "r")];
-    let host = everything(vec![
+    split.headers.request_add = vec![overwrite_header("x-o", "r")];
+    let host = catch_all_host(vec![
         with(
             to("/hdrfault", |_| {}),
             fault(FaultAbort::Header {
@@ -668,15 +668,15 @@ fn odds_and_ends() {
                 .expect("valid"),
         ),
         content_type: Some(Arc::from("text/x")),
-        headers_to_add: vec![adds("x-m", "%RESPONSE_CODE%")],
+        headers_to_add: vec![append_header("x-m", "%RESPONSE_CODE%")],
     }];
     let clusters = vec![cluster("echo", 1)];
     let mut driver = Driver::new(
-        snapshot(clusters, crate::world::routes(vec![host])),
+        snapshot(clusters, crate::fixtures::routes(vec![host])),
         connection(hcm),
         1,
     );
-    let mut ask = |path: &str, headers: &[(&'static str, &str)]| {
+    let mut request_for = |path: &str, headers: &[(&'static str, &str)]| {
         let mut head = RequestHead::get("h:1", path).expect("valid");
         for (name, value) in headers {
             head.headers
@@ -684,11 +684,11 @@ fn odds_and_ends() {
         }
         let request = driver.begin(head, true);
         if driver.requests[request].replies.is_empty() {
-            let seen = sent(&driver, request);
-            driver.answer(request, 200, &[], true);
-            return seen;
+            let actual = format_sent_request(&driver, request);
+            driver.respond(request, 200, &[], true);
+            return actual;
         }
-        told(&driver, request)
+        format_response(&driver, request)
     };
     let text = "content-length: 18\ncontent-type: text/plain\nfault filter abort";
     for (path, headers, expected) in [
@@ -740,10 +740,10 @@ fn odds_and_ends() {
                 .to_owned(),
         ),
     ] {
-        assert_eq!(ask(path, headers).trim_end(), expected, "{path}");
+        assert_eq!(request_for(path, headers).trim_end(), expected, "{path}");
     }
 }
 
-fn overwrites(name: &str, value: &str) -> HeaderAddition {
+fn overwrite_header(name: &str, value: &str) -> HeaderAddition {
     HeaderAddition::new(name, value, AppendAction::OverwriteIfExistsOrAdd).expect("valid")
 }

@@ -10,15 +10,15 @@ use trireme_proxy_core::config::{
     ResetHeaderFormat, RetryOn, RetryPolicy, RouteAction, RouteForward, RouterFilter, Threshold,
     Thresholds, Upgrade,
 };
-use trireme_proxy_core::exchange::{Event, RateLimitAnswer};
+use trireme_proxy_core::exchange::{Event, RateLimitVerdict};
 use trireme_proxy_core::flags::Flags;
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
-use trireme_proxy_core::retry::Broken;
+use trireme_proxy_core::retry_backoff::ResetReason;
 
 use crate::driver::Driver;
-use crate::world::{
-    address, cluster, connection, endpoints, everything, forward, hcm, route, routes, snapshot,
+use crate::fixtures::{
+    address, catch_all_host, cluster, connection, endpoints, forward, hcm, route, routes, snapshot,
 };
 
 fn driver_of(clusters: Vec<Cluster>, action: RouteForward, filters: Vec<HttpFilter>) -> Driver {
@@ -30,7 +30,7 @@ fn driver_of(clusters: Vec<Cluster>, action: RouteForward, filters: Vec<HttpFilt
         kind: Arc::from("websocket"),
         enabled: true,
     }];
-    let routes = routes(vec![everything(vec![route(
+    let routes = routes(vec![catch_all_host(vec![route(
         "/",
         RouteAction::Forward(Box::new(action)),
     )])]);
@@ -62,10 +62,10 @@ fn retries_visit_every_host_once() {
     let mut driver = retrying(3, policy("5xx", 2));
     let request = driver.get("/");
     for _ in 0..2 {
-        driver.answer(request, 503, &[], true);
-        driver.pass(Duration::from_millis(250));
+        driver.respond(request, 503, &[], true);
+        driver.advance(Duration::from_millis(250));
     }
-    driver.answer(request, 200, &[], true);
+    driver.respond(request, 200, &[], true);
     assert_eq!(status(&driver, request), Some(200));
     let mut visited = driver.requests[request].attempts.clone();
     visited.sort();
@@ -84,18 +84,21 @@ fn retries_visit_every_host_once() {
 }
 
 #[test]
-fn the_last_answer_stands_when_retries_are_used_up() {
+fn last_response_is_forwarded_when_retries_are_exhausted() {
     let mut driver = retrying(2, policy("gateway-error", 1));
     let request = driver.get("/");
-    driver.answer(request, 502, &[], true);
-    driver.pass(Duration::from_millis(25));
-    driver.answer(request, 502, &[("x-from", "upstream")], true);
-    let known = &driver.requests[request];
-    assert_eq!(known.attempts.len(), 2);
-    assert_eq!(known.exchange.flags(), Flags::UPSTREAM_RETRY_LIMIT_EXCEEDED);
-    assert_eq!(known.exchange.details(), "via_upstream");
+    driver.respond(request, 502, &[], true);
+    driver.advance(Duration::from_millis(25));
+    driver.respond(request, 502, &[("x-from", "upstream")], true);
+    let tracked = &driver.requests[request];
+    assert_eq!(tracked.attempts.len(), 2);
+    assert_eq!(
+        tracked.exchange.flags(),
+        Flags::UPSTREAM_RETRY_LIMIT_EXCEEDED
+    );
+    assert_eq!(tracked.exchange.details(), "via_upstream");
     assert!(
-        known
+        tracked
             .forwarded
             .as_ref()
             .expect("passed on")
@@ -106,20 +109,20 @@ fn the_last_answer_stands_when_retries_are_used_up() {
 
 /// The back-off before retry n is a draw below min(25 ms · 2^(n−1), 250 ms).
 #[test]
-fn back_offs_double_up_to_the_maximum() {
+fn backoff_doubles_up_to_the_maximum() {
     let bounds = [25, 50, 100, 200, 250, 250, 250];
     let mut greatest = [0u128; 7];
     for seed in 0..200 {
         let mut driver = retrying(1, policy("5xx", 7));
-        driver.rng = crate::world::rng(seed);
+        driver.rng = crate::fixtures::rng(seed);
         let request = driver.get("/");
         for (bound, seen) in bounds.iter().zip(&mut greatest) {
-            driver.answer(request, 500, &[], true);
+            driver.respond(request, 500, &[], true);
             let deadline = driver.requests[request].exchange.deadline();
             let wait = deadline.expect("a back-off").since(driver.now).as_millis();
             assert!(wait < *bound, "{wait} of {bound}");
             *seen = (*seen).max(wait);
-            driver.pass(Duration::from_millis(250));
+            driver.advance(Duration::from_millis(250));
         }
     }
     for (bound, seen) in bounds.iter().zip(greatest) {
@@ -128,9 +131,9 @@ fn back_offs_double_up_to_the_maximum() {
 }
 
 #[test]
-fn a_response_may_ask_for_its_back_off() {
-    let mut asked = policy("5xx", 1);
-    asked.rate_limited_back_off = Some(RateLimitedBackOff {
+fn retry_after_header_sets_backoff() {
+    let mut retry_policy = policy("5xx", 1);
+    retry_policy.rate_limited_back_off = Some(RateLimitedBackOff {
         reset_headers: vec![ResetHeader {
             name: http::HeaderName::from_static("retry-after"),
             format: ResetHeaderFormat::Seconds,
@@ -138,9 +141,9 @@ fn a_response_may_ask_for_its_back_off() {
         max_interval: Duration::from_secs(300),
     });
     for (value, expected) in [("2", 2_000..3_000), ("301", 0..25), ("x", 0..25)] {
-        let mut driver = retrying(1, asked.clone());
+        let mut driver = retrying(1, retry_policy.clone());
         let request = driver.get("/");
-        driver.answer(request, 503, &[("retry-after", value)], true);
+        driver.respond(request, 503, &[("retry-after", value)], true);
         let deadline = driver.requests[request].exchange.deadline().expect("waits");
         let wait = deadline.since(driver.now).as_millis();
         assert!(expected.contains(&wait), "{value}: {wait}");
@@ -148,24 +151,28 @@ fn a_response_may_ask_for_its_back_off() {
 }
 
 #[test]
-fn conditions_are_kept_apart() {
-    let cases: [(&str, Broken, bool); 8] = [
-        ("connect-failure", Broken::RemoteConnectionFailure, true),
-        ("connect-failure", Broken::ConnectionTimeout, true),
-        ("connect-failure", Broken::ConnectionTermination, false),
-        ("refused-stream", Broken::RemoteRefusedStream, true),
-        ("refused-stream", Broken::RemoteReset, false),
-        ("reset", Broken::RemoteReset, true),
-        ("reset-before-request", Broken::RemoteReset, false),
-        ("5xx", Broken::ProtocolError, true),
+fn retry_conditions_match_only_their_failures() {
+    let cases: [(&str, ResetReason, bool); 8] = [
+        (
+            "connect-failure",
+            ResetReason::RemoteConnectionFailure,
+            true,
+        ),
+        ("connect-failure", ResetReason::ConnectionTimeout, true),
+        ("connect-failure", ResetReason::ConnectionTermination, false),
+        ("refused-stream", ResetReason::RemoteRefusedStream, true),
+        ("refused-stream", ResetReason::RemoteReset, false),
+        ("reset", ResetReason::RemoteReset, true),
+        ("reset-before-request", ResetReason::RemoteReset, false),
+        ("5xx", ResetReason::ProtocolError, true),
     ];
-    for (on, broken, retried) in cases {
+    for (on, reason, retried) in cases {
         let mut driver = retrying(2, policy(on, 1));
         let request = driver.get("/");
-        driver.break_off(request, broken, "");
-        driver.pass(Duration::from_millis(25));
+        driver.reset_upstream(request, reason, "");
+        driver.advance(Duration::from_millis(25));
         let attempts = driver.requests[request].attempts.len();
-        assert_eq!(attempts, 1 + usize::from(retried), "{on} {broken:?}");
+        assert_eq!(attempts, 1 + usize::from(retried), "{on} {reason:?}");
     }
     for (on, status, headers, retried) in [
         ("retriable-4xx", 409, &[][..], true),
@@ -185,8 +192,8 @@ fn conditions_are_kept_apart() {
         policy.retriable_status_codes = vec![418];
         let mut driver = retrying(2, policy);
         let request = driver.get("/");
-        driver.answer(request, status, headers, true);
-        driver.pass(Duration::from_millis(25));
+        driver.respond(request, status, headers, true);
+        driver.advance(Duration::from_millis(25));
         let attempts = driver.requests[request].attempts.len();
         assert_eq!(
             attempts,
@@ -198,7 +205,7 @@ fn conditions_are_kept_apart() {
 
 /// A retry counts against the limit until its answer, not only while it waits.
 #[test]
-fn retries_are_limited_while_under_way() {
+fn in_flight_retries_count_against_the_limit() {
     let mut action = forward("c");
     action.retry_policy = Some(Arc::new(policy("5xx", 2)));
     let limited = Cluster {
@@ -213,29 +220,29 @@ fn retries_are_limited_while_under_way() {
     };
     let mut driver = driver_of(vec![limited], action, Vec::new());
     let first = driver.get("/");
-    driver.answer(first, 500, &[], true);
-    driver.pass(Duration::from_millis(25));
+    driver.respond(first, 500, &[], true);
+    driver.advance(Duration::from_millis(25));
     assert_eq!(driver.requests[first].attempts.len(), 2);
     let second = driver.get("/");
-    driver.answer(second, 500, &[], true);
+    driver.respond(second, 500, &[], true);
     assert_eq!(
         driver.requests[second].exchange.flags(),
         Flags::UPSTREAM_OVERFLOW
     );
     assert_eq!(status(&driver, second), Some(500));
-    driver.answer(first, 200, &[], true);
+    driver.respond(first, 200, &[], true);
     let third = driver.get("/");
-    driver.answer(third, 500, &[], true);
-    driver.pass(Duration::from_millis(25));
+    driver.respond(third, 500, &[], true);
+    driver.advance(Duration::from_millis(25));
     assert_eq!(driver.requests[third].attempts.len(), 2);
     driver.close();
 }
 
 #[test]
-fn a_retry_goes_to_the_hosts_that_are_there_now() {
+fn retry_uses_current_hosts() {
     let mut driver = retrying(1, policy("5xx", 1));
     let request = driver.get("/");
-    driver.answer(request, 503, &[], true);
+    driver.respond(request, 503, &[], true);
     let mut moved = endpoints("c", &[1, 1]);
     moved.localities[0].endpoints.remove(0);
     let snapshot = driver.live.snapshot().with_cluster(Cluster {
@@ -243,7 +250,7 @@ fn a_retry_goes_to_the_hosts_that_are_there_now() {
         ..cluster("c", 1)
     });
     driver.update(snapshot);
-    driver.pass(Duration::from_millis(25));
+    driver.advance(Duration::from_millis(25));
     assert_eq!(driver.requests[request].attempts, [address(1), address(2)]);
     driver.close();
 }
@@ -266,9 +273,9 @@ fn a_delay_comes_before_an_abort() {
     };
     let mut driver = driver_of(vec![cluster("c", 1)], forward("c"), vec![fault]);
     let request = driver.get("/");
-    driver.pass(Duration::from_millis(1_999));
+    driver.advance(Duration::from_millis(1_999));
     assert!(!driver.requests[request].exchange.is_done());
-    driver.pass(Duration::from_millis(1));
+    driver.advance(Duration::from_millis(1));
     assert_eq!(status(&driver, request), Some(500));
     assert_eq!(
         driver.requests[request].exchange.flags(),
@@ -280,7 +287,7 @@ fn a_delay_comes_before_an_abort() {
 
 /// Delays and aborts fall independently: four kinds of requests by the product of the shares.
 #[test]
-fn faults_draw_independently() {
+fn delays_and_aborts_are_independent() {
     let fault = HttpFilter::Fault {
         name: Arc::from("fault"),
         policy: Arc::new(FaultPolicy {
@@ -299,9 +306,9 @@ fn faults_draw_independently() {
     let mut counts = [0f64; 4];
     for _ in 0..4_000 {
         let request = driver.get("/");
-        driver.pass(Duration::from_millis(1));
+        driver.advance(Duration::from_millis(1));
         if !driver.requests[request].exchange.is_done() {
-            driver.answer(request, 200, &[], true);
+            driver.respond(request, 200, &[], true);
         }
         let flags = driver.requests[request].exchange.flags();
         let kind = usize::from(flags.contains(Flags::DELAY_INJECTED)) * 2
@@ -336,7 +343,7 @@ fn mirrors_get_copies() {
 }
 
 #[test]
-fn global_rate_limits_ask_and_obey() {
+fn global_rate_limit_follows_service_response() {
     let filter = HttpFilter::RateLimit {
         name: Arc::from("limit"),
         filter: Arc::new(RateLimitFilter {
@@ -359,32 +366,32 @@ fn global_rate_limits_ask_and_obey() {
     let mut driver = driver_of(vec![cluster("c", 1)], action, vec![filter]);
     let request = driver.get("/");
     assert_eq!(
-        &*driver.requests[request].asked[0].descriptors[0][0].value,
+        &*driver.requests[request].rate_limit_requests[0].descriptors[0][0].value,
         "c"
     );
     driver.rate_limit(
         request,
-        RateLimitAnswer::Ok {
+        RateLimitVerdict::Ok {
             request_headers: Headers::new(),
             response_headers: Headers::new(),
         },
     );
-    driver.answer(request, 200, &[], true);
-    let refused = driver.get("/");
+    driver.respond(request, 200, &[], true);
+    let rejected = driver.get("/");
     driver.rate_limit(
-        refused,
-        RateLimitAnswer::OverLimit {
+        rejected,
+        RateLimitVerdict::OverLimit {
             response_headers: Headers::new(),
             body: Vec::new(),
         },
     );
-    let reply = &driver.requests[refused].replies[0];
+    let reply = &driver.requests[rejected].replies[0];
     assert_eq!(reply.status.as_u16(), 429);
     assert_eq!(reply.headers["x-envoy-ratelimited"], "true");
     assert_eq!(reply.flags, Flags::RATE_LIMITED);
     // No answer in time, and failures are refused.
     let late = driver.get("/");
-    driver.pass(Duration::from_millis(20));
+    driver.advance(Duration::from_millis(20));
     assert_eq!(status(&driver, late), Some(500));
     assert_eq!(
         driver.requests[late].exchange.flags(),
@@ -394,48 +401,48 @@ fn global_rate_limits_ask_and_obey() {
 }
 
 #[test]
-fn timeouts_begin_with_the_requests_end() {
+fn route_timeout_starts_at_end_of_request() {
     let mut action = forward("c");
     action.timeout = Some(Duration::from_secs(1));
     let mut driver = driver_of(vec![cluster("c", 1)], action, Vec::new());
     let mut head = RequestHead::get("host", "/").expect("valid");
     head.method = Method::POST;
     let request = driver.begin(head, false);
-    driver.pass(Duration::from_secs(10));
+    driver.advance(Duration::from_secs(10));
     assert!(!driver.requests[request].exchange.is_done());
     driver.on(request, Event::RequestEnd);
-    driver.pass(Duration::from_millis(999));
+    driver.advance(Duration::from_millis(999));
     assert!(!driver.requests[request].exchange.is_done());
-    driver.pass(Duration::from_millis(1));
+    driver.advance(Duration::from_millis(1));
     assert_eq!(status(&driver, request), Some(504));
     driver.close();
 }
 
 #[test]
-fn an_answer_on_its_way_is_broken_off() {
+fn started_response_is_reset_on_failure() {
     let mut action = forward("c");
     action.timeout = Some(Duration::from_secs(1));
     let mut driver = driver_of(vec![cluster("c", 1)], action, Vec::new());
     let timed_out = driver.get("/");
-    driver.answer(timed_out, 200, &[], false);
-    driver.pass(Duration::from_secs(1));
-    let known = &driver.requests[timed_out];
-    assert_eq!((known.resets, known.replies.len()), (1, 0));
-    assert_eq!(known.exchange.flags(), Flags::UPSTREAM_REQUEST_TIMEOUT);
+    driver.respond(timed_out, 200, &[], false);
+    driver.advance(Duration::from_secs(1));
+    let tracked = &driver.requests[timed_out];
+    assert_eq!((tracked.resets, tracked.replies.len()), (1, 0));
+    assert_eq!(tracked.exchange.flags(), Flags::UPSTREAM_REQUEST_TIMEOUT);
     let reset = driver.get("/");
-    driver.answer(reset, 200, &[], false);
-    driver.break_off(reset, Broken::RemoteReset, "");
-    let known = &driver.requests[reset];
-    assert_eq!(known.resets, 1);
+    driver.respond(reset, 200, &[], false);
+    driver.reset_upstream(reset, ResetReason::RemoteReset, "");
+    let tracked = &driver.requests[reset];
+    assert_eq!(tracked.resets, 1);
     assert_eq!(
-        known.exchange.details(),
+        tracked.exchange.details(),
         "upstream_reset_after_response_started{remote_reset}"
     );
     driver.close();
 }
 
 #[test]
-fn outliers_leave_and_origins_are_named() {
+fn ejection_causes_local_reply_that_names_its_origin() {
     let origin = Origin::new("/apis/networking.istio.io/v1/namespaces/n/destination-rule/d");
     let watched = Cluster {
         outlier: Some(OutlierDetection {
@@ -452,26 +459,26 @@ fn outliers_leave_and_origins_are_named() {
     };
     let mut driver = driver_of(vec![watched], forward("c"), Vec::new());
     let request = driver.get("/");
-    driver.answer(request, 500, &[], true);
+    driver.respond(request, 500, &[], true);
     // Without panic there is nobody left.
-    let refused = driver.get("/");
-    let reply = &driver.requests[refused].replies[0];
+    let rejected = driver.get("/");
+    let reply = &driver.requests[rejected].replies[0];
     assert_eq!(reply.flags, Flags::NO_HEALTHY_UPSTREAM);
     assert_eq!(
         reply.origin.as_ref().map(ToString::to_string).as_deref(),
         Some("destination-rule n/d")
     );
-    driver.pass(Duration::from_secs(31));
+    driver.advance(Duration::from_secs(31));
     assert_eq!(driver.requests[driver.requests.len() - 1].attempts.len(), 0);
-    driver.pass(Duration::from_secs(10));
+    driver.advance(Duration::from_secs(10));
     let back = driver.get("/");
-    driver.answer(back, 200, &[], true);
+    driver.respond(back, 200, &[], true);
     assert_eq!(status(&driver, back), Some(200));
     driver.close();
 }
 
 #[test]
-fn upgrades_are_allowed_or_refused() {
+fn upgrades_are_allowed_or_rejected() {
     let mut driver = driver_of(vec![cluster("c", 1)], forward("c"), Vec::new());
     for (kind, allowed) in [("websocket", true), ("WebSocket", true), ("h2c", false)] {
         let mut head = RequestHead::get("host", "/").expect("valid");
@@ -495,7 +502,7 @@ fn upgrades_are_allowed_or_refused() {
 }
 
 #[test]
-fn grpc_timeouts_count_where_the_route_says() {
+fn grpc_timeout_applies_if_route_enables_it() {
     let mut action = forward("c");
     action.timeout = Some(Duration::from_secs(15));
     action.max_grpc_timeout = Some(Duration::from_secs(2));
@@ -511,7 +518,7 @@ fn grpc_timeouts_count_where_the_route_says() {
         driver.requests[request].sent[0].headers["grpc-timeout"],
         "500m"
     );
-    driver.pass(Duration::from_millis(500));
+    driver.advance(Duration::from_millis(500));
     let reply = &driver.requests[request].replies[0];
     assert_eq!(reply.status.as_u16(), 200);
     assert_eq!(reply.headers["grpc-status"], "14");

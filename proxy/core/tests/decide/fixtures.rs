@@ -72,7 +72,7 @@ pub fn forward(cluster: &str) -> RouteForward {
 }
 
 /// A virtual host for everything.
-pub fn everything(routes: Vec<Route>) -> VirtualHost {
+pub fn catch_all_host(routes: Vec<Route>) -> VirtualHost {
     VirtualHost {
         name: Arc::from("all"),
         domains: vec![Arc::from("*")],

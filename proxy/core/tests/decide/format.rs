@@ -1,20 +1,20 @@
 //! Format strings.
 
 use trireme_proxy_core::flags::Flags;
-use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, StreamFacts};
+use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, StreamInfo};
 use trireme_proxy_core::head::RequestHead;
 
 #[test]
-fn operators_render_as_envoys() {
+fn operators_render_like_envoy() {
     let mut head = RequestHead::get("reviews:9080", "/a/b?c=d").expect("valid");
     head.headers.insert("x-user", "ann".parse().expect("valid"));
-    let facts = StreamFacts {
+    let info = StreamInfo {
         request: Some(&head),
         response_code: Some(503),
         flags: Flags::UPSTREAM_OVERFLOW | Flags::UPSTREAM_RETRY_LIMIT_EXCEEDED,
         start_unix_nanos: 1_700_000_000_123_456_789,
         downstream_remote_address: Some(([10, 0, 0, 1], 5).into()),
-        ..StreamFacts::default()
+        ..StreamInfo::default()
     };
     for (format, expected) in [
         ("%REQ(X-USER)%", "ann"),
@@ -36,15 +36,12 @@ fn operators_render_as_envoys() {
         ("%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%", "10.0.0.1"),
         ("a-%REQ(nope)%-b", "a--b"),
     ] {
-        assert_eq!(
-            Format::parse(format).expect(format).render(&facts),
-            expected
-        );
+        assert_eq!(Format::parse(format).expect(format).render(&info), expected);
     }
     let mut out = String::new();
     Format::parse(DEFAULT_ACCESS_LOG)
         .expect("the default format")
-        .write(&facts, "-", &mut out);
+        .write(&info, "-", &mut out);
     assert_eq!(
         out,
         "[2023-11-14T22:13:20.123Z] \"GET /a/b?c=d -\" 503 UO,URX 0 0 - - \"-\" \"-\" \"-\" \
@@ -53,7 +50,7 @@ fn operators_render_as_envoys() {
 }
 
 #[test]
-fn what_is_no_format_is_refused() {
+fn invalid_formats_are_rejected() {
     for text in ["%", "%REQ%", "%REQ(a", "%NOPE%", "%REQ(a):x%", "%DURATION"] {
         assert!(Format::parse(text).is_err(), "{text}");
     }

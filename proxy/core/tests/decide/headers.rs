@@ -8,7 +8,7 @@ const NAMES: [&str; 4] = ["host", "cookie", "x-a", "x-ab"];
 
 proptest! {
     #[test]
-    fn the_list_says_what_a_map_says(steps in prop::collection::vec((0..4, 0..NAMES.len()), 0..40)) {
+    fn header_list_behaves_like_header_map(steps in prop::collection::vec((0..4, 0..NAMES.len()), 0..40)) {
         let (mut list, mut map) = (Headers::new(), HeaderMap::new());
         for (turn, (step, name)) in steps.into_iter().enumerate() {
             let (name, value) = (HeaderName::from_static(NAMES[name]), HeaderValue::from(turn));

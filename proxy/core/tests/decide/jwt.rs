@@ -7,33 +7,33 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::hmac;
 use serde_json::{Value, json};
 use trireme_proxy_core::config::{
-    Issuer, PathMatch, Requirement, RouteMatch, TokenPlace, TokenRules,
+    Issuer, JwtAuthentication, PathMatch, Requirement, RouteMatch, TokenLocation,
 };
 use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::jwt::{Jwks, JwtError, authenticate};
 use trireme_proxy_core::metadata::Metadata;
-use trireme_proxy_core::token::{Fault, Keys, check};
 
 /// Its secret is `abc`.
 const KEYS: &str = r#"{"keys": [{"kty": "strange"}, {"kty": "oct", "k": "YWJj"}]}"#;
 
-fn rules(keys: &str) -> TokenRules {
+fn rules(keys: &str) -> JwtAuthentication {
     let issuer = Issuer {
-        keys: Keys::read(keys.as_bytes()),
+        keys: Jwks::parse(keys.as_bytes()),
         clock_skew_s: 60,
-        places: vec![
-            TokenPlace::Parameter("a".into()),
-            TokenPlace::Parameter("b".into()),
+        locations: vec![
+            TokenLocation::Parameter("a".into()),
+            TokenLocation::Parameter("b".into()),
         ],
         claim_headers: vec![(http::header::FROM, vec!["sub".into()])],
         ..Issuer::default()
     };
-    TokenRules {
+    JwtAuthentication {
         issuers: vec![Arc::new(issuer)],
         rules: vec![(
             RouteMatch::path(PathMatch::Prefix("/".into())),
-            Requirement::GoodOrMissing,
+            Requirement::AllowMissing,
         )],
-        spares_preflights: false,
+        bypass_cors_preflight: false,
     }
 }
 
@@ -49,26 +49,35 @@ fn token(claims: Value) -> String {
 }
 
 /// How many headers the request goes on with.
-fn asked(rules: &TokenRules, query: &str, unix_s: u64) -> Result<usize, Fault> {
+fn header_count_after_auth(
+    rules: &JwtAuthentication,
+    query: &str,
+    unix_s: u64,
+) -> Result<usize, JwtError> {
     let mut head = RequestHead::get("shop", &format!("/?{query}")).expect("valid");
-    check(rules, &mut head, &mut Metadata::default(), unix_s).map(|_| head.headers.len())
+    authenticate(rules, &mut head, &mut Metadata::default(), unix_s).map(|_| head.headers.len())
 }
 
 #[test]
-fn a_token_that_is_remembered_ends_all_the_same() {
+fn cached_token_still_expires() {
     let (rules, query) = (
         rules(KEYS),
         format!("a={}", token(json!({"nbf": 1000, "exp": 2000}))),
     );
-    let verdicts = [940, 939, 2060, 2061].map(|now| asked(&rules, &query, now));
+    let verdicts = [940, 939, 2060, 2061].map(|now| header_count_after_auth(&rules, &query, now));
     assert_eq!(
         verdicts,
-        [Ok(0), Err(Fault::Early), Ok(0), Err(Fault::Expired)]
+        [
+            Ok(0),
+            Err(JwtError::NotYetValid),
+            Ok(0),
+            Err(JwtError::Expired)
+        ]
     );
 }
 
 #[test]
-fn without_keys_no_token_is_good() {
+fn tokens_are_rejected_without_keys() {
     let query = format!("a={}", token(json!({})));
     for keys in [
         "",
@@ -76,26 +85,32 @@ fn without_keys_no_token_is_good() {
         "[]",
         r#"{"keys": [7, {"kty": "oct", "k": ""}]}"#,
     ] {
-        assert_eq!(asked(&rules(keys), &query, 0), Err(Fault::NoKeys));
+        assert_eq!(
+            header_count_after_auth(&rules(keys), &query, 0),
+            Err(JwtError::NoKeys)
+        );
     }
 }
 
 #[test]
-fn a_good_token_covers_no_bad_one() {
-    let good = token(json!({}));
+fn valid_token_does_not_mask_invalid_one() {
+    let valid = token(json!({}));
     for query in [
-        format!("a={good}&b=bad"),
-        format!("a=bad&b={good}"),
-        format!("%61=bad&a={good}"),
+        format!("a={valid}&b=bad"),
+        format!("a=bad&b={valid}"),
+        format!("%61=bad&a={valid}"),
     ] {
-        assert_eq!(asked(&rules(KEYS), &query, 0), Err(Fault::Form));
+        assert_eq!(
+            header_count_after_auth(&rules(KEYS), &query, 0),
+            Err(JwtError::BadFormat)
+        );
     }
 }
 
 #[test]
-fn a_claim_begins_no_header_of_its_own() {
+fn claim_cannot_inject_headers() {
     let headers = |name: &str| {
-        asked(
+        header_count_after_auth(
             &rules(KEYS),
             &format!("a={}", token(json!({"sub": name}))),
             0,

@@ -3,7 +3,7 @@
 use trireme_proxy_core::config::{Cidr, PortRanges, Regex};
 
 #[test]
-fn prefixes_contain_what_they_should() {
+fn cidr_contains_addresses_in_range() {
     let cidr = |text: &str| {
         let (address, bits) = text.split_once('/').expect("a prefix");
         Cidr {
@@ -29,14 +29,14 @@ fn prefixes_contain_what_they_should() {
 }
 
 #[test]
-fn ports_without_inspection() {
+fn port_ranges_are_half_open() {
     let mut ports = PortRanges::default();
     assert!(ports.add(3306, 3307));
     assert!(ports.contains(3306) && !ports.contains(3307));
 }
 
 #[test]
-fn substitutions_are_re2s() {
+fn substitutions_follow_re2_syntax() {
     let regex = |text: &str| Regex::new(text).expect("valid");
     assert_eq!(
         regex("^/([a-z]+)/(.*)$").replace_all("/abc/d", r"/\2/\1\\"),

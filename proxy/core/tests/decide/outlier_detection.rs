@@ -6,10 +6,10 @@ use std::time::Duration;
 use proptest::prelude::*;
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::{Cluster, OutlierDetection};
-use trireme_proxy_core::outlier::{Change, Outcome, Reason};
+use trireme_proxy_core::outlier_detection::{EjectionEvent, Outcome, Reason};
 use trireme_proxy_core::upstream::{ClusterState, Host};
 
-use crate::world::{cluster, endpoints, rng};
+use crate::fixtures::{cluster, endpoints, rng};
 
 fn state(hosts: u8, outlier: OutlierDetection) -> ClusterState {
     let config = Cluster {
@@ -24,7 +24,7 @@ fn hosts(cluster: &ClusterState) -> Vec<Arc<Host>> {
     cluster.members.iter().cloned().collect()
 }
 
-fn fail(cluster: &ClusterState, host: &Arc<Host>, times: u32, now: Nanos) -> Option<Change> {
+fn fail(cluster: &ClusterState, host: &Arc<Host>, times: u32, now: Nanos) -> Option<EjectionEvent> {
     let mut change = None;
     for _ in 0..times {
         change = cluster.report(host, Outcome::Status(500), now, &mut rng(0));
@@ -32,7 +32,7 @@ fn fail(cluster: &ClusterState, host: &Arc<Host>, times: u32, now: Nanos) -> Opt
     change
 }
 
-fn sweep(cluster: &ClusterState, now: Nanos) -> Vec<Change> {
+fn sweep(cluster: &ClusterState, now: Nanos) -> Vec<EjectionEvent> {
     cluster
         .detector()
         .expect("detection is on")
@@ -54,7 +54,7 @@ fn the_fifth_consecutive_error_ejects_at_once() {
     assert!(fail(&cluster, &host, 4, Nanos::ZERO).is_none());
     assert!(matches!(
         fail(&cluster, &host, 1, Nanos::ZERO),
-        Some(Change::Ejected {
+        Some(EjectionEvent::Ejected {
             reason: Reason::Consecutive5xx,
             ..
         })
@@ -94,7 +94,7 @@ fn few_hosts_never_eject_by_default() {
 }
 
 #[test]
-fn ejections_grow_and_are_forgiven() {
+fn ejection_time_grows_and_decays() {
     let cluster = state(
         2,
         OutlierDetection {
@@ -105,7 +105,7 @@ fn ejections_grow_and_are_forgiven() {
     );
     let host = hosts(&cluster)[0].clone();
     let mut now = Nanos::ZERO;
-    let mut back = |expected_secs: u64| {
+    let mut expect_ejection_for = |expected_secs: u64| {
         assert!(fail(&cluster, &host, 5, now).is_some());
         let ejected_at = now;
         let mut guard = 0;
@@ -118,10 +118,10 @@ fn ejections_grow_and_are_forgiven() {
         assert_eq!(now.since(ejected_at), Duration::from_secs(expected_secs));
     };
     // Ejected at a sweep's time each, so whole intervals pass: 30 s, 60 s, then the cap of 70 s.
-    back(30);
-    back(60);
-    back(70);
-    back(70);
+    expect_ejection_for(30);
+    expect_ejection_for(60);
+    expect_ejection_for(70);
+    expect_ejection_for(70);
     // Every sweep that finds it in, an interval after its return, takes one base time away.
     for _ in 0..3 {
         now = cluster.detector().expect("on").next_sweep();
@@ -130,14 +130,14 @@ fn ejections_grow_and_are_forgiven() {
     assert!(fail(&cluster, &host, 5, now).is_some());
     assert_eq!(
         host.monitor
-            .due_back(cluster.detector().expect("on").config())
+            .ejection_expiry(cluster.detector().expect("on").config())
             .since(now),
         Duration::from_secs(60)
     );
 }
 
 #[test]
-fn the_cap_bounds_an_ejections_time() {
+fn max_ejection_time_caps_ejection() {
     let config = OutlierDetection {
         max_ejection_percent: 100,
         base_ejection_time: Duration::from_secs(30),
@@ -148,7 +148,7 @@ fn the_cap_bounds_an_ejections_time() {
     let cluster = state(2, config);
     let host = hosts(&cluster)[0].clone();
     assert!(fail(&cluster, &host, 5, Nanos::ZERO).is_some());
-    let due = host.monitor.due_back(&config);
+    let due = host.monitor.ejection_expiry(&config);
     assert!((Nanos::from_secs(30)..=Nanos::from_secs(34)).contains(&due));
     sweep(&cluster, Nanos::from_secs(29));
     assert!(host.is_ejected());
@@ -157,7 +157,7 @@ fn the_cap_bounds_an_ejections_time() {
 }
 
 #[test]
-fn gateway_errors_and_local_failures_have_counters_of_their_own() {
+fn gateway_and_local_failures_are_counted_separately() {
     let config = OutlierDetection {
         max_ejection_percent: 100,
         consecutive_5xx: 0,
@@ -177,7 +177,7 @@ fn gateway_errors_and_local_failures_have_counters_of_their_own() {
     }
     assert!(matches!(
         report(&all[0], Outcome::Status(503)),
-        Some(Change::Ejected {
+        Some(EjectionEvent::Ejected {
             reason: Reason::ConsecutiveGatewayFailure,
             ..
         })
@@ -187,7 +187,7 @@ fn gateway_errors_and_local_failures_have_counters_of_their_own() {
     assert!(report(&all[1], Outcome::ConnectFailed).is_none());
     assert!(matches!(
         report(&all[1], Outcome::Timeout(None)),
-        Some(Change::Ejected {
+        Some(EjectionEvent::Ejected {
             reason: Reason::ConsecutiveLocalOriginFailure,
             ..
         })
@@ -219,7 +219,7 @@ fn success_rates_find_the_outlier() {
     let changes = sweep(&cluster, Nanos::from_secs(10));
     assert!(matches!(
         changes.as_slice(),
-        [Change::Ejected {
+        [EjectionEvent::Ejected {
             reason: Reason::SuccessRate,
             ..
         }]
@@ -250,7 +250,7 @@ fn failure_percentages_need_volume() {
 }
 
 #[test]
-fn a_host_that_goes_no_longer_counts_and_comes_back_new() {
+fn removed_host_loses_its_ejection_state() {
     let before = state(
         10,
         OutlierDetection {
@@ -268,7 +268,7 @@ fn a_host_that_goes_no_longer_counts_and_comes_back_new() {
         Nanos::ZERO,
     );
     assert_eq!(without.detector().expect("on").ejected(), 0);
-    assert!(host.is_gone());
+    assert!(host.is_removed());
     let ten = Arc::new(endpoints("c", &[1; 10]));
     let again = ClusterState::new(
         before.config.clone(),
@@ -327,7 +327,7 @@ proptest! {
                 Step::Fail(host, status) => {
                     let host = &all[host % all.len()];
                     let before: Vec<bool> = all.iter().map(|host| host.is_ejected()).collect();
-                    if let Some(Change::Ejected { .. }) =
+                    if let Some(EjectionEvent::Ejected { .. }) =
                         cluster.report(host, Outcome::Status(status), now, &mut rng)
                     {
                         let ejected = all.iter().filter(|host| host.is_ejected()).count();
@@ -350,7 +350,7 @@ proptest! {
                     let out: Vec<_> = all
                         .iter()
                         .filter(|host| host.is_ejected())
-                        .map(|host| (host.clone(), host.monitor.due_back(&config)))
+                        .map(|host| (host.clone(), host.monitor.ejection_expiry(&config)))
                         .collect();
                     detector.sweep(now, &mut rng);
                     for (host, back) in out {

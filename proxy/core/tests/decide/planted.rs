@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trireme_proxy_core::Nanos;
-use trireme_proxy_core::breaker::{Breaker, Resource};
+use trireme_proxy_core::circuit_breaker::{CircuitBreaker, Resource};
 use trireme_proxy_core::config::{
     Cluster, OutlierDetection, Priority, RetryBudget, Threshold, Thresholds, Update,
 };
-use trireme_proxy_core::outlier::Outcome;
+use trireme_proxy_core::outlier_detection::Outcome;
 use trireme_proxy_core::planted::{ALL, Bug, set};
-use trireme_proxy_core::upstream::{ClusterState, Live};
+use trireme_proxy_core::upstream::{ClusterState, LiveConfig};
 
-use crate::properties::{Setting, happen};
-use crate::world::{cluster, everything, forward, rng, route, routes, snapshot};
+use crate::fixtures::{catch_all_host, cluster, forward, rng, route, routes, snapshot};
+use crate::properties::{Setting, random_event};
 
 fn setting() -> Setting {
     Setting {
@@ -30,19 +30,19 @@ fn setting() -> Setting {
 }
 
 /// Whether a run of the driver keeps every promise.
-fn driven(seed: u64) -> bool {
+fn driver_invariants_hold(seed: u64) -> bool {
     catch_unwind(AssertUnwindSafe(|| {
         let setting = setting();
         let mut driver = setting.driver(seed);
         for _ in 0..400 {
-            happen(&mut driver, &setting);
+            random_event(&mut driver, &setting);
         }
         driver.close();
     }))
     .is_ok()
 }
 
-fn watched(hosts: u8) -> ClusterState {
+fn cluster_with_detection(hosts: u8) -> ClusterState {
     let config = Cluster {
         outlier: Some(OutlierDetection {
             consecutive_5xx: 1,
@@ -57,8 +57,8 @@ fn watched(hosts: u8) -> ClusterState {
 }
 
 /// Whether ejections stay within the cap whatever fails.
-fn capped(_seed: u64) -> bool {
-    let cluster = watched(10);
+fn ejections_are_capped(_seed: u64) -> bool {
+    let cluster = cluster_with_detection(10);
     for host in cluster.members.iter() {
         cluster.report(host, Outcome::Status(500), Nanos::ZERO, &mut rng(0));
     }
@@ -66,8 +66,8 @@ fn capped(_seed: u64) -> bool {
 }
 
 /// Whether a host stays out until a sweep.
-fn swept(_seed: u64) -> bool {
-    let cluster = watched(10);
+fn unejection_waits_for_sweep(_seed: u64) -> bool {
+    let cluster = cluster_with_detection(10);
     let host = cluster.members.iter().next().expect("a host");
     cluster.report(host, Outcome::Status(500), Nanos::ZERO, &mut rng(0));
     cluster.report(host, Outcome::Status(200), Nanos::from_secs(5), &mut rng(0));
@@ -75,7 +75,7 @@ fn swept(_seed: u64) -> bool {
 }
 
 /// Whether retries stay within the budget.
-fn budgeted(_seed: u64) -> bool {
+fn retries_stay_within_budget(_seed: u64) -> bool {
     let thresholds = Thresholds {
         default: Threshold {
             retry_budget: Some(RetryBudget {
@@ -86,22 +86,23 @@ fn budgeted(_seed: u64) -> bool {
         },
         ..Thresholds::default()
     };
-    let breaker = Breaker::new(thresholds, Arc::default());
-    let retries: Vec<_> = std::iter::from_fn(|| breaker.take(Priority::Default, Resource::Retries))
-        .take(10)
-        .collect();
+    let breaker = CircuitBreaker::new(thresholds, Arc::default());
+    let retries: Vec<_> =
+        std::iter::from_fn(|| breaker.try_acquire(Priority::Default, Resource::Retries))
+            .take(10)
+            .collect();
     retries.len() <= 3
 }
 
 /// Whether a route and the cluster it newly names come into force together.
-fn atomic(_seed: u64) -> bool {
+fn update_is_atomic(_seed: u64) -> bool {
     let to = |name: &str| {
-        routes(vec![everything(vec![route(
+        routes(vec![catch_all_host(vec![route(
             "/",
             trireme_proxy_core::config::RouteAction::Forward(Box::new(forward(name))),
         )])])
     };
-    let live = Live::new(snapshot(vec![cluster("v1", 1)], to("v1")), Nanos::ZERO);
+    let live = LiveConfig::new(snapshot(vec![cluster("v1", 1)], to("v1")), Nanos::ZERO);
     let update = Update {
         routes: vec![(Arc::from("routes"), Some(Arc::new(to("v2"))))],
         clusters: vec![(Arc::from("v2"), Some(Arc::new(cluster("v2", 1))))],
@@ -117,19 +118,19 @@ const SEEDS: u64 = 40;
 #[test]
 fn every_planted_bug_is_found() {
     let searches: [(Bug, fn(u64) -> bool); 9] = [
-        (Bug::EjectionCapOffByOne, capped),
-        (Bug::UnejectBetweenSweeps, swept),
-        (Bug::LeakedPendingSlot, driven),
-        (Bug::RetrySameHost, driven),
-        (Bug::StaleEndpointAfterDrain, driven),
-        (Bug::PanicMiscount, driven),
-        (Bug::HalfOpenStampede, driven),
-        (Bug::BudgetOverflow, budgeted),
-        (Bug::NonAtomicSubsetSwitch, atomic),
+        (Bug::EjectionCapOffByOne, ejections_are_capped),
+        (Bug::UnejectBetweenSweeps, unejection_waits_for_sweep),
+        (Bug::LeakedPendingSlot, driver_invariants_hold),
+        (Bug::RetrySameHost, driver_invariants_hold),
+        (Bug::StaleEndpointAfterDrain, driver_invariants_hold),
+        (Bug::PanicMiscount, driver_invariants_hold),
+        (Bug::HalfOpenStampede, driver_invariants_hold),
+        (Bug::BudgetOverflow, retries_stay_within_budget),
+        (Bug::NonAtomicSubsetSwitch, update_is_atomic),
     ];
     // These need TLS and servers: the simulator finds them.
-    let of_the_driver = [Bug::AnyServerIdentity, Bug::NoRenewal, Bug::PlaintextLetIn];
-    assert_eq!(searches.len() + of_the_driver.len(), ALL.len());
+    let simulator_only = [Bug::AnyServerIdentity, Bug::NoRenewal, Bug::PlaintextLetIn];
+    assert_eq!(searches.len() + simulator_only.len(), ALL.len());
     for (bug, holds) in searches {
         assert!(
             (0..5).all(holds),

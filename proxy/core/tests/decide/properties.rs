@@ -12,11 +12,11 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::exchange::Event;
 use trireme_proxy_core::head::RequestHead;
-use trireme_proxy_core::retry::Broken;
+use trireme_proxy_core::retry_backoff::ResetReason;
 
 use crate::driver::Driver;
-use crate::world::{
-    cluster, connection, endpoints, everything, forward, hcm, route, routes, snapshot,
+use crate::fixtures::{
+    catch_all_host, cluster, connection, endpoints, forward, hcm, route, routes, snapshot,
 };
 
 /// A cluster with tight limits behind a route that retries.
@@ -100,7 +100,7 @@ impl Setting {
         }));
         snapshot(
             vec![self.cluster()],
-            routes(vec![everything(vec![route(
+            routes(vec![catch_all_host(vec![route(
                 "/",
                 RouteAction::Forward(Box::new(action)),
             )])]),
@@ -132,21 +132,21 @@ impl Setting {
     }
 }
 
-const BREAKS: [Broken; 4] = [
-    Broken::ConnectionTermination,
-    Broken::RemoteReset,
-    Broken::RemoteRefusedStream,
-    Broken::ProtocolError,
+const RESET_REASONS: [ResetReason; 4] = [
+    ResetReason::ConnectionTermination,
+    ResetReason::RemoteReset,
+    ResetReason::RemoteRefusedStream,
+    ResetReason::ProtocolError,
 ];
 
 /// One random thing that happens.
-pub fn happen(driver: &mut Driver, setting: &Setting) {
-    let mut draw =
+pub fn random_event(driver: &mut Driver, setting: &Setting) {
+    let mut random =
         |bound: usize| usize::try_from(driver.rng.next_u64() % bound.max(1) as u64).expect("small");
-    let (what, which, more) = (draw(20), draw(1 << 16), draw(1 << 16));
+    let (event_kind, which, more) = (random(20), random(1 << 16), random(1 << 16));
     let active = driver.active();
     let open = driver.open();
-    match what {
+    match event_kind {
         0..=4 => {
             let head = RequestHead::get("host", "/").expect("valid");
             driver.begin(head, more % 3 != 0);
@@ -163,19 +163,19 @@ pub fn happen(driver: &mut Driver, setting: &Setting) {
                 driver.end(request);
             } else {
                 let status = [200, 200, 500, 503, 404][more % 5];
-                driver.answer(request, status, &[], more % 2 == 0);
+                driver.respond(request, status, &[], more % 2 == 0);
             }
         }
         13 | 14 if !active.is_empty() => {
             let request = active[which % active.len()];
-            driver.break_off(request, BREAKS[more % BREAKS.len()], "");
+            driver.reset_upstream(request, RESET_REASONS[more % RESET_REASONS.len()], "");
         }
-        15 if !open.is_empty() => driver.leave(open[which % open.len()]),
+        15 if !open.is_empty() => driver.disconnect(open[which % open.len()]),
         16 if !open.is_empty() => driver.on(open[which % open.len()], Event::RequestEnd),
         17 if !open.is_empty() && more % 4 == 0 => {
             driver.on(open[which % open.len()], Event::BodyTooLarge);
         }
-        18 => driver.pass(Duration::from_millis(which as u64 % 3_000)),
+        18 => driver.advance(Duration::from_millis(which as u64 % 3_000)),
         19 if more % 4 == 0 => {
             // Some other hosts, or one that drains.
             let hosts = 1 + which % usize::from(setting.hosts + 2);
@@ -202,21 +202,21 @@ proptest! {
     /// Every request gets exactly one answer, limits hold, retries stay within the policy and
     /// away from hosts already tried, and at the end nothing is held: under any order of events.
     #[test]
-    fn exchanges_keep_their_promises(setting in settings(), seed: u64, steps in 1usize..400) {
+    fn exchange_invariants_hold(setting in settings(), seed: u64, steps in 1usize..400) {
         let mut driver = setting.driver(seed);
         for _ in 0..steps {
-            happen(&mut driver, &setting);
+            random_event(&mut driver, &setting);
         }
         driver.close();
     }
 
     /// The same seed gives the same run.
     #[test]
-    fn runs_repeat(setting in settings(), seed: u64) {
+    fn runs_are_deterministic(setting in settings(), seed: u64) {
         let run = || {
             let mut driver = setting.driver(seed);
             for _ in 0..150 {
-                happen(&mut driver, &setting);
+                random_event(&mut driver, &setting);
             }
             let told: Vec<_> = driver
                 .requests

@@ -10,7 +10,7 @@ use trireme_proxy_core::config::{
     Descriptor, DescriptorAction, DescriptorEntry, Fraction, LocalRateLimit, RateLimit, TokenBucket,
 };
 use trireme_proxy_core::head::RequestHead;
-use trireme_proxy_core::ratelimit::{LimitState, Standing, descriptors};
+use trireme_proxy_core::ratelimit::{BucketStatus, LimitState, descriptors};
 
 fn bucket(max_tokens: u32, tokens_per_fill: u32, secs: u64) -> TokenBucket {
     TokenBucket {
@@ -53,8 +53,8 @@ fn buckets_refill_continuously() {
     let take = |millis: u64| limit.state.take(&limit, &[], Nanos::from_millis(millis));
     assert!(take(0).allowed);
     assert_eq!(
-        take(0).standing,
-        Some(Standing {
+        take(0).status,
+        Some(BucketStatus {
             limit: 2,
             remaining: 0,
             reset_secs: 10
@@ -67,7 +67,7 @@ fn buckets_refill_continuously() {
 }
 
 #[test]
-fn descriptors_have_buckets_of_their_own() {
+fn descriptors_have_separate_buckets() {
     let mut limit = limit(bucket(100, 100, 1));
     limit.descriptors = vec![
         Descriptor {
@@ -97,7 +97,7 @@ fn descriptors_have_buckets_of_their_own() {
 }
 
 #[test]
-fn actions_make_descriptors() {
+fn actions_generate_descriptors() {
     let mut head = RequestHead::get("host", "/p?x=1").expect("valid");
     let remote = IpAddr::V4(Ipv4Addr::new(10, 1, 2, 3));
     let limits = vec![
@@ -142,7 +142,7 @@ fn actions_make_descriptors() {
 proptest! {
     /// Over any time no more pass than the bucket held and gained.
     #[test]
-    fn a_bucket_passes_no_more_than_it_has(
+    fn bucket_allows_at_most_its_tokens(
         max in 1u32..20,
         fill in 1u32..20,
         secs in 1u64..10,

@@ -7,20 +7,20 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::json;
-use trireme_proxy_core::access::{Asking, refusal};
 use trireme_proxy_core::config::{
     AccessAction, AccessMatch, AccessPolicy, AccessRules, Cidr, HeaderMatch, HeaderMatcher, Regex,
     StringMatch, StringMatcher,
 };
 use trireme_proxy_core::exchange::PeerCertificate;
 use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::jwt::FILTER;
 use trireme_proxy_core::metadata::{Metadata, MetadataMatcher, ValueMatch};
-use trireme_proxy_core::token::FILTER;
+use trireme_proxy_core::rbac::{RbacContext, denial_details};
 
 use crate::speed::measure;
 
 /// Somebody with this word in his path, a header, his namespace and a claim.
-fn as_caller<T>(word: &str, then: impl FnOnce(&Asking<'_>) -> T) -> T {
+fn as_caller<T>(word: &str, then: impl FnOnce(&RbacContext<'_>) -> T) -> T {
     let mut head = RequestHead::get("shop", &format!("/{word}")).expect("valid");
     for value in ["other", word] {
         head.headers.append("x-team", value.parse().expect("valid"));
@@ -37,7 +37,7 @@ fn as_caller<T>(word: &str, then: impl FnOnce(&Asking<'_>) -> T) -> T {
         "payload".into(),
         Arc::new(json!({"groups": ["all", word]})),
     );
-    then(&Asking {
+    then(&RbacContext {
         head: Some(&head),
         peer: [10, 0, 0, 99].into(),
         client: [10, 0, 0, 99].into(),
@@ -93,15 +93,15 @@ fn condition(
 }
 
 fn policies(sides: impl IntoIterator<Item = (AccessMatch, AccessMatch)>) -> Vec<AccessPolicy> {
-    let made = sides
+    let generated = sides
         .into_iter()
         .enumerate()
-        .map(|(number, (what, who))| AccessPolicy {
+        .map(|(number, (permission, principal))| AccessPolicy {
             name: format!("{number:03}").into(),
-            permissions: vec![what],
-            principals: vec![who],
+            permissions: vec![permission],
+            principals: vec![principal],
         });
-    made.collect()
+    generated.collect()
 }
 
 const WORDS: [&str; 10] = ["", "a", "A", "ab", "aB", "abc", "ac", "b", "ab*", "x/ns/a"];
@@ -128,20 +128,20 @@ fn conditions() -> impl Strategy<Value = AccessMatch> {
 
 proptest! {
     #[test]
-    fn many_policies_decide_as_the_first_that_would_alone(sides in vec((conditions(), conditions()), 5..12)) {
+    fn index_finds_first_matching_policy(sides in vec((conditions(), conditions()), 5..12)) {
         let all = policies(sides);
         let together = AccessRules::new(AccessAction::Deny, all.clone());
         let alone: Vec<_> = all.into_iter().map(|one| AccessRules::new(AccessAction::Deny, vec![one])).collect();
         for word in WORDS {
-            let first = as_caller(word, |asking| alone.iter().find_map(|one| refusal(one, asking)));
-            prop_assert_eq!(as_caller(word, |asking| refusal(&together, asking)), first);
+            let first = as_caller(word, |asking| alone.iter().find_map(|one| denial_details(one, asking)));
+            prop_assert_eq!(as_caller(word, |asking| denial_details(&together, asking)), first);
         }
     }
 }
 
 /// Each asks for GET and for something of its own; the last one allows. The bound is that of `speed`.
 #[test]
-fn a_hundred_policies_cost_little() {
+fn hundred_policies_evaluate_quickly() {
     let get = StringMatcher {
         pattern: StringMatch::Exact("GET".into()),
         ignore_case: false,
@@ -171,9 +171,9 @@ fn a_hundred_policies_cost_little() {
             )
         });
         let rules = AccessRules::new(AccessAction::Allow, policies(sides));
-        let nanos = as_caller("team-99", |asking| {
+        let nanos = as_caller("team-99", |context| {
             measure(&format!("100 policies by {kind}"), || {
-                assert_eq!(refusal(&rules, asking), None)
+                assert_eq!(denial_details(&rules, context), None)
             })
         });
         assert!(nanos < 100_000.0);

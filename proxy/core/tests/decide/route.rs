@@ -12,7 +12,7 @@ use trireme_proxy_core::config::{
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::route::{Lookup, choose_weighted, explain, find, matches_route};
 
-use crate::world::{forward, route};
+use crate::fixtures::{forward, route};
 
 fn host(name: &str, domains: &[&str]) -> VirtualHost {
     VirtualHost {
@@ -29,7 +29,7 @@ fn host(name: &str, domains: &[&str]) -> VirtualHost {
 fn cluster_of(configuration: &Arc<RouteConfiguration>, authority: &str) -> Option<String> {
     let head = RequestHead::get(authority, "/").expect("valid");
     match find(configuration, &head, false, 0) {
-        Lookup::Found(place) => place.cluster(&head).map(str::to_owned),
+        Lookup::Found(matched) => matched.cluster(&head).map(str::to_owned),
         _ => None,
     }
 }
@@ -91,7 +91,7 @@ fn ports_are_ignored_where_configured() {
 }
 
 #[test]
-fn a_domain_named_twice_is_refused() {
+fn duplicate_domain_is_rejected() {
     let error = RouteConfiguration::new(RouteParts {
         virtual_hosts: vec![host("a", &["x.com"]), host("b", &["X.com"])],
         ..RouteParts::default()
@@ -165,7 +165,7 @@ fn string(pattern: StringMatch) -> HeaderMatch {
 }
 
 #[test]
-fn only_a_connect_match_takes_connect() {
+fn only_connect_matcher_matches_connect() {
     let mut request = head("/", &[]);
     request.method = http::Method::CONNECT;
     let any = RouteMatch::path(PathMatch::Prefix(Arc::from("/")));
@@ -183,7 +183,7 @@ fn only_a_connect_match_takes_connect() {
 }
 
 #[test]
-fn headers_match_as_envoys() {
+fn headers_match_like_envoy() {
     let exact = |text: &str| string(StringMatch::Exact(Arc::from(text)));
     let inverted = |matcher: HeaderMatcher| HeaderMatcher {
         invert: true,
@@ -243,7 +243,7 @@ fn headers_match_as_envoys() {
 }
 
 #[test]
-fn queries_and_shares_match() {
+fn query_parameters_and_runtime_fractions_match() {
     let query = |name: &str, matcher| QueryMatcher {
         name: Arc::from(name),
         matcher,
@@ -269,13 +269,15 @@ fn queries_and_shares_match() {
 }
 
 #[test]
-fn an_explanation_names_what_was_passed_by() {
+fn explanation_lists_skipped_routes() {
     let mut canary = route("/", RouteAction::Forward(Box::new(forward("canary"))));
     canary.matches.headers = vec![HeaderMatcher::new("x-canary", HeaderMatch::Present(true))];
-    let configuration = Arc::new(crate::world::routes(vec![crate::world::everything(vec![
-        canary,
-        route("/", RouteAction::Forward(Box::new(forward("stable")))),
-    ])]));
+    let configuration = Arc::new(crate::fixtures::routes(vec![
+        crate::fixtures::catch_all_host(vec![
+            canary,
+            route("/", RouteAction::Forward(Box::new(forward("stable")))),
+        ]),
+    ]));
     let (lookup, trace) = explain(&configuration, &head("/", &[]), false, 0);
     assert!(matches!(lookup, Lookup::Found(_)));
     let results: Vec<&str> = trace
@@ -322,7 +324,7 @@ proptest! {
 
     /// Whatever is asked, the answer is found without a panic and the same again.
     #[test]
-    fn finding_is_total(authority in "[a-zA-Z0-9.:\\-\\[\\]]{0,20}", path in "/[ -~&&[^#\"<>`{}|^\\\\]]{0,30}", draw: u64) {
+    fn lookup_is_total_and_deterministic(authority in "[a-zA-Z0-9.:\\-\\[\\]]{0,20}", path in "/[ -~&&[^#\"<>`{}|^\\\\]]{0,30}", draw: u64) {
         let configuration = Arc::new(RouteConfiguration::new(RouteParts {
             virtual_hosts: vec![host("a", &["a.*", "*.b", "c.d"]), host("any", &["*"])],
             ignore_port_in_host_matching: true,
@@ -336,20 +338,20 @@ proptest! {
 }
 
 #[test]
-fn a_header_may_be_the_draw() {
+fn header_can_supply_the_random_value() {
     let mut action = RouteForward::new(ClusterSpecifier::Weighted(WeightedClusters {
         clusters: weighted(&[98, 2]),
         random_value_header: Some(HeaderName::from_static("x-draw")),
     }));
     action.timeout = None;
-    let configuration = Arc::new(crate::world::routes(vec![crate::world::everything(vec![
-        route("/", RouteAction::Forward(Box::new(action))),
-    ])]));
-    for (draw, expected) in [("97", "c0"), ("98", "c1"), ("197", "c0"), ("99", "c1")] {
-        let head = head("/", &[("x-draw", draw)]);
-        let Lookup::Found(place) = find(&configuration, &head, false, 0) else {
+    let configuration = Arc::new(crate::fixtures::routes(vec![
+        crate::fixtures::catch_all_host(vec![route("/", RouteAction::Forward(Box::new(action)))]),
+    ]));
+    for (random_value, expected) in [("97", "c0"), ("98", "c1"), ("197", "c0"), ("99", "c1")] {
+        let head = head("/", &[("x-draw", random_value)]);
+        let Lookup::Found(matched) = find(&configuration, &head, false, 0) else {
             panic!("a route");
         };
-        assert_eq!(place.cluster(&head), Some(expected), "{draw}");
+        assert_eq!(matched.cluster(&head), Some(expected), "{random_value}");
     }
 }

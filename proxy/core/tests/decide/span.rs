@@ -4,7 +4,7 @@ use trireme_proxy_core::config::{Fraction, Tracing};
 use trireme_proxy_core::headers::Headers;
 use trireme_proxy_core::span::begin;
 
-use crate::world::rng;
+use crate::fixtures::rng;
 
 fn sampling(percent: u32) -> Tracing {
     Tracing {
@@ -18,16 +18,16 @@ fn sampling(percent: u32) -> Tracing {
 }
 
 #[test]
-fn the_first_proxy_decides_for_all_by_either_family_of_headers() {
+fn sampling_decision_propagates_in_either_header_format() {
     let mut rng = rng(1);
-    for family in ["traceparent", "x-b3-"] {
-        let mut kept = 0;
+    for header_prefix in ["traceparent", "x-b3-"] {
+        let mut sampled = 0;
         for _ in 0..2000 {
             let mut headers = Headers::new();
             let first = begin(&sampling(10), &mut headers, &mut rng);
             let passed = headers
                 .iter()
-                .filter(|(name, _)| name.as_str().starts_with(family));
+                .filter(|(name, _)| name.as_str().starts_with(header_prefix));
             let mut passed = passed
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect();
@@ -36,14 +36,14 @@ fn the_first_proxy_decides_for_all_by_either_family_of_headers() {
                 first.map(|it| (it.trace, Some(it.span))),
                 second.map(|it| (it.trace, it.parent))
             );
-            kept += u32::from(first.is_some());
+            sampled += u32::from(first.is_some());
         }
-        assert!((150..250).contains(&kept), "{kept}");
+        assert!((150..250).contains(&sampled), "{sampled}");
     }
 }
 
 #[test]
-fn what_callers_say_is_followed_and_nonsense_begins_a_new_trace() {
+fn incoming_context_is_honored_and_invalid_context_starts_new_trace() {
     let (trace, span) = (format!("{:032x}", 10), format!("{:016x}", 11));
     // Whether there is a span, and its parent.
     for (name, value, expected) in [

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use http::{HeaderValue, StatusCode};
 use trireme_proxy_core::Nanos;
-use trireme_proxy_core::balance::Choice;
+use trireme_proxy_core::balance::LbContext;
 use trireme_proxy_core::config::{
     Cluster, HeaderMatch, HeaderMatcher, LbPolicy, LeastRequest, OutlierDetection, Priority,
     RetryOn, RetryPolicy, RouteAction, StringMatch, StringMatcher,
@@ -14,16 +14,18 @@ use trireme_proxy_core::config::{
 use trireme_proxy_core::exchange::{Context, Effect, Event, Exchange, ResponseHead};
 use trireme_proxy_core::head::RequestHead;
 use trireme_proxy_core::headers::Headers;
-use trireme_proxy_core::upstream::{Admission, Live, PoolView, admit};
+use trireme_proxy_core::upstream::{Admission, LiveConfig, PoolView, admit};
 
-use crate::world::{cluster, connection, everything, forward, hcm, rng, route, routes, snapshot};
+use crate::fixtures::{
+    catch_all_host, cluster, connection, forward, hcm, rng, route, routes, snapshot,
+};
 
 /// Each batch is a millisecond or so: the fastest was not interrupted, whatever else the machine
 /// does.
 const BATCHES: u32 = 50;
 const BATCH: u32 = 1_000;
 
-pub fn measure(what: &str, mut work: impl FnMut()) -> f64 {
+pub fn measure(label: &str, mut work: impl FnMut()) -> f64 {
     let mut batch = || {
         let start = Instant::now();
         for _ in 0..BATCH {
@@ -33,7 +35,7 @@ pub fn measure(what: &str, mut work: impl FnMut()) -> f64 {
     };
     batch();
     let each = (0..BATCHES).map(|_| batch()).fold(f64::INFINITY, f64::min);
-    println!("{what}: {each:.0} ns");
+    println!("{label}: {each:.0} ns");
     each
 }
 
@@ -67,8 +69,8 @@ fn a_request_costs_microseconds_at_most() {
         outlier: Some(OutlierDetection::default()),
         ..cluster("c", 10)
     };
-    let live = Live::new(
-        snapshot(vec![config], routes(vec![everything(all)])),
+    let live = LiveConfig::new(
+        snapshot(vec![config], routes(vec![catch_all_host(all)])),
         Nanos::ZERO,
     );
     let connection = connection(hcm());
@@ -112,13 +114,13 @@ fn a_request_costs_microseconds_at_most() {
         };
         exchange.on(Event::Attached(lease), &mut context, &mut effects);
         std::hint::black_box(exchange.deadline());
-        let mut answer = ResponseHead {
+        let mut response = ResponseHead {
             status: StatusCode::OK,
             headers: Headers::new(),
         };
         exchange.on(
             Event::Head {
-                head: &mut answer,
+                head: &mut response,
                 end: true,
             },
             &mut context,
@@ -128,7 +130,7 @@ fn a_request_costs_microseconds_at_most() {
         assert!(exchange.is_done());
     });
     let choose = measure("choosing a host of ten, least request", || {
-        std::hint::black_box(cluster.choose(&Choice::default(), Nanos::ZERO, &mut rng));
+        std::hint::black_box(cluster.choose(&LbContext::default(), Nanos::ZERO, &mut rng));
     });
     println!("decisions alone: {:.0} ns", whole - clone);
     let bound = Duration::from_micros(100).as_nanos() as f64;

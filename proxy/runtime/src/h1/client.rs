@@ -23,7 +23,7 @@ use crate::body::Body;
 use crate::net::Stream;
 
 /// A body's pieces are gathered up to this much before they are written.
-const GATHER_BYTES: usize = 16 * 1024;
+const WRITE_COALESCE_BYTES: usize = 16 * 1024;
 /// Informational responses before the real one; more are an attack.
 const MAX_INFORMATIONAL: u32 = 16;
 
@@ -45,34 +45,34 @@ pub enum SendError {
 pub struct Connection {
     transport: Transport,
     /// When it was made.
-    pub born: Instant,
+    pub created: Instant,
     /// Requests sent on it.
     pub requests: u64,
     /// What the connection occupies while it lives, such as a slot of a limit.
-    pub holds: Option<Box<dyn Any>>,
+    pub guard: Option<Box<dyn Any>>,
 }
 
 /// Where connections go that can be used again.
-pub trait Home {
+pub trait Recycler {
     /// Takes one back.
-    fn give_back(&self, connection: Box<Connection>);
+    fn recycle(&self, connection: Box<Connection>);
 }
 
 impl Connection {
     /// Around a fresh connection.
     #[must_use]
-    pub fn new(io: Stream, holds: Option<Box<dyn Any>>) -> Self {
+    pub fn new(io: Stream, guard: Option<Box<dyn Any>>) -> Self {
         Self {
             transport: Transport::new(io, BytesMut::new()),
-            born: Instant::now(),
+            created: Instant::now(),
             requests: 0,
-            holds,
+            guard,
         }
     }
 
     /// Ready when the idle connection is of no further use: the upstream closed it, or sent what nobody asked for.
     pub fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.transport.rest();
+        self.transport.release_buffers();
         self.transport.poll_fill(context).map(|_| ())
     }
 }
@@ -104,7 +104,7 @@ impl Outgoing {
     ) -> Poll<Result<(), SendError>> {
         let closed = |error: std::io::Error| SendError::Closed(error.kind());
         loop {
-            if self.body.is_none() || transport.unsent() >= GATHER_BYTES {
+            if self.body.is_none() || transport.unsent() >= WRITE_COALESCE_BYTES {
                 ready!(transport.poll_flush(context)).map_err(closed)?;
             }
             let Some(body) = &mut self.body else {
@@ -113,7 +113,7 @@ impl Outgoing {
             match Pin::new(&mut **body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => {
                     if let Ok(data) = frame.into_data() {
-                        encode::piece(&mut transport.output, &mut self.framing, &data)
+                        encode::body_chunk(&mut transport.output, &mut self.framing, &data)
                             .map_err(SendError::Request)?;
                     }
                 }
@@ -143,7 +143,7 @@ pub struct Sending {
     method: Method,
     end: HeadEnd,
     informational: u32,
-    home: Option<Rc<dyn Home>>,
+    pool: Option<Rc<dyn Recycler>>,
 }
 
 /// Sends a request, with one header more that concerns this hop only. The response's body gives the connection back to `home` when it is complete; dropping anything
@@ -154,13 +154,13 @@ pub fn send(
     head: &RequestHead,
     extra: Option<(&HeaderName, &HeaderValue)>,
     body: Body,
-    home: Option<Rc<dyn Home>>,
+    pool: Option<Rc<dyn Recycler>>,
 ) -> Sending {
     connection.requests += 1;
     let has_body = !body.is_end_stream();
-    let known = body.size_hint().exact();
+    let length = body.size_hint().exact();
     let output = &mut connection.transport.output;
-    let framing = encode::request_head(output, head, extra, known, has_body);
+    let framing = encode::request_head(output, head, extra, length, has_body);
     let outgoing = Outgoing {
         body: has_body.then(|| Box::new(body)),
         framing,
@@ -171,7 +171,7 @@ pub fn send(
         method: head.method.clone(),
         end: HeadEnd::new(MAX_HEAD_BYTES),
         informational: 0,
-        home,
+        pool,
     }
 }
 
@@ -193,7 +193,7 @@ impl Future for Sending {
             Poll::Ready(Err(_)) | Poll::Pending => false,
         };
         loop {
-            if let Some(length) = this.end.found(&transport.input)? {
+            if let Some(length) = this.end.scan(&transport.input)? {
                 let bytes = head::take(&mut transport.input, length);
                 let received = head::response(&bytes, &this.method)?;
                 let switching = received.status == StatusCode::SWITCHING_PROTOCOLS;
@@ -213,8 +213,8 @@ impl Future for Sending {
                     return Poll::Ready(Ok(Received {
                         status: received.status,
                         headers: received.headers,
-                        body: Body::Boxed(Box::pin(Held {
-                            _holds: connection.holds,
+                        body: Body::Boxed(Box::pin(GuardBody {
+                            _guard: connection.guard,
                         })),
                         upgrade: Some((io, input)),
                     }));
@@ -228,7 +228,7 @@ impl Future for Sending {
                     },
                     sent,
                     reusable: !received.close,
-                    home: this.home.take(),
+                    pool: this.pool.take(),
                 };
                 let body = if incoming.decoder.is_done() {
                     incoming.finish();
@@ -261,11 +261,11 @@ impl Future for Sending {
 }
 
 /// Keeps what a connection occupied until its tunnel ends.
-struct Held {
-    _holds: Option<Box<dyn Any>>,
+struct GuardBody {
+    _guard: Option<Box<dyn Any>>,
 }
 
-impl http_body::Body for Held {
+impl http_body::Body for GuardBody {
     type Data = Bytes;
     type Error = BodyError;
 
@@ -284,7 +284,7 @@ pub struct Incoming {
     outgoing: Outgoing,
     sent: bool,
     reusable: bool,
-    home: Option<Rc<dyn Home>>,
+    pool: Option<Rc<dyn Recycler>>,
 }
 
 impl Incoming {
@@ -341,9 +341,9 @@ impl Incoming {
             self.sent && connection.transport.input.is_empty() && !connection.transport.ended;
         if self.reusable
             && clean
-            && let Some(home) = self.home.take()
+            && let Some(pool) = self.pool.take()
         {
-            home.give_back(connection);
+            pool.recycle(connection);
         }
     }
 

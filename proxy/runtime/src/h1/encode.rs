@@ -11,7 +11,7 @@ use trireme_proxy_core::headers::Headers;
 use super::decode::BodyError;
 
 /// Room that most heads fit into, so that a buffer grows once.
-const HEAD_ROOM_BYTES: usize = 1024;
+const INITIAL_HEAD_CAPACITY: usize = 1024;
 
 /// How a body is framed on its way out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,9 +26,9 @@ pub(super) enum Framing {
     UntilClose,
 }
 
-fn make_room(output: &mut Vec<u8>) {
+fn reserve_head(output: &mut Vec<u8>) {
     if output.capacity() == 0 {
-        *output = Vec::with_capacity(HEAD_ROOM_BYTES);
+        *output = Vec::with_capacity(INITIAL_HEAD_CAPACITY);
     }
 }
 
@@ -60,7 +60,7 @@ fn put_number(output: &mut Vec<u8>, number: u64) {
     output.extend_from_slice(&digits[at..]);
 }
 
-fn length_of(headers: &Headers) -> Option<u64> {
+fn content_length(headers: &Headers) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
@@ -70,19 +70,19 @@ pub(super) fn response_head(
     output: &mut Vec<u8>,
     status: StatusCode,
     headers: &mut Headers,
-    to: &Method,
-    known: Option<u64>,
+    request_method: &Method,
+    body_length: Option<u64>,
     close: bool,
-    old: bool,
+    http_10: bool,
 ) -> Framing {
-    make_room(output);
+    reserve_head(output);
     output.extend_from_slice(b"HTTP/1.1 ");
     put_number(output, u64::from(status.as_u16()));
     output.push(b' ');
     output.extend_from_slice(status.canonical_reason().unwrap_or("Unknown").as_bytes());
     output.extend_from_slice(b"\r\n");
     headers.remove(TRANSFER_ENCODING);
-    let bodiless = *to == Method::HEAD
+    let bodiless = *request_method == Method::HEAD
         || status.is_informational()
         || status == StatusCode::NO_CONTENT
         || status == StatusCode::NOT_MODIFIED;
@@ -91,14 +91,14 @@ pub(super) fn response_head(
             headers.remove(CONTENT_LENGTH);
         }
         Framing::None
-    } else if let Some(length) = length_of(headers) {
+    } else if let Some(length) = content_length(headers) {
         Framing::Length(length)
-    } else if let Some(length) = known {
+    } else if let Some(length) = body_length {
         output.extend_from_slice(b"content-length: ");
         put_number(output, length);
         output.extend_from_slice(b"\r\n");
         Framing::Length(length)
-    } else if old {
+    } else if http_10 {
         Framing::UntilClose
     } else {
         output.extend_from_slice(b"transfer-encoding: chunked\r\n");
@@ -107,7 +107,7 @@ pub(super) fn response_head(
     put_headers(output, headers);
     if close || framing == Framing::UntilClose {
         output.extend_from_slice(b"connection: close\r\n");
-    } else if old {
+    } else if http_10 {
         output.extend_from_slice(b"connection: keep-alive\r\n");
     }
     output.extend_from_slice(b"\r\n");
@@ -119,17 +119,17 @@ pub(super) fn request_head(
     output: &mut Vec<u8>,
     head: &RequestHead,
     extra: Option<(&HeaderName, &HeaderValue)>,
-    known: Option<u64>,
+    body_length: Option<u64>,
     has_body: bool,
 ) -> Framing {
-    make_room(output);
+    reserve_head(output);
     output.extend_from_slice(head.method.as_str().as_bytes());
     output.push(b' ');
     output.extend_from_slice(head.path.as_str().as_bytes());
     output.extend_from_slice(b" HTTP/1.1\r\nhost: ");
     output.extend_from_slice(head.authority.as_bytes());
     output.extend_from_slice(b"\r\n");
-    let framing = if let Some(length) = length_of(&head.headers) {
+    let framing = if let Some(length) = content_length(&head.headers) {
         Framing::Length(length)
     } else if !has_body {
         // A body may come with all others, so its absence is said.
@@ -141,7 +141,7 @@ pub(super) fn request_head(
             output.extend_from_slice(b"content-length: 0\r\n");
         }
         Framing::None
-    } else if let Some(length) = known {
+    } else if let Some(length) = body_length {
         output.extend_from_slice(b"content-length: ");
         put_number(output, length);
         output.extend_from_slice(b"\r\n");
@@ -166,7 +166,7 @@ pub(super) fn request_head(
 ///
 /// # Errors
 /// When it is longer than was announced.
-pub(super) fn piece(
+pub(super) fn body_chunk(
     output: &mut Vec<u8>,
     framing: &mut Framing,
     data: &Bytes,

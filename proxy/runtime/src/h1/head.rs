@@ -73,57 +73,60 @@ impl HeadError {
 /// Finds the end of a head without looking at a byte twice, so that a trickle of bytes costs no more than a burst.
 #[derive(Clone, Copy, Debug)]
 pub struct HeadEnd {
-    seen: usize,
-    most: usize,
+    scanned: usize,
+    max_bytes: usize,
 }
 
 impl HeadEnd {
     /// Of a head that may have so many bytes.
     #[must_use]
-    pub fn new(most: usize) -> Self {
-        Self { seen: 0, most }
+    pub fn new(max_bytes: usize) -> Self {
+        Self {
+            scanned: 0,
+            max_bytes,
+        }
     }
 
     /// Where the head ends that the buffer starts with.
     ///
     /// # Errors
     /// When it is larger than allowed.
-    pub fn found(&mut self, buffer: &[u8]) -> Result<Option<usize>, HeadError> {
+    pub fn scan(&mut self, buffer: &[u8]) -> Result<Option<usize>, HeadError> {
         // Empty lines before a request line are skipped by the parser; they are no end.
         let start = buffer
             .iter()
             .take_while(|byte| matches!(byte, b'\r' | b'\n'))
             .count();
-        let mut at = skip_lines(buffer, self.seen.max(start));
+        let mut at = skip_lines(buffer, self.scanned.max(start));
         while at < buffer.len() {
             let Some(next) = memchr::memchr(b'\n', &buffer[at..]) else {
                 break;
             };
             let line = at + next;
             match buffer.get(line + 1) {
-                Some(b'\n') => return self.within(line + 2).map(Some),
+                Some(b'\n') => return self.check_size(line + 2).map(Some),
                 Some(b'\r') => match buffer.get(line + 2) {
-                    Some(b'\n') => return self.within(line + 3).map(Some),
+                    Some(b'\n') => return self.check_size(line + 3).map(Some),
                     Some(_) => {}
                     None => {
-                        self.seen = line;
-                        return self.within(buffer.len()).map(|_| None);
+                        self.scanned = line;
+                        return self.check_size(buffer.len()).map(|_| None);
                     }
                 },
                 Some(_) => {}
                 None => {
-                    self.seen = line;
-                    return self.within(buffer.len()).map(|_| None);
+                    self.scanned = line;
+                    return self.check_size(buffer.len()).map(|_| None);
                 }
             }
             at = line + 1;
         }
-        self.seen = buffer.len();
-        self.within(buffer.len()).map(|_| None)
+        self.scanned = buffer.len();
+        self.check_size(buffer.len()).map(|_| None)
     }
 
-    fn within(&self, length: usize) -> Result<usize, HeadError> {
-        if length > self.most {
+    fn check_size(&self, length: usize) -> Result<usize, HeadError> {
+        if length > self.max_bytes {
             Err(HeadError::TooLarge)
         } else {
             Ok(length)
@@ -136,9 +139,9 @@ fn skip_lines(buffer: &[u8], mut at: usize) -> usize {
     while let Some(bytes) = buffer.get(at..).and_then(<[u8]>::first_chunk::<17>) {
         // Without branches, so that it becomes a few instructions on vectors.
         let mut any = false;
-        for place in 0..16 {
-            let next = bytes[place + 1];
-            any |= (bytes[place] == b'\n') & ((next == b'\n') | (next == b'\r'));
+        for index in 0..16 {
+            let next = bytes[index + 1];
+            any |= (bytes[index] == b'\n') & ((next == b'\n') | (next == b'\r'));
         }
         if any {
             break;
@@ -156,7 +159,7 @@ pub struct RequestHead {
     /// The target as sent: a path, `*`, or an absolute URI.
     pub uri: Uri,
     /// HTTP/1.0, to which no chunks may be sent.
-    pub old: bool,
+    pub http_10: bool,
     /// The headers, framing ones included.
     pub headers: Headers,
     /// How the body is framed.
@@ -224,17 +227,17 @@ pub fn has_token(headers: &Headers, name: &HeaderName, token: &str) -> bool {
 }
 
 /// Headers that one Connection may name: more are refused, as Envoy does.
-const NAMED_MAX: usize = 10;
+const MAX_CONNECTION_TOKENS: usize = 10;
 /// What a proxy tells the next of the client: whoever could have it removed would be taken for another.
-const NOT_NAMED: [&str; 3] = ["x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
+const PROTECTED_HEADERS: [&str; 3] = ["x-forwarded-for", "x-forwarded-host", "x-forwarded-proto"];
 
 /// Whether Connection names nothing that a client may not take away from those behind.
-fn names_its_own(headers: &Headers) -> bool {
-    for (before, name) in tokens(headers, &CONNECTION).enumerate() {
-        let forwarded = NOT_NAMED
+fn connection_header_is_valid(headers: &Headers) -> bool {
+    for (index, name) in tokens(headers, &CONNECTION).enumerate() {
+        let forwarded = PROTECTED_HEADERS
             .iter()
-            .any(|not| name.eq_ignore_ascii_case(not.as_bytes()));
-        if before + 1 >= NAMED_MAX || forwarded || name.starts_with(b":") {
+            .any(|protected| name.eq_ignore_ascii_case(protected.as_bytes()));
+        if index + 1 >= MAX_CONNECTION_TOKENS || forwarded || name.starts_with(b":") {
             return false;
         }
     }
@@ -300,21 +303,21 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     let method = Method::from_bytes(method.as_bytes())
         .map_err(|_| HeadError::Malformed("the method is malformed"))?;
     let uri = Uri::from_maybe_shared(head.slice_ref(target.as_bytes()))
-        .or_else(|_| Uri::from_maybe_shared(escaped(target.as_bytes())))
+        .or_else(|_| Uri::from_maybe_shared(escape_target(target.as_bytes())))
         .map_err(|_| HeadError::Malformed("the target is malformed"))?;
     let mut headers = headers_from(head, parsed.headers)?;
     if headers.len() > limits.headers {
         return Err(HeadError::TooMany);
     }
-    let old = version == 0;
-    if old && !limits.accept_http_10 {
+    let http_10 = version == 0;
+    if http_10 && !limits.accept_http_10 {
         return Err(HeadError::Version);
     }
-    if old && headers.contains_key(TRANSFER_ENCODING) {
+    if http_10 && headers.contains_key(TRANSFER_ENCODING) {
         return Err(HeadError::Malformed("HTTP/1.0 has no Transfer-Encoding"));
     }
     let hosts = headers.get_all(HOST).count();
-    if hosts == 0 && !old {
+    if hosts == 0 && !http_10 {
         return Err(HeadError::Malformed("there is no Host"));
     }
     if hosts > 1 {
@@ -325,9 +328,9 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
         Framing::Length(length) => Decoder::length(length),
         Framing::Chunked => Decoder::chunked(),
     };
-    let expects_continue = takes_expectation(&mut headers) && !body.is_done();
+    let expects_continue = take_expect_continue(&mut headers) && !body.is_done();
     let (close, upgrade) = if headers.contains_key(CONNECTION) {
-        if !names_its_own(&headers) {
+        if !connection_header_is_valid(&headers) {
             return Err(HeadError::Malformed(
                 "Connection names what is not this connection's",
             ));
@@ -339,11 +342,11 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
     } else {
         (false, false)
     };
-    let close = close || (old && !has_token(&headers, &CONNECTION, "keep-alive"));
+    let close = close || (http_10 && !has_token(&headers, &CONNECTION, "keep-alive"));
     Ok(RequestHead {
         method,
         uri,
-        old,
+        http_10,
         headers,
         body,
         expects_continue,
@@ -353,19 +356,19 @@ pub fn request(head: &Bytes, limits: &Limits) -> Result<RequestHead, HeadError> 
 }
 
 /// Takes the wish for 100 (Continue) out of the headers: it is fulfilled here, and the upstream asked nothing.
-pub fn takes_expectation(headers: &mut Headers) -> bool {
-    let asks = headers
+pub fn take_expect_continue(headers: &mut Headers) -> bool {
+    let expects = headers
         .get(EXPECT)
         .is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
-    if asks {
+    if expects {
         headers.remove(EXPECT);
     }
-    asks
+    expects
 }
 
 /// A target in which clients such as Prometheus' left what a URI has in escaped form only, as browsers escape it.
 #[must_use]
-pub fn escaped(target: &[u8]) -> Bytes {
+pub fn escape_target(target: &[u8]) -> Bytes {
     let mut escaped = BytesMut::with_capacity(target.len() + 16);
     for byte in target {
         match byte {
@@ -393,7 +396,7 @@ pub fn take(buffer: &mut BytesMut, length: usize) -> Bytes {
 ///
 /// # Errors
 /// When it is not HTTP/1, or ambiguous.
-pub fn response(head: &Bytes, to: &Method) -> Result<ResponseHead, HeadError> {
+pub fn response(head: &Bytes, request_method: &Method) -> Result<ResponseHead, HeadError> {
     let mut storage = [const { MaybeUninit::uninit() }; MAX_HEADERS];
     let mut parsed = httparse::Response::new(&mut []);
     let parser = httparse::ParserConfig::default();
@@ -421,7 +424,7 @@ pub fn response(head: &Bytes, to: &Method) -> Result<ResponseHead, HeadError> {
             "a response without a body says it has one",
         ));
     }
-    let empty = *to == Method::HEAD
+    let empty = *request_method == Method::HEAD
         || status.is_informational()
         || status == StatusCode::NO_CONTENT
         || status == StatusCode::NOT_MODIFIED;

@@ -20,22 +20,22 @@ use super::head::{self, HeadEnd, HeadError, RequestHead};
 use super::transport::Transport;
 use crate::body::{Body, Response};
 use crate::deadline::Deadline;
-use crate::drain::Drain;
+use crate::graceful_shutdown::Drain;
 use crate::net::Stream;
-use crate::seldom::Seldom;
+use crate::poll_on_wake::PollOnWake;
 use crate::tunnel;
 
 /// A head must be complete this long after its first byte. Envoy has no such limit by default; slow heads are an
 /// attack, and no client takes a minute.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// What a client may send ahead of its turn; more waits in the kernel.
-const MAX_AHEAD_BYTES: usize = 64 * 1024;
+const MAX_READ_AHEAD_BYTES: usize = 64 * 1024;
 /// A body's pieces are gathered up to this much before they are written.
-const GATHER_BYTES: usize = 16 * 1024;
+const WRITE_COALESCE_BYTES: usize = 16 * 1024;
 /// How long a refused client may go on sending before the connection is reset (Envoy's delayed close).
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of it is read meanwhile.
-const LINGER_BYTES: usize = 1024 * 1024;
+const MAX_LINGER_BYTES: usize = 1024 * 1024;
 
 /// A request as it came.
 pub struct Request {
@@ -90,13 +90,13 @@ struct Shared {
     expects_continue: bool,
     failed: Option<BodyError>,
     /// Bodies of earlier requests must not read this one's.
-    turn: u64,
+    sequence: u64,
 }
 
 /// A request's body.
 pub struct Incoming {
     shared: Rc<RefCell<Shared>>,
-    turn: u64,
+    sequence: u64,
 }
 
 impl Shared {
@@ -138,8 +138,8 @@ impl Shared {
     }
 
     /// Ready when the client is gone. Reads ahead meanwhile, but only so much.
-    fn poll_gone(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        while self.transport.input.len() < MAX_AHEAD_BYTES {
+    fn poll_disconnected(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        while self.transport.input.len() < MAX_READ_AHEAD_BYTES {
             match ready!(self.transport.poll_fill(context)) {
                 Ok(0) | Err(_) => return Poll::Ready(()),
                 Ok(_) => {}
@@ -155,7 +155,7 @@ impl Incoming {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Bytes, BodyError>>> {
         let mut shared = self.shared.borrow_mut();
-        if shared.turn != self.turn {
+        if shared.sequence != self.sequence {
             return Poll::Ready(Some(Err(BodyError::Cancelled)));
         }
         shared.poll_data(context)
@@ -163,7 +163,7 @@ impl Incoming {
 
     pub(crate) fn is_done(&self) -> bool {
         let shared = self.shared.borrow();
-        shared.turn != self.turn || shared.decoder.is_done()
+        shared.sequence != self.sequence || shared.decoder.is_done()
     }
 
     pub(crate) fn remaining(&self) -> Option<u64> {
@@ -205,7 +205,7 @@ async fn read_head(
         let mut shared = shared.borrow_mut();
         let shared = &mut *shared;
         loop {
-            match end.found(&shared.transport.input) {
+            match end.scan(&shared.transport.input) {
                 Ok(Some(length)) => {
                     let bytes = head::take(&mut shared.transport.input, length);
                     return Poll::Ready(match head::request(&bytes, &options.limits) {
@@ -227,7 +227,7 @@ async fn read_head(
                 Poll::Ready(Ok(_)) => {}
                 Poll::Pending => {
                     if empty {
-                        shared.transport.rest();
+                        shared.transport.release_buffers();
                         if Pin::new(&mut *closing).poll(context).is_ready() {
                             return Poll::Ready(Next::Ended(Ended::Closed));
                         }
@@ -242,7 +242,7 @@ async fn read_head(
 }
 
 /// Runs the handler until it answers, or the client is gone.
-async fn answered<F: Future<Output = Reply>>(
+async fn run_handler<F: Future<Output = Reply>>(
     shared: &Rc<RefCell<Shared>>,
     handling: F,
 ) -> Option<Reply> {
@@ -255,7 +255,7 @@ async fn answered<F: Future<Output = Reply>>(
         if shared.failed.is_some() {
             return Poll::Ready(None);
         }
-        if shared.decoder.is_done() && shared.poll_gone(context).is_ready() {
+        if shared.decoder.is_done() && shared.poll_disconnected(context).is_ready() {
             return Poll::Ready(None);
         }
         Poll::Pending
@@ -264,8 +264,8 @@ async fn answered<F: Future<Output = Reply>>(
 }
 
 enum Written {
-    Whole,
-    Broken,
+    Complete,
+    Aborted,
 }
 
 async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body: Body) -> Written {
@@ -273,54 +273,54 @@ async fn write_body(shared: &Rc<RefCell<Shared>>, mut framing: Framing, mut body
     std::future::poll_fn(|context| {
         loop {
             let waiting = shared.borrow().transport.unsent();
-            if complete || waiting >= GATHER_BYTES {
+            if complete || waiting >= WRITE_COALESCE_BYTES {
                 let flushed = shared.borrow_mut().transport.poll_flush(context);
                 match flushed {
                     Poll::Ready(Ok(())) => {}
-                    Poll::Ready(Err(_)) => return Poll::Ready(Written::Broken),
+                    Poll::Ready(Err(_)) => return Poll::Ready(Written::Aborted),
                     Poll::Pending if complete => {
                         // A stalled client must not keep its slot on a shared upstream connection.
                         body = Body::Empty;
                         return Poll::Pending;
                     }
-                    Poll::Pending => return body.poll_expired(context).map(|()| Written::Broken),
+                    Poll::Pending => return body.poll_expired(context).map(|()| Written::Aborted),
                 }
                 if complete {
-                    return Poll::Ready(Written::Whole);
+                    return Poll::Ready(Written::Complete);
                 }
             }
             // Not borrowed: the body may be the request's own, echoed.
             match Pin::new(&mut body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => {
                     if let Ok(data) = frame.into_data()
-                        && encode::piece(
+                        && encode::body_chunk(
                             &mut shared.borrow_mut().transport.output,
                             &mut framing,
                             &data,
                         )
                         .is_err()
                     {
-                        return Poll::Ready(Written::Broken);
+                        return Poll::Ready(Written::Aborted);
                     }
                 }
                 Poll::Ready(None) => {
                     if encode::end(&mut shared.borrow_mut().transport.output, framing).is_err() {
-                        return Poll::Ready(Written::Broken);
+                        return Poll::Ready(Written::Aborted);
                     }
                     complete = true;
                 }
                 Poll::Ready(Some(Err(_))) => {
                     // What was promised cannot be kept: the reset connection tells the client.
                     let _ = shared.borrow_mut().transport.poll_flush(context);
-                    return Poll::Ready(Written::Broken);
+                    return Poll::Ready(Written::Aborted);
                 }
                 Poll::Pending => {
                     let mut shared = shared.borrow_mut();
                     if let Poll::Ready(Err(_)) = shared.transport.poll_flush(context) {
-                        return Poll::Ready(Written::Broken);
+                        return Poll::Ready(Written::Aborted);
                     }
-                    if shared.decoder.is_done() && shared.poll_gone(context).is_ready() {
-                        return Poll::Ready(Written::Broken);
+                    if shared.decoder.is_done() && shared.poll_disconnected(context).is_ready() {
+                        return Poll::Ready(Written::Aborted);
                     }
                     return Poll::Pending;
                 }
@@ -345,16 +345,16 @@ async fn linger(shared: &Rc<RefCell<Shared>>) {
                 Ok(0) | Err(_) => return Poll::Ready(()),
                 Ok(more) => read += more,
             }
-            if read > LINGER_BYTES {
+            if read > MAX_LINGER_BYTES {
                 return Poll::Ready(());
             }
         }
     });
-    let _ = tokio::time::timeout(LINGER, closing).await;
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, closing).await;
 }
 
 /// The reply to what could not be understood, as Envoy words it.
-async fn refuse(shared: &Rc<RefCell<Shared>>, status: StatusCode, options: &Options) {
+async fn reject(shared: &Rc<RefCell<Shared>>, status: StatusCode, options: &Options) {
     let body = status.canonical_reason().unwrap_or_default();
     let mut headers = Headers::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
@@ -388,39 +388,39 @@ where
         decoder: Decoder::length(0),
         expects_continue: false,
         failed: None,
-        turn: 0,
+        sequence: 0,
     }));
     let mut deadline = Deadline::new();
     let closing = pin!(options.drain.closed());
-    let mut closing = Seldom::new(closing);
+    let mut closing = PollOnWake::new(closing);
     let mut served = 0_u64;
     loop {
         let head = match read_head(&shared, &mut deadline, &mut closing, &options).await {
             Next::Head(head) => head,
             Next::Ended(ended) => {
                 if let Ended::Refused(error) = ended {
-                    refuse(&shared, error.status(), &options).await;
+                    reject(&shared, error.status(), &options).await;
                 }
                 return ended;
             }
         };
         deadline.set(None);
         served += 1;
-        let (method, asks_upgrade) = (head.method.clone(), head.upgrade);
-        let (mut close, old) = (head.close, head.old);
-        let turn = {
+        let (method, wants_upgrade) = (head.method.clone(), head.upgrade);
+        let (mut close, http_10) = (head.close, head.http_10);
+        let sequence = {
             let mut shared = shared.borrow_mut();
-            shared.turn += 1;
+            shared.sequence += 1;
             shared.decoder = head.body;
             shared.expects_continue = head.expects_continue;
-            shared.turn
+            shared.sequence
         };
         let body = if head.body.is_done() {
             Body::Empty
         } else {
             Body::Request(Incoming {
                 shared: shared.clone(),
-                turn,
+                sequence,
             })
         };
         let request = Request {
@@ -429,10 +429,10 @@ where
             headers: head.headers,
             body,
         };
-        let Some(reply) = answered(&shared, handler(request)).await else {
+        let Some(reply) = run_handler(&shared, handler(request)).await else {
             let malformed = matches!(shared.borrow().failed, Some(BodyError::Chunk(_)));
             if malformed {
-                refuse(&shared, StatusCode::BAD_REQUEST, &options).await;
+                reject(&shared, StatusCode::BAD_REQUEST, &options).await;
             }
             return Ended::Aborted;
         };
@@ -441,7 +441,7 @@ where
             mut headers,
             body,
         } = reply.response;
-        if let Some((upstream, early)) = reply.upgrade.filter(|_| asks_upgrade) {
+        if let Some((upstream, early)) = reply.upgrade.filter(|_| wants_upgrade) {
             let (downstream, input, unsent) = {
                 let mut shared = shared.borrow_mut();
                 let protocol = headers.get(UPGRADE).cloned();
@@ -471,7 +471,7 @@ where
                 downstream,
                 upstream,
                 options.tunnel_idle_timeout,
-                &mut tunnel::Uncounted,
+                &mut tunnel::NoopCounter,
             )
             .await;
             // The exchange that the body belongs to ends with the tunnel.
@@ -480,20 +480,28 @@ where
         }
         close |= reply.close
             || options.drain.is_draining()
-            || options.max_requests.is_some_and(|most| served >= most)
+            || options.max_requests.is_some_and(|max| served >= max)
             || !shared.borrow().decoder.is_done()
             || shared.borrow().failed.is_some();
         let framing = {
-            let known = if body.is_end_stream() {
+            let body_length = if body.is_end_stream() {
                 Some(0)
             } else {
                 body.size_hint().exact()
             };
             let output = &mut shared.borrow_mut().transport.output;
-            encode::response_head(output, status, &mut headers, &method, known, close, old)
+            encode::response_head(
+                output,
+                status,
+                &mut headers,
+                &method,
+                body_length,
+                close,
+                http_10,
+            )
         };
         close |= framing == Framing::UntilClose;
-        if let Written::Broken = write_body(&shared, framing, body).await {
+        if let Written::Aborted = write_body(&shared, framing, body).await {
             return Ended::Aborted;
         }
         if close {

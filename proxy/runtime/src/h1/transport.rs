@@ -100,7 +100,7 @@ impl Transport {
     }
 
     /// Gives the buffers back: the connection is idle.
-    pub fn rest(&mut self) {
+    pub fn release_buffers(&mut self) {
         if self.input.is_empty() {
             self.input = BytesMut::new();
         }

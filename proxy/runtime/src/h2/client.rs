@@ -18,10 +18,10 @@ use trireme_proxy_core::headers::Headers;
 
 use super::connection::{Connection, Options, Role};
 use super::frame::{self, Reason};
-use super::gather::Gather;
 use super::message::{Limits, is_connection_specific};
-use super::server::{Clock, Ended};
-use super::stream::{Handle, Incoming, Lost, Outgoing, Shared, Unsent};
+use super::server::{Ended, Timers};
+use super::stream::{Handle, Incoming, Lost, Outgoing, SendBodyError, Shared};
+use super::write_coalescing::WriteCoalescer;
 use super::{CONNECTION_WINDOW_BYTES, KEEPALIVE_TIMEOUT, STREAM_WINDOW_BYTES};
 use crate::body::Body;
 use crate::h1::Transport;
@@ -29,7 +29,7 @@ use crate::h1::head::{MAX_HEAD_BYTES, MAX_HEADERS};
 use crate::net::Stream;
 
 /// Reads in one turn, so that others on the worker have theirs.
-const MAX_READS: u32 = 4;
+const MAX_READS_PER_POLL: u32 = 4;
 /// How long an upstream may leave its connection window empty before the connection counts as stalled. It is longer than
 /// a usual round trip; a false positive costs one more connection.
 const WINDOW_STALL_THRESHOLD: Duration = Duration::from_millis(250);
@@ -41,15 +41,15 @@ pub struct Sender(Shared);
 impl Drop for Sender {
     fn drop(&mut self) {
         // The driver ends with the last of them.
-        self.0.borrow_mut().touched();
+        self.0.borrow_mut().wake_driver();
     }
 }
 
 /// Drives a connection; it must be polled.
 pub struct Driver {
     shared: Shared,
-    clock: Clock,
-    gather: Gather,
+    clock: Timers,
+    coalescer: WriteCoalescer,
 }
 
 /// Starts HTTP/2 towards an upstream. The driver must be spawned.
@@ -76,8 +76,8 @@ pub fn connect(io: Stream, http2: &Http2Options) -> (Sender, Driver) {
     let timeout = http2.keepalive_timeout.unwrap_or(KEEPALIVE_TIMEOUT);
     let driver = Driver {
         shared: shared.clone(),
-        clock: Clock::new(None, http2.keepalive_interval, timeout),
-        gather: Gather::default(),
+        clock: Timers::new(None, http2.keepalive_interval, timeout),
+        coalescer: WriteCoalescer::default(),
     };
     (Sender(shared), driver)
 }
@@ -105,7 +105,7 @@ pub enum SendError {
 
 /// A request under way.
 pub struct Sending {
-    whole: Option<(Handle, Option<Outgoing>)>,
+    stream: Option<(Handle, Option<Outgoing>)>,
 }
 
 impl Sender {
@@ -142,7 +142,7 @@ impl Sender {
         let (end, length) = (body.is_end_stream(), body.size_hint().exact());
         let mut connection = self.0.borrow_mut();
         let connection = &mut *connection;
-        let Some(number) = connection.open(head.method.clone()) else {
+        let Some(stream_id) = connection.open(head.method.clone()) else {
             return Err(body);
         };
         let output = &mut connection.transport.output;
@@ -172,18 +172,18 @@ impl Sender {
         if let Some((name, value)) = extra {
             encoder.header(output, name, value);
         }
-        frame::finish_headers(output, at, number, end);
-        if let Some(stream) = connection.streams.get_mut(&number) {
+        frame::finish_headers(output, at, stream_id, end);
+        if let Some(stream) = connection.streams.get_mut(&stream_id) {
             stream.sent = end;
         }
-        connection.touched();
+        connection.wake_driver();
         let handle = Handle {
             connection: self.0.clone(),
-            number,
-            given_up: Reason::CANCEL,
+            stream_id,
+            abort_reason: Reason::CANCEL,
         };
         Ok(Sending {
-            whole: Some((handle, (!end).then(|| Outgoing::new(body)))),
+            stream: Some((handle, (!end).then(|| Outgoing::new(body)))),
         })
     }
 }
@@ -193,13 +193,13 @@ impl Future for Sending {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        let Some((handle, outgoing)) = &mut this.whole else {
+        let Some((handle, outgoing)) = &mut this.stream else {
             return Poll::Pending;
         };
         if let Some(sending) = outgoing {
             match sending.poll(handle, context) {
-                Poll::Ready(Err(Unsent::Body(_))) => {
-                    this.whole = None;
+                Poll::Ready(Err(SendBodyError::Body(_))) => {
+                    this.stream = None;
                     return Poll::Ready(Err(SendError::Request));
                 }
                 // The response says what became of it.
@@ -209,13 +209,13 @@ impl Future for Sending {
         }
         match std::task::ready!(handle.poll_head(context)) {
             Err(lost) => {
-                this.whole = None;
+                this.stream = None;
                 Poll::Ready(Err(SendError::Lost(lost)))
             }
             Ok((status, headers, ended)) => {
-                let body = match this.whole.take() {
+                let body = match this.stream.take() {
                     Some((handle, outgoing)) if !ended => {
-                        Body::Stream(Incoming::of_response(handle, outgoing))
+                        Body::Stream(Incoming::for_response(handle, outgoing))
                     }
                     _ => Body::Empty,
                 };
@@ -235,16 +235,16 @@ impl Driver {
         self.shared.borrow().max_streams()
     }
 
-    fn turn(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.gather.turn();
+    fn poll_io(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        self.coalescer.begin_poll();
         let mut connection = self.shared.borrow_mut();
         let mut reads = 0;
         loop {
-            let held = connection.is_held();
+            let paused = connection.is_read_paused();
             let read = connection.poll_read(context);
             match read {
                 Poll::Ready(Ok(0)) => {
-                    connection.ended();
+                    connection.on_eof();
                     return Poll::Ready(());
                 }
                 Poll::Ready(Err(_)) => {
@@ -259,24 +259,24 @@ impl Driver {
             if let Poll::Ready(Err(_) | Ok(Ended::TimedOut | Ended::Closed)) = clock {
                 return Poll::Ready(());
             }
-            if !self.gather.waits(&connection, context)
+            if !self.coalescer.should_defer(&connection, context)
                 && let Poll::Ready(Err(_)) = connection.poll_flush(context)
             {
                 return Poll::Ready(());
             }
             // Nobody else has it, and nobody can send on it any more.
-            let alone = Rc::strong_count(&self.shared) == 1;
-            if connection.streams.is_empty() && (alone || connection.is_closing()) {
+            let unreferenced = Rc::strong_count(&self.shared) == 1;
+            if connection.streams.is_empty() && (unreferenced || connection.is_closing()) {
                 return Poll::Ready(());
             }
             reads += 1;
-            if read.is_pending() && (!held || connection.is_held()) {
+            if read.is_pending() && (!paused || connection.is_read_paused()) {
                 if connection.streams.is_empty() {
-                    connection.rest();
+                    connection.release_buffers();
                 }
                 return Poll::Pending;
             }
-            if reads == MAX_READS {
+            if reads == MAX_READS_PER_POLL {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -290,17 +290,17 @@ impl Future for Driver {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         let this = self.get_mut();
         this.shared.borrow_mut().driving(Some(context));
-        let turn = this.turn(context);
-        if !this.gather.is_waiting() {
+        let result = this.poll_io(context);
+        if !this.coalescer.is_deferred() {
             this.shared.borrow_mut().driving(None);
         }
-        turn
+        result
     }
 }
 
 impl Drop for Driver {
     fn drop(&mut self) {
         // Who waits on it hears that nobody drives it any more.
-        self.shared.borrow_mut().ended();
+        self.shared.borrow_mut().on_eof();
     }
 }

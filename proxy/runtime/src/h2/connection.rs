@@ -15,8 +15,8 @@ use super::frame::{self, Head, Reason, setting};
 use super::hpack;
 use super::message::{self, Limits};
 use super::stream::{Lost, Stream};
+use crate::fast_hash::FastHashBuilder;
 use crate::h1::Transport;
-use crate::number::NumberHashing;
 
 mod receive;
 
@@ -29,7 +29,7 @@ const MAX_REMEMBERED_RESETS: usize = 1024;
 /// Streams that may end in a period without having been answered and as young as that, beside as many as were answered
 /// (CVE-2023-44487). Envoy closes, too, when half of 500 streams were reset within a second of their beginning.
 const MAX_EARLY_RESETS: u32 = 250;
-pub(super) const EARLY: Duration = Duration::from_secs(1);
+pub(super) const EARLY_RESET_WINDOW: Duration = Duration::from_secs(1);
 
 /// Which side we are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ pub enum Broken {
 
 /// What is wrong with a frame.
 #[derive(Debug)]
-pub(super) enum Fault {
+pub(super) enum FrameError {
     /// The connection ends.
     Connection(Reason, &'static str),
     /// The stream is reset.
@@ -79,7 +79,7 @@ pub(super) enum Fault {
 }
 
 /// A request that arrived.
-pub struct Arrived {
+pub struct NewRequest {
     /// Its stream.
     pub stream: u32,
     /// Its head.
@@ -88,7 +88,7 @@ pub struct Arrived {
     pub ended: bool,
 }
 
-struct Reading {
+struct PartialHeaders {
     stream: u32,
     end_stream: bool,
     bytes: Vec<u8>,
@@ -96,7 +96,7 @@ struct Reading {
 }
 
 /// What the peer allows.
-struct Peer {
+struct PeerSettings {
     initial_window: i64,
     max_payload: usize,
     max_streams: u32,
@@ -109,16 +109,16 @@ pub struct Connection {
     pub(super) options: Options,
     pub(super) encoder: hpack::Encoder,
     decoder: hpack::Decoder,
-    pub(super) streams: HashMap<u32, Stream, NumberHashing>,
+    pub(super) streams: HashMap<u32, Stream, FastHashBuilder>,
     /// Streams that the peer opened and did not reset.
     open: u32,
     preface: usize,
-    settled: bool,
+    settings_received: bool,
     /// The peer knows our settings.
-    acknowledged: bool,
-    reading: Option<Reading>,
+    settings_acked: bool,
+    partial_headers: Option<PartialHeaders>,
     /// The newest stream that the peer opened.
-    pub(super) newest: u32,
+    pub(super) last_peer_stream: u32,
     /// The next one of ours; none when all are used up.
     next: Option<u32>,
     pub(super) send_window: Window,
@@ -126,7 +126,7 @@ pub struct Connection {
     pub(super) exhausted_since: Option<Instant>,
     /// DATA bytes received since the last connection-level WINDOW_UPDATE.
     unreported: u32,
-    peer: Peer,
+    peer: PeerSettings,
     /// Streams that wait until more may be sent.
     pub(super) blocked: Vec<u32>,
     /// The stream that sent DATA last. It is woken last, so that a bulk transfer cannot starve the other streams.
@@ -135,13 +135,13 @@ pub struct Connection {
     early_resets: u32,
     early_resets_since: Option<Instant>,
     /// We said that streams beyond this are not served.
-    going: Option<u32>,
+    goaway_sent: Option<u32>,
     /// The peer said that.
-    told_to_go: bool,
-    ping_answered: bool,
-    heard: bool,
+    goaway_received: bool,
+    ping_acked: bool,
+    had_input: bool,
     broken: Option<Broken>,
-    arrived: Vec<Arrived>,
+    new_requests: Vec<NewRequest>,
     driver: Option<Waker>,
     driving: bool,
 }
@@ -167,9 +167,9 @@ impl Connection {
             }
         }
         frame::put_settings(out, &settings);
-        let more = i64::from(options.connection_window) - frame::DEFAULT_WINDOW;
-        if let Ok(more @ 1..) = u32::try_from(more) {
-            frame::put_window_update(out, 0, more);
+        let increment = i64::from(options.connection_window) - frame::DEFAULT_WINDOW;
+        if let Ok(increment @ 1..) = u32::try_from(increment) {
+            frame::put_window_update(out, 0, increment);
         }
         Self {
             transport,
@@ -184,15 +184,15 @@ impl Connection {
             } else {
                 0
             },
-            settled: false,
-            acknowledged: false,
-            reading: None,
-            newest: 0,
+            settings_received: false,
+            settings_acked: false,
+            partial_headers: None,
+            last_peer_stream: 0,
             next: Some(1),
             send_window: Window::new(frame::DEFAULT_WINDOW),
             exhausted_since: None,
             unreported: 0,
-            peer: Peer {
+            peer: PeerSettings {
                 initial_window: frame::DEFAULT_WINDOW,
                 max_payload: frame::MAX_PAYLOAD_BYTES,
                 max_streams: u32::MAX,
@@ -202,12 +202,12 @@ impl Connection {
             resets: VecDeque::new(),
             early_resets: 0,
             early_resets_since: None,
-            going: None,
-            told_to_go: false,
-            ping_answered: false,
-            heard: false,
+            goaway_sent: None,
+            goaway_received: false,
+            ping_acked: false,
+            had_input: false,
             broken: None,
-            arrived: Vec::new(),
+            new_requests: Vec::new(),
             driver: None,
             driving: false,
         }
@@ -220,7 +220,7 @@ impl Connection {
         if let Some(broken) = self.broken {
             return Poll::Ready(Err(broken));
         }
-        if self.is_held() {
+        if self.is_read_paused() {
             return Poll::Pending;
         }
         let read = match ready!(self.transport.poll_fill(context)) {
@@ -228,8 +228,8 @@ impl Connection {
             Err(error) => return Poll::Ready(Err(self.fail(Broken::Connection(error.kind())))),
         };
         if read > 0 {
-            self.heard = true;
-            if let Err(broken) = self.understand() {
+            self.had_input = true;
+            if let Err(broken) = self.process_input() {
                 return Poll::Ready(Err(broken));
             }
         }
@@ -237,12 +237,12 @@ impl Connection {
     }
 
     /// Nothing is read while the peer takes nothing.
-    pub(super) fn is_held(&self) -> bool {
+    pub(super) fn is_read_paused(&self) -> bool {
         self.transport.unsent() > MAX_UNSENT_CONTROL_BYTES
     }
 
     /// Understands what was read.
-    pub(super) fn understand(&mut self) -> Result<(), Broken> {
+    pub(super) fn process_input(&mut self) -> Result<(), Broken> {
         // Taken out so that frames can be looked at where they are.
         let mut input = std::mem::take(&mut self.transport.input);
         let mut at = 0;
@@ -251,21 +251,21 @@ impl Connection {
         if !input.is_empty() {
             self.transport.input = input;
         }
-        result.map_err(|(reason, what)| {
-            frame::put_goaway(&mut self.transport.output, self.newest, reason);
-            self.fail(Broken::Protocol(reason, what))
+        result.map_err(|(reason, message)| {
+            frame::put_goaway(&mut self.transport.output, self.last_peer_stream, reason);
+            self.fail(Broken::Protocol(reason, message))
         })
     }
 
     fn frames(&mut self, input: &[u8], at: &mut usize) -> Result<(), (Reason, &'static str)> {
         if self.preface > 0 {
             let expected = &frame::PREFACE[frame::PREFACE.len() - self.preface..];
-            let there = expected.len().min(input.len());
-            if input[..there] != expected[..there] {
+            let available = expected.len().min(input.len());
+            if input[..available] != expected[..available] {
                 return Err((Reason::PROTOCOL_ERROR, "the connection's preface is wrong"));
             }
-            self.preface -= there;
-            *at += there;
+            self.preface -= available;
+            *at += available;
         }
         while let Some(head) = input[*at..].first_chunk() {
             let head = Head::read(head);
@@ -279,8 +279,8 @@ impl Connection {
             *at = begin + head.length;
             match self.frame(&head, payload) {
                 Ok(()) => {}
-                Err(Fault::Connection(reason, what)) => return Err((reason, what)),
-                Err(Fault::Stream(stream, reason)) => {
+                Err(FrameError::Connection(reason, message)) => return Err((reason, message)),
+                Err(FrameError::Stream(stream, reason)) => {
                     self.early_reset()?;
                     self.reset(stream, reason);
                 }
@@ -302,8 +302,8 @@ impl Connection {
     }
 
     /// Requests that arrived since.
-    pub(super) fn take_arrived(&mut self, into: &mut Vec<Arrived>) {
-        into.append(&mut self.arrived);
+    pub(super) fn take_requests(&mut self, into: &mut Vec<NewRequest>) {
+        into.append(&mut self.new_requests);
     }
 
     /// While the driver has its turn, it needs no waking.
@@ -318,7 +318,7 @@ impl Connection {
     }
 
     /// Wakes the driver, when something is to be written.
-    pub(super) fn touched(&mut self) {
+    pub(super) fn wake_driver(&mut self) {
         if !self.driving
             && let Some(waker) = &self.driver
         {
@@ -333,8 +333,8 @@ impl Connection {
         if self.broken.is_none() {
             self.broken = Some(broken);
             for stream in self.streams.values_mut() {
-                stream.lose(match broken {
-                    Broken::Protocol(_, what) => Lost::Protocol(what),
+                stream.abort(match broken {
+                    Broken::Protocol(_, message) => Lost::Protocol(message),
                     Broken::Connection(kind) => Lost::Connection(kind),
                     Broken::Silent => Lost::Connection(io::ErrorKind::TimedOut),
                 });
@@ -344,39 +344,39 @@ impl Connection {
     }
 
     /// The peer ended its side.
-    pub(super) fn ended(&mut self) {
+    pub(super) fn on_eof(&mut self) {
         self.fail(Broken::Connection(io::ErrorKind::UnexpectedEof));
     }
 
     /// Gives buffers back.
-    pub(super) fn rest(&mut self) {
-        self.transport.rest();
+    pub(super) fn release_buffers(&mut self) {
+        self.transport.release_buffers();
         if self.streams.is_empty() {
-            self.decoder.rest();
+            self.decoder.release_buffers();
             self.streams.shrink_to(0);
         }
     }
 
     /// Something was read since this was asked last.
-    pub(super) fn heard(&mut self) -> bool {
-        std::mem::take(&mut self.heard)
+    pub(super) fn had_input(&mut self) -> bool {
+        std::mem::take(&mut self.had_input)
     }
 
     /// Asks the peer for a sign of life.
     pub(super) fn ping(&mut self) {
-        self.ping_answered = false;
+        self.ping_acked = false;
         frame::put_ping(&mut self.transport.output, *b"trireme\0", false);
     }
 
     /// The last ping was answered.
-    pub(super) fn ping_answered(&self) -> bool {
-        self.ping_answered
+    pub(super) fn ping_acked(&self) -> bool {
+        self.ping_acked
     }
 
     /// Asks the peer to go. First without a limit, and with a ping: what it sent before it heard is served still.
-    pub(super) fn ask_to_go(&mut self) {
-        if self.going.is_none() {
-            self.going = Some(frame::MAX_STREAM);
+    pub(super) fn start_drain(&mut self) {
+        if self.goaway_sent.is_none() {
+            self.goaway_sent = Some(frame::MAX_STREAM);
             frame::put_goaway(
                 &mut self.transport.output,
                 frame::MAX_STREAM,
@@ -386,19 +386,25 @@ impl Connection {
         }
     }
 
-    /// After [`Connection::ask_to_go`], once the ping is answered: streams from now on are not served.
-    pub(super) fn close_to_new(&mut self) {
-        if self.going == Some(frame::MAX_STREAM) {
-            self.going = Some(self.newest);
-            frame::put_goaway(&mut self.transport.output, self.newest, Reason::NO_ERROR);
+    /// After [`Connection::start_drain`], once the ping is answered: streams from now on are not served.
+    pub(super) fn send_final_goaway(&mut self) {
+        if self.goaway_sent == Some(frame::MAX_STREAM) {
+            self.goaway_sent = Some(self.last_peer_stream);
+            frame::put_goaway(
+                &mut self.transport.output,
+                self.last_peer_stream,
+                Reason::NO_ERROR,
+            );
         }
     }
 
     /// Whether the peer may not open, and we do not open, further streams.
     pub(super) fn is_closing(&self) -> bool {
         self.broken.is_some()
-            || self.told_to_go
-            || self.going.is_some_and(|last| last < frame::MAX_STREAM)
+            || self.goaway_received
+            || self
+                .goaway_sent
+                .is_some_and(|last| last < frame::MAX_STREAM)
     }
 
     /// What the peer may send on a stream before it knows our settings.
@@ -407,7 +413,7 @@ impl Connection {
     }
 
     fn stream(&self, method: Method) -> Stream {
-        let receive = if self.acknowledged {
+        let receive = if self.settings_acked {
             i64::from(self.options.stream_window)
         } else {
             self.early_receive_window()
@@ -424,12 +430,12 @@ impl Connection {
 
     /// Whether a stream can be opened.
     pub(super) fn is_open(&self) -> bool {
-        self.broken.is_none() && !self.told_to_go && self.next.is_some()
+        self.broken.is_none() && !self.goaway_received && self.next.is_some()
     }
 
     /// Returns the peer's limit of concurrent streams, or `None` before its SETTINGS have arrived.
     pub(super) fn max_streams(&self) -> Option<u32> {
-        self.settled.then_some(self.peer.max_streams)
+        self.settings_received.then_some(self.peer.max_streams)
     }
 
     /// Opens a stream for such a request.
@@ -437,33 +443,33 @@ impl Connection {
         if !self.is_open() {
             return None;
         }
-        let number = self.next?;
-        self.next = number
+        let stream_id = self.next?;
+        self.next = stream_id
             .checked_add(2)
             .filter(|next| *next <= frame::MAX_STREAM);
         let stream = self.stream(method);
-        self.streams.insert(number, stream);
-        Some(number)
+        self.streams.insert(stream_id, stream);
+        Some(stream_id)
     }
 
     // ---- for whoever handles a stream ----
 
     /// The most of a stream that may be sent now; 0 makes the stream wait.
-    pub(super) fn sendable(&mut self, number: u32) -> usize {
+    pub(super) fn sendable(&mut self, stream_id: u32) -> usize {
         let unsent = self.transport.unsent();
-        let Some(stream) = self.streams.get_mut(&number) else {
+        let Some(stream) = self.streams.get_mut(&stream_id) else {
             return 0;
         };
         let own = stream.send_window.available();
-        let room = MAX_UNSENT_BYTES.saturating_sub(unsent);
-        let shared = self.send_window.available().min(room);
-        let most = own.min(shared).min(self.peer.max_payload);
+        let buffer_space = MAX_UNSENT_BYTES.saturating_sub(unsent);
+        let shared = self.send_window.available().min(buffer_space);
+        let limit = own.min(shared).min(self.peer.max_payload);
         // Its own window wakes it by itself.
-        if own > 0 && most == 0 && !stream.blocked {
+        if own > 0 && limit == 0 && !stream.blocked {
             stream.blocked = true;
-            self.blocked.push(number);
+            self.blocked.push(stream_id);
         }
-        most
+        limit
     }
 
     /// Wakes the blocked streams in round-robin order.
@@ -472,8 +478,8 @@ impl Connection {
         if let Some(at) = blocked.iter().position(|it| *it == self.last_sender) {
             blocked.rotate_left(at + 1);
         }
-        for number in blocked {
-            if let Some(stream) = self.streams.get_mut(&number) {
+        for stream_id in blocked {
+            if let Some(stream) = self.streams.get_mut(&stream_id) {
                 stream.blocked = false;
                 stream.wake();
             }
@@ -481,52 +487,52 @@ impl Connection {
     }
 
     /// Returns bytes that were read from a stream to that stream's window.
-    pub(super) fn consumed(&mut self, number: u32, bytes: usize) {
-        if let Some(stream) = self.streams.get_mut(&number)
+    pub(super) fn consumed(&mut self, stream_id: u32, bytes: usize) {
+        if let Some(stream) = self.streams.get_mut(&stream_id)
             && !stream.received
-            && let Some(more) =
+            && let Some(increment) =
                 flow::report(&mut stream.unreported, bytes, self.options.stream_window)
         {
-            stream.receive_window.widen(more);
-            frame::put_window_update(&mut self.transport.output, number, more);
-            self.touched();
+            stream.receive_window.widen(increment);
+            frame::put_window_update(&mut self.transport.output, stream_id, increment);
+            self.wake_driver();
         }
     }
 
     /// Returns the bytes of a DATA frame to the connection window, regardless of what happens to the frame.
     fn replenish(&mut self, bytes: usize) {
         let window = self.options.connection_window;
-        if let Some(more) = flow::report(&mut self.unreported, bytes, window) {
-            frame::put_window_update(&mut self.transport.output, 0, more);
-            self.touched();
+        if let Some(increment) = flow::report(&mut self.unreported, bytes, window) {
+            frame::put_window_update(&mut self.transport.output, 0, increment);
+            self.wake_driver();
         }
     }
 
     /// Resets a stream of which somebody may wait for more.
-    pub(super) fn reset(&mut self, number: u32, reason: Reason) {
-        if let Some(stream) = self.streams.get_mut(&number) {
+    pub(super) fn reset(&mut self, stream_id: u32, reason: Reason) {
+        if let Some(stream) = self.streams.get_mut(&stream_id) {
             if stream.lost.is_some() {
                 return;
             }
             let was_open = std::mem::take(&mut stream.counted);
-            stream.lose(Lost::Protocol("the stream's frames are against the rules"));
+            stream.abort(Lost::Protocol("the stream's frames are against the rules"));
             self.open -= u32::from(was_open);
         }
-        self.remember_reset(number, reason);
+        self.remember_reset(stream_id, reason);
     }
 
-    fn remember_reset(&mut self, number: u32, reason: Reason) {
+    fn remember_reset(&mut self, stream_id: u32, reason: Reason) {
         if self.resets.len() == MAX_REMEMBERED_RESETS {
             self.resets.pop_front();
         }
-        self.resets.push_back(number);
-        frame::put_reset(&mut self.transport.output, number, reason);
-        self.touched();
+        self.resets.push_back(stream_id);
+        frame::put_reset(&mut self.transport.output, stream_id, reason);
+        self.wake_driver();
     }
 
     /// Whoever handled a stream is done with it, or gave it up, then for such a reason.
-    pub(super) fn release(&mut self, number: u32, given_up: Reason) {
-        let Some(stream) = self.streams.remove(&number) else {
+    pub(super) fn release(&mut self, stream_id: u32, abort_reason: Reason) {
+        let Some(stream) = self.streams.remove(&stream_id) else {
             return;
         };
         if stream.counted {
@@ -534,14 +540,14 @@ impl Connection {
         }
         if stream.lost.is_none() && self.broken.is_none() {
             if !stream.sent {
-                self.remember_reset(number, given_up);
+                self.remember_reset(stream_id, abort_reason);
             } else if !stream.received {
                 // A response that does not need the rest of the request (§8.1), or a client that needs no more.
                 let reason = match self.role {
                     Role::Server => Reason::NO_ERROR,
                     Role::Client => Reason::CANCEL,
                 };
-                self.remember_reset(number, reason);
+                self.remember_reset(stream_id, reason);
             }
             if self.role == Role::Server && stream.sent {
                 self.early_resets = self.early_resets.saturating_sub(1);
@@ -549,7 +555,7 @@ impl Connection {
         }
         if self.streams.is_empty() {
             // The driver may have waited for that.
-            self.touched();
+            self.wake_driver();
         }
     }
 
@@ -559,7 +565,7 @@ impl Connection {
             let now = Instant::now();
             let period = self
                 .early_resets_since
-                .is_some_and(|since| now < since + EARLY);
+                .is_some_and(|since| now < since + EARLY_RESET_WINDOW);
             if !period {
                 (self.early_resets, self.early_resets_since) = (0, Some(now));
             }

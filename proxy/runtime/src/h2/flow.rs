@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_is_never_overdrawn_nor_too_large() {
+    fn window_rejects_underflow_and_overflow() {
         let mut window = Window::new(10);
         assert!(window.take(10) && !window.take(1) && window.take(0));
         assert!(window.change(-5));
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_window_is_reported() {
+    fn update_is_sent_at_half_window() {
         let mut unreported = 0;
         assert_eq!(report(&mut unreported, 49, 100), None);
         assert_eq!(report(&mut unreported, 1, 100), Some(50));

@@ -125,12 +125,12 @@ impl Head {
 }
 
 /// Room that most heads fit into, so that a buffer grows once.
-const HEAD_ROOM_BYTES: usize = 512;
+const HEADER_BLOCK_CAPACITY: usize = 512;
 
 /// Begins HEADERS; the block follows, then [`finish_headers`], which needs what this returns.
 #[must_use]
 pub fn begin_headers(out: &mut Vec<u8>) -> usize {
-    out.reserve(HEAD_ROOM_BYTES);
+    out.reserve(HEADER_BLOCK_CAPACITY);
     let at = out.len();
     out.extend_from_slice(&[0; HEAD_BYTES]);
     at
@@ -192,14 +192,14 @@ pub fn finish_headers(out: &mut Vec<u8>, at: usize, stream: u32, end_stream: boo
     }
     let block = out.split_off(at + HEAD_BYTES);
     out.truncate(at);
-    let mut pieces = block.chunks(MAX_PAYLOAD_BYTES).peekable();
+    let mut fragments = block.chunks(MAX_PAYLOAD_BYTES).peekable();
     let (mut kind, mut flags) = (kind::HEADERS, end);
-    while let Some(piece) = pieces.next() {
-        if pieces.peek().is_none() {
+    while let Some(fragment) = fragments.next() {
+        if fragments.peek().is_none() {
             flags |= flag::END_HEADERS;
         }
-        put_head(out, piece.len(), kind, flags, stream);
-        out.extend_from_slice(piece);
+        put_head(out, fragment.len(), kind, flags, stream);
+        out.extend_from_slice(fragment);
         (kind, flags) = (kind::CONTINUATION, 0);
     }
 }

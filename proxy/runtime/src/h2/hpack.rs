@@ -15,7 +15,7 @@ pub use decode::{DecodeError, Decoder};
 pub use encode::Encoder;
 pub use huffman::{decode as huffman_decode, encode as huffman_encode};
 
-use crate::h1::head::escaped;
+use crate::h1::head::escape_target;
 
 /// The dynamic table of each direction: the protocol's default, which both sides may count on.
 pub const TABLE_BYTES: usize = 4096;
@@ -108,7 +108,7 @@ fn path(bytes: &[u8]) -> Option<PathAndQuery> {
         return None;
     }
     PathAndQuery::from_maybe_shared(Bytes::copy_from_slice(bytes))
-        .or_else(|_| PathAndQuery::from_maybe_shared(escaped(bytes)))
+        .or_else(|_| PathAndQuery::from_maybe_shared(escape_target(bytes)))
         .ok()
 }
 

@@ -50,7 +50,7 @@ pub struct Block {
 
 /// Why there is no message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum MessageError {
     /// Against the rules: the stream is reset (§8.1.1).
     Malformed(&'static str),
     /// Beyond a limit: answered 431.
@@ -87,12 +87,12 @@ pub struct Response {
     pub length: Option<u64>,
 }
 
-fn put<T>(place: &mut Option<T>, value: T, twice: &mut bool) {
-    *twice |= place.replace(value).is_some();
+fn put<T>(slot: &mut Option<T>, value: T, duplicate: &mut bool) {
+    *duplicate |= slot.replace(value).is_some();
 }
 
 /// What Content-Length says; an error where it says nothing, or two things.
-fn content_length(headers: &Headers) -> Result<Option<u64>, Refusal> {
+fn content_length(headers: &Headers) -> Result<Option<u64>, MessageError> {
     let mut all = headers.get_all(CONTENT_LENGTH);
     let Some(first) = all.next() else {
         return Ok(None);
@@ -101,7 +101,7 @@ fn content_length(headers: &Headers) -> Result<Option<u64>, Refusal> {
     // 19 digits always fit.
     let number = !digits.is_empty() && digits.len() <= 19 && digits.iter().all(u8::is_ascii_digit);
     if all.next().is_some() || !number {
-        return Err(Refusal::Malformed("Content-Length is not one number"));
+        return Err(MessageError::Malformed("Content-Length is not one number"));
     }
     Ok(Some(digits.iter().fold(0, |length, digit| {
         length * 10 + u64::from(digit - b'0')
@@ -139,22 +139,22 @@ impl Block {
         if let Field::Header(name, value) = field {
             return self.header(name, value);
         }
-        let mut twice = false;
+        let mut duplicate = false;
         match field {
             _ if !self.headers.is_empty() => {
                 self.malformed = Some("a pseudo-header after a header");
             }
-            Field::Method(value) => put(&mut self.method, value, &mut twice),
-            Field::Scheme(value) => put(&mut self.scheme, value, &mut twice),
-            Field::Authority(value) => put(&mut self.authority, value, &mut twice),
-            Field::Path(value) => put(&mut self.path, value, &mut twice),
-            Field::Protocol(value) => put(&mut self.protocol, value, &mut twice),
-            Field::Status(value) => put(&mut self.status, value, &mut twice),
+            Field::Method(value) => put(&mut self.method, value, &mut duplicate),
+            Field::Scheme(value) => put(&mut self.scheme, value, &mut duplicate),
+            Field::Authority(value) => put(&mut self.authority, value, &mut duplicate),
+            Field::Path(value) => put(&mut self.path, value, &mut duplicate),
+            Field::Protocol(value) => put(&mut self.protocol, value, &mut duplicate),
+            Field::Status(value) => put(&mut self.status, value, &mut duplicate),
             Field::Header(..) | Field::Malformed(_) => {
                 self.malformed = Some("a field's name or value is malformed");
             }
         }
-        if twice {
+        if duplicate {
             self.malformed = Some("a pseudo-header twice");
         }
     }
@@ -172,10 +172,10 @@ impl Block {
         }
     }
 
-    fn checked(&self) -> Result<(), Refusal> {
+    fn checked(&self) -> Result<(), MessageError> {
         match self.malformed {
-            _ if self.too_large => Err(Refusal::TooLarge),
-            Some(what) => Err(Refusal::Malformed(what)),
+            _ if self.too_large => Err(MessageError::TooLarge),
+            Some(message) => Err(MessageError::Malformed(message)),
             None => Ok(()),
         }
     }
@@ -184,9 +184,9 @@ impl Block {
     ///
     /// # Errors
     /// When they are not.
-    pub fn request(mut self, connect_protocol: bool) -> Result<Request, Refusal> {
+    pub fn request(mut self, connect_protocol: bool) -> Result<Request, MessageError> {
         self.checked()?;
-        let malformed = |what| Err(Refusal::Malformed(what));
+        let malformed = |message| Err(MessageError::Malformed(message));
         if self.status.is_some() {
             return malformed("a request has no :status");
         }
@@ -247,21 +247,21 @@ impl Block {
     ///
     /// # Errors
     /// When they are not.
-    pub fn response(self, to: &Method) -> Result<Response, Refusal> {
+    pub fn response(self, request_method: &Method) -> Result<Response, MessageError> {
         self.checked()?;
-        let of_request = self.method.is_some()
+        let has_request_fields = self.method.is_some()
             || self.scheme.is_some()
             || self.authority.is_some()
             || self.path.is_some()
             || self.protocol.is_some();
-        let Some(status) = self.status.filter(|_| !of_request) else {
-            return Err(Refusal::Malformed("a response has :status alone"));
+        let Some(status) = self.status.filter(|_| !has_request_fields) else {
+            return Err(MessageError::Malformed("a response has :status alone"));
         };
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            return Err(Refusal::Malformed("HTTP/2 has no status 101"));
+            return Err(MessageError::Malformed("HTTP/2 has no status 101"));
         }
         let length = content_length(&self.headers)?;
-        let bodiless = *to == Method::HEAD
+        let bodiless = *request_method == Method::HEAD
             || status == StatusCode::NO_CONTENT
             || status == StatusCode::NOT_MODIFIED;
         Ok(Response {
@@ -275,7 +275,7 @@ impl Block {
     ///
     /// # Errors
     /// When they are not.
-    pub fn trailers(self) -> Result<HeaderMap, Refusal> {
+    pub fn trailers(self) -> Result<HeaderMap, MessageError> {
         self.checked()?;
         let pseudo = self.method.is_some()
             || self.scheme.is_some()
@@ -284,7 +284,7 @@ impl Block {
             || self.protocol.is_some()
             || self.status.is_some();
         if pseudo {
-            return Err(Refusal::Malformed("a pseudo-header in trailers"));
+            return Err(MessageError::Malformed("a pseudo-header in trailers"));
         }
         Ok(self.headers.into())
     }
@@ -295,17 +295,17 @@ fn join_cookies(headers: &mut Headers) {
     if headers.get_all(COOKIE).nth(1).is_none() {
         return;
     }
-    let mut whole = Vec::new();
+    let mut joined = Vec::new();
     let mut sensitive = false;
     for crumb in headers.get_all(COOKIE) {
-        if !whole.is_empty() {
-            whole.extend_from_slice(b"; ");
+        if !joined.is_empty() {
+            joined.extend_from_slice(b"; ");
         }
-        whole.extend_from_slice(crumb.as_bytes());
+        joined.extend_from_slice(crumb.as_bytes());
         sensitive |= crumb.is_sensitive();
     }
     // Values joined by what a value may have are a value.
-    if let Ok(mut value) = HeaderValue::from_bytes(&whole) {
+    if let Ok(mut value) = HeaderValue::from_bytes(&joined) {
         value.set_sensitive(sensitive);
         headers.insert(COOKIE, value);
     }

@@ -14,26 +14,26 @@ use http::{HeaderValue, Method, StatusCode};
 use http_body::Body as _;
 use tokio::time::Instant;
 
-use super::connection::{Arrived, Broken, Connection, Options, Role};
+use super::connection::{Broken, Connection, NewRequest, Options, Role};
 use super::frame::{self, Reason};
-use super::gather::Gather;
 use super::message::{Request, is_connection_specific};
 use super::stream::{Handle, Incoming, Outgoing, Shared};
+use super::write_coalescing::WriteCoalescer;
 use crate::body::{Body, Response};
 use crate::deadline::Deadline;
-use crate::drain::Drain;
+use crate::graceful_shutdown::Drain;
 use crate::h1::Transport;
-use crate::seldom::Seldom;
+use crate::poll_on_wake::PollOnWake;
 
 /// Reads in one turn, so that others on the worker have theirs.
-const MAX_READS: u32 = 4;
+const MAX_READS_PER_POLL: u32 = 4;
 /// How long a client that was told to go may go on sending before the connection is reset (Envoy's delayed close).
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of it is read meanwhile.
-const LINGER_BYTES: usize = 1024 * 1024;
+const MAX_LINGER_BYTES: usize = 1024 * 1024;
 
 /// How a connection is served.
-pub struct Serving {
+pub struct ServerConfig {
     /// What is allowed.
     pub options: Options,
     /// A connection without streams is closed after this long.
@@ -58,7 +58,7 @@ pub enum Ended {
 }
 
 /// Answers one request, to the last byte of its response.
-async fn answered(
+async fn serve_stream(
     mut handle: Handle,
     method: Method,
     resetting: &Cell<bool>,
@@ -93,7 +93,7 @@ async fn answered(
         let connection = &mut *connection;
         let Some(stream) = connection
             .streams
-            .get_mut(&handle.number)
+            .get_mut(&handle.stream_id)
             .filter(|stream| stream.lost.is_none())
         else {
             return;
@@ -116,8 +116,8 @@ async fn answered(
             let length = HeaderValue::from(length);
             connection.encoder.header(output, &CONTENT_LENGTH, &length);
         }
-        frame::finish_headers(output, at, handle.number, end);
-        connection.touched();
+        frame::finish_headers(output, at, handle.stream_id, end);
+        connection.wake_driver();
     }
     drop(headers);
     if end {
@@ -127,7 +127,7 @@ async fn answered(
     let sent = std::future::poll_fn(|context| outgoing.poll(&handle, context)).await;
     if sent.is_err() {
         // What was promised cannot be kept.
-        handle.given_up = Reason::INTERNAL_ERROR;
+        handle.abort_reason = Reason::INTERNAL_ERROR;
         resetting.set(handle.was_reset());
         drop(outgoing);
         resetting.set(false);
@@ -135,35 +135,37 @@ async fn answered(
 }
 
 /// When the connection has to be looked at though nothing came.
-pub(super) struct Clock {
+pub(super) struct Timers {
     idle: Deadline,
     idle_timeout: Option<Duration>,
     was_busy: bool,
     keepalive: Deadline,
     interval: Option<Duration>,
     timeout: Duration,
-    asked: bool,
+    ping_pending: bool,
 }
 
-impl Clock {
+impl Timers {
     pub(super) fn new(
         idle_timeout: Option<Duration>,
         interval: Option<Duration>,
         timeout: Duration,
     ) -> Self {
         let now = Instant::now();
-        let mut clock = Self {
+        let mut timers = Self {
             idle: Deadline::new(),
             idle_timeout,
             was_busy: false,
             keepalive: Deadline::new(),
             interval,
             timeout,
-            asked: false,
+            ping_pending: false,
         };
-        clock.idle.set(idle_timeout.map(|timeout| now + timeout));
-        clock.keepalive.set(interval.map(|interval| now + interval));
-        clock
+        timers.idle.set(idle_timeout.map(|timeout| now + timeout));
+        timers
+            .keepalive
+            .set(interval.map(|interval| now + interval));
+        timers
     }
 
     /// Ready with how the connection ends.
@@ -174,19 +176,19 @@ impl Clock {
         context: &mut Context<'_>,
     ) -> Poll<Result<Ended, Broken>> {
         if let Some(interval) = self.interval {
-            if connection.heard() {
-                self.asked &= !connection.ping_answered();
-                if !self.asked {
+            if connection.had_input() {
+                self.ping_pending &= !connection.ping_acked();
+                if !self.ping_pending {
                     self.keepalive.set(Some(Instant::now() + interval));
                 }
             }
             while self.keepalive.poll(context).is_ready() {
-                if self.asked {
+                if self.ping_pending {
                     return Poll::Ready(Err(connection.fail(Broken::Silent)));
                 }
-                self.asked = true;
+                self.ping_pending = true;
                 connection.ping();
-                connection.touched();
+                connection.wake_driver();
                 self.keepalive.set(Some(Instant::now() + self.timeout));
             }
         }
@@ -212,7 +214,7 @@ impl Clock {
 /// What broke the connection.
 pub async fn serve<H, F>(
     transport: Transport,
-    serving: Serving,
+    config: ServerConfig,
     handler: H,
 ) -> Result<Ended, Broken>
 where
@@ -222,90 +224,97 @@ where
     let shared: Shared = Rc::new(RefCell::new(Connection::new(
         transport,
         Role::Server,
-        serving.options,
+        config.options,
     )));
-    let ended = streams(&shared, &serving, handler).await;
-    let polite = match ended {
+    let ended = serve_streams(&shared, &config, handler).await;
+    let graceful = match ended {
         Ok(_) => true,
         // It is told what it did wrong.
         Err(broken) => matches!(broken, Broken::Protocol(..)),
     };
-    if polite {
+    if graceful {
         linger(&shared).await;
     }
     ended
 }
 
-async fn streams<H, F>(shared: &Shared, serving: &Serving, handler: H) -> Result<Ended, Broken>
+async fn serve_streams<H, F>(
+    shared: &Shared,
+    config: &ServerConfig,
+    handler: H,
+) -> Result<Ended, Broken>
 where
     H: Fn(Request, Body) -> F,
     F: Future<Output = Response>,
 {
-    let begin = |arrived: Arrived| {
+    let begin = |arrived: NewRequest| {
         let handle = Handle {
             connection: shared.clone(),
-            number: arrived.stream,
-            given_up: Reason::CANCEL,
+            stream_id: arrived.stream,
+            abort_reason: Reason::CANCEL,
         };
         let body = if arrived.ended {
             Body::Empty
         } else {
-            Body::Stream(Incoming::of_request(shared, arrived.stream))
+            Body::Stream(Incoming::for_request(shared, arrived.stream))
         };
         let method = arrived.request.method.clone();
         let handling = handler(arrived.request, body);
-        answered(handle, method, &serving.resetting, handling)
+        serve_stream(handle, method, &config.resetting, handling)
     };
-    let mut clock = Clock::new(
-        serving.idle_timeout,
-        serving.keepalive_interval,
-        serving.keepalive_timeout,
+    let mut timers = Timers::new(
+        config.idle_timeout,
+        config.keepalive_interval,
+        config.keepalive_timeout,
     );
-    let mut gather = Gather::default();
+    let mut coalescer = WriteCoalescer::default();
     let mut streams = FuturesUnordered::new();
     let mut arrived = Vec::new();
-    let asked = pin!(serving.drain.asked());
-    let mut asked = Seldom::new(asked);
+    let drain_started = pin!(config.drain.started());
+    let mut drain_started = PollOnWake::new(drain_started);
     let mut draining = false;
     // The client's first bytes may have been read by who looked at them.
-    let mut understood = shared.borrow_mut().understand();
+    let mut initial_result = shared.borrow_mut().process_input();
     std::future::poll_fn(|context| {
         shared.borrow_mut().driving(Some(context));
-        gather.turn();
+        coalescer.begin_poll();
         let mut reads = 0;
         let result = loop {
             let mut connection = shared.borrow_mut();
-            let held = connection.is_held();
+            let paused = connection.is_read_paused();
             let read = connection.poll_read(context);
             match read {
-                _ if understood.is_err() => break Poll::Ready(understood.map(|()| Ended::Closed)),
+                _ if initial_result.is_err() => {
+                    break Poll::Ready(initial_result.map(|()| Ended::Closed));
+                }
                 Poll::Ready(Ok(0)) => break Poll::Ready(Ok(Ended::Closed)),
                 Poll::Ready(Err(broken)) => break Poll::Ready(Err(broken)),
                 Poll::Ready(Ok(_)) | Poll::Pending => {}
             }
-            connection.take_arrived(&mut arrived);
+            connection.take_requests(&mut arrived);
             drop(connection);
             for one in arrived.drain(..) {
                 streams.push(begin(one));
             }
-            let mut turn = Pin::new(&mut streams);
-            while let Poll::Ready(Some(())) = turn.as_mut().poll_next(context) {}
+            let mut pinned = Pin::new(&mut streams);
+            while let Poll::Ready(Some(())) = pinned.as_mut().poll_next(context) {}
             let mut connection = shared.borrow_mut();
-            if !draining && Pin::new(&mut asked).poll(context).is_ready() {
+            if !draining && Pin::new(&mut drain_started).poll(context).is_ready() {
                 draining = true;
-                connection.ask_to_go();
+                connection.start_drain();
             }
-            if draining && connection.ping_answered() {
-                connection.close_to_new();
+            if draining && connection.ping_acked() {
+                connection.send_final_goaway();
             }
-            if let Poll::Ready(result) = clock.poll(&mut connection, !streams.is_empty(), context) {
+            if let Poll::Ready(result) = timers.poll(&mut connection, !streams.is_empty(), context)
+            {
                 if result.is_ok() {
-                    connection.ask_to_go();
-                    connection.close_to_new();
+                    connection.start_drain();
+                    connection.send_final_goaway();
                 }
                 break Poll::Ready(result);
             }
-            if !gather.waits(&connection, context)
+            if !coalescer.should_defer(&connection, context)
                 && let Poll::Ready(Err(broken)) = connection.poll_flush(context)
             {
                 break Poll::Ready(Err(broken));
@@ -314,22 +323,22 @@ where
                 break Poll::Ready(Ok(Ended::Closed));
             }
             reads += 1;
-            let more = read.is_ready() || (held && !connection.is_held());
+            let more = read.is_ready() || (paused && !connection.is_read_paused());
             if !more {
                 if streams.is_empty() {
-                    connection.rest();
+                    connection.release_buffers();
                 }
                 break Poll::Pending;
             }
-            if reads == MAX_READS {
+            if reads == MAX_READS_PER_POLL {
                 context.waker().wake_by_ref();
                 break Poll::Pending;
             }
         };
-        if !gather.is_waiting() {
+        if !coalescer.is_deferred() {
             shared.borrow_mut().driving(None);
         }
-        understood = Ok(());
+        initial_result = Ok(());
         result
     })
     .await
@@ -349,10 +358,10 @@ async fn linger(shared: &Shared) {
                 Ok(0) | Err(_) => return Poll::Ready(()),
                 Ok(more) => read += more,
             }
-            if read > LINGER_BYTES {
+            if read > MAX_LINGER_BYTES {
                 return Poll::Ready(());
             }
         }
     });
-    let _ = tokio::time::timeout(LINGER, closing).await;
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, closing).await;
 }

@@ -28,8 +28,8 @@ const MAX_INFORMATIONAL: u32 = 16;
 
 /// A piece smaller than this is joined to the one before it, which takes so much: a peer may send its whole window in
 /// frames of one byte, and each piece has a cost of its own.
-const SMALL_BYTES: usize = 256;
-const JOINED_BYTES: usize = 16 * 1024;
+const SMALL_CHUNK_BYTES: usize = 256;
+const MERGED_CHUNK_BYTES: usize = 16 * 1024;
 
 /// What ended a stream before its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -110,7 +110,7 @@ pub struct Stream {
 
 impl Stream {
     /// A stream that begins with such a request, which came with it or is to be sent.
-    pub(super) fn new(send: Window, receive: Window, method: Method, came: bool) -> Self {
+    pub(super) fn new(send: Window, receive: Window, method: Method, peer_initiated: bool) -> Self {
         Self {
             method,
             send_window: send,
@@ -118,7 +118,7 @@ impl Stream {
             unreported: 0,
             received: false,
             sent: false,
-            headed: came,
+            headed: peer_initiated,
             answered: false,
             counted: false,
             blocked: false,
@@ -128,7 +128,7 @@ impl Stream {
             lost: None,
             began: Began(Instant::now()),
             informational: 0,
-            ours: !came,
+            ours: !peer_initiated,
             head: None,
             queue: VecDeque::new(),
             queued: 0,
@@ -150,7 +150,7 @@ impl Stream {
     }
 
     /// Marks the stream as aborted and drops its unread data.
-    pub(super) fn lose(&mut self, why: Lost) {
+    pub(super) fn abort(&mut self, cause: Lost) {
         self.wake();
         if self.ours && self.received {
             // The response is whole; only the rest of the request is not needed (§8.1).
@@ -158,7 +158,7 @@ impl Stream {
             return;
         }
         if self.lost.is_none() {
-            self.lost = Some(why);
+            self.lost = Some(cause);
         }
         self.queue.clear();
         self.queued = 0;
@@ -166,12 +166,12 @@ impl Stream {
 
     pub(super) fn queue(&mut self, data: Bytes) {
         self.queued += data.len();
-        if data.len() < SMALL_BYTES
+        if data.len() < SMALL_CHUNK_BYTES
             && let Some(last) = self.queue.back_mut()
-            && last.len() < JOINED_BYTES
+            && last.len() < MERGED_CHUNK_BYTES
         {
             let mut joined = match std::mem::take(last).try_into_mut() {
-                Ok(alone) => alone,
+                Ok(unique) => unique,
                 Err(shared) => BytesMut::from(&*shared),
             };
             joined.extend_from_slice(&data);
@@ -182,7 +182,7 @@ impl Stream {
     }
 
     /// Counts what Content-Length promised. False when it was not kept (§8.1.1).
-    pub(super) fn counts(&mut self, bytes: usize, end: bool) -> bool {
+    pub(super) fn check_length(&mut self, bytes: usize, end: bool) -> bool {
         let Some(remaining) = &mut self.remaining else {
             return true;
         };
@@ -200,12 +200,12 @@ impl Stream {
         self.informational <= MAX_INFORMATIONAL
     }
 
-    pub(super) fn answer(&mut self, status: StatusCode, headers: Headers) {
+    pub(super) fn set_response_head(&mut self, status: StatusCode, headers: Headers) {
         self.headed = true;
         self.head = Some((status, headers));
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         self.received && self.queue.is_empty() && self.trailers.is_none() && self.lost.is_none()
     }
 }
@@ -216,16 +216,16 @@ pub type Shared = Rc<RefCell<Connection>>;
 /// The right to a stream, and the duty to end it.
 pub struct Handle {
     pub(super) connection: Shared,
-    pub(super) number: u32,
+    pub(super) stream_id: u32,
     /// What the peer is told when this is dropped before all was sent.
-    pub(super) given_up: Reason,
+    pub(super) abort_reason: Reason,
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
         self.connection
             .borrow_mut()
-            .release(self.number, self.given_up);
+            .release(self.stream_id, self.abort_reason);
     }
 }
 
@@ -233,7 +233,7 @@ impl Handle {
     /// Ready when the stream ended before its time.
     pub(super) fn poll_lost(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut connection = self.connection.borrow_mut();
-        match connection.streams.get_mut(&self.number) {
+        match connection.streams.get_mut(&self.stream_id) {
             Some(stream) if stream.lost.is_none() => {
                 stream.register(context);
                 Poll::Pending
@@ -245,7 +245,10 @@ impl Handle {
     /// Whether it ended by the peer's word, and not with its connection.
     pub(super) fn was_reset(&self) -> bool {
         let connection = self.connection.borrow();
-        let lost = connection.streams.get(&self.number).and_then(|it| it.lost);
+        let lost = connection
+            .streams
+            .get(&self.stream_id)
+            .and_then(|it| it.lost);
         matches!(lost, Some(Lost::Reset(_) | Lost::Refused))
     }
 
@@ -255,11 +258,11 @@ impl Handle {
         context: &mut Context<'_>,
     ) -> Poll<Result<(StatusCode, Headers, bool), Lost>> {
         let mut connection = self.connection.borrow_mut();
-        let Some(stream) = connection.streams.get_mut(&self.number) else {
+        let Some(stream) = connection.streams.get_mut(&self.stream_id) else {
             return Poll::Ready(Err(Lost::Connection(io::ErrorKind::NotConnected)));
         };
         if let Some(head) = stream.head.take() {
-            return Poll::Ready(Ok((head.0, head.1, stream.is_over())));
+            return Poll::Ready(Ok((head.0, head.1, stream.is_finished())));
         }
         if let Some(lost) = stream.lost {
             return Poll::Ready(Err(lost));
@@ -272,27 +275,27 @@ impl Handle {
 /// A body that comes on a stream.
 pub struct Incoming {
     connection: Shared,
-    number: u32,
+    stream_id: u32,
     /// Where the body is a response's: the stream itself, and what is left of the request.
-    whole: Option<Box<(Handle, Option<Outgoing>)>>,
+    owner: Option<Box<(Handle, Option<Outgoing>)>>,
 }
 
 impl Incoming {
     /// Of a request: the stream is another's.
-    pub(super) fn of_request(connection: &Shared, number: u32) -> Self {
+    pub(super) fn for_request(connection: &Shared, stream_id: u32) -> Self {
         Self {
             connection: connection.clone(),
-            number,
-            whole: None,
+            stream_id,
+            owner: None,
         }
     }
 
     /// Of a response.
-    pub(super) fn of_response(handle: Handle, outgoing: Option<Outgoing>) -> Self {
+    pub(super) fn for_response(handle: Handle, outgoing: Option<Outgoing>) -> Self {
         Self {
             connection: handle.connection.clone(),
-            number: handle.number,
-            whole: Some(Box::new((handle, outgoing))),
+            stream_id: handle.stream_id,
+            owner: Some(Box::new((handle, outgoing))),
         }
     }
 
@@ -300,22 +303,24 @@ impl Incoming {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        if let Some(whole) = &mut self.whole
-            && let (handle, Some(outgoing)) = &mut **whole
+        if let Some(owner) = &mut self.owner
+            && let (handle, Some(outgoing)) = &mut **owner
         {
             match outgoing.poll(handle, context) {
-                Poll::Ready(Err(Unsent::Body(error))) => return Poll::Ready(Some(Err(error))),
-                Poll::Ready(_) => whole.1 = None,
+                Poll::Ready(Err(SendBodyError::Body(error))) => {
+                    return Poll::Ready(Some(Err(error)));
+                }
+                Poll::Ready(_) => owner.1 = None,
                 Poll::Pending => {}
             }
         }
         let mut connection = self.connection.borrow_mut();
-        let Some(stream) = connection.streams.get_mut(&self.number) else {
+        let Some(stream) = connection.streams.get_mut(&self.stream_id) else {
             return Poll::Ready(Some(Err(BodyError::Cancelled)));
         };
         if let Some(data) = stream.queue.pop_front() {
             stream.queued -= data.len();
-            connection.consumed(self.number, data.len());
+            connection.consumed(self.stream_id, data.len());
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }
         if let Some(lost) = stream.lost {
@@ -330,8 +335,8 @@ impl Incoming {
     }
 
     pub(crate) fn is_done(&self) -> bool {
-        match self.connection.borrow().streams.get(&self.number) {
-            Some(stream) => stream.is_over(),
+        match self.connection.borrow().streams.get(&self.stream_id) {
+            Some(stream) => stream.is_finished(),
             None => false,
         }
     }
@@ -339,34 +344,34 @@ impl Incoming {
     /// Returns whether the peer has ended the stream, even if part of its data is still unread.
     pub(crate) fn is_received(&self) -> bool {
         let connection = self.connection.borrow();
-        let stream = connection.streams.get(&self.number);
+        let stream = connection.streams.get(&self.stream_id);
         stream.is_some_and(|stream| stream.received)
     }
 
     pub(crate) fn remaining(&self) -> Option<u64> {
         let connection = self.connection.borrow();
-        let stream = connection.streams.get(&self.number)?;
+        let stream = connection.streams.get(&self.stream_id)?;
         Some(stream.remaining? + stream.queued as u64)
     }
 }
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        if self.whole.is_some() {
+        if self.owner.is_some() {
             return;
         }
         let mut connection = self.connection.borrow_mut();
-        if let Some(stream) = connection.streams.get_mut(&self.number) {
+        if let Some(stream) = connection.streams.get_mut(&self.stream_id) {
             stream.discards = true;
             stream.queue.clear();
             let queued = std::mem::take(&mut stream.queued);
-            connection.consumed(self.number, queued);
+            connection.consumed(self.stream_id, queued);
         }
     }
 }
 
 /// Why a body was not sent.
-pub enum Unsent {
+pub enum SendBodyError {
     /// It failed itself.
     Body(BodyError),
     /// The stream ended before its time.
@@ -376,14 +381,14 @@ pub enum Unsent {
 /// A body on its way out.
 pub struct Outgoing {
     body: Body,
-    piece: Bytes,
+    chunk: Bytes,
 }
 
 impl Outgoing {
     pub(super) fn new(body: Body) -> Self {
         Self {
             body,
-            piece: Bytes::new(),
+            chunk: Bytes::new(),
         }
     }
 
@@ -392,31 +397,31 @@ impl Outgoing {
         &mut self,
         handle: &Handle,
         context: &mut Context<'_>,
-    ) -> Poll<Result<(), Unsent>> {
+    ) -> Poll<Result<(), SendBodyError>> {
         loop {
-            if !self.piece.is_empty() {
+            if !self.chunk.is_empty() {
                 // Asked without the borrow: the body may be of this connection, too.
                 let last = self.body.is_end_stream();
                 let mut borrowed = handle.connection.borrow_mut();
                 let connection = &mut *borrowed;
-                let most = connection.sendable(handle.number);
-                let Some(stream) = connection.streams.get_mut(&handle.number) else {
-                    return Poll::Ready(Err(Unsent::Lost));
+                let limit = connection.sendable(handle.stream_id);
+                let Some(stream) = connection.streams.get_mut(&handle.stream_id) else {
+                    return Poll::Ready(Err(SendBodyError::Lost));
                 };
                 if stream.lost.is_some() {
-                    return Poll::Ready(Err(Unsent::Lost));
+                    return Poll::Ready(Err(SendBodyError::Lost));
                 }
                 if stream.sent {
                     return Poll::Ready(Ok(()));
                 }
-                if most == 0 {
+                if limit == 0 {
                     stream.register(context);
                     drop(borrowed);
                     let expired = self.body.poll_expired(context);
-                    return expired.map(|()| Err(Unsent::Body(BodyError::Cancelled)));
+                    return expired.map(|()| Err(SendBodyError::Body(BodyError::Cancelled)));
                 }
-                let length = most.min(self.piece.len());
-                let end = last && length == self.piece.len();
+                let length = limit.min(self.chunk.len());
+                let end = last && length == self.chunk.len();
                 // Both have room for it.
                 let _ = stream.send_window.take(length) && connection.send_window.take(length);
                 if connection.send_window.available() == 0 {
@@ -424,12 +429,12 @@ impl Outgoing {
                 }
                 let output = &mut connection.transport.output;
                 let flags = if end { flag::END_STREAM } else { 0 };
-                frame::put_head(output, length, kind::DATA, flags, handle.number);
-                output.extend_from_slice(&self.piece[..length]);
-                self.piece.advance(length);
+                frame::put_head(output, length, kind::DATA, flags, handle.stream_id);
+                output.extend_from_slice(&self.chunk[..length]);
+                self.chunk.advance(length);
                 stream.sent = end;
-                connection.last_sender = handle.number;
-                connection.touched();
+                connection.last_sender = handle.stream_id;
+                connection.wake_driver();
                 if end {
                     return Poll::Ready(Ok(()));
                 }
@@ -438,15 +443,17 @@ impl Outgoing {
             let trailers = match Pin::new(&mut self.body).poll_frame(context) {
                 Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
                     Ok(data) => {
-                        self.piece = data;
+                        self.chunk = data;
                         continue;
                     }
                     Err(frame) => frame.into_trailers().ok(),
                 },
                 Poll::Ready(None) => None,
-                Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(Unsent::Body(error))),
+                Poll::Ready(Some(Err(error))) => {
+                    return Poll::Ready(Err(SendBodyError::Body(error)));
+                }
                 Poll::Pending => {
-                    return handle.poll_lost(context).map(|()| Err(Unsent::Lost));
+                    return handle.poll_lost(context).map(|()| Err(SendBodyError::Lost));
                 }
             };
             handle.end(trailers.as_ref());
@@ -462,7 +469,7 @@ impl Handle {
         let connection = &mut *connection;
         let Some(stream) = connection
             .streams
-            .get_mut(&self.number)
+            .get_mut(&self.stream_id)
             .filter(|stream| !stream.sent && stream.lost.is_none())
         else {
             return;
@@ -470,7 +477,7 @@ impl Handle {
         stream.sent = true;
         let output = &mut connection.transport.output;
         match trailers.filter(|trailers| !trailers.is_empty()) {
-            None => frame::put_head(output, 0, kind::DATA, flag::END_STREAM, self.number),
+            None => frame::put_head(output, 0, kind::DATA, flag::END_STREAM, self.stream_id),
             Some(trailers) => {
                 let at = frame::begin_headers(output);
                 connection.encoder.begin(output);
@@ -479,10 +486,10 @@ impl Handle {
                         connection.encoder.header(output, name, value);
                     }
                 }
-                frame::finish_headers(output, at, self.number, true);
+                frame::finish_headers(output, at, self.stream_id, true);
             }
         }
-        connection.touched();
+        connection.wake_driver();
     }
 }
 
@@ -491,7 +498,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_in_frames_of_one_byte_is_few_pieces() {
+    fn one_byte_frames_are_merged() {
         let window = || Window::new(65_535);
         let mut stream = Stream::new(window(), window(), Method::POST, true);
         let sent: Vec<u8> = (0..=u8::MAX).cycle().take(60_000).collect();
@@ -499,14 +506,17 @@ mod tests {
             stream.queue(Bytes::copy_from_slice(&[*byte]));
         }
         assert_eq!(stream.queued, sent.len());
-        assert_eq!(stream.queue.len(), sent.len().div_ceil(JOINED_BYTES));
+        assert_eq!(stream.queue.len(), sent.len().div_ceil(MERGED_CHUNK_BYTES));
         assert_eq!(
             stream.queue.iter().flatten().copied().collect::<Vec<u8>>(),
             sent
         );
         // Large ones stay as they are.
-        stream.queue(Bytes::from(vec![0; SMALL_BYTES]));
-        stream.queue(Bytes::from(vec![0; SMALL_BYTES]));
-        assert_eq!(stream.queue.len(), sent.len().div_ceil(JOINED_BYTES) + 2);
+        stream.queue(Bytes::from(vec![0; SMALL_CHUNK_BYTES]));
+        stream.queue(Bytes::from(vec![0; SMALL_CHUNK_BYTES]));
+        assert_eq!(
+            stream.queue.len(),
+            sent.len().div_ceil(MERGED_CHUNK_BYTES) + 2
+        );
     }
 }

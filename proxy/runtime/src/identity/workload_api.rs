@@ -16,7 +16,7 @@ use trireme_xds::pb::spiffe::workload::{X509BundlesResponse, X509Svid, X509SvidR
 
 use super::Identity;
 use crate::body::{Body, Response};
-use crate::drain::Drain;
+use crate::graceful_shutdown::Drain;
 use crate::h1::{Transport, head};
 use crate::shared::Shared;
 use crate::xds::grpc::{Outgoing, framed};
@@ -27,7 +27,7 @@ pub const SOCKET: &str = "/var/run/secrets/workload-spiffe-uds/socket";
 /// Of connections, and of streams on each: a process has one connection with a stream or two.
 const MAX_CALLERS: u32 = 64;
 /// A pause after accept fails: out of descriptors, most likely.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// gRPC's statuses.
 const INVALID_ARGUMENT: u16 = 3;
 const UNIMPLEMENTED: u16 = 12;
@@ -43,17 +43,17 @@ pub fn listen(shared: Arc<Shared>, socket: &Path) -> io::Result<()> {
     let listener = UnixListener::bind(socket)?;
     // Applications are other users than the proxy.
     std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o666))?;
-    let places = Arc::new(Semaphore::new(MAX_CALLERS as usize));
+    let permits = Arc::new(Semaphore::new(MAX_CALLERS as usize));
     tokio::task::spawn_local(async move {
-        while let Ok(place) = places.clone().acquire_owned().await {
+        while let Ok(permit) = permits.clone().acquire_owned().await {
             let Ok((stream, _)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
             let shared = shared.clone();
             tokio::task::spawn_local(async move {
                 serve(&shared, stream).await;
-                drop(place);
+                drop(permit);
             });
         }
     });
@@ -61,7 +61,7 @@ pub fn listen(shared: Arc<Shared>, socket: &Path) -> io::Result<()> {
 }
 
 async fn serve(shared: &Arc<Shared>, stream: UnixStream) {
-    let serving = h2::server::Serving {
+    let config = h2::server::ServerConfig {
         options: h2::Options {
             max_streams: MAX_CALLERS,
             stream_window: h2::STREAM_WINDOW_BYTES,
@@ -79,35 +79,35 @@ async fn serve(shared: &Arc<Shared>, stream: UnixStream) {
         drain: Drain::new(),
     };
     let handler = |request: h2::Request, _| {
-        let mut response = answer(shared, &request);
+        let mut response = handle_request(shared, &request);
         response
             .headers
             .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         std::future::ready(response)
     };
     let transport = Transport::new(Box::new(stream), BytesMut::new());
-    if let Err(error) = h2::server::serve(transport, serving, handler).await {
+    if let Err(error) = h2::server::serve(transport, config, handler).await {
         tracing::debug!(%error, "a client of the Workload API");
     }
 }
 
-fn refusal(status: u16, why: &'static str) -> Response {
+fn grpc_error(status: u16, message: &'static str) -> Response {
     let mut response = Response::new(Body::Empty);
     response.headers.insert("grpc-status", status.into());
     response
         .headers
-        .insert("grpc-message", HeaderValue::from_static(why));
+        .insert("grpc-message", HeaderValue::from_static(message));
     response
 }
 
-fn answer(shared: &Arc<Shared>, request: &h2::Request) -> Response {
+fn handle_request(shared: &Arc<Shared>, request: &h2::Request) -> Response {
     // Against programs that can be talked into calling whatever they are told.
     if request
         .headers
         .get("workload.spiffe.io")
         .is_none_or(|it| it != "true")
     {
-        return refusal(
+        return grpc_error(
             INVALID_ARGUMENT,
             "the header workload.spiffe.io must be true",
         );
@@ -116,36 +116,36 @@ fn answer(shared: &Arc<Shared>, request: &h2::Request) -> Response {
         "/SpiffeWorkloadAPI/FetchX509SVID" => svid,
         "/SpiffeWorkloadAPI/FetchX509Bundles" => bundles,
         _ => {
-            return refusal(
+            return grpc_error(
                 UNIMPLEMENTED,
                 "only FetchX509SVID and FetchX509Bundles are served",
             );
         }
     };
-    if Identity::of(shared).is_none() {
-        return refusal(UNAVAILABLE, "the proxy has no certificate yet");
+    if Identity::current(shared).is_none() {
+        return grpc_error(UNAVAILABLE, "the proxy has no certificate yet");
     }
-    let (give, take) = mpsc::channel(1);
+    let (sender, receiver) = mpsc::channel(1);
     let shared = shared.clone();
     tokio::task::spawn_local(async move {
         let mut changes = shared.subscribe_secrets();
         let mut last = Bytes::new();
         loop {
-            if let Some(next) = Identity::of(&shared)
+            if let Some(next) = Identity::current(&shared)
                 .and_then(message)
                 .filter(|it| *it != last)
             {
                 last = next.clone();
                 // That the caller has gone is seen below.
-                let _ = give.send(next).await;
+                let _ = sender.send(next).await;
             }
             tokio::select! {
-                () = give.closed() => return,
+                () = sender.closed() => return,
                 _ = changes.changed() => {}
             }
         }
     });
-    Response::new(Body::Boxed(Box::pin(Outgoing(take))))
+    Response::new(Body::Boxed(Box::pin(Outgoing(receiver))))
 }
 
 /// Certificates one after the other, as the API has them.
@@ -161,12 +161,12 @@ fn der(pem: &[u8]) -> Option<Vec<u8>> {
 
 fn svid(identity: Identity) -> Option<Bytes> {
     let svid = X509Svid {
-        x509_svid: der(&identity.own.certificate_chain)?,
-        x509_svid_key: tls::key(&identity.own.private_key)
+        x509_svid: der(&identity.secret.certificate_chain)?,
+        x509_svid_key: tls::key(&identity.secret.private_key)
             .ok()?
             .secret_der()
             .to_vec(),
-        bundle: der(&identity.authorities)?,
+        bundle: der(&identity.ca_bundle)?,
         spiffe_id: identity.name,
     };
     Some(framed(&X509SvidResponse { svids: vec![svid] }))
@@ -174,6 +174,6 @@ fn svid(identity: Identity) -> Option<Bytes> {
 
 fn bundles(identity: Identity) -> Option<Bytes> {
     let domain = identity.name.strip_prefix("spiffe://")?.split('/').next()?;
-    let bundles = [(format!("spiffe://{domain}"), der(&identity.authorities)?)].into();
+    let bundles = [(format!("spiffe://{domain}"), der(&identity.ca_bundle)?)].into();
     Some(framed(&X509BundlesResponse { bundles }))
 }

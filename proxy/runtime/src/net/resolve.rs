@@ -57,22 +57,22 @@ impl Resolver {
     pub fn system() -> Self {
         // Without a file the C library asks this machine, too.
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
-        Self::of(&read(RESOLV_CONF), &read(HOSTS))
+        Self::from_config(&read(RESOLV_CONF), &read(HOSTS))
     }
 
     /// Asks one server and knows no hosts.
     #[must_use]
-    pub fn asking(server: SocketAddr) -> Self {
+    pub fn with_server(server: SocketAddr) -> Self {
         Self {
             servers: vec![server],
-            ..Self::of("", "")
+            ..Self::from_config("", "")
         }
     }
 
     /// Asks whom these texts of a `resolv.conf` and a hosts file name.
     #[must_use]
-    pub fn of(resolv_conf: &str, hosts: &str) -> Self {
-        let mut found = Self {
+    pub fn from_config(resolv_conf: &str, hosts: &str) -> Self {
+        let mut result = Self {
             servers: Vec::new(),
             search: Vec::new(),
             ndots: NDOTS.0,
@@ -81,43 +81,43 @@ impl Resolver {
             hosts: BTreeMap::new(),
         };
         for line in resolv_conf.lines() {
-            let mut words = line
+            let mut tokens = line
                 .split(['#', ';'])
                 .next()
                 .unwrap_or("")
                 .split_whitespace();
-            match words.next() {
+            match tokens.next() {
                 Some("nameserver") => {
-                    let address = words.next().and_then(|text| text.parse().ok());
-                    found
+                    let address = tokens.next().and_then(|text| text.parse().ok());
+                    result
                         .servers
                         .extend(address.map(|address: IpAddr| SocketAddr::new(address, DNS_PORT)));
                 }
-                Some("search" | "domain") => found.search = words.map(str::to_owned).collect(),
-                Some("options") => words.for_each(|word| found.option(word)),
+                Some("search" | "domain") => result.search = tokens.map(str::to_owned).collect(),
+                Some("options") => tokens.for_each(|token| result.option(token)),
                 _ => {}
             }
         }
-        if found.servers.is_empty() {
-            found
+        if result.servers.is_empty() {
+            result
                 .servers
                 .push(SocketAddr::from((Ipv4Addr::LOCALHOST, DNS_PORT)));
         }
         for line in hosts.lines() {
-            let mut words = line.split('#').next().unwrap_or("").split_whitespace();
-            let Some(Ok(address)) = words.next().map(str::parse::<IpAddr>) else {
+            let mut tokens = line.split('#').next().unwrap_or("").split_whitespace();
+            let Some(Ok(address)) = tokens.next().map(str::parse::<IpAddr>) else {
                 continue;
             };
-            for name in words {
-                let known = found.hosts.entry(name.to_ascii_lowercase()).or_default();
+            for name in tokens {
+                let known = result.hosts.entry(name.to_ascii_lowercase()).or_default();
                 known.push(address);
             }
         }
-        found
+        result
     }
 
-    fn option(&mut self, word: &str) {
-        let Some((name, value)) = word.split_once(':') else {
+    fn option(&mut self, token: &str) {
+        let Some((name, value)) = token.split_once(':') else {
             return;
         };
         let Ok(value) = value.parse::<usize>() else {
@@ -168,13 +168,13 @@ impl Resolver {
         let mut error = None;
         for candidate in self.candidates(name) {
             let full = Name::from_ascii(&candidate).map_err(io::Error::other)?;
-            let (four, six) = tokio::join!(
-                self.ask(&full, RecordType::A),
-                self.ask(&full, RecordType::AAAA)
+            let (v4, v6) = tokio::join!(
+                self.query(&full, RecordType::A),
+                self.query(&full, RecordType::AAAA)
             );
             let mut addresses = Vec::new();
             let mut ttl_secs: Option<u32> = None;
-            for answer in [four, six] {
+            for answer in [v4, v6] {
                 match answer {
                     Ok(answer) if !answer.addresses.is_empty() => {
                         addresses.extend(answer.addresses);
@@ -200,14 +200,14 @@ impl Resolver {
     }
 
     /// Asks each server in turn until one knows whether there are addresses.
-    async fn ask(&self, name: &Name, kind: RecordType) -> io::Result<Answer> {
+    async fn query(&self, name: &Name, kind: RecordType) -> io::Result<Answer> {
         let mut error = io::Error::from(io::ErrorKind::TimedOut);
         for _ in 0..self.attempts {
             for server in &self.servers {
                 match tokio::time::timeout(self.timeout, exchange(*server, name, kind)).await {
                     Ok(Ok(message)) => match message.metadata.response_code {
                         ResponseCode::NoError | ResponseCode::NXDomain => {
-                            return Ok(answer(&message));
+                            return Ok(parse_answer(&message));
                         }
                         code => error = io::Error::other(format!("{server} answered {code}")),
                     },
@@ -220,18 +220,22 @@ impl Resolver {
     }
 }
 
-fn answer(message: &Message) -> Answer {
-    let mut found = Answer::default();
+fn parse_answer(message: &Message) -> Answer {
+    let mut result = Answer::default();
     for record in &message.answers {
         match &record.data {
-            RData::A(address) => found.addresses.push(address.0.into()),
-            RData::AAAA(address) => found.addresses.push(address.0.into()),
+            RData::A(address) => result.addresses.push(address.0.into()),
+            RData::AAAA(address) => result.addresses.push(address.0.into()),
             RData::CNAME(_) => {}
             _ => continue,
         }
-        found.ttl_secs = Some(found.ttl_secs.map_or(record.ttl, |ttl| ttl.min(record.ttl)));
+        result.ttl_secs = Some(
+            result
+                .ttl_secs
+                .map_or(record.ttl, |ttl| ttl.min(record.ttl)),
+        );
     }
-    found
+    result
 }
 
 /// Asks one server: by UDP, and by TCP what is too long for it.
@@ -252,7 +256,7 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
     let message = loop {
         let length = socket.recv(&mut buffer).await?;
         match Message::from_vec(&buffer[..length]) {
-            Ok(message) if fits(&query, &message) => break message,
+            Ok(message) if matches_query(&query, &message) => break message,
             _ => {}
         }
     };
@@ -267,7 +271,7 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
     let mut whole = vec![0; length.into()];
     stream.read_exact(&mut whole).await?;
     let message = Message::from_vec(&whole).map_err(io::Error::other)?;
-    match fits(&query, &message) {
+    match matches_query(&query, &message) {
         true => Ok(message),
         false => Err(io::Error::other(format!(
             "{server} answered another question"
@@ -275,7 +279,7 @@ async fn exchange(server: SocketAddr, name: &Name, kind: RecordType) -> io::Resu
     }
 }
 
-fn fits(query: &Message, answer: &Message) -> bool {
+fn matches_query(query: &Message, answer: &Message) -> bool {
     answer.metadata.id == query.metadata.id && answer.queries == query.queries
 }
 
@@ -296,10 +300,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_searched_as_a_pods_file_says() {
+    fn search_order_follows_pod_resolv_conf() {
         let conf = "# by the node\nsearch shop.svc.cluster.local svc.cluster.local cluster.local\n\
                     nameserver 169.254.20.10\noptions ndots:5 timeout:2 edns0\n";
-        let pod = Resolver::of(
+        let pod = Resolver::from_config(
             conf,
             "127.0.0.1 localhost\n10.42.0.7 web web.shop # itself\n",
         );
@@ -317,6 +321,9 @@ mod tests {
         assert_eq!(pod.timeout, Duration::from_secs(2));
         assert_eq!(pod.servers, [SocketAddr::from(([169, 254, 20, 10], 53))]);
         assert_eq!(pod.hosts["web.shop"], [IpAddr::from([10, 42, 0, 7])]);
-        assert_eq!(Resolver::of("", "").servers[0].ip(), Ipv4Addr::LOCALHOST);
+        assert_eq!(
+            Resolver::from_config("", "").servers[0].ip(),
+            Ipv4Addr::LOCALHOST
+        );
     }
 }

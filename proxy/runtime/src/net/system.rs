@@ -9,8 +9,8 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::{
-    Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream, outbox,
-    resolve,
+    Accepted, ConnectOptions, ListenOptions, Listener, Local, Net, Resolved, Stream, resolve,
+    write_batch,
 };
 
 /// Connections that wait for a worker. The kernel caps it at net.core.somaxconn (4096 since Linux 5.4).
@@ -34,15 +34,15 @@ struct SystemListener {
 /// An IPv4 address that a dual-stack socket shows as IPv6.
 fn unmapped(address: SocketAddr) -> SocketAddr {
     match address {
-        SocketAddr::V6(six) => match six.ip().to_ipv4_mapped() {
-            Some(four) => SocketAddr::new(IpAddr::V4(four), six.port()),
+        SocketAddr::V6(v6) => match v6.ip().to_ipv4_mapped() {
+            Some(v4) => SocketAddr::new(IpAddr::V4(v4), v6.port()),
             None => address,
         },
         SocketAddr::V4(_) => address,
     }
 }
 
-fn bound(address: SocketAddr, options: ListenOptions) -> io::Result<Socket> {
+fn bind_socket(address: SocketAddr, options: ListenOptions) -> io::Result<Socket> {
     let domain = if address.is_ipv4() {
         Domain::IPV4
     } else {
@@ -56,13 +56,13 @@ fn bound(address: SocketAddr, options: ListenOptions) -> io::Result<Socket> {
         socket.set_only_v6(false)?;
     }
     if options.transparent {
-        let four = socket.set_ip_transparent_v4(true);
-        let six = if address.is_ipv6() {
+        let v4 = socket.set_ip_transparent_v4(true);
+        let v6 = if address.is_ipv6() {
             socket.set_ip_transparent_v6(true)
         } else {
             Ok(())
         };
-        if let Err(error) = four.and(six) {
+        if let Err(error) = v4.and(v6) {
             // Without the capability a redirected connection still tells its destination.
             tracing::debug!(%error, %address, "not transparent");
         }
@@ -74,12 +74,12 @@ fn bound(address: SocketAddr, options: ListenOptions) -> io::Result<Socket> {
 
 fn listen(address: SocketAddr, options: ListenOptions) -> io::Result<SystemListener> {
     // Redirected connections of both families arrive at one port.
-    let both = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), address.port());
+    let dual_stack = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), address.port());
     let socket =
         if options.original_destination && address.is_ipv4() && address.ip().is_unspecified() {
-            bound(both, options).or_else(|_| bound(address, options))?
+            bind_socket(dual_stack, options).or_else(|_| bind_socket(address, options))?
         } else {
-            bound(address, options)?
+            bind_socket(address, options)?
         };
     Ok(SystemListener {
         inner: TcpListener::from_std(socket.into())?,
@@ -103,7 +103,7 @@ fn original_destination(stream: &TcpStream, local: SocketAddr) -> SocketAddr {
 
 /// Nothing is lost or queued between two sockets of one machine. A sidecar's application is reached so, and a host's
 /// congestion control would go on modelling the path for every packet: with BBR that is a seventh of what a message costs.
-fn stays_here(socket: &impl AsFd) {
+fn use_reno(socket: &impl AsFd) {
     // Reno is part of every kernel, and allowed to every user.
     let _ = SockRef::from(socket).set_tcp_congestion(b"reno");
 }
@@ -119,13 +119,13 @@ impl Listener for SystemListener {
             let _ = stream.set_nodelay(true);
             let local = unmapped(stream.local_addr()?);
             if local.ip().is_loopback() {
-                stays_here(&stream);
+                use_reno(&stream);
             }
             let original = self
                 .original_destination
                 .then(|| original_destination(&stream, local));
             Ok(Accepted {
-                stream: Box::new(outbox::Socket::new(stream)),
+                stream: Box::new(write_batch::Socket::new(stream)),
                 peer: unmapped(peer),
                 local,
                 original,
@@ -159,7 +159,7 @@ pub(super) async fn connect(
     socket.set_nodelay(true)?;
     let inbound = |source: SocketAddr| INBOUND_SOURCES.contains(&source.ip());
     if address.ip().is_loopback() || options.source.is_some_and(inbound) {
-        stays_here(&socket);
+        use_reno(&socket);
     }
     if let Some(mark) = mark {
         SockRef::from(&socket).set_mark(mark)?;
@@ -183,21 +183,21 @@ pub(super) async fn connect(
     }
     if let Some(keepalive) = options.keepalive {
         let seconds = |seconds: u32| Duration::from_secs(u64::from(seconds));
-        let mut wanted = socket2::TcpKeepalive::new();
+        let mut params = socket2::TcpKeepalive::new();
         if let Some(time) = keepalive.time_secs {
-            wanted = wanted.with_time(seconds(time));
+            params = params.with_time(seconds(time));
         }
         if let Some(interval) = keepalive.interval_secs {
-            wanted = wanted.with_interval(seconds(interval));
+            params = params.with_interval(seconds(interval));
         }
         if let Some(probes) = keepalive.probes {
-            wanted = wanted.with_retries(probes);
+            params = params.with_retries(probes);
         }
         let descriptor = socket.as_fd();
-        SockRef::from(&descriptor).set_tcp_keepalive(&wanted)?;
+        SockRef::from(&descriptor).set_tcp_keepalive(&params)?;
     }
     let stream = socket.connect(address).await?;
-    Ok(Box::new(outbox::Socket::new(stream)))
+    Ok(Box::new(write_batch::Socket::new(stream)))
 }
 
 impl Net for System {
@@ -229,14 +229,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_inbound_source_has_its_like_in_the_other_family() {
+    fn only_inbound_source_maps_across_ip_families() {
         let at = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let (four, six) = (at("10.42.0.5:80"), at("[fd42::5]:80"));
-        let (from_four, from_six) = (at("127.0.0.6:0"), at("[::6]:0"));
-        for source in [from_four, from_six] {
-            assert_eq!(source_for(four, source), Some(from_four));
-            assert_eq!(source_for(six, source), Some(from_six));
+        let (v4, v6) = (at("10.42.0.5:80"), at("[fd42::5]:80"));
+        let (from_v4, from_v6) = (at("127.0.0.6:0"), at("[::6]:0"));
+        for source in [from_v4, from_v6] {
+            assert_eq!(source_for(v4, source), Some(from_v4));
+            assert_eq!(source_for(v6, source), Some(from_v6));
         }
-        assert_eq!(source_for(six, at("10.42.0.9:0")), None);
+        assert_eq!(source_for(v6, at("10.42.0.9:0")), None);
     }
 }

@@ -17,19 +17,19 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 
-use crate::pace;
+use crate::poll_coalescing;
 
 /// What is larger goes at once: copying it would cost more than is saved.
 const MAX_MESSAGE_BYTES: usize = 2048;
 /// How long the last message of a connection that we have closed waits for room, as the kernel's own would (tcp_fin_timeout).
-const LINGER: Duration = Duration::from_secs(60);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a socket has taken and not given to the kernel yet: one message at most.
 struct Unsent {
     /// Open as long as there are bytes.
     socket: RawFd,
     /// Keeps it open for them, once its owner has gone.
-    left_behind: Option<OwnedFd>,
+    orphaned: Option<OwnedFd>,
     bytes: Vec<u8>,
     /// Why a message was lost; told to who writes next.
     failed: Option<io::ErrorKind>,
@@ -40,17 +40,17 @@ struct Unsent {
 type Message = Rc<RefCell<Unsent>>;
 
 #[derive(Default)]
-struct Outbox {
+struct WriteBatch {
     messages: Vec<Message>,
     /// Of the task that sends them.
     sender: Option<Waker>,
 }
 
 thread_local! {
-    static OUTBOX: RefCell<Outbox> = RefCell::default();
+    static OUTBOX: RefCell<WriteBatch> = RefCell::default();
 }
 
-impl Outbox {
+impl WriteBatch {
     fn add(&mut self, message: &Message) {
         if let Some(sender) = self.sender.as_ref().filter(|_| self.messages.is_empty()) {
             sender.wake_by_ref();
@@ -75,7 +75,7 @@ impl Unsent {
         Ok(())
     }
 
-    fn copy_of_socket(&self) -> io::Result<OwnedFd> {
+    fn duplicate_socket(&self) -> io::Result<OwnedFd> {
         // SAFETY: it is asked for only while there are bytes, so the socket is open.
         unsafe { BorrowedFd::borrow_raw(self.socket) }.try_clone_to_owned()
     }
@@ -91,11 +91,19 @@ impl Unsent {
 /// Sends a message whose socket is full, whether or not its owner looks at that again.
 fn send_later(message: &Message) -> io::Result<()> {
     let mut unsent = message.borrow_mut();
-    let socket = TcpStream::from_std(unsent.copy_of_socket()?.into())?;
-    let (message, alone) = (message.clone(), unsent.left_behind.is_some());
+    let socket = TcpStream::from_std(unsent.duplicate_socket()?.into())?;
+    let (message, is_orphaned) = (message.clone(), unsent.orphaned.is_some());
     let task = tokio::task::spawn_local(async move {
         let sending = socket.async_io(Interest::WRITABLE, || message.borrow_mut().send());
-        let _ = tokio::time::timeout(if alone { LINGER } else { Duration::MAX }, sending).await;
+        let _ = tokio::time::timeout(
+            if is_orphaned {
+                LINGER_TIMEOUT
+            } else {
+                Duration::MAX
+            },
+            sending,
+        )
+        .await;
     });
     if let Some(earlier) = unsent.waiting.replace(task.abort_handle()) {
         earlier.abort();
@@ -106,9 +114,9 @@ fn send_later(message: &Message) -> io::Result<()> {
 /// Sends this thread's messages, for ever. It is woken by the first, and has its turn after the tasks that were woken before.
 pub async fn run() {
     std::future::poll_fn(|context| {
-        OUTBOX.with_borrow_mut(|outbox| {
-            outbox.sender = Some(context.waker().clone());
-            for message in outbox.messages.drain(..) {
+        OUTBOX.with_borrow_mut(|batch| {
+            batch.sender = Some(context.waker().clone());
+            for message in batch.messages.drain(..) {
                 let full = message.borrow_mut().send().is_err();
                 if full && let Err(error) = send_later(&message) {
                     message.borrow_mut().fail(&error);
@@ -134,7 +142,7 @@ impl Socket {
     pub fn new(stream: TcpStream) -> Self {
         let unsent = Unsent {
             socket: stream.as_raw_fd(),
-            left_behind: None,
+            orphaned: None,
             bytes: Vec::new(),
             failed: None,
             waiting: None,
@@ -168,13 +176,13 @@ impl Socket {
     }
 
     /// False on a thread that has no outbox.
-    fn post(&self, bytes: &[u8]) -> bool {
-        OUTBOX.with_borrow_mut(|outbox| {
-            if outbox.sender.is_some() {
+    fn enqueue(&self, bytes: &[u8]) -> bool {
+        OUTBOX.with_borrow_mut(|batch| {
+            if batch.sender.is_some() {
                 self.unsent.0.borrow_mut().bytes = bytes.to_vec();
-                outbox.add(&self.unsent.0);
+                batch.add(&self.unsent.0);
             }
-            outbox.sender.is_some()
+            batch.sender.is_some()
         })
     }
 }
@@ -196,7 +204,7 @@ impl AsyncWrite for Socket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         ready!(self.poll_sent(context))?;
-        if bytes.len() <= MAX_MESSAGE_BYTES && pace::is_loaded() && self.post(bytes) {
+        if bytes.len() <= MAX_MESSAGE_BYTES && poll_coalescing::is_loaded() && self.enqueue(bytes) {
             return Poll::Ready(Ok(bytes.len()));
         }
         Pin::new(&mut self.stream).poll_write(context, bytes)
@@ -221,10 +229,10 @@ impl Drop for Owned {
         if unsent.send().is_ok() {
             return;
         }
-        match unsent.copy_of_socket() {
+        match unsent.duplicate_socket() {
             Ok(socket) => {
-                (unsent.socket, unsent.left_behind) = (socket.as_raw_fd(), Some(socket));
-                let _ = OUTBOX.try_with(|outbox| outbox.borrow_mut().add(&self.0));
+                (unsent.socket, unsent.orphaned) = (socket.as_raw_fd(), Some(socket));
+                let _ = OUTBOX.try_with(|batch| batch.borrow_mut().add(&self.0));
             }
             Err(error) => unsent.fail(&error),
         }
@@ -239,7 +247,7 @@ pub fn on_a_loaded_worker(test: impl Future<Output = ()>) {
     let runtime = runtime.enable_all().build_local(LocalOptions::default());
     runtime.unwrap().block_on(async {
         tokio::task::spawn_local(run());
-        pace::load();
+        poll_coalescing::simulate_load();
         let limit = Duration::from_secs(60);
         tokio::time::timeout(limit, test).await.unwrap();
     });
@@ -270,54 +278,54 @@ mod tests {
 
     /// Writes until a message finds no room; returns all that was taken.
     async fn fill(socket: &mut Socket) -> Vec<u8> {
-        let mut taken = Vec::new();
+        let mut accepted = Vec::new();
         while socket.unsent.0.borrow().bytes.is_empty() {
-            let message = [(taken.len() % 251) as u8; 1500];
+            let message = [(accepted.len() % 251) as u8; 1500];
             socket.write_all(&message).await.unwrap();
-            taken.extend(message);
+            accepted.extend(message);
             assert!(
                 !socket.unsent.0.borrow().bytes.is_empty(),
                 "it waits in the outbox"
             );
             tokio::task::yield_now().await;
         }
-        taken
+        accepted
     }
 
     #[test]
-    fn what_was_taken_arrives_though_its_writer_does_nothing_more() {
+    fn accepted_bytes_arrive_without_further_polling() {
         connected(async |mut ours, mut other| {
-            let taken = fill(&mut ours).await;
-            let mut arrived = vec![0; taken.len()];
+            let accepted = fill(&mut ours).await;
+            let mut arrived = vec![0; accepted.len()];
             other.read_exact(&mut arrived).await.unwrap();
-            assert!(arrived == taken);
+            assert!(arrived == accepted);
         });
     }
 
     #[test]
-    fn what_was_taken_arrives_before_the_end() {
+    fn accepted_bytes_arrive_before_eof() {
         for dropped in [false, true] {
             connected(async |mut ours, mut other| {
-                let (mut taken, mut arrived) = (fill(&mut ours).await, Vec::new());
+                let (mut accepted, mut arrived) = (fill(&mut ours).await, Vec::new());
                 let ending = async {
                     if !dropped {
                         ours.write_all(&[1; 5000]).await.unwrap();
                         ours.write_all(b"last").await.unwrap();
                         ours.shutdown().await.unwrap();
-                        taken.extend([1; 5000].iter().chain(b"last"));
+                        accepted.extend([1; 5000].iter().chain(b"last"));
                     }
                     drop(ours);
                 };
                 tokio::join!(ending, other.read_to_end(&mut arrived))
                     .1
                     .unwrap();
-                assert!(arrived == taken, "{dropped}");
+                assert!(arrived == accepted, "{dropped}");
             });
         }
     }
 
     #[test]
-    fn a_message_that_was_lost_fails_the_next() {
+    fn lost_message_fails_next_write() {
         connected(async |mut ours, other| {
             fill(&mut ours).await;
             drop(other);

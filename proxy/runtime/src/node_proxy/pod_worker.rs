@@ -21,14 +21,14 @@ use trireme_xds::NodeType;
 
 use super::States;
 use crate::admin::{self, Scope};
-use crate::drain::Drain;
+use crate::cli;
+use crate::graceful_shutdown::Drain;
 use crate::net::{Marked, Net, Resolver};
-use crate::program;
 use crate::shared::Shared;
 use crate::worker::Worker;
 use crate::xds;
 
-pub(super) const ORDER: &str = "order.json";
+pub(super) const ENROLLMENT_FILE: &str = "order.json";
 /// A sidecar's, so that who scrapes or looks into proxies finds the same.
 const PORTS: [(u16, Scope); 4] = [
     (15000, Scope::Everything),
@@ -37,35 +37,35 @@ const PORTS: [(u16, Scope); 4] = [
     (15090, Scope::Metrics),
 ];
 /// Between looks whether the pod is served yet: its containers wait for that. It grows by a quarter each time.
-const READY_POLL_FIRST: Duration = Duration::from_millis(2);
-const READY_POLL_MAX: Duration = Duration::from_millis(250);
+const INITIAL_READY_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_READY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long last spans may take when the pod has left.
-const FAREWELL: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A pod to serve.
-pub(super) struct Seat {
+pub(super) struct PodWorker {
     pub name: String,
     pub directory: PathBuf,
     pub states: States,
     pub stop: CancellationToken,
 }
 
-impl Seat {
+impl PodWorker {
     /// The thread ends when it is stopped, or has failed; every socket of the pod closes with it.
     pub fn start(self) -> io::Result<JoinHandle<()>> {
         let thread = std::thread::Builder::new()
             .name("pod".to_owned())
-            .stack_size(program::WORKER_STACK_BYTES);
+            .stack_size(cli::WORKER_STACK_BYTES);
         thread.spawn(move || {
             let ended = catch_unwind(AssertUnwindSafe(|| self.run()));
             if let Err(error) = ended.unwrap_or_else(|_| Err(anyhow!("its thread panicked"))) {
                 tracing::warn!(name = self.name, "a pod is not served: {error:#}");
-                self.tell(format!("{error:#}").into());
+                self.set_state(format!("{error:#}").into());
             }
         })
     }
 
-    fn tell(&self, state: Value) {
+    fn set_state(&self, state: Value) {
         self.states.send_if_modified(|states| {
             !self.stop.is_cancelled()
                 && states.insert(self.name.clone(), state.clone()) != Some(state)
@@ -73,32 +73,35 @@ impl Seat {
     }
 
     fn run(&self) -> anyhow::Result<()> {
-        let order = std::fs::read(self.directory.join(ORDER)).context("reading its order")?;
-        let order: Value = serde_json::from_slice(&order).context("reading its order")?;
-        let network = order["network"]
+        let enrollment =
+            std::fs::read(self.directory.join(ENROLLMENT_FILE)).context("reading its order")?;
+        let enrollment: Value = serde_json::from_slice(&enrollment).context("reading its order")?;
+        let network = enrollment["network"]
             .as_str()
             .context("its order has no network")?;
-        enter(Path::new(network)).with_context(|| format!("entering {network}"))?;
+        enter_netns(Path::new(network)).with_context(|| format!("entering {network}"))?;
         // A DestinationRule can name any file as a key: none of the machine's may be meant.
-        confine(&self.directory.join("root")).context("taking its own root directory")?;
-        let told = |name: &str| order["variables"][name].as_str().unwrap_or_default();
-        let (namespace, name) = (told("POD_NAMESPACE"), told("POD_NAME"));
-        let _whose = tracing::error_span!("pod", namespace, name).entered();
-        program::runtime()?.block_on(self.serve(&order))
+        chroot_thread(&self.directory.join("root")).context("taking its own root directory")?;
+        let variable = |name: &str| enrollment["variables"][name].as_str().unwrap_or_default();
+        let (namespace, name) = (variable("POD_NAMESPACE"), variable("POD_NAME"));
+        let _span = tracing::error_span!("pod", namespace, name).entered();
+        cli::runtime()?.block_on(self.serve(&enrollment))
     }
 
-    async fn serve(&self, order: &Value) -> anyhow::Result<()> {
-        let variable = |name: &str| order["variables"][name].as_str().map(str::to_owned);
+    async fn serve(&self, enrollment: &Value) -> anyhow::Result<()> {
+        let variable = |name: &str| enrollment["variables"][name].as_str().map(str::to_owned);
         let labels: BTreeMap<String, String> =
-            serde_json::from_value(order["labels"].clone()).unwrap_or_default();
-        let identity = program::identity(NodeType::Sidecar, &variable, labels)?;
-        let mark = order["mark"].as_u64().and_then(|it| it.try_into().ok());
-        let text = |name: &str| order[name].as_str().unwrap_or_default();
+            serde_json::from_value(enrollment["labels"].clone()).unwrap_or_default();
+        let identity = cli::identity(NodeType::Sidecar, &variable, labels)?;
+        let mark = enrollment["mark"]
+            .as_u64()
+            .and_then(|it| it.try_into().ok());
+        let text = |name: &str| enrollment[name].as_str().unwrap_or_default();
         let net: Rc<dyn Net> = Rc::new(Marked {
             mark: mark.context("its order has no mark")?,
-            resolver: Resolver::of(text("resolv_conf"), text("hosts")),
+            resolver: Resolver::from_config(text("resolv_conf"), text("hosts")),
         });
-        let shared = Shared::new(identity.peer, rand::random(), program::unix_nanos());
+        let shared = Shared::new(identity.peer, rand::random(), cli::unix_nanos());
         let _ = shared.node_address.set(identity.address);
         let drain = Drain::new();
         let worker = Worker::new(shared.clone(), net.clone(), drain.clone());
@@ -122,21 +125,23 @@ impl Seat {
             }
         }
         crate::spawn_background(&shared, &net);
-        tokio::task::spawn_local(program::follow_clock(shared.clone()));
+        tokio::task::spawn_local(cli::sync_clock(shared.clone()));
         let options = xds::Options {
             servers: vec![
                 variable("DISCOVERY_ADDRESS").context("its order names no control plane")?,
             ],
-            authorities: Some("/root-cert.pem".into()),
+            ca_file: Some("/root-cert.pem".into()),
             server_name: None,
             token: Some("/token".into()),
             node: identity.node,
         };
         tokio::task::spawn_local(xds::run_tracking_members(shared, net, options, None));
         let end = async {
-            self.stop.run_until_cancelled(self.report(&worker)).await;
+            self.stop
+                .run_until_cancelled(self.report_readiness(&worker))
+                .await;
             self.stop.cancelled().await;
-            tokio::time::sleep(FAREWELL).await;
+            tokio::time::sleep(FLUSH_TIMEOUT).await;
         };
         tokio::select! {
             () = worker.run(self.stop.cancelled()) => {}
@@ -146,19 +151,19 @@ impl Seat {
     }
 
     /// Says what is missing, until nothing is.
-    async fn report(&self, worker: &Worker) {
-        let mut pause = READY_POLL_FIRST;
+    async fn report_readiness(&self, worker: &Worker) {
+        let mut delay = INITIAL_READY_POLL_INTERVAL;
         loop {
-            let missing = match (worker.shared.is_ready(), worker.unopened()) {
-                (true, None) => return self.tell(true.into()),
+            let reason = match (worker.shared.is_ready(), worker.failed_binds()) {
+                (true, None) => return self.set_state(true.into()),
                 (_, Some(address)) => format!("something in the pod listens on port {}", address.port()),
                 (false, None) => "no server has given it a configuration; a network policy that closes the pod's \
                                   egress has to leave the servers' API port open"
                     .to_owned(),
             };
-            self.tell(missing.into());
-            tokio::time::sleep(pause).await;
-            pause = (pause + pause / 4).min(READY_POLL_MAX);
+            self.set_state(reason.into());
+            tokio::time::sleep(delay).await;
+            delay = (delay + delay / 4).min(MAX_READY_POLL_INTERVAL);
         }
     }
 }
@@ -171,14 +176,14 @@ fn checked(result: libc::c_int) -> io::Result<()> {
 }
 
 /// Moves this thread alone into a network namespace.
-fn enter(network: &Path) -> io::Result<()> {
+fn enter_netns(network: &Path) -> io::Result<()> {
     let namespace = File::open(network)?;
     // SAFETY: it takes numbers only.
     checked(unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) })
 }
 
 /// Gives this thread alone another root directory.
-fn confine(root: &Path) -> io::Result<()> {
+fn chroot_thread(root: &Path) -> io::Result<()> {
     // SAFETY: it takes a number only. From here on the thread's directories are not the process's.
     checked(unsafe { libc::unshare(libc::CLONE_FS) })?;
     std::os::unix::fs::chroot(root)?;
@@ -190,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pods_thread_sees_no_file_of_the_machine_and_the_others_see_all() {
+    fn chroot_affects_only_the_pod_thread() {
         // SAFETY: it takes nothing.
         if unsafe { libc::geteuid() } != 0 {
             return;
@@ -202,7 +207,7 @@ mod tests {
         std::fs::write(&key, "the machine's").unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                confine(&root).unwrap();
+                chroot_thread(&root).unwrap();
                 assert_eq!(std::fs::read_to_string("/token").unwrap(), "own");
                 for path in [key.as_path(), Path::new("/../key"), Path::new("../key")] {
                     assert!(std::fs::read(path).is_err(), "{path:?}");

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trireme_proxy_core::config::{AccessLog, AccessLogFormat, AccessLogSink};
-use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, Operator, StreamFacts};
+use trireme_proxy_core::format::{DEFAULT_ACCESS_LOG, Format, Operator, StreamInfo};
 
 /// Lines are written at the latest when so much of them has gathered.
-const GATHER_BYTES: usize = 16 * 1024;
+const FLUSH_THRESHOLD_BYTES: usize = 16 * 1024;
 /// And this long after they were made. Envoy's default is 10 s; a person who looks at `kubectl logs` waits for this.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// Files open at a time; a configuration names one or two.
@@ -84,7 +84,7 @@ fn open(sink: &AccessLogSink) -> Option<Open> {
     }
 }
 
-fn json(members: &[(Arc<str>, Format)], facts: &StreamFacts<'_>, out: &mut String) {
+fn json(members: &[(Arc<str>, Format)], facts: &StreamInfo<'_>, out: &mut String) {
     let mut object = serde_json::Map::with_capacity(members.len());
     for (key, format) in members {
         let mut text = String::new();
@@ -107,10 +107,10 @@ fn json(members: &[(Arc<str>, Format)], facts: &StreamFacts<'_>, out: &mut Strin
 
 impl Writer {
     /// Writes a line to each log.
-    pub fn log(self: &Rc<Self>, logs: &[AccessLog], facts: &StreamFacts<'_>) {
+    pub fn log(self: &Rc<Self>, logs: &[AccessLog], facts: &StreamInfo<'_>) {
         for log in logs
             .iter()
-            .filter(|log| log.filter.as_ref().is_none_or(|it| it.takes(facts)))
+            .filter(|log| log.filter.as_ref().is_none_or(|it| it.matches(facts)))
         {
             let mut sinks = self.sinks.borrow_mut();
             let at = match sinks.iter().position(|sink| sink.is(&log.sink)) {
@@ -137,7 +137,7 @@ impl Writer {
                 AccessLogFormat::Text(format) => format.write(facts, "-", &mut sink.lines),
                 AccessLogFormat::Json(members) => json(members, facts, &mut sink.lines),
             }
-            if sink.lines.len() >= GATHER_BYTES {
+            if sink.lines.len() >= FLUSH_THRESHOLD_BYTES {
                 sink.write();
                 continue;
             }

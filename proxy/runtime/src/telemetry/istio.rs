@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use trireme_proxy_core::config::MetricOverride;
 use trireme_proxy_core::flags::Flags;
-use trireme_proxy_core::format::StreamFacts;
+use trireme_proxy_core::format::StreamInfo;
 
 /// Envoy's default buckets, which Istio's histograms have: milliseconds, or bytes.
 pub const BUCKETS: [f64; 19] = [
@@ -144,7 +144,7 @@ pub struct Labels {
     /// gRPC's status.
     pub grpc_status: Option<u8>,
     /// The client has shown who it is.
-    pub mutual: bool,
+    pub mtls: bool,
     /// The identity that the other side has shown.
     pub principal: Option<Arc<str>>,
     /// How a scrape shows it otherwise than usual.
@@ -153,7 +153,7 @@ pub struct Labels {
 
 /// A filter chain's overrides with the values that they have for one request or connection.
 #[must_use]
-pub fn overrides(all: &[MetricOverride], facts: &StreamFacts<'_>) -> Vec<MetricOverride<Box<str>>> {
+pub fn overrides(all: &[MetricOverride], facts: &StreamInfo<'_>) -> Vec<MetricOverride<Box<str>>> {
     let clipped =
         |value: String| -> Box<str> { value[..value.floor_char_boundary(MAX_VALUE_BYTES)].into() };
     all.iter()
@@ -249,7 +249,7 @@ impl Series {
 pub struct Metrics(Mutex<HashMap<Labels, Box<Series>, Hashing>>);
 
 /// The same order in every run: series are few whoever chooses their labels, so hashing needs no secret.
-type Hashing = crate::number::NumberHashing;
+type Hashing = crate::fast_hash::FastHashBuilder;
 
 impl Metrics {
     fn with(&self, labels: Labels, change: impl FnOnce(&mut Series)) {
@@ -301,7 +301,7 @@ impl Metrics {
     }
 
     /// Counts bytes of a connection, and its end.
-    pub fn moved(&self, labels: Labels, received: u64, sent: u64, closed: bool) {
+    pub fn record_bytes(&self, labels: Labels, received: u64, sent: u64, closed: bool) {
         self.with(labels, |series| {
             series.received_bytes += received;
             series.sent_bytes += sent;

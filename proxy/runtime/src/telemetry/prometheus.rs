@@ -50,7 +50,7 @@ fn pairs(labels: &Labels, own: Option<&str>) -> Pairs {
     // The client's proxy does not know what the server's will see (Istio says unknown, too).
     let (reporter, source, destination, policy) = match labels.reporter {
         Reporter::Source => ("source", other.and(own), other, "unknown"),
-        Reporter::Destination if labels.mutual => ("destination", other, own, "mutual_tls"),
+        Reporter::Destination if labels.mtls => ("destination", other, own, "mutual_tls"),
         Reporter::Destination => ("destination", None, None, "none"),
     };
     let mut pairs = vec![("reporter".to_owned(), reporter.to_owned())];
@@ -87,7 +87,7 @@ fn pairs(labels: &Labels, own: Option<&str>) -> Pairs {
 }
 
 /// The labels that a series has in one metric; none where that is dropped.
-fn written(metric: &str, labels: &Labels, own: Option<&str>) -> Option<EncodedLabels> {
+fn format_labels(metric: &str, labels: &Labels, own: Option<&str>) -> Option<EncodedLabels> {
     let mut pairs = pairs(labels, own);
     for one in labels
         .overrides
@@ -121,7 +121,7 @@ pub fn istio(all: &BTreeMap<Labels, Series>, own: Option<&str>, out: &mut String
         let mut merged = BTreeMap::<EncodedLabels, Series>::new();
         for (labels, series) in all {
             if (labels.protocol == Protocol::Tcp) == metric.starts_with("tcp_")
-                && let Some(text) = written(metric, labels, own)
+                && let Some(text) = format_labels(metric, labels, own)
             {
                 merged.entry(text).or_default().merge(series);
             }
@@ -154,13 +154,17 @@ pub fn istio(all: &BTreeMap<Labels, Series>, own: Option<&str>, out: &mut String
 }
 
 /// What dry runs have counted, by Istio's names.
-pub fn trials(shared: &Shared, out: &mut String) {
+pub fn dry_runs(shared: &Shared, out: &mut String) {
     let mut samples = Vec::new();
-    for (stat, count) in shared.registry.trials() {
-        let place = stat
-            .place
+    for (stat, count) in shared.registry.dry_runs() {
+        let stat_prefix = stat
+            .stat_prefix
             .replace(|it: char| !it.is_ascii_alphanumeric(), "_");
-        let name = format!("envoy_{}_{}_rbac", stat.kind, place.trim_end_matches('_'));
+        let name = format!(
+            "envoy_{}_{}_rbac",
+            stat.kind,
+            stat_prefix.trim_end_matches('_')
+        );
         let mut labels = EncodedLabels::new();
         let action = stat
             .prefix

@@ -13,8 +13,8 @@ use trireme_proxy_core::exchange::{Exchange, Outcome};
 use trireme_proxy_core::span::SpanIds;
 use trireme_xds::pb::envoy::config::core::v3::Node;
 use trireme_xds::report::{
-    Call, Counts, Ejected, Flow, INTERVAL, MAX_CALLS, MAX_FLOWS, PATH, Party, Report, Way, Wish,
-    clipped,
+    Call, Counts, Ejected, Flow, FlowKey, MAX_CALLS, MAX_FLOWS, PATH, Party, REPORT_INTERVAL,
+    Report, ReportSubscription, truncated,
 };
 
 use super::istio::{Labels, Peer, Protocol, Reporter};
@@ -27,37 +27,38 @@ const GRPC_FAILURES: [u8; 6] = [2, 4, 12, 13, 14, 15];
 /// What a server of an older release, or another control plane, answers.
 const UNIMPLEMENTED: &str = "12";
 /// Before a stream that has ended is opened again on the same connection.
-const PAUSE: Duration = Duration::from_secs(5);
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// What waits for the next report.
 #[derive(Debug, Default)]
 pub struct Reports {
     watched: AtomicBool,
-    waiting: Mutex<Waiting>,
-    wanted: Notify,
+    pending: Mutex<PendingReport>,
+    wakeup: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
-    wish: Wish,
-    flows: BTreeMap<Way, Counts>,
+struct PendingReport {
+    subscription: ReportSubscription,
+    flows: BTreeMap<FlowKey, Counts>,
     report: Report,
 }
 
 impl Reports {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, PendingReport> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn follow(&self, wish: Wish) {
-        self.watched.store(wish != Wish::default(), Relaxed);
-        self.lock().wish = wish;
-        self.wanted.notify_one();
+    fn set_subscription(&self, subscription: ReportSubscription) {
+        self.watched
+            .store(subscription != ReportSubscription::default(), Relaxed);
+        self.lock().subscription = subscription;
+        self.wakeup.notify_one();
     }
 
     /// Notes a request that is over. `bytes` are those of both bodies; `span` is there if it is for the servers' store.
     #[inline]
-    pub fn note(
+    pub fn record(
         &self,
         labels: &Labels,
         exchange: &Exchange,
@@ -66,11 +67,11 @@ impl Reports {
         span: Option<SpanIds>,
     ) {
         if span.is_some() || self.watched.load(Relaxed) {
-            self.keep(labels, exchange, outcome, bytes, span);
+            self.collect(labels, exchange, outcome, bytes, span);
         }
     }
 
-    fn keep(
+    fn collect(
         &self,
         labels: &Labels,
         exchange: &Exchange,
@@ -79,16 +80,16 @@ impl Reports {
         span: Option<SpanIds>,
     ) {
         let cluster = exchange.cluster().map_or("", |it| &*it.config.name);
-        let way = Way {
-            route: clipped(&route(exchange)).to_owned(),
+        let way = FlowKey {
+            route: truncated(&route(exchange)).to_owned(),
             subset: subset_and_host(cluster).0.to_owned(),
-            ..way(labels)
+            ..flow_key(labels)
         };
         let failed = !(100..500).contains(&labels.code)
             || labels
                 .grpc_status
                 .is_some_and(|it| GRPC_FAILURES.contains(&it));
-        let words = words(labels);
+        let label = outcome_label(labels);
         let head = exchange.head();
         let (method, path) = (head.method.as_str(), head.path.path());
         let address = match way.inbound {
@@ -99,14 +100,14 @@ impl Reports {
         let call = || Call {
             way: way.clone(),
             pod: String::new(),
-            start_unix_us: exchange.facts(None).start_unix_nanos / 1000,
+            start_unix_us: exchange.stream_info(None).start_unix_nanos / 1000,
             duration_us: u64::try_from(outcome.duration.as_micros()).unwrap_or(u64::MAX),
-            method: clipped(method).to_owned(),
-            authority: clipped(head.authority()).to_owned(),
-            path: clipped(path).to_owned(),
-            outcome: words.clone(),
+            method: truncated(method).to_owned(),
+            authority: truncated(head.authority()).to_owned(),
+            path: truncated(path).to_owned(),
+            outcome: label.clone(),
             failed,
-            details: clipped(exchange.details()).to_owned(),
+            details: truncated(exchange.details()).to_owned(),
             address: address.map(|it| it.to_string()).unwrap_or_default(),
             attempts: outcome.attempts,
             trace: span
@@ -115,52 +116,56 @@ impl Reports {
             span: hex(span.map(|it| it.span)),
             parent: hex(span.and_then(|it| it.parent)),
         };
-        let Waiting {
-            wish,
+        let PendingReport {
+            subscription,
             flows,
             report,
         } = &mut *self.lock();
         if span.is_some() && report.spans.len() < MAX_CALLS {
             report.spans.push(call());
-            self.wanted.notify_one();
+            self.wakeup.notify_one();
         }
-        if wish.taps.iter().any(|tap| tap.takes(method, path, failed)) {
+        if subscription
+            .taps
+            .iter()
+            .any(|tap| tap.matches(method, path, failed))
+        {
             match report.tapped.len() < MAX_CALLS {
                 true => report.tapped.push(call()),
                 false => report.skipped = report.skipped.saturating_add(1),
             }
         }
-        if wish.figures && (flows.len() < MAX_FLOWS || flows.contains_key(&way)) {
+        if subscription.figures && (flows.len() < MAX_FLOWS || flows.contains_key(&way)) {
             let counts = flows.entry(way).or_default();
-            counts.request(&words, failed, outcome.duration, bytes);
+            counts.request(&label, failed, outcome.duration, bytes);
         }
     }
 }
 
 fn party(peer: Option<&Peer>) -> Party {
     peer.map_or_else(Party::default, |peer| Party {
-        namespace: clipped(&peer.namespace).to_owned(),
-        name: clipped(&peer.workload).to_owned(),
+        namespace: truncated(&peer.namespace).to_owned(),
+        name: truncated(&peer.workload).to_owned(),
     })
 }
 
-fn way(labels: &Labels) -> Way {
-    Way {
+fn flow_key(labels: &Labels) -> FlowKey {
+    FlowKey {
         inbound: labels.reporter == Reporter::Destination,
         source: party(labels.source.as_deref()),
         destination: party(labels.destination.as_deref()),
         service: labels
             .service
             .as_ref()
-            .map_or("", |it| clipped(&it.host))
+            .map_or("", |it| truncated(&it.host))
             .to_owned(),
         tcp: labels.protocol == Protocol::Tcp,
-        mutual: labels.mutual,
-        ..Way::default()
+        mutual: labels.mtls,
+        ..FlowKey::default()
     }
 }
 
-fn words(labels: &Labels) -> String {
+fn outcome_label(labels: &Labels) -> String {
     let status = match labels.grpc_status {
         Some(status) => format!("grpc-{status}"),
         None => labels.code.to_string(),
@@ -173,7 +178,7 @@ fn words(labels: &Labels) -> String {
 
 /// A route by its name, else by the paths that it takes.
 fn route(exchange: &Exchange) -> String {
-    let Some(route) = exchange.place().map(|place| place.route()) else {
+    let Some(route) = exchange.matched_route().map(|place| place.route()) else {
         return String::new();
     };
     match &route.matches.path {
@@ -198,12 +203,12 @@ fn ejected(shared: &Shared) -> Vec<Ejected> {
         let (subset, service) = subset_and_host(&cluster.config.name);
         for host in cluster.members.iter().filter(|host| host.is_ejected()) {
             let workload = host.labels.workload.as_deref().map(Peer::parse);
-            let way = Way {
+            let way = FlowKey {
                 source: party(Some(&shared.peer)),
                 destination: party(workload.as_ref()),
                 service: service.to_owned(),
                 subset: subset.to_owned(),
-                ..Way::default()
+                ..FlowKey::default()
             };
             all.push(Ejected {
                 way,
@@ -216,11 +221,11 @@ fn ejected(shared: &Shared) -> Vec<Ejected> {
 }
 
 /// Plain connections since the proxy began. They last, so they are not counted when they end.
-fn connections(shared: &Shared) -> BTreeMap<Way, Counts> {
-    let mut all = BTreeMap::<Way, Counts>::new();
+fn connections(shared: &Shared) -> BTreeMap<FlowKey, Counts> {
+    let mut all = BTreeMap::<FlowKey, Counts>::new();
     for (labels, series) in shared.istio() {
         if labels.protocol == Protocol::Tcp {
-            let counts = all.entry(way(&labels)).or_default();
+            let counts = all.entry(flow_key(&labels)).or_default();
             counts.total += series.opened;
             counts.failed += series.opened * u64::from(!labels.flags.is_empty());
             counts.bytes += series.received_bytes + series.sent_bytes;
@@ -229,7 +234,7 @@ fn connections(shared: &Shared) -> BTreeMap<Way, Counts> {
     all
 }
 
-fn growth(before: &BTreeMap<Way, Counts>, now: &BTreeMap<Way, Counts>) -> Vec<Flow> {
+fn deltas(before: &BTreeMap<FlowKey, Counts>, now: &BTreeMap<FlowKey, Counts>) -> Vec<Flow> {
     let none = Counts::default();
     let grown = now.iter().filter_map(|(way, now)| {
         let before = before.get(way).unwrap_or(&none);
@@ -247,28 +252,32 @@ fn growth(before: &BTreeMap<Way, Counts>, now: &BTreeMap<Way, Counts>) -> Vec<Fl
     grown.collect()
 }
 
-async fn tell(shared: &Shared, requests: Requests) -> Result<Infallible, StreamError> {
+async fn send_reports(shared: &Shared, requests: Requests) -> Result<Infallible, StreamError> {
     let reports = &shared.reports;
     let mut counted = None;
     loop {
         if !reports.watched.load(Relaxed) {
             counted = None;
-            reports.wanted.notified().await;
+            reports.wakeup.notified().await;
         }
-        tokio::time::sleep(INTERVAL).await;
-        let (figures, flows, mut report) = {
-            let Waiting {
-                wish,
+        tokio::time::sleep(REPORT_INTERVAL).await;
+        let (wants_metrics, flows, mut report) = {
+            let PendingReport {
+                subscription,
                 flows,
                 report,
             } = &mut *reports.lock();
-            (wish.figures, std::mem::take(flows), std::mem::take(report))
+            (
+                subscription.figures,
+                std::mem::take(flows),
+                std::mem::take(report),
+            )
         };
-        let before = std::mem::replace(&mut counted, figures.then(|| connections(shared)));
+        let before = std::mem::replace(&mut counted, wants_metrics.then(|| connections(shared)));
         if let Some(now) = &counted {
             let flows = flows.into_iter().map(|(way, counts)| Flow { way, counts });
-            let plain = growth(before.as_ref().unwrap_or(now), now);
-            report.flows = flows.chain(plain).take(MAX_FLOWS).collect();
+            let tcp = deltas(before.as_ref().unwrap_or(now), now);
+            report.flows = flows.chain(tcp).take(MAX_FLOWS).collect();
             report.ejected = ejected(shared);
         }
         if report != Report::default() {
@@ -278,19 +287,19 @@ async fn tell(shared: &Shared, requests: Requests) -> Result<Infallible, StreamE
 }
 
 /// A wish ends with the stream that brought it.
-struct Listening<'a>(&'a Reports);
+struct SubscriptionGuard<'a>(&'a Reports);
 
-impl Listening<'_> {
-    async fn to(self, mut wishes: Responses) -> Result<Infallible, StreamError> {
+impl SubscriptionGuard<'_> {
+    async fn receive(self, mut subscriptions: Responses) -> Result<Infallible, StreamError> {
         loop {
-            self.0.follow(wishes.next().await?);
+            self.0.set_subscription(subscriptions.next().await?);
         }
     }
 }
 
-impl Drop for Listening<'_> {
+impl Drop for SubscriptionGuard<'_> {
     fn drop(&mut self) {
-        self.0.follow(Wish::default());
+        self.0.set_subscription(ReportSubscription::default());
     }
 }
 
@@ -309,10 +318,10 @@ pub async fn serve(
     };
     loop {
         let Err(error) = match grpc::open(sender, https, server, PATH, token, &first).await {
-            Ok((requests, wishes)) => tokio::select! {
+            Ok((requests, subscriptions)) => tokio::select! {
                 biased;
-                ended = Listening(&shared.reports).to(wishes) => ended,
-                ended = tell(shared, requests) => ended,
+                ended = SubscriptionGuard(&shared.reports).receive(subscriptions) => ended,
+                ended = send_reports(shared, requests) => ended,
             },
             Err(error) => Err(error),
         };
@@ -320,6 +329,6 @@ pub async fn serve(
         if matches!(&error, StreamError::Grpc { code, .. } if code == UNIMPLEMENTED) {
             return std::future::pending().await;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }

@@ -11,7 +11,7 @@ use http::header::CONTENT_TYPE;
 use prost::Message as _;
 use trireme_proxy_core::config::{Collector, TagSource, Tracing};
 use trireme_proxy_core::exchange::Exchange;
-use trireme_proxy_core::format::{Operator, StreamFacts};
+use trireme_proxy_core::format::{Operator, StreamInfo};
 use trireme_xds::pb::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
 use trireme_xds::pb::opentelemetry::proto::common::v1::{
     AnyValue, InstrumentationScope, KeyValue, any_value,
@@ -22,22 +22,22 @@ use trireme_xds::pb::opentelemetry::proto::trace::v1::status::StatusCode;
 use trireme_xds::pb::opentelemetry::proto::trace::v1::{ResourceSpans, ScopeSpans, Span, Status};
 
 use super::istio::{Labels, Peer, Reporter};
-use crate::call::{self, CallError};
+use crate::callout::{self, CallError};
 use crate::worker::Worker;
 
 const PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
 /// Spans are gathered for this long: with the next limit, a worker sends some 8,000 a second at most.
-const GATHER: Duration = Duration::from_millis(250);
+const BATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Of spans that wait, encoded: well below the 4 MiB that collectors take at once.
-const MAX_WAITING_BYTES: usize = 1024 * 1024;
+const MAX_PENDING_BYTES: usize = 1024 * 1024;
 /// How long a proxy that ends waits for collectors.
-const FINISH: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One worker's spans.
 #[derive(Default)]
 pub struct Exporter {
-    waiting: RefCell<Vec<(Arc<Collector>, Vec<Span>)>>,
-    waiting_bytes: Cell<usize>,
+    pending: RefCell<Vec<(Arc<Collector>, Vec<Span>)>>,
+    pending_bytes: Cell<usize>,
     /// Whether a task will send them.
     sending: Cell<bool>,
 }
@@ -49,10 +49,10 @@ impl Exporter {
         worker: &Rc<Worker>,
         tracing: &Tracing,
         exchange: &Exchange,
-        facts: &StreamFacts<'_>,
+        facts: &StreamInfo<'_>,
         labels: &Labels,
     ) {
-        if self.waiting_bytes.get() >= MAX_WAITING_BYTES {
+        if self.pending_bytes.get() >= MAX_PENDING_BYTES {
             if worker.may_log("spans") {
                 tracing::warn!(
                     "spans are dropped: they come faster than they are collected; sample fewer"
@@ -64,18 +64,18 @@ impl Exporter {
         let Some((collector, span)) = tracing.collector.as_ref().zip(span) else {
             return;
         };
-        self.waiting_bytes
-            .set(self.waiting_bytes.get() + span.encoded_len());
-        let mut waiting = self.waiting.borrow_mut();
-        match waiting.iter_mut().find(|(known, _)| known == collector) {
+        self.pending_bytes
+            .set(self.pending_bytes.get() + span.encoded_len());
+        let mut pending = self.pending.borrow_mut();
+        match pending.iter_mut().find(|(known, _)| known == collector) {
             Some((_, spans)) => spans.push(span),
-            None => waiting.push((collector.clone(), vec![span])),
+            None => pending.push((collector.clone(), vec![span])),
         }
         if !self.sending.replace(true) {
             let worker = worker.clone();
             tokio::task::spawn_local(async move {
-                while worker.spans.waiting_bytes.get() > 0 {
-                    tokio::time::sleep(GATHER).await;
+                while worker.spans.pending_bytes.get() > 0 {
+                    tokio::time::sleep(BATCH_INTERVAL).await;
                     worker.spans.send(&worker).await;
                 }
                 worker.spans.sending.set(false);
@@ -85,12 +85,12 @@ impl Exporter {
 
     /// Sends the last ones.
     pub(crate) async fn finish(&self, worker: &Worker) {
-        let _ = tokio::time::timeout(FINISH, self.send(worker)).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.send(worker)).await;
     }
 
     async fn send(&self, worker: &Worker) {
-        self.waiting_bytes.set(0);
-        for (collector, spans) in self.waiting.take() {
+        self.pending_bytes.set(0);
+        for (collector, spans) in self.pending.take() {
             if let Err(error) = export(worker, &collector, spans).await
                 && worker.may_log("collector")
             {
@@ -121,15 +121,15 @@ async fn export(worker: &Worker, collector: &Collector, spans: Vec<Span>) -> Res
         }],
     };
     let (callee, path) = (&collector.callee, collector.http_path.as_deref());
-    let mut head = call::head(callee, path.unwrap_or(PATH), &StreamFacts::default())?;
+    let mut head = callout::head(callee, path.unwrap_or(PATH), &StreamInfo::default())?;
     if path.is_none() {
-        return call::grpc(worker, callee, head, &message).await;
+        return callout::grpc(worker, callee, head, &message).await;
     }
     head.headers.insert(
         CONTENT_TYPE,
         HeaderValue::from_static("application/x-protobuf"),
     );
-    let status = call::http(worker, callee, head, message.encode_to_vec().into())
+    let status = callout::http(worker, callee, head, message.encode_to_vec().into())
         .await?
         .head
         .status;
@@ -151,7 +151,7 @@ fn span(
     own: &Peer,
     tracing: &Tracing,
     exchange: &Exchange,
-    facts: &StreamFacts<'_>,
+    facts: &StreamInfo<'_>,
     labels: &Labels,
 ) -> Option<Span> {
     let (ids, head) = (exchange.span()?, exchange.head());
@@ -160,9 +160,9 @@ fn span(
         Reporter::Destination => (SpanKind::Server, "ingress".to_owned()),
     };
     let operation = exchange
-        .place()
+        .matched_route()
         .and_then(|it| it.route().operation.as_deref());
-    let took_nanos = u64::try_from(facts.duration.unwrap_or_default().as_nanos()).ok()?;
+    let duration_nanos = u64::try_from(facts.duration.unwrap_or_default().as_nanos()).ok()?;
     let failed = !(100..500).contains(&labels.code);
     let mut attributes = attributes(own, tracing, exchange, facts);
     attributes.extend(
@@ -182,7 +182,7 @@ fn span(
         name: operation.map_or(unnamed, str::to_owned),
         kind: kind.into(),
         start_time_unix_nano: facts.start_unix_nanos,
-        end_time_unix_nano: facts.start_unix_nanos.saturating_add(took_nanos),
+        end_time_unix_nano: facts.start_unix_nanos.saturating_add(duration_nanos),
         attributes,
         status: failed.then(|| Status {
             message: exchange.details().to_owned(),
@@ -195,7 +195,7 @@ fn attributes(
     own: &Peer,
     tracing: &Tracing,
     exchange: &Exchange,
-    facts: &StreamFacts<'_>,
+    facts: &StreamInfo<'_>,
 ) -> Vec<KeyValue> {
     let mut all: Vec<KeyValue> = Vec::new();
     let mut set = |key: &str, value: &str| {

@@ -6,10 +6,10 @@ use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use trireme_proxy_core::access::Tried;
-use trireme_proxy_core::breaker::Resource;
+use trireme_proxy_core::circuit_breaker::Resource;
 use trireme_proxy_core::config::Priority;
-use trireme_proxy_core::outlier::Detector;
+use trireme_proxy_core::outlier_detection::Detector;
+use trireme_proxy_core::rbac::ShadowResult;
 
 use crate::shared::Shared;
 
@@ -186,30 +186,30 @@ pub struct Registry {
     clusters: Mutex<BTreeMap<Arc<str>, Arc<ClusterStats>>>,
     http: Mutex<BTreeMap<Arc<str>, Arc<HttpStats>>>,
     tcp: Mutex<BTreeMap<Arc<str>, Arc<TcpStats>>>,
-    trials: Mutex<BTreeMap<TrialStat, u64>>,
+    dry_runs: Mutex<BTreeMap<DryRunStat, u64>>,
 }
 
 /// What a dry run counts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TrialStat {
+pub struct DryRunStat {
     /// `http` or `tcp`.
     pub kind: &'static str,
     /// The connection manager's or TCP proxy's name.
-    pub place: Arc<str>,
+    pub stat_prefix: Arc<str>,
     /// The trial's.
     pub prefix: Arc<str>,
     /// `allowed` or `denied`.
     pub result: &'static str,
 }
 
-fn find<T: Default>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>, name: &str) -> Arc<T> {
+fn get_or_create<T: Default>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>, name: &str) -> Arc<T> {
     let mut map = map.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(found) = map.get(name) {
         return found.clone();
     }
-    let made = Arc::new(T::default());
-    map.insert(Arc::from(name), made.clone());
-    made
+    let created = Arc::new(T::default());
+    map.insert(Arc::from(name), created.clone());
+    created
 }
 
 fn listed<T>(map: &Mutex<BTreeMap<Arc<str>, Arc<T>>>) -> Vec<(Arc<str>, Arc<T>)> {
@@ -223,31 +223,36 @@ impl Registry {
     /// A cluster's.
     #[must_use]
     pub fn cluster(&self, name: &str) -> Arc<ClusterStats> {
-        find(&self.clusters, name)
+        get_or_create(&self.clusters, name)
     }
 
     /// A connection manager's.
     #[must_use]
     pub fn http(&self, prefix: &str) -> Arc<HttpStats> {
-        find(&self.http, prefix)
+        get_or_create(&self.http, prefix)
     }
 
     /// A TCP proxy's.
     #[must_use]
     pub fn tcp(&self, prefix: &str) -> Arc<TcpStats> {
-        find(&self.tcp, prefix)
+        get_or_create(&self.tcp, prefix)
     }
 
     /// Counts what a dry run would have done.
-    pub fn tried(&self, kind: &'static str, place: &Arc<str>, tried: &Tried) {
-        let stat = TrialStat {
+    pub fn record_dry_run(
+        &self,
+        kind: &'static str,
+        stat_prefix: &Arc<str>,
+        shadow_result: &ShadowResult,
+    ) {
+        let stat = DryRunStat {
             kind,
-            place: place.clone(),
-            prefix: tried.prefix.clone(),
-            result: tried.result(),
+            stat_prefix: stat_prefix.clone(),
+            prefix: shadow_result.prefix.clone(),
+            result: shadow_result.result(),
         };
         *self
-            .trials
+            .dry_runs
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .entry(stat)
@@ -256,8 +261,8 @@ impl Registry {
 
     /// All that dry runs have counted.
     #[must_use]
-    pub fn trials(&self) -> BTreeMap<TrialStat, u64> {
-        self.trials
+    pub fn dry_runs(&self) -> BTreeMap<DryRunStat, u64> {
+        self.dry_runs
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
@@ -312,7 +317,8 @@ pub fn write(shared: &Shared, out: &mut String) {
         let _ = writeln!(out, "{prefix}.membership_total: {}", cluster.members.len());
         let _ = writeln!(out, "{prefix}.membership_healthy: {healthy}");
         let _ = writeln!(out, "{prefix}.membership_degraded: {degraded}");
-        for (priority, word) in [(Priority::Default, "default"), (Priority::High, "high")] {
+        for (priority, priority_name) in [(Priority::Default, "default"), (Priority::High, "high")]
+        {
             let breaker = &cluster.breaker;
             for (resource, gauge) in [
                 (Resource::Connections, "cx_open"),
@@ -323,7 +329,7 @@ pub fn write(shared: &Shared, out: &mut String) {
                 let open = breaker.is_open(priority, resource);
                 let _ = writeln!(
                     out,
-                    "{prefix}.circuit_breakers.{word}.{gauge}: {}",
+                    "{prefix}.circuit_breakers.{priority_name}.{gauge}: {}",
                     u8::from(open)
                 );
             }
@@ -352,19 +358,19 @@ pub fn write(shared: &Shared, out: &mut String) {
         stats.codes().write(&format!("{prefix}.downstream_rq"), out);
     }
     for (
-        TrialStat {
+        DryRunStat {
             kind,
-            place,
+            stat_prefix,
             prefix,
             result,
         },
         count,
-    ) in shared.registry.trials()
+    ) in shared.registry.dry_runs()
     {
         let dot = if prefix.is_empty() { "" } else { "." };
         let _ = writeln!(
             out,
-            "{kind}.{place}.rbac.{prefix}{dot}shadow_{result}: {count}"
+            "{kind}.{stat_prefix}.rbac.{prefix}{dot}shadow_{result}: {count}"
         );
     }
     for (name, stats) in listed(&shared.registry.tcp) {

@@ -24,16 +24,16 @@ use tokio::io::unix::AsyncFd;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
-use super::{Count, Outcome, SCRATCH, Side};
-use crate::net::outbox::Socket;
-use crate::pace;
+use super::{ByteCounter, Outcome, SCRATCH, Side};
+use crate::net::write_batch::Socket;
+use crate::poll_coalescing;
 
 /// A tunnel counts what has moved so often, and takes its sockets back if that was nothing.
-pub const LOOK: Duration = Duration::from_secs(1);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A read of so much may have left more behind.
-const LARGE_BYTES: usize = 16 * 1024;
+const MAX_MESSAGE_BYTES: usize = 16 * 1024;
 /// Sockets that are served before the worker's other tasks have their turn.
-const TURN: usize = 128;
+const MAX_EVENTS: usize = 128;
 
 /// A tunnel's two sockets. All that comes in twos is by socket.
 struct Pair {
@@ -43,8 +43,8 @@ struct Pair {
     /// What it had no room for.
     unsent: [Vec<u8>; 2],
     /// When the first side spoke last, until the second does.
-    asked: Option<Instant>,
-    moved: Instant,
+    request_time: Option<Instant>,
+    last_activity: Instant,
     /// The relay reads no more.
     stopped: bool,
     failed: Option<Outcome>,
@@ -64,8 +64,8 @@ impl Pair {
         self.stop();
     }
 
-    fn read(&mut self, from: usize, room: &mut [u8], now: Instant) -> usize {
-        let read = match recv(&self.sockets[from], &mut *room, RecvFlags::empty()) {
+    fn read(&mut self, from: usize, scratch: &mut [u8], now: Instant) -> usize {
+        let read = match recv(&self.sockets[from], &mut *scratch, RecvFlags::empty()) {
             Ok((read, _)) => read,
             Err(Errno::AGAIN) => return 0,
             Err(error) => {
@@ -73,15 +73,15 @@ impl Pair {
                 return 0;
             }
         };
-        if read == 0 || read == room.len() {
+        if read == 0 || read == scratch.len() {
             self.stop();
         }
         self.read[from] += read as u64;
-        self.moved = now;
+        self.last_activity = now;
         if from == 0 {
-            self.asked = Some(now);
-        } else if let Some(asked) = self.asked.take() {
-            pace::answered(now - asked);
+            self.request_time = Some(now);
+        } else if let Some(request_time) = self.request_time.take() {
+            poll_coalescing::record_response(now - request_time);
         }
         read
     }
@@ -109,7 +109,7 @@ fn failure(side: usize, error: &io::Error) -> Outcome {
 type Pairs = Rc<RefCell<Slab<Pair>>>;
 
 /// A socket's token is twice its pair's key, and its side.
-fn place(token: Token) -> (usize, usize) {
+fn split_token(token: Token) -> (usize, usize) {
     (token.0 / 2, token.0 % 2)
 }
 
@@ -118,40 +118,47 @@ type Message = (Token, Range<usize>);
 
 /// Passes on one message of each socket that has news. The system calls are rustix', which are compiled in: the processor
 /// has forgotten where functions return to when it comes back from the kernel, and the C library's would be two more.
-fn pass(events: &Events, pairs: &mut Slab<Pair>, room: &mut [u8], messages: &mut Vec<Message>) {
+fn forward_ready(
+    events: &Events,
+    pairs: &mut Slab<Pair>,
+    scratch: &mut [u8],
+    messages: &mut Vec<Message>,
+) {
     let (mut events, now) = (events.iter().peekable(), Instant::now());
     while events.peek().is_some() {
         let mut used = 0;
-        while let Some(event) = events.next_if(|_| used + LARGE_BYTES <= room.len()) {
-            let (key, from) = place(event.token());
+        while let Some(event) = events.next_if(|_| used + MAX_MESSAGE_BYTES <= scratch.len()) {
+            let (key, from) = split_token(event.token());
             let pair = &mut pairs[key];
             if pair.stopped || event.is_read_closed() || event.is_error() {
                 pair.stop();
                 continue;
             }
-            let read = pair.read(from, &mut room[used..used + LARGE_BYTES], now);
+            let read = pair.read(from, &mut scratch[used..used + MAX_MESSAGE_BYTES], now);
             if read > 0 {
                 messages.push((event.token(), used..used + read));
                 used += read;
             }
         }
         for (token, message) in messages.drain(..) {
-            let (key, from) = place(token);
-            pairs[key].write(1 - from, &room[message]);
+            let (key, from) = split_token(token);
+            pairs[key].write(1 - from, &scratch[message]);
         }
     }
 }
 
 async fn run(mut poll: AsyncFd<mio::Poll>, pairs: Pairs) {
-    let (mut events, mut messages) = (Events::with_capacity(TURN), Vec::new());
+    let (mut events, mut messages) = (Events::with_capacity(MAX_EVENTS), Vec::new());
     while let Ok(mut ready) = poll.readable_mut().await {
         // A look that does not wait is not interrupted, and fails for nothing else.
         let _ = ready
             .get_inner_mut()
             .poll(&mut events, Some(Duration::ZERO));
-        SCRATCH.with_borrow_mut(|room| pass(&events, &mut pairs.borrow_mut(), room, &mut messages));
+        SCRATCH.with_borrow_mut(|scratch| {
+            forward_ready(&events, &mut pairs.borrow_mut(), scratch, &mut messages)
+        });
         match events.iter().count() {
-            TURN => tokio::task::yield_now().await,
+            MAX_EVENTS => tokio::task::yield_now().await,
             _ => ready.clear_ready(),
         }
     }
@@ -169,7 +176,7 @@ thread_local! {
 }
 
 impl Relay {
-    fn of_this_worker() -> io::Result<Rc<Relay>> {
+    fn for_current_worker() -> io::Result<Rc<Relay>> {
         if let Some(relay) = RELAY.with_borrow(Weak::upgrade) {
             return Ok(relay);
         }
@@ -197,13 +204,13 @@ impl Drop for Relay {
 struct Loan<'a> {
     relay: Rc<Relay>,
     key: usize,
-    count: &'a mut dyn Count,
+    count: &'a mut dyn ByteCounter,
 }
 
 impl<'a> Loan<'a> {
-    fn new(relay: Rc<Relay>, sockets: [TcpStream; 2], count: &'a mut dyn Count) -> Self {
+    fn new(relay: Rc<Relay>, sockets: [TcpStream; 2], count: &'a mut dyn ByteCounter) -> Self {
         let key = relay.pairs.borrow().vacant_key();
-        let watched = sockets
+        let registered = sockets
             .iter()
             .zip(2 * key..)
             .try_for_each(|(socket, token)| {
@@ -214,9 +221,9 @@ impl<'a> Loan<'a> {
             sockets,
             read: [0; 2],
             unsent: Default::default(),
-            asked: None,
-            moved: Instant::now(),
-            stopped: watched.is_err(),
+            request_time: None,
+            last_activity: Instant::now(),
+            stopped: registered.is_err(),
             failed: None,
             tunnel: Waker::noop().clone(),
         });
@@ -237,15 +244,15 @@ impl<'a> Loan<'a> {
 
     /// Counts what has moved since the last time. False if that is nothing.
     fn count(&mut self) -> bool {
-        let [forth, back] = std::mem::take(&mut self.relay.pairs.borrow_mut()[self.key].read);
-        self.count.moved(forth, back);
-        forth + back > 0
+        let [forward, backward] = std::mem::take(&mut self.relay.pairs.borrow_mut()[self.key].read);
+        self.count.record(forward, backward);
+        forward + backward > 0
     }
 
     /// Nothing after the first time.
     fn end(&mut self) -> Option<Pair> {
         let pair = self.relay.pairs.borrow_mut().try_remove(self.key)?;
-        self.count.moved(pair.read[0], pair.read[1]);
+        self.count.record(pair.read[0], pair.read[1]);
         for socket in &pair.sockets {
             // It fails for one that was never watched.
             let _ = (self.relay.registry).deregister(&mut SourceFd(&socket.as_raw_fd()));
@@ -261,17 +268,17 @@ impl Drop for Loan<'_> {
 }
 
 /// Whether the relay can have this side: a socket with nothing around it, and nothing that waits to be sent.
-pub fn takes(side: &Side) -> bool {
+pub fn is_eligible(side: &Side) -> bool {
     let socket = (&*side.io as &dyn Any).downcast_ref::<Socket>();
     side.unsent.is_empty() && socket.is_some_and(Socket::has_sent_all)
 }
 
-fn unwrapped(side: Side) -> io::Result<TcpStream> {
+fn into_socket(side: Side) -> io::Result<TcpStream> {
     let socket = (side.io as Box<dyn Any>).downcast::<Socket>();
     socket.map_err(|_| io::ErrorKind::Unsupported)?.into_std()
 }
 
-fn wrapped(socket: TcpStream, unsent: Vec<u8>) -> io::Result<Side> {
+fn into_side(socket: TcpStream, unsent: Vec<u8>) -> io::Result<Side> {
     let io = Box::new(Socket::new(socket.try_into()?));
     Ok(Side { io, unsent })
 }
@@ -283,23 +290,26 @@ fn both<T>([first, second]: [io::Result<T>; 2]) -> Result<[T; 2], Outcome> {
     ])
 }
 
-/// Lends sides that the relay [`takes`]. They come back with the time when something moved last.
+/// Lends sides that the relay [`is_eligible`]. They come back with the time when something moved last.
 pub async fn lend(
     sides: [Side; 2],
-    count: &mut dyn Count,
+    count: &mut dyn ByteCounter,
 ) -> Result<([Side; 2], Instant), Outcome> {
-    let Ok(relay) = Relay::of_this_worker() else {
+    let Ok(relay) = Relay::for_current_worker() else {
         return Ok((sides, Instant::now()));
     };
-    let mut loan = Loan::new(relay, both(sides.map(unwrapped))?, count);
-    while timeout(LOOK, loan.stopped()).await.is_err() && loan.count() && pace::is_loaded() {}
+    let mut loan = Loan::new(relay, both(sides.map(into_socket))?, count);
+    while timeout(CHECK_INTERVAL, loan.stopped()).await.is_err()
+        && loan.count()
+        && poll_coalescing::is_loaded()
+    {}
     let pair = loan.end().ok_or(Outcome::Finished)?;
     if let Some(failure) = pair.failed {
         return Err(failure);
     }
     let ([first, second], [for_first, for_second]) = (pair.sockets, pair.unsent);
-    let sides = both([wrapped(first, for_first), wrapped(second, for_second)])?;
-    Ok((sides, pair.moved))
+    let sides = both([into_side(first, for_first), into_side(second, for_second)])?;
+    Ok((sides, pair.last_activity))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::tls::{Secret, Secrets};
 
 /// Everything the servers sent, ready or not.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct ResourceStore {
     clusters: BTreeMap<Arc<str>, Arc<Cluster>>,
     endpoints: BTreeMap<Arc<str>, Arc<Endpoints>>,
     listeners: BTreeMap<Arc<str>, Arc<Listener>>,
@@ -32,7 +32,7 @@ fn sds(source: &SecretSource, into: &mut BTreeSet<Arc<str>>) {
     }
 }
 
-fn listener_needs(listener: &Listener) -> (BTreeSet<Arc<str>>, BTreeSet<Arc<str>>) {
+fn listener_dependencies(listener: &Listener) -> (BTreeSet<Arc<str>>, BTreeSet<Arc<str>>) {
     let (mut routes, mut secrets) = (BTreeSet::new(), BTreeSet::new());
     for chain in listener
         .filter_chains
@@ -93,27 +93,27 @@ fn secret(content: &SecretContent) -> Secret {
         }
         SecretSource::Sds(_) => empty.clone(),
     };
-    let mut made = Secret {
+    let mut result = Secret {
         certificate_chain: empty.clone(),
         private_key: empty.clone(),
         trusted_ca: empty.clone(),
     };
     match content {
         SecretContent::Certificate { chain, key } => {
-            made.certificate_chain = inline(chain);
-            made.private_key = inline(key);
+            result.certificate_chain = inline(chain);
+            result.private_key = inline(key);
         }
-        SecretContent::Certified(chain) => made.certificate_chain = inline(chain),
+        SecretContent::IssuedChain(chain) => result.certificate_chain = inline(chain),
         SecretContent::Validation(context) => {
             if let Some(source) = &context.trusted_ca {
-                made.trusted_ca = inline(source);
+                result.trusted_ca = inline(source);
             }
         }
     }
-    made
+    result
 }
 
-impl Known {
+impl ResourceStore {
     /// Takes a resource that arrived.
     pub fn put(&mut self, parsed: Parsed) {
         match parsed {
@@ -153,19 +153,19 @@ impl Known {
     }
 
     fn has(&self, kind: Kind, name: &Arc<str>) -> bool {
-        let there = match kind {
+        let present = match kind {
             Kind::Endpoint => self.endpoints.contains_key(name),
             Kind::Route => self.routes.contains_key(name),
             Kind::Secret => self.secrets.contains_key(name),
             Kind::Cluster => self.clusters.contains_key(name),
             Kind::Listener => self.listeners.contains_key(name),
         };
-        there || self.absent.contains(&(kind, name.clone()))
+        present || self.absent.contains(&(kind, name.clone()))
     }
 
     /// The names that have to be subscribed to.
     #[must_use]
-    pub fn wanted(&self, kind: Kind) -> BTreeSet<Arc<str>> {
+    pub fn subscriptions(&self, kind: Kind) -> BTreeSet<Arc<str>> {
         match kind {
             Kind::Cluster | Kind::Listener => BTreeSet::new(),
             Kind::Endpoint => {
@@ -180,13 +180,13 @@ impl Known {
             Kind::Route => self
                 .listeners
                 .values()
-                .flat_map(|listener| listener_needs(listener).0)
+                .flat_map(|listener| listener_dependencies(listener).0)
                 .collect(),
             Kind::Secret => {
                 let listeners = self
                     .listeners
                     .values()
-                    .flat_map(|listener| listener_needs(listener).1);
+                    .flat_map(|listener| listener_dependencies(listener).1);
                 listeners
                     .chain(
                         self.clusters
@@ -204,7 +204,7 @@ impl Known {
         let mut missing = Vec::new();
         for kind in [Kind::Endpoint, Kind::Route, Kind::Secret] {
             missing.extend(
-                self.wanted(kind)
+                self.subscriptions(kind)
                     .into_iter()
                     .filter(|name| !self.has(kind, name))
                     .map(|name| (kind, name)),
@@ -215,11 +215,11 @@ impl Known {
 
     /// Drops what nothing refers to any more.
     pub fn prune(&mut self) {
-        let endpoints = self.wanted(Kind::Endpoint);
+        let endpoints = self.subscriptions(Kind::Endpoint);
         self.endpoints.retain(|name, _| endpoints.contains(name));
-        let routes = self.wanted(Kind::Route);
+        let routes = self.subscriptions(Kind::Route);
         self.routes.retain(|name, _| routes.contains(name));
-        let secrets = self.wanted(Kind::Secret);
+        let secrets = self.subscriptions(Kind::Secret);
         self.secrets.retain(|name, _| secrets.contains(name));
     }
 
@@ -233,7 +233,7 @@ impl Known {
     }
 
     fn listener_ready(&self, listener: &Listener) -> bool {
-        let (routes, secrets) = listener_needs(listener);
+        let (routes, secrets) = listener_dependencies(listener);
         routes.iter().all(|name| self.has(Kind::Route, name))
             && secrets.iter().all(|name| self.has(Kind::Secret, name))
     }
@@ -266,12 +266,12 @@ impl Known {
 }
 
 fn changes<T: PartialEq>(
-    known: &BTreeMap<Arc<str>, Arc<T>>,
+    received: &BTreeMap<Arc<str>, Arc<T>>,
     current: &BTreeMap<Arc<str>, Arc<T>>,
     ready: impl Fn(&T) -> bool,
     into: &mut Vec<(Arc<str>, Option<Arc<T>>)>,
 ) {
-    for (name, value) in known {
+    for (name, value) in received {
         let same = current
             .get(name)
             .is_some_and(|old| Arc::ptr_eq(old, value) || **old == **value);
@@ -279,7 +279,7 @@ fn changes<T: PartialEq>(
             into.push((name.clone(), Some(value.clone())));
         }
     }
-    for name in current.keys().filter(|name| !known.contains_key(*name)) {
+    for name in current.keys().filter(|name| !received.contains_key(*name)) {
         into.push((name.clone(), None));
     }
 }

@@ -23,11 +23,11 @@ use trireme_xds::pb::envoy::service::discovery::v3::{
 };
 use trireme_xds::{Kind, node, parse, pb};
 
-use super::assemble::Known;
+use super::assemble::ResourceStore;
 use super::grpc::{self, Requests, Responses, StreamError};
 use super::servers::{PROBE_TIMEOUT, Servers, Target};
 use crate::h2;
-use crate::identity::{self, Key};
+use crate::identity::{self, PendingKey};
 use crate::net::Net;
 use crate::pool::Dialer;
 use crate::shared::Shared;
@@ -39,16 +39,16 @@ const PATH: &str =
 /// How long connecting to a server may take before the next is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The first pause after all servers failed; it doubles.
-const MIN_PAUSE: Duration = Duration::from_millis(25);
+const MIN_BACKOFF: Duration = Duration::from_millis(25);
 /// The longest: a proxy finds a control plane that came back within this time.
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// Envoy's initial fetch timeout: after it a cluster without endpoints has none, and a listener without routes
 /// answers 404.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a renewal is waited for: servers of older releases certify one key for each stream.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A stream that lasted this long was healthy: the pauses start over.
-const HEALTHY: Duration = Duration::from_secs(10);
+const HEALTHY_STREAM_DURATION: Duration = Duration::from_secs(10);
 /// A server that does not answer pings for this long is gone.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 /// Errors named in one refusal; a refusal is read by people.
@@ -62,7 +62,7 @@ pub struct Options {
     /// Servers, each as `host:port`, in the order of preference.
     pub servers: Vec<String>,
     /// The file of the authorities that sign the servers' certificates; none speaks in the clear.
-    pub authorities: Option<PathBuf>,
+    pub ca_file: Option<PathBuf>,
     /// The name in their certificates; none is the host.
     pub server_name: Option<String>,
     /// The file of our token, read for each stream since it is rotated.
@@ -95,13 +95,13 @@ struct Client {
     net: Rc<dyn Net>,
     options: Rc<Options>,
     servers: Rc<Servers>,
-    known: Known,
+    resources: ResourceStore,
     versions: BTreeMap<(Kind, Arc<str>), String>,
     subscribed: BTreeMap<Kind, BTreeSet<Arc<str>>>,
     /// When a missing resource was first missed.
-    missed: BTreeMap<(Kind, Arc<str>), Instant>,
+    missing_since: BTreeMap<(Kind, Arc<str>), Instant>,
     /// The servers have said which listeners there are; for a gateway that nothing is bound to yet, none.
-    listed: bool,
+    listeners_received: bool,
     /// When the certificate that this stream has brought is half over.
     renewal: Option<Instant>,
     /// Another was asked for, and `renewal` is when it is waited for no longer.
@@ -123,7 +123,7 @@ pub async fn run_tracking_members(
     options: Options,
     state_file: Option<PathBuf>,
 ) {
-    let (options, seed) = (Rc::new(options), shared.draw().to_le_bytes()[0]);
+    let (options, seed) = (Rc::new(options), shared.random_u64().to_le_bytes()[0]);
     let servers = Servers::new(net.clone(), options.clone(), Some(seed), state_file);
     run_on(shared, net, options, Rc::new(servers)).await;
 }
@@ -139,19 +139,19 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
         net,
         options,
         servers: servers.clone(),
-        known: Known::default(),
+        resources: ResourceStore::default(),
         versions: BTreeMap::new(),
         subscribed: BTreeMap::new(),
-        missed: BTreeMap::new(),
-        listed: false,
+        missing_since: BTreeMap::new(),
+        listeners_received: false,
         renewal: None,
         renewing: false,
     };
-    let mut pause = MIN_PAUSE;
+    let mut backoff = MIN_BACKOFF;
     let mut failures = 0;
     loop {
         let begin = Instant::now();
-        let error = match client.follow(&server, connection.take()).await {
+        let error = match client.run_stream(&server, connection.take()).await {
             Ok(target) => {
                 if let Some(Target { address, sender }) = target {
                     tracing::info!(
@@ -161,15 +161,15 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
                     );
                     (server, connection) = (address, Some(sender));
                 }
-                (pause, failures) = (MIN_PAUSE, 0);
+                (backoff, failures) = (MIN_BACKOFF, 0);
                 continue;
             }
             Err(error) => error,
         };
         client.shared.xds_disconnected(&server, &error.to_string());
-        let healthy = begin.elapsed() >= HEALTHY;
+        let healthy = begin.elapsed() >= HEALTHY_STREAM_DURATION;
         if healthy {
-            pause = MIN_PAUSE;
+            backoff = MIN_BACKOFF;
             failures = 0;
         }
         failures += 1;
@@ -180,23 +180,23 @@ async fn run_on(shared: Arc<Shared>, net: Rc<dyn Net>, options: Rc<Options>, ser
             if failures == servers.count() {
                 tracing::warn!(%server, %error, "no server gives configuration; going on with the last one");
             }
-            let jitter = client.shared.draw() % 1000;
+            let jitter = client.shared.random_u64() % 1000;
             tokio::time::sleep(
-                pause + pause.mul_f64(f64::from(u32::try_from(jitter).unwrap_or(0)) / 1000.0),
+                backoff + backoff.mul_f64(f64::from(u32::try_from(jitter).unwrap_or(0)) / 1000.0),
             )
             .await;
-            pause = (pause * 2).min(MAX_PAUSE);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 }
 
 /// Puts a certificate that was asked for together with its key. Servers of older releases send one of their making.
-fn with_key(mut parsed: Parsed, key: &Key) -> Result<Parsed, String> {
+fn with_key(mut parsed: Parsed, key: &PendingKey) -> Result<Parsed, String> {
     if let Parsed::Secret(secret) = &mut parsed
-        && let SecretContent::Certified(chain) = secret.content.clone()
+        && let SecretContent::IssuedChain(chain) = secret.content.clone()
     {
         let key = match &chain {
-            SecretSource::Inline(pem) => key.of_chain(pem).map(SecretSource::Inline),
+            SecretSource::Inline(pem) => key.pem_if_certified_by(pem).map(SecretSource::Inline),
             SecretSource::File(_) | SecretSource::Sds(_) => None,
         };
         let key = key.ok_or_else(|| {
@@ -233,7 +233,7 @@ pub(super) async fn dial(
             resolved.addresses.first().copied().ok_or_else(none)?
         }
     };
-    let tls = match &options.authorities {
+    let tls = match &options.ca_file {
         None => None,
         Some(file) => {
             let name = options.server_name.as_deref().unwrap_or(host);
@@ -267,7 +267,7 @@ pub(super) async fn dial(
         identity: None,
         timeout: CONNECT_TIMEOUT,
         keepalive: None,
-        announcement: None,
+        proxy_header: None,
     };
     let (stream, _) = dialer.dial().await?;
     let http2 = trireme_proxy_core::config::Http2Options {
@@ -282,16 +282,16 @@ pub(super) async fn dial(
 
 impl Client {
     /// Makes a key, and has a request ask for its certificate.
-    fn new_key(&self, request: &mut DeltaDiscoveryRequest) -> Result<Key, ConnectError> {
-        let key = Key::generate()?;
+    fn new_key(&self, request: &mut DeltaDiscoveryRequest) -> Result<PendingKey, ConnectError> {
+        let key = PendingKey::generate()?;
         let node = request.node.insert(self.options.node.clone());
-        node::set_certificate_request(node, &key.request);
+        node::set_certificate_request(node, &key.csr);
         Ok(key)
     }
 
     /// Runs one stream, on `connection` if one is open already. Returns the server to move to if this one has lost quorum, and
     /// `None` if a certificate renewal needs a new stream.
-    async fn follow(
+    async fn run_stream(
         &mut self,
         server: &str,
         connection: Option<h2::Sender>,
@@ -312,8 +312,8 @@ impl Client {
             None => dial(&self.net, &self.options, server).await?,
         };
         let (servers, usable) = (self.servers.clone(), CancellationToken::new());
-        let mut better = Box::pin(servers.until_better(server, &sender, &usable));
-        if self.listed {
+        let mut better = Box::pin(servers.wait_for_failover(server, &sender, &usable));
+        if self.listeners_received {
             // An isolated server would replace the current configuration with an older one.
             tokio::select! {
                 biased;
@@ -325,7 +325,7 @@ impl Client {
         let mut first = self.subscription(Kind::Cluster, &BTreeSet::new());
         let key = self.new_key(&mut first)?;
         (self.renewal, self.renewing) = (None, false);
-        let https = self.options.authorities.is_some();
+        let https = self.options.ca_file.is_some();
         let token = token.as_deref().map(str::trim);
         let opening = grpc::open(&sender, https, server, PATH, token, &first);
         let (requests, responses) = tokio::time::timeout(FETCH_TIMEOUT, opening)
@@ -339,20 +339,23 @@ impl Client {
         let (shared, node) = (self.shared.clone(), self.options.node.clone());
         tokio::select! {
             biased;
-            ended = self.take_all(&requests, responses, key) => ended.map(|()| None),
+            ended = self.receive_responses(&requests, responses, key) => ended.map(|()| None),
             target = better => Ok(Some(target)),
             never = reporting::serve(&shared, &sender, https, server, token, node) => match never {},
         }
     }
 
-    async fn take_all(
+    async fn receive_responses(
         &mut self,
         requests: &Requests,
         mut responses: Responses,
-        mut key: Key,
+        mut key: PendingKey,
     ) -> Result<(), ConnectError> {
         loop {
-            let response = match self.renewal.filter(|_| !planted::on(Bug::NoRenewal)) {
+            let response = match self
+                .renewal
+                .filter(|_| !planted::is_enabled(Bug::NoRenewal))
+            {
                 None => self.next(&mut responses).await?,
                 Some(due) => match tokio::time::timeout_at(due, self.next(&mut responses)).await {
                     Ok(response) => response?,
@@ -364,14 +367,14 @@ impl Client {
                 },
             };
             if let Some(response) = response {
-                self.take(requests, response, &key).await?;
+                self.handle_response(requests, response, &key).await?;
             }
             self.subscribe(requests).await?;
             self.publish();
         }
     }
 
-    async fn renew(&mut self, requests: &Requests) -> Result<Key, ConnectError> {
+    async fn renew(&mut self, requests: &Requests) -> Result<PendingKey, ConnectError> {
         let mut request = DeltaDiscoveryRequest {
             type_url: Kind::Secret.type_url().to_owned(),
             ..DeltaDiscoveryRequest::default()
@@ -388,26 +391,26 @@ impl Client {
         responses: &mut Responses,
     ) -> Result<Option<DeltaDiscoveryResponse>, StreamError> {
         let now = Instant::now();
-        let missing = self.known.missing();
-        self.missed.retain(|key, _| missing.contains(key));
+        let missing = self.resources.missing();
+        self.missing_since.retain(|key, _| missing.contains(key));
         for key in missing {
-            self.missed.entry(key).or_insert(now);
+            self.missing_since.entry(key).or_insert(now);
         }
-        let Some(first) = self.missed.values().min().copied() else {
+        let Some(first) = self.missing_since.values().min().copied() else {
             return responses.next().await.map(Some);
         };
         match tokio::time::timeout_at(first + FETCH_TIMEOUT, responses.next()).await {
             Ok(response) => response.map(Some),
             Err(_) => {
-                let late: Vec<_> = self
-                    .missed
+                let timed_out: Vec<_> = self
+                    .missing_since
                     .iter()
                     .filter(|(_, since)| **since + FETCH_TIMEOUT <= Instant::now())
                     .map(|(key, _)| key.clone())
                     .collect();
-                for (kind, name) in late {
+                for (kind, name) in timed_out {
                     tracing::warn!(%kind, %name, "did not arrive; going on without it");
-                    self.known.give_up(kind, name);
+                    self.resources.give_up(kind, name);
                 }
                 Ok(None)
             }
@@ -431,7 +434,7 @@ impl Client {
     /// Subscribes to what clusters and listeners refer to, and to nothing else.
     async fn subscribe(&mut self, requests: &Requests) -> Result<(), StreamError> {
         for kind in [Kind::Endpoint, Kind::Route, Kind::Secret] {
-            let wanted = self.known.wanted(kind);
+            let wanted = self.resources.subscriptions(kind);
             let first = !self.subscribed.contains_key(&kind);
             let now = self.subscribed.entry(kind).or_default();
             let add: BTreeSet<Arc<str>> = wanted.difference(now).cloned().collect();
@@ -456,14 +459,14 @@ impl Client {
         Ok(())
     }
 
-    async fn take(
+    async fn handle_response(
         &mut self,
         requests: &Requests,
         response: DeltaDiscoveryResponse,
-        key: &Key,
+        key: &PendingKey,
     ) -> Result<(), StreamError> {
         let mut errors = Vec::new();
-        let kind = Kind::of_type_url(&response.type_url);
+        let kind = Kind::from_type_url(&response.type_url);
         if kind.is_none() {
             errors.push(format!("{} was not subscribed to", response.type_url));
         }
@@ -478,10 +481,13 @@ impl Client {
                         let name = parsed.name().clone();
                         self.versions.insert((kind, name), resource.version.clone());
                     }
-                    let own = kind == Some(Kind::Secret) && **parsed.name() == *identity::OWN;
-                    self.known.put(parsed);
-                    if own && let Some(secret) = self.known.secrets.get(identity::OWN) {
-                        self.renewal = identity::renewal(&self.shared, secret);
+                    let is_workload_secret =
+                        kind == Some(Kind::Secret) && **parsed.name() == *identity::WORKLOAD_SECRET;
+                    self.resources.put(parsed);
+                    if is_workload_secret
+                        && let Some(secret) = self.resources.secrets.get(identity::WORKLOAD_SECRET)
+                    {
+                        self.renewal = identity::renewal_time(&self.shared, secret);
                         self.renewing = false;
                     }
                 }
@@ -493,18 +499,18 @@ impl Client {
         }
         if let Some(kind) = kind {
             for name in &response.removed_resources {
-                self.known.remove(kind, name);
+                self.resources.remove(kind, name);
                 self.versions.remove(&(kind, Arc::from(name.as_str())));
             }
             if matches!(kind, Kind::Cluster | Kind::Listener) {
-                self.known.prune();
+                self.resources.prune();
             }
-            self.listed |= kind == Kind::Listener && errors.is_empty();
+            self.listeners_received |= kind == Kind::Listener && errors.is_empty();
         }
         self.shared
             .xds_received(kind, &response.system_version_info, &errors);
         self.publish();
-        let refusal = (!errors.is_empty()).then(|| {
+        let nack = (!errors.is_empty()).then(|| {
             errors.truncate(MAX_ERRORS);
             pb::google::rpc::Status {
                 code: INVALID_ARGUMENT,
@@ -515,7 +521,7 @@ impl Client {
         let request = DeltaDiscoveryRequest {
             type_url: response.type_url.clone(),
             response_nonce: response.nonce.clone(),
-            error_detail: refusal,
+            error_detail: nack,
             ..DeltaDiscoveryRequest::default()
         };
         // What clusters and listeners refer to is asked for before they are acknowledged: the server then sends it
@@ -526,12 +532,14 @@ impl Client {
     }
 
     fn publish(&mut self) {
-        let update = self.known.update(&self.shared.snapshot());
-        self.shared.set_secrets(&self.known.secrets);
+        let update = self.resources.update(&self.shared.snapshot());
+        self.shared.set_secrets(&self.resources.secrets);
         if !update.is_empty() {
             self.shared.publish(&update);
         }
-        if self.known.missing().is_empty() && (self.listed || self.shared.has_listeners()) {
+        if self.resources.missing().is_empty()
+            && (self.listeners_received || self.shared.has_listeners())
+        {
             self.shared.configured();
         }
     }

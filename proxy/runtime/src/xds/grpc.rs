@@ -129,7 +129,7 @@ impl Responses {
     /// When the stream ended or broke.
     pub async fn next<M: Message + Default>(&mut self) -> Result<M, StreamError> {
         loop {
-            if let Some(message) = self.whole()? {
+            if let Some(message) = self.take_message()? {
                 return M::decode(message).map_err(|error| StreamError::Message(error.to_string()));
             }
             let frame =
@@ -148,7 +148,7 @@ impl Responses {
         }
     }
 
-    fn whole(&mut self) -> Result<Option<Bytes>, StreamError> {
+    fn take_message(&mut self) -> Result<Option<Bytes>, StreamError> {
         if self.buffer.len() < PREFIX_BYTES {
             return Ok(None);
         }
@@ -185,10 +185,10 @@ pub async fn open(
     token: Option<&str>,
     first: &impl Message,
 ) -> Result<(Requests, Responses), StreamError> {
-    let (give, take) = mpsc::channel(MAX_OUTGOING);
-    let requests = Requests(give);
+    let (tx, rx) = mpsc::channel(MAX_OUTGOING);
+    let requests = Requests(tx);
     requests.send(first).await?;
-    let responses = start(sender, https, authority, path, token, take).await?;
+    let responses = start(sender, https, authority, path, token, rx).await?;
     Ok((requests, responses))
 }
 
@@ -203,12 +203,12 @@ pub async fn subscribe(
     path: &str,
     request: &impl Message,
 ) -> Result<Responses, StreamError> {
-    let (give, take) = mpsc::channel(1);
+    let (tx, rx) = mpsc::channel(1);
     // The server responds only after the request body has ended, which dropping the sender does.
-    let requests = Requests(give);
+    let requests = Requests(tx);
     requests.send(request).await?;
     drop(requests);
-    start(sender, https, authority, path, None, take).await
+    start(sender, https, authority, path, None, rx).await
 }
 
 async fn start(
@@ -217,9 +217,9 @@ async fn start(
     authority: &str,
     path: &str,
     token: Option<&str>,
-    take: mpsc::Receiver<Bytes>,
+    rx: mpsc::Receiver<Bytes>,
 ) -> Result<Responses, StreamError> {
-    let http = |what: &str| StreamError::Http(what.to_owned());
+    let http = |message: &str| StreamError::Http(message.to_owned());
     let mut headers = Headers::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(TE, HeaderValue::from_static("trailers"));
@@ -239,7 +239,7 @@ async fn start(
         headers,
     };
     let response = sender
-        .send(&head, https, None, Body::Boxed(Box::pin(Outgoing(take))))
+        .send(&head, https, None, Body::Boxed(Box::pin(Outgoing(rx))))
         .map_err(|_| http("the connection is closed"))?
         .await
         .map_err(|error| http(&error.to_string()))?;

@@ -126,13 +126,13 @@ impl Servers {
     }
 
     async fn reports(&self, server: &str, sender: &h2::Sender) -> Result<Responses, StreamError> {
-        let https = self.options.authorities.is_some();
+        let https = self.options.ca_file.is_some();
         grpc::subscribe(sender, https, server, MEMBERS_PATH, &()).await
     }
 
     /// Tracks the members through `server`, and completes when it lacks quorum and another server has it. `usable` is
     /// cancelled once the server reports quorum or turns out to send no reports, as servers before version 0.2.0 do.
-    pub async fn until_better(
+    pub async fn wait_for_failover(
         &self,
         server: &str,
         sender: &h2::Sender,
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proxy_that_was_given_one_member_rotates_through_all() {
+    fn single_configured_member_rotates_through_all() {
         let mut rotation = rotation("a:1", &["a:1", "b:1", "c:1"]);
         let next = ["a:1", "b:1", "c:1"].map(|failed| rotation.next(failed, false));
         assert_eq!(next, ["b:1", "c:1", "a:1"]);

@@ -93,7 +93,7 @@ fn unread_uploads_do_not_block_a_downstream_connection() {
     run(async {
         let mut options = options();
         options.max_streams = 100;
-        let (stream, _task) = served(serving(options));
+        let (stream, _task) = spawn_server(server_config(options));
         let (mut sender, connection) = h2::client::handshake(stream).await.expect("handshake");
         tokio::task::spawn_local(connection);
         let mut post = |path: &str| {
@@ -140,9 +140,9 @@ fn every_data_byte_returns_to_the_connection_window_once() {
     .concat();
     let mut options = options();
     options.connection_window = 65_535;
-    let seen = understood::by_server([&bytes[..]], options);
+    let seen = test_decoder::by_server([&bytes[..]], options);
     assert_eq!(seen.broken, None);
-    let (mut rest, mut returned) = (&seen.answers[..], 0);
+    let (mut rest, mut returned) = (&seen.output[..], 0);
     while let Some((head, after)) = rest.split_first_chunk::<9>() {
         let (payload, after) = after.split_at(usize::from(head[2]));
         if head[3] == WINDOW_UPDATE && head[5..] == [0; 4] {
@@ -157,7 +157,7 @@ fn every_data_byte_returns_to_the_connection_window_once() {
 fn bulk_transfers_do_not_starve_other_streams_of_the_connection_window() {
     for (bulk_streams, stream_window) in [(1, 65_535), (1, 1 << 30), (3, 1 << 30)] {
         run(async {
-            let (stream, _task) = served(serving(options()));
+            let (stream, _task) = spawn_server(server_config(options()));
             let handshake = h2::client::Builder::new()
                 .initial_window_size(stream_window)
                 .handshake::<_, Bytes>(stream);

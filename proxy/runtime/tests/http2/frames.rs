@@ -10,7 +10,7 @@ use trireme_proxy::h2::{Broken, Reason};
 use super::*;
 
 #[test]
-fn what_breaks_a_connection_is_told_by_its_code() {
+fn connection_errors_send_goaway_with_code() {
     let interrupted = || {
         let block = head("GET", "/", &[]);
         frame(HEADERS, END_STREAM, 1, &block)
@@ -170,10 +170,10 @@ fn what_breaks_a_connection_is_told_by_its_code() {
     ];
     run(async {
         for (name, frames, reason) in cases {
-            let mut client = Client::new(serving(options())).await;
+            let mut client = Client::new(server_config(options())).await;
             client.send(&frames).await;
-            let told = client.until(GOAWAY).await;
-            assert_eq!(Reason(told.number(4)), reason, "{name}");
+            let received_frame = client.wait_for(GOAWAY).await;
+            assert_eq!(Reason(received_frame.u32_at(4)), reason, "{name}");
             drop(client.stream);
             let ended = client.task.await.expect("task");
             assert!(
@@ -191,21 +191,25 @@ fn what_breaks_a_connection_is_told_by_its_code() {
                 [PREFACE, &frame(PING, 0, 0, &[0; 8])].concat(),
             ),
         ] {
-            let (stream, task) = served(serving(options()));
+            let (stream, task) = spawn_server(server_config(options()));
             let mut client = Client {
                 stream,
                 task,
                 decoder: Decoder::new(4096),
             };
             client.send(&[bytes]).await;
-            let told = client.until(GOAWAY).await;
-            assert_eq!(Reason(told.number(4)), Reason::PROTOCOL_ERROR, "{name}");
+            let received_frame = client.wait_for(GOAWAY).await;
+            assert_eq!(
+                Reason(received_frame.u32_at(4)),
+                Reason::PROTOCOL_ERROR,
+                "{name}"
+            );
         }
     });
 }
 
 #[test]
-fn what_breaks_a_stream_resets_it_and_no_more() {
+fn stream_errors_reset_only_the_stream() {
     let cases: Vec<(&str, Vec<Vec<u8>>, Reason)> = vec![
         (
             "less than announced",
@@ -348,12 +352,16 @@ fn what_breaks_a_stream_resets_it_and_no_more() {
     ];
     run(async {
         for (name, frames, reason) in cases {
-            let mut client = Client::new(serving(options())).await;
+            let mut client = Client::new(server_config(options())).await;
             client.send(&frames).await;
-            let told = client.until(RST_STREAM).await;
-            assert_eq!((told.stream, Reason(told.number(0))), (1, reason), "{name}");
+            let received_frame = client.wait_for(RST_STREAM).await;
+            assert_eq!(
+                (received_frame.stream, Reason(received_frame.u32_at(0))),
+                (1, reason),
+                "{name}"
+            );
             client.send(&[get(3, "/next")]).await;
-            let (status, body) = client.answer(3).await;
+            let (status, body) = client.response(3).await;
             assert_eq!(
                 (status.as_u16(), &*body),
                 (200, &b"GET shop /next 0 0"[..]),
@@ -364,20 +372,20 @@ fn what_breaks_a_stream_resets_it_and_no_more() {
 }
 
 #[test]
-fn pings_settings_padding_and_what_is_unknown() {
+fn handles_pings_settings_padding_and_unknown_frames() {
     run(async {
-        let mut client = Client::new(serving(options())).await;
+        let mut client = Client::new(server_config(options())).await;
         client
             .send(&[
                 frame(PING, 0, 0, b"whatever"),
                 frame(0x42, 0xff, 7, b"an extension"),
             ])
             .await;
-        let settings = client.until(SETTINGS).await;
+        let settings = client.wait_for(SETTINGS).await;
         assert_eq!(settings.flags, 0);
-        assert_eq!(client.until(SETTINGS).await.flags, 1);
-        let answer = client.until(PING).await;
-        assert_eq!((answer.flags, &*answer.payload), (1, &b"whatever"[..]));
+        assert_eq!(client.wait_for(SETTINGS).await.flags, 1);
+        let response = client.wait_for(PING).await;
+        assert_eq!((response.flags, &*response.payload), (1, &b"whatever"[..]));
         let mut padded = vec![3];
         padded.extend_from_slice(b"body\0\0\0");
         client
@@ -393,7 +401,7 @@ fn pings_settings_padding_and_what_is_unknown() {
                 ),
             ])
             .await;
-        let (status, body) = client.answer(1).await;
+        let (status, body) = client.response(1).await;
         assert_eq!((status.as_u16(), &*body), (200, &b"POST shop /x 4 1"[..]));
         // A block in three frames.
         let block = head("GET", "/in/pieces", &[]);
@@ -404,16 +412,16 @@ fn pings_settings_padding_and_what_is_unknown() {
                 frame(CONTINUATION, END_HEADERS, 5, &block[9..]),
             ])
             .await;
-        assert_eq!(client.answer(5).await.1, b"GET shop /in/pieces 0 0");
+        assert_eq!(client.response(5).await.1, b"GET shop /in/pieces 0 0");
         drop(client.stream);
         assert_eq!(client.task.await.expect("task"), Ok(Ended::Closed));
     });
 }
 
 #[test]
-fn cookies_are_joined_and_large_heads_answered() {
+fn joins_cookies_and_handles_oversized_headers() {
     run(async {
-        let (stream, _task) = served(serving(options()));
+        let (stream, _task) = spawn_server(server_config(options()));
         let (mut sender, connection) = h2::client::handshake(stream).await.expect("handshake");
         tokio::task::spawn_local(connection);
         let request = http::Request::get("http://shop/headers")
@@ -421,17 +429,17 @@ fn cookies_are_joined_and_large_heads_answered() {
             .header("cookie", "b=2")
             .body(())
             .expect("request");
-        let (answer, _) = sender.send_request(request, true).expect("sent");
+        let (response, _) = sender.send_request(request, true).expect("sent");
         assert_eq!(
-            answer.await.expect("answer").headers()["cookie"],
+            response.await.expect("answer").headers()["cookie"],
             "a=1; b=2"
         );
         let large = http::Request::get("http://shop/")
             .header("x", "y".repeat(61 * 1024))
             .body(())
             .expect("request");
-        let (answer, _) = sender.send_request(large, true).expect("sent");
-        assert_eq!(answer.await.expect("answer").status(), 431);
+        let (response, _) = sender.send_request(large, true).expect("sent");
+        assert_eq!(response.await.expect("answer").status(), 431);
         let mut many = http::Request::get("http://shop/")
             .body(())
             .expect("request");
@@ -440,20 +448,20 @@ fn cookies_are_joined_and_large_heads_answered() {
             many.headers_mut()
                 .insert(name, HeaderValue::from_static("y"));
         }
-        let (answer, _) = sender.send_request(many, true).expect("sent");
-        assert_eq!(answer.await.expect("answer").status(), 431);
+        let (response, _) = sender.send_request(many, true).expect("sent");
+        assert_eq!(response.await.expect("answer").status(), 431);
         let request = http::Request::get("http://shop/")
             .body(())
             .expect("request");
-        let (answer, _) = sender.send_request(request, true).expect("sent");
-        assert_eq!(answer.await.expect("answer").status(), 200);
+        let (response, _) = sender.send_request(request, true).expect("sent");
+        assert_eq!(response.await.expect("answer").status(), 200);
     });
 }
 
 #[test]
-fn nothing_is_sent_beyond_the_client_s_windows() {
+fn server_respects_client_windows() {
     run(async {
-        let mut client = Client::new(serving(options())).await;
+        let mut client = Client::new(server_config(options())).await;
         client.send(&[setting(4, 10)]).await;
         client
             .send(&[
@@ -461,23 +469,23 @@ fn nothing_is_sent_beyond_the_client_s_windows() {
                 frame(DATA, END_STREAM, 1, &[7; 1000]),
             ])
             .await;
-        let first = client.until(DATA).await;
+        let first = client.wait_for(DATA).await;
         assert_eq!((first.payload.len(), first.flags), (10, 0));
         // Less than was sent already: the window is negative now, and 5 more do not change that.
         client
             .send(&[setting(4, 0), frame(WINDOW_UPDATE, 0, 1, &[0, 0, 0, 5])])
             .await;
         client.send(&[frame(PING, 0, 0, b"all done")]).await;
-        client.until(PING).await;
+        client.wait_for(PING).await;
         client
             .send(&[frame(WINDOW_UPDATE, 0, 1, &[0, 0, 0, 7])])
             .await;
-        assert_eq!(client.until(DATA).await.payload.len(), 2);
+        assert_eq!(client.wait_for(DATA).await.payload.len(), 2);
         client.send(&[setting(4, 5000)]).await;
-        let rest = client.until(DATA).await;
+        let rest = client.wait_for(DATA).await;
         assert_eq!((rest.payload.len(), rest.flags), (988, END_STREAM));
         // The connection's window is 65,535 of which 1,000 are used.
-        let mut client = Client::new(serving(options())).await;
+        let mut client = Client::new(server_config(options())).await;
         client.send(&[setting(4, 1 << 20)]).await;
         client.send(&[post(1, "/echo", &[])]).await;
         for _ in 0..5 {
@@ -486,33 +494,33 @@ fn nothing_is_sent_beyond_the_client_s_windows() {
         client.send(&[frame(DATA, END_STREAM, 1, &[])]).await;
         let mut received = 0;
         while received < 65_535 {
-            received += client.until(DATA).await.payload.len();
+            received += client.wait_for(DATA).await.payload.len();
         }
         assert_eq!(received, 65_535);
         client.send(&[frame(PING, 0, 0, b"all done")]).await;
-        client.until(PING).await;
+        client.wait_for(PING).await;
         client
             .send(&[frame(WINDOW_UPDATE, 0, 0, &[0, 1, 0, 0])])
             .await;
         while received < 5 * 16_384 {
-            received += client.until(DATA).await.payload.len();
+            received += client.wait_for(DATA).await.payload.len();
         }
     });
 }
 
 #[test]
-fn a_client_beyond_our_windows_is_reset() {
+fn client_exceeding_stream_window_is_reset() {
     run(async {
         let mut small = options();
         small.stream_window = 20_000;
-        let mut client = Client::new(serving(small)).await;
+        let mut client = Client::new(server_config(small)).await;
         // Until the client knows our settings it may send the protocol's default.
         client.send(&[post(1, "/hang", &[])]).await;
         for _ in 0..3 {
             client.send(&[frame(DATA, 0, 1, &[0; 16_384])]).await;
         }
         client.send(&[frame(PING, 0, 0, b"all done")]).await;
-        client.until(PING).await;
+        client.wait_for(PING).await;
         client
             .send(&[frame(SETTINGS, 1, 0, &[]), post(3, "/hang", &[])])
             .await;
@@ -522,15 +530,15 @@ fn a_client_beyond_our_windows_is_reset() {
                 frame(DATA, 0, 3, &[0; 16_384]),
             ])
             .await;
-        let told = client.until(RST_STREAM).await;
+        let received_frame = client.wait_for(RST_STREAM).await;
         assert_eq!(
-            (told.stream, Reason(told.number(0))),
+            (received_frame.stream, Reason(received_frame.u32_at(0))),
             (3, Reason::FLOW_CONTROL_ERROR)
         );
         // Unread data beyond the connection window is accepted, up to the stream window.
         let mut wide = options();
         wide.stream_window = 1 << 20;
-        let mut client = Client::new(serving(wide)).await;
+        let mut client = Client::new(server_config(wide)).await;
         client
             .send(&[frame(SETTINGS, 1, 0, &[]), post(1, "/hang", &[])])
             .await;
@@ -542,37 +550,37 @@ fn a_client_beyond_our_windows_is_reset() {
             assert!(![RST_STREAM, GOAWAY].contains(&frame.kind), "{frame:?}");
         }
         client.send(&[frame(DATA, 0, 1, &[0])]).await;
-        let told = client.until(RST_STREAM).await;
+        let received_frame = client.wait_for(RST_STREAM).await;
         assert_eq!(
-            (told.stream, Reason(told.number(0))),
+            (received_frame.stream, Reason(received_frame.u32_at(0))),
             (1, Reason::FLOW_CONTROL_ERROR)
         );
     });
 }
 
 #[test]
-fn streams_beyond_the_limit_are_refused_and_a_place_comes_free() {
+fn streams_over_limit_are_refused_until_one_closes() {
     run(async {
-        let mut client = Client::new(serving(options())).await;
+        let mut client = Client::new(server_config(options())).await;
         for number in 0..11 {
             client.send(&[get(number * 2 + 1, "/hang")]).await;
         }
-        let told = client.until(RST_STREAM).await;
+        let received_frame = client.wait_for(RST_STREAM).await;
         assert_eq!(
-            (told.stream, Reason(told.number(0))),
+            (received_frame.stream, Reason(received_frame.u32_at(0))),
             (21, Reason::REFUSED_STREAM)
         );
         client
             .send(&[frame(RST_STREAM, 0, 1, &[0, 0, 0, 8]), get(23, "/")])
             .await;
-        assert_eq!(client.answer(23).await.0.as_u16(), 200);
+        assert_eq!(client.response(23).await.0.as_u16(), 200);
     });
 }
 
 #[test]
-fn floods_end_the_connection() {
+fn reset_and_ping_floods_are_bounded() {
     run(async {
-        let mut client = Client::new(serving(options())).await;
+        let mut client = Client::new(server_config(options())).await;
         for number in 0..300 {
             let stream = number * 2 + 1;
             client
@@ -582,10 +590,10 @@ fn floods_end_the_connection() {
                 ])
                 .await;
         }
-        let told = client.until(GOAWAY).await;
-        assert_eq!(Reason(told.number(4)), Reason::ENHANCE_YOUR_CALM);
+        let received_frame = client.wait_for(GOAWAY).await;
+        assert_eq!(Reason(received_frame.u32_at(4)), Reason::ENHANCE_YOUR_CALM);
         // Pings whose answers nobody takes: reading stops, memory is bounded, and it goes on afterwards.
-        let mut client = Client::new(serving(options())).await;
+        let mut client = Client::new(server_config(options())).await;
         let pings = frame(PING, 0, 0, b"a flood.").repeat(10_000);
         let (mut read, mut write) = tokio::io::split(client.stream);
         let writing = tokio::task::spawn_local(async move {
@@ -607,52 +615,52 @@ fn floods_end_the_connection() {
 }
 
 #[test]
-fn a_drain_is_announced_and_streams_finish() {
+fn drain_sends_goaway_and_finishes_streams() {
     run(async {
-        let serving = serving(options());
-        let drain = serving.drain.clone();
-        let mut client = Client::new(serving).await;
+        let config = server_config(options());
+        let drain = config.drain.clone();
+        let mut client = Client::new(config).await;
         client.send(&[post(1, "/late", &[])]).await;
-        client.until(SETTINGS).await;
-        drain.ask();
-        let first = client.until(GOAWAY).await;
+        client.wait_for(SETTINGS).await;
+        drain.start();
+        let first = client.wait_for(GOAWAY).await;
         assert_eq!(
-            (first.number(0), Reason(first.number(4))),
+            (first.u32_at(0), Reason(first.u32_at(4))),
             (i32::MAX.unsigned_abs(), Reason::NO_ERROR)
         );
-        let ping = client.until(PING).await;
+        let ping = client.wait_for(PING).await;
         // Sent before it heard.
         client
             .send(&[get(3, "/crossing"), frame(PING, 1, 0, &ping.payload)])
             .await;
-        assert_eq!(client.until(GOAWAY).await.number(0), 3);
+        assert_eq!(client.wait_for(GOAWAY).await.u32_at(0), 3);
         client
             .send(&[get(5, "/too/late"), frame(DATA, END_STREAM, 1, b"x")])
             .await;
-        client.answer(1).await;
+        client.response(1).await;
         drop(client.stream);
         assert_eq!(client.task.await.expect("task"), Ok(Ended::Closed));
     });
 }
 
 #[test]
-fn idle_and_silent_connections_end() {
+fn idle_and_keepalive_timeouts_close_connection() {
     run(async {
-        let mut timed = serving(options());
+        let mut timed = server_config(options());
         timed.idle_timeout = Some(Duration::from_millis(20));
         let mut client = Client::new(timed).await;
         assert_eq!(
-            Reason(client.until(GOAWAY).await.number(4)),
+            Reason(client.wait_for(GOAWAY).await.u32_at(4)),
             Reason::NO_ERROR
         );
         drop(client.stream);
         assert_eq!(client.task.await.expect("task"), Ok(Ended::TimedOut));
-        let mut pinged = serving(options());
+        let mut pinged = server_config(options());
         pinged.keepalive_interval = Some(Duration::from_millis(10));
         pinged.keepalive_timeout = Duration::from_secs(1);
         let mut client = Client::new(pinged).await;
         for _ in 0..3 {
-            let ping = client.until(PING).await;
+            let ping = client.wait_for(PING).await;
             client.send(&[frame(PING, 1, 0, &ping.payload)]).await;
         }
         assert_eq!(client.task.await.expect("task"), Err(Broken::Silent));

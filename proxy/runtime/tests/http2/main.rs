@@ -14,14 +14,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::runtime::{Builder, LocalOptions};
 use trireme_proxy::h1::Transport;
 use trireme_proxy::h2::hpack::{Decoder, Encoder, Field};
-use trireme_proxy::h2::server::{self, Ended, Serving};
-use trireme_proxy::h2::{Broken, Limits, Options, Reason, Request, understood};
+use trireme_proxy::h2::server::{self, Ended, ServerConfig};
+use trireme_proxy::h2::{Broken, Limits, Options, Reason, Request, test_decoder};
 use trireme_proxy::{Body, Drain, Response};
 use trireme_proxy_core::config::Http2Options;
 use trireme_proxy_core::head::RequestHead;
 
 /// Longer than anything here takes, unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -42,7 +42,11 @@ fn run<F: Future>(test: F) -> F::Output {
         .enable_all()
         .build_local(LocalOptions::default())
         .expect("runtime");
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, test).await.expect("in time") })
+    runtime.block_on(async {
+        tokio::time::timeout(TEST_TIMEOUT, test)
+            .await
+            .expect("in time")
+    })
 }
 
 fn options() -> Options {
@@ -58,8 +62,8 @@ fn options() -> Options {
     }
 }
 
-fn serving(options: Options) -> Serving {
-    Serving {
+fn server_config(options: Options) -> ServerConfig {
+    ServerConfig {
         options,
         idle_timeout: Some(Duration::from_secs(60)),
         keepalive_interval: None,
@@ -105,10 +109,12 @@ async fn handle(request: Request, body: Body) -> Response {
 }
 
 /// Serves one connection; gives its other end, and what becomes of it.
-fn served(serving: Serving) -> (DuplexStream, tokio::task::JoinHandle<Result<Ended, Broken>>) {
+fn spawn_server(
+    config: ServerConfig,
+) -> (DuplexStream, tokio::task::JoinHandle<Result<Ended, Broken>>) {
     let (client, stream) = tokio::io::duplex(1 << 20);
     let transport = Transport::new(Box::new(stream), BytesMut::new());
-    let task = tokio::task::spawn_local(server::serve(transport, serving, handle));
+    let task = tokio::task::spawn_local(server::serve(transport, config, handle));
     (client, task)
 }
 
@@ -176,7 +182,7 @@ struct Frame {
 }
 
 impl Frame {
-    fn number(&self, at: usize) -> u32 {
+    fn u32_at(&self, at: usize) -> u32 {
         u32::from_be_bytes(self.payload[at..at + 4].try_into().expect("four"))
     }
 }
@@ -189,8 +195,8 @@ struct Client {
 
 impl Client {
     /// After the preface and empty settings.
-    async fn new(serving: Serving) -> Self {
-        let (stream, task) = served(serving);
+    async fn new(config: ServerConfig) -> Self {
+        let (stream, task) = spawn_server(config);
         let mut client = Self {
             stream,
             task,
@@ -222,12 +228,12 @@ impl Client {
     }
 
     /// The next frame of such a kind.
-    async fn until(&mut self, kind: u8) -> Frame {
+    async fn wait_for(&mut self, kind: u8) -> Frame {
         while let Some(frame) = self.next().await {
             assert!(
                 kind == GOAWAY || frame.kind != GOAWAY,
                 "waited for {kind}, got GOAWAY {}: {}",
-                frame.number(4),
+                frame.u32_at(4),
                 String::from_utf8_lossy(&frame.payload)
             );
             if frame.kind == kind {
@@ -238,7 +244,7 @@ impl Client {
     }
 
     /// The status and body of a stream's response.
-    async fn answer(&mut self, stream: u32) -> (StatusCode, Vec<u8>) {
+    async fn response(&mut self, stream: u32) -> (StatusCode, Vec<u8>) {
         let mut status = None;
         let mut body = Vec::new();
         loop {
@@ -257,7 +263,7 @@ impl Client {
                     })
                     .expect("headers"),
                 DATA => body.extend_from_slice(&frame.payload),
-                RST_STREAM => panic!("reset: {}", frame.number(0)),
+                RST_STREAM => panic!("reset: {}", frame.u32_at(0)),
                 _ => continue,
             }
             if frame.flags & END_STREAM != 0 {

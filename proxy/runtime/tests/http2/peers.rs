@@ -6,20 +6,20 @@ use super::*;
 #[test]
 fn large_bodies_pass_both_ways() {
     run(async {
-        let (stream, _task) = served(serving(options()));
+        let (stream, _task) = spawn_server(server_config(options()));
         let (sender, connection) = h2::client::handshake(stream).await.expect("handshake");
         tokio::task::spawn_local(connection);
-        let mut asked = Vec::new();
+        let mut tasks = Vec::new();
         for number in 0..5_u8 {
             let mut sender = sender.clone();
-            asked.push(tokio::task::spawn_local(async move {
+            tasks.push(tokio::task::spawn_local(async move {
                 let request = http::Request::post("http://shop/echo")
                     .body(())
                     .expect("request");
-                let (answer, mut sending) = sender.send_request(request, false).expect("sent");
+                let (response, mut sending) = sender.send_request(request, false).expect("sent");
                 let body = Bytes::from(vec![number; 1 << 20]);
                 sending.send_data(body, true).expect("body");
-                let mut body = answer.await.expect("answer").into_body();
+                let mut body = response.await.expect("answer").into_body();
                 let mut received = 0;
                 while let Some(data) = body.data().await {
                     let data = data.expect("data");
@@ -32,7 +32,7 @@ fn large_bodies_pass_both_ways() {
                 assert_eq!(received, 1 << 20);
             }));
         }
-        for one in asked {
+        for one in tasks {
             one.await.expect("task");
         }
     });
@@ -51,12 +51,12 @@ async fn upstream() -> (trireme_proxy::h2::Sender, Peer) {
     )
 }
 
-fn asking(path: &str) -> RequestHead {
+fn get_request(path: &str) -> RequestHead {
     RequestHead::get("shop", path).expect("head")
 }
 
 #[test]
-fn the_client_sends_reads_and_is_told_what_went_wrong() {
+fn client_sends_requests_and_reports_errors() {
     use trireme_proxy::h2::Lost;
     use trireme_proxy::h2::client::SendError;
     run(async {
@@ -91,7 +91,7 @@ fn the_client_sends_reads_and_is_told_what_went_wrong() {
             }
         });
         let send = |path: &str, body: Body| {
-            let mut head = asking(path);
+            let mut head = get_request(path);
             head.headers
                 .insert("x-name", HeaderValue::from_static("value"));
             if !matches!(body, Body::Empty) {
@@ -126,7 +126,11 @@ fn the_client_sends_reads_and_is_told_what_went_wrong() {
         while sender.is_open() {
             tokio::task::yield_now().await;
         }
-        assert!(sender.send(&asking("/"), false, None, Body::Empty).is_err());
+        assert!(
+            sender
+                .send(&get_request("/"), false, None, Body::Empty)
+                .is_err()
+        );
         serving.await.expect("task");
     });
 }
@@ -186,9 +190,9 @@ proptest! {
 
     /// HPACK both ways: the `h2` crate's encoder to our decoder, ours to its decoder, with both tables in use.
     #[test]
-    fn headers_go_to_the_h2_crate_and_come_back(lists in some_headers()) {
+    fn headers_round_trip_through_h2_crate(lists in some_headers()) {
         run(async {
-            let (stream, _task) = served(serving(options()));
+            let (stream, _task) = spawn_server(server_config(options()));
             let (mut sender, connection) = h2::client::handshake(stream).await.expect("handshake");
             tokio::task::spawn_local(connection);
             let (ours, mut peer) = upstream().await;
@@ -207,7 +211,7 @@ proptest! {
                 let mut answer = answer.await.expect("answer");
                 answer.headers_mut().remove("content-length");
                 assert_eq!(answer.headers(), &headers);
-                let mut head = asking("/");
+                let mut head = get_request("/");
                 head.headers = (&headers).into();
                 let sending = ours.send(&head, false, None, Body::Empty).map_err(drop).expect("open");
                 let answer = sending.await.expect("answer");
@@ -218,10 +222,10 @@ proptest! {
 
     /// Our encoder to our decoder, whatever table the peer allows.
     #[test]
-    fn blocks_come_back(lists in some_headers(), sizes in prop::collection::vec(0_usize..5000, 8)) {
+    fn header_blocks_round_trip(lists in some_headers(), sizes in prop::collection::vec(0_usize..5000, 8)) {
         let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new(4096));
         for (list, size) in lists.iter().zip(sizes) {
-            encoder.allow(size);
+            encoder.set_max_table_size(size);
             let headers = map(list);
             let mut block = Vec::new();
             encoder.begin(&mut block);
@@ -241,7 +245,7 @@ proptest! {
     /// A valid conversation with some octets changed, in pieces of any size: never a panic, and every frame is taken
     /// or refused.
     #[test]
-    fn changed_octets_are_no_harm(
+    fn corrupt_input_does_not_panic(
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
         cut in 1_usize..200,
     ) {
@@ -265,10 +269,10 @@ proptest! {
             let at = at.index(bytes.len());
             bytes[at] = *octet;
         }
-        let seen = understood::by_server(bytes.chunks(cut), options());
+        let seen = test_decoder::by_server(bytes.chunks(cut), options());
         if changes.is_empty() {
             prop_assert_eq!((seen.requests.len(), seen.broken), (4, None));
         }
-        prop_assert_eq!(seen, understood::by_server([&bytes[..]], options()));
+        prop_assert_eq!(seen, test_decoder::by_server([&bytes[..]], options()));
     }
 }

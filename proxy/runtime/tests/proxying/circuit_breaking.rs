@@ -9,7 +9,7 @@ use super::support::{
 };
 
 #[test]
-fn one_connection_one_waiting_and_the_rest_overflow() {
+fn requests_beyond_connection_and_pending_limits_overflow() {
     run(async {
         let gate = Rc::new(Notify::new());
         let opened = gate.clone();
@@ -42,7 +42,7 @@ fn one_connection_one_waiting_and_the_rest_overflow() {
             Client::connect(proxy.address).await,
         );
         first.send(request).await;
-        while back.seen.borrow().is_empty() {
+        while back.requests.borrow().is_empty() {
             tokio::task::yield_now().await;
         }
         second.send(request).await;
@@ -50,7 +50,7 @@ fn one_connection_one_waiting_and_the_rest_overflow() {
             tokio::task::yield_now().await;
         }
         let mut third = Client::connect(proxy.address).await;
-        let refused = third.ask(request).await;
+        let refused = third.request(request).await;
         assert_eq!(
             (refused.status, refused.header("x-envoy-overloaded")),
             (503, Some("true")),
@@ -69,7 +69,7 @@ fn one_connection_one_waiting_and_the_rest_overflow() {
 }
 
 #[test]
-fn a_waiting_request_that_is_cancelled_gives_its_place_back() {
+fn cancelled_pending_request_releases_its_permit() {
     run(async {
         let back = upstream(|mut stream, seen| async move {
             let request = read_request(&mut stream, &mut Vec::new())
@@ -92,7 +92,7 @@ fn a_waiting_request_that_is_cancelled_gives_its_place_back() {
             Client::connect(proxy.address).await,
         );
         first.send(request).await;
-        while back.seen.borrow().is_empty() {
+        while back.requests.borrow().is_empty() {
             tokio::task::yield_now().await;
         }
         second.send(request).await;

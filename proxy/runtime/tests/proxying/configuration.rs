@@ -5,8 +5,8 @@ use std::sync::Arc;
 use trireme_proxy_core::config::{RouteAction, RouteSource};
 
 use super::support::{
-    Client, answering, chain, cluster, endpoints, forward, free, get, http, listener, manager, ok,
-    proxy, route, routes, run,
+    Client, chain, cluster, endpoints, forward, get, http, listener, manager, ok, proxy,
+    reserve_address, responding, route, routes, run,
 };
 use trireme_proxy_core::config::{Cluster, ClusterKind, Filter, Snapshot, Update};
 
@@ -17,13 +17,13 @@ fn by_rds() -> trireme_proxy_core::config::HttpConnectionManager {
 }
 
 #[test]
-fn a_swap_drops_no_request() {
+fn configuration_updates_drop_no_requests() {
     run(async {
         let (one, two) = (
-            answering(|_| ok("one")).await,
-            answering(|_| ok("two")).await,
+            responding(|_| ok("one")).await,
+            responding(|_| ok("two")).await,
         );
-        let address = free();
+        let address = reserve_address();
         let snapshot = Snapshot::default()
             .with_listener(listener(
                 "http",
@@ -42,25 +42,25 @@ fn a_swap_drops_no_request() {
             let stop = stop.clone();
             clients.push(tokio::task::spawn_local(async move {
                 let mut client = Client::connect(address).await;
-                let mut answers = Vec::new();
+                let mut bodies = Vec::new();
                 while !stop.get() {
-                    let answer = client.ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-                    assert_eq!(answer.status, 200);
-                    if answer.header("connection") == Some("close") {
+                    let response = client.request("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+                    assert_eq!(response.status, 200);
+                    if response.header("connection") == Some("close") {
                         client = Client::connect(address).await;
                     }
-                    answers.push(answer.body);
+                    bodies.push(response.body);
                 }
-                answers
+                bodies
             }));
         }
-        for turn in 0..20 {
-            let (name, at) = if turn % 2 == 0 {
+        for round in 0..20 {
+            let (name, at) = if round % 2 == 0 {
                 ("two", two.address)
             } else {
                 ("one", one.address)
             };
-            let before = one.seen.borrow().len() + two.seen.borrow().len();
+            let before = one.requests.borrow().len() + two.requests.borrow().len();
             proxy.shared.publish(&Update {
                 clusters: vec![(Arc::from(name), Some(Arc::new(cluster(name, &[at]))))],
                 routes: vec![(
@@ -73,19 +73,19 @@ fn a_swap_drops_no_request() {
                 ..Update::default()
             });
             // Change the listener as well, now and then: it drains in-band.
-            if turn % 5 == 0 {
+            if round % 5 == 0 {
                 let mut changed = listener(
                     "http",
                     address,
                     vec![chain(Filter::Http(Arc::new(by_rds())))],
                 );
-                changed.buffer_limit_bytes += turn;
+                changed.buffer_limit_bytes += round;
                 proxy.shared.publish(&Update {
                     listeners: vec![(Arc::from("http"), Some(Arc::new(changed)))],
                     ..Update::default()
                 });
             }
-            while one.seen.borrow().len() + two.seen.borrow().len() < before + 20 {
+            while one.requests.borrow().len() + two.requests.borrow().len() < before + 20 {
                 tokio::task::yield_now().await;
             }
         }
@@ -99,15 +99,15 @@ fn a_swap_drops_no_request() {
 }
 
 #[test]
-fn a_host_that_left_gets_nothing_more() {
+fn removed_host_receives_no_more_requests() {
     run(async {
         let (one, two) = (
-            answering(|_| ok("one")).await,
-            answering(|_| ok("two")).await,
+            responding(|_| ok("one")).await,
+            responding(|_| ok("two")).await,
         );
         let mut eds = Cluster::new("back", ClusterKind::Eds);
         eds.eds_service_name = Some(Arc::from("eds"));
-        let address = free();
+        let address = reserve_address();
         let snapshot = Snapshot::default()
             .with_listener(listener(
                 "http",
@@ -123,7 +123,7 @@ fn a_host_that_left_gets_nothing_more() {
         for _ in 0..4 {
             get(address, "/").await;
         }
-        assert_eq!(one.seen.borrow().len(), 2);
+        assert_eq!(one.requests.borrow().len(), 2);
         proxy.shared.publish(&Update {
             endpoints: vec![(
                 Arc::from("eds"),
@@ -135,12 +135,12 @@ fn a_host_that_left_gets_nothing_more() {
         for _ in 0..10 {
             assert_eq!(get(address, "/").await.body, "two");
         }
-        assert_eq!(one.seen.borrow().len(), 2);
+        assert_eq!(one.requests.borrow().len(), 2);
     });
 }
 
 #[test]
-fn a_listener_that_is_gone_is_closed() {
+fn removed_listener_is_closed() {
     run(async {
         let proxy = http(vec![], vec![]).await;
         assert_eq!(get(proxy.address, "/").await.status, 404);

@@ -29,7 +29,7 @@ use trireme_xds::pb::envoy::service::discovery::v3::{
 use trireme_xds::pb::google::protobuf::Any;
 use trireme_xds::{Kind, pack};
 
-use super::support::{Here, answering, free, get, ok, run};
+use super::support::{LocalExecutor, get, ok, reserve_address, responding, run};
 
 /// A control plane in one test's hands.
 #[derive(Clone, Default)]
@@ -50,7 +50,7 @@ impl ControlPlane {
                 let this = this.clone();
                 let service =
                     hyper::service::service_fn(move |request| this.clone().serve(request));
-                let mut http2 = hyper::server::conn::http2::Builder::new(Here);
+                let mut http2 = hyper::server::conn::http2::Builder::new(LocalExecutor);
                 http2.timer(hyper_util::rt::TokioTimer::new());
                 connections.spawn_local(async move {
                     let _ = http2.serve_connection(TokioIo::new(stream), service).await;
@@ -82,8 +82,8 @@ impl ControlPlane {
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default();
         self.tokens.borrow_mut().push(token.to_owned());
-        let (give, take) = mpsc::unbounded_channel::<Bytes>();
-        *self.responses.borrow_mut() = Some(give);
+        let (tx, rx) = mpsc::unbounded_channel::<Bytes>();
+        *self.responses.borrow_mut() = Some(tx);
         let mut body = request.into_body();
         tokio::task::spawn_local(async move {
             let mut buffer = BytesMut::new();
@@ -102,9 +102,9 @@ impl ControlPlane {
                 }
             }
         });
-        let frames = futures_util::stream::unfold(take, |mut take| async {
-            let bytes = take.recv().await?;
-            Some((Ok(http_body::Frame::data(bytes)), take))
+        let frames = futures_util::stream::unfold(rx, |mut rx| async {
+            let bytes = rx.recv().await?;
+            Some((Ok(http_body::Frame::data(bytes)), rx))
         });
         let mut response = Response::new(StreamBody::new(frames));
         let mut headers = HeaderMap::new();
@@ -281,7 +281,10 @@ fn routes(domains: &[&str], name: &str) -> Any {
     })
 }
 
-pub fn follow(servers: Vec<String>, token: Option<std::path::PathBuf>) -> std::sync::Arc<Shared> {
+pub fn start_proxy(
+    servers: Vec<String>,
+    token: Option<std::path::PathBuf>,
+) -> std::sync::Arc<Shared> {
     let shared = Shared::new(Peer::default(), 7, 0);
     let net: Rc<dyn Net> = Rc::new(System);
     let worker = Worker::new(shared.clone(), net.clone(), Drain::new());
@@ -289,7 +292,7 @@ pub fn follow(servers: Vec<String>, token: Option<std::path::PathBuf>) -> std::s
     tokio::task::spawn_local(async move { worker.run(std::future::pending()).await });
     let options = xds::Options {
         servers,
-        authorities: None,
+        ca_file: None,
         server_name: None,
         token,
         node: core::Node::default(),
@@ -299,19 +302,19 @@ pub fn follow(servers: Vec<String>, token: Option<std::path::PathBuf>) -> std::s
 }
 
 #[test]
-fn takes_configuration_in_order_and_refuses_what_is_wrong() {
+fn applies_configuration_in_order_and_nacks_invalid_resources() {
     run(async {
-        let back = answering(|_| ok("well")).await;
+        let back = responding(|_| ok("well")).await;
         let plane = ControlPlane::default();
         let (server, task) = plane.listen().await;
         let token = tempfile::NamedTempFile::new().expect("file");
         std::fs::write(token.path(), "secret\n").expect("token");
-        let dead = free().to_string();
-        let shared = follow(
+        let dead = reserve_address().to_string();
+        let shared = start_proxy(
             vec![dead, server.to_string()],
             Some(token.path().to_path_buf()),
         );
-        let at = free();
+        let at = reserve_address();
 
         let first = plane.request(Kind::Cluster).await;
         assert!(first.node.is_some() && first.resource_names_subscribe.is_empty());
@@ -368,14 +371,11 @@ fn takes_configuration_in_order_and_refuses_what_is_wrong() {
             vec![("routes", routes(&["a", "a"], "back"))],
             &[],
         );
-        let refusal = plane
+        let nack = plane
             .acknowledged(Kind::Route, "r2")
             .await
             .expect("a refusal");
-        assert!(
-            refusal.contains("routes") && refusal.contains("host-1"),
-            "{refusal}"
-        );
+        assert!(nack.contains("routes") && nack.contains("host-1"), "{nack}");
         assert_eq!(get(at, "/").await.body, "well");
         assert_eq!(shared.control_plane().rejected, 1);
 
@@ -390,14 +390,14 @@ fn takes_configuration_in_order_and_refuses_what_is_wrong() {
 }
 
 #[test]
-fn a_server_that_comes_back_sends_only_what_changed() {
+fn reconnect_receives_only_changed_resources() {
     run(async {
-        let back = answering(|_| ok("well")).await;
+        let back = responding(|_| ok("well")).await;
         let plane = ControlPlane::default();
         let (one, task) = plane.listen().await;
         let other = ControlPlane::default();
         let (two, _other_task) = other.listen().await;
-        let shared = follow(vec![one.to_string(), two.to_string()], None);
+        let shared = start_proxy(vec![one.to_string(), two.to_string()], None);
         plane.request(Kind::Cluster).await;
         plane.send(
             Kind::Cluster,

@@ -16,7 +16,9 @@ use trireme_proxy_core::config::{
     RouteAction, Snapshot,
 };
 
-use super::support::{chain, forward, free, get, listener, manager, ok, proxy_on, route, run};
+use super::support::{
+    chain, forward, get, listener, manager, ok, proxy_on, reserve_address, route, run,
+};
 
 const NAME: &str = "api.example.com.";
 /// Of every answer: the least that the proxy obeys.
@@ -25,16 +27,16 @@ const TTL_SECS: u32 = 1;
 /// A name server that knows one name, and the address that it says; with the unspecified one, the name is deleted.
 struct NameServer {
     resolver: Resolver,
-    says: Rc<Cell<Ipv4Addr>>,
-    asked: Rc<Cell<u32>>,
+    record: Rc<Cell<Ipv4Addr>>,
+    queries: Rc<Cell<u32>>,
 }
 
 async fn name_server() -> NameServer {
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("bind");
     let address = socket.local_addr().expect("address");
-    let says = Rc::new(Cell::new(Ipv4Addr::LOCALHOST));
-    let asked: Rc<Cell<u32>> = Rc::default();
-    let (answer, count) = (says.clone(), asked.clone());
+    let record = Rc::new(Cell::new(Ipv4Addr::LOCALHOST));
+    let queries: Rc<Cell<u32>> = Rc::default();
+    let (answer, count) = (record.clone(), queries.clone());
     tokio::task::spawn_local(async move {
         let mut buffer = [0_u8; 1024];
         while let Ok((length, client)) = socket.recv_from(&mut buffer).await {
@@ -55,16 +57,16 @@ async fn name_server() -> NameServer {
         }
     });
     NameServer {
-        resolver: Resolver::asking(address),
-        says,
-        asked,
+        resolver: Resolver::with_server(address),
+        record,
+        queries,
     }
 }
 
 /// The real network, but for names.
-struct Named(Resolver);
+struct CustomResolverNet(Resolver);
 
-impl Net for Named {
+impl Net for CustomResolverNet {
     fn listen(
         &self,
         address: SocketAddr,
@@ -87,7 +89,7 @@ impl Net for Named {
 }
 
 #[test]
-fn answers_say_how_long_they_hold() {
+fn resolver_returns_addresses_and_ttl() {
     run(async {
         let server = name_server().await;
         let resolved = server.resolver.resolve("api.example.com").await;
@@ -125,7 +127,7 @@ async fn two_upstreams() -> u16 {
 }
 
 #[test]
-fn a_name_is_asked_for_again_when_its_answer_is_old() {
+fn name_is_resolved_again_when_ttl_expires() {
     run(async {
         let server = name_server().await;
         let port = two_upstreams().await;
@@ -142,36 +144,36 @@ fn a_name_is_asked_for_again_when_its_answer_is_old() {
             ..LocalityEndpoints::default()
         });
         cluster.endpoints = Some(Arc::new(endpoints));
-        let address = free();
+        let address = reserve_address();
         let routes = vec![route("/", RouteAction::Forward(Box::new(forward("api"))))];
         let filter = Filter::Http(Arc::new(manager(routes)));
         let snapshot = Snapshot::default()
             .with_listener(listener("http", address, vec![chain(filter)]))
             .with_cluster(cluster);
-        let net: Rc<dyn Net> = Rc::new(Named(server.resolver.clone()));
+        let net: Rc<dyn Net> = Rc::new(CustomResolverNet(server.resolver.clone()));
         let proxy = proxy_on(net, snapshot, address).await;
-        let answered = RefCell::new(Vec::new());
+        let bodies = RefCell::new(Vec::new());
         let until = async |wanted: &str| loop {
             let answer = get(proxy.address, "/").await;
             let there = answer.body == wanted;
-            answered.borrow_mut().push(answer.body);
+            bodies.borrow_mut().push(answer.body);
             if there {
                 break;
             }
         };
         until("first").await;
-        server.says.set(Ipv4Addr::new(127, 0, 0, 2));
+        server.record.set(Ipv4Addr::new(127, 0, 0, 2));
         until("second").await;
-        assert!(server.asked.get() >= 2);
-        let answered = answered.take();
-        let moved = answered.iter().skip_while(|body| *body != "first");
+        assert!(server.queries.get() >= 2);
+        let bodies = bodies.take();
+        let moved = bodies.iter().skip_while(|body| *body != "first");
         assert!(
             moved
                 .clone()
                 .all(|body| body == "first" || body == "second"),
-            "no request is lost when the address changes: {answered:?}"
+            "no request is lost when the address changes: {bodies:?}"
         );
-        server.says.set(Ipv4Addr::UNSPECIFIED);
+        server.record.set(Ipv4Addr::UNSPECIFIED);
         until("no healthy upstream").await;
     });
 }

@@ -8,15 +8,18 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use trireme_proxy_core::config::{HttpProtocol, RouteAction};
 
-use super::support::{Here, Proxy, answering, cluster, forward, http, ok, route, run, stat};
+use super::support::{
+    LocalExecutor, Proxy, cluster, forward, http, ok, responding, route, run, stat,
+};
 
 type Sender = hyper::client::conn::http2::SendRequest<Full<Bytes>>;
 
 async fn connect(proxy: &Proxy) -> Sender {
     let stream = TcpStream::connect(proxy.address).await.expect("connect");
-    let (sender, connection) = hyper::client::conn::http2::handshake(Here, TokioIo::new(stream))
-        .await
-        .expect("handshake");
+    let (sender, connection) =
+        hyper::client::conn::http2::handshake(LocalExecutor, TokioIo::new(stream))
+            .await
+            .expect("handshake");
     tokio::task::spawn_local(connection);
     sender
 }
@@ -61,7 +64,7 @@ async fn upstream() -> std::net::SocketAddr {
                     Ok::<_, std::convert::Infallible>(response)
                 });
             tokio::task::spawn_local(
-                hyper::server::conn::http2::Builder::new(Here)
+                hyper::server::conn::http2::Builder::new(LocalExecutor)
                     .serve_connection(TokioIo::new(stream), service),
             );
         }
@@ -80,21 +83,21 @@ fn streams_share_connections_on_both_sides_and_trailers_pass() {
         )
         .await;
         let sender = connect(&proxy).await;
-        let mut asked = Vec::new();
+        let mut tasks = Vec::new();
         for _ in 0..20 {
             let mut sender = sender.clone();
-            asked.push(tokio::task::spawn_local(async move {
+            tasks.push(tokio::task::spawn_local(async move {
                 sender.send_request(request("/x", "body")).await
             }));
         }
-        for answer in asked {
-            let answer = answer.await.expect("task").expect("answer");
-            assert_eq!(answer.status(), 200);
+        for reply in tasks {
+            let reply = reply.await.expect("task").expect("answer");
+            assert_eq!(reply.status(), 200);
             assert_eq!(
-                answer.headers().get("server").expect("server"),
+                reply.headers().get("server").expect("server"),
                 "istio-envoy"
             );
-            let body = answer.into_body().collect().await.expect("body");
+            let body = reply.into_body().collect().await.expect("body");
             assert_eq!(
                 body.trailers()
                     .and_then(|trailers| trailers.get("grpc-status"))
@@ -110,7 +113,7 @@ fn streams_share_connections_on_both_sides_and_trailers_pass() {
 }
 
 #[test]
-fn a_connection_that_has_had_its_requests_gives_its_place_to_the_next() {
+fn connection_at_max_requests_is_replaced() {
     run(async {
         let mut back = cluster("back", &[upstream().await]);
         back.http.protocol = HttpProtocol::Http2;
@@ -123,10 +126,10 @@ fn a_connection_that_has_had_its_requests_gives_its_place_to_the_next() {
         .await;
         let mut sender = connect(&proxy).await;
         for _ in 0..6 {
-            let answer = sender.send_request(request("/x", "body")).await;
-            let answer = answer.expect("answer");
-            assert_eq!(answer.status(), 200);
-            answer.into_body().collect().await.expect("body");
+            let reply = sender.send_request(request("/x", "body")).await;
+            let reply = reply.expect("answer");
+            assert_eq!(reply.status(), 200);
+            reply.into_body().collect().await.expect("body");
         }
         assert_eq!(stat(&proxy, "cluster.back.upstream_cx_total"), 3);
         assert_eq!(stat(&proxy, "cluster.back.upstream_cx_max_requests"), 3);
@@ -137,20 +140,20 @@ fn a_connection_that_has_had_its_requests_gives_its_place_to_the_next() {
 }
 
 #[test]
-fn http2_becomes_http1() {
+fn translates_http2_to_http1() {
     run(async {
-        let back = answering(|request| ok(&request.replace("\r\n", "|"))).await;
+        let back = responding(|request| ok(&request.replace("\r\n", "|"))).await;
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
             vec![cluster("back", &[back.address])],
         )
         .await;
         let mut sender = connect(&proxy).await;
-        let answer = sender
+        let reply = sender
             .send_request(request("/x?y", "body"))
             .await
             .expect("answer");
-        let body = answer.into_body().collect().await.expect("body").to_bytes();
+        let body = reply.into_body().collect().await.expect("body").to_bytes();
         let text = String::from_utf8_lossy(&body);
         assert!(
             text.starts_with("POST /x?y HTTP/1.1|host: shop|") && text.ends_with("body"),
@@ -160,10 +163,10 @@ fn http2_becomes_http1() {
 }
 
 #[test]
-fn a_gateway_keeps_http2_for_grpc_alone() {
+fn gateway_uses_upstream_http2_only_for_grpc() {
     run(async {
-        let old = answering(|_| ok("by HTTP/1.1")).await.address;
-        for (back, content, wanted) in [
+        let old = responding(|_| ok("by HTTP/1.1")).await.address;
+        for (back, content, expected) in [
             (old, "text/plain", "by HTTP/1.1"),
             (upstream().await, "application/grpc", "bodyshop"),
         ] {
@@ -174,15 +177,15 @@ fn a_gateway_keeps_http2_for_grpc_alone() {
             let mut request = request("/", "body");
             let content = content.parse().expect("value");
             request.headers_mut().insert("content-type", content);
-            let answer = connect(&proxy).await.send_request(request).await;
-            let body = answer.expect("answer").into_body().collect().await;
-            assert_eq!(body.expect("body").to_bytes(), wanted);
+            let reply = connect(&proxy).await.send_request(request).await;
+            let body = reply.expect("answer").into_body().collect().await;
+            assert_eq!(body.expect("body").to_bytes(), expected);
         }
     });
 }
 
 #[test]
-fn draining_says_goaway_and_finishes_streams() {
+fn drain_sends_goaway_and_finishes_streams() {
     run(async {
         let gate = Rc::new(tokio::sync::Notify::new());
         let opened = gate.clone();
@@ -207,18 +210,18 @@ fn draining_says_goaway_and_finishes_streams() {
         )
         .await;
         let mut sender = connect(&proxy).await;
-        let asked = tokio::task::spawn_local({
+        let tasks = tokio::task::spawn_local({
             let mut sender = sender.clone();
             async move { sender.send_request(request("/", "")).await }
         });
-        while back.seen.borrow().is_empty() {
+        while back.requests.borrow().is_empty() {
             tokio::task::yield_now().await;
         }
-        proxy.drain.ask();
+        proxy.drain.start();
         gate.notify_one();
-        let answer = asked.await.expect("task").expect("answer");
+        let reply = tasks.await.expect("task").expect("answer");
         assert_eq!(
-            answer.into_body().collect().await.expect("body").to_bytes(),
+            reply.into_body().collect().await.expect("body").to_bytes(),
             "late"
         );
         while sender.ready().await.is_ok() {
@@ -237,7 +240,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Sends frames after the preface and reads until the proxy closes.
-async fn converse(proxy: &Proxy, frames: &[Vec<u8>]) -> Vec<u8> {
+async fn send_frames(proxy: &Proxy, frames: &[Vec<u8>]) -> Vec<u8> {
     let mut stream = TcpStream::connect(proxy.address).await.expect("connect");
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     bytes.extend_from_slice(&frame(4, 0, 0, &[]));
@@ -246,13 +249,13 @@ async fn converse(proxy: &Proxy, frames: &[Vec<u8>]) -> Vec<u8> {
     }
     // It may close before all is written.
     let _ = stream.write_all(&bytes).await;
-    let mut answer = Vec::new();
+    let mut reply = Vec::new();
     let _ = tokio::time::timeout(
         std::time::Duration::from_secs(3),
-        stream.read_to_end(&mut answer),
+        stream.read_to_end(&mut reply),
     )
     .await;
-    answer
+    reply
 }
 
 /// Kinds of frames in an answer.
@@ -285,9 +288,9 @@ const GOAWAY: u8 = 7;
 const END_BOTH: u8 = 0x5;
 
 #[test]
-fn pseudo_headers_against_the_rules_reach_no_upstream() {
+fn malformed_requests_do_not_reach_upstream() {
     run(async {
-        let back = answering(|_| ok("")).await;
+        let back = responding(|_| ok("")).await;
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
             vec![cluster("back", &[back.address])],
@@ -330,14 +333,18 @@ fn pseudo_headers_against_the_rules_reach_no_upstream() {
             ("a response's", [&good[..], &[(":status", "200")]].concat()),
         ];
         for (name, list) in cases {
-            let answer = converse(&proxy, &[frame(1, END_BOTH, 1, &fields(&list))]).await;
-            let seen = kinds(&answer);
+            let reply = send_frames(&proxy, &[frame(1, END_BOTH, 1, &fields(&list))]).await;
+            let seen = kinds(&reply);
             assert!(
                 seen.contains(&RST_STREAM) || seen.contains(&GOAWAY),
                 "{name}: {seen:?}"
             );
         }
-        assert!(back.seen.borrow().is_empty(), "{:?}", back.seen.borrow());
+        assert!(
+            back.requests.borrow().is_empty(),
+            "{:?}",
+            back.requests.borrow()
+        );
     });
 }
 
@@ -368,8 +375,8 @@ fn rapid_resets_close_the_connection() {
             frames.push(frame(1, END_BOTH, stream, &head));
             frames.push(frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes()));
         }
-        let answer = converse(&proxy, &frames).await;
-        assert!(kinds(&answer).contains(&GOAWAY), "{:?}", kinds(&answer));
+        let reply = send_frames(&proxy, &frames).await;
+        assert!(kinds(&reply).contains(&GOAWAY), "{:?}", kinds(&reply));
         // The proxy goes on serving others.
         assert_eq!(
             super::support::get(proxy.address, "/none").await.status / 100,
@@ -379,7 +386,7 @@ fn rapid_resets_close_the_connection() {
 }
 
 #[test]
-fn old_streams_may_all_be_cancelled_at_once() {
+fn cancelling_many_old_streams_is_not_a_rapid_reset() {
     run(async {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0")
             .await

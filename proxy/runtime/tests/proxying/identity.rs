@@ -9,40 +9,42 @@ use rcgen::{
     CertificateParams, CertificateSigningRequestParams, CertifiedIssuer, KeyPair, SanType,
 };
 use trireme_proxy::Shared;
-use trireme_proxy::identity::{AUTHORITIES, Identity, OWN, workload_api, write_files};
+use trireme_proxy::identity::{
+    Identity, ROOT_CA_SECRET, WORKLOAD_SECRET, workload_api, write_files,
+};
 use trireme_xds::pb::envoy::config::core::v3::{DataSource, data_source::Specifier};
 use trireme_xds::pb::envoy::extensions::transport_sockets::tls::v3 as tls;
 use trireme_xds::pb::spiffe::workload::{X509BundlesResponse, X509SvidResponse};
 use trireme_xds::{Kind, node, pack};
 
-use super::discovery::{ControlPlane, follow};
+use super::discovery::{ControlPlane, start_proxy};
 use super::support::run;
 
 const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
 
 struct Mesh {
     plane: ControlPlane,
-    authority: CertifiedIssuer<'static, KeyPair>,
+    ca: CertifiedIssuer<'static, KeyPair>,
     proxy: Arc<Shared>,
 }
 
 impl Mesh {
     async fn start() -> Mesh {
         let plane = ControlPlane::default();
-        let proxy = follow(vec![plane.listen().await.0.to_string()], None);
-        let authority = CertifiedIssuer::self_signed(
+        let proxy = start_proxy(vec![plane.listen().await.0.to_string()], None);
+        let ca = CertifiedIssuer::self_signed(
             CertificateParams::default(),
             KeyPair::generate().expect("key"),
         );
         Mesh {
             plane,
-            authority: authority.expect("authority"),
+            ca: ca.expect("authority"),
             proxy,
         }
     }
 
     /// The next request for a certificate: a stream's first is with its clusters, later ones are with its secrets.
-    async fn request(&self, with: Kind) -> String {
+    async fn next_csr(&self, with: Kind) -> String {
         let node = loop {
             if let Some(node) = self.plane.request(with).await.node {
                 break node;
@@ -54,12 +56,12 @@ impl Mesh {
     }
 
     /// Sends a certificate that ends so long after the proxy's start; tells whether it was taken.
-    async fn certify(&self, request: &str, life_s: u64) -> Result<rcgen::Certificate, String> {
-        let mut asked = CertificateSigningRequestParams::from_pem(request).expect("well signed");
-        asked.params.subject_alt_names = vec![SanType::URI(WEB.try_into().expect("a URI"))];
-        asked.params.not_before = rcgen::date_time_ymd(1970, 1, 1);
-        asked.params.not_after = asked.params.not_before + Duration::from_secs(life_s);
-        let certificate = asked.signed_by(&self.authority).expect("certificate");
+    async fn issue(&self, request: &str, ttl_secs: u64) -> Result<rcgen::Certificate, String> {
+        let mut csr = CertificateSigningRequestParams::from_pem(request).expect("well signed");
+        csr.params.subject_alt_names = vec![SanType::URI(WEB.try_into().expect("a URI"))];
+        csr.params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+        csr.params.not_after = csr.params.not_before + Duration::from_secs(ttl_secs);
+        let certificate = csr.signed_by(&self.ca).expect("certificate");
         let inline = |pem| {
             Some(DataSource {
                 specifier: Some(Specifier::InlineString(pem)),
@@ -71,12 +73,15 @@ impl Mesh {
             ..Default::default()
         };
         let believed = tls::CertificateValidationContext {
-            trusted_ca: inline(self.authority.pem()),
+            trusted_ca: inline(self.ca.pem()),
             ..Default::default()
         };
         let secrets = [
-            (OWN, tls::secret::Type::TlsCertificate(own)),
-            (AUTHORITIES, tls::secret::Type::ValidationContext(believed)),
+            (WORKLOAD_SECRET, tls::secret::Type::TlsCertificate(own)),
+            (
+                ROOT_CA_SECRET,
+                tls::secret::Type::ValidationContext(believed),
+            ),
         ];
         let secrets = secrets.map(|(name, content)| {
             (
@@ -96,38 +101,38 @@ impl Mesh {
 }
 
 #[test]
-fn a_certificate_is_renewed_for_a_new_key_and_the_old_serves_until_then() {
+fn renewal_uses_new_key_and_keeps_old_certificate_until_issued() {
     run(async {
         let mesh = Mesh::start().await;
-        let first = mesh.request(Kind::Cluster).await;
-        mesh.certify(&first, 4).await.expect("taken");
+        let first = mesh.next_csr(Kind::Cluster).await;
+        mesh.issue(&first, 4).await.expect("taken");
         let before = mesh.proxy.secrets().1;
-        let second = mesh.request(Kind::Secret).await;
-        let refusal = mesh
-            .certify(&first, 3600)
-            .await
-            .expect_err("of the old key");
-        assert!(refusal.contains("not for that of our request"), "{refusal}");
+        let second = mesh.next_csr(Kind::Secret).await;
+        let nack = mesh.issue(&first, 3600).await.expect_err("of the old key");
+        assert!(nack.contains("not for that of our request"), "{nack}");
         assert_eq!(mesh.proxy.secrets().1, before);
-        mesh.certify(&second, 3600).await.expect("taken");
+        mesh.issue(&second, 3600).await.expect("taken");
         assert_ne!(
-            mesh.proxy.secrets().1[OWN].private_key,
-            before[OWN].private_key
+            mesh.proxy.secrets().1[WORKLOAD_SECRET].private_key,
+            before[WORKLOAD_SECRET].private_key
         );
-        assert_eq!(Identity::of(&mesh.proxy).expect("an identity").name, WEB);
+        assert_eq!(
+            Identity::current(&mesh.proxy).expect("an identity").name,
+            WEB
+        );
     });
 }
 
 #[test]
-fn a_renewal_that_is_not_answered_is_asked_for_on_another_stream() {
+fn unanswered_renewal_is_retried_on_new_stream() {
     run(async {
         let mesh = Mesh::start().await;
-        let first = mesh.request(Kind::Cluster).await;
-        mesh.certify(&first, 4).await.expect("taken");
-        let passed_over = mesh.request(Kind::Secret).await;
-        let third = mesh.request(Kind::Cluster).await;
-        assert!(third != first && third != passed_over);
-        mesh.certify(&third, 3600).await.expect("taken");
+        let first = mesh.next_csr(Kind::Cluster).await;
+        mesh.issue(&first, 4).await.expect("taken");
+        let ignored = mesh.next_csr(Kind::Secret).await;
+        let third = mesh.next_csr(Kind::Cluster).await;
+        assert!(third != first && third != ignored);
+        mesh.issue(&third, 3600).await.expect("taken");
     });
 }
 
@@ -142,7 +147,7 @@ async fn next<M: Message + Default>(response: &mut http::Response<h2::RecvStream
 }
 
 #[test]
-fn applications_get_the_identity_and_each_renewal() {
+fn workload_api_streams_identity_and_renewals() {
     run(async {
         let (mesh, directory) = (Mesh::start().await, tempfile::tempdir().expect("directory"));
         let socket = directory.path().join("socket");
@@ -169,8 +174,8 @@ fn applications_get_the_identity_and_each_renewal() {
             call("FetchX509SVID", "true").await.headers()["grpc-status"],
             "14"
         );
-        let request = mesh.request(Kind::Cluster).await;
-        let first = mesh.certify(&request, 3600).await.expect("taken");
+        let request = mesh.next_csr(Kind::Cluster).await;
+        let first = mesh.issue(&request, 3600).await.expect("taken");
         assert_eq!(
             call("FetchX509SVID", "no").await.headers()["grpc-status"],
             "3"
@@ -182,7 +187,7 @@ fn applications_get_the_identity_and_each_renewal() {
         let bundles: X509BundlesResponse = next(&mut call("FetchX509Bundles", "true").await).await;
         assert_eq!(
             bundles.bundles["spiffe://cluster.local"],
-            mesh.authority.der().to_vec()
+            mesh.ca.der().to_vec()
         );
 
         let mut watch = call("FetchX509SVID", "true").await;
@@ -198,7 +203,7 @@ fn applications_get_the_identity_and_each_renewal() {
                 .windows(key.public_key_raw().len())
                 .any(|it| it == key.public_key_raw())
         );
-        let second = mesh.certify(&request, 7200).await.expect("taken");
+        let second = mesh.issue(&request, 7200).await.expect("taken");
         assert_eq!(
             next::<X509SvidResponse>(&mut watch).await.svids[0].x509_svid,
             second.der().to_vec()
@@ -207,7 +212,7 @@ fn applications_get_the_identity_and_each_renewal() {
             |name: &str| std::fs::read_to_string(directory.path().join(name)).expect("a file");
         assert_eq!(
             [written("cert-chain.pem"), written("root-cert.pem")],
-            [second.pem(), mesh.authority.pem()]
+            [second.pem(), mesh.ca.pem()]
         );
     });
 }

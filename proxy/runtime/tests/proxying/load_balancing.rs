@@ -5,14 +5,14 @@ use trireme_proxy_core::config::{
     ClusterSpecifier, OutlierDetection, RouteAction, WeightedCluster, WeightedClusters,
 };
 
-use super::support::{answering, cluster, forward, get, http, ok, route, run, stat, status};
+use super::support::{cluster, forward, get, http, ok, responding, route, run, stat, status};
 
 #[test]
-fn hosts_take_turns() {
+fn round_robin_alternates_hosts() {
     run(async {
         let (one, two) = (
-            answering(|_| ok("one")).await,
-            answering(|_| ok("two")).await,
+            responding(|_| ok("one")).await,
+            responding(|_| ok("two")).await,
         );
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
@@ -22,16 +22,19 @@ fn hosts_take_turns() {
         for _ in 0..10 {
             assert_eq!(get(proxy.address, "/").await.status, 200);
         }
-        assert_eq!((one.seen.borrow().len(), two.seen.borrow().len()), (5, 5));
+        assert_eq!(
+            (one.requests.borrow().len(), two.requests.borrow().len()),
+            (5, 5)
+        );
     });
 }
 
 #[test]
-fn weights_split() {
+fn weighted_clusters_split_traffic() {
     run(async {
         let (one, two) = (
-            answering(|_| ok("one")).await,
-            answering(|_| ok("two")).await,
+            responding(|_| ok("one")).await,
+            responding(|_| ok("two")).await,
         );
         let weighted = |name: &str, weight| WeightedCluster {
             name: Arc::from(name),
@@ -58,10 +61,10 @@ fn weights_split() {
         for _ in 0..200 {
             get(proxy.address, "/").await;
         }
-        let share = one.seen.borrow().len();
+        let share = one.requests.borrow().len();
         // 30 % of 200 within five standard deviations of 6.5.
         assert!((28..=92).contains(&share), "{share} of 200");
-        assert_eq!(share + two.seen.borrow().len(), 200);
+        assert_eq!(share + two.requests.borrow().len(), 200);
     });
 }
 
@@ -69,8 +72,8 @@ fn weights_split() {
 fn a_failing_host_is_ejected_and_returns() {
     run(async {
         let (bad, good) = (
-            answering(|_| status("500 Internal Server Error", "")).await,
-            answering(|_| ok("")).await,
+            responding(|_| status("500 Internal Server Error", "")).await,
+            responding(|_| ok("")).await,
         );
         let mut watched = cluster("back", &[bad.address, good.address]);
         watched.outlier = Some(OutlierDetection {
@@ -90,15 +93,15 @@ fn a_failing_host_is_ejected_and_returns() {
         while active() == 0 {
             get(proxy.address, "/").await;
         }
-        assert_eq!(bad.seen.borrow().len(), 2);
+        assert_eq!(bad.requests.borrow().len(), 2);
         loop {
-            let answer = get(proxy.address, "/").await;
+            let response = get(proxy.address, "/").await;
             if active() == 0 {
                 break;
             }
-            assert_eq!(answer.status, 200);
+            assert_eq!(response.status, 200);
         }
-        let away = begin.elapsed();
-        assert!(away >= Duration::from_millis(200), "{away:?}");
+        let ejected_for = begin.elapsed();
+        assert!(ejected_for >= Duration::from_millis(200), "{ejected_for:?}");
     });
 }

@@ -7,7 +7,7 @@ use trireme_proxy::net::{ConnectOptions, ListenOptions, Net as _, System};
 use super::support::run;
 
 #[test]
-fn listens_on_both_families_where_connections_are_redirected() {
+fn original_dst_listener_is_dual_stack() {
     run(async {
         let options = ListenOptions {
             original_destination: true,

@@ -3,14 +3,14 @@ use std::sync::Arc;
 use trireme_proxy_core::config::{Fraction, Mirror, RouteAction, Upgrade};
 
 use super::support::{
-    self, Client, answering, cluster, forward, get, http, manager, ok, route, run, stat, upstream,
+    self, Client, cluster, forward, get, http, manager, ok, responding, route, run, stat, upstream,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 #[test]
-fn passes_requests_and_answers_on() {
+fn forwards_requests_and_responses() {
     run(async {
-        let back = answering(|request| {
+        let back = responding(|request| {
             ok(&format!(
                 "saw {}",
                 request.lines().next().unwrap_or_default()
@@ -24,31 +24,31 @@ fn passes_requests_and_answers_on() {
         .await;
         let mut client = Client::connect(proxy.address).await;
         for path in ["/a?b=c", "/d"] {
-            let answer = client
-                .ask(&format!(
+            let response = client
+                .request(&format!(
                     "GET {path} HTTP/1.1\r\nHost: shop\r\nX-Mine: 1\r\n\r\n"
                 ))
                 .await;
             assert_eq!(
-                (answer.status, answer.body),
+                (response.status, response.body),
                 (200, format!("saw GET {path} HTTP/1.1"))
             );
             assert_eq!(
-                answer.head.matches("server: istio-envoy").count(),
+                response.head.matches("server: istio-envoy").count(),
                 1,
                 "{}",
-                answer.head
+                response.head
             );
             assert!(
-                answer.head.contains("x-envoy-upstream-service-time: "),
+                response.head.contains("x-envoy-upstream-service-time: "),
                 "{}",
-                answer.head
+                response.head
             );
-            assert!(answer.head.contains("date: "), "{}", answer.head);
+            assert!(response.head.contains("date: "), "{}", response.head);
         }
         // Kept alive on both sides.
         assert_eq!(back.connections.get(), 1);
-        let seen = back.seen.borrow();
+        let seen = back.requests.borrow();
         for expected in [
             "host: shop\r\n",
             "x-mine: 1\r\n",
@@ -65,7 +65,7 @@ fn passes_requests_and_answers_on() {
 }
 
 #[test]
-fn answers_unknown_hosts_and_lost_clusters_itself() {
+fn sends_local_reply_for_missing_route_or_cluster() {
     run(async {
         let proxy = http(
             vec![route(
@@ -75,9 +75,9 @@ fn answers_unknown_hosts_and_lost_clusters_itself() {
             vec![],
         )
         .await;
-        let answer = get(proxy.address, "/elsewhere").await;
+        let response = get(proxy.address, "/elsewhere").await;
         assert_eq!(
-            (answer.status, answer.header("server")),
+            (response.status, response.header("server")),
             (404, Some("istio-envoy"))
         );
         assert_eq!(get(proxy.address, "/lost").await.status, 503);
@@ -89,7 +89,7 @@ fn answers_unknown_hosts_and_lost_clusters_itself() {
 #[test]
 fn passes_bodies_of_either_framing() {
     run(async {
-        let back = answering(|request| {
+        let back = responding(|request| {
             let body = request
                 .split_once("\r\n\r\n")
                 .map_or("", |(_, body)| body)
@@ -106,14 +106,14 @@ fn passes_bodies_of_either_framing() {
         )
         .await;
         let mut client = Client::connect(proxy.address).await;
-        let answer = client
-            .ask("POST /x HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nhello")
+        let response = client
+            .request("POST /x HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\n\r\nhello")
             .await;
-        assert!(answer.body.contains("hello"), "{answer:?}");
+        assert!(response.body.contains("hello"), "{response:?}");
         let request = "POST /x HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n";
-        let answer = client.ask(request).await;
-        assert_eq!(answer.status, 200);
-        let seen = back.seen.borrow();
+        let response = client.request(request).await;
+        assert_eq!(response.status, 200);
+        let seen = back.requests.borrow();
         assert!(
             seen[0].ends_with("hello") && seen[0].contains("content-length: 5"),
             "{}",
@@ -132,7 +132,7 @@ fn passes_bodies_of_either_framing() {
 #[test]
 fn a_body_that_is_larger_than_the_buffer_streams_through() {
     run(async {
-        let back = answering(|request| {
+        let back = responding(|request| {
             ok(&request
                 .split_once("\r\n\r\n")
                 .map_or(0, |(_, body)| body.len())
@@ -150,7 +150,7 @@ fn a_body_that_is_larger_than_the_buffer_streams_through() {
             "POST /x HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        assert_eq!(client.ask(&request).await.body, body.len().to_string());
+        assert_eq!(client.request(&request).await.body, body.len().to_string());
     });
 }
 
@@ -160,8 +160,8 @@ fn upgrades_become_tunnels() {
         let back = upstream(|mut stream, seen| async move {
             let request = support::read_request(&mut stream, &mut Vec::new()).await.expect("request");
             seen.borrow_mut().push(request);
-            let answer = b"HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n\r\nearly";
-            stream.write_all(answer).await.expect("answer");
+            let response = b"HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n\r\nearly";
+            stream.write_all(response).await.expect("answer");
             let mut buffer = [0_u8; 64];
             while let Ok(read) = stream.read(&mut buffer).await {
                 if read == 0 || stream.write_all(&buffer[..read]).await.is_err() {
@@ -178,7 +178,7 @@ fn upgrades_become_tunnels() {
             kind: Arc::from("websocket"),
             enabled: true,
         }];
-        let proxy = support::managed(manager, vec![cluster("back", &[back.address])]).await;
+        let proxy = support::with_manager(manager, vec![cluster("back", &[back.address])]).await;
         let mut client = Client::connect(proxy.address).await;
         client.send("GET /chat HTTP/1.1\r\nhost: a\r\nconnection: Upgrade\r\nupgrade: websocket\r\n\r\n").await;
         let mut seen = Vec::new();
@@ -200,7 +200,7 @@ fn upgrades_become_tunnels() {
             .await
             .expect("echo");
         assert_eq!(&buffer[..4], b"ping");
-        assert!(back.seen.borrow()[0].contains("upgrade: websocket"));
+        assert!(back.requests.borrow()[0].contains("upgrade: websocket"));
         let refused = get(proxy.address, "/").await;
         assert_eq!(refused.status, 101);
     });
@@ -209,8 +209,8 @@ fn upgrades_become_tunnels() {
 #[test]
 fn mirrors_are_sent_and_not_waited_for() {
     run(async {
-        let back = answering(|_| ok("real")).await;
-        let copy = answering(|_| String::new()).await;
+        let back = responding(|_| ok("real")).await;
+        let copy = responding(|_| String::new()).await;
         let mut action = forward("back");
         action.mirrors.push(Mirror {
             cluster: Arc::from("copy"),
@@ -227,14 +227,14 @@ fn mirrors_are_sent_and_not_waited_for() {
         )
         .await;
         let mut client = Client::connect(proxy.address).await;
-        let answer = client
-            .ask("POST /x HTTP/1.1\r\nhost: shop\r\ncontent-length: 4\r\n\r\nbody")
+        let response = client
+            .request("POST /x HTTP/1.1\r\nhost: shop\r\ncontent-length: 4\r\n\r\nbody")
             .await;
-        assert_eq!(answer.body, "real");
-        while copy.seen.borrow().is_empty() {
+        assert_eq!(response.body, "real");
+        while copy.requests.borrow().is_empty() {
             tokio::task::yield_now().await;
         }
-        let seen = copy.seen.borrow();
+        let seen = copy.requests.borrow();
         assert!(
             seen[0].contains("host: shop-shadow\r\n") && seen[0].ends_with("body"),
             "{}",
@@ -244,7 +244,7 @@ fn mirrors_are_sent_and_not_waited_for() {
 }
 
 #[test]
-fn an_upstream_that_answers_half_breaks_the_answer_off() {
+fn truncated_upstream_response_is_aborted_downstream() {
     run(async {
         let back = upstream(|mut stream, _| async move {
             support::read_request(&mut stream, &mut Vec::new()).await;
@@ -268,7 +268,7 @@ fn an_upstream_that_answers_half_breaks_the_answer_off() {
 }
 
 #[test]
-fn a_client_that_leaves_frees_everything() {
+fn client_disconnect_releases_upstream_resources() {
     run(async {
         let back = upstream(|mut stream, seen| async move {
             let request = support::read_request(&mut stream, &mut Vec::new())
@@ -287,12 +287,12 @@ fn a_client_that_leaves_frees_everything() {
         .await;
         let mut client = Client::connect(proxy.address).await;
         client.send("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        while back.seen.borrow().is_empty() {
+        while back.requests.borrow().is_empty() {
             tokio::task::yield_now().await;
         }
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_active"), 1);
         drop(client);
-        while back.seen.borrow().len() < 2 {
+        while back.requests.borrow().len() < 2 {
             tokio::task::yield_now().await;
         }
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_active"), 0);
@@ -302,23 +302,23 @@ fn a_client_that_leaves_frees_everything() {
 }
 
 #[test]
-fn an_offer_of_http2_in_the_clear_is_passed_over() {
+fn h2c_upgrade_is_ignored() {
     run(async {
-        let back = answering(|_| ok("plain")).await;
+        let back = responding(|_| ok("plain")).await;
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
             vec![cluster("back", &[back.address])],
         )
         .await;
         let mut client = Client::connect(proxy.address).await;
-        let answer = client
-            .ask(
+        let response = client
+            .request(
                 "GET / HTTP/1.1\r\nhost: a\r\nconnection: Upgrade, HTTP2-Settings\r\nupgrade: h2c\r\n\
                  http2-settings: AAMAAABkAAQCAAAAAAIAAAAA\r\n\r\n",
             )
             .await;
-        assert_eq!((answer.status, &*answer.body), (200, "plain"));
-        let seen = back.seen.borrow();
+        assert_eq!((response.status, &*response.body), (200, "plain"));
+        let seen = back.requests.borrow();
         assert!(
             !seen[0].contains("h2c") && !seen[0].contains("settings"),
             "{}",
@@ -328,9 +328,9 @@ fn an_offer_of_http2_in_the_clear_is_passed_over() {
 }
 
 #[test]
-fn a_client_that_waits_for_a_word_is_told_by_the_proxy() {
+fn proxy_sends_100_continue() {
     run(async {
-        let back = answering(|_| ok("well")).await;
+        let back = responding(|_| ok("well")).await;
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
             vec![cluster("back", &[back.address])],
@@ -339,40 +339,43 @@ fn a_client_that_waits_for_a_word_is_told_by_the_proxy() {
         let mut client = Client::connect(proxy.address).await;
         let head =
             "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\nexpect: 100-continue\r\n\r\n";
-        assert_eq!(client.ask(head).await.status, 100);
-        let answer = client.ask("ab").await;
-        assert_eq!((answer.status, &*answer.body), (200, "well"));
-        let seen = back.seen.borrow();
+        assert_eq!(client.request(head).await.status, 100);
+        let response = client.request("ab").await;
+        assert_eq!((response.status, &*response.body), (200, "well"));
+        let seen = back.requests.borrow();
         assert!(!seen[0].contains("\r\nexpect:"), "{}", seen[0]);
     });
 }
 
 #[test]
-fn an_old_connection_takes_no_further_request() {
+fn connection_past_max_duration_is_not_reused() {
     run(async {
-        let back = answering(|_| ok("")).await;
-        let mut reached = cluster("back", &[back.address]);
-        reached.http.max_connection_duration = Some(std::time::Duration::from_millis(50));
-        reached.connection.proxy_protocol = Some(1);
+        let back = responding(|_| ok("")).await;
+        let mut backend = cluster("back", &[back.address]);
+        backend.http.max_connection_duration = Some(std::time::Duration::from_millis(50));
+        backend.connection.proxy_protocol = Some(1);
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
-            vec![reached],
+            vec![backend],
         )
         .await;
         let mut client = Client::connect(proxy.address).await;
         let request = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
         for _ in 0..2 {
-            client.ask(request).await;
+            client.request(request).await;
         }
         assert_eq!(back.connections.get(), 1);
         tokio::time::sleep(std::time::Duration::from_millis(60)).await;
-        client.ask(request).await;
+        client.request(request).await;
         assert_eq!(back.connections.get(), 2);
         // Who it is for is said once a connection, before all else.
         let own = client.stream.local_addr().expect("an address");
-        let told = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} ", own.port());
-        let seen = back.seen.borrow();
-        let begins: Vec<bool> = seen.iter().map(|one| one.starts_with(&told)).collect();
+        let proxy_header = format!("PROXY TCP4 127.0.0.1 127.0.0.1 {} ", own.port());
+        let seen = back.requests.borrow();
+        let begins: Vec<bool> = seen
+            .iter()
+            .map(|one| one.starts_with(&proxy_header))
+            .collect();
         assert_eq!(begins, [true, false, true], "{seen:?}");
     });
 }

@@ -3,13 +3,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trireme_proxy_core::config::{
-    Authorizer, BodyShown, Callee, HttpAuthorizer, HttpFilter, RetryOn, RetryPolicy, RouteAction,
-    RouteForward,
+    Authorizer, BodyBuffering, ExternalService, HttpAuthorizer, HttpFilter, RetryOn, RetryPolicy,
+    RouteAction, RouteForward,
 };
 
 use super::support::{
-    Client, answering, cluster, forward, free, get, http, managed, manager, ok, route, run, stat,
-    status,
+    Client, cluster, forward, get, http, manager, ok, reserve_address, responding, route, run,
+    stat, status, with_manager,
 };
 
 fn retrying(on: &str, times: u32) -> RouteForward {
@@ -25,10 +25,10 @@ fn retrying(on: &str, times: u32) -> RouteForward {
 }
 
 #[test]
-fn retries_with_the_body_until_it_is_well() {
+fn retries_replay_body_until_success() {
     run(async {
         let failures = Cell::new(2);
-        let back = answering(move |_| {
+        let back = responding(move |_| {
             let left = failures.get();
             failures.set(left - 1);
             if left > 0 {
@@ -47,39 +47,39 @@ fn retries_with_the_body_until_it_is_well() {
         )
         .await;
         let mut client = Client::connect(proxy.address).await;
-        let answer = client
-            .ask("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\nbody")
+        let response = client
+            .request("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 4\r\n\r\nbody")
             .await;
-        assert_eq!((answer.status, &*answer.body), (200, "well"));
+        assert_eq!((response.status, &*response.body), (200, "well"));
         assert!(
-            back.seen
+            back.requests
                 .borrow()
                 .iter()
                 .all(|request| request.ends_with("body"))
         );
-        assert_eq!(back.seen.borrow().len(), 3);
+        assert_eq!(back.requests.borrow().len(), 3);
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_retry"), 2);
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_retry_success"), 1);
     });
 }
 
 #[test]
-fn a_failure_to_connect_is_named_and_retried() {
+fn connect_failure_is_retried_and_reported() {
     run(async {
-        let nobody = free();
+        let closed_port = reserve_address();
         let proxy = http(
             vec![route(
                 "/",
                 RouteAction::Forward(Box::new(retrying("connect-failure", 1))),
             )],
-            vec![cluster("back", &[nobody])],
+            vec![cluster("back", &[closed_port])],
         )
         .await;
-        let answer = get(proxy.address, "/").await;
-        assert_eq!(answer.status, 503);
+        let response = get(proxy.address, "/").await;
+        assert_eq!(response.status, 503);
         let expected = "upstream connect error or disconnect/reset before headers. retried and the latest reset reason: \
                         remote connection failure";
-        assert_eq!(answer.body, expected);
+        assert_eq!(response.body, expected);
         assert_eq!(stat(&proxy, "cluster.back.upstream_cx_connect_fail"), 2);
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_retry"), 1);
         assert_eq!(
@@ -90,7 +90,7 @@ fn a_failure_to_connect_is_named_and_retried() {
 }
 
 #[test]
-fn a_timeout_is_504() {
+fn timeout_returns_504() {
     run(async {
         let back = super::support::upstream(|stream, _| async move {
             let _held = stream;
@@ -104,9 +104,9 @@ fn a_timeout_is_504() {
             vec![cluster("back", &[back.address])],
         )
         .await;
-        let answer = get(proxy.address, "/").await;
+        let response = get(proxy.address, "/").await;
         assert_eq!(
-            (answer.status, &*answer.body),
+            (response.status, &*response.body),
             (504, "upstream request timeout")
         );
         assert_eq!(stat(&proxy, "cluster.back.upstream_rq_timeout"), 1);
@@ -114,36 +114,36 @@ fn a_timeout_is_504() {
 }
 
 #[test]
-fn a_connection_that_closes_is_503() {
+fn upstream_close_returns_503() {
     run(async {
-        let back = answering(|_| String::new()).await;
+        let back = responding(|_| String::new()).await;
         let proxy = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
             vec![cluster("back", &[back.address])],
         )
         .await;
-        let answer = get(proxy.address, "/").await;
-        assert_eq!(answer.status, 503);
+        let response = get(proxy.address, "/").await;
+        assert_eq!(response.status, 503);
         let expected = "upstream connect error or disconnect/reset before headers. reset reason: connection termination";
-        assert_eq!(answer.body, expected);
+        assert_eq!(response.body, expected);
     });
 }
 
 #[test]
-fn a_body_that_outgrew_its_recording_in_a_filter_is_sent_whole_and_once() {
+fn body_overflowing_buffer_during_ext_authz_is_sent_once_in_full() {
     run(async {
-        let back = answering(|_| status("503 Service Unavailable", "no")).await;
-        let guard = answering(|_| ok("")).await;
+        let back = responding(|_| status("503 Service Unavailable", "no")).await;
+        let guard = responding(|_| ok("")).await;
         let mut route = route("/", RouteAction::Forward(Box::new(retrying("5xx", 3))));
         route.request_body_buffer_limit = Some(10);
         let authorizer = Arc::new(Authorizer {
-            callee: Callee {
+            callee: ExternalService {
                 cluster: "guard".into(),
                 timeout: Duration::from_secs(20),
-                ..Callee::default()
+                ..ExternalService::default()
             },
             http: Some(HttpAuthorizer::default()),
-            body: Some(BodyShown {
+            body: Some(BodyBuffering {
                 max_bytes: 20,
                 partial: true,
                 as_bytes: false,
@@ -153,12 +153,12 @@ fn a_body_that_outgrew_its_recording_in_a_filter_is_sent_whole_and_once() {
         let mut manager = manager(vec![route]);
         manager.filters.insert(
             0,
-            HttpFilter::Authorizer {
+            HttpFilter::ExtAuthz {
                 name: "guard".into(),
                 authorizer,
             },
         );
-        let proxy = managed(
+        let proxy = with_manager(
             manager,
             vec![
                 cluster("back", &[back.address]),
@@ -174,14 +174,14 @@ fn a_body_that_outgrew_its_recording_in_a_filter_is_sent_whole_and_once() {
         assert_eq!(
             Client::connect(proxy.address)
                 .await
-                .ask(&request)
+                .request(&request)
                 .await
                 .body,
             "no"
         );
-        assert!(guard.seen.borrow()[0].ends_with(&format!("\r\n{}", &body[..20])));
+        assert!(guard.requests.borrow()[0].ends_with(&format!("\r\n{}", &body[..20])));
         assert_eq!(
-            back.seen
+            back.requests
                 .borrow()
                 .iter()
                 .map(|it| it.ends_with(&body))

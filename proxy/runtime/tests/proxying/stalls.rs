@@ -12,7 +12,8 @@ use trireme_proxy::h2::STREAM_WINDOW_BYTES;
 use trireme_proxy_core::config::{Cluster, HttpProtocol, RouteAction};
 
 use super::support::{
-    Client, Proxy, Upstream, cluster, forward, get, managed, manager, route, run, stat, upstream,
+    Client, Proxy, Upstream, cluster, forward, get, manager, route, run, stat, upstream,
+    with_manager,
 };
 
 /// More than the connection window holds stream windows.
@@ -105,7 +106,7 @@ async fn proxy_with_timeouts(cluster: Cluster, timeout: Duration, idle: Duration
     let mut forward = forward("back");
     (forward.timeout, forward.idle_timeout) = (Some(timeout), Some(idle));
     let routes = vec![route("/", RouteAction::Forward(Box::new(forward)))];
-    managed(manager(routes), vec![cluster]).await
+    with_manager(manager(routes), vec![cluster]).await
 }
 
 /// Requests `/endless` over HTTP/1.1 and stops reading after the status line.

@@ -22,7 +22,7 @@ use trireme_proxy_core::config::{
 };
 
 /// Longer than anything here takes, unless it hangs.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run<F: Future>(test: F) -> F::Output {
     let _ = rustls::crypto::ring::default_provider().install_default();
@@ -30,21 +30,25 @@ pub fn run<F: Future>(test: F) -> F::Output {
         .enable_all()
         .build_local(LocalOptions::default())
         .expect("runtime");
-    runtime.block_on(async { tokio::time::timeout(PATIENCE, test).await.expect("in time") })
+    runtime.block_on(async {
+        tokio::time::timeout(TEST_TIMEOUT, test)
+            .await
+            .expect("in time")
+    })
 }
 
 /// Runs hyper's tasks on this thread.
 #[derive(Clone, Copy, Debug)]
-pub struct Here;
+pub struct LocalExecutor;
 
-impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for Here {
+impl<F: Future<Output = ()> + 'static> hyper::rt::Executor<F> for LocalExecutor {
     fn execute(&self, future: F) {
         tokio::task::spawn_local(future);
     }
 }
 
 /// An address that nobody listens on and nobody else is given: proxies share theirs with whoever else has bound it so.
-pub fn free() -> SocketAddr {
+pub fn reserve_address() -> SocketAddr {
     let reserved = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
     reserved.set_reuse_address(true).expect("an option");
     reserved.set_reuse_port(true).expect("an option");
@@ -188,11 +192,11 @@ pub async fn proxy_on(net: Rc<dyn Net>, snapshot: Snapshot, address: SocketAddr)
 
 /// A proxy that serves these routes to these clusters by HTTP.
 pub async fn http(list: Vec<Route>, clusters: Vec<Cluster>) -> Proxy {
-    managed(manager(list), clusters).await
+    with_manager(manager(list), clusters).await
 }
 
-pub async fn managed(manager: HttpConnectionManager, clusters: Vec<Cluster>) -> Proxy {
-    let address = free();
+pub async fn with_manager(manager: HttpConnectionManager, clusters: Vec<Cluster>) -> Proxy {
+    let address = reserve_address();
     let mut snapshot = Snapshot::default().with_listener(listener(
         "http",
         address,
@@ -208,7 +212,7 @@ pub async fn managed(manager: HttpConnectionManager, clusters: Vec<Cluster>) -> 
 pub struct Upstream {
     pub address: SocketAddr,
     /// Requests that it saw, whole.
-    pub seen: Rc<RefCell<Vec<String>>>,
+    pub requests: Rc<RefCell<Vec<String>>>,
     pub connections: Rc<Cell<u32>>,
 }
 
@@ -231,7 +235,7 @@ where
     });
     Upstream {
         address,
-        seen,
+        requests: seen,
         connections,
     }
 }
@@ -269,14 +273,14 @@ pub async fn read_request(stream: &mut TcpStream, rest: &mut Vec<u8>) -> Option<
 }
 
 /// An upstream that answers each request by what `answer` makes of it.
-pub async fn answering(answer: impl Fn(&str) -> String + 'static) -> Upstream {
-    let answer = Rc::new(answer);
+pub async fn responding(respond: impl Fn(&str) -> String + 'static) -> Upstream {
+    let respond = Rc::new(respond);
     upstream(move |mut stream, seen| {
-        let answer = answer.clone();
+        let respond = respond.clone();
         async move {
             let mut rest = Vec::new();
             while let Some(request) = read_request(&mut stream, &mut rest).await {
-                let response = answer(&request);
+                let response = respond(&request);
                 seen.borrow_mut().push(request);
                 if response.is_empty() || stream.write_all(response.as_bytes()).await.is_err() {
                     return;
@@ -300,13 +304,13 @@ pub fn status(status: &str, body: &str) -> String {
 }
 
 #[derive(Debug)]
-pub struct Answer {
+pub struct RawResponse {
     pub status: u16,
     pub head: String,
     pub body: String,
 }
 
-impl Answer {
+impl RawResponse {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.head
             .lines()
@@ -333,7 +337,7 @@ impl Client {
     }
 
     /// The next response; none when the connection ends before it is whole.
-    pub async fn receive(&mut self) -> Option<Answer> {
+    pub async fn receive(&mut self) -> Option<RawResponse> {
         let mut buffer = [0_u8; 64 * 1024];
         loop {
             let text = String::from_utf8_lossy(&self.rest).into_owned();
@@ -356,7 +360,7 @@ impl Client {
                 if let Some((taken, body)) = whole {
                     self.rest.drain(..end + 4 + taken);
                     let status = head[9..12].parse().expect("status");
-                    return Some(Answer { status, head, body });
+                    return Some(RawResponse { status, head, body });
                 }
             }
             match self.stream.read(&mut buffer).await {
@@ -366,16 +370,16 @@ impl Client {
         }
     }
 
-    pub async fn ask(&mut self, request: &str) -> Answer {
+    pub async fn request(&mut self, request: &str) -> RawResponse {
         self.send(request).await;
         self.receive().await.expect("an answer")
     }
 }
 
-pub async fn get(address: SocketAddr, path: &str) -> Answer {
+pub async fn get(address: SocketAddr, path: &str) -> RawResponse {
     let mut client = Client::connect(address).await;
     client
-        .ask(&format!("GET {path} HTTP/1.1\r\nhost: shop\r\n\r\n"))
+        .request(&format!("GET {path} HTTP/1.1\r\nhost: shop\r\n\r\n"))
         .await
 }
 

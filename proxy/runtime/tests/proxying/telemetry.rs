@@ -5,21 +5,23 @@ use std::sync::Arc;
 use http::StatusCode;
 use tokio::net::TcpStream;
 use trireme_proxy_core::config::{
-    Cluster, ClusterKind, Direct, Filter, MetricChange, MetricOverride, RouteAction, Snapshot,
+    Cluster, ClusterKind, DirectResponse, Filter, MetricChange, MetricOverride, RouteAction,
+    Snapshot,
 };
 use trireme_proxy_core::format::Format;
 
 use super::support::{
-    answering, chain, cluster, forward, free, get, http, listener, manager, ok, proxy, route, run,
+    chain, cluster, forward, get, http, listener, manager, ok, proxy, reserve_address, responding,
+    route, run,
 };
 
 /// Host and name of the service that requests to `path` are counted for.
-async fn counted(path: &str) -> (String, String) {
-    let upstream = answering(|_| ok("yes")).await;
+async fn destination_service(path: &str) -> (String, String) {
+    let upstream = responding(|_| ok("yes")).await;
     let mut known = cluster("known", &[upstream.address]);
     known.services = vec![("shop.default".into(), "shop".into(), "default".into())];
     let outside = Cluster::new("PassthroughCluster", ClusterKind::Static);
-    let direct = Direct {
+    let direct = DirectResponse {
         status: StatusCode::IM_A_TEAPOT,
         body: Default::default(),
         content_type: None,
@@ -39,18 +41,24 @@ async fn counted(path: &str) -> (String, String) {
 }
 
 #[test]
-fn requests_are_counted_for_the_service_that_was_asked_for() {
+fn requests_are_labelled_with_destination_service() {
     run(async {
         let of = |host: &str, name: &str| (host.to_owned(), name.to_owned());
-        assert_eq!(counted("/known").await, of("shop.default", "shop"));
+        assert_eq!(
+            destination_service("/known").await,
+            of("shop.default", "shop")
+        );
         // No cluster: by the client's own word.
-        assert_eq!(counted("/direct").await, of("shop", "shop"));
-        assert_eq!(counted("/else").await, of("shop", "PassthroughCluster"));
+        assert_eq!(destination_service("/direct").await, of("shop", "shop"));
+        assert_eq!(
+            destination_service("/else").await,
+            of("shop", "PassthroughCluster")
+        );
     });
 }
 
 #[test]
-fn overrides_drop_metrics_and_split_and_join_their_series() {
+fn overrides_drop_split_and_merge_series() {
     run(async {
         let routes = vec![route(
             "/known",
@@ -76,7 +84,7 @@ fn overrides_drop_metrics_and_split_and_join_their_series() {
                 change,
             })
             .into();
-        let address = free();
+        let address = reserve_address();
         let proxy = proxy(
             Snapshot::default().with_listener(listener("http", address, vec![chain])),
             address,
@@ -111,13 +119,13 @@ fn overrides_drop_metrics_and_split_and_join_their_series() {
 #[test]
 fn closed_listeners_refuse_connections() {
     run(async {
-        let upstream = answering(|_| ok("yes")).await;
+        let upstream = responding(|_| ok("yes")).await;
         let back = cluster("back", &[upstream.address]);
         let routes = vec![route("/", RouteAction::Forward(Box::new(forward("back"))))];
         let proxy = http(routes, vec![back]).await;
-        proxy.drain.refuse(true);
+        proxy.drain.stop_accepting(true);
         assert_eq!(get(proxy.address, "/").await.status, 200, "not inbound");
-        proxy.drain.refuse(false);
+        proxy.drain.stop_accepting(false);
         while TcpStream::connect(proxy.address).await.is_ok() {
             tokio::task::yield_now().await;
         }

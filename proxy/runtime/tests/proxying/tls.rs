@@ -10,16 +10,16 @@ use trireme_proxy_core::config::{
 };
 
 use super::support::{
-    Upstream, answering, chain, cluster, forward, free, get, http, listener, manager, ok, proxy,
-    route, run, upstream,
+    Upstream, chain, cluster, forward, get, http, listener, manager, ok, proxy, reserve_address,
+    responding, route, run, upstream,
 };
 
-struct Authority {
+struct TestCa {
     certificate: rcgen::Certificate,
     issuer: rcgen::Issuer<'static, rcgen::KeyPair>,
 }
 
-impl Authority {
+impl TestCa {
     fn new() -> Self {
         let key = rcgen::KeyPair::generate().expect("key");
         let mut parameters = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
@@ -67,14 +67,14 @@ fn terminating(certificate: (SecretSource, SecretSource)) -> DownstreamTls {
     }
 }
 
-fn originating(authority: &Authority, names: &[&str]) -> UpstreamTls {
+fn originating(ca: &TestCa, names: &[&str]) -> UpstreamTls {
     UpstreamTls {
         sni: Some(Arc::from("back.test")),
         auto_sni: false,
         auto_san_validation: false,
         certificate: None,
         validation: Some(ValidationContext {
-            trusted_ca: Some(authority.pem()),
+            trusted_ca: Some(ca.pem()),
             subject_alt_names: names
                 .iter()
                 .map(|name| StringMatcher {
@@ -91,14 +91,14 @@ fn originating(authority: &Authority, names: &[&str]) -> UpstreamTls {
 }
 
 /// An upstream that ends TLS by our own listener code, in front of a plain one.
-async fn secure(
-    authority: &Authority,
+async fn tls_upstream(
+    ca: &TestCa,
     behind: &Upstream,
 ) -> (super::support::Proxy, std::net::SocketAddr) {
-    let address = free();
+    let address = reserve_address();
     let list = vec![route("/", RouteAction::Forward(Box::new(forward("plain"))))];
     let mut secured = chain(Filter::Http(Arc::new(manager(list))));
-    secured.tls = Some(Arc::new(terminating(authority.issue("back.test"))));
+    secured.tls = Some(Arc::new(terminating(ca.issue("back.test"))));
     let snapshot = Snapshot::default()
         .with_listener(listener("tls", address, vec![secured]))
         .with_cluster(cluster("plain", &[behind.address]));
@@ -106,10 +106,10 @@ async fn secure(
 }
 
 #[test]
-fn ends_tls_and_begins_it_again() {
+fn originates_and_terminates_tls() {
     run(async {
-        let authority = Authority::new();
-        let back = answering(|request| {
+        let ca = TestCa::new();
+        let back = responding(|request| {
             ok(if request.contains("x-forwarded-proto: ") {
                 "seen"
             } else {
@@ -117,81 +117,78 @@ fn ends_tls_and_begins_it_again() {
             })
         })
         .await;
-        let (_inner, secured) = secure(&authority, &back).await;
-        let mut reached = cluster("back", &[secured]);
-        reached.tls = Some(Arc::new(originating(&authority, &["back.test"])));
+        let (_inner, secured) = tls_upstream(&ca, &back).await;
+        let mut backend = cluster("back", &[secured]);
+        backend.tls = Some(Arc::new(originating(&ca, &["back.test"])));
         let outer = http(
             vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
-            vec![reached],
+            vec![backend],
         )
         .await;
-        let answer = get(outer.address, "/").await;
-        assert_eq!((answer.status, &*answer.body), (200, "seen"), "{answer:?}");
+        let response = get(outer.address, "/").await;
+        assert_eq!(
+            (response.status, &*response.body),
+            (200, "seen"),
+            "{response:?}"
+        );
     });
 }
 
 #[test]
-fn a_server_of_another_name_or_authority_is_refused() {
+fn server_with_wrong_san_or_ca_is_rejected() {
     run(async {
-        let authority = Authority::new();
-        let back = answering(|_| ok("")).await;
-        let (_inner, secured) = secure(&authority, &back).await;
-        for (trusted, names) in [
-            (&authority, ["other.test"]),
-            (&Authority::new(), ["back.test"]),
-        ] {
-            let mut reached = cluster("back", &[secured]);
-            reached.tls = Some(Arc::new(originating(trusted, &names)));
+        let ca = TestCa::new();
+        let back = responding(|_| ok("")).await;
+        let (_inner, secured) = tls_upstream(&ca, &back).await;
+        for (trusted, names) in [(&ca, ["other.test"]), (&TestCa::new(), ["back.test"])] {
+            let mut backend = cluster("back", &[secured]);
+            backend.tls = Some(Arc::new(originating(trusted, &names)));
             let outer = http(
                 vec![route("/", RouteAction::Forward(Box::new(forward("back"))))],
-                vec![reached],
+                vec![backend],
             )
             .await;
-            let answer = get(outer.address, "/").await;
-            assert_eq!(answer.status, 503);
+            let response = get(outer.address, "/").await;
+            assert_eq!(response.status, 503);
             assert!(
-                answer
+                response
                     .body
                     .ends_with("reset reason: remote connection failure"),
                 "{}",
-                answer.body
+                response.body
             );
         }
-        assert!(back.seen.borrow().is_empty());
+        assert!(back.requests.borrow().is_empty());
     });
 }
 
 #[test]
-fn a_client_agrees_on_http2() {
+fn tls_client_is_served() {
     run(async {
-        let authority = Authority::new();
-        let back = answering(|_| ok("well")).await;
-        let (_inner, secured) = secure(&authority, &back).await;
+        let ca = TestCa::new();
+        let back = responding(|_| ok("well")).await;
+        let (_inner, secured) = tls_upstream(&ca, &back).await;
         let stream = TcpStream::connect(secured).await.expect("connect");
         let name = ServerName::try_from("back.test").expect("name");
-        let mut stream = authority
-            .client()
-            .connect(name, stream)
-            .await
-            .expect("handshake");
+        let mut stream = ca.client().connect(name, stream).await.expect("handshake");
         stream
             .write_all(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
             .await
             .expect("write");
-        let mut answer = String::new();
-        let _ = stream.read_to_string(&mut answer).await;
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response).await;
+        assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
     });
 }
 
 #[test]
-fn passes_tls_through_by_its_server_name() {
+fn passthrough_routes_by_sni() {
     run(async {
-        let authority = Authority::new();
-        let plain = answering(|_| ok("through")).await;
-        let (_inner, secured) = secure(&authority, &plain).await;
+        let ca = TestCa::new();
+        let plain = responding(|_| ok("through")).await;
+        let (_inner, secured) = tls_upstream(&ca, &plain).await;
         let nothing = upstream(|stream, _| async move { drop(stream) }).await;
-        let address = free();
+        let address = reserve_address();
         let tcp = |name: &str| {
             Filter::Tcp(Arc::new(TcpProxy {
                 stat_prefix: Arc::from(name),
@@ -220,31 +217,27 @@ fn passes_tls_through_by_its_server_name() {
         let _proxy = proxy(snapshot, address).await;
         let stream = TcpStream::connect(address).await.expect("connect");
         let name = ServerName::try_from("back.test").expect("name");
-        let mut stream = authority
-            .client()
-            .connect(name, stream)
-            .await
-            .expect("handshake");
+        let mut stream = ca.client().connect(name, stream).await.expect("handshake");
         stream
             .write_all(b"GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
             .await
             .expect("write");
-        let mut answer = String::new();
-        let _ = stream.read_to_string(&mut answer).await;
-        assert!(answer.ends_with("through"), "{answer}");
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response).await;
+        assert!(response.ends_with("through"), "{response}");
         let stream = TcpStream::connect(address).await.expect("connect");
         let other = ServerName::try_from("elsewhere.example").expect("name");
-        assert!(authority.client().connect(other, stream).await.is_err());
+        assert!(ca.client().connect(other, stream).await.is_err());
         assert_eq!(nothing.connections.get(), 1);
     });
 }
 
 #[test]
-fn a_renewed_certificate_is_shown_by_a_busy_pool() {
+fn active_pool_presents_rotated_certificate() {
     run(async {
-        let authority = Authority::new();
-        let back = answering(ok_with_certificate).await;
-        let address = free();
+        let ca = TestCa::new();
+        let back = responding(ok_with_certificate).await;
+        let address = reserve_address();
         let list = vec![route("/", RouteAction::Forward(Box::new(forward("plain"))))];
         let mut hcm = manager(list);
         hcm.forward_client_cert = ForwardClientCert::SanitizeSet;
@@ -252,38 +245,38 @@ fn a_renewed_certificate_is_shown_by_a_busy_pool() {
         // Each request has a connection of its own.
         hcm.max_requests_per_connection = Some(1);
         let mut secured = chain(Filter::Http(Arc::new(hcm)));
-        let mut ending = terminating(authority.issue("back.test"));
-        ending.require_client_certificate = true;
-        ending.validation = Some(ValidationContext {
-            trusted_ca: Some(authority.pem()),
+        let mut termination = terminating(ca.issue("back.test"));
+        termination.require_client_certificate = true;
+        termination.validation = Some(ValidationContext {
+            trusted_ca: Some(ca.pem()),
             ..ValidationContext::default()
         });
-        secured.tls = Some(Arc::new(ending));
+        secured.tls = Some(Arc::new(termination));
         let inner = Snapshot::default()
             .with_listener(listener("tls", address, vec![secured]))
             .with_cluster(cluster("plain", &[back.address]));
         let _inner = proxy(inner, address).await;
-        let mut reached = cluster("back", &[address]);
-        let mut beginning = originating(&authority, &["back.test"]);
+        let mut backend = cluster("back", &[address]);
+        let mut beginning = originating(&ca, &["back.test"]);
         let own = SecretSource::Sds(Arc::from("default"));
         beginning.certificate = Some((own.clone(), own));
-        reached.tls = Some(Arc::new(beginning));
+        backend.tls = Some(Arc::new(beginning));
         let list = vec![route("/", RouteAction::Forward(Box::new(forward("back"))))];
-        let outer_address = free();
+        let outer_address = reserve_address();
         let outer = Snapshot::default()
             .with_listener(listener(
                 "http",
                 outer_address,
                 vec![chain(Filter::Http(Arc::new(manager(list))))],
             ))
-            .with_cluster(reached);
+            .with_cluster(backend);
         let outer = proxy(outer, outer_address).await;
         let bytes = |source: SecretSource| match source {
             SecretSource::Inline(bytes) => bytes,
             other => panic!("{other:?}"),
         };
         for name in ["first.test", "second.test"] {
-            let (certificate, key) = authority.issue(name);
+            let (certificate, key) = ca.issue(name);
             let secret = trireme_proxy::Secret {
                 certificate_chain: bytes(certificate),
                 private_key: bytes(key),
@@ -291,15 +284,18 @@ fn a_renewed_certificate_is_shown_by_a_busy_pool() {
             };
             let secrets = [(Arc::from("default"), Arc::new(secret))];
             outer.shared.set_secrets(&secrets.into_iter().collect());
-            let answer = get(outer_address, "/").await;
-            assert!(answer.body.ends_with(&format!("DNS={name}")), "{answer:?}");
+            let response = get(outer_address, "/").await;
+            assert!(
+                response.body.ends_with(&format!("DNS={name}")),
+                "{response:?}"
+            );
         }
     });
 }
 
 fn ok_with_certificate(request: &str) -> String {
-    let told = request
+    let xfcc = request
         .lines()
         .find_map(|line| line.strip_prefix("x-forwarded-client-cert: "));
-    ok(told.unwrap_or("nobody"))
+    ok(xfcc.unwrap_or("nobody"))
 }

@@ -5,8 +5,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use trireme_proxy_core::config::{Filter, ListenerFilters, RouteAction, Snapshot, TcpProxy};
 
 use super::support::{
-    Client, answering, chain, cluster, forward, free, listener, manager, ok, proxy, route, run,
-    stat, upstream,
+    Client, chain, cluster, forward, listener, manager, ok, proxy, reserve_address, responding,
+    route, run, stat, upstream,
 };
 
 fn tcp(cluster: &str) -> Filter {
@@ -24,7 +24,7 @@ fn tcp(cluster: &str) -> Filter {
 }
 
 #[test]
-fn bytes_go_both_ways_and_halves_close() {
+fn relays_both_directions_with_half_close() {
     run(async {
         let back = upstream(|mut stream, seen| async move {
             let mut all = Vec::new();
@@ -34,7 +34,7 @@ fn bytes_go_both_ways_and_halves_close() {
             stream.write_all(&all).await.expect("write");
         })
         .await;
-        let address = free();
+        let address = reserve_address();
         let snapshot = Snapshot::default()
             .with_listener(listener("tcp", address, vec![chain(tcp("back"))]))
             .with_cluster(cluster("back", &[back.address]));
@@ -55,14 +55,14 @@ fn bytes_go_both_ways_and_halves_close() {
 }
 
 #[test]
-fn a_server_that_speaks_first_is_not_kept_waiting() {
+fn server_first_protocol_is_not_delayed() {
     run(async {
         let back = upstream(|mut stream, _| async move {
             stream.write_all(b"220 ready\r\n").await.expect("greeting");
             let _ = stream.read(&mut [0_u8; 1]).await;
         })
         .await;
-        let address = free();
+        let address = reserve_address();
         // It inspects, but no chain differs by what would be found: no wait.
         let mut inspecting = listener("tcp", address, vec![chain(tcp("back"))]);
         inspecting.listener_filters = ListenerFilters {
@@ -87,15 +87,15 @@ fn a_server_that_speaks_first_is_not_kept_waiting() {
 }
 
 #[test]
-fn a_detected_protocol_chooses_and_silence_goes_on() {
+fn detected_protocol_selects_chain_and_timeout_falls_through() {
     run(async {
-        let web = answering(|_| ok("web")).await;
+        let web = responding(|_| ok("web")).await;
         let greeter = upstream(|mut stream, _| async move {
             stream.write_all(b"hello").await.expect("greeting");
             let _ = stream.read(&mut [0_u8; 1]).await;
         })
         .await;
-        let address = free();
+        let address = reserve_address();
         let list = vec![route("/", RouteAction::Forward(Box::new(forward("web"))))];
         let mut spoken = chain(Filter::Http(Arc::new(manager(list))));
         spoken.matches.application_protocols = vec![Arc::from("http/1.1"), Arc::from("h2c")];
@@ -114,7 +114,10 @@ fn a_detected_protocol_chooses_and_silence_goes_on() {
         let _proxy = proxy(snapshot, address).await;
         let mut client = Client::connect(address).await;
         assert_eq!(
-            client.ask("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await.body,
+            client
+                .request("GET / HTTP/1.1\r\nhost: a\r\n\r\n")
+                .await
+                .body,
             "web"
         );
         let mut silent = Client::connect(address).await;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use trireme_proxy_core::config::{AccessLog, AccessLogFormat, AccessLogSink, LogFilter};
 use trireme_proxy_core::format::Format;
 
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::matcher;
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
 use super::value::{inline, texts};
 use crate::pb::envoy::config::accesslog::v3 as proto;
 use crate::pb::envoy::config::core::v3 as core;
@@ -18,7 +18,7 @@ use crate::pb::envoy::extensions::access_loggers::stream::v3::{
 use crate::pb::google::protobuf as google;
 use crate::{type_url, unpack};
 
-pub(super) fn access_logs(field: &str, logs: &[proto::AccessLog]) -> Outcome<Vec<AccessLog>> {
+pub(super) fn access_logs(field: &str, logs: &[proto::AccessLog]) -> ParseResult<Vec<AccessLog>> {
     each(field, logs, |log| {
         Ok(AccessLog {
             filter: log.filter.as_ref().map(filter).transpose().at("filter")?,
@@ -27,7 +27,7 @@ pub(super) fn access_logs(field: &str, logs: &[proto::AccessLog]) -> Outcome<Vec
     })
 }
 
-fn filter(message: &proto::AccessLogFilter) -> Outcome<LogFilter> {
+fn filter(message: &proto::AccessLogFilter) -> ParseResult<LogFilter> {
     use proto::access_log_filter::FilterSpecifier as Kind;
     match &message.filter_specifier {
         Some(Kind::StatusCodeFilter(it)) => compared(it.comparison.as_ref(), LogFilter::Status),
@@ -53,25 +53,25 @@ fn filter(message: &proto::AccessLogFilter) -> Outcome<LogFilter> {
 fn compared(
     message: Option<&proto::ComparisonFilter>,
     within: fn(RangeInclusive<u64>) -> LogFilter,
-) -> Outcome<LogFilter> {
+) -> ParseResult<LogFilter> {
     use proto::comparison_filter::Op;
-    let message = message.ok_or_else(|| refused("comparison", "must be given"))?;
+    let message = message.ok_or_else(|| invalid_field("comparison", "must be given"))?;
     let value = u64::from(message.value.as_ref().map_or(0, |it| it.default_value));
     match Op::try_from(message.op) {
         Ok(Op::Eq) => Ok(within(value..=value)),
         Ok(Op::Ne) => Ok(LogFilter::Not(Box::new(within(value..=value)))),
         Ok(Op::Ge) => Ok(within(value..=u64::MAX)),
         Ok(Op::Le) => Ok(within(0..=value)),
-        Err(_) => Err(refused(
+        Err(_) => Err(invalid_field(
             "comparison.op",
             format!("{} is not known", message.op),
         )),
     }
 }
 
-fn access_log(log: &proto::AccessLog) -> Outcome<AccessLog> {
+fn access_log(log: &proto::AccessLog) -> ParseResult<AccessLog> {
     let Some(proto::access_log::ConfigType::TypedConfig(any)) = &log.config_type else {
-        return Err(refused("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "must be given"));
     };
     let url = any.type_url.as_str();
     let log = if url == type_url::<FileAccessLog>() {
@@ -96,9 +96,9 @@ fn access_log(log: &proto::AccessLog) -> Outcome<AccessLog> {
     log.at("typed_config")
 }
 
-fn file(log: &FileAccessLog) -> Outcome<AccessLog> {
+fn file(log: &FileAccessLog) -> ParseResult<AccessLog> {
     let sink = match log.path.as_str() {
-        "" => return Err(refused("path", "must not be empty")),
+        "" => return Err(invalid_field("path", "must not be empty")),
         "/dev/stdout" => AccessLogSink::Stdout,
         "/dev/stderr" => AccessLogSink::Stderr,
         path => AccessLogSink::File(path.into()),
@@ -110,7 +110,7 @@ fn file(log: &FileAccessLog) -> Outcome<AccessLog> {
             AccessLogFormat::Default
         }
         Some(file_access_log::AccessLogFormat::Format(text)) => AccessLogFormat::Text(
-            Format::parse(text).map_err(|error| refused("format", error.to_string()))?,
+            Format::parse(text).map_err(|error| invalid_field("format", error.to_string()))?,
         ),
         Some(file_access_log::AccessLogFormat::JsonFormat(fields)) => {
             json(fields).at("json_format")?
@@ -132,7 +132,7 @@ fn file(log: &FileAccessLog) -> Outcome<AccessLog> {
 fn formatted(
     sink: AccessLogSink,
     format: Option<&core::SubstitutionFormatString>,
-) -> Outcome<AccessLog> {
+) -> ParseResult<AccessLog> {
     let format = match format {
         Some(format) => substitution(format).at("log_format")?,
         None => AccessLogFormat::Default,
@@ -144,7 +144,7 @@ fn formatted(
     })
 }
 
-fn substitution(format: &core::SubstitutionFormatString) -> Outcome<AccessLogFormat> {
+fn substitution(format: &core::SubstitutionFormatString) -> ParseResult<AccessLogFormat> {
     use core::substitution_format_string::Format as Proto;
     unsupported(!format.formatters.is_empty(), "formatters")?;
     #[allow(deprecated)]
@@ -158,7 +158,7 @@ fn substitution(format: &core::SubstitutionFormatString) -> Outcome<AccessLogFor
 }
 
 /// A format that makes one text.
-pub(super) fn text(format: &core::SubstitutionFormatString) -> Outcome<Format> {
+pub(super) fn text(format: &core::SubstitutionFormatString) -> ParseResult<Format> {
     use core::substitution_format_string::Format as Proto;
     #[allow(deprecated)]
     let text = match &format.format {
@@ -166,30 +166,30 @@ pub(super) fn text(format: &core::SubstitutionFormatString) -> Outcome<Format> {
         Some(Proto::TextFormatSource(source)) => {
             let bytes = inline(source).at("text_format_source")?;
             String::from_utf8(bytes.to_vec())
-                .map_err(|_| refused("text_format_source", "must be UTF-8"))?
+                .map_err(|_| invalid_field("text_format_source", "must be UTF-8"))?
         }
         Some(Proto::JsonFormat(_)) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "json_format",
                 "is not supported here by this proxy",
             ));
         }
         None => return Err(reason("must have a format")),
     };
-    Format::parse(&text).map_err(|error| refused("text_format", error.to_string()))
+    Format::parse(&text).map_err(|error| invalid_field("text_format", error.to_string()))
 }
 
 /// Envoy writes the members in the order of their keys.
-fn json(fields: &google::Struct) -> Outcome<AccessLogFormat> {
+fn json(fields: &google::Struct) -> ParseResult<AccessLogFormat> {
     let mut members = Vec::with_capacity(fields.fields.len());
     for (name, value) in &fields.fields {
         let Some(google::value::Kind::StringValue(text)) = &value.kind else {
-            return Err(refused(
+            return Err(invalid_field(
                 name,
                 "must be text; nested objects are not supported by this proxy",
             ));
         };
-        let format = Format::parse(text).map_err(|error| refused(name, error.to_string()))?;
+        let format = Format::parse(text).map_err(|error| invalid_field(name, error.to_string()))?;
         members.push((Arc::from(name.as_str()), format));
     }
     members.sort_by(|one: &(Arc<str>, Format), other| one.0.cmp(&other.0));

@@ -8,9 +8,9 @@ use trireme_proxy_core::config::{
     UpstreamConnection,
 };
 
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{flag, ip, number, origin, port, positive, struct_labels, text};
-use super::{balancing, endpoint, limits, protocol, tls};
+use super::{endpoint, limits, load_balancing, protocol, tls};
 use crate::metadata;
 use crate::pb::envoy::config::cluster::v3 as proto;
 use crate::pb::envoy::config::core::v3 as core;
@@ -25,12 +25,12 @@ const MIN_DNS_REFRESH: Duration = Duration::from_millis(1);
 /// leaves them alone.
 const ANY_ADDRESS: &str = "0.0.0.0";
 
-pub(super) fn cluster(message: &proto::Cluster) -> Outcome<Cluster> {
+pub(super) fn cluster(message: &proto::Cluster) -> ParseResult<Cluster> {
     read(message).caused_by(message.metadata.as_ref())
 }
 
-fn read(message: &proto::Cluster) -> Outcome<Cluster> {
-    refuse_what_changes_behaviour(message)?;
+fn read(message: &proto::Cluster) -> ParseResult<Cluster> {
+    reject_unsupported_fields(message)?;
     let kind = kind(message)?;
     let mut cluster = Cluster::new(&message.name, kind);
     cluster.alt_stat_name = text(&message.alt_stat_name);
@@ -54,26 +54,26 @@ fn read(message: &proto::Cluster) -> Outcome<Cluster> {
             .map(|one| one.endpoints.len())
             .sum();
         if kind == ClusterKind::LogicalDns && count != 1 {
-            return Err(refused(
+            return Err(invalid_field(
                 "load_assignment",
                 format!("a LOGICAL_DNS cluster must have a single endpoint, not {count}"),
             ));
         }
         if kind == ClusterKind::OriginalDst {
-            return Err(refused(
+            return Err(invalid_field(
                 "load_assignment",
                 "an ORIGINAL_DST cluster must not have endpoints",
             ));
         }
         cluster.endpoints = Some(Arc::new(endpoints));
     } else if by_name {
-        return Err(refused(
+        return Err(invalid_field(
             "load_assignment",
             "must be given for clusters resolved by DNS",
         ));
     }
     cluster.dns = dns(message)?;
-    balancing::balancing(message, &mut cluster)?;
+    load_balancing::balancing(message, &mut cluster)?;
     if let Some(breakers) = &message.circuit_breakers {
         cluster.thresholds = limits::thresholds(breakers).at("circuit_breakers")?;
     }
@@ -96,7 +96,7 @@ fn read(message: &proto::Cluster) -> Outcome<Cluster> {
     Ok(cluster)
 }
 
-fn refuse_what_changes_behaviour(message: &proto::Cluster) -> Outcome<()> {
+fn reject_unsupported_fields(message: &proto::Cluster) -> ParseResult<()> {
     unsupported(
         message.transport_socket_matcher.is_some(),
         "transport_socket_matcher",
@@ -112,7 +112,7 @@ fn refuse_what_changes_behaviour(message: &proto::Cluster) -> Outcome<()> {
     Ok(())
 }
 
-fn kind(message: &proto::Cluster) -> Outcome<ClusterKind> {
+fn kind(message: &proto::Cluster) -> ParseResult<ClusterKind> {
     use proto::cluster::{ClusterDiscoveryType, DiscoveryType};
     match &message.cluster_discovery_type {
         None => Ok(ClusterKind::Static),
@@ -122,9 +122,9 @@ fn kind(message: &proto::Cluster) -> Outcome<ClusterKind> {
             Ok(DiscoveryType::LogicalDns) => Ok(ClusterKind::LogicalDns),
             Ok(DiscoveryType::Eds) => Ok(ClusterKind::Eds),
             Ok(DiscoveryType::OriginalDst) => Ok(ClusterKind::OriginalDst),
-            Err(_) => Err(refused("type", format!("{kind} is not known"))),
+            Err(_) => Err(invalid_field("type", format!("{kind} is not known"))),
         },
-        Some(ClusterDiscoveryType::ClusterType(kind)) => Err(refused(
+        Some(ClusterDiscoveryType::ClusterType(kind)) => Err(invalid_field(
             "cluster_type",
             format!("{:?} is not supported by this proxy", kind.name),
         )),
@@ -132,7 +132,7 @@ fn kind(message: &proto::Cluster) -> Outcome<ClusterKind> {
 }
 
 #[allow(deprecated)]
-fn dns(message: &proto::Cluster) -> Outcome<DnsOptions> {
+fn dns(message: &proto::Cluster) -> ParseResult<DnsOptions> {
     use proto::cluster::DnsLookupFamily;
     unsupported(!message.dns_resolvers.is_empty(), "dns_resolvers")?;
     unsupported(
@@ -144,7 +144,10 @@ fn dns(message: &proto::Cluster) -> Outcome<DnsOptions> {
     let refresh_rate = positive("dns_refresh_rate", message.dns_refresh_rate.as_ref())?
         .unwrap_or(default.refresh_rate);
     if refresh_rate <= MIN_DNS_REFRESH {
-        return Err(refused("dns_refresh_rate", "must be greater than 1ms"));
+        return Err(invalid_field(
+            "dns_refresh_rate",
+            "must be greater than 1ms",
+        ));
     }
     Ok(DnsOptions {
         refresh_rate,
@@ -156,7 +159,7 @@ fn dns(message: &proto::Cluster) -> Outcome<DnsOptions> {
             Ok(DnsLookupFamily::V4Preferred) => DnsFamily::V4Preferred,
             Ok(DnsLookupFamily::All) => DnsFamily::All,
             Err(_) => {
-                return Err(refused(
+                return Err(invalid_field(
                     "dns_lookup_family",
                     format!("{} is not known", message.dns_lookup_family),
                 ));
@@ -166,7 +169,7 @@ fn dns(message: &proto::Cluster) -> Outcome<DnsOptions> {
     })
 }
 
-fn connection(message: &proto::Cluster) -> Outcome<UpstreamConnection> {
+fn connection(message: &proto::Cluster) -> ParseResult<UpstreamConnection> {
     let options = message.upstream_connection_options.as_ref();
     let keepalive = options.and_then(|options| options.tcp_keepalive.as_ref());
     Ok(UpstreamConnection {
@@ -187,7 +190,7 @@ fn connection(message: &proto::Cluster) -> Outcome<UpstreamConnection> {
     })
 }
 
-fn bind(message: &core::BindConfig) -> Outcome<UpstreamBind> {
+fn bind(message: &core::BindConfig) -> ParseResult<UpstreamBind> {
     unsupported(flag(message.freebind.as_ref(), false), "freebind")?;
     unsupported(!message.socket_options.is_empty(), "socket_options")?;
     unsupported(
@@ -209,14 +212,14 @@ fn bind(message: &core::BindConfig) -> Outcome<UpstreamBind> {
         .at("source_address.address")
 }
 
-fn sockets(message: &proto::Cluster, cluster: &mut Cluster) -> Outcome<()> {
+fn sockets(message: &proto::Cluster, cluster: &mut Cluster) -> ParseResult<()> {
     cluster.tls_matches = each(
         "transport_socket_matches",
         &message.transport_socket_matches,
         |one| {
             let labels = one.r#match.as_ref().map(struct_labels).transpose();
             let Some(socket) = &one.transport_socket else {
-                return Err(refused("transport_socket", "must be given"));
+                return Err(invalid_field("transport_socket", "must be given"));
             };
             Ok(TransportMatch {
                 name: one.name.as_str().into(),
@@ -240,7 +243,9 @@ fn sockets(message: &proto::Cluster, cluster: &mut Cluster) -> Outcome<()> {
 }
 
 /// The version of the PROXY protocol's header, and the socket inside.
-fn proxy_protocol(socket: &core::TransportSocket) -> Outcome<Option<(u8, core::TransportSocket)>> {
+fn proxy_protocol(
+    socket: &core::TransportSocket,
+) -> ParseResult<Option<(u8, core::TransportSocket)>> {
     use core::proxy_protocol_config::Version;
     use core::transport_socket::ConfigType;
     let Some(ConfigType::TypedConfig(any)) = &socket.config_type else {
@@ -262,7 +267,10 @@ fn proxy_protocol(socket: &core::TransportSocket) -> Outcome<Option<(u8, core::T
     };
     match transport.transport_socket {
         Some(inner) => Ok(Some((version, inner))),
-        None => Err(refused("typed_config.transport_socket", "must be given")),
+        None => Err(invalid_field(
+            "typed_config.transport_socket",
+            "must be given",
+        )),
     }
 }
 
@@ -270,7 +278,7 @@ fn proxy_protocol(socket: &core::TransportSocket) -> Outcome<Option<(u8, core::T
 pub(super) fn original_dst(
     config: &proto::cluster::OriginalDstLbConfig,
     cluster: &mut Cluster,
-) -> Outcome<()> {
+) -> ParseResult<()> {
     /// Envoy's header where none is named.
     const HEADER: &str = "x-envoy-original-dst-host";
     unsupported(config.metadata_key.is_some(), "metadata_key")?;

@@ -7,7 +7,7 @@ use trireme_proxy_core::config::{
     Address, Endpoint, EndpointHealth, Endpoints, Labels, Locality, LocalityEndpoints,
 };
 
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{fraction, host_and_port, ip, labels, number, text};
 use crate::metadata::{self, ENVOY_LB, ENVOY_TRANSPORT_SOCKET_MATCH, ISTIO};
 use crate::pb::envoy::config::core::v3 as core;
@@ -19,13 +19,13 @@ const MAX_PRIORITY: u32 = 128;
 /// `by_name`: hosts may be names, which a cluster of a DNS kind resolves.
 pub(super) fn endpoints(
     message: &proto::ClusterLoadAssignment,
-    by_name: bool,
-) -> Outcome<Endpoints> {
+    allow_hostnames: bool,
+) -> ParseResult<Endpoints> {
     unsupported(!message.named_endpoints.is_empty(), "named_endpoints")?;
     let mut endpoints = Endpoints::new(&message.cluster_name);
-    let mut shared = Shared::default();
+    let mut shared = Interner::default();
     for (index, locality) in message.endpoints.iter().enumerate() {
-        let read = locality_endpoints(locality, by_name, &mut shared);
+        let read = locality_endpoints(locality, allow_hostnames, &mut shared);
         endpoints
             .localities
             .push(read.at_element("endpoints", index, "")?);
@@ -40,7 +40,11 @@ pub(super) fn endpoints(
         .at(within)?;
         if let Some(factor) = number(policy.overprovisioning_factor.as_ref()) {
             if factor < 100 {
-                return Err(refused("overprovisioning_factor", "must be at least 100")).at(within);
+                return Err(invalid_field(
+                    "overprovisioning_factor",
+                    "must be at least 100",
+                ))
+                .at(within);
             }
             endpoints.overprovisioning_factor = factor;
         }
@@ -48,7 +52,7 @@ pub(super) fn endpoints(
         endpoints.drop_overloads = each("drop_overloads", &policy.drop_overloads, |overload| {
             let share = match &overload.drop_percentage {
                 Some(share) => fraction(share).at("drop_percentage")?,
-                None => return Err(refused("drop_percentage", "must be given")),
+                None => return Err(invalid_field("drop_percentage", "must be given")),
             };
             Ok((Arc::from(overload.category.as_str()), share))
         })
@@ -59,7 +63,7 @@ pub(super) fn endpoints(
 
 /// Labels that were read already: endpoints of one workload share theirs.
 #[derive(Default)]
-struct Shared {
+struct Interner {
     labels: BTreeMap<LabelKey, Arc<Labels>>,
     hostnames: BTreeMap<String, Arc<str>>,
 }
@@ -70,39 +74,39 @@ type LabelKey = (
     Option<Arc<str>>,
 );
 
-impl Shared {
-    fn labels(&mut self, metadata: Option<&core::Metadata>) -> Outcome<Arc<Labels>> {
+impl Interner {
+    fn labels(&mut self, metadata: Option<&core::Metadata>) -> ParseResult<Arc<Labels>> {
         let subset = labels(metadata, ENVOY_LB)?;
         let transport = labels(metadata, ENVOY_TRANSPORT_SOCKET_MATCH)?;
         let istio = metadata::filter(metadata, ISTIO);
         let workload = istio.and_then(|fields| metadata::text(fields, "workload"));
         let workload: Option<Arc<str>> = workload.map(Arc::from);
         let key = (subset.clone(), transport.clone(), workload.clone());
-        let made = self.labels.entry(key).or_insert_with(|| {
+        let interned = self.labels.entry(key).or_insert_with(|| {
             Arc::new(Labels {
                 subset,
                 transport,
                 workload,
             })
         });
-        Ok(made.clone())
+        Ok(interned.clone())
     }
 
     fn hostname(&mut self, name: &str) -> Option<Arc<str>> {
         let name = text(name)?;
-        let made = self.hostnames.entry(name.to_string()).or_insert(name);
-        Some(made.clone())
+        let interned = self.hostnames.entry(name.to_string()).or_insert(name);
+        Some(interned.clone())
     }
 }
 
 fn locality_endpoints(
     message: &proto::LocalityLbEndpoints,
-    by_name: bool,
-    shared: &mut Shared,
-) -> Outcome<LocalityEndpoints> {
+    allow_hostnames: bool,
+    shared: &mut Interner,
+) -> ParseResult<LocalityEndpoints> {
     unsupported(message.proximity.is_some(), "proximity")?;
     if message.priority > MAX_PRIORITY {
-        return Err(refused(
+        return Err(invalid_field(
             "priority",
             format!("{} must be at most {MAX_PRIORITY}", message.priority),
         ));
@@ -113,52 +117,70 @@ fn locality_endpoints(
         None => &message.lb_endpoints,
         Some(LbConfig::LoadBalancerEndpoints(list)) => &list.lb_endpoints,
         Some(LbConfig::LedsClusterLocalityConfig(_)) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "leds_cluster_locality_config",
                 "is not supported by this proxy",
             ));
         }
     };
-    let place = message.locality.as_ref();
+    let locality = message.locality.as_ref();
     let part = |part: fn(&core::Locality) -> &String| -> Arc<str> {
-        place.map_or("", |place| part(place).as_str()).into()
+        locality
+            .map_or("", |locality| part(locality).as_str())
+            .into()
     };
     Ok(LocalityEndpoints {
         locality: Locality {
-            region: part(|place| &place.region),
-            zone: part(|place| &place.zone),
-            sub_zone: part(|place| &place.sub_zone),
+            region: part(|locality| &locality.region),
+            zone: part(|locality| &locality.zone),
+            sub_zone: part(|locality| &locality.sub_zone),
         },
         priority: message.priority,
         weight: number(message.load_balancing_weight.as_ref()),
-        endpoints: each("lb_endpoints", listed, |one| endpoint(one, by_name, shared))?,
+        endpoints: each("lb_endpoints", listed, |one| {
+            endpoint(one, allow_hostnames, shared)
+        })?,
     })
 }
 
-fn endpoint(message: &proto::LbEndpoint, by_name: bool, shared: &mut Shared) -> Outcome<Endpoint> {
+fn endpoint(
+    message: &proto::LbEndpoint,
+    allow_hostnames: bool,
+    shared: &mut Interner,
+) -> ParseResult<Endpoint> {
     use proto::lb_endpoint::HostIdentifier;
     let endpoint = match &message.host_identifier {
         Some(HostIdentifier::Endpoint(endpoint)) => endpoint,
         Some(HostIdentifier::EndpointName(_)) => {
-            return Err(refused("endpoint_name", "is not supported by this proxy"));
+            return Err(invalid_field(
+                "endpoint_name",
+                "is not supported by this proxy",
+            ));
         }
-        None => return Err(refused("endpoint", "must be given")),
+        None => return Err(invalid_field("endpoint", "must be given")),
     };
     unsupported(
         !endpoint.additional_addresses.is_empty(),
         "endpoint.additional_addresses",
     )?;
     let Some(address) = &endpoint.address else {
-        return Err(refused("endpoint.address", "must be given"));
+        return Err(invalid_field("endpoint.address", "must be given"));
     };
     let (host, port) = host_and_port(address).at("endpoint.address")?;
     let address = match ip(host) {
         Ok(ip) => Address::from(std::net::SocketAddr::new(ip, port)),
-        Err(_) if by_name && !host.is_empty() => Address::Name(Box::new((host.into(), port))),
-        Err(refusal) => return Err(refusal).at("endpoint.address.socket_address.address"),
+        Err(_) if allow_hostnames && !host.is_empty() => {
+            Address::Name(Box::new((host.into(), port)))
+        }
+        Err(error) => return Err(error).at("endpoint.address.socket_address.address"),
     };
     let weight = match number(message.load_balancing_weight.as_ref()) {
-        Some(0) => return Err(refused("load_balancing_weight", "must be greater than 0")),
+        Some(0) => {
+            return Err(invalid_field(
+                "load_balancing_weight",
+                "must be greater than 0",
+            ));
+        }
         other => other.unwrap_or(1),
     };
     use core::HealthStatus;
@@ -169,7 +191,7 @@ fn endpoint(message: &proto::LbEndpoint, by_name: bool, shared: &mut Shared) -> 
         Ok(HealthStatus::Timeout) => EndpointHealth::Timeout,
         Ok(HealthStatus::Degraded) => EndpointHealth::Degraded,
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "health_status",
                 format!("{} is not known", message.health_status),
             ));
@@ -185,7 +207,7 @@ fn endpoint(message: &proto::LbEndpoint, by_name: bool, shared: &mut Shared) -> 
 }
 
 /// Priorities without a gap: failover goes from one to the next.
-fn check_priorities(endpoints: &Endpoints) -> Outcome<()> {
+fn check_priorities(endpoints: &Endpoints) -> ParseResult<()> {
     let given: std::collections::BTreeSet<u32> = endpoints
         .localities
         .iter()

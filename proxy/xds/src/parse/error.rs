@@ -21,13 +21,13 @@ pub struct ParseError {
 }
 
 impl ParseError {
-    pub(super) fn new(kind: Kind, resource: &str, refusal: Refusal) -> ParseError {
+    pub(super) fn new(kind: Kind, resource: &str, field_error: FieldError) -> ParseError {
         ParseError {
             kind: Some(kind),
             resource: resource.to_owned(),
-            field: refusal.field(),
-            reason: refusal.reason,
-            object: refusal.object,
+            field: field_error.field(),
+            reason: field_error.reason,
+            object: field_error.object,
         }
     }
 
@@ -72,16 +72,16 @@ impl std::error::Error for ParseError {}
 
 /// A refusal on its way up from the field where it arose.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct FieldError {
     /// The field's path, innermost first.
     path: Vec<String>,
     reason: String,
     object: Option<String>,
 }
 
-pub(super) type Outcome<T> = Result<T, Refusal>;
+pub(super) type ParseResult<T> = Result<T, FieldError>;
 
-impl Refusal {
+impl FieldError {
     fn field(&self) -> String {
         let mut field = String::new();
         for part in self.path.iter().rev() {
@@ -94,21 +94,21 @@ impl Refusal {
     }
 }
 
-impl From<ConfigError> for Refusal {
-    fn from(error: ConfigError) -> Refusal {
+impl From<ConfigError> for FieldError {
+    fn from(error: ConfigError) -> FieldError {
         reason(error.to_string())
     }
 }
 
-impl From<UnpackError> for Refusal {
-    fn from(error: UnpackError) -> Refusal {
+impl From<UnpackError> for FieldError {
+    fn from(error: UnpackError) -> FieldError {
         reason(error.to_string())
     }
 }
 
 /// A refusal of the value at hand.
-pub(super) fn reason(reason: impl Into<String>) -> Refusal {
-    Refusal {
+pub(super) fn reason(reason: impl Into<String>) -> FieldError {
+    FieldError {
         path: Vec::new(),
         reason: reason.into(),
         object: None,
@@ -116,24 +116,24 @@ pub(super) fn reason(reason: impl Into<String>) -> Refusal {
 }
 
 /// A refusal of a field of the message at hand.
-pub(super) fn refused(field: &str, why: impl Into<String>) -> Refusal {
-    Refusal {
+pub(super) fn invalid_field(field: &str, message: impl Into<String>) -> FieldError {
+    FieldError {
         path: vec![field.to_owned()],
-        reason: why.into(),
+        reason: message.into(),
         object: None,
     }
 }
 
 /// Refuses a field that is set and that we do not honour.
-pub(super) fn unsupported(set: bool, field: &str) -> Outcome<()> {
+pub(super) fn unsupported(set: bool, field: &str) -> ParseResult<()> {
     if set {
-        return Err(refused(field, "is not supported by this proxy"));
+        return Err(invalid_field(field, "is not supported by this proxy"));
     }
     Ok(())
 }
 
 /// The same for the first of several.
-pub(super) fn none_of(fields: &[(bool, &str)]) -> Outcome<()> {
+pub(super) fn reject_any_set(fields: &[(bool, &str)]) -> ParseResult<()> {
     fields
         .iter()
         .try_for_each(|(set, field)| unsupported(*set, field))
@@ -141,41 +141,41 @@ pub(super) fn none_of(fields: &[(bool, &str)]) -> Outcome<()> {
 
 /// Where a refusal arose, added on its way up.
 pub(super) trait At<T> {
-    fn at(self, field: &str) -> Outcome<T>;
+    fn at(self, field: &str) -> ParseResult<T>;
     /// In the element of this index (and name, where it has one) of a list.
-    fn at_element(self, field: &str, index: usize, name: &str) -> Outcome<T>;
+    fn at_element(self, field: &str, index: usize, name: &str) -> ParseResult<T>;
     /// The innermost object that is named wins.
-    fn caused_by(self, metadata: Option<&Metadata>) -> Outcome<T>;
+    fn caused_by(self, metadata: Option<&Metadata>) -> ParseResult<T>;
 }
 
-impl<T, E: Into<Refusal>> At<T> for Result<T, E> {
-    fn at(self, field: &str) -> Outcome<T> {
+impl<T, E: Into<FieldError>> At<T> for Result<T, E> {
+    fn at(self, field: &str) -> ParseResult<T> {
         self.map_err(|error| {
-            let mut refusal = error.into();
-            refusal.path.push(field.to_owned());
-            refusal
+            let mut field_error = error.into();
+            field_error.path.push(field.to_owned());
+            field_error
         })
     }
 
-    fn at_element(self, field: &str, index: usize, name: &str) -> Outcome<T> {
+    fn at_element(self, field: &str, index: usize, name: &str) -> ParseResult<T> {
         self.map_err(|error| {
-            let mut refusal = error.into();
-            refusal.path.push(if name.is_empty() {
+            let mut field_error = error.into();
+            field_error.path.push(if name.is_empty() {
                 format!("{field}[{index}]")
             } else {
                 format!("{field}[{name}]")
             });
-            refusal
+            field_error
         })
     }
 
-    fn caused_by(self, metadata: Option<&Metadata>) -> Outcome<T> {
+    fn caused_by(self, metadata: Option<&Metadata>) -> ParseResult<T> {
         self.map_err(|error| {
-            let mut refusal = error.into();
-            if refusal.object.is_none() {
-                refusal.object = metadata::object(metadata).map(str::to_owned);
+            let mut field_error = error.into();
+            if field_error.object.is_none() {
+                field_error.object = metadata::object(metadata).map(str::to_owned);
             }
-            refusal
+            field_error
         })
     }
 }
@@ -184,8 +184,8 @@ impl<T, E: Into<Refusal>> At<T> for Result<T, E> {
 pub(super) fn each<M, T>(
     field: &str,
     list: &[M],
-    mut read: impl FnMut(&M) -> Outcome<T>,
-) -> Outcome<Vec<T>> {
+    mut read: impl FnMut(&M) -> ParseResult<T>,
+) -> ParseResult<Vec<T>> {
     let mut out = Vec::with_capacity(list.len());
     for (index, element) in list.iter().enumerate() {
         out.push(read(element).at_element(field, index, "")?);

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use ::http::HeaderName;
-use trireme_proxy_core::config::{Authorizer, BodyShown, Callee, HttpAuthorizer, StringMatcher};
+use trireme_proxy_core::config::{
+    Authorizer, BodyBuffering, ExternalService, HttpAuthorizer, StringMatcher,
+};
 use trireme_proxy_core::format::Format;
 
+use super::error::{At, ParseResult, each, invalid_field, reason, reject_any_set};
 use super::matcher;
-use super::refusal::{At, Outcome, each, none_of, reason, refused};
 use super::value::{duration, header_name, status, text};
 use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::extensions::filters::http::ext_authz::v3 as proto;
@@ -16,34 +18,34 @@ use crate::pb::envoy::r#type::matcher::v3::ListStringMatcher;
 use crate::pb::google::protobuf as google;
 
 /// Envoy's defaults.
-const TIMEOUT: Duration = Duration::from_millis(200);
+const DEFAULT_TIMEOUT: Duration = Duration::from_millis(200);
 const STATUS_ON_ERROR: u16 = 403;
 /// Stands for a timeout of zero, which is none in Envoy: Istio's default for authorizers.
-const UNLIMITED: Duration = Duration::from_secs(600);
+const ZERO_TIMEOUT_FALLBACK: Duration = Duration::from_secs(600);
 
-fn timeout(given: Option<&google::Duration>, default: Duration) -> Outcome<Duration> {
+fn timeout(given: Option<&google::Duration>, default: Duration) -> ParseResult<Duration> {
     Ok(match duration("timeout", given)? {
-        Some(Duration::ZERO) => UNLIMITED,
+        Some(Duration::ZERO) => ZERO_TIMEOUT_FALLBACK,
         other => other.unwrap_or(default),
     })
 }
 
-pub(super) fn header(message: &core::HeaderValue) -> Outcome<(HeaderName, Format)> {
+pub(super) fn header(message: &core::HeaderValue) -> ParseResult<(HeaderName, Format)> {
     let value =
-        Format::parse(&message.value).map_err(|error| refused("value", error.to_string()))?;
+        Format::parse(&message.value).map_err(|error| invalid_field("value", error.to_string()))?;
     Ok((header_name(&message.key).at("key")?, value))
 }
 
 pub(super) fn grpc_callee(
     message: &core::GrpcService,
     default_timeout: Duration,
-) -> Outcome<Callee> {
+) -> ParseResult<ExternalService> {
     let Some(core::grpc_service::TargetSpecifier::EnvoyGrpc(target)) = &message.target_specifier
     else {
         return Err(reason("must be envoy_grpc with a cluster_name"));
     };
-    none_of(&[(message.retry_policy.is_some(), "retry_policy")])?;
-    Ok(Callee {
+    reject_any_set(&[(message.retry_policy.is_some(), "retry_policy")])?;
+    Ok(ExternalService {
         cluster: target.cluster_name.as_str().into(),
         authority: text(&target.authority),
         timeout: timeout(message.timeout.as_ref(), default_timeout)?,
@@ -55,18 +57,18 @@ pub(super) fn grpc_callee(
 pub(super) fn http_callee(
     message: Option<&core::HttpUri>,
     default_timeout: Duration,
-) -> Outcome<(Callee, &str)> {
+) -> ParseResult<(ExternalService, &str)> {
     let message = message.ok_or_else(|| reason("must be given"))?;
     let Some(core::http_uri::HttpUpstreamType::Cluster(cluster)) = &message.http_upstream_type
     else {
-        return Err(refused("cluster", "must be given"));
+        return Err(invalid_field("cluster", "must be given"));
     };
     let rest = message
         .uri
         .split_once("://")
         .map_or(&*message.uri, |(_, rest)| rest);
     let (authority, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
-    let callee = Callee {
+    let callee = ExternalService {
         cluster: cluster.as_str().into(),
         authority: text(authority),
         timeout: timeout(message.timeout.as_ref(), default_timeout)?,
@@ -75,15 +77,15 @@ pub(super) fn http_callee(
     Ok((callee, path))
 }
 
-fn names(field: &str, list: Option<&ListStringMatcher>) -> Outcome<Option<Vec<StringMatcher>>> {
+fn names(field: &str, list: Option<&ListStringMatcher>) -> ParseResult<Option<Vec<StringMatcher>>> {
     list.map(|it| each("patterns", &it.patterns, matcher::string))
         .transpose()
         .at(field)
 }
 
-pub(super) fn of_requests(message: &proto::ExtAuthz) -> Outcome<Authorizer> {
+pub(super) fn http_filter(message: &proto::ExtAuthz) -> ParseResult<Authorizer> {
     use proto::ext_authz::Services;
-    none_of(&[
+    reject_any_set(&[
         (
             message.failure_mode_allow_header_add,
             "failure_mode_allow_header_add",
@@ -134,11 +136,16 @@ pub(super) fn of_requests(message: &proto::ExtAuthz) -> Outcome<Authorizer> {
     ])?;
     let service = match &message.services {
         Some(Services::GrpcService(service)) => Authorizer {
-            callee: grpc_callee(service, TIMEOUT).at("grpc_service")?,
+            callee: grpc_callee(service, DEFAULT_TIMEOUT).at("grpc_service")?,
             ..Authorizer::default()
         },
-        Some(Services::HttpService(service)) => by_http(service).at("http_service")?,
-        None => return Err(refused("grpc_service", "must be given, or http_service")),
+        Some(Services::HttpService(service)) => http_service(service).at("http_service")?,
+        None => {
+            return Err(invalid_field(
+                "grpc_service",
+                "must be given, or http_service",
+            ));
+        }
     };
     let only_if = message
         .filter_enabled_metadata
@@ -148,13 +155,16 @@ pub(super) fn of_requests(message: &proto::ExtAuthz) -> Outcome<Authorizer> {
         callee: service.callee,
         http: service.http,
         only_if: only_if.transpose().at("filter_enabled_metadata")?,
-        shown_headers: names("allowed_headers", message.allowed_headers.as_ref())?
-            .or(service.shown_headers),
-        body: message.with_request_body.as_ref().map(|body| BodyShown {
-            max_bytes: body.max_request_bytes as usize,
-            partial: body.allow_partial_message,
-            as_bytes: body.pack_as_bytes,
-        }),
+        allowed_headers: names("allowed_headers", message.allowed_headers.as_ref())?
+            .or(service.allowed_headers),
+        body: message
+            .with_request_body
+            .as_ref()
+            .map(|body| BodyBuffering {
+                max_bytes: body.max_request_bytes as usize,
+                partial: body.allow_partial_message,
+                as_bytes: body.pack_as_bytes,
+            }),
         fails_open: message.failure_mode_allow,
         status_on_error: match &message.status_on_error {
             Some(given) => status(given.code.unsigned_abs())
@@ -162,18 +172,18 @@ pub(super) fn of_requests(message: &proto::ExtAuthz) -> Outcome<Authorizer> {
                 .as_u16(),
             None => STATUS_ON_ERROR,
         },
-        routes_anew: message.clear_route_cache,
+        clear_route_cache: message.clear_route_cache,
     })
 }
 
-fn by_http(message: &proto::HttpService) -> Outcome<Authorizer> {
+fn http_service(message: &proto::HttpService) -> ParseResult<Authorizer> {
     let request = message.authorization_request.clone().unwrap_or_default();
     let response = message.authorization_response.clone().unwrap_or_default();
-    none_of(&[
+    reject_any_set(&[
         (!message.path_override.is_empty(), "path_override"),
         (message.retry_policy.is_some(), "retry_policy"),
     ])?;
-    none_of(&[
+    reject_any_set(&[
         (
             response.allowed_upstream_headers_to_append.is_some(),
             "allowed_upstream_headers_to_append",
@@ -183,16 +193,17 @@ fn by_http(message: &proto::HttpService) -> Outcome<Authorizer> {
             "dynamic_metadata_from_headers",
         ),
     ])?;
-    let (mut callee, _) = http_callee(message.server_uri.as_ref(), TIMEOUT).at("server_uri")?;
+    let (mut callee, _) =
+        http_callee(message.server_uri.as_ref(), DEFAULT_TIMEOUT).at("server_uri")?;
     callee.headers = each("headers_to_add", &request.headers_to_add, header)?;
     let passed = |field: &str, list: Option<ListStringMatcher>| {
         names(field, list.as_ref()).map(Option::unwrap_or_default)
     };
     #[allow(deprecated)]
-    let shown_headers = names("allowed_headers", request.allowed_headers.as_ref())?;
+    let allowed_headers = names("allowed_headers", request.allowed_headers.as_ref())?;
     Ok(Authorizer {
         callee,
-        shown_headers,
+        allowed_headers,
         http: Some(HttpAuthorizer {
             path_prefix: message.path_prefix.as_str().into(),
             to_upstream: passed(
@@ -203,14 +214,14 @@ fn by_http(message: &proto::HttpService) -> Outcome<Authorizer> {
                 "allowed_client_headers_on_success",
                 response.allowed_client_headers_on_success,
             )?,
-            to_refused: passed("allowed_client_headers", response.allowed_client_headers)?,
+            to_denied_client: passed("allowed_client_headers", response.allowed_client_headers)?,
         }),
         ..Authorizer::default()
     })
 }
 
-pub(super) fn of_connections(message: &network::ExtAuthz) -> Outcome<Authorizer> {
-    none_of(&[
+pub(super) fn network_filter(message: &network::ExtAuthz) -> ParseResult<Authorizer> {
+    reject_any_set(&[
         (message.include_peer_certificate, "include_peer_certificate"),
         (
             !message.bootstrap_metadata_labels_key.is_empty(),
@@ -231,13 +242,13 @@ pub(super) fn of_connections(message: &network::ExtAuthz) -> Outcome<Authorizer>
     let service = message
         .grpc_service
         .as_ref()
-        .ok_or_else(|| refused("grpc_service", "must be given"))?;
+        .ok_or_else(|| invalid_field("grpc_service", "must be given"))?;
     let only_if = message
         .filter_enabled_metadata
         .as_ref()
         .map(matcher::metadata);
     Ok(Authorizer {
-        callee: grpc_callee(service, TIMEOUT).at("grpc_service")?,
+        callee: grpc_callee(service, DEFAULT_TIMEOUT).at("grpc_service")?,
         only_if: only_if.transpose().at("filter_enabled_metadata")?,
         fails_open: message.failure_mode_allow,
         ..Authorizer::default()

@@ -6,7 +6,7 @@ use trireme_proxy_core::config::{
     CorsPolicy, FaultAbort, FaultDelay, FaultPolicy, FilterOverrides, Fraction,
 };
 
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{
     flag, fraction, number, optional_runtime_fraction, positive, status, text, texts,
 };
@@ -21,14 +21,14 @@ use crate::pb::envoy::r#type::v3 as proto;
 use crate::pb::google::protobuf::Any;
 use crate::{type_url, unpack};
 
-fn share(percentage: Option<&proto::FractionalPercent>) -> Outcome<Fraction> {
+fn share(percentage: Option<&proto::FractionalPercent>) -> ParseResult<Fraction> {
     match percentage {
         Some(percentage) => fraction(percentage).at("percentage"),
         None => Ok(Fraction::NONE),
     }
 }
 
-pub(super) fn fault(message: &fault::HttpFault) -> Outcome<FaultPolicy> {
+pub(super) fn fault(message: &fault::HttpFault) -> ParseResult<FaultPolicy> {
     unsupported(message.response_rate_limit.is_some(), "response_rate_limit")?;
     unsupported(message.filter_metadata.is_some(), "filter_metadata")?;
     let delay = message.delay.as_ref().map(delay).transpose().at("delay")?;
@@ -43,14 +43,14 @@ pub(super) fn fault(message: &fault::HttpFault) -> Outcome<FaultPolicy> {
     })
 }
 
-fn delay(delay: &common_fault::FaultDelay) -> Outcome<FaultDelay> {
+fn delay(delay: &common_fault::FaultDelay) -> ParseResult<FaultDelay> {
     use common_fault::fault_delay::FaultDelaySecifier;
     let share = share(delay.percentage.as_ref())?;
     match &delay.fault_delay_secifier {
         Some(FaultDelaySecifier::FixedDelay(fixed)) => {
             match positive("fixed_delay", Some(fixed))? {
                 Some(delay) => Ok(FaultDelay::Fixed { delay, share }),
-                None => Err(refused("fixed_delay", "must be given")),
+                None => Err(invalid_field("fixed_delay", "must be given")),
             }
         }
         Some(FaultDelaySecifier::HeaderDelay(_)) => Ok(FaultDelay::Header { share }),
@@ -58,7 +58,7 @@ fn delay(delay: &common_fault::FaultDelay) -> Outcome<FaultDelay> {
     }
 }
 
-fn abort(abort: &fault::FaultAbort) -> Outcome<FaultAbort> {
+fn abort(abort: &fault::FaultAbort) -> ParseResult<FaultAbort> {
     use fault::fault_abort::ErrorType;
     unsupported(!abort.response_body.is_empty(), "response_body")?;
     let share = share(abort.percentage.as_ref())?;
@@ -78,7 +78,7 @@ fn abort(abort: &fault::FaultAbort) -> Outcome<FaultAbort> {
     }
 }
 
-pub(super) fn cors(message: &cors::CorsPolicy) -> Outcome<CorsPolicy> {
+pub(super) fn cors(message: &cors::CorsPolicy) -> ParseResult<CorsPolicy> {
     Ok(CorsPolicy {
         allow_origins: each(
             "allow_origin_string_match",
@@ -104,7 +104,7 @@ pub(super) fn cors(message: &cors::CorsPolicy) -> Outcome<CorsPolicy> {
 }
 
 /// CORS in its old place, on the virtual host or the route's action.
-pub(super) fn old_cors(message: &route::CorsPolicy) -> Outcome<CorsPolicy> {
+pub(super) fn legacy_cors(message: &route::CorsPolicy) -> ParseResult<CorsPolicy> {
     let enabled = message
         .enabled_specifier
         .as_ref()
@@ -128,7 +128,7 @@ pub(super) fn old_cors(message: &route::CorsPolicy) -> Outcome<CorsPolicy> {
 /// `typed_per_filter_config` of one level.
 pub(super) fn overrides<'a>(
     configured: impl IntoIterator<Item = (&'a String, &'a Any)>,
-) -> Outcome<FilterOverrides> {
+) -> ParseResult<FilterOverrides> {
     let mut overrides = FilterOverrides::default();
     for (name, any) in configured {
         one_override(&mut overrides, name, any).at_element("typed_per_filter_config", 0, name)?;
@@ -137,7 +137,7 @@ pub(super) fn overrides<'a>(
     Ok(overrides)
 }
 
-fn one_override(overrides: &mut FilterOverrides, name: &str, any: &Any) -> Outcome<()> {
+fn one_override(overrides: &mut FilterOverrides, name: &str, any: &Any) -> ParseResult<()> {
     let url = any.type_url.as_str();
     if url == type_url::<fault::HttpFault>() {
         overrides.fault = Some(Arc::new(fault(&unpack(any)?)?));

@@ -2,29 +2,29 @@
 
 use trireme_proxy_core::config::{AppendAction, HeaderAddition, HeaderChanges};
 
-use super::refusal::{At, Outcome, each, refused};
+use super::error::{At, ParseResult, each, invalid_field};
 use super::value::header_names;
 use crate::pb::envoy::config::core::v3 as core;
 
 pub(super) fn additions(
     field: &str,
     options: &[core::HeaderValueOption],
-) -> Outcome<Vec<HeaderAddition>> {
+) -> ParseResult<Vec<HeaderAddition>> {
     each(field, options, addition)
 }
 
-fn addition(option: &core::HeaderValueOption) -> Outcome<HeaderAddition> {
+fn addition(option: &core::HeaderValueOption) -> ParseResult<HeaderAddition> {
     use core::header_value_option::HeaderAppendAction;
     let Some(header) = &option.header else {
-        return Err(refused("header", "must be given"));
+        return Err(invalid_field("header", "must be given"));
     };
     if header.key.is_empty() {
-        return Err(refused("header.key", "must not be empty"));
+        return Err(invalid_field("header.key", "must not be empty"));
     }
     let lower = header.key.to_ascii_lowercase();
     let changeable = !lower.starts_with(':') || matches!(lower.as_str(), ":path" | ":authority");
     if !changeable || lower == "host" {
-        return Err(refused(
+        return Err(invalid_field(
             "header.key",
             format!(
                 "{:?}: :-prefixed or host headers may not be modified",
@@ -36,7 +36,7 @@ fn addition(option: &core::HeaderValueOption) -> Outcome<HeaderAddition> {
         header.value.as_str()
     } else {
         std::str::from_utf8(&header.raw_value)
-            .map_err(|_| refused("header.raw_value", "must be UTF-8"))?
+            .map_err(|_| invalid_field("header.raw_value", "must be UTF-8"))?
     };
     // The old boolean wins over the default of the new action, as in Envoy.
     #[allow(deprecated)]
@@ -51,7 +51,7 @@ fn addition(option: &core::HeaderValueOption) -> Outcome<HeaderAddition> {
         }
         (None, Ok(HeaderAppendAction::OverwriteIfExists)) => AppendAction::OverwriteIfExists,
         (None, Err(_)) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "append_action",
                 format!("{} is not known", option.append_action),
             ));
@@ -59,7 +59,7 @@ fn addition(option: &core::HeaderValueOption) -> Outcome<HeaderAddition> {
     };
     let mut addition = HeaderAddition::new(&header.key, value, action).at("header.value")?;
     if addition.key.is_none() && !lower.starts_with(':') {
-        return Err(refused(
+        return Err(invalid_field(
             "header.key",
             format!("{:?} is no header name", header.key),
         ));
@@ -74,10 +74,10 @@ pub(super) fn changes(
     request_remove: &[String],
     response_add: &[core::HeaderValueOption],
     response_remove: &[String],
-) -> Outcome<HeaderChanges> {
+) -> ParseResult<HeaderChanges> {
     for name in request_remove {
         if name.starts_with(':') || name.eq_ignore_ascii_case("host") {
-            return Err(refused(
+            return Err(invalid_field(
                 "request_headers_to_remove",
                 format!("{name:?}: :-prefixed or host headers may not be removed"),
             ));

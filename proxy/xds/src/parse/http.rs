@@ -9,7 +9,7 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::format::Format;
 
-use super::refusal::{At, Outcome, each, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, unsupported};
 use super::value::{cidr, duration, duration_or, flag, inline, number, positive, text, texts};
 use super::{access_log, header, http_filter, route, telemetry};
 use crate::pb::envoy::config::accesslog::v3 as log;
@@ -24,15 +24,17 @@ const MAX_REQUEST_HEADERS_KB: u32 = 8192;
 const MIN_WINDOW_BYTES: u32 = 65_535;
 const MAX_WINDOW_BYTES: u32 = 0x7fff_ffff;
 
-pub(super) fn manager(message: &proto::HttpConnectionManager) -> Outcome<HttpConnectionManager> {
+pub(super) fn manager(
+    message: &proto::HttpConnectionManager,
+) -> ParseResult<HttpConnectionManager> {
     use proto::http_connection_manager as of;
-    refuse_what_changes_behaviour(message)?;
+    reject_unsupported_fields(message)?;
     let routes = match &message.route_specifier {
         Some(of::RouteSpecifier::Rds(rds)) if !rds.route_config_name.is_empty() => {
             RouteSource::Rds(rds.route_config_name.as_str().into())
         }
         Some(of::RouteSpecifier::Rds(_)) => {
-            return Err(refused("rds.route_config_name", "must not be empty"));
+            return Err(invalid_field("rds.route_config_name", "must not be empty"));
         }
         Some(of::RouteSpecifier::RouteConfig(routes)) => RouteSource::Inline(Arc::new(
             route::configuration(routes)
@@ -40,9 +42,12 @@ pub(super) fn manager(message: &proto::HttpConnectionManager) -> Outcome<HttpCon
                 .caused_by(routes.metadata.as_ref())?,
         )),
         Some(of::RouteSpecifier::ScopedRoutes(_)) => {
-            return Err(refused("scoped_routes", "is not supported by this proxy"));
+            return Err(invalid_field(
+                "scoped_routes",
+                "is not supported by this proxy",
+            ));
         }
-        None => return Err(refused("rds", "must be given, or route_config")),
+        None => return Err(invalid_field("rds", "must be given, or route_config")),
     };
     let mut manager = HttpConnectionManager::new(&message.stat_prefix, routes);
     manager.codec = match of::CodecType::try_from(message.codec_type) {
@@ -50,13 +55,13 @@ pub(super) fn manager(message: &proto::HttpConnectionManager) -> Outcome<HttpCon
         Ok(of::CodecType::Http1) => Codec::Http1,
         Ok(of::CodecType::Http2) => Codec::Http2,
         Ok(of::CodecType::Http3) | Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "codec_type",
                 "HTTP/3 is not supported by this proxy",
             ));
         }
     };
-    manager.filters = http_filter::all(&message.http_filters)?;
+    manager.filters = http_filter::http_filters(&message.http_filters)?;
     manager.tracing = message
         .tracing
         .as_ref()
@@ -89,7 +94,7 @@ pub(super) fn manager(message: &proto::HttpConnectionManager) -> Outcome<HttpCon
     Ok(manager)
 }
 
-fn refuse_what_changes_behaviour(message: &proto::HttpConnectionManager) -> Outcome<()> {
+fn reject_unsupported_fields(message: &proto::HttpConnectionManager) -> ParseResult<()> {
     unsupported(
         !message.original_ip_detection_extensions.is_empty(),
         "original_ip_detection_extensions",
@@ -143,14 +148,14 @@ fn is_not_uuid(extension: &proto::RequestIdExtension) -> bool {
         .is_some_and(|any| any.type_url != uuid)
 }
 
-fn scheme(message: &core::SchemeHeaderTransformation) -> Outcome<Scheme> {
+fn scheme(message: &core::SchemeHeaderTransformation) -> ParseResult<Scheme> {
     use core::scheme_header_transformation::Transformation;
     Ok(match &message.transformation {
         Some(Transformation::SchemeToOverwrite(scheme)) => match scheme.as_str() {
             "http" => Scheme::Overwritten { https: false },
             "https" => Scheme::Overwritten { https: true },
             other => {
-                return Err(refused(
+                return Err(invalid_field(
                     "scheme_to_overwrite",
                     format!("{other:?} is neither http nor https"),
                 ));
@@ -164,7 +169,7 @@ fn scheme(message: &core::SchemeHeaderTransformation) -> Outcome<Scheme> {
 fn headers(
     message: &proto::HttpConnectionManager,
     manager: &mut HttpConnectionManager,
-) -> Outcome<()> {
+) -> ParseResult<()> {
     use proto::http_connection_manager as of;
     if !message.server_name.is_empty() {
         manager.server_name = message.server_name.as_str().into();
@@ -175,7 +180,7 @@ fn headers(
         Ok(of::ServerHeaderTransformation::AppendIfAbsent) => ServerHeader::AppendIfAbsent,
         Ok(of::ServerHeaderTransformation::PassThrough) => ServerHeader::PassThrough,
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "server_header_transformation",
                 format!("{transformation} is not known"),
             ));
@@ -198,7 +203,7 @@ fn headers(
         Ok(of::ForwardClientCertDetails::SanitizeSet) => ForwardClientCert::SanitizeSet,
         Ok(of::ForwardClientCertDetails::AlwaysForwardOnly) => ForwardClientCert::AlwaysForwardOnly,
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "forward_client_cert_details",
                 format!("{details} is not known"),
             ));
@@ -235,7 +240,7 @@ fn headers(
             EscapedSlashes::UnescapeAndForward
         }
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "path_with_escaped_slashes_action",
                 format!("{action} is not known"),
             ));
@@ -247,7 +252,7 @@ fn headers(
     );
     manager.strip_port = match (any, message.strip_matching_host_port) {
         (true, true) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "strip_any_host_port",
                 "only one of strip_any_host_port and strip_matching_host_port may be set",
             ));
@@ -266,7 +271,7 @@ fn headers(
 fn limits(
     message: &proto::HttpConnectionManager,
     manager: &mut HttpConnectionManager,
-) -> Outcome<()> {
+) -> ParseResult<()> {
     manager.stream_idle_timeout = duration_or(
         "stream_idle_timeout",
         message.stream_idle_timeout.as_ref(),
@@ -289,7 +294,7 @@ fn limits(
     )?;
     if let Some(kb) = number(message.max_request_headers_kb.as_ref()) {
         if kb == 0 || kb > MAX_REQUEST_HEADERS_KB {
-            return Err(refused(
+            return Err(invalid_field(
                 "max_request_headers_kb",
                 format!("{kb} must be from 1 to {MAX_REQUEST_HEADERS_KB}"),
             ));
@@ -320,7 +325,7 @@ fn limits(
     manager.max_requests_per_connection = number(common.max_requests_per_connection.as_ref());
     if let Some(count) = number(common.max_headers_count.as_ref()) {
         if count == 0 {
-            return Err(refused("max_headers_count", "must be greater than 0")).at(within);
+            return Err(invalid_field("max_headers_count", "must be greater than 0")).at(within);
         }
         manager.max_headers_count = count;
     }
@@ -330,7 +335,7 @@ fn limits(
 pub(super) fn http1(
     field: &str,
     message: Option<&core::Http1ProtocolOptions>,
-) -> Outcome<Http1Options> {
+) -> ParseResult<Http1Options> {
     let Some(message) = message else {
         return Ok(Http1Options::default());
     };
@@ -349,12 +354,12 @@ pub(super) fn http1(
     Ok(Http1Options {
         accept_http_10: message.accept_http_10,
         preserve_header_case: preserves_case(message).at(field)?,
-        refuse_absolute_url: !flag(message.allow_absolute_url.as_ref(), true),
+        reject_absolute_url: !flag(message.allow_absolute_url.as_ref(), true),
         enable_trailers: message.enable_trailers,
     })
 }
 
-pub(super) fn preserves_case(message: &core::Http1ProtocolOptions) -> Outcome<bool> {
+pub(super) fn preserves_case(message: &core::Http1ProtocolOptions) -> ParseResult<bool> {
     use core::http1_protocol_options::header_key_format::HeaderFormat;
     let format = message.header_key_format.as_ref();
     match format.and_then(|format| format.header_format.as_ref()) {
@@ -368,7 +373,7 @@ pub(super) fn preserves_case(message: &core::Http1ProtocolOptions) -> Outcome<bo
             unsupported(!known, "header_key_format.stateful_formatter")?;
             Ok(true)
         }
-        Some(HeaderFormat::ProperCaseWords(_)) => Err(refused(
+        Some(HeaderFormat::ProperCaseWords(_)) => Err(invalid_field(
             "header_key_format.proper_case_words",
             "is not supported by this proxy",
         )),
@@ -378,7 +383,7 @@ pub(super) fn preserves_case(message: &core::Http1ProtocolOptions) -> Outcome<bo
 pub(super) fn http2(
     field: &str,
     message: Option<&core::Http2ProtocolOptions>,
-) -> Outcome<Http2Options> {
+) -> ParseResult<Http2Options> {
     let Some(message) = message else {
         return Ok(Http2Options::default());
     };
@@ -389,10 +394,12 @@ pub(super) fn http2(
     .at(field)?;
     unsupported(message.allow_metadata, "allow_metadata").at(field)?;
     let window = |name: &str, given: Option<u32>| match given {
-        Some(bytes) if !(MIN_WINDOW_BYTES..=MAX_WINDOW_BYTES).contains(&bytes) => Err(refused(
-            name,
-            format!("{bytes} must be from {MIN_WINDOW_BYTES} to {MAX_WINDOW_BYTES}"),
-        )),
+        Some(bytes) if !(MIN_WINDOW_BYTES..=MAX_WINDOW_BYTES).contains(&bytes) => {
+            Err(invalid_field(
+                name,
+                format!("{bytes} must be from {MIN_WINDOW_BYTES} to {MAX_WINDOW_BYTES}"),
+            ))
+        }
         other => Ok(other),
     };
     let keepalive = message.connection_keepalive.as_ref();
@@ -422,7 +429,7 @@ pub(super) fn http2(
     })
 }
 
-fn local_replies(message: &proto::LocalReplyConfig) -> Outcome<Vec<LocalReplyMapper>> {
+fn local_replies(message: &proto::LocalReplyConfig) -> ParseResult<Vec<LocalReplyMapper>> {
     let default = message
         .body_format
         .as_ref()
@@ -448,7 +455,7 @@ fn local_replies(message: &proto::LocalReplyConfig) -> Outcome<Vec<LocalReplyMap
 fn local_reply(
     message: &proto::ResponseMapper,
     default: Option<&Format>,
-) -> Outcome<LocalReplyMapper> {
+) -> ParseResult<LocalReplyMapper> {
     let (mut statuses, mut flags) = (Vec::new(), Vec::new());
     if let Some(filter) = &message.filter {
         reply_filter(filter, &mut statuses, &mut flags).at("filter")?;
@@ -460,7 +467,8 @@ fn local_reply(
         content_type = text(&format.content_type);
     } else if let Some(source) = &message.body {
         let bytes = inline(source).at("body")?;
-        let fixed = std::str::from_utf8(&bytes).map_err(|_| refused("body", "must be UTF-8"))?;
+        let fixed =
+            std::str::from_utf8(&bytes).map_err(|_| invalid_field("body", "must be UTF-8"))?;
         body = Some(Format::text(fixed));
     }
     let status = number(message.status_code.as_ref());
@@ -482,12 +490,15 @@ fn reply_filter(
     message: &log::AccessLogFilter,
     statuses: &mut Vec<u16>,
     flags: &mut Vec<Arc<str>>,
-) -> Outcome<()> {
+) -> ParseResult<()> {
     use log::access_log_filter::FilterSpecifier;
     match &message.filter_specifier {
         Some(FilterSpecifier::StatusCodeFilter(filter)) => {
             let Some(comparison) = &filter.comparison else {
-                return Err(refused("status_code_filter.comparison", "must be given"));
+                return Err(invalid_field(
+                    "status_code_filter.comparison",
+                    "must be given",
+                ));
             };
             unsupported(
                 comparison.op != log::comparison_filter::Op::Eq as i32,
@@ -498,7 +509,8 @@ fn reply_filter(
                 .as_ref()
                 .map_or(0, |value| value.default_value);
             let code = u16::try_from(code);
-            statuses.push(code.map_err(|_| refused("status_code_filter", "is no HTTP status"))?);
+            statuses
+                .push(code.map_err(|_| invalid_field("status_code_filter", "is no HTTP status"))?);
             Ok(())
         }
         Some(FilterSpecifier::ResponseFlagFilter(filter)) => {
@@ -512,7 +524,7 @@ fn reply_filter(
             // The mapper asks for both where both are given.
             unsupported(!statuses.is_empty() && !flags.is_empty(), "or_filter")
         }
-        _ => Err(refused(
+        _ => Err(invalid_field(
             "filter",
             "only status_code_filter, response_flag_filter and or_filter are supported by this proxy",
         )),

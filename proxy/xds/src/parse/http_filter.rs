@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use trireme_proxy_core::config::{Guard, HttpFilter, RouterFilter};
+use trireme_proxy_core::config::{HttpFilter, NetworkAuthzFilter, RouterFilter};
 
-use super::refusal::{At, Outcome, reason, refused, unsupported};
-use super::{access, authorizer, filter, rate_limit, token};
+use super::error::{At, ParseResult, invalid_field, reason, unsupported};
+use super::{ext_authz, filter, jwt, rate_limit, rbac_rules};
 use crate::pb::envoy::extensions::filters::http::cors::v3::Cors;
 use crate::pb::envoy::extensions::filters::http::ext_authz::v3::ExtAuthz;
 use crate::pb::envoy::extensions::filters::http::fault::v3::HttpFault;
@@ -21,7 +21,7 @@ use crate::{type_url, unpack};
 
 /// Filters of Istio's sidecars that change nothing here: statistics are kept by every proxy of
 /// ours, peers are known by other means, and ALPN follows from the cluster.
-const PASSED_OVER: &[&str] = &[
+const IGNORED_FILTERS: &[&str] = &[
     "istio.stats",
     "istio.metadata_exchange",
     "istio.alpn",
@@ -29,37 +29,37 @@ const PASSED_OVER: &[&str] = &[
     "envoy.filters.http.grpc_stats",
 ];
 
-pub(super) fn all(messages: &[proto::HttpFilter]) -> Outcome<Vec<HttpFilter>> {
+pub(super) fn http_filters(messages: &[proto::HttpFilter]) -> ParseResult<Vec<HttpFilter>> {
     let mut filters = Vec::with_capacity(messages.len());
     for (index, message) in messages.iter().enumerate() {
-        match one(message).at_element("http_filters", index, &message.name) {
+        match parse_filter(message).at_element("http_filters", index, &message.name) {
             Ok(read) => filters.extend(read),
             Err(_) if message.is_optional => {}
-            Err(refusal) => return Err(refusal),
+            Err(error) => return Err(error),
         }
     }
     match filters.last() {
         Some(HttpFilter::Router(_)) => Ok(filters),
-        _ => Err(refused("http_filters", "must end with the router")),
+        _ => Err(invalid_field("http_filters", "must end with the router")),
     }
 }
 
-fn one(message: &proto::HttpFilter) -> Outcome<Vec<HttpFilter>> {
+fn parse_filter(message: &proto::HttpFilter) -> ParseResult<Vec<HttpFilter>> {
     use proto::http_filter::ConfigType;
     unsupported(message.disabled, "disabled")?;
     let name: Arc<str> = message.name.as_str().into();
     match &message.config_type {
-        _ if PASSED_OVER.contains(&&*name) => Ok(vec![HttpFilter::Other(name)]),
+        _ if IGNORED_FILTERS.contains(&&*name) => Ok(vec![HttpFilter::Other(name)]),
         Some(ConfigType::TypedConfig(any)) => typed(name, any).at("typed_config"),
-        Some(ConfigType::ConfigDiscovery(_)) => Err(refused(
+        Some(ConfigType::ConfigDiscovery(_)) => Err(invalid_field(
             "config_discovery",
             "is not supported by this proxy",
         )),
-        None => Err(refused("typed_config", "must be given")),
+        None => Err(invalid_field("typed_config", "must be given")),
     }
 }
 
-fn typed(name: Arc<str>, any: &Any) -> Outcome<Vec<HttpFilter>> {
+fn typed(name: Arc<str>, any: &Any) -> ParseResult<Vec<HttpFilter>> {
     let url = any.type_url.as_str();
     let filter = if url == type_url::<Router>() {
         HttpFilter::Router(router(&unpack(any)?)?)
@@ -75,13 +75,13 @@ fn typed(name: Arc<str>, any: &Any) -> Outcome<Vec<HttpFilter>> {
         let filter = Arc::new(rate_limit::global(&unpack(any)?)?);
         HttpFilter::RateLimit { name, filter }
     } else if url == type_url::<JwtAuthentication>() {
-        let rules = Arc::new(token::rules(&unpack(any)?)?);
-        HttpFilter::Tokens { name, rules }
+        let rules = Arc::new(jwt::rules(&unpack(any)?)?);
+        HttpFilter::JwtAuthn { name, rules }
     } else if url == type_url::<ExtAuthz>() {
-        let authorizer = Arc::new(authorizer::of_requests(&unpack(any)?)?);
-        HttpFilter::Authorizer { name, authorizer }
+        let authorizer = Arc::new(ext_authz::http_filter(&unpack(any)?)?);
+        HttpFilter::ExtAuthz { name, authorizer }
     } else if url == type_url::<rbac::Rbac>() {
-        return policies(&name, &unpack(any)?);
+        return rbac_filters(&name, &unpack(any)?);
     } else if url == type_url::<GrpcStats>() {
         HttpFilter::Other(name)
     } else {
@@ -92,10 +92,10 @@ fn typed(name: Arc<str>, any: &Any) -> Outcome<Vec<HttpFilter>> {
     Ok(vec![filter])
 }
 
-fn policies(name: &Arc<str>, message: &rbac::Rbac) -> Outcome<Vec<HttpFilter>> {
+fn rbac_filters(name: &Arc<str>, message: &rbac::Rbac) -> ParseResult<Vec<HttpFilter>> {
     unsupported(message.matcher.is_some(), "matcher")?;
     unsupported(message.shadow_matcher.is_some(), "shadow_matcher")?;
-    let guards = access::guards(
+    let guards = rbac_rules::guards(
         message.rules.as_ref(),
         message.shadow_rules.as_ref(),
         &message.shadow_rules_stat_prefix,
@@ -103,15 +103,18 @@ fn policies(name: &Arc<str>, message: &rbac::Rbac) -> Outcome<Vec<HttpFilter>> {
     let filters = guards.into_iter().map(|guard| {
         let name = name.clone();
         match guard {
-            Guard::Rules(rules) => HttpFilter::Access { name, rules },
-            Guard::Trial(trial) => HttpFilter::Trial { name, trial },
-            Guard::Authorizer(authorizer) => HttpFilter::Authorizer { name, authorizer },
+            NetworkAuthzFilter::Rules(rules) => HttpFilter::Rbac { name, rules },
+            NetworkAuthzFilter::Shadow(trial) => HttpFilter::ShadowRbac {
+                name,
+                shadow: trial,
+            },
+            NetworkAuthzFilter::Authorizer(authorizer) => HttpFilter::ExtAuthz { name, authorizer },
         }
     });
     Ok(filters.collect())
 }
 
-fn router(message: &Router) -> Outcome<RouterFilter> {
+fn router(message: &Router) -> ParseResult<RouterFilter> {
     unsupported(!message.upstream_log.is_empty(), "upstream_log")?;
     unsupported(
         !message.strict_check_headers.is_empty(),

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ::http::header::AUTHORIZATION;
-use trireme_proxy_core::config::{Issuer, Requirement, TokenPlace, TokenRules};
-use trireme_proxy_core::token::Keys;
+use trireme_proxy_core::config::{Issuer, JwtAuthentication, Requirement, TokenLocation};
+use trireme_proxy_core::jwt::Jwks;
 
-use super::refusal::{At, Outcome, each, none_of, reason, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, reason, reject_any_set, unsupported};
 use super::route::route_match;
 use super::value::{header_name, inline, optional_header_name, text, texts};
 use crate::pb::envoy::extensions::filters::http::jwt_authn::v3 as proto;
 
 /// Envoy's default.
-const CLOCK_SKEW_S: u64 = 60;
+const DEFAULT_CLOCK_SKEW_SECS: u64 = 60;
 
 type Issuers<'a> = BTreeMap<&'a str, Arc<Issuer>>;
 
-pub(super) fn rules(message: &proto::JwtAuthentication) -> Outcome<TokenRules> {
+pub(super) fn rules(message: &proto::JwtAuthentication) -> ParseResult<JwtAuthentication> {
     use proto::requirement_rule::RequirementType;
-    none_of(&[
+    reject_any_set(&[
         (message.filter_state_rules.is_some(), "filter_state_rules"),
         (message.strip_failure_response, "strip_failure_response"),
     ])?;
@@ -34,17 +34,17 @@ pub(super) fn rules(message: &proto::JwtAuthentication) -> Outcome<TokenRules> {
         let matches = rule
             .r#match
             .as_ref()
-            .ok_or_else(|| refused("match", "must be given"))?;
-        none_of(&[
+            .ok_or_else(|| invalid_field("match", "must be given"))?;
+        reject_any_set(&[
             (matches.runtime_fraction.is_some(), "runtime_fraction"),
             (!matches.dynamic_metadata.is_empty(), "dynamic_metadata"),
         ])?;
-        let asked = match &rule.requirement_type {
+        let required = match &rule.requirement_type {
             None => &proto::JwtRequirement::default(),
-            Some(RequirementType::Requires(asked)) => asked,
+            Some(RequirementType::Requires(required)) => required,
             Some(RequirementType::RequirementName(name)) => {
                 let unknown = || {
-                    refused(
+                    invalid_field(
                         "requirement_name",
                         format!("{name:?} is not in requirement_map"),
                     )
@@ -54,20 +54,20 @@ pub(super) fn rules(message: &proto::JwtAuthentication) -> Outcome<TokenRules> {
         };
         Ok((
             route_match(matches).at("match")?,
-            requirement(asked, &issuers).at("requires")?,
+            requirement(required, &issuers).at("requires")?,
         ))
     })?;
-    Ok(TokenRules {
+    Ok(JwtAuthentication {
         issuers: issuers.into_values().collect(),
         rules,
-        spares_preflights: message.bypass_cors_preflight,
+        bypass_cors_preflight: message.bypass_cors_preflight,
     })
 }
 
-fn requirement(message: &proto::JwtRequirement, issuers: &Issuers<'_>) -> Outcome<Requirement> {
+fn requirement(message: &proto::JwtRequirement, issuers: &Issuers<'_>) -> ParseResult<Requirement> {
     use proto::jwt_requirement::RequiresType;
     let several = |field: &str, list: &[proto::JwtRequirement]| match list {
-        [] => Err(refused(field, "must not be empty")),
+        [] => Err(invalid_field(field, "must not be empty")),
         _ => each("requirements", list, |it| requirement(it, issuers)).at(field),
     };
     Ok(match &message.requires_type {
@@ -75,7 +75,7 @@ fn requirement(message: &proto::JwtRequirement, issuers: &Issuers<'_>) -> Outcom
         Some(RequiresType::ProviderName(name)) => match issuers.get(name.as_str()) {
             Some(issuer) => Requirement::Issuer(issuer.clone()),
             None => {
-                return Err(refused(
+                return Err(invalid_field(
                     "provider_name",
                     format!("{name:?} is not among the providers"),
                 ));
@@ -87,8 +87,8 @@ fn requirement(message: &proto::JwtRequirement, issuers: &Issuers<'_>) -> Outcom
         Some(RequiresType::RequiresAll(list)) => {
             Requirement::All(several("requires_all", &list.requirements)?)
         }
-        Some(RequiresType::AllowMissing(_)) => Requirement::GoodOrMissing,
-        Some(RequiresType::AllowMissingOrFailed(_)) => Requirement::Whatever,
+        Some(RequiresType::AllowMissing(_)) => Requirement::AllowMissing,
+        Some(RequiresType::AllowMissingOrFailed(_)) => Requirement::AllowMissingOrFailed,
         Some(
             RequiresType::ProviderAndAudiences(_) | RequiresType::ExtractOnlyWithoutValidation(_),
         ) => {
@@ -99,9 +99,9 @@ fn requirement(message: &proto::JwtRequirement, issuers: &Issuers<'_>) -> Outcom
     })
 }
 
-fn issuer(message: &proto::JwtProvider) -> Outcome<Issuer> {
+fn issuer(message: &proto::JwtProvider) -> ParseResult<Issuer> {
     use proto::jwt_provider::JwksSourceSpecifier;
-    none_of(&[
+    reject_any_set(&[
         (message.subjects.is_some(), "subjects"),
         (message.require_expiration, "require_expiration"),
         (message.max_lifetime.is_some(), "max_lifetime"),
@@ -116,7 +116,7 @@ fn issuer(message: &proto::JwtProvider) -> Outcome<Issuer> {
         ),
     ])?;
     let Some(JwksSourceSpecifier::LocalJwks(keys)) = &message.jwks_source_specifier else {
-        return Err(refused(
+        return Err(invalid_field(
             "local_jwks",
             "must be given: this proxy fetches no keys",
         ));
@@ -130,12 +130,12 @@ fn issuer(message: &proto::JwtProvider) -> Outcome<Issuer> {
     Ok(Issuer {
         name: text(&message.issuer),
         audiences: texts(&message.audiences),
-        keys: Keys::read(&inline(keys).at("local_jwks")?),
+        keys: Jwks::parse(&inline(keys).at("local_jwks")?),
         clock_skew_s: match message.clock_skew_seconds {
-            0 => CLOCK_SKEW_S,
+            0 => DEFAULT_CLOCK_SKEW_SECS,
             given => given.into(),
         },
-        places: places(message)?,
+        locations: token_locations(message)?,
         forward: message.forward,
         payload_header: optional_header_name(
             "forward_payload_header",
@@ -143,33 +143,33 @@ fn issuer(message: &proto::JwtProvider) -> Outcome<Issuer> {
         )?,
         claim_headers,
         metadata_key: text(&message.payload_in_metadata),
-        listed_claims: listed
+        space_delimited_claims: listed
             .map(|it| texts(&it.space_delimited_claims))
             .unwrap_or_default(),
-        routes_anew: message.clear_route_cache,
+        clear_route_cache: message.clear_route_cache,
     })
 }
 
-fn places(message: &proto::JwtProvider) -> Outcome<Vec<TokenPlace>> {
-    let mut places = each("from_headers", &message.from_headers, |it| {
-        Ok(TokenPlace::Header(
+fn token_locations(message: &proto::JwtProvider) -> ParseResult<Vec<TokenLocation>> {
+    let mut locations = each("from_headers", &message.from_headers, |it| {
+        Ok(TokenLocation::Header(
             header_name(&it.name).at("name")?,
             it.value_prefix.as_str().into(),
         ))
     })?;
-    places.extend(
+    locations.extend(
         texts(&message.from_params)
             .into_iter()
-            .map(TokenPlace::Parameter),
+            .map(TokenLocation::Parameter),
     );
-    places.extend(
+    locations.extend(
         texts(&message.from_cookies)
             .into_iter()
-            .map(TokenPlace::Cookie),
+            .map(TokenLocation::Cookie),
     );
-    if places.is_empty() {
-        places.push(TokenPlace::Header(AUTHORIZATION, "Bearer ".into()));
-        places.push(TokenPlace::Parameter("access_token".into()));
+    if locations.is_empty() {
+        locations.push(TokenLocation::Header(AUTHORIZATION, "Bearer ".into()));
+        locations.push(TokenLocation::Parameter("access_token".into()));
     }
-    Ok(places)
+    Ok(locations)
 }

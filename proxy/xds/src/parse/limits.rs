@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use trireme_proxy_core::config::{OutlierDetection, RetryBudget, Threshold, Thresholds};
 
-use super::refusal::{At, Outcome, refused, unsupported};
+use super::error::{At, ParseResult, invalid_field, unsupported};
 use super::value::{duration_or, flag, number, percent, positive, whole_percent};
 use crate::pb::envoy::config::cluster::v3 as proto;
 use crate::pb::envoy::config::cluster::v3::circuit_breakers::Thresholds as Proto;
 use crate::pb::envoy::config::core::v3::RoutingPriority;
 use crate::pb::google::protobuf::{self as google, UInt32Value};
 
-pub(super) fn thresholds(message: &proto::CircuitBreakers) -> Outcome<Thresholds> {
+pub(super) fn thresholds(message: &proto::CircuitBreakers) -> ParseResult<Thresholds> {
     let mut thresholds = Thresholds::default();
     // The first of a priority counts, as in Envoy.
     let (mut default, mut high) = (None, None);
@@ -20,7 +20,7 @@ pub(super) fn thresholds(message: &proto::CircuitBreakers) -> Outcome<Thresholds
             Ok(RoutingPriority::Default) => &mut default,
             Ok(RoutingPriority::High) => &mut high,
             Err(_) => {
-                return Err(refused(
+                return Err(invalid_field(
                     "priority",
                     format!("{} is not known", one.priority),
                 ))
@@ -57,13 +57,13 @@ pub(super) fn thresholds(message: &proto::CircuitBreakers) -> Outcome<Thresholds
     Ok(thresholds)
 }
 
-fn threshold(message: &Proto) -> Outcome<Threshold> {
+fn threshold(message: &Proto) -> ParseResult<Threshold> {
     let default = Threshold::default();
     let or = |given: Option<&UInt32Value>, default| number(given).unwrap_or(default);
     let retry_budget = message
         .retry_budget
         .as_ref()
-        .map(|budget| -> Outcome<RetryBudget> {
+        .map(|budget| -> ParseResult<RetryBudget> {
             unsupported(budget.budget_interval.is_some(), "budget_interval")?;
             let default = RetryBudget::default();
             Ok(RetryBudget {
@@ -92,7 +92,7 @@ fn threshold(message: &Proto) -> Outcome<Threshold> {
     })
 }
 
-pub(super) fn outlier(message: &proto::OutlierDetection) -> Outcome<OutlierDetection> {
+pub(super) fn outlier(message: &proto::OutlierDetection) -> ParseResult<OutlierDetection> {
     unsupported(!message.monitors.is_empty(), "monitors")?;
     unsupported(
         flag(message.detect_degraded_hosts.as_ref(), false),
@@ -115,7 +115,7 @@ pub(super) fn outlier(message: &proto::OutlierDetection) -> Outcome<OutlierDetec
         default.max_ejection_time.max(base_ejection_time),
     )?;
     if max_ejection_time < base_ejection_time {
-        return Err(refused(
+        return Err(invalid_field(
             "max_ejection_time",
             "must be greater than or equal to base_ejection_time",
         ));

@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trireme_proxy_core::config::{
-    Filter, FilterChain, FilterChainMatch, Guard, HashPolicy, HashSource, HeaderChanges, Listener,
-    ListenerFilters, PortRanges, SourceType, TcpProxy, TrafficDirection, WeightedCluster,
+    Filter, FilterChain, FilterChainMatch, HashPolicy, HashSource, HeaderChanges, Listener,
+    ListenerFilters, NetworkAuthzFilter, PortRanges, SourceType, TcpProxy, TrafficDirection,
+    WeightedCluster,
 };
 
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{
     cidr, duration, flag, labels, number, origin, port, positive, socket_address, texts,
 };
-use super::{access, access_log, authorizer, http, telemetry, tls};
+use super::{access_log, ext_authz, http, rbac_rules, telemetry, tls};
 use crate::metadata::ENVOY_LB;
 use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::config::listener::v3 as proto;
@@ -38,7 +39,7 @@ const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 const NO_ADDRESS: std::net::SocketAddr =
     std::net::SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0);
 
-pub(super) fn listener(message: &proto::Listener) -> Outcome<Listener> {
+pub(super) fn listener(message: &proto::Listener) -> ParseResult<Listener> {
     unsupported(message.fcds_config.is_some(), "fcds_config")?;
     unsupported(
         message.filter_chain_matcher.is_some(),
@@ -49,11 +50,11 @@ pub(super) fn listener(message: &proto::Listener) -> Outcome<Listener> {
     unsupported(!message.socket_options.is_empty(), "socket_options")?;
     unsupported(flag(message.freebind.as_ref(), false), "freebind")?;
     unsupported(message.enable_mptcp, "enable_mptcp")?;
-    let of_program = message.api_listener.is_some();
+    let is_api_listener = message.api_listener.is_some();
     let address = match &message.address {
         Some(address) => socket_address(address).at("address")?,
-        None if of_program => NO_ADDRESS,
-        None => return Err(refused("address", "must be given")),
+        None if is_api_listener => NO_ADDRESS,
+        None => return Err(invalid_field("address", "must be given")),
     };
     let additional = each(
         "additional_addresses",
@@ -62,7 +63,7 @@ pub(super) fn listener(message: &proto::Listener) -> Outcome<Listener> {
             unsupported(one.socket_options.is_some(), "socket_options")?;
             match &one.address {
                 Some(address) => socket_address(address).at("address"),
-                None => Err(refused("address", "must be given")),
+                None => Err(invalid_field("address", "must be given")),
             }
         },
     )?;
@@ -100,11 +101,11 @@ pub(super) fn listener(message: &proto::Listener) -> Outcome<Listener> {
         });
     }
     if filter_chains.is_empty() && default_filter_chain.is_none() {
-        return Err(refused("filter_chains", "must not be empty"));
+        return Err(invalid_field("filter_chains", "must not be empty"));
     }
     check_distinct(&filter_chains)?;
     #[allow(deprecated)]
-    let bind_to_port_before = message
+    let legacy_bind_to_port = message
         .deprecated_v1
         .as_ref()
         .is_none_or(|old| flag(old.bind_to_port.as_ref(), true));
@@ -112,7 +113,7 @@ pub(super) fn listener(message: &proto::Listener) -> Outcome<Listener> {
         name: message.name.as_str().into(),
         address,
         additional_addresses: additional,
-        bind_to_port: flag(message.bind_to_port.as_ref(), bind_to_port_before) && !of_program,
+        bind_to_port: flag(message.bind_to_port.as_ref(), legacy_bind_to_port) && !is_api_listener,
         use_original_dst: flag(message.use_original_dst.as_ref(), false),
         transparent: flag(message.transparent.as_ref(), false),
         direction: match core::TrafficDirection::try_from(message.traffic_direction) {
@@ -132,13 +133,13 @@ pub(super) fn listener(message: &proto::Listener) -> Outcome<Listener> {
 }
 
 /// Two chains that take the same connections: Envoy refuses the listener, and so do we.
-fn check_distinct(chains: &[FilterChain]) -> Outcome<()> {
+fn check_distinct(chains: &[FilterChain]) -> ParseResult<()> {
     for (index, chain) in chains.iter().enumerate() {
         if let Some(same) = chains[..index]
             .iter()
             .find(|one| one.matches == chain.matches)
         {
-            return Err(refused(
+            return Err(invalid_field(
                 "filter_chains",
                 format!(
                     "{:?} has the same matching rules as {:?}",
@@ -150,7 +151,7 @@ fn check_distinct(chains: &[FilterChain]) -> Outcome<()> {
     Ok(())
 }
 
-fn listener_filters(message: &proto::Listener) -> Outcome<ListenerFilters> {
+fn listener_filters(message: &proto::Listener) -> ParseResult<ListenerFilters> {
     let mut filters = ListenerFilters {
         timeout: Some(
             duration(
@@ -168,10 +169,13 @@ fn listener_filters(message: &proto::Listener) -> Outcome<ListenerFilters> {
     Ok(filters)
 }
 
-fn listener_filter(filters: &mut ListenerFilters, message: &proto::ListenerFilter) -> Outcome<()> {
+fn listener_filter(
+    filters: &mut ListenerFilters,
+    message: &proto::ListenerFilter,
+) -> ParseResult<()> {
     use proto::listener_filter::ConfigType;
     let Some(ConfigType::TypedConfig(any)) = &message.config_type else {
-        return Err(refused("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "must be given"));
     };
     let disabled = message.filter_disabled.as_ref().map(ports).transpose();
     let disabled = disabled.at("filter_disabled")?;
@@ -198,12 +202,12 @@ fn listener_filter(filters: &mut ListenerFilters, message: &proto::ListenerFilte
         filters.proxy_protocol = true;
     } else if url == type_url::<OriginalSrc>() {
         // Where the proxy's upstream connections take the client's address, the cluster says so.
-        return Err(refused(
+        return Err(invalid_field(
             "typed_config",
             "original_src is not supported by this proxy",
         ));
     } else {
-        return Err(refused(
+        return Err(invalid_field(
             "typed_config",
             format!("listener filters of type {url} are not supported by this proxy"),
         ));
@@ -212,7 +216,7 @@ fn listener_filter(filters: &mut ListenerFilters, message: &proto::ListenerFilte
 }
 
 /// A predicate that is a choice of port ranges.
-fn ports(predicate: &proto::ListenerFilterChainMatchPredicate) -> Outcome<PortRanges> {
+fn ports(predicate: &proto::ListenerFilterChainMatchPredicate) -> ParseResult<PortRanges> {
     let mut ranges = PortRanges::default();
     add_ports(&mut ranges, predicate)?;
     Ok(ranges)
@@ -221,17 +225,18 @@ fn ports(predicate: &proto::ListenerFilterChainMatchPredicate) -> Outcome<PortRa
 fn add_ports(
     ranges: &mut PortRanges,
     predicate: &proto::ListenerFilterChainMatchPredicate,
-) -> Outcome<()> {
+) -> ParseResult<()> {
     use proto::listener_filter_chain_match_predicate::Rule;
     match &predicate.rule {
         Some(Rule::DestinationPortRange(range)) => {
             let bound = |value: i32| {
                 // The end is one past the last port; 65,536 stands for all that follow.
-                u16::try_from(value.min(i32::from(u16::MAX)))
-                    .map_err(|_| refused("destination_port_range", format!("{value} is no port")))
+                u16::try_from(value.min(i32::from(u16::MAX))).map_err(|_| {
+                    invalid_field("destination_port_range", format!("{value} is no port"))
+                })
             };
             if !ranges.add(bound(range.start)?, bound(range.end)?) {
-                return Err(refused(
+                return Err(invalid_field(
                     "destination_port_range",
                     "there are more ranges than this proxy keeps",
                 ));
@@ -249,12 +254,16 @@ fn add_ports(
             Ok(())
         }
         Some(Rule::AnyMatch(false)) | None => Ok(()),
-        Some(Rule::AndMatch(_)) => Err(refused("and_match", "is not supported by this proxy")),
-        Some(Rule::NotMatch(_)) => Err(refused("not_match", "is not supported by this proxy")),
+        Some(Rule::AndMatch(_)) => {
+            Err(invalid_field("and_match", "is not supported by this proxy"))
+        }
+        Some(Rule::NotMatch(_)) => {
+            Err(invalid_field("not_match", "is not supported by this proxy"))
+        }
     }
 }
 
-fn filter_chain(message: &proto::FilterChain) -> Outcome<FilterChain> {
+fn filter_chain(message: &proto::FilterChain) -> ParseResult<FilterChain> {
     #[allow(deprecated)]
     unsupported(
         flag(message.use_proxy_proto.as_ref(), false),
@@ -285,14 +294,14 @@ fn filter_chain(message: &proto::FilterChain) -> Outcome<FilterChain> {
     })
 }
 
-fn chain_match(message: &proto::FilterChainMatch) -> Outcome<FilterChainMatch> {
+fn chain_match(message: &proto::FilterChainMatch) -> ParseResult<FilterChainMatch> {
     use proto::filter_chain_match::ConnectionSourceType;
     unsupported(!message.address_suffix.is_empty(), "address_suffix")?;
     unsupported(message.suffix_len.is_some(), "suffix_len")?;
     for name in &message.server_names {
         let star = name.strip_prefix("*.").unwrap_or(name);
         if star.contains('*') && name != "*" {
-            return Err(refused(
+            return Err(invalid_field(
                 "server_names",
                 format!("{name:?}: a wildcard may stand only first, as in *.example.com"),
             ));
@@ -322,7 +331,7 @@ fn chain_match(message: &proto::FilterChainMatch) -> Outcome<FilterChainMatch> {
             Ok(ConnectionSourceType::SameIpOrLoopback) => SourceType::SameIpOrLoopback,
             Ok(ConnectionSourceType::External) => SourceType::External,
             Err(_) => {
-                return Err(refused(
+                return Err(invalid_field(
                     "source_type",
                     format!("{} is not known", message.source_type),
                 ));
@@ -334,18 +343,18 @@ fn chain_match(message: &proto::FilterChainMatch) -> Outcome<FilterChainMatch> {
 }
 
 /// The chain's last filter decides; what stands before it is ours or changes nothing.
-fn filters(messages: &[proto::Filter]) -> Outcome<(Vec<Guard>, Filter)> {
+fn filters(messages: &[proto::Filter]) -> ParseResult<(Vec<NetworkAuthzFilter>, Filter)> {
     use proto::filter::ConfigType;
     let (mut access, mut last) = (Vec::new(), Filter::Close);
     for (index, message) in messages.iter().enumerate() {
         let Some(ConfigType::TypedConfig(any)) = &message.config_type else {
-            return Err(refused("typed_config", "must be given")).at_element(
+            return Err(invalid_field("typed_config", "must be given")).at_element(
                 "filters",
                 index,
                 &message.name,
             );
         };
-        if is_passed_over(&message.name, any) {
+        if is_ignored(&message.name, any) {
             continue;
         }
         if last != Filter::Close {
@@ -369,10 +378,12 @@ fn filters(messages: &[proto::Filter]) -> Outcome<(Vec<Guard>, Filter)> {
 }
 
 /// None where it is another kind of filter.
-fn guards(any: &Any) -> Outcome<Option<Vec<Guard>>> {
+fn guards(any: &Any) -> ParseResult<Option<Vec<NetworkAuthzFilter>>> {
     if any.type_url == type_url::<ExtAuthz>() {
-        let authorizer = authorizer::of_connections(&unpack(any)?)?;
-        return Ok(Some(vec![Guard::Authorizer(Arc::new(authorizer))]));
+        let authorizer = ext_authz::network_filter(&unpack(any)?)?;
+        return Ok(Some(vec![NetworkAuthzFilter::Authorizer(Arc::new(
+            authorizer,
+        ))]));
     }
     if any.type_url != type_url::<rbac::Rbac>() {
         return Ok(None);
@@ -381,7 +392,7 @@ fn guards(any: &Any) -> Outcome<Option<Vec<Guard>>> {
     unsupported(filter.matcher.is_some(), "matcher")?;
     unsupported(filter.shadow_matcher.is_some(), "shadow_matcher")?;
     unsupported(filter.delay_deny.is_some(), "delay_deny")?;
-    access::guards(
+    rbac_rules::guards(
         filter.rules.as_ref(),
         filter.shadow_rules.as_ref(),
         &filter.shadow_rules_stat_prefix,
@@ -391,13 +402,13 @@ fn guards(any: &Any) -> Outcome<Option<Vec<Guard>>> {
 
 /// Istio's filters that exchange what our proxies learn otherwise, and statistics, which every
 /// proxy of ours keeps.
-fn is_passed_over(name: &str, any: &Any) -> bool {
+fn is_ignored(name: &str, any: &Any) -> bool {
     matches!(name, "istio.metadata_exchange" | "istio.stats")
         || any.type_url.ends_with("stats.PluginConfig")
         || any.type_url.ends_with("MetadataExchange")
 }
 
-fn filter(any: &Any) -> Outcome<Filter> {
+fn filter(any: &Any) -> ParseResult<Filter> {
     let url = any.type_url.as_str();
     if url == type_url::<HttpConnectionManager>() {
         let manager = http::manager(&unpack(any).at("typed_config")?).at("typed_config")?;
@@ -408,18 +419,18 @@ fn filter(any: &Any) -> Outcome<Filter> {
         return Ok(Filter::Tcp(Arc::new(proxy)));
     }
     if url == type_url::<SniCluster>() {
-        return Err(refused(
+        return Err(invalid_field(
             "typed_config",
             "sni_cluster is not supported by this proxy",
         ));
     }
-    Err(refused(
+    Err(invalid_field(
         "typed_config",
         format!("network filters of type {url} are not supported by this proxy"),
     ))
 }
 
-fn tcp_proxy(message: &tcp::TcpProxy) -> Outcome<TcpProxy> {
+fn tcp_proxy(message: &tcp::TcpProxy) -> ParseResult<TcpProxy> {
     use tcp::tcp_proxy::ClusterSpecifier;
     unsupported(message.on_demand.is_some(), "on_demand")?;
     unsupported(message.tunneling_config.is_some(), "tunneling_config")?;
@@ -453,7 +464,7 @@ fn tcp_proxy(message: &tcp::TcpProxy) -> Outcome<TcpProxy> {
                 .map(|one| u64::from(one.weight))
                 .sum();
             if sum > u64::from(u32::MAX) {
-                return Err(refused(
+                return Err(invalid_field(
                     "weighted_clusters.clusters",
                     format!(
                         "the sum of the weights, {sum}, must be at most {}",
@@ -467,11 +478,14 @@ fn tcp_proxy(message: &tcp::TcpProxy) -> Outcome<TcpProxy> {
                 weighted_cluster,
             )?;
         }
-        _ => return Err(refused("cluster", "must be given")),
+        _ => return Err(invalid_field("cluster", "must be given")),
     }
     let max_connect_attempts = number(message.max_connect_attempts.as_ref()).unwrap_or(1);
     if max_connect_attempts == 0 {
-        return Err(refused("max_connect_attempts", "must be greater than 0"));
+        return Err(invalid_field(
+            "max_connect_attempts",
+            "must be greater than 0",
+        ));
     }
     Ok(TcpProxy {
         stat_prefix: message.stat_prefix.as_str().into(),
@@ -490,7 +504,7 @@ fn tcp_proxy(message: &tcp::TcpProxy) -> Outcome<TcpProxy> {
     })
 }
 
-fn tcp_hash(message: &TcpHashPolicy) -> Outcome<HashPolicy> {
+fn tcp_hash(message: &TcpHashPolicy) -> ParseResult<HashPolicy> {
     use hash_policy::PolicySpecifier;
     let source = match &message.policy_specifier {
         Some(PolicySpecifier::SourceIp(_)) => HashSource::SourceIp,
@@ -507,12 +521,12 @@ fn tcp_hash(message: &TcpHashPolicy) -> Outcome<HashPolicy> {
 
 fn weighted_cluster(
     message: &tcp::tcp_proxy::weighted_cluster::ClusterWeight,
-) -> Outcome<WeightedCluster> {
+) -> ParseResult<WeightedCluster> {
     if message.name.is_empty() {
-        return Err(refused("name", "must not be empty"));
+        return Err(invalid_field("name", "must not be empty"));
     }
     if message.weight == 0 {
-        return Err(refused("weight", "must be greater than 0"));
+        return Err(invalid_field("weight", "must be greater than 0"));
     }
     Ok(WeightedCluster {
         name: message.name.as_str().into(),

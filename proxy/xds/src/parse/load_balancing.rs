@@ -9,7 +9,7 @@ use trireme_proxy_core::config::{
 };
 
 use super::cluster::original_dst;
-use super::refusal::{At, Outcome, reason, refused, unsupported};
+use super::error::{At, ParseResult, invalid_field, reason, unsupported};
 use super::value::{flag, number, percent, positive, struct_labels};
 use crate::pb::envoy::config::cluster::v3 as proto;
 use crate::pb::envoy::config::cluster::v3::cluster as of;
@@ -25,7 +25,7 @@ const MAX_RING_SIZE: u64 = 8 * 1024 * 1024;
 const MAX_TABLE_SIZE: u64 = 5_000_011;
 const MIN_WEIGHT_PERCENT: f64 = 10.0;
 
-pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Outcome<()> {
+pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> ParseResult<()> {
     if let Some(config) = &message.common_lb_config {
         cluster.common_lb = common_lb(config).at("common_lb_config")?;
     }
@@ -42,7 +42,8 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Outc
         Ok(of::LbPolicy::RoundRobin) => LbPolicy::RoundRobin {
             slow_start: match config {
                 Some(of::LbConfig::RoundRobinLbConfig(config)) => {
-                    old_slow_start(config.slow_start_config.as_ref()).at("round_robin_lb_config")?
+                    legacy_slow_start(config.slow_start_config.as_ref())
+                        .at("round_robin_lb_config")?
                 }
                 _ => None,
             },
@@ -51,7 +52,7 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Outc
             Some(of::LbConfig::LeastRequestLbConfig(config)) => least_request(
                 number(config.choice_count.as_ref()),
                 config.active_request_bias.as_ref(),
-                old_slow_start(config.slow_start_config.as_ref())?,
+                legacy_slow_start(config.slow_start_config.as_ref())?,
                 false,
             )
             .at("least_request_lb_config")?,
@@ -75,10 +76,10 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Outc
         }),
         Ok(of::LbPolicy::ClusterProvided) => LbPolicy::ClusterProvided,
         Ok(of::LbPolicy::LoadBalancingPolicyConfig) => {
-            return Err(refused("load_balancing_policy", "must be given"));
+            return Err(invalid_field("load_balancing_policy", "must be given"));
         }
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "lb_policy",
                 format!("{} is not known", message.lb_policy),
             ));
@@ -91,11 +92,11 @@ pub(super) fn balancing(message: &proto::Cluster, cluster: &mut Cluster) -> Outc
 }
 
 /// Original destination and only that chooses its hosts itself.
-fn check_provided(cluster: &Cluster) -> Outcome<()> {
+fn check_provided(cluster: &Cluster) -> ParseResult<()> {
     let original = cluster.kind == ClusterKind::OriginalDst;
     let provided = cluster.lb == LbPolicy::ClusterProvided;
     if original != provided {
-        return Err(refused(
+        return Err(invalid_field(
             "lb_policy",
             "CLUSTER_PROVIDED belongs to ORIGINAL_DST clusters, and they to it",
         ));
@@ -107,13 +108,13 @@ fn slow_start(
     window: Option<&ProtoDuration>,
     aggression: Option<&core::RuntimeDouble>,
     min_weight: Option<&Percent>,
-) -> Outcome<Option<SlowStart>> {
+) -> ParseResult<Option<SlowStart>> {
     let Some(window) = positive("slow_start_window", window)? else {
         return Ok(None);
     };
     let aggression = aggression.map_or(1.0, |aggression| aggression.default_value);
     if aggression <= 0.0 {
-        return Err(refused("aggression", "must be greater than 0"));
+        return Err(invalid_field("aggression", "must be greater than 0"));
     }
     Ok(Some(SlowStart {
         window: window.max(Duration::from_millis(1)),
@@ -123,7 +124,7 @@ fn slow_start(
     }))
 }
 
-fn old_slow_start(config: Option<&of::SlowStartConfig>) -> Outcome<Option<SlowStart>> {
+fn legacy_slow_start(config: Option<&of::SlowStartConfig>) -> ParseResult<Option<SlowStart>> {
     match config {
         Some(config) => slow_start(
             config.slow_start_window.as_ref(),
@@ -135,7 +136,9 @@ fn old_slow_start(config: Option<&of::SlowStartConfig>) -> Outcome<Option<SlowSt
     }
 }
 
-fn new_slow_start(config: Option<&common::SlowStartConfig>) -> Outcome<Option<SlowStart>> {
+fn extension_slow_start(
+    config: Option<&common::SlowStartConfig>,
+) -> ParseResult<Option<SlowStart>> {
     match config {
         Some(config) => slow_start(
             config.slow_start_window.as_ref(),
@@ -152,14 +155,14 @@ fn least_request(
     bias: Option<&core::RuntimeDouble>,
     slow_start: Option<SlowStart>,
     full_scan: bool,
-) -> Outcome<LeastRequest> {
+) -> ParseResult<LeastRequest> {
     let choice_count = choice_count.unwrap_or(2);
     if choice_count < 2 {
-        return Err(refused("choice_count", "must be at least 2"));
+        return Err(invalid_field("choice_count", "must be at least 2"));
     }
     let active_request_bias = bias.map_or(1.0, |bias| bias.default_value);
     if active_request_bias < 0.0 {
-        return Err(refused("active_request_bias", "must be at least 0"));
+        return Err(invalid_field("active_request_bias", "must be at least 0"));
     }
     Ok(LeastRequest {
         choice_count,
@@ -173,18 +176,18 @@ fn ring(
     minimum: Option<&UInt64Value>,
     maximum: Option<&UInt64Value>,
     murmur: bool,
-) -> Outcome<RingHash> {
+) -> ParseResult<RingHash> {
     let default = RingHash::default();
     let minimum_ring_size = minimum.map_or(default.minimum_ring_size, |size| size.value);
     let maximum_ring_size = maximum.map_or(default.maximum_ring_size, |size| size.value);
     if maximum_ring_size > MAX_RING_SIZE {
-        return Err(refused(
+        return Err(invalid_field(
             "maximum_ring_size",
             format!("must be at most {MAX_RING_SIZE}"),
         ));
     }
     if minimum_ring_size > maximum_ring_size {
-        return Err(refused(
+        return Err(invalid_field(
             "minimum_ring_size",
             "must be at most the maximum_ring_size",
         ));
@@ -200,14 +203,14 @@ fn ring(
     })
 }
 
-fn maglev(size: Option<&UInt64Value>) -> Outcome<Maglev> {
+fn maglev(size: Option<&UInt64Value>) -> ParseResult<Maglev> {
     let table_size = size.map_or(Maglev::default().table_size, |size| size.value);
     let prime = table_size > 1
         && (2..)
             .take_while(|divisor| divisor * divisor <= table_size)
             .all(|divisor| !table_size.is_multiple_of(divisor));
     if !prime || table_size > MAX_TABLE_SIZE {
-        return Err(refused(
+        return Err(invalid_field(
             "table_size",
             format!("{table_size} must be a prime of at most {MAX_TABLE_SIZE}"),
         ));
@@ -215,7 +218,7 @@ fn maglev(size: Option<&UInt64Value>) -> Outcome<Maglev> {
     Ok(Maglev { table_size })
 }
 
-fn common_lb(config: &of::CommonLbConfig) -> Outcome<CommonLb> {
+fn common_lb(config: &of::CommonLbConfig) -> ParseResult<CommonLb> {
     use of::common_lb_config::LocalityConfigSpecifier;
     let mut out = CommonLb::default();
     let panic = percent(
@@ -250,7 +253,7 @@ fn common_lb(config: &of::CommonLbConfig) -> Outcome<CommonLb> {
     Ok(out)
 }
 
-fn subsets(config: &of::LbSubsetConfig) -> Outcome<SubsetLb> {
+fn subsets(config: &of::LbSubsetConfig) -> ParseResult<SubsetLb> {
     use of::lb_subset_config::LbSubsetFallbackPolicy;
     use of::lb_subset_config::lb_subset_selector::LbSubsetSelectorFallbackPolicy as Selector;
     unsupported(config.list_as_any, "list_as_any")?;
@@ -265,7 +268,7 @@ fn subsets(config: &of::LbSubsetConfig) -> Outcome<SubsetLb> {
         Ok(LbSubsetFallbackPolicy::AnyEndpoint) => SubsetFallback::AnyEndpoint,
         Ok(LbSubsetFallbackPolicy::DefaultSubset) => SubsetFallback::DefaultSubset,
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "fallback_policy",
                 format!("{} is not known", config.fallback_policy),
             ));
@@ -278,11 +281,11 @@ fn subsets(config: &of::LbSubsetConfig) -> Outcome<SubsetLb> {
             Ok(Selector::NoFallback) => Ok(Some(SubsetFallback::NoFallback)),
             Ok(Selector::AnyEndpoint) => Ok(Some(SubsetFallback::AnyEndpoint)),
             Ok(Selector::DefaultSubset) => Ok(Some(SubsetFallback::DefaultSubset)),
-            Ok(Selector::KeysSubset) => Err(refused(
+            Ok(Selector::KeysSubset) => Err(invalid_field(
                 "fallback_policy",
                 "KEYS_SUBSET is not supported by this proxy",
             )),
-            Err(_) => Err(refused("fallback_policy", "is not known")),
+            Err(_) => Err(invalid_field("fallback_policy", "is not known")),
         };
         let fallback = fallback.at_element("subset_selectors", index, "")?;
         unsupported(selector.single_host_per_subset, "single_host_per_subset").at_element(
@@ -313,7 +316,7 @@ fn subsets(config: &of::LbSubsetConfig) -> Outcome<SubsetLb> {
 }
 
 /// `load_balancing_policy`: the first policy that is known counts, as in Envoy.
-fn extension(message: &proto::LoadBalancingPolicy, cluster: &mut Cluster) -> Outcome<()> {
+fn extension(message: &proto::LoadBalancingPolicy, cluster: &mut Cluster) -> ParseResult<()> {
     let mut unknown = Vec::new();
     for policy in &message.policies {
         let Some(any) = policy
@@ -334,12 +337,12 @@ fn extension(message: &proto::LoadBalancingPolicy, cluster: &mut Cluster) -> Out
     )))
 }
 
-fn one_extension(any: &Any, cluster: &mut Cluster) -> Outcome<bool> {
+fn one_extension(any: &Any, cluster: &mut Cluster) -> ParseResult<bool> {
     let url = any.type_url.as_str();
     if url == type_url::<policies::round_robin::v3::RoundRobin>() {
         let config: policies::round_robin::v3::RoundRobin = unpack(any)?;
         locality(config.locality_lb_config.as_ref(), cluster)?;
-        let slow_start = new_slow_start(config.slow_start_config.as_ref())?;
+        let slow_start = extension_slow_start(config.slow_start_config.as_ref())?;
         cluster.lb = LbPolicy::RoundRobin { slow_start };
     } else if url == type_url::<policies::least_request::v3::LeastRequest>() {
         let config: policies::least_request::v3::LeastRequest = unpack(any)?;
@@ -351,7 +354,7 @@ fn one_extension(any: &Any, cluster: &mut Cluster) -> Outcome<bool> {
         cluster.lb = LbPolicy::LeastRequest(least_request(
             number(config.choice_count.as_ref()),
             config.active_request_bias.as_ref(),
-            new_slow_start(config.slow_start_config.as_ref())?,
+            extension_slow_start(config.slow_start_config.as_ref())?,
             full_scan,
         )?);
     } else if url == type_url::<policies::random::v3::Random>() {
@@ -382,7 +385,7 @@ fn one_extension(any: &Any, cluster: &mut Cluster) -> Outcome<bool> {
     } else if url == type_url::<policies::wrr_locality::v3::WrrLocality>() {
         let config: policies::wrr_locality::v3::WrrLocality = unpack(any)?;
         let Some(inner) = &config.endpoint_picking_policy else {
-            return Err(refused("endpoint_picking_policy", "must be given"));
+            return Err(invalid_field("endpoint_picking_policy", "must be given"));
         };
         extension(inner, cluster).at("endpoint_picking_policy")?;
         cluster.common_lb.locality = LocalityLb::Weighted;
@@ -392,7 +395,7 @@ fn one_extension(any: &Any, cluster: &mut Cluster) -> Outcome<bool> {
     Ok(true)
 }
 
-fn locality(config: Option<&common::LocalityLbConfig>, cluster: &mut Cluster) -> Outcome<()> {
+fn locality(config: Option<&common::LocalityLbConfig>, cluster: &mut Cluster) -> ParseResult<()> {
     use common::locality_lb_config::LocalityConfigSpecifier;
     match config.and_then(|config| config.locality_config_specifier.as_ref()) {
         Some(LocalityConfigSpecifier::LocalityWeightedLbConfig(_)) => {
@@ -411,7 +414,7 @@ fn locality(config: Option<&common::LocalityLbConfig>, cluster: &mut Cluster) ->
 fn consistent(
     config: Option<&common::ConsistentHashingLbConfig>,
     cluster: &mut Cluster,
-) -> Outcome<()> {
+) -> ParseResult<()> {
     if let Some(config) = config {
         unsupported(
             !config.hash_policy.is_empty(),

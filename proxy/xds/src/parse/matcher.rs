@@ -6,20 +6,20 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::metadata::{MetadataMatcher, ValueMatch};
 
-use super::refusal::{At, Outcome, each, reason, refused};
+use super::error::{At, ParseResult, each, invalid_field, reason};
 use crate::pb::envoy::config::route::v3 as route;
 use crate::pb::envoy::r#type::matcher::v3 as proto;
 
-pub(super) fn regex(matcher: &proto::RegexMatcher) -> Outcome<Regex> {
+pub(super) fn regex(matcher: &proto::RegexMatcher) -> ParseResult<Regex> {
     if matcher.regex.is_empty() {
-        return Err(refused("regex", "must not be empty"));
+        return Err(invalid_field("regex", "must not be empty"));
     }
     Regex::new(&matcher.regex).at("regex")
 }
 
-pub(super) fn regex_rewrite(rewrite: &proto::RegexMatchAndSubstitute) -> Outcome<RegexRewrite> {
+pub(super) fn regex_rewrite(rewrite: &proto::RegexMatchAndSubstitute) -> ParseResult<RegexRewrite> {
     let Some(pattern) = &rewrite.pattern else {
-        return Err(refused("pattern", "must be given"));
+        return Err(invalid_field("pattern", "must be given"));
     };
     let pattern = regex(pattern).at("pattern")?;
     check_substitution(&pattern, &rewrite.substitution).at("substitution")?;
@@ -30,14 +30,14 @@ pub(super) fn regex_rewrite(rewrite: &proto::RegexMatchAndSubstitute) -> Outcome
 }
 
 /// RE2's rules: a backslash is followed by a digit of a group that exists, or by a backslash.
-fn check_substitution(pattern: &Regex, substitution: &str) -> Outcome<()> {
+fn check_substitution(pattern: &Regex, substitution: &str) -> ParseResult<()> {
     let groups = groups(pattern.source());
-    let mut letters = substitution.chars();
-    while let Some(letter) = letters.next() {
-        if letter != '\\' {
+    let mut chars = substitution.chars();
+    while let Some(ch) = chars.next() {
+        if ch != '\\' {
             continue;
         }
-        match letters.next() {
+        match chars.next() {
             Some('\\') => {}
             Some(digit @ '0'..='9') => {
                 let group = digit as usize - '0' as usize;
@@ -76,7 +76,7 @@ fn groups(source: &str) -> usize {
     count
 }
 
-pub(super) fn string(matcher: &proto::StringMatcher) -> Outcome<StringMatcher> {
+pub(super) fn string(matcher: &proto::StringMatcher) -> ParseResult<StringMatcher> {
     use proto::string_matcher::MatchPattern;
     let pattern = match &matcher.match_pattern {
         Some(MatchPattern::Exact(text)) => StringMatch::Exact(text.as_str().into()),
@@ -87,7 +87,7 @@ pub(super) fn string(matcher: &proto::StringMatcher) -> Outcome<StringMatcher> {
             StringMatch::Regex(regex(expression).at("safe_regex")?)
         }
         Some(MatchPattern::Custom(_)) => {
-            return Err(refused("custom", "is not supported by this proxy"));
+            return Err(invalid_field("custom", "is not supported by this proxy"));
         }
         None => return Err(reason("must say what to match")),
     };
@@ -97,10 +97,10 @@ pub(super) fn string(matcher: &proto::StringMatcher) -> Outcome<StringMatcher> {
     })
 }
 
-pub(super) fn header(matcher: &route::HeaderMatcher) -> Outcome<HeaderMatcher> {
+pub(super) fn header(matcher: &route::HeaderMatcher) -> ParseResult<HeaderMatcher> {
     use route::header_matcher::HeaderMatchSpecifier;
     if matcher.name.is_empty() {
-        return Err(refused("name", "must not be empty"));
+        return Err(invalid_field("name", "must not be empty"));
     }
     let plain = |pattern| {
         HeaderMatch::String(StringMatcher {
@@ -110,7 +110,7 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> Outcome<HeaderMatcher> {
     };
     // The old spellings stand beside string_match in what is still written today.
     #[allow(deprecated)]
-    let what = match &matcher.header_match_specifier {
+    let specifier = match &matcher.header_match_specifier {
         None => HeaderMatch::Present(true),
         Some(HeaderMatchSpecifier::PresentMatch(present)) => HeaderMatch::Present(*present),
         Some(HeaderMatchSpecifier::StringMatch(matcher)) => {
@@ -136,9 +136,9 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> Outcome<HeaderMatcher> {
             end: range.end,
         },
     };
-    let mut out = HeaderMatcher::new(&matcher.name, what);
+    let mut out = HeaderMatcher::new(&matcher.name, specifier);
     if out.key.is_none() && !out.name.starts_with(':') && &*out.name != "host" {
-        return Err(refused(
+        return Err(invalid_field(
             "name",
             format!("{:?} is no header name", matcher.name),
         ));
@@ -148,12 +148,12 @@ pub(super) fn header(matcher: &route::HeaderMatcher) -> Outcome<HeaderMatcher> {
     Ok(out)
 }
 
-pub(super) fn query(matcher: &route::QueryParameterMatcher) -> Outcome<QueryMatcher> {
+pub(super) fn query(matcher: &route::QueryParameterMatcher) -> ParseResult<QueryMatcher> {
     use route::query_parameter_matcher::QueryParameterMatchSpecifier;
     if matcher.name.is_empty() {
-        return Err(refused("name", "must not be empty"));
+        return Err(invalid_field("name", "must not be empty"));
     }
-    let what = match &matcher.query_parameter_match_specifier {
+    let specifier = match &matcher.query_parameter_match_specifier {
         None => QueryMatch::Present(true),
         Some(QueryParameterMatchSpecifier::PresentMatch(present)) => QueryMatch::Present(*present),
         Some(QueryParameterMatchSpecifier::StringMatch(matcher)) => {
@@ -162,40 +162,40 @@ pub(super) fn query(matcher: &route::QueryParameterMatcher) -> Outcome<QueryMatc
     };
     Ok(QueryMatcher {
         name: matcher.name.as_str().into(),
-        matcher: what,
+        matcher: specifier,
     })
 }
 
-pub(super) fn metadata(matcher: &proto::MetadataMatcher) -> Outcome<MetadataMatcher> {
+pub(super) fn metadata(matcher: &proto::MetadataMatcher) -> ParseResult<MetadataMatcher> {
     use proto::metadata_matcher::path_segment::Segment;
     if matcher.path.is_empty() {
-        return Err(refused("path", "must not be empty"));
+        return Err(invalid_field("path", "must not be empty"));
     }
     Ok(MetadataMatcher {
         filter: matcher.filter.as_str().into(),
         path: each("path", &matcher.path, |step| match &step.segment {
             Some(Segment::Key(key)) => Ok(key.as_str().into()),
-            None => Err(refused("key", "must be given")),
+            None => Err(invalid_field("key", "must be given")),
         })?,
         value: match &matcher.value {
             Some(wanted) => value(wanted).at("value")?,
-            None => return Err(refused("value", "must be given")),
+            None => return Err(invalid_field("value", "must be given")),
         },
         invert: matcher.invert,
     })
 }
 
-fn value(matcher: &proto::ValueMatcher) -> Outcome<ValueMatch> {
+fn value(matcher: &proto::ValueMatcher) -> ParseResult<ValueMatch> {
     use proto::value_matcher::MatchPattern;
     use proto::{double_matcher, list_matcher};
-    let unsaid = || reason("must say what to match");
-    Ok(match matcher.match_pattern.as_ref().ok_or_else(unsaid)? {
+    let missing = || reason("must say what to match");
+    Ok(match matcher.match_pattern.as_ref().ok_or_else(missing)? {
         MatchPattern::NullMatch(_) => ValueMatch::Null,
         MatchPattern::BoolMatch(wanted) => ValueMatch::Bool(*wanted),
         MatchPattern::PresentMatch(present) => ValueMatch::Present(*present),
         MatchPattern::StringMatch(wanted) => ValueMatch::String(string(wanted).at("string_match")?),
         MatchPattern::DoubleMatch(number) => {
-            match number.match_pattern.as_ref().ok_or_else(unsaid)? {
+            match number.match_pattern.as_ref().ok_or_else(missing)? {
                 double_matcher::MatchPattern::Exact(wanted) => ValueMatch::Number(*wanted),
                 double_matcher::MatchPattern::Range(range) => {
                     ValueMatch::Range(range.start, range.end)
@@ -204,7 +204,7 @@ fn value(matcher: &proto::ValueMatcher) -> Outcome<ValueMatch> {
         }
         MatchPattern::ListMatch(list) => {
             let list_matcher::MatchPattern::OneOf(element) =
-                list.match_pattern.as_ref().ok_or_else(unsaid)?;
+                list.match_pattern.as_ref().ok_or_else(missing)?;
             ValueMatch::Element(Box::new(value(element).at("list_match.one_of")?))
         }
         MatchPattern::OrMatch(some) => ValueMatch::OneOf(each(

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use ::http::StatusCode;
 use trireme_proxy_core::config::{
-    Direct, Fraction, HashPolicy, HashSource, HostRewrite, Mirror, PathRewrite, RateLimitedBackOff,
-    Redirect, ResetHeader, ResetHeaderFormat, RetryOn, RetryPolicy,
+    DirectResponse, Fraction, HashPolicy, HashSource, HostRewrite, Mirror, PathRewrite,
+    RateLimitedBackOff, Redirect, ResetHeader, ResetHeaderFormat, RetryOn, RetryPolicy,
 };
 
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::matcher;
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
 use super::value::{
     duration, duration_or, header_name, inline, number, optional_header_name, port, positive,
     runtime_fraction, status, text,
@@ -29,7 +29,7 @@ const PREVIOUS_HOSTS: &str = "envoy.retry_host_predicates.previous_hosts";
 const OMIT_CANARY_HOSTS: &str = "envoy.retry_host_predicates.omit_canary_hosts";
 const PREVIOUS_PRIORITIES: &str = "envoy.retry_priorities.previous_priorities";
 
-pub(super) fn retry(message: &route::RetryPolicy) -> Outcome<RetryPolicy> {
+pub(super) fn retry(message: &route::RetryPolicy) -> ParseResult<RetryPolicy> {
     unsupported(
         !message.retry_options_predicates.is_empty(),
         "retry_options_predicates",
@@ -41,7 +41,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> Outcome<RetryPolicy> {
             PREVIOUS_HOSTS => avoid_previous_hosts = true,
             OMIT_CANARY_HOSTS => omit_canary_hosts = true,
             other => {
-                return Err(refused(
+                return Err(invalid_field(
                     "retry_host_predicate",
                     format!("{other:?} is not supported by this proxy"),
                 ));
@@ -54,7 +54,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> Outcome<RetryPolicy> {
             "retry_back_off.base_interval",
             back_off.base_interval.as_ref(),
         )?
-        .ok_or_else(|| refused("retry_back_off.base_interval", "must be given"))?
+        .ok_or_else(|| invalid_field("retry_back_off.base_interval", "must be given"))?
         // Envoy counts in whole milliseconds and rounds less up to one.
         .max(Duration::from_millis(1)),
         None => BASE_INTERVAL,
@@ -65,7 +65,7 @@ pub(super) fn retry(message: &route::RetryPolicy) -> Outcome<RetryPolicy> {
     )?
     .unwrap_or(base_interval.saturating_mul(MAX_INTERVAL_FACTOR));
     if max_interval < base_interval {
-        return Err(refused(
+        return Err(invalid_field(
             "retry_back_off.max_interval",
             "must be greater than or equal to the base_interval",
         ));
@@ -120,21 +120,21 @@ fn host_selection(attempts: i64) -> u32 {
     }
 }
 
-fn priorities(message: &route::retry_policy::RetryPriority) -> Outcome<u32> {
+fn priorities(message: &route::retry_policy::RetryPriority) -> ParseResult<u32> {
     use route::retry_policy::retry_priority::ConfigType;
     if message.name != PREVIOUS_PRIORITIES {
-        return Err(refused(
+        return Err(invalid_field(
             "name",
             format!("{:?} is not supported by this proxy", message.name),
         ));
     }
     let Some(ConfigType::TypedConfig(any)) = &message.config_type else {
-        return Err(refused("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "must be given"));
     };
     let config: PreviousPrioritiesConfig = unpack(any).at("typed_config")?;
     match u32::try_from(config.update_frequency) {
         Ok(frequency) if frequency > 0 => Ok(frequency),
-        _ => Err(refused(
+        _ => Err(invalid_field(
             "typed_config.update_frequency",
             "must be greater than 0",
         )),
@@ -143,10 +143,10 @@ fn priorities(message: &route::retry_policy::RetryPriority) -> Outcome<u32> {
 
 fn rate_limited(
     message: &route::retry_policy::RateLimitedRetryBackOff,
-) -> Outcome<RateLimitedBackOff> {
+) -> ParseResult<RateLimitedBackOff> {
     use route::retry_policy::ResetHeaderFormat as Proto;
     if message.reset_headers.is_empty() {
-        return Err(refused("reset_headers", "must not be empty"));
+        return Err(invalid_field("reset_headers", "must not be empty"));
     }
     let reset_headers = each("reset_headers", &message.reset_headers, |header| {
         Ok(ResetHeader {
@@ -154,7 +154,12 @@ fn rate_limited(
             format: match Proto::try_from(header.format) {
                 Ok(Proto::Seconds) => ResetHeaderFormat::Seconds,
                 Ok(Proto::UnixTimestamp) => ResetHeaderFormat::UnixTimestamp,
-                Err(_) => return Err(refused("format", format!("{} is not known", header.format))),
+                Err(_) => {
+                    return Err(invalid_field(
+                        "format",
+                        format!("{} is not known", header.format),
+                    ));
+                }
             },
         })
     })?;
@@ -166,7 +171,7 @@ fn rate_limited(
 }
 
 /// Hedging would send a request twice: only a policy that does nothing is accepted.
-pub(super) fn no_hedging(message: Option<&route::HedgePolicy>) -> Outcome<()> {
+pub(super) fn reject_hedging(message: Option<&route::HedgePolicy>) -> ParseResult<()> {
     let Some(policy) = message else {
         return Ok(());
     };
@@ -179,7 +184,7 @@ pub(super) fn no_hedging(message: Option<&route::HedgePolicy>) -> Outcome<()> {
     unsupported(!idle, "hedge_policy")
 }
 
-pub(super) fn hash(message: &route::route_action::HashPolicy) -> Outcome<HashPolicy> {
+pub(super) fn hash(message: &route::route_action::HashPolicy) -> ParseResult<HashPolicy> {
     use route::route_action::hash_policy::PolicySpecifier;
     let source = match &message.policy_specifier {
         Some(PolicySpecifier::Header(header)) => HashSource::Header {
@@ -193,7 +198,7 @@ pub(super) fn hash(message: &route::route_action::HashPolicy) -> Outcome<HashPol
         },
         Some(PolicySpecifier::Cookie(cookie)) => {
             if cookie.name.is_empty() {
-                return Err(refused("cookie.name", "must not be empty"));
+                return Err(invalid_field("cookie.name", "must not be empty"));
             }
             unsupported(!cookie.attributes.is_empty(), "cookie.attributes")?;
             HashSource::Cookie {
@@ -206,7 +211,10 @@ pub(super) fn hash(message: &route::route_action::HashPolicy) -> Outcome<HashPol
             HashSource::SourceIp
         }
         Some(PolicySpecifier::ConnectionProperties(_)) => {
-            return Err(refused("connection_properties.source_ip", "must be true"));
+            return Err(invalid_field(
+                "connection_properties.source_ip",
+                "must be true",
+            ));
         }
         Some(PolicySpecifier::QueryParameter(parameter)) => {
             HashSource::QueryParameter(parameter.name.as_str().into())
@@ -222,7 +230,7 @@ pub(super) fn hash(message: &route::route_action::HashPolicy) -> Outcome<HashPol
     })
 }
 
-pub(super) fn path_rewrite(action: &route::RouteAction) -> Outcome<Option<PathRewrite>> {
+pub(super) fn path_rewrite(action: &route::RouteAction) -> ParseResult<Option<PathRewrite>> {
     unsupported(action.path_rewrite_policy.is_some(), "path_rewrite_policy")?;
     let rewrite = action.regex_rewrite.as_ref().map(matcher::regex_rewrite);
     let mut given = Vec::new();
@@ -236,7 +244,7 @@ pub(super) fn path_rewrite(action: &route::RouteAction) -> Outcome<Option<PathRe
         given.push(full_path("path_rewrite", path)?);
     }
     if given.len() > 1 {
-        return Err(refused(
+        return Err(invalid_field(
             "prefix_rewrite",
             "only one of prefix_rewrite, regex_rewrite and path_rewrite may be given",
         ));
@@ -245,14 +253,14 @@ pub(super) fn path_rewrite(action: &route::RouteAction) -> Outcome<Option<PathRe
 }
 
 /// Envoy's new field is a format; text without operators says the same in both.
-fn full_path(field: &str, path: std::sync::Arc<str>) -> Outcome<PathRewrite> {
+fn full_path(field: &str, path: std::sync::Arc<str>) -> ParseResult<PathRewrite> {
     unsupported(path.contains('%'), field)?;
     Ok(PathRewrite::Full(path))
 }
 
 pub(super) fn host_rewrite(
     message: Option<&route::route_action::HostRewriteSpecifier>,
-) -> Outcome<Option<HostRewrite>> {
+) -> ParseResult<Option<HostRewrite>> {
     use route::route_action::HostRewriteSpecifier;
     Ok(match message {
         None => None,
@@ -269,12 +277,15 @@ pub(super) fn host_rewrite(
             matcher::regex_rewrite(rewrite).at("host_rewrite_path_regex")?,
         )),
         Some(HostRewriteSpecifier::HostRewrite(_)) => {
-            return Err(refused("host_rewrite", "is not supported by this proxy"));
+            return Err(invalid_field(
+                "host_rewrite",
+                "is not supported by this proxy",
+            ));
         }
     })
 }
 
-pub(super) fn mirror(message: &route::route_action::RequestMirrorPolicy) -> Outcome<Mirror> {
+pub(super) fn mirror(message: &route::route_action::RequestMirrorPolicy) -> ParseResult<Mirror> {
     unsupported(
         !message.request_headers_mutations.is_empty(),
         "request_headers_mutations",
@@ -299,7 +310,7 @@ pub(super) fn mirror(message: &route::route_action::RequestMirrorPolicy) -> Outc
     })
 }
 
-pub(super) fn redirect(message: &route::RedirectAction) -> Outcome<Redirect> {
+pub(super) fn redirect(message: &route::RedirectAction) -> ParseResult<Redirect> {
     use route::redirect_action::{
         PathRewriteSpecifier, RedirectResponseCode, SchemeRewriteSpecifier,
     };
@@ -310,7 +321,7 @@ pub(super) fn redirect(message: &route::RedirectAction) -> Outcome<Redirect> {
         Ok(RedirectResponseCode::TemporaryRedirect) => StatusCode::TEMPORARY_REDIRECT,
         Ok(RedirectResponseCode::PermanentRedirect) => StatusCode::PERMANENT_REDIRECT,
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "response_code",
                 format!("{} is not known", message.response_code),
             ));
@@ -330,7 +341,10 @@ pub(super) fn redirect(message: &route::RedirectAction) -> Outcome<Redirect> {
             regex = Some(matcher::regex_rewrite(rewrite).at("regex_rewrite")?);
         }
         Some(PathRewriteSpecifier::PathRewrite(_)) => {
-            return Err(refused("path_rewrite", "is not supported by this proxy"));
+            return Err(invalid_field(
+                "path_rewrite",
+                "is not supported by this proxy",
+            ));
         }
         None => {}
     }
@@ -354,7 +368,7 @@ pub(super) fn redirect(message: &route::RedirectAction) -> Outcome<Redirect> {
 pub(super) fn direct(
     message: &route::DirectResponseAction,
     limit: Option<usize>,
-) -> Outcome<Direct> {
+) -> ParseResult<DirectResponse> {
     unsupported(message.body_format.is_some(), "body_format")?;
     let body = match &message.body {
         Some(source) => inline(source).at("body")?,
@@ -362,12 +376,12 @@ pub(super) fn direct(
     };
     let limit = limit.unwrap_or(MAX_DIRECT_BODY_BYTES);
     if body.len() > limit {
-        return Err(refused(
+        return Err(invalid_field(
             "body",
             format!("has {} bytes; at most {limit} are allowed", body.len()),
         ));
     }
-    Ok(Direct {
+    Ok(DirectResponse {
         status: status(message.status).at("status")?,
         body,
         content_type: None,
@@ -376,7 +390,7 @@ pub(super) fn direct(
 
 pub(super) fn max_stream_duration(
     message: &route::route_action::MaxStreamDuration,
-) -> Outcome<trireme_proxy_core::config::MaxStreamDuration> {
+) -> ParseResult<trireme_proxy_core::config::MaxStreamDuration> {
     Ok(trireme_proxy_core::config::MaxStreamDuration {
         max_stream_duration: duration("max_stream_duration", message.max_stream_duration.as_ref())?,
         grpc_timeout_header_max: duration(

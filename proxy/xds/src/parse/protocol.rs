@@ -2,8 +2,8 @@
 
 use trireme_proxy_core::config::{HttpProtocol, HttpProtocolOptions};
 
+use super::error::{At, ParseResult, invalid_field, unsupported};
 use super::http::{http2, preserves_case};
-use super::refusal::{At, Outcome, refused, unsupported};
 use super::value::{duration, number, positive};
 use crate::pb::envoy::config::cluster::v3::Cluster;
 use crate::pb::envoy::config::core::v3 as core;
@@ -12,11 +12,11 @@ use crate::pb::envoy::extensions::upstreams::tcp::v3::TcpProtocolOptions;
 use crate::{metadata, type_url, unpack};
 
 /// The key under which Envoy looks for options of HTTP.
-const KEY: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
+const HTTP_OPTIONS_KEY: &str = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
 
-pub(super) fn options(message: &Cluster) -> Outcome<HttpProtocolOptions> {
+pub(super) fn options(message: &Cluster) -> ParseResult<HttpProtocolOptions> {
     let mut options = HttpProtocolOptions::default();
-    old_fields(message, &mut options)?;
+    legacy_fields(message, &mut options)?;
     let mut names: Vec<&String> = message.typed_extension_protocol_options.keys().collect();
     names.sort();
     for name in names {
@@ -26,8 +26,8 @@ pub(super) fn options(message: &Cluster) -> Outcome<HttpProtocolOptions> {
         if any.type_url == type_url::<TcpProtocolOptions>() {
             continue;
         }
-        if name != KEY {
-            return Err(refused(name, "is not supported by this proxy"))
+        if name != HTTP_OPTIONS_KEY {
+            return Err(invalid_field(name, "is not supported by this proxy"))
                 .at("typed_extension_protocol_options");
         }
         extension(&unpack(any)?, &mut options).at_element(
@@ -37,7 +37,7 @@ pub(super) fn options(message: &Cluster) -> Outcome<HttpProtocolOptions> {
         )?;
     }
     if options.protocol == HttpProtocol::Downstream
-        && metadata::is_set(message.metadata.as_ref(), metadata::GRPC_ALONE)
+        && metadata::is_set(message.metadata.as_ref(), metadata::GRPC_ONLY)
     {
         options.protocol = HttpProtocol::DownstreamForGrpc;
     }
@@ -46,7 +46,7 @@ pub(super) fn options(message: &Cluster) -> Outcome<HttpProtocolOptions> {
 
 /// What stood in the cluster itself before there was the extension.
 #[allow(deprecated)]
-fn old_fields(message: &Cluster, options: &mut HttpProtocolOptions) -> Outcome<()> {
+fn legacy_fields(message: &Cluster, options: &mut HttpProtocolOptions) -> ParseResult<()> {
     use crate::pb::envoy::config::cluster::v3::cluster::ClusterProtocolSelection;
     if let Some(given) = number(message.max_requests_per_connection.as_ref()) {
         options.max_requests_per_connection = Some(given);
@@ -73,7 +73,7 @@ fn old_fields(message: &Cluster, options: &mut HttpProtocolOptions) -> Outcome<(
 fn extension(
     message: &proto::HttpProtocolOptions,
     options: &mut HttpProtocolOptions,
-) -> Outcome<()> {
+) -> ParseResult<()> {
     use proto::http_protocol_options::UpstreamProtocolOptions;
     use proto::http_protocol_options::explicit_http_config::ProtocolConfig;
     let only_codec = message
@@ -100,7 +100,7 @@ fn extension(
     }
     let mut both = |one: Option<&core::Http1ProtocolOptions>,
                     two: Option<&core::Http2ProtocolOptions>|
-     -> Outcome<()> {
+     -> ParseResult<()> {
         if let Some(one) = one {
             options.preserve_header_case = preserves_case(one).at("http_protocol_options")?;
         }
@@ -119,12 +119,17 @@ fn extension(
                     options.protocol = HttpProtocol::Http2;
                 }
                 Some(ProtocolConfig::Http3ProtocolOptions(_)) => {
-                    return Err(refused(
+                    return Err(invalid_field(
                         "explicit_http_config.http3_protocol_options",
                         "is not supported by this proxy",
                     ));
                 }
-                None => return Err(refused("explicit_http_config", "must name a protocol")),
+                None => {
+                    return Err(invalid_field(
+                        "explicit_http_config",
+                        "must name a protocol",
+                    ));
+                }
             }
         }
         Some(UpstreamProtocolOptions::UseDownstreamProtocolConfig(config)) => {
@@ -147,12 +152,15 @@ fn extension(
             .at("auto_config")?;
             options.protocol = HttpProtocol::Alpn;
         }
-        None => return Err(refused("upstream_protocol_options", "must be given")),
+        None => return Err(invalid_field("upstream_protocol_options", "must be given")),
     }
     Ok(())
 }
 
-fn common(message: &core::HttpProtocolOptions, options: &mut HttpProtocolOptions) -> Outcome<()> {
+fn common(
+    message: &core::HttpProtocolOptions,
+    options: &mut HttpProtocolOptions,
+) -> ParseResult<()> {
     unsupported(
         message.headers_with_underscores_action != 0,
         "headers_with_underscores_action",
@@ -175,7 +183,7 @@ fn common(message: &core::HttpProtocolOptions, options: &mut HttpProtocolOptions
 fn upstream(
     message: &core::UpstreamHttpProtocolOptions,
     options: &mut HttpProtocolOptions,
-) -> Outcome<()> {
+) -> ParseResult<()> {
     unsupported(
         !message.override_auto_sni_header.is_empty(),
         "override_auto_sni_header",

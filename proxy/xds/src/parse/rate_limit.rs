@@ -6,7 +6,7 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::ratelimit::LimitState;
 
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{duration_or, flag, number, optional_runtime_fraction, positive};
 use super::{header, matcher};
 use crate::pb::envoy::config::core::v3::grpc_service::TargetSpecifier;
@@ -18,23 +18,23 @@ use crate::pb::envoy::r#type::v3 as proto;
 
 /// Envoy refuses faster refills than this.
 const MIN_FILL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
-const TIMEOUT: std::time::Duration = std::time::Duration::from_millis(20);
+const DEFAULT_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(20);
 const TOO_MANY_REQUESTS: u16 = 429;
 /// Stages are numbered from 0 to this.
 const MAX_STAGE: u32 = 10;
 
-fn bucket(message: &proto::TokenBucket) -> Outcome<TokenBucket> {
+fn bucket(message: &proto::TokenBucket) -> ParseResult<TokenBucket> {
     let fill_interval = positive("fill_interval", message.fill_interval.as_ref())?
-        .ok_or_else(|| refused("fill_interval", "must be given"))?;
+        .ok_or_else(|| invalid_field("fill_interval", "must be given"))?;
     if fill_interval < MIN_FILL_INTERVAL {
-        return Err(refused("fill_interval", "must be at least 50ms"));
+        return Err(invalid_field("fill_interval", "must be at least 50ms"));
     }
     if message.max_tokens == 0 {
-        return Err(refused("max_tokens", "must be greater than 0"));
+        return Err(invalid_field("max_tokens", "must be greater than 0"));
     }
     let tokens_per_fill = number(message.tokens_per_fill.as_ref()).unwrap_or(1);
     if tokens_per_fill == 0 {
-        return Err(refused("tokens_per_fill", "must be greater than 0"));
+        return Err(invalid_field("tokens_per_fill", "must be greater than 0"));
     }
     Ok(TokenBucket {
         max_tokens: message.max_tokens,
@@ -44,15 +44,15 @@ fn bucket(message: &proto::TokenBucket) -> Outcome<TokenBucket> {
 }
 
 /// A status that is below 400 counts as 429, as in Envoy.
-fn refusal_status(status: Option<&proto::HttpStatus>) -> u16 {
+fn rate_limited_status(status: Option<&proto::HttpStatus>) -> u16 {
     let code = status.and_then(|status| u16::try_from(status.code).ok());
     code.filter(|code| *code >= 400)
         .unwrap_or(TOO_MANY_REQUESTS)
 }
 
-fn stage(stage: u32) -> Outcome<u32> {
+fn stage(stage: u32) -> ParseResult<u32> {
     if stage > MAX_STAGE {
-        return Err(refused(
+        return Err(invalid_field(
             "stage",
             format!("{stage} must be at most {MAX_STAGE}"),
         ));
@@ -60,7 +60,7 @@ fn stage(stage: u32) -> Outcome<u32> {
     Ok(stage)
 }
 
-pub(super) fn local(message: &local_proto::LocalRateLimit) -> Outcome<LocalRateLimit> {
+pub(super) fn local(message: &local_proto::LocalRateLimit) -> ParseResult<LocalRateLimit> {
     unsupported(
         message.local_cluster_rate_limit.is_some(),
         "local_cluster_rate_limit",
@@ -82,7 +82,7 @@ pub(super) fn local(message: &local_proto::LocalRateLimit) -> Outcome<LocalRateL
             .unwrap_or(Fraction::NONE),
         enforced: optional_runtime_fraction("filter_enforced", message.filter_enforced.as_ref())?
             .unwrap_or(Fraction::NONE),
-        status: refusal_status(message.status.as_ref()),
+        status: rate_limited_status(message.status.as_ref()),
         rate_limited_as_resource_exhausted: message.rate_limited_as_resource_exhausted,
         response_headers_to_add: header::additions(
             "response_headers_to_add",
@@ -105,7 +105,7 @@ pub(super) fn local(message: &local_proto::LocalRateLimit) -> Outcome<LocalRateL
     })
 }
 
-fn descriptor(message: &common::LocalRateLimitDescriptor) -> Outcome<Descriptor> {
+fn descriptor(message: &common::LocalRateLimitDescriptor) -> ParseResult<Descriptor> {
     unsupported(message.shadow_mode, "shadow_mode")?;
     let entries = message.entries.iter().map(|entry| DescriptorEntry {
         key: entry.key.as_str().into(),
@@ -113,7 +113,7 @@ fn descriptor(message: &common::LocalRateLimitDescriptor) -> Outcome<Descriptor>
     });
     let bucket = match &message.token_bucket {
         Some(message) => bucket(message).at("token_bucket")?,
-        None => return Err(refused("token_bucket", "must be given")),
+        None => return Err(invalid_field("token_bucket", "must be given")),
     };
     Ok(Descriptor {
         entries: entries.collect(),
@@ -121,9 +121,9 @@ fn descriptor(message: &common::LocalRateLimitDescriptor) -> Outcome<Descriptor>
     })
 }
 
-pub(super) fn global(message: &global_proto::RateLimit) -> Outcome<RateLimitFilter> {
+pub(super) fn global(message: &global_proto::RateLimit) -> ParseResult<RateLimitFilter> {
     if message.domain.is_empty() {
-        return Err(refused("domain", "must not be empty"));
+        return Err(invalid_field("domain", "must not be empty"));
     }
     unsupported(
         !matches!(message.request_type.as_str(), "" | "both"),
@@ -154,7 +154,7 @@ pub(super) fn global(message: &global_proto::RateLimit) -> Outcome<RateLimitFilt
             envoy.cluster_name.as_str().into()
         }
         _ => {
-            return Err(refused(
+            return Err(invalid_field(
                 "rate_limit_service.grpc_service",
                 "must be envoy_grpc with a cluster_name",
             ));
@@ -164,9 +164,9 @@ pub(super) fn global(message: &global_proto::RateLimit) -> Outcome<RateLimitFilt
         domain: message.domain.as_str().into(),
         stage: stage(message.stage)?,
         cluster,
-        timeout: duration_or("timeout", message.timeout.as_ref(), TIMEOUT)?,
+        timeout: duration_or("timeout", message.timeout.as_ref(), DEFAULT_TIMEOUT)?,
         failure_mode_deny: message.failure_mode_deny,
-        status: refusal_status(message.rate_limited_status.as_ref()),
+        status: rate_limited_status(message.rate_limited_status.as_ref()),
         rate_limited_as_resource_exhausted: message.rate_limited_as_resource_exhausted,
         ratelimit_headers: message.enable_x_ratelimit_headers != 0,
         disable_x_envoy_ratelimited_header: message.disable_x_envoy_ratelimited_header,
@@ -174,7 +174,7 @@ pub(super) fn global(message: &global_proto::RateLimit) -> Outcome<RateLimitFilt
 }
 
 /// One of a route's, virtual host's or filter's `rate_limits`.
-pub(super) fn rate_limit(message: &RouteRateLimit) -> Outcome<RateLimit> {
+pub(super) fn rate_limit(message: &RouteRateLimit) -> ParseResult<RateLimit> {
     unsupported(message.limit.is_some(), "limit")?;
     unsupported(message.hits_addend.is_some(), "hits_addend")?;
     unsupported(message.apply_on_stream_done, "apply_on_stream_done")?;
@@ -193,9 +193,9 @@ fn key_or(key: &str, default: &str) -> std::sync::Arc<str> {
     }
 }
 
-fn action(message: &route::Action) -> Outcome<DescriptorAction> {
+fn action(message: &route::Action) -> ParseResult<DescriptorAction> {
     use route::action::ActionSpecifier;
-    let other = |what| Err(refused(what, "is not supported by this proxy"));
+    let other = |field| Err(invalid_field(field, "is not supported by this proxy"));
     match &message.action_specifier {
         Some(ActionSpecifier::SourceCluster(_)) => Ok(DescriptorAction::SourceCluster),
         Some(ActionSpecifier::DestinationCluster(_)) => Ok(DescriptorAction::DestinationCluster),
@@ -206,12 +206,12 @@ fn action(message: &route::Action) -> Outcome<DescriptorAction> {
         }),
         Some(ActionSpecifier::RemoteAddress(_)) => Ok(DescriptorAction::RemoteAddress),
         Some(ActionSpecifier::MaskedRemoteAddress(action)) => {
-            let bits = |given, most: u8| match number(given) {
-                None => Ok(most),
+            let bits = |given, max: u8| match number(given) {
+                None => Ok(max),
                 Some(bits) => u8::try_from(bits)
                     .ok()
-                    .filter(|bits| *bits <= most)
-                    .ok_or_else(|| reason(format!("{bits} bits must be at most {most}"))),
+                    .filter(|bits| *bits <= max)
+                    .ok_or_else(|| reason(format!("{bits} bits must be at most {max}"))),
             };
             Ok(DescriptorAction::MaskedRemoteAddress {
                 v4_bits: bits(action.v4_prefix_mask_len.as_ref(), 32)?,

@@ -3,46 +3,47 @@
 use std::sync::Arc;
 
 use trireme_proxy_core::config::{
-    AccessAction, AccessMatch, AccessPolicy, AccessRules, Guard, PathMatch, Trial,
+    AccessAction, AccessMatch, AccessPolicy, AccessRules, NetworkAuthzFilter, PathMatch,
+    ShadowRules,
 };
 
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::cidr;
 use super::{matcher, route};
 use crate::pb::envoy::config::rbac::v3 as proto;
 use crate::pb::envoy::r#type::matcher::v3::{PathMatcher, path_matcher};
 
 /// Ports end before this.
-const PORTS_END: u32 = 1 << 16;
+const PORT_LIMIT: u32 = 1 << 16;
 
 /// What a filter tries, and then what it enforces.
 pub(super) fn guards(
     enforced: Option<&proto::Rbac>,
-    tried: Option<&proto::Rbac>,
+    shadow: Option<&proto::Rbac>,
     prefix: &str,
-) -> Outcome<Vec<Guard>> {
-    let tried = tried.map(rules).transpose().at("shadow_rules")?;
-    let tried = tried.map(|rules| {
-        Guard::Trial(Arc::new(Trial {
+) -> ParseResult<Vec<NetworkAuthzFilter>> {
+    let shadow = shadow.map(rules).transpose().at("shadow_rules")?;
+    let shadow = shadow.map(|rules| {
+        NetworkAuthzFilter::Shadow(Arc::new(ShadowRules {
             prefix: prefix.into(),
             rules,
         }))
     });
     let enforced = enforced.map(rules).transpose().at("rules")?;
-    Ok(tried
+    Ok(shadow
         .into_iter()
-        .chain(enforced.map(Arc::new).map(Guard::Rules))
+        .chain(enforced.map(Arc::new).map(NetworkAuthzFilter::Rules))
         .collect())
 }
 
-fn rules(message: &proto::Rbac) -> Outcome<AccessRules> {
+fn rules(message: &proto::Rbac) -> ParseResult<AccessRules> {
     use proto::rbac::Action;
     let action = match Action::try_from(message.action) {
         Ok(Action::Allow) => AccessAction::Allow,
         Ok(Action::Deny) => AccessAction::Deny,
         Ok(Action::Log) => AccessAction::Log,
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "action",
                 format!("{} is not known", message.action),
             ));
@@ -55,14 +56,14 @@ fn rules(message: &proto::Rbac) -> Outcome<AccessRules> {
     Ok(AccessRules::new(action, policies))
 }
 
-fn policy(name: &str, message: &proto::Policy) -> Outcome<AccessPolicy> {
+fn policy(name: &str, message: &proto::Policy) -> ParseResult<AccessPolicy> {
     unsupported(message.condition.is_some(), "condition")?;
     unsupported(message.checked_condition.is_some(), "checked_condition")?;
     if message.permissions.is_empty() {
-        return Err(refused("permissions", "must not be empty"));
+        return Err(invalid_field("permissions", "must not be empty"));
     }
     if message.principals.is_empty() {
-        return Err(refused("principals", "must not be empty"));
+        return Err(invalid_field("principals", "must not be empty"));
     }
     Ok(AccessPolicy {
         name: name.into(),
@@ -71,27 +72,27 @@ fn policy(name: &str, message: &proto::Policy) -> Outcome<AccessPolicy> {
     })
 }
 
-fn any(given: bool) -> Outcome<AccessMatch> {
+fn any(given: bool) -> ParseResult<AccessMatch> {
     match given {
         true => Ok(AccessMatch::Any),
-        false => Err(refused("any", "must be true")),
+        false => Err(invalid_field("any", "must be true")),
     }
 }
 
-fn path(message: &PathMatcher) -> Outcome<AccessMatch> {
+fn path(message: &PathMatcher) -> ParseResult<AccessMatch> {
     match &message.rule {
         Some(path_matcher::Rule::Path(path)) => {
             Ok(AccessMatch::Path(matcher::string(path).at("path")?))
         }
-        None => Err(refused("path", "must be given")),
+        None => Err(invalid_field("path", "must be given")),
     }
 }
 
-fn permission(message: &proto::Permission) -> Outcome<AccessMatch> {
+fn permission(message: &proto::Permission) -> ParseResult<AccessMatch> {
     use proto::permission::Rule;
     let all = |field: &str, set: &proto::permission::Set| {
         if set.rules.is_empty() {
-            return Err(refused("rules", "must not be empty")).at(field);
+            return Err(invalid_field("rules", "must not be empty")).at(field);
         }
         each("rules", &set.rules, permission).at(field)
     };
@@ -106,26 +107,29 @@ fn permission(message: &proto::Permission) -> Outcome<AccessMatch> {
             let read = route::template(template.typed_config.as_ref()).at("uri_template")?;
             match read {
                 PathMatch::Template(template) => AccessMatch::PathTemplate(template),
-                _ => return Err(refused("uri_template", "must be a template")),
+                _ => return Err(invalid_field("uri_template", "must be a template")),
             }
         }
         Some(Rule::DestinationIp(range)) => {
             AccessMatch::DestinationAddress(cidr(range).at("destination_ip")?)
         }
-        Some(Rule::DestinationPort(port)) if *port < PORTS_END => {
+        Some(Rule::DestinationPort(port)) if *port < PORT_LIMIT => {
             AccessMatch::DestinationPorts(*port, port + 1)
         }
         Some(Rule::DestinationPort(port)) => {
-            return Err(refused("destination_port", format!("{port} is no port")));
+            return Err(invalid_field(
+                "destination_port",
+                format!("{port} is no port"),
+            ));
         }
         Some(Rule::DestinationPortRange(range)) => {
-            let bound = |value: i32| u32::try_from(value).ok().filter(|it| *it <= PORTS_END);
+            let bound = |value: i32| u32::try_from(value).ok().filter(|it| *it <= PORT_LIMIT);
             match (bound(range.start), bound(range.end)) {
                 (Some(start), Some(end)) if start < end => {
                     AccessMatch::DestinationPorts(start, end)
                 }
                 _ => {
-                    return Err(refused(
+                    return Err(invalid_field(
                         "destination_port_range",
                         "must be ports in their order",
                     ));
@@ -148,11 +152,11 @@ fn permission(message: &proto::Permission) -> Outcome<AccessMatch> {
     })
 }
 
-fn principal(message: &proto::Principal) -> Outcome<AccessMatch> {
+fn principal(message: &proto::Principal) -> ParseResult<AccessMatch> {
     use proto::principal::Identifier;
     let all = |field: &str, set: &proto::principal::Set| {
         if set.ids.is_empty() {
-            return Err(refused("ids", "must not be empty")).at(field);
+            return Err(invalid_field("ids", "must not be empty")).at(field);
         }
         each("ids", &set.ids, principal).at(field)
     };
@@ -162,8 +166,8 @@ fn principal(message: &proto::Principal) -> Outcome<AccessMatch> {
         Some(Identifier::OrIds(set)) => AccessMatch::OneOf(all("or_ids", set)?),
         Some(Identifier::NotId(id)) => AccessMatch::Not(Box::new(principal(id).at("not_id")?)),
         Some(Identifier::Any(given)) => any(*given)?,
-        Some(Identifier::Authenticated(who)) => {
-            let name = who.principal_name.as_ref().map(matcher::string);
+        Some(Identifier::Authenticated(authenticated)) => {
+            let name = authenticated.principal_name.as_ref().map(matcher::string);
             AccessMatch::Authenticated(name.transpose().at("authenticated.principal_name")?)
         }
         // The name of old; today's for the same is the next.

@@ -8,7 +8,7 @@ use trireme_proxy_core::config::{
     WeightedCluster, WeightedClusters,
 };
 
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::value::{
     duration, flag, header_names, labels, number, optional_header_name, optional_runtime_fraction,
     origin, text, texts,
@@ -21,7 +21,9 @@ use crate::pb::envoy::extensions::path::r#match::uri_template::v3::UriTemplateMa
 use crate::pb::google::protobuf as google;
 use crate::unpack;
 
-pub(super) fn configuration(message: &proto::RouteConfiguration) -> Outcome<RouteConfiguration> {
+pub(super) fn configuration(
+    message: &proto::RouteConfiguration,
+) -> ParseResult<RouteConfiguration> {
     unsupported(message.vhds.is_some(), "vhds")?;
     unsupported(
         !message.cluster_specifier_plugins.is_empty(),
@@ -82,7 +84,7 @@ fn buffer_limit(
     new.map(|limit| limit.value).or(number(old).map(u64::from))
 }
 
-fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> Outcome<VirtualHost> {
+fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> ParseResult<VirtualHost> {
     use proto::virtual_host::TlsRequirementType;
     unsupported(message.matcher.is_some(), "matcher")?;
     unsupported(
@@ -94,9 +96,9 @@ fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> Outcome<Virtua
         "include_is_timeout_retry_header",
     )?;
     unsupported(!message.route_specifiers.is_empty(), "route_specifiers")?;
-    policy::no_hedging(message.hedge_policy.as_ref())?;
+    policy::reject_hedging(message.hedge_policy.as_ref())?;
     if message.domains.is_empty() {
-        return Err(refused("domains", "must not be empty"));
+        return Err(invalid_field("domains", "must not be empty"));
     }
     for domain in &message.domains {
         check_domain(domain).at("domains")?;
@@ -106,7 +108,7 @@ fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> Outcome<Virtua
         Ok(TlsRequirementType::ExternalOnly) => TlsRequirement::ExternalOnly,
         Ok(TlsRequirementType::All) => TlsRequirement::All,
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "require_tls",
                 format!("{} is not known", message.require_tls),
             ));
@@ -137,7 +139,7 @@ fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> Outcome<Virtua
         )?,
         filters: filter::overrides(&message.typed_per_filter_config)?,
         cors: cors
-            .map(filter::old_cors)
+            .map(filter::legacy_cors)
             .transpose()
             .at("cors")?
             .map(Arc::new),
@@ -165,7 +167,7 @@ fn virtual_host(message: &proto::VirtualHost, limits: &Limits) -> Outcome<Virtua
 }
 
 /// A star stands alone, or first (`*.example.com`), or last (`www.example.*`).
-fn check_domain(domain: &str) -> Outcome<()> {
+fn check_domain(domain: &str) -> ParseResult<()> {
     let stars = domain.matches('*').count();
     let placed = domain.starts_with('*') || domain.ends_with('*');
     if domain.is_empty() || stars > 1 || stars == 1 && !placed {
@@ -176,11 +178,11 @@ fn check_domain(domain: &str) -> Outcome<()> {
     Ok(())
 }
 
-fn route(message: &proto::Route, limits: &Limits) -> Outcome<Route> {
+fn route(message: &proto::Route, limits: &Limits) -> ParseResult<Route> {
     use proto::route::Action;
     unsupported(!message.route_specifiers.is_empty(), "route_specifiers")?;
     let Some(matched) = &message.r#match else {
-        return Err(refused("match", "must be given"));
+        return Err(invalid_field("match", "must be given"));
     };
     let action = match &message.action {
         Some(Action::Route(action)) => RouteAction::Forward(Box::new(forward(action).at("route")?)),
@@ -192,7 +194,10 @@ fn route(message: &proto::Route, limits: &Limits) -> Outcome<Route> {
         ),
         Some(Action::NonForwardingAction(_)) => RouteAction::NonForwarding,
         Some(Action::FilterAction(_)) => {
-            return Err(refused("filter_action", "is not supported by this proxy"));
+            return Err(invalid_field(
+                "filter_action",
+                "is not supported by this proxy",
+            ));
         }
         None => return Err(reason("must have an action")),
     };
@@ -221,7 +226,7 @@ fn route(message: &proto::Route, limits: &Limits) -> Outcome<Route> {
     })
 }
 
-pub(super) fn route_match(message: &proto::RouteMatch) -> Outcome<RouteMatch> {
+pub(super) fn route_match(message: &proto::RouteMatch) -> ParseResult<RouteMatch> {
     use proto::route_match::PathSpecifier;
     unsupported(message.tls_context.is_some(), "tls_context")?;
     unsupported(!message.filter_state.is_empty(), "filter_state")?;
@@ -235,7 +240,7 @@ pub(super) fn route_match(message: &proto::RouteMatch) -> Outcome<RouteMatch> {
         Some(PathSpecifier::ConnectMatcher(_)) => PathMatch::Connect,
         Some(PathSpecifier::PathSeparatedPrefix(prefix)) => {
             if !prefix.starts_with('/') || prefix.ends_with('/') || prefix.contains(['?', '#']) {
-                return Err(refused(
+                return Err(invalid_field(
                     "path_separated_prefix",
                     format!(
                         "{prefix:?} must begin with '/', and must not end with one nor hold '?' or '#'"
@@ -271,9 +276,9 @@ pub(super) fn route_match(message: &proto::RouteMatch) -> Outcome<RouteMatch> {
     })
 }
 
-pub(super) fn template(any: Option<&google::Any>) -> Outcome<PathMatch> {
+pub(super) fn template(any: Option<&google::Any>) -> ParseResult<PathMatch> {
     let Some(any) = any else {
-        return Err(refused("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "must be given"));
     };
     let config: UriTemplateMatchConfig = unpack(any).at("typed_config")?;
     let expression = template_expression(&config.path_template).at("typed_config.path_template")?;
@@ -282,11 +287,11 @@ pub(super) fn template(any: Option<&google::Any>) -> Outcome<PathMatch> {
 
 /// What Envoy allows in one segment of a path: RFC 3986's pchar without the percent sign, which
 /// its matcher adds.
-const SEGMENT_LETTERS: &str = r"[a-zA-Z0-9\-._~%!$&'()+,;:@]";
+const SEGMENT_CHARS: &str = r"[a-zA-Z0-9\-._~%!$&'()+,;:@]";
 
 /// Envoy's URI template: `*` is one segment, `**` any number at the end, `{name=pattern}` a
 /// pattern with a name.
-fn template_expression(template: &str) -> Outcome<String> {
+fn template_expression(template: &str) -> ParseResult<String> {
     let Some(path) = template.strip_prefix('/') else {
         return Err(reason(format!("{template:?} must begin with '/'")));
     };
@@ -313,8 +318,8 @@ fn template_expression(template: &str) -> Outcome<String> {
                 expression.push('/');
             }
             match part {
-                "*" => expression.push_str(&format!("{SEGMENT_LETTERS}+")),
-                "**" => expression.push_str(&format!("(?:{SEGMENT_LETTERS}|/)*")),
+                "*" => expression.push_str(&format!("{SEGMENT_CHARS}+")),
+                "**" => expression.push_str(&format!("(?:{SEGMENT_CHARS}|/)*")),
                 text if !text.contains(['*', '{', '}', '=']) => {
                     expression.push_str(&escaped(text));
                 }
@@ -339,8 +344,8 @@ fn template_expression(template: &str) -> Outcome<String> {
 /// Where the segment that `text` begins with ends: at a slash outside braces.
 fn segment_end(text: &str) -> usize {
     let mut depth = 0;
-    for (index, letter) in text.char_indices() {
-        match letter {
+    for (index, ch) in text.char_indices() {
+        match ch {
             '{' => depth += 1,
             '}' => depth -= 1,
             '/' if depth <= 0 => return index,
@@ -352,24 +357,24 @@ fn segment_end(text: &str) -> usize {
 
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    for letter in text.chars() {
-        if letter.is_ascii_punctuation() && !matches!(letter, '<' | '>' | '_') {
+    for ch in text.chars() {
+        if ch.is_ascii_punctuation() && !matches!(ch, '<' | '>' | '_') {
             out.push('\\');
         }
-        out.push(letter);
+        out.push(ch);
     }
     out
 }
 
-fn priority(value: i32) -> Outcome<Priority> {
+fn priority(value: i32) -> ParseResult<Priority> {
     match RoutingPriority::try_from(value) {
         Ok(RoutingPriority::Default) => Ok(Priority::Default),
         Ok(RoutingPriority::High) => Ok(Priority::High),
-        Err(_) => Err(refused("priority", format!("{value} is not known"))),
+        Err(_) => Err(invalid_field("priority", format!("{value} is not known"))),
     }
 }
 
-fn forward(message: &proto::RouteAction) -> Outcome<RouteForward> {
+fn forward(message: &proto::RouteAction) -> ParseResult<RouteForward> {
     use proto::route_action::{ClusterNotFoundResponseCode, ClusterSpecifier as Proto};
     unsupported(
         message.retry_policy_typed_config.is_some(),
@@ -386,29 +391,29 @@ fn forward(message: &proto::RouteAction) -> Outcome<RouteForward> {
         message.internal_redirect_action != 0,
         "internal_redirect_action",
     )?;
-    policy::no_hedging(message.hedge_policy.as_ref())?;
+    policy::reject_hedging(message.hedge_policy.as_ref())?;
     let cluster = match &message.cluster_specifier {
         Some(Proto::Cluster(name)) if name.is_empty() => {
-            return Err(refused("cluster", "must not be empty"));
+            return Err(invalid_field("cluster", "must not be empty"));
         }
         Some(Proto::Cluster(name)) => ClusterSpecifier::Cluster(name.as_str().into()),
         Some(Proto::ClusterHeader(header)) => {
             let header = optional_header_name("cluster_header", header)?;
             ClusterSpecifier::Header(
-                header.ok_or_else(|| refused("cluster_header", "must not be empty"))?,
+                header.ok_or_else(|| invalid_field("cluster_header", "must not be empty"))?,
             )
         }
         Some(Proto::WeightedClusters(clusters)) => {
             ClusterSpecifier::Weighted(weighted(clusters).at("weighted_clusters")?)
         }
         Some(Proto::ClusterSpecifierPlugin(_)) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "cluster_specifier_plugin",
                 "is not supported by this proxy",
             ));
         }
         Some(Proto::InlineClusterSpecifierPlugin(_)) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "inline_cluster_specifier_plugin",
                 "is not supported by this proxy",
             ));
@@ -422,7 +427,7 @@ fn forward(message: &proto::RouteAction) -> Outcome<RouteForward> {
             Ok(ClusterNotFoundResponseCode::NotFound) => 404,
             Ok(ClusterNotFoundResponseCode::InternalServerError) => 500,
             Err(_) => {
-                return Err(refused(
+                return Err(invalid_field(
                     "cluster_not_found_response_code",
                     format!("{} is not known", message.cluster_not_found_response_code),
                 ));
@@ -450,7 +455,7 @@ fn forward(message: &proto::RouteAction) -> Outcome<RouteForward> {
         forward.cors = message
             .cors
             .as_ref()
-            .map(filter::old_cors)
+            .map(filter::legacy_cors)
             .transpose()
             .at("cors")?
             .map(Arc::new);
@@ -481,10 +486,10 @@ fn forward(message: &proto::RouteAction) -> Outcome<RouteForward> {
     Ok(forward)
 }
 
-fn weighted(message: &proto::WeightedCluster) -> Outcome<WeightedClusters> {
+fn weighted(message: &proto::WeightedCluster) -> ParseResult<WeightedClusters> {
     use proto::weighted_cluster::RandomValueSpecifier;
     if message.clusters.is_empty() {
-        return Err(refused("clusters", "must not be empty"));
+        return Err(invalid_field("clusters", "must not be empty"));
     }
     let random_value_header = match &message.random_value_specifier {
         Some(RandomValueSpecifier::HeaderName(name)) => optional_header_name("header_name", name)?,
@@ -497,7 +502,7 @@ fn weighted(message: &proto::WeightedCluster) -> Outcome<WeightedClusters> {
     let clusters = each("clusters", &message.clusters, weighted_cluster)?;
     let sum: u64 = clusters.iter().map(|one| u64::from(one.weight)).sum();
     if sum == 0 || sum > u64::from(u32::MAX) {
-        return Err(refused(
+        return Err(invalid_field(
             "clusters",
             format!(
                 "the sum of the weights, {sum}, must be from 1 to {}",
@@ -511,7 +516,9 @@ fn weighted(message: &proto::WeightedCluster) -> Outcome<WeightedClusters> {
     })
 }
 
-fn weighted_cluster(message: &proto::weighted_cluster::ClusterWeight) -> Outcome<WeightedCluster> {
+fn weighted_cluster(
+    message: &proto::weighted_cluster::ClusterWeight,
+) -> ParseResult<WeightedCluster> {
     use proto::weighted_cluster::cluster_weight::HostRewriteSpecifier;
     let cluster_header = optional_header_name("cluster_header", &message.cluster_header)?;
     if message.name.is_empty() == cluster_header.is_none() {

@@ -9,8 +9,8 @@ use trireme_proxy_core::config::{
 };
 use trireme_proxy_core::format::Format;
 
-use super::authorizer::{grpc_callee, header, http_callee};
-use super::refusal::{At, Outcome, each, none_of, reason, refused, unsupported};
+use super::error::{At, ParseResult, each, invalid_field, reason, reject_any_set, unsupported};
+use super::ext_authz::{grpc_callee, header, http_callee};
 use super::value::{flag, number, percent, text, texts};
 use crate::pb::envoy::config::core::v3::Metadata;
 use crate::pb::envoy::config::trace::v3 as trace;
@@ -49,7 +49,7 @@ const ATTRIBUTES: &[(&str, &str)] = &[
     ("xds.route_name", "%ROUTE_NAME%"),
 ];
 
-fn share(field: &str, given: Option<&Percent>) -> Outcome<Fraction> {
+fn share(field: &str, given: Option<&Percent>) -> ParseResult<Fraction> {
     let percent = percent(field, given)?.unwrap_or(100.0);
     Ok(Fraction {
         numerator: (percent * 10_000.0).round() as u32,
@@ -57,8 +57,8 @@ fn share(field: &str, given: Option<&Percent>) -> Outcome<Fraction> {
     })
 }
 
-pub(super) fn tracing(message: &manager::Tracing) -> Outcome<Tracing> {
-    none_of(&[
+pub(super) fn tracing(message: &manager::Tracing) -> ParseResult<Tracing> {
+    reject_any_set(&[
         (message.verbose, "verbose"),
         (!message.operation.is_empty(), "operation"),
         (message.no_context_propagation, "no_context_propagation"),
@@ -84,12 +84,12 @@ pub(super) fn tracing(message: &manager::Tracing) -> Outcome<Tracing> {
     })
 }
 
-fn collector(provider: &trace::tracing::Http) -> Outcome<Collector> {
+fn collector(provider: &trace::tracing::Http) -> ParseResult<Collector> {
     let Some(trace::tracing::http::ConfigType::TypedConfig(any)) = &provider.config_type else {
         return Err(reason("must be given"));
     };
     let message: trace::OpenTelemetryConfig = unpack(any)?;
-    none_of(&[
+    reject_any_set(&[
         (message.exporter.is_some(), "exporter"),
         (!message.resource_detectors.is_empty(), "resource_detectors"),
         (message.sampler.is_some(), "sampler"),
@@ -108,7 +108,7 @@ fn collector(provider: &trace::tracing::Http) -> Outcome<Collector> {
                 .filter_map(|it| it.header.as_ref());
             callee.headers = headers
                 .map(header)
-                .collect::<Outcome<Vec<_>>>()
+                .collect::<ParseResult<Vec<_>>>()
                 .at("http_service.request_headers_to_add")?;
             (callee, text(path))
         }
@@ -121,7 +121,7 @@ fn collector(provider: &trace::tracing::Http) -> Outcome<Collector> {
     })
 }
 
-fn tag(message: &CustomTag) -> Outcome<SpanTag> {
+fn tag(message: &CustomTag) -> ParseResult<SpanTag> {
     use custom_tag::Type;
     let formatted = |format: &str| {
         Format::parse(format)
@@ -152,7 +152,7 @@ fn tag(message: &CustomTag) -> Outcome<SpanTag> {
     })
 }
 
-pub(super) fn metrics(metadata: Option<&Metadata>) -> Outcome<Arc<[MetricOverride]>> {
+pub(super) fn metrics(metadata: Option<&Metadata>) -> ParseResult<Arc<[MetricOverride]>> {
     let Some(any) = metadata.and_then(|it| it.typed_filter_metadata.get(STATS)) else {
         return Ok(Arc::default());
     };
@@ -200,7 +200,7 @@ fn quoted(text: &str) -> Option<&str> {
 }
 
 /// Of CEL a text, an attribute or a header.
-fn expression(source: &str) -> Outcome<Format> {
+fn expression(source: &str) -> ParseResult<Format> {
     let source = between(source, "string(", ")").unwrap_or(source).trim();
     if let Some(literal) = quoted(source) {
         return Ok(Format::text(literal));
@@ -221,5 +221,5 @@ fn expression(source: &str) -> Outcome<Format> {
                 "{source:?} is no text, header or attribute that this proxy knows"
             ))
         })?;
-    Format::parse(&format).map_err(|error| refused("header", error.to_string()))
+    Format::parse(&format).map_err(|error| invalid_field("header", error.to_string()))
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use trireme_proxy_core::config::{DownstreamTls, SecretSource, UpstreamTls, ValidationContext};
 
+use super::error::{At, ParseResult, each, invalid_field, reason, unsupported};
 use super::matcher;
-use super::refusal::{At, Outcome, each, reason, refused, unsupported};
 use super::value::{data_source, flag, text, texts};
 use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::extensions::transport_sockets::raw_buffer::v3::RawBuffer;
@@ -28,12 +28,12 @@ pub enum SecretContent {
         key: SecretSource,
     },
     /// A chain for the key that the proxy named in its request for a certificate.
-    Certified(SecretSource),
+    IssuedChain(SecretSource),
     /// Authorities, and how certificates are checked.
     Validation(ValidationContext),
 }
 
-pub(super) fn secret(message: &proto::Secret) -> Outcome<Secret> {
+pub(super) fn secret(message: &proto::Secret) -> ParseResult<Secret> {
     use proto::secret::Type;
     let content = match &message.r#type {
         Some(Type::TlsCertificate(proto::TlsCertificate {
@@ -42,7 +42,7 @@ pub(super) fn secret(message: &proto::Secret) -> Outcome<Secret> {
             private_key_provider: None,
             ..
         })) => {
-            SecretContent::Certified(data_source(chain).at("tls_certificate.certificate_chain")?)
+            SecretContent::IssuedChain(data_source(chain).at("tls_certificate.certificate_chain")?)
         }
         Some(Type::TlsCertificate(certificate)) => {
             let (chain, key) = self::certificate(certificate).at("tls_certificate")?;
@@ -52,13 +52,16 @@ pub(super) fn secret(message: &proto::Secret) -> Outcome<Secret> {
             SecretContent::Validation(validation(context).at("validation_context")?)
         }
         Some(Type::SessionTicketKeys(_)) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "session_ticket_keys",
                 "is not supported by this proxy",
             ));
         }
         Some(Type::GenericSecret(_)) => {
-            return Err(refused("generic_secret", "is not supported by this proxy"));
+            return Err(invalid_field(
+                "generic_secret",
+                "is not supported by this proxy",
+            ));
         }
         None => return Err(reason("must hold something")),
     };
@@ -68,7 +71,7 @@ pub(super) fn secret(message: &proto::Secret) -> Outcome<Secret> {
     })
 }
 
-fn certificate(message: &proto::TlsCertificate) -> Outcome<(SecretSource, SecretSource)> {
+fn certificate(message: &proto::TlsCertificate) -> ParseResult<(SecretSource, SecretSource)> {
     unsupported(message.pkcs12.is_some(), "pkcs12")?;
     unsupported(
         message.private_key_provider.is_some(),
@@ -78,7 +81,7 @@ fn certificate(message: &proto::TlsCertificate) -> Outcome<(SecretSource, Secret
     unsupported(message.tls_params.is_some(), "tls_params")?;
     let of = |field: &str, source: Option<&core::DataSource>| match source {
         Some(source) => data_source(source).at(field),
-        None => Err(refused(field, "must be given")),
+        None => Err(invalid_field(field, "must be given")),
     };
     Ok((
         of("certificate_chain", message.certificate_chain.as_ref())?,
@@ -86,7 +89,7 @@ fn certificate(message: &proto::TlsCertificate) -> Outcome<(SecretSource, Secret
     ))
 }
 
-fn validation(message: &proto::CertificateValidationContext) -> Outcome<ValidationContext> {
+fn validation(message: &proto::CertificateValidationContext) -> ParseResult<ValidationContext> {
     use proto::certificate_validation_context::TrustChainVerification;
     use proto::subject_alt_name_matcher::SanType;
     unsupported(
@@ -122,7 +125,7 @@ fn validation(message: &proto::CertificateValidationContext) -> Outcome<Validati
             unsupported(one.san_type == SanType::OtherName as i32, "san_type")?;
             match &one.matcher {
                 Some(one) => matcher::string(one).at("matcher"),
-                None => Err(refused("matcher", "must be given")),
+                None => Err(invalid_field("matcher", "must be given")),
             }
         },
     )?;
@@ -148,7 +151,7 @@ struct Common {
     cipher_suites: Vec<Arc<str>>,
 }
 
-fn common(message: Option<&proto::CommonTlsContext>) -> Outcome<Common> {
+fn common(message: Option<&proto::CommonTlsContext>) -> ParseResult<Common> {
     let mut common = Common {
         certificates: Vec::new(),
         validation: None,
@@ -193,27 +196,27 @@ fn common(message: Option<&proto::CommonTlsContext>) -> Outcome<Common> {
     Ok(common)
 }
 
-fn version(field: &str, version: i32) -> Outcome<Option<u8>> {
+fn version(field: &str, version: i32) -> ParseResult<Option<u8>> {
     use proto::tls_parameters::TlsProtocol;
     match TlsProtocol::try_from(version) {
         Ok(TlsProtocol::TlsAuto) => Ok(None),
         Ok(TlsProtocol::TlSv12) => Ok(Some(12)),
         Ok(TlsProtocol::TlSv13) => Ok(Some(13)),
-        _ => Err(refused(
+        _ => Err(invalid_field(
             field,
             "only TLS 1.2 and 1.3 are supported by this proxy",
         )),
     }
 }
 
-fn named(config: &proto::SdsSecretConfig) -> Outcome<SecretSource> {
+fn named(config: &proto::SdsSecretConfig) -> ParseResult<SecretSource> {
     if config.name.is_empty() {
-        return Err(refused("name", "must not be empty"));
+        return Err(invalid_field("name", "must not be empty"));
     }
     Ok(SecretSource::Sds(config.name.as_str().into()))
 }
 
-fn validation_of(message: &proto::CommonTlsContext) -> Outcome<Option<ValidationContext>> {
+fn validation_of(message: &proto::CommonTlsContext) -> ParseResult<Option<ValidationContext>> {
     use proto::common_tls_context::ValidationContextType;
     #[allow(deprecated)]
     match &message.validation_context_type {
@@ -244,7 +247,7 @@ fn validation_of(message: &proto::CommonTlsContext) -> Outcome<Option<Validation
             }
             Ok(Some(context))
         }
-        Some(_) => Err(refused(
+        Some(_) => Err(invalid_field(
             "validation_context_certificate_provider",
             "is not supported by this proxy",
         )),
@@ -252,10 +255,10 @@ fn validation_of(message: &proto::CommonTlsContext) -> Outcome<Option<Validation
 }
 
 /// TLS towards clients; none where the socket is plain.
-pub(super) fn downstream(socket: &core::TransportSocket) -> Outcome<Option<DownstreamTls>> {
+pub(super) fn downstream(socket: &core::TransportSocket) -> ParseResult<Option<DownstreamTls>> {
     use core::transport_socket::ConfigType;
     let Some(ConfigType::TypedConfig(any)) = &socket.config_type else {
-        return Err(refused("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "must be given"));
     };
     if any.type_url == type_url::<RawBuffer>() {
         return Ok(None);
@@ -266,7 +269,7 @@ pub(super) fn downstream(socket: &core::TransportSocket) -> Outcome<Option<Downs
         .at("common_tls_context")
         .at("typed_config")?;
     if common.certificates.is_empty() {
-        return Err(refused(
+        return Err(invalid_field(
             "typed_config.common_tls_context.tls_certificates",
             "must not be empty",
         ));
@@ -283,10 +286,10 @@ pub(super) fn downstream(socket: &core::TransportSocket) -> Outcome<Option<Downs
 }
 
 /// TLS towards endpoints; none where the socket is plain.
-pub(super) fn upstream(socket: &core::TransportSocket) -> Outcome<Option<UpstreamTls>> {
+pub(super) fn upstream(socket: &core::TransportSocket) -> ParseResult<Option<UpstreamTls>> {
     use core::transport_socket::ConfigType;
     let Some(ConfigType::TypedConfig(any)) = &socket.config_type else {
-        return Err(refused("typed_config", "must be given"));
+        return Err(invalid_field("typed_config", "must be given"));
     };
     if any.type_url == type_url::<RawBuffer>() {
         return Ok(None);

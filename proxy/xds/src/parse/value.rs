@@ -7,7 +7,7 @@ use std::time::Duration;
 use ::http::{HeaderName, StatusCode};
 use trireme_proxy_core::config::{Cidr, Fraction, Origin, SecretSource};
 
-use super::refusal::{At, Outcome, reason, refused};
+use super::error::{At, ParseResult, invalid_field, reason};
 use crate::metadata;
 use crate::pb::envoy::config::core::v3 as core;
 use crate::pb::envoy::r#type::v3 as proto;
@@ -16,7 +16,10 @@ use crate::pb::google::protobuf as google;
 /// The longest duration of protobuf (about 10,000 years), which also fits our own.
 const MAX_SECONDS: i64 = 315_576_000_000;
 
-pub(super) fn duration(field: &str, value: Option<&google::Duration>) -> Outcome<Option<Duration>> {
+pub(super) fn duration(
+    field: &str,
+    value: Option<&google::Duration>,
+) -> ParseResult<Option<Duration>> {
     let Some(value) = value else {
         return Ok(None);
     };
@@ -28,7 +31,7 @@ pub(super) fn duration(field: &str, value: Option<&google::Duration>) -> Outcome
         .filter(|_| value.seconds <= MAX_SECONDS);
     match (seconds, nanos) {
         (Some(seconds), Some(nanos)) => Ok(Some(Duration::new(seconds, nanos))),
-        _ => Err(refused(field, "must be a duration of zero or more")),
+        _ => Err(invalid_field(field, "must be a duration of zero or more")),
     }
 }
 
@@ -36,14 +39,17 @@ pub(super) fn duration_or(
     field: &str,
     value: Option<&google::Duration>,
     default: Duration,
-) -> Outcome<Duration> {
+) -> ParseResult<Duration> {
     Ok(duration(field, value)?.unwrap_or(default))
 }
 
 /// A duration that must be longer than nothing.
-pub(super) fn positive(field: &str, value: Option<&google::Duration>) -> Outcome<Option<Duration>> {
+pub(super) fn positive(
+    field: &str,
+    value: Option<&google::Duration>,
+) -> ParseResult<Option<Duration>> {
     match duration(field, value)? {
-        Some(Duration::ZERO) => Err(refused(field, "must be greater than 0s")),
+        Some(Duration::ZERO) => Err(invalid_field(field, "must be greater than 0s")),
         other => Ok(other),
     }
 }
@@ -57,11 +63,12 @@ pub(super) fn flag(value: Option<&google::BoolValue>, default: bool) -> bool {
 }
 
 /// A number of percent, from 0 to 100.
-pub(super) fn percent(field: &str, value: Option<&proto::Percent>) -> Outcome<Option<f64>> {
+pub(super) fn percent(field: &str, value: Option<&proto::Percent>) -> ParseResult<Option<f64>> {
     match value.map(|value| value.value) {
-        Some(percent) if !(0.0..=100.0).contains(&percent) => {
-            Err(refused(field, format!("{percent} must be from 0 to 100")))
-        }
+        Some(percent) if !(0.0..=100.0).contains(&percent) => Err(invalid_field(
+            field,
+            format!("{percent} must be from 0 to 100"),
+        )),
         other => Ok(other),
     }
 }
@@ -71,24 +78,25 @@ pub(super) fn whole_percent(
     field: &str,
     value: Option<&google::UInt32Value>,
     default: u32,
-) -> Outcome<u32> {
+) -> ParseResult<u32> {
     match number(value) {
-        Some(percent) if percent > 100 => {
-            Err(refused(field, format!("{percent} must be at most 100")))
-        }
+        Some(percent) if percent > 100 => Err(invalid_field(
+            field,
+            format!("{percent} must be at most 100"),
+        )),
         Some(percent) => Ok(percent),
         None => Ok(default),
     }
 }
 
-pub(super) fn fraction(value: &proto::FractionalPercent) -> Outcome<Fraction> {
+pub(super) fn fraction(value: &proto::FractionalPercent) -> ParseResult<Fraction> {
     use proto::fractional_percent::DenominatorType;
     let denominator = match DenominatorType::try_from(value.denominator) {
         Ok(DenominatorType::Hundred) => 100,
         Ok(DenominatorType::TenThousand) => 10_000,
         Ok(DenominatorType::Million) => 1_000_000,
         Err(_) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "denominator",
                 format!("{} is not known", value.denominator),
             ));
@@ -101,17 +109,17 @@ pub(super) fn fraction(value: &proto::FractionalPercent) -> Outcome<Fraction> {
 }
 
 /// The default of a share that Envoy could override at run time. We have no such overrides.
-pub(super) fn runtime_fraction(value: &core::RuntimeFractionalPercent) -> Outcome<Fraction> {
+pub(super) fn runtime_fraction(value: &core::RuntimeFractionalPercent) -> ParseResult<Fraction> {
     match &value.default_value {
         Some(share) => fraction(share).at("default_value"),
-        None => Err(refused("default_value", "must be given")),
+        None => Err(invalid_field("default_value", "must be given")),
     }
 }
 
 pub(super) fn optional_runtime_fraction(
     field: &str,
     value: Option<&core::RuntimeFractionalPercent>,
-) -> Outcome<Option<Fraction>> {
+) -> ParseResult<Option<Fraction>> {
     value.map(runtime_fraction).transpose().at(field)
 }
 
@@ -123,23 +131,23 @@ pub(super) fn texts(values: &[String]) -> Vec<Arc<str>> {
     values.iter().map(|value| value.as_str().into()).collect()
 }
 
-pub(super) fn header_name(name: &str) -> Outcome<HeaderName> {
+pub(super) fn header_name(name: &str) -> ParseResult<HeaderName> {
     HeaderName::from_bytes(name.as_bytes())
         .map_err(|_| reason(format!("{name:?} is no header name")))
 }
 
-pub(super) fn optional_header_name(field: &str, name: &str) -> Outcome<Option<HeaderName>> {
+pub(super) fn optional_header_name(field: &str, name: &str) -> ParseResult<Option<HeaderName>> {
     if name.is_empty() {
         return Ok(None);
     }
     header_name(name).map(Some).at(field)
 }
 
-pub(super) fn header_names(field: &str, names: &[String]) -> Outcome<Vec<HeaderName>> {
-    super::refusal::each(field, names, |name| header_name(name))
+pub(super) fn header_names(field: &str, names: &[String]) -> ParseResult<Vec<HeaderName>> {
+    super::error::each(field, names, |name| header_name(name))
 }
 
-pub(super) fn status(code: u32) -> Outcome<StatusCode> {
+pub(super) fn status(code: u32) -> ParseResult<StatusCode> {
     u16::try_from(code)
         .ok()
         .filter(|code| (200..600).contains(code))
@@ -147,25 +155,27 @@ pub(super) fn status(code: u32) -> Outcome<StatusCode> {
         .ok_or_else(|| reason(format!("{code} is no HTTP status from 200 to 599")))
 }
 
-pub(super) fn port(port: u32) -> Outcome<u16> {
+pub(super) fn port(port: u32) -> ParseResult<u16> {
     u16::try_from(port).map_err(|_| reason(format!("port {port} must be at most 65535")))
 }
 
-pub(super) fn ip(address: &str) -> Outcome<IpAddr> {
+pub(super) fn ip(address: &str) -> ParseResult<IpAddr> {
     address
         .parse()
         .map_err(|_| reason(format!("{address:?} is no IP address")))
 }
 
 /// The address and port of a socket address, whose host may be a name.
-pub(super) fn host_and_port(address: &core::Address) -> Outcome<(&str, u16)> {
+pub(super) fn host_and_port(address: &core::Address) -> ParseResult<(&str, u16)> {
     use core::address::Address;
     use core::socket_address::PortSpecifier;
     let socket = match &address.address {
         Some(Address::SocketAddress(socket)) => socket,
-        Some(Address::Pipe(_)) => return Err(refused("pipe", "is not supported by this proxy")),
+        Some(Address::Pipe(_)) => {
+            return Err(invalid_field("pipe", "is not supported by this proxy"));
+        }
         Some(Address::EnvoyInternalAddress(_)) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "envoy_internal_address",
                 "is not supported by this proxy",
             ));
@@ -173,13 +183,13 @@ pub(super) fn host_and_port(address: &core::Address) -> Outcome<(&str, u16)> {
         None => return Err(reason("must be a socket address")),
     };
     if socket.protocol != core::socket_address::Protocol::Tcp as i32 {
-        return Err(refused(
+        return Err(invalid_field(
             "socket_address.protocol",
             "only TCP is supported by this proxy",
         ));
     }
     if !socket.resolver_name.is_empty() || !socket.network_namespace_filepath.is_empty() {
-        return Err(refused(
+        return Err(invalid_field(
             "socket_address",
             "resolver_name and network_namespace_filepath are not supported by this proxy",
         ));
@@ -187,7 +197,7 @@ pub(super) fn host_and_port(address: &core::Address) -> Outcome<(&str, u16)> {
     let number = match &socket.port_specifier {
         Some(PortSpecifier::PortValue(value)) => port(*value).at("socket_address.port_value")?,
         Some(PortSpecifier::NamedPort(_)) => {
-            return Err(refused(
+            return Err(invalid_field(
                 "socket_address.named_port",
                 "is not supported by this proxy",
             ));
@@ -197,7 +207,7 @@ pub(super) fn host_and_port(address: &core::Address) -> Outcome<(&str, u16)> {
     Ok((&socket.address, number))
 }
 
-pub(super) fn socket_address(address: &core::Address) -> Outcome<SocketAddr> {
+pub(super) fn socket_address(address: &core::Address) -> ParseResult<SocketAddr> {
     let (host, port) = host_and_port(address)?;
     Ok(SocketAddr::new(
         ip(host).at("socket_address.address")?,
@@ -205,26 +215,26 @@ pub(super) fn socket_address(address: &core::Address) -> Outcome<SocketAddr> {
     ))
 }
 
-pub(super) fn cidr(range: &core::CidrRange) -> Outcome<Cidr> {
+pub(super) fn cidr(range: &core::CidrRange) -> ParseResult<Cidr> {
     let address = ip(&range.address_prefix).at("address_prefix")?;
-    let most = if address.is_ipv4() { 32 } else { 128 };
+    let max = if address.is_ipv4() { 32 } else { 128 };
     let bits = number(range.prefix_len.as_ref()).unwrap_or(0);
     match u8::try_from(bits) {
-        Ok(bits) if bits <= most => Ok(Cidr { address, bits }),
-        _ => Err(refused(
+        Ok(bits) if bits <= max => Ok(Cidr { address, bits }),
+        _ => Err(invalid_field(
             "prefix_len",
-            format!("{bits} must be at most {most}"),
+            format!("{bits} must be at most {max}"),
         )),
     }
 }
 
-pub(super) fn data_source(source: &core::DataSource) -> Outcome<SecretSource> {
+pub(super) fn data_source(source: &core::DataSource) -> ParseResult<SecretSource> {
     use core::data_source::Specifier;
     match &source.specifier {
         Some(Specifier::InlineBytes(bytes)) => Ok(SecretSource::Inline(bytes.as_slice().into())),
         Some(Specifier::InlineString(text)) => Ok(SecretSource::Inline(text.as_bytes().into())),
         Some(Specifier::Filename(path)) => Ok(SecretSource::File(path.as_str().into())),
-        Some(Specifier::EnvironmentVariable(_)) => Err(refused(
+        Some(Specifier::EnvironmentVariable(_)) => Err(invalid_field(
             "environment_variable",
             "is not supported by this proxy",
         )),
@@ -233,10 +243,13 @@ pub(super) fn data_source(source: &core::DataSource) -> Outcome<SecretSource> {
 }
 
 /// Bytes that are in the configuration itself.
-pub(super) fn inline(source: &core::DataSource) -> Outcome<Arc<[u8]>> {
+pub(super) fn inline(source: &core::DataSource) -> ParseResult<Arc<[u8]>> {
     match data_source(source)? {
         SecretSource::Inline(bytes) => Ok(bytes),
-        _ => Err(refused("filename", "is not supported here by this proxy")),
+        _ => Err(invalid_field(
+            "filename",
+            "is not supported here by this proxy",
+        )),
     }
 }
 
@@ -248,14 +261,14 @@ pub(super) fn origin(metadata: Option<&core::Metadata>) -> Option<Origin> {
 pub(super) fn labels(
     metadata: Option<&core::Metadata>,
     filter: &str,
-) -> Outcome<Vec<(Arc<str>, Arc<str>)>> {
+) -> ParseResult<Vec<(Arc<str>, Arc<str>)>> {
     match metadata::filter(metadata, filter) {
         Some(fields) => struct_labels(fields).at(filter),
         None => Ok(Vec::new()),
     }
 }
 
-pub(super) fn struct_labels(fields: &google::Struct) -> Outcome<Vec<(Arc<str>, Arc<str>)>> {
+pub(super) fn struct_labels(fields: &google::Struct) -> ParseResult<Vec<(Arc<str>, Arc<str>)>> {
     let mut labels = Vec::with_capacity(fields.fields.len());
     for name in fields.fields.keys() {
         let value = match metadata::text(fields, name) {
@@ -267,7 +280,7 @@ pub(super) fn struct_labels(fields: &google::Struct) -> Outcome<Vec<(Arc<str>, A
             {
                 Some(google::value::Kind::BoolValue(value)) => Arc::from(value.to_string()),
                 Some(google::value::Kind::NumberValue(value)) => Arc::from(value.to_string()),
-                _ => return Err(refused(name, "must be text, a number or a boolean")),
+                _ => return Err(invalid_field(name, "must be text, a number or a boolean")),
             },
         };
         labels.push((Arc::from(name.as_str()), value));

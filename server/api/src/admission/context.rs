@@ -3,26 +3,26 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use super::plugins::service::Network;
-use super::{Chain, Registered};
+use super::plugins::service::ServiceNetwork;
+use super::{Chain, DynamicConfig};
 use crate::auth::authorize::Authorizer;
 use crate::egress::Egress;
 use crate::metrics::Metrics;
-use crate::storage::crd::Definitions;
+use crate::storage::crd::CrdCache;
 use crate::storage::store::Store;
 
 /// The admission chain and the dependencies of its plugins.
 pub(crate) struct AdmissionContext {
     pub chain: Chain,
     /// The webhook configurations and admission policies in effect.
-    pub registered: Registered,
+    pub dynamic: DynamicConfig,
     pub store: Store,
-    pub definitions: Arc<Definitions>,
+    pub crds: Arc<CrdCache>,
     pub authorizer: Arc<Authorizer>,
     /// Connects to admission and conversion webhooks.
     pub egress: Egress,
     pub metrics: Arc<Metrics>,
-    pub service_network: Network,
+    pub service_network: ServiceNetwork,
     pub node_port_range: RangeInclusive<u16>,
     pub cluster_domain: String,
 }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use trireme_model::meta::map_mut;
 
 /// In `metadata`: written anew by each attempt.
-const STAMPS: [&str; 4] = [
+const SERVER_SET_FIELDS: [&str; 4] = [
     "creationTimestamp",
     "generation",
     "managedFields",
@@ -15,23 +15,23 @@ const STAMPS: [&str; 4] = [
 ];
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Difference(Vec<Place>);
+pub(super) struct Diff(Vec<FieldChange>);
 
 #[derive(Clone, Debug, PartialEq)]
-struct Place {
+struct FieldChange {
     path: Vec<String>,
     /// `None` where there is nothing.
     from: Option<Value>,
     to: Option<Value>,
 }
 
-impl Difference {
-    pub fn between(old: &Value, new: &Value) -> Difference {
-        let mut places = Vec::new();
-        compare(&mut Vec::new(), Some(old), Some(new), &mut places);
+impl Diff {
+    pub fn between(old: &Value, new: &Value) -> Diff {
+        let mut changes = Vec::new();
+        compare(&mut Vec::new(), Some(old), Some(new), &mut changes);
         // Maps have no order of their own.
-        places.sort_by(|one, other| one.path.cmp(&other.path));
-        Difference(places)
+        changes.sort_by(|one, other| one.path.cmp(&other.path));
+        Diff(changes)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -39,10 +39,10 @@ impl Difference {
     }
 
     /// Whether the object has at every place what was there before.
-    pub fn fits(&self, object: &Value) -> bool {
-        self.0.iter().all(|place| {
+    pub fn applies_to(&self, object: &Value) -> bool {
+        self.0.iter().all(|change| {
             let mut found = Some(object);
-            for field in &place.path {
+            for field in &change.path {
                 found = match found {
                     Some(Value::Object(map)) => map.get(field),
                     // Another value stands where a map would have to be.
@@ -50,21 +50,21 @@ impl Difference {
                     None => None,
                 };
             }
-            found == place.from.as_ref()
+            found == change.from.as_ref()
         })
     }
 
     /// Makes the object different in the same way.
     pub fn apply(&self, object: &mut Value) {
-        for place in &self.0 {
-            let Some((last, parents)) = place.path.split_last() else {
-                *object = place.to.clone().unwrap_or_default();
+        for change in &self.0 {
+            let Some((last, parents)) = change.path.split_last() else {
+                *object = change.to.clone().unwrap_or_default();
                 continue;
             };
             let parent = parents.iter().fold(&mut *object, |value, field| {
                 map_mut(value).entry(field).or_insert(Value::Null)
             });
-            match &place.to {
+            match &change.to {
                 Some(value) => map_mut(parent).insert(last.clone(), value.clone()),
                 None => map_mut(parent).remove(last),
             };
@@ -76,17 +76,17 @@ fn compare(
     path: &mut Vec<String>,
     old: Option<&Value>,
     new: Option<&Value>,
-    places: &mut Vec<Place>,
+    changes: &mut Vec<FieldChange>,
 ) {
-    let nothing = Map::new();
+    let empty = Map::new();
     let inside = match (old, new) {
         (Some(Value::Object(old)), Some(Value::Object(new))) => Some((old, new)),
-        (None, Some(Value::Object(new))) if !new.is_empty() => Some((&nothing, new)),
+        (None, Some(Value::Object(new))) if !new.is_empty() => Some((&empty, new)),
         _ => None,
     };
     let Some((old_map, new_map)) = inside else {
         if old != new {
-            places.push(Place {
+            changes.push(FieldChange {
                 path: path.clone(),
                 from: old.cloned(),
                 to: new.cloned(),
@@ -94,19 +94,20 @@ fn compare(
         }
         return;
     };
-    let gone = old_map.keys().filter(|field| !new_map.contains_key(*field));
-    for field in new_map.keys().chain(gone) {
-        let stamp = path.len() == 1 && path[0] == "metadata" && STAMPS.contains(&field.as_str());
-        if !stamp {
+    let removed = old_map.keys().filter(|field| !new_map.contains_key(*field));
+    for field in new_map.keys().chain(removed) {
+        let is_server_set =
+            path.len() == 1 && path[0] == "metadata" && SERVER_SET_FIELDS.contains(&field.as_str());
+        if !is_server_set {
             path.push(field.clone());
-            compare(path, old_map.get(field), new_map.get(field), places);
+            compare(path, old_map.get(field), new_map.get(field), changes);
             path.pop();
         }
     }
 }
 
 /// Whether two objects are the same but for their version and the times in their managed fields.
-pub(super) fn same(one: &Value, other: &Value) -> bool {
+pub(super) fn equal_ignoring_version(one: &Value, other: &Value) -> bool {
     let (Some(one), Some(other)) = (one.as_object(), other.as_object()) else {
         return one == other;
     };
@@ -118,10 +119,10 @@ pub(super) fn same(one: &Value, other: &Value) -> bool {
             .iter()
             .filter(|(key, _)| *key != "metadata")
             .all(|(key, value)| other.get(key) == Some(value))
-        && bare(one.get("metadata")) == bare(other.get("metadata"))
+        && stable_metadata(one.get("metadata")) == stable_metadata(other.get("metadata"))
 }
 
-fn bare(metadata: Option<&Value>) -> Value {
+fn stable_metadata(metadata: Option<&Value>) -> Value {
     let mut metadata = metadata.cloned().unwrap_or_default();
     if let Some(map) = metadata.as_object_mut() {
         map.remove("resourceVersion");
@@ -145,21 +146,21 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_difference_is_that_of_its_places() {
-        let one = Difference::between(&json!({"a": {"x": 1}}), &json!({"a": {"x": 2}}));
-        let beside = json!({"a": {"x": 1, "y": 7}, "b": []});
-        let mut changed = beside.clone();
+    fn diff_depends_only_on_changed_fields() {
+        let one = Diff::between(&json!({"a": {"x": 1}}), &json!({"a": {"x": 2}}));
+        let with_other_fields = json!({"a": {"x": 1, "y": 7}, "b": []});
+        let mut changed = with_other_fields.clone();
         changed["a"]["x"] = 2.into();
-        assert_eq!(one, Difference::between(&beside, &changed));
-        assert!(one.fits(&beside));
+        assert_eq!(one, Diff::between(&with_other_fields, &changed));
+        assert!(one.applies_to(&with_other_fields));
         // From another value it is another one.
-        let from_three = Difference::between(&json!({"a": {"x": 3}}), &json!({"a": {"x": 2}}));
+        let from_three = Diff::between(&json!({"a": {"x": 3}}), &json!({"a": {"x": 2}}));
         assert_ne!(one, from_three);
-        assert!(!from_three.fits(&beside));
+        assert!(!from_three.applies_to(&with_other_fields));
     }
 
     #[test]
-    fn applied_it_makes_what_it_was_taken_from() {
+    fn applying_diff_reproduces_new_object() {
         let values = [
             json!({}),
             json!({"a": 1}),
@@ -172,49 +173,52 @@ mod tests {
         ];
         for old in &values {
             for new in &values {
-                let difference = Difference::between(old, new);
-                assert_eq!(difference.is_empty(), old == new, "{old} {new}");
-                assert!(difference.fits(old), "{old} {new}");
-                let mut made = old.clone();
-                difference.apply(&mut made);
-                assert_eq!(&made, new, "from {old}");
+                let diff = Diff::between(old, new);
+                assert_eq!(diff.is_empty(), old == new, "{old} {new}");
+                assert!(diff.applies_to(old), "{old} {new}");
+                let mut result = old.clone();
+                diff.apply(&mut result);
+                assert_eq!(&result, new, "from {old}");
             }
         }
     }
 
     #[test]
-    fn an_absent_map_is_as_an_empty_one() {
+    fn absent_map_equals_empty_map() {
         let labelled = json!({"metadata": {"labels": {"x": "1"}}});
-        let difference = Difference::between(&json!({"metadata": {}}), &labelled);
+        let diff = Diff::between(&json!({"metadata": {}}), &labelled);
         let mut other = json!({"metadata": {"labels": {"y": "2"}}});
-        assert!(difference.fits(&other));
-        difference.apply(&mut other);
+        assert!(diff.applies_to(&other));
+        diff.apply(&mut other);
         assert_eq!(other, json!({"metadata": {"labels": {"x": "1", "y": "2"}}}));
-        assert!(!difference.fits(&json!({"metadata": {"labels": 3}})));
+        assert!(!diff.applies_to(&json!({"metadata": {"labels": 3}})));
     }
 
     #[test]
-    fn stamps_are_no_difference_and_lists_are_one_value() {
+    fn server_set_fields_are_ignored_and_lists_are_atomic() {
         let object = |version: &str, list: Value| json!({"metadata": {"resourceVersion": version, "generation": 1}, "l": list});
         let one = object("1", json!([1]));
-        assert!(Difference::between(&one, &object("2", json!([1]))).is_empty());
-        let longer = Difference::between(&one, &object("2", json!([1, 2])));
-        assert!(!longer.fits(&object("1", json!([3]))));
+        assert!(Diff::between(&one, &object("2", json!([1]))).is_empty());
+        let longer = Diff::between(&one, &object("2", json!([1, 2])));
+        assert!(!longer.applies_to(&object("1", json!([3]))));
     }
 
     #[test]
-    fn versions_and_times_of_managers_do_not_count() {
+    fn equality_ignores_resource_version_and_manager_times() {
         let one = json!({"metadata": {"name": "a", "resourceVersion": "1", "managedFields": [{"time": "x", "manager": "m"}]}, "spec": 1});
         let mut other = one.clone();
         other["metadata"]["resourceVersion"] = "2".into();
         other["metadata"]["managedFields"][0]["time"] = "y".into();
-        assert!(same(&one, &other));
+        assert!(equal_ignoring_version(&one, &other));
         other["metadata"]["managedFields"][0]["manager"] = "n".into();
-        assert!(!same(&one, &other));
-        assert!(!same(
+        assert!(!equal_ignoring_version(&one, &other));
+        assert!(!equal_ignoring_version(
             &one,
             &json!({"metadata": one["metadata"], "spec": 1, "status": {}})
         ));
-        assert!(!same(&one, &json!({"metadata": one["metadata"]})));
+        assert!(!equal_ignoring_version(
+            &one,
+            &json!({"metadata": one["metadata"]})
+        ));
     }
 }

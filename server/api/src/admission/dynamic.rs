@@ -1,7 +1,7 @@
 //! Webhooks and policies that users have registered (admissionregistration.k8s.io), as the last of the stages.
 //!
 //! Each server follows them on its own replica ([`configuration`]). A write is shown to those whose rules mean it, in the version
-//! that they name ([`admission_request`]): first [`Changes`] lets policies and webhooks change it, one after the other, then [`Checks`]
+//! that they name ([`admission_request`]): first [`MutatingAdmission`] lets policies and webhooks change it, one after the other, then [`ValidatingAdmission`]
 //! asks all others whether it may be. What is registered is never itself shown to anybody: who got it wrong could not put it
 //! right. What passes where nobody answers is in [`exemptions`].
 
@@ -20,11 +20,11 @@ use serde_json::Value;
 use trireme_model::kinds::{Kind, MUTATING_WEBHOOK_CONFIGURATION};
 use trireme_model::status::Status;
 
-use super::diff::Difference;
+use super::diff::Diff;
 use super::review::Review;
-use super::{Ground, OuterStage};
-use admission_request::{kinds, means, namespace_object};
-pub(crate) use configuration::Registered;
+use super::{DecisionScope, ExternalPlugin};
+use admission_request::{kinds, matches_rules, namespace_object};
+pub(crate) use configuration::DynamicConfig;
 use configuration::Table;
 use policy::Verdict;
 pub(super) use type_checking::TypeChecking;
@@ -34,7 +34,7 @@ fn is_exempt(review: &Review<'_>) -> bool {
 }
 
 /// Policies that change objects, and then webhooks that may.
-pub(super) struct Changes;
+pub(super) struct MutatingAdmission;
 
 /// One of those, by its place among its sort.
 #[derive(Clone, Copy)]
@@ -44,62 +44,71 @@ enum Step {
 }
 
 /// A step that wants to be asked again where others have changed the object after it.
-struct Asked {
+struct Reinvocation {
     step: Step,
     /// The object as it was when the step had been asked.
-    left: Value,
+    object_after: Value,
 }
 
 #[async_trait]
-impl OuterStage for Changes {
+impl ExternalPlugin for MutatingAdmission {
     fn name(&self) -> &str {
         "MutatingAdmission"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        let table = review.context().registered.table();
-        if table.changing.is_empty() && table.mutating.is_empty() || is_exempt(review) {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        let table = review.context().dynamic.table();
+        if table.mutating_webhooks.is_empty() && table.mutating_policies.is_empty()
+            || is_exempt(review)
+        {
             return false;
         }
         let kinds = kinds(review);
-        let mut policies = table.mutating.iter().map(|bound| &bound.policy.constraints);
-        let mut webhooks = table.changing.iter().map(|webhook| &webhook.constraints);
-        policies.any(|it| means(it, review, &kinds)) || webhooks.any(|it| means(it, review, &kinds))
+        let mut policies = table
+            .mutating_policies
+            .iter()
+            .map(|bound| &bound.policy.constraints);
+        let mut webhooks = table
+            .mutating_webhooks
+            .iter()
+            .map(|webhook| &webhook.constraints);
+        policies.any(|it| matches_rules(it, review, &kinds))
+            || webhooks.any(|it| matches_rules(it, review, &kinds))
     }
 
     async fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let table = review.context().registered.table();
+        let table = review.context().dynamic.table();
         let kinds = kinds(review);
-        let policies = (0..table.mutating.len()).map(Step::Policy);
-        let webhooks = (0..table.changing.len()).map(Step::Webhook);
+        let policies = (0..table.mutating_policies.len()).map(Step::Policy);
+        let webhooks = (0..table.mutating_webhooks.len()).map(Step::Webhook);
         let steps: Vec<Step> = policies.chain(webhooks).collect();
-        let mut asked = Vec::new();
+        let mut invoked = Vec::new();
         for step in steps {
-            if take(review, &table, &kinds, step).await? {
-                let left = review.object().clone();
-                asked.push(Asked { step, left });
+            if run_step(review, &table, &kinds, step).await? {
+                let object_after = review.object().clone();
+                invoked.push(Reinvocation { step, object_after });
             }
         }
-        if asked.is_empty() {
+        if invoked.is_empty() {
             return Ok(());
         }
         // Once more, and no more than that: two who undo each other's changes would never end.
-        review.refit();
-        for Asked { step, left } in asked {
-            if !Difference::between(&left, review.object()).is_empty() {
-                take(review, &table, &kinds, step).await?;
+        review.rerun_builtin();
+        for Reinvocation { step, object_after } in invoked {
+            if !Diff::between(&object_after, review.object()).is_empty() {
+                run_step(review, &table, &kinds, step).await?;
             }
         }
         Ok(())
     }
 
-    fn refusal(&self, status: Status) -> Status {
+    fn format_rejection(&self, status: Status) -> Status {
         status
     }
 }
 
 /// Has one of them change the object. Answers whether it is to be asked again if others change it, too.
-async fn take(
+async fn run_step(
     review: &mut Review<'_>,
     table: &Table,
     kinds: &[Kind],
@@ -109,73 +118,80 @@ async fn take(
     let namespace = namespace.as_ref();
     match step {
         Step::Policy(index) => {
-            let bound = &table.mutating[index];
-            let asked = policy::change(review, bound, kinds, namespace).await?;
-            Ok(asked && bound.policy.rules.again)
+            let bound = &table.mutating_policies[index];
+            let invoked = policy::mutate(review, bound, kinds, namespace).await?;
+            Ok(invoked && bound.policy.rules.reinvoke)
         }
         Step::Webhook(index) => {
-            let webhook = &table.changing[index];
-            let asked = webhook.ask(review, kinds, namespace, true).await?;
-            let Some((subject, answer)) = asked else {
+            let webhook = &table.mutating_webhooks[index];
+            let invoked = webhook.invoke(review, kinds, namespace, true).await?;
+            let Some((subject, response)) = invoked else {
                 return Ok(false);
             };
-            review.remarks.extend(answer.remarks);
-            if let Some(object) = answer.verdict? {
-                subject.put(review, object).await?;
+            review.feedback.extend(response.remarks);
+            if let Some(object) = response.verdict? {
+                subject.write_back(review, object).await?;
             }
-            Ok(webhook.again)
+            Ok(webhook.reinvoke)
         }
     }
 }
 
 /// Policies that refuse what does not fulfil them, and then webhooks, which are asked all at once.
-pub(super) struct Checks;
+pub(super) struct ValidatingAdmission;
 
 #[async_trait]
-impl OuterStage for Checks {
+impl ExternalPlugin for ValidatingAdmission {
     fn name(&self) -> &str {
         "ValidatingAdmission"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        let table = review.context().registered.table();
-        if table.checking.is_empty() && table.validating.is_empty() || is_exempt(review) {
+    fn handles(&self, review: &Review<'_>) -> bool {
+        let table = review.context().dynamic.table();
+        if table.validating_webhooks.is_empty() && table.validating_policies.is_empty()
+            || is_exempt(review)
+        {
             return false;
         }
         let kinds = kinds(review);
         let mut policies = table
-            .validating
+            .validating_policies
             .iter()
             .map(|bound| &bound.policy.constraints);
-        let mut webhooks = table.checking.iter().map(|webhook| &webhook.constraints);
-        policies.any(|it| means(it, review, &kinds)) || webhooks.any(|it| means(it, review, &kinds))
+        let mut webhooks = table
+            .validating_webhooks
+            .iter()
+            .map(|webhook| &webhook.constraints);
+        policies.any(|it| matches_rules(it, review, &kinds))
+            || webhooks.any(|it| matches_rules(it, review, &kinds))
     }
 
     /// They have to see what is stored.
-    fn ground(&self) -> Ground {
-        Ground::Object
+    fn decision_scope(&self) -> DecisionScope {
+        DecisionScope::Object
     }
 
     async fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let table = review.context().registered.table();
+        let table = review.context().dynamic.table();
         let kinds = kinds(review);
         let namespace = namespace_object(review)?;
         let namespace = namespace.as_ref();
         let mut verdict = Verdict::default();
-        for bound in &table.validating {
+        for bound in &table.validating_policies {
             verdict.add(review, bound, &kinds, namespace).await?;
         }
-        verdict.end(review)?;
-        let shown: &Review<'_> = review;
-        let webhooks = table.checking.iter();
-        let answers = join_all(webhooks.map(|it| it.ask(shown, &kinds, namespace, false))).await;
+        verdict.finish(review)?;
+        let shared: &Review<'_> = review;
+        let webhooks = table.validating_webhooks.iter();
+        let responses =
+            join_all(webhooks.map(|it| it.invoke(shared, &kinds, namespace, false))).await;
         // The first refusal counts, and what anybody warns of.
         let mut verdict = Ok(());
-        for answer in answers {
-            verdict = verdict.and(match answer {
-                Ok(Some((_, answer))) => {
-                    review.remarks.extend(answer.remarks);
-                    answer.verdict.map(drop)
+        for response in responses {
+            verdict = verdict.and(match response {
+                Ok(Some((_, response))) => {
+                    review.feedback.extend(response.remarks);
+                    response.verdict.map(drop)
                 }
                 other => other.map(drop),
             });
@@ -183,7 +199,7 @@ impl OuterStage for Checks {
         verdict
     }
 
-    fn refusal(&self, status: Status) -> Status {
+    fn format_rejection(&self, status: Status) -> Status {
         status
     }
 }

@@ -26,12 +26,12 @@ pub(crate) mod token_volume;
 mod toleration;
 mod validation;
 
-use super::{InnerStage, dynamic};
+use super::{BuiltinPlugin, dynamic};
 
 /// These may change the object. Nothing behind them runs for a request that changes nothing.
-pub(super) const MUTATING: &[&dyn InnerStage] = &[
+pub(super) const MUTATING: &[&dyn BuiltinPlugin] = &[
     &namespace_lifecycle::NamespaceLifecycle,
-    &crd::DefinitionLifecycle,
+    &crd::CrdLifecycle,
     // A webhook in Istio, and so behind all others; here first, so that the proxy gets what every container gets.
     &sidecar_injection::SidecarInjection,
     &ambient::Ambient,
@@ -43,7 +43,7 @@ pub(super) const MUTATING: &[&dyn InnerStage] = &[
     &storage::DefaultStorageClass,
     &storage::StorageObjectInUseProtection,
     &runtime_class::RuntimeClass,
-    &certificate::Requests,
+    &certificate::CertificateRequests,
     &ingress_class::DefaultIngressClass,
     &host_ownership::HostClaims,
     &istio_warnings::Warnings,
@@ -55,14 +55,14 @@ pub(super) const MUTATING: &[&dyn InnerStage] = &[
 ];
 
 /// These see the object as it will be stored, but for the addresses that the first of them gives to Services.
-pub(super) const VALIDATING: &[&dyn InnerStage] = &[
-    &service::Addresses,
+pub(super) const VALIDATING: &[&dyn BuiltinPlugin] = &[
+    &service::ServiceAllocator,
     &validation::Validation,
-    &dra::Devices,
+    &dra::DeviceAllocation,
     &pod_security::PodSecurity,
     &rbac_escalation::Escalation,
     &limit_ranger::Limits,
-    &priority::Classes,
+    &priority::PriorityClasses,
     &storage::PersistentVolumeClaimResize,
     &certificate::CertificateApproval,
     &certificate::CertificateSigning,
@@ -92,13 +92,13 @@ mod tests {
     ];
 
     #[test]
-    fn stages_come_in_kubernetes_order() {
+    fn plugins_run_in_kubernetes_order() {
         let mut missing = KUBERNETES.to_vec();
         for list in [MUTATING, VALIDATING] {
-            let names: Vec<&str> = list.iter().map(|stage| stage.name()).collect();
-            let place = |name: &&str| KUBERNETES.iter().position(|known| known == name);
-            let places: Vec<usize> = names.iter().filter_map(place).collect();
-            assert!(places.is_sorted(), "{names:?}");
+            let names: Vec<&str> = list.iter().map(|plugin| plugin.name()).collect();
+            let position = |name: &&str| KUBERNETES.iter().position(|known| known == name);
+            let positions: Vec<usize> = names.iter().filter_map(position).collect();
+            assert!(positions.is_sorted(), "{names:?}");
             missing.retain(|name| !names.contains(name));
         }
         assert_eq!(missing, [""; 0]);

@@ -9,8 +9,8 @@ use trireme_model::{Value, apply, defaults, meta, resize, strategy};
 use trireme_state::{Compare, Revision, Txn};
 
 use super::decision::{Decisions, Halt};
-use super::diff::same;
-use super::{AdmissionContext, Stage};
+use super::diff::equal_ignoring_version;
+use super::{AdmissionContext, Plugin};
 use crate::filters::audit;
 use crate::request::clock;
 use crate::request::delete_options::DeleteOptions;
@@ -56,7 +56,7 @@ pub(crate) struct Write<'a> {
     /// Of an object that is created.
     pub uid: &'a str,
     /// The server drew the name of the object that is created.
-    pub name_drawn: bool,
+    pub name_generated: bool,
 }
 
 impl<'a> Write<'a> {
@@ -71,11 +71,11 @@ impl<'a> Write<'a> {
             context,
             identity,
             target,
-            kind: target.kind.worked(),
+            kind: target.kind.working_version(),
             operation,
             options,
             uid: "",
-            name_drawn: false,
+            name_generated: false,
         }
     }
 
@@ -86,38 +86,38 @@ impl<'a> Write<'a> {
 
 /// What stages have to say beside yes and no.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Remarks {
+pub(crate) struct Feedback {
     /// For the client.
     pub warnings: Vec<String>,
     /// For the audit, each with its name.
-    pub notes: Vec<(String, String)>,
+    pub audit_annotations: Vec<(String, String)>,
 }
 
-impl From<Vec<String>> for Remarks {
-    fn from(warnings: Vec<String>) -> Remarks {
-        Remarks {
+impl From<Vec<String>> for Feedback {
+    fn from(warnings: Vec<String>) -> Feedback {
+        Feedback {
             warnings,
-            notes: Vec::new(),
+            audit_annotations: Vec::new(),
         }
     }
 }
 
-impl Remarks {
-    pub fn extend(&mut self, other: Remarks) {
+impl Feedback {
+    pub fn extend(&mut self, other: Feedback) {
         self.warnings.extend(other.warnings);
-        self.notes.extend(other.notes);
+        self.audit_annotations.extend(other.audit_annotations);
     }
 
     /// What the client is told, once. The notes go to the audit.
-    pub fn told(self, target: &Target) -> Vec<String> {
-        for (name, note) in self.notes {
-            audit::note(target, &name, &note);
+    pub fn into_warnings(self, target: &Target) -> Vec<String> {
+        for (name, annotation) in self.audit_annotations {
+            audit::add_annotation(target, &name, &annotation);
         }
         // An attempt that was made twice warned twice.
         let mut seen = std::collections::BTreeSet::new();
-        let mut told = self.warnings;
-        told.retain(|warning| seen.insert(warning.clone()));
-        told
+        let mut warnings = self.warnings;
+        warnings.retain(|warning| seen.insert(warning.clone()));
+        warnings
     }
 }
 
@@ -126,9 +126,9 @@ pub struct Review<'a> {
     pub(super) write: &'a Write<'a>,
     pub(super) old: Option<&'a Value>,
     pub(super) object: Value,
-    pub(super) remarks: Remarks,
+    pub(super) feedback: Feedback,
     /// What else the commit rests on and changes, in the same transaction.
-    pub(super) beside: Txn,
+    pub(super) txn: Txn,
     now: jiff::Timestamp,
 }
 
@@ -139,8 +139,8 @@ impl<'a> Review<'a> {
             write,
             old,
             object,
-            remarks: Remarks::default(),
-            beside: Txn::default(),
+            feedback: Feedback::default(),
+            txn: Txn::default(),
             now: clock::now(),
         }
     }
@@ -157,7 +157,7 @@ impl<'a> Review<'a> {
 
     /// Such as `status`; empty for the object as a whole.
     pub fn subresource(&self) -> &str {
-        self.write.target.part()
+        self.write.target.subresource_name()
     }
 
     /// Empty for objects of the cluster.
@@ -217,12 +217,14 @@ impl<'a> Review<'a> {
 
     /// Tells the client.
     pub fn warn(&mut self, warning: impl Into<String>) {
-        self.remarks.warnings.push(warning.into());
+        self.feedback.warnings.push(warning.into());
     }
 
     /// Tells the audit.
-    pub fn note(&mut self, name: impl Into<String>, note: impl Into<String>) {
-        self.remarks.notes.push((name.into(), note.into()));
+    pub fn add_audit_annotation(&mut self, name: impl Into<String>, annotation: impl Into<String>) {
+        self.feedback
+            .audit_annotations
+            .push((name.into(), annotation.into()));
     }
 
     pub(super) fn context(&self) -> &'a AdmissionContext {
@@ -235,7 +237,7 @@ impl<'a> Review<'a> {
     }
 
     /// An object is created or updated as a whole.
-    pub(super) fn writes_whole(&self) -> bool {
+    pub(super) fn writes_main_resource(&self) -> bool {
         self.operation() != Operation::Delete && self.subresource().is_empty()
     }
 
@@ -245,18 +247,18 @@ impl<'a> Review<'a> {
     }
 
     /// The commit needs this key to be as it was at `revision`; 0 for absent.
-    pub(super) fn expect(&mut self, key: String, revision: Revision) {
-        self.beside.compare.push(Compare::ModRevision {
+    pub(super) fn require_revision(&mut self, key: String, revision: Revision) {
+        self.txn.compare.push(Compare::ModRevision {
             key: key.into(),
             equals: revision,
         });
     }
 
     /// The object gets this key, which nobody may hold.
-    pub(super) fn take(&mut self, key: String) {
+    pub(super) fn reserve_key(&mut self, key: String) {
         let owner = self.write.target.key();
-        self.expect(key.clone(), 0);
-        self.beside.success.push(trireme_state::Operation::Put {
+        self.require_revision(key.clone(), 0);
+        self.txn.success.push(trireme_state::Operation::Put {
             key: key.into(),
             value: owner.into(),
         });
@@ -266,19 +268,22 @@ impl<'a> Review<'a> {
     /// since rules may have been tightened since. `track` accounts the changed fields to their manager: what stages add
     /// is nobody's, so that whoever applies may change it.
     pub(crate) fn admit(&mut self, decisions: &Decisions, track: bool) -> Result<bool, Halt> {
-        self.fit()?;
+        self.prepare()?;
         if track && let Options::Write(options) = self.write.options {
             apply::track(
                 &self.write.kind,
                 self.old,
                 &mut self.object,
                 &options.field_manager,
-                self.write.target.part(),
+                self.write.target.subresource_name(),
                 self.now,
             );
         }
         self.mutate(decisions)?;
-        if self.old.is_some_and(|old| same(&self.object, old)) {
+        if self
+            .old
+            .is_some_and(|old| equal_ignoring_version(&self.object, old))
+        {
             return Ok(false);
         }
         self.validate(decisions)?;
@@ -286,15 +291,15 @@ impl<'a> Review<'a> {
     }
 
     /// Defaults, and what the server itself writes. Twice is as once.
-    fn fit(&mut self) -> Result<(), Status> {
+    fn prepare(&mut self) -> Result<(), Status> {
         let (kind, new) = (&self.write.kind, &mut self.object);
         // The cluster's own parts find again exactly what they wrote: a ReplicaSet's template is held against its Deployment's.
-        if !self.write.identity.is_own()
-            && (self.old.is_some() || self.write.target.part().is_empty())
+        if !self.write.identity.is_system_component()
+            && (self.old.is_some() || self.write.target.subresource_name().is_empty())
         {
-            defaults::zeros::settle(kind, new, self.old);
+            defaults::zeros::normalize(kind, new, self.old);
         }
-        match (self.old, self.write.target.part()) {
+        match (self.old, self.write.target.subresource_name()) {
             (None, "") => {
                 defaults::apply(kind, new);
                 strategy::prepare_create(kind, new, self.write.uid, self.now);
@@ -307,7 +312,7 @@ impl<'a> Review<'a> {
             }
             (Some(old), "scale") => strategy::prepare_update(kind, new, old),
             (Some(old), "status") => {
-                if kind.is_defined() {
+                if kind.is_from_crd() {
                     defaults::apply(kind, new);
                 }
                 strategy::prepare_status_update(kind, new, old);
@@ -329,15 +334,15 @@ impl<'a> Review<'a> {
     pub(crate) fn mutate(&mut self, decisions: &Decisions) -> Result<(), Halt> {
         let chain = &self.context().chain;
         let mut rewritten = false;
-        for stage in &chain.mutating {
-            match stage {
-                Stage::Outer(stage) if stage.concerns(self) => {
-                    if decisions.recall(stage, true, self)? {
-                        self.fit()?;
+        for plugin in &chain.mutating {
+            match plugin {
+                Plugin::External(plugin) if plugin.handles(self) => {
+                    if decisions.apply_cached(plugin, true, self)? {
+                        self.prepare()?;
                         rewritten = true;
                     }
                 }
-                stage => self.pass(stage)?,
+                plugin => self.run_builtin(plugin)?,
             }
         }
         // What an outer stage has added gets what our own add to everything, as in Kubernetes.
@@ -345,20 +350,20 @@ impl<'a> Review<'a> {
             chain
                 .mutating
                 .iter()
-                .try_for_each(|stage| self.pass(stage))?;
+                .try_for_each(|plugin| self.run_builtin(plugin))?;
         }
         Ok(())
     }
 
     /// Brings the object in order between two who change it from outside, as far as that can be done now: whoever comes after
     /// them looks at it again.
-    pub(super) fn refit(&mut self) {
+    pub(super) fn rerun_builtin(&mut self) {
         let chain = &self.context().chain;
-        if self.object.is_null() || self.fit().is_err() {
+        if self.object.is_null() || self.prepare().is_err() {
             return;
         }
-        for stage in &chain.mutating {
-            if self.pass(stage).is_err() {
+        for plugin in &chain.mutating {
+            if self.run_builtin(plugin).is_err() {
                 return;
             }
         }
@@ -366,23 +371,23 @@ impl<'a> Review<'a> {
 
     /// The validating stages.
     pub(crate) fn validate(&mut self, decisions: &Decisions) -> Result<(), Halt> {
-        for stage in &self.context().chain.validating {
-            match stage {
-                Stage::Outer(stage) if stage.concerns(self) => {
-                    decisions.recall(stage, false, self)?;
+        for plugin in &self.context().chain.validating {
+            match plugin {
+                Plugin::External(plugin) if plugin.handles(self) => {
+                    decisions.apply_cached(plugin, false, self)?;
                 }
-                stage => self.pass(stage)?,
+                plugin => self.run_builtin(plugin)?,
             }
         }
         Ok(())
     }
 
     /// Asks a stage if it is one of this server's own.
-    fn pass(&mut self, stage: &Stage) -> Result<(), Status> {
-        match stage {
-            Stage::Inner(stage) if stage.concerns(self) => {
-                stage.admit(self).inspect_err(|status| {
-                    tracing::debug!(stage = stage.name(), code = status.code, "refused");
+    fn run_builtin(&mut self, plugin: &Plugin) -> Result<(), Status> {
+        match plugin {
+            Plugin::Builtin(plugin) if plugin.handles(self) => {
+                plugin.admit(self).inspect_err(|status| {
+                    tracing::debug!(plugin = plugin.name(), code = status.code, "refused");
                 })
             }
             _ => Ok(()),
@@ -390,14 +395,14 @@ impl<'a> Review<'a> {
     }
 
     /// The object, what is committed with it, and what there is to say.
-    pub(crate) fn into_parts(self) -> (Value, Txn, Remarks) {
-        (self.object, self.beside, self.remarks)
+    pub(crate) fn into_parts(self) -> (Value, Txn, Feedback) {
+        (self.object, self.txn, self.feedback)
     }
 }
 
 /// Chance that always falls the same for one object, so that what is drawn on a later attempt makes no other object of
 /// it.
-pub(super) fn chance(object: &Value) -> SmallRng {
+pub(super) fn seeded_rng(object: &Value) -> SmallRng {
     // FNV-1a: a uid's digits become a number of which every bit depends on all of them.
     let seed = meta::uid(object)
         .bytes()

@@ -8,20 +8,20 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tokio::time::Instant;
 use trireme_model::Value;
-use trireme_model::aggregation::documents::{Part, piece};
+use trireme_model::aggregation::documents::{RemoteGroupVersion, extract_openapi};
 
-use super::{Aggregation, Remote, ask};
+use super::{Aggregation, Remote, fetch};
 
 /// An answer is given again for so long, silence too: who looks at all there is waits for a server at most once in this time.
-const FRESH: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// By APIService and path: as many as there are servers, three times at most.
 #[derive(Default)]
-pub(super) struct Said(Mutex<BTreeMap<(String, &'static str), Entry>>);
+pub(super) struct DiscoveryCache(Mutex<BTreeMap<(String, &'static str), Entry>>);
 
 #[derive(Clone)]
 struct Entry {
-    at: Instant,
+    fetched_at: Instant,
     /// The last that the server said.
     document: Option<Arc<Value>>,
     /// It said so when it was last asked.
@@ -32,40 +32,42 @@ const RESOURCES: &str = "resources";
 const OPENAPI_V2: &str = "/openapi/v2";
 const OPENAPI_V3: &str = "/openapi/v3";
 
-async fn said(aggregator: &Aggregation, remote: &Remote, what: &'static str) -> Entry {
+async fn cached_document(aggregator: &Aggregation, remote: &Remote, what: &'static str) -> Entry {
     let entries = || {
-        let said = &aggregator.said.0;
-        said.lock().unwrap_or_else(PoisonError::into_inner)
+        let cached = &aggregator.discovery_cache.0;
+        cached.lock().unwrap_or_else(PoisonError::into_inner)
     };
     let key = (remote.name.clone(), what);
-    let known = entries().get(&key).cloned();
-    if let Some(known) = &known
-        && known.at.elapsed() < FRESH
+    let previous = entries().get(&key).cloned();
+    if let Some(previous) = &previous
+        && previous.fetched_at.elapsed() < CACHE_TTL
     {
-        return known.clone();
+        return previous.clone();
     }
     let root = remote.root();
     let path = match what {
         RESOURCES => root.as_str(),
         path => path,
     };
-    let answer = match remote.is_available {
-        true => ask(aggregator, remote, path).await,
+    let result = match remote.is_available {
+        true => fetch(aggregator, remote, path).await,
         false => Err("it is not there".to_owned()),
     };
-    let answer = answer.and_then(|bytes| {
+    let result = result.and_then(|bytes| {
         let read = serde_json::from_slice(&bytes);
         read.map(Arc::new).map_err(|error| error.to_string())
     });
-    if let Err(error) = &answer {
+    if let Err(error) = &result {
         tracing::debug!(name = remote.name, what, %error, "an aggregated server");
     }
     let entry = Entry {
-        at: Instant::now(),
-        is_current: answer.is_ok(),
-        document: answer.ok().or(known.and_then(|known| known.document)),
+        fetched_at: Instant::now(),
+        is_current: result.is_ok(),
+        document: result
+            .ok()
+            .or(previous.and_then(|previous| previous.document)),
     };
-    let remotes = aggregator.known.borrow().remotes.clone();
+    let remotes = aggregator.api_services.borrow().remotes.clone();
     let mut entries = entries();
     entries.retain(|(name, _), _| remotes.contains_key(name));
     entries.insert(key, entry.clone());
@@ -73,16 +75,21 @@ async fn said(aggregator: &Aggregation, remote: &Remote, what: &'static str) -> 
 }
 
 /// The resources of all of them.
-pub(crate) async fn parts(aggregator: &Aggregation) -> Vec<Part> {
+pub(crate) async fn parts(aggregator: &Aggregation) -> Vec<RemoteGroupVersion> {
     let remotes = aggregator.remotes();
-    let said = join_all(remotes.iter().map(|it| said(aggregator, it, RESOURCES))).await;
-    let part = |(remote, said): (&Arc<Remote>, Entry)| Part {
+    let cached = join_all(
+        remotes
+            .iter()
+            .map(|it| cached_document(aggregator, it, RESOURCES)),
+    )
+    .await;
+    let part = |(remote, cached): (&Arc<Remote>, Entry)| RemoteGroupVersion {
         group: remote.group.clone(),
         version: remote.version.clone(),
-        resources: said.document.map(Arc::unwrap_or_clone),
-        is_current: said.is_current,
+        resources: cached.document.map(Arc::unwrap_or_clone),
+        is_current: cached.is_current,
     };
-    remotes.iter().zip(said).map(part).collect()
+    remotes.iter().zip(cached).map(part).collect()
 }
 
 /// Where they are.
@@ -95,11 +102,16 @@ pub(crate) fn paths(aggregator: &Aggregation) -> Vec<String> {
 /// Adds to the index of `/openapi/v3` where the documents of the others are: here, too, by way of this server.
 pub(crate) async fn add_v3(aggregator: &Aggregation, index: &mut Value) {
     let remotes = aggregator.remotes();
-    let said = join_all(remotes.iter().map(|it| said(aggregator, it, OPENAPI_V3))).await;
-    for (remote, said) in remotes.iter().zip(said) {
+    let cached = join_all(
+        remotes
+            .iter()
+            .map(|it| cached_document(aggregator, it, OPENAPI_V3)),
+    )
+    .await;
+    for (remote, cached) in remotes.iter().zip(cached) {
         let path = remote.root();
         let path = path.trim_start_matches('/');
-        let own = said.document.as_ref().map(|index| &index["paths"][path]);
+        let own = cached.document.as_ref().map(|index| &index["paths"][path]);
         if let Some(own) = own.filter(|own| own.is_object()) {
             let url = own["serverRelativeURL"].as_str().unwrap_or_default();
             index["paths"][path] = json!({"serverRelativeURL": url});
@@ -108,12 +120,17 @@ pub(crate) async fn add_v3(aggregator: &Aggregation, index: &mut Value) {
 }
 
 /// What the others' OpenAPI v2 documents say of their groups.
-pub(crate) async fn v2(aggregator: &Aggregation) -> Vec<Value> {
+pub(crate) async fn openapi_v2_parts(aggregator: &Aggregation) -> Vec<Value> {
     let remotes = aggregator.remotes();
-    let said = join_all(remotes.iter().map(|it| said(aggregator, it, OPENAPI_V2))).await;
-    let told = remotes.iter().zip(said).filter_map(|(remote, said)| {
-        let document = said.document?;
-        Some(piece(&document, &remote.group, &remote.version))
+    let cached = join_all(
+        remotes
+            .iter()
+            .map(|it| cached_document(aggregator, it, OPENAPI_V2)),
+    )
+    .await;
+    let pieces = remotes.iter().zip(cached).filter_map(|(remote, cached)| {
+        let document = cached.document?;
+        Some(extract_openapi(&document, &remote.group, &remote.version))
     });
-    told.collect()
+    pieces.collect()
 }

@@ -9,18 +9,18 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use tokio::time::Instant;
-use trireme_identity::{Authority, Live, Subject};
+use trireme_identity::{CertificateAuthority, ReloadableCertificate, Subject};
 use trireme_model::kinds::SECRET;
 use trireme_state::Revision;
 
 use crate::storage::store::{Store, Stored};
 
 pub(crate) const NAMESPACE: &str = "kube-system";
-pub(crate) const AUTHORITY: &str = "front-proxy-ca";
+pub(crate) const CA_SECRET: &str = "front-proxy-ca";
 /// The one name that aggregated servers let speak for others.
-pub(crate) const PROXY: &str = "front-proxy-client";
+pub(crate) const CLIENT_NAME: &str = "front-proxy-client";
 /// Certificates live a year.
-const RENEWAL: Duration = Duration::from_secs(30 * 24 * 3600);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// What this server shows to aggregated ones; made when it is first needed.
 #[derive(Default)]
@@ -29,46 +29,46 @@ pub(super) struct Certificate(Mutex<Option<Issued>>);
 struct Issued {
     /// Of the authority.
     revision: Revision,
-    at: Instant,
-    live: Arc<Live>,
+    issued_at: Instant,
+    live: Arc<ReloadableCertificate>,
 }
 
 impl Certificate {
-    pub fn get(&self, store: &Store) -> Result<Arc<Live>, String> {
+    pub fn get(&self, store: &Store) -> Result<Arc<ReloadableCertificate>, String> {
         let stored = store
-            .read(&SECRET.key(NAMESPACE, AUTHORITY))
+            .read(&SECRET.key(NAMESPACE, CA_SECRET))
             .map_err(|status| status.message)?
-            .ok_or_else(|| format!("there is no secret {NAMESPACE}/{AUTHORITY} yet"))?;
+            .ok_or_else(|| format!("there is no secret {NAMESPACE}/{CA_SECRET} yet"))?;
         let mut issued = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = issued.as_ref()
-            && known.revision == stored.mod_revision
-            && known.at.elapsed() < RENEWAL
+        if let Some(cached) = issued.as_ref()
+            && cached.revision == stored.mod_revision
+            && cached.issued_at.elapsed() < RENEWAL_INTERVAL
         {
-            return Ok(known.live.clone());
+            return Ok(cached.live.clone());
         }
         let subject = Subject {
-            common_name: PROXY.to_owned(),
+            common_name: CLIENT_NAME.to_owned(),
             ..Subject::default()
         };
-        let credential = authority(&stored)?.issue(&subject);
+        let credential = load_ca(&stored)?.issue(&subject);
         let credential = credential.map_err(|error| error.to_string())?;
-        let live = Live::new(&credential).map_err(|error| error.to_string())?;
+        let live = ReloadableCertificate::new(&credential).map_err(|error| error.to_string())?;
         *issued = Some(Issued {
             revision: stored.mod_revision,
-            at: Instant::now(),
+            issued_at: Instant::now(),
             live: live.clone(),
         });
         Ok(live)
     }
 }
 
-pub(crate) fn authority(stored: &Stored) -> Result<Authority, String> {
+pub(crate) fn load_ca(stored: &Stored) -> Result<CertificateAuthority, String> {
     let secret = stored.value().map_err(|status| status.message)?;
     let part = |name: &str| {
         let text = secret["data"][name].as_str().unwrap_or_default();
         let bytes = STANDARD.decode(text).map_err(|error| error.to_string());
         bytes.and_then(|bytes| String::from_utf8(bytes).map_err(|error| error.to_string()))
     };
-    let made = Authority::from_pem(&part("tls.crt")?, &part("tls.key")?);
-    made.map_err(|error| format!("secret {NAMESPACE}/{AUTHORITY}: {error}"))
+    let parsed = CertificateAuthority::from_pem(&part("tls.crt")?, &part("tls.key")?);
+    parsed.map_err(|error| format!("secret {NAMESPACE}/{CA_SECRET}: {error}"))
 }

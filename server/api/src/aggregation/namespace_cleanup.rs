@@ -7,10 +7,10 @@ use trireme_model::kinds::NAMESPACE;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::{Aggregation, NOT_IN_PATHS, Remote, ask, call};
+use super::{Aggregation, PATH_ESCAPES, Remote, call, fetch};
 
 /// Objects of one kind that one attempt deletes singly; the controller comes again for the rest.
-const PAGE: usize = 100;
+const PAGE_SIZE: usize = 100;
 
 /// Fails as long as something is left. Servers that are not there hold no namespace up, and neither does one whose own Service
 /// has gone with it.
@@ -19,46 +19,53 @@ pub(crate) async fn delete(aggregator: &Aggregation, namespace: &str) -> Result<
     if stored.is_none_or(|it| meta::deletion_timestamp(&it).is_none()) {
         return Ok(());
     }
-    let mut verdict = Ok(());
+    let mut result = Ok(());
     for remote in aggregator.remotes() {
         if remote.is_available && remote.namespace != namespace {
-            verdict = verdict.and(of_server(aggregator, &remote, namespace).await);
+            result = result.and(delete_from_server(aggregator, &remote, namespace).await);
         }
     }
-    verdict.map_err(|why| {
-        Status::forbidden(NAMESPACE, namespace, &format!("it is not empty yet: {why}"))
+    result.map_err(|error| {
+        Status::forbidden(
+            NAMESPACE,
+            namespace,
+            &format!("it is not empty yet: {error}"),
+        )
     })
 }
 
-async fn of_server(
+async fn delete_from_server(
     aggregator: &Aggregation,
     remote: &Remote,
     namespace: &str,
 ) -> Result<(), String> {
     let root = remote.root();
-    let mut verdict = Ok(());
+    let mut result = Ok(());
     for resource in list(aggregator, remote, &root, "resources").await? {
         let plural = resource["name"].as_str().unwrap_or_default();
-        let can = |verb: &str| {
+        let supports = |verb: &str| {
             resource["verbs"]
                 .as_array()
                 .is_some_and(|all| all.iter().any(|it| it == verb))
         };
-        if resource["namespaced"] != true || plural.contains('/') || !can("list") || !can("delete")
+        if resource["namespaced"] != true
+            || plural.contains('/')
+            || !supports("list")
+            || !supports("delete")
         {
             continue;
         }
         let path = format!("{root}/namespaces/{namespace}/{plural}");
-        let page = format!("{path}?limit={PAGE}");
-        if can("deletecollection") {
+        let page = format!("{path}?limit={PAGE_SIZE}");
+        if supports("deletecollection") {
             call(aggregator, remote, Method::DELETE, &path).await?;
         } else {
             for object in list(aggregator, remote, &page, "items")
                 .await?
                 .iter()
-                .take(PAGE)
+                .take(PAGE_SIZE)
             {
-                let name = utf8_percent_encode(meta::name(object), NOT_IN_PATHS);
+                let name = utf8_percent_encode(meta::name(object), PATH_ESCAPES);
                 call(
                     aggregator,
                     remote,
@@ -68,15 +75,15 @@ async fn of_server(
                 .await?;
             }
         }
-        if let Some(left) = list(aggregator, remote, &page, "items").await?.first() {
-            verdict = Err(format!(
+        if let Some(remaining) = list(aggregator, remote, &page, "items").await?.first() {
+            result = Err(format!(
                 "{plural}.{} {:?} is still there",
                 remote.group,
-                meta::name(left)
+                meta::name(remaining)
             ));
         }
     }
-    verdict
+    result
 }
 
 async fn list(
@@ -85,7 +92,7 @@ async fn list(
     path: &str,
     field: &str,
 ) -> Result<Vec<Value>, String> {
-    let answer: Value = serde_json::from_slice(&ask(aggregator, remote, path).await?)
+    let response: Value = serde_json::from_slice(&fetch(aggregator, remote, path).await?)
         .map_err(|error| format!("{path}: {error}"))?;
-    Ok(answer[field].as_array().cloned().unwrap_or_default())
+    Ok(response[field].as_array().cloned().unwrap_or_default())
 }

@@ -76,7 +76,7 @@ fn mesh_audiences(authenticator: &Authenticator) -> [&str; 2] {
 
 /// Who asks for `path`: the certificate's identity, else the bearer token's, else anonymous; then whom he
 /// impersonates.
-pub(crate) async fn identify(
+pub(crate) async fn authenticate_request(
     authenticator: &Authenticator,
     certificate: Option<Identity>,
     path: &str,
@@ -84,14 +84,14 @@ pub(crate) async fn identify(
 ) -> Result<Identity, Status> {
     let identity = match certificate {
         Some(identity) => identity,
-        None => match bearer(headers)? {
+        None => match bearer_token(headers)? {
             Some(token) => {
                 let audiences = match path.starts_with(MESH_SERVICES) {
                     true => &mesh_audiences(authenticator)[..],
                     false => &[authenticator.token_key.issuer()],
                 };
-                let holder = holder(authenticator, token, audiences).await?;
-                holder.ok_or_else(Status::unauthorized)?
+                let user = authenticate_token(authenticator, token, audiences).await?;
+                user.ok_or_else(Status::unauthorized)?
             }
             None => Identity::anonymous(),
         },
@@ -100,7 +100,7 @@ pub(crate) async fn identify(
 }
 
 /// None where a request has no `Authorization`.
-fn bearer(headers: &HeaderMap) -> Result<Option<&str>, Status> {
+fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Status> {
     let Some(value) = headers.get(header::AUTHORIZATION) else {
         return Ok(None);
     };
@@ -127,7 +127,7 @@ impl MeshToken {
         let is_proxy = request.uri().path().starts_with(MESH_SERVICES)
             && identity.service_account().is_some()
             && !request.headers().contains_key(impersonate::USER);
-        let token = bearer(request.headers()).ok()?.filter(|_| is_proxy)?;
+        let token = bearer_token(request.headers()).ok()?.filter(|_| is_proxy)?;
         Some(Self {
             authenticator: authenticator.clone(),
             token: token.to_owned(),
@@ -136,7 +136,7 @@ impl MeshToken {
 
     /// Whether it has not ended, and its account and its pod are still there.
     #[must_use]
-    pub fn is_good(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let Self {
             authenticator,
             token,
@@ -150,7 +150,7 @@ impl MeshToken {
 }
 
 /// Whose bearer token it is, if it is good for one of these audiences.
-async fn holder(
+async fn authenticate_token(
     authenticator: &Authenticator,
     token: &str,
     audiences: &[&str],
@@ -159,33 +159,42 @@ async fn holder(
         .token_key
         .verify(token, audiences, clock::now())
     else {
-        return guest(authenticator, token).await;
+        return authenticate_bootstrap_or_oidc(authenticator, token).await;
     };
     if let Some(identity) = claims.identity(&authenticator.store) {
         return Ok(Some(identity));
     }
     // This server may be behind the one where the account or pod was made.
-    authenticator.store.fresh(Freshness::Linearizable).await?;
+    authenticator
+        .store
+        .ensure_fresh(Freshness::Linearizable)
+        .await?;
     Ok(claims.identity(&authenticator.store))
 }
 
 /// Whose token it is, if no service account's: a bootstrap token, or one that an issuer elsewhere has signed.
-pub(crate) async fn guest(
+pub(crate) async fn authenticate_bootstrap_or_oidc(
     authenticator: &Authenticator,
     token: &str,
 ) -> Result<Option<Identity>, Status> {
     let Some((id, secret)) = bootstrap::parse(token) else {
-        return Ok(authenticator.issuers.identify(token, clock::now()).await);
+        return Ok(authenticator
+            .issuers
+            .authenticate(token, clock::now())
+            .await);
     };
-    if let Some(identity) = bootstrapper(authenticator, id, secret)? {
+    if let Some(identity) = bootstrap_identity(authenticator, id, secret)? {
         return Ok(Some(identity));
     }
     // It may have been made on another server a moment ago.
-    authenticator.store.fresh(Freshness::Linearizable).await?;
-    bootstrapper(authenticator, id, secret)
+    authenticator
+        .store
+        .ensure_fresh(Freshness::Linearizable)
+        .await?;
+    bootstrap_identity(authenticator, id, secret)
 }
 
-fn bootstrapper(
+fn bootstrap_identity(
     authenticator: &Authenticator,
     id: &str,
     secret: &str,

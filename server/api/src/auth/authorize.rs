@@ -14,14 +14,14 @@ use trireme_state::{Event, EventKind, Revision};
 use crate::request::attributes::Attributes;
 use crate::request::errors;
 use crate::request::identity::Identity;
-use crate::storage::store::{Follower, Store, follow};
+use crate::storage::store::{Store, WatchCache, spawn_watch_cache};
 use rbac::Policy;
 
 /// All four RBAC kinds are kept under it.
 const RBAC_PREFIX: &str = "/registry/rbac.authorization.k8s.io/";
 /// How long a write of a role waits for this server's own rules to contain it, so that the next request
 /// of the same client meets them. The rules are at most a watch event behind.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Decision {
@@ -57,7 +57,7 @@ pub(crate) struct Authorizer {
     /// What nodes may read.
     graph: node::Graph,
     rules: watch::Receiver<Rules>,
-    _follower: AbortOnDropHandle<()>,
+    _watcher: AbortOnDropHandle<()>,
 }
 
 impl Authorizer {
@@ -65,7 +65,7 @@ impl Authorizer {
     pub fn start(store: Store) -> Authorizer {
         let (sender, rules) = watch::channel(Rules::default());
         Authorizer {
-            _follower: follow(store.clone(), RBAC_PREFIX.to_owned(), sender),
+            _watcher: spawn_watch_cache(store.clone(), RBAC_PREFIX.to_owned(), sender),
             graph: node::Graph::new(store.clone()),
             store,
             rules,
@@ -111,19 +111,19 @@ impl Authorizer {
     }
 
     /// Waits until the rules contain a write made at `revision`.
-    pub async fn settle(&self, revision: Revision) {
+    pub async fn wait_for_revision(&self, revision: Revision) {
         let mut rules = self.rules.clone();
         let reached = rules.wait_for(|rules| rules.revision >= revision);
-        if tokio::time::timeout(SETTLE_TIMEOUT, reached).await.is_err() {
+        if tokio::time::timeout(SYNC_TIMEOUT, reached).await.is_err() {
             tracing::warn!(revision, "RBAC rules did not reach a write in time");
         }
     }
 }
 
-impl Follower for watch::Sender<Rules> {
-    const WHAT: &'static str = "RBAC rules";
+impl WatchCache for watch::Sender<Rules> {
+    const DESCRIPTION: &'static str = "RBAC rules";
 
-    fn read(&mut self, store: &Store) -> Result<Revision, String> {
+    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store
             .read_prefix(RBAC_PREFIX)
             .map_err(|status| status.message)?;
@@ -138,7 +138,12 @@ impl Follower for watch::Sender<Rules> {
         Ok(revision)
     }
 
-    fn take(&mut self, _: &Store, events: &[Arc<Event>], revision: Revision) -> Result<(), String> {
+    fn apply_events(
+        &mut self,
+        _: &Store,
+        events: &[Arc<Event>],
+        revision: Revision,
+    ) -> Result<(), String> {
         let mut policy = self.borrow().policy.clone();
         if !events.is_empty() {
             let mut changed = Policy::clone(&policy);

@@ -23,39 +23,43 @@ const AUTHENTICATION: &str = "authentication.k8s.io";
 
 /// Whom the headers name.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Wish {
+struct Impersonation {
     user: String,
     uid: String,
     groups: Vec<String>,
     extra: BTreeMap<String, Vec<String>>,
 }
 
-impl Wish {
+impl Impersonation {
     /// `None` where nobody is named.
-    fn read(headers: &HeaderMap) -> Result<Option<Wish>, Status> {
+    fn read(headers: &HeaderMap) -> Result<Option<Impersonation>, Status> {
         let text = |value: &HeaderValue| {
             let text = std::str::from_utf8(value.as_bytes()).map(str::to_owned);
             text.map_err(|_| Status::bad_request("a header that impersonates is not UTF-8"))
         };
         let first = |name: &str| headers.get(name).map_or(Ok(String::new()), text);
-        let mut wish = Wish {
+        let mut impersonation = Impersonation {
             user: first(USER)?,
             uid: first("impersonate-uid")?,
-            ..Wish::default()
+            ..Impersonation::default()
         };
         for (name, value) in headers {
             if *name == "impersonate-group" {
-                wish.groups.push(text(value)?);
+                impersonation.groups.push(text(value)?);
             } else if let Some(key) = name.as_str().strip_prefix(EXTRA) {
                 let decoded = percent_decode_str(key).decode_utf8();
                 let key = decoded.map_or_else(|_| key.to_owned(), |key| key.to_lowercase());
-                wish.extra.entry(key).or_default().push(text(value)?);
+                impersonation
+                    .extra
+                    .entry(key)
+                    .or_default()
+                    .push(text(value)?);
             }
         }
-        if !wish.user.is_empty() {
-            return Ok(Some(wish));
+        if !impersonation.user.is_empty() {
+            return Ok(Some(impersonation));
         }
-        if wish == Wish::default() {
+        if impersonation == Impersonation::default() {
             return Ok(None);
         }
         Err(Status::bad_request(
@@ -65,7 +69,7 @@ impl Wish {
 
     /// Refuses what the caller may not be.
     fn check(&self, authorizer: &Authorizer, caller: &Identity) -> Result<(), Status> {
-        let ask = |group: &str, resource: &str, subresource: &str, name: &str| {
+        let authorize = |group: &str, resource: &str, subresource: &str, name: &str| {
             let attributes = Attributes {
                 verb: "impersonate",
                 group,
@@ -87,24 +91,24 @@ impl Wish {
                 };
                 authorizer.check(caller, &attributes)?;
             }
-            None => ask("", "users", "", &self.user)?,
+            None => authorize("", "users", "", &self.user)?,
         }
         for group in &self.groups {
-            ask("", "groups", "", group)?;
+            authorize("", "groups", "", group)?;
         }
         for (key, values) in &self.extra {
             for value in values {
-                ask(AUTHENTICATION, "userextras", key, value)?;
+                authorize(AUTHENTICATION, "userextras", key, value)?;
             }
         }
         if !self.uid.is_empty() {
-            ask(AUTHENTICATION, "uids", "", &self.uid)?;
+            authorize(AUTHENTICATION, "uids", "", &self.uid)?;
         }
         Ok(())
     }
 
     fn identity(self) -> Identity {
-        let Wish {
+        let Impersonation {
             user,
             uid,
             mut groups,
@@ -116,13 +120,13 @@ impl Wish {
         {
             groups = Identity::of_service_account(namespace, name, "").groups;
         }
-        let everybody = match named.user == ANONYMOUS {
+        let implicit_group = match named.user == ANONYMOUS {
             true => UNAUTHENTICATED,
             false => AUTHENTICATED,
         };
-        let is_said = |group: &String| group == everybody || group == UNAUTHENTICATED;
-        if !groups.iter().any(is_said) {
-            groups.push(everybody.to_owned());
+        let is_implicit = |group: &String| group == implicit_group || group == UNAUTHENTICATED;
+        if !groups.iter().any(is_implicit) {
+            groups.push(implicit_group.to_owned());
         }
         Identity {
             user: named.user,
@@ -139,11 +143,11 @@ pub(crate) fn impersonate(
     caller: Identity,
     headers: &HeaderMap,
 ) -> Result<Identity, Status> {
-    let Some(wish) = Wish::read(headers)? else {
+    let Some(impersonation) = Impersonation::read(headers)? else {
         return Ok(caller);
     };
-    wish.check(authorizer, &caller)?;
-    Ok(wish.identity())
+    impersonation.check(authorizer, &caller)?;
+    Ok(impersonation.identity())
 }
 
 #[cfg(test)]
@@ -159,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn headers_name_a_user_with_all_that_belongs_to_him() {
-        let wish = Wish::read(&headers(&[
+    fn headers_set_user_groups_uid_and_extra() {
+        let impersonation = Impersonation::read(&headers(&[
             ("impersonate-user", "eve"),
             ("impersonate-group", "a"),
             ("impersonate-group", "b"),
@@ -168,29 +172,32 @@ mod tests {
             ("impersonate-extra-example.com%2fteam", "red"),
             ("impersonate-extra-example.com%2fteam", "blue"),
         ]));
-        let identity = wish.unwrap().unwrap().identity();
+        let identity = impersonation.unwrap().unwrap().identity();
         assert_eq!(
             (identity.user.as_str(), identity.uid.as_str()),
             ("eve", "7")
         );
         assert_eq!(identity.groups, ["a", "b", AUTHENTICATED]);
         assert_eq!(identity.extra["example.com/team"], ["red", "blue"]);
-        assert_eq!(Wish::read(&headers(&[("accept", "x")])).unwrap(), None);
+        assert_eq!(
+            Impersonation::read(&headers(&[("accept", "x")])).unwrap(),
+            None
+        );
         for alone in [
             "impersonate-group",
             "impersonate-uid",
             "impersonate-extra-a",
         ] {
-            let refused = Wish::read(&headers(&[(alone, "x")])).unwrap_err();
-            assert_eq!(refused.code, 400, "{alone}");
+            let error = Impersonation::read(&headers(&[(alone, "x")])).unwrap_err();
+            assert_eq!(error.code, 400, "{alone}");
         }
     }
 
     #[test]
-    fn groups_follow_from_who_is_named() {
+    fn default_groups_depend_on_impersonated_user() {
         let groups = |pairs: &[(&'static str, &str)]| {
-            let wish = Wish::read(&headers(pairs)).unwrap();
-            wish.unwrap().identity().groups
+            let impersonation = Impersonation::read(&headers(pairs)).unwrap();
+            impersonation.unwrap().identity().groups
         };
         let robot = ("impersonate-user", "system:serviceaccount:a:robot");
         let all = [
@@ -201,7 +208,7 @@ mod tests {
         assert_eq!(groups(&[robot]), all);
         let some = groups(&[robot, ("impersonate-group", "b")]);
         assert_eq!(some, ["b", AUTHENTICATED]);
-        let nobody = ("impersonate-user", ANONYMOUS);
-        assert_eq!(groups(&[nobody]), [UNAUTHENTICATED]);
+        let anonymous = ("impersonate-user", ANONYMOUS);
+        assert_eq!(groups(&[anonymous]), [UNAUTHENTICATED]);
     }
 }

@@ -15,77 +15,78 @@ use trireme_jwt::Token;
 use trireme_model::authentication::{Anonymous, Configuration, InvalidConfiguration, Issuer, User};
 
 use crate::request::identity::Identity;
-use jwks::{Keys, Place};
+use jwks::{JwksCache, JwksSource};
 
 /// Whom this server believes besides the cluster itself.
 pub(crate) struct Issuers {
     /// The cluster's own, whom nobody else can be.
-    own: String,
-    now: RwLock<Arc<Believed>>,
+    cluster_issuer: String,
+    current: RwLock<Arc<ActiveConfig>>,
 }
 
-struct Believed {
+struct ActiveConfig {
     anonymous: Anonymous,
     providers: Vec<Provider>,
 }
 
 struct Provider {
     issuer: Issuer,
-    keys: Arc<Keys>,
+    keys: Arc<JwksCache>,
 }
 
 impl Issuers {
     /// Nobody, and everybody may ask without a name.
-    pub fn new(own: &str) -> Issuers {
-        let nobody = Believed {
+    pub fn new(cluster_issuer: &str) -> Issuers {
+        let initial = ActiveConfig {
             anonymous: Anonymous::Everywhere,
             providers: Vec::new(),
         };
         Issuers {
-            own: own.to_owned(),
-            now: RwLock::new(Arc::new(nobody)),
+            cluster_issuer: cluster_issuer.to_owned(),
+            current: RwLock::new(Arc::new(initial)),
         }
     }
 
-    fn now(&self) -> Arc<Believed> {
-        let now = self.now.read();
+    fn current(&self) -> Arc<ActiveConfig> {
+        let now = self.current.read();
         now.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Believes what a file says from now on; one with faults changes nothing. Needs a tokio runtime.
-    pub fn believe(&self, file: &str) -> Result<(), InvalidConfiguration> {
-        let Configuration { issuers, anonymous } = Configuration::parse(file, &self.own)?;
-        let before = self.now();
+    pub fn set_authentication_config(&self, file: &str) -> Result<(), InvalidConfiguration> {
+        let Configuration { issuers, anonymous } =
+            Configuration::parse(file, &self.cluster_issuer)?;
+        let before = self.current();
         let providers = issuers.into_iter().map(|issuer| {
-            let place = Place::of(&issuer);
-            let mut known = before.providers.iter().map(|provider| &provider.keys);
+            let source = JwksSource::of(&issuer);
+            let mut cached = before.providers.iter().map(|provider| &provider.keys);
             // Who is where he was is not asked again.
-            let known = known.find(|keys| keys.place == place);
-            let keys = known.cloned().unwrap_or_else(|| Keys::follow(place));
+            let cached = cached.find(|keys| keys.source == source);
+            let keys = cached.cloned().unwrap_or_else(|| JwksCache::start(source));
             Provider { issuer, keys }
         });
-        let next = Believed {
+        let next = ActiveConfig {
             anonymous,
             providers: providers.collect(),
         };
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
         Ok(())
     }
 
     /// Whether somebody without a name may ask at a path.
-    pub fn hear_anonymous(&self, path: &str) -> bool {
-        self.now().anonymous.may_ask(path)
+    pub fn allows_anonymous(&self, path: &str) -> bool {
+        self.current().anonymous.allows(path)
     }
 
     /// Whose token it is, if one of the issuers has signed it for this cluster.
-    pub async fn identify(&self, text: &str, now: jiff::Timestamp) -> Option<Identity> {
-        let believed = self.now();
-        if believed.providers.is_empty() {
+    pub async fn authenticate(&self, text: &str, now: jiff::Timestamp) -> Option<Identity> {
+        let config = self.current();
+        if config.providers.is_empty() {
             return None;
         }
         let token = token::read(text)?;
         let issuer = token.issuer()?;
-        let mut providers = believed.providers.iter();
+        let mut providers = config.providers.iter();
         let provider = providers.find(|provider| provider.issuer.url == issuer)?;
         let user = provider.user(&token, now).await;
         let user = user.inspect_err(|error| {
@@ -98,8 +99,8 @@ impl Issuers {
 impl Provider {
     async fn user(&self, token: &Token, now: jiff::Timestamp) -> Result<User, String> {
         token::check(token, &self.issuer.audiences, now)?;
-        let known = self.keys.of(token).await;
-        if token.verify(&known).is_err() {
+        let cached = self.keys.keys_for(token).await;
+        if token.verify(&cached).is_err() {
             return Err("none of the issuer's keys has signed it".to_owned());
         }
         self.issuer

@@ -17,7 +17,7 @@ pub(crate) const KEYS_PATH: &str = "/openid/v1/jwks";
 
 /// How far the clock of the server that made a token may be ahead of the one that is shown it: as with certificates, whose
 /// beginning is set back by as much.
-const AHEAD_S: i64 = 3600;
+const MAX_CLOCK_SKEW_SECONDS: i64 = 3600;
 
 /// What a token was made for, and how long it lasts.
 pub(crate) struct Grant<'a> {
@@ -26,11 +26,11 @@ pub(crate) struct Grant<'a> {
     pub uid: &'a str,
     pub audiences: Vec<String>,
     pub expires: Timestamp,
-    pub bound: Option<Bound>,
+    pub bound: Option<BoundObject>,
 }
 
 /// The object that a token dies with.
-pub(crate) struct Bound {
+pub(crate) struct BoundObject {
     pub kind: &'static Kind,
     pub name: String,
     pub uid: String,
@@ -39,11 +39,11 @@ pub(crate) struct Bound {
 }
 
 /// Kinds that tokens are bound to, by the names of their claims.
-const BOUND: [(&str, &Kind); 3] = [("node", NODE), ("pod", POD), ("secret", SECRET)];
+const BOUND_KINDS: [(&str, &Kind); 3] = [("node", NODE), ("pod", POD), ("secret", SECRET)];
 
-impl Bound {
+impl BoundObject {
     fn claim(&self) -> &'static str {
-        let own = BOUND.iter().find(|(_, kind)| **kind == *self.kind);
+        let own = BOUND_KINDS.iter().find(|(_, kind)| **kind == *self.kind);
         own.map_or("", |(claim, _)| claim)
     }
 }
@@ -57,7 +57,7 @@ pub(crate) struct TokenKey {
 
 impl TokenKey {
     pub fn from_pem(pem: &str, issuer: String) -> Result<TokenKey, ConfigError> {
-        let refused = |reason: String| ConfigError::ServiceAccountKey(reason);
+        let invalid = |reason: String| ConfigError::ServiceAccountKey(reason);
         let body: String = pem
             .lines()
             .filter(|line| !line.starts_with("-----"))
@@ -65,10 +65,10 @@ impl TokenKey {
             .collect();
         let der = STANDARD
             .decode(body)
-            .map_err(|error| refused(error.to_string()))?;
+            .map_err(|error| invalid(error.to_string()))?;
         let random = SystemRandom::new();
         let key =
-            SigningKey::from_pkcs8(&der, &random).map_err(|error| refused(error.to_string()))?;
+            SigningKey::from_pkcs8(&der, &random).map_err(|error| invalid(error.to_string()))?;
         Ok(TokenKey {
             key,
             random,
@@ -113,7 +113,7 @@ impl TokenKey {
             "iat": now.as_second(),
             "nbf": now.as_second(),
             "iss": self.issuer,
-            "jti": crate::request::uid::draw(),
+            "jti": crate::request::uid::generate(),
             "sub": format!("system:serviceaccount:{}:{}", grant.namespace, grant.name),
             "kubernetes.io": private,
         });
@@ -130,7 +130,7 @@ impl TokenKey {
         let claims = token.claims();
         let seconds = |field: &str| claims.get(field).and_then(Value::as_i64);
         let in_time = seconds("exp")? > now.as_second()
-            && seconds("nbf").unwrap_or(0) <= now.as_second() + AHEAD_S;
+            && seconds("nbf").unwrap_or(0) <= now.as_second() + MAX_CLOCK_SKEW_SECONDS;
         let ours = claims.get("iss")?.as_str()? == self.issuer
             && claims
                 .get("aud")?
@@ -178,14 +178,14 @@ impl Claims {
             return None;
         }
         let mut identity = Identity::of_service_account(&namespace, &name, &uid);
-        let mut tell = |what: &str, value: String| {
+        let mut add_extra = |what: &str, value: String| {
             let key = format!("authentication.kubernetes.io/{what}");
             identity.extra.insert(key, vec![value]);
         };
         if let Some(id) = &self.id {
-            tell("credential-id", format!("JTI={id}"));
+            add_extra("credential-id", format!("JTI={id}"));
         }
-        for (claim, kind) in BOUND {
+        for (claim, kind) in BOUND_KINDS {
             let Some(bound) = private.get(claim) else {
                 continue;
             };
@@ -198,9 +198,9 @@ impl Claims {
                 }
             }
             if *kind != *SECRET {
-                tell(&format!("{claim}-name"), name);
+                add_extra(&format!("{claim}-name"), name);
                 if let Some(uid) = uid {
-                    tell(&format!("{claim}-uid"), uid);
+                    add_extra(&format!("{claim}-uid"), uid);
                 }
             }
         }
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_good_at_a_server_whose_clock_is_minutes_behind() {
+    fn token_is_valid_despite_clock_skew() {
         let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
         let key = TokenKey::from_pem(&pem, "issuer".to_owned()).unwrap();
         let at = |minutes: i64| Timestamp::UNIX_EPOCH + SignedDuration::from_mins(1000 + minutes);
@@ -228,7 +228,7 @@ mod tests {
             bound: None,
         };
         let token = key.sign(&grant, at(0)).unwrap();
-        let good = [-61, -15, 0, 9, 10].map(|it| key.verify(&token, &["mesh"], at(it)).is_some());
-        assert_eq!(good, [false, true, true, true, false]);
+        let valid = [-61, -15, 0, 9, 10].map(|it| key.verify(&token, &["mesh"], at(it)).is_some());
+        assert_eq!(valid, [false, true, true, true, false]);
     }
 }

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use trireme_model::aggregation::{self, AVAILABLE, Verdict};
+use trireme_model::aggregation::{self, AVAILABLE, AvailableCondition};
 use trireme_model::kinds::{API_SERVICE, ENDPOINT_SLICE, SERVICE, set_definition_condition};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
 use super::front_proxy;
-use crate::aggregation::{Aggregation, Remote, ask};
+use crate::aggregation::{Aggregation, Remote, fetch};
 use crate::registry::Registry;
 use crate::registry::verb::create::ensure;
 use crate::registry::verb::delete::delete;
@@ -24,45 +24,43 @@ use crate::request::route::Target;
 use crate::storage::store::{Store, Stored};
 
 /// Between looks while all servers answer, and while one does not. A look costs a server a page of text.
-const PERIOD: Duration = Duration::from_secs(5);
-const RETRY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// After a change, which may be this duty's own.
-const BREATH: Duration = Duration::from_millis(100);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
 /// Goes on for as long as it is polled. `client_authority` is the PEM of whom clients have their certificates from.
-pub(crate) async fn keep(registry: &Arc<Registry>, client_authority: &str) {
+pub(crate) async fn run(registry: &Arc<Registry>, client_ca: &str) {
     let identity = Identity::server();
     let caller = Caller {
         registry,
         identity: &identity,
     };
-    let (mut kinds, mut known) = (
-        registry.definitions.subscribe(),
-        registry.aggregation.subscribe(),
-    );
+    let (mut kinds, mut api_services) =
+        (registry.crds.subscribe(), registry.aggregation.subscribe());
     loop {
         kinds.mark_unchanged();
-        known.mark_unchanged();
-        let calm = match round(&caller, client_authority).await {
-            Ok(calm) => calm,
+        api_services.mark_unchanged();
+        let all_available = match sync(&caller, client_ca).await {
+            Ok(all_available) => all_available,
             Err(error) => {
                 tracing::warn!(%error, "the APIServices are not up to date");
                 false
             }
         };
         tokio::select! {
-            () = tokio::time::sleep(if calm { PERIOD } else { RETRY }) => {}
+            () = tokio::time::sleep(if all_available { CHECK_INTERVAL } else { RETRY_INTERVAL }) => {}
             Ok(()) = kinds.changed() => {}
-            Ok(()) = known.changed() => {}
+            Ok(()) = api_services.changed() => {}
         }
-        tokio::time::sleep(BREATH).await;
+        tokio::time::sleep(DEBOUNCE_DELAY).await;
     }
 }
 
 /// Answers whether all servers do.
-async fn round(caller: &Caller<'_>, client_authority: &str) -> Result<bool, Status> {
-    front_proxy::ensure(caller, client_authority).await?;
-    let (registry, kinds) = (caller.registry, caller.registry.definitions.kinds());
+async fn sync(caller: &Caller<'_>, client_ca: &str) -> Result<bool, Status> {
+    front_proxy::ensure(caller, client_ca).await?;
+    let (registry, kinds) = (caller.registry, caller.registry.crds.kinds());
     for wanted in aggregation::local(&kinds) {
         ensure(caller, API_SERVICE, wanted).await?;
     }
@@ -74,13 +72,13 @@ async fn round(caller: &Caller<'_>, client_authority: &str) -> Result<bool, Stat
     let verdicts = join_all(
         stored
             .iter()
-            .map(|it| judge(&registry.store, &registry.aggregation, it)),
+            .map(|it| check_availability(&registry.store, &registry.aggregation, it)),
     )
     .await;
-    let mut calm = true;
+    let mut all_available = true;
     for (api_service, verdict) in stored.iter().zip(verdicts) {
         let target = Target::object(API_SERVICE, "", meta::name(api_service));
-        let written = if aggregation::is_left_over(api_service, &kinds) {
+        let written = if aggregation::is_orphaned(api_service, &kinds) {
             let options = DeleteOptions {
                 resource_version: meta::resource_version(api_service).to_owned(),
                 ..DeleteOptions::default()
@@ -88,29 +86,29 @@ async fn round(caller: &Caller<'_>, client_authority: &str) -> Result<bool, Stat
             delete(caller, &target, &options).await
         } else {
             let verdict = verdict?;
-            calm &= verdict.status == "True";
-            if verdict.is_told(api_service) {
+            all_available &= verdict.status == "True";
+            if verdict.is_reported(api_service) {
                 continue;
             }
-            tell(caller, target, api_service.clone(), &verdict).await
+            update_condition(caller, target, api_service.clone(), &verdict).await
         };
         match written {
             Ok(_) => {}
             // Somebody changes it or takes it away at this moment, which begins the next round.
-            Err(status) if matches!(status.code, 404 | 409) => calm = false,
+            Err(status) if matches!(status.code, 404 | 409) => all_available = false,
             Err(status) => return Err(status),
         }
     }
-    Ok(calm)
+    Ok(all_available)
 }
 
-async fn judge(
+async fn check_availability(
     store: &Store,
     aggregator: &Aggregation,
     api_service: &Value,
-) -> Result<Verdict, Status> {
+) -> Result<AvailableCondition, Status> {
     let Some(remote) = Remote::of(api_service) else {
-        return Ok(Verdict::local());
+        return Ok(AvailableCondition::local());
     };
     let (namespace, name) = (remote.namespace.as_str(), remote.service.as_str());
     let service = store.read_value(&SERVICE.key(namespace, name))?;
@@ -118,20 +116,22 @@ async fn judge(
     let slices = kvs.iter().filter_map(|kv| Stored::new(kv).value().ok());
     let is_own = |slice: &Value| meta::label(slice, "kubernetes.io/service-name") == Some(name);
     let slices: Vec<Value> = slices.filter(is_own).collect();
-    if let Some(verdict) = aggregation::obstacle(api_service, service.as_ref(), &slices) {
+    if let Some(verdict) = aggregation::check_service(api_service, service.as_ref(), &slices) {
         return Ok(verdict);
     }
-    let answer = ask(aggregator, &remote, &remote.root()).await;
-    Ok(Verdict::asked(answer.map(|_| ())))
+    let response = fetch(aggregator, &remote, &remote.root()).await;
+    Ok(AvailableCondition::from_discovery_check(
+        response.map(|_| ()),
+    ))
 }
 
-async fn tell(
+async fn update_condition(
     caller: &Caller<'_>,
     target: Target,
     mut object: Value,
-    verdict: &Verdict,
+    verdict: &AvailableCondition,
 ) -> Result<Outcome, Status> {
-    let Verdict {
+    let AvailableCondition {
         status,
         reason,
         message,

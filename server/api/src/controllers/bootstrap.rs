@@ -17,7 +17,7 @@ use trireme_model::status::Status;
 use trireme_model::{flowcontrol, meta};
 
 use crate::admission::plugins::namespace_lifecycle::PERMANENT;
-use crate::admission::plugins::service::Network;
+use crate::admission::plugins::service::ServiceNetwork;
 use crate::registry::Registry;
 use crate::registry::verb::Caller;
 use crate::registry::verb::create::ensure as ensure_object;
@@ -35,7 +35,7 @@ const MAX_ATTEMPTS: u32 = 5;
 
 /// The settings that determine the bootstrap objects.
 pub(crate) struct BootstrapConfig {
-    pub service_network: Network,
+    pub service_network: ServiceNetwork,
     pub cluster_domain: String,
     /// The endpoints of the `kubernetes` Service.
     pub server_addresses: Vec<SocketAddr>,
@@ -98,7 +98,7 @@ pub(crate) async fn ensure(
             &config.cluster_domain,
         ));
     }
-    let served = registry.definitions.kinds();
+    let served = registry.crds.kinds();
     for mut object in all {
         let kind = served
             .find_kind(meta::api_version(&object), meta::kind(&object))
@@ -121,7 +121,7 @@ pub(crate) async fn ensure(
         if !ensure_object(&caller, kind, object).await?
             && let Some(role) = role
         {
-            rbac_reconcile::renew(&caller, &role).await?;
+            rbac_reconcile::reconcile(&caller, &role).await?;
         }
     }
     classes::ensure(&caller, config.mesh_gateways).await?;
@@ -130,7 +130,7 @@ pub(crate) async fn ensure(
 }
 
 /// Whether somebody has deleted the API's Service or its endpoints.
-pub(crate) fn is_gone(store: &Store) -> bool {
+pub(crate) fn is_api_service_missing(store: &Store) -> bool {
     let all = [kinds::SERVICE, kinds::ENDPOINTS, kinds::ENDPOINT_SLICE];
     all.into_iter().any(|kind| {
         let target = Target::object(kind, API_NAMESPACE, API_SERVICE);
@@ -141,7 +141,7 @@ pub(crate) fn is_gone(store: &Store) -> bool {
 /// Sets Endpoints and EndpointSlice of the API's Service: it has no selector, and no pods behind it.
 pub(crate) async fn publish_servers(
     registry: &Arc<Registry>,
-    service_network: Network,
+    service_network: ServiceNetwork,
     addresses: &[SocketAddr],
 ) -> Result<(), Status> {
     // What only this machine reaches is no endpoint for anyone.

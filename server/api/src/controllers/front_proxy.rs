@@ -4,13 +4,13 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
-use trireme_identity::Authority;
+use trireme_identity::CertificateAuthority;
 use trireme_model::Value;
 use trireme_model::kinds::{CONFIG_MAP, ROLE, ROLE_BINDING, SECRET};
 use trireme_model::status::Status;
 
 use super::bootstrap;
-use crate::aggregation::front_proxy::{AUTHORITY, NAMESPACE, PROXY, authority};
+use crate::aggregation::front_proxy::{CA_SECRET, CLIENT_NAME, NAMESPACE, load_ca};
 use crate::registry::verb::Caller;
 use crate::registry::verb::create::ensure as ensure_object;
 
@@ -18,30 +18,30 @@ const CONFIGURATION: &str = "extension-apiserver-authentication";
 const READER: &str = "extension-apiserver-authentication-reader";
 
 /// Makes what is missing. `client_authority` is the PEM of whom clients of the API itself have their certificates from.
-pub(super) async fn ensure(caller: &Caller<'_>, client_authority: &str) -> Result<(), Status> {
+pub(super) async fn ensure(caller: &Caller<'_>, client_ca: &str) -> Result<(), Status> {
     let store = &caller.registry.store;
-    let key = SECRET.key(NAMESPACE, AUTHORITY);
+    let key = SECRET.key(NAMESPACE, CA_SECRET);
     if store.read(&key)?.is_none() {
-        let made = Authority::generate("trireme-front-proxy");
-        let made = made.map_err(|error| Status::internal(error.to_string()))?;
+        let generated = CertificateAuthority::generate("trireme-front-proxy");
+        let generated = generated.map_err(|error| Status::internal(error.to_string()))?;
         let secret = json!({
             "apiVersion": "v1",
             "kind": "Secret",
-            "metadata": {"name": AUTHORITY, "namespace": NAMESPACE},
+            "metadata": {"name": CA_SECRET, "namespace": NAMESPACE},
             "type": "kubernetes.io/tls",
             "data": {
-                "tls.crt": STANDARD.encode(made.certificate_pem()),
-                "tls.key": STANDARD.encode(made.key_pem()),
+                "tls.crt": STANDARD.encode(generated.certificate_pem()),
+                "tls.key": STANDARD.encode(generated.key_pem()),
             },
         });
         ensure_object(caller, SECRET, secret).await?;
     }
     let stored = store.read(&key)?;
-    let stored = stored.ok_or_else(|| Status::not_found(SECRET, AUTHORITY))?;
-    let authority = authority(&stored).map_err(Status::internal)?;
-    let configuration = configuration(client_authority, authority.certificate_pem());
-    let known = store.read_value(&CONFIG_MAP.key(NAMESPACE, CONFIGURATION))?;
-    if known.is_none_or(|known| known["data"] != configuration["data"]) {
+    let stored = stored.ok_or_else(|| Status::not_found(SECRET, CA_SECRET))?;
+    let ca = load_ca(&stored).map_err(Status::internal)?;
+    let configuration = configuration(client_ca, ca.certificate_pem());
+    let existing = store.read_value(&CONFIG_MAP.key(NAMESPACE, CONFIGURATION))?;
+    if existing.is_none_or(|existing| existing["data"] != configuration["data"]) {
         bootstrap::put(caller, CONFIG_MAP, configuration).await?;
     }
     let [role, binding] = reader();
@@ -50,16 +50,16 @@ pub(super) async fn ensure(caller: &Caller<'_>, client_authority: &str) -> Resul
     Ok(())
 }
 
-fn configuration(client_authority: &str, own: &str) -> Value {
+fn configuration(client_ca: &str, front_proxy_ca: &str) -> Value {
     // Lists are JSON in a text, as kube-apiserver writes them.
     json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": {"name": CONFIGURATION, "namespace": NAMESPACE},
         "data": {
-            "client-ca-file": client_authority,
-            "requestheader-allowed-names": json!([PROXY]).to_string(),
-            "requestheader-client-ca-file": own,
+            "client-ca-file": client_ca,
+            "requestheader-allowed-names": json!([CLIENT_NAME]).to_string(),
+            "requestheader-client-ca-file": front_proxy_ca,
             "requestheader-extra-headers-prefix": r#"["X-Remote-Extra-"]"#,
             "requestheader-group-headers": r#"["X-Remote-Group"]"#,
             "requestheader-uid-headers": r#"["X-Remote-Uid"]"#,

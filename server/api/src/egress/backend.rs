@@ -156,7 +156,7 @@ pub(crate) fn check_host(address: &str) -> Result<(), Status> {
     Ok(())
 }
 
-pub(crate) fn unreached(error: impl std::fmt::Display) -> Status {
+pub(crate) fn unreachable_error(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("error trying to reach service: {error}"))
 }
 
@@ -178,10 +178,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_answers_at_its_first_port() {
+    fn pod_defaults_to_first_container_port() {
         let pod = json!({"spec": {"nodeName": "n1", "containers": [
             {"name": "a"}, {"name": "b", "ports": [{"containerPort": 8080}, {"containerPort": 9090}]}]}});
-        let port = |asked: &str| match of_pod(&Address::parse(asked).unwrap(), &pod) {
+        let port = |target: &str| match of_pod(&Address::parse(target).unwrap(), &pod) {
             Ok(Backend::Pod { port, .. }) => Ok(port),
             Ok(other) => panic!("{other:?}"),
             Err(status) => Err(status.code),
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_answers_by_a_ready_endpoint_of_the_port() {
+    fn service_resolves_to_ready_endpoint() {
         let service = json!({"spec": {"ports": [
             {"name": "web", "port": 80}, {"name": "metrics", "port": 9090}]}});
         let slices = [
@@ -213,7 +213,7 @@ mod tests {
             json!({"metadata": {"labels": {"kubernetes.io/service-name": "s"}},
                 "ports": [{"name": "metrics", "port": 9090}], "endpoints": [{"addresses": ["192.0.2.1"]}]}),
         ];
-        let of = |asked: &str| of_service(&Address::parse(asked).unwrap(), &service, &slices);
+        let of = |target: &str| of_service(&Address::parse(target).unwrap(), &service, &slices);
         let pod = Backend::Pod {
             node: "n1".to_owned(),
             name: "s-1".to_owned(),
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_cannot_name_this_machine() {
+    fn local_endpoint_addresses_are_rejected() {
         for own in [
             "127.0.0.1",
             "169.254.0.9",

@@ -16,7 +16,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate};
 
 /// The authorities that distributions install, for webhooks that bring none of their own.
-const SYSTEM_AUTHORITIES: [&str; 2] = [
+const SYSTEM_CA_PATHS: [&str; 2] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
 ];
@@ -28,7 +28,7 @@ pub(crate) fn config(bundle: &str) -> Result<ClientConfig, String> {
         .map_err(|error| format!("caBundle: {error}"))?;
     let pem = match pem.trim_ascii().is_empty() {
         false => pem,
-        true => system()?,
+        true => system_ca_bundle()?,
     };
     let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(&pem)
         .collect::<Result<_, _>>()
@@ -36,18 +36,17 @@ pub(crate) fn config(bundle: &str) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let authorities =
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-            .build()
-            .map_err(|error| format!("caBundle: {error}"))?;
-    let bundle = Bundle {
+    let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+        .build()
+        .map_err(|error| format!("caBundle: {error}"))?;
+    let bundle = BundleVerifier {
         certificates,
-        authorities,
+        webpki,
     };
     client(provider, bundle).map_err(|error| error.to_string())
 }
 
-fn client(provider: Arc<CryptoProvider>, bundle: Bundle) -> Result<ClientConfig, Error> {
+fn client(provider: Arc<CryptoProvider>, bundle: BundleVerifier) -> Result<ClientConfig, Error> {
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -57,8 +56,8 @@ fn client(provider: Arc<CryptoProvider>, bundle: Bundle) -> Result<ClientConfig,
     Ok(config)
 }
 
-fn system() -> Result<Vec<u8>, String> {
-    let mut found = SYSTEM_AUTHORITIES
+fn system_ca_bundle() -> Result<Vec<u8>, String> {
+    let mut found = SYSTEM_CA_PATHS
         .iter()
         .filter_map(|path| std::fs::read(path).ok());
     found
@@ -68,12 +67,12 @@ fn system() -> Result<Vec<u8>, String> {
 
 /// Many webhooks sign their certificate themselves and give it as its own authority, which rustls alone takes for none.
 #[derive(Debug)]
-struct Bundle {
+struct BundleVerifier {
     certificates: Vec<CertificateDer<'static>>,
-    authorities: Arc<WebPkiServerVerifier>,
+    webpki: Arc<WebPkiServerVerifier>,
 }
 
-impl ServerCertVerifier for Bundle {
+impl ServerCertVerifier for BundleVerifier {
     fn verify_server_cert(
         &self,
         first: &CertificateDer<'_>,
@@ -83,7 +82,7 @@ impl ServerCertVerifier for Bundle {
         at: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let signed = self
-            .authorities
+            .webpki
             .verify_server_cert(first, others, name, ocsp, at);
         if signed.is_ok() || !self.certificates.iter().any(|own| own == first) {
             return signed;
@@ -104,7 +103,7 @@ impl ServerCertVerifier for Bundle {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authorities
+        self.webpki
             .verify_tls12_signature(message, certificate, signature)
     }
 
@@ -114,11 +113,11 @@ impl ServerCertVerifier for Bundle {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.authorities
+        self.webpki
             .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.authorities.supported_verify_schemes()
+        self.webpki.supported_verify_schemes()
     }
 }

@@ -6,8 +6,8 @@ use trireme_model::kinds::{ENDPOINT_SLICE, SERVICE};
 use trireme_model::status::Status;
 
 use super::Egress;
-use super::backend::{Address, Backend, check_host, of_service, unreached};
-use super::node_client::{self, Agent, DIAL_TIMEOUT};
+use super::backend::{Address, Backend, check_host, of_service, unreachable_error};
+use super::node_client::{self, DIAL_TIMEOUT, NodeClient};
 use crate::storage::store::Stored;
 
 /// What bytes go through both ways.
@@ -28,8 +28,10 @@ pub(crate) async fn dial(
     if service["spec"]["type"] == "ExternalName" {
         let host = service["spec"]["externalName"].as_str().unwrap_or_default();
         let found = tokio::net::lookup_host((host, port)).await;
-        let mut dialled = Err(unreached(format!("lookup {host}: no address")));
-        for address in found.map_err(|error| unreached(format!("lookup {host}: {error}")))? {
+        let mut dialled = Err(unreachable_error(format!("lookup {host}: no address")));
+        for address in
+            found.map_err(|error| unreachable_error(format!("lookup {host}: {error}")))?
+        {
             dialled = direct(&address.ip().to_string(), port).await;
             if dialled.is_ok() {
                 break;
@@ -52,7 +54,7 @@ pub(crate) async fn dial(
     };
     match of_service(&address, &service, &slices)? {
         Backend::Pod { node, name, port } => {
-            let agent = Agent::of(egress, &node).await?;
+            let agent = NodeClient::connect(egress, &node).await?;
             Ok(Box::new(agent.tunnel(namespace, &name, port).await?))
         }
         Backend::Host { address, port } => direct(&address, port).await,
@@ -64,6 +66,6 @@ async fn direct(address: &str, port: u16) -> Result<Box<dyn Duplex>, Status> {
     let dialled = tokio::time::timeout(DIAL_TIMEOUT, node_client::tcp(address, port)).await;
     let stream = dialled
         .unwrap_or_else(|_| Err("timed out".to_owned()))
-        .map_err(|error| unreached(format!("dial tcp {address}:{port}: {error}")))?;
+        .map_err(|error| unreachable_error(format!("dial tcp {address}:{port}: {error}")))?;
     Ok(Box::new(stream))
 }

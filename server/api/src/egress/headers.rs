@@ -5,7 +5,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use super::link_rewrite;
 
 /// Headers that speak of one connection, not of the message.
-pub(crate) const HOP: [HeaderName; 7] = [
+pub(crate) const HOP_BY_HOP: [HeaderName; 7] = [
     header::CONNECTION,
     header::CONTENT_LENGTH,
     header::PROXY_AUTHENTICATE,
@@ -16,8 +16,11 @@ pub(crate) const HOP: [HeaderName; 7] = [
 ];
 
 /// The answer's headers, with redirects that lead through here again.
-pub(crate) fn back(mut headers: HeaderMap, prefix: &str) -> HeaderMap {
-    for name in HOP.iter().filter(|name| **name != header::CONTENT_LENGTH) {
+pub(crate) fn rewrite_response_headers(mut headers: HeaderMap, prefix: &str) -> HeaderMap {
+    for name in HOP_BY_HOP
+        .iter()
+        .filter(|name| **name != header::CONTENT_LENGTH)
+    {
         headers.remove(name);
     }
     headers.remove("keep-alive");
@@ -25,7 +28,7 @@ pub(crate) fn back(mut headers: HeaderMap, prefix: &str) -> HeaderMap {
     let moved = headers
         .get(header::LOCATION)
         .and_then(|to| to.to_str().ok())
-        .and_then(|to| HeaderValue::from_str(&link_rewrite::moved(to, prefix)?).ok());
+        .and_then(|to| HeaderValue::from_str(&link_rewrite::rewrite_url(to, prefix)?).ok());
     if let Some(moved) = moved {
         headers.insert(header::LOCATION, moved);
     }
@@ -37,12 +40,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn redirects_lead_through_here_again() {
+    fn redirects_are_rewritten_to_proxy_path() {
         let moved = |to: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::LOCATION, HeaderValue::from_static(to));
             headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
-            let headers = back(headers, "/api/v1/nodes/n/proxy");
+            let headers = rewrite_response_headers(headers, "/api/v1/nodes/n/proxy");
             assert!(!headers.contains_key(header::CONNECTION));
             headers[header::LOCATION].to_str().unwrap().to_owned()
         };

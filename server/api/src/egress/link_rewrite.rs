@@ -1,7 +1,7 @@
 //! Links of a page that was written for `/`, and is shown under the proxy's path.
 
 /// Attributes that hold an address, by element, in order of the elements.
-const ADDRESSES: &[(&str, &[&str])] = &[
+const URL_ATTRIBUTES: &[(&str, &[&str])] = &[
     ("a", &["href"]),
     ("area", &["href"]),
     ("audio", &["src"]),
@@ -28,10 +28,10 @@ const ADDRESSES: &[(&str, &[&str])] = &[
     ("video", &["poster", "src"]),
 ];
 /// Elements whose content has no tags.
-const RAW: [&str; 4] = ["script", "style", "textarea", "title"];
+const RAW_TEXT_ELEMENTS: [&str; 4] = ["script", "style", "textarea", "title"];
 
 /// An address as the client has to ask for it, if that differs.
-pub(crate) fn moved(address: &str, prefix: &str) -> Option<String> {
+pub(crate) fn rewrite_url(address: &str, prefix: &str) -> Option<String> {
     let own = address.starts_with('/') && !address.starts_with("//");
     (own && !address.starts_with(prefix)).then(|| format!("{prefix}{address}"))
 }
@@ -48,8 +48,8 @@ pub(crate) fn rewrite(page: &[u8], prefix: &str) -> Vec<u8> {
         } else if rest.get(1).is_some_and(u8::is_ascii_alphabetic) {
             let (end, element) = tag(rest, prefix, &mut out);
             rest = &rest[end..];
-            if RAW.contains(&element.as_str()) {
-                let end = closing(rest, &element);
+            if RAW_TEXT_ELEMENTS.contains(&element.as_str()) {
+                let end = closing_tag_offset(rest, &element);
                 out.extend_from_slice(&rest[..end]);
                 rest = &rest[end..];
             }
@@ -69,7 +69,7 @@ fn find(text: &[u8], wanted: &[u8]) -> Option<usize> {
 }
 
 /// Where `</element` stands, or the end.
-fn closing(text: &[u8], element: &str) -> usize {
+fn closing_tag_offset(text: &[u8], element: &str) -> usize {
     let wanted = format!("</{element}");
     text.windows(wanted.len())
         .position(|part| part.eq_ignore_ascii_case(wanted.as_bytes()))
@@ -87,9 +87,9 @@ fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
     let lower = |part: &[u8]| String::from_utf8_lossy(part).to_ascii_lowercase();
     let mut at = word(1, b"/>");
     let element = lower(&text[1..at]);
-    let wanted = ADDRESSES
+    let wanted = URL_ATTRIBUTES
         .binary_search_by(|(name, _)| (*name).cmp(&element))
-        .map_or(&[][..], |index| ADDRESSES[index].1);
+        .map_or(&[][..], |index| URL_ATTRIBUTES[index].1);
     out.extend_from_slice(&text[..at]);
     while at < text.len() {
         let byte = text[at];
@@ -129,7 +129,7 @@ fn tag(text: &[u8], prefix: &str, out: &mut Vec<u8>) -> (usize, String) {
         let to = std::str::from_utf8(address)
             .ok()
             .filter(|_| wanted.contains(&name.as_str()))
-            .and_then(|address| moved(address, prefix));
+            .and_then(|address| rewrite_url(address, prefix));
         out.extend_from_slice(to.as_deref().map_or(address, str::as_bytes));
         at = end;
         if matches!(text.get(at), Some(b'"' | b'\'')) {
@@ -150,11 +150,11 @@ mod tests {
 
     #[test]
     fn elements_are_in_order() {
-        assert!(ADDRESSES.is_sorted_by_key(|(element, _)| element));
+        assert!(URL_ATTRIBUTES.is_sorted_by_key(|(element, _)| element));
     }
 
     #[test]
-    fn addresses_from_the_root_get_the_prefix() {
+    fn root_relative_urls_get_the_prefix() {
         for (page, wanted) in [
             (r#"<a href="/x">t</a>"#, r#"<a href="/p/proxy/x">t</a>"#),
             (
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn all_else_stays() {
+    fn other_content_is_unchanged() {
         for page in [
             "",
             "<",

@@ -27,18 +27,18 @@ pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Where a node agent listens unless its Node says otherwise.
 const DEFAULT_NODE_PORT: u16 = 10250;
 /// Bytes of a refusal by the node that are passed on.
-const MAX_REFUSAL_BYTES: usize = 64 * 1024;
+const MAX_ERROR_BYTES: usize = 64 * 1024;
 
 /// The agent of one node, ready to be asked once.
-pub(crate) struct Agent {
+pub(crate) struct NodeClient {
     sender: SendRequest<Full<Bytes>>,
     /// For errors: the node and where it was dialled.
-    place: String,
+    description: String,
     host: HeaderValue,
 }
 
-impl Agent {
-    pub async fn of(egress: &Egress, node_name: &str) -> Result<Agent, Status> {
+impl NodeClient {
+    pub async fn connect(egress: &Egress, node_name: &str) -> Result<NodeClient, Status> {
         let node = egress
             .store
             .read_value(&NODE.key("", node_name))?
@@ -48,36 +48,37 @@ impl Agent {
             true => format!("[{address}]:{port}"),
             false => format!("{address}:{port}"),
         };
-        let place = format!("node {node_name} at {host}");
+        let description = format!("node {node_name} at {host}");
         let dialled = async {
             let stream = tcp(&address, port).await?;
             let stream = tls(&egress.node_tls, &address, stream).await?;
-            converse(stream).await
+            handshake(stream).await
         };
         let sender = tokio::time::timeout(DIAL_TIMEOUT, dialled)
             .await
             .unwrap_or_else(|_| Err("timed out".to_owned()))
-            .map_err(|error| undialled(&place, &error))?;
-        let host = HeaderValue::from_str(&host).map_err(|error| undialled(&place, &error))?;
-        Ok(Agent {
+            .map_err(|error| dial_error(&description, &error))?;
+        let host =
+            HeaderValue::from_str(&host).map_err(|error| dial_error(&description, &error))?;
+        Ok(NodeClient {
             sender,
-            place,
+            description,
             host,
         })
     }
 
     /// Asks, and waits for the answer's head. The agent must outlive the reading of the body.
-    pub async fn ask(
+    pub async fn send(
         &mut self,
         mut request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, Status> {
         request
             .headers_mut()
             .insert(header::HOST, self.host.clone());
-        let answered = tokio::time::timeout(DIAL_TIMEOUT, self.sender.send_request(request)).await;
-        answered
-            .map_err(|_| undialled(&self.place, &"no answer in time"))?
-            .map_err(|error| undialled(&self.place, &error))
+        let response = tokio::time::timeout(DIAL_TIMEOUT, self.sender.send_request(request)).await;
+        response
+            .map_err(|_| dial_error(&self.description, &"no answer in time"))?
+            .map_err(|error| dial_error(&self.description, &error))
     }
 
     /// Opens a connection to a port of a pod on this node.
@@ -94,19 +95,19 @@ impl Agent {
         let headers = request.headers_mut();
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(header::UPGRADE, HeaderValue::from_static("tcp"));
-        let mut answer = self.ask(request).await?;
-        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(refusal(answer).await);
+        let mut response = self.send(request).await?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(error_status(response).await);
         }
-        let upgraded = hyper::upgrade::on(&mut answer).await;
+        let upgraded = hyper::upgrade::on(&mut response).await;
         upgraded
             .map(TokioIo::new)
-            .map_err(|error| undialled(&self.place, &error))
+            .map_err(|error| dial_error(&self.description, &error))
     }
 }
 
-fn undialled(place: &str, error: &dyn std::fmt::Display) -> Status {
-    Status::internal(format!("error dialing {place}: {error}"))
+fn dial_error(description: &str, error: &dyn std::fmt::Display) -> Status {
+    Status::internal(format!("error dialing {description}: {error}"))
 }
 
 pub(crate) async fn tcp(address: &str, port: u16) -> Result<TcpStream, String> {
@@ -132,7 +133,7 @@ pub(crate) async fn tls<Io: AsyncRead + AsyncWrite + Unpin>(
 }
 
 /// Speaks HTTP/1.1 over a connection.
-pub(crate) async fn converse<Io>(stream: Io) -> Result<SendRequest<Full<Bytes>>, String>
+pub(crate) async fn handshake<Io>(stream: Io) -> Result<SendRequest<Full<Bytes>>, String>
 where
     Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -149,14 +150,14 @@ where
 }
 
 /// Whether a header is the caller's own business with this server.
-pub(crate) fn is_private(name: &http::HeaderName) -> bool {
+pub(crate) fn is_credential_header(name: &http::HeaderName) -> bool {
     *name == header::AUTHORIZATION
         || *name == header::COOKIE
         || name.as_str().starts_with("impersonate-")
 }
 
 /// A body that is passed on as it comes. `open` lives until it has been read.
-pub(crate) fn pass_on<T: Send + 'static>(body: Incoming, open: T) -> Body {
+pub(crate) fn stream_body<T: Send + 'static>(body: Incoming, open: T) -> Body {
     body.map_err(|error| Box::new(error) as BodyError)
         .map_frame(move |frame| {
             let _open = &open;
@@ -166,35 +167,35 @@ pub(crate) fn pass_on<T: Send + 'static>(body: Incoming, open: T) -> Body {
 }
 
 /// Joins the client to whoever has agreed to switch protocols.
-pub(crate) fn switch(
+pub(crate) fn proxy_upgrade(
     client: Option<OnUpgrade>,
-    mut answer: Response<Incoming>,
+    mut response: Response<Incoming>,
 ) -> Result<Response<Body>, Status> {
     let client = client.ok_or_else(|| Status::bad_request("this connection cannot be upgraded"))?;
-    let onward = hyper::upgrade::on(&mut answer);
-    tokio::spawn(splice(client, onward));
-    Ok(answer.map(|_| respond::empty()))
+    let upstream = hyper::upgrade::on(&mut response);
+    tokio::spawn(splice(client, upstream));
+    Ok(response.map(|_| respond::empty()))
 }
 
 /// Passes bytes both ways until both sides are done.
-async fn splice(client: OnUpgrade, onward: OnUpgrade) {
-    let (client, onward) = match (client.await, onward.await) {
-        (Ok(client), Ok(onward)) => (client, onward),
+async fn splice(client: OnUpgrade, upstream: OnUpgrade) {
+    let (client, upstream) = match (client.await, upstream.await) {
+        (Ok(client), Ok(upstream)) => (client, upstream),
         (Err(error), _) | (_, Err(error)) => {
             tracing::debug!(%error, "a stream was not upgraded");
             return;
         }
     };
-    let (mut client, mut onward) = (TokioIo::new(client), TokioIo::new(onward));
-    if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut onward).await {
+    let (mut client, mut upstream) = (TokioIo::new(client), TokioIo::new(upstream));
+    if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut upstream).await {
         tracing::debug!(%error, "a stream was cut");
     }
 }
 
 /// The node's own words, as a Status.
-pub(crate) async fn refusal(answer: Response<Incoming>) -> Status {
-    let code = answer.status();
-    let body = Limited::new(answer.into_body(), MAX_REFUSAL_BYTES)
+pub(crate) async fn error_status(response: Response<Incoming>) -> Status {
+    let code = response.status();
+    let body = Limited::new(response.into_body(), MAX_ERROR_BYTES)
         .collect()
         .await;
     let bytes = body.map(|body| body.to_bytes()).unwrap_or_default();
@@ -250,7 +251,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_node_says_where_it_listens() {
+    fn agent_address_comes_from_node_status() {
         let node = json!({"metadata": {"name": "n"}, "status": {
             "addresses": [{"type": "Hostname", "address": "n"}, {"type": "InternalIP", "address": "10.0.0.7"}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": 10251}}}});

@@ -1,6 +1,6 @@
 //! Calls to webhooks: programs that a configuration names by an address, or by a Service of the cluster.
 //!
-//! A call takes no longer than [`TIMEOUT`], and its answer no more room than [`MAX_ANSWER_BYTES`]. Whom the webhook's
+//! A call takes no longer than [`TIMEOUT`], and its answer no more room than [`MAX_RESPONSE_BYTES`]. Whom the webhook's
 //! certificate has to come from is in `trust`.
 
 use std::sync::Arc;
@@ -17,20 +17,20 @@ use super::{Egress, ca_bundle, node_client};
 /// As long as kube-apiserver waits for the slowest webhook.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes of an answer: those of a page of large objects.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Where webhooks listen unless their configuration says otherwise.
 const DEFAULT_PORT: u16 = 443;
 
 /// Where a webhook is.
 #[derive(Debug, PartialEq, Eq)]
-enum Place {
+enum Location {
     Host(String),
     Service { namespace: String, name: String },
 }
 
 #[derive(Debug, PartialEq, Eq)]
 struct Address {
-    place: Place,
+    location: Location,
     port: u16,
     path: String,
     /// What the webhook's certificate is for.
@@ -47,7 +47,7 @@ impl Address {
             let port = service["port"].as_u64().map(u16::try_from);
             return Ok(Address {
                 name: format!("{name}.{namespace}.svc"),
-                place: Place::Service { namespace, name },
+                location: Location::Service { namespace, name },
                 port: port.and_then(Result::ok).unwrap_or(DEFAULT_PORT),
                 path: match text(service, "path") {
                     path if path.starts_with('/') => path,
@@ -64,7 +64,7 @@ impl Address {
             return Err(format!("url {url:?}: it names no host by https"));
         }
         Ok(Address {
-            place: Place::Host(host.to_owned()),
+            location: Location::Host(host.to_owned()),
             port: uri.port_u16().unwrap_or(DEFAULT_PORT),
             path: uri.path().to_owned(),
             name: host.to_owned(),
@@ -81,62 +81,62 @@ impl Address {
 }
 
 /// Sends a question to the webhook that a `clientConfig` describes, and answers with what it says.
-pub(crate) async fn ask(
+pub(crate) async fn call(
     egress: &Egress,
     config: &Value,
-    question: &Value,
+    payload: &Value,
 ) -> Result<Value, String> {
-    talk(egress, config, &Address::of(config)?, question, TIMEOUT).await
+    post_with_timeout(egress, config, &Address::of(config)?, payload, TIMEOUT).await
 }
 
-/// As [`ask`], with less patience, which the webhook is told of.
-pub(crate) async fn ask_within(
+/// As [`call`], with less patience, which the webhook is told of.
+pub(crate) async fn call_with_timeout(
     egress: &Egress,
     config: &Value,
-    question: &Value,
+    payload: &Value,
     limit: Duration,
 ) -> Result<Value, String> {
     let mut address = Address::of(config)?;
     address.path = format!("{}?timeout={}s", address.path, limit.as_secs());
-    talk(egress, config, &address, question, limit).await
+    post_with_timeout(egress, config, &address, payload, limit).await
 }
 
-async fn talk(
+async fn post_with_timeout(
     egress: &Egress,
     config: &Value,
     address: &Address,
-    question: &Value,
+    payload: &Value,
     limit: Duration,
 ) -> Result<Value, String> {
-    let asked = post(egress, config, address, question);
-    let answer = tokio::time::timeout(limit, asked)
+    let pending = post(egress, config, address, payload);
+    let response = tokio::time::timeout(limit, pending)
         .await
         .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
     let (host, path) = (address.host(), &address.path);
-    answer.map_err(|error| format!("Post \"https://{host}{path}\": {error}"))
+    response.map_err(|error| format!("Post \"https://{host}{path}\": {error}"))
 }
 
 async fn post(
     egress: &Egress,
     config: &Value,
     address: &Address,
-    question: &Value,
+    payload: &Value,
 ) -> Result<Value, String> {
     let bundle = config["caBundle"].as_str().unwrap_or("");
     let tls = Arc::new(ca_bundle::config(bundle)?);
-    let mut sender = match &address.place {
-        Place::Host(host) => {
+    let mut sender = match &address.location {
+        Location::Host(host) => {
             let stream = node_client::tcp(host, address.port).await?;
-            node_client::converse(node_client::tls(&tls, &address.name, stream).await?).await?
+            node_client::handshake(node_client::tls(&tls, &address.name, stream).await?).await?
         }
-        Place::Service { namespace, name } => {
+        Location::Service { namespace, name } => {
             let stream = dial(egress, namespace, name, address.port)
                 .await
                 .map_err(|status| status.message)?;
-            node_client::converse(node_client::tls(&tls, &address.name, stream).await?).await?
+            node_client::handshake(node_client::tls(&tls, &address.name, stream).await?).await?
         }
     };
-    let mut request = Request::new(Full::new(Bytes::from(question.to_string())));
+    let mut request = Request::new(Full::new(Bytes::from(payload.to_string())));
     *request.method_mut() = Method::POST;
     *request.uri_mut() = address
         .path
@@ -148,12 +148,12 @@ async fn post(
     headers.insert(header::CONTENT_TYPE, json);
     let host = HeaderValue::from_str(&address.host()).map_err(|error| error.to_string())?;
     headers.insert(header::HOST, host);
-    let answer = sender
+    let response = sender
         .send_request(request)
         .await
         .map_err(|error| error.to_string())?;
-    let code = answer.status();
-    let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES)
+    let code = response.status();
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
         .await
         .map_err(|error| format!("reading the answer: {error}"))?
@@ -170,13 +170,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_configuration_says_where_a_webhook_is() {
+    fn address_is_parsed_from_client_config() {
         let service = json!({"service": {"namespace": "a", "name": "b", "path": "convert"}});
         let address = Address::of(&service).unwrap();
         assert_eq!((address.port, address.path.as_str()), (443, "/convert"));
         assert_eq!(address.host(), "b.a.svc:443");
         let address = Address::of(&json!({"url": "https://[::1]:9443/x"})).unwrap();
-        assert_eq!(address.place, Place::Host("::1".to_owned()));
+        assert_eq!(address.location, Location::Host("::1".to_owned()));
         assert_eq!((address.port, address.path.as_str()), (9443, "/x"));
         assert_eq!(address.host(), "[::1]:9443");
         for wrong in [json!({}), json!({"url": "http://a/"}), json!({"url": "/x"})] {

@@ -69,14 +69,14 @@ pub(crate) fn status(status: &Status) -> GrpcStatus {
     let mut metadata = MetadataMap::new();
     let json = status.to_value().to_string();
     metadata.insert_bin(STATUS_KEY, MetadataValue::from_bytes(json.as_bytes()));
-    warn(&mut metadata, &status.warnings);
+    add_warnings(&mut metadata, &status.warnings);
     GrpcStatus::with_metadata(code, status.message.clone(), metadata)
 }
 
 /// Within the same limits as over REST.
-fn warn(metadata: &mut MetadataMap, warnings: &[String]) {
+fn add_warnings(metadata: &mut MetadataMap, warnings: &[String]) {
     for warning in warnings.iter().take(MAX_WARNINGS) {
-        let shown = &warning[..warning.floor_char_boundary(MAX_WARNING_BYTES)];
-        metadata.append_bin(WARNING_KEY, MetadataValue::from_bytes(shown.as_bytes()));
+        let truncated = &warning[..warning.floor_char_boundary(MAX_WARNING_BYTES)];
+        metadata.append_bin(WARNING_KEY, MetadataValue::from_bytes(truncated.as_bytes()));
     }
 }

@@ -20,17 +20,17 @@ const GIT_VERSION: &str = concat!("v1.36.0+trireme-", env!("CARGO_PKG_VERSION"))
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 /// How kubectl asks for it; Go cannot parse the `@` in an answer's Content-Type, so that names the other form.
-const OPENAPI_PROTOBUF_ASKED: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
+const OPENAPI_PROTOBUF_ACCEPT: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 const OPENAPI_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-pub(crate) async fn answer(
+pub(crate) async fn serve(
     handler: &Handler,
     kinds: &Kinds,
     route: Route,
     request: &Request<Bytes>,
 ) -> Result<Response<Body>, Status> {
     let json = |value: Value| Ok(respond::value(Encoding::Json, StatusCode::OK, &value));
-    let missing = || route::missing(kinds, request.uri().path());
+    let missing = || route::not_found(kinds, request.uri().path());
     match route {
         Route::Health { ready } => {
             let store = if ready {
@@ -42,8 +42,8 @@ pub(crate) async fn answer(
         }
         Route::Version => json(version()),
         Route::Metrics => {
-            let mut text =
-                handler.metrics.render(handler.registry.store.replica()) + &handler.turns.render();
+            let mut text = handler.metrics.render(handler.registry.store.replica())
+                + &handler.flow_control.render();
             text.extend(handler.auditor.audit().map(|audit| audit.metrics()));
             Ok(respond::bytes(
                 StatusCode::OK,
@@ -102,7 +102,7 @@ pub(crate) async fn answer(
         }
         Route::OpenApiV2 => Ok(openapi_v2(
             kinds,
-            &others::v2(&handler.registry.aggregation).await,
+            &others::openapi_v2_parts(&handler.registry.aggregation).await,
             request,
         )),
         Route::OpenApiV3Index => {
@@ -149,9 +149,9 @@ fn health(request: &Request<Bytes>, store: Result<(), String>) -> Response<Body>
             StatusCode::OK,
             format!("[+]ping ok\n[+]store ok\n{name} check passed\n"),
         ),
-        Err(why) => respond::text(
+        Err(error) => respond::text(
             StatusCode::INTERNAL_SERVER_ERROR,
-            format!("[+]ping ok\n[-]store failed: {why}\n{name} check failed\n"),
+            format!("[+]ping ok\n[-]store failed: {error}\n{name} check failed\n"),
         ),
     }
 }
@@ -227,7 +227,7 @@ fn openapi_v2(kinds: &Kinds, others: &[Value], request: &Request<Bytes>) -> Resp
     let protobuf = media_ranges(request.headers())
         .into_iter()
         .find_map(|range| match range.media_type {
-            OPENAPI_PROTOBUF_ASKED | OPENAPI_PROTOBUF => Some(true),
+            OPENAPI_PROTOBUF_ACCEPT | OPENAPI_PROTOBUF => Some(true),
             "application/json" | "application/*" | "*/*" => Some(false),
             _ => None,
         });

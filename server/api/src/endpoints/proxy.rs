@@ -16,9 +16,9 @@ use trireme_model::Value;
 use trireme_model::kinds::{ENDPOINT_SLICE, NODE, POD};
 use trireme_model::status::Status;
 
-use crate::egress::backend::{Address, Backend, check_host, of_pod, of_service, unreached};
-use crate::egress::headers::{HOP, back};
-use crate::egress::node_client::{self, Agent, DIAL_TIMEOUT};
+use crate::egress::backend::{Address, Backend, check_host, of_pod, of_service, unreachable_error};
+use crate::egress::headers::{HOP_BY_HOP, rewrite_response_headers};
+use crate::egress::node_client::{self, DIAL_TIMEOUT, NodeClient};
 use crate::egress::{Egress, link_rewrite};
 use crate::registry::subresource;
 use crate::registry::verb::Caller;
@@ -28,7 +28,7 @@ use crate::request::route::Target;
 use crate::storage::store::Freshness;
 
 /// The part of pods, Services and nodes that is answered here.
-pub(crate) const PART: &str = "proxy";
+pub(crate) const SUBRESOURCE: &str = "proxy";
 /// A longer page is shown with the links that it has.
 const MAX_PAGE_BYTES: usize = 8 << 20;
 
@@ -53,13 +53,13 @@ pub(crate) async fn connect(
     }
     let options = json!({ "path": rest });
     let warnings = subresource::connect(caller, target, options).await?;
-    let mut response = pass(caller, target, request).await?;
+    let mut response = forward(caller, target, request).await?;
     respond::warn(&mut response, &warnings);
     Ok(response)
 }
 
 /// Passes a request on that was allowed.
-async fn pass(
+async fn forward(
     caller: &Caller<'_>,
     target: &Target,
     request: Request<Bytes>,
@@ -73,7 +73,7 @@ async fn pass(
         ))
     })?;
     let registry = caller.registry;
-    registry.store.fresh(Freshness::Linearizable).await?;
+    registry.store.ensure_fresh(Freshness::Linearizable).await?;
     let read = |name: &str| {
         registry
             .store
@@ -85,10 +85,10 @@ async fn pass(
     let backend = if target.kind == *NODE {
         let (host, port) = node_client::node_address(&object)?;
         if address.port.is_empty() || address.port == port.to_string() {
-            let mut agent = Agent::of(&registry.egress, address.name).await?;
-            let (client, onward) = onward(request, None)?;
-            let answer = agent.ask(onward).await?;
-            return answer_with(client, answer, agent, &prefix).await;
+            let mut agent = NodeClient::connect(&registry.egress, address.name).await?;
+            let (client, upstream) = upstream_request(request, None)?;
+            let reply = agent.send(upstream).await?;
+            return proxy_response(client, reply, agent, &prefix).await;
         }
         Backend::Host {
             address: host,
@@ -108,9 +108,12 @@ async fn pass(
         of_service(&address, &object, &slices)?
     };
     let mut sender = open(&registry.egress, target.namespace(), &backend, address.tls).await?;
-    let (client, onward) = onward(request, Some(&prefix))?;
-    let answer = sender.send_request(onward).await.map_err(unreached)?;
-    answer_with(client, answer, sender, &prefix).await
+    let (client, upstream) = upstream_request(request, Some(&prefix))?;
+    let reply = sender
+        .send_request(upstream)
+        .await
+        .map_err(unreachable_error)?;
+    proxy_response(client, reply, sender, &prefix).await
 }
 
 /// What stands before the part that is passed on, and that part with its slash.
@@ -162,10 +165,10 @@ async fn open(
     match backend {
         Backend::Pod { node, name, port } => {
             // Clients try again after 503, as they should where a pod does not listen yet.
-            let failed = |status: Status| unreached(status.message);
-            let agent = Agent::of(egress, node).await.map_err(failed)?;
+            let failed = |status: Status| unreachable_error(status.message);
+            let agent = NodeClient::connect(egress, node).await.map_err(failed)?;
             let tunnel = agent.tunnel(namespace, name, *port).await;
-            begin(tunnel.map_err(failed)?, tls).await
+            http_handshake(tunnel.map_err(failed)?, tls).await
         }
         Backend::Host { address, port } => {
             check_host(address)?;
@@ -173,36 +176,40 @@ async fn open(
                 tokio::time::timeout(DIAL_TIMEOUT, node_client::tcp(address, *port)).await;
             let stream = dialled
                 .unwrap_or_else(|_| Err("timed out".to_owned()))
-                .map_err(|error| unreached(format!("dial tcp {address}:{port}: {error}")))?;
-            begin(stream, tls).await
+                .map_err(|error| {
+                    unreachable_error(format!("dial tcp {address}:{port}: {error}"))
+                })?;
+            http_handshake(stream, tls).await
         }
     }
 }
 
-async fn begin<Io>(stream: Io, tls: bool) -> Result<SendRequest<Full<Bytes>>, Status>
+async fn http_handshake<Io>(stream: Io, tls: bool) -> Result<SendRequest<Full<Bytes>>, Status>
 where
     Io: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     if !tls {
-        return node_client::converse(stream).await.map_err(unreached);
+        return node_client::handshake(stream)
+            .await
+            .map_err(unreachable_error);
     }
     // Whoever answers is believed, as by kube-apiserver: the cluster knows which pod it connects to, and what certificate
     // runs there is its owner's choice.
-    let mut config = trireme_client::unverified_config().map_err(unreached)?;
+    let mut config = trireme_client::unverified_config().map_err(unreachable_error)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     let config = Arc::new(config);
     let secured = node_client::tls(&config, "localhost", stream);
     let secured = tokio::time::timeout(DIAL_TIMEOUT, secured)
         .await
         .unwrap_or_else(|_| Err("TLS handshake timed out".to_owned()));
-    node_client::converse(secured.map_err(unreached)?)
+    node_client::handshake(secured.map_err(unreachable_error)?)
         .await
-        .map_err(unreached)
+        .map_err(unreachable_error)
 }
 
 /// The request as the backend gets it, and the client's connection if it wants another protocol. `prefix`: where the
 /// backend's pages seem to be; nodes are not told.
-fn onward(
+fn upstream_request(
     request: Request<Bytes>,
     prefix: Option<&str>,
 ) -> Result<(Option<OnUpgrade>, Request<Full<Bytes>>), Status> {
@@ -211,24 +218,24 @@ fn onward(
     let path = if rest.is_empty() { "/" } else { rest };
     let query = parts.uri.query();
     let uri = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
-    let mut onward = Request::new(Full::new(body));
-    *onward.method_mut() = parts.method;
-    *onward.uri_mut() = uri
+    let mut upstream = Request::new(Full::new(body));
+    *upstream.method_mut() = parts.method;
+    *upstream.uri_mut() = uri
         .parse()
         .map_err(|_| Status::bad_request("this path cannot be passed on"))?;
     let upgrades = parts.headers.contains_key(header::UPGRADE);
-    let headers = onward.headers_mut();
+    let headers = upstream.headers_mut();
     for (name, value) in &parts.headers {
-        let kept = !HOP.contains(name) || (upgrades && *name == header::CONNECTION);
-        if kept && !node_client::is_private(name) {
+        let kept = !HOP_BY_HOP.contains(name) || (upgrades && *name == header::CONNECTION);
+        if kept && !node_client::is_credential_header(name) {
             headers.append(name, value.clone());
         }
     }
     // A browser's pages come as text, so that their links can be led through here.
-    let browses = headers
+    let wants_html = headers
         .get(header::ACCEPT)
         .is_some_and(|kinds| kinds.as_bytes().starts_with(b"text/html"));
-    if browses {
+    if wants_html {
         headers.remove(header::ACCEPT_ENCODING);
     }
     // HTTP/2 names the host in the address.
@@ -242,7 +249,7 @@ fn onward(
     }
     if let Some(prefix) = prefix {
         let host = headers.get(header::HOST).cloned();
-        let told = [
+        let forwarded = [
             (
                 "x-forwarded-uri",
                 HeaderValue::from_str(&format!("{prefix}{path}")).ok(),
@@ -250,32 +257,32 @@ fn onward(
             ("x-forwarded-host", host),
             ("x-forwarded-proto", Some(HeaderValue::from_static("https"))),
         ];
-        for (name, value) in told {
+        for (name, value) in forwarded {
             if let Some(value) = value {
                 headers.insert(HeaderName::from_static(name), value);
             }
         }
     }
     let client = parts.extensions.get::<OnUpgrade>().cloned();
-    Ok((client, onward))
+    Ok((client, upstream))
 }
 
-async fn answer_with<T: Send + 'static>(
+async fn proxy_response<T: Send + 'static>(
     client: Option<OnUpgrade>,
-    answer: Response<Incoming>,
+    reply: Response<Incoming>,
     open: T,
     prefix: &str,
 ) -> Result<Response<Body>, Status> {
-    if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return node_client::switch(client, answer);
+    if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return node_client::proxy_upgrade(client, reply);
     }
-    let (parts, body) = answer.into_parts();
-    let mut headers = back(parts.headers, prefix);
-    let body = if is_page(&headers) {
+    let (parts, body) = reply.into_parts();
+    let mut headers = rewrite_response_headers(parts.headers, prefix);
+    let body = if is_plain_html(&headers) {
         headers.remove(header::CONTENT_LENGTH);
-        page(body, open, prefix).await?
+        rewrite_html(body, open, prefix).await?
     } else {
-        node_client::pass_on(body, open)
+        node_client::stream_body(body, open)
     };
     let mut response = Response::new(body);
     *response.status_mut() = parts.status;
@@ -285,19 +292,19 @@ async fn answer_with<T: Send + 'static>(
 }
 
 /// A page with its links led through here; what is longer than a page comes as it is.
-async fn page<T: Send + 'static>(
+async fn rewrite_html<T: Send + 'static>(
     mut body: Incoming,
     open: T,
     prefix: &str,
 ) -> Result<Body, Status> {
     let mut read = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        if let Ok(data) = frame.map_err(unreached)?.into_data() {
+        if let Ok(data) = frame.map_err(unreachable_error)?.into_data() {
             read.extend_from_slice(&data);
         }
         if read.len() > MAX_PAGE_BYTES {
             let start = stream::once(ready(Ok(Frame::data(read.freeze()))));
-            let rest = BodyStream::new(node_client::pass_on(body, open));
+            let rest = BodyStream::new(node_client::stream_body(body, open));
             return Ok(StreamBody::new(start.chain(rest)).boxed_unsync());
         }
     }
@@ -305,7 +312,7 @@ async fn page<T: Send + 'static>(
 }
 
 /// HTML that can be read here.
-fn is_page(headers: &HeaderMap) -> bool {
+fn is_plain_html(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"))
         && !headers.contains_key(header::CONTENT_ENCODING)
@@ -316,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rest_of_the_path_is_passed_on_as_it_is() {
+    fn path_suffix_is_forwarded_unchanged() {
         let pod = "/api/v1/namespaces/proxy/pods/proxy/proxy";
         assert_eq!(split(&format!("{pod}/a%2Fb//c/")), (pod, "/a%2Fb//c/"));
         assert_eq!(split(pod), (pod, ""));

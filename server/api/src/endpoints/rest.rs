@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
-use trireme_flowcontrol::Mark;
+use trireme_flowcontrol::Classification;
 use trireme_model::kinds::{self, Kinds};
 use trireme_model::schema::{self, FieldValidation};
 use trireme_model::status::Status;
@@ -17,7 +17,7 @@ use super::Handler;
 use crate::aggregation;
 use crate::auth::authenticate;
 use crate::endpoints::{nonresource, proxy, stream_proxy, transform, watch_body};
-use crate::filters::flowcontrol::Turns;
+use crate::filters::flowcontrol::FlowControl;
 use crate::filters::{audit, flowcontrol};
 use crate::registry::verb::create::CreateRequest;
 use crate::registry::verb::list::{ListRequest, parse_match};
@@ -30,7 +30,7 @@ use crate::request::delete_options::DeleteOptions;
 use crate::request::identity::Identity;
 use crate::request::params::{Params, WriteOptions};
 use crate::request::respond::{self, Accepted, Body, Encoding, negotiate, negotiate_whole};
-use crate::request::route::{self, Asked, Route, Target};
+use crate::request::route::{self, RequestInfo, Route, Target};
 use crate::request::{body, clock, errors, pretty};
 
 const PATCH_TYPES: &[&str] = &[
@@ -41,51 +41,51 @@ const PATCH_TYPES: &[&str] = &[
 ];
 
 /// What a request is counted as, and what is noted of it.
-struct Label {
+struct RequestRecord {
     verb: &'static str,
     resource: String,
     /// How it was classified, where it had to wait for its turn.
-    mark: Option<Arc<Mark>>,
-    entry: Option<audit::Entry>,
+    mark: Option<Arc<Classification>>,
+    audit_entry: Option<audit::Entry>,
 }
 
-impl Label {
+impl RequestRecord {
     /// Waits until a request of so many seats may begin.
-    async fn turn(
+    async fn acquire_seats(
         &mut self,
-        turns: &Turns,
+        flow_control: &FlowControl,
         caller: &Caller<'_>,
-        asked: &Asked<'_>,
-        width: u64,
-    ) -> Result<flowcontrol::Turn, Status> {
-        let arrival = turns.arrive(caller.identity, asked.verb, asked.flow(), width);
+        info: &RequestInfo<'_>,
+        seats: u64,
+    ) -> Result<flowcontrol::Permit, Status> {
+        let arrival = flow_control.enqueue(caller.identity, info.verb, info.flow_target(), seats);
         self.mark = Some(arrival.mark.clone());
-        arrival.turn().await
+        arrival.permit().await
     }
 }
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     handler: &Handler,
     certificate: Option<Identity>,
     mut request: Request<Bytes>,
 ) -> Response<Body> {
     let started = tokio::time::Instant::now();
-    let name = audit::name(&mut request);
-    let mut label = Label {
+    let name = audit::assign_id(&mut request);
+    let mut record = RequestRecord {
         verb: "other",
         resource: String::new(),
         mark: None,
-        entry: None,
+        audit_entry: None,
     };
     // Watches and streams answer their head within it too; what follows has its own end.
     let limit = handler.limits.request_timeout;
-    let in_lines = pretty::is_wanted(&request);
-    let (result, notes) = {
+    let wants_pretty = pretty::is_wanted(&request);
+    let (result, annotations) = {
         let dispatched = pin!(tokio::time::timeout(
             limit,
-            dispatch(handler, certificate, request, &mut label)
+            dispatch(handler, certificate, request, &mut record)
         ));
-        audit::noting(dispatched).await
+        audit::collect_annotations(dispatched).await
     };
     let mut response = match result {
         Ok(Ok(response)) => response,
@@ -99,21 +99,21 @@ pub(crate) async fn answer(
         )),
     };
     handler.metrics.record(
-        label.verb,
-        &label.resource,
+        record.verb,
+        &record.resource,
         response.status().as_u16(),
         started.elapsed(),
     );
-    if let Some(mark) = &label.mark {
-        flowcontrol::tell(response.headers_mut(), mark);
+    if let Some(mark) = &record.mark {
+        flowcontrol::add_classification_headers(response.headers_mut(), mark);
     }
-    if let Some(mut entry) = label.entry.take() {
-        entry.annotate(notes);
-        response = entry.answer(response).await;
+    if let Some(mut entry) = record.audit_entry.take() {
+        entry.annotate(annotations);
+        response = entry.observe_response(response).await;
     }
-    response.headers_mut().insert(audit::HEADER, name);
-    if in_lines {
-        return pretty::lay_out(response).await;
+    response.headers_mut().insert(audit::ID_HEADER, name);
+    if wants_pretty {
+        return pretty::pretty_print(response).await;
     }
     response
 }
@@ -122,21 +122,25 @@ async fn dispatch(
     handler: &Handler,
     certificate: Option<Identity>,
     request: Request<Bytes>,
-    label: &mut Label,
+    record: &mut RequestRecord,
 ) -> Result<Response<Body>, Status> {
     let (path, headers) = (request.uri().path(), request.headers());
-    let asker = audit::asker(&handler.auditor, &certificate, path, headers).await;
-    let identity = authenticate::identify(&handler.authenticator, certificate, path, headers).await;
+    let impersonator = audit::impersonator(&handler.auditor, &certificate, path, headers).await;
+    let identity =
+        authenticate::authenticate_request(&handler.authenticator, certificate, path, headers)
+            .await;
     let identity = identity.inspect_err(|_| {
-        label.entry = audit::refused(&handler.auditor, asker.as_ref(), &request)
+        record.audit_entry =
+            audit::begin_unauthenticated(&handler.auditor, impersonator.as_ref(), &request)
     })?;
     if identity.is_anonymous()
         && !handler
             .authenticator
             .issuers
-            .hear_anonymous(request.uri().path())
+            .allows_anonymous(request.uri().path())
     {
-        label.entry = audit::refused(&handler.auditor, asker.as_ref(), &request);
+        record.audit_entry =
+            audit::begin_unauthenticated(&handler.auditor, impersonator.as_ref(), &request);
         return Err(Status::unauthorized());
     }
     let limit = handler.limits.max_object_bytes;
@@ -152,26 +156,30 @@ async fn dispatch(
         // The audit log records the body of a denied request too.
         body::offload_if_expensive(request.body()).await;
     }
-    label.entry = audit::begin(&handler.auditor, asker.as_ref(), &identity, &request);
-    if let Some(remote) = handler.registry.aggregation.behind(&path) {
-        label.verb = "connect";
-        label.resource = remote.name.clone();
+    record.audit_entry = audit::begin(&handler.auditor, impersonator.as_ref(), &identity, &request);
+    if let Some(remote) = handler.registry.aggregation.remote_for_path(&path) {
+        record.verb = "connect";
+        record.resource = remote.name.clone();
         let segments = route::segments(&path)?;
         segments
             .iter()
             .try_for_each(|it| route::check_segment(it))?;
-        let asked = Asked::read(&request, &segments);
+        let info = RequestInfo::parse(&request, &segments);
         // Until the answer begins.
-        let _turn = match asked.connects() {
+        let _permit = match info.is_long_running() {
             true => None,
-            false => Some(label.turn(&handler.turns, &caller, &asked, 1).await?),
+            false => Some(
+                record
+                    .acquire_seats(&handler.flow_control, &caller, &info, 1)
+                    .await?,
+            ),
         };
         // The other server may ask the same rules again.
         handler
             .registry
             .authorizer
-            .check(&identity, &asked.attributes())?;
-        return Box::pin(aggregation::pass_on(
+            .check(&identity, &info.attributes())?;
+        return Box::pin(aggregation::proxy_request(
             &handler.registry.aggregation,
             &identity,
             &remote,
@@ -179,31 +187,36 @@ async fn dispatch(
         ))
         .await;
     }
-    let mut kinds = handler.registry.definitions.kinds();
+    let mut kinds = handler.registry.crds.kinds();
     let route = match route::parse(&kinds, &path) {
         // Without an identity even what there is stays unsaid.
         Err(_) if identity.is_anonymous() => return Err(Status::unauthorized()),
-        Err(refused) => {
-            let missing = |kinds: &Kinds, refused: Status| match refused.code {
-                404 => route::missing(kinds, &path),
-                _ => refused,
+        Err(error) => {
+            let missing = |kinds: &Kinds, error: Status| match error.code {
+                404 => route::not_found(kinds, &path),
+                _ => error,
             };
-            let Some((group, plural)) = route::unknown(&path) else {
-                return Err(missing(&kinds, refused));
+            let Some((group, plural)) = route::crd_candidate(&path) else {
+                return Err(missing(&kinds, error));
             };
-            handler.registry.definitions.find(group, plural).await?;
-            kinds = handler.registry.definitions.kinds();
-            route::parse(&kinds, &path).map_err(|refused| missing(&kinds, refused))?
+            handler.registry.crds.wait_for_crd(group, plural).await?;
+            kinds = handler.registry.crds.kinds();
+            route::parse(&kinds, &path).map_err(|error| missing(&kinds, error))?
         }
         Ok(route) => route,
     };
 
     let Route::Resource { target, watch } = route else {
-        label.verb = "get";
-        let _turn = label
-            .turn(&handler.turns, &caller, &Asked::page(&request), 1)
+        record.verb = "get";
+        let _permit = record
+            .acquire_seats(
+                &handler.flow_control,
+                &caller,
+                &RequestInfo::non_resource(&request),
+                1,
+            )
             .await?;
-        return page(handler, &identity, &kinds, route, &request).await;
+        return serve_nonresource(handler, &identity, &kinds, route, &request).await;
     };
     if identity.is_anonymous() {
         // What a role lets everybody read, such as how to find the cluster. Nothing else is even looked at.
@@ -212,20 +225,25 @@ async fn dispatch(
         }
         caller.authorize("get", &target, None).await?;
     }
-    label.resource = match target.part() {
+    record.resource = match target.subresource_name() {
         "" => target.kind.plural().to_owned(),
         part => format!("{}/{part}", target.kind.plural()),
     };
-    let exchange = Exchange {
-        turns: &handler.turns,
+    let exchange = ResourceRequest {
+        flow_control: &handler.flow_control,
         caller,
         params: Params::parse(request.uri().query()),
         target,
         method: request.method().clone(),
         request,
     };
-    let successor = exchange.target.kind.rules().successor().map(str::to_owned);
-    let mut response = exchange.run(watch, label).await?;
+    let successor = exchange
+        .target
+        .kind
+        .rules()
+        .deprecation_warning()
+        .map(str::to_owned);
+    let mut response = exchange.run(watch, record).await?;
     if let Some(successor) = successor {
         respond::warn(&mut response, &[successor]);
     }
@@ -233,7 +251,7 @@ async fn dispatch(
 }
 
 /// Paths that are no resources.
-async fn page(
+async fn serve_nonresource(
     handler: &Handler,
     identity: &Identity,
     kinds: &Kinds,
@@ -242,17 +260,17 @@ async fn page(
 ) -> Result<Response<Body>, Status> {
     let open = matches!(route, Route::Health { .. } | Route::Version);
     if !open {
-        let attributes = Asked::page(request).attributes();
+        let attributes = RequestInfo::non_resource(request).attributes();
         handler.registry.authorizer.check(identity, &attributes)?;
     }
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return Err(Status::method_not_allowed_here());
     }
-    nonresource::answer(handler, kinds, route, request).await
+    nonresource::serve(handler, kinds, route, request).await
 }
 
 /// Kubernetes answers the deletion of these with the object, and generated clients read nothing else.
-fn is_shown_deleted(kind: &kinds::Kind) -> bool {
+fn delete_returns_object(kind: &kinds::Kind) -> bool {
     match kind.group() {
         "" => [
             "Pod",
@@ -270,8 +288,8 @@ fn is_shown_deleted(kind: &kinds::Kind) -> bool {
 }
 
 /// One request for a resource.
-struct Exchange<'a> {
-    turns: &'a Turns,
+struct ResourceRequest<'a> {
+    flow_control: &'a FlowControl,
     caller: Caller<'a>,
     params: Params,
     target: Target,
@@ -279,15 +297,15 @@ struct Exchange<'a> {
     request: Request<Bytes>,
 }
 
-impl Exchange<'_> {
+impl ResourceRequest<'_> {
     fn headers(&self) -> &HeaderMap {
         self.request.headers()
     }
 
-    async fn run(self, watch: bool, label: &mut Label) -> Result<Response<Body>, Status> {
+    async fn run(self, watch: bool, record: &mut RequestRecord) -> Result<Response<Body>, Status> {
         if stream_proxy::is_stream(&self.target) {
-            label.verb = "connect";
-            let Exchange {
+            record.verb = "connect";
+            let ResourceRequest {
                 caller,
                 params,
                 target,
@@ -296,18 +314,18 @@ impl Exchange<'_> {
             } = self;
             return Box::pin(stream_proxy::connect(&caller, &target, &params, request)).await;
         }
-        if self.target.part() == proxy::PART {
-            label.verb = "connect";
+        if self.target.subresource_name() == proxy::SUBRESOURCE {
+            record.verb = "connect";
             return Box::pin(proxy::connect(&self.caller, &self.target, self.request)).await;
         }
         let verb = self
             .verb(watch)
             .ok_or_else(Status::method_not_allowed_here)?;
-        label.verb = verb;
-        let asked = Asked::of(verb, &self.target);
+        record.verb = verb;
+        let info = RequestInfo::of(verb, &self.target);
         // Of a watch: until it has begun.
-        let _turn = label
-            .turn(self.turns, &self.caller, &asked, self.width(verb))
+        let _permit = record
+            .acquire_seats(self.flow_control, &self.caller, &info, self.seats(verb))
             .await?;
         // Boxed, or every request would be as large as the largest of them.
         match verb {
@@ -340,7 +358,7 @@ impl Exchange<'_> {
     }
 
     /// How many seats it takes: lists, and watches that begin with one, by what there is to read.
-    fn width(&self, verb: &str) -> u64 {
+    fn seats(&self, verb: &str) -> u64 {
         let resumes = !matches!(self.params.text("resourceVersion"), "" | "0")
             && !self.params.flag("sendInitialEvents");
         match verb {
@@ -352,8 +370,8 @@ impl Exchange<'_> {
         let Target {
             kind, namespace, ..
         } = &self.target;
-        let widths = &self.turns.widths;
-        widths.of(kind, namespace.as_deref(), limit)
+        let estimator = &self.flow_control.work_estimator;
+        estimator.list_seats(kind, namespace.as_deref(), limit)
     }
 
     fn require_verb(&self, verb: &str) -> Result<(), Status> {
@@ -496,7 +514,7 @@ impl Exchange<'_> {
         self.caller
             .begin_write("create", &self.target, body)
             .await?;
-        let decoded = body::decode_of(&self.target.kind, self.headers(), body)?;
+        let decoded = body::decode_for_kind(&self.target.kind, self.headers(), body)?;
         let options = self.write_options("CreateOptions")?;
         let binds = self.target.kind == *kinds::BINDING && self.target.name.is_empty();
         if self.target.kind.is_virtual() && options.validation == FieldValidation::Strict {
@@ -504,17 +522,18 @@ impl Exchange<'_> {
             schema::check_parsed(&self.target.kind, &mut copy, duplicates, options.validation)?;
         }
         if self.target.kind.is_virtual() && !binds {
-            let answer = auth_review::answer(&self.caller, &self.target, decoded.object).await?;
+            let result_object =
+                auth_review::evaluate(&self.caller, &self.target, decoded.object).await?;
             return Ok(respond::value(
                 accepted.encoding,
                 StatusCode::CREATED,
-                &answer,
+                &result_object,
             ));
         }
         let target = self.target.clone();
         if binds || target.subresource.is_some() {
             let (caller, object) = (&self.caller, decoded.object);
-            let outcome = match target.part() {
+            let outcome = match target.subresource_name() {
                 "" => subresource::binding::post(caller, &target, object, &options).await?,
                 "binding" => subresource::binding::bind(caller, &target, object, &options).await?,
                 "eviction" => {
@@ -523,8 +542,9 @@ impl Exchange<'_> {
                 "token" => subresource::token::request(caller, &target, object, &options).await?,
                 _ => return Err(Status::method_not_allowed_here()),
             };
-            let answer = outcome.document.into_value()?;
-            let mut response = respond::value(accepted.encoding, StatusCode::CREATED, &answer);
+            let result_object = outcome.document.into_value()?;
+            let mut response =
+                respond::value(accepted.encoding, StatusCode::CREATED, &result_object);
             respond::warn(&mut response, &outcome.warnings);
             return Ok(response);
         }
@@ -548,7 +568,7 @@ impl Exchange<'_> {
         self.caller
             .begin_write("update", &self.target, body)
             .await?;
-        let decoded = body::decode_of(&self.target.kind, self.headers(), body)?;
+        let decoded = body::decode_for_kind(&self.target.kind, self.headers(), body)?;
         let request = UpdateRequest {
             target: self.target.clone(),
             object: decoded.object,
@@ -596,7 +616,7 @@ impl Exchange<'_> {
                 // Kubernetes merges no unknown field, whatever the client says. The first release did so with a warning, which
                 // holds for built-in kinds.
                 let mut options = options;
-                if target.kind.is_defined() && decoded.duplicates.is_empty() {
+                if target.kind.is_from_crd() && decoded.duplicates.is_empty() {
                     options.validation = FieldValidation::Strict;
                 }
                 let request = ApplyRequest {
@@ -658,7 +678,7 @@ impl Exchange<'_> {
         let options = self.delete_options()?;
         let outcome = verb::delete::delete(&self.caller, &self.target, &options).await?;
         // What goes gracefully is shown as it is now; what is gone is confirmed.
-        if outcome.deleted && !is_shown_deleted(&self.target.kind) {
+        if outcome.deleted && !delete_returns_object(&self.target.kind) {
             let object = outcome.document.into_value()?;
             let status = trireme_model::status::success(
                 &self.target.kind,

@@ -11,7 +11,7 @@ use trireme_model::kinds::POD;
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::egress::node_client::{self, Agent};
+use crate::egress::node_client::{self, NodeClient};
 use crate::registry::subresource;
 use crate::registry::verb::Caller;
 use crate::request::params::Params;
@@ -20,7 +20,11 @@ use crate::request::route::Target;
 use crate::storage::store::Freshness;
 
 pub(crate) fn is_stream(target: &Target) -> bool {
-    target.kind == *POD && matches!(target.part(), "log" | "exec" | "attach" | "portforward")
+    target.kind == *POD
+        && matches!(
+            target.subresource_name(),
+            "log" | "exec" | "attach" | "portforward"
+        )
 }
 
 pub(crate) async fn connect(
@@ -29,8 +33,8 @@ pub(crate) async fn connect(
     params: &Params,
     request: Request<Bytes>,
 ) -> Result<Response<Body>, Status> {
-    let part = target.part();
-    match (part, request.method()) {
+    let subresource = target.subresource_name();
+    match (subresource, request.method()) {
         ("log", &Method::GET) => caller.authorize("get", target, None).await?,
         // Whoever reaches into a container needs `create`, also where WebSocket makes it a GET.
         ("exec" | "attach" | "portforward", &(Method::GET | Method::POST)) => {
@@ -38,15 +42,15 @@ pub(crate) async fn connect(
         }
         _ => return Err(Status::method_not_allowed_here()),
     }
-    let warnings = match part {
+    let warnings = match subresource {
         "log" => Vec::new(),
-        _ => subresource::connect(caller, target, options(part, params)).await?,
+        _ => subresource::connect(caller, target, options(subresource, params)).await?,
     };
-    if part != "log" && !request.headers().contains_key(header::UPGRADE) {
+    if subresource != "log" && !request.headers().contains_key(header::UPGRADE) {
         return Err(Status::bad_request("Upgrade request required"));
     }
     let registry = caller.registry;
-    registry.store.fresh(Freshness::Linearizable).await?;
+    registry.store.ensure_fresh(Freshness::Linearizable).await?;
     let pod = registry
         .store
         .read_value(&target.key())?
@@ -63,31 +67,31 @@ pub(crate) async fn connect(
         )));
     }
     let path = node_path(target, params, &pod)?;
-    let mut agent = Agent::of(&registry.egress, node_name).await?;
+    let mut agent = NodeClient::connect(&registry.egress, node_name).await?;
 
     let (parts, _) = request.into_parts();
-    let mut onward = Request::new(Full::default());
-    *onward.method_mut() = parts.method.clone();
-    *onward.uri_mut() = path
+    let mut upstream = Request::new(Full::default());
+    *upstream.method_mut() = parts.method.clone();
+    *upstream.uri_mut() = path
         .parse()
         .map_err(|_| Status::bad_request("the request cannot be sent to the node"))?;
     for (name, value) in &parts.headers {
-        if !node_client::is_private(name) {
-            onward.headers_mut().append(name, value.clone());
+        if !node_client::is_credential_header(name) {
+            upstream.headers_mut().append(name, value.clone());
         }
     }
-    let answer = agent.ask(onward).await?;
-    if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
+    let reply = agent.send(upstream).await?;
+    if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
         let client = parts.extensions.get::<OnUpgrade>().cloned();
-        let mut response = node_client::switch(client, answer)?;
+        let mut response = node_client::proxy_upgrade(client, reply)?;
         respond::warn(&mut response, &warnings);
         return Ok(response);
     }
-    if !answer.status().is_success() {
-        return Err(node_client::refusal(answer).await);
+    if !reply.status().is_success() {
+        return Err(node_client::error_status(reply).await);
     }
-    let (parts, body) = answer.into_parts();
-    let mut response = Response::new(node_client::pass_on(body, agent));
+    let (parts, body) = reply.into_parts();
+    let mut response = Response::new(node_client::stream_body(body, agent));
     *response.status_mut() = parts.status;
     if let Some(content_type) = parts.headers.get(header::CONTENT_TYPE) {
         response
@@ -98,8 +102,8 @@ pub(crate) async fn connect(
 }
 
 /// What was asked for, as those see it who may refuse it.
-fn options(part: &str, params: &Params) -> Value {
-    if part == "portforward" {
+fn options(subresource: &str, params: &Params) -> Value {
+    if subresource == "portforward" {
         let ports = params
             .all("ports")
             .iter()
@@ -116,7 +120,7 @@ fn options(part: &str, params: &Params) -> Value {
     if params.has("container") {
         options["container"] = params.text("container").into();
     }
-    if part == "exec" {
+    if subresource == "exec" {
         options["command"] = json!(params.all("command"));
     }
     options
@@ -124,39 +128,39 @@ fn options(part: &str, params: &Params) -> Value {
 
 /// The path and query under which the node agent serves what was asked for.
 fn node_path(target: &Target, params: &Params, pod: &Value) -> Result<String, Status> {
-    let part = target.part();
+    let subresource = target.subresource_name();
     let mut query = Serializer::new(String::new());
-    let place = format!("{}/{}", target.namespace(), target.name);
-    if part == "portforward" {
+    let pod_path = format!("{}/{}", target.namespace(), target.name);
+    if subresource == "portforward" {
         for ports in params.all("ports") {
             for port in ports.split(',') {
                 query.append_pair("port", port);
             }
         }
-        return Ok(with_query(format!("/portForward/{place}"), query));
+        return Ok(with_query(format!("/portForward/{pod_path}"), query));
     }
     let container = container(params.text("container"), pod)?;
-    if part == "log" {
+    if subresource == "log" {
         log_query(params, &mut query)?;
         return Ok(with_query(
-            format!("/containerLogs/{place}/{container}"),
+            format!("/containerLogs/{pod_path}/{container}"),
             query,
         ));
     }
     // kubectl asks for exec in words, the node is asked as a kubelet is.
-    for (asked, onward) in [
+    for (requested, upstream) in [
         ("stdin", "input"),
         ("stdout", "output"),
         ("stderr", "error"),
         ("tty", "tty"),
     ] {
         // Attach shows output where nothing is said.
-        let default = part == "attach" && matches!(asked, "stdout" | "stderr");
-        if params.optional_flag(asked).unwrap_or(default) {
-            query.append_pair(onward, "1");
+        let default = subresource == "attach" && matches!(requested, "stdout" | "stderr");
+        if params.optional_flag(requested).unwrap_or(default) {
+            query.append_pair(upstream, "1");
         }
     }
-    if part == "exec" {
+    if subresource == "exec" {
         if params.all("command").is_empty() {
             return Err(Status::bad_request(
                 "you must specify at least one command for the container",
@@ -166,7 +170,10 @@ fn node_path(target: &Target, params: &Params, pod: &Value) -> Result<String, St
             query.append_pair("command", command);
         }
     }
-    Ok(with_query(format!("/{part}/{place}/{container}"), query))
+    Ok(with_query(
+        format!("/{subresource}/{pod_path}/{container}"),
+        query,
+    ))
 }
 
 fn with_query(path: String, mut query: Serializer<'_, String>) -> String {
@@ -195,8 +202,8 @@ fn log_query(params: &Params, query: &mut Serializer<'_, String>) -> Result<(), 
                 query.append_pair(number, text);
             }
             Ok(value) => {
-                let why = format!("must be greater than or equal to {smallest}");
-                let error = trireme_model::status::FieldError::invalid(number, value, why);
+                let detail = format!("must be greater than or equal to {smallest}");
+                let error = trireme_model::status::FieldError::invalid(number, value, detail);
                 return Err(Status::invalid_kind("", "PodLogOptions", "", vec![error]));
             }
             Err(_) => {
@@ -219,7 +226,7 @@ fn log_query(params: &Params, query: &mut Serializer<'_, String>) -> Result<(), 
 }
 
 /// The container that is meant: the one asked for, the annotated default, or the only one.
-fn container(asked: &str, pod: &Value) -> Result<String, Status> {
+fn container(requested: &str, pod: &Value) -> Result<String, Status> {
     let name = meta::name(pod);
     let names = |field: &str| -> Vec<String> {
         let list = pod
@@ -236,17 +243,17 @@ fn container(asked: &str, pod: &Value) -> Result<String, Status> {
         names("initContainers"),
         names("ephemeralContainers"),
     );
-    if !asked.is_empty() {
+    if !requested.is_empty() {
         let known = containers
             .iter()
             .chain(&init)
             .chain(&ephemeral)
-            .any(|one| one == asked);
+            .any(|one| one == requested);
         if known {
-            return Ok(asked.to_owned());
+            return Ok(requested.to_owned());
         }
         return Err(Status::bad_request(format!(
-            "container {asked} is not valid for pod {name}"
+            "container {requested} is not valid for pod {name}"
         )));
     }
     let default = meta::annotation(pod, "kubectl.kubernetes.io/default-container");
@@ -274,19 +281,20 @@ mod tests {
     use super::*;
     use trireme_model::kinds;
 
-    fn target(part: &str) -> Target {
+    fn target(subresource: &str) -> Target {
         Target {
-            subresource: kinds::POD.subresource(part),
+            subresource: kinds::POD.subresource(subresource),
             ..Target::object(kinds::POD, "ns", "web")
         }
     }
 
-    fn path(part: &str, query: &str, pod: &Value) -> Result<String, String> {
-        node_path(&target(part), &Params::parse(Some(query)), pod).map_err(|status| status.message)
+    fn path(subresource: &str, query: &str, pod: &Value) -> Result<String, String> {
+        node_path(&target(subresource), &Params::parse(Some(query)), pod)
+            .map_err(|status| status.message)
     }
 
     #[test]
-    fn paths_are_those_of_a_kubelet() {
+    fn paths_match_the_kubelet_api() {
         let pod = json!({"metadata": {"name": "web"}, "spec": {"containers": [{"name": "app"}]}});
         assert_eq!(
             path(
@@ -325,8 +333,9 @@ mod tests {
     }
 
     #[test]
-    fn who_may_refuse_sees_what_was_asked_for() {
-        let seen = |part: &str, query: &str| options(part, &Params::parse(Some(query)));
+    fn admission_receives_connect_options() {
+        let seen =
+            |subresource: &str, query: &str| options(subresource, &Params::parse(Some(query)));
         assert_eq!(
             seen("exec", "command=sh&command=-c&stdin=true&container=app"),
             json!({"command": ["sh", "-c"], "stdin": true, "container": "app"})
@@ -338,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn several_containers_need_a_choice() {
+    fn multi_container_pod_requires_container_name() {
         let mut pod = json!({"metadata": {"name": "web"}, "spec": {
             "containers": [{"name": "a"}, {"name": "b"}], "initContainers": [{"name": "i"}]}});
         assert_eq!(

@@ -41,10 +41,10 @@ pub(crate) fn table_of(
     document: &Document,
     include: IncludeObject,
     now: Timestamp,
-    names_columns: bool,
+    include_columns: bool,
 ) -> Result<Vec<u8>, Status> {
-    let metadata = json!({ "resourceVersion": document.version() });
-    let mut table = Table::begin(kind, &metadata, names_columns);
+    let metadata = json!({ "resourceVersion": document.resource_version() });
+    let mut table = Table::begin(kind, &metadata, include_columns);
     add_row(&mut table, kind, document, include, now)?;
     Ok(table.end())
 }
@@ -58,13 +58,13 @@ fn add_row(
 ) -> Result<(), Status> {
     let partial = |json: &mut Vec<u8>| write_partial(json, |json| document.write_metadata(json));
     let whole = |json: &mut Vec<u8>| document.write_json(json);
-    let beside: Option<&dyn Fn(&mut Vec<u8>)> = match include {
+    let embedded: Option<&dyn Fn(&mut Vec<u8>)> = match include {
         IncludeObject::None => None,
         IncludeObject::Metadata => Some(&partial),
         IncludeObject::Object => Some(&whole),
     };
-    let outline = document.outline()?;
-    table.row(kind, &outline, now, beside);
+    let outline = document.decode_partial()?;
+    table.row(kind, &outline, now, embedded);
     Ok(())
 }
 
@@ -107,14 +107,14 @@ pub(crate) fn in_version(accepted: Accepted, json: Vec<u8>) -> Vec<u8> {
     if accepted.beta
         && let Ok(mut shaped) = serde_json::from_slice(&json)
     {
-        call_beta(&mut shaped);
+        to_v1beta1(&mut shaped);
         return shaped.to_string().into_bytes();
     }
     json
 }
 
 /// The older version differs in its name alone.
-pub(crate) fn call_beta(shaped: &mut Value) {
+pub(crate) fn to_v1beta1(shaped: &mut Value) {
     if shaped["apiVersion"] != "meta.k8s.io/v1" {
         return;
     }
@@ -123,8 +123,8 @@ pub(crate) fn call_beta(shaped: &mut Value) {
         let members = shaped.get_mut(part).and_then(Value::as_array_mut);
         for member in members.into_iter().flatten() {
             match member.get_mut("object") {
-                Some(beside) => call_beta(beside),
-                None => call_beta(member),
+                Some(embedded) => to_v1beta1(embedded),
+                None => to_v1beta1(member),
             }
         }
     }
@@ -158,7 +158,7 @@ mod tests {
 
     /// What is spliced together is what comes of reading each object and writing it again.
     #[test]
-    fn stored_objects_show_what_whole_ones_show() {
+    fn spliced_output_matches_decoded_output() {
         let now: Timestamp = "2026-01-02T00:00:00Z".parse().unwrap();
         let items = ["a", "b \" } é", ""].map(stored);
         let values = items
@@ -175,13 +175,14 @@ mod tests {
         for shape in [Shape::Whole, Shape::Table, Shape::Metadata] {
             for include in ["", "None", "Metadata", "Object"] {
                 let parsed = |json: Vec<u8>| serde_json::from_slice::<Value>(&json).unwrap();
-                let shown = |listing: &Listing| parsed(list(shape, listing, include, now).unwrap());
-                let (expected, got) = (shown(&read), shown(&spliced));
+                let render =
+                    |listing: &Listing| parsed(list(shape, listing, include, now).unwrap());
+                let (expected, got) = (render(&read), render(&spliced));
                 assert_eq!(got, expected, "{shape:?} {include}");
                 assert_eq!(got["metadata"]["remainingItemCount"], 7);
                 for (read, spliced) in read.items.iter().zip(&spliced.items) {
-                    let shown = |it| parsed(object(shape, POD, it, include, now).unwrap());
-                    assert_eq!(shown(spliced), shown(read), "{shape:?} {include}");
+                    let render = |it| parsed(object(shape, POD, it, include, now).unwrap());
+                    assert_eq!(render(spliced), render(read), "{shape:?} {include}");
                 }
             }
         }

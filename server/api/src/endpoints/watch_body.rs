@@ -10,7 +10,7 @@ use trireme_model::status::Status;
 use trireme_model::table::write;
 
 use crate::endpoints::transform;
-use crate::registry::verb::watch::{EventType, Item, Watching, frame, line, partial_frame};
+use crate::registry::verb::watch::{EventType, Item, Watcher, frame, line, partial_frame};
 use crate::request::clock;
 use crate::request::respond::{Accepted, Body, BodyError, Encoding, Shape};
 use crate::storage::document::Document;
@@ -18,8 +18,8 @@ use crate::storage::document::Document;
 /// The bookmark behind the last initial event carries it.
 const INITIAL_EVENTS_END: &str = "k8s.io/initial-events-end";
 
-struct Lines {
-    watching: Watching,
+struct WatchEncoder {
+    watching: Watcher,
     shape: Shape,
     include: String,
     /// Tables name their columns only once in a stream.
@@ -28,7 +28,7 @@ struct Lines {
 }
 
 pub(crate) fn respond(
-    watching: Watching,
+    watching: Watcher,
     Accepted {
         encoding,
         shape,
@@ -36,7 +36,7 @@ pub(crate) fn respond(
     }: Accepted,
     include: String,
 ) -> Result<Response<Body>, Status> {
-    let lines = Lines {
+    let lines = WatchEncoder {
         watching,
         shape,
         include,
@@ -46,8 +46,8 @@ pub(crate) fn respond(
     let stream = futures_util::stream::unfold(lines, move |mut lines| async move {
         let bytes = lines.next().await?;
         let bytes = match encoding {
-            Encoding::Protobuf => messages(&bytes),
-            _ if beta => called_beta(&bytes),
+            Encoding::Protobuf => to_protobuf(&bytes),
+            _ if beta => to_v1beta1(&bytes),
             _ => Ok(bytes),
         };
         Some((bytes.map(Frame::data), lines))
@@ -64,7 +64,7 @@ pub(crate) fn respond(
 }
 
 /// The same events for a client that takes nothing but protobuf.
-fn messages(lines: &[u8]) -> Result<Bytes, BodyError> {
+fn to_protobuf(lines: &[u8]) -> Result<Bytes, BodyError> {
     let mut out = Vec::new();
     for event in serde_json::Deserializer::from_slice(lines).into_iter::<Value>() {
         out.extend(protobuf::encode_event(&event?)?);
@@ -73,18 +73,18 @@ fn messages(lines: &[u8]) -> Result<Bytes, BodyError> {
 }
 
 /// The same events for a client that knows shapes by their older version.
-fn called_beta(lines: &[u8]) -> Result<Bytes, BodyError> {
+fn to_v1beta1(lines: &[u8]) -> Result<Bytes, BodyError> {
     let mut out = Vec::new();
     for event in serde_json::Deserializer::from_slice(lines).into_iter::<Value>() {
         let mut event = event?;
-        transform::call_beta(&mut event["object"]);
+        transform::to_v1beta1(&mut event["object"]);
         serde_json::to_writer(&mut out, &event)?;
         out.push(b'\n');
     }
     Ok(out.into())
 }
 
-impl Lines {
+impl WatchEncoder {
     async fn next(&mut self) -> Option<Bytes> {
         if self.ended {
             return None;
@@ -140,8 +140,8 @@ impl Lines {
     /// A table with the object's row.
     fn row(&mut self, event_type: &str, document: &Document) -> Result<Bytes, Status> {
         let (kind, include) = (&self.watching.kind, transform::include(&self.include));
-        let names_columns = !std::mem::replace(&mut self.columns_sent, true);
-        let table = transform::table_of(kind, document, include, clock::now(), names_columns)?;
+        let include_columns = !std::mem::replace(&mut self.columns_sent, true);
+        let table = transform::table_of(kind, document, include, clock::now(), include_columns)?;
         Ok(line(event_type, |out| out.extend_from_slice(&table)))
     }
 

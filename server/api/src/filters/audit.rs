@@ -8,10 +8,13 @@ mod entry;
 mod grpc;
 mod rest;
 
-pub(crate) use annotations::{note, noting};
-pub(crate) use entry::{Ending, Entry, Origin};
-pub(crate) use grpc::Shown;
-pub(crate) use rest::{Asker, HEADER, Peer, asker, begin, call, code, name, refused};
+pub(crate) use annotations::{add_annotation, collect_annotations};
+pub(crate) use entry::{CompletionGuard, Entry, Origin};
+pub(crate) use grpc::AuditResponse;
+pub(crate) use rest::{
+    ID_HEADER, Impersonator, Peer, assign_id, begin, begin_cluster_call, begin_unauthenticated,
+    grpc_http_code, impersonator,
+};
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
@@ -47,7 +50,7 @@ impl Audit {
     }
 
     /// For requests from now on.
-    pub fn follow(&self, policy: Policy) {
+    pub fn set_policy(&self, policy: Policy) {
         let mut own = self.policy.write().unwrap_or_else(PoisonError::into_inner);
         *own = Arc::new(policy);
     }

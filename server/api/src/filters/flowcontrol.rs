@@ -12,7 +12,7 @@ use std::time::Duration;
 use http::{HeaderMap, HeaderValue};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use trireme_flowcontrol::{Configuration, Fairness, Mark, Request, Target, Ticket};
+use trireme_flowcontrol::{Classification, Configuration, Dispatcher, Request, Target, Ticket};
 
 use trireme_model::status::Status;
 use trireme_state::{Event, Revision};
@@ -20,60 +20,62 @@ use trireme_state::{Event, Revision};
 use crate::config::Limits;
 use crate::request::identity::Identity;
 
-use crate::storage::store::{Follower, Store, follow};
-pub(crate) use work_estimator::Widths;
+use crate::storage::store::{Store, WatchCache, spawn_watch_cache};
+pub(crate) use work_estimator::WorkEstimator;
 
 /// Both kinds are kept under it.
 const PREFIX: &str = "/registry/flowcontrol.apiserver.k8s.io/";
 /// A request waits for its turn for this part of the time that it may take, as in Kubernetes: the rest is for its work.
-const PATIENCE_PART: u32 = 4;
+const QUEUE_TIMEOUT_DIVISOR: u32 = 4;
 const SCHEMA_HEADER: &str = "x-kubernetes-pf-flowschema-uid";
 const LEVEL_HEADER: &str = "x-kubernetes-pf-prioritylevel-uid";
 
-pub(crate) struct Turns {
-    hall: Arc<Hall>,
-    pub widths: Arc<Widths>,
-    patience: Duration,
-    _follower: AbortOnDropHandle<()>,
+pub(crate) struct FlowControl {
+    queues: Arc<WaitQueues>,
+    pub work_estimator: Arc<WorkEstimator>,
+    queue_timeout: Duration,
+    _watcher: AbortOnDropHandle<()>,
 }
 
 /// Where requests wait.
-struct Hall {
-    opened: Instant,
+struct WaitQueues {
+    started: Instant,
     state: Mutex<State>,
 }
 
 struct State {
-    fairness: Fairness,
+    fairness: Dispatcher,
     /// By the numbers of tickets.
     wakers: Vec<Option<Waker>>,
 }
 
 impl State {
     /// What a request that has gone was waked by: it keeps its task's memory.
-    fn forget(&mut self, ticket: Ticket) -> Option<Waker> {
+    fn take_waker(&mut self, ticket: Ticket) -> Option<Waker> {
         self.wakers.get_mut(ticket.number())?.take()
     }
 
     /// Those who are waked outside the lock.
-    fn wakers(&mut self, begun: Vec<Ticket>) -> Vec<Waker> {
-        let waiting = begun.into_iter();
-        waiting.filter_map(|ticket| self.forget(ticket)).collect()
+    fn wakers(&mut self, dispatched: Vec<Ticket>) -> Vec<Waker> {
+        let waiting = dispatched.into_iter();
+        waiting
+            .filter_map(|ticket| self.take_waker(ticket))
+            .collect()
     }
 }
 
-impl Hall {
-    fn new(seats: usize) -> Hall {
-        let hall = Hall {
-            opened: Instant::now(),
+impl WaitQueues {
+    fn new(seats: usize) -> WaitQueues {
+        let queues = WaitQueues {
+            started: Instant::now(),
             state: Mutex::new(State {
-                fairness: Fairness::new(seats as u64),
+                fairness: Dispatcher::new(seats as u64),
                 wakers: Vec::new(),
             }),
         };
         // Until the store has been read.
-        hall.configure(configuration::configuration(&[]));
-        hall
+        queues.configure(configuration::configuration(&[]));
+        queues
     }
 
     /// Nothing that holds the lock can stop half way and leave the state wrong.
@@ -82,33 +84,33 @@ impl Hall {
     }
 
     fn now_us(&self) -> u64 {
-        u64::try_from(self.opened.elapsed().as_micros()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
     fn configure(&self, configuration: Configuration) {
         let mut state = self.state();
-        let begun = state.fairness.configure(configuration, self.now_us());
-        let wakers = state.wakers(begun);
+        let dispatched = state.fairness.configure(configuration, self.now_us());
+        let wakers = state.wakers(dispatched);
         drop(state);
         wakers.into_iter().for_each(Waker::wake);
     }
 }
 
 /// A request's place, whether it waits or is worked on. It is free again when this is dropped, at whatever moment.
-pub(crate) struct Turn {
-    hall: Arc<Hall>,
+pub(crate) struct Permit {
+    queues: Arc<WaitQueues>,
     ticket: Option<Ticket>,
 }
 
-impl Turn {
+impl Permit {
     /// Returns when it is this one's turn.
-    async fn begun(&self) {
+    async fn dispatched(&self) {
         std::future::poll_fn(|context| {
-            let mut state = self.hall.state();
+            let mut state = self.queues.state();
             let Some(ticket) = self.ticket else {
                 return Poll::Ready(());
             };
-            if state.fairness.has_begun(ticket) {
+            if state.fairness.is_executing(ticket) {
                 return Poll::Ready(());
             }
             let number = ticket.number();
@@ -122,18 +124,18 @@ impl Turn {
     }
 
     /// Has waited long enough. An error says after how many seconds the client may come again.
-    fn give_up(mut self) -> Result<Turn, u32> {
+    fn time_out(mut self) -> Result<Permit, u32> {
         let Some(ticket) = self.ticket else {
             return Ok(self);
         };
-        let mut state = self.hall.state();
-        let refused = state.fairness.give_up(ticket, self.hall.now_us());
-        let Some((seconds, begun)) = refused else {
+        let mut state = self.queues.state();
+        let rejected = state.fairness.time_out(ticket, self.queues.now_us());
+        let Some((seconds, dispatched)) = rejected else {
             // It has begun at the last moment.
             drop(state);
             return Ok(self);
         };
-        let (own, wakers) = (state.forget(ticket), state.wakers(begun));
+        let (own, wakers) = (state.take_waker(ticket), state.wakers(dispatched));
         drop(state);
         drop(own);
         self.ticket = None;
@@ -142,14 +144,14 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for Permit {
     fn drop(&mut self) {
         let Some(ticket) = self.ticket else {
             return;
         };
-        let mut state = self.hall.state();
-        let begun = state.fairness.leave(ticket, self.hall.now_us());
-        let (own, wakers) = (state.forget(ticket), state.wakers(begun));
+        let mut state = self.queues.state();
+        let dispatched = state.fairness.finish(ticket, self.queues.now_us());
+        let (own, wakers) = (state.take_waker(ticket), state.wakers(dispatched));
         drop(state);
         drop(own);
         wakers.into_iter().for_each(Waker::wake);
@@ -158,51 +160,52 @@ impl Drop for Turn {
 
 /// What became of a request at the door.
 pub(crate) struct Arrival {
-    pub mark: Arc<Mark>,
-    turn: Result<Turn, u32>,
-    waits: bool,
-    patience: Duration,
+    pub mark: Arc<Classification>,
+    permit: Result<Permit, u32>,
+    is_queued: bool,
+    queue_timeout: Duration,
 }
 
 impl Arrival {
     /// Waits until the request may begin. Who does not await it gives its place back.
-    pub async fn turn(self) -> Result<Turn, Status> {
-        let turn = match self.turn {
-            Ok(turn) if self.waits => {
-                let begun = tokio::time::timeout(self.patience, turn.begun()).await;
-                match begun {
-                    Ok(()) => Ok(turn),
-                    Err(_) => turn.give_up(),
+    pub async fn permit(self) -> Result<Permit, Status> {
+        let permit = match self.permit {
+            Ok(permit) if self.is_queued => {
+                let dispatched =
+                    tokio::time::timeout(self.queue_timeout, permit.dispatched()).await;
+                match dispatched {
+                    Ok(()) => Ok(permit),
+                    Err(_) => permit.time_out(),
                 }
             }
-            turn => turn,
+            permit => permit,
         };
         // In Kubernetes' words.
-        turn.map_err(|seconds| {
+        permit.map_err(|seconds| {
             Status::too_many_requests("Too many requests, please try again later.", seconds)
         })
     }
 }
 
-impl Turns {
+impl FlowControl {
     /// Starts following the objects of this replica.
-    pub fn start(store: Store, limits: &Limits) -> Turns {
-        let hall = Arc::new(Hall::new(limits.max_requests));
-        Turns {
-            _follower: follow(store, PREFIX.to_owned(), hall.clone()),
-            hall,
-            widths: Arc::default(),
-            patience: limits.request_timeout / PATIENCE_PART,
+    pub fn start(store: Store, limits: &Limits) -> FlowControl {
+        let queues = Arc::new(WaitQueues::new(limits.max_requests));
+        FlowControl {
+            _watcher: spawn_watch_cache(store, PREFIX.to_owned(), queues.clone()),
+            queues,
+            work_estimator: Arc::default(),
+            queue_timeout: limits.request_timeout / QUEUE_TIMEOUT_DIVISOR,
         }
     }
 
     /// A request comes. `width` is the number of its seats.
-    pub fn arrive(
+    pub fn enqueue(
         &self,
         identity: &Identity,
         verb: &str,
         target: Target<'_>,
-        width: u64,
+        seats: u64,
     ) -> Arrival {
         let request = Request {
             user: &identity.user,
@@ -210,35 +213,35 @@ impl Turns {
             verb,
             target,
         };
-        let now_us = self.hall.now_us();
-        let arrived = self.hall.state().fairness.arrive(&request, width, now_us);
-        let turn = |ticket| Turn {
-            hall: self.hall.clone(),
+        let now_us = self.queues.now_us();
+        let arrived = self.queues.state().fairness.arrive(&request, seats, now_us);
+        let permit = |ticket| Permit {
+            queues: self.queues.clone(),
             ticket: Some(ticket),
         };
-        let (turn, waits) = match arrived.turn {
-            trireme_flowcontrol::Turn::Begins(ticket) => (Ok(turn(ticket)), false),
-            trireme_flowcontrol::Turn::Waits(ticket) => (Ok(turn(ticket)), true),
-            trireme_flowcontrol::Turn::Refused {
+        let (permit, is_queued) = match arrived.admission {
+            trireme_flowcontrol::Admission::Execute(ticket) => (Ok(permit(ticket)), false),
+            trireme_flowcontrol::Admission::Queued(ticket) => (Ok(permit(ticket)), true),
+            trireme_flowcontrol::Admission::Rejected {
                 retry_after_seconds,
             } => (Err(retry_after_seconds), false),
         };
         Arrival {
-            mark: arrived.mark,
-            turn,
-            waits,
-            patience: self.patience,
+            mark: arrived.classification,
+            permit,
+            is_queued,
+            queue_timeout: self.queue_timeout,
         }
     }
 
     /// What there is to tell, in Prometheus' text form.
     pub fn render(&self) -> String {
-        metrics::render(&self.hall.state().fairness)
+        metrics::render(&self.queues.state().fairness)
     }
 }
 
 /// Tells the client how its request was classified, by uids.
-pub(crate) fn tell(headers: &mut HeaderMap, mark: &Mark) {
+pub(crate) fn add_classification_headers(headers: &mut HeaderMap, mark: &Classification) {
     for (name, uid) in [
         (SCHEMA_HEADER, &mark.schema_uid),
         (LEVEL_HEADER, &mark.level_uid),
@@ -251,19 +254,24 @@ pub(crate) fn tell(headers: &mut HeaderMap, mark: &Mark) {
     }
 }
 
-impl Follower for Arc<Hall> {
-    const WHAT: &'static str = "flow schemas and priority levels";
+impl WatchCache for Arc<WaitQueues> {
+    const DESCRIPTION: &'static str = "flow schemas and priority levels";
 
-    fn read(&mut self, store: &Store) -> Result<Revision, String> {
+    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store.read_prefix(PREFIX).map_err(|status| status.message)?;
         self.configure(configuration::configuration(&kvs));
         Ok(revision)
     }
 
-    fn take(&mut self, store: &Store, events: &[Arc<Event>], _: Revision) -> Result<(), String> {
+    fn apply_events(
+        &mut self,
+        store: &Store,
+        events: &[Arc<Event>],
+        _: Revision,
+    ) -> Result<(), String> {
         // There are some twenty, and they hardly ever change.
         if !events.is_empty() {
-            self.read(store)?;
+            self.reload(store)?;
         }
         Ok(())
     }

@@ -7,14 +7,14 @@ use trireme_model::{meta, schema, validate};
 
 use crate::auth::authenticate;
 use crate::registry::verb::Caller;
-use crate::registry::verb::create::{check_type, place};
+use crate::registry::verb::create::{check_type, set_request_namespace};
 use crate::request::attributes::Attributes;
 use crate::request::clock;
 use crate::request::identity::{Identity, user_info};
 use crate::request::route::Target;
 use crate::storage::store::Freshness;
 
-pub(crate) async fn answer(
+pub(crate) async fn evaluate(
     caller: &Caller<'_>,
     target: &Target,
     mut review: Value,
@@ -24,34 +24,34 @@ pub(crate) async fn answer(
     check_type(kind, &review)?;
     schema::check(kind, &mut review, schema::FieldValidation::Ignore)?;
     let spec = review.get("spec").cloned().unwrap_or_default();
-    let mut answer = json!({
+    let mut response = json!({
         "kind": kind.kind(),
         "apiVersion": kind.api_version(),
         "metadata": { "creationTimestamp": null },
     });
     if *kind == *kinds::SELF_SUBJECT_REVIEW {
-        answer["metadata"]["creationTimestamp"] = meta::timestamp(clock::now()).into();
-        answer["status"] = json!({ "userInfo": user_info(caller.identity) });
+        response["metadata"]["creationTimestamp"] = meta::timestamp(clock::now()).into();
+        response["status"] = json!({ "userInfo": user_info(caller.identity) });
     } else if *kind == *kinds::SELF_SUBJECT_ACCESS_REVIEW {
-        judge(kind, &review)?;
-        answer["status"] = decide(caller, kind, caller.identity, &spec)?;
-        answer["spec"] = spec;
+        validate_review(kind, &review)?;
+        response["status"] = decide(caller, kind, caller.identity, &spec)?;
+        response["spec"] = spec;
     } else if *kind == *kinds::TOKEN_REVIEW {
         if let Some(error) = validate::create(kind, &review).pop() {
             return Err(Status::bad_request(error.detail));
         }
-        answer["status"] = token(caller, &spec).await?;
-        answer["spec"] = spec;
+        response["status"] = review_token(caller, &spec).await?;
+        response["spec"] = spec;
     } else if *kind == *kinds::SUBJECT_ACCESS_REVIEW || *kind == *kinds::LOCAL_SUBJECT_ACCESS_REVIEW
     {
         if *kind == *kinds::LOCAL_SUBJECT_ACCESS_REVIEW {
-            place(target, &mut review)?;
-            answer["metadata"]["namespace"] = target.namespace().into();
+            set_request_namespace(target, &mut review)?;
+            response["metadata"]["namespace"] = target.namespace().into();
         }
-        judge(kind, &review)?;
+        validate_review(kind, &review)?;
         let identity = subject(&spec);
-        answer["status"] = decide(caller, kind, &identity, &spec)?;
-        answer["spec"] = spec;
+        response["status"] = decide(caller, kind, &identity, &spec)?;
+        response["spec"] = spec;
     } else if *kind == *kinds::SELF_SUBJECT_RULES_REVIEW {
         let namespace = spec
             .get("namespace")
@@ -61,15 +61,15 @@ pub(crate) async fn answer(
         if namespace.is_empty() {
             return Err(Status::bad_request("no namespace on request"));
         }
-        answer["status"] = rules(caller, &namespace);
-        answer["spec"] = spec;
+        response["status"] = rules(caller, &namespace);
+        response["spec"] = spec;
     } else {
         return Err(Status::method_not_allowed_here());
     }
-    Ok(answer)
+    Ok(response)
 }
 
-fn judge(kind: &Kind, review: &Value) -> Result<(), Status> {
+fn validate_review(kind: &Kind, review: &Value) -> Result<(), Status> {
     let errors = validate::create(kind, review);
     match errors.is_empty() {
         true => Ok(()),
@@ -78,17 +78,17 @@ fn judge(kind: &Kind, review: &Value) -> Result<(), Status> {
 }
 
 /// Whose token it is, if it is good for this server or for one of the audiences that are asked about.
-async fn token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status> {
+async fn review_token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status> {
     let registry = caller.registry;
-    let asked: Vec<&str> = spec["audiences"]
+    let requested: Vec<&str> = spec["audiences"]
         .as_array()
         .into_iter()
         .flatten()
         .filter_map(Value::as_str)
         .collect();
-    let accepted = match asked.is_empty() {
+    let accepted = match requested.is_empty() {
         true => vec![registry.authenticator.token_key.issuer()],
-        false => asked,
+        false => requested,
     };
     let token = spec["token"].as_str().unwrap_or_default();
     let Some(claims) = registry
@@ -98,11 +98,13 @@ async fn token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status> {
     else {
         // Others' tokens are for this server alone.
         let own = registry.authenticator.token_key.issuer();
-        let holder = match accepted.contains(&own) {
-            true => authenticate::guest(&registry.authenticator, token).await?,
+        let user = match accepted.contains(&own) {
+            true => {
+                authenticate::authenticate_bootstrap_or_oidc(&registry.authenticator, token).await?
+            }
             false => None,
         };
-        return Ok(match holder {
+        return Ok(match user {
             Some(identity) => json!({
                 "authenticated": true,
                 "user": user_info(&identity),
@@ -111,7 +113,7 @@ async fn token(caller: &Caller<'_>, spec: &Value) -> Result<Value, Status> {
             None => json!({ "user": {}, "error": "invalid bearer token" }),
         });
     };
-    registry.store.fresh(Freshness::Linearizable).await?;
+    registry.store.ensure_fresh(Freshness::Linearizable).await?;
     Ok(match claims.identity(&registry.store) {
         Some(identity) => json!({
             "authenticated": true,
@@ -159,16 +161,16 @@ fn decide(
             .to_owned()
     };
     let decision = match (resource, path) {
-        (Some(asked), None) => {
+        (Some(requested), None) => {
             let (verb, group, resource) = (
-                text(asked, "verb"),
-                text(asked, "group"),
-                text(asked, "resource"),
+                text(requested, "verb"),
+                text(requested, "group"),
+                text(requested, "resource"),
             );
             let (subresource, namespace, name) = (
-                text(asked, "subresource"),
-                text(asked, "namespace"),
-                text(asked, "name"),
+                text(requested, "subresource"),
+                text(requested, "namespace"),
+                text(requested, "name"),
             );
             let attributes = Attributes {
                 verb: &verb,
@@ -183,8 +185,8 @@ fn decide(
             };
             caller.registry.authorizer.decide(identity, &attributes)
         }
-        (None, Some(asked)) => {
-            let (verb, path) = (text(asked, "verb"), text(asked, "path"));
+        (None, Some(requested)) => {
+            let (verb, path) = (text(requested, "verb"), text(requested, "path"));
             let attributes = Attributes {
                 verb: &verb,
                 path: Some(&path),
@@ -222,15 +224,15 @@ fn rules(caller: &Caller<'_>, namespace: &str) -> Value {
         .rules_of(caller.identity, Some(namespace))
     {
         if !rule.resources.is_empty() {
-            let mut shown = json!({
+            let mut entry = json!({
                 "verbs": rule.verbs,
                 "apiGroups": rule.api_groups,
                 "resources": rule.resources,
             });
             if !rule.resource_names.is_empty() {
-                shown["resourceNames"] = json!(rule.resource_names);
+                entry["resourceNames"] = json!(rule.resource_names);
             }
-            resource_rules.push(shown);
+            resource_rules.push(entry);
         }
         if !rule.non_resource_urls.is_empty() {
             path_rules

@@ -17,14 +17,14 @@ use crate::storage::store::{Freshness, Store};
 const API_NAMESPACE: &str = "default";
 const API_SERVICE: &str = "kubernetes";
 /// Parts of the control plane that every leader runs.
-const LEADERS_PARTS: [&str; 2] = ["controller-manager", "scheduler"];
+const LEADER_COMPONENTS: [&str; 2] = ["controller-manager", "scheduler"];
 
 pub(crate) async fn list(
     store: &Store,
     target: &Target,
     selection: &Selection,
 ) -> Result<Listing, Status> {
-    store.fresh(Freshness::Linearizable).await?;
+    store.ensure_fresh(Freshness::Linearizable).await?;
     let revision = store.revision();
     let mut items = components(store)?;
     items.retain(|item| selection.matches(&target.kind, item));
@@ -38,7 +38,7 @@ pub(crate) async fn list(
 }
 
 pub(crate) async fn get(store: &Store, target: &Target) -> Result<Document, Status> {
-    store.fresh(Freshness::Linearizable).await?;
+    store.ensure_fresh(Freshness::Linearizable).await?;
     let mut all = components(store)?.into_iter();
     let found = all.find(|item| meta::name(item) == target.name);
     found
@@ -52,31 +52,31 @@ fn object(kind: &Kind, name: &str) -> Value {
 
 /// The scheduler and the controllers, which work where there is a leader, and each server by its name.
 fn components(store: &Store) -> Result<Vec<Value>, Status> {
-    let component = |name: &str, fault: Option<&str>| {
+    let component = |name: &str, error: Option<&str>| {
         let mut component = object(COMPONENT_STATUS, name);
-        component["conditions"] = match fault {
+        component["conditions"] = match error {
             None => json!([{"type": "Healthy", "status": "True", "message": "ok"}]),
-            Some(fault) => json!([{"type": "Healthy", "status": "False", "error": fault}]),
+            Some(error) => json!([{"type": "Healthy", "status": "False", "error": error}]),
         };
         component
     };
     let status = store.replica().status();
     let leaderless = status.leader.is_none().then_some("no server leads");
-    let parts = LEADERS_PARTS.map(|name| component(name, leaderless));
+    let parts = LEADER_COMPONENTS.map(|name| component(name, leaderless));
     let mut components = Vec::from(parts);
     // The leader publishes who answers it.
     let slice = ENDPOINT_SLICE.key(API_NAMESPACE, API_SERVICE);
     let slice = store.read_value(&slice)?.unwrap_or_default();
     let endpoints = slice["endpoints"].as_array().into_iter().flatten();
-    let answering: Vec<&Value> = endpoints
+    let reachable: Vec<&Value> = endpoints
         .map(|endpoint| &endpoint["addresses"][0])
         .collect();
     for member in status.members.values() {
         let address: Option<SocketAddr> = member.api_address.parse().ok();
         let address = address.map(|address| Value::from(address.ip().to_string()));
-        let answers = address.is_some_and(|address| answering.contains(&&address));
-        let fault = (!answers).then_some("the server does not answer the leader");
-        components.push(component(&member.name, fault));
+        let is_reachable = address.is_some_and(|address| reachable.contains(&&address));
+        let error = (!is_reachable).then_some("the server does not answer the leader");
+        components.push(component(&member.name, error));
     }
     Ok(components)
 }

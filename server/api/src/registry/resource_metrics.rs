@@ -22,77 +22,77 @@ use crate::request::clock;
 use crate::request::route::Target;
 use crate::storage::document::Document;
 use crate::storage::store::{Freshness, Store, Stored};
-use node::{Counts, Used, measure};
+use node::{NodeSample, NodeUsage, measure};
 
 /// An answer is given again for so long, a node's silence, too: a dashboard that asks every second costs a node no more
 /// than this.
-const FRESH: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(5);
 /// A node that takes longer is left out. The others are asked meanwhile.
-const DEADLINE: Duration = Duration::from_secs(5);
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Counts that are older say too little of what is used now.
-const BASELINE_MAX: Duration = Duration::from_secs(60);
+const MAX_BASELINE_AGE: Duration = Duration::from_secs(60);
 /// Nodes asked at once: each is a connection.
-const CONCURRENT_NODES: usize = 64;
+const MAX_CONCURRENT_NODES: usize = 64;
 
 /// What nodes said lately. As large as the cluster, less the nodes that nobody has asked about for a minute.
-pub(crate) struct Usage {
+pub(crate) struct ResourceMetrics {
     store: Store,
     egress: Egress,
-    nodes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<Said>>>>,
+    nodes: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<NodeCache>>>>,
 }
 
 /// Of one node.
 #[derive(Default)]
-struct Said {
+struct NodeCache {
     /// What the next answer is counted from.
-    counts: Option<(Instant, Counts)>,
+    counts: Option<(Instant, NodeSample)>,
     /// `None`: nothing, when it was asked.
-    answer: Option<(Instant, Option<Arc<Used>>)>,
+    result: Option<(Instant, Option<Arc<NodeUsage>>)>,
 }
 
-impl Usage {
-    pub fn new(store: Store, egress: Egress) -> Usage {
-        Usage {
+impl ResourceMetrics {
+    pub fn new(store: Store, egress: Egress) -> ResourceMetrics {
+        ResourceMetrics {
             store,
             egress,
             nodes: Mutex::default(),
         }
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<Said>>>> {
+    fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Arc<tokio::sync::Mutex<NodeCache>>>> {
         // A panic while holding it leaves the map as it was.
         self.nodes
             .lock()
             .unwrap_or_else(|poison| poison.into_inner())
     }
 
-    fn forget_old(&self) {
-        let is_recent = |said: &Said| {
-            let answer = said.answer.as_ref();
-            answer.is_some_and(|(at, _)| at.elapsed() < BASELINE_MAX)
+    fn evict_stale(&self) {
+        let is_recent = |cached: &NodeCache| {
+            let result = cached.result.as_ref();
+            result.is_some_and(|(at, _)| at.elapsed() < MAX_BASELINE_AGE)
         };
         // One that is being asked is locked.
         self.nodes()
-            .retain(|_, said| said.try_lock().map_or(true, |said| is_recent(&said)));
+            .retain(|_, cached| cached.try_lock().map_or(true, |cached| is_recent(&cached)));
     }
 }
 
 /// What a node and its pods use; `None` where it does not say.
-async fn of_node(usage: &Usage, node: &str) -> Option<Arc<Used>> {
-    let said = usage.nodes().entry(node.to_owned()).or_default().clone();
+async fn node_usage(usage: &ResourceMetrics, node: &str) -> Option<Arc<NodeUsage>> {
+    let cached = usage.nodes().entry(node.to_owned()).or_default().clone();
     // Who asks meanwhile gets the same answer.
-    let mut said = said.lock().await;
-    if let Some((at, answer)) = &said.answer
-        && at.elapsed() < FRESH
+    let mut cached = cached.lock().await;
+    if let Some((at, result)) = &cached.result
+        && at.elapsed() < CACHE_TTL
     {
-        return answer.clone();
+        return result.clone();
     }
-    let before = said.counts.take();
-    let before = before.filter(|(at, _)| at.elapsed() < BASELINE_MAX);
+    let before = cached.counts.take();
+    let before = before.filter(|(at, _)| at.elapsed() < MAX_BASELINE_AGE);
     let measured = measure(&usage.egress, node, before.map(|(_, counts)| counts));
-    let answer = match tokio::time::timeout(DEADLINE, measured).await {
+    let result = match tokio::time::timeout(NODE_TIMEOUT, measured).await {
         Ok(Ok((used, counts))) => {
-            said.counts = Some((Instant::now(), counts));
+            cached.counts = Some((Instant::now(), counts));
             Some(Arc::new(used))
         }
         Ok(Err(status)) => {
@@ -104,42 +104,42 @@ async fn of_node(usage: &Usage, node: &str) -> Option<Arc<Used>> {
             None
         }
     };
-    said.answer = Some((Instant::now(), answer.clone()));
-    answer
+    cached.result = Some((Instant::now(), result.clone()));
+    result
 }
 
 pub(crate) async fn list(
-    usage: &Usage,
+    usage: &ResourceMetrics,
     target: &Target,
     selection: &Selection,
 ) -> Result<Listing, Status> {
-    usage.forget_old();
-    usage.store.fresh(Freshness::Any).await?;
+    usage.evict_stale();
+    usage.store.ensure_fresh(Freshness::Any).await?;
     let prefix = source(&target.kind).prefix(target.namespace.as_deref());
     let (kvs, revision) = usage.store.read_prefix(&prefix)?;
-    let mut asked = Vec::new();
+    let mut queries = Vec::new();
     for kv in &kvs {
         let object = Stored::new(kv).value()?;
-        asked.extend(Asked::of(&target.kind, &object));
+        queries.extend(MetricsQuery::of(&target.kind, &object));
     }
-    asked.retain(|asked| selection.matches(&target.kind, &asked.answer));
+    queries.retain(|queries| selection.matches(&target.kind, &queries.object));
     Ok(Listing {
         kind: target.kind.clone(),
         revision,
         continue_token: String::new(),
         remaining: None,
-        items: answered(usage, asked).await?,
+        items: answered(usage, queries).await?,
     })
 }
 
-pub(crate) async fn get(usage: &Usage, target: &Target) -> Result<Document, Status> {
-    usage.store.fresh(Freshness::Any).await?;
+pub(crate) async fn get(usage: &ResourceMetrics, target: &Target) -> Result<Document, Status> {
+    usage.store.ensure_fresh(Freshness::Any).await?;
     let key = source(&target.kind).key(target.namespace(), &target.name);
     let object = usage.store.read_value(&key)?;
-    let asked = object.and_then(|object| Asked::of(&target.kind, &object));
-    let mut answers = answered(usage, asked.into_iter().collect()).await?;
+    let queries = object.and_then(|object| MetricsQuery::of(&target.kind, &object));
+    let mut results = answered(usage, queries.into_iter().collect()).await?;
     let missing = || Status::not_found(&target.kind, &target.name);
-    answers.pop().ok_or_else(missing)
+    results.pop().ok_or_else(missing)
 }
 
 /// The kind whose objects are measured.
@@ -148,17 +148,17 @@ fn source(kind: &Kind) -> &'static Kind {
 }
 
 /// One object that is asked about.
-struct Asked {
+struct MetricsQuery {
     node: String,
     /// Of a pod.
     uid: Option<String>,
     /// Without what was measured.
-    answer: Value,
+    object: Value,
 }
 
-impl Asked {
+impl MetricsQuery {
     /// `None` for what does not run: its node would not know of it.
-    fn of(kind: &Kind, object: &Value) -> Option<Asked> {
+    fn of(kind: &Kind, object: &Value) -> Option<MetricsQuery> {
         let mut metadata = json!({
             "name": meta::name(object),
             "creationTimestamp": meta::timestamp(clock::now()),
@@ -170,14 +170,14 @@ impl Asked {
             (meta::name(object), None)
         } else {
             metadata["namespace"] = meta::namespace(object).into();
-            let runs = object["status"]["phase"] == "Running";
-            let node = object["spec"]["nodeName"].as_str().filter(|_| runs)?;
+            let is_running = object["status"]["phase"] == "Running";
+            let node = object["spec"]["nodeName"].as_str().filter(|_| is_running)?;
             (node, Some(meta::uid(object).to_owned()))
         };
-        Some(Asked {
+        Some(MetricsQuery {
             node: node.to_owned(),
             uid,
-            answer: json!({
+            object: json!({
                 "kind": kind.kind(),
                 "apiVersion": kind.api_version(),
                 "metadata": metadata,
@@ -186,20 +186,20 @@ impl Asked {
     }
 
     /// With what its node says.
-    fn answered(self, used: &Used) -> Option<Value> {
-        let mut answer = self.answer;
+    fn with_usage(self, used: &NodeUsage) -> Option<Value> {
+        let mut result = self.object;
         let (until, window) = match &self.uid {
             None => {
                 let own = used.node.as_ref()?;
-                answer["usage"] = usage(own.cpu_nano, own.memory_bytes);
+                result["usage"] = usage(own.cpu_nano, own.memory_bytes);
                 (own.until, own.window)
             }
             Some(uid) => {
                 let containers = used.pods.get(uid)?;
-                let shown = containers.iter().map(|(name, own)| {
+                let entries = containers.iter().map(|(name, own)| {
                     json!({"name": name, "usage": usage(own.cpu_nano, own.memory_bytes)})
                 });
-                answer["containers"] = shown.collect();
+                result["containers"] = entries.collect();
                 let all = || containers.values();
                 (
                     all().map(|own| own.until).min()?,
@@ -207,9 +207,9 @@ impl Asked {
                 )
             }
         };
-        answer["timestamp"] = meta::timestamp(until).into();
-        answer["window"] = go_duration(window).into();
-        Some(answer)
+        result["timestamp"] = meta::timestamp(until).into();
+        result["window"] = go_duration(window).into();
+        Some(result)
     }
 }
 
@@ -227,28 +227,31 @@ fn go_duration(duration: SignedDuration) -> String {
 }
 
 /// Asks the nodes that run these, each once.
-async fn answered(usage: &Usage, asked: Vec<Asked>) -> Result<Vec<Document>, Status> {
+async fn answered(
+    usage: &ResourceMetrics,
+    queries: Vec<MetricsQuery>,
+) -> Result<Vec<Document>, Status> {
     let mut nodes = Vec::new();
-    for name in asked.iter().map(|it| &it.node).collect::<BTreeSet<_>>() {
+    for name in queries.iter().map(|it| &it.node).collect::<BTreeSet<_>>() {
         // One that the leader does not hear either is not waited for.
         if is_ready(&usage.store, name)? {
             nodes.push(name.clone());
         }
     }
-    let said: BTreeMap<String, Arc<Used>> = stream::iter(nodes)
+    let cached: BTreeMap<String, Arc<NodeUsage>> = stream::iter(nodes)
         .map(|node| async move {
-            let used = of_node(usage, &node).await;
+            let used = node_usage(usage, &node).await;
             used.map(|used| (node, used))
         })
-        .buffer_unordered(CONCURRENT_NODES)
+        .buffer_unordered(MAX_CONCURRENT_NODES)
         .filter_map(std::future::ready)
         .collect()
         .await;
-    let answer = |asked: Asked| {
-        let used = said.get(&asked.node)?;
-        asked.answered(used).map(Document::Value)
+    let result = |queries: MetricsQuery| {
+        let used = cached.get(&queries.node)?;
+        queries.with_usage(used).map(Document::Value)
     };
-    Ok(asked.into_iter().filter_map(answer).collect())
+    Ok(queries.into_iter().filter_map(result).collect())
 }
 
 fn is_ready(store: &Store, node: &str) -> Result<bool, Status> {

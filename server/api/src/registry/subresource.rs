@@ -7,7 +7,7 @@ pub(crate) mod token;
 use serde_json::{Value, json};
 use trireme_model::status::Status;
 
-use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write};
+use crate::admission::{Decisions, Feedback, Halt, Operation, Options, Review, Write};
 use crate::registry::verb::attempts::Attempts;
 use crate::registry::verb::{Caller, Outcome};
 use crate::request::params::WriteOptions;
@@ -20,9 +20,9 @@ async fn admit(
     target: &Target,
     options: &WriteOptions,
     body: Value,
-) -> Result<(Value, Remarks), Status> {
+) -> Result<(Value, Feedback), Status> {
     let write = caller.write(target, Operation::Create, Options::Write(options));
-    take(&write, body).await
+    run_admission(&write, body).await
 }
 
 /// Asks the stages whether somebody may reach into an object: a container, or what a pod or Service serves. `options` is how.
@@ -32,40 +32,44 @@ pub(crate) async fn connect(
     target: &Target,
     options: Value,
 ) -> Result<Vec<String>, Status> {
-    let nothing = WriteOptions::default();
-    let write = caller.write(target, Operation::Connect, Options::Write(&nothing));
-    let (_, remarks) = take(&write, options).await?;
-    Ok(remarks.told(target))
+    let no_options = WriteOptions::default();
+    let write = caller.write(target, Operation::Connect, Options::Write(&no_options));
+    let (_, feedback) = run_admission(&write, options).await?;
+    Ok(feedback.into_warnings(target))
 }
 
 /// Nothing but the body itself can make another act of it, so that every decision is made once.
-async fn take(write: &Write<'_>, body: Value) -> Result<(Value, Remarks), Status> {
+async fn run_admission(write: &Write<'_>, body: Value) -> Result<(Value, Feedback), Status> {
     let mut attempts = Attempts::begin(write.context).await?;
     loop {
-        match pass(write, &attempts.decisions, body.clone()) {
+        match attempt(write, &attempts.decisions, body.clone()) {
             Ok(passed) => return Ok(passed),
             Err(halt) => attempts.resume(write, halt).await?,
         }
     }
 }
 
-fn pass(write: &Write<'_>, decisions: &Decisions, body: Value) -> Result<(Value, Remarks), Halt> {
+fn attempt(
+    write: &Write<'_>,
+    decisions: &Decisions,
+    body: Value,
+) -> Result<(Value, Feedback), Halt> {
     let mut review = Review::new(write, None, body);
     review.mutate(decisions)?;
     review.validate(decisions)?;
-    let (body, _, remarks) = review.into_parts();
-    Ok((body, remarks))
+    let (body, _, feedback) = review.into_parts();
+    Ok((body, feedback))
 }
 
 /// Answers the Status that says that an act succeeded.
-fn success(target: &Target, remarks: Remarks) -> Outcome {
+fn success(target: &Target, feedback: Feedback) -> Outcome {
     let status = json!({ "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201 });
-    answer(target, status, remarks)
+    outcome(target, status, feedback)
 }
 
-fn answer(target: &Target, value: Value, remarks: Remarks) -> Outcome {
+fn outcome(target: &Target, value: Value, feedback: Feedback) -> Outcome {
     Outcome {
-        warnings: remarks.told(target),
+        warnings: feedback.into_warnings(target),
         ..Outcome::of(Document::Value(value))
     }
 }

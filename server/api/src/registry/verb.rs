@@ -57,7 +57,7 @@ impl<'a> Caller<'a> {
         self.authorize(verb, target, None).await?;
         body::offload_if_expensive(body).await;
         // Controllers write status often, and only expressions that were validated before.
-        if !self.identity.is_own() && complexity::has_expressions(&target.kind) {
+        if !self.identity.is_system_component() && complexity::has_expressions(&target.kind) {
             offload::leave_runtime().await;
         }
         Ok(())
@@ -79,7 +79,7 @@ impl<'a> Caller<'a> {
             verb,
             group: target.kind.group(),
             resource: target.kind.plural(),
-            subresource: target.part(),
+            subresource: target.subresource_name(),
             // A namespace is governed by rules inside itself too.
             namespace: match target.namespace.as_deref() {
                 None if target.kind == *trireme_model::kinds::NAMESPACE
@@ -94,12 +94,15 @@ impl<'a> Caller<'a> {
             field_selector: selection.map(|selection| &selection.fields),
             label_selector: selection.map(|selection| &selection.labels),
         };
-        let decided = self.registry.authorizer.check(self.identity, &attributes);
-        if decided.is_ok() || self.identity.node().is_none() {
-            return decided;
+        let decision = self.registry.authorizer.check(self.identity, &attributes);
+        if decision.is_ok() || self.identity.node().is_none() {
+            return decision;
         }
         // What a node may see follows from its pods, which it may have met on another server first.
-        self.registry.store.fresh(Freshness::Linearizable).await?;
+        self.registry
+            .store
+            .ensure_fresh(Freshness::Linearizable)
+            .await?;
         self.registry.authorizer.check(self.identity, &attributes)
     }
 }
@@ -179,10 +182,10 @@ pub(crate) fn check_preconditions(
         ),
     ] {
         if !wanted.is_empty() && wanted != have {
-            let why = format!(
+            let message = format!(
                 "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {have}"
             );
-            return Err(Status::conflict(kind, name, &why));
+            return Err(Status::conflict(kind, name, &message));
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const ACCEPTED: &[&str] = &["application/json", "application/yaml", PROTOBUF];
 
 /// What objects of a definition come as: no protobuf type describes them.
-const DEFINED: &[&str] = &["application/json", "application/yaml"];
+const CUSTOM_RESOURCE_TYPES: &[&str] = &["application/json", "application/yaml"];
 
 /// A decoded body, not yet checked against its kind.
 pub(crate) struct Decoded {
@@ -57,10 +57,14 @@ pub(crate) fn media_type(headers: &HeaderMap) -> String {
 }
 
 /// The body of a request that writes an object of this kind.
-pub(crate) fn decode_of(kind: &Kind, headers: &HeaderMap, body: &Bytes) -> Result<Decoded, Status> {
+pub(crate) fn decode_for_kind(
+    kind: &Kind,
+    headers: &HeaderMap,
+    body: &Bytes,
+) -> Result<Decoded, Status> {
     let binary = protobuf::is_envelope(body) || media_type(headers) == PROTOBUF;
-    if kind.is_defined() && binary {
-        return Err(Status::unsupported_media_type(DEFINED));
+    if kind.is_from_crd() && binary {
+        return Err(Status::unsupported_media_type(CUSTOM_RESOURCE_TYPES));
     }
     decode(headers, body)
 }

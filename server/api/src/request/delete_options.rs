@@ -38,19 +38,19 @@ impl DeleteOptions {
                 options.grace_seconds = Some(
                     grace
                         .as_i64()
-                        .ok_or_else(|| wrong("gracePeriodSeconds", "a number"))?,
+                        .ok_or_else(|| type_error("gracePeriodSeconds", "a number"))?,
                 );
             }
             if let Some(policy) = field("propagationPolicy") {
                 let policy = policy
                     .as_str()
-                    .ok_or_else(|| wrong("propagationPolicy", "a string"))?;
+                    .ok_or_else(|| type_error("propagationPolicy", "a string"))?;
                 options.propagation = Some(propagation(policy)?);
             }
             if let Some(orphan) = field("orphanDependents") {
                 let orphan = orphan
                     .as_bool()
-                    .ok_or_else(|| wrong("orphanDependents", "a boolean"))?;
+                    .ok_or_else(|| type_error("orphanDependents", "a boolean"))?;
                 options.set_orphan(orphan)?;
             }
             if let Some(preconditions) = field("preconditions") {
@@ -123,7 +123,7 @@ impl DeleteOptions {
     }
 }
 
-fn wrong(field: &str, expected: &str) -> Status {
+fn type_error(field: &str, expected: &str) -> Status {
     Status::bad_request(format!("DeleteOptions: {field}: must be {expected}"))
 }
 

@@ -29,7 +29,7 @@ pub fn forbidden_resource(
     } else {
         format!("{resource}/{subresource}")
     };
-    let place = match namespace {
+    let scope = match namespace {
         Some(namespace) => format!("in the namespace {namespace:?}"),
         None => "at the cluster scope".to_owned(),
     };
@@ -52,7 +52,7 @@ pub fn forbidden_resource(
     }
     let user = &identity.user;
     let message = format!(
-        "{subject} is forbidden: User {user:?} cannot {verb} resource {full:?} in API group {group:?} {place}"
+        "{subject} is forbidden: User {user:?} cannot {verb} resource {full:?} in API group {group:?} {scope}"
     );
     Status::new(403, "Forbidden", message, Some(details))
 }

@@ -62,7 +62,7 @@ impl Identity {
     }
 
     /// Who keeps the cluster going: its servers with their controllers, and its nodes.
-    pub(crate) fn is_own(&self) -> bool {
+    pub(crate) fn is_system_component(&self) -> bool {
         let server = self.user == "system:apiserver" || self.user.starts_with("system:server:");
         self.node().is_some() || server && self.is_master()
     }

@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use crate::request::params::Params;
 use crate::request::respond::{self, Body};
 
-const VIEWERS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
+const PRETTY_USER_AGENTS: [&str; 3] = ["curl", "Wget", "Mozilla/5.0"];
 const INDENT: &[u8] = b"  ";
 
 /// Marks an answer that is someone else's, to be passed on as it is.
@@ -23,20 +23,20 @@ pub(crate) fn is_wanted(request: &Request<Bytes>) -> bool {
     }
     let agent = request.headers().get(header::USER_AGENT);
     let agent = agent.map(header::HeaderValue::as_bytes).unwrap_or_default();
-    VIEWERS
+    PRETTY_USER_AGENTS
         .iter()
         .any(|viewer| agent.starts_with(viewer.as_bytes()))
 }
 
 /// Puts a document into lines. Streams, and documents that clients keep by their tag, stay as they are.
-pub(crate) async fn lay_out(response: Response<Body>) -> Response<Body> {
+pub(crate) async fn pretty_print(response: Response<Body>) -> Response<Body> {
     let headers = response.headers();
     let json = headers
         .get(header::CONTENT_TYPE)
         .is_some_and(|it| it == "application/json");
-    let whole = response.body().size_hint().exact().is_some();
-    let foreign = response.extensions().get::<Verbatim>().is_some();
-    if !json || !whole || foreign || headers.contains_key(header::ETAG) {
+    let is_buffered = response.body().size_hint().exact().is_some();
+    let is_proxied = response.extensions().get::<Verbatim>().is_some();
+    if !json || !is_buffered || is_proxied || headers.contains_key(header::ETAG) {
         return response;
     }
     let (head, body) = response.into_parts();
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_say_the_same() {
+    fn indentation_matches_serde_json() {
         let value = serde_json::json!({
             "a": {}, "b": [], "c": [1, {"d": "{\"x\": [1,2]}\\"}], "e": {"f": null, "g": "\""},
         });
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_by_their_tools() {
+    fn pretty_printing_depends_on_user_agent_and_query() {
         let wanted = |agent: &str, path: &str| {
             let request = Request::get(path).header(header::USER_AGENT, agent);
             is_wanted(&request.body(Bytes::new()).unwrap())

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_form_that_we_can_write_wins() {
+    fn first_supported_media_type_is_chosen() {
         let kubectl = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1beta1;g=meta.k8s.io,application/json";
         assert_eq!(accept(kubectl).unwrap().shape, Shape::Table);
         assert_eq!(

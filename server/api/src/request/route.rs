@@ -2,7 +2,7 @@
 
 mod request_info;
 
-pub(crate) use request_info::Asked;
+pub(crate) use request_info::RequestInfo;
 
 use percent_encoding::percent_decode_str;
 use trireme_model::kinds::{Kind, Kinds, Subresource};
@@ -64,7 +64,7 @@ impl Target {
         self.namespace.as_deref().unwrap_or("")
     }
 
-    pub fn part(&self) -> &'static str {
+    pub fn subresource_name(&self) -> &'static str {
         self.subresource.map_or("", |part| part.name)
     }
 
@@ -162,7 +162,7 @@ pub(crate) fn parse(kinds: &Kinds, path: &str) -> Result<Route, Status> {
 }
 
 /// Group, version and resource of a path, whether there are such; what it does not say is empty.
-fn named(path: &str) -> Option<(&str, &str, &str)> {
+fn group_version_resource(path: &str) -> Option<(&str, &str, &str)> {
     let mut segments = path.split('/').filter(|segment| !segment.is_empty());
     let group = match segments.next()? {
         "api" => "",
@@ -179,17 +179,17 @@ fn named(path: &str) -> Option<(&str, &str, &str)> {
 }
 
 /// Group and resource of a path that names no kind of the table.
-pub(crate) fn unknown(path: &str) -> Option<(&str, &str)> {
-    let (group, _, plural) = named(path)?;
+pub(crate) fn crd_candidate(path: &str) -> Option<(&str, &str)> {
+    let (group, _, plural) = group_version_resource(path)?;
     (!group.is_empty() && !plural.is_empty()).then_some((group, plural))
 }
 
 /// The refusal of a path that leads nowhere: with what serves the purpose, where that is known.
-pub(crate) fn missing(kinds: &Kinds, path: &str) -> Status {
-    let why = named(path).and_then(|(group, version, plural)| {
-        trireme_model::kinds::instead(kinds, group, version, plural)
+pub(crate) fn not_found(kinds: &Kinds, path: &str) -> Status {
+    let hint = group_version_resource(path).and_then(|(group, version, plural)| {
+        trireme_model::kinds::alternative_for(kinds, group, version, plural)
     });
-    why.map_or_else(Status::path_not_found, |why| Status::not_served(&why))
+    hint.map_or_else(Status::path_not_found, |hint| Status::not_served(&hint))
 }
 
 fn resource(kinds: &Kinds, group: &str, version: &str, rest: &[&str]) -> Result<Route, Status> {
@@ -231,14 +231,14 @@ fn resource(kinds: &Kinds, group: &str, version: &str, rest: &[&str]) -> Result<
 mod tests {
     use super::*;
 
-    fn shown(path: &str) -> String {
+    fn describe(path: &str) -> String {
         match parse(&Kinds::built_in(), path) {
             Ok(Route::Resource { target, watch }) => format!(
                 "{} {:?} {:?} {:?}{}",
                 target.kind.group_resource(),
                 target.namespace,
                 target.name,
-                target.part(),
+                target.subresource_name(),
                 if watch { " watch" } else { "" }
             ),
             Ok(other) => format!("{other:?}"),
@@ -247,55 +247,61 @@ mod tests {
     }
 
     #[test]
-    fn paths_name_targets() {
-        assert_eq!(shown("/api/v1/pods"), r#"pods None "" """#);
+    fn paths_parse_to_targets() {
+        assert_eq!(describe("/api/v1/pods"), r#"pods None "" """#);
         assert_eq!(
-            shown("/api/v1/namespaces/a/pods"),
+            describe("/api/v1/namespaces/a/pods"),
             r#"pods Some("a") "" """#
         );
         assert_eq!(
-            shown("/api/v1/namespaces/a/pods/b/log"),
+            describe("/api/v1/namespaces/a/pods/b/log"),
             r#"pods Some("a") "b" "log""#
         );
-        assert_eq!(shown("/api/v1/namespaces/a"), r#"namespaces None "a" """#);
         assert_eq!(
-            shown("/api/v1/namespaces/a/finalize"),
+            describe("/api/v1/namespaces/a"),
+            r#"namespaces None "a" """#
+        );
+        assert_eq!(
+            describe("/api/v1/namespaces/a/finalize"),
             r#"namespaces None "a" "finalize""#
         );
         assert_eq!(
-            shown("/api/v1/watch/namespaces/a/pods"),
+            describe("/api/v1/watch/namespaces/a/pods"),
             r#"pods Some("a") "" "" watch"#
         );
         assert_eq!(
-            shown("/apis/apps/v1/namespaces/a/deployments/b/scale"),
+            describe("/apis/apps/v1/namespaces/a/deployments/b/scale"),
             r#"deployments.apps Some("a") "b" "scale""#
         );
         assert_eq!(
-            shown("/apis/rbac.authorization.k8s.io/v1/clusterroles/system%3Anode"),
+            describe("/apis/rbac.authorization.k8s.io/v1/clusterroles/system%3Anode"),
             r#"clusterroles.rbac.authorization.k8s.io None "system:node" """#
         );
     }
 
     #[test]
-    fn a_path_says_which_definition_it_needs() {
+    fn unmatched_path_yields_crd_candidate() {
         let tabs = Some(("example.com", "tabs"));
-        assert_eq!(unknown("/apis/example.com/v1/tabs/a"), tabs);
-        assert_eq!(unknown("/apis/example.com/v1/namespaces/a/tabs"), tabs);
-        assert_eq!(unknown("/apis/example.com/v1/watch/tabs"), tabs);
-        assert_eq!(unknown("/apis/example.com/v1"), None);
-        assert_eq!(unknown("/api/v1/tabs"), None);
+        assert_eq!(crd_candidate("/apis/example.com/v1/tabs/a"), tabs);
+        assert_eq!(
+            crd_candidate("/apis/example.com/v1/namespaces/a/tabs"),
+            tabs
+        );
+        assert_eq!(crd_candidate("/apis/example.com/v1/watch/tabs"), tabs);
+        assert_eq!(crd_candidate("/apis/example.com/v1"), None);
+        assert_eq!(crd_candidate("/api/v1/tabs"), None);
     }
 
     #[test]
-    fn a_path_that_leads_nowhere_says_what_does() {
-        let message = |path: &str| missing(&Kinds::built_in(), path).message;
+    fn not_found_error_suggests_alternative() {
+        let message = |path: &str| not_found(&Kinds::built_in(), path).message;
         let plain = Status::path_not_found().message;
         for path in [
             "/apis/storagemigration.k8s.io/v1/x",
             "/apis/storagemigration.k8s.io",
         ] {
-            let told = message(path);
-            assert!(told.starts_with(&plain) && told.contains("nothing has to be migrated"));
+            let actual = message(path);
+            assert!(actual.starts_with(&plain) && actual.contains("nothing has to be migrated"));
         }
         assert!(message("/apis/apps/v1beta1/deployments").ends_with("are served as apps/v1"));
         assert_eq!(message("/apis/example.com/v1/tabs"), plain);
@@ -303,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_nothing_is_not_found() {
+    fn invalid_paths_are_rejected() {
         for path in [
             "/api/v1/pods/a",
             "/api/v1/namespaces/a/nodes",
@@ -313,9 +319,9 @@ mod tests {
             "/nothing",
             "/api/v1/namespaces/a/pods/b/log/c",
         ] {
-            assert_eq!(shown(path), "404", "{path}");
+            assert_eq!(describe(path), "404", "{path}");
         }
-        assert_eq!(shown("/api/v1/namespaces/a/pods/%2e%2e"), "400");
-        assert_eq!(shown("/api/v1/namespaces/a/pods/x%2fy"), "400");
+        assert_eq!(describe("/api/v1/namespaces/a/pods/%2e%2e"), "400");
+        assert_eq!(describe("/api/v1/namespaces/a/pods/x%2fy"), "400");
     }
 }

@@ -6,17 +6,17 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use trireme_identity::Guests;
+use trireme_identity::OptionalClientAuth;
 use trireme_model::Value;
 use trireme_model::kinds::Kinds;
 
 use super::config::ApiConfig;
-use crate::admission::plugins::service::Network;
-use crate::admission::{AdmissionContext, Chain, OuterStages, Registered};
+use crate::admission::plugins::service::ServiceNetwork;
+use crate::admission::{AdmissionContext, Chain, DynamicConfig, ExternalPlugins};
 use crate::aggregation::{self, Aggregation};
 use crate::auth::authenticate::Authenticator;
 use crate::auth::authorize::Authorizer;
-use crate::auth::oidc::mesh_jwks::{Answer, MeshJwksClient};
+use crate::auth::oidc::mesh_jwks::{FetchResult, MeshJwksClient};
 use crate::auth::token::TokenKey;
 use crate::config::ConfigError;
 use crate::controllers::availability;
@@ -25,15 +25,15 @@ use crate::egress::Egress;
 use crate::endpoints::grpc::GrpcServices;
 use crate::endpoints::{Handler, rest};
 use crate::filters::audit::{Audit, Auditor};
-use crate::filters::flowcontrol::Turns;
+use crate::filters::flowcontrol::FlowControl;
 use crate::metrics::Metrics;
 use crate::registry::Registry;
-use crate::registry::resource_metrics::Usage;
+use crate::registry::resource_metrics::ResourceMetrics;
 use crate::registry::verb::watch::FrameCache;
 use crate::request::identity::Identity;
 use crate::request::offload::{Executor, Offload};
 use crate::request::respond::Body;
-use crate::storage::crd::Definitions;
+use crate::storage::crd::CrdCache;
 use crate::storage::store::Store;
 
 /// Kubernetes' REST API and its gRPC form over one replica. Shared by every connection.
@@ -41,7 +41,7 @@ pub struct Api {
     pub(super) handler: Arc<Handler>,
     pub(super) extra_grpc: GrpcServices,
     pub(super) open_grpc_methods: Vec<String>,
-    pub(super) guests: Option<Arc<Guests>>,
+    pub(super) client_verifier: Option<Arc<OptionalClientAuth>>,
     pub(super) offload: OnceLock<Offload>,
     bootstrap: BootstrapConfig,
     mesh_jwks: MeshJwksClient,
@@ -50,18 +50,21 @@ pub struct Api {
 impl Api {
     /// Builds the API and starts the tasks that keep the table of kinds, the RBAC rules and the flow schemas current; needs a tokio runtime.
     pub fn new(config: ApiConfig) -> Result<Arc<Api>, ConfigError> {
-        Api::with_stages(config, OuterStages::default())
+        Api::with_admission_plugins(config, ExternalPlugins::default())
     }
 
     /// An API whose writes pass these stages too.
-    pub fn with_stages(config: ApiConfig, stages: OuterStages) -> Result<Arc<Api>, ConfigError> {
-        let service_network = Network::parse(&config.service_cidr)?;
+    pub fn with_admission_plugins(
+        config: ApiConfig,
+        plugins: ExternalPlugins,
+    ) -> Result<Arc<Api>, ConfigError> {
+        let service_network = ServiceNetwork::parse(&config.service_cidr)?;
         let issuer = format!("https://kubernetes.default.svc.{}", config.cluster_domain);
         let token_key = TokenKey::from_pem(&config.service_account_key_pem, issuer)?;
         let store = Store::new(config.replica, config.limits.max_object_bytes);
         let egress = Egress::new(store.clone(), config.node_tls);
         let metrics = Arc::new(Metrics::default());
-        let definitions = Arc::new(Definitions::start(store.clone()));
+        let definitions = Arc::new(CrdCache::start(store.clone()));
         let aggregation = Aggregation::start(store.clone(), egress.clone());
         let authorizer = Arc::new(Authorizer::start(store.clone()));
         let authenticator = Arc::new(Authenticator::new(
@@ -70,10 +73,10 @@ impl Api {
             token_key,
         ));
         let admission = AdmissionContext {
-            chain: Chain::new(stages),
-            registered: Registered::start(store.clone()),
+            chain: Chain::new(plugins),
+            dynamic: DynamicConfig::start(store.clone()),
             store: store.clone(),
-            definitions: definitions.clone(),
+            crds: definitions.clone(),
             authorizer: authorizer.clone(),
             egress: egress.clone(),
             metrics: metrics.clone(),
@@ -81,18 +84,18 @@ impl Api {
             node_port_range: config.node_port_range,
             cluster_domain: config.cluster_domain.clone(),
         };
-        let turns = Turns::start(store.clone(), &config.limits);
+        let flow_control = FlowControl::start(store.clone(), &config.limits);
         let registry = Arc::new(Registry {
             store: store.clone(),
-            definitions,
+            crds: definitions,
             authorizer: authorizer.clone(),
             authenticator: authenticator.clone(),
             admission,
             aggregation,
             egress: egress.clone(),
-            widths: turns.widths.clone(),
+            work_estimator: flow_control.work_estimator.clone(),
             frames: FrameCache::default(),
-            usage: Usage::new(store.clone(), egress.clone()),
+            resource_metrics: ResourceMetrics::new(store.clone(), egress.clone()),
             metrics: metrics.clone(),
             closing: CancellationToken::new(),
         });
@@ -100,7 +103,7 @@ impl Api {
             registry,
             auditor: Auditor::new(authenticator.clone(), authorizer),
             authenticator,
-            turns,
+            flow_control,
             metrics,
             limits: config.limits,
             server_address: config.server_addresses.first().copied(),
@@ -109,7 +112,7 @@ impl Api {
             handler,
             extra_grpc: config.extra_grpc,
             open_grpc_methods: config.open_grpc_methods,
-            guests: config.guests,
+            client_verifier: config.client_verifier,
             offload: OnceLock::new(),
             bootstrap: BootstrapConfig {
                 service_network,
@@ -134,7 +137,7 @@ impl Api {
     }
 
     /// Notes requests from now on; to be said once.
-    pub fn audit_by(&self, audit: Arc<Audit>) {
+    pub fn enable_audit(&self, audit: Arc<Audit>) {
         self.handler.auditor.enable(audit);
     }
 
@@ -145,29 +148,32 @@ impl Api {
 
     /// The table of what is served now.
     pub fn kinds(&self) -> Arc<Kinds> {
-        self.registry().definitions.kinds()
+        self.registry().crds.kinds()
     }
 
     /// The table from now on, and each that replaces it.
-    pub fn follow_kinds(&self) -> watch::Receiver<Arc<Kinds>> {
-        self.registry().definitions.subscribe()
+    pub fn subscribe_kinds(&self) -> watch::Receiver<Arc<Kinds>> {
+        self.registry().crds.subscribe()
     }
 
     /// Serves these kinds from now on, until a definition changes. Requests under way go on with the table that they began
     /// with.
     pub fn serve_kinds(&self, kinds: Arc<Kinds>) {
-        self.registry().definitions.set_kinds(kinds);
+        self.registry().crds.set_kinds(kinds);
     }
 
     /// Believes others about who users are, from the next request on: `file` is an AuthenticationConfiguration.
     ///
     /// # Errors
     /// What is wrong with it, by field. Nothing changes then.
-    pub fn believe(
+    pub fn set_authentication_config(
         &self,
         file: &str,
     ) -> Result<(), trireme_model::authentication::InvalidConfiguration> {
-        self.handler.authenticator.issuers.believe(file)
+        self.handler
+            .authenticator
+            .issuers
+            .set_authentication_config(file)
     }
 
     /// Answers one request without a socket. `identity` is `None` for an anonymous caller; a bearer
@@ -177,7 +183,7 @@ impl Api {
         identity: Option<Identity>,
         request: http::Request<Bytes>,
     ) -> BoxFuture<'_, http::Response<Body>> {
-        Box::pin(rest::answer(&self.handler, identity, request))
+        Box::pin(rest::handle(&self.handler, identity, request))
     }
 
     /// Creates what every cluster has from its first moment: namespaces, roles, bindings, the default storage class and
@@ -189,33 +195,33 @@ impl Api {
     }
 
     /// Whether the `kubernetes` Service or its endpoints were deleted: pods find the servers by them.
-    pub fn has_lost_its_service(&self) -> bool {
-        bootstrap::is_gone(&self.registry().store)
+    pub fn is_api_service_missing(&self) -> bool {
+        bootstrap::is_api_service_missing(&self.registry().store)
     }
 
     /// Keeps the APIServices true until `ended`: one for each group that is served, and in each whether somebody answers.
     /// Aggregated servers are told whom to believe, and that clients have their certificates from `client_authority`, a PEM.
     /// The leader calls it.
-    pub fn keep_api_services<'a>(
+    pub fn run_api_service_controller<'a>(
         self: &'a Arc<Self>,
-        client_authority: &'a str,
-        ended: &'a CancellationToken,
+        client_ca: &'a str,
+        cancel: &'a CancellationToken,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let kept = availability::keep(self.registry(), client_authority);
-            ended.run_until_cancelled(kept).await;
+            let controller = availability::run(self.registry(), client_ca);
+            cancel.run_until_cancelled(controller).await;
         })
     }
 
     /// Asks the server that an APIService names for a group, such as an adapter for metrics, on behalf of the cluster itself.
     /// `path` is what follows the group's version. `None`: nobody serves the group.
-    pub fn ask_group<'a>(
+    pub fn fetch_from_group<'a>(
         &'a self,
         group: &'a str,
         path: &'a str,
         query: &'a [(&'a str, String)],
     ) -> BoxFuture<'a, Option<Result<Value, trireme_model::aggregation::RequestError>>> {
-        Box::pin(aggregation::ask_group(
+        Box::pin(aggregation::fetch_from_group(
             &self.registry().aggregation,
             group,
             path,
@@ -225,7 +231,7 @@ impl Api {
 
     /// Fetches the JSON document at `url`, and returns it with its cache lifetime. The host may be a Service. The caller
     /// sets the timeout.
-    pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Answer> {
+    pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, FetchResult> {
         self.mesh_jwks.fetch_document(url)
     }
 

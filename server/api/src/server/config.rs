@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use trireme_identity::Guests;
+use trireme_identity::OptionalClientAuth;
 use trireme_raft::Replica;
 
 use crate::config::Limits;
@@ -31,6 +31,6 @@ pub struct ApiConfig {
     /// gRPC methods that need no identity, such as `/trireme.v1.Cluster/Join`.
     pub open_grpc_methods: Vec<String>,
     /// Who is known by his certificate, where TLS lets others through, too.
-    pub guests: Option<Arc<Guests>>,
+    pub client_verifier: Option<Arc<OptionalClientAuth>>,
     pub limits: Limits,
 }

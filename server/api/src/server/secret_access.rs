@@ -22,6 +22,6 @@ impl Api {
 
     /// Waits, for a second at most, until [`Api::may_get_secret`] reflects the roles and bindings at `revision`.
     pub fn wait_for_rbac(&self, revision: Revision) -> BoxFuture<'_, ()> {
-        Box::pin(self.authorizer().settle(revision))
+        Box::pin(self.authorizer().wait_for_revision(revision))
     }
 }

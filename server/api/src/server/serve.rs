@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use crate::auth::authenticate;
 use crate::endpoints::grpc;
 use crate::endpoints::grpc::GrpcServices;
-use crate::filters::audit::{self, Asker, Peer};
+use crate::filters::audit::{self, Impersonator, Peer};
 use crate::request::errors;
 use crate::request::identity::Identity;
 use crate::request::respond::{self, Body};
@@ -38,17 +38,17 @@ use failover::Failover;
 
 /// Pause after `accept` failed, usually for want of file descriptors: enough for some to be freed,
 /// short enough not to be noticed.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// HTTP/2 pings: a client whose machine has died is noticed within twice this.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The HTTP/2 stream window, as in kube-apiserver: the most that is buffered for a request whose handler is not reading.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The largest window that HTTP/2 allows (RFC 9113 §6.9.1).
 const MAX_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// What is read on of a body that is too large, and dropped: a client that is still sending when its stream is reset
 /// may see the reset instead of the answer. Beyond five times the limit it is not worth it.
-const DROPPED_MAX_BYTES: usize = 8 << 20;
-const DROPPED_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_DISCARD_BYTES: usize = 8 << 20;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where connections come from: a TCP listener, or the simulator's.
 pub trait Listener: Send + 'static {
@@ -95,7 +95,7 @@ pub async fn serve<L: Listener>(
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "accepting a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
@@ -136,36 +136,39 @@ fn connection(
     port: Port,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), BoxError>> {
-    Box::pin(secured(io, acceptor, port, shutdown))
+    Box::pin(serve_tls(io, acceptor, port, shutdown))
 }
 
-async fn secured(
+async fn serve_tls(
     io: Box<dyn Io>,
     acceptor: TlsAcceptor,
     port: Port,
     shutdown: CancellationToken,
 ) -> Result<(), BoxError> {
-    let _counted = port.api.handler.metrics.connection();
+    let _gauge = port.api.handler.metrics.connection();
     let limit = port.api.handler.limits.header_timeout;
     let stream = tokio::time::timeout(limit, acceptor.accept(io)).await??;
     let (_, session) = stream.get_ref();
-    let shown = session.peer_certificates().filter(|chain| {
-        let guests = port.api.guests.as_ref();
-        let known = guests.map_or(Ok(()), |guests| guests.knows(chain, UnixTime::now()));
-        if let Err(error) = &known {
+    let trusted_chain = session.peer_certificates().filter(|chain| {
+        let verifier = port.api.client_verifier.as_ref();
+        let verified = verifier.map_or(Ok(()), |verifier| {
+            verifier.verify_chain(chain, UnixTime::now())
+        });
+        if let Err(error) = &verified {
             tracing::debug!(%error, "a client's certificate");
         }
-        known.is_ok()
+        verified.is_ok()
     });
-    let identity = shown
+    let identity = trusted_chain
         .and_then(|chain| chain.first())
         .map(|certificate| authenticate::from_certificate(certificate));
     let identity = identity.transpose()?;
     let http2 = session.alpn_protocol() == Some(b"h2");
     // hyper times heads only once it has seen a first byte. A known client may keep an HTTP/2
     // connection ready; anyone else must ask for something.
-    let patient = http2 && identity.is_some();
-    port.converse(stream, identity, patient, shutdown).await
+    let allow_idle = http2 && identity.is_some();
+    port.serve_connection(stream, identity, allow_idle, shutdown)
+        .await
 }
 
 /// What answers behind the port, whatever carries the connections.
@@ -175,7 +178,7 @@ pub struct Port {
     services: GrpcServices,
     /// Whose connection it is, where that is known.
     peer: Option<Peer>,
-    pages: Option<Arc<dashboard::Pages>>,
+    pages: Option<Arc<dashboard::Dashboard>>,
 }
 
 impl From<Arc<Api>> for Port {
@@ -200,11 +203,11 @@ impl Port {
     ///
     /// # Errors
     /// Why the connection ended before its time.
-    pub async fn converse<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    pub async fn serve_connection<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         self,
         stream: Io,
         identity: Option<Identity>,
-        patient: bool,
+        allow_idle: bool,
         shutdown: CancellationToken,
     ) -> Result<(), BoxError> {
         let Port {
@@ -232,26 +235,27 @@ impl Port {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(connection_window)
             .max_header_list_size(u32::try_from(limits.max_header_bytes).unwrap_or(u32::MAX))
-            .keep_alive_interval(Some(KEEP_ALIVE))
-            .keep_alive_timeout(KEEP_ALIVE);
-        let asked = CancellationToken::new();
+            .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
+            .keep_alive_timeout(KEEP_ALIVE_INTERVAL);
+        let first_request = CancellationToken::new();
         let replica = api.handler.registry.store.replica().clone();
-        let failover = Failover::new(move || replica.is_lost());
+        let failover = Failover::new(move || replica.has_lost_quorum());
         let close = failover.close.clone();
         let service = {
-            let (api, asked) = (api.clone(), asked.clone());
+            let (api, first_request) = (api.clone(), first_request.clone());
             hyper::service::service_fn(move |mut request: Request<Incoming>| {
-                asked.cancel();
+                first_request.cancel();
                 if let Some(peer) = peer {
                     request.extensions_mut().insert(peer);
                 }
                 let (api, services, identity) = (api.clone(), services.clone(), identity.clone());
                 let (failover, xds) = (failover.clone(), Failover::is_passive_xds(&request));
-                let answer = request_of(api.clone(), services, pages.clone(), identity, request);
+                let handling =
+                    handle_request(api.clone(), services, pages.clone(), identity, request);
                 async move {
                     let response = match api.offload.get() {
-                        Some(offload) => offload.run(answer).await,
-                        None => answer.await,
+                        Some(offload) => offload.run(handling).await,
+                        None => handling.await,
                     };
                     Ok::<_, Infallible>(failover.apply(xds, response))
                 }
@@ -259,15 +263,16 @@ impl Port {
         };
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
         tokio::pin!(connection);
-        let silence = async {
-            let asked = tokio::time::timeout(limits.header_timeout, asked.cancelled());
-            if patient || asked.await.is_ok() {
+        let idle_timeout = async {
+            let first_request =
+                tokio::time::timeout(limits.header_timeout, first_request.cancelled());
+            if allow_idle || first_request.await.is_ok() {
                 std::future::pending::<()>().await;
             }
         };
         let early_end = async {
             tokio::select! {
-                () = silence => Err("no request came in time"),
+                () = idle_timeout => Err("no request came in time"),
                 () = shutdown.cancelled() => Ok(()),
                 () = close.cancelled() => Ok(()),
             }
@@ -284,10 +289,10 @@ impl Port {
 }
 
 /// Boxed, so that it is compiled here and not again for each kind of connection.
-fn request_of(
+fn handle_request(
     api: Arc<Api>,
     services: GrpcServices,
-    pages: Option<Arc<dashboard::Pages>>,
+    pages: Option<Arc<dashboard::Dashboard>>,
     identity: Option<Identity>,
     request: Request<Incoming>,
 ) -> BoxFuture<'static, Response<Body>> {
@@ -297,7 +302,7 @@ fn request_of(
             .get(header::CONTENT_TYPE)
             .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
         if is_grpc {
-            return Box::pin(grpc_of(&api, &services, identity, request)).await;
+            return Box::pin(handle_grpc(&api, &services, identity, request)).await;
         }
         let (parts, mut body) = request.into_parts();
         let limit = api.handler.limits.max_object_bytes;
@@ -310,7 +315,7 @@ fn request_of(
                 Ok(Ok(collected)) => collected.to_bytes(),
                 Ok(Err(error)) if error.is::<LengthLimitError>() => {
                     // However it ends, the answer is the same.
-                    let _ = tokio::time::timeout(DROPPED_TIMEOUT, drop_rest(body)).await;
+                    let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard_body(body)).await;
                     return respond::failure(&errors::too_large(limit));
                 }
                 Ok(Err(error)) => {
@@ -329,17 +334,17 @@ fn request_of(
             }
         };
         let request = Request::from_parts(parts, bytes);
-        let answered = dashboard::answer(&api, pages.as_deref(), identity, request).await;
-        answered.unwrap_or_else(|status| respond::failure(&status))
+        let result = dashboard::answer(&api, pages.as_deref(), identity, request).await;
+        result.unwrap_or_else(|status| respond::failure(&status))
     })
 }
 
-async fn drop_rest(body: Incoming) {
-    let mut rest = Limited::new(body, DROPPED_MAX_BYTES);
+async fn discard_body(body: Incoming) {
+    let mut rest = Limited::new(body, MAX_DISCARD_BYTES);
     while let Some(Ok(_)) = rest.frame().await {}
 }
 
-async fn grpc_of(
+async fn handle_grpc(
     api: &Arc<Api>,
     services: &GrpcServices,
     identity: Option<Identity>,
@@ -349,9 +354,10 @@ async fn grpc_of(
     let open = path.starts_with("/grpc.health.v1.Health/")
         || path == "/trireme.v1.Members/Watch"
         || api.open_grpc_methods.iter().any(|method| method == path);
-    let asker = audit::asker(&api.handler.auditor, &identity, path, request.headers()).await;
+    let impersonator =
+        audit::impersonator(&api.handler.auditor, &identity, path, request.headers()).await;
     let by_token = identity.is_none();
-    let identity = match authenticate::identify(
+    let identity = match authenticate::authenticate_request(
         &api.handler.authenticator,
         identity,
         request.uri().path(),
@@ -366,9 +372,9 @@ async fn grpc_of(
     };
     let response = match identity {
         Ok(identity) => {
-            let entry = audit::call(
+            let entry = audit::begin_cluster_call(
                 &api.handler.auditor,
-                asker.as_ref(),
+                impersonator.as_ref(),
                 &identity,
                 &mut request,
             );
@@ -381,13 +387,13 @@ async fn grpc_of(
             request.extensions_mut().insert(identity);
             // For `Permission::require`: the services are built before the API that authorizes their calls.
             request.extensions_mut().insert(api.clone());
-            if let Some(asker) = asker {
-                request.extensions_mut().insert(Asker(asker));
+            if let Some(impersonator) = impersonator {
+                request.extensions_mut().insert(Impersonator(impersonator));
             }
             let request = request.map(tonic::body::Body::new);
-            let response = services.answer(request).await;
+            let response = services.dispatch(request).await;
             if let Some(entry) = entry {
-                entry.complete(audit::code(&response), None);
+                entry.complete(audit::grpc_http_code(&response), None);
             }
             response
         }

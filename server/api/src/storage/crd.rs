@@ -9,41 +9,41 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_model::Value;
-use trireme_model::kinds::custom::Definition;
+use trireme_model::kinds::custom::ParsedCrd;
 use trireme_model::kinds::{CUSTOM_RESOURCE_DEFINITION, Kinds};
 use trireme_model::status::Status;
 use trireme_state::{Event, EventKind, KeyValue, Revision};
 
-use crate::storage::store::{Follower, Freshness, Store, follow};
+use crate::storage::store::{Freshness, Store, WatchCache, spawn_watch_cache};
 
 /// How long a request waits for this server to serve what a definition says: the table is at most a watch event behind.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) struct Definitions {
+pub(crate) struct CrdCache {
     store: Store,
     /// What is served now. A request takes it once and holds it to its end.
     kinds: watch::Sender<Arc<Kinds>>,
     /// The table of kinds has every definition up to this revision.
-    reached: watch::Receiver<Revision>,
-    _follower: AbortOnDropHandle<()>,
+    synced_revision: watch::Receiver<Revision>,
+    _watcher: AbortOnDropHandle<()>,
 }
 
-impl Definitions {
+impl CrdCache {
     /// Serves the kinds of all definitions that this replica has, and then follows them.
-    pub fn start(store: Store) -> Definitions {
+    pub fn start(store: Store) -> CrdCache {
         let kinds = watch::Sender::new(Kinds::built_in());
         let (sender, reached) = watch::channel(0);
-        let table = Table {
-            known: BTreeMap::new(),
+        let table = CrdWatcher {
+            crds: BTreeMap::new(),
             kinds: kinds.clone(),
-            reached: sender,
+            synced_revision: sender,
         };
         let prefix = CUSTOM_RESOURCE_DEFINITION.prefix(None);
-        Definitions {
-            _follower: follow(store.clone(), prefix, table),
+        CrdCache {
+            _watcher: spawn_watch_cache(store.clone(), prefix, table),
             store,
             kinds,
-            reached,
+            synced_revision: reached,
         }
     }
 
@@ -63,83 +63,83 @@ impl Definitions {
     }
 
     /// Waits until the table has what was written of definitions at `revision`.
-    pub async fn settle(&self, revision: Revision) {
-        let mut reached = self.reached.clone();
-        let settled = reached.wait_for(|reached| *reached >= revision);
-        if tokio::time::timeout(SETTLE_TIMEOUT, settled).await.is_err() {
+    pub async fn wait_for_revision(&self, revision: Revision) {
+        let mut reached = self.synced_revision.clone();
+        let synced = reached.wait_for(|reached| *reached >= revision);
+        if tokio::time::timeout(SYNC_TIMEOUT, synced).await.is_err() {
             tracing::warn!(revision, "the kinds did not reach a definition in time");
         }
     }
 
     /// Waits until the table has the definition of a resource, if anybody has written one, on whatever server.
-    pub async fn find(&self, group: &str, plural: &str) -> Result<(), Status> {
-        self.store.fresh(Freshness::Linearizable).await?;
+    pub async fn wait_for_crd(&self, group: &str, plural: &str) -> Result<(), Status> {
+        self.store.ensure_fresh(Freshness::Linearizable).await?;
         let key = CUSTOM_RESOURCE_DEFINITION.key("", &format!("{plural}.{group}"));
         if let Some(definition) = self.store.read(&key)? {
-            self.settle(definition.mod_revision).await;
+            self.wait_for_revision(definition.mod_revision).await;
         }
         Ok(())
     }
 }
 
 /// The definitions that are known, and the table that is made of them.
-struct Table {
-    known: BTreeMap<Bytes, (Revision, Option<Definition>)>,
+struct CrdWatcher {
+    crds: BTreeMap<Bytes, (Revision, Option<ParsedCrd>)>,
     kinds: watch::Sender<Arc<Kinds>>,
-    reached: watch::Sender<Revision>,
+    synced_revision: watch::Sender<Revision>,
 }
 
-impl Table {
+impl CrdWatcher {
     /// False where nothing changed.
     fn put(&mut self, kv: &KeyValue) -> bool {
-        if let Some((revision, _)) = self.known.get(&kv.key)
+        if let Some((revision, _)) = self.crds.get(&kv.key)
             && *revision == kv.mod_revision
         {
             return false;
         }
         let definition = match serde_json::from_slice::<Value>(&kv.value) {
-            Ok(object) => Definition::read(&object).map_err(|error| error.to_string()),
+            Ok(object) => ParsedCrd::read(&object).map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
         let definition = definition
             .inspect_err(|error| tracing::warn!(error, "a definition brings no kind"))
             .ok();
         let entry = (kv.mod_revision, definition);
-        self.known.insert(kv.key.clone(), entry);
+        self.crds.insert(kv.key.clone(), entry);
         true
     }
 
     /// Serves what is known now.
     fn publish(&mut self, changed: bool, revision: Revision) {
         if changed {
-            let definitions = self.known.values();
-            let (kinds, refused) = Kinds::serving(definitions.filter_map(|(_, it)| it.as_ref()));
-            for error in refused {
+            let definitions = self.crds.values();
+            let (kinds, rejected) = Kinds::serving(definitions.filter_map(|(_, it)| it.as_ref()));
+            for error in rejected {
                 // Such as Istio's own definitions, whose kinds are served without them.
                 tracing::debug!(%error, "a definition brings no kind");
             }
             self.kinds.send_replace(Arc::new(kinds));
         }
-        self.reached.send_replace(revision);
+        self.synced_revision.send_replace(revision);
     }
 }
 
-impl Follower for Table {
-    const WHAT: &'static str = "definitions";
+impl WatchCache for CrdWatcher {
+    const DESCRIPTION: &'static str = "definitions";
 
-    fn read(&mut self, store: &Store) -> Result<Revision, String> {
+    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store
             .read_prefix(&CUSTOM_RESOURCE_DEFINITION.prefix(None))
             .map_err(|status| status.message)?;
-        let gone: Vec<Bytes> = self
-            .known
+        let removed: Vec<Bytes> = self
+            .crds
             .keys()
             .filter(|key| !kvs.iter().any(|kv| kv.key == **key))
             .cloned()
             .collect();
-        let mut changed = !gone.is_empty();
-        for key in gone {
-            self.known.remove(&key);
+        let mut changed = !removed.is_empty();
+        for key in removed {
+            self.crds.remove(&key);
         }
         for kv in &kvs {
             changed |= self.put(kv);
@@ -148,12 +148,17 @@ impl Follower for Table {
         Ok(revision)
     }
 
-    fn take(&mut self, _: &Store, events: &[Arc<Event>], revision: Revision) -> Result<(), String> {
+    fn apply_events(
+        &mut self,
+        _: &Store,
+        events: &[Arc<Event>],
+        revision: Revision,
+    ) -> Result<(), String> {
         let mut changed = false;
         for event in events {
             changed |= match event.kind {
                 EventKind::Put => self.put(&event.kv),
-                EventKind::Delete => self.known.remove(&event.kv.key).is_some(),
+                EventKind::Delete => self.crds.remove(&event.kv.key).is_some(),
             };
         }
         self.publish(changed, revision);

@@ -18,7 +18,7 @@ pub(crate) enum Document {
 impl Document {
     /// The stored object as `kind` shows it. Those of some defined kinds go through [`crate::conversion`] instead.
     pub fn of(kind: &Kind, stored: Stored) -> Result<Document, Status> {
-        if kind.shows_stored() {
+        if kind.serves_stored_form() {
             return Ok(Document::Stored(stored));
         }
         let mut value = stored.value()?;
@@ -34,15 +34,15 @@ impl Document {
     }
 
     /// What cells are made of: the managers of the object's fields may be missing, and its version.
-    pub fn outline(&self) -> Result<Cow<'_, Value>, Status> {
+    pub fn decode_partial(&self) -> Result<Cow<'_, Value>, Status> {
         match self {
-            Document::Stored(stored) => stored.outline().map(Cow::Owned),
+            Document::Stored(stored) => stored.decode_partial().map(Cow::Owned),
             Document::Value(value) => Ok(Cow::Borrowed(value)),
         }
     }
 
     /// The revision that the object is of.
-    pub fn version(&self) -> String {
+    pub fn resource_version(&self) -> String {
         match self {
             Document::Stored(stored) => stored.mod_revision.to_string(),
             Document::Value(value) => meta::resource_version(value).to_owned(),

@@ -17,19 +17,19 @@ use trireme_state::{
 };
 
 use crate::request::errors;
-pub(crate) use watch_cache::{Follower, follow};
+pub(crate) use watch_cache::{WatchCache, spawn_watch_cache};
 
 /// How long a read waits for this server to reach a revision that the caller has seen elsewhere:
 /// kube-apiserver waits as long.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often it looks.
-const CATCH_UP_POLL: Duration = Duration::from_millis(5);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// What a resourceVersion takes in an object: its name, quotes and a comma, and the largest number.
 const VERSION_BYTES: usize = 21 + 20;
 /// Most objects are smaller: what grows is copied again and again.
-const USUAL_BYTES: usize = 4 << 10;
+const INITIAL_BUFFER_BYTES: usize = 4 << 10;
 /// What every stored object begins with; the version is spliced in behind it.
-const HEAD: &[u8] = b"{\"metadata\":{";
+const METADATA_PREFIX: &[u8] = b"{\"metadata\":{";
 
 #[derive(Clone)]
 pub(crate) struct Store {
@@ -64,14 +64,14 @@ impl Stored {
 
     /// The object without its version, and without the managers of its fields, which are half of a small object: for who
     /// looks at some fields of many objects.
-    pub fn outline(&self) -> Result<Value, Status> {
+    pub fn decode_partial(&self) -> Result<Value, Status> {
         meta::read_unmanaged(&self.raw)
             .map_err(|error| Status::internal(format!("a stored object is not JSON: {error}")))
     }
 
     /// Whether the object is on its way out.
-    pub fn is_leaving(&self) -> Result<bool, Status> {
-        partial_decode::is_leaving(&self.raw)
+    pub fn is_terminating(&self) -> Result<bool, Status> {
+        partial_decode::is_terminating(&self.raw)
             .map_err(|error| Status::internal(format!("a stored object is not JSON: {error}")))
     }
 
@@ -94,7 +94,7 @@ impl Stored {
 
     /// Appends the object's metadata as JSON with its resourceVersion, without parsing it.
     pub fn write_metadata(&self, out: &mut Vec<u8>) {
-        let rest = self.raw.strip_prefix(HEAD);
+        let rest = self.raw.strip_prefix(METADATA_PREFIX);
         match rest.and_then(|rest| Some((rest, partial_decode::end_of_map(rest)?))) {
             Some((rest, end)) => {
                 out.push(b'{');
@@ -111,9 +111,9 @@ impl Stored {
     /// Appends the object as JSON with its resourceVersion, without parsing it.
     pub fn write_json(&self, out: &mut Vec<u8>) {
         out.reserve(self.json_bytes());
-        match self.raw.strip_prefix(HEAD) {
+        match self.raw.strip_prefix(METADATA_PREFIX) {
             Some(rest) => {
-                out.extend_from_slice(HEAD);
+                out.extend_from_slice(METADATA_PREFIX);
                 self.write_versioned(rest, out);
             }
             // Written by someone else than this crate, such as a restore.
@@ -132,8 +132,8 @@ impl Serialize for Unversioned<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
             Value::Object(map) => {
-                let kept = map.iter().filter(|(key, _)| *key != "resourceVersion");
-                serializer.collect_map(kept)
+                let entries = map.iter().filter(|(key, _)| *key != "resourceVersion");
+                serializer.collect_map(entries)
             }
             other => other.serialize(serializer),
         }
@@ -191,7 +191,7 @@ impl Store {
         let Value::Object(map) = object else {
             return Err(Status::internal("an object to store is not a map"));
         };
-        let mut bytes = Vec::with_capacity(USUAL_BYTES);
+        let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
         serde_json::to_writer(&mut bytes, &MetadataFirst(map))
             .map_err(|error| Status::internal(format!("writing an object as JSON: {error}")))?;
         self.within_limit(bytes)
@@ -201,7 +201,7 @@ impl Store {
     pub fn encode_content(&self, stored: &Stored, mut object: Value) -> Result<Bytes, Status> {
         let Some(end) = stored
             .raw
-            .strip_prefix(HEAD)
+            .strip_prefix(METADATA_PREFIX)
             .and_then(partial_decode::end_of_map)
         else {
             object["metadata"] = stored.value()?["metadata"].take();
@@ -209,7 +209,13 @@ impl Store {
         };
         object["metadata"] = Value::Object(serde_json::Map::new());
         let content = self.encode(&object)?;
-        self.within_limit([&stored.raw[..HEAD.len() + end], &content[HEAD.len() + 1..]].concat())
+        self.within_limit(
+            [
+                &stored.raw[..METADATA_PREFIX.len() + end],
+                &content[METADATA_PREFIX.len() + 1..],
+            ]
+            .concat(),
+        )
     }
 
     fn within_limit(&self, bytes: Vec<u8>) -> Result<Bytes, Status> {
@@ -220,16 +226,16 @@ impl Store {
     }
 
     /// An error where this server has lost the others: what it has is old, and stays so.
-    pub async fn in_touch(&self) -> Result<(), Status> {
-        match self.replica.is_lost() {
+    pub async fn check_quorum_contact(&self) -> Result<(), Status> {
+        match self.replica.has_lost_quorum() {
             // The last word is a leader's.
-            true => self.fresh(Freshness::Linearizable).await,
+            true => self.ensure_fresh(Freshness::Linearizable).await,
             false => Ok(()),
         }
     }
 
     /// Returns when this server's state is as fresh as asked.
-    pub async fn fresh(&self, freshness: Freshness) -> Result<(), Status> {
+    pub async fn ensure_fresh(&self, freshness: Freshness) -> Result<(), Status> {
         match freshness {
             Freshness::Any if self.caught_up.load(Ordering::Relaxed) => Ok(()),
             Freshness::Any | Freshness::Linearizable => {
@@ -251,7 +257,7 @@ impl Store {
             if tokio::time::Instant::now() >= deadline {
                 return Err(errors::version_too_large(revision, self.replica.revision()));
             }
-            tokio::time::sleep(CATCH_UP_POLL).await;
+            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -263,13 +269,16 @@ impl Store {
             limit: 1,
             ..RangeRequest::default()
         };
-        let reply = self.replica.range(&request).map_err(range_failure)?;
+        let reply = self.replica.range(&request).map_err(range_error)?;
         Ok(reply.kvs.first().map(Stored::new))
     }
 
     /// The same for an object that is read far more often than it changes.
-    pub fn read_steady(&self, key: &str) -> Result<Option<Stored>, Status> {
-        let reply = self.replica.steady(key.as_bytes()).map_err(range_failure)?;
+    pub fn read_cached(&self, key: &str) -> Result<Option<Stored>, Status> {
+        let reply = self
+            .replica
+            .cached_range(key.as_bytes())
+            .map_err(range_error)?;
         Ok(reply.kvs.first().map(Stored::new))
     }
 
@@ -285,8 +294,8 @@ impl Store {
     pub fn read_prefix(&self, prefix: &str) -> Result<(Vec<KeyValue>, Revision), Status> {
         let reply = self
             .replica
-            .steady(prefix.as_bytes())
-            .map_err(range_failure)?;
+            .cached_range(prefix.as_bytes())
+            .map_err(range_error)?;
         Ok((reply.kvs, reply.revision))
     }
 
@@ -294,11 +303,11 @@ impl Store {
     pub async fn commit(&self, txn: Txn) -> Result<TxnReply, Status> {
         match self.replica.propose(Command::Txn(txn)).await {
             Ok(Reply::Txn(reply)) => Ok(reply),
-            Ok(Reply::Refused { reason }) => Err(Status::internal(reason)),
+            Ok(Reply::Rejected { reason }) => Err(Status::internal(reason)),
             Ok(Reply::Compacted { .. }) => Err(Status::internal(
                 "a transaction was answered as a compaction",
             )),
-            Err(error) => Err(propose_failure(error)),
+            Err(error) => Err(propose_error(error)),
         }
     }
 
@@ -326,7 +335,7 @@ pub(crate) fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
     (start, end.into())
 }
 
-pub(crate) fn range_failure(error: RangeError) -> Status {
+pub(crate) fn range_error(error: RangeError) -> Status {
     match error {
         RangeError::Compacted { requested, oldest } => {
             Status::expired(format!("too old resource version: {requested} ({oldest})"))
@@ -336,27 +345,27 @@ pub(crate) fn range_failure(error: RangeError) -> Status {
     }
 }
 
-fn propose_failure(error: ProposeError) -> Status {
+fn propose_error(error: ProposeError) -> Status {
     match error {
         ProposeError::NoLeader(_) => errors::unavailable(format!(
             "the cluster has no leader at the moment, so that nothing was written; try again ({error})"
         )),
-        ProposeError::DiskFull(place) => Status::unavailable(format!(
-            "nothing was written because the disk of a server is full: {place}; free space there and writes go on \
+        ProposeError::DiskFull(location) => Status::unavailable(format!(
+            "nothing was written because the disk of a server is full: {location}; free space there and writes go on \
              by themselves, reads go on meanwhile"
         )),
         ProposeError::TooLarge { limit, .. } => errors::too_large(limit),
-        ProposeError::Level { .. } | ProposeError::Unsealed(_) => {
+        ProposeError::ClusterVersion { .. } | ProposeError::Encryption(_) => {
             errors::unavailable(error.to_string())
         }
-        ProposeError::Unknown(why) => Status::timeout(
+        ProposeError::Unknown(reason) => Status::timeout(
             format!(
-                "whether the write took effect is not known ({why}); read the object before trying again"
+                "whether the write took effect is not known ({reason}); read the object before trying again"
             ),
             0,
         ),
-        ProposeError::Stopped(why) => {
-            errors::unavailable(format!("this server is stopping: {why}"))
+        ProposeError::Stopped(reason) => {
+            errors::unavailable(format!("this server is stopping: {reason}"))
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use trireme_api::{Ground, Identity, MASTERS, Operation, OuterStages};
+use trireme_api::{DecisionScope, ExternalPlugins, Identity, MASTERS, Operation};
 use trireme_model::status::Status;
 
 use crate::admission_plugins::{Act, Gate, Hook, cluster, hook, label, pass, patch};
@@ -15,10 +15,10 @@ use crate::cluster::{
 const A: &str = "/api/v1/namespaces/default/configmaps/a";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_slow_stage_is_asked_once_by_a_write_that_loses_three_races() {
+async fn slow_plugin_is_called_once_despite_three_conflicts() {
     let slow = |act| {
         let mut hook = hook("slow", act);
-        hook.wait = Duration::from_millis(100);
+        hook.delay = Duration::from_millis(100);
         Arc::new(hook)
     };
     let (mutating, validating) = (slow(label as Act), slow(pass));
@@ -27,15 +27,15 @@ async fn a_slow_stage_is_asked_once_by_a_write_that_loses_three_races() {
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
-    mutating.lose_to([]);
+    mutating.inject_conflicts([]);
     let others =
         (0..3).map(|index| vec![patch(A, json!({"data": {format!("other-{index}"): "x"}}))]);
-    validating.lose_to(others);
+    validating.inject_conflicts(others);
     let changed = cluster
         .patch(A, "merge-patch+json", json!({"data": {"key": "2"}}))
         .await
         .ok();
-    assert_eq!((mutating.times(), validating.times()), (1, 1));
+    assert_eq!((mutating.call_count(), validating.call_count()), (1, 1));
     // Two that ended with a question, three that lost, and the one that won.
     assert_eq!(mutating.attempts(), 6);
     let data = json!({"key": "2", "other-0": "x", "other-1": "x", "other-2": "x"});
@@ -45,13 +45,13 @@ async fn a_slow_stage_is_asked_once_by_a_write_that_loses_three_races() {
 }
 
 #[tokio::test]
-async fn a_slow_stage_holds_back_only_its_own_request() {
+async fn slow_plugin_blocks_only_its_own_request() {
     let gate = Gate::closed();
-    let stages = OuterStages {
+    let plugins = ExternalPlugins {
         mutating: vec![gate.clone()],
         validating: Vec::new(),
     };
-    let cluster = Arc::new(Cluster::admitting(stages, |_| {}).await);
+    let cluster = Arc::new(Cluster::with_admission_plugins(plugins, |_| {}).await);
     let send = |name: &'static str| {
         let cluster = cluster.clone();
         tokio::spawn(async move {
@@ -60,7 +60,7 @@ async fn a_slow_stage_holds_back_only_its_own_request() {
                 .await
         })
     };
-    let (slow, gone) = (send("slow-1"), send("slow-2"));
+    let (slow, cancelled) = (send("slow-1"), send("slow-2"));
     gate.entered.acquire_many(2).await.unwrap().forget();
     // The same server, one thread, the same namespace and kind: everything else goes on.
     cluster
@@ -82,9 +82,9 @@ async fn a_slow_stage_holds_back_only_its_own_request() {
     let listed = cluster.get(CONFIG_MAPS).await.ok();
     assert_eq!(listed["items"].as_array().unwrap().len(), 1);
     cluster.call("DELETE", A, Value::Null).await.ok();
-    assert!(!slow.is_finished() && !gone.is_finished());
+    assert!(!slow.is_finished() && !cancelled.is_finished());
     // A client that goes away takes its own question with it, and no other.
-    gone.abort();
+    cancelled.abort();
     gate.left.acquire().await.unwrap().forget();
     assert!(!slow.is_finished());
     gate.open.add_permits(1);
@@ -96,43 +96,43 @@ async fn a_slow_stage_holds_back_only_its_own_request() {
 }
 
 #[tokio::test]
-async fn who_waits_too_long_for_a_stage_is_told_so() {
+async fn request_times_out_waiting_for_plugin() {
     let gate = Gate::closed();
-    let stages = OuterStages {
+    let plugins = ExternalPlugins {
         mutating: Vec::new(),
         validating: vec![gate.clone()],
     };
-    let cluster = Cluster::admitting(stages, |config| {
+    let cluster = Cluster::with_admission_plugins(plugins, |config| {
         config.limits.request_timeout = Duration::from_millis(300);
     })
     .await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("slow", "1"))
         .await
-        .refused(504, "Timeout", "request did not complete within");
+        .assert_error(504, "Timeout", "request did not complete within");
     gate.left.acquire().await.unwrap().forget();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_decision_holds_while_the_request_does_the_same() {
+async fn decision_is_reused_while_the_change_is_the_same() {
     let one = Arc::new(hook("one", label));
     let cluster = cluster(&[&one], &[]).await;
-    let beside = json!({"data": {"other": "x"}});
-    let same_place = json!({"data": {"key": "9"}});
+    let other_field = json!({"data": {"other": "x"}});
+    let same_field = json!({"data": {"key": "9"}});
     let merge = json!({"data": {"key": "2"}});
     let steps = json!([{"op": "replace", "path": "/data/key", "value": "2"}]);
     let whole = config_map("a", "2");
     // How a change comes, what a rival writes meanwhile, and how often the stage is asked.
     let cases = [
-        ("merge-patch+json", &merge, &beside, 1),
-        ("merge-patch+json", &merge, &same_place, 2),
-        ("strategic-merge-patch+json", &merge, &beside, 1),
-        ("json-patch+json", &steps, &beside, 1),
-        ("json-patch+json", &steps, &same_place, 2),
-        ("apply-patch+yaml", &whole, &beside, 1),
-        ("apply-patch+yaml", &whole, &same_place, 2),
+        ("merge-patch+json", &merge, &other_field, 1),
+        ("merge-patch+json", &merge, &same_field, 2),
+        ("strategic-merge-patch+json", &merge, &other_field, 1),
+        ("json-patch+json", &steps, &other_field, 1),
+        ("json-patch+json", &steps, &same_field, 2),
+        ("apply-patch+yaml", &whole, &other_field, 1),
+        ("apply-patch+yaml", &whole, &same_field, 2),
         // Who replaces the whole now also takes away what the rival has added.
-        ("", &whole, &beside, 2),
+        ("", &whole, &other_field, 2),
         // The place that the stage itself changes is not as it saw it.
         (
             "merge-patch+json",
@@ -149,14 +149,14 @@ async fn a_decision_holds_while_the_request_does_the_same() {
             .as_user(&other, "POST", CONFIG_MAPS, config_map("a", "1"))
             .await
             .ok();
-        one.lose_to([vec![patch(A, rival.clone())]]);
-        let answer = match patch_type {
+        one.inject_conflicts([vec![patch(A, rival.clone())]]);
+        let response = match patch_type {
             "" => cluster.call("PUT", A, body.clone()).await,
             "apply-patch+yaml" => cluster.apply(A, "me", true, body.clone()).await,
             other => cluster.patch(A, other, body.clone()).await,
         };
-        let object = answer.ok();
-        assert_eq!(one.times(), times, "{case}");
+        let object = response.ok();
+        assert_eq!(one.call_count(), times, "{case}");
         assert_eq!(object["data"]["key"], "2", "{case}");
         assert_eq!(object["metadata"]["labels"]["admitted"], "yes", "{case}");
     }
@@ -167,40 +167,42 @@ async fn a_decision_holds_while_the_request_does_the_same() {
         .await
         .ok();
     let status = json!({"status": {"replicas": 2}});
-    one.lose_to([vec![patch(&format!("{path}/status"), status)]]);
+    one.inject_conflicts([vec![patch(&format!("{path}/status"), status)]]);
     let mut whole = deployment("d");
     whole["spec"]["replicas"] = 3.into();
     let object = cluster.call("PUT", &path, whole).await.ok();
-    assert_eq!((one.times(), &object["status"]["replicas"]), (1, &json!(2)));
+    assert_eq!(
+        (one.call_count(), &object["status"]["replicas"]),
+        (1, &json!(2))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn who_loses_every_race_is_told_to_try_again() {
+async fn repeated_conflicts_return_409() {
     let one = Arc::new(hook("one", pass));
     let cluster = cluster(&[], &[&one]).await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
-    one.lose_to((0..100).map(|index| {
+    one.inject_conflicts((0..100).map(|index| {
         let value = json!({"data": {"key": format!("other-{index}")}});
         vec![patch(A, value)]
     }));
     let own = json!({"data": {"key": "2"}});
-    cluster.patch(A, "merge-patch+json", own).await.refused(
-        409,
-        "Conflict",
-        "the object has been modified",
-    );
+    cluster
+        .patch(A, "merge-patch+json", own)
+        .await
+        .assert_error(409, "Conflict", "the object has been modified");
     // The first race was lost at the commit, all others while the stage was asked: there always was another value.
-    assert_eq!(one.times(), 15);
+    assert_eq!(one.call_count(), 15);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_deletion_is_the_same_as_long_as_the_object_is() {
+async fn delete_decision_is_reused_for_the_same_object() {
     let change = Arc::new(hook("change", pass));
     let mut object = hook("object", pass);
-    object.ground = Ground::Object;
+    object.scope = DecisionScope::Object;
     let object = Arc::new(object);
     let cluster = cluster(&[], &[&object, &change]).await;
     let protected = vec![patch(
@@ -216,17 +218,17 @@ async fn a_deletion_is_the_same_as_long_as_the_object_is() {
             .call("POST", CONFIG_MAPS, config_map("a", "1"))
             .await
             .ok();
-        object.lose_to([]);
-        change.lose_to([rivals]);
+        object.inject_conflicts([]);
+        change.inject_conflicts([rivals]);
         cluster.call("DELETE", A, Value::Null).await.ok();
-        assert_eq!((object.times(), change.times()), times);
-        assert_eq!(object.asked()[1]["object"], Value::Null);
+        assert_eq!((object.call_count(), change.call_count()), times);
+        assert_eq!(object.calls()[1]["object"], Value::Null);
         assert_eq!(cluster.get(A).await.code, 404);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_refusal_is_right_for_the_newest_state() {
+async fn rejection_reflects_the_latest_state() {
     let protect: Act = |review| match review.old() {
         Some(old) if old["metadata"]["labels"]["protected"] == "yes" => {
             Err(Status::forbidden(review.kind(), review.name(), "protected"))
@@ -238,59 +240,59 @@ async fn a_refusal_is_right_for_the_newest_state() {
     let mut object = config_map("a", "1");
     object["metadata"]["labels"] = json!({"protected": "yes"});
     cluster.call("POST", CONFIG_MAPS, object).await.ok();
-    one.lose_to([]);
+    one.inject_conflicts([]);
     cluster
         .call("DELETE", A, Value::Null)
         .await
-        .refused(403, "Forbidden", "protected");
-    assert_eq!(one.times(), 1);
-    one.lose_to([vec![patch(A, json!({"metadata": {"labels": null}}))]]);
+        .assert_error(403, "Forbidden", "protected");
+    assert_eq!(one.call_count(), 1);
+    one.inject_conflicts([vec![patch(A, json!({"metadata": {"labels": null}}))]]);
     cluster.call("DELETE", A, Value::Null).await.ok();
-    assert_eq!(one.times(), 2);
+    assert_eq!(one.call_count(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_name_that_was_taken_is_decided_again_by_who_saw_it() {
+async fn generated_name_collision_repeats_only_validation() {
     let (mutating, validating) = (Arc::new(hook("m", label)), Arc::new(hook("v", pass)));
     let cluster = cluster(&[&mutating], &[&validating]).await;
-    validating.lose_to([vec![("POST", CONFIG_MAPS.to_owned(), json!({}))]]);
+    validating.inject_conflicts([vec![("POST", CONFIG_MAPS.to_owned(), json!({}))]]);
     let object = json!({"metadata": {"generateName": "made-"}});
-    let made = cluster.call("POST", CONFIG_MAPS, object).await.ok();
-    assert_eq!(made["metadata"]["labels"]["admitted"], "yes");
-    assert_eq!(mutating.times(), 1);
-    assert_eq!(mutating.asked()[0]["name"], "");
-    let seen = validating.asked();
+    let created = cluster.call("POST", CONFIG_MAPS, object).await.ok();
+    assert_eq!(created["metadata"]["labels"]["admitted"], "yes");
+    assert_eq!(mutating.call_count(), 1);
+    assert_eq!(mutating.calls()[0]["name"], "");
+    let seen = validating.calls();
     assert_eq!(seen.len(), 2);
     assert_ne!(seen[0]["name"], seen[1]["name"]);
-    assert_eq!(seen[1]["name"], made["metadata"]["name"]);
+    assert_eq!(seen[1]["name"], created["metadata"]["name"]);
     let listed = cluster.get(CONFIG_MAPS).await.ok();
     assert_eq!(listed["items"].as_array().unwrap().len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn chance_makes_no_other_object_of_it() {
+async fn random_values_are_stable_across_attempts() {
     let one = Arc::new(hook("one", pass));
     let cluster = cluster(&[], &[&one]).await;
     let service =
         json!({"metadata": {"name": "s"}, "spec": {"type": "NodePort", "ports": [{"port": 80}]}});
     // A name for the token's volume, an address and a port are drawn on every attempt.
     for (path, object) in [(PODS, pod("p")), (SERVICES, service)] {
-        one.lose_to([]);
-        let made = cluster.call("POST", path, object).await.ok();
-        assert_eq!(one.times(), 1, "{path}");
-        assert_eq!(one.asked()[0]["object"]["spec"], made["spec"]);
+        one.inject_conflicts([]);
+        let created = cluster.call("POST", path, object).await.ok();
+        assert_eq!(one.call_count(), 1, "{path}");
+        assert_eq!(one.calls()[0]["object"]["spec"], created["spec"]);
     }
     // Another address is drawn only where a rival has taken the first, and that is another object.
     let service = json!({"metadata": {"name": "t"}, "spec": {"ports": [{"port": 80}]}});
-    one.lose_to([vec![("TAKE", SERVICES.to_owned(), service.clone())]]);
-    let made = cluster.call("POST", SERVICES, service).await.ok();
-    let seen = one.asked();
+    one.inject_conflicts([vec![("TAKE", SERVICES.to_owned(), service.clone())]]);
+    let created = cluster.call("POST", SERVICES, service).await.ok();
+    let seen = one.calls();
     assert_eq!(seen.len(), 2);
     assert_ne!(
         seen[0]["object"]["spec"]["clusterIP"],
-        made["spec"]["clusterIP"]
+        created["spec"]["clusterIP"]
     );
-    assert_eq!(seen[1]["object"]["spec"], made["spec"]);
+    assert_eq!(seen[1]["object"]["spec"], created["spec"]);
 }
 
 fn add_container(review: &mut trireme_api::Review<'_>) -> Result<(), Status> {
@@ -302,7 +304,7 @@ fn add_container(review: &mut trireme_api::Review<'_>) -> Result<(), Status> {
 }
 
 #[tokio::test]
-async fn stages_come_in_order_and_what_they_add_gets_what_everything_gets() {
+async fn plugins_run_in_order_and_additions_are_defaulted() {
     let (first, second) = (hook("first", add_container), hook("second", label));
     let (first, second, last) = (
         Arc::new(first),
@@ -310,8 +312,8 @@ async fn stages_come_in_order_and_what_they_add_gets_what_everything_gets() {
         Arc::new(hook("last", pass)),
     );
     let cluster = cluster(&[&first, &second], &[&last]).await;
-    let made = cluster.call("POST", PODS, pod("p")).await.ok();
-    let object = |hook: &Hook| hook.asked()[0]["object"].clone();
+    let created = cluster.call("POST", PODS, pod("p")).await.ok();
+    let object = |hook: &Hook| hook.calls()[0]["object"].clone();
     let containers = |object: &Value| object["spec"]["containers"].as_array().unwrap().len();
     // Our own come first.
     assert_eq!(object(&first)["spec"]["serviceAccountName"], "default");
@@ -326,43 +328,43 @@ async fn stages_come_in_order_and_what_they_add_gets_what_everything_gets() {
             .is_none()
     );
     assert_eq!(object(&last)["metadata"]["labels"]["admitted"], "yes");
-    assert_eq!(object(&last)["spec"], made["spec"]);
-    let added = &made["spec"]["containers"][1];
+    assert_eq!(object(&last)["spec"], created["spec"]);
+    let added = &created["spec"]["containers"][1];
     assert_eq!(added["imagePullPolicy"], "IfNotPresent");
     assert_eq!(
         added["volumeMounts"],
-        made["spec"]["containers"][0]["volumeMounts"]
+        created["spec"]["containers"][0]["volumeMounts"]
     );
     assert!(added["volumeMounts"][0]["mountPath"].is_string());
 }
 
 #[tokio::test]
-async fn a_refusal_names_the_stage_and_stores_nothing() {
-    let refuse: Act = |review| match review.operation() {
+async fn rejection_names_the_plugin_and_stores_nothing() {
+    let reject: Act = |review| match review.operation() {
         Operation::Delete => Ok(()),
         _ => Err(Status::forbidden(review.kind(), review.name(), "no owner")),
     };
-    let strict = Arc::new(hook("owners.example.com", refuse));
+    let strict = Arc::new(hook("owners.example.com", reject));
     for validates in [false, true] {
         let cluster = match validates {
             true => cluster(&[], &[&strict]).await,
             false => cluster(&[&strict], &[]).await,
         };
         let before = cluster.replica.revision();
-        strict.lose_to([]);
-        cluster.call("POST", CONFIG_MAPS, config_map("a", "1")).await.refused(
+        strict.inject_conflicts([]);
+        cluster.call("POST", CONFIG_MAPS, config_map("a", "1")).await.assert_error(
             403,
             "Forbidden",
             "admission \"owners.example.com\" denied the request: configmaps \"a\" is forbidden: no owner",
         );
         // The refusal was looked at again on a state that is surely the newest, not asked for again.
-        assert_eq!((strict.times(), strict.attempts()), (1, 3));
+        assert_eq!((strict.call_count(), strict.attempts()), (1, 3));
         assert_eq!(cluster.replica.revision(), before);
     }
 }
 
 #[tokio::test]
-async fn what_a_stage_makes_of_an_object_is_validated() {
+async fn mutated_object_is_validated() {
     let wrong: Act = |review| {
         review.object_mut()["metadata"]["labels"]["x"] = "not a label!".into();
         Ok(())
@@ -390,16 +392,16 @@ async fn what_a_stage_makes_of_an_object_is_validated() {
         cluster
             .call("POST", CONFIG_MAPS, config_map("a", "1"))
             .await
-            .refused(code, reason, message);
+            .assert_error(code, reason, message);
         assert_eq!(cluster.get(A).await.code, 404);
     }
 }
 
 #[tokio::test]
-async fn what_a_stage_adds_is_nobodys_and_counts_as_a_change() {
+async fn plugin_additions_are_unowned_and_bump_generation() {
     let grow: Act = |review| {
         review.warn("it grew");
-        review.note("size", "7");
+        review.add_audit_annotation("size", "7");
         review.object_mut()["spec"]["replicas"] = 7.into();
         review.object_mut()["metadata"]["annotations"]["grown"] = "yes".into();
         Ok(())
@@ -408,11 +410,11 @@ async fn what_a_stage_adds_is_nobodys_and_counts_as_a_change() {
     let cluster = cluster(&[&one], &[]).await;
     let path = format!("{DEPLOYMENTS}/d");
     let rival = Identity::new("rival", [MASTERS]);
-    let made = cluster
+    let created = cluster
         .as_user(&rival, "POST", DEPLOYMENTS, deployment("d"))
         .await
         .ok();
-    assert_eq!(made["spec"]["replicas"], 2);
+    assert_eq!(created["spec"]["replicas"], 2);
     let labels = json!({"metadata": {"labels": {"x": "y"}}});
     let changed = cluster.patch(&path, "merge-patch+json", labels).await;
     assert_eq!(changed.headers["warning"], "299 - \"it grew\"");
@@ -434,7 +436,7 @@ async fn what_a_stage_adds_is_nobodys_and_counts_as_a_change() {
 }
 
 #[tokio::test]
-async fn every_write_reaches_the_stages_and_tells_them_of_a_dry_run() {
+async fn every_write_reaches_plugins_with_dry_run_flag() {
     let one = Arc::new(hook("one", pass));
     let cluster = cluster(&[], &[&one]).await;
     let dry = |path: &str| format!("{path}?dryRun=All");
@@ -448,7 +450,7 @@ async fn every_write_reaches_the_stages_and_tells_them_of_a_dry_run() {
     let status = json!({"status": {"replicas": 2}});
     let binding = json!({"target": {"kind": "Node", "name": "n"}});
     let before = cluster.replica.revision();
-    one.lose_to([]);
+    one.inject_conflicts([]);
     let merge = "merge-patch+json";
     cluster
         .call("POST", &dry(CONFIG_MAPS), config_map("a", "1"))
@@ -479,18 +481,18 @@ async fn every_write_reaches_the_stages_and_tells_them_of_a_dry_run() {
         .await
         .ok();
     let seen: Vec<String> = one
-        .asked()
+        .calls()
         .iter()
-        .map(|asked| {
-            assert_eq!(asked["dryRun"], true);
-            assert_eq!(asked["options"]["dryRun"], json!(["All"]));
-            let text = |field: &str| asked[field].as_str().unwrap().to_owned();
+        .map(|call| {
+            assert_eq!(call["dryRun"], true);
+            assert_eq!(call["options"]["dryRun"], json!(["All"]));
+            let text = |field: &str| call[field].as_str().unwrap().to_owned();
             format!(
                 "{} {} {} {}",
                 text("operation"),
                 text("resource"),
                 text("name"),
-                asked["options"]["kind"]
+                call["options"]["kind"]
             )
         })
         .collect();

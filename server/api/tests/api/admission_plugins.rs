@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
-use trireme_api::{Api, Ground, Identity, MASTERS, OuterStage, OuterStages, Review};
+use trireme_api::{Api, DecisionScope, ExternalPlugin, ExternalPlugins, Identity, MASTERS, Review};
 use trireme_model::status::Status;
 
 use crate::cluster::Cluster;
@@ -22,28 +22,28 @@ pub type Write = (&'static str, String, Value);
 /// A stage as a webhook is one: it takes its time, and sees the requests of `admin` alone.
 pub struct Hook {
     name: &'static str,
-    pub ground: Ground,
-    pub wait: Duration,
+    pub scope: DecisionScope,
+    pub delay: Duration,
     act: Act,
     /// What it was asked about, in order.
-    asked: Mutex<Vec<Value>>,
+    calls: Mutex<Vec<Value>>,
     /// Attempts of writes that it met.
     attempts: Mutex<u32>,
     /// What wins against the attempts which come after it has decided: these are committed between the reading and the
     /// commit of each.
-    rivals: Mutex<VecDeque<Vec<Write>>>,
+    conflicts: Mutex<VecDeque<Vec<Write>>>,
     api: OnceLock<Arc<Api>>,
 }
 
 pub fn hook(name: &'static str, act: Act) -> Hook {
     Hook {
         name,
-        ground: Ground::Change,
-        wait: Duration::ZERO,
+        scope: DecisionScope::Change,
+        delay: Duration::ZERO,
         act,
-        asked: Mutex::default(),
+        calls: Mutex::default(),
         attempts: Mutex::default(),
-        rivals: Mutex::default(),
+        conflicts: Mutex::default(),
         api: OnceLock::new(),
     }
 }
@@ -58,12 +58,12 @@ pub fn label(review: &mut Review<'_>) -> Result<(), Status> {
 }
 
 impl Hook {
-    pub fn asked(&self) -> Vec<Value> {
-        self.asked.lock().unwrap().clone()
+    pub fn calls(&self) -> Vec<Value> {
+        self.calls.lock().unwrap().clone()
     }
 
-    pub fn times(&self) -> usize {
-        self.asked().len()
+    pub fn call_count(&self) -> usize {
+        self.calls().len()
     }
 
     pub fn attempts(&self) -> u32 {
@@ -71,14 +71,14 @@ impl Hook {
     }
 
     /// Forgets what it was asked, and lets coming attempts lose.
-    pub fn lose_to(&self, rivals: impl IntoIterator<Item = Vec<Write>>) {
-        self.rivals.lock().unwrap().extend(rivals);
-        self.asked.lock().unwrap().clear();
+    pub fn inject_conflicts(&self, conflicts: impl IntoIterator<Item = Vec<Write>>) {
+        self.conflicts.lock().unwrap().extend(conflicts);
+        self.calls.lock().unwrap().clear();
         *self.attempts.lock().unwrap() = 0;
     }
 
     /// Commits a rival's write while the caller stands still.
-    fn lose(&self, method: &str, path: String, body: Value) {
+    fn commit_conflict(&self, method: &str, path: String, body: Value) {
         let api = self.api.get().unwrap();
         let patch = method == "PATCH";
         let mut request = http::Request::builder().method(method).uri(path);
@@ -90,31 +90,31 @@ impl Hook {
             body => body.to_string().into(),
         };
         let rival = Identity::new("rival", [MASTERS]);
-        let answer = api.handle(Some(rival), request.body(body).unwrap());
+        let response = api.handle(Some(rival), request.body(body).unwrap());
         let runtime = tokio::runtime::Handle::current();
-        let answer = tokio::task::block_in_place(|| runtime.block_on(answer));
-        assert!(answer.status().is_success(), "{}", answer.status());
+        let response = tokio::task::block_in_place(|| runtime.block_on(response));
+        assert!(response.status().is_success(), "{}", response.status());
     }
 }
 
 #[async_trait]
-impl OuterStage for Hook {
+impl ExternalPlugin for Hook {
     fn name(&self) -> &str {
         self.name
     }
 
-    fn ground(&self) -> Ground {
-        self.ground
+    fn decision_scope(&self) -> DecisionScope {
+        self.scope
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         if review.identity().user != "admin" {
             return false;
         }
         *self.attempts.lock().unwrap() += 1;
-        if self.times() > 0 {
-            let rivals = self.rivals.lock().unwrap().pop_front();
-            for (method, path, mut body) in rivals.into_iter().flatten() {
+        if self.call_count() > 0 {
+            let conflicts = self.conflicts.lock().unwrap().pop_front();
+            for (method, path, mut body) in conflicts.into_iter().flatten() {
                 match method {
                     "POST" => body["metadata"]["name"] = review.name().into(),
                     "TAKE" => {
@@ -124,14 +124,14 @@ impl OuterStage for Hook {
                     _ => {}
                 }
                 let method = method.replace("TAKE", "POST");
-                self.lose(&method, path, body);
+                self.commit_conflict(&method, path, body);
             }
         }
         true
     }
 
     async fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        self.asked.lock().unwrap().push(json!({
+        self.calls.lock().unwrap().push(json!({
             "operation": format!("{:?}", review.operation()),
             "resource": format!("{}/{}", review.kind().plural(), review.subresource()),
             "name": review.name(),
@@ -140,32 +140,32 @@ impl OuterStage for Hook {
             "dryRun": review.dry_run(),
             "options": review.options(),
         }));
-        tokio::time::sleep(self.wait).await;
+        tokio::time::sleep(self.delay).await;
         (self.act)(review)
     }
 }
 
 /// Refuses everything that `admin` writes.
-pub fn refusing() -> OuterStages {
-    let refuse: Act = |_| Err(Status::bad_request("never"));
-    OuterStages {
-        mutating: vec![Arc::new(hook("never", refuse))],
+pub fn rejecting_plugins() -> ExternalPlugins {
+    let reject: Act = |_| Err(Status::bad_request("never"));
+    ExternalPlugins {
+        mutating: vec![Arc::new(hook("never", reject))],
         validating: Vec::new(),
     }
 }
 
 pub async fn cluster(mutating: &[&Arc<Hook>], validating: &[&Arc<Hook>]) -> Cluster {
     let list = |hooks: &[&Arc<Hook>]| {
-        let stages = hooks
+        let plugins = hooks
             .iter()
-            .map(|hook| Arc::clone(hook) as Arc<dyn OuterStage>);
-        stages.collect()
+            .map(|hook| Arc::clone(hook) as Arc<dyn ExternalPlugin>);
+        plugins.collect()
     };
-    let stages = OuterStages {
+    let plugins = ExternalPlugins {
         mutating: list(mutating),
         validating: list(validating),
     };
-    let cluster = Cluster::admitting(stages, |_| {}).await;
+    let cluster = Cluster::with_admission_plugins(plugins, |_| {}).await;
     for hook in mutating.iter().chain(validating) {
         let _ = hook.api.set(cluster.api.clone());
     }
@@ -193,26 +193,26 @@ impl Gate {
     }
 }
 
-struct Leaving(Arc<Semaphore>);
+struct ExitGuard(Arc<Semaphore>);
 
-impl Drop for Leaving {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
         self.0.add_permits(1);
     }
 }
 
 #[async_trait]
-impl OuterStage for Gate {
+impl ExternalPlugin for Gate {
     fn name(&self) -> &str {
         "gate"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         review.name().starts_with("slow")
     }
 
     async fn admit(&self, _: &mut Review<'_>) -> Result<(), Status> {
-        let _leaving = Leaving(self.left.clone());
+        let _guard = ExitGuard(self.left.clone());
         self.entered.add_permits(1);
         self.open.acquire().await.unwrap().forget();
         Ok(())

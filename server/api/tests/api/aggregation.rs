@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use trireme_api::Identity;
 
-use crate::cluster::{Cluster, PATIENCE, SERVICES};
+use crate::cluster::{Cluster, SERVICES, TEST_TIMEOUT};
 
 const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const TABS: &str = "/apis/example.com/v1/namespaces/default/tabs";
@@ -39,7 +39,7 @@ const CONFIGURATION: &str =
 /// How often the one object in the namespace `old` was deleted. It goes at the second time.
 static DELETIONS: AtomicUsize = AtomicUsize::new(0);
 
-type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
+type MockResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// A certificate of its own for one name, and the server that shows it; its clients have theirs from `clients`, a PEM.
 fn tls(name: &str, clients: Option<&str>) -> (TlsAcceptor, String) {
@@ -69,21 +69,21 @@ fn tls(name: &str, clients: Option<&str>) -> (TlsAcceptor, String) {
     (TlsAcceptor::from(Arc::new(config)), certificate.pem())
 }
 
-fn document(value: &Value) -> Answer {
-    let mut answer = Response::new(Full::new(Bytes::from(value.to_string())).boxed_unsync());
+fn document(value: &Value) -> MockResponse {
+    let mut response = Response::new(Full::new(Bytes::from(value.to_string())).boxed_unsync());
     let json = HeaderValue::from_static("application/json");
-    answer.headers_mut().insert(header::CONTENT_TYPE, json);
-    answer
+    response.headers_mut().insert(header::CONTENT_TYPE, json);
+    response
 }
 
 /// What the aggregated server answers: its one object has the name of whoever asks.
-fn tabs(request: &Request<Incoming>) -> Answer {
-    let told = |name: &str| -> Vec<&str> {
+fn tabs(request: &Request<Incoming>) -> MockResponse {
+    let header_values = |name: &str| -> Vec<&str> {
         let values = request.headers().get_all(name).iter();
         values.filter_map(|value| value.to_str().ok()).collect()
     };
     let tab = json!({"apiVersion": "example.com/v1", "kind": "Tab",
-        "metadata": {"name": told("x-remote-user")[0]}, "groups": told("x-remote-group")});
+        "metadata": {"name": header_values("x-remote-user")[0]}, "groups": header_values("x-remote-group")});
     match request.uri().path() {
         "/apis/example.com/v1" => document(&json!({"kind": "APIResourceList", "apiVersion": "v1",
             "groupVersion": "example.com/v1", "resources": [{"name": "tabs", "singularName": "tab",
@@ -110,16 +110,16 @@ fn tabs(request: &Request<Incoming>) -> Answer {
         }
         TABS => document(&json!({"kind": "TabList", "items": [tab]})),
         _ => {
-            let mut answer =
+            let mut response =
                 document(&json!({"kind": "Status", "reason": "NotFound", "code": 404}));
-            *answer.status_mut() = StatusCode::NOT_FOUND;
-            answer
+            *response.status_mut() = StatusCode::NOT_FOUND;
+            response
         }
     }
 }
 
 /// A node's agent that knows one thing: connections to the pod, in which the aggregated server speaks.
-fn tunnel(mut request: Request<Incoming>, server: TlsAcceptor) -> Answer {
+fn tunnel(mut request: Request<Incoming>, server: TlsAcceptor) -> MockResponse {
     assert_eq!(request.uri().path(), "/tunnel/default/adapter-0/8443");
     let upgraded = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
@@ -135,13 +135,13 @@ fn tunnel(mut request: Request<Incoming>, server: TlsAcceptor) -> Answer {
             .serve_connection(TokioIo::new(stream), service)
             .await;
     });
-    let mut answer = Response::new(Empty::new().boxed_unsync());
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let mut response = Response::new(Empty::new().boxed_unsync());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     for (name, value) in [(header::CONNECTION, "upgrade"), (header::UPGRADE, "tcp")] {
         let value = HeaderValue::from_static(value);
-        answer.headers_mut().insert(name, value);
+        response.headers_mut().insert(name, value);
     }
-    answer
+    response
 }
 
 /// Serves until it is dropped; answers with the port.
@@ -179,29 +179,29 @@ async fn cluster() -> (Cluster, AbortOnDropHandle<()>) {
     })
     .await;
     let api = cluster.api.clone();
-    let keeping = tokio::spawn(async move {
-        api.keep_api_services("clients' authority", &CancellationToken::new())
+    let controller = tokio::spawn(async move {
+        api.run_api_service_controller("clients' authority", &CancellationToken::new())
             .await;
     });
-    (cluster, AbortOnDropHandle::new(keeping))
+    (cluster, AbortOnDropHandle::new(controller))
 }
 
 /// Asks until the answer is as wanted.
-async fn until(cluster: &Cluster, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-    let asked = async {
+async fn poll_until(cluster: &Cluster, path: &str, wanted: impl Fn(&Value) -> bool) -> Value {
+    let polling = async {
         loop {
-            let answer = cluster.get(path).await.body;
-            if wanted(&answer) {
-                return answer;
+            let response = cluster.get(path).await.body;
+            if wanted(&response) {
+                return response;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let answer = tokio::time::timeout(PATIENCE, asked).await;
-    answer.unwrap_or_else(|_| panic!("{path} was never as wanted"))
+    let response = tokio::time::timeout(TEST_TIMEOUT, polling).await;
+    response.unwrap_or_else(|_| panic!("{path} was never as wanted"))
 }
 
-fn says(reason: &'static str) -> impl Fn(&Value) -> bool {
+fn has_reason(reason: &'static str) -> impl Fn(&Value) -> bool {
     move |api_service| api_service["status"]["conditions"][0]["reason"] == reason
 }
 
@@ -221,35 +221,35 @@ async fn install(cluster: &Cluster, port: u16) {
     cluster.call("POST", slices, slice).await.ok();
 }
 
-fn api_service(authority: &str) -> Value {
+fn api_service(ca: &str) -> Value {
     json!({"metadata": {"name": "v1.example.com"}, "spec": {
         "group": "example.com", "version": "v1", "groupPriorityMinimum": 100, "versionPriority": 10,
-        "caBundle": STANDARD.encode(authority), "service": {"namespace": "default", "name": "adapter"}}})
+        "caBundle": STANDARD.encode(ca), "service": {"namespace": "default", "name": "adapter"}}})
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_behind_a_service_answers_for_its_group() {
-    let (cluster, _keeping) = cluster().await;
-    let configuration = until(&cluster, CONFIGURATION, |it| it["data"].is_object()).await;
+async fn extension_api_server_serves_its_group() {
+    let (cluster, _controller) = cluster().await;
+    let configuration = poll_until(&cluster, CONFIGURATION, |it| it["data"].is_object()).await;
     let data = &configuration["data"];
     assert_eq!(data["client-ca-file"], "clients' authority");
-    let believed = data["requestheader-client-ca-file"].as_str().unwrap();
-    let (server, authority) = tls("adapter.default.svc", Some(believed));
+    let front_proxy_ca = data["requestheader-client-ca-file"].as_str().unwrap();
+    let (server, ca) = tls("adapter.default.svc", Some(front_proxy_ca));
     let (port, serving) = node(server).await;
 
     let path = format!("{API_SERVICES}/v1.example.com");
-    let object = api_service(&authority);
+    let object = api_service(&ca);
     cluster.call("POST", API_SERVICES, object).await.ok();
-    until(&cluster, &path, says("ServiceNotFound")).await;
+    poll_until(&cluster, &path, has_reason("ServiceNotFound")).await;
     cluster
         .get(TABS)
         .await
-        .refused(503, "ServiceUnavailable", "v1.example.com");
+        .assert_error(503, "ServiceUnavailable", "v1.example.com");
     install(&cluster, port).await;
-    until(&cluster, &path, says("Passed")).await;
+    poll_until(&cluster, &path, has_reason("Passed")).await;
 
     // The server hears who asks, and the cluster's rules come first. The API follows what is said of the server.
-    let list = until(&cluster, TABS, |it| it["items"].is_array()).await;
+    let list = poll_until(&cluster, TABS, |it| it["items"].is_array()).await;
     let tab = &list["items"][0];
     assert_eq!(tab["metadata"]["name"], "admin");
     assert_eq!(
@@ -257,26 +257,29 @@ async fn a_server_behind_a_service_answers_for_its_group() {
         json!(["system:masters", "system:authenticated"])
     );
     let jane = Identity::new("jane", ["devs"]);
-    let refused = cluster.as_user(&jane, "GET", TABS, Value::Null).await;
-    refused.refused(403, "Forbidden", "tabs.example.com");
+    let rejected = cluster.as_user(&jane, "GET", TABS, Value::Null).await;
+    rejected.assert_error(403, "Forbidden", "tabs.example.com");
     cluster
         .get(&format!("{TABS}/none"))
         .await
-        .refused(404, "NotFound", "");
+        .assert_error(404, "NotFound", "");
     let own = cluster
         .api
-        .ask_group("example.com", "namespaces/default/tabs", &[]);
+        .fetch_from_group("example.com", "namespaces/default/tabs", &[]);
     let own = own.await.unwrap().unwrap();
     assert_eq!(
         own["items"][0]["metadata"]["name"],
         "system:kube-aggregator"
     );
     assert_eq!(
-        cluster.api.ask_group("example.org", "tabs", &[]).await,
+        cluster
+            .api
+            .fetch_from_group("example.org", "tabs", &[])
+            .await,
         None
     );
     let mut watch = cluster.watch(&format!("{TABS}?watch=true")).await;
-    assert_eq!(watch.shown().await, "ADDED admin");
+    assert_eq!(watch.next_summary().await, "ADDED admin");
 
     let groups = cluster.get("/apis").await.ok();
     let groups = groups["groups"].as_array().unwrap();
@@ -292,7 +295,7 @@ async fn a_server_behind_a_service_answers_for_its_group() {
     assert!(whole["definitions"].get("io.k8s.api.core.v1.Pod").is_some());
 
     // Requests for it wait for their turn, and are noted.
-    let (lines, _) = crate::audit::note(&cluster, "- level: Metadata\n");
+    let (lines, _) = crate::audit::enable_audit(&cluster, "- level: Metadata\n");
     assert!(
         cluster
             .get(TABS)
@@ -327,44 +330,44 @@ async fn a_server_behind_a_service_answers_for_its_group() {
     let early = cluster
         .as_user(&controller, "PUT", &finalize, namespace.clone())
         .await;
-    early.refused(403, "Forbidden", "tabs.example.com \"left\" is still there");
+    early.assert_error(403, "Forbidden", "tabs.example.com \"left\" is still there");
     cluster
         .as_user(&controller, "PUT", &finalize, namespace)
         .await
         .ok();
-    cluster.get(old).await.refused(404, "NotFound", "");
+    cluster.get(old).await.assert_error(404, "NotFound", "");
 
     // Without the server its group is silent, and nothing else.
     drop(serving);
-    until(&cluster, &path, says("FailedDiscoveryCheck")).await;
-    let refused = cluster.get(TABS).await;
-    refused.refused(503, "ServiceUnavailable", "service unavailable");
+    poll_until(&cluster, &path, has_reason("FailedDiscoveryCheck")).await;
+    let rejected = cluster.get(TABS).await;
+    rejected.assert_error(503, "ServiceUnavailable", "service unavailable");
     cluster.get("/apis/apps/v1/deployments").await.ok();
     cluster.get("/apis").await.ok();
     cluster.call("DELETE", &path, Value::Null).await.ok();
-    cluster.get(TABS).await.refused(404, "NotFound", "");
+    cluster.get(TABS).await.assert_error(404, "NotFound", "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_group_that_is_served_has_an_api_service() {
-    let (cluster, _keeping) = cluster().await;
+async fn each_served_group_has_an_api_service() {
+    let (cluster, _controller) = cluster().await;
     let of = |name: &str| format!("{API_SERVICES}/{name}");
     for name in ["v1.", "v1.apps", "v2.autoscaling"] {
-        until(&cluster, &of(name), says("Local")).await;
+        poll_until(&cluster, &of(name), has_reason("Local")).await;
     }
     let schema = json!({"type": "object"});
     let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "tabs.example.com"}, "spec": {"group": "example.com", "scope": "Cluster",
         "names": {"plural": "tabs", "kind": "Tab"}, "versions": [
             {"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
-    cluster.define(definition).await;
-    until(&cluster, &of("v1.example.com"), says("Local")).await;
+    cluster.create_crd(definition).await;
+    poll_until(&cluster, &of("v1.example.com"), has_reason("Local")).await;
 
     let mut taken = api_service("");
     taken["metadata"]["name"] = "v1.apps".into();
     taken["spec"]["group"] = "apps".into();
     taken["metadata"]["resourceVersion"] =
         cluster.get(&of("v1.apps")).await.ok()["metadata"]["resourceVersion"].clone();
-    let refused = cluster.call("PUT", &of("v1.apps"), taken).await;
-    refused.refused(422, "Invalid", "served by the cluster itself");
+    let rejected = cluster.call("PUT", &of("v1.apps"), taken).await;
+    rejected.assert_error(422, "Invalid", "served by the cluster itself");
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Answer, Cluster, PODS, pod};
+use crate::cluster::{Cluster, PODS, TestResponse, pod};
 
 const LABEL: &str = "istio.io/dataplane-mode";
 const MARK: &str = "mesh.trireme.io/created-ambient";
@@ -10,22 +10,25 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
 /// Each warning has its words, and there is no other.
 #[track_caller]
-fn warns(answer: Answer, words: &[&str]) -> Value {
-    let all = answer.headers.get_all("warning").iter();
+fn assert_warnings(response: TestResponse, expected: &[&str]) -> Value {
+    let all = response.headers.get_all("warning").iter();
     let all: Vec<&str> = all.map(|it| it.to_str().unwrap()).collect();
-    let fit = all.iter().zip(words).all(|(it, words)| it.contains(words));
-    assert!(fit && all.len() == words.len(), "{all:#?}");
-    answer.ok()
+    let all_match = all
+        .iter()
+        .zip(expected)
+        .all(|(it, expected)| it.contains(expected));
+    assert!(all_match && all.len() == expected.len(), "{all:#?}");
+    response.ok()
 }
 
-async fn label_default(cluster: &Cluster, labels: Value) -> Answer {
+async fn label_default(cluster: &Cluster, labels: Value) -> TestResponse {
     let patch = json!({"metadata": {"labels": labels}});
     cluster
         .patch("/api/v1/namespaces/default", "merge-patch+json", patch)
         .await
 }
 
-fn demanding(name: &str) -> Value {
+fn pod_with_sidecar_features(name: &str) -> Value {
     let mut pod = pod(name);
     pod["metadata"]["labels"]["istio.io/use-waypoint"] = "waypoint".into();
     pod["metadata"]["annotations"] =
@@ -36,7 +39,7 @@ fn demanding(name: &str) -> Value {
     pod
 }
 
-const DEMANDS: [&str; 4] = [
+const SIDECAR_WARNINGS: [&str; 4] = [
     "there are no waypoints",
     "userVolume]: has no effect without a sidecar",
     "Workload API",
@@ -50,11 +53,11 @@ fn deployment(name: &str, pod: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn pods_that_their_namespace_enrols_are_marked() {
+async fn pods_enrolled_by_namespace_are_annotated() {
     let cluster = Cluster::start().await;
-    let is_marked = async |pod: Value, words: &[&str]| {
-        let made = warns(cluster.call("POST", PODS, pod).await, words);
-        made["metadata"]["annotations"][MARK].is_string()
+    let is_marked = async |pod: Value, expected: &[&str]| {
+        let created = assert_warnings(cluster.call("POST", PODS, pod).await, expected);
+        created["metadata"]["annotations"][MARK].is_string()
     };
     let labelled = |name: &str, label: &str, value: &str| {
         let mut pod = pod(name);
@@ -62,7 +65,7 @@ async fn pods_that_their_namespace_enrols_are_marked() {
         pod
     };
     assert!(!is_marked(pod("before"), &[]).await);
-    warns(
+    assert_warnings(
         label_default(&cluster, json!({LABEL: "ambient"})).await,
         &[],
     );
@@ -82,26 +85,37 @@ async fn pods_that_their_namespace_enrols_are_marked() {
 }
 
 #[tokio::test]
-async fn what_only_a_sidecar_can_do_is_a_warning() {
+async fn sidecar_only_features_produce_warnings() {
     let cluster = Cluster::start().await;
-    warns(
-        cluster.call("POST", PODS, demanding("old")).await,
-        &DEMANDS[..1],
-    );
-    warns(
-        label_default(&cluster, json!({LABEL: "ambient"})).await,
-        &DEMANDS,
-    );
-    warns(cluster.call("POST", PODS, demanding("new")).await, &DEMANDS);
-    warns(
+    assert_warnings(
         cluster
-            .call("POST", DEPLOYMENTS, deployment("a", &demanding("a")))
+            .call("POST", PODS, pod_with_sidecar_features("old"))
             .await,
-        &DEMANDS,
+        &SIDECAR_WARNINGS[..1],
+    );
+    assert_warnings(
+        label_default(&cluster, json!({LABEL: "ambient"})).await,
+        &SIDECAR_WARNINGS,
+    );
+    assert_warnings(
+        cluster
+            .call("POST", PODS, pod_with_sidecar_features("new"))
+            .await,
+        &SIDECAR_WARNINGS,
+    );
+    assert_warnings(
+        cluster
+            .call(
+                "POST",
+                DEPLOYMENTS,
+                deployment("a", &pod_with_sidecar_features("a")),
+            )
+            .await,
+        &SIDECAR_WARNINGS,
     );
     // Not again with every write.
     let scale = json!({"spec": {"replicas": 2}});
-    warns(
+    assert_warnings(
         cluster
             .patch(&format!("{DEPLOYMENTS}/a"), "merge-patch+json", scale)
             .await,
@@ -111,17 +125,17 @@ async fn what_only_a_sidecar_can_do_is_a_warning() {
     let rules = "/apis/networking.istio.io/v1/namespaces/default/destinationrules";
     let tls = json!({"mode": "MUTUAL", "clientCertificate": "/c", "privateKey": "/k", "caCertificates": "system"});
     let rule = json!({"metadata": {"name": "r"}, "spec": {"host": "*.example.com", "trafficPolicy": {"tls": tls}}});
-    let answer = cluster.call("POST", rules, rule).await;
-    let said = format!("{:?}", answer.headers);
+    let response = cluster.call("POST", rules, rule).await;
+    let headers = format!("{:?}", response.headers);
     let files = "spec.trafficPolicy.tls.clientCertificate, spec.trafficPolicy.tls.privateKey: only a sidecar has files";
-    assert!(said.contains(&format!("\\\"{files}")), "{said}");
+    assert!(headers.contains(&format!("\\\"{files}")), "{headers}");
 
     // Where its pods will have a sidecar, a template may ask for all of it.
     let both = label_default(&cluster, json!({"istio-injection": "enabled"})).await;
-    warns(both, &["asks for sidecars too"]);
+    assert_warnings(both, &["asks for sidecars too"]);
     let mut with_sidecar = pod("b");
     with_sidecar["metadata"]["annotations"] = json!({"sidecar.istio.io/proxyCPU": "1"});
-    warns(
+    assert_warnings(
         cluster
             .call("POST", DEPLOYMENTS, deployment("b", &with_sidecar))
             .await,

@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 use trireme_model::protobuf;
 
 use crate::cluster::{
-    CONFIG_MAPS, Cluster, DEPLOYMENTS, PATIENCE, PODS, admin, config_map, deployment, pod, version,
+    CONFIG_MAPS, Cluster, DEPLOYMENTS, PODS, TEST_TIMEOUT, admin, config_map, deployment, pod,
+    version,
 };
 
 const TABS: &str = "/apis/example.com/v1/tabs";
@@ -24,7 +25,7 @@ async fn with_tabs() -> Cluster {
     let definition = json!({"metadata": {"name": "tabs.example.com"}, "spec": {"group": "example.com", "scope": "Cluster",
         "names": {"plural": "tabs", "kind": "Tab"}, "versions": [version("v1", first), version("v2", second)]}});
     let cluster = Cluster::start().await;
-    cluster.define(definition).await;
+    cluster.create_crd(definition).await;
     cluster
 }
 
@@ -33,43 +34,51 @@ fn tab(field: &str, value: Value) -> Value {
 }
 
 #[tokio::test]
-async fn what_a_client_in_go_writes_back_is_no_change() {
+async fn go_client_round_trip_is_a_no_op() {
     let cluster = Cluster::start().await;
-    let mut wordy = pod("a");
-    wordy["spec"]["hostNetwork"] = false.into();
-    wordy["spec"]["enableServiceLinks"] = false.into();
-    wordy["spec"]["containers"][0]["args"] = json!([]);
-    let made = cluster.call("POST", PODS, wordy.clone()).await.ok();
-    assert_eq!(made["spec"].get("hostNetwork"), None);
-    assert_eq!(made["spec"]["enableServiceLinks"], false);
+    let mut with_zero_values = pod("a");
+    with_zero_values["spec"]["hostNetwork"] = false.into();
+    with_zero_values["spec"]["enableServiceLinks"] = false.into();
+    with_zero_values["spec"]["containers"][0]["args"] = json!([]);
+    let created = cluster
+        .call("POST", PODS, with_zero_values.clone())
+        .await
+        .ok();
+    assert_eq!(created["spec"].get("hostNetwork"), None);
+    assert_eq!(created["spec"]["enableServiceLinks"], false);
 
     // What the cluster writes itself keeps its zeros, as what earlier releases have stored.
-    wordy["metadata"]["name"] = "b".into();
+    with_zero_values["metadata"]["name"] = "b".into();
     let server = trireme_api::Identity::new("system:apiserver", [trireme_api::MASTERS]);
-    let made = cluster.as_user(&server, "POST", PODS, wordy).await.ok();
-    assert_eq!(made["spec"]["hostNetwork"], false);
-    let (path, bytes) = (format!("{PODS}/b"), protobuf::encode(&made).unwrap());
+    let created = cluster
+        .as_user(&server, "POST", PODS, with_zero_values)
+        .await
+        .ok();
+    assert_eq!(created["spec"]["hostNetwork"], false);
+    let (path, bytes) = (format!("{PODS}/b"), protobuf::encode(&created).unwrap());
     let back = cluster
         .send(Some(admin()), "PUT", &path, &[], bytes)
         .await
         .ok();
-    assert_eq!(version(&back), version(&made));
+    assert_eq!(version(&back), version(&created));
 }
 
 #[tokio::test]
 async fn a_watch_can_be_read_in_protobuf() {
     let cluster = Cluster::start().await;
-    let made = cluster.call("POST", PODS, pod("a")).await.ok();
+    let created = cluster.call("POST", PODS, pod("a")).await.ok();
     let request = Request::get(format!("{PODS}?watch=true")).header("accept", protobuf::MEDIA_TYPE);
     let mut body = cluster
         .raw(Some(admin()), request.body(Bytes::new()).unwrap())
         .await
         .into_body();
-    let frame = tokio::time::timeout(PATIENCE, body.frame()).await.unwrap();
+    let frame = tokio::time::timeout(TEST_TIMEOUT, body.frame())
+        .await
+        .unwrap();
     let bytes = frame.unwrap().unwrap().into_data().unwrap();
     assert_eq!(bytes[..4], (bytes.len() as u32 - 4).to_be_bytes());
     assert!(bytes[4..].starts_with(b"\x0a\x05ADDED\x12"));
-    assert!(bytes.ends_with(&protobuf::encode(&made).unwrap()));
+    assert!(bytes.ends_with(&protobuf::encode(&created).unwrap()));
 }
 
 #[tokio::test]
@@ -93,8 +102,8 @@ async fn merged_lists_are_in_kubernetes_order() {
             ("strategic-merge-patch+json", patched),
             ("apply-patch+yaml", applied),
         ] {
-            let made = cluster.patch(&path, how, with(names)).await.ok();
-            let all = made["spec"]["template"]["spec"]["containers"][0]["env"]
+            let created = cluster.patch(&path, how, with(names)).await.ok();
+            let all = created["spec"]["template"]["spec"]["containers"][0]["env"]
                 .as_array()
                 .unwrap();
             let found: String = all.iter().filter_map(|it| it["name"].as_str()).collect();
@@ -104,7 +113,7 @@ async fn merged_lists_are_in_kubernetes_order() {
 }
 
 #[tokio::test]
-async fn parts_are_applied_as_objects_are() {
+async fn server_side_apply_works_on_subresources() {
     let cluster = Cluster::start().await;
     let path = format!("{DEPLOYMENTS}/a");
     cluster
@@ -112,33 +121,33 @@ async fn parts_are_applied_as_objects_are() {
         .await
         .ok();
     let (part, scale) = (format!("{path}/scale"), json!({"spec": {"replicas": 5}}));
-    let refused = cluster.apply(&part, "auto", false, scale.clone()).await;
-    refused.refused(409, "Conflict", "conflict with \"git\": .spec.replicas");
+    let rejected = cluster.apply(&part, "auto", false, scale.clone()).await;
+    rejected.assert_error(409, "Conflict", "conflict with \"git\": .spec.replicas");
     let scaled = cluster.apply(&part, "auto", true, scale).await.ok();
     assert_eq!(scaled["spec"]["replicas"], 5);
-    let refused = cluster.apply(&path, "git", false, deployment("a")).await;
-    refused.refused(
+    let rejected = cluster.apply(&path, "git", false, deployment("a")).await;
+    rejected.assert_error(
         409,
         "Conflict",
         "\"auto\" with subresource \"scale\": .spec.replicas",
     );
-    let noted = json!({"metadata": {"annotations": {"a": "b"}}});
-    let noted = cluster
-        .apply(&format!("{path}/status"), "auto", false, noted)
+    let annotated = json!({"metadata": {"annotations": {"a": "b"}}});
+    let annotated = cluster
+        .apply(&format!("{path}/status"), "auto", false, annotated)
         .await
         .ok();
-    assert_eq!(noted["metadata"]["annotations"]["a"], "b");
+    assert_eq!(annotated["metadata"]["annotations"]["a"], "b");
 }
 
 #[tokio::test]
-async fn preconditions_hold_of_what_is_missing() {
+async fn preconditions_apply_to_missing_objects_and_fields() {
     let cluster = Cluster::start().await;
     let (path, mut gone) = (format!("{CONFIG_MAPS}/a"), config_map("a", "1"));
     gone["metadata"]["uid"] = "u".into();
     cluster
         .apply(&path, "late", false, gone)
         .await
-        .refused(409, "Conflict", "uid mismatch");
+        .assert_error(409, "Conflict", "uid mismatch");
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
@@ -152,11 +161,11 @@ async fn preconditions_hold_of_what_is_missing() {
     cluster
         .patch(&path, "json-patch+json", first)
         .await
-        .refused(422, "Invalid", "");
+        .assert_error(422, "Invalid", "");
 }
 
 #[tokio::test]
-async fn values_of_custom_resources_are_kept_as_clients_can_read_them() {
+async fn custom_resource_numbers_are_normalized_and_range_checked() {
     let cluster = with_tabs().await;
     let path = format!("{TABS}/a");
     for (field, value, kept) in [
@@ -168,13 +177,13 @@ async fn values_of_custom_resources_are_kept_as_clients_can_read_them() {
             json!({"a": null, "b": [1000]}),
         ),
     ] {
-        let made = cluster
+        let created = cluster
             .apply(&path, "me", false, tab(field, value))
             .await
             .ok();
-        assert_eq!(made[field], kept);
+        assert_eq!(created[field], kept);
     }
-    for (field, value, why) in [
+    for (field, value, message) in [
         ("count", json!(1_u64 << 31), "with format int32"),
         ("long", json!(1_u64 << 63), "must be of type integer"),
         ("share", json!(1e39), "with format float"),
@@ -183,17 +192,17 @@ async fn values_of_custom_resources_are_kept_as_clients_can_read_them() {
         cluster
             .apply(&path, "me", false, tab(field, value))
             .await
-            .refused(422, "Invalid", why);
+            .assert_error(422, "Invalid", message);
     }
 }
 
 #[tokio::test]
-async fn an_answer_shows_no_more_than_was_kept() {
+async fn response_omits_fields_that_were_not_stored() {
     let cluster = with_tabs().await;
     let newer = TABS.replace("v1", "v2");
     for (count, query) in [(1, "&dryRun=All"), (2, ""), (3, "&dryRun=All"), (4, "")] {
         let path = format!("{newer}/a?fieldManager=me{query}");
-        let made = cluster
+        let created = cluster
             .patch(
                 &path,
                 "apply-patch+yaml",
@@ -201,16 +210,19 @@ async fn an_answer_shows_no_more_than_was_kept() {
             )
             .await
             .ok();
-        assert_eq!((&made["count"], made.get("newer")), (&json!(count), None));
+        assert_eq!(
+            (&created["count"], created.get("newer")),
+            (&json!(count), None)
+        );
     }
 }
 
 #[tokio::test]
-async fn a_strict_apply_is_refused_in_words_of_its_own() {
+async fn strict_apply_has_its_own_error_messages() {
     let cluster = with_tabs().await;
     let path = format!("{TABS}/a?fieldManager=me&fieldValidation=Strict");
     let headers = [("content-type", "application/apply-patch+yaml")];
-    for (text, why) in [
+    for (text, message) in [
         ("other: 1", ".other: field not declared in schema"),
         (
             "metadata: {other: 1}",
@@ -224,41 +236,41 @@ async fn a_strict_apply_is_refused_in_words_of_its_own() {
         cluster
             .send(Some(admin()), "PATCH", &path, &headers, text)
             .await
-            .refused(400, "BadRequest", why);
+            .assert_error(400, "BadRequest", message);
     }
 }
 
 #[tokio::test]
-async fn unknown_fields_are_applied_to_no_custom_resource() {
+async fn apply_rejects_unknown_custom_resource_fields() {
     let cluster = with_tabs().await;
     let headers = [("content-type", "application/apply-patch+yaml")];
     for mode in ["Ignore", "Warn"] {
         let path = format!("{TABS}/a?fieldManager=me&fieldValidation={mode}");
-        let answer = cluster.send(Some(admin()), "PATCH", &path, &headers, "other: 1");
-        let why = ".other: field not declared in schema";
-        answer.await.refused(400, "BadRequest", why);
+        let response = cluster.send(Some(admin()), "PATCH", &path, &headers, "other: 1");
+        let message = ".other: field not declared in schema";
+        response.await.assert_error(400, "BadRequest", message);
     }
 }
 
 #[tokio::test]
-async fn reviews_are_judged_as_objects_are() {
+async fn reviews_are_validated_like_objects() {
     let cluster = Cluster::start().await;
     let tokens = "/apis/authentication.k8s.io/v1/tokenreviews";
-    let answer = cluster.call("POST", tokens, json!({"spec": {}})).await;
-    answer.refused(400, "BadRequest", "token is required");
+    let response = cluster.call("POST", tokens, json!({"spec": {}})).await;
+    response.assert_error(400, "BadRequest", "token is required");
     let strict = format!("{tokens}?fieldValidation=Strict");
     let odd = json!({"spec": {"token": "a", "other": 1}});
     cluster.call("POST", tokens, odd.clone()).await.ok();
-    let answer = cluster.call("POST", &strict, odd).await;
-    answer.refused(400, "BadRequest", "spec.other");
+    let response = cluster.call("POST", &strict, odd).await;
+    response.assert_error(400, "BadRequest", "spec.other");
     let access = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
-    let asked = json!({"spec": {"resourceAttributes": {"labelSelector": {}}}});
-    let answer = cluster.call("POST", access, asked).await;
-    answer.refused(422, "Invalid", "requirements or rawSelector is required");
+    let review = json!({"spec": {"resourceAttributes": {"labelSelector": {}}}});
+    let response = cluster.call("POST", access, review).await;
+    response.assert_error(422, "Invalid", "requirements or rawSelector is required");
 }
 
 #[tokio::test]
-async fn kinds_have_their_own_small_ways() {
+async fn kind_specific_quirks_match_kubernetes() {
     let cluster = Cluster::start().await;
     cluster.call("POST", PODS, pod("a")).await.ok();
     let visitor = json!({"spec": {"ephemeralContainers": [{"name": "look", "image": "hello:1"}]}});
@@ -293,7 +305,7 @@ async fn kinds_have_their_own_small_ways() {
 }
 
 #[tokio::test]
-async fn openapi_has_what_clients_are_generated_from() {
+async fn openapi_has_fields_needed_by_client_generators() {
     let cluster = Cluster::start().await;
     let core = cluster.get("/openapi/v3/api/v1").await.ok();
     let pods = &core["paths"]["/api/v1/namespaces/{namespace}/pods"];
@@ -312,7 +324,7 @@ async fn openapi_has_what_clients_are_generated_from() {
 #[tokio::test]
 async fn a_binding_leaves_the_metadata_alone() {
     let cluster = Cluster::start().await;
-    let mut made = cluster.call("POST", PODS, pod("a")).await.ok();
+    let mut created = cluster.call("POST", PODS, pod("a")).await.ok();
     cluster
         .call(
             "POST",
@@ -323,12 +335,12 @@ async fn a_binding_leaves_the_metadata_alone() {
         .ok();
     let bound = cluster.get(&format!("{PODS}/a")).await.ok();
     assert_eq!(bound["spec"]["nodeName"], "n1");
-    made["metadata"]["resourceVersion"] = version(&bound).to_string().into();
-    assert_eq!(bound["metadata"], made["metadata"]);
+    created["metadata"]["resourceVersion"] = version(&bound).to_string().into();
+    assert_eq!(bound["metadata"], created["metadata"]);
 }
 
 #[tokio::test]
-async fn texts_that_clients_compare_are_the_same() {
+async fn json_field_order_matches_kubernetes() {
     let cluster = Cluster::start().await;
     let text = async || {
         let request = Request::get(format!("{CONFIG_MAPS}/a"))
@@ -345,8 +357,8 @@ async fn texts_that_clients_compare_are_the_same() {
     assert_eq!(text().await, missing);
     let mut odd = config_map("a", "\"},\"kind\":\"x\\");
     odd["data"]["kind"] = "inner".into();
-    let made = cluster.call("POST", CONFIG_MAPS, odd).await.ok();
+    let created = cluster.call("POST", CONFIG_MAPS, odd).await.ok();
     let found = text().await;
     assert!(found.starts_with(br#"{"kind":"ConfigMap","#));
-    assert_eq!(serde_json::from_slice::<Value>(&found).unwrap(), made);
+    assert_eq!(serde_json::from_slice::<Value>(&found).unwrap(), created);
 }

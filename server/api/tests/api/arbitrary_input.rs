@@ -10,7 +10,7 @@ use trireme_model::protobuf;
 use crate::cluster::{Cluster, DEPLOYMENTS, PODS, admin, deployment, pod};
 
 const ROUNDS: u64 = 6000;
-const WAYS: [(&str, &str); 12] = [
+const METHODS_AND_TYPES: [(&str, &str); 12] = [
     ("POST", "application/json"),
     ("POST", "application/yaml"),
     ("POST", protobuf::MEDIA_TYPE),
@@ -53,7 +53,7 @@ fn paths() -> Vec<String> {
 
 fn bodies() -> Vec<Vec<u8>> {
     // Each line is nine times the one before.
-    let swelling =
+    let alias_bomb =
         (1..12).map(|n| format!("a{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9)));
     let texts = [
         pod("a").to_string(),
@@ -63,7 +63,7 @@ fn bodies() -> Vec<Vec<u8>> {
         json!({"spec": {"$setElementOrder/containers": [1, {}], "containers": [{"$patch": "replace"}]}}).to_string(),
         json!([{"op": "move", "from": "/spec", "path": "/metadata"}]).to_string(),
         "a: 1\na: 2\n? [b]\n: !c d".to_owned(),
-        format!("a0: &a0 x\n{}", swelling.collect::<String>()),
+        format!("a0: &a0 x\n{}", alias_bomb.collect::<String>()),
         "{\"a\":[".repeat(200),
         "null".to_owned(),
         "7".to_owned(),
@@ -75,7 +75,7 @@ fn bodies() -> Vec<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn whatever_is_sent_is_answered() {
+async fn arbitrary_input_never_causes_a_server_error() {
     let cluster = Cluster::start().await;
     cluster.call("POST", PODS, pod("a")).await.ok();
     cluster
@@ -93,7 +93,7 @@ async fn whatever_is_sent_is_answered() {
             "{}?dryRun=All&fieldManager=a",
             among.choose(random).unwrap()
         );
-        let (method, content_type) = *WAYS.choose(random).unwrap();
+        let (method, content_type) = *METHODS_AND_TYPES.choose(random).unwrap();
         let mut body = bodies.choose(random).unwrap().clone();
         while !body.is_empty() && random.random_bool(0.5) {
             let at = random.random_range(0..body.len());
@@ -104,15 +104,16 @@ async fn whatever_is_sent_is_answered() {
             }
         }
         let headers = [("content-type", content_type)];
-        let answer = cluster
+        let response = cluster
             .send(Some(admin()), method, &path, &headers, body)
             .await;
-        match answer.code {
+        match response.code {
             200..300 => accepted += 1,
-            400..500 if answer.body["kind"] == "Status" && answer.body["code"] == answer.code => {}
+            400..500
+                if response.body["kind"] == "Status" && response.body["code"] == response.code => {}
             code => wrong.push(format!(
                 "seed {seed}: {method} {path}: {code} {}",
-                answer.body
+                response.body
             )),
         }
     }

@@ -35,26 +35,26 @@ impl Lines {
     }
 }
 
-async fn noting(rules: &str) -> (Cluster, Lines, Arc<Audit>) {
+async fn cluster_with_audit(rules: &str) -> (Cluster, Lines, Arc<Audit>) {
     let cluster = Cluster::start().await;
-    let (lines, audit) = note(&cluster, rules);
+    let (lines, audit) = enable_audit(&cluster, rules);
     (cluster, lines, audit)
 }
 
-pub fn note(cluster: &Cluster, rules: &str) -> (Lines, Arc<Audit>) {
+pub fn enable_audit(cluster: &Cluster, rules: &str) -> (Lines, Arc<Audit>) {
     let lines = Lines::default();
     let audit = Audit::new(policy(rules), lines.clone());
-    cluster.api.audit_by(audit.clone());
+    cluster.api.enable_audit(audit.clone());
     (lines, audit)
 }
 
 fn policy(rules: &str) -> Policy {
     let head = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitManagedFields: true\nrules:\n";
-    Policy::read(&format!("{head}{rules}")).unwrap()
+    Policy::parse(&format!("{head}{rules}")).unwrap()
 }
 
 /// Verb, stage and code of each line.
-fn shown(lines: &[Value]) -> Vec<String> {
+fn summarize(lines: &[Value]) -> Vec<String> {
     let shown = |line: &Value| {
         let text = |field: &str| line[field].as_str().unwrap_or_default().to_owned();
         let code = &line["responseStatus"]["code"];
@@ -64,24 +64,24 @@ fn shown(lines: &[Value]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_line_says_who_did_what_and_why_he_might() {
-    let (cluster, lines, audit) = noting("- level: Metadata\n").await;
+async fn event_records_user_action_and_decision() {
+    let (cluster, lines, audit) = cluster_with_audit("- level: Metadata\n").await;
     let secret = json!({"metadata": {"name": "a"}, "stringData": {"password": "hidden"}});
     let headers = [
         ("user-agent", "tester"),
         ("x-forwarded-for", "192.0.2.7, x"),
     ];
-    let answer = cluster
+    let response = cluster
         .send(Some(admin()), "POST", SECRETS, &headers, secret.to_string())
         .await;
-    let id = answer.headers["audit-id"].to_str().unwrap().to_owned();
-    answer.ok();
-    let made = lines.take();
+    let id = response.headers["audit-id"].to_str().unwrap().to_owned();
+    response.ok();
+    let events = lines.take();
     assert_eq!(
-        shown(&made),
+        summarize(&events),
         ["create RequestReceived null", "create ResponseComplete 201"]
     );
-    let line = &made[1];
+    let line = &events[1];
     assert_eq!(line["auditID"], id);
     assert_eq!(line["level"], "Metadata");
     assert_eq!(line["requestURI"], SECRETS);
@@ -99,13 +99,13 @@ async fn a_line_says_who_did_what_and_why_he_might() {
     let eve = Identity::new("eve", [""; 0]);
     let path = format!("{SECRETS}/a");
     let headers = [("audit-id", "mine")];
-    let answer = cluster.send(Some(eve), "GET", &path, &headers, "").await;
-    assert_eq!(answer.headers["audit-id"], "mine");
-    answer.refused(403, "Forbidden", "cannot get resource");
-    let refused = lines.take().pop().unwrap();
-    assert_eq!(refused["auditID"], "mine");
-    assert_eq!(refused["responseStatus"]["reason"], "Forbidden");
-    let decision = &refused["annotations"]["authorization.k8s.io/decision"];
+    let response = cluster.send(Some(eve), "GET", &path, &headers, "").await;
+    assert_eq!(response.headers["audit-id"], "mine");
+    response.assert_error(403, "Forbidden", "cannot get resource");
+    let denied = lines.take().pop().unwrap();
+    assert_eq!(denied["auditID"], "mine");
+    assert_eq!(denied["responseStatus"]["reason"], "Forbidden");
+    let decision = &denied["annotations"]["authorization.k8s.io/decision"];
     assert_eq!(decision, "forbid");
 
     // Nobody's, and somebody's as another.
@@ -115,25 +115,25 @@ async fn a_line_says_who_did_what_and_why_he_might() {
     cluster
         .send(Some(admin()), "GET", &path, &headers, "")
         .await
-        .refused(403, "Forbidden", "User \"eve\"");
-    let refused = lines.take().pop().unwrap();
-    assert_eq!(refused["user"]["username"], "admin");
-    assert_eq!(refused["impersonatedUser"]["username"], "eve");
+        .assert_error(403, "Forbidden", "User \"eve\"");
+    let denied = lines.take().pop().unwrap();
+    assert_eq!(denied["user"]["username"], "admin");
+    assert_eq!(denied["impersonatedUser"]["username"], "eve");
 
     let metrics = cluster.get("/metrics").await.ok();
     let metrics = metrics.as_str().unwrap();
     assert!(metrics.contains("apiserver_audit_error_total{plugin=\"log\"} 3"));
     // Another policy holds at once.
-    audit.follow(policy("- level: None\n"));
+    audit.set_policy(policy("- level: None\n"));
     lines.take();
     cluster.get(CONFIG_MAPS).await.ok();
     assert_eq!(lines.take(), Vec::<Value>::new());
 }
 
 #[tokio::test]
-async fn contents_are_noted_where_the_policy_asks_for_them() {
+async fn bodies_are_recorded_according_to_policy_level() {
     let rules = "- {level: RequestResponse, verbs: [create, get], omitStages: [RequestReceived]}\n- {level: Request, omitStages: [RequestReceived]}\n";
-    let (cluster, lines, _) = noting(rules).await;
+    let (cluster, lines, _) = cluster_with_audit(rules).await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
@@ -145,20 +145,21 @@ async fn contents_are_noted_where_the_policy_asks_for_them() {
     assert!(line["responseObject"]["metadata"]["managedFields"].is_null());
     let path = format!("{CONFIG_MAPS}/a");
     let patch = json!({"data": {"key": "2"}});
-    let answer = cluster.patch(&path, "merge-patch+json", patch.clone());
-    answer.await.ok();
+    let response = cluster.patch(&path, "merge-patch+json", patch.clone());
+    response.await.ok();
     let line = lines.take().pop().unwrap();
     assert_eq!(line["requestObject"], patch);
     assert!(line["responseObject"].is_null());
     // What was answered is what the client got.
-    let answer = cluster.get(&path).await.ok();
+    let response = cluster.get(&path).await.ok();
     let line = lines.take().pop().unwrap();
-    assert_eq!(line["responseObject"]["data"], answer["data"]);
+    assert_eq!(line["responseObject"]["data"], response["data"]);
 }
 
 #[tokio::test]
-async fn who_does_not_wait_for_his_answer_is_noted() {
-    let (cluster, lines, _) = noting("- {level: Metadata, omitStages: [RequestReceived]}\n").await;
+async fn cancelled_request_is_audited() {
+    let (cluster, lines, _) =
+        cluster_with_audit("- {level: Metadata, omitStages: [RequestReceived]}\n").await;
     let call = cluster.call("POST", CONFIG_MAPS, config_map("a", "1"));
     // It has begun, and waits for the disk.
     assert!(futures_util::FutureExt::now_or_never(call).is_none());
@@ -168,25 +169,25 @@ async fn who_does_not_wait_for_his_answer_is_noted() {
 }
 
 #[tokio::test]
-async fn a_watch_is_noted_when_it_begins_and_when_it_ends() {
-    let (cluster, lines, _) = noting("- {level: Metadata, verbs: [watch]}\n").await;
+async fn watch_is_audited_at_start_and_end() {
+    let (cluster, lines, _) = cluster_with_audit("- {level: Metadata, verbs: [watch]}\n").await;
     let mut watch = cluster.watch(&format!("{CONFIG_MAPS}?watch=true")).await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
-    while watch.shown().await != "ADDED a" {}
+    while watch.next_summary().await != "ADDED a" {}
     assert_eq!(
-        shown(&lines.take()),
+        summarize(&lines.take()),
         ["watch RequestReceived null", "watch ResponseStarted 200"]
     );
     drop(watch);
-    assert_eq!(shown(&lines.take()), ["watch ResponseComplete 200"]);
+    assert_eq!(summarize(&lines.take()), ["watch ResponseComplete 200"]);
 }
 
 #[tokio::test]
-async fn what_policies_say_is_noted_and_what_leads_nowhere() {
-    let (cluster, lines, _) = noting("- level: Metadata\n").await;
+async fn policy_annotations_and_unknown_paths_are_audited() {
+    let (cluster, lines, _) = cluster_with_audit("- level: Metadata\n").await;
     let policies = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
     let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]});
     let policy = json!({"metadata": {"name": "p"}, "spec": {"matchConstraints": {"resourceRules": [rule]},
@@ -217,7 +218,7 @@ async fn what_policies_say_is_noted_and_what_leads_nowhere() {
     }
     cluster.get("/apis/example.com/v1/tabs").await;
     assert_eq!(
-        shown(&lines.take()).pop().unwrap(),
+        summarize(&lines.take()).pop().unwrap(),
         "list ResponseComplete 404"
     );
 }

@@ -17,12 +17,12 @@ use rustls_pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
 use trireme_api::Identity;
-use trireme_identity::{Authority, Subject};
+use trireme_identity::{CertificateAuthority, Subject};
 
-use crate::cluster::{Answer, Cluster, PODS, admin};
+use crate::cluster::{Cluster, PODS, TestResponse, admin};
 
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
-const WHO: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
+const SELF_REVIEWS: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 const ROLES: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
 const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
@@ -50,38 +50,38 @@ async fn grant(cluster: &Cluster, user: &str, rules: Value) {
 }
 
 #[tokio::test]
-async fn requests_are_decided_and_signed_by_those_who_may() {
+async fn csr_approval_and_signing_require_permission() {
     let cluster = Cluster::start().await;
-    let made = cluster.call("POST", REQUESTS, request("eve", "red")).await;
-    let made = made.ok();
-    assert_eq!(made["spec"]["username"], "admin");
-    assert!(made["status"]["conditions"].is_null(), "{made}");
+    let created = cluster.call("POST", REQUESTS, request("eve", "red")).await;
+    let created = created.ok();
+    assert_eq!(created["spec"]["username"], "admin");
+    assert!(created["status"]["conditions"].is_null(), "{created}");
     let masters = request("mallory", "system:masters");
-    cluster.call("POST", REQUESTS, masters).await.refused(
+    cluster.call("POST", REQUESTS, masters).await.assert_error(
         403,
         "Forbidden",
         "use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed",
     );
     let mut wrong = request("wrong", "red");
     wrong["spec"]["request"] = STANDARD.encode("x").into();
-    let refused = cluster.call("POST", REQUESTS, wrong.clone()).await;
-    refused.refused(422, "Invalid", "PEM block type must be CERTIFICATE REQUEST");
+    let rejected = cluster.call("POST", REQUESTS, wrong.clone()).await;
+    rejected.assert_error(422, "Invalid", "PEM block type must be CERTIFICATE REQUEST");
     wrong["spec"]["signerName"] = "kubernetes.io/legacy-unknown".into();
-    let refused = cluster.call("POST", REQUESTS, wrong).await;
-    refused.refused(422, "Invalid", "the legacy signerName is not allowed");
+    let rejected = cluster.call("POST", REQUESTS, wrong).await;
+    rejected.assert_error(422, "Invalid", "the legacy signerName is not allowed");
 
     let approval = format!("{REQUESTS}/eve/approval");
-    let mut approved = made.clone();
+    let mut approved = created.clone();
     approved["status"]["conditions"] =
         json!([{"type": "Approved", "status": "True", "reason": "Known"}]);
     let boss = Identity::new("boss", [""; 0]);
     let decide = json!([{"apiGroups": ["certificates.k8s.io"], "verbs": ["update"],
         "resources": ["certificatesigningrequests/approval"]}]);
     grant(&cluster, "boss", decide).await;
-    let refused = cluster
+    let rejected = cluster
         .as_user(&boss, "PUT", &approval, approved.clone())
         .await;
-    refused.refused(
+    rejected.assert_error(
         403,
         "Forbidden",
         "user not permitted to approve requests with signerName \"kubernetes.io/kube-apiserver-client\"",
@@ -105,13 +105,10 @@ async fn requests_are_decided_and_signed_by_those_who_may() {
     };
     write("no certificate")
         .await
-        .refused(422, "Invalid", "status.certificate");
+        .assert_error(422, "Invalid", "status.certificate");
     let issue = || {
-        let authority = Authority::generate("test").unwrap();
-        authority
-            .issue(&Subject::default())
-            .unwrap()
-            .certificate_pem
+        let ca = CertificateAuthority::generate("test").unwrap();
+        ca.issue(&Subject::default()).unwrap().certificate_pem
     };
     let issued = write(&issue()).await.ok();
     assert_eq!(
@@ -119,13 +116,13 @@ async fn requests_are_decided_and_signed_by_those_who_may() {
         decided["status"]["conditions"]
     );
     let again = write(&issue()).await;
-    again.refused(
+    again.assert_error(
         422,
         "Invalid",
         "may not modify existing certificate content",
     );
     let own = cluster.as_user(&boss, "PUT", &status, issued.clone()).await;
-    own.refused(403, "Forbidden", "certificatesigningrequests/status");
+    own.assert_error(403, "Forbidden", "certificatesigningrequests/status");
     let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
     let shown = cluster
         .send(Some(admin()), "GET", REQUESTS, &table, "")
@@ -134,15 +131,21 @@ async fn requests_are_decided_and_signed_by_those_who_may() {
     assert_eq!(cells[5], "Approved,Issued", "{cells}");
 }
 
-async fn who(cluster: &Cluster, headers: &[(&str, &str)], identity: Option<Identity>) -> Answer {
+async fn whoami(
+    cluster: &Cluster,
+    headers: &[(&str, &str)],
+    identity: Option<Identity>,
+) -> TestResponse {
     let json = [("content-type", "application/json")];
     let headers = [headers, &json].concat();
-    cluster.send(identity, "POST", WHO, &headers, "{}").await
+    cluster
+        .send(identity, "POST", SELF_REVIEWS, &headers, "{}")
+        .await
 }
 
-async fn bearer(cluster: &Cluster, token: &str) -> Answer {
+async fn bearer(cluster: &Cluster, token: &str) -> TestResponse {
     let token = format!("Bearer {token}");
-    who(cluster, &[("authorization", &token)], None).await
+    whoami(cluster, &[("authorization", &token)], None).await
 }
 
 #[tokio::test]
@@ -151,7 +154,7 @@ async fn a_bootstrap_token_logs_in_until_it_is_deleted() {
     let token = "abcdef.0123456789abcdef";
     bearer(&cluster, token)
         .await
-        .refused(401, "Unauthorized", "");
+        .assert_error(401, "Unauthorized", "");
     let secret = json!({"metadata": {"name": "bootstrap-token-abcdef"},
         "type": "bootstrap.kubernetes.io/token", "stringData": {
             "token-id": "abcdef", "token-secret": "0123456789abcdef",
@@ -171,11 +174,11 @@ async fn a_bootstrap_token_logs_in_until_it_is_deleted() {
     cluster.call("DELETE", &path, Value::Null).await.ok();
     bearer(&cluster, token)
         .await
-        .refused(401, "Unauthorized", "");
+        .assert_error(401, "Unauthorized", "");
 }
 
 #[tokio::test]
-async fn each_part_of_another_identity_is_a_permission() {
+async fn each_impersonated_attribute_needs_permission() {
     let cluster = Cluster::start().await;
     let rules = json!([
         {"apiGroups": [""], "verbs": ["impersonate"], "resources": ["users"], "resourceNames": ["eve"]},
@@ -185,7 +188,7 @@ async fn each_part_of_another_identity_is_a_permission() {
     let boss = || Some(Identity::new("boss", [""; 0]));
     let eve = ("impersonate-user", "eve");
     let red = ("impersonate-extra-team", "red");
-    let becomes = who(&cluster, &[eve, red], boss()).await.ok();
+    let becomes = whoami(&cluster, &[eve, red], boss()).await.ok();
     let info = &becomes["status"]["userInfo"];
     assert_eq!(info["username"], "eve");
     assert_eq!(info["extra"], json!({"team": ["red"]}));
@@ -194,11 +197,11 @@ async fn each_part_of_another_identity_is_a_permission() {
         (("impersonate-group", "a"), "resource \"groups\""),
         (("impersonate-uid", "1"), "resource \"uids\""),
     ] {
-        let refused = who(&cluster, &[eve, other], boss()).await;
-        refused.refused(403, "Forbidden", words);
+        let rejected = whoami(&cluster, &[eve, other], boss()).await;
+        rejected.assert_error(403, "Forbidden", words);
     }
     let uid = ("impersonate-uid", "1");
-    let all = who(&cluster, &[eve, uid], Some(admin())).await.ok();
+    let all = whoami(&cluster, &[eve, uid], Some(admin())).await.ok();
     assert_eq!(all["status"]["userInfo"]["uid"], "1");
 }
 
@@ -224,7 +227,7 @@ impl Signer {
         Signer { name, pair }
     }
 
-    fn shown(&self) -> Value {
+    fn jwk(&self) -> Value {
         let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
         let [x, y] = [x, y].map(|part| URL_SAFE_NO_PAD.encode(part));
         json!({"kty": "EC", "crv": "P-256", "alg": "ES256", "use": "sig", "kid": self.name, "x": x, "y": y})
@@ -285,15 +288,15 @@ async fn issuer() -> Issuer {
 }
 
 #[tokio::test]
-async fn others_say_who_users_are() {
+async fn oidc_tokens_authenticate_users() {
     let cluster = Cluster::start().await;
     let issuer = issuer().await;
     let (first, second) = (Signer::new("first"), Signer::new("second"));
-    issuer.keys.lock().unwrap().push(first.shown());
+    issuer.keys.lock().unwrap().push(first.jwk());
     let eve = first.token(&issuer.url, "eve");
     bearer(&cluster, &eve)
         .await
-        .refused(401, "Unauthorized", "");
+        .assert_error(401, "Unauthorized", "");
     let file = json!({
         "apiVersion": "apiserver.config.k8s.io/v1", "kind": "AuthenticationConfiguration",
         "jwt": [{
@@ -302,24 +305,31 @@ async fn others_say_who_users_are() {
         }],
         "anonymous": {"enabled": true, "conditions": [{"path": "/livez"}]},
     });
-    cluster.api.believe(&file.to_string()).unwrap();
+    cluster
+        .api
+        .set_authentication_config(&file.to_string())
+        .unwrap();
     let known = bearer(&cluster, &eve).await.ok();
     assert_eq!(known["status"]["userInfo"]["username"], "login:eve");
     let reviews = "/apis/authentication.k8s.io/v1/tokenreviews";
-    let asked = json!({"spec": {"token": eve}});
-    let review = cluster.call("POST", reviews, asked).await.ok();
+    let token_review = json!({"spec": {"token": eve}});
+    let review = cluster.call("POST", reviews, token_review).await.ok();
     assert_eq!(review["status"]["authenticated"], true);
     cluster.send(None, "GET", "/livez", &[], "").await.ok();
     let closed = cluster.send(None, "GET", "/version", &[], "").await;
-    closed.refused(401, "Unauthorized", "");
+    closed.assert_error(401, "Unauthorized", "");
 
     // One with faults changes nothing.
     let mut wrong = file.clone();
     wrong["jwt"][0]["issuer"]["audiences"] = json!([]);
-    let faults = cluster.api.believe(&wrong.to_string()).unwrap_err().errors;
+    let errors = cluster
+        .api
+        .set_authentication_config(&wrong.to_string())
+        .unwrap_err()
+        .errors;
     assert!(
-        faults[0].starts_with("jwt[0].issuer.audiences"),
-        "{faults:?}"
+        errors[0].starts_with("jwt[0].issuer.audiences"),
+        "{errors:?}"
     );
     bearer(&cluster, &eve).await.ok();
 
@@ -327,29 +337,32 @@ async fn others_say_who_users_are() {
     let joe = second.token(&issuer.url, "joe");
     bearer(&cluster, &joe)
         .await
-        .refused(401, "Unauthorized", "");
-    *issuer.keys.lock().unwrap() = vec![second.shown()];
+        .assert_error(401, "Unauthorized", "");
+    *issuer.keys.lock().unwrap() = vec![second.jwk()];
     bearer(&cluster, &joe).await.ok();
     bearer(&cluster, &eve)
         .await
-        .refused(401, "Unauthorized", "");
+        .assert_error(401, "Unauthorized", "");
 
     // When he is gone, the keys that he has shown stay good, also for who reads the file again.
     issuer.server.abort();
-    cluster.api.believe(&file.to_string()).unwrap();
+    cluster
+        .api
+        .set_authentication_config(&file.to_string())
+        .unwrap();
     bearer(&cluster, &joe).await.ok();
     cluster.get(PODS).await.ok();
 }
 
 #[tokio::test]
-async fn who_has_no_name_reads_what_a_role_shows_everybody() {
+async fn anonymous_user_can_get_public_objects() {
     let cluster = Cluster::start().await;
     let maps = "/api/v1/namespaces/default/configmaps";
     let map = json!({"metadata": {"name": "open"}, "data": {"a": "b"}});
     cluster.call("POST", maps, map).await.ok();
     let path = format!("{maps}/open");
     let read = async || cluster.send(None, "GET", &path, &[], "").await;
-    read().await.refused(401, "Unauthorized", "");
+    read().await.assert_error(401, "Unauthorized", "");
     grant(
         &cluster,
         "system:anonymous",
@@ -358,5 +371,5 @@ async fn who_has_no_name_reads_what_a_role_shows_everybody() {
     .await;
     assert_eq!(read().await.ok()["data"]["a"], "b");
     let listed = cluster.send(None, "GET", maps, &[], "").await;
-    listed.refused(401, "Unauthorized", "");
+    listed.assert_error(401, "Unauthorized", "");
 }

@@ -21,10 +21,10 @@ fn bind(name: &str, role_kind: &str, role: &str, user: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_binding_grants_at_once_and_its_deletion_takes_away() {
+async fn role_binding_changes_take_effect_immediately() {
     let cluster = Cluster::start().await;
     let eve = user("eve");
-    cluster.as_user(&eve, "GET", PODS, Value::Null).await.refused(
+    cluster.as_user(&eve, "GET", PODS, Value::Null).await.assert_error(
         403,
         "Forbidden",
         "pods is forbidden: User \"eve\" cannot list resource \"pods\" in API group \"\" in the namespace \"default\"",
@@ -37,17 +37,16 @@ async fn a_binding_grants_at_once_and_its_deletion_takes_away() {
     cluster
         .as_user(&eve, "GET", "/api/v1/pods", Value::Null)
         .await
-        .refused(403, "Forbidden", "at the cluster scope");
-    cluster.as_user(&eve, "GET", "/api/v1/namespaces/default/secrets/x", Value::Null).await.refused(
+        .assert_error(403, "Forbidden", "at the cluster scope");
+    cluster.as_user(&eve, "GET", "/api/v1/namespaces/default/secrets/x", Value::Null).await.assert_error(
         403,
         "Forbidden",
         "secrets \"x\" is forbidden: User \"eve\" cannot get resource \"secrets\" in API group \"\" in the namespace \"default\"",
     );
-    cluster.as_user(&eve, "POST", PODS, pod("a")).await.refused(
-        403,
-        "Forbidden",
-        "cannot create resource \"pods\"",
-    );
+    cluster
+        .as_user(&eve, "POST", PODS, pod("a"))
+        .await
+        .assert_error(403, "Forbidden", "cannot create resource \"pods\"");
     cluster
         .call("DELETE", &format!("{BINDINGS}/eve"), Value::Null)
         .await
@@ -55,7 +54,7 @@ async fn a_binding_grants_at_once_and_its_deletion_takes_away() {
     cluster
         .as_user(&eve, "GET", PODS, Value::Null)
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     // Everyone who is someone finds out what there is.
     cluster
         .as_user(&eve, "GET", "/apis", Value::Null)
@@ -64,11 +63,11 @@ async fn a_binding_grants_at_once_and_its_deletion_takes_away() {
     cluster
         .as_user(&eve, "GET", "/metrics", Value::Null)
         .await
-        .refused(403, "Forbidden", "cannot get path \"/metrics\"");
+        .assert_error(403, "Forbidden", "cannot get path \"/metrics\"");
 }
 
 #[tokio::test]
-async fn nobody_grants_what_he_has_not() {
+async fn privilege_escalation_is_rejected() {
     let cluster = Cluster::start().await;
     let boss = user("boss");
     cluster
@@ -86,7 +85,7 @@ async fn nobody_grants_what_he_has_not() {
     cluster
         .as_user(&boss, "POST", ROLES, role(json!(["nodes"])))
         .await
-        .refused(
+        .assert_error(
             403,
             "Forbidden",
             "is attempting to grant RBAC permissions not currently held",
@@ -107,11 +106,11 @@ async fn nobody_grants_what_he_has_not() {
             bind("c", "ClusterRole", "cluster-admin", "boss"),
         )
         .await
-        .refused(403, "Forbidden", "not currently held");
+        .assert_error(403, "Forbidden", "not currently held");
 }
 
 #[tokio::test]
-async fn a_node_reaches_its_own_and_what_its_pods_use() {
+async fn node_can_access_only_its_own_objects() {
     let cluster = Cluster::start().await;
     let node = Identity::new("system:node:n1", [NODES]);
     let as_node = |name: &str| json!({"metadata": {"name": name}});
@@ -122,7 +121,7 @@ async fn a_node_reaches_its_own_and_what_its_pods_use() {
     cluster
         .as_user(&node, "POST", "/api/v1/nodes", as_node("n2"))
         .await
-        .refused(403, "Forbidden", "not allowed to create");
+        .assert_error(403, "Forbidden", "not allowed to create");
     cluster
         .call("POST", "/api/v1/nodes", as_node("n2"))
         .await
@@ -142,7 +141,9 @@ async fn a_node_reaches_its_own_and_what_its_pods_use() {
             .await
     };
     patch("n1", &status).await.ok();
-    patch("n2", &status).await.refused(403, "Forbidden", "");
+    patch("n2", &status)
+        .await
+        .assert_error(403, "Forbidden", "");
 
     let secret = |name: &str| json!({"metadata": {"name": name}, "stringData": {"k": "v"}});
     let secrets = "/api/v1/namespaces/default/secrets";
@@ -154,7 +155,7 @@ async fn a_node_reaches_its_own_and_what_its_pods_use() {
     cluster
         .as_user(&node, "GET", &format!("{secrets}/used"), Value::Null)
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     let binding = json!({"target": {"kind": "Node", "name": "n1"}});
     cluster
         .call("POST", &format!("{PODS}/mine/binding"), binding)
@@ -167,11 +168,11 @@ async fn a_node_reaches_its_own_and_what_its_pods_use() {
     cluster
         .as_user(&node, "GET", &format!("{secrets}/other"), Value::Null)
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     cluster
         .as_user(&node, "GET", secrets, Value::Null)
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
 
     cluster
         .as_user(
@@ -185,7 +186,7 @@ async fn a_node_reaches_its_own_and_what_its_pods_use() {
     cluster
         .as_user(&node, "GET", "/api/v1/pods", Value::Null)
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     // Where policies mean pods by their labels, nodes have to know whom.
     let policies = "/apis/networking.k8s.io/v1/namespaces/default/networkpolicies";
     let allow = json!({"metadata": {"name": "allow"},
@@ -196,12 +197,12 @@ async fn a_node_reaches_its_own_and_what_its_pods_use() {
         .ok();
     sees("/api/v1/namespaces")
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     let by_mode = "/api/v1/namespaces?labelSelector=istio.io/dataplane-mode";
     sees(&format!("{by_mode}%3Dambient")).await.ok();
     sees(&format!("{by_mode}!%3Dambient"))
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     cluster.call("POST", policies, allow).await.ok();
     sees("/api/v1/pods").await.ok();
     sees("/api/v1/namespaces").await.ok();
@@ -229,7 +230,7 @@ async fn a_node_reaches_its_own_and_what_its_pods_use() {
             running.to_string(),
         )
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     let leases = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
     cluster
         .as_user(&node, "POST", leases, as_node("n1"))
@@ -238,15 +239,15 @@ async fn a_node_reaches_its_own_and_what_its_pods_use() {
     cluster
         .as_user(&node, "POST", leases, as_node("n2"))
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     cluster
         .as_user(&node, "DELETE", "/api/v1/nodes/n1", Value::Null)
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
 }
 
 #[tokio::test]
-async fn reviews_answer_what_is_allowed() {
+async fn access_reviews_report_permissions() {
     let cluster = Cluster::start().await;
     let eve = user("eve");
     cluster
@@ -255,11 +256,11 @@ async fn reviews_answer_what_is_allowed() {
         .ok();
     let reviews = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
     let ask = |verb: &str| json!({"spec": {"resourceAttributes": {"verb": verb, "resource": "pods", "namespace": "default"}}});
-    let answer = cluster.as_user(&eve, "POST", reviews, ask("list")).await;
-    assert_eq!(answer.code, 201);
-    assert_eq!(answer.body["status"]["allowed"], true);
+    let response = cluster.as_user(&eve, "POST", reviews, ask("list")).await;
+    assert_eq!(response.code, 201);
+    assert_eq!(response.body["status"]["allowed"], true);
     assert!(
-        answer.body["status"]["reason"]
+        response.body["status"]["reason"]
             .as_str()
             .unwrap()
             .contains("RoleBinding \"eve/default\"")
@@ -280,18 +281,18 @@ async fn reviews_answer_what_is_allowed() {
     cluster
         .as_user(&eve, "POST", all, of_eve.clone())
         .await
-        .refused(403, "Forbidden", "subjectaccessreviews");
+        .assert_error(403, "Forbidden", "subjectaccessreviews");
     let local = |namespace: &str| {
         format!("/apis/authorization.k8s.io/v1/namespaces/{namespace}/localsubjectaccessreviews")
     };
-    let answer = cluster
+    let response = cluster
         .call("POST", &local("default"), of_eve.clone())
         .await;
-    assert_eq!(answer.ok()["status"]["allowed"], true);
+    assert_eq!(response.ok()["status"]["allowed"], true);
     cluster
         .call("POST", &local("kube-system"), of_eve.clone())
         .await
-        .refused(422, "Invalid", "must match metadata.namespace");
+        .assert_error(422, "Invalid", "must match metadata.namespace");
     let rules = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
     let rules = cluster
         .as_user(
@@ -319,7 +320,7 @@ async fn impersonation_needs_its_verb() {
     cluster
         .send(Some(admin()), "GET", PODS, &as_eve, "")
         .await
-        .refused(403, "Forbidden", "User \"eve\"");
+        .assert_error(403, "Forbidden", "User \"eve\"");
     cluster
         .send(
             Some(user("eve")),
@@ -329,7 +330,7 @@ async fn impersonation_needs_its_verb() {
             "",
         )
         .await
-        .refused(
+        .assert_error(
             403,
             "Forbidden",
             "users \"admin\" is forbidden: User \"eve\" cannot impersonate resource \"users\"",
@@ -337,7 +338,7 @@ async fn impersonation_needs_its_verb() {
 }
 
 #[tokio::test]
-async fn a_service_account_token_is_an_identity_while_the_account_lives() {
+async fn service_account_token_is_valid_until_account_is_deleted() {
     let cluster = Cluster::start().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     cluster
@@ -345,11 +346,14 @@ async fn a_service_account_token_is_an_identity_while_the_account_lives() {
         .await
         .ok();
     let wanted = json!({"spec": {"audiences": [], "expirationSeconds": 3600}});
-    let answer = cluster
+    let response = cluster
         .call("POST", &format!("{accounts}/robot/token"), wanted)
         .await;
-    assert_eq!(answer.code, 201);
-    let token = answer.body["status"]["token"].as_str().unwrap().to_owned();
+    assert_eq!(response.code, 201);
+    let token = response.body["status"]["token"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let mut binding = bind("robot", "ClusterRole", "edit", "");
     binding["subjects"] =
         json!([{"kind": "ServiceAccount", "name": "robot", "namespace": "default"}]);
@@ -372,9 +376,9 @@ async fn a_service_account_token_is_an_identity_while_the_account_lives() {
     // Others ask about it, or verify it themselves.
     let reviews = "/apis/authentication.k8s.io/v1/tokenreviews";
     let review = async |token: &str, audiences: Value| {
-        let asked = json!({"spec": {"token": token, "audiences": audiences}});
-        let answer = cluster.call("POST", reviews, asked).await.ok();
-        answer["status"].clone()
+        let token_review = json!({"spec": {"token": token, "audiences": audiences}});
+        let response = cluster.call("POST", reviews, token_review).await.ok();
+        response["status"].clone()
     };
     let known = review(&token, json!([])).await;
     assert_eq!(known["authenticated"], true, "{known}");
@@ -388,8 +392,8 @@ async fn a_service_account_token_is_an_identity_while_the_account_lives() {
         assert_eq!(unknown["error"], "invalid bearer token");
     }
     let page = async |path: &str| {
-        let answer = cluster.send(None, "GET", path, &headers, "").await;
-        answer.ok()
+        let response = cluster.send(None, "GET", path, &headers, "").await;
+        response.ok()
     };
     let discovery = page("/.well-known/openid-configuration").await;
     let keys = page("/openid/v1/jwks").await;
@@ -407,12 +411,12 @@ async fn a_service_account_token_is_an_identity_while_the_account_lives() {
     cluster
         .send(None, "GET", CONFIG_MAPS, &[("authorization", &forged)], "")
         .await
-        .refused(401, "Unauthorized", "");
+        .assert_error(401, "Unauthorized", "");
     let short = json!({"spec": {"expirationSeconds": 5}});
     cluster
         .call("POST", &format!("{accounts}/robot/token"), short)
         .await
-        .refused(422, "Invalid", "10 minutes");
+        .assert_error(422, "Invalid", "10 minutes");
     cluster
         .call("DELETE", &format!("{accounts}/robot"), Value::Null)
         .await
@@ -420,11 +424,11 @@ async fn a_service_account_token_is_an_identity_while_the_account_lives() {
     cluster
         .send(None, "GET", CONFIG_MAPS, &headers, "")
         .await
-        .refused(401, "Unauthorized", "");
+        .assert_error(401, "Unauthorized", "");
 }
 
 #[tokio::test]
-async fn only_who_may_do_everything_may_aggregate() {
+async fn aggregation_rule_requires_cluster_admin() {
     let cluster = Cluster::start().await;
     let roles = "/apis/rbac.authorization.k8s.io/v1/clusterroles";
     let cluster_bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
@@ -444,7 +448,7 @@ async fn only_who_may_do_everything_may_aggregate() {
     cluster
         .as_user(&user("eve"), "POST", roles, role.clone())
         .await
-        .refused(
+        .assert_error(
             403,
             "Forbidden",
             "must have cluster-admin privileges to use an aggregationRule",
@@ -453,7 +457,7 @@ async fn only_who_may_do_everything_may_aggregate() {
 }
 
 #[tokio::test]
-async fn bootstrap_is_done_once() {
+async fn bootstrap_is_idempotent() {
     let cluster = Cluster::start().await;
     let before = cluster.replica.revision();
     cluster.api.ensure_bootstrap().await.unwrap();

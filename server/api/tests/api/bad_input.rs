@@ -550,7 +550,7 @@ fn cases() -> Vec<Case> {
 }
 
 #[tokio::test]
-async fn bad_input_is_refused_in_kubernetes_words_and_changes_nothing() {
+async fn bad_input_gets_kubernetes_errors_and_changes_nothing() {
     let cluster = Cluster::start().await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("there", "x"))
@@ -568,17 +568,17 @@ async fn bad_input_is_refused_in_kubernetes_words_and_changes_nothing() {
             ("content-type", case.content_type),
             ("user-agent", "test/1"),
         ];
-        let answer = cluster
+        let response = cluster
             .send(Some(admin()), case.method, &case.path, &headers, case.body)
             .await;
-        let reason = answer.body["reason"].as_str().unwrap_or("").to_owned();
-        let message = answer.body["message"].as_str().unwrap_or("").to_owned();
+        let reason = response.body["reason"].as_str().unwrap_or("").to_owned();
+        let message = response.body["message"].as_str().unwrap_or("").to_owned();
         let right =
-            answer.code == case.code && reason == case.reason && message.contains(case.message);
-        if !right || answer.body["kind"] != "Status" {
+            response.code == case.code && reason == case.reason && message.contains(case.message);
+        if !right || response.body["kind"] != "Status" {
             wrong.push(format!(
                 "{}: {} {reason} {message:?}",
-                case.name, answer.code
+                case.name, response.code
             ));
         }
     }
@@ -599,16 +599,16 @@ async fn bad_input_is_refused_in_kubernetes_words_and_changes_nothing() {
 async fn unknown_fields_warn_by_default_and_are_dropped() {
     let cluster = Cluster::start().await;
     let object = with(deployment("a"), "/spec/replica", 3.into());
-    let answer = cluster.call("POST", DEPLOYMENTS, object).await;
+    let response = cluster.call("POST", DEPLOYMENTS, object).await;
     assert_eq!(
-        answer.headers["warning"].to_str().unwrap(),
+        response.headers["warning"].to_str().unwrap(),
         "299 - \"unknown field \\\"spec.replica\\\"\""
     );
-    assert!(answer.ok()["spec"].get("replica").is_none());
+    assert!(response.ok()["spec"].get("replica").is_none());
 }
 
 #[tokio::test]
-async fn without_an_identity_there_is_only_health_and_version() {
+async fn anonymous_requests_reach_only_health_and_version() {
     let cluster = Cluster::start().await;
     for path in ["/healthz", "/livez", "/readyz", "/version"] {
         assert_eq!(
@@ -626,13 +626,14 @@ async fn without_an_identity_there_is_only_health_and_version() {
         "/nothing",
         "/",
     ] {
-        cluster
-            .send(None, "GET", path, &[], "")
-            .await
-            .refused(401, "Unauthorized", "Unauthorized");
+        cluster.send(None, "GET", path, &[], "").await.assert_error(
+            401,
+            "Unauthorized",
+            "Unauthorized",
+        );
     }
     cluster
         .send(None, "GET", PODS, &[("authorization", "Bearer a.b.c")], "")
         .await
-        .refused(401, "Unauthorized", "Unauthorized");
+        .assert_error(401, "Unauthorized", "Unauthorized");
 }

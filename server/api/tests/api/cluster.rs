@@ -8,11 +8,11 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use trireme_api::{Api, ApiConfig, Body, GrpcServices, Identity, Limits, MASTERS, OuterStages};
+use trireme_api::{Api, ApiConfig, Body, ExternalPlugins, GrpcServices, Identity, Limits, MASTERS};
 use trireme_raft::{Member, Replica, ReplicaConfig};
 
 /// Longest that anything in these tests may take.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Cluster {
     pub api: Arc<Api>,
@@ -20,13 +20,13 @@ pub struct Cluster {
     _directory: tempfile::TempDir,
 }
 
-pub struct Answer {
+pub struct TestResponse {
     pub code: u16,
     pub headers: http::HeaderMap,
     pub body: Value,
 }
 
-impl Answer {
+impl TestResponse {
     pub fn ok(self) -> Value {
         assert!(
             (200..300).contains(&self.code),
@@ -38,9 +38,9 @@ impl Answer {
     }
 
     #[track_caller]
-    pub fn refused(self, code: u16, reason: &str, message: &str) {
-        let shown = (self.code, self.body["reason"].as_str().unwrap_or(""));
-        assert_eq!(shown, (code, reason), "{}", self.body);
+    pub fn assert_error(self, code: u16, reason: &str, message: &str) {
+        let actual = (self.code, self.body["reason"].as_str().unwrap_or(""));
+        assert_eq!(actual, (code, reason), "{}", self.body);
         assert_eq!(self.body["kind"], "Status");
         assert_eq!(self.body["code"], code);
         let text = self.body["message"].as_str().unwrap_or("");
@@ -78,7 +78,7 @@ pub async fn replica(directory: &std::path::Path) -> Arc<Replica> {
         .initialize(BTreeMap::from([(1, member)]))
         .await
         .unwrap();
-    replica.wait_for_leader(PATIENCE).await.unwrap();
+    replica.wait_for_leader(TEST_TIMEOUT).await.unwrap();
     replica
 }
 
@@ -88,11 +88,14 @@ impl Cluster {
     }
 
     pub async fn with(adjust: impl FnOnce(&mut ApiConfig)) -> Cluster {
-        Cluster::admitting(OuterStages::default(), adjust).await
+        Cluster::with_admission_plugins(ExternalPlugins::default(), adjust).await
     }
 
     /// One whose writes pass these stages too.
-    pub async fn admitting(stages: OuterStages, adjust: impl FnOnce(&mut ApiConfig)) -> Cluster {
+    pub async fn with_admission_plugins(
+        plugins: ExternalPlugins,
+        adjust: impl FnOnce(&mut ApiConfig),
+    ) -> Cluster {
         let directory = tempfile::tempdir().unwrap();
         let replica = replica(directory.path()).await;
         let mut config = ApiConfig {
@@ -106,12 +109,12 @@ impl Cluster {
             mesh_gateways: false,
             extra_grpc: GrpcServices::default(),
             open_grpc_methods: Vec::new(),
-            guests: None,
+            client_verifier: None,
             limits: Limits::default(),
         };
         adjust(&mut config);
-        let api = Api::with_stages(config, stages).unwrap();
-        tokio::time::timeout(PATIENCE, api.ensure_bootstrap())
+        let api = Api::with_admission_plugins(config, plugins).unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, api.ensure_bootstrap())
             .await
             .unwrap()
             .unwrap();
@@ -127,7 +130,7 @@ impl Cluster {
         identity: Option<Identity>,
         request: Request<Bytes>,
     ) -> http::Response<Body> {
-        tokio::time::timeout(PATIENCE, self.api.handle(identity, request))
+        tokio::time::timeout(TEST_TIMEOUT, self.api.handle(identity, request))
             .await
             .unwrap()
     }
@@ -140,7 +143,7 @@ impl Cluster {
         path: &str,
         headers: &[(&str, &str)],
         body: impl Into<Bytes>,
-    ) -> Answer {
+    ) -> TestResponse {
         let mut request = Request::builder()
             .method(Method::from_bytes(method.as_bytes()).unwrap())
             .uri(path);
@@ -153,14 +156,20 @@ impl Cluster {
         let bytes = response.into_body().collect().await.unwrap().to_bytes();
         let body = serde_json::from_slice(&bytes)
             .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(&bytes).into_owned()));
-        Answer {
+        TestResponse {
             code,
             headers,
             body,
         }
     }
 
-    pub async fn as_user(&self, user: &Identity, method: &str, path: &str, body: Value) -> Answer {
+    pub async fn as_user(
+        &self,
+        user: &Identity,
+        method: &str,
+        path: &str,
+        body: Value,
+    ) -> TestResponse {
         let body = if body.is_null() {
             String::new()
         } else {
@@ -169,15 +178,15 @@ impl Cluster {
         self.send(Some(user.clone()), method, path, &[], body).await
     }
 
-    pub async fn call(&self, method: &str, path: &str, body: Value) -> Answer {
+    pub async fn call(&self, method: &str, path: &str, body: Value) -> TestResponse {
         self.as_user(&admin(), method, path, body).await
     }
 
-    pub async fn get(&self, path: &str) -> Answer {
+    pub async fn get(&self, path: &str) -> TestResponse {
         self.call("GET", path, Value::Null).await
     }
 
-    pub async fn patch(&self, path: &str, patch_type: &str, body: Value) -> Answer {
+    pub async fn patch(&self, path: &str, patch_type: &str, body: Value) -> TestResponse {
         let content_type = format!("application/{patch_type}");
         self.send(
             Some(admin()),
@@ -189,29 +198,29 @@ impl Cluster {
         .await
     }
 
-    pub async fn apply(&self, path: &str, manager: &str, force: bool, body: Value) -> Answer {
+    pub async fn apply(&self, path: &str, manager: &str, force: bool, body: Value) -> TestResponse {
         let path = format!("{path}?fieldManager={manager}&force={force}");
         self.patch(&path, "apply-patch+yaml", body).await
     }
 
     /// The lines of an open watch.
-    pub async fn watch(&self, path: &str) -> Lines {
+    pub async fn watch(&self, path: &str) -> WatchEvents {
         let request = Request::builder().uri(path).body(Bytes::new()).unwrap();
         let response = self.raw(Some(admin()), request).await;
         assert_eq!(response.status(), StatusCode::OK);
-        Lines {
+        WatchEvents {
             body: response.into_body(),
             buffer: Vec::new(),
         }
     }
 }
 
-pub struct Lines {
+pub struct WatchEvents {
     body: Body,
     buffer: Vec<u8>,
 }
 
-impl Lines {
+impl WatchEvents {
     /// The next event's type and object; `None` at the end.
     pub async fn next(&mut self) -> Option<(String, Value)> {
         loop {
@@ -223,7 +232,7 @@ impl Lines {
                     event["object"].clone(),
                 ));
             }
-            let frame = tokio::time::timeout(PATIENCE, self.body.frame())
+            let frame = tokio::time::timeout(TEST_TIMEOUT, self.body.frame())
                 .await
                 .expect("no event in time")?;
             if let Ok(data) = frame.unwrap().into_data() {
@@ -233,7 +242,7 @@ impl Lines {
     }
 
     /// The next event as `TYPE name`.
-    pub async fn shown(&mut self) -> String {
+    pub async fn next_summary(&mut self) -> String {
         match self.next().await {
             Some((event_type, object)) => format!(
                 "{event_type} {}",

@@ -6,7 +6,7 @@ use trireme_model::protobuf;
 use crate::cluster::{CONFIG_MAPS, Cluster, PODS, admin, config_map, pod};
 
 #[tokio::test]
-async fn parts_of_the_control_plane_say_how_they_are() {
+async fn component_statuses_report_control_plane_health() {
     let cluster = Cluster::start().await;
     let headers = [(
         "accept",
@@ -31,7 +31,7 @@ async fn parts_of_the_control_plane_say_how_they_are() {
 }
 
 #[tokio::test]
-async fn a_binding_gives_a_pod_its_node_without_naming_it_in_the_path() {
+async fn legacy_bindings_resource_binds_a_pod() {
     const BINDINGS: &str = "/api/v1/namespaces/default/bindings";
     let cluster = Cluster::start().await;
     cluster.call("POST", PODS, pod("a")).await.ok();
@@ -39,22 +39,22 @@ async fn a_binding_gives_a_pod_its_node_without_naming_it_in_the_path() {
         json!({"apiVersion": "v1", "kind": "Binding", "metadata": {"name": name},
         "target": {"apiVersion": "v1", "kind": "Node", "name": "n1"}})
     };
-    let refused = cluster.call("POST", BINDINGS, binding("")).await;
-    refused.refused(422, "Invalid", "metadata.name");
-    let refused = cluster.call("POST", BINDINGS, binding("b")).await;
-    refused.refused(404, "NotFound", "pods \"b\"");
+    let rejected = cluster.call("POST", BINDINGS, binding("")).await;
+    rejected.assert_error(422, "Invalid", "metadata.name");
+    let rejected = cluster.call("POST", BINDINGS, binding("b")).await;
+    rejected.assert_error(404, "NotFound", "pods \"b\"");
     cluster.call("POST", BINDINGS, binding("a")).await.ok();
     let bound = cluster.get(&format!("{PODS}/a")).await.ok();
     assert_eq!(bound["spec"]["nodeName"], "n1");
     let again = cluster.call("POST", BINDINGS, binding("a")).await;
-    again.refused(409, "Conflict", "already assigned");
+    again.assert_error(409, "Conflict", "already assigned");
 }
 
 #[tokio::test]
-async fn what_is_not_served_says_what_serves_the_purpose() {
+async fn unserved_api_suggests_an_alternative() {
     let cluster = Cluster::start().await;
     let missing = "could not find the requested resource: ";
-    for (path, instead) in [
+    for (path, hint) in [
         (
             "/apis/resource.k8s.io/v1beta2/devicetaintrules",
             "in their ResourceSlices",
@@ -68,15 +68,15 @@ async fn what_is_not_served_says_what_serves_the_purpose() {
             "ingresses are served as networking.k8s.io/v1",
         ),
     ] {
-        let refused = cluster.get(path).await;
-        let message = refused.body["message"].as_str().unwrap_or("").to_owned();
+        let rejected = cluster.get(path).await;
+        let message = rejected.body["message"].as_str().unwrap_or("").to_owned();
         assert!(message.contains(missing), "{message}");
-        refused.refused(404, "NotFound", instead);
+        rejected.assert_error(404, "NotFound", hint);
     }
 }
 
 #[tokio::test]
-async fn who_reads_nothing_but_protobuf_gets_it() {
+async fn protobuf_only_client_gets_protobuf() {
     let cluster = Cluster::start().await;
     let object = config_map("a", "1");
     cluster.call("POST", CONFIG_MAPS, object).await.ok();

@@ -29,8 +29,8 @@ fn convert(mut object: Value, wanted: &str) -> Value {
     object
 }
 
-fn answer(question: &Value, calls: &Mutex<Vec<usize>>) -> Value {
-    let request = &question["request"];
+fn respond(review: &Value, calls: &Mutex<Vec<usize>>) -> Value {
+    let request = &review["request"];
     let objects = request["objects"].as_array().unwrap();
     calls.lock().unwrap().push(objects.len());
     let wanted = request["desiredAPIVersion"].as_str().unwrap();
@@ -42,14 +42,14 @@ fn answer(question: &Value, calls: &Mutex<Vec<usize>>) -> Value {
         .iter()
         .map(|object| convert(object.clone(), wanted))
         .collect();
-    json!({"apiVersion": question["apiVersion"], "kind": "ConversionReview",
+    json!({"apiVersion": review["apiVersion"], "kind": "ConversionReview",
         "response": {"uid": request["uid"], "result": result, "convertedObjects": objects}})
 }
 
 async fn webhook() -> Webhook {
     let calls: Arc<Mutex<Vec<usize>>> = Arc::default();
     let seen = calls.clone();
-    let server = Server::start(move |question| Some(answer(&question, &seen))).await;
+    let server = Server::start(move |review| Some(respond(&review, &seen))).await;
     Webhook {
         config: server.config.clone(),
         calls,
@@ -79,7 +79,7 @@ fn tab(name: &str, size: i64) -> Value {
 async fn a_webhook_converts_all_objects_of_a_list_at_once() {
     let cluster = Cluster::start().await;
     let webhook = webhook().await;
-    cluster.define(definition(&webhook.config)).await;
+    cluster.create_crd(definition(&webhook.config)).await;
     for (name, size) in [("a", 1), ("b", 2), ("c", 3)] {
         cluster.call("POST", OLD, tab(name, size)).await.ok();
     }
@@ -93,10 +93,10 @@ async fn a_webhook_converts_all_objects_of_a_list_at_once() {
 }
 
 #[tokio::test]
-async fn who_writes_and_watches_sees_his_own_version() {
+async fn writes_and_watches_use_the_requested_version() {
     let cluster = Cluster::start().await;
     let webhook = webhook().await;
-    cluster.define(definition(&webhook.config)).await;
+    cluster.create_crd(definition(&webhook.config)).await;
     let mut watch = cluster.watch(&format!("{NEW}?watch=true")).await;
     cluster.call("POST", OLD, tab("a", 1)).await.ok();
     let (event, seen) = watch.next().await.unwrap();
@@ -115,30 +115,30 @@ async fn who_writes_and_watches_sees_his_own_version() {
 }
 
 #[tokio::test]
-async fn what_a_webhook_refuses_is_an_error_with_its_words() {
+async fn webhook_failure_message_is_returned() {
     let cluster = Cluster::start().await;
     let webhook = webhook().await;
-    cluster.define(definition(&webhook.config)).await;
+    cluster.create_crd(definition(&webhook.config)).await;
     cluster.call("POST", OLD, tab("odd", 1)).await.ok();
-    let refused = cluster.get(&format!("{NEW}/odd")).await;
-    let why = "conversion webhook for example.com/v1, Kind=Tab failed: no odd ones";
-    refused.refused(500, "", why);
+    let failed = cluster.get(&format!("{NEW}/odd")).await;
+    let message = "conversion webhook for example.com/v1, Kind=Tab failed: no odd ones";
+    failed.assert_error(500, "", message);
     // Its own version needs nobody.
     cluster.get(&format!("{OLD}/odd")).await.ok();
     drop(webhook);
-    let silent = cluster.get(&format!("{NEW}/odd")).await;
-    silent.refused(500, "", "Kind=Tab failed: Post \"https://127.0.0.1:");
+    let unreachable = cluster.get(&format!("{NEW}/odd")).await;
+    unreachable.assert_error(500, "", "Kind=Tab failed: Post \"https://127.0.0.1:");
 }
 
 #[tokio::test]
-async fn only_the_authority_that_a_definition_names_is_believed() {
+async fn only_the_configured_ca_bundle_is_trusted() {
     let cluster = Cluster::start().await;
     let (one, other) = (webhook().await, webhook().await);
     let mut config = one.config.clone();
     config["caBundle"] = other.config["caBundle"].clone();
-    cluster.define(definition(&config)).await;
+    cluster.create_crd(definition(&config)).await;
     cluster.call("POST", OLD, tab("a", 1)).await.ok();
-    let refused = cluster.get(&format!("{NEW}/a")).await;
-    refused.refused(500, "", "Kind=Tab failed: Post \"https://127.0.0.1:");
+    let failed = cluster.get(&format!("{NEW}/a")).await;
+    failed.assert_error(500, "", "Kind=Tab failed: Post \"https://127.0.0.1:");
     assert!(one.calls.lock().unwrap().is_empty());
 }

@@ -6,7 +6,7 @@ use trireme_state::RangeRequest;
 use crate::cluster::{Cluster, admin};
 use crate::unsupported_fields::warnings;
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const TABS: &str = "/apis/example.com/v1/namespaces/default/tabs";
 
 fn definition() -> Value {
@@ -35,35 +35,35 @@ fn tab(name: &str, spec: Value) -> Value {
 
 impl Cluster {
     /// Creates a definition, and accepts it as its controller does.
-    pub async fn define(&self, definition: Value) -> Value {
-        let mut made = self.call("POST", DEFINITIONS, definition).await.ok();
+    pub async fn create_crd(&self, definition: Value) -> Value {
+        let mut created = self.call("POST", CRDS, definition).await.ok();
         let condition = |kind: &str| {
             json!({"type": kind, "status": "True", "reason": "Accepted", "message": "",
             "lastTransitionTime": "2026-01-01T00:00:00Z"})
         };
-        made["status"]["acceptedNames"] = made["spec"]["names"].clone();
-        made["status"]["conditions"] =
+        created["status"]["acceptedNames"] = created["spec"]["names"].clone();
+        created["status"]["conditions"] =
             json!([condition("NamesAccepted"), condition("Established")]);
         let path = format!(
-            "{DEFINITIONS}/{}/status",
-            made["metadata"]["name"].as_str().unwrap()
+            "{CRDS}/{}/status",
+            created["metadata"]["name"].as_str().unwrap()
         );
-        self.call("PUT", &path, made).await.ok()
+        self.call("PUT", &path, created).await.ok()
     }
 }
 
 #[tokio::test]
-async fn a_kind_is_served_as_long_as_its_definition_is_there() {
+async fn kind_is_served_while_its_crd_exists() {
     let cluster = Cluster::start().await;
-    cluster.get(TABS).await.refused(404, "NotFound", "");
+    cluster.get(TABS).await.assert_error(404, "NotFound", "");
     let mut wrong = definition();
     wrong["spec"]["versions"][0]["schema"] = json!({"openAPIV3Schema": {"type": "array"}});
-    cluster.call("POST", DEFINITIONS, wrong).await.refused(
+    cluster.call("POST", CRDS, wrong).await.assert_error(
         422,
         "Invalid",
         "must be object at the root",
     );
-    cluster.define(definition()).await;
+    cluster.create_crd(definition()).await;
 
     let group = cluster.get("/apis/example.com/v1").await.ok();
     let names: Vec<&str> = group["resources"]
@@ -79,87 +79,93 @@ async fn a_kind_is_served_as_long_as_its_definition_is_there() {
     let whole = cluster.get("/openapi/v2").await.ok();
     assert!(whole["definitions"].get("com.example.v1.Tab").is_some());
 
-    let mut made = tab("a", json!({"cron": "* * * * *"}));
-    made["status"] = json!({"size": 7});
-    let made = cluster.call("POST", TABS, made).await.ok();
-    assert_eq!(made["spec"]["size"], 1);
-    assert!(made.get("status").is_none());
+    let mut created = tab("a", json!({"cron": "* * * * *"}));
+    created["status"] = json!({"size": 7});
+    let created = cluster.call("POST", TABS, created).await.ok();
+    assert_eq!(created["spec"]["size"], 1);
+    assert!(created.get("status").is_none());
 
-    let path = format!("{DEFINITIONS}/tabs.example.com");
-    let leaving = cluster.call("DELETE", &path, Value::Null).await.ok();
-    let finalizers = &leaving["metadata"]["finalizers"];
+    let path = format!("{CRDS}/tabs.example.com");
+    let terminating = cluster.call("DELETE", &path, Value::Null).await.ok();
+    let finalizers = &terminating["metadata"]["finalizers"];
     assert_eq!(
         finalizers,
         &json!(["customresourcecleanup.apiextensions.k8s.io"])
     );
     // The server's own finalizer, of a form that is refused to others, is not in the way of further writes.
-    let noted = json!({"metadata": {"labels": {"state": "leaving"}}});
-    cluster.patch(&path, "merge-patch+json", noted).await.ok();
+    let labelled = json!({"metadata": {"labels": {"state": "leaving"}}});
+    cluster
+        .patch(&path, "merge-patch+json", labelled)
+        .await
+        .ok();
     let late = cluster
         .call("POST", TABS, tab("b", json!({"cron": "1"})))
         .await;
-    let why = "create not allowed while custom resource definition is terminating";
-    late.refused(403, "Forbidden", why);
+    let message = "create not allowed while custom resource definition is terminating";
+    late.assert_error(403, "Forbidden", message);
     let tab = format!("{TABS}/a");
     cluster.call("DELETE", &tab, Value::Null).await.ok();
     let done = json!({"metadata": {"finalizers": null}});
     cluster.patch(&path, "merge-patch+json", done).await.ok();
-    cluster.get(TABS).await.refused(404, "NotFound", "");
+    cluster.get(TABS).await.assert_error(404, "NotFound", "");
     let group = cluster.get("/apis/example.com/v1").await;
-    group.refused(404, "NotFound", "");
+    group.assert_error(404, "NotFound", "");
 }
 
 #[tokio::test]
-async fn objects_are_judged_in_kubernetes_words() {
+async fn validation_errors_match_kubernetes() {
     let cluster = Cluster::start().await;
-    cluster.define(definition()).await;
+    cluster.create_crd(definition()).await;
     let post = async |spec: Value| cluster.call("POST", TABS, tab("a", spec)).await;
-    post(json!({"cron": ""})).await.refused(
+    post(json!({"cron": ""})).await.assert_error(
         422,
         "Invalid",
         "Tab.example.com \"a\" is invalid: spec.cron: Invalid value: \"\": spec.cron in body should be at least 1 chars long",
     );
-    post(json!({"size": "x"})).await.refused(
+    post(json!({"size": "x"})).await.assert_error(
         422,
         "Invalid",
         "spec.size in body must be of type integer: \"string\"",
     );
     let unknown = tab("a", json!({"cron": "1", "crom": 1}));
     let strict = format!("{TABS}?fieldValidation=Strict");
-    let refused = cluster.call("POST", &strict, unknown.clone()).await;
-    refused.refused(
+    let rejected = cluster.call("POST", &strict, unknown.clone()).await;
+    rejected.assert_error(
         400,
         "BadRequest",
         "strict decoding error: unknown field \"spec.crom\"",
     );
-    let made = cluster.call("POST", TABS, unknown).await;
-    assert_eq!(warnings(&made), ["299 - \"unknown field 'spec.crom'\""]);
-    let mut made = made.ok();
-    assert_eq!(made["spec"], json!({"cron": "1", "size": 1}));
+    let created = cluster.call("POST", TABS, unknown).await;
+    assert_eq!(warnings(&created), ["299 - \"unknown field 'spec.crom'\""]);
+    let mut created = created.ok();
+    assert_eq!(created["spec"], json!({"cron": "1", "size": 1}));
 
     let path = format!("{TABS}/a");
-    made["spec"]["size"] = json!(3);
-    made["metadata"]
+    created["spec"]["size"] = json!(3);
+    created["metadata"]
         .as_object_mut()
         .unwrap()
         .remove("resourceVersion");
-    cluster.call("PUT", &path, made.clone()).await.refused(
-        422,
-        "Invalid",
-        "metadata.resourceVersion: Invalid value: 0: must be specified for an update",
-    );
+    cluster
+        .call("PUT", &path, created.clone())
+        .await
+        .assert_error(
+            422,
+            "Invalid",
+            "metadata.resourceVersion: Invalid value: 0: must be specified for an update",
+        );
     let merge = async |spec: Value| {
         let patch = json!({ "spec": spec });
         cluster.patch(&path, "merge-patch+json", patch).await
     };
     merge(json!({"size": 3})).await.ok();
     let shrunk = merge(json!({"size": 2})).await;
-    shrunk.refused(422, "Invalid", "a tab only grows");
+    shrunk.assert_error(422, "Invalid", "a tab only grows");
 
     let strategic = cluster
         .patch(&path, "strategic-merge-patch+json", json!({}))
         .await;
-    strategic.refused(
+    strategic.assert_error(
         415,
         "UnsupportedMediaType",
         "accepted media types include: application/json-patch+json, application/merge-patch+json, application/apply-patch+yaml",
@@ -168,7 +174,7 @@ async fn objects_are_judged_in_kubernetes_words() {
     let binary = cluster
         .send(Some(admin()), "POST", TABS, &binary, "k8s\0")
         .await;
-    binary.refused(
+    binary.assert_error(
         415,
         "UnsupportedMediaType",
         "accepted media types include: application/json, application/yaml",
@@ -176,14 +182,14 @@ async fn objects_are_judged_in_kubernetes_words() {
 }
 
 #[tokio::test]
-async fn what_a_tighter_schema_forbids_may_stay_as_it_is() {
+async fn validation_ratcheting_allows_unchanged_fields() {
     let cluster = Cluster::start().await;
-    let mut changed = cluster.define(definition()).await;
-    let made = tab("a", json!({"cron": "* * * * *"}));
-    cluster.call("POST", TABS, made).await.ok();
+    let mut changed = cluster.create_crd(definition()).await;
+    let created = tab("a", json!({"cron": "* * * * *"}));
+    cluster.call("POST", TABS, created).await.ok();
     let schema = &mut changed["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
     schema["properties"]["spec"]["properties"]["cron"]["maxLength"] = json!(3);
-    let path = format!("{DEFINITIONS}/tabs.example.com");
+    let path = format!("{CRDS}/tabs.example.com");
     cluster.call("PUT", &path, changed).await.ok();
 
     let path = format!("{TABS}/a");
@@ -191,8 +197,8 @@ async fn what_a_tighter_schema_forbids_may_stay_as_it_is() {
     let grown = patch(json!({"size": 2}));
     cluster.patch(&path, "merge-patch+json", grown).await.ok();
     let other = patch(json!({"cron": "1 * * * *"}));
-    let refused = cluster.patch(&path, "merge-patch+json", other).await;
-    refused.refused(
+    let rejected = cluster.patch(&path, "merge-patch+json", other).await;
+    rejected.assert_error(
         422,
         "Invalid",
         "spec.cron: Too long: may not be more than 3 bytes",
@@ -200,14 +206,14 @@ async fn what_a_tighter_schema_forbids_may_stay_as_it_is() {
 }
 
 #[tokio::test]
-async fn status_scale_and_lists_have_owners_of_their_own() {
+async fn status_scale_and_list_items_have_separate_owners() {
     let cluster = Cluster::start().await;
-    cluster.define(definition()).await;
-    let made = tab(
+    cluster.create_crd(definition()).await;
+    let created = tab(
         "a",
         json!({"cron": "1", "hosts": [{"name": "x", "port": 1}]}),
     );
-    cluster.call("POST", TABS, made).await.ok();
+    cluster.call("POST", TABS, created).await.ok();
     let path = format!("{TABS}/a");
     let applied = tab("a", json!({"hosts": [{"name": "y", "port": 2}]}));
     let applied = cluster.apply(&path, "me", false, applied).await.ok();
@@ -232,17 +238,17 @@ async fn status_scale_and_lists_have_owners_of_their_own() {
 }
 
 #[tokio::test]
-async fn objects_are_found_by_the_fields_that_a_definition_names() {
+async fn selectable_fields_work_in_field_selectors() {
     let cluster = Cluster::start().await;
-    cluster.define(definition()).await;
+    cluster.create_crd(definition()).await;
     let mut watch = cluster
         .watch(&format!("{TABS}?watch=true&fieldSelector=spec.cron%3D2"))
         .await;
     for (name, cron) in [("a", "1"), ("b", "2")] {
-        let made = tab(name, json!({ "cron": cron }));
-        cluster.call("POST", TABS, made).await.ok();
+        let created = tab(name, json!({ "cron": cron }));
+        cluster.call("POST", TABS, created).await.ok();
     }
-    assert_eq!(watch.shown().await, "ADDED b");
+    assert_eq!(watch.next_summary().await, "ADDED b");
     let list = cluster
         .get(&format!("{TABS}?fieldSelector=spec.cron%3D1"))
         .await
@@ -252,14 +258,14 @@ async fn objects_are_found_by_the_fields_that_a_definition_names() {
     cluster
         .get(&format!("{TABS}?fieldSelector=spec.size%3D1"))
         .await
-        .refused(400, "BadRequest", "field label not supported: spec.size");
+        .assert_error(400, "BadRequest", "field label not supported: spec.size");
     let table = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
     let table = cluster.send(Some(admin()), "GET", TABS, &table, "").await;
     assert_eq!(table.ok()["rows"][0]["cells"], json!(["a", "1"]));
 }
 
 /// What is kept of an object.
-fn kept(cluster: &Cluster, key: &'static str) -> Value {
+fn stored_object(cluster: &Cluster, key: &'static str) -> Value {
     let reply = cluster.replica.range(&RangeRequest {
         start: key.into(),
         limit: 1,
@@ -269,7 +275,7 @@ fn kept(cluster: &Cluster, key: &'static str) -> Value {
 }
 
 #[tokio::test]
-async fn an_object_moves_to_the_version_that_is_stored_when_it_is_written() {
+async fn write_migrates_object_to_storage_version() {
     let cluster = Cluster::start().await;
     let mut first = definition();
     let mut second = first["spec"]["versions"][0].clone();
@@ -279,9 +285,9 @@ async fn an_object_moves_to_the_version_that_is_stored_when_it_is_written() {
         .as_array_mut()
         .unwrap()
         .push(second);
-    let mut changed = cluster.define(first).await;
-    let made = tab("a", json!({"cron": "1"}));
-    cluster.call("POST", TABS, made).await.ok();
+    let mut changed = cluster.create_crd(first).await;
+    let created = tab("a", json!({"cron": "1"}));
+    cluster.call("POST", TABS, created).await.ok();
     let newer = "/apis/example.com/v2/namespaces/default/tabs/a";
     let seen = cluster.get(newer).await.ok();
     assert_eq!(seen["apiVersion"], "example.com/v2");
@@ -289,12 +295,12 @@ async fn an_object_moves_to_the_version_that_is_stored_when_it_is_written() {
     for (index, stored) in [false, true].into_iter().enumerate() {
         changed["spec"]["versions"][index]["storage"] = json!(stored);
     }
-    let path = format!("{DEFINITIONS}/tabs.example.com");
+    let path = format!("{CRDS}/tabs.example.com");
     let changed = cluster.call("PUT", &path, changed).await.ok();
     assert_eq!(changed["status"]["storedVersions"], json!(["v1", "v2"]));
     let key = "/registry/example.com/tabs/default/a";
-    assert_eq!(kept(&cluster, key)["apiVersion"], "example.com/v1");
+    assert_eq!(stored_object(&cluster, key)["apiVersion"], "example.com/v1");
     // Nothing changes but the form that it is kept in.
     cluster.call("PUT", newer, seen).await.ok();
-    assert_eq!(kept(&cluster, key)["apiVersion"], "example.com/v2");
+    assert_eq!(stored_object(&cluster, key)["apiVersion"], "example.com/v2");
 }

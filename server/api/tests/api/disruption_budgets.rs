@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Answer, Cluster, PODS, pod};
+use crate::cluster::{Cluster, PODS, TestResponse, pod};
 
 const BUDGETS: &str = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
 
@@ -28,54 +28,54 @@ async fn budget(cluster: &Cluster, name: &str, allowed: u32, healthy: u32) {
     cluster.patch(&path, "merge-patch+json", status).await.ok();
 }
 
-async fn evict(cluster: &Cluster, name: &str) -> Answer {
+async fn evict(cluster: &Cluster, name: &str) -> TestResponse {
     let eviction =
         json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}});
     let path = format!("{PODS}/{name}/eviction");
     cluster.call("POST", &path, eviction).await
 }
 
-fn cause(answer: &Answer) -> &Value {
-    &answer.body["details"]["causes"][0]
+fn cause(response: &TestResponse) -> &Value {
+    &response.body["details"]["causes"][0]
 }
 
 #[tokio::test]
-async fn two_evictions_never_share_one_place() {
+async fn concurrent_evictions_cannot_exceed_the_budget() {
     let cluster = Cluster::start().await;
     running(&cluster, &["a", "b", "c"], "True").await;
     budget(&cluster, "web", 1, 3).await;
-    let answers = tokio::join!(
+    let responses = tokio::join!(
         evict(&cluster, "a"),
         evict(&cluster, "b"),
         evict(&cluster, "c")
     );
-    let mut codes = [answers.0.code, answers.1.code, answers.2.code];
+    let mut codes = [responses.0.code, responses.1.code, responses.2.code];
     codes.sort_unstable();
     assert_eq!(codes, [201, 429, 429]);
     let budget = cluster.get(&format!("{BUDGETS}/web")).await.ok();
     assert_eq!(budget["status"]["disruptionsAllowed"], 0);
     let named = budget["status"]["disruptedPods"].as_object().unwrap();
-    let gone = named.keys().next().unwrap();
+    let evicted = named.keys().next().unwrap();
     assert_eq!(named.len(), 1);
     // It ends with its grace, and says why.
-    let gone = cluster.get(&format!("{PODS}/{gone}")).await.ok();
-    assert!(gone["metadata"]["deletionTimestamp"].is_string());
-    let conditions = gone["status"]["conditions"].as_array().unwrap();
+    let evicted = cluster.get(&format!("{PODS}/{evicted}")).await.ok();
+    assert!(evicted["metadata"]["deletionTimestamp"].is_string());
+    let conditions = evicted["status"]["conditions"].as_array().unwrap();
     assert!(conditions.iter().any(|it| it["type"] == "DisruptionTarget"));
 }
 
 #[tokio::test]
-async fn a_refusal_names_its_cause() {
+async fn rejected_eviction_reports_its_cause() {
     let cluster = Cluster::start().await;
     running(&cluster, &["a"], "True").await;
     budget(&cluster, "web", 0, 2).await;
-    let refused = evict(&cluster, "a").await;
-    assert_eq!(cause(&refused)["reason"], "DisruptionBudget");
+    let rejected = evict(&cluster, "a").await;
+    assert_eq!(cause(&rejected)["reason"], "DisruptionBudget");
     assert_eq!(
-        cause(&refused)["message"],
+        cause(&rejected)["message"],
         "The disruption budget web needs 2 healthy pods and has 2 currently"
     );
-    refused.refused(
+    rejected.assert_error(
         429,
         "TooManyRequests",
         "Cannot evict pod as it would violate",
@@ -84,20 +84,22 @@ async fn a_refusal_names_its_cause() {
     let change = json!({"spec": {"minAvailable": 1}});
     let path = format!("{BUDGETS}/web");
     cluster.patch(&path, "merge-patch+json", change).await.ok();
-    let refused = evict(&cluster, "a").await;
+    let rejected = evict(&cluster, "a").await;
     assert_eq!(
-        (refused.code, &refused.headers["retry-after"]),
+        (rejected.code, &rejected.headers["retry-after"]),
         (429, &"10".parse().unwrap())
     );
     // Two budgets for one pod are nobody's intention.
     budget(&cluster, "second", 5, 5).await;
-    evict(&cluster, "a")
-        .await
-        .refused(500, "InternalError", "more than one PodDisruptionBudget");
+    evict(&cluster, "a").await.assert_error(
+        500,
+        "InternalError",
+        "more than one PodDisruptionBudget",
+    );
 }
 
 #[tokio::test]
-async fn what_is_not_ready_goes_where_it_does_no_harm() {
+async fn unready_pods_follow_unhealthy_pod_eviction_policy() {
     let cluster = Cluster::start().await;
     running(&cluster, &["a", "b"], "False").await;
     cluster.call("POST", PODS, pod("pending")).await.ok();

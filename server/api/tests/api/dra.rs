@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 use trireme_api::Identity;
 use trireme_model::kinds::{self, Kind};
-use trireme_model::{devices, meta, patch};
+use trireme_model::{dra, meta, patch};
 
-use crate::cluster::{Answer, Cluster, Lines, PODS, pod, version};
+use crate::cluster::{Cluster, PODS, TestResponse, WatchEvents, pod, version};
 
 const GROUP: &str = "/apis/resource.k8s.io/v1";
 const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
@@ -26,20 +26,20 @@ fn named(name: &str, spec: Value) -> Value {
 }
 
 /// A claim's specification: one request of the class `gpu`, with more.
-fn asking(mut more: Value) -> Value {
+fn claim_spec(mut more: Value) -> Value {
     more["deviceClassName"] = "gpu".into();
     json!({"devices": {"requests": [{"name": "a", "exactly": more}]}})
 }
 
-fn offering(node: &str, devices: Value) -> Value {
+fn slice_spec(node: &str, devices: Value) -> Value {
     json!({"driver": "example.com", "nodeName": node, "pool": {"name": node, "resourceSliceCount": 1}, "devices": devices})
 }
 
-fn selecting(expression: &str) -> Value {
+fn class_spec(expression: &str) -> Value {
     json!({"selectors": [{"cel": {"expression": expression}}]})
 }
 
-async fn status(cluster: &Cluster, claim: &str, status: Value) -> Answer {
+async fn status(cluster: &Cluster, claim: &str, status: Value) -> TestResponse {
     cluster
         .patch(
             &format!("{CLAIMS}/{claim}/status"),
@@ -54,9 +54,9 @@ fn allocated(admin: bool) -> Value {
     json!({"allocation": {"devices": {"results": [result]}}})
 }
 
-async fn see(watches: &mut [Lines], event: &str) {
+async fn expect_event(watches: &mut [WatchEvents], event: &str) {
     for watch in watches {
-        assert_eq!(watch.shown().await, format!("{event} x"));
+        assert_eq!(watch.next_summary().await, format!("{event} x"));
     }
 }
 
@@ -99,32 +99,32 @@ async fn change(cluster: &Cluster, path: &str, way: &str, pointer: &str, value: 
 }
 
 #[tokio::test]
-async fn every_kind_is_written_in_every_way_and_watched() {
+async fn every_kind_supports_all_write_methods_and_watch() {
     let cluster = Cluster::start().await;
     let served = cluster.get(GROUP).await.ok();
     let label = "/metadata/labels/more";
     for (kind, spec, pointer, value) in [
         (
             kinds::DEVICE_CLASS,
-            selecting("false"),
+            class_spec("false"),
             "/spec",
-            selecting("1 == 0"),
+            class_spec("1 == 0"),
         ),
         (
             kinds::RESOURCE_CLAIM,
-            asking(json!({})),
+            claim_spec(json!({})),
             label,
             json!("yes"),
         ),
         (
             kinds::RESOURCE_CLAIM_TEMPLATE,
-            json!({"spec": asking(json!({}))}),
+            json!({"spec": claim_spec(json!({}))}),
             label,
             json!("yes"),
         ),
         (
             kinds::RESOURCE_SLICE,
-            offering("gone", Value::Null),
+            slice_spec("gone", Value::Null),
             "/spec/devices",
             json!([{"name": "d"}]),
         ),
@@ -159,9 +159,9 @@ async fn every_kind_is_written_in_every_way_and_watched() {
                 )
                 .await
                 .ok();
-            see(&mut watches, "ADDED").await;
+            expect_event(&mut watches, "ADDED").await;
             change(&cluster, &own, way, pointer, &value).await;
-            see(&mut watches, "MODIFIED").await;
+            expect_event(&mut watches, "MODIFIED").await;
             if kind == kinds::RESOURCE_CLAIM {
                 change(
                     &cluster,
@@ -171,7 +171,7 @@ async fn every_kind_is_written_in_every_way_and_watched() {
                     &json!({}),
                 )
                 .await;
-                see(&mut watches, "MODIFIED").await;
+                expect_event(&mut watches, "MODIFIED").await;
             }
             for list in &lists {
                 assert_eq!(
@@ -190,29 +190,29 @@ async fn every_kind_is_written_in_every_way_and_watched() {
                 )
                 .await
                 .ok();
-            see(&mut watches, "DELETED").await;
+            expect_event(&mut watches, "DELETED").await;
             assert_eq!(cluster.get(&own).await.code, 404);
         }
     }
 }
 
 #[tokio::test]
-async fn faults_are_refused_by_their_fields() {
+async fn validation_errors_name_their_fields() {
     let cluster = Cluster::start().await;
     let (class, claim, slice) = (
         kinds::DEVICE_CLASS,
         kinds::RESOURCE_CLAIM,
         kinds::RESOURCE_SLICE,
     );
-    let device = |field: &str, value: Value| offering("n", json!([{"name": "d", field: value}]));
+    let device = |field: &str, value: Value| slice_spec("n", json!([{"name": "d", field: value}]));
     let costly = "device.attributes.all(a, ".repeat(4) + "a != ''))))";
     let portions = json!({"value": "8", "requestPolicy": {"default": "3", "validRange": {"min": "2", "step": "2"}}});
-    for (kind, spec, fault) in [
-        (class, selecting("device.colour"), "compilation failed"),
-        (class, selecting("device.driver"), "must evaluate to bool"),
+    for (kind, spec, message) in [
+        (class, class_spec("device.colour"), "compilation failed"),
+        (class, class_spec("device.driver"), "must evaluate to bool"),
         (
             class,
-            selecting(&costly),
+            class_spec(&costly),
             "spec.selectors[0].cel.expression: Forbidden: too complex",
         ),
         (
@@ -227,12 +227,12 @@ async fn faults_are_refused_by_their_fields() {
         ),
         (
             claim,
-            asking(json!({"count": -1})),
+            claim_spec(json!({"count": -1})),
             "exactly.count: Invalid value: -1",
         ),
         (
             claim,
-            asking(json!({"count": 2, "allocationMode": "All"})),
+            claim_spec(json!({"count": 2, "allocationMode": "All"})),
             "must not be specified",
         ),
         (
@@ -258,7 +258,7 @@ async fn faults_are_refused_by_their_fields() {
         (slice, json!({"driver": "a"}), "exactly one of `nodeName`"),
         (
             slice,
-            offering("n", json!([{"name": "d"}, {"name": "d"}])),
+            slice_spec("n", json!([{"name": "d"}, {"name": "d"}])),
             "spec.devices[1]: Duplicate",
         ),
         (
@@ -278,7 +278,7 @@ async fn faults_are_refused_by_their_fields() {
         ),
         (
             slice,
-            offering(
+            slice_spec(
                 "n",
                 json!([{"name": "d", "allowMultipleAllocations": true, "capacity": {"c": portions}}]),
             ),
@@ -288,20 +288,21 @@ async fn faults_are_refused_by_their_fields() {
         cluster
             .call("POST", &collection(kind), named("x", spec))
             .await
-            .refused(422, "Invalid", fault);
+            .assert_error(422, "Invalid", message);
     }
     let mut pod = pod("a");
     pod["spec"]["containers"][0]["resources"] = json!({"claims": [{"name": "gpu"}]});
-    cluster
-        .call("POST", PODS, pod)
-        .await
-        .refused(422, "Invalid", "resources.claims[0]: Not found");
+    cluster.call("POST", PODS, pod).await.assert_error(
+        422,
+        "Invalid",
+        "resources.claims[0]: Not found",
+    );
 }
 
 #[test]
 fn selectors_see_attributes_and_capacities_by_domain() {
     let attributes = json!({"model": {"string": "a100"}, "v": {"version": "1.2.3"}, "other.io/numa": {"int": 1}});
-    let device = devices::Traits::of(
+    let device = dra::DeviceProperties::of(
         "a.io",
         &json!({"attributes": attributes, "capacity": {"memory": {"value": "80Gi"}}}),
     );
@@ -336,10 +337,13 @@ fn selectors_see_attributes_and_capacities_by_domain() {
             Err("no such key: model"),
         ),
     ] {
-        let selector = devices::Selector::compile(expression).unwrap();
-        assert!(!selector.is_too_costly(), "{expression}");
+        let selector = dra::Selector::compile(expression).unwrap();
+        assert!(!selector.exceeds_cost_limit(), "{expression}");
         assert_eq!(
-            selector.picks(&device).0.map_err(|error| error.to_string()),
+            selector
+                .matches(&device)
+                .0
+                .map_err(|error| error.to_string()),
             wanted.map_err(str::to_owned),
             "{expression}"
         );
@@ -347,32 +351,32 @@ fn selectors_see_attributes_and_capacities_by_domain() {
 }
 
 #[tokio::test]
-async fn of_claims_that_race_for_a_device_one_gets_it() {
+async fn only_one_racing_claim_gets_the_device() {
     let cluster = Cluster::start().await;
     let names = ["a", "b", "c", "d"];
     for name in names {
         cluster
-            .call("POST", CLAIMS, named(name, asking(json!({}))))
+            .call("POST", CLAIMS, named(name, claim_spec(json!({}))))
             .await
             .ok();
     }
-    let answers =
+    let responses =
         futures_util::future::join_all(names.map(|name| status(&cluster, name, allocated(false))))
             .await;
     let (won, lost): (Vec<_>, Vec<_>) = names
         .into_iter()
-        .zip(answers)
+        .zip(responses)
         .partition(|it| it.1.code == 200);
     assert_eq!(won.len(), 1);
     let (winner, next) = (won[0].0, lost[0].0);
-    for (_, answer) in lost {
-        answer.refused(409, "Conflict", "device example.com/n/d is allocated");
+    for (_, response) in lost {
+        response.assert_error(409, "Conflict", "device example.com/n/d is allocated");
     }
     status(&cluster, winner, json!({"allocation": {"devices": null}}))
         .await
-        .refused(422, "Invalid", "immutable");
+        .assert_error(422, "Invalid", "immutable");
     let report = json!({"devices": [{"driver": "example.com", "pool": "n", "device": "d", "data": {"up": true}}]});
-    status(&cluster, next, report.clone()).await.refused(
+    status(&cluster, next, report.clone()).await.assert_error(
         422,
         "Invalid",
         "must be an allocated device",
@@ -399,10 +403,10 @@ async fn of_claims_that_race_for_a_device_one_gets_it() {
 #[tokio::test]
 async fn admin_access_needs_the_label_of_the_namespace() {
     let cluster = Cluster::start().await;
-    let spec = asking(json!({"adminAccess": true}));
+    let spec = claim_spec(json!({"adminAccess": true}));
     let templates = collection(kinds::RESOURCE_CLAIM_TEMPLATE);
     cluster
-        .call("POST", CLAIMS, named("plain", asking(json!({}))))
+        .call("POST", CLAIMS, named("plain", claim_spec(json!({}))))
         .await
         .ok();
     for (label, codes) in [("false", [422; 3]), ("true", [201, 201, 200])] {
@@ -410,18 +414,18 @@ async fn admin_access_needs_the_label_of_the_namespace() {
             .patch(
                 "/api/v1/namespaces/default",
                 MERGE,
-                json!({"metadata": {"labels": {devices::ADMIN_LABEL: label}}}),
+                json!({"metadata": {"labels": {dra::ADMIN_LABEL: label}}}),
             )
             .await
             .ok();
-        let answers = [
+        let responses = [
             cluster.call("POST", CLAIMS, named("x", spec.clone())).await,
             cluster
                 .call("POST", &templates, named("x", json!({"spec": spec})))
                 .await,
             status(&cluster, "plain", allocated(true)).await,
         ];
-        assert_eq!(answers.map(|it| it.code), codes);
+        assert_eq!(responses.map(|it| it.code), codes);
     }
 }
 
@@ -429,7 +433,7 @@ async fn admin_access_needs_the_label_of_the_namespace() {
 async fn a_quota_counts_devices_by_class() {
     let cluster = Cluster::start().await;
     cluster
-        .call("POST", CLAIMS, named("a", asking(json!({"count": 2}))))
+        .call("POST", CLAIMS, named("a", claim_spec(json!({"count": 2}))))
         .await
         .ok();
     let quotas = "/api/v1/namespaces/default/resourcequotas";
@@ -450,52 +454,52 @@ async fn a_quota_counts_devices_by_class() {
         .call(
             "POST",
             CLAIMS,
-            named("b", asking(json!({"allocationMode": "All"}))),
+            named("b", claim_spec(json!({"allocationMode": "All"}))),
         )
         .await
-        .refused(403, "Forbidden", "devices=32, used");
+        .assert_error(403, "Forbidden", "devices=32, used");
     cluster
-        .call("POST", CLAIMS, named("b", asking(json!({}))))
+        .call("POST", CLAIMS, named("b", claim_spec(json!({}))))
         .await
         .ok();
     cluster
-        .call("POST", CLAIMS, named("c", asking(json!({}))))
+        .call("POST", CLAIMS, named("c", claim_spec(json!({}))))
         .await
-        .refused(403, "Forbidden", "exceeded quota");
+        .assert_error(403, "Forbidden", "exceeded quota");
 }
 
 #[tokio::test]
-async fn a_taint_keeps_the_time_when_it_came() {
+async fn device_taint_keeps_its_time_added() {
     let cluster = Cluster::start().await;
     let slice = named(
         "x",
-        offering(
+        slice_spec(
             "n",
             json!([{"name": "d", "taints": [{"key": "hot", "effect": "NoExecute"}]}]),
         ),
     );
-    let made = cluster.call("POST", SLICES, slice.clone()).await.ok();
-    assert!(made["spec"]["devices"][0]["taints"][0]["timeAdded"].is_string());
+    let created = cluster.call("POST", SLICES, slice.clone()).await.ok();
+    assert!(created["spec"]["devices"][0]["taints"][0]["timeAdded"].is_string());
     let again = cluster
         .call("PUT", &format!("{SLICES}/x"), slice)
         .await
         .ok();
     assert_eq!(
         (&again["spec"], meta::generation(&again)),
-        (&made["spec"], 1)
+        (&created["spec"], 1)
     );
 }
 
 #[tokio::test]
-async fn a_node_has_its_own_slices_and_the_claims_of_its_pods() {
+async fn node_can_access_its_slices_and_its_pods_claims() {
     let cluster = Cluster::start().await;
     let node = Identity::new("system:node:n", ["system:nodes"]);
     cluster
-        .call("POST", SLICES, named("other", offering("m", Value::Null)))
+        .call("POST", SLICES, named("other", slice_spec("m", Value::Null)))
         .await
         .ok();
     cluster
-        .call("POST", CLAIMS, named("used", asking(json!({}))))
+        .call("POST", CLAIMS, named("used", claim_spec(json!({}))))
         .await
         .ok();
     let mut pod = pod("a");
@@ -510,13 +514,13 @@ async fn a_node_has_its_own_slices_and_the_claims_of_its_pods() {
         (
             "POST",
             SLICES.to_owned(),
-            named("own", offering("m", Value::Null)),
+            named("own", slice_spec("m", Value::Null)),
             403,
         ),
         (
             "POST",
             SLICES.to_owned(),
-            named("own", offering("n", Value::Null)),
+            named("own", slice_spec("n", Value::Null)),
             201,
         ),
         ("DELETE", format!("{SLICES}/other"), Value::Null, 403),

@@ -19,17 +19,17 @@ fn map(name: &str) -> Value {
 }
 
 /// An AdmissionReview that answers `question`.
-fn answer(question: &Value, mut response: Value) -> Option<Value> {
-    response["uid"] = question["request"]["uid"].clone();
+fn respond(review: &Value, mut response: Value) -> Option<Value> {
+    response["uid"] = review["request"]["uid"].clone();
     Some(
-        json!({"apiVersion": question["apiVersion"], "kind": "AdmissionReview", "response": response}),
+        json!({"apiVersion": review["apiVersion"], "kind": "AdmissionReview", "response": response}),
     )
 }
 
-fn patched(question: &Value, steps: Value) -> Option<Value> {
+fn patched(review: &Value, steps: Value) -> Option<Value> {
     let patch = STANDARD.encode(steps.to_string());
     let response = json!({"allowed": true, "patchType": "JSONPatch", "patch": patch});
-    answer(question, response)
+    respond(review, response)
 }
 
 /// A webhook for ConfigMaps that `change` makes particular.
@@ -48,34 +48,34 @@ async fn register(cluster: &Cluster, kind: &str, webhooks: Vec<Value>) {
     cluster.call("POST", &path, body).await.ok();
 }
 
-const CHANGING: &str = "MutatingWebhookConfiguration";
-const CHECKING: &str = "ValidatingWebhookConfiguration";
+const MUTATING: &str = "MutatingWebhookConfiguration";
+const VALIDATING: &str = "ValidatingWebhookConfiguration";
 
 #[tokio::test]
-async fn a_webhook_changes_what_is_written() {
+async fn mutating_webhook_patches_the_object() {
     let cluster = Cluster::start().await;
-    let asked: Arc<Mutex<Vec<Value>>> = Arc::default();
-    let seen = asked.clone();
-    let server = Server::start(move |question| {
-        seen.lock().unwrap().push(question["request"].clone());
-        match question["request"]["operation"].as_str() {
-            Some("DELETE") => answer(&question, json!({"allowed": true})),
+    let requests: Arc<Mutex<Vec<Value>>> = Arc::default();
+    let seen = requests.clone();
+    let server = Server::start(move |review| {
+        seen.lock().unwrap().push(review["request"].clone());
+        match review["request"]["operation"].as_str() {
+            Some("DELETE") => respond(&review, json!({"allowed": true})),
             _ => patched(
-                &question,
+                &review,
                 json!([{"op": "add", "path": "/data/seen", "value": "yes"}]),
             ),
         }
     })
     .await;
-    register(&cluster, CHANGING, vec![webhook(&server, |_| {})]).await;
-    let made = cluster.call("POST", MAPS, map("a")).await.ok();
-    assert_eq!(made["data"], json!({"a": "b", "seen": "yes"}));
+    register(&cluster, MUTATING, vec![webhook(&server, |_| {})]).await;
+    let created = cluster.call("POST", MAPS, map("a")).await.ok();
+    assert_eq!(created["data"], json!({"a": "b", "seen": "yes"}));
     let path = format!("{MAPS}/a");
     cluster.call("DELETE", &path, Value::Null).await.ok();
-    let asked = asked.lock().unwrap();
-    let operations: Vec<&Value> = asked.iter().map(|it| &it["operation"]).collect();
+    let requests = requests.lock().unwrap();
+    let operations: Vec<&Value> = requests.iter().map(|it| &it["operation"]).collect();
     assert_eq!(operations, ["CREATE", "DELETE"]);
-    let first = &asked[0];
+    let first = &requests[0];
     assert_eq!(
         first["kind"],
         json!({"group": "", "version": "v1", "kind": "ConfigMap"})
@@ -87,55 +87,58 @@ async fn a_webhook_changes_what_is_written() {
     );
     assert_eq!(first["options"]["kind"], "CreateOptions");
     assert_eq!(first["userInfo"]["username"], "admin");
-    assert_eq!(asked[1]["oldObject"]["data"]["seen"], "yes");
-    assert_eq!(asked[1]["object"], Value::Null);
+    assert_eq!(requests[1]["oldObject"]["data"]["seen"], "yes");
+    assert_eq!(requests[1]["object"], Value::Null);
 }
 
 #[tokio::test]
-async fn who_wants_to_sees_what_others_have_changed_after_him() {
+async fn webhook_is_reinvoked_if_needed() {
     let cluster = Cluster::start().await;
-    let counts = Server::start(|question| {
-        let data = &question["request"]["object"]["data"];
+    let counts = Server::start(|review| {
+        let data = &review["request"]["object"]["data"];
         let count = data.as_object().unwrap().len().to_string();
         patched(
-            &question,
+            &review,
             json!([{"op": "add", "path": "/data/count", "value": count}]),
         )
     })
     .await;
-    let adds = Server::start(|question| {
+    let adds = Server::start(|review| {
         patched(
-            &question,
+            &review,
             json!([{"op": "add", "path": "/data/more", "value": "x"}]),
         )
     })
     .await;
     let first = webhook(&counts, |it| it["reinvocationPolicy"] = json!("IfNeeded"));
     let second = webhook(&adds, |it| it["name"] = json!("more.example.com"));
-    register(&cluster, CHANGING, vec![first, second]).await;
-    let made = cluster.call("POST", MAPS, map("a")).await.ok();
-    assert_eq!(made["data"], json!({"a": "b", "count": "3", "more": "x"}));
+    register(&cluster, MUTATING, vec![first, second]).await;
+    let created = cluster.call("POST", MAPS, map("a")).await.ok();
+    assert_eq!(
+        created["data"],
+        json!({"a": "b", "count": "3", "more": "x"})
+    );
 }
 
 #[tokio::test]
-async fn a_webhook_refuses_and_warns_in_its_name() {
+async fn webhook_rejections_and_warnings_are_returned() {
     let cluster = Cluster::start().await;
-    let server = Server::start(|question| {
-        let allowed = question["request"]["name"] != "bad";
+    let server = Server::start(|review| {
+        let allowed = review["request"]["name"] != "bad";
         let status = json!({"message": "no bad ones"});
-        answer(
-            &question,
+        respond(
+            &review,
             json!({"allowed": allowed, "status": status, "warnings": ["look out"]}),
         )
     })
     .await;
-    register(&cluster, CHECKING, vec![webhook(&server, |_| {})]).await;
-    let refused = cluster.call("POST", MAPS, map("bad")).await;
-    let told = "admission webhook \"maps.example.com\" denied the request: no bad ones";
-    assert_eq!(refused.headers["warning"], "299 - \"look out\"");
-    refused.refused(400, "", told);
-    let made = cluster.call("POST", MAPS, map("good")).await;
-    assert_eq!(made.headers["warning"], "299 - \"look out\"");
+    register(&cluster, VALIDATING, vec![webhook(&server, |_| {})]).await;
+    let rejected = cluster.call("POST", MAPS, map("bad")).await;
+    let message = "admission webhook \"maps.example.com\" denied the request: no bad ones";
+    assert_eq!(rejected.headers["warning"], "299 - \"look out\"");
+    rejected.assert_error(400, "", message);
+    let created = cluster.call("POST", MAPS, map("good")).await;
+    assert_eq!(created.headers["warning"], "299 - \"look out\"");
     // Who is registered wrongly can be put right: nobody is asked about that.
     let path = format!("{GROUP}/validatingwebhookconfigurations/test");
     cluster.call("DELETE", &path, Value::Null).await.ok();
@@ -143,44 +146,44 @@ async fn a_webhook_refuses_and_warns_in_its_name() {
 }
 
 #[tokio::test]
-async fn a_webhook_that_hangs_holds_back_its_own_requests_alone() {
+async fn hung_webhook_blocks_only_matching_requests() {
     let cluster = Cluster::start().await;
     let server = Server::start(|_| None).await;
     let hanging = webhook(&server, |it| {
         it["timeoutSeconds"] = json!(1);
         it["objectSelector"] = json!({"matchLabels": {"ask": "yes"}});
     });
-    register(&cluster, CHECKING, vec![hanging]).await;
+    register(&cluster, VALIDATING, vec![hanging]).await;
     let user = Identity::new("jane", [""; 0]);
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding",
         "metadata": {"name": "jane"}, "subjects": [{"kind": "User", "name": "jane", "apiGroup": "rbac.authorization.k8s.io"}],
         "roleRef": {"kind": "ClusterRole", "name": "cluster-admin", "apiGroup": "rbac.authorization.k8s.io"}});
     let bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
     cluster.call("POST", bindings, role).await.ok();
-    let mut asked = map("asked");
-    asked["metadata"]["labels"] = json!({"ask": "yes"});
-    let waits = cluster.as_user(&user, "POST", MAPS, asked);
-    let began = tokio::time::Instant::now();
+    let mut requests = map("asked");
+    requests["metadata"]["labels"] = json!({"ask": "yes"});
+    let waits = cluster.as_user(&user, "POST", MAPS, requests);
+    let started = tokio::time::Instant::now();
     let passes = async {
         let passed = cluster.as_user(&user, "POST", MAPS, map("other")).await;
-        (passed, began.elapsed())
+        (passed, started.elapsed())
     };
-    let waits = async { (waits.await, began.elapsed()) };
+    let waits = async { (waits.await, started.elapsed()) };
     let ((waited, long), (passed, short)) = tokio::join!(waits, passes);
     passed.ok();
     assert!(short < long, "{short:?} beside {long:?}");
-    let told = "failed calling webhook \"maps.example.com\": failed to call webhook: Post \"https://127.0.0.1:";
+    let message = "failed calling webhook \"maps.example.com\": failed to call webhook: Post \"https://127.0.0.1:";
     assert!(
         waited.body["message"]
             .as_str()
             .unwrap()
             .ends_with("context deadline exceeded")
     );
-    waited.refused(500, "InternalError", told);
+    waited.assert_error(500, "InternalError", message);
 }
 
 #[tokio::test]
-async fn nodes_live_on_where_a_webhook_does_not_answer() {
+async fn node_heartbeats_bypass_unresponsive_webhook() {
     let cluster = Cluster::start().await;
     let server = Server::start(|_| None).await;
     let all = webhook(&server, |it| {
@@ -188,17 +191,17 @@ async fn nodes_live_on_where_a_webhook_does_not_answer() {
         it["rules"][0]["apiGroups"] = json!(["*"]);
         it["rules"][0]["resources"] = json!(["*/*"]);
     });
-    register(&cluster, CHANGING, vec![all]).await;
+    register(&cluster, MUTATING, vec![all]).await;
     let node = Identity::new("system:node:n1", [NODES]);
     let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "n1"}});
     let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-    let began = tokio::time::Instant::now();
+    let started = tokio::time::Instant::now();
     cluster.as_user(&node, "POST", path, lease).await.ok();
-    assert!(began.elapsed() < Duration::from_secs(10));
+    assert!(started.elapsed() < Duration::from_secs(10));
 }
 
 #[tokio::test]
-async fn a_namespace_is_emptied_where_a_webhook_does_not_answer() {
+async fn namespace_cleanup_bypasses_unresponsive_webhook() {
     let cluster = Cluster::start().await;
     let server = Server::start(|_| None).await;
     let space = "/api/v1/namespaces/old";
@@ -209,7 +212,7 @@ async fn a_namespace_is_emptied_where_a_webhook_does_not_answer() {
     let deletions = webhook(&server, |it| {
         it["rules"][0]["operations"] = json!(["DELETE"])
     });
-    register(&cluster, CHECKING, vec![deletions]).await;
+    register(&cluster, VALIDATING, vec![deletions]).await;
     cluster.call("DELETE", space, Value::Null).await.ok();
     let own = Identity::new("system:apiserver", [MASTERS]);
     let map = format!("{maps}/a");
@@ -220,37 +223,37 @@ async fn a_namespace_is_emptied_where_a_webhook_does_not_answer() {
 }
 
 #[tokio::test]
-async fn a_dry_run_is_for_those_without_side_effects() {
+async fn dry_run_reaches_side_effect_free_webhooks() {
     let cluster = Cluster::start().await;
-    let server = Server::start(|question| {
-        let dry = question["request"]["dryRun"] == true;
-        answer(&question, json!({"allowed": dry}))
+    let server = Server::start(|review| {
+        let dry = review["request"]["dryRun"] == true;
+        respond(&review, json!({"allowed": dry}))
     })
     .await;
-    register(&cluster, CHECKING, vec![webhook(&server, |_| {})]).await;
+    register(&cluster, VALIDATING, vec![webhook(&server, |_| {})]).await;
     let dry = format!("{MAPS}?dryRun=All");
     cluster.call("POST", &dry, map("a")).await.ok();
     cluster
         .call("POST", MAPS, map("a"))
         .await
-        .refused(400, "", "without explanation");
+        .assert_error(400, "", "without explanation");
 }
 
 #[tokio::test]
-async fn a_webhook_sees_the_version_that_it_knows() {
+async fn webhook_receives_the_version_in_its_rules() {
     let cluster = Cluster::start().await;
-    let server = Server::start(|question| {
-        let request = &question["request"];
+    let server = Server::start(|review| {
+        let request = &review["request"];
         let known = request["object"]["apiVersion"] == "autoscaling/v2"
             && request["requestKind"]["version"] == "v1"
             && request["resource"]["version"] == "v2";
         let path = "/spec/maxReplicas";
         match known {
             true => patched(
-                &question,
+                &review,
                 json!([{"op": "replace", "path": path, "value": 7}]),
             ),
-            false => answer(&question, json!({"allowed": false})),
+            false => respond(&review, json!({"allowed": false})),
         }
     })
     .await;
@@ -258,12 +261,12 @@ async fn a_webhook_sees_the_version_that_it_knows() {
         it["rules"] = json!([{"operations": ["CREATE"], "apiGroups": ["autoscaling"], "apiVersions": ["v2"],
             "resources": ["horizontalpodautoscalers"]}]);
     });
-    register(&cluster, CHANGING, vec![scalers]).await;
+    register(&cluster, MUTATING, vec![scalers]).await;
     let scaler = json!({"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "a"},
         "spec": {"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"}}});
     let path = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers";
-    let made = cluster.call("POST", path, scaler).await.ok();
-    assert_eq!(made["spec"]["maxReplicas"], 7);
+    let created = cluster.call("POST", path, scaler).await.ok();
+    assert_eq!(created["spec"]["maxReplicas"], 7);
 }
 
 async fn policy(cluster: &Cluster, kind: &str, mut spec: Value, binding: Value) {
@@ -285,7 +288,7 @@ async fn policy(cluster: &Cluster, kind: &str, mut spec: Value, binding: Value) 
 }
 
 #[tokio::test]
-async fn a_policy_refuses_by_what_its_parameter_says() {
+async fn validating_policy_uses_its_params() {
     let cluster = Cluster::start().await;
     let mut most = map("most");
     most["data"] = json!({"fields": "1"});
@@ -308,18 +311,18 @@ async fn a_policy_refuses_by_what_its_parameter_says() {
     cluster.call("POST", MAPS, map("few")).await.ok();
     let mut many = map("many");
     many["data"]["c"] = json!("d");
-    let told = "configmaps \"many\" is forbidden: ValidatingAdmissionPolicy 'test' with binding 'test' denied request: too \
+    let message = "configmaps \"many\" is forbidden: ValidatingAdmissionPolicy 'test' with binding 'test' denied request: too \
                 many fields";
     cluster
         .call("POST", MAPS, many.clone())
         .await
-        .refused(422, "Invalid", told);
+        .assert_error(422, "Invalid", message);
     // The same where it only warns.
     let path = format!("{GROUP}/validatingadmissionpolicybindings/test");
     let warns = json!({"spec": {"validationActions": ["Warn"]}});
     cluster.patch(&path, "merge-patch+json", warns).await.ok();
-    let made = cluster.call("POST", MAPS, many).await;
-    let warning = made.headers["warning"].to_str().unwrap();
+    let created = cluster.call("POST", MAPS, many).await;
+    let warning = created.headers["warning"].to_str().unwrap();
     assert!(
         warning.contains("with binding 'test': too many fields"),
         "{warning}"
@@ -327,23 +330,23 @@ async fn a_policy_refuses_by_what_its_parameter_says() {
 }
 
 #[tokio::test]
-async fn a_policy_changes_what_is_written() {
+async fn mutating_policy_patches_the_object() {
     let cluster = Cluster::start().await;
     let expression = "Object{metadata: Object.metadata{labels: {'by': request.userInfo.username}}}";
     let mutation = json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}});
     let spec = json!({"reinvocationPolicy": "Never", "mutations": [mutation]});
     let binding = json!({"policyName": "test"});
     policy(&cluster, "MutatingAdmissionPolicy", spec, binding).await;
-    let made = cluster.call("POST", MAPS, map("a")).await.ok();
-    assert_eq!(made["metadata"]["labels"], json!({"by": "admin"}));
+    let created = cluster.call("POST", MAPS, map("a")).await.ok();
+    assert_eq!(created["metadata"]["labels"], json!({"by": "admin"}));
     // The same policy under its older name.
     let old = "/apis/admissionregistration.k8s.io/v1beta1/mutatingadmissionpolicies/test";
-    let shown = cluster.get(old).await.ok();
-    assert_eq!(shown["apiVersion"], "admissionregistration.k8s.io/v1beta1");
+    let served = cluster.get(old).await.ok();
+    assert_eq!(served["apiVersion"], "admissionregistration.k8s.io/v1beta1");
 }
 
 #[tokio::test]
-async fn a_policy_is_told_where_its_types_are_wrong() {
+async fn policy_status_reports_type_check_warnings() {
     let cluster = Cluster::start().await;
     let spec =
         json!({"validations": [{"expression": "object.data.size() > 1 && object.dta == 1"}]});
@@ -363,21 +366,21 @@ async fn a_policy_is_told_where_its_types_are_wrong() {
 }
 
 #[tokio::test]
-async fn who_reaches_into_an_object_is_asked_about() {
+async fn connect_requests_pass_through_webhooks() {
     let cluster = Cluster::start().await;
-    let server = Server::start(|question| {
-        let request = &question["request"];
+    let server = Server::start(|review| {
+        let request = &review["request"];
         let known = request["operation"] == "CONNECT" && request["kind"]["kind"] == "ServiceProxyOptions";
-        answer(&question, json!({"allowed": false, "status": {"message": if known { "no entry" } else { "what?" }}}))
+        respond(&review, json!({"allowed": false, "status": {"message": if known { "no entry" } else { "what?" }}}))
     })
     .await;
     let entry = webhook(&server, |it| {
         it["rules"][0]["operations"] = json!(["CONNECT"]);
         it["rules"][0]["resources"] = json!(["services/proxy"]);
     });
-    register(&cluster, CHECKING, vec![entry]).await;
+    register(&cluster, VALIDATING, vec![entry]).await;
     let admin = Identity::new("admin", [MASTERS]);
     let path = "/api/v1/namespaces/default/services/kubernetes/proxy/";
-    let refused = cluster.as_user(&admin, "GET", path, Value::Null).await;
-    refused.refused(400, "", "denied the request: no entry");
+    let rejected = cluster.as_user(&admin, "GET", path, Value::Null).await;
+    rejected.assert_error(400, "", "denied the request: no entry");
 }

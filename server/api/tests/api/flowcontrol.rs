@@ -7,7 +7,7 @@ use futures_util::poll;
 use serde_json::{Value, json};
 use trireme_api::Identity;
 
-use crate::cluster::{Answer, CONFIG_MAPS, Cluster, PODS, config_map, pod};
+use crate::cluster::{CONFIG_MAPS, Cluster, PODS, TestResponse, config_map, pod};
 
 const GROUP: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
 
@@ -33,7 +33,7 @@ async fn metrics(cluster: &Cluster) -> String {
 }
 
 /// A number of one schema at its level; `None` where it is not in force.
-async fn figure(cluster: &Cluster, name: &str, level: &str, schema: &str) -> Option<u64> {
+async fn metric_value(cluster: &Cluster, name: &str, level: &str, schema: &str) -> Option<u64> {
     let row = format!(
         "apiserver_flowcontrol_{name}{{priority_level=\"{level}\",flow_schema=\"{schema}\"}} "
     );
@@ -43,54 +43,54 @@ async fn figure(cluster: &Cluster, name: &str, level: &str, schema: &str) -> Opt
 }
 
 /// Makes a user's requests ones that are refused where there is no seat; answers with the uid of the schema that says so.
-pub async fn hurry(cluster: &Cluster, name: &str) -> String {
+pub async fn assign_to_catch_all(cluster: &Cluster, name: &str) -> String {
     let every = json!(["*"]);
     let schema = json!({"metadata": {"name": name}, "spec": {
         "priorityLevelConfiguration": {"name": "catch-all"}, "matchingPrecedence": 50,
         "rules": [{"subjects": [{"kind": "User", "user": {"name": name}}], "resourceRules": [{
             "verbs": every, "apiGroups": every, "resources": every, "namespaces": every, "clusterScope": true}]}]}});
     let path = format!("{GROUP}/flowschemas");
-    let made = cluster.call("POST", &path, schema).await.ok();
-    while figure(cluster, "dispatched_requests_total", "catch-all", name)
+    let created = cluster.call("POST", &path, schema).await.ok();
+    while metric_value(cluster, "dispatched_requests_total", "catch-all", name)
         .await
         .is_none()
     {
         tokio::task::yield_now().await;
     }
-    made["metadata"]["uid"].as_str().unwrap().to_owned()
+    created["metadata"]["uid"].as_str().unwrap().to_owned()
 }
 
-fn header<'a>(answer: &'a Answer, name: &str) -> &'a str {
-    answer.headers[name].to_str().unwrap()
+fn header<'a>(response: &'a TestResponse, name: &str) -> &'a str {
+    response.headers[name].to_str().unwrap()
 }
 
 #[tokio::test]
-async fn too_many_at_once_are_asked_to_come_again() {
+async fn excess_requests_get_429_with_retry_after() {
     let cluster = Cluster::with(|config| config.limits.max_requests = 0).await;
     allow(&cluster, &["eve"]).await;
-    let uid = hurry(&cluster, "eve").await;
-    let refused = cluster.as_user(&user("eve"), "POST", PODS, pod("a")).await;
-    assert_eq!(header(&refused, "retry-after"), "1");
-    assert_eq!(header(&refused, "x-kubernetes-pf-flowschema-uid"), uid);
+    let uid = assign_to_catch_all(&cluster, "eve").await;
+    let rejected = cluster.as_user(&user("eve"), "POST", PODS, pod("a")).await;
+    assert_eq!(header(&rejected, "retry-after"), "1");
+    assert_eq!(header(&rejected, "x-kubernetes-pf-flowschema-uid"), uid);
     let level = format!("{GROUP}/prioritylevelconfigurations/catch-all");
     let level = cluster.get(&level).await.ok();
     assert_eq!(
-        header(&refused, "x-kubernetes-pf-prioritylevel-uid"),
+        header(&rejected, "x-kubernetes-pf-prioritylevel-uid"),
         level["metadata"]["uid"]
     );
-    refused.refused(
+    rejected.assert_error(
         429,
         "TooManyRequests",
         "Too many requests, please try again later.",
     );
-    let told = "apiserver_flowcontrol_rejected_requests_total{priority_level=\"catch-all\",flow_schema=\"eve\",reason=\"concurrency-limit\"} 1";
-    assert!(metrics(&cluster).await.contains(told));
+    let sample = "apiserver_flowcontrol_rejected_requests_total{priority_level=\"catch-all\",flow_schema=\"eve\",reason=\"concurrency-limit\"} 1";
+    assert!(metrics(&cluster).await.contains(sample));
     // What the cluster itself and its administrators do is never refused.
     cluster.call("POST", PODS, pod("a")).await.ok();
 }
 
 #[tokio::test]
-async fn every_cluster_has_kubernetes_schemas_and_levels() {
+async fn default_flow_schemas_and_levels_exist() {
     let cluster = Cluster::start().await;
     let table = async |plural: &str| {
         let accept = [("accept", "application/json;as=Table;v=v1;g=meta.k8s.io")];
@@ -131,7 +131,7 @@ async fn every_cluster_has_kubernetes_schemas_and_levels() {
     cluster
         .patch(&path, "merge-patch+json", patch)
         .await
-        .refused(
+        .assert_error(
             422,
             "Invalid",
             "spec of 'catch-all' must equal the fixed value",
@@ -139,12 +139,12 @@ async fn every_cluster_has_kubernetes_schemas_and_levels() {
 }
 
 #[tokio::test]
-async fn who_goes_away_gives_back_his_seat() {
+async fn cancelled_request_releases_its_seat() {
     let cluster = Cluster::start().await;
     allow(&cluster, &["eve"]).await;
     let executing = async || {
         let level = "global-default";
-        figure(&cluster, "current_executing_requests", level, level).await
+        metric_value(&cluster, "current_executing_requests", level, level).await
     };
     // Waits for a version that never comes.
     let path = format!("{CONFIG_MAPS}?resourceVersion=999999999");
@@ -159,7 +159,7 @@ async fn who_goes_away_gives_back_his_seat() {
 
 /// Counted in answers, not in seconds: the bound holds on whatever machine.
 #[tokio::test]
-async fn a_client_in_a_loop_does_not_hold_up_another() {
+async fn flooding_client_does_not_starve_another() {
     const LOOPS: usize = 250;
     let cluster = Cluster::with(|config| config.limits.max_requests = 10).await;
     allow(&cluster, &["flood", "quiet"]).await;
@@ -167,34 +167,34 @@ async fn a_client_in_a_loop_does_not_hold_up_another() {
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
-    let (cluster, answered) = (Arc::new(cluster), Arc::new(AtomicUsize::new(0)));
+    let (cluster, completed) = (Arc::new(cluster), Arc::new(AtomicUsize::new(0)));
     let done = Arc::new(AtomicBool::new(false));
     let mut loops = tokio::task::JoinSet::new();
     for _ in 0..LOOPS {
-        let (cluster, answered, done) = (cluster.clone(), answered.clone(), done.clone());
+        let (cluster, completed, done) = (cluster.clone(), completed.clone(), done.clone());
         loops.spawn(async move {
             let flood = user("flood");
             while !done.load(Ordering::Acquire) {
                 let list = cluster.as_user(&flood, "GET", CONFIG_MAPS, Value::Null);
                 list.await.ok();
-                answered.fetch_add(1, Ordering::AcqRel);
+                completed.fetch_add(1, Ordering::AcqRel);
             }
         });
     }
     let level = "global-default";
-    let waiting = async || figure(&cluster, "current_inqueue_requests", level, level).await;
+    let waiting = async || metric_value(&cluster, "current_inqueue_requests", level, level).await;
     while waiting().await.unwrap_or_default() < LOOPS as u64 / 2 {
         tokio::task::yield_now().await;
     }
     let quiet = user("quiet");
     for _ in 0..20 {
-        let before = answered.load(Ordering::Acquire);
+        let before = completed.load(Ordering::Acquire);
         let path = format!("{CONFIG_MAPS}/a");
         cluster
             .as_user(&quiet, "GET", &path, Value::Null)
             .await
             .ok();
-        let meanwhile = answered.load(Ordering::Acquire) - before;
+        let meanwhile = completed.load(Ordering::Acquire) - before;
         // In one line with them it would be behind nearly all.
         assert!(meanwhile < LOOPS / 2, "{meanwhile} answers came first");
     }

@@ -18,33 +18,33 @@ fn service(name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn the_default_class_is_made_once() {
+async fn default_ingress_class_is_created_once() {
     let cluster = Cluster::with(|config| config.mesh_gateways = true).await;
     let path = format!("{CLASSES}/trireme");
     let class = cluster.get(&path).await.ok();
     assert_eq!(class["spec"]["controller"], "trireme.dev/ingress");
-    let made = cluster
+    let created = cluster
         .call("POST", INGRESSES, ingress("a", Value::Null, service("web")))
         .await
         .ok();
-    assert_eq!(made["spec"]["ingressClassName"], "trireme");
-    assert_eq!(made["status"], json!({"loadBalancer": {}}));
+    assert_eq!(created["spec"]["ingressClassName"], "trireme");
+    assert_eq!(created["status"], json!({"loadBalancer": {}}));
 
     let plain = json!({"metadata": {"annotations": {"ingressclass.kubernetes.io/is-default-class": "false"}}});
     cluster.patch(&path, "merge-patch+json", plain).await.ok();
     cluster.api.ensure_bootstrap().await.unwrap();
     let old = json!({"metadata": {"name": "b"}, "spec": {"backend": {"serviceName": "web", "servicePort": 80}}});
-    let made = cluster.call("POST", OLD, old).await.ok();
-    assert_eq!(made["spec"]["ingressClassName"], Value::Null);
+    let created = cluster.call("POST", OLD, old).await.ok();
+    assert_eq!(created["spec"]["ingressClassName"], Value::Null);
     cluster.call("DELETE", &path, Value::Null).await.ok();
     cluster.api.ensure_bootstrap().await.unwrap();
-    cluster.get(&path).await.refused(404, "NotFound", "");
+    cluster.get(&path).await.assert_error(404, "NotFound", "");
 }
 
 #[tokio::test]
-async fn authors_hear_what_leads_nowhere() {
+async fn dangling_references_produce_warnings() {
     let cluster = Cluster::start().await;
-    let asked = json!({
+    let manifest = json!({
         "metadata": {"name": "a", "annotations": {
             "nginx.ingress.kubernetes.io/use-regex": "true",
             "nginx.ingress.kubernetes.io/proxy-body-size": "8m",
@@ -60,9 +60,9 @@ async fn authors_hear_what_leads_nowhere() {
             ]}}],
         },
     });
-    let made = cluster.call("POST", INGRESSES, asked.clone()).await;
-    let told = warnings(&made);
-    made.ok();
+    let created = cluster.call("POST", INGRESSES, manifest.clone()).await;
+    let actual = warnings(&created);
+    created.ok();
     let wanted = [
         "there is no IngressClass 'nginx': until somebody defines it",
         "annotations without an effect here: nginx.ingress.kubernetes.io/proxy-body-size\"",
@@ -72,19 +72,19 @@ async fn authors_hear_what_leads_nowhere() {
         "spec.rules[0].http.paths[3].backend.service: there is no Service 'gone'",
         "spec.tls[0].secretName: there is no Secret 'lost'",
     ];
-    assert_eq!(told.len(), wanted.len(), "{told:#?}");
-    for (told, wanted) in told.iter().zip(wanted) {
-        assert!(told.contains(wanted), "{told} does not say {wanted}");
+    assert_eq!(actual.len(), wanted.len(), "{actual:#?}");
+    for (actual, wanted) in actual.iter().zip(wanted) {
+        assert!(actual.contains(wanted), "{actual} does not say {wanted}");
     }
     // What another controller serves is its own business.
     let class =
         json!({"metadata": {"name": "nginx"}, "spec": {"controller": "k8s.io/ingress-nginx"}});
     cluster.call("POST", CLASSES, class).await.ok();
-    let mut asked = asked;
-    asked["metadata"]["name"] = "b".into();
-    let made = cluster.call("POST", INGRESSES, asked).await;
-    assert_eq!(warnings(&made), [""; 0]);
-    made.ok();
+    let mut manifest = manifest;
+    manifest["metadata"]["name"] = "b".into();
+    let created = cluster.call("POST", INGRESSES, manifest).await;
+    assert_eq!(warnings(&created), [""; 0]);
+    created.ok();
 }
 
 const SETTINGS: &str = "/api/v1/namespaces/kube-system";
@@ -118,17 +118,17 @@ async fn a_deleted_class_of_another_controller_is_recorded() {
         former,
         json!({"nginx": {"controller": "k8s.io/ingress-nginx"}})
     );
-    let made = cluster
+    let created = cluster
         .call(
             "POST",
             INGRESSES,
             ingress("a", "nginx".into(), service("web")),
         )
         .await;
-    let told = warnings(&made).concat();
+    let actual = warnings(&created).concat();
     assert!(
-        told.contains("belonged to controller k8s.io/ingress-nginx"),
-        "{told}"
+        actual.contains("belonged to controller k8s.io/ingress-nginx"),
+        "{actual}"
     );
 
     cluster
@@ -145,7 +145,7 @@ async fn a_deleted_gateway_class_is_not_created_again() {
     let path = "/apis/gateway.networking.k8s.io/v1/gatewayclasses/istio";
     cluster.call("DELETE", path, Value::Null).await.ok();
     cluster.api.ensure_bootstrap().await.unwrap();
-    cluster.get(path).await.refused(404, "NotFound", "");
+    cluster.get(path).await.assert_error(404, "NotFound", "");
 }
 
 #[tokio::test]
@@ -159,11 +159,11 @@ async fn only_a_new_cluster_enforces_host_ownership() {
     };
     set(MODE, "on".into())
         .await
-        .refused(422, "Invalid", "must be Enforce or Report");
+        .assert_error(422, "Invalid", "must be Enforce or Report");
     let owners = "mesh.trireme.io/host-owners";
     set(owners, "a.test".into())
         .await
-        .refused(422, "Invalid", "is not HOST=NAMESPACE");
+        .assert_error(422, "Invalid", "is not HOST=NAMESPACE");
     set(owners, "a.test=shop,\r\n*.b.test=bank".into())
         .await
         .ok();
@@ -213,8 +213,8 @@ async fn admission_records_when_a_host_was_claimed() {
 
     let hosts: Vec<String> = (0..=4096).map(|it| format!("h{it}.test")).collect();
     let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
-    let refused = cluster
+    let rejected = cluster
         .call("POST", INGRESSES, for_hosts("c", &hosts))
         .await;
-    refused.refused(403, "Forbidden", "more than 4096");
+    rejected.assert_error(403, "Forbidden", "more than 4096");
 }

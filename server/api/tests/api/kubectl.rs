@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, PODS, admin, pod};
 
 #[tokio::test]
-async fn checks_are_listed_where_asked_for() {
+async fn verbose_readyz_lists_checks() {
     let cluster = Cluster::start().await;
     let checks = cluster.get("/readyz?verbose").await.ok();
     assert_eq!(
@@ -29,24 +29,29 @@ async fn every_path_is_listed_once() {
 async fn endpoints_are_deprecated() {
     let cluster = Cluster::start().await;
     let path = "/api/v1/namespaces/default/endpoints";
-    let answer = cluster.get(path).await;
+    let response = cluster.get(path).await;
     assert_eq!(
-        answer.headers["warning"],
+        response.headers["warning"],
         "299 - \"v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice\""
     );
     assert!(!cluster.get(PODS).await.headers.contains_key("warning"));
 }
 
 #[tokio::test]
-async fn what_admission_adds_has_no_manager() {
+async fn fields_added_by_admission_are_unowned() {
     let cluster = Cluster::start().await;
     let path = format!("{PODS}?fieldManager=me");
-    let made = cluster
+    let created = cluster
         .as_user(&admin(), "POST", &path, pod("a"))
         .await
         .ok();
-    assert!(!made["spec"]["tolerations"].as_array().unwrap().is_empty());
-    let owned = &made["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"];
+    assert!(
+        !created["spec"]["tolerations"]
+            .as_array()
+            .unwrap()
+            .is_empty()
+    );
+    let owned = &created["metadata"]["managedFields"][0]["fieldsV1"]["f:spec"];
     assert_ne!(owned["f:containers"], Value::Null);
     assert_eq!(owned["f:tolerations"], Value::Null);
 }

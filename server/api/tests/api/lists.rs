@@ -20,7 +20,7 @@ fn token(list: &Value) -> Option<String> {
 }
 
 #[tokio::test]
-async fn pages_are_of_one_revision_while_others_write() {
+async fn pages_are_consistent_under_concurrent_writes() {
     let cluster = Cluster::start().await;
     for index in 0..10 {
         cluster
@@ -68,7 +68,7 @@ async fn pages_are_of_one_revision_while_others_write() {
 }
 
 #[tokio::test]
-async fn selected_pages_miss_nothing() {
+async fn paginated_list_with_selector_is_complete() {
     let cluster = Cluster::start().await;
     for index in 0..20 {
         let mut object = config_map(&format!("c{index:02}"), "1");
@@ -94,7 +94,7 @@ async fn selected_pages_miss_nothing() {
 }
 
 #[tokio::test]
-async fn an_old_token_says_how_to_go_on() {
+async fn expired_continue_token_returns_a_new_token() {
     let cluster = Cluster::start().await;
     for index in 0..4 {
         cluster
@@ -133,11 +133,11 @@ async fn an_old_token_says_how_to_go_on() {
             version(&first)
         ))
         .await
-        .refused(410, "Expired", "too old resource version");
+        .assert_error(410, "Expired", "too old resource version");
 }
 
 #[tokio::test]
-async fn versions_choose_what_is_seen() {
+async fn resource_version_selects_the_snapshot() {
     let cluster = Cluster::start().await;
     let first = cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
@@ -165,7 +165,7 @@ async fn versions_choose_what_is_seen() {
     cluster
         .get(&format!("{CONFIG_MAPS}?resourceVersion={future}"))
         .await
-        .refused(504, "Timeout", "Too large resource version");
+        .assert_error(504, "Timeout", "Too large resource version");
 }
 
 #[tokio::test]

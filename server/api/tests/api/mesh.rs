@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Answer, Cluster, PODS, SERVICES, admin, pod, version};
+use crate::cluster::{Cluster, PODS, SERVICES, TestResponse, admin, pod, version};
 
 fn path(version: &str, plural: &str) -> String {
     format!("/apis/networking.istio.io/{version}/namespaces/default/{plural}")
@@ -19,13 +19,13 @@ fn virtual_service(version: &str, weight: i64) -> Value {
     })
 }
 
-async fn make_service(cluster: &Cluster) {
+async fn create_service(cluster: &Cluster) {
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "b"},
         "spec": {"selector": {"app": "b"}, "ports": [{"port": 80}]}});
     cluster.call("POST", SERVICES, service).await.ok();
 }
 
-async fn make_rule(cluster: &Cluster, name: &str, subsets: &[&str]) -> Answer {
+async fn create_rule(cluster: &Cluster, name: &str, subsets: &[&str]) -> TestResponse {
     let subsets: Vec<Value> = subsets
         .iter()
         .map(|subset| json!({"name": subset, "labels": {"version": subset}}))
@@ -37,8 +37,8 @@ async fn make_rule(cluster: &Cluster, name: &str, subsets: &[&str]) -> Answer {
         .await
 }
 
-fn warnings(answer: &Answer) -> Vec<String> {
-    answer
+fn warnings(response: &TestResponse) -> Vec<String> {
+    response
         .headers
         .get_all("warning")
         .iter()
@@ -47,49 +47,49 @@ fn warnings(answer: &Answer) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn one_object_is_seen_in_every_version() {
+async fn object_is_served_in_every_version() {
     let cluster = Cluster::start().await;
-    make_service(&cluster).await;
-    let rule = make_rule(&cluster, "b", &["v1", "v2"]).await;
+    create_service(&cluster).await;
+    let rule = create_rule(&cluster, "b", &["v1", "v2"]).await;
     assert!(warnings(&rule).is_empty());
-    let made = cluster
+    let created = cluster
         .call(
             "POST",
             &path("v1alpha3", "virtualservices"),
             virtual_service("v1alpha3", 98),
         )
         .await;
-    assert_eq!(made.code, 201);
-    assert!(warnings(&made).is_empty());
-    let made = made.body;
-    assert_eq!(made["apiVersion"], "networking.istio.io/v1alpha3");
-    assert_eq!(made["metadata"]["generation"], 1);
-    assert!(made.get("status").is_none());
+    assert_eq!(created.code, 201);
+    assert!(warnings(&created).is_empty());
+    let created = created.body;
+    assert_eq!(created["apiVersion"], "networking.istio.io/v1alpha3");
+    assert_eq!(created["metadata"]["generation"], 1);
+    assert!(created.get("status").is_none());
     for version_ in ["v1", "v1beta1", "v1alpha3"] {
         let collection = path(version_, "virtualservices");
         let expected = format!("networking.istio.io/{version_}");
         let read = cluster.get(&format!("{collection}/b")).await.ok();
         assert_eq!(read["apiVersion"], expected);
-        assert_eq!(read["spec"], made["spec"]);
-        assert_eq!(version(&read), version(&made));
+        assert_eq!(read["spec"], created["spec"]);
+        assert_eq!(version(&read), version(&created));
         let list = cluster.get(&collection).await.ok();
         assert_eq!(list["apiVersion"], expected);
         assert_eq!(list["kind"], "VirtualServiceList");
-        assert_eq!(list["items"][0]["spec"], made["spec"]);
+        assert_eq!(list["items"][0]["spec"], created["spec"]);
     }
     // Watched in one version, changed in another.
     let mut watch = cluster
         .watch(&format!(
             "{}?watch=true&resourceVersion={}",
             path("v1alpha3", "virtualservices"),
-            version(&made)
+            version(&created)
         ))
         .await;
     let mut current = cluster
         .watch(&format!(
             "{}?watch=true&resourceVersion={}",
             path("v1", "virtualservices"),
-            version(&made)
+            version(&created)
         ))
         .await;
     cluster
@@ -120,7 +120,7 @@ async fn one_object_is_seen_in_every_version() {
     cluster
         .get(&format!("{}/b", path("v1", "virtualservices")))
         .await
-        .refused(
+        .assert_error(
             404,
             "NotFound",
             "virtualservices.networking.istio.io \"b\" not found",
@@ -128,9 +128,9 @@ async fn one_object_is_seen_in_every_version() {
 }
 
 #[tokio::test]
-async fn old_spellings_are_taken_with_a_warning_that_says_what_to_write() {
+async fn deprecated_fields_are_converted_with_a_warning() {
     let cluster = Cluster::start().await;
-    make_service(&cluster).await;
+    create_service(&cluster).await;
     let rule = |errors: i64| {
         json!({
             "apiVersion": "networking.istio.io/v1alpha3", "kind": "DestinationRule",
@@ -145,10 +145,10 @@ async fn old_spellings_are_taken_with_a_warning_that_says_what_to_write() {
         "{}?fieldValidation=Strict",
         path("v1alpha3", "destinationrules")
     );
-    let made = cluster.call("POST", &collection, rule(1)).await;
-    assert_eq!(made.code, 201, "{}", made.body);
+    let created = cluster.call("POST", &collection, rule(1)).await;
+    assert_eq!(created.code, 201, "{}", created.body);
     assert_eq!(
-        warnings(&made),
+        warnings(&created),
         [
             "299 - \"spec.trafficPolicy.tcp: an old spelling; write spec.trafficPolicy.connectionPool.tcp instead\"",
             "299 - \"spec.trafficPolicy.outlierDetection.consecutiveErrors: an old spelling; write spec.trafficPolicy.outlierDetection.consecutive5xxErrors instead\"",
@@ -161,7 +161,7 @@ async fn old_spellings_are_taken_with_a_warning_that_says_what_to_write() {
             "outlierDetection": {"consecutive5xxErrors": errors, "interval": "1s"},
         })
     };
-    assert_eq!(made.body["spec"]["trafficPolicy"], wanted(1));
+    assert_eq!(created.body["spec"]["trafficPolicy"], wanted(1));
     // What is written again in the old spelling replaces what was stored in the new one.
     let patch = json!({"spec": {"trafficPolicy": {"outlierDetection": {"consecutiveErrors": 3}}}});
     let patched = cluster.patch(&item, "merge-patch+json", patch).await;
@@ -176,16 +176,16 @@ async fn old_spellings_are_taken_with_a_warning_that_says_what_to_write() {
 }
 
 #[tokio::test]
-async fn faults_are_named_by_field_and_in_istios_words() {
+async fn validation_errors_match_istio() {
     let cluster = Cluster::start().await;
-    make_service(&cluster).await;
-    make_rule(&cluster, "b", &["v1", "v2"]).await.ok();
+    create_service(&cluster).await;
+    create_rule(&cluster, "b", &["v1", "v2"]).await.ok();
     let collection = path("v1", "virtualservices");
     let mut object = virtual_service("v1", 130);
     cluster
         .call("POST", &collection, object.clone())
         .await
-        .refused(
+        .assert_error(
             422,
             "Invalid",
             "VirtualService.networking.istio.io \"b\" is invalid: spec.http[0].route[1].weight: Invalid value: -30: weight -30 < 0",
@@ -199,7 +199,7 @@ async fn faults_are_named_by_field_and_in_istios_words() {
             object.clone(),
         )
         .await
-        .refused(400, "BadRequest", "unknown field \"spec.http[0].timeuot\"");
+        .assert_error(400, "BadRequest", "unknown field \"spec.http[0].timeuot\"");
     let warned = cluster.call("POST", &collection, object).await;
     assert_eq!(warned.code, 201);
     assert_eq!(
@@ -213,11 +213,11 @@ async fn faults_are_named_by_field_and_in_istios_words() {
             virtual_service("v1beta1", 50),
         )
         .await
-        .refused(400, "BadRequest", "");
+        .assert_error(400, "BadRequest", "");
 }
 
 #[tokio::test]
-async fn status_is_written_by_itself() {
+async fn status_is_a_separate_subresource() {
     let cluster = Cluster::start().await;
     let collection = path("v1", "virtualservices");
     cluster
@@ -346,17 +346,17 @@ fn proxies(pod: &Value) -> usize {
 }
 
 #[tokio::test]
-async fn pods_get_a_proxy_where_their_namespace_says_so() {
+async fn pods_are_injected_in_labelled_namespaces() {
     let cluster = Cluster::start().await;
-    let made = cluster.call("POST", PODS, pod("plain")).await.ok();
-    assert_eq!(proxies(&made), 0);
+    let created = cluster.call("POST", PODS, pod("plain")).await.ok();
+    assert_eq!(proxies(&created), 0);
     label_default(&cluster, json!({"istio-injection": "enabled"})).await;
-    let made = cluster.call("POST", PODS, pod("meshed")).await.ok();
-    assert_eq!(proxies(&made), 1);
-    let proxy = &made["spec"]["initContainers"][0];
+    let created = cluster.call("POST", PODS, pod("meshed")).await.ok();
+    assert_eq!(proxies(&created), 1);
+    let proxy = &created["spec"]["initContainers"][0];
     assert_eq!(proxy["restartPolicy"], "Always");
     assert_eq!(proxy["imagePullPolicy"], "IfNotPresent");
-    assert_eq!(made["status"]["qosClass"], "Burstable");
+    assert_eq!(created["status"]["qosClass"], "Burstable");
     // It gets what every container gets.
     let mounts: Vec<&str> = proxy["volumeMounts"]
         .as_array()
@@ -374,7 +374,7 @@ async fn pods_get_a_proxy_where_their_namespace_says_so() {
         ]
     );
     // A copy of it does not get a second one.
-    let mut again = made.clone();
+    let mut again = created.clone();
     again["metadata"] = json!({"name": "again"});
     let again = cluster.call("POST", PODS, again).await.ok();
     assert_eq!(proxies(&again), 1);
@@ -384,7 +384,7 @@ async fn pods_get_a_proxy_where_their_namespace_says_so() {
     let mut odd = pod("odd");
     odd["metadata"]["annotations"] =
         json!({"traffic.sidecar.istio.io/excludeOutboundPorts": "http"});
-    cluster.call("POST", PODS, odd).await.refused(
+    cluster.call("POST", PODS, odd).await.assert_error(
         422,
         "Invalid",
         "metadata.annotations[traffic.sidecar.istio.io/excludeOutboundPorts]: Invalid value: \"http\"",
@@ -421,12 +421,12 @@ async fn every_cluster_has_its_gateways() {
     assert_eq!(container["image"], "trireme.local/proxy");
     assert!(container.get("restartPolicy").is_none());
     // Its pods are taken as they are, also where the namespace asks for proxies.
-    let mut made = pod("gateway");
-    made["metadata"]["labels"] = template["metadata"]["labels"].clone();
-    made["spec"] = template["spec"].clone();
+    let mut created = pod("gateway");
+    created["metadata"]["labels"] = template["metadata"]["labels"].clone();
+    created["spec"] = template["spec"].clone();
     let pods = "/api/v1/namespaces/istio-system/pods";
-    let made = cluster.call("POST", pods, made).await.ok();
-    assert_eq!(proxies(&made), 0);
+    let created = cluster.call("POST", pods, created).await.ok();
+    assert_eq!(proxies(&created), 0);
     let mesh = cluster
         .get("/api/v1/namespaces/istio-system/configmaps/istio")
         .await
@@ -454,16 +454,17 @@ async fn a_load_balancer_has_node_ports_and_takes_addresses_in_its_status() {
     let cluster = Cluster::start().await;
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"},
         "spec": {"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": 80}]}});
-    let mut made = cluster.call("POST", SERVICES, service).await.ok();
-    assert!(made["spec"]["ports"][0]["nodePort"].as_i64().is_some());
-    made["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.168.7.9", "ipMode": "VIP"}]}});
+    let mut created = cluster.call("POST", SERVICES, service).await.ok();
+    assert!(created["spec"]["ports"][0]["nodePort"].as_i64().is_some());
+    created["status"] =
+        json!({"loadBalancer": {"ingress": [{"ip": "192.168.7.9", "ipMode": "VIP"}]}});
     let path = format!("{SERVICES}/web/status");
-    let written = cluster.call("PUT", &path, made.clone()).await.ok();
-    assert_eq!(written["status"], made["status"]);
+    let written = cluster.call("PUT", &path, created.clone()).await.ok();
+    assert_eq!(written["status"], created["status"]);
 }
 
 #[tokio::test]
-async fn a_token_for_the_mesh_is_good_for_the_mesh_alone() {
+async fn mesh_token_is_valid_only_for_xds() {
     let cluster = Cluster::start().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     cluster
@@ -471,38 +472,38 @@ async fn a_token_for_the_mesh_is_good_for_the_mesh_alone() {
         .await
         .ok();
     let wanted = json!({"spec": {"audiences": ["istio-ca"], "expirationSeconds": 3600}});
-    let answer = cluster
+    let response = cluster
         .call("POST", &format!("{accounts}/web/token"), wanted)
         .await
         .ok();
-    let bearer = format!("Bearer {}", answer["status"]["token"].as_str().unwrap());
+    let bearer = format!("Bearer {}", response["status"]["token"].as_str().unwrap());
     let headers = [("authorization", bearer.as_str())];
     cluster
         .send(None, "GET", PODS, &headers, "")
         .await
-        .refused(401, "Unauthorized", "");
+        .assert_error(401, "Unauthorized", "");
     // Past authentication: this cluster serves no xDS, so the path is unknown.
     let stream = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources";
-    let answer = cluster.send(None, "POST", stream, &headers, "").await;
-    assert_ne!(answer.code, 401, "{}", answer.body);
+    let response = cluster.send(None, "POST", stream, &headers, "").await;
+    assert_ne!(response.code, 401, "{}", response.body);
     let forged = format!("{bearer}x");
     cluster
         .send(None, "POST", stream, &[("authorization", &forged)], "")
         .await
-        .refused(401, "Unauthorized", "");
+        .assert_error(401, "Unauthorized", "");
 }
 
 #[tokio::test]
-async fn names_that_lead_nowhere_are_warned_of() {
+async fn dangling_references_produce_warnings() {
     let cluster = Cluster::start().await;
     let collection = path("v1", "virtualservices");
     let mut object = virtual_service("v1", 50);
     object["spec"]["gateways"] = json!(["edge", "mesh"]);
-    let made = cluster.call("POST", &collection, object.clone()).await;
-    assert_eq!(made.code, 201);
+    let created = cluster.call("POST", &collection, object.clone()).await;
+    assert_eq!(created.code, 201);
     let host = "b.default.svc.cluster.local";
     assert_eq!(
-        warnings(&made),
+        warnings(&created),
         [
             format!(
                 "299 - \"spec.http[0].route[0].destination.host: Referenced host not found: \\\"{host}\\\"\""
@@ -514,14 +515,14 @@ async fn names_that_lead_nowhere_are_warned_of() {
                 .to_owned(),
         ]
     );
-    let rule = make_rule(&cluster, "b", &["v1"]).await;
+    let rule = create_rule(&cluster, "b", &["v1"]).await;
     assert_eq!(
         warnings(&rule),
         [format!(
             "299 - \"spec.host: Referenced host not found: \\\"{host}\\\"\""
         )]
     );
-    make_service(&cluster).await;
+    create_service(&cluster).await;
     let item = format!("{collection}/b");
     object["spec"]["gateways"] = json!([]);
     let changed = cluster.call("PUT", &item, object.clone()).await;
@@ -536,10 +537,10 @@ async fn names_that_lead_nowhere_are_warned_of() {
     object["spec"]["hosts"] = json!([host]);
     object["spec"]["http"] = json!([{"route": [{"destination": {"host": "b"}}]}]);
     let other = cluster.call("POST", &collection, object).await;
-    let said = warnings(&other);
-    assert_eq!(said.len(), 1, "{said:?}");
+    let actual = warnings(&other);
+    assert_eq!(actual.len(), 1, "{actual:?}");
     assert!(
-        said[0].contains("virtual service default/b defines the same host"),
-        "{said:?}"
+        actual[0].contains("virtual service default/b defines the same host"),
+        "{actual:?}"
     );
 }

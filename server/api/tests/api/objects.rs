@@ -9,29 +9,29 @@ use crate::cluster::{
 };
 
 #[tokio::test]
-async fn an_object_is_made_read_changed_and_deleted() {
+async fn create_get_update_and_delete() {
     let cluster = Cluster::start().await;
-    let made = cluster
+    let created = cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await;
-    assert_eq!(made.code, 201);
-    let made = made.body;
-    assert_eq!(made["metadata"]["namespace"], "default");
-    assert!(!made["metadata"]["uid"].as_str().unwrap().is_empty());
-    assert_eq!(cluster.get(&format!("{CONFIG_MAPS}/a")).await.ok(), made);
+    assert_eq!(created.code, 201);
+    let created = created.body;
+    assert_eq!(created["metadata"]["namespace"], "default");
+    assert!(!created["metadata"]["uid"].as_str().unwrap().is_empty());
+    assert_eq!(cluster.get(&format!("{CONFIG_MAPS}/a")).await.ok(), created);
 
-    let mut changed = made.clone();
+    let mut changed = created.clone();
     changed["data"]["key"] = "2".into();
     let changed = cluster
         .call("PUT", &format!("{CONFIG_MAPS}/a"), changed)
         .await
         .ok();
-    assert!(version(&changed) > version(&made));
-    assert_eq!(changed["metadata"]["uid"], made["metadata"]["uid"]);
+    assert!(version(&changed) > version(&created));
+    assert_eq!(changed["metadata"]["uid"], created["metadata"]["uid"]);
     cluster
-        .call("PUT", &format!("{CONFIG_MAPS}/a"), made)
+        .call("PUT", &format!("{CONFIG_MAPS}/a"), created)
         .await
-        .refused(409, "Conflict", "modified");
+        .assert_error(409, "Conflict", "modified");
 
     let gone = cluster
         .call("DELETE", &format!("{CONFIG_MAPS}/a"), Value::Null)
@@ -61,16 +61,16 @@ async fn names_are_generated() {
 }
 
 #[tokio::test]
-async fn a_write_that_changes_nothing_writes_nothing() {
+async fn no_op_write_is_not_committed() {
     let cluster = Cluster::start().await;
-    let made = cluster
+    let created = cluster
         .call("POST", DEPLOYMENTS, deployment("a"))
         .await
         .ok();
     let path = format!("{DEPLOYMENTS}/a");
     let before = cluster.replica.revision();
-    let same = cluster.call("PUT", &path, made.clone()).await.ok();
-    assert_eq!(version(&same), version(&made));
+    let same = cluster.call("PUT", &path, created.clone()).await.ok();
+    assert_eq!(version(&same), version(&created));
     cluster
         .patch(&path, "merge-patch+json", json!({"spec": {"replicas": 2}}))
         .await
@@ -87,18 +87,18 @@ async fn a_write_that_changes_nothing_writes_nothing() {
 }
 
 #[tokio::test]
-async fn a_dry_run_answers_and_leaves_no_trace() {
+async fn dry_run_returns_result_without_persisting() {
     let cluster = Cluster::start().await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("there", "1"))
         .await
         .ok();
     let before = cluster.replica.revision();
-    let made = cluster
+    let created = cluster
         .call("POST", &format!("{PODS}?dryRun=All"), pod("a"))
         .await
         .ok();
-    assert_eq!(made["spec"]["serviceAccountName"], "default");
+    assert_eq!(created["spec"]["serviceAccountName"], "default");
     let there = format!("{CONFIG_MAPS}/there?dryRun=All");
     let patched = cluster
         .patch(&there, "merge-patch+json", json!({"data": {"key": "2"}}))
@@ -112,7 +112,7 @@ async fn a_dry_run_answers_and_leaves_no_trace() {
             config_map("there", "1"),
         )
         .await
-        .refused(409, "AlreadyExists", "");
+        .assert_error(409, "AlreadyExists", "");
     cluster.call("DELETE", &there, Value::Null).await.ok();
     cluster
         .call(
@@ -130,7 +130,7 @@ async fn a_dry_run_answers_and_leaves_no_trace() {
 }
 
 #[tokio::test]
-async fn the_three_patches_and_their_fields_of_status() {
+async fn all_patch_types_and_status_isolation() {
     let cluster = Cluster::start().await;
     cluster
         .call("POST", DEPLOYMENTS, deployment("a"))
@@ -197,7 +197,7 @@ async fn scale_is_read_and_written() {
     cluster
         .call("PUT", &path, scale)
         .await
-        .refused(409, "Conflict", "modified");
+        .assert_error(409, "Conflict", "modified");
     let patched = cluster
         .patch(&path, "merge-patch+json", json!({"spec": {"replicas": 1}}))
         .await
@@ -210,17 +210,17 @@ async fn scale_is_read_and_written() {
     cluster
         .patch(&path, "merge-patch+json", json!({"spec": {"replicas": -1}}))
         .await
-        .refused(422, "Invalid", "spec.replicas");
+        .assert_error(422, "Invalid", "spec.replicas");
 }
 
 #[tokio::test]
-async fn apply_makes_changes_and_guards_fields() {
+async fn apply_creates_updates_and_detects_conflicts() {
     let cluster = Cluster::start().await;
     let path = format!("{CONFIG_MAPS}/a");
-    let made = cluster
+    let created = cluster
         .apply(&path, "one", false, config_map("a", "1"))
         .await;
-    assert_eq!(made.code, 201, "{}", made.body);
+    assert_eq!(created.code, 201, "{}", created.body);
     let before = cluster.replica.revision();
     cluster
         .apply(&path, "one", false, config_map("a", "1"))
@@ -234,7 +234,7 @@ async fn apply_makes_changes_and_guards_fields() {
     cluster
         .apply(&path, "two", false, config_map("a", "2"))
         .await
-        .refused(409, "Conflict", "conflict with \"one\"");
+        .assert_error(409, "Conflict", "conflict with \"one\"");
     let forced = cluster
         .apply(&path, "two", true, config_map("a", "2"))
         .await
@@ -247,7 +247,7 @@ async fn apply_makes_changes_and_guards_fields() {
 }
 
 #[tokio::test]
-async fn finalizers_hold_an_object_until_they_are_gone() {
+async fn finalizers_block_deletion() {
     let cluster = Cluster::start().await;
     let mut object = config_map("a", "1");
     object["metadata"]["finalizers"] = json!(["example.com/hold"]);
@@ -273,7 +273,7 @@ async fn finalizers_hold_an_object_until_they_are_gone() {
 }
 
 #[tokio::test]
-async fn propagation_is_left_to_the_collector_by_finalizers() {
+async fn propagation_policy_sets_finalizers() {
     let cluster = Cluster::start().await;
     for (name, policy, finalizer) in [
         ("f", "Foreground", "foregroundDeletion"),
@@ -308,23 +308,24 @@ async fn propagation_is_left_to_the_collector_by_finalizers() {
 #[tokio::test]
 async fn preconditions_guard_deletions() {
     let cluster = Cluster::start().await;
-    let made = cluster
+    let created = cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
     let path = format!("{CONFIG_MAPS}/a");
     let other = json!({"preconditions": {"uid": "other"}});
-    cluster
-        .call("DELETE", &path, other)
-        .await
-        .refused(409, "Conflict", "Precondition failed: UID");
+    cluster.call("DELETE", &path, other).await.assert_error(
+        409,
+        "Conflict",
+        "Precondition failed: UID",
+    );
     let old = json!({"preconditions": {"resourceVersion": "1"}});
-    cluster.call("DELETE", &path, old).await.refused(
+    cluster.call("DELETE", &path, old).await.assert_error(
         409,
         "Conflict",
         "Precondition failed: ResourceVersion",
     );
-    let right = json!({"preconditions": {"uid": made["metadata"]["uid"], "resourceVersion": made["metadata"]["resourceVersion"]}});
+    let right = json!({"preconditions": {"uid": created["metadata"]["uid"], "resourceVersion": created["metadata"]["resourceVersion"]}});
     cluster.call("DELETE", &path, right).await.ok();
 }
 
@@ -333,7 +334,7 @@ fn binding(node: &str) -> Value {
 }
 
 #[tokio::test]
-async fn pods_on_a_node_go_gracefully() {
+async fn scheduled_pods_are_deleted_gracefully() {
     let cluster = Cluster::start().await;
     cluster.call("POST", PODS, pod("pending")).await.ok();
     cluster
@@ -354,7 +355,7 @@ async fn pods_on_a_node_go_gracefully() {
     cluster
         .call("POST", &format!("{path}/binding"), binding("n2"))
         .await
-        .refused(409, "Conflict", "already assigned");
+        .assert_error(409, "Conflict", "already assigned");
     let marked = cluster.call("DELETE", &path, Value::Null).await.ok();
     assert_eq!(marked["metadata"]["deletionGracePeriodSeconds"], 30);
     let shorter = cluster
@@ -383,7 +384,7 @@ async fn pods_on_a_node_go_gracefully() {
 }
 
 #[tokio::test]
-async fn a_dying_namespace_takes_nothing_new_and_goes_when_finalized() {
+async fn terminating_namespace_rejects_creates_until_finalized() {
     let cluster = Cluster::start().await;
     cluster
         .call(
@@ -400,7 +401,7 @@ async fn a_dying_namespace_takes_nothing_new_and_goes_when_finalized() {
         .await
         .ok();
     assert_eq!(marked["status"]["phase"], "Terminating");
-    cluster.call("POST", pods, pod("b")).await.refused(
+    cluster.call("POST", pods, pod("b")).await.assert_error(
         403,
         "Forbidden",
         "pods \"b\" is forbidden: unable to create new content in namespace team because it is being terminated",
@@ -415,7 +416,7 @@ async fn a_dying_namespace_takes_nothing_new_and_goes_when_finalized() {
 }
 
 #[tokio::test]
-async fn racing_patches_all_count() {
+async fn concurrent_patches_all_apply() {
     let cluster = Arc::new(Cluster::start().await);
     cluster
         .call("POST", CONFIG_MAPS, json!({"metadata": {"name": "a"}}))
@@ -440,7 +441,7 @@ async fn racing_patches_all_count() {
 }
 
 #[tokio::test]
-async fn events_are_one_store_with_two_views() {
+async fn both_event_apis_share_storage() {
     let cluster = Cluster::start().await;
     let event = json!({
         "metadata": {"name": "e", "namespace": "default"},
@@ -452,15 +453,15 @@ async fn events_are_one_store_with_two_views() {
         .await
         .ok();
     let path = "/apis/events.k8s.io/v1/namespaces/default/events";
-    let shown = cluster.get(&format!("{path}/e")).await.ok();
+    let served = cluster.get(&format!("{path}/e")).await.ok();
     assert_eq!(
-        (&shown["note"], &shown["apiVersion"]),
+        (&served["note"], &served["apiVersion"]),
         (&json!("it runs"), &json!("events.k8s.io/v1"))
     );
     let old = json!({"metadata": {"name": "f"}, "regarding": {"kind": "Pod", "name": "p", "namespace": "default"},
         "type": "Normal", "deprecatedCount": 1});
-    let refused = cluster.call("POST", path, old).await;
-    refused.refused(422, "Invalid", "count: Invalid value");
+    let rejected = cluster.call("POST", path, old).await;
+    rejected.assert_error(422, "Invalid", "count: Invalid value");
     let listed = cluster
         .get(&format!("{path}?fieldSelector=reason=Started"))
         .await
@@ -469,21 +470,21 @@ async fn events_are_one_store_with_two_views() {
 }
 
 #[tokio::test]
-async fn yaml_and_tables_are_spoken() {
+async fn yaml_and_table_responses_are_supported() {
     let cluster = Cluster::start().await;
     let yaml = "metadata:\n  name: a\ndata:\n  key: value\n";
     let headers = [
         ("content-type", "application/yaml"),
         ("accept", "application/yaml"),
     ];
-    let made = cluster
+    let created = cluster
         .send(Some(admin()), "POST", CONFIG_MAPS, &headers, yaml)
         .await;
-    assert_eq!(made.code, 201);
+    assert_eq!(created.code, 201);
     assert!(
-        made.body.as_str().unwrap().contains("key: value"),
+        created.body.as_str().unwrap().contains("key: value"),
         "{}",
-        made.body
+        created.body
     );
     let accept = [(
         "accept",
@@ -514,11 +515,11 @@ async fn yaml_and_tables_are_spoken() {
             "",
         )
         .await
-        .refused(406, "NotAcceptable", "");
+        .assert_error(406, "NotAcceptable", "");
 }
 
 #[tokio::test]
-async fn a_collection_is_deleted_as_selected() {
+async fn delete_collection_honours_selectors() {
     let cluster = Cluster::start().await;
     for name in ["a", "b", "c"] {
         let mut object = config_map(name, "1");
@@ -534,7 +535,7 @@ async fn a_collection_is_deleted_as_selected() {
 }
 
 #[tokio::test]
-async fn a_put_creates_what_kubernetes_lets_it_create() {
+async fn create_on_update_matches_kubernetes() {
     let cluster = Cluster::start().await;
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     let events = "/api/v1/namespaces/default/events";
@@ -546,11 +547,11 @@ async fn a_put_creates_what_kubernetes_lets_it_create() {
     let role = json!({"metadata": {"name": "r"}, "rules": []});
     for (path, object) in [(leases, &lease), (events, &event), (roles, &role)] {
         let name = object["metadata"]["name"].as_str().unwrap();
-        let made = cluster
+        let created = cluster
             .call("PUT", &format!("{path}/{name}"), object.clone())
             .await;
-        assert_eq!(made.code, 201, "{path}: {}", made.body);
-        assert!(made.body["metadata"]["uid"].is_string());
+        assert_eq!(created.code, 201, "{path}: {}", created.body);
+        assert!(created.body["metadata"]["uid"].is_string());
     }
     for (path, object) in [
         (CONFIG_MAPS, config_map("c", "1")),
@@ -560,7 +561,7 @@ async fn a_put_creates_what_kubernetes_lets_it_create() {
         cluster
             .call("PUT", &format!("{path}/c"), object)
             .await
-            .refused(404, "NotFound", "\"c\" not found");
+            .assert_error(404, "NotFound", "\"c\" not found");
     }
     // Who names a uid means the object that had it.
     let mut gone = lease.clone();
@@ -569,13 +570,13 @@ async fn a_put_creates_what_kubernetes_lets_it_create() {
     cluster
         .call("PUT", &format!("{leases}/gone"), gone)
         .await
-        .refused(409, "Conflict", "Precondition failed: UID");
+        .assert_error(409, "Conflict", "Precondition failed: UID");
     // A lease is replaced only by who knows which.
-    let blind = json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "b"}});
+    let unconditional = json!({"metadata": {"name": "l"}, "spec": {"holderIdentity": "b"}});
     cluster
-        .call("PUT", &format!("{leases}/l"), blind)
+        .call("PUT", &format!("{leases}/l"), unconditional)
         .await
-        .refused(
+        .assert_error(
             422,
             "Invalid",
             "metadata.resourceVersion: Invalid value: 0: must be specified for an update",
@@ -599,7 +600,7 @@ async fn ephemeral_containers_are_kept_with_their_defaults() {
     cluster
         .patch(&path, "strategic-merge-patch+json", other)
         .await
-        .refused(
+        .assert_error(
             422,
             "Invalid",
             "existing ephemeral containers \"debug\" may not be changed",

@@ -27,29 +27,29 @@ async fn used(cluster: &Cluster, name: &str) -> Value {
     quota["status"]["used"].clone()
 }
 
-fn asking(name: &str, cpu: &str) -> Value {
+fn pod_requesting(name: &str, cpu: &str) -> Value {
     let mut pod = pod(name);
     pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": cpu}});
     pod
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn writes_at_once_never_get_the_same_place() {
+async fn concurrent_creates_cannot_exceed_quota() {
     let cluster = Cluster::start().await;
     quota(&cluster, "few", json!({"count/configmaps": "5"})).await;
     let names: Vec<String> = (0..20).map(|index| format!("c{index}")).collect();
     let writes = names
         .iter()
         .map(|name| cluster.call("POST", CONFIG_MAPS, config_map(name, "1")));
-    let answers = futures_util::future::join_all(writes).await;
-    let codes = |code: u16| answers.iter().filter(|it| it.code == code).count();
+    let responses = futures_util::future::join_all(writes).await;
+    let codes = |code: u16| responses.iter().filter(|it| it.code == code).count();
     assert_eq!((codes(201), codes(403)), (5, 15));
     assert_eq!(
         used(&cluster, "few").await,
         json!({"count/configmaps": "5"})
     );
-    let refused = answers.into_iter().find(|it| it.code == 403).unwrap();
-    refused.refused(
+    let rejected = responses.into_iter().find(|it| it.code == 403).unwrap();
+    rejected.assert_error(
         403,
         "Forbidden",
         "exceeded quota: few, requested: count/configmaps=1, used: count/configmaps=5, limited: count/configmaps=5",
@@ -57,31 +57,34 @@ async fn writes_at_once_never_get_the_same_place() {
 }
 
 #[tokio::test]
-async fn a_quota_counts_what_is_there_whoever_says_otherwise() {
+async fn quota_usage_is_recomputed_on_status_writes() {
     let cluster = Cluster::start().await;
     cluster
-        .call("POST", PODS, asking("early", "500m"))
+        .call("POST", PODS, pod_requesting("early", "500m"))
         .await
         .ok();
     let hard = json!({"cpu": "1", "pods": "3", "services.nodeports": "1"});
     let before = quota(&cluster, "all", hard.clone()).await;
     let one = json!({"cpu": "500m", "pods": "1", "services.nodeports": "0"});
     assert_eq!(before, one);
-    cluster.call("POST", PODS, pod("silent")).await.refused(
-        403,
-        "Forbidden",
-        "failed quota: all: must specify cpu for: app",
-    );
     cluster
-        .call("POST", PODS, asking("large", "501m"))
+        .call("POST", PODS, pod("silent"))
         .await
-        .refused(
+        .assert_error(
+            403,
+            "Forbidden",
+            "failed quota: all: must specify cpu for: app",
+        );
+    cluster
+        .call("POST", PODS, pod_requesting("large", "501m"))
+        .await
+        .assert_error(
             403,
             "Forbidden",
             "requested: cpu=501m, used: cpu=500m, limited: cpu=1",
         );
     cluster
-        .call("POST", PODS, asking("right", "500m"))
+        .call("POST", PODS, pod_requesting("right", "500m"))
         .await
         .ok();
     let two = json!({"cpu": "1", "pods": "2", "services.nodeports": "0"});
@@ -98,10 +101,10 @@ async fn a_quota_counts_what_is_there_whoever_says_otherwise() {
     let grow = |ports: Value| json!({"spec": {"type": "NodePort", "ports": ports}});
     let path = format!("{SERVICES}/s");
     let two_ports = json!([{"name": "a", "port": 80}, {"name": "b", "port": 81}]);
-    let answer = cluster
+    let response = cluster
         .patch(&path, "merge-patch+json", grow(two_ports))
         .await;
-    answer.refused(403, "Forbidden", "requested: services.nodeports=2");
+    response.assert_error(403, "Forbidden", "requested: services.nodeports=2");
     let one_port = json!([{"port": 80}]);
     cluster
         .patch(&path, "merge-patch+json", grow(one_port))
@@ -111,7 +114,7 @@ async fn a_quota_counts_what_is_there_whoever_says_otherwise() {
 }
 
 #[tokio::test]
-async fn a_quota_that_nobody_counted_lets_nothing_in() {
+async fn quota_takes_effect_once_its_status_is_set() {
     let cluster = Cluster::start().await;
     let quota = json!({"metadata": {"name": "new"}, "spec": {"hard": {"configmaps": "5"}}});
     cluster.call("POST", QUOTAS, quota).await.ok();
@@ -121,12 +124,12 @@ async fn a_quota_that_nobody_counted_lets_nothing_in() {
     let counted = status(&cluster, "new", json!({"hard": {"configmaps": "1"}})).await;
     assert_eq!(counted, json!({"configmaps": "1"}));
     let second = config_map("b", "1");
-    let answer = cluster.call("POST", CONFIG_MAPS, second).await;
-    answer.refused(403, "Forbidden", "exceeded quota: new");
+    let response = cluster.call("POST", CONFIG_MAPS, second).await;
+    response.assert_error(403, "Forbidden", "exceeded quota: new");
 }
 
 #[tokio::test]
-async fn limits_are_given_and_kept() {
+async fn limit_range_defaults_and_enforces_limits() {
     let cluster = Cluster::start().await;
     let range = json!({"metadata": {"name": "small"}, "spec": {"limits": [
         {"type": "Container", "max": {"cpu": "1"}, "defaultRequest": {"cpu": "100m"}}]}});
@@ -137,9 +140,9 @@ async fn limits_are_given_and_kept() {
         json!({"requests": {"cpu": "100m"}, "limits": {"cpu": "1"}})
     );
     assert_eq!(given["status"]["qosClass"], "Burstable");
-    let mut large = asking("b", "1");
+    let mut large = pod_requesting("b", "1");
     large["spec"]["containers"][0]["resources"]["limits"] = json!({"cpu": "2"});
-    cluster.call("POST", PODS, large).await.refused(
+    cluster.call("POST", PODS, large).await.assert_error(
         403,
         "Forbidden",
         r#"pods "b" is forbidden: maximum cpu usage per Container is 1, but limit is 2"#,
@@ -147,39 +150,48 @@ async fn limits_are_given_and_kept() {
 }
 
 #[tokio::test]
-async fn a_resize_is_counted_and_changes_nothing_else() {
+async fn resize_is_charged_and_changes_only_resources() {
     let cluster = Cluster::start().await;
     let range = json!({"metadata": {"name": "small"}, "spec": {"limits": [
         {"type": "Container", "max": {"cpu": "2"}}]}});
     cluster.call("POST", LIMITS, range).await.ok();
-    let mut pod = asking("a", "500m");
+    let mut pod = pod_requesting("a", "500m");
     pod["spec"]["containers"][0]["resources"]["limits"] = json!({"cpu": "1"});
     cluster.call("POST", PODS, pod).await.ok();
     quota(&cluster, "all", json!({"cpu": "1"})).await;
 
-    let wish = |requests: &str, limits: &str| {
+    let resize_patch = |requests: &str, limits: &str| {
         json!({"spec": {"containers": [{"name": "app", "image": "other:2", "resources":
             {"requests": {"cpu": requests}, "limits": {"cpu": limits}}}]}})
     };
     let patch = "strategic-merge-patch+json";
     let (plain, resize) = (format!("{PODS}/a"), format!("{PODS}/a/resize"));
-    let answer = cluster.patch(&plain, patch, wish("600m", "1")).await;
-    answer.refused(422, "Invalid", "pod updates may not change fields");
-    let answer = cluster.patch(&resize, patch, wish("1100m", "2")).await;
-    answer.refused(
+    let response = cluster
+        .patch(&plain, patch, resize_patch("600m", "1"))
+        .await;
+    response.assert_error(422, "Invalid", "pod updates may not change fields");
+    let response = cluster
+        .patch(&resize, patch, resize_patch("1100m", "2"))
+        .await;
+    response.assert_error(
         403,
         "Forbidden",
         "exceeded quota: all, requested: cpu=600m, used: cpu=500m, limited: cpu=1",
     );
-    let answer = cluster.patch(&resize, patch, wish("600m", "3")).await;
-    answer.refused(
+    let response = cluster
+        .patch(&resize, patch, resize_patch("600m", "3"))
+        .await;
+    response.assert_error(
         403,
         "Forbidden",
         "maximum cpu usage per Container is 2, but limit is 3",
     );
 
     let before = cluster.get(&resize).await.ok();
-    let after = cluster.patch(&resize, patch, wish("800m", "2")).await.ok();
+    let after = cluster
+        .patch(&resize, patch, resize_patch("800m", "2"))
+        .await
+        .ok();
     let container = &after["spec"]["containers"][0];
     assert_eq!(container["resources"]["requests"], json!({"cpu": "800m"}));
     assert_eq!(container["image"], "hello:1");
@@ -187,5 +199,5 @@ async fn a_resize_is_counted_and_changes_nothing_else() {
     assert_eq!(generation(&after), generation(&before).map(|it| it + 1));
     assert_eq!(used(&cluster, "all").await, json!({"cpu": "800m"}));
     let whole = cluster.call("PUT", &resize, before).await;
-    whole.refused(409, "Conflict", "the object has been modified");
+    whole.assert_error(409, "Conflict", "the object has been modified");
 }

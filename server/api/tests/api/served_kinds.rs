@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::{Value, json};
-use trireme_model::kinds::custom::Definition;
+use trireme_model::kinds::custom::ParsedCrd;
 use trireme_model::kinds::{Kinds, KindsError};
 
 use crate::cluster::{Cluster, config_map};
@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, config_map};
 const GROUP: &str = "/apis/example.com/v1";
 const CRON_TABS: &str = "/apis/example.com/v1/namespaces/default/crontabs";
 
-fn described(plural: &str, kind: &str) -> Value {
+fn crd_json(plural: &str, kind: &str) -> Value {
     json!({"metadata": {"name": format!("{plural}.example.com")}, "spec": {
         "group": "example.com", "scope": "Namespaced", "names": {"plural": plural, "kind": kind},
         "versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
@@ -23,8 +23,8 @@ fn described(plural: &str, kind: &str) -> Value {
                 "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}}}]}})
 }
 
-fn definition(plural: &str, kind: &str) -> Definition {
-    Definition::read(&described(plural, kind)).unwrap()
+fn definition(plural: &str, kind: &str) -> ParsedCrd {
+    ParsedCrd::read(&crd_json(plural, kind)).unwrap()
 }
 
 fn cron_tab(name: &str, cron: &str) -> Value {
@@ -32,7 +32,7 @@ fn cron_tab(name: &str, cron: &str) -> Value {
 }
 
 #[test]
-fn a_name_that_is_taken_changes_nothing() {
+fn duplicate_kind_name_is_rejected() {
     let twice = Kinds::with(&[
         definition("crontabs", "CronTab"),
         definition("crons", "CronTab"),
@@ -54,12 +54,12 @@ async fn documents(cluster: &Cluster) -> [Value; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_table_is_replaced_while_everybody_works() {
+async fn served_kinds_are_replaced_atomically_under_load() {
     const OBJECTS: usize = 60;
     let cluster = Arc::new(Cluster::start().await);
     let tab = || definition("crontabs", "CronTab");
     // What is created needs its definition, whatever the table says.
-    cluster.define(described("crontabs", "CronTab")).await;
+    cluster.create_crd(crd_json("crontabs", "CronTab")).await;
     let one = Arc::new(Kinds::with(&[tab()]).unwrap());
     let two = Arc::new(Kinds::with(&[tab(), definition("widgets", "Widget")]).unwrap());
     cluster.api.serve_kinds(two.clone());
@@ -89,7 +89,7 @@ async fn the_table_is_replaced_while_everybody_works() {
             replaced
         })
     };
-    let asking = {
+    let polling = {
         let (cluster, done) = (cluster.clone(), done.clone());
         tokio::spawn(async move {
             let mut seen = [0, 0];
@@ -130,11 +130,11 @@ async fn the_table_is_replaced_while_everybody_works() {
             )
             .await
             .ok();
-        assert_eq!(watch.shown().await, format!("ADDED {name}"));
-        assert_eq!(watch.shown().await, format!("MODIFIED {name}"));
+        assert_eq!(watch.next_summary().await, format!("ADDED {name}"));
+        assert_eq!(watch.next_summary().await, format!("MODIFIED {name}"));
     }
     done.store(true, Ordering::Release);
-    let (replaced, seen) = (replacing.await.unwrap(), asking.await.unwrap());
+    let (replaced, seen) = (replacing.await.unwrap(), polling.await.unwrap());
     assert!(replaced > OBJECTS, "only {replaced} tables");
     assert!(seen.iter().all(|count| *count > 0));
 }

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Answer, Cluster, DEPLOYMENTS, SERVICES, deployment};
+use crate::cluster::{Cluster, DEPLOYMENTS, SERVICES, TestResponse, deployment};
 use crate::unsupported_fields::warnings;
 
-const RANGES: &str = "/apis/networking.k8s.io/v1/servicecidrs";
+const SERVICE_CIDRS: &str = "/apis/networking.k8s.io/v1/servicecidrs";
 const ADDRESSES: &str = "/apis/networking.k8s.io/v1/ipaddresses";
 
 fn service(name: &str, spec: Value) -> Value {
@@ -44,28 +44,28 @@ async fn racing_services_get_different_addresses_and_ports() {
     }
     let mut addresses = BTreeSet::new();
     let mut ports = BTreeSet::new();
-    while let Some(made) = tasks.join_next().await {
-        let made = made.unwrap();
-        addresses.insert(made["spec"]["clusterIP"].as_str().unwrap().to_owned());
-        ports.insert(made["spec"]["ports"][0]["nodePort"].as_i64().unwrap());
+    while let Some(created) = tasks.join_next().await {
+        let created = created.unwrap();
+        addresses.insert(created["spec"]["clusterIP"].as_str().unwrap().to_owned());
+        ports.insert(created["spec"]["ports"][0]["nodePort"].as_i64().unwrap());
     }
     assert_eq!((addresses.len(), ports.len()), (6, 6));
     assert!(!addresses.contains("10.43.0.1"));
 }
 
 #[tokio::test]
-async fn the_start_of_a_range_is_picked_last() {
+async fn static_band_is_allocated_last() {
     let cluster = Cluster::with(|config| config.node_port_range = 30000..=30039).await;
     let mut ports = Vec::new();
     for index in 0..25 {
         let spec = json!({"type": "NodePort"});
-        let made = cluster
+        let created = cluster
             .call("POST", SERVICES, service(&format!("s{index}"), spec))
             .await
             .ok();
-        let address = made["spec"]["clusterIP"].as_str().unwrap();
+        let address = created["spec"]["clusterIP"].as_str().unwrap();
         assert!(!address.starts_with("10.43.0."), "{address}");
-        ports.push(made["spec"]["ports"][0]["nodePort"].as_i64().unwrap());
+        ports.push(created["spec"]["ports"][0]["nodePort"].as_i64().unwrap());
     }
     let first = ports.pop().unwrap();
     assert!(ports.iter().all(|port| *port >= 30016), "{ports:?}");
@@ -73,7 +73,7 @@ async fn the_start_of_a_range_is_picked_last() {
 }
 
 #[tokio::test]
-async fn an_apply_that_comes_twice_at_once_does_not_meet_its_own_port() {
+async fn concurrent_identical_applies_do_not_conflict_on_node_port() {
     let cluster = Cluster::start().await;
     for port in 30000..30020 {
         let name = format!("s{port}");
@@ -86,7 +86,7 @@ async fn an_apply_that_comes_twice_at_once_does_not_meet_its_own_port() {
 }
 
 #[tokio::test]
-async fn a_full_range_refuses_and_a_deletion_frees() {
+async fn full_range_rejects_until_a_service_is_deleted() {
     let cluster = Cluster::with(|config| config.node_port_range = 30000..=30000).await;
     cluster
         .call("POST", SERVICES, service("a", json!({"type": "NodePort"})))
@@ -95,7 +95,7 @@ async fn a_full_range_refuses_and_a_deletion_frees() {
     cluster
         .call("POST", SERVICES, service("b", json!({"type": "NodePort"})))
         .await
-        .refused(
+        .assert_error(
             422,
             "Invalid",
             "failed to allocate a nodePort: range is full",
@@ -104,11 +104,10 @@ async fn a_full_range_refuses_and_a_deletion_frees() {
         "b",
         json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30000}]}),
     );
-    cluster.call("POST", SERVICES, taken.clone()).await.refused(
-        422,
-        "Invalid",
-        "provided port is already allocated",
-    );
+    cluster
+        .call("POST", SERVICES, taken.clone())
+        .await
+        .assert_error(422, "Invalid", "provided port is already allocated");
     cluster
         .call("DELETE", &format!("{SERVICES}/a"), Value::Null)
         .await
@@ -117,9 +116,9 @@ async fn a_full_range_refuses_and_a_deletion_frees() {
 }
 
 #[tokio::test]
-async fn an_address_is_kept_freed_and_taken_by_type() {
+async fn type_changes_keep_release_and_allocate_ips() {
     let cluster = Cluster::start().await;
-    let made = cluster
+    let created = cluster
         .call(
             "POST",
             SERVICES,
@@ -127,7 +126,7 @@ async fn an_address_is_kept_freed_and_taken_by_type() {
         )
         .await
         .ok();
-    assert_eq!(made["spec"]["clusterIPs"], json!(["10.43.0.9"]));
+    assert_eq!(created["spec"]["clusterIPs"], json!(["10.43.0.9"]));
     cluster
         .call(
             "POST",
@@ -135,7 +134,7 @@ async fn an_address_is_kept_freed_and_taken_by_type() {
             service("b", json!({"clusterIP": "10.43.0.9"})),
         )
         .await
-        .refused(422, "Invalid", "provided IP is already allocated");
+        .assert_error(422, "Invalid", "provided IP is already allocated");
     let path = format!("{SERVICES}/a");
     let to_port = cluster
         .patch(
@@ -183,7 +182,7 @@ async fn an_address_is_kept_freed_and_taken_by_type() {
     assert_eq!(headless["spec"]["clusterIP"], "None");
 }
 
-const BOTH: &str = "10.43.0.0/16,fd43::/112";
+const DUAL_STACK: &str = "10.43.0.0/16,fd43::/112";
 
 fn families(service: &Value) -> Value {
     let spec = &service["spec"];
@@ -191,11 +190,11 @@ fn families(service: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_service_has_the_families_that_it_asks_for() {
-    let cluster = Cluster::with(|config| config.service_cidr = BOTH.into()).await;
+async fn service_gets_requested_ip_families() {
+    let cluster = Cluster::with(|config| config.service_cidr = DUAL_STACK.into()).await;
     let make = async |name: &str, spec: Value| {
-        let made = cluster.call("POST", SERVICES, service(name, spec)).await;
-        made.ok()
+        let created = cluster.call("POST", SERVICES, service(name, spec)).await;
+        created.ok()
     };
     let plain = make("plain", json!({})).await;
     assert_eq!(families(&plain), json!(["SingleStack", ["IPv4"]]));
@@ -217,8 +216,8 @@ async fn a_service_has_the_families_that_it_asks_for() {
 }
 
 #[tokio::test]
-async fn a_second_address_is_taken_and_freed_like_the_first() {
-    let cluster = Cluster::with(|config| config.service_cidr = BOTH.into()).await;
+async fn secondary_ip_is_allocated_and_released() {
+    let cluster = Cluster::with(|config| config.service_cidr = DUAL_STACK.into()).await;
     let named = |name: &str, first: &str| {
         let both = json!([first, "fd43::f"]);
         let policy = "RequireDualStack";
@@ -227,17 +226,17 @@ async fn a_second_address_is_taken_and_freed_like_the_first() {
             json!({"ipFamilyPolicy": policy, "clusterIP": first, "clusterIPs": both}),
         )
     };
-    let made = cluster.call("POST", SERVICES, named("a", "10.43.0.9"));
-    made.await.ok();
+    let created = cluster.call("POST", SERVICES, named("a", "10.43.0.9"));
+    created.await.ok();
     let taken = cluster.call("POST", SERVICES, named("b", "10.43.0.8"));
     taken
         .await
-        .refused(422, "Invalid", "provided IP is already allocated");
+        .assert_error(422, "Invalid", "provided IP is already allocated");
     let outside = json!({"clusterIP": "fd44::1"});
     let outside = cluster.call("POST", SERVICES, service("c", outside));
     outside
         .await
-        .refused(422, "Invalid", "not in the valid range");
+        .assert_error(422, "Invalid", "not in the valid range");
 
     // One that goes back to one family gives the other's address away.
     let path = format!("{SERVICES}/a");
@@ -256,19 +255,22 @@ async fn a_second_address_is_taken_and_freed_like_the_first() {
 }
 
 #[tokio::test]
-async fn a_cluster_of_one_family_refuses_to_promise_both() {
+async fn single_stack_cluster_rejects_required_dual_stack() {
     let cluster = Cluster::start().await;
     let call = |name: &str, spec: Value| cluster.call("POST", SERVICES, service(name, spec));
-    let refused = call("a", json!({"ipFamilyPolicy": "RequireDualStack"})).await;
-    refused.refused(422, "Invalid", "not configured for dual-stack services");
-    let refused = call("a", json!({"ipFamilies": ["IPv6"]})).await;
-    refused.refused(422, "Invalid", "not configured on this cluster");
-    let made = call("a", json!({"ipFamilyPolicy": "PreferDualStack"})).await;
-    assert_eq!(families(&made.ok()), json!(["PreferDualStack", ["IPv4"]]));
+    let rejected = call("a", json!({"ipFamilyPolicy": "RequireDualStack"})).await;
+    rejected.assert_error(422, "Invalid", "not configured for dual-stack services");
+    let rejected = call("a", json!({"ipFamilies": ["IPv6"]})).await;
+    rejected.assert_error(422, "Invalid", "not configured on this cluster");
+    let created = call("a", json!({"ipFamilyPolicy": "PreferDualStack"})).await;
+    assert_eq!(
+        families(&created.ok()),
+        json!(["PreferDualStack", ["IPv4"]])
+    );
 }
 
 /// Writes the status that says that a Service has an address out of a pool.
-async fn assign(cluster: &Cluster, name: &str, address: &str) -> Answer {
+async fn assign(cluster: &Cluster, name: &str, address: &str) -> TestResponse {
     let condition = json!({"type": "AddressFromPool", "status": "True", "reason": "Assigned",
         "message": "", "lastTransitionTime": "2030-01-01T00:00:00Z"});
     let status = json!({"status": {
@@ -278,11 +280,11 @@ async fn assign(cluster: &Cluster, name: &str, address: &str) -> Answer {
 }
 
 #[tokio::test]
-async fn an_address_out_of_a_pool_is_one_services_alone() {
+async fn pool_address_is_exclusive_to_one_service() {
     let cluster = Cluster::start().await;
     for name in ["a", "b", "c"] {
-        let made = service(name, json!({"type": "LoadBalancer"}));
-        cluster.call("POST", SERVICES, made).await.ok();
+        let created = service(name, json!({"type": "LoadBalancer"}));
+        cluster.call("POST", SERVICES, created).await.ok();
     }
     // Two leaders that have not heard of each other choose the same.
     let (one, other) = tokio::join!(
@@ -296,9 +298,9 @@ async fn an_address_out_of_a_pool_is_one_services_alone() {
     let mut codes = [one.code, other.code];
     codes.sort_unstable();
     assert_eq!(codes, [200, 409]);
-    let why = format!("192.0.2.7 is the address of service default/{winner}");
+    let message = format!("192.0.2.7 is the address of service default/{winner}");
     let again = assign(&cluster, loser, "192.0.2.7").await;
-    again.refused(409, "Conflict", &why);
+    again.assert_error(409, "Conflict", &message);
     // It is free when its Service has another one, and when that is gone.
     assign(&cluster, winner, "192.0.2.8").await.ok();
     assign(&cluster, loser, "192.0.2.7").await.ok();
@@ -315,7 +317,7 @@ async fn an_address_out_of_a_pool_is_one_services_alone() {
 }
 
 #[tokio::test]
-async fn who_leads_nowhere_is_told_when_it_can_be_known() {
+async fn unmatched_selector_or_port_produces_warning() {
     let cluster = Cluster::start().await;
     let to = |app: &str, port: &str| {
         let ports = json!([{"port": 80, "targetPort": port}]);
@@ -323,29 +325,29 @@ async fn who_leads_nowhere_is_told_when_it_can_be_known() {
     };
     // Its pods come later, in the same manifest.
     let first = service("first", to("first", "http"));
-    let made = cluster.call("POST", SERVICES, first).await;
-    assert_eq!(warnings(&made), [""; 0]);
-    made.ok();
+    let created = cluster.call("POST", SERVICES, first).await;
+    assert_eq!(warnings(&created), [""; 0]);
+    created.ok();
     let mut web = deployment("web");
     web["spec"]["template"]["spec"]["containers"][0]["ports"] =
         json!([{"name": "http", "containerPort": 8080}]);
     cluster.call("POST", DEPLOYMENTS, web).await.ok();
     let wrong = cluster.call("POST", SERVICES, service("web", to("wbe", "http")));
-    let told = warnings(&wrong.await);
-    assert_eq!(told.len(), 1);
-    let why =
+    let actual = warnings(&wrong.await);
+    assert_eq!(actual.len(), 1);
+    let message =
         "no pod has the labels app=wbe; no Service leads to Deployment web, which has app=web";
-    assert!(told[0].contains(why), "{told:?}");
+    assert!(actual[0].contains(message), "{actual:?}");
     let path = format!("{SERVICES}/web");
     let change = async |spec: Value| {
         let patch = json!({ "spec": spec });
         let changed = cluster.patch(&path, "merge-patch+json", patch).await;
-        let told = warnings(&changed).join("\n");
+        let actual = warnings(&changed).join("\n");
         changed.ok();
-        told
+        actual
     };
-    let told = change(to("web", "web")).await;
-    assert!(told.contains("its pods have no TCP port"), "{told}");
+    let actual = change(to("web", "web")).await;
+    assert!(actual.contains("its pods have no TCP port"), "{actual}");
     assert_eq!(change(to("web", "http")).await, "");
     assert!(change(to("gone", "http")).await.contains("app=gone"));
     // Nothing new: the condition goes on telling.
@@ -355,7 +357,7 @@ async fn who_leads_nowhere_is_told_when_it_can_be_known() {
 }
 
 #[tokio::test]
-async fn a_further_range_gives_addresses_until_it_is_deleted() {
+async fn additional_service_cidr_is_used_until_deleted() {
     let cluster = Cluster::with(|config| config.service_cidr = "10.43.0.0/29".into()).await;
     let create = |name: &str, spec: Value| cluster.call("POST", SERVICES, service(name, spec));
     for name in ["a", "b", "c", "d", "e"] {
@@ -363,27 +365,27 @@ async fn a_further_range_gives_addresses_until_it_is_deleted() {
     }
     create("f", json!({}))
         .await
-        .refused(422, "Invalid", "range is full");
+        .assert_error(422, "Invalid", "range is full");
     let more = json!({"metadata": {"name": "more", "finalizers": ["example.com/hold"]}, "spec": {"cidrs": ["10.44.0.0/24"]}});
-    cluster.call("POST", RANGES, more).await.ok();
-    let made = create("f", json!({})).await.ok();
+    cluster.call("POST", SERVICE_CIDRS, more).await.ok();
+    let created = create("f", json!({})).await.ok();
     assert!(
-        made["spec"]["clusterIP"]
+        created["spec"]["clusterIP"]
             .as_str()
             .unwrap()
             .starts_with("10.44.0.")
     );
     create("g", json!({"clusterIP": "10.44.0.1"})).await.ok();
     let outside = create("h", json!({"clusterIP": "10.45.0.1"})).await;
-    outside.refused(422, "Invalid", "10.43.0.0/29, 10.44.0.0/24");
+    outside.assert_error(422, "Invalid", "10.43.0.0/29, 10.44.0.0/24");
 
     cluster
-        .call("DELETE", &format!("{RANGES}/more"), Value::Null)
+        .call("DELETE", &format!("{SERVICE_CIDRS}/more"), Value::Null)
         .await
         .ok();
     create("h", json!({}))
         .await
-        .refused(422, "Invalid", "range is full");
+        .assert_error(422, "Invalid", "range is full");
     let label = json!({"metadata": {"labels": {"still": "there"}}});
     cluster
         .patch(&format!("{SERVICES}/g"), "merge-patch+json", label)
@@ -392,16 +394,16 @@ async fn a_further_range_gives_addresses_until_it_is_deleted() {
 }
 
 #[tokio::test]
-async fn ranges_are_held_to_what_the_servers_have() {
+async fn service_cidrs_are_validated_against_server_config() {
     let cluster = Cluster::start().await;
-    let first = format!("{RANGES}/kubernetes");
+    let first = format!("{SERVICE_CIDRS}/kubernetes");
     let label = json!({"metadata": {"labels": {"a": "b"}}});
-    let shown = cluster.patch(&first, "merge-patch+json", label).await.ok();
-    assert_eq!(shown["spec"]["cidrs"], json!(["10.43.0.0/16"]));
+    let patched = cluster.patch(&first, "merge-patch+json", label).await.ok();
+    assert_eq!(patched["spec"]["cidrs"], json!(["10.43.0.0/16"]));
     let deleted = cluster.call("DELETE", &first, Value::Null).await;
-    deleted.refused(403, "Forbidden", "create another ServiceCIDR");
+    deleted.assert_error(403, "Forbidden", "create another ServiceCIDR");
     let range = |cidrs: &[&str]| json!({"metadata": {"name": "more"}, "spec": {"cidrs": cidrs}});
-    for (wrong, why) in [
+    for (wrong, message) in [
         (range(&[]), "at least one"),
         (range(&["10.44.0.0"]), "no prefix length"),
         (range(&["10.44.0.7/24"]), "10.44.0.0/24"),
@@ -409,24 +411,28 @@ async fn ranges_are_held_to_what_the_servers_have() {
         (range(&["fd44::/112"]), "no IPv6"),
     ] {
         cluster
-            .call("POST", RANGES, wrong)
+            .call("POST", SERVICE_CIDRS, wrong)
             .await
-            .refused(422, "Invalid", why);
+            .assert_error(422, "Invalid", message);
     }
     cluster
-        .call("POST", RANGES, range(&["10.44.0.0/24"]))
+        .call("POST", SERVICE_CIDRS, range(&["10.44.0.0/24"]))
         .await
         .ok();
     let moved = cluster
-        .call("PUT", &format!("{RANGES}/more"), range(&["10.45.0.0/24"]))
+        .call(
+            "PUT",
+            &format!("{SERVICE_CIDRS}/more"),
+            range(&["10.45.0.0/24"]),
+        )
         .await;
-    moved.refused(422, "Invalid", "immutable");
+    moved.assert_error(422, "Invalid", "immutable");
 }
 
 #[tokio::test]
-async fn an_address_is_set_aside_or_a_services_and_never_both() {
+async fn ip_cannot_be_both_reserved_and_allocated() {
     let cluster = Cluster::with(|config| config.service_cidr = "10.43.0.0/29".into()).await;
-    let set_aside = |address: &str| {
+    let reserve = |address: &str| {
         let parent = json!({"group": "example.com", "resource": "routers", "name": "edge"});
         cluster.call(
             "POST",
@@ -435,32 +441,32 @@ async fn an_address_is_set_aside_or_a_services_and_never_both() {
         )
     };
     let create = |name: &str, spec: Value| cluster.call("POST", SERVICES, service(name, spec));
-    set_aside("10.43.0.1")
+    reserve("10.43.0.1")
         .await
-        .refused(409, "AlreadyExists", "10.43.0.1");
-    set_aside("fd43:0::7")
+        .assert_error(409, "AlreadyExists", "10.43.0.1");
+    reserve("fd43:0::7")
         .await
-        .refused(422, "Invalid", "fd43::7");
-    set_aside("edge")
+        .assert_error(422, "Invalid", "fd43::7");
+    reserve("edge")
         .await
-        .refused(422, "Invalid", "valid IP address");
+        .assert_error(422, "Invalid", "valid IP address");
     for last in 3..=6 {
         let address = format!("10.43.0.{last}");
         let named = create(&format!("s{last}"), json!({"clusterIP": address}));
-        let (one, other) = tokio::join!(set_aside(&address), named);
-        let refused = [one, other].map(|answer| answer.body["kind"] == "Status");
-        assert_ne!(refused[0], refused[1], "{address}");
+        let (one, other) = tokio::join!(reserve(&address), named);
+        let rejected = [one, other].map(|response| response.body["kind"] == "Status");
+        assert_ne!(rejected[0], rejected[1], "{address}");
     }
-    set_aside("10.43.0.2").await.ok();
+    reserve("10.43.0.2").await.ok();
     create("a", json!({}))
         .await
-        .refused(422, "Invalid", "range is full");
+        .assert_error(422, "Invalid", "range is full");
     let path = format!("{ADDRESSES}/10.43.0.2");
     let other = json!({"spec": {"parentRef": {"name": "core"}}});
     cluster
         .patch(&path, "merge-patch+json", other)
         .await
-        .refused(422, "Invalid", "immutable");
+        .assert_error(422, "Invalid", "immutable");
     cluster.call("DELETE", &path, Value::Null).await.ok();
     assert_eq!(
         create("a", json!({})).await.ok()["spec"]["clusterIP"],

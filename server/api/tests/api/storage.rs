@@ -24,29 +24,29 @@ fn volume(name: &str, node: &str, claim: &str) -> Value {
 }
 
 #[tokio::test]
-async fn the_default_class_is_made_once() {
+async fn default_storage_class_is_created_once() {
     let cluster = Cluster::start().await;
     let path = format!("{CLASSES}/local-path");
     let class = cluster.get(&path).await.ok();
     assert_eq!(class["provisioner"], LOCAL_PATH);
     assert_eq!(class["volumeBindingMode"], "WaitForFirstConsumer");
-    let made = cluster.call("POST", CLAIMS, claim("data")).await.ok();
-    assert_eq!(made["spec"]["storageClassName"], "local-path");
+    let created = cluster.call("POST", CLAIMS, claim("data")).await.ok();
+    assert_eq!(created["spec"]["storageClassName"], "local-path");
     assert_eq!(
-        made["metadata"]["finalizers"],
+        created["metadata"]["finalizers"],
         json!(["kubernetes.io/pvc-protection"])
     );
-    assert_eq!(made["status"], json!({"phase": "Pending"}));
+    assert_eq!(created["status"], json!({"phase": "Pending"}));
 
     cluster.call("DELETE", &path, Value::Null).await.ok();
     cluster.api.ensure_bootstrap().await.unwrap();
-    cluster.get(&path).await.refused(404, "NotFound", "");
-    let made = cluster.call("POST", CLAIMS, claim("classless")).await.ok();
-    assert_eq!(made["spec"]["storageClassName"], Value::Null);
+    cluster.get(&path).await.assert_error(404, "NotFound", "");
+    let created = cluster.call("POST", CLAIMS, claim("classless")).await.ok();
+    assert_eq!(created["spec"]["storageClassName"], Value::Null);
 }
 
 #[tokio::test]
-async fn a_claim_grows_where_it_is_bound_and_its_class_allows_it() {
+async fn pvc_expansion_requires_bound_claim_and_expandable_class() {
     let cluster = Cluster::start().await;
     let fixed = json!({"metadata": {"name": "fixed"}, "provisioner": "example.com/x"});
     cluster.call("POST", CLASSES, fixed).await.ok();
@@ -57,7 +57,7 @@ async fn a_claim_grows_where_it_is_bound_and_its_class_allows_it() {
         claim["spec"]["storageClassName"] = class.into();
         cluster.call("POST", CLAIMS, claim).await.ok();
         let path = format!("{CLAIMS}/{name}");
-        cluster.patch(&path, merge, larger()).await.refused(
+        cluster.patch(&path, merge, larger()).await.assert_error(
             422,
             "Invalid",
             "spec is immutable after creation",
@@ -76,7 +76,7 @@ async fn a_claim_grows_where_it_is_bound_and_its_class_allows_it() {
     cluster
         .patch(&format!("{CLAIMS}/b"), merge, larger())
         .await
-        .refused(
+        .assert_error(
             403,
             "Forbidden",
             "the storageclass that provisions the pvc must support resize",
@@ -84,7 +84,7 @@ async fn a_claim_grows_where_it_is_bound_and_its_class_allows_it() {
 }
 
 #[tokio::test]
-async fn a_node_sees_the_volumes_it_has_or_mounts_and_changes_only_its_hold() {
+async fn node_reads_its_volumes_and_removes_only_its_finalizer() {
     let cluster = Cluster::start().await;
     let node = Identity::new("system:node:n1", [NODES]);
     let get = async |path: String| cluster.as_user(&node, "GET", &path, Value::Null).await;
@@ -106,16 +106,18 @@ async fn a_node_sees_the_volumes_it_has_or_mounts_and_changes_only_its_hold() {
     get(format!("{VOLUMES}/mounted")).await.ok();
     get(format!("{VOLUMES}/theirs"))
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     get(format!("{CLAIMS}/data")).await.ok();
     get(format!("{CLAIMS}/other"))
         .await
-        .refused(403, "Forbidden", "");
-    get(VOLUMES.to_owned()).await.refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
+    get(VOLUMES.to_owned())
+        .await
+        .assert_error(403, "Forbidden", "");
     let of = |node: &str| format!("{VOLUMES}?labelSelector={NODE_LABEL}%3D{node}");
     let listed = get(of("n1")).await.ok();
     assert_eq!(listed["items"].as_array().unwrap().len(), 1);
-    get(of("n2")).await.refused(403, "Forbidden", "");
+    get(of("n2")).await.assert_error(403, "Forbidden", "");
 
     let patch = async |name: &str, body: Value| {
         let headers = [("content-type", "application/merge-patch+json")];
@@ -128,10 +130,10 @@ async fn a_node_sees_the_volumes_it_has_or_mounts_and_changes_only_its_hold() {
     let without = || json!({"metadata": {"finalizers": ["kubernetes.io/pv-protection"]}});
     patch("mounted", without())
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     patch("own", json!({"spec": {"claimRef": null}}))
         .await
-        .refused(403, "Forbidden", "may only take its finalizer out");
+        .assert_error(403, "Forbidden", "may only take its finalizer out");
     let kept = patch("own", without()).await.ok();
     assert_eq!(
         kept["metadata"]["finalizers"],
@@ -140,7 +142,7 @@ async fn a_node_sees_the_volumes_it_has_or_mounts_and_changes_only_its_hold() {
 }
 
 #[tokio::test]
-async fn a_node_reaches_what_the_drivers_of_its_pods_need_and_no_more() {
+async fn node_can_access_only_what_its_csi_volumes_need() {
     const GROUP: &str = "/apis/storage.k8s.io/v1";
     const SECRETS: &str = "/api/v1/namespaces/default/secrets";
     let cluster = Cluster::start().await;
@@ -159,7 +161,7 @@ async fn a_node_reaches_what_the_drivers_of_its_pods_need_and_no_more() {
     cluster.call("POST", CLAIMS, claim("data")).await.ok();
     get(format!("{SECRETS}/opens"))
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     let mut mine = pod("mine");
     mine["spec"]["nodeName"] = "n1".into();
     mine["spec"]["volumes"] =
@@ -168,38 +170,44 @@ async fn a_node_reaches_what_the_drivers_of_its_pods_need_and_no_more() {
     get(format!("{SECRETS}/opens")).await.ok();
     get(format!("{SECRETS}/other"))
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
     get(format!("{CLAIMS}?fieldSelector=metadata.name%3Ddata"))
         .await
         .ok();
-    get(CLAIMS.to_owned()).await.refused(403, "Forbidden", "");
+    get(CLAIMS.to_owned())
+        .await
+        .assert_error(403, "Forbidden", "");
 
     for (name, to) in [("here", "n1"), ("there", "n2")] {
         let attachment = json!({"metadata": {"name": name}, "spec": {"attacher": "disks.example.com",
             "nodeName": to, "source": {"persistentVolumeName": "disk"}}});
         let path = format!("{GROUP}/volumeattachments");
-        let made = cluster.call("POST", &path, attachment).await.ok();
-        assert_eq!(made["status"], json!({"attached": false}));
+        let created = cluster.call("POST", &path, attachment).await.ok();
+        assert_eq!(created["status"], json!({"attached": false}));
     }
     get(format!("{GROUP}/volumeattachments/here")).await.ok();
     get(format!("{GROUP}/volumeattachments/there"))
         .await
-        .refused(403, "Forbidden", "");
+        .assert_error(403, "Forbidden", "");
 
     let nodes = format!("{GROUP}/csinodes");
     let of = |name: &str| json!({"metadata": {"name": name}, "spec": {"drivers": []}});
     let make = async |name: &str| cluster.as_user(&node, "POST", &nodes, of(name)).await;
     make("n1").await.ok();
-    make("n2").await.refused(403, "Forbidden", "");
+    make("n2").await.assert_error(403, "Forbidden", "");
     let status = format!("{CLAIMS}/data/status");
-    let say = async |status_of: Value| {
+    let patch_status = async |status_of: Value| {
         let headers = [("content-type", "application/merge-patch+json")];
         let body = json!({"status": status_of}).to_string();
         let node = Some(node.clone());
         cluster.send(node, "PATCH", &status, &headers, body).await
     };
-    say(json!({"capacity": {"storage": "2Gi"}})).await.ok();
-    say(json!({"phase": "Lost"}))
+    patch_status(json!({"capacity": {"storage": "2Gi"}}))
         .await
-        .refused(403, "Forbidden", "may only say how large");
+        .ok();
+    patch_status(json!({"phase": "Lost"})).await.assert_error(
+        403,
+        "Forbidden",
+        "may only say how large",
+    );
 }

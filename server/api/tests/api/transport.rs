@@ -14,9 +14,9 @@ use tonic::transport::{Channel, Endpoint};
 use trireme_proto::v1;
 use trireme_proto::v1::resources_client::ResourcesClient;
 
-use crate::cluster::{CONFIG_MAPS, Cluster, PATIENCE, PODS, config_map, pod};
+use crate::cluster::{CONFIG_MAPS, Cluster, PODS, TEST_TIMEOUT, config_map, pod};
 
-struct Authority {
+struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
@@ -25,14 +25,14 @@ struct Pair {
     key: KeyPair,
 }
 
-impl Authority {
-    fn new() -> Authority {
+impl TestCa {
+    fn new() -> TestCa {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params
             .distinguished_name
             .push(DnType::CommonName, "test CA");
-        Authority {
+        TestCa {
             issuer: CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap(),
         }
     }
@@ -64,23 +64,23 @@ fn chain(pair: &Pair) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) 
     (vec![pair.certificate.der().clone()], key)
 }
 
-struct Served {
+struct TestServer {
     cluster: Cluster,
-    authority: Authority,
+    ca: TestCa,
     address: SocketAddr,
     shutdown: CancellationToken,
     server: tokio::task::JoinHandle<()>,
 }
 
-async fn serve(adjust: impl FnOnce(&mut trireme_api::ApiConfig)) -> Served {
+async fn serve(adjust: impl FnOnce(&mut trireme_api::ApiConfig)) -> TestServer {
     serve_cluster(Cluster::with(adjust).await).await
 }
 
-async fn serve_cluster(cluster: Cluster) -> Served {
-    let authority = Authority::new();
-    let (certificates, key) = chain(&authority.issue("server", "servers"));
+async fn serve_cluster(cluster: Cluster) -> TestServer {
+    let ca = TestCa::new();
+    let (certificates, key) = chain(&ca.issue("server", "servers"));
     let verifier =
-        rustls::server::WebPkiClientVerifier::builder_with_provider(authority.roots(), provider())
+        rustls::server::WebPkiClientVerifier::builder_with_provider(ca.roots(), provider())
             .allow_unauthenticated()
             .build()
             .unwrap();
@@ -100,16 +100,16 @@ async fn serve_cluster(cluster: Cluster) -> Served {
         cluster.api.clone(),
         shutdown.clone(),
     ));
-    Served {
+    TestServer {
         cluster,
-        authority,
+        ca,
         address,
         shutdown,
         server,
     }
 }
 
-impl Served {
+impl TestServer {
     async fn request(
         &self,
         client: Option<&Pair>,
@@ -157,7 +157,7 @@ impl Served {
         let builder = rustls::ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .unwrap()
-            .with_root_certificates(self.authority.roots());
+            .with_root_certificates(self.ca.roots());
         let mut tls = match client {
             Some(pair) => {
                 let (certificates, key) = chain(pair);
@@ -208,31 +208,31 @@ fn message(value: &Value) -> Option<v1::Object> {
     })
 }
 
-fn shown(object: &v1::Object) -> Value {
+fn decode(object: &v1::Object) -> Value {
     serde_json::from_slice(&object.json).unwrap()
 }
 
 #[tokio::test]
 async fn both_http_versions_carry_the_certificates_identity() {
     let served = serve(|_| {}).await;
-    let admin = served.authority.issue("root", "system:masters");
-    let eve = served.authority.issue("eve", "people");
+    let admin = served.ca.issue("root", "system:masters");
+    let eve = served.ca.issue("eve", "people");
     for http2 in [false, true] {
         let name = format!("over-{http2}");
         let body = config_map(&name, "1").to_string();
-        let (code, made) = served
+        let (code, created) = served
             .request(Some(&admin), http2, "POST", CONFIG_MAPS, body)
             .await;
         assert_eq!(
-            (code, made["metadata"]["name"].as_str()),
+            (code, created["metadata"]["name"].as_str()),
             (201, Some(name.as_str()))
         );
-        let (code, refused) = served
+        let (code, rejected) = served
             .request(Some(&eve), http2, "GET", CONFIG_MAPS, "")
             .await;
         assert_eq!(code, 403);
         assert!(
-            refused["message"]
+            rejected["message"]
                 .as_str()
                 .unwrap()
                 .contains("User \"eve\"")
@@ -246,30 +246,32 @@ async fn both_http_versions_carry_the_certificates_identity() {
             200
         );
         let big = config_map("big", &"x".repeat(1_600_000)).to_string();
-        let (code, refused) = served
+        let (code, rejected) = served
             .request(Some(&admin), http2, "POST", CONFIG_MAPS, big)
             .await;
         assert_eq!(
-            (code, refused["reason"].as_str()),
+            (code, rejected["reason"].as_str()),
             (413, Some("RequestEntityTooLarge"))
         );
     }
     // A certificate of another authority does not get as far as a request.
-    let stranger = Authority::new().issue("root", "system:masters");
-    let refused = tokio::spawn(async move {
+    let untrusted = TestCa::new().issue("root", "system:masters");
+    let rejected = tokio::spawn(async move {
         served
-            .request(Some(&stranger), false, "GET", CONFIG_MAPS, "")
+            .request(Some(&untrusted), false, "GET", CONFIG_MAPS, "")
             .await
     })
     .await;
-    assert!(refused.is_err());
+    assert!(rejected.is_err());
 }
 
 #[tokio::test]
-async fn grpc_writes_pass_the_same_stages() {
-    let cluster = Cluster::admitting(crate::admission_plugins::refusing(), |_| {}).await;
+async fn grpc_writes_pass_through_admission() {
+    let cluster =
+        Cluster::with_admission_plugins(crate::admission_plugins::rejecting_plugins(), |_| {})
+            .await;
     let served = serve_cluster(cluster).await;
-    let admin = served.authority.issue("admin", "system:masters");
+    let admin = served.ca.issue("admin", "system:masters");
     let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
     let create = v1::CreateRequest {
         resource: resource("configmaps"),
@@ -277,18 +279,18 @@ async fn grpc_writes_pass_the_same_stages() {
         object: message(&config_map("a", "1")),
         ..Default::default()
     };
-    let refused = client.create(create).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+    let rejected = client.create(create).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::InvalidArgument);
     assert_eq!(
-        refused.message(),
+        rejected.message(),
         "admission \"never\" denied the request: never"
     );
 }
 
 #[tokio::test]
-async fn grpc_warns_shows_and_deletes_what_is_selected() {
+async fn grpc_supports_warnings_tables_and_delete_collection() {
     let served = serve(|_| {}).await;
-    let admin = served.authority.issue("root", "system:masters");
+    let admin = served.ca.issue("root", "system:masters");
     let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
     let mut odd = config_map("a", "1");
     odd["dada"] = json!({"key": "1"});
@@ -298,11 +300,11 @@ async fn grpc_warns_shows_and_deletes_what_is_selected() {
         object: message(&odd),
         ..Default::default()
     };
-    let refused = client.create(create.clone()).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+    let rejected = client.create(create.clone()).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::InvalidArgument);
     create.validation = v1::Validation::Warn.into();
-    let made = client.create(create).await.unwrap();
-    let warned = made.metadata().get_bin("trireme-warning-bin").unwrap();
+    let created = client.create(create).await.unwrap();
+    let warned = created.metadata().get_bin("trireme-warning-bin").unwrap();
     let warned = warned.to_bytes().unwrap();
     assert_eq!(&warned[..], b"unknown field \"dada\"");
 
@@ -320,7 +322,7 @@ async fn grpc_warns_shows_and_deletes_what_is_selected() {
         ..Default::default()
     };
     for (request, has_object) in [(selected, true), (one, false)] {
-        let table = shown(&client.table(request).await.unwrap().into_inner());
+        let table = decode(&client.table(request).await.unwrap().into_inner());
         assert_eq!(table["kind"], "Table");
         assert_eq!(table["rows"][0]["cells"][0], "a");
         assert_eq!(table["rows"][0]["object"].is_object(), has_object);
@@ -348,9 +350,9 @@ async fn grpc_warns_shows_and_deletes_what_is_selected() {
 }
 
 #[tokio::test]
-async fn grpc_means_the_same() {
+async fn grpc_matches_rest_semantics() {
     let served = serve(|_| {}).await;
-    let admin = served.authority.issue("root", "system:masters");
+    let admin = served.ca.issue("root", "system:masters");
     let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
     let watch = v1::WatchRequest {
         resource: resource("configmaps"),
@@ -368,7 +370,7 @@ async fn grpc_means_the_same() {
         object: message(&config_map("a", "1")),
         ..Default::default()
     };
-    let made = shown(&client.create(create.clone()).await.unwrap().into_inner());
+    let created = decode(&client.create(create.clone()).await.unwrap().into_inner());
     let again = client.create(create).await.unwrap_err();
     assert_eq!(again.code(), tonic::Code::AlreadyExists);
     let status = again
@@ -384,7 +386,7 @@ async fn grpc_means_the_same() {
     );
     let event = watch.message().await.unwrap().unwrap();
     assert_eq!(event.r#type(), v1::watch_event::Type::Added);
-    assert_eq!(shown(event.object.as_ref().unwrap()), made);
+    assert_eq!(decode(event.object.as_ref().unwrap()), created);
 
     let patch = v1::PatchRequest {
         resource: resource("configmaps"),
@@ -394,7 +396,7 @@ async fn grpc_means_the_same() {
         patch: json!({"data": {"key": "2"}}).to_string().into(),
         ..Default::default()
     };
-    let patched = shown(&client.patch(patch).await.unwrap().into_inner());
+    let patched = decode(&client.patch(patch).await.unwrap().into_inner());
     assert_eq!(patched["data"]["key"], "2");
     let list = v1::ListRequest {
         resource: resource("configmaps"),
@@ -403,7 +405,7 @@ async fn grpc_means_the_same() {
     };
     let list = client.list(list).await.unwrap().into_inner();
     assert_eq!(list.items.len(), 1);
-    assert_eq!(shown(&list.items[0]), patched);
+    assert_eq!(decode(&list.items[0]), patched);
     let delete = v1::DeleteRequest {
         resource: resource("configmaps"),
         namespace: "default".into(),
@@ -436,7 +438,7 @@ async fn grpc_means_the_same() {
         nobody.get(get.clone()).await.unwrap_err().code(),
         tonic::Code::Unauthenticated
     );
-    let eve = served.authority.issue("eve", "people");
+    let eve = served.ca.issue("eve", "people");
     let mut eve = ResourcesClient::new(served.channel(Some(&eve)).await);
     assert_eq!(
         eve.get(get).await.unwrap_err().code(),
@@ -457,23 +459,23 @@ async fn grpc_means_the_same() {
 }
 
 #[tokio::test]
-async fn grpc_calls_wait_for_their_turn_too() {
+async fn grpc_calls_go_through_flow_control() {
     let served = serve(|config| config.limits.max_requests = 0).await;
-    crate::flowcontrol::hurry(&served.cluster, "eve").await;
-    let eve = served.authority.issue("eve", "people");
+    crate::flowcontrol::assign_to_catch_all(&served.cluster, "eve").await;
+    let eve = served.ca.issue("eve", "people");
     let mut client = ResourcesClient::new(served.channel(Some(&eve)).await);
     let list = v1::ListRequest {
         resource: resource("configmaps"),
         ..Default::default()
     };
-    let refused = client.list(list).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
+    let rejected = client.list(list).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::ResourceExhausted);
 }
 
 #[tokio::test]
 async fn grpc_binds_many_pods_in_one_call() {
     let served = serve(|_| {}).await;
-    let admin = served.authority.issue("root", "system:masters");
+    let admin = served.ca.issue("root", "system:masters");
     let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
     for name in ["a", "b"] {
         served.cluster.call("POST", PODS, pod(name)).await.ok();
@@ -498,7 +500,7 @@ async fn grpc_binds_many_pods_in_one_call() {
         if refusal.json.is_empty() {
             return 0;
         }
-        shown(refusal)["code"].as_u64().unwrap()
+        decode(refusal)["code"].as_u64().unwrap()
     });
     let mut codes: Vec<u64> = codes.collect();
     // One of the two nodes gets the pod, whichever was faster.
@@ -512,7 +514,7 @@ async fn grpc_binds_many_pods_in_one_call() {
 #[tokio::test]
 async fn grpc_pages_of_large_objects_are_short() {
     let served = serve(|_| {}).await;
-    let admin = served.authority.issue("root", "system:masters");
+    let admin = served.ca.issue("root", "system:masters");
     let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
     let large = "x".repeat(1_000_000);
     for number in 0..6 {
@@ -545,7 +547,7 @@ async fn grpc_pages_of_large_objects_are_short() {
 #[tokio::test]
 async fn shutdown_ends_open_watches() {
     let served = serve(|_| {}).await;
-    let admin = served.authority.issue("root", "system:masters");
+    let admin = served.ca.issue("root", "system:masters");
     let mut client = ResourcesClient::new(served.channel(Some(&admin)).await);
     let watch = v1::WatchRequest {
         resource: resource("pods"),
@@ -555,7 +557,7 @@ async fn shutdown_ends_open_watches() {
     let mut watch = client.watch(watch).await.unwrap().into_inner();
     watch.message().await.unwrap().unwrap();
     served.shutdown.cancel();
-    tokio::time::timeout(PATIENCE, served.server)
+    tokio::time::timeout(TEST_TIMEOUT, served.server)
         .await
         .unwrap()
         .unwrap();
@@ -564,7 +566,7 @@ async fn shutdown_ends_open_watches() {
 }
 
 #[tokio::test]
-async fn connections_beyond_the_limit_wait_their_turn() {
+async fn connections_beyond_the_limit_are_queued() {
     let served = serve(|config| config.limits.max_connections = 1).await;
     let held = served.dial(None, false).await;
     let tcp = tokio::net::TcpStream::connect(served.address)
@@ -573,7 +575,7 @@ async fn connections_beyond_the_limit_wait_their_turn() {
     let mut tls = rustls::ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .unwrap()
-        .with_root_certificates(served.authority.roots())
+        .with_root_certificates(served.ca.roots())
         .with_no_client_auth();
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     let name = ServerName::try_from("127.0.0.1").unwrap();
@@ -585,14 +587,14 @@ async fn connections_beyond_the_limit_wait_their_turn() {
         "the second connection was served beside the first"
     );
     drop(held);
-    tokio::time::timeout(PATIENCE, waiting)
+    tokio::time::timeout(TEST_TIMEOUT, waiting)
         .await
         .unwrap()
         .unwrap();
 }
 
 #[tokio::test]
-async fn a_client_that_says_nothing_is_cut_off() {
+async fn idle_anonymous_client_is_disconnected() {
     use tokio::io::AsyncReadExt;
     let limit = std::time::Duration::from_millis(500);
     let served = serve(|config| config.limits.header_timeout = limit).await;
@@ -600,19 +602,19 @@ async fn a_client_that_says_nothing_is_cut_off() {
     let mut silent = tokio::net::TcpStream::connect(served.address)
         .await
         .unwrap();
-    let ended = tokio::time::timeout(PATIENCE, silent.read(&mut [0; 16]))
+    let ended = tokio::time::timeout(TEST_TIMEOUT, silent.read(&mut [0; 16]))
         .await
         .unwrap();
     assert!(matches!(ended, Ok(0) | Err(_)));
     for http2 in [false, true] {
         let mut idle = served.dial(None, http2).await;
-        tokio::time::timeout(PATIENCE, idle.read_to_end(&mut Vec::new()))
+        tokio::time::timeout(TEST_TIMEOUT, idle.read_to_end(&mut Vec::new()))
             .await
             .unwrap()
             .ok();
     }
     // A known client may keep a connection ready.
-    let admin = served.authority.issue("root", "system:masters");
+    let admin = served.ca.issue("root", "system:masters");
     let channel = served.channel(Some(&admin)).await;
     tokio::time::sleep(limit * 3).await;
     let get = v1::GetRequest {
@@ -620,8 +622,8 @@ async fn a_client_that_says_nothing_is_cut_off() {
         name: "x".into(),
         ..Default::default()
     };
-    let answer = ResourcesClient::new(channel).get(get).await;
-    assert_eq!(answer.unwrap_err().code(), tonic::Code::NotFound);
+    let response = ResourcesClient::new(channel).get(get).await;
+    assert_eq!(response.unwrap_err().code(), tonic::Code::NotFound);
 }
 
 /// A gRPC service that neither reads its requests nor responds.
@@ -660,7 +662,7 @@ async fn unread_request_bodies_do_not_block_their_http2_connection() {
     const CHUNKS: usize = 12;
 
     let served = serve(|config| config.extra_grpc = config.extra_grpc.clone().with(Stalled)).await;
-    let admin = served.authority.issue("root", "system:masters");
+    let admin = served.ca.issue("root", "system:masters");
     let io = TokioIo::new(served.dial(Some(&admin), true).await);
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), io);
     let (mut sender, connection) = handshake.await.unwrap();
@@ -689,6 +691,6 @@ async fn unread_request_bodies_do_not_block_their_http2_connection() {
         let request = post(CONFIG_MAPS, "application/json").body(body);
         sender.send_request(request.unwrap()).await.unwrap()
     };
-    let response = tokio::time::timeout(PATIENCE, exchange).await.unwrap();
+    let response = tokio::time::timeout(TEST_TIMEOUT, exchange).await.unwrap();
     assert_eq!(response.status(), 201);
 }

@@ -5,13 +5,13 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Value, json};
 use trireme_api::{Identity, NODES};
 
-use crate::cluster::{Answer, CONFIG_MAPS, Cluster, PODS, deployment, pod};
+use crate::cluster::{CONFIG_MAPS, Cluster, PODS, TestResponse, deployment, pod};
 
 const NAMESPACES: &str = "/api/v1/namespaces";
 const NODES_PATH: &str = "/api/v1/nodes";
 
-pub fn warnings(answer: &Answer) -> Vec<String> {
-    let all = answer.headers.get_all("warning").iter();
+pub fn warnings(response: &TestResponse) -> Vec<String> {
+    let all = response.headers.get_all("warning").iter();
     // 299 - "text"
     all.map(|value| value.to_str().unwrap().replace("\\\"", "'"))
         .collect()
@@ -22,11 +22,11 @@ fn namespace(labels: Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_namespace_keeps_its_pods_to_a_standard() {
+async fn pod_security_labels_are_enforced() {
     let cluster = Cluster::start().await;
     let label = |what: &str| format!("pod-security.kubernetes.io/{what}");
     let wrong = namespace(json!({label("enforce"): "strict"}));
-    cluster.call("POST", NAMESPACES, wrong).await.refused(
+    cluster.call("POST", NAMESPACES, wrong).await.assert_error(
         422,
         "Invalid",
         "metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: \"strict\": must be one of privileged, baseline, restricted",
@@ -38,53 +38,53 @@ async fn a_namespace_keeps_its_pods_to_a_standard() {
     cluster.call("POST", &accounts, account).await.ok();
 
     let pods = format!("{NAMESPACES}/n/pods");
-    let mut bold = pod("bold");
-    bold["spec"]["hostNetwork"] = true.into();
-    cluster.call("POST", &pods, bold.clone()).await.refused(
+    let mut host_network_pod = pod("bold");
+    host_network_pod["spec"]["hostNetwork"] = true.into();
+    cluster.call("POST", &pods, host_network_pod.clone()).await.assert_error(
         403,
         "Forbidden",
         "pods \"bold\" is forbidden: violates PodSecurity \"baseline:latest\": host namespaces (hostNetwork=true)",
     );
     let plain = cluster.call("POST", &pods, pod("plain")).await;
-    let told = warnings(&plain);
+    let reported = warnings(&plain);
     plain.ok();
     assert!(
-        told[0].contains(
+        reported[0].contains(
             "would violate PodSecurity 'restricted:latest': allowPrivilegeEscalation != false"
         ),
-        "{told:?}"
+        "{reported:?}"
     );
     // What makes pods is let in with a word about them.
     let deployments = "/apis/apps/v1/namespaces/n/deployments";
     let mut web = deployment("web");
-    web["spec"]["template"]["spec"] = bold["spec"].clone();
-    let made = cluster.call("POST", deployments, web).await;
+    web["spec"]["template"]["spec"] = host_network_pod["spec"].clone();
+    let created = cluster.call("POST", deployments, web).await;
     assert!(
-        warnings(&made)[0].contains("would violate"),
+        warnings(&created)[0].contains("would violate"),
         "{:?}",
-        warnings(&made)
+        warnings(&created)
     );
-    made.ok();
+    created.ok();
 
     let stricter = json!({"metadata": {"labels": {label("enforce"): "restricted"}}});
     let path = format!("{NAMESPACES}/n");
     let changed = cluster.patch(&path, "merge-patch+json", stricter).await;
-    let told = warnings(&changed).join("\n");
+    let reported = warnings(&changed).join("\n");
     changed.ok();
     assert!(
-        told.contains("existing pods in namespace 'n' violate the new PodSecurity enforce level 'restricted:latest'")
-            && told.contains("plain: allowPrivilegeEscalation != false, unrestricted capabilities, runAsNonRoot != true, seccompProfile"),
-        "{told}"
+        reported.contains("existing pods in namespace 'n' violate the new PodSecurity enforce level 'restricted:latest'")
+            && reported.contains("plain: allowPrivilegeEscalation != false, unrestricted capabilities, runAsNonRoot != true, seccompProfile"),
+        "{reported}"
     );
 }
 
 #[tokio::test]
-async fn what_nodes_cannot_do_is_refused() {
+async fn unknown_runtime_class_is_rejected() {
     let cluster = Cluster::start().await;
     let mut pod = pod("a");
 
     pod["spec"]["runtimeClassName"] = "gvisor".into();
-    cluster.call("POST", PODS, pod.clone()).await.refused(
+    cluster.call("POST", PODS, pod.clone()).await.assert_error(
         403,
         "Forbidden",
         "pods \"a\" is forbidden: pod rejected: RuntimeClass \"gvisor\" not found",
@@ -92,17 +92,17 @@ async fn what_nodes_cannot_do_is_refused() {
     let mut web = deployment("web");
     web["spec"]["template"]["spec"] = pod["spec"].clone();
     let path = "/apis/apps/v1/namespaces/default/deployments";
-    let made = cluster.call("POST", path, web).await;
-    assert_eq!(warnings(&made).len(), 1, "{:?}", warnings(&made));
-    made.ok();
+    let created = cluster.call("POST", path, web).await;
+    assert_eq!(warnings(&created).len(), 1, "{:?}", warnings(&created));
+    created.ok();
 }
 
 #[tokio::test]
-async fn users_of_its_own_go_with_no_namespace_of_the_host() {
+async fn user_namespace_excludes_host_namespaces() {
     let cluster = Cluster::start().await;
     let mut pod = pod("a");
     pod["spec"]["containers"][0]["securityContext"] = json!({"procMount": "Unmasked"});
-    cluster.call("POST", PODS, pod.clone()).await.refused(
+    cluster.call("POST", PODS, pod.clone()).await.assert_error(
         422,
         "Invalid",
         "securityContext.procMount: Invalid value: \"Unmasked\": `hostUsers` must be false to use `Unmasked`",
@@ -111,15 +111,15 @@ async fn users_of_its_own_go_with_no_namespace_of_the_host() {
     for field in ["hostNetwork", "hostPID", "hostIPC"] {
         let mut pod = pod.clone();
         pod["spec"][field] = true.into();
-        let words = format!("spec.{field}: Forbidden: when `hostUsers` is false");
-        let answer = cluster.call("POST", PODS, pod).await;
-        answer.refused(422, "Invalid", &words);
+        let message = format!("spec.{field}: Forbidden: when `hostUsers` is false");
+        let response = cluster.call("POST", PODS, pod).await;
+        response.assert_error(422, "Invalid", &message);
     }
     let mut raw = pod.clone();
     raw["spec"]["volumes"] = json!([{"name": "disk", "persistentVolumeClaim": {"claimName": "d"}}]);
     raw["spec"]["containers"][0]["volumeDevices"] =
         json!([{"name": "disk", "devicePath": "/dev/disk"}]);
-    cluster.call("POST", PODS, raw.clone()).await.refused(
+    cluster.call("POST", PODS, raw.clone()).await.assert_error(
         422,
         "Invalid",
         "spec.containers[0].volumeDevices: Forbidden: when `hostUsers` is false",
@@ -132,7 +132,7 @@ async fn users_of_its_own_go_with_no_namespace_of_the_host() {
 }
 
 #[tokio::test]
-async fn a_name_in_a_selector_is_a_name() {
+async fn name_field_selector_matches_resource_names() {
     let cluster = Cluster::start().await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default";
     let role = json!({"metadata": {"name": "one"}, "rules": [{"verbs": ["list", "watch"], "apiGroups": [""],
@@ -163,7 +163,7 @@ async fn a_name_in_a_selector_is_a_name() {
 }
 
 #[tokio::test]
-async fn yaml_comes_in_the_encodings_that_editors_save() {
+async fn yaml_accepts_utf8_and_utf16_with_bom() {
     let cluster = Cluster::start().await;
     let text = |name: &str| {
         format!(
@@ -183,19 +183,19 @@ async fn yaml_comes_in_the_encodings_that_editors_save() {
     for body in bodies {
         let headers = [("content-type", "application/yaml")];
         let admin = Some(crate::cluster::admin());
-        let made = cluster
+        let created = cluster
             .send(admin, "POST", CONFIG_MAPS, &headers, body)
             .await;
-        assert_eq!(made.ok()["data"]["a"], "é");
+        assert_eq!(created.ok()["data"]["a"], "é");
     }
     let mut cut = units(text("cut"), u16::to_le_bytes);
     cut.pop();
     let headers = [("content-type", "application/yaml")];
     let admin = Some(crate::cluster::admin());
-    let answer = cluster
+    let response = cluster
         .send(admin, "POST", CONFIG_MAPS, &headers, cut)
         .await;
-    answer.refused(
+    response.assert_error(
         400,
         "BadRequest",
         "the object provided is unrecognized: couldn't get version/kind; not UTF-16: the text is cut off, or in \
@@ -204,7 +204,7 @@ async fn yaml_comes_in_the_encodings_that_editors_save() {
 }
 
 #[tokio::test]
-async fn a_node_does_not_label_itself_as_it_likes() {
+async fn node_cannot_set_restricted_labels() {
     let cluster = Cluster::start().await;
     let node = Identity::new("system:node:n1", [NODES]);
     let object = |labels: Value| json!({"metadata": {"name": "n1", "labels": labels}});
@@ -212,7 +212,7 @@ async fn a_node_does_not_label_itself_as_it_likes() {
     cluster
         .as_user(&node, "POST", NODES_PATH, object(json!({role: "", "disk": "ssd"})))
         .await
-        .refused(403, "Forbidden", "node \"n1\" is not allowed to set the following labels: node-role.kubernetes.io/control-plane");
+        .assert_error(403, "Forbidden", "node \"n1\" is not allowed to set the following labels: node-role.kubernetes.io/control-plane");
     cluster
         .as_user(&node, "POST", NODES_PATH, object(json!({"disk": "ssd"})))
         .await
@@ -235,15 +235,14 @@ async fn a_node_does_not_label_itself_as_it_likes() {
         .as_object_mut()
         .unwrap()
         .remove("resourceVersion");
-    cluster.as_user(&node, "PUT", &path, own).await.refused(
-        403,
-        "Forbidden",
-        "is not allowed to modify labels",
-    );
+    cluster
+        .as_user(&node, "PUT", &path, own)
+        .await
+        .assert_error(403, "Forbidden", "is not allowed to modify labels");
 }
 
 #[tokio::test]
-async fn a_node_shows_what_it_runs_from_files() {
+async fn node_can_create_mirror_pods() {
     let cluster = Cluster::start().await;
     let node = Identity::new("system:node:n1", [NODES]);
     let own = json!({"metadata": {"name": "n1"}});
@@ -251,21 +250,21 @@ async fn a_node_shows_what_it_runs_from_files() {
     let mut mirror = pod("web-n1");
     mirror["spec"]["nodeName"] = "n1".into();
     let create = async |pod: &Value| cluster.as_user(&node, "POST", PODS, pod.clone()).await;
-    let refused = create(&mirror).await;
-    refused.refused(403, "Forbidden", "can only create mirror pods");
+    let rejected = create(&mirror).await;
+    rejected.assert_error(403, "Forbidden", "can only create mirror pods");
     mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "hash"});
     mirror["metadata"]["ownerReferences"] =
         json!([{"apiVersion": "v1", "kind": "Node", "name": "n1", "uid": "u", "controller": true}]);
-    let made = create(&mirror).await.ok();
-    let spec = &made["spec"];
+    let created = create(&mirror).await.ok();
+    let spec = &created["spec"];
     assert!(
         spec["serviceAccountName"].is_null() && spec["volumes"].is_null(),
         "{spec}"
     );
     mirror["metadata"]["name"] = "robot-n1".into();
     mirror["spec"]["serviceAccountName"] = "robot".into();
-    let refused = create(&mirror).await;
-    refused.refused(
+    let rejected = create(&mirror).await;
+    rejected.assert_error(
         403,
         "Forbidden",
         "a mirror pod may not reference serviceaccounts",
@@ -273,8 +272,8 @@ async fn a_node_shows_what_it_runs_from_files() {
     // Nobody makes a mirror of a pod, or another pod of a mirror.
     let path = format!("{PODS}/web-n1");
     let other = json!({"metadata": {"annotations": {"kubernetes.io/config.mirror": null}}});
-    let answer = cluster.patch(&path, "merge-patch+json", other).await;
-    answer.refused(
+    let response = cluster.patch(&path, "merge-patch+json", other).await;
+    response.assert_error(
         422,
         "Invalid",
         "may not remove or update mirror pod annotation",
@@ -282,14 +281,14 @@ async fn a_node_shows_what_it_runs_from_files() {
     let resize = format!("{path}/resize");
     let more =
         json!({"spec": {"containers": [{"name": "app", "resources": {"requests": {"cpu": "1"}}}]}});
-    let answer = cluster
+    let response = cluster
         .patch(&resize, "strategic-merge-patch+json", more)
         .await;
-    answer.refused(422, "Invalid", "static pods cannot be resized");
+    response.assert_error(422, "Invalid", "static pods cannot be resized");
 }
 
 #[tokio::test]
-async fn a_token_lasts_as_long_as_what_it_is_bound_to() {
+async fn bound_token_is_invalidated_with_its_object() {
     let cluster = Cluster::start().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = json!({"metadata": {"name": "default"}});
@@ -298,7 +297,7 @@ async fn a_token_lasts_as_long_as_what_it_is_bound_to() {
     let secret = json!({"metadata": {"name": "s"}});
     cluster.call("POST", secrets, secret).await.ok();
     cluster.call("POST", PODS, pod("p")).await.ok();
-    let asked = async |kind: &str, name: &str, seconds: u64| {
+    let request_token = async |kind: &str, name: &str, seconds: u64| {
         let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
         let bound = json!({"kind": kind, "apiVersion": "v1", "name": name});
         let spec = json!({"expirationSeconds": seconds, "boundObjectRef": bound});
@@ -308,31 +307,31 @@ async fn a_token_lasts_as_long_as_what_it_is_bound_to() {
             .decode(token.split('.').nth(1).unwrap())
             .unwrap();
         let claims: Value = serde_json::from_slice(&claims).unwrap();
-        let lasts = claims["exp"].as_i64().unwrap() - claims["iat"].as_i64().unwrap();
-        (token, lasts)
+        let lifetime = claims["exp"].as_i64().unwrap() - claims["iat"].as_i64().unwrap();
+        (token, lifetime)
     };
     // A pod's own token, and any other.
-    assert_eq!(asked("Pod", "p", 3607).await.1, 365 * 24 * 3600);
-    assert_eq!(asked("Pod", "p", 3600).await.1, 3600);
+    assert_eq!(request_token("Pod", "p", 3607).await.1, 365 * 24 * 3600);
+    assert_eq!(request_token("Pod", "p", 3600).await.1, 3600);
     let nodes = "/api/v1/nodes";
     let node = json!({"metadata": {"name": "n"}});
     cluster.call("POST", nodes, node).await.ok();
     for (kind, name, collection) in [("Secret", "s", secrets), ("Node", "n", nodes)] {
-        let (token, _) = asked(kind, name, 1 << 32).await;
-        let who = async || {
+        let (token, _) = request_token(kind, name, 1 << 32).await;
+        let status_code = async || {
             let bearer = format!("Bearer {token}");
             let headers = [("authorization", bearer.as_str())];
             cluster.send(None, "GET", "/api", &headers, "").await.code
         };
-        assert_eq!(who().await, 200);
+        assert_eq!(status_code().await, 200);
         let path = format!("{collection}/{name}");
         cluster.call("DELETE", &path, Value::Null).await.ok();
-        assert_eq!(who().await, 401);
+        assert_eq!(status_code().await, 401);
     }
 }
 
 #[tokio::test]
-async fn a_pods_token_tells_of_its_node_and_outlasts_it() {
+async fn pod_token_has_node_claim_and_outlives_the_node() {
     let cluster = Cluster::start().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     let account = json!({"metadata": {"name": "default"}});
@@ -351,7 +350,7 @@ async fn a_pods_token_tells_of_its_node_and_outlasts_it() {
             .ok()["status"]["token"]
             .take()
     };
-    let told = async |token: &Value| {
+    let reported = async |token: &Value| {
         let path = "/apis/authentication.k8s.io/v1/tokenreviews";
         let review = json!({"spec": {"token": token}});
         let review = cluster.call("POST", path, review).await.ok();
@@ -364,10 +363,10 @@ async fn a_pods_token_tells_of_its_node_and_outlasts_it() {
         .call("DELETE", "/api/v1/nodes/n", Value::Null)
         .await
         .ok();
-    let [name, uid, id] = told(&first).await;
+    let [name, uid, id] = reported(&first).await;
     assert_eq!((&name, &uid), (&json!("n"), &node["metadata"]["uid"]));
     assert!(id.as_str().unwrap().starts_with("JTI="), "{id}");
-    let [name, uid, other_id] = told(&issue().await).await;
+    let [name, uid, other_id] = reported(&issue().await).await;
     assert_eq!((name, uid), (json!("n"), Value::Null));
     assert_ne!(id, other_id);
 }

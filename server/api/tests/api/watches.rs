@@ -6,14 +6,14 @@ use trireme_state::Command;
 use crate::cluster::{CONFIG_MAPS, Cluster, PODS, admin, config_map, pod, version};
 
 #[tokio::test]
-async fn a_watch_goes_on_where_a_list_ended() {
+async fn watch_resumes_from_list_resource_version() {
     let cluster = Cluster::start().await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("before", "1"))
         .await
         .ok();
     let list = cluster.get(CONFIG_MAPS).await.ok();
-    let made = cluster
+    let created = cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
@@ -24,7 +24,7 @@ async fn a_watch_goes_on_where_a_list_ended() {
         ))
         .await;
     let (event_type, object) = watch.next().await.unwrap();
-    assert_eq!((event_type.as_str(), &object), ("ADDED", &made));
+    assert_eq!((event_type.as_str(), &object), ("ADDED", &created));
     cluster
         .patch(
             &format!("{CONFIG_MAPS}/a"),
@@ -42,10 +42,10 @@ async fn a_watch_goes_on_where_a_list_ended() {
         .call("DELETE", &format!("{CONFIG_MAPS}/a"), Value::Null)
         .await
         .ok();
-    let (event_type, gone) = watch.next().await.unwrap();
+    let (event_type, deleted) = watch.next().await.unwrap();
     assert_eq!(event_type, "DELETED");
-    assert_eq!(gone["data"], changed["data"]);
-    assert!(version(&gone) > version(&changed));
+    assert_eq!(deleted["data"], changed["data"]);
+    assert!(version(&deleted) > version(&changed));
 
     // From any version in between, the rest comes again.
     let mut again = cluster
@@ -54,23 +54,23 @@ async fn a_watch_goes_on_where_a_list_ended() {
             version(&changed)
         ))
         .await;
-    assert_eq!(again.next().await.unwrap(), ("DELETED".to_owned(), gone));
+    assert_eq!(again.next().await.unwrap(), ("DELETED".to_owned(), deleted));
 }
 
 #[tokio::test]
-async fn without_a_version_it_begins_with_what_there_is() {
+async fn watch_without_version_starts_with_existing_objects() {
     let cluster = Cluster::start().await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
         .await
         .ok();
     let mut watch = cluster.watch(&format!("{CONFIG_MAPS}?watch=1")).await;
-    assert_eq!(watch.shown().await, "ADDED a");
+    assert_eq!(watch.next_summary().await, "ADDED a");
     cluster
         .call("POST", CONFIG_MAPS, config_map("b", "1"))
         .await
         .ok();
-    assert_eq!(watch.shown().await, "ADDED b");
+    assert_eq!(watch.next_summary().await, "ADDED b");
 }
 
 #[tokio::test]
@@ -82,7 +82,7 @@ async fn initial_events_end_with_a_bookmark() {
         .ok();
     let options = "watch=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
     let mut watch = cluster.watch(&format!("{CONFIG_MAPS}?{options}")).await;
-    assert_eq!(watch.shown().await, "ADDED a");
+    assert_eq!(watch.next_summary().await, "ADDED a");
     let (event_type, bookmark) = watch.next().await.unwrap();
     assert_eq!(event_type, "BOOKMARK");
     assert_eq!(bookmark["kind"], "ConfigMap");
@@ -94,11 +94,11 @@ async fn initial_events_end_with_a_bookmark() {
         .call("POST", CONFIG_MAPS, config_map("b", "1"))
         .await
         .ok();
-    assert_eq!(watch.shown().await, "ADDED b");
+    assert_eq!(watch.next_summary().await, "ADDED b");
     cluster
         .get(&format!("{CONFIG_MAPS}?watch=true&sendInitialEvents=true"))
         .await
-        .refused(
+        .assert_error(
             422,
             "Invalid",
             "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
@@ -106,7 +106,7 @@ async fn initial_events_end_with_a_bookmark() {
 }
 
 #[tokio::test]
-async fn selectors_turn_changes_into_comings_and_goings() {
+async fn selector_transitions_become_added_and_deleted_events() {
     let cluster = Cluster::start().await;
     let list = cluster.get(PODS).await.ok();
     let path = format!(
@@ -141,8 +141,8 @@ async fn selectors_turn_changes_into_comings_and_goings() {
         .patch(&path, "merge-patch+json", relabel("other"))
         .await
         .ok();
-    assert_eq!(watch.shown().await, "ADDED a");
-    assert_eq!(watch.shown().await, "MODIFIED a");
+    assert_eq!(watch.next_summary().await, "ADDED a");
+    assert_eq!(watch.next_summary().await, "MODIFIED a");
     let (event_type, last) = watch.next().await.unwrap();
     assert_eq!(
         (
@@ -157,12 +157,12 @@ async fn selectors_turn_changes_into_comings_and_goings() {
         .call("POST", &format!("{path}/binding"), binding)
         .await
         .ok();
-    assert_eq!(node.shown().await, "ADDED a");
+    assert_eq!(node.next_summary().await, "ADDED a");
     cluster
         .call("DELETE", &path, json!({"gracePeriodSeconds": 0}))
         .await
         .ok();
-    assert_eq!(node.shown().await, "DELETED a");
+    assert_eq!(node.next_summary().await, "DELETED a");
 }
 
 #[tokio::test]
@@ -201,7 +201,7 @@ async fn a_compacted_version_is_expired() {
 }
 
 #[tokio::test]
-async fn bookmarks_tell_how_far_a_quiet_watch_is_and_it_ends_in_time() {
+async fn idle_watch_sends_bookmarks_and_times_out() {
     let cluster = Cluster::start().await;
     let list = cluster.get(PODS).await.ok();
     let options = "watch=true&allowWatchBookmarks=true&timeoutSeconds=3";
@@ -252,7 +252,7 @@ async fn tables_are_watched_with_their_columns_once() {
 }
 
 #[tokio::test]
-async fn shapes_have_the_version_that_is_asked_for() {
+async fn tables_and_metadata_use_the_requested_version() {
     let cluster = Cluster::start().await;
     cluster
         .call("POST", CONFIG_MAPS, config_map("a", "1"))
@@ -271,13 +271,18 @@ async fn shapes_have_the_version_that_is_asked_for() {
     ] {
         let accept = format!("application/json;as={shape};v=v1beta1;g=meta.k8s.io");
         let (path, accept) = (format!("{CONFIG_MAPS}{end}"), [("accept", &*accept)]);
-        let answer = cluster
+        let response = cluster
             .send(Some(admin()), "GET", &path, &accept, "")
             .await
             .ok();
-        let inner = answer.pointer(inner).unwrap_or_else(|| panic!("{answer}"));
-        assert_eq!(inner["apiVersion"], "meta.k8s.io/v1beta1", "{answer}");
-        assert!(!answer.to_string().contains("meta.k8s.io/v1\""), "{answer}");
+        let inner = response
+            .pointer(inner)
+            .unwrap_or_else(|| panic!("{response}"));
+        assert_eq!(inner["apiVersion"], "meta.k8s.io/v1beta1", "{response}");
+        assert!(
+            !response.to_string().contains("meta.k8s.io/v1\""),
+            "{response}"
+        );
     }
 }
 
@@ -303,7 +308,7 @@ async fn many_writes_reach_every_watcher_in_order() {
     let mut late = cluster.watch(&path).await;
     for index in 0..300 {
         let wanted = format!("ADDED c{index:03}");
-        assert_eq!(one.shown().await, wanted);
-        assert_eq!(late.shown().await, wanted);
+        assert_eq!(one.next_summary().await, wanted);
+        assert_eq!(late.next_summary().await, wanted);
     }
 }

@@ -23,7 +23,7 @@ pub struct Server {
 
 impl Server {
     /// Answers questions as it is told; where it is told nothing, never.
-    pub async fn start(answer: impl Fn(Value) -> Option<Value> + Send + Sync + 'static) -> Server {
+    pub async fn start(respond: impl Fn(Value) -> Option<Value> + Send + Sync + 'static) -> Server {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
         let certificate = params.self_signed(&key).unwrap();
@@ -40,23 +40,23 @@ impl Server {
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}/ask", listener.local_addr().unwrap());
-        let answer = Arc::new(answer);
+        let respond = Arc::new(respond);
         let server = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (acceptor, answer) = (acceptor.clone(), answer.clone());
+                let (acceptor, respond) = (acceptor.clone(), respond.clone());
                 tokio::spawn(async move {
                     let Ok(stream) = acceptor.accept(stream).await else {
                         return;
                     };
                     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-                        let answer = answer.clone();
+                        let respond = respond.clone();
                         async move {
                             let body = request.into_body().collect().await.unwrap().to_bytes();
-                            let Some(answer) = answer(serde_json::from_slice(&body).unwrap())
+                            let Some(respond) = respond(serde_json::from_slice(&body).unwrap())
                             else {
                                 return std::future::pending().await;
                             };
-                            let body = Full::new(Bytes::from(answer.to_string()));
+                            let body = Full::new(Bytes::from(respond.to_string()));
                             Ok::<_, Infallible>(Response::new(body))
                         }
                     });

@@ -60,7 +60,7 @@ pub(super) fn is_headless(service: &Service) -> bool {
         == Some("None")
 }
 
-pub(super) fn publishes_all(service: &Service) -> bool {
+pub(super) fn publishes_not_ready_addresses(service: &Service) -> bool {
     service
         .spec
         .as_ref()
@@ -69,7 +69,7 @@ pub(super) fn publishes_all(service: &Service) -> bool {
 }
 
 /// The families that a Service has addresses of, the first being the one that it is mostly known by.
-pub(super) fn families(service: &Service) -> Vec<&'static str> {
+pub(super) fn ip_families(service: &Service) -> Vec<&'static str> {
     let families: Vec<&'static str> = service
         .spec
         .iter()
@@ -88,12 +88,12 @@ pub(super) fn families(service: &Service) -> Vec<&'static str> {
 }
 
 /// Whether an address is of a family.
-pub(super) fn is_of(address: &IpAddr, family: &str) -> bool {
+pub(super) fn is_in_family(address: &IpAddr, family: &str) -> bool {
     address.is_ipv4() == (family == "IPv4")
 }
 
 /// An `appProtocol` to hand on. One that an older release stored may be no name, and would have the whole list refused.
-pub(super) fn protocol_name(given: Option<&String>) -> Option<String> {
+pub(super) fn valid_app_protocol(given: Option<&String>) -> Option<String> {
     given.filter(|it| qualified(it).is_empty()).cloned()
 }
 
@@ -133,7 +133,7 @@ fn addresses(pod: &Pod) -> Vec<IpAddr> {
 }
 
 /// The number behind a Service port in one pod; a name the pod does not know has none.
-fn target(pod: &Pod, port: &ServicePort) -> Option<i32> {
+fn resolve_target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     let name = match port.target_port.as_ref() {
         None | Some(IntOrString::Int(0)) => return Some(port.port),
         Some(IntOrString::Int(number)) => return Some(*number),
@@ -164,8 +164,8 @@ fn ports(pod: &Pod, service: &Service) -> Vec<Port> {
             Some(Port {
                 name: port.name.clone().unwrap_or_default(),
                 protocol: port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
-                number: target(pod, port)?,
-                application_protocol: protocol_name(port.app_protocol.as_ref()),
+                number: resolve_target_port(pod, port)?,
+                application_protocol: valid_app_protocol(port.app_protocol.as_ref()),
             })
         })
         .collect()
@@ -177,7 +177,7 @@ pub(super) fn backends<'a>(view: &'a View, service: &'a Service) -> Vec<Backend<
         return Vec::new();
     };
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-    let all = publishes_all(service);
+    let all = publishes_not_ready_addresses(service);
     view.pods_labelled(namespace, selector)
         .into_iter()
         .filter(|pod| !is_finished(pod))
@@ -200,7 +200,7 @@ pub(super) fn backends<'a>(view: &'a View, service: &'a Service) -> Vec<Backend<
 }
 
 /// Whether two states of a pod look the same to every Service.
-fn same_to_services(one: &Pod, other: &Pod) -> bool {
+fn same_endpoint_state(one: &Pod, other: &Pod) -> bool {
     one.metadata.labels == other.metadata.labels
         && one.metadata.uid == other.metadata.uid
         && is_ready(one) == is_ready(other)
@@ -216,7 +216,7 @@ fn zone_label(object: Option<&Object>) -> Option<String> {
 }
 
 /// Services that a change of a pod or node may touch.
-pub(super) fn services_touched(
+pub(super) fn affected_services(
     view: &View,
     kind: &Kind,
     before: Option<&Object>,
@@ -230,7 +230,7 @@ pub(super) fn services_touched(
             .filter_map(Object::pod)
             .collect();
         if let [one, other] = pods[..]
-            && same_to_services(one, other)
+            && same_endpoint_state(one, other)
         {
             return Vec::new();
         }

@@ -6,43 +6,56 @@ use trireme_model::kinds::{self, Kind};
 use super::Controller;
 use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
-use crate::view::{Object, RequestOutline, View};
+use crate::view::{CsrSummary, Object, View};
 
 const NAME: &str = "certificatesigningrequest-cleaner-controller";
 
 /// Since it was signed, denied, or could not be signed.
-const DONE: SignedDuration = SignedDuration::from_hours(1);
+const COMPLETED_TTL: SignedDuration = SignedDuration::from_hours(1);
 /// Since it was made, or approved.
-const WAITING: SignedDuration = SignedDuration::from_hours(24);
+const PENDING_TTL: SignedDuration = SignedDuration::from_hours(24);
 
-pub(crate) struct CertificateCleaner;
+pub(crate) struct CsrCleanerController;
 
 /// When a request goes, and why.
-fn end(request: &RequestOutline) -> Option<(Timestamp, &'static str)> {
-    let made = request
+fn expiry(request: &CsrSummary) -> Option<(Timestamp, &'static str)> {
+    let created = request
         .metadata
         .creation_timestamp
         .as_ref()
         .map(|at| at.0)?;
     // Times are what clients write.
-    let after = |at: Timestamp, life| at.checked_add(life).unwrap_or(Timestamp::MAX);
-    let said = |condition: &str| request.said.get(condition).map(|at| at.unwrap_or(made));
-    let ends = [
-        said("Denied").map(|at| (after(at, DONE), "it was denied an hour ago")),
-        said("Failed").map(|at| (after(at, DONE), "it failed an hour ago")),
-        said("Approved").map(|at| match request.is_issued {
-            true => (after(at, DONE), "its certificate was issued an hour ago"),
-            false => (after(at, WAITING), "nobody has signed it for a day"),
+    let after = |at: Timestamp, ttl| at.checked_add(ttl).unwrap_or(Timestamp::MAX);
+    let condition_time = |condition: &str| {
+        request
+            .conditions
+            .get(condition)
+            .map(|at| at.unwrap_or(created))
+    };
+    let expires = [
+        condition_time("Denied").map(|at| (after(at, COMPLETED_TTL), "it was denied an hour ago")),
+        condition_time("Failed").map(|at| (after(at, COMPLETED_TTL), "it failed an hour ago")),
+        condition_time("Approved").map(|at| match request.is_issued {
+            true => (
+                after(at, COMPLETED_TTL),
+                "its certificate was issued an hour ago",
+            ),
+            false => (after(at, PENDING_TTL), "nobody has signed it for a day"),
         }),
     ];
-    let first = ends.into_iter().flatten().min();
+    let first = expires.into_iter().flatten().min();
     first.or_else(|| {
-        let waits = request.said.is_empty();
-        waits.then(|| (after(made, WAITING), "nobody has decided on it for a day"))
+        let is_pending = request.conditions.is_empty();
+        is_pending.then(|| {
+            (
+                after(created, PENDING_TTL),
+                "nobody has decided on it for a day",
+            )
+        })
     })
 }
 
-impl Controller for CertificateCleaner {
+impl Controller for CsrCleanerController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -65,12 +78,12 @@ impl Controller for CertificateCleaner {
         let Some(request) = view.objects.certificate_requests.get(key) else {
             return plan;
         };
-        let Some((ends, reason)) = end(request) else {
+        let Some((expires, reason)) = expiry(request) else {
             return plan;
         };
-        let left = ends.duration_since(view.now());
-        if left.is_positive() {
-            plan.requeue(left);
+        let remaining = expires.duration_since(view.now());
+        if remaining.is_positive() {
+            plan.requeue(remaining);
             return plan;
         }
         plan.push(Intent::new(
@@ -99,27 +112,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_decided_goes_sooner() {
-        let ends = |status: Value| {
-            let made = "2030-01-01T00:00:00Z";
+    fn completed_csrs_expire_before_pending_ones() {
+        let expires = |status: Value| {
+            let created = "2030-01-01T00:00:00Z";
             let request =
-                json!({"metadata": {"name": "a", "creationTimestamp": made}, "status": status});
-            let end = end(&RequestOutline::read(request).unwrap());
+                json!({"metadata": {"name": "a", "creationTimestamp": created}, "status": status});
+            let end = expiry(&CsrSummary::read(request).unwrap());
             end.map(|(at, _)| at.to_string())
         };
-        let said = |condition: &str, at: &str| json!([{"type": condition, "lastUpdateTime": at}]);
+        let condition_time =
+            |condition: &str, at: &str| json!([{"type": condition, "lastUpdateTime": at}]);
         let three = "2030-01-01T03:00:00Z";
-        let expect = |status: Value, at: &str| assert_eq!(ends(status).as_deref(), Some(at));
+        let expect = |status: Value, at: &str| assert_eq!(expires(status).as_deref(), Some(at));
         expect(json!({}), "2030-01-02T00:00:00Z");
-        let denied = said("Denied", three);
+        let denied = condition_time("Denied", three);
         expect(json!({"conditions": denied}), "2030-01-01T04:00:00Z");
-        let approved = said("Approved", three);
+        let approved = condition_time("Approved", three);
         expect(json!({"conditions": approved}), "2030-01-02T03:00:00Z");
         let issued = json!({"conditions": approved, "certificate": "YQ=="});
         expect(issued, "2030-01-01T04:00:00Z");
-        let late = said("Denied", "9999-12-30T22:00:00Z");
-        assert!(ends(json!({"conditions": late})).is_some());
-        let other = said("Odd", three);
-        assert_eq!(ends(json!({"conditions": other})), None);
+        let late = condition_time("Denied", "9999-12-30T22:00:00Z");
+        assert!(expires(json!({"conditions": late})).is_some());
+        let other = condition_time("Odd", three);
+        assert_eq!(expires(json!({"conditions": other})), None);
     }
 }

@@ -10,9 +10,9 @@ use crate::view::{Object, View};
 
 const NAME: &str = "certificatesigningrequest-signing-controller";
 
-pub(crate) struct CertificateSigning;
+pub(crate) struct CsrSigningController;
 
-impl Controller for CertificateSigning {
+impl Controller for CsrSigningController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -35,15 +35,15 @@ impl Controller for CertificateSigning {
         let Some(request) = view.objects.certificate_requests.get(key) else {
             return plan;
         };
-        let is_decided = request.is("Approved") && !request.is("Denied");
-        let is_done = request.is_issued || request.is("Failed");
-        if !is_decided || is_done || !certificates::is_own(&request.signer) {
+        let is_approved = request.has_condition("Approved") && !request.has_condition("Denied");
+        let is_done = request.is_issued || request.has_condition("Failed");
+        if !is_approved || is_done || !certificates::is_built_in_signer(&request.signer) {
             return plan;
         }
         plan.push(Intent::new(
             NAME,
             "it was approved",
-            Action::Certify {
+            Action::SignCsr {
                 request: request.object.clone(),
             },
         ));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use trireme_model::bootstrap::{
-    self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, KUBECONFIG, SIGNATURE, signature,
+    self, CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, KUBECONFIG, SIGNATURE_PREFIX, signature,
 };
 use trireme_model::kinds::{self, Kind};
 
@@ -15,9 +15,9 @@ use crate::view::{Object, View};
 
 const NAME: &str = "bootstrap-signer-controller";
 
-pub(crate) struct ClusterInfo;
+pub(crate) struct BootstrapSignerController;
 
-impl Controller for ClusterInfo {
+impl Controller for BootstrapSignerController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -50,22 +50,25 @@ impl Controller for ClusterInfo {
             return plan;
         };
         let tokens = view.secrets(bootstrap::NAMESPACE);
-        let good = tokens.filter(|(_, token)| token.ends.is_none_or(|ends| ends > view.now()));
-        let signers = good.filter_map(|(_, token)| token.signer.as_ref());
-        let wanted: BTreeMap<String, Value> = signers
+        let unexpired =
+            tokens.filter(|(_, token)| token.expiration.is_none_or(|ends| ends > view.now()));
+        let signers = unexpired.filter_map(|(_, token)| token.signer.as_ref());
+        let desired: BTreeMap<String, Value> = signers
             .map(|(id, secret)| {
-                let name = format!("{SIGNATURE}{id}");
+                let name = format!("{SIGNATURE_PREFIX}{id}");
                 (name, signature(id, secret, content).into())
             })
             .collect();
         // Null takes an entry away.
-        let old = data.keys().filter(|name| name.starts_with(SIGNATURE));
+        let old = data
+            .keys()
+            .filter(|name| name.starts_with(SIGNATURE_PREFIX));
         let mut changes: BTreeMap<String, Value> =
             old.map(|name| (name.clone(), Value::Null)).collect();
-        changes.extend(wanted);
+        changes.extend(desired);
         changes.retain(|name, value| {
-            let known = data.get(name).map(String::as_str);
-            known != value.as_str()
+            let current = data.get(name).map(String::as_str);
+            current != value.as_str()
         });
         if changes.is_empty() {
             return plan;

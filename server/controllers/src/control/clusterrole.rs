@@ -14,9 +14,9 @@ use crate::view::{Object, View};
 
 const NAME: &str = "clusterrole-aggregation-controller";
 
-pub(crate) struct Aggregations;
+pub(crate) struct ClusterRoleAggregationController;
 
-impl Controller for Aggregations {
+impl Controller for ClusterRoleAggregationController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -48,7 +48,7 @@ impl Controller for Aggregations {
         if role.aggregation_rule.is_none() || role.metadata.deletion_timestamp.is_some() {
             return plan;
         }
-        let rules = aggregated(view, role);
+        let rules = aggregated_rules(view, role);
         if rules == role.rules.clone().unwrap_or_default() {
             return plan;
         }
@@ -67,20 +67,20 @@ impl Controller for Aggregations {
 }
 
 /// Selector by selector, role by role in the order of names, each rule once: Kubernetes' order.
-fn aggregated(view: &View, role: &Arc<ClusterRole>) -> Vec<PolicyRule> {
+fn aggregated_rules(view: &View, role: &Arc<ClusterRole>) -> Vec<PolicyRule> {
     let selectors = role
         .aggregation_rule
         .iter()
         .flat_map(|rule| rule.cluster_role_selectors.iter().flatten());
     let mut rules: Vec<PolicyRule> = Vec::new();
     for selector in selectors {
-        let chosen = view
+        let selected = view
             .objects
             .cluster_roles
             .values()
             .filter(|other| other.metadata.name != role.metadata.name)
             .filter(|other| selects(selector, &other.metadata));
-        for rule in chosen.flat_map(|other| other.rules.iter().flatten()) {
+        for rule in selected.flat_map(|other| other.rules.iter().flatten()) {
             if !rules.contains(rule) {
                 rules.push(rule.clone());
             }

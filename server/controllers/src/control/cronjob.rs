@@ -14,20 +14,20 @@ use trireme_model::kinds::{self, Kind};
 
 use super::job::{is_complete, is_finished};
 use super::ownership::controller_reference;
-use super::{Controller, leaving_namespace, object_value, second};
+use super::{Controller, is_namespace_terminating, object_value, truncate_to_seconds};
 use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "cronjob-controller";
 /// On a Job: the time that it is for, by the clock of its CronJob's zone.
-const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// So many missed times are a clock that is wrong, and not a cluster that was down.
-const MISSED_MAX: u32 = 100;
+const MAX_MISSED_SCHEDULES: u32 = 100;
 
-pub(crate) struct CronJobs;
+pub(crate) struct CronJobController;
 
-impl Controller for CronJobs {
+impl Controller for CronJobController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -71,9 +71,9 @@ impl Controller for CronJobs {
             return plan;
         }
         let wave = u32::from(!plan.is_empty());
-        forget_old(cron, spec, &jobs, wave, &mut plan);
-        if spec.suspend != Some(true) && !leaving_namespace(view, &key.namespace) {
-            start_due(view, cron, spec, &jobs, wave, &mut plan);
+        cleanup_finished_jobs(cron, spec, &jobs, wave, &mut plan);
+        if spec.suspend != Some(true) && !is_namespace_terminating(view, &key.namespace) {
+            start_due_job(view, cron, spec, &jobs, wave, &mut plan);
         }
         plan
     }
@@ -92,9 +92,12 @@ fn name(job: &Job) -> &str {
 }
 
 /// The time that a Job of a CronJob is for.
-fn scheduled(job: &Job) -> Option<Timestamp> {
+fn scheduled_time(job: &Job) -> Option<Timestamp> {
     let annotations = job.metadata.annotations.as_ref()?;
-    annotations.get(SCHEDULED)?.parse().ok()
+    annotations
+        .get(SCHEDULED_TIMESTAMP_ANNOTATION)?
+        .parse()
+        .ok()
 }
 
 /// Which Jobs run, and when the last ones were due and done.
@@ -113,9 +116,11 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
         .collect();
     active.sort_by(|one, other| one.name.cmp(&other.name));
     let last = |old: Option<Time>, new: Option<Timestamp>| {
-        old.map(|at| at.0).max(new.map(second)).map(Time)
+        old.map(|at| at.0)
+            .max(new.map(truncate_to_seconds))
+            .map(Time)
     };
-    let due = jobs.iter().filter_map(|job| scheduled(job)).max();
+    let due = jobs.iter().filter_map(|job| scheduled_time(job)).max();
     let done = jobs
         .iter()
         .filter(|job| is_complete(job))
@@ -129,7 +134,7 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
     if new == old {
         return None;
     }
-    let gone = |job: &&Arc<Job>| {
+    let just_finished = |job: &&Arc<Job>| {
         let was_active = old
             .active
             .iter()
@@ -137,13 +142,13 @@ fn status(cron: &CronJob, jobs: &[Arc<Job>]) -> Option<Intent> {
             .any(|it| it.uid == job.metadata.uid);
         was_active && is_finished(job)
     };
-    let event = jobs.iter().find(gone).map(|job| {
-        let how = if is_complete(job) {
+    let event = jobs.iter().find(just_finished).map(|job| {
+        let condition = if is_complete(job) {
             "Complete"
         } else {
             "Failed"
         };
-        let message = format!("Saw completed job: {}, condition: {how}", name(job));
+        let message = format!("Saw completed job: {}, condition: {condition}", name(job));
         normal(cron, "SawCompletedJob", message)
     });
     let mut updated = CronJob::clone(cron);
@@ -180,20 +185,26 @@ fn delete(cron: &CronJob, job: &Job, reason: &str) -> Intent {
 }
 
 /// Of the Jobs that ended well and of those that did not, only the last few stay.
-fn forget_old(cron: &CronJob, spec: &CronJobSpec, jobs: &[Arc<Job>], wave: u32, plan: &mut Plan) {
-    let ended = jobs.iter().filter(|job| is_finished(job));
-    let (complete, failed): (Vec<_>, Vec<_>) = ended.partition(|job| is_complete(job));
-    for (mut ended, limit) in [
+fn cleanup_finished_jobs(
+    cron: &CronJob,
+    spec: &CronJobSpec,
+    jobs: &[Arc<Job>],
+    wave: u32,
+    plan: &mut Plan,
+) {
+    let finished = jobs.iter().filter(|job| is_finished(job));
+    let (complete, failed): (Vec<_>, Vec<_>) = finished.partition(|job| is_complete(job));
+    for (mut finished, limit) in [
         (complete, spec.successful_jobs_history_limit),
         (failed, spec.failed_jobs_history_limit),
     ] {
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else {
             continue;
         };
-        let began = |job: &Job| Some(job.status.as_ref()?.start_time.as_ref()?.0);
-        ended.sort_by_key(|job| (began(job), name(job).to_owned()));
-        let surplus = ended.len().saturating_sub(limit);
-        for job in ended.into_iter().take(surplus) {
+        let start_time = |job: &Job| Some(job.status.as_ref()?.start_time.as_ref()?.0);
+        finished.sort_by_key(|job| (start_time(job), name(job).to_owned()));
+        let surplus = finished.len().saturating_sub(limit);
+        for job in finished.into_iter().take(surplus) {
             if job.metadata.deletion_timestamp.is_none() {
                 plan.push(delete(cron, job, "newer ones are enough to keep").in_wave(wave));
             }
@@ -202,25 +213,30 @@ fn forget_old(cron: &CronJob, spec: &CronJobSpec, jobs: &[Arc<Job>], wave: u32, 
 }
 
 /// The last time that came and has no Job yet, and the next one.
-struct Due {
+struct ScheduleTimes {
     missed: Option<Timestamp>,
     missed_count: u32,
     next: Option<Timestamp>,
 }
 
-fn due(schedule: &Schedule, zone: &TimeZone, since: Timestamp, now: Timestamp) -> Due {
+fn schedule_times(
+    schedule: &Schedule,
+    zone: &TimeZone,
+    since: Timestamp,
+    now: Timestamp,
+) -> ScheduleTimes {
     let (mut at, mut missed_count) = (since, 0);
-    while missed_count <= MISSED_MAX
+    while missed_count <= MAX_MISSED_SCHEDULES
         && let Some(next) = schedule.next(at, zone).filter(|next| *next <= now)
     {
         at = next;
         missed_count += 1;
     }
-    Due {
+    ScheduleTimes {
         missed: match missed_count {
             0 => None,
-            count if count <= MISSED_MAX => Some(at),
-            _ => Some(last_before(schedule, zone, at, now)),
+            count if count <= MAX_MISSED_SCHEDULES => Some(at),
+            _ => Some(most_recent_schedule_time(schedule, zone, at, now)),
         },
         missed_count,
         next: schedule.next(now, zone),
@@ -228,7 +244,12 @@ fn due(schedule: &Schedule, zone: &TimeZone, since: Timestamp, now: Timestamp) -
 }
 
 /// The last time until `now`, looked for in windows that grow: a year of minutes is not walked through.
-fn last_before(schedule: &Schedule, zone: &TimeZone, from: Timestamp, now: Timestamp) -> Timestamp {
+fn most_recent_schedule_time(
+    schedule: &Schedule,
+    zone: &TimeZone,
+    from: Timestamp,
+    now: Timestamp,
+) -> Timestamp {
     let mut window = SignedDuration::from_mins(2);
     loop {
         let begin = (now - window).max(from);
@@ -246,7 +267,7 @@ fn last_before(schedule: &Schedule, zone: &TimeZone, from: Timestamp, now: Times
     }
 }
 
-fn start_due(
+fn start_due_job(
     view: &View,
     cron: &CronJob,
     spec: &CronJobSpec,
@@ -257,15 +278,15 @@ fn start_due(
     let now = view.now();
     let schedule = match Schedule::parse(&spec.schedule) {
         Ok(schedule) => schedule,
-        Err(fault) => {
-            let message = format!("unparseable schedule: {:?} : {fault}", spec.schedule);
-            return tell(warning(cron, "UnparseableSchedule", message), plan);
+        Err(error) => {
+            let message = format!("unparseable schedule: {:?} : {error}", spec.schedule);
+            return record_event(warning(cron, "UnparseableSchedule", message), plan);
         }
     };
     let zone_name = spec.time_zone.as_deref().unwrap_or("UTC");
     let Some(zone) = cron::zone(zone_name) else {
         let message = format!("invalid timeZone: {zone_name:?}: unknown time zone {zone_name}");
-        return tell(warning(cron, "UnknownTimeZone", message), plan);
+        return record_event(warning(cron, "UnknownTimeZone", message), plan);
     };
     let status = cron.status.as_ref();
     let last = status.and_then(|status| status.last_schedule_time.as_ref());
@@ -274,24 +295,24 @@ fn start_due(
     // A Job whose time the status does not have yet.
     since = since.max(
         jobs.iter()
-            .filter_map(|job| scheduled(job))
+            .filter_map(|job| scheduled_time(job))
             .max()
             .unwrap_or(since),
     );
-    let patience = spec
+    let starting_deadline = spec
         .starting_deadline_seconds
         .map(SignedDuration::from_secs);
-    if let Some(patience) = patience {
-        since = since.max(now - patience);
+    if let Some(starting_deadline) = starting_deadline {
+        since = since.max(now - starting_deadline);
     }
-    let due = due(&schedule, &zone, since, now);
+    let due = schedule_times(&schedule, &zone, since, now);
     if let Some(next) = due.next {
         plan.requeue(next.duration_since(now));
     }
     let Some(at) = due.missed else { return };
-    if due.missed_count > MISSED_MAX {
+    if due.missed_count > MAX_MISSED_SCHEDULES {
         let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
-        tell(
+        record_event(
             warning(cron, "TooManyMissedTimes", message.to_owned()),
             plan,
         );
@@ -300,7 +321,7 @@ fn start_due(
     match spec.concurrency_policy.as_deref() {
         Some("Forbid") if !running.is_empty() => {
             let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
-            return tell(normal(cron, "JobAlreadyActive", message.to_owned()), plan);
+            return record_event(normal(cron, "JobAlreadyActive", message.to_owned()), plan);
         }
         Some("Replace") => {
             for job in running {
@@ -335,16 +356,19 @@ fn start_due(
     );
 }
 
-fn tell(event: EventRecord, plan: &mut Plan) {
+fn record_event(event: EventRecord, plan: &mut Plan) {
     plan.push(Intent::new(NAME, event.reason, Action::Record).with_event(event));
 }
 
 fn job(cron: &CronJob, spec: &CronJobSpec, at: Timestamp, zone: &TimeZone) -> Job {
     let template = spec.job_template.metadata.clone().unwrap_or_default();
     let mut annotations = template.annotations.unwrap_or_default();
-    let shown = at.to_zoned(zone.clone());
-    let shown = shown.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string();
-    annotations.insert(SCHEDULED.to_owned(), shown.replace("+00:00", "Z"));
+    let formatted = at.to_zoned(zone.clone());
+    let formatted = formatted.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string();
+    annotations.insert(
+        SCHEDULED_TIMESTAMP_ANNOTATION.to_owned(),
+        formatted.replace("+00:00", "Z"),
+    );
     let own = cron.metadata.name.as_deref().unwrap_or_default();
     Job {
         metadata: ObjectMeta {

@@ -8,24 +8,24 @@ use super::Controller;
 use super::customresourcedefinition::set_status;
 use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
-use crate::view::{DefinitionOutline, Object, View};
+use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresource-cleanup-controller";
 /// Most deletions of one reconciliation; the next goes on when the view has seen these.
 const MAX_DELETIONS: usize = 500;
 /// How long the table of kinds may take to have the kind of a definition that is established. It takes milliseconds; one that
 /// is not there after this is none that can be served, and has no objects.
-const TABLE_LAG_MAX: SignedDuration = SignedDuration::from_secs(10);
+const KIND_REGISTRATION_TIMEOUT: SignedDuration = SignedDuration::from_secs(10);
 
-pub(crate) struct Cleanup;
+pub(crate) struct CrdFinalizerController;
 
-fn leaves(definition: &DefinitionOutline) -> bool {
+fn needs_finalizing(definition: &CrdSummary) -> bool {
     let metadata = &definition.metadata;
     let mut finalizers = metadata.finalizers.iter().flatten();
     metadata.deletion_timestamp.is_some() && finalizers.any(|it| it == DEFINITION_FINALIZER)
 }
 
-impl Controller for Cleanup {
+impl Controller for CrdFinalizerController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -37,7 +37,7 @@ impl Controller for Cleanup {
         _before: Option<&Object>,
         after: Option<&Object>,
     ) -> Vec<ObjectKey> {
-        let key = match (after, kind.defined_by()) {
+        let key = match (after, kind.crd_name()) {
             (Some(Object::Definition(_)), _) => after.map(Object::key),
             // Its objects matter only while they are to go.
             (_, Some(name)) => Some(ObjectKey::cluster(name)),
@@ -45,28 +45,33 @@ impl Controller for Cleanup {
         };
         let definitions = &view.objects.definitions;
         key.into_iter()
-            .filter(|key| definitions.get(key).is_some_and(|it| leaves(it)))
+            .filter(|key| definitions.get(key).is_some_and(|it| needs_finalizing(it)))
             .collect()
     }
 
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
-        let Some(definition) = view.objects.definitions.get(key).filter(|it| leaves(it)) else {
+        let Some(definition) = view
+            .objects
+            .definitions
+            .get(key)
+            .filter(|it| needs_finalizing(it))
+        else {
             return plan;
         };
-        let followed = view.kinds().followed();
-        let own = followed
+        let watched = view.kinds().watchable();
+        let own = watched
             .iter()
-            .find(|kind| kind.defined_by() == Some(key.name.as_str()));
-        let left = own.map(|kind| view.keys(kind, None)).unwrap_or_default();
+            .find(|kind| kind.crd_name() == Some(key.name.as_str()));
+        let remaining = own.map(|kind| view.keys(kind, None)).unwrap_or_default();
         if let Some(kind) = own {
-            delete(view, kind, &left, &mut plan);
+            delete(view, kind, &remaining, &mut plan);
         }
-        let established = definition.holds("Established");
+        let established = definition.is_condition_true("Established");
         let overlaps = overlaps(view, definition);
         let deleted = definition.metadata.deletion_timestamp.as_ref();
         let since = deleted.map_or(view.now(), |at| at.0);
-        let (status, reason, message) = if !left.is_empty() {
+        let (status, reason, message) = if !remaining.is_empty() {
             (
                 "True",
                 "InstanceDeletionInProgress",
@@ -78,8 +83,8 @@ impl Controller for Cleanup {
                 "OverlappingBuiltInResource",
                 "instances overlap with built-in resources in storage",
             )
-        } else if established && own.is_none() && view.now() < since + TABLE_LAG_MAX {
-            plan.requeue((since + TABLE_LAG_MAX).duration_since(view.now()));
+        } else if established && own.is_none() && view.now() < since + KIND_REGISTRATION_TIMEOUT {
+            plan.requeue((since + KIND_REGISTRATION_TIMEOUT).duration_since(view.now()));
             return plan;
         } else if established {
             (
@@ -99,16 +104,21 @@ impl Controller for Cleanup {
             .filter(|it| *it != DEFINITION_FINALIZER)
             .collect();
         // Who goes at once tells nobody.
-        let told = definition
+        let reported = definition
             .condition("Terminating")
             .is_some_and(|it| it["reason"] == reason);
-        if !told && (!left.is_empty() || !others.is_empty()) {
+        if !reported && (!remaining.is_empty() || !others.is_empty()) {
             let mut object = json!({"status": {"conditions": definition.status["conditions"]}});
             let now = view.now();
             set_definition_condition(&mut object, "Terminating", status, reason, message, now);
-            let why = "its objects are deleted";
-            plan.push(set_status(NAME, why, definition, object["status"].take()));
-        } else if left.is_empty() {
+            let intent_reason = "its objects are deleted";
+            plan.push(set_status(
+                NAME,
+                intent_reason,
+                definition,
+                object["status"].take(),
+            ));
+        } else if remaining.is_empty() {
             plan.push(finalize(definition, own, &others));
         }
         plan
@@ -116,17 +126,17 @@ impl Controller for Cleanup {
 }
 
 /// Whether the program itself serves what the definition describes, whose objects are not the definition's to end.
-fn overlaps(view: &View, definition: &DefinitionOutline) -> bool {
+fn overlaps(view: &View, definition: &CrdSummary) -> bool {
     let plural = definition.names["plural"].as_str().unwrap_or_default();
     let served = view.kinds().find(&definition.group, "", plural);
-    served.is_some_and(|kind| !kind.is_defined())
+    served.is_some_and(|kind| !kind.is_from_crd())
 }
 
 /// Deletes what is not being deleted yet.
 fn delete(view: &View, kind: &Kind, objects: &[ObjectKey], plan: &mut Plan) {
     let objects = objects.iter().filter_map(|key| view.get(kind, key));
-    let staying = objects.filter(|it| it.metadata().deletion_timestamp.is_none());
-    for object in staying.take(MAX_DELETIONS) {
+    let not_terminating = objects.filter(|it| it.metadata().deletion_timestamp.is_none());
+    for object in not_terminating.take(MAX_DELETIONS) {
         let metadata = object.metadata();
         let action = Action::Delete {
             kind: kind.clone(),
@@ -142,14 +152,14 @@ fn delete(view: &View, kind: &Kind, objects: &[ObjectKey], plan: &mut Plan) {
 }
 
 /// Takes the finalizer away.
-fn finalize(definition: &DefinitionOutline, own: Option<&Kind>, others: &[&String]) -> Intent {
+fn finalize(definition: &CrdSummary, own: Option<&Kind>, others: &[&String]) -> Intent {
     let metadata = &definition.metadata;
     let finalizers = match others.is_empty() {
         true => Value::Null,
         false => json!(others),
     };
     let identity = json!({"uid": metadata.uid, "resourceVersion": metadata.resource_version, "finalizers": finalizers});
-    let action = Action::FinalizeDefinition {
+    let action = Action::FinalizeCrd {
         objects: own.cloned(),
         name: metadata.name.clone().unwrap_or_default(),
         patch: json!({ "metadata": identity }),
@@ -165,7 +175,7 @@ mod tests {
     use std::sync::Arc;
     use trireme_model::kinds;
     use trireme_model::kinds::Kinds;
-    use trireme_model::kinds::custom::Definition;
+    use trireme_model::kinds::custom::ParsedCrd;
 
     fn definition() -> Value {
         let names =
@@ -181,7 +191,7 @@ mod tests {
         let now: Timestamp = "2026-01-01T00:00:01Z".parse().unwrap();
         let mut view = View::new(now);
         if served {
-            let read = Definition::read(definition).unwrap();
+            let read = ParsedCrd::read(definition).unwrap();
             view.set_kinds(Arc::new(Kinds::with(&[read]).unwrap()));
         }
         let kind = kinds::CUSTOM_RESOURCE_DEFINITION;
@@ -191,11 +201,11 @@ mod tests {
     }
 
     fn plan(view: &View) -> Plan {
-        Cleanup.reconcile(view, &ObjectKey::cluster("tabs.example.com"), 0)
+        CrdFinalizerController.reconcile(view, &ObjectKey::cluster("tabs.example.com"), 0)
     }
 
     #[test]
-    fn objects_go_before_their_definition() {
+    fn deletes_custom_resources_before_crd() {
         let definition = definition();
         let mut view = view(&definition, true);
         let kind = view
@@ -219,7 +229,7 @@ mod tests {
         let key = ObjectKey::cluster("a");
         view.update(&kind, Change::Delete(key)).unwrap();
         let intents = plan(&view).intents;
-        let Action::FinalizeDefinition { objects, patch, .. } = &intents[0].action else {
+        let Action::FinalizeCrd { objects, patch, .. } = &intents[0].action else {
             panic!("{intents:?}");
         };
         assert_eq!(objects.as_ref(), Some(&kind));
@@ -227,11 +237,11 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_comes_late_is_waited_for() {
+    fn waits_for_kind_registration() {
         let mut view = view(&definition(), false);
         let waiting = plan(&view);
         assert!(waiting.is_empty() && waiting.requeue_after.is_some());
-        view.set_now(view.now() + TABLE_LAG_MAX);
+        view.set_now(view.now() + KIND_REGISTRATION_TIMEOUT);
         assert_eq!(plan(&view).intents.len(), 1);
     }
 }

@@ -12,15 +12,15 @@ use trireme_model::kinds::{self, Kind, set_definition_condition};
 use super::Controller;
 use crate::intent::{Action, Intent, Plan, Subresource};
 use crate::key::ObjectKey;
-use crate::view::{DefinitionOutline, Object, View};
+use crate::view::{CrdSummary, Object, View};
 
 const NAME: &str = "customresourcedefinition-controller";
 /// Most writes of one reconciliation; the next goes on when the view has seen these.
 const MAX_WRITES: usize = 500;
 
-pub(crate) struct Definitions;
+pub(crate) struct CrdNamingController;
 
-impl Controller for Definitions {
+impl Controller for CrdNamingController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -42,7 +42,7 @@ impl Controller for Definitions {
         let mut plan = Plan::default();
         let all = view.objects.definitions.values();
         let group = all.filter(|it| it.group == key.name);
-        let mut taken = Taken::default();
+        let mut taken = UsedNames::default();
         for definition in group.clone() {
             taken.add(&definition.status["acceptedNames"]);
         }
@@ -63,7 +63,7 @@ impl Controller for Definitions {
 pub(super) fn set_status(
     controller: &'static str,
     reason: &str,
-    definition: &DefinitionOutline,
+    definition: &CrdSummary,
     status: Value,
 ) -> Intent {
     let metadata = &definition.metadata;
@@ -80,12 +80,12 @@ pub(super) fn set_status(
 
 /// The names of a group that somebody has.
 #[derive(Default)]
-struct Taken {
+struct UsedNames {
     resources: BTreeSet<String>,
     kinds: BTreeSet<String>,
 }
 
-impl Taken {
+impl UsedNames {
     fn add(&mut self, names: &Value) {
         let text = |field: &str| names[field].as_str().map(str::to_owned);
         self.resources.extend(text("plural"));
@@ -102,10 +102,10 @@ fn short_names(names: &Value) -> impl Iterator<Item = &str> {
 }
 
 /// What changes of a definition's status, as a merge patch.
-fn status(definition: &DefinitionOutline, taken: &Taken, now: Timestamp) -> Option<Value> {
-    let (wanted, old) = (&definition.names, &definition.status["acceptedNames"]);
+fn status(definition: &CrdSummary, taken: &UsedNames, now: Timestamp) -> Option<Value> {
+    let (requested, old) = (&definition.names, &definition.status["acceptedNames"]);
     let mut names = old.as_object().cloned().unwrap_or_default();
-    let conflict = accept(wanted, old, taken, &mut names);
+    let conflict = accept_names(requested, old, taken, &mut names);
     let mut object = json!({"status": {"conditions": definition.status["conditions"]}});
     let mut set = |kind: &str, status: &str, reason: &str, message: &str| {
         set_definition_condition(&mut object, kind, status, reason, message, now);
@@ -117,10 +117,10 @@ fn status(definition: &DefinitionOutline, taken: &Taken, now: Timestamp) -> Opti
     let accepted = conflict.is_none();
     let (reason, message) =
         conflict.unwrap_or_else(|| ("NoConflicts", "no conflicts found".to_owned()));
-    let holds = if accepted { "True" } else { "False" };
-    set("NamesAccepted", holds, reason, &message);
-    if !definition.holds("Established") {
-        let (status, reason, message) = match (accepted, definition.bad_authority) {
+    let accepted_status = if accepted { "True" } else { "False" };
+    set("NamesAccepted", accepted_status, reason, &message);
+    if !definition.is_condition_true("Established") {
+        let (status, reason, message) = match (accepted, definition.invalid_ca_bundle) {
             (false, _) => ("False", "NotAccepted", "not all names are accepted"),
             (true, true) => (
                 "False",
@@ -148,18 +148,18 @@ fn status(definition: &DefinitionOutline, taken: &Taken, now: Timestamp) -> Opti
 }
 
 /// Takes over what is wanted and free. Answers with the last name that is not, as Kubernetes does.
-fn accept(
-    wanted: &Value,
+fn accept_names(
+    requested: &Value,
     old: &Value,
-    taken: &Taken,
+    taken: &UsedNames,
     names: &mut Map<String, Value>,
 ) -> Option<(&'static str, String)> {
     let mut conflict = None;
-    let mut take = |field: &str| match wanted.get(field) {
+    let mut take = |field: &str| match requested.get(field) {
         Some(value) => names.insert(field.to_owned(), value.clone()),
         None => names.remove(field),
     };
-    let refused = |name: &str| format!("{name:?} is already in use");
+    let in_use_message = |name: &str| format!("{name:?} is already in use");
     for (field, reason, used) in [
         ("plural", "PluralConflict", &taken.resources),
         ("singular", "SingularConflict", &taken.resources),
@@ -171,15 +171,15 @@ fn accept(
             "shortNames" => short_names(old).collect(),
             _ => old[field].as_str().into_iter().collect(),
         };
-        let asked: Vec<&str> = match field {
-            "shortNames" => short_names(wanted).collect(),
-            _ => wanted[field].as_str().into_iter().collect(),
+        let candidates: Vec<&str> = match field {
+            "shortNames" => short_names(requested).collect(),
+            _ => requested[field].as_str().into_iter().collect(),
         };
-        let in_use = asked
+        let in_use = candidates
             .into_iter()
             .filter(|name| !own.contains(name) && used.contains(*name));
-        let faults: Vec<String> = in_use.map(refused).collect();
-        match faults.as_slice() {
+        let errors: Vec<String> = in_use.map(in_use_message).collect();
+        match errors.as_slice() {
             [] => drop(take(field)),
             [one] => conflict = Some((reason, one.clone())),
             many => conflict = Some((reason, format!("[{}]", many.join(", ")))),

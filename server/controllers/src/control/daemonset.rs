@@ -1,6 +1,6 @@
 //! DaemonSet: a pod on every node that fits, replaced node by node when its template changes.
 
-mod place;
+mod placement;
 mod update;
 
 use std::borrow::Cow;
@@ -12,21 +12,21 @@ use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind};
 
 use super::history::{Collision, HASH_LABEL, history};
-use super::offspring::{Names, Parent, slow_start_wave};
 use super::ownership::selecting;
-use super::replicas::{BURST_REPLICAS, of_pod};
-use super::{Controller, leaving_namespace, nonzero, object_value};
+use super::pod_control::{NameGenerator, Parent, slow_start_wave};
+use super::replicas::{BURST_REPLICAS, workloads_for_pod};
+use super::{Controller, is_namespace_terminating, nonzero, object_value};
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::pod::{availability, is_finished, is_ready, is_terminating, phase_of};
 use crate::view::{Object, View};
-use place::Place;
+use placement::NodePlacement;
 
 const NAME: &str = "daemonset-controller";
 
-pub(crate) struct DaemonSets;
+pub(crate) struct DaemonSetController;
 
-impl Controller for DaemonSets {
+impl Controller for DaemonSetController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -59,7 +59,7 @@ impl Controller for DaemonSets {
         if kind != kinds::POD {
             return Vec::new();
         }
-        of_pod(kinds::DAEMON_SET, before, after, |pod| {
+        workloads_for_pod(kinds::DAEMON_SET, before, after, |pod| {
             selecting(&view.objects.daemon_sets, pod, |set| {
                 Some(Cow::Borrowed(&set.spec.as_ref()?.selector))
             })
@@ -81,51 +81,51 @@ impl Controller for DaemonSets {
         };
         let collisions = set.status.as_ref().and_then(|it| it.collision_count);
         let collisions = collisions.unwrap_or(0);
-        let past = match history(view, &parent, &spec.template, collisions, &mut plan) {
-            Ok(past) => past,
+        let revisions = match history(view, &parent, &spec.template, collisions, &mut plan) {
+            Ok(revisions) => revisions,
             Err(Collision) => {
                 let mut status = set.status.clone().unwrap_or_default();
                 status.collision_count = Some(collisions + 1);
-                plan.push(write(set, status));
+                plan.push(update_status(set, status));
                 return plan;
             }
         };
         let pods = parent.claim_pods(view, &spec.selector, |pod| !is_finished(pod), &mut plan);
-        let hash = &past.current.hash;
-        let places = places(view, spec, &pods, hash);
-        let status = status(view, set, &places, collisions, &mut plan);
+        let hash = &revisions.current.hash;
+        let placements = node_placements(view, spec, &pods, hash);
+        let status = status(view, set, &placements, collisions, &mut plan);
         if set.status.as_ref() != Some(&status) {
-            plan.push(write(set, status));
+            plan.push(update_status(set, status));
         }
-        if parent.leaves() {
+        if parent.is_terminating() {
             return plan;
         }
         let is_live = |hash: &str| pods.iter().any(|pod| hash_of(pod) == Some(hash));
-        past.forget_old(
+        revisions.truncate_history(
             &parent,
             spec.revision_history_limit,
             |old| is_live(&old.hash),
             &mut plan,
         );
         let wave = u32::from(!plan.is_empty());
-        let steps = update::steps(view, spec, &places, &mut plan);
-        let gone = steps.deleted.iter().take(BURST_REPLICAS);
-        for (pod, why) in gone {
-            plan.push(parent.delete((*why).to_owned(), pod).in_wave(wave));
+        let steps = update::steps(view, spec, &placements, &mut plan);
+        let deletions = steps.deleted.iter().take(BURST_REPLICAS);
+        for (pod, reason) in deletions {
+            plan.push(parent.delete((*reason).to_owned(), pod).in_wave(wave));
         }
-        if leaving_namespace(view, parent.namespace()) {
+        if is_namespace_terminating(view, parent.namespace()) {
             return plan;
         }
-        let mut names = Names::new(view, &parent, seed);
+        let mut names = NameGenerator::new(view, &parent, seed);
         for (number, node) in steps.created.iter().take(BURST_REPLICAS).enumerate() {
             let mut pod = parent.pod(Some(&spec.template));
             let labels = pod.metadata.labels.get_or_insert_default();
             labels.insert(HASH_LABEL.to_owned(), hash.clone());
-            place::bind(&mut pod, node);
-            names.name(&mut pod, parent.name());
-            let why = format!("node {node} has none of its pods");
+            placement::pin_to_node(&mut pod, node);
+            names.assign(&mut pod, parent.name());
+            let reason = format!("node {node} has none of its pods");
             let wave = wave + slow_start_wave(number);
-            plan.push(parent.create(why, &pod).in_wave(wave));
+            plan.push(parent.create(reason, &pod).in_wave(wave));
         }
         plan
     }
@@ -137,22 +137,22 @@ fn hash_of(pod: &Pod) -> Option<&str> {
 }
 
 /// Every node with what it has and should have. Pods of nodes that are gone are collected by others.
-fn places<'v>(
+fn node_placements<'v>(
     view: &'v View,
     spec: &DaemonSetSpec,
     pods: &[&'v Arc<Pod>],
     hash: &str,
-) -> Vec<Place<'v>> {
+) -> Vec<NodePlacement<'v>> {
     let mut by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
     for &pod in pods {
         if is_finished(pod) && is_terminating(pod) {
             continue;
         }
-        if let Some(node) = place::node_meant(pod) {
+        if let Some(node) = placement::target_node_name(pod) {
             by_node.entry(node).or_default().push(pod);
         }
     }
-    let model = place::model(&spec.template);
+    let model = placement::daemon_pod_spec(&spec.template);
     view.nodes()
         .map(|node| {
             let name = node.metadata.name.as_deref().unwrap_or_default();
@@ -163,12 +163,12 @@ fn places<'v>(
                 let name = pod.metadata.name.clone();
                 (phase_of(pod) != "Running", created, name)
             });
-            let (runs, stays) = place::fits(&model, node);
+            let (runs, stays) = placement::should_run_on_node(&model, node);
             let is_new = |pod: &&Arc<Pod>| hash_of(pod) == Some(hash);
-            Place {
+            NodePlacement {
                 node: name,
-                runs,
-                stays,
+                should_run: runs,
+                should_continue_running: stays,
                 updated: pods.iter().copied().filter(is_new).collect(),
                 outdated: pods.iter().copied().filter(|pod| !is_new(pod)).collect(),
                 pods,
@@ -180,13 +180,13 @@ fn places<'v>(
 fn status(
     view: &View,
     set: &DaemonSet,
-    places: &[Place<'_>],
+    placements: &[NodePlacement<'_>],
     collisions: i32,
     plan: &mut Plan,
 ) -> DaemonSetStatus {
     let old = set.status.clone().unwrap_or_default();
     let spec = set.spec.as_ref();
-    let patience = spec.and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
+    let min_ready_seconds = spec.and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
     let mut new = DaemonSetStatus {
         conditions: old.conditions,
         collision_count: nonzero(collisions),
@@ -194,9 +194,9 @@ fn status(
         ..DaemonSetStatus::default()
     };
     let (mut updated, mut available) = (0, 0);
-    for place in places {
-        let first = place.pods.first();
-        if !place.runs {
+    for placement in placements {
+        let first = placement.pods.first();
+        if !placement.should_run {
             new.number_misscheduled += i32::from(first.is_some());
             continue;
         }
@@ -204,8 +204,8 @@ fn status(
         let Some(pod) = first else { continue };
         new.current_number_scheduled += 1;
         new.number_ready += i32::from(is_ready(pod));
-        updated += i32::from(place.outdated.is_empty());
-        match availability(pod, patience, view.now()) {
+        updated += i32::from(placement.outdated.is_empty());
+        match availability(pod, min_ready_seconds, view.now()) {
             Ok(()) => available += 1,
             Err(Some(wait)) => plan.requeue(wait),
             Err(None) => {}
@@ -217,7 +217,7 @@ fn status(
     new
 }
 
-fn write(set: &DaemonSet, status: DaemonSetStatus) -> Intent {
+fn update_status(set: &DaemonSet, status: DaemonSetStatus) -> Intent {
     let mut updated = DaemonSet::clone(set);
     updated.status = Some(status);
     Intent::new(

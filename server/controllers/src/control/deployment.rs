@@ -18,12 +18,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 
-pub(super) use self::bounds::resolve;
+pub(super) use self::bounds::resolve_int_or_percent;
 use self::bounds::{Bounds, is_recreate};
-use self::rollout::{Member, Rollout, size_of};
+use self::rollout::{Member, Rollout, replicas_of};
 use self::status::Newest;
 use super::ownership::{self, Claim, claim, selecting};
-use super::{Controller, leaving_namespace, object_value};
+use super::{Controller, is_namespace_terminating, object_value};
 use crate::intent::{Action, EventRecord, Intent, Plan, Propagation, Subresource};
 use crate::key::ObjectKey;
 use crate::pod::{availability, is_active, is_finished};
@@ -31,7 +31,7 @@ use crate::view::{Object, View, controller_of, in_namespace};
 
 const NAME: &str = "deployment-controller";
 
-pub(crate) struct Deployments;
+pub(crate) struct DeploymentController;
 
 /// The Deployment's key behind a ReplicaSet.
 fn owner_key(set: &ObjectMeta) -> Option<ObjectKey> {
@@ -40,7 +40,7 @@ fn owner_key(set: &ObjectMeta) -> Option<ObjectKey> {
     Some(ObjectKey::new(set.namespace.clone()?, owner.name.clone()))
 }
 
-impl Controller for Deployments {
+impl Controller for DeploymentController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -94,32 +94,32 @@ impl Controller for Deployments {
         let Some(spec) = deployment.spec.as_ref() else {
             return Plan::default();
         };
-        let step = Step {
+        let step = Reconciliation {
             view,
             deployment,
             spec,
             plan: Plan::default(),
         };
-        step.take()
+        step.run()
     }
 }
 
 /// One reconciliation.
-struct Step<'a> {
+struct Reconciliation<'a> {
     view: &'a View,
     deployment: &'a Arc<Deployment>,
     spec: &'a DeploymentSpec,
     plan: Plan,
 }
 
-impl Step<'_> {
+impl Reconciliation<'_> {
     fn name(&self) -> &str {
         self.deployment.metadata.name.as_deref().unwrap_or_default()
     }
 
-    fn take(mut self) -> Plan {
-        let leaves = self.deployment.metadata.deletion_timestamp.is_some();
-        let mut rollout = self.rollout(leaves);
+    fn run(mut self) -> Plan {
+        let terminating = self.deployment.metadata.deletion_timestamp.is_some();
+        let mut rollout = self.rollout(terminating);
         if !self.plan.is_empty() {
             // Adoptions first: sizes are reckoned over what is really ours.
             return self.plan;
@@ -130,7 +130,7 @@ impl Step<'_> {
             .status
             .as_ref()
             .and_then(|status| status.collision_count);
-        if !leaves {
+        if !terminating {
             let paused = self.spec.paused == Some(true);
             let old: Vec<ReplicaSet> = rollout.old.iter().map(|it| it.set.clone()).collect();
             let revision = revision::next_revision(&old);
@@ -141,23 +141,33 @@ impl Step<'_> {
                 }
                 newest = Newest::Found(member.set.metadata.name.clone().unwrap_or_default());
             }
-            if paused || rollout.is_resize() {
+            if paused || rollout.is_scaling_event() {
                 rollout.resize();
                 if paused {
-                    self.clean_history(&rollout);
+                    self.cleanup_history(&rollout);
                 }
             } else if rollout.recreate {
-                if !rollout.empty_old() && !self.old_pods_remain(&rollout) {
-                    self.advance_newest(&mut rollout, revision, &mut newest, &mut collisions);
+                if !rollout.scale_old_to_zero() && !self.old_pods_remain(&rollout) {
+                    self.reconcile_new_replica_set(
+                        &mut rollout,
+                        revision,
+                        &mut newest,
+                        &mut collisions,
+                    );
                 }
-            } else if !self.advance_newest(&mut rollout, revision, &mut newest, &mut collisions) {
-                rollout.shrink_old();
+            } else if !self.reconcile_new_replica_set(
+                &mut rollout,
+                revision,
+                &mut newest,
+                &mut collisions,
+            ) {
+                rollout.scale_down_old();
             }
             if !paused && status::is_complete(self.deployment, &rollout) {
-                self.clean_history(&rollout);
+                self.cleanup_history(&rollout);
             }
-            self.write_members(&rollout);
-            if self.write_revision(&rollout) {
+            self.update_replica_sets(&rollout);
+            if self.update_revision(&rollout) {
                 return self.plan;
             }
         }
@@ -186,7 +196,7 @@ impl Step<'_> {
     }
 
     /// Working copies of all ReplicaSets that are ours; adoptions and releases go into the plan.
-    fn rollout(&mut self, leaves: bool) -> Rollout {
+    fn rollout(&mut self, terminating: bool) -> Rollout {
         let owner = &self.deployment.metadata;
         let uid = owner.uid.as_deref().unwrap_or_default();
         let namespace = owner.namespace.as_deref().unwrap_or_default();
@@ -196,8 +206,8 @@ impl Step<'_> {
         let mut members = Vec::new();
         for set in self.view.replica_sets_of(uid).chain(orphans) {
             let kind = kinds::REPLICA_SET;
-            match claim(owner, leaves, &self.spec.selector, &set.metadata) {
-                Claim::Mine => members.push(self.member(set)),
+            match claim(owner, terminating, &self.spec.selector, &set.metadata) {
+                Claim::Owned => members.push(self.member(set)),
                 Claim::Adopt => self.plan.push(ownership::adopt(
                     NAME,
                     kinds::DEPLOYMENT,
@@ -212,7 +222,7 @@ impl Step<'_> {
                     kind,
                     &set.metadata,
                 )),
-                Claim::NotMine => {}
+                Claim::Ignore => {}
             }
         }
         members.sort_by_key(|member: &Member| {
@@ -222,7 +232,8 @@ impl Step<'_> {
         // Should two have the same template, the older one is it: the choice has to be stable.
         let position = members.iter().position(|member| {
             let template = member.set.spec.as_ref().and_then(|it| it.template.as_ref());
-            template.is_some_and(|template| template::same(template, &self.spec.template))
+            template
+                .is_some_and(|template| template::equal_ignore_hash(template, &self.spec.template))
         });
         let newest = position.map(|position| members.remove(position));
         Rollout {
@@ -251,7 +262,7 @@ impl Step<'_> {
             set: ReplicaSet::clone(set),
             original: ReplicaSet::clone(set),
             available: reported
-                .min(size_of(set))
+                .min(replicas_of(set))
                 .min(i32::try_from(available_pods).unwrap_or(i32::MAX)),
             active: i32::try_from(pods().count()).unwrap_or(i32::MAX),
         }
@@ -266,7 +277,7 @@ impl Step<'_> {
     }
 
     /// Creates the newest ReplicaSet or grows it. Answers whether there was anything to do.
-    fn advance_newest(
+    fn reconcile_new_replica_set(
         &mut self,
         rollout: &mut Rollout,
         revision: i64,
@@ -276,7 +287,7 @@ impl Step<'_> {
         if rollout.newest.is_some() {
             return rollout.scale_newest();
         }
-        if leaving_namespace(
+        if is_namespace_terminating(
             self.view,
             self.deployment
                 .metadata
@@ -296,7 +307,7 @@ impl Step<'_> {
         }
         *newest = Newest::Created(key.name.clone());
         let owner = &self.deployment.metadata;
-        let size = size_of(&set);
+        let size = replicas_of(&set);
         let mut intent = Intent::new(
             NAME,
             format!("Deployment {} has a new template", self.name()),
@@ -359,18 +370,18 @@ impl Step<'_> {
             }),
             status: None,
         };
-        revision::note_size(&mut set, &rollout.bounds);
+        revision::set_replicas_annotations(&mut set, &rollout.bounds);
         revision::annotate_newest(&mut set, self.deployment, revision);
         set
     }
 
     /// Writes every ReplicaSet that changed.
-    fn write_members(&mut self, rollout: &Rollout) {
+    fn update_replica_sets(&mut self, rollout: &Rollout) {
         for member in rollout.members() {
             if member.set == member.original {
                 continue;
             }
-            let (before, after) = (size_of(&member.original), member.size());
+            let (before, after) = (replicas_of(&member.original), member.size());
             let name = member.set.metadata.name.clone().unwrap_or_default();
             let direction = if after > before { "up" } else { "down" };
             let reason = if before == after {
@@ -400,14 +411,14 @@ impl Step<'_> {
 
     /// Copies the newest ReplicaSet's number to the Deployment. Answers whether that is a write:
     /// the status then waits for the next round, as its resource version would be out of date.
-    fn write_revision(&mut self, rollout: &Rollout) -> bool {
+    fn update_revision(&mut self, rollout: &Rollout) -> bool {
         let Some(newest) = &rollout.newest else {
             return false;
         };
         let revision = revision::annotation(&newest.set.metadata, revision::REVISION);
         let owner = &self.deployment.metadata;
-        let known = revision::annotation(owner, revision::REVISION);
-        let Some(revision) = revision.filter(|revision| Some(*revision) != known) else {
+        let current = revision::annotation(owner, revision::REVISION);
+        let Some(revision) = revision.filter(|revision| Some(*revision) != current) else {
             return false;
         };
         self.plan.push(Intent::new(
@@ -429,7 +440,7 @@ impl Step<'_> {
     }
 
     /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.
-    fn clean_history(&mut self, rollout: &Rollout) {
+    fn cleanup_history(&mut self, rollout: &Rollout) {
         let limit = self.spec.revision_history_limit.unwrap_or(10);
         let limit = usize::try_from(limit).unwrap_or(0);
         let mut kept: Vec<&Member> = rollout
@@ -438,7 +449,7 @@ impl Step<'_> {
             .filter(|member| member.set.metadata.deletion_timestamp.is_none())
             .collect();
         kept.sort_by_key(|member| {
-            let number = revision::number(&member.set.metadata, revision::REVISION);
+            let number = revision::integer_annotation(&member.set.metadata, revision::REVISION);
             (number, member.set.metadata.creation_timestamp.clone())
         });
         let surplus = kept.len().saturating_sub(limit);

@@ -1,11 +1,11 @@
 //! Pods leave a device whose NoExecute taint their claim does not tolerate, or no longer.
 
 use k8s_openapi::api::core::v1::Pod;
-use trireme_model::devices::is_reserved_for;
+use trireme_model::dra::is_reserved_for;
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, disrupted, object_value};
-use crate::devices::{eviction, used_by};
+use super::{Controller, disruption_condition, object_value};
+use crate::dra::{eviction, used_by};
 use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::pod::{is_active, node_of};
@@ -13,9 +13,9 @@ use crate::view::{Object, View};
 
 const NAME: &str = "device-taint-eviction-controller";
 
-pub(crate) struct DeviceTaints;
+pub(crate) struct DeviceTaintEvictionController;
 
-impl Controller for DeviceTaints {
+impl Controller for DeviceTaintEvictionController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -47,10 +47,10 @@ impl Controller for DeviceTaints {
         match eviction(view, claim) {
             None => {}
             Some((at, _)) if at > view.now() => plan.requeue(at.duration_since(view.now())),
-            Some((_, why)) => {
+            Some((_, reason)) => {
                 for pod in view.pods_claiming(key) {
                     if is_active(pod) && node_of(pod).is_some() && is_reserved_for(claim, pod) {
-                        evict(view, pod, &why, &mut plan);
+                        evict(view, pod, &reason, &mut plan);
                     }
                 }
             }
@@ -59,19 +59,19 @@ impl Controller for DeviceTaints {
     }
 }
 
-fn evict(view: &View, pod: &Pod, why: &str, plan: &mut Plan) {
+fn evict(view: &View, pod: &Pod, reason: &str, plan: &mut Plan) {
     let mut updated = pod.clone();
-    if disrupted::mark(
+    if disruption_condition::mark(
         updated.status.get_or_insert_default(),
         "DeletionByDeviceTaintManager",
-        why,
+        reason,
         view.now(),
     ) {
         let action = Action::UpdateStatus {
             kind: kinds::POD.clone(),
             object: object_value(&updated),
         };
-        plan.push(Intent::new(NAME, why, action));
+        plan.push(Intent::new(NAME, reason, action));
     }
     let ObjectKey { namespace, name } = ObjectKey::of(&pod.metadata);
     let action = Action::Delete {
@@ -87,7 +87,11 @@ fn evict(view: &View, pod: &Pod, why: &str, plan: &mut Plan) {
         kinds::POD,
         &pod.metadata,
         "DeviceTaintManagerEviction",
-        format!("Marking for deletion: {why}"),
+        format!("Marking for deletion: {reason}"),
     );
-    plan.push(Intent::new(NAME, why, action).with_event(event).in_wave(1));
+    plan.push(
+        Intent::new(NAME, reason, action)
+            .with_event(event)
+            .in_wave(1),
+    );
 }

@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Owne
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, object_value, second};
+use super::{Controller, object_value, truncate_to_seconds};
 use crate::intent::{Action, EventRecord, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::labels::{Labels, selects};
@@ -26,9 +26,9 @@ const NAME: &str = "disruption-controller";
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_mins(2);
 const CONDITION: &str = "DisruptionAllowed";
 
-pub(crate) struct DisruptionBudgets;
+pub(crate) struct DisruptionController;
 
-impl Controller for DisruptionBudgets {
+impl Controller for DisruptionController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -50,12 +50,12 @@ impl Controller for DisruptionBudgets {
         let budgets = in_namespace(&view.objects.pod_disruption_budgets, namespace);
         if kind == kinds::POD {
             let states = [before, after];
-            let concerns = |budget: &PodDisruptionBudget| {
+            let selects_pod = |budget: &PodDisruptionBudget| {
                 let mut states = states.iter().flatten();
                 states.any(|pod| covers(budget, pod.metadata()))
             };
             return budgets
-                .filter(|(_, budget)| concerns(budget))
+                .filter(|(_, budget)| selects_pod(budget))
                 .map(|(key, _)| key.clone())
                 .collect();
         }
@@ -73,10 +73,10 @@ impl Controller for DisruptionBudgets {
         };
         let old = budget.status.clone().unwrap_or_default();
         let spec = budget.spec.clone().unwrap_or_default();
-        let pods = covered(view, budget, &key.namespace);
+        let pods = selected_pods(view, budget, &key.namespace);
         let mut event = None;
-        let status = match demand(view, &spec, &pods) {
-            Ok(demand) => {
+        let status = match expected_counts(view, &spec, &pods) {
+            Ok(counts) => {
                 if pods.is_empty() {
                     let text = "No matching pods found";
                     event = Some(EventRecord::normal(
@@ -85,21 +85,21 @@ impl Controller for DisruptionBudgets {
                         "NoPods",
                         text,
                     ));
-                } else if demand.unmanaged {
+                } else if counts.unmanaged {
                     event = Some(unmanaged(budget));
                 }
                 let disrupted = disrupted(view, key, &old, &pods, &mut plan);
-                count(view, budget, &old, &pods, &demand, disrupted)
+                compute_status(view, budget, &old, &pods, &counts, disrupted)
             }
             // What cannot be counted is not given away.
-            Err(why) => {
+            Err(error) => {
                 event = Some(EventRecord::warning(
                     kinds::POD_DISRUPTION_BUDGET,
                     &budget.metadata,
                     "CalculateExpectedPodCountFailed",
-                    format!("Failed to calculate the number of expected pods: {why}"),
+                    format!("Failed to calculate the number of expected pods: {error}"),
                 ));
-                let conditions = conditions(view, &old, false, "SyncFailed", &why, None);
+                let conditions = conditions(view, &old, false, "SyncFailed", &error, None);
                 PodDisruptionBudgetStatus {
                     disruptions_allowed: Some(0),
                     conditions: Some(conditions),
@@ -131,7 +131,7 @@ pub(crate) fn covers(budget: &PodDisruptionBudget, pod: &ObjectMeta) -> bool {
     selector.is_some_and(|selector| selects(selector, pod))
 }
 
-fn covered(view: &View, budget: &PodDisruptionBudget, namespace: &str) -> Vec<Arc<Pod>> {
+fn selected_pods(view: &View, budget: &PodDisruptionBudget, namespace: &str) -> Vec<Arc<Pod>> {
     let selector = budget.spec.as_ref().and_then(|it| it.selector.as_ref());
     let none = Labels::new();
     let labels = selector.and_then(|it| it.match_labels.as_ref());
@@ -141,43 +141,45 @@ fn covered(view: &View, budget: &PodDisruptionBudget, namespace: &str) -> Vec<Ar
 }
 
 /// What a budget asks for.
-struct Demand {
+struct ExpectedCounts {
     expected: i32,
     healthy: i32,
     /// Some of the pods have no controller, and so no size that they are a share of.
     unmanaged: bool,
 }
 
-fn demand(
+fn expected_counts(
     view: &View,
     spec: &PodDisruptionBudgetSpec,
     pods: &[Arc<Pod>],
-) -> Result<Demand, String> {
-    let whole = |healthy: i32| Demand {
+) -> Result<ExpectedCounts, String> {
+    let whole = |healthy: i32| ExpectedCounts {
         expected: i32::try_from(pods.len()).unwrap_or(i32::MAX),
         healthy,
         unmanaged: false,
     };
     match (&spec.max_unavailable, &spec.min_available) {
-        (Some(most), _) => {
+        (Some(max_unavailable), _) => {
             let (expected, unmanaged) = expected_pods(view, pods)?;
-            let healthy = expected.saturating_sub(scaled(most, expected)).max(0);
-            Ok(Demand {
+            let healthy = expected
+                .saturating_sub(resolve_rounding_up(max_unavailable, expected))
+                .max(0);
+            Ok(ExpectedCounts {
                 expected,
                 healthy,
                 unmanaged,
             })
         }
-        (None, Some(IntOrString::Int(least))) => Ok(whole(*least)),
-        (None, Some(least)) => {
+        (None, Some(IntOrString::Int(min_available))) => Ok(whole(*min_available)),
+        (None, Some(min_available)) => {
             let (expected, unmanaged) = expected_pods(view, pods)?;
-            Ok(Demand {
+            Ok(ExpectedCounts {
                 expected,
-                healthy: scaled(least, expected),
+                healthy: resolve_rounding_up(min_available, expected),
                 unmanaged,
             })
         }
-        (None, None) => Ok(Demand {
+        (None, None) => Ok(ExpectedCounts {
             expected: 0,
             ..whole(0)
         }),
@@ -185,7 +187,7 @@ fn demand(
 }
 
 /// A number of pods, shares rounded up.
-fn scaled(amount: &IntOrString, of: i32) -> i32 {
+fn resolve_rounding_up(amount: &IntOrString, of: i32) -> i32 {
     let percent = match amount {
         IntOrString::Int(number) => return *number,
         IntOrString::String(text) => text.trim_end_matches('%').parse().unwrap_or(0_i64),
@@ -207,7 +209,7 @@ fn expected_pods(view: &View, pods: &[Arc<Pod>]) -> Result<(i32, bool), String> 
         if !seen.insert(&owner.uid) {
             continue;
         }
-        let (uid, size) = controller_size(view, &pod.metadata, owner)?;
+        let (uid, size) = controller_scale(view, &pod.metadata, owner)?;
         sizes.insert(uid, size);
     }
     let total = sizes
@@ -218,16 +220,16 @@ fn expected_pods(view: &View, pods: &[Arc<Pod>]) -> Result<(i32, bool), String> 
 
 /// Uid and size of what decides how many pods there are: of a Deployment in the place of its ReplicaSets, which
 /// share its pods during a rollout.
-fn controller_size(
+fn controller_scale(
     view: &View,
     pod: &ObjectMeta,
     owner: &OwnerReference,
 ) -> Result<(String, i32), String> {
     let mut found = view.by_uid(&owner.uid);
     if let Some(Object::ReplicaSet(set)) = &found
-        && let Some(above) = controller_of(&set.metadata)
-        && kinds::DEPLOYMENT.is_named_by(&above.api_version, &above.kind)
-        && let Some(deployment) = view.by_uid(&above.uid)
+        && let Some(parent) = controller_of(&set.metadata)
+        && kinds::DEPLOYMENT.is_named_by(&parent.api_version, &parent.kind)
+        && let Some(deployment) = view.by_uid(&parent.uid)
     {
         found = Some(deployment);
     }
@@ -236,19 +238,19 @@ fn controller_size(
         .and_then(|found| Some((found, scale(found)?)))
     {
         Some((found, size)) => Ok((found.metadata().uid.clone().unwrap_or_default(), size)),
-        None => Err(why_unknown(view, pod, owner)),
+        None => Err(unknown_scale_error(view, pod, owner)),
     }
 }
 
 /// Why nobody can say how many pods there should be, in the words of Kubernetes' controller.
-fn why_unknown(view: &View, pod: &ObjectMeta, owner: &OwnerReference) -> String {
+fn unknown_scale_error(view: &View, pod: &ObjectMeta, owner: &OwnerReference) -> String {
     let OwnerReference {
         api_version, kind, ..
     } = owner;
     match view.kinds().find_kind(api_version, kind) {
         None => format!("no matches for kind {kind:?} in version {api_version:?}"),
-        Some(known) if known.subresource("scale").is_none() => {
-            let resource = known.group_resource();
+        Some(existing) if existing.subresource("scale").is_none() => {
+            let resource = existing.group_resource();
             format!("{resource} does not implement the scale subresource")
         }
         Some(_) => {
@@ -279,18 +281,20 @@ fn disrupted(
     pods: &[Arc<Pod>],
     plan: &mut Plan,
 ) -> BTreeMap<String, Time> {
-    let mut still = BTreeMap::new();
-    let known = old.disrupted_pods.as_ref();
-    let Some(known) = known.filter(|_| !planted::is_on(Bug::EvictionForgotten)) else {
-        return still;
+    let mut pending = BTreeMap::new();
+    let existing = old.disrupted_pods.as_ref();
+    let Some(existing) = existing.filter(|_| !planted::is_on(Bug::EvictionForgotten)) else {
+        return pending;
     };
     for pod in pods.iter().filter(|pod| !is_terminating(pod)) {
         let name = pod.metadata.name.clone().unwrap_or_default();
-        let Some(at) = known.get(&name) else { continue };
-        let left = (at.0 + DELETION_TIMEOUT).duration_since(view.now());
-        if left.is_positive() {
-            plan.requeue(left);
-            still.insert(name, at.clone());
+        let Some(at) = existing.get(&name) else {
+            continue;
+        };
+        let remaining = (at.0 + DELETION_TIMEOUT).duration_since(view.now());
+        if remaining.is_positive() {
+            plan.requeue(remaining);
+            pending.insert(name, at.clone());
         } else {
             let text = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
             let event = EventRecord::warning(kinds::POD, &pod.metadata, "NotDeleted", text);
@@ -298,27 +302,29 @@ fn disrupted(
             plan.push(Intent::new(NAME, reason, Action::Record).with_event(event));
         }
     }
-    still
+    pending
 }
 
-fn count(
+fn compute_status(
     view: &View,
     budget: &PodDisruptionBudget,
     old: &PodDisruptionBudgetStatus,
     pods: &[Arc<Pod>],
-    demand: &Demand,
+    counts: &ExpectedCounts,
     disrupted: BTreeMap<String, Time>,
 ) -> PodDisruptionBudgetStatus {
-    let is_leaving = |pod: &Pod| {
+    let is_disrupted = |pod: &Pod| {
         let name = pod.metadata.name.as_ref();
         is_terminating(pod) || name.is_some_and(|name| disrupted.contains_key(name))
     };
-    let healthy = pods.iter().filter(|pod| is_ready(pod) && !is_leaving(pod));
+    let healthy = pods
+        .iter()
+        .filter(|pod| is_ready(pod) && !is_disrupted(pod));
     let healthy = i32::try_from(healthy.count()).unwrap_or(i32::MAX);
     // Where no pods are expected none were counted: the first ones may come before the next count.
-    let allowed = match demand.expected {
+    let allowed = match counts.expected {
         0 => 0,
-        _ => healthy.saturating_sub(demand.healthy).max(0),
+        _ => healthy.saturating_sub(counts.healthy).max(0),
     };
     let reason = match allowed {
         0 => "InsufficientPods",
@@ -328,10 +334,10 @@ fn count(
     PodDisruptionBudgetStatus {
         conditions: Some(conditions(view, old, allowed > 0, reason, "", generation)),
         current_healthy: Some(healthy),
-        desired_healthy: Some(demand.healthy),
+        desired_healthy: Some(counts.healthy),
         disrupted_pods: (!disrupted.is_empty()).then_some(disrupted),
         disruptions_allowed: Some(allowed),
-        expected_pods: Some(demand.expected),
+        expected_pods: Some(counts.expected),
         observed_generation: generation,
     }
 }
@@ -347,10 +353,10 @@ fn conditions(
 ) -> Vec<Condition> {
     let mut conditions = old.conditions.clone().unwrap_or_default();
     let status = if allowed { "True" } else { "False" };
-    let known = conditions.iter_mut().find(|it| it.type_ == CONDITION);
-    let since = match &known {
-        Some(known) if known.status == status => known.last_transition_time.clone(),
-        _ => Time(second(view.now())),
+    let existing = conditions.iter_mut().find(|it| it.type_ == CONDITION);
+    let since = match &existing {
+        Some(existing) if existing.status == status => existing.last_transition_time.clone(),
+        _ => Time(truncate_to_seconds(view.now())),
     };
     let condition = Condition {
         last_transition_time: since,
@@ -360,8 +366,8 @@ fn conditions(
         status: status.to_owned(),
         type_: CONDITION.to_owned(),
     };
-    match known {
-        Some(known) => *known = condition,
+    match existing {
+        Some(existing) => *existing = condition,
         None => conditions.push(condition),
     }
     conditions

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PodCondition, PodStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::second;
+use super::truncate_to_seconds;
 
 const CONDITION: &str = "DisruptionTarget";
 
@@ -16,8 +16,8 @@ pub(crate) fn mark(
     now: Timestamp,
 ) -> bool {
     let conditions = status.conditions.get_or_insert_default();
-    let known = conditions.iter().find(|it| it.type_ == CONDITION);
-    if known.is_some_and(|it| it.status == "True") {
+    let existing = conditions.iter().find(|it| it.type_ == CONDITION);
+    if existing.is_some_and(|it| it.status == "True") {
         return false;
     }
     conditions.retain(|it| it.type_ != CONDITION);
@@ -26,7 +26,7 @@ pub(crate) fn mark(
         status: "True".to_owned(),
         reason: Some(reason.to_owned()),
         message: Some(message.to_owned()),
-        last_transition_time: Some(Time(second(now))),
+        last_transition_time: Some(Time(truncate_to_seconds(now))),
         ..PodCondition::default()
     });
     true

@@ -10,7 +10,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, backend, leaving_namespace, object_value, ownership};
+use super::{Controller, backend, is_namespace_terminating, object_value, ownership};
 use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::view::{Object, SERVICE_NAME_LABEL, View};
@@ -23,9 +23,9 @@ const SKIP_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Most addresses of one subset that are mirrored, as in Kubernetes.
 const MAX_ADDRESSES: usize = 1000;
 
-pub(crate) struct EndpointMirrors;
+pub(crate) struct EndpointSliceMirroringController;
 
-impl Controller for EndpointMirrors {
+impl Controller for EndpointSliceMirroringController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -72,32 +72,32 @@ impl Controller for EndpointMirrors {
             })
             .map(|slice| (slice.metadata.name.clone().unwrap_or_default(), slice))
             .collect();
-        for wanted in wanted(view, key) {
-            let name = wanted.metadata.name.clone().unwrap_or_default();
+        for desired in desired_slices(view, key) {
+            let name = desired.metadata.name.clone().unwrap_or_default();
             match existing.remove(&name) {
-                None if leaving_namespace(view, &key.namespace) => {}
+                None if is_namespace_terminating(view, &key.namespace) => {}
                 None => plan.push(Intent::new(
                     NAME,
                     format!("Endpoints {} were written by hand", key.name),
                     Action::Create {
                         kind: kinds::ENDPOINT_SLICE.clone(),
                         namespace: key.namespace.clone(),
-                        object: object_value(&wanted),
+                        object: object_value(&desired),
                     },
                 )),
-                Some(known) => {
-                    let same = known.endpoints.as_deref().unwrap_or_default()
-                        == wanted.endpoints.as_deref().unwrap_or_default()
-                        && known.ports.as_deref().unwrap_or_default()
-                            == wanted.ports.as_deref().unwrap_or_default()
-                        && known.metadata.labels == wanted.metadata.labels;
-                    if same || known.metadata.deletion_timestamp.is_some() {
+                Some(current) => {
+                    let same = current.endpoints.as_deref().unwrap_or_default()
+                        == desired.endpoints.as_deref().unwrap_or_default()
+                        && current.ports.as_deref().unwrap_or_default()
+                            == desired.ports.as_deref().unwrap_or_default()
+                        && current.metadata.labels == desired.metadata.labels;
+                    if same || current.metadata.deletion_timestamp.is_some() {
                         continue;
                     }
-                    let mut updated = EndpointSlice::clone(known);
-                    updated.endpoints = wanted.endpoints;
-                    updated.ports = wanted.ports;
-                    updated.metadata.labels = wanted.metadata.labels;
+                    let mut updated = EndpointSlice::clone(current);
+                    updated.endpoints = desired.endpoints;
+                    updated.ports = desired.ports;
+                    updated.metadata.labels = desired.metadata.labels;
                     plan.push(Intent::new(
                         NAME,
                         "the Endpoints it mirrors changed",
@@ -132,16 +132,16 @@ impl Controller for EndpointMirrors {
 }
 
 /// The slices that mirror a list: one for each subset and address family.
-fn wanted(view: &View, key: &ObjectKey) -> Vec<EndpointSlice> {
-    let staying = |metadata: &ObjectMeta| metadata.deletion_timestamp.is_none();
+fn desired_slices(view: &View, key: &ObjectKey) -> Vec<EndpointSlice> {
+    let not_terminating = |metadata: &ObjectMeta| metadata.deletion_timestamp.is_none();
     let list = view
         .objects
         .endpoints
         .get(key)
-        .filter(|list| staying(&list.metadata));
+        .filter(|list| not_terminating(&list.metadata));
     let service = view
         .service(key)
-        .filter(|service| staying(&service.metadata));
+        .filter(|service| not_terminating(&service.metadata));
     let (Some(list), Some(service)) = (list, service) else {
         return Vec::new();
     };
@@ -219,7 +219,7 @@ fn slice(
         name: Some(port.name.clone().unwrap_or_default()),
         port: Some(port.port),
         protocol: Some(port.protocol.clone().unwrap_or_else(|| "TCP".to_owned())),
-        app_protocol: super::backend::protocol_name(port.app_protocol.as_ref()),
+        app_protocol: super::backend::valid_app_protocol(port.app_protocol.as_ref()),
     });
     EndpointSlice {
         address_type: family.to_owned(),

@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
 
 use super::backend::{self, Backend, HEADLESS_LABEL, Port};
-use super::{Controller, leaving_namespace, object_value};
+use super::{Controller, is_namespace_terminating, object_value};
 use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::view::{Object, View};
@@ -22,9 +22,9 @@ const MAX_ADDRESSES: usize = 1000;
 /// Says that addresses were left out.
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 
-pub(crate) struct EndpointLists;
+pub(crate) struct EndpointsController;
 
-impl Controller for EndpointLists {
+impl Controller for EndpointsController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -39,26 +39,26 @@ impl Controller for EndpointLists {
         if kind == kinds::SERVICE || kind == kinds::ENDPOINTS {
             return before.or(after).map(Object::key).into_iter().collect();
         }
-        backend::services_touched(view, kind, before, after)
+        backend::affected_services(view, kind, before, after)
     }
 
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
-        let known = view.objects.endpoints.get(key);
+        let existing = view.objects.endpoints.get(key);
         let service = view
             .service(key)
             .filter(|service| service.metadata.deletion_timestamp.is_none());
         let Some(service) = service else {
             // Lists that somebody wrote by hand are his to delete.
-            let ours = known.filter(|known| {
-                let labels = known.metadata.labels.as_ref();
+            let ours = existing.filter(|existing| {
+                let labels = existing.metadata.labels.as_ref();
                 labels
                     .and_then(|it| it.get(MANAGED_BY_LABEL))
                     .map(String::as_str)
                     == Some(NAME)
-                    && known.metadata.deletion_timestamp.is_none()
+                    && existing.metadata.deletion_timestamp.is_none()
             });
-            if let Some(known) = ours {
+            if let Some(existing) = ours {
                 plan.push(Intent::new(
                     NAME,
                     "its Service is gone",
@@ -66,8 +66,8 @@ impl Controller for EndpointLists {
                         kind: kinds::ENDPOINTS.clone(),
                         namespace: key.namespace.clone(),
                         name: key.name.clone(),
-                        uid: known.metadata.uid.clone().unwrap_or_default(),
-                        resource_version: known.metadata.resource_version.clone(),
+                        uid: existing.metadata.uid.clone().unwrap_or_default(),
+                        resource_version: existing.metadata.resource_version.clone(),
                         grace_seconds: None,
                         propagation: Propagation::Background,
                     },
@@ -80,8 +80,8 @@ impl Controller for EndpointLists {
         }
         let (subsets, truncated) = subsets(service, &backend::backends(view, service));
         let labels = labels(service);
-        let Some(known) = known else {
-            if leaving_namespace(view, &key.namespace) {
+        let Some(existing) = existing else {
+            if is_namespace_terminating(view, &key.namespace) {
                 return plan;
             }
             let list = Endpoints {
@@ -105,13 +105,16 @@ impl Controller for EndpointLists {
             ));
             return plan;
         };
-        let old = known.subsets.clone().filter(|subsets| !subsets.is_empty());
-        let annotations = annotations(known.metadata.annotations.as_ref(), truncated);
+        let old = existing
+            .subsets
+            .clone()
+            .filter(|subsets| !subsets.is_empty());
+        let annotations = annotations(existing.metadata.annotations.as_ref(), truncated);
         let same = old == subsets
-            && known.metadata.labels.as_ref() == Some(&labels)
-            && known.metadata.annotations == annotations;
+            && existing.metadata.labels.as_ref() == Some(&labels)
+            && existing.metadata.annotations == annotations;
         if !same {
-            let mut updated = Endpoints::clone(known);
+            let mut updated = Endpoints::clone(existing);
             updated.subsets = subsets;
             updated.metadata.labels = Some(labels);
             updated.metadata.annotations = annotations;
@@ -139,21 +142,21 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
 }
 
 fn annotations(
-    known: Option<&BTreeMap<String, String>>,
+    existing: Option<&BTreeMap<String, String>>,
     truncated: bool,
 ) -> Option<BTreeMap<String, String>> {
-    let mut annotations = known.cloned().unwrap_or_default();
+    let mut annotations = existing.cloned().unwrap_or_default();
     annotations.remove(OVER_CAPACITY);
     if truncated {
         annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());
     }
-    (!annotations.is_empty() || known.is_some()).then_some(annotations)
+    (!annotations.is_empty() || existing.is_some()).then_some(annotations)
 }
 
 /// The addresses grouped by their ports, and whether some were left out.
 fn subsets(service: &Service, backends: &[Backend<'_>]) -> (Option<Vec<EndpointSubset>>, bool) {
-    let all = backend::publishes_all(service);
-    let family = backend::families(service)[0];
+    let all = backend::publishes_not_ready_addresses(service);
+    let family = backend::ip_families(service)[0];
     let mut listed: Vec<&Backend<'_>> = backends
         .iter()
         .filter(|backend| all || !backend.terminating)
@@ -168,7 +171,7 @@ fn subsets(service: &Service, backends: &[Backend<'_>]) -> (Option<Vec<EndpointS
     for backend in listed {
         let pod = backend.pod;
         let mut addresses = backend.addresses.iter();
-        let Some(address) = addresses.find(|address| backend::is_of(address, family)) else {
+        let Some(address) = addresses.find(|address| backend::is_in_family(address, family)) else {
             continue;
         };
         let address = EndpointAddress {

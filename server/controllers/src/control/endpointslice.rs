@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use trireme_model::kinds::{self, Kind};
 
 use super::backend::{self, Backend, HEADLESS_LABEL, Port};
-use super::{Controller, leaving_namespace, object_value, ownership};
+use super::{Controller, is_namespace_terminating, object_value, ownership};
 use crate::digest::{fnv1a, mix, name_suffix};
 use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
@@ -28,11 +28,11 @@ const MANAGED_BY: &str = "endpointslice-controller.k8s.io";
 const MAX_ENDPOINTS_PER_SLICE: usize = 100;
 
 /// Endpoints by their ports, then by identity.
-type Wanted = BTreeMap<Vec<Port>, BTreeMap<String, Endpoint>>;
+type DesiredEndpoints = BTreeMap<Vec<Port>, BTreeMap<String, Endpoint>>;
 
-pub(crate) struct EndpointSlices;
+pub(crate) struct EndpointSliceController;
 
-impl Controller for EndpointSlices {
+impl Controller for EndpointSliceController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -58,10 +58,10 @@ impl Controller for EndpointSlices {
                 })
                 .collect();
         }
-        let mut keys = backend::services_touched(view, kind, before, after);
+        let mut keys = backend::affected_services(view, kind, before, after);
         if kind == kinds::NODE && hints::weight(before) != hints::weight(after) {
             let services = view.objects.services.iter();
-            let shared = services.filter(|(_, service)| hints::is_shared(service));
+            let shared = services.filter(|(_, service)| hints::is_proportional(service));
             keys.extend(shared.map(|(key, _)| key.clone()));
         }
         keys
@@ -95,7 +95,7 @@ impl Controller for EndpointSlices {
             }
             return plan;
         }
-        let families = backend::families(service);
+        let families = backend::ip_families(service);
         for slice in ours
             .iter()
             .filter(|it| !families.contains(&it.address_type.as_str()))
@@ -109,7 +109,7 @@ impl Controller for EndpointSlices {
                 .copied()
                 .filter(|slice| slice.address_type == family)
                 .collect();
-            fill(view, service, family, &backends, existing, seed, &mut plan);
+            reconcile_family(view, service, family, &backends, existing, seed, &mut plan);
         }
         plan
     }
@@ -138,7 +138,7 @@ fn endpoint_of(
     family: &str,
 ) -> Option<Endpoint> {
     let mut addresses = backend.addresses.iter();
-    let address = addresses.find(|address| backend::is_of(address, family))?;
+    let address = addresses.find(|address| backend::is_in_family(address, family))?;
     let pod = backend.pod;
     Some(Endpoint {
         addresses: vec![address.to_string()],
@@ -218,7 +218,7 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
 }
 
 /// Brings the slices of one address family to what the backends say.
-fn fill(
+fn reconcile_family(
     view: &View,
     service: &Service,
     family: &'static str,
@@ -228,26 +228,26 @@ fn fill(
     plan: &mut Plan,
 ) {
     // Pods may resolve a named port to different numbers, so slices are kept per set of ports.
-    let mut wanted = Wanted::new();
+    let mut desired = DesiredEndpoints::new();
     for backend in backends {
         if let Some(endpoint) = endpoint_of(view, service, backend, family) {
             let mut ports = backend.ports.clone();
             ports.sort();
-            wanted
+            desired
                 .entry(ports)
                 .or_default()
                 .insert(identity(&endpoint), endpoint);
         }
     }
-    let told = hints::give(view, service, &existing, &mut wanted);
+    let hints_event = hints::set_hints(view, service, &existing, &mut desired);
     let first = plan.intents.len();
-    if wanted.is_empty() {
+    if desired.is_empty() {
         // One empty slice tells "nobody is behind this" from "nobody has looked yet".
         let ports = existing
             .first()
             .map(|slice| ports_of(slice))
             .unwrap_or_default();
-        wanted.insert(ports, BTreeMap::new());
+        desired.insert(ports, BTreeMap::new());
     }
     let labels = labels(service);
     let mut slices: BTreeMap<Vec<Port>, Vec<&Arc<EndpointSlice>>> = BTreeMap::new();
@@ -255,7 +255,7 @@ fn fill(
         slices.entry(ports_of(slice)).or_default().push(slice);
     }
     for (ports, found) in &slices {
-        if !wanted.contains_key(ports) {
+        if !desired.contains_key(ports) {
             for slice in found {
                 // After the new slices are there, so that no moment is without endpoints.
                 let reason = "no pod behind its Service has these ports";
@@ -264,9 +264,9 @@ fn fill(
         }
     }
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-    let leaving = leaving_namespace(view, namespace);
-    let mut draw = mix(seed ^ fnv1a(family.as_bytes()));
-    for (ports, mut endpoints) in wanted {
+    let namespace_terminating = is_namespace_terminating(view, namespace);
+    let mut random = mix(seed ^ fnv1a(family.as_bytes()));
+    for (ports, mut endpoints) in desired {
         let slices = slices.remove(&ports).unwrap_or_default();
         let mut contents: Vec<(Option<&Arc<EndpointSlice>>, Vec<Endpoint>)> = slices
             .into_iter()
@@ -283,29 +283,30 @@ fn fill(
                 (Some(slice), kept)
             })
             .collect();
-        let mut homeless = endpoints.into_values();
+        let mut unassigned = endpoints.into_values();
         for (_, content) in &mut contents {
-            let room = MAX_ENDPOINTS_PER_SLICE.saturating_sub(content.len());
-            content.extend(homeless.by_ref().take(room));
+            let capacity = MAX_ENDPOINTS_PER_SLICE.saturating_sub(content.len());
+            content.extend(unassigned.by_ref().take(capacity));
         }
         loop {
-            let content: Vec<Endpoint> = homeless.by_ref().take(MAX_ENDPOINTS_PER_SLICE).collect();
+            let content: Vec<Endpoint> =
+                unassigned.by_ref().take(MAX_ENDPOINTS_PER_SLICE).collect();
             if content.is_empty() && !contents.is_empty() {
                 break;
             }
             contents.push((None, content));
         }
         let filled = contents.iter().any(|(_, content)| !content.is_empty());
-        let mut spared = false;
+        let mut kept_placeholder = false;
         for (slice, content) in contents {
             let Some(slice) = slice else {
-                if leaving {
+                if namespace_terminating {
                     continue;
                 }
                 let name = loop {
                     let base = service.metadata.name.clone().unwrap_or_default();
-                    let name = format!("{base}-{}", name_suffix(draw));
-                    draw = mix(draw);
+                    let name = format!("{base}-{}", name_suffix(random));
+                    random = mix(random);
                     let namespace = service.metadata.namespace.clone().unwrap_or_default();
                     let key = ObjectKey::new(namespace, name.clone());
                     if !view.objects.endpoint_slices.contains_key(&key) {
@@ -315,17 +316,17 @@ fn fill(
                 plan.push(create(service, family, &ports, content, &labels, name));
                 continue;
             };
-            if content.is_empty() && (filled || spared) {
+            if content.is_empty() && (filled || kept_placeholder) {
                 plan.push(delete(slice, "none of its endpoints is left").in_wave(1));
                 continue;
             }
-            spared |= content.is_empty();
+            kept_placeholder |= content.is_empty();
             update(slice, content, &labels, plan);
         }
     }
     // Told with what changes, and so once.
     if let Some(intent) = plan.intents.get_mut(first) {
-        intent.event = told;
+        intent.event = hints_event;
     }
 }
 

@@ -12,9 +12,9 @@ use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "ephemeral-volume-controller";
 
-pub(crate) struct EphemeralVolumes;
+pub(crate) struct EphemeralVolumeController;
 
-impl Controller for EphemeralVolumes {
+impl Controller for EphemeralVolumeController {
     fn name(&self) -> &'static str {
         NAME
     }

@@ -11,14 +11,14 @@ use crate::view::{Object, View};
 const NAME: &str = "event-ttl-controller";
 
 /// As kube-apiserver's `--event-ttl`.
-const LIFETIME: SignedDuration = SignedDuration::from_hours(1);
+const EVENT_TTL: SignedDuration = SignedDuration::from_hours(1);
 /// Most deletions of one reconciliation; the next goes on when the view has seen these.
 const MAX_DELETIONS: usize = 500;
 const ALL: &str = "events";
 
-pub(crate) struct EventLifetimes;
+pub(crate) struct EventTtlController;
 
-impl Controller for EventLifetimes {
+impl Controller for EventTtlController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -37,7 +37,7 @@ impl Controller for EventLifetimes {
                 .index
                 .events_by_age
                 .first()
-                .is_some_and(|(seen, _)| *seen + LIFETIME <= view.now());
+                .is_some_and(|(seen, _)| *seen + EVENT_TTL <= view.now());
         if first || expired {
             vec![ObjectKey::cluster(ALL)]
         } else {
@@ -48,7 +48,7 @@ impl Controller for EventLifetimes {
     fn reconcile(&self, view: &View, _key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
         for (seen, key) in &view.index.events_by_age {
-            let expires = *seen + LIFETIME;
+            let expires = *seen + EVENT_TTL;
             if expires > view.now() {
                 plan.requeue(expires.duration_since(view.now()));
                 break;

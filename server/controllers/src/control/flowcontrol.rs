@@ -6,12 +6,12 @@ use std::sync::Arc;
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, FlowSchemaCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::Value;
-use trireme_model::flowcontrol::{AUTO_UPDATE, is_mandatory, wanted};
+use trireme_model::flowcontrol::{AUTO_UPDATE, default_object, is_mandatory};
 use trireme_model::kinds::{self, FLOW_SCHEMA, Kind, PRIORITY_LEVEL_CONFIGURATION};
 use trireme_model::meta;
 use trireme_model::typed::{Typed, Written};
 
-use super::{Controller, object_value, second};
+use super::{Controller, object_value, truncate_to_seconds};
 use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::view::{Object, View};
@@ -19,14 +19,14 @@ use crate::view::{Object, View};
 const NAME: &str = "flow-control-controller";
 
 /// Its keys are names, of a schema and of a level alike.
-pub(crate) struct FlowControl;
+pub(crate) struct FlowControlController;
 
 fn level_of(schema: &FlowSchema) -> &str {
     let spec = schema.spec.as_ref();
     spec.map_or("", |spec| spec.priority_level_configuration.name.as_str())
 }
 
-impl Controller for FlowControl {
+impl Controller for FlowControlController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -57,26 +57,26 @@ impl Controller for FlowControl {
         let mut plan = Plan::default();
         let level = view.objects.priority_levels.get(key);
         plan.intents
-            .extend(maintain(PRIORITY_LEVEL_CONFIGURATION, key, level));
+            .extend(ensure_default(PRIORITY_LEVEL_CONFIGURATION, key, level));
         let schema = view.objects.flow_schemas.get(key);
-        let maintained = maintain(FLOW_SCHEMA, key, schema);
+        let maintained = ensure_default(FLOW_SCHEMA, key, schema);
         // What changes now tells of its level when it has changed.
-        let told = match (&maintained, schema) {
-            (None, Some(schema)) => tell(view, schema),
+        let status_update = match (&maintained, schema) {
+            (None, Some(schema)) => update_dangling_condition(view, schema),
             _ => None,
         };
-        plan.intents.extend(maintained.or(told));
+        plan.intents.extend(maintained.or(status_update));
         plan
     }
 }
 
 /// Makes, renews or removes an object that is the cluster's own.
-fn maintain<T: Typed + Written>(
+fn ensure_default<T: Typed + Written>(
     kind: &Kind,
     key: &ObjectKey,
     stored: Option<&Arc<T>>,
 ) -> Option<Intent> {
-    let wanted = wanted(kind, &key.name);
+    let wanted = default_object(kind, &key.name);
     let Some(stored) = stored.map(|stored| object_value(&**stored)) else {
         let action = Action::Create {
             kind: kind.clone(),
@@ -88,7 +88,7 @@ fn maintain<T: Typed + Written>(
     if meta::deletion_timestamp(&stored).is_some() {
         return None;
     }
-    let mark = meta::annotation(&stored, AUTO_UPDATE);
+    let annotation = meta::annotation(&stored, AUTO_UPDATE);
     let Some(wanted) = wanted else {
         let action = Action::Delete {
             kind: kind.clone(),
@@ -100,11 +100,11 @@ fn maintain<T: Typed + Written>(
             propagation: Propagation::Background,
         };
         let reason = "it is the cluster's own, and this release has it no more";
-        return (mark == Some("true")).then(|| Intent::new(NAME, reason, action));
+        return (annotation == Some("true")).then(|| Intent::new(NAME, reason, action));
     };
     // How much the exempt level lends is nobody's but the administrator's.
     let is_fixed = is_mandatory(&key.name) && wanted["spec"]["exempt"].is_null();
-    let is_own = match mark {
+    let auto_update = match annotation {
         _ if is_fixed => true,
         Some("true") => true,
         Some("false") => false,
@@ -112,13 +112,13 @@ fn maintain<T: Typed + Written>(
         _ => meta::generation(&stored) == 1,
     };
     let mut updated = stored.clone();
-    meta::set_annotation(&mut updated, AUTO_UPDATE, &is_own.to_string());
-    if is_own {
+    meta::set_annotation(&mut updated, AUTO_UPDATE, &auto_update.to_string());
+    if auto_update {
         // Written in the same way, so that only what differs does.
         let wanted: Value = T::read(wanted).map(|wanted| object_value(&wanted)).ok()?;
         updated["spec"] = wanted["spec"].clone();
     }
-    let reason = match is_own {
+    let reason = match auto_update {
         true => "it is the cluster's own, and this release has it otherwise",
         false => "it is the user's own, which its annotation did not say",
     };
@@ -130,7 +130,7 @@ fn maintain<T: Typed + Written>(
 }
 
 /// Whether the schema's level is there, as its condition and in Kubernetes' words.
-fn tell(view: &View, schema: &Arc<FlowSchema>) -> Option<Intent> {
+fn update_dangling_condition(view: &View, schema: &Arc<FlowSchema>) -> Option<Intent> {
     if schema.metadata.deletion_timestamp.is_some() {
         return None;
     }
@@ -150,17 +150,17 @@ fn tell(view: &View, schema: &Arc<FlowSchema>) -> Option<Intent> {
     let conditions = &mut updated.status.get_or_insert_default().conditions;
     let conditions = conditions.get_or_insert_default();
     let type_ = kinds::FLOW_SCHEMA_DANGLING;
-    let known = conditions
+    let position = conditions
         .iter()
         .position(|condition| condition.type_.as_deref() == Some(type_));
-    let known = known.unwrap_or_else(|| {
+    let position = position.unwrap_or_else(|| {
         conditions.push(FlowSchemaCondition::default());
         conditions.len() - 1
     });
-    let condition = &mut conditions[known];
+    let condition = &mut conditions[position];
     let since = match condition.status.as_deref() == Some(status) {
         true => condition.last_transition_time.clone(),
-        false => Some(Time(second(view.now()))),
+        false => Some(Time(truncate_to_seconds(view.now()))),
     };
     *condition = FlowSchemaCondition {
         last_transition_time: since,

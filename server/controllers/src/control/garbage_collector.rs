@@ -61,8 +61,8 @@ impl Controller for GarbageCollector {
                 .owner_references
                 .as_ref()
                 .is_some_and(|it| !it.is_empty());
-            let leaving = metadata.deletion_timestamp.is_some();
-            if owned || leaving && metadata.finalizers.is_some() {
+            let terminating = metadata.deletion_timestamp.is_some();
+            if owned || terminating && metadata.finalizers.is_some() {
                 uids.extend(own(after));
             }
             if waits_for_dependents(metadata) {
@@ -131,7 +131,7 @@ fn resolve(view: &View, dependent: &ObjectMeta, reference: &OwnerReference) -> O
     let kind = view
         .kinds()
         .find_kind(&reference.api_version, &reference.kind)?
-        .worked();
+        .working_version();
     let namespace = if kind.is_namespaced() {
         dependent.namespace.clone().unwrap_or_default()
     } else {
@@ -226,7 +226,7 @@ fn without_finalizer(object: &Object, finalizer: &str, reason: &str) -> Intent {
 fn finish_foreground(view: &View, owner: &Object, plan: &mut Plan) {
     let uid = owner.metadata().uid.as_deref().unwrap_or_default();
     let blocked = dependents(view, owner.metadata()).any(|dependent| {
-        blocks_owner(dependent.metadata(), uid) && !waits_for(view, &dependent, uid)
+        blocks_owner(dependent.metadata(), uid) && !waits_for_owner(view, &dependent, uid)
     });
     if !blocked {
         plan.push(without_finalizer(
@@ -239,7 +239,7 @@ fn finish_foreground(view: &View, owner: &Object, plan: &mut Plan) {
 
 /// Whether this dependent waits for its owner in turn, itself or by others: objects that own each other in a circle would
 /// all wait for ever.
-fn waits_for(view: &View, dependent: &Object, owner_uid: &str) -> bool {
+fn waits_for_owner(view: &View, dependent: &Object, owner_uid: &str) -> bool {
     let mut seen = BTreeSet::new();
     let mut next = vec![dependent.clone()];
     while let Some(waiting) = next.pop() {

@@ -11,8 +11,8 @@ use trireme_model::kinds;
 use trireme_model::typed::{Typed, Written};
 
 use super::object_value;
-use super::offspring::Parent;
 use super::ownership::controller_reference;
+use super::pod_control::Parent;
 use crate::digest::{encode_safe, fnv1a};
 use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
@@ -74,7 +74,7 @@ fn revision(stored: &Arc<ControllerRevision>) -> Revision {
 pub(super) fn history(
     view: &View,
     parent: &Parent<'_>,
-    wanted: &PodTemplateSpec,
+    desired: &PodTemplateSpec,
     collisions: i32,
     plan: &mut Plan,
 ) -> Result<History, Collision> {
@@ -88,17 +88,17 @@ pub(super) fn history(
         .filter(|it| controller_of(&it.metadata).is_some_and(|owner| owner.uid == own))
         .collect();
     stored.sort_by_key(|it| (it.revision, it.metadata.name.clone()));
-    let data = data(wanted);
-    let is_wanted = |it: &Arc<ControllerRevision>| it.data.as_ref().is_some_and(|it| it.0 == data);
-    let known = stored
+    let data = data(desired);
+    let is_desired = |it: &Arc<ControllerRevision>| it.data.as_ref().is_some_and(|it| it.0 == data);
+    let existing = stored
         .iter()
-        .rposition(is_wanted)
+        .rposition(is_desired)
         .map(|at| stored.remove(at));
     let number = stored.last().map_or(0, |it| it.revision) + 1;
     let old = stored.iter().map(revision).collect();
-    if let Some(known) = known {
-        if known.revision < number && !parent.leaves() {
-            let mut newest = ControllerRevision::clone(&known);
+    if let Some(existing) = existing {
+        if existing.revision < number && !parent.is_terminating() {
+            let mut newest = ControllerRevision::clone(&existing);
             newest.revision = number;
             plan.push(Intent::new(
                 parent.controller,
@@ -109,7 +109,7 @@ pub(super) fn history(
                 },
             ));
         }
-        let current = revision(&known);
+        let current = revision(&existing);
         return Ok(History { current, old });
     }
     let salted = format!("{data}{collisions}");
@@ -119,7 +119,7 @@ pub(super) fn history(
     if view.objects.controller_revisions.contains_key(&key) {
         return Err(Collision);
     }
-    let template_labels = wanted.metadata.as_ref().and_then(|it| it.labels.clone());
+    let template_labels = desired.metadata.as_ref().and_then(|it| it.labels.clone());
     let mut labels = template_labels.unwrap_or_default();
     labels.insert(HASH_LABEL.to_owned(), hash.clone());
     let object = ControllerRevision {
@@ -133,7 +133,7 @@ pub(super) fn history(
         data: Some(RawExtension(data)),
         revision: number,
     };
-    if !parent.leaves() {
+    if !parent.is_terminating() {
         plan.push(Intent::new(
             parent.controller,
             "its template is new",
@@ -147,7 +147,7 @@ pub(super) fn history(
     let current = Revision {
         name,
         hash,
-        template: wanted.clone(),
+        template: desired.clone(),
         stored: None,
     };
     Ok(History { current, old })
@@ -155,7 +155,7 @@ pub(super) fn history(
 
 impl History {
     /// Deletes the oldest of those that nothing is made from any more, but for the last `limit`.
-    pub fn forget_old(
+    pub fn truncate_history(
         &self,
         parent: &Parent<'_>,
         limit: Option<i32>,

@@ -1,9 +1,9 @@
 //! HorizontalPodAutoscaler: gives its target as many pods as their use asks for, in the words and by the rules of
 //! Kubernetes' documentation. It looks anew whenever pods were measured.
 
+mod behavior;
 mod calculation;
-mod foreign;
-mod pace;
+mod custom_metrics;
 
 use std::sync::Arc;
 
@@ -17,27 +17,27 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, 
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, object_value, second};
+use super::{Controller, object_value, truncate_to_seconds};
 use crate::intent::{Action, EventRecord, Intent, Plan, Subresource};
 use crate::key::ObjectKey;
 use crate::labels::{Labels, selects};
 use crate::view::{Object, View, in_namespace};
-use calculation::{Failure, Proposal, Situation, propose};
-pub use foreign::questions;
-use pace::Pace;
+use behavior::ScaleLimiter;
+use calculation::{Failure, MetricContext, Proposal, propose};
+pub use custom_metrics::metric_queries;
 
 const NAME: &str = "horizontal-pod-autoscaler";
 /// The kinds that have a scale.
-const TARGETS: [&Kind; 4] = [
+const SCALABLE_KINDS: [&Kind; 4] = [
     kinds::DEPLOYMENT,
     kinds::REPLICA_SET,
     kinds::REPLICATION_CONTROLLER,
     kinds::STATEFUL_SET,
 ];
 
-pub(crate) struct HorizontalPodAutoscalers;
+pub(crate) struct HpaController;
 
-impl Controller for HorizontalPodAutoscalers {
+impl Controller for HpaController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -56,7 +56,7 @@ impl Controller for HorizontalPodAutoscalers {
         let ((None, Some(target)) | (Some(target), None)) = (before, after) else {
             return Vec::new();
         };
-        if !TARGETS.contains(&kind) {
+        if !SCALABLE_KINDS.contains(&kind) {
             return Vec::new();
         }
         let ObjectKey { namespace, name } = target.key();
@@ -66,7 +66,7 @@ impl Controller for HorizontalPodAutoscalers {
             .collect()
     }
 
-    fn measured(&self, view: &View) -> Vec<ObjectKey> {
+    fn enqueue_for_metrics(&self, view: &View) -> Vec<ObjectKey> {
         let all = view.objects.horizontal_pod_autoscalers.keys();
         all.cloned().collect()
     }
@@ -75,29 +75,29 @@ impl Controller for HorizontalPodAutoscalers {
         let Some(autoscaler) = view.objects.horizontal_pod_autoscalers.get(key) else {
             return Plan::default();
         };
-        let mut report = Report::new(view, autoscaler);
+        let mut report = StatusBuilder::new(view, autoscaler);
         let reference = &autoscaler.spec.scale_target_ref;
         let target = match Target::find(view, &key.namespace, reference) {
             Ok(target) => target,
-            Err(why) => {
+            Err(cause) => {
                 report.fail(
                     ABLE_TO_SCALE,
                     "FailedGetScale",
                     &format!(
-                        "the HPA controller was unable to get the target's current scale: {why}"
+                        "the HPA controller was unable to get the target's current scale: {cause}"
                     ),
-                    &why,
+                    &cause,
                 );
-                return report.written();
+                return report.into_plan();
             }
         };
-        report.set(
+        report.set_condition(
             ABLE_TO_SCALE,
             true,
             "SucceededGetScale",
             "the HPA controller was able to get the target's current scale",
         );
-        look(view, key, &target, report)
+        reconcile_autoscaler(view, key, &target, report)
     }
 }
 
@@ -106,137 +106,150 @@ const SCALING_ACTIVE: &str = "ScalingActive";
 const SCALING_LIMITED: &str = "ScalingLimited";
 
 /// Compares the target's size with what is wanted.
-fn look(view: &View, key: &ObjectKey, target: &Target, mut report: Report<'_>) -> Plan {
+fn reconcile_autoscaler(
+    view: &View,
+    key: &ObjectKey,
+    target: &Target,
+    mut report: StatusBuilder<'_>,
+) -> Plan {
     let autoscaler = report.autoscaler;
     let spec = &autoscaler.spec;
-    let (least, most) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
+    let (min_replicas, max_replicas) = (spec.min_replicas.unwrap_or(1), spec.max_replicas);
     let current = target.replicas;
     report.status.current_replicas = Some(current);
     if current == 0 {
         let message = "scaling is disabled since the replica count of the target is zero";
-        report.set(SCALING_ACTIVE, false, "ScalingDisabled", message);
+        report.set_condition(SCALING_ACTIVE, false, "ScalingDisabled", message);
         report.status.desired_replicas = 0;
-        return report.written();
+        return report.into_plan();
     }
-    if current > most {
-        let why = "Current number of replicas above Spec.MaxReplicas";
-        return report.scaled(target, most, why);
+    if current > max_replicas {
+        let cause = "Current number of replicas above Spec.MaxReplicas";
+        return report.rescale(target, max_replicas, cause);
     }
-    if current < least {
-        let why = "Current number of replicas below Spec.MinReplicas";
-        return report.scaled(target, least, why);
+    if current < min_replicas {
+        let cause = "Current number of replicas below Spec.MinReplicas";
+        return report.rescale(target, min_replicas, cause);
     }
     // What was measured before the last step says nothing of what came of it. That has whole seconds.
     let scaled = autoscaler.status.as_ref();
     let scaled = scaled.and_then(|status| status.last_scale_time.as_ref());
-    let Some(measured) = view.measured().filter(|measured| {
+    let Some(measured) = view.pod_metrics().filter(|measured| {
         scaled.is_none_or(|scaled| measured.at >= scaled.0 + SignedDuration::from_secs(1))
     }) else {
         return Plan::default();
     };
 
     let pods = target.pods(view, &key.namespace);
-    let mut past = view.past(key).cloned().unwrap_or_default();
+    let mut history = view.scaling_history(key).cloned().unwrap_or_default();
     let mut recommended = Vec::new();
-    if past.is_fresh() {
+    if history.has_no_recommendations() {
         // A leader that has just begun does not know what was recommended before.
         recommended.push(current);
-        past = past.with(current, view.now());
+        history = history.with_recommendation(current, view.now());
     }
-    let heard =
-        |metric: &MetricSpec| foreign::heard(view, &key.namespace, &target.selector, metric);
-    let situation = Situation {
+    let custom_metric_values = |metric: &MetricSpec| {
+        custom_metrics::metric_values(view, &key.namespace, &target.selector, metric)
+    };
+    let context = MetricContext {
         now: view.now(),
         namespace: &key.namespace,
         pods: &pods,
         usage: &measured.pods,
-        heard: &heard,
+        custom_metric_values: &custom_metric_values,
         replicas: current,
         behavior: spec.behavior.as_ref(),
     };
-    let wanted = match rivals(view, key, target, &pods) {
-        Some(why) => {
-            report.fail(SCALING_ACTIVE, "AmbiguousSelector", &why, &why);
-            Err(why)
+    let desired = match ambiguous_selector_error(view, key, target, &pods) {
+        Some(cause) => {
+            report.fail(SCALING_ACTIVE, "AmbiguousSelector", &cause, &cause);
+            Err(cause)
         }
-        None => wanted(&situation, &mut report),
+        None => compute_replicas(&context, &mut report),
     };
-    let (wanted, metric) = match wanted {
-        Ok(wanted) => wanted,
-        Err(why) => {
-            report.warn("FailedComputeMetricsReplicas", &why);
-            let mut plan = report.written();
+    let (desired, metric) = match desired {
+        Ok(desired) => desired,
+        Err(cause) => {
+            report.warn("FailedComputeMetricsReplicas", &cause);
+            let mut plan = report.into_plan();
             plan.recommended = recommended;
             return plan;
         }
     };
-    recommended.push(wanted);
-    let pace = Pace {
+    recommended.push(desired);
+    let limiter = ScaleLimiter {
         now: view.now(),
-        past: &past,
+        history: &history,
         behavior: spec.behavior.as_ref(),
         current,
-        least,
-        most,
+        min_replicas,
+        max_replicas,
     };
-    let steady = pace.steady(wanted);
-    report.set(ABLE_TO_SCALE, true, steady.reason, steady.message);
-    let allowed = pace.allowed(steady.replicas);
-    let limited = allowed.replicas != steady.replicas;
-    report.set(SCALING_LIMITED, limited, allowed.reason, allowed.message);
+    let stabilized = limiter.stabilize(desired);
+    report.set_condition(ABLE_TO_SCALE, true, stabilized.reason, stabilized.message);
+    let allowed = limiter.apply_limits(stabilized.replicas);
+    let limited = allowed.replicas != stabilized.replicas;
+    report.set_condition(SCALING_LIMITED, limited, allowed.reason, allowed.message);
     let mut plan = if allowed.replicas == current {
         report.status.desired_replicas = current;
-        report.written()
+        report.into_plan()
     } else {
-        let why = match wanted > current {
+        let cause = match desired > current {
             true => format!("{metric} above target"),
             false => "All metrics below target".to_owned(),
         };
-        report.scaled(target, allowed.replicas, &why)
+        report.rescale(target, allowed.replicas, &cause)
     };
     plan.recommended = recommended;
     plan
 }
 
 /// The most pods that any metric asks for, and which one does. While one is unknown none are taken away.
-fn wanted(situation: &Situation<'_>, report: &mut Report<'_>) -> Result<(i32, String), String> {
+fn compute_replicas(
+    context: &MetricContext<'_>,
+    report: &mut StatusBuilder<'_>,
+) -> Result<(i32, String), String> {
     let autoscaler = report.autoscaler;
     let metrics = autoscaler.spec.metrics.as_deref().unwrap_or_default();
     let mut statuses = vec![MetricStatus::default(); metrics.len()];
     let mut failures: Vec<Failure> = Vec::new();
-    let mut most: Option<(i32, String)> = None;
-    for (metric, shown) in metrics.iter().zip(&mut statuses) {
-        match propose(situation, metric) {
+    let mut max_replicas: Option<(i32, String)> = None;
+    for (metric, metric_status) in metrics.iter().zip(&mut statuses) {
+        match propose(context, metric) {
             Ok(Proposal {
                 replicas,
                 metric,
                 status,
             }) => {
-                *shown = status;
-                if most.as_ref().is_none_or(|(most, _)| replicas > *most) {
-                    most = Some((replicas, metric));
+                *metric_status = status;
+                if max_replicas
+                    .as_ref()
+                    .is_none_or(|(max_replicas, _)| replicas > *max_replicas)
+                {
+                    max_replicas = Some((replicas, metric));
                 }
             }
             Err(failure) => failures.push(failure),
         }
     }
     report.status.current_metrics = (!statuses.is_empty()).then_some(statuses);
-    let enough = most.filter(|(most, _)| failures.is_empty() || *most >= situation.replicas);
+    let enough = max_replicas
+        .filter(|(max_replicas, _)| failures.is_empty() || *max_replicas >= context.replicas);
     if let Some((replicas, metric)) = enough {
         for failure in &failures {
             report.warn(failure.reason, &failure.message);
         }
         let message =
             format!("the HPA was able to successfully calculate a replica count from {metric}");
-        report.set(SCALING_ACTIVE, true, "ValidMetricFound", &message);
+        report.set_condition(SCALING_ACTIVE, true, "ValidMetricFound", &message);
         return Ok((replicas, metric));
     }
     let Some(first) = failures.first() else {
         return Err("there is no metric".to_owned());
     };
-    let why = &first.message;
-    let message = format!("the HPA was unable to compute the replica count: {why}");
-    report.fail(SCALING_ACTIVE, first.reason, &message, why);
+    let cause = &first.message;
+    let message = format!("the HPA was unable to compute the replica count: {cause}");
+    report.fail(SCALING_ACTIVE, first.reason, &message, cause);
     for failure in &failures[1..] {
         report.warn(failure.reason, &failure.message);
     }
@@ -263,7 +276,7 @@ impl Target {
         reference: &CrossVersionObjectReference,
     ) -> Result<Target, String> {
         let version = reference.api_version.as_deref().unwrap_or_default();
-        let mut kinds = TARGETS.into_iter();
+        let mut kinds = SCALABLE_KINDS.into_iter();
         let kind = kinds.find(|kind| kind.is_named_by(version, &reference.kind));
         let kind = kind.ok_or_else(|| {
             let kind = &reference.kind;
@@ -315,39 +328,44 @@ impl Target {
 }
 
 /// Whether other autoscalers decide about the same pods: none of them does then.
-fn rivals(view: &View, key: &ObjectKey, target: &Target, pods: &[Arc<Pod>]) -> Option<String> {
+fn ambiguous_selector_error(
+    view: &View,
+    key: &ObjectKey,
+    target: &Target,
+    pods: &[Arc<Pod>],
+) -> Option<String> {
     let all = in_namespace(&view.objects.horizontal_pod_autoscalers, &key.namespace);
-    let concerned = |(other, autoscaler): (&ObjectKey, &Arc<HorizontalPodAutoscaler>)| {
+    let overlapping = |(other, autoscaler): (&ObjectKey, &Arc<HorizontalPodAutoscaler>)| {
         let reference = &autoscaler.spec.scale_target_ref;
-        let is_rival = || {
+        let shared_pod = || {
             let other = Target::find(view, &key.namespace, reference).ok()?;
             let mut pods = pods.iter();
             pods.find(|pod| selects(&other.selector, &pod.metadata))
         };
-        (other == key || is_rival().is_some()).then(|| other.to_string())
+        (other == key || shared_pod().is_some()).then(|| other.to_string())
     };
-    let concerned: Vec<String> = all.filter_map(concerned).collect();
-    if concerned.len() < 2 {
+    let overlapping: Vec<String> = all.filter_map(overlapping).collect();
+    if overlapping.len() < 2 {
         return None;
     }
     Some(format!(
         "pods by selector {} are controlled by multiple HPAs: [{}]",
-        foreign::text(&target.selector),
-        concerned.join(" ")
+        custom_metrics::format_selector(&target.selector),
+        overlapping.join(" ")
     ))
 }
 
 /// The status as it is to be, and what there is to tell of it.
-struct Report<'a> {
+struct StatusBuilder<'a> {
     view: &'a View,
     autoscaler: &'a Arc<HorizontalPodAutoscaler>,
     status: HorizontalPodAutoscalerStatus,
     events: Vec<EventRecord>,
 }
 
-impl<'a> Report<'a> {
-    fn new(view: &'a View, autoscaler: &'a Arc<HorizontalPodAutoscaler>) -> Report<'a> {
-        Report {
+impl<'a> StatusBuilder<'a> {
+    fn new(view: &'a View, autoscaler: &'a Arc<HorizontalPodAutoscaler>) -> StatusBuilder<'a> {
+        StatusBuilder {
             view,
             autoscaler,
             status: autoscaler.status.clone().unwrap_or_default(),
@@ -355,20 +373,20 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn set(&mut self, type_: &str, holds: bool, reason: &str, message: &str) {
-        let status = if holds { "True" } else { "False" };
+    fn set_condition(&mut self, type_: &str, is_true: bool, reason: &str, message: &str) {
+        let status = if is_true { "True" } else { "False" };
         let conditions = self.status.conditions.get_or_insert_default();
-        let known = conditions.iter().position(|it| it.type_ == type_);
-        let known = known.unwrap_or_else(|| {
+        let position = conditions.iter().position(|it| it.type_ == type_);
+        let position = position.unwrap_or_else(|| {
             conditions.push(HorizontalPodAutoscalerCondition {
                 type_: type_.to_owned(),
                 ..HorizontalPodAutoscalerCondition::default()
             });
             conditions.len() - 1
         });
-        let condition = &mut conditions[known];
+        let condition = &mut conditions[position];
         if condition.status != status {
-            condition.last_transition_time = Some(Time(second(self.view.now())));
+            condition.last_transition_time = Some(Time(truncate_to_seconds(self.view.now())));
             condition.status = status.to_owned();
         }
         condition.reason = Some(reason.to_owned());
@@ -376,14 +394,14 @@ impl<'a> Report<'a> {
     }
 
     /// A condition that does not hold, with its warning.
-    fn fail(&mut self, type_: &str, reason: &'static str, message: &str, why: &str) {
-        self.set(type_, false, reason, message);
-        self.warn(reason, why);
+    fn fail(&mut self, type_: &str, reason: &'static str, message: &str, cause: &str) {
+        self.set_condition(type_, false, reason, message);
+        self.warn(reason, cause);
     }
 
-    fn warn(&mut self, reason: &'static str, why: &str) {
+    fn warn(&mut self, reason: &'static str, cause: &str) {
         let kind = kinds::HORIZONTAL_POD_AUTOSCALER;
-        let event = EventRecord::warning(kind, &self.autoscaler.metadata, reason, why);
+        let event = EventRecord::warning(kind, &self.autoscaler.metadata, reason, cause);
         self.events.push(event);
     }
 
@@ -401,7 +419,7 @@ impl<'a> Report<'a> {
     }
 
     /// Writes the status where it changed. What was told before is not told again.
-    fn written(self) -> Plan {
+    fn into_plan(self) -> Plan {
         let mut plan = Plan::default();
         let old = self.autoscaler.status.as_ref();
         if old == Some(&self.status) {
@@ -418,16 +436,16 @@ impl<'a> Report<'a> {
     }
 
     /// Scales, and says so when that was done.
-    fn scaled(mut self, target: &Target, replicas: i32, why: &str) -> Plan {
+    fn rescale(mut self, target: &Target, replicas: i32, cause: &str) -> Plan {
         let kind = kinds::HORIZONTAL_POD_AUTOSCALER;
         let metadata = &self.autoscaler.metadata;
-        let told = format!("New size: {replicas}; reason: {why}");
-        let failed = format!("{told}; error: ");
+        let rescale_message = format!("New size: {replicas}; reason: {cause}");
+        let failed = format!("{rescale_message}; error: ");
         let mut plan = Plan::default();
         let (uid, version) = (&target.metadata.uid, &target.metadata.resource_version);
         let intent = Intent::new(
             NAME,
-            why,
+            cause,
             Action::Patch {
                 kind: target.kind.clone(),
                 namespace: target.metadata.namespace.clone().unwrap_or_default(),
@@ -439,14 +457,14 @@ impl<'a> Report<'a> {
                 }),
             },
         );
-        let event = EventRecord::normal(kind, metadata, "SuccessfulRescale", told);
-        let refused = EventRecord::warning(kind, metadata, "FailedRescale", failed);
-        plan.push(intent.with_event(event).with_failure_event(refused));
+        let event = EventRecord::normal(kind, metadata, "SuccessfulRescale", rescale_message);
+        let failure_event = EventRecord::warning(kind, metadata, "FailedRescale", failed);
+        plan.push(intent.with_event(event).with_failure_event(failure_event));
         let message =
             format!("the HPA controller was able to update the target scale to {replicas}");
-        self.set(ABLE_TO_SCALE, true, "SucceededRescale", &message);
+        self.set_condition(ABLE_TO_SCALE, true, "SucceededRescale", &message);
         self.status.desired_replicas = replicas;
-        self.status.last_scale_time = Some(Time(second(self.view.now())));
+        self.status.last_scale_time = Some(Time(truncate_to_seconds(self.view.now())));
         plan.push(self.status_intent().in_wave(1));
         plan
     }

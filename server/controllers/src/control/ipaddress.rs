@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::networking::v1::IPAddress;
 use serde_json::json;
+use trireme_model::cidr::{ALLOCATOR, MANAGED_BY_LABEL};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::range::{ALLOCATOR, MANAGED_BY_LABEL};
 
 use super::Controller;
 use crate::intent::{Action, Intent, Plan, Propagation};
@@ -18,30 +18,30 @@ use crate::view::{Object, View};
 const NAME: &str = "ipaddress-controller";
 const FAMILY_LABEL: &str = "ipaddress.kubernetes.io/ip-family";
 
-pub(crate) struct IpAddresses;
+pub(crate) struct IpAddressController;
 
 /// The addresses of a Service within the cluster.
-pub(super) fn held(service: &Service) -> impl Iterator<Item = IpAddr> {
+pub(super) fn cluster_ips(service: &Service) -> impl Iterator<Item = IpAddr> {
     let all = service.spec.iter().flat_map(|spec| {
-        let further = spec.cluster_ips.iter().flatten().skip(1);
-        spec.cluster_ip.iter().chain(further)
+        let secondary = spec.cluster_ips.iter().flatten().skip(1);
+        spec.cluster_ip.iter().chain(secondary)
     });
     all.filter_map(|address| address.parse().ok())
 }
 
 /// Whether it is ours, and names somebody who does not have the address.
-fn is_outdated(view: &View, shown: &IPAddress, address: IpAddr) -> bool {
-    let labels = shown.metadata.labels.as_ref();
-    let keeper = labels.and_then(|labels| labels.get(MANAGED_BY_LABEL));
-    let parent = &shown.spec.parent_ref;
+fn is_outdated(view: &View, ip_address: &IPAddress, address: IpAddr) -> bool {
+    let labels = ip_address.metadata.labels.as_ref();
+    let managed_by = labels.and_then(|labels| labels.get(MANAGED_BY_LABEL));
+    let parent = &ip_address.spec.parent_ref;
     let namespace = parent.namespace.as_deref().unwrap_or_default();
     let owner = view.service(&ObjectKey::new(namespace, &*parent.name));
-    keeper.is_some_and(|keeper| keeper == ALLOCATOR)
-        && shown.metadata.deletion_timestamp.is_none()
-        && !owner.is_some_and(|service| held(service).any(|it| it == address))
+    managed_by.is_some_and(|managed_by| managed_by == ALLOCATOR)
+        && ip_address.metadata.deletion_timestamp.is_none()
+        && !owner.is_some_and(|service| cluster_ips(service).any(|it| it == address))
 }
 
-impl Controller for IpAddresses {
+impl Controller for IpAddressController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -58,7 +58,7 @@ impl Controller for IpAddresses {
         }
         let both = [before, after].into_iter().flatten();
         both.filter_map(Object::service)
-            .flat_map(|service| held(service))
+            .flat_map(|service| cluster_ips(service))
             .map(|address| ObjectKey::cluster(address.to_string()))
             .collect()
     }
@@ -68,14 +68,14 @@ impl Controller for IpAddresses {
         let Ok(address) = key.name.parse::<IpAddr>() else {
             return plan;
         };
-        if let Some(shown) = view.objects.ip_addresses.get(key) {
-            if is_outdated(view, shown, address) {
+        if let Some(ip_address) = view.objects.ip_addresses.get(key) {
+            if is_outdated(view, ip_address, address) {
                 let delete = Action::Delete {
                     kind: kinds::IP_ADDRESS.clone(),
                     namespace: String::new(),
                     name: key.name.clone(),
-                    uid: shown.metadata.uid.clone().unwrap_or_default(),
-                    resource_version: shown.metadata.resource_version.clone(),
+                    uid: ip_address.metadata.uid.clone().unwrap_or_default(),
+                    resource_version: ip_address.metadata.resource_version.clone(),
                     grace_seconds: None,
                     propagation: Propagation::Background,
                 };
@@ -85,7 +85,7 @@ impl Controller for IpAddresses {
         }
         let mut services = view.objects.services.iter();
         if let Some((owner, _)) =
-            services.find(|(_, service)| held(service).any(|it| it == address))
+            services.find(|(_, service)| cluster_ips(service).any(|it| it == address))
         {
             let family = if address.is_ipv6() { "IPv6" } else { "IPv4" };
             let create = Action::Create {

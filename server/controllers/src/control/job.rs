@@ -3,7 +3,7 @@
 //! Every pod carries a finalizer until it is counted, so none is missed and none counts twice, whatever crashes: its uid
 //! is noted in the status first, then the finalizer goes, then the count grows and the note goes.
 
-mod attempts;
+mod backoff;
 mod outcome;
 mod pods;
 mod policy;
@@ -15,10 +15,10 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trireme_model::kinds::{self, Kind};
 
-use super::offspring::{Parent, without_finalizer};
 use super::ownership::selecting;
-use super::replicas::of_pod;
-use super::{Controller, leaving_namespace, object_value, second};
+use super::pod_control::{Parent, without_finalizer};
+use super::replicas::workloads_for_pod;
+use super::{Controller, is_namespace_terminating, object_value, truncate_to_seconds};
 use crate::intent::{Absent, Action, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::planted::{self, Bug};
@@ -28,14 +28,14 @@ use tally::Tally;
 
 const NAME: &str = "job-controller";
 /// Who a Job names in `managedBy` to be left to us.
-const MANAGER: &str = "kubernetes.io/job-controller";
+const MANAGED_BY: &str = "kubernetes.io/job-controller";
 /// Keeps a pod until it is counted.
-const TRACKING: &str = "batch.kubernetes.io/job-tracking";
+const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const JOB_NAME_LABEL: &str = "batch.kubernetes.io/job-name";
 
-pub(crate) struct Jobs;
+pub(crate) struct JobController;
 
-impl Controller for Jobs {
+impl Controller for JobController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -59,8 +59,8 @@ impl Controller for Jobs {
         if kind != kinds::POD {
             return Vec::new();
         }
-        of_pod(kinds::JOB, before, after, |pod| {
-            let mut keys = wanting(view, pod);
+        workloads_for_pod(kinds::JOB, before, after, |pod| {
+            let mut keys = matching_jobs(view, pod);
             if keys.is_empty() && is_tracked(pod) {
                 let namespace = pod.namespace.clone().unwrap_or_default();
                 keys.push(ObjectKey::new(namespace, named_job(pod)));
@@ -71,14 +71,18 @@ impl Controller for Jobs {
 
     fn reconcile(&self, view: &View, key: &ObjectKey, seed: u64) -> Plan {
         let mut plan = Plan::default();
-        let_strays_go(view, key, &mut plan);
+        release_orphaned_pods(view, key, &mut plan);
         let Some(job) = view.job(key) else {
             return plan;
         };
         let Some(spec) = job.spec.as_ref() else {
             return plan;
         };
-        if spec.managed_by.as_deref().is_some_and(|by| by != MANAGER) {
+        if spec
+            .managed_by
+            .as_deref()
+            .is_some_and(|by| by != MANAGED_BY)
+        {
             return plan;
         }
         let parent = Parent {
@@ -89,11 +93,16 @@ impl Controller for Jobs {
         let selector = spec.selector.clone().unwrap_or_default();
         let pods = parent.claim_pods(view, &selector, |_| true, &mut plan);
         // A namespace that goes waits for its pods before it deletes their Job.
-        if is_finished(job) || parent.leaves() || leaving_namespace(view, &key.namespace) {
+        if is_finished(job)
+            || parent.is_terminating()
+            || is_namespace_terminating(view, &key.namespace)
+        {
             let tracked = pods.into_iter().filter(|pod| is_tracked(&pod.metadata));
-            let why = || "its Job has ended".to_owned();
-            plan.intents
-                .extend(tracked.map(|pod| without_finalizer(NAME, why(), pod, TRACKING)));
+            let intent_reason = || "its Job has ended".to_owned();
+            plan.intents.extend(
+                tracked
+                    .map(|pod| without_finalizer(NAME, intent_reason(), pod, TRACKING_FINALIZER)),
+            );
             return plan;
         }
         let tally = Tally::of(job, spec, &pods);
@@ -104,13 +113,15 @@ impl Controller for Jobs {
         // What is counted stands in the status before a finalizer goes.
         let wave = u32::from(wrote);
         for pod in &tally.counted {
-            let why = "it is counted".to_owned();
-            plan.push(without_finalizer(NAME, why, pod, TRACKING).in_wave(wave));
+            let intent_reason = "it is counted".to_owned();
+            plan.push(
+                without_finalizer(NAME, intent_reason, pod, TRACKING_FINALIZER).in_wave(wave),
+            );
         }
         if outcome.is_some() {
             for pod in &tally.active {
-                let why = "its Job is about to end".to_owned();
-                plan.push(parent.delete(why, pod).in_wave(wave));
+                let intent_reason = "its Job is about to end".to_owned();
+                plan.push(parent.delete(intent_reason, pod).in_wave(wave));
             }
         } else {
             pods::manage(view, &parent, spec, &tally, seed, wave, &mut plan);
@@ -120,14 +131,17 @@ impl Controller for Jobs {
 }
 
 /// The Jobs that would take a pod that nobody controls.
-fn wanting(view: &View, pod: &ObjectMeta) -> Vec<ObjectKey> {
+fn matching_jobs(view: &View, pod: &ObjectMeta) -> Vec<ObjectKey> {
     selecting(&view.objects.jobs, pod, |job| {
         job.spec.as_ref()?.selector.as_ref().map(Cow::Borrowed)
     })
 }
 
 fn is_tracked(pod: &ObjectMeta) -> bool {
-    pod.finalizers.iter().flatten().any(|one| one == TRACKING)
+    pod.finalizers
+        .iter()
+        .flatten()
+        .any(|one| one == TRACKING_FINALIZER)
 }
 
 /// The Job whose pod this once was; empty where it does not say.
@@ -146,23 +160,24 @@ fn condition<'a>(status: &'a JobStatus, type_: &str) -> Option<&'a JobCondition>
         .find(|it| it.type_ == type_)
 }
 
-fn holds(status: &JobStatus, type_: &str) -> bool {
+fn is_condition_true(status: &JobStatus, type_: &str) -> bool {
     condition(status, type_).is_some_and(|it| it.status == "True")
 }
 
 /// Complete or Failed: nothing changes any more.
 pub(super) fn is_finished(job: &Job) -> bool {
-    let ended = |status| holds(status, "Complete") || holds(status, "Failed");
+    let ended =
+        |status| is_condition_true(status, "Complete") || is_condition_true(status, "Failed");
     job.status.as_ref().is_some_and(ended)
 }
 
 pub(super) fn is_complete(job: &Job) -> bool {
     let status = job.status.as_ref();
-    status.is_some_and(|status| holds(status, "Complete"))
+    status.is_some_and(|status| is_condition_true(status, "Complete"))
 }
 
 /// Pods that wait to be counted by a Job that is gone, or that is no longer theirs, would stay for ever.
-fn let_strays_go(view: &View, key: &ObjectKey, plan: &mut Plan) {
+fn release_orphaned_pods(view: &View, key: &ObjectKey, plan: &mut Plan) {
     for (_, pod) in in_namespace(&view.objects.pods, &key.namespace) {
         let metadata = &pod.metadata;
         if !is_tracked(metadata) {
@@ -179,11 +194,13 @@ fn let_strays_go(view: &View, key: &ObjectKey, plan: &mut Plan) {
                 uid: owner.uid.clone(),
             }],
             None if named_job(metadata) != key.name => continue,
-            None if !wanting(view, metadata).is_empty() => continue,
+            None if !matching_jobs(view, metadata).is_empty() => continue,
             None => Vec::new(),
         };
-        let why = "no Job will count it".to_owned();
-        plan.push(without_finalizer(NAME, why, pod, TRACKING).provided_absent(absent));
+        let intent_reason = "no Job will count it".to_owned();
+        plan.push(
+            without_finalizer(NAME, intent_reason, pod, TRACKING_FINALIZER).provided_absent(absent),
+        );
     }
 }
 
@@ -197,7 +214,7 @@ fn status(
     outcome: Option<&Outcome>,
 ) -> Option<Intent> {
     let old = job.status.clone().unwrap_or_default();
-    let now = Time(second(view.now()));
+    let now = Time(truncate_to_seconds(view.now()));
     let mut new = tally.status(&old);
     let suspended = spec.suspend == Some(true);
     if new.start_time.is_none() && !suspended {
@@ -206,9 +223,9 @@ fn status(
     let mut event = None;
     let mut conditions = old.conditions.clone().unwrap_or_default();
     let mut set = |type_: &str, status: &str, reason: &str, message: &str| {
-        let known = conditions.iter().position(|it| it.type_ == type_);
-        let same = known.is_some_and(|at| conditions[at].status == status);
-        if same || known.is_none() && status == "False" {
+        let existing = conditions.iter().position(|it| it.type_ == type_);
+        let same = existing.is_some_and(|at| conditions[at].status == status);
+        if same || existing.is_none() && status == "False" {
             return false;
         }
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());
@@ -220,7 +237,7 @@ fn status(
             last_probe_time: Some(now.clone()),
             last_transition_time: Some(now.clone()),
         };
-        match known {
+        match existing {
             Some(at) => conditions[at] = condition,
             None => conditions.push(condition),
         }
@@ -229,7 +246,7 @@ fn status(
     if let Some(outcome) = outcome {
         let (interim, last) = outcome.conditions();
         set(interim, "True", outcome.reason, &outcome.message);
-        if holds(&old, interim) && tally.is_settled() {
+        if is_condition_true(&old, interim) && tally.is_settled() {
             set(last, "True", outcome.reason, &outcome.message);
             event = Some(if outcome.succeeded {
                 new.completion_time = Some(now.clone());

@@ -12,9 +12,9 @@ use crate::view::{Object, View};
 
 const NAME: &str = "ttl-after-finished-controller";
 
-pub(crate) struct JobLifetimes;
+pub(crate) struct TtlAfterFinishedController;
 
-impl Controller for JobLifetimes {
+impl Controller for TtlAfterFinishedController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -41,13 +41,14 @@ impl Controller for JobLifetimes {
             .spec
             .as_ref()
             .and_then(|it| it.ttl_seconds_after_finished);
-        let leaves = job.metadata.deletion_timestamp.is_some();
-        let (Some(seconds), Some(ended), false) = (seconds, ended(job), leaves) else {
+        let terminating = job.metadata.deletion_timestamp.is_some();
+        let (Some(seconds), Some(ended), false) = (seconds, finish_time(job), terminating) else {
             return plan;
         };
-        let left = (ended + SignedDuration::from_secs(seconds.into())).duration_since(view.now());
-        if left.is_positive() {
-            plan.requeue(left);
+        let remaining =
+            (ended + SignedDuration::from_secs(seconds.into())).duration_since(view.now());
+        if remaining.is_positive() {
+            plan.requeue(remaining);
             return plan;
         }
         plan.push(Intent::new(
@@ -68,7 +69,7 @@ impl Controller for JobLifetimes {
     }
 }
 
-fn ended(job: &Job) -> Option<Timestamp> {
+fn finish_time(job: &Job) -> Option<Timestamp> {
     let conditions = job.status.as_ref()?.conditions.as_ref()?;
     let last = conditions
         .iter()

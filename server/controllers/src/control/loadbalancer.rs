@@ -14,12 +14,12 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::metallb::{self, ADDRESS_FROM_POOL};
 
 use super::nodelifecycle::ready_status;
-use super::servicecondition::{Finding, conditions};
+use super::servicecondition::{DesiredCondition, conditions};
 use super::{Controller, backend, object_value};
 use crate::intent::{Action, EventRecord, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::view::{Object, View, in_namespace};
-use pool::Offer;
+use pool::Allocation;
 
 const NAME: &str = "service-load-balancer-controller";
 /// On a node that is not to answer for Services.
@@ -29,7 +29,7 @@ const PORTS_ERROR: &str = "LoadBalancerPortsError";
 /// The class of Services that are to have the nodes' addresses, although there are pools.
 const NODES_CLASS: &str = "trireme.io/nodes";
 
-pub(crate) struct LoadBalancers;
+pub(crate) struct LoadBalancerController;
 
 fn field(service: &Service, read: fn(&ServiceSpec) -> Option<&str>) -> &str {
     service.spec.as_ref().and_then(read).unwrap_or_default()
@@ -44,7 +44,7 @@ fn class(service: &Service) -> &str {
 }
 
 /// Another implementation, named by its class, answers for it.
-fn is_foreign(service: &Service) -> bool {
+fn has_other_class(service: &Service) -> bool {
     !matches!(class(service), "" | NODES_CLASS)
 }
 
@@ -53,7 +53,7 @@ fn is_local(service: &Service) -> bool {
 }
 
 /// Addresses that the status says.
-fn published(service: &Service) -> Vec<&str> {
+fn ingress_ips(service: &Service) -> Vec<&str> {
     service
         .status
         .iter()
@@ -94,7 +94,7 @@ fn name_of(node: &Node) -> &str {
 }
 
 /// Names of the nodes with ready endpoints of the Service.
-fn hosts(view: &View, service: &ObjectKey) -> BTreeSet<String> {
+fn endpoint_nodes(view: &View, service: &ObjectKey) -> BTreeSet<String> {
     view.slices_of(service)
         .flat_map(|slice| slice.endpoints.iter().flatten())
         .filter(|endpoint| {
@@ -114,75 +114,81 @@ fn load_balancers(view: &View) -> impl Iterator<Item = ObjectKey> + '_ {
 }
 
 /// Those that have no address yet.
-fn waiting(view: &View) -> impl Iterator<Item = ObjectKey> + '_ {
+fn pending_services(view: &View) -> impl Iterator<Item = ObjectKey> + '_ {
     let all = load_balancers(view);
-    all.filter(|key| view.service(key).is_some_and(|it| published(it).is_empty()))
+    all.filter(|key| {
+        view.service(key)
+            .is_some_and(|it| ingress_ips(it).is_empty())
+    })
 }
 
 /// Where a Service is reached, and what there is to say of it.
-struct Way {
+struct Exposure {
     addresses: BTreeSet<IpAddr>,
-    findings: Vec<Finding>,
+    findings: Vec<DesiredCondition>,
     event: Option<EventRecord>,
 }
 
-fn way(view: &View, key: &ObjectKey, service: &Service) -> Way {
-    let mut way = Way {
+fn expose(view: &View, key: &ObjectKey, service: &Service) -> Exposure {
+    let mut exposure = Exposure {
         addresses: BTreeSet::new(),
         findings: Vec::new(),
         event: None,
     };
     if !is_load_balancer(service) {
-        return way;
+        return exposure;
     }
     let metadata = &service.metadata;
     let warning = |reason, message| EventRecord::warning(kinds::SERVICE, metadata, reason, message);
-    let finding = |holds, reason, message| Finding {
+    let finding = |holds, reason, message| DesiredCondition {
         type_: ADDRESS_FROM_POOL,
-        holds,
+        is_true: holds,
         reason,
         message,
     };
-    match pool::offer(view, key, service) {
-        Offer::Address { address, pool } => {
+    match pool::allocate(view, key, service) {
+        Allocation::Address { address, pool } => {
             let message = format!("{address} of address pool {pool}");
-            if !metallb::held_by(service).contains(&IpAddr::V4(address)) {
-                let told = format!("Assigned {message}");
-                let event = EventRecord::normal(kinds::SERVICE, metadata, "IPAllocated", told);
-                way.event = Some(event);
+            if !metallb::allocated_ips_typed(service).contains(&IpAddr::V4(address)) {
+                let event_message = format!("Assigned {message}");
+                let event =
+                    EventRecord::normal(kinds::SERVICE, metadata, "IPAllocated", event_message);
+                exposure.event = Some(event);
             }
-            way.addresses.insert(address.into());
-            way.findings.push(finding(true, "Assigned", message));
+            exposure.addresses.insert(address.into());
+            exposure.findings.push(finding(true, "Assigned", message));
         }
-        Offer::Nothing(why) => {
-            let told = format!("Failed to assign an address: {why}");
-            way.event = Some(warning("AllocationFailed", told));
-            way.findings.push(finding(false, "AllocationFailed", why));
+        Allocation::Failed(error) => {
+            let event_message = format!("Failed to assign an address: {error}");
+            exposure.event = Some(warning("AllocationFailed", event_message));
+            exposure
+                .findings
+                .push(finding(false, "AllocationFailed", error));
         }
-        Offer::Nodes => match ports::taken(view, service) {
-            Some(refusal) => {
-                let told = format!("Error syncing load balancer: {refusal}");
-                way.event = Some(warning("SyncLoadBalancerFailed", told));
-                way.findings.push(Finding {
+        Allocation::Nodes => match ports::find_conflict(view, service) {
+            Some(conflict) => {
+                let event_message = format!("Error syncing load balancer: {conflict}");
+                exposure.event = Some(warning("SyncLoadBalancerFailed", event_message));
+                exposure.findings.push(DesiredCondition {
                     type_: PORTS_ERROR,
-                    holds: true,
+                    is_true: true,
                     reason: "PortsTaken",
-                    message: refusal,
+                    message: conflict,
                 });
             }
             None => {
-                let hosts = is_local(service).then(|| hosts(view, key));
+                let hosts = is_local(service).then(|| endpoint_nodes(view, key));
                 let nodes = view.nodes().filter(|node| {
                     let name = name_of(node);
                     hosts.as_ref().is_none_or(|hosts| hosts.contains(name))
                 });
-                let families = backend::families(service);
+                let families = backend::ip_families(service);
                 let addresses = nodes.flat_map(|node| addresses(node));
-                way.addresses = addresses
-                    .filter(|address| families.iter().any(|it| backend::is_of(address, it)))
+                exposure.addresses = addresses
+                    .filter(|address| families.iter().any(|it| backend::is_in_family(address, it)))
                     .collect();
-                if published(service).is_empty() && !way.addresses.is_empty() {
-                    way.event = Some(EventRecord::normal(
+                if ingress_ips(service).is_empty() && !exposure.addresses.is_empty() {
+                    exposure.event = Some(EventRecord::normal(
                         kinds::SERVICE,
                         metadata,
                         "EnsuredLoadBalancer",
@@ -192,10 +198,10 @@ fn way(view: &View, key: &ObjectKey, service: &Service) -> Way {
             }
         },
     }
-    way
+    exposure
 }
 
-impl Controller for LoadBalancers {
+impl Controller for LoadBalancerController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -213,7 +219,7 @@ impl Controller for LoadBalancers {
             let claim = |service: &Option<Arc<Service>>| ports::claim(view, service.as_ref()?);
             let held = |service: &Option<Arc<Service>>| {
                 let service = service.as_ref();
-                service.map_or_else(Vec::new, |it| metallb::held_by(it))
+                service.map_or_else(Vec::new, |it| metallb::allocated_ips_typed(it))
             };
             let own = after.map(Object::key);
             // Others may wait for its ports, or for its address.
@@ -222,7 +228,7 @@ impl Controller for LoadBalancers {
             }
             let kept = held(&now);
             if held(&before).iter().any(|address| !kept.contains(address)) {
-                return waiting(view).chain(own).collect();
+                return pending_services(view).chain(own).collect();
             }
             return own.into_iter().collect();
         }
@@ -268,26 +274,27 @@ impl Controller for LoadBalancers {
             return plan;
         };
         if service.metadata.deletion_timestamp.is_some()
-            || is_load_balancer(service) && is_foreign(service)
+            || is_load_balancer(service) && has_other_class(service)
         {
             return plan;
         }
-        let Way {
+        let Exposure {
             addresses,
             findings,
             event,
-        } = way(view, key, service);
-        let wanted: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let published = published(service);
+        } = expose(view, key, service);
+        let desired: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        let published = ingress_ips(service);
         let own = [PORTS_ERROR, ADDRESS_FROM_POOL];
         let conditions = conditions(view, service, &own, findings);
         let status = service.status.as_ref();
-        let explained = status.and_then(|it| it.conditions.as_ref()) == conditions.as_ref();
-        if published == wanted && explained {
+        let conditions_current =
+            status.and_then(|it| it.conditions.as_ref()) == conditions.as_ref();
+        if published == desired && conditions_current {
             return plan;
         }
         let mut updated = Service::clone(service);
-        let ingress = wanted
+        let ingress = desired
             .iter()
             .map(|ip| LoadBalancerIngress {
                 ip: Some(ip.clone()),
@@ -298,12 +305,12 @@ impl Controller for LoadBalancers {
         let status = updated.status.get_or_insert_default();
         status.conditions = conditions;
         status.load_balancer.get_or_insert_default().ingress =
-            (!wanted.is_empty()).then_some(ingress);
+            (!desired.is_empty()).then_some(ingress);
         let mut intent = Intent::new(
             NAME,
             format!(
                 "service {key} is reached at [{}] and says [{}]",
-                wanted.join(", "),
+                desired.join(", "),
                 published.join(", ")
             ),
             Action::UpdateStatus {

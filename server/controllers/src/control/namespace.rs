@@ -1,6 +1,6 @@
 //! Namespace: deletes what is in a namespace that is being deleted, its pods first, then lets it go; says what holds it.
 
-mod remains;
+mod deletion_conditions;
 
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 use trireme_model::kinds::{self, Kind};
@@ -9,7 +9,7 @@ use super::{Controller, object_value};
 use crate::intent::{Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::view::{Object, View};
-use remains::Remains;
+use deletion_conditions::RemainingContent;
 
 const NAME: &str = "namespace-controller";
 const FINALIZER: &str = "kubernetes";
@@ -18,9 +18,9 @@ const TERMINATING: &str = "Terminating";
 /// Most deletions of one reconciliation; the next goes on when the view has seen these.
 const MAX_DELETIONS: usize = 500;
 
-pub(crate) struct Namespaces;
+pub(crate) struct NamespaceController;
 
-impl Controller for Namespaces {
+impl Controller for NamespaceController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -57,8 +57,8 @@ impl Controller for Namespaces {
             .as_ref()
             .and_then(|spec| spec.finalizers.clone())
             .unwrap_or_default();
-        let leaves = namespace.metadata.deletion_timestamp.is_some();
-        if !leaves || !finalizers.iter().any(|it| it == FINALIZER) {
+        let terminating = namespace.metadata.deletion_timestamp.is_some();
+        if !terminating || !finalizers.iter().any(|it| it == FINALIZER) {
             return plan;
         }
         let status = namespace.status.clone().unwrap_or_default();
@@ -78,10 +78,10 @@ impl Controller for Namespaces {
             ));
             return plan;
         }
-        let remains = delete_content(view, &key.name, &mut plan);
-        if !remains.is_empty() {
+        let remaining = delete_content(view, &key.name, &mut plan);
+        if !remaining.is_empty() {
             if plan.is_empty() {
-                explain(view, namespace, &remains, &mut plan);
+                update_deletion_conditions(view, namespace, &remaining, &mut plan);
             }
             return plan;
         }
@@ -107,12 +107,17 @@ impl Controller for Namespaces {
 }
 
 /// Everything is being deleted, and something holds it.
-fn explain(view: &View, namespace: &Namespace, remains: &Remains, plan: &mut Plan) {
+fn update_deletion_conditions(
+    view: &View,
+    namespace: &Namespace,
+    remaining: &RemainingContent,
+    plan: &mut Plan,
+) {
     let status = namespace.status.clone().unwrap_or_default();
     let old = status.conditions.as_deref().unwrap_or_default();
     let deleted = namespace.metadata.deletion_timestamp.as_ref();
     let since = deleted.map_or(view.now(), |at| at.0);
-    match remains.conditions(old, since, view.now()) {
+    match remaining.conditions(old, since, view.now()) {
         None => {}
         Some(Err(wait)) => plan.requeue(wait),
         Some(Ok(conditions)) => {
@@ -134,19 +139,19 @@ fn explain(view: &View, namespace: &Namespace, remains: &Remains, plan: &mut Pla
 }
 
 /// Deletes what is not being deleted yet. Answers what is still there.
-fn delete_content(view: &View, namespace: &str, plan: &mut Plan) -> Remains {
-    let mut remains = Remains::default();
-    let followed = view.kinds().followed();
+fn delete_content(view: &View, namespace: &str, plan: &mut Plan) -> RemainingContent {
+    let mut remaining = RemainingContent::default();
+    let watched = view.kinds().watchable();
     // A pod must not outlive the policies that guard it, nor what it needs to end well.
     let has_pods = !view.keys(kinds::POD, Some(namespace)).is_empty();
     let is_due = |kind: &&Kind| kind.is_namespaced() && (!has_pods || *kind == kinds::POD);
-    for kind in followed.iter().filter(is_due) {
+    for kind in watched.iter().filter(is_due) {
         for key in view.keys(kind, Some(namespace)) {
             let Some(object) = view.get(kind, &key) else {
                 continue;
             };
             let metadata = object.metadata();
-            remains.add(kind, metadata);
+            remaining.add(kind, metadata);
             if metadata.deletion_timestamp.is_some() || plan.intents.len() >= MAX_DELETIONS {
                 continue;
             }
@@ -165,5 +170,5 @@ fn delete_content(view: &View, namespace: &str, plan: &mut Plan) -> Remains {
             ));
         }
     }
-    remains
+    remaining
 }

@@ -3,8 +3,8 @@
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
+use trireme_model::cidr::{IPV6_ANNOTATION, IpRange, Ipv6, NODE_PREFIX_IPV6};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::range::{IPV6_ANNOTATION, Ipv6, NODE_PREFIX_IPV6, Range};
 
 use super::Controller;
 use crate::intent::{Action, EventRecord, Intent, Plan, Subresource};
@@ -16,7 +16,7 @@ const NAME: &str = "node-ipam-controller";
 /// All nodes are looked at under one key: two ranges handed out side by side could be the same.
 const ALL: &str = "nodes";
 
-pub(crate) struct NodeRanges {
+pub(crate) struct NodeIpamController {
     /// The range of the first family; behind one of IPv6, that of IPv4 if there is one.
     pub cluster_cidr: String,
     pub node_prefix: u8,
@@ -25,16 +25,20 @@ pub(crate) struct NodeRanges {
 }
 
 /// The free parts of a range in order, given those in use (which may have other sizes).
-fn free(whole: Option<Range>, prefix: u8, used: &[Range]) -> impl Iterator<Item = Range> {
-    let parts = whole.into_iter().flat_map(move |whole| whole.parts(prefix));
-    parts.filter(move |part| !used.iter().any(|taken| taken.meets(part)))
+fn free_subnets(
+    cidr: Option<IpRange>,
+    prefix: u8,
+    used: &[IpRange],
+) -> impl Iterator<Item = IpRange> {
+    let parts = cidr.into_iter().flat_map(move |cidr| cidr.subnets(prefix));
+    parts.filter(move |part| !used.iter().any(|taken| taken.overlaps(part)))
 }
 
 /// What a node has, the first family first.
-fn ranges(node: &Node) -> Vec<Range> {
+fn pod_cidrs(node: &Node) -> Vec<IpRange> {
     let spec = node.spec.as_ref();
     let all = spec.and_then(|spec| spec.pod_cidrs.as_ref());
-    let all: Vec<Range> = all
+    let all: Vec<IpRange> = all
         .into_iter()
         .flatten()
         .filter_map(|text| text.parse().ok())
@@ -49,36 +53,36 @@ fn ranges(node: &Node) -> Vec<Range> {
     all
 }
 
-impl NodeRanges {
+impl NodeIpamController {
     /// The cluster's ranges, the first family's first, each with the size of a node's part.
-    fn wholes(&self) -> impl Iterator<Item = (Range, u8)> {
+    fn cluster_cidrs(&self) -> impl Iterator<Item = (IpRange, u8)> {
         let named = self.cluster_cidr.split(',');
-        let named = named.filter_map(|text| text.parse::<Range>().ok());
-        let beside = self.ipv6.filter(|_| !self.cluster_cidr.contains(':'));
-        let all = named.chain(beside.map(|ipv6| ipv6.pods));
-        all.map(|whole| match whole.is_ipv6() {
-            true => (whole, NODE_PREFIX_IPV6),
-            false => (whole, self.node_prefix),
+        let named = named.filter_map(|text| text.parse::<IpRange>().ok());
+        let secondary = self.ipv6.filter(|_| !self.cluster_cidr.contains(':'));
+        let all = named.chain(secondary.map(|ipv6| ipv6.pods));
+        all.map(|cidr| match cidr.is_ipv6() {
+            true => (cidr, NODE_PREFIX_IPV6),
+            false => (cidr, self.node_prefix),
         })
     }
 
-    fn lacks_range(&self, node: &Node) -> bool {
-        let own = ranges(node);
+    fn needs_cidr(&self, node: &Node) -> bool {
+        let own = pod_cidrs(node);
         let annotations = node.metadata.annotations.as_ref();
-        let is_told =
+        let is_annotated =
             self.ipv6.is_none() || annotations.is_some_and(|all| all.contains_key(IPV6_ANNOTATION));
-        let mut further = self.wholes().skip(1);
-        let is_whole =
-            !own.is_empty() && is_told && further.all(|(whole, _)| has_family(&own, &whole));
-        !is_whole && node.metadata.deletion_timestamp.is_none()
+        let mut further = self.cluster_cidrs().skip(1);
+        let is_complete =
+            !own.is_empty() && is_annotated && further.all(|(cidr, _)| has_family(&own, &cidr));
+        !is_complete && node.metadata.deletion_timestamp.is_none()
     }
 }
 
-fn has_family(own: &[Range], of: &Range) -> bool {
+fn has_family(own: &[IpRange], of: &IpRange) -> bool {
     own.iter().any(|range| range.is_ipv6() == of.is_ipv6())
 }
 
-impl Controller for NodeRanges {
+impl Controller for NodeIpamController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -95,8 +99,8 @@ impl Controller for NodeRanges {
         }
         // A node that leaves frees its range for one that waits.
         let waits = match after {
-            Some(Object::Node(node)) => self.lacks_range(node),
-            _ => view.nodes().any(|node| self.lacks_range(node)),
+            Some(Object::Node(node)) => self.needs_cidr(node),
+            _ => view.nodes().any(|node| self.needs_cidr(node)),
         };
         if waits {
             vec![ObjectKey::cluster(ALL)]
@@ -107,22 +111,22 @@ impl Controller for NodeRanges {
 
     fn reconcile(&self, view: &View, _key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
-        let used: Vec<Range> = view.nodes().flat_map(|node| ranges(node)).collect();
-        let (first, second) = (self.wholes().next(), self.wholes().nth(1));
-        let parts = |whole: Option<(Range, u8)>| {
-            let (whole, prefix) = whole.unzip();
-            free(whole, prefix.unwrap_or_default(), &used)
+        let used: Vec<IpRange> = view.nodes().flat_map(|node| pod_cidrs(node)).collect();
+        let (first, second) = (self.cluster_cidrs().next(), self.cluster_cidrs().nth(1));
+        let parts = |cidr: Option<(IpRange, u8)>| {
+            let (cidr, prefix) = cidr.unzip();
+            free_subnets(cidr, prefix.unwrap_or_default(), &used)
         };
         let (mut first_parts, mut second_parts) = (parts(first), parts(second));
-        for node in view.nodes().filter(|node| self.lacks_range(node)) {
+        for node in view.nodes().filter(|node| self.needs_cidr(node)) {
             let metadata = &node.metadata;
             let name = metadata.name.clone().unwrap_or_default();
-            let mut own = ranges(node);
+            let mut own = pod_cidrs(node);
             let known = own.len();
             if own.is_empty() {
                 own.extend(first_parts.next());
             }
-            if !own.is_empty() && second.is_some_and(|(whole, _)| !has_family(&own, &whole)) {
+            if !own.is_empty() && second.is_some_and(|(cidr, _)| !has_family(&own, &cidr)) {
                 own.extend(second_parts.next());
             }
             if own.len() < 1 + usize::from(second.is_some()) {
@@ -140,7 +144,7 @@ impl Controller for NodeRanges {
                     continue;
                 }
             }
-            let own: Vec<String> = own.iter().map(Range::to_string).collect();
+            let own: Vec<String> = own.iter().map(IpRange::to_string).collect();
             let mut patch = json!({
                 "metadata": {"uid": metadata.uid},
                 "spec": {"podCIDR": own.first(), "podCIDRs": own},
@@ -171,10 +175,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_cut_in_order_around_those_in_use() {
-        let range = |text: &str| text.parse::<Range>().unwrap();
-        let free = |whole: &str, prefix: u8, used: &[Range]| {
-            let found = free(whole.parse().ok(), prefix, used).take(3);
+    fn allocates_in_order_and_skips_used_cidrs() {
+        let range = |text: &str| text.parse::<IpRange>().unwrap();
+        let free = |cidr: &str, prefix: u8, used: &[IpRange]| {
+            let found = free_subnets(cidr.parse().ok(), prefix, used).take(3);
             found.map(|part| part.to_string()).collect::<Vec<String>>()
         };
         let used = [range("10.42.1.0/24"), range("fd42::/64")];
@@ -193,23 +197,23 @@ mod tests {
     }
 
     #[test]
-    fn the_first_range_says_which_family_comes_first() {
-        let wholes = |cluster_cidr: &str, ipv6: &str| {
-            let ranges = NodeRanges {
+    fn first_cidr_determines_primary_ip_family() {
+        let cidrs = |cluster_cidr: &str, ipv6: &str| {
+            let ranges = NodeIpamController {
                 cluster_cidr: cluster_cidr.to_owned(),
                 node_prefix: 24,
                 ipv6: ipv6.parse().ok(),
             };
             let all = ranges
-                .wholes()
-                .map(|(whole, prefix)| format!("{whole} by {prefix}"));
+                .cluster_cidrs()
+                .map(|(cidr, prefix)| format!("{cidr} by {prefix}"));
             all.collect::<Vec<_>>()
         };
         let ipv6 = "fd42::/56,fd43::/112";
         let (four, six) = ("10.42.0.0/16 by 24", "fd42::/56 by 64");
-        assert_eq!(wholes("10.42.0.0/16", ""), [four]);
-        assert_eq!(wholes("10.42.0.0/16", ipv6), [four, six]);
-        assert_eq!(wholes("fd42::/56", ipv6), [six]);
-        assert_eq!(wholes("fd42::/56,10.42.0.0/16", ipv6), [six, four]);
+        assert_eq!(cidrs("10.42.0.0/16", ""), [four]);
+        assert_eq!(cidrs("10.42.0.0/16", ipv6), [four, six]);
+        assert_eq!(cidrs("fd42::/56", ipv6), [six]);
+        assert_eq!(cidrs("fd42::/56,10.42.0.0/16", ipv6), [six, four]);
     }
 }

@@ -15,7 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, object_value, second};
+use super::{Controller, object_value, truncate_to_seconds};
 use crate::intent::{Action, EventRecord, Intent, Plan, Subresource};
 use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_ready};
@@ -27,9 +27,9 @@ const NAME: &str = "node-lifecycle-controller";
 
 /// A node that gave no sign of life for this long counts as lost. Its agent renews several times
 /// within it, so that one lost message does not empty a node.
-pub(super) const SILENCE_LIMIT: SignedDuration = SignedDuration::from_secs(10);
+pub(super) const NODE_MONITOR_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 /// How soon a decision that was held back is looked at again.
-const RECHECK: SignedDuration = SignedDuration::from_secs(1);
+const RECHECK_INTERVAL: SignedDuration = SignedDuration::from_secs(1);
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
@@ -38,7 +38,7 @@ const NO_SCHEDULE: &str = "NoSchedule";
 const NO_EXECUTE: &str = "NoExecute";
 
 /// Conditions whose truth keeps new pods away, with the taint that does it.
-const PRESSURES: [(&str, &str); 4] = [
+const CONDITION_TAINTS: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
@@ -51,7 +51,7 @@ const PRESSURES: [(&str, &str); 4] = [
 /// Conditions a node agent keeps up, all unknown once it is silent.
 const HEARTBEAT_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
-pub(crate) struct NodeLife;
+pub(crate) struct NodeLifecycleController;
 
 fn condition<'a>(node: &'a Node, type_: &str) -> Option<&'a str> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
@@ -64,15 +64,15 @@ pub(super) fn ready_status(node: &Node) -> Option<&str> {
 }
 
 /// How long ago the node last gave a sign of life.
-pub(super) fn silent_for(view: &View, node: &Node) -> SignedDuration {
+pub(super) fn heartbeat_age(view: &View, node: &Node) -> SignedDuration {
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    match view.silence.last_seen(name) {
+    match view.heartbeats.last_seen(name) {
         Some(seen) => view.now().duration_since(seen),
         None => SignedDuration::ZERO,
     }
 }
 
-impl Controller for NodeLife {
+impl Controller for NodeLifecycleController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -93,11 +93,11 @@ impl Controller for NodeLife {
         }
         // A healthy node's renewals change nothing: its timer looks at them when it is due.
         let lease = kind == kinds::LEASE && after.key().namespace == NODE_LEASE_NAMESPACE;
-        let unwell = || {
+        let unhealthy = || {
             view.node(&name)
                 .is_some_and(|it| ready_status(it) != Some("True"))
         };
-        if lease && unwell() {
+        if lease && unhealthy() {
             vec![ObjectKey::cluster(name)]
         } else {
             Vec::new()
@@ -109,20 +109,20 @@ impl Controller for NodeLife {
         let Some(node) = view.node(&key.name) else {
             return plan;
         };
-        let silence = silent_for(view, node);
-        let silent = silence >= SILENCE_LIMIT;
-        if !silent {
-            plan.requeue(SILENCE_LIMIT - silence);
+        let age = heartbeat_age(view, node);
+        let unreachable = age >= NODE_MONITOR_GRACE_PERIOD;
+        if !unreachable {
+            plan.requeue(NODE_MONITOR_GRACE_PERIOD - age);
         }
         // The state of all nodes is looked at only where it matters, not at every heartbeat.
-        let unwell = silent || ready_status(node) != Some("True");
-        let disruption = if unwell {
+        let unhealthy = unreachable || ready_status(node) != Some("True");
+        let disruption = if unhealthy {
             Disruption::of(view, node)
         } else {
             Disruption::NONE
         };
-        if silent {
-            if !disruption.nobody_heard {
+        if unreachable {
+            if !disruption.full_disruption {
                 mark_pods_not_ready(view, &key.name, &mut plan);
             }
             if mark_unknown(view, node, &mut plan) {
@@ -130,14 +130,14 @@ impl Controller for NodeLife {
                 return plan;
             }
         }
-        let wanted = wanted_taints(node, silent, &disruption);
-        if silent && !disruption.may_evict() {
-            plan.requeue(RECHECK);
+        let desired = desired_taints(node, unreachable, &disruption);
+        if unreachable && !disruption.may_evict() {
+            plan.requeue(RECHECK_INTERVAL);
         }
-        if disruption.turn_in.is_positive() && evicting_taint(node).is_none() {
-            plan.requeue(disruption.turn_in);
+        if disruption.eviction_delay.is_positive() && no_execute_taint(node).is_none() {
+            plan.requeue(disruption.eviction_delay);
         }
-        write_taints(view, node, wanted, &mut plan);
+        patch_taints(view, node, desired, &mut plan);
         plan
     }
 }
@@ -149,7 +149,7 @@ fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
     if HEARTBEAT_CONDITIONS.iter().all(is_marked) {
         return false;
     }
-    let now = Time(second(view.now()));
+    let now = Time(truncate_to_seconds(view.now()));
     let mut updated = Node::clone(node);
     let name = node.metadata.name.clone().unwrap_or_default();
     let was_ready = ready_status(node) == Some("True");
@@ -181,7 +181,7 @@ fn mark_unknown(view: &View, node: &Arc<Node>, plan: &mut Plan) -> bool {
         NAME,
         format!(
             "node {name} gave no sign of life for {} s",
-            SILENCE_LIMIT.as_secs()
+            NODE_MONITOR_GRACE_PERIOD.as_secs()
         ),
         Action::UpdateStatus {
             kind: kinds::NODE.clone(),
@@ -213,7 +213,7 @@ fn mark_pods_not_ready(view: &View, node: &str, plan: &mut Plan) {
             .flat_map(|it| it.conditions.iter_mut().flatten());
         for condition in conditions.filter(|condition| condition.type_ == "Ready") {
             condition.status = "False".to_owned();
-            condition.last_transition_time = Some(Time(second(view.now())));
+            condition.last_transition_time = Some(Time(truncate_to_seconds(view.now())));
         }
         plan.push(
             Intent::new(
@@ -234,89 +234,89 @@ fn mark_pods_not_ready(view: &View, node: &str, plan: &mut Plan) {
     }
 }
 
-fn is_ours(taint: &Taint) -> bool {
+fn is_managed_taint(taint: &Taint) -> bool {
     match taint.effect.as_str() {
         NO_EXECUTE => taint.key == NOT_READY || taint.key == UNREACHABLE,
         NO_SCHEDULE => {
             [NOT_READY, UNREACHABLE, UNSCHEDULABLE].contains(&taint.key.as_str())
-                || PRESSURES.iter().any(|(_, key)| *key == taint.key)
+                || CONDITION_TAINTS.iter().any(|(_, key)| *key == taint.key)
         }
         _ => false,
     }
 }
 
 /// The taints this controller wants on a node, as (key, effect).
-fn wanted_taints(
+fn desired_taints(
     node: &Node,
-    silent: bool,
+    unreachable: bool,
     disruption: &Disruption,
 ) -> Vec<(&'static str, &'static str)> {
-    let mut wanted = Vec::new();
-    let unwell = match (silent, ready_status(node)) {
+    let mut desired = Vec::new();
+    let unhealthy = match (unreachable, ready_status(node)) {
         (false, Some("True")) => None,
         (false, Some("False") | None) => Some(NOT_READY),
         // Back, but what it says of itself is not here yet.
         (false, Some(_)) => Some(UNREACHABLE),
         (true, _) => Some(UNREACHABLE),
     };
-    if let Some(key) = unwell {
-        wanted.push((key, NO_SCHEDULE));
-        let has = evicting_taint(node).is_some();
+    if let Some(key) = unhealthy {
+        desired.push((key, NO_SCHEDULE));
+        let has = no_execute_taint(node).is_some();
         // A node that was never ready has nothing to evict.
         let known = ready_status(node).is_some();
         let evict = if has {
-            !disruption.nobody_heard
+            !disruption.full_disruption
         } else {
-            disruption.may_evict() && disruption.turn_in.is_zero()
+            disruption.may_evict() && disruption.eviction_delay.is_zero()
         };
         if known && evict {
-            wanted.push((key, NO_EXECUTE));
+            desired.push((key, NO_EXECUTE));
         }
     }
-    for (condition_type, key) in PRESSURES {
+    for (condition_type, key) in CONDITION_TAINTS {
         if condition(node, condition_type) == Some("True") {
-            wanted.push((key, NO_SCHEDULE));
+            desired.push((key, NO_SCHEDULE));
         }
     }
     if node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true) {
-        wanted.push((UNSCHEDULABLE, NO_SCHEDULE));
+        desired.push((UNSCHEDULABLE, NO_SCHEDULE));
     }
-    wanted
+    desired
 }
 
 /// The one of ours that empties the node.
-fn evicting_taint(node: &Node) -> Option<&Taint> {
+fn no_execute_taint(node: &Node) -> Option<&Taint> {
     let taints = node.spec.as_ref()?.taints.as_ref()?;
     taints
         .iter()
-        .find(|taint| taint.effect == NO_EXECUTE && is_ours(taint))
+        .find(|taint| taint.effect == NO_EXECUTE && is_managed_taint(taint))
 }
 
-fn write_taints(
+fn patch_taints(
     view: &View,
     node: &Node,
-    wanted: Vec<(&'static str, &'static str)>,
+    desired: Vec<(&'static str, &'static str)>,
     plan: &mut Plan,
 ) {
     // A node that is silent and not ready by turns has had its turn once.
-    let since = evicting_taint(node).and_then(|taint| taint.time_added.clone());
-    let since = since.unwrap_or(Time(second(view.now())));
+    let since = no_execute_taint(node).and_then(|taint| taint.time_added.clone());
+    let since = since.unwrap_or(Time(truncate_to_seconds(view.now())));
     let old: Vec<Taint> = node
         .spec
         .as_ref()
         .and_then(|spec| spec.taints.clone())
         .unwrap_or_default();
-    let is_wanted = |taint: &Taint| {
-        wanted
+    let is_desired = |taint: &Taint| {
+        desired
             .iter()
             .any(|(key, effect)| taint.key == *key && taint.effect == *effect)
     };
     let mut taints: Vec<Taint> = old
         .iter()
-        .filter(|taint| !is_ours(taint) || is_wanted(taint))
+        .filter(|taint| !is_managed_taint(taint) || is_desired(taint))
         .cloned()
         .collect();
-    for (key, effect) in &wanted {
+    for (key, effect) in &desired {
         if !old.iter().any(|it| it.key == *key && it.effect == *effect) {
             taints.push(Taint {
                 key: (*key).to_owned(),
@@ -329,7 +329,7 @@ fn write_taints(
     if taints == old {
         return;
     }
-    let keys: Vec<String> = wanted
+    let keys: Vec<String> = desired
         .iter()
         .map(|(key, effect)| format!("{key}:{effect}"))
         .collect();

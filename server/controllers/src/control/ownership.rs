@@ -42,30 +42,30 @@ pub(crate) fn selecting<T>(
 /// What claiming means for one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
-    Mine,
+    Owned,
     Adopt,
     Release,
-    NotMine,
+    Ignore,
 }
 
 /// `owner_leaves`: the owner is being deleted, so it adopts and releases nothing any more.
 pub(crate) fn claim(
     owner: &ObjectMeta,
-    owner_leaves: bool,
+    owner_terminating: bool,
     selector: &LabelSelector,
     object: &ObjectMeta,
 ) -> Claim {
-    let leaves = object.deletion_timestamp.is_some();
+    let terminating = object.deletion_timestamp.is_some();
     match controller_of(object) {
         Some(controller) if Some(&controller.uid) == owner.uid.as_ref() => {
-            if selects(selector, object) || owner_leaves || leaves {
-                Claim::Mine
+            if selects(selector, object) || owner_terminating || terminating {
+                Claim::Owned
             } else {
                 Claim::Release
             }
         }
-        Some(_) => Claim::NotMine,
-        None if owner_leaves || leaves || !selects(selector, object) => Claim::NotMine,
+        Some(_) => Claim::Ignore,
+        None if owner_terminating || terminating || !selects(selector, object) => Claim::Ignore,
         None => Claim::Adopt,
     }
 }
@@ -116,9 +116,9 @@ pub(crate) fn without_finalizer(
     object: &ObjectMeta,
     finalizer: &str,
 ) -> Intent {
-    let mut left = object.finalizers.clone().unwrap_or_default();
-    left.retain(|own| own != finalizer);
-    set_finalizers(controller, reason, kind, object, &left)
+    let mut remaining = object.finalizers.clone().unwrap_or_default();
+    remaining.retain(|own| own != finalizer);
+    set_finalizers(controller, reason, kind, object, &remaining)
 }
 
 /// Lists are replaced whole by a merge patch, so the resource version is part of the precondition.
@@ -203,8 +203,8 @@ pub(crate) fn protect(
 ) {
     let mut finalizers = metadata.finalizers.clone().unwrap_or_default();
     let has = finalizers.iter().any(|own| own == finalizer);
-    let leaves = metadata.deletion_timestamp.is_some();
-    let why = match (has, leaves, used) {
+    let terminating = metadata.deletion_timestamp.is_some();
+    let cause = match (has, terminating, used) {
         (false, false, _) => {
             finalizers.push(finalizer.to_owned());
             "it is to stay as long as it is used"
@@ -215,6 +215,12 @@ pub(crate) fn protect(
         }
         _ => return,
     };
-    let why = why.to_owned();
-    plan.push(set_finalizers(controller, why, kind, metadata, &finalizers));
+    let cause = cause.to_owned();
+    plan.push(set_finalizers(
+        controller,
+        cause,
+        kind,
+        metadata,
+        &finalizers,
+    ));
 }

@@ -35,7 +35,7 @@ impl<'a> Parent<'a> {
     }
 
     /// Whether it is being deleted, so that it adopts, creates and deletes nothing any more.
-    pub fn leaves(&self) -> bool {
+    pub fn is_terminating(&self) -> bool {
         self.metadata.deletion_timestamp.is_some()
     }
 
@@ -52,8 +52,8 @@ impl<'a> Parent<'a> {
         let mut pods = Vec::new();
         for pod in view.pods_of(uid).chain(view.orphan_pods(self.namespace())) {
             let object = &pod.metadata;
-            match claim(owner, self.leaves(), selector, object) {
-                Claim::Mine => pods.push(pod),
+            match claim(owner, self.is_terminating(), selector, object) {
+                Claim::Owned => pods.push(pod),
                 Claim::Adopt if !adopts(pod) => {}
                 Claim::Adopt => {
                     plan.push(ownership::adopt(name, kind, owner, kinds::POD, object));
@@ -62,7 +62,7 @@ impl<'a> Parent<'a> {
                 Claim::Release => {
                     plan.push(ownership::release(name, kind, owner, kinds::POD, object));
                 }
-                Claim::NotMine => {}
+                Claim::Ignore => {}
             }
         }
         pods
@@ -128,33 +128,33 @@ impl<'a> Parent<'a> {
 }
 
 /// Names that are drawn for pods and that none has yet.
-pub(super) struct Names<'v> {
+pub(super) struct NameGenerator<'v> {
     view: &'v View,
     namespace: String,
-    draw: u64,
-    given: BTreeSet<String>,
+    random: u64,
+    generated: BTreeSet<String>,
 }
 
-impl<'v> Names<'v> {
-    pub fn new(view: &'v View, parent: &Parent<'_>, seed: u64) -> Names<'v> {
+impl<'v> NameGenerator<'v> {
+    pub fn new(view: &'v View, parent: &Parent<'_>, seed: u64) -> NameGenerator<'v> {
         let identity = parent.metadata.uid.as_deref().unwrap_or_default();
-        Names {
+        NameGenerator {
             view,
             namespace: parent.namespace().to_owned(),
-            draw: mix(seed ^ fnv1a(identity.as_bytes())),
-            given: BTreeSet::new(),
+            random: mix(seed ^ fnv1a(identity.as_bytes())),
+            generated: BTreeSet::new(),
         }
     }
 
     /// Gives the pod a name that begins with `base`.
-    pub fn name(&mut self, pod: &mut Pod, base: &str) {
+    pub fn assign(&mut self, pod: &mut Pod, base: &str) {
         let mut base = format!("{base}-");
         base.truncate(MAX_GENERATED_BASE_LENGTH);
         let name = loop {
-            let name = format!("{base}{}", name_suffix(self.draw));
-            self.draw = mix(self.draw);
+            let name = format!("{base}{}", name_suffix(self.random));
+            self.random = mix(self.random);
             let key = ObjectKey::new(self.namespace.clone(), name.clone());
-            if self.view.pod(&key).is_none() && self.given.insert(name.clone()) {
+            if self.view.pod(&key).is_none() && self.generated.insert(name.clone()) {
                 break name;
             }
         };

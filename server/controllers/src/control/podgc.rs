@@ -2,7 +2,7 @@
 //! too many finished ones. Who has not ended has failed: no node will say so, and Jobs count pods by their phase.
 //!
 //! Keys: `<namespace>/<pod>` for one pod, a bare node name for the pods of an absent node, and
-//! [`FINISHED`] for the count of finished pods.
+//! [`FINISHED_PODS_KEY`] for the count of finished pods.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, disrupted, object_value};
+use super::{Controller, disruption_condition, object_value};
 use crate::intent::{Absent, Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating, node_of};
@@ -26,13 +26,13 @@ const MAX_DELETIONS: usize = 500;
 /// and finds them running.
 const QUARANTINE: SignedDuration = SignedDuration::from_secs(40);
 /// No node can have this name, for its slash.
-const FINISHED: &str = "finished/pods";
+const FINISHED_PODS_KEY: &str = "finished/pods";
 /// Set by an operator who has made sure that a node is off.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-pub(crate) struct PodGarbage;
+pub(crate) struct PodGcController;
 
-impl Controller for PodGarbage {
+impl Controller for PodGcController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -46,7 +46,8 @@ impl Controller for PodGarbage {
     ) -> Vec<ObjectKey> {
         if kind == kinds::NODE {
             let changed = before.or(after).map(Object::key);
-            let gone = after.is_none() || after.and_then(Object::node).is_some_and(is_out);
+            let gone =
+                after.is_none() || after.and_then(Object::node).is_some_and(is_out_of_service);
             return changed.filter(|_| gone).into_iter().collect();
         }
         let Some(Object::Pod(pod)) = after else {
@@ -55,14 +56,14 @@ impl Controller for PodGarbage {
         let mut keys = Vec::new();
         match node_of(pod) {
             Some(node) if view.node(node).is_none() => keys.push(ObjectKey::cluster(node)),
-            Some(node) if is_terminating(pod) && view.node(node).is_some_and(is_out) => {
+            Some(node) if is_terminating(pod) && view.node(node).is_some_and(is_out_of_service) => {
                 keys.push(ObjectKey::cluster(node));
             }
             None if is_terminating(pod) => keys.push(ObjectKey::of(&pod.metadata)),
             _ => {}
         }
         if is_finished(pod) && view.index.finished_pods.len() > MAX_FINISHED_PODS {
-            keys.push(ObjectKey::cluster(FINISHED));
+            keys.push(ObjectKey::cluster(FINISHED_PODS_KEY));
         }
         keys
     }
@@ -82,7 +83,7 @@ impl Controller for PodGarbage {
                     &mut plan,
                 );
             }
-        } else if key.name == FINISHED {
+        } else if key.name == FINISHED_PODS_KEY {
             let surplus = view
                 .index
                 .finished_pods
@@ -118,9 +119,9 @@ impl Controller for PodGarbage {
                         remove(view, pod, "its node is gone", Some(gone), &mut plan);
                     }
                 }
-                Some(node) if is_out(node) => {
-                    let leaving = view.pods_on(&key.name).filter(|pod| is_terminating(pod));
-                    for pod in leaving.take(MAX_DELETIONS) {
+                Some(node) if is_out_of_service(node) => {
+                    let terminating = view.pods_on(&key.name).filter(|pod| is_terminating(pod));
+                    for pod in terminating.take(MAX_DELETIONS) {
                         remove(view, pod, "its node is out of service", None, &mut plan);
                     }
                 }
@@ -131,7 +132,7 @@ impl Controller for PodGarbage {
     }
 }
 
-fn is_out(node: &Arc<Node>) -> bool {
+fn is_out_of_service(node: &Arc<Node>) -> bool {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref());
     let tainted = taints.is_some_and(|taints| taints.iter().any(|it| it.key == OUT_OF_SERVICE));
     let ready = super::nodelifecycle::ready_status(node);
@@ -147,7 +148,7 @@ fn remove(view: &View, pod: &Arc<Pod>, reason: &str, node: Option<Absent>, plan:
         status.phase = Some("Failed".to_owned());
         if node.is_some() {
             let message = "PodGC: node no longer exists";
-            disrupted::mark(status, "DeletionByPodGC", message, view.now());
+            disruption_condition::mark(status, "DeletionByPodGC", message, view.now());
         }
         let action = Action::UpdateStatus {
             kind: kinds::POD.clone(),

@@ -8,11 +8,11 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, second};
+use super::{Controller, truncate_to_seconds};
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::pod::{condition, node_of, phase_of};
-use crate::schedule::placed_in_group;
+use crate::scheduler::placed_in_group;
 use crate::view::{Object, PodGroup, View, group_of};
 
 const NAME: &str = "pod-group-controller";
@@ -20,9 +20,9 @@ const SCHEDULED: &str = "PodGroupScheduled";
 
 const KINDS: [&Kind; 2] = [kinds::POD_GROUP, kinds::COSCHEDULING_POD_GROUP];
 
-pub(crate) struct PodGroups;
+pub(crate) struct PodGroupController;
 
-impl Controller for PodGroups {
+impl Controller for PodGroupController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -52,8 +52,8 @@ impl Controller for PodGroups {
             };
             let old = &group.object["status"];
             let new = match kind == kinds::POD_GROUP {
-                true => standing(view, key, group, old),
-                false => progress(view, key, group, old),
+                true => scheduling_status(view, key, group, old),
+                false => coscheduling_status(view, key, group, old),
             };
             if new != *old {
                 let mut object = group.object.clone();
@@ -72,23 +72,26 @@ impl Controller for PodGroups {
 }
 
 /// The status with what there is to say about nodes. A group that had them once keeps having had them.
-fn standing(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Value {
+fn scheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Value {
     let mut conditions = old["conditions"].as_array().cloned().unwrap_or_default();
-    let known = conditions.iter().position(|it| it["type"] == SCHEDULED);
-    let known_status = known.map(|at| &conditions[at]["status"]);
-    if known_status.is_some_and(|status| status == "True") {
+    let existing = conditions.iter().position(|it| it["type"] == SCHEDULED);
+    let existing_status = existing.map(|at| &conditions[at]["status"]);
+    if existing_status.is_some_and(|status| status == "True") {
         return old.clone();
     }
     let placed = placed_in_group(view, kinds::POD_GROUP, key);
-    let (status, reason, message) = if placed >= group.least {
-        let message = format!("{placed} pods have nodes, and {} have to", group.least);
+    let (status, reason, message) = if placed >= group.min_members {
+        let message = format!(
+            "{placed} pods have nodes, and {} have to",
+            group.min_members
+        );
         ("True", "Scheduled", message)
-    } else if let Some(message) = obstacle(view, key) {
+    } else if let Some(message) = unschedulable_message(view, key) {
         ("False", "Unschedulable", message)
     } else {
         return old.clone();
     };
-    let since = match known {
+    let since = match existing {
         Some(at) if conditions[at]["status"] == status => {
             conditions[at]["lastTransitionTime"].clone()
         }
@@ -97,7 +100,7 @@ fn standing(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Valu
     let condition = json!({
         "type": SCHEDULED, "status": status, "reason": reason, "message": message, "lastTransitionTime": since,
     });
-    match known {
+    match existing {
         Some(at) => conditions[at] = condition,
         None => conditions.push(condition),
     }
@@ -107,7 +110,7 @@ fn standing(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Valu
 }
 
 /// What the first pod that waits says about it.
-fn obstacle(view: &View, key: &ObjectKey) -> Option<String> {
+fn unschedulable_message(view: &View, key: &ObjectKey) -> Option<String> {
     let pods = view.pods_in(kinds::POD_GROUP, key);
     let mut waiting = pods.filter(|pod| node_of(pod).is_none());
     waiting.find_map(|pod| {
@@ -118,7 +121,7 @@ fn obstacle(view: &View, key: &ObjectKey) -> Option<String> {
 }
 
 /// How far the pods of a group are, in the words of the plugins' own controller.
-fn progress(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Value {
+fn coscheduling_status(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Value {
     let phase = old["phase"].as_str().unwrap_or_default();
     if ["Finished", "Failed"].contains(&phase) {
         return old.clone();
@@ -126,14 +129,14 @@ fn progress(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Valu
     let pods: Vec<&Arc<Pod>> = view.pods_in(kinds::COSCHEDULING_POD_GROUP, key).collect();
     let count = |phase: &str| pods.iter().filter(|pod| phase_of(pod) == phase).count();
     let (running, succeeded, failed) = (count("Running"), count("Succeeded"), count("Failed"));
-    let least = group.least;
-    let phase = if pods.len() < least {
+    let min_members = group.min_members;
+    let phase = if pods.len() < min_members {
         "Pending"
-    } else if succeeded >= least {
+    } else if succeeded >= min_members {
         "Finished"
-    } else if failed > 0 && failed + running + succeeded >= least {
+    } else if failed > 0 && failed + running + succeeded >= min_members {
         "Failed"
-    } else if running + succeeded >= least {
+    } else if running + succeeded >= min_members {
         "Running"
     } else {
         "Scheduling"
@@ -154,15 +157,15 @@ fn progress(view: &View, key: &ObjectKey, group: &PodGroup, old: &Value) -> Valu
         .flat_map(|pod| owners(pod))
         .collect();
     owners.sort();
-    let known = &old["occupiedBy"];
-    if phase != "Pending" && known.is_null() && !owners.is_empty() {
+    let existing = &old["occupiedBy"];
+    if phase != "Pending" && existing.is_null() && !owners.is_empty() {
         status["occupiedBy"] = owners.join(",").into();
-    } else if !known.is_null() {
-        status["occupiedBy"] = known.clone();
+    } else if !existing.is_null() {
+        status["occupiedBy"] = existing.clone();
     }
-    let began = &old["scheduleStartTime"];
-    if !began.is_null() {
-        status["scheduleStartTime"] = began.clone();
+    let start_time = &old["scheduleStartTime"];
+    if !start_time.is_null() {
+        status["scheduleStartTime"] = start_time.clone();
     } else if pods.iter().any(|pod| node_of(pod).is_some()) {
         status["scheduleStartTime"] = time(view.now());
     }
@@ -179,5 +182,5 @@ fn owners(pod: &Pod) -> Vec<String> {
 
 /// As statuses carry it.
 fn time(at: Timestamp) -> Value {
-    second(at).to_string().into()
+    truncate_to_seconds(at).to_string().into()
 }

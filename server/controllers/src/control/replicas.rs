@@ -8,20 +8,20 @@ use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use trireme_model::kinds::Kind;
 
-use super::offspring::{Names, Parent, slow_start_wave};
-use super::{leaving_namespace, nonzero};
+use super::pod_control::{NameGenerator, Parent, slow_start_wave};
+use super::{is_namespace_terminating, nonzero};
 use crate::intent::{Intent, Plan};
 use crate::key::ObjectKey;
 use crate::pod::{availability, is_active, is_finished, is_ready, is_terminating};
 use crate::view::{Object, View, controller_of};
-pub(super) use ranking::first_to_go;
+pub(super) use ranking::pods_to_delete;
 
 /// Most pods one reconciliation creates or deletes, as in Kubernetes: the next one goes on when the
 /// view has seen these.
 pub(super) const BURST_REPLICAS: usize = 500;
 
 /// An object that asks for a number of pods.
-pub(super) struct Keeper<'a> {
+pub(super) struct ReplicatedWorkload<'a> {
     pub parent: Parent<'a>,
     pub replicas: i32,
     pub selector: &'a LabelSelector,
@@ -37,12 +37,12 @@ pub(super) struct Counts<'a> {
     pub available: Option<i32>,
     pub terminating: i32,
     /// The last refusal of a pod that is missing still.
-    pub refusal: Option<&'a str>,
+    pub create_error: Option<&'a str>,
 }
 
 /// Keys of the keepers of one kind that a change of a pod concerns: the one that controls it, else every one that
 /// `selecting` finds for it.
-pub(super) fn of_pod(
+pub(super) fn workloads_for_pod(
     kind: &Kind,
     before: Option<&Object>,
     after: Option<&Object>,
@@ -66,41 +66,41 @@ pub(super) fn of_pod(
 }
 
 /// What is still missing for `keeper`; `status` answers the write that brings its status up to these counts, if any.
-pub(super) fn keep<'v>(
+pub(super) fn manage_replicas<'v>(
     view: &'v View,
-    keeper: &Keeper<'_>,
+    workload: &ReplicatedWorkload<'_>,
     seed: u64,
     status: impl FnOnce(Counts<'v>) -> Option<Intent>,
 ) -> Plan {
     let mut plan = Plan::default();
-    let parent = &keeper.parent;
-    let pods = parent.claim_pods(view, keeper.selector, |pod| !is_finished(pod), &mut plan);
+    let parent = &workload.parent;
+    let pods = parent.claim_pods(view, workload.selector, |pod| !is_finished(pod), &mut plan);
     let active: Vec<&Arc<Pod>> = pods.iter().copied().filter(|pod| is_active(pod)).collect();
-    let counts = count(view, keeper, &pods, &active, &mut plan);
+    let counts = count(view, workload, &pods, &active, &mut plan);
     plan.intents.extend(status(counts));
-    if parent.leaves() {
+    if parent.is_terminating() {
         return plan;
     }
     let first_wave = if plan.is_empty() { 0 } else { 1 };
-    let wanted = usize::try_from(keeper.replicas).unwrap_or(0);
-    if active.len() < wanted && !leaving_namespace(view, parent.namespace()) {
-        let missing = (wanted - active.len()).min(BURST_REPLICAS);
-        create_pods(view, keeper, missing, seed, first_wave, &mut plan);
-    } else if active.len() > wanted {
-        let surplus = (active.len() - wanted).min(BURST_REPLICAS);
-        delete_pods(view, keeper, active, surplus, first_wave, &mut plan);
+    let desired = usize::try_from(workload.replicas).unwrap_or(0);
+    if active.len() < desired && !is_namespace_terminating(view, parent.namespace()) {
+        let missing = (desired - active.len()).min(BURST_REPLICAS);
+        create_pods(view, workload, missing, seed, first_wave, &mut plan);
+    } else if active.len() > desired {
+        let surplus = (active.len() - desired).min(BURST_REPLICAS);
+        delete_pods(view, workload, active, surplus, first_wave, &mut plan);
     }
     plan
 }
 
 fn count<'v>(
     view: &'v View,
-    keeper: &Keeper<'_>,
+    workload: &ReplicatedWorkload<'_>,
     pods: &[&Arc<Pod>],
     active: &[&Arc<Pod>],
     plan: &mut Plan,
 ) -> Counts<'v> {
-    let template = keeper.template.and_then(|it| it.metadata.as_ref());
+    let template = workload.template.and_then(|it| it.metadata.as_ref());
     let template_labels = template.and_then(|metadata| metadata.labels.as_ref());
     let (mut labelled, mut ready, mut available) = (0, 0, 0);
     for pod in active {
@@ -108,7 +108,7 @@ fn count<'v>(
         let has = |(name, value)| own.and_then(|own| own.get(name)) == Some(value);
         labelled += i32::from(template_labels.into_iter().flatten().all(has));
         ready += i32::from(is_ready(pod));
-        match availability(pod, keeper.min_ready_seconds, view.now()) {
+        match availability(pod, workload.min_ready_seconds, view.now()) {
             Ok(()) => available += 1,
             Err(Some(wait)) => plan.requeue(wait),
             Err(None) => {}
@@ -119,17 +119,17 @@ fn count<'v>(
         .iter()
         .filter(|pod| is_terminating(pod) && !is_finished(pod))
         .count();
-    let missing = number(active.len()) < keeper.replicas;
+    let missing = number(active.len()) < workload.replicas;
     Counts {
         active: number(active.len()),
         labelled: nonzero(labelled),
         ready: nonzero(ready),
         available: nonzero(available),
         terminating: number(terminating),
-        refusal: view
+        create_error: view
             .failure(
-                keeper.parent.controller,
-                &ObjectKey::of(keeper.parent.metadata),
+                workload.parent.controller,
+                &ObjectKey::of(workload.parent.metadata),
             )
             .filter(|_| missing),
     }
@@ -137,22 +137,22 @@ fn count<'v>(
 
 fn create_pods(
     view: &View,
-    keeper: &Keeper<'_>,
+    workload: &ReplicatedWorkload<'_>,
     count: usize,
     seed: u64,
     first_wave: u32,
     plan: &mut Plan,
 ) {
-    let parent = &keeper.parent;
-    let mut names = Names::new(view, parent, seed);
+    let parent = &workload.parent;
+    let mut names = NameGenerator::new(view, parent, seed);
     let reason = format!(
         "{} {} lacks {count} of its pods",
         parent.kind.kind(),
         parent.name()
     );
     for index in 0..count {
-        let mut pod = parent.pod(keeper.template);
-        names.name(&mut pod, parent.name());
+        let mut pod = parent.pod(workload.template);
+        names.assign(&mut pod, parent.name());
         plan.push(
             parent
                 .create(reason.clone(), &pod)
@@ -163,19 +163,19 @@ fn create_pods(
 
 fn delete_pods(
     view: &View,
-    keeper: &Keeper<'_>,
+    workload: &ReplicatedWorkload<'_>,
     active: Vec<&Arc<Pod>>,
     count: usize,
     wave: u32,
     plan: &mut Plan,
 ) {
-    let parent = &keeper.parent;
+    let parent = &workload.parent;
     let reason = format!(
         "{} {} has {count} pods too many",
         parent.kind.kind(),
         parent.name()
     );
-    for pod in first_to_go(view, parent.metadata, active, count) {
+    for pod in pods_to_delete(view, parent.metadata, active, count) {
         plan.push(parent.delete(reason.clone(), pod).in_wave(wave));
     }
 }

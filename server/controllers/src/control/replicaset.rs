@@ -7,19 +7,19 @@ use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStat
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use trireme_model::kinds::{self, Kind};
 
-use super::offspring::Parent;
 use super::ownership::selecting;
-use super::replicas::{Counts, Keeper, keep, of_pod};
-use super::{Controller, object_value, second};
+use super::pod_control::Parent;
+use super::replicas::{Counts, ReplicatedWorkload, manage_replicas, workloads_for_pod};
+use super::{Controller, object_value, truncate_to_seconds};
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::view::{Object, View};
 
 const NAME: &str = "replicaset-controller";
 
-pub(crate) struct ReplicaSets;
+pub(crate) struct ReplicaSetController;
 
-impl Controller for ReplicaSets {
+impl Controller for ReplicaSetController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -37,7 +37,7 @@ impl Controller for ReplicaSets {
         if kind != kinds::POD {
             return Vec::new();
         }
-        of_pod(kinds::REPLICA_SET, before, after, |pod| {
+        workloads_for_pod(kinds::REPLICA_SET, before, after, |pod| {
             selecting(&view.objects.replica_sets, pod, |set| {
                 Some(Cow::Borrowed(&set.spec.as_ref()?.selector))
             })
@@ -51,7 +51,7 @@ impl Controller for ReplicaSets {
         let Some(spec) = set.spec.as_ref() else {
             return Plan::default();
         };
-        let keeper = Keeper {
+        let workload = ReplicatedWorkload {
             parent: Parent {
                 controller: NAME,
                 kind: kinds::REPLICA_SET,
@@ -62,7 +62,7 @@ impl Controller for ReplicaSets {
             template: spec.template.as_ref(),
             min_ready_seconds: spec.min_ready_seconds.unwrap_or(0),
         };
-        keep(view, &keeper, seed, |counts| status(view, set, counts))
+        manage_replicas(view, &workload, seed, |counts| status(view, set, counts))
     }
 }
 
@@ -76,7 +76,7 @@ fn status(view: &View, set: &Arc<ReplicaSet>, counts: Counts<'_>) -> Option<Inte
         available_replicas: counts.available,
         terminating_replicas: Some(counts.terminating),
         observed_generation: set.metadata.generation,
-        conditions: conditions(old_conditions, counts.refusal, view),
+        conditions: conditions(old_conditions, counts.create_error, view),
     };
     if old == Some(&status) {
         return None;
@@ -96,25 +96,25 @@ fn status(view: &View, set: &Arc<ReplicaSet>, counts: Counts<'_>) -> Option<Inte
 /// `ReplicaFailure` while the API refuses our pods; other conditions stay as they are.
 fn conditions(
     old: Option<&[ReplicaSetCondition]>,
-    refusal: Option<&str>,
+    create_error: Option<&str>,
     view: &View,
 ) -> Option<Vec<ReplicaSetCondition>> {
     let old = old.unwrap_or_default();
-    let known = old.iter().find(|it| it.type_ == "ReplicaFailure");
+    let existing = old.iter().find(|it| it.type_ == "ReplicaFailure");
     let mut conditions: Vec<ReplicaSetCondition> = old
         .iter()
         .filter(|it| it.type_ != "ReplicaFailure")
         .cloned()
         .collect();
-    if let Some(refusal) = refusal {
-        conditions.push(match known {
-            Some(known) => known.clone(),
+    if let Some(create_error) = create_error {
+        conditions.push(match existing {
+            Some(existing) => existing.clone(),
             None => ReplicaSetCondition {
                 type_: "ReplicaFailure".to_owned(),
                 status: "True".to_owned(),
                 reason: Some("FailedCreate".to_owned()),
-                message: Some(refusal.to_owned()),
-                last_transition_time: Some(Time(second(view.now()))),
+                message: Some(create_error.to_owned()),
+                last_transition_time: Some(Time(truncate_to_seconds(view.now()))),
             },
         });
     }

@@ -10,10 +10,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use trireme_model::kinds::{self, Kind};
 
-use super::offspring::Parent;
 use super::ownership::selecting;
-use super::replicas::{Counts, Keeper, keep, of_pod};
-use super::{Controller, object_value, second};
+use super::pod_control::Parent;
+use super::replicas::{Counts, ReplicatedWorkload, manage_replicas, workloads_for_pod};
+use super::{Controller, object_value, truncate_to_seconds};
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::view::{Object, View};
@@ -21,7 +21,7 @@ use crate::view::{Object, View};
 const NAME: &str = "replication-controller";
 const FAILURE: &str = "ReplicaFailure";
 
-pub(crate) struct ReplicationControllers;
+pub(crate) struct ReplicationManager;
 
 fn selector(spec: &ReplicationControllerSpec) -> LabelSelector {
     LabelSelector {
@@ -30,7 +30,7 @@ fn selector(spec: &ReplicationControllerSpec) -> LabelSelector {
     }
 }
 
-impl Controller for ReplicationControllers {
+impl Controller for ReplicationManager {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -49,7 +49,7 @@ impl Controller for ReplicationControllers {
             return Vec::new();
         }
         let own = kinds::REPLICATION_CONTROLLER;
-        of_pod(own, before, after, |pod| {
+        workloads_for_pod(own, before, after, |pod| {
             let controllers = &view.objects.replication_controllers;
             selecting(controllers, pod, |controller| {
                 controller.spec.as_ref().map(selector).map(Cow::Owned)
@@ -64,7 +64,7 @@ impl Controller for ReplicationControllers {
         let Some(spec) = controller.spec.as_ref() else {
             return Plan::default();
         };
-        let keeper = Keeper {
+        let workload = ReplicatedWorkload {
             parent: Parent {
                 controller: NAME,
                 kind: kinds::REPLICATION_CONTROLLER,
@@ -75,7 +75,7 @@ impl Controller for ReplicationControllers {
             template: spec.template.as_ref(),
             min_ready_seconds: spec.min_ready_seconds.unwrap_or(0),
         };
-        keep(view, &keeper, seed, |counts| {
+        manage_replicas(view, &workload, seed, |counts| {
             status(view, controller, counts)
         })
     }
@@ -94,7 +94,7 @@ fn status(
         ready_replicas: counts.ready,
         available_replicas: counts.available,
         observed_generation: controller.metadata.generation,
-        conditions: conditions(old_conditions, counts.refusal, view),
+        conditions: conditions(old_conditions, counts.create_error, view),
     };
     if old == Some(&status) {
         return None;
@@ -114,22 +114,22 @@ fn status(
 /// `ReplicaFailure` while the API refuses our pods; other conditions stay as they are.
 fn conditions(
     old: Option<&[ReplicationControllerCondition]>,
-    refusal: Option<&str>,
+    create_error: Option<&str>,
     view: &View,
 ) -> Option<Vec<ReplicationControllerCondition>> {
     let old = old.unwrap_or_default();
-    let (known, mut conditions): (Vec<_>, Vec<_>) =
+    let (existing, mut conditions): (Vec<_>, Vec<_>) =
         old.iter().cloned().partition(|it| it.type_ == FAILURE);
-    conditions.extend(refusal.map(|refusal| {
-        known
+    conditions.extend(create_error.map(|create_error| {
+        existing
             .into_iter()
             .next()
             .unwrap_or_else(|| ReplicationControllerCondition {
                 type_: FAILURE.to_owned(),
                 status: "True".to_owned(),
                 reason: Some("FailedCreate".to_owned()),
-                message: Some(refusal.to_owned()),
-                last_transition_time: Some(Time(second(view.now()))),
+                message: Some(create_error.to_owned()),
+                last_transition_time: Some(Time(truncate_to_seconds(view.now()))),
             })
     }));
     (!conditions.is_empty()).then_some(conditions)

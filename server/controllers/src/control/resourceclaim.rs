@@ -6,13 +6,13 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Pod, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use trireme_model::devices::{
-    CONSUMERS_MAX, POD_CLAIM_ANNOTATION, claims_of, is_made_for, is_reserved_for,
+use trireme_model::dra::{
+    MAX_CONSUMERS, POD_CLAIM_ANNOTATION, claims_of, is_controlled_by, is_reserved_for,
 };
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, leaving_namespace, object_value};
-use crate::devices::{self, allocation_of, beside, consumers};
+use super::{Controller, is_namespace_terminating, object_value};
+use crate::dra::{self, allocation_of, consumers, key_in_pod_namespace};
 use crate::intent::{Action, EventRecord, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::pod::{is_active, node_of};
@@ -20,9 +20,9 @@ use crate::view::{Object, View, controller_of, in_namespace};
 
 const NAME: &str = "resource-claim-controller";
 
-pub(crate) struct ResourceClaims;
+pub(crate) struct ResourceClaimController;
 
-impl Controller for ResourceClaims {
+impl Controller for ResourceClaimController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -68,30 +68,30 @@ impl Controller for ResourceClaims {
         let Some(pod) = view.pod(key).filter(|pod| is_active(pod)) else {
             return plan;
         };
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         for (entry, name) in claims_of(pod) {
             let template = entry.resource_claim_template_name.as_deref();
-            let claim = name.and_then(|name| view.resource_claim(&beside(pod, name)));
+            let claim = name.and_then(|name| view.resource_claim(&key_in_pod_namespace(pod, name)));
             match (
-                claim.filter(|it| template.is_none() || is_made_for(it, pod)),
+                claim.filter(|it| template.is_none() || is_controlled_by(it, pod)),
                 template,
             ) {
                 (Some(claim), _) => plan.intents.extend(reserve(claim, pod)),
                 (None, Some(template)) => {
-                    made.extend(make(view, pod, &entry.name, template, &mut plan))
+                    created.extend(ensure_claim(view, pod, &entry.name, template, &mut plan))
                 }
                 (None, None) => {}
             }
         }
-        if !made.is_empty() {
+        if !created.is_empty() {
             let mut updated = Pod::clone(pod);
-            let known = updated
+            let existing = updated
                 .status
                 .get_or_insert_default()
                 .resource_claim_statuses
                 .get_or_insert_default();
-            known.retain(|known| made.iter().all(|it| it.name != known.name));
-            known.extend(made);
+            existing.retain(|existing| created.iter().all(|it| it.name != existing.name));
+            existing.extend(created);
             let action = Action::UpdateStatus {
                 kind: kinds::POD.clone(),
                 object: object_value(&updated),
@@ -103,57 +103,59 @@ impl Controller for ResourceClaims {
 }
 
 fn reserve(claim: &ResourceClaim, pod: &Pod) -> Option<Intent> {
-    let is_open = allocation_of(claim).is_some()
+    let can_reserve = allocation_of(claim).is_some()
         && claim.metadata.deletion_timestamp.is_none()
-        && consumers(claim).len() < CONSUMERS_MAX;
-    (is_open && node_of(pod).is_some() && !is_reserved_for(claim, pod)).then(|| {
+        && consumers(claim).len() < MAX_CONSUMERS;
+    (can_reserve && node_of(pod).is_some() && !is_reserved_for(claim, pod)).then(|| {
         let mut updated = claim.clone();
-        devices::reserve(&mut updated, pod);
+        dra::reserve(&mut updated, pod);
         Intent::new(
             NAME,
             "a pod that uses it has a node already",
-            devices::write_status(&updated),
+            dra::write_status(&updated),
         )
     })
 }
 
 /// Plans the claim for one entry of a pod; once it is there, answers what the pod's status has to say.
-fn make(
+fn ensure_claim(
     view: &View,
     pod: &Pod,
     entry: &str,
     template: &str,
     plan: &mut Plan,
 ) -> Option<PodResourceClaimStatus> {
-    let known = |metadata: &ObjectMeta| view.resource_claim(&ObjectKey::of(metadata));
+    let existing = |metadata: &ObjectMeta| view.resource_claim(&ObjectKey::of(metadata));
     let attempts = 0..=view.objects.resource_claims.len();
-    let mut names = attempts.map(|attempt| devices::metadata_for(pod, entry, &attempt.to_string()));
-    let mut metadata = names.find(|it| known(it).is_none_or(|claim| is_made_for(claim, pod)))?;
-    if known(&metadata).is_some() {
+    let mut names = attempts.map(|attempt| dra::metadata_for(pod, entry, &attempt.to_string()));
+    let mut metadata =
+        names.find(|it| existing(it).is_none_or(|claim| is_controlled_by(claim, pod)))?;
+    if existing(&metadata).is_some() {
         return Some(PodResourceClaimStatus {
             name: entry.to_owned(),
             resource_claim_name: metadata.name,
         });
     }
-    let key = beside(pod, template);
-    if leaving_namespace(view, &key.namespace) {
+    let key = key_in_pod_namespace(pod, template);
+    if is_namespace_terminating(view, &key.namespace) {
         return None;
     }
-    let failure = |why: &str| {
+    let failure = |error: &str| {
         EventRecord::warning(
             kinds::POD,
             &pod.metadata,
             "FailedResourceClaimCreation",
-            format!("PodResourceClaim {entry}: {why}"),
+            format!("PodResourceClaim {entry}: {error}"),
         )
     };
     let Some(found) = view.objects.resource_claim_templates.get(&key) else {
-        let why = format!("resource claim template {template:?} not found");
-        plan.push(Intent::new(NAME, &why, Action::Record).with_event(failure(&why)));
+        let error = format!("resource claim template {template:?} not found");
+        plan.push(Intent::new(NAME, &error, Action::Record).with_event(failure(&error)));
         return None;
     };
-    let marks = found.spec.metadata.clone().unwrap_or_default();
-    (metadata.labels, metadata.annotations) = (marks.labels, marks.annotations);
+    let template_metadata = found.spec.metadata.clone().unwrap_or_default();
+    (metadata.labels, metadata.annotations) =
+        (template_metadata.labels, template_metadata.annotations);
     metadata
         .annotations
         .get_or_insert_default()
@@ -164,6 +166,6 @@ fn make(
         status: None,
     };
     let reason = format!("its pod names the template {template}");
-    plan.push(Intent::new(NAME, reason, devices::create(&claim)).with_failure_event(failure("")));
+    plan.push(Intent::new(NAME, reason, dra::create(&claim)).with_failure_event(failure("")));
     None
 }

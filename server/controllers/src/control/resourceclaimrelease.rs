@@ -3,11 +3,11 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
-use trireme_model::devices::EXTENDED_ANNOTATION;
+use trireme_model::dra::EXTENDED_ANNOTATION;
 use trireme_model::kinds::{self, Kind};
 
 use super::Controller;
-use crate::devices::{self, allocation_of, consumers, is_protected, used_by};
+use crate::dra::{self, allocation_of, consumers, is_protected, used_by};
 use crate::intent::{Absent, Action, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating, node_of};
@@ -15,9 +15,9 @@ use crate::view::{Object, View, controller_of};
 
 const NAME: &str = "resource-claim-release-controller";
 
-pub(crate) struct ClaimRelease;
+pub(crate) struct ResourceClaimReleaseController;
 
-impl Controller for ClaimRelease {
+impl Controller for ResourceClaimReleaseController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -58,7 +58,7 @@ impl Controller for ClaimRelease {
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {
         let step = view
             .resource_claim(key)
-            .and_then(|claim| release(view, key, claim).or_else(|| clear_away(view, key, claim)));
+            .and_then(|claim| release(view, key, claim).or_else(|| clean_up(view, key, claim)));
         Plan {
             intents: step.into_iter().collect(),
             ..Plan::default()
@@ -98,16 +98,12 @@ fn release(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Intent
         done.push(consumer.uid.as_str());
     }
     (!done.is_empty()).then(|| {
-        Intent::new(
-            NAME,
-            "pods are done with it",
-            devices::release(claim, &done),
-        )
-        .provided_absent(absent)
+        Intent::new(NAME, "pods are done with it", dra::release(claim, &done))
+            .provided_absent(absent)
     })
 }
 
-fn clear_away(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Intent> {
+fn clean_up(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Intent> {
     if !consumers(claim).is_empty() {
         return None;
     }
@@ -135,7 +131,7 @@ fn clear_away(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Int
     }
     if allocation_of(claim).is_some() {
         return is_deleted
-            .then(|| Intent::new(NAME, "it is being deleted", devices::release(claim, &[])));
+            .then(|| Intent::new(NAME, "it is being deleted", dra::release(claim, &[])));
     }
     // The scheduler puts the finalizer on before it gives devices.
     let is_awaited = owner.is_some()
@@ -144,5 +140,5 @@ fn clear_away(view: &View, key: &ObjectKey, claim: &ResourceClaim) -> Option<Int
             .iter()
             .any(|pod| !is_done_with(pod, claim));
     (is_deleted || !is_awaited)
-        .then(|| Intent::new(NAME, "it has no devices", devices::protect(claim, false)))
+        .then(|| Intent::new(NAME, "it has no devices", dra::set_finalizer(claim, false)))
 }

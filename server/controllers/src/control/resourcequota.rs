@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::quota::{Subject, Tally, charges, over_at, read, write};
+use trireme_model::quota::{Subject, Tally, charges, read, usage_ends_at, write};
 
 use super::{Controller, object_value};
 use crate::intent::{Action, Intent, Plan};
@@ -12,9 +12,9 @@ use crate::view::{Object, View, in_namespace};
 
 const NAME: &str = "resourcequota-controller";
 
-pub(crate) struct ResourceQuotas;
+pub(crate) struct ResourceQuotaController;
 
-impl Controller for ResourceQuotas {
+impl Controller for ResourceQuotaController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -42,7 +42,7 @@ impl Controller for ResourceQuotas {
             .collect();
         // Most changes of a pod tell how it is, not what it needs.
         if let (Some(Object::Pod(before)), Some(Object::Pod(after))) = (before, after)
-            && needs(before) == needs(after)
+            && quota_relevant_state(before) == quota_relevant_state(after)
         {
             keys.clear();
         }
@@ -60,8 +60,8 @@ impl Controller for ResourceQuotas {
         let spec = quota.spec.clone().unwrap_or_default();
         let hard = spec.hard.clone().unwrap_or_default();
         let mut tally = Tally::new(&spec, hard.keys().map(String::as_str));
-        for kind in &view.kinds().followed() {
-            if kind.is_namespaced() && tally.follows(kind) {
+        for kind in &view.kinds().watchable() {
+            if kind.is_namespaced() && tally.track(kind) {
                 count(view, kind, &key.namespace, &mut tally, &mut plan);
             }
         }
@@ -89,10 +89,10 @@ impl Controller for ResourceQuotas {
 }
 
 /// What can change of what a pod is counted with.
-fn needs(pod: &Pod) -> (Option<jiff::Timestamp>, Option<i64>) {
+fn quota_relevant_state(pod: &Pod) -> (Option<jiff::Timestamp>, Option<i64>) {
     let spec = pod.spec.as_ref();
     (
-        over_at(pod),
+        usage_ends_at(pod),
         spec.and_then(|spec| spec.active_deadline_seconds),
     )
 }
@@ -102,7 +102,7 @@ fn count(view: &View, kind: &Kind, namespace: &str, tally: &mut Tally<'_>, plan:
     if kind == kinds::POD {
         for (_, pod) in in_namespace(&objects.pods, namespace) {
             tally.add(kind, Subject::Pod(pod), now);
-            if let Some(over) = over_at(pod).filter(|over| *over > now) {
+            if let Some(over) = usage_ends_at(pod).filter(|over| *over > now) {
                 plan.requeue(over.duration_since(now));
             }
         }

@@ -4,7 +4,7 @@
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, object_value, staying_namespace};
+use super::{Controller, is_namespace_active, object_value};
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::view::{Object, ROOT_CA_CONFIG_MAP, View};
@@ -12,11 +12,11 @@ use crate::view::{Object, ROOT_CA_CONFIG_MAP, View};
 const NAME: &str = "root-ca-certificate-publisher";
 const CA_KEY: &str = "ca.crt";
 
-pub(crate) struct RootCas {
+pub(crate) struct RootCaPublisher {
     pub ca_pem: String,
 }
 
-impl Controller for RootCas {
+impl Controller for RootCaPublisher {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -28,16 +28,16 @@ impl Controller for RootCas {
         before: Option<&Object>,
         after: Option<&Object>,
     ) -> Vec<ObjectKey> {
-        super::namespace_of_named(kinds::CONFIG_MAP, ROOT_CA_CONFIG_MAP, kind, before, after)
+        super::enqueue_namespace(kinds::CONFIG_MAP, ROOT_CA_CONFIG_MAP, kind, before, after)
     }
 
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
-        if !staying_namespace(view, &key.name) {
+        if !is_namespace_active(view, &key.name) {
             return plan;
         }
         let name = ObjectKey::new(key.name.clone(), ROOT_CA_CONFIG_MAP);
-        let Some(known) = view.objects.root_cas.get(&name) else {
+        let Some(existing) = view.objects.root_cas.get(&name) else {
             plan.push(Intent::new(
                 NAME,
                 "every namespace has the cluster's CA",
@@ -54,11 +54,11 @@ impl Controller for RootCas {
             ));
             return plan;
         };
-        let data = known.data.as_ref();
-        let right =
+        let data = existing.data.as_ref();
+        let is_current =
             data.is_some_and(|data| data.len() == 1 && data.get(CA_KEY) == Some(&self.ca_pem));
-        if !right && known.metadata.deletion_timestamp.is_none() {
-            let mut updated = k8s_openapi::api::core::v1::ConfigMap::clone(known);
+        if !is_current && existing.metadata.deletion_timestamp.is_none() {
+            let mut updated = k8s_openapi::api::core::v1::ConfigMap::clone(existing);
             updated.data = Some([(CA_KEY.to_owned(), self.ca_pem.clone())].into());
             plan.push(Intent::new(
                 NAME,

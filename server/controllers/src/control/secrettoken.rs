@@ -11,28 +11,28 @@ use trireme_model::kinds::{self, Kind};
 use super::Controller;
 use crate::intent::{Action, Intent, Plan, Propagation, Subresource};
 use crate::key::ObjectKey;
-use crate::view::{Object, SecretOutline, View};
+use crate::view::{Object, SecretSummary, View};
 
 const NAME: &str = "tokens-controller";
 /// The account's, on the Secret. The first is the user's, the second says that the Secret was filled.
 const ACCOUNT: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 
-pub(crate) struct SecretTokens {
+pub(crate) struct TokensController {
     pub ca_pem: String,
 }
 
 /// What a token Secret says about its account: name and uid.
-fn account(secret: &SecretOutline) -> Option<(&str, Option<&str>)> {
+fn account(secret: &SecretSummary) -> Option<(&str, Option<&str>)> {
     let annotations = secret.metadata.annotations.as_ref()?;
     let text = |key: &str| annotations.get(key).map(String::as_str);
-    let is_one = secret.type_ == SecretOutline::ACCOUNT_TOKEN
+    let is_token_secret = secret.type_ == SecretSummary::ACCOUNT_TOKEN
         && secret.metadata.deletion_timestamp.is_none();
-    let name = text(ACCOUNT).filter(|name| is_one && !name.is_empty())?;
+    let name = text(ACCOUNT).filter(|name| is_token_secret && !name.is_empty())?;
     Some((name, text(ACCOUNT_UID)))
 }
 
-impl Controller for SecretTokens {
+impl Controller for TokensController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -55,7 +55,7 @@ impl Controller for SecretTokens {
         }
         let secrets = view.secrets(&key.namespace);
         let names =
-            |secret: &SecretOutline| account(secret).is_some_and(|(name, _)| name == key.name);
+            |secret: &SecretSummary| account(secret).is_some_and(|(name, _)| name == key.name);
         secrets
             .filter(|(_, secret)| names(secret))
             .map(|(key, _)| key.clone())
@@ -67,7 +67,7 @@ impl Controller for SecretTokens {
         let Some(secret) = view.secret(key) else {
             return plan;
         };
-        let Some((name, filled)) = account(secret) else {
+        let Some((name, recorded_uid)) = account(secret) else {
             return plan;
         };
         let owner = view.get(
@@ -76,8 +76,10 @@ impl Controller for SecretTokens {
         );
         let owner = owner.and_then(|owner| owner.metadata().uid.clone());
         let secret_uid = secret.metadata.uid.clone().unwrap_or_default();
-        let Some(owner) = owner.filter(|owner| filled.is_none_or(|filled| filled == owner)) else {
-            if filled.is_some() {
+        let Some(owner) =
+            owner.filter(|owner| recorded_uid.is_none_or(|recorded_uid| recorded_uid == owner))
+        else {
+            if recorded_uid.is_some() {
                 plan.push(Intent::new(
                     NAME,
                     "its service account is gone",
@@ -94,12 +96,12 @@ impl Controller for SecretTokens {
             }
             return plan;
         };
-        let authority = BASE64_STANDARD.encode(&self.ca_pem);
-        if filled.is_none() || !secret.has_token {
+        let encoded_ca = BASE64_STANDARD.encode(&self.ca_pem);
+        if recorded_uid.is_none() || !secret.has_token {
             plan.push(Intent::new(
                 NAME,
                 "it has no token yet",
-                Action::FillToken {
+                Action::PopulateTokenSecret {
                     namespace: key.namespace.clone(),
                     name: key.name.clone(),
                     uid: secret_uid,
@@ -108,7 +110,7 @@ impl Controller for SecretTokens {
                     ca_pem: self.ca_pem.clone(),
                 },
             ));
-        } else if secret.authority.as_deref().unwrap_or_default() != authority {
+        } else if secret.ca_cert.as_deref().unwrap_or_default() != encoded_ca {
             plan.push(Intent::new(
                 NAME,
                 "the cluster has another authority",
@@ -117,7 +119,7 @@ impl Controller for SecretTokens {
                     namespace: key.namespace.clone(),
                     name: key.name.clone(),
                     subresource: Subresource::Main,
-                    patch: json!({"metadata": {"uid": secret_uid}, "data": {"ca.crt": authority}}),
+                    patch: json!({"metadata": {"uid": secret_uid}, "data": {"ca.crt": encoded_ca}}),
                 },
             ));
         }

@@ -3,7 +3,7 @@
 use serde_json::json;
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, staying_namespace};
+use super::{Controller, is_namespace_active};
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::view::{Object, View};
@@ -11,9 +11,9 @@ use crate::view::{Object, View};
 const NAME: &str = "serviceaccount-controller";
 const DEFAULT: &str = "default";
 
-pub(crate) struct ServiceAccounts;
+pub(crate) struct ServiceAccountController;
 
-impl Controller for ServiceAccounts {
+impl Controller for ServiceAccountController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -25,13 +25,13 @@ impl Controller for ServiceAccounts {
         before: Option<&Object>,
         after: Option<&Object>,
     ) -> Vec<ObjectKey> {
-        super::namespace_of_named(kinds::SERVICE_ACCOUNT, DEFAULT, kind, before, after)
+        super::enqueue_namespace(kinds::SERVICE_ACCOUNT, DEFAULT, kind, before, after)
     }
 
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {
         let mut plan = Plan::default();
         let account = ObjectKey::new(key.name.clone(), DEFAULT);
-        if !staying_namespace(view, &key.name)
+        if !is_namespace_active(view, &key.name)
             || view.get(kinds::SERVICE_ACCOUNT, &account).is_some()
         {
             return plan;

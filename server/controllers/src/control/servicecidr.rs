@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use jiff::SignedDuration;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
+use trireme_model::cidr::IpRange;
 use trireme_model::kinds::{self, Kind};
-use trireme_model::range::Range;
 
-use super::ipaddress::held;
+use super::ipaddress::cluster_ips;
 use super::ownership::protect;
-use super::servicecondition::Finding;
+use super::servicecondition::DesiredCondition;
 use super::{Controller, object_value};
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
@@ -19,17 +19,17 @@ const NAME: &str = "service-cidr-controller";
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const READY: &str = "Ready";
 /// For a Service that got its address just before the deletion to come into view; as long as in Kubernetes.
-const GRACE: SignedDuration = SignedDuration::from_secs(10);
+const DELETION_GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
-pub(crate) struct ServiceCidrs;
+pub(crate) struct ServiceCidrController;
 
-fn offers(cidr: &ServiceCIDR, address: IpAddr) -> bool {
+fn contains_address(cidr: &ServiceCIDR, address: IpAddr) -> bool {
     let ranges = cidr.spec.iter().flat_map(|it| it.cidrs.iter().flatten());
-    let mut ranges = ranges.filter_map(|range| range.parse::<Range>().ok());
-    ranges.any(|range| range.offers(address))
+    let mut ranges = ranges.filter_map(|range| range.parse::<IpRange>().ok());
+    ranges.any(|range| range.is_allocatable(address))
 }
 
-fn leaves(cidr: &ServiceCIDR) -> bool {
+fn is_terminating(cidr: &ServiceCIDR) -> bool {
     cidr.metadata.deletion_timestamp.is_some()
 }
 
@@ -37,30 +37,40 @@ fn leaves(cidr: &ServiceCIDR) -> bool {
 fn dependent<'a>(view: &'a View, cidr: &ServiceCIDR) -> Option<&'a ObjectKey> {
     let needs = |address: IpAddr| {
         let mut all = view.objects.service_cidrs.values();
-        offers(cidr, address) && !all.any(|other| !leaves(other) && offers(other, address))
+        contains_address(cidr, address)
+            && !all.any(|other| !is_terminating(other) && contains_address(other, address))
     };
     let mut services = view.objects.services.iter();
-    services.find_map(|(key, service)| held(service).any(needs).then_some(key))
+    services.find_map(|(key, service)| cluster_ips(service).any(needs).then_some(key))
 }
 
-fn report(view: &View, cidr: &ServiceCIDR, dependent: Option<&ObjectKey>, plan: &mut Plan) {
+fn update_ready_condition(
+    view: &View,
+    cidr: &ServiceCIDR,
+    dependent: Option<&ObjectKey>,
+    plan: &mut Plan,
+) {
     let message = match dependent {
         Some(service) => format!("service {service} still has an address of it"),
-        None if leaves(cidr) => "it gives no more addresses".to_owned(),
+        None if is_terminating(cidr) => "it gives no more addresses".to_owned(),
         None => "Kubernetes Service CIDR is ready".to_owned(),
     };
-    let finding = Finding {
+    let desired = DesiredCondition {
         type_: READY,
-        holds: !leaves(cidr),
-        reason: if leaves(cidr) { "Terminating" } else { READY },
+        is_true: !is_terminating(cidr),
+        reason: if is_terminating(cidr) {
+            "Terminating"
+        } else {
+            READY
+        },
         message: message.clone(),
     };
     let mut updated = cidr.clone();
     let status = updated.status.get_or_insert_default();
     let conditions = status.conditions.get_or_insert_default();
     match conditions.iter_mut().find(|it| it.type_ == READY) {
-        Some(known) => *known = finding.written(view, &cidr.metadata, Some(known)),
-        None => conditions.push(finding.written(view, &cidr.metadata, None)),
+        Some(existing) => *existing = desired.into_condition(view, &cidr.metadata, Some(existing)),
+        None => conditions.push(desired.into_condition(view, &cidr.metadata, None)),
     }
     if updated != *cidr {
         let update = Action::UpdateStatus {
@@ -71,7 +81,7 @@ fn report(view: &View, cidr: &ServiceCIDR, dependent: Option<&ObjectKey>, plan: 
     }
 }
 
-impl Controller for ServiceCidrs {
+impl Controller for ServiceCidrController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -89,12 +99,12 @@ impl Controller for ServiceCidrs {
         let own = after
             .filter(|_| kind == kinds::SERVICE_CIDR)
             .map(Object::key);
-        let leaving = view
+        let terminating = view
             .objects
             .service_cidrs
             .iter()
-            .filter(|(_, it)| leaves(it));
-        leaving.map(|(key, _)| key.clone()).chain(own).collect()
+            .filter(|(_, it)| is_terminating(it));
+        terminating.map(|(key, _)| key.clone()).chain(own).collect()
     }
 
     fn reconcile(&self, view: &View, key: &ObjectKey, _seed: u64) -> Plan {
@@ -104,12 +114,12 @@ impl Controller for ServiceCidrs {
         };
         let deleted = cidr.metadata.deletion_timestamp.as_ref();
         let dependent = deleted.and_then(|_| dependent(view, cidr));
-        let rest = deleted.map(|at| GRACE - view.now().duration_since(at.0));
-        let rest = rest.filter(SignedDuration::is_positive);
-        if let Some(rest) = rest {
-            plan.requeue(rest);
+        let remaining = deleted.map(|at| DELETION_GRACE_PERIOD - view.now().duration_since(at.0));
+        let remaining = remaining.filter(SignedDuration::is_positive);
+        if let Some(remaining) = remaining {
+            plan.requeue(remaining);
         }
-        let used = dependent.is_some() || rest.is_some();
+        let used = dependent.is_some() || remaining.is_some();
         protect(
             NAME,
             kinds::SERVICE_CIDR,
@@ -119,7 +129,7 @@ impl Controller for ServiceCidrs {
             &mut plan,
         );
         if plan.is_empty() {
-            report(view, cidr, dependent, &mut plan);
+            update_ready_condition(view, cidr, dependent, &mut plan);
         }
         plan
     }

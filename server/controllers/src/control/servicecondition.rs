@@ -4,34 +4,34 @@
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
 
-use super::second;
+use super::truncate_to_seconds;
 use crate::view::View;
 
 /// What a controller has to say of a Service now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Finding {
+pub(super) struct DesiredCondition {
     pub type_: &'static str,
-    pub holds: bool,
+    pub is_true: bool,
     /// One word in camel case, for programs.
     pub reason: &'static str,
     pub message: String,
 }
 
-impl Finding {
+impl DesiredCondition {
     /// As a condition of the object with this `metadata`, in the place of the `known` one.
-    pub fn written(
+    pub fn into_condition(
         self,
         view: &View,
         metadata: &ObjectMeta,
-        known: Option<&Condition>,
+        existing: Option<&Condition>,
     ) -> Condition {
-        let status = if self.holds { "True" } else { "False" };
-        let same = known.filter(|known| known.status == status);
-        if let Some(known) = same
-            && known.reason == self.reason
-            && known.message == self.message
+        let status = if self.is_true { "True" } else { "False" };
+        let same = existing.filter(|existing| existing.status == status);
+        if let Some(existing) = same
+            && existing.reason == self.reason
+            && existing.message == self.message
         {
-            return known.clone();
+            return existing.clone();
         }
         Condition {
             type_: self.type_.to_owned(),
@@ -39,8 +39,8 @@ impl Finding {
             reason: self.reason.to_owned(),
             message: self.message,
             last_transition_time: same.map_or_else(
-                || Time(second(view.now())),
-                |known| known.last_transition_time.clone(),
+                || Time(truncate_to_seconds(view.now())),
+                |existing| existing.last_transition_time.clone(),
             ),
             observed_generation: metadata.generation,
         }
@@ -52,23 +52,23 @@ pub(super) fn conditions(
     view: &View,
     service: &Service,
     own: &[&str],
-    mut findings: Vec<Finding>,
+    mut findings: Vec<DesiredCondition>,
 ) -> Option<Vec<Condition>> {
     let old = service.status.iter();
     let old = old.flat_map(|status| status.conditions.iter().flatten());
     let mut conditions: Vec<Condition> = Vec::new();
-    for known in old {
-        if !own.contains(&known.type_.as_str()) {
-            conditions.push(known.clone());
+    for existing in old {
+        if !own.contains(&existing.type_.as_str()) {
+            conditions.push(existing.clone());
             continue;
         }
-        let place = findings.iter().position(|it| it.type_ == known.type_);
-        if let Some(place) = place {
-            let finding = findings.remove(place);
-            conditions.push(finding.written(view, &service.metadata, Some(known)));
+        let position = findings.iter().position(|it| it.type_ == existing.type_);
+        if let Some(position) = position {
+            let finding = findings.remove(position);
+            conditions.push(finding.into_condition(view, &service.metadata, Some(existing)));
         }
     }
     let new = findings.into_iter();
-    conditions.extend(new.map(|finding| finding.written(view, &service.metadata, None)));
+    conditions.extend(new.map(|finding| finding.into_condition(view, &service.metadata, None)));
     (!conditions.is_empty()).then_some(conditions)
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{PodTemplateSpec, Service};
 use trireme_model::kinds::{self, Kind};
-use trireme_model::targets::{self, Fault, Source};
+use trireme_model::service_targets::{self, Problem, Source};
 
-use super::servicecondition::{Finding, conditions};
+use super::servicecondition::{DesiredCondition, conditions};
 use super::{Controller, backend, object_value};
 use crate::intent::{Action, EventRecord, Intent, Plan};
 use crate::key::ObjectKey;
@@ -22,9 +22,9 @@ const SELECTOR_ERROR: &str = "SelectorError";
 /// Its pods have no port of a name that it leads to.
 const PORT_ERROR: &str = "TargetPortError";
 /// A new Service gets this long before it is found fault with: many manifests have it before its pods.
-const PATIENCE: SignedDuration = SignedDuration::from_secs(10);
+const GRACE_PERIOD: SignedDuration = SignedDuration::from_secs(10);
 
-pub(crate) struct ServiceTargets;
+pub(crate) struct ServiceTargetController;
 
 /// From what a workload makes its pods.
 fn template(object: &Object) -> Option<&PodTemplateSpec> {
@@ -81,7 +81,7 @@ fn sources(view: &View, namespace: &str) -> Vec<Source> {
 }
 
 /// Pods tell what is now, and workloads what will be: a Service whose pods are scaled away leads somewhere.
-fn faults(view: &View, namespace: &str, service: &Service) -> Vec<Fault> {
+fn target_errors(view: &View, namespace: &str, service: &Service) -> Vec<Problem> {
     let Some(selector) = backend::selector(service) else {
         return Vec::new();
     };
@@ -96,28 +96,28 @@ fn faults(view: &View, namespace: &str, service: &Service) -> Vec<Fault> {
         ))
     });
     let mut known: Vec<Source> = pods.collect();
-    let faults = targets::faults(service, &known);
-    if faults.is_empty() {
-        return faults;
+    let errors = service_targets::problems(service, &known);
+    if errors.is_empty() {
+        return errors;
     }
     known.extend(sources(view, namespace));
-    targets::faults(service, &known)
+    service_targets::problems(service, &known)
 }
 
-fn finding(fault: Fault) -> Finding {
-    let (type_, reason, message) = match fault {
-        Fault::Selector(message) => (SELECTOR_ERROR, "NoPodSelected", message),
-        Fault::Port(message) => (PORT_ERROR, "NoSuchPort", message),
+fn to_condition(error: Problem) -> DesiredCondition {
+    let (type_, reason, message) = match error {
+        Problem::Selector(message) => (SELECTOR_ERROR, "NoPodSelected", message),
+        Problem::Port(message) => (PORT_ERROR, "NoSuchPort", message),
     };
-    Finding {
+    DesiredCondition {
         type_,
-        holds: true,
+        is_true: true,
         reason,
         message,
     }
 }
 
-impl Controller for ServiceTargets {
+impl Controller for ServiceTargetController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -133,7 +133,7 @@ impl Controller for ServiceTargets {
             return after.map(Object::key).into_iter().collect();
         }
         if kind == kinds::POD {
-            return backend::services_touched(view, kind, before, after);
+            return backend::affected_services(view, kind, before, after);
         }
         let (old, new) = (before.and_then(template), after.and_then(template));
         let Some(object) = before.or(after).filter(|_| old != new) else {
@@ -160,26 +160,26 @@ impl Controller for ServiceTargets {
         if metadata.deletion_timestamp.is_some() {
             return plan;
         }
-        let mut faults = faults(view, &key.namespace, service);
+        let mut errors = target_errors(view, &key.namespace, service);
         // One at a time: several ports of one pod are one mistake more often than not.
-        faults.truncate(1);
+        errors.truncate(1);
         let old = service.status.as_ref();
         let old = old.and_then(|status| status.conditions.as_ref());
         let age = metadata.creation_timestamp.as_ref();
-        let age = age.map_or(PATIENCE, |at| view.now().duration_since(at.0));
-        if !faults.is_empty() && age < PATIENCE {
-            plan.requeue(PATIENCE - age);
+        let age = age.map_or(GRACE_PERIOD, |at| view.now().duration_since(at.0));
+        if !errors.is_empty() && age < GRACE_PERIOD {
+            plan.requeue(GRACE_PERIOD - age);
             return plan;
         }
-        let findings: Vec<Finding> = faults.into_iter().map(finding).collect();
-        let told = findings.first().cloned();
+        let findings: Vec<DesiredCondition> = errors.into_iter().map(to_condition).collect();
+        let reported = findings.first().cloned();
         let new = conditions(view, service, &[SELECTOR_ERROR, PORT_ERROR], findings);
         if old == new.as_ref() {
             return plan;
         }
         let mut updated = Service::clone(service);
         updated.status.get_or_insert_default().conditions = new;
-        let reason = match &told {
+        let reason = match &reported {
             Some(finding) => format!("service {key} leads nowhere: {}", finding.message),
             None => format!("service {key} leads somewhere"),
         };
@@ -191,7 +191,7 @@ impl Controller for ServiceTargets {
                 object: object_value(&updated),
             },
         );
-        if let Some(finding) = told {
+        if let Some(finding) = reported {
             intent = intent.with_event(EventRecord::warning(
                 kinds::SERVICE,
                 metadata,

@@ -13,25 +13,25 @@ use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus
 use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::{self, Kind};
 
-use super::deployment::resolve;
+use super::deployment::resolve_int_or_percent;
 use super::history::{Collision, HASH_LABEL, History, history};
 use super::nodelifecycle::ready_status;
-use super::offspring::Parent;
 use super::ownership::selecting;
-use super::replicas::of_pod;
-use super::{Controller, leaving_namespace, nonzero, object_value};
+use super::pod_control::Parent;
+use super::replicas::workloads_for_pod;
+use super::{Controller, is_namespace_terminating, nonzero, object_value};
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::planted::{self, Bug};
 use crate::pod::{availability, is_finished, is_ready, is_terminating, node_of, phase_of};
 use crate::view::{Object, View};
-use identity::{index_of, pod_at};
+use identity::{new_pod, ordinal_of};
 
 const NAME: &str = "statefulset-controller";
 
-pub(crate) struct StatefulSets;
+pub(crate) struct StatefulSetController;
 
-impl Controller for StatefulSets {
+impl Controller for StatefulSetController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -47,12 +47,12 @@ impl Controller for StatefulSets {
             return after.map(Object::key).into_iter().collect();
         }
         if kind == kinds::PERSISTENT_VOLUME_CLAIM {
-            return storage::waiting_for(view, before, after);
+            return storage::sets_for_claim(view, before, after);
         }
         if kind != kinds::POD {
             return Vec::new();
         }
-        of_pod(kinds::STATEFUL_SET, before, after, |pod| {
+        workloads_for_pod(kinds::STATEFUL_SET, before, after, |pod| {
             selecting(&view.objects.stateful_sets, pod, |set| {
                 Some(Cow::Borrowed(&set.spec.as_ref()?.selector))
             })
@@ -74,53 +74,53 @@ impl Controller for StatefulSets {
         };
         let old = set.status.clone().unwrap_or_default();
         let collisions = old.collision_count.unwrap_or(0);
-        let past = match history(view, &parent, &spec.template, collisions, &mut plan) {
-            Ok(past) => past,
+        let revisions = match history(view, &parent, &spec.template, collisions, &mut plan) {
+            Ok(revisions) => revisions,
             Err(Collision) => {
                 let status = StatefulSetStatus {
                     collision_count: Some(collisions + 1),
                     ..old
                 };
-                plan.push(write(set, status));
+                plan.push(update_status(set, status));
                 return plan;
             }
         };
-        let is_member = |pod: &Pod| index_of(parent.name(), pod).is_some();
+        let is_member = |pod: &Pod| ordinal_of(parent.name(), pod).is_some();
         let mut pods = parent.claim_pods(view, &spec.selector, is_member, &mut plan);
         pods.retain(|pod| is_member(pod));
-        pods.sort_by_key(|pod| index_of(parent.name(), pod));
-        let crew = Crew {
+        pods.sort_by_key(|pod| ordinal_of(parent.name(), pod));
+        let state = Reconciliation {
             view,
             parent,
             spec,
-            past: &past,
+            history: &revisions,
             pods,
             current: old.current_revision.clone(),
         };
-        let status = crew.status(set, &mut plan);
+        let status = state.status(set, &mut plan);
         if set.status.as_ref() != Some(&status) {
-            plan.push(write(set, status));
+            plan.push(update_status(set, status));
         }
-        if parent.leaves() {
+        if parent.is_terminating() {
             return plan;
         }
-        let used: Vec<&str> = crew
+        let used: Vec<&str> = state
             .pods
             .iter()
             .filter_map(|pod| revision_of(pod))
             .collect();
-        let is_live = |name: &str| used.contains(&name) || crew.current.as_deref() == Some(name);
-        past.forget_old(
+        let is_live = |name: &str| used.contains(&name) || state.current.as_deref() == Some(name);
+        revisions.truncate_history(
             &parent,
             spec.revision_history_limit,
             |old| is_live(&old.name),
             &mut plan,
         );
         // A claim belongs to what it is to go with before that goes.
-        crew.keep_claims(&mut plan);
+        state.apply_retention_policy(&mut plan);
         let wave = u32::from(!plan.is_empty());
-        if !leaving_namespace(view, parent.namespace()) {
-            crew.step(wave, &mut plan);
+        if !is_namespace_terminating(view, parent.namespace()) {
+            state.step(wave, &mut plan);
         }
         plan
     }
@@ -131,7 +131,7 @@ fn revision_of(pod: &Pod) -> Option<&str> {
     labels.get(HASH_LABEL).map(String::as_str)
 }
 
-fn write(set: &StatefulSet, status: StatefulSetStatus) -> Intent {
+fn update_status(set: &StatefulSet, status: StatefulSetStatus) -> Intent {
     let mut updated = StatefulSet::clone(set);
     updated.status = Some(status);
     Intent::new(
@@ -145,28 +145,28 @@ fn write(set: &StatefulSet, status: StatefulSetStatus) -> Intent {
 }
 
 /// A StatefulSet and its pods, in the order of their numbers.
-struct Crew<'a> {
+struct Reconciliation<'a> {
     view: &'a View,
     parent: Parent<'a>,
     spec: &'a StatefulSetSpec,
-    past: &'a History,
+    history: &'a History,
     pods: Vec<&'a Arc<Pod>>,
     /// The revision from before the update that is under way; none where there was none.
     current: Option<String>,
 }
 
-impl<'a> Crew<'a> {
+impl<'a> Reconciliation<'a> {
     /// The numbers that its pods should have.
-    fn indexes(&self) -> std::ops::Range<i32> {
+    fn ordinals(&self) -> std::ops::Range<i32> {
         let ordinals = self.spec.ordinals.as_ref();
         let start = ordinals.and_then(|it| it.start).unwrap_or(0);
         start..start.saturating_add(self.spec.replicas.unwrap_or(1))
     }
 
-    fn at(&self, index: i32) -> Option<&'a Arc<Pod>> {
+    fn pod_with_ordinal(&self, index: i32) -> Option<&'a Arc<Pod>> {
         let name = self.parent.name();
         let mut pods = self.pods.iter().copied();
-        pods.find(|pod| index_of(name, pod) == Some(index))
+        pods.find(|pod| ordinal_of(name, pod) == Some(index))
     }
 
     fn is_rolling(&self) -> bool {
@@ -179,12 +179,12 @@ impl<'a> Crew<'a> {
         let strategy = self.spec.update_strategy.as_ref();
         let rolling = strategy.and_then(|it| it.rolling_update.as_ref());
         let kept = rolling.and_then(|it| it.partition).unwrap_or(0);
-        self.indexes().start.saturating_add(kept)
+        self.ordinals().start.saturating_add(kept)
     }
 
-    fn serves(&self, pod: &Pod, plan: &mut Plan) -> bool {
-        let patience = self.spec.min_ready_seconds.unwrap_or(0);
-        match availability(pod, patience, self.view.now()) {
+    fn is_available(&self, pod: &Pod, plan: &mut Plan) -> bool {
+        let min_ready_seconds = self.spec.min_ready_seconds.unwrap_or(0);
+        match availability(pod, min_ready_seconds, self.view.now()) {
             Ok(()) => !is_terminating(pod),
             Err(wait) => {
                 if let Some(wait) = wait {
@@ -197,7 +197,7 @@ impl<'a> Crew<'a> {
 
     fn status(&self, set: &StatefulSet, plan: &mut Plan) -> StatefulSetStatus {
         let old = set.status.clone().unwrap_or_default();
-        let newest = &self.past.current.name;
+        let newest = &self.history.current.name;
         let current = old
             .current_revision
             .clone()
@@ -213,7 +213,10 @@ impl<'a> Crew<'a> {
             i32::try_from(counted).unwrap_or(i32::MAX)
         };
         let of = |name: &str| count(&|pod| !is_terminating(pod) && revision_of(pod) == Some(name));
-        let available = alive.iter().filter(|pod| self.serves(pod, plan)).count();
+        let available = alive
+            .iter()
+            .filter(|pod| self.is_available(pod, plan))
+            .count();
         let mut new = StatefulSetStatus {
             replicas: count(&|_| true),
             ready_replicas: nonzero(count(&|pod| is_ready(pod))),
@@ -226,9 +229,9 @@ impl<'a> Crew<'a> {
             observed_generation: set.metadata.generation,
             conditions: old.conditions,
         };
-        let wanted = nonzero(self.spec.replicas.unwrap_or(1));
-        let is_done = new.updated_replicas == wanted && new.ready_replicas == wanted;
-        if self.is_rolling() && is_done && nonzero(new.replicas) == wanted {
+        let desired = nonzero(self.spec.replicas.unwrap_or(1));
+        let is_done = new.updated_replicas == desired && new.ready_replicas == desired;
+        if self.is_rolling() && is_done && nonzero(new.replicas) == desired {
             new.current_revision.clone_from(&new.update_revision);
             new.current_replicas = new.updated_replicas;
         }
@@ -238,20 +241,29 @@ impl<'a> Crew<'a> {
     /// What comes next: one pod at a time where the order counts, all at once where it does not.
     fn step(&self, wave: u32, plan: &mut Plan) {
         let in_order = self.spec.pod_management_policy.as_deref() != Some("Parallel");
-        for index in self.indexes() {
-            match self.at(index) {
+        for index in self.ordinals() {
+            match self.pod_with_ordinal(index) {
                 // Its claims are about to go; it is made with new ones.
-                None if storage::leaving(self.view, &self.parent, self.spec, index) => {}
+                None if storage::has_stale_claim(self.view, &self.parent, self.spec, index) => {}
                 None => self.create(index, wave, plan),
                 Some(pod) if is_finished(pod) && !is_terminating(pod) => {
-                    let message = format!("{} is recreating failed Pod {}", self.who(), name(pod));
+                    let message = format!(
+                        "{} is recreating failed Pod {}",
+                        self.description(),
+                        name(pod)
+                    );
                     let event = self.parent.warning("RecreatingFailedPod", message);
-                    let why = "it has ended, and should run".to_owned();
-                    plan.push(self.parent.delete(why, pod).with_event(event).in_wave(wave));
+                    let reason = "it has ended, and should run".to_owned();
+                    plan.push(
+                        self.parent
+                            .delete(reason, pod)
+                            .with_event(event)
+                            .in_wave(wave),
+                    );
                 }
-                Some(pod) if self.is_given_up(pod) => {
-                    let why = "its node is silent".to_owned();
-                    plan.push(forced(self.parent.delete(why, pod)).in_wave(wave));
+                Some(pod) if self.should_force_delete(pod) => {
+                    let reason = "its node is silent".to_owned();
+                    plan.push(forced(self.parent.delete(reason, pod)).in_wave(wave));
                 }
                 Some(pod) => {
                     // Somebody may have taken a claim away before the pod had a node.
@@ -260,7 +272,7 @@ impl<'a> Crew<'a> {
                         plan.intents
                             .extend(claims.into_iter().map(|claim| claim.in_wave(wave)));
                     }
-                    if !in_order || self.serves(pod, plan) {
+                    if !in_order || self.is_available(pod, plan) {
                         continue;
                     }
                     // Its successors wait for it.
@@ -271,28 +283,28 @@ impl<'a> Crew<'a> {
                 return;
             }
         }
-        if self.shrink(in_order, wave, plan) && self.is_rolling() {
-            self.replace_old(wave, plan);
+        if self.scale_down(in_order, wave, plan) && self.is_rolling() {
+            self.rolling_update(wave, plan);
         }
     }
 
     /// Deletes the pods that are too many, the last one first. Whether there are none.
-    fn shrink(&self, in_order: bool, wave: u32, plan: &mut Plan) -> bool {
-        let wanted = self.indexes();
+    fn scale_down(&self, in_order: bool, wave: u32, plan: &mut Plan) -> bool {
+        let desired = self.ordinals();
         let surplus = |pod: &&Arc<Pod>| {
-            let index = index_of(self.parent.name(), pod);
-            index.is_some_and(|index| !wanted.contains(&index))
+            let index = ordinal_of(self.parent.name(), pod);
+            index.is_some_and(|index| !desired.contains(&index))
         };
         let surplus: Vec<&Arc<Pod>> = self.pods.iter().copied().filter(surplus).collect();
-        let is_well = |pod: &Arc<Pod>| is_ready(pod) && !is_terminating(pod);
-        let first_unwell = surplus.iter().find(|pod| !is_well(pod));
+        let is_healthy = |pod: &Arc<Pod>| is_ready(pod) && !is_terminating(pod);
+        let first_unhealthy = surplus.iter().find(|pod| !is_healthy(pod));
         for pod in surplus.iter().rev() {
             // One that is unwell may be what the others before it wait for.
-            let is_first = first_unwell.is_some_and(|it| Arc::ptr_eq(it, pod));
-            let may_go = !in_order || is_well(pod) || is_first;
-            if !is_terminating(pod) && may_go {
-                let why = format!("{} has fewer replicas", self.who());
-                plan.push(self.parent.delete(why, pod).in_wave(wave));
+            let is_first = first_unhealthy.is_some_and(|it| Arc::ptr_eq(it, pod));
+            let can_delete = !in_order || is_healthy(pod) || is_first;
+            if !is_terminating(pod) && can_delete {
+                let reason = format!("{} has fewer replicas", self.description());
+                plan.push(self.parent.delete(reason, pod).in_wave(wave));
             }
             if in_order {
                 break;
@@ -302,37 +314,41 @@ impl<'a> Crew<'a> {
     }
 
     /// Deletes pods of older templates from the last one down, as many at a time as may be missing.
-    fn replace_old(&self, wave: u32, plan: &mut Plan) {
+    fn rolling_update(&self, wave: u32, plan: &mut Plan) {
         let strategy = self.spec.update_strategy.as_ref();
         let rolling = strategy.and_then(|it| it.rolling_update.as_ref());
-        let most = rolling.and_then(|it| it.max_unavailable.as_ref());
+        let max_unavailable = rolling.and_then(|it| it.max_unavailable.as_ref());
         let replicas = self.spec.replicas.unwrap_or(1);
-        let most = most.map_or(1, |most| resolve(Some(most), replicas, true).max(1));
+        let max_unavailable = max_unavailable.map_or(1, |max_unavailable| {
+            resolve_int_or_percent(Some(max_unavailable), replicas, true).max(1)
+        });
         let mut missing = 0;
         for index in self
-            .indexes()
+            .ordinals()
             .rev()
             .filter(|index| *index >= self.partition())
         {
-            let Some(pod) = self.at(index) else { continue };
-            let is_old = revision_of(pod) != Some(&self.past.current.name);
+            let Some(pod) = self.pod_with_ordinal(index) else {
+                continue;
+            };
+            let is_old = revision_of(pod) != Some(&self.history.current.name);
             if is_old && !is_terminating(pod) {
-                let why = format!("{} has a newer template", self.who());
-                plan.push(self.parent.delete(why, pod).in_wave(wave));
+                let reason = format!("{} has a newer template", self.description());
+                plan.push(self.parent.delete(reason, pod).in_wave(wave));
                 missing += 1;
-            } else if !self.serves(pod, plan) {
+            } else if !self.is_available(pod, plan) {
                 missing += 1;
             }
-            if missing >= most {
+            if missing >= max_unavailable {
                 return;
             }
         }
     }
 
     fn create(&self, index: i32, wave: u32, plan: &mut Plan) {
-        let newest = &self.past.current;
+        let newest = &self.history.current;
         let before = self
-            .past
+            .history
             .old
             .iter()
             .find(|it| Some(&it.name) == self.current.as_ref());
@@ -340,17 +356,17 @@ impl<'a> Crew<'a> {
             Some(before) if self.is_rolling() && index < self.partition() => before,
             _ => newest,
         };
-        let pod = pod_at(&self.parent, self.spec, revision, index);
+        let pod = new_pod(&self.parent, self.spec, revision, index);
         let claims = self.missing_claims(index);
         let wave_of_pod = wave + u32::from(!claims.is_empty());
         plan.intents
             .extend(claims.into_iter().map(|claim| claim.in_wave(wave)));
-        let why = format!("{} lacks its pod {index}", self.who());
-        plan.push(self.parent.create(why, &pod).in_wave(wave_of_pod));
+        let reason = format!("{} lacks its pod {index}", self.description());
+        plan.push(self.parent.create(reason, &pod).in_wave(wave_of_pod));
     }
 
     /// Never, as long as the bug is not planted: what nobody hears of may run.
-    fn is_given_up(&self, pod: &Pod) -> bool {
+    fn should_force_delete(&self, pod: &Pod) -> bool {
         let node = node_of(pod).and_then(|node| self.view.node(node));
         planted::is_on(Bug::SilentPodReplaced)
             && is_terminating(pod)
@@ -358,23 +374,30 @@ impl<'a> Crew<'a> {
     }
 
     fn missing_claims(&self, index: i32) -> Vec<Intent> {
-        storage::missing(self.view, &self.parent, self.spec, index)
+        storage::create_missing_claims(self.view, &self.parent, self.spec, index)
     }
 
     /// Claims go with the set or with their pod, where that is asked for.
-    fn keep_claims(&self, plan: &mut Plan) {
-        let wanted = self.indexes();
+    fn apply_retention_policy(&self, plan: &mut Plan) {
+        let desired = self.ordinals();
         for pod in &self.pods {
-            let Some(index) = index_of(self.parent.name(), pod) else {
+            let Some(index) = ordinal_of(self.parent.name(), pod) else {
                 continue;
             };
-            let is_surplus = !wanted.contains(&index);
-            let writes = storage::owned(self.view, &self.parent, self.spec, pod, index, is_surplus);
+            let is_surplus = !desired.contains(&index);
+            let writes = storage::update_claim_owners(
+                self.view,
+                &self.parent,
+                self.spec,
+                pod,
+                index,
+                is_surplus,
+            );
             plan.intents.extend(writes);
         }
     }
 
-    fn who(&self) -> String {
+    fn description(&self) -> String {
         format!(
             "StatefulSet {}/{}",
             self.parent.namespace(),

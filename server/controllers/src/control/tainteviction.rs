@@ -7,19 +7,19 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
 use trireme_model::kinds::{self, Kind};
 
-use super::{Controller, disrupted, object_value};
+use super::{Controller, disruption_condition, object_value};
 use crate::intent::{Action, EventRecord, Intent, Plan, Propagation};
 use crate::key::ObjectKey;
 use crate::pod::{condition, is_active, node_of};
-use crate::schedule::tolerates;
+use crate::scheduler::tolerates;
 use crate::view::{Object, View};
 
 const NAME: &str = "taint-eviction-controller";
 const NO_EXECUTE: &str = "NoExecute";
 
-pub(crate) struct TaintEviction;
+pub(crate) struct TaintEvictionController;
 
-fn evicting(node: &Node) -> Vec<&Taint> {
+fn no_execute_taints(node: &Node) -> Vec<&Taint> {
     let taints = node
         .spec
         .iter()
@@ -27,7 +27,7 @@ fn evicting(node: &Node) -> Vec<&Taint> {
     taints.filter(|taint| taint.effect == NO_EXECUTE).collect()
 }
 
-impl Controller for TaintEviction {
+impl Controller for TaintEvictionController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -44,7 +44,7 @@ impl Controller for TaintEviction {
             Some(Object::Pod(pod)) if is_active(pod) => node_of(pod).and_then(|it| view.node(it)),
             _ => None,
         };
-        let node = node.filter(|node| !evicting(node).is_empty());
+        let node = node.filter(|node| !no_execute_taints(node).is_empty());
         node.map(|node| ObjectKey::of(&node.metadata))
             .into_iter()
             .collect()
@@ -55,13 +55,13 @@ impl Controller for TaintEviction {
         let Some(node) = view.node(&key.name) else {
             return plan;
         };
-        let taints = evicting(node);
+        let taints = no_execute_taints(node);
         if taints.is_empty() {
             return plan;
         }
         let since = |taint: &Taint| {
             let seen = view
-                .silence
+                .heartbeats
                 .taint_seen(&key.name, taint)
                 .unwrap_or(view.now());
             // The time written by whoever tainted it lets a new leader go on where the last one was.
@@ -69,25 +69,29 @@ impl Controller for TaintEviction {
             added.map_or(seen, |added| added.min(seen))
         };
         for pod in view.pods_on(&key.name).filter(|pod| is_active(pod)) {
-            match departure(pod, &taints, since) {
-                Departure::Never => {}
-                Departure::At(at) if at > view.now() => {
+            match eviction_time(pod, &taints, since) {
+                EvictionTime::Never => {}
+                EvictionTime::At(at) if at > view.now() => {
                     plan.requeue(at.duration_since(view.now()));
                 }
-                Departure::At(_) => evict(view, pod, &key.name, &mut plan),
+                EvictionTime::At(_) => evict(view, pod, &key.name, &mut plan),
             }
         }
         plan
     }
 }
 
-enum Departure {
+enum EvictionTime {
     Never,
     At(Timestamp),
 }
 
 /// When a pod has to leave. Of the tolerations that match, the shortest counts.
-fn departure(pod: &Pod, taints: &[&Taint], since: impl Fn(&Taint) -> Timestamp) -> Departure {
+fn eviction_time(
+    pod: &Pod,
+    taints: &[&Taint],
+    since: impl Fn(&Taint) -> Timestamp,
+) -> EvictionTime {
     let tolerations: Vec<&Toleration> = pod
         .spec
         .iter()
@@ -95,34 +99,34 @@ fn departure(pod: &Pod, taints: &[&Taint], since: impl Fn(&Taint) -> Timestamp) 
         .collect();
     // One that came after the taint has its whole time, too.
     let scheduled = condition(pod, "PodScheduled").and_then(|it| it.last_transition_time.as_ref());
-    let came = scheduled.or(pod.metadata.creation_timestamp.as_ref());
-    let came = came.map_or(Timestamp::MIN, |at| at.0);
+    let scheduled_at = scheduled.or(pod.metadata.creation_timestamp.as_ref());
+    let scheduled_at = scheduled_at.map_or(Timestamp::MIN, |at| at.0);
     let mut earliest: Option<Timestamp> = None;
     for taint in taints {
         let mut matching = tolerations
             .iter()
             .filter(|it| tolerates(it, taint))
             .peekable();
-        let leaves_at = if matching.peek().is_none() {
+        let evict_at = if matching.peek().is_none() {
             Some(Timestamp::MIN)
         } else {
             matching
                 .filter_map(|toleration| toleration.toleration_seconds)
                 .min()
                 .map(|seconds| {
-                    let patience = SignedDuration::from_secs(seconds.max(0));
+                    let tolerated = SignedDuration::from_secs(seconds.max(0));
                     since(taint)
-                        .max(came)
-                        .checked_add(patience)
+                        .max(scheduled_at)
+                        .checked_add(tolerated)
                         .unwrap_or(Timestamp::MAX)
                 })
         };
-        earliest = match (earliest, leaves_at) {
+        earliest = match (earliest, evict_at) {
             (Some(one), Some(other)) => Some(one.min(other)),
             (one, other) => one.or(other),
         };
     }
-    earliest.map_or(Departure::Never, Departure::At)
+    earliest.map_or(EvictionTime::Never, EvictionTime::At)
 }
 
 /// Says why the pod goes, then deletes it.
@@ -132,8 +136,9 @@ fn evict(view: &View, pod: &Arc<Pod>, node: &str, plan: &mut Plan) {
     let mut updated = Pod::clone(pod);
     let status = updated.status.get_or_insert_default();
     let message = "Taint manager: deleting due to NoExecute taint";
-    let marks = disrupted::mark(status, "DeletionByTaintManager", message, view.now());
-    if marks {
+    let condition_added =
+        disruption_condition::mark(status, "DeletionByTaintManager", message, view.now());
+    if condition_added {
         let action = Action::UpdateStatus {
             kind: kinds::POD.clone(),
             object: object_value(&updated),
@@ -156,5 +161,5 @@ fn evict(view: &View, pod: &Arc<Pod>, node: &str, plan: &mut Plan) {
         propagation: Propagation::Background,
     };
     let intent = Intent::new(NAME, reason, action).with_event(event);
-    plan.push(intent.in_wave(u32::from(marks)));
+    plan.push(intent.in_wave(u32::from(condition_added)));
 }

@@ -35,12 +35,12 @@ impl Controller for TokenCleaner {
         let Some(token) = view.secret(key) else {
             return plan;
         };
-        let Some(ends) = token.ends else {
+        let Some(expires) = token.expiration else {
             return plan;
         };
-        let left = ends.duration_since(view.now());
-        if left.is_positive() {
-            plan.requeue(left);
+        let remaining = expires.duration_since(view.now());
+        if remaining.is_positive() {
+            plan.requeue(remaining);
             return plan;
         }
         plan.push(Intent::new(

@@ -17,7 +17,7 @@ use super::Controller;
 use crate::intent::{Absent, Action, EventRecord, Intent, Plan, Propagation, Subresource};
 use crate::key::ObjectKey;
 use crate::pod::{is_finished, node_of};
-use crate::storage::{attached_volume, bound_volume, claim_of_volume, claims_of, disk};
+use crate::storage::{attached_volume, bound_volume, claim_of_volume, claims_of, csi_source};
 use crate::view::{Object, View};
 
 const NAME: &str = "attachdetach-controller";
@@ -25,15 +25,15 @@ const NAME: &str = "attachdetach-controller";
 /// Somebody has made sure that the node runs nothing any more.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// How long a node that does not answer keeps volumes that nobody else may have: Kubernetes' number.
-const LOST_AFTER: SignedDuration = SignedDuration::from_mins(6);
+const FORCE_DETACH_TIMEOUT: SignedDuration = SignedDuration::from_mins(6);
 
-pub(crate) struct VolumeAttachments;
+pub(crate) struct AttachDetachController;
 
 /// The pods that need a volume, by their nodes.
-type Users<'a> = BTreeMap<&'a str, Vec<&'a Arc<Pod>>>;
+type PodsByNode<'a> = BTreeMap<&'a str, Vec<&'a Arc<Pod>>>;
 
 /// A driver's volume, and how statuses of nodes call it.
-struct Disk<'a> {
+struct CsiVolume<'a> {
     volume: &'a PersistentVolume,
     name: &'a str,
     driver: &'a str,
@@ -41,7 +41,7 @@ struct Disk<'a> {
     in_status: String,
 }
 
-impl Controller for VolumeAttachments {
+impl Controller for AttachDetachController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -60,18 +60,18 @@ impl Controller for VolumeAttachments {
         if kind == kinds::CSI_DRIVER {
             let names: Vec<String> = sides.map(|driver| driver.key().name).collect();
             let volumes = view.objects.persistent_volumes.iter();
-            let is_its = |volume: &PersistentVolume| {
-                disk(volume).is_some_and(|disk| names.contains(&disk.driver))
+            let uses_driver = |volume: &PersistentVolume| {
+                csi_source(volume).is_some_and(|disk| names.contains(&disk.driver))
             };
             return volumes
-                .filter(|(_, volume)| is_its(volume))
+                .filter(|(_, volume)| uses_driver(volume))
                 .map(|(key, _)| key.clone())
                 .collect();
         }
         if kind == kinds::NODE {
             return match (before, after) {
                 (Some(Object::Node(before)), Some(Object::Node(after)))
-                    if matters(before) == matters(after) =>
+                    if attach_relevant_state(before) == attach_relevant_state(after) =>
                 {
                     Vec::new()
                 }
@@ -100,20 +100,23 @@ impl Controller for VolumeAttachments {
         let mut plan = Plan::default();
         let Some((volume, source)) = view
             .volume(&key.name)
-            .and_then(|volume| Some((volume, disk(volume)?)))
+            .and_then(|volume| Some((volume, csi_source(volume)?)))
         else {
             // Its driver holds a volume as long as it is attached: this one was taken away by force.
-            let left = view.attachments_of(&key.name);
+            let remaining = view.attachments_of(&key.name);
             let ours = |it: &&Arc<VolumeAttachment>| {
                 let name = it.metadata.name.as_deref();
                 it.metadata.deletion_timestamp.is_none() && name.is_some_and(is_attachment_name)
             };
-            for attachment in left.filter(ours) {
-                plan.push(give_up(attachment, "its volume is gone".to_owned()));
+            for attachment in remaining.filter(ours) {
+                plan.push(delete_attachment(
+                    attachment,
+                    "its volume is gone".to_owned(),
+                ));
             }
             return plan;
         };
-        let disk = Disk {
+        let disk = CsiVolume {
             volume,
             name: &key.name,
             driver: &source.driver,
@@ -126,7 +129,7 @@ impl Controller for VolumeAttachments {
                 continue;
             }
             match users.get(&*attachment.spec.node_name) {
-                Some(pods) => follow(view, &disk, attachment, pods, &mut plan),
+                Some(pods) => report_attach_result(view, &disk, attachment, pods, &mut plan),
                 None => detach(view, &disk, attachment, &mut plan),
             }
         }
@@ -136,13 +139,13 @@ impl Controller for VolumeAttachments {
 }
 
 /// What of a node decides about its volumes.
-fn matters(node: &Node) -> impl PartialEq + '_ {
+fn attach_relevant_state(node: &Node) -> impl PartialEq + '_ {
     let status = node.status.as_ref();
     (
         status.and_then(|status| status.volumes_attached.as_ref()),
         status.and_then(|status| status.volumes_in_use.as_ref()),
         node.spec.as_ref().and_then(|spec| spec.taints.as_ref()),
-        unwell_since(node),
+        not_ready_since(node),
     )
 }
 
@@ -155,8 +158,8 @@ fn attached_to(view: &View, node: &str) -> Vec<ObjectKey> {
         .collect()
 }
 
-fn users<'a>(view: &'a View, disk: &Disk<'_>) -> Users<'a> {
-    let mut users = Users::new();
+fn users<'a>(view: &'a View, disk: &CsiVolume<'_>) -> PodsByNode<'a> {
+    let mut users = PodsByNode::new();
     let driver = view.csi_driver(disk.driver);
     if driver.is_some_and(|driver| driver.spec.attach_required == Some(false)) {
         return users;
@@ -164,8 +167,8 @@ fn users<'a>(view: &'a View, disk: &Disk<'_>) -> Users<'a> {
     let Some(claim) = claim_of_volume(disk.volume) else {
         return users;
     };
-    let has_it = view.claim(&claim).and_then(|claim| bound_volume(claim)) == Some(disk.name);
-    for pod in view.pods_mounting(&claim).filter(|_| has_it) {
+    let is_bound = view.claim(&claim).and_then(|claim| bound_volume(claim)) == Some(disk.name);
+    for pod in view.pods_mounting(&claim).filter(|_| is_bound) {
         if let Some(node) = node_of(pod).filter(|_| !is_finished(pod)) {
             users.entry(node).or_default().push(pod);
         }
@@ -174,7 +177,7 @@ fn users<'a>(view: &'a View, disk: &Disk<'_>) -> Users<'a> {
 }
 
 /// Whether several nodes may have the volume at once.
-fn is_shared(volume: &PersistentVolume) -> bool {
+fn allows_multi_attach(volume: &PersistentVolume) -> bool {
     let spec = volume.spec.as_ref();
     let modes = spec.and_then(|spec| spec.access_modes.as_ref());
     let is_many = |mode: &String| mode == "ReadWriteMany" || mode == "ReadOnlyMany";
@@ -182,32 +185,34 @@ fn is_shared(volume: &PersistentVolume) -> bool {
 }
 
 /// Asks for the volume on every node that needs it, as far as it can be there.
-fn attach(view: &View, disk: &Disk<'_>, users: &Users<'_>, plan: &mut Plan) {
-    let mut places: Vec<&str> = view
+fn attach(view: &View, disk: &CsiVolume<'_>, users: &PodsByNode<'_>, plan: &mut Plan) {
+    let mut attached_nodes: Vec<&str> = view
         .attachments_of(disk.name)
         .map(|attachment| &*attachment.spec.node_name)
         .collect();
-    let waiting = |places: &[&str]| -> Option<(String, String)> {
-        let holder = places.first().filter(|_| !is_shared(disk.volume))?;
+    let waiting = |attached_nodes: &[&str]| -> Option<(String, String)> {
+        let holder = attached_nodes
+            .first()
+            .filter(|_| !allows_multi_attach(disk.volume))?;
         let names = users.get(*holder).map(|pods| {
             let names = pods.iter().filter_map(|pod| pod.metadata.name.as_deref());
             names.collect::<Vec<_>>().join(", ")
         });
-        let why = match names {
+        let cause = match names {
             Some(names) => format!("Volume is already used by pod(s) {names}"),
             None => "Volume is already exclusively attached to one node and can't be attached to \
                      another"
                 .to_owned(),
         };
-        Some(((*holder).to_owned(), why))
+        Some(((*holder).to_owned(), cause))
     };
     for (node, pods) in users {
-        if places.contains(node) {
+        if attached_nodes.contains(node) {
             continue;
         }
-        if let Some((holder, why)) = waiting(&places) {
-            let message = format!("Multi-Attach error for volume {:?} {why}", disk.name);
-            tell(pods, &message, &format!("node {holder} has it"), plan);
+        if let Some((holder, cause)) = waiting(&attached_nodes) {
+            let message = format!("Multi-Attach error for volume {:?} {cause}", disk.name);
+            emit_attach_failure(pods, &message, &format!("node {holder} has it"), plan);
             continue;
         }
         let attachment = json!({
@@ -229,19 +234,19 @@ fn attach(view: &View, disk: &Disk<'_>, users: &Users<'_>, plan: &mut Plan) {
                 object: attachment,
             },
         ));
-        places.push(node);
+        attached_nodes.push(node);
     }
 }
 
 /// Says it to each of the pods.
-fn tell(pods: &[&Arc<Pod>], message: &str, why: &str, plan: &mut Plan) {
+fn emit_attach_failure(pods: &[&Arc<Pod>], message: &str, cause: &str, plan: &mut Plan) {
     for pod in pods {
         let event = EventRecord::warning(kinds::POD, &pod.metadata, "FailedAttachVolume", message);
-        plan.push(Intent::new(NAME, why, Action::Record).with_event(event));
+        plan.push(Intent::new(NAME, cause, Action::Record).with_event(event));
     }
 }
 
-fn lists(node: &Node, disk: &Disk<'_>) -> bool {
+fn is_reported_attached(node: &Node, disk: &CsiVolume<'_>) -> bool {
     let attached = node
         .status
         .as_ref()
@@ -250,7 +255,7 @@ fn lists(node: &Node, disk: &Disk<'_>) -> bool {
 }
 
 /// Puts the volume among those that the node may mount, or takes it out.
-fn list(node: &Node, disk: &Disk<'_>, listed: bool) -> Action {
+fn patch_volumes_attached(node: &Node, disk: &CsiVolume<'_>, listed: bool) -> Action {
     let (metadata, status) = (&node.metadata, node.status.as_ref());
     let attached = status.and_then(|status| status.volumes_attached.as_ref());
     let others = attached
@@ -282,9 +287,9 @@ fn list(node: &Node, disk: &Disk<'_>, listed: bool) -> Action {
 }
 
 /// What the driver has done is told to the node, what it could not do to the pods.
-fn follow(
+fn report_attach_result(
     view: &View,
-    disk: &Disk<'_>,
+    disk: &CsiVolume<'_>,
     attachment: &VolumeAttachment,
     pods: &[&Arc<Pod>],
     plan: &mut Plan,
@@ -294,13 +299,13 @@ fn follow(
     };
     let node = view.node(&attachment.spec.node_name);
     if status.attached {
-        let Some(node) = node.filter(|node| !lists(node, disk)) else {
+        let Some(node) = node.filter(|node| !is_reported_attached(node, disk)) else {
             return;
         };
         let mut intent = Intent::new(
             NAME,
             format!("volume {} is attached to it", disk.name),
-            list(node, disk, true),
+            patch_volumes_attached(node, disk, true),
         );
         if let Some(pod) = pods.first() {
             let message = format!("AttachVolume.Attach succeeded for volume {:?} ", disk.name);
@@ -309,20 +314,20 @@ fn follow(
         }
         plan.push(intent);
     } else if let Some(error) = &status.attach_error {
-        let why = error
+        let cause = error
             .message
             .as_deref()
             .unwrap_or("the driver says no more");
         let message = format!(
-            "AttachVolume.Attach failed for volume {:?} : {why}",
+            "AttachVolume.Attach failed for volume {:?} : {cause}",
             disk.name
         );
-        tell(pods, &message, why, plan);
+        emit_attach_failure(pods, &message, cause, plan);
     }
 }
 
 /// Since when a node has not been well, if it is not.
-fn unwell_since(node: &Node) -> Option<jiff::Timestamp> {
+fn not_ready_since(node: &Node) -> Option<jiff::Timestamp> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
     let ready = conditions.iter().find(|it| it.type_ == "Ready")?;
     let since = ready
@@ -333,10 +338,10 @@ fn unwell_since(node: &Node) -> Option<jiff::Timestamp> {
 }
 
 /// Gives a volume up that no pod of a node needs, when the node has let go of it, or will never say so.
-fn detach(view: &View, disk: &Disk<'_>, attachment: &VolumeAttachment, plan: &mut Plan) {
+fn detach(view: &View, disk: &CsiVolume<'_>, attachment: &VolumeAttachment, plan: &mut Plan) {
     let name = &attachment.spec.node_name;
     let Some(node) = view.node(name) else {
-        let mut intent = give_up(attachment, format!("node {name} is gone"));
+        let mut intent = delete_attachment(attachment, format!("node {name} is gone"));
         intent.absent.push(Absent {
             kind: kinds::NODE.clone(),
             namespace: String::new(),
@@ -349,19 +354,25 @@ fn detach(view: &View, disk: &Disk<'_>, attachment: &VolumeAttachment, plan: &mu
         .status
         .as_ref()
         .and_then(|it| it.volumes_in_use.as_ref());
-    if in_use.is_some_and(|in_use| in_use.contains(&disk.in_status)) && !is_lost(view, node, plan) {
+    if in_use.is_some_and(|in_use| in_use.contains(&disk.in_status))
+        && !can_force_detach(view, node, plan)
+    {
         return;
     }
-    if lists(node, disk) {
-        let why = format!("no pod on it needs volume {}", disk.name);
-        plan.push(Intent::new(NAME, why, list(node, disk, false)));
+    if is_reported_attached(node, disk) {
+        let cause = format!("no pod on it needs volume {}", disk.name);
+        plan.push(Intent::new(
+            NAME,
+            cause,
+            patch_volumes_attached(node, disk, false),
+        ));
     }
-    let why = format!("no pod on {name} needs it");
-    plan.push(give_up(attachment, why).in_wave(1));
+    let cause = format!("no pod on {name} needs it");
+    plan.push(delete_attachment(attachment, cause).in_wave(1));
 }
 
 /// Whether nobody has to wait any longer for a node to let go.
-fn is_lost(view: &View, node: &Node, plan: &mut Plan) -> bool {
+fn can_force_detach(view: &View, node: &Node, plan: &mut Plan) -> bool {
     let mut taints = node
         .spec
         .iter()
@@ -369,21 +380,21 @@ fn is_lost(view: &View, node: &Node, plan: &mut Plan) -> bool {
     if taints.any(|taint| taint.key == OUT_OF_SERVICE) {
         return true;
     }
-    let Some(since) = unwell_since(node) else {
+    let Some(since) = not_ready_since(node) else {
         return false;
     };
-    let silent = view.now().duration_since(since);
-    if silent < LOST_AFTER {
-        plan.requeue(LOST_AFTER - silent);
+    let elapsed = view.now().duration_since(since);
+    if elapsed < FORCE_DETACH_TIMEOUT {
+        plan.requeue(FORCE_DETACH_TIMEOUT - elapsed);
     }
-    silent >= LOST_AFTER
+    elapsed >= FORCE_DETACH_TIMEOUT
 }
 
-fn give_up(attachment: &VolumeAttachment, why: String) -> Intent {
+fn delete_attachment(attachment: &VolumeAttachment, cause: String) -> Intent {
     let metadata = &attachment.metadata;
     Intent::new(
         NAME,
-        why,
+        cause,
         Action::Delete {
             kind: kinds::VOLUME_ATTACHMENT.clone(),
             namespace: String::new(),

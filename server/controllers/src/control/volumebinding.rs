@@ -23,24 +23,24 @@ use crate::view::{Object, View};
 
 const NAME: &str = "persistentvolume-binder";
 
-pub(crate) struct VolumeBinding;
+pub(crate) struct PersistentVolumeController;
 
 /// The node that has the volume's directory.
-fn home(volume: &PersistentVolume) -> Option<&str> {
+fn host_node(volume: &PersistentVolume) -> Option<&str> {
     let labels = volume.metadata.labels.as_ref()?;
     labels.get(NODE_LABEL).map(String::as_str)
 }
 
 /// Claims without a volume, of those that are meant.
-fn unbound(view: &View, meant: impl Fn(&PersistentVolumeClaim) -> bool) -> Vec<ObjectKey> {
+fn unbound(view: &View, predicate: impl Fn(&PersistentVolumeClaim) -> bool) -> Vec<ObjectKey> {
     let claims = view.objects.persistent_volume_claims.iter();
     claims
-        .filter(|(_, claim)| bound_volume(claim).is_none() && meant(claim))
+        .filter(|(_, claim)| bound_volume(claim).is_none() && predicate(claim))
         .map(|(key, _)| key.clone())
         .collect()
 }
 
-impl Controller for VolumeBinding {
+impl Controller for PersistentVolumeController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -75,11 +75,12 @@ impl Controller for VolumeBinding {
             if let Some(Object::PersistentVolume(volume)) = after
                 && claim_of_volume(volume).is_none()
             {
-                let chooses = |claim: &PersistentVolumeClaim| {
+                let binds_immediately = |claim: &PersistentVolumeClaim| {
                     class_of(view, claim).is_none_or(|class| !waits_for_consumer(class))
                 };
-                let meant = |claim: &_| chooses(claim) && satisfies(volume, claim).is_ok();
-                keys.extend(unbound(view, meant));
+                let predicate =
+                    |claim: &_| binds_immediately(claim) && satisfies(volume, claim).is_ok();
+                keys.extend(unbound(view, predicate));
             }
             return keys;
         }
@@ -93,7 +94,7 @@ impl Controller for VolumeBinding {
             let name = changed.key().name;
             let volumes = view.objects.persistent_volumes.iter();
             let mut keys: Vec<ObjectKey> = volumes
-                .filter(|(_, volume)| home(volume) == Some(&name))
+                .filter(|(_, volume)| host_node(volume) == Some(&name))
                 .map(|(key, _)| key.clone())
                 .collect();
             let selected = |claim: &_| selected_node(claim) == Some(&name);

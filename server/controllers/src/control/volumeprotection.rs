@@ -19,7 +19,7 @@ use crate::view::{Object, View};
 
 const NAME: &str = "persistentvolume-protection";
 
-pub(crate) struct VolumeProtection;
+pub(crate) struct VolumeProtectionController;
 
 /// Whether a pod keeps the claim. One without a node does not: it will get none as long as the claim is to go.
 fn uses(pod: &Pod, claim: &ObjectKey) -> bool {
@@ -52,7 +52,7 @@ fn classes(object: &Object) -> Vec<ObjectKey> {
     names.map(|name| ObjectKey::new("", name)).collect()
 }
 
-fn has_class(view: &View, class: &ObjectKey) -> bool {
+fn is_class_in_use(view: &View, class: &ObjectKey) -> bool {
     let claims = view.objects.persistent_volume_claims.values().cloned();
     let volumes = view.objects.persistent_volumes.values().cloned();
     let mut all = claims
@@ -61,7 +61,7 @@ fn has_class(view: &View, class: &ObjectKey) -> bool {
     all.any(|object| classes(&object).contains(class))
 }
 
-impl Controller for VolumeProtection {
+impl Controller for VolumeProtectionController {
     fn name(&self) -> &'static str {
         NAME
     }
@@ -119,7 +119,7 @@ impl Controller for VolumeProtection {
         }
         let kind = kinds::VOLUME_ATTRIBUTES_CLASS;
         if let Some(class) = view.get(kind, key) {
-            let used = has_class(view, key);
+            let used = is_class_in_use(view, key);
             protect(
                 NAME,
                 kind,

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use trireme_model::scheduler::Schedulers;
 
-use super::devices::Devices;
-use super::disks::Disks;
-use super::images::Holders;
-use super::interpod::Stances;
+use super::dra::Devices;
+use super::image_locality::ImageNodes;
+use super::interpod::ExistingTermsCache;
 use super::priority;
-use super::score::Rooms;
+use super::score::ResourceScoreCache;
 use super::tally::Tallies;
+use super::volume_limits::VolumeLimits;
 use crate::digest::fnv1a;
 use crate::key::ObjectKey;
 use crate::pod::node_of;
@@ -30,7 +30,7 @@ pub(super) struct NodeState<'a> {
     /// NoSchedule and NoExecute.
     pub taints: Vec<&'a Taint>,
     /// PreferNoSchedule.
-    pub discouragements: Vec<&'a Taint>,
+    pub soft_taints: Vec<&'a Taint>,
 }
 
 /// The values of one topology key: a number for each, and each node's.
@@ -53,30 +53,30 @@ pub(super) struct Cluster<'a> {
     lowest_priority: Option<i32>,
     domains: BTreeMap<String, Arc<Domains>>,
     /// By the images' names as pods write them; nothing for those that no node holds.
-    holders: BTreeMap<String, Option<Arc<Holders>>>,
+    holders: BTreeMap<String, Option<Arc<ImageNodes>>>,
     /// Volumes that this plan has given to claims.
-    pub volumes_given: BTreeSet<String>,
+    pub assigned_volumes: BTreeSet<String>,
     /// Claims that this plan has given a node.
-    pub nodes_selected: BTreeMap<ObjectKey, String>,
+    pub selected_nodes: BTreeMap<ObjectKey, String>,
     /// Pods, by uid, that make way for the one that is asked although it matters no more.
-    pub rivals: BTreeSet<&'a str>,
+    pub yielding_pods: BTreeSet<&'a str>,
     /// Claims that pods mount which this plan has placed.
     pub mounted: BTreeSet<ObjectKey>,
-    pub disks: Disks,
+    pub volume_limits: VolumeLimits,
     pub devices: Devices,
-    pub rooms: RefCell<Rooms>,
+    pub score_cache: RefCell<ResourceScoreCache>,
     pub tallies: Tallies<'a>,
-    pub stances: Stances<'a>,
+    pub existing_affinity: ExistingTermsCache<'a>,
 }
 
 /// What a trial changes beside counts, as it was before.
-pub(super) struct Mark {
+pub(super) struct Checkpoint {
     seed: u64,
     next_start: usize,
-    volumes_given: BTreeSet<String>,
-    nodes_selected: BTreeMap<ObjectKey, String>,
+    assigned_volumes: BTreeSet<String>,
+    selected_nodes: BTreeMap<ObjectKey, String>,
     mounted: BTreeSet<ObjectKey>,
-    disks: Disks,
+    volume_limits: VolumeLimits,
     devices: Devices,
 }
 
@@ -120,7 +120,7 @@ impl<'a> Cluster<'a> {
                     .unwrap_or_default(),
                 unschedulable: node.spec.as_ref().and_then(|it| it.unschedulable) == Some(true),
                 taints: taints().filter(|taint| is_hard(taint)).collect(),
-                discouragements: taints()
+                soft_taints: taints()
                     .filter(|it| it.effect == "PreferNoSchedule")
                     .collect(),
             });
@@ -136,15 +136,15 @@ impl<'a> Cluster<'a> {
             lowest_priority: None,
             domains: BTreeMap::new(),
             holders: BTreeMap::new(),
-            volumes_given: BTreeSet::new(),
-            nodes_selected: BTreeMap::new(),
-            rivals: BTreeSet::new(),
+            assigned_volumes: BTreeSet::new(),
+            selected_nodes: BTreeMap::new(),
+            yielding_pods: BTreeSet::new(),
             mounted: BTreeSet::new(),
-            disks: Disks::of(view),
+            volume_limits: VolumeLimits::of(view),
             devices: Devices::default(),
-            rooms: RefCell::default(),
+            score_cache: RefCell::default(),
             tallies: Tallies::default(),
-            stances: Stances::default(),
+            existing_affinity: ExistingTermsCache::default(),
         }
     }
 
@@ -177,11 +177,11 @@ impl<'a> Cluster<'a> {
     }
 
     /// The nodes that hold an image, if there are any.
-    pub fn holders(&mut self, image: &str) -> Option<Arc<Holders>> {
-        if let Some(known) = self.holders.get(image) {
-            return known.clone();
+    pub fn holders(&mut self, image: &str) -> Option<Arc<ImageNodes>> {
+        if let Some(cached) = self.holders.get(image) {
+            return cached.clone();
         }
-        let found = Holders::find(self.view, &self.nodes, image).map(Arc::new);
+        let found = ImageNodes::find(self.view, &self.nodes, image).map(Arc::new);
         self.holders.insert(image.to_owned(), found.clone());
         found
     }
@@ -199,59 +199,60 @@ impl<'a> Cluster<'a> {
     pub fn reserve(&mut self, pod: &Pod, node: usize) {
         if let Some(demand) = self.demands.get(&ObjectKey::of(&pod.metadata)) {
             self.nodes[node].usage.add(demand);
-            self.rooms.get_mut().forget(node);
+            self.score_cache.get_mut().invalidate(node);
         }
     }
 
     /// Begins a trial. Its chance depends on a name alone, so that the same is said each time it fails.
-    pub fn mark(&mut self, name: &str) -> Mark {
+    pub fn checkpoint(&mut self, name: &str) -> Checkpoint {
         let seed = fnv1a(name.as_bytes());
         let start = seed % self.nodes.len().max(1) as u64;
-        Mark {
+        Checkpoint {
             seed: std::mem::replace(&mut self.seed, seed),
             next_start: std::mem::replace(
                 &mut self.next_start,
                 usize::try_from(start).unwrap_or(0),
             ),
-            volumes_given: self.volumes_given.clone(),
-            nodes_selected: self.nodes_selected.clone(),
+            assigned_volumes: self.assigned_volumes.clone(),
+            selected_nodes: self.selected_nodes.clone(),
             mounted: self.mounted.clone(),
-            disks: self.disks.clone(),
+            volume_limits: self.volume_limits.clone(),
             devices: self.devices.clone(),
         }
     }
 
     /// Ends a trial whose placements stay.
-    pub fn keep(&mut self, mark: Mark) {
-        self.seed = mark.seed;
-        self.next_start = mark.next_start;
+    pub fn keep_trial(&mut self, checkpoint: Checkpoint) {
+        self.seed = checkpoint.seed;
+        self.next_start = checkpoint.next_start;
     }
 
     /// Ends a trial as if it had not been. `placed` is what it has committed, in that order.
-    pub fn undo(&mut self, mark: Mark, placed: &[(&Arc<Pod>, usize)]) {
+    pub fn rollback(&mut self, checkpoint: Checkpoint, placed: &[(&Arc<Pod>, usize)]) {
         for (pod, node) in placed.iter().rev() {
             if let Some(demand) = self.demands.get(&ObjectKey::of(&pod.metadata)) {
                 self.nodes[*node].usage.subtract(demand);
-                self.rooms.get_mut().forget(*node);
+                self.score_cache.get_mut().invalidate(*node);
             }
             self.tallies.undo();
-            self.stances.undo(self.view, pod, *node);
+            self.existing_affinity.undo(self.view, pod, *node);
         }
-        self.volumes_given = mark.volumes_given;
-        self.nodes_selected = mark.nodes_selected;
-        self.mounted = mark.mounted;
-        self.disks = mark.disks;
-        self.devices = mark.devices;
-        self.seed = mark.seed;
-        self.next_start = mark.next_start;
+        self.assigned_volumes = checkpoint.assigned_volumes;
+        self.selected_nodes = checkpoint.selected_nodes;
+        self.mounted = checkpoint.mounted;
+        self.volume_limits = checkpoint.volume_limits;
+        self.devices = checkpoint.devices;
+        self.seed = checkpoint.seed;
+        self.next_start = checkpoint.next_start;
     }
 
     /// Counts a placement, for every later pod of the plan.
     pub fn commit(&mut self, pod: &'a Arc<Pod>, node: usize) {
         self.reserve(pod, node);
         self.mounted.extend(claims_of(pod).map(|(claim, _)| claim));
-        self.disks.add(self.view, pod, self.nodes[node].name);
+        self.volume_limits
+            .add(self.view, pod, self.nodes[node].name);
         self.tallies.add(pod, node);
-        self.stances.add(self.view, pod, node);
+        self.existing_affinity.add(self.view, pod, node);
     }
 }

@@ -6,16 +6,16 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec, Taint, Toleration};
 use trireme_model::scheduler::Scheduler;
 
 use super::cluster::Cluster;
-use super::devices::Claims;
-use super::images::Images;
-use super::interpod::Company;
-use super::mounts::Mounts;
+use super::dra::Claims;
+use super::image_locality::Images;
+use super::interpod::PodAffinityState;
 use super::spread::{self, HardSpread, SoftSpread};
+use super::volume_binding::PodVolumes;
 use super::{named_scheduler, nodeaffinity, toleration};
 use crate::key::ObjectKey;
 use crate::view::PodDemand;
 
-pub(super) struct Profile<'a> {
+pub(super) struct CycleState<'a> {
     /// Who places it.
     pub scheduler: Arc<Scheduler>,
     pub pod: &'a Arc<Pod>,
@@ -30,15 +30,15 @@ pub(super) struct Profile<'a> {
     pub soft_spread: Vec<SoftSpread>,
     /// Nodes without one of the topology labels score nothing (constraints of the pod's own).
     pub spread_needs_all_labels: bool,
-    pub company: Company,
-    pub mounts: Mounts,
+    pub pod_affinity: PodAffinityState,
+    pub volumes: PodVolumes,
     pub claims: Option<Box<Claims>>,
     pub images: Images,
 }
 
-impl<'a> Profile<'a> {
+impl<'a> CycleState<'a> {
     /// `None` for a pod without a spec, which the API does not let exist.
-    pub fn of(cluster: &mut Cluster<'_>, pod: &'a Arc<Pod>) -> Option<Profile<'a>> {
+    pub fn of(cluster: &mut Cluster<'_>, pod: &'a Arc<Pod>) -> Option<CycleState<'a>> {
         let spec = pod.spec.as_ref()?;
         let demand = match cluster.demands.get(&ObjectKey::of(&pod.metadata)) {
             Some(demand) => demand.clone(),
@@ -55,19 +55,19 @@ impl<'a> Profile<'a> {
         let hard_spread = spread::hard(cluster, pod, spec, &constraints);
         let (soft_spread, spread_needs_all_labels) =
             spread::soft(cluster, &scheduler, pod, &constraints);
-        Some(Profile {
+        Some(CycleState {
             pod,
             spec,
             demand,
             tolerations,
             tolerates_unschedulable: toleration::any_tolerates(tolerations, &unschedulable),
-            selects_nodes: nodeaffinity::selects(spec),
-            prefers_nodes: nodeaffinity::prefers(spec, &scheduler),
+            selects_nodes: nodeaffinity::has_requirements(spec),
+            prefers_nodes: nodeaffinity::has_preferences(spec, &scheduler),
             hard_spread,
             soft_spread,
             spread_needs_all_labels,
-            company: Company::of(cluster, &scheduler, pod, spec),
-            mounts: Mounts::of(cluster, pod),
+            pod_affinity: PodAffinityState::of(cluster, &scheduler, pod, spec),
+            volumes: PodVolumes::of(cluster, pod),
             claims: Claims::of(cluster, pod),
             images: Images::of(cluster, spec),
             scheduler,
@@ -75,25 +75,25 @@ impl<'a> Profile<'a> {
     }
 
     /// Whether nothing matters but the node itself and the room on it.
-    pub fn needs_only_room(&self) -> bool {
+    pub fn depends_only_on_resources(&self) -> bool {
         self.hard_spread.is_empty()
             && self.soft_spread.is_empty()
-            && self.company.is_indifferent()
-            && self.mounts.is_free()
+            && self.pod_affinity.is_unconstrained()
+            && self.volumes.is_unconstrained()
             && self.claims.is_none()
             && self.demand.host_ports.is_empty()
     }
 
     /// Counts another pod out of its node (-1), or in again (1), where it matters who is near.
-    pub fn shift(&mut self, cluster: &Cluster<'_>, other: &Pod, node: usize, by: i32) {
+    pub fn adjust(&mut self, cluster: &Cluster<'_>, other: &Pod, node: usize, by: i32) {
         if self.hard_spread.iter().all(|it| it.has_label(node)) {
             for constraint in &mut self.hard_spread {
-                constraint.shift(cluster, self.spec, other, node, by);
+                constraint.adjust(cluster, self.spec, other, node, by);
             }
         }
-        if self.company.has_terms() {
-            let company = &mut self.company;
-            company.shift(cluster, self.pod, other, node, by.into());
+        if self.pod_affinity.has_terms() {
+            let affinity = &mut self.pod_affinity;
+            affinity.adjust(cluster, self.pod, other, node, by.into());
         }
     }
 }

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::filter::Refusal;
+use super::filter::Rejection;
 
 /// Whether others may go for a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Preemption {
     Possible,
     /// The pod does not want it.
-    Declined,
+    Never,
     /// Its scheduler does not do it.
-    Off,
+    Disabled,
 }
 
 /// The refusals of all nodes, counted.
@@ -19,11 +19,11 @@ pub(super) enum Preemption {
 pub(super) struct Diagnosis<'a> {
     nodes: usize,
     /// One for each reason. Words are made of them only when somebody asks: most pods find a node after some refusals.
-    refusals: Vec<(Refusal<'a>, usize)>,
-    curable: usize,
+    rejections: Vec<(Rejection<'a>, usize)>,
+    resolvable: usize,
     preemption: Preemption,
     /// It waits for pods that may yet be placed near it.
-    pub may_be_cured_by_company: bool,
+    pub has_pod_affinity: bool,
 }
 
 fn histogram(counts: impl Iterator<Item = (String, usize)>) -> String {
@@ -40,19 +40,19 @@ impl<'a> Diagnosis<'a> {
     pub fn new(nodes: usize, preemption: Preemption) -> Self {
         Self {
             nodes,
-            refusals: Vec::new(),
-            curable: 0,
+            rejections: Vec::new(),
+            resolvable: 0,
             preemption,
-            may_be_cured_by_company: false,
+            has_pod_affinity: false,
         }
     }
 
-    pub fn add(&mut self, refusal: Refusal<'a>) {
-        self.curable += usize::from(refusal.is_curable());
-        let mut known = self.refusals.iter_mut();
-        match known.find(|(known, _)| known.says_the_same(&refusal)) {
+    pub fn add(&mut self, rejection: Rejection<'a>) {
+        self.resolvable += usize::from(rejection.is_resolvable());
+        let mut known = self.rejections.iter_mut();
+        match known.find(|(known, _)| known.has_same_reasons(&rejection)) {
             Some((_, count)) => *count += 1,
-            None => self.refusals.push((refusal, 1)),
+            None => self.rejections.push((rejection, 1)),
         }
     }
 
@@ -63,15 +63,18 @@ impl<'a> Diagnosis<'a> {
             return "no nodes available to schedule pods".to_owned();
         }
         // What keeps the pod from every node is not counted.
-        let obstacle = self.refusals.iter().find_map(|(refusal, _)| match refusal {
-            Refusal::Claim(why) => Some(why.to_string()),
-            Refusal::Devices(lack) if lack.is_general => Some(lack.reason.clone()),
-            _ => None,
-        });
-        let reasons = obstacle.unwrap_or_else(|| {
+        let general_reason = self
+            .rejections
+            .iter()
+            .find_map(|(rejection, _)| match rejection {
+                Rejection::Claim(message) => Some(message.to_string()),
+                Rejection::Devices(failure) if failure.is_general => Some(failure.reason.clone()),
+                _ => None,
+            });
+        let reasons = general_reason.unwrap_or_else(|| {
             let mut counts: BTreeMap<String, usize> = BTreeMap::new();
-            for (refusal, count) in &self.refusals {
-                for reason in refusal.reasons() {
+            for (rejection, count) in &self.rejections {
+                for reason in rejection.reasons() {
                     *counts.entry(reason).or_default() += count;
                 }
             }
@@ -89,8 +92,8 @@ impl<'a> Diagnosis<'a> {
         }
         match self.preemption {
             Preemption::Possible => {}
-            Preemption::Off => return reasons,
-            Preemption::Declined => {
+            Preemption::Disabled => return reasons,
+            Preemption::Never => {
                 return format!(
                     "{reasons} preemption: not eligible due to preemptionPolicy=Never."
                 );
@@ -100,11 +103,11 @@ impl<'a> Diagnosis<'a> {
             [
                 (
                     "No preemption victims found for incoming pod".to_owned(),
-                    self.curable,
+                    self.resolvable,
                 ),
                 (
                     "Preemption is not helpful for scheduling".to_owned(),
-                    nodes - self.curable,
+                    nodes - self.resolvable,
                 ),
             ]
             .into_iter(),

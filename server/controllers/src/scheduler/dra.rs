@@ -7,8 +7,8 @@ mod allocation;
 mod binding;
 mod extended;
 mod inventory;
+mod request;
 mod search;
-mod wish;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,35 +17,35 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::ResourceClaim;
-use trireme_model::devices::{CONSUMERS_MAX, claims_of, is_made_for, is_reserved_for};
+use trireme_model::dra::{MAX_CONSUMERS, claims_of, is_controlled_by, is_reserved_for};
 
-pub(super) use allocation::{give_back, keep_last_writes, missing};
+pub(super) use allocation::{allocate, keep_last_writes, release_claims};
 pub(super) use binding::deadline;
-use inventory::{Inventory, Stock};
-use search::{Effort, Pick};
-use wish::{Request, Selectors};
+use inventory::{Availability, Inventory};
+use request::{Request, Selectors};
+use search::{Pick, SearchBudget};
 
 use super::cluster::{Cluster, NodeState};
 use super::{named_scheduler, nodeaffinity};
-use crate::devices::{allocation_of, beside, consumers, eviction};
+use crate::dra::{allocation_of, consumers, eviction, key_in_pod_namespace};
 use crate::key::ObjectKey;
 use crate::view::View;
 
 pub(super) const PLUGIN: &str = "DynamicResources";
 
 /// What the first alternative of a request is worth; each later one a point less.
-const FIRST_CHOICE: i64 = 8;
+const FIRST_ALTERNATIVE_SCORE: i64 = 8;
 
 /// The devices as one plan sees them; cheap to copy for a trial.
 #[derive(Clone, Default)]
 pub(super) struct Devices {
     /// Taken when the first pod asks.
     inventory: Option<Rc<Inventory>>,
-    stock: Rc<Stock>,
+    stock: Rc<Availability>,
     /// Claims as this plan wants them.
     planned: Rc<BTreeMap<ObjectKey, Arc<ResourceClaim>>>,
     selectors: Rc<Selectors>,
-    /// By all searches, see [`Effort`].
+    /// By all searches, see [`SearchBudget`].
     spent: Rc<Cell<u64>>,
 }
 
@@ -60,7 +60,7 @@ impl Devices {
 
 /// Why a node will not do.
 #[derive(Clone, Debug)]
-pub(super) struct Lack {
+pub(super) struct AllocationFailure {
     /// What nodes are counted by.
     pub reason: String,
     pub detail: String,
@@ -68,16 +68,16 @@ pub(super) struct Lack {
     pub is_general: bool,
 }
 
-impl Lack {
-    fn general(reason: impl Into<String>) -> Lack {
-        Lack {
+impl AllocationFailure {
+    fn general(reason: impl Into<String>) -> AllocationFailure {
+        AllocationFailure {
             is_general: true,
-            ..Lack::here(reason, "")
+            ..AllocationFailure::on_node(reason, "")
         }
     }
 
-    fn here(reason: impl Into<String>, detail: impl Into<String>) -> Lack {
-        Lack {
+    fn on_node(reason: impl Into<String>, detail: impl Into<String>) -> AllocationFailure {
+        AllocationFailure {
             reason: reason.into(),
             detail: detail.into(),
             is_general: false,
@@ -87,7 +87,7 @@ impl Lack {
 
 /// The claims of a pod, and the requests of those that have no devices yet.
 #[derive(Default)]
-struct Wants {
+struct PodRequests {
     claims: Vec<Arc<ResourceClaim>>,
     requests: Vec<Request>,
 }
@@ -97,12 +97,12 @@ pub(super) struct Claims {
     /// The pod's extended resources that classes stand for.
     classes: extended::Classes,
     /// By those of them that a node has no device plugin for.
-    wants: BTreeMap<Vec<String>, Result<Wants, Lack>>,
+    requests: BTreeMap<Vec<String>, Result<PodRequests, AllocationFailure>>,
     inventory: Rc<Inventory>,
-    stock: Rc<Stock>,
-    effort: Effort,
+    stock: Rc<Availability>,
+    budget: SearchBudget,
     /// The scores of the nodes that were asked: preemption asks again and again.
-    verdicts: RefCell<BTreeMap<usize, Result<i64, Rc<Lack>>>>,
+    results: RefCell<BTreeMap<usize, Result<i64, Rc<AllocationFailure>>>>,
 }
 
 impl Claims {
@@ -110,10 +110,10 @@ impl Claims {
     pub fn of(cluster: &mut Cluster<'_>, pod: &Pod) -> Option<Box<Claims>> {
         let view = cluster.view;
         let classes = extended::classes(view, pod);
-        let is_free = classes.is_empty()
+        let needs_none = classes.is_empty()
             && claims_of(pod).next().is_none()
             && extended::status_of(pod).is_none();
-        if is_free
+        if needs_none
             || !cluster
                 .schedulers
                 .or_default(named_scheduler(pod))
@@ -126,67 +126,80 @@ impl Claims {
             false => cluster
                 .nodes
                 .iter()
-                .map(|it| extended::lacking(&classes, it))
+                .map(|it| extended::without_device_plugin(&classes, it))
                 .collect(),
         };
         let devices = &mut cluster.devices;
-        let mut wants = BTreeMap::new();
+        let mut pod_requests = BTreeMap::new();
         for resources in variants {
             let own = extended::claim(pod, &classes, &resources);
-            wants.insert(
+            pod_requests.insert(
                 resources,
-                own.and_then(|own| Wants::of(view, devices, pod, own.map(|it| it.0))),
+                own.and_then(|own| PodRequests::of(view, devices, pod, own.map(|it| it.0))),
             );
         }
-        let searches = wants.values().flatten().any(|it| !it.requests.is_empty());
+        let searches = pod_requests
+            .values()
+            .flatten()
+            .any(|it| !it.requests.is_empty());
         if searches && devices.inventory.is_none() {
             let (inventory, stock) = Inventory::of(view);
             (devices.inventory, devices.stock) = (Some(Rc::new(inventory)), Rc::new(stock));
         }
         Some(Box::new(Claims {
             classes,
-            wants,
+            requests: pod_requests,
             inventory: devices.inventory.clone().unwrap_or_default(),
             stock: devices.stock.clone(),
-            effort: Effort::within(devices.spent.clone()),
-            verdicts: RefCell::default(),
+            budget: SearchBudget::within(devices.spent.clone()),
+            results: RefCell::default(),
         }))
     }
 
     /// Whether a claim can stand in for an extended resource that a node does not have.
-    pub fn stand_in_for(&self, resource: &str) -> bool {
+    pub fn provides_resource(&self, resource: &str) -> bool {
         self.classes.contains_key(resource)
     }
 
     /// How early among their alternatives the requests are satisfied on a node, or why they are not.
-    pub fn verdict(&self, state: &NodeState<'_>, node: usize) -> Result<i64, Rc<Lack>> {
-        let judge = || {
-            let (wants, picks) = self.on(state).map_err(Rc::new)?;
+    pub fn evaluate(
+        &self,
+        state: &NodeState<'_>,
+        node: usize,
+    ) -> Result<i64, Rc<AllocationFailure>> {
+        let compute = || {
+            let (pod_requests, picks) = self.allocate_on(state).map_err(Rc::new)?;
             let chosen = picks
                 .chunk_by(|one, next| one.request == next.request)
                 .map(|picks| &picks[0]);
-            let chosen = chosen.filter(|pick| wants.requests[pick.request].wishes.len() > 1);
-            Ok(chosen.map(|pick| FIRST_CHOICE - pick.wish as i64).sum())
+            let chosen =
+                chosen.filter(|pick| pod_requests.requests[pick.request].alternatives.len() > 1);
+            Ok(chosen
+                .map(|pick| FIRST_ALTERNATIVE_SCORE - pick.alternative as i64)
+                .sum())
         };
-        self.verdicts
+        self.results
             .borrow_mut()
             .entry(node)
-            .or_insert_with(judge)
+            .or_insert_with(compute)
             .clone()
     }
 
-    fn on(&self, state: &NodeState<'_>) -> Result<(&Wants, Vec<Pick>), Lack> {
-        let wants = self.wants[&extended::lacking(&self.classes, state)]
+    fn allocate_on(
+        &self,
+        state: &NodeState<'_>,
+    ) -> Result<(&PodRequests, Vec<Pick>), AllocationFailure> {
+        let pod_requests = self.requests[&extended::without_device_plugin(&self.classes, state)]
             .as_ref()
-            .map_err(Lack::clone)?;
-        for claim in &wants.claims {
+            .map_err(AllocationFailure::clone)?;
+        for claim in &pod_requests.claims {
             let selector = allocation_of(claim).and_then(|it| it.node_selector.as_ref());
-            if selector.is_some_and(|it| !nodeaffinity::picks(it, state.node)) {
+            if selector.is_some_and(|it| !nodeaffinity::selector_matches(it, state.node)) {
                 let detail = format!(
                     "the devices of claim {} are elsewhere",
                     ObjectKey::of(&claim.metadata)
                 );
-                return Err(Lack::here(
+                return Err(AllocationFailure::on_node(
                     "resourceclaim not available on the node",
                     detail,
                 ));
@@ -195,95 +208,110 @@ impl Claims {
         let picks = search::find(
             &self.inventory,
             &self.stock,
-            &wants.requests,
+            &pod_requests.requests,
             state.node,
-            &self.effort,
+            &self.budget,
         )?;
-        Ok((wants, picks))
+        Ok((pod_requests, picks))
     }
 }
 
-impl Wants {
+impl PodRequests {
     /// `extended` is the claim that the pod needs beside those that it names.
     fn of(
         view: &View,
         devices: &Devices,
         pod: &Pod,
         extended: Option<ResourceClaim>,
-    ) -> Result<Wants, Lack> {
+    ) -> Result<PodRequests, AllocationFailure> {
         let mut found = Vec::new();
         for (entry, name) in claims_of(pod) {
             let template = entry.resource_claim_template_name.as_deref();
             let Some(name) = name else {
                 let template = template.unwrap_or_default();
-                return Err(Lack::general(
+                return Err(AllocationFailure::general(
                     match view
                         .objects
                         .resource_claim_templates
-                        .contains_key(&beside(pod, template))
+                        .contains_key(&key_in_pod_namespace(pod, template))
                     {
                         true => format!("waiting for the resourceclaim from template {template:?}"),
                         false => format!("resourceclaimtemplate {template:?} not found"),
                     },
                 ));
             };
-            let claim = devices.claim(view, &beside(pod, name));
-            let claim =
-                claim.ok_or_else(|| Lack::general(format!("resourceclaim {name:?} not found")))?;
+            let claim = devices.claim(view, &key_in_pod_namespace(pod, name));
+            let claim = claim.ok_or_else(|| {
+                AllocationFailure::general(format!("resourceclaim {name:?} not found"))
+            })?;
             found.push((entry.name.as_str(), claim, template.is_some()));
         }
         if let Some(claim) = extended {
-            let known = devices.claim(view, &ObjectKey::of(&claim.metadata));
+            let existing = devices.claim(view, &ObjectKey::of(&claim.metadata));
             found.push((
                 extended::PURPOSE,
-                known.unwrap_or_else(|| Arc::new(claim)),
+                existing.unwrap_or_else(|| Arc::new(claim)),
                 true,
             ));
         }
-        let mut wants = Wants::default();
-        for (called, claim, is_own) in found {
-            if let Some(why) = obstacle(view, &claim, pod, is_own) {
+        let mut pod_requests = PodRequests::default();
+        for (pod_claim_name, claim, is_own) in found {
+            if let Some(cause) = unusable_reason(view, &claim, pod, is_own) {
                 let name = claim.metadata.name.as_deref().unwrap_or_default();
-                return Err(Lack::general(format!("resourceclaim {name:?} {why}")));
+                return Err(AllocationFailure::general(format!(
+                    "resourceclaim {name:?} {cause}"
+                )));
             }
-            if wants.claims.iter().any(|known| Arc::ptr_eq(known, &claim)) {
+            if pod_requests
+                .claims
+                .iter()
+                .any(|existing| Arc::ptr_eq(existing, &claim))
+            {
                 continue;
             }
             if allocation_of(&claim).is_none() {
-                let requests =
-                    wish::requests(view, &devices.selectors, &claim, wants.claims.len(), called);
-                wants.requests.extend(requests.map_err(Lack::general)?);
+                let requests = request::requests(
+                    view,
+                    &devices.selectors,
+                    &claim,
+                    pod_requests.claims.len(),
+                    pod_claim_name,
+                );
+                pod_requests
+                    .requests
+                    .extend(requests.map_err(AllocationFailure::general)?);
             }
-            wants.claims.push(claim);
+            pod_requests.claims.push(claim);
         }
-        Ok(wants)
+        Ok(pod_requests)
     }
 }
 
 /// Why a pod cannot have a claim, wherever it goes.
-fn obstacle(view: &View, claim: &ResourceClaim, pod: &Pod, is_own: bool) -> Option<String> {
+fn unusable_reason(view: &View, claim: &ResourceClaim, pod: &Pod, is_own: bool) -> Option<String> {
     if claim.metadata.deletion_timestamp.is_some() {
         Some("is being deleted".to_owned())
-    } else if is_own && !is_made_for(claim, pod) {
+    } else if is_own && !is_controlled_by(claim, pod) {
         Some("was not created for this pod".to_owned())
-    } else if consumers(claim).len() >= CONSUMERS_MAX && !is_reserved_for(claim, pod) {
+    } else if consumers(claim).len() >= MAX_CONSUMERS && !is_reserved_for(claim, pod) {
         Some(format!(
-            "is in use by {CONSUMERS_MAX} pods, which is the most"
+            "is in use by {MAX_CONSUMERS} pods, which is the most"
         ))
     } else {
         let tainted = eviction(view, claim).filter(|(at, _)| *at <= view.now());
-        let why = tainted
-            .map(|(_, why)| why)
+        let cause = tainted
+            .map(|(_, cause)| cause)
             .or_else(|| binding::failure(claim, view.now()))?;
-        Some(format!("cannot be used: {why}"))
+        Some(format!("cannot be used: {cause}"))
     }
 }
 
 /// Whether two pods ask the same of devices, and have none yet.
-pub(super) fn are_alike(view: &View, one: &Pod, other: &Pod) -> bool {
+pub(super) fn are_equivalent(view: &View, one: &Pod, other: &Pod) -> bool {
     let open = |pod: &Pod, name: Option<&str>| {
-        let claim = view.resource_claim(&beside(pod, name?))?;
-        let is_open = allocation_of(claim).is_none() && obstacle(view, claim, pod, true).is_none();
+        let claim = view.resource_claim(&key_in_pod_namespace(pod, name?))?;
+        let is_open =
+            allocation_of(claim).is_none() && unusable_reason(view, claim, pod, true).is_none();
         is_open.then_some(&claim.spec)
     };
     claims_of(one).count() == claims_of(other).count()

@@ -9,23 +9,23 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::cluster::Cluster;
-use super::profile::Profile;
-use super::round::are_twins;
+use super::cycle_state::CycleState;
+use super::round::are_equivalent;
 use super::{filter, score};
 use crate::digest::mix;
 
 /// Ranking all nodes takes as long as placing about ten pods, each of which looks at some.
-const WORTH_RANKING: usize = 16;
+const RANKING_THRESHOLD: usize = 16;
 
 #[derive(Default)]
-pub(super) struct Streak<'a> {
+pub(super) struct EquivalentPods<'a> {
     last: Option<&'a Arc<Pod>>,
     length: usize,
     ranking: Option<Ranking<'a>>,
 }
 
 struct Ranking<'a> {
-    profile: Profile<'a>,
+    profile: CycleState<'a>,
     /// The nodes that fitted.
     nodes: BinaryHeap<Ranked>,
     /// The one that was chosen last: its score is another one now.
@@ -36,7 +36,7 @@ struct Ranking<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Ranked {
     total: i64,
-    chance: u64,
+    tie_breaker: u64,
     node: usize,
     /// What of the score does not depend on room.
     fixed: i64,
@@ -50,46 +50,46 @@ fn images(pod: &Pod) -> Vec<Option<&str>> {
     all.map(|it| it.image.as_deref()).collect()
 }
 
-impl<'a> Streak<'a> {
+impl<'a> EquivalentPods<'a> {
     /// The node for a pod, where it is one of many equals that were ranked.
     pub fn place(&mut self, cluster: &mut Cluster<'a>, pod: &'a Arc<Pod>) -> Option<usize> {
-        let goes_on = self
+        let continues = self
             .last
-            .is_some_and(|last| images(last) == images(pod) && are_twins(cluster, last, pod));
+            .is_some_and(|last| images(last) == images(pod) && are_equivalent(cluster, last, pod));
         let nominated = pod.status.as_ref().map(|it| &it.nominated_node_name);
-        if !goes_on || nominated.is_some_and(Option::is_some) {
-            self.end();
+        if !continues || nominated.is_some_and(Option::is_some) {
+            self.reset();
         }
         self.last = Some(pod);
         self.length += 1;
-        if self.length == WORTH_RANKING {
+        if self.length == RANKING_THRESHOLD {
             self.ranking = Ranking::of(cluster, pod);
         }
         self.ranking.as_mut()?.next(cluster)
     }
 
     /// Something else has taken room.
-    pub fn end(&mut self) {
-        *self = Streak::default();
+    pub fn reset(&mut self) {
+        *self = EquivalentPods::default();
     }
 }
 
 impl<'a> Ranking<'a> {
     fn of(cluster: &mut Cluster<'a>, pod: &'a Arc<Pod>) -> Option<Ranking<'a>> {
-        let profile = Profile::of(cluster, pod)?;
-        if !profile.needs_only_room() {
+        let profile = CycleState::of(cluster, pod)?;
+        if !profile.depends_only_on_resources() {
             return None;
         }
         let all = 0..cluster.nodes.len();
         let fits = |node: &usize| filter::check(&profile, &cluster.nodes[*node], *node).is_ok();
-        let fitting: Vec<usize> = all.filter(fits).collect();
-        let scores = score::scores(cluster, &profile, &fitting);
-        let totals = score::totals(&profile.scheduler, &scores, fitting.len());
-        let ranked = fitting.iter().zip(totals).map(|(node, total)| Ranked {
+        let feasible: Vec<usize> = all.filter(fits).collect();
+        let scores = score::scores(cluster, &profile, &feasible);
+        let totals = score::totals(&profile.scheduler, &scores, feasible.len());
+        let ranked = feasible.iter().zip(totals).map(|(node, total)| Ranked {
             total,
-            chance: mix(cluster.seed ^ *node as u64),
+            tie_breaker: mix(cluster.seed ^ *node as u64),
             node: *node,
-            fixed: total - score::of_room(&profile, &cluster.nodes[*node]),
+            fixed: total - score::resource_score(&profile, &cluster.nodes[*node]),
         });
         let nodes = ranked.collect();
         Some(Ranking {
@@ -101,9 +101,9 @@ impl<'a> Ranking<'a> {
 
     fn next(&mut self, cluster: &Cluster<'_>) -> Option<usize> {
         if let Some(last) = self.chosen.take() {
-            let room = score::of_room(&self.profile, &cluster.nodes[last.node]);
+            let resource_score = score::resource_score(&self.profile, &cluster.nodes[last.node]);
             self.nodes.push(Ranked {
-                total: last.fixed + room,
+                total: last.fixed + resource_score,
                 ..last
             });
         }

@@ -7,13 +7,13 @@ use serde::Serialize;
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 
 use super::cluster::{Cluster, NodeState};
-use super::devices::Claims;
-use super::filter::{self, Refusal};
-use super::gang::Turn;
-use super::profile::Profile;
-use super::round::{Answer, Round};
+use super::cycle_state::CycleState;
+use super::dra::Claims;
+use super::filter::{self, Rejection};
+use super::gang::QueueItem;
+use super::round::{Decision, Round};
 use super::score::{self, PLUGINS};
-use super::{GATED, is_gated, named_scheduler, nodeaffinity, queue, remedy};
+use super::{GATED_MESSAGE, is_gated, named_scheduler, nodeaffinity, queue, suggestions};
 use crate::intent::Plan;
 use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating, node_of};
@@ -78,7 +78,7 @@ pub struct PluginScore {
 pub fn explain(view: &View, key: &ObjectKey) -> Option<Explanation> {
     let pod = view.pod(key)?;
     let Some(node) = node_of(pod) else {
-        return of_waiting(view, pod);
+        return explain_pending(view, pod);
     };
     let mut unbound = Pod::clone(pod);
     if let Some(spec) = unbound.spec.as_mut() {
@@ -97,15 +97,15 @@ pub fn explain(view: &View, key: &ObjectKey) -> Option<Explanation> {
     })
 }
 
-fn of_waiting(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
+fn explain_pending(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
     let mut round = Round::new(view, SEED);
-    let mut own = Turn::Alone(pod);
-    for turn in queue(view, &mut Plan::default()) {
-        if turn.is_of(pod) {
-            own = turn;
+    let mut own = QueueItem::Single(pod);
+    for item in queue(view, &mut Plan::default()) {
+        if item.includes(pod) {
+            own = item;
             break;
         }
-        round.take(&turn);
+        round.schedule(&item);
     }
     let mut explanation = Explanation {
         pod: ObjectKey::of(&pod.metadata).to_string(),
@@ -115,54 +115,57 @@ fn of_waiting(view: &View, pod: &Arc<Pod>) -> Option<Explanation> {
         help: Vec::new(),
         nodes: nodes(&mut round.cluster, pod)?,
     };
-    if let Some((message, help)) = held(view, pod) {
+    if let Some((message, help)) = skip_reason(view, pod) {
         explanation.message = Some(message);
         explanation.help = help;
         return Some(explanation);
     }
-    let mut answers = round.take(&own).into_iter();
-    let answer = answers.find(|(other, _)| Arc::ptr_eq(other, pod));
-    match answer.map(|(_, answer)| answer) {
+    let mut decisions = round.schedule(&own).into_iter();
+    let decision = decisions.find(|(other, _)| Arc::ptr_eq(other, pod));
+    match decision.map(|(_, decision)| decision) {
         // A binding of its group was refused: it is tried again in a moment.
         None => {}
-        Some(Answer::Goes { node, wanted }) => {
+        Some(Decision::Scheduled {
+            node,
+            pre_bind: wanted,
+        }) => {
             explanation.next = Some(node.to_owned());
             let what = match Claims::of(&mut round.cluster, pod) {
                 Some(_) => "devices",
                 None => "volumes",
             };
-            explanation.message = wanted.map(|_| claims_come_first(&own, what));
+            explanation.message = wanted.map(|_| pre_bind_message(&own, what));
         }
-        Some(Answer::Follows {
+        Some(Decision::Nominated {
             node,
             victims,
             message,
         }) => {
             explanation.next = Some(node.to_owned());
             explanation.message = Some(message);
-            explanation.help = vec![remedy::departure(node, &victims)];
+            explanation.help = vec![suggestions::describe_preemption(node, &victims)];
         }
-        Some(Answer::Waits(message)) => {
+        Some(Decision::Unschedulable(message)) => {
             explanation.message = Some(message);
             explanation.help = match own.help(view) {
                 Some(help) => vec![help],
-                None => remedy::remedies(&mut round.cluster, pod, &round.leaving),
+                None => suggestions::suggest(&mut round.cluster, pod, &round.preempted),
             };
         }
     }
     Some(explanation)
 }
 
-fn claims_come_first(turn: &Turn<'_>, what: &str) -> String {
-    let whose = match turn {
-        Turn::Alone(_) => "its claims",
-        Turn::Together(_) => "the claims of its group",
+fn pre_bind_message(item: &QueueItem<'_>, what: &str) -> String {
+    let whose = match item {
+        QueueItem::Single(_) => "its claims",
+        QueueItem::Group(_) => "the claims of its group",
     };
     format!("{whose} get their {what} there first")
 }
 
 /// Why the scheduler does not look at a pod, whatever the nodes say, and what would help.
-fn held(view: &View, pod: &Pod) -> Option<(String, Vec<String>)> {
+fn skip_reason(view: &View, pod: &Pod) -> Option<(String, Vec<String>)> {
     if is_finished(pod) {
         return Some(("it has ended".to_owned(), Vec::new()));
     }
@@ -181,31 +184,31 @@ fn held(view: &View, pod: &Pod) -> Option<(String, Vec<String>)> {
     }
     let gates = pod.spec.as_ref()?.scheduling_gates.iter().flatten();
     let help = gates.map(|gate| format!("whoever set the gate {} has to take it away", gate.name));
-    is_gated(pod).then(|| (GATED.to_owned(), help.collect()))
+    is_gated(pod).then(|| (GATED_MESSAGE.to_owned(), help.collect()))
 }
 
 fn nodes(cluster: &mut Cluster<'_>, pod: &Arc<Pod>) -> Option<Vec<NodeExplanation>> {
-    let profile = Profile::of(cluster, pod)?;
-    let mut fitting = Vec::new();
-    let mut refused = Vec::new();
+    let profile = CycleState::of(cluster, pod)?;
+    let mut feasible = Vec::new();
+    let mut rejected = Vec::new();
     for (position, state) in cluster.nodes.iter().enumerate() {
-        let refusals = filter::refusals(&profile, state, position);
-        if refusals.is_empty() {
-            fitting.push(position);
+        let rejections = filter::all_rejections(&profile, state, position);
+        if rejections.is_empty() {
+            feasible.push(position);
             continue;
         }
-        let reasons = refusals.iter();
-        refused.push(NodeExplanation {
+        let reasons = rejections.iter();
+        rejected.push(NodeExplanation {
             node: state.name.to_owned(),
             reasons: reasons
-                .flat_map(|refusal| reasons_of(refusal, &profile, state, position))
+                .flat_map(|rejection| reasons_of(rejection, &profile, state, position))
                 .collect(),
             scores: Vec::new(),
             total: 0,
         });
     }
-    let scores = score::scores(cluster, &profile, &fitting);
-    let totals = score::totals(&profile.scheduler, &scores, fitting.len());
+    let scores = score::scores(cluster, &profile, &feasible);
+    let totals = score::totals(&profile.scheduler, &scores, feasible.len());
     // What does not count is not told.
     let weighted = PLUGINS.into_iter().zip(&scores).map(|(plugin, scores)| {
         let weight = profile.scheduler.weight(plugin);
@@ -214,7 +217,7 @@ fn nodes(cluster: &mut Cluster<'_>, pod: &Arc<Pod>) -> Option<Vec<NodeExplanatio
     let counted: Vec<(&'static str, i64, &Vec<i64>)> = weighted
         .filter(|(_, weight, scores)| *weight > 0 && !scores.is_empty())
         .collect();
-    let mut nodes: Vec<NodeExplanation> = fitting
+    let mut nodes: Vec<NodeExplanation> = feasible
         .iter()
         .enumerate()
         .map(|(index, position)| NodeExplanation {
@@ -232,59 +235,59 @@ fn nodes(cluster: &mut Cluster<'_>, pod: &Arc<Pod>) -> Option<Vec<NodeExplanatio
         })
         .collect();
     nodes.sort_by_key(|node| std::cmp::Reverse(node.total));
-    nodes.extend(refused);
+    nodes.extend(rejected);
     Some(nodes)
 }
 
 /// A refusal in Kubernetes' words, with what is behind them.
 fn reasons_of(
-    refusal: &Refusal<'_>,
-    profile: &Profile<'_>,
+    rejection: &Rejection<'_>,
+    profile: &CycleState<'_>,
     state: &NodeState<'_>,
     node: usize,
 ) -> Vec<Reason> {
-    let company = &profile.company;
-    let detail = match refusal {
-        Refusal::Resources(lacking) => {
-            let reasons = lacking.iter().map(|shortage| Reason {
-                plugin: refusal.plugin(),
+    let affinity = &profile.pod_affinity;
+    let detail = match rejection {
+        Rejection::Resources(shortages) => {
+            let reasons = shortages.iter().map(|shortage| Reason {
+                plugin: rejection.plugin(),
                 reason: shortage.reason(),
                 detail: shortage.amounts(),
             });
             return reasons.collect();
         }
-        Refusal::Claim(_)
-        | Refusal::ClaimInUse
-        | Refusal::TooManyVolumes
-        | Refusal::Unschedulable => String::new(),
-        Refusal::Taint(taint) => format!("{}, which it does not tolerate", taint.effect),
-        Refusal::AddedAffinity => format!("{} asks it of all pods", profile.scheduler.name),
-        Refusal::NodeAffinity => nodeaffinity::detail(profile.spec, state.node),
-        Refusal::Ports => {
-            let taken = filter::taken_ports(profile, state);
+        Rejection::Claim(_)
+        | Rejection::ClaimInUse
+        | Rejection::TooManyVolumes
+        | Rejection::Unschedulable => String::new(),
+        Rejection::Taint(taint) => format!("{}, which it does not tolerate", taint.effect),
+        Rejection::AddedAffinity => format!("{} asks it of all pods", profile.scheduler.name),
+        Rejection::NodeAffinity => nodeaffinity::detail(profile.spec, state.node),
+        Rejection::Ports => {
+            let taken = filter::conflicting_ports(profile, state);
             let taken = taken.map(|(protocol, _, number)| format!("{number}/{protocol}"));
             format!("taken: {}", taken.collect::<Vec<_>>().join(", "))
         }
-        Refusal::Devices(lack) => lack.detail.clone(),
-        Refusal::Volumes(_) => profile.mounts.detail(state.node),
-        Refusal::SpreadLabel(number) | Refusal::Spread(number) => {
+        Rejection::Devices(failure) => failure.detail.clone(),
+        Rejection::Volumes(_) => profile.volumes.detail(state.node),
+        Rejection::SpreadLabel(number) | Rejection::Spread(number) => {
             profile.hard_spread[*number].detail(node)
         }
-        Refusal::PodAffinity(term) => {
-            let key = &company.seeks[*term].domains.key;
+        Rejection::PodAffinity(term) => {
+            let key = &affinity.affinity[*term].domains.key;
             format!("none of those that it seeks is in its {key}")
         }
-        Refusal::PodAntiAffinity(term) => {
-            let key = &company.avoids[*term].domains.key;
+        Rejection::PodAntiAffinity(term) => {
+            let key = &affinity.anti_affinity[*term].domains.key;
             format!("one that it avoids is in its {key}")
         }
-        Refusal::ExistingAntiAffinity(term) => {
-            let key = &company.avoided_by[*term].domains.key;
+        Rejection::ExistingAntiAffinity(term) => {
+            let key = &affinity.existing_anti_affinity[*term].domains.key;
             format!("one that avoids it is in its {key}")
         }
     };
-    let reasons = refusal.reasons().into_iter().map(|reason| Reason {
-        plugin: refusal.plugin(),
+    let reasons = rejection.reasons().into_iter().map(|reason| Reason {
+        plugin: rejection.plugin(),
         reason,
         detail: detail.clone(),
     });

@@ -13,8 +13,8 @@ use k8s_openapi::api::core::v1::Pod;
 use trireme_model::kinds::Kind;
 
 use super::cluster::Cluster;
-use super::place::place;
-use super::round::{Answer, Failures, Round};
+use super::round::{Decision, FailureCache, Round};
+use super::select_node::select_node;
 use super::shortage::{self, Shortage};
 use super::{preemption, priority};
 use crate::intent::Intent;
@@ -23,24 +23,24 @@ use crate::pod::{is_terminating, node_of, phase_of};
 use crate::view::{PodGroup, Resources, View, group_of};
 
 /// Whose turn it is.
-pub(super) enum Turn<'a> {
-    Alone(&'a Arc<Pod>),
-    Together(Gang<'a>),
+pub(super) enum QueueItem<'a> {
+    Single(&'a Arc<Pod>),
+    Group(Gang<'a>),
 }
 
-impl Turn<'_> {
-    pub fn is_of(&self, pod: &Arc<Pod>) -> bool {
+impl QueueItem<'_> {
+    pub fn includes(&self, pod: &Arc<Pod>) -> bool {
         match self {
-            Turn::Alone(own) => Arc::ptr_eq(own, pod),
-            Turn::Together(gang) => gang.waiting.iter().any(|own| Arc::ptr_eq(own, pod)),
+            QueueItem::Single(own) => Arc::ptr_eq(own, pod),
+            QueueItem::Group(gang) => gang.waiting.iter().any(|own| Arc::ptr_eq(own, pod)),
         }
     }
 
     /// What would help beside room; nothing where that is all that is missing.
     pub fn help(&self, view: &View) -> Option<String> {
         match self {
-            Turn::Alone(_) => None,
-            Turn::Together(gang) => gang.help(view),
+            QueueItem::Single(_) => None,
+            QueueItem::Group(gang) => gang.help(view),
         }
     }
 }
@@ -56,32 +56,32 @@ pub(super) struct Gang<'a> {
 }
 
 /// Puts the pods of a group where the first of them stands.
-pub(super) fn turns<'a>(view: &'a View, queue: Vec<&'a Arc<Pod>>) -> Vec<Turn<'a>> {
-    let mut turns = Vec::with_capacity(queue.len());
+pub(super) fn queue_items<'a>(view: &'a View, queue: Vec<&'a Arc<Pod>>) -> Vec<QueueItem<'a>> {
+    let mut items = Vec::with_capacity(queue.len());
     let mut known: BTreeMap<(&'static Kind, ObjectKey), usize> = BTreeMap::new();
     for pod in queue {
         let Some((kind, key)) = group_of(pod) else {
-            turns.push(Turn::Alone(pod));
+            items.push(QueueItem::Single(pod));
             continue;
         };
         let group = view.pod_group(kind, &key);
-        if group.is_some_and(|group| group.least <= 1) {
-            turns.push(Turn::Alone(pod));
+        if group.is_some_and(|group| group.min_members <= 1) {
+            items.push(QueueItem::Single(pod));
             continue;
         }
-        let place = *known.entry((kind, key.clone())).or_insert(turns.len());
-        if let Some(Turn::Together(gang)) = turns.get_mut(place) {
+        let position = *known.entry((kind, key.clone())).or_insert(items.len());
+        if let Some(QueueItem::Group(gang)) = items.get_mut(position) {
             gang.waiting.push(pod);
             continue;
         }
-        turns.push(Turn::Together(Gang {
+        items.push(QueueItem::Group(Gang {
             kind,
             key,
             group,
             waiting: vec![pod],
         }));
     }
-    turns
+    items
 }
 
 /// Whether a pod is one of those that its group has: one that failed is to be replaced, one that ended well had its node.
@@ -94,20 +94,20 @@ pub(crate) fn placed(view: &View, kind: &'static Kind, key: &ObjectKey) -> usize
 }
 
 /// A node that a trial found for a pod.
-struct Found<'a> {
+struct Placement<'a> {
     pod: &'a Arc<Pod>,
     node: usize,
-    /// What its claims need first, see [`Answer::Goes`].
-    wanted: Option<Vec<Intent>>,
+    /// What its claims need first, see [`Decision::Scheduled`].
+    pre_bind: Option<Vec<Intent>>,
     /// Who has to go for it; nothing where it fits as it is.
     victims: Option<Vec<&'a Arc<Pod>>>,
 }
 
 struct Trial<'a> {
-    found: Vec<Found<'a>>,
-    left: Vec<&'a Arc<Pod>>,
+    placed: Vec<Placement<'a>>,
+    unplaced: Vec<&'a Arc<Pod>>,
     /// Why the first of them is left.
-    obstacle: String,
+    failure: String,
 }
 
 impl<'a> Gang<'a> {
@@ -116,8 +116,8 @@ impl<'a> Gang<'a> {
         let Some(group) = self.group else {
             return Some(format!("there has to be a {kind} {key}"));
         };
-        let there = placed(view, self.kind, key) + self.waiting.len();
-        let missing = group.least.saturating_sub(there);
+        let total = placed(view, self.kind, key) + self.waiting.len();
+        let missing = group.min_members.saturating_sub(total);
         (missing > 0).then(|| format!("{kind} {key} needs {missing} more that name it"))
     }
 
@@ -148,29 +148,29 @@ impl<'a> Gang<'a> {
 
 impl<'a> Round<'a> {
     /// What each pod whose turn it is hears.
-    pub fn take(&mut self, turn: &Turn<'a>) -> Vec<(&'a Arc<Pod>, Answer<'a>)> {
-        match turn {
-            Turn::Alone(pod) => vec![(*pod, self.ask(pod))],
-            Turn::Together(gang) => self.together(gang),
+    pub fn schedule(&mut self, item: &QueueItem<'a>) -> Vec<(&'a Arc<Pod>, Decision<'a>)> {
+        match item {
+            QueueItem::Single(pod) => vec![(*pod, self.schedule_one(pod))],
+            QueueItem::Group(gang) => self.schedule_gang(gang),
         }
     }
 
-    fn together(&mut self, gang: &Gang<'a>) -> Vec<(&'a Arc<Pod>, Answer<'a>)> {
+    fn schedule_gang(&mut self, gang: &Gang<'a>) -> Vec<(&'a Arc<Pod>, Decision<'a>)> {
         let view = self.cluster.view;
         let (kind, key) = (gang.kind.kind(), &gang.key);
-        let all_wait = |message: String| -> Vec<(&'a Arc<Pod>, Answer<'a>)> {
+        let all_unschedulable = |message: String| -> Vec<(&'a Arc<Pod>, Decision<'a>)> {
             let pods = gang.waiting.iter();
-            pods.map(|pod| (*pod, Answer::Waits(message.clone())))
+            pods.map(|pod| (*pod, Decision::Unschedulable(message.clone())))
                 .collect()
         };
         let Some(group) = gang.group else {
-            return all_wait(format!("{kind} {key} not found"));
+            return all_unschedulable(format!("{kind} {key} not found"));
         };
-        let least = group.least;
+        let min_members = group.min_members;
         let placed = placed(view, gang.kind, key);
-        if placed >= least {
+        if placed >= min_members {
             let pods = gang.waiting.iter();
-            return pods.map(|pod| (*pod, self.ask(pod))).collect();
+            return pods.map(|pod| (*pod, self.schedule_one(pod))).collect();
         }
         let members = view.pods_in(gang.kind, key);
         let mut members = members.map(|pod| ObjectKey::of(&pod.metadata));
@@ -178,43 +178,43 @@ impl<'a> Round<'a> {
             // The queue asks for another look when that is over.
             return Vec::new();
         }
-        let there = placed + gang.waiting.len();
-        if there < least {
-            let message = format!("{kind} {key} needs {least} pods at once, and has {there}");
-            return all_wait(message);
+        let total = placed + gang.waiting.len();
+        if total < min_members {
+            let message = format!("{kind} {key} needs {min_members} pods at once, and has {total}");
+            return all_unschedulable(message);
         }
         if let Some(shortage) = gang.shortage(&self.cluster, group) {
             let (resource, amounts) = (&shortage.resource, shortage.amounts());
-            return all_wait(format!(
+            return all_unschedulable(format!(
                 "{kind} {key} wants more {resource} than the cluster has for it: {amounts}"
             ));
         }
-        self.streak.end();
+        self.equivalent_pods.reset();
         let uid = group.metadata.uid.as_deref().unwrap_or_default();
-        let mark = self.cluster.mark(uid);
+        let checkpoint = self.cluster.checkpoint(uid);
         let trial = self.attempt(gang, false);
-        let fit = trial.found.len();
-        if placed + fit >= least {
-            self.cluster.keep(mark);
-            return self.outcome(trial, "");
+        let fit = trial.placed.len();
+        if placed + fit >= min_members {
+            self.cluster.keep_trial(checkpoint);
+            return self.trial_decisions(trial, "");
         }
-        self.cluster.undo(mark, &trial.placements());
+        self.cluster.rollback(checkpoint, &trial.placements());
         let message = format!(
-            "{kind} {key} needs {least} pods at once, and there is room for {}. For the next, {}",
+            "{kind} {key} needs {min_members} pods at once, and there is room for {}. For the next, {}",
             placed + fit,
-            trial.obstacle
+            trial.failure
         );
-        self.cluster.rivals = match placed {
+        self.cluster.yielding_pods = match placed {
             // It holds no room that others could wait for.
             0 => BTreeSet::new(),
-            _ => rivals(view, gang, group),
+            _ => yielding_pods(view, gang, group),
         };
-        let outcome = match self.cluster.rivals.is_empty() && !self.may_preempt(gang) {
+        let outcome = match self.cluster.yielding_pods.is_empty() && !self.may_preempt(gang) {
             true => None,
-            false => self.with_less(gang, uid, least - placed, &message),
+            false => self.attempt_with_preemption(gang, uid, min_members - placed, &message),
         };
-        self.cluster.rivals.clear();
-        outcome.unwrap_or_else(|| all_wait(message))
+        self.cluster.yielding_pods.clear();
+        outcome.unwrap_or_else(|| all_unschedulable(message))
     }
 
     fn may_preempt(&mut self, gang: &Gang<'a>) -> bool {
@@ -223,48 +223,48 @@ impl<'a> Round<'a> {
     }
 
     /// The same with others gone; nobody has to go in vain.
-    fn with_less(
+    fn attempt_with_preemption(
         &mut self,
         gang: &Gang<'a>,
         uid: &str,
         needed: usize,
         message: &str,
-    ) -> Option<Vec<(&'a Arc<Pod>, Answer<'a>)>> {
-        let leaving = self.leaving.clone();
-        let mark = self.cluster.mark(uid);
+    ) -> Option<Vec<(&'a Arc<Pod>, Decision<'a>)>> {
+        let leaving = self.preempted.clone();
+        let checkpoint = self.cluster.checkpoint(uid);
         let trial = self.attempt(gang, true);
-        if trial.found.len() >= needed {
-            self.cluster.keep(mark);
-            return Some(self.outcome(trial, message));
+        if trial.placed.len() >= needed {
+            self.cluster.keep_trial(checkpoint);
+            return Some(self.trial_decisions(trial, message));
         }
-        self.cluster.undo(mark, &trial.placements());
-        self.leaving = leaving;
+        self.cluster.rollback(checkpoint, &trial.placements());
+        self.preempted = leaving;
         None
     }
 
     /// Places as many of the waiting pods as it can.
     fn attempt(&mut self, gang: &Gang<'a>, preempts: bool) -> Trial<'a> {
         let mut trial = Trial {
-            found: Vec::new(),
-            left: gang.waiting.clone(),
-            obstacle: String::new(),
+            placed: Vec::new(),
+            unplaced: gang.waiting.clone(),
+            failure: String::new(),
         };
-        let mut failures = Failures::default();
+        let mut failures = FailureCache::default();
         loop {
-            let before = trial.found.len();
-            let mut hopeful = false;
-            for pod in std::mem::take(&mut trial.left) {
-                if failures.of_twin(&self.cluster, pod).is_some() {
-                    trial.left.push(pod);
+            let before = trial.placed.len();
+            let mut may_retry = false;
+            for pod in std::mem::take(&mut trial.unplaced) {
+                if failures.equivalent_failure(&self.cluster, pod).is_some() {
+                    trial.unplaced.push(pod);
                     continue;
                 }
-                let diagnosis = match place(&mut self.cluster, pod) {
+                let diagnosis = match select_node(&mut self.cluster, pod) {
                     Ok(node) => {
-                        let wanted = self.supply(pod, node);
-                        trial.found.push(Found {
+                        let wanted = self.reserve_claims(pod, node);
+                        trial.placed.push(Placement {
                             pod,
                             node,
-                            wanted,
+                            pre_bind: wanted,
                             victims: None,
                         });
                         self.cluster.commit(pod, node);
@@ -272,67 +272,74 @@ impl<'a> Round<'a> {
                     }
                     Err(diagnosis) => diagnosis,
                 };
-                let room = match preempts {
-                    true => preemption::find(&mut self.cluster, pod, &self.leaving),
+                let candidate = match preempts {
+                    true => preemption::find(&mut self.cluster, pod, &self.preempted),
                     false => None,
                 };
-                if let Some(room) = room {
-                    let uids = room.victims.iter().map(|it| it.metadata.uid.as_deref());
-                    self.leaving.extend(uids.flatten());
-                    trial.found.push(Found {
+                if let Some(candidate) = candidate {
+                    let uids = candidate
+                        .victims
+                        .iter()
+                        .map(|it| it.metadata.uid.as_deref());
+                    self.preempted.extend(uids.flatten());
+                    trial.placed.push(Placement {
                         pod,
-                        node: room.node,
-                        wanted: None,
-                        victims: Some(room.victims),
+                        node: candidate.node,
+                        pre_bind: None,
+                        victims: Some(candidate.victims),
                     });
-                    self.cluster.commit(pod, room.node);
-                    self.keep_devices(pod, room.node);
+                    self.cluster.commit(pod, candidate.node);
+                    self.reserve_devices(pod, candidate.node);
                     continue;
                 }
-                if trial.obstacle.is_empty() {
-                    trial.obstacle = diagnosis.reasons();
+                if trial.failure.is_empty() {
+                    trial.failure = diagnosis.reasons();
                 }
-                hopeful |= diagnosis.may_be_cured_by_company;
+                may_retry |= diagnosis.has_pod_affinity;
                 failures.remember(pod, String::new(), &diagnosis);
-                trial.left.push(pod);
+                trial.unplaced.push(pod);
             }
             // Who waits for company has more of it now.
-            if !hopeful || trial.found.len() == before {
+            if !may_retry || trial.placed.len() == before {
                 return trial;
             }
         }
     }
 
     /// What the pods hear when enough of them have found a node: each of its own, as soon as all can have theirs.
-    fn outcome(&mut self, trial: Trial<'a>, message: &str) -> Vec<(&'a Arc<Pod>, Answer<'a>)> {
-        let others_go = trial.found.iter().any(|it| it.victims.is_some());
-        let volumes_come = trial.found.iter().any(|it| it.wanted.is_some());
-        let mut answers = Vec::with_capacity(trial.found.len() + trial.left.len());
-        for found in trial.found {
+    fn trial_decisions(
+        &mut self,
+        trial: Trial<'a>,
+        message: &str,
+    ) -> Vec<(&'a Arc<Pod>, Decision<'a>)> {
+        let has_victims = trial.placed.iter().any(|it| it.victims.is_some());
+        let needs_pre_bind = trial.placed.iter().any(|it| it.pre_bind.is_some());
+        let mut decisions = Vec::with_capacity(trial.placed.len() + trial.unplaced.len());
+        for found in trial.placed {
             let node = self.cluster.nodes[found.node].name;
-            let answer = match others_go {
-                true => Answer::Follows {
+            let decision = match has_victims {
+                true => Decision::Nominated {
                     node,
                     victims: found.victims.unwrap_or_default(),
                     message: message.to_owned(),
                 },
-                false => Answer::Goes {
+                false => Decision::Scheduled {
                     node,
-                    wanted: found.wanted.or_else(|| volumes_come.then(Vec::new)),
+                    pre_bind: found.pre_bind.or_else(|| needs_pre_bind.then(Vec::new)),
                 },
             };
-            answers.push((found.pod, answer));
+            decisions.push((found.pod, decision));
         }
         // More than the group needs: they are on their own.
-        let left = trial.left.into_iter();
-        answers.extend(left.map(|pod| (pod, self.ask(pod))));
-        answers
+        let left = trial.unplaced.into_iter();
+        decisions.extend(left.map(|pod| (pod, self.schedule_one(pod))));
+        decisions
     }
 }
 
 impl<'a> Trial<'a> {
     fn placements(&self) -> Vec<(&'a Arc<Pod>, usize)> {
-        let found = self.found.iter();
+        let found = self.placed.iter();
         found.map(|found| (found.pod, found.node)).collect()
     }
 }
@@ -348,21 +355,21 @@ fn rank<'g>(
 }
 
 /// Pods, by uid, of groups that lack some, too, matter no more and come later: they make way.
-fn rivals<'a>(view: &'a View, gang: &Gang<'a>, group: &PodGroup) -> BTreeSet<&'a str> {
+fn yielding_pods<'a>(view: &'a View, gang: &Gang<'a>, group: &PodGroup) -> BTreeSet<&'a str> {
     let own_rank = rank(gang.kind, group);
     let own = gang.waiting.iter().map(|pod| priority(pod)).max();
-    let mut rivals = BTreeSet::new();
+    let mut yielding = BTreeSet::new();
     for (kind, key) in view.index.pods_by_group.keys() {
         let kind = *kind;
         let Some(other) = view.pod_group(kind, key) else {
             continue;
         };
-        if rank(kind, other) <= own_rank || placed(view, kind, key) >= other.least {
+        if rank(kind, other) <= own_rank || placed(view, kind, key) >= other.min_members {
             continue;
         }
         let pods = view.pods_in(kind, key);
         let pods = pods.filter(|pod| is_placed(pod) && Some(priority(pod)) <= own);
-        rivals.extend(pods.filter_map(|pod| pod.metadata.uid.as_deref()));
+        yielding.extend(pods.filter_map(|pod| pod.metadata.uid.as_deref()));
     }
-    rivals
+    yielding
 }

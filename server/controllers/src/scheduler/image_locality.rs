@@ -16,7 +16,7 @@ const MAX_BYTES: i64 = 1000 << 20;
 const DEFAULT_REGISTRY: &str = "docker.io";
 
 /// An image's whole name, as nodes list it: `nginx` is `docker.io/library/nginx:latest`. A digest leaves no say to a tag.
-pub(crate) fn whole_name(image: &str) -> String {
+pub(crate) fn normalize_name(image: &str) -> String {
     let (registry, path) = match image.split_once('/') {
         Some((first, path)) if first.contains(['.', ':']) || first == "localhost" => (first, path),
         _ => (DEFAULT_REGISTRY, image),
@@ -36,17 +36,17 @@ pub(crate) fn whole_name(image: &str) -> String {
 }
 
 /// The nodes that hold an image.
-pub(super) struct Holders {
+pub(super) struct ImageNodes {
     /// By position of the node.
     on_node: Vec<bool>,
     /// What it counts for where it is: its size, less if few nodes have it, so that they are not flooded.
-    worth: i64,
+    scaled_size: i64,
 }
 
-impl Holders {
+impl ImageNodes {
     /// `None` where no node holds it.
-    pub fn find(view: &View, nodes: &[NodeState<'_>], image: &str) -> Option<Holders> {
-        let spread = view.usage.images.get(&whole_name(image))?;
+    pub fn find(view: &View, nodes: &[NodeState<'_>], image: &str) -> Option<ImageNodes> {
+        let spread = view.usage.images.get(&normalize_name(image))?;
         // Both are in order of names.
         let mut names = spread.nodes.iter().peekable();
         let on_node: Vec<bool> = nodes
@@ -59,13 +59,16 @@ impl Holders {
         let number = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         let holding = number(on_node.iter().filter(|holds| **holds).count());
         let worth = share(spread.size_bytes, number(nodes.len()).max(1), holding);
-        Some(Holders { on_node, worth })
+        Some(ImageNodes {
+            on_node,
+            scaled_size: worth,
+        })
     }
 }
 
 /// A pod's images that some node holds.
 pub(super) struct Images {
-    held: Vec<Arc<Holders>>,
+    held: Vec<Arc<ImageNodes>>,
     containers: i64,
 }
 
@@ -92,7 +95,7 @@ impl Images {
         let most = MAX_BYTES * self.containers;
         let score = |node: &usize| {
             let here = self.held.iter().filter(|image| image.on_node[*node]);
-            let worth = here.fold(0i64, |sum, image| sum.saturating_add(image.worth));
+            let worth = here.fold(0i64, |sum, image| sum.saturating_add(image.scaled_size));
             MAX_SCORE * (worth.clamp(MIN_BYTES, most) - MIN_BYTES) / (most - MIN_BYTES)
         };
         nodes.iter().map(score).collect()
@@ -101,11 +104,11 @@ impl Images {
 
 #[cfg(test)]
 mod tests {
-    use super::whole_name;
+    use super::normalize_name;
 
     #[test]
-    fn names_are_those_that_nodes_list() {
-        for (image, whole) in [
+    fn normalizes_image_names() {
+        for (image, normalized) in [
             ("nginx", "docker.io/library/nginx:latest"),
             ("nginx:1.27", "docker.io/library/nginx:1.27"),
             ("istio/proxy", "docker.io/istio/proxy:latest"),
@@ -114,8 +117,12 @@ mod tests {
             ("localhost:5000/web", "localhost:5000/web:latest"),
             ("ghcr.io/a/b:1@sha256:aa", "ghcr.io/a/b@sha256:aa"),
         ] {
-            assert_eq!(whole_name(image), whole);
-            assert_eq!(whole_name(whole), whole, "it is whole already");
+            assert_eq!(normalize_name(image), normalized);
+            assert_eq!(
+                normalize_name(normalized),
+                normalized,
+                "it is whole already"
+            );
         }
     }
 }

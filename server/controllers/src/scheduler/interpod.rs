@@ -9,8 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement;
 use trireme_model::scheduler::Scheduler;
 
 use super::cluster::{Cluster, Domains, NodeState, position};
-use super::filter::Refusal;
-use super::spread::nothing;
+use super::filter::Rejection;
+use super::spread::match_nothing;
 use super::tally::{Scope, TallyId};
 use crate::labels::{Labels, selects};
 use crate::pod::node_of;
@@ -30,7 +30,7 @@ impl Term {
     }
 
     /// Counts so many more on a node.
-    fn shift(&mut self, node: usize, by: i64) {
+    fn adjust(&mut self, node: usize, by: i64) {
         if let Some(domain) = self.domains.of_node[node] {
             self.counts[domain as usize] += by;
         }
@@ -43,14 +43,14 @@ impl Term {
 
 /// What one pod's affinity means for the nodes.
 #[derive(Default)]
-pub(super) struct Company {
-    pub seeks: Vec<Term>,
+pub(super) struct PodAffinityState {
+    pub affinity: Vec<Term>,
     /// Nobody it seeks exists and it is one of them itself: the first may go anywhere.
     is_first: bool,
-    pub avoids: Vec<Term>,
-    pub avoided_by: Vec<Term>,
+    pub anti_affinity: Vec<Term>,
+    pub existing_anti_affinity: Vec<Term>,
     /// Terms with their weights; negative for what is avoided.
-    prefers: Vec<(i64, Term)>,
+    preferred: Vec<(i64, Term)>,
 }
 
 pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
@@ -65,7 +65,7 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
     } else if namespaces.is_empty() {
         namespaces.extend(pod.metadata.namespace.clone());
     }
-    let mut selector = term.label_selector.clone().unwrap_or_else(nothing);
+    let mut selector = term.label_selector.clone().unwrap_or_else(match_nothing);
     let own = |key: &str| {
         pod.metadata
             .labels
@@ -97,7 +97,7 @@ pub(super) fn scope(view: &View, pod: &Pod, term: &PodAffinityTerm) -> Scope {
 }
 
 /// The scope of the pods that all terms pick: only those count as the company a pod seeks.
-fn common(scopes: &[Scope]) -> Option<Scope> {
+fn intersect_scopes(scopes: &[Scope]) -> Option<Scope> {
     let (first, rest) = scopes.split_first()?;
     let mut common = first.clone();
     for scope in rest {
@@ -137,7 +137,7 @@ fn count(cluster: &mut Cluster<'_>, key: &str, scope: Scope) -> (Term, u32) {
 }
 
 /// Weights on nodes, summed by domain.
-fn weigh(cluster: &mut Cluster<'_>, key: &str, nodes: &BTreeMap<usize, i64>) -> Term {
+fn sum_by_domain(cluster: &mut Cluster<'_>, key: &str, nodes: &BTreeMap<usize, i64>) -> Term {
     let domains = cluster.domains(key);
     let mut counts = vec![0i64; domains.count];
     for (node, weight) in nodes {
@@ -152,28 +152,37 @@ fn weigh(cluster: &mut Cluster<'_>, key: &str, nodes: &BTreeMap<usize, i64>) -> 
     }
 }
 
-impl Company {
+impl PodAffinityState {
     pub fn of(
         cluster: &mut Cluster<'_>,
         scheduler: &Scheduler,
         pod: &Arc<Pod>,
         spec: &PodSpec,
-    ) -> Company {
-        let mut company = Company::default();
-        let stance = cluster.stances.towards(cluster.view, &cluster.nodes, pod);
-        for (key, nodes) in &stance.refuses {
-            company.avoided_by.push(weigh(cluster, key, nodes));
+    ) -> PodAffinityState {
+        let mut state = PodAffinityState::default();
+        let existing = cluster
+            .existing_affinity
+            .matching(cluster.view, &cluster.nodes, pod);
+        for (key, nodes) in &existing.anti_affinity {
+            state
+                .existing_anti_affinity
+                .push(sum_by_domain(cluster, key, nodes));
         }
-        if !scheduler.ignores_likes_of_placed || !liking_terms(pod).is_empty() {
-            let worths = [scheduler.required_affinity_weight, 1];
-            for (worth, wishes) in worths.into_iter().zip([&stance.seeks, &stance.likes]) {
-                for (key, nodes) in wishes {
-                    company.prefers.push((worth, weigh(cluster, key, nodes)));
+        if !scheduler.ignore_existing_preferred_terms || !preferred_terms(pod).is_empty() {
+            let weights = [scheduler.hard_pod_affinity_weight, 1];
+            for (worth, by_key) in weights
+                .into_iter()
+                .zip([&existing.affinity, &existing.preferred])
+            {
+                for (key, nodes) in by_key {
+                    state
+                        .preferred
+                        .push((worth, sum_by_domain(cluster, key, nodes)));
                 }
             }
         }
         let Some(affinity) = spec.affinity.as_ref() else {
-            return company;
+            return state;
         };
         let view = cluster.view;
         if let Some(wanted) = affinity.pod_affinity.as_ref() {
@@ -182,14 +191,14 @@ impl Company {
                 .as_deref();
             let required = required.unwrap_or_default();
             let scopes: Vec<Scope> = required.iter().map(|it| scope(view, pod, it)).collect();
-            if let Some(common) = common(&scopes) {
+            if let Some(common) = intersect_scopes(&scopes) {
                 let mut total = 0;
                 for term in required {
                     let (term, found) = count(cluster, &term.topology_key, common.clone());
                     total += found;
-                    company.seeks.push(term);
+                    state.affinity.push(term);
                 }
-                company.is_first = total == 0 && scopes.iter().all(|scope| scope.picks(pod));
+                state.is_first = total == 0 && scopes.iter().all(|scope| scope.matches(pod));
             }
             let preferred = wanted
                 .preferred_during_scheduling_ignored_during_execution
@@ -197,7 +206,7 @@ impl Company {
             for weighted in preferred.flatten() {
                 let term = &weighted.pod_affinity_term;
                 let (term, _) = count(cluster, &term.topology_key, scope(view, pod, term));
-                company.prefers.push((i64::from(weighted.weight), term));
+                state.preferred.push((i64::from(weighted.weight), term));
             }
         }
         if let Some(unwanted) = affinity.pod_anti_affinity.as_ref() {
@@ -206,7 +215,7 @@ impl Company {
                 .iter();
             for term in required.flatten() {
                 let (term, _) = count(cluster, &term.topology_key, scope(view, pod, term));
-                company.avoids.push(term);
+                state.anti_affinity.push(term);
             }
             let preferred = unwanted
                 .preferred_during_scheduling_ignored_during_execution
@@ -214,79 +223,84 @@ impl Company {
             for weighted in preferred.flatten() {
                 let term = &weighted.pod_affinity_term;
                 let (term, _) = count(cluster, &term.topology_key, scope(view, pod, term));
-                company.prefers.push((-i64::from(weighted.weight), term));
+                state.preferred.push((-i64::from(weighted.weight), term));
             }
         }
-        company
+        state
     }
 
     /// Counts a pod out of its node, or in again.
-    pub fn shift(&mut self, cluster: &Cluster<'_>, own: &Pod, pod: &Pod, node: usize, by: i64) {
-        for term in self.seeks.iter_mut().chain(&mut self.avoids) {
+    pub fn adjust(&mut self, cluster: &Cluster<'_>, own: &Pod, pod: &Pod, node: usize, by: i64) {
+        for term in self.affinity.iter_mut().chain(&mut self.anti_affinity) {
             if term.tally.is_some_and(|it| cluster.tallies.counts(it, pod)) {
-                term.shift(node, by);
+                term.adjust(node, by);
             }
         }
-        if self.avoided_by.is_empty() {
+        if self.existing_anti_affinity.is_empty() {
             return;
         }
-        for refusing in refusing_terms(pod) {
-            let key = &refusing.topology_key;
-            let term = self.avoided_by.iter_mut().find(|it| it.domains.key == *key);
+        for anti_term in required_anti_affinity_terms(pod) {
+            let key = &anti_term.topology_key;
+            let term = self
+                .existing_anti_affinity
+                .iter_mut()
+                .find(|it| it.domains.key == *key);
             if let Some(term) = term
-                && scope(cluster.view, pod, refusing).picks(own)
+                && scope(cluster.view, pod, anti_term).matches(own)
             {
-                term.shift(node, by);
+                term.adjust(node, by);
             }
         }
     }
 
     /// Whether it matters to the pod, or to others, who is near it.
     pub fn has_terms(&self) -> bool {
-        !(self.seeks.is_empty() && self.avoids.is_empty() && self.avoided_by.is_empty())
+        !(self.affinity.is_empty()
+            && self.anti_affinity.is_empty()
+            && self.existing_anti_affinity.is_empty())
     }
 
     /// Whether it matters neither to the pod nor to others who is near it.
-    pub fn is_indifferent(&self) -> bool {
-        !self.has_terms() && self.prefers.is_empty()
+    pub fn is_unconstrained(&self) -> bool {
+        !self.has_terms() && self.preferred.is_empty()
     }
 
-    pub fn seeks_company(&self) -> bool {
-        !self.seeks.is_empty()
+    pub fn has_required_affinity(&self) -> bool {
+        !self.affinity.is_empty()
     }
 
     /// The terms by which the pod can not go to a node.
-    pub fn refusals(&self, node: usize) -> impl Iterator<Item = Refusal<'static>> {
+    pub fn rejections(&self, node: usize) -> impl Iterator<Item = Rejection<'static>> {
         let lacks = move |term: &Term| match term.at(node) {
             None => true,
             Some(count) => count == 0 && !self.is_first,
         };
-        let seeks = self.seeks.iter().enumerate();
-        let avoids = self.avoids.iter().enumerate();
-        let avoided_by = self.avoided_by.iter().enumerate();
+        let seeks = self.affinity.iter().enumerate();
+        let avoids = self.anti_affinity.iter().enumerate();
+        let avoided_by = self.existing_anti_affinity.iter().enumerate();
         let there = move |(_, term): &(usize, &Term)| term.has_some(node);
         seeks
             .filter(move |(_, term)| lacks(term))
-            .map(|(number, _)| Refusal::PodAffinity(number))
+            .map(|(number, _)| Rejection::PodAffinity(number))
             .chain(
                 avoids
                     .filter(there)
-                    .map(|(number, _)| Refusal::PodAntiAffinity(number)),
+                    .map(|(number, _)| Rejection::PodAntiAffinity(number)),
             )
             .chain(
                 avoided_by
                     .filter(there)
-                    .map(|(number, _)| Refusal::ExistingAntiAffinity(number)),
+                    .map(|(number, _)| Rejection::ExistingAntiAffinity(number)),
             )
     }
 
     /// Scores of the nodes, 0 to 100 between the least and the most preferred.
     pub fn score(&self, nodes: &[usize]) -> Vec<i64> {
-        if self.prefers.is_empty() {
+        if self.preferred.is_empty() {
             return vec![0; nodes.len()];
         }
         let sum = |node: &usize| -> i64 {
-            let terms = self.prefers.iter();
+            let terms = self.preferred.iter();
             terms
                 .map(|(weight, term)| weight * term.at(*node).unwrap_or(0))
                 .sum()
@@ -305,7 +319,7 @@ impl Company {
     }
 }
 
-fn refusing_terms(pod: &Pod) -> &[PodAffinityTerm] {
+fn required_anti_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
     pod.spec
         .as_ref()
         .and_then(|spec| spec.affinity.as_ref())
@@ -318,7 +332,7 @@ fn refusing_terms(pod: &Pod) -> &[PodAffinityTerm] {
 }
 
 /// The terms by which a pod can not be without others.
-fn seeking_terms(pod: &Pod) -> &[PodAffinityTerm] {
+fn required_affinity_terms(pod: &Pod) -> &[PodAffinityTerm] {
     pod.spec
         .as_ref()
         .and_then(|spec| spec.affinity.as_ref())
@@ -332,7 +346,7 @@ fn seeking_terms(pod: &Pod) -> &[PodAffinityTerm] {
 }
 
 /// The terms by which a pod likes others near it, with their weights; negative for dislike.
-fn liking_terms(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
+fn preferred_terms(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
     let mut terms = Vec::new();
     let Some(affinity) = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref()) else {
         return terms;
@@ -355,41 +369,47 @@ fn liking_terms(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
 }
 
 /// Whether it matters to a pod who is near it.
-fn has_stance(pod: &Pod) -> bool {
-    let required = [refusing_terms(pod), seeking_terms(pod)];
-    required.iter().any(|terms| !terms.is_empty()) || !liking_terms(pod).is_empty()
+fn has_affinity_terms(pod: &Pod) -> bool {
+    let required = [
+        required_anti_affinity_terms(pod),
+        required_affinity_terms(pod),
+    ];
+    required.iter().any(|terms| !terms.is_empty()) || !preferred_terms(pod).is_empty()
 }
 
 /// Weights on nodes, by topology key.
-type OnNodes = BTreeMap<String, BTreeMap<usize, i64>>;
+type NodeWeights = BTreeMap<String, BTreeMap<usize, i64>>;
 
 /// How the placed pods stand to a newcomer: where they refuse it, and where they like it to be.
 #[derive(Clone, Default)]
-pub(super) struct Stance {
-    refuses: OnNodes,
+pub(super) struct ExistingTerms {
+    anti_affinity: NodeWeights,
     /// Where they need it to be: one for each.
-    seeks: OnNodes,
-    likes: OnNodes,
+    affinity: NodeWeights,
+    preferred: NodeWeights,
 }
 
-impl Stance {
+impl ExistingTerms {
     /// Counts a placed pod in (1), or out again (-1).
-    fn note(&mut self, view: &View, placed: &Pod, node: usize, newcomer: &Pod, by: i64) {
+    fn record(&mut self, view: &View, placed: &Pod, node: usize, incoming: &Pod, by: i64) {
         let required = [
-            (&mut self.refuses, refusing_terms(placed)),
-            (&mut self.seeks, seeking_terms(placed)),
+            (
+                &mut self.anti_affinity,
+                required_anti_affinity_terms(placed),
+            ),
+            (&mut self.affinity, required_affinity_terms(placed)),
         ];
-        for (wishes, terms) in required {
+        for (by_key, terms) in required {
             for term in terms {
-                if scope(view, placed, term).picks(newcomer) {
-                    let nodes = wishes.entry(term.topology_key.clone()).or_default();
+                if scope(view, placed, term).matches(incoming) {
+                    let nodes = by_key.entry(term.topology_key.clone()).or_default();
                     *nodes.entry(node).or_default() += by;
                 }
             }
         }
-        for (weight, term) in liking_terms(placed) {
-            if scope(view, placed, term).picks(newcomer) {
-                let nodes = self.likes.entry(term.topology_key.clone()).or_default();
+        for (weight, term) in preferred_terms(placed) {
+            if scope(view, placed, term).matches(incoming) {
+                let nodes = self.preferred.entry(term.topology_key.clone()).or_default();
                 *nodes.entry(node).or_default() += weight * by;
             }
         }
@@ -399,58 +419,58 @@ impl Stance {
 /// The stances of this plan: found once for each namespace and labels of newcomers, then kept up with
 /// the plan's own placements.
 #[derive(Default)]
-pub(super) struct Stances<'a> {
-    by_newcomer: BTreeMap<(Option<String>, Option<Labels>), (Pod, Arc<Stance>)>,
+pub(super) struct ExistingTermsCache<'a> {
+    by_incoming_pod: BTreeMap<(Option<String>, Option<Labels>), (Pod, Arc<ExistingTerms>)>,
     placed: Vec<(&'a Arc<Pod>, usize)>,
 }
 
-impl<'a> Stances<'a> {
-    fn towards(&mut self, view: &View, nodes: &[NodeState<'_>], pod: &Pod) -> Arc<Stance> {
-        let opinionated = &view.index.opinionated_pods;
-        if opinionated.is_empty() && self.placed.is_empty() {
+impl<'a> ExistingTermsCache<'a> {
+    fn matching(&mut self, view: &View, nodes: &[NodeState<'_>], pod: &Pod) -> Arc<ExistingTerms> {
+        let with_affinity = &view.index.pods_with_affinity;
+        if with_affinity.is_empty() && self.placed.is_empty() {
             return Arc::default();
         }
         let identity = (pod.metadata.namespace.clone(), pod.metadata.labels.clone());
-        if let Some((_, stance)) = self.by_newcomer.get(&identity) {
-            return stance.clone();
+        if let Some((_, existing)) = self.by_incoming_pod.get(&identity) {
+            return existing.clone();
         }
-        let mut stance = Stance::default();
-        for placed in opinionated.iter().filter_map(|key| view.pod(key)) {
+        let mut existing = ExistingTerms::default();
+        for placed in with_affinity.iter().filter_map(|key| view.pod(key)) {
             if let Some(node) = node_of(placed).and_then(|node| position(nodes, node)) {
-                stance.note(view, placed, node, pod, 1);
+                existing.record(view, placed, node, pod, 1);
             }
         }
         for (placed, node) in &self.placed {
-            stance.note(view, placed, *node, pod, 1);
+            existing.record(view, placed, *node, pod, 1);
         }
-        let newcomer = Pod {
+        let incoming = Pod {
             metadata: pod.metadata.clone(),
             ..Pod::default()
         };
-        let stance = Arc::new(stance);
-        self.by_newcomer
-            .insert(identity, (newcomer, stance.clone()));
-        stance
+        let existing = Arc::new(existing);
+        self.by_incoming_pod
+            .insert(identity, (incoming, existing.clone()));
+        existing
     }
 
     pub fn add(&mut self, view: &View, pod: &'a Arc<Pod>, node: usize) {
-        if has_stance(pod) {
+        if has_affinity_terms(pod) {
             self.placed.push((pod, node));
-            self.note(view, pod, node, 1);
+            self.record(view, pod, node, 1);
         }
     }
 
     /// Takes the newest placement back, which was this.
     pub fn undo(&mut self, view: &View, pod: &Pod, node: usize) {
-        if has_stance(pod) {
+        if has_affinity_terms(pod) {
             self.placed.pop();
-            self.note(view, pod, node, -1);
+            self.record(view, pod, node, -1);
         }
     }
 
-    fn note(&mut self, view: &View, pod: &Pod, node: usize, by: i64) {
-        for (newcomer, stance) in self.by_newcomer.values_mut() {
-            Arc::make_mut(stance).note(view, pod, node, newcomer, by);
+    fn record(&mut self, view: &View, pod: &Pod, node: usize, by: i64) {
+        for (incoming, existing) in self.by_incoming_pod.values_mut() {
+            Arc::make_mut(existing).record(view, pod, node, incoming, by);
         }
     }
 }

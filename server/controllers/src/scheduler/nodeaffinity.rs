@@ -5,7 +5,7 @@ use k8s_openapi::api::core::v1::{
 };
 use trireme_model::scheduler::Scheduler;
 
-fn holds(requirement: &NodeSelectorRequirement, own: Option<&str>) -> bool {
+fn requirement_matches(requirement: &NodeSelectorRequirement, own: Option<&str>) -> bool {
     let values = || requirement.values.iter().flatten();
     let listed = |own: &str| values().any(|value| value == own);
     let compare = |wanted: std::cmp::Ordering| {
@@ -37,10 +37,10 @@ fn unmet<'a>(
     expressions
         .map(move |it| (it, labels.and_then(|labels| labels.get(&it.key))))
         .map(|(it, own)| (it, own.map(String::as_str)))
-        .filter(|(it, own)| !holds(it, *own))
+        .filter(|(it, own)| !requirement_matches(it, *own))
         .chain(
             fields
-                .filter(move |it| it.key != "metadata.name" || !holds(it, name))
+                .filter(move |it| it.key != "metadata.name" || !requirement_matches(it, name))
                 .map(move |it| (it, name)),
         )
 }
@@ -64,18 +64,19 @@ fn required(affinity: Option<&NodeAffinity>) -> Option<&NodeSelector> {
     required.as_ref()
 }
 
-pub(super) fn picks(selector: &NodeSelector, node: &Node) -> bool {
+pub(super) fn selector_matches(selector: &NodeSelector, node: &Node) -> bool {
     let mut terms = selector.node_selector_terms.iter();
     terms.any(|term| term_matches(term, node))
 }
 
 /// Whether the scheduler, which can ask something of all nodes, would use this one.
 pub(super) fn is_allowed_by(scheduler: &Scheduler, node: &Node) -> bool {
-    required(scheduler.added_affinity.as_ref()).is_none_or(|selector| picks(selector, node))
+    required(scheduler.added_affinity.as_ref())
+        .is_none_or(|selector| selector_matches(selector, node))
 }
 
 /// Whether the pod has a node selector or required node affinity.
-pub(super) fn selects(spec: &PodSpec) -> bool {
+pub(super) fn has_requirements(spec: &PodSpec) -> bool {
     let selector = spec.node_selector.as_ref();
     selector.is_some_and(|it| !it.is_empty()) || required(affinity(spec)).is_some()
 }
@@ -83,11 +84,11 @@ pub(super) fn selects(spec: &PodSpec) -> bool {
 /// Whether the pod's nodeSelector and required node affinity allow the node.
 pub(crate) fn allows(spec: &PodSpec, node: &Node) -> bool {
     // Most pods take any node: theirs need not be looked at.
-    if !selects(spec) {
+    if !has_requirements(spec) {
         return true;
     }
     unmet_labels(spec, node).next().is_none()
-        && required(affinity(spec)).is_none_or(|selector| picks(selector, node))
+        && required(affinity(spec)).is_none_or(|selector| selector_matches(selector, node))
 }
 
 /// The labels of the pod's nodeSelector that a node does not have.
@@ -142,7 +143,7 @@ pub(super) fn preference(spec: &PodSpec, scheduler: &Scheduler, node: &Node) -> 
 }
 
 /// Whether there is a preferred term.
-pub(super) fn prefers(spec: &PodSpec, scheduler: &Scheduler) -> bool {
+pub(super) fn has_preferences(spec: &PodSpec, scheduler: &Scheduler) -> bool {
     let all = [affinity(spec), scheduler.added_affinity.as_ref()];
     all.into_iter().flatten().any(|affinity| {
         let preferred = &affinity.preferred_during_scheduling_ignored_during_execution;

@@ -12,10 +12,10 @@ use serde_json::json;
 use trireme_model::kinds;
 
 use super::cluster::{Cluster, NodeState};
+use super::cycle_state::CycleState;
 use super::diagnosis::Preemption;
-use super::profile::Profile;
 use super::{SCHEDULER_NAME, filter, named_scheduler, priority};
-use crate::control::{budget_covers, disrupted};
+use crate::control::{budget_covers, disruption_condition};
 use crate::intent::{Action, EventRecord, Intent, Propagation, Subresource};
 use crate::key::ObjectKey;
 use crate::pod::{is_finished, is_terminating};
@@ -25,17 +25,17 @@ use crate::view::in_namespace;
 const MAX_CANDIDATES: usize = 100;
 
 /// Pods that this plan has told to go already, by uid.
-pub(super) type Leaving<'a> = BTreeSet<&'a str>;
+pub(super) type PreemptedPods<'a> = BTreeSet<&'a str>;
 
 /// Where there will be room.
-pub(super) struct Room<'a> {
+pub(super) struct Candidate<'a> {
     pub node: usize,
     /// Who has to be told to go; nobody where all that is missing is on its way out.
     pub victims: Vec<&'a Arc<Pod>>,
 }
 
 /// What a node loses, the most important first.
-type Loss = (
+type PreemptionCost = (
     usize,
     Option<i32>,
     i64,
@@ -58,8 +58,8 @@ pub(super) fn policy(cluster: &Cluster<'_>, pod: &Pod) -> Preemption {
     let spec = pod.spec.as_ref();
     let declined = spec.and_then(|it| it.preemption_policy.as_deref()) == Some("Never");
     match cluster.schedulers.named(named_scheduler(pod)) {
-        Some(scheduler) if !scheduler.preempts() => Preemption::Off,
-        _ if declined => Preemption::Declined,
+        Some(scheduler) if !scheduler.preempts() => Preemption::Disabled,
+        _ if declined => Preemption::Never,
         _ => Preemption::Possible,
     }
 }
@@ -68,49 +68,50 @@ pub(super) fn policy(cluster: &Cluster<'_>, pod: &Pod) -> Preemption {
 pub(super) fn find<'a>(
     cluster: &mut Cluster<'a>,
     pod: &Arc<Pod>,
-    leaving: &Leaving<'a>,
-) -> Option<Room<'a>> {
-    let nobody = cluster.lowest_priority() >= priority(pod) && cluster.rivals.is_empty();
-    if nobody || policy(cluster, pod) != Preemption::Possible {
+    preempted: &PreemptedPods<'a>,
+) -> Option<Candidate<'a>> {
+    let no_victims = cluster.lowest_priority() >= priority(pod) && cluster.yielding_pods.is_empty();
+    if no_victims || policy(cluster, pod) != Preemption::Possible {
         return None;
     }
     let status = pod.status.as_ref();
     let nominated = status.and_then(|status| status.nominated_node_name.as_deref());
-    let mut profile = Profile::of(cluster, pod)?;
+    let mut profile = CycleState::of(cluster, pod)?;
     let nodes = cluster.nodes.len();
-    let mut best: Option<(Loss, Room<'a>)> = None;
+    let mut best: Option<(PreemptionCost, Candidate<'a>)> = None;
     let mut candidates = 0;
     for offset in 0..nodes {
         let node = (cluster.next_start + offset) % nodes;
-        let Some((mut loss, victims)) = give_way(cluster, &mut profile, node, leaving) else {
+        let Some((mut cost, victims)) = select_victims(cluster, &mut profile, node, preempted)
+        else {
             continue;
         };
         // Of equals, the one that was promised before.
-        loss.5 = nominated != Some(cluster.nodes[node].name);
-        if best.as_ref().is_none_or(|(least, _)| loss < *least) {
-            best = Some((loss, Room { node, victims }));
+        cost.5 = nominated != Some(cluster.nodes[node].name);
+        if best.as_ref().is_none_or(|(least, _)| cost < *least) {
+            best = Some((cost, Candidate { node, victims }));
         }
         candidates += 1;
         if candidates == MAX_CANDIDATES {
             break;
         }
     }
-    best.map(|(_, room)| room)
+    best.map(|(_, candidate)| candidate)
 }
 
 /// The fewest pods of a node without which the pod of `profile` fits there. The profile is in the end as it was.
-fn give_way<'a>(
+fn select_victims<'a>(
     cluster: &Cluster<'a>,
-    profile: &mut Profile<'_>,
+    profile: &mut CycleState<'_>,
     node: usize,
-    leaving: &Leaving<'a>,
-) -> Option<(Loss, Vec<&'a Arc<Pod>>)> {
+    preempted: &PreemptedPods<'a>,
+) -> Option<(PreemptionCost, Vec<&'a Arc<Pod>>)> {
     let state = &cluster.nodes[node];
     let own = priority(profile.pod);
     let lower = cluster.view.pods_on(state.name);
     let mut lower: Vec<&'a Arc<Pod>> = lower
         .filter(|pod| !is_finished(pod))
-        .filter(|pod| priority(pod) < own || cluster.rivals.contains(uid(pod)))
+        .filter(|pod| priority(pod) < own || cluster.yielding_pods.contains(uid(pod)))
         .collect();
     if lower.is_empty() {
         return None;
@@ -121,41 +122,41 @@ fn give_way<'a>(
         if let Some(demand) = demand(pod) {
             trial.usage.subtract(demand);
         }
-        profile.shift(cluster, pod, node, -1);
+        profile.adjust(cluster, pod, node, -1);
     }
     if filter::check(profile, &trial, node).is_err() {
         for pod in &lower {
-            profile.shift(cluster, pod, node, 1);
+            profile.adjust(cluster, pod, node, 1);
         }
         return None;
     }
     // Who matters most is let back first, those whose budget would be broken before all others.
     lower.sort_by_key(|pod| (Reverse(priority(pod)), started(pod), uid(pod)));
-    let breaks = broken(cluster, &lower);
-    let goes = |pod: &Pod| is_terminating(pod) || leaving.contains(uid(pod));
-    lower.sort_by_key(|pod| (goes(pod), !breaks.contains(uid(pod))));
-    let mut gone = Vec::new();
+    let violating = pdb_violations(cluster, &lower);
+    let is_leaving = |pod: &Pod| is_terminating(pod) || preempted.contains(uid(pod));
+    lower.sort_by_key(|pod| (is_leaving(pod), !violating.contains(uid(pod))));
+    let mut evicted = Vec::new();
     for pod in lower {
         let Some(demand) = demand(pod) else { continue };
         trial.usage.add(demand);
-        profile.shift(cluster, pod, node, 1);
+        profile.adjust(cluster, pod, node, 1);
         if filter::check(profile, &trial, node).is_err() {
             trial.usage.subtract(demand);
-            profile.shift(cluster, pod, node, -1);
-            gone.push(pod);
+            profile.adjust(cluster, pod, node, -1);
+            evicted.push(pod);
         }
     }
-    for pod in &gone {
-        profile.shift(cluster, pod, node, 1);
+    for pod in &evicted {
+        profile.adjust(cluster, pod, node, 1);
     }
-    let mut victims = gone;
-    victims.retain(|pod| !goes(pod));
+    let mut victims = evicted;
+    victims.retain(|pod| !is_leaving(pod));
     let highest = victims.iter().map(|pod| priority(pod)).max();
     let of_highest = victims.iter().filter(|pod| Some(priority(pod)) == highest);
-    let loss = (
+    let cost = (
         victims
             .iter()
-            .filter(|pod| breaks.contains(uid(pod)))
+            .filter(|pod| violating.contains(uid(pod)))
             .count(),
         highest,
         // From zero, so that each further victim counts whatever its priority.
@@ -167,11 +168,11 @@ fn give_way<'a>(
         Reverse(of_highest.filter_map(|pod| started(pod)).min()),
         false,
     );
-    Some((loss, victims))
+    Some((cost, victims))
 }
 
 /// Those of the pods that their budgets do not let go, were all to go in this order.
-fn broken<'a>(cluster: &Cluster<'a>, pods: &[&'a Arc<Pod>]) -> BTreeSet<&'a str> {
+fn pdb_violations<'a>(cluster: &Cluster<'a>, pods: &[&'a Arc<Pod>]) -> BTreeSet<&'a str> {
     let mut left: BTreeMap<&ObjectKey, i32> = BTreeMap::new();
     let mut broken = BTreeSet::new();
     for pod in pods {
@@ -203,8 +204,9 @@ pub(super) fn evict(victim: &Pod, preemptor: &Pod, node: &str, now: Timestamp) -
     let mut intents = Vec::new();
     let mut status = victim.status.clone().unwrap_or_default();
     let message = format!("{SCHEDULER_NAME}: preempting to accommodate a higher priority pod");
-    let marks = disrupted::mark(&mut status, "PreemptionByScheduler", &message, now);
-    if marks {
+    let condition_added =
+        disruption_condition::mark(&mut status, "PreemptionByScheduler", &message, now);
+    if condition_added {
         let metadata =
             json!({"uid": uid(victim), "resourceVersion": victim.metadata.resource_version});
         let action = Action::Patch {
@@ -228,7 +230,7 @@ pub(super) fn evict(victim: &Pod, preemptor: &Pod, node: &str, now: Timestamp) -
     intents.push(
         Intent::new(SCHEDULER_NAME, reason, action)
             .with_event(event)
-            .in_wave(marks.into()),
+            .in_wave(condition_added.into()),
     );
     intents
 }

@@ -7,107 +7,113 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
 use super::cluster::Cluster;
 use super::diagnosis::Diagnosis;
-use super::place::place;
-use super::preemption::{self, Leaving};
-use super::streak::Streak;
-use super::{devices, mounts};
+use super::equivalent_pods::EquivalentPods;
+use super::preemption::{self, PreemptedPods};
+use super::select_node::select_node;
+use super::{dra, volume_binding};
 use crate::intent::Intent;
 use crate::key::ObjectKey;
 use crate::storage::claims_of;
 use crate::view::{View, controller_of};
 
 /// What the scheduler says to a pod whose turn it is.
-pub(super) enum Answer<'a> {
-    Goes {
+pub(super) enum Decision<'a> {
+    Scheduled {
         node: &'a str,
         /// What has to be written first, so that its claims get their volumes and devices there; `None` where they have them.
-        wanted: Option<Vec<Intent>>,
+        pre_bind: Option<Vec<Intent>>,
     },
     /// It fits nowhere yet, and goes to this node when others have gone.
-    Follows {
+    Nominated {
         node: &'a str,
         /// Who has to be told to go.
         victims: Vec<&'a Arc<Pod>>,
         message: String,
     },
     /// No node takes it, and why.
-    Waits(String),
+    Unschedulable(String),
 }
 
 pub(super) struct Round<'a> {
     pub cluster: Cluster<'a>,
-    pub leaving: Leaving<'a>,
-    failures: Failures<'a>,
-    pub streak: Streak<'a>,
+    pub preempted: PreemptedPods<'a>,
+    failures: FailureCache<'a>,
+    pub equivalent_pods: EquivalentPods<'a>,
 }
 
 impl<'a> Round<'a> {
     pub fn new(view: &'a View, seed: u64) -> Round<'a> {
         Round {
             cluster: Cluster::new(view, seed),
-            leaving: Leaving::new(),
-            failures: Failures::default(),
-            streak: Streak::default(),
+            preempted: PreemptedPods::new(),
+            failures: FailureCache::default(),
+            equivalent_pods: EquivalentPods::default(),
         }
     }
 
-    /// Keeps volumes and devices on a node for a pod; answers what [`Answer::Goes`] has as `wanted`.
-    pub fn supply(&mut self, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
-        let mut wanted = mounts::missing(&mut self.cluster, pod, node);
-        if let Some(more) = devices::missing(&mut self.cluster, pod, node) {
+    /// Keeps volumes and devices on a node for a pod; answers what [`Decision::Scheduled`] has as `wanted`.
+    pub fn reserve_claims(&mut self, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
+        let mut wanted = volume_binding::pre_bind(&mut self.cluster, pod, node);
+        if let Some(more) = dra::allocate(&mut self.cluster, pod, node) {
             wanted.get_or_insert_default().extend(more);
         }
         wanted
     }
 
     /// For a pod that others make room for: nothing is written until they have gone.
-    pub fn keep_devices(&mut self, pod: &Pod, node: usize) {
-        devices::missing(&mut self.cluster, pod, node);
+    pub fn reserve_devices(&mut self, pod: &Pod, node: usize) {
+        dra::allocate(&mut self.cluster, pod, node);
     }
 
-    pub fn ask(&mut self, pod: &'a Arc<Pod>) -> Answer<'a> {
-        if let Some(message) = self.failures.of_twin(&self.cluster, pod) {
-            return Answer::Waits(message.to_owned());
+    pub fn schedule_one(&mut self, pod: &'a Arc<Pod>) -> Decision<'a> {
+        if let Some(message) = self.failures.equivalent_failure(&self.cluster, pod) {
+            return Decision::Unschedulable(message.to_owned());
         }
-        let placed = match self.streak.place(&mut self.cluster, pod) {
+        let placed = match self.equivalent_pods.place(&mut self.cluster, pod) {
             Some(node) => Ok(node),
-            None => place(&mut self.cluster, pod),
+            None => select_node(&mut self.cluster, pod),
         };
         let diagnosis = match placed {
             Ok(node) => {
-                let wanted = self.supply(pod, node);
+                let wanted = self.reserve_claims(pod, node);
                 self.cluster.commit(pod, node);
                 let node = self.cluster.nodes[node].name;
-                return Answer::Goes { node, wanted };
+                return Decision::Scheduled {
+                    node,
+                    pre_bind: wanted,
+                };
             }
             Err(diagnosis) => diagnosis,
         };
-        if let Some(room) = preemption::find(&mut self.cluster, pod, &self.leaving) {
-            let uids = room.victims.iter().map(|it| it.metadata.uid.as_deref());
-            self.leaving.extend(uids.flatten());
-            self.cluster.reserve(pod, room.node);
-            self.keep_devices(pod, room.node);
-            self.streak.end();
-            return Answer::Follows {
-                node: self.cluster.nodes[room.node].name,
-                victims: room.victims,
+        if let Some(candidate) = preemption::find(&mut self.cluster, pod, &self.preempted) {
+            let uids = candidate
+                .victims
+                .iter()
+                .map(|it| it.metadata.uid.as_deref());
+            self.preempted.extend(uids.flatten());
+            self.cluster.reserve(pod, candidate.node);
+            self.reserve_devices(pod, candidate.node);
+            self.equivalent_pods.reset();
+            return Decision::Nominated {
+                node: self.cluster.nodes[candidate.node].name,
+                victims: candidate.victims,
                 message: diagnosis.reasons(),
             };
         }
         let message = diagnosis.message();
         self.failures.remember(pod, message.clone(), &diagnosis);
-        Answer::Waits(message)
+        Decision::Unschedulable(message)
     }
 }
 
 /// Unlike pods of one controller whose failures are remembered: all that a rollout has, and few enough to compare with
 /// each pod that comes.
-const MAX_UNLIKE: usize = 8;
+const MAX_CACHED_FAILURES: usize = 8;
 
 /// Pods that found no node in this plan, by controller: their equals need not try again, because a
 /// plan only ever takes room away.
 #[derive(Default)]
-pub(super) struct Failures<'a> {
+pub(super) struct FailureCache<'a> {
     by_controller: BTreeMap<&'a str, VecDeque<(&'a Arc<Pod>, String)>>,
 }
 
@@ -118,7 +124,7 @@ fn controller_uid(pod: &Pod) -> &str {
 
 /// Whether two pods of one controller ask the same of nodes. Their specifications are hardly ever equal: each has a volume
 /// with a name of its own.
-pub(super) fn are_twins(cluster: &Cluster<'_>, one: &Pod, other: &Pod) -> bool {
+pub(super) fn are_equivalent(cluster: &Cluster<'_>, one: &Pod, other: &Pod) -> bool {
     let demand = |pod: &Pod| cluster.demands.get(&ObjectKey::of(&pod.metadata));
     let alike = |one: &PodSpec, other: &PodSpec| {
         one.priority == other.priority
@@ -138,25 +144,25 @@ pub(super) fn are_twins(cluster: &Cluster<'_>, one: &Pod, other: &Pod) -> bool {
             .zip(other.spec.as_ref())
             .is_some_and(|(one, other)| alike(one, other))
         && claims_of(one).eq(claims_of(other))
-        && devices::are_alike(cluster.view, one, other)
+        && dra::are_equivalent(cluster.view, one, other)
 }
 
-impl<'a> Failures<'a> {
-    pub fn of_twin(&self, cluster: &Cluster<'_>, pod: &Pod) -> Option<&str> {
-        let known = self.by_controller.get(controller_uid(pod))?;
-        known
+impl<'a> FailureCache<'a> {
+    pub fn equivalent_failure(&self, cluster: &Cluster<'_>, pod: &Pod) -> Option<&str> {
+        let cached = self.by_controller.get(controller_uid(pod))?;
+        cached
             .iter()
-            .find(|(twin, _)| are_twins(cluster, twin, pod))
+            .find(|(other, _)| are_equivalent(cluster, other, pod))
             .map(|(_, message)| message.as_str())
     }
 
     pub fn remember(&mut self, pod: &'a Arc<Pod>, message: String, diagnosis: &Diagnosis<'_>) {
         // Who waits for company may find it later in the same plan.
-        if diagnosis.may_be_cured_by_company {
+        if diagnosis.has_pod_affinity {
             return;
         }
-        let known = self.by_controller.entry(controller_uid(pod)).or_default();
-        known.truncate(MAX_UNLIKE - 1);
-        known.push_front((pod, message));
+        let cached = self.by_controller.entry(controller_uid(pod)).or_default();
+        cached.truncate(MAX_CACHED_FAILURES - 1);
+        cached.push_front((pod, message));
     }
 }

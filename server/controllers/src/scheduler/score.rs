@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Taint;
 use trireme_model::scheduler::{Resource, Scheduler, Strategy};
 
 use super::cluster::{Cluster, NodeState};
-use super::profile::Profile;
-use super::{devices, nodeaffinity, spread, toleration};
+use super::cycle_state::CycleState;
+use super::{dra, nodeaffinity, spread, toleration};
 use crate::view::{PodDemand, Resources};
 
 /// In the order of [`scores`].
@@ -20,22 +20,22 @@ pub(super) const PLUGINS: [&str; 8] = [
     "PodTopologySpread",
     "InterPodAffinity",
     "ImageLocality",
-    devices::PLUGIN,
+    dra::PLUGIN,
 ];
 
 pub(super) const MAX_SCORE: i64 = 100;
 
 /// What the room on each node is worth to the pod that asked last. The next mostly asks the same, and one node has changed.
 #[derive(Default)]
-pub(super) struct Rooms {
-    asker: Option<(Arc<Scheduler>, PodDemand)>,
+pub(super) struct ResourceScoreCache {
+    cached_for: Option<(Arc<Scheduler>, PodDemand)>,
     /// By position of the node: [`allocated`] and [`balanced_allocation`].
     scores: Vec<Option<(i64, i64)>>,
 }
 
-impl Rooms {
+impl ResourceScoreCache {
     /// The node has more or less room now.
-    pub fn forget(&mut self, node: usize) {
+    pub fn invalidate(&mut self, node: usize) {
         if let Some(scores) = self.scores.get_mut(node) {
             *scores = None;
         }
@@ -44,14 +44,14 @@ impl Rooms {
     fn of(
         &mut self,
         all: &[NodeState<'_>],
-        profile: &Profile<'_>,
+        profile: &CycleState<'_>,
         nodes: &[usize],
     ) -> (Vec<i64>, Vec<i64>) {
-        let is_same = self.asker.as_ref().is_some_and(|(scheduler, demand)| {
+        let is_same = self.cached_for.as_ref().is_some_and(|(scheduler, demand)| {
             Arc::ptr_eq(scheduler, &profile.scheduler) && *demand == profile.demand
         });
         if !is_same {
-            self.asker = Some((profile.scheduler.clone(), profile.demand.clone()));
+            self.cached_for = Some((profile.scheduler.clone(), profile.demand.clone()));
             self.scores.clear();
             self.scores.resize(all.len(), None);
         }
@@ -59,7 +59,7 @@ impl Rooms {
             let state = &all[*node];
             *self.scores[*node].get_or_insert_with(|| {
                 (
-                    allocated(profile, state),
+                    resources_fit(profile, state),
                     balanced_allocation(profile, state),
                 )
             })
@@ -71,7 +71,7 @@ impl Rooms {
 /// Scores per plugin, then per node of `nodes`; none by claims for a pod that has none.
 pub(super) fn scores(
     cluster: &Cluster<'_>,
-    profile: &Profile<'_>,
+    profile: &CycleState<'_>,
     nodes: &[usize],
 ) -> [Vec<i64>; PLUGINS.len()] {
     let each = |score: &dyn Fn(&NodeState<'_>) -> i64| -> Vec<i64> {
@@ -81,13 +81,13 @@ pub(super) fn scores(
             .collect()
     };
     let (allocated, balanced) = cluster
-        .rooms
+        .score_cache
         .borrow_mut()
         .of(&cluster.nodes, profile, nodes);
     [
-        fewest_best(each(&|state| intolerable(profile, &state.discouragements))),
+        normalize_reverse(each(&|state| intolerable(profile, &state.soft_taints))),
         if profile.prefers_nodes {
-            most_best(each(&|state| {
+            normalize(each(&|state| {
                 nodeaffinity::preference(profile.spec, &profile.scheduler, state.node)
             }))
         } else {
@@ -102,19 +102,19 @@ pub(super) fn scores(
             profile.spread_needs_all_labels,
             nodes,
         ),
-        profile.company.score(nodes),
+        profile.pod_affinity.score(nodes),
         profile.images.score(nodes),
         profile.claims.as_ref().map_or_else(Vec::new, |claims| {
-            let score = |node: &usize| claims.verdict(&cluster.nodes[*node], *node).unwrap_or(0);
-            most_best(nodes.iter().map(score).collect())
+            let score = |node: &usize| claims.evaluate(&cluster.nodes[*node], *node).unwrap_or(0);
+            normalize(nodes.iter().map(score).collect())
         }),
     ]
 }
 
 /// What of the weighted sum changes with the room on a node.
-pub(super) fn of_room(profile: &Profile<'_>, state: &NodeState<'_>) -> i64 {
+pub(super) fn resource_score(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     let weight = |plugin| profile.scheduler.weight(plugin);
-    weight("NodeResourcesFit") * allocated(profile, state)
+    weight("NodeResourcesFit") * resources_fit(profile, state)
         + weight("NodeResourcesBalancedAllocation") * balanced_allocation(profile, state)
 }
 
@@ -135,7 +135,7 @@ pub(super) fn totals(
 }
 
 /// Scales so that the highest count gets 100.
-fn most_best(counts: Vec<i64>) -> Vec<i64> {
+fn normalize(counts: Vec<i64>) -> Vec<i64> {
     let most = counts.iter().copied().max().unwrap_or(0);
     if most == 0 {
         return counts;
@@ -147,7 +147,7 @@ fn most_best(counts: Vec<i64>) -> Vec<i64> {
 }
 
 /// Scales so that a count of zero gets 100.
-fn fewest_best(counts: Vec<i64>) -> Vec<i64> {
+fn normalize_reverse(counts: Vec<i64>) -> Vec<i64> {
     let most = counts.iter().copied().max().unwrap_or(0);
     let scaled = |count: i64| {
         if most == 0 {
@@ -159,7 +159,7 @@ fn fewest_best(counts: Vec<i64>) -> Vec<i64> {
     counts.into_iter().map(scaled).collect()
 }
 
-fn intolerable(profile: &Profile<'_>, taints: &[&Taint]) -> i64 {
+fn intolerable(profile: &CycleState<'_>, taints: &[&Taint]) -> i64 {
     let bad = taints
         .iter()
         .filter(|taint| !toleration::any_tolerates(profile.tolerations, taint));
@@ -169,7 +169,7 @@ fn intolerable(profile: &Profile<'_>, taints: &[&Taint]) -> i64 {
 /// What is asked for of a resource when the pod is there, and what the node has. Nothing where that does not count: the node
 /// has none, or the pod wants none of what is no part of every node.
 fn amounts(
-    profile: &Profile<'_>,
+    profile: &CycleState<'_>,
     state: &NodeState<'_>,
     resource: &Resource,
 ) -> Option<(i64, i64)> {
@@ -178,27 +178,27 @@ fn amounts(
         &profile.demand.requests,
         state.allocatable,
     ];
-    let [used, wants, has] = match resource {
+    let [used, request, has] = match resource {
         Resource::Cpu => all.map(|it| it.cpu_milli),
         Resource::Memory => all.map(|it| it.memory_bytes),
         Resource::EphemeralStorage => all.map(|it| it.ephemeral_storage_bytes),
         Resource::Extended(name) => {
             let of = |it: &Resources| it.extended.get(name).copied().unwrap_or(0);
-            let [used, wants, has] = all.map(of);
-            [used, wants, if wants == 0 { 0 } else { has }]
+            let [used, request, has] = all.map(of);
+            [used, request, if request == 0 { 0 } else { has }]
         }
     };
-    (has > 0).then(|| (used.saturating_add(wants), has))
+    (has > 0).then(|| (used.saturating_add(request), has))
 }
 
 /// As [`amounts`], where a container that asks for no cpu or memory counts as if it did.
 fn scored_amounts(
-    profile: &Profile<'_>,
+    profile: &CycleState<'_>,
     state: &NodeState<'_>,
     resource: &Resource,
 ) -> Option<(i64, i64)> {
     let (usage, demand) = (&state.usage, &profile.demand);
-    let (used, wants, has) = match resource {
+    let (used, request, has) = match resource {
         Resource::Cpu => (
             usage.scored_cpu_milli,
             demand.scored_cpu_milli,
@@ -211,11 +211,11 @@ fn scored_amounts(
         ),
         other => return amounts(profile, state, other),
     };
-    (has > 0).then(|| (used.saturating_add(wants), has))
+    (has > 0).then(|| (used.saturating_add(request), has))
 }
 
 /// How much is used, or left, as the scheduler likes it; on average over its resources.
-fn allocated(profile: &Profile<'_>, state: &NodeState<'_>) -> i64 {
+fn resources_fit(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     let fit = &profile.scheduler.fit;
     let (mut sum, mut weights) = (0, 0);
     for (resource, weight) in &fit.resources {
@@ -227,7 +227,7 @@ fn allocated(profile: &Profile<'_>, state: &NodeState<'_>) -> i64 {
             Strategy::LeastAllocated => share(has - used, has, MAX_SCORE),
             Strategy::MostAllocated => share(used.min(has), has, MAX_SCORE),
             Strategy::RequestedToCapacityRatio(shape) => {
-                match height(shape, share(used.min(has), has, 100)) {
+                match interpolate(shape, share(used.min(has), has, 100)) {
                     // What is worth nothing does not count.
                     0 => continue,
                     score => score,
@@ -245,7 +245,7 @@ fn allocated(profile: &Profile<'_>, state: &NodeState<'_>) -> i64 {
 }
 
 /// That of a line through points that are further and further to the right; it is level before the first and after the last.
-fn height(points: &[(i64, i64)], at: i64) -> i64 {
+fn interpolate(points: &[(i64, i64)], at: i64) -> i64 {
     let right = points.partition_point(|(x, _)| *x < at);
     match (
         right.checked_sub(1).map(|left| points[left]),
@@ -268,7 +268,7 @@ pub(super) fn share(part: i64, whole: i64, unit: i64) -> i64 {
 }
 
 /// How equally resources are used: 100 less the standard deviation of their shares.
-fn balanced_allocation(profile: &Profile<'_>, state: &NodeState<'_>) -> i64 {
+fn balanced_allocation(profile: &CycleState<'_>, state: &NodeState<'_>) -> i64 {
     const UNIT: i64 = 1_000_000;
     let resources = profile.scheduler.balanced.iter();
     let amounts = resources.filter_map(|resource| amounts(profile, state, resource));
@@ -296,13 +296,13 @@ fn balanced_allocation(profile: &Profile<'_>, state: &NodeState<'_>) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use super::height;
+    use super::interpolate;
 
     #[test]
-    fn a_shape_goes_straight_from_point_to_point() {
+    fn interpolates_linearly_between_points() {
         let shape = [(20, 0), (60, 100), (100, 40)];
-        let heights = [0, 20, 30, 60, 80, 100].map(|at| height(&shape, at));
+        let heights = [0, 20, 30, 60, 80, 100].map(|at| interpolate(&shape, at));
         assert_eq!(heights, [0, 0, 25, 100, 70, 40]);
-        assert_eq!(height(&[(50, 7)], 80), 7);
+        assert_eq!(interpolate(&[(50, 7)], 80), 7);
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::cluster::{Cluster, position};
+use super::cycle_state::CycleState;
 use super::diagnosis::Diagnosis;
-use super::profile::Profile;
 use super::{filter, preemption, score};
 use crate::digest::{fnv1a, mix};
 
@@ -24,13 +24,16 @@ fn nodes_to_find(nodes: usize) -> usize {
 }
 
 /// The position of the node for the pod, or why there is none.
-pub(super) fn place<'a>(cluster: &mut Cluster<'a>, pod: &Arc<Pod>) -> Result<usize, Diagnosis<'a>> {
+pub(super) fn select_node<'a>(
+    cluster: &mut Cluster<'a>,
+    pod: &Arc<Pod>,
+) -> Result<usize, Diagnosis<'a>> {
     let nodes = cluster.nodes.len();
     let mut diagnosis = Diagnosis::new(nodes, preemption::policy(cluster, pod));
-    let Some(profile) = Profile::of(cluster, pod) else {
+    let Some(profile) = CycleState::of(cluster, pod) else {
         return Err(diagnosis);
     };
-    diagnosis.may_be_cured_by_company = profile.company.seeks_company();
+    diagnosis.has_pod_affinity = profile.pod_affinity.has_required_affinity();
     // Where others made room for it.
     let nominated = pod
         .status
@@ -42,38 +45,38 @@ pub(super) fn place<'a>(cluster: &mut Cluster<'a>, pod: &Arc<Pod>) -> Result<usi
         return Ok(node);
     }
     let enough = nodes_to_find(nodes);
-    let mut fitting = Vec::with_capacity(enough);
-    let mut looked_at = 0;
+    let mut feasible = Vec::with_capacity(enough);
+    let mut evaluated = 0;
     for offset in 0..nodes {
         let node = (cluster.next_start + offset) % nodes;
-        looked_at += 1;
+        evaluated += 1;
         match filter::check(&profile, &cluster.nodes[node], node) {
-            Ok(()) => fitting.push(node),
-            Err(refusal) => diagnosis.add(refusal),
+            Ok(()) => feasible.push(node),
+            Err(rejection) => diagnosis.add(rejection),
         }
-        if fitting.len() >= enough {
+        if feasible.len() >= enough {
             break;
         }
     }
     if nodes > 0 {
-        cluster.next_start = (cluster.next_start + looked_at) % nodes;
+        cluster.next_start = (cluster.next_start + evaluated) % nodes;
     }
-    match fitting[..] {
+    match feasible[..] {
         [] => Err(diagnosis),
         [only] => Ok(only),
-        _ => Ok(best(cluster, &profile, &fitting)),
+        _ => Ok(best(cluster, &profile, &feasible)),
     }
 }
 
-fn best(cluster: &Cluster<'_>, profile: &Profile<'_>, fitting: &[usize]) -> usize {
-    let scores = score::scores(cluster, profile, fitting);
-    let totals = score::totals(&profile.scheduler, &scores, fitting.len());
+fn best(cluster: &Cluster<'_>, profile: &CycleState<'_>, feasible: &[usize]) -> usize {
+    let scores = score::scores(cluster, profile, feasible);
+    let totals = score::totals(&profile.scheduler, &scores, feasible.len());
     let uid = profile.pod.metadata.uid.as_deref().unwrap_or_default();
-    let draw = cluster.seed ^ fnv1a(uid.as_bytes());
-    let ranked = fitting.iter().zip(&totals);
+    let random = cluster.seed ^ fnv1a(uid.as_bytes());
+    let ranked = feasible.iter().zip(&totals);
     // Of equals, the one the seed puts first for this pod.
-    let best = ranked.max_by_key(|(node, total)| (**total, mix(draw ^ **node as u64)));
-    best.map_or(fitting[0], |(node, _)| *node)
+    let best = ranked.max_by_key(|(node, total)| (**total, mix(random ^ **node as u64)));
+    best.map_or(feasible[0], |(node, _)| *node)
 }
 
 #[cfg(test)]
@@ -81,7 +84,7 @@ mod tests {
     use super::nodes_to_find;
 
     #[test]
-    fn the_share_searched_shrinks_with_the_cluster() {
+    fn sampled_fraction_shrinks_with_cluster_size() {
         assert_eq!(nodes_to_find(10), 10);
         assert_eq!(nodes_to_find(100), 100);
         assert_eq!(nodes_to_find(150), 100);

@@ -8,9 +8,9 @@ pub(super) const PODS: &str = "pods";
 pub(super) struct Shortage {
     pub resource: Cow<'static, str>,
     /// This and the others: thousandths of cpu, bytes, or pieces.
-    pub wants: i64,
+    pub requested: i64,
     pub free: i64,
-    pub has: i64,
+    pub allocatable: i64,
 }
 
 /// What is lacking, if anything is: what a pod does not ask for can not.
@@ -23,9 +23,9 @@ pub(super) fn of(
     let free = has.saturating_sub(used);
     (wants > 0 && wants > free).then(|| Shortage {
         resource: resource(),
-        wants,
+        requested: wants,
         free,
-        has,
+        allocatable: has,
     })
 }
 
@@ -39,19 +39,19 @@ impl Shortage {
     }
 
     /// More than the node has even when it is empty.
-    pub fn is_hopeless(&self) -> bool {
-        self.resource != PODS && self.wants > self.has
+    pub fn exceeds_allocatable(&self) -> bool {
+        self.resource != PODS && self.requested > self.allocatable
     }
 
     /// `wants 3, free 1.2 of 4`. What is wanted is rounded up and what there is down, so that the first always looks like more.
     pub fn amounts(&self) -> String {
-        let wants = self.written(self.wants, true);
-        let free = self.written(self.free.max(0), false);
-        let has = self.written(self.has, false);
+        let wants = self.format_amount(self.requested, true);
+        let free = self.format_amount(self.free.max(0), false);
+        let has = self.format_amount(self.allocatable, false);
         format!("wants {wants}, free {free} of {has}")
     }
 
-    fn written(&self, amount: i64, up: bool) -> String {
+    fn format_amount(&self, amount: i64, up: bool) -> String {
         const BINARY: [(&str, u32); 6] = [
             ("Ei", 60),
             ("Pi", 50),
@@ -90,14 +90,14 @@ mod tests {
     use super::Shortage;
 
     #[test]
-    fn amounts_are_written_as_people_ask_for_them() {
+    fn formats_amounts_in_readable_units() {
         let amounts = |resource: &str, wants, free, has| {
             let resource = resource.to_owned().into();
             let shortage = Shortage {
                 resource,
-                wants,
+                requested: wants,
                 free,
-                has,
+                allocatable: has,
             };
             shortage.amounts()
         };

@@ -40,23 +40,23 @@ pub(super) struct HardSpread {
 }
 
 /// What is wrong with a node for a constraint.
-pub(super) enum Misfit {
+pub(super) enum Violation {
     /// It lacks the label of the topology key.
     Label,
     Skew,
 }
 
 impl HardSpread {
-    pub fn misfit(&self, node: usize) -> Option<Misfit> {
+    pub fn violation(&self, node: usize) -> Option<Violation> {
         let Some(domain) = self.domains.of_node[node] else {
-            return Some(Misfit::Label);
+            return Some(Violation::Label);
         };
         let there = self.counts[domain as usize] + self.own;
-        (there.saturating_sub(self.fewest) > self.max_skew).then_some(Misfit::Skew)
+        (there.saturating_sub(self.fewest) > self.max_skew).then_some(Violation::Skew)
     }
 
     /// Counts a pod out of its node, or in again.
-    pub fn shift(
+    pub fn adjust(
         &mut self,
         cluster: &Cluster<'_>,
         spec: &PodSpec,
@@ -102,7 +102,10 @@ fn fewest(counts: &[u32], counted: &[bool], has_enough: bool) -> u32 {
 
 fn scope(pod: &Pod, constraint: &TopologySpreadConstraint) -> Scope {
     // Without a selector a constraint counts nothing.
-    let mut selector = constraint.label_selector.clone().unwrap_or_else(nothing);
+    let mut selector = constraint
+        .label_selector
+        .clone()
+        .unwrap_or_else(match_nothing);
     for key in constraint.match_label_keys.iter().flatten() {
         let own = pod
             .metadata
@@ -121,7 +124,7 @@ fn scope(pod: &Pod, constraint: &TopologySpreadConstraint) -> Scope {
 }
 
 /// A selector that picks no object: an operator nobody knows.
-pub(super) fn nothing() -> LabelSelector {
+pub(super) fn match_nothing() -> LabelSelector {
     let never = k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement {
         key: String::new(),
         operator: "Never".to_owned(),
@@ -135,7 +138,8 @@ pub(super) fn nothing() -> LabelSelector {
 
 /// Whether [`is_counted`] holds for any node.
 fn counts_all(spec: &PodSpec, constraint: &TopologySpreadConstraint) -> bool {
-    !nodeaffinity::selects(spec) && constraint.node_taints_policy.as_deref() != Some("Honor")
+    !nodeaffinity::has_requirements(spec)
+        && constraint.node_taints_policy.as_deref() != Some("Honor")
 }
 
 /// Whether a node's pods count, by the constraint's inclusion policies.
@@ -187,7 +191,7 @@ pub(super) fn constraints<'p>(
     Cow::Owned(given.collect())
 }
 
-fn those<'a>(
+fn with_policy<'a>(
     constraints: &'a [TopologySpreadConstraint],
     when: &'static str,
 ) -> impl Iterator<Item = &'a TopologySpreadConstraint> {
@@ -201,18 +205,19 @@ pub(super) fn hard(
     spec: &PodSpec,
     constraints: &[TopologySpreadConstraint],
 ) -> Vec<HardSpread> {
-    let wanted: Vec<&TopologySpreadConstraint> = those(constraints, "DoNotSchedule").collect();
-    if wanted.is_empty() {
+    let required: Vec<&TopologySpreadConstraint> =
+        with_policy(constraints, "DoNotSchedule").collect();
+    if required.is_empty() {
         return Vec::new();
     }
-    let all: Vec<Arc<Domains>> = wanted
+    let all: Vec<Arc<Domains>> = required
         .iter()
         .map(|constraint| cluster.domains(&constraint.topology_key))
         .collect();
-    let mut result = Vec::with_capacity(wanted.len());
-    for (constraint, domains) in wanted.iter().zip(&all) {
+    let mut result = Vec::with_capacity(required.len());
+    for (constraint, domains) in required.iter().zip(&all) {
         let scope = scope(pod, constraint);
-        let own = u32::from(scope.picks(pod));
+        let own = u32::from(scope.matches(pod));
         let id = cluster.tallies.find(cluster.view, &cluster.nodes, scope);
         let tally = cluster.tallies.get(id);
         let mut counts = vec![0u32; domains.count];
@@ -278,7 +283,7 @@ pub(super) fn soft(
     constraints: &[TopologySpreadConstraint],
 ) -> (Vec<SoftSpread>, bool) {
     if !constraints.is_empty() || scheduler.spread.is_some() {
-        let soft = those(constraints, "ScheduleAnyway")
+        let soft = with_policy(constraints, "ScheduleAnyway")
             .map(|constraint| {
                 let scope = scope(pod, constraint);
                 let tally = cluster.tallies.find(cluster.view, &cluster.nodes, scope);
@@ -396,13 +401,13 @@ pub(super) fn score(
             }
         }
         let mut counts = vec![0u32; domains.count];
-        let choosy = constraint
+        let restricted = constraint
             .constraint
             .as_ref()
             .filter(|it| !counts_all(spec, it));
         for (node, count) in tally.present() {
             let counted =
-                choosy.is_none_or(|constraint| is_counted(cluster, node, spec, constraint));
+                restricted.is_none_or(|constraint| is_counted(cluster, node, spec, constraint));
             if let Some(domain) = domains.of_node[node].filter(|_| counted) {
                 counts[domain as usize] += count;
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
 use super::cluster::Cluster;
-use super::preemption::{self, Leaving};
+use super::preemption::{self, PreemptedPods};
 use super::priority;
 use crate::key::ObjectKey;
 use crate::storage::{
@@ -14,31 +14,35 @@ use crate::storage::{
 };
 use crate::view::View;
 
-pub(super) fn remedies<'a>(
+pub(super) fn suggest<'a>(
     cluster: &mut Cluster<'a>,
     pod: &Arc<Pod>,
-    leaving: &Leaving<'a>,
+    preempted: &PreemptedPods<'a>,
 ) -> Vec<String> {
     let view = cluster.view;
     let mut help: Vec<String> = claims_of(pod)
         .filter_map(|(key, ephemeral)| match view.claim(&key) {
             None if ephemeral => None,
             None => Some(format!("there has to be a claim {key}")),
-            Some(claim) => volume(view, &key, claim),
+            Some(claim) => volume_suggestion(view, &key, claim),
         })
         .collect();
-    help.extend(room(cluster, pod, leaving));
+    help.extend(preemption_suggestion(cluster, pod, preempted));
     help
 }
 
 /// What a claim lacks to get its volume.
-fn volume(view: &View, key: &ObjectKey, claim: &PersistentVolumeClaim) -> Option<String> {
+fn volume_suggestion(
+    view: &View,
+    key: &ObjectKey,
+    claim: &PersistentVolumeClaim,
+) -> Option<String> {
     if bound_volume(claim).is_some() || !candidates(view, claim).is_empty() {
         return None;
     }
     let size = requested(claim).and_then(|amounts| amounts.get("storage"));
     let size = size.map_or("any size", |size| size.0.as_str());
-    let by_hand = |class: &str| {
+    let manual = |class: &str| {
         format!("claim {key} waits for a free volume of {size}{class}, which somebody has to make")
     };
     match (class_name(claim), class_of(view, claim)) {
@@ -46,12 +50,12 @@ fn volume(view: &View, key: &ObjectKey, claim: &PersistentVolumeClaim) -> Option
             "claim {key} names no class, and none is the default"
         )),
         (None, _) => None,
-        (Some(""), _) => Some(by_hand(" without a class")),
+        (Some(""), _) => Some(manual(" without a class")),
         (Some(name), None) => Some(format!(
             "claim {key} names the class {name}, which is missing"
         )),
         (Some(name), Some(class)) if class.provisioner == NO_PROVISIONER => {
-            Some(by_hand(&format!(" and class {name}")))
+            Some(manual(&format!(" and class {name}")))
         }
         (_, Some(class)) if waits_for_consumer(class) => None,
         (_, Some(class)) => {
@@ -64,15 +68,23 @@ fn volume(view: &View, key: &ObjectKey, claim: &PersistentVolumeClaim) -> Option
 }
 
 /// The node where the least would have to go, did nobody matter more than the pod.
-fn room<'a>(cluster: &mut Cluster<'a>, pod: &Arc<Pod>, leaving: &Leaving<'a>) -> Option<String> {
+fn preemption_suggestion<'a>(
+    cluster: &mut Cluster<'a>,
+    pod: &Arc<Pod>,
+    preempted: &PreemptedPods<'a>,
+) -> Option<String> {
     let mut first = Pod::clone(pod);
     let spec = first.spec.as_mut()?;
     spec.priority = Some(i32::MAX);
     spec.preemption_policy = None;
-    let room = preemption::find(cluster, &Arc::new(first), leaving)?;
-    let highest = room.victims.iter().map(|victim| priority(victim)).max()?;
-    let node = cluster.nodes[room.node].name;
-    let names = names(&room.victims);
+    let candidate = preemption::find(cluster, &Arc::new(first), preempted)?;
+    let highest = candidate
+        .victims
+        .iter()
+        .map(|victim| priority(victim))
+        .max()?;
+    let node = cluster.nodes[candidate.node].name;
+    let names = names(&candidate.victims);
     Some(format!(
         "{node} would take it without {names}, who would go for a pod of a priority above {highest}"
     ))
@@ -86,7 +98,7 @@ fn names(pods: &[&Arc<Pod>]) -> String {
 }
 
 /// Who goes from a node, so that a pod can have it.
-pub(super) fn departure(node: &str, victims: &[&Arc<Pod>]) -> String {
+pub(super) fn describe_preemption(node: &str, victims: &[&Arc<Pod>]) -> String {
     match victims {
         [] => format!("{node} takes it when those that are leaving have gone"),
         _ => format!(

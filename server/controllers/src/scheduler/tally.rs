@@ -20,7 +20,7 @@ pub(super) struct Scope {
 }
 
 impl Scope {
-    pub fn picks(&self, pod: &Pod) -> bool {
+    pub fn matches(&self, pod: &Pod) -> bool {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         self.namespaces.iter().any(|it| it == namespace) && selects(&self.selector, &pod.metadata)
     }
@@ -62,9 +62,9 @@ impl Counts {
     fn subtract(&mut self, node: usize) {
         self.on_node[node] -= 1;
         if self.on_node[node] == 0
-            && let Some(place) = self.occupied.iter().rposition(|it| *it == node)
+            && let Some(position) = self.occupied.iter().rposition(|it| *it == node)
         {
-            self.occupied.remove(place);
+            self.occupied.remove(position);
         }
         self.total -= 1;
     }
@@ -101,7 +101,7 @@ impl<'a> Tallies<'a> {
 
     /// Whether a pod on a node is one of those that a tally counts.
     pub fn counts(&self, id: TallyId, pod: &Pod) -> bool {
-        is_counted(pod) && self.tallies[id].scope.picks(pod)
+        is_counted(pod) && self.tallies[id].scope.matches(pod)
     }
 
     /// The tally of a scope, counted now if this plan has not needed it yet. Pods that are going
@@ -112,11 +112,11 @@ impl<'a> Tallies<'a> {
             Some(label) => self.by_label.get(label),
             None => Some(&self.without_label),
         };
-        let known = candidates
+        let existing = candidates
             .into_iter()
             .flatten()
             .find(|id| self.tallies[**id].scope == scope);
-        if let Some(id) = known {
+        if let Some(id) = existing {
             return *id;
         }
         let mut counts = Counts {
@@ -128,7 +128,7 @@ impl<'a> Tallies<'a> {
         let labels = scope.selector.match_labels.as_ref().unwrap_or(&none);
         for namespace in &scope.namespaces {
             for pod in view.pods_labelled(namespace, labels) {
-                if !is_counted(pod) || !scope.picks(pod) {
+                if !is_counted(pod) || !scope.matches(pod) {
                     continue;
                 }
                 if let Some(node) = node_of(pod).and_then(|node| position(nodes, node)) {
@@ -136,20 +136,20 @@ impl<'a> Tallies<'a> {
                 }
             }
         }
-        let everyone: Vec<usize>;
+        let all: Vec<usize>;
         let placed: &[usize] = match &label {
             Some((name, value)) => self
                 .placed_by_label
                 .get(&(name.as_str(), value.as_str()))
                 .map_or(&[], Vec::as_slice),
             None => {
-                everyone = (0..self.placed.len()).collect();
-                &everyone
+                all = (0..self.placed.len()).collect();
+                &all
             }
         };
         for index in placed {
             let (pod, node) = self.placed[*index];
-            if scope.picks(pod) {
+            if scope.matches(pod) {
                 counts.add(node);
             }
         }
@@ -168,9 +168,9 @@ impl<'a> Tallies<'a> {
             placed.push(self.placed.len());
         }
         self.placed.push((pod, node));
-        for id in self.that_may_pick(pod) {
+        for id in self.candidate_tallies(pod) {
             let tally = &mut self.tallies[id];
-            if tally.scope.picks(pod) {
+            if tally.scope.matches(pod) {
                 tally.counts.add(node);
             }
         }
@@ -189,15 +189,15 @@ impl<'a> Tallies<'a> {
                 placed.pop();
             }
         }
-        for id in self.that_may_pick(pod) {
+        for id in self.candidate_tallies(pod) {
             let tally = &mut self.tallies[id];
-            if tally.scope.picks(pod) {
+            if tally.scope.matches(pod) {
                 tally.counts.subtract(node);
             }
         }
     }
 
-    fn that_may_pick(&self, pod: &Pod) -> Vec<TallyId> {
+    fn candidate_tallies(&self, pod: &Pod) -> Vec<TallyId> {
         let labels = pod.metadata.labels.iter().flatten();
         let labelled =
             labels.filter_map(|(name, value)| self.by_label.get(&(name.clone(), value.clone())));

@@ -11,19 +11,20 @@ use trireme_model::volumes::SELECTED_NODE;
 
 use super::SCHEDULER_NAME;
 use super::cluster::Cluster;
-use super::filter::Refusal;
+use super::filter::Rejection;
 use crate::intent::{Action, Intent, Subresource};
 use crate::key::ObjectKey;
 use crate::labels::selects;
 use crate::pod::{is_finished, node_of};
 use crate::storage::{
-    bound_volume, can_make, candidates, claims_of, class_of, first_on, has_mode, is_for, reaches,
-    requested, reserve, room, selected_node, size, waits_for_consumer,
+    bound_volume, can_provision, candidates, claims_of, class_of, first_accessible, has_mode,
+    is_accessible_from, is_reserved_for_claim, requested, reserve, selected_node, size,
+    sufficient_capacities, waits_for_consumer,
 };
 use crate::view::View;
 
 /// A claim that gets its volume when the pod has a node.
-struct Waiting {
+struct UnboundClaim {
     claim: Arc<PersistentVolumeClaim>,
     class: Arc<StorageClass>,
     /// The node for which its volume is to be made, if that was said already.
@@ -31,47 +32,47 @@ struct Waiting {
     /// Volumes that are there and would do, the best first.
     candidates: Vec<Arc<PersistentVolume>>,
     /// Where one can be made, if the driver says where it has room.
-    room: Option<Vec<Arc<CSIStorageCapacity>>>,
+    capacities: Option<Vec<Arc<CSIStorageCapacity>>>,
 }
 
-impl Waiting {
-    fn has_room(&self, node: &Node) -> bool {
-        let Some(room) = &self.room else {
+impl UnboundClaim {
+    fn has_capacity(&self, node: &Node) -> bool {
+        let Some(room) = &self.capacities else {
             return true;
         };
-        let mut places = room.iter().filter_map(|room| room.node_topology.as_ref());
-        places.any(|place| selects(place, &node.metadata))
+        let mut topologies = room.iter().filter_map(|room| room.node_topology.as_ref());
+        topologies.any(|topology| selects(topology, &node.metadata))
     }
 }
 
 /// A claim that waits, and the volume that is there for it.
-type Supply<'a> = (&'a Waiting, Option<&'a Arc<PersistentVolume>>);
+type Assignment<'a> = (&'a UnboundClaim, Option<&'a Arc<PersistentVolume>>);
 
 /// What the claims of one pod ask of its node.
 #[derive(Default)]
-pub(super) struct Mounts {
+pub(super) struct PodVolumes {
     /// Why no node will do.
-    pub obstacle: Option<Arc<str>>,
+    pub find_claim_error: Option<Arc<str>>,
     bound: Vec<Arc<PersistentVolume>>,
-    /// The smallest first, so that each leaves the larger volumes to those who need them; then by name, see [`missing`].
-    waiting: Vec<Waiting>,
+    /// The smallest first, so that each leaves the larger volumes to those who need them; then by name, see [`pre_bind`].
+    unbound: Vec<UnboundClaim>,
     /// A claim has its volume, and does not say so yet: the node would turn the pod away.
-    unsettled: bool,
+    binding_in_progress: bool,
     /// A claim's volume is gone.
     lost: bool,
     in_use: bool,
     /// Nodes that cannot have as many volumes.
     full: BTreeSet<String>,
     /// Given to other pods' claims by the same plan.
-    given: BTreeSet<String>,
+    assigned: BTreeSet<String>,
 }
 
 /// Why a node's volumes will not do; several can hold at once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Conflicts {
-    out_of_reach: bool,
+    node_affinity: bool,
     nothing_to_bind: bool,
-    no_room: bool,
+    no_capacity: bool,
     lost: bool,
 }
 
@@ -80,21 +81,21 @@ impl Conflicts {
     pub fn reasons(self) -> Vec<String> {
         let all = [
             (
-                self.out_of_reach,
+                self.node_affinity,
                 "node(s) didn't match PersistentVolume's node affinity",
             ),
             (
                 self.nothing_to_bind,
                 "node(s) didn't find available persistent volumes to bind",
             ),
-            (self.no_room, "node(s) did not have enough free storage"),
+            (self.no_capacity, "node(s) did not have enough free storage"),
             (
                 self.lost,
                 "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)",
             ),
         ];
-        let told = all.iter().filter(|(holds, _)| *holds);
-        told.map(|(_, reason)| (*reason).to_owned()).collect()
+        let active = all.iter().filter(|(holds, _)| *holds);
+        active.map(|(_, reason)| (*reason).to_owned()).collect()
     }
 }
 
@@ -107,7 +108,7 @@ fn phase_of(claim: &PersistentVolumeClaim) -> Option<&str> {
 }
 
 /// What keeps a pod from every node, in Kubernetes' words.
-fn obstacle(view: &View, pod: &Pod) -> Option<String> {
+fn find_claim_error(view: &View, pod: &Pod) -> Option<String> {
     let mut immediate = false;
     for (key, ephemeral) in claims_of(pod) {
         let name = &key.name;
@@ -142,21 +143,21 @@ fn obstacle(view: &View, pod: &Pod) -> Option<String> {
     immediate.then(|| "pod has unbound immediate PersistentVolumeClaims".to_owned())
 }
 
-impl Mounts {
-    pub fn of(cluster: &Cluster<'_>, pod: &Pod) -> Mounts {
+impl PodVolumes {
+    pub fn of(cluster: &Cluster<'_>, pod: &Pod) -> PodVolumes {
         let view = cluster.view;
-        let mut mounts = Mounts {
-            full: cluster.disks.full(view, pod),
-            ..Mounts::default()
+        let mut mounts = PodVolumes {
+            full: cluster.volume_limits.nodes_over_limit(view, pod),
+            ..PodVolumes::default()
         };
         if claims_of(pod).next().is_none() {
             return mounts;
         }
-        if let Some(obstacle) = obstacle(view, pod) {
-            mounts.obstacle = Some(obstacle.into());
+        if let Some(obstacle) = find_claim_error(view, pod) {
+            mounts.find_claim_error = Some(obstacle.into());
             return mounts;
         }
-        mounts.given = cluster.volumes_given.clone();
+        mounts.assigned = cluster.assigned_volumes.clone();
         // Two volumes of a pod can be the same claim.
         let claims: BTreeSet<ObjectKey> = claims_of(pod).map(|(claim, _)| claim).collect();
         for key in claims {
@@ -173,82 +174,88 @@ impl Mounts {
                     || view.pods_mounting(&key).any(|other| mounts_it(&other));
             }
             if let Some(volume) = bound_volume(claim) {
-                mounts.unsettled |= phase_of(claim) != Some("Bound");
+                mounts.binding_in_progress |= phase_of(claim) != Some("Bound");
                 match view.volume(volume) {
                     Some(volume) => mounts.bound.push(volume.clone()),
                     None => mounts.lost = true,
                 }
             } else if let Some(class) = class_of(view, claim) {
-                mounts.waiting.push(Waiting {
+                mounts.unbound.push(UnboundClaim {
                     claim: claim.clone(),
                     class: class.clone(),
                     selected: selected_node(claim)
-                        .or_else(|| cluster.nodes_selected.get(&key).map(String::as_str))
+                        .or_else(|| cluster.selected_nodes.get(&key).map(String::as_str))
                         .map(str::to_owned),
                     candidates: candidates(view, claim).into_iter().cloned().collect(),
-                    room: room(view, class, claim),
+                    capacities: sufficient_capacities(view, class, claim),
                 });
             }
         }
-        mounts.waiting.sort_by_cached_key(|waiting| {
-            let bytes = size(requested(&waiting.claim)).map(|size| size.nanos());
-            (bytes, ObjectKey::of(&waiting.claim.metadata))
+        mounts.unbound.sort_by_cached_key(|unbound| {
+            let bytes = size(requested(&unbound.claim)).map(|size| size.nanos());
+            (bytes, ObjectKey::of(&unbound.claim.metadata))
         });
         mounts
     }
 
     /// Whether they ask for anything.
-    pub fn is_free(&self) -> bool {
-        self.obstacle.is_none()
+    pub fn is_unconstrained(&self) -> bool {
+        self.find_claim_error.is_none()
             && self.bound.is_empty()
-            && self.waiting.is_empty()
+            && self.unbound.is_empty()
             && self.full.is_empty()
             && !self.in_use
             && !self.lost
     }
 
-    pub fn check(&self, node: &Node) -> Result<(), Refusal<'static>> {
+    pub fn check(&self, node: &Node) -> Result<(), Rejection<'static>> {
         // Most pods have no claims: for theirs no node has to be looked at.
-        if self.is_free() {
+        if self.is_unconstrained() {
             return Ok(());
         }
         if self.in_use {
-            return Err(Refusal::ClaimInUse);
+            return Err(Rejection::ClaimInUse);
         }
         let name = node.metadata.name.as_deref().unwrap_or_default();
         if self.full.contains(name) {
-            return Err(Refusal::TooManyVolumes);
+            return Err(Rejection::TooManyVolumes);
         }
-        let has_room = self
-            .supply(node)
+        let has_capacity = self
+            .assign(node)
             .err()
-            .map(|waiting| waiting.has_room(node));
+            .map(|unbound| unbound.has_capacity(node));
         let conflicts = Conflicts {
-            out_of_reach: !self.bound.iter().all(|volume| reaches(volume, node)),
-            nothing_to_bind: has_room == Some(true),
-            no_room: has_room == Some(false),
+            node_affinity: !self
+                .bound
+                .iter()
+                .all(|volume| is_accessible_from(volume, node)),
+            nothing_to_bind: has_capacity == Some(true),
+            no_capacity: has_capacity == Some(false),
             lost: self.lost,
         };
         match conflicts == Conflicts::default() {
             true => Ok(()),
-            false => Err(Refusal::Volumes(conflicts)),
+            false => Err(Rejection::Volumes(conflicts)),
         }
     }
 
     /// The volumes and claims that keep the pod from a node, for people.
     pub fn detail(&self, node: &Node) -> String {
-        let away = self.bound.iter().filter(|volume| !reaches(volume, node));
-        let mut details: Vec<String> = away
+        let inaccessible = self
+            .bound
+            .iter()
+            .filter(|volume| !is_accessible_from(volume, node));
+        let mut details: Vec<String> = inaccessible
             .map(|volume| format!("volume {} is not within its reach", name(volume)))
             .collect();
-        if let Err(waiting) = self.supply(node) {
-            let claim = ObjectKey::of(&waiting.claim.metadata);
-            details.push(match waiting.selected.as_deref() {
+        if let Err(unbound) = self.assign(node) {
+            let claim = ObjectKey::of(&unbound.claim.metadata);
+            details.push(match unbound.selected.as_deref() {
                 Some(other) if node.metadata.name.as_deref() != Some(other) => {
                     format!("the volume of claim {claim} is made for {other}")
                 }
-                _ if !waiting.has_room(node) => {
-                    let driver = &waiting.class.provisioner;
+                _ if !unbound.has_capacity(node) => {
+                    let driver = &unbound.class.provisioner;
                     format!("{driver} has no room here for the volume of claim {claim}")
                 }
                 _ => format!("claim {claim} finds no volume here, and none can be made"),
@@ -259,69 +266,69 @@ impl Mounts {
 
     /// For each claim that waits, the volume that it would get on a node, nothing where one would be made. Otherwise the
     /// claim that would get none.
-    fn supply(&self, node: &Node) -> Result<Vec<Supply<'_>>, &Waiting> {
+    fn assign(&self, node: &Node) -> Result<Vec<Assignment<'_>>, &UnboundClaim> {
         // Most pods wait for nothing; the set is copied for those alone that do.
-        if self.waiting.is_empty() {
+        if self.unbound.is_empty() {
             return Ok(Vec::new());
         }
-        let mut given = self.given.clone();
-        let mut supply = Vec::with_capacity(self.waiting.len());
-        for waiting in &self.waiting {
-            let selected = waiting.selected.as_deref();
+        let mut assigned = self.assigned.clone();
+        let mut assignments = Vec::with_capacity(self.unbound.len());
+        for unbound in &self.unbound {
+            let selected = unbound.selected.as_deref();
             // The controller is making the volume for that node.
             if selected.is_some_and(|selected| node.metadata.name.as_deref() != Some(selected)) {
-                return Err(waiting);
+                return Err(unbound);
             }
-            let reserved = waiting
+            let reserved = unbound
                 .candidates
                 .first()
-                .is_some_and(|volume| is_for(volume, &waiting.claim));
+                .is_some_and(|volume| is_reserved_for_claim(volume, &unbound.claim));
             let found = match selected {
                 Some(_) if !reserved => None,
-                _ => first_on(&waiting.candidates, node, &given),
+                _ => first_accessible(&unbound.candidates, node, &assigned),
             };
             match found {
-                Some(volume) => drop(given.insert(name(volume).to_owned())),
+                Some(volume) => drop(assigned.insert(name(volume).to_owned())),
                 None if reserved
-                    || !can_make(&waiting.class, &waiting.claim, node)
-                    || selected.is_none() && !waiting.has_room(node) =>
+                    || !can_provision(&unbound.class, &unbound.claim, node)
+                    || selected.is_none() && !unbound.has_capacity(node) =>
                 {
-                    return Err(waiting);
+                    return Err(unbound);
                 }
                 None => {}
             }
-            supply.push((waiting, found));
+            assignments.push((unbound, found));
         }
-        Ok(supply)
+        Ok(assignments)
     }
 }
 
 /// What has to be written before a pod can be bound to a node, so that its claims get their volumes there; empty where
 /// that was done and the controller is not ready yet. `None`: all claims are bound.
-pub(super) fn missing(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
-    let mounts = Mounts::of(cluster, pod);
-    if mounts.waiting.is_empty() && !mounts.unsettled {
+pub(super) fn pre_bind(cluster: &mut Cluster<'_>, pod: &Pod, node: usize) -> Option<Vec<Intent>> {
+    let mounts = PodVolumes::of(cluster, pod);
+    if mounts.unbound.is_empty() && !mounts.binding_in_progress {
         return None;
     }
     let node = cluster.nodes[node].node;
     let node_name = node.metadata.name.as_deref().unwrap_or_default();
     let mut intents = Vec::new();
-    for (waiting, volume) in mounts.supply(node).unwrap_or_default() {
-        let claim = &waiting.claim.metadata;
+    for (unbound, volume) in mounts.assign(node).unwrap_or_default() {
+        let claim = &unbound.claim.metadata;
         match volume {
-            Some(volume) if is_for(volume, &waiting.claim) => {}
+            Some(volume) if is_reserved_for_claim(volume, &unbound.claim) => {}
             Some(volume) => {
-                cluster.volumes_given.insert(name(volume).to_owned());
+                cluster.assigned_volumes.insert(name(volume).to_owned());
                 intents.push(Intent::new(
                     SCHEDULER_NAME,
                     format!("its pod goes to {node_name}, which reaches the volume"),
-                    reserve(volume, &waiting.claim),
+                    reserve(volume, &unbound.claim),
                 ));
             }
-            None if waiting.selected.is_some() => {}
+            None if unbound.selected.is_some() => {}
             None => {
                 let key = ObjectKey::of(claim);
-                cluster.nodes_selected.insert(key, node_name.to_owned());
+                cluster.selected_nodes.insert(key, node_name.to_owned());
                 intents.push(Intent::new(
                     SCHEDULER_NAME,
                     format!("its pod goes to {node_name}"),

@@ -5,32 +5,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::{is_finished, node_of};
-use crate::storage::{bound_volume, claims_of, class_of, disk};
+use crate::storage::{bound_volume, claims_of, class_of, csi_source};
 use crate::view::View;
 
 /// The nodes that say how many they can have. Most say nothing: then nothing is counted.
 #[derive(Clone, Default)]
-pub(super) struct Disks {
+pub(super) struct VolumeLimits {
     /// By driver and node.
-    held: BTreeMap<(String, String), Held>,
+    held: BTreeMap<(String, String), NodeVolumes>,
 }
 
 #[derive(Clone, Default)]
-struct Held {
-    most: usize,
+struct NodeVolumes {
+    limit: usize,
     /// Each once, however many pods have it.
     volumes: BTreeSet<String>,
 }
 
 /// The drivers' volumes of a pod, each with its driver: there already, or to be made for it.
-fn of_pod(view: &View, pod: &Pod) -> BTreeSet<(String, String)> {
+fn csi_volumes_of(view: &View, pod: &Pod) -> BTreeSet<(String, String)> {
     let mut disks = BTreeSet::new();
     for (key, _) in claims_of(pod) {
         let Some(claim) = view.claim(&key) else {
             continue;
         };
         let volume = bound_volume(claim).and_then(|name| view.volume(name));
-        if let Some(disk) = volume.and_then(|volume| disk(volume)) {
+        if let Some(disk) = volume.and_then(|volume| csi_source(volume)) {
             disks.insert((disk.driver.clone(), disk.volume_handle.clone()));
         } else if let (None, Some(class)) = (volume, class_of(view, claim)) {
             disks.insert((class.provisioner.clone(), key.to_string()));
@@ -46,19 +46,19 @@ fn of_pod(view: &View, pod: &Pod) -> BTreeSet<(String, String)> {
     disks
 }
 
-impl Disks {
-    pub fn of(view: &View) -> Disks {
-        let mut disks = Disks::default();
+impl VolumeLimits {
+    pub fn of(view: &View) -> VolumeLimits {
+        let mut disks = VolumeLimits::default();
         for (key, node) in &view.objects.csi_nodes {
             for driver in &node.spec.drivers {
-                let most = driver.allocatable.as_ref().and_then(|it| it.count);
-                if let Some(most) = most.and_then(|most| usize::try_from(most).ok()) {
-                    let held = Held {
-                        most,
-                        ..Held::default()
+                let limit = driver.allocatable.as_ref().and_then(|it| it.count);
+                if let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) {
+                    let held = NodeVolumes {
+                        limit,
+                        ..NodeVolumes::default()
                     };
-                    let place = (driver.name.clone(), key.name.clone());
-                    disks.held.insert(place, held);
+                    let key_pair = (driver.name.clone(), key.name.clone());
+                    disks.held.insert(key_pair, held);
                 }
             }
         }
@@ -77,7 +77,7 @@ impl Disks {
         if self.held.is_empty() {
             return;
         }
-        for (driver, volume) in of_pod(view, pod) {
+        for (driver, volume) in csi_volumes_of(view, pod) {
             if let Some(held) = self.held.get_mut(&(driver, node.to_owned())) {
                 held.volumes.insert(volume);
             }
@@ -85,17 +85,17 @@ impl Disks {
     }
 
     /// The nodes that would have more volumes with the pod than they can.
-    pub fn full(&self, view: &View, pod: &Pod) -> BTreeSet<String> {
+    pub fn nodes_over_limit(&self, view: &View, pod: &Pod) -> BTreeSet<String> {
         if self.held.is_empty() {
             return BTreeSet::new();
         }
-        let wanted = of_pod(view, pod);
-        let is_full = |driver: &str, held: &Held| {
-            let more = wanted
+        let needed = csi_volumes_of(view, pod);
+        let is_full = |driver: &str, held: &NodeVolumes| {
+            let more = needed
                 .iter()
                 .filter(|(of, volume)| of == driver && !held.volumes.contains(volume))
                 .count();
-            more > 0 && held.volumes.len() + more > held.most
+            more > 0 && held.volumes.len() + more > held.limit
         };
         self.held
             .iter()

@@ -18,9 +18,9 @@ use trireme_model::{defaults, meta, patch, strategy};
 
 use super::explain::{Explanation, explain};
 use super::queue;
-use super::round::{Answer, Round};
+use super::round::{Decision, Round};
 use crate::control::{Configuration, Controller, controllers, object_value};
-use crate::devices::used_by;
+use crate::dra::used_by;
 use crate::intent::{Action, Intent, Plan};
 use crate::key::ObjectKey;
 use crate::pod::{is_active, node_of};
@@ -28,13 +28,13 @@ use crate::view::{Change, Object, Transition, View, ViewError, controller_of};
 
 /// Looks of controllers at an object. A pod takes about three, and a cluster has some ten thousand of them: who needs more
 /// would never end.
-const MAX_LOOKS: usize = 100_000;
+const MAX_RECONCILIATIONS: usize = 100_000;
 
 /// Equal rehearsals have equal results.
 const SEED: u64 = 0;
 
 /// The kinds that have pods, or are one, with the controllers that see to them.
-fn cast() -> [(&'static Kind, &'static str); 9] {
+fn simulated_controllers() -> [(&'static Kind, &'static str); 9] {
     [
         (kinds::DEPLOYMENT, "deployment-controller"),
         (kinds::REPLICA_SET, "replicaset-controller"),
@@ -51,19 +51,19 @@ fn cast() -> [(&'static Kind, &'static str); 9] {
 /// What would become of one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Outlook {
+pub struct Outcome {
     pub kind: String,
     /// `namespace/name`.
     pub object: String,
     /// All its pods in the end, also those that it has today.
-    pub pods: Vec<Prospect>,
+    pub pods: Vec<PodOutcome>,
     /// Why the first of them that waits does so.
     pub obstacle: Option<Explanation>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Prospect {
+pub struct PodOutcome {
     /// `namespace/name`.
     pub pod: String,
     pub node: Option<String>,
@@ -72,23 +72,23 @@ pub struct Prospect {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum RehearsalError {
+pub enum WhatIfError {
     #[error(transparent)]
     View(#[from] ViewError),
     #[error(transparent)]
     Patch(#[from] Status),
     #[error("the controllers did not come to an end with it")]
-    Restless,
+    NotConverged,
 }
 
-/// Whether objects of the kind have an [`Outlook`].
+/// Whether objects of the kind have an [`Outcome`].
 pub fn has_pods(kind: &Kind) -> bool {
-    let mut cast = cast().into_iter();
-    !matters(kind) && cast.any(|(known, _)| known == kind)
+    let mut simulated = simulated_controllers().into_iter();
+    !affects_placement(kind) && simulated.any(|(existing, _)| existing == kind)
 }
 
 /// Whether objects of the kind matter to where pods go, though they have none.
-pub fn matters(kind: &Kind) -> bool {
+pub fn affects_placement(kind: &Kind) -> bool {
     [
         kinds::PERSISTENT_VOLUME_CLAIM,
         kinds::PERSISTENT_VOLUME,
@@ -107,68 +107,68 @@ pub fn matters(kind: &Kind) -> bool {
 
 /// Adds objects to a view, or changes those of their names, and follows what becomes of them. They are complete but for what
 /// the model fills in; `admit` does to a new pod what else the API would.
-pub fn rehearse(
+pub fn simulate(
     view: View,
     objects: Vec<(Kind, Value)>,
     admit: &dyn Fn(&mut Value),
-) -> Result<Vec<Outlook>, RehearsalError> {
-    let cast = cast();
-    let mut company = controllers(&Configuration::default());
-    company.retain(|it| cast.iter().any(|(_, name)| *name == it.name()));
-    let mut rehearsal = Rehearsal {
+) -> Result<Vec<Outcome>, WhatIfError> {
+    let simulated = simulated_controllers();
+    let mut active = controllers(&Configuration::default());
+    active.retain(|it| simulated.iter().any(|(_, name)| *name == it.name()));
+    let mut simulation = Simulation {
         view,
-        company,
+        controllers: active,
         admit,
         origins: BTreeMap::new(),
-        due: BTreeSet::new(),
-        departures: BTreeMap::new(),
-        made: 0,
-        looks: 0,
+        work_queue: BTreeSet::new(),
+        preempted: BTreeMap::new(),
+        created: 0,
+        reconciliations: 0,
     };
     let mut wanted = Vec::new();
     for (number, (kind, object)) in objects.into_iter().enumerate() {
         let key = ObjectKey::new(meta::namespace(&object), meta::name(&object));
-        rehearsal.apply(&kind, &key, object, number)?;
+        simulation.apply(&kind, &key, object, number)?;
         wanted.push((kind, key));
     }
     loop {
-        rehearsal.settle()?;
-        if !rehearsal.place()? {
+        simulation.settle()?;
+        if !simulation.schedule()? {
             break;
         }
     }
-    let outlooks = wanted.into_iter().enumerate();
-    let outlooks = outlooks.filter(|(_, (kind, _))| has_pods(kind));
-    Ok(outlooks
-        .map(|(number, (kind, key))| rehearsal.outlook(number, &kind, &key))
+    let outcomes = wanted.into_iter().enumerate();
+    let outcomes = outcomes.filter(|(_, (kind, _))| has_pods(kind));
+    Ok(outcomes
+        .map(|(number, (kind, key))| simulation.outcome(number, &kind, &key))
         .collect())
 }
 
 /// A pod that gets a node.
-struct Place {
+struct Placement {
     pod: ObjectKey,
     node: String,
     /// What its claims need first.
-    wanted: Vec<Intent>,
+    pre_bind: Vec<Intent>,
     /// Who has to go for it.
     victims: Vec<ObjectKey>,
 }
 
-struct Rehearsal<'a> {
+struct Simulation<'a> {
     view: View,
-    company: Vec<Box<dyn Controller>>,
+    controllers: Vec<Box<dyn Controller>>,
     admit: &'a dyn Fn(&mut Value),
     /// By uid: from which of the given objects it comes.
     origins: BTreeMap<String, usize>,
     /// Controllers, by their position, and the keys they have to look at.
-    due: BTreeSet<(usize, ObjectKey)>,
+    work_queue: BTreeSet<(usize, ObjectKey)>,
     /// Who had to go for a pod.
-    departures: BTreeMap<ObjectKey, Vec<String>>,
-    made: usize,
-    looks: usize,
+    preempted: BTreeMap<ObjectKey, Vec<String>>,
+    created: usize,
+    reconciliations: usize,
 }
 
-impl Rehearsal<'_> {
+impl Simulation<'_> {
     /// As `kubectl apply` would, or `kubectl replace --force` where nothing can be changed.
     fn apply(
         &mut self,
@@ -176,27 +176,27 @@ impl Rehearsal<'_> {
         key: &ObjectKey,
         mut object: Value,
         origin: usize,
-    ) -> Result<(), RehearsalError> {
-        let known = self.view.get(kind, key);
-        let stays = ![kinds::POD, kinds::JOB].contains(&kind);
-        match known.as_ref().and_then(value_of).filter(|_| stays) {
+    ) -> Result<(), WhatIfError> {
+        let existing = self.view.get(kind, key);
+        let is_mutable = ![kinds::POD, kinds::JOB].contains(&kind);
+        match existing.as_ref().and_then(value_of).filter(|_| is_mutable) {
             None => {
-                if let Some(known) = known {
-                    self.take_away(&known)?;
+                if let Some(existing) = existing {
+                    self.delete_with_pods(&existing)?;
                 }
                 self.create(kind, object, Some(origin))
             }
-            Some(known) => {
+            Some(existing) => {
                 defaults::apply(kind, &mut object);
-                strategy::prepare_update(kind, &mut object, &known);
-                self.origins.insert(meta::uid(&known).to_owned(), origin);
+                strategy::prepare_update(kind, &mut object, &existing);
+                self.origins.insert(meta::uid(&existing).to_owned(), origin);
                 self.change(kind, Change::Upsert(object))
             }
         }
     }
 
     /// With its pods, if it has some.
-    fn take_away(&mut self, object: &Object) -> Result<(), RehearsalError> {
+    fn delete_with_pods(&mut self, object: &Object) -> Result<(), WhatIfError> {
         let uid = object.metadata().uid.as_deref().unwrap_or_default();
         let pods = self.view.dependents_of(uid);
         let pods: Vec<Object> = pods.filter(|it| it.pod().is_some()).collect();
@@ -211,9 +211,9 @@ impl Rehearsal<'_> {
         kind: &Kind,
         mut object: Value,
         origin: Option<usize>,
-    ) -> Result<(), RehearsalError> {
-        self.made += 1;
-        let uid = format!("what-if-{}", self.made);
+    ) -> Result<(), WhatIfError> {
+        self.created += 1;
+        let uid = format!("what-if-{}", self.created);
         defaults::apply(kind, &mut object);
         strategy::prepare_create(kind, &mut object, &uid, self.view.now());
         if kind == kinds::POD {
@@ -223,17 +223,18 @@ impl Rehearsal<'_> {
         self.change(kind, Change::Upsert(object))
     }
 
-    fn change(&mut self, kind: &Kind, change: Change) -> Result<(), RehearsalError> {
+    fn change(&mut self, kind: &Kind, change: Change) -> Result<(), WhatIfError> {
         let transition = self.view.update(kind, change)?;
-        self.follow(kind, &transition);
+        self.enqueue(kind, &transition);
         Ok(())
     }
 
-    fn follow(&mut self, kind: &Kind, transition: &Transition) {
+    fn enqueue(&mut self, kind: &Kind, transition: &Transition) {
         let (before, after) = (transition.before.as_ref(), transition.after.as_ref());
-        for (number, controller) in self.company.iter().enumerate() {
+        for (number, controller) in self.controllers.iter().enumerate() {
             let keys = controller.enqueue(&self.view, kind, before, after);
-            self.due.extend(keys.into_iter().map(|key| (number, key)));
+            self.work_queue
+                .extend(keys.into_iter().map(|key| (number, key)));
         }
     }
 
@@ -250,11 +251,11 @@ impl Rehearsal<'_> {
     }
 
     /// Lets the controllers do what follows from the given objects. What the cluster does of itself is left out.
-    fn settle(&mut self) -> Result<(), RehearsalError> {
-        let cast = cast();
-        while let Some((number, key)) = self.due.pop_first() {
-            let name = self.company[number].name();
-            let Some(&(kind, _)) = cast.iter().find(|(_, known)| *known == name) else {
+    fn settle(&mut self) -> Result<(), WhatIfError> {
+        let simulated = simulated_controllers();
+        while let Some((number, key)) = self.work_queue.pop_first() {
+            let name = self.controllers[number].name();
+            let Some(&(kind, _)) = simulated.iter().find(|(_, existing)| *existing == name) else {
                 continue;
             };
             // The binder has keys of both kinds.
@@ -268,26 +269,26 @@ impl Rehearsal<'_> {
             if origin.is_none() && kind != kinds::RESOURCE_CLAIM {
                 continue;
             }
-            self.count_look()?;
+            self.count_reconciliation()?;
             // Each look draws other names.
-            let seed = SEED + self.looks as u64;
-            let plan = self.company[number].reconcile(&self.view, &key, seed);
+            let seed = SEED + self.reconciliations as u64;
+            let plan = self.controllers[number].reconcile(&self.view, &key, seed);
             for intent in plan.intents {
-                self.carry_out(intent.action, origin)?;
+                self.execute(intent.action, origin)?;
             }
         }
         Ok(())
     }
 
-    fn count_look(&mut self) -> Result<(), RehearsalError> {
-        self.looks += 1;
-        if self.looks > MAX_LOOKS {
-            return Err(RehearsalError::Restless);
+    fn count_reconciliation(&mut self) -> Result<(), WhatIfError> {
+        self.reconciliations += 1;
+        if self.reconciliations > MAX_RECONCILIATIONS {
+            return Err(WhatIfError::NotConverged);
         }
         Ok(())
     }
 
-    fn carry_out(&mut self, action: Action, origin: Option<usize>) -> Result<(), RehearsalError> {
+    fn execute(&mut self, action: Action, origin: Option<usize>) -> Result<(), WhatIfError> {
         match action {
             Action::Create { kind, object, .. } => self.create(&kind, object, origin),
             Action::Update { kind, object } | Action::UpdateStatus { kind, object } => {
@@ -300,11 +301,11 @@ impl Rehearsal<'_> {
                 patch,
                 ..
             } => {
-                let known = self.view.get(&kind, &ObjectKey::new(namespace, name));
-                let Some(known) = known.as_ref().and_then(value_of) else {
+                let existing = self.view.get(&kind, &ObjectKey::new(namespace, name));
+                let Some(existing) = existing.as_ref().and_then(value_of) else {
                     return Ok(());
                 };
-                let patched = patch::merge(&known, &patch)?;
+                let patched = patch::merge(&existing, &patch)?;
                 self.change(&kind, Change::Upsert(patched))
             }
             Action::Delete {
@@ -316,66 +317,69 @@ impl Rehearsal<'_> {
             // Of namespaces, secrets and certificates, which no pod's place depends on; the scheduler's own is `run`.
             Action::Bind { .. }
             | Action::FinalizeNamespace { .. }
-            | Action::FinalizeDefinition { .. }
-            | Action::FillToken { .. }
-            | Action::Certify { .. }
+            | Action::FinalizeCrd { .. }
+            | Action::PopulateTokenSecret { .. }
+            | Action::SignCsr { .. }
             | Action::Record => Ok(()),
         }
     }
 
     /// One plan of the scheduler.
-    fn places(&self) -> Vec<Place> {
+    fn placements(&self) -> Vec<Placement> {
         let mut round = Round::new(&self.view, SEED);
-        let mut places = Vec::new();
-        let turns = queue(&self.view, &mut Plan::default());
-        let answers = turns.iter().flat_map(|turn| round.take(turn));
-        for (pod, answer) in answers {
-            let (node, wanted, victims) = match answer {
-                Answer::Goes { node, wanted } => (node, wanted.unwrap_or_default(), Vec::new()),
-                Answer::Follows { node, victims, .. } => (node, Vec::new(), victims),
-                Answer::Waits(_) => continue,
+        let mut placements = Vec::new();
+        let items = queue(&self.view, &mut Plan::default());
+        let decisions = items.iter().flat_map(|item| round.schedule(item));
+        for (pod, decision) in decisions {
+            let (node, wanted, victims) = match decision {
+                Decision::Scheduled {
+                    node,
+                    pre_bind: wanted,
+                } => (node, wanted.unwrap_or_default(), Vec::new()),
+                Decision::Nominated { node, victims, .. } => (node, Vec::new(), victims),
+                Decision::Unschedulable(_) => continue,
             };
             let victims = victims.iter().map(|victim| ObjectKey::of(&victim.metadata));
-            places.push(Place {
+            placements.push(Placement {
                 pod: ObjectKey::of(&pod.metadata),
                 node: node.to_owned(),
-                wanted,
+                pre_bind: wanted,
                 victims: victims.collect(),
             });
         }
-        places
+        placements
     }
 
     /// Whether a pod got a node.
-    fn place(&mut self) -> Result<bool, RehearsalError> {
-        let places = self.places();
-        let any = !places.is_empty();
-        for place in places {
+    fn schedule(&mut self) -> Result<bool, WhatIfError> {
+        let placements = self.placements();
+        let any = !placements.is_empty();
+        for placement in placements {
             // Devices count as given when their claims say so, which takes a plan or two.
             let has_claims = self
                 .view
-                .pod(&place.pod)
+                .pod(&placement.pod)
                 .is_some_and(|pod| used_by(pod).next().is_some());
-            let comes_again = has_claims && !place.victims.is_empty()
-                || place.wanted.iter().any(is_about_devices);
-            for intent in place.wanted {
-                self.carry_out(intent.action, None)?;
+            let needs_another_pass = has_claims && !placement.victims.is_empty()
+                || placement.pre_bind.iter().any(is_about_devices);
+            for intent in placement.pre_bind {
+                self.execute(intent.action, None)?;
             }
-            for victim in place.victims {
-                let gone = self.departures.entry(place.pod.clone()).or_default();
+            for victim in placement.victims {
+                let gone = self.preempted.entry(placement.pod.clone()).or_default();
                 gone.push(victim.to_string());
                 self.change(kinds::POD, Change::Delete(victim))?;
             }
-            match comes_again {
-                true => self.count_look()?,
-                false => self.run(&place.pod, place.node),
+            match needs_another_pass {
+                true => self.count_reconciliation()?,
+                false => self.start_pod(&placement.pod, placement.node),
             }
         }
         Ok(any)
     }
 
     /// The pod has a node, and serves.
-    fn run(&mut self, key: &ObjectKey, node: String) {
+    fn start_pod(&mut self, key: &ObjectKey, node: String) {
         let Some(pod) = self.view.pod(key) else {
             return;
         };
@@ -391,26 +395,26 @@ impl Rehearsal<'_> {
             ..PodCondition::default()
         }]);
         let transition = self.view.upsert(Object::Pod(Arc::new(pod)));
-        self.follow(kinds::POD, &transition);
+        self.enqueue(kinds::POD, &transition);
     }
 
-    fn outlook(&self, number: usize, kind: &Kind, key: &ObjectKey) -> Outlook {
+    fn outcome(&self, number: usize, kind: &Kind, key: &ObjectKey) -> Outcome {
         let own = |pod: &&Arc<Pod>| is_active(pod) && self.origin(&pod.metadata) == Some(number);
         let pods: Vec<&Arc<Pod>> = self.view.pods().filter(own).collect();
         let waiting = pods.iter().find(|pod| node_of(pod).is_none());
         let obstacle = waiting.and_then(|pod| explain(&self.view, &ObjectKey::of(&pod.metadata)));
-        let prospects = pods.iter().map(|pod| {
+        let pod_outcomes = pods.iter().map(|pod| {
             let key = ObjectKey::of(&pod.metadata);
-            Prospect {
+            PodOutcome {
                 node: node_of(pod).map(str::to_owned),
-                in_place_of: self.departures.get(&key).cloned().unwrap_or_default(),
+                in_place_of: self.preempted.get(&key).cloned().unwrap_or_default(),
                 pod: key.to_string(),
             }
         });
-        Outlook {
+        Outcome {
             kind: kind.kind().to_owned(),
             object: key.to_string(),
-            pods: prospects.collect(),
+            pods: pod_outcomes.collect(),
             obstacle,
         }
     }

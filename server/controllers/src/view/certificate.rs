@@ -9,33 +9,33 @@ use trireme_model::certificates::conditions;
 use trireme_model::typed::Typed;
 
 #[derive(Clone, Debug)]
-pub struct RequestOutline {
+pub struct CsrSummary {
     pub metadata: ObjectMeta,
     pub signer: String,
     /// What has been said of it, and when.
-    pub said: BTreeMap<String, Option<Timestamp>>,
+    pub conditions: BTreeMap<String, Option<Timestamp>>,
     pub is_issued: bool,
     /// All of it, for who signs.
     pub object: Value,
 }
 
-impl RequestOutline {
-    pub fn is(&self, condition: &str) -> bool {
-        self.said.contains_key(condition)
+impl CsrSummary {
+    pub fn has_condition(&self, condition: &str) -> bool {
+        self.conditions.contains_key(condition)
     }
 }
 
-impl Typed for RequestOutline {
+impl Typed for CsrSummary {
     fn read(value: Value) -> serde_json::Result<Self> {
         let text = |value: &Value, field: &str| value[field].as_str().unwrap_or("").to_owned();
-        let said = conditions(&value).iter().map(|condition| {
+        let entries = conditions(&value).iter().map(|condition| {
             let at = text(condition, "lastUpdateTime").parse().ok();
             (text(condition, "type"), at)
         });
         Ok(Self {
             metadata: ObjectMeta::read(value["metadata"].clone())?,
             signer: text(&value["spec"], "signerName"),
-            said: said.collect(),
+            conditions: entries.collect(),
             is_issued: !text(&value["status"], "certificate").is_empty(),
             object: value,
         })

@@ -6,7 +6,7 @@ use trireme_model::typed::Typed;
 use trireme_model::validate;
 
 #[derive(Clone, Debug)]
-pub struct DefinitionOutline {
+pub struct CrdSummary {
     pub metadata: ObjectMeta,
     pub group: String,
     /// The names that it asks for.
@@ -14,30 +14,30 @@ pub struct DefinitionOutline {
     /// With the names that it has, and its conditions.
     pub status: Value,
     /// The authority of the webhook that converts its objects is none.
-    pub bad_authority: bool,
+    pub invalid_ca_bundle: bool,
     /// What became of its question to Kubernetes' reviewers, in a group of Kubernetes' own: status, reason and message.
     pub approval: Option<(&'static str, &'static str, String)>,
 }
 
-impl DefinitionOutline {
+impl CrdSummary {
     pub fn condition(&self, kind: &str) -> Option<&Value> {
         let conditions = self.status.get("conditions")?.as_array()?;
         conditions.iter().find(|it| it["type"] == kind)
     }
 
-    pub fn holds(&self, condition: &str) -> bool {
+    pub fn is_condition_true(&self, condition: &str) -> bool {
         self.condition(condition)
             .is_some_and(|it| it["status"] == "True")
     }
 }
 
-impl Typed for DefinitionOutline {
+impl Typed for CrdSummary {
     fn read(mut value: Value) -> serde_json::Result<Self> {
         let approval = validate::definition_approval(&value);
         let spec = &value["spec"];
         let bundle = &spec["conversion"]["webhook"]["clientConfig"]["caBundle"];
         let bundle = bundle.as_str().filter(|it| !it.is_empty());
-        let bad_authority = bundle.is_some_and(|it| !validate::is_bundle(it));
+        let invalid_ca_bundle = bundle.is_some_and(|it| !validate::is_bundle(it));
         let group = spec["group"].as_str().unwrap_or_default().to_owned();
         let mut names = spec["names"].clone();
         if let Some(names) = names.as_object_mut() {
@@ -48,7 +48,7 @@ impl Typed for DefinitionOutline {
             group,
             names,
             status: value["status"].take(),
-            bad_authority,
+            invalid_ca_bundle,
             approval,
         })
     }

@@ -7,13 +7,13 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{Device, ResourceClaim, ResourceSlice, ResourceSliceSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
-use trireme_model::devices::{Traits, results_of};
+use trireme_model::dra::{DeviceProperties, results_of};
 use trireme_model::typed::Typed;
 
 use super::index::{put, take};
 use super::object::Store;
 use super::{Object, View};
-use crate::devices::{consumers, used_by};
+use crate::dra::{consumers, used_by};
 use crate::key::ObjectKey;
 
 /// Driver and name.
@@ -25,14 +25,16 @@ pub struct Slice {
     pub metadata: ObjectMeta,
     pub spec: ResourceSliceSpec,
     /// Of each device.
-    pub traits: Vec<Traits>,
+    pub traits: Vec<DeviceProperties>,
 }
 
 impl Typed for Slice {
     fn read(value: Value) -> serde_json::Result<Self> {
         let driver = value["spec"]["driver"].as_str().unwrap_or_default();
         let devices = value["spec"]["devices"].as_array().into_iter().flatten();
-        let traits = devices.map(|device| Traits::of(driver, device)).collect();
+        let traits = devices
+            .map(|device| DeviceProperties::of(driver, device))
+            .collect();
         let ResourceSlice { metadata, spec } = ResourceSlice::read(value)?;
         Ok(Slice {
             metadata,
@@ -65,9 +67,9 @@ pub(crate) struct DeviceIndexes {
 
 impl DeviceIndexes {
     /// Of an object that comes, or goes.
-    pub fn note(&mut self, key: &ObjectKey, object: &Object, comes: bool) {
-        fn note<K: Ord>(index: &mut Index<K>, by: K, key: &ObjectKey, comes: bool) {
-            match comes {
+    pub fn update(&mut self, key: &ObjectKey, object: &Object, added: bool) {
+        fn note<K: Ord>(index: &mut Index<K>, by: K, key: &ObjectKey, added: bool) {
+            match added {
                 true => put(index, by, key.clone()),
                 false => take(index, &by, key),
             }
@@ -75,11 +77,11 @@ impl DeviceIndexes {
         match object {
             Object::Pod(pod) => {
                 for claim in used_by(pod) {
-                    note(&mut self.pods_by_claim, claim, key, comes);
+                    note(&mut self.pods_by_claim, claim, key, added);
                 }
             }
             Object::ResourceSlice(slice) => {
-                note(&mut self.slices_by_pool, slice.pool(), key, comes)
+                note(&mut self.slices_by_pool, slice.pool(), key, added)
             }
             Object::ResourceClaim(claim) => {
                 for consumer in consumers(claim) {
@@ -87,12 +89,12 @@ impl DeviceIndexes {
                         &mut self.claims_by_consumer,
                         consumer.uid.clone(),
                         key,
-                        comes,
+                        added,
                     );
                 }
                 for result in results_of(claim) {
                     let pool = (result.driver.clone(), result.pool.clone());
-                    note(&mut self.claims_by_pool, pool, key, comes);
+                    note(&mut self.claims_by_pool, pool, key, added);
                 }
             }
             _ => {}
@@ -100,7 +102,7 @@ impl DeviceIndexes {
     }
 }
 
-fn found<'a, T>(keys: Option<&BTreeSet<ObjectKey>>, store: &'a Store<T>) -> Vec<&'a Arc<T>> {
+fn lookup<'a, T>(keys: Option<&BTreeSet<ObjectKey>>, store: &'a Store<T>) -> Vec<&'a Arc<T>> {
     keys.into_iter()
         .flatten()
         .filter_map(|key| store.get(key))
@@ -114,7 +116,7 @@ impl View {
 
     /// Those of its newest generation.
     pub(crate) fn slices_in(&self, pool: &Pool) -> Vec<&Arc<Slice>> {
-        let mut slices = found(
+        let mut slices = lookup(
             self.index.devices.slices_by_pool.get(pool),
             &self.objects.resource_slices,
         );
@@ -125,7 +127,7 @@ impl View {
 
     /// Claims that have devices of a pool.
     pub(crate) fn claims_in(&self, pool: &Pool) -> Vec<&Arc<ResourceClaim>> {
-        found(
+        lookup(
             self.index.devices.claims_by_pool.get(pool),
             &self.objects.resource_claims,
         )
@@ -133,7 +135,7 @@ impl View {
 
     pub(crate) fn claims_reserved_for(&self, pod: &Pod) -> Vec<&Arc<ResourceClaim>> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-        found(
+        lookup(
             self.index.devices.claims_by_consumer.get(uid),
             &self.objects.resource_claims,
         )
@@ -141,7 +143,7 @@ impl View {
 
     /// Pods that name a claim, whether or not it is reserved for them.
     pub(crate) fn pods_claiming(&self, claim: &ObjectKey) -> Vec<&Arc<Pod>> {
-        found(
+        lookup(
             self.index.devices.pods_by_claim.get(claim),
             &self.objects.pods,
         )

@@ -14,7 +14,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAtta
 use trireme_model::kinds::Kind;
 use trireme_model::scheduler::{self, Schedulers};
 
-use super::{NodeUsage, Object, SecretOutline, View};
+use super::{NodeUsage, Object, SecretSummary, View};
 use crate::key::ObjectKey;
 
 /// The part of a map that lies in one namespace.
@@ -77,11 +77,11 @@ impl View {
         let key = ObjectKey::new(scheduler::CONFIG_NAMESPACE, scheduler::CONFIG_MAP);
         match self.objects.scheduler_configs.get(&key) {
             Some(config) => &config.schedulers,
-            None => Schedulers::plain(),
+            None => Schedulers::defaults(),
         }
     }
 
-    pub fn secret(&self, key: &ObjectKey) -> Option<&Arc<SecretOutline>> {
+    pub fn secret(&self, key: &ObjectKey) -> Option<&Arc<SecretSummary>> {
         self.objects.secrets.get(key)
     }
 
@@ -89,7 +89,7 @@ impl View {
     pub fn secrets<'a>(
         &'a self,
         namespace: &'a str,
-    ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<SecretOutline>)> {
+    ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<SecretSummary>)> {
         in_namespace(&self.objects.secrets, namespace)
     }
 

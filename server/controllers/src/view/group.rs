@@ -18,7 +18,7 @@ use crate::key::ObjectKey;
 pub struct PodGroup {
     pub metadata: ObjectMeta,
     /// How many pods have to have nodes at once; 1 where they do not need each other.
-    pub least: usize,
+    pub min_members: usize,
     /// What has to be free in the cluster before the first of them gets a node.
     pub resources: Resources,
     /// As the API has it.
@@ -38,7 +38,7 @@ impl Typed for PodGroup {
         let amounts: BTreeMap<String, Quantity> = amounts.collect();
         Ok(Self {
             metadata: ObjectMeta::read(value["metadata"].clone())?,
-            least: least.and_then(|it| usize::try_from(it).ok()).unwrap_or(1),
+            min_members: least.and_then(|it| usize::try_from(it).ok()).unwrap_or(1),
             resources: Resources::parse(Some(&amounts)),
             object: value,
         })

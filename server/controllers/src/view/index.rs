@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use trireme_model::kinds::Kind;
 
 use super::Object;
-use super::devices::DeviceIndexes;
+use super::dra::DeviceIndexes;
 use super::group::group_of;
 use crate::key::ObjectKey;
 use crate::storage;
@@ -28,7 +28,7 @@ pub(crate) struct Indexes {
     /// Pods that wait for a node and are not finished or being deleted.
     pub pending_pods: BTreeSet<ObjectKey>,
     /// Pods on a node that care who is near them: affinity or anti-affinity between pods.
-    pub opinionated_pods: BTreeSet<ObjectKey>,
+    pub pods_with_affinity: BTreeSet<ObjectKey>,
     /// Succeeded and failed pods, oldest first.
     pub finished_pods: BTreeSet<(Option<Timestamp>, ObjectKey)>,
     /// By when they were last seen, oldest first.
@@ -110,7 +110,7 @@ impl Indexes {
     }
 
     pub fn add(&mut self, key: &ObjectKey, object: &Object) {
-        self.devices.note(key, object, true);
+        self.devices.update(key, object, true);
         let metadata = object.metadata();
         let kind = object.kind();
         if let Some(uid) = &metadata.uid {
@@ -157,7 +157,7 @@ impl Indexes {
     }
 
     pub fn remove(&mut self, key: &ObjectKey, object: &Object) {
-        self.devices.note(key, object, false);
+        self.devices.update(key, object, false);
         let metadata = object.metadata();
         let kind = object.kind();
         if let Some(uid) = &metadata.uid {
@@ -229,11 +229,11 @@ impl Indexes {
                     return;
                 }
                 let affinity = pod.spec.as_ref().and_then(|spec| spec.affinity.as_ref());
-                let opinionated = affinity.is_some_and(|affinity| {
+                let has_pod_affinity = affinity.is_some_and(|affinity| {
                     affinity.pod_affinity.is_some() || affinity.pod_anti_affinity.is_some()
                 });
-                if opinionated {
-                    self.opinionated_pods.insert(key.clone());
+                if has_pod_affinity {
+                    self.pods_with_affinity.insert(key.clone());
                 }
             }
             None => {
@@ -273,6 +273,6 @@ impl Indexes {
         }
         self.finished_pods.remove(&(created(pod), key.clone()));
         self.pending_pods.remove(key);
-        self.opinionated_pods.remove(key);
+        self.pods_with_affinity.remove(key);
     }
 }

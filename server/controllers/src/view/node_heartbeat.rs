@@ -27,7 +27,7 @@ pub struct Observation {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Silence {
+pub(crate) struct Heartbeats {
     leases: BTreeMap<String, Observation>,
     statuses: BTreeMap<String, Observation>,
     /// When any node last gave a sign of life, also one that is gone since.
@@ -51,7 +51,7 @@ fn ready(node: &Node) -> Option<&NodeCondition> {
     conditions.find(|condition| condition.type_ == "Ready" && condition.status != "Unknown")
 }
 
-fn speaks(node: &Node) -> bool {
+fn has_reported_status(node: &Node) -> bool {
     ready(node).is_some()
 }
 
@@ -60,15 +60,15 @@ fn heartbeat(node: &Node) -> Option<Timestamp> {
 }
 
 /// Answers whether this is a sign of life.
-fn note(
+fn record_heartbeat(
     map: &mut BTreeMap<String, Observation>,
     name: &str,
     renewed: Option<Timestamp>,
     now: Timestamp,
 ) -> bool {
     match map.get_mut(name) {
-        Some(known) if known.renewed == renewed || renewed.is_none() => return false,
-        Some(known) => *known = Observation { renewed, seen: now },
+        Some(existing) if existing.renewed == renewed || renewed.is_none() => return false,
+        Some(existing) => *existing = Observation { renewed, seen: now },
         None => {
             map.insert(name.to_owned(), Observation { renewed, seen: now });
         }
@@ -76,19 +76,20 @@ fn note(
     true
 }
 
-impl Silence {
+impl Heartbeats {
     pub fn observe(&mut self, key: &ObjectKey, object: &Object, now: Timestamp) {
-        let heard = match object {
+        let is_heartbeat = match object {
             Object::Lease(lease) if key.namespace == NODE_LEASE_NAMESPACE => {
-                note(&mut self.leases, &key.name, renewal(lease), now)
+                record_heartbeat(&mut self.leases, &key.name, renewal(lease), now)
             }
             Object::Node(node) => {
                 self.observe_taints(&key.name, node, now);
-                note(&mut self.statuses, &key.name, heartbeat(node), now) && speaks(node)
+                record_heartbeat(&mut self.statuses, &key.name, heartbeat(node), now)
+                    && has_reported_status(node)
             }
             _ => false,
         };
-        if heard {
+        if is_heartbeat {
             self.latest = self.latest.max(Some(now));
         }
     }
@@ -99,7 +100,7 @@ impl Silence {
     }
 
     fn observe_taints(&mut self, name: &str, node: &Node, now: Timestamp) {
-        let known = self.taints.remove(name).unwrap_or_default();
+        let existing = self.taints.remove(name).unwrap_or_default();
         let taints = node
             .spec
             .iter()
@@ -108,7 +109,7 @@ impl Silence {
             .filter(|taint| taint.effect == "NoExecute")
             .map(|taint| (taint.key.clone(), taint.value.clone()))
             .map(|taint| {
-                let since = known.get(&taint).copied().unwrap_or(now);
+                let since = existing.get(&taint).copied().unwrap_or(now);
                 (taint, since)
             })
             .collect();
@@ -132,7 +133,7 @@ impl Silence {
 
     /// Forgets nodes and leases that are gone for good, so that the maps stay as large as the
     /// cluster.
-    pub fn forget(&mut self, object: &Object, key: &ObjectKey) {
+    pub fn remove(&mut self, object: &Object, key: &ObjectKey) {
         match object {
             Object::Lease(_) if key.namespace == NODE_LEASE_NAMESPACE => {
                 self.leases.remove(&key.name);

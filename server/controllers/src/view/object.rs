@@ -34,9 +34,9 @@ use trireme_model::typed::Typed;
 use trireme_model::{bootstrap, meta, strategy};
 
 use super::ViewError;
-use super::certificate::RequestOutline;
-use super::definition::DefinitionOutline;
-use super::devices::Slice;
+use super::certificate::CsrSummary;
+use super::crd::CrdSummary;
+use super::dra::Slice;
 use super::get::in_namespace;
 use super::group::PodGroup;
 use crate::key::ObjectKey;
@@ -93,7 +93,7 @@ macro_rules! typed {
             pub fn kind(&self) -> &Kind {
                 match self {
                     $(Object::$variant(_) => kinds::$kind,)*
-                    Object::Other(outline) => &outline.kind,
+                    Object::Other(decode_partial) => &decode_partial.kind,
                 }
             }
 
@@ -187,16 +187,16 @@ typed! {
     PodGroup(PodGroup): POD_GROUP, in pod_groups;
     CoschedulingPodGroup(PodGroup): COSCHEDULING_POD_GROUP, in coscheduling_groups;
     PodDisruptionBudget(PodDisruptionBudget): POD_DISRUPTION_BUDGET, in pod_disruption_budgets;
-    Event(EventTrace): EVENT, in events;
-    Secret(SecretOutline): SECRET, in secrets;
-    CertificateRequest(RequestOutline): CERTIFICATE_SIGNING_REQUEST, in certificate_requests;
+    Event(EventSummary): EVENT, in events;
+    Secret(SecretSummary): SECRET, in secrets;
+    CertificateRequest(CsrSummary): CERTIFICATE_SIGNING_REQUEST, in certificate_requests;
     ClusterRole(ClusterRole): CLUSTER_ROLE, in cluster_roles;
     FlowSchema(FlowSchema): FLOW_SCHEMA, in flow_schemas;
     PriorityLevel(PriorityLevelConfiguration): PRIORITY_LEVEL_CONFIGURATION, in priority_levels;
     IpAddress(IPAddress): IP_ADDRESS, in ip_addresses;
     ServiceCidr(ServiceCIDR): SERVICE_CIDR, in service_cidrs;
     IpAddressPool(IpAddressPool): IP_ADDRESS_POOL, in ip_address_pools;
-    Definition(DefinitionOutline): CUSTOM_RESOURCE_DEFINITION, in definitions;
+    Definition(CrdSummary): CUSTOM_RESOURCE_DEFINITION, in definitions;
 }
 
 /// The metadata of an object whose content no decision reads.
@@ -223,34 +223,34 @@ pub struct SchedulerConfig {
 
 /// An event without its text: when it was last seen is all that its removal asks.
 #[derive(Clone, Debug)]
-pub struct EventTrace {
+pub struct EventSummary {
     pub metadata: ObjectMeta,
     pub last_seen: Option<Timestamp>,
 }
 
 /// A secret without what it hides, but for the tokens that sign.
 #[derive(Clone, Debug)]
-pub struct SecretOutline {
+pub struct SecretSummary {
     pub metadata: ObjectMeta,
     pub type_: String,
     /// For service accounts' tokens alone.
     pub has_token: bool,
     /// The authority that such a secret names, in base64 as everything in secrets.
-    pub authority: Option<String>,
+    pub ca_cert: Option<String>,
     /// When a bootstrap token ends, if it does.
-    pub ends: Option<Timestamp>,
+    pub expiration: Option<Timestamp>,
     /// Id and secret of one that signs how to find the cluster.
     pub signer: Option<(String, String)>,
 }
 
-impl SecretOutline {
+impl SecretSummary {
     /// The type of the secrets that hold tokens of service accounts.
     pub const ACCOUNT_TOKEN: &str = "kubernetes.io/service-account-token";
 }
 
 impl Typed for SchedulerConfig {
     fn read(mut value: Value) -> serde_json::Result<Self> {
-        let (schedulers, _) = Schedulers::of_config_map(&value);
+        let (schedulers, _) = Schedulers::from_config_map(&value);
         Ok(Self {
             metadata: ObjectMeta::read(value["metadata"].take())?,
             schedulers,
@@ -258,7 +258,7 @@ impl Typed for SchedulerConfig {
     }
 }
 
-impl Typed for SecretOutline {
+impl Typed for SecretSummary {
     fn read(mut value: Value) -> serde_json::Result<Self> {
         let type_ = value["type"].as_str().unwrap_or_default().to_owned();
         let metadata = ObjectMeta::read(value["metadata"].take())?;
@@ -268,19 +268,19 @@ impl Typed for SecretOutline {
         };
         let has_token = entry("token").is_some();
         let authority = entry("ca.crt").map(str::to_owned);
-        let (ends, signer) = (bootstrap::ends(&value), bootstrap::signer(&value));
+        let (ends, signer) = (bootstrap::expiration(&value), bootstrap::signer(&value));
         Ok(Self {
             metadata,
             type_,
             has_token,
-            authority,
-            ends,
+            ca_cert: authority,
+            expiration: ends,
             signer,
         })
     }
 }
 
-impl Typed for EventTrace {
+impl Typed for EventSummary {
     fn read(value: Value) -> serde_json::Result<Self> {
         Event::read(value).map(Self::from)
     }
@@ -340,7 +340,7 @@ impl Object {
     }
 }
 
-impl From<Event> for EventTrace {
+impl From<Event> for EventSummary {
     fn from(event: Event) -> Self {
         let series = event.series.as_ref();
         let last_seen = [

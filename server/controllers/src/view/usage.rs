@@ -12,7 +12,7 @@ use trireme_model::resize::{self, Side};
 use super::Object;
 use super::index::{is_finished, node_of};
 use crate::key::ObjectKey;
-use crate::schedule::whole_image_name;
+use crate::scheduler::whole_image_name;
 
 /// What a container without a request counts as when nodes are scored, as in kube-scheduler:
 /// otherwise a node could be filled with pods that ask for nothing.
@@ -142,7 +142,7 @@ impl PodDemand {
         };
         let sum = |scored: bool| {
             let of = |container: &Container| {
-                let held = resize::held(pod, container, Side::Requests);
+                let held = resize::effective_resources(pod, container, Side::Requests);
                 let requests = Resources::parse(Some(&*held));
                 if scored {
                     with_defaults(container, requests)
@@ -170,7 +170,7 @@ impl PodDemand {
             }
             total.raise_to(&largest);
             // Pod-level requests replace the sum where they are set.
-            let list = resize::held_together(pod, Side::Requests);
+            let list = resize::effective_pod_resources(pod, Side::Requests);
             let pod_level = Resources::parse(Some(&*list));
             if list.contains_key("cpu") {
                 total.cpu_milli = pod_level.cpu_milli;

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use trireme_model::kinds;
 
 use trireme_reference_model::cluster::World;
-use trireme_reference_model::cluster::invariants::addresses_are_single;
+use trireme_reference_model::cluster::invariants::addresses_are_unique;
 
 fn node(name: &str, address: &str, ready: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "spec": {},
@@ -28,7 +28,7 @@ fn addresses(world: &World, name: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_load_balancer_has_the_addresses_of_the_ready_nodes() {
+fn load_balancer_uses_ready_node_ips() {
     let mut world = World::new(1);
     for object in [
         node("b", "192.168.7.10", "True"),
@@ -70,7 +70,7 @@ fn a_load_balancer_has_the_addresses_of_the_ready_nodes() {
 }
 
 #[test]
-fn a_port_leads_to_one_service_until_that_is_gone() {
+fn port_conflict_blocks_newer_service_until_port_is_freed() {
     let mut world = World::new(2);
     let node = node("a", "192.168.7.9", "True");
     world.create(kinds::NODE, node).unwrap();
@@ -85,9 +85,9 @@ fn a_port_leads_to_one_service_until_that_is_gone() {
     world.settle();
     assert_eq!(addresses(&world, "old"), ["192.168.7.9"]);
     assert!(addresses(&world, "new").is_empty());
-    let refused = world.get(kinds::SERVICE, "default", "new").unwrap();
+    let rejected = world.get(kinds::SERVICE, "default", "new").unwrap();
     assert_eq!(
-        refused["status"]["conditions"][0]["message"],
+        rejected["status"]["conditions"][0]["message"],
         "port 80/TCP of the nodes leads to service default/old"
     );
     world.assert_fixpoint();
@@ -108,7 +108,7 @@ fn pool(range: &str) -> Value {
 }
 
 #[test]
-fn a_pool_serves_whom_the_nodes_cannot_and_leaves_the_others() {
+fn new_pool_serves_only_pending_services() {
     let mut world = World::new(3);
     let node = node("a", "192.168.7.9", "True");
     world.create(kinds::NODE, node).unwrap();
@@ -140,7 +140,7 @@ fn a_pool_serves_whom_the_nodes_cannot_and_leaves_the_others() {
 }
 
 #[test]
-fn services_that_come_at_once_get_different_addresses() {
+fn concurrent_services_get_distinct_ips() {
     for seed in 0..40 {
         let mut world = World::new(seed);
         world.lost_per_mille = 20;
@@ -150,10 +150,10 @@ fn services_that_come_at_once_get_different_addresses() {
             let service = service(&format!("s{number}"), "LoadBalancer");
             world.create(kinds::SERVICE, service).unwrap();
         }
-        world.settle_with(|world| addresses_are_single(world).unwrap());
-        let given = (0..6).flat_map(|number| addresses(&world, &format!("s{number}")));
-        let given: std::collections::BTreeSet<String> = given.collect();
-        assert_eq!(given.len(), 6, "seed {seed}");
+        world.settle_with(|world| addresses_are_unique(world).unwrap());
+        let allocated = (0..6).flat_map(|number| addresses(&world, &format!("s{number}")));
+        let allocated: std::collections::BTreeSet<String> = allocated.collect();
+        assert_eq!(allocated.len(), 6, "seed {seed}");
         world.assert_fixpoint();
     }
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use trireme_controllers::{Action, Change, Configuration, ObjectKey, View, controllers};
-use trireme_model::kinds::custom::Definition;
+use trireme_model::kinds::custom::ParsedCrd;
 use trireme_model::kinds::{self, Kinds};
 
 use crate::scheduling::{pod, view};
 
-fn definition() -> Definition {
+fn definition() -> ParsedCrd {
     let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
-    Definition::read(&json!({
+    ParsedCrd::read(&json!({
         "metadata": {"name": "rollouts.example.com"},
         "spec": {
             "group": "example.com",
@@ -61,7 +61,7 @@ fn status(view: &mut View, amount: Value) -> Value {
 }
 
 #[test]
-fn whatever_has_a_scale_says_how_many_pods_there_should_be() {
+fn expected_pods_come_from_scale_subresource() {
     let pods = ["one", "two", "three"];
     let pods = pods.map(|name| owned(name, "example.com/v1", "Rollout", "web"));
     let mut view = view(vec![], pods.to_vec());
@@ -82,7 +82,7 @@ fn whatever_has_a_scale_says_how_many_pods_there_should_be() {
 }
 
 #[test]
-fn a_replica_set_counts_by_itself_when_its_deployment_is_gone() {
+fn replica_set_scale_is_used_without_deployment() {
     let pods = ["one", "two"].map(|name| owned(name, "apps/v1", "ReplicaSet", "set"));
     let mut view = view(vec![], pods.to_vec());
     let set = json!({

@@ -2,7 +2,7 @@
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
-use trireme_controllers::{ObjectKey, schedule};
+use trireme_controllers::{ObjectKey, scheduler};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::{patch, schema};
 use trireme_reference_model::cluster::{World, at};
@@ -26,21 +26,21 @@ fn pod_spec(more: &str) -> Value {
 }
 
 /// The nodes `a` and `b`, and the class `any`.
-struct Lab(World);
+struct Fixture(World);
 
-impl Lab {
-    fn new() -> Lab {
-        let mut lab = Lab(World::new(1));
-        lab.0.admits = true;
-        lab.0.add_namespace("default");
+impl Fixture {
+    fn new() -> Fixture {
+        let mut fixture = Fixture(World::new(1));
+        fixture.0.validates = true;
+        fixture.0.add_namespace("default");
         for node in ["a", "b"] {
-            lab.0.add_node(node, "8", "8Gi");
+            fixture.0.add_node(node, "8", "8Gi");
         }
-        lab.make(kinds::DEVICE_CLASS, "any", json!({}));
-        lab
+        fixture.create(kinds::DEVICE_CLASS, "any", json!({}));
+        fixture
     }
 
-    fn make(&mut self, kind: &Kind, name: &str, spec: Value) {
+    fn create(&mut self, kind: &Kind, name: &str, spec: Value) {
         self.0.create(kind, object(kind, name, spec)).unwrap();
         self.0.settle();
     }
@@ -49,7 +49,7 @@ impl Lab {
     fn slice(&mut self, name: &str, more: &str) {
         let node = &name[..1];
         let spec = json!({"driver": "x.io", "nodeName": node, "pool": {"name": node, "resourceSliceCount": 1}});
-        self.make(
+        self.create(
             kinds::RESOURCE_SLICE,
             name,
             patch::merge(&spec, &yaml(more)).unwrap(),
@@ -59,12 +59,12 @@ impl Lab {
     fn pod(&mut self, name: &str, claim: &str, more: &str) {
         let mut spec = pod_spec(more);
         spec["resourceClaims"] = json!([{"name": "c", "resourceClaimName": claim}]);
-        self.make(kinds::POD, name, spec);
+        self.create(kinds::POD, name, spec);
     }
 
-    /// Makes a claim and a pod of one name; answers as [`Lab::outcome`].
+    /// Makes a claim and a pod of one name; answers as [`Fixture::outcome`].
     fn claim(&mut self, name: &str, devices: &str) -> String {
-        self.make(
+        self.create(
             kinds::RESOURCE_CLAIM,
             name,
             json!({"devices": yaml(devices)}),
@@ -73,7 +73,7 @@ impl Lab {
         self.outcome(name)
     }
 
-    fn ask(&mut self, name: &str, more: &str) -> String {
+    fn request(&mut self, name: &str, more: &str) -> String {
         self.claim(name, &ONE.replace("any", &format!("any, {more}")))
     }
 
@@ -100,8 +100,9 @@ impl Lab {
             let devices: Vec<&str> = results.filter_map(|it| it["device"].as_str()).collect();
             return format!("{node}: {}", devices.join(" "));
         }
-        let told = schedule::explain(&self.0.view, &ObjectKey::new("default", name)).unwrap();
-        match told
+        let explanation =
+            scheduler::explain(&self.0.view, &ObjectKey::new("default", name)).unwrap();
+        match explanation
             .nodes
             .iter()
             .find(|it| it.node == "a")
@@ -111,11 +112,11 @@ impl Lab {
         {
             Some(it) if it.detail.is_empty() => it.reason.clone(),
             Some(it) => it.detail.replace("claim c, request r: ", ""),
-            None => told.message.unwrap(),
+            None => explanation.message.unwrap(),
         }
     }
 
-    fn end(&mut self, pod: &str) {
+    fn delete_pod(&mut self, pod: &str) {
         self.0
             .delete(
                 kinds::POD,
@@ -127,8 +128,8 @@ impl Lab {
         self.0.settle();
     }
 
-    fn has_told(&self, words: &str) -> bool {
-        self.0.events.iter().any(|(_, it)| it.contains(words))
+    fn has_event_containing(&self, text: &str) -> bool {
+        self.0.events.iter().any(|(_, it)| it.contains(text))
     }
 }
 
@@ -143,56 +144,62 @@ fn selecting(condition: &str) -> String {
 }
 
 #[test]
-fn a_pod_waits_for_devices_that_suit_it_and_is_told_why() {
-    let mut lab = Lab::new();
-    lab.slice("a", &numbered([1, 2, 2]));
-    lab.slice("b", &numbered([1]));
+fn pod_waits_for_matching_devices_and_reports_why() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", &numbered([1, 2, 2]));
+    fixture.slice("b", &numbered([1]));
     assert_eq!(
-        lab.ask("p", &format!("count: 2, {}", selecting("n == 2"))),
+        fixture.request("p", &format!("count: 2, {}", selecting("n == 2"))),
         "a: d1 d2"
     );
-    assert_eq!(lab.ask("q", &selecting("n == 2")), "wants 1, free 0 of 2");
-    assert!(lab.has_told("0/2 nodes are available: 2 cannot allocate all claims."));
-    lab.end("p");
-    assert_eq!(lab.outcome("q"), "a: d1");
     assert_eq!(
-        lab.ask("r", &selecting("colour == 1")),
+        fixture.request("q", &selecting("n == 2")),
+        "wants 1, free 0 of 2"
+    );
+    assert!(fixture.has_event_containing("0/2 nodes are available: 2 cannot allocate all claims."));
+    fixture.delete_pod("p");
+    assert_eq!(fixture.outcome("q"), "a: d1");
+    assert_eq!(
+        fixture.request("r", &selecting("colour == 1")),
         "with device d0 of x.io"
     );
-    assert!(lab.has_told("CEL runtime error: no such key: colour"));
+    assert!(fixture.has_event_containing("CEL runtime error: no such key: colour"));
     assert!(
-        lab.claim("s", &ONE.replace("any", "none"))
+        fixture
+            .claim("s", &ONE.replace("any", "none"))
             .ends_with("device class none does not exist")
     );
-    lab.pod("t", "gone", "{}");
-    assert!(lab.has_told("0/2 nodes are available: resourceclaim \"gone\" not found."));
-    lab.0.assert_fixpoint();
+    fixture.pod("t", "gone", "{}");
+    assert!(
+        fixture.has_event_containing("0/2 nodes are available: resourceclaim \"gone\" not found.")
+    );
+    fixture.0.assert_fixpoint();
 }
 
 #[test]
-fn all_means_all_of_whole_pools_and_admins_take_nothing_away() {
-    let mut lab = Lab::new();
-    lab.slice("a", "{devices: [{name: old}]}");
-    lab.slice(
+fn allocation_mode_all_needs_complete_pools_and_admin_access_consumes_nothing() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", "{devices: [{name: old}]}");
+    fixture.slice(
         "a1",
         "{pool: {generation: 1, resourceSliceCount: 2}, devices: [{name: one}]}",
     );
     let admin = "allocationMode: All, adminAccess: true";
     assert_eq!(
-        lab.ask("p", admin),
+        fixture.request("p", admin),
         "wants all, free 0 of 0; pool x.io/a has 1 of 2 slices"
     );
-    lab.slice(
+    fixture.slice(
         "a2",
         "{pool: {generation: 1, resourceSliceCount: 2}, devices: [{name: two}]}",
     );
-    assert_eq!(lab.outcome("p"), "a: one two");
-    assert_eq!(lab.claim("q", ONE), "a: one");
+    assert_eq!(fixture.outcome("p"), "a: one two");
+    assert_eq!(fixture.claim("q", ONE), "a: one");
     assert_eq!(
-        lab.ask("r", "allocationMode: All"),
+        fixture.request("r", "allocationMode: All"),
         "wants all, free 1 of 2"
     );
-    assert_eq!(lab.ask("s", admin), "a: one two");
+    assert_eq!(fixture.request("s", admin), "a: one two");
 }
 
 fn constrained(count: usize, sort: &str) -> String {
@@ -201,62 +208,64 @@ fn constrained(count: usize, sort: &str) -> String {
 }
 
 #[test]
-fn constraints_make_the_search_go_back() {
-    let mut lab = Lab::new();
-    lab.slice("a", &numbered([0, 1, 1, 2, 2, 3, 4]));
+fn constraints_cause_backtracking() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", &numbered([0, 1, 1, 2, 2, 3, 4]));
     assert_eq!(
-        lab.claim("p", &constrained(2, "matchAttribute")),
+        fixture.claim("p", &constrained(2, "matchAttribute")),
         "a: d1 d2"
     );
     assert_eq!(
-        lab.claim("q", &constrained(3, "distinctAttribute")),
+        fixture.claim("q", &constrained(3, "distinctAttribute")),
         "a: d0 d3 d5"
     );
     assert!(
-        lab.claim("r", &constrained(2, "matchAttribute"))
+        fixture
+            .claim("r", &constrained(2, "matchAttribute"))
             .contains("no choice of them")
     );
 }
 
 #[test]
-fn a_search_without_end_is_given_up() {
-    let mut lab = Lab::new();
-    lab.slice("a", &numbered((0..124).map(|it| it / 4)));
+fn search_stops_at_step_limit() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", &numbered((0..124).map(|it| it / 4)));
     assert_eq!(
-        lab.claim("p", &constrained(32, "distinctAttribute")),
+        fixture.claim("p", &constrained(32, "distinctAttribute")),
         "there are too many combinations to try"
     );
 }
 
 #[test]
-fn the_first_alternative_draws_the_pod_and_brings_its_configuration() {
-    let mut lab = Lab::new();
-    lab.slice("a", &numbered([0]));
-    lab.slice("b", &numbered([0, 0]));
+fn first_alternative_is_preferred_and_its_config_applied() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", &numbered([0]));
+    fixture.slice("b", &numbered([0, 0]));
     let opaque = "opaque: {driver: x.io, parameters: {}}";
-    lab.make(
+    fixture.create(
         kinds::DEVICE_CLASS,
         "set",
         yaml(&format!("{{config: [{{{opaque}}}]}}")),
     );
-    let ways = "[{name: two, deviceClassName: set, count: 2}, {name: one, deviceClassName: any}]";
+    let alternatives =
+        "[{name: two, deviceClassName: set, count: 2}, {name: one, deviceClassName: any}]";
     let devices = format!(
-        "{{requests: [{{name: r, firstAvailable: {ways}}}], config: [{{requests: [r/one], {opaque}}}]}}"
+        "{{requests: [{{name: r, firstAvailable: {alternatives}}}], config: [{{requests: [r/one], {opaque}}}]}}"
     );
     for (name, outcome, source, request) in [
         ("p", "b: d0 d1", "FromClass", "r/two"),
         ("q", "a: d0", "FromClaim", "r/one"),
     ] {
-        assert_eq!(lab.claim(name, &devices), outcome);
+        assert_eq!(fixture.claim(name, &devices), outcome);
         let config = yaml(&format!(
             "[{{source: {source}, requests: [{request}], {opaque}}}]"
         ));
-        assert_eq!(lab.allocation(name)["devices"]["config"], config);
+        assert_eq!(fixture.allocation(name)["devices"]["config"], config);
     }
 }
 
 #[test]
-fn pods_of_one_claim_go_where_its_devices_are_reached() {
+fn pods_sharing_a_claim_run_where_its_devices_are_accessible() {
     let on_b = "{nodeSelector: {kubernetes.io/hostname: b}}";
     let only_a = "{nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [a]}]}]}";
     for (reach, second) in [
@@ -265,18 +274,18 @@ fn pods_of_one_claim_go_where_its_devices_are_reached() {
         ("nodeName: a", Value::Null),
         (&format!("nodeSelector: {only_a}"), Value::Null),
     ] {
-        let mut lab = Lab::new();
-        lab.slice(
+        let mut fixture = Fixture::new();
+        fixture.slice(
             "net",
             &format!(
                 "{{nodeName: null, perDeviceNodeSelection: true, devices: [{{name: d, {reach}}}]}}"
             ),
         );
-        lab.pod("p", "p", &on_b.replace(": b", ": a"));
-        lab.pod("q", "p", on_b);
-        lab.make(kinds::RESOURCE_CLAIM, "p", json!({"devices": yaml(ONE)}));
+        fixture.pod("p", "p", &on_b.replace(": b", ": a"));
+        fixture.pod("q", "p", on_b);
+        fixture.create(kinds::RESOURCE_CLAIM, "p", json!({"devices": yaml(ONE)}));
         assert_eq!(
-            (lab.node("p"), lab.node("q")),
+            (fixture.node("p"), fixture.node("q")),
             (json!("a"), second),
             "{reach}"
         );
@@ -285,32 +294,32 @@ fn pods_of_one_claim_go_where_its_devices_are_reached() {
 
 #[test]
 fn partitions_of_one_card_do_not_overlap() {
-    let mut lab = Lab::new();
+    let mut fixture = Fixture::new();
     let counters = |amount: u32| json!({"memory": {"value": amount}});
     let part = |name, amount| json!({"name": name, "consumesCounters": [{"counterSet": "card", "counters": counters(amount)}]});
     let pool = json!({"resourceSliceCount": 2});
-    lab.slice(
+    fixture.slice(
         "a1",
         &json!({"pool": pool, "sharedCounters": [{"name": "card", "counters": counters(8)}]})
             .to_string(),
     );
-    lab.slice(
+    fixture.slice(
         "a2",
         &json!({"pool": pool, "devices": [part("whole", 8), part("left", 4), part("right", 4)]})
             .to_string(),
     );
-    assert_eq!(lab.ask("p", "count: 2"), "a: left right");
-    assert_eq!(lab.claim("q", ONE), "wants 1, free 0 of 3");
-    lab.end("p");
-    assert_eq!(lab.outcome("q"), "a: whole");
+    assert_eq!(fixture.request("p", "count: 2"), "a: left right");
+    assert_eq!(fixture.claim("q", ONE), "wants 1, free 0 of 3");
+    fixture.delete_pod("p");
+    assert_eq!(fixture.outcome("q"), "a: whole");
 }
 
 #[test]
-fn a_shared_device_is_given_in_portions_until_none_is_left() {
-    let mut lab = Lab::new();
+fn shared_device_is_allocated_until_capacity_is_exhausted() {
+    let mut fixture = Fixture::new();
     let policy = "{default: 1Gi, validRange: {min: 1Gi, step: 2Gi, max: 5Gi}}";
     let capacity = format!("{{m: {{value: 7Gi, requestPolicy: {policy}}}}}");
-    lab.slice(
+    fixture.slice(
         "a",
         &format!(
             "{{devices: [{{name: d, allowMultipleAllocations: true, capacity: {capacity}}}]}}"
@@ -322,10 +331,10 @@ fn a_shared_device_is_given_in_portions_until_none_is_left() {
         ("r", "m: 2Gi", None),
         ("s", "", Some("1Gi")),
     ] {
-        lab.ask(name, &format!("capacity: {{requests: {{{wanted}}}}}"));
+        fixture.request(name, &format!("capacity: {{requests: {{{wanted}}}}}"));
         assert_eq!(
             at(
-                &lab.allocation(name),
+                &fixture.allocation(name),
                 "/devices/results/0/consumedCapacity/m"
             )
             .as_str(),
@@ -336,75 +345,84 @@ fn a_shared_device_is_given_in_portions_until_none_is_left() {
 }
 
 #[test]
-fn a_tainted_device_is_for_who_tolerates_it() {
-    let mut lab = Lab::new();
-    lab.slice("a", "{devices: [{name: d, taints: [{key: hot, value: very, effect: NoSchedule}, {key: old, effect: None}]}]}");
+fn tainted_device_requires_toleration() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", "{devices: [{name: d, taints: [{key: hot, value: very, effect: NoSchedule}, {key: old, effect: None}]}]}");
     assert_eq!(
-        lab.ask("p", "tolerations: [{key: hot}]"),
+        fixture.request("p", "tolerations: [{key: hot}]"),
         "wants 1, free 0 of 1; 1 tainted"
     );
     assert_eq!(
-        lab.ask("q", "tolerations: [{key: hot, operator: Exists}]"),
+        fixture.request("q", "tolerations: [{key: hot, operator: Exists}]"),
         "a: d"
     );
 }
 
 #[test]
-fn a_pod_is_bound_when_the_driver_has_made_its_device_ready() {
-    let mut lab = Lab::new();
-    lab.slice(
+fn pod_is_bound_after_binding_conditions_are_met() {
+    let mut fixture = Fixture::new();
+    fixture.slice(
         "a",
         "{devices: [{name: d, bindingConditions: [Attached], bindingFailureConditions: [Stuck]}]}",
     );
     let waits = "its claims get their devices there first";
-    assert_eq!(lab.claim("p", ONE), waits);
-    lab.0.pass(SignedDuration::from_secs(601));
-    assert!(lab.has_told("condition Attached of device d did not come within 10m"));
+    assert_eq!(fixture.claim("p", ONE), waits);
+    fixture.0.advance(SignedDuration::from_secs(601));
+    assert!(fixture.has_event_containing("condition Attached of device d did not come within 10m"));
     for (condition, outcome) in [("Stuck", waits), ("Attached", "a: d")] {
-        let mut claim = lab.field(kinds::RESOURCE_CLAIM, "p", "");
-        let condition = json!({"type": condition, "status": "True", "reason": "R", "lastTransitionTime": lab.0.now.to_string()});
+        let mut claim = fixture.field(kinds::RESOURCE_CLAIM, "p", "");
+        let condition = json!({"type": condition, "status": "True", "reason": "R", "lastTransitionTime": fixture.0.now.to_string()});
         claim["status"]["devices"] =
             json!([{"driver": "x.io", "pool": "a", "device": "d", "conditions": [condition]}]);
-        lab.0.update_status(kinds::RESOURCE_CLAIM, claim).unwrap();
-        lab.0.settle();
-        assert_eq!(lab.outcome("p"), outcome);
+        fixture
+            .0
+            .update_status(kinds::RESOURCE_CLAIM, claim)
+            .unwrap();
+        fixture.0.settle();
+        assert_eq!(fixture.outcome("p"), outcome);
     }
-    assert!(lab.has_told("device d has the condition Stuck"));
+    assert!(fixture.has_event_containing("device d has the condition Stuck"));
 }
 
 #[test]
-fn a_group_holds_no_device_until_all_of_it_can_have_one() {
-    let mut lab = Lab::new();
-    lab.slice("a", &numbered([0]));
-    lab.make(
+fn gang_allocates_devices_all_or_nothing() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", &numbered([0]));
+    fixture.create(
         kinds::POD_GROUP,
         "g",
         yaml("{schedulingPolicy: {gang: {minCount: 2}}}"),
     );
     for name in ["p", "q"] {
-        lab.make(kinds::RESOURCE_CLAIM, name, json!({"devices": yaml(ONE)}));
-        lab.pod(name, name, "{schedulingGroup: {podGroupName: g}}");
+        fixture.create(kinds::RESOURCE_CLAIM, name, json!({"devices": yaml(ONE)}));
+        fixture.pod(name, name, "{schedulingGroup: {podGroupName: g}}");
     }
-    assert_eq!(lab.claim("r", ONE), "a: d0");
-    lab.slice("b", &numbered([0, 0]));
-    assert_eq!([lab.outcome("p"), lab.outcome("q")], ["b: d0", "b: d1"]);
+    assert_eq!(fixture.claim("r", ONE), "a: d0");
+    fixture.slice("b", &numbered([0, 0]));
+    assert_eq!(
+        [fixture.outcome("p"), fixture.outcome("q")],
+        ["b: d0", "b: d1"]
+    );
 }
 
 #[test]
-fn an_extended_resource_comes_from_a_plugin_or_from_its_class() {
-    let mut lab = Lab::new();
-    lab.slice("a", &numbered([0, 0]));
-    lab.make(
+fn extended_resource_uses_device_plugin_or_device_class() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", &numbered([0, 0]));
+    fixture.create(
         kinds::DEVICE_CLASS,
         "gpu",
         json!({"extendedResourceName": "x.io/gpu"}),
     );
     let container = |name, count: u32| json!({"name": name, "image": "x", "resources": {"limits": {"x.io/gpu": count}}});
     let spec = json!({"initContainers": [container("init", 2)], "containers": [container("one", 1), container("two", 1)]});
-    lab.make(kinds::POD, "p", spec.clone());
-    lab.make(kinds::POD, "q", spec);
-    assert_eq!([lab.node("p"), lab.node("q")], [json!("a"), Value::Null]);
-    let status = lab.field(kinds::POD, "p", "/status/extendedResourceClaimStatus");
+    fixture.create(kinds::POD, "p", spec.clone());
+    fixture.create(kinds::POD, "q", spec);
+    assert_eq!(
+        [fixture.node("p"), fixture.node("q")],
+        [json!("a"), Value::Null]
+    );
+    let status = fixture.field(kinds::POD, "p", "/status/extendedResourceClaimStatus");
     let mappings = status["requestMappings"].as_array().unwrap().iter();
     let mappings: Value = mappings
         .map(|it| json!([it["containerName"], it["requestName"]]))
@@ -413,19 +431,19 @@ fn an_extended_resource_comes_from_a_plugin_or_from_its_class() {
         mappings,
         yaml("[[init, device-0], [init, device-1], [one, device-0], [two, device-1]]")
     );
-    let mut node = lab.0.get(kinds::NODE, "", "b").unwrap().clone();
+    let mut node = fixture.0.get(kinds::NODE, "", "b").unwrap().clone();
     node["status"]["allocatable"]["x.io/gpu"] = "2".into();
-    lab.0.update_status(kinds::NODE, node).unwrap();
-    lab.0.settle();
-    assert_eq!(lab.node("q"), "b");
-    lab.end("p");
-    assert!(lab.0.all(kinds::RESOURCE_CLAIM).is_empty());
+    fixture.0.update_status(kinds::NODE, node).unwrap();
+    fixture.0.settle();
+    assert_eq!(fixture.node("q"), "b");
+    fixture.delete_pod("p");
+    assert!(fixture.0.all(kinds::RESOURCE_CLAIM).is_empty());
 }
 
 #[test]
-fn a_rehearsal_gives_each_device_once() {
-    let mut lab = Lab::new();
-    lab.slice("a", &numbered([0, 0]));
+fn what_if_allocates_each_device_once() {
+    let mut fixture = Fixture::new();
+    fixture.slice("a", &numbered([0, 0]));
     let labels = json!({"app": "web"});
     let pod = pod_spec("{resourceClaims: [{name: c, resourceClaimTemplateName: x}]}");
     let set = json!({"replicas": 3, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
@@ -437,8 +455,8 @@ fn a_rehearsal_gives_each_device_once() {
         (kinds::REPLICA_SET, set),
     ];
     let objects = objects.map(|(kind, spec)| (kind.clone(), object(kind, "x", spec)));
-    let outlooks = schedule::rehearse(lab.0.view.clone(), objects.into(), &|_| {}).unwrap();
-    let mut nodes: Vec<_> = outlooks[0]
+    let outcomes = scheduler::simulate(fixture.0.view.clone(), objects.into(), &|_| {}).unwrap();
+    let mut nodes: Vec<_> = outcomes[0]
         .pods
         .iter()
         .map(|it| it.node.as_deref())

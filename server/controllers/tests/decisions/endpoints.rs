@@ -47,7 +47,7 @@ fn endpoints(world: &World) -> Vec<Value> {
 }
 
 #[test]
-fn slices_say_who_is_ready_serving_and_terminating() {
+fn slices_report_ready_serving_and_terminating() {
     let mut world = cluster(1, 2);
     world.settle();
     let slices = world.all(kinds::ENDPOINT_SLICE);
@@ -98,12 +98,12 @@ fn slices_say_who_is_ready_serving_and_terminating() {
         .unwrap();
     world.settle();
     let all = endpoints(&world);
-    let leaving = all
+    let terminating = all
         .iter()
         .find(|it| it["targetRef"]["name"] == name.as_str())
         .unwrap();
     assert_eq!(
-        leaving["conditions"],
+        terminating["conditions"],
         json!({"ready": false, "serving": true, "terminating": true})
     );
     let list = world.get(kinds::ENDPOINTS, "default", "web").unwrap();
@@ -221,7 +221,7 @@ fn large_services_have_many_slices_and_small_changes_touch_one() {
 }
 
 #[test]
-fn endpoints_say_for_whom_they_are_meant() {
+fn endpoints_get_topology_hints() {
     let mut world = cluster(7, 2);
     world.settle();
     let hints = |world: &World| endpoints(world)[0]["hints"].clone();
@@ -267,7 +267,7 @@ fn endpoints_say_for_whom_they_are_meant() {
 }
 
 #[test]
-fn what_belongs_to_a_deleted_service_goes() {
+fn deleting_a_service_deletes_its_endpoints() {
     let mut world = cluster(5, 1);
     world.settle();
     world
@@ -285,7 +285,7 @@ fn what_belongs_to_a_deleted_service_goes() {
 }
 
 #[test]
-fn services_without_a_selector_are_left_to_others() {
+fn selectorless_service_endpoints_are_kept_and_mirrored() {
     let mut world = cluster(6, 1);
     world.create(kinds::SERVICE, json!({
         "apiVersion": "v1", "kind": "Service", "metadata": {"name": "own", "namespace": "default"},

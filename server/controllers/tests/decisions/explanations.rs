@@ -1,21 +1,21 @@
 //! What is said about pods, as they are and as they would be.
 
 use serde_json::{Value, json};
-use trireme_controllers::schedule::{self, Explanation, Outlook};
+use trireme_controllers::scheduler::{self, Explanation, Outcome};
 use trireme_controllers::{Change, ObjectKey, View};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::{DIRECTORY, LOCAL_PATH};
 
-use crate::scheduling::{asks, chosen, node, placed, pod, view};
+use crate::scheduling::{bindings, node, placed, pod, requesting, view};
 
 fn explain(view: &View, pod: &str) -> Explanation {
-    schedule::explain(view, &ObjectKey::new("default", pod)).unwrap()
+    scheduler::explain(view, &ObjectKey::new("default", pod)).unwrap()
 }
 
 /// Each refusing node with all that it says.
-fn refusals(explanation: &Explanation) -> Vec<String> {
-    let refused = explanation.nodes.iter().filter(|it| !it.reasons.is_empty());
-    refused
+fn rejections(explanation: &Explanation) -> Vec<String> {
+    let rejected = explanation.nodes.iter().filter(|it| !it.reasons.is_empty());
+    rejected
         .map(|node| {
             let reasons = node.reasons.iter();
             let reasons = reasons.map(|it| format!("{}: {}", it.reason, it.detail));
@@ -35,11 +35,11 @@ fn an_explanation_gives_every_node_its_reason_or_score() {
             node("c", json!({})),
         ],
         vec![
-            placed(pod("other", asks("1", "1Gi")), "c"),
-            pod("p", asks("1", "1Gi")),
+            placed(pod("other", requesting("1", "1Gi")), "c"),
+            pod("p", requesting("1", "1Gi")),
         ],
     );
-    let explanation = schedule::explain(&cluster, &ObjectKey::new("default", "p")).unwrap();
+    let explanation = scheduler::explain(&cluster, &ObjectKey::new("default", "p")).unwrap();
     assert_eq!(explanation.message, None);
     let names: Vec<&str> = explanation
         .nodes
@@ -62,14 +62,14 @@ fn an_explanation_gives_every_node_its_reason_or_score() {
 
 #[test]
 fn every_reason_has_its_amounts_labels_and_names() {
-    let mut hard = asks("3", "1Gi");
+    let mut hard = requesting("3", "1Gi");
     hard["nodeSelector"] = json!({"disk": "ssd"});
     hard["priority"] = json!(5);
     let slow = json!({"metadata": {"labels": {"disk": "hdd"}},
         "spec": {"taints": [{"key": "role", "value": "x", "effect": "NoSchedule"}]}});
     let fast =
         json!({"metadata": {"labels": {"disk": "ssd"}}, "status": {"allocatable": {"cpu": "4"}}});
-    let mut other = placed(pod("other", asks("2800m", "1Gi")), "b");
+    let mut other = placed(pod("other", requesting("2800m", "1Gi")), "b");
     other["spec"]["priority"] = json!(7);
     let cluster = view(
         vec![node("a", slow), node("b", fast)],
@@ -77,7 +77,7 @@ fn every_reason_has_its_amounts_labels_and_names() {
     );
     let explanation = explain(&cluster, "p");
     assert_eq!(
-        refusals(&explanation),
+        rejections(&explanation),
         [
             "a: node(s) had untolerated taint {role: x}: NoSchedule, which it does not tolerate; \
              node(s) didn't match Pod's node affinity/selector: wants disk=ssd, has hdd; \
@@ -92,19 +92,19 @@ fn every_reason_has_its_amounts_labels_and_names() {
 }
 
 #[test]
-fn what_is_said_is_what_is_done() {
+fn explanation_matches_scheduler_plan() {
     // One that matters more takes the room that a younger one sees today.
-    let mut important = pod("important", asks("2", "1Gi"));
+    let mut important = pod("important", requesting("2", "1Gi"));
     important["spec"]["priority"] = json!(10);
     let cluster = view(
         vec![node("a", json!({})), node("b", json!({}))],
         vec![
             important,
-            pod("p", asks("2", "1Gi")),
-            pod("q", asks("1", "1Gi")),
+            pod("p", requesting("2", "1Gi")),
+            pod("q", requesting("1", "1Gi")),
         ],
     );
-    for (name, node) in chosen(&schedule::plan(&cluster, 0)) {
+    for (name, node) in bindings(&scheduler::plan(&cluster, 0)) {
         assert_eq!(explain(&cluster, &name).next, Some(node));
     }
     let waits = explain(&cluster, "q");
@@ -113,10 +113,10 @@ fn what_is_said_is_what_is_done() {
 }
 
 #[test]
-fn a_pod_that_runs_is_compared_with_its_own_room_free() {
+fn bound_pod_is_scored_without_its_own_usage() {
     let cluster = view(
         vec![node("a", json!({})), node("b", json!({}))],
-        vec![placed(pod("p", asks("2", "1Gi")), "b")],
+        vec![placed(pod("p", requesting("2", "1Gi")), "b")],
     );
     let explanation = explain(&cluster, "p");
     assert_eq!(explanation.node.as_deref(), Some("b"));
@@ -124,7 +124,7 @@ fn a_pod_that_runs_is_compared_with_its_own_room_free() {
 }
 
 #[test]
-fn who_is_held_back_is_told_by_whom() {
+fn blocked_pods_get_suggestions() {
     let gated = pod("gated", json!({"schedulingGates": [{"name": "quota"}]}));
     let claims = |name: &str| json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]});
     let mut cluster = view(
@@ -151,26 +151,26 @@ fn who_is_held_back_is_told_by_whom() {
     );
 }
 
-fn rehearse(view: &View, objects: Vec<(&Kind, Value)>) -> Vec<Outlook> {
+fn simulate(view: &View, objects: Vec<(&Kind, Value)>) -> Vec<Outcome> {
     let objects = objects.into_iter().map(|(kind, mut object)| {
         object["apiVersion"] = kind.api_version().into();
         object["kind"] = kind.kind().into();
         object["metadata"]["namespace"] = json!("default");
         (kind.clone(), object)
     });
-    schedule::rehearse(view.clone(), objects.collect(), &|_| {}).unwrap()
+    scheduler::simulate(view.clone(), objects.collect(), &|_| {}).unwrap()
 }
 
 fn workload(name: &str, replicas: i32, cpu: &str) -> Value {
     json!({"metadata": {"name": name}, "spec": {
         "replicas": replicas,
         "selector": {"matchLabels": {"app": name}},
-        "template": {"metadata": {"labels": {"app": name}}, "spec": asks(cpu, "64Mi")},
+        "template": {"metadata": {"labels": {"app": name}}, "spec": requesting(cpu, "64Mi")},
     }})
 }
 
-fn places(outlook: &Outlook) -> Vec<&str> {
-    let nodes = outlook
+fn node_names(outcome: &Outcome) -> Vec<&str> {
+    let nodes = outcome
         .pods
         .iter()
         .map(|pod| pod.node.as_deref().unwrap_or("-"));
@@ -180,11 +180,11 @@ fn places(outlook: &Outlook) -> Vec<&str> {
 }
 
 #[test]
-fn workloads_are_rehearsed_by_their_controllers() {
+fn what_if_runs_workload_controllers() {
     let keeps = json!({"metadata": {"annotations": {DIRECTORY: "/volumes"}}});
     let mut cluster = view(
         vec![node("a", keeps.clone()), node("b", keeps)],
-        vec![placed(pod("old", asks("1", "1Gi")), "a")],
+        vec![placed(pod("old", requesting("1", "1Gi")), "a")],
     );
     let class = json!({"metadata": {"name": "local-path", "uid": "class",
             "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
@@ -199,7 +199,7 @@ fn workloads_are_rehearsed_by_their_controllers() {
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}}]);
     let job = json!({"metadata": {"name": "once"}, "spec": {"completions": 5, "parallelism": 2,
         "template": {"spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "web:1"}]}}}});
-    let outlooks = rehearse(
+    let outcomes = simulate(
         &cluster,
         vec![
             (kinds::DEPLOYMENT, workload("web", 3, "700m")),
@@ -208,47 +208,47 @@ fn workloads_are_rehearsed_by_their_controllers() {
             (kinds::JOB, job),
             (
                 kinds::POD,
-                json!({"metadata": {"name": "huge"}, "spec": asks("3", "1Gi")}),
+                json!({"metadata": {"name": "huge"}, "spec": requesting("3", "1Gi")}),
             ),
         ],
     );
     assert_eq!(
-        places(&outlooks[0]),
+        node_names(&outcomes[0]),
         ["a", "b", "b"],
         "a has one cpu left, b two"
     );
-    assert_eq!(places(&outlooks[1]), ["a", "b"]);
-    assert_eq!(outlooks[2].pods.len(), 2);
-    assert!(outlooks[2].pods.iter().all(|pod| pod.node.is_some()));
-    assert_eq!(outlooks[3].pods.len(), 2, "as many as run at once");
-    assert_eq!(places(&outlooks[4]), ["-"]);
-    let obstacle = outlooks[4].obstacle.as_ref().unwrap();
-    assert!(refusals(obstacle)[0].contains("Insufficient cpu: wants 3"));
+    assert_eq!(node_names(&outcomes[1]), ["a", "b"]);
+    assert_eq!(outcomes[2].pods.len(), 2);
+    assert!(outcomes[2].pods.iter().all(|pod| pod.node.is_some()));
+    assert_eq!(outcomes[3].pods.len(), 2, "as many as run at once");
+    assert_eq!(node_names(&outcomes[4]), ["-"]);
+    let obstacle = outcomes[4].obstacle.as_ref().unwrap();
+    assert!(rejections(obstacle)[0].contains("Insufficient cpu: wants 3"));
 }
 
 #[test]
-fn what_is_there_already_is_changed_as_it_would_be() {
+fn what_if_updates_existing_workloads() {
     let cluster = view(vec![node("a", json!({})), node("b", json!({}))], vec![]);
-    let outlook = |cluster: &View, replicas: i32, cpu: &str| {
+    let outcome = |cluster: &View, replicas: i32, cpu: &str| {
         let web = (kinds::REPLICA_SET, workload("web", replicas, cpu));
-        rehearse(cluster, vec![web]).remove(0)
+        simulate(cluster, vec![web]).remove(0)
     };
-    assert_eq!(places(&outlook(&cluster, 2, "1500m")), ["a", "b"]);
+    assert_eq!(node_names(&outcome(&cluster, 2, "1500m")), ["a", "b"]);
     let mut set = workload("web", 1, "1500m");
     set["metadata"]["namespace"] = json!("default");
     set["metadata"]["uid"] = json!("web");
-    let mut own = placed(pod("web-1", asks("1500m", "64Mi")), "b");
+    let mut own = placed(pod("web-1", requesting("1500m", "64Mi")), "b");
     own["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet",
         "name": "web", "uid": "web", "controller": true}]);
     let mut cluster = view(vec![node("a", json!({})), node("b", json!({}))], vec![own]);
     cluster
         .update(kinds::REPLICA_SET, Change::Upsert(set))
         .unwrap();
-    let grown = outlook(&cluster, 3, "1500m");
+    let grown = outcome(&cluster, 3, "1500m");
     assert_eq!(
-        places(&grown),
+        node_names(&grown),
         ["-", "a", "b"],
         "the second beside the one that runs"
     );
-    assert!(outlook(&cluster, 0, "1500m").pods.is_empty());
+    assert!(outcome(&cluster, 0, "1500m").pods.is_empty());
 }

@@ -1,25 +1,25 @@
 //! Pods of a group get nodes together, or wait together.
 
 use serde_json::{Value, json};
-use trireme_controllers::{Action, Change, ObjectKey, Plan, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, Plan, View, scheduler};
 use trireme_model::kinds::{self, Kind, POD_GROUP_LABEL};
 use trireme_reference_model::cluster::World;
 use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted};
 
-use crate::scheduling::{asks, chosen, node, placed, pod, view};
+use crate::scheduling::{bindings, node, placed, pod, requesting, view};
 
-fn group(name: &str, least: i64) -> Value {
+fn group(name: &str, min_count: i64) -> Value {
     json!({
         "apiVersion": "scheduling.k8s.io/v1alpha2", "kind": "PodGroup",
         "metadata": {
             "name": name, "namespace": "default", "uid": name, "creationTimestamp": "2030-01-01T00:00:00Z",
         },
-        "spec": {"schedulingPolicy": {"gang": {"minCount": least}}},
+        "spec": {"schedulingPolicy": {"gang": {"minCount": min_count}}},
     })
 }
 
 fn member(group: &str, name: &str, cpu: &str) -> Value {
-    let mut pod = pod(name, asks(cpu, "1Mi"));
+    let mut pod = pod(name, requesting(cpu, "1Mi"));
     pod["spec"]["schedulingGroup"] = json!({"podGroupName": group});
     pod
 }
@@ -38,7 +38,7 @@ fn nodes(names: &[&str]) -> Vec<Value> {
 }
 
 /// Why pods wait, each with the node where room is made for it.
-fn waits(plan: &Plan) -> Vec<(String, Option<String>)> {
+fn unschedulable(plan: &Plan) -> Vec<(String, Option<String>)> {
     let intents = plan.intents.iter();
     intents
         .filter_map(|intent| match &intent.action {
@@ -65,45 +65,45 @@ fn victims(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
-fn all_get_their_nodes_or_none() {
-    let other = placed(pod("other", asks("1", "1Mi")), "a");
+fn gang_is_scheduled_all_or_nothing() {
+    let other = placed(pod("other", requesting("1", "1Mi")), "a");
     let pods = [members("train", 4), vec![other]].concat();
     let mut cluster = view(nodes(&["a", "b"]), pods);
     add(&mut cluster, kinds::POD_GROUP, group("train", 4));
-    let plan = schedule::plan(&cluster, 1);
-    assert!(chosen(&plan).is_empty());
+    let plan = scheduler::plan(&cluster, 1);
+    assert!(bindings(&plan).is_empty());
     let message = "PodGroup default/train needs 4 pods at once, and there is room for 3. \
         For the next, 0/2 nodes are available: 2 Insufficient cpu.";
-    assert_eq!(waits(&plan), vec![(message.to_owned(), None); 4]);
+    assert_eq!(unschedulable(&plan), vec![(message.to_owned(), None); 4]);
     // It holds no room meanwhile.
-    let small = pod("small", asks("1", "1Mi"));
+    let small = pod("small", requesting("1", "1Mi"));
     add(&mut cluster, kinds::POD, small);
-    let bound = chosen(&schedule::plan(&cluster, 1));
+    let bound = bindings(&scheduler::plan(&cluster, 1));
     assert_eq!(bound.len(), 1);
     assert_eq!(bound[0].0, "small");
     let gone = ObjectKey::new("default", "small");
     cluster.update(kinds::POD, Change::Delete(gone)).unwrap();
     add(&mut cluster, kinds::NODE, node("c", json!({})));
     for seed in 0..20 {
-        assert_eq!(chosen(&schedule::plan(&cluster, seed)).len(), 4);
+        assert_eq!(bindings(&scheduler::plan(&cluster, seed)).len(), 4);
     }
 }
 
 #[test]
-fn a_group_that_is_not_complete_says_what_it_lacks() {
-    let mut labelled = pod("labelled", asks("1", "1Mi"));
+fn incomplete_gang_reports_what_is_missing() {
+    let mut labelled = pod("labelled", requesting("1", "1Mi"));
     labelled["metadata"]["labels"][POD_GROUP_LABEL] = json!("plugin");
     let pods = [members("train", 2), vec![labelled]].concat();
     let mut cluster = view(nodes(&["a", "b"]), pods);
-    let said = |cluster: &View, pod: &str| {
-        let explanation = schedule::explain(cluster, &ObjectKey::new("default", pod)).unwrap();
+    let explain = |cluster: &View, pod: &str| {
+        let explanation = scheduler::explain(cluster, &ObjectKey::new("default", pod)).unwrap();
         (explanation.message.unwrap(), explanation.help)
     };
-    let (message, help) = said(&cluster, "train-0");
+    let (message, help) = explain(&cluster, "train-0");
     assert_eq!(message, "PodGroup default/train not found");
     assert_eq!(help, ["there has to be a PodGroup default/train"]);
     add(&mut cluster, kinds::POD_GROUP, group("train", 3));
-    let (message, help) = said(&cluster, "train-1");
+    let (message, help) = explain(&cluster, "train-1");
     assert_eq!(
         message,
         "PodGroup default/train needs 3 pods at once, and has 2"
@@ -114,24 +114,24 @@ fn a_group_that_is_not_complete_says_what_it_lacks() {
     plugin["spec"] = json!({"minMember": 2, "minResources": {"cpu": "9"}});
     let kind = kinds::COSCHEDULING_POD_GROUP;
     add(&mut cluster, kind, plugin.clone());
-    let mut second = pod("second", asks("1", "1Mi"));
+    let mut second = pod("second", requesting("1", "1Mi"));
     second["metadata"]["labels"][POD_GROUP_LABEL] = json!("plugin");
     add(&mut cluster, kinds::POD, second);
     assert_eq!(
-        said(&cluster, "labelled").0,
+        explain(&cluster, "labelled").0,
         "PodGroup default/plugin wants more cpu than the cluster has for it: wants 9, free 4 of 4"
     );
     plugin["spec"]["minResources"]["cpu"] = json!("4");
     add(&mut cluster, kind, plugin);
-    let mut bound = chosen(&schedule::plan(&cluster, 1));
+    let mut bound = bindings(&scheduler::plan(&cluster, 1));
     bound.sort();
     let bound: Vec<&str> = bound.iter().map(|(pod, _)| pod.as_str()).collect();
     assert_eq!(bound, ["labelled", "second"]);
 }
 
 #[test]
-fn nobody_goes_for_a_group_that_has_no_room_even_then() {
-    let low = |name: &str, node: &str| placed(pod(name, asks("2", "1Mi")), node);
+fn no_preemption_unless_the_whole_gang_fits() {
+    let low = |name: &str, node: &str| placed(pod(name, requesting("2", "1Mi")), node);
     let important = |count: usize| {
         let pods = members("train", count).into_iter();
         let pods = pods.map(|mut pod| {
@@ -143,19 +143,19 @@ fn nobody_goes_for_a_group_that_has_no_room_even_then() {
     let full = || vec![low("one", "a"), low("two", "b")];
     let mut cluster = view(nodes(&["a", "b"]), [full(), important(5)].concat());
     add(&mut cluster, kinds::POD_GROUP, group("train", 5));
-    let plan = schedule::plan(&cluster, 1);
+    let plan = scheduler::plan(&cluster, 1);
     assert_eq!(victims(&plan), [""; 0]);
-    assert!(waits(&plan).iter().all(|(_, node)| node.is_none()));
+    assert!(unschedulable(&plan).iter().all(|(_, node)| node.is_none()));
     let mut cluster = view(nodes(&["a", "b"]), [full(), important(3)].concat());
     add(&mut cluster, kinds::POD_GROUP, group("train", 3));
-    let plan = schedule::plan(&cluster, 1);
+    let plan = scheduler::plan(&cluster, 1);
     assert_eq!(victims(&plan), ["one", "two"]);
-    assert!(chosen(&plan).is_empty(), "they go when all have room");
-    assert!(waits(&plan).iter().all(|(_, node)| node.is_some()));
+    assert!(bindings(&plan).is_empty(), "they go when all have room");
+    assert!(unschedulable(&plan).iter().all(|(_, node)| node.is_some()));
 }
 
 #[test]
-fn of_two_groups_that_lost_pods_the_older_gets_the_others_room() {
+fn older_incomplete_gang_preempts_younger_one() {
     let there =
         |group: &str, node: &str| placed(member(group, &format!("{group}-there"), "1"), node);
     let mut pods = vec![there("older", "a"), there("younger", "b")];
@@ -167,13 +167,13 @@ fn of_two_groups_that_lost_pods_the_older_gets_the_others_room() {
     younger["metadata"]["creationTimestamp"] = json!("2030-01-01T00:30:00Z");
     add(&mut cluster, kinds::POD_GROUP, group("older", 2));
     add(&mut cluster, kinds::POD_GROUP, younger);
-    let plan = schedule::plan(&cluster, 1);
+    let plan = scheduler::plan(&cluster, 1);
     assert_eq!(victims(&plan), ["younger-there"]);
-    assert!(chosen(&plan).is_empty());
+    assert!(bindings(&plan).is_empty());
 }
 
 #[test]
-fn two_groups_never_hold_half_of_a_cluster_each() {
+fn two_gangs_do_not_deadlock() {
     for seed in 0..20 {
         let mut world = World::new(seed);
         world.add_namespace("default");
@@ -212,13 +212,13 @@ fn two_groups_never_hold_half_of_a_cluster_each() {
 }
 
 #[test]
-fn a_rehearsal_places_a_group_as_the_scheduler_would() {
+fn what_if_applies_gang_scheduling() {
     let cluster = view(nodes(&["a", "b"]), Vec::new());
-    let outlook = |parallelism: usize| {
+    let outcome = |parallelism: usize| {
         let mut job = json!({
             "apiVersion": "batch/v1", "kind": "Job",
             "metadata": {"name": "train", "namespace": "default"},
-            "spec": {"template": {"spec": asks("1", "1Mi")}},
+            "spec": {"template": {"spec": requesting("1", "1Mi")}},
         });
         job["spec"]["parallelism"] = json!(parallelism);
         job["spec"]["completions"] = json!(parallelism);
@@ -227,14 +227,14 @@ fn a_rehearsal_places_a_group_as_the_scheduler_would() {
         spec["schedulingGroup"] = json!({"podGroupName": "train"});
         let group = group("train", i64::try_from(parallelism).unwrap());
         let objects = vec![(kinds::POD_GROUP.clone(), group), (kinds::JOB.clone(), job)];
-        let mut outlooks = schedule::rehearse(cluster.clone(), objects, &|_| {}).unwrap();
-        assert_eq!(outlooks.len(), 1, "a group has no pods of its own");
-        outlooks.remove(0)
+        let mut outcomes = scheduler::simulate(cluster.clone(), objects, &|_| {}).unwrap();
+        assert_eq!(outcomes.len(), 1, "a group has no pods of its own");
+        outcomes.remove(0)
     };
-    let fits = outlook(4);
+    let fits = outcome(4);
     assert_eq!(fits.pods.len(), 4);
     assert!(fits.pods.iter().all(|pod| pod.node.is_some()));
-    let waits = outlook(5);
+    let waits = outcome(5);
     assert!(waits.pods.iter().all(|pod| pod.node.is_none()));
     let message = waits.obstacle.unwrap().message.unwrap();
     assert!(message.contains("room for 4"), "{message}");

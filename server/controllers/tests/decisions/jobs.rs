@@ -8,7 +8,7 @@ use trireme_reference_model::cluster::{Machines, World, at};
 /// A Job with a pod that runs for ever, and the node that this is on.
 fn job(seed: u64, spec: Value) -> (World, String) {
     let mut world = World::new(seed);
-    world.admits = true;
+    world.validates = true;
     world.machines = Some(Machines::default());
     world.add_namespace("default");
     for node in ["a", "b", "c"] {
@@ -21,7 +21,7 @@ fn job(seed: u64, spec: Value) -> (World, String) {
         job["spec"][field] = value.clone();
     }
     world.create(kinds::JOB, job).unwrap();
-    world.live(1, |_| {});
+    world.run_for(1, |_| {});
     let node = pod(&world)["spec"]["nodeName"].as_str().unwrap().to_owned();
     (world, node)
 }
@@ -41,29 +41,29 @@ fn failed(world: &World) -> Value {
 
 /// No node will ever say that its pod has ended, and its Job waits for just that.
 #[test]
-fn a_pod_whose_node_is_gone_has_failed() {
+fn pod_on_deleted_node_is_marked_failed() {
     let (mut world, node) = job(1, json!({"podReplacementPolicy": "Failed"}));
     let before = meta::uid(pod(&world)).to_owned();
     world.power_off(&node);
     let gone = world.delete(kinds::NODE, ObjectKey::cluster(&*node), None, "Background");
     gone.unwrap();
-    world.live(90, |_| {});
+    world.run_for(90, |_| {});
     assert_ne!(meta::uid(pod(&world)), before);
     assert_eq!(failed(&world), 1);
 }
 
 /// A pod that is taken from a silent node says why, so that its Job need not count it.
 #[test]
-fn a_lost_node_need_not_be_the_jobs_fault() {
+fn pod_failure_policy_can_ignore_node_loss() {
     let ignores = json!({"backoffLimit": 0, "podFailurePolicy": {"rules": [
         {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}]}});
     let (mut world, node) = job(2, ignores);
-    world.cut_off(&node);
-    world.live(30, |_| {});
+    world.partition(&node);
+    world.run_for(30, |_| {});
     // It may still run there.
     assert!(world.active_pods().is_empty());
-    world.bring_back(&node);
-    world.live(60, |_| {});
+    world.reconnect(&node);
+    world.run_for(60, |_| {});
     assert_eq!(pod(&world)["status"]["phase"], "Running");
     assert_eq!(failed(&world), Value::Null);
 }

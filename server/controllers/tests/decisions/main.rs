@@ -3,7 +3,7 @@
 
 mod addresses;
 mod budgets;
-mod devices;
+mod dra;
 mod endpoints;
 mod explanations;
 mod gangs;

@@ -49,14 +49,14 @@ fn pods_on(world: &World, node: &str) -> usize {
 }
 
 #[test]
-fn a_silent_node_is_tainted_and_its_pods_replaced() {
+fn unreachable_node_is_tainted_and_its_pods_replaced() {
     let mut world = cluster(1, &["n1", "n2", "n3"]);
     assert!(pods_on(&world, "n2") > 0);
     world.alive.remove("n2");
-    world.pass(SignedDuration::from_secs(9));
+    world.advance(SignedDuration::from_secs(9));
     assert_eq!(ready_status(&world, "n2"), "True");
     assert!(taints(&world, "n2").is_empty());
-    world.pass(SignedDuration::from_secs(2));
+    world.advance(SignedDuration::from_secs(2));
     assert_eq!(ready_status(&world, "n2"), "Unknown");
     assert_eq!(
         taints(&world, "n2"),
@@ -77,7 +77,7 @@ fn a_silent_node_is_tainted_and_its_pods_replaced() {
     world.assert_fixpoint();
     // It comes back: everything is taken back, and what it still ran can go.
     world.alive.insert("n2".to_owned());
-    world.pass(SignedDuration::from_secs(2));
+    world.advance(SignedDuration::from_secs(2));
     assert_eq!(ready_status(&world, "n2"), "True");
     assert!(taints(&world, "n2").is_empty());
     assert_eq!(world.all(kinds::POD).len(), 4);
@@ -85,10 +85,10 @@ fn a_silent_node_is_tainted_and_its_pods_replaced() {
 }
 
 #[test]
-fn when_all_nodes_fall_silent_nothing_is_evicted() {
+fn full_disruption_evicts_nothing() {
     let mut world = cluster(2, &["n1", "n2", "n3"]);
     world.alive.clear();
-    world.pass(SignedDuration::from_secs(60));
+    world.advance(SignedDuration::from_secs(60));
     assert_eq!(world.all(kinds::POD).len(), 4);
     assert_eq!(world.active_pods().len(), 4);
     assert_eq!(world.ready_pods(), 4, "nobody else could serve");
@@ -101,7 +101,7 @@ fn when_all_nodes_fall_silent_nothing_is_evicted() {
     }
     // One returns: now the others are lost for certain.
     world.alive.insert("n1".to_owned());
-    world.pass(SignedDuration::from_secs(15));
+    world.advance(SignedDuration::from_secs(15));
     assert_eq!(pods_on(&world, "n2") + pods_on(&world, "n3"), 0);
     assert_eq!(world.ready_pods(), 4);
 }
@@ -112,7 +112,7 @@ fn most_of_a_small_zone_lost_at_once_evicts_nothing() {
     for node in ["n1", "n2", "n3"] {
         world.alive.remove(node);
     }
-    world.pass(SignedDuration::from_secs(30));
+    world.advance(SignedDuration::from_secs(30));
     assert_eq!(
         taints(&world, "n1"),
         ["node.kubernetes.io/unreachable:NoSchedule"]
@@ -121,7 +121,7 @@ fn most_of_a_small_zone_lost_at_once_evicts_nothing() {
 }
 
 #[test]
-fn lost_nodes_are_emptied_one_after_the_other_and_slowly_where_most_are_lost() {
+fn node_evictions_are_rate_limited() {
     for (all, lost, interval_s) in [(7, 3, 10), (51, 30, 100)] {
         let names: Vec<String> = (0..all).map(|number| format!("n{number}")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -130,7 +130,7 @@ fn lost_nodes_are_emptied_one_after_the_other_and_slowly_where_most_are_lost() {
             world.alive.remove(*node);
         }
         for (seconds, wanted) in [(12, 1), (interval_s - 4, 1), (4, 2)] {
-            world.pass(SignedDuration::from_secs(seconds));
+            world.advance(SignedDuration::from_secs(seconds));
             let taints = names.iter().flat_map(|node| taints(&world, node));
             let emptied = taints.filter(|it| it.ends_with("NoExecute")).count();
             assert_eq!(emptied, wanted, "of {all} nodes");
@@ -139,7 +139,7 @@ fn lost_nodes_are_emptied_one_after_the_other_and_slowly_where_most_are_lost() {
 }
 
 #[test]
-fn pods_stay_as_long_as_they_tolerate() {
+fn eviction_respects_toleration_seconds() {
     let mut world = cluster(4, &["n1", "n2"]);
     world.create(kinds::POD, json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "patient", "namespace": "default"},
@@ -152,25 +152,25 @@ fn pods_stay_as_long_as_they_tolerate() {
     })).unwrap();
     world.settle();
     world.alive.remove("n1");
-    world.pass(SignedDuration::from_secs(35));
+    world.advance(SignedDuration::from_secs(35));
     let leaving = |world: &World| {
         let pod = world.get(kinds::POD, "default", "patient").unwrap();
         !at(pod, "/metadata/deletionTimestamp").is_null()
     };
     assert!(!leaving(&world));
-    world.pass(SignedDuration::from_secs(8));
+    world.advance(SignedDuration::from_secs(8));
     assert!(leaving(&world));
 }
 
 #[test]
-fn a_new_leader_gives_every_node_its_full_grace() {
+fn new_leader_restarts_node_grace_period() {
     let mut world = cluster(5, &["n1", "n2"]);
     world.alive.remove("n1");
-    world.pass(SignedDuration::from_secs(8));
+    world.advance(SignedDuration::from_secs(8));
     world.restart();
-    world.pass(SignedDuration::from_secs(8));
+    world.advance(SignedDuration::from_secs(8));
     assert_eq!(ready_status(&world, "n1"), "True");
-    world.pass(SignedDuration::from_secs(4));
+    world.advance(SignedDuration::from_secs(4));
     assert_eq!(ready_status(&world, "n1"), "Unknown");
     assert_eq!(world.ready_pods(), 4);
 }
@@ -196,7 +196,7 @@ fn cordoned_nodes_are_tainted_as_unschedulable() {
 }
 
 #[test]
-fn every_node_gets_its_own_range() {
+fn every_node_gets_a_distinct_pod_cidr() {
     let world = cluster(7, &["n1", "n2", "n3"]);
     let mut ranges: Vec<String> = world
         .all(kinds::NODE)
@@ -215,7 +215,7 @@ fn pods_of_a_deleted_node_are_removed() {
         .delete(kinds::NODE, ObjectKey::cluster("n2"), None, "Background")
         .unwrap();
     world.settle();
-    world.pass(SignedDuration::from_secs(41));
+    world.advance(SignedDuration::from_secs(41));
     let on_n2 = |pod: &&&Value| pod["spec"]["nodeName"] == "n2";
     assert_eq!(world.all(kinds::POD).iter().filter(on_n2).count(), 0);
     assert_eq!(world.ready_pods(), 4);
@@ -223,7 +223,7 @@ fn pods_of_a_deleted_node_are_removed() {
 }
 
 #[test]
-fn a_node_that_comes_back_at_once_finds_its_pods() {
+fn quickly_recreated_node_keeps_its_pods() {
     let mut world = cluster(9, &["n1", "n2"]);
     let pods: Vec<Value> = world.all(kinds::POD).into_iter().cloned().collect();
     let mut node = world.get(kinds::NODE, "", "n2").unwrap().clone();
@@ -231,12 +231,12 @@ fn a_node_that_comes_back_at_once_finds_its_pods() {
         .delete(kinds::NODE, ObjectKey::cluster("n2"), None, "Background")
         .unwrap();
     world.settle();
-    world.pass(SignedDuration::from_secs(5));
+    world.advance(SignedDuration::from_secs(5));
     let metadata = node["metadata"].as_object_mut().unwrap();
     metadata.retain(|field, _| field == "name" || field == "labels");
     world.create(kinds::NODE, node).unwrap();
     world.settle();
-    world.pass(SignedDuration::from_secs(60));
+    world.advance(SignedDuration::from_secs(60));
     let uids = |pods: &[Value]| -> Vec<Value> {
         pods.iter().map(|pod| at(pod, "/metadata/uid")).collect()
     };

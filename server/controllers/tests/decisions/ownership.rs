@@ -22,7 +22,7 @@ fn web() -> ObjectKey {
 }
 
 #[test]
-fn background_deletion_takes_everything_along() {
+fn background_deletion_cascades() {
     let mut world = cluster(1);
     world
         .delete(kinds::DEPLOYMENT, web(), None, "Background")
@@ -54,7 +54,7 @@ fn foreground_deletion_waits_for_the_last_dependent() {
 }
 
 #[test]
-fn orphans_live_on_without_an_owner() {
+fn orphan_deletion_keeps_dependents() {
     let mut world = cluster(3);
     world
         .delete(kinds::DEPLOYMENT, web(), None, "Orphan")
@@ -83,7 +83,7 @@ fn orphans_live_on_without_an_owner() {
 }
 
 #[test]
-fn an_absent_owner_is_struck_out_and_the_last_one_pulls_along() {
+fn dependent_is_deleted_with_its_last_owner() {
     let mut world = cluster(4);
     let config = |name: &str, owners: Value| {
         json!({"apiVersion": "v1", "kind": "ConfigMap",
@@ -138,7 +138,7 @@ fn an_absent_owner_is_struck_out_and_the_last_one_pulls_along() {
 }
 
 #[test]
-fn objects_that_own_each_other_in_a_circle_are_deleted() {
+fn ownership_cycles_are_deleted() {
     for propagation in ["Foreground", "Background"] {
         let mut world = cluster(7);
         let names = ["a", "b", "c"];
@@ -185,7 +185,7 @@ fn an_owner_of_an_unknown_kind_is_left_alone() {
 }
 
 #[test]
-fn a_namespace_starts_with_its_account_and_ca_and_ends_empty() {
+fn namespace_gets_default_objects_and_is_emptied_on_deletion() {
     let mut world = cluster(6);
     assert!(
         world
@@ -224,7 +224,7 @@ fn a_namespace_starts_with_its_account_and_ca_and_ends_empty() {
 }
 
 #[test]
-fn a_namespace_that_does_not_go_says_what_holds_it() {
+fn stuck_namespace_reports_remaining_content() {
     let mut world = cluster(8);
     let held = json!({"apiVersion": "v1", "kind": "ConfigMap",
         "metadata": {"name": "held", "namespace": "default", "finalizers": ["example.com/hold"]}});
@@ -234,10 +234,10 @@ fn a_namespace_that_does_not_go_says_what_holds_it() {
         .delete(kinds::NAMESPACE, key, None, "Background")
         .unwrap();
     world.settle();
-    world.pass(SignedDuration::from_secs(10));
+    world.advance(SignedDuration::from_secs(10));
     let namespace = world.get(kinds::NAMESPACE, "", "default").unwrap();
     let conditions = namespace["status"]["conditions"].as_array().unwrap();
-    let said: Vec<(&str, &str)> = conditions
+    let reported: Vec<(&str, &str)> = conditions
         .iter()
         .filter(|condition| condition["status"] == "True")
         .map(|condition| {
@@ -246,7 +246,7 @@ fn a_namespace_that_does_not_go_says_what_holds_it() {
         })
         .collect();
     assert_eq!(
-        said,
+        reported,
         [
             (
                 "SomeResourcesRemain",
@@ -267,7 +267,7 @@ fn a_namespace_that_does_not_go_says_what_holds_it() {
 }
 
 #[test]
-fn events_go_an_hour_after_they_were_last_seen() {
+fn events_expire_an_hour_after_last_occurrence() {
     let mut world = cluster(7);
     let event = |name: &str, seen: &str| {
         json!({"apiVersion": "v1", "kind": "Event",
@@ -281,10 +281,10 @@ fn events_go_an_hour_after_they_were_last_seen() {
         .create(kinds::EVENT, event("b", "2030-01-01T00:30:00Z"))
         .unwrap();
     world.settle();
-    world.pass(SignedDuration::from_mins(59));
+    world.advance(SignedDuration::from_mins(59));
     assert_eq!(world.all(kinds::EVENT).len(), 2);
-    world.pass(SignedDuration::from_mins(2));
+    world.advance(SignedDuration::from_mins(2));
     assert_eq!(world.all(kinds::EVENT).len(), 1);
-    world.pass(SignedDuration::from_mins(30));
+    world.advance(SignedDuration::from_mins(30));
     assert!(world.all(kinds::EVENT).is_empty());
 }

@@ -2,12 +2,12 @@
 
 use jiff::SignedDuration;
 use serde_json::{Value, json};
-use trireme_controllers::{Action, Change, Plan, View, schedule};
+use trireme_controllers::{Action, Change, Plan, View, scheduler};
 use trireme_model::kinds;
 use trireme_reference_model::cluster::World;
 use trireme_reference_model::cluster::invariants::{bound_once, not_overcommitted};
 
-use crate::scheduling::{asks, chosen, node, pod, view};
+use crate::scheduling::{bindings, node, pod, requesting, view};
 
 fn on(name: &str, node: &str, cpu: &str, priority: i32) -> Value {
     let mut pod = waiting(name, cpu, priority);
@@ -17,7 +17,7 @@ fn on(name: &str, node: &str, cpu: &str, priority: i32) -> Value {
 }
 
 fn waiting(name: &str, cpu: &str, priority: i32) -> Value {
-    let mut spec = asks(cpu, "1Mi");
+    let mut spec = requesting(cpu, "1Mi");
     spec["priority"] = priority.into();
     pod(name, spec)
 }
@@ -47,7 +47,7 @@ fn two_nodes() -> Vec<Value> {
 }
 
 #[test]
-fn the_least_important_pods_go_and_no_more_than_have_to() {
+fn preempts_minimal_set_of_lowest_priority_pods() {
     let pods = vec![
         on("a1", "a", "1", 5),
         on("a2", "a", "1", 5),
@@ -57,26 +57,26 @@ fn the_least_important_pods_go_and_no_more_than_have_to() {
         on("b4", "b", "500m", 9),
         waiting("important", "1", 10),
     ];
-    let plan = schedule::plan(&view(two_nodes(), pods), 7);
+    let plan = scheduler::plan(&view(two_nodes(), pods), 7);
     let expected = (vec!["b1".to_owned(), "b3".to_owned()], vec!["b".to_owned()]);
     assert_eq!(preempted(&plan), expected);
 }
 
 #[test]
-fn equals_and_the_patient_make_nobody_go() {
+fn no_preemption_at_equal_priority_or_with_policy_never() {
     let full = || vec![on("a1", "a", "2", 5), on("b1", "b", "2", 5)];
     let mut never = waiting("never", "1", 10);
     never["spec"]["preemptionPolicy"] = "Never".into();
     for pod in [waiting("equal", "1", 5), never, waiting("huge", "3", 10)] {
         let mut pods = full();
         pods.push(pod);
-        let plan = schedule::plan(&view(two_nodes(), pods), 7);
+        let plan = scheduler::plan(&view(two_nodes(), pods), 7);
         assert_eq!(preempted(&plan), (vec![], vec![]));
     }
 }
 
 #[test]
-fn budgets_are_kept_where_another_node_can_give_way() {
+fn preemption_prefers_nodes_without_pdb_violations() {
     let mut guarded = on("a1", "a", "2", 1);
     guarded["metadata"]["labels"] = json!({"app": "guarded"});
     let pods = vec![
@@ -91,11 +91,11 @@ fn budgets_are_kept_where_another_node_can_give_way() {
         "status": {"disruptionsAllowed": 0, "currentHealthy": 1, "desiredHealthy": 1, "expectedPods": 1}});
     let change = Change::Upsert(budget);
     view.update(kinds::POD_DISRUPTION_BUDGET, change).unwrap();
-    assert_eq!(preempted(&schedule::plan(&view, 7)).0, ["b1"]);
+    assert_eq!(preempted(&scheduler::plan(&view, 7)).0, ["b1"]);
 }
 
 #[test]
-fn who_may_not_be_near_goes_as_well() {
+fn preemption_resolves_anti_affinity() {
     let apart = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "loud"}}}]}});
     let loud = |mut pod: Value| {
@@ -113,7 +113,7 @@ fn who_may_not_be_near_goes_as_well() {
     };
     let expected = (vec!["b1".to_owned()], vec!["b".to_owned()]);
     let pods = [near(), vec![shy]].concat();
-    let plan = schedule::plan(&view(two_nodes(), pods), 7);
+    let plan = scheduler::plan(&view(two_nodes(), pods), 7);
     assert_eq!(preempted(&plan), expected);
     // The same where it is the others that keep their distance.
     let keep_away = near().into_iter().map(|mut pod| {
@@ -123,12 +123,12 @@ fn who_may_not_be_near_goes_as_well() {
         pod
     });
     let pods = keep_away.chain([loud(waiting("one more", "1m", 10))]);
-    let plan = schedule::plan(&view(two_nodes(), pods.collect()), 7);
+    let plan = scheduler::plan(&view(two_nodes(), pods.collect()), 7);
     assert_eq!(preempted(&plan), expected);
 }
 
 #[test]
-fn the_skew_is_kept_at_the_cost_of_others() {
+fn preemption_resolves_topology_skew() {
     let mut even = waiting("even", "1", 10);
     even["spec"]["topologySpreadConstraints"] = json!([{"maxSkew": 1, "topologyKey": "kubernetes.io/hostname",
         "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": "web"}}}]);
@@ -139,7 +139,7 @@ fn the_skew_is_kept_at_the_cost_of_others() {
         on("a2", "a", "100m", 1),
         even,
     ];
-    let plan = schedule::plan(&view(two_nodes(), pods), 7);
+    let plan = scheduler::plan(&view(two_nodes(), pods), 7);
     assert_eq!(
         preempted(&plan),
         (vec!["a2".to_owned()], vec!["a".to_owned()])
@@ -147,7 +147,7 @@ fn the_skew_is_kept_at_the_cost_of_others() {
 }
 
 #[test]
-fn room_that_is_being_made_is_kept() {
+fn freed_resources_are_reserved_for_nominated_pod() {
     let mut leaving = on("a1", "a", "2", 1);
     leaving["metadata"]["deletionTimestamp"] = "2030-01-01T01:00:30Z".into();
     let pods = vec![
@@ -157,17 +157,17 @@ fn room_that_is_being_made_is_kept() {
         waiting("small", "1", 1),
     ];
     let mut view: View = view(vec![node("a", json!({}))], pods);
-    let plan = schedule::plan(&view, 7);
+    let plan = scheduler::plan(&view, 7);
     // Nobody else has to go.
     assert_eq!(preempted(&plan), (vec![], vec!["a".to_owned()]));
     let key = trireme_controllers::ObjectKey::new("default", "a1");
     view.update(kinds::POD, Change::Delete(key)).unwrap();
-    let plan = schedule::plan(&view, 7);
-    assert_eq!(chosen(&plan), [("important".to_owned(), "a".to_owned())]);
+    let plan = scheduler::plan(&view, 7);
+    assert_eq!(bindings(&plan), [("important".to_owned(), "a".to_owned())]);
 }
 
 #[test]
-fn whoever_matters_more_runs_in_the_end() {
+fn higher_priority_pods_eventually_run() {
     for seed in 0..20 {
         let mut world = World::new(seed);
         world.add_namespace("default");
@@ -183,7 +183,7 @@ fn whoever_matters_more_runs_in_the_end() {
             world.create(kinds::POD, high).unwrap();
         }
         world.settle();
-        world.pass(SignedDuration::from_secs(60));
+        world.advance(SignedDuration::from_secs(60));
         bound_once(&world).unwrap();
         not_overcommitted(&world).unwrap();
         let names: Vec<&str> = world
@@ -201,13 +201,13 @@ fn whoever_matters_more_runs_in_the_end() {
 }
 
 #[test]
-fn a_victim_says_why_it_goes_before_it_does() {
+fn victim_gets_disruption_target_before_deletion() {
     let pods = vec![
         on("a1", "a", "2", 1),
         on("b1", "b", "2", 5),
         waiting("important", "1", 10),
     ];
-    let plan = schedule::plan(&view(two_nodes(), pods), 7);
+    let plan = scheduler::plan(&view(two_nodes(), pods), 7);
     let [_, mark, delete] = &plan.intents[..] else {
         panic!("{plan:?}")
     };

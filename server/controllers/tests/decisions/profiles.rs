@@ -1,11 +1,11 @@
 //! Several schedulers: each pod is placed as the one chooses that it asks for.
 
 use serde_json::{Value, json};
-use trireme_controllers::{Action, Change, ObjectKey, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, View, scheduler};
 use trireme_model::kinds;
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 
-use crate::scheduling::{asks, chosen, node, placed, pod, view};
+use crate::scheduling::{bindings, node, placed, pod, requesting, view};
 
 /// Tells the cluster of its schedulers.
 fn configure(view: &mut View, profiles: &str) {
@@ -30,8 +30,8 @@ fn of(scheduler: &str, name: &str, spec: Value) -> Value {
 }
 
 /// The message of the only pod that waits.
-fn refusal(view: &View) -> String {
-    let plan = schedule::plan(view, 1);
+fn failure_message(view: &View) -> String {
+    let plan = scheduler::plan(view, 1);
     assert_eq!(plan.intents.len(), 1, "{plan:?}");
     match &plan.intents[0].action {
         Action::UpdateStatus { object, .. } => {
@@ -43,25 +43,28 @@ fn refusal(view: &View) -> String {
 }
 
 #[test]
-fn each_scheduler_has_a_strategy_of_its_own() {
+fn each_profile_has_its_own_scoring_strategy() {
     let nodes = ["empty", "full"].map(|name| node(name, json!({})));
-    let there = placed(pod("there", asks("1", "2Gi")), "full");
+    let there = placed(pod("there", requesting("1", "2Gi")), "full");
     let mut cluster = view(
         nodes.to_vec(),
         vec![
             there,
-            of("packed", "dense", asks("500m", "1Gi")),
-            of("default-scheduler", "wide", asks("500m", "1Gi")),
+            of("packed", "dense", requesting("500m", "1Gi")),
+            of("default-scheduler", "wide", requesting("500m", "1Gi")),
         ],
     );
-    let goes = |view: &View| {
-        let mut pods = chosen(&schedule::plan(view, 1));
+    let placements = |view: &View| {
+        let mut pods = bindings(&scheduler::plan(view, 1));
         pods.sort();
         pods
     };
     // Nobody knows the one: its pod is left alone, without a word.
-    assert_eq!(goes(&cluster), [("wide".to_owned(), "empty".to_owned())]);
-    let explanation = schedule::explain(&cluster, &ObjectKey::new("default", "dense")).unwrap();
+    assert_eq!(
+        placements(&cluster),
+        [("wide".to_owned(), "empty".to_owned())]
+    );
+    let explanation = scheduler::explain(&cluster, &ObjectKey::new("default", "dense")).unwrap();
     let message = explanation.message.unwrap();
     assert_eq!(
         message,
@@ -77,10 +80,10 @@ fn each_scheduler_has_a_strategy_of_its_own() {
   - {name: NodeResourcesFit, args: {scoringStrategy: {type: MostAllocated}}}
 ",
     );
-    let places = [("dense", "full"), ("wide", "empty")];
-    let places = places.map(|(pod, node)| (pod.to_owned(), node.to_owned()));
-    assert_eq!(goes(&cluster), places);
-    let explanation = schedule::explain(&cluster, &ObjectKey::new("default", "dense")).unwrap();
+    let expected = [("dense", "full"), ("wide", "empty")];
+    let expected = expected.map(|(pod, node)| (pod.to_owned(), node.to_owned()));
+    assert_eq!(placements(&cluster), expected);
+    let explanation = scheduler::explain(&cluster, &ObjectKey::new("default", "dense")).unwrap();
     let scores = &explanation.nodes[0].scores;
     assert!(
         !scores
@@ -93,11 +96,11 @@ fn each_scheduler_has_a_strategy_of_its_own() {
 }
 
 #[test]
-fn filters_and_preemption_can_be_off() {
+fn filters_and_preemption_can_be_disabled() {
     let tainted =
         json!({"spec": {"taints": [{"key": "role", "value": "x", "effect": "NoSchedule"}]}});
-    let small = placed(pod("small", asks("1500m", "1Gi")), "b");
-    let mut important = of("calm", "important", asks("1", "1Gi"));
+    let small = placed(pod("small", requesting("1500m", "1Gi")), "b");
+    let mut important = of("calm", "important", requesting("1", "1Gi"));
     important["spec"]["priority"] = json!(9);
     let mut cluster = view(vec![node("b", json!({}))], vec![small, important]);
     configure(
@@ -110,7 +113,7 @@ fn filters_and_preemption_can_be_off() {
 ",
     );
     assert_eq!(
-        refusal(&cluster),
+        failure_message(&cluster),
         "0/1 nodes are available: 1 Insufficient cpu."
     );
     let gone = ObjectKey::new("default", "important");
@@ -118,21 +121,21 @@ fn filters_and_preemption_can_be_off() {
     let node = Change::Upsert(node("a", tainted));
     cluster.update(kinds::NODE, node).unwrap();
     for (scheduler, bound) in [("bold", 1), ("calm", 0)] {
-        let pod = of(scheduler, "p", asks("1", "1Gi"));
+        let pod = of(scheduler, "p", requesting("1", "1Gi"));
         cluster.update(kinds::POD, Change::Upsert(pod)).unwrap();
-        assert_eq!(chosen(&schedule::plan(&cluster, 1)).len(), bound);
+        assert_eq!(bindings(&scheduler::plan(&cluster, 1)).len(), bound);
     }
 }
 
 #[test]
-fn a_scheduler_can_ask_something_of_all_nodes_and_spread_all_pods() {
+fn profile_adds_node_affinity_and_default_spread() {
     let zoned = |name: &str, pool: &str| {
         let labels = json!({"pool": pool, "zone": name});
         node(name, json!({"metadata": {"labels": labels}}))
     };
     let nodes = ["a", "b", "c"].map(|name| zoned(name, if name == "c" { "web" } else { "batch" }));
-    let pods = ["one", "two"].map(|name| of("batch", name, asks("100m", "1Gi")));
-    let there = placed(pod("there", asks("100m", "1Gi")), "a");
+    let pods = ["one", "two"].map(|name| of("batch", name, requesting("100m", "1Gi")));
+    let there = placed(pod("there", requesting("100m", "1Gi")), "a");
     let mut cluster = view(nodes.to_vec(), [vec![there], pods.to_vec()].concat());
     let service = json!({
         "apiVersion": "v1", "kind": "Service",
@@ -159,8 +162,8 @@ fn a_scheduler_can_ask_something_of_all_nodes_and_spread_all_pods() {
 ",
     );
     // Zone c counts, and stays empty: nowhere can there be two.
-    let plan = schedule::plan(&cluster, 1);
-    assert_eq!(chosen(&plan), [("one".to_owned(), "b".to_owned())]);
+    let plan = scheduler::plan(&cluster, 1);
+    assert_eq!(bindings(&plan), [("one".to_owned(), "b".to_owned())]);
     let message = plan.intents.iter().find_map(|it| {
         it.event
             .as_ref()

@@ -31,7 +31,7 @@ fn pod(name: &str, labels: Value) -> Value {
 }
 
 #[test]
-fn pods_are_adopted_and_let_go() {
+fn pods_are_adopted_and_released() {
     let mut world = World::new(1);
     world.add_namespace("default");
     world.add_node("n1", "8", "8Gi");
@@ -58,7 +58,7 @@ fn pods_are_adopted_and_let_go() {
 }
 
 #[test]
-fn surplus_pods_go_in_kubernetes_order() {
+fn excess_pods_are_deleted_in_kubernetes_order() {
     let mut world = World::new(2);
     world.add_namespace("default");
     world.add_node("n1", "8", "8Gi");

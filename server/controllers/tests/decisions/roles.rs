@@ -15,7 +15,7 @@ fn role(name: &str, labels: Value, resources: &[&str]) -> Value {
         "metadata": {"name": name, "labels": labels}, "rules": rules})
 }
 
-fn gathering(name: &str, selectors: Value) -> Value {
+fn aggregated_role(name: &str, selectors: Value) -> Value {
     let mut role = role(name, json!({}), &["left-over"]);
     role["aggregationRule"] = json!({"clusterRoleSelectors": selectors});
     role
@@ -31,18 +31,18 @@ fn resources(world: &World, name: &str) -> Vec<String> {
 }
 
 #[test]
-fn an_aggregated_role_holds_what_its_selectors_choose_and_nothing_else() {
+fn aggregated_role_has_exactly_the_selected_rules() {
     let mut world = World::new(1);
     for role in [
         role("b", json!({"to": "all"}), &["pods", "secrets"]),
         role("a", json!({"to": "all", "more": "yes"}), &["pods", "nodes"]),
         role("c", json!({"to": "none"}), &["events"]),
-        gathering(
+        aggregated_role(
             "all",
             json!([{"matchLabels": {"more": "yes"}}, {"matchLabels": {"to": "all"}}]),
         ),
         // Of one that is itself aggregated.
-        gathering(
+        aggregated_role(
             "beyond",
             json!([{"matchExpressions": [{"key": "to", "operator": "In", "values": ["none", "up"]}]}]),
         ),

@@ -53,7 +53,7 @@ fn images(world: &World) -> Vec<String> {
 }
 
 #[test]
-fn a_deployment_comes_up_and_says_so() {
+fn deployment_becomes_available_and_reports_status() {
     let mut world = world(1);
     world.add_deployment("web", 3, rolling(json!("25%"), json!("25%")));
     world.settle();
@@ -96,7 +96,7 @@ fn a_deployment_comes_up_and_says_so() {
 }
 
 #[test]
-fn a_rollback_takes_the_old_replica_set_up_again_under_a_new_number() {
+fn rollback_reuses_old_replica_set_with_new_revision() {
     let mut world = world(2);
     world.add_deployment("web", 2, rolling(json!(1), json!(0)));
     world.settle();
@@ -157,7 +157,7 @@ fn history_beyond_the_limit_is_deleted() {
 
 /// What new pods have to prove is not asked of the old ones, which would be taken for unavailable and go first.
 #[test]
-fn old_pods_stay_until_new_ones_have_been_ready_for_long() {
+fn old_pods_stay_until_new_ones_pass_min_ready_seconds() {
     let mut world = world(11);
     world.add_deployment("web", 3, rolling(json!(1), json!(0)));
     world.settle();
@@ -168,7 +168,7 @@ fn old_pods_stay_until_new_ones_have_been_ready_for_long() {
     let ready = |world: &World| assert!(world.ready_pods() >= 3, "{:?}", images(world));
     world.settle_with(ready);
     for _ in 0..10 {
-        world.pass(SignedDuration::from_secs(11));
+        world.advance(SignedDuration::from_secs(11));
         world.settle_with(ready);
     }
     assert_eq!(images(&world), ["web:v2"; 3]);
@@ -215,7 +215,7 @@ fn a_paused_deployment_scales_but_does_not_roll() {
 }
 
 #[test]
-fn a_resize_in_the_middle_of_a_rollout_is_shared() {
+fn scaling_during_rollout_is_proportional() {
     let mut world = world(6);
     world.add_deployment("web", 10, rolling(json!(3), json!(2)));
     world.settle();
@@ -252,10 +252,10 @@ fn no_progress_within_the_deadline_is_reported() {
     world.pods_get_ready = false;
     set_image(&mut world, "web:bad");
     world.settle();
-    world.pass(SignedDuration::from_secs(590));
+    world.advance(SignedDuration::from_secs(590));
     let web = world.get(kinds::DEPLOYMENT, "default", "web").unwrap();
     assert_eq!(condition(web, "Progressing")["status"], "True");
-    world.pass(SignedDuration::from_secs(15));
+    world.advance(SignedDuration::from_secs(15));
     let web = world.get(kinds::DEPLOYMENT, "default", "web").unwrap();
     let progressing = condition(web, "Progressing");
     assert_eq!(progressing["status"], "False");

@@ -18,7 +18,7 @@ fn files() -> Vec<PathBuf> {
 
 /// With `UPDATE=1` in the environment what came out is written down, for a person to read in the diff.
 #[test]
-fn controllers_write_what_their_scenarios_say() {
+fn controller_writes_match_scenarios() {
     for file in files() {
         let expected = std::fs::read_to_string(&file).expect("a scenario");
         let name = file.display();
@@ -35,7 +35,7 @@ fn controllers_write_what_their_scenarios_say() {
 }
 
 #[test]
-fn a_new_leader_after_any_write_ends_in_the_same_place() {
+fn leader_change_after_any_write_converges_to_same_state() {
     for file in files() {
         let text = std::fs::read_to_string(&file).expect("a scenario");
         let writes =

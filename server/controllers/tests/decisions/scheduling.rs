@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use jiff::{SignedDuration, Timestamp};
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use trireme_controllers::{Action, Change, ObjectKey, Plan, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, Plan, View, scheduler};
 use trireme_model::kinds;
 
 use trireme_reference_model::cluster::World;
@@ -45,7 +45,7 @@ fn merge(target: &mut Value, extra: Value) {
     }
 }
 
-pub fn asks(cpu: &str, memory: &str) -> Value {
+pub fn requesting(cpu: &str, memory: &str) -> Value {
     json!({"containers": [{"name": "main", "image": "web:1",
         "resources": {"requests": {"cpu": cpu, "memory": memory}}}]})
 }
@@ -61,7 +61,7 @@ pub fn view(nodes: Vec<Value>, pods: Vec<Value>) -> View {
     view
 }
 
-pub fn chosen(plan: &Plan) -> Vec<(String, String)> {
+pub fn bindings(plan: &Plan) -> Vec<(String, String)> {
     plan.intents
         .iter()
         .filter_map(|intent| match &intent.action {
@@ -72,8 +72,8 @@ pub fn chosen(plan: &Plan) -> Vec<(String, String)> {
 }
 
 /// The message of the only pod's condition, which is the event's, too.
-fn refusal(view: &View) -> String {
-    let plan = schedule::plan(view, 7);
+fn failure_message(view: &View) -> String {
+    let plan = scheduler::plan(view, 7);
     assert_eq!(plan.intents.len(), 1, "{plan:?}");
     let event = plan.intents[0].event.as_ref().unwrap();
     assert_eq!(event.reason, "FailedScheduling");
@@ -89,14 +89,14 @@ fn refusal(view: &View) -> String {
 }
 
 #[test]
-fn refusals_are_worded_as_kube_scheduler_does() {
+fn failure_messages_match_kube_scheduler() {
     let tainted =
         json!({"spec": {"taints": [{"key": "node-role", "value": "x", "effect": "NoSchedule"}]}});
     let cases = [
         (vec![], json!({}), "no nodes available to schedule pods"),
         (
             vec![node("a", json!({})), node("b", tainted)],
-            asks("3", "1Gi"),
+            requesting("3", "1Gi"),
             "0/2 nodes are available: 1 Insufficient cpu, 1 node(s) had untolerated taint \
              {node-role: x}. preemption: 0/2 nodes are available: \
              2 Preemption is not helpful for scheduling.",
@@ -113,7 +113,7 @@ fn refusals_are_worded_as_kube_scheduler_does() {
         ),
         (
             vec![node("a", json!({"status": {"allocatable": {"pods": "0"}}}))],
-            asks("3", "5Gi"),
+            requesting("3", "5Gi"),
             "0/1 nodes are available: 1 Insufficient cpu, 1 Insufficient memory, 1 Too many pods. \
              preemption: 0/1 nodes are available: 1 Preemption is not helpful for scheduling.",
         ),
@@ -140,7 +140,10 @@ fn refusals_are_worded_as_kube_scheduler_does() {
         ),
     ];
     for (nodes, spec, expected) in cases {
-        assert_eq!(refusal(&view(nodes, vec![pod("p", spec)])), expected);
+        assert_eq!(
+            failure_message(&view(nodes, vec![pod("p", spec)])),
+            expected
+        );
     }
 }
 
@@ -151,14 +154,14 @@ pub fn placed(mut pod: Value, node: &str) -> Value {
 }
 
 #[test]
-fn refusals_that_other_pods_cause_are_told_apart() {
-    let first = placed(pod("first", asks("1500m", "1Gi")), "a");
+fn failures_caused_by_other_pods_have_distinct_messages() {
+    let first = placed(pod("first", requesting("1500m", "1Gi")), "a");
     let cluster = view(
         vec![node("a", json!({}))],
-        vec![first, pod("p", asks("1", "1Gi"))],
+        vec![first, pod("p", requesting("1", "1Gi"))],
     );
     assert_eq!(
-        refusal(&cluster),
+        failure_message(&cluster),
         "0/1 nodes are available: 1 Insufficient cpu. preemption: 0/1 nodes are available: \
          1 No preemption victims found for incoming pod."
     );
@@ -167,7 +170,7 @@ fn refusals_that_other_pods_cause_are_told_apart() {
     let first = placed(pod("first", port.clone()), "a");
     let cluster = view(vec![node("a", json!({}))], vec![first, pod("p", port)]);
     assert_eq!(
-        refusal(&cluster),
+        failure_message(&cluster),
         "0/1 nodes are available: 1 node(s) didn't have free ports for the requested pod ports. \
          preemption: 0/1 nodes are available: 1 No preemption victims found for incoming pod."
     );
@@ -179,33 +182,34 @@ fn refusals_that_other_pods_cause_are_told_apart() {
         vec![first.clone(), pod("p", json!({}))],
     );
     assert!(
-        refusal(&cluster).contains("1 node(s) didn't satisfy existing pods anti-affinity rules")
+        failure_message(&cluster)
+            .contains("1 node(s) didn't satisfy existing pods anti-affinity rules")
     );
     let cluster = view(
         vec![node("a", json!({}))],
         vec![placed(pod("first", json!({})), "a"), pod("p", alone)],
     );
-    assert!(refusal(&cluster).contains("1 node(s) didn't match pod anti-affinity rules"));
+    assert!(failure_message(&cluster).contains("1 node(s) didn't match pod anti-affinity rules"));
 }
 
 #[test]
-fn a_reason_that_stands_already_is_not_written_again() {
+fn unchanged_condition_is_not_rewritten() {
     let mut cluster = view(vec![], vec![pod("p", json!({}))]);
-    let plan = schedule::plan(&cluster, 1);
+    let plan = scheduler::plan(&cluster, 1);
     let Action::UpdateStatus { object, .. } = &plan.intents[0].action else {
         panic!("{plan:?}");
     };
     cluster
         .update(kinds::POD, Change::Upsert(object.clone()))
         .unwrap();
-    assert!(schedule::plan(&cluster, 2).is_empty());
+    assert!(scheduler::plan(&cluster, 2).is_empty());
 }
 
 #[test]
-fn gated_pods_wait_and_foreign_ones_are_left_alone() {
+fn gated_pods_wait_and_other_schedulers_pods_are_ignored() {
     let gated = pod("gated", json!({"schedulingGates": [{"name": "quota"}]}));
     let foreign = pod("foreign", json!({"schedulerName": "other"}));
-    let plan = schedule::plan(&view(vec![node("a", json!({}))], vec![gated, foreign]), 1);
+    let plan = scheduler::plan(&view(vec![node("a", json!({}))], vec![gated, foreign]), 1);
     assert_eq!(plan.intents.len(), 1);
     let Action::UpdateStatus { object, .. } = &plan.intents[0].action else {
         panic!("{plan:?}");
@@ -217,17 +221,17 @@ fn gated_pods_wait_and_foreign_ones_are_left_alone() {
 }
 
 #[test]
-fn priority_then_age_decides_who_gets_the_last_room() {
-    let mut old = pod("old", asks("2", "1Gi"));
+fn queue_is_ordered_by_priority_then_age() {
+    let mut old = pod("old", requesting("2", "1Gi"));
     old["metadata"]["creationTimestamp"] = json!("2029-01-01T00:00:00Z");
-    let mut important = pod("important", asks("2", "1Gi"));
+    let mut important = pod("important", requesting("2", "1Gi"));
     important["spec"]["priority"] = json!(10);
-    let young = pod("young", asks("2", "1Gi"));
+    let young = pod("young", requesting("2", "1Gi"));
     let one = vec![node("a", json!({}))];
-    let plan = schedule::plan(&view(one, vec![old.clone(), important, young.clone()]), 1);
-    assert_eq!(chosen(&plan), [("important".to_owned(), "a".to_owned())]);
-    let plan = schedule::plan(&view(vec![node("a", json!({}))], vec![young, old]), 1);
-    assert_eq!(chosen(&plan), [("old".to_owned(), "a".to_owned())]);
+    let plan = scheduler::plan(&view(one, vec![old.clone(), important, young.clone()]), 1);
+    assert_eq!(bindings(&plan), [("important".to_owned(), "a".to_owned())]);
+    let plan = scheduler::plan(&view(vec![node("a", json!({}))], vec![young, old]), 1);
+    assert_eq!(bindings(&plan), [("old".to_owned(), "a".to_owned())]);
 }
 
 #[test]
@@ -253,8 +257,8 @@ fn pods_of_one_service_are_spread_over_nodes_and_zones() {
         .update(kinds::SERVICE, Change::Upsert(service))
         .unwrap();
     for seed in 0..20 {
-        let plan = schedule::plan(&cluster, seed);
-        let mut nodes: Vec<String> = chosen(&plan).into_iter().map(|(_, node)| node).collect();
+        let plan = scheduler::plan(&cluster, seed);
+        let mut nodes: Vec<String> = bindings(&plan).into_iter().map(|(_, node)| node).collect();
         nodes.sort();
         nodes.dedup();
         assert!(nodes.len() >= 3, "seed {seed}: {nodes:?}");
@@ -274,9 +278,9 @@ fn hard_spread_keeps_the_skew() {
     let pods = (0..7)
         .map(|i| pod(&format!("p{i}"), spread.clone()))
         .collect();
-    let plan = schedule::plan(&view(nodes, pods), 3);
+    let plan = scheduler::plan(&view(nodes, pods), 3);
     let mut counts = std::collections::BTreeMap::new();
-    for (_, node) in chosen(&plan) {
+    for (_, node) in bindings(&plan) {
         *counts.entry(node).or_insert(0) += 1;
     }
     let mut counts: Vec<i32> = counts.into_values().collect();
@@ -285,7 +289,7 @@ fn hard_spread_keeps_the_skew() {
 }
 
 #[test]
-fn affinity_places_the_first_anywhere_and_the_rest_beside_it() {
+fn affinity_colocates_pods_with_the_first_one() {
     let together = json!({"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": "web"}}}]}}});
     let nodes = || {
@@ -298,8 +302,8 @@ fn affinity_places_the_first_anywhere_and_the_rest_beside_it() {
     let pods = (0..4)
         .map(|i| pod(&format!("p{i}"), together.clone()))
         .collect();
-    let plan = schedule::plan(&view(nodes(), pods), 3);
-    let mut used: Vec<String> = chosen(&plan).into_iter().map(|(_, node)| node).collect();
+    let plan = scheduler::plan(&view(nodes(), pods), 3);
+    let mut used: Vec<String> = bindings(&plan).into_iter().map(|(_, node)| node).collect();
     assert_eq!(used.len(), 4);
     used.dedup();
     assert_eq!(used.len(), 1);
@@ -308,14 +312,14 @@ fn affinity_places_the_first_anywhere_and_the_rest_beside_it() {
     let pods = (0..4)
         .map(|i| pod(&format!("p{i}"), apart.clone()))
         .collect();
-    let plan = schedule::plan(&view(nodes(), pods), 3);
-    let mut used: Vec<String> = chosen(&plan).into_iter().map(|(_, node)| node).collect();
+    let plan = scheduler::plan(&view(nodes(), pods), 3);
+    let mut used: Vec<String> = bindings(&plan).into_iter().map(|(_, node)| node).collect();
     used.sort();
     assert_eq!(used, ["a", "b", "c"]);
 }
 
 #[test]
-fn preferences_weigh_in() {
+fn preferences_affect_scores() {
     let prefer = json!({"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
         {"weight": 10, "preference": {"matchExpressions": [{"key": "disk", "operator": "In", "values": ["ssd"]}]}}]}}});
     let fast = node("fast", json!({"metadata": {"labels": {"disk": "ssd"}}}));
@@ -324,7 +328,7 @@ fn preferences_weigh_in() {
         vec![pod("p", prefer)],
     );
     for seed in 0..10 {
-        assert_eq!(chosen(&schedule::plan(&cluster, seed))[0].1, "fast");
+        assert_eq!(bindings(&scheduler::plan(&cluster, seed))[0].1, "fast");
     }
     let discouraged = json!({"spec": {"taints": [{"key": "old", "effect": "PreferNoSchedule"}]}});
     let cluster = view(
@@ -332,7 +336,7 @@ fn preferences_weigh_in() {
         vec![pod("p", json!({}))],
     );
     for seed in 0..10 {
-        assert_eq!(chosen(&schedule::plan(&cluster, seed))[0].1, "b");
+        assert_eq!(bindings(&scheduler::plan(&cluster, seed))[0].1, "b");
     }
     let image = json!({"status": {"images": [{"names": ["web:1"], "sizeBytes": 900_000_000}]}});
     let cluster = view(
@@ -340,12 +344,12 @@ fn preferences_weigh_in() {
         vec![pod("p", json!({}))],
     );
     for seed in 0..10 {
-        assert_eq!(chosen(&schedule::plan(&cluster, seed))[0].1, "b");
+        assert_eq!(bindings(&scheduler::plan(&cluster, seed))[0].1, "b");
     }
 }
 
 #[test]
-fn pods_are_drawn_to_those_that_like_them() {
+fn preferred_terms_of_existing_pods_affect_scores() {
     let likes = |field: &str| {
         let mut affinity = json!({});
         affinity[field] = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100,
@@ -358,7 +362,7 @@ fn pods_are_drawn_to_those_that_like_them() {
     let nodes = || vec![node("a", json!({})), node("b", json!({}))];
     let cluster = view(nodes(), vec![placed(friend, "b"), pod("p", json!({}))]);
     for seed in 0..10 {
-        assert_eq!(chosen(&schedule::plan(&cluster, seed))[0].1, "b");
+        assert_eq!(bindings(&scheduler::plan(&cluster, seed))[0].1, "b");
     }
     let mut shy = pod("shy", likes("podAntiAffinity"));
     shy["metadata"]["labels"] = json!({"app": "db"});
@@ -367,7 +371,7 @@ fn pods_are_drawn_to_those_that_like_them() {
         vec![placed(shy, "b"), pod("p", likes("podAffinity"))],
     );
     for seed in 0..10 {
-        assert_eq!(chosen(&schedule::plan(&cluster, seed))[0].1, "a");
+        assert_eq!(bindings(&scheduler::plan(&cluster, seed))[0].1, "a");
     }
 }
 
@@ -376,53 +380,64 @@ fn the_seed_breaks_ties_and_nothing_else() {
     let nodes: Vec<Value> = (0..8).map(|i| node(&format!("n{i}"), json!({}))).collect();
     let cluster = view(nodes, vec![pod("p", json!({}))]);
     let choices: std::collections::BTreeSet<String> = (0..64)
-        .map(|seed| chosen(&schedule::plan(&cluster, seed))[0].1.clone())
+        .map(|seed| bindings(&scheduler::plan(&cluster, seed))[0].1.clone())
         .collect();
     assert!(choices.len() > 4, "{choices:?}");
-    let again = |seed| chosen(&schedule::plan(&cluster, seed));
+    let again = |seed| bindings(&scheduler::plan(&cluster, seed));
     assert_eq!(again(5), again(5));
 }
 
 #[test]
-fn many_equal_pods_are_spread_as_one_after_the_other_would_be() {
+fn equivalent_pods_spread_like_individual_ones() {
     for (pods, on_each) in [(40, 8), (51, 10)] {
         let nodes = ["a", "b", "c", "d", "e"].map(|name| node(name, json!({})));
-        let pods = (0..pods).map(|number| pod(&format!("p{number:02}"), asks("100m", "64Mi")));
+        let pods =
+            (0..pods).map(|number| pod(&format!("p{number:02}"), requesting("100m", "64Mi")));
         let cluster = view(nodes.to_vec(), pods.collect());
-        let plan = schedule::plan(&cluster, 3);
+        let plan = scheduler::plan(&cluster, 3);
         let mut there: BTreeMap<String, usize> = BTreeMap::new();
-        for (_, node) in chosen(&plan) {
+        for (_, node) in bindings(&plan) {
             *there.entry(node).or_default() += 1;
         }
         assert_eq!(there.into_values().collect::<Vec<_>>(), [on_each; 5]);
         let waits = plan.intents.last().unwrap();
-        let refused = matches!(waits.action, Action::UpdateStatus { .. });
-        assert_eq!(refused, on_each == 10, "the last finds every node full");
+        let unschedulable = matches!(waits.action, Action::UpdateStatus { .. });
+        assert_eq!(
+            unschedulable,
+            on_each == 10,
+            "the last finds every node full"
+        );
     }
 }
 
 #[test]
-fn assumed_pods_take_room_until_the_watch_or_a_refusal_says_otherwise() {
+fn assumed_pods_hold_resources_until_confirmed_or_forgotten() {
     let key = ObjectKey::new("default", "first");
     let mut cluster = view(
         vec![node("a", json!({}))],
-        vec![pod("first", asks("2", "1Gi"))],
+        vec![pod("first", requesting("2", "1Gi"))],
     );
     cluster.assume(&key, "first", "a");
-    assert!(schedule::plan(&cluster, 1).is_empty());
+    assert!(scheduler::plan(&cluster, 1).is_empty());
     cluster
-        .update(kinds::POD, Change::Upsert(pod("second", asks("1", "1Gi"))))
+        .update(
+            kinds::POD,
+            Change::Upsert(pod("second", requesting("1", "1Gi"))),
+        )
         .unwrap();
-    assert!(refusal(&cluster).contains("1 Insufficient cpu"));
+    assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
     // A change of the pod from before the binding does not undo the assumption.
     cluster
-        .update(kinds::POD, Change::Upsert(pod("first", asks("2", "1Gi"))))
+        .update(
+            kinds::POD,
+            Change::Upsert(pod("first", requesting("2", "1Gi"))),
+        )
         .unwrap();
-    assert!(refusal(&cluster).contains("1 Insufficient cpu"));
+    assert!(failure_message(&cluster).contains("1 Insufficient cpu"));
     // After a refusal the room is free again; the pod itself waits a little longer each time.
-    cluster.forget(&key);
+    cluster.forget_assumed(&key);
     assert_eq!(
-        chosen(&schedule::plan(&cluster, 1)),
+        bindings(&scheduler::plan(&cluster, 1)),
         [("second".to_owned(), "a".to_owned())]
     );
     cluster
@@ -431,15 +446,15 @@ fn assumed_pods_take_room_until_the_watch_or_a_refusal_says_otherwise() {
             Change::Delete(ObjectKey::new("default", "second")),
         )
         .unwrap();
-    let plan = schedule::plan(&cluster, 1);
+    let plan = scheduler::plan(&cluster, 1);
     assert!(plan.is_empty());
     assert_eq!(plan.requeue_after, Some(SignedDuration::from_secs(1)));
     cluster.set_now(cluster.now() + SignedDuration::from_secs(1));
-    assert_eq!(chosen(&schedule::plan(&cluster, 1)).len(), 1);
+    assert_eq!(bindings(&scheduler::plan(&cluster, 1)).len(), 1);
     cluster.assume(&key, "first", "a");
-    cluster.forget(&key);
+    cluster.forget_assumed(&key);
     assert_eq!(
-        schedule::plan(&cluster, 1).requeue_after,
+        scheduler::plan(&cluster, 1).requeue_after,
         Some(SignedDuration::from_secs(2))
     );
 }
@@ -463,7 +478,7 @@ proptest! {
         }
         for number in 0..pods {
             let cpu = format!("{}m", 100 * (1 + world.random(8)));
-            let mut object = pod(&format!("p{number}"), asks(&cpu, "64Mi"));
+            let mut object = pod(&format!("p{number}"), requesting(&cpu, "64Mi"));
             object["metadata"].as_object_mut().unwrap().remove("uid");
             world.create(kinds::POD, object).unwrap();
             for _ in 0..world.random(6) {

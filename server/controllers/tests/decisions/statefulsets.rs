@@ -8,10 +8,10 @@ use trireme_reference_model::cluster::{World, is_ready};
 
 fn world(seed: u64) -> World {
     let mut world = World::new(seed);
-    world.admits = true;
+    world.validates = true;
     world.add_namespace("default");
     world.add_namespace("kube-node-lease");
-    world.stages = true;
+    world.admission_plugins = true;
     for node in ["a", "b"] {
         world.add_node(node, "4", "8Gi");
     }
@@ -51,7 +51,7 @@ fn ready(world: &World, name: &str) -> bool {
 
 /// A pod that was made beside a claim on its way out would wait for that claim for ever.
 #[test]
-fn a_deleted_claim_is_gone_before_its_next_pod_comes() {
+fn replacement_pod_waits_for_terminating_pvc() {
     let claims = kinds::PERSISTENT_VOLUME_CLAIM;
     for seed in 0..20 {
         let mut world = world(seed);
@@ -74,7 +74,7 @@ fn a_deleted_claim_is_gone_before_its_next_pod_comes() {
 }
 
 #[test]
-fn a_claim_that_goes_while_its_pod_waits_is_made_again() {
+fn pvc_deleted_while_pod_is_pending_is_recreated() {
     let mut world = world(1);
     let cordon = |world: &mut World, value: Value| {
         for node in ["a", "b"] {
@@ -99,7 +99,7 @@ fn a_claim_that_goes_while_its_pod_waits_is_made_again() {
 
 /// As Kubernetes counts it: so many pods are kept, whatever their numbers.
 #[test]
-fn a_partition_counts_from_the_first_pod() {
+fn partition_is_relative_to_start_ordinal() {
     let mut world = world(2);
     let mut set = set(3);
     set["spec"]["ordinals"] = json!({"start": 5});

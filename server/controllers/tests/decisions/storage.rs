@@ -63,7 +63,7 @@ fn world(seed: u64, nodes: &[&str]) -> World {
 }
 
 /// The node of a pod; what its condition says where it has none.
-fn place(world: &World, name: &str) -> Result<String, String> {
+fn node_or_message(world: &World, name: &str) -> Result<String, String> {
     let pod = world.get(kinds::POD, "default", name).unwrap();
     if let Some(node) = at(pod, "/spec/nodeName").as_str() {
         return Ok(node.to_owned());
@@ -72,7 +72,7 @@ fn place(world: &World, name: &str) -> Result<String, String> {
     Err(message.as_str().unwrap_or_default().to_owned())
 }
 
-fn waits(nodes: usize, reason: &str) -> Result<String, String> {
+fn unschedulable(nodes: usize, reason: &str) -> Result<String, String> {
     Err(format!(
         "0/{nodes} nodes are available: {reason}. preemption: 0/{nodes} nodes are available: \
          {nodes} Preemption is not helpful for scheduling."
@@ -81,7 +81,7 @@ fn waits(nodes: usize, reason: &str) -> Result<String, String> {
 
 /// Pods are made again, leaders die, watches lag: a claim has one volume, and its pods go there.
 #[test]
-fn pods_come_back_to_their_data() {
+fn recreated_pods_return_to_their_volumes() {
     for seed in 0..40 {
         let mut world = world(seed, &["a", "b", "c"]);
         let modes = ["ReadWriteOnce"];
@@ -100,8 +100,8 @@ fn pods_come_back_to_their_data() {
         world.crash();
         world.settle();
         let first = [
-            place(&world, "one").unwrap(),
-            place(&world, "three").unwrap(),
+            node_or_message(&world, "one").unwrap(),
+            node_or_message(&world, "three").unwrap(),
         ];
         assert_eq!(world.all(kinds::PERSISTENT_VOLUME).len(), 4, "seed {seed}");
         for volume in world.all(kinds::PERSISTENT_VOLUME) {
@@ -122,8 +122,8 @@ fn pods_come_back_to_their_data() {
             .unwrap();
         world.settle();
         let again = [
-            place(&world, "one").unwrap(),
-            place(&world, "three").unwrap(),
+            node_or_message(&world, "one").unwrap(),
+            node_or_message(&world, "three").unwrap(),
         ];
         assert_eq!(first, again, "seed {seed}");
         world.assert_fixpoint();
@@ -131,14 +131,14 @@ fn pods_come_back_to_their_data() {
 }
 
 #[test]
-fn a_volume_goes_with_its_claim_when_its_node_has_removed_the_directory() {
+fn released_volume_is_deleted_after_node_removes_directory() {
     for seed in 0..20 {
         let mut world = world(seed, &["a", "b"]);
         let claim = claim("data", "local-path", &["ReadWriteOnce"]);
         world.create(kinds::PERSISTENT_VOLUME_CLAIM, claim).unwrap();
         world.create(kinds::POD, pod("db", &["data"], "1")).unwrap();
         world.settle();
-        let node = place(&world, "db").unwrap();
+        let node = node_or_message(&world, "db").unwrap();
         // Its node is away for now.
         world.alive.remove(&node);
         let key = ObjectKey::new("default", "data");
@@ -177,12 +177,12 @@ fn a_volume_goes_with_its_claim_when_its_node_has_removed_the_directory() {
 }
 
 #[test]
-fn a_pod_says_what_is_wrong_with_its_claims() {
+fn pod_condition_reports_pvc_problems() {
     let mut world = world(1, &["a", "b"]);
     world.create(kinds::POD, pod("p", &["data"], "1")).unwrap();
     world.settle();
     let missing = "persistentvolumeclaim \"data\" not found";
-    assert_eq!(place(&world, "p"), waits(2, missing));
+    assert_eq!(node_or_message(&world, "p"), unschedulable(2, missing));
 
     let unbound = claim("data", "at-once", &["ReadWriteOnce"]);
     world
@@ -190,7 +190,7 @@ fn a_pod_says_what_is_wrong_with_its_claims() {
         .unwrap();
     world.settle();
     let immediate = "pod has unbound immediate PersistentVolumeClaims";
-    assert_eq!(place(&world, "p"), waits(2, immediate));
+    assert_eq!(node_or_message(&world, "p"), unschedulable(2, immediate));
 
     // No directory can be shared by nodes, and nobody makes disks.
     let shared = claim("shared", "local-path", &["ReadWriteMany"]);
@@ -200,7 +200,7 @@ fn a_pod_says_what_is_wrong_with_its_claims() {
         world.create(kinds::POD, pod(name, &[name], "1")).unwrap();
         world.settle();
         let nothing = "2 node(s) didn't find available persistent volumes to bind";
-        assert_eq!(place(&world, name), waits(2, nothing));
+        assert_eq!(node_or_message(&world, name), unschedulable(2, nothing));
     }
     assert!(world.has_event(
         "ProvisioningFailed",
@@ -214,7 +214,7 @@ fn a_pod_says_what_is_wrong_with_its_claims() {
         world.create(kinds::PERSISTENT_VOLUME, disk).unwrap();
     }
     world.settle();
-    let node = place(&world, "by-hand").unwrap();
+    let node = node_or_message(&world, "by-hand").unwrap();
     let claim = world.get(kinds::PERSISTENT_VOLUME_CLAIM, "default", "by-hand");
     let volume = at(claim.unwrap(), "/spec/volumeName");
     assert_eq!(volume, if node == "a" { "large" } else { "small" });
@@ -222,13 +222,13 @@ fn a_pod_says_what_is_wrong_with_its_claims() {
 }
 
 #[test]
-fn a_volume_out_of_reach_keeps_its_pod_waiting() {
+fn inaccessible_volume_keeps_pod_pending() {
     let mut world = world(3, &["a", "b"]);
     let data = claim("data", "local-path", &["ReadWriteOnce"]);
     world.create(kinds::PERSISTENT_VOLUME_CLAIM, data).unwrap();
     world.create(kinds::POD, pod("p", &["data"], "1")).unwrap();
     world.settle();
-    let node = place(&world, "p").unwrap();
+    let node = node_or_message(&world, "p").unwrap();
     let key = ObjectKey::new("default", "p");
     world
         .delete(kinds::POD, key, Some(0), "Background")
@@ -240,11 +240,11 @@ fn a_volume_out_of_reach_keeps_its_pod_waiting() {
     world.settle();
     let reasons =
         "1 node(s) didn't match PersistentVolume's node affinity, 1 node(s) were unschedulable";
-    assert_eq!(place(&world, "p"), waits(2, reasons));
+    assert_eq!(node_or_message(&world, "p"), unschedulable(2, reasons));
 }
 
 #[test]
-fn a_claim_for_one_pod_has_one_pod() {
+fn read_write_once_pod_admits_one_pod() {
     let mut world = world(5, &["a"]);
     let own = claim("own", "local-path", &["ReadWriteOncePod"]);
     world.create(kinds::PERSISTENT_VOLUME_CLAIM, own).unwrap();
@@ -254,7 +254,7 @@ fn a_claim_for_one_pod_has_one_pod() {
     world.settle();
     let waiting: Vec<String> = ["p", "q"]
         .iter()
-        .filter_map(|name| place(&world, name).err())
+        .filter_map(|name| node_or_message(&world, name).err())
         .collect();
     assert_eq!(
         waiting,
@@ -294,7 +294,7 @@ fn a_claim_without_a_class_gets_the_default_as_soon_as_there_is_one() {
 }
 
 /// The one disk of the test: on one node at a time, and there as long as its pod runs.
-fn disk_is_safe(world: &World) {
+fn assert_safely_attached(world: &World) {
     let attachments = world.all(kinds::VOLUME_ATTACHMENT).into_iter();
     let attached: Vec<Value> = attachments
         .filter(|it| it["status"]["attached"] == true)
@@ -311,7 +311,7 @@ fn disk_is_safe(world: &World) {
 
 /// Drivers, nodes and leaders do their part in any order, and leaders die in the middle.
 #[test]
-fn a_disk_follows_its_pods_and_is_never_taken_from_under_one() {
+fn volume_follows_pods_and_is_never_detached_in_use() {
     for seed in 0..40 {
         let mut world = world(seed, &["a", "b", "c"]);
         let mut volume = disk("disk", "", "a", "1Gi");
@@ -329,7 +329,7 @@ fn a_disk_follows_its_pods_and_is_never_taken_from_under_one() {
             world.create(kinds::POD, next).unwrap();
             for _ in 0..(seed + round as u64) % 11 {
                 world.step();
-                disk_is_safe(&world);
+                assert_safely_attached(&world);
             }
             if round % 2 == 1 {
                 world.crash();
@@ -338,7 +338,7 @@ fn a_disk_follows_its_pods_and_is_never_taken_from_under_one() {
                 let last = ObjectKey::new("default", format!("p{}", round - 1));
                 world.delete(kinds::POD, last, None, "Background").unwrap();
             }
-            world.settle_with(disk_is_safe);
+            world.settle_with(assert_safely_attached);
             let running = world.get(kinds::POD, "default", &format!("p{round}"));
             let running = running.expect("it is there");
             assert!(at(running, "/status/podIP").is_string(), "seed {seed}");
@@ -349,7 +349,7 @@ fn a_disk_follows_its_pods_and_is_never_taken_from_under_one() {
 }
 
 #[test]
-fn pods_go_where_a_driver_has_room_and_a_node_takes_another_volume() {
+fn scheduling_respects_storage_capacity_and_volume_limits() {
     let mut world = world(3, &["a", "b"]);
     let made = class("made", "disks.example.com", "WaitForFirstConsumer");
     world.create(kinds::STORAGE_CLASS, made).unwrap();
@@ -363,12 +363,12 @@ fn pods_go_where_a_driver_has_room_and_a_node_takes_another_volume() {
         .unwrap();
     world.settle();
     let short = "2 node(s) did not have enough free storage";
-    assert_eq!(place(&world, "fresh"), waits(2, short));
+    assert_eq!(node_or_message(&world, "fresh"), unschedulable(2, short));
     for (name, node, size) in [("small", "a", "1Mi"), ("large", "b", "9Gi")] {
-        let room = json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIStorageCapacity",
+        let capacity = json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIStorageCapacity",
             "metadata": {"name": name, "namespace": "default"}, "storageClassName": "made",
             "capacity": size, "nodeTopology": {"matchLabels": {"kubernetes.io/hostname": node}}});
-        world.create(kinds::CSI_STORAGE_CAPACITY, room).unwrap();
+        world.create(kinds::CSI_STORAGE_CAPACITY, capacity).unwrap();
     }
     world.settle();
     let waiting = world.get(kinds::PERSISTENT_VOLUME_CLAIM, "default", "fresh");
@@ -389,17 +389,17 @@ fn pods_go_where_a_driver_has_room_and_a_node_takes_another_volume() {
         world.create(kinds::POD, own).unwrap();
         world.settle();
     }
-    let places = ["one", "two"].map(|name| place(&world, name).unwrap());
-    assert_ne!(places[0], places[1]);
-    let why = place(&world, "three").unwrap_err();
+    let nodes = ["one", "two"].map(|name| node_or_message(&world, name).unwrap());
+    assert_ne!(nodes[0], nodes[1]);
+    let message = node_or_message(&world, "three").unwrap_err();
     assert!(
-        why.starts_with("0/2 nodes are available: 2 node(s) exceed max volume count."),
-        "{why}"
+        message.starts_with("0/2 nodes are available: 2 node(s) exceed max volume count."),
+        "{message}"
     );
 }
 
 #[test]
-fn a_group_that_waits_takes_no_place_for_volumes() {
+fn pending_gang_does_not_count_towards_volume_limits() {
     let mut world = world(3, &["a"]);
     let drivers = json!([{"name": "tmp.example.com", "nodeID": "a", "allocatable": {"count": 1}}]);
     world
@@ -421,5 +421,5 @@ fn a_group_that_waits_takes_no_place_for_volumes() {
         world.create(kinds::POD, own).unwrap();
         world.settle();
     }
-    assert_eq!(place(&world, "single").unwrap(), "a");
+    assert_eq!(node_or_message(&world, "single").unwrap(), "a");
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trireme_controllers::{Action, Change, ObjectKey, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, View, scheduler};
 use trireme_model::kinds;
 
 const NODES: usize = 5000;
@@ -72,7 +72,7 @@ fn cluster(pods: usize, spec: &Value) -> View {
 
 /// How long this thread has run on a processor, as the kernel counts it at each of its ticks (schedstat's first
 /// number, in nanoseconds).
-fn ran() -> Duration {
+fn thread_cpu_time() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     let nanos: u64 = text.split(' ').next().unwrap().parse().unwrap();
     assert!(
@@ -84,11 +84,11 @@ fn ran() -> Duration {
 
 fn measure(workload: &str, pods: usize, spec: Value, bound_pods_per_second: f64) {
     let mut view = cluster(pods, &spec);
-    let start = ran();
+    let start = thread_cpu_time();
     let mut placed = 0;
     let mut plans = 0;
     while placed < pods {
-        let plan = schedule::plan(&view, plans);
+        let plan = scheduler::plan(&view, plans);
         plans += 1;
         for intent in &plan.intents {
             let Action::Bind {
@@ -104,7 +104,7 @@ fn measure(workload: &str, pods: usize, spec: Value, bound_pods_per_second: f64)
             placed += 1;
         }
     }
-    let rate = pods as f64 / (ran() - start).as_secs_f64();
+    let rate = pods as f64 / (thread_cpu_time() - start).as_secs_f64();
     println!("{workload}: {pods} pods on {NODES} nodes in {plans} plans, {rate:.0} pods/s");
     assert!(rate > bound_pods_per_second, "{workload}: {rate:.0} pods/s");
 }
@@ -140,11 +140,11 @@ fn pods_are_placed_on_five_thousand_nodes() {
 #[test]
 fn a_single_pod_is_placed_in_milliseconds() {
     let view = cluster(1, &json!({}));
-    let start = ran();
+    let start = thread_cpu_time();
     for seed in 0..20 {
-        assert_eq!(schedule::plan(&view, seed).intents.len(), 1);
+        assert_eq!(scheduler::plan(&view, seed).intents.len(), 1);
     }
-    let each = (ran() - start) / 20;
+    let each = (thread_cpu_time() - start) / 20;
     println!("one pod on {NODES} nodes: {each:?}");
     assert!(each.as_millis() < 50, "{each:?}");
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
-const TIME: &str = "%Y-%m-%dT%H-%M-%S.%3f";
+const TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S.%3f";
 const TIME_BYTES: usize = "2026-01-31T12-00-00.000".len();
 /// Two files of one millisecond would have one name.
-const NAME_PAUSE: Duration = Duration::from_millis(1);
+const NAME_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// When a file is put aside, and which of those are kept; 0 is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Rotation {
     pub max_days: u32,
 }
 
-pub struct Lines {
+pub struct RotatingFile {
     path: PathBuf,
     rotation: Rotation,
     /// `None` between two files.
@@ -31,16 +31,16 @@ pub struct Lines {
     bytes: u64,
 }
 
-impl Lines {
+impl RotatingFile {
     /// Goes on behind what a file has; `-` is standard output.
-    pub fn open(path: &Path, rotation: Rotation) -> io::Result<Lines> {
-        let mut lines = Lines {
+    pub fn open(path: &Path, rotation: Rotation) -> io::Result<RotatingFile> {
+        let mut lines = RotatingFile {
             path: path.to_owned(),
             rotation,
             file: None,
             bytes: 0,
         };
-        if !lines.is_output() {
+        if !lines.is_stdout() {
             if let Some(parent) = path.parent() {
                 std::fs::create_dir_all(parent)?;
             }
@@ -49,7 +49,7 @@ impl Lines {
         Ok(lines)
     }
 
-    fn is_output(&self) -> bool {
+    fn is_stdout(&self) -> bool {
         self.path.as_os_str() == "-"
     }
 
@@ -70,14 +70,14 @@ impl Lines {
 
     /// Whole lines: all of them, or none.
     pub fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        if self.is_output() {
+        if self.is_stdout() {
             let mut output = io::stdout().lock();
             output.write_all(lines)?;
             return output.flush();
         }
         let after = self.bytes + lines.len() as u64;
         if self.rotation.max_bytes > 0 && self.bytes > 0 && after > self.rotation.max_bytes {
-            self.put_aside()?;
+            self.rotate()?;
         }
         let file = self.file()?;
         let written = file.write_all(lines);
@@ -85,15 +85,15 @@ impl Lines {
             Ok(()) => self.bytes += lines.len() as u64,
             // What was begun would spoil the next line.
             Err(_) => {
-                let whole = self.bytes;
-                self.file()?.set_len(whole).ok();
+                let complete_bytes = self.bytes;
+                self.file()?.set_len(complete_bytes).ok();
             }
         }
         written
     }
 
     /// What the names of files that were put aside begin and end with.
-    fn around(&self) -> (String, String) {
+    fn name_affixes(&self) -> (String, String) {
         let text = |part: Option<&std::ffi::OsStr>| {
             part.map(|part| part.to_string_lossy().into_owned())
                 .unwrap_or_default()
@@ -105,41 +105,41 @@ impl Lines {
         (format!("{}-", text(self.path.file_stem())), end)
     }
 
-    fn put_aside(&mut self) -> io::Result<()> {
-        let (start, end) = self.around();
-        let aside = loop {
-            let time = Timestamp::now().strftime(TIME);
-            let aside = self.path.with_file_name(format!("{start}{time}{end}"));
-            if !aside.exists() {
-                break aside;
+    fn rotate(&mut self) -> io::Result<()> {
+        let (start, end) = self.name_affixes();
+        let rotated = loop {
+            let time = Timestamp::now().strftime(TIME_FORMAT);
+            let rotated = self.path.with_file_name(format!("{start}{time}{end}"));
+            if !rotated.exists() {
+                break rotated;
             }
-            std::thread::sleep(NAME_PAUSE);
+            std::thread::sleep(NAME_RETRY_DELAY);
         };
-        std::fs::rename(&self.path, aside)?;
+        std::fs::rename(&self.path, rotated)?;
         self.file = None;
         self.bytes = 0;
-        self.forget()
+        self.prune()
     }
 
     /// Removes what is too old, or one too many.
-    fn forget(&self) -> io::Result<()> {
-        let (start, end) = self.around();
-        let folder = match self.path.parent() {
+    fn prune(&self) -> io::Result<()> {
+        let (start, end) = self.name_affixes();
+        let directory = match self.path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
         };
-        let mut aside = Vec::new();
-        for entry in std::fs::read_dir(folder)? {
+        let mut rotated = Vec::new();
+        for entry in std::fs::read_dir(directory)? {
             let name = entry?.file_name();
             let time = name
                 .to_str()
                 .and_then(|name| name.strip_prefix(&start)?.strip_suffix(&end));
             if let Some(time) = time.filter(|time| time.len() == TIME_BYTES) {
-                aside.push(time.to_owned());
+                rotated.push(time.to_owned());
             }
         }
         // In the order of their times, the newest first.
-        aside.sort_by(|one, other| other.cmp(one));
+        rotated.sort_by(|one, other| other.cmp(one));
         let Rotation {
             max_files,
             max_days,
@@ -149,12 +149,12 @@ impl Lines {
             0 => String::new(),
             days => {
                 let age = SignedDuration::from_hours(24 * i64::from(days));
-                (Timestamp::now() - age).strftime(TIME).to_string()
+                (Timestamp::now() - age).strftime(TIME_FORMAT).to_string()
             }
         };
-        for (at, time) in aside.iter().enumerate() {
+        for (at, time) in rotated.iter().enumerate() {
             if *time < oldest || max_files > 0 && at >= max_files {
-                std::fs::remove_file(folder.join(format!("{start}{time}{end}")))?;
+                std::fs::remove_file(directory.join(format!("{start}{time}{end}")))?;
             }
         }
         Ok(())
@@ -165,8 +165,8 @@ impl Lines {
 mod tests {
     use super::*;
 
-    fn names(folder: &Path) -> Vec<String> {
-        let entries = std::fs::read_dir(folder).unwrap();
+    fn names(directory: &Path) -> Vec<String> {
+        let entries = std::fs::read_dir(directory).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
         let mut names: Vec<String> = names.collect();
         names.sort();
@@ -174,26 +174,26 @@ mod tests {
     }
 
     #[test]
-    fn large_files_are_put_aside_and_old_ones_go() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.log");
+    fn large_files_are_rotated_and_old_ones_deleted() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit.log");
         for name in [
             "audit-2001-01-31T12-00-00.000.log",
             "audit-notes.log",
             "other.log",
         ] {
-            std::fs::write(folder.path().join(name), "").unwrap();
+            std::fs::write(directory.path().join(name), "").unwrap();
         }
         let rotation = Rotation {
             max_bytes: 20,
             max_files: 2,
             max_days: 30,
         };
-        let mut lines = Lines::open(&path, rotation).unwrap();
+        let mut lines = RotatingFile::open(&path, rotation).unwrap();
         for n in 10..20 {
             lines.write(format!("line {n}\n").as_bytes()).unwrap();
         }
-        let names = names(folder.path());
+        let names = names(directory.path());
         assert_eq!(names.len(), 5, "{names:?}");
         assert!(!names.iter().any(|name| name.contains("2001")));
         assert_eq!(
@@ -201,16 +201,16 @@ mod tests {
             "line 18\nline 19\n"
         );
         // The newest that was put aside.
-        let last = folder.path().join(&names[1]);
+        let last = directory.path().join(&names[1]);
         assert_eq!(std::fs::read_to_string(last).unwrap(), "line 16\nline 17\n");
     }
 
     #[test]
-    fn a_file_goes_on_where_it_was() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.log");
+    fn reopened_file_is_appended_to() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("audit.log");
         for n in 0..3 {
-            let mut lines = Lines::open(&path, Rotation::default()).unwrap();
+            let mut lines = RotatingFile::open(&path, Rotation::default()).unwrap();
             lines.write(format!("{n}\n").as_bytes()).unwrap();
         }
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "0\n1\n2\n");

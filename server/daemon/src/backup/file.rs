@@ -15,9 +15,9 @@ const FORMAT: u32 = 1;
 const END: u32 = u32::MAX;
 const DIGEST_BYTES: u64 = 32;
 /// Header lines are shorter by far.
-const LINE_MAX_BYTES: u64 = 64 << 10;
+const MAX_LINE_BYTES: u64 = 64 << 10;
 /// Objects are text that repeats itself: more effort hardly makes them smaller.
-const COMPRESSION: i32 = 3;
+const COMPRESSION_LEVEL: i32 = 3;
 
 /// What a backup is of. Later releases may add to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,12 +47,12 @@ pub struct Header {
 impl Header {
     /// Reads a backup's header without verifying its checksum.
     pub(super) fn read(path: &Path) -> io::Result<Header> {
-        let mut lines = BufReader::new(File::open(path)?.take(LINE_MAX_BYTES)).lines();
+        let mut lines = BufReader::new(File::open(path)?.take(MAX_LINE_BYTES)).lines();
         match (lines.next().transpose()?, lines.next().transpose()?) {
             (Some(magic), Some(json)) if magic.starts_with(MAGIC) => {
                 Ok(serde_json::from_str(&json)?)
             }
-            _ => Err(not_ours("it is not a backup of trireme".to_owned())),
+            _ => Err(invalid_data("it is not a backup of trireme".to_owned())),
         }
     }
 }
@@ -60,12 +60,12 @@ impl Header {
 pub type Pair = (Bytes, Bytes);
 
 /// Digests what goes through.
-struct Digesting<T> {
+struct HashingWriter<T> {
     inner: T,
     digest: Sha256,
 }
 
-impl<T: Write> Write for Digesting<T> {
+impl<T: Write> Write for HashingWriter<T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.digest.update(&bytes[..written]);
@@ -82,12 +82,12 @@ pub fn write(
     pairs: impl Iterator<Item = io::Result<Pair>>,
     out: &mut dyn Write,
 ) -> io::Result<()> {
-    let mut out = Digesting {
+    let mut out = HashingWriter {
         inner: out,
         digest: Sha256::new(),
     };
     writeln!(out, "{MAGIC}{FORMAT}\n{}", serde_json::to_string(header)?)?;
-    let mut body = zstd::Encoder::new(out, COMPRESSION)?;
+    let mut body = zstd::Encoder::new(out, COMPRESSION_LEVEL)?;
     for pair in pairs {
         let (key, value) = pair?;
         for part in [&key, &value] {
@@ -111,8 +111,8 @@ pub struct Backup {
     file: BufReader<File>,
 }
 
-fn not_ours(what: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn invalid_data(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 impl Backup {
@@ -120,13 +120,13 @@ impl Backup {
     pub fn open(path: &Path) -> io::Result<Backup> {
         let mut file = BufReader::new(File::open(path)?);
         let mut line = String::new();
-        let read = (&mut file).take(LINE_MAX_BYTES).read_line(&mut line);
+        let read = (&mut file).take(MAX_LINE_BYTES).read_line(&mut line);
         let format = line.trim_end().strip_prefix(MAGIC).map(str::parse::<u32>);
         let (Ok(_), Some(Ok(format))) = (read, format) else {
-            return Err(not_ours("it is not a backup of trireme".to_owned()));
+            return Err(invalid_data("it is not a backup of trireme".to_owned()));
         };
         if format != FORMAT {
-            return Err(not_ours(format!(
+            return Err(invalid_data(format!(
                 "it is a backup of format {format}, and this release reads format {FORMAT}: take the release that wrote it"
             )));
         }
@@ -134,9 +134,9 @@ impl Backup {
         verify(&mut file, file_bytes)?;
         file.seek(SeekFrom::Start(line.len() as u64))?;
         line.clear();
-        (&mut file).take(LINE_MAX_BYTES).read_line(&mut line)?;
+        (&mut file).take(MAX_LINE_BYTES).read_line(&mut line)?;
         let header = serde_json::from_str(&line)
-            .map_err(|error| not_ours(format!("its header cannot be read: {error}")))?;
+            .map_err(|error| invalid_data(format!("its header cannot be read: {error}")))?;
         Ok(Backup {
             header,
             file_bytes,
@@ -147,21 +147,22 @@ impl Backup {
     /// The state, a pair at a time, up to its end or the first error.
     pub fn pairs(self) -> io::Result<impl Iterator<Item = io::Result<Pair>>> {
         let mut body = zstd::Decoder::with_buffer(self.file)?.single_frame();
-        let mut over = false;
+        let mut done = false;
         Ok(std::iter::from_fn(move || {
-            if over {
+            if done {
                 return None;
             }
-            let pair = pair(&mut body).transpose();
-            over = !matches!(pair, Some(Ok(_)));
+            let pair = read_pair(&mut body).transpose();
+            done = !matches!(pair, Some(Ok(_)));
             pair
         }))
     }
 }
 
 fn verify(file: &mut BufReader<File>, file_bytes: u64) -> io::Result<()> {
-    let cut = || not_ours("it is cut short, or was changed: its checksum differs".to_owned());
-    let covered = file_bytes.checked_sub(DIGEST_BYTES).ok_or_else(cut)?;
+    let mismatch =
+        || invalid_data("it is cut short, or was changed: its checksum differs".to_owned());
+    let covered = file_bytes.checked_sub(DIGEST_BYTES).ok_or_else(mismatch)?;
     file.seek(SeekFrom::Start(0))?;
     let mut digest = Sha256::new();
     let mut rest = file.by_ref().take(covered);
@@ -178,21 +179,21 @@ fn verify(file: &mut BufReader<File>, file_bytes: u64) -> io::Result<()> {
     file.read_to_end(&mut written)?;
     match written == digest.finalize().as_slice() {
         true => Ok(()),
-        false => Err(cut()),
+        false => Err(mismatch()),
     }
 }
 
-fn pair(body: &mut impl Read) -> io::Result<Option<Pair>> {
-    let Some(key) = part(body)? else {
+fn read_pair(body: &mut impl Read) -> io::Result<Option<Pair>> {
+    let Some(key) = read_field(body)? else {
         return Ok(None);
     };
-    match part(body)? {
+    match read_field(body)? {
         Some(value) => Ok(Some((key, value))),
-        None => Err(not_ours("a key has no value".to_owned())),
+        None => Err(invalid_data("a key has no value".to_owned())),
     }
 }
 
-fn part(body: &mut impl Read) -> io::Result<Option<Bytes>> {
+fn read_field(body: &mut impl Read) -> io::Result<Option<Bytes>> {
     let mut length = [0; 4];
     body.read_exact(&mut length)?;
     let length = u32::from_be_bytes(length);
@@ -236,13 +237,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_comes_back_and_what_was_changed_is_refused() {
+    fn backup_round_trips_and_corruption_is_detected() {
         let pairs: Vec<Pair> = (0..100_u8)
             .map(|n| (vec![n].into(), vec![n; usize::from(n) * 40].into()))
             .collect();
         let written = file(&pairs);
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("backup");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("backup");
         std::fs::write(&path, &written).unwrap();
         let backup = Backup::open(&path).unwrap();
         assert_eq!(backup.header, header());
@@ -259,17 +260,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_backup_or_a_later_one_is_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("backup");
-        for (text, why) in [
+    fn reports_non_backup_files_and_newer_formats() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("backup");
+        for (text, expected) in [
             ("", "not a backup"),
             ("apiVersion: v1\n", "not a backup"),
             ("trireme backup 9\n{}\n", "of format 9"),
         ] {
             std::fs::write(&path, text).unwrap();
-            let refused = Backup::open(&path).err().unwrap().to_string();
-            assert!(refused.contains(why), "{text:?}: {refused}");
+            let error = Backup::open(&path).err().unwrap().to_string();
+            assert!(error.contains(expected), "{text:?}: {error}");
         }
     }
 }

@@ -4,10 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use trireme_identity::Material;
-use trireme_raft::alone::found;
+use trireme_identity::KeyMaterial;
+use trireme_raft::force_new_cluster::restore_store;
 use trireme_raft::rocks::Owner;
-use trireme_state::LEVEL;
+use trireme_state::MAX_CLUSTER_VERSION;
 
 use super::file::{Backup, Header};
 use crate::bootstrap::bootstrap;
@@ -30,12 +30,12 @@ pub struct Restore {
 /// Makes the data directory of a first server that begins with what the backup holds. Whole or not at all.
 pub fn restore(options: &Restore) -> Result<Header> {
     let Restore { file, data, .. } = options;
-    let shown = file.display();
-    let backup = Backup::open(file).with_context(|| format!("reading {shown}"))?;
+    let file_name = file.display();
+    let backup = Backup::open(file).with_context(|| format!("reading {file_name}"))?;
     let header = backup.header.clone();
-    if header.level > LEVEL {
+    if header.level > MAX_CLUSTER_VERSION {
         bail!(
-            "{shown} is of a newer release (trireme {}, level {}; this program reads up to level {LEVEL}): restore it with that",
+            "{file_name} is of a newer release (trireme {}, level {}; this program reads up to level {MAX_CLUSTER_VERSION}): restore it with that",
             header.program,
             header.level
         );
@@ -46,34 +46,34 @@ pub fn restore(options: &Restore) -> Result<Header> {
     });
     let given = given.transpose()?;
     let key = header.secrets.find(given.as_deref());
-    let key = key.with_context(|| shown.to_string())?;
+    let key = key.with_context(|| file_name.to_string())?;
     if std::fs::read_dir(data).is_ok_and(|mut entries| entries.next().is_some()) {
         bail!(
             "{} is not empty, and restoring makes a new server: take another --data",
             data.display()
         );
     }
-    let mut begun = data.as_os_str().to_owned();
-    begun.push(".restoring");
-    let begun = Path::new(&begun);
-    if begun.exists() {
+    let mut staging = data.as_os_str().to_owned();
+    staging.push(".restoring");
+    let staging = Path::new(&staging);
+    if staging.exists() {
         // Of a run that was ended.
-        std::fs::remove_dir_all(begun)?;
+        std::fs::remove_dir_all(staging)?;
     }
-    let made = make(options, backup, key, begun).and_then(|()| {
-        std::fs::rename(begun, data).with_context(|| format!("making {}", data.display()))
+    let result = write_data_directory(options, backup, key, staging).and_then(|()| {
+        std::fs::rename(staging, data).with_context(|| format!("making {}", data.display()))
     });
-    if made.is_err() {
-        std::fs::remove_dir_all(begun).ok();
+    if result.is_err() {
+        std::fs::remove_dir_all(staging).ok();
     }
-    made.map(|()| header)
+    result.map(|()| header)
 }
 
-fn make(
+fn write_data_directory(
     options: &Restore,
     backup: Backup,
-    secrets_key: Option<Material>,
-    begun: &Path,
+    secrets_key: Option<KeyMaterial>,
+    staging: &Path,
 ) -> Result<()> {
     let identity = Identity {
         id: 1,
@@ -91,9 +91,9 @@ fn make(
         ipv6: backup.header.ipv6.clone(),
     };
     let member = identity.as_member();
-    let directory = Directory::open(begun)?;
+    let directory = Directory::open(staging)?;
     let mut pairs = backup.pairs()?;
-    found(
+    restore_store(
         &directory.store(),
         &Owner::new(identity.id),
         member,

@@ -18,10 +18,10 @@ use crate::secrets::root::Root;
 
 const EXTENSION: &str = ".backup";
 /// Of the time in a file's name.
-const TIME: &str = "%Y%m%dT%H%M%SZ";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const TIME_BYTES: usize = "20260131T120000Z".len();
 /// After one that failed.
-const RETRY: Duration = Duration::from_secs(300);
+const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// File names tried for one backup. Each cluster that has a server of the same name can take one in the same second.
 const MAX_NAME_ATTEMPTS: i64 = 60;
 
@@ -29,7 +29,7 @@ const MAX_NAME_ATTEMPTS: i64 = 60;
 #[derive(Clone, Debug)]
 pub struct Schedule {
     pub directory: PathBuf,
-    pub every: Duration,
+    pub interval: Duration,
     /// Of this server's; older ones are removed.
     pub keep: usize,
     /// They leave out what opens the Secrets in them.
@@ -54,35 +54,35 @@ impl Schedule {
         identity: Identity,
         cluster_id: String,
         root: Root,
-        ended: CancellationToken,
+        shutdown: CancellationToken,
     ) {
         let series = Series {
             schedule: self.clone(),
             server: identity.name.clone(),
             cluster_id,
         };
-        let mut pause = series.due();
+        let mut delay = series.time_until_next();
         loop {
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
-                () = ended.cancelled() => return,
+                () = tokio::time::sleep(delay) => {}
+                () = shutdown.cancelled() => return,
             }
-            pause = match make(&series, &replica, &identity, &root).await {
+            delay = match write_backup(&series, &replica, &identity, &root).await {
                 Ok(path) => {
                     tracing::info!(file = %path.display(), "backup written");
-                    self.every
+                    self.interval
                 }
                 Err(error) => {
                     let directory = self.directory.display();
                     tracing::error!(%error, %directory, "no backup was written; trying again");
-                    self.every.min(RETRY)
+                    self.interval.min(RETRY_INTERVAL)
                 }
             };
         }
     }
 }
 
-async fn make(
+async fn write_backup(
     series: &Series,
     replica: &Arc<Replica>,
     identity: &Identity,
@@ -117,7 +117,7 @@ impl Series {
         std::fs::create_dir_all(&self.schedule.directory)?;
         let path = self.reserve(now)?;
         if let Err(error) =
-            trireme_atomic_file::fill(&path, write).and_then(|()| Backup::open(&path))
+            trireme_atomic_file::replace_with(&path, write).and_then(|()| Backup::open(&path))
         {
             std::fs::remove_file(&path).ok();
             return Err(error);
@@ -133,10 +133,10 @@ impl Series {
     /// Returns an unused file name, reserved by creating the temporary file that `trireme_atomic_file::fill` writes.
     fn reserve(&self, now: Timestamp) -> io::Result<PathBuf> {
         for seconds in 0..MAX_NAME_ATTEMPTS {
-            let time = (now + SignedDuration::from_secs(seconds)).strftime(TIME);
+            let time = (now + SignedDuration::from_secs(seconds)).strftime(TIME_FORMAT);
             let name = format!("{}-{time}{EXTENSION}", self.server);
             let path = self.schedule.directory.join(&name);
-            let temporary = path.with_file_name(name + trireme_atomic_file::BESIDE);
+            let temporary = path.with_file_name(name + trireme_atomic_file::TEMP_SUFFIX);
             let mut options = OpenOptions::new();
             options.write(true).create_new(true).mode(0o600);
             match options.open(&temporary) {
@@ -160,7 +160,7 @@ impl Series {
     }
 
     /// Returns the time until the next backup, counted from the newest, so that restarts cause no additional ones.
-    fn due(&self) -> Duration {
+    fn time_until_next(&self) -> Duration {
         let newest = self.list().ok().and_then(|mut paths| paths.pop());
         let written = newest.and_then(|newest| std::fs::metadata(newest).ok()?.modified().ok());
         let Some(written) = written else {
@@ -170,7 +170,7 @@ impl Series {
         let age = SystemTime::now()
             .duration_since(written)
             .unwrap_or(Duration::ZERO);
-        self.schedule.every.saturating_sub(age)
+        self.schedule.interval.saturating_sub(age)
     }
 
     /// Returns the backups of this series, oldest first. A file whose header does not name this cluster is not one of them.
@@ -206,7 +206,7 @@ mod tests {
         Series {
             schedule: Schedule {
                 directory: directory.to_owned(),
-                every: Duration::from_secs(3600),
+                interval: Duration::from_secs(3600),
                 keep: 2,
                 without_key: false,
             },
@@ -242,14 +242,14 @@ mod tests {
             add(&series(directory.path(), "s1-a", "ours"), 1),
             notes,
         ];
-        assert_eq!(own.due(), Duration::ZERO);
+        assert_eq!(own.time_until_next(), Duration::ZERO);
         // The first has the same server name and time as the other cluster's.
         let written = [1, 2, 3].map(|hour| add(&own, hour));
         assert_eq!(own.list().unwrap(), written[1..]);
         assert!(foreign.iter().all(|path| path.exists()));
         assert_eq!(Header::read(&foreign[0]).unwrap().scheduled_by, "theirs");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 6);
-        assert!(own.due() > Duration::ZERO);
+        assert!(own.time_until_next() > Duration::ZERO);
     }
 
     #[test]

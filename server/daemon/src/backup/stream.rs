@@ -14,23 +14,23 @@ use trireme_raft::Replica;
 use crate::directory::Identity;
 use crate::secrets::root::Root;
 
-const PART_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Parts that wait for the client.
-const PARTS_AHEAD: usize = 8;
+const BUFFERED_CHUNKS: usize = 8;
 /// The state as it was is kept while the client reads: not for one that has gone to sleep.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub type Parts = ReceiverStream<Result<BackupPart, Status>>;
+pub type BackupStream = ReceiverStream<Result<BackupPart, Status>>;
 
 /// Begins to write the backup; what the client does not take in time breaks it off.
-pub fn send(replica: Arc<Replica>, identity: Identity, root: Root) -> Parts {
-    let (sender, receiver) = mpsc::channel(PARTS_AHEAD);
+pub fn send(replica: Arc<Replica>, identity: Identity, root: Root) -> BackupStream {
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || {
-        let mut out = Sending {
+        let mut out = ChunkWriter {
             runtime,
             sender,
-            part: Vec::with_capacity(PART_BYTES),
+            chunk: Vec::with_capacity(CHUNK_BYTES),
         };
         if let Err(error) = super::write(&replica, &identity, &root, "", &mut out) {
             tracing::warn!(%error, "a backup was broken off");
@@ -42,30 +42,30 @@ pub fn send(replica: Arc<Replica>, identity: Identity, root: Root) -> Parts {
     ReceiverStream::new(receiver)
 }
 
-struct Sending {
+struct ChunkWriter {
     runtime: Handle,
     sender: mpsc::Sender<Result<BackupPart, Status>>,
-    part: Vec<u8>,
+    chunk: Vec<u8>,
 }
 
-impl Write for Sending {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = (PART_BYTES - self.part.len()).min(bytes.len());
-        self.part.extend_from_slice(&bytes[..room]);
-        if self.part.len() == PART_BYTES {
+        let accepted = (CHUNK_BYTES - self.chunk.len()).min(bytes.len());
+        self.chunk.extend_from_slice(&bytes[..accepted]);
+        if self.chunk.len() == CHUNK_BYTES {
             self.flush()?;
         }
-        Ok(room)
+        Ok(accepted)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.part.is_empty() {
+        if self.chunk.is_empty() {
             return Ok(());
         }
-        let data = std::mem::replace(&mut self.part, Vec::with_capacity(PART_BYTES));
+        let data = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_BYTES));
         let sending = self
             .sender
-            .send_timeout(Ok(BackupPart { data: data.into() }), PATIENCE);
+            .send_timeout(Ok(BackupPart { data: data.into() }), SEND_TIMEOUT);
         self.runtime
             .block_on(sending)
             .map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the client took no more of it"))

@@ -11,23 +11,23 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use trireme_identity::{Authority, Span};
+use trireme_identity::{CertificateAuthority, Validity};
 use trireme_model::meta;
 
 /// On the Secret: anything asks for a rotation; while one goes on, it is when the next step is due.
-const ROTATE: &str = "mesh.trireme.io/rotate";
+const ROTATE_ANNOTATION: &str = "mesh.trireme.io/rotate";
 const CERTIFICATE: &str = "ca-cert.pem";
 const KEY: &str = "ca-key.pem";
 const NEXT_CERTIFICATE: &str = "next-cert.pem";
 const NEXT_KEY: &str = "next-key.pem";
-const BELIEVED: &str = "root-cert.pem";
+const TRUST_BUNDLE: &str = "root-cert.pem";
 
 fn text(secret: &Value, name: &str) -> Option<String> {
     String::from_utf8(STANDARD.decode(secret["data"][name].as_str()?).ok()?).ok()
 }
 
 /// The Secret after the next step, if one is due. `lifetime` is that of workloads' certificates.
-pub(super) fn next(
+pub(super) fn next_step(
     mut secret: Value,
     lifetime: impl FnOnce() -> Duration,
     now: Timestamp,
@@ -35,34 +35,38 @@ pub(super) fn next(
     let (Some(certificate), Some(key)) = (text(&secret, CERTIFICATE), text(&secret, KEY)) else {
         return Ok(None);
     };
-    let asked = meta::annotations(&secret).remove(ROTATE);
-    let due: Option<Timestamp> = asked.as_ref().and_then(|it| it.parse().ok());
+    let requested = meta::annotations(&secret).remove(ROTATE_ANNOTATION);
+    let due: Option<Timestamp> = requested.as_ref().and_then(|it| it.parse().ok());
     if due.is_some_and(|it| now < it)
-        || (asked.is_none() && !Span::of(&certificate)?.is_due(now.into()))
+        || (requested.is_none() && !Validity::of(&certificate)?.is_due(now.into()))
     {
         return Ok(None);
     }
-    secret["metadata"]["annotations"][ROTATE] = now.checked_add(lifetime())?.to_string().into();
-    let coming = text(&secret, NEXT_CERTIFICATE).zip(text(&secret, NEXT_KEY));
-    let data = match (coming, text(&secret, BELIEVED)) {
+    secret["metadata"]["annotations"][ROTATE_ANNOTATION] =
+        now.checked_add(lifetime())?.to_string().into();
+    let pending = text(&secret, NEXT_CERTIFICATE).zip(text(&secret, NEXT_KEY));
+    let data = match (pending, text(&secret, TRUST_BUNDLE)) {
         (Some((certificate, key)), Some(both)) => {
-            vec![(CERTIFICATE, certificate), (KEY, key), (BELIEVED, both)]
+            vec![(CERTIFICATE, certificate), (KEY, key), (TRUST_BUNDLE, both)]
         }
         (None, Some(both)) if both != certificate => {
-            meta::map_mut(&mut secret["metadata"]["annotations"]).remove(ROTATE);
+            meta::map_mut(&mut secret["metadata"]["annotations"]).remove(ROTATE_ANNOTATION);
             vec![(CERTIFICATE, certificate), (KEY, key)]
         }
         _ => {
             // By its name verifiers tell it from the other.
-            let made = Authority::generate(&format!("cluster.local {now:.0}"))?;
-            let (next, next_key) = (made.certificate_pem().to_owned(), made.key_pem().to_owned());
+            let new_ca = CertificateAuthority::generate(&format!("cluster.local {now:.0}"))?;
+            let (next, next_key) = (
+                new_ca.certificate_pem().to_owned(),
+                new_ca.key_pem().to_owned(),
+            );
             let both = format!("{}\n{next}", certificate.trim_end());
             vec![
                 (CERTIFICATE, certificate),
                 (KEY, key),
                 (NEXT_CERTIFICATE, next),
                 (NEXT_KEY, next_key),
-                (BELIEVED, both),
+                (TRUST_BUNDLE, both),
             ]
         }
     };
@@ -78,37 +82,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_root_is_believed_a_lifetime_before_it_signs_and_after() {
+    fn root_is_trusted_one_lifetime_before_and_after_it_signs() {
         const DAY: Duration = Duration::from_secs(24 * 3600);
-        let old = Authority::generate("old").unwrap();
+        let old = CertificateAuthority::generate("old").unwrap();
         let (pem, key) = (old.certificate_pem(), old.key_pem());
         let mut secret =
             json!({"data": {CERTIFICATE: STANDARD.encode(pem), KEY: STANDARD.encode(key)}});
         let begin = Timestamp::now();
-        let step =
-            |secret: &Value, days: u32| next(secret.clone(), || DAY, begin + DAY * days).unwrap();
+        let step = |secret: &Value, days: u32| {
+            next_step(secret.clone(), || DAY, begin + DAY * days).unwrap()
+        };
         assert_eq!(step(&secret, 0), None);
         assert!(
             step(&secret, 100 * 365).is_some(),
             "an old one goes unasked"
         );
-        secret["metadata"] = json!({"annotations": {ROTATE: "now"}});
+        secret["metadata"] = json!({"annotations": {ROTATE_ANNOTATION: "now"}});
 
         let announced = step(&secret, 0).unwrap();
         let new = text(&announced, NEXT_CERTIFICATE).unwrap();
-        let both = text(&announced, BELIEVED).unwrap();
+        let both = text(&announced, TRUST_BUNDLE).unwrap();
         assert!(both.contains(pem.trim()) && both.contains(&new));
         assert_eq!(text(&announced, CERTIFICATE).unwrap(), pem);
         assert_eq!(step(&announced, 0), None);
 
         let signing = step(&announced, 1).unwrap();
         assert_eq!(text(&signing, KEY), text(&announced, NEXT_KEY));
-        assert_eq!(text(&signing, BELIEVED), Some(both));
+        assert_eq!(text(&signing, TRUST_BUNDLE), Some(both));
         assert_eq!(step(&signing, 1), None);
 
         let done = step(&signing, 2).unwrap();
         assert_eq!(
-            (text(&done, CERTIFICATE), text(&done, BELIEVED)),
+            (text(&done, CERTIFICATE), text(&done, TRUST_BUNDLE)),
             (Some(new), None)
         );
         assert_eq!(step(&done, 3), None);

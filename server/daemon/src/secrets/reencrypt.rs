@@ -6,20 +6,20 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use trireme_identity::sealed_by;
+use trireme_identity::encryption_key_number;
 use trireme_raft::Replica;
 use trireme_state::{Command, Compare, Operation, RangeRequest, Revision, Txn};
 
 use super::Keyring;
 
 /// Between looks at whether there is another key: who rotates waits for the first Secrets no longer than that.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After a failure. What is behind it, as a damaged Secret, may last.
-const RETRY: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 /// All Secrets are sealed by this key since this revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Done {
+struct CompletedPass {
     key: u32,
     since: Revision,
 }
@@ -27,30 +27,34 @@ struct Done {
 impl Keyring {
     /// Runs on every server until `ended`, and works on the leader. A new leader looks at all Secrets again, which finds what its
     /// predecessor has left.
-    pub async fn keep(self: Arc<Self>, replica: Arc<Replica>, ended: CancellationToken) {
+    pub async fn run_reencryption(
+        self: Arc<Self>,
+        replica: Arc<Replica>,
+        shutdown: CancellationToken,
+    ) {
         let leadership = replica.leadership();
         let mut done = None;
         loop {
-            let leads = leadership.borrow().is_leader;
-            let mut pause = LOOK;
-            if !leads {
+            let is_leader = leadership.borrow().is_leader;
+            let mut delay = POLL_INTERVAL;
+            if !is_leader {
                 done = None;
-            } else if let Err(error) = self.look(&replica, &mut done, &ended).await {
+            } else if let Err(error) = self.reconcile(&replica, &mut done, &shutdown).await {
                 tracing::warn!(error = format!("{error:#}"), "encrypting Secrets anew");
-                pause = RETRY;
+                delay = RETRY_INTERVAL;
             }
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
-                () = ended.cancelled() => return,
+                () = tokio::time::sleep(delay) => {}
+                () = shutdown.cancelled() => return,
             }
         }
     }
 
-    async fn look(
+    async fn reconcile(
         &self,
         replica: &Replica,
-        done: &mut Option<Done>,
-        ended: &CancellationToken,
+        done: &mut Option<CompletedPass>,
+        shutdown: &CancellationToken,
     ) -> Result<()> {
         // Makes the first key, as soon as there may be one.
         let Some((key, _)) = self.current(replica).await? else {
@@ -60,12 +64,12 @@ impl Keyring {
         let since = match *done {
             Some(done) if done.key == key => done.since,
             _ => {
-                self.seal_all(replica, key, ended).await?;
-                if ended.is_cancelled() {
+                self.reencrypt_all(replica, key, shutdown).await?;
+                if shutdown.is_cancelled() {
                     return Ok(());
                 }
                 let since = replica.read_barrier().await?;
-                *done = Some(Done { key, since });
+                *done = Some(CompletedPass { key, since });
                 since
             }
         };
@@ -73,7 +77,7 @@ impl Keyring {
         if replica.compacted() < since {
             return Ok(());
         }
-        let old = self.old(replica)?;
+        let old = self.old_keys(replica)?;
         if !old.is_empty() {
             let delete = |key| Operation::Delete { key };
             let txn = Txn {
@@ -90,31 +94,38 @@ impl Keyring {
     }
 
     /// One Secret after the other, so that the writes of others hardly wait.
-    async fn seal_all(&self, replica: &Replica, key: u32, ended: &CancellationToken) -> Result<()> {
-        let (mut sealed, mut closed) = (0_u64, 0_u64);
+    async fn reencrypt_all(
+        &self,
+        replica: &Replica,
+        key: u32,
+        shutdown: &CancellationToken,
+    ) -> Result<()> {
+        let (mut reencrypted, mut undecryptable) = (0_u64, 0_u64);
         let mut pages = self.pages();
         while let Some(page) = pages.next(replica)? {
-            let outdated = page.iter().filter(|kv| sealed_by(&kv.value) != Some(key));
+            let outdated = page
+                .iter()
+                .filter(|kv| encryption_key_number(&kv.value) != Some(key));
             for kv in outdated {
-                if ended.is_cancelled() {
+                if shutdown.is_cancelled() {
                     return Ok(());
                 }
-                match seal_anew(replica, &kv.key).await? {
-                    true => sealed += 1,
-                    false => closed += 1,
+                match reencrypt_one(replica, &kv.key).await? {
+                    true => reencrypted += 1,
+                    false => undecryptable += 1,
                 }
             }
         }
-        if sealed > 0 {
+        if reencrypted > 0 {
             tracing::info!(
                 key,
-                secrets = sealed,
+                secrets = reencrypted,
                 "Secrets are encrypted by another key"
             );
         }
         ensure!(
-            closed == 0,
-            "{closed} Secrets do not open, and stay as they are: write them again, or delete them"
+            undecryptable == 0,
+            "{undecryptable} Secrets do not open, and stay as they are: write them again, or delete them"
         );
         Ok(())
     }
@@ -122,7 +133,7 @@ impl Keyring {
 
 /// Writes a value as it is, so that it is sealed by the current key. False where it does not open. Whoever changes it first has
 /// sealed it himself.
-async fn seal_anew(replica: &Replica, key: &Bytes) -> Result<bool> {
+async fn reencrypt_one(replica: &Replica, key: &Bytes) -> Result<bool> {
     let found = replica.range(&RangeRequest {
         start: key.clone(),
         ..RangeRequest::default()
@@ -130,7 +141,7 @@ async fn seal_anew(replica: &Replica, key: &Bytes) -> Result<bool> {
     let Some(kv) = found.kvs.into_iter().next() else {
         return Ok(true);
     };
-    if sealed_by(&kv.value).is_some() {
+    if encryption_key_number(&kv.value).is_some() {
         return Ok(false);
     }
     let txn = Txn {

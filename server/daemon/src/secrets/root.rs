@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use trireme_identity::{Material, derived_material};
+use trireme_identity::{KeyMaterial, derived_material};
 
 use crate::credentials::required;
 use crate::directory::Directory;
@@ -20,7 +20,7 @@ pub(crate) const FILE: &str = "tls/secrets-key";
 const NAME_BYTES: usize = 4;
 
 /// The root of the server that has this directory.
-pub fn of(directory: &Directory) -> Result<Material> {
+pub fn of(directory: &Directory) -> Result<KeyMaterial> {
     match directory.read(FILE)? {
         Some(text) => parse(&text).with_context(|| directory.path(FILE).display().to_string()),
         None => Ok(derived_material(&required(directory, "peer-ca")?.key_pem)?),
@@ -37,7 +37,7 @@ pub struct Root {
 }
 
 impl Root {
-    pub fn of(root: &Material) -> Root {
+    pub fn of(root: &KeyMaterial) -> Root {
         Root {
             name: name(root),
             key: text(root),
@@ -45,7 +45,7 @@ impl Root {
     }
 
     /// The root, from here or from what is `given` beside the backup. `None` where nothing in it depends on one.
-    pub fn find(&self, given: Option<&str>) -> Result<Option<Material>> {
+    pub fn find(&self, given: Option<&str>) -> Result<Option<KeyMaterial>> {
         let key = match given {
             _ if self.name.is_empty() => return Ok(None),
             Some(given) => given,
@@ -67,20 +67,20 @@ impl Root {
 }
 
 /// As it stands in files.
-pub fn text(root: &Material) -> String {
+pub fn text(root: &KeyMaterial) -> String {
     STANDARD.encode(root)
 }
 
 /// # Errors
 /// Where it is no key.
-pub fn parse(text: &str) -> Result<Material> {
+pub fn parse(text: &str) -> Result<KeyMaterial> {
     let bytes = STANDARD.decode(text.trim()).ok();
     let root = bytes.and_then(|bytes| bytes.try_into().ok());
     root.context("it is not a key of Secrets: 32 bytes in Base64")
 }
 
 /// Says which key it is, and nothing of it.
-pub fn name(root: &Material) -> String {
+pub fn name(root: &KeyMaterial) -> String {
     let digest = Sha256::digest(root);
     let digits = digest[..NAME_BYTES].iter();
     digits.map(|byte| format!("{byte:02x}")).collect()
@@ -92,17 +92,17 @@ mod tests {
     use trireme_identity::{Credential, new_material, signing_key_pem};
 
     #[test]
-    fn a_key_is_read_as_it_was_written() {
+    fn key_round_trips_through_text() {
         let root = new_material().unwrap();
         assert_eq!(parse(&format!("{}\n", text(&root))).unwrap(), root);
         assert_eq!(name(&root).len(), 8);
-        for wrong in ["", "abc", "AAAA", &text(&root)[4..]] {
-            assert!(parse(wrong).is_err(), "{wrong:?}");
+        for invalid in ["", "abc", "AAAA", &text(&root)[4..]] {
+            assert!(parse(invalid).is_err(), "{invalid:?}");
         }
     }
 
     #[test]
-    fn a_backup_has_its_key_or_asks_for_it() {
+    fn backup_without_key_requires_the_matching_key() {
         let (root, other) = (new_material().unwrap(), new_material().unwrap());
         let whole = Root::of(&root);
         assert_eq!(whole.find(None).unwrap(), Some(root));
@@ -110,23 +110,23 @@ mod tests {
             key: String::new(),
             ..whole
         };
-        let refused = |given: Option<&str>| format!("{:#}", bare.find(given).unwrap_err());
-        assert!(refused(None).contains("--secrets-key"));
-        assert!(refused(Some(&text(&other))).contains(&name(&other)));
+        let error_of = |given: Option<&str>| format!("{:#}", bare.find(given).unwrap_err());
+        assert!(error_of(None).contains("--secrets-key"));
+        assert!(error_of(Some(&text(&other))).contains(&name(&other)));
         assert_eq!(bare.find(Some(&text(&root))).unwrap(), Some(root));
         assert_eq!(Root::default().find(None).unwrap(), None);
     }
 
     #[test]
-    fn a_file_comes_before_what_is_derived() {
+    fn key_file_takes_precedence_over_derived_key() {
         let folder = tempfile::tempdir().unwrap();
         let directory = Directory::open(folder.path()).unwrap();
         assert!(of(&directory).is_err(), "there is no server");
-        let authority = Credential {
+        let ca = Credential {
             certificate_pem: String::new(),
             key_pem: signing_key_pem().unwrap(),
         };
-        directory.write_credential("peer-ca", &authority).unwrap();
+        directory.write_credential("peer-ca", &ca).unwrap();
         let derived = of(&directory).unwrap();
         assert_eq!(derived, of(&directory).unwrap());
         let other = new_material().unwrap();

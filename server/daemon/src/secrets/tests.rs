@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use trireme_identity::{Material, new_material, sealed_by};
+use trireme_identity::{KeyMaterial, encryption_key_number, new_material};
 use trireme_model::kinds::{CONFIG_MAP, SECRET};
 use trireme_raft::{Member, Replica, ReplicaConfig, Timing};
 use trireme_state::{Command, EventKind, KeyValue, Operation, RangeRequest, Reply, Txn};
 
 use super::Keyring;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of a needle: too long to be anywhere by chance.
-const PART_BYTES: usize = 12;
+const CHUNK_BYTES: usize = 12;
 
 pub(crate) async fn replica(folder: &Path) -> Arc<Replica> {
     let replica = Replica::open(ReplicaConfig {
         timing: Timing {
-            raise_ms: 0,
+            finalize_ms: 0,
             ..Timing::default()
         },
         ..ReplicaConfig::single(1, folder)
@@ -36,7 +36,7 @@ pub(crate) async fn replica(folder: &Path) -> Arc<Replica> {
         let members = BTreeMap::from([(1, member)]);
         replica.initialize(members).await.unwrap();
     }
-    replica.wait_for_leader(LIMIT).await.unwrap();
+    replica.wait_for_leader(TEST_TIMEOUT).await.unwrap();
     replica
 }
 
@@ -71,55 +71,58 @@ fn one(key: &Bytes) -> RangeRequest {
 
 /// As it is read, and the key that it is sealed by.
 fn read(replica: &Replica, key: &Bytes) -> (String, Option<u32>) {
-    let opened = replica.range(&one(key)).unwrap().kvs.remove(0);
-    let kept = replica.range_as_kept(&one(key)).unwrap().kvs.remove(0);
-    let text = String::from_utf8(opened.value.to_vec()).unwrap();
-    (text, sealed_by(&kept.value))
+    let decrypted = replica.range(&one(key)).unwrap().kvs.remove(0);
+    let stored = replica.range_raw(&one(key)).unwrap().kvs.remove(0);
+    let text = String::from_utf8(decrypted.value.to_vec()).unwrap();
+    (text, encryption_key_number(&stored.value))
 }
 
 /// Whether any file below shows a part of the text. Not all of it: files are compressed, which breaks it wherever four of its
 /// bytes happen to stand earlier in their block.
-fn shows(folder: &Path, text: &str) -> bool {
+fn files_contain(folder: &Path, text: &str) -> bool {
     std::fs::read_dir(folder).unwrap().any(|entry| {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            return shows(&path, text);
+            return files_contain(&path, text);
         }
         let bytes = std::fs::read(&path).unwrap();
-        let mut parts = text.as_bytes().chunks(PART_BYTES);
+        let mut parts = text.as_bytes().chunks(CHUNK_BYTES);
         parts.any(|part| bytes.windows(part.len()).any(|window| window == part))
     })
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let waiting = async {
-        while !holds() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let ended = tokio::time::timeout(LIMIT, waiting).await;
+    let ended = tokio::time::timeout(TEST_TIMEOUT, waiting).await;
     ended.unwrap_or_else(|_| panic!("{what}"));
 }
 
-fn root() -> Material {
+fn root() -> KeyMaterial {
     new_material().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_file_shows_a_secret() {
+async fn no_file_contains_a_plaintext_secret() {
     let folder = tempfile::tempdir().unwrap();
     let (hidden, later, plain) = (needle(), needle(), needle());
     let root = root();
     let replica = replica(folder.path()).await;
-    until("the level is raised", || replica.level() > 1).await;
+    until("the level is raised", || replica.cluster_version() > 1).await;
     let keyring = Keyring::attach(&replica, &root).unwrap();
     let start = replica.revision();
     put(&replica, &secret("a"), &hidden).await;
     put(&replica, &CONFIG_MAP.key("default", "a").into(), &plain).await;
     keyring.rotate().await.unwrap();
     put(&replica, &secret("a"), &later).await;
-    let (text, by) = read(&replica, &secret("a"));
-    assert!(text.contains(&later) && by == Some(2), "{text} by {by:?}");
+    let (text, key_number) = read(&replica, &secret("a"));
+    assert!(
+        text.contains(&later) && key_number == Some(2),
+        "{text} by {key_number:?}"
+    );
 
     // A watch from before shows both values, and a read of the past the first.
     let prefix = SECRET.prefix(None);
@@ -144,12 +147,15 @@ async fn no_file_shows_a_secret() {
     let snapshot = || replica.status().snapshot_index > 0;
     until("a snapshot is made", snapshot).await;
     replica.shutdown().await;
-    assert!(shows(folder.path(), &plain), "files are searched in vain");
-    assert!(!shows(folder.path(), &hidden) && !shows(folder.path(), &later));
+    assert!(
+        files_contain(folder.path(), &plain),
+        "files are searched in vain"
+    );
+    assert!(!files_contain(folder.path(), &hidden) && !files_contain(folder.path(), &later));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_plain_is_sealed_and_old_keys_go() {
+async fn plaintext_secrets_are_encrypted_and_old_keys_deleted() {
     let folder = tempfile::tempdir().unwrap();
     let root = root();
     {
@@ -163,34 +169,38 @@ async fn what_was_plain_is_sealed_and_old_keys_go() {
     let replica = replica(folder.path()).await;
     let keyring = Keyring::attach(&replica, &root).unwrap();
     let ended = CancellationToken::new();
-    let keeping = tokio::spawn(keyring.clone().keep(replica.clone(), ended.clone()));
-    let standing = || keyring.standing().unwrap();
+    let keeping = tokio::spawn(
+        keyring
+            .clone()
+            .run_reencryption(replica.clone(), ended.clone()),
+    );
+    let status = || keyring.encryption_status().unwrap();
     until("all are sealed", || {
-        let now = standing();
+        let now = status();
         now.key == 1 && now.outdated == 0
     })
     .await;
-    assert_eq!(standing().secrets, 20);
+    assert_eq!(status().secrets, 20);
 
     keyring.rotate().await.unwrap();
-    assert_eq!(standing().old_keys, [1]);
-    until("all are sealed anew", || standing().outdated == 0).await;
+    assert_eq!(status().old_keys, [1]);
+    until("all are sealed anew", || status().outdated == 0).await;
     for n in 0..20 {
-        let (text, by) = read(&replica, &secret(&format!("s{n}")));
+        let (text, key_number) = read(&replica, &secret(&format!("s{n}")));
         assert!(text.contains(&format!("\"value {n}\"")), "{text}");
-        assert_eq!(by, Some(2));
+        assert_eq!(key_number, Some(2));
     }
     // What can be read of the past needs the old key, and then it goes.
-    assert_eq!(standing().old_keys, [1]);
+    assert_eq!(status().old_keys, [1]);
     let waiting = async {
-        while !standing().old_keys.is_empty() {
+        while !status().old_keys.is_empty() {
             let revision = replica.revision();
             let compact = Command::Compact { revision };
             replica.propose(compact).await.unwrap();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let gone = tokio::time::timeout(LIMIT, waiting).await;
+    let gone = tokio::time::timeout(TEST_TIMEOUT, waiting).await;
     gone.expect("the old key goes");
     ended.cancel();
     keeping.await.unwrap();
@@ -199,8 +209,8 @@ async fn what_was_plain_is_sealed_and_old_keys_go() {
     replica.shutdown().await;
     drop((replica, keyring));
     let again = self::replica(folder.path()).await;
-    let refused = Keyring::attach(&again, &self::root()).err().unwrap();
-    assert!(refused.to_string().contains("by another key"), "{refused}");
+    let error = Keyring::attach(&again, &self::root()).err().unwrap();
+    assert!(error.to_string().contains("by another key"), "{error}");
     Keyring::attach(&again, &root).unwrap();
     let (text, _) = read(&again, &secret("s7"));
     assert!(text.contains("\"value 7\""), "{text}");

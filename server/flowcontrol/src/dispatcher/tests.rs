@@ -4,23 +4,23 @@ use super::*;
 use crate::rules::{ResourceRule, Rule, Subject, Target};
 
 const SEEDS: u64 = 200;
-const QUEUED: Response = Response::Queue {
+const QUEUED: LimitResponse = LimitResponse::Queue {
     queues: 64,
     hand: 6,
     length: 50,
 };
 
 /// Numbers that follow from a seed.
-struct Draws(u64);
+struct Rng(u64);
 
-impl Draws {
+impl Rng {
     fn below(&mut self, limit: usize) -> usize {
         self.0 += 1;
-        (flow_number("draw", &self.0.to_string()) % limit as u64) as usize
+        (flow_hash("draw", &self.0.to_string()) % limit as u64) as usize
     }
 }
 
-fn level(name: &str, nominal: u64, lendable_percent: u64, response: Response) -> LevelSpec {
+fn level(name: &str, nominal: u64, lendable_percent: u64, response: LimitResponse) -> LevelSpec {
     LevelSpec {
         name: name.to_owned(),
         uid: format!("{name}-level"),
@@ -63,16 +63,22 @@ fn configuration(levels: Vec<LevelSpec>) -> Configuration {
     }
 }
 
-fn fairness(seats: u64, levels: Vec<LevelSpec>) -> Fairness {
-    let mut fairness = Fairness::new(seats);
+fn new_dispatcher(seats: u64, levels: Vec<LevelSpec>) -> Dispatcher {
+    let mut dispatcher = Dispatcher::new(seats);
     // The last resort needs a seat of its own; these tests count without it.
     let mut levels = levels;
-    levels.push(level(CATCH_ALL, 0, 0, Response::Reject));
-    assert_eq!(fairness.configure(configuration(levels), 0), []);
-    fairness
+    levels.push(level(CATCH_ALL, 0, 0, LimitResponse::Reject));
+    assert_eq!(dispatcher.configure(configuration(levels), 0), []);
+    dispatcher
 }
 
-fn ask(fairness: &mut Fairness, group: &str, user: &str, width: u64, now_us: u64) -> Turn {
+fn send(
+    dispatcher: &mut Dispatcher,
+    group: &str,
+    user: &str,
+    width: u64,
+    now_us: u64,
+) -> Admission {
     let request = Request {
         user,
         groups: &[group.to_owned()],
@@ -84,150 +90,150 @@ fn ask(fairness: &mut Fairness, group: &str, user: &str, width: u64, now_us: u64
             namespace: "default",
         },
     };
-    fairness.arrive(&request, width, now_us).turn
+    dispatcher.arrive(&request, width, now_us).admission
 }
 
 /// Requests of a level.
-fn requests(fairness: &Fairness, level: usize, state: State) -> impl Iterator<Item = &Place> {
-    let places = fairness.places.iter();
-    places.filter(move |place| place.state == state && fairness.flows[place.flow].level == level)
+fn requests(dispatcher: &Dispatcher, level: usize, state: State) -> impl Iterator<Item = &Slot> {
+    let slots = dispatcher.slots.iter();
+    slots.filter(move |slot| slot.state == state && dispatcher.flows[slot.flow].level == level)
 }
 
 /// What holds after each step.
-fn check(fairness: &Fairness, seed: u64) {
-    let unclaimed = fairness.unclaimed();
-    for (index, level) in fairness.levels.iter().enumerate() {
-        let running = requests(fairness, index, State::Running);
-        let seats: u64 = running.map(|place| place.width).sum();
+fn check(dispatcher: &Dispatcher, seed: u64) {
+    let unclaimed = dispatcher.unclaimed();
+    for (index, level) in dispatcher.levels.iter().enumerate() {
+        let running = requests(dispatcher, index, State::Running);
+        let seats: u64 = running.map(|slot| slot.width).sum();
         assert_eq!(level.seats, seats, "seed {seed}: seats of {level:?}");
-        let waiting = requests(fairness, index, State::Waiting).count();
+        let waiting = requests(dispatcher, index, State::Waiting).count();
         assert_eq!(level.waiting, waiting, "seed {seed}");
         // Nobody waits beside an empty seat.
         assert!(
-            level.waiting == 0 || !level.has_room(unclaimed),
+            level.waiting == 0 || !level.has_free_seat(unclaimed),
             "seed {seed}: {unclaimed} seats are free while {level:?} waits"
         );
     }
 }
 
 #[test]
-fn no_seat_is_lost_or_empty_whenever_requests_go() {
+fn seats_are_never_leaked_or_left_idle() {
     for seed in 0..SEEDS {
-        let mut draws = Draws(seed << 32);
-        let levels = |draws: &mut Draws| {
+        let mut rng = Rng(seed << 32);
+        let levels = |rng: &mut Rng| {
             let mut levels = vec![
-                level("a", 1 + draws.below(50) as u64, 90, QUEUED),
-                level("b", draws.below(20) as u64, 0, QUEUED),
-                level("exempt", 0, 0, Response::Exempt),
+                level("a", 1 + rng.below(50) as u64, 90, QUEUED),
+                level("b", rng.below(20) as u64, 0, QUEUED),
+                level("exempt", 0, 0, LimitResponse::Exempt),
             ];
             // One that comes and goes, with whoever is in it.
-            if draws.below(2) == 0 {
+            if rng.below(2) == 0 {
                 levels.push(level("c", 5, 50, QUEUED));
             }
             levels
         };
-        let mut fairness = fairness(1 + draws.below(30) as u64, levels(&mut draws));
+        let mut dispatcher = new_dispatcher(1 + rng.below(30) as u64, levels(&mut rng));
         let mut now_us = 0;
         let mut waiting = BTreeSet::new();
         let mut running = BTreeSet::new();
         for _ in 0..400 {
-            now_us += draws.below(3000) as u64;
-            let begun = match draws.below(20) {
+            now_us += rng.below(3000) as u64;
+            let started = match rng.below(20) {
                 0 => {
-                    let levels = levels(&mut draws);
-                    fairness.configure(configuration(levels), now_us)
+                    let levels = levels(&mut rng);
+                    dispatcher.configure(configuration(levels), now_us)
                 }
                 1..=12 => {
-                    let group = ["a", "b", "c", "exempt", "nobody"][draws.below(5)];
-                    let user = format!("user-{}", draws.below(4));
-                    let width = 1 + draws.below(12) as u64;
-                    match ask(&mut fairness, group, &user, width, now_us) {
-                        Turn::Begins(ticket) => assert!(running.insert(ticket.number())),
-                        Turn::Waits(ticket) => assert!(waiting.insert(ticket.number())),
-                        Turn::Refused { .. } => {}
+                    let group = ["a", "b", "c", "exempt", "nobody"][rng.below(5)];
+                    let user = format!("user-{}", rng.below(4));
+                    let width = 1 + rng.below(12) as u64;
+                    match send(&mut dispatcher, group, &user, width, now_us) {
+                        Admission::Execute(ticket) => assert!(running.insert(ticket.number())),
+                        Admission::Queued(ticket) => assert!(waiting.insert(ticket.number())),
+                        Admission::Rejected { .. } => {}
                     }
                     Vec::new()
                 }
                 _ => {
                     // Whoever it is, waiting or not.
                     let all: Vec<usize> = waiting.union(&running).copied().collect();
-                    let Some(number) = all.get(draws.below(all.len().max(1))) else {
+                    let Some(number) = all.get(rng.below(all.len().max(1))) else {
                         continue;
                     };
                     waiting.remove(number);
                     running.remove(number);
-                    fairness.leave(Ticket(*number), now_us)
+                    dispatcher.finish(Ticket(*number), now_us)
                 }
             };
-            for ticket in begun {
+            for ticket in started {
                 assert!(waiting.remove(&ticket.number()), "seed {seed}");
                 running.insert(ticket.number());
             }
             for number in &waiting {
-                assert!(!fairness.has_begun(Ticket(*number)), "seed {seed}");
+                assert!(!dispatcher.is_executing(Ticket(*number)), "seed {seed}");
             }
-            check(&fairness, seed);
+            check(&dispatcher, seed);
         }
         while let Some(number) = running.pop_first().or_else(|| waiting.pop_first()) {
-            for ticket in fairness.leave(Ticket(number), now_us) {
+            for ticket in dispatcher.finish(Ticket(number), now_us) {
                 assert!(waiting.remove(&ticket.number()), "seed {seed}");
                 running.insert(ticket.number());
             }
-            check(&fairness, seed);
+            check(&dispatcher, seed);
         }
-        assert!(fairness.levels.iter().all(Level::is_idle), "seed {seed}");
-        assert_eq!(fairness.free.len(), fairness.places.len(), "seed {seed}");
+        assert!(dispatcher.levels.iter().all(Level::is_idle), "seed {seed}");
+        assert_eq!(dispatcher.free.len(), dispatcher.slots.len(), "seed {seed}");
     }
 }
 
 /// A client that always has hundreds of requests waiting, beside one that sends the next when the last is answered.
 #[test]
-fn a_flood_leaves_room_for_all_others() {
+fn flood_does_not_starve_other_flows() {
     for seed in 0..SEEDS {
-        let mut draws = Draws(seed << 32);
-        let seats = 1 + draws.below(20) as u64;
-        let mut fairness = fairness(seats, vec![level("a", 10, 0, QUEUED)]);
-        let longest_us = 1 + draws.below(100_000);
+        let mut rng = Rng(seed << 32);
+        let seats = 1 + rng.below(20) as u64;
+        let mut dispatcher = new_dispatcher(seats, vec![level("a", 10, 0, QUEUED)]);
+        let longest_us = 1 + rng.below(100_000);
         let quiet = format!("quiet-{seed}");
         let mut now_us = 0;
         // By their ends.
         let mut running: BTreeSet<(u64, usize)> = BTreeSet::new();
         let mut own: Option<usize> = None;
-        let (mut answered, mut others) = (0, 0);
-        while answered < 50 {
-            let mut begun = Vec::new();
+        let (mut completed, mut others) = (0, 0);
+        while completed < 50 {
+            let mut started = Vec::new();
             loop {
-                match ask(&mut fairness, "a", "flood", 1, now_us) {
-                    Turn::Begins(ticket) => begun.push(ticket),
-                    Turn::Waits(_) => {}
-                    Turn::Refused { .. } => break,
+                match send(&mut dispatcher, "a", "flood", 1, now_us) {
+                    Admission::Execute(ticket) => started.push(ticket),
+                    Admission::Queued(_) => {}
+                    Admission::Rejected { .. } => break,
                 }
             }
             if own.is_none() {
                 others = 0;
-                match ask(&mut fairness, "a", &quiet, 1, now_us) {
-                    Turn::Begins(ticket) => {
+                match send(&mut dispatcher, "a", &quiet, 1, now_us) {
+                    Admission::Execute(ticket) => {
                         own = Some(ticket.number());
-                        begun.push(ticket);
+                        started.push(ticket);
                     }
-                    Turn::Waits(ticket) => own = Some(ticket.number()),
-                    Turn::Refused { .. } => panic!("seed {seed}: a quiet client is refused"),
+                    Admission::Queued(ticket) => own = Some(ticket.number()),
+                    Admission::Rejected { .. } => panic!("seed {seed}: a quiet client is refused"),
                 }
             }
             if let Some((end_us, number)) = running.pop_first() {
                 now_us = now_us.max(end_us);
                 if own == Some(number) {
                     own = None;
-                    answered += 1;
+                    completed += 1;
                 }
-                begun.extend(fairness.leave(Ticket(number), now_us));
+                started.extend(dispatcher.finish(Ticket(number), now_us));
             }
-            for ticket in begun {
-                let end_us = now_us + draws.below(longest_us) as u64;
+            for ticket in started {
+                let end_us = now_us + rng.below(longest_us) as u64;
                 running.insert((end_us, ticket.number()));
                 others += 1;
             }
-            let waits = own.is_some_and(|number| !fairness.has_begun(Ticket(number)));
+            let waits = own.is_some_and(|number| !dispatcher.is_executing(Ticket(number)));
             // In one queue for all it would wait for three hundred.
             assert!(!waits || others < 100, "seed {seed}: {others} came first");
         }
@@ -235,54 +241,58 @@ fn a_flood_leaves_room_for_all_others() {
 }
 
 #[test]
-fn seats_are_lent_and_come_back_first() {
+fn lent_seats_are_reclaimed_first() {
     let levels = vec![level("a", 10, 50, QUEUED), level("b", 10, 50, QUEUED)];
-    let mut fairness = fairness(20, levels);
-    let mut begun = Vec::new();
+    let mut dispatcher = new_dispatcher(20, levels);
+    let mut started = Vec::new();
     for _ in 0..30 {
-        if let Turn::Begins(ticket) = ask(&mut fairness, "a", "u", 1, 0) {
-            begun.push(ticket);
+        if let Admission::Execute(ticket) = send(&mut dispatcher, "a", "u", 1, 0) {
+            started.push(ticket);
         }
     }
     // Its own ten, and what the other lends.
-    assert_eq!(begun.len(), 15);
+    assert_eq!(started.len(), 15);
     for _ in 0..5 {
-        let turn = ask(&mut fairness, "b", "v", 1, 1);
-        assert!(matches!(turn, Turn::Begins(_)), "{turn:?}");
+        let admission = send(&mut dispatcher, "b", "v", 1, 1);
+        assert!(matches!(admission, Admission::Execute(_)), "{admission:?}");
     }
-    let Turn::Waits(late) = ask(&mut fairness, "b", "v", 1, 2) else {
+    let Admission::Queued(late) = send(&mut dispatcher, "b", "v", 1, 2) else {
         panic!("all seats are taken");
     };
     // It has less of its own than the one that has borrowed.
-    assert_eq!(fairness.leave(begun[0], 3), [late]);
+    assert_eq!(dispatcher.finish(started[0], 3), [late]);
 }
 
 #[test]
-fn levels_that_do_not_queue_refuse_or_never_do() {
+fn reject_levels_reject_and_exempt_levels_never_do() {
     let levels = vec![
-        level("a", 1, 0, Response::Reject),
-        level("exempt", 0, 0, Response::Exempt),
+        level("a", 1, 0, LimitResponse::Reject),
+        level("exempt", 0, 0, LimitResponse::Exempt),
     ];
-    let mut fairness = fairness(2, levels);
+    let mut dispatcher = new_dispatcher(2, levels);
     for _ in 0..50 {
-        let turn = ask(&mut fairness, "exempt", "u", 10, 0);
-        assert!(matches!(turn, Turn::Begins(_)), "{turn:?}");
+        let admission = send(&mut dispatcher, "exempt", "u", 10, 0);
+        assert!(matches!(admission, Admission::Execute(_)), "{admission:?}");
     }
     for expected in [true, true, false] {
-        let turn = ask(&mut fairness, "a", "u", 1, 0);
-        assert_eq!(matches!(turn, Turn::Begins(_)), expected, "{turn:?}");
+        let admission = send(&mut dispatcher, "a", "u", 1, 0);
+        assert_eq!(
+            matches!(admission, Admission::Execute(_)),
+            expected,
+            "{admission:?}"
+        );
     }
-    let refused = Turn::Refused {
+    let rejected = Admission::Rejected {
         retry_after_seconds: 1,
     };
-    assert_eq!(ask(&mut fairness, "a", "u", 1, 0), refused);
+    assert_eq!(send(&mut dispatcher, "a", "u", 1, 0), rejected);
     // Who goes on asking is asked to stay away longer.
     let mut longest = 0;
     for second in 1..200 {
         for _ in 0..100 {
-            if let Turn::Refused {
+            if let Admission::Rejected {
                 retry_after_seconds,
-            } = ask(&mut fairness, "a", "u", 1, second * 1_000_000)
+            } = send(&mut dispatcher, "a", "u", 1, second * 1_000_000)
             {
                 longest = longest.max(retry_after_seconds);
             }
@@ -292,23 +302,23 @@ fn levels_that_do_not_queue_refuse_or_never_do() {
 }
 
 #[test]
-fn shares_are_seats_as_in_kubernetes() {
+fn seat_limits_match_kubernetes() {
     // Its own levels, with the seats that kube-apiserver has by default.
     let levels = [
-        ("exempt", 0, 0, Response::Exempt),
+        ("exempt", 0, 0, LimitResponse::Exempt),
         ("system", 30, 33, QUEUED),
         ("node-high", 40, 25, QUEUED),
         ("leader-election", 10, 0, QUEUED),
         ("workload-high", 40, 50, QUEUED),
         ("workload-low", 100, 90, QUEUED),
         ("global-default", 20, 50, QUEUED),
-        (CATCH_ALL, 5, 0, Response::Reject),
+        (CATCH_ALL, 5, 0, LimitResponse::Reject),
     ];
     let levels = levels.map(|(name, shares, lent, response)| level(name, shares, lent, response));
-    let mut fairness = Fairness::new(600);
-    fairness.configure(configuration(levels.to_vec()), 0);
+    let mut dispatcher = Dispatcher::new(600);
+    dispatcher.configure(configuration(levels.to_vec()), 0);
     let seats = |name: &str| {
-        let mut levels = fairness.levels();
+        let mut levels = dispatcher.levels();
         let level = levels.find(|level| level.name == name).unwrap();
         (level.nominal, level.lower, level.upper)
     };

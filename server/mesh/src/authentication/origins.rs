@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use trireme_model::istio::former::{ONLY, Origin, PathMatch, Policy, Target, TriggerRule};
+use trireme_model::istio::v1alpha1_security::{
+    Origin, PathMatch, Policy, SINGLETON_NAME, Target, TriggerRule,
+};
 
 use crate::ObjectKey;
-use crate::proto::{literal, path_header, route::HeaderMatcher};
+use crate::proto::{escape_regex, path_header, route::HeaderMatcher};
 use crate::service::{self, Port, Service, TargetPort};
 use crate::view::{Pod, View, in_namespace};
 use crate::workload::Workload;
 
 /// A port of a workload.
 #[derive(Clone, Copy)]
-pub struct Seat<'a> {
+pub struct WorkloadPort<'a> {
     pub namespace: &'a str,
     pub labels: &'a BTreeMap<String, String>,
     /// Which knows the names of its ports.
@@ -20,10 +22,10 @@ pub struct Seat<'a> {
     pub port: u32,
 }
 
-impl<'a> Seat<'a> {
-    pub fn of(view: &'a View, workload: &'a Workload, port: u32) -> Seat<'a> {
+impl<'a> WorkloadPort<'a> {
+    pub fn of(view: &'a View, workload: &'a Workload, port: u32) -> WorkloadPort<'a> {
         let pod = view.pods.get(&workload.key()).map(|it| it.as_ref());
-        Seat {
+        WorkloadPort {
             namespace: &workload.namespace,
             labels: &workload.labels,
             pod,
@@ -57,22 +59,22 @@ impl<'a> Seat<'a> {
         let is_here = |target: &Target| {
             services
                 .iter()
-                .any(|(service, port)| means(target, service, port))
+                .any(|(service, port)| target_matches(target, service, port))
         };
         let own =
             in_namespace(all, self.namespace).filter(|it| it.spec.targets.iter().any(is_here));
         let of = |namespace: &str| {
-            all.get(&ObjectKey::new(namespace, ONLY))
+            all.get(&ObjectKey::new(namespace, SINGLETON_NAME))
                 .map(|it| it.as_ref())
         };
-        own.min_by_key(|&it| it.seniority())
+        own.min_by_key(|&it| it.creation_order())
             .or_else(|| of(self.namespace))
             .or_else(|| of(""))
     }
 }
 
 /// Whether a target means this port of a Service beside its policy.
-pub fn means(target: &Target, service: &Service, port: &Port) -> bool {
+pub fn target_matches(target: &Target, service: &Service, port: &Port) -> bool {
     let mut ports = target.ports.iter();
     let has_port = target.ports.is_empty()
         || ports
@@ -85,14 +87,14 @@ pub fn triggers(origins: &[Origin]) -> Vec<(Vec<HeaderMatcher>, Vec<usize>)> {
     let mut all: Vec<(Vec<HeaderMatcher>, Vec<usize>)> = vec![Default::default()];
     for (index, origin) in origins.iter().enumerate() {
         let rules = &origin.jwt.trigger_rules;
-        for (headers, asked) in std::mem::take(&mut all) {
-            let with = [asked.clone(), vec![index]].concat();
+        for (headers, triggered) in std::mem::take(&mut all) {
+            let with = [triggered.clone(), vec![index]].concat();
             all.extend(
                 rules
                     .iter()
                     .map(|rule| ([headers.clone(), paths(rule)].concat(), with.clone())),
             );
-            all.push((headers, if rules.is_empty() { with } else { asked }));
+            all.push((headers, if rules.is_empty() { with } else { triggered }));
         }
     }
     all
@@ -112,42 +114,42 @@ fn pattern(paths: &PathMatch) -> String {
     match paths {
         PathMatch {
             exact: Some(path), ..
-        } => literal(path),
+        } => escape_regex(path),
         PathMatch {
             prefix: Some(start),
             ..
-        } => format!("{}[^?]*", literal(start)),
+        } => format!("{}[^?]*", escape_regex(start)),
         PathMatch {
             suffix: Some(end), ..
-        } => format!("[^?]*{}", literal(end)),
-        PathMatch { regex, .. } => before_query(regex.as_deref().unwrap_or_default()),
+        } => format!("[^?]*{}", escape_regex(end)),
+        PathMatch { regex, .. } => exclude_query(regex.as_deref().unwrap_or_default()),
     }
 }
 
 /// Keeps an expression's wildcards from reaching into the query: `/admin?.png` is no picture.
-fn before_query(regex: &str) -> String {
-    let (mut kept, mut in_class) = (String::new(), false);
-    let mut letters = regex.chars().peekable();
-    while let Some(letter) = letters.next() {
-        match (letter, in_class) {
-            ('\\', _) => match letters.next() {
+fn exclude_query(regex: &str) -> String {
+    let (mut rewritten, mut in_class) = (String::new(), false);
+    let mut chars = regex.chars().peekable();
+    while let Some(ch) = chars.next() {
+        match (ch, in_class) {
+            ('\\', _) => match chars.next() {
                 Some(class @ ('S' | 'D' | 'W')) if !in_class => {
-                    kept += &format!(r"[^?\{}]", class.to_ascii_lowercase())
+                    rewritten += &format!(r"[^?\{}]", class.to_ascii_lowercase())
                 }
-                next => kept.extend([letter].into_iter().chain(next)),
+                next => rewritten.extend([ch].into_iter().chain(next)),
             },
-            ('.', false) => kept += "[^?]",
-            ('$', false) => kept += r"(?:\?.*)?$",
+            ('.', false) => rewritten += "[^?]",
+            ('$', false) => rewritten += r"(?:\?.*)?$",
             ('[', false) => {
                 in_class = true;
                 // As a range, so that a dash behind it stays one.
-                kept += letters.next_if_eq(&'^').map_or("[", |_| "[^?-?");
+                rewritten += chars.next_if_eq(&'^').map_or("[", |_| "[^?-?");
             }
             _ => {
-                in_class &= letter != ']';
-                kept.push(letter);
+                in_class &= ch != ']';
+                rewritten.push(ch);
             }
         }
     }
-    format!("(?:{kept})")
+    format!("(?:{rewritten})")
 }

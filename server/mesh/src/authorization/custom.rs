@@ -6,26 +6,27 @@ use super::{HTTP_FILTER, NETWORK_FILTER};
 use crate::claims;
 use crate::mesh_config::Authorizer;
 use crate::proto::{
-    core, extensions, hcm, http_filter, kind, listener, matcher, network_filter, starred,
+    core, extensions, hcm, http_filter, kind, listener, matcher, network_filter, wildcard_match,
 };
-use crate::provider::{Callee, header};
+use crate::provider::{ProviderService, header};
 use crate::view::View;
 
 use extensions::filters::http::ext_authz::v3 as http;
 use extensions::filters::network::ext_authz::v3 as network;
 
-pub const NOTED_AS: &str = "istio_ext_authz_";
+pub const SHADOW_STAT_PREFIX: &str = "istio_ext_authz_";
 
 /// What the names of a provider's rules begin with.
-pub fn mark(provider: &str) -> String {
+pub fn policy_prefix(provider: &str) -> String {
     format!("istio-ext-authz({provider})-")
 }
 
-fn is_noted(filter: &str, provider: &str) -> Option<matcher::MetadataMatcher> {
-    let key = format!("{NOTED_AS}shadow_effective_policy_id");
-    let begins =
-        matcher::value_matcher::MatchPattern::StringMatch(starred(&(mark(provider) + "*")));
-    Some(claims::noted(filter, &[&key], begins))
+fn shadow_match(filter: &str, provider: &str) -> Option<matcher::MetadataMatcher> {
+    let key = format!("{SHADOW_STAT_PREFIX}shadow_effective_policy_id");
+    let begins = matcher::value_matcher::MatchPattern::StringMatch(wildcard_match(
+        &(policy_prefix(provider) + "*"),
+    ));
+    Some(claims::metadata_matcher(filter, &[&key], begins))
 }
 
 /// Istio's ten minutes, unless set.
@@ -36,16 +37,16 @@ fn timeout(options: &Authorizer) -> Duration {
 fn headers(names: &[String]) -> Option<matcher::ListStringMatcher> {
     let patterns = names
         .iter()
-        .map(|name| starred(&name.to_ascii_lowercase()))
+        .map(|name| wildcard_match(&name.to_ascii_lowercase()))
         .collect();
     (!names.is_empty()).then_some(matcher::ListStringMatcher { patterns })
 }
 
 /// `None` where the provider, or its service, is not there.
-pub fn of_requests(view: &View, name: &str) -> Option<hcm::HttpFilter> {
+pub fn http_ext_authz(view: &View, name: &str) -> Option<hcm::HttpFilter> {
     use http::ext_authz::Services;
     let provider = view.mesh.provider(name)?;
-    let (options, callee) = (provider.authorizer()?, Callee::of(view, provider)?);
+    let (options, callee) = (provider.authorizer()?, ProviderService::of(view, provider)?);
     let status = i32::try_from(options.status_on_error)
         .ok()
         .filter(|it| *it != 0);
@@ -64,13 +65,13 @@ pub fn of_requests(view: &View, name: &str) -> Option<hcm::HttpFilter> {
             pack_as_bytes: body.pack_as_bytes,
         }),
         allowed_headers: headers(&options.include_request_headers_in_check),
-        filter_enabled_metadata: is_noted(HTTP_FILTER, name),
+        filter_enabled_metadata: shadow_match(HTTP_FILTER, name),
         ..http::ExtAuthz::default()
     };
     Some(http_filter("envoy.filters.http.ext_authz", &filter))
 }
 
-fn http_service(options: &Authorizer, callee: &Callee<'_>) -> http::HttpService {
+fn http_service(options: &Authorizer, callee: &ProviderService<'_>) -> http::HttpService {
     let added = options.include_additional_headers_in_check.iter();
     http::HttpService {
         server_uri: Some(callee.http("", timeout(options))),
@@ -90,15 +91,15 @@ fn http_service(options: &Authorizer, callee: &Callee<'_>) -> http::HttpService 
 }
 
 /// Only who speaks gRPC can be asked about a connection.
-pub fn of_connections(view: &View, name: &str) -> Option<listener::Filter> {
+pub fn network_ext_authz(view: &View, name: &str) -> Option<listener::Filter> {
     let provider = view.mesh.provider(name)?;
     let options = provider.envoy_ext_authz_grpc.as_ref()?;
     let filter = network::ExtAuthz {
         stat_prefix: "tcp.".to_owned(),
-        grpc_service: Some(Callee::of(view, provider)?.grpc(timeout(options))),
+        grpc_service: Some(ProviderService::of(view, provider)?.grpc(timeout(options))),
         transport_api_version: core::ApiVersion::V3 as i32,
         failure_mode_allow: options.fail_open,
-        filter_enabled_metadata: is_noted(NETWORK_FILTER, name),
+        filter_enabled_metadata: shadow_match(NETWORK_FILTER, name),
         ..network::ExtAuthz::default()
     };
     Some(network_filter("envoy.filters.network.ext_authz", &filter))

@@ -1,7 +1,7 @@
 //! Istio 1.4's RBAC: where the ClusterRbacConfig turns it on for a Service, only those may whom a binding gives a role for it.
 //! Each pair of a role's rule and a subject is a rule as an AuthorizationPolicy has them.
 
-use trireme_model::istio::former::{
+use trireme_model::istio::v1alpha1_security::{
     AccessRule, Enforcement, PrincipalBinding, RbacMode, RbacTarget, Subject, constrained_label,
 };
 use trireme_model::istio::{
@@ -9,15 +9,15 @@ use trireme_model::istio::{
 };
 
 use super::Policies;
-use super::rule::Maker;
+use super::rule::PolicyBuilder;
 use crate::ObjectKey;
-use crate::authentication::origins::Seat;
+use crate::authentication::origins::WorkloadPort;
 use crate::service::Service;
 use crate::view::{View, in_namespace};
 use crate::workload::{Role, Workload};
 
 /// Whether a text is one of these, which may begin or end with `*`.
-pub fn is_among(patterns: &[String], text: &str) -> bool {
+pub fn matches_any(patterns: &[String], text: &str) -> bool {
     patterns
         .iter()
         .any(|it| match (it.strip_suffix('*'), it.strip_prefix('*')) {
@@ -28,7 +28,7 @@ pub fn is_among(patterns: &[String], text: &str) -> bool {
 }
 
 /// Whether roles count for a Service.
-pub fn is_on(view: &View, service: &Service) -> bool {
+pub fn is_enabled(view: &View, service: &Service) -> bool {
     let is_in = |target: &Option<RbacTarget>| {
         let mut named = target.iter();
         named.any(|it| {
@@ -49,52 +49,52 @@ pub fn allowed(
     workload: &Workload,
     port: u32,
     http: bool,
-    tried: bool,
+    dry_run: bool,
 ) -> Option<Policies> {
     let config = view.rbac_configs.values().next()?;
-    let seat = Seat::of(view, workload, port);
-    let mut services = seat.services(view);
-    services.retain(|(service, _)| is_on(view, service));
+    let workload_port = WorkloadPort::of(view, workload, port);
+    let mut services = workload_port.services(view);
+    services.retain(|(service, _)| is_enabled(view, service));
     let bindings = || in_namespace(&view.role_bindings, &workload.namespace);
-    let has_a_say = match config.spec.enforcement_mode {
-        Enforcement::Permissive => tried,
+    let applies = match config.spec.enforcement_mode {
+        Enforcement::Permissive => dry_run,
         Enforcement::Enforced => {
-            !tried || bindings().any(|it| it.spec.mode == Enforcement::Permissive)
+            !dry_run || bindings().any(|it| it.spec.mode == Enforcement::Permissive)
         }
     };
-    if services.is_empty() || workload.role != Role::Sidecar || !has_a_say {
+    if services.is_empty() || workload.role != Role::Sidecar || !applies {
         return None;
     }
     let namespace = workload.namespace.as_str();
-    let maker = Maker {
+    let builder = PolicyBuilder {
         domain: &view.mesh.trust_domain,
         namespace,
         http,
         denies: false,
     };
-    let by_peer = seat
+    let by_peer = workload_port
         .policy(view)
         .is_some_and(|it| it.spec.principal_binding == PrincipalBinding::UsePeer);
     let mut policies = Policies::new();
-    for binding in bindings().filter(|it| tried || it.spec.mode == Enforcement::Enforced) {
+    for binding in bindings().filter(|it| dry_run || it.spec.mode == Enforcement::Enforced) {
         let role = view
             .roles
             .get(&ObjectKey::new(namespace, &binding.spec.role_ref.name));
         for (index, access) in role.into_iter().flat_map(|it| &it.spec.rules).enumerate() {
-            let Some(what) = services
+            let Some(base_rule) = services
                 .iter()
-                .find_map(|(service, _)| asked(access, service, workload))
+                .find_map(|(service, _)| to_authorization_rule(access, service, workload))
             else {
                 continue;
             };
             for (number, subject) in binding.spec.subjects.iter().enumerate() {
-                let mut rule = what.clone();
+                let mut rule = base_rule.clone();
                 rule.when.extend(conditions(subject, by_peer));
                 let name = format!(
                     "ns[{namespace}]-binding[{}]-rule[{index}]-subject[{number}]",
                     binding.name()
                 );
-                policies.extend(maker.policy(&rule).ok().map(|policy| (name, policy)));
+                policies.extend(builder.policy(&rule).ok().map(|policy| (name, policy)));
             }
         }
     }
@@ -102,10 +102,14 @@ pub fn allowed(
 }
 
 /// What a role's rule lets anybody ask for; `None` where it is about another Service or workload.
-fn asked(access: &AccessRule, service: &Service, workload: &Workload) -> Option<AuthorizationRule> {
+fn to_authorization_rule(
+    access: &AccessRule,
+    service: &Service,
+    workload: &Workload,
+) -> Option<AuthorizationRule> {
     let mut rule = AuthorizationRule::default();
     for constraint in &access.constraints {
-        let known = match (constraint.key.as_str(), constrained_label(&constraint.key)) {
+        let actual = match (constraint.key.as_str(), constrained_label(&constraint.key)) {
             (_, Some(label)) => workload.labels.get(label)?,
             ("destination.name", _) => &service.name,
             ("destination.namespace", _) => &service.namespace,
@@ -115,7 +119,7 @@ fn asked(access: &AccessRule, service: &Service, workload: &Workload) -> Option<
                 continue;
             }
         };
-        if !is_among(&constraint.values, known) {
+        if !matches_any(&constraint.values, actual) {
             return None;
         }
     }
@@ -125,7 +129,7 @@ fn asked(access: &AccessRule, service: &Service, workload: &Workload) -> Option<
         ..AuthorizationOperation::default()
     });
     rule.to.push(RuleTo { operation });
-    is_among(&access.services, &service.host).then_some(rule)
+    matches_any(&access.services, &service.host).then_some(rule)
 }
 
 fn conditions(subject: &Subject, by_peer: bool) -> Vec<AuthorizationCondition> {

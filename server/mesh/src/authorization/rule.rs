@@ -7,7 +7,7 @@ use trireme_model::istio::{
 
 use crate::claims;
 use crate::proto::{
-    cidr, core, extensions, matcher, rbac, regex, route, starred, starred_pattern, text_match,
+    cidr, core, extensions, matcher, rbac, regex, route, text_match, wildcard_match, wildcard_regex,
 };
 
 use extensions::path::r#match::uri_template::v3::UriTemplateMatchConfig;
@@ -16,7 +16,7 @@ use rbac::permission::Rule;
 use rbac::principal::Identifier;
 
 /// A rule that asks for what only requests have, where there are none.
-pub struct Unfit;
+pub struct RequiresHttp;
 
 /// Permissions and principals are put together in the same way.
 trait Term: Sized {
@@ -28,45 +28,45 @@ trait Term: Sized {
 
 impl Term for rbac::Permission {
     fn anything() -> Self {
-        asks(Rule::Any(true))
+        permission(Rule::Any(true))
     }
 
     fn all(rules: Vec<Self>) -> Self {
-        asks(Rule::AndRules(rbac::permission::Set { rules }))
+        permission(Rule::AndRules(rbac::permission::Set { rules }))
     }
 
     fn one_of(rules: Vec<Self>) -> Self {
-        asks(Rule::OrRules(rbac::permission::Set { rules }))
+        permission(Rule::OrRules(rbac::permission::Set { rules }))
     }
 
     fn not(rule: Self) -> Self {
-        asks(Rule::NotRule(Box::new(rule)))
+        permission(Rule::NotRule(Box::new(rule)))
     }
 }
 
 impl Term for rbac::Principal {
     fn anything() -> Self {
-        is(Identifier::Any(true))
+        principal_from(Identifier::Any(true))
     }
 
     fn all(ids: Vec<Self>) -> Self {
-        is(Identifier::AndIds(rbac::principal::Set { ids }))
+        principal_from(Identifier::AndIds(rbac::principal::Set { ids }))
     }
 
     fn one_of(ids: Vec<Self>) -> Self {
-        is(Identifier::OrIds(rbac::principal::Set { ids }))
+        principal_from(Identifier::OrIds(rbac::principal::Set { ids }))
     }
 
     fn not(id: Self) -> Self {
-        is(Identifier::NotId(Box::new(id)))
+        principal_from(Identifier::NotId(Box::new(id)))
     }
 }
 
-fn asks(rule: Rule) -> rbac::Permission {
+fn permission(rule: Rule) -> rbac::Permission {
     rbac::Permission { rule: Some(rule) }
 }
 
-fn is(identifier: Identifier) -> rbac::Principal {
+fn principal_from(identifier: Identifier) -> rbac::Principal {
     rbac::Principal {
         identifier: Some(identifier),
     }
@@ -87,7 +87,7 @@ fn nothing<T: Term>() -> T {
 
 fn header(name: &str, value: &str) -> route::HeaderMatcher {
     use route::header_matcher::HeaderMatchSpecifier;
-    let mut wanted = starred(value);
+    let mut wanted = wildcard_match(value);
     // Names of hosts are the same in either case.
     wanted.ignore_case = name == ":authority";
     route::HeaderMatcher {
@@ -111,37 +111,38 @@ fn path(value: &str) -> Rule {
         });
     }
     Rule::UrlPath(matcher::PathMatcher {
-        rule: Some(matcher::path_matcher::Rule::Path(starred(value))),
+        rule: Some(matcher::path_matcher::Rule::Path(wildcard_match(value))),
     })
 }
 
 fn port(value: &str) -> rbac::Permission {
-    value
-        .parse()
-        .map_or_else(|_| nothing(), |port| asks(Rule::DestinationPort(port)))
+    value.parse().map_or_else(
+        |_| nothing(),
+        |port| permission(Rule::DestinationPort(port)),
+    )
 }
 
 fn address(value: &str, make: fn(core::CidrRange) -> Identifier) -> rbac::Principal {
-    cidr(value).map_or_else(nothing, |range| is(make(range)))
+    cidr(value).map_or_else(nothing, |range| principal_from(make(range)))
 }
 
-fn who(name: matcher::StringMatcher) -> rbac::Principal {
-    is(Identifier::Authenticated(rbac::principal::Authenticated {
+fn authenticated(name: matcher::StringMatcher) -> rbac::Principal {
+    principal_from(Identifier::Authenticated(rbac::principal::Authenticated {
         principal_name: Some(name),
     }))
 }
 
 fn in_namespace(value: &str) -> rbac::Principal {
-    let wanted = format!(".*/ns/{}/.*", starred_pattern(value));
-    who(text_match(MatchPattern::SafeRegex(regex(&wanted))))
+    let wanted = format!(".*/ns/{}/.*", wildcard_regex(value));
+    authenticated(text_match(MatchPattern::SafeRegex(regex(&wanted))))
 }
 
 fn principal(value: &str) -> rbac::Principal {
-    who(text_match(match (value, value.strip_suffix('*')) {
+    authenticated(text_match(match (value, value.strip_suffix('*')) {
         ("*", _) => MatchPattern::SafeRegex(regex(".+")),
         (_, Some(start)) => MatchPattern::Prefix(format!("spiffe://{start}")),
         _ if value.starts_with('*') => {
-            MatchPattern::SafeRegex(regex(&format!("spiffe://{}", starred_pattern(value))))
+            MatchPattern::SafeRegex(regex(&format!("spiffe://{}", wildcard_regex(value))))
         }
         _ => MatchPattern::Exact(format!("spiffe://{value}")),
     }))
@@ -149,30 +150,38 @@ fn principal(value: &str) -> rbac::Principal {
 
 // Envoy's newer way to say it is not yet Istio's.
 #[allow(deprecated)]
-fn claimed(path: &[&str], value: &str) -> rbac::Principal {
-    is(Identifier::Metadata(claims::claim(path, starred(value))))
+fn claim_principal(path: &[&str], value: &str) -> rbac::Principal {
+    principal_from(Identifier::Metadata(claims::claim(
+        path,
+        wildcard_match(value),
+    )))
 }
 
 /// `ISSUER/SUBJECT`. Both may have slashes, so any of them can be the one between the two.
-fn user(value: &str) -> rbac::Principal {
+fn request_principal(value: &str) -> rbac::Principal {
     let slashes = value.match_indices('/');
-    let mut ways: Vec<_> = slashes
+    let mut splits: Vec<_> = slashes
         .map(|(at, _)| (&value[..at], &value[at + 1..]))
         .collect();
     if value.ends_with('*') {
-        ways.push((value, "*"));
+        splits.push((value, "*"));
     } else if value.starts_with('*') {
-        ways.push(("*", value));
+        splits.push(("*", value));
     }
-    let both = |(issuer, subject)| all(vec![claimed(&["iss"], issuer), claimed(&["sub"], subject)]);
-    match ways.is_empty() {
+    let both = |(issuer, subject)| {
+        all(vec![
+            claim_principal(&["iss"], issuer),
+            claim_principal(&["sub"], subject),
+        ])
+    };
+    match splits.is_empty() {
         true => nothing(),
-        false => Term::one_of(ways.into_iter().map(both).collect()),
+        false => Term::one_of(splits.into_iter().map(both).collect()),
     }
 }
 
 /// Whoever asks for whatever.
-pub fn everybody() -> rbac::Policy {
+pub fn match_all() -> rbac::Policy {
     rbac::Policy {
         permissions: vec![Term::anything()],
         principals: vec![Term::anything()],
@@ -181,7 +190,7 @@ pub fn everybody() -> rbac::Policy {
 }
 
 /// Makes Envoy's policies of the rules of one of ours.
-pub struct Maker<'a> {
+pub struct PolicyBuilder<'a> {
     pub domain: &'a str,
     /// The policy's.
     pub namespace: &'a str,
@@ -189,37 +198,37 @@ pub struct Maker<'a> {
     pub denies: bool,
 }
 
-impl Maker<'_> {
-    pub fn policy(&self, rule: &AuthorizationRule) -> Result<rbac::Policy, Unfit> {
-        let (mut what, mut whom) = (Vec::new(), Vec::new());
+impl PolicyBuilder<'_> {
+    pub fn policy(&self, rule: &AuthorizationRule) -> Result<rbac::Policy, RequiresHttp> {
+        let (mut permission_terms, mut principal_terms) = (Vec::new(), Vec::new());
         for condition in &rule.when {
-            self.condition(condition, &mut what, &mut whom)?;
+            self.condition(condition, &mut permission_terms, &mut principal_terms)?;
         }
         let operations = rule.to.iter().map(|to| to.operation.as_ref());
         let permissions = operations.map(|operation| {
-            let mut terms = what.clone();
+            let mut terms = permission_terms.clone();
             self.operation(
                 operation.unwrap_or(&AuthorizationOperation::default()),
                 &mut terms,
             )?;
             Ok(all(terms))
         });
-        let mut permissions = permissions.collect::<Result<Vec<_>, Unfit>>()?;
+        let mut permissions = permissions.collect::<Result<Vec<_>, RequiresHttp>>()?;
         let sources = rule.from.iter().map(|from| from.source.as_ref());
         let principals = sources.map(|source| {
-            let mut terms = whom.clone();
+            let mut terms = principal_terms.clone();
             self.source(
                 source.unwrap_or(&AuthorizationSource::default()),
                 &mut terms,
             )?;
             Ok(all(terms))
         });
-        let mut principals = principals.collect::<Result<Vec<_>, Unfit>>()?;
+        let mut principals = principals.collect::<Result<Vec<_>, RequiresHttp>>()?;
         if permissions.is_empty() {
-            permissions.push(all(what));
+            permissions.push(all(permission_terms));
         }
         if principals.is_empty() {
-            principals.push(all(whom));
+            principals.push(all(principal_terms));
         }
         Ok(rbac::Policy {
             permissions,
@@ -232,29 +241,29 @@ impl Maker<'_> {
     fn add<T: Term>(
         &self,
         terms: &mut Vec<T>,
-        (values, others): (&[String], &[String]),
+        (values, not_values): (&[String], &[String]),
         make: impl Fn(&str) -> T,
     ) {
         let each = |list: &[String]| T::one_of(list.iter().map(|value| make(value)).collect());
         if !values.is_empty() {
             terms.push(each(values));
         }
-        if !others.is_empty() {
-            terms.push(T::not(each(others)));
+        if !not_values.is_empty() {
+            terms.push(T::not(each(not_values)));
         }
     }
 
     /// The same of what only requests have.
-    fn add_of_requests<T: Term>(
+    fn add_http_only<T: Term>(
         &self,
         terms: &mut Vec<T>,
-        (values, others): (&[String], &[String]),
+        (values, not_values): (&[String], &[String]),
         make: impl Fn(&str) -> T,
-    ) -> Result<(), Unfit> {
-        let given = !values.is_empty() || !others.is_empty();
+    ) -> Result<(), RequiresHttp> {
+        let given = !values.is_empty() || !not_values.is_empty();
         match (self.http, self.denies) {
-            (true, _) => self.add(terms, (values, others), make),
-            (false, false) if given => return Err(Unfit),
+            (true, _) => self.add(terms, (values, not_values), make),
+            (false, false) if given => return Err(RequiresHttp),
             _ => {}
         }
         Ok(())
@@ -264,15 +273,15 @@ impl Maker<'_> {
         &self,
         wanted: &AuthorizationOperation,
         terms: &mut Vec<rbac::Permission>,
-    ) -> Result<(), Unfit> {
+    ) -> Result<(), RequiresHttp> {
         let of_header =
-            |name: &'static str| move |value: &str| asks(Rule::Header(header(name, value)));
+            |name: &'static str| move |value: &str| permission(Rule::Header(header(name, value)));
         let hosts = (&*wanted.hosts, &*wanted.not_hosts);
-        self.add_of_requests(terms, hosts, of_header(":authority"))?;
+        self.add_http_only(terms, hosts, of_header(":authority"))?;
         let methods = (&*wanted.methods, &*wanted.not_methods);
-        self.add_of_requests(terms, methods, of_header(":method"))?;
+        self.add_http_only(terms, methods, of_header(":method"))?;
         let paths = (&*wanted.paths, &*wanted.not_paths);
-        self.add_of_requests(terms, paths, |value| asks(path(value)))?;
+        self.add_http_only(terms, paths, |value| permission(path(value)))?;
         self.add(terms, (&wanted.ports, &wanted.not_ports), port);
         Ok(())
     }
@@ -281,14 +290,14 @@ impl Maker<'_> {
         &self,
         wanted: &AuthorizationSource,
         terms: &mut Vec<rbac::Principal>,
-    ) -> Result<(), Unfit> {
+    ) -> Result<(), RequiresHttp> {
         self.add(
             terms,
             (&wanted.principals, &wanted.not_principals),
             principal,
         );
         let users = (&*wanted.request_principals, &*wanted.not_request_principals);
-        self.add_of_requests(terms, users, user)?;
+        self.add_http_only(terms, users, request_principal)?;
         let namespaces = (&*wanted.namespaces, &*wanted.not_namespaces);
         self.add(terms, namespaces, in_namespace);
         let accounts = (&*wanted.service_accounts, &*wanted.not_service_accounts);
@@ -298,7 +307,7 @@ impl Maker<'_> {
             address(value, Identifier::DirectRemoteIp)
         });
         let blocks = (&*wanted.remote_ip_blocks, &*wanted.not_remote_ip_blocks);
-        self.add_of_requests(terms, blocks, |value| address(value, Identifier::RemoteIp))
+        self.add_http_only(terms, blocks, |value| address(value, Identifier::RemoteIp))
     }
 
     /// An account of the policy's namespace, or of the one that stands before it.
@@ -311,9 +320,9 @@ impl Maker<'_> {
     fn condition(
         &self,
         condition: &AuthorizationCondition,
-        what: &mut Vec<rbac::Permission>,
-        whom: &mut Vec<rbac::Principal>,
-    ) -> Result<(), Unfit> {
+        permission_terms: &mut Vec<rbac::Permission>,
+        principal_terms: &mut Vec<rbac::Principal>,
+    ) -> Result<(), RequiresHttp> {
         let values = (&*condition.values, &*condition.not_values);
         let claim = match condition.key.as_str() {
             "request.auth.audiences" => Some(vec!["aud"]),
@@ -321,34 +330,42 @@ impl Maker<'_> {
             key => claim_of_condition(key),
         };
         if let Some(path) = claim {
-            return self.add_of_requests(whom, values, |value| claimed(&path, value));
+            return self.add_http_only(principal_terms, values, |value| {
+                claim_principal(&path, value)
+            });
         }
         match condition.key.as_str() {
-            "request.auth.principal" => self.add_of_requests(whom, values, user)?,
-            "source.ip" => self.add(whom, values, |value| {
+            "request.auth.principal" => {
+                self.add_http_only(principal_terms, values, request_principal)?
+            }
+            "source.ip" => self.add(principal_terms, values, |value| {
                 address(value, Identifier::DirectRemoteIp)
             }),
-            "source.namespace" => self.add(whom, values, in_namespace),
-            "source.principal" => self.add(whom, values, principal),
-            "source.serviceAccount" => self.add(whom, values, |value| self.account(value)),
-            "destination.ip" => self.add(what, values, |value| {
-                cidr(value).map_or_else(nothing, |range| asks(Rule::DestinationIp(range)))
+            "source.namespace" => self.add(principal_terms, values, in_namespace),
+            "source.principal" => self.add(principal_terms, values, principal),
+            "source.serviceAccount" => {
+                self.add(principal_terms, values, |value| self.account(value))
+            }
+            "destination.ip" => self.add(permission_terms, values, |value| {
+                cidr(value).map_or_else(nothing, |range| permission(Rule::DestinationIp(range)))
             }),
-            "destination.port" => self.add(what, values, port),
-            "connection.sni" => self.add(what, values, |value| {
-                asks(Rule::RequestedServerName(starred(value)))
+            "destination.port" => self.add(permission_terms, values, port),
+            "connection.sni" => self.add(permission_terms, values, |value| {
+                permission(Rule::RequestedServerName(wildcard_match(value)))
             }),
             "remote.ip" => {
-                self.add_of_requests(whom, values, |value| address(value, Identifier::RemoteIp))?;
+                self.add_http_only(principal_terms, values, |value| {
+                    address(value, Identifier::RemoteIp)
+                })?;
             }
             key => {
                 let name = key.strip_prefix("request.headers[");
                 match name.and_then(|name| name.strip_suffix(']')) {
-                    Some(name) => self.add_of_requests(whom, values, |value| {
-                        is(Identifier::Header(header(name, value)))
+                    Some(name) => self.add_http_only(principal_terms, values, |value| {
+                        principal_from(Identifier::Header(header(name, value)))
                     })?,
                     // Admission knows all; whatever else there may be one day is nobody's until then.
-                    None => whom.push(nothing()),
+                    None => principal_terms.push(nothing()),
                 }
             }
         }

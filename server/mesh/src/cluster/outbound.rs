@@ -3,7 +3,7 @@
 use trireme_model::istio::{SimpleLb, Subset, TrafficPolicy};
 use trireme_xds::metadata;
 
-use super::{BLACK_HOLE, Draft, PASSTHROUGH, name, policy, service_reference, transport};
+use super::{BLACK_HOLE, ClusterBuilder, PASSTHROUGH, name, policy, service_reference, transport};
 use crate::assignment::{self, Client};
 use crate::endpoint::endpoints;
 use crate::proto::{ads, cluster as pb};
@@ -32,7 +32,7 @@ fn discovery(service: &Service, role: Role) -> DiscoveryType {
 pub fn outbound(view: &View, scope: &Scope, client: Client<'_>) -> Vec<Resource> {
     let mut clusters = Vec::new();
     for service in scope.services.values() {
-        clusters.extend(of_service(view, scope, service, client));
+        clusters.extend(service_clusters(view, scope, service, client));
     }
     if scope.key.role != Role::Grpc {
         clusters.push(black_hole(view));
@@ -64,7 +64,7 @@ pub fn targets<'a>(scope: &'a Scope, service: &'a Service) -> Vec<(&'a Port, Opt
         .collect()
 }
 
-fn of_service(
+fn service_clusters(
     view: &View,
     scope: &Scope,
     service: &Service,
@@ -101,10 +101,10 @@ fn build(
         }
         _ => discovery(service, scope.key.role),
     };
-    let mut draft = Draft::new(name.clone(), discovery, &view.mesh);
+    let mut builder = ClusterBuilder::new(name.clone(), discovery, &view.mesh);
     match discovery {
         DiscoveryType::Eds => {
-            draft.cluster.eds_cluster_config = Some(pb::cluster::EdsClusterConfig {
+            builder.cluster.eds_cluster_config = Some(pb::cluster::EdsClusterConfig {
                 eds_config: Some(ads()),
                 service_name: name.clone(),
             });
@@ -120,37 +120,37 @@ fn build(
                 found.truncate(1);
             }
             let load = assignment::assignment(&name, &found, &view.mesh, &policy, client);
-            draft.cluster.load_assignment = Some(load);
-            draft.cluster.dns_lookup_family = scope.key.families.lookup() as i32;
+            builder.cluster.load_assignment = Some(load);
+            builder.cluster.dns_lookup_family = scope.key.families.lookup() as i32;
             // Deprecated in favour of a cluster type of its own, which no release before Envoy 1.34 knows.
             #[allow(deprecated)]
             {
-                draft.cluster.respect_dns_ttl = true;
+                builder.cluster.respect_dns_ttl = true;
             }
         }
         DiscoveryType::OriginalDst | DiscoveryType::Static => {}
     }
-    speak(&mut draft, port, &policy, view, scope.key.role);
-    draft.stands_for(&[service]);
-    policy::apply(&mut draft, &view.mesh, &policy);
+    set_upstream_protocol(&mut builder, port, &policy, view, scope.key.role);
+    builder.set_services(&[service]);
+    policy::apply(&mut builder, &view.mesh, &policy);
     let least_request = pb::cluster::LbPolicy::LeastRequest as i32;
-    if scope.key.role == Role::Grpc && draft.cluster.lb_policy == least_request {
+    if scope.key.role == Role::Grpc && builder.cluster.lb_policy == least_request {
         // gRPC refuses a cluster with it.
-        draft.cluster.lb_policy = pb::cluster::LbPolicy::RoundRobin as i32;
-        draft.cluster.lb_config = None;
+        builder.cluster.lb_policy = pb::cluster::LbPolicy::RoundRobin as i32;
+        builder.cluster.lb_config = None;
     }
-    transport::apply(&mut draft, view, service, port, &policy, scope);
-    annotate(&mut draft, service, port, subset_name);
+    transport::apply(&mut builder, view, service, port, &policy, scope);
+    annotate(&mut builder, service, port, subset_name);
     let cause = rule.map(|it| it.reference.clone());
     if let Some(reference) = cause.or_else(|| service_reference(service)) {
-        metadata::set_object(&mut draft.cluster.metadata, &reference);
+        metadata::set_object(&mut builder.cluster.metadata, &reference);
     }
-    Some(draft.finish())
+    Some(builder.finish())
 }
 
-fn annotate(draft: &mut Draft, service: &Service, port: &Port, subset: &str) {
+fn annotate(builder: &mut ClusterBuilder, service: &Service, port: &Port, subset: &str) {
     use crate::proto::protobuf::{Value, value::Kind};
-    let metadata = &mut draft.cluster.metadata;
+    let metadata = &mut builder.cluster.metadata;
     if !subset.is_empty() {
         metadata::set(
             metadata,
@@ -169,13 +169,19 @@ fn annotate(draft: &mut Draft, service: &Service, port: &Port, subset: &str) {
 }
 
 /// Which HTTP is spoken upstream.
-fn speak(draft: &mut Draft, port: &Port, policy: &TrafficPolicy, view: &View, role: Role) {
+fn set_upstream_protocol(
+    builder: &mut ClusterBuilder,
+    port: &Port,
+    policy: &TrafficPolicy,
+    view: &View,
+    role: Role,
+) {
     use trireme_model::istio::H2UpgradePolicy;
     let http = policy
         .connection_pool
         .as_ref()
         .and_then(|pool| pool.http.as_ref());
-    let as_client = http.is_some_and(|http| http.use_client_protocol);
+    let use_client_protocol = http.is_some_and(|http| http.use_client_protocol);
     let upgrade = match http.map(|http| http.h2_upgrade_policy) {
         Some(H2UpgradePolicy::Upgrade) => true,
         Some(H2UpgradePolicy::DoNotUpgrade) => false,
@@ -184,36 +190,36 @@ fn speak(draft: &mut Draft, port: &Port, policy: &TrafficPolicy, view: &View, ro
                 && port.protocol.treatment() == Treatment::Http
         }
     };
-    if port.protocol.is_http2() || (upgrade && !as_client) {
-        draft.speak_http2();
-    } else if as_client || port.protocol == Protocol::Auto {
-        draft.speak_as_client();
+    if port.protocol.is_http2() || (upgrade && !use_client_protocol) {
+        builder.use_http2();
+    } else if use_client_protocol || port.protocol == Protocol::Auto {
+        builder.use_downstream_protocol();
         // A sidecar's client has chosen for the service, a gateway's for the gateway: browsers take HTTP/2 wherever there is TLS.
-        if role == Role::Router && !as_client {
-            metadata::set_true(&mut draft.cluster.metadata, metadata::GRPC_ALONE);
+        if role == Role::Router && !use_client_protocol {
+            metadata::set_true(&mut builder.cluster.metadata, metadata::GRPC_ONLY);
         }
     }
 }
 
 fn black_hole(view: &View) -> pb::Cluster {
-    Draft::new(BLACK_HOLE.to_owned(), DiscoveryType::Static, &view.mesh).finish()
+    ClusterBuilder::new(BLACK_HOLE.to_owned(), DiscoveryType::Static, &view.mesh).finish()
 }
 
 fn passthrough(view: &View) -> pb::Cluster {
-    let mut draft = Draft::new(
+    let mut builder = ClusterBuilder::new(
         PASSTHROUGH.to_owned(),
         DiscoveryType::OriginalDst,
         &view.mesh,
     );
-    draft.speak_as_client();
-    policy::apply(&mut draft, &view.mesh, &TrafficPolicy::default());
-    draft.finish()
+    builder.use_downstream_protocol();
+    policy::apply(&mut builder, &view.mesh, &TrafficPolicy::default());
+    builder.finish()
 }
 
 /// Whether clusters made for one client of a scope may differ from another's: endpoints that are part of a cluster
 /// are sorted by where the client is.
-pub fn depends_on_place(view: &View, scope: &Scope) -> bool {
-    let by_name = |service: &Service| {
+pub fn depends_on_locality(view: &View, scope: &Scope) -> bool {
+    let uses_dns = |service: &Service| {
         service.origin == Origin::ServiceEntry
             && matches!(
                 service.resolution,
@@ -223,14 +229,14 @@ pub fn depends_on_place(view: &View, scope: &Scope) -> bool {
     scope
         .services
         .values()
-        .filter(|it| by_name(it))
+        .filter(|it| uses_dns(it))
         .any(|service| {
             targets(scope, service).into_iter().any(|(port, subset)| {
                 let rule = scope.rule(&service.host);
                 let policy = rule
                     .map(|it| it.policy(port.number, subset))
                     .unwrap_or_default();
-                assignment::depends_on_place(&view.mesh, &policy)
+                assignment::depends_on_locality(&view.mesh, &policy)
             })
         })
 }

@@ -5,7 +5,7 @@ use trireme_model::istio::{
     SimpleLb, TcpKeepalive, TrafficPolicy, Warmup,
 };
 
-use super::Draft;
+use super::ClusterBuilder;
 use crate::assignment::locality_setting;
 use crate::mesh_config::MeshConfig;
 use crate::proto::{
@@ -23,13 +23,13 @@ const RETRY_BUDGET_MIN: u32 = 3;
 const WARMUP_MIN_PERCENT: f64 = 10.0;
 const WARMUP_AGGRESSION: f64 = 1.0;
 
-pub fn apply(draft: &mut Draft, mesh: &MeshConfig, policy: &TrafficPolicy) {
+pub fn apply(builder: &mut ClusterBuilder, mesh: &MeshConfig, policy: &TrafficPolicy) {
     let pool = policy.connection_pool.clone().unwrap_or_default();
-    connection_pool(draft, mesh, &pool, policy.retry_budget.as_ref());
+    connection_pool(builder, mesh, &pool, policy.retry_budget.as_ref());
     if let Some(outlier) = &policy.outlier_detection {
-        outlier_detection(draft, outlier);
+        outlier_detection(builder, outlier);
     }
-    load_balancer(draft, mesh, policy);
+    load_balancer(builder, mesh, policy);
 }
 
 /// A limit of zero is no limit.
@@ -41,14 +41,14 @@ fn limit(value: i32) -> Option<protobuf::UInt32Value> {
 }
 
 fn connection_pool(
-    draft: &mut Draft,
+    builder: &mut ClusterBuilder,
     mesh: &MeshConfig,
     pool: &ConnectionPoolSettings,
     budget: Option<&RetryBudget>,
 ) {
     let tcp = pool.tcp.clone().unwrap_or_default();
     let http = pool.http.clone().unwrap_or_default();
-    draft.cluster.circuit_breakers = Some(pb::CircuitBreakers {
+    builder.cluster.circuit_breakers = Some(pb::CircuitBreakers {
         thresholds: vec![pb::circuit_breakers::Thresholds {
             max_connections: limit(tcp.max_connections),
             max_pending_requests: limit(http.http1_max_pending_requests),
@@ -70,10 +70,10 @@ fn connection_pool(
         ..pb::CircuitBreakers::default()
     });
     if let Some(timeout) = tcp.connect_timeout {
-        draft.cluster.connect_timeout = duration(timeout);
+        builder.cluster.connect_timeout = duration(timeout);
     }
     if let Some(keepalive) = tcp.tcp_keepalive.as_ref().or(mesh.tcp_keepalive.as_ref()) {
-        draft.cluster.upstream_connection_options = Some(pb::UpstreamConnectionOptions {
+        builder.cluster.upstream_connection_options = Some(pb::UpstreamConnectionOptions {
             tcp_keepalive: Some(tcp_keepalive(keepalive)),
             ..pb::UpstreamConnectionOptions::default()
         });
@@ -81,7 +81,7 @@ fn connection_pool(
     let idle = http.idle_timeout.or(tcp.idle_timeout);
     let per_connection = u32::try_from(http.max_requests_per_connection).unwrap_or(0);
     if idle.is_some() || per_connection > 0 || tcp.max_connection_duration.is_some() {
-        let options = draft.http.get_or_insert_default();
+        let options = builder.http.get_or_insert_default();
         let common = options.common_http_protocol_options.get_or_insert_default();
         common.idle_timeout = idle.and_then(duration);
         common.max_connection_duration = tcp.max_connection_duration.and_then(duration);
@@ -89,7 +89,7 @@ fn connection_pool(
             common.max_requests_per_connection = uint(per_connection);
         }
     }
-    if let Some(http2) = draft.http2() {
+    if let Some(http2) = builder.http2() {
         if let Ok(streams @ 1..) = u32::try_from(http.max_concurrent_streams) {
             http2.max_concurrent_streams = uint(streams);
         }
@@ -119,7 +119,7 @@ fn tcp_keepalive(keepalive: &TcpKeepalive) -> core::TcpKeepalive {
 }
 
 /// What is absent stays absent, so that Envoy's default holds; success rates are not looked at.
-fn outlier_detection(draft: &mut Draft, outlier: &OutlierDetection) {
+fn outlier_detection(builder: &mut ClusterBuilder, outlier: &OutlierDetection) {
     let enforced = |count: Option<u32>| count.and_then(|it| uint(if it > 0 { 100 } else { 0 }));
     let mut out = pb::OutlierDetection {
         enforcing_success_rate: uint(0),
@@ -142,13 +142,13 @@ fn outlier_detection(draft: &mut Draft, outlier: &OutlierDetection) {
         }
         out.enforcing_local_origin_success_rate = uint(0);
     }
-    draft.cluster.outlier_detection = Some(out);
-    let common = draft.cluster.common_lb_config.get_or_insert_default();
+    builder.cluster.outlier_detection = Some(out);
+    let common = builder.cluster.common_lb_config.get_or_insert_default();
     common.healthy_panic_threshold = Some(kind::Percent {
         value: f64::from(outlier.min_health_percent.max(0)),
     });
     if !outlier.outlier_detection_http_error_codes.is_empty() {
-        let options = draft.http.get_or_insert_default();
+        let options = builder.http.get_or_insert_default();
         options.outlier_detection = Some(upstream::http_protocol_options::OutlierDetection {
             error_matcher: Some(error_codes(&outlier.outlier_detection_http_error_codes)),
         });
@@ -181,9 +181,9 @@ fn error_codes(codes: &[u32]) -> predicate::MatchPredicate {
     }
 }
 
-fn load_balancer(draft: &mut Draft, mesh: &MeshConfig, policy: &TrafficPolicy) {
+fn load_balancer(builder: &mut ClusterBuilder, mesh: &MeshConfig, policy: &TrafficPolicy) {
     use pb::cluster::common_lb_config::{LocalityConfigSpecifier, LocalityWeightedLbConfig};
-    let cluster = &mut draft.cluster;
+    let cluster = &mut builder.cluster;
     let original = pb::cluster::ClusterDiscoveryType::Type(DiscoveryType::OriginalDst as i32);
     if cluster.cluster_discovery_type == Some(original) {
         cluster.lb_policy = LbPolicy::ClusterProvided as i32;

@@ -5,23 +5,23 @@ use trireme_model::istio::{ClientTlsMode, ClientTlsSettings, ProxyProtocolVersio
 
 use trireme_xds::metadata::{self, Fields};
 
-use super::Draft;
-use crate::mutual;
+use super::ClusterBuilder;
+use crate::mtls;
 use crate::proto::{ads, cluster as pb, core, exact, extensions, tls};
 use crate::scope::Scope;
-use crate::secret::AUTHORITY_SUFFIX;
+use crate::secret::CA_SECRET_SUFFIX;
 use crate::service::{Origin, Port, Service};
 use crate::view::View;
 use crate::workload::Role;
 
 /// Where the authorities lie that an operating system trusts, on Debian and in our proxy's image.
-pub const SYSTEM_AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+pub const SYSTEM_CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 pub const TLS_SOCKET: &str = "envoy.transport_sockets.tls";
 /// Secrets of the cluster that a proxy may ask for by name.
 pub const SECRET_PREFIX: &str = "kubernetes://";
 
 pub fn apply(
-    draft: &mut Draft,
+    builder: &mut ClusterBuilder,
     view: &View,
     service: &Service,
     port: &Port,
@@ -29,14 +29,14 @@ pub fn apply(
     scope: &Scope,
 ) {
     // A program without a proxy has no certificate.
-    let identified = view.identifies() && scope.key.role != Role::Grpc;
-    let mutual = |names: &[String]| {
+    let has_identity = view.issues_identities() && scope.key.role != Role::Grpc;
+    let mtls_socket = |names: &[String]| {
         // A gateway chooses its server by the name that a rule gives.
         let sni = match policy.tls.as_ref().filter(|it| !it.sni.is_empty()) {
             Some(settings) => settings.sni.clone(),
             None => format!("outbound_.{}_._.{}", port.number, service.host),
         };
-        mutual::upstream(view, sni, port.protocol, &service.namespace, names)
+        mtls::upstream(view, sni, port.protocol, &service.namespace, names)
     };
     let mut socket = None;
     match policy
@@ -45,26 +45,26 @@ pub fn apply(
         .map(|settings| (settings, settings.mode))
     {
         Some((settings, ClientTlsMode::Simple | ClientTlsMode::Mutual)) => {
-            socket = upstream(draft, service, settings, scope);
+            socket = upstream(builder, service, settings, scope);
         }
-        Some((settings, ClientTlsMode::IstioMutual)) if identified => {
-            socket = Some(mutual(&settings.subject_alt_names));
+        Some((settings, ClientTlsMode::IstioMutual)) if has_identity => {
+            socket = Some(mtls_socket(&settings.subject_alt_names));
         }
         Some(_) => {}
         // Whom clients choose themselves is not known by labels.
-        None if identified && service.is_headless() => {
-            socket = mutual::all_take(view, service, port).then(|| mutual(&[]));
+        None if has_identity && service.is_headless() => {
+            socket = mtls::all_accept_mtls(view, service, port).then(|| mtls_socket(&[]));
         }
-        None if identified
+        None if has_identity
             && view.mesh.enable_auto_mtls != Some(false)
             && !service.mesh_external =>
         {
-            let (mode, value) = metadata::MUTUAL;
-            draft.cluster.transport_socket_matches = vec![
+            let (mode, value) = metadata::MTLS_LABEL;
+            builder.cluster.transport_socket_matches = vec![
                 pb::cluster::TransportSocketMatch {
                     name: "tlsMode-istio".to_owned(),
                     r#match: Some(Fields::text([(mode, value)]).into_struct()),
-                    transport_socket: Some(mutual(&[])),
+                    transport_socket: Some(mtls_socket(&[])),
                 },
                 pb::cluster::TransportSocketMatch {
                     name: "tlsMode-disabled".to_owned(),
@@ -75,9 +75,9 @@ pub fn apply(
         }
         None => {}
     }
-    draft.cluster.transport_socket = match &policy.proxy_protocol {
+    builder.cluster.transport_socket = match &policy.proxy_protocol {
         None => socket,
-        Some(proxy_protocol) => Some(announced(socket, proxy_protocol.version)),
+        Some(proxy_protocol) => Some(with_proxy_protocol(socket, proxy_protocol.version)),
     };
 }
 
@@ -89,7 +89,7 @@ fn plain() -> core::TransportSocket {
 }
 
 fn upstream(
-    draft: &mut Draft,
+    builder: &mut ClusterBuilder,
     service: &Service,
     settings: &ClientTlsSettings,
     scope: &Scope,
@@ -110,7 +110,7 @@ fn upstream(
     let auto_sni = settings.sni.is_empty();
     let auto_san = auto_sni && settings.subject_alt_names.is_empty() && !skip;
     if auto_sni || auto_san {
-        let options = draft.http.get_or_insert_default();
+        let options = builder.http.get_or_insert_default();
         let options = options
             .upstream_http_protocol_options
             .get_or_insert_default();
@@ -121,7 +121,7 @@ fn upstream(
         tls_params: Some(versions()),
         ..tls::CommonTlsContext::default()
     };
-    let checked = tls::CertificateValidationContext {
+    let validation = tls::CertificateValidationContext {
         match_typed_subject_alt_names: names.iter().map(|name| san(name)).collect(),
         ..tls::CertificateValidationContext::default()
     };
@@ -129,13 +129,13 @@ fn upstream(
         if settings.mode == ClientTlsMode::Mutual {
             common.tls_certificate_sds_secret_configs = vec![secret(&settings.credential_name)];
         }
-        let authority = format!("{}{AUTHORITY_SUFFIX}", settings.credential_name);
+        let ca_name = format!("{}{CA_SECRET_SUFFIX}", settings.credential_name);
         common.validation_context_type = Some(match skip {
             true => ValidationContextType::ValidationContext(Default::default()),
             false => ValidationContextType::CombinedValidationContext(
                 CombinedCertificateValidationContext {
-                    default_validation_context: Some(checked),
-                    validation_context_sds_secret_config: Some(secret(&authority)),
+                    default_validation_context: Some(validation),
+                    validation_context_sds_secret_config: Some(secret(&ca_name)),
                     ..CombinedCertificateValidationContext::default()
                 },
             ),
@@ -148,21 +148,21 @@ fn upstream(
                 ..tls::TlsCertificate::default()
             }];
         }
-        let authorities = match settings.ca_certificates.as_str() {
-            "" | "system" => SYSTEM_AUTHORITIES,
+        let ca_path = match settings.ca_certificates.as_str() {
+            "" | "system" => SYSTEM_CA_BUNDLE,
             path => path,
         };
         common.validation_context_type =
             Some(ValidationContextType::ValidationContext(match skip {
                 true => tls::CertificateValidationContext::default(),
                 false => tls::CertificateValidationContext {
-                    trusted_ca: Some(file(authorities)),
+                    trusted_ca: Some(file(ca_path)),
                     crl: (!settings.ca_crl.is_empty()).then(|| file(&settings.ca_crl)),
-                    ..checked
+                    ..validation
                 },
             }));
     }
-    if draft.http2().is_some() {
+    if builder.http2().is_some() {
         common.alpn_protocols = vec!["h2".to_owned()];
     }
     let context = tls::UpstreamTlsContext {
@@ -182,7 +182,7 @@ pub fn socket<M: prost::Message + prost::Name>(name: &str, config: &M) -> core::
     }
 }
 
-fn announced(
+fn with_proxy_protocol(
     inner: Option<core::TransportSocket>,
     version: ProxyProtocolVersion,
 ) -> core::TransportSocket {

@@ -15,13 +15,20 @@ const CONTROLLER: &str = "ingress";
 pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
     // One that is no longer served loses the gateway's addresses, and keeps any that another controller wrote.
     let outdated = all(view).into_iter().filter(move |it| match it.withheld {
-        None => known(it) != view.entrance,
-        Some(_) => !it.is_orphaned() && !known(it).is_empty() && known(it) == view.entrance,
+        None => current_addresses(it) != view.ingress_addresses,
+        Some(_) => {
+            !it.is_orphaned()
+                && !current_addresses(it).is_empty()
+                && current_addresses(it) == view.ingress_addresses
+        }
     });
     outdated.map(move |ingress| {
         let metadata = &ingress.object.metadata;
-        let points = view.entrance.iter().filter(|_| ingress.withheld.is_none());
-        let points = points.map(written).collect::<Value>();
+        let points = view
+            .ingress_addresses
+            .iter()
+            .filter(|_| ingress.withheld.is_none());
+        let points = points.map(to_json).collect::<Value>();
         Intent {
             controller: CONTROLLER,
             reason: format!("say where Ingress {} is reached", ingress.key),
@@ -43,13 +50,13 @@ pub fn intents(view: &View) -> impl Iterator<Item = Intent> {
     })
 }
 
-fn known<'a>(ingress: &Ingress<'a>) -> &'a [networking::IngressLoadBalancerIngress] {
+fn current_addresses<'a>(ingress: &Ingress<'a>) -> &'a [networking::IngressLoadBalancerIngress] {
     let status = ingress.object.status.as_ref();
     let points = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_deref());
     points.unwrap_or_default()
 }
 
-fn written(point: &networking::IngressLoadBalancerIngress) -> Value {
+fn to_json(point: &networking::IngressLoadBalancerIngress) -> Value {
     let fields = [("ip", &point.ip), ("hostname", &point.hostname)].into_iter();
     let given = fields.filter_map(|(name, value)| Some((name, value.clone()?)));
     given.collect()

@@ -10,7 +10,7 @@ use crate::ObjectKey;
 use crate::host;
 use crate::mesh::Mesh;
 use crate::protocol::{Protocol, Treatment};
-use crate::secret::AUTHORITY_SUFFIX;
+use crate::secret::CA_SECRET_SUFFIX;
 use crate::view::selects;
 
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
@@ -19,26 +19,26 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     sidecars(mesh, &mut found);
     entries(mesh, &mut found);
     for (key, object) in &mesh.view().envoy_filters {
-        let mut mine = Findings::of("EnvoyFilter", key);
+        let mut object_findings = Findings::of("EnvoyFilter", key);
         if let Some(selector) = &object.spec.workload_selector {
             let everywhere = key.namespace == mesh.view().mesh.root_namespace;
-            selected(
+            check_selector(
                 mesh,
                 &selector.labels,
                 (!everywhere).then_some(&key.namespace),
-                &mut mine,
+                &mut object_findings,
             );
         }
-        found.append(&mut mine.found);
+        found.append(&mut object_findings.found);
     }
     for (key, object) in &mesh.view().peer_authentications {
-        let mut mine = Findings::of("PeerAuthentication", key);
+        let mut object_findings = Findings::of("PeerAuthentication", key);
         if let Some(selector) = &object.spec.selector {
-            selected(
+            check_selector(
                 mesh,
                 &selector.match_labels,
                 Some(&key.namespace),
-                &mut mine,
+                &mut object_findings,
             );
         }
         let mut modes = object
@@ -46,17 +46,22 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             .mtls
             .iter()
             .chain(object.spec.port_level_mtls.values());
-        if !mesh.view().identifies() && modes.any(|it| it.mode == MutualTlsMode::Strict) {
-            let why = "Workloads have no identities yet: until they have, those without one are heard, too";
-            mine.add(Concern::Limited, "", "IdentitiesNotIssued", why.to_owned());
+        if !mesh.view().issues_identities() && modes.any(|it| it.mode == MutualTlsMode::Strict) {
+            let message = "Workloads have no identities yet: until they have, those without one are heard, too";
+            object_findings.add(
+                Concern::Limited,
+                "",
+                "IdentitiesNotIssued",
+                message.to_owned(),
+            );
         }
-        found.append(&mut mine.found);
+        found.append(&mut object_findings.found);
     }
     found
 }
 
 /// That some pod has the labels; without a namespace anywhere.
-pub(super) fn selected(
+pub(super) fn check_selector(
     mesh: &Mesh,
     labels: &BTreeMap<String, String>,
     namespace: Option<&String>,
@@ -96,9 +101,9 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
         &ObjectKey,
     )> = Vec::new();
     for (key, object) in in_order {
-        let mut mine = Findings::of("Gateway", key);
+        let mut object_findings = Findings::of("Gateway", key);
         if !object.spec.selector.is_empty() {
-            selected(mesh, &object.spec.selector, None, &mut mine);
+            check_selector(mesh, &object.spec.selector, None, &mut object_findings);
         }
         for server in &object.spec.servers {
             let Some(port) = &server.port else { continue };
@@ -124,7 +129,7 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
                     .map(String::as_str)
                     .collect();
                 if mixed || (!shared.is_empty() && !http) {
-                    mine.add(
+                    object_findings.add(
                         Concern::Conflict,
                         "IST0145",
                         "ConflictingGateways",
@@ -134,7 +139,7 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
                         },
                     );
                 } else if !shared.is_empty() {
-                    mine.add(
+                    object_findings.add(
                         Concern::Conflict,
                         "IST0145",
                         "ConflictingGateways",
@@ -143,9 +148,9 @@ fn gateways(mesh: &Mesh, found: &mut Vec<Finding>) {
                 }
             }
             claims.push((&object.spec.selector, port.number, protocol, hosts, key));
-            credentials(mesh, &object.spec.selector, server, &mut mine);
+            credentials(mesh, &object.spec.selector, server, &mut object_findings);
         }
-        found.append(&mut mine.found);
+        found.append(&mut object_findings.found);
     }
 }
 
@@ -156,7 +161,7 @@ fn credentials(
     found: &mut Findings<'_>,
 ) {
     let Some(tls) = &server.tls else { return };
-    if tls.mode == ServerTlsMode::IstioMutual && mesh.view().authority().is_none() {
+    if tls.mode == ServerTlsMode::IstioMutual && mesh.view().signing_ca().is_none() {
         found.add(
             Concern::Limited,
             "",
@@ -167,27 +172,27 @@ fn credentials(
     let view = mesh.view();
     let names = tls.credential_names.iter().chain([&tls.credential_name]);
     for name in names.filter(|it| !it.is_empty()) {
-        let mut spaces: Vec<&str> = view
+        let mut namespaces: Vec<&str> = view
             .pods
             .values()
             .filter(|pod| selects(selector, &pod.labels))
             .map(|pod| pod.namespace.as_str())
             .collect();
-        spaces.dedup();
-        for namespace in spaces {
+        namespaces.dedup();
+        for namespace in namespaces {
             let of = |name: &str| view.credentials.get(&ObjectKey::new(namespace, name));
-            let whole = of(name).is_some_and(|it| !it.certificate.is_empty());
-            if !whole {
+            let has_certificate = of(name).is_some_and(|it| !it.certificate.is_empty());
+            if !has_certificate {
                 found.missing("credentialName", &format!("{namespace}/{name}"));
                 continue;
             }
-            let authority = of(name).is_some_and(|it| !it.authorities.is_empty())
-                || of(&format!("{name}{AUTHORITY_SUFFIX}"))
-                    .is_some_and(|it| !it.authorities.is_empty());
-            if tls.mode == ServerTlsMode::Mutual && !authority {
+            let has_ca = of(name).is_some_and(|it| !it.ca_bundle.is_empty())
+                || of(&format!("{name}{CA_SECRET_SUFFIX}"))
+                    .is_some_and(|it| !it.ca_bundle.is_empty());
+            if tls.mode == ServerTlsMode::Mutual && !has_ca {
                 found.missing(
                     "credentialName",
-                    &format!("{namespace}/{name}{AUTHORITY_SUFFIX}"),
+                    &format!("{namespace}/{name}{CA_SECRET_SUFFIX}"),
                 );
             }
         }
@@ -198,17 +203,22 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
     let view = mesh.view();
     let mut without: BTreeMap<&str, Vec<&ObjectKey>> = BTreeMap::new();
     for (key, object) in &view.sidecars {
-        let mut mine = Findings::of("Sidecar", key);
+        let mut object_findings = Findings::of("Sidecar", key);
         match &object.spec.workload_selector {
             None => without.entry(&key.namespace).or_default().push(key),
             Some(selector) => {
-                selected(mesh, &selector.labels, Some(&key.namespace), &mut mine);
+                check_selector(
+                    mesh,
+                    &selector.labels,
+                    Some(&key.namespace),
+                    &mut object_findings,
+                );
                 let others = view
                     .sidecars
                     .iter()
                     .filter(|(other, _)| other.namespace == key.namespace && *other != key);
-                for (other, rival) in others {
-                    let Some(theirs) = &rival.spec.workload_selector else {
+                for (other, other_sidecar) in others {
+                    let Some(theirs) = &other_sidecar.spec.workload_selector else {
                         continue;
                     };
                     let both = view.pods.values().find(|pod| {
@@ -217,7 +227,7 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                             && selects(&theirs.labels, &pod.labels)
                     });
                     if let Some(pod) = both {
-                        mine.add(
+                        object_findings.add(
                             Concern::Conflict,
                             "IST0110",
                             "ConflictingSidecarWorkloadSelectors",
@@ -249,17 +259,17 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                     host::covers(&pattern, host) && all.iter().any(|it| it.namespace == within)
                 });
                 if !known {
-                    mine.missing("host in Sidecar", text);
+                    object_findings.missing("host in Sidecar", text);
                 }
             }
         }
-        found.append(&mut mine.found);
+        found.append(&mut object_findings.found);
     }
     for (namespace, keys) in without.into_iter().filter(|(_, keys)| keys.len() > 1) {
         let names: Vec<String> = keys.iter().map(|it| it.name.clone()).collect();
         for key in keys {
-            let mut mine = Findings::of("Sidecar", key);
-            mine.add(
+            let mut object_findings = Findings::of("Sidecar", key);
+            object_findings.add(
                 Concern::Conflict,
                 "IST0111",
                 "MultipleSidecarsWithoutWorkloadSelectors",
@@ -268,7 +278,7 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
                     names.join(", ")
                 ),
             );
-            found.append(&mut mine.found);
+            found.append(&mut object_findings.found);
         }
     }
 }
@@ -276,28 +286,37 @@ fn sidecars(mesh: &Mesh, found: &mut Vec<Finding>) {
 fn entries(mesh: &Mesh, found: &mut Vec<Finding>) {
     let view = mesh.view();
     for (key, object) in &view.service_entries {
-        let mut mine = Findings::of("ServiceEntry", key);
+        let mut object_findings = Findings::of("ServiceEntry", key);
         if let Some(selector) = &object.spec.workload_selector {
-            let machines = view.workload_entries.iter().any(|(other, it)| {
+            let has_workload_entries = view.workload_entries.iter().any(|(other, it)| {
                 other.namespace == key.namespace && selects(&selector.labels, &it.spec.labels)
             });
-            if !machines {
-                selected(mesh, &selector.labels, Some(&key.namespace), &mut mine);
+            if !has_workload_entries {
+                check_selector(
+                    mesh,
+                    &selector.labels,
+                    Some(&key.namespace),
+                    &mut object_findings,
+                );
             }
         }
         for host in &object.spec.hosts {
             let host = host.to_ascii_lowercase();
-            for other in view.registry.of_host(&host) {
+            for other in view.registry.for_host(&host) {
                 if other.source == *key && other.origin == crate::service::Origin::ServiceEntry {
                     continue;
                 }
                 let clash = object.spec.ports.iter().find_map(|port| {
                     let theirs = other.port(port.number)?;
-                    let mine = Protocol::parse(&port.protocol);
-                    (theirs.protocol != mine).then_some((port.number, mine, theirs.protocol))
+                    let object_findings = Protocol::parse(&port.protocol);
+                    (theirs.protocol != object_findings).then_some((
+                        port.number,
+                        object_findings,
+                        theirs.protocol,
+                    ))
                 });
                 if let Some((number, own, theirs)) = clash {
-                    mine.add(
+                    object_findings.add(
                         Concern::Conflict,
                         "IST0177",
                         "ConflictingServiceEntryProtocol",
@@ -309,6 +328,6 @@ fn entries(mesh: &Mesh, found: &mut Vec<Finding>) {
                 }
             }
         }
-        found.append(&mut mine.found);
+        found.append(&mut object_findings.found);
     }
 }

@@ -9,7 +9,7 @@ use trireme_model::kinds;
 use super::{Concern, Finding};
 use crate::gateway::ingress;
 use crate::mesh::Mesh;
-use crate::ownership::{Objection, Source, Violation, violations};
+use crate::ownership::{DenialReason, Source, Violation, violations};
 use crate::view::View;
 
 /// Messages about one object. Other namespaces cause them, and must not be able to fill its status.
@@ -43,25 +43,25 @@ fn reports(view: &View) -> BTreeMap<Source, Vec<(&'static str, String)>> {
             ),
         };
         let cause = match objection {
-            Objection::OwnedBy(owner) => format!(
+            DenialReason::OwnedBy(owner) => format!(
                 "belongs to {} {}, which can share it with the annotation {GRANT_ANNOTATION}",
                 owner.kind.kind(),
                 owner.key
             ),
-            Objection::Namespace(namespace) => format!("belongs to namespace {namespace}"),
-            Objection::Assigned => {
+            DenialReason::Namespace(namespace) => format!("belongs to namespace {namespace}"),
+            DenialReason::Assigned => {
                 format!(
                     "is assigned to another namespace by the annotation {OWNERS_ANNOTATION} of Namespace kube-system"
                 )
             }
-            Objection::TooBroad => "includes destinations of other namespaces".to_owned(),
+            DenialReason::TooBroad => "includes destinations of other namespaces".to_owned(),
         };
         add(
             offender,
             "HostNotOwned",
             format!("The {subject} {cause}. {effect}"),
         );
-        if let Objection::OwnedBy(owner) = objection {
+        if let DenialReason::OwnedBy(owner) = objection {
             let (kind, key) = (offender.kind.kind(), &offender.key);
             let message = format!("{kind} {key} claims {subject} without a grant. {effect}");
             add(owner, "HostClaimedByOtherNamespace", message);

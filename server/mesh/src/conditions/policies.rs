@@ -1,20 +1,20 @@
 //! Policies and Telemetries: workloads, services, roles, providers and keys that they name and that are not there.
 
-use trireme_model::istio::former::{Policy, ServiceRole};
+use trireme_model::istio::v1alpha1_security::{Policy, ServiceRole};
 use trireme_model::istio::{AuthorizationPolicy, JwtRule, Targeted, Telemetry};
 
-use super::gateways::selected;
+use super::gateways::check_selector;
 use super::{Concern, Finding, Findings};
-use crate::authentication::origins::means;
+use crate::authentication::origins::target_matches;
 use crate::authorization::{self, roles};
-use crate::gateway::api::Served;
+use crate::gateway::api::ManagedGateway;
 use crate::mesh::Mesh;
-use crate::mesh_config::{OWN_METRICS, OWN_TRACES, Provider};
-use crate::provider::Callee;
+use crate::mesh_config::{BUILT_IN_METRICS, BUILT_IN_TRACING, Provider};
+use crate::provider::ProviderService;
 use crate::service::Origin;
-use crate::telemetry::is_narrow;
+use crate::telemetry::is_workload_scoped;
 use crate::view::{Typed, View, in_namespace};
-use crate::{ObjectKey, access_log, keys, vet};
+use crate::{ObjectKey, access_log, jwks, validate};
 
 pub fn policy_kind(key: &ObjectKey) -> &'static str {
     if key.namespace.is_empty() {
@@ -27,11 +27,11 @@ pub fn policy_kind(key: &ObjectKey) -> &'static str {
 pub(super) fn each<T>(
     kind: &'static str,
     objects: &Typed<T>,
-    look: impl Fn(&T, &mut Findings<'_>),
+    check: impl Fn(&T, &mut Findings<'_>),
 ) -> Vec<Finding> {
     let all = objects.iter().flat_map(|(key, object)| {
         let mut found = Findings::of(kind, key);
-        look(object, &mut found);
+        check(object, &mut found);
         found.found
     });
     all.collect()
@@ -79,7 +79,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 for host in target
                     .services
                     .iter()
-                    .filter(|it| view.registry.of_host(it).is_empty())
+                    .filter(|it| view.registry.for_host(it).is_empty())
                 {
                     found.missing("service (by its full name)", host);
                 }
@@ -97,21 +97,21 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
 }
 
 /// `reaches_out`: in the root namespace, its selector is for all namespaces.
-fn targets(mesh: &Mesh, spec: &impl Targeted, reaches_out: bool, found: &mut Findings<'_>) {
+fn targets(mesh: &Mesh, spec: &impl Targeted, mesh_wide_in_root: bool, found: &mut Findings<'_>) {
     let (view, key) = (mesh.view(), found.key);
-    let everywhere = reaches_out && key.namespace == view.mesh.root_namespace;
+    let everywhere = mesh_wide_in_root && key.namespace == view.mesh.root_namespace;
     if let Some(labels) = spec.labels() {
-        selected(mesh, labels, (!everywhere).then_some(&key.namespace), found);
+        check_selector(mesh, labels, (!everywhere).then_some(&key.namespace), found);
     }
     for target in spec.targets() {
-        match Served::named(view, &ObjectKey::new(&key.namespace, &target.name)) {
+        match ManagedGateway::lookup(view, &ObjectKey::new(&key.namespace, &target.name)) {
             None => found.missing("Gateway", &target.name),
             Some(it) if it.service.namespace != key.namespace => {
-                let why = format!(
+                let message = format!(
                     "Has no effect on Gateway {}, whose proxies are those of {}: give it its own, by the class istio",
                     target.name, it.service
                 );
-                found.add(Concern::Limited, "", "SharedGateway", why);
+                found.add(Concern::Limited, "", "SharedGateway", message);
             }
             Some(_) => {}
         }
@@ -122,42 +122,47 @@ fn targets(mesh: &Mesh, spec: &impl Targeted, reaches_out: bool, found: &mut Fin
 fn provider(
     view: &View,
     name: &str,
-    by_grpc: fn(&Provider) -> Option<bool>,
+    uses_grpc: fn(&Provider) -> Option<bool>,
     effect: &str,
     found: &mut Findings<'_>,
 ) {
     let known = view
         .mesh
         .provider(name)
-        .and_then(|it| Some((by_grpc(it)?, it.service()?, Callee::of(view, it))));
-    let why = match known {
+        .and_then(|it| Some((uses_grpc(it)?, it.service()?, ProviderService::of(view, it))));
+    let message = match known {
         None => "is not among the extensionProviders of ConfigMap istio-system/istio, or is of another sort".to_owned(),
         Some((_, (host, port), None)) => format!("is at {host}:{port}, which no Service or ServiceEntry has"),
-        Some((true, (host, port), Some(callee))) if !callee.speaks_grpc() => format!("is at {host}:{port}, a port that must be named grpc or http2"),
+        Some((true, (host, port), Some(callee))) if !callee.supports_grpc() => format!("is at {host}:{port}, a port that must be named grpc or http2"),
         Some(_) => return,
     };
     found.add(
         Concern::Unresolved,
         "",
         "ProviderNotFound",
-        format!("Provider {name:?} {why}: {effect}"),
+        format!("Provider {name:?} {message}: {effect}"),
     );
 }
 
 fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut Findings<'_>) {
     let (view, spec) = (mesh.view(), &object.spec);
     targets(mesh, spec, true, found);
-    if !view.identifies() && authorization::needs_identities(spec) {
-        let why =
+    if !view.issues_identities() && authorization::needs_identities(spec) {
+        let message =
             "Workloads have no identities yet: until they have, nobody is whom this policy names";
-        found.add(Concern::Limited, "", "IdentitiesNotIssued", why.to_owned());
+        found.add(
+            Concern::Limited,
+            "",
+            "IdentitiesNotIssued",
+            message.to_owned(),
+        );
     }
     if let Some(named) = &spec.provider {
-        let by_grpc = |it: &Provider| it.authorizer().map(|_| it.envoy_ext_authz_grpc.is_some());
+        let uses_grpc = |it: &Provider| it.authorizer().map(|_| it.envoy_ext_authz_grpc.is_some());
         provider(
             view,
             &named.name,
-            by_grpc,
+            uses_grpc,
             "whoever the rules name is refused",
             found,
         );
@@ -188,26 +193,26 @@ fn authorization_policy(mesh: &Mesh, object: &AuthorizationPolicy, found: &mut F
     if needs_tokens
         && !readers.any(|it| own == root || [root, own, ""].contains(&it.namespace.as_str()))
     {
-        let why = "It goes by tokens, and no RequestAuthentication says whose are believed here: nobody has one";
+        let message = "It goes by tokens, and no RequestAuthentication says whose are believed here: nobody has one";
         found.add(
             Concern::Unresolved,
             "",
             "NoRequestAuthentication",
-            why.to_owned(),
+            message.to_owned(),
         );
     }
 }
 
 fn issuer(view: &View, rule: &JwtRule, found: &mut Findings<'_>) {
     let name = &rule.issuer;
-    let error = match keys::url(rule) {
+    let error = match jwks::url(rule) {
         None => "jwks has no key of the types RSA, EC, OKP and oct".to_owned(),
-        Some(url) => match keys::fetched(view, &url).filter(|it| !it.error.is_empty()) {
+        Some(url) => match jwks::fetched(view, &url).filter(|it| !it.error.is_empty()) {
             Some(fetched) => format!("{url}: {}", fetched.error),
             None => return,
         },
     };
-    if keys::known(view, rule).is_none() {
+    if jwks::usable_jwks(view, rule).is_none() {
         found.add(
             Concern::Unresolved,
             "",
@@ -231,16 +236,18 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
         .tracing
         .iter()
         .flat_map(|it| &it.providers)
-        .filter(|it| it.name != OWN_TRACES)
+        .filter(|it| it.name != BUILT_IN_TRACING)
     {
-        let by_grpc = |it: &Provider| it.opentelemetry.as_ref().map(|it| it.http.is_none());
-        provider(view, &named.name, by_grpc, "nothing is traced", found);
+        let uses_grpc = |it: &Provider| it.opentelemetry.as_ref().map(|it| it.http.is_none());
+        provider(view, &named.name, uses_grpc, "nothing is traced", found);
     }
     for named in spec.access_logging.iter().flat_map(|it| &it.providers) {
-        match access_log::of_provider(&view.mesh, &named.name).map(|it| vet::of_log(&it)) {
+        match access_log::for_provider(&view.mesh, &named.name)
+            .map(|it| validate::check_access_log(&it))
+        {
             None => found.missing("provider of logs (envoyFileAccessLog)", &named.name),
-            Some(Err(why)) => found.refused(format!(
-                "The log of provider {:?} is left out: {why}",
+            Some(Err(message)) => found.rejected(format!(
+                "The log of provider {:?} is left out: {message}",
                 named.name
             )),
             Some(Ok(())) => {}
@@ -250,25 +257,25 @@ fn telemetry(mesh: &Mesh, object: &Telemetry, found: &mut Findings<'_>) {
         .metrics
         .iter()
         .flat_map(|it| &it.providers)
-        .filter(|it| it.name != OWN_METRICS)
+        .filter(|it| it.name != BUILT_IN_METRICS)
     {
         found.missing("provider of metrics (there is prometheus)", &named.name);
     }
     let older = in_namespace(&view.telemetries, object.namespace())
-        .filter(|it| it.seniority() < object.seniority());
+        .filter(|it| it.creation_order() < object.creation_order());
     for other in
         older.filter(|it| it.spec.labels() == spec.labels() && it.spec.targets() == spec.targets())
     {
-        let code = if is_narrow(object) {
+        let code = if is_workload_scoped(object) {
             "IST0159"
         } else {
             "IST0160"
         };
-        let why = format!(
+        let message = format!(
             "The older Telemetry {} is for the same workloads, and holds alone: write both into one",
             other.name()
         );
-        found.add(Concern::Conflict, code, "ConflictingTelemetries", why);
+        found.add(Concern::Conflict, code, "ConflictingTelemetries", message);
     }
 }
 
@@ -281,31 +288,30 @@ fn policy(view: &View, object: &Policy, found: &mut Findings<'_>) {
     for target in &object.spec.targets {
         let services = view
             .registry
-            .of_source(Origin::Kubernetes, &ObjectKey::new(namespace, &target.name));
+            .for_source(Origin::Kubernetes, &ObjectKey::new(namespace, &target.name));
         let ports = services
             .iter()
             .flat_map(|it| it.ports.iter().map(move |port| (it, port)));
         let ports: Vec<_> = ports
-            .filter(|(service, port)| means(target, service, port))
+            .filter(|(service, port)| target_matches(target, service, port))
             .collect();
         if ports.len() < target.ports.len().max(1) {
             found.missing("service or port", &target.name);
         }
         for other in in_namespace(&view.authentication_policies, namespace)
-            .filter(|it| it.seniority() < object.seniority())
+            .filter(|it| it.creation_order() < object.creation_order())
         {
-            if other
-                .spec
-                .targets
-                .iter()
-                .any(|it| ports.iter().any(|(service, port)| means(it, service, port)))
-            {
-                let why = format!(
+            if other.spec.targets.iter().any(|it| {
+                ports
+                    .iter()
+                    .any(|(service, port)| target_matches(it, service, port))
+            }) {
+                let message = format!(
                     "The older Policy {} is for {}, too, and holds alone",
                     other.name(),
                     target.name
                 );
-                found.add(Concern::Conflict, "", "ConflictingPolicies", why);
+                found.add(Concern::Conflict, "", "ConflictingPolicies", message);
             }
         }
     }
@@ -314,18 +320,18 @@ fn policy(view: &View, object: &Policy, found: &mut Findings<'_>) {
 fn role(view: &View, object: &ServiceRole, found: &mut Findings<'_>) {
     for rule in &object.spec.rules {
         let all = view.registry.all().flat_map(|(_, services)| services);
-        let meant: Vec<_> = all
+        let matched: Vec<_> = all
             .filter(|it| {
-                it.namespace == object.namespace() && roles::is_among(&rule.services, &it.host)
+                it.namespace == object.namespace() && roles::matches_any(&rule.services, &it.host)
             })
             .collect();
         let names = rule.services.join(", ");
-        if meant.is_empty() {
+        if matched.is_empty() {
             found.missing("service (of this namespace, by its full name)", &names);
-        } else if !meant.iter().any(|it| roles::is_on(view, it)) {
-            let why =
+        } else if !matched.iter().any(|it| roles::is_enabled(view, it)) {
+            let message =
                 format!("No ClusterRbacConfig turns roles on for {names}: nobody needs this one");
-            found.add(Concern::Limited, "", "RolesOff", why);
+            found.add(Concern::Limited, "", "RolesOff", message);
         }
     }
 }

@@ -14,17 +14,17 @@ use crate::route::{Context, translate};
 use crate::scope::Scope;
 use crate::view::{Typed, View};
 use crate::workload::Workload;
-use crate::{authorization, cluster, filters, gateway, host, vet};
+use crate::{authorization, cluster, filters, gateway, host, validate};
 
-fn tried<T>(
+fn rejection_findings<T>(
     mesh: &Mesh,
     kind: &'static str,
     objects: &Typed<T>,
     find: impl Fn(&T) -> Vec<String>,
 ) -> Vec<Finding> {
     each(kind, objects, |object, found| {
-        for why in mesh.refusals(kind, found.key, || find(object)) {
-            found.refused(why);
+        for error in mesh.rejections(kind, found.key, || find(object)) {
+            found.rejected(error);
         }
     })
 }
@@ -34,13 +34,13 @@ fn items<T>(
     field: &str,
     all: &[T],
     effect: &str,
-    judge: impl Fn(&T) -> vet::Verdict,
+    check: impl Fn(&T) -> validate::ValidationResult,
 ) -> Vec<String> {
     let each = all.iter().enumerate();
     each.filter_map(|(index, it)| {
         Some(format!(
             "spec.{field}[{index}] {effect}: {}",
-            judge(it).err()?
+            check(it).err()?
         ))
     })
     .collect()
@@ -49,31 +49,31 @@ fn items<T>(
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let view = mesh.view();
     let tls = |settings: Option<&ServerTlsSettings>| {
-        vet::of_socket(settings.and_then(|it| gateway::downstream(view, it, true)))
+        validate::check_socket(settings.and_then(|it| gateway::downstream(view, it, true)))
     };
     let all = [
-        tried(mesh, "VirtualService", &view.virtual_services, |it| {
+        rejection_findings(mesh, "VirtualService", &view.virtual_services, |it| {
             routes(view, it)
         }),
-        tried(mesh, "Gateway", &view.gateways, |it| {
+        rejection_findings(mesh, "Gateway", &view.gateways, |it| {
             items("servers", &it.spec.servers, "is closed", |it| {
                 tls(it.tls.as_ref())
             })
         }),
-        tried(mesh, "Sidecar", &view.sidecars, |it| {
+        rejection_findings(mesh, "Sidecar", &view.sidecars, |it| {
             items("ingress", &it.spec.ingress, "is closed", |it| {
                 tls(it.tls.as_ref())
             })
         }),
-        tried(mesh, "EnvoyFilter", &view.envoy_filters, |it| {
+        rejection_findings(mesh, "EnvoyFilter", &view.envoy_filters, |it| {
             items(
                 "configPatches",
                 &it.spec.config_patches,
                 "is left out",
-                filters::tried,
+                filters::validate_patch,
             )
         }),
-        tried(
+        rejection_findings(
             mesh,
             "AuthorizationPolicy",
             &view.authorization_policies,
@@ -87,15 +87,16 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
 }
 
 fn routes(view: &View, object: &VirtualService) -> Vec<String> {
-    Context::of_nobody(view, |context| {
+    Context::isolated(view, |context| {
         items("http", &object.spec.http, "is left out", |http| {
             let matches = http
                 .r#match
                 .iter()
                 .map(Some)
                 .chain(http.r#match.is_empty().then_some(None));
-            let mut made = matches.filter_map(|it| translate("", object.name(), http, it, context));
-            made.try_for_each(|it| vet::of_route(&it))
+            let mut generated =
+                matches.filter_map(|it| translate("", object.name(), http, it, context));
+            generated.try_for_each(|it| validate::check_route(&it))
         })
     })
 }
@@ -105,16 +106,16 @@ fn rules(view: &View, object: &AuthorizationPolicy) -> Vec<String> {
         AuthorizationAction::Allow | AuthorizationAction::Audit => "is for nobody",
         AuthorizationAction::Deny | AuthorizationAction::Custom => "is for everybody",
     };
-    let refused = authorization::made(view, object, true)
+    let rejected = authorization::rbac_policies(view, object, true)
         .into_iter()
         .filter_map(|(name, policy)| {
             let (_, index) = authorization::origin(&name)?;
             Some(format!(
                 "spec.rules[{index}] {effect}: {}",
-                vet::of_policy(&policy).err()?
+                validate::check_policy(&policy).err()?
             ))
         });
-    refused.collect()
+    rejected.collect()
 }
 
 /// A cluster is a resource of its own, and holds up no other.
@@ -143,20 +144,20 @@ fn clusters(mesh: &Mesh, object: &DestinationRule, found: &mut Findings<'_>) {
                 .collect(),
             ..Scope::empty()
         };
-        let made = cluster::outbound(view, &scope, client(&workload));
-        let refused = made
+        let generated = cluster::outbound(view, &scope, client(&workload));
+        let rejected = generated
             .iter()
-            .filter_map(|it| vet::verdict(parse::resource(&it.body)).err());
-        refused
-            .map(|why| {
+            .filter_map(|it| validate::summarize(parse::resource(&it.body)).err());
+        rejected
+            .map(|error| {
                 format!(
-                    "Proxies keep what they had for {}, and new ones cannot reach it: {why}",
+                    "Proxies keep what they had for {}, and new ones cannot reach it: {error}",
                     service.host
                 )
             })
             .collect()
     };
-    for why in mesh.refusals(found.kind, found.key, find) {
-        found.refused(why);
+    for error in mesh.rejections(found.kind, found.key, find) {
+        found.rejected(error);
     }
 }

@@ -16,17 +16,17 @@ use crate::service::Visibility;
 pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     let mut found = Vec::new();
     for routing in mesh.routings().all() {
-        let mut mine = Findings::of("VirtualService", &routing.key);
-        hosts(mesh, routing, &mut mine);
-        gateways(mesh, routing, &mut mine);
-        delegates(mesh, routing, &mut mine);
+        let mut object_findings = Findings::of("VirtualService", &routing.key);
+        hosts(mesh, routing, &mut object_findings);
+        gateways(mesh, routing, &mut object_findings);
+        delegates(mesh, routing, &mut object_findings);
         for destination in routing.destinations() {
-            destination_of(mesh, routing, destination, &mut mine);
+            destination_of(mesh, routing, destination, &mut object_findings);
         }
-        unreachable(&routing.spec.http, &mut mine);
-        found.append(&mut mine.found);
+        unreachable(&routing.spec.http, &mut object_findings);
+        found.append(&mut object_findings.found);
     }
-    same_hosts(mesh, &mut found);
+    host_conflicts(mesh, &mut found);
     found
 }
 
@@ -64,22 +64,22 @@ fn gateways(mesh: &Mesh, routing: &Routing, found: &mut Findings<'_>) {
                         && host::matches(&pattern.to_ascii_lowercase(), wanted)
                 })
         };
-        let refused: Vec<&str> = routing
+        let undeclared: Vec<&str> = routing
             .hosts
             .iter()
             .filter(|wanted| !admits(wanted))
             .map(String::as_str)
             .collect();
         // With the mesh beside the gateway a host may be for the mesh alone.
-        let for_mesh_alone = routing.for_mesh() && refused.len() < routing.hosts.len();
-        if !refused.is_empty() && !for_mesh_alone {
+        let for_mesh_only = routing.for_mesh() && undeclared.len() < routing.hosts.len();
+        if !undeclared.is_empty() && !for_mesh_only {
             found.add(
                 Concern::Unresolved,
                 "IST0132",
                 "VirtualServiceHostNotFoundInGateway",
                 format!(
                     "Gateway {name} has none of the hosts {}",
-                    refused.join(", ")
+                    undeclared.join(", ")
                 ),
             );
         }
@@ -142,7 +142,7 @@ fn destination_of(
                 &format!("{}:{}", destination.host, port.number),
             );
         }
-        (None, [_, _, ..]) if !serves_the_same(routing, service) => {
+        (None, [_, _, ..]) if !routes_own_host(routing, service) => {
             let ports: Vec<String> = service
                 .ports
                 .iter()
@@ -174,7 +174,7 @@ fn destination_of(
 }
 
 /// A destination that is one of the hosts itself is meant port by port.
-fn serves_the_same(routing: &Routing, service: &crate::service::Service) -> bool {
+fn routes_own_host(routing: &Routing, service: &crate::service::Service) -> bool {
     routing.for_mesh()
         && routing
             .hosts
@@ -184,28 +184,28 @@ fn serves_the_same(routing: &Routing, service: &crate::service::Service) -> bool
 
 /// Routes after one that takes everything, and matches that an earlier one has already.
 fn unreachable(routes: &[HttpRoute], found: &mut Findings<'_>) {
-    let mut everything: Option<usize> = None;
+    let mut catch_all: Option<usize> = None;
     let mut seen: Vec<(usize, HttpMatchRequest)> = Vec::new();
     for (index, route) in routes.iter().enumerate() {
-        let shown = match route.name.is_empty() {
+        let label = match route.name.is_empty() {
             true => format!("#{index}"),
             false => format!("#{index} ({})", route.name),
         };
-        if let Some(before) = everything {
+        if let Some(before) = catch_all {
             found.add(
                 Concern::Shadowed,
                 "IST0130",
                 "VirtualServiceUnreachableRule",
                 format!(
-                    "Route {shown} is never reached: route #{before} before it takes every request"
+                    "Route {label} is never reached: route #{before} before it takes every request"
                 ),
             );
             continue;
         }
-        if route.r#match.is_empty() || route.r#match.iter().any(takes_everything) {
-            everything = Some(index);
+        if route.r#match.is_empty() || route.r#match.iter().any(is_catch_all) {
+            catch_all = Some(index);
         }
-        for (place, matched) in route.r#match.iter().enumerate() {
+        for (position, matched) in route.r#match.iter().enumerate() {
             let mut plain = matched.clone();
             plain.name.clear();
             plain.stat_prefix.clear();
@@ -214,7 +214,7 @@ fn unreachable(routes: &[HttpRoute], found: &mut Findings<'_>) {
                     Concern::Shadowed,
                     "IST0131",
                     "VirtualServiceIneffectiveMatch",
-                    format!("Match #{place} of route {shown} is never used: route #{before} has the same"),
+                    format!("Match #{position} of route {label} is never used: route #{before} has the same"),
                 ),
                 None => seen.push((index, plain)),
             }
@@ -222,7 +222,7 @@ fn unreachable(routes: &[HttpRoute], found: &mut Findings<'_>) {
     }
 }
 
-fn takes_everything(matched: &HttpMatchRequest) -> bool {
+fn is_catch_all(matched: &HttpMatchRequest) -> bool {
     use trireme_model::istio::StringMatch;
     let path = match &matched.uri {
         None => true,
@@ -241,7 +241,7 @@ fn takes_everything(matched: &HttpMatchRequest) -> bool {
 
 /// Two VirtualServices for one host: in the mesh the older has it; on a gateway they are put together, and what comes
 /// after a route that takes everything is never reached.
-fn same_hosts(mesh: &Mesh, found: &mut Vec<Finding>) {
+fn host_conflicts(mesh: &Mesh, found: &mut Vec<Finding>) {
     let mut by_host: BTreeMap<(&str, &str), Vec<&Arc<Routing>>> = BTreeMap::new();
     for routing in mesh.routings().all() {
         for gateway in &routing.gateways {
@@ -259,7 +259,7 @@ fn same_hosts(mesh: &Mesh, found: &mut Vec<Finding>) {
             continue;
         }
         if gateway == MESH_GATEWAY {
-            let meet = |one: &Visibility, other: &Visibility| match (one, other) {
+            let overlaps = |one: &Visibility, other: &Visibility| match (one, other) {
                 (Visibility::In(one), Visibility::In(other)) => !one.is_disjoint(other),
                 (Visibility::Nowhere, _) | (_, Visibility::Nowhere) => false,
                 _ => true,
@@ -271,7 +271,7 @@ fn same_hosts(mesh: &Mesh, found: &mut Vec<Finding>) {
             let others: Vec<_> = with_http
                 .iter()
                 .skip(1)
-                .filter(|it| meet(&first.visibility, &it.visibility))
+                .filter(|it| overlaps(&first.visibility, &it.visibility))
                 .filter(|it| {
                     it.key.namespace == first.key.namespace || !(is_local(first) || is_local(it))
                 })
@@ -283,16 +283,16 @@ fn same_hosts(mesh: &Mesh, found: &mut Vec<Finding>) {
             let mut names: BTreeSet<String> = others.iter().map(|it| it.key.to_string()).collect();
             names.insert(first.key.to_string());
             let names = names.into_iter().collect::<Vec<_>>().join(", ");
-            for (place, routing) in [first].into_iter().chain(others).enumerate() {
-                let mut mine = Findings::of("VirtualService", &routing.key);
-                mine.add(
+            for (position, routing) in [first].into_iter().chain(others).enumerate() {
+                let mut object_findings = Findings::of("VirtualService", &routing.key);
+                object_findings.add(
                     Concern::Conflict,
                     "IST0109",
                     "ConflictingMeshGatewayVirtualServiceHosts",
                     format!("VirtualServices {names} have the same host {host} in the mesh; the oldest, {}, has it: put them into one", first.key),
                 );
-                if place > 0 {
-                    mine.add(
+                if position > 0 {
+                    object_findings.add(
                         Concern::Shadowed,
                         "",
                         "HostTaken",
@@ -302,26 +302,27 @@ fn same_hosts(mesh: &Mesh, found: &mut Vec<Finding>) {
                         ),
                     );
                 }
-                found.append(&mut mine.found);
+                found.append(&mut object_findings.found);
             }
             continue;
         }
         let mut before: Option<&ObjectKey> = None;
         for routing in with_http {
-            let catches = routing.spec.http.iter().any(|route| {
-                route.r#match.is_empty() || route.r#match.iter().any(takes_everything)
-            });
-            if let (Some(before), true) = (before, catches) {
-                let mut mine = Findings::of("VirtualService", &routing.key);
-                mine.add(
+            let has_catch_all =
+                routing.spec.http.iter().any(|route| {
+                    route.r#match.is_empty() || route.r#match.iter().any(is_catch_all)
+                });
+            if let (Some(before), true) = (before, has_catch_all) {
+                let mut object_findings = Findings::of("VirtualService", &routing.key);
+                object_findings.add(
                     Concern::Shadowed,
                     "IST0130",
                     "VirtualServiceUnreachableRule",
                     format!("On gateway {gateway} the route for all requests to {host} is never reached: VirtualService {before} has one, and is older"),
                 );
-                found.append(&mut mine.found);
+                found.append(&mut object_findings.found);
             }
-            if catches && before.is_none() {
+            if has_catch_all && before.is_none() {
                 before = Some(&routing.key);
             }
         }

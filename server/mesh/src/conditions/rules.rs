@@ -24,9 +24,9 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
     });
     let mut subsets: BTreeMap<(String, String, String), &ObjectKey> = BTreeMap::new();
     for (key, object) in in_order {
-        let mut mine = Findings::of("DestinationRule", key);
+        let mut object_findings = Findings::of("DestinationRule", key);
         let host = host::resolve(&object.spec.host, &key.namespace);
-        let meant: Vec<_> = match host::is_wildcard(&host) {
+        let matched: Vec<_> = match host::is_wildcard(&host) {
             true => {
                 let all = view
                     .registry
@@ -38,8 +38,8 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             }
             false => service(mesh, &host, &key.namespace).into_iter().collect(),
         };
-        if meant.is_empty() {
-            mine.add(
+        if matched.is_empty() {
+            object_findings.add(
                 Concern::Unresolved,
                 "IST0174",
                 "UnknownDestinationRuleHost",
@@ -49,7 +49,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
         for subset in &object.spec.subsets {
             let slot = (key.namespace.clone(), host.clone(), subset.name.clone());
             match subsets.get(&slot) {
-                Some(before) => mine.add(
+                Some(before) => object_findings.add(
                     Concern::Shadowed,
                     "",
                     "SubsetTaken",
@@ -63,11 +63,11 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 ),
                 None => drop(subsets.insert(slot, key)),
             }
-            let selects_some = meant
+            let selects_some = matched
                 .iter()
                 .any(|service| has_subset(view, service, subset));
-            if !meant.is_empty() && !selects_some {
-                mine.add(
+            if !matched.is_empty() && !selects_some {
+                object_findings.add(
                     Concern::Unresolved,
                     "IST0173",
                     "DestinationRuleSubsetNotSelectPods",
@@ -89,7 +89,7 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
                 .is_some_and(|it| it.spec.traffic_policy.is_some())
             && object.spec.workload_selector.is_none()
         {
-            mine.add(
+            object_findings.add(
                 Concern::Conflict,
                 "",
                 "TrafficPolicyTaken",
@@ -104,9 +104,9 @@ pub fn findings(mesh: &Mesh) -> Vec<Finding> {
             .iter()
             .filter_map(|it| it.traffic_policy.as_ref());
         for policy in own.chain(of_subsets) {
-            transport(view, policy, &host, &mut mine);
+            transport(view, policy, &host, &mut object_findings);
         }
-        found.append(&mut mine.found);
+        found.append(&mut object_findings.found);
     }
     found
 }
@@ -151,7 +151,7 @@ fn transport(view: &View, policy: &TrafficPolicy, host: &str, found: &mut Findin
         .iter()
         .filter_map(|it| it.tls.as_ref());
     for settings in policy.tls.iter().chain(of_ports) {
-        if settings.mode == ClientTlsMode::IstioMutual && view.authority().is_none() {
+        if settings.mode == ClientTlsMode::IstioMutual && view.signing_ca().is_none() {
             found.add(
                 Concern::Limited,
                 "",

@@ -15,7 +15,7 @@ use crate::mesh::Mesh;
 
 /// A status to be written, and what to tell about it.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Due {
+pub struct StatusUpdate {
     pub kind: &'static Kind,
     pub key: ObjectKey,
     /// Of the object that was looked at: a write to another is a mistake.
@@ -28,21 +28,21 @@ pub struct Due {
 }
 
 /// The statuses that differ from what is to be said. `now` dates conditions that turn.
-pub fn due(mesh: &Mesh, now: Timestamp) -> Vec<Due> {
+pub fn pending_updates(mesh: &Mesh, now: Timestamp) -> Vec<StatusUpdate> {
     let mut found = by_object(mesh);
     let mut due = Vec::new();
     let view = mesh.view();
-    let mut look = |kind: &'static str,
-                    key: &ObjectKey,
-                    metadata: &ObjectMeta,
-                    status: Option<&istio::Status>| {
+    let mut visit = |kind: &'static str,
+                     key: &ObjectKey,
+                     metadata: &ObjectMeta,
+                     status: Option<&istio::Status>| {
         let findings = found.remove(&(kind, key.clone())).unwrap_or_default();
-        due.extend(of_object(kind, key, metadata, status, &findings, now));
+        due.extend(status_update(kind, key, metadata, status, &findings, now));
     };
     macro_rules! each {
         ($kind:literal, $objects:expr) => {
             for (key, object) in &$objects {
-                look($kind, key, &object.metadata, object.status.as_ref());
+                visit($kind, key, &object.metadata, object.status.as_ref());
             }
         };
     }
@@ -60,7 +60,7 @@ pub fn due(mesh: &Mesh, now: Timestamp) -> Vec<Due> {
     each!("ServiceRoleBinding", view.role_bindings);
     each!("Telemetry", view.telemetries);
     for (key, object) in &view.authentication_policies {
-        look(
+        visit(
             super::policies::policy_kind(key),
             key,
             &object.metadata,
@@ -78,7 +78,7 @@ pub const CONTROLLER: &str = "mesh-conditions";
 /// API's objects need. Empty at a fixpoint.
 pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
     let mut plan = Plan::default();
-    for due in due(mesh, now) {
+    for due in pending_updates(mesh, now) {
         let regarding = Regarding {
             kind: due.kind.clone(),
             namespace: due.key.namespace.clone(),
@@ -132,48 +132,53 @@ pub fn plan(mesh: &Mesh, now: Timestamp) -> Plan {
 }
 
 /// The newest version of a kind, under which statuses are written.
-fn row(kind: &'static str) -> Option<&'static Kind> {
+fn status_kind(kind: &'static str) -> Option<&'static Kind> {
     let mut all = Mesh::watched().iter().copied();
-    all.find(|known| known.kind() == kind && known.group() != istio::gateway_api::GROUP)
+    all.find(|existing| existing.kind() == kind && existing.group() != istio::gateway_api::GROUP)
 }
 
-fn of_object(
+fn status_update(
     kind: &'static str,
     key: &ObjectKey,
     metadata: &ObjectMeta,
     status: Option<&istio::Status>,
     findings: &[Finding],
     now: Timestamp,
-) -> Option<Due> {
+) -> Option<StatusUpdate> {
     let before = status.cloned().unwrap_or_default();
     let mut after = before.clone();
     let mut warnings = Vec::new();
     for concern in Concern::ALL {
-        let (name, bad) = concern.condition();
-        let mine: Vec<&Finding> = findings.iter().filter(|it| it.concern == concern).collect();
-        let known = before.conditions.iter().position(|it| it.r#type == name);
-        let wanted = match (mine.first(), known) {
+        let (name, failing_status) = concern.condition();
+        let matching: Vec<&Finding> = findings.iter().filter(|it| it.concern == concern).collect();
+        let existing = before.conditions.iter().position(|it| it.r#type == name);
+        let wanted = match (matching.first(), existing) {
             (None, None) => continue,
             (Some(first), _) => {
-                let messages: Vec<String> = mine.iter().map(|it| worded(it)).collect();
-                (bad, first.reason, messages.join("; "))
+                let messages: Vec<String> =
+                    matching.iter().map(|it| message_with_code(it)).collect();
+                (failing_status, first.reason, messages.join("; "))
             }
             (None, Some(_)) => {
-                let good = if bad == "True" { "False" } else { "True" };
-                (good, "AllGood", String::new())
+                let passing_status = if failing_status == "True" {
+                    "False"
+                } else {
+                    "True"
+                };
+                (passing_status, "AllGood", String::new())
             }
         };
-        let told = known.map(|place| before.conditions[place].message.clone());
-        let told = told.unwrap_or_default();
-        for finding in &mine {
-            if !told.contains(&worded(finding)) {
-                warnings.push((finding.reason, worded(finding)));
+        let previous_message = existing.map(|index| before.conditions[index].message.clone());
+        let previous_message = previous_message.unwrap_or_default();
+        for finding in &matching {
+            if !previous_message.contains(&message_with_code(finding)) {
+                warnings.push((finding.reason, message_with_code(finding)));
             }
         }
         let (state, reason, message) = wanted;
-        match known {
-            Some(place) => {
-                let condition = &mut after.conditions[place];
+        match existing {
+            Some(index) => {
+                let condition = &mut after.conditions[index];
                 if condition.status != state {
                     condition.last_transition_time = Some(now.to_string());
                 }
@@ -203,8 +208,8 @@ fn of_object(
     if after == before {
         return None;
     }
-    Some(Due {
-        kind: row(kind)?,
+    Some(StatusUpdate {
+        kind: status_kind(kind)?,
         key: key.clone(),
         uid: metadata.uid.clone().unwrap_or_default(),
         resource_version: metadata.resource_version.clone().unwrap_or_default(),
@@ -213,7 +218,7 @@ fn of_object(
     })
 }
 
-fn worded(finding: &Finding) -> String {
+fn message_with_code(finding: &Finding) -> String {
     match finding.code {
         "" => finding.message.clone(),
         code => format!("[{code}] {}", finding.message),

@@ -3,17 +3,17 @@
 use std::net::{IpAddr, SocketAddr};
 
 use trireme_model::istio::AuthorizationAction;
-use trireme_proxy_core::access::{self, Asking};
 use trireme_proxy_core::config::{
-    AccessAction, AccessRules, Filter, FilterChain, Guard, HttpFilter,
+    AccessAction, AccessRules, Filter, FilterChain, HttpFilter, NetworkAuthzFilter,
 };
 use trireme_proxy_core::exchange::PeerCertificate;
+use trireme_proxy_core::jwt;
 use trireme_proxy_core::metadata::Metadata;
-use trireme_proxy_core::token;
+use trireme_proxy_core::rbac::{self, RbacContext};
 use trireme_xds::parse::{self, Parsed};
 
 use super::{Explanation, Request};
-use crate::authentication::origins::Seat;
+use crate::authentication::origins::WorkloadPort;
 use crate::authorization::{self, roles};
 use crate::conditions::policy_kind;
 use crate::mesh::Mesh;
@@ -22,7 +22,7 @@ use crate::workload::Workload;
 use crate::{Kind, ObjectKey, gateway, listener};
 
 /// A request at the proxy of a workload.
-pub struct Visit<'a> {
+pub struct AccessCheck<'a> {
     mesh: &'a Mesh,
     host: &'a Workload,
     pub request: Request,
@@ -39,15 +39,15 @@ pub fn address(workload: &Workload) -> IpAddr {
 }
 
 /// The Policy of Istio 1.4 that holds there, as people say it.
-pub fn former_policy(mesh: &Mesh, seat: Seat<'_>) -> Option<String> {
-    let key = ObjectKey::of(&seat.policy(mesh.view())?.metadata);
+pub fn legacy_policy(mesh: &Mesh, workload_port: WorkloadPort<'_>) -> Option<String> {
+    let key = ObjectKey::of(&workload_port.policy(mesh.view())?.metadata);
     Some(format!("{} {key}", policy_kind(&key)))
 }
 
-impl<'a> Visit<'a> {
+impl<'a> AccessCheck<'a> {
     /// By somebody unknown.
-    pub fn new(mesh: &'a Mesh, host: &'a Workload, request: &Request) -> Visit<'a> {
-        Visit {
+    pub fn new(mesh: &'a Mesh, host: &'a Workload, request: &Request) -> AccessCheck<'a> {
+        AccessCheck {
             mesh,
             host,
             request: request.clone(),
@@ -60,34 +60,34 @@ impl<'a> Visit<'a> {
     }
 
     fn chains(&self, name: &str) -> Vec<FilterChain> {
-        let made = self.mesh.generate(
+        let generated = self.mesh.generate(
             self.host,
             Kind::Listener,
             &Subscription::Names([name.to_owned()].into()),
         );
-        match made.first().map(|it| parse::resource(&it.body)) {
+        match generated.first().map(|it| parse::resource(&it.body)) {
             Some(Ok(Parsed::Listener(listener))) => listener.filter_chains.to_vec(),
             _ => Vec::new(),
         }
     }
 
     /// The refusal, if there is one, at the port that has these routes.
-    pub fn at_gateway(&mut self, routes: &str, told: &mut Explanation) -> Option<String> {
+    pub fn at_gateway(&mut self, routes: &str, explanation: &mut Explanation) -> Option<String> {
         let mut all = gateway::servers(self.mesh.view(), self.host).into_iter();
         let ((bind, port), _) =
             all.find(|(_, servers)| servers.iter().any(|it| it.route_name == routes))?;
         self.port = port;
         let chains = self.chains(&listener::name(&bind, port));
-        self.pass(
+        self.run_filters(
             chains
                 .iter()
                 .find(|it| matches!(it.filter, Filter::Http(_)))?,
-            told,
+            explanation,
         )
     }
 
     /// The same at a sidecar.
-    pub fn at_sidecar(&mut self, told: &mut Explanation) -> Option<String> {
+    pub fn at_sidecar(&mut self, explanation: &mut Explanation) -> Option<String> {
         let chains = self.chains(listener::VIRTUAL_INBOUND);
         let of = |port: Option<u32>| {
             let there = chains
@@ -97,36 +97,43 @@ impl<'a> Visit<'a> {
             there.min_by_key(|it| matches!(it.filter, Filter::Http(_)) == self.request.head.https)
         };
         let chain = of(Some(self.port)).or_else(|| of(None))?;
-        self.pass(chain, told)
+        self.run_filters(chain, explanation)
     }
 
-    fn pass(&mut self, chain: &FilterChain, told: &mut Explanation) -> Option<String> {
+    fn run_filters(
+        &mut self,
+        chain: &FilterChain,
+        explanation: &mut Explanation,
+    ) -> Option<String> {
         let Filter::Http(manager) = &chain.filter else {
             self.is_http = false;
             return chain
                 .access
                 .iter()
-                .find_map(|guard| self.guard(guard, told));
+                .find_map(|guard| self.guard(guard, explanation));
         };
         manager.filters.iter().find_map(|filter| match filter {
-            HttpFilter::Access { rules, .. } => self.rules(rules, told),
-            HttpFilter::Trial { trial, .. } => self.guard(&Guard::Trial(trial.clone()), told),
-            HttpFilter::Authorizer { authorizer, .. } => {
-                self.guard(&Guard::Authorizer(authorizer.clone()), told)
+            HttpFilter::Rbac { rules, .. } => self.rules(rules, explanation),
+            HttpFilter::ShadowRbac { shadow: trial, .. } => {
+                self.guard(&NetworkAuthzFilter::Shadow(trial.clone()), explanation)
             }
-            HttpFilter::Tokens { rules, .. } => {
+            HttpFilter::ExtAuthz { authorizer, .. } => self.guard(
+                &NetworkAuthzFilter::Authorizer(authorizer.clone()),
+                explanation,
+            ),
+            HttpFilter::JwtAuthn { rules, .. } => {
                 let Request {
                     head, now_seconds, ..
                 } = &mut self.request;
-                let checked = token::check(rules, head, &mut self.metadata, *now_seconds);
+                let checked = jwt::authenticate(rules, head, &mut self.metadata, *now_seconds);
                 let objects = self.issuers();
                 let result = checked
                     .as_ref()
                     .map_or_else(ToString::to_string, |_| "none is bad, or missed".to_owned());
-                told.add(self.at("tokens"), result, Some(&objects));
+                explanation.add(self.at("tokens"), result, Some(&objects));
                 checked
                     .err()
-                    .map(|fault| format!("{}: {fault}, by {objects}", fault.status()))
+                    .map(|error| format!("{}: {error}, by {objects}", error.status()))
             }
             _ => None,
         })
@@ -136,9 +143,9 @@ impl<'a> Visit<'a> {
         format!("{what} at {}", self.host.key())
     }
 
-    fn asking(&self) -> Asking<'_> {
+    fn rbac_request(&self) -> RbacContext<'_> {
         let head = &self.request.head;
-        Asking {
+        RbacContext {
             head: self.is_http.then_some(head),
             peer: self.peer,
             client: self.peer,
@@ -150,84 +157,94 @@ impl<'a> Visit<'a> {
         }
     }
 
-    fn guard(&mut self, guard: &Guard, told: &mut Explanation) -> Option<String> {
+    fn guard(
+        &mut self,
+        guard: &NetworkAuthzFilter,
+        explanation: &mut Explanation,
+    ) -> Option<String> {
         match guard {
-            Guard::Rules(rules) => return self.rules(rules, told),
-            Guard::Trial(trial) => {
-                let tried = access::try_out(trial, &self.asking());
-                tried.note(
+            NetworkAuthzFilter::Rules(rules) => return self.rules(rules, explanation),
+            NetworkAuthzFilter::Shadow(trial) => {
+                let shadow = rbac::evaluate_shadow(trial, &self.rbac_request());
+                shadow.write_metadata(
                     if self.is_http {
-                        access::OF_REQUESTS
+                        rbac::HTTP_FILTER_NAME
                     } else {
-                        access::OF_CONNECTIONS
+                        rbac::NETWORK_FILTER_NAME
                     },
                     &mut self.metadata,
                 );
-                let is_dry = tried.prefix.contains("dry_run");
+                let is_dry = shadow.prefix.contains("dry_run");
                 let result = if is_dry {
                     "would be refused, but this is a dry run"
                 } else {
                     "is left to a provider"
                 };
-                if tried.denied {
-                    let named = tried.policy.as_deref().and_then(authorization::origin);
-                    let objects = named.map_or_else(|| self.allowing(true), |(object, _)| object);
-                    told.add(self.at("access"), result, Some(&objects));
+                if shadow.denied {
+                    let named = shadow.policy.as_deref().and_then(authorization::origin);
+                    let objects =
+                        named.map_or_else(|| self.allow_sources(true), |(object, _)| object);
+                    explanation.add(self.at("access"), result, Some(&objects));
                 }
             }
-            Guard::Authorizer(authorizer) if authorizer.is_asked(&self.metadata) => {
-                told.add(
+            NetworkAuthzFilter::Authorizer(authorizer) if authorizer.applies_to(&self.metadata) => {
+                explanation.add(
                     "  provider",
                     format!("{} is asked, and may refuse", authorizer.callee.cluster),
                     None,
                 );
             }
-            Guard::Authorizer(_) => {}
+            NetworkAuthzFilter::Authorizer(_) => {}
         }
         None
     }
 
-    fn rules(&self, rules: &AccessRules, told: &mut Explanation) -> Option<String> {
-        let Some(words) = access::refusal(rules, &self.asking()) else {
+    fn rules(&self, rules: &AccessRules, explanation: &mut Explanation) -> Option<String> {
+        let Some(details) = rbac::denial_details(rules, &self.rbac_request()) else {
             if rules.action == AccessAction::Allow {
-                told.add(self.at("access"), "allowed", Some(&self.allowing(false)));
+                explanation.add(
+                    self.at("access"),
+                    "allowed",
+                    Some(&self.allow_sources(false)),
+                );
             }
             return None;
         };
-        let (why, objects) = match authorization::origin(&words) {
-            Some((object, _)) if words.contains("istio-ext-authz(") => {
+        let (reason, objects) = match authorization::origin(&details) {
+            Some((object, _)) if details.contains("istio-ext-authz(") => {
                 ("there is no provider to ask for".to_owned(), object)
             }
             Some((object, rule)) => (format!("denied by rules[{rule}] of"), object),
-            None if rules.action == AccessAction::Allow => {
-                ("allowed by no rule of".to_owned(), self.allowing(false))
-            }
+            None if rules.action == AccessAction::Allow => (
+                "allowed by no rule of".to_owned(),
+                self.allow_sources(false),
+            ),
             None => (
                 "no token can be checked here for".to_owned(),
                 self.issuers(),
             ),
         };
-        let who = self.certificate.as_ref().and_then(|it| it.uris.first());
-        let who = who.map_or("a client without a certificate", |it| it);
-        told.add(
+        let client = self.certificate.as_ref().and_then(|it| it.uris.first());
+        let client = client.map_or("a client without a certificate", |it| it);
+        explanation.add(
             self.at("access"),
-            format!("refused to {who}"),
+            format!("refused to {client}"),
             Some(&objects),
         );
         Some(format!(
-            "{}: {why} {objects}",
+            "{}: {reason} {objects}",
             if self.is_http { "403" } else { "closed" }
         ))
     }
 
     /// The objects that say who is allowed.
-    fn allowing(&self, tried: bool) -> String {
+    fn allow_sources(&self, shadow: bool) -> String {
         let view = self.mesh.view();
-        let policies =
-            authorization::policies(view, self.host, AuthorizationAction::Allow, tried).into_iter();
+        let policies = authorization::policies(view, self.host, AuthorizationAction::Allow, shadow)
+            .into_iter();
         let names =
             policies.map(|it| format!("AuthorizationPolicy {}", ObjectKey::of(&it.metadata)));
-        let roles = roles::allowed(view, self.host, self.port, true, tried);
+        let roles = roles::allowed(view, self.host, self.port, true, shadow);
         let roles = roles.map(|_| {
             format!(
                 "the ServiceRoleBindings of {}, which ClusterRbacConfig default asks for",
@@ -244,7 +261,7 @@ impl<'a> Visit<'a> {
             .targeting(&view.request_authentications, self.host)
             .into_iter();
         let names = all.map(|it| format!("RequestAuthentication {}", ObjectKey::of(&it.metadata)));
-        let former = former_policy(self.mesh, Seat::of(view, self.host, self.port));
-        names.chain(former).collect::<Vec<_>>().join(", ")
+        let legacy = legacy_policy(self.mesh, WorkloadPort::of(view, self.host, self.port));
+        names.chain(legacy).collect::<Vec<_>>().join(", ")
     }
 }

@@ -3,7 +3,7 @@
 use trireme_proxy_core::config::{FaultAbort, FaultDelay, FaultPolicy, Fraction};
 use trireme_xds::metadata;
 
-use super::{Explanation, length};
+use super::{Explanation, format_duration};
 use crate::Kind;
 use crate::cluster::{BLACK_HOLE, PASSTHROUGH};
 use crate::mesh::Mesh;
@@ -11,23 +11,25 @@ use crate::proto::{cluster as pb, core, endpoint, protobuf, route};
 use crate::resource::Subscription;
 use crate::workload::Workload;
 
-pub fn fault(fault: &FaultPolicy, object: Option<&str>, told: &mut Explanation) {
+pub fn fault(fault: &FaultPolicy, object: Option<&str>, explanation: &mut Explanation) {
     match &fault.delay {
-        Some(FaultDelay::Fixed { delay, share }) => told.add(
+        Some(FaultDelay::Fixed { delay, share }) => explanation.add(
             "fault",
             format!("delays {} of requests by {delay:?}", percent(*share)),
             object,
         ),
-        Some(FaultDelay::Header { .. }) => told.add("fault", "delays as a header asks", object),
+        Some(FaultDelay::Header { .. }) => {
+            explanation.add("fault", "delays as a header asks", object)
+        }
         None => {}
     }
     match &fault.abort {
-        Some(FaultAbort::Http { status, share }) => told.add(
+        Some(FaultAbort::Http { status, share }) => explanation.add(
             "fault",
             format!("answers {} of requests with {status}", percent(*share)),
             object,
         ),
-        Some(FaultAbort::Grpc { status, share }) => told.add(
+        Some(FaultAbort::Grpc { status, share }) => explanation.add(
             "fault",
             format!(
                 "answers {} of requests with gRPC status {status}",
@@ -35,7 +37,9 @@ pub fn fault(fault: &FaultPolicy, object: Option<&str>, told: &mut Explanation) 
             ),
             object,
         ),
-        Some(FaultAbort::Header { .. }) => told.add("fault", "aborts as a header asks", object),
+        Some(FaultAbort::Header { .. }) => {
+            explanation.add("fault", "aborts as a header asks", object)
+        }
         None => {}
     }
 }
@@ -45,14 +49,14 @@ fn percent(share: Fraction) -> String {
     format!("{percent} %")
 }
 
-pub fn policies(action: &route::RouteAction, object: Option<&str>, told: &mut Explanation) {
+pub fn policies(action: &route::RouteAction, object: Option<&str>, explanation: &mut Explanation) {
     let timeout = action
         .timeout
         .as_ref()
         .filter(|it| it.seconds != 0 || it.nanos != 0);
-    told.add(
+    explanation.add(
         "timeout",
-        timeout.map_or_else(|| "none".to_owned(), length),
+        timeout.map_or_else(|| "none".to_owned(), format_duration),
         object.filter(|_| timeout.is_some()),
     );
     let retries = match &action.retry_policy {
@@ -65,8 +69,8 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, told: &mut Ex
                 .map(u32::to_string)
                 .collect();
             let per_try = retry.per_try_timeout.as_ref();
-            let per_try = per_try.map(|it| format!(", each at most {}", length(it)));
-            let elsewhere = match retry.retry_host_predicate.is_empty() {
+            let per_try = per_try.map(|it| format!(", each at most {}", format_duration(it)));
+            let other_hosts = match retry.retry_host_predicate.is_empty() {
                 true => "",
                 false => ", on hosts not tried before",
             };
@@ -75,18 +79,18 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, told: &mut Ex
                 false => format!(" ({})", codes.join(", ")),
             };
             format!(
-                "{count} on {}{codes}{}{elsewhere}",
-                crate::unreached::conditions(retry),
+                "{count} on {}{codes}{}{other_hosts}",
+                crate::app_unreachable::user_conditions(retry),
                 per_try.unwrap_or_default()
             )
         }
     };
-    told.add("retries", retries, object);
+    explanation.add("retries", retries, object);
     for mirror in &action.request_mirror_policies {
-        told.add("mirror", format!("copies go to {}", mirror.cluster), object);
+        explanation.add("mirror", format!("copies go to {}", mirror.cluster), object);
     }
     if !action.prefix_rewrite.is_empty() {
-        told.add(
+        explanation.add(
             "rewrite",
             format!("path prefix becomes {}", action.prefix_rewrite),
             object,
@@ -95,29 +99,34 @@ pub fn policies(action: &route::RouteAction, object: Option<&str>, told: &mut Ex
     if let Some(route::route_action::HostRewriteSpecifier::HostRewriteLiteral(host)) =
         &action.host_rewrite_specifier
     {
-        told.add("rewrite", format!("authority becomes {host}"), object);
+        explanation.add("rewrite", format!("authority becomes {host}"), object);
     }
 }
 
 /// Every cluster of the route, also those that this request does not go to.
-pub fn all(mesh: &Mesh, workload: &Workload, action: &route::RouteAction, told: &mut Explanation) {
+pub fn clusters(
+    mesh: &Mesh,
+    workload: &Workload,
+    action: &route::RouteAction,
+    explanation: &mut Explanation,
+) {
     use route::route_action::ClusterSpecifier;
     match &action.cluster_specifier {
-        Some(ClusterSpecifier::Cluster(name)) => cluster(mesh, workload, name, None, told),
+        Some(ClusterSpecifier::Cluster(name)) => cluster(mesh, workload, name, None, explanation),
         Some(ClusterSpecifier::WeightedClusters(many)) => {
             for one in &many.clusters {
                 let weight = one.weight.as_ref().map_or(0, |it| it.value);
-                cluster(mesh, workload, &one.name, Some(weight), told);
+                cluster(mesh, workload, &one.name, Some(weight), explanation);
             }
         }
         _ => {}
     }
 }
 
-fn made(mesh: &Mesh, workload: &Workload, name: &str) -> Option<pb::Cluster> {
+fn generated_cluster(mesh: &Mesh, workload: &Workload, name: &str) -> Option<pb::Cluster> {
     let names = Subscription::Names([name.to_owned()].into());
-    let made = mesh.generate(workload, Kind::Cluster, &names);
-    trireme_xds::unpack(&made.first()?.body).ok()
+    let generated = mesh.generate(workload, Kind::Cluster, &names);
+    trireme_xds::unpack(&generated.first()?.body).ok()
 }
 
 pub fn cluster(
@@ -125,38 +134,38 @@ pub fn cluster(
     workload: &Workload,
     name: &str,
     weight: Option<u32>,
-    told: &mut Explanation,
+    explanation: &mut Explanation,
 ) {
     let what = match weight {
         Some(weight) => format!("cluster {name} (weight {weight})"),
         None => format!("cluster {name}"),
     };
-    let Some(message) = made(mesh, workload, name) else {
-        told.add(what, "is not there: 503 NC", None);
+    let Some(message) = generated_cluster(mesh, workload, name) else {
+        explanation.add(what, "is not there: 503 NC", None);
         return;
     };
     let object = metadata::object(message.metadata.as_ref());
     let policy = pb::cluster::LbPolicy::try_from(message.lb_policy);
     let policy = policy.map_or("?", |it| it.as_str_name());
-    told.add(what, format!("balanced by {policy}"), object);
+    explanation.add(what, format!("balanced by {policy}"), object);
     let limits = message
         .circuit_breakers
         .iter()
         .flat_map(|it| &it.thresholds);
     for limits in limits {
-        let shown = [
+        let parts = [
             ("connections", &limits.max_connections),
             ("pending requests", &limits.max_pending_requests),
             ("requests", &limits.max_requests),
             ("retries", &limits.max_retries),
         ];
-        let shown = shown.into_iter().filter_map(|(of, limit)| {
+        let parts = parts.into_iter().filter_map(|(of, limit)| {
             let limit: &protobuf::UInt32Value = limit.as_ref()?;
             (limit.value != u32::MAX).then(|| format!("{} {of}", limit.value))
         });
-        let shown: Vec<String> = shown.collect();
-        if !shown.is_empty() {
-            told.add("  breaker", format!("at most {}", shown.join(", ")), object);
+        let parts: Vec<String> = parts.collect();
+        if !parts.is_empty() {
+            explanation.add("  breaker", format!("at most {}", parts.join(", ")), object);
         }
     }
     if let Some(outlier) = &message.outlier_detection {
@@ -175,12 +184,12 @@ pub fn cluster(
         let base = outlier
             .base_ejection_time
             .as_ref()
-            .map_or("30s".to_owned(), length);
+            .map_or("30s".to_owned(), format_duration);
         let cap = outlier
             .max_ejection_percent
             .as_ref()
             .map_or(10, |it| it.value);
-        told.add(
+        explanation.add(
             "  ejection",
             format!(
                 "after {}, for {base}, at most {cap}% of hosts",
@@ -190,9 +199,9 @@ pub fn cluster(
         );
     }
     if message.transport_socket.is_some() {
-        told.add("  transport", "TLS is begun by the proxy", object);
+        explanation.add("  transport", "TLS is begun by the proxy", object);
     }
-    told.add("  endpoints", endpoints(mesh, workload, &message), None);
+    explanation.add("  endpoints", endpoints(mesh, workload, &message), None);
 }
 
 fn assignment(
@@ -204,12 +213,12 @@ fn assignment(
         return Some(load.clone());
     }
     let name = message.eds_cluster_config.as_ref()?.service_name.clone();
-    let made = mesh.generate(
+    let generated = mesh.generate(
         workload,
         Kind::Endpoint,
         &Subscription::Names([name].into()),
     );
-    trireme_xds::unpack(&made.first()?.body).ok()
+    trireme_xds::unpack(&generated.first()?.body).ok()
 }
 
 fn endpoints(mesh: &Mesh, workload: &Workload, message: &pb::Cluster) -> String {
@@ -220,9 +229,9 @@ fn endpoints(mesh: &Mesh, workload: &Workload, message: &pb::Cluster) -> String 
         return "the address that the client chose".to_owned();
     };
     let mut shown = Vec::new();
-    for place in &load.endpoints {
-        let addresses: Vec<String> = place.lb_endpoints.iter().filter_map(address).collect();
-        let somewhere = place.locality.as_ref().and_then(|it| {
+    for group in &load.endpoints {
+        let addresses: Vec<String> = group.lb_endpoints.iter().filter_map(address).collect();
+        let locality = group.locality.as_ref().and_then(|it| {
             let parts = [&it.region, &it.zone, &it.sub_zone];
             let parts: Vec<&str> = parts
                 .iter()
@@ -231,14 +240,14 @@ fn endpoints(mesh: &Mesh, workload: &Workload, message: &pb::Cluster) -> String 
                 .collect();
             (!parts.is_empty()).then(|| format!(" in {}", parts.join("/")))
         });
-        let order = match place.priority {
+        let order = match group.priority {
             0 => String::new(),
             later => format!(" (priority {later})"),
         };
         shown.push(format!(
             "{}{}{order}",
             addresses.join(" "),
-            somewhere.unwrap_or_default()
+            locality.unwrap_or_default()
         ));
     }
     match shown.is_empty() {
@@ -268,7 +277,7 @@ pub fn outcome(mesh: &Mesh, workload: &Workload, cluster: &str) -> String {
     if cluster == PASSTHROUGH {
         return "goes straight out to the address that the client chose".to_owned();
     }
-    let Some(message) = made(mesh, workload, cluster) else {
+    let Some(message) = generated_cluster(mesh, workload, cluster) else {
         return format!("503: cluster {cluster} is not there (NC)");
     };
     match assignment(mesh, workload, &message) {

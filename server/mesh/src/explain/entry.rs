@@ -1,6 +1,6 @@
 //! How a request gets into its proxy: whose address the client connects to, and which listener takes it.
 
-use super::arrival::Showing;
+use super::inbound::ClientMtls;
 use super::{Explanation, Request};
 use crate::host;
 use crate::listener::{VIRTUAL_OUTBOUND, name};
@@ -18,7 +18,7 @@ pub enum Entry {
     Routes(String),
     /// Weight and name of each.
     Clusters(Vec<(u32, String)>),
-    Nothing(String),
+    Unhandled(String),
 }
 
 pub fn find(
@@ -26,16 +26,16 @@ pub fn find(
     scope: &Scope,
     workload: &Workload,
     request: &Request,
-    told: &mut Explanation,
+    explanation: &mut Explanation,
 ) -> Entry {
-    let who = format!("{}/{}", workload.namespace, workload.name);
+    let workload_name = format!("{}/{}", workload.namespace, workload.name);
     match workload.role {
-        Role::Router => return at_gateway(mesh, workload, request, told),
+        Role::Router => return at_gateway(mesh, workload, request, explanation),
         Role::Grpc => {
-            let service = named(scope, workload, &request.host);
+            let service = resolve_service(scope, workload, &request.host);
             return match service {
                 Some(service) => Entry::Routes(cluster::name(request.port, "", &service.host)),
-                None => Entry::Nothing(format!("no service has the name {}", request.host)),
+                None => Entry::Unhandled(format!("no service has the name {}", request.host)),
             };
         }
         Role::Sidecar => {}
@@ -43,20 +43,20 @@ pub fn find(
     if let Some(sidecar) = &scope.sidecar {
         let key = crate::ObjectKey::of(&sidecar.metadata);
         let reference = crate::reference("Sidecar", &key);
-        told.add(
-            format!("workload {who}"),
+        explanation.add(
+            format!("workload {workload_name}"),
             format!("sees {} hosts", scope.services.len()),
             Some(&reference),
         );
     }
-    let service = named(scope, workload, &request.host);
+    let service = resolve_service(scope, workload, &request.host);
     match service {
-        Some(service) => told.add(
+        Some(service) => explanation.add(
             format!("host {}", request.host),
             format!("is the service {} at {}", service.host, service.address()),
             cluster::service_reference(service).as_deref(),
         ),
-        None => told.add(
+        None => explanation.add(
             format!("host {}", request.host),
             "is no service that the workload sees",
             None,
@@ -77,9 +77,9 @@ pub fn find(
         trireme_xds::unpack::<pb::Listener>(&resource.body).ok()
     });
     let Some(listener) = found else {
-        return Entry::Nothing("the proxy has no listener for it".to_owned());
+        return Entry::Unhandled("the proxy has no listener for it".to_owned());
     };
-    take(&listener, request, told)
+    select_chain(&listener, request, explanation)
 }
 
 /// A client without a proxy: its node leads it to an endpoint, whatever rules say.
@@ -88,15 +88,15 @@ pub fn without_proxy(
     scope: &Scope,
     workload: &Workload,
     request: &Request,
-    mut told: Explanation,
+    mut explanation: Explanation,
 ) -> Explanation {
-    let who = format!("{}/{}", workload.namespace, workload.name);
-    told.add(
-        format!("workload {who}"),
+    let workload_name = format!("{}/{}", workload.namespace, workload.name);
+    explanation.add(
+        format!("workload {workload_name}"),
         "has no sidecar: no routes and no rules are in force for what it sends",
         None,
     );
-    let service = named(scope, workload, &request.host);
+    let service = resolve_service(scope, workload, &request.host);
     let port = service.and_then(|service| Some((service, service.port(request.port)?)));
     let Some((service, port)) = port else {
         return match service {
@@ -107,40 +107,44 @@ pub fn without_proxy(
                     .map(|it| it.number.to_string())
                     .collect();
                 let ports = ports.join(", ");
-                told.end(format!("refused: {} has the ports {ports}", service.host))
+                explanation.with_outcome(format!("refused: {} has the ports {ports}", service.host))
             }
-            None => told.end("goes straight to whatever DNS answers"),
+            None => explanation.with_outcome("goes straight to whatever DNS answers"),
         };
     };
     let mut found = crate::endpoint::endpoints(mesh.view(), service, port);
     found.retain(|it| !service.node_local || it.node == workload.node_name);
-    told.add(
+    explanation.add(
         format!("host {}", request.host),
         format!("is the service {} at {}", service.host, service.address()),
         cluster::service_reference(service).as_deref(),
     );
-    if let Some(refusal) = super::arrival::at_endpoints(
+    if let Some(denial) = super::inbound::at_endpoints(
         mesh,
         workload,
         request,
         &found,
-        Showing::Nothing(None),
-        &mut told,
+        ClientMtls::Disabled(None),
+        &mut explanation,
     ) {
-        return told.end(refusal);
+        return explanation.with_outcome(denial);
     }
     match found.len() {
-        0 => told.end("refused: the service has no endpoint that is ready"),
-        1 => told.end(format!(
+        0 => explanation.with_outcome("refused: the service has no endpoint that is ready"),
+        1 => explanation.with_outcome(format!(
             "goes straight to {}:{}",
             found[0].address, found[0].port
         )),
-        many => told.end(format!("goes straight to any of {many} endpoints")),
+        many => explanation.with_outcome(format!("goes straight to any of {many} endpoints")),
     }
 }
 
 /// The service that the client means by a name.
-pub fn named<'a>(scope: &'a Scope, workload: &Workload, text: &str) -> Option<&'a Service> {
+pub fn resolve_service<'a>(
+    scope: &'a Scope,
+    workload: &Workload,
+    text: &str,
+) -> Option<&'a Service> {
     let text = text.to_ascii_lowercase();
     let is = |service: &Service| {
         service.host == text
@@ -157,8 +161,8 @@ pub fn named<'a>(scope: &'a Scope, workload: &Workload, text: &str) -> Option<&'
     })?;
     match found.resolution {
         Resolution::Alias => {
-            let behind = scope.service(&found.external_name);
-            Some(behind.map_or(found, |it| it.as_ref()))
+            let target = scope.service(&found.external_name);
+            Some(target.map_or(found, |it| it.as_ref()))
         }
         _ => Some(found),
     }
@@ -168,21 +172,21 @@ fn at_gateway(
     mesh: &Mesh,
     workload: &Workload,
     request: &Request,
-    told: &mut Explanation,
+    explanation: &mut Explanation,
 ) -> Entry {
     let servers = gateway::servers(mesh.view(), workload);
     let on_port = servers
         .into_iter()
         .find(|(_, servers)| servers.iter().any(|it| it.number == request.port));
     let Some(((bind, port), servers)) = on_port else {
-        return Entry::Nothing(format!(
+        return Entry::Unhandled(format!(
             "no Gateway of this workload has the port {}",
             request.port
         ));
     };
     for server in servers.iter().filter(|it| it.number == request.port) {
         let hosts: Vec<&str> = server.hosts.iter().map(|(_, host)| host.as_str()).collect();
-        told.add(
+        explanation.add(
             format!("port {}", request.port),
             format!("{} for hosts {}", server.protocol, hosts.join(", ")),
             server.reference.as_deref(),
@@ -192,15 +196,19 @@ fn at_gateway(
     let wanted = name(&bind, port);
     let found = listeners.iter().find(|it| it.name == wanted);
     match found.and_then(|it| trireme_xds::unpack::<pb::Listener>(&it.body).ok()) {
-        Some(listener) => take(&listener, request, told),
-        None => Entry::Nothing("nothing is routed there, so the port is closed".to_owned()),
+        Some(listener) => select_chain(&listener, request, explanation),
+        None => Entry::Unhandled("nothing is routed there, so the port is closed".to_owned()),
     }
 }
 
 /// The chain that takes the connection, by the name that the client asks for or by what it speaks.
-fn take(listener: &pb::Listener, request: &Request, told: &mut Explanation) -> Entry {
+fn select_chain(
+    listener: &pb::Listener,
+    request: &Request,
+    explanation: &mut Explanation,
+) -> Entry {
     let https = request.head.https;
-    let asks = |chain: &pb::FilterChain| {
+    let match_rank = |chain: &pb::FilterChain| {
         let Some(matched) = &chain.filter_chain_match else {
             return Some(0);
         };
@@ -224,13 +232,13 @@ fn take(listener: &pb::Listener, request: &Request, told: &mut Explanation) -> E
     };
     let chains = listener.filter_chains.iter();
     let best = chains
-        .filter_map(|chain| Some((asks(chain)?, chain)))
+        .filter_map(|chain| Some((match_rank(chain)?, chain)))
         .max_by_key(|(rank, _)| *rank);
     let chain = best
         .map(|(_, chain)| chain)
         .or(listener.default_filter_chain.as_ref());
     let Some(chain) = chain else {
-        return Entry::Nothing(format!(
+        return Entry::Unhandled(format!(
             "listener {} has nothing for it: reset",
             listener.name
         ));
@@ -242,14 +250,14 @@ fn take(listener: &pb::Listener, request: &Request, told: &mut Explanation) -> E
         _ => None,
     });
     let Some(any) = any else {
-        return Entry::Nothing(format!("listener {} has no filter", listener.name));
+        return Entry::Unhandled(format!("listener {} has no filter", listener.name));
     };
     if let Ok(manager) = trireme_xds::unpack::<hcm::HttpConnectionManager>(any) {
         let routes = match manager.route_specifier {
             Some(hcm::http_connection_manager::RouteSpecifier::Rds(rds)) => rds.route_config_name,
             _ => String::new(),
         };
-        told.add(
+        explanation.add(
             format!("listener {}", listener.name),
             format!("takes it as HTTP, routes {routes}"),
             object,
@@ -258,7 +266,7 @@ fn take(listener: &pb::Listener, request: &Request, told: &mut Explanation) -> E
     }
     use crate::proto::extensions::filters::network::tcp_proxy::v3 as tcp;
     let Ok(proxy) = trireme_xds::unpack::<tcp::TcpProxy>(any) else {
-        return Entry::Nothing(format!("listener {} does something else", listener.name));
+        return Entry::Unhandled(format!("listener {} does something else", listener.name));
     };
     let clusters = match proxy.cluster_specifier {
         Some(tcp::tcp_proxy::ClusterSpecifier::Cluster(name)) => vec![(100, name)],
@@ -269,7 +277,7 @@ fn take(listener: &pb::Listener, request: &Request, told: &mut Explanation) -> E
             .collect(),
         None => Vec::new(),
     };
-    told.add(
+    explanation.add(
         format!("listener {}", listener.name),
         "takes it as TCP: nothing of the request is looked at",
         object,

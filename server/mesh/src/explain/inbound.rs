@@ -4,45 +4,45 @@ use std::collections::BTreeMap;
 
 use trireme_model::istio::ClientTlsMode;
 use trireme_proxy_core::exchange::PeerCertificate;
-use trireme_proxy_core::route::Place;
+use trireme_proxy_core::route::MatchedRoute;
 
-use super::access::{Visit, address, former_policy};
+use super::access::{AccessCheck, address, legacy_policy};
 use super::{Explanation, Request, object_name};
-use crate::authentication::origins::Seat;
+use crate::authentication::origins::WorkloadPort;
 use crate::cluster;
 use crate::endpoint::{Endpoint, endpoints};
 use crate::mesh::Mesh;
-use crate::mutual::{self, Mode};
+use crate::mtls::{self, Mode};
 use crate::view::{Pod, selects};
 use crate::workload::Workload;
 
 /// Sorts of pods behind one service that are looked at, each at the cost of its listeners; there are seldom more than three.
-const SORTS_MAX: usize = 16;
+const MAX_POD_GROUPS: usize = 16;
 
 /// Whether a client shows its certificate, and the object that says so.
 #[derive(Clone, Copy)]
-pub enum Showing<'a> {
-    WhereTaken,
+pub enum ClientMtls<'a> {
+    Auto,
     Always(&'a str),
     /// Without an object, it has no proxy.
-    Nothing(Option<&'a str>),
+    Disabled(Option<&'a str>),
 }
 
 /// The request as a route sends it on.
-pub fn rewritten(request: &Request, place: &Place) -> Request {
+pub fn rewritten(request: &Request, matched: &MatchedRoute) -> Request {
     let mut onward = request.clone();
     onward.head.https = false;
-    place.rewrite(&mut onward.head);
+    matched.rewrite(&mut onward.head);
     onward
 }
 
 /// The refusal at the endpoints of a cluster, if there is one; where it has none, the cause is told.
-pub fn by_cluster(
+pub fn at_cluster(
     mesh: &Mesh,
     client: &Workload,
     request: &Request,
     name: &str,
-    told: &mut Explanation,
+    explanation: &mut Explanation,
 ) -> Option<String> {
     let (number, subset_name, host) = cluster::parse_name(name)?;
     let scope = mesh.scope(client);
@@ -50,7 +50,7 @@ pub fn by_cluster(
         .service(host)
         .and_then(|it| Some((it, it.port(number)?)))
     else {
-        told.add(
+        explanation.add(
             "cause",
             format!("the workload sees no service {host} with the port {number}"),
             None,
@@ -62,7 +62,7 @@ pub fn by_cluster(
     let subset = rule.and_then(|it| it.subset(subset_name));
     let mut found = endpoints(mesh.view(), service, port);
     if subset.is_none() && !subset_name.is_empty() {
-        told.add(
+        explanation.add(
             "cause",
             format!("no DestinationRule for {host} has a subset {subset_name}"),
             object.as_deref(),
@@ -72,7 +72,7 @@ pub fn by_cluster(
     if found.is_empty() && service.resolution == crate::service::Resolution::Endpoints {
         let own = cluster::service_reference(service)
             .unwrap_or_else(|| format!("Service {}", service.source));
-        told.add(
+        explanation.add(
             "cause",
             "the service has no endpoint that is ready",
             Some(&own),
@@ -81,22 +81,22 @@ pub fn by_cluster(
     }
     found.retain(|it| subset.is_none_or(|subset| selects(&subset.labels, &it.labels)));
     if found.is_empty() && subset.is_some() {
-        told.add(
+        explanation.add(
             "cause",
             format!("no endpoint has the labels of the subset {subset_name}"),
             object.as_deref(),
         );
     }
     let tls = rule.and_then(|it| it.policy(number, subset).tls);
-    let showing = match tls.map(|it| it.mode).zip(object.as_deref()) {
-        Some((ClientTlsMode::IstioMutual, object)) => Showing::Always(object),
-        Some((_, object)) => Showing::Nothing(Some(object)),
+    let client_mtls = match tls.map(|it| it.mode).zip(object.as_deref()) {
+        Some((ClientTlsMode::IstioMutual, object)) => ClientMtls::Always(object),
+        Some((_, object)) => ClientMtls::Disabled(Some(object)),
         None if mesh.view().mesh.enable_auto_mtls == Some(false) => {
-            Showing::Nothing(Some("enableAutoMtls in ConfigMap istio-system/istio"))
+            ClientMtls::Disabled(Some("enableAutoMtls in ConfigMap istio-system/istio"))
         }
-        None => Showing::WhereTaken,
+        None => ClientMtls::Auto,
     };
-    at_endpoints(mesh, client, request, &found, showing, told)
+    at_endpoints(mesh, client, request, &found, client_mtls, explanation)
 }
 
 /// The first refusal, if any pod among the endpoints gives one.
@@ -105,37 +105,41 @@ pub fn at_endpoints(
     client: &Workload,
     request: &Request,
     found: &[Endpoint],
-    showing: Showing<'_>,
-    told: &mut Explanation,
+    client_mtls: ClientMtls<'_>,
+    explanation: &mut Explanation,
 ) -> Option<String> {
     let ports: BTreeMap<&String, u32> = found.iter().map(|it| (&it.address, it.port)).collect();
-    let mut sorts = BTreeMap::new();
+    let mut groups = BTreeMap::new();
     for (key, pod) in mesh.view().pods.iter().filter(|(_, it)| it.live) {
         if let Some(port) = ports.get(&pod.address) {
-            sorts
+            groups
                 .entry((&pod.labels, pod.sidecar))
                 .or_insert((key, pod, *port));
         }
     }
-    let verdicts = sorts.into_values().take(SORTS_MAX).map(|(key, pod, port)| {
-        let server = mesh.workload_of_pod(key)?;
-        let shows = match handshake(mesh, pod, port, showing) {
-            Ok(shows) => shows,
-            Err(refusal) => return Some(refusal),
-        };
-        let mut visit = Visit::new(mesh, &server, request);
-        (visit.port, visit.peer) = (port, address(client));
-        visit.certificate = mesh
-            .identity(client)
-            .filter(|_| shows)
-            .map(|(_, identity)| PeerCertificate {
-                forwarded: http::HeaderValue::from_static(""),
-                uris: vec![identity.into()],
-                dns_names: Vec::new(),
-                subject: "".into(),
-            });
-        pod.is_behind_proxy(port).then(|| visit.at_sidecar(told))?
-    });
+    let verdicts = groups
+        .into_values()
+        .take(MAX_POD_GROUPS)
+        .map(|(key, pod, port)| {
+            let server = mesh.workload_of_pod(key)?;
+            let uses_mtls = match handshake(mesh, pod, port, client_mtls) {
+                Ok(uses_mtls) => uses_mtls,
+                Err(denial) => return Some(denial),
+            };
+            let mut check = AccessCheck::new(mesh, &server, request);
+            (check.port, check.peer) = (port, address(client));
+            check.certificate = mesh
+                .identity(client)
+                .filter(|_| uses_mtls)
+                .map(|(_, identity)| PeerCertificate {
+                    forwarded: http::HeaderValue::from_static(""),
+                    uris: vec![identity.into()],
+                    dns_names: Vec::new(),
+                    subject: "".into(),
+                });
+            pod.is_behind_proxy(port)
+                .then(|| check.at_sidecar(explanation))?
+        });
     let verdicts: Vec<Option<String>> = verdicts.collect();
     let first = verdicts.iter().flatten().next()?;
     Some(match verdicts.contains(&None) {
@@ -145,9 +149,14 @@ pub fn at_endpoints(
 }
 
 /// Whether it is mutual TLS, or why the two do not agree.
-fn handshake(mesh: &Mesh, pod: &Pod, port: u32, showing: Showing<'_>) -> Result<bool, String> {
+fn handshake(
+    mesh: &Mesh,
+    pod: &Pod,
+    port: u32,
+    client_mtls: ClientMtls<'_>,
+) -> Result<bool, String> {
     let view = mesh.view();
-    let seat = Seat {
+    let workload_port = WorkloadPort {
         namespace: &pod.namespace,
         labels: &pod.labels,
         pod: Some(pod),
@@ -155,27 +164,29 @@ fn handshake(mesh: &Mesh, pod: &Pod, port: u32, showing: Showing<'_>) -> Result<
     };
     let mode = pod
         .is_behind_proxy(port)
-        .then(|| mutual::mode_at(view, seat));
-    let by = mutual::asked(view, seat)
+        .then(|| mtls::mode_at(view, workload_port));
+    let policy = mtls::peer_authentication(view, workload_port)
         .map(|(_, it)| format!("PeerAuthentication {}/{}", it.namespace(), it.name()));
-    let by = by.or_else(|| former_policy(mesh, seat)).unwrap_or_default();
-    match (showing, mode) {
-        _ if !view.identifies() => Ok(false),
-        (Showing::WhereTaken, _) => Ok(mutual::takes(view, pod, port)),
-        (Showing::Always(rule), None) => Err(format!(
+    let policy = policy
+        .or_else(|| legacy_policy(mesh, workload_port))
+        .unwrap_or_default();
+    match (client_mtls, mode) {
+        _ if !view.issues_identities() => Ok(false),
+        (ClientMtls::Auto, _) => Ok(mtls::accepts_mtls(view, pod, port)),
+        (ClientMtls::Always(rule), None) => Err(format!(
             "503: {rule} asks for mutual TLS, and pod {} has no sidecar there",
             pod.name
         )),
-        (Showing::Always(rule), Some(Mode::Plain)) => Err(format!(
-            "503: {rule} asks for mutual TLS, and {by} turns it off"
+        (ClientMtls::Always(rule), Some(Mode::Plain)) => Err(format!(
+            "503: {rule} asks for mutual TLS, and {policy} turns it off"
         )),
-        (Showing::Always(_), _) => Ok(true),
-        (Showing::Nothing(Some(rule)), Some(Mode::Strict)) => Err(format!(
-            "503: {by} asks for mutual TLS, and {rule} turns it off"
+        (ClientMtls::Always(_), _) => Ok(true),
+        (ClientMtls::Disabled(Some(rule)), Some(Mode::Strict)) => Err(format!(
+            "503: {policy} asks for mutual TLS, and {rule} turns it off"
         )),
-        (Showing::Nothing(None), Some(Mode::Strict)) => Err(format!(
-            "closed: {by} asks for mutual TLS, and the client has no sidecar"
+        (ClientMtls::Disabled(None), Some(Mode::Strict)) => Err(format!(
+            "closed: {policy} asks for mutual TLS, and the client has no sidecar"
         )),
-        (Showing::Nothing(_), _) => Ok(false),
+        (ClientMtls::Disabled(_), _) => Ok(false),
     }
 }

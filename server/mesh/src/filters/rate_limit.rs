@@ -23,15 +23,15 @@ pub fn field<'a>(fields: &'a Fields, name: &str) -> Option<&'a Value> {
         return Some(value);
     }
     let mut camel = String::with_capacity(name.len());
-    let mut raise = false;
-    for letter in name.chars() {
-        match (letter, raise) {
-            ('_', _) => raise = true,
-            (letter, true) => {
-                camel.push(letter.to_ascii_uppercase());
-                raise = false;
+    let mut uppercase_next = false;
+    for ch in name.chars() {
+        match (ch, uppercase_next) {
+            ('_', _) => uppercase_next = true,
+            (ch, true) => {
+                camel.push(ch.to_ascii_uppercase());
+                uppercase_next = false;
             }
-            (letter, false) => camel.push(letter),
+            (ch, false) => camel.push(ch),
         }
     }
     fields.get(&camel)
@@ -57,11 +57,11 @@ fn number(fields: &Fields, name: &str) -> Option<u32> {
     number.and_then(|it| u32::try_from(it).ok())
 }
 
-fn truth(fields: &Fields, name: &str) -> Option<bool> {
+fn bool_field(fields: &Fields, name: &str) -> Option<bool> {
     field(fields, name)?.as_bool()
 }
 
-fn length(fields: &Fields, name: &str) -> Option<Duration> {
+fn duration_field(fields: &Fields, name: &str) -> Option<Duration> {
     field(fields, name)?.as_str()?.parse().ok()
 }
 
@@ -87,7 +87,7 @@ pub fn http_filter(value: &Fields) -> Option<hcm::HttpFilter> {
 }
 
 /// The cluster that a filter asks for each request.
-pub fn asked_cluster(value: &Fields) -> Option<String> {
+pub fn service_cluster(value: &Fields) -> Option<String> {
     let (_, config) = typed(inner(value, "typed_config")?)?;
     let service = inner(&config, "rate_limit_service")?;
     let grpc = inner(inner(service, "grpc_service")?, "envoy_grpc")?;
@@ -126,8 +126,8 @@ fn local(config: &Fields) -> LocalRateLimit {
         stat_prefix: text(config, "stat_prefix"),
         status: inner(config, "status").map(status),
         token_bucket: inner(config, "token_bucket").map(token_bucket),
-        filter_enabled: inner(config, "filter_enabled").map(runtime_share),
-        filter_enforced: inner(config, "filter_enforced").map(runtime_share),
+        filter_enabled: inner(config, "filter_enabled").map(runtime_fraction),
+        filter_enforced: inner(config, "filter_enforced").map(runtime_fraction),
         request_headers_to_add_when_not_enforced: list(
             config,
             "request_headers_to_add_when_not_enforced",
@@ -139,15 +139,20 @@ fn local(config: &Fields) -> LocalRateLimit {
             .collect(),
         descriptors: list(config, "descriptors").map(descriptor).collect(),
         stage: number(config, "stage").unwrap_or(0),
-        local_rate_limit_per_downstream_connection: truth(
+        local_rate_limit_per_downstream_connection: bool_field(
             config,
             "local_rate_limit_per_downstream_connection",
         ) == Some(true),
         enable_x_ratelimit_headers: rfc_version(config),
-        rate_limited_as_resource_exhausted: truth(config, "rate_limited_as_resource_exhausted")
-            == Some(true),
-        always_consume_default_token_bucket: truth(config, "always_consume_default_token_bucket")
-            .and_then(boolean),
+        rate_limited_as_resource_exhausted: bool_field(
+            config,
+            "rate_limited_as_resource_exhausted",
+        ) == Some(true),
+        always_consume_default_token_bucket: bool_field(
+            config,
+            "always_consume_default_token_bucket",
+        )
+        .and_then(boolean),
         rate_limits: rate_limits(config),
         ..LocalRateLimit::default()
     }
@@ -159,7 +164,9 @@ fn global(config: &Fields) -> RateLimit {
         let envoy = grpc.and_then(|it| inner(it, "envoy_grpc"));
         trireme_xds::pb::envoy::config::ratelimit::v3::RateLimitServiceConfig {
             grpc_service: Some(core::GrpcService {
-                timeout: grpc.and_then(|it| length(it, "timeout")).and_then(duration),
+                timeout: grpc
+                    .and_then(|it| duration_field(it, "timeout"))
+                    .and_then(duration),
                 target_specifier: envoy.map(|envoy| {
                     core::grpc_service::TargetSpecifier::EnvoyGrpc(core::grpc_service::EnvoyGrpc {
                         cluster_name: text(envoy, "cluster_name"),
@@ -176,14 +183,18 @@ fn global(config: &Fields) -> RateLimit {
         domain: text(config, "domain"),
         stage: number(config, "stage").unwrap_or(0),
         request_type: text(config, "request_type"),
-        timeout: length(config, "timeout").and_then(duration),
-        failure_mode_deny: truth(config, "failure_mode_deny") == Some(true),
-        rate_limited_as_resource_exhausted: truth(config, "rate_limited_as_resource_exhausted")
-            == Some(true),
+        timeout: duration_field(config, "timeout").and_then(duration),
+        failure_mode_deny: bool_field(config, "failure_mode_deny") == Some(true),
+        rate_limited_as_resource_exhausted: bool_field(
+            config,
+            "rate_limited_as_resource_exhausted",
+        ) == Some(true),
         rate_limit_service: service,
         enable_x_ratelimit_headers: rfc_version(config),
-        disable_x_envoy_ratelimited_header: truth(config, "disable_x_envoy_ratelimited_header")
-            == Some(true),
+        disable_x_envoy_ratelimited_header: bool_field(
+            config,
+            "disable_x_envoy_ratelimited_header",
+        ) == Some(true),
         rate_limited_status: inner(config, "rate_limited_status").map(status),
         response_headers_to_add: list(config, "response_headers_to_add")
             .filter_map(header)
@@ -221,11 +232,11 @@ fn token_bucket(fields: &Fields) -> kind::TokenBucket {
     kind::TokenBucket {
         max_tokens: number(fields, "max_tokens").unwrap_or(0),
         tokens_per_fill: number(fields, "tokens_per_fill").and_then(uint),
-        fill_interval: length(fields, "fill_interval").and_then(duration),
+        fill_interval: duration_field(fields, "fill_interval").and_then(duration),
     }
 }
 
-fn runtime_share(fields: &Fields) -> core::RuntimeFractionalPercent {
+fn runtime_fraction(fields: &Fields) -> core::RuntimeFractionalPercent {
     use kind::fractional_percent::DenominatorType;
     core::RuntimeFractionalPercent {
         runtime_key: text(fields, "runtime_key"),
@@ -248,7 +259,9 @@ fn header(fields: &Fields) -> Option<core::HeaderValueOption> {
         "ADD_IF_ABSENT" => HeaderAppendAction::AddIfAbsent,
         "OVERWRITE_IF_EXISTS" => HeaderAppendAction::OverwriteIfExists,
         // The older word for it.
-        _ if truth(fields, "append") == Some(false) => HeaderAppendAction::OverwriteIfExistsOrAdd,
+        _ if bool_field(fields, "append") == Some(false) => {
+            HeaderAppendAction::OverwriteIfExistsOrAdd
+        }
         _ => HeaderAppendAction::AppendIfExistsOrAdd,
     };
     Some(core::HeaderValueOption {
@@ -295,7 +308,7 @@ fn action(fields: &Fields) -> Option<route::rate_limit::Action> {
         ActionSpecifier::RequestHeaders(RequestHeaders {
             header_name: text(headers, "header_name"),
             descriptor_key: text(headers, "descriptor_key"),
-            skip_if_absent: truth(headers, "skip_if_absent") == Some(true),
+            skip_if_absent: bool_field(headers, "skip_if_absent") == Some(true),
         })
     } else if let Some(generic) = inner(fields, "generic_key") {
         ActionSpecifier::GenericKey(GenericKey {
@@ -308,7 +321,7 @@ fn action(fields: &Fields) -> Option<route::rate_limit::Action> {
             descriptor_value: text(matched, "descriptor_value"),
             descriptor_key: text(matched, "descriptor_key"),
             default_value: text(matched, "default_value"),
-            expect_match: truth(matched, "expect_match").and_then(boolean),
+            expect_match: bool_field(matched, "expect_match").and_then(boolean),
             headers: list(matched, "headers").map(header_matcher).collect(),
         })
     } else if inner(fields, "remote_address").is_some() {
@@ -356,11 +369,11 @@ fn header_matcher(fields: &Fields) -> route::HeaderMatcher {
     } else if let Some(nested) = inner(fields, "safe_regex_match") {
         string(safe(&text(nested, "regex")))
     } else {
-        truth(fields, "present_match").map(Specifier::PresentMatch)
+        bool_field(fields, "present_match").map(Specifier::PresentMatch)
     };
     route::HeaderMatcher {
         name: text(fields, "name"),
-        invert_match: truth(fields, "invert_match") == Some(true),
+        invert_match: bool_field(fields, "invert_match") == Some(true),
         header_match_specifier: specifier,
         ..route::HeaderMatcher::default()
     }
@@ -407,12 +420,12 @@ pub fn cluster(value: &Fields) -> Option<cluster::Cluster> {
         "STATIC" => cluster::cluster::DiscoveryType::Static,
         _ => cluster::cluster::DiscoveryType::StrictDns,
     };
-    let mut made = cluster::Cluster {
+    let mut generated = cluster::Cluster {
         name: name.clone(),
         cluster_discovery_type: Some(cluster::cluster::ClusterDiscoveryType::Type(
             discovery as i32,
         )),
-        connect_timeout: length(value, "connect_timeout").and_then(duration),
+        connect_timeout: duration_field(value, "connect_timeout").and_then(duration),
         load_assignment: Some(endpoint::ClusterLoadAssignment {
             cluster_name: name,
             endpoints: vec![endpoint::LocalityLbEndpoints {
@@ -423,9 +436,9 @@ pub fn cluster(value: &Fields) -> Option<cluster::Cluster> {
         }),
         ..cluster::Cluster::default()
     };
-    made.typed_extension_protocol_options.insert(
+    generated.typed_extension_protocol_options.insert(
         "envoy.extensions.upstreams.http.v3.HttpProtocolOptions".to_owned(),
         trireme_xds::pack(&http2),
     );
-    Some(made)
+    Some(generated)
 }

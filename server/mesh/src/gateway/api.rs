@@ -23,7 +23,7 @@ use crate::mesh_config::NAMESPACE;
 use crate::ownership::Source;
 use crate::protocol::Protocol;
 use crate::service::{ANY_ADDRESS, Origin, Service};
-use crate::view::{ENTRANCE, View, in_namespace, selects};
+use crate::view::{INGRESS_GATEWAY_SERVICE, View, in_namespace, selects};
 use crate::workload::{Role, Workload};
 
 pub use hosts::{chains, destinations, hosts, routes_of};
@@ -32,24 +32,24 @@ pub use status::intents;
 /// The class whose Gateways share the cluster's ingress gateway.
 const SHARED_CLASS: &str = "trireme";
 /// Where proxies answer for themselves.
-const OWN_PORTS: [u32; 4] = [15000, 15020, 15021, 15090];
+const RESERVED_PORTS: [u32; 4] = [15000, 15020, 15021, 15090];
 
 /// Why a condition is not as it should be: the API's reason, and our words.
-type Fault = (&'static str, String);
+type ConditionError = (&'static str, String);
 
 /// A Gateway of one of our classes.
-pub struct Served<'a> {
+pub struct ManagedGateway<'a> {
     object: &'a Gateway,
     /// Through which it is reached.
     pub service: ObjectKey,
     /// That Service, and the proxies behind it, are made for it.
-    is_own: bool,
+    is_dedicated: bool,
     /// Why nothing of it is served.
-    fault: Option<Fault>,
+    error: Option<ConditionError>,
 }
 
-impl<'a> Served<'a> {
-    pub fn named(view: &'a View, key: &ObjectKey) -> Option<Served<'a>> {
+impl<'a> ManagedGateway<'a> {
+    pub fn lookup(view: &'a View, key: &ObjectKey) -> Option<ManagedGateway<'a>> {
         let object: &Gateway = view.api.gateways.get(key)?;
         let spec = &object.spec;
         let class = view
@@ -66,10 +66,11 @@ impl<'a> Served<'a> {
             let name = labels.next().unwrap_or_default();
             ObjectKey::new(labels.next().unwrap_or(object.namespace()), name)
         });
-        let others = named.or_else(|| {
-            (class.name() == SHARED_CLASS).then(|| ObjectKey::new(NAMESPACE, ENTRANCE))
+        let shared_service = named.or_else(|| {
+            (class.name() == SHARED_CLASS)
+                .then(|| ObjectKey::new(NAMESPACE, INGRESS_GATEWAY_SERVICE))
         });
-        let fault = if class.spec.parameters_ref.is_some()
+        let error = if class.spec.parameters_ref.is_some()
             || spec.infrastructure.parameters_ref.is_some()
         {
             Some((
@@ -95,7 +96,7 @@ impl<'a> Served<'a> {
                 "Invalid",
                 "ListenerSets are not served: write all listeners here",
             ))
-        } else if others.is_some() && spec.infrastructure != Default::default() {
+        } else if shared_service.is_some() && spec.infrastructure != Default::default() {
             Some((
                 "Invalid",
                 "spec.infrastructure is for a Gateway with proxies of its own, as the class istio gives it",
@@ -103,23 +104,23 @@ impl<'a> Served<'a> {
         } else {
             None
         };
-        Some(Served {
+        Some(ManagedGateway {
             object,
-            is_own: others.is_none(),
-            service: others.unwrap_or_else(|| deployment::key(object)),
-            fault: fault.map(|(reason, why)| (reason, why.to_owned())),
+            is_dedicated: shared_service.is_none(),
+            service: shared_service.unwrap_or_else(|| deployment::key(object)),
+            error: error.map(|(reason, message)| (reason, message.to_owned())),
         })
     }
 
     /// The oldest first.
-    fn all(view: &'a View) -> Vec<Served<'a>> {
-        let mut all: Vec<Served<'a>> = view
+    fn all(view: &'a View) -> Vec<ManagedGateway<'a>> {
+        let mut all: Vec<ManagedGateway<'a>> = view
             .api
             .gateways
             .keys()
-            .filter_map(|key| Served::named(view, key))
+            .filter_map(|key| ManagedGateway::lookup(view, key))
             .collect();
-        all.sort_by_key(|it| it.object.seniority());
+        all.sort_by_key(|it| it.object.creation_order());
         all
     }
 
@@ -127,18 +128,18 @@ impl<'a> Served<'a> {
         ObjectKey::of(&self.object.metadata)
     }
 
-    fn entrance<'v>(&self, view: &'v View) -> Option<&'v Service> {
+    fn backing_service<'v>(&self, view: &'v View) -> Option<&'v Service> {
         view.registry
-            .of_source(Origin::Kubernetes, &self.service)
+            .for_source(Origin::Kubernetes, &self.service)
             .first()
             .map(|it| it.as_ref())
     }
 
     /// The labels of its proxies.
     fn selector(&self, view: &View) -> Option<BTreeMap<String, String>> {
-        match self.is_own {
+        match self.is_dedicated {
             true => Some(deployment::selector(self.object)),
-            false => Some(self.entrance(view)?.selector.clone()).filter(|it| !it.is_empty()),
+            false => Some(self.backing_service(view)?.selector.clone()).filter(|it| !it.is_empty()),
         }
     }
 
@@ -151,20 +152,20 @@ impl<'a> Served<'a> {
     }
 
     /// Why a listener is not accepted.
-    fn unacceptable(&self, view: &View, listener: &Listener) -> Option<Fault> {
+    fn listener_error(&self, view: &View, listener: &Listener) -> Option<ConditionError> {
         let (port, protocol) = (listener.port, &listener.protocol);
-        let is_lacking = !self.is_own
+        let is_port_missing = !self.is_dedicated
             && self
-                .entrance(view)
+                .backing_service(view)
                 .is_some_and(|it| it.port(port).is_none());
         if route_kinds(listener).is_empty() {
             Some((
                 "UnsupportedProtocol",
                 format!("{protocol} is not served; HTTP, HTTPS and TLS are"),
             ))
-        } else if OWN_PORTS.contains(&port) {
+        } else if RESERVED_PORTS.contains(&port) {
             Some(("PortUnavailable", format!("Port {port} is the proxy's own")))
-        } else if is_lacking {
+        } else if is_port_missing {
             Some((
                 "PortUnavailable",
                 format!(
@@ -187,38 +188,44 @@ impl<'a> Served<'a> {
     }
 
     /// Of two listeners of a Gateway that cannot be told apart, neither is served.
-    fn conflict(&self, listener: &Listener) -> Option<Fault> {
-        let rivals = self.object.spec.listeners.iter();
-        let mut rivals = rivals.filter(|it| {
+    fn conflict(&self, listener: &Listener) -> Option<ConditionError> {
+        let same_port = self.object.spec.listeners.iter();
+        let mut same_port = same_port.filter(|it| {
             it.port == listener.port
                 && it.protocol != listener.protocol
                 && !route_kinds(it).is_empty()
         });
-        rivals.find_map(|other| {
-            let why = format!(
+        same_port.find_map(|other| {
+            let message = format!(
                 "Listener {} has {} on the same port",
                 other.name, other.protocol
             );
             match other.protocol == "HTTP" || listener.protocol == "HTTP" {
-                true => Some(("ProtocolConflict", why)),
-                false => (other.hostname == listener.hostname).then_some(("HostnameConflict", why)),
+                true => Some(("ProtocolConflict", message)),
+                false => {
+                    (other.hostname == listener.hostname).then_some(("HostnameConflict", message))
+                }
             }
         })
     }
 
     /// The Secret that a listener shows, where TLS ends there.
-    fn certificate(&self, view: &View, listener: &Listener) -> Result<Option<ObjectKey>, Fault> {
+    fn certificate(
+        &self,
+        view: &View,
+        listener: &Listener,
+    ) -> Result<Option<ObjectKey>, ConditionError> {
         let tls = listener.tls.as_ref().filter(|it| it.mode == "Terminate");
         if tls.is_none() && listener.protocol != "HTTPS" {
             return Ok(None);
         }
-        let invalid = |why: String| ("InvalidCertificateRef", why);
+        let invalid = |message: String| ("InvalidCertificateRef", message);
         let named = tls
             .and_then(|it| it.certificate_refs.first())
             .filter(|it| it.is("", "Secret"));
         let named =
             named.ok_or_else(|| invalid("tls.certificateRefs must name a Secret".to_owned()))?;
-        let key = granted(view, "Gateway", self.object.namespace(), named)?;
+        let key = resolve_reference(view, "Gateway", self.object.namespace(), named)?;
         let has = |pem: &[u8], end: &str| String::from_utf8_lossy(pem).contains(end);
         match view.certificate(&key) {
             Some(it)
@@ -252,27 +259,27 @@ fn hostname(listener: &Listener) -> &str {
 }
 
 /// What an object of a kind and namespace names, if it may.
-fn granted(
+fn resolve_reference(
     view: &View,
     kind: &str,
     namespace: &str,
     named: &Reference,
-) -> Result<ObjectKey, Fault> {
-    let there = named.namespace_or(namespace);
-    let is_granted = in_namespace(&view.api.grants, there).any(|grant| {
+) -> Result<ObjectKey, ConditionError> {
+    let target_namespace = named.namespace_or(namespace);
+    let is_granted = in_namespace(&view.api.grants, target_namespace).any(|grant| {
         let (mut from, mut to) = (grant.spec.from.iter(), grant.spec.to.iter());
         from.any(|it| it.is(GROUP, kind) && it.namespace == namespace)
             && to.any(|it| {
                 it.is(&named.group, &named.kind) && (it.name.is_empty() || it.name == named.name)
             })
     });
-    let key = ObjectKey::new(there, &named.name);
-    match there == namespace || is_granted {
+    let key = ObjectKey::new(target_namespace, &named.name);
+    match target_namespace == namespace || is_granted {
         true => Ok(key),
         false => Err((
             "RefNotPermitted",
             format!(
-                "No ReferenceGrant in {there} lets a {kind} of {namespace} name {} {key}",
+                "No ReferenceGrant in {target_namespace} lets a {kind} of {namespace} name {} {key}",
                 named.kind
             ),
         )),
@@ -289,7 +296,7 @@ fn reference(kind: &str, key: &ObjectKey) -> String {
 
 /// Returns a workload for the proxies of each Gateway.
 pub fn workloads(view: &View) -> Vec<Workload> {
-    let all = Served::all(view).into_iter();
+    let all = ManagedGateway::all(view).into_iter();
     all.filter_map(|it| Some(Workload::router(&it.service.namespace, it.selector(view)?)))
         .collect()
 }
@@ -297,14 +304,14 @@ pub fn workloads(view: &View) -> Vec<Workload> {
 /// Returns the listeners that a workload runs, before conflicts with other Gateways are resolved.
 pub fn servers(view: &View, workload: &Workload) -> Vec<Server> {
     let mut servers = Vec::new();
-    for gateway in Served::all(view)
+    for gateway in ManagedGateway::all(view)
         .iter()
-        .filter(|it| it.fault.is_none() && it.is_run_by(view, workload))
+        .filter(|it| it.error.is_none() && it.is_run_by(view, workload))
     {
         let key = gateway.key();
         for (index, listener) in gateway.object.spec.listeners.iter().enumerate() {
             let (None, Ok(certificate)) = (
-                gateway.unacceptable(view, listener),
+                gateway.listener_error(view, listener),
                 gateway.certificate(view, listener),
             ) else {
                 continue;

@@ -11,14 +11,14 @@ use trireme_model::ingress::{Annotations, access_control_message, is_access_cont
 use trireme_model::istio::{self, ServerTlsMode, ServerTlsSettings};
 use trireme_model::kinds::{INGRESS, INGRESS_CLASS_ANNOTATION};
 
-use super::{Server, Servers, share, workload_ports};
+use super::{Server, Servers, add_if_compatible, workload_ports};
 use crate::ObjectKey;
 use crate::host;
 use crate::mesh_config::NAMESPACE;
 use crate::ownership::{GatewayOwners, Source};
 use crate::protocol::Protocol;
 use crate::service::{ANY_ADDRESS, Origin};
-use crate::view::{ENTRANCE, View, is_entrance};
+use crate::view::{INGRESS_GATEWAY_SERVICE, View, is_ingress_gateway};
 use crate::workload::{Role, Workload};
 
 pub use hosts::{Host, hosts};
@@ -153,8 +153,8 @@ pub fn all(view: &View) -> Vec<Ingress<'_>> {
 
 /// Returns a workload that stands for the pods of the ingress gateway.
 pub fn workload(view: &View) -> Option<Workload> {
-    let key = ObjectKey::new(NAMESPACE, ENTRANCE);
-    let service = view.registry.of_source(Origin::Kubernetes, &key).first()?;
+    let key = ObjectKey::new(NAMESPACE, INGRESS_GATEWAY_SERVICE);
+    let service = view.registry.for_source(Origin::Kubernetes, &key).first()?;
     Some(Workload::router(NAMESPACE, service.selector.clone()))
 }
 
@@ -164,11 +164,12 @@ fn annotation<'a>(ingress: &'a networking::Ingress, name: &str) -> Option<&'a st
 }
 
 /// Returns the Ingresses that a workload has routes for: served or closed.
-pub fn of_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>> {
+pub fn for_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>> {
     let services = view
         .registry
         .selecting(&workload.namespace, &workload.labels);
-    match workload.role == Role::Router && services.iter().any(|it| is_entrance(&it.source)) {
+    match workload.role == Role::Router && services.iter().any(|it| is_ingress_gateway(&it.source))
+    {
         true => all(view)
             .into_iter()
             .filter(|it| it.withheld.is_none() || it.is_closed)
@@ -180,7 +181,7 @@ pub fn of_workload<'a>(view: &'a View, workload: &Workload) -> Vec<Ingress<'a>> 
 /// Hosts of the services that a workload's Ingresses lead to.
 pub fn destinations(view: &View, workload: &Workload) -> Vec<String> {
     let mut found = Vec::new();
-    for ingress in of_workload(view, workload)
+    for ingress in for_workload(view, workload)
         .iter()
         .filter(|it| !it.is_closed)
     {
@@ -200,7 +201,7 @@ pub fn add_servers(
     owners: &GatewayOwners,
     servers: &mut Servers,
 ) {
-    let served = of_workload(view, workload);
+    let served = for_workload(view, workload);
     let Some(first) = served.first() else {
         return;
     };
@@ -220,7 +221,7 @@ pub fn add_servers(
             route_name: format!("http.{port}"),
             certificate: None,
         };
-        share(view, on_port.or_default(), plain);
+        add_if_compatible(view, on_port.or_default(), plain);
     }
     for port in workload_ports(view, workload, HTTPS_PORT) {
         let certificates = certificates(view, &served, owners, port);
@@ -230,10 +231,10 @@ pub fn add_servers(
         let on_port = servers.entry((ANY_ADDRESS.to_owned(), port)).or_default();
         for (names, secret, ingress) in &certificates {
             let is_free = |name: &&String| {
-                let rivals = on_port
+                let existing = on_port
                     .iter()
                     .filter(|it| !view.ownership.is_enforced || it.occupies(name));
-                !rivals
+                !existing
                     .flat_map(|it| &it.hosts)
                     .any(|(_, host)| host == *name)
             };
@@ -262,7 +263,7 @@ pub fn add_servers(
                 route_name: HTTPS_ROUTES.to_owned(),
                 certificate: Some(secret.clone()),
             };
-            share(view, on_port, secure);
+            add_if_compatible(view, on_port, secure);
         }
     }
 }

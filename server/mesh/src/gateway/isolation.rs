@@ -44,7 +44,10 @@ pub fn chains(
 ) -> Vec<Chain> {
     let mut kept: Vec<&(Receiver, Chain)> = Vec::new();
     for candidate in candidates {
-        if !kept.iter().any(|(_, known)| known.conflicts(&candidate.1)) {
+        if !kept
+            .iter()
+            .any(|(_, existing)| existing.conflicts(&candidate.1))
+        {
             kept.push(candidate);
         }
     }
@@ -77,7 +80,7 @@ pub fn chains(
             .rev()
             .filter(|(receiver, _)| may_receive(receiver));
         let permitted = permitted.filter_map(|(_, chain)| Some((specificity(chain, name)?, chain)));
-        let instead = match permitted.max_by_key(|(specificity, _)| *specificity) {
+        let replacement = match permitted.max_by_key(|(specificity, _)| *specificity) {
             Some((_, chain)) => chain.clone(),
             None => Chain {
                 filters: vec![single(view, BLACK_HOLE)],
@@ -86,7 +89,7 @@ pub fn chains(
         };
         chains.push(Chain {
             server_names: vec![name.to_owned()],
-            ..instead
+            ..replacement
         });
     }
     chains

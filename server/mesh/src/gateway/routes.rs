@@ -47,7 +47,7 @@ pub fn routes(
     // The namespaces that have routes in each virtual host.
     let mut receivers: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     // A VirtualService on two servers of a Gateway gives its routes once.
-    let mut given: BTreeSet<(String, String)> = BTreeSet::new();
+    let mut added: BTreeSet<(String, String)> = BTreeSet::new();
     for server in &servers {
         let redirects = server
             .server
@@ -77,31 +77,31 @@ pub fn routes(
                     .entry(host.clone())
                     .or_default()
                     .insert(namespace.clone());
-                let known = hosts.entry(host.clone());
-                let known = known.or_insert_with(|| virtual_host(&host, server.number));
-                if given.insert((routing.key.to_string(), host)) {
-                    if known.metadata.is_none() {
-                        let metadata = &mut known.metadata;
+                let vhost = hosts.entry(host.clone());
+                let vhost = vhost.or_insert_with(|| virtual_host(&host, server.number));
+                if added.insert((routing.key.to_string(), host)) {
+                    if vhost.metadata.is_none() {
+                        let metadata = &mut vhost.metadata;
                         trireme_xds::metadata::set_object(metadata, &routing.reference);
                     }
-                    known.routes.extend(routes.iter().cloned());
+                    vhost.routes.extend(routes.iter().cloned());
                 }
                 if redirects {
-                    known.require_tls = pb::virtual_host::TlsRequirementType::All as i32;
+                    vhost.require_tls = pb::virtual_host::TlsRequirementType::All as i32;
                 }
             }
         }
         if redirects {
             for (_, host) in &server.hosts {
-                let known = hosts.entry(host.clone());
-                let known = known.or_insert_with(|| {
-                    let mut alone = virtual_host(host, server.number);
+                let vhost = hosts.entry(host.clone());
+                let vhost = vhost.or_insert_with(|| {
+                    let mut redirect_only = virtual_host(host, server.number);
                     if let Some(reference) = &server.reference {
-                        trireme_xds::metadata::set_object(&mut alone.metadata, reference);
+                        trireme_xds::metadata::set_object(&mut redirect_only.metadata, reference);
                     }
-                    alone
+                    redirect_only
                 });
-                known.require_tls = pb::virtual_host::TlsRequirementType::All as i32;
+                vhost.require_tls = pb::virtual_host::TlsRequirementType::All as i32;
             }
         }
     }
@@ -114,30 +114,30 @@ pub fn routes(
             port: server.number,
             tls: server.server.tls.is_some(),
         };
-        for (host, made) in ingress::hosts(&context, &owners, server.port) {
+        for (host, built) in ingress::hosts(&context, &owners, server.port) {
             let Host {
-                below,
+                deep_subdomain_routes: below,
                 mut routes,
-                guarded,
+                blocking_len: guarded,
                 namespaces,
-            } = made;
+            } = built;
             receivers
                 .entry(host.clone())
                 .or_default()
                 .extend(namespaces);
             let is_new = !hosts.contains_key(&host);
-            let known = hosts.entry(host.clone());
+            let vhost = hosts.entry(host.clone());
             // A VirtualService's wildcard has all names below it.
-            let known = known.or_insert_with(|| pb::VirtualHost {
+            let vhost = vhost.or_insert_with(|| pb::VirtualHost {
                 routes: below,
                 metadata: routes.first().and_then(|it| it.metadata.clone()),
                 ..virtual_host(&host, server.number)
             });
             if !is_new {
                 // No VirtualService's route may expose a path that is closed.
-                known.routes.splice(0..0, routes.drain(..guarded));
+                vhost.routes.splice(0..0, routes.drain(..guarded));
             }
-            known.routes.extend(routes);
+            vhost.routes.extend(routes);
         }
     }
     for (host, (routes, namespaces)) in super::api::hosts(view, scope, workload, &servers, &owners)
@@ -146,10 +146,10 @@ pub fn routes(
             .entry(host.clone())
             .or_default()
             .extend(namespaces);
-        let known = hosts
+        let vhost = hosts
             .entry(host.clone())
             .or_insert_with(|| virtual_host(&host, servers[0].number));
-        known.routes.extend(routes);
+        vhost.routes.extend(routes);
     }
     if let Some(server) = servers.first() {
         for host in isolation::hosts_to_close(view, &owners, server.port, &receivers) {
@@ -164,9 +164,9 @@ pub fn routes(
     }
     if hosts.is_empty() {
         let number = servers.first().map_or(80, |server| server.number);
-        let mut nothing = virtual_host("*", number);
-        nothing.name = format!("blackhole:{number}");
-        hosts.push(nothing);
+        let mut black_hole = virtual_host("*", number);
+        black_hole.name = format!("blackhole:{number}");
+        hosts.push(black_hole);
     }
     let mut configuration = configuration(name, hosts);
     crate::filters::routes(

@@ -4,9 +4,9 @@ use trireme_model::istio::{ServerTlsMode, ServerTlsSettings, TlsProtocol};
 
 use crate::ObjectKey;
 use crate::cluster::transport::{TLS_SOCKET, file, named, san, secret, socket};
-use crate::mutual;
+use crate::mtls;
 use crate::proto::{boolean, core, tls};
-use crate::secret::AUTHORITY_SUFFIX;
+use crate::secret::CA_SECRET_SUFFIX;
 use crate::view::View;
 
 use tls::common_tls_context::{CombinedCertificateValidationContext, ValidationContextType};
@@ -20,7 +20,7 @@ pub fn secret_name(secret: &ObjectKey) -> String {
 }
 
 /// TLS by one certificate.
-pub fn showing(secret: &ObjectKey, http: bool) -> core::TransportSocket {
+pub fn with_certificate(secret: &ObjectKey, http: bool) -> core::TransportSocket {
     let common = tls::CommonTlsContext {
         tls_params: Some(tls::TlsParameters {
             tls_minimum_protocol_version: Version::TlSv12 as i32,
@@ -40,15 +40,15 @@ pub fn downstream(
     http: bool,
 ) -> Option<core::TransportSocket> {
     if settings.mode == ServerTlsMode::IstioMutual {
-        return view.authority().map(|_| mutual::downstream(view, http));
+        return view.signing_ca().map(|_| mtls::downstream(view, http));
     }
     let mut common = tls::CommonTlsContext {
         tls_params: Some(tls::TlsParameters {
             tls_minimum_protocol_version: match settings.min_protocol_version {
                 TlsProtocol::Auto => Version::TlSv12,
-                version => of(version),
+                version => envoy_tls_version(version),
             } as i32,
-            tls_maximum_protocol_version: of(settings.max_protocol_version) as i32,
+            tls_maximum_protocol_version: envoy_tls_version(settings.max_protocol_version) as i32,
             cipher_suites: settings.cipher_suites.clone(),
             ..tls::TlsParameters::default()
         }),
@@ -60,8 +60,8 @@ pub fn downstream(
         names.push(&settings.credential_name);
     }
     let mut files: Vec<(&str, &str)> = Vec::new();
-    for written in &settings.tls_certificates {
-        files.push((&written.server_certificate, &written.private_key));
+    for configured in &settings.tls_certificates {
+        files.push((&configured.server_certificate, &configured.private_key));
     }
     if !settings.server_certificate.is_empty() {
         files.push((&settings.server_certificate, &settings.private_key));
@@ -85,7 +85,7 @@ pub fn downstream(
     if common.tls_certificates.is_empty() && common.tls_certificate_sds_secret_configs.is_empty() {
         return None;
     }
-    let asks_client = match settings.mode {
+    let require_client_cert = match settings.mode {
         ServerTlsMode::Mutual => true,
         ServerTlsMode::OptionalMutual => false,
         ServerTlsMode::Simple => return Some(finish(common, false)),
@@ -93,7 +93,7 @@ pub fn downstream(
         | ServerTlsMode::AutoPassthrough
         | ServerTlsMode::IstioMutual => return None,
     };
-    let checked = tls::CertificateValidationContext {
+    let validation = tls::CertificateValidationContext {
         match_typed_subject_alt_names: settings
             .subject_alt_names
             .iter()
@@ -105,23 +105,23 @@ pub fn downstream(
     };
     common.validation_context_type = Some(match names.last() {
         Some(name) => {
-            let authority = match settings.ca_cert_credential_name.as_str() {
-                "" => format!("{name}{AUTHORITY_SUFFIX}"),
+            let ca_name = match settings.ca_cert_credential_name.as_str() {
+                "" => format!("{name}{CA_SECRET_SUFFIX}"),
                 named => named.to_owned(),
             };
             ValidationContextType::CombinedValidationContext(CombinedCertificateValidationContext {
-                default_validation_context: Some(checked),
-                validation_context_sds_secret_config: Some(secret(&authority)),
+                default_validation_context: Some(validation),
+                validation_context_sds_secret_config: Some(secret(&ca_name)),
                 ..CombinedCertificateValidationContext::default()
             })
         }
         None => ValidationContextType::ValidationContext(tls::CertificateValidationContext {
             trusted_ca: Some(file(&settings.ca_certificates)),
             crl: (!settings.ca_crl.is_empty()).then(|| file(&settings.ca_crl)),
-            ..checked
+            ..validation
         }),
     });
-    Some(finish(common, asks_client))
+    Some(finish(common, require_client_cert))
 }
 
 fn protocols(http: bool) -> Vec<String> {
@@ -131,16 +131,16 @@ fn protocols(http: bool) -> Vec<String> {
     }
 }
 
-fn finish(common: tls::CommonTlsContext, asks_client: bool) -> core::TransportSocket {
+fn finish(common: tls::CommonTlsContext, require_client_cert: bool) -> core::TransportSocket {
     let context = tls::DownstreamTlsContext {
         common_tls_context: Some(common),
-        require_client_certificate: boolean(asks_client),
+        require_client_certificate: boolean(require_client_cert),
         ..tls::DownstreamTlsContext::default()
     };
     socket(TLS_SOCKET, &context)
 }
 
-fn of(version: TlsProtocol) -> Version {
+fn envoy_tls_version(version: TlsProtocol) -> Version {
     match version {
         TlsProtocol::Auto => Version::TlsAuto,
         TlsProtocol::V1_0 => Version::TlSv10,

@@ -1,12 +1,12 @@
 //! The connection manager of an HTTP chain.
 
 use crate::access_log;
+use crate::app_unreachable;
 use crate::authentication;
 use crate::authorization;
 use crate::filters::{self, Context};
 use crate::mesh_config::{ForwardClientCertDetails, Normalization};
 use crate::proto::{ads, boolean, core, duration, extensions, hcm, http_filter, no_timeout, route};
-use crate::unreached;
 use crate::view::View;
 use crate::workload::Workload;
 
@@ -16,15 +16,15 @@ pub const ROUTER_FILTER: &str = "envoy.filters.http.router";
 
 /// Where the manager stands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Edge {
+pub enum ListenerClass {
     Outbound,
     Inbound,
     Gateway,
 }
 
 /// What differs between managers.
-pub struct Manager<'a> {
-    pub edge: Edge,
+pub struct ManagerOptions<'a> {
+    pub class: ListenerClass,
     pub stat_prefix: String,
     /// Routes that come apart, by name, or here.
     pub routes: Routes,
@@ -34,15 +34,15 @@ pub struct Manager<'a> {
 }
 
 pub enum Routes {
-    Named(String),
-    Here(route::RouteConfiguration),
+    Rds(String),
+    Inline(route::RouteConfiguration),
 }
 
-pub fn manager(view: &View, manager: Manager<'_>) -> hcm::HttpConnectionManager {
-    let context = match manager.edge {
-        Edge::Outbound => Context::SidecarOutbound,
-        Edge::Inbound => Context::SidecarInbound,
-        Edge::Gateway => Context::Gateway,
+pub fn manager(view: &View, manager: ManagerOptions<'_>) -> hcm::HttpConnectionManager {
+    let context = match manager.class {
+        ListenerClass::Outbound => Context::SidecarOutbound,
+        ListenerClass::Inbound => Context::SidecarInbound,
+        ListenerClass::Gateway => Context::Gateway,
     };
     let mut filters = vec![
         http_filter(
@@ -54,12 +54,13 @@ pub fn manager(view: &View, manager: Manager<'_>) -> hcm::HttpConnectionManager 
             &extensions::filters::http::cors::v3::Cors::default(),
         ),
     ];
-    if manager.edge == Edge::Inbound {
+    if manager.class == ListenerClass::Inbound {
         // Faults and CORS are matters of clients' routes, of which a sidecar's own side has none.
         filters.clear();
     }
-    let mut replies = (manager.edge == Edge::Inbound).then(unreached::marked);
-    if manager.edge != Edge::Outbound {
+    let mut replies =
+        (manager.class == ListenerClass::Inbound).then(app_unreachable::local_reply_config);
+    if manager.class != ListenerClass::Outbound {
         // Before anything is done for somebody who may not.
         filters.splice(
             0..0,
@@ -69,7 +70,7 @@ pub fn manager(view: &View, manager: Manager<'_>) -> hcm::HttpConnectionManager 
             replies
                 .get_or_insert_default()
                 .mappers
-                .push(authentication::former_words());
+                .push(authentication::legacy_error_body());
         }
     }
     filters.extend(filters::http_filters(
@@ -81,9 +82,9 @@ pub fn manager(view: &View, manager: Manager<'_>) -> hcm::HttpConnectionManager 
     use options::ForwardClientCertDetails as Forwarded;
     let normalization = view.mesh.path_normalization.normalization;
     let topology = &view.mesh.default_config.gateway_topology;
-    let client_certificates = match (manager.edge, topology.forward_client_cert_details) {
-        (Edge::Outbound, _) => Forwarded::Sanitize,
-        (Edge::Inbound, _) => Forwarded::AppendForward,
+    let client_certificates = match (manager.class, topology.forward_client_cert_details) {
+        (ListenerClass::Outbound, _) => Forwarded::Sanitize,
+        (ListenerClass::Inbound, _) => Forwarded::AppendForward,
         (_, ForwardClientCertDetails::Sanitize) => Forwarded::Sanitize,
         (_, ForwardClientCertDetails::ForwardOnly) => Forwarded::ForwardOnly,
         (_, ForwardClientCertDetails::AppendForward) => Forwarded::AppendForward,
@@ -101,7 +102,7 @@ pub fn manager(view: &View, manager: Manager<'_>) -> hcm::HttpConnectionManager 
         stat_prefix: manager.stat_prefix,
         http_filters: filters,
         access_log: access_log::access_logs(&view.mesh),
-        use_remote_address: boolean(manager.edge == Edge::Gateway),
+        use_remote_address: boolean(manager.class == ListenerClass::Gateway),
         generate_request_id: boolean(true),
         stream_idle_timeout: no_timeout(),
         normalize_path: boolean(normalization != Normalization::None),
@@ -115,15 +116,15 @@ pub fn manager(view: &View, manager: Manager<'_>) -> hcm::HttpConnectionManager 
             }
             _ => options::PathWithEscapedSlashesAction::KeepUnchanged as i32,
         },
-        xff_num_trusted_hops: match manager.edge {
-            Edge::Gateway => topology.num_trusted_proxies,
-            Edge::Outbound | Edge::Inbound => 0,
+        xff_num_trusted_hops: match manager.class {
+            ListenerClass::Gateway => topology.num_trusted_proxies,
+            ListenerClass::Outbound | ListenerClass::Inbound => 0,
         },
         forward_client_cert_details: client_certificates as i32,
-        set_current_client_cert_details: (manager.edge != Edge::Outbound).then(|| {
+        set_current_client_cert_details: (manager.class != ListenerClass::Outbound).then(|| {
             options::SetCurrentClientCertDetails {
                 subject: boolean(true),
-                cert: manager.edge == Edge::Gateway,
+                cert: manager.class == ListenerClass::Gateway,
                 uri: true,
                 dns: true,
                 ..options::SetCurrentClientCertDetails::default()
@@ -140,16 +141,16 @@ pub fn manager(view: &View, manager: Manager<'_>) -> hcm::HttpConnectionManager 
             upgrade_type: "websocket".to_owned(),
             ..options::UpgradeConfig::default()
         }],
-        server_name: match manager.edge {
-            Edge::Gateway => "istio-envoy".to_owned(),
+        server_name: match manager.class {
+            ListenerClass::Gateway => "istio-envoy".to_owned(),
             _ => String::new(),
         },
-        server_header_transformation: match manager.edge {
-            Edge::Inbound => options::ServerHeaderTransformation::PassThrough as i32,
+        server_header_transformation: match manager.class {
+            ListenerClass::Inbound => options::ServerHeaderTransformation::PassThrough as i32,
             _ => options::ServerHeaderTransformation::Overwrite as i32,
         },
         local_reply_config: replies,
-        common_http_protocol_options: (manager.edge == Edge::Gateway).then(|| {
+        common_http_protocol_options: (manager.class == ListenerClass::Gateway).then(|| {
             core::HttpProtocolOptions {
                 // A client outside that has gone is noticed some time.
                 idle_timeout: duration(std::time::Duration::from_secs(3600)),
@@ -163,8 +164,8 @@ pub fn manager(view: &View, manager: Manager<'_>) -> hcm::HttpConnectionManager 
             transformation: None,
         }),
         route_specifier: Some(match manager.routes {
-            Routes::Named(name) => options_rds(name),
-            Routes::Here(routes) => {
+            Routes::Rds(name) => rds_specifier(name),
+            Routes::Inline(routes) => {
                 hcm::http_connection_manager::RouteSpecifier::RouteConfig(routes)
             }
         }),
@@ -172,7 +173,7 @@ pub fn manager(view: &View, manager: Manager<'_>) -> hcm::HttpConnectionManager 
     }
 }
 
-fn options_rds(name: String) -> options::RouteSpecifier {
+fn rds_specifier(name: String) -> options::RouteSpecifier {
     options::RouteSpecifier::Rds(hcm::Rds {
         config_source: Some(ads()),
         route_config_name: name,

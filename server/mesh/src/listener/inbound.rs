@@ -1,14 +1,15 @@
 //! What comes to an application.
 
 use super::{
-    Chain, Edge, INBOUND_PORT, Manager, Routes, VIRTUAL_INBOUND, base, detection_timeout, http,
-    http_inspector, listener_filters, manager, name, original_destination, single, tls_inspector,
+    Chain, INBOUND_PORT, ListenerClass, ManagerOptions, Routes, VIRTUAL_INBOUND, base,
+    detection_timeout, http, http_inspector, listener_filters, manager, name, original_destination,
+    single, tls_inspector,
 };
-use crate::authentication::origins::Seat;
-use crate::authorization::{Door, guarded};
+use crate::authentication::origins::WorkloadPort;
+use crate::authorization::{TcpPort, network_filters};
 use crate::cluster::{self, BLACK_HOLE, INBOUND_PASSTHROUGH};
-use crate::ingress::{Ingress, ingress};
-use crate::mutual::{self, Mode};
+use crate::inbound_port::{InboundPort, inbound_ports};
+use crate::mtls::{self, Mode};
 use crate::proto::{boolean, core, kind, listener as pb, no_timeout, route};
 use crate::protocol::{Protocol, Treatment};
 use crate::resource::Resource;
@@ -18,22 +19,22 @@ use crate::view::View;
 use crate::workload::Workload;
 
 /// Ports that nobody speaks of.
-const ELSEWHERE: Door = Door {
+const UNDECLARED_PORT: TcpPort = TcpPort {
     port: 0,
-    detects: true,
+    detects_http: true,
 };
 
 /// The listener that takes what is intercepted, and those that a Sidecar binds itself.
 pub fn inbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource> {
-    let ports = ingress(view, scope, workload);
+    let ports = inbound_ports(view, scope, workload);
     let mut listeners = vec![virtual_inbound(view, workload, &ports)];
     for port in ports.iter().filter(|it| it.bind.is_some()) {
-        listeners.push(own(view, workload, port));
+        listeners.push(bound_listener(view, workload, port));
     }
-    super::finish(view, workload, Edge::Inbound, listeners)
+    super::finish(view, workload, ListenerClass::Inbound, listeners)
 }
 
-fn virtual_inbound(view: &View, workload: &Workload, ports: &[Ingress]) -> pb::Listener {
+fn virtual_inbound(view: &View, workload: &Workload, ports: &[InboundPort]) -> pb::Listener {
     let mut chains = vec![
         // A connection to the proxy's own port would come back to it for ever.
         Chain {
@@ -43,14 +44,14 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[Ingress]) -> pb::L
             ..Chain::default()
         },
     ];
-    let unnamed = Passage {
+    let unnamed = PortFilters {
         name: "virtualInbound-catchall-http".to_owned(),
         port: None,
         http: Some(vec![http(&passthrough_manager(view, workload))]),
-        bytes: Some(guarded(
+        tcp: Some(network_filters(
             view,
             workload,
-            ELSEWHERE,
+            UNDECLARED_PORT,
             single(view, INBOUND_PASSTHROUGH),
         )),
         metadata: None,
@@ -58,11 +59,16 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[Ingress]) -> pb::L
     let general = mode(view, workload, 0);
     chains.extend(unnamed.chains(view, general));
     for port in ports.iter().filter(|it| it.bind.is_none()) {
-        chains.extend(of_port(view, workload, port));
+        chains.extend(port_chains(view, workload, port));
     }
     let rest = Chain {
         name: VIRTUAL_INBOUND.to_owned(),
-        filters: guarded(view, workload, ELSEWHERE, single(view, INBOUND_PASSTHROUGH)),
+        filters: network_filters(
+            view,
+            workload,
+            UNDECLARED_PORT,
+            single(view, INBOUND_PASSTHROUGH),
+        ),
         ..Chain::default()
     };
     let mut listener = base(
@@ -83,19 +89,19 @@ fn virtual_inbound(view: &View, workload: &Workload, ports: &[Ingress]) -> pb::L
 }
 
 fn mode(view: &View, workload: &Workload, port: u32) -> Mode {
-    mutual::mode_at(view, Seat::of(view, workload, port))
+    mtls::mode_at(view, WorkloadPort::of(view, workload, port))
 }
 
 /// What is done with the connections of a port: with requests, with bytes, or with either as it looks.
-struct Passage {
+struct PortFilters {
     name: String,
     port: Option<u32>,
     http: Option<Vec<pb::Filter>>,
-    bytes: Option<Vec<pb::Filter>>,
+    tcp: Option<Vec<pb::Filter>>,
     metadata: Option<core::Metadata>,
 }
 
-impl Passage {
+impl PortFilters {
     /// The chains for it, by what is taken there. TLS that is not the mesh's own is the application's, and nothing is
     /// taken off it.
     fn chains(self, view: &View, mode: Mode) -> Vec<Chain> {
@@ -106,22 +112,22 @@ impl Passage {
             metadata: self.metadata.clone(),
             ..Chain::default()
         };
-        let both = self.http.is_some() && self.bytes.is_some();
+        let both = self.http.is_some() && self.tcp.is_some();
         let mut chains = Vec::new();
         if mode != Mode::Plain {
             let strict = mode == Mode::Strict;
-            let ends = |filters: &[pb::Filter], http: bool| Chain {
+            let terminating = |filters: &[pb::Filter], http: bool| Chain {
                 tls: Some(match (http, strict) {
-                    (true, _) if both => &mutual::HTTP_PROTOCOLS,
+                    (true, _) if both => &mtls::HTTP_ALPN,
                     (_, true) => &[],
-                    (true, false) => &mutual::OWN_PROTOCOLS,
-                    (false, false) => &mutual::ANY_PROTOCOLS,
+                    (true, false) => &mtls::ISTIO_ALPN,
+                    (false, false) => &mtls::TCP_ALPN,
                 }),
-                transport_socket: Some(mutual::downstream(view, http)),
+                transport_socket: Some(mtls::downstream(view, http)),
                 ..chain(filters)
             };
-            chains.extend(self.http.iter().map(|filters| ends(filters, true)));
-            chains.extend(self.bytes.iter().map(|filters| ends(filters, false)));
+            chains.extend(self.http.iter().map(|filters| terminating(filters, true)));
+            chains.extend(self.tcp.iter().map(|filters| terminating(filters, false)));
             if strict {
                 if self.port.is_some() {
                     // Who does not show who he is.
@@ -129,7 +135,7 @@ impl Passage {
                 }
                 return chains;
             }
-            chains.extend(self.bytes.iter().map(|filters| Chain {
+            chains.extend(self.tcp.iter().map(|filters| Chain {
                 tls: Some(&[]),
                 ..chain(filters)
             }));
@@ -139,7 +145,7 @@ impl Passage {
             ..chain(filters)
         }));
         // The rest of what nobody speaks of has a chain of its own.
-        let bytes = self.bytes.iter().filter(|_| self.port.is_some());
+        let bytes = self.tcp.iter().filter(|_| self.port.is_some());
         chains.extend(bytes.map(|filters| chain(filters)));
         chains
     }
@@ -148,16 +154,16 @@ impl Passage {
 /// Nothing is looked at where the port's protocol is known.
 fn inspector(chains: &[Chain]) -> pb::ListenerFilter {
     use pb::listener_filter_chain_match_predicate::{MatchSet, Rule};
-    let mut known: Vec<u32> = chains.iter().filter_map(|it| it.destination_port).collect();
-    known.sort_unstable();
-    known.dedup();
-    known.retain(|port| {
+    let mut declared_ports: Vec<u32> = chains.iter().filter_map(|it| it.destination_port).collect();
+    declared_ports.sort_unstable();
+    declared_ports.dedup();
+    declared_ports.retain(|port| {
         let mut of_port = chains
             .iter()
             .filter(|it| it.destination_port == Some(*port));
         !of_port.any(|it| it.plain_http)
     });
-    let mut rules: Vec<pb::ListenerFilterChainMatchPredicate> = known
+    let mut rules: Vec<pb::ListenerFilterChainMatchPredicate> = declared_ports
         .into_iter()
         .filter_map(|port| i32::try_from(port).ok())
         .map(|port| pb::ListenerFilterChainMatchPredicate {
@@ -178,9 +184,9 @@ fn inspector(chains: &[Chain]) -> pb::ListenerFilter {
     filter
 }
 
-fn own(view: &View, workload: &Workload, port: &Ingress) -> pb::Listener {
+fn bound_listener(view: &View, workload: &Workload, port: &InboundPort) -> pb::Listener {
     let bind = port.bind.as_deref().unwrap_or(ANY_ADDRESS);
-    let mut chains = of_port(view, workload, port);
+    let mut chains = port_chains(view, workload, port);
     for chain in &mut chains {
         // The listener is for this port alone.
         chain.destination_port = None;
@@ -200,7 +206,7 @@ fn own(view: &View, workload: &Workload, port: &Ingress) -> pb::Listener {
     listener
 }
 
-fn of_port(view: &View, workload: &Workload, port: &Ingress) -> Vec<Chain> {
+fn port_chains(view: &View, workload: &Workload, port: &InboundPort) -> Vec<Chain> {
     let mut metadata = None;
     if let Some(reference) = &port.reference {
         trireme_xds::metadata::set_object(&mut metadata, reference);
@@ -214,26 +220,26 @@ fn of_port(view: &View, workload: &Workload, port: &Ingress) -> Vec<Chain> {
             None => return Vec::new(),
         },
     };
-    let speaks = port.protocol.treatment();
+    let treatment = port.protocol.treatment();
     let bytes = single(view, &cluster::inbound_name(port.number));
-    let door = Door {
+    let tcp_port = TcpPort {
         port: port.number,
-        detects: speaks == Treatment::Auto,
+        detects_http: treatment == Treatment::Auto,
     };
-    let bytes = guarded(view, workload, door, bytes);
-    let passage = Passage {
+    let bytes = network_filters(view, workload, tcp_port, bytes);
+    let port_filters = PortFilters {
         name: name(ANY_ADDRESS, port.number),
         port: Some(port.number),
-        http: matches!(speaks, Treatment::Http | Treatment::Auto)
+        http: matches!(treatment, Treatment::Http | Treatment::Auto)
             .then(|| vec![http(&port_manager(view, workload, port))]),
-        bytes: matches!(speaks, Treatment::Tcp | Treatment::Auto).then_some(bytes),
+        tcp: matches!(treatment, Treatment::Tcp | Treatment::Auto).then_some(bytes),
         metadata,
     };
     if transport_socket.is_none() {
-        return passage.chains(view, mode(view, workload, port.number));
+        return port_filters.chains(view, mode(view, workload, port.number));
     }
     // The Sidecar says what TLS is taken off here.
-    let mut chains = passage.chains(view, Mode::Plain);
+    let mut chains = port_filters.chains(view, Mode::Plain);
     for chain in &mut chains {
         chain.transport_socket.clone_from(&transport_socket);
     }
@@ -243,7 +249,7 @@ fn of_port(view: &View, workload: &Workload, port: &Ingress) -> Vec<Chain> {
 fn port_manager(
     view: &View,
     workload: &Workload,
-    port: &Ingress,
+    port: &InboundPort,
 ) -> crate::proto::hcm::HttpConnectionManager {
     let cluster = cluster::inbound_name(port.number);
     let host = port
@@ -289,10 +295,10 @@ fn build(
 ) -> crate::proto::hcm::HttpConnectionManager {
     manager(
         view,
-        Manager {
-            edge: Edge::Inbound,
+        ManagerOptions {
+            class: ListenerClass::Inbound,
             stat_prefix: format!("inbound_{}", name(ANY_ADDRESS, port)),
-            routes: Routes::Here(routes),
+            routes: Routes::Inline(routes),
             port,
             workload,
         },

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::offer::{Offer, tcp_chains};
+use super::service_port::{ServicePort, tcp_chains};
 use super::tcp::single;
 use super::{
-    Chain, Edge, Manager, OUTBOUND_PORT, Routes, VIRTUAL_OUTBOUND, base, detection_timeout, http,
-    listener_filters, manager, name, unbound,
+    Chain, ListenerClass, ManagerOptions, OUTBOUND_PORT, Routes, VIRTUAL_OUTBOUND, base,
+    detection_timeout, http, listener_filters, manager, name, unbound,
 };
 use crate::cluster::BLACK_HOLE;
 use crate::endpoint::endpoints;
@@ -25,24 +25,24 @@ use crate::workload::Workload;
 
 /// What a listener does so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Speaks {
+enum ListenerProtocol {
     Http,
     Tcp,
     /// Both, told apart by looking.
     Either,
 }
 
-struct Entry {
+struct ListenerEntry {
     bind: String,
     port: u32,
     bound: bool,
-    speaks: Speaks,
+    protocol: ListenerProtocol,
     chains: Vec<Chain>,
     /// Written by an egress listener with a port: nothing more is added to it.
     locked: bool,
 }
 
-type Entries = BTreeMap<(String, u32), Entry>;
+type Entries = BTreeMap<(String, u32), ListenerEntry>;
 
 /// Every outbound listener of a scope.
 pub fn outbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource> {
@@ -56,7 +56,7 @@ pub fn outbound(view: &View, scope: &Scope, workload: &Workload) -> Vec<Resource
     }
     let mut listeners = vec![virtual_outbound(view, scope)];
     listeners.extend(entries.into_values().map(|entry| build(view, scope, entry)));
-    super::finish(view, workload, Edge::Outbound, listeners)
+    super::finish(view, workload, ListenerClass::Outbound, listeners)
 }
 
 /// The names of the routes that these listeners refer to.
@@ -73,10 +73,12 @@ pub fn route_names(view: &View, scope: &Scope) -> BTreeSet<String> {
             for port in &service.ports {
                 match port.protocol.treatment() {
                     Treatment::Http => drop(names.insert(port.number.to_string())),
-                    Treatment::Auto => drop(names.insert(match of_its_own(view, service, port) {
-                        true => format!("{}:{}", service.host, port.number),
-                        false => port.number.to_string(),
-                    })),
+                    Treatment::Auto => drop(names.insert(
+                        match has_dedicated_listener(view, service, port) {
+                            true => format!("{}:{}", service.host, port.number),
+                            false => port.number.to_string(),
+                        },
+                    )),
                     Treatment::Tcp | Treatment::None => {}
                 }
             }
@@ -86,15 +88,15 @@ pub fn route_names(view: &View, scope: &Scope) -> BTreeSet<String> {
 }
 
 /// Whether a detected port has a listener that is for its service alone.
-fn of_its_own(view: &View, service: &Service, port: &Port) -> bool {
+fn has_dedicated_listener(view: &View, service: &Service, port: &Port) -> bool {
     match service.is_headless() {
-        true => !endpoints(view, service, port).is_empty() || !is_entry_without(service),
+        true => !endpoints(view, service, port).is_empty() || !is_entry_without_selector(service),
         false => service.address().parse::<IpAddr>().is_ok(),
     }
 }
 
 /// A ServiceEntry that says of nothing where it is.
-fn is_entry_without(service: &Service) -> bool {
+fn is_entry_without_selector(service: &Service) -> bool {
     service.origin == crate::service::Origin::ServiceEntry && service.selector.is_empty()
 }
 
@@ -113,12 +115,12 @@ fn explicit(
         ("", false) => None,
         (bind, _) => Some(bind.to_owned()),
     };
-    for service in in_order(egress) {
+    for service in oldest_first(egress) {
         let own = service.port(listener.number);
         let Some(port) = own.or_else(|| service.ports.first()) else {
             continue;
         };
-        let offer = Offer {
+        let service_port = ServicePort {
             service,
             port,
             number: listener.number,
@@ -134,7 +136,7 @@ fn explicit(
             &egress.routings,
             gateways,
             entries,
-            offer,
+            service_port,
         );
     }
     for entry in entries.values_mut() {
@@ -153,9 +155,9 @@ fn every_port(
     for entry in entries.values_mut() {
         entry.locked = true;
     }
-    for service in in_order(egress) {
+    for service in oldest_first(egress) {
         for port in &service.ports {
-            let offer = |bind: Option<String>| Offer {
+            let service_port = |bind: Option<String>| ServicePort {
                 service,
                 port,
                 number: port.number,
@@ -170,7 +172,7 @@ fn every_port(
                 true => endpoints(view, service, port),
                 false => Vec::new(),
             };
-            let whole = !by_pod || (found.is_empty() && is_entry_without(service));
+            let whole = !by_pod || (found.is_empty() && is_entry_without_selector(service));
             let each = found
                 .iter()
                 .filter(|it| it.address.parse::<IpAddr>().is_ok())
@@ -198,7 +200,7 @@ fn every_port(
                     &egress.routings,
                     gateways,
                     entries,
-                    offer(bind),
+                    service_port(bind),
                 );
             }
         }
@@ -206,7 +208,7 @@ fn every_port(
 }
 
 /// The oldest first: of two that want one address, it has it.
-fn in_order(egress: &Egress) -> Vec<&Arc<Service>> {
+fn oldest_first(egress: &Egress) -> Vec<&Arc<Service>> {
     let mut services: Vec<_> = egress.services.values().collect();
     services.sort_by_key(|it| (it.created, it.host.clone()));
     services
@@ -219,32 +221,34 @@ fn add(
     routings: &[Arc<Routing>],
     gateways: &BTreeSet<String>,
     entries: &mut Entries,
-    mut offer: Offer<'_>,
+    mut service_port: ServicePort<'_>,
 ) {
     use crate::service::Resolution;
-    let treatment = offer.protocol.treatment();
-    if offer.service.resolution == Resolution::Alias || treatment == Treatment::None {
+    let treatment = service_port.protocol.treatment();
+    if service_port.service.resolution == Resolution::Alias || treatment == Treatment::None {
         return;
     }
-    let bind = match (offer.bind.clone(), treatment) {
+    let bind = match (service_port.bind.clone(), treatment) {
         (Some(bind), _) => bind,
         (None, Treatment::Http) => ANY_ADDRESS.to_owned(),
-        (None, _) => match offer.service.address() {
+        (None, _) => match service_port.service.address() {
             // A range is told by the chain.
-            range if range.contains('/') => {
-                offer.destinations.clone_from(&offer.service.addresses);
+            cidr if cidr.contains('/') => {
+                service_port
+                    .destinations
+                    .clone_from(&service_port.service.addresses);
                 ANY_ADDRESS.to_owned()
             }
             address => address.to_owned(),
         },
     };
-    let key = (bind.clone(), offer.number);
+    let key = (bind.clone(), service_port.number);
     let context = Context {
         view,
         scope,
         workload,
         gateways,
-        port: offer.number,
+        port: service_port.number,
         tls: false,
     };
     if let Some(entry) = entries.get(&key) {
@@ -252,61 +256,72 @@ fn add(
             return;
         }
         let mixed = !matches!(
-            (entry.speaks, treatment),
-            (Speaks::Http, Treatment::Http) | (Speaks::Tcp, Treatment::Tcp)
+            (entry.protocol, treatment),
+            (ListenerProtocol::Http, Treatment::Http) | (ListenerProtocol::Tcp, Treatment::Tcp)
         );
-        if mixed && SERVER_FIRST_PORTS.contains(&offer.number) {
+        if mixed && SERVER_FIRST_PORTS.contains(&service_port.number) {
             return;
         }
     }
     let mut chains = Vec::new();
-    let mut speaks = match treatment {
-        Treatment::Http => Speaks::Http,
-        Treatment::Tcp => Speaks::Tcp,
-        _ => Speaks::Either,
+    let mut protocol = match treatment {
+        Treatment::Http => ListenerProtocol::Http,
+        Treatment::Tcp => ListenerProtocol::Tcp,
+        _ => ListenerProtocol::Either,
     };
-    let known = entries.get(&key).map(|entry| entry.speaks);
+    let existing = entries.get(&key).map(|entry| entry.protocol);
     if treatment != Treatment::Http {
-        chains.extend(tcp_chains(&context, routings, &bind, &offer));
+        chains.extend(tcp_chains(&context, routings, &bind, &service_port));
     }
-    let wants_http = match (treatment, known) {
+    let wants_http = match (treatment, existing) {
         // What is there takes it already.
-        (Treatment::Http, Some(Speaks::Http | Speaks::Either)) => return,
+        (Treatment::Http, Some(ListenerProtocol::Http | ListenerProtocol::Either)) => return,
         (Treatment::Http, _) => true,
-        (Treatment::Auto, Some(Speaks::Http | Speaks::Either)) => false,
+        (Treatment::Auto, Some(ListenerProtocol::Http | ListenerProtocol::Either)) => false,
         (Treatment::Auto, _) => true,
         _ => false,
     };
     if wants_http {
-        let alone = treatment == Treatment::Auto && bind != ANY_ADDRESS;
-        let rds = match alone {
-            true => format!("{}:{}", offer.service.host, offer.number),
-            false => offer.number.to_string(),
+        let dedicated = treatment == Treatment::Auto && bind != ANY_ADDRESS;
+        let rds = match dedicated {
+            true => format!("{}:{}", service_port.service.host, service_port.number),
+            false => service_port.number.to_string(),
         };
         // On an address that anything may come to, only what looks like HTTP is taken for it.
-        let looks = treatment == Treatment::Auto || bind == ANY_ADDRESS || known.is_some();
-        if looks {
-            speaks = Speaks::Either;
+        let sniffs = treatment == Treatment::Auto || bind == ANY_ADDRESS || existing.is_some();
+        if sniffs {
+            protocol = ListenerProtocol::Either;
         }
-        chains.push(http_chain(view, workload, &bind, &offer, rds, looks));
+        chains.push(http_chain(
+            view,
+            workload,
+            &bind,
+            &service_port,
+            rds,
+            sniffs,
+        ));
     }
     match entries.get_mut(&key) {
         Some(entry) => {
             for chain in chains {
-                if !entry.chains.iter().any(|known| known.conflicts(&chain)) {
+                if !entry
+                    .chains
+                    .iter()
+                    .any(|existing| existing.conflicts(&chain))
+                {
                     entry.chains.push(chain);
                 }
             }
-            if entry.speaks != speaks {
-                entry.speaks = Speaks::Either;
+            if entry.protocol != protocol {
+                entry.protocol = ListenerProtocol::Either;
             }
         }
         None => {
-            let entry = Entry {
+            let entry = ListenerEntry {
                 bind,
-                port: offer.number,
-                bound: offer.bound,
-                speaks,
+                port: service_port.number,
+                bound: service_port.bound,
+                protocol,
                 chains,
                 locked: false,
             };
@@ -319,28 +334,28 @@ fn http_chain(
     view: &View,
     workload: &Workload,
     bind: &str,
-    offer: &Offer<'_>,
+    service_port: &ServicePort<'_>,
     rds: String,
-    looks: bool,
+    sniffs: bool,
 ) -> Chain {
     let manager = manager(
         view,
-        Manager {
-            edge: Edge::Outbound,
-            stat_prefix: format!("outbound_{}", name(bind, offer.number)),
-            routes: Routes::Named(rds),
-            port: offer.number,
+        ManagerOptions {
+            class: ListenerClass::Outbound,
+            stat_prefix: format!("outbound_{}", name(bind, service_port.number)),
+            routes: Routes::Rds(rds),
+            port: service_port.number,
             workload,
         },
     );
     Chain {
-        plain_http: looks,
+        plain_http: sniffs,
         filters: vec![http(&manager)],
         ..Chain::default()
     }
 }
 
-fn build(view: &View, scope: &Scope, entry: Entry) -> pb::Listener {
+fn build(view: &View, scope: &Scope, entry: ListenerEntry) -> pb::Listener {
     let mut listener = base(
         &name(&entry.bind, entry.port),
         &entry.bind,
@@ -353,8 +368,8 @@ fn build(view: &View, scope: &Scope, entry: Entry) -> pb::Listener {
     listener.listener_filters = listener_filters(&entry.chains);
     // On a port that is declared HTTP a client may be as slow as it likes.
     let detects = entry.chains.iter().any(|it| !it.plain_http);
-    let looks = entry.chains.iter().any(|it| it.plain_http);
-    listener.listener_filters_timeout = match looks && detects {
+    let sniffs = entry.chains.iter().any(|it| it.plain_http);
+    listener.listener_filters_timeout = match sniffs && detects {
         true => detection_timeout(&view.mesh),
         false => no_timeout(),
     };

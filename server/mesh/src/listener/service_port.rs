@@ -13,7 +13,7 @@ use crate::service::{ANY_ADDRESS, Port, Service};
 use crate::view::selects;
 
 /// One service's port on its way into a listener.
-pub struct Offer<'a> {
+pub struct ServicePort<'a> {
     pub service: &'a Arc<Service>,
     pub port: &'a Port,
     /// Of the listener.
@@ -30,51 +30,51 @@ pub fn tcp_chains(
     context: &Context<'_>,
     routings: &[Arc<Routing>],
     bind: &str,
-    offer: &Offer<'_>,
+    service_port: &ServicePort<'_>,
 ) -> Vec<Chain> {
     let (view, client, host) = (
         context.view,
         &context.workload.namespace,
-        &offer.service.host,
+        &service_port.service.host,
     );
-    let speaking = routings.iter().filter(|routing| {
+    let matching = routings.iter().filter(|routing| {
         let mut hosts = routing.hosts.iter();
         hosts.any(|name| host::matches(name, host))
             && ownership::may_route(view, &routing.key.namespace, client, host)
     });
-    let mut speaking: Vec<&Arc<Routing>> = speaking.collect();
-    if speaking.len() > 1 && ownership::prefers_own_route(view, client, host) {
-        speaking.sort_by_key(|it| it.key.namespace != *client);
+    let mut matching: Vec<&Arc<Routing>> = matching.collect();
+    if matching.len() > 1 && ownership::prefers_own_route(view, client, host) {
+        matching.sort_by_key(|it| it.key.namespace != *client);
     }
-    match offer.protocol.is_tls() {
-        true => by_server_name(context, &speaking, bind, offer),
-        false => by_address(context, &speaking, offer),
+    match service_port.protocol.is_tls() {
+        true => sni_chains(context, &matching, bind, service_port),
+        false => address_chains(context, &matching, service_port),
     }
 }
 
-fn by_server_name(
+fn sni_chains(
     context: &Context<'_>,
     routings: &[&Arc<Routing>],
     bind: &str,
-    offer: &Offer<'_>,
+    service_port: &ServicePort<'_>,
 ) -> Vec<Chain> {
     let mut chains: Vec<Chain> = Vec::new();
     for routing in routings {
         for route in routing.spec.tls.iter().filter(|it| !it.route.is_empty()) {
             for matched in &route.r#match {
-                let meant = matched.gateways.is_empty()
+                let matches_gateway = matched.gateways.is_empty()
                     || matched
                         .gateways
                         .iter()
                         .any(|it| context.gateways.contains(it));
-                let here = matched.port == 0 || matched.port == context.port;
+                let matches_port = matched.port == 0 || matched.port == context.port;
                 let workload = context.workload;
-                let from = selects(&matched.source_labels, &workload.labels)
+                let matches_source = selects(&matched.source_labels, &workload.labels)
                     && (matched.source_namespace.is_empty()
                         || matched.source_namespace == workload.namespace);
-                if !meant
-                    || !here
-                    || !from
+                if !matches_gateway
+                    || !matches_port
+                    || !matches_source
                     || !may_capture(context, routing, &matched.destination_subnets)
                 {
                     continue;
@@ -92,30 +92,30 @@ fn by_server_name(
                 let chain = Chain {
                     server_names,
                     destinations: match matched.destination_subnets.is_empty() {
-                        true => offer.destinations.clone(),
+                        true => service_port.destinations.clone(),
                         false => matched.destination_subnets.clone(),
                     },
                     filters: vec![tcp::weighted(context, &route.route, &stat_prefix(routing))],
                     metadata: caused_by(&routing.reference),
                     ..Chain::default()
                 };
-                if !chains.iter().any(|known| known.conflicts(&chain)) {
+                if !chains.iter().any(|existing| existing.conflicts(&chain)) {
                     chains.push(chain);
                 }
             }
         }
     }
     if chains.is_empty() {
-        let shared = bind == ANY_ADDRESS || !offer.destinations.is_empty();
+        let shared = bind == ANY_ADDRESS || !service_port.destinations.is_empty();
         chains.push(Chain {
             // Where several services share the address, the name that the client asks for tells.
             server_names: match shared {
-                true => vec![offer.service.host.clone()],
+                true => vec![service_port.service.host.clone()],
                 false => Vec::new(),
             },
-            destinations: offer.destinations.clone(),
-            filters: vec![to_itself(context, offer)],
-            metadata: crate::cluster::service_reference(offer.service)
+            destinations: service_port.destinations.clone(),
+            filters: vec![default_tcp_proxy(context, service_port)],
+            metadata: crate::cluster::service_reference(service_port.service)
                 .and_then(|reference| caused_by(&reference)),
             ..Chain::default()
         });
@@ -123,54 +123,58 @@ fn by_server_name(
     chains
 }
 
-fn by_address(context: &Context<'_>, routings: &[&Arc<Routing>], offer: &Offer<'_>) -> Vec<Chain> {
+fn address_chains(
+    context: &Context<'_>,
+    routings: &[&Arc<Routing>],
+    service_port: &ServicePort<'_>,
+) -> Vec<Chain> {
     let mut chains = Vec::new();
     for routing in routings {
         for route in routing.spec.tcp.iter().filter(|it| !it.route.is_empty()) {
             let mut subnets = Vec::new();
-            let mut everything = route.r#match.is_empty();
+            let mut is_catch_all = route.r#match.is_empty();
             for matched in &route.r#match {
-                let meant = matched.gateways.is_empty()
+                let matches_gateway = matched.gateways.is_empty()
                     || matched
                         .gateways
                         .iter()
                         .any(|it| context.gateways.contains(it));
-                let here = matched.port == 0 || matched.port == context.port;
+                let matches_port = matched.port == 0 || matched.port == context.port;
                 let workload = context.workload;
-                let from = selects(&matched.source_labels, &workload.labels)
+                let matches_source = selects(&matched.source_labels, &workload.labels)
                     && (matched.source_namespace.is_empty()
                         || matched.source_namespace == workload.namespace);
-                if !meant
-                    || !here
-                    || !from
+                if !matches_gateway
+                    || !matches_port
+                    || !matches_source
                     || !may_capture(context, routing, &matched.destination_subnets)
                 {
                     continue;
                 }
-                everything |= matched.destination_subnets.is_empty();
+                is_catch_all |= matched.destination_subnets.is_empty();
                 subnets.extend(matched.destination_subnets.iter().cloned());
             }
-            if !everything && subnets.is_empty() {
+            if !is_catch_all && subnets.is_empty() {
                 continue;
             }
             chains.push(Chain {
-                destinations: match everything {
-                    true => offer.destinations.clone(),
+                destinations: match is_catch_all {
+                    true => service_port.destinations.clone(),
                     false => subnets,
                 },
                 filters: vec![tcp::weighted(context, &route.route, &stat_prefix(routing))],
                 metadata: caused_by(&routing.reference),
                 ..Chain::default()
             });
-            if everything {
+            if is_catch_all {
                 return chains;
             }
         }
     }
     chains.push(Chain {
-        destinations: offer.destinations.clone(),
-        filters: vec![to_itself(context, offer)],
-        metadata: crate::cluster::service_reference(offer.service)
+        destinations: service_port.destinations.clone(),
+        filters: vec![default_tcp_proxy(context, service_port)],
+        metadata: crate::cluster::service_reference(service_port.service)
             .and_then(|reference| caused_by(&reference)),
         ..Chain::default()
     });
@@ -183,12 +187,12 @@ fn may_capture(context: &Context<'_>, routing: &Routing, subnets: &[String]) -> 
     subnets.all(|it| ownership::may_capture(context.view, namespace, client, it))
 }
 
-fn to_itself(context: &Context<'_>, offer: &Offer<'_>) -> pb::Filter {
-    let port = match offer.service.ports.as_slice() {
+fn default_tcp_proxy(context: &Context<'_>, service_port: &ServicePort<'_>) -> pb::Filter {
+    let port = match service_port.service.ports.as_slice() {
         [single] => single.number,
-        _ => offer.port.number,
+        _ => service_port.port.number,
     };
-    tcp::to_service(context, port, "", &offer.service.host)
+    tcp::to_service(context, port, "", &service_port.service.host)
 }
 
 fn stat_prefix(routing: &Routing) -> String {

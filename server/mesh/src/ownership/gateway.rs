@@ -7,11 +7,11 @@ use trireme_model::istio::VirtualService;
 use trireme_model::kinds;
 
 use super::owners::{Claim, Owners, assignment, is_catch_all};
-use super::{Claimant, Objection, Rank, Source, Violation, mesh};
+use super::{Claimant, DenialReason, Rank, Source, Violation, mesh};
 use crate::ObjectKey;
 use crate::gateway::{self, Server, Traffic, api, ingress};
 use crate::host;
-use crate::routing::complete_gateways;
+use crate::routing::qualify_gateways;
 use crate::service::ANY_ADDRESS;
 use crate::view::View;
 use crate::workload::Workload;
@@ -72,7 +72,7 @@ impl<'a> Collector<'a> {
         for object in view.virtual_services.values() {
             let claimant = Rc::new(Claimant::of(kinds::VIRTUAL_SERVICE, &object.metadata));
             let mut gateways = object.spec.gateways.clone();
-            complete_gateways(&mut gateways, object.namespace());
+            qualify_gateways(&mut gateways, object.namespace());
             for gateway in BTreeSet::from_iter(gateways) {
                 virtual_services
                     .entry(gateway)
@@ -89,7 +89,7 @@ impl<'a> Collector<'a> {
     }
 
     fn add_ingresses(&mut self, workload: &Workload, http: &[u32], https: &[u32]) {
-        let all = ingress::of_workload(self.view, workload);
+        let all = ingress::for_workload(self.view, workload);
         for ingress in all.iter().filter(|it| !it.is_orphaned()) {
             let claimant = Claimant::of(kinds::INGRESS, &ingress.object.metadata);
             let has_tls = ingress.tls().next().is_some();
@@ -223,7 +223,7 @@ impl<'a> Collector<'a> {
                     add(common, rank);
                 } else if !admitted.insert(claimant.source.key.clone()) {
                     break;
-                } else if server.passes_tls() {
+                } else if server.is_tls_passthrough() {
                     let matches = object.spec.tls.iter().flat_map(|it| &it.r#match);
                     for host in matches.flat_map(|it| &it.sni_hosts) {
                         add(&host.to_ascii_lowercase(), rank.max(rank_of(host)));
@@ -273,11 +273,11 @@ impl GatewayOwners {
         for new in &ports {
             let namespace = &new.source.key.namespace;
             let on_port = accepted.entry(new.port).or_default();
-            let rival = on_port.values().find(|old| {
+            let conflicting = on_port.values().find(|old| {
                 old.source.key.namespace != *namespace
                     && (old.shares_with.is_none() || old.shares_with != new.shares_with)
             });
-            match rival.filter(|_| !privileged.contains(namespace)) {
+            match conflicting.filter(|_| !privileged.contains(namespace)) {
                 Some(old) => {
                     drop(displaced.insert((new.source.clone(), new.port), old.source.clone()))
                 }
@@ -309,7 +309,7 @@ impl GatewayOwners {
         }
     }
 
-    fn check(&self, view: &View, namespace: &str, name: &str) -> Result<(), Objection> {
+    fn check(&self, view: &View, namespace: &str, name: &str) -> Result<(), DenialReason> {
         if !self.is_active || self.owners.is_privileged(namespace) {
             return Ok(());
         }
@@ -375,26 +375,26 @@ impl GatewayOwners {
     }
 
     pub(super) fn violations(&self, view: &View) -> Vec<Violation> {
-        let violation = |offender: &Source, subject, objection| Violation {
+        let violation = |offender: &Source, subject, reason| Violation {
             offender: offender.clone(),
             subject,
-            objection,
+            objection: reason,
             is_on_gateway: true,
         };
         let of_hosts = self.claims.iter().filter_map(|it| {
-            let objection = self.check(view, &it.source.key.namespace, &it.name).err()?;
+            let reason = self.check(view, &it.source.key.namespace, &it.name).err()?;
             let host = if is_catch_all(&it.name) {
                 "*"
             } else {
                 &it.name
             };
-            Some(violation(&it.source, format!("host {host}"), objection))
+            Some(violation(&it.source, format!("host {host}"), reason))
         });
         let of_ports = self.displaced.iter().map(|((source, port), owner)| {
             violation(
                 source,
                 format!("target port {port}"),
-                Objection::OwnedBy(owner.clone()),
+                DenialReason::OwnedBy(owner.clone()),
             )
         });
         of_hosts.chain(of_ports).collect()

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use trireme_model::cidr::IpRange;
 use trireme_model::kinds;
-use trireme_model::range::Range;
 
 use super::owners::{Claim, Owners, assignment, is_catch_all, is_too_broad};
-use super::{Claimant, Objection, Source, Violation, gateway_owners, includes, mesh_owners};
+use super::{Claimant, DenialReason, Source, Violation, gateway_owners, includes, mesh_owners};
 use crate::ObjectKey;
 use crate::host::{self, CLUSTER_DOMAIN};
 use crate::protocol::Treatment;
@@ -25,9 +25,9 @@ pub struct MeshOwners {
     external: Owners,
     ingress_hosts: BTreeSet<String>,
     /// The addresses of ServiceEntries, the earliest claim first.
-    entry_addresses: Vec<(Range, Source)>,
+    entry_addresses: Vec<(IpRange, Source)>,
     /// ServiceEntries that would capture connections to others, by address or port.
-    capturing: BTreeMap<ObjectKey, (String, Objection)>,
+    capturing: BTreeMap<ObjectKey, (String, DenialReason)>,
 }
 
 impl MeshOwners {
@@ -44,7 +44,7 @@ impl MeshOwners {
             let claimant = Claimant::of(kinds::SERVICE_ENTRY, &entry.metadata);
             let services = view
                 .registry
-                .of_source(Origin::ServiceEntry, &claimant.source.key);
+                .for_source(Origin::ServiceEntry, &claimant.source.key);
             let namespace = entry.namespace();
             if !services
                 .iter()
@@ -82,7 +82,7 @@ impl MeshOwners {
             capturing: BTreeMap::new(),
         };
         for key in view.service_entries.keys() {
-            let service = view.registry.of_source(Origin::ServiceEntry, key).first();
+            let service = view.registry.for_source(Origin::ServiceEntry, key).first();
             if let Some(found) = service.and_then(|it| owners.captured_by(view, it)) {
                 owners.capturing.insert(key.clone(), found);
             }
@@ -91,7 +91,7 @@ impl MeshOwners {
     }
 
     /// Returns what a ServiceEntry would capture that is not its own.
-    fn captured_by(&self, view: &View, entry: &Service) -> Option<(String, Objection)> {
+    fn captured_by(&self, view: &View, entry: &Service) -> Option<(String, DenialReason)> {
         if entry.namespace == view.mesh.root_namespace {
             return None;
         }
@@ -105,23 +105,28 @@ impl MeshOwners {
             });
             if let Some(port) = opaque {
                 let subject = format!("TCP port {} without spec.addresses", port.number);
-                return Some((subject, Objection::TooBroad));
+                return Some((subject, DenialReason::TooBroad));
             }
         }
         entry.addresses.iter().find_map(|address| {
-            let objection = self.check_address(view, &entry.namespace, address).err()?;
-            Some((format!("address {address}"), objection))
+            let reason = self.check_address(view, &entry.namespace, address).err()?;
+            Some((format!("address {address}"), reason))
         })
     }
 
-    fn check_address(&self, view: &View, namespace: &str, address: &str) -> Result<(), Objection> {
+    fn check_address(
+        &self,
+        view: &View,
+        namespace: &str,
+        address: &str,
+    ) -> Result<(), DenialReason> {
         let Some(range) = address_range(address) else {
             return Ok(());
         };
         for (host, services) in view.registry.all() {
             let of_kubernetes = services.iter().filter(|it| it.origin == Origin::Kubernetes);
             let mut addresses = of_kubernetes.flat_map(|it| &it.addresses);
-            if addresses.any(|it| address_range(it).is_some_and(|it| it.meets(&range))) {
+            if addresses.any(|it| address_range(it).is_some_and(|it| it.overlaps(&range))) {
                 assignment(view, namespace, host)
                     .or_else(|| check_service_host(view, namespace, host))
                     .unwrap_or(Ok(()))?;
@@ -131,13 +136,16 @@ impl MeshOwners {
             .node_ranges
             .values()
             .flatten()
-            .any(|it| it.meets(&range))
+            .any(|it| it.overlaps(&range))
         {
-            return Err(Objection::TooBroad);
+            return Err(DenialReason::TooBroad);
         }
-        let first = self.entry_addresses.iter().find(|(it, _)| it.meets(&range));
+        let first = self
+            .entry_addresses
+            .iter()
+            .find(|(it, _)| it.overlaps(&range));
         match first.filter(|(_, source)| source.key.namespace != namespace) {
-            Some((_, source)) => Err(Objection::OwnedBy(source.clone())),
+            Some((_, source)) => Err(DenialReason::OwnedBy(source.clone())),
             None => Ok(()),
         }
     }
@@ -156,7 +164,7 @@ pub fn check_service_host(
     view: &View,
     namespace: &str,
     host: &str,
-) -> Option<Result<(), Objection>> {
+) -> Option<Result<(), DenialReason>> {
     let rest = host.trim_end_matches('.').strip_suffix(CLUSTER_DOMAIN)?;
     let mut labels = rest.strip_suffix(".svc.")?.rsplit('.');
     let owner = labels.next().filter(|it| !host::is_wildcard(it))?;
@@ -166,8 +174,8 @@ pub fn check_service_host(
     let key = ObjectKey::new(owner, labels.next().unwrap_or_default());
     Some(match view.service_owners.get(&key) {
         Some((_, shares)) if includes(shares, namespace) => Ok(()),
-        Some((source, _)) => Err(Objection::OwnedBy(source.clone())),
-        None => Err(Objection::Namespace(key.namespace)),
+        Some((source, _)) => Err(DenialReason::OwnedBy(source.clone())),
+        None => Err(DenialReason::Namespace(key.namespace)),
     })
 }
 
@@ -183,7 +191,7 @@ fn expanded(view: &View, host: &str) -> Option<String> {
 }
 
 /// Checks whether a namespace may route a host for the clients of other namespaces.
-fn check(view: &View, namespace: &str, host: &str) -> Result<(), Objection> {
+fn check(view: &View, namespace: &str, host: &str) -> Result<(), DenialReason> {
     if namespace == view.mesh.root_namespace {
         return Ok(());
     }
@@ -201,7 +209,7 @@ fn check(view: &View, namespace: &str, host: &str) -> Result<(), Objection> {
     // A name without a dot means a Service in each client's own namespace.
     let covers_services = host::matches(host, &format!("*.svc.{CLUSTER_DOMAIN}"));
     if !host.contains('.') || is_too_broad(host) || covers_services {
-        return Err(Objection::TooBroad);
+        return Err(DenialReason::TooBroad);
     }
     if host::is_wildcard(host) {
         for below in owners
@@ -220,7 +228,7 @@ pub fn may_route(view: &View, namespace: &str, client: &str, host: &str) -> bool
     if !view.ownership.is_enforced || namespace == client || namespace == view.mesh.root_namespace {
         return true;
     }
-    let mut services = view.registry.of_host(host).iter();
+    let mut services = view.registry.for_host(host).iter();
     let is_clients_entry =
         services.any(|it| it.origin == Origin::ServiceEntry && it.namespace == client);
     !is_clients_entry && check(view, namespace, &host.to_ascii_lowercase()).is_ok()
@@ -258,11 +266,11 @@ pub fn is_visible(view: &View, service: &Service, client: &str, role: Role) -> b
 /// Returns the violations of VirtualServices and ServiceEntries that are exported to other namespaces.
 pub fn violations(view: &View) -> BTreeSet<Violation> {
     let mut found = BTreeSet::new();
-    let mut add = |offender: &Source, subject: String, objection: Objection| {
+    let mut add = |offender: &Source, subject: String, reason: DenialReason| {
         found.insert(Violation {
             offender: offender.clone(),
             subject,
-            objection,
+            objection: reason,
             is_on_gateway: false,
         });
     };
@@ -289,27 +297,27 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
             .map(|it| host::resolve(it, &key.namespace));
         let server_names = tls().flat_map(|it| &it.sni_hosts);
         for host in hosts.chain(server_names.map(|it| it.to_ascii_lowercase())) {
-            for objection in objections(view, &key.namespace, &host) {
-                add(&source, format!("host {host}"), objection);
+            for reason in denial_reasons(view, &key.namespace, &host) {
+                add(&source, format!("host {host}"), reason);
             }
         }
         let tcp = spec.tcp.iter().flat_map(|it| &it.r#match);
         let subnets = tcp.flat_map(|it| &it.destination_subnets);
         for subnet in subnets.chain(tls().flat_map(|it| &it.destination_subnets)) {
-            if let Err(objection) = mesh_owners(view).check_address(view, &key.namespace, subnet) {
-                add(&source, format!("address {subnet}"), objection);
+            if let Err(reason) = mesh_owners(view).check_address(view, &key.namespace, subnet) {
+                add(&source, format!("address {subnet}"), reason);
             }
         }
     }
     for (key, object) in &view.service_entries {
         let source = Source::of(kinds::SERVICE_ENTRY, &object.metadata);
-        let services = view.registry.of_source(Origin::ServiceEntry, key).iter();
+        let services = view.registry.for_source(Origin::ServiceEntry, key).iter();
         for service in services.filter(|it| is_exported(&it.visibility, &key.namespace)) {
-            for objection in objections(view, &key.namespace, &service.host) {
-                add(&source, format!("host {}", service.host), objection);
+            for reason in denial_reasons(view, &key.namespace, &service.host) {
+                add(&source, format!("host {}", service.host), reason);
             }
-            if let Some((subject, objection)) = mesh_owners(view).capturing.get(key) {
-                add(&source, subject.clone(), objection.clone());
+            if let Some((subject, reason)) = mesh_owners(view).capturing.get(key) {
+                add(&source, subject.clone(), reason.clone());
             }
         }
     }
@@ -317,8 +325,8 @@ pub fn violations(view: &View) -> BTreeSet<Violation> {
 }
 
 /// Returns the objections to a host, and for a wildcard those to the hosts that it covers.
-fn objections(view: &View, namespace: &str, host: &str) -> Vec<Objection> {
-    let mut found: Vec<Objection> = check(view, namespace, host).err().into_iter().collect();
+fn denial_reasons(view: &View, namespace: &str, host: &str) -> Vec<DenialReason> {
+    let mut found: Vec<DenialReason> = check(view, namespace, host).err().into_iter().collect();
     if host::is_wildcard(host) && !found.is_empty() {
         let covered = view.registry.all().filter(|(it, _)| host::covers(host, it));
         let owned = covered.filter_map(|(it, _)| check(view, namespace, it).err());

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Objection, Rank, Source, includes};
+use super::{DenialReason, Rank, Source, includes};
 use crate::host;
 use crate::view::View;
 
@@ -77,12 +77,12 @@ fn closest<'a, T>(
 }
 
 /// Returns the administrator's decision on a name, if there is one.
-pub fn assignment(view: &View, namespace: &str, name: &str) -> Option<Result<(), Objection>> {
+pub fn assignment(view: &View, namespace: &str, name: &str) -> Option<Result<(), DenialReason>> {
     let name = if is_catch_all(name) { "*" } else { name };
     let assigned = closest(&view.ownership.assigned, name, |_| true)?;
     Some(match includes(assigned, namespace) {
         true => Ok(()),
-        false => Err(Objection::Assigned),
+        false => Err(DenialReason::Assigned),
     })
 }
 
@@ -140,10 +140,10 @@ impl Owners {
     }
 
     /// Checks a namespace against the first claim on a name. A name without one is free.
-    pub fn check(&self, namespace: &str, name: &str) -> Result<(), Objection> {
+    pub fn check(&self, namespace: &str, name: &str) -> Result<(), DenialReason> {
         match self.owner(name) {
             Some(it) if it.namespace != namespace && !includes(&it.shared_with, namespace) => {
-                Err(Objection::OwnedBy(it.source.clone()))
+                Err(DenialReason::OwnedBy(it.source.clone()))
             }
             _ => Ok(()),
         }

@@ -36,7 +36,7 @@ pub struct Context<'a> {
 
 impl Context<'_> {
     /// Lends one in which the routes of an object are made by themselves.
-    pub fn of_nobody<T>(view: &View, make: impl FnOnce(&Context<'_>) -> T) -> T {
+    pub fn isolated<T>(view: &View, make: impl FnOnce(&Context<'_>) -> T) -> T {
         make(&Context {
             view,
             scope: &Scope::empty(),
@@ -79,14 +79,14 @@ fn route(
 ) -> Option<pb::Route> {
     if let Some(matched) = matched {
         let workload = context.workload;
-        let here = matched.port == 0 || matched.port == context.port;
-        let meant = matching::source_matches(
+        let matches_port = matched.port == 0 || matched.port == context.port;
+        let matches_source = matching::source_matches(
             matched,
             &workload.labels,
             &workload.namespace,
             context.gateways,
         );
-        if !here || !meant {
+        if !matches_port || !matches_source {
             return None;
         }
     }
@@ -112,7 +112,7 @@ pub fn translate(
             "" => http.name.clone(),
             name => format!("{}.{name}", http.name),
         },
-        r#match: Some(matched.map_or_else(matching::anything, matching::route_match)),
+        r#match: Some(matched.map_or_else(matching::match_any, matching::route_match)),
         stat_prefix: matched.map(|it| it.stat_prefix.clone()).unwrap_or_default(),
         ..pb::Route::default()
     };
@@ -320,7 +320,7 @@ pub fn bound_grpc_timeout(action: &mut pb::RouteAction) {
 }
 
 /// The proxy answers by itself.
-pub fn answer(status: u32) -> pb::Route {
+pub fn respond_with(status: u32) -> pb::Route {
     pb::Route {
         action: Some(pb::route::Action::DirectResponse(
             pb::DirectResponseAction {
@@ -364,7 +364,7 @@ pub fn default_route(context: &Context<'_>, service: &Service, port: &Port) -> p
     }
     pb::Route {
         name: "default".to_owned(),
-        r#match: Some(matching::anything()),
+        r#match: Some(matching::match_any()),
         decorator: Some(pb::Decorator {
             operation: format!("{}:{}/*", service.host, port.number),
             ..pb::Decorator::default()
@@ -390,7 +390,7 @@ pub fn inbound_route(cluster: String, operation: String, grpc: bool) -> pb::Rout
     }
     pb::Route {
         name: "default".to_owned(),
-        r#match: Some(matching::anything()),
+        r#match: Some(matching::match_any()),
         decorator: Some(pb::Decorator {
             operation,
             ..pb::Decorator::default()

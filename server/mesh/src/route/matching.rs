@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use trireme_model::istio::{HttpMatchRequest, StringMatch, claim_of_header};
 
 use crate::claims;
-use crate::proto::{boolean, matcher, regex, route as pb, starred, string_match};
+use crate::proto::{boolean, matcher, regex, route as pb, string_match, wildcard_match};
 use crate::view::selects;
 
 use pb::route_match::PathSpecifier;
 
 /// Every request.
-pub fn anything() -> pb::RouteMatch {
+pub fn match_any() -> pb::RouteMatch {
     pb::RouteMatch {
         path_specifier: Some(PathSpecifier::Prefix("/".to_owned())),
         ..pb::RouteMatch::default()
@@ -46,7 +46,7 @@ pub fn source_matches(
 }
 
 pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
-    let mut out = anything();
+    let mut out = match_any();
     for (name, value) in &matched.headers {
         match claim(name, value, false) {
             Some(claim) => out.dynamic_metadata.push(claim),
@@ -99,7 +99,7 @@ pub fn route_match(matched: &HttpMatchRequest) -> pb::RouteMatch {
 /// `None` where the name is a header's.
 fn claim(name: &str, value: &StringMatch, invert: bool) -> Option<matcher::MetadataMatcher> {
     let path = claim_of_header(name)?;
-    let wanted = string_match(value).unwrap_or_else(|| starred("*"));
+    let wanted = string_match(value).unwrap_or_else(|| wildcard_match("*"));
     Some(matcher::MetadataMatcher {
         invert,
         ..claims::claim(&path, wanted)

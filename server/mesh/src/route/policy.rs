@@ -10,7 +10,7 @@ use crate::proto::{
     all, boolean, core, duration, extensions, route as pb, runtime_share, share, string_match, uint,
 };
 
-use crate::unreached;
+use crate::app_unreachable;
 
 use extensions::filters::common::fault::v3 as delay;
 use extensions::filters::http::{cors::v3 as cors_filter, fault::v3 as fault_filter};
@@ -19,9 +19,9 @@ pub const FAULT_FILTER: &str = "envoy.filters.http.fault";
 pub const CORS_FILTER: &str = "envoy.filters.http.cors";
 
 /// Istio's policy where none is written.
-const RETRY_ON: &str =
+const DEFAULT_RETRY_ON: &str =
     "connect-failure,refused-stream,unavailable,cancelled,retriable-status-codes";
-const RETRIES: u32 = 2;
+const DEFAULT_RETRIES: u32 = 2;
 /// How often another host is looked for that was not tried before.
 const HOST_SELECTION_ATTEMPTS: i64 = 5;
 const INBOUND_RETRY_ON: &str = "reset-before-request";
@@ -30,8 +30,8 @@ const STATUS_CODES: &str = "retriable-status-codes";
 /// `None` where retries are turned off. With consistent hashing a retry stays with its host.
 pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolicy> {
     let mut policy = pb::RetryPolicy {
-        retry_on: RETRY_ON.to_owned(),
-        num_retries: uint(RETRIES),
+        retry_on: DEFAULT_RETRY_ON.to_owned(),
+        num_retries: uint(DEFAULT_RETRIES),
         retry_host_predicate: match hashed {
             true => Vec::new(),
             false => vec![previous_hosts()],
@@ -40,7 +40,7 @@ pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolic
         ..pb::RetryPolicy::default()
     };
     let Some(retries) = retries else {
-        unreached::retried(&mut policy);
+        app_unreachable::add_retry_condition(&mut policy);
         return Some(policy);
     };
     let attempts = u32::try_from(retries.attempts).unwrap_or(0);
@@ -51,7 +51,7 @@ pub fn retry(retries: Option<&HttpRetry>, hashed: bool) -> Option<pb::RetryPolic
     if !retries.retry_on.is_empty() {
         (policy.retry_on, policy.retriable_status_codes) = retry_on(&retries.retry_on);
     }
-    unreached::retried(&mut policy);
+    app_unreachable::add_retry_condition(&mut policy);
     policy.per_try_timeout = retries
         .per_try_timeout
         .filter(|it| !it.is_zero())
@@ -93,7 +93,7 @@ fn previous_hosts() -> pb::retry_policy::RetryHostPredicate {
 pub fn inbound_retry() -> pb::RetryPolicy {
     pb::RetryPolicy {
         retry_on: INBOUND_RETRY_ON.to_owned(),
-        num_retries: uint(RETRIES),
+        num_retries: uint(DEFAULT_RETRIES),
         ..pb::RetryPolicy::default()
     }
 }
@@ -173,15 +173,15 @@ pub fn redirect(redirect: &HttpRedirect, port: u32, tls: bool) -> Option<pb::Red
         ("", false) => "http",
         (scheme, _) => scheme,
     };
-    let asked = match (redirect.port, redirect.derive_port) {
+    let redirect_port = match (redirect.port, redirect.derive_port) {
         (Some(port), _) => port,
         (None, Some(RedirectPort::FromRequestPort)) => port,
         (None, _) => 0,
     };
-    let default = matches!((asked, scheme), (80, "http") | (443, "https"));
+    let default = matches!((redirect_port, scheme), (80, "http") | (443, "https"));
     Some(pb::RedirectAction {
         host_redirect: redirect.authority.clone(),
-        port_redirect: if default { 0 } else { asked },
+        port_redirect: if default { 0 } else { redirect_port },
         response_code: match redirect.redirect_code {
             0 | 301 => Code::MovedPermanently,
             302 => Code::Found,

@@ -6,18 +6,18 @@ use trireme_model::istio::{CustomTag, Duration, TelemetrySpec};
 use trireme_xds::pb::envoy::config::trace::v3 as trace;
 use trireme_xds::pb::envoy::r#type::tracing::v3 as tags;
 
-use super::is_at;
-use crate::listener::Edge;
-use crate::mesh_config::{Collector, OWN_TRACES};
+use super::mode_applies;
+use crate::listener::ListenerClass;
+use crate::mesh_config::{BUILT_IN_TRACING, Collector};
 use crate::proto::{core, hcm, kind, uint};
-use crate::provider::{Callee, header};
+use crate::provider::{ProviderService, header};
 use crate::view::{View, canonical};
 use crate::workload::Workload;
 
 use hcm::http_connection_manager::Tracing;
 
 /// Istio's, where nobody says.
-const SAMPLED_PERCENT: f64 = 1.0;
+const DEFAULT_SAMPLING_PERCENT: f64 = 1.0;
 /// OpenTelemetry's, for one export.
 const EXPORT_TIMEOUT_SECONDS: u64 = 10;
 
@@ -26,7 +26,7 @@ pub fn of(
     view: &View,
     workload: &Workload,
     levels: &[&TelemetrySpec],
-    edge: Edge,
+    class: ListenerClass,
 ) -> Option<Tracing> {
     let mut name = view
         .mesh
@@ -39,14 +39,14 @@ pub fn of(
     for one in levels
         .iter()
         .flat_map(|it| &it.tracing)
-        .filter(|it| is_at(it.r#match.mode, edge))
+        .filter(|it| mode_applies(it.r#match.mode, class))
     {
         name = one
             .providers
             .first()
             .map(|it| it.name.as_str())
             .or(name)
-            .or(Some(OWN_TRACES));
+            .or(Some(BUILT_IN_TRACING));
         percent = one.random_sampling_percentage.or(percent);
         is_off = one.disable_span_reporting.unwrap_or(is_off);
         if !one.custom_tags.is_empty() {
@@ -56,15 +56,21 @@ pub fn of(
     let name = name.filter(|_| !is_off)?;
     let mut tracing = Tracing {
         random_sampling: Some(kind::Percent {
-            value: percent.unwrap_or(SAMPLED_PERCENT).clamp(0.0, 100.0),
+            value: percent
+                .unwrap_or(DEFAULT_SAMPLING_PERCENT)
+                .clamp(0.0, 100.0),
         }),
         custom_tags: tags.iter().map(|(name, from)| tag(name, from)).collect(),
         ..Tracing::default()
     };
-    if name != OWN_TRACES {
+    if name != BUILT_IN_TRACING {
         let provider = view.mesh.provider(name)?;
         let collector = provider.opentelemetry.as_ref()?;
-        tracing.provider = Some(exporter(collector, &Callee::of(view, provider)?, workload));
+        tracing.provider = Some(exporter(
+            collector,
+            &ProviderService::of(view, provider)?,
+            workload,
+        ));
         tracing.max_path_tag_length = uint(collector.max_tag_length).filter(|it| it.value > 0);
     }
     Some(tracing)
@@ -72,7 +78,7 @@ pub fn of(
 
 fn exporter(
     collector: &Collector,
-    callee: &Callee<'_>,
+    service_ref: &ProviderService<'_>,
     workload: &Workload,
 ) -> trace::tracing::Http {
     // By labels alone: workloads with the same ones share their listeners.
@@ -89,14 +95,14 @@ fn exporter(
             ..core::HeaderValueOption::default()
         });
         core::HttpService {
-            http_uri: Some(callee.http(path, http.timeout.unwrap_or(timeout))),
+            http_uri: Some(service_ref.http(path, http.timeout.unwrap_or(timeout))),
             request_headers_to_add: headers.collect(),
             ..core::HttpService::default()
         }
     });
     let config = trace::OpenTelemetryConfig {
         service_name: format!("{service}.{}", workload.namespace),
-        grpc_service: http_service.is_none().then(|| callee.grpc(timeout)),
+        grpc_service: http_service.is_none().then(|| service_ref.grpc(timeout)),
         http_service,
         ..trace::OpenTelemetryConfig::default()
     };

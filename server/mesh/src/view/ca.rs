@@ -3,11 +3,11 @@
 use k8s_openapi::api::core::v1 as core;
 
 use super::View;
-use crate::stale::{Stale, Types};
+use crate::invalidation::{Invalidation, Types};
 
 /// Who signs what workloads show each other, in PEM.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Authority {
+pub struct SigningCa {
     pub certificate: Vec<u8>,
     pub private_key: Vec<u8>,
     /// Between the two, where it is not a root itself.
@@ -19,77 +19,75 @@ pub struct Authority {
 }
 
 /// On the Secret of an authority: from then on workloads show certificates, and are asked for them.
-pub const IN_USE: &str = "mesh.trireme.io/in-use";
+pub const CA_IN_USE_ANNOTATION: &str = "mesh.trireme.io/in-use";
 
 /// The Secret of our own authority.
-pub const AUTHORITY_SECRET: &str = "istio-ca-secret";
+pub const SELF_SIGNED_CA_SECRET: &str = "istio-ca-secret";
 
 /// The Secret of one that users bring.
-pub const BROUGHT_SECRET: &str = "cacerts";
+pub const PLUG_IN_CA_SECRET: &str = "cacerts";
 
 /// In the order in which they count.
-pub(super) const AUTHORITIES: [&str; 2] = [BROUGHT_SECRET, AUTHORITY_SECRET];
+pub(super) const CA_SECRETS: [&str; 2] = [PLUG_IN_CA_SECRET, SELF_SIGNED_CA_SECRET];
 
 impl View {
     /// The authority that signs now. One that comes beside another waits until it is in use.
-    pub fn authority(&self) -> Option<&Authority> {
-        let all = AUTHORITIES
-            .iter()
-            .filter_map(|name| self.authorities.get(*name));
+    pub fn signing_ca(&self) -> Option<&SigningCa> {
+        let all = CA_SECRETS.iter().filter_map(|name| self.cas.get(*name));
         all.min_by_key(|it| !it.in_use)
     }
 
     /// Everybody who is believed: who comes in the place of another is so before he signs.
-    pub fn believed(&self) -> Vec<u8> {
+    pub fn trust_bundle(&self) -> Vec<u8> {
         let mut all = Vec::new();
-        for authority in self.authorities.values() {
-            all.extend(&authority.roots);
+        for ca in self.cas.values() {
+            all.extend(&ca.roots);
             all.push(b'\n');
         }
         all
     }
 
     /// Whether workloads know each other by certificates.
-    pub fn identifies(&self) -> bool {
+    pub fn issues_identities(&self) -> bool {
         // Ours goes only after that, and what is written anew in its place lacks the mark for a moment.
-        let is_replaced = self.authorities.keys().eq([BROUGHT_SECRET]);
-        is_replaced || self.authorities.values().any(|it| it.in_use)
+        let is_replaced = self.cas.keys().eq([PLUG_IN_CA_SECRET]);
+        is_replaced || self.cas.values().any(|it| it.in_use)
     }
 
     /// Takes in a Secret of the mesh's authority.
-    pub(super) fn update_authority(&mut self, name: &str, secret: Option<&core::Secret>) -> Stale {
+    pub(super) fn update_ca(&mut self, name: &str, secret: Option<&core::Secret>) -> Invalidation {
         let data = secret.and_then(|secret| secret.data.as_ref());
         let take = |name: &str| Some(data?.get(name)?.0.clone());
         let read = || {
             let certificate = take("ca-cert.pem")?;
             let chain = take("cert-chain.pem").filter(|it| *it != certificate);
-            Some(Authority {
+            Some(SigningCa {
                 private_key: take("ca-key.pem")?,
                 chain: chain.unwrap_or_default(),
                 roots: take("root-cert.pem").unwrap_or_else(|| certificate.clone()),
                 in_use: secret.is_some_and(|secret| {
                     let annotations = secret.metadata.annotations.as_ref();
-                    annotations.is_some_and(|all| all.contains_key(IN_USE))
+                    annotations.is_some_and(|all| all.contains_key(CA_IN_USE_ANNOTATION))
                 }),
                 certificate,
             })
         };
-        let whole = |view: &View| (view.authority().is_some(), view.identifies());
-        let (had, before) = (whole(self), self.authorities.get(name).cloned());
+        let state = |view: &View| (view.signing_ca().is_some(), view.issues_identities());
+        let (had, before) = (state(self), self.cas.get(name).cloned());
         match read() {
-            Some(authority) => drop(self.authorities.insert(name.to_owned(), authority)),
-            None => drop(self.authorities.remove(name)),
+            Some(ca) => drop(self.cas.insert(name.to_owned(), ca)),
+            None => drop(self.cas.remove(name)),
         }
-        let has = whole(self);
-        Stale {
-            types: match (before.as_ref() == self.authorities.get(name), had == has) {
+        let has = state(self);
+        Invalidation {
+            types: match (before.as_ref() == self.cas.get(name), had == has) {
                 (true, _) => Types::NONE,
                 (false, true) => Types::SECRETS,
                 // With the first one everything is secured.
                 (false, false) => Types::ALL,
             },
             conditions: had != has,
-            ..Stale::default()
+            ..Invalidation::default()
         }
     }
 }

@@ -8,12 +8,12 @@ use trireme_model::istio::gateway_api::{Gateway, GatewayClass, ReferenceGrant, R
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
 
-use super::ingress::SERVING;
+use super::ingress::GATEWAY_TYPES;
 use super::{MeshError, Typed, View, changed, read};
-use crate::stale::Stale;
+use crate::invalidation::Invalidation;
 
 /// On what is made for a Gateway: a digest of what it is to be.
-pub const MADE_FOR: &str = "gateway.trireme.io/digest";
+pub const DIGEST_ANNOTATION: &str = "gateway.trireme.io/digest";
 
 #[derive(Debug, Default)]
 pub struct GatewayApi {
@@ -26,7 +26,7 @@ pub struct GatewayApi {
     /// All Deployments, Services and accounts, whose names are taken; whole, those that were made for a Gateway.
     pub parts: BTreeMap<(Kind, ObjectKey), Option<Value>>,
     /// Where each Service of the type LoadBalancer is reached.
-    pub balancers: BTreeMap<ObjectKey, Vec<String>>,
+    pub load_balancers: BTreeMap<ObjectKey, Vec<String>>,
 }
 
 impl GatewayApi {
@@ -43,7 +43,7 @@ impl GatewayApi {
     }
 
     /// Whether some listener names a Secret.
-    pub(super) fn shows(&self, secret: &ObjectKey) -> bool {
+    pub(super) fn references_secret(&self, secret: &ObjectKey) -> bool {
         self.gateways.values().any(|gateway| {
             let tls = gateway
                 .spec
@@ -62,7 +62,7 @@ impl GatewayApi {
         kind: &Kind,
         key: &ObjectKey,
         value: Option<Value>,
-    ) -> Result<Stale, MeshError> {
+    ) -> Result<Invalidation, MeshError> {
         let changed = match kind.kind() {
             "GatewayClass" => changed(&mut self.classes, key, read(kind, key, value)?),
             "Gateway" => changed(&mut self.gateways, key, read(kind, key, value)?),
@@ -73,9 +73,9 @@ impl GatewayApi {
             _ => false,
         };
         // Statuses name the generation, whatever has changed in it.
-        Ok(Stale {
+        Ok(Invalidation {
             conditions: true,
-            ..Stale::when(changed, SERVING)
+            ..Invalidation::when(changed, GATEWAY_TYPES)
         })
     }
 
@@ -90,14 +90,14 @@ impl GatewayApi {
             return false;
         }
         if kind == kinds::SERVICE {
-            self.balancers.remove(key);
+            self.load_balancers.remove(key);
             if let Some(service) = value.filter(|it| it["spec"]["type"] == "LoadBalancer") {
                 let points = service["status"]["loadBalancer"]["ingress"]
                     .as_array()
                     .into_iter()
                     .flatten();
                 let points = points.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str()));
-                self.balancers
+                self.load_balancers
                     .insert(key.clone(), points.map(str::to_owned).collect());
             }
         }
@@ -105,7 +105,7 @@ impl GatewayApi {
         let before = self.parts.remove(&slot);
         let after = value.map(|it| {
             let metadata = &it["metadata"];
-            let is_ours = metadata["annotations"][MADE_FOR].is_string()
+            let is_ours = metadata["annotations"][DIGEST_ANNOTATION].is_string()
                 && metadata["ownerReferences"][0]["kind"] == "Gateway";
             is_ours.then(|| it.clone())
         });
@@ -117,14 +117,18 @@ impl GatewayApi {
 
 impl View {
     /// Listeners choose routes by the labels of namespaces, and policies name them.
-    pub(super) fn update_namespace(&mut self, name: &str, namespace: Option<&Value>) -> Stale {
+    pub(super) fn update_namespace(
+        &mut self,
+        name: &str,
+        namespace: Option<&Value>,
+    ) -> Invalidation {
         let (before, after) = (self.namespaces.remove(name), namespace.map(meta::labels));
         let conditions = before != after;
         self.namespaces
             .extend(after.map(|it| (name.to_owned(), it)));
-        Stale {
+        Invalidation {
             conditions,
-            ..Stale::when(conditions && !self.api.gateways.is_empty(), SERVING)
+            ..Invalidation::when(conditions && !self.api.gateways.is_empty(), GATEWAY_TYPES)
         }
     }
 }

@@ -6,17 +6,17 @@ use trireme_controllers::ObjectKey;
 use trireme_model::ingress::classes::Class;
 use trireme_model::kinds::DEFAULT_INGRESS_CLASS_ANNOTATION;
 
-use super::{Credential, Essence, View, changed};
+use super::{ConfigEq, Credential, View, changed};
+use crate::invalidation::{Invalidation, Types};
 use crate::mesh_config::NAMESPACE;
-use crate::stale::{Stale, Types};
 
 /// The Service, in [`NAMESPACE`], of the gateway that serves them.
-pub const ENTRANCE: &str = "istio-ingressgateway";
+pub const INGRESS_GATEWAY_SERVICE: &str = "istio-ingressgateway";
 /// What they are part of.
-pub(super) const SERVING: Types = Types::ROUTES.and(Types::LISTENERS).and(Types::SECRETS);
+pub(super) const GATEWAY_TYPES: Types = Types::ROUTES.union(Types::LISTENERS).union(Types::SECRETS);
 
-impl Essence for networking::Ingress {
-    fn same(&self, other: &Self) -> bool {
+impl ConfigEq for networking::Ingress {
+    fn config_eq(&self, other: &Self) -> bool {
         self.spec == other.spec
             && self.metadata.uid == other.metadata.uid
             && self.metadata.annotations == other.metadata.annotations
@@ -24,7 +24,9 @@ impl Essence for networking::Ingress {
     }
 }
 
-fn point(of_service: &core::LoadBalancerIngress) -> networking::IngressLoadBalancerIngress {
+fn to_ingress_address(
+    of_service: &core::LoadBalancerIngress,
+) -> networking::IngressLoadBalancerIngress {
     networking::IngressLoadBalancerIngress {
         ip: of_service.ip.clone(),
         hostname: of_service.hostname.clone(),
@@ -32,8 +34,8 @@ fn point(of_service: &core::LoadBalancerIngress) -> networking::IngressLoadBalan
     }
 }
 
-pub fn is_entrance(service: &ObjectKey) -> bool {
-    service.namespace == NAMESPACE && service.name == ENTRANCE
+pub fn is_ingress_gateway(service: &ObjectKey) -> bool {
+    service.namespace == NAMESPACE && service.name == INGRESS_GATEWAY_SERVICE
 }
 
 impl View {
@@ -41,14 +43,14 @@ impl View {
         &mut self,
         key: &ObjectKey,
         ingress: Option<networking::Ingress>,
-    ) -> Stale {
+    ) -> Invalidation {
         let status = |view: &View| view.ingresses.get(key).and_then(|it| it.status.clone());
         let before = status(self);
         let changed = changed(&mut self.ingresses, key, ingress);
-        Stale {
-            types: if changed { SERVING } else { Types::NONE },
+        Invalidation {
+            types: if changed { GATEWAY_TYPES } else { Types::NONE },
             conditions: changed || before != status(self),
-            ..Stale::default()
+            ..Invalidation::default()
         }
     }
 
@@ -56,7 +58,7 @@ impl View {
         &mut self,
         name: &str,
         class: Option<networking::IngressClass>,
-    ) -> Stale {
+    ) -> Invalidation {
         let after = class.map(|it| Class {
             is_default: it.metadata.annotations.is_some_and(|all| {
                 all.get(DEFAULT_INGRESS_CLASS_ANNOTATION)
@@ -67,27 +69,31 @@ impl View {
         let classes = &mut self.ingress_classes.present;
         let changed = classes.remove(name) != after;
         classes.extend(after.map(|it| (name.to_owned(), it)));
-        Stale {
-            types: if changed { SERVING } else { Types::NONE },
+        Invalidation {
+            types: if changed { GATEWAY_TYPES } else { Types::NONE },
             conditions: changed,
-            ..Stale::default()
+            ..Invalidation::default()
         }
     }
 
     /// Takes the addresses of the gateway's Service; whether they are others than before.
-    pub(super) fn update_entrance(
+    pub(super) fn update_ingress_addresses(
         &mut self,
         key: &ObjectKey,
         service: Option<&core::Service>,
     ) -> bool {
-        if !is_entrance(key) {
+        if !is_ingress_gateway(key) {
             return false;
         }
         let status = service.and_then(|it| it.status.as_ref()?.load_balancer.as_ref());
         let points = status.and_then(|it| it.ingress.as_ref());
-        let points: Vec<_> = points.into_iter().flatten().map(point).collect();
-        let changed = self.entrance != points;
-        self.entrance = points;
+        let points: Vec<_> = points
+            .into_iter()
+            .flatten()
+            .map(to_ingress_address)
+            .collect();
+        let changed = self.ingress_addresses != points;
+        self.ingress_addresses = points;
         changed
     }
 
@@ -98,10 +104,10 @@ impl View {
     }
 
     /// Whether some Ingress is to show the certificate of a Secret.
-    pub(super) fn is_shown(&self, secret: &ObjectKey) -> bool {
-        let beside = self.ingresses.iter();
-        let mut beside = beside.filter(|(key, _)| key.namespace == secret.namespace);
-        beside.any(|(_, it)| {
+    pub(super) fn is_ingress_secret(&self, secret: &ObjectKey) -> bool {
+        let in_namespace = self.ingresses.iter();
+        let mut in_namespace = in_namespace.filter(|(key, _)| key.namespace == secret.namespace);
+        in_namespace.any(|(_, it)| {
             let tls = it.spec.as_ref().and_then(|it| it.tls.as_ref());
             tls.into_iter()
                 .flatten()

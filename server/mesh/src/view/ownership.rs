@@ -5,20 +5,20 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1 as core;
 use serde_json::Value;
 use trireme_controllers::ObjectKey;
+use trireme_model::cidr::IpRange;
 use trireme_model::ingress::classes::{FORMER_CLASSES_ANNOTATION, former_classes};
 use trireme_model::istio::host_ownership::{CLAIMING_KINDS, SETTINGS_NAMESPACE};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::meta;
-use trireme_model::range::Range;
 
 use super::View;
-use super::ingress::SERVING;
+use super::ingress::GATEWAY_TYPES;
+use crate::invalidation::{Invalidation, Types};
 use crate::ownership::{Cache, Settings, Source, shares};
 use crate::routing::MESH_GATEWAY;
-use crate::stale::{Stale, Types};
 
 /// Parses a CIDR, or an address as the CIDR that contains only it.
-pub fn address_range(text: &str) -> Option<Range> {
+pub fn address_range(text: &str) -> Option<IpRange> {
     match text.parse::<IpAddr>() {
         Ok(IpAddr::V4(address)) => format!("{address}/32").parse().ok(),
         Ok(IpAddr::V6(address)) => format!("{address}/128").parse().ok(),
@@ -28,9 +28,13 @@ pub fn address_range(text: &str) -> Option<Range> {
 
 impl View {
     /// Reads the cluster's settings, if this is the Namespace that has them.
-    pub(super) fn update_settings(&mut self, name: &str, namespace: Option<&Value>) -> Stale {
+    pub(super) fn update_settings(
+        &mut self,
+        name: &str,
+        namespace: Option<&Value>,
+    ) -> Invalidation {
         if name != SETTINGS_NAMESPACE {
-            return Stale::default();
+            return Invalidation::default();
         }
         let settings = namespace.map(Settings::read).unwrap_or_default();
         let former = namespace.and_then(|it| meta::annotation(it, FORMER_CLASSES_ANNOTATION));
@@ -40,7 +44,7 @@ impl View {
         let changed = self.ownership != settings || self.ingress_classes.former != former;
         self.ownership = settings;
         self.ingress_classes.former = former;
-        Stale::when(changed, Types::ALL)
+        Invalidation::when(changed, Types::ALL)
     }
 
     /// Returns whether the Service as an owner of hosts has changed.
@@ -62,7 +66,11 @@ impl View {
         changed
     }
 
-    pub(super) fn update_node_ranges(&mut self, name: &str, node: Option<&core::Node>) -> Stale {
+    pub(super) fn update_node_ranges(
+        &mut self,
+        name: &str,
+        node: Option<&core::Node>,
+    ) -> Invalidation {
         let spec = node.and_then(|it| it.spec.as_ref());
         let cidrs = spec
             .into_iter()
@@ -72,12 +80,12 @@ impl View {
             .into_iter()
             .flat_map(|it| it.addresses.iter().flatten());
         let all = cidrs.chain(addresses.map(|it| &it.address));
-        let after: Vec<Range> = all.filter_map(|it| address_range(it)).collect();
+        let after: Vec<IpRange> = all.filter_map(|it| address_range(it)).collect();
         let changed = self.node_ranges.remove(name).unwrap_or_default() != after;
         if !after.is_empty() {
             self.node_ranges.insert(name.to_owned(), after);
         }
-        Stale::when(changed, Types::LISTENERS.and(Types::ROUTES))
+        Invalidation::when(changed, Types::LISTENERS.union(Types::ROUTES))
     }
 
     /// Returns whether a change of this object can change the owner of a host.
@@ -92,11 +100,18 @@ impl View {
     }
 
     /// Drops the cached owners after a change. A new owner changes what the objects of other namespaces contribute.
-    pub(super) fn invalidate_owners(&mut self, claims_hosts: bool, stale: &mut Stale) {
-        if stale.types.meets(Types::LISTENERS.and(Types::ROUTES)) {
+    pub(super) fn invalidate_owners(
+        &mut self,
+        claims_hosts: bool,
+        invalidation: &mut Invalidation,
+    ) {
+        if invalidation
+            .types
+            .intersects(Types::LISTENERS.union(Types::ROUTES))
+        {
             self.owners = Cache::default();
             if claims_hosts && self.ownership.is_enforced {
-                stale.types = stale.types.and(SERVING);
+                invalidation.types = invalidation.types.union(GATEWAY_TYPES);
             }
         }
     }

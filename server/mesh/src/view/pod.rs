@@ -31,9 +31,9 @@ pub struct Pod {
     /// Its spec runs the proxy as a gateway.
     pub gateway: bool,
     /// Ports that interception takes; absent is all of them.
-    pub intercepts: Option<BTreeSet<u32>>,
+    pub intercepted_ports: Option<BTreeSet<u32>>,
     /// Ports that interception leaves alone.
-    pub open_ports: BTreeSet<u32>,
+    pub excluded_ports: BTreeSet<u32>,
 }
 
 /// Where a pod says which ports its proxy takes, and which it leaves alone.
@@ -63,7 +63,7 @@ impl Pod {
             }
         }
         // By its node's word, not by a label: clients must not speak TLS to a pod where nobody does.
-        let is_ambient = ambient::is_served(pod);
+        let is_ambient = ambient::is_redirected(pod);
         // The node's proxy takes every port.
         let annotations = pod.metadata.annotations.as_ref().filter(|_| !is_ambient);
         let annotation = |name: &str| annotations.and_then(|all| all.get(name));
@@ -87,10 +87,11 @@ impl Pod {
             meshed: is_ambient || containers().any(|container| container.name == PROXY_CONTAINER),
             sidecar: is_ambient || spec.is_some_and(has_sidecar),
             gateway: spec.is_some_and(is_gateway),
-            intercepts: annotation(INCLUDED_PORTS)
+            intercepted_ports: annotation(INCLUDED_PORTS)
                 .filter(|text| text.trim() != "*")
                 .map(|text| self::ports(text)),
-            open_ports: annotation(EXCLUDED_PORTS).map_or_else(BTreeSet::new, |it| self::ports(it)),
+            excluded_ports: annotation(EXCLUDED_PORTS)
+                .map_or_else(BTreeSet::new, |it| self::ports(it)),
             address,
             second_address: status.and_then(|it| Some(it.pod_ips.as_ref()?.get(1)?.ip.clone())),
             ports,
@@ -100,8 +101,11 @@ impl Pod {
 
     /// Whether what comes to this port comes through a proxy.
     pub fn is_behind_proxy(&self, port: u32) -> bool {
-        let is_taken = self.intercepts.as_ref().is_none_or(|it| it.contains(&port));
-        self.sidecar && is_taken && !self.open_ports.contains(&port)
+        let is_intercepted = self
+            .intercepted_ports
+            .as_ref()
+            .is_none_or(|it| it.contains(&port));
+        self.sidecar && is_intercepted && !self.excluded_ports.contains(&port)
     }
 
     /// What its labels say of where it is, in Istio's spelling with dots for slashes.

@@ -7,14 +7,16 @@ use trireme_model::istio::{Object, Targeted};
 use trireme_model::kinds::Kind;
 
 use super::{MeshError, Typed, View, changed, read, selects};
-use crate::gateway::api::Served;
-use crate::keys::{Fetched, SECRET_TYPE};
+use crate::gateway::api::ManagedGateway;
+use crate::invalidation::{Invalidation, Types};
+use crate::jwks::{CachedJwks, SECRET_TYPE};
 use crate::mesh_config::NAMESPACE;
-use crate::stale::{Stale, Types};
 use crate::workload::Workload;
 
 /// Who takes what, and what others send there.
-const BOTH_ENDS: Types = Types::LISTENERS.and(Types::ENDPOINTS).and(Types::CLUSTERS);
+const MTLS_TYPES: Types = Types::LISTENERS
+    .union(Types::ENDPOINTS)
+    .union(Types::CLUSTERS);
 
 pub fn in_namespace<'a, T>(objects: &'a Typed<T>, namespace: &str) -> impl Iterator<Item = &'a T> {
     let from = objects.range(ObjectKey::new(namespace, "")..);
@@ -29,21 +31,22 @@ impl View {
         objects: &'a Typed<Object<S>>,
         workload: &Workload,
     ) -> Vec<&'a Object<S>> {
-        let mut near: Vec<_> = in_namespace(objects, &self.mesh.root_namespace).collect();
+        let mut candidates: Vec<_> = in_namespace(objects, &self.mesh.root_namespace).collect();
         if workload.namespace != self.mesh.root_namespace {
-            near.extend(in_namespace(objects, &workload.namespace));
+            candidates.extend(in_namespace(objects, &workload.namespace));
         }
-        near.retain(|it| match it.spec.targets().as_slice() {
+        candidates.retain(|it| match it.spec.targets().as_slice() {
             [] => it
                 .spec
                 .labels()
                 .is_none_or(|it| selects(it, &workload.labels)),
             targets => targets.iter().any(|target| {
-                let gateway = Served::named(self, &ObjectKey::new(it.namespace(), &target.name));
+                let gateway =
+                    ManagedGateway::lookup(self, &ObjectKey::new(it.namespace(), &target.name));
                 gateway.is_some_and(|it| it.is_run_by(self, workload))
             }),
         });
-        near
+        candidates
     }
 
     pub(super) fn update_policy(
@@ -51,40 +54,40 @@ impl View {
         kind: &Kind,
         key: &ObjectKey,
         value: Option<Value>,
-    ) -> Result<Stale, MeshError> {
+    ) -> Result<Invalidation, MeshError> {
         macro_rules! keep {
             ($objects:ident, $types:expr) => {
-                Stale::when(
+                Invalidation::when(
                     changed(&mut self.$objects, key, read(kind, key, value)?),
                     $types,
                 )
             };
         }
         Ok(match kind.kind() {
-            "PeerAuthentication" => keep!(peer_authentications, BOTH_ENDS),
-            "Policy" | "MeshPolicy" => keep!(authentication_policies, BOTH_ENDS),
+            "PeerAuthentication" => keep!(peer_authentications, MTLS_TYPES),
+            "Policy" | "MeshPolicy" => keep!(authentication_policies, MTLS_TYPES),
             "RequestAuthentication" => keep!(request_authentications, Types::LISTENERS),
             "AuthorizationPolicy" => keep!(authorization_policies, Types::LISTENERS),
             "ClusterRbacConfig" => keep!(rbac_configs, Types::LISTENERS),
             "ServiceRole" => keep!(roles, Types::LISTENERS),
             "ServiceRoleBinding" => keep!(role_bindings, Types::LISTENERS),
             "Telemetry" => keep!(telemetries, Types::LISTENERS),
-            _ => Stale::default(),
+            _ => Invalidation::default(),
         })
     }
 
     /// Takes in a Secret, if it has or had the keys of an issuer.
-    pub(super) fn update_keys(
+    pub(super) fn update_jwks(
         &mut self,
         key: &ObjectKey,
         secret: Option<&core::Secret>,
-    ) -> Option<Stale> {
+    ) -> Option<Invalidation> {
         if key.namespace != NAMESPACE {
             return None;
         }
-        let before = self.issuer_keys.remove(&key.name);
+        let before = self.jwks.remove(&key.name);
         let Some(secret) = secret.filter(|it| it.type_.as_deref() == Some(SECRET_TYPE)) else {
-            return before.map(|_| Stale::when(true, Types::LISTENERS));
+            return before.map(|_| Invalidation::when(true, Types::LISTENERS));
         };
         let text = |name: &str| {
             let bytes = secret.data.as_ref().and_then(|it| it.get(name));
@@ -92,17 +95,17 @@ impl View {
                 .map(|it| String::from_utf8_lossy(&it.0).into_owned())
                 .unwrap_or_default()
         };
-        let after = Fetched {
+        let after = CachedJwks {
             url: text("url"),
             keys: text("keys"),
             error: text("error"),
             failing_since: text("failingSince"),
         };
-        let are_new = before.is_none_or(|it| it.keys != after.keys || it.url != after.url);
-        self.issuer_keys.insert(key.name.clone(), after);
-        Some(Stale {
+        let has_changed = before.is_none_or(|it| it.keys != after.keys || it.url != after.url);
+        self.jwks.insert(key.name.clone(), after);
+        Some(Invalidation {
             conditions: true,
-            ..Stale::when(are_new, Types::LISTENERS)
+            ..Invalidation::when(has_changed, Types::LISTENERS)
         })
     }
 }

@@ -14,9 +14,9 @@ pub struct Registry {
     /// For each host, the one that counts first: Kubernetes' before entries, then the oldest.
     by_host: BTreeMap<String, Vec<Arc<Service>>>,
     /// Services that select pods or WorkloadEntries.
-    selecting: Selecting,
+    selecting: SelectorIndex,
     /// Of those, ServiceEntries.
-    entries_selecting: Selecting,
+    entries_selecting: SelectorIndex,
     /// For services without an `exportTo`.
     default_export_to: Vec<String>,
 }
@@ -24,17 +24,17 @@ pub struct Registry {
 /// Services with a selector by namespace and the first label that they ask for, so that what selects a pod is found
 /// by the pod's labels, and not by a look at every service beside it.
 #[derive(Debug, Default)]
-struct Selecting(BTreeMap<String, BTreeMap<(String, String), Vec<Arc<Service>>>>);
+struct SelectorIndex(BTreeMap<String, BTreeMap<(String, String), Vec<Arc<Service>>>>);
 
-impl Selecting {
+impl SelectorIndex {
     /// One that selects nothing is left out.
     fn insert(&mut self, service: &Arc<Service>) {
         let Some((name, value)) = service.selector.first_key_value() else {
             return;
         };
         let in_namespace = self.0.entry(service.namespace.clone()).or_default();
-        let asking = in_namespace.entry((name.clone(), value.clone()));
-        asking.or_default().push(service.clone());
+        let candidates = in_namespace.entry((name.clone(), value.clone()));
+        candidates.or_default().push(service.clone());
     }
 
     fn remove(&mut self, service: &Arc<Service>) {
@@ -51,14 +51,14 @@ impl Selecting {
     }
 
     /// Those that fit the labels, the one that counts first before the others.
-    fn fitting(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<&Arc<Service>> {
+    fn matching(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<&Arc<Service>> {
         let Some(in_namespace) = self.0.get(namespace) else {
             return Vec::new();
         };
-        let asking = labels
+        let candidates = labels
             .iter()
             .filter_map(|(name, value)| in_namespace.get(&(name.clone(), value.clone())));
-        let mut found: Vec<&Arc<Service>> = asking
+        let mut found: Vec<&Arc<Service>> = candidates
             .flatten()
             .filter(|service| selects(&service.selector, labels))
             .collect();
@@ -74,7 +74,7 @@ fn rank(service: &Service) -> impl Ord + '_ {
 impl Registry {
     /// Puts the services of one object in the place of those it had; whether that makes a difference.
     pub fn replace(&mut self, origin: Origin, key: &ObjectKey, mut services: Vec<Service>) -> bool {
-        for service in services.iter_mut().filter(|it| !it.says_visibility) {
+        for service in services.iter_mut().filter(|it| !it.has_export_to) {
             service.visibility = Visibility::read(
                 self.default_export_to.iter().map(String::as_str),
                 &service.namespace,
@@ -100,8 +100,8 @@ impl Registry {
         let services: Vec<Arc<Service>> = services.into_iter().map(Arc::new).collect();
         for service in &services {
             let same_host = self.by_host.entry(service.host.clone()).or_default();
-            let place = same_host.partition_point(|other| rank(other) <= rank(service));
-            same_host.insert(place, service.clone());
+            let index = same_host.partition_point(|other| rank(other) <= rank(service));
+            same_host.insert(index, service.clone());
             self.selecting.insert(service);
             if origin == Origin::ServiceEntry {
                 self.entries_selecting.insert(service);
@@ -114,7 +114,7 @@ impl Registry {
     }
 
     /// Says where services are seen that do not say so themselves.
-    pub fn export_by_default(&mut self, to: &[String]) {
+    pub fn set_default_export_to(&mut self, to: &[String]) {
         if self.default_export_to != to {
             self.default_export_to = to.to_vec();
             for ((origin, key), services) in self.by_source.clone() {
@@ -132,7 +132,7 @@ impl Registry {
         self.by_host.iter()
     }
 
-    pub fn of_host(&self, host: &str) -> &[Arc<Service>] {
+    pub fn for_host(&self, host: &str) -> &[Arc<Service>] {
         self.by_host.get(host).map_or(&[], Vec::as_slice)
     }
 
@@ -148,7 +148,7 @@ impl Registry {
         namespace: &str,
         is_permitted: impl Fn(&Service) -> bool,
     ) -> Option<&Arc<Service>> {
-        seen(self.of_host(host), namespace, &is_permitted)
+        pick_visible(self.for_host(host), namespace, &is_permitted)
     }
 
     /// All that a namespace sees and for which `is_permitted` holds, by host.
@@ -159,11 +159,11 @@ impl Registry {
     ) -> impl Iterator<Item = (&'a String, &'a Arc<Service>)> {
         let hosts = self.by_host.iter();
         hosts.filter_map(move |(host, services)| {
-            Some((host, seen(services, namespace, &is_permitted)?))
+            Some((host, pick_visible(services, namespace, &is_permitted)?))
         })
     }
 
-    pub fn of_source(&self, origin: Origin, key: &ObjectKey) -> &[Arc<Service>] {
+    pub fn for_source(&self, origin: Origin, key: &ObjectKey) -> &[Arc<Service>] {
         self.by_source
             .get(&(origin, key.clone()))
             .map_or(&[], Vec::as_slice)
@@ -175,7 +175,7 @@ impl Registry {
         namespace: &str,
         labels: &BTreeMap<String, String>,
     ) -> Vec<&Arc<Service>> {
-        self.selecting.fitting(namespace, labels)
+        self.selecting.matching(namespace, labels)
     }
 
     /// ServiceEntries of a namespace whose selector fits the labels.
@@ -184,21 +184,21 @@ impl Registry {
         namespace: &str,
         labels: &BTreeMap<String, String>,
     ) -> Vec<&Arc<Service>> {
-        self.entries_selecting.fitting(namespace, labels)
+        self.entries_selecting.matching(namespace, labels)
     }
 }
 
 /// Of the services of one host, the one that a namespace sees: its own before others.
-fn seen<'a>(
+fn pick_visible<'a>(
     services: &'a [Arc<Service>],
     namespace: &str,
     is_permitted: &impl Fn(&Service) -> bool,
 ) -> Option<&'a Arc<Service>> {
-    let sees = |it: &&Arc<Service>| it.visibility.includes(namespace) && is_permitted(it);
+    let is_visible = |it: &&Arc<Service>| it.visibility.includes(namespace) && is_permitted(it);
     let own = services.iter().filter(|it| it.namespace == namespace);
     own.clone()
-        .find(sees)
-        .or_else(|| services.iter().find(sees))
+        .find(is_visible)
+        .or_else(|| services.iter().find(is_visible))
 }
 
 /// Whether every label that is asked for is there. An empty selector selects everything.

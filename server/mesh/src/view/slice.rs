@@ -3,14 +3,14 @@
 use k8s_openapi::api::discovery::v1 as discovery;
 use trireme_controllers::ObjectKey;
 
-use crate::family::Family;
+use crate::ip_family::IpFamily;
 
 const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Slice {
     pub service: ObjectKey,
-    pub family: Family,
+    pub family: IpFamily,
     /// Name and number of each port.
     pub ports: Vec<(String, u32)>,
     pub endpoints: Vec<SliceEndpoint>,
@@ -57,7 +57,7 @@ impl Slice {
         });
         Some(Slice {
             service: ObjectKey::new(namespace.clone(), service.clone()),
-            family: Family::named(&slice.address_type),
+            family: IpFamily::from_name(&slice.address_type),
             ports: ports
                 .filter_map(|port| {
                     let number = u32::try_from(port.port?).ok()?;

@@ -4,10 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::support::{mesh, workload};
 use trireme_mesh::{Kind, Subscription};
-use trireme_proxy_core::access::{Asking, refusal};
-use trireme_proxy_core::config::{Filter, FilterChain, Guard, HttpFilter};
+use trireme_proxy_core::config::{Filter, FilterChain, HttpFilter, NetworkAuthzFilter};
 use trireme_proxy_core::exchange::PeerCertificate;
 use trireme_proxy_core::head::RequestHead;
+use trireme_proxy_core::rbac::{RbacContext, denial_details};
 use trireme_xds::parse::{self, Parsed};
 
 const BASE: &str = include_str!("../golden/base.yaml");
@@ -15,8 +15,8 @@ const BASE: &str = include_str!("../golden/base.yaml");
 /// What `app=reviews` in `default` takes on its port 9080, with these policies.
 fn chains(policies: &str) -> Vec<FilterChain> {
     let mesh = mesh(&format!("{BASE}\n---\n{policies}"));
-    let who = workload("sidecar default app=reviews");
-    let all = mesh.generate(&who, Kind::Listener, &Subscription::All);
+    let server = workload("sidecar default app=reviews");
+    let all = mesh.generate(&server, Kind::Listener, &Subscription::All);
     let own = all.iter().find(|it| it.name == "virtualInbound");
     match parse::resource(&own.expect("a listener").body).expect("as a proxy reads it") {
         Parsed::Listener(listener) => {
@@ -42,7 +42,7 @@ const OTHER: Client = Client {
 };
 
 /// Whether a client may; of requests it is `METHOD PATH`, and nothing of bytes.
-fn may(chains: &[FilterChain], client: &Client, request: &str) -> bool {
+fn is_allowed(chains: &[FilterChain], client: &Client, request: &str) -> bool {
     let certificate = PeerCertificate {
         forwarded: http::HeaderValue::from_static(""),
         uris: vec![client.identity.into()],
@@ -55,7 +55,7 @@ fn may(chains: &[FilterChain], client: &Client, request: &str) -> bool {
         head
     });
     let address: IpAddr = client.address.parse().unwrap();
-    let asking = Asking {
+    let rbac_request = RbacContext {
         head: head.as_ref(),
         peer: address,
         client: address,
@@ -67,20 +67,20 @@ fn may(chains: &[FilterChain], client: &Client, request: &str) -> bool {
     };
     let verdicts: Vec<bool> = chains
         .iter()
-        .filter_map(|chain| match (&chain.filter, &asking.head) {
+        .filter_map(|chain| match (&chain.filter, &rbac_request.head) {
             (Filter::Http(manager), Some(_)) => {
                 let mut rules = manager.filters.iter().filter_map(|filter| match filter {
-                    HttpFilter::Access { rules, .. } => Some(rules),
+                    HttpFilter::Rbac { rules, .. } => Some(rules),
                     _ => None,
                 });
-                Some(rules.all(|rules| refusal(rules, &asking).is_none()))
+                Some(rules.all(|rules| denial_details(rules, &rbac_request).is_none()))
             }
             (Filter::Tcp(proxy), None) if &*proxy.cluster != "BlackHoleCluster" => {
                 let mut rules = chain.access.iter().filter_map(|guard| match guard {
-                    Guard::Rules(rules) => Some(rules),
+                    NetworkAuthzFilter::Rules(rules) => Some(rules),
                     _ => None,
                 });
-                Some(rules.all(|rules| refusal(rules, &asking).is_none()))
+                Some(rules.all(|rules| denial_details(rules, &rbac_request).is_none()))
             }
             _ => None,
         })
@@ -94,20 +94,20 @@ fn may(chains: &[FilterChain], client: &Client, request: &str) -> bool {
     verdicts[0]
 }
 
-fn check(policies: &str, wanted: &[(&Client, &str, bool)]) {
+fn check(policies: &str, expected: &[(&Client, &str, bool)]) {
     let chains = chains(policies);
-    for (client, request, wanted) in wanted {
+    for (client, request, expected) in expected {
         let identity = client.identity;
         assert_eq!(
-            may(&chains, client, request),
-            *wanted,
+            is_allowed(&chains, client, request),
+            *expected,
             "{identity} {request:?}{policies}"
         );
     }
 }
 
 #[test]
-fn without_a_policy_everybody_may() {
+fn allows_all_without_a_policy() {
     check(
         "kind: Namespace\nmetadata: {name: any}",
         &[(&WEB, "GET /", true), (&OTHER, "", true)],
@@ -115,7 +115,7 @@ fn without_a_policy_everybody_may() {
 }
 
 #[test]
-fn who_is_allowed_is_the_only_one() {
+fn allow_policy_denies_other_requests() {
     let policy = "
 kind: AuthorizationPolicy
 metadata: {name: readers}
@@ -138,7 +138,7 @@ spec:
 }
 
 #[test]
-fn nobody_is_allowed_without_rules() {
+fn allow_policy_without_rules_denies_all() {
     let policy = "
 kind: AuthorizationPolicy
 metadata: {name: nobody, namespace: istio-system}
@@ -147,7 +147,7 @@ spec: {}";
 }
 
 #[test]
-fn who_is_denied_is_not_allowed_by_others() {
+fn deny_takes_precedence_over_allow() {
     let policies = "
 kind: AuthorizationPolicy
 metadata: {name: everybody}
@@ -195,7 +195,7 @@ spec:
 }
 
 #[test]
-fn policies_of_others_and_those_that_are_tried_refuse_nobody() {
+fn unrelated_dry_run_and_audit_policies_deny_nothing() {
     let policies = "
 kind: AuthorizationPolicy
 metadata: {name: elsewhere, namespace: shop}

@@ -33,33 +33,33 @@ const MACROS: [(&str, &str); 10] = [
     ),
 ];
 
-fn play(name: &str) {
+fn run_scenarios(name: &str) {
     let mut text = file(name);
     for (name, value) in MACROS {
         text = text.replace(name, value);
     }
-    let mut wrong = Vec::new();
+    let mut all_failures = Vec::new();
     for scenario in text.split("=== ").skip(1) {
         let (title, rest) = scenario.split_once('\n').unwrap();
-        let failures = scenarios::play(rest).into_iter();
-        wrong.extend(failures.map(|it| format!("=== {title}\n{it}")));
+        let failures = scenarios::run_scenario(rest).into_iter();
+        all_failures.extend(failures.map(|it| format!("=== {title}\n{it}")));
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(all_failures.is_empty(), "{}", all_failures.join("\n"));
 }
 
 #[test]
 fn protected_and_orphaned_ingresses_are_not_served() {
-    play("withheld.scenarios");
+    run_scenarios("withheld.scenarios");
 }
 
 #[test]
 fn hosts_in_the_mesh_belong_to_their_namespace() {
-    play("mesh-ownership.scenarios");
+    run_scenarios("mesh-ownership.scenarios");
 }
 
 #[test]
 fn hosts_on_a_gateway_belong_to_the_first_claim() {
-    play("gateway-ownership.scenarios");
+    run_scenarios("gateway-ownership.scenarios");
 }
 
 #[test]

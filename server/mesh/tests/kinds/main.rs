@@ -31,7 +31,7 @@ fn admit(mut object: Value) -> Result<Value, String> {
     defaults::apply(kind, &mut object);
     match validate::create(kind, &object).as_slice() {
         [] => Ok(object),
-        faults => Err(format!("{faults:?}")),
+        errors => Err(format!("{errors:?}")),
     }
 }
 

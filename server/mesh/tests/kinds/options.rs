@@ -24,11 +24,14 @@ fn fields(value: &Value, path: &str, found: &mut Vec<(String, String)>) {
 }
 
 #[test]
-fn every_option_makes_a_difference() {
+fn every_option_affects_configuration() {
     let text = file("options.yaml");
     let (options, others) = text.split_once("\n---").unwrap();
     assert_eq!(
-        (MeshConfig::check(options), MeshConfig::unread(options)),
+        (
+            MeshConfig::check(options),
+            MeshConfig::unsupported_fields(options)
+        ),
         (Ok(()), Vec::new())
     );
     #[allow(clippy::disallowed_methods)]
@@ -40,13 +43,13 @@ fn every_option_makes_a_difference() {
         .flat_map(|it| it.lines())
         .filter_map(|it| it.trim().strip_prefix("pub ")?.split_once(": "));
     for (name, _) in declared.filter(|(name, _)| !name.contains(' ')) {
-        let is_tried = all
+        let is_covered = all
             .iter()
             .any(|(_, it)| it.eq_ignore_ascii_case(&name.replace('_', "")));
-        assert!(is_tried, "options.yaml lacks {name}");
+        assert!(is_covered, "options.yaml lacks {name}");
     }
     let others = objects(others).unwrap();
-    let made = |options: &Value| {
+    let generate = |options: &Value| {
         let mut mesh = mesh_of(&others);
         let map = json!({"metadata": {"name": "istio", "namespace": "istio-system"}, "data": {"mesh": options.to_string()}});
         mesh.update(kinds::CONFIG_MAP, Change::Upsert(map)).unwrap();
@@ -54,7 +57,7 @@ fn every_option_makes_a_difference() {
             .map(|it| support::everything(&mesh, &workload(&mesh, it)));
         (sent, mesh.view().mesh.certificate_lifetime())
     };
-    let whole = made(&options);
+    let whole = generate(&options);
     all.retain(|(holder, name)| {
         let mut without = options.clone();
         without
@@ -63,30 +66,30 @@ fn every_option_makes_a_difference() {
             .as_object_mut()
             .unwrap()
             .remove(name);
-        made(&without) == whole
+        generate(&without) == whole
     });
     assert!(all.is_empty(), "these make no difference: {all:?}");
 }
 
 #[test]
-fn what_has_no_effect_is_named() {
-    let mut unread = MeshConfig::unread(
+fn unsupported_options_are_reported() {
+    let mut unread = MeshConfig::unsupported_fields(
         "{enableTracing: true, ingressClass: a, defaultConfig: {concurrency: 2, proxyMetadata: {A: b}},
           extensionProviders: [{name: z, zipkin: {port: 1}}], tcpKeepalive: {probes: 1, probs: 2}}",
     );
     unread.sort();
-    let wanted = [
+    let expected = [
         "defaultConfig.concurrency",
         "defaultConfig.proxyMetadata.A",
         "extensionProviders[0].zipkin",
         "ingressClass",
         "tcpKeepalive.probs",
     ];
-    assert_eq!(unread, wanted);
+    assert_eq!(unread, expected);
 }
 
 #[test]
-fn seldom_used_fields_of_objects_make_a_difference() {
+fn rarely_used_fields_affect_configuration() {
     let server = "kind: Gateway\nmetadata: {name: g}\nspec: {selector: {istio: ingressgateway}, servers: [{hosts: ['*'],
       port: {number: 443, name: https, protocol: HTTPS}, tls: {mode: MUTUAL, credentialName: c, FIELD}}]}";
     let rule = "kind: DestinationRule\nmetadata: {name: r}\nspec: {host: bare, trafficPolicy: {connectionPool: {http: {maxRetries: 1, FIELD}}}}";
@@ -122,7 +125,7 @@ fn seldom_used_fields_of_objects_make_a_difference() {
 }
 
 #[test]
-fn nothing_passes_an_egress_proxy_by() {
+fn no_traffic_bypasses_the_egress_proxy() {
     let sidecar =
         "kind: Sidecar\nmetadata: {name: default}\nspec: {egress: [{hosts: ['*/*']}], FIELD}
 ---\nkind: ServiceEntry\nmetadata: {name: known}

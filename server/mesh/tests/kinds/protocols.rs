@@ -18,27 +18,27 @@ spec: {selector: {istio: ingressgateway}, servers: [{hosts: ['*'], port: {number
 kind: VirtualService
 metadata: {name: v}
 spec: {hosts: ['*'], gateways: [g], http: [{route: [{destination: {host: quiet}}]}]}";
-const AS_THE_CLIENT: &str = "
+const USE_CLIENT_PROTOCOL: &str = "
 ---
 kind: DestinationRule
 metadata: {name: quiet}
 spec: {host: quiet, trafficPolicy: {connectionPool: {http: {useClientProtocol: true}}}}";
 
 #[test]
-fn a_gateway_does_not_pass_on_a_browsers_choice_of_http2() {
-    for (pod, rule, wanted) in [
+fn gateway_uses_downstream_http2_only_for_grpc() {
+    for (pod, rule, expected) in [
         ("gate", "", HttpProtocol::DownstreamForGrpc),
-        ("gate", AS_THE_CLIENT, HttpProtocol::Downstream),
+        ("gate", USE_CLIENT_PROTOCOL, HttpProtocol::Downstream),
         ("web", "", HttpProtocol::Downstream),
     ] {
         let mesh = cluster(&format!("{UNNAMED}{rule}"));
         let sent = support::everything(&mesh, &workload(&mesh, pod));
-        let spoken = sent
+        let protocol = sent
             .iter()
             .find_map(|(_, it)| match parse::resource(&it.body) {
                 Ok(Parsed::Cluster(it)) if it.name.contains("||quiet.") => Some(it.http.protocol),
                 _ => None,
             });
-        assert_eq!(spoken, Some(wanted), "{pod} {rule}");
+        assert_eq!(protocol, Some(expected), "{pod} {rule}");
     }
 }

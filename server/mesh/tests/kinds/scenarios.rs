@@ -23,8 +23,8 @@ pub fn workload(mesh: &Mesh, name: &str) -> Workload {
     mesh.workload_of_pod(key.expect(name)).expect(name)
 }
 
-fn explained(mesh: &Mesh, question: &str) -> String {
-    let words: Vec<&str> = question.split(' ').collect();
+fn explain_request(mesh: &Mesh, request_line: &str) -> String {
+    let words: Vec<&str> = request_line.split(' ').collect();
     let url: http::Uri = words[2].parse().unwrap();
     let host = url.host().unwrap().to_owned();
     let mut head = RequestHead::get(&host, url.path_and_query().unwrap().as_str()).unwrap();
@@ -54,49 +54,51 @@ fn explained(mesh: &Mesh, question: &str) -> String {
 }
 
 /// What does not hold.
-pub fn play(text: &str) -> Vec<String> {
-    let (claims, yaml): (Vec<&str>, Vec<&str>) = text
+pub fn run_scenario(text: &str) -> Vec<String> {
+    let (assertions, yaml): (Vec<&str>, Vec<&str>) = text
         .lines()
         .partition(|it| it.starts_with(['>', '!']) || it.starts_with("refused: "));
     let mesh = match (
         objects(&yaml.join("\n")),
-        claims[0].strip_prefix("refused: "),
+        assertions[0].strip_prefix("refused: "),
     ) {
         (Ok(objects), None) => mesh_of(&objects),
-        (Err(why), Some(words)) if why.contains(words) => return Vec::new(),
+        (Err(error), Some(words)) if error.contains(words) => return Vec::new(),
         (admitted, _) => return vec![format!("admission: {:?}", admitted.map(drop))],
     };
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for name in ["web", "shop", "gate"] {
         let all = support::everything(&mesh, &workload(&mesh, name));
-        wrong.extend(
+        failures.extend(
             all.iter().filter_map(|(_, it)| {
                 Some(trireme_xds::parse::resource(&it.body).err()?.to_string())
             }),
         );
     }
-    for claim in claims {
-        let (said, words) = match claim[2..].split_once(" => ") {
-            Some((question, words)) => (explained(&mesh, question), words),
-            None if claim == "! nothing" => (format!("found {:?}", findings(&mesh)), "found []"),
+    for assertion in assertions {
+        let (output, words) = match assertion[2..].split_once(" => ") {
+            Some((request_line, words)) => (explain_request(&mesh, request_line), words),
+            None if assertion == "! nothing" => {
+                (format!("found {:?}", findings(&mesh)), "found []")
+            }
             None => (
                 format!(
                     "{:?}",
                     (plan(&mesh, jiff::Timestamp::UNIX_EPOCH), warnings(&mesh))
                 ),
-                &claim[2..],
+                &assertion[2..],
             ),
         };
-        if !said.contains(words) {
-            wrong.push(format!("{claim}\n{said}"));
+        if !output.contains(words) {
+            failures.push(format!("{assertion}\n{output}"));
         }
     }
-    wrong
+    failures
 }
 
 #[test]
-fn scenarios_hold() {
-    let mut wrong = Vec::new();
+fn scenarios_pass() {
+    let mut failures = Vec::new();
     for name in ["tokens", "former", "refusals", "routes"] {
         let mut text = file(&format!("{name}.scenarios")).replace("$STARS", &"a*".repeat(600));
         for (name, value) in file("tokens.txt")
@@ -109,12 +111,12 @@ fn scenarios_hold() {
         assert!(text.starts_with("=== "), "{name}");
         for scenario in text.split("=== ").skip(1) {
             let (title, rest) = scenario.split_once('\n').unwrap();
-            wrong.extend(
-                play(rest)
+            failures.extend(
+                run_scenario(rest)
                     .into_iter()
                     .map(|it| format!("=== {name}: {title}\n{it}")),
             );
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

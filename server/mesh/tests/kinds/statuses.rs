@@ -27,7 +27,7 @@ fn find<'a>(all: &'a mut [Value], kind: &str, name: &str) -> &'a mut Value {
 }
 
 /// Does what is planned, until nothing is.
-fn settle(all: &mut Vec<Value>) {
+fn reconcile(all: &mut Vec<Value>) {
     for second in 0..5 {
         let intents = plan(&mesh_of(all), Timestamp::from_second(second).unwrap()).intents;
         if intents.is_empty() {
@@ -54,12 +54,12 @@ fn settle(all: &mut Vec<Value>) {
 }
 
 #[test]
-fn a_gateway_gets_proxies_which_follow_it() {
+fn dedicated_proxies_track_their_gateway() {
     let all = &mut objects(OWN).unwrap();
     let foreign = json!({"controllerName": "example.com/other", "parentRef": {"name": "theirs"}});
     find(all, "HTTPRoute", "route")["status"] = json!({"parents": [foreign]});
     let programmed = |all: &mut Vec<Value>| {
-        settle(all);
+        reconcile(all);
         find(all, "Gateway", "own")["status"]["conditions"][1]["reason"].clone()
     };
     assert_eq!(programmed(all), "Pending");
@@ -77,7 +77,7 @@ fn a_gateway_gets_proxies_which_follow_it() {
     let spec = &mut find(all, "Gateway", "own")["spec"];
     spec["listeners"][0]["port"] = json!(82);
     spec["infrastructure"]["labels"] = json!({"crew": "b"});
-    settle(all);
+    reconcile(all);
     assert_eq!(
         find(all, "Service", "own-istio")["spec"]["ports"][0]["port"],
         82
@@ -90,7 +90,7 @@ fn a_gateway_gets_proxies_which_follow_it() {
     );
 
     find(all, "Gateway", "own")["spec"]["gatewayClassName"] = json!("other");
-    settle(all);
+    reconcile(all);
     assert!(all.iter().all(|it| it["metadata"]["name"] != "own-istio"));
     assert_eq!(
         find(all, "HTTPRoute", "route")["status"],
@@ -99,12 +99,12 @@ fn a_gateway_gets_proxies_which_follow_it() {
 }
 
 #[test]
-fn what_is_somebody_elses_is_left_alone() {
+fn unowned_objects_are_not_adopted() {
     let all = &mut objects(&format!(
         "{OWN}\n---\nkind: ServiceAccount\nmetadata: {{name: own-istio}}"
     ))
     .unwrap();
-    settle(all);
+    reconcile(all);
     assert!(all.iter().all(|it| it["kind"] != "Deployment"));
     assert_eq!(
         find(all, "Gateway", "own")["status"]["conditions"][1]["reason"],
@@ -113,14 +113,14 @@ fn what_is_somebody_elses_is_left_alone() {
 }
 
 #[test]
-fn a_class_says_what_it_can_do() {
+fn class_reports_supported_features() {
     let shared = OWN.replace("istio", "trireme");
     for (class, text, has_own_ports) in [("istio", OWN, true), ("trireme", &shared, false)] {
         let all = &mut objects(text).unwrap();
-        settle(all);
-        let told = &find(all, "GatewayClass", class)["status"]["supportedFeatures"];
-        let told = told.as_array().unwrap().iter();
-        let names: Vec<&str> = told.map(|it| it["name"].as_str().unwrap()).collect();
+        reconcile(all);
+        let features = &find(all, "GatewayClass", class)["status"]["supportedFeatures"];
+        let features = features.as_array().unwrap().iter();
+        let names: Vec<&str> = features.map(|it| it["name"].as_str().unwrap()).collect();
         assert!(names.is_sorted(), "{names:?}");
         for core in ["Gateway", "HTTPRoute", "GRPCRoute", "TLSRoute"] {
             assert!(names.contains(&core), "{core}");

@@ -32,13 +32,13 @@ spec:
   metrics: [{overrides: [{match: {metric: REQUEST_COUNT, mode: SERVER}, disabled: false}]}]";
 
 #[test]
-fn the_nearest_level_says() {
+fn most_specific_level_wins() {
     let mesh = cluster(LEVELS);
     // Per cent traced, whether each log has a filter, and how many metrics are dropped.
-    let told = |pod: &str, listener: &str| {
+    let settings = |pod: &str, listener: &str| {
         let names = Subscription::Names([listener.to_owned()].into());
-        let made = mesh.generate(&workload(&mesh, pod), Kind::Listener, &names);
-        let listener: Listener = unpack(&made[0].body).unwrap();
+        let generated = mesh.generate(&workload(&mesh, pod), Kind::Listener, &names);
+        let listener: Listener = unpack(&generated[0].body).unwrap();
         listener.filter_chains.iter().find_map(|chain| {
             let Some(ConfigType::TypedConfig(any)) = &chain.filters.last()?.config_type else {
                 return None;
@@ -63,13 +63,16 @@ fn the_nearest_level_says() {
         })
     };
     assert_eq!(
-        told("far", "0.0.0.0_80"),
+        settings("far", "0.0.0.0_80"),
         Some((Some(10.0), vec![false], 8))
     );
-    assert_eq!(told("web", "0.0.0.0_80"), Some((Some(10.0), vec![true], 8)));
-    assert_eq!(told("shop", "0.0.0.0_80"), Some((None, vec![], 8)));
     assert_eq!(
-        told("shop", "virtualInbound"),
+        settings("web", "0.0.0.0_80"),
+        Some((Some(10.0), vec![true], 8))
+    );
+    assert_eq!(settings("shop", "0.0.0.0_80"), Some((None, vec![], 8)));
+    assert_eq!(
+        settings("shop", "virtualInbound"),
         Some((Some(50.0), vec![true], 7))
     );
 }

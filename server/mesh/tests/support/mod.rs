@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use trireme_mesh::{
-    Change, Kind, Locality, Mesh, ObjectKey, Resource, Role, Stale, Subscription, Workload,
+    Change, Invalidation, Kind, Locality, Mesh, ObjectKey, Resource, Role, Subscription, Workload,
 };
 use trireme_model::istio;
 use trireme_model::kinds;
@@ -147,13 +147,13 @@ pub fn slice(service: &Value, pods: &[Value]) -> Option<Value> {
     }))
 }
 
-pub fn apply(mesh: &mut Mesh, object: &Value) -> Stale {
+pub fn apply(mesh: &mut Mesh, object: &Value) -> Invalidation {
     let kind = kind_of(object);
     mesh.update(kind, Change::Upsert(object.clone()))
         .expect("a whole object")
 }
 
-pub fn delete(mesh: &mut Mesh, object: &Value) -> Stale {
+pub fn delete(mesh: &mut Mesh, object: &Value) -> Invalidation {
     let kind = kind_of(object);
     let text = |name: &str| object["metadata"][name].as_str().unwrap_or("").to_owned();
     mesh.update(
@@ -173,7 +173,7 @@ pub fn mesh(yaml: &str) -> Mesh {
 
 /// `sidecar default app=web`, `router istio-system istio=ingressgateway`, `grpc default app=web`; the place after an `@`.
 pub fn workload(text: &str) -> Workload {
-    let (text, place) = text.split_once('@').unwrap_or((text, ""));
+    let (text, locality) = text.split_once('@').unwrap_or((text, ""));
     let mut parts = text.split_whitespace();
     let role = match parts.next() {
         Some("router") => Role::Router,
@@ -194,7 +194,7 @@ pub fn workload(text: &str) -> Workload {
         node_name: String::new(),
         cluster_id: "Kubernetes".to_owned(),
         workload_name: "me".to_owned(),
-        locality: Locality::parse(place.trim()),
+        locality: Locality::parse(locality.trim()),
     }
 }
 

@@ -22,10 +22,10 @@ use trireme_xds::unpack;
 pub fn render(kind: Kind, resource: &Resource) -> String {
     let body = &resource.body;
     match kind {
-        Kind::Listener => of_listener(&unpack(body).expect("a listener")),
-        Kind::Route => of_routes(&unpack(body).expect("routes")),
-        Kind::Cluster => of_cluster(&unpack(body).expect("a cluster")),
-        Kind::Endpoint => of_assignment(&unpack(body).expect("endpoints")),
+        Kind::Listener => render_listener(&unpack(body).expect("a listener")),
+        Kind::Route => render_routes(&unpack(body).expect("routes")),
+        Kind::Cluster => render_cluster(&unpack(body).expect("a cluster")),
+        Kind::Endpoint => render_assignment(&unpack(body).expect("endpoints")),
         Kind::Secret => format!("secret {}\n", resource.name),
     }
 }
@@ -47,7 +47,7 @@ fn time(length: &Option<Duration>) -> String {
     }
 }
 
-fn at(address: &Option<core::Address>) -> String {
+fn render_address(address: &Option<core::Address>) -> String {
     match address.as_ref().and_then(|it| it.address.as_ref()) {
         Some(core::address::Address::SocketAddress(it)) => {
             let port = match it.port_specifier {
@@ -61,8 +61,8 @@ fn at(address: &Option<core::Address>) -> String {
     }
 }
 
-fn of_listener(it: &listener::Listener) -> String {
-    let mut out = format!("listener {} at {}", it.name, at(&it.address));
+fn render_listener(it: &listener::Listener) -> String {
+    let mut out = format!("listener {} at {}", it.name, render_address(&it.address));
     if it.bind_to_port.as_ref().is_some_and(|it| !it.value) {
         out += " unbound";
     }
@@ -83,14 +83,14 @@ fn of_listener(it: &listener::Listener) -> String {
         );
     }
     for chain in it.filter_chains.iter().chain(&it.default_filter_chain) {
-        out += &of_chain(chain);
+        out += &render_chain(chain);
     }
     if let Some(api) = it
         .api_listener
         .as_ref()
         .and_then(|it| it.api_listener.as_ref())
     {
-        out += &format!("  api: {}\n", of_filter(api));
+        out += &format!("  api: {}\n", render_filter(api));
     }
     out
 }
@@ -104,7 +104,7 @@ fn ports(rule: &listener::ListenerFilterChainMatchPredicate) -> Vec<String> {
     }
 }
 
-fn of_chain(chain: &listener::FilterChain) -> String {
+fn render_chain(chain: &listener::FilterChain) -> String {
     let mut wanted = Vec::new();
     if let Some(it) = &chain.filter_chain_match {
         if let Some(port) = &it.destination_port {
@@ -136,12 +136,12 @@ fn of_chain(chain: &listener::FilterChain) -> String {
         .filters
         .iter()
         .filter_map(|it| match &it.config_type {
-            Some(listener::filter::ConfigType::TypedConfig(any)) => Some(of_filter(any)),
+            Some(listener::filter::ConfigType::TypedConfig(any)) => Some(render_filter(any)),
             _ => None,
         })
         .collect();
     let secured = match &chain.transport_socket {
-        Some(socket) => format!(", {}", of_socket(socket)),
+        Some(socket) => format!(", {}", render_socket(socket)),
         None => String::new(),
     };
     format!(
@@ -151,7 +151,7 @@ fn of_chain(chain: &listener::FilterChain) -> String {
     )
 }
 
-fn of_filter(any: &Any) -> String {
+fn render_filter(any: &Any) -> String {
     if let Ok(proxy) = unpack::<tcp::TcpProxy>(any) {
         let to = match &proxy.cluster_specifier {
             Some(tcp::tcp_proxy::ClusterSpecifier::Cluster(name)) => name.clone(),
@@ -204,7 +204,7 @@ fn of_filter(any: &Any) -> String {
     format!("http {routes} [{filters}]{logs}{marked}")
 }
 
-fn of_socket(socket: &core::TransportSocket) -> String {
+fn render_socket(socket: &core::TransportSocket) -> String {
     let Some(core::transport_socket::ConfigType::TypedConfig(any)) = &socket.config_type else {
         return socket.name.clone();
     };
@@ -234,7 +234,7 @@ fn of_socket(socket: &core::TransportSocket) -> String {
     socket.name.clone()
 }
 
-fn of_routes(it: &route::RouteConfiguration) -> String {
+fn render_routes(it: &route::RouteConfiguration) -> String {
     let mut out = format!("routes {}\n", it.name);
     for host in &it.virtual_hosts {
         out += &format!("  host {} [{}]", host.name, host.domains.join(", "));
@@ -248,7 +248,7 @@ fn of_routes(it: &route::RouteConfiguration) -> String {
         out += &cause(host.metadata.as_ref());
         out += "\n";
         for route in &host.routes {
-            out += &of_route(route);
+            out += &render_route(route);
         }
     }
     out
@@ -264,7 +264,7 @@ fn text(it: &matcher::StringMatcher) -> String {
     }
 }
 
-fn of_match(it: &route::RouteMatch) -> String {
+fn render_match(it: &route::RouteMatch) -> String {
     use route::route_match::PathSpecifier;
     let mut parts = vec![match &it.path_specifier {
         Some(PathSpecifier::Prefix(text)) => format!("{text}…"),
@@ -333,15 +333,15 @@ fn filters<'a>(configured: impl Iterator<Item = (&'a String, &'a Any)>) -> Strin
     found.concat()
 }
 
-fn of_route(it: &route::Route) -> String {
+fn render_route(it: &route::Route) -> String {
     let name = if it.name.is_empty() { "-" } else { &it.name };
     let mut out = format!(
         "    {name}: {}",
-        it.r#match.as_ref().map(of_match).unwrap_or_default()
+        it.r#match.as_ref().map(render_match).unwrap_or_default()
     );
     out += " -> ";
     out += &match &it.action {
-        Some(route::route::Action::Route(action)) => of_action(action),
+        Some(route::route::Action::Route(action)) => render_action(action),
         Some(route::route::Action::Redirect(to)) => format!(
             "redirect {} host {:?} port {} {:?} {:?}",
             to.response_code,
@@ -382,7 +382,7 @@ fn changes(of: &str, add: &[core::HeaderValueOption], remove: &[String]) -> Stri
     out
 }
 
-fn of_action(it: &route::RouteAction) -> String {
+fn render_action(it: &route::RouteAction) -> String {
     use route::route_action::{
         ClusterSpecifier, HostRewriteSpecifier, hash_policy::PolicySpecifier,
     };
@@ -464,7 +464,7 @@ fn limit(of: &str, value: &Option<UInt32Value>) -> String {
     }
 }
 
-fn of_cluster(it: &cluster::Cluster) -> String {
+fn render_cluster(it: &cluster::Cluster) -> String {
     use cluster::cluster::{ClusterDiscoveryType, DiscoveryType, LbConfig, LbPolicy};
     let found = match &it.cluster_discovery_type {
         Some(ClusterDiscoveryType::Type(it)) => {
@@ -551,7 +551,7 @@ fn of_cluster(it: &cluster::Cluster) -> String {
         };
         out += &format!("  speaks {which}");
         if let Some(common) = &options.common_http_protocol_options {
-            out += &count_of(common);
+            out += &render_http_options(common);
         }
         if let Some(up) = &options.upstream_http_protocol_options {
             out += &format!(" auto sni {} san {}", up.auto_sni, up.auto_san_validation);
@@ -564,7 +564,7 @@ fn of_cluster(it: &cluster::Cluster) -> String {
         out += &format!("  connects from {source}\n");
     }
     if let Some(socket) = &it.transport_socket {
-        out += &format!("  {}\n", of_socket(socket));
+        out += &format!("  {}\n", render_socket(socket));
     }
     if let Some(load) = &it.load_assignment {
         out += &localities(load);
@@ -572,7 +572,7 @@ fn of_cluster(it: &cluster::Cluster) -> String {
     out
 }
 
-fn count_of(common: &core::HttpProtocolOptions) -> String {
+fn render_http_options(common: &core::HttpProtocolOptions) -> String {
     let mut out = String::new();
     if let Some(it) = common.max_requests_per_connection {
         out += &format!(" {} requests a connection", it.value);
@@ -583,7 +583,7 @@ fn count_of(common: &core::HttpProtocolOptions) -> String {
     out
 }
 
-fn of_assignment(it: &endpoint::ClusterLoadAssignment) -> String {
+fn render_assignment(it: &endpoint::ClusterLoadAssignment) -> String {
     format!("endpoints {}\n{}", it.cluster_name, localities(it))
 }
 
@@ -605,7 +605,7 @@ fn localities(it: &endpoint::ClusterLoadAssignment) -> String {
             if let Some(endpoint::lb_endpoint::HostIdentifier::Endpoint(inner)) =
                 &one.host_identifier
             {
-                out += &format!(" {}", at(&inner.address));
+                out += &format!(" {}", render_address(&inner.address));
             }
         }
         out += "\n";

@@ -3,7 +3,7 @@
 use openraft::EntryPayload;
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
 
-use super::{Form, Malformed, fields, variants};
+use super::{Codec, Malformed, fields, variants};
 use crate::entry::{Entry, LogId, Membership, Proposal, SnapshotMeta, StoredMembership, Vote};
 use crate::member::Member;
 
@@ -27,7 +27,7 @@ variants!(Payload {
     2: Membership(membership),
 });
 
-impl Form for Candidate {
+impl Codec for Candidate {
     fn room(&self) -> usize {
         self.term.room() + 1 + self.voted_for.room()
     }
@@ -39,14 +39,14 @@ impl Form for Candidate {
 
     fn take(from: &mut &[u8]) -> Result<Candidate, Malformed> {
         Ok(LeaderId {
-            term: Form::take(from)?,
+            term: Codec::take(from)?,
             // Never absent.
-            voted_for: <Option<u64> as Form>::take(from)?.ok_or(Malformed::Kind(0))?,
+            voted_for: <Option<u64> as Codec>::take(from)?.ok_or(Malformed::Kind(0))?,
         })
     }
 }
 
-impl Form for CommittedLeaderId<u64> {
+impl Codec for CommittedLeaderId<u64> {
     fn room(&self) -> usize {
         self.term.room()
     }
@@ -60,7 +60,7 @@ impl Form for CommittedLeaderId<u64> {
     }
 }
 
-impl Form for Proposal {
+impl Codec for Proposal {
     fn room(&self) -> usize {
         self.0.room()
     }
@@ -70,15 +70,15 @@ impl Form for Proposal {
     }
 
     fn take(from: &mut &[u8]) -> Result<Proposal, Malformed> {
-        Form::take(from).map(Proposal)
+        Codec::take(from).map(Proposal)
     }
 }
 
 /// The sets of voters, and then every member by its id.
-impl Form for Membership {
+impl Codec for Membership {
     fn room(&self) -> usize {
         let members = self.nodes().map(|(id, member)| id.room() + member.room());
-        self.get_joint_config().room() + super::NUMBER + members.sum::<usize>()
+        self.get_joint_config().room() + super::MAX_VARINT_BYTES + members.sum::<usize>()
     }
 
     fn put(&self, out: &mut Vec<u8>) {
@@ -91,8 +91,8 @@ impl Form for Membership {
     }
 
     fn take(from: &mut &[u8]) -> Result<Membership, Malformed> {
-        let voters = Form::take(from)?;
-        let members: std::collections::BTreeMap<u64, Member> = Form::take(from)?;
+        let voters = Codec::take(from)?;
+        let members: std::collections::BTreeMap<u64, Member> = Codec::take(from)?;
         if voters == Vec::new() && members.is_empty() {
             return Ok(Membership::default());
         }
@@ -100,7 +100,7 @@ impl Form for Membership {
     }
 }
 
-impl Form for StoredMembership {
+impl Codec for StoredMembership {
     fn room(&self) -> usize {
         self.log_id().room() + self.membership().room()
     }
@@ -111,12 +111,15 @@ impl Form for StoredMembership {
     }
 
     fn take(from: &mut &[u8]) -> Result<StoredMembership, Malformed> {
-        Ok(StoredMembership::new(Form::take(from)?, Form::take(from)?))
+        Ok(StoredMembership::new(
+            Codec::take(from)?,
+            Codec::take(from)?,
+        ))
     }
 }
 
 /// Ends with an empty text, which once was the snapshot's name.
-impl Form for SnapshotMeta {
+impl Codec for SnapshotMeta {
     fn room(&self) -> usize {
         self.last_log_id.room() + self.last_membership.room() + 1
     }
@@ -129,8 +132,8 @@ impl Form for SnapshotMeta {
 
     fn take(from: &mut &[u8]) -> Result<SnapshotMeta, Malformed> {
         let meta = SnapshotMeta {
-            last_log_id: Form::take(from)?,
-            last_membership: Form::take(from)?,
+            last_log_id: Codec::take(from)?,
+            last_membership: Codec::take(from)?,
         };
         String::take(from)?;
         Ok(meta)

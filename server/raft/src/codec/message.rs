@@ -6,27 +6,27 @@ use openraft::raft::{
 };
 use trireme_state::{KeyValue, OperationResult, Reply, TxnReply};
 
-use super::{Form, Malformed, fields, variants};
+use super::{Codec, Malformed, fields, variants};
 use crate::entry::Types;
 use crate::message::{
-    ChangeAnswer, ChangeMessage, ProposeAnswer, ProposeMessage, ReadAnswer, SnapshotHeader,
-    VoteMessage,
+    ChangeMessage, ChangeResponse, ProposeMessage, ProposeResponse, ReadIndexResponse,
+    SnapshotHeader, VoteMessage,
 };
 
-type Ask = VoteRequest<Types>;
-type AskAnswer = VoteResponse<Types>;
+type RequestVote = VoteRequest<Types>;
+type RequestVoteResponse = VoteResponse<Types>;
 type Append = AppendEntriesRequest<Types>;
 type AppendError = StreamAppendError<Types>;
 type Transfer = TransferLeaderRequest<Types>;
 type TransferError = TransferLeaderError<Types>;
-type SnapshotDone = SnapshotResponse<Types>;
+type InstallSnapshotResponse = SnapshotResponse<Types>;
 
-fields!(Ask {
+fields!(RequestVote {
     vote,
     last_log_id,
     leadership_transfer
 });
-fields!(AskAnswer {
+fields!(RequestVoteResponse {
     vote,
     vote_granted,
     last_log_id
@@ -47,7 +47,7 @@ variants!(AppendError {
     1: HigherVote(vote),
 });
 
-impl Form for Transfer {
+impl Codec for Transfer {
     fn room(&self) -> usize {
         let last = self.last_log_id().copied();
         self.from_leader().room() + self.to_node_id().room() + last.room()
@@ -61,9 +61,9 @@ impl Form for Transfer {
 
     fn take(from: &mut &[u8]) -> Result<Transfer, Malformed> {
         Ok(Transfer::new(
-            Form::take(from)?,
-            Form::take(from)?,
-            Form::take(from)?,
+            Codec::take(from)?,
+            Codec::take(from)?,
+            Codec::take(from)?,
         ))
     }
 }
@@ -73,19 +73,19 @@ variants!(TransferError {
 });
 
 fields!(SnapshotHeader { vote, meta });
-fields!(SnapshotDone { vote });
+fields!(InstallSnapshotResponse { vote });
 
 fields!(ProposeMessage { command });
-variants!(ProposeAnswer {
+variants!(ProposeResponse {
     0: Applied { index, reply },
     1: NotLeader { leader },
-    2: DiskFull { why },
-    3: Unknown { why },
+    2: DiskFull { reason: why },
+    3: Unknown { reason: why },
 });
 variants!(Reply {
     0: Txn(reply),
     1: Compacted { revision },
-    2: Refused { reason },
+    2: Rejected { reason },
 });
 fields!(TxnReply {
     revision,
@@ -105,10 +105,10 @@ fields!(KeyValue {
     version
 });
 
-variants!(ReadAnswer {
+variants!(ReadIndexResponse {
     0: Index(index),
     1: NotLeader { leader },
-    2: Failed { why },
+    2: Failed { reason: why },
 });
 variants!(ChangeMessage {
     0: AddLearner { id, member },
@@ -116,10 +116,10 @@ variants!(ChangeMessage {
     2: Remove { id },
     3: TransferLeader { to },
 });
-variants!(ChangeAnswer {
+variants!(ChangeResponse {
     0: Done,
     1: NotLeader { leader },
-    2: Refused { why },
-    3: Unfinished { after_ms },
-    4: Stopped { why },
+    2: Rejected { reason: why },
+    3: TimedOut { after_ms },
+    4: Stopped { reason: why },
 });

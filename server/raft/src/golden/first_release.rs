@@ -181,35 +181,37 @@ enum ChangeAnswer {
     Stopped { why: String },
 }
 
-fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Vec<u8> {
+fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Vec<u8> {
     let value: T = postcard::from_bytes(bytes).unwrap();
     postcard::to_stdvec(&value).unwrap()
 }
 
 /// What the first release reads in the bytes of a sample, written again by it.
 pub fn read(sample: &str, bytes: &[u8]) -> Vec<u8> {
-    let again = match sample {
-        "store vote" | "store vote committed" | "snapshot done" => again::<Vote>,
-        "store purged" => again::<LogId>,
-        "store applied" | "store applied nothing" => again::<Applied>,
-        "entry blank" | "entry command" | "entry membership" => again::<Entry>,
-        "vote" | "vote before" => again::<VoteMessage>,
-        "vote answer" => again::<VoteResponse>,
-        "append" | "append nothing" => again::<AppendEntriesRequest>,
-        "transfer" => again::<TransferLeaderRequest>,
-        "snapshot" => again::<SnapshotHeader>,
-        "propose" => again::<Bytes>,
+    let round_trip = match sample {
+        "store vote" | "store vote committed" | "snapshot done" => reencode::<Vote>,
+        "store purged" => reencode::<LogId>,
+        "store applied" | "store applied nothing" => reencode::<Applied>,
+        "entry blank" | "entry command" | "entry membership" => reencode::<Entry>,
+        "vote" | "vote before" => reencode::<VoteMessage>,
+        "vote answer" => reencode::<VoteResponse>,
+        "append" | "append nothing" => reencode::<AppendEntriesRequest>,
+        "transfer" => reencode::<TransferLeaderRequest>,
+        "snapshot" => reencode::<SnapshotHeader>,
+        "propose" => reencode::<Bytes>,
         "change add" | "change promote" | "change remove" | "change transfer" => {
-            again::<ChangeMessage>
+            reencode::<ChangeMessage>
         }
-        answer if answer.starts_with("append ") => {
-            again::<Result<Option<LogId>, StreamAppendError>>
+        response if response.starts_with("append ") => {
+            reencode::<Result<Option<LogId>, StreamAppendError>>
         }
-        answer if answer.starts_with("transfer ") => again::<Result<(), TransferLeaderError>>,
-        answer if answer.starts_with("propose ") => again::<ProposeAnswer>,
-        answer if answer.starts_with("read ") => again::<ReadAnswer>,
-        answer if answer.starts_with("change ") => again::<ChangeAnswer>,
+        response if response.starts_with("transfer ") => {
+            reencode::<Result<(), TransferLeaderError>>
+        }
+        response if response.starts_with("propose ") => reencode::<ProposeAnswer>,
+        response if response.starts_with("read ") => reencode::<ReadAnswer>,
+        response if response.starts_with("change ") => reencode::<ChangeAnswer>,
         other => panic!("the first release had no {other:?}"),
     };
-    again(bytes)
+    round_trip(bytes)
 }

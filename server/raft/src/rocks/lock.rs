@@ -23,7 +23,7 @@ pub struct Lock {
 
 impl Lock {
     /// Refused while anybody else has it.
-    pub fn take(database: &Path) -> io::Result<Lock> {
+    pub fn acquire(database: &Path) -> io::Result<Lock> {
         let database = database.canonicalize()?;
         let mut open = locked(&OPEN);
         if open.contains(&database) {
@@ -33,8 +33,8 @@ impl Lock {
         let file = options.create(true).truncate(false).write(true);
         let file = file.open(database.join("LOCK"))?;
         fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|error| {
-            let why = "another process, perhaps another server, has it open";
-            io::Error::new(error.kind(), why)
+            let message = "another process, perhaps another server, has it open";
+            io::Error::new(error.kind(), message)
         })?;
         open.insert(database.clone());
         Ok(Lock {

@@ -5,16 +5,16 @@ use rocksdb::{BlockBasedOptions, Cache, DBRecoveryMode, LogLevel, Options};
 use crate::engine::Column;
 
 /// Smaller ones would be flushed, and compacted, all the time under load.
-const LEAST_WRITE_BUFFER_BYTES: usize = 3 << 20;
-const MOST_WRITE_BUFFER_BYTES: usize = 5 << 20;
+const MIN_WRITE_BUFFER_BYTES: usize = 3 << 20;
+const MAX_WRITE_BUFFER_BYTES: usize = 5 << 20;
 /// Of each column family. A write waits when all are full, and with it a task: only a disk that
 /// cannot keep up for long may cause that.
 const WRITE_BUFFERS: i32 = 4;
 /// Of all families together; more than this is flushed.
-const ALL_WRITE_BUFFERS_BYTES: usize = 16 << 20;
+const TOTAL_WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// The state is compacted after so many flushes. Each is small and has keys from everywhere, so that the whole next level is
 /// written again, up to 64 MiB. With more of them, every read has more files to ask.
-const STATE_FLUSHES: i32 = 8;
+const STATE_COMPACTION_TRIGGER: i32 = 8;
 /// Hot blocks; the operating system's page cache holds the rest.
 const BLOCK_CACHE_BYTES: usize = 16 << 20;
 /// Several objects, which are much alike and compress together.
@@ -29,7 +29,7 @@ pub(super) fn options() -> Options {
     // One for flushes and one for compactions.
     options.set_max_background_jobs(2);
     options.set_max_total_wal_size(WAL_LIMIT_BYTES);
-    options.set_db_write_buffer_size(ALL_WRITE_BUFFERS_BYTES);
+    options.set_db_write_buffer_size(TOTAL_WRITE_BUFFER_BYTES);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     // What is written goes to the file with the next sync, all of it in one call. Until then it would
     // only have been in the page cache: a crash of the machine loses it either way, and one of the
@@ -47,7 +47,7 @@ pub(super) fn options() -> Options {
 }
 
 /// RocksDB counts every comparison of keys for the thread that calls it, unless that thread says this. Nobody reads those numbers.
-pub(super) fn count_nothing() {
+pub(super) fn disable_perf_counters() {
     rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
 }
 
@@ -56,9 +56,9 @@ pub(super) fn count_nothing() {
 /// spread evenly, by the golden ratio.
 pub(super) fn write_buffer_bytes(id: u64) -> usize {
     const GOLDEN_RATIO_OF_2_64: u64 = 0x9E37_79B9_7F4A_7C15;
-    let spread = (MOST_WRITE_BUFFER_BYTES - LEAST_WRITE_BUFFER_BYTES) as u128;
+    let spread = (MAX_WRITE_BUFFER_BYTES - MIN_WRITE_BUFFER_BYTES) as u128;
     let share = u128::from(id.wrapping_mul(GOLDEN_RATIO_OF_2_64));
-    LEAST_WRITE_BUFFER_BYTES + ((spread * share) >> 64) as usize
+    MIN_WRITE_BUFFER_BYTES + ((spread * share) >> 64) as usize
 }
 
 /// The options of a column's family.
@@ -80,7 +80,7 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
     // The log is compressed like the state: RocksDB writes each of its files again when it has reached the last level, and
     // after a purge.
     if column == Column::State {
-        options.set_level_zero_file_num_compaction_trigger(STATE_FLUSHES);
+        options.set_level_zero_file_num_compaction_trigger(STATE_COMPACTION_TRIGGER);
         // New keys are the common case: most of what is looked for is not there.
         options.set_memtable_prefix_bloom_ratio(0.05);
         options.set_memtable_whole_key_filtering(true);
@@ -91,7 +91,7 @@ pub(super) fn family_options(column: Column, write_buffer_bytes: usize) -> Optio
 }
 
 /// The order of the family that says a store's level: its name is for people.
-pub(super) fn level_options(level: &str) -> Options {
+pub(super) fn version_marker_options(level: &str) -> Options {
     let mut options = Options::default();
     let name = format!("of a newer release of trireme: this store is of level {level}");
     options.set_comparator(&name, |one, other| one.cmp(other));

@@ -5,26 +5,26 @@
 
 use std::io;
 
-use super::{Inner, failed};
+use super::{Inner, to_io_error};
 use crate::engine::Column;
 
 impl Inner {
     /// Removes the files that hold nothing but entries before the key `end`, which were purged, and that on the disk.
-    pub(super) fn free_log(&self, end: &[u8]) -> io::Result<()> {
+    pub(super) fn delete_purged_files(&self, end: &[u8]) -> io::Result<()> {
         // RocksDB counts the last key in, and `end` may be the oldest entry that is left.
-        let Some(last) = before(end) else {
+        let Some(last) = previous_key(end) else {
             return Ok(());
         };
         let log = self.family(Column::Log)?;
         let first = [0; 8];
         self.database
             .delete_file_in_range_cf(&log, first, last)
-            .map_err(failed)
+            .map_err(to_io_error)
     }
 }
 
 /// The key of the entry before: keys are eight bytes, the most significant first.
-fn before(key: &[u8]) -> Option<[u8; 8]> {
+fn previous_key(key: &[u8]) -> Option<[u8; 8]> {
     let index = u64::from_be_bytes(key.try_into().ok()?);
     Some(index.checked_sub(1)?.to_be_bytes())
 }

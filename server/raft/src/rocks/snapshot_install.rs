@@ -15,18 +15,19 @@ use bytes::{Bytes, BytesMut};
 use rocksdb::{AsColumnFamilyRef, IngestExternalFileOptions, Options, SstFileWriter};
 
 use super::{
-    Database, LEVEL_PREFIX, META, STATE_FAMILY_KEY, STATE_PREFIX, failed, locked, missing, wal,
+    Database, META, STATE_FAMILY_KEY, STATE_PREFIX, VERSION_FAMILY_PREFIX, locked, missing,
+    to_io_error, wal,
 };
-use crate::engine::{Checkpoint, Incoming};
+use crate::engine::{Checkpoint, IncomingCheckpoint};
 
-const KEPT: &str = "snapshot-";
+const SNAPSHOT_PREFIX: &str = "snapshot-";
 /// The state is imported in files of this size, as RocksDB's own are.
 const IMPORT_FILE_BYTES: u64 = 64 << 20;
 
-static NUMBER: AtomicU64 = AtomicU64::new(0);
+static NEXT_TEMP_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 pub(crate) struct RocksCheckpoint {
-    myself: Weak<RocksCheckpoint>,
+    weak_self: Weak<RocksCheckpoint>,
     path: Mutex<PathBuf>,
     /// Opened when first asked for: most checkpoints are never sent.
     database: Mutex<Option<Arc<Database>>>,
@@ -36,7 +37,7 @@ pub(crate) struct RocksCheckpoint {
 impl RocksCheckpoint {
     fn at(path: PathBuf, kept: bool) -> Arc<RocksCheckpoint> {
         Arc::new_cyclic(|myself| RocksCheckpoint {
-            myself: myself.clone(),
+            weak_self: myself.clone(),
             path: Mutex::new(path),
             database: Mutex::default(),
             kept: AtomicBool::new(kept),
@@ -51,7 +52,7 @@ impl RocksCheckpoint {
             let name = entry.file_name();
             let Some(name) = name.to_str() else { continue };
             if let Some(number) = name
-                .strip_prefix(KEPT)
+                .strip_prefix(SNAPSHOT_PREFIX)
                 .and_then(|number| number.parse().ok())
             {
                 kept.push((number, entry.path()));
@@ -70,24 +71,27 @@ impl RocksCheckpoint {
         Ok(newest.map(|(_, path)| RocksCheckpoint::at(path, true)))
     }
 
-    pub(super) fn make(directory: &Path, database: &Database) -> io::Result<Arc<RocksCheckpoint>> {
-        let path = unused(directory, "making-");
+    pub(super) fn create(
+        directory: &Path,
+        database: &Database,
+    ) -> io::Result<Arc<RocksCheckpoint>> {
+        let path = unused_path(directory, "making-");
         rocksdb::checkpoint::Checkpoint::new(database)
             .and_then(|checkpoint| checkpoint.create_checkpoint(&path))
-            .map_err(failed)?;
+            .map_err(to_io_error)?;
         Ok(RocksCheckpoint::at(path, false))
     }
 
     /// Gives it a name that survives a restart.
-    pub(super) fn keep(&self, directory: &Path) -> io::Result<()> {
+    pub(super) fn persist(&self, directory: &Path) -> io::Result<()> {
         if self.kept.load(Ordering::Acquire) {
             return Ok(());
         }
         let mut path = locked(&self.path);
         // RocksDB holds files by name: reopen under the new one.
         locked(&self.database).take();
-        let next = 1 + kept_numbers(directory)?.into_iter().max().unwrap_or(0);
-        let kept = directory.join(format!("{KEPT}{next}"));
+        let next = 1 + snapshot_numbers(directory)?.into_iter().max().unwrap_or(0);
+        let kept = directory.join(format!("{SNAPSHOT_PREFIX}{next}"));
         std::fs::rename(&*path, &kept)?;
         File::open(directory)?.sync_all()?;
         *path = kept;
@@ -102,7 +106,7 @@ impl RocksCheckpoint {
 
     /// Another owner of the same checkpoint.
     pub(super) fn share(&self) -> Option<Arc<RocksCheckpoint>> {
-        self.myself.upgrade()
+        self.weak_self.upgrade()
     }
 
     fn open(&self) -> io::Result<Arc<Database>> {
@@ -112,15 +116,15 @@ impl RocksCheckpoint {
         }
         let path = locked(&self.path).clone();
         if let Some(corruption) = wal::find_corruption(&path)? {
-            let why = format!("snapshot {}: {corruption}", path.display());
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            let message = format!("snapshot {}: {corruption}", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         let options = Options::default();
-        let mut names = Database::list_cf(&options, &path).map_err(failed)?;
+        let mut names = Database::list_cf(&options, &path).map_err(to_io_error)?;
         // It holds nothing, and has an order of its own.
-        names.retain(|name| !name.starts_with(LEVEL_PREFIX));
+        names.retain(|name| !name.starts_with(VERSION_FAMILY_PREFIX));
         let opened =
-            Database::open_cf_for_read_only(&options, &path, names, false).map_err(failed)?;
+            Database::open_cf_for_read_only(&options, &path, names, false).map_err(to_io_error)?;
         let opened = Arc::new(opened);
         *database = Some(opened.clone());
         Ok(opened)
@@ -135,12 +139,12 @@ impl RocksCheckpoint {
     ) -> io::Result<()> {
         let from = self.open()?;
         let meta = from.cf_handle(META).ok_or_else(|| missing(META))?;
-        let name = from.get_cf(&meta, STATE_FAMILY_KEY).map_err(failed)?;
+        let name = from.get_cf(&meta, STATE_FAMILY_KEY).map_err(to_io_error)?;
         let name = name
             .and_then(|name| String::from_utf8(name).ok())
             .unwrap_or_else(|| format!("{STATE_PREFIX}0"));
         let state = from.cf_handle(&name).ok_or_else(|| missing(&name))?;
-        let scratch = unused(directory, "import-");
+        let scratch = unused_path(directory, "import-");
         std::fs::create_dir_all(&scratch)?;
         let result = (|| {
             let options = Options::default();
@@ -150,25 +154,25 @@ impl RocksCheckpoint {
             while iterator.valid() {
                 let file = scratch.join(format!("{}.sst", files.len()));
                 let mut writer = SstFileWriter::create(&options);
-                writer.open(&file).map_err(failed)?;
+                writer.open(&file).map_err(to_io_error)?;
                 while let Some((key, value)) = iterator.item() {
-                    writer.put(key, value).map_err(failed)?;
+                    writer.put(key, value).map_err(to_io_error)?;
                     iterator.next();
                     if writer.file_size() >= IMPORT_FILE_BYTES {
                         break;
                     }
                 }
-                writer.finish().map_err(failed)?;
+                writer.finish().map_err(to_io_error)?;
                 files.push(file);
             }
-            iterator.status().map_err(failed)?;
+            iterator.status().map_err(to_io_error)?;
             if files.is_empty() {
                 return Ok(());
             }
             let mut ingest = IngestExternalFileOptions::default();
             ingest.set_move_files(true);
             into.ingest_external_file_cf_opts(family, &ingest, files)
-                .map_err(failed)
+                .map_err(to_io_error)
         })();
         std::fs::remove_dir_all(&scratch)?;
         result
@@ -181,7 +185,7 @@ impl Checkpoint for RocksCheckpoint {
         let meta = database.cf_handle(META).ok_or_else(|| missing(META))?;
         Ok(database
             .get_cf(&meta, key)
-            .map_err(failed)?
+            .map_err(to_io_error)?
             .map(Bytes::from))
     }
 
@@ -201,7 +205,7 @@ impl Checkpoint for RocksCheckpoint {
     }
 
     fn read(&self, file: &str, offset: u64, limit: usize) -> io::Result<Bytes> {
-        let path = locked(&self.path).join(plain(file)?);
+        let path = locked(&self.path).join(validate_file_name(file)?);
         let mut buffer = BytesMut::zeroed(limit);
         let length = File::open(path)?.read_at(&mut buffer, offset)?;
         buffer.truncate(length);
@@ -223,17 +227,17 @@ impl Drop for RocksCheckpoint {
 }
 
 /// A copy from another replica, file by file.
-pub(super) struct Receiving {
+pub(super) struct CheckpointReceiver {
     path: PathBuf,
     open: Option<(String, File)>,
     finished: bool,
 }
 
-impl Receiving {
-    pub(super) fn begin(directory: &Path) -> io::Result<Receiving> {
-        let path = unused(directory, "incoming-");
+impl CheckpointReceiver {
+    pub(super) fn begin(directory: &Path) -> io::Result<CheckpointReceiver> {
+        let path = unused_path(directory, "incoming-");
         std::fs::create_dir(&path)?;
-        Ok(Receiving {
+        Ok(CheckpointReceiver {
             path,
             open: None,
             finished: false,
@@ -241,13 +245,13 @@ impl Receiving {
     }
 }
 
-impl Incoming for Receiving {
+impl IncomingCheckpoint for CheckpointReceiver {
     fn write(&mut self, file: &str, offset: u64, data: &[u8]) -> io::Result<()> {
         if self.open.as_ref().is_none_or(|(name, _)| name != file) {
             if let Some((_, done)) = self.open.take() {
                 done.sync_data()?;
             }
-            let path = self.path.join(plain(file)?);
+            let path = self.path.join(validate_file_name(file)?);
             let opened = File::options()
                 .create(true)
                 .truncate(false)
@@ -274,7 +278,7 @@ impl Incoming for Receiving {
     }
 }
 
-impl Drop for Receiving {
+impl Drop for CheckpointReceiver {
     fn drop(&mut self) {
         if !self.finished {
             std::fs::remove_dir_all(&self.path).ok();
@@ -283,7 +287,7 @@ impl Drop for Receiving {
 }
 
 /// A file name from another replica must not lead out of the directory.
-fn plain(file: &str) -> io::Result<&str> {
+fn validate_file_name(file: &str) -> io::Result<&str> {
     if file.is_empty() || file.contains('/') || file.contains('\0') || file.starts_with('.') {
         return Err(io::Error::new(
             io::ErrorKind::InvalidInput,
@@ -293,11 +297,11 @@ fn plain(file: &str) -> io::Result<&str> {
     Ok(file)
 }
 
-fn unused(directory: &Path, prefix: &str) -> PathBuf {
+fn unused_path(directory: &Path, prefix: &str) -> PathBuf {
     loop {
         let path = directory.join(format!(
             "{prefix}{}",
-            NUMBER.fetch_add(1, Ordering::Relaxed)
+            NEXT_TEMP_NUMBER.fetch_add(1, Ordering::Relaxed)
         ));
         if !path.exists() {
             return path;
@@ -305,13 +309,13 @@ fn unused(directory: &Path, prefix: &str) -> PathBuf {
     }
 }
 
-fn kept_numbers(directory: &Path) -> io::Result<Vec<u64>> {
+fn snapshot_numbers(directory: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let name = entry?.file_name();
         let number = name
             .to_str()
-            .and_then(|name| name.strip_prefix(KEPT))
+            .and_then(|name| name.strip_prefix(SNAPSHOT_PREFIX))
             .map(str::parse::<u64>);
         numbers.extend(number.and_then(Result::ok));
     }

@@ -11,7 +11,7 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use trireme_state::Level;
+use trireme_state::ClusterVersion;
 
 use crate::rocks::Owner;
 
@@ -21,9 +21,9 @@ const NAME: &str = "store.json";
 const CURRENT: &str = "CURRENT";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Label {
+pub struct StoreMetadata {
     /// Who does not know this level cannot read the store.
-    pub level: Level,
+    pub level: ClusterVersion,
     /// The cluster whose state it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
@@ -45,13 +45,13 @@ pub struct Closed {
     pub files: BTreeMap<String, u64>,
 }
 
-fn refused(why: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+fn invalid_data(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-impl Label {
-    pub fn new(owner: &Owner, level: Level) -> Label {
-        Label {
+impl StoreMetadata {
+    pub fn new(owner: &Owner, level: ClusterVersion) -> StoreMetadata {
+        StoreMetadata {
             level,
             cluster: owner.cluster.clone(),
             server: owner.server,
@@ -60,15 +60,15 @@ impl Label {
         }
     }
 
-    pub fn read(directory: &Path) -> io::Result<Option<Label>> {
+    pub fn read(directory: &Path) -> io::Result<Option<StoreMetadata>> {
         let text = match std::fs::read(directory.join(NAME)) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let label = serde_json::from_slice(&text);
-        label.map(Some).map_err(|error| {
-            refused(format!(
+        let metadata = serde_json::from_slice(&text);
+        metadata.map(Some).map_err(|error| {
+            invalid_data(format!(
                 "{NAME}, its label, cannot be read ({error}): {DAMAGED}"
             ))
         })
@@ -81,23 +81,23 @@ impl Label {
     }
 
     /// Whether this store is for this owner, and as it was when it was closed.
-    pub fn admit(&self, owner: &Owner, database: &Path) -> io::Result<()> {
-        if self.level > owner.level {
-            return Err(refused(format!(
+    pub fn validate(&self, owner: &Owner, database: &Path) -> io::Result<()> {
+        if self.level > owner.max_cluster_version {
+            return Err(invalid_data(format!(
                 "it was written by a newer release (trireme {}, level {}; this program reads up to level {}): start the \
                  release that the other servers run",
-                self.program, self.level, owner.level
+                self.program, self.level, owner.max_cluster_version
             )));
         }
         if let (Some(theirs), Some(ours)) = (&self.cluster, &owner.cluster)
             && theirs != ours
         {
-            return Err(refused(format!(
+            return Err(invalid_data(format!(
                 "it is of another cluster ({theirs}; this server is of {ours})"
             )));
         }
         if self.server != owner.server {
-            return Err(refused(format!(
+            return Err(invalid_data(format!(
                 "it is the store of another server (id {}; this one is {})",
                 self.server, owner.server
             )));
@@ -111,8 +111,8 @@ impl Label {
 
 impl Closed {
     /// To be called when nothing is written to the database any more.
-    pub fn look(database: &Path) -> io::Result<Closed> {
-        let manifest = current(database)?;
+    pub fn measure(database: &Path) -> io::Result<Closed> {
+        let manifest = current_manifest(database)?;
         let mut files = BTreeMap::new();
         for entry in std::fs::read_dir(database)? {
             let entry = entry?;
@@ -126,19 +126,19 @@ impl Closed {
     }
 
     fn compare(&self, database: &Path) -> io::Result<()> {
-        if current(database)? != self.manifest {
+        if current_manifest(database)? != self.manifest {
             // The first release has opened it since, which keeps no label.
             return Ok(());
         }
         for (name, expected) in &self.files {
-            let left = match std::fs::metadata(database.join(name)) {
+            let actual = match std::fs::metadata(database.join(name)) {
                 Ok(found) if found.len() == *expected => continue,
                 Ok(found) => format!("has {} bytes", found.len()),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => "is missing".to_owned(),
                 Err(error) => return Err(error),
             };
-            return Err(refused(format!(
-                "db/{name} {left}, and had {expected} bytes when the store was closed: {DAMAGED}"
+            return Err(invalid_data(format!(
+                "db/{name} {actual}, and had {expected} bytes when the store was closed: {DAMAGED}"
             )));
         }
         Ok(())
@@ -151,16 +151,18 @@ pub const DAMAGED: &str = "the store is damaged; take this server out of the clu
                            a backup (`trireme backup restore`) or see `trireme recover --help`";
 
 /// Name of the manifest in use.
-pub fn current(database: &Path) -> io::Result<String> {
+pub fn current_manifest(database: &Path) -> io::Result<String> {
     let text = match std::fs::read_to_string(database.join(CURRENT)) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(refused(format!("db/{CURRENT} is missing: {DAMAGED}")));
+            return Err(invalid_data(format!("db/{CURRENT} is missing: {DAMAGED}")));
         }
         Err(error) => return Err(error),
     };
     match text.strip_suffix('\n') {
         Some(name) if name.starts_with("MANIFEST-") => Ok(name.to_owned()),
-        _ => Err(refused(format!("db/{CURRENT} is cut short: {DAMAGED}"))),
+        _ => Err(invalid_data(format!(
+            "db/{CURRENT} is cut short: {DAMAGED}"
+        ))),
     }
 }

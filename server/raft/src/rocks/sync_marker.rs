@@ -25,7 +25,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::label::Closed as FileSizes;
+use super::store_metadata::Closed as FileSizes;
 
 /// The key of the sync counter in the meta column. Its value is a big-endian `u64`.
 pub(super) const COUNTER_KEY: &[u8] = b"sync_counter";
@@ -166,7 +166,7 @@ impl Flusher {
     }
 
     fn record_sizes(&mut self) -> io::Result<()> {
-        let sizes = FileSizes::look(&self.database)?;
+        let sizes = FileSizes::measure(&self.database)?;
         // The counter covers the active WAL, so its growth alone needs no new record.
         let mut current = sizes.files.clone();
         let wals = current

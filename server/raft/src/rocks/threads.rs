@@ -20,14 +20,14 @@ pub(super) struct Writer {
 
 #[derive(Default)]
 struct Queue {
-    waiting: Mutex<Waiting>,
+    pending: Mutex<Pending>,
     arrived: Condvar,
     /// Held from taking writes out of the queue until they are written, so that they are in the order of the queue.
-    turn: Mutex<()>,
+    write_order: Mutex<()>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct Pending {
     /// Some may have been written already, for somebody who could not wait for the disk.
     writes: Vec<Write>,
     /// What went wrong with those.
@@ -38,14 +38,14 @@ struct Waiting {
     closed: bool,
 }
 
-impl Waiting {
-    fn take(&mut self) -> Waiting {
+impl Pending {
+    fn take(&mut self) -> Pending {
         let closed = self.closed;
         std::mem::replace(
             self,
-            Waiting {
+            Pending {
                 closed,
-                ..Waiting::default()
+                ..Pending::default()
             },
         )
     }
@@ -76,32 +76,32 @@ impl Writer {
             _ => None,
         });
         {
-            let mut waiting = locked(&self.queue.waiting);
-            waiting.writes.extend(batch);
-            waiting.purged = purged.or(waiting.purged.take());
-            waiting.done.push(done);
+            let mut pending = locked(&self.queue.pending);
+            pending.writes.extend(batch);
+            pending.purged = purged.or(pending.purged.take());
+            pending.done.push(done);
         }
         self.queue.arrived.notify_one();
     }
 
     /// Writes what is queued, and this batch, without waiting for the disk.
     pub(super) fn write(&self, batch: Vec<Write>) -> io::Result<()> {
-        let _turn = locked(&self.queue.turn);
-        let mut writes = std::mem::take(&mut locked(&self.queue.waiting).writes);
+        let _order_guard = locked(&self.queue.write_order);
+        let mut writes = std::mem::take(&mut locked(&self.queue.pending).writes);
         let queued = !writes.is_empty();
         writes.extend(batch);
         let written = self.inner.write(writes);
         if let Err(error) = &written
             && queued
         {
-            locked(&self.queue.waiting).failed = Some(again(error));
+            locked(&self.queue.pending).failed = Some(clone_error(error));
         }
         written
     }
 }
 
 /// The same error, for one more who waits.
-fn again(error: &io::Error) -> io::Error {
+fn clone_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
@@ -109,25 +109,25 @@ fn again(error: &io::Error) -> io::Error {
 fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
     loop {
         {
-            let mut waiting = locked(&queue.waiting);
-            while waiting.done.is_empty() {
-                if waiting.closed {
+            let mut pending = locked(&queue.pending);
+            while pending.done.is_empty() {
+                if pending.closed {
                     return;
                 }
-                waiting = queue
+                pending = queue
                     .arrived
-                    .wait(waiting)
+                    .wait(pending)
                     .unwrap_or_else(|p| p.into_inner());
             }
         }
-        let turn = locked(&queue.turn);
-        let Waiting {
+        let order_guard = locked(&queue.write_order);
+        let Pending {
             mut writes,
             failed,
             purged,
             done,
             ..
-        } = locked(&queue.waiting).take();
+        } = locked(&queue.pending).take();
         counter += 1;
         writes.push(Write::Put {
             column: Column::Meta,
@@ -138,16 +138,16 @@ fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
             Some(error) => Err(error),
             None => inner.write(writes),
         };
-        drop(turn);
+        drop(order_guard);
         // Not one synced write: RocksDB would make writes that come meanwhile, those of applying,
         // wait for the disk too.
         let result = written.and_then(|()| inner.sync_commit(counter));
         for done in done {
-            done(result.as_ref().map_err(again).copied());
+            done(result.as_ref().map_err(clone_error).copied());
         }
         // Only now: after a crash, entries that the disk still counts on must be there.
         if let Some(end) = purged.filter(|_| result.is_ok())
-            && let Err(error) = inner.free_log(&end)
+            && let Err(error) = inner.delete_purged_files(&end)
         {
             tracing::warn!(%error, "freeing the disk that the purged log takes");
         }
@@ -156,7 +156,7 @@ fn write_until_closed(queue: &Queue, inner: &Inner, mut counter: u64) {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        locked(&self.queue.waiting).closed = true;
+        locked(&self.queue.pending).closed = true;
         self.queue.arrived.notify_one();
         join(self.thread.take());
     }

@@ -8,20 +8,20 @@ use std::path::Path;
 
 use rocksdb::ReadOptions;
 
-use super::label::{Closed as FileSizes, current};
 use super::options::options;
+use super::store_metadata::{Closed as FileSizes, current_manifest};
 use super::sync_marker::Synced;
-use super::{Database, Inner, descriptors, refused, unopened, wal};
+use super::{Database, Inner, damaged, descriptors, open_error, wal};
 use crate::engine::Column;
 
 /// Checks the files before RocksDB recovers, and thereby rewrites, them.
 pub(super) fn files(database: &Path, synced: &Synced) -> io::Result<()> {
     if let Some(corruption) = wal::find_corruption(database)? {
-        return Err(refused(corruption));
+        return Err(damaged(corruption));
     }
     match &synced.sizes {
         // Every open starts a new manifest. With another one, the sizes are from before the last recovery.
-        Some(sizes) if sizes.manifest == current(database)? => file_sizes(database, sizes),
+        Some(sizes) if sizes.manifest == current_manifest(database)? => file_sizes(database, sizes),
         _ => Ok(()),
     }
 }
@@ -34,7 +34,7 @@ fn file_sizes(database: &Path, sizes: &FileSizes) -> io::Result<()> {
             Ok(file) => {
                 let size = file.len();
                 let loss = format!("db/{name} has {size} bytes, but {synced} were synced");
-                return Err(refused(loss));
+                return Err(damaged(loss));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let number = name.strip_suffix(".log").and_then(|it| it.parse().ok());
@@ -46,7 +46,7 @@ fn file_sizes(database: &Path, sizes: &FileSizes) -> io::Result<()> {
     match newest_missing {
         // RocksDB itself deletes a WAL once its content is in SST files.
         Some((number, name)) if number == u64::MAX || number >= oldest_needed_wal(database)? => {
-            Err(refused(format!("db/{name} is missing")))
+            Err(damaged(format!("db/{name} is missing")))
         }
         _ => Ok(()),
     }
@@ -56,11 +56,11 @@ fn file_sizes(database: &Path, sizes: &FileSizes) -> io::Result<()> {
 fn oldest_needed_wal(path: &Path) -> io::Result<u64> {
     const PROPERTY: &str = "rocksdb.min-log-number-to-keep";
     let options = options();
-    let names = Database::list_cf(&options, path).map_err(unopened)?;
+    let names = Database::list_cf(&options, path).map_err(open_error)?;
     let families = descriptors(&names, 0);
     let database = Database::open_cf_descriptors_read_only(&options, path, families, false);
-    let number = database.map_err(unopened)?.property_int_value(PROPERTY);
-    let number = number.map_err(unopened)?;
+    let number = database.map_err(open_error)?.property_int_value(PROPERTY);
+    let number = number.map_err(open_error)?;
     number.ok_or_else(|| io::Error::other(format!("RocksDB does not report {PROPERTY}")))
 }
 
@@ -69,7 +69,7 @@ pub(super) fn content(store: &Inner, synced: &Synced) -> io::Result<()> {
     let lost = synced.counter.unwrap_or(0);
     let lost = lost.saturating_sub(store.stored_sync_counter()?);
     if lost > 0 {
-        return Err(refused(format!(
+        return Err(damaged(format!(
             "the write-ahead log in db/ has lost its last {lost} synced commits"
         )));
     }
@@ -83,7 +83,7 @@ pub(super) fn content(store: &Inner, synced: &Synced) -> io::Result<()> {
         while iterator.valid() {
             iterator.next();
         }
-        iterator.status().map_err(unopened)?;
+        iterator.status().map_err(open_error)?;
     }
     Ok(())
 }

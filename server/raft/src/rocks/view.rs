@@ -16,7 +16,11 @@ pub(super) struct RocksView<'a> {
 
 impl RocksView<'_> {
     /// Calls `read` with a view of `family` as it is now.
-    pub(super) fn lend(store: &Inner, family: Family<'_>, read: &mut dyn FnMut(&dyn View)) {
+    pub(super) fn with_snapshot(
+        store: &Inner,
+        family: Family<'_>,
+        read: &mut dyn FnMut(&dyn View),
+    ) {
         let snapshot = store.database.snapshot();
         let mut options = ReadOptions::default();
         options.set_snapshot(&snapshot);
@@ -48,9 +52,9 @@ impl View for RocksView<'_> {
         options.set_iterate_upper_bound(end);
         let mut iterator = self.snapshot.raw_iterator_cf_opt(&self.family, options);
         iterator.seek(start);
-        let mut over = false;
+        let mut exhausted = false;
         Box::new(std::iter::from_fn(move || {
-            if over {
+            if exhausted {
                 return None;
             }
             if let Some((key, value)) = iterator.item() {
@@ -58,7 +62,7 @@ impl View for RocksView<'_> {
                 iterator.next();
                 return Some(Ok(pair));
             }
-            over = true;
+            exhausted = true;
             iterator
                 .status()
                 .err()

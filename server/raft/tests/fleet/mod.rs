@@ -18,7 +18,7 @@ use trireme_raft::{
 };
 use trireme_state::{Command, Compare, Operation, RangeRequest, Reply, Txn, TxnReply};
 
-pub const LIMIT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Of this machine, like 127.0.0.1, from where connections go out: one of them would take the port of a server that is away.
 pub const ANY_PORT: &str = "127.0.0.2:0";
 
@@ -77,13 +77,13 @@ pub fn prefix(prefix: &str) -> RangeRequest {
 }
 
 /// Waits until a replica's status is as wanted.
-pub async fn until(replica: &Replica, what: &str, wanted: impl Fn(&ReplicaStatus) -> bool) {
-    let looking = async {
-        while !wanted(&replica.status()) {
+pub async fn until(replica: &Replica, what: &str, condition: impl Fn(&ReplicaStatus) -> bool) {
+    let polling = async {
+        while !condition(&replica.status()) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    if tokio::time::timeout(LIMIT, looking).await.is_err() {
+    if tokio::time::timeout(TIMEOUT, polling).await.is_err() {
         panic!("{what}: {:?}", replica.status());
     }
 }
@@ -240,7 +240,9 @@ impl Fleet {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(LIMIT, agreed).await.expect("a leader")
+        tokio::time::timeout(TIMEOUT, agreed)
+            .await
+            .expect("a leader")
     }
 
     /// All running servers have applied the same index and hold the same state.
@@ -262,7 +264,7 @@ impl Fleet {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(LIMIT, converged)
+        tokio::time::timeout(TIMEOUT, converged)
             .await
             .expect("equal applied indexes");
     }
@@ -280,7 +282,7 @@ pub async fn closed(store: &std::path::Path) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let closed = tokio::time::timeout(LIMIT, closing).await;
+    let closed = tokio::time::timeout(TIMEOUT, closing).await;
     closed.expect("the store is closed");
 }
 

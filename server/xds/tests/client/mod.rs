@@ -115,8 +115,8 @@ impl World {
         if listeners != *self.listeners {
             self.listeners = Arc::new(listeners);
         }
-        note(&mut self.route_log, &self.route_table, &routes);
-        note(&mut self.endpoint_log, &self.endpoint_table, &endpoints);
+        record_changes(&mut self.route_log, &self.route_table, &routes);
+        record_changes(&mut self.endpoint_log, &self.endpoint_table, &endpoints);
         self.route_table = routes;
         self.endpoint_table = endpoints;
     }
@@ -153,11 +153,11 @@ fn versions(table: &Resources) -> BTreeMap<String, u64> {
         .collect()
 }
 
-fn note(log: &mut ChangeLog, before: &Resources, after: &Resources) {
+fn record_changes(log: &mut ChangeLog, before: &Resources, after: &Resources) {
     let names: BTreeSet<&Arc<str>> = before.keys().chain(after.keys()).collect();
     for name in names {
         if before.get(name) != after.get(name) {
-            log.note(name.clone());
+            log.record(name.clone());
         }
     }
 }
@@ -201,7 +201,7 @@ pub struct Client {
     protocol: Protocol,
     session: Session,
     held: BTreeMap<Kind, BTreeMap<String, Resource>>,
-    asked: BTreeMap<Kind, BTreeSet<String>>,
+    subscribed: BTreeMap<Kind, BTreeSet<String>>,
     nonces: BTreeMap<Kind, u64>,
     refers: fn(&Resource) -> Vec<String>,
     /// Whether routes are those of a [`World`].
@@ -209,7 +209,7 @@ pub struct Client {
 }
 
 /// What a cluster or listener of a [`World`] refers to: endpoints of its own name, its routes.
-fn of_world(resource: &Resource) -> Vec<String> {
+fn world_references(resource: &Resource) -> Vec<String> {
     vec![resource.name.trim_start_matches("l-").to_owned()]
 }
 
@@ -217,7 +217,7 @@ impl Client {
     pub fn new(protocol: Protocol) -> Client {
         Client {
             checks: true,
-            ..Client::reading(protocol, of_world)
+            ..Client::reading(protocol, world_references)
         }
     }
 
@@ -229,7 +229,7 @@ impl Client {
             protocol,
             session: Session::new(protocol),
             held: BTreeMap::new(),
-            asked: BTreeMap::new(),
+            subscribed: BTreeMap::new(),
             nonces: BTreeMap::new(),
         }
     }
@@ -250,7 +250,7 @@ impl Client {
     /// Asks for clusters and listeners.
     pub fn connect(&mut self) {
         for kind in [Kind::Cluster, Kind::Listener] {
-            self.ask(kind, None, &[], &[]);
+            self.send_request(kind, None, &[], &[]);
         }
     }
 
@@ -261,13 +261,13 @@ impl Client {
         self.nonces.clear();
         if self.protocol == Protocol::StateOfTheWorld {
             self.held.clear();
-            self.asked.clear();
+            self.subscribed.clear();
         }
         self.connect();
         for kind in [Kind::Endpoint, Kind::Route] {
-            if let Some(names) = self.asked.get(&kind).cloned() {
+            if let Some(names) = self.subscribed.get(&kind).cloned() {
                 let names: Vec<String> = names.into_iter().collect();
-                self.ask(kind, None, &names, &[]);
+                self.send_request(kind, None, &names, &[]);
             }
         }
     }
@@ -277,20 +277,20 @@ impl Client {
     }
 
     /// What it is subscribed to of a kind, by name.
-    pub fn asked(&self, kind: Kind) -> BTreeSet<String> {
-        self.asked.get(&kind).cloned().unwrap_or_default()
+    pub fn subscribed(&self, kind: Kind) -> BTreeSet<String> {
+        self.subscribed.get(&kind).cloned().unwrap_or_default()
     }
 
     /// Takes a response in, or refuses it.
-    pub fn take(&mut self, response: &Response, refusal: Option<&str>) {
+    pub fn receive(&mut self, response: &Response, nack: Option<&str>) {
         let kind = response.kind;
         self.nonces.insert(kind, response.nonce);
-        if refusal.is_none() {
+        if nack.is_none() {
             let held = self.held.entry(kind).or_default();
             if self.protocol == Protocol::StateOfTheWorld && kind.is_complete() {
                 held.clear();
             }
-            let asked = self.asked.get(&kind);
+            let asked = self.subscribed.get(&kind);
             for one in &response.resources {
                 // What was under way when it was unsubscribed from is passed over.
                 if kind.is_complete() || asked.is_some_and(|asked| asked.contains(&*one.name)) {
@@ -301,15 +301,15 @@ impl Client {
                 held.remove(&**name);
             }
             match kind {
-                Kind::Cluster => self.follow(Kind::Endpoint, Kind::Cluster),
-                Kind::Listener => self.follow(Kind::Route, Kind::Listener),
+                Kind::Cluster => self.subscribe_to_references(Kind::Endpoint, Kind::Cluster),
+                Kind::Listener => self.subscribe_to_references(Kind::Route, Kind::Listener),
                 _ => {}
             }
             if self.checks {
                 self.check();
             }
         }
-        self.ask(kind, refusal, &[], &[]);
+        self.send_request(kind, nack, &[], &[]);
     }
 
     /// Every route leads to a cluster that is there.
@@ -326,31 +326,40 @@ impl Client {
     }
 
     /// Asks for what `of` refers to and no longer for what it does not.
-    fn follow(&mut self, kind: Kind, of: Kind) {
+    fn subscribe_to_references(&mut self, kind: Kind, of: Kind) {
         let refers = self.refers;
         let held = self.held.get(&of).into_iter().flatten();
         let wanted: BTreeSet<String> = held.flat_map(|(_, one)| refers(one)).collect();
-        let before = self.asked.insert(kind, wanted.clone()).unwrap_or_default();
+        let before = self
+            .subscribed
+            .insert(kind, wanted.clone())
+            .unwrap_or_default();
         let added: Vec<String> = wanted.difference(&before).cloned().collect();
-        let gone: Vec<String> = before.difference(&wanted).cloned().collect();
+        let removed: Vec<String> = before.difference(&wanted).cloned().collect();
         let held = self.held.entry(kind).or_default();
         held.retain(|name, _| wanted.contains(name));
-        if !added.is_empty() || !gone.is_empty() {
-            self.ask(kind, None, &added, &gone);
+        if !added.is_empty() || !removed.is_empty() {
+            self.send_request(kind, None, &added, &removed);
         }
     }
 
-    fn ask(&mut self, kind: Kind, refusal: Option<&str>, added: &[String], gone: &[String]) {
-        let error_detail = refusal.map(|words| rpc::Status {
+    fn send_request(
+        &mut self,
+        kind: Kind,
+        nack: Option<&str>,
+        added: &[String],
+        removed: &[String],
+    ) {
+        let error_detail = nack.map(|message| rpc::Status {
             code: 13,
-            message: words.to_owned(),
+            message: message.to_owned(),
             ..rpc::Status::default()
         });
         let nonce = self.nonces.get(&kind).map(u64::to_string);
         let type_url = kind.type_url().to_owned();
         let taken = match self.protocol {
             Protocol::StateOfTheWorld => {
-                let names = self.asked.get(&kind).cloned().unwrap_or_default();
+                let names = self.subscribed.get(&kind).cloned().unwrap_or_default();
                 self.session.on_request(&DiscoveryRequest {
                     type_url,
                     resource_names: names.into_iter().collect(),
@@ -360,13 +369,13 @@ impl Client {
                 })
             }
             Protocol::Delta => {
-                let asks = !added.is_empty() || !gone.is_empty();
+                let asks = !added.is_empty() || !removed.is_empty();
                 let first = nonce.is_none();
                 let held = self.held.get(&kind).filter(|_| first).into_iter().flatten();
                 self.session.on_delta(&DeltaDiscoveryRequest {
                     type_url,
                     resource_names_subscribe: added.to_vec(),
-                    resource_names_unsubscribe: gone.to_vec(),
+                    resource_names_unsubscribe: removed.to_vec(),
                     initial_resource_versions: held
                         .map(|(name, one)| (name.clone(), version(one.version)))
                         .collect(),
@@ -389,7 +398,7 @@ impl Client {
     pub fn exchange(
         &mut self,
         world: &mut dyn View,
-        refusal: impl Fn(Kind) -> Option<&'static str>,
+        nack: impl Fn(Kind) -> Option<&'static str>,
     ) -> Vec<Response> {
         let mut sent = Vec::new();
         // A response of each kind may be under way before the first is answered.
@@ -403,7 +412,7 @@ impl Client {
             }
             assert!(sent.len() < 100, "it does not end: {sent:?}");
             for response in round {
-                self.take(&response, refusal(response.kind));
+                self.receive(&response, nack(response.kind));
                 sent.push(response);
             }
         }

@@ -8,7 +8,7 @@ use trireme_model::quota::{Amounts, Quota, Subject, Tally, read, selects, usage,
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{CLAIM_PROTECTION, VOLUME_PROTECTION};
 
-use super::{Id, Refusal, World};
+use super::{Id, Rejection, World};
 
 fn quota(stored: &Value) -> Quota {
     Quota::read(stored.clone()).expect("the API stores what parses")
@@ -16,13 +16,13 @@ fn quota(stored: &Value) -> Quota {
 
 impl World {
     /// What becomes of a new object; or why there is none.
-    pub(super) fn admit_new(&mut self, kind: &Kind, object: &mut Value) -> Result<(), Refusal> {
+    pub(super) fn admit_new(&mut self, kind: &Kind, object: &mut Value) -> Result<(), Rejection> {
         if kind.is_namespaced() {
             let namespace = meta::namespace(object);
-            let home = self.get(kinds::NAMESPACE, "", namespace);
-            if meta::deletion_timestamp(home.ok_or(Refusal::NotFound)?).is_some() {
-                let why = format!("namespace {namespace} is being terminated");
-                return Err(Refusal::Forbidden(why));
+            let namespace_object = self.get(kinds::NAMESPACE, "", namespace);
+            if meta::deletion_timestamp(namespace_object.ok_or(Rejection::NotFound)?).is_some() {
+                let reason = format!("namespace {namespace} is being terminated");
+                return Err(Rejection::Forbidden(reason));
             }
         }
         for (protected, finalizer) in [
@@ -39,34 +39,34 @@ impl World {
     }
 
     /// Adds a new object to what its namespace's quotas say to be in use.
-    fn charge(&mut self, kind: &Kind, object: &Value) -> Result<(), Refusal> {
+    fn charge(&mut self, kind: &Kind, object: &Value) -> Result<(), Rejection> {
         let mut charged: Vec<(Id, Value)> = Vec::new();
         for (id, stored) in &self.objects {
             if id.0 != *kinds::RESOURCE_QUOTA || id.1.namespace != meta::namespace(object) {
                 continue;
             }
-            let known = quota(stored);
-            let spec = known.spec.unwrap_or_default();
-            let status = known.status.unwrap_or_default();
-            let more = Subject::read(kind, object, |subject| {
+            let current = quota(stored);
+            let spec = current.spec.unwrap_or_default();
+            let status = current.status.unwrap_or_default();
+            let requested = Subject::read(kind, object, |subject| {
                 selects(&spec, subject).then(|| usage(kind, subject, self.now))
             });
             let hard = read(status.hard.as_ref());
-            let mut more: Amounts = more.ok().flatten().unwrap_or_default();
-            more.retain(|name, amount| hard.contains_key(name) && !amount.is_zero());
+            let mut requested: Amounts = requested.ok().flatten().unwrap_or_default();
+            requested.retain(|name, amount| hard.contains_key(name) && !amount.is_zero());
             let mut used = read(status.used.as_ref());
-            for (name, amount) in &more {
-                let Some(known) = used.get_mut(name) else {
-                    let why = format!("nobody has counted {name} of quota {} yet", id.1.name);
-                    return Err(Refusal::Forbidden(why));
+            for (name, amount) in &requested {
+                let Some(current) = used.get_mut(name) else {
+                    let reason = format!("nobody has counted {name} of quota {} yet", id.1.name);
+                    return Err(Rejection::Forbidden(reason));
                 };
-                *known = known.add(*amount);
-                if *known > hard[name] {
-                    let why = format!("quota {} leaves no more {name}", id.1.name);
-                    return Err(Refusal::Forbidden(why));
+                *current = current.add(*amount);
+                if *current > hard[name] {
+                    let reason = format!("quota {} leaves no more {name}", id.1.name);
+                    return Err(Rejection::Forbidden(reason));
                 }
             }
-            if !more.is_empty() {
+            if !requested.is_empty() {
                 let mut quota = stored.clone();
                 quota["status"]["used"] = json!(write(&used));
                 charged.push((id.clone(), quota));
@@ -80,12 +80,12 @@ impl World {
 
     /// Counts anew what a quota's status says to be in use: who writes it may not have been told of the newest objects.
     pub(super) fn recount(&self, stored: &mut Value) {
-        let known = quota(stored);
-        let spec = known.spec.unwrap_or_default();
-        let hard = known.status.unwrap_or_default().hard.unwrap_or_default();
+        let current = quota(stored);
+        let spec = current.spec.unwrap_or_default();
+        let hard = current.status.unwrap_or_default().hard.unwrap_or_default();
         let mut tally = Tally::new(&spec, hard.keys().map(String::as_str));
-        for kind in &Kinds::built_in().followed() {
-            if !kind.is_namespaced() || !tally.follows(kind) {
+        for kind in &Kinds::built_in().watchable() {
+            if !kind.is_namespaced() || !tally.track(kind) {
                 continue;
             }
             let of_kind = self.all(kind).into_iter();

@@ -8,7 +8,7 @@ use trireme_controllers::{ObjectKey, PodUsage};
 use trireme_model::volumes::{LOCAL_PATH, NODE_LABEL};
 use trireme_model::{kinds, meta};
 
-use super::api::has_ended;
+use super::api::is_terminated;
 use super::{World, at, is_ready};
 
 impl World {
@@ -23,9 +23,9 @@ impl World {
             if kind != kinds::POD || !node.as_str().is_some_and(|it| self.alive.contains(it)) {
                 continue;
             }
-            let leaving = !at(object, "/metadata/deletionTimestamp").is_null();
+            let terminating = !at(object, "/metadata/deletionTimestamp").is_null();
             let confirmed = at(object, "/metadata/deletionGracePeriodSeconds") == 0;
-            if confirmed || has_ended(object) && !leaving {
+            if confirmed || is_terminated(object) && !terminating {
                 continue;
             }
             let ready = at(object, "/status/podIP").is_string()
@@ -36,20 +36,20 @@ impl World {
                             .iter()
                             .any(|it| it["type"] == "Ready" && it["status"] == "True")
                     });
-            if leaving || (self.pods_get_ready && !ready && self.has_disks(object)) {
-                due.push((key.clone(), leaving));
+            if terminating || (self.pods_get_ready && !ready && self.has_disks(object)) {
+                due.push((key.clone(), terminating));
             }
         }
         if due.is_empty() {
             return false;
         }
         let index = self.random(due.len() as u64) as usize;
-        let (key, leaving) = due[index].clone();
+        let (key, terminating) = due[index].clone();
         let id = (kinds::POD.clone(), key);
         let mut object = self.objects[&id].clone();
-        if leaving {
-            let held = at(&object, "/metadata/finalizers");
-            if held.as_array().is_none_or(Vec::is_empty) {
+        if terminating {
+            let finalizers = at(&object, "/metadata/finalizers");
+            if finalizers.as_array().is_none_or(Vec::is_empty) {
                 self.erase(&id);
             } else {
                 object["metadata"]["deletionGracePeriodSeconds"] = json!(0);
@@ -77,7 +77,7 @@ impl World {
     }
 
     /// The containers of all running pods that may end do so.
-    pub fn end_pods(&mut self, exit_code: i32) {
+    pub fn terminate_pods(&mut self, exit_code: i32) {
         let phase = if exit_code == 0 {
             "Succeeded"
         } else {
@@ -110,10 +110,10 @@ impl World {
     /// One node agent removes the directory of a volume that is to go, and lets the volume go.
     pub(super) fn remove_directories(&mut self) -> bool {
         let is_due = |object: &Value| {
-            let held = meta::finalizers(object);
+            let finalizers = meta::finalizers(object);
             let node = meta::label(object, NODE_LABEL);
             meta::deletion_timestamp(object).is_some()
-                && held == [LOCAL_PATH]
+                && finalizers == [LOCAL_PATH]
                 && node.is_some_and(|node| self.alive.contains(node))
         };
         let mut volumes = self.objects.iter();
@@ -148,7 +148,7 @@ impl World {
         self.view.set_now(self.now);
         self.view.set_pod_usage(measured);
         for (index, controller) in self.controllers.iter().enumerate() {
-            let keys = controller.measured(&self.view);
+            let keys = controller.enqueue_for_metrics(&self.view);
             self.queue.extend(keys.into_iter().map(|key| (index, key)));
         }
     }

@@ -8,9 +8,9 @@ use serde_json::{Map, Value, json};
 use trireme_controllers::{Action, Change, Intent, ObjectKey, Subresource};
 use trireme_model::kinds::{self, Kind};
 use trireme_model::status::FieldError;
-use trireme_model::{defaults, devices, metallb, schema, strategy, validate};
+use trireme_model::{defaults, dra, metallb, schema, strategy, validate};
 
-use super::{Id, Refusal, World, at};
+use super::{Id, Rejection, World, at};
 
 pub(crate) fn merge(target: &mut Value, patch: &Value) {
     let Value::Object(patch) = patch else {
@@ -30,27 +30,27 @@ pub(crate) fn merge(target: &mut Value, patch: &Value) {
 }
 
 /// What the API does with an object before it judges it.
-fn admit(kind: &Kind, object: &mut Value) -> Result<(), Refusal> {
+fn admit(kind: &Kind, object: &mut Value) -> Result<(), Rejection> {
     schema::check(kind, object, schema::FieldValidation::Strict)
-        .map_err(|status| Refusal::Invalid(vec![status.message]))?;
+        .map_err(|status| Rejection::Invalid(vec![status.message]))?;
     defaults::apply(kind, object);
     Ok(())
 }
 
 /// Whether it is a pod that runs no more.
-pub(super) fn has_ended(object: &Value) -> bool {
+pub(super) fn is_terminated(object: &Value) -> bool {
     matches!(
         at(object, "/status/phase").as_str(),
         Some("Succeeded" | "Failed")
     )
 }
 
-fn judge(faults: Vec<FieldError>) -> Result<(), Refusal> {
-    if faults.is_empty() {
+fn reject_if_invalid(errors: Vec<FieldError>) -> Result<(), Rejection> {
+    if errors.is_empty() {
         return Ok(());
     }
-    Err(Refusal::Invalid(
-        faults.iter().map(ToString::to_string).collect(),
+    Err(Rejection::Invalid(
+        errors.iter().map(ToString::to_string).collect(),
     ))
 }
 
@@ -88,18 +88,18 @@ impl World {
             .push_back((self.revision, change));
     }
 
-    pub fn create(&mut self, kind: &Kind, mut object: Value) -> Result<(), Refusal> {
+    pub fn create(&mut self, kind: &Kind, mut object: Value) -> Result<(), Rejection> {
         let id = Self::id(kind, &object);
         if self.objects.contains_key(&id) {
-            return Err(Refusal::AlreadyExists);
+            return Err(Rejection::AlreadyExists);
         }
         let uid = format!("uid-{}", self.revision + 1);
-        if self.admits {
+        if self.validates {
             admit(kind, &mut object)?;
             strategy::prepare_create(kind, &mut object, &uid, self.now);
-            judge(validate::create(kind, &object))?;
+            reject_if_invalid(validate::create(kind, &object))?;
         }
-        if self.stages {
+        if self.admission_plugins {
             self.admit_new(kind, &mut object)?;
         }
         object["metadata"]["uid"] = json!(uid);
@@ -116,94 +116,94 @@ impl World {
         Ok(())
     }
 
-    fn checked(&self, id: &Id, sent: &Value) -> Result<Value, Refusal> {
-        let known = self.objects.get(id).ok_or(Refusal::NotFound)?;
+    fn check_preconditions(&self, id: &Id, sent: &Value) -> Result<Value, Rejection> {
+        let current = self.objects.get(id).ok_or(Rejection::NotFound)?;
         for field in ["/metadata/uid", "/metadata/resourceVersion"] {
             let wanted = at(sent, field);
-            if !wanted.is_null() && wanted != at(known, field) {
-                return Err(Refusal::Conflict);
+            if !wanted.is_null() && wanted != at(current, field) {
+                return Err(Rejection::Conflict);
             }
         }
-        Ok(known.clone())
+        Ok(current.clone())
     }
 
-    fn replace(&mut self, id: Id, known: Value, mut object: Value) {
-        object["metadata"]["generation"] = known["metadata"]["generation"].clone();
-        if object["spec"] != known["spec"] {
-            let generation = known["metadata"]["generation"].as_i64().unwrap_or(1);
+    fn replace(&mut self, id: Id, current: Value, mut object: Value) {
+        object["metadata"]["generation"] = current["metadata"]["generation"].clone();
+        if object["spec"] != current["spec"] {
+            let generation = current["metadata"]["generation"].as_i64().unwrap_or(1);
             object["metadata"]["generation"] = json!(generation + 1);
         }
-        let leaving = !at(&object, "/metadata/deletionTimestamp").is_null();
+        let terminating = !at(&object, "/metadata/deletionTimestamp").is_null();
         let held = at(&object, "/metadata/finalizers")
             .as_array()
             .is_some_and(|it| !it.is_empty());
         let waits = id.0 == *kinds::NAMESPACE
             || id.0 == *kinds::POD && at(&object, "/metadata/deletionGracePeriodSeconds") != 0;
-        if leaving && !held && !waits {
+        if terminating && !held && !waits {
             self.erase(&id);
-        } else if object != known {
+        } else if object != current {
             self.store(id, object);
         }
     }
 
-    pub fn update(&mut self, kind: &Kind, mut object: Value) -> Result<(), Refusal> {
+    pub fn update(&mut self, kind: &Kind, mut object: Value) -> Result<(), Rejection> {
         let id = Self::id(kind, &object);
-        let known = self.checked(&id, &object)?;
-        if self.admits {
+        let current = self.check_preconditions(&id, &object)?;
+        if self.validates {
             admit(kind, &mut object)?;
-            strategy::prepare_update(kind, &mut object, &known);
-            judge(validate::update(kind, &object, &known))?;
+            strategy::prepare_update(kind, &mut object, &current);
+            reject_if_invalid(validate::update(kind, &object, &current))?;
         }
-        object["status"] = known["status"].clone();
+        object["status"] = current["status"].clone();
         if object["status"].is_null() {
             object.as_object_mut().unwrap().remove("status");
         }
-        self.replace(id, known, object);
+        self.replace(id, current, object);
         Ok(())
     }
 
-    pub fn update_status(&mut self, kind: &Kind, object: Value) -> Result<(), Refusal> {
+    pub fn update_status(&mut self, kind: &Kind, object: Value) -> Result<(), Rejection> {
         let id = Self::id(kind, &object);
-        let known = self.checked(&id, &object)?;
-        let mut updated = known.clone();
+        let current = self.check_preconditions(&id, &object)?;
+        let mut updated = current.clone();
         updated["status"] = object["status"].clone();
-        if kind == kinds::SERVICE && self.is_taken(&id, &updated) {
-            return Err(Refusal::Conflict);
+        if kind == kinds::SERVICE && self.has_address_conflict(&id, &updated) {
+            return Err(Rejection::Conflict);
         }
         if kind == kinds::RESOURCE_CLAIM {
-            judge(validate::status_update(kind, &updated, &known))?;
+            reject_if_invalid(validate::status_update(kind, &updated, &current))?;
             if self
                 .all(kind)
                 .iter()
-                .any(|other| devices::clash(&updated, other).is_some())
+                .any(|other| dra::allocation_conflict(&updated, other).is_some())
             {
-                return Err(Refusal::Conflict);
+                return Err(Rejection::Conflict);
             }
         }
-        if self.stages && kind == kinds::RESOURCE_QUOTA {
+        if self.admission_plugins && kind == kinds::RESOURCE_QUOTA {
             self.recount(&mut updated);
         }
-        self.replace(id, known, updated);
+        self.replace(id, current, updated);
         Ok(())
     }
 
     /// Whether another Service has an address that this one is to have: each is a key, taken with the status.
-    fn is_taken(&self, id: &Id, service: &Value) -> bool {
-        let wanted = metallb::held(service);
+    fn has_address_conflict(&self, id: &Id, service: &Value) -> bool {
+        let wanted = metallb::allocated_ips(service);
         let others = self.objects.iter();
         let mut others = others.filter(|(other, _)| other.0 == *kinds::SERVICE && *other != id);
         others.any(|(_, other)| {
-            let held = metallb::held(other);
+            let held = metallb::allocated_ips(other);
             wanted.iter().any(|address| held.contains(address))
         })
     }
 
-    pub fn patch(&mut self, kind: &Kind, key: ObjectKey, patch: &Value) -> Result<(), Refusal> {
+    pub fn patch(&mut self, kind: &Kind, key: ObjectKey, patch: &Value) -> Result<(), Rejection> {
         let id = (kind.clone(), key);
-        let known = self.checked(&id, patch)?;
-        let mut updated = known.clone();
+        let current = self.check_preconditions(&id, patch)?;
+        let mut updated = current.clone();
         merge(&mut updated, patch);
-        self.replace(id, known, updated);
+        self.replace(id, current, updated);
         Ok(())
     }
 
@@ -213,9 +213,9 @@ impl World {
         key: ObjectKey,
         grace: Option<u64>,
         propagation: &str,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let id = (kind.clone(), key);
-        let mut object = self.objects.get(&id).cloned().ok_or(Refusal::NotFound)?;
+        let mut object = self.objects.get(&id).cloned().ok_or(Rejection::NotFound)?;
         if at(&object, "/metadata/deletionTimestamp").is_null() {
             kind.rules().prepare_delete(&mut object, self.now);
         }
@@ -229,17 +229,17 @@ impl World {
             _ => {}
         }
         // Nothing is left to wind down.
-        let at_once = kind != kinds::POD
+        let immediately = kind != kinds::POD
             || grace == Some(0)
             || at(&object, "/spec/nodeName").is_null()
-            || has_ended(&object);
-        if at_once && finalizers.is_empty() && kind != kinds::NAMESPACE {
+            || is_terminated(&object);
+        if immediately && finalizers.is_empty() && kind != kinds::NAMESPACE {
             self.erase(&id);
             return Ok(());
         }
         if at(&object, "/metadata/deletionTimestamp").is_null() {
             object["metadata"]["deletionTimestamp"] = json!(self.now.to_string());
-            if kind == kinds::POD && at_once {
+            if kind == kinds::POD && immediately {
                 object["metadata"]["deletionGracePeriodSeconds"] = json!(0);
             }
             if !finalizers.is_empty() {
@@ -257,7 +257,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn execute(&mut self, intent: &Intent) -> Result<(), Refusal> {
+    pub(super) fn execute(&mut self, intent: &Intent) -> Result<(), Rejection> {
         for absent in &intent.absent {
             let id = (
                 absent.kind.clone(),
@@ -266,7 +266,7 @@ impl World {
             if let Some(found) = self.objects.get(&id)
                 && (absent.uid.is_empty() || at(found, "/metadata/uid") == absent.uid.as_str())
             {
-                return Err(Refusal::Conflict);
+                return Err(Rejection::Conflict);
             }
         }
         match &intent.action {
@@ -305,7 +305,7 @@ impl World {
                 if let Some(version) = resource_version {
                     sent["metadata"]["resourceVersion"] = json!(version);
                 }
-                self.checked(&(kind.clone(), key.clone()), &sent)?;
+                self.check_preconditions(&(kind.clone(), key.clone()), &sent)?;
                 self.delete(kind, key, *grace_seconds, propagation.as_str())
             }
             Action::Bind {
@@ -318,12 +318,12 @@ impl World {
                     kinds::POD.clone(),
                     ObjectKey::new(namespace.clone(), name.clone()),
                 );
-                let known = self.checked(&id, &json!({"metadata": {"uid": uid}}))?;
-                let bound = !at(&known, "/spec/nodeName").is_null();
-                if bound || !at(&known, "/metadata/deletionTimestamp").is_null() {
-                    return Err(Refusal::Conflict);
+                let current = self.check_preconditions(&id, &json!({"metadata": {"uid": uid}}))?;
+                let bound = !at(&current, "/spec/nodeName").is_null();
+                if bound || !at(&current, "/metadata/deletionTimestamp").is_null() {
+                    return Err(Rejection::Conflict);
                 }
-                let mut object = known;
+                let mut object = current;
                 object["spec"]["nodeName"] = json!(node);
                 *self.binds.entry(uid.clone()).or_default() += 1;
                 self.store(id, object);
@@ -331,16 +331,16 @@ impl World {
             }
             Action::FinalizeNamespace { object, .. } => {
                 let id = Self::id(kinds::NAMESPACE, object);
-                self.checked(&id, object)?;
+                self.check_preconditions(&id, object)?;
                 // Whoever decided it may not have been told of the newest ones, so the executor looks.
                 let mut left = self.objects.keys();
                 if left.any(|(_, key)| key.namespace == id.1.name) {
-                    return Err(Refusal::Conflict);
+                    return Err(Rejection::Conflict);
                 }
                 self.erase(&id);
                 Ok(())
             }
-            Action::FinalizeDefinition {
+            Action::FinalizeCrd {
                 objects,
                 name,
                 patch,
@@ -348,12 +348,12 @@ impl World {
                 // As above.
                 let mut left = self.objects.keys();
                 if left.any(|(kind, _)| Some(kind) == objects.as_ref()) {
-                    return Err(Refusal::Conflict);
+                    return Err(Rejection::Conflict);
                 }
                 let key = ObjectKey::cluster(name);
                 self.patch(kinds::CUSTOM_RESOURCE_DEFINITION, key, patch)
             }
-            Action::FillToken {
+            Action::PopulateTokenSecret {
                 namespace,
                 name,
                 uid,
@@ -371,7 +371,7 @@ impl World {
                 });
                 self.patch(kinds::SECRET, key, &patch)
             }
-            Action::Certify { request } => {
+            Action::SignCsr { request } => {
                 let mut request = request.clone();
                 request["status"]["certificate"] = BASE64_STANDARD.encode("a certificate").into();
                 self.update_status(kinds::CERTIFICATE_SIGNING_REQUEST, request)

@@ -8,13 +8,13 @@ use super::World;
 use super::invariants::Violation;
 
 /// Nodes give a sign of life as often as this: often enough for a node to count as well beside one that is silent.
-const BEAT: SignedDuration = SignedDuration::from_secs(4);
+const DEGRADED_HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(4);
 /// And so often while all of them can be heard: just before anybody would miss them.
-const CALM_BEAT: SignedDuration = SignedDuration::from_secs(9);
+const HEARTBEAT_INTERVAL: SignedDuration = SignedDuration::from_secs(9);
 /// Time never stands still.
-const MOMENT: SignedDuration = SignedDuration::from_millis(1);
+const MIN_TIME_STEP: SignedDuration = SignedDuration::from_millis(1);
 /// Pause of a key whose write was refused for good: the executor's longest.
-const REFUSED: SignedDuration = SignedDuration::from_secs(30);
+const FORBIDDEN_BACKOFF: SignedDuration = SignedDuration::from_secs(30);
 
 impl World {
     /// How much has happened so far: where it is the same, nothing that can be seen has changed.
@@ -22,17 +22,17 @@ impl World {
         self.revision + self.machines.as_ref().map_or(0, |it| it.changes())
     }
 
-    pub(super) fn try_later(&mut self, item: (usize, ObjectKey)) {
-        let due = self.now + REFUSED;
-        let known = self.timers.entry(item).or_insert(due);
-        *known = due.min(*known);
+    pub(super) fn requeue_with_backoff(&mut self, item: (usize, ObjectKey)) {
+        let due = self.now + FORBIDDEN_BACKOFF;
+        let timer = self.timers.entry(item).or_insert(due);
+        *timer = due.min(*timer);
     }
 
     /// Lets time pass; `look` sees every moment.
-    pub fn live(&mut self, seconds: i64, mut look: impl FnMut(&World)) {
+    pub fn run_for(&mut self, seconds: i64, mut observe: impl FnMut(&World)) {
         let end = self.now + SignedDuration::from_secs(seconds);
         loop {
-            self.settle_with(&mut look);
+            self.settle_with(&mut observe);
             if self.now >= end {
                 return;
             }
@@ -42,19 +42,19 @@ impl World {
                 .filter(|(kind, _)| kind == kinds::NODE)
                 .count();
             let pause = match self.alive.len() < nodes {
-                true => BEAT,
-                false => CALM_BEAT,
+                true => DEGRADED_HEARTBEAT_INTERVAL,
+                false => HEARTBEAT_INTERVAL,
             };
             let timers = self.timers.values().copied().chain(self.schedule_at);
             let ends = self.machines.iter().flat_map(|it| it.ends());
             let due = timers.chain(ends).min().unwrap_or(end);
-            let next = due.min(self.beat + pause).min(end);
-            self.now = next.max(self.now + MOMENT);
-            if self.now >= self.beat + pause {
-                self.beat = self.now;
+            let next = due.min(self.last_heartbeat + pause).min(end);
+            self.now = next.max(self.now + MIN_TIME_STEP);
+            if self.now >= self.last_heartbeat + pause {
+                self.last_heartbeat = self.now;
                 self.heartbeat();
             }
-            self.end_tasks();
+            self.complete_tasks();
             self.measure();
         }
     }
@@ -63,12 +63,12 @@ impl World {
     ///
     /// # Errors
     /// Who does.
-    pub fn rests(&mut self, seconds: i64) -> Result<(), Violation> {
+    pub fn check_quiescent(&mut self, seconds: i64) -> Result<(), Violation> {
         self.settle();
-        let before = self.authors.clone();
+        let before = self.writes_by_controller.clone();
         self.restart();
-        self.live(seconds, |_| {});
-        let busy = self.authors.iter();
+        self.run_for(seconds, |_| {});
+        let busy = self.writes_by_controller.iter();
         let busy = busy.filter(|(name, writes)| before.get(*name) != Some(*writes));
         let busy: Vec<&str> = busy.map(|(name, _)| *name).collect();
         match busy.is_empty() {

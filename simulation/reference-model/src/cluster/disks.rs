@@ -7,7 +7,7 @@ use trireme_controllers::ObjectKey;
 use trireme_model::volumes::status_name;
 use trireme_model::{kinds, meta};
 
-use super::api::has_ended;
+use super::api::is_terminated;
 use super::{World, at};
 
 fn items<'a>(value: &'a Value, path: &str) -> impl Iterator<Item = &'a Value> {
@@ -26,8 +26,9 @@ impl World {
                 let volume = text(at(claim?, "/spec/volumeName"));
                 let volume = self.get(kinds::PERSISTENT_VOLUME, "", &volume)?;
                 let driver = text(at(volume, "/spec/csi/driver"));
-                let its = self.get(kinds::CSI_DRIVER, "", &driver);
-                let attaches = its.is_none_or(|its| its["spec"]["attachRequired"] != false);
+                let csi_driver = self.get(kinds::CSI_DRIVER, "", &driver);
+                let attaches = csi_driver
+                    .is_none_or(|csi_driver| csi_driver["spec"]["attachRequired"] != false);
                 let handle = text(at(volume, "/spec/csi/volumeHandle"));
                 (attaches && !driver.is_empty()).then(|| status_name(&driver, &handle))
             })
@@ -48,9 +49,9 @@ impl World {
     }
 
     /// One driver attaches a volume, or one node says anew what it uses. Answers whether there was anything to do.
-    pub(super) fn move_disks(&mut self) -> bool {
-        let mut there = self.objects.keys().map(|(kind, _)| kind);
-        if !there.any(|kind| kind == kinds::VOLUME_ATTACHMENT) {
+    pub(super) fn step_attachments(&mut self) -> bool {
+        let mut stored_kinds = self.objects.keys().map(|(kind, _)| kind);
+        if !stored_kinds.any(|kind| kind == kinds::VOLUME_ATTACHMENT) {
             return false;
         }
         let wanted = self.objects.iter().find(|((kind, _), object)| {
@@ -69,7 +70,7 @@ impl World {
             };
             let pods = self.all(kinds::POD).into_iter();
             let mut used: Vec<String> = pods
-                .filter(|pod| at(pod, "/spec/nodeName") == *name && !has_ended(pod))
+                .filter(|pod| at(pod, "/spec/nodeName") == *name && !is_terminated(pod))
                 .flat_map(|pod| self.disks_of(pod))
                 .collect();
             // Also what somebody has taken out of the API by force.

@@ -5,8 +5,8 @@ use trireme_controllers::ObjectKey;
 use trireme_model::selector::LabelSelector;
 use trireme_model::{kinds, meta};
 
-use super::machines::say;
-use super::{Id, Refusal, World, is_ready};
+use super::machines::set_condition;
+use super::{Id, Rejection, World, is_ready};
 
 fn covers(budget: &Value, pod: &Value) -> bool {
     let selector = &budget["spec"]["selector"];
@@ -18,10 +18,10 @@ impl World {
     /// Deletes a pod as `kubectl drain` does.
     ///
     /// # Errors
-    /// [`Refusal::Forbidden`] where its budget lets none go now.
-    pub fn evict(&mut self, namespace: &str, name: &str) -> Result<(), Refusal> {
+    /// [`Rejection::Forbidden`] where its budget lets none go now.
+    pub fn evict(&mut self, namespace: &str, name: &str) -> Result<(), Rejection> {
         let id = (kinds::POD.clone(), ObjectKey::new(namespace, name));
-        let mut pod = self.objects.get(&id).cloned().ok_or(Refusal::NotFound)?;
+        let mut pod = self.objects.get(&id).cloned().ok_or(Rejection::NotFound)?;
         let runs = pod["status"]["phase"] == "Running" && meta::deletion_timestamp(&pod).is_none();
         if runs {
             let of_namespace = self.objects.iter().filter(|((kind, key), _)| {
@@ -32,12 +32,12 @@ impl World {
                 .map(|(id, budget)| (id.clone(), budget.clone()))
                 .collect();
             for (id, mut budget) in covering {
-                if is_ready(&pod) || !has_enough(&budget) {
-                    take(&mut budget, name, &meta::timestamp(self.now))?;
+                if is_ready(&pod) || !has_enough_healthy(&budget) {
+                    consume_disruption(&mut budget, name, &meta::timestamp(self.now))?;
                     self.store(id, budget);
                 }
             }
-            say(
+            set_condition(
                 &mut pod,
                 "DisruptionTarget",
                 true,
@@ -50,17 +50,17 @@ impl World {
 }
 
 /// Whether pods that are not ready cost a budget nothing.
-fn has_enough(budget: &Value) -> bool {
+fn has_enough_healthy(budget: &Value) -> bool {
     let count = |field: &str| budget["status"][field].as_i64().unwrap_or(0);
     count("desiredHealthy") > 0 && count("currentHealthy") >= count("desiredHealthy")
 }
 
-fn take(budget: &mut Value, pod: &str, at: &str) -> Result<(), Refusal> {
+fn consume_disruption(budget: &mut Value, pod: &str, at: &str) -> Result<(), Rejection> {
     let counted = budget["status"]["observedGeneration"].as_i64() >= Some(meta::generation(budget));
     let allowed = budget["status"]["disruptionsAllowed"].as_i64().unwrap_or(0);
     if !counted || allowed <= 0 {
-        let why = format!("budget {} lets no pod go", meta::name(budget));
-        return Err(Refusal::Forbidden(why));
+        let reason = format!("budget {} lets no pod go", meta::name(budget));
+        return Err(Rejection::Forbidden(reason));
     }
     budget["status"]["disruptionsAllowed"] = json!(allowed - 1);
     budget["status"]["disruptedPods"][pod] = json!(at);

@@ -118,10 +118,10 @@ pub fn bound_once(world: &World) -> Result<(), Violation> {
 }
 
 /// No address out of a pool is two Services'.
-pub fn addresses_are_single(world: &World) -> Result<(), Violation> {
+pub fn addresses_are_unique(world: &World) -> Result<(), Violation> {
     let mut owners: BTreeMap<&str, Value> = BTreeMap::new();
     for service in world.all(kinds::SERVICE) {
-        for address in metallb::held(service) {
+        for address in metallb::allocated_ips(service) {
             let name = at(service, "/metadata/name");
             if let Some(other) = owners.insert(address, name.clone()) {
                 return Err(Violation::SharedAddress {
@@ -149,20 +149,20 @@ pub fn not_overcommitted(world: &World) -> Result<(), Violation> {
     let mut used: BTreeMap<String, i64> = BTreeMap::new();
     for pod in world.active_pods() {
         if let Some(node) = at(pod, "/spec/nodeName").as_str() {
-            let asks = at(pod, "/spec/containers/0/resources/requests/cpu");
-            *used.entry(node.to_owned()).or_default() += millicores(&asks);
+            let request = at(pod, "/spec/containers/0/resources/requests/cpu");
+            *used.entry(node.to_owned()).or_default() += millicores(&request);
         }
     }
     for node in world.all(kinds::NODE) {
         let name = at(node, "/metadata/name");
         let name = name.as_str().unwrap_or_default();
-        let has = millicores(&at(node, "/status/allocatable/cpu"));
+        let allocatable = millicores(&at(node, "/status/allocatable/cpu"));
         let used = used.get(name).copied().unwrap_or_default();
-        if used > has {
+        if used > allocatable {
             return Err(Violation::Overcommitted {
                 node: name.to_owned(),
                 used,
-                allocatable: has,
+                allocatable,
             });
         }
     }

@@ -8,7 +8,7 @@ use super::World;
 
 /// Whether it says of what it is a part. One more object under a name that was drawn cannot be told from one that is wanted:
 /// it is made, and taken away again as surplus.
-fn is_tied(intent: &Intent) -> bool {
+fn has_fixed_target(intent: &Intent) -> bool {
     match &intent.action {
         Action::Create { object, .. } => meta::generate_name(object).is_empty(),
         Action::Record => false,
@@ -18,19 +18,19 @@ fn is_tied(intent: &Intent) -> bool {
 
 impl World {
     /// The leader dies when it has sent the first of these writes, all that may go together.
-    pub(super) fn leave(&mut self, rest: &[&Intent]) {
+    pub(super) fn crash_in_flight(&mut self, rest: &[&Intent]) {
         if !self.late_writes {
             return;
         }
-        self.dies = true;
+        self.crash_pending = true;
         let wave = rest.first().map(|it| it.wave);
         let sent = rest.iter().take_while(|it| Some(it.wave) == wave);
-        let sent = sent.filter(|it| is_tied(it));
+        let sent = sent.filter(|it| has_fixed_target(it));
         self.late.extend(sent.copied().cloned());
     }
 
     /// One of them arrives. Answers whether there was any.
-    pub(super) fn arrive_late(&mut self) -> bool {
+    pub(super) fn deliver_late_write(&mut self) -> bool {
         if self.late.is_empty() {
             return false;
         }

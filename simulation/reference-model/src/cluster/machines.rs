@@ -9,7 +9,7 @@ use trireme_controllers::ObjectKey;
 use trireme_model::volumes::ephemeral_claim;
 use trireme_model::{kinds, meta};
 
-use super::api::has_ended;
+use super::api::is_terminated;
 use super::{World, is_ready};
 
 /// What a container says that was told to end, or that lost its machine.
@@ -111,16 +111,16 @@ impl Machines {
 enum Step {
     Start,
     /// Tells that it is ready.
-    Report,
+    ReportReady,
     Stop,
     /// Tells how it ended.
-    End(i32),
+    ReportExit(i32),
     /// Has the object deleted: nothing is left of the pod.
-    Confirm,
+    ConfirmDeletion,
 }
 
 /// Sets one condition of a pod and leaves the others as they are.
-pub(super) fn say(pod: &mut Value, type_: &str, holds: bool, at: &str) {
+pub(super) fn set_condition(pod: &mut Value, type_: &str, holds: bool, at: &str) {
     let status = if holds { "True" } else { "False" };
     let condition = json!({"type": type_, "status": status, "lastTransitionTime": at});
     match pod["status"]["conditions"].as_array_mut() {
@@ -161,7 +161,7 @@ impl World {
     }
 
     /// Nobody hears of the node any more, and it hears of nothing; its pods run on.
-    pub fn cut_off(&mut self, node: &str) {
+    pub fn partition(&mut self, node: &str) {
         self.alive.remove(node);
     }
 
@@ -178,20 +178,22 @@ impl World {
     }
 
     /// The node can be heard again.
-    pub fn bring_back(&mut self, node: &str) {
+    pub fn reconnect(&mut self, node: &str) {
         self.alive.insert(node.to_owned());
         self.heartbeat();
     }
 
     /// Pods whose time has come end.
-    pub(super) fn end_tasks(&mut self) {
+    pub(super) fn complete_tasks(&mut self) {
         let Some(machines) = &mut self.machines else {
             return;
         };
-        let over = machines.running.values();
-        let over = over.filter(|it| it.ends.is_some_and(|ends| ends <= self.now));
-        let over: Vec<(String, Work)> = over.map(|it| (it.uid.clone(), it.work.clone())).collect();
-        for (uid, work) in over {
+        let finished = machines.running.values();
+        let finished = finished.filter(|it| it.ends.is_some_and(|ends| ends <= self.now));
+        let finished: Vec<(String, Work)> = finished
+            .map(|it| (it.uid.clone(), it.work.clone()))
+            .collect();
+        for (uid, work) in finished {
             let code = machines.result(&work);
             machines.end(&uid, code);
         }
@@ -201,21 +203,21 @@ impl World {
         let uid = meta::uid(pod);
         let runs = machines.running.contains_key(uid);
         let exit = machines.exits.get(uid).copied();
-        let leaves = meta::deletion_timestamp(pod).is_some();
-        if leaves || has_ended(pod) {
+        let terminating = meta::deletion_timestamp(pod).is_some();
+        if terminating || is_terminated(pod) {
             // Somebody's finalizer keeps the object.
             let is_kept = meta::deletion_grace_period_seconds(pod) == Some(0)
                 && !meta::finalizers(pod).is_empty();
-            return match (runs, has_ended(pod)) {
+            return match (runs, is_terminated(pod)) {
                 (true, _) => Some(Step::Stop),
-                (false, false) => Some(Step::End(exit.unwrap_or(KILLED))),
-                (false, true) => (leaves && !is_kept).then_some(Step::Confirm),
+                (false, false) => Some(Step::ReportExit(exit.unwrap_or(KILLED))),
+                (false, true) => (terminating && !is_kept).then_some(Step::ConfirmDeletion),
             };
         }
         match exit {
-            Some(code) if !restarts(pod, code) => Some(Step::End(code)),
+            Some(code) if !restarts(pod, code) => Some(Step::ReportExit(code)),
             _ if !runs => self.has_disks(pod).then_some(Step::Start),
-            _ => (self.pods_get_ready && !is_ready(pod)).then_some(Step::Report),
+            _ => (self.pods_get_ready && !is_ready(pod)).then_some(Step::ReportReady),
         }
     }
 
@@ -227,8 +229,8 @@ impl World {
         let mut due: Vec<(ObjectKey, String, Step)> = Vec::new();
         for it in self.running().filter(|it| self.alive.contains(&it.node)) {
             // The object is gone, by force or with another in its place.
-            let known = self.get(kinds::POD, &it.pod.namespace, &it.pod.name);
-            if known.is_none_or(|pod| meta::uid(pod) != it.uid) {
+            let stored = self.get(kinds::POD, &it.pod.namespace, &it.pod.name);
+            if stored.is_none_or(|pod| meta::uid(pod) != it.uid) {
                 due.push((it.pod.clone(), it.uid.clone(), Step::Stop));
             }
         }
@@ -260,11 +262,11 @@ impl World {
                 }
             }
             Step::Start => self.start(key),
-            Step::Confirm => {
+            Step::ConfirmDeletion => {
                 let confirmed = self.delete(kinds::POD, key, Some(0), "Background");
                 confirmed.expect("the pod was there a moment ago");
             }
-            Step::Report => {
+            Step::ReportReady => {
                 let mut pod = self.objects[&id].clone();
                 let number = self.revision;
                 let running = json!({"running": {"startedAt": at}});
@@ -276,18 +278,18 @@ impl World {
                 }
                 status["podIP"] = json!(format!("10.42.{}.{}", number / 250 % 250, number % 250));
                 status["containerStatuses"] = containers;
-                say(&mut pod, "PodScheduled", true, &at);
-                say(&mut pod, "Ready", true, &at);
+                set_condition(&mut pod, "PodScheduled", true, &at);
+                set_condition(&mut pod, "Ready", true, &at);
                 self.store(id, pod);
             }
-            Step::End(code) => {
+            Step::ReportExit(code) => {
                 let mut pod = self.objects[&id].clone();
                 let ended = json!({"terminated": {"exitCode": code, "finishedAt": at}});
                 let containers = container_status(&pod, restart_count(&pod), ended);
                 let phase = if code == 0 { "Succeeded" } else { "Failed" };
                 pod["status"]["phase"] = json!(phase);
                 pod["status"]["containerStatuses"] = containers;
-                say(&mut pod, "Ready", false, &at);
+                set_condition(&mut pod, "Ready", false, &at);
                 self.store(id, pod);
             }
         }
@@ -308,8 +310,8 @@ impl World {
         });
         let claims = names.filter_map(|name| {
             let claim = self.get(kinds::PERSISTENT_VOLUME_CLAIM, &key.namespace, &name)?;
-            let place = ObjectKey::new(key.namespace.clone(), name);
-            Some((meta::uid(claim).to_owned(), place))
+            let claim_key = ObjectKey::new(key.namespace.clone(), name);
+            Some((meta::uid(claim).to_owned(), claim_key))
         });
         let claims: BTreeMap<String, ObjectKey> = claims.collect();
         let disks = self.disks_of(&pod);
@@ -336,7 +338,7 @@ impl World {
             let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
             let containers = container_status(&pod, restart_count(&pod) + 1, waiting);
             pod["status"]["containerStatuses"] = containers;
-            say(&mut pod, "Ready", false, &meta::timestamp(self.now));
+            set_condition(&mut pod, "Ready", false, &meta::timestamp(self.now));
             self.store(id, pod);
         }
     }

@@ -6,7 +6,7 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::volumes::DIRECTORY;
 
 use super::agents::ready_condition;
-use super::{Refusal, World, at, is_ready, merge};
+use super::{Rejection, World, at, is_ready, merge};
 
 impl World {
     pub fn all(&self, kind: &Kind) -> Vec<&Value> {
@@ -89,15 +89,15 @@ impl World {
     ///
     /// # Errors
     /// What the API says against it.
-    pub fn change(&mut self, kind: &Kind, key: &ObjectKey, patch: &Value) -> Result<(), Refusal> {
+    pub fn change(&mut self, kind: &Kind, key: &ObjectKey, patch: &Value) -> Result<(), Rejection> {
         let known = self.objects.get(&(kind.clone(), key.clone()));
-        let mut object = known.cloned().ok_or(Refusal::NotFound)?;
+        let mut object = known.cloned().ok_or(Rejection::NotFound)?;
         merge(&mut object, patch);
         self.update(kind, object)
     }
 
     /// Carries out the first writes of a plan that was made by others than the controllers here. Answers how many took place.
-    pub fn follow(&mut self, plan: &Plan, limit: usize) -> u64 {
+    pub fn execute_external_plan(&mut self, plan: &Plan, limit: usize) -> u64 {
         let mut written = 0;
         for intent in plan.intents.iter().take(limit) {
             written += u64::from(self.execute(intent).is_ok());

@@ -18,8 +18,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(90);
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(90);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const NAME: &str = "note";
 
 /// A text that is to stand in a ConfigMap.
@@ -63,7 +63,7 @@ async fn reconcile(
     finalizer(notes, "parity.example.com/end", note, follow).await
 }
 
-async fn use_it(client: Client) -> Result<()> {
+async fn exercise_controller(client: Client) -> Result<()> {
     let user = PatchParams::apply("user");
     let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
     let definition = Patch::Apply(Note::crd());
@@ -86,7 +86,7 @@ async fn use_it(client: Client) -> Result<()> {
         .owns(maps.clone(), Config::default())
         .run(
             reconcile,
-            |_, _, _| Action::requeue(RETRY_PAUSE),
+            |_, _, _| Action::requeue(RETRY_INTERVAL),
             apis.clone(),
         );
     tokio::spawn(running.for_each(|_| async {}));
@@ -117,7 +117,7 @@ async fn use_it(client: Client) -> Result<()> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let using = use_it(Client::try_default().await?);
-    let in_time = tokio::time::timeout(PATIENCE, using).await;
+    let using = exercise_controller(Client::try_default().await?);
+    let in_time = tokio::time::timeout(TIMEOUT, using).await;
     in_time.context("something was not reconciled")?
 }

@@ -19,9 +19,9 @@ const WATCHED: &str = "watched";
 /// What the names of the measured objects begin with: every namespace has a ConfigMap of its own, too.
 const EVENT: &str = "event-";
 /// How long an event may take to come to all.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Connections that are opened before they are used: the servers close those that ask for nothing.
-const AT_ONCE: usize = 50;
+const CONNECT_BATCH_SIZE: usize = 50;
 /// Files that this program and the servers have open beside the watchers' connections.
 const OTHER_FILES: u64 = 1024;
 
@@ -46,17 +46,21 @@ pub async fn measure(
     let mut writer = load.clients(1).await?.remove(0);
     let body = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": WATCHED}});
     writer
-        .ask(Method::POST, "/api/v1/namespaces", Some(&body))
+        .request(Method::POST, "/api/v1/namespaces", Some(&body))
         .await?;
-    let (heard, mut hearing) = unbounded_channel();
+    let (arrivals_tx, mut arrivals_rx) = unbounded_channel();
     let mut tasks = JoinSet::new();
     let path = format!("/api/v1/namespaces/{WATCHED}/configmaps?watch=true");
     while tasks.len() < usize::from(watchers) {
         let left = usize::from(watchers) - tasks.len();
-        for mut client in load.clients(left.min(AT_ONCE)).await? {
+        for mut client in load.clients(left.min(CONNECT_BATCH_SIZE)).await? {
             // From here on it misses nothing.
-            let answer = client.send(JSON, Method::GET, &path, None).await?;
-            tasks.spawn(follow(client, answer.into_body(), heard.clone()));
+            let response = client.send(JSON, Method::GET, &path, None).await?;
+            tasks.spawn(report_arrivals(
+                client,
+                response.into_body(),
+                arrivals_tx.clone(),
+            ));
         }
     }
     let mut times = Vec::new();
@@ -66,14 +70,14 @@ pub async fn measure(
         let write = writer.create(WATCHED, &name);
         let all = async {
             for _ in 0..watchers {
-                let at: Instant = hearing.recv().await.context("the watchers are gone")?;
+                let at: Instant = arrivals_rx.recv().await.context("the watchers are gone")?;
                 times.push(at - begin);
             }
             anyhow::Ok(())
         };
         let done = async { tokio::try_join!(write, all) };
         tokio::select! {
-            done = tokio::time::timeout(PATIENCE, done) => {
+            done = tokio::time::timeout(DELIVERY_TIMEOUT, done) => {
                 done.with_context(|| format!("{name} does not come to all watchers"))??;
             }
             Some(ended) = tasks.join_next() => {
@@ -88,10 +92,10 @@ pub async fn measure(
 }
 
 /// Tells when each event comes. Keeps the client, whose connection it is.
-async fn follow(
+async fn report_arrivals(
     _client: Client,
     mut lines: Incoming,
-    heard: UnboundedSender<Instant>,
+    arrivals_tx: UnboundedSender<Instant>,
 ) -> anyhow::Result<()> {
     let mut line = Vec::new();
     while let Some(frame) = lines.frame().await {
@@ -105,7 +109,7 @@ async fn follow(
                 continue;
             }
             let text = String::from_utf8_lossy(&line);
-            if text.contains(&format!("\"name\":\"{EVENT}")) && heard.send(now).is_err() {
+            if text.contains(&format!("\"name\":\"{EVENT}")) && arrivals_tx.send(now).is_err() {
                 return Ok(());
             }
             line.clear();

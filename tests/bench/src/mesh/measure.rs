@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use tokio::task::JoinSet;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use super::objects::{Objects, Slice};
 use super::pods::Member;
 use super::traffic::Caller;
@@ -15,7 +15,7 @@ use crate::process;
 
 /// Each proxy is asked this often whether the change is in force: what is measured is at most this much too long.
 /// More often, a hundred proxies would spend more on answering than the change costs.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Between changes, so that each meets servers and proxies at rest.
 const CHANGE_PAUSE: Duration = Duration::from_millis(50);
 /// Between changes of an endpoint: each is told by itself.
@@ -34,8 +34,8 @@ impl Memory {
     pub async fn of(member: &mut Member) -> anyhow::Result<Memory> {
         for caller in &mut member.callers {
             for _ in 0..CALLS {
-                let answer = caller.call().await?;
-                ensure!(answer.status == 200, "status {}", answer.status);
+                let response = caller.call().await?;
+                ensure!(response.status == 200, "status {}", response.status);
             }
         }
         Ok(Memory {
@@ -56,7 +56,7 @@ pub struct RouteChanges {
     /// Time on cores for each change: of all servers, of all proxies (asking them included), and of the asking.
     pub servers_cpu: Duration,
     pub proxies_cpu: Duration,
-    pub asking_cpu: Duration,
+    pub polling_cpu: Duration,
 }
 
 impl fmt::Display for RouteChanges {
@@ -73,14 +73,14 @@ impl fmt::Display for RouteChanges {
             self.last.len(),
             self.servers_cpu,
             self.proxies_cpu,
-            self.asking_cpu,
+            self.polling_cpu,
         )
     }
 }
 
 /// Of sorted values, the least that `share` per cent are not above.
-pub fn percentile(sorted: &[Duration], share: usize) -> Duration {
-    let rank = (sorted.len() * share).div_ceil(100).max(1);
+pub fn percentile(sorted: &[Duration], percent: usize) -> Duration {
+    let rank = (sorted.len() * percent).div_ceil(100).max(1);
     sorted.get(rank - 1).copied().unwrap_or_default()
 }
 
@@ -91,71 +91,71 @@ pub async fn route_changes(
     members: &mut [Member],
     count: u64,
 ) -> anyhow::Result<RouteChanges> {
-    let mut found = RouteChanges {
+    let mut results = RouteChanges {
         each: Vec::new(),
         last: Vec::new(),
         write: Vec::new(),
         servers_cpu: Duration::ZERO,
         proxies_cpu: Duration::ZERO,
-        asking_cpu: Duration::ZERO,
+        polling_cpu: Duration::ZERO,
     };
-    let mut spent = Spent::default();
+    let mut spent = CpuTimes::default();
     // One change beforehand that is not counted: it ends what went before.
     for number in 0..=count {
         if number == 1 {
-            spent = Spent::of(plane, members)?;
+            spent = CpuTimes::of(plane, members)?;
         }
         let generation = objects.next_generation();
         let begin = Instant::now();
         objects.change_route(generation).await?;
         let written = begin.elapsed();
         // A proxy that is faster than the answer to the write counts as being as fast.
-        let mut asking = JoinSet::new();
+        let mut polls = JoinSet::new();
         let callers: Vec<Caller> = members
             .iter_mut()
             .map(|member| member.callers.remove(0))
             .collect();
-        let spread = POLL / u32::try_from(callers.len().max(1))?;
+        let spread = POLL_INTERVAL / u32::try_from(callers.len().max(1))?;
         for (at, caller) in callers.into_iter().enumerate() {
             let first = begin + written + spread * u32::try_from(at)?;
-            asking.spawn(until_in_force(at, caller, generation, begin, first));
+            polls.spawn(poll_until_applied(at, caller, generation, begin, first));
         }
         let mut times = Vec::new();
-        while let Some(done) = asking.join_next().await {
+        while let Some(done) = polls.join_next().await {
             let (at, caller, time) = done??;
             members[at].callers.insert(0, caller);
             times.push(time);
         }
         if number > 0 {
-            found.write.push(written);
-            found.last.extend(times.iter().max());
-            found.each.append(&mut times);
+            results.write.push(written);
+            results.last.extend(times.iter().max());
+            results.each.append(&mut times);
         }
         tokio::time::sleep(CHANGE_PAUSE).await;
     }
     let changes = u32::try_from(count.max(1))?;
-    let now = Spent::of(plane, members)?;
-    found.servers_cpu = (now.servers - spent.servers) / changes;
-    found.proxies_cpu = (now.proxies - spent.proxies) / changes;
-    found.asking_cpu = (now.ours - spent.ours) / changes;
-    for times in [&mut found.each, &mut found.last, &mut found.write] {
+    let now = CpuTimes::of(plane, members)?;
+    results.servers_cpu = (now.servers - spent.servers) / changes;
+    results.proxies_cpu = (now.proxies - spent.proxies) / changes;
+    results.polling_cpu = (now.ours - spent.ours) / changes;
+    for times in [&mut results.each, &mut results.last, &mut results.write] {
         times.sort();
     }
-    Ok(found)
+    Ok(results)
 }
 
 /// Time on cores so far.
 #[derive(Default)]
-struct Spent {
+struct CpuTimes {
     servers: Duration,
     proxies: Duration,
     ours: Duration,
 }
 
-impl Spent {
-    fn of(plane: &ControlPlane, members: &[Member]) -> anyhow::Result<Spent> {
+impl CpuTimes {
+    fn of(plane: &ControlPlane, members: &[Member]) -> anyhow::Result<CpuTimes> {
         let proxies = members.iter().map(|member| member.process.cpu_nanos());
-        Ok(Spent {
+        Ok(CpuTimes {
             servers: Duration::from_nanos(plane.cpu_nanos()?),
             proxies: Duration::from_nanos(proxies.sum::<anyhow::Result<u64>>()?),
             ours: Duration::from_nanos(process::own_cpu_nanos()?),
@@ -163,7 +163,7 @@ impl Spent {
     }
 }
 
-async fn until_in_force(
+async fn poll_until_applied(
     at: usize,
     mut caller: Caller,
     generation: u64,
@@ -173,16 +173,16 @@ async fn until_in_force(
     let mut next = first;
     loop {
         tokio::time::sleep_until(next.into()).await;
-        let answer = caller.call().await.context("asking a proxy")?;
+        let response = caller.call().await.context("asking a proxy")?;
         let time = begin.elapsed();
-        ensure!(answer.status == 200, "status {}", answer.status);
-        if answer.generation == Some(generation) {
+        ensure!(response.status == 200, "status {}", response.status);
+        if response.generation == Some(generation) {
             return Ok((at, caller, time));
         }
-        if time > PATIENCE {
-            bail!("proxy {at} still has generation {:?}", answer.generation);
+        if time > TIMEOUT {
+            bail!("proxy {at} still has generation {:?}", response.generation);
         }
-        next = (next + POLL).max(Instant::now());
+        next = (next + POLL_INTERVAL).max(Instant::now());
     }
 }
 

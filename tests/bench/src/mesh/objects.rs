@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use trireme_client::{Client, DeleteOptions, Error, PatchType};
 use trireme_model::kinds;
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 /// Of the services, and of the workloads that call five of them.
 pub const NAMESPACE: &str = "shop";
@@ -22,7 +22,7 @@ pub const UPSTREAM_PORT: u16 = 8080;
 /// Where the route that changes says its number.
 pub const GENERATION: &str = "x-generation";
 /// Objects that are made at a time.
-const CREATES: usize = 32;
+const CREATE_CONCURRENCY: usize = 32;
 const ISTIO: &str = "networking.istio.io/v1";
 
 pub struct Objects {
@@ -113,7 +113,7 @@ fn virtual_service(generation: u64) -> Value {
 }
 
 /// Worth another try: this machine's cores are busy with a hundred proxies, and a server may be slow to answer.
-fn is_passing(error: &Error) -> bool {
+fn is_retryable(error: &Error) -> bool {
     let late = error.status().is_some_and(|status| status.code == 504);
     error.is_transient() || late || matches!(error, Error::Lost { .. })
 }
@@ -144,7 +144,7 @@ impl Objects {
                 json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
             self.client.create(kinds::NAMESPACE, "", &object).await?;
         }
-        self.make_sidecar().await?;
+        self.create_sidecar().await?;
         self.client
             .create(kinds::VIRTUAL_SERVICE, NAMESPACE, &virtual_service(0))
             .await?;
@@ -156,16 +156,16 @@ impl Objects {
         let (services, slices) = (kinds::SERVICE, kinds::ENDPOINT_SLICE);
         let mut creating = JoinSet::new();
         for number in self.count..count {
-            while creating.len() >= CREATES
+            while creating.len() >= CREATE_CONCURRENCY
                 && let Some(done) = creating.join_next().await
             {
                 self.created(done??)?;
             }
             let client = self.client.clone();
             creating.spawn(async move {
-                let made = client.create(services, NAMESPACE, &service(number)).await?;
+                let created = client.create(services, NAMESPACE, &service(number)).await?;
                 client.create(slices, NAMESPACE, &slice(number)).await?;
-                anyhow::Ok((number, made))
+                anyhow::Ok((number, created))
             });
         }
         while let Some(done) = creating.join_next().await {
@@ -187,12 +187,12 @@ impl Objects {
     }
 
     /// Has workloads told of the services that they call, and no others.
-    pub async fn make_sidecar(&self) -> anyhow::Result<()> {
+    pub async fn create_sidecar(&self) -> anyhow::Result<()> {
         let kind = kinds::SIDECAR;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.client.create(kind, NAMESPACE, &sidecar()).await {
-                Err(error) if is_passing(&error) && Instant::now() < deadline => {}
+                Err(error) if is_retryable(&error) && Instant::now() < deadline => {}
                 Err(error) if error.is_already_exists() => return Ok(()),
                 done => return done.map(drop).map_err(Into::into),
             }
@@ -203,11 +203,11 @@ impl Objects {
     pub async fn remove_sidecar(&self) -> anyhow::Result<()> {
         let kind = kinds::SIDECAR;
         let options = DeleteOptions::default();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let deleting = self.client.delete(kind, NAMESPACE, "default", &options);
             match deleting.await {
-                Err(error) if is_passing(&error) && Instant::now() < deadline => {}
+                Err(error) if is_retryable(&error) && Instant::now() < deadline => {}
                 Err(error) if error.is_not_found() => return Ok(()),
                 done => return done.map(drop).map_err(Into::into),
             }
@@ -224,13 +224,13 @@ impl Objects {
     pub async fn change_route(&self, generation: u64) -> anyhow::Result<()> {
         let patch = json!({"spec": virtual_service(generation)["spec"]});
         let kind = kinds::VIRTUAL_SERVICE;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let patching = self
                 .client
                 .patch(kind, NAMESPACE, "s0", "", PatchType::Merge, &patch);
             match patching.await {
-                Err(error) if is_passing(&error) && Instant::now() < deadline => {
+                Err(error) if is_retryable(&error) && Instant::now() < deadline => {
                     eprintln!("bench: {error}; writing it again");
                 }
                 done => return done.map(drop).map_err(Into::into),
@@ -248,7 +248,7 @@ impl Objects {
             "op": "replace", "path": "/endpoints/0/addresses/0", "value": address(number, host),
         }]);
         let slice = format!("s{number}-1");
-        let answer = self
+        let response = self
             .client
             .patch(
                 kinds::ENDPOINT_SLICE,
@@ -260,7 +260,7 @@ impl Objects {
             )
             .await?;
         ensure!(
-            answer["endpoints"][0]["addresses"][0] == address(number, host),
+            response["endpoints"][0]["addresses"][0] == address(number, host),
             "the endpoint did not change"
         );
         Ok(())

@@ -15,13 +15,13 @@ use trireme_network::intercept::PROXY_USER;
 use trireme_network::{Interception, PodNetwork, PodNetworkConfig, run_in};
 
 use super::traffic::Caller;
-use super::{MACHINE, PATIENCE, objects};
+use super::{HOST_ADDRESS, TIMEOUT, objects};
 use crate::control_plane::ControlPlane;
 use crate::process::Process;
 
 const SERVICE_ACCOUNT: &str = "default";
 const TOKEN_AUDIENCE: &str = "istio-ca";
-const READY_PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Makes pods.
 pub struct Pods {
@@ -73,7 +73,7 @@ impl Pods {
         }
         let network = PodNetwork::new(PodNetworkConfig {
             directory: directory.join("namespaces"),
-            node_ip: MACHINE,
+            node_ip: HOST_ADDRESS,
             mtu: Some(1500),
         })?;
         Ok(Pods {
@@ -128,19 +128,19 @@ impl Pods {
 impl Member {
     /// Waits until the proxy answers for every service.
     pub async fn ready(&mut self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         for caller in &mut self.callers {
             loop {
                 let error = match caller.call().await {
-                    Ok(answer) if answer.status == 200 => break,
-                    Ok(answer) => format!("status {}", answer.status),
+                    Ok(response) if response.status == 200 => break,
+                    Ok(response) => format!("status {}", response.status),
                     Err(error) => error.to_string(),
                 };
                 self.process.check()?;
                 if Instant::now() > deadline {
                     bail!("{} does not serve: {error}", self.name);
                 }
-                tokio::time::sleep(READY_PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
@@ -154,9 +154,9 @@ pub async fn token(plane: &ControlPlane, namespace: &str, account: &str) -> anyh
         "metadata": {"name": account, "namespace": namespace},
         "spec": {"audiences": [TOKEN_AUDIENCE], "expirationSeconds": 3600},
     });
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let answer = plane
+        let response = plane
             .client
             .create_subresource(
                 kinds::SERVICE_ACCOUNT,
@@ -166,16 +166,16 @@ pub async fn token(plane: &ControlPlane, namespace: &str, account: &str) -> anyh
                 &request,
             )
             .await;
-        match answer {
-            Ok(answer) => {
-                let token = answer
+        match response {
+            Ok(response) => {
+                let token = response
                     .pointer("/status/token")
                     .and_then(|token| token.as_str());
                 return Ok(token.context("the API answered no token")?.to_owned());
             }
             // A controller makes it with the namespace.
             Err(error) if error.is_not_found() && Instant::now() < deadline => {
-                tokio::time::sleep(READY_PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Err(error) => return Err(error.into()),
         }

@@ -17,26 +17,26 @@ use serde_json::json;
 use tokio::task::LocalSet;
 use trireme_client::PatchType;
 use trireme_model::kinds;
-use trireme_proxy::identity::{Identity, OWN};
+use trireme_proxy::identity::{Identity, WORKLOAD_SECRET};
 use trireme_proxy::net::System;
 use trireme_proxy::telemetry::istio::Peer;
 use trireme_proxy::{Shared, xds};
 use trireme_xds::node::{NodeMetadata, node};
 use trireme_xds::{NodeId, NodeType};
 
-use super::{PATIENCE, objects, pods};
+use super::{TIMEOUT, objects, pods};
 use crate::control_plane::ControlPlane;
 use crate::process;
 
 /// What is to hold for the servers together, for so many workloads.
 pub const LIMIT: Duration = Duration::from_secs(10);
-const COUNTED_FOR: u32 = 1000;
+const REFERENCE_WORKLOADS: u32 = 1000;
 /// Of a certificate. In half of it a thousand can connect, one after the other.
-const LIFE: Duration = Duration::from_secs(40);
+const CERTIFICATE_TTL: Duration = Duration::from_secs(40);
 /// Workloads that are told of everything: each holds all services, in this process. With fewer, what servers use at rest would
 /// blur what each costs.
 const WIDE_WORKLOADS: u16 = 250;
-const LOOK_PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Report {
     pub services: usize,
@@ -46,7 +46,7 @@ pub struct Report {
     pub wide: Renewals,
 }
 
-/// Time on cores, as for [`COUNTED_FOR`] workloads.
+/// Time on cores, as for [`REFERENCE_WORKLOADS`] workloads.
 pub struct Renewals {
     pub workloads: u16,
     pub servers: Duration,
@@ -57,7 +57,7 @@ impl Renewals {
     pub fn check(&self) -> anyhow::Result<()> {
         ensure!(
             self.servers <= LIMIT,
-            "{COUNTED_FOR} renewals cost the servers {:.2?}, more than {LIMIT:?}",
+            "{REFERENCE_WORKLOADS} renewals cost the servers {:.2?}, more than {LIMIT:?}",
             self.servers
         );
         Ok(())
@@ -71,10 +71,10 @@ pub async fn measure(
     workloads: u16,
 ) -> anyhow::Result<Report> {
     // A connection for each workload.
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
-    let life = format!("{}s", LIFE.as_secs());
-    let options = json!({"defaultConfig": {"proxyMetadata": {"SECRET_TTL": life}}});
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
+    let ttl = format!("{}s", CERTIFICATE_TTL.as_secs());
+    let options = json!({"defaultConfig": {"proxyMetadata": {"SECRET_TTL": ttl}}});
     let patch = json!({"data": {"mesh": options.to_string()}});
     let (client, kind) = (&plane.client, kinds::CONFIG_MAP);
     client
@@ -101,13 +101,13 @@ async fn renewals(
 ) -> anyhow::Result<Renewals> {
     let mut all = Vec::new();
     for number in 0..count {
-        all.push(Workload::make(plane, directory, namespace, number).await?);
+        all.push(Workload::create(plane, directory, namespace, number).await?);
     }
-    let rest_nanos = plane.settle().await?;
+    let idle_nanos = plane.settle().await?;
     // Evenly over the time after which each comes again, as pods have begun at all times.
-    let mut turns = tokio::time::interval(LIFE / 2 / u32::from(count));
+    let mut ticks = tokio::time::interval(CERTIFICATE_TTL / 2 / u32::from(count));
     for workload in &all {
-        turns.tick().await;
+        ticks.tick().await;
         let (shared, options) = (workload.shared.clone(), workload.options.clone());
         tokio::task::spawn_local(xds::run(shared, Rc::new(System), options));
     }
@@ -116,23 +116,24 @@ async fn renewals(
     let begin = Instant::now();
     let before = (plane.cpu_nanos()?, process::own_cpu_nanos()?);
     until_new_keys(&all, all.iter().map(Workload::key).collect()).await?;
-    let counted = |time: Duration| time * COUNTED_FOR / u32::from(count);
+    let counted = |time: Duration| time * REFERENCE_WORKLOADS / u32::from(count);
     let spent = Duration::from_nanos(plane.cpu_nanos()? - before.0);
     // More workloads would not add to this.
-    let rest = begin.elapsed().mul_f64(rest_nanos / 1e9).min(spent);
+    let rest = begin.elapsed().mul_f64(idle_nanos / 1e9).min(spent);
     let found = Renewals {
         workloads: count,
         servers: rest + counted(spent - rest),
         clients: counted(Duration::from_nanos(process::own_cpu_nanos()? - before.1)),
     };
     for workload in &all {
-        let shown = Identity::of(&workload.shared).map(|it| (it.name, it.left));
+        let certificate =
+            Identity::current(&workload.shared).map(|it| (it.name, it.remaining_lifetime));
         let is_right = |(name, left): &(String, Duration)| {
-            *name == workload.identity && !left.is_zero() && *left <= LIFE
+            *name == workload.identity && !left.is_zero() && *left <= CERTIFICATE_TTL
         };
         ensure!(
-            shown.as_ref().is_some_and(is_right),
-            "{} has the certificate {shown:?}",
+            certificate.as_ref().is_some_and(is_right),
+            "{} has the certificate {certificate:?}",
             workload.identity
         );
     }
@@ -140,11 +141,12 @@ async fn renewals(
 }
 
 /// Waits until each has a certificate for another key than it had.
-async fn until_new_keys(all: &[Workload], had: Vec<Option<Arc<[u8]>>>) -> anyhow::Result<()> {
-    let deadline = Instant::now() + LIFE + PATIENCE;
-    let mut waiting: Vec<_> = all.iter().zip(had).collect();
+async fn until_new_keys(all: &[Workload], previous: Vec<Option<Arc<[u8]>>>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + CERTIFICATE_TTL + TIMEOUT;
+    let mut waiting: Vec<_> = all.iter().zip(previous).collect();
     loop {
-        waiting.retain(|(workload, had)| workload.key().is_none_or(|now| Some(now) == *had));
+        waiting
+            .retain(|(workload, previous)| workload.key().is_none_or(|now| Some(now) == *previous));
         let Some((first, _)) = waiting.first() else {
             return Ok(());
         };
@@ -154,7 +156,7 @@ async fn until_new_keys(all: &[Workload], had: Vec<Option<Arc<[u8]>>>) -> anyhow
             waiting.len(),
             first.identity
         );
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -165,7 +167,7 @@ struct Workload {
 }
 
 impl Workload {
-    async fn make(
+    async fn create(
         plane: &ControlPlane,
         directory: &Path,
         namespace: &str,
@@ -204,7 +206,7 @@ impl Workload {
             shared: Shared::new(Peer::default(), number.into(), now),
             options: xds::Options {
                 servers,
-                authorities: Some(authorities),
+                ca_file: Some(authorities),
                 server_name: None,
                 token: Some(token),
                 node: node(&id, &metadata, &name, None),
@@ -214,6 +216,13 @@ impl Workload {
 
     /// That its certificate is for.
     fn key(&self) -> Option<Arc<[u8]>> {
-        Some(self.shared.secrets().1.get(OWN)?.private_key.clone())
+        Some(
+            self.shared
+                .secrets()
+                .1
+                .get(WORKLOAD_SECRET)?
+                .private_key
+                .clone(),
+        )
     }
 }

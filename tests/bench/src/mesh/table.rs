@@ -35,7 +35,7 @@ fn mib(bytes: u64) -> f64 {
     bytes as f64 / MIB
 }
 
-fn holds(it: bool) -> &'static str {
+fn verdict_label(it: bool) -> &'static str {
     if it { "holds" } else { "MISSED" }
 }
 
@@ -72,7 +72,7 @@ fn print_renewals(report: &renewal::Report) {
         ("told of 5 services (Sidecar)", &report.narrow),
         ("told of all", &report.wide),
     ] {
-        let verdict = holds(renewals.check().is_ok());
+        let verdict = verdict_label(renewals.check().is_ok());
         let limit = format!("servers {} s: {verdict}", renewal::LIMIT.as_secs());
         println!(
             "{name:<43} {:>9} {:>17.2} {:>11.2}  {limit}",
@@ -101,7 +101,7 @@ fn print_configuration(report: &Report) {
         let limit = if at == 0 {
             format!(
                 "12 MB: {}",
-                holds(memory.resident_bytes <= MEMORY_LIMIT_BYTES)
+                verdict_label(memory.resident_bytes <= MEMORY_LIMIT_BYTES)
             )
         } else {
             "-".into()
@@ -127,7 +127,7 @@ fn print_configuration(report: &Report) {
     ] {
         let p99 = percentile(&changes.each, 99);
         let limit = if limited {
-            format!("p99 100 ms: {}", holds(p99 <= CHANGE_LIMIT))
+            format!("p99 100 ms: {}", verdict_label(p99 <= CHANGE_LIMIT))
         } else {
             "-".into()
         };
@@ -140,7 +140,7 @@ fn print_configuration(report: &Report) {
             milliseconds(percentile(&changes.last, 50)),
             milliseconds(changes.servers_cpu),
             milliseconds(changes.proxies_cpu),
-            milliseconds(changes.asking_cpu),
+            milliseconds(changes.polling_cpu),
             changes.last.len(),
         );
     }
@@ -176,7 +176,7 @@ fn values(report: &Report) -> Value {
             "last_proxy_p50_ms": milliseconds(percentile(&changes.last, 50)),
             "servers_cpu_ms": milliseconds(changes.servers_cpu),
             "proxies_cpu_ms": milliseconds(changes.proxies_cpu),
-            "asking_cpu_ms": milliseconds(changes.asking_cpu),
+            "asking_cpu_ms": milliseconds(changes.polling_cpu),
             "changes": changes.last.len(),
         })
     };

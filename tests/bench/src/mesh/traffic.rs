@@ -49,13 +49,13 @@ async fn accept(listener: std::net::TcpListener, served: Arc<AtomicU64>) {
             continue;
         };
         let served = served.clone();
-        let answer = hyper::service::service_fn(move |_| {
+        let result = hyper::service::service_fn(move |_| {
             served.fetch_add(1, Ordering::Relaxed);
             async { Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(b"served\n")))) }
         });
         tokio::spawn(async move {
             let _ = hyper::server::conn::http1::Builder::new()
-                .serve_connection(TokioIo::new(stream), answer)
+                .serve_connection(TokioIo::new(stream), result)
                 .await;
         });
     }
@@ -68,7 +68,7 @@ pub struct Caller {
     sender: Option<SendRequest<Empty<Bytes>>>,
 }
 
-pub struct Answer {
+pub struct CallResult {
     pub status: u16,
     /// The number of the route's change that led it, where it has one.
     pub generation: Option<u64>,
@@ -84,7 +84,7 @@ impl Caller {
     }
 
     /// One request, on the connection of the last one where that is still open.
-    pub async fn call(&mut self) -> anyhow::Result<Answer> {
+    pub async fn call(&mut self) -> anyhow::Result<CallResult> {
         let mut sender = match self.sender.take() {
             Some(sender) if sender.is_ready() => sender,
             _ => self.connect().await?,
@@ -93,7 +93,7 @@ impl Caller {
             .header("host", &self.service)
             .body(Empty::new())?;
         let response = sender.send_request(request).await?;
-        let answer = Answer {
+        let result = CallResult {
             status: response.status().as_u16(),
             generation: response
                 .headers()
@@ -104,7 +104,7 @@ impl Caller {
         // Its task returns the connection a moment after the last byte.
         sender.ready().await.ok();
         self.sender = Some(sender);
-        Ok(answer)
+        Ok(result)
     }
 
     async fn connect(&self) -> anyhow::Result<SendRequest<Empty<Bytes>>> {

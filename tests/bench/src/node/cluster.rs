@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use trireme_client::Client;
 
 use crate::control_plane;
-use crate::mesh::beside;
+use crate::mesh::sibling_binary;
 
 /// Of every server, in its own network namespace.
 const API_PORT: u16 = 6443;
@@ -19,7 +19,7 @@ pub struct Cluster {
     pub client: Client,
     /// The only one.
     pub node: Node,
-    _up: Up,
+    _up: ClusterGuard,
 }
 
 pub struct Node {
@@ -31,14 +31,14 @@ pub struct Node {
 }
 
 /// Taken away when it is dropped.
-struct Up {
+struct ClusterGuard {
     program: PathBuf,
     data: PathBuf,
     /// Removed last.
     _directory: TempDir,
 }
 
-impl Drop for Up {
+impl Drop for ClusterGuard {
     fn drop(&mut self) {
         let down = trireme(&self.program, "down", &self.data).status();
         if !down.is_ok_and(|status| status.success()) {
@@ -60,8 +60,8 @@ impl Cluster {
         let directory = tempfile::Builder::new()
             .prefix("bench-node-")
             .tempdir_in("/var/tmp")?;
-        let up = Up {
-            program: beside("trireme")?,
+        let up = ClusterGuard {
+            program: sibling_binary("trireme")?,
             data: directory.path().join("up"),
             _directory: directory,
         };

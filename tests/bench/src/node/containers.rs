@@ -15,15 +15,15 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use trireme_container::{Cgroup, ContainerSpec, LogSpec, Namespaces, Runtime, RuntimeConfig};
 
-use crate::figures::Figure;
-use crate::mesh::{beside, percentile};
+use crate::mesh::{percentile, sibling_binary};
+use crate::metrics::Metric;
 
 const PEERS: [&str; 2] = ["crun", "runc"];
 /// Statically linked, so that it is all that a root needs.
 const BUSYBOX: &str = "/bin/busybox";
 
 /// Where all of them run.
-struct Stand {
+struct Fixture {
     runtime: Runtime,
     cgroup: Cgroup,
     /// Removed last.
@@ -31,7 +31,7 @@ struct Stand {
 }
 
 /// Whatever still runs there, as when this program is interrupted.
-impl Drop for Stand {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.cgroup.kill();
         if let Err(error) = self.cgroup.remove() {
@@ -40,13 +40,13 @@ impl Drop for Stand {
     }
 }
 
-pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Figure>> {
-    let stand = Stand::open().await?;
+pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Metric>> {
+    let fixture = Fixture::open().await?;
     // One beforehand that is not counted: it reads the programs from the disk.
-    let (_, config) = stand.start("ours-0").await?;
+    let (_, config) = fixture.start("ours-0").await?;
     let mut peers: Vec<(&str, Vec<Duration>)> = Vec::new();
     for peer in PEERS {
-        match stand.start_by(peer, 0, config.clone()) {
+        match fixture.start_by(peer, 0, config.clone()) {
             Ok(_) => peers.push((peer, Vec::new())),
             // Crun takes no machine with both versions of control groups.
             Err(error) => eprintln!("bench: without {peer}, which does not run here: {error}"),
@@ -54,33 +54,33 @@ pub async fn measure(rounds: u32) -> anyhow::Result<Vec<Figure>> {
     }
     let mut ours = Vec::new();
     for round in 1..=rounds {
-        let (time, config) = stand.start(&format!("ours-{round}")).await?;
+        let (time, config) = fixture.start(&format!("ours-{round}")).await?;
         ours.push(time);
         for (peer, times) in &mut peers {
-            times.push(stand.start_by(peer, round, config.clone())?);
+            times.push(fixture.start_by(peer, round, config.clone())?);
         }
     }
     ours.sort_unstable();
     let own = percentile(&ours, 50);
-    let mut figures = vec![Figure::time("container start, p50", own)];
+    let mut metrics = vec![Metric::time("container start, p50", own)];
     for (peer, mut times) in peers {
         times.sort_unstable();
         let median = percentile(&times, 50);
-        figures.push(Figure::time(
+        metrics.push(Metric::time(
             format!("container start by {peer}, p50"),
             median,
         ));
-        figures.push(Figure::ratio(
+        metrics.push(Metric::ratio(
             format!("container start to {peer}'s"),
             own,
             median,
         ));
     }
-    Ok(figures)
+    Ok(metrics)
 }
 
-impl Stand {
-    async fn open() -> anyhow::Result<Stand> {
+impl Fixture {
+    async fn open() -> anyhow::Result<Fixture> {
         let directory = tempfile::Builder::new()
             .prefix("bench-containers-")
             .tempdir_in("/var/tmp")?;
@@ -94,10 +94,10 @@ impl Stand {
         let runtime = Runtime::open(RuntimeConfig {
             state_dir: directory.path().join("state"),
             cgroup_root: cgroup.clone(),
-            shim_binary: beside("trireme-shim")?,
+            shim_binary: sibling_binary("trireme-shim")?,
             shim_args: Vec::new(),
         });
-        Ok(Stand {
+        Ok(Fixture {
             runtime: runtime.await?,
             cgroup: Cgroup::new(cgroup),
             directory,
@@ -159,20 +159,20 @@ impl Stand {
         Ok(time)
     }
 
-    fn call(&self, peer: &str, words: &[&OsStr]) -> anyhow::Result<()> {
+    fn call(&self, peer: &str, args: &[&OsStr]) -> anyhow::Result<()> {
         // A file: the container keeps it open.
-        let said = self.path("errors");
+        let stderr = self.path("errors");
         let mut command = Command::new(peer);
         command
             .arg("--root")
             .arg(self.path(&format!("{peer}-state")))
-            .args(words)
+            .args(args)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(File::create(&said)?);
+            .stderr(File::create(&stderr)?);
         let status = command.status().with_context(|| peer.to_owned())?;
-        let said = || std::fs::read_to_string(&said).unwrap_or_default();
-        ensure!(status.success(), "{command:?}: {status}: {}", said());
+        let stderr = || std::fs::read_to_string(&stderr).unwrap_or_default();
+        ensure!(status.success(), "{command:?}: {status}: {}", stderr());
         Ok(())
     }
 }

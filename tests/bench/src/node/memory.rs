@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::ensure;
 
 use super::cluster::Node;
-use super::within;
-use crate::figures::Figure;
+use super::with_timeout;
+use crate::metrics::Metric;
 use crate::process;
 
 const AGENT_LIMIT_MB: f64 = 30.0;
@@ -18,14 +18,14 @@ const SHIM_LIMIT_MB: f64 = 7.0;
 /// What shims call themselves.
 const SHIM: &str = "trireme-shim";
 /// An agent is at rest when it uses less than this share of a core in a window of this length.
-const REST: f64 = 0.05;
+const IDLE_THRESHOLD: f64 = 0.05;
 const WINDOW: Duration = Duration::from_secs(1);
 /// An agent gives back what only the start of pods has used; that is over by then.
-const A_MINUTE: Duration = Duration::from_secs(60);
+const MEMORY_RELEASE_DELAY: Duration = Duration::from_secs(60);
 
-pub async fn measure(node: &Node, pods: u32) -> anyhow::Result<Vec<Figure>> {
-    within("an agent at rest", rest(node.agent)).await?;
-    tokio::time::sleep(A_MINUTE).await;
+pub async fn measure(node: &Node, pods: u32) -> anyhow::Result<Vec<Metric>> {
+    with_timeout("an agent at rest", wait_until_idle(node.agent)).await?;
+    tokio::time::sleep(MEMORY_RELEASE_DELAY).await;
     let shims = shims(&node.data)?;
     ensure!(
         shims.len() >= usize::try_from(pods)?,
@@ -41,26 +41,26 @@ pub async fn measure(node: &Node, pods: u32) -> anyhow::Result<Vec<Figure>> {
     resident.sort_unstable();
     proportional.sort_unstable();
     let middle = resident.len() / 2;
-    let most = resident.last().copied().unwrap_or_default();
+    let largest = resident.last().copied().unwrap_or_default();
     let agent = node.agent;
-    let whose = format!("agent with {pods} pods after a minute");
+    let label = format!("agent with {pods} pods after a minute");
     Ok(vec![
-        Figure::memory(format!("{whose}, RSS"), process::resident_bytes(agent)?),
-        Figure::memory(format!("{whose}, PSS"), process::proportional_bytes(agent)?)
+        Metric::memory(format!("{label}, RSS"), process::resident_bytes(agent)?),
+        Metric::memory(format!("{label}, PSS"), process::proportional_bytes(agent)?)
             .at_most(AGENT_LIMIT_MB),
-        Figure::memory("the largest shim, RSS", most).at_most(SHIM_LIMIT_MB),
-        Figure::memory("a shim, RSS, p50", resident[middle]),
-        Figure::memory("a shim, PSS, p50", proportional[middle]),
+        Metric::memory("the largest shim, RSS", largest).at_most(SHIM_LIMIT_MB),
+        Metric::memory("a shim, RSS, p50", resident[middle]),
+        Metric::memory("a shim, PSS, p50", proportional[middle]),
     ])
 }
 
 /// Waits until what the pods' start has set off is over.
-async fn rest(agent: u32) -> anyhow::Result<()> {
+async fn wait_until_idle(agent: u32) -> anyhow::Result<()> {
     loop {
         let before = process::cpu_nanos(agent)?;
         tokio::time::sleep(WINDOW).await;
         let used = Duration::from_nanos(process::cpu_nanos(agent)? - before);
-        if used < WINDOW.mul_f64(REST) {
+        if used < WINDOW.mul_f64(IDLE_THRESHOLD) {
             return Ok(());
         }
     }

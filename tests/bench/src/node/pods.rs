@@ -10,9 +10,9 @@ use tokio::task::JoinSet;
 use trireme_client::{Change, Client, DeleteOptions, Informer, InformerOptions};
 use trireme_model::{kinds, meta};
 
-use super::within;
-use crate::figures::Figure;
+use super::with_timeout;
 use crate::mesh::percentile;
+use crate::metrics::Metric;
 
 pub const NAMESPACE: &str = "default";
 /// On every node.
@@ -52,7 +52,7 @@ fn is_running(pod: &Value) -> anyhow::Result<bool> {
 }
 
 impl Pods {
-    pub fn follow(client: &Client) -> Pods {
+    pub fn watch(client: &Client) -> Pods {
         let options = InformerOptions {
             namespace: Some(NAMESPACE.to_owned()),
             ..InformerOptions::default()
@@ -102,12 +102,12 @@ impl Pods {
     }
 
     /// Starts pods, each when the last one is gone.
-    pub async fn one_by_one(&mut self, count: u32) -> anyhow::Result<Vec<Figure>> {
+    pub async fn one_by_one(&mut self, count: u32) -> anyhow::Result<Vec<Metric>> {
         let mut times: [Vec<Duration>; 3] = Default::default();
         // One beforehand that is not counted: it makes what later ones share.
         for number in 0..=count {
             let name = format!("one-{number}");
-            let steps = within("a pod that runs", self.start(&name)).await?;
+            let steps = with_timeout("a pod that runs", self.start(&name)).await?;
             if number > 0 {
                 for (list, time) in times.iter_mut().zip(steps) {
                     list.push(time);
@@ -120,25 +120,25 @@ impl Pods {
             list.sort_unstable();
         }
         let [written, bound, running] = times;
-        let mut figures = Vec::new();
-        for share in [10, 25, 50, 75, 90, 95, 99, 100] {
-            let what = format!("pod created -> running, p{share} of {count}, one at a time");
-            let figure = Figure::time(what, percentile(&running, share));
-            figures.push(match share {
-                50 => figure.at_most(MEDIAN_LIMIT_MS),
-                99 => figure.at_most(SLOW_LIMIT_MS),
-                _ => figure,
+        let mut metrics = Vec::new();
+        for percent in [10, 25, 50, 75, 90, 95, 99, 100] {
+            let what = format!("pod created -> running, p{percent} of {count}, one at a time");
+            let metric = Metric::time(what, percentile(&running, percent));
+            metrics.push(match percent {
+                50 => metric.at_most(MEDIAN_LIMIT_MS),
+                99 => metric.at_most(SLOW_LIMIT_MS),
+                _ => metric,
             });
         }
         for (step, list) in [("written", written), ("bound to its node", bound)] {
             let what = format!("pod created -> {step}, p50");
-            figures.push(Figure::time(what, percentile(&list, 50)));
+            metrics.push(Metric::time(what, percentile(&list, 50)));
         }
-        Ok(figures)
+        Ok(metrics)
     }
 
     /// Creates all pods as fast as the servers take them; they run on.
-    pub async fn at_once(&mut self, count: u32) -> anyhow::Result<Figure> {
+    pub async fn at_once(&mut self, count: u32) -> anyhow::Result<Metric> {
         let names: BTreeSet<String> = (0..count).map(|number| format!("many-{number}")).collect();
         let begin = Instant::now();
         let mut creating = JoinSet::new();
@@ -165,10 +165,10 @@ impl Pods {
             anyhow::Ok(begin.elapsed())
         };
         let both = async { tokio::try_join!(written, running) };
-        let ((), took) = within("pods that all run", both).await?;
+        let ((), took) = with_timeout("pods that all run", both).await?;
         self.running.extend(names);
         let what = format!("{count} pods created at once -> all running");
-        Ok(Figure::time(what, took).at_most(AT_ONCE_LIMIT_MS))
+        Ok(Metric::time(what, took).at_most(AT_ONCE_LIMIT_MS))
     }
 
     /// Deletes the pods that run; returns when they are gone.
@@ -187,6 +187,6 @@ impl Pods {
             }
             anyhow::Ok(())
         };
-        within("pods that are gone", gone).await
+        with_timeout("pods that are gone", gone).await
     }
 }

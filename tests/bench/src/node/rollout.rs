@@ -12,15 +12,15 @@ use trireme_model::kinds;
 use super::cluster::Cluster;
 use super::load;
 use super::pods::{IMAGE, NAMESPACE};
-use super::within;
-use crate::figures::Figure;
+use super::with_timeout;
 use crate::mesh::percentile;
+use crate::metrics::Metric;
 
 const NAME: &str = "updated";
 /// Between looks at a condition that has no watch.
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the load goes on before the update begins.
-const BEFORE: Duration = Duration::from_secs(2);
+const WARMUP: Duration = Duration::from_secs(2);
 
 fn deployment(replicas: u32) -> Value {
     json!({
@@ -53,7 +53,7 @@ fn service() -> Value {
     })
 }
 
-pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Result<Vec<Figure>> {
+pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Result<Vec<Metric>> {
     let client = &cluster.client;
     let (deployment, service) = (deployment(replicas), service());
     client
@@ -63,12 +63,12 @@ pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Res
     let port = service["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("a service without a node port")?)?;
     let address = SocketAddr::from((cluster.node.address, port));
-    within("the first pods", rolled_out(client, replicas)).await?;
-    within("the first answer", answered(address)).await?;
+    with_timeout("the first pods", wait_for_rollout(client, replicas)).await?;
+    with_timeout("the first answer", wait_for_response(address)).await?;
 
     let end = CancellationToken::new();
     let load = tokio::spawn(load::run(address, rate, end.clone()));
-    tokio::time::sleep(BEFORE).await;
+    tokio::time::sleep(WARMUP).await;
     let begin = Instant::now();
     let container = json!({"name": "hello", "env": [{"name": "VERSION", "value": "v2"}]});
     let change = json!({"spec": {"template": {"spec": {"containers": [container]}}}});
@@ -76,44 +76,48 @@ pub async fn measure(cluster: &Cluster, replicas: u32, rate: u32) -> anyhow::Res
     client
         .patch(kinds::DEPLOYMENT, NAMESPACE, NAME, "", kind, &change)
         .await?;
-    within("the update", rolled_out(client, replicas)).await?;
+    with_timeout("the update", wait_for_rollout(client, replicas)).await?;
     let took = begin.elapsed();
-    within("the end of the old pods", alone(client, replicas)).await?;
+    with_timeout(
+        "the end of the old pods",
+        wait_for_old_pods_deleted(client, replicas),
+    )
+    .await?;
     end.cancel();
     let served = load.await?;
 
     for error in served.failed.iter().take(3) {
         eprintln!("bench: a request failed during the update: {error:#}");
     }
-    let (answered, failed) = (served.answered.len(), served.failed.len());
+    let (answered, failed) = (served.latencies.len(), served.failed.len());
     let what = format!("update of {replicas} pods at {rate} requests/s");
     Ok(vec![
-        Figure::count(
+        Metric::count(
             format!("{what}: failed of {}", answered + failed),
             u32::try_from(failed)?,
         )
         .at_most(0.0),
-        Figure::time(format!("{what}: took"), took),
-        Figure::time(
+        Metric::time(format!("{what}: took"), took),
+        Metric::time(
             format!("{what}: answer, p50"),
-            percentile(&served.answered, 50),
+            percentile(&served.latencies, 50),
         ),
-        Figure::time(
+        Metric::time(
             format!("{what}: answer, p99"),
-            percentile(&served.answered, 99),
+            percentile(&served.latencies, 99),
         ),
     ])
 }
 
-async fn answered(address: SocketAddr) -> anyhow::Result<()> {
+async fn wait_for_response(address: SocketAddr) -> anyhow::Result<()> {
     while load::request(address).await.is_err() {
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Waits until all pods are of the newest template, and available.
-async fn rolled_out(client: &Client, replicas: u32) -> anyhow::Result<()> {
+async fn wait_for_rollout(client: &Client, replicas: u32) -> anyhow::Result<()> {
     let options = InformerOptions {
         namespace: Some(NAMESPACE.to_owned()),
         field_selector: format!("metadata.name={NAME}"),
@@ -135,7 +139,7 @@ async fn rolled_out(client: &Client, replicas: u32) -> anyhow::Result<()> {
 }
 
 /// Waits until there are no pods but the wanted ones.
-async fn alone(client: &Client, replicas: u32) -> anyhow::Result<()> {
+async fn wait_for_old_pods_deleted(client: &Client, replicas: u32) -> anyhow::Result<()> {
     let options = ListOptions {
         namespace: Some(NAMESPACE.to_owned()),
         label_selector: format!("app={NAME}"),
@@ -143,7 +147,7 @@ async fn alone(client: &Client, replicas: u32) -> anyhow::Result<()> {
     };
     let replicas = usize::try_from(replicas)?;
     while client.list(kinds::POD, &options).await?.items.len() != replicas {
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

@@ -12,9 +12,9 @@ use trireme_client::{Client, PatchType};
 use trireme_model::kinds;
 
 use super::cluster::Cluster;
-use super::within;
-use crate::figures::Figure;
+use super::with_timeout;
 use crate::mesh::percentile;
+use crate::metrics::Metric;
 
 const NAMESPACE: &str = "services";
 /// The service whose endpoint changes; it has one, so that every connection tells whether the change is in force.
@@ -22,16 +22,16 @@ const CHANGED: &str = "changed";
 /// Of each of the others.
 const ENDPOINTS: u32 = 5;
 /// Objects that are made at a time.
-const CREATES: usize = 32;
+const CREATE_CONCURRENCY: usize = 32;
 /// Between connections that ask. A change is seen at most this late, and a timer's tick.
-const LOOK_PAUSE: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Between changes, so that each meets servers and node at rest.
 const PAUSE: Duration = Duration::from_millis(50);
 /// What is asked of a change.
 const LIMIT_MS: f64 = 20.0;
 
 /// No machine has the endpoints of the other services, and nobody calls them.
-fn elsewhere(number: u32) -> Ipv4Addr {
+fn unused_address(number: u32) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 200, 0, 1)) + number)
 }
 
@@ -69,19 +69,19 @@ async fn create(
     addresses: &[Ipv4Addr],
     port: u16,
 ) -> anyhow::Result<Value> {
-    let made = client.create(kinds::SERVICE, NAMESPACE, service).await?;
-    let name = made["metadata"]["name"].as_str();
+    let created = client.create(kinds::SERVICE, NAMESPACE, service).await?;
+    let name = created["metadata"]["name"].as_str();
     let slice = slice(name.context("a service without a name")?, addresses, port);
     let kind = kinds::ENDPOINT_SLICE;
     client.create(kind, NAMESPACE, &slice).await?;
-    Ok(made)
+    Ok(created)
 }
 
 /// Makes the services that do not change.
-async fn crowd(client: &Client, count: u32) -> anyhow::Result<()> {
+async fn create_background_services(client: &Client, count: u32) -> anyhow::Result<()> {
     let mut creating = JoinSet::new();
     for number in 0..count {
-        while creating.len() >= CREATES
+        while creating.len() >= CREATE_CONCURRENCY
             && let Some(done) = creating.join_next().await
         {
             done??;
@@ -89,7 +89,7 @@ async fn crowd(client: &Client, count: u32) -> anyhow::Result<()> {
         let client = client.clone();
         creating.spawn(async move {
             let first = number * ENDPOINTS;
-            let addresses: Vec<Ipv4Addr> = (first..first + ENDPOINTS).map(elsewhere).collect();
+            let addresses: Vec<Ipv4Addr> = (first..first + ENDPOINTS).map(unused_address).collect();
             let service = service(&format!("s{number}"), "ClusterIP");
             create(&client, &service, &addresses, 8080).await.map(drop)
         });
@@ -101,7 +101,7 @@ async fn crowd(client: &Client, count: u32) -> anyhow::Result<()> {
 }
 
 /// Answers every connection with its own port.
-async fn answer(listener: TcpListener, port: u16) {
+async fn serve_port(listener: TcpListener, port: u16) {
     while let Ok((mut stream, _)) = listener.accept().await {
         if let Err(error) = stream.write_u16(port).await {
             eprintln!("bench: a connection ended early: {error}");
@@ -110,12 +110,12 @@ async fn answer(listener: TcpListener, port: u16) {
 }
 
 /// The port of the endpoint that a service leads to.
-async fn ask(service: SocketAddr) -> std::io::Result<u16> {
+async fn probe(service: SocketAddr) -> std::io::Result<u16> {
     TcpStream::connect(service).await?.read_u16().await
 }
 
 /// This machine's address on the way to the node.
-fn towards(node: Ipv4Addr) -> anyhow::Result<Ipv4Addr> {
+fn source_address(node: Ipv4Addr) -> anyhow::Result<Ipv4Addr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     // Nothing is sent; any port will do.
     socket.connect((node, 9))?;
@@ -137,14 +137,14 @@ async fn change(client: &Client, service: SocketAddr, port: u16) -> anyhow::Resu
             .await?;
         anyhow::Ok(begin.elapsed())
     };
-    let in_force = async {
-        while ask(service).await? != port {
-            tokio::time::sleep(LOOK_PAUSE).await;
+    let applied = async {
+        while probe(service).await? != port {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         anyhow::Ok(begin.elapsed())
     };
-    let (written, in_force) = tokio::try_join!(written, in_force)?;
-    Ok([written, in_force])
+    let (written, applied) = tokio::try_join!(written, applied)?;
+    Ok([written, applied])
 }
 
 /// Makes so many services, and changes one's endpoint so many times.
@@ -152,40 +152,44 @@ pub async fn measure(
     cluster: &Cluster,
     services: u32,
     changes: u32,
-) -> anyhow::Result<Vec<Figure>> {
+) -> anyhow::Result<Vec<Metric>> {
     let client = &cluster.client;
     let namespace =
         json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAMESPACE}});
     client.create(kinds::NAMESPACE, "", &namespace).await?;
-    within("the services", crowd(client, services - 1)).await?;
+    with_timeout(
+        "the services",
+        create_background_services(client, services - 1),
+    )
+    .await?;
 
     // The endpoint is this process, in turns at one port and at the other.
-    let own = towards(cluster.node.address)?;
-    let mut answering = JoinSet::new();
+    let own = source_address(cluster.node.address)?;
+    let mut servers = JoinSet::new();
     let mut endpoints = Vec::new();
     for _ in 0..2 {
         let listener = TcpListener::bind((own, 0)).await?;
         let port = listener.local_addr()?.port();
-        answering.spawn(answer(listener, port));
+        servers.spawn(serve_port(listener, port));
         endpoints.push(port);
     }
-    let made = create(client, &service(CHANGED, "NodePort"), &[own], endpoints[0]).await?;
-    let port = made["spec"]["ports"][0]["nodePort"].as_u64();
+    let created = create(client, &service(CHANGED, "NodePort"), &[own], endpoints[0]).await?;
+    let port = created["spec"]["ports"][0]["nodePort"].as_u64();
     let port = u16::try_from(port.context("a service without a node port")?)?;
     let address = SocketAddr::from((cluster.node.address, port));
     let first = async {
-        while ask(address).await.is_err() {
-            tokio::time::sleep(LOOK_PAUSE).await;
+        while probe(address).await.is_err() {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         anyhow::Ok(())
     };
-    within("the first connection", first).await?;
+    with_timeout("the first connection", first).await?;
 
     let mut times: [Vec<Duration>; 2] = Default::default();
     for number in 1..=changes {
         let port = endpoints[usize::from(number % 2 == 1)];
         let changing = change(client, address, port);
-        let steps = within("an endpoint's change in force", changing).await?;
+        let steps = with_timeout("an endpoint's change in force", changing).await?;
         for (list, time) in times.iter_mut().zip(steps) {
             list.push(time);
         }
@@ -194,14 +198,14 @@ pub async fn measure(
     for list in &mut times {
         list.sort_unstable();
     }
-    let [written, in_force] = times;
-    let figure = |step: &str, list: &[Duration], share| {
+    let [written, applied] = times;
+    let metric = |step: &str, list: &[Duration], share| {
         let what = format!("an endpoint's change at {services} services -> {step}, p{share}");
-        Figure::time(what, percentile(list, share))
+        Metric::time(what, percentile(list, share))
     };
     Ok(vec![
-        figure("written", &written, 50),
-        figure("in force", &in_force, 50).at_most(LIMIT_MS),
-        figure("in force", &in_force, 99),
+        metric("written", &written, 50),
+        metric("in force", &applied, 50).at_most(LIMIT_MS),
+        metric("in force", &applied, 99),
     ])
 }

@@ -194,7 +194,12 @@ fn rules(name: &str) -> Vec<route::Route> {
     rules
 }
 
-fn served(name: &str, port: u16, filter: &str, configuration: Any) -> listener::Listener {
+fn listener_with_filter(
+    name: &str,
+    port: u16,
+    filter: &str,
+    configuration: Any,
+) -> listener::Listener {
     listener::Listener {
         name: name.into(),
         address: Some(address(port)),
@@ -242,7 +247,7 @@ pub fn manager(
             .collect(),
         ..http::HttpConnectionManager::default()
     };
-    served(
+    listener_with_filter(
         name,
         port,
         "envoy.filters.network.http_connection_manager",
@@ -250,7 +255,7 @@ pub fn manager(
     )
 }
 
-pub fn back(name: &str, port: u16, http2: bool) -> cluster::Cluster {
+pub fn upstream_cluster(name: &str, port: u16, http2: bool) -> cluster::Cluster {
     let limit = Some(UInt32Value { value: LIMIT });
     let mut made = cluster::Cluster {
         name: name.into(),
@@ -316,11 +321,11 @@ pub fn trireme(ports: &Ports) -> Vec<u8> {
     };
     DiscoveryResponse {
         resources: vec![
-            pack(&back("one", UPSTREAM_HTTP1, false)),
-            pack(&back("two", UPSTREAM_HTTP2, true)),
+            pack(&upstream_cluster("one", UPSTREAM_HTTP1, false)),
+            pack(&upstream_cluster("two", UPSTREAM_HTTP2, true)),
             pack(&manager(ports.http1, CodecType::Http1, "one", None)),
             pack(&manager(ports.http2, CodecType::Http2, "two", None)),
-            pack(&served(
+            pack(&listener_with_filter(
                 "tcp",
                 ports.tcp,
                 "envoy.filters.network.tcp_proxy",

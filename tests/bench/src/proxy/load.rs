@@ -48,7 +48,7 @@ pub struct Options {
 
 /// One measurement.
 #[derive(Clone, Copy, Debug)]
-pub struct Measured {
+pub struct Measurement {
     pub requests_per_second: f64,
     pub p50_us: f64,
     pub p99_us: f64,
@@ -82,7 +82,7 @@ pub fn measure(
     address: SocketAddr,
     options: &Options,
     processes: &[Process],
-) -> anyhow::Result<Measured> {
+) -> anyhow::Result<Measurement> {
     let cpu_nanos = || {
         processes
             .iter()
@@ -107,7 +107,7 @@ pub fn measure(
     };
     let cpu = cpu_nanos()? - before;
     #[allow(clippy::cast_precision_loss)]
-    Ok(Measured {
+    Ok(Measurement {
         requests_per_second: requests / seconds,
         p50_us,
         p99_us,
@@ -193,7 +193,7 @@ fn wrk(address: SocketAddr, options: &Options) -> anyhow::Result<(f64, f64, f64,
 }
 
 /// Latencies from h2load's log: start, status, microseconds.
-fn logged(file: &Path) -> anyhow::Result<Vec<f64>> {
+fn read_latency_log(file: &Path) -> anyhow::Result<Vec<f64>> {
     let text = std::fs::read_to_string(file)?;
     let mut all: Vec<f64> = text
         .lines()
@@ -232,7 +232,7 @@ fn h2load(address: SocketAddr, options: &Options) -> anyhow::Result<(f64, f64, f
         .arg(format!("--log-file={}", log.path().display()));
     command.arg(format!("http://{address}{PATH}"));
     output(command)?;
-    let all = logged(log.path())?;
+    let all = read_latency_log(log.path())?;
     if all.is_empty() {
         bail!("h2load got no answers from {address}");
     }
@@ -268,7 +268,7 @@ pub fn latency(
         .arg(format!("--log-file={}", log.display()));
     command.arg(format!("http://{address}{PATH}"));
     output(command)?;
-    let all = logged(&log)?;
+    let all = read_latency_log(&log)?;
     std::fs::remove_file(&log)?;
     if all.is_empty() {
         bail!("h2load got no answers from {address}");
@@ -287,15 +287,15 @@ pub async fn hold(address: SocketAddr, count: usize) -> anyhow::Result<Vec<TcpSt
         stream
             .write_all(format!("GET {PATH} HTTP/1.1\r\nhost: bench\r\n\r\n").as_bytes())
             .await?;
-        let mut answer = vec![0; 4096];
+        let mut response = vec![0; 4096];
         let mut seen = 0;
         loop {
-            let read = stream.read(&mut answer[seen..]).await?;
+            let read = stream.read(&mut response[seen..]).await?;
             if read == 0 {
                 bail!("{address} closed a connection");
             }
             seen += read;
-            if answer[..seen].ends_with(super::configuration::BODY.as_bytes()) {
+            if response[..seen].ends_with(super::configuration::BODY.as_bytes()) {
                 break;
             }
         }

@@ -32,7 +32,7 @@ impl fmt::Display for System {
 
 impl System {
     /// nginx speaks HTTP/2 to clients only, and Debian's light one passes no TCP on.
-    pub fn speaks(self, protocol: Protocol) -> bool {
+    pub fn supports(self, protocol: Protocol) -> bool {
         match self {
             System::Trireme | System::Envoy => true,
             System::Haproxy => {

@@ -15,47 +15,47 @@ use trireme_xds::pb::envoy::service::discovery::v3::DiscoveryResponse;
 use trireme_xds::pb::envoy::r#type::matcher::v3 as matcher;
 use trireme_xds::pb::google::protobuf::{Any, BoolValue};
 
-use super::configuration::{Ports, UPSTREAM_HTTP1, back, manager};
+use super::configuration::{Ports, UPSTREAM_HTTP1, manager, upstream_cluster};
 use super::peer::System;
 use super::{load, pinned, wait_for};
 use crate::process::Process;
 
 /// Files: the certificate that everybody shows, with its key, and who has signed it.
 pub const CREDENTIAL: &str = "workload.pem";
-const AUTHORITY: &str = "authority.pem";
+const CA_FILE: &str = "authority.pem";
 const IDENTITY: &str = "spiffe://cluster.local/ns/shop/sa/web";
 const POLICIES: usize = 100;
 
 /// Writes both files.
-pub fn certify(directory: &Path) -> anyhow::Result<()> {
-    let mut wanted = rcgen::CertificateParams::default();
-    wanted
+pub fn write_certificates(directory: &Path) -> anyhow::Result<()> {
+    let mut params = rcgen::CertificateParams::default();
+    params
         .distinguished_name
         .push(rcgen::DnType::CommonName, "authority");
-    wanted.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let authority = rcgen::CertifiedIssuer::self_signed(wanted, rcgen::KeyPair::generate()?)?;
-    let (mut wanted, key) = (
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let ca = rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate()?)?;
+    let (mut params, key) = (
         rcgen::CertificateParams::default(),
         rcgen::KeyPair::generate()?,
     );
-    wanted
+    params
         .subject_alt_names
         .push(rcgen::SanType::URI(IDENTITY.try_into()?));
     std::fs::write(
         directory.join(CREDENTIAL),
-        wanted.signed_by(&key, &authority)?.pem() + &key.serialize_pem(),
+        params.signed_by(&key, &ca)?.pem() + &key.serialize_pem(),
     )?;
-    Ok(std::fs::write(directory.join(AUTHORITY), authority.pem())?)
+    Ok(std::fs::write(directory.join(CA_FILE), ca.pem())?)
 }
 
-fn beginning(text: &str) -> matcher::StringMatcher {
+fn prefix_matcher(text: &str) -> matcher::StringMatcher {
     matcher::StringMatcher {
         match_pattern: Some(matcher::string_matcher::MatchPattern::Prefix(text.into())),
         ignore_case: false,
     }
 }
 
-fn mutual(directory: &Path) -> tls::CommonTlsContext {
+fn mtls_context(directory: &Path) -> tls::CommonTlsContext {
     let file = |name: &str| {
         let path = directory.join(name).display().to_string();
         Some(core::DataSource {
@@ -64,10 +64,10 @@ fn mutual(directory: &Path) -> tls::CommonTlsContext {
         })
     };
     let validation = tls::CertificateValidationContext {
-        trusted_ca: file(AUTHORITY),
+        trusted_ca: file(CA_FILE),
         match_typed_subject_alt_names: vec![tls::SubjectAltNameMatcher {
             san_type: tls::subject_alt_name_matcher::SanType::Uri.into(),
-            matcher: Some(beginning(IDENTITY)),
+            matcher: Some(prefix_matcher(IDENTITY)),
             ..Default::default()
         }],
         ..Default::default()
@@ -101,7 +101,7 @@ fn policies() -> http::HttpFilter {
         .map(|number| format!("/last/of/{number}"))
         .chain([load::PATH.to_owned()]);
     let policies = paths.map(|path| {
-        let rule = Some(matcher::path_matcher::Rule::Path(beginning(&path)));
+        let rule = Some(matcher::path_matcher::Rule::Path(prefix_matcher(&path)));
         let policy = rbac::Policy {
             permissions: vec![rbac::Permission {
                 rule: Some(rbac::permission::Rule::UrlPath(matcher::PathMatcher {
@@ -149,13 +149,13 @@ pub fn start(
     };
     let mut ending = listener(ports.mutual, None);
     ending.filter_chains[0].transport_socket = Some(socket(pack(&tls::DownstreamTlsContext {
-        common_tls_context: Some(mutual(directory)),
+        common_tls_context: Some(mtls_context(directory)),
         require_client_certificate: Some(BoolValue { value: true }),
         ..Default::default()
     })));
-    let mut server = back("next", ports.mutual, false);
+    let mut server = upstream_cluster("next", ports.mutual, false);
     server.transport_socket = Some(socket(pack(&tls::UpstreamTlsContext {
-        common_tls_context: Some(mutual(directory)),
+        common_tls_context: Some(mtls_context(directory)),
         ..Default::default()
     })));
     let mut processes = Vec::new();
@@ -163,7 +163,7 @@ pub fn start(
         (
             ports.mutual,
             vec![ending, listener(ports.policies, Some(policies()))],
-            back("next", UPSTREAM_HTTP1, false),
+            upstream_cluster("next", UPSTREAM_HTTP1, false),
         ),
         (ports.pair, vec![listener(ports.pair, None)], server),
     ] {

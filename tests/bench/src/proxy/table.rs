@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::Row;
-use super::load::Measured;
+use super::load::Measurement;
 use super::peer::System;
 
 const MIB: f64 = 1024.0 * 1024.0;
@@ -17,15 +17,15 @@ fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
-fn of(measured: &[Measured], value: fn(&Measured) -> f64) -> f64 {
+fn of(measured: &[Measurement], value: fn(&Measurement) -> f64) -> f64 {
     median(measured.iter().map(value).collect())
 }
 
 /// The median of what was measured in one round over what Envoy had in the same.
 fn ratio(
-    ours: &[Measured],
-    envoys: Option<&[Measured]>,
-    value: fn(&Measured) -> f64,
+    ours: &[Measurement],
+    envoys: Option<&[Measurement]>,
+    value: fn(&Measurement) -> f64,
 ) -> Option<f64> {
     let ratios: Vec<f64> = ours
         .iter()

@@ -40,14 +40,14 @@ impl Client {
     }
 
     /// The answer's body; an error when it is a refusal.
-    pub async fn ask(
+    pub async fn request(
         &mut self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> anyhow::Result<Bytes> {
-        let answer = self.send(JSON, method, path, body).await?;
-        Ok(answer.into_body().collect().await?.to_bytes())
+        let response = self.send(JSON, method, path, body).await?;
+        Ok(response.into_body().collect().await?.to_bytes())
     }
 
     /// The answer, of which the body is still to come; an error when it is a refusal.
@@ -68,22 +68,22 @@ impl Client {
             .header(header::ACCEPT, accept)
             .body(Full::new(Bytes::from(body)))?;
         self.requests.ready().await.with_context(|| what.clone())?;
-        let answer = self
+        let response = self
             .requests
             .send_request(request)
             .await
             .with_context(|| what.clone())?;
-        let status = answer.status();
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let body = answer.into_body().collect().await?.to_bytes();
+        let body = response.into_body().collect().await?.to_bytes();
         bail!("{what}: {status}: {}", String::from_utf8_lossy(&body));
     }
 
     pub async fn create(&mut self, namespace: &str, name: &str) -> anyhow::Result<()> {
         let path = format!("/api/v1/namespaces/{namespace}/configmaps");
-        self.ask(Method::POST, &path, Some(&config_map(name, 0)))
+        self.request(Method::POST, &path, Some(&config_map(name, 0)))
             .await?;
         Ok(())
     }
@@ -96,7 +96,7 @@ impl Client {
         version: usize,
     ) -> anyhow::Result<()> {
         let path = format!("/api/v1/namespaces/{namespace}/configmaps/{name}");
-        self.ask(Method::PUT, &path, Some(&config_map(name, version)))
+        self.request(Method::PUT, &path, Some(&config_map(name, version)))
             .await?;
         Ok(())
     }

@@ -16,9 +16,9 @@ use crate::control_plane::ControlPlane;
 /// Not measured: connections open, batches form.
 const WARM_UP: Duration = Duration::from_millis(500);
 /// Objects that each client updates in turn.
-const OWN_OBJECTS: usize = 16;
+const OBJECTS_PER_CLIENT: usize = 16;
 /// Who fills the store: as many as make the most of it.
-const FILLERS: usize = 32;
+const FILL_CLIENTS: usize = 32;
 /// Lists that are measured together.
 const LISTS: u32 = 3;
 const WRITTEN: &str = "written";
@@ -64,10 +64,10 @@ impl Load {
             let body =
                 json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}});
             client
-                .ask(Method::POST, "/api/v1/namespaces", Some(&body))
+                .request(Method::POST, "/api/v1/namespaces", Some(&body))
                 .await?;
         }
-        load.make(LISTED, listed).await?;
+        load.create_objects(LISTED, listed).await?;
         Ok(load)
     }
 
@@ -96,7 +96,7 @@ impl Load {
         let mut clients = self.clients(clients).await?;
         if write == Write::Update {
             for (n, client) in clients.iter_mut().enumerate() {
-                for own in 0..OWN_OBJECTS {
+                for own in 0..OBJECTS_PER_CLIENT {
                     client
                         .create(WRITTEN, &format!("run-{}-{n}-{own}", self.runs))
                         .await?;
@@ -109,7 +109,7 @@ impl Load {
         let mut tasks = Vec::new();
         for (n, client) in clients.into_iter().enumerate() {
             let prefix = format!("run-{}-{n}", self.runs);
-            tasks.push(tokio::spawn(one_after_the_other(
+            tasks.push(tokio::spawn(write_sequentially(
                 client, write, prefix, start, end,
             )));
         }
@@ -153,8 +153,8 @@ impl Load {
             if number == 1 {
                 (begin, before) = (Instant::now(), self.plane.cpu_nanos()?);
             }
-            let answer = client.send(accept, Method::GET, path, None).await?;
-            answer.into_body().collect().await?;
+            let response = client.send(accept, Method::GET, path, None).await?;
+            response.into_body().collect().await?;
         }
         let cpu = Duration::from_nanos(self.plane.cpu_nanos()? - before);
         Ok((begin.elapsed() / times, cpu / times))
@@ -162,14 +162,18 @@ impl Load {
 
     /// Makes objects until there are `wanted`.
     pub async fn grow(&mut self, wanted: usize) -> anyhow::Result<()> {
-        self.make(WRITTEN, wanted.saturating_sub(self.objects))
+        self.create_objects(WRITTEN, wanted.saturating_sub(self.objects))
             .await
     }
 
-    async fn make(&mut self, namespace: &'static str, count: usize) -> anyhow::Result<()> {
+    async fn create_objects(
+        &mut self,
+        namespace: &'static str,
+        count: usize,
+    ) -> anyhow::Result<()> {
         let next = Arc::new(AtomicUsize::new(0));
         let mut tasks = Vec::new();
-        for mut client in self.clients(FILLERS).await? {
+        for mut client in self.clients(FILL_CLIENTS).await? {
             let next = next.clone();
             tasks.push(tokio::spawn(async move {
                 loop {
@@ -190,7 +194,7 @@ impl Load {
 }
 
 /// Answers how many there were in all, and how long those took that began within the measurement.
-async fn one_after_the_other(
+async fn write_sequentially(
     mut client: Client,
     write: Write,
     prefix: String,
@@ -210,7 +214,7 @@ async fn one_after_the_other(
                     .await?
             }
             Write::Update => {
-                let name = format!("{prefix}-{}", number % OWN_OBJECTS);
+                let name = format!("{prefix}-{}", number % OBJECTS_PER_CLIENT);
                 client.update(WRITTEN, &name, number + 1).await?;
             }
         }

@@ -37,7 +37,7 @@ fn median(values: &[f64]) -> f64 {
 }
 
 /// Two of the same program differ by so much and more: by who leads, and by where memory happens to lie.
-const NOTHING: f64 = 0.02;
+const NOISE_THRESHOLD: f64 = 0.02;
 
 impl Row {
     /// Today's to the released one's in each round, sorted.
@@ -51,8 +51,8 @@ impl Row {
         let ratios = self.ratios();
         let quarter = ratios.len() / 4;
         match self.worse {
-            Worse::Less => ratios[ratios.len() - 1 - quarter] < 1.0 - NOTHING,
-            Worse::More => ratios[quarter] > 1.0 + NOTHING,
+            Worse::Less => ratios[ratios.len() - 1 - quarter] < 1.0 - NOISE_THRESHOLD,
+            Worse::More => ratios[quarter] > 1.0 + NOISE_THRESHOLD,
         }
     }
 }
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn worse_is_what_most_rounds_agree_on() {
+    fn regression_requires_most_rounds_to_agree() {
         let worse = |worse, ratios: [f64; 5]| {
             let mut report = Report::default();
             for ratio in ratios {

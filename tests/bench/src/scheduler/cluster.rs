@@ -11,15 +11,15 @@ use trireme_model::meta;
 use trireme_model::scheduler::{CONFIG_MAP, CONFIG_NAMESPACE};
 
 use super::workloads::{
-    BEFORE, CLASS, IMPORTANT, IMPORTANT_EVERY, MEASURED, PRIORITY, SCHEDULER, Workload,
+    BEFORE, CLASS, IMPORTANT, MEASURED, PREEMPTOR_INTERVAL, PRIORITY, SCHEDULER, Workload,
 };
 
 /// Objects that are made at a time.
-const CREATES: usize = 64;
+const CREATE_CONCURRENCY: usize = 64;
 /// How long anything that has to come may take: twenty thousand pods have to get nodes before the last measurement.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// Between looks at one pod: a hundred a second cost the servers next to nothing.
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub struct Cluster<'a> {
     client: Client,
@@ -42,7 +42,7 @@ impl<'a> Cluster<'a> {
             let namespace =
                 json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
             self.create(kinds::NAMESPACE, vec![namespace]).await?;
-            self.appears(kinds::SERVICE_ACCOUNT, name, "default", |_| true)
+            self.wait_for(kinds::SERVICE_ACCOUNT, name, "default", |_| true)
                 .await?;
         }
         let nodes = (0..nodes).map(|number| self.workload.node(number));
@@ -55,7 +55,7 @@ impl<'a> Cluster<'a> {
     async fn create(&self, kind: &'static Kind, objects: Vec<Value>) -> anyhow::Result<()> {
         let mut creating: JoinSet<anyhow::Result<()>> = JoinSet::new();
         for object in objects {
-            while creating.len() >= CREATES
+            while creating.len() >= CREATE_CONCURRENCY
                 && let Some(done) = creating.join_next().await
             {
                 done??;
@@ -74,17 +74,17 @@ impl<'a> Cluster<'a> {
     }
 
     /// Waits until an object is as it should be.
-    async fn appears(
+    async fn wait_for(
         &self,
         kind: &Kind,
         namespace: &str,
         name: &str,
-        is_right: fn(&Value) -> bool,
+        predicate: fn(&Value) -> bool,
     ) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.client.get(kind, namespace, name).await {
-                Ok(object) if is_right(&object) => return Ok(()),
+                Ok(object) if predicate(&object) => return Ok(()),
                 Ok(_) => {}
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error.into()),
@@ -92,12 +92,12 @@ impl<'a> Cluster<'a> {
             if Instant::now() > deadline {
                 bail!("{} {namespace}/{name} does not come", kind.kind());
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Brings the scheduler that the measured pods ask for.
-    pub async fn release(&self) -> anyhow::Result<()> {
+    pub async fn enable_scheduler(&self) -> anyhow::Result<()> {
         let file = json!({
             "apiVersion": "kubescheduler.config.k8s.io/v1", "kind": "KubeSchedulerConfiguration",
             "profiles": [{"schedulerName": SCHEDULER}],
@@ -111,17 +111,17 @@ impl<'a> Cluster<'a> {
     }
 
     /// Important pods come until the task is ended, where the workload has any.
-    pub fn important(&self) -> JoinHandle<anyhow::Result<()>> {
+    pub fn spawn_preemptors(&self) -> JoinHandle<anyhow::Result<()>> {
         let (client, preempts) = (self.client.clone(), self.workload.preempts);
         tokio::spawn(async move {
             if !preempts {
                 return Ok(());
             }
-            let mut every = tokio::time::interval(IMPORTANT_EVERY);
+            let mut every = tokio::time::interval(PREEMPTOR_INTERVAL);
             let mut number = 0;
             loop {
                 every.tick().await;
-                let pod = Workload::important_pod(number);
+                let pod = Workload::preemptor_pod(number);
                 client.create(kinds::POD, IMPORTANT, &pod).await?;
                 number += 1;
             }
@@ -144,7 +144,8 @@ impl<'a> Cluster<'a> {
         };
         loop {
             let has_node = |pod: &Value| pod["spec"]["nodeName"].is_string();
-            self.appears(kinds::POD, namespace, &last, has_node).await?;
+            self.wait_for(kinds::POD, namespace, &last, has_node)
+                .await?;
             let left = self.client.list(kinds::POD, &waiting).await?;
             match left.items.last() {
                 None => return Ok(()),

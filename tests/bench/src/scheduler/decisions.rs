@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use trireme_controllers::{Action, Change, ObjectKey, View, schedule};
+use trireme_controllers::{Action, Change, ObjectKey, View, scheduler};
 use trireme_model::kinds::{self, Kind};
 
 use super::workloads::{BEFORE, PRIORITY, Workload};
 use crate::process::own_cpu_nanos;
 
 /// Important pods that wait among the others, where a workload has any: as many as come in some seconds.
-const IMPORTANT: usize = 15;
+const PREEMPTORS: usize = 15;
 /// A plan places thousands of pods, so these are far more than the largest workload has.
 const MAX_PLANS: u64 = 1_000;
 
 /// Pods a second that plans are made for.
 pub fn per_second(workload: &Workload, nodes: u32) -> anyhow::Result<f64> {
-    let mut cluster = Placed {
+    let mut cluster = SimulatedCluster {
         view: View::new(trireme_client::now()),
         made: 0,
         spent: Duration::ZERO,
@@ -34,9 +34,9 @@ pub fn per_second(workload: &Workload, nodes: u32) -> anyhow::Result<f64> {
         pod["spec"]["schedulerName"] = Value::Null;
         cluster.add(kinds::POD, pod)?;
     }
-    let important = if workload.preempts { IMPORTANT } else { 0 };
+    let important = if workload.preempts { PREEMPTORS } else { 0 };
     for number in 0..important {
-        let mut pod = Workload::important_pod(number);
+        let mut pod = Workload::preemptor_pod(number);
         pod["spec"]["priority"] = PRIORITY.into();
         cluster.add(kinds::POD, pod)?;
     }
@@ -46,14 +46,14 @@ pub fn per_second(workload: &Workload, nodes: u32) -> anyhow::Result<f64> {
 }
 
 /// A view of which every decision is carried out at once.
-struct Placed {
+struct SimulatedCluster {
     view: View,
     made: usize,
     /// On plans.
     spent: Duration,
 }
 
-impl Placed {
+impl SimulatedCluster {
     fn add(&mut self, kind: &Kind, mut object: Value) -> anyhow::Result<()> {
         self.made += 1;
         object["metadata"]["uid"] = format!("uid-{}", self.made).into();
@@ -73,10 +73,10 @@ impl Placed {
                 return Ok(());
             }
             let before = own_cpu_nanos()?;
-            let plan = schedule::plan(&self.view, seed);
+            let plan = scheduler::plan(&self.view, seed);
             self.spent += Duration::from_nanos(own_cpu_nanos()? - before);
             for intent in plan.intents {
-                bound += usize::from(self.carry_out(intent.action)?);
+                bound += usize::from(self.apply_action(intent.action)?);
             }
         }
         ensure!(bound == pods, "{bound} of {pods} pods fit");
@@ -84,7 +84,7 @@ impl Placed {
     }
 
     /// Answers whether a pod has its node now.
-    fn carry_out(&mut self, action: Action) -> anyhow::Result<bool> {
+    fn apply_action(&mut self, action: Action) -> anyhow::Result<bool> {
         match action {
             Action::Bind {
                 namespace,

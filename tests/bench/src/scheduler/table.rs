@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-use super::Bound;
+use super::BindResult;
 
 pub struct Line {
     pub workload: &'static str,
@@ -12,7 +12,7 @@ pub struct Line {
     pub wanted: f64,
     pub decided_per_second: f64,
     /// Nothing where there were no servers.
-    pub bound: Option<Bound>,
+    pub bound: Option<BindResult>,
 }
 
 impl fmt::Display for Line {

@@ -19,7 +19,7 @@ pub const SCHEDULER: &str = "measured";
 pub const CLASS: &str = "important";
 pub const PRIORITY: i32 = 10;
 /// How often one of them comes.
-pub const IMPORTANT_EVERY: Duration = Duration::from_millis(200);
+pub const PREEMPTOR_INTERVAL: Duration = Duration::from_millis(200);
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -33,14 +33,14 @@ enum Shape {
     /// Takes most of what a node has left for one pod, and goes at once when it has to.
     Filling,
     Spread,
-    Together,
-    Apart,
+    Affinity,
+    AntiAffinity,
 }
 
 pub struct Workload {
     pub name: &'static str,
     /// Pods a second.
-    kubernetes_asks: f64,
+    upstream_threshold: f64,
     zones: &'static [&'static str],
     pub before: usize,
     before_shape: Shape,
@@ -53,7 +53,7 @@ pub struct Workload {
 pub const ALL: [Workload; 5] = [
     Workload {
         name: "basic",
-        kubernetes_asks: 270.0,
+        upstream_threshold: 270.0,
         zones: &["zone1"],
         before: 1_000,
         before_shape: Shape::Default,
@@ -63,7 +63,7 @@ pub const ALL: [Workload; 5] = [
     },
     Workload {
         name: "topology-spread",
-        kubernetes_asks: 85.0,
+        upstream_threshold: 85.0,
         zones: &["moon-1", "moon-2", "moon-3"],
         before: 5_000,
         before_shape: Shape::Default,
@@ -73,27 +73,27 @@ pub const ALL: [Workload; 5] = [
     },
     Workload {
         name: "affinity",
-        kubernetes_asks: 35.0,
+        upstream_threshold: 35.0,
         zones: &["zone1"],
         before: 5_000,
-        before_shape: Shape::Together,
+        before_shape: Shape::Affinity,
         measured: 5_000,
-        shape: Shape::Together,
+        shape: Shape::Affinity,
         preempts: false,
     },
     Workload {
         name: "anti-affinity",
-        kubernetes_asks: 60.0,
+        upstream_threshold: 60.0,
         zones: &["zone1"],
         before: 1_000,
-        before_shape: Shape::Apart,
+        before_shape: Shape::AntiAffinity,
         measured: 2_000,
-        shape: Shape::Apart,
+        shape: Shape::AntiAffinity,
         preempts: false,
     },
     Workload {
         name: "preemption",
-        kubernetes_asks: 160.0,
+        upstream_threshold: 160.0,
         zones: &["zone1"],
         before: 20_000,
         before_shape: Shape::Filling,
@@ -107,8 +107,8 @@ fn pod(namespace: &str, number: usize, shape: Shape) -> Value {
     let (color, cpu) = match shape {
         Shape::Default => ("none", "100m"),
         Shape::Filling => ("none", "900m"),
-        Shape::Spread | Shape::Together => ("blue", "100m"),
-        Shape::Apart => ("green", "100m"),
+        Shape::Spread | Shape::Affinity => ("blue", "100m"),
+        Shape::AntiAffinity => ("green", "100m"),
     };
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod",
@@ -137,8 +137,8 @@ fn pod(namespace: &str, number: usize, shape: Shape) -> Value {
                 "maxSkew": MAX_SKEW, "topologyKey": ZONE, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": same,
             }]);
         }
-        Shape::Together => spec["affinity"] = json!({"podAffinity": near(ZONE)}),
-        Shape::Apart => spec["affinity"] = json!({"podAntiAffinity": near(HOSTNAME)}),
+        Shape::Affinity => spec["affinity"] = json!({"podAffinity": near(ZONE)}),
+        Shape::AntiAffinity => spec["affinity"] = json!({"podAntiAffinity": near(HOSTNAME)}),
     }
     pod
 }
@@ -146,7 +146,7 @@ fn pod(namespace: &str, number: usize, shape: Shape) -> Value {
 impl Workload {
     /// Pods a second that have to be bound.
     pub fn wanted(&self) -> f64 {
-        self.kubernetes_asks * FACTOR
+        self.upstream_threshold * FACTOR
     }
 
     /// A node as it is when nobody has heard from it for long: nothing has to be written about it.
@@ -187,7 +187,7 @@ impl Workload {
     }
 
     /// One for which others have to go.
-    pub fn important_pod(number: usize) -> Value {
+    pub fn preemptor_pod(number: usize) -> Value {
         let mut pod = pod(IMPORTANT, number, Shape::Default);
         pod["spec"]["priorityClassName"] = CLASS.into();
         pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "3".into();
@@ -210,7 +210,11 @@ impl Workload {
         }
         let most = on_node.values().max().copied().unwrap_or(0);
         ensure!(
-            most <= if self.shape == Shape::Apart { 1 } else { 110 },
+            most <= if self.shape == Shape::AntiAffinity {
+                1
+            } else {
+                110
+            },
             "a node has {most} pods"
         );
         if self.shape == Shape::Spread {

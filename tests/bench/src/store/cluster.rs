@@ -13,7 +13,7 @@ use super::wire::{ResponseHeader, StatusRequest};
 use crate::process;
 
 /// A cluster that has no leader by then has failed to start.
-const START_LIMIT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub enum System {
     Etcd { program: PathBuf },
@@ -128,9 +128,9 @@ impl Cluster {
     /// The client address of the member that leads.
     pub async fn leader(&self) -> anyhow::Result<String> {
         let began = Instant::now();
-        while began.elapsed() < START_LIMIT {
+        while began.elapsed() < START_TIMEOUT {
             for member in &self.members {
-                if leads(&member.client_address).await.unwrap_or(false) {
+                if is_leader(&member.client_address).await.unwrap_or(false) {
                     return Ok(member.client_address.clone());
                 }
             }
@@ -139,7 +139,7 @@ impl Cluster {
         bail!(
             "{} has no leader after {} s",
             self.name,
-            START_LIMIT.as_secs()
+            START_TIMEOUT.as_secs()
         )
     }
 
@@ -161,7 +161,7 @@ impl Cluster {
     pub fn stop(self) {}
 }
 
-async fn leads(address: &str) -> anyhow::Result<bool> {
+async fn is_leader(address: &str) -> anyhow::Result<bool> {
     let channel = Channel::from_shared(address.to_owned())?.connect().await?;
     let status = MaintenanceClient::new(channel)
         .status(StatusRequest {})

@@ -23,7 +23,7 @@ pub struct Load {
 }
 
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct Measurement {
     pub puts_per_second: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
@@ -33,7 +33,7 @@ pub struct Measured {
 }
 
 impl Load {
-    pub async fn run(&self, cluster: &Cluster, spread: bool) -> anyhow::Result<Measured> {
+    pub async fn run(&self, cluster: &Cluster, spread: bool) -> anyhow::Result<Measurement> {
         let addresses = if spread {
             cluster.addresses()
         } else {
@@ -86,7 +86,7 @@ impl Load {
             let index = ((latencies.len() - 1) as f64 * share) as usize;
             latencies[index].as_secs_f64() * 1e3
         };
-        Ok(Measured {
+        Ok(Measurement {
             puts_per_second: latencies.len() as f64 / self.time.as_secs_f64(),
             p50_ms: at(0.5),
             p99_ms: at(0.99),

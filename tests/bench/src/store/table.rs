@@ -5,12 +5,12 @@ use std::fmt::Write;
 use serde_json::{Map, Value};
 
 use super::Options;
-use super::load::Measured;
+use super::load::Measurement;
 
 pub struct Row {
     pub clients: usize,
     /// For each system, its measurements; those of one index were made one after the other.
-    pub rounds: Vec<Vec<Measured>>,
+    pub rounds: Vec<Vec<Measurement>>,
 }
 
 /// One column of the table.
@@ -18,7 +18,7 @@ struct Column {
     title: &'static str,
     name: &'static str,
     digits: usize,
-    value: fn(&Measured) -> f64,
+    value: fn(&Measurement) -> f64,
 }
 
 const COLUMNS: [Column; 5] = [
@@ -61,7 +61,7 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 }
 
 impl Column {
-    fn median(&self, rounds: &[Measured]) -> f64 {
+    fn median(&self, rounds: &[Measurement]) -> f64 {
         median(rounds.iter().map(self.value))
     }
 

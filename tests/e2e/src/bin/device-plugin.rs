@@ -27,19 +27,19 @@ use trireme_proto::deviceplugin::*;
 /// Where plugins and nodes find each other, on every machine.
 const DIRECTORY: &str = "/var/lib/kubelet/device-plugins";
 /// How often it looks at its devices, and whether the node has forgotten it.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
 struct Plugin {
     devices: PathBuf,
-    refusal: Option<String>,
+    allocation_error: Option<String>,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 impl Plugin {
     /// Each device, and what its file says of it.
-    fn look(&self) -> std::io::Result<BTreeMap<String, String>> {
+    fn read_devices(&self) -> std::io::Result<BTreeMap<String, String>> {
         let mut found = BTreeMap::new();
         for entry in std::fs::read_dir(&self.devices)? {
             let entry = entry?;
@@ -53,7 +53,7 @@ impl Plugin {
 
 #[tonic::async_trait]
 impl DevicePlugin for Plugin {
-    async fn get_device_plugin_options(&self, _: Request<Empty>) -> Answer<DevicePluginOptions> {
+    async fn get_device_plugin_options(&self, _: Request<Empty>) -> RpcResult<DevicePluginOptions> {
         Ok(Response::new(DevicePluginOptions {
             pre_start_required: true,
             get_preferred_allocation_available: false,
@@ -63,27 +63,27 @@ impl DevicePlugin for Plugin {
     type ListAndWatchStream =
         Pin<Box<dyn Stream<Item = Result<ListAndWatchResponse, Status>> + Send>>;
 
-    async fn list_and_watch(&self, _: Request<Empty>) -> Answer<Self::ListAndWatchStream> {
+    async fn list_and_watch(&self, _: Request<Empty>) -> RpcResult<Self::ListAndWatchStream> {
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
         let plugin = self.clone();
         tokio::spawn(async move {
-            let mut told = None;
+            let mut last_sent = None;
             while !sender.is_closed() {
                 // A file that is being replaced is there the next time.
-                if let Ok(found) = plugin.look()
-                    && told.as_ref() != Some(&found)
+                if let Ok(found) = plugin.read_devices()
+                    && last_sent.as_ref() != Some(&found)
                 {
                     let devices = found.clone().into_iter();
                     let devices = devices.map(|(id, health)| Device { id, health });
                     let list = ListAndWatchResponse {
                         devices: devices.collect(),
                     };
-                    told = Some(found);
+                    last_sent = Some(found);
                     if sender.send(Ok(list)).await.is_err() {
                         return;
                     }
                 }
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
@@ -92,12 +92,12 @@ impl DevicePlugin for Plugin {
     async fn get_preferred_allocation(
         &self,
         _: Request<PreferredAllocationRequest>,
-    ) -> Answer<PreferredAllocationResponse> {
+    ) -> RpcResult<PreferredAllocationResponse> {
         Err(Status::unimplemented("it has no preferences"))
     }
 
-    async fn allocate(&self, request: Request<AllocateRequest>) -> Answer<AllocateResponse> {
-        if let Some(refusal) = &self.refusal {
+    async fn allocate(&self, request: Request<AllocateRequest>) -> RpcResult<AllocateResponse> {
+        if let Some(refusal) = &self.allocation_error {
             return Err(Status::unknown(refusal.clone()));
         }
         let given = |order: ContainerAllocateRequest| ContainerAllocateResponse {
@@ -127,7 +127,7 @@ impl DevicePlugin for Plugin {
     async fn pre_start_container(
         &self,
         request: Request<PreStartContainerRequest>,
-    ) -> Answer<PreStartContainerResponse> {
+    ) -> RpcResult<PreStartContainerResponse> {
         println!("ready: {}", request.into_inner().devices_ids.join(","));
         Ok(Response::new(PreStartContainerResponse {}))
     }
@@ -138,7 +138,7 @@ fn main() -> Result<()> {
     let resource = variable("RESOURCE")?;
     let plugin = Plugin {
         devices: variable("DEVICES")?.into(),
-        refusal: std::env::var("REFUSAL").ok(),
+        allocation_error: std::env::var("REFUSAL").ok(),
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -163,11 +163,11 @@ async fn run(resource: &str, plugin: &Plugin) -> Result<()> {
             Ok(()) => break,
             Err(error) => println!("not registered yet: {error:#}"),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     println!("{resource} is registered");
     while socket.exists() {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     println!("the node has forgotten {resource}");
     serving.abort();

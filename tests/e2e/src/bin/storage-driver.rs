@@ -8,8 +8,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [name, node] = words.as_slice() else {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [name, node] = args.as_slice() else {
         bail!("usage: storage-driver NAME NODE");
     };
     let mut end = signal(SignalKind::terminate())?;

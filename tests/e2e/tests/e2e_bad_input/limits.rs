@@ -7,7 +7,7 @@ use e2e::rest::Credential;
 use e2e::{Kubectl, Rest, eventually};
 use serde_json::{Value, json};
 
-use super::{CONFIG_MAPS, PATIENCE, PODS, Table, check, refusal};
+use super::{CONFIG_MAPS, PODS, TIMEOUT, Table, check, expected_error};
 
 const JSON: &str = "application/json";
 const YAML: &str = "application/yaml";
@@ -25,27 +25,27 @@ pub fn rejected(table: &mut Table, kubectl: &Kubectl, admin: &Rest) -> Result<()
     let there = format!("{CONFIG_MAPS}/there");
     let apply = format!("{there}?fieldManager=test");
     let selector = format!("{PODS}?fieldSelector={}", "!".repeat(20_000));
-    let too_deep = || refusal(400, "BadRequest", "limit of 127 levels");
-    let forbidden = || refusal(403, "Forbidden", "cannot");
+    let too_deep = || expected_error(400, "BadRequest", "limit of 127 levels");
+    let forbidden = || expected_error(403, "Forbidden", "cannot");
     #[rustfmt::skip]
     let cases = [
         ("nested YAML", unprivileged, "POST", REVIEWS, YAML, deep.as_str(), too_deep()),
         ("nested YAML to apply", admin, "PATCH", &apply, "application/apply-patch+yaml", &deep, too_deep()),
         ("nested YAML as delete options", admin, "DELETE", &there, YAML, &deep, too_deep()),
-        ("YAML aliases", unprivileged, "POST", REVIEWS, YAML, &aliases, refusal(400, "BadRequest", "excessive aliasing")),
+        ("YAML aliases", unprivileged, "POST", REVIEWS, YAML, &aliases, expected_error(400, "BadRequest", "excessive aliasing")),
         ("JSON patch that nests", admin, "PATCH", &there, JSON_PATCH, &nesting, too_deep()),
-        ("long field selector", admin, "GET", &selector, JSON, "", refusal(400, "BadRequest", "more than 16384")),
+        ("long field selector", admin, "GET", &selector, JSON, "", expected_error(400, "BadRequest", "more than 16384")),
         ("forbidden create is not parsed", unprivileged, "POST", CONFIG_MAPS, YAML, &deep, forbidden()),
         ("forbidden update is not parsed", unprivileged, "PUT", &there, JSON, "{", forbidden()),
         ("forbidden patch is not parsed", unprivileged, "PATCH", &there, JSON_PATCH, "{", forbidden()),
         ("forbidden delete is not parsed", unprivileged, "DELETE", &there, JSON, "{", forbidden()),
         ("forbidden deletecollection is not parsed", unprivileged, "DELETE", CONFIG_MAPS, JSON, "{", forbidden()),
     ];
-    for (name, rest, method, path, media_type, body, wanted) in cases {
+    for (name, rest, method, path, media_type, body, expected) in cases {
         table.case("curl", name, || {
             check(
                 &rest.send(method, path, media_type, body.as_bytes())?,
-                &wanted,
+                &expected,
             )
         })?;
     }
@@ -68,14 +68,14 @@ pub fn readiness_during_expensive_requests(rest: &Rest) -> Result<()> {
                 let mut slowest = Duration::ZERO;
                 while !request.is_finished() {
                     let probe = Instant::now();
-                    let answer = rest.send("GET", "/readyz", JSON, b"")?;
-                    ensure!(answer.code == 200, "/readyz: {}", answer.text);
+                    let response = rest.send("GET", "/readyz", JSON, b"")?;
+                    ensure!(response.code == 200, "/readyz: {}", response.text);
                     slowest = slowest.max(probe.elapsed());
                 }
-                let answer = request
+                let response = request
                     .join()
                     .map_err(|_| anyhow!("the request panicked"))??;
-                ensure!(answer.code == 422, "the pod got {}", answer.code);
+                ensure!(response.code == 422, "the pod got {}", response.code);
                 Ok((slowest, start.elapsed()))
             })?;
         println!("the request took {request:?}, the slowest /readyz {slowest_probe:?}");
@@ -97,20 +97,20 @@ pub fn deep_objects_stay_readable(kubectl: &Kubectl, rest: &Rest) -> Result<()> 
         "names": {"kind": "Thing", "plural": "things"},
         "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
     let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    let answer = rest.send("POST", crds, JSON, crd.to_string().as_bytes())?;
-    ensure!(answer.code == 201, "{}", answer.text);
-    eventually("the CRD is served", PATIENCE, || {
+    let response = rest.send("POST", crds, JSON, crd.to_string().as_bytes())?;
+    ensure!(response.code == 201, "{}", response.text);
+    eventually("the CRD is served", TIMEOUT, || {
         kubectl.ok(&["get", "things"])
     })?;
     for (levels, code) in [(114, 201), (115, 400), (126, 400)] {
         let spec = (0..levels).fold(json!(1), |inner, _| json!({"a": inner}));
         let thing = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"generateName": "a"}, "spec": spec});
-        let answer = rest.send("POST", THINGS, JSON, thing.to_string().as_bytes())?;
-        ensure!(answer.code == code, "{levels} levels: {}", answer.text);
+        let response = rest.send("POST", THINGS, JSON, thing.to_string().as_bytes())?;
+        ensure!(response.code == code, "{levels} levels: {}", response.text);
         ensure!(
-            code == 201 || answer.text.contains("limit of 120 levels"),
+            code == 201 || response.text.contains("limit of 120 levels"),
             "{}",
-            answer.text
+            response.text
         );
     }
     let list = rest.send("GET", THINGS, JSON, b"")?.json()?;

@@ -13,19 +13,19 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use e2e::{Cluster, Kubectl, eventually};
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const VERSION: &str = "1.37";
 
-const CLOSED: &str = "apiVersion: apiserver.config.k8s.io/v1
+const INITIAL_CONFIG: &str = "apiVersion: apiserver.config.k8s.io/v1
 kind: AuthenticationConfiguration
 anonymous: {enabled: true, conditions: [{path: /readyz}]}
 ";
 
 /// Runs openssl in a directory, and answers what it prints.
-fn openssl(place: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>> {
+fn openssl(directory: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>> {
     let mut child = Command::new("openssl")
         .args(arguments)
-        .current_dir(place)
+        .current_dir(directory)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -36,8 +36,8 @@ fn openssl(place: &Path, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>> {
     stdin.write_all(input).ok();
     drop(stdin);
     let output = child.wait_with_output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "openssl {arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "openssl {arguments:?}: {stderr}");
     Ok(output.stdout)
 }
 
@@ -54,24 +54,24 @@ fn kubectl_of(cluster: &Cluster, name: &str, credentials: Value) -> Result<Kubec
     Kubectl::new(VERSION, &path, cluster.scratch())
 }
 
-fn who(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
-    let asked = [arguments, &["auth", "whoami"]].concat();
-    Ok(kubectl.json(&asked)?["status"]["userInfo"].clone())
+fn whoami(kubectl: &Kubectl, arguments: &[&str]) -> Result<Value> {
+    let input = [arguments, &["auth", "whoami"]].concat();
+    Ok(kubectl.json(&input)?["status"]["userInfo"].clone())
 }
 
 fn request(cluster: &Cluster, name: &str, subject: &str, usage: &str) -> Result<()> {
-    let place = cluster.scratch();
+    let directory = cluster.scratch();
     let (key, file) = (format!("{name}.key"), format!("{name}.csr"));
-    let words = ["req", "-new", "-newkey", "rsa:2048", "-nodes"];
+    let args = ["req", "-new", "-newkey", "rsa:2048", "-nodes"];
     let files = ["-keyout", &key, "-out", &file, "-subj", subject];
-    openssl(place, &[&words[..], &files].concat(), b"")?;
-    let asked = STANDARD.encode(std::fs::read(place.join(&file))?);
+    openssl(directory, &[&args[..], &files].concat(), b"")?;
+    let input = STANDARD.encode(std::fs::read(directory.join(&file))?);
     cluster.kubectl(VERSION)?.apply(&format!(
         "apiVersion: certificates.k8s.io/v1
 kind: CertificateSigningRequest
 metadata: {{name: {name}}}
 spec:
-  request: {asked}
+  request: {input}
   signerName: kubernetes.io/kube-apiserver-client
   expirationSeconds: 3600
   usages: [{usage}]
@@ -86,7 +86,7 @@ fn by_certificate(cluster: &Cluster) -> Result<()> {
     let listed = admin.ok(&["get", "csr", "eve"])?;
     ensure!(listed.contains("Pending"), "{listed}");
     admin.ok(&["certificate", "approve", "eve"])?;
-    let (certificate, _) = eventually("the certificate is signed", PATIENCE, || {
+    let (certificate, _) = eventually("the certificate is signed", TIMEOUT, || {
         let request = admin.json(&["get", "csr", "eve"])?;
         let encoded = request["status"]["certificate"].as_str();
         let encoded = encoded.with_context(|| request["status"].to_string())?;
@@ -105,21 +105,21 @@ fn by_certificate(cluster: &Cluster) -> Result<()> {
     );
     let files = json!({"client-certificate": "eve.pem", "client-key": "eve.key"});
     let eve = kubectl_of(cluster, "eve", files)?;
-    let known = who(&eve, &[])?;
+    let known = whoami(&eve, &[])?;
     ensure!(known["username"] == "eve", "{known}");
     let groups = json!(["red", "blue", "system:authenticated"]);
     ensure!(known["groups"] == groups, "{known}");
-    let refused = eve.fails(&["get", "pods"])?;
-    ensure!(refused.contains("Forbidden"), "{refused}");
+    let error = eve.fails(&["get", "pods"])?;
+    ensure!(error.contains("Forbidden"), "{error}");
     let binding = ["create", "rolebinding", "red", "--clusterrole=view"];
     admin.ok(&[&binding[..], &["--group=red"]].concat())?;
     eve.ok(&["get", "pods"])?;
-    let refused = eve.fails(&["--as", "admin", "get", "pods"])?;
-    ensure!(refused.contains("cannot impersonate"), "{refused}");
+    let error = eve.fails(&["--as", "admin", "get", "pods"])?;
+    ensure!(error.contains("cannot impersonate"), "{error}");
 
     request(cluster, "server", "/CN=server", "server auth")?;
     admin.ok(&["certificate", "approve", "server"])?;
-    eventually("a certificate for servers is refused", PATIENCE, || {
+    eventually("a certificate for servers is refused", TIMEOUT, || {
         let listed = admin.ok(&["get", "csr", "server"])?;
         ensure!(listed.contains("Approved,Failed"), "{listed}");
         Ok(())
@@ -131,10 +131,10 @@ fn by_certificate(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn as_somebody_else(cluster: &Cluster) -> Result<()> {
+fn by_impersonation(cluster: &Cluster) -> Result<()> {
     let admin = cluster.kubectl(VERSION)?;
-    let words = ["--as", "joe", "--as-group", "devs", "--as-uid", "7"];
-    let joe = who(&admin, &words)?;
+    let args = ["--as", "joe", "--as-group", "devs", "--as-uid", "7"];
+    let joe = whoami(&admin, &args)?;
     let groups = json!(["devs", "system:authenticated"]);
     let expected = json!({"username": "joe", "uid": "7", "groups": groups});
     ensure!(joe == expected, "{joe}");
@@ -155,13 +155,13 @@ stringData:
     )?;
     let token = json!({"token": "abcdef.0123456789abcdef"});
     let machine = kubectl_of(cluster, "machine", token)?;
-    let known = who(&machine, &[])?;
+    let known = whoami(&machine, &[])?;
     ensure!(known["username"] == "system:bootstrap:abcdef", "{known}");
     Ok(())
 }
 
 /// A node's own certificate opens what its pods use.
-fn by_a_nodes_certificate(cluster: &Cluster) -> Result<()> {
+fn by_node_certificate(cluster: &Cluster) -> Result<()> {
     let admin = cluster.kubectl(VERSION)?;
     for secret in ["used", "other"] {
         admin.ok(&["create", "secret", "generic", secret, "--from-literal=a=b"])?;
@@ -170,8 +170,8 @@ fn by_a_nodes_certificate(cluster: &Cluster) -> Result<()> {
     let files =
         json!({"client-certificate": tls.join("node.pem"), "client-key": tls.join("node-key.pem")});
     let node = kubectl_of(cluster, "node", files)?;
-    let refused = node.fails(&["get", "secret", "used"])?;
-    ensure!(refused.contains("Forbidden"), "{refused}");
+    let error = node.fails(&["get", "secret", "used"])?;
+    ensure!(error.contains("Forbidden"), "{error}");
     admin.apply(
         "apiVersion: v1
 kind: Pod
@@ -181,11 +181,11 @@ spec:
   volumes: [{name: secret, secret: {secretName: used}}]
 ",
     )?;
-    eventually("the node reads its pod's secret", PATIENCE, || {
+    eventually("the node reads its pod's secret", TIMEOUT, || {
         node.ok(&["get", "secret", "used"])
     })?;
-    let refused = node.fails(&["get", "secret", "other"])?;
-    ensure!(refused.contains("Forbidden"), "{refused}");
+    let error = node.fails(&["get", "secret", "other"])?;
+    ensure!(error.contains("Forbidden"), "{error}");
     Ok(())
 }
 
@@ -204,9 +204,9 @@ impl Drop for Issuer {
 }
 
 impl Issuer {
-    fn start(place: &Path, gateway: &str) -> Result<Issuer> {
+    fn start(directory: &Path, gateway: &str) -> Result<Issuer> {
         let name = format!("subjectAltName=IP:{gateway}");
-        let words = [
+        let args = [
             "req",
             "-x509",
             "-newkey",
@@ -223,19 +223,23 @@ impl Issuer {
             "-out",
             "issuer.pem",
         ];
-        openssl(place, &[&words[..], &files].concat(), b"")?;
-        openssl(place, &["genrsa", "-out", "rsa.pem", "2048"], b"")?;
+        openssl(directory, &[&args[..], &files].concat(), b"")?;
+        openssl(directory, &["genrsa", "-out", "rsa.pem", "2048"], b"")?;
         let curve = ["ecparam", "-genkey", "-name", "prime256v1", "-noout"];
-        openssl(place, &[&curve[..], &["-out", "ec.pem"]].concat(), b"")?;
+        openssl(directory, &[&curve[..], &["-out", "ec.pem"]].concat(), b"")?;
 
-        let modulus = openssl(place, &["rsa", "-in", "rsa.pem", "-noout", "-modulus"], b"")?;
+        let modulus = openssl(
+            directory,
+            &["rsa", "-in", "rsa.pem", "-noout", "-modulus"],
+            b"",
+        )?;
         let modulus = String::from_utf8(modulus)?;
         let digits = modulus.trim().trim_start_matches("Modulus=");
         let bytes = (0..digits.len()).step_by(2);
         let bytes = bytes.map(|at| u8::from_str_radix(&digits[at..at + 2], 16));
         let modulus = bytes.collect::<Result<Vec<u8>, _>>()?;
         let point = ["pkey", "-in", "ec.pem", "-pubout", "-outform", "DER"];
-        let point = openssl(place, &point, b"")?;
+        let point = openssl(directory, &point, b"")?;
         // It ends with both coordinates.
         let (x, y) = point[point.len() - 64..].split_at(32);
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
@@ -247,28 +251,27 @@ impl Issuer {
         let address = TcpListener::bind(format!("{gateway}:0"))?.local_addr()?;
         let url = format!("https://{address}");
         let about = json!({"issuer": url, "jwks_uri": format!("{url}/keys.json")});
-        let known = place.join(".well-known");
+        let known = directory.join(".well-known");
         std::fs::create_dir_all(&known)?;
         std::fs::write(known.join("openid-configuration"), about.to_string())?;
-        std::fs::write(place.join("keys.json"), keys.to_string())?;
+        std::fs::write(directory.join("keys.json"), keys.to_string())?;
         let server = Command::new("openssl")
             .args(["s_server", "-WWW", "-accept", &address.to_string()])
             .args(["-cert", "issuer.pem", "-key", "issuer.key"])
-            .current_dir(place)
+            .current_dir(directory)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
         let issuer = Issuer { url, server };
-        eventually("the issuer listens", PATIENCE, || listens(address))?;
+        eventually("the issuer listens", TIMEOUT, || listens(address))?;
         Ok(issuer)
     }
 
-    fn token(&self, place: &Path, algorithm: &str, user: &str) -> Result<String> {
-        let ends = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() + 3600;
+    fn token(&self, directory: &Path, algorithm: &str, user: &str) -> Result<String> {
+        let expires_at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() + 3600;
         let header = json!({"alg": algorithm, "kid": algorithm});
-        let claims =
-            json!({"iss": self.url, "aud": "cluster", "exp": ends, "name": user, "teams": "a,b"});
+        let claims = json!({"iss": self.url, "aud": "cluster", "exp": expires_at, "name": user, "teams": "a,b"});
         let parts = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         let signed = parts.join(".");
         let key = if algorithm == "RS256" {
@@ -276,10 +279,14 @@ impl Issuer {
         } else {
             "ec.pem"
         };
-        let signature = openssl(place, &["dgst", "-sha256", "-sign", key], signed.as_bytes())?;
+        let signature = openssl(
+            directory,
+            &["dgst", "-sha256", "-sign", key],
+            signed.as_bytes(),
+        )?;
         let signature = match algorithm {
             "RS256" => signature,
-            _ => both_numbers(&signature)?,
+            _ => der_to_jws_signature(&signature)?,
         };
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
@@ -291,7 +298,7 @@ fn listens(address: SocketAddr) -> Result<()> {
 }
 
 /// A signature by a curve as tokens have it: two numbers of 32 bytes, which openssl writes as DER.
-fn both_numbers(der: &[u8]) -> Result<Vec<u8>> {
+fn der_to_jws_signature(der: &[u8]) -> Result<Vec<u8>> {
     let mut rest = der.get(2..).context("a sequence")?;
     let mut numbers = Vec::new();
     for _ in 0..2 {
@@ -305,13 +312,13 @@ fn both_numbers(der: &[u8]) -> Result<Vec<u8>> {
     Ok(numbers)
 }
 
-fn by_an_issuer(cluster: &Cluster, file: &Path) -> Result<()> {
-    let place = cluster.scratch().join("issuer");
-    std::fs::create_dir_all(&place)?;
+fn by_oidc(cluster: &Cluster, file: &Path) -> Result<()> {
+    let directory = cluster.scratch().join("issuer");
+    std::fs::create_dir_all(&directory)?;
     let gateway = cluster.state()?["gateway"].clone();
-    let issuer = Issuer::start(&place, gateway.as_str().context("an address")?)?;
+    let issuer = Issuer::start(&directory, gateway.as_str().context("an address")?)?;
     let about = json!({"url": issuer.url, "audiences": ["cluster"],
-        "certificateAuthority": std::fs::read_to_string(place.join("issuer.pem"))?});
+        "certificateAuthority": std::fs::read_to_string(directory.join("issuer.pem"))?});
     let mappings = json!({"username": {"expression": "'login:' + claims.name"},
         "groups": {"expression": "claims.teams.split(',')"}});
     let rule = json!({"expression": "user.username != 'login:mallory'", "message": "not he"});
@@ -323,12 +330,12 @@ fn by_an_issuer(cluster: &Cluster, file: &Path) -> Result<()> {
     };
     std::fs::write(file, configuration(&about).to_string())?;
     let holder = |algorithm: &str, user: &str| {
-        let token = issuer.token(&place, algorithm, user)?;
+        let token = issuer.token(&directory, algorithm, user)?;
         kubectl_of(cluster, user, json!({"token": token}))
     };
     for (algorithm, user) in [("RS256", "ann"), ("ES256", "bob")] {
         let kubectl = holder(algorithm, user)?;
-        let (known, _) = eventually("the issuer is believed", PATIENCE, || who(&kubectl, &[]))?;
+        let (known, _) = eventually("the issuer is believed", TIMEOUT, || whoami(&kubectl, &[]))?;
         ensure!(known["username"] == format!("login:{user}"), "{known}");
         let groups = json!(["a", "b", "system:authenticated"]);
         ensure!(known["groups"] == groups, "{known}");
@@ -337,7 +344,7 @@ fn by_an_issuer(cluster: &Cluster, file: &Path) -> Result<()> {
 
     // A file with faults is told of by field, and what was believed before still is.
     std::fs::write(file, configuration(&json!({"url": issuer.url})).to_string())?;
-    eventually("the fault is told of", PATIENCE, || {
+    eventually("the fault is told of", TIMEOUT, || {
         let logs = cluster.logs();
         ensure!(logs.contains("jwt[0].issuer.audiences"), "{logs}");
         Ok(())
@@ -346,26 +353,26 @@ fn by_an_issuer(cluster: &Cluster, file: &Path) -> Result<()> {
     drop(issuer);
     let ann = cluster.scratch().join("ann.kubeconfig");
     let ann = Kubectl::new(VERSION, &ann, cluster.scratch())?;
-    ensure!(who(&ann, &[])?["username"] == "login:ann");
+    ensure!(whoami(&ann, &[])?["username"] == "login:ann");
     cluster.kubectl(VERSION)?.ok(&["get", "nodes"])?;
     Ok(())
 }
 
 fn all(cluster: &Cluster, file: &Path) -> Result<()> {
     by_certificate(cluster)?;
-    as_somebody_else(cluster)?;
+    by_impersonation(cluster)?;
     by_bootstrap_token(cluster)?;
-    by_a_nodes_certificate(cluster)?;
-    by_an_issuer(cluster, file)
+    by_node_certificate(cluster)?;
+    by_oidc(cluster, file)
 }
 
 #[test]
-fn people_and_programs_log_in() -> Result<()> {
+fn users_and_clients_authenticate() -> Result<()> {
     let scratch = tempfile::Builder::new()
         .prefix("trireme-e2e-")
         .tempdir_in("/var/tmp")?;
     let file = scratch.path().join("authentication.yaml");
-    std::fs::write(&file, CLOSED)?;
+    std::fs::write(&file, INITIAL_CONFIG)?;
     let option = format!("--authentication-config={}", file.display());
     let machines = ["--servers", "1", "--nodes", "1", "--no-sample"];
     let arguments = [&machines[..], &[option.as_str()]].concat();

@@ -11,23 +11,23 @@ use anyhow::{Context, Result, ensure};
 use e2e::cluster::trireme;
 use e2e::{Cluster, Kubectl, eventually};
 use nix::sys::signal::Signal;
-use trireme_identity::Span;
+use trireme_identity::Validity;
 
 /// Renewals come after two thirds of it, and have the rest for a loaded machine.
-const LIFETIME: &str = "24";
-const PATIENCE: Duration = Duration::from_secs(60);
+const CERTIFICATE_TTL_SECONDS: &str = "24";
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn span(certificate: &Path) -> Result<Span> {
+fn read_validity(certificate: &Path) -> Result<Validity> {
     let pem = std::fs::read_to_string(certificate);
-    Ok(Span::of(
+    Ok(Validity::of(
         &pem.with_context(|| certificate.display().to_string())?,
     )?)
 }
 
 /// Waits for a certificate to be over.
-fn ended(what: &str, span: Span) -> Result<()> {
-    eventually(what, PATIENCE, || {
-        ensure!(span.is_over(SystemTime::now()), "{span:?}");
+fn wait_for_expiry(what: &str, span: Validity) -> Result<()> {
+    eventually(what, TIMEOUT, || {
+        ensure!(span.is_expired(SystemTime::now()), "{span:?}");
         Ok(())
     })?;
     Ok(())
@@ -35,48 +35,55 @@ fn ended(what: &str, span: Span) -> Result<()> {
 
 fn run(arguments: &[&str]) -> Result<(bool, String)> {
     let output = Command::new(trireme()?).args(arguments).output()?;
-    let said = [output.stdout, output.stderr].concat();
-    Ok((output.status.success(), String::from_utf8(said)?))
+    let printed = [output.stdout, output.stderr].concat();
+    Ok((output.status.success(), String::from_utf8(printed)?))
 }
 
 /// A token for nodes never yields the keys that servers get, and one that is revoked yields nothing.
 #[test]
-fn tokens_open_what_they_are_for() -> Result<()> {
+fn join_tokens_are_scoped_and_revocable() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "0"])?;
     let data = cluster.data();
     let data = data.to_str().context("a path")?;
-    let (made, token) = run(&["token", "create", "--data", data])?;
-    ensure!(made, "{token}");
+    let (created, token) = run(&["token", "create", "--data", data])?;
+    ensure!(created, "{token}");
     let address = cluster.machine("server-1")?["address"].clone();
     let join = format!("{}:6443", address.as_str().context("an address")?);
-    let place = cluster.scratch().join("other");
-    let place = place.to_str().context("a path")?;
+    let directory = cluster.scratch().join("other");
+    let directory = directory.to_str().context("a path")?;
     let server = || {
-        let identity = ["--name", "other", "--address", "127.0.0.1", "--data", place];
-        let words = ["server", "--join", &join, "--token", token.trim()];
-        run(&[&words[..], &identity].concat())
+        let identity = [
+            "--name",
+            "other",
+            "--address",
+            "127.0.0.1",
+            "--data",
+            directory,
+        ];
+        let args = ["server", "--join", &join, "--token", token.trim()];
+        run(&[&args[..], &identity].concat())
     };
-    let (joined, said) = server()?;
-    ensure!(!joined && said.contains("is for nodes"), "{said}");
+    let (joined, printed) = server()?;
+    ensure!(!joined && printed.contains("is for nodes"), "{printed}");
     let (_, listed) = run(&["token", "list", "--data", data])?;
     let name = listed
         .lines()
         .find(|line| line.contains(" nodes ") && !line.contains("servers"));
     let name = name.and_then(|line| line.split_whitespace().next());
     let name = name.with_context(|| listed.clone())?;
-    let (revoked, said) = run(&["token", "revoke", name, "--data", data])?;
-    ensure!(revoked, "{said}");
-    let (joined, said) = server()?;
+    let (revoked, printed) = run(&["token", "revoke", name, "--data", data])?;
+    ensure!(revoked, "{printed}");
+    let (joined, printed) = server()?;
     ensure!(
-        !joined && said.contains("does not know the token"),
-        "{said}"
+        !joined && printed.contains("does not know the token"),
+        "{printed}"
     );
     cluster.down()
 }
 
 #[test]
-fn certificates_are_renewed_and_who_was_away_comes_back() -> Result<()> {
-    let environment = [("TRIREME_CERTIFICATE_SECONDS", LIFETIME)];
+fn certificates_renew_and_offline_node_rejoins() -> Result<()> {
+    let environment = [("TRIREME_CERTIFICATE_SECONDS", CERTIFICATE_TTL_SECONDS)];
     let cluster = Cluster::up_with(&["--servers", "3", "--nodes", "1"], &environment)?;
     let data = cluster.data();
     let old = cluster.scratch().join("old");
@@ -89,47 +96,47 @@ fn certificates_are_renewed_and_who_was_away_comes_back() -> Result<()> {
     let firsts = files.map(|file| data.join(file));
     let firsts = firsts
         .iter()
-        .map(|file| span(file))
+        .map(|file| read_validity(file))
         .collect::<Result<Vec<_>>>()?;
     // Nobody takes a living node's name.
     let gateway = cluster.state()?["gateway"].clone();
     let token = data.join("server-1/token");
     let server = cluster.machine("server-1")?["address"].clone();
-    let place = cluster.scratch().join("namesake");
+    let directory = cluster.scratch().join("namesake");
     let text = |path: &Path| path.to_str().map(str::to_owned).context("a path");
-    let (joined, said) = run(&[
+    let (joined, printed) = run(&[
         "node",
         "--name",
         "node-1",
         "--address",
         gateway.as_str().context("an address")?,
         "--data",
-        &text(&place)?,
+        &text(&directory)?,
         "--join",
         &format!("{}:6443", server.as_str().context("an address")?),
         "--token-file",
         &text(&token)?,
     ])?;
     ensure!(
-        !joined && said.contains("a node named node-1 lives at"),
-        "{said}"
+        !joined && printed.contains("a node named node-1 lives at"),
+        "{printed}"
     );
-    let admin = span(&data.join("server-1/tls/admin.pem"))?;
+    let admin = read_validity(&data.join("server-1/tls/admin.pem"))?;
     for first in firsts {
-        ended("the first certificates", first)?;
+        wait_for_expiry("the first certificates", first)?;
     }
-    ended("the first administrator's", admin)?;
+    wait_for_expiry("the first administrator's", admin)?;
 
     // Whoever comes with one of those is told so, and everybody else goes on.
     let late = Kubectl::new("1.37", &old, cluster.scratch())?;
-    let refused = late.fails(&["get", "pods"])?;
+    let error = late.fails(&["get", "pods"])?;
     ensure!(
-        refused.contains("Unauthorized") || refused.contains("logged in"),
-        "{refused}"
+        error.contains("Unauthorized") || error.contains("logged in"),
+        "{error}"
     );
     let kubectl = cluster.kubectl("1.37")?;
-    let answers = || {
-        eventually("the node answers for its pod", PATIENCE, || {
+    let check_logs = || {
+        eventually("the node answers for its pod", TIMEOUT, || {
             // Takes over the administrator's next certificate, too.
             cluster.status()?;
             let pod = kubectl.ok(&["get", "pods", "-l", "app=hello", "-o", "name"])?;
@@ -137,7 +144,7 @@ fn certificates_are_renewed_and_who_was_away_comes_back() -> Result<()> {
             kubectl.ok(&["logs", pod])
         })
     };
-    answers()?;
+    check_logs()?;
     let output = Command::new(trireme()?)
         .args(["certificates", "--data"])
         .arg(&data)
@@ -146,12 +153,12 @@ fn certificates_are_renewed_and_who_was_away_comes_back() -> Result<()> {
     ensure!(listed.contains("system:node:node-1"), "{listed}");
 
     // A node that was away for longer than its certificate lasts.
-    let words = cluster.end("node-1", Signal::SIGKILL)?;
-    ended(
+    let args = cluster.stop_machine("node-1", Signal::SIGKILL)?;
+    wait_for_expiry(
         "the node's certificate",
-        span(&data.join("node-1/tls/node.pem"))?,
+        read_validity(&data.join("node-1/tls/node.pem"))?,
     )?;
-    cluster.go_on("node-1", &trireme()?, &words)?;
-    answers()?;
+    cluster.start_machine("node-1", &trireme()?, &args)?;
+    check_logs()?;
     cluster.down()
 }

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, eventually};
 use serde_json::Value;
 
-use super::{PATIENCE, run};
+use super::{TIMEOUT, run};
 
 const OBJECTS: &str = "
 apiVersion: v1
@@ -29,19 +29,19 @@ spec:
 ";
 
 #[test]
-fn a_stream_renews_them_as_long_as_its_token_is_good() -> Result<()> {
+fn xds_stream_renews_certificates_while_token_is_valid() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     let (kubectl, data) = (cluster.kubectl("1.37")?, cluster.data());
     let data = data.to_str().context("a path")?;
     let mesh = |line: &str| -> Result<Value> {
-        let words = ["mesh"].into_iter().chain(line.split(' '));
-        let words: Vec<_> = words.chain(["-o", "json", "--data", data]).collect();
-        let (_, said) = run(&words)?;
-        serde_json::from_str(&said).context(said)
+        let args = ["mesh"].into_iter().chain(line.split(' '));
+        let args: Vec<_> = args.chain(["-o", "json", "--data", data]).collect();
+        let (_, printed) = run(&args)?;
+        serde_json::from_str(&printed).context(printed)
     };
     let serial = || -> Result<String> {
-        let shown = mesh("identity -n shop pod/web")?;
-        let serial = shown["chain"][0]["serial_number"].as_str();
+        let identity = mesh("identity -n shop pod/web")?;
+        let serial = identity["chain"][0]["serial_number"].as_str();
         Ok(serial.context("no certificate")?.to_owned())
     };
     // When it was opened; none where there is none.
@@ -53,13 +53,13 @@ fn a_stream_renews_them_as_long_as_its_token_is_good() -> Result<()> {
     };
     let renewed = || {
         let before = serial()?;
-        eventually("another certificate", PATIENCE, || {
+        eventually("another certificate", TIMEOUT, || {
             ensure!(serial()? != before, "still {before}");
             Ok(())
         })
     };
     kubectl.apply(OBJECTS)?;
-    eventually("a certificate", PATIENCE, serial)?;
+    eventually("a certificate", TIMEOUT, serial)?;
     renewed()?;
     let opened = stream()?.context("no stream")?;
     renewed()?;
@@ -67,7 +67,7 @@ fn a_stream_renews_them_as_long_as_its_token_is_good() -> Result<()> {
     ensure!(stream()? == Some(opened), "another stream was opened");
 
     kubectl.ok(&["delete", "serviceaccount", "web", "-n", "shop"])?;
-    eventually("the stream is ended", PATIENCE, || {
+    eventually("the stream is ended", TIMEOUT, || {
         ensure!(stream()?.is_none(), "it goes on");
         Ok(())
     })?;

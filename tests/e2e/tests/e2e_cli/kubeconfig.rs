@@ -33,7 +33,7 @@ fn plugin(directory: &Path, name: &str, status: Value) -> Result<Value> {
     }}))
 }
 
-pub fn every_form_that_kubectl_accepts_works(cluster: &Cluster) -> Result<()> {
+pub fn check_credential_formats(cluster: &Cluster) -> Result<()> {
     let (admin, directory) = (cluster.kubectl(KUBECTL)?, cluster.scratch());
     let config = admin_kubeconfig(cluster)?;
     let (server, user) = (
@@ -63,7 +63,7 @@ pub fn every_form_that_kubectl_accepts_works(cluster: &Cluster) -> Result<()> {
     let by_token = json!({"token": token});
     let as_joe = with(&by_token, "as", "joe".into());
     let issued = json!({"clientCertificateData": certificate, "clientKeyData": key});
-    let forms = [
+    let variants = [
         (
             with(&bare, "certificate-authority", "ca.pem".into()),
             json!({"client-certificate": "admin.pem", "client-key": "admin.key"}),
@@ -86,7 +86,7 @@ pub fn every_form_that_kubectl_accepts_works(cluster: &Cluster) -> Result<()> {
         // The system's trust roots, which SSL_CERT_FILE replaces.
         (bare.clone(), by_token.clone()),
     ];
-    for (server, user) in &forms {
+    for (server, user) in &variants {
         let path = write_kubeconfig(cluster, server, user)?;
         let kubectl =
             Kubectl::new(KUBECTL, &path, directory)?.command(&["get", "--raw=/api/v1/nodes"]);
@@ -103,15 +103,15 @@ pub fn every_form_that_kubectl_accepts_works(cluster: &Cluster) -> Result<()> {
     let path = write_kubeconfig(cluster, server, &by_token)?;
     let bootstrap = succeeds(&mut command(&path, "mesh bootstrap --envoy --workload a")?)?;
     ensure!(bootstrap.contains("a.kube-public"), "{bootstrap}");
-    the_dashboard_sends_the_token(&path)?;
+    check_dashboard_sends_token(&path)?;
     let servers = jepsen::cluster::targets(&path, &[], directory)?;
     let mut client = jepsen::api::Client::new(servers[0].clone());
-    let answer = tokio::runtime::Runtime::new()?.block_on(client.get("/api/v1/nodes"));
-    ensure!(answer.as_ref().is_ok_and(|it| it.is_ok()), "{answer:?}");
+    let response = tokio::runtime::Runtime::new()?.block_on(client.get("/api/v1/nodes"));
+    ensure!(response.as_ref().is_ok_and(|it| it.is_ok()), "{response:?}");
     Ok(())
 }
 
-fn the_dashboard_sends_the_token(kubeconfig: &Path) -> Result<()> {
+fn check_dashboard_sends_token(kubeconfig: &Path) -> Result<()> {
     let mut relay = command(kubeconfig, "dashboard")?
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -142,7 +142,7 @@ fn the_dashboard_sends_the_token(kubeconfig: &Path) -> Result<()> {
 }
 
 /// Adds `other` to the kubeconfig that `trireme up` wrote for `first`, as a user does who has exported that file.
-pub fn the_context_selects_the_cluster(first: &Cluster, other: &Cluster) -> Result<()> {
+pub fn check_context_selection(first: &Cluster, other: &Cluster) -> Result<()> {
     let (kubectl, path) = (first.kubectl(KUBECTL)?, first.data().join("kubeconfig"));
     let (mut config, mut added) = (admin_kubeconfig(first)?, admin_kubeconfig(other)?);
     added["contexts"][0]["context"] = json!({"cluster": "zz", "user": "zz"});

@@ -62,7 +62,7 @@ fn write_kubeconfig(cluster: &Cluster, server: &Value, user: &Value) -> Result<P
     Ok(path)
 }
 
-fn shows_its_version_everywhere(cluster: &Cluster) -> Result<()> {
+fn check_version_reporting(cluster: &Cluster) -> Result<()> {
     let release = env!("CARGO_PKG_VERSION");
     let printed = succeeds(&mut command("", "--version")?)?;
     let suffix = printed.trim().strip_prefix(&format!("trireme {release}"));
@@ -96,11 +96,11 @@ fn shows_its_version_everywhere(cluster: &Cluster) -> Result<()> {
 #[test]
 fn commands_follow_the_kubeconfig_and_rbac() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
-    shows_its_version_everywhere(&cluster)?;
-    permissions::each_operation_has_its_own_rule(&cluster)?;
-    kubeconfig::every_form_that_kubectl_accepts_works(&cluster)?;
+    check_version_reporting(&cluster)?;
+    permissions::check_rule_per_operation(&cluster)?;
+    kubeconfig::check_credential_formats(&cluster)?;
     let other = Cluster::up(&["--servers", "1", "--nodes", "0"])?;
-    kubeconfig::the_context_selects_the_cluster(&cluster, &other)?;
+    kubeconfig::check_context_selection(&cluster, &other)?;
     other.down()?;
     cluster.down()
 }

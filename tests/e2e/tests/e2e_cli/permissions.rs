@@ -8,7 +8,7 @@ use trireme_client::v1;
 
 use crate::{KUBECTL, admin_kubeconfig, command, fails, succeeds, write_kubeconfig};
 
-pub fn each_operation_has_its_own_rule(cluster: &Cluster) -> Result<()> {
+pub fn check_rule_per_operation(cluster: &Cluster) -> Result<()> {
     let admin = cluster.kubectl(KUBECTL)?;
     admin.ok(&["create", "serviceaccount", "operator"])?;
     let token = admin.ok(&["create", "token", "operator"])?;
@@ -65,7 +65,7 @@ pub fn each_operation_has_its_own_rule(cluster: &Cluster) -> Result<()> {
             .block_on(client.add_server(v1::Server::default()))
             .err(),
         runtime
-            .block_on(client.set_authority(String::new(), String::new()))
+            .block_on(client.set_ca(String::new(), String::new()))
             .err(),
         runtime.block_on(client.page(part)).err(),
     ] {

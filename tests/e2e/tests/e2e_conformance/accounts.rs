@@ -3,35 +3,35 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{among, holds, items, text, with};
-use crate::{Case, Scene};
+use crate::objects::{expect_fields, find_item, items, text, with};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
         "ServiceAccounts should mount an API token into pods",
-        mounted,
+        mounted_token,
     ),
     (
         "ServiceAccounts should create a serviceAccountToken and ensure a successful TokenReview",
-        requested,
+        token_request,
     ),
 ];
 
 const ACCOUNT: &str = "robot";
 
 /// Who shows this token, which must be one of the account.
-fn user_of(scene: &Scene, token: &str) -> Result<Value> {
+fn user_of(scene: &CaseContext, token: &str) -> Result<Value> {
     let reviews = scene.global("authentication.k8s.io/v1", "TokenReview");
     let mut review = reviews.send("POST", "", json!({"spec": {"token": token}}))?;
     let name = format!("system:serviceaccount:{}:{ACCOUNT}", scene.namespace);
-    holds(
+    expect_fields(
         &review["status"],
         &json!({"authenticated": true, "error": null, "user": {"username": name}}),
     )?;
     Ok(review["status"]["user"].take())
 }
 
-fn requested(scene: &Scene) -> Result<()> {
+fn token_request(scene: &CaseContext) -> Result<()> {
     let accounts = scene.core("ServiceAccount");
     accounts.create(json!({"metadata": {"name": ACCOUNT}}))?;
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "metadata": {}, "spec": {}, "status": {}});
@@ -40,7 +40,7 @@ fn requested(scene: &Scene) -> Result<()> {
 }
 
 /// A pod's token tells which one it is, and of which pod on which node.
-fn mounted(scene: &Scene) -> Result<()> {
+fn mounted_token(scene: &CaseContext) -> Result<()> {
     scene
         .core("ServiceAccount")
         .create(json!({"metadata": {"name": ACCOUNT}}))?;
@@ -55,18 +55,18 @@ fn mounted(scene: &Scene) -> Result<()> {
             &format!("cat /var/run/secrets/kubernetes.io/serviceaccount/{file}"),
         )
     };
-    holds(
+    expect_fields(
         &scene.core("ConfigMap").get("kube-root-ca.crt")?["data"],
         &json!({"ca.crt": read("ca.crt")?}),
     )?;
-    holds(&pod["metadata"], &json!({"namespace": read("namespace")?}))?;
+    expect_fields(&pod["metadata"], &json!({"namespace": read("namespace")?}))?;
     let user = user_of(scene, &read("token")?)?;
     for group in [
         "authenticated",
         "serviceaccounts",
         &format!("serviceaccounts:{}", scene.namespace),
     ] {
-        among(&user["groups"], &json!(format!("system:{group}")))?;
+        find_item(&user["groups"], &json!(format!("system:{group}")))?;
     }
     let extra = |key: &str| items(&user["extra"][format!("authentication.kubernetes.io/{key}")]);
     ensure!(

@@ -3,13 +3,13 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{Objects, condition, holds, name, until, with};
+use crate::objects::{Objects, condition, expect_fields, name, until, with};
 use crate::wire::{PROTOBUF, Wire, escaped};
 
 /// A first process that idles, and ends when it is asked to.
 pub const IDLE: &str = "trap exit TERM; sleep 100000 & wait";
 
-pub struct Scene<'a> {
+pub struct CaseContext<'a> {
     pub wire: Wire,
     pub cluster: &'a e2e::Cluster,
     /// Also the name of what the case makes outside namespaces, and the key of a label of the namespace.
@@ -20,7 +20,7 @@ pub struct Scene<'a> {
     pub other_image: &'a str,
 }
 
-impl Scene<'_> {
+impl CaseContext<'_> {
     /// Makes the namespace, and waits for what the controllers put into each.
     pub fn open(&self) -> Result<()> {
         let metadata = json!({"name": self.namespace, "labels": {&self.namespace: "true"}});
@@ -71,13 +71,14 @@ impl Scene<'_> {
 
     /// Makes a pod, and answers it once it is ready.
     pub fn start(&self, pod: Value) -> Result<Value> {
-        let made = self.core("Pod").create(pod)?;
-        self.ready(name(&made))
+        let created = self.core("Pod").create(pod)?;
+        self.ready(name(&created))
     }
 
     pub fn ready(&self, pod: &str) -> Result<Value> {
         let ready = json!({"type": "Ready", "status": "True"});
-        self.core("Pod").when(pod, &|pod| condition(pod, &ready))
+        self.core("Pod")
+            .wait_for(pod, &|pod| condition(pod, &ready))
     }
 
     pub fn exec(&self, pod: &str, container: &str, script: &str) -> Result<String> {
@@ -96,8 +97,8 @@ impl Scene<'_> {
         let pods = self.core("Pod");
         let pod = self.pod("prints", with(container, json!({"command": ["env"]})));
         pods.create(with(pod, json!({"spec": {"restartPolicy": "Never"}})))?;
-        let pod = pods.when("prints", &|pod| {
-            holds(&pod["status"], &json!({"phase": "Succeeded"}))
+        let pod = pods.wait_for("prints", &|pod| {
+            expect_fields(&pod["status"], &json!({"phase": "Succeeded"}))
         })?;
         let line = format!(
             "GET {}",
@@ -108,10 +109,10 @@ impl Scene<'_> {
                 .bytes(&line, "application/vnd.kubernetes.protobuf, */*", None)?
                 .1,
         )?;
-        for wanted in lines(&pod) {
+        for expected in lines(&pod) {
             ensure!(
-                log.lines().any(|it| it == wanted),
-                "{wanted} is not in {log}"
+                log.lines().any(|it| it == expected),
+                "{expected} is not in {log}"
             );
         }
         Ok(())

@@ -4,10 +4,11 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::objects::{
-    APPLY, MERGE, Objects, STEPS, STRATEGIC, holds, labelled, name, next, revision, with,
+    APPLY, JSON_PATCH, MERGE, Objects, STRATEGIC, expect_fields, labelled, name, next, revision,
+    with,
 };
-use crate::wire::Answer;
-use crate::{Case, Scene};
+use crate::wire::StreamingResponse;
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     ("CRUD Tests resource.k8s.io/v1 DeviceClass", classes),
@@ -23,50 +24,55 @@ const RESOURCE: &str = "resource.k8s.io/v1";
 const LABEL: &str = "note.example.com";
 
 /// One object, which is made anew for each sort of patch.
-struct Trial<'a> {
+struct CrudTest<'a> {
     objects: Objects<'a>,
     first: Value,
     selector: &'a str,
     /// Of all namespaces and of its own, each with the latest revision that it has told.
-    informers: Vec<(Answer, u128)>,
-    now: Value,
+    informers: Vec<(StreamingResponse, u128)>,
+    current: Value,
 }
 
-impl<'a> Trial<'a> {
-    fn begin(scene: &'a Scene, objects: &Objects<'a>, spec: Value) -> Result<Trial<'a>> {
+impl<'a> CrudTest<'a> {
+    fn begin(scene: &'a CaseContext, objects: &Objects<'a>, spec: Value) -> Result<CrudTest<'a>> {
         let (objects, selector) = (objects.dynamic(), &scene.namespace);
-        crate::discovery::is_announced(&objects, &[""])?;
-        let mut informers = vec![(objects.everywhere().inform(&labelled(selector))?, 0)];
+        crate::discovery::expect_in_discovery(&objects, &[""])?;
+        let mut informers = vec![(
+            objects
+                .all_namespaces()
+                .streaming_list(&labelled(selector))?,
+            0,
+        )];
         if objects.namespace.is_some() {
-            informers.push((objects.inform(&labelled(selector))?, 0));
+            informers.push((objects.streaming_list(&labelled(selector))?, 0));
         }
         let first =
             json!({"metadata": {"name": selector, "labels": {selector: "its"}}, "spec": spec});
-        let mut trial = Trial {
+        let mut test = CrudTest {
             objects,
             first,
             selector,
             informers,
-            now: Value::Null,
+            current: Value::Null,
         };
-        trial.make()?;
-        Ok(trial)
+        test.create()?;
+        Ok(test)
     }
 
     /// Every informer comes to the object as it is now by an event of this type, and by no others than changes of it.
-    fn is_told(&mut self, wanted: &str) -> Result<()> {
-        let (uid, written) = (&self.now["metadata"]["uid"], revision(&self.now)?);
+    fn expect_event(&mut self, expected: &str) -> Result<()> {
+        let (uid, written) = (&self.current["metadata"]["uid"], revision(&self.current)?);
         for (informer, latest) in &mut self.informers {
             loop {
                 let (type_, object) = next(informer)?;
-                let told = revision(&object)?;
-                let fits = object["metadata"]["uid"] == *uid && told > *latest;
+                let received = revision(&object)?;
+                let fits = object["metadata"]["uid"] == *uid && received > *latest;
                 ensure!(
-                    fits && (type_ == wanted || type_ == "MODIFIED"),
-                    "after {latest}, for {wanted}: {type_} {object}"
+                    fits && (type_ == expected || type_ == "MODIFIED"),
+                    "after {latest}, for {expected}: {type_} {object}"
                 );
-                *latest = told;
-                if type_ == wanted && told >= written {
+                *latest = received;
+                if type_ == expected && received >= written {
                     break;
                 }
             }
@@ -74,23 +80,23 @@ impl<'a> Trial<'a> {
         Ok(())
     }
 
-    fn make(&mut self) -> Result<()> {
-        self.now = self
+    fn create(&mut self) -> Result<()> {
+        self.current = self
             .objects
             .send("POST", "?fieldValidation=Strict", self.first.clone())?;
-        holds(&self.now, &self.first)?;
-        self.is_told("ADDED")
+        expect_fields(&self.current, &self.first)?;
+        self.expect_event("ADDED")
     }
 
-    fn has_become(&mut self, after: Value, subresource: &str, change: &Value) -> Result<()> {
+    fn expect_change(&mut self, after: Value, subresource: &str, change: &Value) -> Result<()> {
         ensure!(
-            revision(&after)? > revision(&self.now)?,
+            revision(&after)? > revision(&self.current)?,
             "nothing was written: {after}"
         );
-        holds(&after, change)?;
-        self.now = after;
-        self.is_told("MODIFIED")?;
-        holds(
+        expect_fields(&after, change)?;
+        self.current = after;
+        self.expect_event("MODIFIED")?;
+        expect_fields(
             &self
                 .objects
                 .get(&format!("{}{subresource}", self.selector))?,
@@ -102,7 +108,7 @@ impl<'a> Trial<'a> {
         let after = self
             .objects
             .set(&format!("{}{subresource}", self.selector), change)?;
-        self.has_become(after, subresource, change)
+        self.expect_change(after, subresource, change)
     }
 
     /// Makes the change to a new object. `steps` are the same change as a JSON patch.
@@ -114,13 +120,13 @@ impl<'a> Trial<'a> {
         steps: &Value,
     ) -> Result<()> {
         self.delete(self.selector)?;
-        self.make()?;
-        let metadata = &self.now["metadata"];
-        let mut whose = json!({"apiVersion": RESOURCE, "kind": self.objects.kind, "metadata": {"name": name(&self.now), "uid": metadata["uid"]}});
+        self.create()?;
+        let metadata = &self.current["metadata"];
+        let mut whose = json!({"apiVersion": RESOURCE, "kind": self.objects.kind, "metadata": {"name": name(&self.current), "uid": metadata["uid"]}});
         if let Some(namespace) = self.objects.namespace {
             whose["metadata"]["namespace"] = namespace.into();
         }
-        let patch = if media_type == STEPS {
+        let patch = if media_type == JSON_PATCH {
             steps.clone()
         } else {
             with(whose, change.clone())
@@ -135,34 +141,36 @@ impl<'a> Trial<'a> {
             self.selector
         );
         let after = self.objects.patch(&path, media_type, &patch)?;
-        self.has_become(after, subresource, change)
+        self.expect_change(after, subresource, change)
             .context(path)
             .context(media_type.to_owned())
     }
 
     fn delete(&mut self, what: &str) -> Result<()> {
         self.objects.delete(what)?;
-        self.objects.loses(self.selector)?;
-        self.is_told("DELETED")
+        self.objects.wait_for_deletion(self.selector)?;
+        self.expect_event("DELETED")
     }
 
     fn end(mut self) -> Result<()> {
-        self.objects.has(self.selector, 1)?;
-        self.objects.everywhere().has(self.selector, 1)?;
+        self.objects.expect_count(self.selector, 1)?;
+        self.objects
+            .all_namespaces()
+            .expect_count(self.selector, 1)?;
         self.delete(&labelled(self.selector))
     }
 }
 
-fn plain(scene: &Scene, objects: &Objects, spec: Value, change: &Value) -> Result<()> {
-    let mut trial = Trial::begin(scene, objects, spec)?;
-    trial.update("", change)?;
-    trial.patch("", STRATEGIC, change, &Value::Null)?;
-    trial.end()
+fn run_crud(scene: &CaseContext, objects: &Objects, spec: Value, change: &Value) -> Result<()> {
+    let mut test = CrudTest::begin(scene, objects, spec)?;
+    test.update("", change)?;
+    test.patch("", STRATEGIC, change, &Value::Null)?;
+    test.end()
 }
 
-fn classes(scene: &Scene) -> Result<()> {
+fn classes(scene: &CaseContext) -> Result<()> {
     let spec = |expression: &str| json!({"selectors": [{"cel": {"expression": expression}}]});
-    plain(
+    run_crud(
         scene,
         &scene.global(RESOURCE, "DeviceClass"),
         spec("false"),
@@ -171,9 +179,9 @@ fn classes(scene: &Scene) -> Result<()> {
 }
 
 /// Of a node that is not there, at first without devices.
-fn slices(scene: &Scene) -> Result<()> {
+fn slices(scene: &CaseContext) -> Result<()> {
     let spec = json!({"driver": "absent.example.com", "nodeName": "absent", "pool": {"name": "all", "generation": 1, "resourceSliceCount": 1}});
-    plain(
+    run_crud(
         scene,
         &scene.global(RESOURCE, "ResourceSlice"),
         spec,
@@ -190,9 +198,9 @@ fn label() -> Value {
     json!({"metadata": {"labels": {LABEL: "changed"}}})
 }
 
-fn templates(scene: &Scene) -> Result<()> {
+fn templates(scene: &CaseContext) -> Result<()> {
     let spec = json!({"metadata": {}, "spec": claim_spec()});
-    plain(
+    run_crud(
         scene,
         &scene.local(RESOURCE, "ResourceClaimTemplate"),
         spec,
@@ -200,12 +208,12 @@ fn templates(scene: &Scene) -> Result<()> {
     )
 }
 
-fn claims(scene: &Scene) -> Result<()> {
-    let mut trial = Trial::begin(scene, &scene.local(RESOURCE, "ResourceClaim"), claim_spec())?;
+fn claims(scene: &CaseContext) -> Result<()> {
+    let mut test = CrudTest::begin(scene, &scene.local(RESOURCE, "ResourceClaim"), claim_spec())?;
     // To have been given nothing is an allocation, too.
     let allocated = json!({"status": {"allocation": {}}});
-    trial.update("", &label())?;
-    trial.update("/status", &allocated)?;
+    test.update("", &label())?;
+    test.update("/status", &allocated)?;
     let changes = [
         (
             "",
@@ -219,9 +227,9 @@ fn claims(scene: &Scene) -> Result<()> {
         ),
     ];
     for (subresource, change, steps) in &changes {
-        for media_type in [STRATEGIC, APPLY, MERGE, STEPS] {
-            trial.patch(subresource, media_type, change, steps)?;
+        for media_type in [STRATEGIC, APPLY, MERGE, JSON_PATCH] {
+            test.patch(subresource, media_type, change, steps)?;
         }
     }
-    trial.end()
+    test.end()
 }

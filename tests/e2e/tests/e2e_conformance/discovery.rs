@@ -3,31 +3,31 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{Objects, among, holds, items, text, until, with};
-use crate::{Case, Scene};
+use crate::objects::{Objects, expect_fields, find_item, items, text, until, with};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
         "AggregatedDiscovery should support raw aggregated discovery endpoint Accept headers",
-        |scene| built_in(scene, WHOLE),
+        |scene| built_in(scene, AGGREGATED),
     ),
     (
         "AggregatedDiscovery should support aggregated discovery interface",
-        |scene| built_in(scene, ANY),
+        |scene| built_in(scene, CLIENT_GO_ACCEPT),
     ),
     (
         "AggregatedDiscovery should support raw aggregated discovery request for CRDs",
-        |scene| defined(scene, WHOLE),
+        |scene| custom_resource(scene, AGGREGATED),
     ),
     (
         "AggregatedDiscovery should support aggregated discovery interface for CRDs",
-        |scene| defined(scene, ANY),
+        |scene| custom_resource(scene, CLIENT_GO_ACCEPT),
     ),
 ];
 
-const WHOLE: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 /// What Go's client for discovery accepts. It tells by the answer's media type which form it has got.
-const ANY: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
+const CLIENT_GO_ACCEPT: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
     application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList,application/json";
 
 const RESOURCES: &str = "/v1/namespaces
@@ -51,15 +51,18 @@ scheduling.k8s.io/v1/priorityclasses
 storage.k8s.io/v1/csinodes";
 
 /// `group/version/resource` of all that a client can use: it skips stale versions, and resources without a kind.
-fn all(scene: &Scene, accept: &str) -> Result<Vec<String>> {
+fn all(scene: &CaseContext, accept: &str) -> Result<Vec<String>> {
     let mut all = Vec::new();
     for root in ["/api", "/apis"] {
         let (media_type, bytes) =
             scene
                 .wire
                 .bytes(&format!("GET {root}?timeout=32s"), accept, None)?;
-        let says = |part: &str| media_type.split(';').any(|it| it.trim() == part);
-        ensure!(WHOLE.split(';').all(says), "{root} is {media_type}");
+        let has_parameter = |part: &str| media_type.split(';').any(|it| it.trim() == part);
+        ensure!(
+            AGGREGATED.split(';').all(has_parameter),
+            "{root} is {media_type}"
+        );
         let document: Value = serde_json::from_slice(&bytes)?;
         for group in items(&document["items"]) {
             let fresh = |version: &&Value| version["freshness"] != "Stale";
@@ -76,7 +79,7 @@ fn all(scene: &Scene, accept: &str) -> Result<Vec<String>> {
     Ok(all)
 }
 
-fn built_in(scene: &Scene, accept: &str) -> Result<()> {
+fn built_in(scene: &CaseContext, accept: &str) -> Result<()> {
     let all = all(scene, accept)?;
     let missing: Vec<&str> = RESOURCES
         .lines()
@@ -87,7 +90,7 @@ fn built_in(scene: &Scene, accept: &str) -> Result<()> {
 }
 
 /// Defines a kind in a group of the case's own, which it answers.
-pub fn define(scene: &Scene, kind: &str, spec: Value) -> Result<String> {
+pub fn create_crd(scene: &CaseContext, kind: &str, spec: Value) -> Result<String> {
     let (group, singular) = (
         format!("{}.example.com", scene.namespace),
         kind.to_lowercase(),
@@ -97,16 +100,15 @@ pub fn define(scene: &Scene, kind: &str, spec: Value) -> Result<String> {
         spec,
         json!({"group": group, "scope": "Namespaced", "names": names}),
     );
-    let definitions = scene.global("apiextensions.k8s.io/v1", "CustomResourceDefinition");
-    definitions
-        .create(json!({"metadata": {"name": format!("{singular}s.{group}")}, "spec": spec}))?;
+    let crds = scene.global("apiextensions.k8s.io/v1", "CustomResourceDefinition");
+    crds.create(json!({"metadata": {"name": format!("{singular}s.{group}")}, "spec": spec}))?;
     Ok(group)
 }
 
 /// A kind need not begin with a capital.
-fn defined(scene: &Scene, accept: &str) -> Result<()> {
+fn custom_resource(scene: &CaseContext, accept: &str) -> Result<()> {
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
-    let group = define(
+    let group = create_crd(
         scene,
         "thing",
         json!({"versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}),
@@ -120,9 +122,9 @@ fn defined(scene: &Scene, accept: &str) -> Result<()> {
     };
     is_announced(true)?;
     let things = scene.local(&format!("{group}/v1"), "thing").dynamic();
-    let mut watch = things.watch_on("")?;
+    let mut watch = things.watch_from_list("")?;
     things.create(json!({"metadata": {"name": "first"}, "anything": "goes"}))?;
-    crate::objects::sees(&mut watch, "ADDED", &json!({"anything": "goes"}))?;
+    crate::objects::expect_event(&mut watch, "ADDED", &json!({"anything": "goes"}))?;
     scene
         .global("apiextensions.k8s.io/v1", "CustomResourceDefinition")
         .delete(&format!("things.{group}"))?;
@@ -130,26 +132,26 @@ fn defined(scene: &Scene, accept: &str) -> Result<()> {
 }
 
 /// The three documents of the older form lead to a resource; each of `parts` is a subresource, or empty for itself.
-pub fn is_announced(objects: &Objects, parts: &[&str]) -> Result<()> {
+pub fn expect_in_discovery(objects: &Objects, parts: &[&str]) -> Result<()> {
     let get = |path: &str| {
         objects
             .wire
-            .ask(&format!("GET /apis{path}"), crate::wire::JSON, None)
+            .request(&format!("GET /apis{path}"), crate::wire::JSON, None)
     };
     let (group, version) = objects.api_version.split_once('/').context("no group")?;
     let version = json!({"version": version});
-    among(
-        &among(&get("")?["groups"], &json!({"name": group}))?["versions"],
+    find_item(
+        &find_item(&get("")?["groups"], &json!({"name": group}))?["versions"],
         &version,
     )?;
-    among(&get(&format!("/{group}"))?["versions"], &version)?;
+    find_item(&get(&format!("/{group}"))?["versions"], &version)?;
     let resources = get(&format!("/{}", objects.api_version))?;
-    holds(
+    expect_fields(
         &resources,
         &json!({"kind": "APIResourceList", "groupVersion": objects.api_version}),
     )?;
     for part in parts {
-        among(
+        find_item(
             &resources["resources"],
             &json!({"name": format!("{}{part}", objects.plural())}),
         )?;

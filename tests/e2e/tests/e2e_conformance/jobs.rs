@@ -3,9 +3,9 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{MERGE, Objects, condition, holds, items, name, with};
-use crate::scene::IDLE;
-use crate::{Case, Scene};
+use crate::context::IDLE;
+use crate::objects::{MERGE, Objects, condition, expect_fields, items, name, with};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -45,19 +45,19 @@ pub const CASES: &[Case] = &[
 
 const ODD_FAIL: &str = "exit $((JOB_COMPLETION_INDEX % 2))";
 
-fn jobs<'a>(scene: &'a Scene) -> Objects<'a> {
+fn jobs<'a>(scene: &'a CaseContext) -> Objects<'a> {
     scene.local("batch/v1", "Job")
 }
 
 /// Two pods at a time, with indexes, unless `spec` says otherwise.
-fn job(scene: &Scene, script: &str, spec: Value) -> Value {
+fn job(scene: &CaseContext, script: &str, spec: Value) -> Value {
     let pod = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": [scene.container("main", script)]});
     let usual = json!({"parallelism": 2, "completionMode": "Indexed", "manualSelector": false, "template": {"spec": pod}});
     json!({"metadata": {"name": "work"}, "spec": with(usual, spec)})
 }
 
 /// Has all pods of a job run on one node, with a folder /notes that outlasts them.
-fn with_notes(scene: &Scene, mut job: Value) -> Value {
+fn with_shared_directory(scene: &CaseContext, mut job: Value) -> Value {
     let folder = scene.cluster.scratch().join(&scene.namespace);
     let pod = &mut job["spec"]["template"]["spec"];
     pod["nodeSelector"] = json!({"kubernetes.io/hostname": "node-1"});
@@ -68,13 +68,13 @@ fn with_notes(scene: &Scene, mut job: Value) -> Value {
 }
 
 /// The job's status at the moment that it is seen to have ended so.
-fn ends(scene: &Scene, how: &str, reason: &str) -> Result<Value> {
+fn wait_for_finish(scene: &CaseContext, how: &str, reason: &str) -> Result<Value> {
     let interim = if how == "Failed" {
         "FailureTarget"
     } else {
         "SuccessCriteriaMet"
     };
-    let mut job = jobs(scene).when("work", &|job| {
+    let mut job = jobs(scene).wait_for("work", &|job| {
         condition(job, &json!({"type": how, "status": "True"}))
     })?;
     for type_ in [interim, how] {
@@ -83,7 +83,7 @@ fn ends(scene: &Scene, how: &str, reason: &str) -> Result<Value> {
             &json!({"type": type_, "status": "True", "reason": reason}),
         )?;
     }
-    holds(
+    expect_fields(
         &job["status"],
         &json!({"active": null, "ready": 0, "terminating": 0}),
     )?;
@@ -94,114 +94,131 @@ fn on_exit_code_1(action: &str) -> Value {
     json!({"rules": [{"action": action, "onExitCodes": {"operator": "In", "values": [1]}}]})
 }
 
-fn exit_code(scene: &Scene) -> Result<()> {
+fn exit_code(scene: &CaseContext) -> Result<()> {
     let script = "[ -e /notes/tried ] && exit 0; : > /notes/tried; exit 1";
     let spec = json!({"completionMode": "NonIndexed", "completions": 4, "backoffLimit": 6, "podFailurePolicy": on_exit_code_1("FailJob")});
-    jobs(scene).create(with_notes(scene, job(scene, script, spec)))?;
-    ends(scene, "Failed", "PodFailurePolicy").map(drop)
+    jobs(scene).create(with_shared_directory(scene, job(scene, script, spec)))?;
+    wait_for_finish(scene, "Failed", "PodFailurePolicy").map(drop)
 }
 
 /// Three pods are evicted where two failures are allowed.
-fn disruptions(scene: &Scene) -> Result<()> {
+fn disruptions(scene: &CaseContext) -> Result<()> {
     let note = "/notes/$JOB_COMPLETION_INDEX";
     let script = format!("[ -e {note} ] && exit 0; : > {note}; sleep 100000");
     let rule = json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]});
     let spec = json!({"parallelism": 3, "completions": 3, "backoffLimit": 2, "podFailurePolicy": {"rules": [rule]}});
-    let mut job = with_notes(scene, job(scene, &script, spec));
+    let mut job = with_shared_directory(scene, job(scene, &script, spec));
     job["spec"]["template"]["spec"]["containers"][0]["readinessProbe"] =
         json!({"periodSeconds": 1, "exec": {"command": ["/bin/sh", "-c", format!("cat {note}")]}});
     jobs(scene).create(job)?;
-    jobs(scene).when("work", &|job| holds(&job["status"], &json!({"ready": 3})))?;
+    jobs(scene).wait_for("work", &|job| {
+        expect_fields(&job["status"], &json!({"ready": 3}))
+    })?;
     let pods = scene.core("Pod");
     let running = pods.get("?fieldSelector=status.phase%3DRunning")?;
-    holds(&running, &json!({"items": [{}, {}, {}]}))?;
+    expect_fields(&running, &json!({"items": [{}, {}, {}]}))?;
     let running = items(&running["items"]);
     for pod in running.iter().map(name) {
         let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod, "namespace": scene.namespace}});
         pods.send("POST", &format!("{pod}/eviction"), eviction)?;
     }
-    running.iter().try_for_each(|pod| pods.loses(name(pod)))?;
-    holds(
-        &ends(scene, "Complete", "CompletionsReached")?,
+    running
+        .iter()
+        .try_for_each(|pod| pods.wait_for_deletion(name(pod)))?;
+    expect_fields(
+        &wait_for_finish(scene, "Complete", "CompletionsReached")?,
         &json!({"succeeded": 3, "failed": null}),
     )
 }
 
-fn every_index(scene: &Scene) -> Result<()> {
+fn every_index(scene: &CaseContext) -> Result<()> {
     jobs(scene).create(job(
         scene,
         ODD_FAIL,
         json!({"completions": 4, "backoffLimitPerIndex": 1}),
     ))?;
-    let wanted =
+    let expected =
         json!({"failedIndexes": "1,3", "completedIndexes": "0,2", "failed": 4, "succeeded": 2});
-    holds(&ends(scene, "Failed", "FailedIndexes")?, &wanted)
+    expect_fields(
+        &wait_for_finish(scene, "Failed", "FailedIndexes")?,
+        &expected,
+    )
 }
 
-fn fail_index(scene: &Scene) -> Result<()> {
+fn fail_index(scene: &CaseContext) -> Result<()> {
     let spec = json!({"completions": 2, "backoffLimitPerIndex": 1, "podFailurePolicy": on_exit_code_1("FailIndex")});
     jobs(scene).create(job(scene, ODD_FAIL, spec))?;
-    let wanted =
+    let expected =
         json!({"failedIndexes": "1", "completedIndexes": "0", "failed": 1, "succeeded": 1});
-    holds(&ends(scene, "Failed", "FailedIndexes")?, &wanted)
+    expect_fields(
+        &wait_for_finish(scene, "Failed", "FailedIndexes")?,
+        &expected,
+    )
 }
 
-fn too_many_failed(scene: &Scene) -> Result<()> {
+fn too_many_failed(scene: &CaseContext) -> Result<()> {
     let spec = json!({"parallelism": 1, "completions": 4, "backoffLimitPerIndex": 0, "maxFailedIndexes": 0});
     jobs(scene).create(job(scene, "exit 1", spec))?;
-    holds(
-        &ends(scene, "Failed", "MaxFailedIndexesExceeded")?,
+    expect_fields(
+        &wait_for_finish(scene, "Failed", "MaxFailedIndexesExceeded")?,
         &json!({"failedIndexes": "0", "failed": 1}),
     )
 }
 
-fn all_succeed(scene: &Scene) -> Result<()> {
+fn all_succeed(scene: &CaseContext) -> Result<()> {
     let spec = json!({"completions": 2, "backoffLimit": 6, "successPolicy": {"rules": [{"succeededCount": 2}]}});
     jobs(scene).create(job(scene, "exit 0", spec))?;
-    holds(
-        &ends(scene, "Complete", "SuccessPolicy")?,
+    expect_fields(
+        &wait_for_finish(scene, "Complete", "SuccessPolicy")?,
         &json!({"succeeded": 2, "failed": null}),
     )
 }
 
-fn enough_succeed(scene: &Scene) -> Result<()> {
+fn enough_succeed(scene: &CaseContext) -> Result<()> {
     first_suffices(scene, json!({"succeededCount": 1}), i32::MAX)
 }
 
-fn named_succeed(scene: &Scene) -> Result<()> {
+fn named_succeed(scene: &CaseContext) -> Result<()> {
     first_suffices(scene, json!({"succeededIndexes": "0"}), 6)
 }
 
 /// The index 1 fails and keeps its place, so that no later one is begun before the first has succeeded.
-fn first_suffices(scene: &Scene, rule: Value, backoff_limit: i32) -> Result<()> {
+fn first_suffices(scene: &CaseContext, rule: Value, backoff_limit: i32) -> Result<()> {
     let spec = json!({"completions": 5, "backoffLimit": backoff_limit, "successPolicy": {"rules": [rule]}});
     jobs(scene).create(job(scene, ODD_FAIL, spec))?;
-    holds(
-        &ends(scene, "Complete", "SuccessPolicy")?,
+    expect_fields(
+        &wait_for_finish(scene, "Complete", "SuccessPolicy")?,
         &json!({"succeeded": 1, "completedIndexes": "0"}),
     )
 }
 
 /// A condition of somebody else's outlasts what the controller writes.
-fn status(scene: &Scene) -> Result<()> {
+fn status(scene: &CaseContext) -> Result<()> {
     let jobs = jobs(scene);
     let spec = json!({"completionMode": "NonIndexed", "completions": 4});
-    let made = jobs.create(job(scene, IDLE, spec))?;
-    jobs.when("work", &|job| holds(&job["status"], &json!({"ready": 2})))?;
+    let created = jobs.create(job(scene, IDLE, spec))?;
+    jobs.wait_for("work", &|job| {
+        expect_fields(&job["status"], &json!({"ready": 2}))
+    })?;
     let own = |time: &str| json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "lastTransitionTime": time}]}});
     let first = own("2026-01-01T10:00:00Z");
     let patch = with(
         first.clone(),
         json!({"metadata": {"annotations": {"seen": "true"}}}),
     );
-    jobs.amend(&made, "/status", MERGE, &patch)?;
+    jobs.patch_and_verify(&created, "/status", MERGE, &patch)?;
     jobs.patch("work", MERGE, &json!({"spec": {"parallelism": 1}}))?;
-    holds(
-        &jobs.when("work", &|job| holds(&job["status"], &json!({"active": 1})))?,
+    expect_fields(
+        &jobs.wait_for("work", &|job| {
+            expect_fields(&job["status"], &json!({"active": 1}))
+        })?,
         &first,
     )?;
     jobs.set("work/status", &own("2026-01-01T11:00:00Z"))?;
     let read = jobs.dynamic().get("work/status")?;
-    ensure!(read["metadata"]["uid"] == made["metadata"]["uid"], "{read}");
+    ensure!(
+        read["metadata"]["uid"] == created["metadata"]["uid"],
+        "{read}"
+    );
     Ok(())
 }

@@ -3,8 +3,8 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{Objects, STRATEGIC, holds, labelled, name, until};
-use crate::{Case, Scene};
+use crate::objects::{Objects, STRATEGIC, expect_fields, labelled, name, until};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -15,40 +15,46 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Patches a label in, and finds the object by it. Answers the selector.
-pub fn label_by_patch(objects: &Objects, made: &Value, media_type: &str) -> Result<String> {
-    let name = name(made);
-    holds(
+pub fn label_by_patch(objects: &Objects, created: &Value, media_type: &str) -> Result<String> {
+    let name = name(created);
+    expect_fields(
         &objects.get(name)?["metadata"],
-        &json!({"name": name, "uid": made["metadata"]["uid"]}),
+        &json!({"name": name, "uid": created["metadata"]["uid"]}),
     )?;
-    objects.amend(
-        made,
+    objects.patch_and_verify(
+        created,
         "",
         media_type,
         &json!({"metadata": {"labels": {name: "patched"}}}),
     )?;
     let selector = format!("{name}=patched");
-    objects.has(&selector, 1)?;
+    objects.expect_count(&selector, 1)?;
     Ok(selector)
 }
 
 /// The same by an update; it is found among those of all namespaces.
-pub fn label_by_update(objects: &Objects, made: &Value) -> Result<String> {
-    let name = name(made);
+pub fn label_by_update(objects: &Objects, created: &Value) -> Result<String> {
+    let name = name(created);
     objects.set(name, &json!({"metadata": {"labels": {name: "updated"}}}))?;
     let selector = format!("{name}=updated");
-    objects.everywhere().has(&selector, 1)?;
+    objects.all_namespaces().expect_count(&selector, 1)?;
     Ok(selector)
 }
 
 /// Deletes by a name or a query, until nothing has the label.
 pub fn remove(objects: &Objects, what: &str, selector: &str) -> Result<()> {
     objects.delete(what)?;
-    until(&format!("{what} is gone"), &|| objects.has(selector, 0))
+    until(&format!("{what} is gone"), &|| {
+        objects.expect_count(selector, 0)
+    })
 }
 
 /// A first object is patched and deleted by its name, a second one is updated and deleted with its collection.
-pub fn twice(objects: &Objects, object: &dyn Fn(&str) -> Value, media_type: &str) -> Result<()> {
+pub fn run_lifecycle(
+    objects: &Objects,
+    object: &dyn Fn(&str) -> Value,
+    media_type: &str,
+) -> Result<()> {
     let first = objects.create(object("first"))?;
     remove(
         objects,
@@ -60,20 +66,20 @@ pub fn twice(objects: &Objects, object: &dyn Fn(&str) -> Value, media_type: &str
 }
 
 /// No machine stands behind it.
-fn node(scene: &Scene) -> Result<()> {
+fn node(scene: &CaseContext) -> Result<()> {
     let nodes = scene.global("v1", "Node");
     let ready = json!({"type": "Ready", "status": "True", "reason": "Said", "message": "so its maker says"});
-    let made = nodes.create(
+    let created = nodes.create(
         json!({"metadata": {"name": scene.namespace}, "spec": {"unschedulable": true},
         "status": {"phase": "Running", "conditions": [ready]}}),
     )?;
-    label_by_patch(&nodes, &made, STRATEGIC)?;
-    label_by_update(&nodes, &made)?;
-    nodes.delete(name(&made))?;
-    nodes.loses(name(&made))
+    label_by_patch(&nodes, &created, STRATEGIC)?;
+    label_by_update(&nodes, &created)?;
+    nodes.delete(name(&created))?;
+    nodes.wait_for_deletion(name(&created))
 }
 
-fn config_map(scene: &Scene) -> Result<()> {
+fn config_map(scene: &CaseContext) -> Result<()> {
     let maps = scene.core("ConfigMap");
     let map = |data: &Value| json!({"metadata": {"name": "settings", "namespace": scene.namespace}, "data": data});
     maps.create(map(&json!({"one": "1", "two": "2"})))?;

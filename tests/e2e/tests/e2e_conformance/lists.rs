@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{Objects, holds, items, name, refused, revision, sees, text, until, with};
+use crate::objects::{
+    Objects, expect_error, expect_event, expect_fields, items, name, revision, text, until, with,
+};
 use crate::webhooks::Webhook;
 use crate::wire::escaped;
-use crate::{Case, Scene};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -23,7 +25,7 @@ pub const CASES: &[Case] = &[
 
 pub const LONG_CASES: &[Case] = &[(
     "Servers with support for API chunking should support continue listing from the last key if the original version has been compacted away, though the list is inconsistent",
-    pages_of_a_forgotten_list,
+    pages_after_compaction,
 )];
 
 const COUNT: usize = 400;
@@ -32,7 +34,7 @@ fn numbered(number: usize) -> String {
     format!("number-{number:04}")
 }
 
-fn templates<'a>(scene: &'a Scene) -> Result<Objects<'a>> {
+fn templates<'a>(scene: &'a CaseContext) -> Result<Objects<'a>> {
     let templates = scene.core("PodTemplate");
     let template = json!({"spec": {"containers": [{"name": "main", "image": scene.image}]}});
     // The order of a list is that of names, not of writes.
@@ -47,7 +49,12 @@ fn page(templates: &Objects, limit: usize, token: &str) -> Result<Value> {
 }
 
 /// Reads on from a token behind which `seen` objects lie. Answers the one revision of all pages.
-fn to_the_end(templates: &Objects, limit: usize, token: &str, mut seen: usize) -> Result<u128> {
+fn read_remaining_pages(
+    templates: &Objects,
+    limit: usize,
+    token: &str,
+    mut seen: usize,
+) -> Result<u128> {
     let (mut token, mut revisions) = (token.to_owned(), BTreeSet::new());
     while seen < COUNT {
         let page = page(templates, limit, &token)?;
@@ -58,7 +65,7 @@ fn to_the_end(templates: &Objects, limit: usize, token: &str, mut seen: usize) -
             "after {seen}: {names:?}"
         );
         let metadata = &page["metadata"];
-        holds(
+        expect_fields(
             metadata,
             &json!({"remainingItemCount": (end < COUNT).then_some(COUNT - end)}),
         )?;
@@ -76,26 +83,26 @@ fn to_the_end(templates: &Objects, limit: usize, token: &str, mut seen: usize) -
     revisions.pop_first().context("no page")
 }
 
-fn pages(scene: &Scene) -> Result<()> {
+fn pages(scene: &CaseContext) -> Result<()> {
     let templates = templates(scene)?;
     for limit in [17, 17, 17, COUNT + 1] {
-        to_the_end(&templates, limit, "", 0)?;
+        read_remaining_pages(&templates, limit, "", 0)?;
     }
     Ok(())
 }
 
-fn pages_of_a_forgotten_list(scene: &Scene) -> Result<()> {
+fn pages_after_compaction(scene: &CaseContext) -> Result<()> {
     let (templates, limit) = (templates(scene)?, COUNT / 10);
     let first = page(&templates, limit, "")?;
-    holds(
+    expect_fields(
         &first["metadata"],
         &json!({"remainingItemCount": COUNT - limit}),
     )?;
     let status = until("the list is forgotten", &|| {
         let second = page(&templates, limit, text(&first["metadata"]["continue"]));
-        refused(second.map(|_| "the second page".into()), 410, "Expired")
+        expect_error(second.map(|_| "the second page".into()), 410, "Expired")
     })?;
-    let later = to_the_end(
+    let later = read_remaining_pages(
         &templates,
         limit,
         text(&status["metadata"]["continue"]),
@@ -109,7 +116,7 @@ fn pages_of_a_forgotten_list(scene: &Scene) -> Result<()> {
 }
 
 /// v1, which is stored, has `hostPort`; v2 has `host` and `port`.
-fn converted(review: &Value) -> Value {
+fn conversion_response(review: &Value) -> Value {
     let version = &review["desiredAPIVersion"];
     let convert = |object: &Value| {
         let mut new =
@@ -127,8 +134,8 @@ fn converted(review: &Value) -> Value {
     json!({"result": {"status": "Success"}, "convertedObjects": objects})
 }
 
-fn by_fields(scene: &Scene) -> Result<()> {
-    let webhook = Webhook::start(scene, converted)?;
+fn by_fields(scene: &CaseContext) -> Result<()> {
+    let webhook = Webhook::start(scene, conversion_response)?;
     let version = |name: &str, fields: &[&str]| {
         let strings = fields
             .iter()
@@ -142,7 +149,7 @@ fn by_fields(scene: &Scene) -> Result<()> {
     };
     let conversion =
         json!({"clientConfig": webhook.client, "conversionReviewVersions": ["v1", "v1beta1"]});
-    let group = crate::discovery::define(
+    let group = crate::discovery::create_crd(
         scene,
         "Target",
         json!({
@@ -169,7 +176,7 @@ fn by_fields(scene: &Scene) -> Result<()> {
     for (objects, query, names) in &views {
         watches.extend([
             (objects.watch(query)?, *names),
-            (objects.inform(query)?, *names),
+            (objects.streaming_list(query)?, *names),
         ]);
     }
     v2.create(with(named("a"), json!({"host": "near", "port": "80"})))?;
@@ -177,7 +184,7 @@ fn by_fields(scene: &Scene) -> Result<()> {
     v2.create(with(named("c"), json!({"host": "far"})))?;
     for (objects, query, names) in &views {
         let wanted: Vec<Value> = names.iter().map(|name| named(name)).collect();
-        holds(&objects.get(query)?["items"], &json!(wanted)).context(query.clone())?;
+        expect_fields(&objects.get(query)?["items"], &json!(wanted)).context(query.clone())?;
     }
     // One is deleted, and one is no longer selected: to watches that is the same.
     v2.send(
@@ -187,13 +194,13 @@ fn by_fields(scene: &Scene) -> Result<()> {
     )?;
     v2.set("b", &json!({"host": "far"}))?;
     for (objects, query, _) in &views {
-        holds(&objects.get(query)?["items"], &json!([])).context(query.clone())?;
+        expect_fields(&objects.get(query)?["items"], &json!([])).context(query.clone())?;
     }
-    v2.has("", 2)?;
+    v2.expect_count("", 2)?;
     for (mut watch, names) in watches {
         for type_ in ["ADDED", "DELETED"] {
             for name in names {
-                sees(&mut watch, type_, &named(name))?;
+                expect_event(&mut watch, type_, &named(name))?;
             }
         }
     }

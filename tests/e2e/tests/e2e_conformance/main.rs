@@ -5,6 +5,7 @@
 //! cluster and run at once, each in a namespace of its own. `TRIREME_CASES=text` runs those whose titles contain the text.
 
 mod accounts;
+mod context;
 mod devices;
 mod discovery;
 mod jobs;
@@ -16,7 +17,6 @@ mod operations;
 mod pods;
 mod policies;
 mod resizes;
-mod scene;
 mod storage;
 mod traffic;
 mod webhooks;
@@ -28,18 +28,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Registry, Rest};
 
-use scene::Scene;
+use context::CaseContext;
 use wire::Wire;
 
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 /// Most of them wait most of the time; more would take the processors from the nodes' heartbeats.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// A title, and what holds its behaviour.
-type Case = (&'static str, fn(&Scene) -> Result<()>);
+type Case = (&'static str, fn(&CaseContext) -> Result<()>);
 
 #[test]
-fn what_conformance_has_come_to_require() -> Result<()> {
+fn conformance_since_1_28() -> Result<()> {
     // Those that wait longest begin first.
     let areas = [
         jobs::CASES,
@@ -62,7 +62,7 @@ fn what_conformance_has_come_to_require() -> Result<()> {
 
 #[test]
 #[ignore = "waits for the history to be forgotten, and for 500 writes one after the other"]
-fn what_conformance_has_come_to_require_and_takes_long() -> Result<()> {
+fn slow_conformance_since_1_28() -> Result<()> {
     let areas = [pods::LONG_CASES, lists::LONG_CASES];
     run(&areas.concat(), &[("TRIREME_HISTORY_SECONDS", "30")])
 }
@@ -92,7 +92,7 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
     let cases: Vec<&Case> = cases.iter().filter(|it| it.0.contains(&wanted)).collect();
     let (begun, passed) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let one = |number: usize, case: &Case| {
-        let scene = Scene {
+        let scene = CaseContext {
             wire: Wire::new(&rest)?,
             cluster: &cluster,
             namespace: format!("case-{number}"),
@@ -109,7 +109,7 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
                 // It may have been what the case was about.
                 scene
                     .global("v1", "Namespace")
-                    .lacks(&scene.namespace)
+                    .expect_not_found(&scene.namespace)
                     .context(error)
             })
     };
@@ -129,7 +129,7 @@ fn run(cases: &[Case], environment: &[(&str, &str)]) -> Result<()> {
         }
     };
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENCY {
             scope.spawn(work);
         }
     });

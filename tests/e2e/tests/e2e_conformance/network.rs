@@ -4,9 +4,10 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::objects::{
-    MERGE, Objects, STRATEGIC, among, holds, items, labelled, name, sees, until, with,
+    MERGE, Objects, STRATEGIC, expect_event, expect_fields, find_item, items, labelled, name,
+    until, with,
 };
-use crate::{Case, Scene};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -19,15 +20,15 @@ pub const CASES: &[Case] = &[
     ),
     (
         "EndpointSlice should create and delete EndpointSlices for a Service with a selector that matches no pods",
-        slices_of_nothing,
+        slices_without_pods,
     ),
     (
         "EndpointsController should create and delete Endpoints for a Service with a selector that matches no pods",
-        endpoints_of_nothing,
+        endpoints_without_pods,
     ),
     (
         "Endpoints should test the lifecycle of an Endpoint",
-        endpoints_by_hand,
+        manual_endpoints,
     ),
     (
         "Services should complete a service status lifecycle",
@@ -35,15 +36,15 @@ pub const CASES: &[Case] = &[
     ),
     (
         "API Server should provide secure master service",
-        own_service,
+        kubernetes_service,
     ),
     (
         "API Server should have Endpoints and EndpointSlices pointing to API Server",
-        own_endpoints,
+        kubernetes_endpoints,
     ),
     (
         "ServiceCIDR and IPAddress API should support ServiceCIDR API operations",
-        ranges,
+        service_cidrs,
     ),
     (
         "ServiceCIDR and IPAddress API should support IPAddress API operations",
@@ -51,7 +52,7 @@ pub const CASES: &[Case] = &[
     ),
 ];
 
-pub fn slices<'a>(scene: &'a Scene) -> Objects<'a> {
+pub fn slices<'a>(scene: &'a CaseContext) -> Objects<'a> {
     scene.local("discovery.k8s.io/v1", "EndpointSlice")
 }
 
@@ -59,17 +60,17 @@ pub fn of_service(service: &str) -> String {
     format!("kubernetes.io/service-name={service}")
 }
 
-pub fn service(scene: &Scene, name: &str, spec: Value) -> Result<Value> {
+pub fn service(scene: &CaseContext, name: &str, spec: Value) -> Result<Value> {
     scene
         .core("Service")
         .create(json!({"metadata": {"name": name}, "spec": spec}))
 }
 
 /// A Service's name, and the pods and ports that it must lead to.
-type Leads = (&'static str, Vec<(Value, u16)>);
+type ServiceTargets = (&'static str, Vec<(Value, u16)>);
 
 /// Two pods that give one name to different ports, a Service that has a number, and one that has the name.
-fn numbered_and_named(scene: &Scene) -> Result<[Leads; 2]> {
+fn numbered_and_named(scene: &CaseContext) -> Result<[ServiceTargets; 2]> {
     let pods = [
         ("one", json!([{"name": "web", "containerPort": 3000}])),
         (
@@ -111,7 +112,7 @@ fn has_parts(
         let metadata = &pod["metadata"];
         let reference = json!({"kind": "Pod", "namespace": metadata["namespace"], "name": metadata["name"], "uid": metadata["uid"]});
         let ports = json!({"ports": [{"name": "http", "port": port, "protocol": "TCP"}]});
-        among(
+        find_item(
             parts,
             &with(part(&pod["status"]["podIP"], reference), ports),
         )?;
@@ -123,7 +124,7 @@ fn has_parts(
     Ok(())
 }
 
-fn slices_of_pods(scene: &Scene) -> Result<()> {
+fn slices_of_pods(scene: &CaseContext) -> Result<()> {
     let slices = slices(scene);
     for (service, targets) in numbered_and_named(scene)? {
         let complete = || {
@@ -145,9 +146,9 @@ fn slices_of_pods(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-fn endpoints_of_pods(scene: &Scene) -> Result<()> {
+fn endpoints_of_pods(scene: &CaseContext) -> Result<()> {
     for (service, targets) in numbered_and_named(scene)? {
-        scene.core("Endpoints").when(service, &|endpoints| {
+        scene.core("Endpoints").wait_for(service, &|endpoints| {
             has_parts(
                 &endpoints["subsets"],
                 &targets,
@@ -158,7 +159,7 @@ fn endpoints_of_pods(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-fn service_of_nothing(scene: &Scene) -> Result<Value> {
+fn service_without_pods(scene: &CaseContext) -> Result<Value> {
     service(
         scene,
         "empty",
@@ -166,72 +167,72 @@ fn service_of_nothing(scene: &Scene) -> Result<Value> {
     )
 }
 
-fn slices_of_nothing(scene: &Scene) -> Result<()> {
+fn slices_without_pods(scene: &CaseContext) -> Result<()> {
     let (slices, selector) = (slices(scene), of_service("empty"));
-    service_of_nothing(scene)?;
-    until("there is a slice", &|| slices.has(&selector, 1))?;
+    service_without_pods(scene)?;
+    until("there is a slice", &|| slices.expect_count(&selector, 1))?;
     let labels =
         json!({"endpointslice.kubernetes.io/managed-by": "endpointslice-controller.k8s.io"});
     for slice in slices.list(&selector)? {
-        holds(&slice["metadata"]["labels"], &labels)?;
+        expect_fields(&slice["metadata"]["labels"], &labels)?;
         ensure!(items(&slice["endpoints"]).is_empty(), "{slice}");
     }
     scene.core("Service").delete("empty")?;
-    until("the slice is gone", &|| slices.has(&selector, 0))
+    until("the slice is gone", &|| slices.expect_count(&selector, 0))
 }
 
-fn endpoints_of_nothing(scene: &Scene) -> Result<()> {
-    service_of_nothing(scene)?;
+fn endpoints_without_pods(scene: &CaseContext) -> Result<()> {
+    service_without_pods(scene)?;
     scene
         .core("Endpoints")
-        .when("empty", &|it| holds(it, &json!({"subsets": null})))?;
+        .wait_for("empty", &|it| expect_fields(it, &json!({"subsets": null})))?;
     scene.core("Service").delete("empty")?;
-    scene.core("Endpoints").loses("empty")
+    scene.core("Endpoints").wait_for_deletion("empty")
 }
 
 /// Of no Service, so nothing is ever sent to their addresses.
-fn endpoints_by_hand(scene: &Scene) -> Result<()> {
+fn manual_endpoints(scene: &CaseContext) -> Result<()> {
     let (endpoints, selector) = (scene.core("Endpoints"), "kept=by-hand");
     let subsets = |address: &str, name: &str, port: u16| json!({"subsets": [{"addresses": [{"ip": address}], "ports": [{"name": name, "port": port}]}]});
     let stage = |stage: &str| json!({"metadata": {"name": "own", "labels": {"kept": "by-hand", "stage": stage}}});
-    let mut watch = endpoints.watch_on(selector)?;
-    let made = endpoints.create(with(stage("made"), subsets("192.0.2.24", "http", 80)))?;
-    sees(&mut watch, "ADDED", &stage("made"))?;
-    endpoints.everywhere().has(selector, 1)?;
+    let mut watch = endpoints.watch_from_list(selector)?;
+    let created = endpoints.create(with(stage("made"), subsets("192.0.2.24", "http", 80)))?;
+    expect_event(&mut watch, "ADDED", &stage("made"))?;
+    endpoints.all_namespaces().expect_count(selector, 1)?;
     endpoints.set("own", &stage("updated"))?;
-    sees(&mut watch, "MODIFIED", &stage("updated"))?;
+    expect_event(&mut watch, "MODIFIED", &stage("updated"))?;
     let patch = with(stage("patched"), subsets("192.0.2.25", "other", 8080));
-    endpoints.amend(&made, "", STRATEGIC, &patch)?;
-    sees(&mut watch, "MODIFIED", &patch)?;
-    holds(&endpoints.get("own")?, &patch)?;
+    endpoints.patch_and_verify(&created, "", STRATEGIC, &patch)?;
+    expect_event(&mut watch, "MODIFIED", &patch)?;
+    expect_fields(&endpoints.get("own")?, &patch)?;
     endpoints.delete(&labelled(selector))?;
-    sees(&mut watch, "DELETED", &stage("patched"))?;
-    endpoints.lacks("own")
+    expect_event(&mut watch, "DELETED", &stage("patched"))?;
+    endpoints.expect_not_found("own")
 }
 
 /// Of a load balancer that is somebody else's. A condition of a Service may lack its time.
-fn status(scene: &Scene) -> Result<()> {
+fn status(scene: &CaseContext) -> Result<()> {
     let services = scene.core("Service");
-    let mut watch = services.watch_on("")?;
+    let mut watch = services.watch_from_list("")?;
     let spec = json!({"type": "LoadBalancer", "loadBalancerClass": "example.com/other", "ports": [{"name": "http", "port": 80}]});
-    let made = service(scene, "balanced", spec)?;
-    sees(&mut watch, "ADDED", &json!({}))?;
-    holds(
+    let created = service(scene, "balanced", spec)?;
+    expect_event(&mut watch, "ADDED", &json!({}))?;
+    expect_fields(
         &services.dynamic().get("balanced/status")?,
         &json!({"kind": "Service"}),
     )?;
     let address = json!({"metadata": {"annotations": {"seen": "true"}}, "status": {"loadBalancer": {"ingress": [{"ip": "203.0.113.1"}]}}});
-    services.amend(&made, "/status", MERGE, &address)?;
-    sees(&mut watch, "MODIFIED", &address)?;
+    services.patch_and_verify(&created, "/status", MERGE, &address)?;
+    expect_event(&mut watch, "MODIFIED", &address)?;
     let own = json!({"status": {"conditions": [{"type": "Reviewed", "status": "True", "reason": "Said", "message": "by a client"}]}});
     services.set("balanced/status", &own)?;
-    sees(&mut watch, "MODIFIED", &with(address, own))?;
+    expect_event(&mut watch, "MODIFIED", &with(address, own))?;
     // As Go writes a Service that has nothing but a label.
     let label = json!({"metadata": {"labels": {"stage": "patched"}}, "spec": {}, "status": {"loadBalancer": {}}});
-    services.amend(&made, "", STRATEGIC, &label)?;
-    sees(&mut watch, "MODIFIED", &label)?;
+    services.patch_and_verify(&created, "", STRATEGIC, &label)?;
+    expect_event(&mut watch, "MODIFIED", &label)?;
     services.delete("balanced")?;
-    sees(&mut watch, "DELETED", &label).map(drop)
+    expect_event(&mut watch, "DELETED", &label).map(drop)
 }
 
 fn in_default(objects: Objects<'_>) -> Objects<'_> {
@@ -241,42 +242,42 @@ fn in_default(objects: Objects<'_>) -> Objects<'_> {
     }
 }
 
-fn own_service(scene: &Scene) -> Result<()> {
+fn kubernetes_service(scene: &CaseContext) -> Result<()> {
     let service = in_default(scene.core("Service")).get("kubernetes")?;
-    holds(
+    expect_fields(
         &service["spec"],
         &json!({"ports": [{"name": "https", "port": 443}]}),
     )
 }
 
-fn own_endpoints(scene: &Scene) -> Result<()> {
+fn kubernetes_endpoints(scene: &CaseContext) -> Result<()> {
     let address = &scene.cluster.machine("server-1")?["address"];
     let endpoints = in_default(scene.core("Endpoints")).get("kubernetes")?;
-    holds(
+    expect_fields(
         &endpoints,
         &json!({"subsets": [{"addresses": [{"ip": address}], "ports": [{"port": 6443}]}]}),
     )?;
     let slices = in_default(slices(scene)).list(&of_service("kubernetes"))?;
-    holds(
+    expect_fields(
         &json!(slices),
         &json!([{"addressType": "IPv4", "endpoints": [{"addresses": [address]}], "ports": [{"port": 6443}]}]),
     )
 }
 
-fn ranges(scene: &Scene) -> Result<()> {
+fn service_cidrs(scene: &CaseContext) -> Result<()> {
     let ranges = scene.global("networking.k8s.io/v1", "ServiceCIDR");
     let own = json!({"metadata": {"name": "kubernetes", "uid": ranges.get("kubernetes")?["metadata"]["uid"]}});
     let typed = with(
         own.clone(),
         json!({"apiVersion": ranges.api_version, "kind": ranges.kind}),
     );
-    holds(&ranges.dynamic().get("kubernetes/status")?, &typed)?;
-    among(&ranges.get("")?["items"], &own)?;
-    sees(&mut ranges.watch("?")?, "ADDED", &own).map(drop)
+    expect_fields(&ranges.dynamic().get("kubernetes/status")?, &typed)?;
+    find_item(&ranges.get("")?["items"], &own)?;
+    expect_event(&mut ranges.watch("?")?, "ADDED", &own).map(drop)
 }
 
 /// Neither is an address that a Service could have.
-fn addresses(scene: &Scene) -> Result<()> {
+fn addresses(scene: &CaseContext) -> Result<()> {
     let addresses = scene.global("networking.k8s.io/v1", "IPAddress");
     let parent = json!({"group": "example", "resource": "things", "namespace": "elsewhere", "name": "thing"});
     let make = |name: &str, sort: &str| {
@@ -287,17 +288,17 @@ fn addresses(scene: &Scene) -> Result<()> {
         make("fe80::42:1:2:3", "link")?,
     );
     let note = |key: &str| json!({"metadata": {"annotations": {key: "true"}}});
-    addresses.amend(&broadcast, "", MERGE, &note("patched"))?;
+    addresses.patch_and_verify(&broadcast, "", MERGE, &note("patched"))?;
     addresses.set(name(&broadcast), &note("updated"))?;
-    addresses.has("sort=broadcast", 1)?;
-    sees(
+    addresses.expect_count("sort=broadcast", 1)?;
+    expect_event(
         &mut addresses.watch(&labelled("sort=broadcast"))?,
         "ADDED",
         &with(note("patched"), note("updated")),
     )?;
     addresses.delete(name(&broadcast))?;
-    addresses.lacks(name(&broadcast))?;
+    addresses.expect_not_found(name(&broadcast))?;
     addresses.get(name(&link))?;
     addresses.delete(&labelled("sort=link"))?;
-    addresses.has("sort=link", 0)
+    addresses.expect_count("sort=link", 0)
 }

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
-use crate::PATIENCE;
-use crate::wire::{Answer, JSON, PROTOBUF, Refusal, Wire, escaped};
+use crate::TIMEOUT;
+use crate::wire::{JSON, PROTOBUF, StatusError, StreamingResponse, Wire, escaped};
 
 pub const MERGE: &str = "application/merge-patch+json";
 pub const STRATEGIC: &str = "application/strategic-merge-patch+json";
-pub const STEPS: &str = "application/json-patch+json";
+pub const JSON_PATCH: &str = "application/json-patch+json";
 pub const APPLY: &str = "application/apply-patch+yaml";
 
 /// Between looks; a dozen cases look at once.
-const LOOK_PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Clone)]
 pub struct Objects<'a> {
@@ -36,7 +36,7 @@ impl<'a> Objects<'a> {
     }
 
     /// The same of all namespaces.
-    pub fn everywhere(&self) -> Objects<'a> {
+    pub fn all_namespaces(&self) -> Objects<'a> {
         Objects {
             namespace: None,
             ..self.clone()
@@ -80,9 +80,9 @@ impl<'a> Objects<'a> {
         }
     }
 
-    fn ask(&self, method: &str, rest: &str, body: Option<(&str, &Value)>) -> Result<Value> {
+    fn request(&self, method: &str, rest: &str, body: Option<(&str, &Value)>) -> Result<Value> {
         let line = format!("{method} {}", self.path(rest));
-        self.wire.ask(&line, self.accept(), body)
+        self.wire.request(&line, self.accept(), body)
     }
 
     /// Sends an object, which is of this kind unless it says otherwise.
@@ -91,26 +91,26 @@ impl<'a> Objects<'a> {
             object["apiVersion"] = self.api_version.as_str().into();
             object["kind"] = self.kind.into();
         }
-        self.ask(method, rest, Some((self.media_type, &object)))
+        self.request(method, rest, Some((self.media_type, &object)))
     }
 
     pub fn create(&self, object: Value) -> Result<Value> {
-        let made = self.send("POST", "", object)?;
-        revision(&made)?;
-        Ok(made)
+        let created = self.send("POST", "", object)?;
+        revision(&created)?;
+        Ok(created)
     }
 
     pub fn get(&self, rest: &str) -> Result<Value> {
-        self.ask("GET", rest, None)
+        self.request("GET", rest, None)
     }
 
     pub fn list(&self, selector: &str) -> Result<Vec<Value>> {
         Ok(items(&self.get(&labelled(selector))?["items"]).to_vec())
     }
 
-    pub fn has(&self, selector: &str, count: usize) -> Result<()> {
-        let found = self.list(selector)?;
-        let names: Vec<&str> = found.iter().map(name).collect();
+    pub fn expect_count(&self, selector: &str, count: usize) -> Result<()> {
+        let actual = self.list(selector)?;
+        let names: Vec<&str> = actual.iter().map(name).collect();
         ensure!(
             names.len() == count,
             "{count} of {} were to be there: {names:?}",
@@ -120,11 +120,11 @@ impl<'a> Objects<'a> {
     }
 
     pub fn patch(&self, rest: &str, media_type: &str, patch: &Value) -> Result<Value> {
-        self.ask("PATCH", rest, Some((media_type, patch)))
+        self.request("PATCH", rest, Some((media_type, patch)))
     }
 
     /// A patch that shows in its answer, whose revision is later than that of `before`.
-    pub fn amend(
+    pub fn patch_and_verify(
         &self,
         before: &Value,
         subresource: &str,
@@ -132,7 +132,7 @@ impl<'a> Objects<'a> {
         patch: &Value,
     ) -> Result<Value> {
         let after = self.patch(&format!("{}{subresource}", name(before)), media_type, patch)?;
-        holds(&after, patch)?;
+        expect_fields(&after, patch)?;
         ensure!(
             revision(before)? < revision(&after)?,
             "no later than before: {after}"
@@ -147,7 +147,7 @@ impl<'a> Objects<'a> {
             let mut object = self.get(rest.split('/').next().unwrap_or(rest))?;
             change(&mut object);
             match self.send("PUT", rest, object) {
-                Err(error) if code(&error) == Some(409) && begin.elapsed() < PATIENCE => {}
+                Err(error) if code(&error) == Some(409) && begin.elapsed() < TIMEOUT => {}
                 written => return written,
             }
         }
@@ -156,7 +156,7 @@ impl<'a> Objects<'a> {
     /// An update that sets these fields, which then show in its answer.
     pub fn set(&self, rest: &str, fields: &Value) -> Result<Value> {
         let after = self.update(rest, &|object| merge(object, fields))?;
-        holds(&after, fields)?;
+        expect_fields(&after, fields)?;
         Ok(after)
     }
 
@@ -174,44 +174,44 @@ impl<'a> Objects<'a> {
         )
     }
 
-    pub fn lacks(&self, name: &str) -> Result<()> {
-        refused(self.get(name), 404, "NotFound").map(drop)
+    pub fn expect_not_found(&self, name: &str) -> Result<()> {
+        expect_error(self.get(name), 404, "NotFound").map(drop)
     }
 
-    pub fn loses(&self, name: &str) -> Result<()> {
-        until(&format!("{name} is gone"), &|| self.lacks(name))
+    pub fn wait_for_deletion(&self, name: &str) -> Result<()> {
+        until(&format!("{name} is gone"), &|| self.expect_not_found(name))
     }
 
     /// The object, once it passes.
-    pub fn when(&self, name: &str, passes: &dyn Fn(&Value) -> Result<()>) -> Result<Value> {
+    pub fn wait_for(&self, name: &str, passes: &dyn Fn(&Value) -> Result<()>) -> Result<Value> {
         until(&format!("{} {name}", self.kind), &|| {
             let object = self.get(name)?;
             passes(&object).map(|()| object)
         })
     }
 
-    pub fn watch(&self, query: &str) -> Result<Answer> {
+    pub fn watch(&self, query: &str) -> Result<StreamingResponse> {
         let path = self.path(&format!("{query}&watch=true"));
-        self.wire.follow(&path, self.accept())
+        self.wire.open_stream(&path, self.accept())
     }
 
     /// A watch of what happens after a list.
-    pub fn watch_on(&self, selector: &str) -> Result<Answer> {
+    pub fn watch_from_list(&self, selector: &str) -> Result<StreamingResponse> {
         let query = labelled(selector);
         let after = revision(&self.get(&query)?)?;
         self.watch(&format!("{query}&resourceVersion={after}"))
     }
 
     /// A watch as informers begin it, with what there is and a bookmark behind that. There must be nothing yet.
-    pub fn inform(&self, query: &str) -> Result<Answer> {
+    pub fn streaming_list(&self, query: &str) -> Result<StreamingResponse> {
         let mut watch = self.watch(&format!(
             "{query}&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan&sendInitialEvents=true&timeout=7m0s&timeoutSeconds=420"
         ))?;
-        let (type_, mark) = watch.event()?;
-        ensure!(type_ == "BOOKMARK", "{type_} {mark}");
+        let (type_, bookmark) = watch.event()?;
+        ensure!(type_ == "BOOKMARK", "{type_} {bookmark}");
         let annotations = json!({"k8s.io/initial-events-end": "true"});
-        holds(
-            &mark,
+        expect_fields(
+            &bookmark,
             &json!({"kind": self.kind, "metadata": {"annotations": annotations}}),
         )?;
         Ok(watch)
@@ -223,7 +223,7 @@ pub fn labelled(selector: &str) -> String {
 }
 
 /// The next event that is no bookmark.
-pub fn next(watch: &mut Answer) -> Result<(String, Value)> {
+pub fn next(watch: &mut StreamingResponse) -> Result<(String, Value)> {
     loop {
         let (type_, object) = watch.event().context("waiting for an event")?;
         if type_ != "BOOKMARK" {
@@ -233,76 +233,85 @@ pub fn next(watch: &mut Answer) -> Result<(String, Value)> {
 }
 
 /// Follows a watch to an event of this type with these fields. Nothing but changes may come before it.
-pub fn sees(watch: &mut Answer, wanted: &str, fields: &Value) -> Result<Value> {
+pub fn expect_event(
+    watch: &mut StreamingResponse,
+    expected: &str,
+    fields: &Value,
+) -> Result<Value> {
     loop {
         let (type_, object) = next(watch)?;
-        if type_ == wanted && holds(&object, fields).is_ok() {
+        if type_ == expected && expect_fields(&object, fields).is_ok() {
             return Ok(object);
         }
         ensure!(
             type_ == "MODIFIED",
-            "{wanted} with {fields} was to come, not {type_} {object}"
+            "{expected} with {fields} was to come, not {type_} {object}"
         );
     }
 }
 
-pub fn until<T>(what: &str, look: &dyn Fn() -> Result<T>) -> Result<T> {
-    let pausing = || look().inspect_err(|_| std::thread::sleep(LOOK_PAUSE));
-    Ok(e2e::eventually(what, PATIENCE, pausing)?.0)
+pub fn until<T>(what: &str, check: &dyn Fn() -> Result<T>) -> Result<T> {
+    let pausing = || check().inspect_err(|_| std::thread::sleep(POLL_INTERVAL));
+    Ok(e2e::eventually(what, TIMEOUT, pausing)?.0)
 }
 
 fn code(error: &anyhow::Error) -> Option<u16> {
-    error.downcast_ref::<Refusal>().map(|refusal| refusal.code)
+    error
+        .downcast_ref::<StatusError>()
+        .map(|refusal| refusal.code)
 }
 
 /// The Status of a request that had to fail so.
-pub fn refused(outcome: Result<Value>, wanted: u16, reason: &str) -> Result<Value> {
+pub fn expect_error(outcome: Result<Value>, expected: u16, reason: &str) -> Result<Value> {
     let error = match outcome {
-        Ok(answer) => bail!("{wanted} {reason} was to be the answer, not {answer}"),
+        Ok(response) => bail!("{expected} {reason} was to be the answer, not {response}"),
         Err(error) => error,
     };
-    match error.downcast_ref::<Refusal>() {
-        Some(it) if it.code == wanted && it.status["reason"] == reason => Ok(it.status.clone()),
-        _ => Err(error.context(format!("{wanted} {reason} was to be the answer"))),
+    match error.downcast_ref::<StatusError>() {
+        Some(it) if it.code == expected && it.status["reason"] == reason => Ok(it.status.clone()),
+        _ => Err(error.context(format!("{expected} {reason} was to be the answer"))),
     }
 }
 
 /// Requires the fields of `wanted`; others may be there. Lists have as many items, and `null` is what must be absent.
-pub fn holds(found: &Value, wanted: &Value) -> Result<()> {
-    fn agree(found: &Value, wanted: &Value) -> bool {
-        match (found, wanted) {
-            (Value::Object(_), Value::Object(fields)) => {
-                fields.iter().all(|(key, value)| agree(&found[key], value))
+pub fn expect_fields(actual: &Value, expected: &Value) -> Result<()> {
+    fn is_subset(actual: &Value, expected: &Value) -> bool {
+        match (actual, expected) {
+            (Value::Object(_), Value::Object(fields)) => fields
+                .iter()
+                .all(|(key, value)| is_subset(&actual[key], value)),
+            (Value::Array(actual), Value::Array(expected)) => {
+                actual.len() == expected.len()
+                    && actual.iter().zip(expected).all(|(a, b)| is_subset(a, b))
             }
-            (Value::Array(found), Value::Array(wanted)) => {
-                found.len() == wanted.len() && found.iter().zip(wanted).all(|(a, b)| agree(a, b))
-            }
-            _ => found == wanted,
+            _ => actual == expected,
         }
     }
     ensure!(
-        agree(found, wanted),
-        "{wanted} was wanted of {}",
-        shown(found)
+        is_subset(actual, expected),
+        "{expected} was wanted of {}",
+        without_managed_fields(actual)
     );
     Ok(())
 }
 
 /// The first item of a list that has these fields.
-pub fn among<'a>(list: &'a Value, wanted: &Value) -> Result<&'a Value> {
-    let found = items(list).iter().find(|it| holds(it, wanted).is_ok());
-    found.with_context(|| format!("{wanted} is not among {list}"))
+pub fn find_item<'a>(list: &'a Value, expected: &Value) -> Result<&'a Value> {
+    let actual = items(list)
+        .iter()
+        .find(|it| expect_fields(it, expected).is_ok());
+    actual.with_context(|| format!("{expected} is not among {list}"))
 }
 
-pub fn condition(object: &Value, wanted: &Value) -> Result<()> {
+pub fn condition(object: &Value, expected: &Value) -> Result<()> {
     let status = &object["status"];
-    let found = among(&status["conditions"], wanted);
-    found
+    let actual = find_item(&status["conditions"], expected);
+    actual
         .map(drop)
         .with_context(|| format!("the status is {status}"))
 }
 
-fn shown(object: &Value) -> Value {
+fn without_managed_fields(object: &Value) -> Value {
     let mut object = object.clone();
     if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");

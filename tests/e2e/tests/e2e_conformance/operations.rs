@@ -3,9 +3,11 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use crate::objects::{MERGE, Objects, condition, holds, items, labelled, name, sees, with};
-use crate::policies::{ADMISSION, deployments, replicas_become};
-use crate::{Case, Scene};
+use crate::objects::{
+    MERGE, Objects, condition, expect_event, expect_fields, items, labelled, name, with,
+};
+use crate::policies::{ADMISSION, deployments, set_replicas_mutation};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -38,36 +40,36 @@ const FLOWCONTROL: &str = "flowcontrol.apiserver.k8s.io/v1";
 
 /// `specs` are what three objects are made with, what a patch changes in one of them, and what an update does. `more` is done to
 /// that one before all are deleted.
-fn operate(
-    scene: &Scene,
+fn run_operations(
+    scene: &CaseContext,
     objects: &Objects,
     specs: [Value; 3],
     more: fn(&Objects, &Value) -> Result<()>,
 ) -> Result<()> {
-    crate::discovery::is_announced(objects, &[""])?;
+    crate::discovery::expect_in_discovery(objects, &[""])?;
     let ([first, patched, updated], selector) = (specs, &scene.namespace);
     let object = json!({"metadata": {"generateName": format!("{selector}-"), "labels": {selector: "its"}}, "spec": first});
     objects.create(object.clone())?;
     objects.create(object.clone())?;
-    let made = objects.create(object)?;
-    holds(
-        &objects.get(name(&made))?["metadata"],
-        &json!({"uid": made["metadata"]["uid"]}),
+    let created = objects.create(object)?;
+    expect_fields(
+        &objects.get(name(&created))?["metadata"],
+        &json!({"uid": created["metadata"]["uid"]}),
     )?;
-    objects.has(selector, 3)?;
-    let mut watch = objects.watch_on(selector)?;
+    objects.expect_count(selector, 3)?;
+    let mut watch = objects.watch_from_list(selector)?;
     let change = |note: &str, spec: Value| json!({"metadata": {"annotations": {note: "true"}}, "spec": spec});
     let (patched, updated) = (change("patched", patched), change("updated", updated));
-    objects.amend(&made, "", MERGE, &patched)?;
-    objects.set(name(&made), &updated)?;
-    sees(&mut watch, "MODIFIED", &patched)?;
-    sees(&mut watch, "MODIFIED", &updated)?;
-    more(objects, &made)?;
-    objects.delete(name(&made))?;
-    objects.lacks(name(&made))?;
-    objects.has(selector, 2)?;
+    objects.patch_and_verify(&created, "", MERGE, &patched)?;
+    objects.set(name(&created), &updated)?;
+    expect_event(&mut watch, "MODIFIED", &patched)?;
+    expect_event(&mut watch, "MODIFIED", &updated)?;
+    more(objects, &created)?;
+    objects.delete(name(&created))?;
+    objects.expect_not_found(name(&created))?;
+    objects.expect_count(selector, 2)?;
     objects.delete(&labelled(selector))?;
-    objects.has(selector, 0)
+    objects.expect_count(selector, 0)
 }
 
 fn no_status(_: &Objects, _: &Value) -> Result<()> {
@@ -75,19 +77,19 @@ fn no_status(_: &Objects, _: &Value) -> Result<()> {
 }
 
 /// The status is read, and given conditions of a client's own, with `fields`, by a patch and by an update.
-fn status(objects: &Objects, made: &Value, fields: &Value) -> Result<()> {
-    crate::discovery::is_announced(objects, &["/status"])?;
-    let path = format!("{}/status", name(made));
-    let itself = json!({"apiVersion": objects.api_version, "kind": objects.kind, "metadata": {"uid": made["metadata"]["uid"]}});
-    holds(&objects.dynamic().get(&path)?, &itself)?;
+fn status(objects: &Objects, created: &Value, fields: &Value) -> Result<()> {
+    crate::discovery::expect_in_discovery(objects, &["/status"])?;
+    let path = format!("{}/status", name(created));
+    let itself = json!({"apiVersion": objects.api_version, "kind": objects.kind, "metadata": {"uid": created["metadata"]["uid"]}});
+    expect_fields(&objects.dynamic().get(&path)?, &itself)?;
     let own = |type_: &str| {
         with(
             json!({"type": type_, "status": "False", "reason": "said"}),
             fields.clone(),
         )
     };
-    objects.amend(
-        made,
+    objects.patch_and_verify(
+        created,
         "/status",
         MERGE,
         &json!({"status": {"conditions": [own("Patched")]}}),
@@ -99,60 +101,60 @@ fn status(objects: &Objects, made: &Value, fields: &Value) -> Result<()> {
     condition(&updated, &own("Updated"))
 }
 
-fn fairness_status(objects: &Objects, made: &Value) -> Result<()> {
-    status(objects, made, &json!({}))
+fn flowcontrol_status(objects: &Objects, created: &Value) -> Result<()> {
+    status(objects, created, &json!({}))
 }
 
-fn flow_schemas(scene: &Scene) -> Result<()> {
+fn flow_schemas(scene: &CaseContext) -> Result<()> {
     let rule = json!({"subjects": [{"kind": "User", "user": {"name": "nobody"}}], "nonResourceRules": [{"verbs": ["*"], "nonResourceURLs": ["*"]}]});
     let rest = json!({"priorityLevelConfiguration": {"name": "global-default"}, "distinguisherMethod": {"type": "ByUser"}, "rules": [rule]});
     let [first, patched, updated] = [10000, 9999, 9000].map(|it| json!({"matchingPrecedence": it}));
-    operate(
+    run_operations(
         scene,
         &scene.global(FLOWCONTROL, "FlowSchema"),
         [with(first, rest), patched, updated],
-        fairness_status,
+        flowcontrol_status,
     )
 }
 
-fn priority_levels(scene: &Scene) -> Result<()> {
+fn priority_levels(scene: &CaseContext) -> Result<()> {
     let rest = json!({"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}});
     let [first, patched, updated] =
         [2, 4, 6].map(|it| json!({"limited": {"nominalConcurrencyShares": it}}));
-    operate(
+    run_operations(
         scene,
         &scene.global(FLOWCONTROL, "PriorityLevelConfiguration"),
         [with(first, rest), patched, updated],
-        fairness_status,
+        flowcontrol_status,
     )
 }
 
-fn validating_policies(scene: &Scene) -> Result<()> {
+fn validating_policies(scene: &CaseContext) -> Result<()> {
     let first = json!({"matchConstraints": deployments(), "validations": [{"expression": "object.spec.replicas <= 100"}]});
     let specs = [
         first,
         json!({"failurePolicy": "Ignore"}),
         json!({"failurePolicy": "Fail"}),
     ];
-    operate(
+    run_operations(
         scene,
         &scene.global(ADMISSION, "ValidatingAdmissionPolicy"),
         specs,
-        |objects, made| {
+        |objects, created| {
             status(
                 objects,
-                made,
+                created,
                 &json!({"message": "by a client", "lastTransitionTime": "2026-01-01T10:00:00Z"}),
             )
         },
     )
 }
 
-fn validating_bindings(scene: &Scene) -> Result<()> {
+fn validating_bindings(scene: &CaseContext) -> Result<()> {
     let [first, patched, updated] =
         ["Deny", "Warn", "Deny"].map(|it| json!({"validationActions": [it]}));
     let first = with(first, json!({"policyName": "absent.example.com"}));
-    operate(
+    run_operations(
         scene,
         &scene.global(ADMISSION, "ValidatingAdmissionPolicyBinding"),
         [first, patched, updated],
@@ -160,14 +162,14 @@ fn validating_bindings(scene: &Scene) -> Result<()> {
     )
 }
 
-fn mutating_policies(scene: &Scene) -> Result<()> {
+fn mutating_policies(scene: &CaseContext) -> Result<()> {
     let [first, patched, updated] =
         ["Never", "IfNeeded", "Never"].map(|it| json!({"reinvocationPolicy": it}));
     let first = with(
         first,
-        json!({"matchConstraints": deployments(), "mutations": [replicas_become(100)]}),
+        json!({"matchConstraints": deployments(), "mutations": [set_replicas_mutation(100)]}),
     );
-    operate(
+    run_operations(
         scene,
         &scene.global(ADMISSION, "MutatingAdmissionPolicy"),
         [first, patched, updated],
@@ -175,10 +177,10 @@ fn mutating_policies(scene: &Scene) -> Result<()> {
     )
 }
 
-fn mutating_bindings(scene: &Scene) -> Result<()> {
+fn mutating_bindings(scene: &CaseContext) -> Result<()> {
     let specs = ["absent", "another", "absent"]
         .map(|it| json!({"policyName": format!("{it}.example.com")}));
-    operate(
+    run_operations(
         scene,
         &scene.global(ADMISSION, "MutatingAdmissionPolicyBinding"),
         specs,

@@ -5,8 +5,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::objects::{STRATEGIC, condition, holds, items, sees, text, with};
-use crate::{Case, Scene};
+use crate::objects::{STRATEGIC, condition, expect_event, expect_fields, items, text, with};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -19,7 +19,7 @@ pub const CASES: &[Case] = &[
     ),
     (
         "OrderedNamespaceDeletion namespace deletion should delete pod first",
-        pods_go_first,
+        pods_are_deleted_first,
     ),
     (
         "SchedulerPreemption validates pod disruption condition is added to the preempted pod",
@@ -50,18 +50,18 @@ pub const LONG_CASES: &[Case] = &[(
 
 const FINALIZER: &str = "example.com/held";
 
-fn is_at(scene: &Scene, generation: u32) -> Result<()> {
+fn expect_generation(scene: &CaseContext, generation: u32) -> Result<()> {
     let pods = scene.core("Pod");
-    holds(
+    expect_fields(
         &pods.get("counted")?["metadata"],
         &json!({"generation": generation}),
     )?;
     let observed = json!({"observedGeneration": generation});
-    pods.when("counted", &|pod| holds(&pod["status"], &observed))
+    pods.wait_for("counted", &|pod| expect_fields(&pod["status"], &observed))
         .map(drop)
 }
 
-fn generations(scene: &Scene) -> Result<()> {
+fn generations(scene: &CaseContext) -> Result<()> {
     let first = json!({"spec": {"initContainers": [{"name": "first", "image": scene.image}]}});
     scene.start(with(scene.pod("counted", json!({})), first))?;
     // In the place of those that admission has added.
@@ -84,41 +84,41 @@ fn generations(scene: &Scene) -> Result<()> {
     ];
     for (generation, change) in changes {
         scene.core("Pod").update("counted", change)?;
-        is_at(scene, generation)?;
+        expect_generation(scene, generation)?;
     }
     Ok(())
 }
 
-fn many_generations(scene: &Scene) -> Result<()> {
+fn many_generations(scene: &CaseContext) -> Result<()> {
     let deadline = |seconds: u32| json!({"spec": {"activeDeadlineSeconds": seconds}});
     scene.start(with(scene.pod("counted", json!({})), deadline(5000)))?;
     for count in 1..500 {
         scene.core("Pod").set("counted", &deadline(5000 - count))?;
     }
-    is_at(scene, 500)
+    expect_generation(scene, 500)
 }
 
-fn last_generation(scene: &Scene) -> Result<()> {
+fn last_generation(scene: &CaseContext) -> Result<()> {
     // It does not heed the request to end, so it is there to be read.
     let pod = scene.pod("counted", json!({"command": ["sleep", "100000"]}));
     scene.start(with(pod, json!({"metadata": {"generation": 100}})))?;
-    is_at(scene, 1)?;
+    expect_generation(scene, 1)?;
     let pods = scene.core("Pod");
     let line = format!("DELETE {}", pods.path("counted?gracePeriodSeconds=600"));
-    let answer = scene.wire.ask(&line, crate::wire::PROTOBUF, None)?;
-    holds(
-        &answer,
+    let response = scene.wire.request(&line, crate::wire::PROTOBUF, None)?;
+    expect_fields(
+        &response,
         &json!({"kind": "Pod", "metadata": {"generation": 2}}),
     )?;
-    holds(&pods.get("counted")?["metadata"], &json!({"generation": 2}))?;
+    expect_fields(&pods.get("counted")?["metadata"], &json!({"generation": 2}))?;
     pods.delete("counted?gracePeriodSeconds=1").map(drop)
 }
 
-fn held(pod: Value) -> Value {
+fn with_finalizer(pod: Value) -> Value {
     with(pod, json!({"metadata": {"finalizers": [FINALIZER]}}))
 }
 
-fn is_leaving(pod: &Value) -> Result<()> {
+fn expect_terminating(pod: &Value) -> Result<()> {
     ensure!(
         pod["metadata"]["deletionTimestamp"].is_string(),
         "it is not being deleted"
@@ -126,37 +126,37 @@ fn is_leaving(pod: &Value) -> Result<()> {
     Ok(())
 }
 
-fn release(scene: &Scene, pod: &str) -> Result<()> {
+fn remove_finalizer(scene: &CaseContext, pod: &str) -> Result<()> {
     let pods = scene.core("Pod");
     pods.update(pod, &|pod| pod["metadata"]["finalizers"] = json!([]))?;
-    pods.loses(pod)
+    pods.wait_for_deletion(pod)
 }
 
-fn pods_go_first(scene: &Scene) -> Result<()> {
+fn pods_are_deleted_first(scene: &CaseContext) -> Result<()> {
     let (namespaces, maps) = (scene.global("v1", "Namespace"), scene.core("ConfigMap"));
-    scene.start(held(scene.pod("first", json!({}))))?;
+    scene.start(with_finalizer(scene.pod("first", json!({}))))?;
     maps.create(json!({"metadata": {"name": "later"}, "data": {"a": "b"}}))?;
     namespaces.delete(&scene.namespace)?;
-    namespaces.when(&scene.namespace, &|namespace| {
-        holds(&namespace["status"], &json!({"phase": "Terminating"}))?;
+    namespaces.wait_for(&scene.namespace, &|namespace| {
+        expect_fields(&namespace["status"], &json!({"phase": "Terminating"}))?;
         condition(
             namespace,
             &json!({"type": "NamespaceDeletionContentFailure"}),
         )
     })?;
-    scene.core("Pod").when("first", &is_leaving)?;
-    holds(
+    scene.core("Pod").wait_for("first", &expect_terminating)?;
+    expect_fields(
         &maps.get("later")?["metadata"],
         &json!({"deletionTimestamp": null}),
     )?;
-    release(scene, "first")?;
-    namespaces.loses(&scene.namespace)
+    remove_finalizer(scene, "first")?;
+    namespaces.wait_for_deletion(&scene.namespace)
 }
 
 /// Two pods want the one piece of something that a node has.
-fn preempted(scene: &Scene) -> Result<()> {
-    let piece = json!({"example.com/piece": "1"});
-    let offer = json!({"status": {"capacity": piece, "allocatable": piece}});
+fn preempted(scene: &CaseContext) -> Result<()> {
+    let resource = json!({"example.com/piece": "1"});
+    let offer = json!({"status": {"capacity": resource, "allocatable": resource}});
     scene
         .global("v1", "Node")
         .patch("node-1/status", STRATEGIC, &offer)?;
@@ -169,7 +169,7 @@ fn preempted(scene: &Scene) -> Result<()> {
         classes.create(json!({"metadata": {"name": class}, "value": priority}))?;
         let pod = scene.pod(
             name,
-            json!({"resources": {"requests": piece, "limits": piece}}),
+            json!({"resources": {"requests": resource, "limits": resource}}),
         );
         Ok(with(
             pod,
@@ -177,27 +177,27 @@ fn preempted(scene: &Scene) -> Result<()> {
         ))
     };
     let pods = scene.core("Pod");
-    scene.start(held(pod("low", 1)?))?;
+    scene.start(with_finalizer(pod("low", 1)?))?;
     let mut watch = pods.watch("?fieldSelector=metadata.name%3Dlow")?;
-    sees(&mut watch, "ADDED", &json!({}))?;
+    expect_event(&mut watch, "ADDED", &json!({}))?;
     pods.create(pod("high", 1000)?)?;
     // From the moment that it is to go until it has ended.
-    let why =
+    let disruption =
         json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
     loop {
-        let victim = sees(&mut watch, "MODIFIED", &json!({}))?;
-        if is_leaving(&victim).is_ok() {
-            condition(&victim, &why)?;
+        let victim = expect_event(&mut watch, "MODIFIED", &json!({}))?;
+        if expect_terminating(&victim).is_ok() {
+            condition(&victim, &disruption)?;
         }
         if victim["status"]["phase"] != "Running" {
             break;
         }
     }
-    release(scene, "low")?;
+    remove_finalizer(scene, "low")?;
     scene.ready("high").map(drop)
 }
 
-fn image_volume(scene: &Scene) -> Result<()> {
+fn image_volume(scene: &CaseContext) -> Result<()> {
     let pod = scene.pod(
         "reader",
         json!({"volumeMounts": [{"name": "other", "mountPath": "/volume"}]}),
@@ -213,7 +213,7 @@ fn image_volume(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-fn host_addresses(scene: &Scene) -> Result<()> {
+fn host_addresses(scene: &CaseContext) -> Result<()> {
     let from = |name: &str, path: &str| json!({"name": name, "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": path}}});
     let container = json!({"env": [from("ONE", "status.hostIP"), from("ALL", "status.hostIPs")]});
     scene.environment(container, &|pod| {
@@ -229,7 +229,12 @@ fn host_addresses(scene: &Scene) -> Result<()> {
 }
 
 /// Names of variables may have every printable character but `=`.
-fn prefixes(scene: &Scene, kind: &str, reference: &str, written: fn(&str) -> String) -> Result<()> {
+fn prefixes(
+    scene: &CaseContext,
+    kind: &str,
+    reference: &str,
+    written: fn(&str) -> String,
+) -> Result<()> {
     const PREFIXES: [&str; 5] = ["", "1-", "$_-", "ABC_", "#@!"];
     let data = json!({"key-1": written("one"), "key-2": written("two")});
     scene

@@ -3,8 +3,8 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use crate::objects::{holds, refused, until, with};
-use crate::{Case, Scene};
+use crate::objects::{expect_error, expect_fields, until, with};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -20,7 +20,7 @@ pub const CASES: &[Case] = &[
         |scene| {
             mutated(
                 scene,
-                replicas_become(1337),
+                set_replicas_mutation(1337),
                 &json!({"spec": {"replicas": 1337}}),
             )
         },
@@ -41,12 +41,12 @@ fn mutation(expression: &str) -> Value {
     json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}})
 }
 
-pub fn replicas_become(count: u32) -> Value {
+pub fn set_replicas_mutation(count: u32) -> Value {
     mutation(&format!("Object{{spec: Object.spec{{replicas: {count}}}}}"))
 }
 
 /// Puts a policy in force for the Deployments of the case's namespace.
-fn enact(scene: &Scene, kind: &str, policy: Value, binding: Value) -> Result<()> {
+fn create_policy(scene: &CaseContext, kind: &str, policy: Value, binding: Value) -> Result<()> {
     let (name, here) = (
         format!("{}.example.com", scene.namespace),
         json!({"namespaceSelector": scene.selector()}),
@@ -67,49 +67,49 @@ fn enact(scene: &Scene, kind: &str, policy: Value, binding: Value) -> Result<()>
 }
 
 /// Makes a Deployment or a ReplicaSet, and deletes it at once. None of its pods takes room from other cases.
-fn attempt(scene: &Scene, kind: &str, replicas: u32) -> Result<Value> {
+fn attempt(scene: &CaseContext, kind: &str, replicas: u32) -> Result<Value> {
     let (objects, labels) = (scene.local("apps/v1", kind), json!({"app": kind}));
     let pod = json!({"schedulingGates": [{"name": "example.com/never"}], "containers": [{"name": "main", "image": scene.image}]});
-    let made = objects.create(json!({"metadata": {"name": "attempt"}, "spec": {"replicas": replicas,
+    let created = objects.create(json!({"metadata": {"name": "attempt"}, "spec": {"replicas": replicas,
         "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}}))?;
     objects.delete("attempt")?;
-    Ok(made)
+    Ok(created)
 }
 
 /// One replica is too few for the policy, and `enough` are.
-fn judged(scene: &Scene, policy: Value, enough: u32) -> Result<()> {
-    enact(
+fn check_validation(scene: &CaseContext, policy: Value, enough: u32) -> Result<()> {
+    create_policy(
         scene,
         "ValidatingAdmissionPolicy",
         policy,
         json!({"validationActions": ["Deny"]}),
     )?;
     until("the policy is in force", &|| {
-        refused(attempt(scene, "Deployment", 1), 422, "Invalid")
+        expect_error(attempt(scene, "Deployment", 1), 422, "Invalid")
     })?;
     attempt(scene, "Deployment", enough)?;
     attempt(scene, "ReplicaSet", 1).map(drop)
 }
 
 /// The message adds a number to a text, which fails; the refusal stands.
-fn validated(scene: &Scene) -> Result<()> {
+fn validated(scene: &CaseContext) -> Result<()> {
     let validations = json!([
         {"expression": "object.spec.replicas > 1", "messageExpression": "'too few: ' + object.spec.replicas"},
         {"expression": format!("namespaceObject.metadata.name == '{}'", scene.namespace), "message": "another namespace"},
     ]);
-    judged(scene, json!({"validations": validations}), 2)
+    check_validation(scene, json!({"validations": validations}), 2)
 }
 
-fn by_variables(scene: &Scene) -> Result<()> {
+fn by_variables(scene: &CaseContext) -> Result<()> {
     let policy = json!({
         "variables": [{"name": "count", "expression": "object.spec.replicas"}, {"name": "isOdd", "expression": "variables.count % 2 == 1"}],
         "validations": [{"expression": "variables.count > 1"}, {"expression": "variables.isOdd"}]});
-    judged(scene, policy, 3)?;
-    refused(attempt(scene, "Deployment", 2), 422, "Invalid").map(drop)
+    check_validation(scene, policy, 3)?;
+    expect_error(attempt(scene, "Deployment", 2), 422, "Invalid").map(drop)
 }
 
-fn mutated(scene: &Scene, mutation: Value, wanted: &Value) -> Result<()> {
-    enact(
+fn mutated(scene: &CaseContext, mutation: Value, expected: &Value) -> Result<()> {
+    create_policy(
         scene,
         "MutatingAdmissionPolicy",
         json!({"reinvocationPolicy": "Never", "mutations": [mutation]}),
@@ -119,13 +119,13 @@ fn mutated(scene: &Scene, mutation: Value, wanted: &Value) -> Result<()> {
     until(
         "the policy is in force",
         &|| match attempt(scene, "Deployment", 1) {
-            Ok(made) => holds(&made, wanted).map(Ok),
+            Ok(created) => expect_fields(&created, expected).map(Ok),
             Err(error) => Ok(Err(error)),
         },
     )?
 }
 
-fn annotated(scene: &Scene) -> Result<()> {
+fn annotated(scene: &CaseContext) -> Result<()> {
     let expression = "\n\tObject{\n\t\tmetadata: Object.metadata{\n\t\t\tannotations: {\"changed-by\": \"a-policy\"}\n\t\t}\n\t}";
     mutated(
         scene,

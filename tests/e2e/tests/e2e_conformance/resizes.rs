@@ -3,8 +3,10 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use crate::objects::{STRATEGIC, condition, holds, items, revision, sees, until, with};
-use crate::{Case, Scene};
+use crate::objects::{
+    STRATEGIC, condition, expect_event, expect_fields, items, revision, until, with,
+};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -36,7 +38,7 @@ pub const CASES: &[Case] = &[
 const POD: &str = "sized";
 /// Prints the version of cgroups, the limit of memory, the quota and the weight, each on a line. Any mount of version 2 is taken
 /// to mean that there is no other.
-const LOOK: &str = "cd /sys/fs/cgroup; if busybox mount -t cgroup2 | busybox grep -q /sys/fs/cgroup; then echo 2; cat memory.max cpu.max cpu.weight; \
+const READ_CGROUPS: &str = "cd /sys/fs/cgroup; if busybox mount -t cgroup2 | busybox grep -q /sys/fs/cgroup; then echo 2; cat memory.max cpu.max cpu.weight; \
     else echo 1; cat memory/memory.limit_in_bytes cpu/cpu.cfs_quota_us cpu/cpu.shares; fi";
 
 /// Thousandths of a processor and MiB; 0 is not to say.
@@ -62,8 +64,8 @@ impl Size {
         resources
     }
 
-    /// Whether [`LOOK`] has printed this size.
-    fn is_in(self, printed: &str) -> Result<()> {
+    /// Whether [`READ_CGROUPS`] has printed this size.
+    fn expect_cgroup_values(self, printed: &str) -> Result<()> {
         let lines: Vec<&str> = printed.lines().collect();
         let [version, memory, quota, weight] = lines[..] else {
             anyhow::bail!("the container printed {printed}");
@@ -101,7 +103,7 @@ fn container_name(index: usize) -> String {
 }
 
 /// Starts the pod, as the strictest standard of security wants it.
-fn start(scene: &Scene, sizes: &[Size]) -> Result<Value> {
+fn start(scene: &CaseContext, sizes: &[Size]) -> Result<Value> {
     let container = |(index, size): (usize, &Size)| {
         let security =
             json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
@@ -116,45 +118,45 @@ fn start(scene: &Scene, sizes: &[Size]) -> Result<Value> {
     let pod = scene.start(json!({"metadata": {"name": POD}, "spec": {"os": {"name": "linux"}, "restartPolicy": "OnFailure",
         "terminationGracePeriodSeconds": 0, "securityContext": security, "containers": containers}}))?;
     for container in items(&pod["spec"]["containers"]) {
-        holds(container, &json!({"resizePolicy": null}))?;
+        expect_fields(container, &json!({"resizePolicy": null}))?;
     }
-    shows(&pod["spec"]["containers"], sizes)?;
-    reports(&pod, sizes)?;
-    in_cgroups(scene, sizes)?;
+    expect_resources(&pod["spec"]["containers"], sizes)?;
+    check_statuses(&pod, sizes)?;
+    check_cgroups(scene, sizes)?;
     Ok(pod)
 }
 
 /// Containers, or their statuses, have these sizes and nothing else.
-fn shows(containers: &Value, sizes: &[Size]) -> Result<()> {
+fn expect_resources(containers: &Value, sizes: &[Size]) -> Result<()> {
     let found: Vec<Value> = items(containers)
         .iter()
         .map(|it| it["resources"].clone())
         .collect();
-    let wanted: Vec<Value> = sizes.iter().map(|it| it.resources()).collect();
+    let expected: Vec<Value> = sizes.iter().map(|it| it.resources()).collect();
     ensure!(
-        found == wanted,
+        found == expected,
         "{} are not {}",
         json!(found),
-        json!(wanted)
+        json!(expected)
     );
     Ok(())
 }
 
-fn in_cgroups(scene: &Scene, sizes: &[Size]) -> Result<()> {
+fn check_cgroups(scene: &CaseContext, sizes: &[Size]) -> Result<()> {
     for (index, size) in sizes.iter().enumerate() {
         let container = container_name(index);
-        size.is_in(&scene.exec(POD, &container, LOOK)?)
+        size.expect_cgroup_values(&scene.exec(POD, &container, READ_CGROUPS)?)
             .context(container)?;
     }
     Ok(())
 }
 
 /// The statuses of the containers have these sizes, as what the node has set aside and as what is in force.
-fn reports(pod: &Value, sizes: &[Size]) -> Result<()> {
+fn check_statuses(pod: &Value, sizes: &[Size]) -> Result<()> {
     let statuses = &pod["status"]["containerStatuses"];
-    shows(statuses, sizes)?;
+    expect_resources(statuses, sizes)?;
     for status in items(statuses) {
-        holds(status, &json!({"restartCount": 0}))?;
+        expect_fields(status, &json!({"restartCount": 0}))?;
         ensure!(
             status["allocatedResources"] == status["resources"]["requests"],
             "{status}"
@@ -165,24 +167,24 @@ fn reports(pod: &Value, sizes: &[Size]) -> Result<()> {
 
 /// Clients take a change for done in the first moment in which its generation is observed and no condition speaks of it.
 /// So it must be done then, and nothing restarted for it.
-fn comes_into_force(scene: &Scene, changed: &Value, sizes: &[Size]) -> Result<()> {
-    shows(&changed["spec"]["containers"], sizes)?;
+fn wait_for_resize(scene: &CaseContext, changed: &Value, sizes: &[Size]) -> Result<()> {
+    expect_resources(&changed["spec"]["containers"], sizes)?;
     let mut watch = scene
         .core("Pod")
         .watch(&format!("?resourceVersion={}", revision(changed)?))?;
     let observed = json!({"status": {"observedGeneration": changed["metadata"]["generation"]}});
     loop {
-        let pod = sees(&mut watch, "MODIFIED", &observed)?;
+        let pod = expect_event(&mut watch, "MODIFIED", &observed)?;
         let has = |type_: &str| condition(&pod, &json!({"type": type_})).is_ok();
         if !has("PodResizePending") && !has("PodResizeInProgress") {
             condition(&pod, &json!({"type": "Ready", "status": "True"}))?;
-            reports(&pod, sizes)?;
-            return in_cgroups(scene, sizes);
+            check_statuses(&pod, sizes)?;
+            return check_cgroups(scene, sizes);
         }
     }
 }
 
-fn resize(scene: &Scene, sizes: &[Size]) -> Result<()> {
+fn resize(scene: &CaseContext, sizes: &[Size]) -> Result<()> {
     let named = |index| json!({"name": container_name(index)});
     let order: Vec<Value> = (0..sizes.len()).map(named).collect();
     let sized = |(named, size): (&Value, &Size)| {
@@ -193,25 +195,25 @@ fn resize(scene: &Scene, sizes: &[Size]) -> Result<()> {
     let patched = scene
         .core("Pod")
         .patch(&format!("{POD}/resize"), STRATEGIC, &patch)?;
-    comes_into_force(scene, &patched, sizes)
+    wait_for_resize(scene, &patched, sizes)
 }
 
 /// Starts with the first sizes, and goes through the others.
-fn through(scene: &Scene, stations: &[&[Size]]) -> Result<()> {
-    start(scene, stations[0])?;
-    for (number, sizes) in stations.iter().enumerate().skip(1) {
+fn resize_through(scene: &CaseContext, steps: &[&[Size]]) -> Result<()> {
+    start(scene, steps[0])?;
+    for (number, sizes) in steps.iter().enumerate().skip(1) {
         resize(scene, sizes).with_context(|| format!("change {number}"))?;
     }
     scene.core("Pod").delete(POD)?;
-    scene.core("Pod").loses(POD)
+    scene.core("Pod").wait_for_deletion(POD)
 }
 
-fn guaranteed(scene: &Scene, changed: [Amounts; 3]) -> Result<()> {
+fn guaranteed(scene: &CaseContext, changed: [Amounts; 3]) -> Result<()> {
     let first = [(20, 35), (22, 37), (24, 39)].map(|it| Size(it, it));
-    through(scene, &[&first, &changed.map(|it| Size(it, it)), &first])
+    resize_through(scene, &[&first, &changed.map(|it| Size(it, it)), &first])
 }
 
-fn various(scene: &Scene) -> Result<()> {
+fn various(scene: &CaseContext) -> Result<()> {
     let first = [(20, 0), (0, 35), (20, 35), (20, 0), (0, 35)].map(|it| Size(it, NONE));
     let then = [
         Size((25, 0), (35, 0)),
@@ -220,18 +222,18 @@ fn various(scene: &Scene) -> Result<()> {
         Size((15, 35), NONE),
         Size((20, 40), NONE),
     ];
-    through(scene, &[&first, &then])
+    resize_through(scene, &[&first, &then])
 }
 
 /// The kernel cannot tell these apart; the status must.
-fn equivalents(scene: &Scene) -> Result<()> {
+fn equivalents(scene: &CaseContext) -> Result<()> {
     let first = [Size((2, 0), (10, 0))];
-    through(scene, &[&first, &[Size((1, 0), (5, 0))], &first])
+    resize_through(scene, &[&first, &[Size((1, 0), (5, 0))], &first])
 }
 
-fn replaced(scene: &Scene) -> Result<()> {
+fn replaced(scene: &CaseContext) -> Result<()> {
     let (pods, resize) = (scene.core("Pod"), format!("{POD}/resize"));
-    holds(
+    expect_fields(
         &start(scene, &[Size((20, 35), NONE)])?["metadata"],
         &json!({"generation": 1}),
     )?;
@@ -239,8 +241,8 @@ fn replaced(scene: &Scene) -> Result<()> {
     let pod = pods.update(&resize, &|pod| {
         pod["spec"]["containers"][0]["resources"] = larger.resources()
     })?;
-    holds(&pod["metadata"], &json!({"generation": 2}))?;
-    comes_into_force(scene, &pod, &[larger])?;
+    expect_fields(&pod["metadata"], &json!({"generation": 2}))?;
+    wait_for_resize(scene, &pod, &[larger])?;
     until("the subresource is the whole pod", &|| {
         let (whole, part) = (pods.get(POD)?, pods.dynamic().get(&resize)?);
         ensure!(whole == part, "{whole} is not {part}");

@@ -3,11 +3,11 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::lifecycles::{label_by_patch, label_by_update, remove, twice};
+use crate::lifecycles::{label_by_patch, label_by_update, remove, run_lifecycle};
 use crate::objects::{
-    MERGE, Objects, STRATEGIC, condition, holds, items, labelled, name, text, with,
+    MERGE, Objects, STRATEGIC, condition, expect_fields, items, labelled, name, text, with,
 };
-use crate::{Case, Scene};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -16,7 +16,7 @@ pub const CASES: &[Case] = &[
     ),
     (
         "PersistentVolumes CSI Conformance should apply changes to a pv/pvc status",
-        their_status,
+        volume_and_claim_status,
     ),
     (
         "StorageClasses CSI Conformance should run through the lifecycle of a StorageClass",
@@ -40,7 +40,7 @@ pub const CASES: &[Case] = &[
     ),
     (
         "CSINodes CSI Conformance should run through the lifecycle of a csinode",
-        drivers_of_nodes,
+        csi_nodes,
     ),
     (
         "VolumeAttachment Conformance should run through the lifecycle of a VolumeAttachment",
@@ -54,58 +54,58 @@ pub const CASES: &[Case] = &[
 
 const STORAGE: &str = "storage.k8s.io/v1";
 
-fn classes(scene: &Scene, kind: &str, fields: Value) -> Result<()> {
+fn classes(scene: &CaseContext, kind: &str, fields: Value) -> Result<()> {
     let class = |name: &str| {
         with(
             fields.clone(),
             json!({"metadata": {"generateName": format!("{name}-")}}),
         )
     };
-    twice(&scene.global(STORAGE, kind), &class, STRATEGIC)
+    run_lifecycle(&scene.global(STORAGE, kind), &class, STRATEGIC)
 }
 
 /// No nodes have their names.
-fn drivers_of_nodes(scene: &Scene) -> Result<()> {
+fn csi_nodes(scene: &CaseContext) -> Result<()> {
     let node = |name: &str| json!({"metadata": {"name": format!("{}-{name}", scene.namespace)}, "spec": {}});
-    twice(&scene.global(STORAGE, "CSINode"), &node, STRATEGIC)
+    run_lifecycle(&scene.global(STORAGE, "CSINode"), &node, STRATEGIC)
 }
 
 /// Of a volume that is not there, and with a uid of its maker's.
-fn attachment(scene: &Scene, name: &str) -> Value {
+fn attachment(scene: &CaseContext, name: &str) -> Value {
     let name = format!("{}-{name}", scene.namespace);
     json!({"metadata": {"name": name, "uid": name}, "status": {"attached": false},
         "spec": {"attacher": "absent.example.com", "nodeName": "node-1", "source": {"persistentVolumeName": name}}})
 }
 
-fn attachments(scene: &Scene) -> Result<()> {
+fn attachments(scene: &CaseContext) -> Result<()> {
     let attachments = scene.global(STORAGE, "VolumeAttachment");
-    twice(&attachments, &|name| attachment(scene, name), MERGE)?;
+    run_lifecycle(&attachments, &|name| attachment(scene, name), MERGE)?;
     for which in ["third", "fourth"] {
-        let made = attachments.create(attachment(scene, which))?;
+        let created = attachments.create(attachment(scene, which))?;
         attachments.set(
-            name(&made),
+            name(&created),
             &json!({"metadata": {"labels": {&scene.namespace: "both"}}}),
         )?;
     }
-    attachments.has(&scene.namespace, 2)?;
+    attachments.expect_count(&scene.namespace, 2)?;
     remove(&attachments, &labelled(&scene.namespace), &scene.namespace)
 }
 
-fn attachment_status(scene: &Scene) -> Result<()> {
+fn attachment_status(scene: &CaseContext) -> Result<()> {
     let attachments = scene.global(STORAGE, "VolumeAttachment");
-    let made = attachments.create(attachment(scene, "only"))?;
-    let selector = label_by_patch(&attachments, &made, MERGE)?;
-    let status = format!("{}/status", name(&made));
+    let created = attachments.create(attachment(scene, "only"))?;
+    let selector = label_by_patch(&attachments, &created, MERGE)?;
+    let status = format!("{}/status", name(&created));
     let attached = |is: bool| json!({"status": {"attached": is}});
-    holds(&attachments.dynamic().get(&status)?, &attached(false))?;
-    attachments.amend(&made, "/status", MERGE, &attached(true))?;
+    expect_fields(&attachments.dynamic().get(&status)?, &attached(false))?;
+    attachments.patch_and_verify(&created, "/status", MERGE, &attached(true))?;
     attachments.update(&status, &|it| it["status"]["attached"] = false.into())?;
-    holds(&attachments.dynamic().get(&status)?, &attached(false))?;
-    remove(&attachments, name(&made), &selector)
+    expect_fields(&attachments.dynamic().get(&status)?, &attached(false))?;
+    remove(&attachments, name(&created), &selector)
 }
 
 /// A claim and a volume that fit each other, in the order in which they can be deleted.
-fn pair<'a>(scene: &'a Scene) -> Result<[(Objects<'a>, Value); 2]> {
+fn pair<'a>(scene: &'a CaseContext) -> Result<[(Objects<'a>, Value); 2]> {
     let (volumes, claims) = (
         scene.global("v1", "PersistentVolume"),
         scene.core("PersistentVolumeClaim"),
@@ -123,27 +123,27 @@ fn pair<'a>(scene: &'a Scene) -> Result<[(Objects<'a>, Value); 2]> {
         both,
         json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}}),
     ))?;
-    volumes.has(&scene.namespace, 1)?;
-    claims.has("", 1)?;
+    volumes.expect_count(&scene.namespace, 1)?;
+    claims.expect_count("", 1)?;
     Ok([(claims, claim), (volumes, volume)])
 }
 
-fn volumes_and_claims(scene: &Scene) -> Result<()> {
-    for (objects, made) in pair(scene)? {
+fn volumes_and_claims(scene: &CaseContext) -> Result<()> {
+    for (objects, created) in pair(scene)? {
         remove(
             &objects,
-            name(&made),
-            &label_by_patch(&objects, &made, STRATEGIC)?,
+            name(&created),
+            &label_by_patch(&objects, &created, STRATEGIC)?,
         )?;
     }
-    for (objects, made) in pair(scene)? {
-        let selector = label_by_update(&objects, &made)?;
+    for (objects, created) in pair(scene)? {
+        let selector = label_by_update(&objects, &created)?;
         remove(&objects, &labelled(&selector), &selector)?;
     }
     Ok(())
 }
 
-fn their_status(scene: &Scene) -> Result<()> {
+fn volume_and_claim_status(scene: &CaseContext) -> Result<()> {
     let [(claims, claim), (volumes, volume)] = pair(scene)?;
     let [of_claim, of_volume] = [&claim, &volume].map(|it| format!("{}/status", name(it)));
     for (objects, status) in [(&claims, &of_claim), (&volumes, &of_volume)] {
@@ -154,18 +154,18 @@ fn their_status(scene: &Scene) -> Result<()> {
         );
     }
     let own = |type_: &str| json!({"type": type_, "status": "True", "reason": "Said so", "message": "by a client"});
-    claims.amend(
+    claims.patch_and_verify(
         &claim,
         "/status",
         MERGE,
         &json!({"status": {"conditions": [own("Patched")]}}),
     )?;
-    let said = |message: &str| json!({"status": {"reason": "Said so", "message": message}});
-    volumes.amend(&volume, "/status", MERGE, &said("patched"))?;
+    let with_message = |message: &str| json!({"status": {"reason": "Said so", "message": message}});
+    volumes.patch_and_verify(&volume, "/status", MERGE, &with_message("patched"))?;
     let updated = claims.update(&of_claim, &|claim| {
         let conditions = &mut claim["status"]["conditions"];
         *conditions = json!([items(conditions), &[own("Updated")]].concat());
     })?;
     condition(&updated, &own("Updated"))?;
-    volumes.set(&of_volume, &said("updated")).map(drop)
+    volumes.set(&of_volume, &with_message("updated")).map(drop)
 }

@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::network::{of_service, service, slices};
-use crate::objects::{holds, items, text, until, with};
-use crate::{Case, Scene};
+use crate::objects::{expect_fields, items, text, until, with};
+use crate::{Case, CaseContext};
 
 pub const CASES: &[Case] = &[
     (
@@ -18,11 +18,11 @@ pub const CASES: &[Case] = &[
     ),
     (
         "EndpointSlice should support a Service with multiple ports specified in multiple EndpointSlices",
-        |scene| slices_by_hand(scene, [("one", 8090), ("one", 9090)]),
+        |scene| manual_slices(scene, [("one", 8090), ("one", 9090)]),
     ),
     (
         "EndpointSlice should support a Service with multiple endpoint IPs specified in multiple EndpointSlices",
-        |scene| slices_by_hand(scene, [("one", 8090), ("two", 8090)]),
+        |scene| manual_slices(scene, [("one", 8090), ("two", 8090)]),
     ),
     ("Services should serve a basic endpoint from pods", one_port),
     (
@@ -48,39 +48,39 @@ pub const CASES: &[Case] = &[
 ];
 
 /// So many answers of one pod out of three are no accident.
-const IN_A_ROW: usize = 16;
+const CONSECUTIVE_REQUESTS: usize = 16;
 /// After this a datagram counts as lost; where that is wrong, the next look shows it.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Answers HTTP at these ports with its name and the port.
-fn server(scene: &Scene, name: &str, ports: &[u16]) -> Value {
+fn server(scene: &CaseContext, name: &str, ports: &[u16]) -> Value {
     let serve = |port| {
         format!(
             "busybox mkdir /tmp/{port}; echo $(hostname):{port} > /tmp/{port}/index.html; httpd -p {port} -h /tmp/{port}; "
         )
     };
-    let script = ports.iter().map(serve).collect::<String>() + crate::scene::IDLE;
+    let script = ports.iter().map(serve).collect::<String>() + crate::context::IDLE;
     scene.pod(name, json!({"command": ["/bin/sh", "-c", script]}))
 }
 
 /// What the pod `client` is answered at a port of a Service.
-fn fetch(scene: &Scene, service: &Value, port: u16) -> Result<String> {
+fn fetch(scene: &CaseContext, service: &Value, port: u16) -> Result<String> {
     let address = text(&service["spec"]["clusterIP"]);
     let script = format!("echo -e 'GET / HTTP/1.0\\r\\n\\r' | nc -w 2 {address} {port}");
-    let answer = scene.exec("client", "main", &script)?;
-    Ok(answer.lines().last().unwrap_or_default().to_owned())
+    let response = scene.exec("client", "main", &script)?;
+    Ok(response.lines().last().unwrap_or_default().to_owned())
 }
 
-fn is_answered(scene: &Scene, service: &Value, port: u16, wanted: &str) -> Result<()> {
-    until(&format!("port {port} leads to {wanted}"), &|| {
-        let answer = fetch(scene, service, port)?;
-        ensure!(answer == wanted, "{answer}");
+fn expect_response(scene: &CaseContext, service: &Value, port: u16, expected: &str) -> Result<()> {
+    until(&format!("port {port} leads to {expected}"), &|| {
+        let response = fetch(scene, service, port)?;
+        ensure!(response == expected, "{response}");
         Ok(())
     })
 }
 
 /// The Service's ports 80 and 81 lead to these pods and ports, each by a slice of its own.
-fn slices_by_hand(scene: &Scene, targets: [(&str, u16); 2]) -> Result<()> {
+fn manual_slices(scene: &CaseContext, targets: [(&str, u16); 2]) -> Result<()> {
     let ports = [("first", 80), ("second", 81)];
     let spec = json!({"ports": ports.map(|(name, port)| json!({"name": name, "port": port, "protocol": "TCP"}))});
     let service = service(scene, "by-hand", spec)?;
@@ -97,9 +97,9 @@ fn slices_by_hand(scene: &Scene, targets: [(&str, u16); 2]) -> Result<()> {
             json!({"metadata": {"generateName": "part", "labels": labels}, "addressType": "IPv4",
             "endpoints": [endpoint], "ports": [{"name": name, "port": target, "protocol": "TCP"}]}),
         )?;
-        is_answered(scene, &service, port, &format!("{pod}:{target}"))?;
+        expect_response(scene, &service, port, &format!("{pod}:{target}"))?;
     }
-    is_answered(
+    expect_response(
         scene,
         &service,
         80,
@@ -126,7 +126,7 @@ fn socket_in(pod: &Value, port: u16) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-fn both_protocols(scene: &Scene) -> Result<()> {
+fn both_protocols(scene: &CaseContext) -> Result<()> {
     let [tcp, udp] = ["TCP", "UDP"]
         .map(|it| json!({"name": it.to_lowercase(), "port": 80, "targetPort": 80, "protocol": it}));
     let service = service(
@@ -139,7 +139,7 @@ fn both_protocols(scene: &Scene) -> Result<()> {
         server(scene, "one", &[80]),
         json!({"metadata": {"labels": {"serves": "both"}}}),
     ))?;
-    leads_to(scene, "both", &["tcp TCP one:80", "udp UDP one:80"])?;
+    expect_endpoints(scene, "both", &["tcp TCP one:80", "udp UDP one:80"])?;
     let (listener, client) = (socket_in(&pod, 80)?, scene.ready("client")?);
     // From a new port each time, as a new program would send it.
     let datagram = || -> Result<bool> {
@@ -157,13 +157,13 @@ fn both_protocols(scene: &Scene) -> Result<()> {
         scene
             .core("Service")
             .set("both", &json!({"spec": {"ports": ports}}))?;
-        let wanted = [&tcp, &udp].map(|port| items(&ports).contains(port));
+        let expected = [&tcp, &udp].map(|port| items(&ports).contains(port));
         until(&format!("{ports} alone are served"), &|| {
             let found = [
                 fetch(scene, &service, 80).is_ok_and(|it| it == "one:80"),
                 datagram()?,
             ];
-            ensure!(found == wanted, "TCP and UDP pass: {found:?}");
+            ensure!(found == expected, "TCP and UDP pass: {found:?}");
             Ok(())
         })?;
     }
@@ -171,8 +171,8 @@ fn both_protocols(scene: &Scene) -> Result<()> {
 }
 
 /// Waits until a Service has slices, which hold these and no others: the name of a port, its protocol, and pod and port behind it.
-fn leads_to(scene: &Scene, service: &str, wanted: &[&str]) -> Result<()> {
-    until(&format!("{service} leads to {wanted:?}"), &|| {
+fn expect_endpoints(scene: &CaseContext, service: &str, expected: &[&str]) -> Result<()> {
+    until(&format!("{service} leads to {expected:?}"), &|| {
         let slices = slices(scene).list(&of_service(service))?;
         let mut found = Vec::new();
         for slice in &slices {
@@ -192,7 +192,7 @@ fn leads_to(scene: &Scene, service: &str, wanted: &[&str]) -> Result<()> {
         }
         found.sort();
         ensure!(
-            !slices.is_empty() && found == wanted,
+            !slices.is_empty() && found == expected,
             "{} slices with {found:?}",
             slices.len()
         );
@@ -201,14 +201,18 @@ fn leads_to(scene: &Scene, service: &str, wanted: &[&str]) -> Result<()> {
 }
 
 /// Two pods come one after the other, and go in the same order. Each has a name, a name for its port and that port, the Service's
-/// port that leads to it, and its line for [`leads_to`].
-fn come_and_go(scene: &Scene, ports: Value, pods: [(&str, &str, u16, u16, &str); 2]) -> Result<()> {
+/// port that leads to it, and its line for [`expect_endpoints`].
+fn add_and_remove_pods(
+    scene: &CaseContext,
+    ports: Value,
+    pods: [(&str, &str, u16, u16, &str); 2],
+) -> Result<()> {
     let service = service(
         scene,
         "changing",
         json!({"selector": {"serves": "it"}, "ports": ports}),
     )?;
-    leads_to(scene, "changing", &[])?;
+    expect_endpoints(scene, "changing", &[])?;
     scene.start(scene.pod("client", json!({})))?;
     let lines = pods.map(|pod| pod.4);
     for (count, (name, port_name, port, outside, _)) in pods.into_iter().enumerate() {
@@ -218,19 +222,19 @@ fn come_and_go(scene: &Scene, ports: Value, pods: [(&str, &str, u16, u16, &str);
         );
         pod["spec"]["containers"][0]["ports"] = json!([{"name": port_name, "containerPort": port}]);
         scene.core("Pod").create(pod)?;
-        leads_to(scene, "changing", &lines[..=count])?;
-        is_answered(scene, &service, outside, &format!("{name}:{port}"))?;
+        expect_endpoints(scene, "changing", &lines[..=count])?;
+        expect_response(scene, &service, outside, &format!("{name}:{port}"))?;
     }
     let [(first, ..), (second, _, port, outside, _)] = pods;
     scene.core("Pod").delete(first)?;
-    leads_to(scene, "changing", &lines[1..])?;
-    is_answered(scene, &service, outside, &format!("{second}:{port}"))?;
+    expect_endpoints(scene, "changing", &lines[1..])?;
+    expect_response(scene, &service, outside, &format!("{second}:{port}"))?;
     scene.core("Pod").delete(second)?;
-    leads_to(scene, "changing", &[])
+    expect_endpoints(scene, "changing", &[])
 }
 
-fn one_port(scene: &Scene) -> Result<()> {
-    come_and_go(
+fn one_port(scene: &CaseContext) -> Result<()> {
+    add_and_remove_pods(
         scene,
         json!([{"port": 80}]),
         [
@@ -241,9 +245,9 @@ fn one_port(scene: &Scene) -> Result<()> {
 }
 
 /// Each pod has only one of the ports that the Service names.
-fn named_ports(scene: &Scene) -> Result<()> {
+fn named_ports(scene: &CaseContext) -> Result<()> {
     let ports = json!([{"name": "a", "port": 80, "targetPort": "left"}, {"name": "b", "port": 81, "targetPort": "right"}]);
-    come_and_go(
+    add_and_remove_pods(
         scene,
         ports,
         [
@@ -254,7 +258,7 @@ fn named_ports(scene: &Scene) -> Result<()> {
 }
 
 /// A Service with affinity before a Deployment of three goes through these settings.
-fn affinity(scene: &Scene, type_: &str, settings: &[&str]) -> Result<()> {
+fn affinity(scene: &CaseContext, type_: &str, settings: &[&str]) -> Result<()> {
     let labels = json!({"serves": "it"});
     let spec = json!({"type": type_, "sessionAffinity": "ClientIP", "selector": labels, "ports": [{"port": 80}]});
     let spec = service(scene, "sticky", spec)?["spec"].take();
@@ -263,10 +267,10 @@ fn affinity(scene: &Scene, type_: &str, settings: &[&str]) -> Result<()> {
     let deployments = scene.local("apps/v1", "Deployment");
     deployments.create(json!({"metadata": {"name": "three"}, "spec": {"replicas": 3, "selector": {"matchLabels": labels}, "template": template}}))?;
     let client = scene.start(scene.pod("client", json!({})))?;
-    deployments.when("three", &|it| {
-        holds(&it["status"], &json!({"availableReplicas": 3}))
+    deployments.wait_for("three", &|it| {
+        expect_fields(&it["status"], &json!({"availableReplicas": 3}))
     })?;
-    let place = match type_ {
+    let target = match type_ {
         "NodePort" => format!(
             "{}:{}",
             text(&client["status"]["hostIP"]),
@@ -275,8 +279,8 @@ fn affinity(scene: &Scene, type_: &str, settings: &[&str]) -> Result<()> {
         _ => text(&spec["clusterIP"]).to_owned(),
     };
     let script = format!(
-        "for _ in {}; do wget -qO- http://{place}/ || exit; done",
-        "x ".repeat(IN_A_ROW)
+        "for _ in {}; do wget -qO- http://{target}/ || exit; done",
+        "x ".repeat(CONSECUTIVE_REQUESTS)
     );
     for setting in settings {
         scene.core("Service").update("sticky", &|it| {
@@ -284,8 +288,8 @@ fn affinity(scene: &Scene, type_: &str, settings: &[&str]) -> Result<()> {
             it["spec"]["sessionAffinityConfig"].take();
         })?;
         until(&format!("the affinity is {setting}"), &|| {
-            let answers = scene.exec("client", "main", &script)?;
-            let pods: BTreeSet<&str> = answers.lines().collect();
+            let responses = scene.exec("client", "main", &script)?;
+            let pods: BTreeSet<&str> = responses.lines().collect();
             ensure!(
                 (pods.len() == 1) == (*setting == "ClientIP"),
                 "{pods:?} have answered"

@@ -12,9 +12,9 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use rustls_pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 
-use crate::objects::{holds, refused, text, until, with};
+use crate::objects::{expect_error, expect_fields, text, until, with};
 use crate::policies::ADMISSION;
-use crate::{Case, PATIENCE, Scene};
+use crate::{Case, CaseContext, TIMEOUT};
 
 pub const CASES: &[Case] = &[
     (
@@ -23,19 +23,19 @@ pub const CASES: &[Case] = &[
     ),
     (
         "AdmissionWebhook should be able to create and update mutating webhook configurations with match conditions",
-        |scene| kept(scene, MUTATING),
+        |scene| create_and_update(scene, MUTATING),
     ),
     (
         "AdmissionWebhook should be able to create and update validating webhook configurations with match conditions",
-        |scene| kept(scene, VALIDATING),
+        |scene| create_and_update(scene, VALIDATING),
     ),
     (
         "AdmissionWebhook should reject mutating webhook configurations with invalid match conditions",
-        |scene| malformed(scene, MUTATING),
+        |scene| invalid_conditions(scene, MUTATING),
     ),
     (
         "AdmissionWebhook should reject validating webhook configurations with invalid match conditions",
-        |scene| malformed(scene, VALIDATING),
+        |scene| invalid_conditions(scene, VALIDATING),
     ),
 ];
 
@@ -50,7 +50,7 @@ pub struct Webhook {
 
 impl Webhook {
     /// Answers the request of each review with the response that `respond` makes of it, until the test's process ends.
-    pub fn start(scene: &Scene, respond: fn(&Value) -> Value) -> Result<Webhook> {
+    pub fn start(scene: &CaseContext, respond: fn(&Value) -> Value) -> Result<Webhook> {
         let address = &scene.cluster.state()?["gateway"];
         let listener = TcpListener::bind((text(address), 0))?;
         let port = listener.local_addr()?.port();
@@ -68,7 +68,7 @@ impl Webhook {
             for stream in listener.incoming().flatten() {
                 let config = config.clone();
                 std::thread::spawn(move || {
-                    if let Err(error) = answer(config, stream, respond) {
+                    if let Err(error) = handle_review(config, stream, respond) {
                         println!("a webhook: {error:#}");
                     }
                 });
@@ -87,16 +87,16 @@ impl Webhook {
     }
 }
 
-fn client(scene: &Scene) -> Value {
+fn client(scene: &CaseContext) -> Value {
     json!({"service": {"namespace": scene.namespace, "name": "hook", "path": "/review", "port": 8443}})
 }
 
-fn answer(
+fn handle_review(
     config: Arc<ServerConfig>,
     stream: TcpStream,
     respond: fn(&Value) -> Value,
 ) -> Result<()> {
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut stream = BufReader::new(StreamOwned::new(ServerConnection::new(config)?, stream));
     let head = stream
         .by_ref()
@@ -132,19 +132,19 @@ fn answer(
 }
 
 /// For the new ConfigMaps of the case's namespace.
-fn configuration(scene: &Scene, client: &Value, conditions: &Value) -> Value {
+fn configuration(scene: &CaseContext, client: &Value, conditions: &Value) -> Value {
     let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]});
     json!({"metadata": {"name": scene.namespace}, "webhooks": [{"name": "maps.example.com", "rules": [rule], "clientConfig": client,
         "sideEffects": "None", "admissionReviewVersions": ["v1", "v1beta1"], "namespaceSelector": scene.selector(), "matchConditions": conditions}]})
 }
 
-fn kept(scene: &Scene, kind: &str) -> Result<()> {
+fn create_and_update(scene: &CaseContext, kind: &str) -> Result<()> {
     let configurations = scene.global(ADMISSION, kind);
     let [one, two] = ["north", "south"].map(
         |it| json!({"name": it, "expression": format!("object.metadata.namespace == '{it}'")}),
     );
     let has = |conditions: Value| {
-        holds(
+        expect_fields(
             &configurations.get(&scene.namespace)?,
             &json!({"webhooks": [{"matchConditions": conditions}]}),
         )
@@ -158,13 +158,13 @@ fn kept(scene: &Scene, kind: &str) -> Result<()> {
     configurations.delete(&scene.namespace).map(drop)
 }
 
-fn malformed(scene: &Scene, kind: &str) -> Result<()> {
+fn invalid_conditions(scene: &CaseContext, kind: &str) -> Result<()> {
     let conditions = json!([{"name": "nonsense", "expression": "... [] no expression"}]);
     let outcome =
         scene
             .global(ADMISSION, kind)
             .create(configuration(scene, &client(scene), &conditions));
-    let status = refused(outcome, 422, "Invalid")?;
+    let status = expect_error(outcome, 422, "Invalid")?;
     ensure!(
         text(&status["message"]).contains("compilation failed"),
         "{status}"
@@ -172,7 +172,7 @@ fn malformed(scene: &Scene, kind: &str) -> Result<()> {
     Ok(())
 }
 
-fn skipped(scene: &Scene) -> Result<()> {
+fn skipped(scene: &CaseContext) -> Result<()> {
     let webhook = Webhook::start(scene, |_| {
         let steps = json!([{"op": "add", "path": "/data/added", "value": "yes"}]);
         json!({"allowed": true, "patchType": "JSONPatch", "patch": STANDARD.encode(steps.to_string())})
@@ -183,13 +183,14 @@ fn skipped(scene: &Scene) -> Result<()> {
     configurations.create(configuration(scene, &webhook.client, &conditions))?;
     let data_of = |name: &str| -> Result<Value> {
         let maps = scene.core("ConfigMap");
-        let mut made = maps.create(json!({"metadata": {"name": name}, "data": {"own": "yes"}}))?;
+        let mut created =
+            maps.create(json!({"metadata": {"name": name}, "data": {"own": "yes"}}))?;
         maps.delete(name)?;
-        Ok(made["data"].take())
+        Ok(created["data"].take())
     };
     until("the webhook is asked", &|| {
-        holds(&data_of("other")?, &json!({"own": "yes", "added": "yes"}))
+        expect_fields(&data_of("other")?, &json!({"own": "yes", "added": "yes"}))
     })?;
-    holds(&data_of("skip-me")?, &json!({"own": "yes", "added": null}))?;
+    expect_fields(&data_of("skip-me")?, &json!({"own": "yes", "added": null}))?;
     configurations.delete(&scene.namespace).map(drop)
 }

@@ -14,13 +14,13 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
 use trireme_model::protobuf;
 
-use crate::PATIENCE;
+use crate::TIMEOUT;
 
 pub const JSON: &str = "application/json";
 pub const PROTOBUF: &str = protobuf::MEDIA_TYPE;
 
 /// A server closes connections that say nothing; this is far below its patience.
-const IDLE_MAX: Duration = Duration::from_secs(1);
+const MAX_IDLE_TIME: Duration = Duration::from_secs(1);
 
 type Stream = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
@@ -33,27 +33,27 @@ pub struct Wire {
 
 /// What a server said instead of doing it.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct StatusError {
     pub code: u16,
     pub status: Value,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for StatusError {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(out, "{}: {}", self.code, self.status)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for StatusError {}
 
 /// An answer whose head has been read; it reads as its body.
-pub struct Answer {
+pub struct StreamingResponse {
     code: u16,
     pub media_type: String,
     stream: Stream,
     chunked: bool,
     /// Bytes until the end of the body, or of the chunk.
-    left: usize,
+    remaining: usize,
 }
 
 impl Wire {
@@ -62,7 +62,7 @@ impl Wire {
             bail!("the kubeconfig has no certificate");
         };
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(&rest.authority)?)?;
+        roots.add(CertificateDer::from_pem_file(&rest.ca_file)?)?;
         let chain = CertificateDer::pem_file_iter(certificate)?.collect::<Result<_, _>>()?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
@@ -79,13 +79,19 @@ impl Wire {
     fn connect(&self) -> Result<Stream> {
         let socket = TcpStream::connect(self.address)?;
         socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         let connection = ClientConnection::new(self.config.clone(), self.address.ip().into())?;
         Ok(BufReader::new(StreamOwned::new(connection, socket)))
     }
 
     /// `line` is method and path, `headers` are whole lines. A refusal is an error.
-    fn begin(&self, mut stream: Stream, line: &str, headers: &str, body: &[u8]) -> Result<Answer> {
+    fn begin(
+        &self,
+        mut stream: Stream,
+        line: &str,
+        headers: &str,
+        body: &[u8],
+    ) -> Result<StreamingResponse> {
         let head = format!(
             "{line} HTTP/1.1\r\nhost: {}\r\nuser-agent: conformance/1\r\n{headers}content-length: {}\r\n\r\n",
             self.address,
@@ -95,27 +101,27 @@ impl Wire {
             .get_mut()
             .write_all(&[head.as_bytes(), body].concat())?;
         stream.get_mut().flush()?;
-        let first = line_of(&mut stream)?;
-        let mut answer = Answer {
+        let first = read_trimmed_line(&mut stream)?;
+        let mut response = StreamingResponse {
             code: first.split(' ').nth(1).context("no answer")?.parse()?,
             media_type: String::new(),
             stream,
             chunked: false,
-            left: 0,
+            remaining: 0,
         };
-        while let Some((name, value)) = line_of(&mut answer.stream)?.split_once(": ") {
+        while let Some((name, value)) = read_trimmed_line(&mut response.stream)?.split_once(": ") {
             match &*name.to_ascii_lowercase() {
-                "content-type" => answer.media_type = value.to_owned(),
-                "content-length" => answer.left = value.parse()?,
-                "transfer-encoding" => answer.chunked = true,
+                "content-type" => response.media_type = value.to_owned(),
+                "content-length" => response.remaining = value.parse()?,
+                "transfer-encoding" => response.chunked = true,
                 _ => {}
             }
         }
-        if answer.code >= 300 {
-            let (code, status) = (answer.code, answer.document()?);
-            return Err(Refusal { code, status }.into());
+        if response.code >= 300 {
+            let (code, status) = (response.code, response.document()?);
+            return Err(StatusError { code, status }.into());
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// One request; answers the media type and the bytes that came.
@@ -136,25 +142,25 @@ impl Wire {
         }
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let stream = match idle.take() {
-            Some((stream, used)) if used.elapsed() < IDLE_MAX => stream,
+            Some((stream, used)) if used.elapsed() < MAX_IDLE_TIME => stream,
             _ => self.connect()?,
         };
         let used = Instant::now();
-        let answer = self.begin(stream, line, &headers, &bytes);
-        let mut answer = answer.with_context(|| line.to_owned())?;
+        let response = self.begin(stream, line, &headers, &bytes);
+        let mut response = response.with_context(|| line.to_owned())?;
         bytes.clear();
-        answer.read_to_end(&mut bytes)?;
-        *idle = Some((answer.stream, used));
-        Ok((answer.media_type, bytes))
+        response.read_to_end(&mut bytes)?;
+        *idle = Some((response.stream, used));
+        Ok((response.media_type, bytes))
     }
 
-    pub fn ask(&self, line: &str, accept: &str, body: Option<(&str, &Value)>) -> Result<Value> {
+    pub fn request(&self, line: &str, accept: &str, body: Option<(&str, &Value)>) -> Result<Value> {
         let (media_type, bytes) = self.bytes(line, accept, body)?;
         decode(&media_type, &bytes).with_context(|| line.to_owned())
     }
 
     /// An answer that goes on, on a connection of its own.
-    pub fn follow(&self, path: &str, accept: &str) -> Result<Answer> {
+    pub fn open_stream(&self, path: &str, accept: &str) -> Result<StreamingResponse> {
         let (line, headers) = (format!("GET {path}"), format!("accept: {accept}\r\n"));
         self.begin(self.connect()?, &line, &headers, &[])
             .context(line)
@@ -164,15 +170,19 @@ impl Wire {
     pub fn exec(&self, path: &str) -> Result<String> {
         let headers = "connection: Upgrade\r\nupgrade: websocket\r\nsec-websocket-version: 13\r\n\
             sec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\nsec-websocket-protocol: v5.channel.k8s.io\r\n";
-        let answer = self.begin(self.connect()?, &format!("GET {path}"), headers, &[])?;
-        ensure!(answer.code == 101, "exec was answered with {}", answer.code);
-        let mut stream = answer.stream;
+        let response = self.begin(self.connect()?, &format!("GET {path}"), headers, &[])?;
+        ensure!(
+            response.code == 101,
+            "exec was answered with {}",
+            response.code
+        );
+        let mut stream = response.stream;
         let mut written = Vec::new();
         loop {
-            let [operation, length] = exactly(&mut stream)?;
+            let [operation, length] = read_array(&mut stream)?;
             let length = match length {
-                126 => usize::from(u16::from_be_bytes(exactly(&mut stream)?)),
-                127 => usize::try_from(u64::from_be_bytes(exactly(&mut stream)?))?,
+                126 => usize::from(u16::from_be_bytes(read_array(&mut stream)?)),
+                127 => usize::try_from(u64::from_be_bytes(read_array(&mut stream)?))?,
                 short => usize::from(short),
             };
             let mut frame = vec![0; length];
@@ -193,7 +203,7 @@ impl Wire {
     }
 }
 
-impl Answer {
+impl StreamingResponse {
     fn document(&mut self) -> Result<Value> {
         let mut bytes = Vec::new();
         self.read_to_end(&mut bytes)?;
@@ -208,7 +218,7 @@ impl Answer {
             let type_ = event["type"].as_str().context("an event without a type")?;
             return Ok((type_.to_owned(), event["object"].take()));
         }
-        let mut frame = vec![0; usize::try_from(u32::from_be_bytes(exactly(self)?))?];
+        let mut frame = vec![0; usize::try_from(u32::from_be_bytes(read_array(self)?))?];
         self.read_exact(&mut frame)?;
         let (type_, rest) = field(1, &frame)?;
         let (object, _) = field(1, field(2, rest)?.0)?;
@@ -219,25 +229,25 @@ impl Answer {
     }
 }
 
-impl Read for Answer {
+impl Read for StreamingResponse {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        if self.left == 0 && self.chunked {
-            let mut size = line_of(&mut self.stream)?;
+        if self.remaining == 0 && self.chunked {
+            let mut size = read_trimmed_line(&mut self.stream)?;
             if size.is_empty() {
-                size = line_of(&mut self.stream)?;
+                size = read_trimmed_line(&mut self.stream)?;
             }
-            self.left = usize::from_str_radix(&size, 16).map_err(std::io::Error::other)?;
-            if self.left == 0 {
+            self.remaining = usize::from_str_radix(&size, 16).map_err(std::io::Error::other)?;
+            if self.remaining == 0 {
                 self.chunked = false;
-                line_of(&mut self.stream)?;
+                read_trimmed_line(&mut self.stream)?;
             }
         }
-        let most = buffer.len().min(self.left);
-        if most == 0 {
+        let limit = buffer.len().min(self.remaining);
+        if limit == 0 {
             return Ok(0);
         }
-        let count = self.stream.read(&mut buffer[..most])?;
-        self.left -= count;
+        let count = self.stream.read(&mut buffer[..limit])?;
+        self.remaining -= count;
         Ok(count)
     }
 }
@@ -261,13 +271,13 @@ fn field(number: u8, message: &[u8]) -> Result<(&[u8], &[u8])> {
     rest.split_at_checked(length).context("an event is cut off")
 }
 
-fn exactly<const COUNT: usize>(from: &mut dyn Read) -> Result<[u8; COUNT]> {
+fn read_array<const COUNT: usize>(from: &mut dyn Read) -> Result<[u8; COUNT]> {
     let mut bytes = [0; COUNT];
     from.read_exact(&mut bytes)?;
     Ok(bytes)
 }
 
-fn line_of(stream: &mut Stream) -> std::io::Result<String> {
+fn read_trimmed_line(stream: &mut Stream) -> std::io::Result<String> {
     let mut line = String::new();
     stream.read_line(&mut line)?;
     line.truncate(line.trim_end().len());

@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 use e2e::eventually;
 use serde_json::{Value, json};
 
-use crate::{PATIENCE, Stand};
+use crate::{Fixture, TIMEOUT};
 
 /// The snapshotter brings it, with a schema.
-const DEFINITION: &str = r#"
+const SNAPSHOT_CRD: &str = r#"
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -29,10 +29,10 @@ spec:
 const SNAPSHOT: &str = "{apiVersion: snapshot.storage.k8s.io/v1, kind: VolumeSnapshot, metadata: {name: early}, \
                         spec: {source: {persistentVolumeClaimName: data}}}";
 
-impl Stand {
-    pub(crate) fn is_copied(&self, node: &str, volume: &str) -> Result<()> {
-        self.kubectl.apply(DEFINITION)?;
-        eventually("snapshots are served", PATIENCE, || {
+impl Fixture {
+    pub(crate) fn check_data_sources(&self, node: &str, volume: &str) -> Result<()> {
+        self.kubectl.apply(SNAPSHOT_CRD)?;
+        eventually("snapshots are served", TIMEOUT, || {
             self.kubectl.apply(SNAPSHOT)
         })?;
         let home = self.home(node)?;
@@ -46,13 +46,19 @@ impl Stand {
 
         let snapshot = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot",
             "name": "early"});
-        self.begins_with(node, "restored", &snapshot, &early)?;
+        self.check_data_source(node, "restored", &snapshot, &early)?;
         let claim = json!({"kind": "PersistentVolumeClaim", "name": "data"});
-        self.begins_with(node, "cloned", &claim, &original)
+        self.check_data_source(node, "cloned", &claim, &original)
     }
 
     /// A claim names its source by the older name, and its provisioner finds it by both.
-    fn begins_with(&self, node: &str, name: &str, source: &Value, content: &Path) -> Result<()> {
+    fn check_data_source(
+        &self,
+        node: &str,
+        name: &str,
+        source: &Value,
+        content: &Path,
+    ) -> Result<()> {
         let claim = json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
             "spec": {"storageClassName": "folders", "accessModes": ["ReadWriteOnce"],
@@ -68,7 +74,7 @@ impl Stand {
         let mounted = json!({"persistentVolumeClaim": {"claimName": name}});
         self.pod(name, Some(node), &mounted)?;
         self.attach(&volume)?;
-        self.wrote(name)?;
+        self.wait_for_write(name)?;
         let names = ["exec", name, "--", "cat", "/data/names"];
         let names = self.kubectl.ok(&names)?;
         ensure!(names.starts_with("first\n"), "{name} began with {names:?}");

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, eventually};
 use serde_json::{Value, json};
 
-use crate::{KUBECTL, PATIENCE, build};
+use crate::{KUBECTL, TIMEOUT, build};
 
 const PROGRAMS: [&str; 8] = [
     "hostpathplugin",
@@ -122,12 +122,12 @@ spec:
     - {name: raw, persistentVolumeClaim: {claimName: raw}}
 "#;
 /// Sidecars look once a minute where they were too early.
-const SIDECARS_PATIENCE: Duration = Duration::from_secs(180);
+const SIDECAR_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The folder with all of it, or a line that says what is not shown without it.
 fn sources() -> Option<PathBuf> {
-    let beside = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/csi");
-    let folder = std::env::var_os("TRIREME_CSI_SOURCES").map_or(beside, PathBuf::from);
+    let default_folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/csi");
+    let folder = std::env::var_os("TRIREME_CSI_SOURCES").map_or(default_folder, PathBuf::from);
     let programs = PROGRAMS.map(|program| folder.join("bin").join(program));
     let manifests = MANIFESTS.map(|manifest| folder.join(manifest));
     let mut all = programs.into_iter().chain(manifests);
@@ -142,21 +142,21 @@ fn sources() -> Option<PathBuf> {
 }
 
 #[test]
-fn the_standards_example_works_by_its_own_manifests() -> Result<()> {
+fn hostpath_driver_works_with_upstream_manifests() -> Result<()> {
     let Some(sources) = sources() else {
         return Ok(());
     };
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "1", "--no-sample"])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
-        eventually("the default service account", PATIENCE, || {
+        eventually("the default service account", TIMEOUT, || {
             kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
         install(&cluster, &kubectl, &sources)?;
         let image = image(&kubectl)?;
-        use_it(&kubectl, &image)?;
-        copy_it(&kubectl, &image)?;
-        leave_it(&kubectl)
+        check_provisioning(&kubectl, &image)?;
+        check_snapshot_and_clone(&kubectl, &image)?;
+        check_deletion(&kubectl)
     };
     all().with_context(|| {
         let events = kubectl.ok(&["get", "events", "--all-namespaces"]);
@@ -181,7 +181,7 @@ fn documents(path: &Path) -> Result<Vec<Value>> {
 }
 
 /// How an image is called, without its registry and version.
-fn stem(container: &Value) -> &str {
+fn image_name(container: &Value) -> &str {
     let image = container["image"].as_str().unwrap_or_default();
     let name = image.rsplit('/').next().unwrap_or_default();
     name.split(':').next().unwrap_or_default()
@@ -196,18 +196,18 @@ fn install(cluster: &Cluster, kubectl: &Kubectl, sources: &Path) -> Result<()> {
                 continue;
             };
             // One sidecar only watches what the others do.
-            containers.retain(|it| PROGRAMS.contains(&stem(it)));
+            containers.retain(|it| PROGRAMS.contains(&image_name(it)));
             for container in containers.iter() {
                 let image = container["image"].as_str().context("an image")?;
-                let program = sources.join("bin").join(stem(container));
+                let program = sources.join("bin").join(image_name(container));
                 build(cluster, image, &program)?;
             }
         }
         let list = json!({"apiVersion": "v1", "kind": "List", "items": all}).to_string();
         // Classes of snapshots are defined a moment before.
-        eventually(manifest, PATIENCE, || kubectl.apply(&list))?;
+        eventually(manifest, TIMEOUT, || kubectl.apply(&list))?;
     }
-    eventually("the driver is registered", SIDECARS_PATIENCE, || {
+    eventually("the driver is registered", SIDECAR_TIMEOUT, || {
         let node = kubectl.json(&["get", "csinode", "node-1"])?;
         let drivers = &node["spec"]["drivers"];
         ensure!(drivers[0]["name"] == "hostpath.csi.k8s.io", "{drivers}");
@@ -223,22 +223,22 @@ fn image(kubectl: &Kubectl) -> Result<String> {
     Ok(image.as_str().context("an image")?.to_owned())
 }
 
-fn has(kubectl: &Kubectl, pod: &str, path: &str, wanted: &str) -> Result<()> {
-    eventually(&format!("{path} of {pod}"), SIDECARS_PATIENCE, || {
-        let said = kubectl.ok(&["exec", pod, "--", "head", "-n", "1", path])?;
-        ensure!(said == wanted, "{said}");
+fn expect_file(kubectl: &Kubectl, pod: &str, path: &str, expected: &str) -> Result<()> {
+    eventually(&format!("{path} of {pod}"), SIDECAR_TIMEOUT, || {
+        let output = kubectl.ok(&["exec", pod, "--", "head", "-n", "1", path])?;
+        ensure!(output == expected, "{output}");
         Ok(())
     })?;
     Ok(())
 }
 
 /// Provisioned, attached, mounted and expanded.
-fn use_it(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_provisioning(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&USER.replace("IMAGE", image))?;
-    has(kubectl, "my-csi-app", "/data/file", "hello\n")?;
-    let wanted = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}}).to_string();
-    kubectl.ok(&["patch", "pvc", "csi-pvc", "-p", &wanted])?;
-    eventually("the claim has grown", SIDECARS_PATIENCE, || {
+    expect_file(kubectl, "my-csi-app", "/data/file", "hello\n")?;
+    let expected = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}}).to_string();
+    kubectl.ok(&["patch", "pvc", "csi-pvc", "-p", &expected])?;
+    eventually("the claim has grown", SIDECAR_TIMEOUT, || {
         let claim = kubectl.json(&["get", "pvc", "csi-pvc"])?;
         let status = &claim["status"];
         ensure!(status["capacity"]["storage"] == "2Gi", "{status}");
@@ -248,9 +248,9 @@ fn use_it(kubectl: &Kubectl, image: &str) -> Result<()> {
 }
 
 /// A snapshot has what was there when it was made, a clone what is there now.
-fn copy_it(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_snapshot_and_clone(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(SNAPSHOT)?;
-    eventually("the snapshot is made", SIDECARS_PATIENCE, || {
+    eventually("the snapshot is made", SIDECAR_TIMEOUT, || {
         let snapshot = kubectl.json(&["get", "volumesnapshot", "early"])?;
         let status = &snapshot["status"];
         ensure!(status["readyToUse"] == true, "{status}");
@@ -259,17 +259,17 @@ fn copy_it(kubectl: &Kubectl, image: &str) -> Result<()> {
     let change = "echo later > /data/file";
     kubectl.ok(&["exec", "my-csi-app", "--", "sh", "-c", change])?;
     kubectl.apply(&COPIES.replace("IMAGE", image))?;
-    has(kubectl, "copies", "/restored/file", "hello\n")?;
-    has(kubectl, "copies", "/cloned/file", "later\n")?;
-    has(kubectl, "copies", "/dev/raw", "raw\n")
+    expect_file(kubectl, "copies", "/restored/file", "hello\n")?;
+    expect_file(kubectl, "copies", "/cloned/file", "later\n")?;
+    expect_file(kubectl, "copies", "/dev/raw", "raw\n")
 }
 
 /// Everything goes, by the driver and its sidecars.
-fn leave_it(kubectl: &Kubectl) -> Result<()> {
+fn check_deletion(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok(&["delete", "pod", "copies", "my-csi-app"])?;
     kubectl.ok(&["delete", "volumesnapshot", "early"])?;
     kubectl.ok(&["delete", "pvc", "restored", "cloned", "raw", "csi-pvc"])?;
-    eventually("the driver removed the volumes", SIDECARS_PATIENCE, || {
+    eventually("the driver removed the volumes", SIDECAR_TIMEOUT, || {
         let left = kubectl.ok(&["get", "pv,volumeattachments", "-o", "name"])?;
         ensure!(left.is_empty(), "{left}");
         Ok(())

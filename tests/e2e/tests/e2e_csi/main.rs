@@ -3,7 +3,7 @@
 //! The driver always runs; what its controller would do, the test does by kubectl. `hostpath` shows the same with the
 //! standard's own example and its sidecars, where they are.
 
-mod copies;
+mod data_sources;
 mod hostpath;
 mod raw;
 
@@ -17,7 +17,7 @@ use e2e::{Cluster, Kubectl, eventually};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const KUBECTL: &str = "1.37";
 const DRIVER: &str = "folders.example";
 const IMAGE: &str = "storage-driver:1";
@@ -65,7 +65,7 @@ spec:
         - {name: dev, hostPath: {path: /dev, type: Directory}}
 "#;
 
-struct Stand {
+struct Fixture {
     cluster: Cluster,
     kubectl: Kubectl,
 }
@@ -74,11 +74,11 @@ struct Stand {
 fn drivers_mount_volumes_for_pods() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "2", "--no-sample"])?;
     let kubectl = cluster.kubectl(KUBECTL)?;
-    let stand = Stand { cluster, kubectl };
-    stand
+    let fixture = Fixture { cluster, kubectl };
+    fixture
         .all()
-        .with_context(|| format!("{}\n{}", stand.events(), stand.cluster.logs()))?;
-    stand.cluster.down()
+        .with_context(|| format!("{}\n{}", fixture.events(), fixture.cluster.logs()))?;
+    fixture.cluster.down()
 }
 
 /// An image of a program of this machine, for the nodes' pods, which need no registry for it.
@@ -109,23 +109,23 @@ pub fn build(cluster: &Cluster, name: &str, program: &Path) -> Result<()> {
     Ok(())
 }
 
-impl Stand {
+impl Fixture {
     fn all(&self) -> Result<()> {
-        eventually("the default service account", PATIENCE, || {
+        eventually("the default service account", TIMEOUT, || {
             self.kubectl.ok(&["get", "serviceaccount", "default"])
         })?;
         let driver = Path::new(env!("CARGO_BIN_EXE_storage-driver"));
         build(&self.cluster, IMAGE, driver)?;
         self.kubectl.apply(MANIFEST)?;
-        self.drivers("1")?;
-        let (node, volume) = self.claims()?;
-        self.outlives_its_agent(&node)?;
-        self.grows("data", &volume)?;
-        self.is_copied(&node, &volume)?;
-        self.is_a_device()?;
-        self.says_what_is_wrong(&node)?;
-        self.belongs_to_a_pod()?;
-        self.goes(&node, &volume)
+        self.wait_for_drivers("1")?;
+        let (node, volume) = self.check_claim()?;
+        self.check_agent_restart(&node)?;
+        self.check_expansion("data", &volume)?;
+        self.check_data_sources(&node, &volume)?;
+        self.check_raw_block_volume()?;
+        self.check_error_reporting(&node)?;
+        self.check_ephemeral_volume()?;
+        self.check_teardown(&node, &volume)
     }
 
     fn events(&self) -> String {
@@ -134,8 +134,8 @@ impl Stand {
     }
 
     /// How many drivers each node is to have.
-    fn drivers(&self, wanted: &str) -> Result<()> {
-        eventually("the nodes know their drivers", PATIENCE, || {
+    fn wait_for_drivers(&self, wanted: &str) -> Result<()> {
+        eventually("the nodes know their drivers", TIMEOUT, || {
             let nodes = self.kubectl.ok(&["get", "csinodes", "--no-headers"])?;
             let counts = nodes.lines().map(|line| line.split_whitespace().nth(1));
             let counts: Vec<&str> = counts.flatten().collect();
@@ -177,8 +177,8 @@ impl Stand {
         Ok(())
     }
 
-    fn wrote(&self, pod: &str) -> Result<()> {
-        eventually(&format!("{pod} wrote"), PATIENCE, || {
+    fn wait_for_write(&self, pod: &str) -> Result<()> {
+        eventually(&format!("{pod} wrote"), TIMEOUT, || {
             let names = self
                 .kubectl
                 .ok(&["exec", pod, "--", "cat", "/data/names"])?;
@@ -189,10 +189,10 @@ impl Stand {
     }
 
     /// Waits until `kubectl describe` says it.
-    fn describes(&self, kind: &str, name: &str, words: &str) -> Result<()> {
-        eventually(&format!("{kind} {name}: {words}"), PATIENCE, || {
-            let said = self.kubectl.ok(&["describe", kind, name])?;
-            ensure!(said.contains(words), "{said}");
+    fn wait_for_description(&self, kind: &str, name: &str, expected: &str) -> Result<()> {
+        eventually(&format!("{kind} {name}: {expected}"), TIMEOUT, || {
+            let output = self.kubectl.ok(&["describe", kind, name])?;
+            ensure!(output.contains(expected), "{output}");
             Ok(())
         })?;
         Ok(())
@@ -200,12 +200,12 @@ impl Stand {
 
     /// What external-provisioner does: makes the volume of a claim that waits for the driver.
     fn provision(&self, claim: &str) -> Result<String> {
-        let (claimed, _) = eventually("the claim waits for the driver", PATIENCE, || {
+        let (claimed, _) = eventually("the claim waits for the driver", TIMEOUT, || {
             let claimed = self.kubectl.json(&["get", "pvc", claim])?;
-            let marks = &claimed["metadata"]["annotations"];
+            let annotations = &claimed["metadata"]["annotations"];
             ensure!(
-                marks["volume.kubernetes.io/storage-provisioner"] == DRIVER,
-                "{marks}"
+                annotations["volume.kubernetes.io/storage-provisioner"] == DRIVER,
+                "{annotations}"
             );
             Ok(claimed)
         })?;
@@ -229,7 +229,7 @@ impl Stand {
 
     /// What external-attacher does: says that the volume is where it is wanted. Answers the node.
     fn attach(&self, volume: &str) -> Result<String> {
-        let ((name, node), _) = eventually("an attachment is asked for", PATIENCE, || {
+        let ((name, node), _) = eventually("an attachment is asked for", TIMEOUT, || {
             let all = self.kubectl.json(&["get", "volumeattachments"])?;
             let mut all = all["items"].as_array().into_iter().flatten();
             let wanted = all.find(|it| it["spec"]["source"]["persistentVolumeName"] == volume);
@@ -247,16 +247,16 @@ impl Stand {
     }
 
     /// A claim's volume is made, attached, staged and published.
-    fn claims(&self) -> Result<(String, String)> {
+    fn check_claim(&self) -> Result<(String, String)> {
         self.kubectl.apply(
             "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, spec: {storageClassName: folders, \
              accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}",
         )?;
-        self.describes("pvc", "data", "external provisioner 'folders.example'")?;
+        self.wait_for_description("pvc", "data", "external provisioner 'folders.example'")?;
         let volume = self.provision("data")?;
         self.pod("first", None, &claimed())?;
         let node = self.attach(&volume)?;
-        self.wrote("first")?;
+        self.wait_for_write("first")?;
         let names = self
             .home(&node)?
             .join("volumes")
@@ -264,7 +264,7 @@ impl Stand {
             .join("names");
         ensure!(std::fs::read_to_string(&names)? == "first\n", "{names:?}");
         self.pod("second", Some(&node), &claimed())?;
-        self.wrote("second")?;
+        self.wait_for_write("second")?;
         ensure!(
             self.calls(&node, "NodeStageVolume")? == 1,
             "once for a node"
@@ -272,12 +272,12 @@ impl Stand {
         Ok((node, volume))
     }
 
-    fn outlives_its_agent(&self, node: &str) -> Result<()> {
+    fn check_agent_restart(&self, node: &str) -> Result<()> {
         // As if the driver had called its node otherwise before. An entry does not change, so it goes first.
         let drivers =
             || anyhow::Ok(self.kubectl.json(&["get", "csinode", node])?["spec"]["drivers"].take());
-        let said = drivers()?;
-        let mut former = said.clone();
+        let output = drivers()?;
+        let mut former = output.clone();
         former[0]["nodeID"] = "former".into();
         for drivers in [json!([]), former] {
             let patch = json!({"spec": {"drivers": drivers}}).to_string();
@@ -285,13 +285,13 @@ impl Stand {
                 .ok(&["patch", "csinode", node, "--type=merge", "-p", &patch])?;
         }
         self.cluster.replace(node, &trireme()?, Signal::SIGKILL)?;
-        eventually("the node says what its driver says", PATIENCE, || {
+        eventually("the node says what its driver says", TIMEOUT, || {
             let found = drivers()?;
-            ensure!(found == said, "{found}");
+            ensure!(found == output, "{found}");
             Ok(())
         })?;
         self.pod("third", Some(node), &claimed())?;
-        self.wrote("third")?;
+        self.wait_for_write("third")?;
         let names = self
             .kubectl
             .ok(&["exec", "first", "--", "cat", "/data/names"])?;
@@ -300,20 +300,20 @@ impl Stand {
     }
 
     /// What external-resizer does, and what the node does after it.
-    fn grows(&self, claim: &str, volume: &str) -> Result<()> {
+    fn check_expansion(&self, claim: &str, volume: &str) -> Result<()> {
         let patch = |what: &[&str], change: &Value| {
             let how = ["--type=merge", "-p", &change.to_string()];
             self.kubectl.ok(&[&["patch"][..], what, &how].concat())
         };
         let wanted = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
         patch(&["pvc", claim], &wanted)?;
-        self.describes("pvc", claim, "ExternalExpanding")?;
+        self.wait_for_description("pvc", claim, "ExternalExpanding")?;
         let capacity = json!({"spec": {"capacity": {"storage": "2Gi"}}});
         patch(&["pv", volume], &capacity)?;
         let state =
             json!({"status": {"allocatedResourceStatuses": {"storage": "NodeResizePending"}}});
         patch(&["pvc", claim, "--subresource=status"], &state)?;
-        eventually("the claim has grown", PATIENCE, || {
+        eventually("the claim has grown", TIMEOUT, || {
             let claim = self.kubectl.json(&["get", "pvc", claim])?;
             let status = &claim["status"];
             ensure!(status["capacity"]["storage"] == "2Gi", "{status}");
@@ -323,29 +323,29 @@ impl Stand {
     }
 
     /// A driver that refuses or does not answer, as `kubectl describe` shows it.
-    fn says_what_is_wrong(&self, node: &str) -> Result<()> {
-        let order = self.home(node)?.join("orders/NodePublishVolume");
-        std::fs::write(&order, "the disk is on fire")?;
+    fn check_error_reporting(&self, node: &str) -> Result<()> {
+        let fault_file = self.home(node)?.join("orders/NodePublishVolume");
+        std::fs::write(&fault_file, "the disk is on fire")?;
         self.pod("unlucky", Some(node), &claimed())?;
-        self.describes(
+        self.wait_for_description(
             "pod",
             "unlucky",
             "code = Internal desc = the disk is on fire",
         )?;
-        std::fs::write(&order, "wait")?;
-        self.describes(
+        std::fs::write(&fault_file, "wait")?;
+        self.wait_for_description(
             "pod",
             "unlucky",
             "driver folders.example has not published it yet",
         )?;
-        std::fs::remove_file(&order)?;
-        self.wrote("unlucky")
+        std::fs::remove_file(&fault_file)?;
+        self.wait_for_write("unlucky")
     }
 
     /// A pod, its claim and the volume go, one after the other.
     fn clear(&self, pod: &str, claim: &str, volume: &str) -> Result<()> {
         self.kubectl.ok(&["delete", "pod", pod])?;
-        eventually("the volume is detached", PATIENCE, || {
+        eventually("the volume is detached", TIMEOUT, || {
             let left = self.kubectl.json(&["get", "volumeattachments"])?;
             ensure!(!left.to_string().contains(volume), "{left}");
             Ok(())
@@ -355,9 +355,9 @@ impl Stand {
         Ok(())
     }
 
-    fn belongs_to_a_pod(&self) -> Result<()> {
+    fn check_ephemeral_volume(&self) -> Result<()> {
         self.pod("own", None, &json!({"csi": {"driver": DRIVER}}))?;
-        self.wrote("own")?;
+        self.wait_for_write("own")?;
         let pod = self.kubectl.json(&["get", "pod", "own"])?;
         let node = pod["spec"]["nodeName"].as_str().context("a node")?;
         let volumes = self.home(node)?.join("volumes");
@@ -373,14 +373,14 @@ impl Stand {
     }
 
     /// The last pod ends, then the claim, then the driver; nothing of them is left.
-    fn goes(&self, node: &str, volume: &str) -> Result<()> {
+    fn check_teardown(&self, node: &str, volume: &str) -> Result<()> {
         let pods = ["first", "second", "third", "unlucky"];
         self.kubectl.ok(&[&["delete", "pod"][..], &pods].concat())?;
         ensure!(
             self.calls(node, &format!("NodeUnstageVolume {volume}"))? == 1,
             "after the last pod"
         );
-        eventually("the volume is detached", PATIENCE, || {
+        eventually("the volume is detached", TIMEOUT, || {
             let left = self
                 .kubectl
                 .ok(&["get", "volumeattachments", "-o", "name"])?;
@@ -388,7 +388,7 @@ impl Stand {
             Ok(())
         })?;
         self.kubectl.ok(&["delete", "pvc", "data"])?;
-        eventually("the driver is to remove the volume", PATIENCE, || {
+        eventually("the driver is to remove the volume", TIMEOUT, || {
             let volume = self.kubectl.json(&["get", "pv", volume])?;
             ensure!(
                 volume["status"]["phase"] == "Released",
@@ -411,7 +411,7 @@ impl Stand {
             "kube-system",
         ];
         self.kubectl.ok(&set)?;
-        self.drivers("0")
+        self.wait_for_drivers("0")
     }
 }
 

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use e2e::eventually;
 
-use crate::{IMAGE, PATIENCE, Stand};
+use crate::{Fixture, IMAGE, TIMEOUT};
 
 const MANIFEST: &str = r#"
 apiVersion: v1
@@ -28,18 +28,18 @@ spec:
   volumes: [{name: disk, persistentVolumeClaim: {claimName: disk}}]
 "#;
 
-impl Stand {
-    pub(crate) fn is_a_device(&self) -> Result<()> {
+impl Fixture {
+    pub(crate) fn check_raw_block_volume(&self) -> Result<()> {
         self.kubectl.apply(&MANIFEST.replace("IMAGE", IMAGE))?;
         let volume = self.provision("disk")?;
         self.attach(&volume)?;
-        eventually("the pod wrote to its disk", PATIENCE, || {
+        eventually("the pod wrote to its disk", TIMEOUT, || {
             let read = "test -b /dev/disk && head -c 4 /dev/disk";
-            let said = self.kubectl.ok(&["exec", "raw", "--", "sh", "-c", read])?;
-            ensure!(said == "kept", "{said}");
+            let output = self.kubectl.ok(&["exec", "raw", "--", "sh", "-c", read])?;
+            ensure!(output == "kept", "{output}");
             Ok(())
         })?;
-        self.grows("disk", &volume)?;
+        self.check_expansion("disk", &volume)?;
         let size = ["exec", "raw", "--", "blockdev", "--getsize64", "/dev/disk"];
         let size = self.kubectl.ok(&size)?;
         ensure!(size.trim() == (2u64 << 30).to_string(), "{size}");

@@ -6,18 +6,18 @@ use std::process::{Child, Command};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use e2e::{Cluster, Kubectl, Outside, eventually};
+use e2e::{Cluster, ExternalHost, Kubectl, eventually};
 use rcgen::{CertificateParams, KeyPair};
 
-use super::{PATIENCE, UP, contains};
+use super::{TIMEOUT, UP, contains};
 
 const NAME: &str = "v1.sky.example.com";
 const CONFIGURATION: &str = "configmap/extension-apiserver-authentication";
 
 #[test]
-fn a_server_behind_an_api_service_is_part_of_the_cluster() -> Result<()> {
+fn aggregated_api_server_is_served() -> Result<()> {
     let cluster = Cluster::up(&UP)?;
-    let outside = Outside::start(7, "outside.test")?;
+    let outside = ExternalHost::start(7, "outside.test")?;
     all(&cluster, &outside).with_context(|| cluster.logs())?;
     cluster.down()
 }
@@ -26,11 +26,11 @@ fn a_server_behind_an_api_service_is_part_of_the_cluster() -> Result<()> {
 struct Server(Child);
 
 impl Server {
-    fn start(outside: &Outside, certificate: &Path, authority: &Path) -> Result<Server> {
+    fn start(outside: &ExternalHost, certificate: &Path, ca_file: &Path) -> Result<Server> {
         let mut command = Command::new(e2e::kubectl::peers().join("python/bin/python"));
         command
             .args(["-c", include_str!("stars.py")])
-            .args([certificate, authority]);
+            .args([certificate, ca_file]);
         Ok(Server(outside.spawn(&mut command)?))
     }
 }
@@ -43,17 +43,15 @@ impl Drop for Server {
     }
 }
 
-fn all(cluster: &Cluster, outside: &Outside) -> Result<()> {
+fn all(cluster: &Cluster, outside: &ExternalHost) -> Result<()> {
     let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
     let local = "--for=condition=Available";
-    eventually(
-        "the cluster's own groups have APIServices",
-        PATIENCE,
-        || new.ok(&["wait", local, "apiservice/v1.", "apiservice/v1.apps"]),
-    )?;
-    let authority = believed(&new, cluster.scratch())?;
+    eventually("the cluster's own groups have APIServices", TIMEOUT, || {
+        new.ok(&["wait", local, "apiservice/v1.", "apiservice/v1.apps"])
+    })?;
+    let ca_file = write_front_proxy_ca(&new, cluster.scratch())?;
     let (certificate, bundle) = certificate(cluster.scratch())?;
-    let server = Server::start(outside, &certificate, &authority)?;
+    let server = Server::start(outside, &certificate, &ca_file)?;
     new.apply(&manifest(&outside.address.to_string(), &bundle))?;
     let wait = ["wait", local, "apiservice", NAME, "--timeout=60s"];
     new.ok(&wait)?;
@@ -64,9 +62,9 @@ fn all(cluster: &Cluster, outside: &Outside) -> Result<()> {
     contains(&explained, &["What it looks like.", "How bright it is."])?;
     let star =
         r#"{"apiVersion": "sky.example.com/v1", "kind": "Star", "metadata": {"name": "vega"}}"#;
-    let made = new.with_input(&["create", "--validate=false", "-f", "-"], star)?;
-    let said = String::from_utf8_lossy(&made.stderr).into_owned();
-    ensure!(made.status.success(), "{said}");
+    let created = new.with_input(&["create", "--validate=false", "-f", "-"], star)?;
+    let stderr = String::from_utf8_lossy(&created.stderr).into_owned();
+    ensure!(created.status.success(), "{stderr}");
     for kubectl in [&old, &new] {
         let found = kubectl.ok(&["get", "st", "-o", "name"])?;
         ensure!(found.trim() == "star.sky.example.com/vega", "{found}");
@@ -74,34 +72,34 @@ fn all(cluster: &Cluster, outside: &Outside) -> Result<()> {
     let star = new.json(&["get", "star", "vega"])?;
     let seen_by = &star["metadata"]["annotations"]["seen-by"];
     ensure!(seen_by.as_str().is_some_and(|it| !it.is_empty()), "{star}");
-    let refused = new.fails(&["get", "stars", "--as=jane"])?;
-    contains(&refused, &["cannot list resource \"stars\""])?;
+    let error = new.fails(&["get", "stars", "--as=jane"])?;
+    contains(&error, &["cannot list resource \"stars\""])?;
 
     // Without its server the group is silent, and nothing else.
     drop(server);
-    let refused = new.fails(&[
+    let error = new.fails(&[
         "get",
         "--raw",
         "/apis/sky.example.com/v1/namespaces/default/stars",
     ])?;
-    contains(&refused, &["service unavailable"])?;
-    eventually("the APIService says so", PATIENCE, || {
-        let shown = new.ok(&["get", "apiservice", NAME])?;
-        contains(&shown, &["False (FailedDiscoveryCheck)"])
+    contains(&error, &["service unavailable"])?;
+    eventually("the APIService says so", TIMEOUT, || {
+        let output = new.ok(&["get", "apiservice", NAME])?;
+        contains(&output, &["False (FailedDiscoveryCheck)"])
     })?;
     new.ok(&["get", "namespaces"])?;
     new.ok(&["create", "configmap", "meanwhile"])?;
-    let _server = Server::start(outside, &certificate, &authority)?;
+    let _server = Server::start(outside, &certificate, &ca_file)?;
     new.ok(&wait)?;
     new.ok(&["delete", "apiservice", NAME])?;
-    eventually("the group is gone", PATIENCE, || {
+    eventually("the group is gone", TIMEOUT, || {
         new.fails(&["get", "--raw", "/apis/sky.example.com/v1"])
     })?;
     Ok(())
 }
 
 /// Whom aggregated servers are to believe, in a file.
-fn believed(kubectl: &Kubectl, scratch: &Path) -> Result<PathBuf> {
+fn write_front_proxy_ca(kubectl: &Kubectl, scratch: &Path) -> Result<PathBuf> {
     let configuration = kubectl.json(&["get", "-n", "kube-system", CONFIGURATION])?;
     let pem = configuration["data"]["requestheader-client-ca-file"].as_str();
     let path = scratch.join("front-proxy.pem");

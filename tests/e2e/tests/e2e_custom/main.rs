@@ -11,14 +11,14 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// A definition is served by every server, in discovery and OpenAPI, within this.
-const SERVED: Duration = Duration::from_secs(1);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 const SERVERS: [&str; 3] = ["server-1", "server-2", "server-3"];
 const UP: [&str; 5] = ["--servers", "3", "--nodes", "0", "--no-sample"];
 /// What many definitions may cost a server.
-const MANY: usize = 1000;
-const MANY_MB: u64 = 100;
+const CRD_COUNT: usize = 1000;
+const MAX_MEMORY_MB: u64 = 100;
 
 /// As those of certificate managers: conditions in columns, rules about references, objects for whoever applies them.
 const CERTIFICATES: &str = r#"
@@ -139,7 +139,7 @@ spec: {secretName: web-tls, dnsNames: [web.example.com], issuerRef: {name: own}}
 ";
 
 #[test]
-fn operators_find_what_they_know() -> Result<()> {
+fn operator_style_crds_work() -> Result<()> {
     let mut cluster = Cluster::up(&UP)?;
     all(&mut cluster).with_context(|| cluster.logs())?;
     cluster.down()
@@ -147,43 +147,47 @@ fn operators_find_what_they_know() -> Result<()> {
 
 fn all(cluster: &mut Cluster) -> Result<()> {
     let (new, old) = (cluster.kubectl("1.37")?, cluster.kubectl("1.20")?);
-    define(
+    create_crd(
         cluster,
         &new,
         "certificates.certs.example.com",
         CERTIFICATES,
     )?;
-    define(cluster, &new, "databases.data.example.com", DATABASES)?;
+    create_crd(cluster, &new, "databases.data.example.com", DATABASES)?;
     for kubectl in [&old, &new] {
-        described(kubectl)?;
+        check_openapi(kubectl)?;
     }
-    judged(&old, &new)?;
-    shown(&new)?;
-    scaled(&new)?;
-    owned(&new)?;
-    restarted(cluster, &new)?;
-    gone(&new)?;
-    limited(&new)
+    check_validation(&old, &new)?;
+    check_columns_and_apply(&new)?;
+    check_scale_and_versions(&new)?;
+    check_quota_and_ownership(&new)?;
+    check_restart(cluster, &new)?;
+    check_crd_deletion(&new)?;
+    check_flow_control(&new)
 }
 
 /// Brings a definition, and looks for its kind at every server.
-fn define(cluster: &Cluster, kubectl: &Kubectl, name: &str, definition: &str) -> Result<()> {
-    kubectl.apply(definition)?;
-    let definition = format!("crd/{name}");
-    kubectl.ok(&["wait", "--for=condition=Established", &definition])?;
+fn create_crd(cluster: &Cluster, kubectl: &Kubectl, name: &str, crd: &str) -> Result<()> {
+    kubectl.apply(crd)?;
+    let crd = format!("crd/{name}");
+    kubectl.ok(&["wait", "--for=condition=Established", &crd])?;
     let (plural, group) = name.split_once('.').context("a group")?;
     for server in SERVERS {
         let address = cluster.machine(server)?["address"].clone();
         let address = format!("https://{}:6443", address.as_str().context("an address")?);
         let raw = |path: String| kubectl.ok(&["--server", &address, "get", "--raw", &path]);
-        let (_, took) = eventually("the kind is served and described", SERVED, || {
-            raw(format!("/apis/{group}/v1/{plural}"))?;
-            let found = raw(format!("/apis/{group}/v1"))?;
-            ensure!(found.contains(plural), "{found}");
-            let documents = raw("/openapi/v3".to_owned())?;
-            ensure!(documents.contains(group), "{documents}");
-            Ok(())
-        })?;
+        let (_, took) = eventually(
+            "the kind is served and described",
+            PROPAGATION_TIMEOUT,
+            || {
+                raw(format!("/apis/{group}/v1/{plural}"))?;
+                let found = raw(format!("/apis/{group}/v1"))?;
+                ensure!(found.contains(plural), "{found}");
+                let documents = raw("/openapi/v3".to_owned())?;
+                ensure!(documents.contains(group), "{documents}");
+                Ok(())
+            },
+        )?;
         println!("{name} at {server} after {took:?}");
     }
     Ok(())
@@ -196,7 +200,7 @@ fn contains(text: &str, parts: &[&str]) -> Result<()> {
     Ok(())
 }
 
-fn described(kubectl: &Kubectl) -> Result<()> {
+fn check_openapi(kubectl: &Kubectl) -> Result<()> {
     let explained = kubectl.ok(&["explain", "certificates.spec"])?;
     contains(
         &explained,
@@ -209,28 +213,28 @@ fn described(kubectl: &Kubectl) -> Result<()> {
     let resources = kubectl.ok(&["api-resources", "--api-group=certs.example.com"])?;
     contains(&resources, &["cert,certs", "Certificate"])?;
     let verified = kubectl.with_input(&["apply", "--dry-run=server", "-f", "-"], CERTIFICATE)?;
-    let said = String::from_utf8_lossy(&verified.stderr).into_owned();
-    ensure!(verified.status.success(), "{said}");
+    let stderr = String::from_utf8_lossy(&verified.stderr).into_owned();
+    ensure!(verified.status.success(), "{stderr}");
     Ok(())
 }
 
-fn refused(kubectl: &Kubectl, manifest: &str, parts: &[&str]) -> Result<()> {
+fn expect_rejected(kubectl: &Kubectl, manifest: &str, parts: &[&str]) -> Result<()> {
     let output = kubectl.with_input(&["apply", "-f", "-"], manifest)?;
     ensure!(!output.status.success(), "it was accepted:\n{manifest}");
     contains(&String::from_utf8_lossy(&output.stderr), parts)
 }
 
-fn judged(old: &Kubectl, new: &Kubectl) -> Result<()> {
+fn check_validation(old: &Kubectl, new: &Kubectl) -> Result<()> {
     let with = |from: &str, to: &str| CERTIFICATE.replace(from, to);
     let misspelt = with("secretName", "secretNam");
-    refused(new, &misspelt, &["unknown field \"spec.secretNam\""])?;
-    refused(old, &misspelt, &["unknown field \"secretNam\""])?;
-    refused(
+    expect_rejected(new, &misspelt, &["unknown field \"spec.secretNam\""])?;
+    expect_rejected(old, &misspelt, &["unknown field \"secretNam\""])?;
+    expect_rejected(
         new,
         &with("dnsNames: [web.example.com], ", ""),
         &["one of commonName and dnsNames is needed"],
     )?;
-    refused(
+    expect_rejected(
         new,
         &with("issuerRef", "renewBefore: 3000h, issuerRef"),
         &[
@@ -238,13 +242,13 @@ fn judged(old: &Kubectl, new: &Kubectl) -> Result<()> {
             "renewBefore 3000h is not shorter than duration 2160h",
         ],
     )?;
-    refused(
+    expect_rejected(
         new,
         &with("{name: own}", "{name: own, kind: Other}"),
         &["Unsupported value: \"Other\": supported values: \"Issuer\", \"ClusterIssuer\""],
     )?;
     old.apply(CERTIFICATE)?;
-    refused(
+    expect_rejected(
         new,
         &with("web-tls", "other"),
         &["Forbidden: secretName is immutable"],
@@ -258,7 +262,7 @@ fn judged(old: &Kubectl, new: &Kubectl) -> Result<()> {
     contains(&strategic, &["application/merge-patch+json"])
 }
 
-fn shown(kubectl: &Kubectl) -> Result<()> {
+fn check_columns_and_apply(kubectl: &Kubectl) -> Result<()> {
     let condition = r#"{"status": {"conditions": [{"type": "Ready", "status": "True"}]}}"#;
     let patch = ["patch", "cert/web", "--subresource=status", "--type=merge"];
     kubectl.ok(&[&patch[..], &["-p", condition]].concat())?;
@@ -281,14 +285,14 @@ fn shown(kubectl: &Kubectl) -> Result<()> {
         .replace("{name: own}", "{name: own, kind: Issuer}");
     let arguments = ["apply", "--server-side", "--field-manager=me", "-f", "-"];
     let output = kubectl.with_input(&arguments, &applied)?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "{stderr}");
     let names = kubectl.json(&["get", "cert", "web"])?["spec"]["dnsNames"].clone();
     ensure!(names.as_array().is_some_and(|it| it.len() == 2), "{names}");
     Ok(())
 }
 
-fn scaled(kubectl: &Kubectl) -> Result<()> {
+fn check_scale_and_versions(kubectl: &Kubectl) -> Result<()> {
     kubectl.apply(
         "
 apiVersion: data.example.com/v1
@@ -315,7 +319,7 @@ spec: {size: 10Gi, parameters: {max_connections: 100, nested: {any: [1, a]}}}
 }
 
 /// Quotas count them, owners take them along, and their namespace waits for them.
-fn owned(kubectl: &Kubectl) -> Result<()> {
+fn check_quota_and_ownership(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok(&["create", "namespace", "team"])?;
     let quota = ["create", "quota", "few", "-n", "team"];
     let hard = "--hard=count/databases.data.example.com=1";
@@ -325,13 +329,13 @@ fn owned(kubectl: &Kubectl) -> Result<()> {
             "{{apiVersion: data.example.com/v1, kind: Database, metadata: {{name: {name}, namespace: team}}}}"
         )
     };
-    eventually("the quota is counted", PATIENCE, || {
+    eventually("the quota is counted", TIMEOUT, || {
         let quota = kubectl.json(&["get", "quota", "few", "-n", "team"])?;
         ensure!(quota["status"]["used"].is_object(), "{quota}");
         Ok(())
     })?;
     kubectl.apply(&database("one"))?;
-    refused(kubectl, &database("two"), &["exceeded quota: few"])?;
+    expect_rejected(kubectl, &database("two"), &["exceeded quota: few"])?;
     let uid = [
         "get",
         "db",
@@ -360,7 +364,7 @@ metadata:
 }
 
 /// A server that comes back serves the kinds from its first answer on.
-fn restarted(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
+fn check_restart(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     for server in SERVERS {
         kill(Pid::from_raw(cluster.pid_of(server)?), Signal::SIGKILL)?;
     }
@@ -373,16 +377,16 @@ fn restarted(cluster: &mut Cluster, kubectl: &Kubectl) -> Result<()> {
     Ok(())
 }
 
-fn gone(kubectl: &Kubectl) -> Result<()> {
-    let definition = "certificates.certs.example.com";
-    kubectl.ok(&["delete", "crd", definition, "--timeout=60s"])?;
+fn check_crd_deletion(kubectl: &Kubectl) -> Result<()> {
+    let crd = "certificates.certs.example.com";
+    kubectl.ok(&["delete", "crd", crd, "--timeout=60s"])?;
     let path = "/apis/certs.example.com/v1/certificates";
-    eventually("the kind is gone", SERVED, || {
+    eventually("the kind is gone", PROPAGATION_TIMEOUT, || {
         kubectl.fails(&["get", "--raw", path])
     })?;
     // No object is left for the next of its name.
     kubectl.apply(CERTIFICATES)?;
-    let established = ["wait", "--for=condition=Established", "crd", definition];
+    let established = ["wait", "--for=condition=Established", "crd", crd];
     kubectl.ok(&established)?;
     let left = kubectl.ok(&["get", "--raw", path])?;
     let left: Value = serde_json::from_str(&left)?;
@@ -391,12 +395,12 @@ fn gone(kubectl: &Kubectl) -> Result<()> {
 }
 
 /// An operator that asks too much gets a priority level of its own, as the manual says.
-fn limited(kubectl: &Kubectl) -> Result<()> {
+fn check_flow_control(kubectl: &Kubectl) -> Result<()> {
     let manual = include_str!("../../../../docs/security/api-priority-and-fairness.md");
     let manifest = manual.split("<<'END'\n").nth(1);
     let manifest = manifest.and_then(|rest| rest.split("\nEND\n").next());
     kubectl.apply(manifest.context("the manual has a manifest")?)?;
-    eventually("the schema finds its level", PATIENCE, || {
+    eventually("the schema finds its level", TIMEOUT, || {
         let schemas = kubectl.ok(&["get", "flowschemas"])?;
         let mut lines = schemas.lines();
         let own = lines.find(|line| line.starts_with("crawler "));
@@ -404,19 +408,21 @@ fn limited(kubectl: &Kubectl) -> Result<()> {
         ensure!(own.trim_end().ends_with("False"), "{own}");
         Ok(())
     })?;
-    let begun = "apiserver_flowcontrol_dispatched_requests_total{priority_level=\"crawler\",flow_schema=\"crawler\"} ";
-    eventually("its requests belong there", PATIENCE, || {
+    let dispatched = "apiserver_flowcontrol_dispatched_requests_total{priority_level=\"crawler\",flow_schema=\"crawler\"} ";
+    eventually("its requests belong there", TIMEOUT, || {
         // It may do nothing yet: that is said when it is its turn.
         kubectl.fails(&["get", "nodes", "--as=system:serviceaccount:crawler:one"])?;
         let metrics = kubectl.ok(&["get", "--raw", "/metrics"])?;
-        let count = metrics.lines().find_map(|line| line.strip_prefix(begun));
+        let count = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix(dispatched));
         ensure!(count.is_some_and(|count| count != "0"), "{count:?}");
         Ok(())
     })?;
     // What every cluster has comes back.
     let level = ["prioritylevelconfiguration", "workload-low"];
     kubectl.ok(&[&["delete", "--wait=false"][..], &level].concat())?;
-    eventually("the level is back", PATIENCE, || {
+    eventually("the level is back", TIMEOUT, || {
         kubectl.ok(&[&["get"][..], &level].concat())
     })?;
     Ok(())
@@ -431,13 +437,13 @@ fn resident_mb(pid: i32) -> Result<u64> {
 }
 
 #[test]
-fn many_definitions_cost_little() -> Result<()> {
+fn many_crds_use_little_memory() -> Result<()> {
     let cluster = Cluster::up(&["--servers", "1", "--nodes", "0", "--no-sample"])?;
-    many(&cluster).with_context(|| cluster.logs())?;
+    measure_many_crds(&cluster).with_context(|| cluster.logs())?;
     cluster.down()
 }
 
-fn many(cluster: &Cluster) -> Result<()> {
+fn measure_many_crds(cluster: &Cluster) -> Result<()> {
     let kubectl = cluster.kubectl("1.37")?;
     let pid = cluster.pid_of("server-1")?;
     let before = resident_mb(pid)?;
@@ -456,22 +462,22 @@ fn many(cluster: &Cluster) -> Result<()> {
             .replace("shortNames: [cert, certs], ", "");
         format!("---{named}")
     };
-    let all: String = (0..MANY).map(numbered).collect();
+    let all: String = (0..CRD_COUNT).map(numbered).collect();
     let arguments = ["create", "-f", "-", "--validate=false"];
     let output = kubectl.with_input(&arguments, &all)?;
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    ensure!(output.status.success(), "{said}");
-    eventually("every definition is served", PATIENCE, || {
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    ensure!(output.status.success(), "{stderr}");
+    eventually("every definition is served", TIMEOUT, || {
         let group = kubectl.ok(&["get", "--raw", "/apis/certs.example.com/v1"])?;
         let group: Value = serde_json::from_str(&group)?;
         let count = group["resources"].as_array().map_or(0, Vec::len);
         // Each has its status.
-        ensure!(count == 2 * MANY, "{count} resources");
+        ensure!(count == 2 * CRD_COUNT, "{count} resources");
         Ok(())
     })?;
     kubectl.ok(&["get", "certificate999s"])?;
     let cost = resident_mb(pid)?.saturating_sub(before);
-    println!("{MANY} definitions: {cost} MB");
-    ensure!(cost <= MANY_MB, "{cost} MB");
+    println!("{CRD_COUNT} definitions: {cost} MB");
+    ensure!(cost <= MAX_MEMORY_MB, "{cost} MB");
     Ok(())
 }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::kubectl::peers;
 use e2e::{Cluster, eventually};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 const UP: [&str; 5] = ["--servers", "1", "--nodes", "0", "--no-sample"];
 
@@ -50,7 +50,7 @@ fn run(peer: &str, program: &str, arguments: &[&OsStr]) -> Result<()> {
 
 #[test]
 #[ignore = "fourteen thousand writes to two servers; scripts/test.sh long runs it"]
-fn writes_are_judged_as_kube_apiserver_judges_them() -> Result<()> {
+fn write_validation_matches_kube_apiserver() -> Result<()> {
     match folder(
         "TRIREME_KUBERNETES",
         "kubernetes",
@@ -63,13 +63,13 @@ fn writes_are_judged_as_kube_apiserver_judges_them() -> Result<()> {
 
 #[test]
 #[ignore = "needs 100 MB of schemas from PyPI; scripts/test.sh long runs it"]
-fn drawn_objects_are_well_formed_where_kubernetes_validate_says_so() -> Result<()> {
+fn random_objects_agree_with_kubernetes_validate() -> Result<()> {
     run("schemas", "schemas.py", &[])
 }
 
 #[test]
 #[ignore = "needs the operators' repositories; scripts/test.sh long runs it"]
-fn three_operators_install_as_they_are() -> Result<()> {
+fn three_operators_install_unmodified() -> Result<()> {
     let operators = ["cert-manager", "cloudnative-pg", "prometheus-operator"];
     let programs = peers().join("kubectl-1.37");
     match folder("TRIREME_OPERATORS", "operators", &operators) {
@@ -86,9 +86,9 @@ fn three_operators_install_as_they_are() -> Result<()> {
 /// controller of ours does.
 #[test]
 #[ignore = "needs Kubernetes' programs; scripts/test.sh long runs it"]
-fn a_controller_of_client_go_reconciles() -> Result<()> {
+fn client_go_controller_reconciles() -> Result<()> {
     const PROGRAM: &str = "kube-controller-manager";
-    const MARK: &str = "node.alpha.kubernetes.io/ttl";
+    const TTL_ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
     let Some(programs) = folder("TRIREME_KUBERNETES", "kubernetes", &[PROGRAM]) else {
         return Ok(());
     };
@@ -100,16 +100,19 @@ fn a_controller_of_client_go_reconciles() -> Result<()> {
         .arg(cluster.data().join("kubeconfig"))
         .spawn()?;
     let marked = || {
-        eventually("the node is marked", PATIENCE, || {
+        eventually("the node is marked", TIMEOUT, || {
             let node = kubectl.json(&["get", "node", "far"])?;
-            ensure!(node["metadata"]["annotations"][MARK] == "0", "{node}");
+            ensure!(
+                node["metadata"]["annotations"][TTL_ANNOTATION] == "0",
+                "{node}"
+            );
             Ok(())
         })
     };
     let all = || {
         kubectl.apply("{apiVersion: v1, kind: Node, metadata: {name: far}}")?;
         marked()?;
-        kubectl.ok(&["annotate", "node", "far", &format!("{MARK}-")])?;
+        kubectl.ok(&["annotate", "node", "far", &format!("{TTL_ANNOTATION}-")])?;
         marked()?;
         kubectl.ok(&["get", "lease", "other", "-n", "kube-system"])
     };
@@ -122,7 +125,7 @@ fn a_controller_of_client_go_reconciles() -> Result<()> {
 
 #[test]
 #[ignore = "compiles kube-rs; scripts/test.sh long runs it"]
-fn a_controller_of_kube_rs_reconciles() -> Result<()> {
+fn kube_rs_controller_reconciles() -> Result<()> {
     let cluster = Cluster::up(&UP)?;
     let status = Command::new(env!("CARGO"))
         .args(["run", "--locked", "--quiet"])

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::monitoring::file;
 
 /// Half an hour of three servers and a proxy, a sample a minute, in promtool's notation. `N` stands for each server.
-const WELL: [(&str, &str); 12] = [
+const HEALTHY: [(&str, &str); 12] = [
     ("trireme_raft_term{instance='N'}", "3x30"),
     ("trireme_raft_has_leader{instance='N'}", "1x30"),
     ("trireme_raft_voters{instance='N'}", "3x30"),
@@ -40,7 +40,7 @@ const WELL: [(&str, &str); 12] = [
 ];
 
 /// An alert, and what is otherwise for it.
-const TROUBLES: [(&str, &str, &str); 10] = [
+const SCENARIOS: [(&str, &str, &str); 10] = [
     ("TriremeNoServer", "trireme_raft_term{instance='N'}", "3x10"),
     (
         "TriremeNoLeader",
@@ -89,17 +89,17 @@ const TROUBLES: [(&str, &str, &str); 10] = [
     ),
 ];
 
-fn case(trouble: Option<(&str, &str, &str)>) -> Value {
-    let otherwise = trouble.map(|(_, series, values)| (series, values));
+fn case(scenario: Option<(&str, &str, &str)>) -> Value {
+    let overrides = scenario.map(|(_, series, values)| (series, values));
     let mut input = BTreeMap::new();
-    for (series, values) in WELL.into_iter().chain(otherwise) {
+    for (series, values) in HEALTHY.into_iter().chain(overrides) {
         for server in ["'1'", "'2'", "'3'"] {
             input.insert(series.replace("'N'", server), values);
         }
     }
     let input = input.iter();
     let input = input.map(|(series, values)| json!({"series": series, "values": values}));
-    let firing = trouble
+    let firing = scenario
         .iter()
         .map(|(name, ..)| json!({"labels": format!("{{alertname='{name}'}}"), "value": 1}));
     json!({
@@ -114,16 +114,16 @@ fn case(trouble: Option<(&str, &str, &str)>) -> Value {
 }
 
 #[test]
-fn each_alert_fires_for_its_trouble_alone() -> Result<()> {
+fn each_alert_fires_only_for_its_scenario() -> Result<()> {
     let rules = file("alerts.yaml")?;
     let text = std::fs::read_to_string(&rules)?;
     let names = text.lines().filter_map(|it| it.split_once("- alert: "));
     let names: Vec<&str> = names.map(|(_, name)| name).collect();
     ensure!(
-        names == TROUBLES.map(|it| it.0),
+        names == SCENARIOS.map(|it| it.0),
         "a trouble for each of {names:?}"
     );
-    let cases = TROUBLES.map(Some).into_iter().chain([None]).map(case);
+    let cases = SCENARIOS.map(Some).into_iter().chain([None]).map(case);
     let tests = tempfile::NamedTempFile::new()?;
     let all = json!({"rule_files": [rules], "tests": cases.collect::<Value>()});
     std::fs::write(&tests, all.to_string())?;

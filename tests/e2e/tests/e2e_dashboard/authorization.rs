@@ -1,25 +1,25 @@
 //! Who is told what.
 
 use anyhow::{Context, Result, ensure};
-use e2e::rest::{Answer, Credential};
+use e2e::rest::{Credential, RestResponse};
 use e2e::{Rest, eventually, http};
 
-use crate::{PATIENCE, Shop};
+use crate::{Shop, TIMEOUT};
 
-fn ask(who: &Rest, question: &str) -> Result<Answer> {
-    who.send("GET", &format!("/dashboard/api/{question}"), "", &[])
+fn dashboard_get(client: &Rest, query: &str) -> Result<RestResponse> {
+    client.send("GET", &format!("/dashboard/api/{query}"), "", &[])
 }
 
-pub fn users_see_their_namespaces(shop: &Shop) -> Result<()> {
+pub fn check_namespace_scoping(shop: &Shop) -> Result<()> {
     let account = |name: &str| {
         let token = shop.kubectl(&format!("-n shop create token {name}"))?;
         anyhow::Ok(shop.admin.with(Credential::Token(token.trim().to_owned())))
     };
     let (admin, ann, bob) = (&shop.admin, &account("ann")?, &account("bob")?);
-    let nobody = &admin.with(Credential::None);
-    for (who, question, code) in [
-        (nobody, "traffic?namespace=shop", 401),
-        (nobody, "trace?id=1", 401),
+    let anonymous = &admin.with(Credential::None);
+    for (client, query, code) in [
+        (anonymous, "traffic?namespace=shop", 401),
+        (anonymous, "trace?id=1", 401),
         (bob, "traffic?namespace=shop", 200),
         (bob, "tap?namespace=shop", 403),
         (bob, "traces?namespace=shop", 403),
@@ -36,16 +36,16 @@ pub fn users_see_their_namespaces(shop: &Shop) -> Result<()> {
         (admin, "trace?id=1,2", 400),
         (admin, "placement?namespace=shop&pod=nobody", 404),
     ] {
-        let answer = ask(who, question)?;
-        ensure!(answer.code == code, "{question}: {answer:?}");
+        let response = dashboard_get(client, query)?;
+        ensure!(response.code == code, "{query}: {response:?}");
     }
-    eventually("a trace through two namespaces", PATIENCE, || {
-        let found = ask(admin, "traces?workload=payments")?.json()?;
+    eventually("a trace through two namespaces", TIMEOUT, || {
+        let found = dashboard_get(admin, "traces?workload=payments")?.json()?;
         let id = found["found"][0]["trace"]
             .as_str()
             .context("there is none")?;
-        for (who, wanted) in [(admin, 4), (ann, 3), (bob, 0)] {
-            let spans = ask(who, &format!("trace?id={id}"))?.json()?;
+        for (client, wanted) in [(admin, 4), (ann, 3), (bob, 0)] {
+            let spans = dashboard_get(client, &format!("trace?id={id}"))?.json()?;
             ensure!(
                 spans["found"].as_array().map(Vec::len) == Some(wanted),
                 "not {wanted}: {spans}"
@@ -56,7 +56,7 @@ pub fn users_see_their_namespaces(shop: &Shop) -> Result<()> {
     Ok(())
 }
 
-pub fn the_local_address_wants_its_secret(link: &str) -> Result<()> {
+pub fn check_local_relay_requires_token(link: &str) -> Result<()> {
     let parts = link
         .trim_start_matches("http://")
         .split_once("/dashboard/#token=");
@@ -74,8 +74,8 @@ pub fn the_local_address_wants_its_secret(link: &str) -> Result<()> {
         ),
         (("authorization", right.as_str()), 200),
     ] {
-        let answer = http::get(host.parse()?, host, "/api/v1/namespaces/shop", &[header])?;
-        ensure!(answer.status == code, "{header:?}: {answer:?}");
+        let response = http::get(host.parse()?, host, "/api/v1/namespaces/shop", &[header])?;
+        ensure!(response.status == code, "{header:?}: {response:?}");
     }
     Ok(())
 }

@@ -4,10 +4,10 @@ use anyhow::{Context, Result, ensure};
 use e2e::eventually;
 use serde_json::Value;
 
-use crate::{PATIENCE, Shop};
+use crate::{Shop, TIMEOUT};
 
 pub fn top(shop: &Shop) -> Result<()> {
-    eventually("figures of every route", PATIENCE, || {
+    eventually("figures of every route", TIMEOUT, || {
         let top: Value = serde_json::from_str(&shop.trireme("mesh top -n shop -o json")?)?;
         let route = |field: &str, value: Value| {
             let mut routes = top["routes"].as_array().into_iter().flatten();
@@ -57,16 +57,16 @@ pub fn tap(shop: &Shop) -> Result<()> {
     Ok(())
 }
 
-pub fn refusals(shop: &Shop) -> Result<()> {
-    for (words, said) in [
+pub fn invalid_arguments(shop: &Shop) -> Result<()> {
+    for (args, expected) in [
         ("mesh tap deploy/nobody", "not found"),
         ("mesh tap web", "KIND/NAME"),
         ("mesh tap --path cart", "slash"),
         ("mesh top -n nowhere", "not found"),
         ("mesh top pod/reports", "by workload"),
     ] {
-        let error = shop.trireme(words).err().context(words)?;
-        ensure!(error.to_string().contains(said), "{words}: {error}");
+        let error = shop.trireme(args).err().context(args)?;
+        ensure!(error.to_string().contains(expected), "{args}: {error}");
     }
     Ok(())
 }

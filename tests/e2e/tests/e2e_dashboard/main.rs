@@ -2,9 +2,9 @@
 //! (`shop.yaml`). What a user does in Chromium is in `tour.py`; it leaves the manual's pictures where `TRIREME_PICTURES` says.
 
 mod alerts;
+mod authorization;
 mod commands;
 mod monitoring;
-mod rights;
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -13,10 +13,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::trireme;
-use e2e::{Cluster, Kubectl, Rest, room};
+use e2e::{Cluster, Kubectl, Rest, isolation};
 
 /// For anything, on a machine that does much else.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 struct Shop {
     cluster: Cluster,
@@ -35,16 +35,16 @@ impl Drop for Running {
 }
 
 impl Shop {
-    fn kubectl(&self, words: &str) -> Result<String> {
-        self.kubectl.ok(&words.split(' ').collect::<Vec<_>>())
+    fn kubectl(&self, args: &str) -> Result<String> {
+        self.kubectl.ok(&args.split(' ').collect::<Vec<_>>())
     }
 
     /// What it prints; where it fails, the error is what it says.
-    fn trireme(&self, words: &str) -> Result<String> {
+    fn trireme(&self, args: &str) -> Result<String> {
         let output = Command::new("timeout")
-            .arg(PATIENCE.as_secs().to_string())
+            .arg(TIMEOUT.as_secs().to_string())
             .arg(trireme()?)
-            .args(words.split(' '))
+            .args(args.split(' '))
             .arg("--data")
             .arg(self.cluster.data())
             .current_dir(self.cluster.scratch())
@@ -59,7 +59,7 @@ impl Shop {
     }
 
     /// Ann may view the shop and enter its pods; Bob may only list them.
-    fn open(&self) -> Result<()> {
+    fn deploy(&self) -> Result<()> {
         let context = self.cluster.scratch().join("box");
         std::fs::create_dir(&context)?;
         std::fs::copy("/bin/busybox", context.join("busybox"))?;
@@ -68,7 +68,7 @@ impl Shop {
         self.trireme("image build -t box:1 box")?;
         self.kubectl
             .apply(&std::fs::read_to_string(here().join("shop.yaml"))?)?;
-        for words in [
+        for args in [
             "serviceaccount ann",
             "serviceaccount bob",
             "role enter --verb=create --resource=pods/exec",
@@ -77,29 +77,29 @@ impl Shop {
             "rolebinding enter --role=enter --serviceaccount=shop:ann",
             "rolebinding list --role=list --serviceaccount=shop:bob",
         ] {
-            self.kubectl(&format!("-n shop create {words}"))?;
+            self.kubectl(&format!("-n shop create {args}"))?;
         }
         self.kubectl("wait deploy -A --all --for=condition=Available --timeout=180s")
             .map(drop)
     }
 
     fn all(&self) -> Result<()> {
-        self.open()?;
+        self.deploy()?;
         let prometheus = monitoring::Prometheus::start(self)?;
         commands::top(self)?;
         commands::tap(self)?;
-        commands::refusals(self)?;
-        monitoring::names_only_series_that_exist(self)?;
-        rights::users_see_their_namespaces(self)?;
-        prometheus.draws_every_panel()?;
-        prometheus.warns_of_what_is_wrong_in_the_shop()?;
+        commands::invalid_arguments(self)?;
+        monitoring::check_referenced_series_exist(self)?;
+        authorization::check_namespace_scoping(self)?;
+        prometheus.check_panels()?;
+        prometheus.check_alerts()?;
         drop(prometheus);
         let mut relay = Command::new(trireme()?);
         relay.args(["dashboard", "--data"]).arg(self.cluster.data());
         let mut relay = Running(relay.stdout(Stdio::piped()).spawn()?);
         let mut link = String::new();
         BufReader::new(relay.0.stdout.take().context("piped")?).read_line(&mut link)?;
-        rights::the_local_address_wants_its_secret(link.trim())?;
+        authorization::check_local_relay_requires_token(link.trim())?;
         let servers = ["server-1", "server-2", "server-3"].map(|name| self.cluster.machine(name));
         let toured = Command::new("python3")
             .arg("-B")
@@ -123,7 +123,7 @@ fn here() -> &'static Path {
 
 /// A cluster takes the first number whose addresses are free in its network, and names its cgroups by it, which are the whole
 /// machine's: in a network of its own it has to keep clear of the numbers that other tests get.
-fn occupy_low_numbers() -> Result<()> {
+fn reserve_low_cluster_ids() -> Result<()> {
     let script = "seq -f 'address add 10.89.%g.1/32 dev lo' 199 | ip -batch -";
     let status = Command::new("sh").args(["-c", script]).status()?;
     ensure!(status.success(), "{script}: {status}");
@@ -131,10 +131,10 @@ fn occupy_low_numbers() -> Result<()> {
 }
 
 #[test]
-fn an_operator_sees_the_cluster_and_its_traffic() -> Result<()> {
+fn dashboard_shows_cluster_and_traffic() -> Result<()> {
     // The browser has no way out of it.
-    room::apart(|| {
-        occupy_low_numbers()?;
+    isolation::in_private_network(|| {
+        reserve_low_cluster_ids()?;
         let cluster = Cluster::up(&["--servers", "3", "--nodes", "2", "--no-sample"])?;
         let kubectl = cluster.kubectl("1.37")?;
         let admin = Rest::of_kubeconfig(kubectl.kubeconfig(), cluster.scratch())?;

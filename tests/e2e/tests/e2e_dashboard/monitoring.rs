@@ -11,7 +11,7 @@ use e2e::rest::Credential;
 use e2e::{eventually, http};
 use serde_json::{Value, json};
 
-use crate::{PATIENCE, Running, Shop};
+use crate::{Running, Shop, TIMEOUT};
 
 /// In the test's own network.
 const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9090));
@@ -68,7 +68,7 @@ impl Prometheus {
             "rule_files": [file("alerts.yaml")?],
             "scrape_configs": [{
                 "job_name": "trireme", "scheme": "https", "static_configs": targets,
-                "tls_config": {"ca_file": shop.admin.authority, "cert_file": certificate, "key_file": key},
+                "tls_config": {"ca_file": shop.admin.ca_file, "cert_file": certificate, "key_file": key},
             }],
         });
         let directory = shop.cluster.scratch().join("prometheus");
@@ -89,29 +89,29 @@ impl Prometheus {
         })
     }
 
-    fn ask(&self, path: &str) -> Result<Value> {
-        let answer = http::get(ADDRESS, "localhost", &format!("/api/v1/{path}"), &[]);
-        let answer =
-            answer.with_context(|| std::fs::read_to_string(&self.log).unwrap_or_default())?;
-        ensure!(answer.status == 200, "{answer:?}");
-        Ok(serde_json::from_str::<Value>(&answer.body)?["data"].take())
+    fn api_get(&self, path: &str) -> Result<Value> {
+        let response = http::get(ADDRESS, "localhost", &format!("/api/v1/{path}"), &[]);
+        let response =
+            response.with_context(|| std::fs::read_to_string(&self.log).unwrap_or_default())?;
+        ensure!(response.status == 200, "{response:?}");
+        Ok(serde_json::from_str::<Value>(&response.body)?["data"].take())
     }
 
     /// The labels of the series that have a number now.
     fn series(&self, query: &str) -> Result<Vec<Value>> {
         let encoded: String = query.bytes().map(|it| format!("%{it:02X}")).collect();
-        let answer = self.ask(&format!("query?query={encoded}"))?;
+        let response = self.api_get(&format!("query?query={encoded}"))?;
         let has_number = |series: &&Value| {
             let number = series["value"][1].as_str().and_then(|it| it.parse().ok());
             number.is_some_and(f64::is_finite)
         };
-        let found = items(&answer["result"]).filter(has_number);
+        let found = items(&response["result"]).filter(has_number);
         Ok(found.map(|it| it["metric"].clone()).collect())
     }
 
     /// Waits for a series that has these labels.
-    fn finds(&self, query: &str, labels: &[&str]) -> Result<()> {
-        eventually(query, PATIENCE, || {
+    fn wait_for_series(&self, query: &str, labels: &[&str]) -> Result<()> {
+        eventually(query, TIMEOUT, || {
             let found = self.series(query)?;
             let is_named = |it: &Value| labels.iter().all(|label| it[label].is_string());
             ensure!(found.iter().any(is_named), "{labels:?} in {found:?}");
@@ -121,21 +121,21 @@ impl Prometheus {
     }
 
     /// Every query has a line to draw, with the labels that its legend names; the variables are filled in as Grafana would.
-    pub fn draws_every_panel(&self) -> Result<()> {
-        eventually("all targets are read", PATIENCE, || {
+    pub fn check_panels(&self) -> Result<()> {
+        eventually("all targets are read", TIMEOUT, || {
             let read = self.series("max_over_time(up[1h]) == 1")?;
-            ensure!(read.len() == self.targets, "{}", self.ask("targets")?);
+            ensure!(read.len() == self.targets, "{}", self.api_get("targets")?);
             Ok(())
         })?;
-        let board: Value = serde_json::from_slice(&std::fs::read(file("grafana.json")?)?)?;
-        for variable in items(&board["templating"]["list"]).filter(|it| it["type"] == "query") {
+        let dashboard: Value = serde_json::from_slice(&std::fs::read(file("grafana.json")?)?)?;
+        for variable in items(&dashboard["templating"]["list"]).filter(|it| it["type"] == "query") {
             let query = variable["query"].as_str().unwrap_or_default();
             let inner = query.strip_prefix("label_values(");
             let inner = inner.and_then(|it| it.strip_suffix(')')?.split_once(", "));
             let (series, label) = inner.with_context(|| format!("{query} is not understood"))?;
-            self.finds(series, &[label])?;
+            self.wait_for_series(series, &[label])?;
         }
-        for panel in items(&board["panels"]).filter(|it| it["type"] != "row") {
+        for panel in items(&dashboard["panels"]).filter(|it| it["type"] != "row") {
             ensure!(panel["targets"][0].is_object(), "{panel}");
             for target in items(&panel["targets"]) {
                 let [query, legend] =
@@ -145,19 +145,19 @@ impl Prometheus {
                     .replace("$namespace", "(shop|bank)");
                 let labels = legend.split("{{").filter_map(|it| it.split_once("}}"));
                 let labels: Vec<&str> = labels.map(|(label, _)| label).collect();
-                self.finds(&query, &labels)?;
+                self.wait_for_series(&query, &labels)?;
             }
         }
         Ok(())
     }
 
     /// A route of web fails and a host of payments is ejected, while all servers are there.
-    pub fn warns_of_what_is_wrong_in_the_shop(&self) -> Result<()> {
-        eventually("the rules see the shop as it is", PATIENCE, || {
-            let groups = self.ask("rules")?;
+    pub fn check_alerts(&self) -> Result<()> {
+        eventually("the rules see the shop as it is", TIMEOUT, || {
+            let groups = self.api_get("rules")?;
             let rules = || items(&groups["groups"]).flat_map(|it| items(&it["rules"]));
             ensure!(rules().all(|it| it["health"] == "ok"), "{groups}");
-            let said: Vec<&str> = rules()
+            let summaries: Vec<&str> = rules()
                 .flat_map(|it| items(&it["alerts"]))
                 .filter_map(|it| it["annotations"]["summary"].as_str())
                 .collect();
@@ -165,11 +165,14 @@ impl Prometheus {
                 "requests to web.shop.svc.cluster.local fail",
                 "payments.bank.svc.cluster.local are ejected",
             ] {
-                ensure!(said.iter().any(|it| it.contains(words)), "{said:?}");
+                ensure!(
+                    summaries.iter().any(|it| it.contains(words)),
+                    "{summaries:?}"
+                );
             }
             for name in ["TriremeNoServer", "TriremeNoLeader", "TriremeServerMissing"] {
                 let is_quiet = |it: &Value| it["name"] == name && it["state"] == "inactive";
-                ensure!(rules().any(is_quiet), "{said:?}");
+                ensure!(rules().any(is_quiet), "{summaries:?}");
             }
             Ok(())
         })
@@ -199,7 +202,7 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
         .map(move |word| word.trim_end_matches(parts))
 }
 
-pub fn names_only_series_that_exist(shop: &Shop) -> Result<()> {
+pub fn check_referenced_series_exist(shop: &Shop) -> Result<()> {
     let mut scraped = shop.kubectl("get --raw /metrics")?;
     for path in paths(shop)? {
         scraped += &shop.kubectl(&format!("get --raw {path}"))?;
@@ -207,9 +210,9 @@ pub fn names_only_series_that_exist(shop: &Shop) -> Result<()> {
     let samples = scraped.lines().filter(|line| !line.starts_with('#'));
     let served: BTreeSet<&str> = samples.flat_map(names).collect();
     let read = |name| anyhow::Ok(std::fs::read_to_string(file(name)?)?);
-    let board: Value = serde_json::from_str(&read("grafana.json")?)?;
+    let dashboard: Value = serde_json::from_str(&read("grafana.json")?)?;
     let alerts: Value = serde_yaml_ng::from_str(&read("alerts.yaml")?)?;
-    for document in [board, alerts] {
+    for document in [dashboard, alerts] {
         let named: BTreeSet<&str> = expressions(&document).into_iter().flat_map(names).collect();
         ensure!(
             named.contains("istio_requests_total"),

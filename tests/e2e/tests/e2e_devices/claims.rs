@@ -7,7 +7,7 @@ use e2e::{Cluster, Kubectl, eventually};
 use nix::sys::signal::Signal;
 
 use crate::driver::Driver;
-use crate::{PATIENCE, given};
+use crate::{TIMEOUT, allocated_devices};
 
 const NODE: &str = "node-2";
 
@@ -54,10 +54,10 @@ spec:
     )
 }
 
-fn told(kubectl: &Kubectl, pod: &str, words: &str) -> Result<()> {
-    eventually(words, PATIENCE, || {
+fn wait_for_description(kubectl: &Kubectl, pod: &str, expected: &str) -> Result<()> {
+    eventually(expected, TIMEOUT, || {
         let described = kubectl.ok(&["describe", "pod", pod])?;
-        ensure!(described.contains(words), "{described}");
+        ensure!(described.contains(expected), "{described}");
         Ok(())
     })
     .map(drop)
@@ -72,29 +72,29 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let older = Driver {
         version: "v1beta1",
         folder: cluster.scratch().join("card"),
-        books: Default::default(),
+        state: Default::default(),
     };
     std::fs::create_dir(&older.folder)?;
-    let refuse = |why: &str| why.clone_into(&mut older.books.lock().unwrap().refusal);
-    let prepared = || older.books.lock().unwrap().prepared.len();
+    let set_error = |error: &str| error.clone_into(&mut older.state.lock().unwrap().injected_error);
+    let prepared = || older.state.lock().unwrap().prepared.len();
 
     // A pod waits for its driver, and is told the driver's words.
     kubectl.apply(&OFFER.replace("PAIR", PAIR))?;
     kubectl.apply(&pod("both", image, "resourceClaimName", ""))?;
-    told(kubectl, "both", "cards.example.com is not registered")?;
-    refuse("the card is cold");
+    wait_for_description(kubectl, "both", "cards.example.com is not registered")?;
+    set_error("the card is cold");
     let serving = older.serve(&data)?;
-    told(
+    wait_for_description(
         kubectl,
         "both",
         "NodePrepareResources failed: the card is cold",
     )?;
-    refuse("");
+    set_error("");
     kubectl.apply(&pod("one", image, "resourceClaimName", ", request: right"))?;
     for (pod, cards) in [("both", "card-left card-right"), ("one", "card-right")] {
-        ensure!(given(kubectl, pod)? == "v1beta1");
-        let look = "cd /dev; cat card-right && echo card-* /card/* $(id -G)";
-        let seen = kubectl.ok(&["exec", pod, "--", "sh", "-c", look])?;
+        ensure!(allocated_devices(kubectl, pod)? == "v1beta1");
+        let script = "cd /dev; cat card-right && echo card-* /card/* $(id -G)";
+        let seen = kubectl.ok(&["exec", pod, "--", "sh", "-c", script])?;
         ensure!(seen == format!("{cards} /card/hooked 0 44\n"), "{seen}");
     }
 
@@ -108,20 +108,20 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     cluster.replace(NODE, &e2e::cluster::trireme()?, Signal::SIGKILL)?;
     kubectl.ok(&["delete", "pod", "both"])?;
     ensure!(prepared() == 1, "the other pod still has it");
-    refuse("the card is hot");
+    set_error("the card is hot");
     kubectl.ok(&["delete", "pod", "one", "--wait=false"])?;
-    told(
+    wait_for_description(
         kubectl,
         "one",
         "NodeUnprepareResources failed: the card is hot",
     )?;
     let claim = kubectl.json(&["get", "resourceclaim", "pair"])?;
     ensure!(claim["status"]["allocation"].is_object(), "{claim}");
-    refuse("");
+    set_error("");
 
     // The same cards for a claim of a pod's own.
     kubectl.apply(&pod("next", image, "resourceClaimTemplateName", ""))?;
-    ensure!(given(kubectl, "next")? == "v1");
+    ensure!(allocated_devices(kubectl, "next")? == "v1");
     kubectl.ok(&["delete", "pod", "next"])?;
     ensure!(prepared() == 0);
     kubectl.ok(&["get", "resourceslice", "cards"])?;
@@ -130,8 +130,8 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
 }
 
 /// Half a minute after its driver, the offer is gone.
-pub fn withdrawn(kubectl: &Kubectl) -> Result<()> {
-    eventually("the slice is deleted", PATIENCE, || {
+pub fn check_slice_removed(kubectl: &Kubectl) -> Result<()> {
+    eventually("the slice is deleted", TIMEOUT, || {
         let left = kubectl.ok(&["get", "resourceslices", "-o", "name"])?;
         ensure!(left.is_empty(), "{left}");
         Ok(())

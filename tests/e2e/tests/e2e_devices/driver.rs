@@ -20,16 +20,16 @@ use trireme_proto::registration::{
     InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse,
 };
 
-const SPECIFICATIONS: &str = "/var/run/cdi";
+const CDI_DIRECTORY: &str = "/var/run/cdi";
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[derive(Default)]
-pub struct Books {
+pub struct DriverState {
     /// Uids of claims, with the files that describe their devices.
     pub prepared: Vec<(String, NamedTempFile)>,
     /// Why it does nothing, if it does not.
-    pub refusal: String,
+    pub injected_error: String,
 }
 
 #[derive(Clone)]
@@ -38,7 +38,7 @@ pub struct Driver {
     pub version: &'static str,
     /// Containers get it mounted, and a hook leaves a file in it.
     pub folder: PathBuf,
-    pub books: Arc<Mutex<Books>>,
+    pub state: Arc<Mutex<DriverState>>,
 }
 
 impl Driver {
@@ -48,7 +48,7 @@ impl Driver {
         let socket = data.join(format!("plugins_registry/{}.sock", self.version));
         let listener = runtime.block_on(async { UnixListener::bind(socket) })?;
         let driver = self.clone();
-        let answer = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        let response = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
             // The versions differ in their names alone.
             let service = |version| format!("/k8s.io.kubelet.pkg.apis.dra.{version}.DRAPlugin/");
             let Some(call) = request.uri().path().strip_prefix(&service(driver.version)) else {
@@ -60,7 +60,7 @@ impl Driver {
         runtime.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-                tokio::spawn(server.serve_connection(TokioIo::new(stream), answer.clone()));
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), response.clone()));
             }
         });
         Ok(runtime)
@@ -80,8 +80,8 @@ impl Driver {
                 "hooks": [{"hookName": "createContainer", "path": "/bin/touch", "args": ["touch", self.folder.join("hooked")]}],
             },
         });
-        std::fs::create_dir_all(SPECIFICATIONS)?;
-        let file = NamedTempFile::with_suffix_in(".json", SPECIFICATIONS)?;
+        std::fs::create_dir_all(CDI_DIRECTORY)?;
+        let file = NamedTempFile::with_suffix_in(".json", CDI_DIRECTORY)?;
         std::fs::write(&file, specification.to_string())?;
         Ok(file)
     }
@@ -89,7 +89,7 @@ impl Driver {
 
 #[tonic::async_trait]
 impl Registration for Driver {
-    async fn get_info(&self, _: Request<InfoRequest>) -> Answer<PluginInfo> {
+    async fn get_info(&self, _: Request<InfoRequest>) -> RpcResult<PluginInfo> {
         Ok(Response::new(PluginInfo {
             r#type: "DRAPlugin".to_owned(),
             name: "cards.example.com".to_owned(),
@@ -101,39 +101,41 @@ impl Registration for Driver {
     async fn notify_registration_status(
         &self,
         _: Request<RegistrationStatus>,
-    ) -> Answer<RegistrationStatusResponse> {
+    ) -> RpcResult<RegistrationStatusResponse> {
         Ok(Response::new(RegistrationStatusResponse {}))
     }
 }
 
 #[tonic::async_trait]
 impl DraPlugin for Driver {
-    async fn node_prepare_resources(&self, request: Request<Claims>) -> Answer<Prepared> {
-        let (mut books, mut answer) = (self.books.lock().unwrap(), Prepared::default());
+    async fn node_prepare_resources(&self, request: Request<Claims>) -> RpcResult<Prepared> {
+        let (mut state, mut response) = (self.state.lock().unwrap(), Prepared::default());
         for claim in request.into_inner().claims {
-            let (uid, error) = (claim.uid, books.refusal.clone());
-            if error.is_empty() && !books.prepared.iter().any(|(known, _)| *known == uid) {
-                books.prepared.push((uid.clone(), self.describe(&uid)?));
+            let (uid, error) = (claim.uid, state.injected_error.clone());
+            if error.is_empty() && !state.prepared.iter().any(|(known, _)| *known == uid) {
+                state.prepared.push((uid.clone(), self.describe(&uid)?));
             }
             let devices = Vec::from(["left", "right"].map(|request| Device {
                 request_names: vec![request.to_owned()],
                 cdi_device_ids: vec![format!("example.com/card={uid}-{request}")],
                 ..Device::default()
             }));
-            answer.claims.insert(uid, PreparedClaim { devices, error });
+            response
+                .claims
+                .insert(uid, PreparedClaim { devices, error });
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
-    async fn node_unprepare_resources(&self, request: Request<Claims>) -> Answer<Unprepared> {
-        let (mut books, mut answer) = (self.books.lock().unwrap(), Unprepared::default());
+    async fn node_unprepare_resources(&self, request: Request<Claims>) -> RpcResult<Unprepared> {
+        let (mut state, mut response) = (self.state.lock().unwrap(), Unprepared::default());
         for claim in request.into_inner().claims {
-            let error = books.refusal.clone();
-            books
+            let error = state.injected_error.clone();
+            state
                 .prepared
                 .retain(|(uid, _)| *uid != claim.uid || !error.is_empty());
-            answer.claims.insert(claim.uid, UnpreparedClaim { error });
+            response.claims.insert(claim.uid, UnpreparedClaim { error });
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 }

@@ -12,13 +12,13 @@ use e2e::{Cluster, Kubectl, Registry, eventually};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const KUBECTL: &str = "1.37";
 const PLUGIN: &str = env!("CARGO_BIN_EXE_device-plugin");
 const NODE: &str = "node-1";
 
 #[test]
-fn plugins_give_pods_devices() -> Result<()> {
+fn pods_get_devices_from_plugins_and_dra() -> Result<()> {
     let registry = Registry::start(57, None)?;
     let image = registry.push_busybox("busybox", "v1", None)?;
     let registries = registry.scratch_file(
@@ -33,34 +33,34 @@ fn plugins_give_pods_devices() -> Result<()> {
     let kubectl = cluster.kubectl(KUBECTL)?;
     let all = || -> Result<()> {
         claims::all(&cluster, &kubectl, &image)?;
-        let devices = Files::new(cluster.scratch().join("devices"))?;
-        devices.say("a", "Healthy")?;
-        devices.say("b", "Healthy")?;
+        let devices = DeviceFiles::new(cluster.scratch().join("devices"))?;
+        devices.set_health("a", "Healthy")?;
+        devices.set_health("b", "Healthy")?;
         kubectl.apply(&plugin("null", &image, &devices.0, ""))?;
         // Each node has a directory of its own, so each has a plugin.
         for node in [NODE, "node-2"] {
-            amounts(&kubectl, node, "2", "2")?;
+            wait_for_device_counts(&kubectl, node, "2", "2")?;
         }
-        gives(&kubectl, &image)?;
-        survives(&cluster, &kubectl, &image)?;
-        falls_ill(&kubectl, &devices)?;
-        refuses(&kubectl, &image, &devices)?;
-        claims::withdrawn(&kubectl)
+        check_allocation(&kubectl, &image)?;
+        check_agent_restart(&cluster, &kubectl, &image)?;
+        check_device_health(&kubectl, &devices)?;
+        check_admission_failures(&kubectl, &image, &devices)?;
+        claims::check_slice_removed(&kubectl)
     };
     all().with_context(|| cluster.logs())?;
     cluster.down()
 }
 
 /// The devices of the plugins: a file each.
-struct Files(PathBuf);
+struct DeviceFiles(PathBuf);
 
-impl Files {
-    fn new(directory: PathBuf) -> Result<Files> {
+impl DeviceFiles {
+    fn new(directory: PathBuf) -> Result<DeviceFiles> {
         std::fs::create_dir_all(&directory)?;
-        Ok(Files(directory))
+        Ok(DeviceFiles(directory))
     }
 
-    fn say(&self, device: &str, health: &str) -> Result<()> {
+    fn set_health(&self, device: &str, health: &str) -> Result<()> {
         Ok(std::fs::write(self.0.join(device), health)?)
     }
 }
@@ -121,9 +121,14 @@ spec:
 }
 
 /// Waits until a node has so many devices, and so many for pods.
-fn amounts(kubectl: &Kubectl, node: &str, capacity: &str, allocatable: &str) -> Result<()> {
+fn wait_for_device_counts(
+    kubectl: &Kubectl,
+    node: &str,
+    capacity: &str,
+    allocatable: &str,
+) -> Result<()> {
     let what = format!("{node} has {capacity} devices, {allocatable} of them for pods");
-    eventually(&what, PATIENCE, || {
+    eventually(&what, TIMEOUT, || {
         let status = &kubectl.json(&["get", "node", node])?["status"];
         let found = ["capacity", "allocatable"].map(|list| &status[list]["example.com/null"]);
         ensure!(
@@ -136,35 +141,35 @@ fn amounts(kubectl: &Kubectl, node: &str, capacity: &str, allocatable: &str) -> 
 }
 
 /// Waits for a pod to run; answers which devices it was given.
-fn given(kubectl: &Kubectl, pod: &str) -> Result<String> {
+fn allocated_devices(kubectl: &Kubectl, pod: &str) -> Result<String> {
     let run = || kubectl.ok(&["exec", pod, "--", "sh", "-c", "echo $GIVEN"]);
-    let (given, _) = eventually(&format!("{pod} has devices"), PATIENCE, run)?;
+    let (given, _) = eventually(&format!("{pod} has devices"), TIMEOUT, run)?;
     Ok(given.trim().to_owned())
 }
 
 /// What the node's own plugin has said so far.
-fn said(kubectl: &Kubectl) -> Result<String> {
+fn plugin_log(kubectl: &Kubectl) -> Result<String> {
     let here = format!("--field-selector=spec.nodeName={NODE}");
     let plugin = kubectl.ok(&["get", "pods", "-l", "app=null-plugin", &here, "-o", "name"])?;
     kubectl.ok(&["logs", plugin.trim()])
 }
 
-fn gives(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn check_allocation(kubectl: &Kubectl, image: &str) -> Result<()> {
     let here = format!("  nodeSelector: {{kubernetes.io/hostname: {NODE}}}\n");
     kubectl.apply(&pod("first", image, "null", 1, &here))?;
-    let device = given(kubectl, "first")?;
+    let device = allocated_devices(kubectl, "first")?;
     ensure!(device == "a" || device == "b", "{device:?}");
-    let look = format!("ls -l /dev/given-{device}; ls /given; echo x > /dev/given-{device}");
-    let seen = kubectl.ok(&["exec", "first", "--", "sh", "-c", &look])?;
+    let script = format!("ls -l /dev/given-{device}; ls /given; echo x > /dev/given-{device}");
+    let seen = kubectl.ok(&["exec", "first", "--", "sh", "-c", &script])?;
     // The numbers of /dev/null, and the sockets of this node's plugins.
     ensure!(seen.starts_with("crw") && seen.contains("1,   3"), "{seen}");
     ensure!(seen.contains("kubelet.sock"), "the mount: {seen}");
-    let said = said(kubectl)?;
-    ensure!(said.contains(&format!("ready: {device}")), "{said}");
+    let text = plugin_log(kubectl)?;
+    ensure!(text.contains(&format!("ready: {device}")), "{text}");
 
     // One is left on this node.
     kubectl.apply(&pod("too-much", image, "null", 2, &here))?;
-    eventually("it waits", PATIENCE, || {
+    eventually("it waits", TIMEOUT, || {
         let events = kubectl.ok(&["describe", "pod", "too-much"])?;
         ensure!(events.contains("Insufficient example.com/null"), "{events}");
         Ok(())
@@ -174,59 +179,62 @@ fn gives(kubectl: &Kubectl, image: &str) -> Result<()> {
 }
 
 /// Another agent on the same node knows who has what.
-fn survives(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
-    let first = given(kubectl, "first")?;
+fn check_agent_restart(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
+    let first = allocated_devices(kubectl, "first")?;
     cluster.replace(NODE, &e2e::cluster::trireme()?, Signal::SIGTERM)?;
     // The plugin finds its socket gone, and registers anew.
-    eventually("the plugin registers again", PATIENCE, || {
-        let said = said(kubectl)?;
-        let forgotten = said.split("the node has forgotten").nth(1);
+    eventually("the plugin registers again", TIMEOUT, || {
+        let text = plugin_log(kubectl)?;
+        let forgotten = text.split("the node has forgotten").nth(1);
         let again = forgotten.context("it is not forgotten")?;
-        ensure!(again.contains("is registered"), "{said}");
+        ensure!(again.contains("is registered"), "{text}");
         Ok(())
     })?;
-    amounts(kubectl, NODE, "2", "2")?;
+    wait_for_device_counts(kubectl, NODE, "2", "2")?;
     let here = format!("  nodeSelector: {{kubernetes.io/hostname: {NODE}}}\n");
     kubectl.apply(&pod("second", image, "null", 1, &here))?;
-    let second = given(kubectl, "second")?;
+    let second = allocated_devices(kubectl, "second")?;
     ensure!(first != second, "both have {first}");
-    ensure!(given(kubectl, "first")? == first, "the first one keeps its");
+    ensure!(
+        allocated_devices(kubectl, "first")? == first,
+        "the first one keeps its"
+    );
     kubectl.ok(&["delete", "pod", "second", "--now"])?;
     Ok(())
 }
 
 /// A device that fails shows in its pod, which runs on, and in its node.
-fn falls_ill(kubectl: &Kubectl, devices: &Files) -> Result<()> {
-    let device = given(kubectl, "first")?;
-    for (said, health, left) in [("broken", "Unhealthy", "1"), ("Healthy", "Healthy", "2")] {
-        devices.say(&device, said)?;
-        eventually(&format!("{device} is {health}"), PATIENCE, || {
+fn check_device_health(kubectl: &Kubectl, devices: &DeviceFiles) -> Result<()> {
+    let device = allocated_devices(kubectl, "first")?;
+    for (text, health, left) in [("broken", "Unhealthy", "1"), ("Healthy", "Healthy", "2")] {
+        devices.set_health(&device, text)?;
+        eventually(&format!("{device} is {health}"), TIMEOUT, || {
             let pod = kubectl.json(&["get", "pod", "first"])?;
             let status = &pod["status"]["containerStatuses"][0];
-            let told: &Value = &status["allocatedResourcesStatus"][0];
+            let resource_status: &Value = &status["allocatedResourcesStatus"][0];
             ensure!(
-                told["name"] == "example.com/null"
-                    && told["resources"][0]["resourceID"] == *device
-                    && told["resources"][0]["health"] == health,
+                resource_status["name"] == "example.com/null"
+                    && resource_status["resources"][0]["resourceID"] == *device
+                    && resource_status["resources"][0]["health"] == health,
                 "{status}"
             );
             ensure!(status["ready"] == true, "{status}");
             Ok(())
         })?;
-        amounts(kubectl, NODE, "2", left)?;
+        wait_for_device_counts(kubectl, NODE, "2", left)?;
     }
     Ok(())
 }
 
 /// Pods that the node cannot give what they ask for end with the kubelet's words.
-fn refuses(kubectl: &Kubectl, image: &str, devices: &Files) -> Result<()> {
+fn check_admission_failures(kubectl: &Kubectl, image: &str, devices: &DeviceFiles) -> Result<()> {
     // Past the scheduler, which would have let it wait.
     let bound = format!("  nodeName: {NODE}\n");
     kubectl.apply(&pod("greedy", image, "null", 5, &bound))?;
     let refusal = "            - {name: REFUSAL, value: the dongle is asleep}\n";
     kubectl.apply(&plugin("asleep", image, &devices.0, refusal))?;
     kubectl.apply(&pod("unlucky", image, "asleep", 1, ""))?;
-    for (pod, why) in [
+    for (pod, cause) in [
         (
             "greedy",
             "requested number of devices unavailable for example.com/null. Requested: 5, Available: 1",
@@ -237,8 +245,8 @@ fn refuses(kubectl: &Kubectl, image: &str, devices: &Files) -> Result<()> {
         ),
     ] {
         let message =
-            format!("Pod was rejected: Allocate failed due to {why}, which is unexpected");
-        eventually(&format!("{pod} is refused"), PATIENCE, || {
+            format!("Pod was rejected: Allocate failed due to {cause}, which is unexpected");
+        eventually(&format!("{pod} is refused"), TIMEOUT, || {
             let status = &kubectl.json(&["get", "pod", pod])?["status"];
             ensure!(
                 status["phase"] == "Failed" && status["reason"] == "UnexpectedAdmissionError",

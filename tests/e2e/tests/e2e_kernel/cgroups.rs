@@ -4,62 +4,65 @@ use anyhow::{Context, Result, ensure};
 use e2e::eventually;
 use serde_json::json;
 
-use crate::machine::PATIENCE;
-use crate::stand::{POD_MAX_PIDS, Stand};
+use crate::fixture::{Fixture, POD_MAX_PIDS};
+use crate::machine::TIMEOUT;
 
 const LIMITS: &str = "cd /sys/fs/cgroup; echo $(cat memory.max cpu.max cpu.weight)";
 
-pub fn all(stand: &Stand) -> Result<()> {
+pub fn all(fixture: &Fixture) -> Result<()> {
     let whole = json!({"cpu": "500m", "memory": "64Mi"});
-    stand.start(
+    fixture.start(
         "guaranteed",
         json!({"containers": [{"resources": {"limits": whole}}]}),
     )?;
-    stand.start(
+    fixture.start(
         "burstable",
         json!({"containers": [{"resources": {"requests": {"cpu": "250m"}}}]}),
     )?;
-    stand.start("besteffort", json!({}))?;
-    stand.prints("guaranteed", LIMITS, "67108864 50000 100000 20")?;
-    stand.prints(
+    fixture.start("besteffort", json!({}))?;
+    fixture.expect_output("guaranteed", LIMITS, "67108864 50000 100000 20")?;
+    fixture.expect_output(
         "guaranteed",
         "cat /proc/1/cgroup /proc/self/cgroup",
         "0::/\n0::/",
     )?;
-    stand.refuses(
+    fixture.expect_failure(
         "guaranteed",
         "echo max > /sys/fs/cgroup/memory.max",
         "Read-only",
     )?;
     let weights = "cat pod*/cpu.weight burstable/cpu.weight besteffort/cpu.weight";
-    of_all_pods(stand, weights, "20 10 1")?;
-    devices(stand)?;
-    resize(stand)?;
-    usage(stand)?;
-    processes(stand)?;
-    out_of_memory(stand)
+    expect_in_pods_cgroup(fixture, weights, "20 10 1")?;
+    devices(fixture)?;
+    resize(fixture)?;
+    usage(fixture)?;
+    processes(fixture)?;
+    out_of_memory(fixture)
 }
 
-fn of_all_pods(stand: &Stand, script: &str, expected: &str) -> Result<()> {
-    let said = stand.machine.run(&format!(
+fn expect_in_pods_cgroup(fixture: &Fixture, script: &str, expected: &str) -> Result<()> {
+    let printed = fixture.machine.run(&format!(
         "cd $(find /sys/fs/cgroup -type d -name pods); echo $({script})"
     ))?;
-    println!("{script}: {said}");
-    ensure!(said == expected, "{script}: {said}, and not {expected}");
+    println!("{script}: {printed}");
+    ensure!(
+        printed == expected,
+        "{script}: {printed}, and not {expected}"
+    );
     Ok(())
 }
 
 /// A container may make a node for the machine's disk, and not open it.
-fn devices(stand: &Stand) -> Result<()> {
-    let number = stand.machine.run("tr : ' ' < /sys/block/vda/dev")?;
-    stand.exec(
+fn devices(fixture: &Fixture) -> Result<()> {
+    let number = fixture.machine.run("tr : ' ' < /sys/block/vda/dev")?;
+    fixture.exec(
         "besteffort",
         &format!("busybox mknod /dev/disk b {number}; head -c 1 /dev/zero"),
     )?;
-    stand.refuses("besteffort", "head -c 1 /dev/disk", "not permitted")
+    fixture.expect_failure("besteffort", "head -c 1 /dev/disk", "not permitted")
 }
 
-fn resize(stand: &Stand) -> Result<()> {
+fn resize(fixture: &Fixture) -> Result<()> {
     for (cpu, memory, limits) in [
         ("700m", "128Mi", "134217728 70000 100000 28"),
         ("400m", "48Mi", "50331648 40000 100000 16"),
@@ -68,7 +71,7 @@ fn resize(stand: &Stand) -> Result<()> {
         let container =
             json!({"name": "main", "resources": {"limits": amounts, "requests": amounts}});
         let patch = json!({"spec": {"containers": [container]}}).to_string();
-        stand.kubectl.ok(&[
+        fixture.kubectl.ok(&[
             "patch",
             "pod",
             "guaranteed",
@@ -79,17 +82,21 @@ fn resize(stand: &Stand) -> Result<()> {
         let given = format!(
             "--for=jsonpath={{.status.containerStatuses[0].resources.limits.memory}}={memory}"
         );
-        stand.wait(&[&given, "pod/guaranteed"])?;
-        stand.prints("guaranteed", LIMITS, limits)?;
-        of_all_pods(stand, "cd pod*; cat memory.max cpu.max cpu.weight", limits)?;
+        fixture.wait(&[&given, "pod/guaranteed"])?;
+        fixture.expect_output("guaranteed", LIMITS, limits)?;
+        expect_in_pods_cgroup(
+            fixture,
+            "cd pod*; cat memory.max cpu.max cpu.weight",
+            limits,
+        )?;
     }
     Ok(())
 }
 
-fn usage(stand: &Stand) -> Result<()> {
-    stand.exec("burstable", "dd if=/dev/zero of=/dev/shm/x bs=1M count=20")?;
-    let (line, _) = eventually("kubectl top shows the memory", PATIENCE, || {
-        let line = stand
+fn usage(fixture: &Fixture) -> Result<()> {
+    fixture.exec("burstable", "dd if=/dev/zero of=/dev/shm/x bs=1M count=20")?;
+    let (line, _) = eventually("kubectl top shows the memory", TIMEOUT, || {
+        let line = fixture
             .kubectl
             .ok(&["top", "pod", "burstable", "--no-headers"])?;
         let memory = line
@@ -101,9 +108,10 @@ fn usage(stand: &Stand) -> Result<()> {
         Ok(line)
     })?;
     print!("kubectl top: {line}");
-    let summary = stand
-        .kubectl
-        .ok(&["get", "--raw", "/api/v1/nodes/guest/proxy/stats/summary"])?;
+    let summary =
+        fixture
+            .kubectl
+            .ok(&["get", "--raw", "/api/v1/nodes/guest/proxy/stats/summary"])?;
     let summary: serde_json::Value = serde_json::from_str(&summary)?;
     let pods = summary["pods"].as_array().context("pods")?;
     let has_run = |it: &serde_json::Value| it["cpu"]["usageCoreNanoSeconds"].as_u64() > Some(0);
@@ -114,40 +122,40 @@ fn usage(stand: &Stand) -> Result<()> {
     Ok(())
 }
 
-fn processes(stand: &Stand) -> Result<()> {
+fn processes(fixture: &Fixture) -> Result<()> {
     let many =
         format!("for i in $(busybox seq {POD_MAX_PIDS}); do sleep 9999 >/dev/null 2>&1 & done");
-    stand.refuses("besteffort", &many, "can't fork")?;
-    of_all_pods(
-        stand,
+    fixture.expect_failure("besteffort", &many, "can't fork")?;
+    expect_in_pods_cgroup(
+        fixture,
         "cat besteffort/pod*/pids.max",
         &POD_MAX_PIDS.to_string(),
     )
 }
 
 /// The whole container ends, though only a child has taken too much; the one beside it goes on.
-fn out_of_memory(stand: &Stand) -> Result<()> {
+fn out_of_memory(fixture: &Fixture) -> Result<()> {
     let resources = json!({"limits": {"memory": "32Mi"}, "requests": {"cpu": "10m"}});
     let greedy = [
         "sh",
         "-c",
         "dd if=/dev/zero of=/dev/null bs=64M count=1; sleep 9999",
     ];
-    stand.create(
+    fixture.create(
         "greedy",
         json!({"containers": [
         {"name": "greedy", "command": greedy, "resources": resources}, {"resources": resources}]}),
     )?;
     let ended = ".status.containerStatuses[0].state.terminated";
-    stand.wait(&[
+    fixture.wait(&[
         &format!("--for=jsonpath={{{ended}.exitCode}}=137"),
         "pod/greedy",
     ])?;
-    let reason = stand.field("greedy", &format!("{ended}.reason"))?;
+    let reason = fixture.field("greedy", &format!("{ended}.reason"))?;
     ensure!(reason == "OOMKilled", "{reason}");
-    stand.wait(&[
+    fixture.wait(&[
         "--for=jsonpath={.status.containerStatuses[1].ready}=true",
         "pod/greedy",
     ])?;
-    stand.prints("greedy", "echo alive", "alive")
+    fixture.expect_output("greedy", "echo alive", "alive")
 }

@@ -9,14 +9,14 @@ use e2e::{Kubectl, Registry, eventually};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::machine::{ADDRESS, GATEWAY, Machine, PATIENCE, Process, output};
+use crate::machine::{ADDRESS, GATEWAY, Machine, Process, TIMEOUT, output};
 
 pub const DATA: &str = "/var/lib/trireme/node";
 pub const POD_MAX_PIDS: u32 = 40;
 const MESH: &str = "--namespace=istio-system";
 const EGRESS: &str = "deployment/istio-egressgateway";
 
-pub struct Stand {
+pub struct Fixture {
     pub machine: Machine,
     pub kubectl: Kubectl,
     image: String,
@@ -26,12 +26,12 @@ pub struct Stand {
     _scratch: TempDir,
 }
 
-impl Stand {
-    pub fn up(fetched: &Path, kernel_words: &str, before_the_node: &str) -> Result<Stand> {
+impl Fixture {
+    pub fn up(fetched: &Path, kernel_args: &str, setup_script: &str) -> Result<Fixture> {
         let scratch = tempfile::Builder::new()
             .prefix("trireme-e2e-")
             .tempdir_in("/var/tmp")?;
-        let machine = Machine::boot(fetched, scratch.path(), kernel_words)?;
+        let machine = Machine::boot(fetched, scratch.path(), kernel_args)?;
         // Of the test's own network, between the machine and the registry.
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1")?;
         let registry = Registry::start(1, None)?;
@@ -45,7 +45,7 @@ impl Stand {
                 .arg(&data),
             &scratch.path().join("server.log"),
         )?;
-        let (token, _) = eventually("the server makes a token", PATIENCE, || {
+        let (token, _) = eventually("the server makes a token", TIMEOUT, || {
             output(
                 Command::new(trireme()?)
                     .args(["token", "create", "--data"])
@@ -54,18 +54,18 @@ impl Stand {
         })?;
         let kubectl = Kubectl::new("1.37", &data.join("kubeconfig"), scratch.path())?;
         for gateway in [EGRESS, "deployment/istio-ingressgateway"] {
-            eventually("a gateway rests", PATIENCE, || {
+            eventually("a gateway rests", TIMEOUT, || {
                 kubectl.ok(&["scale", MESH, gateway, "--replicas=0"])
             })?;
         }
         let host = registry.host();
         machine.run(&format!(
-            "{before_the_node}
+            "{setup_script}
             echo 'mirrors: {{\"{host}\": {{endpoint: [\"http://{host}\"]}}}}' > /etc/registries.yaml
             trireme node --join {GATEWAY}:6443 --token '{token}' --address {ADDRESS} --data {DATA} \
                 --registries /etc/registries.yaml --pod-max-pids {POD_MAX_PIDS} > /node.log 2>&1 &"
         ))?;
-        let stand = Stand {
+        let fixture = Fixture {
             kubectl,
             machine,
             image,
@@ -73,18 +73,18 @@ impl Stand {
             _registry: registry,
             _scratch: scratch,
         };
-        let ready = stand.wait(&["--for=create", "node/guest"]);
-        let ready = ready.and_then(|()| stand.wait(&["--for=condition=Ready", "node/guest"]));
-        ready.with_context(|| stand.story())?;
-        println!("the node runs Linux {}", stand.machine.run("uname -r")?);
-        Ok(stand)
+        let ready = fixture.wait(&["--for=create", "node/guest"]);
+        let ready = ready.and_then(|()| fixture.wait(&["--for=condition=Ready", "node/guest"]));
+        ready.with_context(|| fixture.diagnostics())?;
+        println!("the node runs Linux {}", fixture.machine.run("uname -r")?);
+        Ok(fixture)
     }
 
     /// By a watch: looking again and again would take the processor from the machine.
-    pub fn wait(&self, words: &[&str]) -> Result<()> {
-        let limit = format!("--timeout={}s", PATIENCE.as_secs());
+    pub fn wait(&self, expected: &[&str]) -> Result<()> {
+        let limit = format!("--timeout={}s", TIMEOUT.as_secs());
         self.kubectl
-            .ok(&[&["wait", &limit], words].concat())
+            .ok(&[&["wait", &limit], expected].concat())
             .map(drop)
     }
 
@@ -125,10 +125,10 @@ impl Stand {
     /// Makes a pod, and waits until it runs.
     pub fn start(&self, name: &str, spec: Value) -> Result<()> {
         self.create(name, spec)?;
-        self.runs(name)
+        self.wait_until_ready(name)
     }
 
-    pub fn runs(&self, name: &str) -> Result<()> {
+    pub fn wait_until_ready(&self, name: &str) -> Result<()> {
         self.wait(&["--for=condition=Ready", "pod", name])
     }
 
@@ -138,7 +138,7 @@ impl Stand {
     }
 
     /// Waits until the pod's first container cannot be made, and the pod says why in these words.
-    pub fn is_held_back(&self, pod: &str, words: &str) -> Result<()> {
+    pub fn expect_create_error(&self, pod: &str, expected: &str) -> Result<()> {
         let waiting = ".status.containerStatuses[0].state.waiting";
         self.wait(&[
             &format!("--for=jsonpath={{{waiting}.reason}}=CreateContainerError"),
@@ -147,48 +147,48 @@ impl Stand {
         ])?;
         let message = self.field(pod, &format!("{waiting}.message"))?;
         println!("{pod}: {message}");
-        ensure!(message.contains(words), "{pod}: {message}");
+        ensure!(message.contains(expected), "{pod}: {message}");
         Ok(())
     }
 
     /// What a script prints in `POD` or `POD/CONTAINER`, by `kubectl exec`.
     pub fn exec(&self, target: &str, script: &str) -> Result<String> {
         let (pod, container) = target.split_once('/').unwrap_or((target, "main"));
-        let said = self
+        let printed = self
             .kubectl
             .ok(&["exec", pod, "-c", container, "--", "sh", "-ec", script])?;
-        Ok(said.replace('\0', "\n").trim().to_owned())
+        Ok(printed.replace('\0', "\n").trim().to_owned())
     }
 
-    pub fn prints(&self, target: &str, script: &str, expected: &str) -> Result<()> {
-        let said = self.exec(target, script)?;
+    pub fn expect_output(&self, target: &str, script: &str, expected: &str) -> Result<()> {
+        let printed = self.exec(target, script)?;
         ensure!(
-            said == expected,
-            "in {target}, {script} printed {said:?} and not {expected:?}"
+            printed == expected,
+            "in {target}, {script} printed {printed:?} and not {expected:?}"
         );
         Ok(())
     }
 
     /// That the script fails there, with these words.
-    pub fn refuses(&self, target: &str, script: &str, words: &str) -> Result<()> {
-        let said = self.exec(target, &format!("if ({script}) 2>&1; then exit 1; fi"))?;
+    pub fn expect_failure(&self, target: &str, script: &str, expected: &str) -> Result<()> {
+        let printed = self.exec(target, &format!("if ({script}) 2>&1; then exit 1; fi"))?;
         ensure!(
-            said.contains(words),
-            "in {target}, {script} printed {said:?}"
+            printed.contains(expected),
+            "in {target}, {script} printed {printed:?}"
         );
         Ok(())
     }
 
     /// That the container's first process and one of `exec` both have this profile or label.
-    pub fn is_confined(&self, target: &str, by: &str) -> Result<()> {
+    pub fn expect_confinement(&self, target: &str, by: &str) -> Result<()> {
         let script = "cat /proc/1/attr/current /proc/self/attr/current";
-        self.prints(target, script, &format!("{by}\n{by}"))?;
+        self.expect_output(target, script, &format!("{by}\n{by}"))?;
         println!("{target}: {by}");
         Ok(())
     }
 
     /// That the cluster's own proxy gets ready with a profile or label that begins so.
-    pub fn gateway_runs(&self, by: &str) -> Result<()> {
+    pub fn check_gateway(&self, by: &str) -> Result<()> {
         self.kubectl.ok(&["scale", MESH, EGRESS, "--replicas=1"])?;
         self.wait(&[MESH, EGRESS, "--for=jsonpath={.status.readyReplicas}=1"])?;
         let found = self
@@ -201,7 +201,7 @@ impl Stand {
     }
 
     pub fn delete(&self, pods: &[&str]) -> Result<()> {
-        let limit = format!("--timeout={}s", PATIENCE.as_secs());
+        let limit = format!("--timeout={}s", TIMEOUT.as_secs());
         self.kubectl
             .ok(&[&["delete", "pod", &limit], pods].concat())
             .map(drop)
@@ -210,7 +210,7 @@ impl Stand {
     /// Deletes all pods; no mount and no cgroup of theirs may stay.
     pub fn clear(&self) -> Result<()> {
         self.delete(&["--all"])?;
-        eventually("nothing of the pods is left", PATIENCE, || {
+        eventually("nothing of the pods is left", TIMEOUT, || {
             let left = self.machine.run(&format!(
                 "grep {DATA}/ /proc/mounts || true; find /sys/fs/cgroup -type d -name 'pod*-*'; ls {DATA}/pods"
             ))?;
@@ -221,7 +221,7 @@ impl Stand {
     }
 
     /// For a failure's message.
-    pub fn story(&self) -> String {
+    pub fn diagnostics(&self) -> String {
         let warnings = ["get", "events", "--field-selector=type=Warning"];
         let all = [
             self.kubectl.ok(&["get", "pods"]),
@@ -229,8 +229,8 @@ impl Stand {
             self.machine
                 .run("tail -n 30 /node.log; dmesg | grep -v -e IPv6 -e SELinux: | tail -n 20"),
         ];
-        let told = all
+        let outputs = all
             .map(|it| it.unwrap_or_else(|error| format!("{error:#}\n{}", self.machine.console())));
-        told.join("\n")
+        outputs.join("\n")
     }
 }

@@ -16,7 +16,7 @@ pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 /// Where `guest/init` takes scripts.
 const SHELL_PORT: u16 = 23;
 /// For anything on a processor that is emulated by a loaded one.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A process that ends with this.
 pub struct Process(Child);
@@ -45,8 +45,8 @@ impl Drop for Process {
 /// What a program prints; an error where it fails.
 pub fn output(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?}: {said}");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command:?}: {printed}");
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
 }
 
@@ -66,7 +66,7 @@ pub struct Machine {
 
 impl Machine {
     /// To be called inside of [`e2e::room::apart`].
-    pub fn boot(fetched: &Path, scratch: &Path, kernel_words: &str) -> Result<Machine> {
+    pub fn boot(fetched: &Path, scratch: &Path, kernel_args: &str) -> Result<Machine> {
         let trireme = e2e::cluster::trireme()?;
         let programs = ["trireme", "trireme-shim", "trireme-proxy"];
         output(
@@ -74,12 +74,12 @@ impl Machine {
                 .args([fetched, scratch])
                 .args(programs.map(|name| trireme.with_file_name(name))),
         )?;
-        for words in [
+        for args in [
             "tuntap add guest mode tap",
             &format!("address add {GATEWAY}/24 dev guest"),
             "link set guest up",
         ] {
-            output(Command::new("ip").args(words.split(' ')))?;
+            output(Command::new("ip").args(args.split(' ')))?;
         }
         let path = |below: &str| fetched.join("emulator").join(below);
         let libraries = ["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu"].map(path);
@@ -96,7 +96,7 @@ impl Machine {
             .args(["-initrd".into(), scratch.join("initramfs")])
             .arg("-append")
             .arg(format!(
-                "console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests address={ADDRESS} gateway={GATEWAY} {kernel_words}"
+                "console=ttyS0 quiet panic=-1 mitigations=off cryptomgr.notests address={ADDRESS} gateway={GATEWAY} {kernel_args}"
             ))
             .arg("-drive")
             .arg(format!("file={},format=raw,if=virtio,cache=unsafe", disk.display()))
@@ -107,7 +107,7 @@ impl Machine {
             _emulator: Process::start(&mut command, &console)?,
             console,
         };
-        eventually("the machine has booted", PATIENCE, || machine.run("true"))
+        eventually("the machine has booted", TIMEOUT, || machine.run("true"))
             .with_context(|| machine.console())?;
         Ok(machine)
     }
@@ -115,20 +115,20 @@ impl Machine {
     /// What a script prints there; an error where one of its commands fails.
     pub fn run(&self, script: &str) -> Result<String> {
         let mut shell = TcpStream::connect((ADDRESS, SHELL_PORT))?;
-        shell.set_read_timeout(Some(PATIENCE))?;
+        shell.set_read_timeout(Some(TIMEOUT))?;
         // By way of a file, which is all that what it leaves running holds on to.
-        let order = format!(
+        let request = format!(
             "(set -e\n{script}\n) </dev/null >/run/said.$$ 2>&1; echo $?; cat /run/said.$$; rm /run/said.$$; exit\n"
         );
-        shell.write_all(order.as_bytes())?;
-        let mut answer = Vec::new();
+        shell.write_all(request.as_bytes())?;
+        let mut response = Vec::new();
         shell
-            .read_to_end(&mut answer)
+            .read_to_end(&mut response)
             .with_context(|| script.to_owned())?;
-        let answer = String::from_utf8_lossy(&answer);
-        let said = answer.strip_prefix("0\n");
-        let said = said.with_context(|| format!("{script}\nended with {answer}"))?;
-        Ok(said.trim().to_owned())
+        let response = String::from_utf8_lossy(&response);
+        let printed = response.strip_prefix("0\n");
+        let printed = printed.with_context(|| format!("{script}\nended with {response}"))?;
+        Ok(printed.trim().to_owned())
     }
 
     pub fn console(&self) -> String {

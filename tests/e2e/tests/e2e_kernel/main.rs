@@ -3,18 +3,18 @@
 
 mod apparmor;
 mod cgroups;
+mod fixture;
 mod machine;
 mod nfs;
 mod selinux;
-mod stand;
 
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use stand::Stand;
+use fixture::Fixture;
 
-type Part = (&'static str, fn(&Stand) -> Result<()>);
+type Part = (&'static str, fn(&Fixture) -> Result<()>);
 
 #[test]
 #[ignore = "boots a kernel in an emulator: minutes"]
@@ -24,13 +24,13 @@ fn with_apparmor() -> Result<()> {
         ("cgroup v2", cgroups::all),
         ("NFS", nfs::all),
     ];
-    on_a_node("lsm=apparmor", "", &parts)
+    run_on_emulated_node("lsm=apparmor", "", &parts)
 }
 
 #[test]
 #[ignore = "boots a kernel in an emulator: minutes"]
 fn with_selinux() -> Result<()> {
-    on_a_node(
+    run_on_emulated_node(
         "lsm=selinux",
         selinux::ENFORCE,
         &[("SELinux", selinux::all)],
@@ -38,19 +38,19 @@ fn with_selinux() -> Result<()> {
 }
 
 /// A boot is dear: a part that fails does not keep the others from telling.
-fn on_a_node(kernel_words: &str, before_the_node: &str, parts: &[Part]) -> Result<()> {
+fn run_on_emulated_node(kernel_args: &str, setup_script: &str, parts: &[Part]) -> Result<()> {
     let fetched = machine::fetch()?;
-    e2e::room::apart(|| {
-        let stand = Stand::up(&fetched, kernel_words, before_the_node)?;
+    e2e::isolation::in_private_network(|| {
+        let fixture = Fixture::up(&fetched, kernel_args, setup_script)?;
         let mut failed = Vec::new();
         for (name, part) in parts {
             let begin = Instant::now();
-            match part(&stand).and_then(|()| stand.clear()) {
+            match part(&fixture).and_then(|()| fixture.clear()) {
                 Ok(()) => println!("{name}: passed in {} s", begin.elapsed().as_secs()),
                 Err(error) => {
-                    println!("{name}: FAILED: {error:#}\n{}", stand.story());
+                    println!("{name}: FAILED: {error:#}\n{}", fixture.diagnostics());
                     failed.push(*name);
-                    stand.delete(&["--all"])?;
+                    fixture.delete(&["--all"])?;
                 }
             }
         }

@@ -4,8 +4,8 @@ use anyhow::{Context, Result, ensure};
 use e2e::eventually;
 use serde_json::{Value, json};
 
-use crate::machine::PATIENCE;
-use crate::stand::{DATA, Stand};
+use crate::fixture::{DATA, Fixture};
+use crate::machine::TIMEOUT;
 
 pub const ENFORCE: &str = "mount -t selinuxfs selinux /sys/fs/selinux
 dd if=/etc/selinux/test/policy of=/sys/fs/selinux/load bs=1M
@@ -20,15 +20,15 @@ const USE_ALL: &str = "for it in /x /dev/x /dev/shm/x /dev/termination-log /disk
     cat /etc/hosts /etc/resolv.conf /var/run/secrets/kubernetes.io/serviceaccount/token >/dev/null
     cat /settings/word";
 
-pub fn all(stand: &Stand) -> Result<()> {
-    without_types_for_containers(stand)?;
-    let level = apart(stand)?;
-    named(stand, &level)?;
-    claimed(stand)?;
-    stand.gateway_runs(CONTAINER)
+pub fn all(fixture: &Fixture) -> Result<()> {
+    without_types_for_containers(fixture)?;
+    let level = distinct_levels(fixture)?;
+    explicit_labels(fixture, &level)?;
+    volume_relabelling(fixture)?;
+    fixture.check_gateway(CONTAINER)
 }
 
-fn name_types(stand: &Stand, process: &str) -> Result<()> {
+fn name_types(fixture: &Fixture, process: &str) -> Result<()> {
     let script = format!(
         "cat > /etc/selinux/test/contexts/lxc_contexts <<END
 process = \"system_u:system_r:{process}:s0\"
@@ -36,22 +36,22 @@ file = \"system_u:object_r:container_file_t:s0\"
 ro_file = \"system_u:object_r:container_ro_file_t:s0\"
 END"
     );
-    stand.machine.run(&script).map(drop)
+    fixture.machine.run(&script).map(drop)
 }
 
 /// As Debian 12's policy is: pods run as the node does, unless they ask for more.
-fn without_types_for_containers(stand: &Stand) -> Result<()> {
-    name_types(stand, "absent_t")?;
-    stand.start("plain", json!({}))?;
-    stand.is_confined("plain", HOST)?;
-    stand.create(
+fn without_types_for_containers(fixture: &Fixture) -> Result<()> {
+    name_types(fixture, "absent_t")?;
+    fixture.start("plain", json!({}))?;
+    fixture.expect_confinement("plain", HOST)?;
+    fixture.create(
         "asks",
         json!({"securityContext": {"seLinuxOptions": {"level": "s0:c1"}}}),
     )?;
-    stand.is_held_back("asks", "the node's policy has nothing for containers")?;
-    name_types(stand, "container_t")?;
-    stand.runs("asks")?;
-    stand.is_confined("asks", &format!("{CONTAINER}:s0:c1"))
+    fixture.expect_create_error("asks", "the node's policy has nothing for containers")?;
+    name_types(fixture, "container_t")?;
+    fixture.wait_until_ready("asks")?;
+    fixture.expect_confinement("asks", &format!("{CONTAINER}:s0:c1"))
 }
 
 /// A pod with volumes of all sorts, one of them the host's.
@@ -67,14 +67,14 @@ fn with_volumes(options: Value, containers: &[(&str, Value)]) -> Value {
             {"name": "settings", "configMap": {"name": "settings"}}, {"name": "host", "hostPath": {"path": "/host"}}]})
 }
 
-fn set_word(stand: &Stand, word: &str) -> Result<()> {
-    stand.apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"word": word}}))
+fn set_word(fixture: &Fixture, word: &str) -> Result<()> {
+    fixture.apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "settings"}, "data": {"word": word}}))
 }
 
 /// Pods that name nothing have a level each. Answers that of the first, whose `/disk` others find at `/theirs`.
-fn apart(stand: &Stand) -> Result<String> {
-    set_word(stand, "first")?;
-    stand.machine.run("mkdir /host; echo host > /host/file")?;
+fn distinct_levels(fixture: &Fixture) -> Result<String> {
+    set_word(fixture, "first")?;
+    fixture.machine.run("mkdir /host; echo host > /host/file")?;
     let restricted = json!({"runAsUser": 1000, "allowPrivilegeEscalation": false,
         "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"}});
     let containers = [
@@ -82,75 +82,78 @@ fn apart(stand: &Stand) -> Result<String> {
         ("restricted", restricted),
         ("privileged", json!({"privileged": true})),
     ];
-    stand.start("owner", with_volumes(Value::Null, &containers))?;
-    let label = stand.exec("owner", "cat /proc/1/attr/current")?;
+    fixture.start("owner", with_volumes(Value::Null, &containers))?;
+    let label = fixture.exec("owner", "cat /proc/1/attr/current")?;
     let level = label
         .strip_prefix(&format!("{CONTAINER}:"))
         .filter(|it| it.contains(",c"));
     let level = level.with_context(|| label.clone())?;
-    stand.is_confined("owner", &label)?;
-    stand.is_confined("owner/restricted", &label)?;
-    stand.is_confined("owner/privileged", HOST)?;
-    stand.prints("owner", USE_ALL, "first")?;
-    stand.prints("owner/restricted", "cat /disk/x", "x")?;
-    stand.refuses("owner", "cat /host/file", DENIED)?;
-    stand.prints("owner/privileged", "cat /host/file", "host")?;
-    set_word(stand, "second")?;
-    eventually("the new word can be read", PATIENCE, || {
-        stand.prints("owner", "cat /settings/word", "second")
+    fixture.expect_confinement("owner", &label)?;
+    fixture.expect_confinement("owner/restricted", &label)?;
+    fixture.expect_confinement("owner/privileged", HOST)?;
+    fixture.expect_output("owner", USE_ALL, "first")?;
+    fixture.expect_output("owner/restricted", "cat /disk/x", "x")?;
+    fixture.expect_failure("owner", "cat /host/file", DENIED)?;
+    fixture.expect_output("owner/privileged", "cat /host/file", "host")?;
+    set_word(fixture, "second")?;
+    eventually("the new word can be read", TIMEOUT, || {
+        fixture.expect_output("owner", "cat /settings/word", "second")
     })?;
 
-    stand.start("stranger", looking(stand, Value::Null)?)?;
-    let other = stand.exec("stranger", "cat /proc/1/attr/current")?;
+    fixture.start("stranger", mounting_owner_disk(fixture, Value::Null)?)?;
+    let other = fixture.exec("stranger", "cat /proc/1/attr/current")?;
     ensure!(other.starts_with(CONTAINER) && other != label, "{other}");
-    stand.refuses("stranger", "cat /theirs/x", DENIED)?;
+    fixture.expect_failure("stranger", "cat /theirs/x", DENIED)?;
     println!("stranger: {other}, and is refused the files of owner");
     Ok(level.to_owned())
 }
 
 /// A pod that has the `/disk` of the pod `owner` at `/theirs`.
-fn looking(stand: &Stand, options: Value) -> Result<Value> {
-    let uid = stand.field("owner", ".metadata.uid")?;
+fn mounting_owner_disk(fixture: &Fixture, options: Value) -> Result<Value> {
+    let uid = fixture.field("owner", ".metadata.uid")?;
     let path = format!("{DATA}/pods/{uid}/volumes/kubernetes.io~empty-dir/disk");
     Ok(json!({"securityContext": {"seLinuxOptions": options},
         "volumes": [{"name": "theirs", "hostPath": {"path": path, "type": "Directory"}}],
         "containers": [{"volumeMounts": [{"name": "theirs", "mountPath": "/theirs"}]}]}))
 }
 
-fn named(stand: &Stand, level_of_owner: &str) -> Result<()> {
-    stand.start("friend", looking(stand, json!({"level": level_of_owner}))?)?;
-    stand.prints("friend", "cat /theirs/x", "x")?;
+fn explicit_labels(fixture: &Fixture, level_of_owner: &str) -> Result<()> {
+    fixture.start(
+        "friend",
+        mounting_owner_disk(fixture, json!({"level": level_of_owner}))?,
+    )?;
+    fixture.expect_output("friend", "cat /theirs/x", "x")?;
 
     let all =
         json!({"user": "other_u", "role": "other_r", "type": "reader_t", "level": "s0:c8,c9"});
     let containers = [("main", json!({})), ("own", json!({"seLinuxOptions": all}))];
-    stand.start(
+    fixture.start(
         "named",
         with_volumes(json!({"level": "s0:c5,c6"}), &containers),
     )?;
-    stand.is_confined("named", &format!("{CONTAINER}:s0:c5,c6"))?;
-    stand.is_confined("named/own", "other_u:other_r:reader_t:s0:c8,c9")?;
-    stand.prints("named", USE_ALL, "second")?;
-    stand.prints(
+    fixture.expect_confinement("named", &format!("{CONTAINER}:s0:c5,c6"))?;
+    fixture.expect_confinement("named/own", "other_u:other_r:reader_t:s0:c8,c9")?;
+    fixture.expect_output("named", USE_ALL, "second")?;
+    fixture.expect_output(
         "named/own",
         "cat /host/file /settings/word; : < /etc/hosts; echo y > /disk/y; : > /dev/mqueue/y",
         "host\nsecond",
     )?;
 
-    stand.create(
+    fixture.create(
         "unknown",
         json!({"securityContext": {"seLinuxOptions": {"type": "absent_t", "level": "s0"}}}),
     )?;
-    stand.is_held_back("unknown", "knows no label system_u:system_r:absent_t:s0")
+    fixture.expect_create_error("unknown", "knows no label system_u:system_r:absent_t:s0")
 }
 
 /// What a volume holds goes to the pod that has it now; what a link in it leads to does not.
-fn claimed(stand: &Stand) -> Result<()> {
-    stand.machine.run(
+fn volume_relabelling(fixture: &Fixture) -> Result<()> {
+    fixture.machine.run(
         "mkdir -p /volume/below; echo old > /volume/below/file; ln -s /host/file /volume/link",
     )?;
     let here = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": ["guest"]});
-    stand.claim(
+    fixture.claim(
         "local",
         json!({"local": {"path": "/volume"},
         "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [here]}]}}}),
@@ -162,14 +165,14 @@ fn claimed(stand: &Stand) -> Result<()> {
         ("earlier", "old\nearlier"),
         ("later", "old\nearlier\nlater"),
     ] {
-        stand.start(pod, spec.clone())?;
-        stand.prints(
+        fixture.start(pod, spec.clone())?;
+        fixture.expect_output(
             pod,
             &format!("echo {pod} >> /data/below/file; cat /data/below/file"),
             content,
         )?;
-        stand.refuses(pod, "cat /data/link", DENIED)?;
-        stand.delete(&[pod])?;
+        fixture.expect_failure(pod, "cat /data/link", DENIED)?;
+        fixture.delete(&[pod])?;
     }
     Ok(())
 }

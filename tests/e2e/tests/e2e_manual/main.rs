@@ -6,13 +6,13 @@ mod page;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
+use e2e::isolation::in_private_network;
 use e2e::machine::{Rack, package};
-use e2e::room::apart;
 use e2e::{Kubectl, eventually};
 use page::{Block, Page};
 use serde_json::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const MACHINES: [(&str, &str); 4] = [
     ("s1", "192.0.2.11"),
     ("s2", "192.0.2.12"),
@@ -20,7 +20,7 @@ const MACHINES: [(&str, &str); 4] = [
     ("n1", "192.0.2.21"),
 ];
 
-struct Reader {
+struct ManualRunner {
     rack: Rack,
     /// The last one that was printed.
     token: String,
@@ -28,9 +28,9 @@ struct Reader {
     day: u32,
 }
 
-impl Reader {
+impl ManualRunner {
     /// Does what a block says, on each of its machines with its own address.
-    fn follow(&mut self, block: &Block) -> Result<String> {
+    fn run_block(&mut self, block: &Block) -> Result<String> {
         let mut printed = String::new();
         let first = self.rack.address(&block.machines[0])?;
         for machine in &block.machines {
@@ -49,15 +49,15 @@ impl Reader {
         Ok(printed)
     }
 
-    fn follow_all(&mut self, blocks: &[Block]) -> Result<()> {
+    fn run_blocks(&mut self, blocks: &[Block]) -> Result<()> {
         blocks
             .iter()
-            .try_for_each(|block| self.follow(block).map(drop))
+            .try_for_each(|block| self.run_block(block).map(drop))
     }
 
     /// Waits until so many servers are healthy and the node is ready.
-    fn healthy(&mut self, what: &str, servers: usize) -> Result<()> {
-        eventually(what, PATIENCE, || {
+    fn wait_until_healthy(&mut self, what: &str, servers: usize) -> Result<()> {
+        eventually(what, TIMEOUT, || {
             let clock = clock(self.day);
             let text = self
                 .rack
@@ -96,38 +96,38 @@ fn clock(days: u32) -> String {
 fn secret(kubectl: &Kubectl) -> Result<(Value, Value)> {
     let mut object = kubectl.json(&["get", "secret", "robot"])?;
     let mut entry = |name: &str| object["data"][name].take();
-    let (token, authority) = (entry("token"), entry("ca.crt"));
-    ensure!(token.is_string() && authority.is_string(), "{object}");
-    Ok((token, authority))
+    let (token, ca) = (entry("token"), entry("ca.crt"));
+    ensure!(token.is_string() && ca.is_string(), "{object}");
+    Ok((token, ca))
 }
 
 #[test]
-fn machines_do_what_the_manual_says() -> Result<()> {
+fn manual_commands_work_on_packaged_install() -> Result<()> {
     let scratch = tempfile::tempdir_in("/var/tmp")?;
     let package = package(scratch.path())?;
-    apart(|| {
+    in_private_network(|| {
         let mut rack = Rack::new()?;
         for (name, address) in MACHINES {
             rack.add(name, address, &[&package])?;
         }
-        let mut reader = Reader {
+        let mut runner = ManualRunner {
             rack,
             token: String::new(),
             day: 0,
         };
-        let result = all(&mut reader);
-        result.with_context(|| reader.rack.journals())
+        let result = all(&mut runner);
+        result.with_context(|| runner.rack.journals())
     })
 }
 
-fn all(reader: &mut Reader) -> Result<()> {
+fn all(runner: &mut ManualRunner) -> Result<()> {
     let names = MACHINES.map(|(name, _)| name);
     let read = |name: &str| Page::read(name, &names);
-    reader.follow_all(&read("getting-started/installation.md")?.part("Create the cluster")?)?;
-    reader.healthy("the cluster serves", 3)?;
+    runner.run_blocks(&read("getting-started/installation.md")?.part("Create the cluster")?)?;
+    runner.wait_until_healthy("the cluster serves", 3)?;
     let kubectl = "KUBECONFIG=/var/lib/trireme/server/kubeconfig";
     ensure!(
-        reader
+        runner
             .rack
             .run(
                 "s2",
@@ -139,25 +139,25 @@ fn all(reader: &mut Reader) -> Result<()> {
     );
 
     let certificates = read("operations/certificates.md")?;
-    reader.follow_all(&certificates.part("Check certificate expiry")?)?;
-    let copy = reader
+    runner.run_blocks(&certificates.part("Check certificate expiry")?)?;
+    let copy = runner
         .rack
         .run("s2", "cat /var/lib/trireme/server/kubeconfig")?;
-    let old = |reader: &mut Reader| {
+    let old = |runner: &mut ManualRunner| {
         let script = format!("cat > old <<'END'\n{copy}\nEND\nKUBECONFIG=old trireme member list");
-        reader.rack.run("s3", &script)
+        runner.rack.run("s3", &script)
     };
     let scratch = tempfile::tempdir()?;
     let kubeconfig = scratch.path().join("kubeconfig");
     std::fs::write(&kubeconfig, &copy)?;
     let kubectl = Kubectl::new("1.37", &kubeconfig, scratch.path())?;
     kubectl.account_with_secret("robot")?;
-    let (given, _) = eventually("the secret is filled", PATIENCE, || secret(&kubectl))?;
+    let (given, _) = eventually("the secret is filled", TIMEOUT, || secret(&kubectl))?;
     for (step, block) in certificates.part("CA rotation")?.iter().enumerate() {
-        reader.follow(block)?;
-        reader.healthy(&format!("step {step} to another authority"), 3)?;
+        runner.run_block(block)?;
+        runner.wait_until_healthy(&format!("step {step} to another authority"), 3)?;
         if step == 0 {
-            eventually("the token comes with the new authority", PATIENCE, || {
+            eventually("the token comes with the new authority", TIMEOUT, || {
                 let now = secret(&kubectl)?;
                 ensure!(now.0 == given.0 && now.1 != given.1, "{now:?}");
                 Ok(())
@@ -165,19 +165,19 @@ fn all(reader: &mut Reader) -> Result<()> {
         }
         // It is good until the last one.
         ensure!(
-            old(reader).is_ok() == (step < 2),
+            old(runner).is_ok() == (step < 2),
             "step {step}: {:?}",
-            old(reader)
+            old(runner)
         );
     }
-    reader.follow_all(&read("operations/troubleshooting.md")?.part("Full disk")?)?;
+    runner.run_blocks(&read("operations/troubleshooting.md")?.part("Full disk")?)?;
     let secrets = read("security/encryption-at-rest.md")?;
     for part in [
         "Check the encryption status",
         "Rotate the encryption key",
         "Keys in backups",
     ] {
-        reader.follow_all(&secrets.part(part)?)?;
+        runner.run_blocks(&secrets.part(part)?)?;
     }
     for block in read("operations/upgrades.md")?.part("Upgrade a cluster")? {
         for machine in &block.machines {
@@ -185,67 +185,67 @@ fn all(reader: &mut Reader) -> Result<()> {
                 machines: vec![machine.clone()],
                 script: block.script.clone(),
             };
-            reader.follow(&one)?;
-            reader.healthy(&format!("{machine} goes on with the new program"), 3)?;
+            runner.run_block(&one)?;
+            runner.wait_until_healthy(&format!("{machine} goes on with the new program"), 3)?;
         }
     }
 
     // Services start by themselves, in order or not.
-    reader.rack.reboot("s1")?;
-    reader.rack.cut_power("s2")?;
-    reader.rack.cut_power("n1")?;
-    reader.rack.switch_on("n1")?;
-    reader.rack.switch_on("s2")?;
-    reader.healthy("all are back", 3)?;
+    runner.rack.reboot("s1")?;
+    runner.rack.cut_power("s2")?;
+    runner.rack.cut_power("n1")?;
+    runner.rack.power_on("n1")?;
+    runner.rack.power_on("s2")?;
+    runner.wait_until_healthy("all are back", 3)?;
 
     let recovery = read("operations/backup-and-disaster-recovery.md")?;
-    reader.follow_all(&recovery.part("Take a backup")?)?;
-    reader.rack.cut_power("s3")?;
-    reader.rack.new_disk("s3")?;
-    reader.rack.switch_on("s3")?;
-    reader.follow_all(&recovery.part("Replace a server")?)?;
-    reader.healthy("another machine took s3's place", 3)?;
-    reader.rack.cut_power("s2")?;
-    reader.rack.cut_power("s3")?;
-    reader.follow_all(&recovery.part("Recover from quorum loss")?)?;
-    reader.healthy("s1 goes on alone", 1)?;
-    reader.rack.run(
+    runner.run_blocks(&recovery.part("Take a backup")?)?;
+    runner.rack.cut_power("s3")?;
+    runner.rack.new_disk("s3")?;
+    runner.rack.power_on("s3")?;
+    runner.run_blocks(&recovery.part("Replace a server")?)?;
+    runner.wait_until_healthy("another machine took s3's place", 3)?;
+    runner.rack.cut_power("s2")?;
+    runner.rack.cut_power("s3")?;
+    runner.run_blocks(&recovery.part("Recover from quorum loss")?)?;
+    runner.wait_until_healthy("s1 goes on alone", 1)?;
+    runner.rack.run(
         "s1",
         "systemctl stop trireme-server; rm -r /var/lib/trireme/server",
     )?;
-    reader.follow_all(&recovery.part("Restore a backup")?)?;
-    reader.healthy("what was saved is there", 1)?;
+    runner.run_blocks(&recovery.part("Restore a backup")?)?;
+    runner.wait_until_healthy("what was saved is there", 1)?;
 
     // The other servers, and then the years: certificates last for one.
     let machines = read("getting-started/installation.md")?.part("Create the cluster")?;
     for name in ["s2", "s3"] {
-        reader.rack.new_disk(name)?;
-        reader.rack.switch_on(name)?;
+        runner.rack.new_disk(name)?;
+        runner.rack.power_on(name)?;
     }
     let token = "trireme token create --for server".to_owned();
-    reader.follow(&Block {
+    runner.run_block(&Block {
         machines: vec!["s1".to_owned()],
         script: token,
     })?;
-    reader.follow(&machines[1])?;
-    reader.healthy("three servers again", 3)?;
+    runner.run_block(&machines[1])?;
+    runner.wait_until_healthy("three servers again", 3)?;
     for day in [330, 370, 1200] {
-        reader.day = day;
+        runner.day = day;
         for (name, _) in MACHINES {
             let restart = format!(
                 "systemctl set-environment {}; systemctl restart 'trireme-*'",
                 clock(day)
             );
-            reader.rack.run(name, &restart)?;
+            runner.rack.run(name, &restart)?;
         }
-        reader.healthy(&format!("a restart on day {day}"), 3)?;
+        runner.wait_until_healthy(&format!("a restart on day {day}"), 3)?;
         let then = SystemTime::now() + Duration::from_secs(u64::from(day) * 24 * 3600);
         for (machine, path) in [("s2", "server/tls/server.pem"), ("n1", "node/tls/node.pem")] {
-            eventually(&format!("day {day}: {machine} renews"), PATIENCE, || {
+            eventually(&format!("day {day}: {machine} renews"), TIMEOUT, || {
                 let script = format!("cat /var/lib/trireme/{path}");
-                let pem = reader.rack.run(machine, &script)?;
-                let ends = trireme_identity::Span::of(&pem)?.ends;
-                ensure!(ends > then, "it ends at {ends:?}");
+                let pem = runner.rack.run(machine, &script)?;
+                let expires_at = trireme_identity::Validity::of(&pem)?.ends;
+                ensure!(expires_at > then, "it ends at {expires_at:?}");
                 Ok(())
             })?;
         }

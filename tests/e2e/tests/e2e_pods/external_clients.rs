@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, eventually, http};
 use serde_json::Value;
 
-use crate::{PATIENCE, running};
+use crate::{TIMEOUT, wait_until_ready};
 
 const BALANCED: &str = "apiVersion: v1
 kind: Pod
@@ -24,18 +24,18 @@ spec: {type: LoadBalancer, externalTrafficPolicy: Local, selector: {app: balance
 
 pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&BALANCED.replace("IMAGE", image))?;
-    running(kubectl, "balanced")?;
-    for (path, words) in [
+    wait_until_ready(kubectl, "balanced")?;
+    for (path, expected) in [
         ("logs/", "<pre>"),
         ("configz", "\"maxPods\":"),
         ("runningpods/", "balanced"),
     ] {
-        let told = kubectl.ok(&[
+        let text = kubectl.ok(&[
             "get",
             "--raw",
             &format!("/api/v1/nodes/node-1/proxy/{path}"),
         ])?;
-        ensure!(told.contains(words), "{path}: {told}");
+        ensure!(text.contains(expected), "{path}: {text}");
     }
     input_stays_open(cluster)?;
     health_checks(cluster, kubectl)?;
@@ -58,7 +58,7 @@ fn input_stays_open(cluster: &Cluster) -> Result<()> {
         let output = kubectl.with_input(&["attach", "-i", "balanced"], &line)?;
         ensure!(output.status.success(), "{output:?}");
         all += &line;
-        eventually("the container has read it", PATIENCE, || {
+        eventually("the container has read it", TIMEOUT, || {
             let log = kubectl.ok(&["logs", "balanced"])?;
             ensure!(log == all, "{log:?}");
             Ok(())
@@ -70,22 +70,22 @@ fn input_stays_open(cluster: &Cluster) -> Result<()> {
 fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
     let spec = kubectl.json(&["get", "service", "balanced"])?["spec"].take();
     let (health, served) = (&spec["healthCheckNodePort"], &spec["ports"][0]["nodePort"]);
-    let answers = |node: &str, port: &Value, wanted: Option<u16>| {
+    let expect_status = |node: &str, port: &Value, wanted: Option<u16>| {
         let machine = cluster.machine(node)?;
         let address = format!(
             "{}:{port}",
             machine["address"].as_str().context("an address")?
         );
         let address: SocketAddr = address.parse().context(address)?;
-        eventually(&format!("{address} answers {wanted:?}"), PATIENCE, || {
+        eventually(&format!("{address} answers {wanted:?}"), TIMEOUT, || {
             let status = http::get(address, node, "/version", &[]).map(|it| it.status);
             ensure!(status.as_ref().ok() == wanted.as_ref(), "{status:?}");
             Ok(())
         })
     };
-    answers("node-1", health, Some(200))?;
-    answers("node-2", health, Some(503))?;
-    answers("node-1", served, Some(200))?;
+    expect_status("node-1", health, Some(200))?;
+    expect_status("node-2", health, Some(503))?;
+    expect_status("node-1", served, Some(200))?;
     let port = format!("--node-port={health}");
     let take = [
         "create",
@@ -96,8 +96,8 @@ fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "--dry-run=server",
         &port,
     ];
-    let told = kubectl.fails(&take)?;
-    ensure!(told.contains("already allocated"), "{told}");
+    let text = kubectl.fails(&take)?;
+    ensure!(text.contains("already allocated"), "{text}");
 
     // Another proxy's.
     kubectl.ok(&[
@@ -106,8 +106,8 @@ fn health_checks(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "balanced",
         "service.kubernetes.io/service-proxy-name=other",
     ])?;
-    answers("node-1", served, None)?;
-    answers("node-1", health, None)?;
+    expect_status("node-1", served, None)?;
+    expect_status("node-1", health, None)?;
 
     let anywhere = r#"{"spec": {"externalTrafficPolicy": "Cluster"}}"#;
     kubectl.ok(&["patch", "service", "balanced", "-p", anywhere])?;

@@ -3,16 +3,16 @@
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, eventually};
 
-use crate::{PATIENCE, pod, shown};
+use crate::{TIMEOUT, pod, status_column};
 
 pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     for version in e2e::kubectl::VERSIONS {
         run_and_remove(&cluster.kubectl(version)?, image)
             .with_context(|| format!("kubectl {version}"))?;
     }
-    read_only_below(kubectl, image)?;
-    limits_of_all(kubectl, image)?;
-    confinement(kubectl, image)?;
+    recursive_read_only(kubectl, image)?;
+    pod_level_limits(kubectl, image)?;
+    unenforceable_apparmor(kubectl, image)?;
     secret_token(kubectl)
 }
 
@@ -39,12 +39,12 @@ fn run_and_remove(kubectl: &Kubectl, image: &str) -> Result<()> {
         ];
         let output = kubectl.with_input(&arguments, "given")?;
         let text = String::from_utf8_lossy(&output.stdout);
-        let told = text
+        let printed = text
             .split("pod \"once\" deleted")
             .next()
             .unwrap_or_default();
         ensure!(
-            output.status.success() && told == written,
+            output.status.success() && printed == written,
             "{command:?} wrote {text:?} and {:?}",
             String::from_utf8_lossy(&output.stderr)
         );
@@ -52,10 +52,10 @@ fn run_and_remove(kubectl: &Kubectl, image: &str) -> Result<()> {
     Ok(())
 }
 
-fn ended(kubectl: &Kubectl, name: &str) -> Result<String> {
+fn wait_for_termination(kubectl: &Kubectl, name: &str) -> Result<String> {
     let mut last = String::new();
-    eventually(&format!("{name} has ended"), PATIENCE, || {
-        last = shown(kubectl, name)?;
+    eventually(&format!("{name} has ended"), TIMEOUT, || {
+        last = status_column(kubectl, name)?;
         let has_ended = matches!(&*last, "Completed" | "Error" | "OOMKilled" | "AppArmor");
         ensure!(has_ended, "{last}");
         Ok(())
@@ -64,7 +64,7 @@ fn ended(kubectl: &Kubectl, name: &str) -> Result<String> {
 }
 
 /// Below `/dev` lies a mount of its own.
-fn read_only_below(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn recursive_read_only(kubectl: &Kubectl, image: &str) -> Result<()> {
     for (name, wanted, outcome) in [
         ("flat", "Disabled", "Completed"),
         ("deep", "Enabled", "Error"),
@@ -79,7 +79,7 @@ fn read_only_below(kubectl: &Kubectl, image: &str) -> Result<()> {
             "    volumeMounts: [{{name: dev, mountPath: /host, readOnly: true, recursiveReadOnly: {wanted}}}]\n"
         );
         kubectl.apply(&format!("{manifest}{mount}"))?;
-        let status = ended(kubectl, name)?;
+        let status = wait_for_termination(kubectl, name)?;
         let log = kubectl.ok(&["logs", name])?;
         ensure!(status == outcome, "{wanted}: {status}: {log}");
         ensure!(outcome == "Completed" || log.contains("Read-only"), "{log}");
@@ -89,7 +89,7 @@ fn read_only_below(kubectl: &Kubectl, image: &str) -> Result<()> {
 }
 
 /// Resources of the pod as a whole bound containers that have none.
-fn limits_of_all(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn pod_level_limits(kubectl: &Kubectl, image: &str) -> Result<()> {
     let manifest = pod(
         "whole",
         image,
@@ -97,7 +97,7 @@ fn limits_of_all(kubectl: &Kubectl, image: &str) -> Result<()> {
         "  restartPolicy: Never\n  resources: {limits: {cpu: 500m, memory: 32Mi}}\n",
     );
     kubectl.apply(&manifest)?;
-    let status = ended(kubectl, "whole")?;
+    let status = wait_for_termination(kubectl, "whole")?;
     ensure!(status == "OOMKilled", "{status}");
     let object = kubectl.json(&["get", "pod", "whole"])?;
     ensure!(object["status"]["qosClass"] == "Guaranteed", "{object}");
@@ -106,14 +106,14 @@ fn limits_of_all(kubectl: &Kubectl, image: &str) -> Result<()> {
 }
 
 /// A profile that the host cannot enforce keeps the pod from running without it.
-fn confinement(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn unenforceable_apparmor(kubectl: &Kubectl, image: &str) -> Result<()> {
     if std::path::Path::new("/sys/module/apparmor").exists() {
         trireme_skip::skip("rejecting an AppArmor profile requires a host without AppArmor");
         return Ok(());
     }
     let profile = "  securityContext: {appArmorProfile: {type: RuntimeDefault}}\n";
     kubectl.apply(&pod("confined", image, "true", profile))?;
-    let status = ended(kubectl, "confined")?;
+    let status = wait_for_termination(kubectl, "confined")?;
     ensure!(status == "AppArmor", "{status}");
     kubectl.ok(&["delete", "pod", "confined", "--now"])?;
     Ok(())
@@ -123,7 +123,7 @@ fn confinement(kubectl: &Kubectl, image: &str) -> Result<()> {
 fn secret_token(kubectl: &Kubectl) -> Result<()> {
     kubectl.account_with_secret("robot")?;
     let mut token = String::new();
-    eventually("the secret holds a token", PATIENCE, || {
+    eventually("the secret holds a token", TIMEOUT, || {
         let template = "-o=go-template={{.data.token | base64decode}}";
         token = kubectl.ok(&["get", "secret", "robot", template])?;
         Ok(())
@@ -139,7 +139,7 @@ fn secret_token(kubectl: &Kubectl) -> Result<()> {
         "{text}"
     );
     kubectl.ok(&["delete", "serviceaccount", "robot"])?;
-    eventually("the secret goes with its account", PATIENCE, || {
+    eventually("the secret goes with its account", TIMEOUT, || {
         kubectl.fails(&["get", "secret", "robot"]).map(drop)
     })?;
     Ok(())

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use e2e::{Kubectl, eventually};
 use serde_json::json;
 
-use crate::{PATIENCE, inside, running};
+use crate::{TIMEOUT, exec_script, wait_until_ready};
 
 const PODS: &str = r#"apiVersion: v1
 kind: List
@@ -77,9 +77,9 @@ const MEMORY: &str = "cd /sys/fs/cgroup; cat memory.max || cat memory/memory.lim
 
 pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&PODS.replace("IMAGE", image))?;
-    running(kubectl, "furnished")?;
-    running(kubectl, "strict")?;
-    for (pod, script, wanted) in [
+    wait_until_ready(kubectl, "furnished")?;
+    wait_until_ready(kubectl, "strict")?;
+    for (pod, script, expected) in [
         (
             "furnished",
             "echo $WORD, ${NONE-unset}",
@@ -117,8 +117,8 @@ pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
             "2",
         ),
     ] {
-        let found = inside(kubectl, pod, script)?;
-        ensure!(found.trim() == wanted, "{pod}: {script}: {found:?}");
+        let found = exec_script(kubectl, pod, script)?;
+        ensure!(found.trim() == expected, "{pod}: {script}: {found:?}");
     }
     let status = |pod: &str| -> Result<_> {
         Ok(kubectl.json(&["get", "pod", pod])?["status"]["containerStatuses"][0].take())
@@ -129,7 +129,7 @@ pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
         furnished["user"]["linux"] == user && furnished["volumeMounts"][1]["mountPath"] == "/own",
         "{furnished}"
     );
-    for (pod, words) in [
+    for (pod, expected_parts) in [
         (
             "no-part",
             ["CreateContainerConfigError", "failed to prepare subPath"],
@@ -137,9 +137,12 @@ pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
         ("no-image", ["ErrImagePull", "of volume"]),
         ("last-words", [r#""exitCode":9"#, r#""message":"DONE""#]),
     ] {
-        eventually(pod, PATIENCE, || {
+        eventually(pod, TIMEOUT, || {
             let state = status(pod)?["state"].to_string();
-            ensure!(words.iter().all(|it| state.contains(it)), "{state}");
+            ensure!(
+                expected_parts.iter().all(|it| state.contains(it)),
+                "{state}"
+            );
             Ok(())
         })?;
     }

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use e2e::{Kubectl, eventually};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 
 const PODS: &str = "apiVersion: node.k8s.io/v1
 kind: RuntimeClass
@@ -57,15 +57,15 @@ spec:
 ";
 
 /// Makes the pods; the node needs up to ten seconds to look at their files.
-pub fn begin(kubectl: &Kubectl, image: &str) -> Result<()> {
+pub fn create_pods(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&PODS.replace("IMAGE", image))?;
     Ok(())
 }
 
-pub fn kept(kubectl: &Kubectl, image: &str) -> Result<()> {
-    super::running(kubectl, "holds-a-port")?;
+pub fn check_enforced(kubectl: &Kubectl, image: &str) -> Result<()> {
+    super::wait_until_ready(kubectl, "holds-a-port")?;
     kubectl.apply(&LATE.replace("IMAGE", image))?;
-    for (pod, reason, words) in [
+    for (pod, reason, expected) in [
         (
             "fills-its-volume",
             "Evicted",
@@ -78,22 +78,22 @@ pub fn kept(kubectl: &Kubectl, image: &str) -> Result<()> {
         ),
         ("wants-the-port", "NodePorts", "free ports"),
     ] {
-        eventually(pod, PATIENCE, || {
+        eventually(pod, TIMEOUT, || {
             let status = kubectl.json(&["get", "pod", pod])?["status"].clone();
             let message = status["message"].as_str().context("no message yet")?;
             ensure!(
                 status["phase"] == "Failed" && status["reason"] == reason,
                 "{status}"
             );
-            ensure!(message.contains(words), "{message}");
+            ensure!(message.contains(expected), "{message}");
             Ok(())
         })?;
     }
-    eventually("a way to run that no node has", PATIENCE, || {
-        let told = kubectl.ok(&["describe", "pod", "runs-otherwise"])?;
+    eventually("a way to run that no node has", TIMEOUT, || {
+        let description = kubectl.ok(&["describe", "pod", "runs-otherwise"])?;
         ensure!(
-            told.contains("no runtime for \"unknown\" is configured"),
-            "{told}"
+            description.contains("no runtime for \"unknown\" is configured"),
+            "{description}"
         );
         Ok(())
     })?;

@@ -1,13 +1,13 @@
 //! Pods from a real registry: pulls, secrets, volumes, probes, restarts, limits, exec, DNS.
 
-mod bounds;
+mod external_clients;
+mod features;
 mod files;
-mod outside;
+mod limits;
 mod resizes;
-mod rules;
-mod statics;
-mod users;
-mod wishes;
+mod restart_rules;
+mod static_pods;
+mod userns;
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, Registry, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 const KUBECTL: &str = "1.37";
 const USER: (&str, &str) = ("rower", "three banks");
 
 #[test]
-fn pods_do_what_their_manifests_say() -> Result<()> {
+fn pods_run_as_specified() -> Result<()> {
     let open = Registry::start(41, None)?;
     let closed = Registry::start(42, Some(USER))?;
     let image = open.push_busybox("busybox", "v1", None)?;
@@ -37,14 +37,14 @@ fn pods_do_what_their_manifests_say() -> Result<()> {
     let size = ["--servers", "1", "--nodes", "2", "--registries", registries];
     let mut cluster = Cluster::up(&size)?;
     let kubectl = cluster.kubectl(KUBECTL)?;
-    docker_drops(&cluster)?;
+    drop_forwarded_traffic(&cluster)?;
     let all = || -> Result<()> {
-        bounds::begin(&kubectl, &image)?;
+        limits::create_pods(&kubectl, &image)?;
         files::all(&kubectl, &image)?;
-        rules::all(&kubectl, &image)?;
-        outside::all(&cluster, &kubectl, &image)?;
+        restart_rules::all(&kubectl, &image)?;
+        external_clients::all(&cluster, &kubectl, &image)?;
         pulls(&kubectl, &image, &private, &closed.host())?;
-        shares(&kubectl, &image)?;
+        shared_namespaces(&kubectl, &image)?;
         restarts_and_limits(&kubectl, &image)?;
         sysctls(&kubectl, &image)?;
         probes(&kubectl, &image)?;
@@ -55,24 +55,24 @@ fn pods_do_what_their_manifests_say() -> Result<()> {
         }
         slow_readers(&cluster, &image)?;
         names_and_services(&kubectl, &image)?;
-        grace(&kubectl, &image)?;
-        wishes::all(&cluster, &kubectl, &image)?;
+        graceful_termination(&kubectl, &image)?;
+        features::all(&cluster, &kubectl, &image)?;
         resizes::all(&cluster, &kubectl, &image)?;
-        users::all(&cluster, &kubectl, &image)?;
-        statics::all(&cluster, &kubectl, &image)?;
-        bounds::kept(&kubectl, &image)?;
+        userns::all(&cluster, &kubectl, &image)?;
+        static_pods::all(&cluster, &kubectl, &image)?;
+        limits::check_enforced(&kubectl, &image)?;
         python(&kubectl)
     };
     all().with_context(|| cluster.logs())?;
     let resized = resizes::after_a_restart(&mut cluster, &kubectl, &size);
     resized.with_context(|| cluster.logs())?;
-    let alone = statics::without_servers(&mut cluster, &kubectl, &image, &size);
+    let alone = static_pods::without_servers(&mut cluster, &kubectl, &image, &size);
     alone.with_context(|| cluster.logs())?;
     cluster.down()
 }
 
 /// On every node, what Docker does to a machine: all that is forwarded is dropped, unless somebody says otherwise.
-fn docker_drops(cluster: &Cluster) -> Result<()> {
+fn drop_forwarded_traffic(cluster: &Cluster) -> Result<()> {
     let rules = "add table ip filter; add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }";
     for node in ["node-1", "node-2"] {
         let namespace = cluster.machine(node)?["namespace"].clone();
@@ -86,8 +86,8 @@ fn docker_drops(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-fn running(kubectl: &Kubectl, pod: &str) -> Result<()> {
-    eventually(&format!("{pod} is ready"), PATIENCE, || {
+fn wait_until_ready(kubectl: &Kubectl, pod: &str) -> Result<()> {
+    eventually(&format!("{pod} is ready"), TIMEOUT, || {
         let object = kubectl.json(&["get", "pod", pod])?;
         let ready = object["status"]["conditions"]
             .as_array()
@@ -103,12 +103,12 @@ fn running(kubectl: &Kubectl, pod: &str) -> Result<()> {
 }
 
 /// What a script writes in the pod's container `main`.
-fn inside(kubectl: &Kubectl, pod: &str, script: &str) -> Result<String> {
+fn exec_script(kubectl: &Kubectl, pod: &str, script: &str) -> Result<String> {
     kubectl.ok(&["exec", pod, "-c", "main", "--", "sh", "-c", script])
 }
 
 /// What `kubectl get pod` shows in its STATUS column.
-fn shown(kubectl: &Kubectl, pod: &str) -> Result<String> {
+fn status_column(kubectl: &Kubectl, pod: &str) -> Result<String> {
     let line = kubectl.ok(&["get", "pod", pod, "--no-headers"])?;
     Ok(line
         .split_whitespace()
@@ -126,12 +126,12 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
         "sleep 1000",
         "",
     ))?;
-    running(kubectl, "mirrored")?;
+    wait_until_ready(kubectl, "mirrored")?;
 
     // Without the secret: the registry's words. With it: it runs.
     kubectl.apply(&pod("denied", private, "sleep 1000", ""))?;
-    eventually("an unpullable image is shown", PATIENCE, || {
-        let status = shown(kubectl, "denied")?;
+    eventually("an unpullable image is shown", TIMEOUT, || {
+        let status = status_column(kubectl, "denied")?;
         ensure!(
             status == "ErrImagePull" || status == "ImagePullBackOff",
             "{status}"
@@ -159,11 +159,11 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
         "sleep 1000",
         "  imagePullSecrets: [{name: puller}]\n",
     ))?;
-    running(kubectl, "admitted")?;
+    wait_until_ready(kubectl, "admitted")?;
 
     let missing = image.replace("busybox:v1", "absent:v9");
     kubectl.apply(&pod("absent", &missing, "sleep 1000", ""))?;
-    eventually("a missing image is shown", PATIENCE, || {
+    eventually("a missing image is shown", TIMEOUT, || {
         let events = kubectl.ok(&["describe", "pod", "absent"])?;
         ensure!(
             events.contains("ImagePullBackOff") || events.contains("ErrImagePull"),
@@ -184,7 +184,7 @@ fn pulls(kubectl: &Kubectl, image: &str, private: &str, host: &str) -> Result<()
 }
 
 /// Two containers share network, IPC, host name and a volume; an init container goes first.
-fn shares(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn shared_namespaces(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&format!(
         "apiVersion: v1
 kind: Pod
@@ -208,7 +208,7 @@ spec:
     volumeMounts: [{{name: scratch, mountPath: /scratch}}]
 "
     ))?;
-    running(kubectl, "shares")?;
+    wait_until_ready(kubectl, "shares")?;
     let page = kubectl.ok(&[
         "exec",
         "shares",
@@ -244,8 +244,8 @@ spec:
 
 fn restarts_and_limits(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&pod("crashes", image, "echo last words; exit 3", ""))?;
-    eventually("a crashing container backs off", PATIENCE, || {
-        let status = shown(kubectl, "crashes")?;
+    eventually("a crashing container backs off", TIMEOUT, || {
+        let status = status_column(kubectl, "crashes")?;
         ensure!(status == "CrashLoopBackOff", "{status}");
         let object = kubectl.json(&["get", "pod", "crashes"])?;
         let container = &object["status"]["containerStatuses"][0];
@@ -260,8 +260,8 @@ fn restarts_and_limits(kubectl: &Kubectl, image: &str) -> Result<()> {
     ensure!(previous == "last words\n", "{previous:?}");
 
     kubectl.apply(&pod("once", image, "exit 0", "  restartPolicy: Never\n"))?;
-    eventually("a finished pod is Completed", PATIENCE, || {
-        let status = shown(kubectl, "once")?;
+    eventually("a finished pod is Completed", TIMEOUT, || {
+        let status = status_column(kubectl, "once")?;
         ensure!(status == "Completed", "{status}");
         Ok(())
     })?;
@@ -279,35 +279,31 @@ spec:
     resources: {{limits: {{memory: 32Mi, cpu: 500m}}}}
 "
     ))?;
-    eventually(
-        "a container beyond its limit is OOMKilled",
-        PATIENCE,
-        || {
-            let status = shown(kubectl, "hungry")?;
-            ensure!(status == "OOMKilled", "{status}");
-            Ok(())
-        },
-    )?;
+    eventually("a container beyond its limit is OOMKilled", TIMEOUT, || {
+        let status = status_column(kubectl, "hungry")?;
+        ensure!(status == "OOMKilled", "{status}");
+        Ok(())
+    })?;
     kubectl.ok(&["delete", "pod", "crashes", "once", "hungry", "--now"])?;
     Ok(())
 }
 
 /// A pod sets what is its own, and nothing of the machine's.
 fn sysctls(kubectl: &Kubectl, image: &str) -> Result<()> {
-    let asks = |pod_name: &str, name: &str| {
+    let with_sysctl = |pod_name: &str, name: &str| {
         let context = format!("  securityContext: {{sysctls: [{{name: {name}, value: \"1\"}}]}}\n");
         let command = "cat /proc/sys/kernel/shm_rmid_forced; sleep 1000";
         pod(pod_name, image, command, &context)
     };
-    kubectl.apply(&asks("own", "kernel.shm_rmid_forced"))?;
-    running(kubectl, "own")?;
+    kubectl.apply(&with_sysctl("own", "kernel.shm_rmid_forced"))?;
+    wait_until_ready(kubectl, "own")?;
     let set = kubectl.ok(&["logs", "own"])?;
     ensure!(set == "1\n", "{set:?}");
 
     let before = std::fs::read_to_string("/proc/sys/kernel/panic_on_oops")?;
-    kubectl.apply(&asks("others", "kernel.panic_on_oops"))?;
-    eventually("the node refuses the pod", PATIENCE, || {
-        let status = shown(kubectl, "others")?;
+    kubectl.apply(&with_sysctl("others", "kernel.panic_on_oops"))?;
+    eventually("the node refuses the pod", TIMEOUT, || {
+        let status = status_column(kubectl, "others")?;
         ensure!(status == "SysctlForbidden", "{status}");
         Ok(())
     })?;
@@ -317,7 +313,7 @@ fn sysctls(kubectl: &Kubectl, image: &str) -> Result<()> {
         "the machine's setting: {before:?} {after:?}"
     );
 
-    let output = kubectl.with_input(&["apply", "-f", "-"], &asks("escapes", "/etc/motd"))?;
+    let output = kubectl.with_input(&["apply", "-f", "-"], &with_sysctl("escapes", "/etc/motd"))?;
     let text = String::from_utf8_lossy(&output.stderr);
     ensure!(
         text.contains("spec.securityContext.sysctls[0].name: Invalid value: \"/etc/motd\""),
@@ -343,15 +339,15 @@ spec:
   terminationGracePeriodSeconds: 1
 "
     ))?;
-    eventually("it runs and is not ready", PATIENCE, || {
+    eventually("it runs and is not ready", TIMEOUT, || {
         let line = kubectl.ok(&["get", "pod", "probed", "--no-headers"])?;
         ensure!(line.contains("0/1") && line.contains("Running"), "{line}");
         Ok(())
     })?;
     kubectl.ok(&["exec", "probed", "--", "sh", "-c", "echo > /tmp/ready"])?;
-    running(kubectl, "probed")?;
+    wait_until_ready(kubectl, "probed")?;
     kubectl.ok(&["exec", "probed", "--", "sh", "-c", "busybox rm /tmp/alive"])?;
-    eventually("a failing liveness probe restarts it", PATIENCE, || {
+    eventually("a failing liveness probe restarts it", TIMEOUT, || {
         let object = kubectl.json(&["get", "pod", "probed"])?;
         let restarts = object["status"]["containerStatuses"][0]["restartCount"].as_u64();
         ensure!(restarts >= Some(1), "{restarts:?}");
@@ -398,16 +394,19 @@ spec:
     volumeMounts: [{{name: all, mountPath: /etc/all}}]
 "
     ))?;
-    running(kubectl, "configured")?;
+    wait_until_ready(kubectl, "configured")?;
     let environment = kubectl.ok(&["exec", "configured", "--", "env"])?;
-    for wanted in [
+    for expected in [
         "COLOUR=blue",
         "WORD=sesame",
         "BOTH=blue sesame",
         "NODE=node-",
         "KUBERNETES_SERVICE_HOST=",
     ] {
-        ensure!(environment.contains(wanted), "{wanted} in {environment}");
+        ensure!(
+            environment.contains(expected),
+            "{expected} in {environment}"
+        );
     }
     let read = |file: &str| {
         kubectl.ok(&[
@@ -431,7 +430,7 @@ spec:
         "-p",
         "{\"data\":{\"colour\":\"green\"}}",
     ])?;
-    eventually("a changed ConfigMap reaches the volume", PATIENCE, || {
+    eventually("a changed ConfigMap reaches the volume", TIMEOUT, || {
         let colour = read("colour")?;
         ensure!(colour == "green", "{colour}");
         Ok(())
@@ -441,8 +440,8 @@ spec:
         "    image:",
         "    envFrom: [{configMapRef: {name: nowhere}}]\n    image:",
     ))?;
-    eventually("a missing ConfigMap is named", PATIENCE, || {
-        let status = shown(kubectl, "unresolved")?;
+    eventually("a missing ConfigMap is named", TIMEOUT, || {
+        let status = status_column(kubectl, "unresolved")?;
         ensure!(status == "CreateContainerConfigError", "{status}");
         let described = kubectl.ok(&["describe", "pod", "unresolved"])?;
         ensure!(
@@ -457,7 +456,7 @@ spec:
 
 fn exec(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&pod("shell", image, "sleep 1000", ""))?;
-    running(kubectl, "shell")?;
+    wait_until_ready(kubectl, "shell")?;
     let output = kubectl.run(&[
         "exec",
         "shell",
@@ -509,7 +508,7 @@ fn slow_readers(cluster: &Cluster, image: &str) -> Result<()> {
     const PAUSE: Duration = Duration::from_secs(12);
     let kubectl = cluster.kubectl(KUBECTL)?;
     kubectl.apply(&pod("shell", image, "sleep 1000", ""))?;
-    running(&kubectl, "shell")?;
+    wait_until_ready(&kubectl, "shell")?;
     let count = BYTES.to_string();
     let command = ["exec", "shell", "--", "head", "-c", &count, "/dev/zero"];
     let mut readers = Vec::new();
@@ -571,7 +570,7 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
     manifest.push_str(&pod("asks", image, "sleep 1000", ""));
     kubectl.apply(&manifest)?;
     for name in ["web-node-1", "web-node-2", "asks"] {
-        running(kubectl, name)?;
+        wait_until_ready(kubectl, name)?;
     }
     // getent resolves by the pod's resolv.conf, search path and all; a static wget would ask glibc for
     // names too, and crash.
@@ -599,10 +598,10 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
         "pages.default.svc.cluster.local",
         "elsewhere",
     ] {
-        eventually(&format!("http://{name}/ answers"), PATIENCE, || get(name))?;
+        eventually(&format!("http://{name}/ answers"), TIMEOUT, || get(name))?;
     }
     let mut seen = std::collections::BTreeSet::new();
-    eventually("both pods serve the service", PATIENCE, || {
+    eventually("both pods serve the service", TIMEOUT, || {
         seen.insert(get("pages")?.trim().to_owned());
         ensure!(seen.len() == 2, "only {seen:?}");
         Ok(())
@@ -619,7 +618,7 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
         "a headless service is its pods: {addresses}"
     );
     kubectl.ok(&["delete", "pod", "web-node-1", "web-node-2", "--now"])?;
-    eventually("a service without endpoints refuses", PATIENCE, || {
+    eventually("a service without endpoints refuses", TIMEOUT, || {
         let output = fetch("pages")?;
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(text.contains("refused"), "{text}");
@@ -631,14 +630,14 @@ spec: {type: ExternalName, externalName: pages.default.svc.cluster.local}
 }
 
 /// SIGTERM, the grace period, then SIGKILL.
-fn grace(kubectl: &Kubectl, image: &str) -> Result<()> {
+fn graceful_termination(kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&pod(
         "polite",
         image,
         "trap \"echo goodbye; exit 0\" TERM; echo hello; while true; do sleep 0.1; done",
         "",
     ))?;
-    running(kubectl, "polite")?;
+    wait_until_ready(kubectl, "polite")?;
     let mut follow = kubectl
         .command(&["logs", "-f", "polite"])
         .stdin(Stdio::null())
@@ -661,7 +660,7 @@ fn grace(kubectl: &Kubectl, image: &str) -> Result<()> {
         "trap \"\" TERM; while true; do sleep 0.1; done",
         "  terminationGracePeriodSeconds: 2\n",
     ))?;
-    running(kubectl, "deaf")?;
+    wait_until_ready(kubectl, "deaf")?;
     let begin = std::time::Instant::now();
     kubectl.ok(&["delete", "pod", "deaf"])?;
     let took = begin.elapsed();

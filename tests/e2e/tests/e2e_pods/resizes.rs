@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use super::{PATIENCE, running};
+use super::{TIMEOUT, wait_until_ready};
 
 const PODS: &str = "apiVersion: v1
 kind: Pod
@@ -43,12 +43,12 @@ spec:
 
 pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     kubectl.apply(&PODS.replace("IMAGE", image))?;
-    running(kubectl, "grows")?;
-    running(kubectl, "holds-room")?;
+    wait_until_ready(kubectl, "grows")?;
+    wait_until_ready(kubectl, "holds-room")?;
     without_restart(cluster, kubectl)?;
     with_restart(kubectl)?;
-    below_use(kubectl)?;
-    for_want_of_room(kubectl)
+    below_usage(kubectl)?;
+    insufficient_capacity(kubectl)
 }
 
 fn patch(kubectl: &Kubectl, container: &str, resources: Value) -> Result<()> {
@@ -103,8 +103,8 @@ fn quota(status: &Value) -> Result<String> {
     anyhow::bail!("no cgroup of {id} has a quota: {found}")
 }
 
-fn in_force(kubectl: &Kubectl, cpu: &str, quota_us: &str) -> Result<()> {
-    eventually("the new limit is in force", PATIENCE, || {
+fn wait_until_applied(kubectl: &Kubectl, cpu: &str, quota_us: &str) -> Result<()> {
+    eventually("the new limit is in force", TIMEOUT, || {
         let status = status(kubectl, "main")?;
         ensure!(status["resources"]["limits"]["cpu"] == cpu, "{status}");
         ensure!(quota(&status)? == quota_us, "{}", quota(&status)?);
@@ -123,41 +123,41 @@ fn without_restart(cluster: &Cluster, kubectl: &Kubectl) -> Result<()> {
         "main",
         json!({"requests": {"cpu": "150m"}, "limits": {"cpu": "300m"}}),
     )?;
-    in_force(kubectl, "300m", "30000")?;
+    wait_until_applied(kubectl, "300m", "30000")?;
     let edit = ["edit", "pod", "grows", "--subresource=resize"];
     let edited = kubectl
         .command(&edit)
         .env("KUBE_EDITOR", "sed -i 's/cpu: 300m/cpu: 400m/'")
         .output()?;
-    let told = String::from_utf8_lossy(&edited.stderr);
-    ensure!(edited.status.success(), "{told}");
-    in_force(kubectl, "400m", "40000")?;
+    let text = String::from_utf8_lossy(&edited.stderr);
+    ensure!(edited.status.success(), "{text}");
+    wait_until_applied(kubectl, "400m", "40000")?;
     let old = cluster.kubectl(e2e::kubectl::VERSIONS[0])?;
     // Until nobody writes between the two.
-    eventually("an update", PATIENCE, || {
+    eventually("an update", TIMEOUT, || {
         let mut pod = old.json(&["get", "pod", "grows"])?;
         pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] = "500m".into();
         let path = "/api/v1/namespaces/default/pods/grows/resize";
         let replace = ["replace", "--raw", path, "-f", "-"];
         let replaced = old.with_input(&replace, &pod.to_string())?;
-        let told = String::from_utf8_lossy(&replaced.stderr);
-        ensure!(replaced.status.success(), "{told}");
+        let text = String::from_utf8_lossy(&replaced.stderr);
+        ensure!(replaced.status.success(), "{text}");
         Ok(())
     })?;
-    in_force(kubectl, "500m", "50000")?;
+    wait_until_applied(kubectl, "500m", "50000")?;
     let after = status(kubectl, "main")?;
     ensure!(after["containerID"] == before["containerID"], "{after}");
     ensure!(after["allocatedResources"]["cpu"] == "150m", "{after}");
     // The other way is closed.
     let patch = r#"{"spec":{"containers":[{"name":"main","resources":{"limits":{"cpu":"1"}}}]}}"#;
-    let told = kubectl.fails(&["patch", "pod", "grows", "-p", patch])?;
-    ensure!(told.contains("pod updates may not change fields"), "{told}");
+    let text = kubectl.fails(&["patch", "pod", "grows", "-p", patch])?;
+    ensure!(text.contains("pod updates may not change fields"), "{text}");
     Ok(())
 }
 
 fn with_restart(kubectl: &Kubectl) -> Result<()> {
     patch(kubectl, "anew", json!({"limits": {"memory": "48Mi"}}))?;
-    eventually("a container is started anew", PATIENCE, || {
+    eventually("a container is started anew", TIMEOUT, || {
         let status = status(kubectl, "anew")?;
         ensure!(status["restartCount"] == 1, "{status}");
         ensure!(!status["state"]["running"].is_null(), "{status}");
@@ -167,20 +167,20 @@ fn with_restart(kubectl: &Kubectl) -> Result<()> {
         );
         Ok(())
     })?;
-    let told = kubectl.ok(&["describe", "pod", "grows"])?;
+    let text = kubectl.ok(&["describe", "pod", "grows"])?;
     ensure!(
-        told.contains("Container anew resize requires restart"),
-        "{told}"
+        text.contains("Container anew resize requires restart"),
+        "{text}"
     );
     ensure!(status(kubectl, "main")?["restartCount"] == 0);
     Ok(())
 }
 
 /// What is in use is not taken away; the pod goes on as it is.
-fn below_use(kubectl: &Kubectl) -> Result<()> {
+fn below_usage(kubectl: &Kubectl) -> Result<()> {
     let less = json!({"requests": {"memory": "8Mi"}, "limits": {"memory": "8Mi"}});
     patch(kubectl, "main", less)?;
-    eventually("less than is in use is refused", PATIENCE, || {
+    eventually("less than is in use is refused", TIMEOUT, || {
         let found = condition(kubectl, "PodResizeInProgress")?;
         let (reason, message) = found.context("no condition")?;
         ensure!(
@@ -191,20 +191,20 @@ fn below_use(kubectl: &Kubectl) -> Result<()> {
     })?;
     let more = json!({"requests": {"memory": "32Mi"}, "limits": {"memory": "64Mi"}});
     patch(kubectl, "main", more)?;
-    in_force(kubectl, "500m", "50000")?;
+    wait_until_applied(kubectl, "500m", "50000")?;
     ensure!(status(kubectl, "main")?["restartCount"] == 0);
     Ok(())
 }
 
 /// More than there is, and more than there is now.
-fn for_want_of_room(kubectl: &Kubectl) -> Result<()> {
-    let pending = |reason: &str, words: &str| {
-        eventually(reason, PATIENCE, || {
+fn insufficient_capacity(kubectl: &Kubectl) -> Result<()> {
+    let pending = |reason: &str, expected: &str| {
+        eventually(reason, TIMEOUT, || {
             let found = condition(kubectl, "PodResizePending")?;
-            let (said, message) = found.context("no condition")?;
+            let (actual, message) = found.context("no condition")?;
             ensure!(
-                said == reason && message.contains(words),
-                "{said}: {message}"
+                actual == reason && message.contains(expected),
+                "{actual}: {message}"
             );
             Ok(())
         })
@@ -219,8 +219,8 @@ fn for_want_of_room(kubectl: &Kubectl) -> Result<()> {
     };
     let limit = format!("{}m", milli + 2001);
     let cpu = |milli: u64| {
-        let asked = format!("{milli}m");
-        json!({"requests": {"cpu": asked}, "limits": {"cpu": limit}})
+        let request = format!("{milli}m");
+        json!({"requests": {"cpu": request}, "limits": {"cpu": limit}})
     };
     patch(kubectl, "main", cpu(milli + 1001))?;
     pending("Infeasible", "Node didn't have enough capacity: cpu")?;
@@ -228,7 +228,7 @@ fn for_want_of_room(kubectl: &Kubectl) -> Result<()> {
     pending("Deferred", "Node didn't have enough resource: cpu")?;
     ensure!(status(kubectl, "main")?["allocatedResources"]["cpu"] == "150m");
     kubectl.ok(&["delete", "pod", "holds-room"])?;
-    in_force(kubectl, &limit, &((milli + 2001) * 100).to_string())?;
+    wait_until_applied(kubectl, &limit, &((milli + 2001) * 100).to_string())?;
     ensure!(condition(kubectl, "PodResizePending")?.is_none());
     Ok(())
 }
@@ -240,11 +240,11 @@ pub fn after_a_restart(cluster: &mut Cluster, kubectl: &Kubectl, arguments: &[&s
         "main",
         json!({"requests": {"cpu": "100m"}, "limits": {"cpu": "250m"}}),
     )?;
-    in_force(kubectl, "250m", "25000")?;
+    wait_until_applied(kubectl, "250m", "25000")?;
     kill(Pid::from_raw(cluster.pid_of("node-2")?), Signal::SIGKILL)?;
     patch(kubectl, "main", json!({"limits": {"cpu": "350m"}}))?;
     cluster.start(arguments)?;
-    in_force(kubectl, "350m", "35000")?;
+    wait_until_applied(kubectl, "350m", "35000")?;
     let first = status(kubectl, "main")?;
     ensure!(first["restartCount"] == 0, "{first}");
     kubectl.ok(&[
@@ -257,12 +257,12 @@ pub fn after_a_restart(cluster: &mut Cluster, kubectl: &Kubectl, arguments: &[&s
         "-c",
         "echo > /tmp/end",
     ])?;
-    eventually("the next instance runs", PATIENCE, || {
+    eventually("the next instance runs", TIMEOUT, || {
         let status = status(kubectl, "main")?;
         ensure!(status["containerID"] != first["containerID"], "{status}");
         ensure!(!status["state"]["running"].is_null(), "{status}");
         Ok(())
     })?;
-    in_force(kubectl, "350m", "35000")?;
+    wait_until_applied(kubectl, "350m", "35000")?;
     kubectl.ok(&["delete", "pod", "grows", "--now"]).map(drop)
 }

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use e2e::{Kubectl, eventually};
 use serde_json::{Value, json};
 
-use crate::{PATIENCE, pod};
+use crate::{TIMEOUT, pod};
 
 /// It fails until its init container has run twice.
 const RULED: &str = "apiVersion: v1
@@ -43,7 +43,7 @@ pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
     change(json!({"schedulingGates": null}))?;
     // Those that the cluster gave it stay.
     change(json!({"tolerations": [{"key": "mine", "operator": "Exists"}]}))?;
-    eventually("the whole pod has begun anew", PATIENCE, || {
+    eventually("the whole pod has begun anew", TIMEOUT, || {
         let status = &kubectl.json(&["get", "pod", "ruled"])?["status"];
         for list in ["initContainerStatuses", "containerStatuses"] {
             ensure!(
@@ -55,7 +55,7 @@ pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
         Ok(())
     })?;
     kubectl.ok(&["delete", "pod", "ruled", "--now", "--wait=false"])?;
-    for (line, words) in [
+    for (line, expected) in [
         (
             "restartPolicyRules: [{action: Restart}]",
             "must specify restartPolicy",
@@ -75,8 +75,8 @@ pub fn all(kubectl: &Kubectl, image: &str) -> Result<()> {
     ] {
         let manifest = format!("{}    {line}\n", pod("wrong", image, "true", ""));
         let output = kubectl.with_input(&["create", "--validate=false", "-f", "-"], &manifest)?;
-        let told = String::from_utf8_lossy(&output.stderr);
-        ensure!(told.contains(words), "{line}: {told}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(stderr.contains(expected), "{line}: {stderr}");
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use super::{PATIENCE, pod, running};
+use super::{TIMEOUT, pod, wait_until_ready};
 
 const NAME: &str = "static-node-1";
 
@@ -19,19 +19,19 @@ fn directories(cluster: &Cluster) -> Result<(PathBuf, PathBuf)> {
     Ok((data.join("manifests"), data.join("pods")))
 }
 
-fn manifest(name: &str, image: &str, says: &str) -> String {
+fn manifest(name: &str, image: &str, message: &str) -> String {
     let grace = "  terminationGracePeriodSeconds: 1\n";
-    pod(name, image, &format!("echo {says}; sleep 1000"), grace)
+    pod(name, image, &format!("echo {message}; sleep 1000"), grace)
 }
 
 pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let (manifests, _) = directories(cluster)?;
     let file = manifests.join("static.yaml");
     std::fs::write(&file, manifest("static", image, "first"))?;
-    eventually("the static pod is shown", PATIENCE, || {
+    eventually("the static pod is shown", TIMEOUT, || {
         kubectl.ok(&["get", "pod", NAME])
     })?;
-    running(kubectl, NAME)?;
+    wait_until_ready(kubectl, NAME)?;
     let before = kubectl.json(&["get", "pod", NAME])?;
     let annotations = &before["metadata"]["annotations"];
     let hash = &annotations["kubernetes.io/config.hash"];
@@ -58,7 +58,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     // Only its mirror is the API's to delete.
     kubectl.ok(&["delete", "pod", NAME])?;
     let container = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
-    eventually("its mirror is back", PATIENCE, || {
+    eventually("its mirror is back", TIMEOUT, || {
         let after = kubectl.json(&["get", "pod", NAME])?;
         ensure!(
             after["metadata"]["uid"] != before["metadata"]["uid"],
@@ -72,7 +72,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let text = format!("\u{feff}{}", manifest("static", image, "second")).replace('\n', "\r\n");
     let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(&file, wide)?;
-    eventually("its new content runs", PATIENCE, || {
+    eventually("its new content runs", TIMEOUT, || {
         let log = kubectl.ok(&["logs", NAME])?;
         ensure!(log == "second\n", "{log}");
         Ok(())
@@ -82,7 +82,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
         manifests.join("broken.yaml"),
         "apiVersion: v1\nkind: Pod\nspec: {",
     )?;
-    eventually("a broken file is told of", PATIENCE, || {
+    eventually("a broken file is told of", TIMEOUT, || {
         let events = kubectl.ok(&["get", "events", "-A", "-o", "wide"])?;
         ensure!(
             events.contains("InvalidManifest") && events.contains("broken.yaml"),
@@ -92,7 +92,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     })?;
     std::fs::remove_file(manifests.join("broken.yaml"))?;
     std::fs::remove_file(&file)?;
-    eventually("it goes with its file", PATIENCE, || {
+    eventually("it goes with its file", TIMEOUT, || {
         let told = kubectl.fails(&["get", "pod", NAME])?;
         ensure!(told.contains("NotFound"), "{told}");
         Ok(())
@@ -101,7 +101,7 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
 }
 
 /// Whether a pod of the node has written the line.
-fn said(pods: &Path, line: &str) -> Result<()> {
+fn expect_logged(pods: &Path, line: &str) -> Result<()> {
     for pod in std::fs::read_dir(pods)? {
         let log = pod?.path().join("logs/main/0.log");
         let text = std::fs::read_to_string(log).unwrap_or_default();
@@ -128,10 +128,10 @@ pub fn without_servers(
             manifests.join("early.yaml"),
             manifest("early", image, "early"),
         )?;
-        eventually("a pod begins", PATIENCE, || said(&pods, "early"))?;
+        eventually("a pod begins", TIMEOUT, || expect_logged(&pods, "early"))?;
         std::fs::remove_file(manifests.join("early.yaml"))?;
-        eventually("it ends", PATIENCE, || {
-            ensure!(said(&pods, "early").is_err(), "it is still there");
+        eventually("it ends", TIMEOUT, || {
+            ensure!(expect_logged(&pods, "early").is_err(), "it is still there");
             Ok(())
         })?;
         kill(agent, Signal::SIGKILL)?;
@@ -142,8 +142,8 @@ pub fn without_servers(
     let begun = std::thread::scope(|scope| {
         let started = scope.spawn(|| cluster.start(arguments));
         let begun = done.and_then(|()| {
-            eventually("a pod begins with the node", PATIENCE, || {
-                said(&pods, "late")
+            eventually("a pod begins with the node", TIMEOUT, || {
+                expect_logged(&pods, "late")
             })
             .map(drop)
         });
@@ -154,7 +154,7 @@ pub fn without_servers(
         begun
     });
     begun?;
-    running(kubectl, "late-node-1")?;
+    wait_until_ready(kubectl, "late-node-1")?;
     std::fs::remove_file(manifests.join("late.yaml"))?;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use e2e::{Cluster, Kubectl, eventually};
 
-use super::{PATIENCE, running, shown};
+use super::{TIMEOUT, status_column, wait_until_ready};
 
 const PODS: &str = "apiVersion: v1
 kind: ConfigMap
@@ -52,15 +52,18 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let features = &nodes["items"][0]["status"]["runtimeHandlers"][0]["features"];
     kubectl.apply(&PODS.replace("IMAGE", image))?;
     if features["userNamespaces"] != true {
-        eventually("the node says that it cannot", PATIENCE, || {
-            let told = kubectl.ok(&["describe", "pod", "own-users"])?;
-            ensure!(told.contains("does not support user namespaces"), "{told}");
+        eventually("the node says that it cannot", TIMEOUT, || {
+            let description = kubectl.ok(&["describe", "pod", "own-users"])?;
+            ensure!(
+                description.contains("does not support user namespaces"),
+                "{description}"
+            );
             Ok(())
         })?;
-        return removed(kubectl);
+        return clean_up(kubectl);
     }
-    running(kubectl, "own-users")?;
-    running(kubectl, "other-users")?;
+    wait_until_ready(kubectl, "own-users")?;
+    wait_until_ready(kubectl, "other-users")?;
     let mut maps = Vec::new();
     for pod in ["own-users", "other-users"] {
         for version in e2e::kubectl::VERSIONS {
@@ -90,19 +93,19 @@ pub fn all(cluster: &Cluster, kubectl: &Kubectl, image: &str) -> Result<()> {
     let script = "cat /scratch/file; busybox stat -L -c %u:%g /scratch/file /config/key; \
         busybox wc -c < /var/run/secrets/kubernetes.io/serviceaccount/token; \
         a=$(getent ahostsv4 own-users | head -n 1 | cut -d ' ' -f 1); wget -qO- http://$a/key";
-    let (text, _) = eventually("files and network", PATIENCE, || {
+    let (text, _) = eventually("files and network", TIMEOUT, || {
         kubectl.ok(&["exec", "own-users", "-c", "main", "--", "sh", "-c", script])
     })?;
     let lines: Vec<&str> = text.lines().collect();
     ensure!(lines[..3] == ["written", "1000:2000", "0:2000"], "{text}");
     let token: usize = lines[3].trim().parse().context("the token's size")?;
     ensure!(token > 100 && lines[4] == "value", "{text}");
-    let status = shown(kubectl, "own-users")?;
+    let status = status_column(kubectl, "own-users")?;
     ensure!(status == "Running", "{status}");
-    removed(kubectl)
+    clean_up(kubectl)
 }
 
-fn removed(kubectl: &Kubectl) -> Result<()> {
+fn clean_up(kubectl: &Kubectl) -> Result<()> {
     kubectl.ok(&["delete", "pod", "own-users", "other-users", "--now"])?;
     kubectl.ok(&["delete", "service", "own-users"])?;
     kubectl.ok(&["delete", "configmap", "of-users"]).map(drop)

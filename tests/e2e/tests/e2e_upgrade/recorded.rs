@@ -6,40 +6,40 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use e2e::cluster::trireme;
-use e2e::release::Stored;
+use e2e::release::StoredObject;
 use e2e::{Cluster, Kubectl, eventually};
 
-use crate::{KUBECTL, PATIENCE};
+use crate::{KUBECTL, TIMEOUT};
 
 /// Opens it by each of the programs in turn, which adds, changes and deletes.
 pub fn open(
     commit: &str,
     mut cluster: Cluster,
-    stored: Vec<Stored>,
-    turns: &[(&str, PathBuf)],
+    stored: Vec<StoredObject>,
+    binaries: &[(&str, PathBuf)],
 ) -> Result<()> {
     let recorded = stored.len();
-    let mut expected: BTreeSet<Stored> = stored.into_iter().collect();
-    for (turn, (name, program)) in turns.iter().enumerate() {
+    let mut expected: BTreeSet<StoredObject> = stored.into_iter().collect();
+    for (turn, (name, program)) in binaries.iter().enumerate() {
         if turn > 0 {
-            cluster.end_all()?;
+            cluster.stop_all()?;
         }
-        cluster.start_by(program, &["--no-sample"])?;
+        cluster.start_with_binary(program, &["--no-sample"])?;
         let kubectl = cluster.kubectl(KUBECTL)?;
-        has_all(&kubectl, &expected).with_context(|| format!("opened by {name}"))?;
+        expect_objects(&kubectl, &expected).with_context(|| format!("opened by {name}"))?;
         println!(
             "the store of {commit}, opened by {name} in {:.1} s: all {} objects are there ({recorded} were recorded)",
             cluster.up_took.as_secs_f64(),
             expected.len()
         );
         change(&kubectl, turn, &mut expected).with_context(|| format!("written by {name}"))?;
-        has_all(&kubectl, &expected).with_context(|| format!("written by {name}"))?;
+        expect_objects(&kubectl, &expected).with_context(|| format!("written by {name}"))?;
     }
     cluster.down()
 }
 
 /// Restores a backup into a new server on loopback, and checks that it serves every object.
-pub fn restore(backup: &Path, stored: Vec<Stored>, scratch: &Path) -> Result<()> {
+pub fn restore(backup: &Path, stored: Vec<StoredObject>, scratch: &Path) -> Result<()> {
     let data = scratch.join("restored");
     let command = |arguments: &[&str]| -> Result<Command> {
         let mut command = Command::new(trireme()?);
@@ -55,32 +55,32 @@ pub fn restore(backup: &Path, stored: Vec<Stored>, scratch: &Path) -> Result<()>
     ensure!(restored.status.success(), "{restored:?}");
     let expected = stored.into_iter().collect();
     let mut server = command(&["server"])?.stderr(Stdio::null()).spawn()?;
-    let served = eventually("the restored server has every object", PATIENCE, || {
+    let served = eventually("the restored server has every object", TIMEOUT, || {
         let kubectl = Kubectl::new(KUBECTL, &data.join("kubeconfig"), scratch)?;
-        has_all(&kubectl, &expected)
+        expect_objects(&kubectl, &expected)
     });
     server.kill()?;
     server.wait()?;
     served.map(drop)
 }
 
-fn has_all(kubectl: &Kubectl, expected: &BTreeSet<Stored>) -> Result<()> {
+fn expect_objects(kubectl: &Kubectl, expected: &BTreeSet<StoredObject>) -> Result<()> {
     let kinds: BTreeSet<&str> = expected.iter().map(|object| &*object.kind).collect();
     let kinds: Vec<&str> = kinds.into_iter().collect();
     let list = kubectl.json(&["get", "--all-namespaces", &kinds.join(",")])?;
     let items = list["items"].as_array().context("a list")?;
-    let found: BTreeSet<Stored> = items.iter().map(Stored::of).collect();
-    let missing: Vec<&Stored> = expected.difference(&found).collect();
+    let found: BTreeSet<StoredObject> = items.iter().map(StoredObject::of).collect();
+    let missing: Vec<&StoredObject> = expected.difference(&found).collect();
     ensure!(missing.is_empty(), "missing: {missing:?}");
     Ok(())
 }
 
 /// Creates, updates and a deletion.
-fn change(kubectl: &Kubectl, turn: usize, expected: &mut BTreeSet<Stored>) -> Result<()> {
+fn change(kubectl: &Kubectl, turn: usize, expected: &mut BTreeSet<StoredObject>) -> Result<()> {
     for number in 0..2 {
         let fresh = format!("fresh-{turn}-{number}");
-        let made = kubectl.json(&["create", "configmap", &fresh, "--from-literal=by=us"])?;
-        expected.insert(Stored::of(&made));
+        let created = kubectl.json(&["create", "configmap", &fresh, "--from-literal=by=us"])?;
+        expected.insert(StoredObject::of(&created));
     }
     let turn = turn.to_string();
     for kind in ["ConfigMap", "Deployment", "Service"] {
@@ -88,8 +88,11 @@ fn change(kubectl: &Kubectl, turn: usize, expected: &mut BTreeSet<Stored>) -> Re
         let object = object.with_context(|| format!("a {kind} to update"))?;
         let note = format!("turn={turn}");
         let target = ["-n", &object.namespace, kind, &object.name, &note];
-        let noted = kubectl.json(&[&["annotate", "--overwrite"][..], &target].concat())?;
-        ensure!(noted["metadata"]["annotations"]["turn"] == *turn, "{noted}");
+        let annotated = kubectl.json(&[&["annotate", "--overwrite"][..], &target].concat())?;
+        ensure!(
+            annotated["metadata"]["annotations"]["turn"] == *turn,
+            "{annotated}"
+        );
     }
     // A recorded ConfigMap if the release has some to spare, otherwise the oldest one created above.
     let named = |prefix| expected.iter().find(|it| it.name.starts_with(prefix));

@@ -11,7 +11,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use trireme_check::{durability, watch};
 
-use crate::{Both, PATIENCE};
+use crate::{MixedCluster, TIMEOUT};
 
 /// Of the leader, and of the two followers, in every order.
 const ORDERS: [[usize; 3]; 6] = [
@@ -28,32 +28,32 @@ const WRITERS: [&str; 2] = ["a", "b"];
 /// Of each writer between its writes, so that the servers' own work has its share of a small machine.
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
 /// What a leader's loss costs a write, in the median, as in e2e_failures.
-const WAIT_MEDIAN: Duration = Duration::from_secs(1);
+const MAX_MEDIAN_STALL: Duration = Duration::from_secs(1);
 /// And never more than a few elections on a loaded machine.
-const WAIT_LONGEST: Duration = Duration::from_secs(5);
+const MAX_STALL: Duration = Duration::from_secs(5);
 /// The released program, asked to end, hears no more of the others at once, and lets the writes that it has at that
 /// moment wait so long for them.
 const RELEASED_DRAIN: Duration = Duration::from_secs(3);
 
 /// How a server's process ended, and what clients felt of it.
-struct Replaced {
-    how: How,
+struct Replacement {
+    how: StopMode,
     took: Duration,
     longest_wait: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum How {
-    TodaysAsked,
-    ReleasedAsked,
+enum StopMode {
+    CurrentTerminated,
+    ReleasedTerminated,
     ReleasedKilled,
 }
 
-pub fn in_every_order(both: &Both) -> Result<()> {
-    both.in_every_order()
+pub fn in_every_order(mixed: &MixedCluster) -> Result<()> {
+    mixed.in_every_order()
 }
 
-impl Both<'_> {
+impl MixedCluster<'_> {
     fn in_every_order(&self) -> Result<()> {
         let namespace = self.kubectl.json(&["create", "namespace", NAMESPACE])?;
         let revision = namespace["metadata"]["resourceVersion"].as_str();
@@ -82,25 +82,25 @@ impl Both<'_> {
             )?);
         }
         for writer in &writers {
-            writer.goes_on()?;
+            writer.wait_for_progress()?;
         }
 
         let mut replaced = Vec::new();
         for (number, order) in ORDERS.iter().enumerate() {
             // Killed at other times: faster, and what it leaves behind is what a crash leaves.
             let how = match number {
-                0 => How::ReleasedAsked,
-                _ => How::ReleasedKilled,
+                0 => StopMode::ReleasedTerminated,
+                _ => StopMode::ReleasedKilled,
             };
             self.replace_all(how, order, &writers, &mut replaced)?;
             if number == 0 {
-                self.agent("released", "today's", &self.today)?;
-                self.enter("the released program", self.released, &self.today)?;
+                self.replace_agent("released", "today's", &self.current)?;
+                self.rejoin_wiped_server("the released program", self.released, &self.current)?;
             }
-            self.replace_all(How::TodaysAsked, order, &writers, &mut replaced)?;
+            self.replace_all(StopMode::CurrentTerminated, order, &writers, &mut replaced)?;
             if number == 0 {
-                self.agent("today's", "released", self.released)?;
-                self.enter("today's program", &self.today, self.released)?;
+                self.replace_agent("today's", "released", self.released)?;
+                self.rejoin_wiped_server("today's program", &self.current, self.released)?;
             }
         }
         let after = pods_of(&self.kubectl, "app=kept")?;
@@ -109,36 +109,36 @@ impl Both<'_> {
         for writer in writers {
             acknowledged.push(writer.finish()?);
         }
-        self.judge(&acknowledged, watches)?;
-        waits(&replaced)
+        self.check_history(&acknowledged, watches)?;
+        check_write_stalls(&replaced)
     }
 
     /// Replaces all servers by the other program, one by one, in an order of the leader and its followers as they are
     /// now.
     fn replace_all(
         &self,
-        how: How,
+        how: StopMode,
         order: &[usize; 3],
         writers: &[Writer],
-        replaced: &mut Vec<Replaced>,
+        replaced: &mut Vec<Replacement>,
     ) -> Result<()> {
         let (program, signal) = match how {
-            How::TodaysAsked => (self.released, Signal::SIGTERM),
-            How::ReleasedAsked => (&*self.today, Signal::SIGTERM),
-            How::ReleasedKilled => (&*self.today, Signal::SIGKILL),
+            StopMode::CurrentTerminated => (self.released, Signal::SIGTERM),
+            StopMode::ReleasedTerminated => (&*self.current, Signal::SIGTERM),
+            StopMode::ReleasedKilled => (&*self.current, Signal::SIGKILL),
         };
         let names = self.servers.leader_first()?;
-        for place in order {
+        for index in order {
             let begin = Instant::now();
-            let pid = self.cluster.replace(&names[*place], program, signal)?;
-            self.servers.serves(pid)?;
+            let pid = self.cluster.replace(&names[*index], program, signal)?;
+            self.servers.wait_until_serving(pid)?;
             for writer in writers {
-                writer.goes_on()?;
+                writer.wait_for_progress()?;
             }
             let waits = writers
                 .iter()
                 .map(|writer| writer.longest_wait_since(begin));
-            replaced.push(Replaced {
+            replaced.push(Replacement {
                 how,
                 took: begin.elapsed(),
                 longest_wait: waits.max().unwrap_or_default(),
@@ -149,20 +149,20 @@ impl Both<'_> {
 
     /// A machine that has lost its disk enters the group anew with `program`, by servers that all run `others`, and then
     /// runs that, too.
-    fn enter(&self, what: &str, program: &Path, others: &Path) -> Result<()> {
+    fn rejoin_wiped_server(&self, what: &str, program: &Path, others: &Path) -> Result<()> {
         let begin = Instant::now();
         // The last one does not lead, nor is it the one that began the cluster.
         let mut names = self.servers.leader_first()?;
         names.retain(|name| name != "server-1");
         let name = names.last().context("a follower")?;
-        let words = self.cluster.end(name, Signal::SIGKILL)?;
+        let args = self.cluster.stop_machine(name, Signal::SIGKILL)?;
         self.servers.remove(name)?;
         std::fs::remove_dir_all(self.cluster.data().join(name))?;
         self.servers
-            .serves(self.cluster.go_on(name, program, &words)?)?;
+            .wait_until_serving(self.cluster.start_machine(name, program, &args)?)?;
         let entered = begin.elapsed();
         self.servers
-            .serves(self.cluster.replace(name, others, Signal::SIGKILL)?)?;
+            .wait_until_serving(self.cluster.replace(name, others, Signal::SIGKILL)?)?;
         println!(
             "a wiped machine entered the group with {what}, by servers of the other, after {:.1} s",
             entered.as_secs_f64()
@@ -172,7 +172,7 @@ impl Both<'_> {
 
     /// The agent that runs starts a pod beside servers of the other program, then `program` takes its place and does,
     /// too.
-    fn agent(&self, running: &str, next: &str, program: &Path) -> Result<()> {
+    fn replace_agent(&self, running: &str, next: &str, program: &Path) -> Result<()> {
         let begin = Instant::now();
         self.pod(&format!("by-{}", running.trim_end_matches("'s")))?;
         self.cluster.replace("node-1", program, Signal::SIGTERM)?;
@@ -189,11 +189,11 @@ impl Both<'_> {
         let image = "--image=trireme.local/hello";
         self.kubectl
             .ok(&["run", name, image, "--labels=by=upgrade"])?;
-        let ready = format!("--timeout={}s", PATIENCE.as_secs());
+        let ready = format!("--timeout={}s", TIMEOUT.as_secs());
         let pod = format!("pod/{name}");
         self.kubectl
             .ok(&["wait", "--for=condition=Ready", &pod, &ready])?;
-        eventually("its logs are read", PATIENCE, || {
+        eventually("its logs are read", TIMEOUT, || {
             let logs = self.kubectl.ok(&["logs", name])?;
             ensure!(!logs.is_empty(), "it has said nothing");
             Ok(())
@@ -202,7 +202,7 @@ impl Both<'_> {
     }
 
     /// Every acknowledged write is there, and every watch was told of each once, in order.
-    fn judge(&self, acknowledged: &[Vec<Acknowledged>], watches: Vec<Watch>) -> Result<()> {
+    fn check_history(&self, acknowledged: &[Vec<Acknowledged>], watches: Vec<Watch>) -> Result<()> {
         let all = acknowledged.iter().flatten().map(|one| one.write.clone());
         let writes: Vec<watch::Write> = all.collect();
         let mut newest: BTreeMap<String, u64> = BTreeMap::new();
@@ -245,20 +245,20 @@ impl Both<'_> {
     }
 }
 
-fn waits(replaced: &[Replaced]) -> Result<()> {
+fn check_write_stalls(replaced: &[Replacement]) -> Result<()> {
     for (how, what, allowed) in [
         (
-            How::ReleasedAsked,
+            StopMode::ReleasedTerminated,
             "released servers asked to end",
             RELEASED_DRAIN,
         ),
         (
-            How::ReleasedKilled,
+            StopMode::ReleasedKilled,
             "released servers killed",
             Duration::ZERO,
         ),
         (
-            How::TodaysAsked,
+            StopMode::CurrentTerminated,
             "today's servers asked to end",
             Duration::ZERO,
         ),
@@ -275,7 +275,7 @@ fn waits(replaced: &[Replaced]) -> Result<()> {
             of_it.count()
         );
         ensure!(
-            wait <= WAIT_MEDIAN + allowed && longest <= WAIT_LONGEST + allowed,
+            wait <= MAX_MEDIAN_STALL + allowed && longest <= MAX_STALL + allowed,
             "writes waited for longer than a leader's loss takes"
         );
     }

@@ -8,49 +8,51 @@ use e2e::{Rest, eventually, stream};
 use nix::sys::signal::Signal;
 use serde_json::json;
 
-use crate::{Both, PATIENCE};
+use crate::{MixedCluster, TIMEOUT};
 
 /// What is written while a server is away: more than the log keeps (server/raft: `log_bytes`).
-const MUCH_OBJECTS: usize = 800;
-const MUCH_BYTES: usize = 256 << 10;
+const BULK_OBJECTS: usize = 800;
+const BULK_OBJECT_BYTES: usize = 256 << 10;
 const WRITERS: usize = 4;
 
 const OBJECTS: &str = "/api/v1/namespaces/default/configmaps";
 
-pub fn both_ways(both: &Both) -> Result<()> {
-    let names = both.servers.leader_first()?;
-    both.sent_the_state(&names[2], &both.today, "once")?;
+pub fn both_ways(mixed: &MixedCluster) -> Result<()> {
+    let names = mixed.servers.leader_first()?;
+    mixed.check_snapshot_install(&names[2], &mixed.current, "once")?;
     for name in &names[..2] {
-        let replaced = both.cluster.replace(name, &both.today, Signal::SIGTERM)?;
-        both.servers.serves(replaced)?;
+        let replaced = mixed
+            .cluster
+            .replace(name, &mixed.current, Signal::SIGTERM)?;
+        mixed.servers.wait_until_serving(replaced)?;
     }
-    let names = both.servers.leader_first()?;
-    both.sent_the_state(&names[2], both.released, "again")
+    let names = mixed.servers.leader_first()?;
+    mixed.check_snapshot_install(&names[2], mixed.released, "again")
 }
 
 /// One writer's share. Servers with as much to do may be slow, and then do not know how a write ended.
-fn write_much(rest: &Rest, prefix: &str, first: usize) -> Result<()> {
-    for number in (first..MUCH_OBJECTS).step_by(WRITERS) {
-        let value = format!("{}{number}", "0".repeat(MUCH_BYTES));
+fn write_bulk(rest: &Rest, prefix: &str, first: usize) -> Result<()> {
+    for number in (first..BULK_OBJECTS).step_by(WRITERS) {
+        let value = format!("{}{number}", "0".repeat(BULK_OBJECT_BYTES));
         let name = format!("{prefix}-{number}");
         let body = json!({"metadata": {"name": name}, "data": {"value": value}}).to_string();
-        eventually("it is written", PATIENCE, || {
-            let answer = rest.send("POST", OBJECTS, "application/json", body.as_bytes())?;
-            ensure!(matches!(answer.code, 201 | 409), "{answer:?}");
+        eventually("it is written", TIMEOUT, || {
+            let response = rest.send("POST", OBJECTS, "application/json", body.as_bytes())?;
+            ensure!(matches!(response.code, 201 | 409), "{response:?}");
             Ok(())
         })?;
     }
     Ok(())
 }
 
-impl Both<'_> {
+impl MixedCluster<'_> {
     /// Writes much while a server is away, which then goes on with `program`.
-    fn sent_the_state(&self, name: &str, program: &Path, prefix: &str) -> Result<()> {
-        let before = self.state_family(name)?;
-        let words = self.cluster.end(name, Signal::SIGTERM)?;
+    fn check_snapshot_install(&self, name: &str, program: &Path, prefix: &str) -> Result<()> {
+        let before = self.state_column_family(name)?;
+        let args = self.cluster.stop_machine(name, Signal::SIGTERM)?;
         let rest = &stream::rest(&self.kubectl, self.cluster.scratch())?;
         std::thread::scope(|scope| {
-            let write = |first| scope.spawn(move || write_much(rest, prefix, first));
+            let write = |first| scope.spawn(move || write_bulk(rest, prefix, first));
             let threads: Vec<_> = (0..WRITERS).map(write).collect();
             threads.into_iter().try_for_each(|thread| {
                 let written = thread.join();
@@ -59,34 +61,38 @@ impl Both<'_> {
         })?;
         let begin = Instant::now();
         self.servers
-            .serves(self.cluster.go_on(name, program, &words)?)?;
-        let after = self.state_family(name)?;
+            .wait_until_serving(self.cluster.start_machine(name, program, &args)?)?;
+        let after = self.state_column_family(name)?;
         ensure!(
             after != before,
             "{name} was sent the log, not a snapshot: still {before}"
         );
         let own = stream::at(rest, &self.address(name)?);
-        for number in [0, MUCH_OBJECTS / 2, MUCH_OBJECTS - 1] {
+        for number in [0, BULK_OBJECTS / 2, BULK_OBJECTS - 1] {
             let path = format!("{OBJECTS}/{prefix}-{number}?resourceVersion=0");
             // It may be applying the last ones still.
-            eventually("it holds what was written meanwhile", PATIENCE, || {
-                let answer = own.send("GET", &path, "", &[])?;
-                let whole =
-                    answer.text.len() > MUCH_BYTES && answer.text.contains(&format!("0{number}\""));
-                ensure!(answer.code == 200 && whole, "{path}: {:.300}", answer.text);
+            eventually("it holds what was written meanwhile", TIMEOUT, || {
+                let response = own.send("GET", &path, "", &[])?;
+                let whole = response.text.len() > BULK_OBJECT_BYTES
+                    && response.text.contains(&format!("0{number}\""));
+                ensure!(
+                    response.code == 200 && whole,
+                    "{path}: {:.300}",
+                    response.text
+                );
                 Ok(())
             })?;
         }
         println!(
             "{name} was sent the state by the other program: {} MB, serving after {:.1} s",
-            MUCH_OBJECTS * MUCH_BYTES / 1_000_000,
+            BULK_OBJECTS * BULK_OBJECT_BYTES / 1_000_000,
             begin.elapsed().as_secs_f64()
         );
         Ok(())
     }
 
     /// The column family that holds a server's state, by RocksDB's newest options: a snapshot makes a new one.
-    fn state_family(&self, name: &str) -> Result<String> {
+    fn state_column_family(&self, name: &str) -> Result<String> {
         let store = self.cluster.data().join(name).join("store/db");
         let mut options = Vec::new();
         for entry in std::fs::read_dir(&store)? {

@@ -1,14 +1,14 @@
 //! Services outside the mesh, and what a workload may see.
 
 use anyhow::{Result, ensure};
-use e2e::{Outside, eventually};
+use e2e::{ExternalHost, eventually};
 
-use crate::workshop::{PATIENCE, Workshop};
+use crate::workshop::{TIMEOUT, Workshop};
 
-fn answers(all: &Workshop, path: &str, status: u16) -> Result<String> {
+fn expect_status(workshop: &Workshop, path: &str, status: u16) -> Result<String> {
     let what = format!("{path} is answered {status}");
-    let (body, _) = eventually(&what, PATIENCE, || {
-        let response = all.a(path, &[])?;
+    let (body, _) = eventually(&what, TIMEOUT, || {
+        let response = workshop.call_service_a(path, &[])?;
         ensure!(response.status == status, "{response:?}");
         Ok(response.body)
     })?;
@@ -16,41 +16,46 @@ fn answers(all: &Workshop, path: &str, status: u16) -> Result<String> {
 }
 
 /// Anything outside may be called, then only what a ServiceEntry names.
-pub fn service_entry(all: &Workshop, outside: &Outside) -> Result<()> {
-    let body = answers(all, "/call/other.example/", 200)?;
+pub fn service_entry(workshop: &Workshop, outside: &ExternalHost) -> Result<()> {
+    let body = expect_status(workshop, "/call/other.example/", 200)?;
     ensure!(body == "outside as other.example\n", "{body}");
-    all.apply("registry-only")?;
-    answers(all, "/call/other.example/", 502)?;
-    answers(all, "/call/api.movies.example/", 502)?;
-    let before = outside.answered();
+    workshop.apply("registry-only")?;
+    expect_status(workshop, "/call/other.example/", 502)?;
+    expect_status(workshop, "/call/api.movies.example/", 502)?;
+    let before = outside.request_count();
     for _ in 0..10 {
-        all.a("/call/other.example/", &[])?;
+        workshop.call_service_a("/call/other.example/", &[])?;
     }
-    ensure!(outside.answered() == before, "nothing reaches the outside");
-    all.apply("service-entry")?;
-    let body = answers(all, "/call/api.movies.example/", 200)?;
+    ensure!(
+        outside.request_count() == before,
+        "nothing reaches the outside"
+    );
+    workshop.apply("service-entry")?;
+    let body = expect_status(workshop, "/call/api.movies.example/", 200)?;
     ensure!(body == "outside as api.movies.example\n", "{body}");
-    answers(all, "/call/other.example/", 502)?;
-    all.kubectl.ok(&["delete", "serviceentry", "movie-db"])?;
-    answers(all, "/call/api.movies.example/", 502)?;
-    all.apply("allow-any")?;
-    answers(all, "/call/other.example/", 200)?;
+    expect_status(workshop, "/call/other.example/", 502)?;
+    workshop
+        .kubectl
+        .ok(&["delete", "serviceentry", "movie-db"])?;
+    expect_status(workshop, "/call/api.movies.example/", 502)?;
+    workshop.apply("allow-any")?;
+    expect_status(workshop, "/call/other.example/", 200)?;
     Ok(())
 }
 
 /// The Sidecar kind takes a namespace's services out of scope.
-pub fn sidecar(all: &Workshop) -> Result<()> {
-    all.apply("prod-apis")?;
-    all.rolled_out("prod-apis", "prices")?;
-    all.apply("registry-only")?;
+pub fn sidecar(workshop: &Workshop) -> Result<()> {
+    workshop.apply("prod-apis")?;
+    workshop.wait_for_rollout("prod-apis", "prices")?;
+    workshop.apply("registry-only")?;
     let path = "/call/prices.prod-apis/";
-    answers(all, path, 200)?;
-    all.apply("sidecar")?;
-    answers(all, path, 502)?;
-    answers(all, "/call/service-b/", 200)?;
-    all.kubectl.ok(&["delete", "sidecar", "default"])?;
-    answers(all, path, 200)?;
-    all.apply("allow-any")?;
-    all.kubectl.ok(&["delete", "namespace", "prod-apis"])?;
+    expect_status(workshop, path, 200)?;
+    workshop.apply("sidecar")?;
+    expect_status(workshop, path, 502)?;
+    expect_status(workshop, "/call/service-b/", 200)?;
+    workshop.kubectl.ok(&["delete", "sidecar", "default"])?;
+    expect_status(workshop, path, 200)?;
+    workshop.apply("allow-any")?;
+    workshop.kubectl.ok(&["delete", "namespace", "prod-apis"])?;
     Ok(())
 }

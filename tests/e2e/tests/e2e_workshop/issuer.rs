@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use e2e::Outside;
+use e2e::ExternalHost;
 use rcgen::{KeyPair, PKCS_ED25519, SigningKey};
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ pub struct Issuer {
 }
 
 impl Issuer {
-    pub fn start(outside: &Outside) -> Result<Arc<Issuer>> {
+    pub fn start(outside: &ExternalHost) -> Result<Arc<Issuer>> {
         let key = || KeyPair::generate_for(&PKCS_ED25519);
         let issuer = Arc::new(Issuer {
             url: format!("http://{}:{PORT}", outside.address),
@@ -34,7 +34,7 @@ impl Issuer {
         std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 let serving = serving.clone();
-                std::thread::spawn(move || serving.answer(stream));
+                std::thread::spawn(move || serving.handle(stream));
             }
         });
         Ok(issuer)
@@ -44,7 +44,7 @@ impl Issuer {
         &self.keys[self.current.load(Ordering::SeqCst)]
     }
 
-    pub fn change_key(&self) {
+    pub fn rotate_key(&self) {
         self.current.fetch_xor(1, Ordering::SeqCst);
     }
 
@@ -57,7 +57,7 @@ impl Issuer {
         Ok(format!("Bearer {signed}.{signature}"))
     }
 
-    fn answer(&self, mut stream: TcpStream) -> std::io::Result<()> {
+    fn handle(&self, mut stream: TcpStream) -> std::io::Result<()> {
         let lines = BufReader::new(&stream).lines().map_while(|it| it.ok());
         let head: Vec<String> = lines.take_while(|it| !it.is_empty()).collect();
         let x = URL_SAFE_NO_PAD.encode(self.key().public_key_raw());

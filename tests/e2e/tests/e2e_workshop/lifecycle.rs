@@ -8,22 +8,24 @@ use anyhow::{Context, Result, bail, ensure};
 use e2e::eventually;
 use e2e::http::Response;
 use serde_json::Value;
-use trireme_check::traffic::{self, Ending};
+use trireme_check::traffic::{self, RequestOutcome};
 
-use crate::workshop::{HOST, PATIENCE, Pod, Workshop};
+use crate::workshop::{HOST, Pod, TIMEOUT, Workshop};
 
 fn status<'a>(pod: &'a Value, list: &str, container: &str) -> Option<&'a Value> {
-    let mut all = pod["status"][list].as_array()?.iter();
-    all.find(|status| status["name"] == container)
+    let mut workshop = pod["status"][list].as_array()?.iter();
+    workshop.find(|status| status["name"] == container)
 }
 
 /// Pods in a labelled namespace get a proxy, which is ready before the application starts; others and
 /// those that ask for none do not.
-pub fn injection(all: &Workshop) -> Result<()> {
-    let pod = all.pod("app=service-a")?;
-    let line = all.kubectl.ok(&["get", "pod", &pod.name, "--no-headers"])?;
+pub fn injection(workshop: &Workshop) -> Result<()> {
+    let pod = workshop.pod("app=service-a")?;
+    let line = workshop
+        .kubectl
+        .ok(&["get", "pod", &pod.name, "--no-headers"])?;
     ensure!(line.split_whitespace().nth(1) == Some("2/2"), "{line}");
-    let object = all.kubectl.json(&["get", "pod", &pod.name])?;
+    let object = workshop.kubectl.json(&["get", "pod", &pod.name])?;
     let started = |list: &str, name: &str| -> Result<String> {
         let status =
             status(&object, list, name).with_context(|| format!("{}", object["status"]))?;
@@ -33,35 +35,40 @@ pub fn injection(all: &Workshop) -> Result<()> {
     let proxy = started("initContainerStatuses", "istio-proxy")?;
     ensure!(proxy <= started("containerStatuses", "service-a")?);
     let plain = "apiVersion: v1\nkind: Pod\nmetadata:\n  name: plain\n  labels: {app: plain, sidecar.istio.io/inject: \"false\"}\nspec:\n  containers: [{name: plain, image: trireme.local/hello, imagePullPolicy: IfNotPresent}]\n";
-    all.kubectl.apply(plain)?;
-    eventually("a pod that wants no proxy has none", PATIENCE, || {
-        let line = all.kubectl.ok(&["get", "pod", "plain", "--no-headers"])?;
+    workshop.kubectl.apply(plain)?;
+    eventually("a pod that wants no proxy has none", TIMEOUT, || {
+        let line = workshop
+            .kubectl
+            .ok(&["get", "pod", "plain", "--no-headers"])?;
         ensure!(line.split_whitespace().nth(1) == Some("1/1"), "{line}");
         Ok(())
     })?;
-    all.kubectl.ok(&["delete", "pod", "plain", "--now"])?;
+    workshop.kubectl.ok(&["delete", "pod", "plain", "--now"])?;
     Ok(())
 }
 
 /// A pod that ends by itself is complete although its proxy would go on.
-pub fn job(all: &Workshop, busybox: &str) -> Result<()> {
+pub fn job(workshop: &Workshop, busybox: &str) -> Result<()> {
     let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../manifests/job.yaml");
     let text = std::fs::read_to_string(path)?.replace("IMAGE", busybox);
-    all.kubectl.apply(&text)?;
-    eventually("the job is complete", PATIENCE, || {
-        let line = all.kubectl.ok(&["get", "pod", "batch", "--no-headers"])?;
+    workshop.kubectl.apply(&text)?;
+    eventually("the job is complete", TIMEOUT, || {
+        let line = workshop
+            .kubectl
+            .ok(&["get", "pod", "batch", "--no-headers"])?;
         ensure!(
             line.split_whitespace().nth(2) == Some("Completed"),
             "{line}{}",
-            all.kubectl
+            workshop
+                .kubectl
                 .ok(&["logs", "batch", "-c", "batch"])
                 .unwrap_or_default()
         );
         Ok(())
     })?;
-    let log = all.kubectl.ok(&["logs", "batch", "-c", "batch"])?;
+    let log = workshop.kubectl.ok(&["logs", "batch", "-c", "batch"])?;
     ensure!(log.contains("hello from"), "it could call: {log}");
-    let object = all.kubectl.json(&["get", "pod", "batch"])?;
+    let object = workshop.kubectl.json(&["get", "pod", "batch"])?;
     ensure!(
         object["status"]["phase"] == "Succeeded",
         "{}",
@@ -69,13 +76,13 @@ pub fn job(all: &Workshop, busybox: &str) -> Result<()> {
     );
     let proxy = status(&object, "initContainerStatuses", "istio-proxy").context("a proxy")?;
     ensure!(proxy["state"]["terminated"].is_object(), "{proxy}");
-    all.kubectl.ok(&["delete", "pod", "batch"])?;
+    workshop.kubectl.ok(&["delete", "pod", "batch"])?;
     Ok(())
 }
 
 /// The process of the pod's proxy: in the pod's network namespace, by its name.
-fn proxy_process(all: &Workshop, pod: &Pod) -> Result<i32> {
-    let file = all
+fn proxy_process(workshop: &Workshop, pod: &Pod) -> Result<i32> {
+    let file = workshop
         .cluster
         .data()
         .join(&pod.node)
@@ -98,13 +105,13 @@ fn proxy_process(all: &Workshop, pod: &Pod) -> Result<i32> {
 }
 
 /// A killed proxy is started again; the application does not notice but for the moment.
-pub fn proxy_crash(all: &Workshop) -> Result<()> {
-    all.reset()?;
-    let pod = all.pod("app=hello,version=v1")?;
-    let process = nix::unistd::Pid::from_raw(proxy_process(all, &pod)?);
+pub fn proxy_crash(workshop: &Workshop) -> Result<()> {
+    workshop.reset()?;
+    let pod = workshop.pod("app=hello,version=v1")?;
+    let process = nix::unistd::Pid::from_raw(proxy_process(workshop, &pod)?);
     nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGKILL)?;
-    eventually("the proxy is back", PATIENCE, || {
-        let object = all.kubectl.json(&["get", "pod", &pod.name])?;
+    eventually("the proxy is back", TIMEOUT, || {
+        let object = workshop.kubectl.json(&["get", "pod", &pod.name])?;
         let proxy = status(&object, "initContainerStatuses", "istio-proxy").context("a proxy")?;
         ensure!(
             proxy["restartCount"] == 1 && proxy["ready"] == true && proxy["started"] == true,
@@ -114,91 +121,102 @@ pub fn proxy_crash(all: &Workshop) -> Result<()> {
         ensure!(app["restartCount"] == 0 && app["ready"] == true, "{app}");
         Ok(())
     })?;
-    let versions = all.versions(40)?;
+    let versions = workshop.versions(40)?;
     ensure!(versions.contains_key("v1"), "{versions:?}");
     Ok(())
 }
 
 /// Calls all the time while `change` runs, and requires that every request is answered.
 fn under_load(
-    all: &Workshop,
+    workshop: &Workshop,
     what: &str,
     call: impl Fn() -> Result<Response> + Sync,
     change: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let done = AtomicBool::new(false);
     let calling = || {
-        let mut endings = Vec::new();
+        let mut outcomes = Vec::new();
         while !done.load(Ordering::SeqCst) {
-            endings.push(match call() {
-                Ok(Response { status, body, .. }) => Ending::Answered { status, body },
+            outcomes.push(match call() {
+                Ok(Response { status, body, .. }) => RequestOutcome::Responded { status, body },
                 Err(error) => {
                     println!("workshop: {what}: no answer: {error:#}");
-                    Ending::Closed
+                    RequestOutcome::Closed
                 }
             });
         }
-        endings
+        outcomes
     };
-    let endings = thread::scope(|scope| -> Result<Vec<Ending>> {
+    let outcomes = thread::scope(|scope| -> Result<Vec<RequestOutcome>> {
         let callers: Vec<_> = (0..4).map(|_| scope.spawn(calling)).collect();
         let changed = change();
         done.store(true, Ordering::SeqCst);
-        let mut endings = Vec::new();
+        let mut outcomes = Vec::new();
         for caller in callers {
-            endings.extend(caller.join().ok().context("a caller panicked")?);
+            outcomes.extend(caller.join().ok().context("a caller panicked")?);
         }
-        changed.map(|()| endings)
+        changed.map(|()| outcomes)
     })?;
-    println!("workshop: {what} under load: {} requests", endings.len());
-    ensure!(endings.len() > 100, "{what}: {} requests", endings.len());
-    traffic::check_undisturbed(&endings).with_context(|| {
-        let pods = all.kubectl.ok(&["get", "pods"]).unwrap_or_default();
+    println!("workshop: {what} under load: {} requests", outcomes.len());
+    ensure!(outcomes.len() > 100, "{what}: {} requests", outcomes.len());
+    traffic::check_undisturbed(&outcomes).with_context(|| {
+        let pods = workshop.kubectl.ok(&["get", "pods"]).unwrap_or_default();
         format!("{what} under load; {pods}")
     })
 }
 
 /// Routes and subsets change twenty times under load, and every request is answered. No change takes a
 /// subset away that a route still leads to: that would be the author's own gap.
-pub fn swap_under_load(all: &Workshop) -> Result<()> {
-    all.reset()?;
+pub fn swap_under_load(workshop: &Workshop) -> Result<()> {
+    workshop.reset()?;
     let change = || -> Result<()> {
         for name in ["split-98-2", "split-30-70", "subsets", "destination-rule"] {
             for _ in 0..2 {
-                all.apply(name)?;
+                workshop.apply(name)?;
             }
         }
         for name in ["split-98-2", "split-30-70"].iter().cycle().take(12) {
-            all.apply(name)?;
+            workshop.apply(name)?;
         }
         Ok(())
     };
-    under_load(all, "swap", || all.enter(HOST, "/", &[]), change)
+    under_load(
+        workshop,
+        "swap",
+        || workshop.via_gateway(HOST, "/", &[]),
+        change,
+    )
 }
 
 /// All versions are replaced under load, and every request is answered: by another pod where one is ending.
-pub fn rollout_under_load(all: &Workshop) -> Result<()> {
-    all.reset()?;
+pub fn rollout_under_load(workshop: &Workshop) -> Result<()> {
+    workshop.reset()?;
     let versions = ["deployment-v1", "deployment-v2", "deployment-v3"];
     let change = || -> Result<()> {
         for name in versions {
-            all.kubectl
+            workshop
+                .kubectl
                 .ok(&["rollout", "restart", "deployment", name])?;
         }
         versions
             .iter()
-            .try_for_each(|name| all.rolled_out("default", name))
+            .try_for_each(|name| workshop.wait_for_rollout("default", name))
     };
-    under_load(all, "rollout", || all.enter(HOST, "/", &[]), change)
+    under_load(
+        workshop,
+        "rollout",
+        || workshop.via_gateway(HOST, "/", &[]),
+        change,
+    )
 }
 
 /// With every server killed, traffic goes on as it was; it does so after they are back.
-pub fn control_plane_loss(all: &mut Workshop, arguments: &[&str]) -> Result<()> {
-    all.reset()?;
-    all.apply("split-30-70")?;
-    let in_force = |all: &Workshop| {
-        eventually("the split is in force", PATIENCE, || {
-            let counts = all.versions(40)?;
+pub fn control_plane_loss(workshop: &mut Workshop, arguments: &[&str]) -> Result<()> {
+    workshop.reset()?;
+    workshop.apply("split-30-70")?;
+    let wait_for_split = |workshop: &Workshop| {
+        eventually("the split is in force", TIMEOUT, || {
+            let counts = workshop.versions(40)?;
             ensure!(
                 !counts.contains_key("v3") && counts.len() == 2,
                 "{counts:?}"
@@ -206,21 +224,21 @@ pub fn control_plane_loss(all: &mut Workshop, arguments: &[&str]) -> Result<()> 
             Ok(())
         })
     };
-    in_force(all)?;
-    let server = nix::unistd::Pid::from_raw(all.cluster.pid_of("server-1")?);
+    wait_for_split(workshop)?;
+    let server = nix::unistd::Pid::from_raw(workshop.cluster.pid_of("server-1")?);
     nix::sys::signal::kill(server, nix::sys::signal::Signal::SIGKILL)?;
-    let counts = all.versions(200)?;
+    let counts = workshop.versions(200)?;
     ensure!(
         !counts.contains_key("v3") && counts.values().sum::<usize>() == 200,
         "{counts:?}"
     );
-    let entered = all.many(100, || Ok(all.enter(HOST, "/", &[])?.status))?;
+    let entered = workshop.repeat(100, || Ok(workshop.via_gateway(HOST, "/", &[])?.status))?;
     ensure!(entered.iter().all(|status| *status == 200), "{entered:?}");
-    all.cluster.start(arguments)?;
+    workshop.cluster.start(arguments)?;
     // What changes afterwards comes into force again.
-    all.apply("subsets")?;
-    eventually("a change after the loss is in force", PATIENCE, || {
-        let version = all.version(&[("end-user", "peterj")])?;
+    workshop.apply("subsets")?;
+    eventually("a change after the loss is in force", TIMEOUT, || {
+        let version = workshop.version(&[("end-user", "peterj")])?;
         ensure!(version == "v3", "{version}");
         Ok(())
     })?;

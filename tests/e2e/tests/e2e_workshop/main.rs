@@ -2,10 +2,10 @@
 //! cluster of `trireme up`; two services, the second in three versions, from the built-in image.
 //! The manifests are in `tests/manifests/`. `WORKSHOP_PARTS=gateway,split` runs only those parts.
 
-mod authority;
 mod egress;
 mod issuer;
 mod lifecycle;
+mod plugin_ca;
 mod resiliency;
 mod security;
 mod telemetry;
@@ -15,15 +15,15 @@ mod workshop;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use e2e::{Cluster, Outside, Registry};
+use e2e::{Cluster, ExternalHost, Registry};
 use workshop::Workshop;
 
 /// Every name below it is the machine outside.
 const ZONE: &str = "example";
 
 #[test]
-fn the_slides_work_by_kubectl_apply() -> Result<()> {
-    let outside = Outside::start(61, ZONE)?;
+fn workshop_exercises_work() -> Result<()> {
+    let outside = ExternalHost::start(61, ZONE)?;
     let issuer = issuer::Issuer::start(&outside)?;
     let registry = Registry::start(61, None)?;
     let busybox = registry.push_busybox("busybox", "v1", None)?;
@@ -74,7 +74,9 @@ fn the_slides_work_by_kubectl_apply() -> Result<()> {
         part("gateway", &mut || traffic::gateway(all));
         part("split", &mut || traffic::split(all));
         part("subsets and headers", &mut || traffic::subsets(all));
-        part("routes to nowhere", &mut || traffic::nowhere(all));
+        part("routes to nowhere", &mut || {
+            traffic::unresolved_destinations(all)
+        });
         part("timeout", &mut || resiliency::timeout(all));
         part("retries", &mut || resiliency::retries(all));
         part("delay", &mut || resiliency::delay(all));
@@ -114,7 +116,7 @@ fn the_slides_work_by_kubectl_apply() -> Result<()> {
 
 #[test]
 #[ignore = "waits for certificates to run out"]
-fn no_request_is_lost_to_a_new_root() -> Result<()> {
+fn root_rotation_loses_no_requests() -> Result<()> {
     let mut workshop = Workshop::open(Cluster::up(&[
         "--servers",
         "1",
@@ -124,6 +126,6 @@ fn no_request_is_lost_to_a_new_root() -> Result<()> {
     ])?)?;
     workshop.prepare()?;
     security::rotation(&workshop)?;
-    authority::brought(&workshop)?;
+    plugin_ca::migrate_to_external_ca(&workshop)?;
     workshop.cluster.down()
 }

@@ -6,10 +6,10 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use e2e::eventually;
 
-use crate::workshop::{PATIENCE, Workshop};
+use crate::workshop::{TIMEOUT, Workshop};
 
 /// A root, and an intermediate under it in the files that Istio names.
-const MAKE: &str = "
+const CREATE_CA: &str = "
     new='openssl req -x509 -config /dev/null -newkey rsa:2048 -nodes -days 2
         -addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign'
     $new -subj /CN=outside-root -keyout root-key.pem -out root-cert.pem
@@ -28,25 +28,26 @@ const VERIFY: &str =
 fn shell(folder: &Path, script: &str) -> Result<()> {
     let mut command = Command::new("sh");
     let output = command.args(["-ec", script]).current_dir(folder).output()?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{script}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{script}: {stderr}");
     Ok(())
 }
 
 /// Workloads come to be certified under the root of the Secret `cacerts`, and go on speaking when ours is gone.
 /// The mesh is strict, its certificates are short and every request has a handshake, as `security::rotation` leaves it.
-pub fn brought(all: &Workshop) -> Result<()> {
+pub fn migrate_to_external_ca(workshop: &Workshop) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let folder = scratch.path();
-    shell(folder, MAKE)?;
-    let caller = all.pod("app=service-a")?.name;
+    shell(folder, CREATE_CA)?;
+    let caller = workshop.pod("app=service-a")?.name;
     let mut pods = vec![caller.clone()];
     pods.extend(
-        all.pods("default", "app=hello")?
+        workshop
+            .pods("default", "app=hello")?
             .into_iter()
             .map(|it| it.name),
     );
-    let shown_by = |pod: &str| -> Result<()> {
+    let save_chain_of = |pod: &str| -> Result<()> {
         let line = "cat /etc/certs/cert-chain.pem";
         let exec = [
             "exec",
@@ -60,13 +61,17 @@ pub fn brought(all: &Workshop) -> Result<()> {
         ];
         Ok(std::fs::write(
             folder.join("shown.pem"),
-            all.kubectl.ok(&exec)?,
+            workshop.kubectl.ok(&exec)?,
         )?)
     };
-    shown_by(&caller)?;
+    save_chain_of(&caller)?;
     ensure!(shell(folder, VERIFY).is_err(), "it is of that root already");
 
-    let in_mesh = |words: &[&str]| all.kubectl.ok(&[&["-n", "istio-system"], words].concat());
+    let in_mesh = |args: &[&str]| {
+        workshop
+            .kubectl
+            .ok(&[&["-n", "istio-system"], args].concat())
+    };
     let files = FILES.map(|name| format!("--from-file={}", folder.join(name).display()));
     let mut create = vec!["create", "secret", "generic", "cacerts"];
     create.extend(files.iter().map(String::as_str));
@@ -76,10 +81,10 @@ pub fn brought(all: &Workshop) -> Result<()> {
         // It signs after a minute.
         eventually(
             &format!("{pod} is certified under that root"),
-            5 * PATIENCE,
+            5 * TIMEOUT,
             || {
-                lost.extend(all.versions(4).err());
-                shown_by(pod)?;
+                lost.extend(workshop.versions(4).err());
+                save_chain_of(pod)?;
                 shell(folder, VERIFY)
             },
         )?;
@@ -96,14 +101,17 @@ pub fn brought(all: &Workshop) -> Result<()> {
     ])?;
     in_mesh(&["delete", "secret", "istio-ca-secret"])?;
     for pod in &pods {
-        eventually(&format!("{pod} believes one root"), PATIENCE, || {
-            let told = all.trireme(&["mesh", "identity", pod, "-o", "json"])?;
-            let told: serde_json::Value = serde_json::from_str(&told)?;
-            ensure!(told["roots"].as_array().map(Vec::len) == Some(1), "{told}");
+        eventually(&format!("{pod} believes one root"), TIMEOUT, || {
+            let identity = workshop.trireme(&["mesh", "identity", pod, "-o", "json"])?;
+            let identity: serde_json::Value = serde_json::from_str(&identity)?;
+            ensure!(
+                identity["roots"].as_array().map(Vec::len) == Some(1),
+                "{identity}"
+            );
             Ok(())
         })?;
     }
-    lost.extend(all.versions(40).err());
+    lost.extend(workshop.versions(40).err());
     ensure!(lost.is_empty(), "{lost:?}");
     Ok(())
 }

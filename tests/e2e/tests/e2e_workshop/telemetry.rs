@@ -3,16 +3,19 @@
 use anyhow::{Context, Result, ensure};
 use e2e::eventually;
 
-use crate::workshop::{PATIENCE, Workshop};
+use crate::workshop::{TIMEOUT, Workshop};
 
 /// Istio's request metrics on both sides, and a line for every request.
-pub fn metrics_and_logs(all: &Workshop) -> Result<()> {
-    all.reset()?;
-    let (caller, server) = (all.pod("app=service-a")?, all.pod("app=hello,version=v1")?);
-    eventually("both sides have counted", PATIENCE, || {
-        all.versions(10)?;
+pub fn metrics_and_logs(workshop: &Workshop) -> Result<()> {
+    workshop.reset()?;
+    let (caller, server) = (
+        workshop.pod("app=service-a")?,
+        workshop.pod("app=hello,version=v1")?,
+    );
+    eventually("both sides have counted", TIMEOUT, || {
+        workshop.versions(10)?;
         for (pod, reporter) in [(&caller, "source"), (&server, "destination")] {
-            let text = all.metrics(pod)?;
+            let text = workshop.metrics(pod)?;
             let mut lines = text.lines();
             let line = lines.find(|line| {
                 line.starts_with("istio_requests_total{")
@@ -40,7 +43,7 @@ pub fn metrics_and_logs(all: &Workshop) -> Result<()> {
         }
         Ok(())
     })?;
-    let text = all.metrics(&caller)?;
+    let text = workshop.metrics(&caller)?;
     for name in [
         "istio_request_duration_milliseconds_bucket{",
         "istio_request_bytes_sum{",
@@ -48,7 +51,7 @@ pub fn metrics_and_logs(all: &Workshop) -> Result<()> {
     ] {
         ensure!(text.contains(name), "{name} is not there");
     }
-    let line = all.logged(
+    let line = workshop.wait_for_access_log(
         &caller,
         &[
             "GET /",
@@ -57,21 +60,21 @@ pub fn metrics_and_logs(all: &Workshop) -> Result<()> {
         ],
     )?;
     ensure!(line.starts_with('['), "Envoy's format: {line}");
-    all.logged(&server, &["GET /", " 200 ", "inbound|8080||"])?;
+    workshop.wait_for_access_log(&server, &["GET /", " 200 ", "inbound|8080||"])?;
     Ok(())
 }
 
 /// `trireme mesh status` and `trireme explain route` name proxies and objects.
-pub fn explain(all: &Workshop) -> Result<()> {
-    all.reset()?;
-    all.apply("subsets")?;
-    let pod = all.pod("app=service-a")?;
-    let status = all.trireme(&["mesh", "status"])?;
+pub fn explain(workshop: &Workshop) -> Result<()> {
+    workshop.reset()?;
+    workshop.apply("subsets")?;
+    let pod = workshop.pod("app=service-a")?;
+    let status = workshop.trireme(&["mesh", "status"])?;
     for name in [&pod.name, "istio-ingressgateway"] {
         ensure!(status.contains(name), "{name} is not in {status}");
     }
-    eventually("the route is explained", PATIENCE, || {
-        let text = all.trireme(&[
+    eventually("the route is explained", TIMEOUT, || {
+        let text = workshop.trireme(&[
             "explain",
             "route",
             "--from",
@@ -93,13 +96,13 @@ pub fn explain(all: &Workshop) -> Result<()> {
 }
 
 /// A Telemetry changes the labels of one workload's metrics, and what it logs.
-pub fn overrides(all: &Workshop) -> Result<()> {
-    let pod = all.pod("app=service-a")?;
-    all.removing(&["telemetry"], || {
-        all.apply("telemetry")?;
-        eventually("the labels are others", PATIENCE, || {
-            all.enter(crate::workshop::HOST, "/headers", &[])?;
-            let text = all.metrics(&pod)?;
+pub fn overrides(workshop: &Workshop) -> Result<()> {
+    let pod = workshop.pod("app=service-a")?;
+    workshop.with_cleanup(&["telemetry"], || {
+        workshop.apply("telemetry")?;
+        eventually("the labels are others", TIMEOUT, || {
+            workshop.via_gateway(crate::workshop::HOST, "/headers", &[])?;
+            let text = workshop.metrics(&pod)?;
             let mut counts = text
                 .lines()
                 .filter(|it| it.starts_with("istio_requests_total"));
@@ -108,10 +111,10 @@ pub fn overrides(all: &Workshop) -> Result<()> {
             );
             Ok(())
         })?;
-        all.a("/call/service-b/status/207", &[])?;
-        all.a("/call/service-b/status/417", &[])?;
-        all.logged(&pod, &["GET /status/417"])?;
-        ensure!(!all.log(&pod, "istio-proxy")?.contains("/status/207"));
+        workshop.call_service_a("/call/service-b/status/207", &[])?;
+        workshop.call_service_a("/call/service-b/status/417", &[])?;
+        workshop.wait_for_access_log(&pod, &["GET /status/417"])?;
+        ensure!(!workshop.log(&pod, "istio-proxy")?.contains("/status/207"));
         Ok(())
     })
 }

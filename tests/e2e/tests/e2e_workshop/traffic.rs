@@ -3,13 +3,13 @@
 use anyhow::{Context as _, Result, ensure};
 use e2e::eventually;
 
-use crate::workshop::{CHI_SQUARED_BOUND, HOST, PATIENCE, Workshop, chi_squared, version_in};
+use crate::workshop::{CHI_SQUARED_BOUND, HOST, TIMEOUT, Workshop, chi_squared, version_in};
 
 /// A Gateway and a VirtualService lead a host name to service-a; other names lead nowhere.
-pub fn gateway(all: &Workshop) -> Result<()> {
-    all.apply("gateway")?;
-    let (response, _) = eventually("the gateway leads to service-a", PATIENCE, || {
-        let response = all.enter(HOST, "/", &[])?;
+pub fn gateway(workshop: &Workshop) -> Result<()> {
+    workshop.apply("gateway")?;
+    let (response, _) = eventually("the gateway leads to service-a", TIMEOUT, || {
+        let response = workshop.via_gateway(HOST, "/", &[])?;
         ensure!(response.status == 200, "{response:?}");
         Ok(response)
     })?;
@@ -18,20 +18,20 @@ pub fn gateway(all: &Workshop) -> Result<()> {
         "{response:?}"
     );
     version_in(&response.body)?;
-    let unknown = all.enter("other.example.com", "/", &[])?;
+    let unknown = workshop.via_gateway("other.example.com", "/", &[])?;
     ensure!(unknown.status == 404, "{unknown:?}");
     Ok(())
 }
 
 /// 98 to 2 and 30 to 70 between two subsets; the third version gets nothing.
-pub fn split(all: &Workshop) -> Result<()> {
-    all.reset()?;
+pub fn split(workshop: &Workshop) -> Result<()> {
+    workshop.reset()?;
     for (name, first, requests) in [("split-98-2", 0.98, 1000), ("split-30-70", 0.30, 500)] {
-        all.apply(name)?;
+        workshop.apply(name)?;
         // In force once so many answers in a row fit: before, the third version answers a third of
         // all, or the other split's share is far off.
-        eventually(&format!("{name} is in force"), PATIENCE, || {
-            let counts = all.versions(40)?;
+        eventually(&format!("{name} is in force"), TIMEOUT, || {
+            let counts = workshop.versions(40)?;
             let of = |version: &str| counts.get(version).copied().unwrap_or(0);
             let fits = if first > 0.5 {
                 of("v1") >= 32
@@ -41,7 +41,7 @@ pub fn split(all: &Workshop) -> Result<()> {
             ensure!(of("v3") == 0 && fits, "{counts:?}");
             Ok(())
         })?;
-        let counts = all.versions(requests)?;
+        let counts = workshop.versions(requests)?;
         let of = |version: &str| counts.get(version).copied().unwrap_or(0);
         let distance = chi_squared(&[(of("v1"), first), (of("v2"), 1.0 - first)]);
         println!("workshop: {name}: {counts:?}, chi-squared {distance:.2}");
@@ -54,17 +54,17 @@ pub fn split(all: &Workshop) -> Result<()> {
 }
 
 /// Subsets by the labels env and owner; routes by headers and path.
-pub fn subsets(all: &Workshop) -> Result<()> {
-    all.reset()?;
-    all.apply("subsets")?;
-    eventually("the routes are in force", PATIENCE, || {
+pub fn subsets(workshop: &Workshop) -> Result<()> {
+    workshop.reset()?;
+    workshop.apply("subsets")?;
+    eventually("the routes are in force", TIMEOUT, || {
         for _ in 0..10 {
-            let version = all.version(&[("end-user", "peterj")])?;
+            let version = workshop.version(&[("end-user", "peterj")])?;
             ensure!(version == "v3", "{version}");
         }
         Ok(())
     })?;
-    for (headers, wanted) in [
+    for (headers, expected) in [
         (vec![("end-user", "peterj")], "v3"),
         (vec![("end-user", "peter")], "v1"),
         (vec![("x-group", "test-7")], "v2"),
@@ -73,11 +73,14 @@ pub fn subsets(all: &Workshop) -> Result<()> {
         (vec![], "v1"),
     ] {
         for _ in 0..10 {
-            let version = all.version(&headers)?;
-            ensure!(version == wanted, "{headers:?}: {version}, not {wanted}");
+            let version = workshop.version(&headers)?;
+            ensure!(
+                version == expected,
+                "{headers:?}: {version}, not {expected}"
+            );
         }
     }
-    let response = all.a("/call/service-b/status/418", &[])?;
+    let response = workshop.call_service_a("/call/service-b/status/418", &[])?;
     ensure!(
         response.status == 418 && version_in(&response.body)? == "v2",
         "{response:?}"
@@ -86,16 +89,16 @@ pub fn subsets(all: &Workshop) -> Result<()> {
 }
 
 /// What leads nowhere says so: at once to who writes it, in its status as long as it lasts, and in an event.
-pub fn nowhere(all: &Workshop) -> Result<()> {
-    all.reset()?;
-    let said = all.apply("nowhere")?;
+pub fn unresolved_destinations(workshop: &Workshop) -> Result<()> {
+    workshop.reset()?;
+    let printed = workshop.apply("nowhere")?;
     ensure!(
-        said.contains("Warning") && said.contains("ghost"),
-        "kubectl passes a warning on: {said}"
+        printed.contains("Warning") && printed.contains("ghost"),
+        "kubectl passes a warning on: {printed}"
     );
     let get = ["get", "virtualservice", "service-b"];
     let condition = || -> Result<(String, String)> {
-        let object = all.kubectl.json(&get)?;
+        let object = workshop.kubectl.json(&get)?;
         let conditions = object["status"]["conditions"].as_array();
         let mut conditions = conditions.into_iter().flatten();
         let found = conditions.find(|it| it["type"] == "ResolvedRefs");
@@ -103,7 +106,7 @@ pub fn nowhere(all: &Workshop) -> Result<()> {
         let text = |name: &str| found[name].as_str().unwrap_or_default().to_owned();
         Ok((text("status"), text("message")))
     };
-    eventually("its condition names both", PATIENCE, || {
+    eventually("its condition names both", TIMEOUT, || {
         let (status, message) = condition()?;
         ensure!(
             status == "False" && message.contains("ghost") && message.contains("none"),
@@ -117,16 +120,16 @@ pub fn nowhere(all: &Workshop) -> Result<()> {
         "--field-selector",
         "involvedObject.name=service-b,involvedObject.kind=VirtualService",
     ];
-    eventually("an event says so", PATIENCE, || {
-        let events = all.kubectl.ok(&events)?;
+    eventually("an event says so", TIMEOUT, || {
+        let events = workshop.kubectl.ok(&events)?;
         ensure!(
             events.contains("Warning") && events.contains("ghost"),
             "{events}"
         );
         Ok(())
     })?;
-    all.apply("split-30-70")?;
-    eventually("its condition turns", PATIENCE, || {
+    workshop.apply("split-30-70")?;
+    eventually("its condition turns", TIMEOUT, || {
         let (status, message) = condition()?;
         ensure!(status == "True", "{status}: {message}");
         Ok(())
@@ -135,10 +138,10 @@ pub fn nowhere(all: &Workshop) -> Result<()> {
 }
 
 /// An HTTPRoute is served at the ingress gateway beside Istio's objects, and at a Gateway's own proxy, which goes with it.
-pub fn gateway_api(all: &Workshop) -> Result<()> {
-    all.removing(&["gateway-api"], || {
-        all.apply("gateway-api")?;
-        all.kubectl.ok(&[
+pub fn gateway_api(workshop: &Workshop) -> Result<()> {
+    workshop.with_cleanup(&["gateway-api"], || {
+        workshop.apply("gateway-api")?;
+        workshop.kubectl.ok(&[
             "wait",
             "--for=condition=Programmed",
             "--timeout=90s",
@@ -146,14 +149,14 @@ pub fn gateway_api(all: &Workshop) -> Result<()> {
             "gtw/own",
         ])?;
         for (name, port) in [("shared", 80), ("own", 8088)] {
-            let gateway = all.kubectl.json(&["get", "gtw", name])?;
+            let gateway = workshop.kubectl.json(&["get", "gtw", name])?;
             let address = gateway["status"]["addresses"][0]["value"]
                 .as_str()
                 .context("an address")?;
             let address = std::net::SocketAddr::new(address.parse()?, port);
             eventually(
                 &format!("Gateway {name} leads to service-b"),
-                PATIENCE,
+                TIMEOUT,
                 || {
                     let response = e2e::http::get(address, "api.example.com", "/answer/202", &[])?;
                     ensure!(response.status == 202, "{response:?}");
@@ -161,16 +164,16 @@ pub fn gateway_api(all: &Workshop) -> Result<()> {
                 },
             )?;
         }
-        ensure!(all.enter(HOST, "/headers", &[])?.status == 200);
-        let named = all.kubectl.ok(&["get", "gateway", "-o", "name"])?;
+        ensure!(workshop.via_gateway(HOST, "/headers", &[])?.status == 200);
+        let named = workshop.kubectl.ok(&["get", "gateway", "-o", "name"])?;
         ensure!(
             named.trim() == "gateway.networking.istio.io/gateway",
             "{named}"
         );
         Ok(())
     })?;
-    eventually("its proxy goes", PATIENCE, || {
-        all.kubectl.fails(&["get", "deployment", "own-istio"])
+    eventually("its proxy goes", TIMEOUT, || {
+        workshop.kubectl.fails(&["get", "deployment", "own-istio"])
     })
     .map(drop)
 }

@@ -13,9 +13,9 @@ use e2e::{Cluster, Kubectl, eventually};
 use serde_json::Value;
 
 /// How long anything may take to come into force.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 /// How long pods may take to come and go.
-const PODS_PATIENCE: Duration = Duration::from_secs(90);
+const POD_TIMEOUT: Duration = Duration::from_secs(90);
 /// Requests under way at once where only their number matters.
 const WORKERS: usize = 4;
 /// The gateway's virtual host.
@@ -81,7 +81,7 @@ impl Workshop {
             "deployment-v2",
             "deployment-v3",
         ] {
-            self.rolled_out("default", name)?;
+            self.wait_for_rollout("default", name)?;
         }
         let pods = self.pods("default", "app=service-a")?;
         let pod = pods.first().context("a pod of service-a")?;
@@ -104,7 +104,7 @@ impl Workshop {
     }
 
     /// Runs a part, and takes away what these manifests have made, whatever has come of it.
-    pub fn removing(&self, names: &[&str], part: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub fn with_cleanup(&self, names: &[&str], part: impl FnOnce() -> Result<()>) -> Result<()> {
         let outcome = part();
         for name in names {
             let path = manifest(name).display().to_string();
@@ -115,7 +115,7 @@ impl Workshop {
     }
 
     /// Sets the mesh's options: access logs, and these.
-    pub fn options(&self, yaml: &str) -> Result<()> {
+    pub fn set_mesh_config(&self, yaml: &str) -> Result<()> {
         let patch =
             serde_json::json!({"data": {"mesh": format!("accessLogFile: /dev/stdout\n{yaml}")}});
         self.kubectl
@@ -144,9 +144,9 @@ impl Workshop {
         Ok(())
     }
 
-    pub fn rolled_out(&self, namespace: &str, deployment: &str) -> Result<()> {
+    pub fn wait_for_rollout(&self, namespace: &str, deployment: &str) -> Result<()> {
         let get = ["-n", namespace, "get", "deployment", deployment];
-        eventually(&format!("{deployment} is available"), PODS_PATIENCE, || {
+        eventually(&format!("{deployment} is available"), POD_TIMEOUT, || {
             let object = self.kubectl.json(&get)?;
             let (spec, status) = (&object["spec"], &object["status"]);
             let number = |value: &Value| value.as_u64().unwrap_or(0);
@@ -172,7 +172,7 @@ impl Workshop {
         let replicas = format!("--replicas={replicas}");
         self.kubectl
             .ok(&["scale", "deployment", deployment, &replicas])?;
-        self.rolled_out("default", deployment)
+        self.wait_for_rollout("default", deployment)
     }
 
     pub fn pods(&self, namespace: &str, selector: &str) -> Result<Vec<Pod>> {
@@ -204,7 +204,12 @@ impl Workshop {
     }
 
     /// From outside, through the ingress gateway.
-    pub fn enter(&self, host: &str, path: &str, headers: &[(&str, &str)]) -> Result<Response> {
+    pub fn via_gateway(
+        &self,
+        host: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+    ) -> Result<Response> {
         http::get(self.gateway, host, path, headers)
     }
 
@@ -225,14 +230,14 @@ impl Workshop {
     }
 
     /// Asks service-a's pod; at `/` it calls service-b, at `/call/HOST/PATH` whom it is told.
-    pub fn a(&self, path: &str, headers: &[(&str, &str)]) -> Result<Response> {
+    pub fn call_service_a(&self, path: &str, headers: &[(&str, &str)]) -> Result<Response> {
         let address = self.service_a.context("service-a runs")?;
         self.direct(address, path, headers)
     }
 
     /// The version of service-b that answers service-a.
     pub fn version(&self, headers: &[(&str, &str)]) -> Result<String> {
-        let response = self.a("/", headers)?;
+        let response = self.call_service_a("/", headers)?;
         ensure!(response.status == 200, "{response:?}");
         version_in(&response.body)
     }
@@ -240,23 +245,23 @@ impl Workshop {
     /// How often each version answers.
     pub fn versions(&self, requests: usize) -> Result<BTreeMap<String, usize>> {
         let mut counts = BTreeMap::new();
-        for version in self.many(requests, || self.version(&[]))? {
+        for version in self.repeat(requests, || self.version(&[]))? {
             *counts.entry(version).or_insert(0) += 1;
         }
         Ok(counts)
     }
 
     /// Calls `call` so many times, a few at once.
-    pub fn many<T: Send>(
+    pub fn repeat<T: Send>(
         &self,
         times: usize,
         call: impl Fn() -> Result<T> + Sync,
     ) -> Result<Vec<T>> {
-        self.at_once(WORKERS, times.div_ceil(WORKERS), call)
+        self.concurrently(WORKERS, times.div_ceil(WORKERS), call)
     }
 
     /// Calls `call` in `workers` threads, each `times` times.
-    pub fn at_once<T: Send>(
+    pub fn concurrently<T: Send>(
         &self,
         workers: usize,
         times: usize,
@@ -285,9 +290,9 @@ impl Workshop {
     }
 
     /// An access log line of the pod's proxy that has all the words.
-    pub fn logged(&self, pod: &Pod, words: &[&str]) -> Result<String> {
+    pub fn wait_for_access_log(&self, pod: &Pod, words: &[&str]) -> Result<String> {
         let what = format!("{}'s proxy logs {words:?}", pod.name);
-        let (line, _) = eventually(&what, PATIENCE, || {
+        let (line, _) = eventually(&what, TIMEOUT, || {
             let log = self.log(pod, "istio-proxy")?;
             let mut lines = log.lines();
             let found = lines.find(|line| words.iter().all(|word| line.contains(word)));

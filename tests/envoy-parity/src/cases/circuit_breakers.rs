@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 
 use crate::case::{Case, Observation};
 use crate::client::Request;
-use crate::shape::{cluster, merged, one_route};
+use crate::config::{cluster, merged, one_route};
 
 const GROUP: &str = "breaker";
 /// Requests are sent this far apart, so that their order is known.
-const APART: Duration = Duration::from_millis(40);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
 const COUNTERS: &[&str] = &[
     "upstream_rq_pending_overflow",
@@ -31,38 +31,41 @@ fn case(name: &str, thresholds: Value, extra: Value, count: usize, priority: &'s
         GROUP,
         name,
         1,
-        move |place| {
+        move |scope| {
             let limits = json!({ "circuit_breakers": { "thresholds": thresholds } });
             let action = json!({ "priority": priority });
             one_route(
-                place,
+                scope,
                 action,
-                cluster(place, "a", &place.hosts, merged(limits, extra.clone())),
+                cluster(scope, "a", &scope.hosts, merged(limits, extra.clone())),
             )
         },
-        move |stand| async move {
+        move |fixture| async move {
             let slow = Request::get("/").plan("*=200+after:2500");
             let mut sent = Vec::new();
             for number in 0..count {
-                let (stand, slow) = (stand.clone(), slow.clone());
-                sent.push(tokio::spawn(async move { stand.send(number, &slow).await }));
-                tokio::time::sleep(APART).await;
+                let (fixture, slow) = (fixture.clone(), slow.clone());
+                sent.push(tokio::spawn(
+                    async move { fixture.send(number, &slow).await },
+                ));
+                tokio::time::sleep(REQUEST_INTERVAL).await;
             }
-            let during = stand.counters("a", GAUGES).await?;
-            let mut answers = Vec::new();
+            let during = fixture.counters("a", GAUGES).await?;
+            let mut results = Vec::new();
             for (number, one) in sent.into_iter().enumerate() {
                 let response = one.await??;
-                answers
-                    .push(json!({ "response": response.json(), "log": stand.log(number).await? }));
+                results.push(
+                    json!({ "response": response.json(), "log": fixture.log(number).await? }),
+                );
             }
-            let after = stand.send(count, &Request::get("/")).await?;
+            let after = fixture.send(count, &Request::get("/")).await?;
             Ok(Observation {
                 exact: json!({
-                    "answers": answers,
+                    "answers": results,
                     "during": during,
                     "after": after.status,
-                    "counters": stand.counters("a", COUNTERS).await?,
-                    "at rest": stand.counters("a", GAUGES).await?,
+                    "counters": fixture.counters("a", COUNTERS).await?,
+                    "at rest": fixture.counters("a", GAUGES).await?,
                 }),
                 ..Observation::default()
             })
@@ -127,7 +130,7 @@ pub fn cases() -> Vec<Case> {
             "as the slides have it",
             once(one_at_a_time()),
             json!({ "typed_extension_protocol_options": {
-                "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": crate::shape::typed(
+                "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": crate::config::typed(
                     "envoy.extensions.upstreams.http.v3.HttpProtocolOptions",
                     json!({ "common_http_protocol_options": { "max_requests_per_connection": 1 },
                         "explicit_http_config": { "http_protocol_options": {} } })) } }),

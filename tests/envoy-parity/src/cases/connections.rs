@@ -12,95 +12,105 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::case::{Case, Stand};
+use crate::case::{Case, Fixture};
 use crate::client::http2::{Connection, send_http1};
 use crate::client::{self, Request, Response};
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, http, inspecting, one_route, tcp, to, typed};
+use crate::config::{
+    Resources, any_host, cluster, http, one_route, route_to, tcp, tls_inspector_listener, typed,
+};
+use crate::loopback::CaseScope;
 use crate::tls;
 
 const GROUP: &str = "connections";
 /// For whatever is waited for, also on a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(20);
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Younger streams that are cancelled count as an attack: for us those of a second, for Envoy, which rounds down, of two.
-const OLD: Duration = Duration::from_millis(2_200);
+const OLD_STREAM_AGE: Duration = Duration::from_millis(2_200);
 /// The `max_connection_duration` that runs out.
-const BRIEF: Duration = Duration::from_millis(300);
+const SHORT_DURATION: Duration = Duration::from_millis(300);
 /// Before the first probe of an idle connection.
 const KEEPALIVE_MINUTES: u64 = 10;
 
 pub fn cases() -> Vec<Case> {
     vec![
-        expectation("a client that expects 100", "/"),
-        expectation("a client that expects 100 of no route", "/elsewhere"),
+        expect_continue("a client that expects 100", "/"),
+        expect_continue("a client that expects 100 of no route", "/elsewhere"),
         cancelled(101),
         // More than may be cancelled young.
         cancelled(300),
         cancelled_in_the_log(),
-        renewed(),
-        announced("HTTP", 1),
-        announced("HTTP", 2),
-        announced("TCP", 1),
-        announced("TCP", 2),
-        probed("idle and probed", true),
-        probed("idle and not probed", false),
+        certificate_rotation(),
+        proxy_protocol("HTTP", 1),
+        proxy_protocol("HTTP", 2),
+        proxy_protocol("TCP", 1),
+        proxy_protocol("TCP", 2),
+        tcp_keepalive("idle and probed", true),
+        tcp_keepalive("idle and not probed", false),
         streams(2, 3),
         streams(100, 1),
-        aged("too old for another request", BRIEF, 2),
-        aged("young enough for another request", 1_000 * BRIEF, 1),
-        aged_stream(),
+        max_duration("too old for another request", SHORT_DURATION, 2),
+        max_duration(
+            "young enough for another request",
+            1_000 * SHORT_DURATION,
+            1,
+        ),
+        tcp_max_duration(),
         egress(),
     ]
 }
 
 /// Looks until something is found.
-pub(super) async fn until<T, F>(what: &str, look: impl Fn() -> F) -> Result<T>
+pub(super) async fn until<T, F>(what: &str, check: impl Fn() -> F) -> Result<T>
 where
     F: Future<Output = Result<Option<T>>>,
 {
     let begin = Instant::now();
-    while begin.elapsed() < PATIENCE {
-        if let Some(found) = look().await? {
+    while begin.elapsed() < WAIT_TIMEOUT {
+        if let Some(found) = check().await? {
             return Ok(found);
         }
-        sleep(LOOK_PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
-    bail!("not within {} s: {what}", PATIENCE.as_secs())
+    bail!("not within {} s: {what}", WAIT_TIMEOUT.as_secs())
 }
 
 /// Waits until requests of these numbers are at a server.
-async fn arrived(stand: &Stand, numbers: std::ops::Range<usize>) -> Result<()> {
+async fn wait_for_arrival(fixture: &Fixture, numbers: std::ops::Range<usize>) -> Result<()> {
     until("the requests reach a server", || {
-        let all = numbers.clone().all(|it| !stand.attempts(it).is_empty());
+        let all = numbers.clone().all(|it| !fixture.attempts(it).is_empty());
         std::future::ready(Ok(all.then_some(())))
     })
     .await
 }
 
-fn unanswered() -> Request {
+fn hanging_request() -> Request {
     Request::get("/").plan("*=hang")
 }
 
 /// Begins a request that is not answered, and waits until it is at a server. It ends with the set.
-async fn hold(stand: &Stand, number: usize, held: &mut JoinSet<Result<Response>>) -> Result<()> {
-    let own = stand.clone();
-    held.spawn(async move { own.send(number, &unanswered()).await });
-    arrived(stand, number..number + 1).await
+async fn hold(
+    fixture: &Fixture,
+    number: usize,
+    held: &mut JoinSet<Result<Response>>,
+) -> Result<()> {
+    let own = fixture.clone();
+    held.spawn(async move { own.send(number, &hanging_request()).await });
+    wait_for_arrival(fixture, number..number + 1).await
 }
 
 /// Requests of any length to a cluster of all hosts, with `extra` merged into it.
-fn patient(place: &Place, extra: Value) -> Resources {
-    let cluster = cluster(place, "a", &place.hosts, extra);
-    one_route(place, json!({ "timeout": "0s" }), cluster)
+fn http_without_timeout(scope: &CaseScope, extra: Value) -> Resources {
+    let cluster = cluster(scope, "a", &scope.hosts, extra);
+    one_route(scope, json!({ "timeout": "0s" }), cluster)
 }
 
 /// Whatever bytes to such a cluster; `proxy` is merged into the filter.
-fn passing(place: &Place, mut proxy: Value, extra: Value) -> Resources {
-    proxy["cluster"] = json!(place.cluster("a"));
+fn tcp_passthrough(scope: &CaseScope, mut proxy: Value, extra: Value) -> Resources {
+    proxy["cluster"] = json!(scope.cluster("a"));
     Resources {
-        listeners: vec![tcp(place, proxy)],
-        clusters: vec![cluster(place, "a", &place.hosts, extra)],
+        listeners: vec![tcp(scope, proxy)],
+        clusters: vec![cluster(scope, "a", &scope.hosts, extra)],
         ..Resources::default()
     }
 }
@@ -119,29 +129,29 @@ fn seconds(duration: Duration) -> String {
     format!("{:.3}s", duration.as_secs_f64())
 }
 
-async fn connections_made(stand: &Stand, expected: u64) -> Result<Value> {
-    let counters = stand.counters("a", &["upstream_cx_total"]).await?;
+async fn connections_made(fixture: &Fixture, expected: u64) -> Result<Value> {
+    let counters = fixture.counters("a", &["upstream_cx_total"]).await?;
     ensure!(counters["upstream_cx_total"] == expected, "{counters}");
     Ok(counters)
 }
 
 /// The body is sent only when the proxy has asked for it.
-fn expectation(name: &str, target: &'static str) -> Case {
-    let configuration = |place: &Place| {
-        let mut route = to(place, "a", json!({}));
+fn expect_continue(name: &str, target: &'static str) -> Case {
+    let configuration = |scope: &CaseScope| {
+        let mut route = route_to(scope, "a", json!({}));
         route["match"] = json!({ "path": "/" });
         Resources {
-            listeners: vec![http(place, any_host(json!([route])), vec![], json!({}))],
-            clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+            listeners: vec![http(scope, any_host(json!([route])), vec![], json!({}))],
+            clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
             ..Resources::default()
         }
     };
-    Case::new(GROUP, name, 1, configuration, move |stand| async move {
+    Case::new(GROUP, name, 1, configuration, move |fixture| async move {
         let head = format!(
             "POST {target} HTTP/1.1\r\nhost: oracle.test\r\nx-key: {}\r\nexpect: 100-continue\r\ncontent-length: 4\r\n\r\n",
-            stand.key(0)
+            fixture.key(0)
         );
-        let mut stream = TcpStream::connect(stand.place.listener).await?;
+        let mut stream = TcpStream::connect(fixture.scope.listener).await?;
         stream.write_all(head.as_bytes()).await?;
         let first = client::read_head(&mut stream, &mut Vec::new()).await?;
         let first = first.context("no word")?.line;
@@ -151,7 +161,7 @@ fn expectation(name: &str, target: &'static str) -> Case {
         ensure!(first == "HTTP/1.1 100 Continue", "{first}");
         stream.write_all(b"body").await?;
         let response = client::receive(&mut stream, false).await?;
-        let (upstream, log) = (stand.seen(0), stand.log(0).await?);
+        let (upstream, log) = (fixture.upstream_requests(0), fixture.log(0).await?);
         ensure!(upstream[0]["request"]["body"] == "body", "{upstream}");
         Ok(json!({ "response": response.json(), "upstream": upstream, "log": log }).into())
     })
@@ -160,50 +170,50 @@ fn expectation(name: &str, target: &'static str) -> Case {
 /// A client that gives up all its watches is no attacker: its connection goes on.
 fn cancelled(count: usize) -> Case {
     let name = format!("{count} old streams cancelled at once");
-    let configuration = |place: &Place| patient(place, at_most_streams(100));
-    Case::new(GROUP, name, 1, configuration, move |stand| async move {
-        let connection = Connection::open(stand.place.listener).await?;
+    let configuration = |scope: &CaseScope| http_without_timeout(scope, at_most_streams(100));
+    Case::new(GROUP, name, 1, configuration, move |fixture| async move {
+        let connection = Connection::open(fixture.scope.listener).await?;
         let mut held = JoinSet::new();
         for number in 0..count {
-            let request = unanswered().header("x-key", &stand.key(number));
+            let request = hanging_request().header("x-key", &fixture.key(number));
             let connection = connection.clone();
             held.spawn(async move { connection.send(&request).await });
         }
-        arrived(&stand, 0..count).await?;
-        sleep(OLD).await;
+        wait_for_arrival(&fixture, 0..count).await?;
+        sleep(OLD_STREAM_AGE).await;
         ensure!(held.try_join_next().is_none(), "one has ended by itself");
         held.shutdown().await;
         until("all of them have ended", || async {
-            let active = stand.http_counters(&["downstream_rq_active"]).await?;
+            let active = fixture.http_counters(&["downstream_rq_active"]).await?;
             Ok((active["downstream_rq_active"] == 0).then_some(()))
         })
         .await?;
-        let next = Request::get("/").header("x-key", &stand.key(count));
+        let next = Request::get("/").header("x-key", &fixture.key(count));
         let next = connection.send(&next).await?;
         ensure!(next.status == 200, "{next:?}");
-        Ok(json!({ "next": next.json(), "code": stand.log(0).await?["code"] }).into())
+        Ok(json!({ "next": next.json(), "code": fixture.log(0).await?["code"] }).into())
     })
 }
 
 fn cancelled_in_the_log() -> Case {
     let name = "a cancelled stream in the log";
-    let configuration = |place: &Place| patient(place, json!({}));
-    Case::new(GROUP, name, 1, configuration, |stand| async move {
-        let connection = Connection::open(stand.place.listener).await?;
-        let request = unanswered().header("x-key", &stand.key(0));
+    let configuration = |scope: &CaseScope| http_without_timeout(scope, json!({}));
+    Case::new(GROUP, name, 1, configuration, |fixture| async move {
+        let connection = Connection::open(fixture.scope.listener).await?;
+        let request = hanging_request().header("x-key", &fixture.key(0));
         tokio::select! {
-            answer = connection.send(&request) => bail!("it has ended by itself: {answer:?}"),
-            there = arrived(&stand, 0..1) => there?,
+            result = connection.send(&request) => bail!("it has ended by itself: {result:?}"),
+            arrival = wait_for_arrival(&fixture, 0..1) => arrival?,
         }
-        Ok(json!(stand.lines(1).await?).into())
+        Ok(json!(fixture.log_lines(1).await?).into())
     })
 }
 
 /// A secret with a new certificate of the run's authority, and that certificate as the servers note it.
 fn client_secret(name: &str) -> Result<(Value, String)> {
     let key = rcgen::KeyPair::generate()?;
-    let wanted = rcgen::CertificateParams::new(vec!["client.oracle.test".to_owned()])?;
-    let certificate = wanted.signed_by(&key, &tls::identity().issuer)?;
+    let params = rcgen::CertificateParams::new(vec!["client.oracle.test".to_owned()])?;
+    let certificate = params.signed_by(&key, &tls::identity().issuer)?;
     let secret = json!({ "name": name, "tls_certificate": {
         "certificate_chain": { "inline_string": certificate.pem() },
         "private_key": { "inline_string": key.serialize_pem() },
@@ -212,31 +222,32 @@ fn client_secret(name: &str) -> Result<(Value, String)> {
 }
 
 /// A pool that is never idle shows a new certificate on its new connections, and leaves the old ones alone.
-fn renewed() -> Case {
-    let configuration = |place: &Place| {
+fn certificate_rotation() -> Case {
+    let configuration = |scope: &CaseScope| {
         let source = json!({ "ads": {}, "resource_api_version": "V3" });
         let context = typed(
             "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext",
             json!({ "sni": "a.oracle.test", "common_tls_context": {
-                "tls_certificate_sds_secret_configs": [{ "name": place.name, "sds_config": source }],
-                "validation_context": { "trusted_ca": { "inline_string": tls::identity().authority_pem } },
+                "tls_certificate_sds_secret_configs": [{ "name": scope.name, "sds_config": source }],
+                "validation_context": { "trusted_ca": { "inline_string": tls::identity().ca_pem } },
             } }),
         );
         let socket = json!({ "name": "envoy.transport_sockets.tls", "typed_config": context });
-        let first = client_secret(&place.name).map(|(secret, _)| secret);
+        let first = client_secret(&scope.name).map(|(secret, _)| secret);
         Resources {
             secrets: first.into_iter().collect(),
-            ..patient(place, json!({ "transport_socket": socket }))
+            ..http_without_timeout(scope, json!({ "transport_socket": socket }))
         }
     };
     let name = "a busy pool takes a new certificate";
-    Case::new(GROUP, name, 1, configuration, |stand| async move {
-        let shown = |number| stand.seen(number)[0]["request"]["tls"]["client"].clone();
+    Case::new(GROUP, name, 1, configuration, |fixture| async move {
+        let presented =
+            |number| fixture.upstream_requests(number)[0]["request"]["tls"]["client"].clone();
         let mut held = JoinSet::new();
-        hold(&stand, 0, &mut held).await?;
-        ensure!(shown(0).is_string(), "no certificate at first");
-        let (secret, certificate) = client_secret(&stand.place.name)?;
-        stand.proxy.change(&Resources {
+        hold(&fixture, 0, &mut held).await?;
+        ensure!(presented(0).is_string(), "no certificate at first");
+        let (secret, certificate) = client_secret(&fixture.scope.name)?;
+        fixture.proxy.change(&Resources {
             secrets: vec![secret],
             ..Resources::default()
         })?;
@@ -245,21 +256,21 @@ fn renewed() -> Case {
             Request::get("/").plan("*=200+connection:close"),
         );
         for number in 1.. {
-            let response = stand.send(number, &last).await?;
+            let response = fixture.send(number, &last).await?;
             ensure!(response.status == 200, "{response:?}");
-            if shown(number) == certificate {
+            if presented(number) == certificate {
                 break;
             }
-            ensure!(begin.elapsed() < PATIENCE, "the old one is still shown");
-            sleep(LOOK_PAUSE).await;
+            ensure!(begin.elapsed() < WAIT_TIMEOUT, "the old one is still shown");
+            sleep(POLL_INTERVAL).await;
         }
         Ok(json!({ "the first request goes on": held.try_join_next().is_none() }).into())
     })
 }
 
 /// The server is told each client's address, also where the proxy has an idle connection of another client.
-fn announced(protocol: &'static str, version: u8) -> Case {
-    let configuration = move |place: &Place| {
+fn proxy_protocol(protocol: &'static str, version: u8) -> Case {
+    let configuration = move |scope: &CaseScope| {
         let raw = "envoy.extensions.transport_sockets.raw_buffer.v3.RawBuffer";
         let inner = json!({ "name": "envoy.transport_sockets.raw_buffer", "typed_config": typed(raw, json!({})) });
         let wrapper = typed(
@@ -269,23 +280,23 @@ fn announced(protocol: &'static str, version: u8) -> Case {
         let name = "envoy.transport_sockets.upstream_proxy_protocol";
         let extra = json!({ "transport_socket": { "name": name, "typed_config": wrapper } });
         match protocol {
-            "TCP" => passing(place, json!({}), extra),
-            _ => patient(place, extra),
+            "TCP" => tcp_passthrough(scope, json!({}), extra),
+            _ => http_without_timeout(scope, extra),
         }
     };
     let name = format!("{protocol} announced by the PROXY protocol {version}");
-    Case::new(GROUP, name, 1, configuration, move |stand| async move {
+    Case::new(GROUP, name, 1, configuration, move |fixture| async move {
         let mut list = Vec::new();
         for number in 0..2 {
-            let stream = TcpStream::connect(stand.place.listener).await?;
+            let stream = TcpStream::connect(fixture.scope.listener).await?;
             let client = stream.local_addr()?.to_string();
-            let request = Request::get("/").header("x-key", &stand.key(number));
+            let request = Request::get("/").header("x-key", &fixture.key(number));
             let response = send_http1(stream, &request).await?;
-            let mut seen = stand.seen(number);
+            let mut seen = fixture.upstream_requests(number);
             ensure!(seen[0].is_object(), "{response:?}");
-            let told = seen[0]["request"]["announced"].take();
+            let received = seen[0]["request"]["announced"].take();
             let expected = json!({ "version": version, "from": client, "to": "LISTENER" });
-            ensure!(told == expected, "{told} for {expected}");
+            ensure!(received == expected, "{received} for {expected}");
             list.push(json!({ "response": response.json(), "upstream": seen }));
         }
         Ok(Value::from(list).into())
@@ -293,8 +304,8 @@ fn announced(protocol: &'static str, version: u8) -> Case {
 }
 
 /// A server for each proxy, so that the kernel's table tells their connections apart.
-fn own_host(place: &Place) -> SocketAddr {
-    place.hosts[usize::from(place.side != "envoy")]
+fn own_host(scope: &CaseScope) -> SocketAddr {
+    scope.hosts[usize::from(scope.side != "envoy")]
 }
 
 /// Minutes until the kernel probes the connection to a server, 0 for never; nothing while it is not idle.
@@ -321,21 +332,21 @@ fn minutes_to_probe(server: SocketAddr) -> Result<Option<u64>> {
     Ok(None)
 }
 
-fn probed(name: &str, asked: bool) -> Case {
-    let configuration = move |place: &Place| {
+fn tcp_keepalive(name: &str, enabled: bool) -> Case {
+    let configuration = move |scope: &CaseScope| {
         let keepalive = json!({ "keepalive_time": 60 * KEEPALIVE_MINUTES, "keepalive_interval": 30, "keepalive_probes": 3 });
-        let extra = match asked {
+        let extra = match enabled {
             true => json!({ "upstream_connection_options": { "tcp_keepalive": keepalive } }),
             false => json!({}),
         };
-        let cluster = cluster(place, "a", &[own_host(place)], extra);
-        one_route(place, json!({}), cluster)
+        let cluster = cluster(scope, "a", &[own_host(scope)], extra);
+        one_route(scope, json!({}), cluster)
     };
-    Case::new(GROUP, name, 2, configuration, move |stand| async move {
-        let status = stand.send(0, &Request::get("/")).await?.status;
-        let look = || std::future::ready(minutes_to_probe(own_host(&stand.place)));
-        let minutes = until("the connection is idle", look).await?;
-        let expected = if asked { KEEPALIVE_MINUTES } else { 0 };
+    Case::new(GROUP, name, 2, configuration, move |fixture| async move {
+        let status = fixture.send(0, &Request::get("/")).await?.status;
+        let check = || std::future::ready(minutes_to_probe(own_host(&fixture.scope)));
+        let minutes = until("the connection is idle", check).await?;
+        let expected = if enabled { KEEPALIVE_MINUTES } else { 0 };
         ensure!(minutes == expected, "a probe in {minutes} minutes");
         Ok(json!({ "status": status, "minutes": minutes }).into())
     })
@@ -344,76 +355,77 @@ fn probed(name: &str, asked: bool) -> Case {
 /// Streams beyond the limit of a connection get another.
 fn streams(limit: u32, connections: u64) -> Case {
     let name = format!("six streams, at most {limit} on each");
-    let configuration = move |place: &Place| patient(place, at_most_streams(limit));
-    Case::new(GROUP, name, 1, configuration, move |stand| async move {
+    let configuration =
+        move |scope: &CaseScope| http_without_timeout(scope, at_most_streams(limit));
+    Case::new(GROUP, name, 1, configuration, move |fixture| async move {
         let mut held = JoinSet::new();
         for number in 0..6 {
-            hold(&stand, number, &mut held).await?;
+            hold(&fixture, number, &mut held).await?;
         }
-        Ok(connections_made(&stand, connections).await?.into())
+        Ok(connections_made(&fixture, connections).await?.into())
     })
 }
 
 /// Two requests, between which more than the brief duration passes.
-fn aged(name: &str, longest: Duration, connections: u64) -> Case {
-    let configuration = move |place: &Place| {
+fn max_duration(name: &str, longest: Duration, connections: u64) -> Case {
+    let configuration = move |scope: &CaseScope| {
         let options = json!({
             "common_http_protocol_options": { "max_connection_duration": seconds(longest) },
             "explicit_http_config": { "http_protocol_options": {} },
         });
-        patient(place, protocol_options(options))
+        http_without_timeout(scope, protocol_options(options))
     };
-    Case::new(GROUP, name, 1, configuration, move |stand| async move {
-        let first = stand.send(0, &Request::get("/")).await?;
-        sleep(3 * BRIEF).await;
-        let second = stand.send(1, &Request::get("/")).await?;
-        let counters = connections_made(&stand, connections).await?;
+    Case::new(GROUP, name, 1, configuration, move |fixture| async move {
+        let first = fixture.send(0, &Request::get("/")).await?;
+        sleep(3 * SHORT_DURATION).await;
+        let second = fixture.send(1, &Request::get("/")).await?;
+        let counters = connections_made(&fixture, connections).await?;
         Ok(json!({ "responses": [first.json(), second.json()], "counters": counters }).into())
     })
 }
 
 /// The proxy ends a connection that neither end would.
-fn aged_stream() -> Case {
-    let configuration = |place: &Place| {
-        let proxy = json!({ "max_downstream_connection_duration": seconds(BRIEF) });
-        passing(place, proxy, json!({}))
+fn tcp_max_duration() -> Case {
+    let configuration = |scope: &CaseScope| {
+        let proxy = json!({ "max_downstream_connection_duration": seconds(SHORT_DURATION) });
+        tcp_passthrough(scope, proxy, json!({}))
     };
     let name = "TCP that is too old";
-    Case::new(GROUP, name, 1, configuration, |stand| async move {
-        let response = stand.send(0, &unanswered()).await?;
-        ensure!(response.took > BRIEF / 2, "{response:?}");
+    Case::new(GROUP, name, 1, configuration, |fixture| async move {
+        let response = fixture.send(0, &hanging_request()).await?;
+        ensure!(response.duration > SHORT_DURATION / 2, "{response:?}");
         Ok(response.json().into())
     })
 }
 
 /// As a sidecar with an `egressProxy` is told: a known name goes to its server, all else to that proxy, as it came.
 fn egress() -> Case {
-    let configuration = |place: &Place| {
+    let configuration = |scope: &CaseScope| {
         let chain = |name: &str| {
-            tcp(place, json!({ "cluster": place.cluster(name) }))["filter_chains"][0].take()
+            tcp(scope, json!({ "cluster": scope.cluster(name) }))["filter_chains"][0].take()
         };
         let mut known = chain("known");
         known["filter_chain_match"] = json!({ "server_names": ["a.oracle.test"] });
-        let mut listener = inspecting(place, json!([known]));
+        let mut listener = tls_inspector_listener(scope, json!([known]));
         listener["default_filter_chain"] = chain("egress");
         Resources {
             listeners: vec![listener],
             clusters: vec![
-                cluster(place, "known", &place.hosts[..1], json!({})),
-                cluster(place, "egress", &place.hosts[1..], json!({})),
+                cluster(scope, "known", &scope.hosts[..1], json!({})),
+                cluster(scope, "egress", &scope.hosts[1..], json!({})),
             ],
             ..Resources::default()
         }
     };
     let name = "HTTPS and TCP to an egress proxy";
-    Case::new(GROUP, name, 2, configuration, |stand| async move {
+    Case::new(GROUP, name, 2, configuration, |fixture| async move {
         for (number, name) in ["a.oracle.test", "b.oracle.test"].into_iter().enumerate() {
-            let stream = tls::connect(stand.place.listener, name, &["http/1.1"]).await?;
-            let request = Request::get("/").header("x-key", &stand.key(number));
+            let stream = tls::connect(fixture.scope.listener, name, &["http/1.1"]).await?;
+            let request = Request::get("/").header("x-key", &fixture.key(number));
             send_http1(stream, &request).await?;
         }
-        stand.send(2, &Request::get("/")).await?;
-        let seen = [0, 1, 2].map(|number| stand.seen(number));
+        fixture.send(2, &Request::get("/")).await?;
+        let seen = [0, 1, 2].map(|number| fixture.upstream_requests(number));
         let hosts: Value = seen.iter().map(|it| it[0]["host"].clone()).collect();
         ensure!(hosts == json!([0, 1, 1]), "{hosts}");
         Ok(json!(seen).into())

@@ -10,13 +10,13 @@ use tokio::net::UdpSocket;
 use super::connections::until;
 use crate::case::Case;
 use crate::client::{self, Request};
-use crate::place::{self, Place};
-use crate::shape::{assigned, one_route};
+use crate::config::{cluster_with_localities, one_route};
+use crate::loopback::{self, CaseScope};
 
 /// Of a message before its question (RFC 1035, 4.1.1).
 const HEADER_BYTES: usize = 12;
 const TYPE_A: [u8; 2] = [0, 1];
-const NO_SUCH_NAME: u8 = 3;
+const NXDOMAIN: u8 = 3;
 
 pub fn cases() -> Vec<Case> {
     vec![deleted()]
@@ -35,48 +35,52 @@ async fn serve(socket: &UdpSocket, address: IpAddr, deleted: &AtomicBool) -> Res
         let kind = HEADER_BYTES + name.take_while(|byte| **byte != 0).count() + 1;
         let gone = deleted.load(Ordering::Relaxed);
         let found = !gone && query[kind..].starts_with(&TYPE_A);
-        let code = if gone { NO_SUCH_NAME } else { 0 };
-        let mut answer = query[..kind + 4].to_vec();
+        let code = if gone { NXDOMAIN } else { 0 };
+        let mut response = query[..kind + 4].to_vec();
         let header = [0x85, 0x80 | code, 0, 1, 0, found.into(), 0, 0, 0, 0];
-        answer[2..HEADER_BYTES].copy_from_slice(&header);
+        response[2..HEADER_BYTES].copy_from_slice(&header);
         if found {
             // The question's name, type and class; for a second; four bytes.
-            answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 1, 0, 4]);
-            answer.extend(address.octets());
+            response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 1, 0, 4]);
+            response.extend(address.octets());
         }
-        socket.send_to(&answer, client).await?;
+        socket.send_to(&response, client).await?;
     }
 }
 
 fn deleted() -> Case {
-    let configuration = |place: &Place| {
-        let name = json!({ "address": "api.oracle.test", "port_value": place.hosts[0].port() });
+    let configuration = |scope: &CaseScope| {
+        let name = json!({ "address": "api.oracle.test", "port_value": scope.hosts[0].port() });
         let hosts = json!([{ "lb_endpoints": [{ "endpoint": { "address": { "socket_address": name } } }] }]);
         let named = json!({ "type": "STRICT_DNS", "dns_lookup_family": "V4_ONLY", "dns_refresh_rate": "1s" });
-        one_route(place, json!({}), assigned(place, "a", hosts, named))
+        one_route(
+            scope,
+            json!({}),
+            cluster_with_localities(scope, "a", hosts, named),
+        )
     };
     Case::new(
         "names",
         "a name that is deleted",
         1,
         configuration,
-        |stand| async move {
-            let socket = UdpSocket::bind(place::name_server(stand.place.side)).await?;
-            let (deleted, listener) = (AtomicBool::new(false), stand.place.listener);
-            let answered = |status: u16| {
+        |fixture| async move {
+            let socket = UdpSocket::bind(loopback::name_server(fixture.scope.side)).await?;
+            let (deleted, listener) = (AtomicBool::new(false), fixture.scope.listener);
+            let wait_for_status = |status: u16| {
                 until("the proxy follows the name", move || async move {
-                    let answer = client::send(listener, &Request::get("/")).await?;
-                    Ok((answer.status == status).then_some(answer.body))
+                    let response = client::send(listener, &Request::get("/")).await?;
+                    Ok((response.status == status).then_some(response.body))
                 })
             };
-            let following = async {
-                answered(200).await?;
+            let scenario = async {
+                wait_for_status(200).await?;
                 deleted.store(true, Ordering::Relaxed);
-                answered(503).await
+                wait_for_status(503).await
             };
             tokio::select! {
-                ended = serve(&socket, stand.place.hosts[0].ip(), &deleted) => bail!("the name server: {ended:?}"),
-                words = following => Ok(json!({ "words": words? }).into()),
+                ended = serve(&socket, fixture.scope.hosts[0].ip(), &deleted) => bail!("the name server: {ended:?}"),
+                body = scenario => Ok(json!({ "words": body? }).into()),
             }
         },
     )

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::case::{Case, Observation};
 use crate::client::Request;
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, filter, http, merged, typed};
+use crate::config::{Resources, any_host, cluster, filter, http, merged, typed};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "fault";
 const NAME: &str = "envoy.filters.http.fault";
@@ -18,34 +18,34 @@ fn percent(numerator: u32) -> Value {
 }
 
 /// As Istio does it: an empty filter for all, the fault at the route.
-fn at_route(fault: Value) -> impl Fn(&Place) -> Resources + Send + Sync + 'static {
-    move |place| {
-        let routes = json!([{ "match": { "prefix": "/" }, "route": { "cluster": place.cluster("a") },
+fn at_route(fault: Value) -> impl Fn(&CaseScope) -> Resources + Send + Sync + 'static {
+    move |scope| {
+        let routes = json!([{ "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") },
             "typed_per_filter_config": { NAME: typed(TYPE, fault.clone()) } }]);
         Resources {
             listeners: vec![http(
-                place,
+                scope,
                 any_host(routes),
                 vec![filter(NAME, TYPE, json!({}))],
                 json!({}),
             )],
-            clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+            clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
             ..Resources::default()
         }
     }
 }
 
 fn timed(name: &str, fault: Value, request: Request) -> Case {
-    Case::new(GROUP, name, 1, at_route(fault), move |stand| {
+    Case::new(GROUP, name, 1, at_route(fault), move |fixture| {
         let request = request.clone();
         async move {
-            let response = stand.send(0, &request).await?;
+            let response = fixture.send(0, &request).await?;
             Ok(Observation {
-                exact: json!({ "response": response.json(), "log": stand.log(0).await?,
-                    "upstream": stand.seen(0) }),
+                exact: json!({ "response": response.json(), "log": fixture.log(0).await?,
+                    "upstream": fixture.upstream_requests(0) }),
                 times: BTreeMap::from([(
                     "answered".to_owned(),
-                    stand.least_time(&request, response.took).await?,
+                    fixture.min_duration(&request, response.duration).await?,
                 )]),
                 ..Observation::default()
             })
@@ -54,17 +54,19 @@ fn timed(name: &str, fault: Value, request: Request) -> Case {
 }
 
 /// How many of many are aborted, and how many delayed, by the flags in the log.
-fn drawn(name: &str, fault: Value, shares: &[(&'static str, f64)]) -> Case {
-    Case::new(GROUP, name, 1, at_route(fault), |stand| async move {
+fn sampled(name: &str, fault: Value, shares: &[(&'static str, f64)]) -> Case {
+    Case::new(GROUP, name, 1, at_route(fault), |fixture| async move {
         const COUNT: usize = 800;
         /// Together, so that delays cost little time.
-        const TOGETHER: usize = 20;
+        const CONCURRENCY: usize = 20;
         let mut sample = BTreeMap::new();
-        for first in (0..COUNT).step_by(TOGETHER) {
-            stand.at_once(first, TOGETHER, &Request::get("/")).await?;
+        for first in (0..COUNT).step_by(CONCURRENCY) {
+            fixture
+                .send_concurrently(first, CONCURRENCY, &Request::get("/"))
+                .await?;
         }
         for number in 0..COUNT {
-            let log = stand.log(number).await?;
+            let log = fixture.log(number).await?;
             let text = |field: &str| log[field].as_str().unwrap_or("?").to_owned();
             let class = format!("{} {}", text("code"), text("flags"));
             *sample.entry(class).or_insert(0) += 1;
@@ -114,17 +116,17 @@ pub fn cases() -> Vec<Case> {
             ),
             plain().header("x-who", "else"),
         ),
-        drawn(
+        sampled(
             "abort of 30 percent",
             abort(503, 30),
             &[("200 -", 0.7), ("503 FI", 0.3)],
         ),
-        drawn(
+        sampled(
             "delay of 10 percent",
             delay("0.06s", 10),
             &[("200 -", 0.9), ("200 DI", 0.1)],
         ),
-        drawn(
+        sampled(
             "delay and abort, each of 30 percent",
             merged(delay("0.06s", 30), abort(503, 30)),
             &[

@@ -4,8 +4,8 @@ use serde_json::{Value, json};
 
 use crate::case::{Case, Observation};
 use crate::client::Request;
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, filter, http, http2, merged};
+use crate::config::{Resources, any_host, cluster, filter, http, http2, merged};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "global limit";
 const NAME: &str = "envoy.filters.http.ratelimit";
@@ -15,25 +15,25 @@ const TYPE: &str = "envoy.extensions.filters.http.ratelimit.v3.RateLimit";
 fn limited(
     settings: Value,
     limits: Value,
-    service: fn(&Place) -> std::net::SocketAddr,
-) -> impl Fn(&Place) -> Resources + Send + Sync + 'static {
-    move |place| {
+    service: fn(&CaseScope) -> std::net::SocketAddr,
+) -> impl Fn(&CaseScope) -> Resources + Send + Sync + 'static {
+    move |scope| {
         let base = json!({
             "domain": "oracle",
             "rate_limit_service": {
                 "transport_api_version": "V3",
-                "grpc_service": { "envoy_grpc": { "cluster_name": place.cluster("limits") }, "timeout": "1s" },
+                "grpc_service": { "envoy_grpc": { "cluster_name": scope.cluster("limits") }, "timeout": "1s" },
             },
             "timeout": "1s",
         });
         let route = json!({ "match": { "prefix": "/" },
-            "route": { "cluster": place.cluster("a"), "rate_limits": limits } });
+            "route": { "cluster": scope.cluster("a"), "rate_limits": limits } });
         let filters = vec![filter(NAME, TYPE, merged(base, settings.clone()))];
         Resources {
-            listeners: vec![http(place, any_host(json!([route])), filters, json!({}))],
+            listeners: vec![http(scope, any_host(json!([route])), filters, json!({}))],
             clusters: vec![
-                cluster(place, "a", &place.hosts[..1], json!({})),
-                cluster(place, "limits", &[service(place)], http2()),
+                cluster(scope, "a", &scope.hosts[..1], json!({})),
+                cluster(scope, "limits", &[service(scope)], http2()),
             ],
             ..Resources::default()
         }
@@ -41,7 +41,7 @@ fn limited(
 }
 
 /// The key, so that what was asked is found, and what the request says of the limit.
-fn usual() -> Value {
+fn default_actions() -> Value {
     json!([{ "actions": [header("x-key", "key"), header("x-limit", "limit")] }])
 }
 
@@ -53,7 +53,7 @@ fn case(
     name: &str,
     settings: Value,
     limits: Value,
-    service: fn(&Place) -> std::net::SocketAddr,
+    service: fn(&CaseScope) -> std::net::SocketAddr,
     requests: Vec<Request>,
 ) -> Case {
     Case::new(
@@ -61,16 +61,16 @@ fn case(
         name,
         2,
         limited(settings, limits, service),
-        move |stand| {
+        move |fixture| {
             let requests = requests.clone();
             async move {
                 let mut list = Vec::new();
                 for (number, request) in requests.iter().enumerate() {
-                    let response = stand.send(number, request).await?;
+                    let response = fixture.send(number, request).await?;
                     list.push(json!({
                         "response": response.json(),
-                        "asked and sent": stand.seen_as(number, false),
-                        "log": stand.log(number).await?,
+                        "asked and sent": fixture.upstream_requests_with(number, false),
+                        "log": fixture.log(number).await?,
                     }));
                 }
                 let names = [
@@ -80,7 +80,7 @@ fn case(
                     "ratelimit.failure_mode_allowed",
                 ];
                 Ok(Observation {
-                    exact: json!({ "exchanges": list, "counters": stand.counters("a", &names).await? }),
+                    exact: json!({ "exchanges": list, "counters": fixture.counters("a", &names).await? }),
                     ..Observation::default()
                 })
             }
@@ -89,24 +89,34 @@ fn case(
 }
 
 pub fn cases() -> Vec<Case> {
-    let of = |limit: &str| Request::get("/").header("x-limit", limit);
-    let there: fn(&Place) -> std::net::SocketAddr = |place| place.hosts[1];
-    let dead: fn(&Place) -> std::net::SocketAddr = |place| place.dead;
-    let three = vec![of("within"), of("over"), of("within")];
+    let with_limit = |limit: &str| Request::get("/").header("x-limit", limit);
+    let reachable: fn(&CaseScope) -> std::net::SocketAddr = |scope| scope.hosts[1];
+    let dead: fn(&CaseScope) -> std::net::SocketAddr = |scope| scope.unreachable;
+    let three = vec![
+        with_limit("within"),
+        with_limit("over"),
+        with_limit("within"),
+    ];
     vec![
-        case("within and over", json!({}), usual(), there, three.clone()),
+        case(
+            "within and over",
+            json!({}),
+            default_actions(),
+            reachable,
+            three.clone(),
+        ),
         case(
             "over, with the service's body",
             json!({}),
             json!([{ "actions": [header("x-key", "key"), header("x-limit", "limit"), header("x-body", "body")] }]),
-            there,
-            vec![of("over").header("x-body", "yes")],
+            reachable,
+            vec![with_limit("over").header("x-body", "yes")],
         ),
         case(
             "no such header",
             json!({}),
-            usual(),
-            there,
+            default_actions(),
+            reachable,
             vec![Request::get("/")],
         ),
         case(
@@ -119,44 +129,53 @@ pub fn cases() -> Vec<Case> {
                     "headers": [{ "name": ":method", "string_match": { "exact": "POST" } }] } }] },
                 { "actions": [{ "destination_cluster": {} }] },
             ]),
-            there,
-            vec![of("within"), of("over").method("POST").body("x")],
+            reachable,
+            vec![
+                with_limit("within"),
+                with_limit("over").method("POST").body("x"),
+            ],
         ),
         case(
             "another status",
             json!({ "rate_limited_status": { "code": "ServiceUnavailable" } }),
-            usual(),
-            there,
-            vec![of("over")],
+            default_actions(),
+            reachable,
+            vec![with_limit("over")],
         ),
         case(
             "a service that fails",
             json!({}),
-            usual(),
-            there,
-            vec![of("broken")],
+            default_actions(),
+            reachable,
+            vec![with_limit("broken")],
         ),
         case(
             "a service that fails, which denies",
             json!({ "failure_mode_deny": true }),
-            usual(),
-            there,
-            vec![of("broken")],
+            default_actions(),
+            reachable,
+            vec![with_limit("broken")],
         ),
-        case("no service", json!({}), usual(), dead, vec![of("over")]),
+        case(
+            "no service",
+            json!({}),
+            default_actions(),
+            dead,
+            vec![with_limit("over")],
+        ),
         case(
             "no service, which denies",
             json!({ "failure_mode_deny": true }),
-            usual(),
+            default_actions(),
             dead,
-            vec![of("within")],
+            vec![with_limit("within")],
         ),
         case(
             "without the header for it",
             json!({ "disable_x_envoy_ratelimited_header": true }),
-            usual(),
-            there,
-            vec![of("over")],
+            default_actions(),
+            reachable,
+            vec![with_limit("over")],
         ),
     ]
 }

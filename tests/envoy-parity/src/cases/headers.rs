@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::case::{Case, Observation, Stand};
+use crate::case::{Case, Fixture, Observation};
 use crate::client::Request;
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, filter, http, merged};
+use crate::config::{Resources, any_host, cluster, filter, http, merged};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "headers";
 
@@ -16,14 +16,14 @@ fn add(name: &str, value: &str, action: &str) -> Value {
 }
 
 /// One server; `route` and `host` are merged into the route and its virtual host.
-fn configured(place: &Place, route: &Value, host: &Value, configuration: &Value) -> Resources {
-    let base = json!({ "match": { "prefix": "/" }, "route": { "cluster": place.cluster("a") } });
+fn configured(scope: &CaseScope, route: &Value, host: &Value, configuration: &Value) -> Resources {
+    let base = json!({ "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") } });
     let mut hosts = any_host(json!([merged(base, route.clone())]));
     hosts[0] = merged(hosts[0].clone(), host.clone());
     let manager = json!({ "route_config": configuration });
     Resources {
-        listeners: vec![http(place, hosts, vec![], manager)],
-        clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+        listeners: vec![http(scope, hosts, vec![], manager)],
+        clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
         ..Resources::default()
     }
 }
@@ -39,7 +39,7 @@ fn case(
         GROUP,
         name,
         1,
-        move |place| configured(place, &route, &host, &configuration),
+        move |scope| configured(scope, &route, &host, &configuration),
         requests,
     )
 }
@@ -65,13 +65,13 @@ pub fn cases() -> Vec<Case> {
             both(),
         ));
         let change = json!({ "response_headers_to_add": [add("x-a", "added", action)] });
-        let answers = vec![plain().plan("*=200"), plain().plan("*=200+x-a:own")];
+        let plans = vec![plain().plan("*=200"), plain().plan("*=200+x-a:own")];
         cases.push(case(
             &format!("response {action}"),
             change,
             none(),
             none(),
-            answers,
+            plans,
         ));
     }
     cases.push(case(
@@ -133,17 +133,17 @@ fn weighted() -> Case {
         GROUP,
         "of a weighted destination",
         1,
-        |place| {
+        |scope| {
             let destination = |name: &str, weight: u32| {
-                json!({ "name": place.cluster("a"), "weight": weight,
+                json!({ "name": scope.cluster("a"), "weight": weight,
                     "request_headers_to_add": [add("x-to", name, "OVERWRITE_IF_EXISTS_OR_ADD")],
                     "response_headers_to_add": [add("x-from", name, "OVERWRITE_IF_EXISTS_OR_ADD")] })
             };
             let routes = json!([{ "match": { "prefix": "/" }, "route": { "weighted_clusters": {
                 "clusters": [destination("all", 100), destination("none", 0)] } } }]);
             Resources {
-                listeners: vec![http(place, any_host(routes), vec![], json!({}))],
-                clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+                listeners: vec![http(scope, any_host(routes), vec![], json!({}))],
+                clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
                 ..Resources::default()
             }
         },
@@ -189,18 +189,18 @@ fn cors() -> Vec<Case> {
             GROUP,
             name,
             1,
-            move |place| {
-                let of_route = crate::shape::typed("envoy.extensions.filters.http.cors.v3.CorsPolicy", policy.clone());
-                let routes = json!([{ "match": { "prefix": "/" }, "route": { "cluster": place.cluster("a") },
-                    "typed_per_filter_config": { "envoy.filters.http.cors": of_route } }]);
+            move |scope| {
+                let per_route = crate::config::typed("envoy.extensions.filters.http.cors.v3.CorsPolicy", policy.clone());
+                let routes = json!([{ "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") },
+                    "typed_per_filter_config": { "envoy.filters.http.cors": per_route } }]);
                 let filters = vec![filter(
                     "envoy.filters.http.cors",
                     "envoy.extensions.filters.http.cors.v3.Cors",
                     json!({}),
                 )];
                 Resources {
-                    listeners: vec![http(place, any_host(routes), filters, json!({}))],
-                    clusters: vec![cluster(place, "a", &place.hosts, json!({}))], ..Resources::default() }
+                    listeners: vec![http(scope, any_host(routes), filters, json!({}))],
+                    clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))], ..Resources::default() }
             },
             requests(),
         )
@@ -211,31 +211,31 @@ fn cors() -> Vec<Case> {
 /// Copies go to the second host, and nobody waits for their answers.
 fn mirrors() -> Vec<Case> {
     let mirrored = |percent: u32| {
-        move |place: &Place| {
+        move |scope: &CaseScope| {
             let routes = json!([{ "match": { "prefix": "/" }, "route": {
-                "cluster": place.cluster("a"),
-                "request_mirror_policies": [{ "cluster": place.cluster("b"), "runtime_fraction": {
+                "cluster": scope.cluster("a"),
+                "request_mirror_policies": [{ "cluster": scope.cluster("b"), "runtime_fraction": {
                     "default_value": { "numerator": percent, "denominator": "HUNDRED" } } }] } }]);
             Resources {
-                listeners: vec![http(place, any_host(routes), vec![], json!({}))],
+                listeners: vec![http(scope, any_host(routes), vec![], json!({}))],
                 clusters: vec![
-                    cluster(place, "a", &place.hosts[..1], json!({})),
-                    cluster(place, "b", &place.hosts[1..], json!({})),
+                    cluster(scope, "a", &scope.hosts[..1], json!({})),
+                    cluster(scope, "b", &scope.hosts[1..], json!({})),
                 ],
                 ..Resources::default()
             }
         }
     };
-    let all = Case::new(GROUP, "mirrored", 2, mirrored(100), |stand| async move {
+    let all = Case::new(GROUP, "mirrored", 2, mirrored(100), |fixture| async move {
         let request = Request::get("/m?x=1")
             .method("POST")
             .body("copied")
             .plan("1=500+after:300");
-        let response = stand.send(0, &request).await?;
-        let copies = wait_for(&stand, 0, 2).await;
+        let response = fixture.send(0, &request).await?;
+        let copies = wait_for(&fixture, 0, 2).await;
         Ok(Observation {
             exact: json!({ "response": response.json(), "attempts": copies,
-                "waited": response.took.as_millis() >= 300 }),
+                "waited": response.duration.as_millis() >= 300 }),
             ..Observation::default()
         })
     });
@@ -244,12 +244,12 @@ fn mirrors() -> Vec<Case> {
         "mirrored by percentage",
         2,
         mirrored(30),
-        |stand| async move {
+        |fixture| async move {
             const COUNT: usize = 400;
-            stand.sample(COUNT, &Request::get("/")).await?;
+            fixture.sample(COUNT, &Request::get("/")).await?;
             tokio::time::sleep(std::time::Duration::from_millis(200)).await;
             let copies = (0..COUNT)
-                .flat_map(|number| stand.attempts(number))
+                .flat_map(|number| fixture.attempts(number))
                 .filter(|attempt| attempt.host == 1)
                 .count();
             let sample = BTreeMap::from([
@@ -267,15 +267,15 @@ fn mirrors() -> Vec<Case> {
 }
 
 /// What both servers saw, sorted by host, once as many came as are waited for.
-async fn wait_for(stand: &Stand, number: usize, wanted: usize) -> Value {
+async fn wait_for(fixture: &Fixture, number: usize, count: usize) -> Value {
     for _ in 0..100 {
-        if stand.attempts(number).len() >= wanted {
+        if fixture.attempts(number).len() >= count {
             break;
         }
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    let mut list: Vec<Value> = stand
-        .seen_as(number, false)
+    let mut list: Vec<Value> = fixture
+        .upstream_requests_with(number, false)
         .as_array()
         .cloned()
         .unwrap_or_default();

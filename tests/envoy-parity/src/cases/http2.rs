@@ -2,10 +2,10 @@
 
 use serde_json::{Value, json};
 
-use crate::case::{Case, Observation, Stand};
+use crate::case::{Case, Fixture, Observation};
 use crate::client::http2::Connection;
 use crate::client::{Request, Response};
-use crate::shape::{cluster, http2, merged, one_route};
+use crate::config::{cluster, http2, merged, one_route};
 
 const GROUP: &str = "http2";
 
@@ -35,24 +35,24 @@ impl Sides {
 }
 
 async fn send(
-    stand: &Stand,
+    fixture: &Fixture,
     connection: Option<&Connection>,
     number: usize,
     request: &Request,
 ) -> anyhow::Result<Response> {
     match connection {
         Some(connection) => {
-            let request = request.clone().header("x-key", &stand.key(number));
+            let request = request.clone().header("x-key", &fixture.key(number));
             connection.send(&request).await
         }
-        None => stand.send(number, request).await,
+        None => fixture.send(number, request).await,
     }
 }
 
-async fn connection(stand: &Stand, sides: Sides) -> anyhow::Result<Option<Connection>> {
+async fn connection(fixture: &Fixture, sides: Sides) -> anyhow::Result<Option<Connection>> {
     Ok(match sides {
         Sides::Upstream => None,
-        Sides::Downstream | Sides::Both => Some(Connection::open(stand.place.listener).await?),
+        Sides::Downstream | Sides::Both => Some(Connection::open(fixture.scope.listener).await?),
     })
 }
 
@@ -61,30 +61,30 @@ fn case(sides: Sides, name: &str, action: Value, extra: Value, requests: Vec<Req
         GROUP,
         format!("{}: {name}", sides.name()),
         2,
-        move |place| {
+        move |scope| {
             one_route(
-                place,
+                scope,
                 action.clone(),
                 cluster(
-                    place,
+                    scope,
                     "a",
                     // One, so that who is tried first is no draw.
-                    &place.hosts[..1],
+                    &scope.hosts[..1],
                     merged(sides.cluster(), extra.clone()),
                 ),
             )
         },
-        move |stand| {
+        move |fixture| {
             let requests = requests.clone();
             async move {
-                let connection = connection(&stand, sides).await?;
+                let connection = connection(&fixture, sides).await?;
                 let mut list = Vec::new();
                 for (number, request) in requests.iter().enumerate() {
-                    let response = send(&stand, connection.as_ref(), number, request).await?;
+                    let response = send(&fixture, connection.as_ref(), number, request).await?;
                     list.push(json!({
                         "response": response.json(),
-                        "upstream": stand.seen(number),
-                        "log": stand.log(number).await?,
+                        "upstream": fixture.upstream_requests(number),
+                        "log": fixture.log(number).await?,
                     }));
                 }
                 Ok(Observation {
@@ -97,7 +97,7 @@ fn case(sides: Sides, name: &str, action: Value, extra: Value, requests: Vec<Req
 }
 
 /// Several at once: of one connection, and within the cluster's limit.
-fn at_once(sides: Sides, limit: u32) -> Case {
+fn concurrent(sides: Sides, limit: u32) -> Case {
     let name = match limit {
         0 => format!("{}: twenty at once", sides.name()),
         _ => format!("{}: six at once, at most {limit}", sides.name()),
@@ -107,25 +107,25 @@ fn at_once(sides: Sides, limit: u32) -> Case {
         GROUP,
         name,
         1,
-        move |place| {
+        move |scope| {
             let breakers = match limit {
                 0 => json!({}),
                 _ => json!({ "circuit_breakers": { "thresholds": [{ "max_requests": limit }] } }),
             };
             one_route(
-                place,
+                scope,
                 json!({}),
-                cluster(place, "a", &place.hosts, merged(sides.cluster(), breakers)),
+                cluster(scope, "a", &scope.hosts, merged(sides.cluster(), breakers)),
             )
         },
-        move |stand| async move {
-            let connection = connection(&stand, sides).await?;
+        move |fixture| async move {
+            let connection = connection(&fixture, sides).await?;
             // The connection behind is there before they come.
-            send(&stand, connection.as_ref(), 0, &Request::get("/")).await?;
+            send(&fixture, connection.as_ref(), 0, &Request::get("/")).await?;
             let slow = Request::get("/").plan("*=200+after:800");
-            let all = (1..=count).map(|number| send(&stand, connection.as_ref(), number, &slow));
+            let all = (1..=count).map(|number| send(&fixture, connection.as_ref(), number, &slow));
             let responses = futures_util::future::try_join_all(all).await?;
-            let mut answers: Vec<String> = responses
+            let mut results: Vec<String> = responses
                 .iter()
                 .map(|response| {
                     format!(
@@ -135,14 +135,14 @@ fn at_once(sides: Sides, limit: u32) -> Case {
                     )
                 })
                 .collect();
-            answers.sort();
+            results.sort();
             let names = [
                 "upstream_rq_pending_overflow",
                 "upstream_cx_total",
                 "upstream_cx_http2_total",
             ];
             Ok(Observation {
-                exact: json!({ "answers": answers, "counters": stand.counters("a", &names).await? }),
+                exact: json!({ "answers": results, "counters": fixture.counters("a", &names).await? }),
                 ..Observation::default()
             })
         },
@@ -167,7 +167,9 @@ pub fn cases() -> Vec<Case> {
                     get("/").plan("*=304"),
                     get("/").plan("*=500+x-own:1"),
                     get("/").header("x-forwarded-for", "192.0.2.7"),
-                    get("/").header("cookie", "a=1").also("cookie", "b=2"),
+                    get("/")
+                        .header("cookie", "a=1")
+                        .append_header("cookie", "b=2"),
                 ],
             ),
             case(
@@ -195,7 +197,7 @@ pub fn cases() -> Vec<Case> {
                 json!({}),
                 vec![get("/old")],
             ),
-            at_once(sides, 0),
+            concurrent(sides, 0),
         ]);
     }
     for sides in [Sides::Upstream, Sides::Both] {
@@ -207,7 +209,7 @@ pub fn cases() -> Vec<Case> {
                 json!({}),
                 vec![get("/").plan("*=reset"), get("/")],
             ),
-            at_once(sides, 3),
+            concurrent(sides, 3),
         ]);
     }
     all.push(case(

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use crate::case::Case;
 use crate::client::Request;
-use crate::issuer::{ALGORITHMS, by_secret, encoded, issuers};
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, filter, http, merged, policy, to};
+use crate::config::{Resources, any_host, cluster, filter, http, merged, policy, route_to};
+use crate::issuer::{ALGORITHMS, encoded, hs256_token, issuers};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "tokens";
 const NAME: &str = "envoy.filters.http.jwt_authn";
@@ -28,7 +28,7 @@ fn provider(name: &str, settings: Value) -> Value {
     )
 }
 
-fn asking(providers: Value, requires: Value) -> Value {
+fn jwt_filter(providers: Value, requires: Value) -> Value {
     filter(
         NAME,
         TYPE,
@@ -36,7 +36,7 @@ fn asking(providers: Value, requires: Value) -> Value {
     )
 }
 
-fn of(name: &str) -> Value {
+fn requires_provider(name: &str) -> Value {
     json!({ "provider_name": name })
 }
 
@@ -45,12 +45,15 @@ fn any(list: Value) -> Value {
 }
 
 fn optional(name: &str) -> Value {
-    any(json!([of(name), { "allow_missing": {} }]))
+    any(json!([requires_provider(name), { "allow_missing": {} }]))
 }
 
 /// Every request needs a token of `a`.
 fn required(settings: Value) -> Value {
-    asking(json!({ "a": provider("a", settings) }), of("a"))
+    jwt_filter(
+        json!({ "a": provider("a", settings) }),
+        requires_provider("a"),
+    )
 }
 
 fn claims(more: Value) -> Value {
@@ -69,12 +72,12 @@ fn bearer(token: impl AsRef<str>) -> Request {
 fn configuration(
     filters: Vec<Value>,
     special: Option<Value>,
-) -> impl Fn(&Place) -> Resources + Send + Sync + 'static {
+) -> impl Fn(&CaseScope) -> Resources + Send + Sync + 'static {
     move |place| {
         let special = special
             .iter()
             .map(|it| json!({ "match": it, "direct_response": { "status": 218 } }));
-        let routes = special.chain([to(place, "a", json!({}))]).collect();
+        let routes = special.chain([route_to(place, "a", json!({}))]).collect();
         Resources {
             listeners: vec![http(place, any_host(routes), filters.clone(), json!({}))],
             clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
@@ -89,58 +92,59 @@ fn case(name: String, filters: Vec<Value>, special: Option<Value>, requests: Vec
         name,
         1,
         configuration(filters, special),
-        move |stand| {
+        move |fixture| {
             let requests = requests.clone();
-            async move { Ok(stand.answers(&requests).await?.into()) }
+            async move { Ok(fixture.responses(&requests).await?.into()) }
         },
     )
 }
 
 /// Beside being alike, both proxies must let the first `good` requests pass, and no others.
-fn judged(name: &str, filter: Value, good: usize, requests: Vec<Request>) -> Case {
+fn verdict_case(name: &str, filter: Value, good: usize, requests: Vec<Request>) -> Case {
     Case::new(
         GROUP,
         name,
         1,
         configuration(vec![filter], None),
-        move |stand| {
+        move |fixture| {
             let requests = requests.clone();
             async move {
-                let answers = stand.answers(&requests).await?;
+                let responses = fixture.responses(&requests).await?;
                 for number in 0..requests.len() {
-                    let passed = !stand.attempts(number).is_empty();
+                    let passed = !fixture.attempts(number).is_empty();
                     ensure!(
                         passed == (number < good),
                         "request {number}: {}",
-                        answers[number]["response"]
+                        responses[number]["response"]
                     );
                 }
-                Ok(answers.into())
+                Ok(responses.into())
             }
         },
     )
 }
 
 fn signatures(cases: &mut Vec<Case>) {
-    let [own, stranger] = issuers();
+    let [trusted, untrusted] = issuers();
     for algorithm in ALGORITHMS {
-        let named = |kid: &str| own.token(algorithm, json!({ "kid": kid }), claims(json!({})));
+        let named = |kid: &str| trusted.token(algorithm, json!({ "kid": kid }), claims(json!({})));
         let good = named("now");
         let other = encoded(claims(json!({ "sub": "admin" })).to_string());
         let forged = good.replace(good.split('.').nth(1).unwrap_or_default(), &other);
-        let strange = stranger.token(algorithm, json!({ "kid": "now" }), claims(json!({})));
-        let nameless = own.token(algorithm, json!({}), claims(json!({})));
+        let untrusted_token =
+            untrusted.token(algorithm, json!({ "kid": "now" }), claims(json!({})));
+        let nameless = trusted.token(algorithm, json!({}), claims(json!({})));
         let requests = [
             &good,
             &good,
             &nameless,
             &named("unknown"),
             &forged,
-            &strange,
+            &untrusted_token,
         ]
         .map(bearer);
-        let key = |more| merged(own.key(algorithm), more);
-        let old = merged(stranger.key(algorithm), json!({ "kid": "old" }));
+        let key = |more| merged(trusted.key(algorithm), more);
+        let old = merged(untrusted.key(algorithm), json!({ "kid": "old" }));
         for (name, good, list) in [
             ("a bare key", 4, json!([key(json!({}))])),
             (
@@ -155,7 +159,7 @@ fn signatures(cases: &mut Vec<Case>) {
             ),
             ("a key that was withdrawn", 0, json!([old])),
         ] {
-            cases.push(judged(
+            cases.push(verdict_case(
                 &format!("{algorithm}, {name}"),
                 required(keys(list)),
                 good,
@@ -165,11 +169,11 @@ fn signatures(cases: &mut Vec<Case>) {
     }
 }
 
-fn bad_tokens(cases: &mut Vec<Case>) {
-    let [own, stranger] = issuers();
+fn invalid_tokens(cases: &mut Vec<Case>) {
+    let [trusted, untrusted] = issuers();
     let (good, plain) = (token(json!({})), claims(json!({})));
-    let headed = |header| own.token("RS256", header, &plain);
-    let holding = |payload: &str| own.token("RS256", json!({}), payload);
+    let with_header = |header| trusted.token("RS256", header, &plain);
+    let with_payload = |payload: &str| trusted.token("RS256", json!({}), payload);
     let unsigned = format!(
         "{}.{}.",
         encoded(r#"{"alg":"none"}"#),
@@ -187,26 +191,26 @@ fn bad_tokens(cases: &mut Vec<Case>) {
             vec![
                 format!("{unsigned}AAAA"),
                 unsigned,
-                headed(json!({ "alg": "NoNe" })),
+                with_header(json!({ "alg": "NoNe" })),
             ],
         ),
         (
             "a public key as a secret",
             vec![
-                by_secret(own.public_rsa(), &plain),
-                by_secret(own.key("RS256").to_string().as_bytes(), &plain),
-                by_secret(b"", &plain),
+                hs256_token(trusted.public_rsa(), &plain),
+                hs256_token(trusted.key("RS256").to_string().as_bytes(), &plain),
+                hs256_token(b"", &plain),
             ],
         ),
         (
             "another algorithm than was used",
             ["RS512", "PS256", "ES256", "EdDSA"]
-                .map(|it| headed(json!({ "alg": it })))
+                .map(|it| with_header(json!({ "alg": it })))
                 .to_vec(),
         ),
         (
             "a key of its own",
-            vec![stranger.token("RS256", json!({ "jwk": stranger.key("RS256") }), &plain)],
+            vec![untrusted.token("RS256", json!({ "jwk": untrusted.key("RS256") }), &plain)],
         ),
         (
             "too few and too many parts",
@@ -224,9 +228,9 @@ fn bad_tokens(cases: &mut Vec<Case>) {
             "no JSON",
             vec![
                 "AAAA.AAAA.AAAA".into(),
-                holding("{"),
-                holding("[]"),
-                holding("7"),
+                with_payload("{"),
+                with_payload("[]"),
+                with_payload("7"),
             ],
         ),
         (
@@ -236,7 +240,7 @@ fn bad_tokens(cases: &mut Vec<Case>) {
                 json!({ "alg": 1 }),
                 json!({ "kid": 1 }),
             ]
-            .map(headed)
+            .map(with_header)
             .to_vec(),
         ),
         (
@@ -257,9 +261,9 @@ fn bad_tokens(cases: &mut Vec<Case>) {
         ),
         (
             "a token in a token",
-            vec![own.token("RS256", json!({ "cty": "JWT" }), &good)],
+            vec![trusted.token("RS256", json!({ "cty": "JWT" }), &good)],
         ),
-        ("claims 5,000 deep", vec![holding(&deep)]),
+        ("claims 5,000 deep", vec![with_payload(&deep)]),
         (
             "50,000 bytes",
             vec![format!("{good}{}", "A".repeat(50_000))],
@@ -283,7 +287,7 @@ fn bad_tokens(cases: &mut Vec<Case>) {
         ),
     ] {
         let requests = [&good].into_iter().chain(&bad).map(bearer).collect();
-        cases.push(judged(
+        cases.push(verdict_case(
             &format!("bad: {name}"),
             required(json!({})),
             1,
@@ -297,7 +301,7 @@ fn bad_tokens(cases: &mut Vec<Case>) {
         ("nbf", now + 7200),
     ];
     let requests = times.map(|(name, time)| bearer(token(json!({ name: time }))));
-    cases.push(judged(
+    cases.push(verdict_case(
         "clocks may be an hour apart",
         required(json!({ "clock_skew_seconds": 3600 })),
         2,
@@ -312,7 +316,7 @@ fn bad_tokens(cases: &mut Vec<Case>) {
         json!(null),
     ];
     let requests = audiences.map(|it| bearer(token(json!({ "aud": it }))));
-    cases.push(judged(
+    cases.push(verdict_case(
         "audiences",
         required(json!({ "audiences": ["shop", "http://till"] })),
         3,
@@ -321,7 +325,7 @@ fn bad_tokens(cases: &mut Vec<Case>) {
     let requests = vec![bearer(token(
         json!({ "groups": vec!["a group of many"; 1500] }),
     ))];
-    cases.push(judged(
+    cases.push(verdict_case(
         "a good one of 36,000 bytes",
         required(json!({})),
         1,
@@ -329,14 +333,14 @@ fn bad_tokens(cases: &mut Vec<Case>) {
     ));
 }
 
-fn places(cases: &mut Vec<Case>) {
+fn token_locations(cases: &mut Vec<Case>) {
     let (good, old) = (token(json!({})), token(json!({ "exp": 1 })));
     let with = |name: &str, value: String| Request::get("/").header(name, &value);
     let requests = vec![
         bearer(&good),
         with("authorization", format!("bearer {good}")),
         with("authorization", "Basic YTpi".into()),
-        bearer(&good).also("authorization", &format!("Bearer {old}")),
+        bearer(&good).append_header("authorization", &format!("Bearer {old}")),
         Request::get(&format!("/?a=1&access_token={good}&z=2")),
         Request::get(&format!("/?access_token={old}"))
             .header("authorization", &format!("Bearer {good}")),
@@ -359,10 +363,10 @@ fn places(cases: &mut Vec<Case>) {
         ("a parameter", json!({ "from_params": ["token"] })),
         ("a cookie", json!({ "from_cookies": ["session"] })),
     ] {
-        for (fate, forward) in [("taken out", false), ("passed on", true)] {
+        for (handling, forward) in [("taken out", false), ("passed on", true)] {
             let filter = required(merged(place.clone(), json!({ "forward": forward })));
             cases.push(case(
-                format!("in {name}, {fate}"),
+                format!("in {name}, {handling}"),
                 vec![filter],
                 None,
                 requests.clone(),
@@ -393,10 +397,16 @@ fn requirements(cases: &mut Vec<Case>) {
         ("two tokens", pairs.to_vec()),
     ];
     for (name, requires) in [
-        ("one issuer", of("b")),
+        ("one issuer", requires_provider("b")),
         ("one issuer, or none", optional("a")),
-        ("either issuer", any(json!([of("a"), of("b")]))),
-        ("both issuers", all(json!([of("a"), of("b")]))),
+        (
+            "either issuer",
+            any(json!([requires_provider("a"), requires_provider("b")])),
+        ),
+        (
+            "both issuers",
+            all(json!([requires_provider("a"), requires_provider("b")])),
+        ),
         (
             "each issuer, or none",
             all(json!([optional("a"), optional("b")])),
@@ -404,14 +414,14 @@ fn requirements(cases: &mut Vec<Case>) {
         (
             "Istio's for two issuers",
             any(json!([
-                of("a"),
-                of("b"),
+                requires_provider("a"),
+                requires_provider("b"),
                 all(json!([optional("a"), optional("b")]))
             ])),
         ),
         (
             "one issuer, or whatever",
-            any(json!([of("a"), { "allow_missing_or_failed": {} }])),
+            any(json!([requires_provider("a"), { "allow_missing_or_failed": {} }])),
         ),
         ("whatever", json!({ "allow_missing_or_failed": {} })),
     ] {
@@ -423,10 +433,10 @@ fn requirements(cases: &mut Vec<Case>) {
             ),
         ] {
             let providers = json!({ "a": provider("a", json!({ "forward_payload_header": "x-a" })), "b": provider("b", place) });
-            for (who, requests) in &callers {
-                let filter = asking(providers.clone(), requires.clone());
+            for (caller, requests) in &callers {
+                let filter = jwt_filter(providers.clone(), requires.clone());
                 cases.push(case(
-                    format!("{name}, {apart}, {who}"),
+                    format!("{name}, {apart}, {caller}"),
                     vec![filter],
                     None,
                     requests.clone(),
@@ -434,7 +444,7 @@ fn requirements(cases: &mut Vec<Case>) {
             }
         }
     }
-    let filter = asking(
+    let filter = jwt_filter(
         json!({ "a": provider("a", json!({})) }),
         json!({ "allow_missing": {} }),
     );
@@ -444,11 +454,11 @@ fn requirements(cases: &mut Vec<Case>) {
         bearer(&signed[2]),
         bearer(&signed[3]),
     ];
-    cases.push(judged("any good token, or none", filter, 2, requests));
+    cases.push(verdict_case("any good token, or none", filter, 2, requests));
 }
 
 /// Also with what is logged and counted.
-fn told_on() -> Case {
+fn claims_to_headers() -> Case {
     let names = [
         "sub",
         "age",
@@ -460,7 +470,7 @@ fn told_on() -> Case {
     ];
     let headers = names.map(|it| json!({ "header_name": format!("x-{it}"), "claim_name": it }));
     let settings = json!({ "claim_to_headers": headers, "forward_payload_header": "x-payload" });
-    let rules = json!([{ "match": { "path": "/a/open" } }, { "match": { "prefix": "/a" }, "requires": of("a") }]);
+    let rules = json!([{ "match": { "path": "/a/open" } }, { "match": { "prefix": "/a" }, "requires": requires_provider("a") }]);
     let filter = merged(
         required(settings),
         json!({ "typed_config": { "rules": rules, "bypass_cors_preflight": true } }),
@@ -470,7 +480,7 @@ fn told_on() -> Case {
         "claims in headers, which no client writes",
         1,
         configuration(vec![filter], None),
-        |stand| async move {
+        |fixture| async move {
             let rich = json!({ "age": 7, "share": 0.015625, "admin": false, "groups": ["a", "b"], "home": { "town": "Minsk" } });
             let options = Request::get("/a")
                 .method("OPTIONS")
@@ -492,16 +502,21 @@ fn told_on() -> Case {
                     .header("x-sub", "admin")
                     .header("x-payload", "mine")
             });
-            let answers = stand.answers(&requests).await?;
-            let counters = stand
+            let responses = fixture.responses(&requests).await?;
+            let counters = fixture
                 .http_counters(&["jwt_authn.allowed", "jwt_authn.denied"])
                 .await?;
-            Ok(json!([answers, counters, stand.lines(requests.len()).await?]).into())
+            Ok(json!([
+                responses,
+                counters,
+                fixture.log_lines(requests.len()).await?
+            ])
+            .into())
         },
     )
 }
 
-fn by_claims(cases: &mut Vec<Case>) {
+fn claim_matching(cases: &mut Vec<Case>) {
     let is = |text: &str| json!({ "string_match": { "exact": text } });
     let has = |text: &str| json!({ "list_match": { "one_of": is(text) } });
     let callers = [
@@ -516,7 +531,7 @@ fn by_claims(cases: &mut Vec<Case>) {
         .chain([Request::get("/")])
         .collect();
     let settings = json!({ "clear_route_cache": true, "normalize_payload_in_metadata": { "space_delimited_claims": ["scope"] } });
-    let tokens = asking(json!({ "a": provider("a", settings) }), optional("a"));
+    let tokens = jwt_filter(json!({ "a": provider("a", settings) }), optional("a"));
     for (name, path, value, invert) in [
         ("a subject", "sub", is("jason"), false),
         ("another subject", "sub", is("jason"), true),
@@ -586,8 +601,14 @@ fn by_claims(cases: &mut Vec<Case>) {
 }
 
 pub fn cases() -> Vec<Case> {
-    let mut cases = vec![told_on()];
-    for add in [signatures, bad_tokens, places, requirements, by_claims] {
+    let mut cases = vec![claims_to_headers()];
+    for add in [
+        signatures,
+        invalid_tokens,
+        token_locations,
+        requirements,
+        claim_matching,
+    ] {
         add(&mut cases);
     }
     cases

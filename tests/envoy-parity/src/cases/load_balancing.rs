@@ -6,17 +6,19 @@ use serde_json::{Value, json};
 
 use crate::case::{Case, Observation};
 use crate::client::Request;
-use crate::place::Place;
-use crate::shape::{Resources, any_host, assigned, cluster, endpoint, http, one_route};
+use crate::config::{
+    Resources, any_host, cluster, cluster_with_localities, endpoint, http, one_route,
+};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "balance";
-const SAMPLE: usize = 600;
+const SAMPLE_SIZE: usize = 600;
 
 /// A sample of which host answers.
 fn sampled(
     name: &str,
     hosts: usize,
-    localities: impl Fn(&Place) -> Value + Send + Sync + 'static,
+    localities: impl Fn(&CaseScope) -> Value + Send + Sync + 'static,
     extra: Value,
     shares: &[(&'static str, f64)],
 ) -> Case {
@@ -24,12 +26,12 @@ fn sampled(
         GROUP,
         name,
         hosts,
-        move |place| {
-            let cluster = assigned(place, "a", localities(place), extra.clone());
-            one_route(place, json!({}), cluster)
+        move |scope| {
+            let cluster = cluster_with_localities(scope, "a", localities(scope), extra.clone());
+            one_route(scope, json!({}), cluster)
         },
-        |stand| async move {
-            let sample = stand.sample(SAMPLE, &Request::get("/")).await?;
+        |fixture| async move {
+            let sample = fixture.sample(SAMPLE_SIZE, &Request::get("/")).await?;
             Ok(Observation {
                 samples: BTreeMap::from([("hosts".to_owned(), sample)]),
                 ..Observation::default()
@@ -44,43 +46,43 @@ fn in_order(
     name: &str,
     hosts: usize,
     round: usize,
-    localities: impl Fn(&Place) -> Value + Send + Sync + 'static,
+    localities: impl Fn(&CaseScope) -> Value + Send + Sync + 'static,
     extra: Value,
 ) -> Case {
     Case::new(
         GROUP,
         name,
         hosts,
-        move |place| {
-            let cluster = assigned(place, "a", localities(place), extra.clone());
-            one_route(place, json!({}), cluster)
+        move |scope| {
+            let cluster = cluster_with_localities(scope, "a", localities(scope), extra.clone());
+            one_route(scope, json!({}), cluster)
         },
-        move |stand| async move {
+        move |fixture| async move {
             let count = round * 5;
             let mut order = Vec::new();
             for number in 0..count {
-                let response = stand.send(number, &Request::get("/")).await?;
+                let response = fixture.send(number, &Request::get("/")).await?;
                 let host = response.get("x-host").map(str::to_owned);
                 order.push(host.unwrap_or_else(|| response.status.to_string()));
             }
             // Where the round begins is drawn by chance: the last round, turned to its least beginning.
             let last = &order[count - round..];
-            let turned = (0..round).map(|by| [&last[by..], &last[..by]].concat());
-            let mut least = turned.min().unwrap_or_default();
+            let rotations = (0..round).map(|by| [&last[by..], &last[..by]].concat());
+            let mut smallest = rotations.min().unwrap_or_default();
             if hosts > 2 {
                 // Three that are due at one moment have an order that rests on the last bits of fractions.
-                least.sort_unstable();
+                smallest.sort_unstable();
             }
             Ok(Observation {
-                exact: json!(least),
+                exact: json!(smallest),
                 ..Observation::default()
             })
         },
     )
 }
 
-fn even(place: &Place) -> Value {
-    let endpoints: Vec<Value> = place
+fn even(scope: &CaseScope) -> Value {
+    let endpoints: Vec<Value> = scope
         .hosts
         .iter()
         .map(|at| endpoint(*at, json!({})))
@@ -88,9 +90,9 @@ fn even(place: &Place) -> Value {
     json!([{ "lb_endpoints": endpoints }])
 }
 
-fn weighted(weights: &'static [u32]) -> impl Fn(&Place) -> Value + Send + Sync + 'static {
-    move |place| {
-        let endpoints: Vec<Value> = place
+fn weighted(weights: &'static [u32]) -> impl Fn(&CaseScope) -> Value + Send + Sync + 'static {
+    move |scope| {
+        let endpoints: Vec<Value> = scope
             .hosts
             .iter()
             .zip(weights)
@@ -103,10 +105,10 @@ fn weighted(weights: &'static [u32]) -> impl Fn(&Place) -> Value + Send + Sync +
 /// Endpoints in groups of priority and health: `(priority, healthy)` of each host.
 fn prioritized(
     hosts: &'static [(u32, &'static str)],
-) -> impl Fn(&Place) -> Value + Send + Sync + 'static {
-    move |place| {
+) -> impl Fn(&CaseScope) -> Value + Send + Sync + 'static {
+    move |scope| {
         let mut groups: BTreeMap<u32, Vec<Value>> = BTreeMap::new();
-        for (at, (priority, health)) in place.hosts.iter().zip(hosts) {
+        for (at, (priority, health)) in scope.hosts.iter().zip(hosts) {
             let one = endpoint(*at, json!({ "health_status": health }));
             groups.entry(*priority).or_default().push(one);
         }
@@ -211,7 +213,7 @@ pub fn cases() -> Vec<Case> {
     cases.extend(hashes());
     cases.extend(subsets());
     cases.push(busy());
-    cases.push(nobody());
+    cases.push(no_endpoints());
     cases
 }
 
@@ -219,7 +221,7 @@ fn localities() -> Case {
     sampled(
         "localities by weight",
         3,
-        |place| {
+        |scope| {
             let group = |zone: &str, weight: u32, hosts: &[std::net::SocketAddr]| {
                 let endpoints: Vec<Value> =
                     hosts.iter().map(|at| endpoint(*at, json!({}))).collect();
@@ -227,8 +229,8 @@ fn localities() -> Case {
                     "lb_endpoints": endpoints })
             };
             json!([
-                group("a", 3, &place.hosts[..1]),
-                group("b", 1, &place.hosts[1..])
+                group("a", 3, &scope.hosts[..1]),
+                group("b", 1, &scope.hosts[1..])
             ])
         },
         json!({ "common_lb_config": { "locality_weighted_lb_config": {} } }),
@@ -251,23 +253,23 @@ fn splits() -> Vec<Case> {
                 GROUP,
                 name,
                 2,
-                move |place| {
+                move |scope| {
                     let destinations = json!([
-                        { "name": place.cluster("a"), "weight": weights[0] },
-                        { "name": place.cluster("b"), "weight": weights[1] }]);
+                        { "name": scope.cluster("a"), "weight": weights[0] },
+                        { "name": scope.cluster("b"), "weight": weights[1] }]);
                     let routes = json!([{ "match": { "prefix": "/" },
                         "route": { "weighted_clusters": { "clusters": destinations } } }]);
                     Resources {
-                        listeners: vec![http(place, any_host(routes), vec![], json!({}))],
+                        listeners: vec![http(scope, any_host(routes), vec![], json!({}))],
                         clusters: vec![
-                            cluster(place, "a", &place.hosts[..1], json!({})),
-                            cluster(place, "b", &place.hosts[1..], json!({})),
+                            cluster(scope, "a", &scope.hosts[..1], json!({})),
+                            cluster(scope, "b", &scope.hosts[1..], json!({})),
                         ],
                         ..Resources::default()
                     }
                 },
-                |stand| async move {
-                    let sample = stand.sample(1500, &Request::get("/")).await?;
+                |fixture| async move {
+                    let sample = fixture.sample(1500, &Request::get("/")).await?;
                     Ok(Observation {
                         samples: BTreeMap::from([("clusters".to_owned(), sample)]),
                         ..Observation::default()
@@ -328,16 +330,16 @@ fn hashes() -> Vec<Case> {
                 GROUP,
                 name,
                 5,
-                move |place| {
-                    let own = cluster(place, "a", &place.hosts, extra.clone());
-                    one_route(place, action.clone(), own)
+                move |scope| {
+                    let own = cluster(scope, "a", &scope.hosts, extra.clone());
+                    one_route(scope, action.clone(), own)
                 },
-                |stand| async move {
+                |fixture| async move {
                     let mut picked = Vec::new();
                     for number in 0..60 {
                         let user = format!("user-{}", number % 40);
                         let request = Request::get(&format!("/?u={user}")).header("x-user", &user);
-                        let response = stand.send(number, &request).await?;
+                        let response = fixture.send(number, &request).await?;
                         picked.push(response.get("x-host").unwrap_or("none").to_owned());
                     }
                     Ok(Observation {
@@ -352,18 +354,18 @@ fn hashes() -> Vec<Case> {
         GROUP,
         "ring hash by a cookie that is made",
         3,
-        |place| {
+        |scope| {
             let action = json!({ "hash_policy": [{ "cookie": { "name": "sticky", "ttl": "60s", "path": "/p" } }] });
-            let own = cluster(place, "a", &place.hosts, json!({ "lb_policy": "RING_HASH" }));
-            one_route(place, action, own)
+            let own = cluster(scope, "a", &scope.hosts, json!({ "lb_policy": "RING_HASH" }));
+            one_route(scope, action, own)
         },
-        |stand| async move {
-            let first = stand.send(0, &Request::get("/")).await?;
+        |fixture| async move {
+            let first = fixture.send(0, &Request::get("/")).await?;
             let cookie = first.get("set-cookie").unwrap_or_default().to_owned();
             let (pair, attributes) = cookie.split_once(';').unwrap_or((&cookie, ""));
             let mut same = true;
             for number in 1..6 {
-                let again = stand.send(number, &Request::get("/").header("cookie", pair)).await?;
+                let again = fixture.send(number, &Request::get("/").header("cookie", pair)).await?;
                 same &= again.get("x-host") == first.get("x-host") && again.get("set-cookie").is_none();
             }
             Ok(Observation {
@@ -377,19 +379,20 @@ fn hashes() -> Vec<Case> {
 }
 
 fn subsets() -> Vec<Case> {
-    let configured = |wanted: &'static str, fallback: &'static str| {
-        move |place: &Place| {
+    let configured = |subset: &'static str, fallback: &'static str| {
+        move |scope: &CaseScope| {
             let metadata = |version: &str| json!({ "metadata": { "filter_metadata": { "envoy.lb": { "version": version } } } });
             let endpoints = json!([
-                endpoint(place.hosts[0], metadata("v1")),
-                endpoint(place.hosts[1], metadata("v1")),
-                endpoint(place.hosts[2], metadata("v2"))
+                endpoint(scope.hosts[0], metadata("v1")),
+                endpoint(scope.hosts[1], metadata("v1")),
+                endpoint(scope.hosts[2], metadata("v2"))
             ]);
             let extra = json!({ "lb_subset_config": {
                 "fallback_policy": fallback, "subset_selectors": [{ "keys": ["version"] }] } });
-            let own = assigned(place, "a", json!([{ "lb_endpoints": endpoints }]), extra);
-            let action = json!({ "metadata_match": { "filter_metadata": { "envoy.lb": { "version": wanted } } } });
-            one_route(place, action, own)
+            let own =
+                cluster_with_localities(scope, "a", json!([{ "lb_endpoints": endpoints }]), extra);
+            let action = json!({ "metadata_match": { "filter_metadata": { "envoy.lb": { "version": subset } } } });
+            one_route(scope, action, own)
         }
     };
     let kinds: [(&str, &'static str, &'static str, &[(&'static str, f64)]); 3] = [
@@ -409,14 +412,14 @@ fn subsets() -> Vec<Case> {
     ];
     kinds
         .into_iter()
-        .map(|(name, wanted, fallback, shares)| {
+        .map(|(name, subset, fallback, shares)| {
             Case::new(
                 GROUP,
                 name,
                 3,
-                configured(wanted, fallback),
-                |stand| async move {
-                    let sample = stand.sample(300, &Request::get("/")).await?;
+                configured(subset, fallback),
+                |fixture| async move {
+                    let sample = fixture.sample(300, &Request::get("/")).await?;
                     Ok(Observation {
                         samples: BTreeMap::from([("hosts".to_owned(), sample)]),
                         ..Observation::default()
@@ -434,24 +437,24 @@ fn busy() -> Case {
         GROUP,
         "least request, one busy",
         2,
-        |place| {
+        |scope| {
             let own = cluster(
-                place,
+                scope,
                 "a",
-                &place.hosts,
+                &scope.hosts,
                 json!({ "lb_policy": "LEAST_REQUEST" }),
             );
-            one_route(place, json!({}), own)
+            one_route(scope, json!({}), own)
         },
-        |stand| async move {
+        |fixture| async move {
             // Host 0's stay open, and so many do not all go to the other by chance.
             let slow = Request::get("/").plan("0=200+after:6000");
             let held = {
-                let stand = stand.clone();
-                tokio::spawn(async move { stand.at_once(10_000, 32, &slow).await })
+                let fixture = fixture.clone();
+                tokio::spawn(async move { fixture.send_concurrently(10_000, 32, &slow).await })
             };
             tokio::time::sleep(std::time::Duration::from_millis(300)).await;
-            let sample = stand.sample(300, &Request::get("/")).await?;
+            let sample = fixture.sample(300, &Request::get("/")).await?;
             held.await??;
             Ok(Observation {
                 samples: BTreeMap::from([("hosts".to_owned(), sample)]),
@@ -463,14 +466,14 @@ fn busy() -> Case {
 }
 
 /// A cluster without endpoints.
-fn nobody() -> Case {
+fn no_endpoints() -> Case {
     Case::exchanges(
         GROUP,
         "no endpoints",
         0,
-        |place| {
-            let own = cluster(place, "a", &[], json!({}));
-            one_route(place, json!({}), own)
+        |scope| {
+            let own = cluster(scope, "a", &[], json!({}));
+            one_route(scope, json!({}), own)
         },
         vec![Request::get("/")],
     )

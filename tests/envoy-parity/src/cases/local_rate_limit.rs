@@ -6,26 +6,26 @@ use serde_json::{Value, json};
 
 use crate::case::{Case, Observation};
 use crate::client::Request;
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, filter, http, merged, typed};
+use crate::config::{Resources, any_host, cluster, filter, http, merged, typed};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "limit";
 const NAME: &str = "envoy.filters.http.local_ratelimit";
 const TYPE: &str = "envoy.extensions.filters.http.local_ratelimit.v3.LocalRateLimit";
 
-fn limited(settings: Value) -> impl Fn(&Place) -> Resources + Send + Sync + 'static {
-    move |place| {
+fn limited(settings: Value) -> impl Fn(&CaseScope) -> Resources + Send + Sync + 'static {
+    move |scope| {
         let all = json!({ "default_value": { "numerator": 100, "denominator": "HUNDRED" } });
         let base =
             json!({ "stat_prefix": "limited", "filter_enabled": all, "filter_enforced": all });
         let routes = json!([
-            { "match": { "prefix": "/free" }, "route": { "cluster": place.cluster("a") } },
-            { "match": { "prefix": "/" }, "route": { "cluster": place.cluster("a") },
+            { "match": { "prefix": "/free" }, "route": { "cluster": scope.cluster("a") } },
+            { "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") },
               "typed_per_filter_config": { NAME: typed(TYPE, merged(base.clone(), settings.clone())) } }]);
         let filters = vec![filter(NAME, TYPE, json!({ "stat_prefix": "all" }))];
         Resources {
-            listeners: vec![http(place, any_host(routes), filters, json!({}))],
-            clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+            listeners: vec![http(scope, any_host(routes), filters, json!({}))],
+            clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
             ..Resources::default()
         }
     }
@@ -89,13 +89,13 @@ pub fn cases() -> Vec<Case> {
             "refilled",
             1,
             limited(bucket(2, 1, "0.5s")),
-            |stand| async move {
+            |fixture| async move {
                 let mut passed = Vec::new();
                 let mut number = 0;
                 for _ in 0..4 {
                     let mut count = 0;
                     for _ in 0..4 {
-                        let response = stand.send(number, &Request::get("/")).await?;
+                        let response = fixture.send(number, &Request::get("/")).await?;
                         count += usize::from(response.status == 200);
                         number += 1;
                     }

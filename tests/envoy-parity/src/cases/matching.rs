@@ -5,21 +5,21 @@ use serde_json::{Value, json};
 
 use crate::case::Case;
 use crate::client::Request;
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, http, merged, to};
+use crate::config::{Resources, any_host, cluster, http, merged, route_to};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "match";
 
 /// A match answers by itself; everything else reaches the server.
-fn against(place: &Place, route_match: &Value) -> Resources {
+fn with_matcher(scope: &CaseScope, route_match: &Value) -> Resources {
     let routes = json!([
         { "name": "matched", "match": route_match,
           "direct_response": { "status": 210, "body": { "inline_string": "matched" } } },
-        to(place, "a", json!({})),
+        route_to(scope, "a", json!({})),
     ]);
     Resources {
-        listeners: vec![http(place, any_host(routes), vec![], json!({}))],
-        clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+        listeners: vec![http(scope, any_host(routes), vec![], json!({}))],
+        clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
         ..Resources::default()
     }
 }
@@ -29,7 +29,7 @@ fn case(name: &str, route_match: Value, requests: Vec<Request>) -> Case {
         GROUP,
         name,
         1,
-        move |place| against(place, &route_match),
+        move |scope| with_matcher(scope, &route_match),
         requests,
     )
 }
@@ -104,7 +104,7 @@ fn paths() -> Vec<Case> {
 fn headers() -> Vec<Case> {
     let plain = || Request::get("/");
     let requests = || {
-        let mut requests = vec![plain(), plain().also("x-v", "")];
+        let mut requests = vec![plain(), plain().append_header("x-v", "")];
         for value in [
             "gold",
             "Gold",
@@ -117,10 +117,14 @@ fn headers() -> Vec<Case> {
             "9x",
             "gold,silver",
         ] {
-            requests.push(plain().also("x-v", value));
+            requests.push(plain().append_header("x-v", value));
         }
-        requests.push(plain().also("x-v", "gold").also("x-v", "silver"));
-        requests.push(plain().also("X-V", "gold"));
+        requests.push(
+            plain()
+                .append_header("x-v", "gold")
+                .append_header("x-v", "silver"),
+        );
+        requests.push(plain().append_header("X-V", "gold"));
         requests
     };
     let text = |matcher: Value| json!({ "name": "x-v", "string_match": matcher });
@@ -181,9 +185,11 @@ fn headers() -> Vec<Case> {
             { "name": "x-v", "string_match": { "exact": "gold" } },
             { "name": "x-w", "present_match": true }] }),
         vec![
-            plain().also("x-v", "gold"),
-            plain().also("x-w", "1"),
-            plain().also("x-v", "gold").also("x-w", "1"),
+            plain().append_header("x-v", "gold"),
+            plain().append_header("x-w", "1"),
+            plain()
+                .append_header("x-v", "gold")
+                .append_header("x-w", "1"),
         ],
     ));
     cases.push(case(
@@ -206,7 +212,7 @@ fn headers() -> Vec<Case> {
         "scheme",
         json!({ "prefix": "/", "headers": [
             { "name": ":scheme", "string_match": { "exact": "http" } }] }),
-        vec![plain(), plain().also("x-forwarded-proto", "https")],
+        vec![plain(), plain().append_header("x-forwarded-proto", "https")],
     ));
     cases.push(case(
         "gRPC only",
@@ -215,13 +221,13 @@ fn headers() -> Vec<Case> {
             plain().method("POST"),
             plain()
                 .method("POST")
-                .also("content-type", "application/grpc"),
+                .append_header("content-type", "application/grpc"),
             plain()
                 .method("POST")
-                .also("content-type", "application/grpc+proto"),
+                .append_header("content-type", "application/grpc+proto"),
             plain()
                 .method("POST")
-                .also("content-type", "application/grpc-web"),
+                .append_header("content-type", "application/grpc-web"),
         ],
     ));
     cases
@@ -286,11 +292,11 @@ fn hosts() -> Vec<Case> {
             "direct_response": { "status": 200, "body": { "inline_string": domain } } }] })
     };
     let listener = move |domains: &'static [&'static str], manager: Value, extra: Value| {
-        move |place: &Place| {
+        move |scope: &CaseScope| {
             let hosts: Vec<Value> = domains.iter().map(|domain| virtual_host(domain)).collect();
             let configuration = merged(manager.clone(), json!({ "route_config": extra }));
             Resources {
-                listeners: vec![http(place, hosts.into(), vec![], configuration)],
+                listeners: vec![http(scope, hosts.into(), vec![], configuration)],
                 clusters: vec![],
                 ..Resources::default()
             }
@@ -344,21 +350,21 @@ fn hosts() -> Vec<Case> {
 
 /// The first route that matches, not the best.
 fn order() -> Case {
-    let answer = |prefix: &str, text: &str| {
+    let direct_route = |prefix: &str, text: &str| {
         json!({ "match": { "prefix": prefix },
             "direct_response": { "status": 200, "body": { "inline_string": text } } })
     };
     let routes = json!([
-        answer("/a/b", "first"),
-        answer("/a", "second"),
-        answer("/a/c", "never")
+        direct_route("/a/b", "first"),
+        direct_route("/a", "second"),
+        direct_route("/a/c", "never")
     ]);
     Case::exchanges(
         GROUP,
         "the first of several",
         0,
-        move |place| Resources {
-            listeners: vec![http(place, any_host(routes.clone()), vec![], json!({}))],
+        move |scope| Resources {
+            listeners: vec![http(scope, any_host(routes.clone()), vec![], json!({}))],
             clusters: vec![],
             ..Resources::default()
         },

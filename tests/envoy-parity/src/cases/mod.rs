@@ -1,26 +1,26 @@
 //! The cases, a file for each matter.
 
-mod access;
-mod authorizers;
-mod balancing;
-mod breakers;
+mod circuit_breakers;
 mod connections;
-mod faults;
-mod global_limits;
+mod dns;
+mod ext_authz;
+mod fault_injection;
+mod global_rate_limit;
 mod headers;
 mod http2;
-mod identities;
-mod limits;
+mod jwt;
+mod load_balancing;
+mod local_rate_limit;
 mod matching;
-mod names;
-mod outliers;
+mod mtls;
+mod outlier_detection;
 mod protocols;
+mod rbac;
 mod retries;
 mod rewriting;
 mod telemetry;
 mod timeouts;
 mod tls;
-mod tokens;
 mod updates;
 
 use crate::case::Case;
@@ -29,25 +29,25 @@ use crate::case::Case;
 pub fn all() -> Vec<Case> {
     [
         matching::cases(),
-        access::cases(),
-        tokens::cases(),
-        authorizers::cases(),
-        identities::cases(),
+        rbac::cases(),
+        jwt::cases(),
+        ext_authz::cases(),
+        mtls::cases(),
         telemetry::cases(),
         rewriting::cases(),
         headers::cases(),
         timeouts::cases(),
         retries::cases(),
-        balancing::cases(),
-        breakers::cases(),
-        outliers::cases(),
-        faults::cases(),
-        limits::cases(),
+        load_balancing::cases(),
+        circuit_breakers::cases(),
+        outlier_detection::cases(),
+        fault_injection::cases(),
+        local_rate_limit::cases(),
         protocols::cases(),
-        global_limits::cases(),
+        global_rate_limit::cases(),
         http2::cases(),
         connections::cases(),
-        names::cases(),
+        dns::cases(),
         tls::cases(),
         updates::cases(),
     ]

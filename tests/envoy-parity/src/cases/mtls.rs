@@ -9,9 +9,9 @@ use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
-use crate::case::{Case, Stand};
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, http, policy, to, typed};
+use crate::case::{Case, Fixture};
+use crate::config::{Resources, any_host, cluster, http, policy, route_to, typed};
+use crate::loopback::CaseScope;
 use crate::tls;
 
 const GROUP: &str = "identities";
@@ -21,43 +21,43 @@ const WEB: &str = "spiffe://cluster.local/ns/shop/sa/web";
 
 #[derive(Clone, Copy)]
 enum Signer {
-    Authority,
+    TrustedCa,
     /// An authority of the same name.
-    Stranger,
-    Itself,
+    UntrustedCa,
+    SelfSigned,
 }
 
 /// A certificate and its key in PEM, valid from and until so many minutes from now.
 fn credential(identity: &str, signer: Signer, minutes: [i64; 2]) -> Result<String> {
     let now_s = UNIX_EPOCH.elapsed()?.as_secs();
-    let mut wanted = CertificateParams::default();
-    [wanted.not_before, wanted.not_after] = minutes.map(|it| {
+    let mut params = CertificateParams::default();
+    [params.not_before, params.not_after] = minutes.map(|it| {
         rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now_s.saturating_add_signed(it * 60))
     });
-    wanted.subject_alt_names = vec![SanType::URI(identity.try_into()?)];
+    params.subject_alt_names = vec![SanType::URI(identity.try_into()?)];
     let key = KeyPair::generate()?;
     let certificate = match signer {
-        Signer::Authority => wanted.signed_by(&key, &tls::identity().issuer)?,
-        Signer::Stranger => wanted.signed_by(&key, &tls::make()?.issuer)?,
-        Signer::Itself => wanted.self_signed(&key)?,
+        Signer::TrustedCa => params.signed_by(&key, &tls::identity().issuer)?,
+        Signer::UntrustedCa => params.signed_by(&key, &tls::generate()?.issuer)?,
+        Signer::SelfSigned => params.self_signed(&key)?,
     };
     Ok(certificate.pem() + &key.serialize_pem())
 }
 
 /// The trust domain may connect, and the namespace `shop` may ask.
-fn strict(place: &Place) -> Resources {
+fn strict(scope: &CaseScope) -> Resources {
     let own = tls::identity();
     let context = json!({ "require_client_certificate": true, "common_tls_context": {
         "tls_params": { "cipher_suites": [SUITE] },
         "tls_certificates": [{ "certificate_chain": { "inline_string": own.certificate_pem }, "private_key": { "inline_string": own.key_pem } }],
-        "validation_context": { "trusted_ca": { "inline_string": own.authority_pem },
+        "validation_context": { "trusted_ca": { "inline_string": own.ca_pem },
             "match_typed_subject_alt_names": [{ "san_type": "URI", "matcher": { "prefix": "spiffe://cluster.local/" } }] },
     } });
     let of_shop = json!({ "authenticated": { "principal_name": { "safe_regex": { "regex": ".*/ns/shop/.*" } } } });
     let manager = json!({ "forward_client_cert_details": "SANITIZE_SET", "set_current_client_cert_details": { "uri": true } });
-    let routes = any_host(json!([to(place, "a", json!({}))]));
+    let routes = any_host(json!([route_to(scope, "a", json!({}))]));
     let mut listener = http(
-        place,
+        scope,
         routes,
         vec![policy("http", "rules", "ALLOW", of_shop)],
         manager,
@@ -70,20 +70,25 @@ fn strict(place: &Place) -> Resources {
         json!({ "name": "envoy.transport_sockets.tls", "typed_config": context });
     Resources {
         listeners: vec![listener],
-        clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+        clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
         ..Resources::default()
     }
 }
 
 /// All that openssl prints of a request.
-async fn ask(stand: &Stand, number: usize, options: &[&str], credential: &str) -> Result<String> {
-    let file = format!("{}.{}.pem", stand.place.access_log, stand.place.name);
+async fn s_client(
+    fixture: &Fixture,
+    number: usize,
+    options: &[&str],
+    credential: &str,
+) -> Result<String> {
+    let file = format!("{}.{}.pem", fixture.scope.access_log, fixture.scope.name);
     let mut command = Command::new("openssl");
     command.args([
         "s_client",
         "-quiet",
         "-connect",
-        &stand.place.listener.to_string(),
+        &fixture.scope.listener.to_string(),
     ]);
     command.args(options);
     if !credential.is_empty() {
@@ -102,7 +107,7 @@ async fn ask(stand: &Stand, number: usize, options: &[&str], credential: &str) -
         .context("running openssl")?;
     let request = format!(
         "GET / HTTP/1.1\r\nhost: a\r\nx-key: {}\r\nconnection: close\r\n\r\n",
-        stand.key(number)
+        fixture.key(number)
     );
     // It may have been refused already.
     let _ = client
@@ -118,76 +123,81 @@ async fn ask(stand: &Stand, number: usize, options: &[&str], credential: &str) -
 /// `status` is none where TLS itself must refuse.
 fn case(name: &str, credential: Result<String>, status: Option<&'static str>) -> Case {
     let credential = credential.map_err(|error| error.to_string());
-    Case::new(GROUP, name, 1, strict, move |stand| {
+    Case::new(GROUP, name, 1, strict, move |fixture| {
         let credential = credential.clone();
         async move {
             let credential = credential.map_err(anyhow::Error::msg)?;
             for (number, version) in ["-tls1_2", "-tls1_3"].into_iter().enumerate() {
-                let printed = ask(&stand, number, &[version], &credential).await?;
-                let answered = printed
+                let output_text = s_client(&fixture, number, &[version], &credential).await?;
+                let actual = output_text
                     .strip_prefix("HTTP/1.1 ")
                     .and_then(|rest| rest.get(..3));
                 // That it has seen the server's certificate shows that it got so far.
                 ensure!(
-                    answered == status && printed.contains("depth=0"),
-                    "{version}: {printed}"
+                    actual == status && output_text.contains("depth=0"),
+                    "{version}: {output_text}"
                 );
             }
-            Ok(json!([stand.seen(0), stand.seen(1)]).into())
+            Ok(json!([fixture.upstream_requests(0), fixture.upstream_requests(1)]).into())
         }
     })
 }
 
 pub fn cases() -> Vec<Case> {
     let now = [-5, 60];
-    let of = |identity| credential(identity, Signer::Authority, now);
+    let issued_to = |identity| credential(identity, Signer::TrustedCa, now);
     vec![
-        case("one that may", of(WEB), Some("200")),
+        case("one that may", issued_to(WEB), Some("200")),
         case(
             "of another namespace",
-            of("spiffe://cluster.local/ns/bank/sa/web"),
+            issued_to("spiffe://cluster.local/ns/bank/sa/web"),
             Some("403"),
         ),
         case(
             "of another trust domain",
-            of("spiffe://cluster.local.test/ns/shop/sa/web"),
+            issued_to("spiffe://cluster.local.test/ns/shop/sa/web"),
             None,
         ),
         case(
             "ended minutes ago",
-            credential(WEB, Signer::Authority, [-60, -2]),
+            credential(WEB, Signer::TrustedCa, [-60, -2]),
             None,
         ),
         case(
             "valid in some minutes",
-            credential(WEB, Signer::Authority, [15, 60]),
+            credential(WEB, Signer::TrustedCa, [15, 60]),
             None,
         ),
         case(
             "of a foreign authority",
-            credential(WEB, Signer::Stranger, now),
+            credential(WEB, Signer::UntrustedCa, now),
             None,
         ),
-        case("self-made", credential(WEB, Signer::Itself, now), None),
+        case("self-made", credential(WEB, Signer::SelfSigned, now), None),
         Case::new(
             GROUP,
             "a suite that is not allowed",
             1,
             strict,
-            move |stand| async move {
-                let credential = credential(WEB, Signer::Authority, now)?;
+            move |fixture| async move {
+                let credential = credential(WEB, Signer::TrustedCa, now)?;
                 for (number, suite) in [SUITE, "ECDHE-ECDSA-AES256-GCM-SHA384"]
                     .into_iter()
                     .enumerate()
                 {
-                    let printed =
-                        ask(&stand, number, &["-tls1_2", "-cipher", suite], &credential).await?;
+                    let output_text = s_client(
+                        &fixture,
+                        number,
+                        &["-tls1_2", "-cipher", suite],
+                        &credential,
+                    )
+                    .await?;
                     ensure!(
-                        printed.starts_with("HTTP/1.1 200") == (suite == SUITE),
-                        "{suite}: {printed}"
+                        output_text.starts_with("HTTP/1.1 200") == (suite == SUITE),
+                        "{suite}: {output_text}"
                     );
                 }
-                Ok(stand.seen(1).into())
+                Ok(fixture.upstream_requests(1).into())
             },
         ),
         case("none", Ok(String::new()), None),

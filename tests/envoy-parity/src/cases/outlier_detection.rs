@@ -6,9 +6,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::case::{Case, Observation, Stand, milliseconds};
+use crate::case::{Case, Fixture, Observation, milliseconds};
 use crate::client::Request;
-use crate::shape::{cluster, merged, one_route};
+use crate::config::{cluster, merged, one_route};
 
 const GROUP: &str = "outlier";
 const INTERVAL_MS: f64 = 500.0;
@@ -17,10 +17,10 @@ const BASE_MS: f64 = 1500.0;
 const TOLERANCE_MS: f64 = BASE_MS * 0.05 + INTERVAL_MS + 60.0;
 
 /// After Envoy's main thread has decided on an ejection its workers are told: the next request must not overtake.
-const APART: Duration = Duration::from_millis(40);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Envoy's ejection is in force a moment late: on a busy machine one request or two go astray.
-const LATE: f64 = 2.0;
+const COUNT_TOLERANCE: f64 = 2.0;
 
 const ENFORCED: &[&str] = &[
     "outlier_detection.ejections_enforced_total",
@@ -48,17 +48,17 @@ fn detection(settings: Value) -> Value {
 
 /// Requests one after the other under one plan; the hosts that answered.
 async fn hosts(
-    stand: &Stand,
+    fixture: &Fixture,
     first: usize,
     count: usize,
     plan: &str,
 ) -> anyhow::Result<Vec<String>> {
     let mut hosts = Vec::new();
     for number in first..first + count {
-        let response = stand.send(number, &Request::get("/").plan(plan)).await?;
+        let response = fixture.send(number, &Request::get("/").plan(plan)).await?;
         let host = response.get("x-host").map(str::to_owned);
         hosts.push(host.unwrap_or_else(|| response.status.to_string()));
-        tokio::time::sleep(APART).await;
+        tokio::time::sleep(REQUEST_INTERVAL).await;
     }
     Ok(hosts)
 }
@@ -73,21 +73,21 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
         GROUP,
         name,
         number_of_hosts,
-        move |place| {
+        move |scope| {
             one_route(
-                place,
+                scope,
                 json!({}),
-                cluster(place, "a", &place.hosts, detection(settings.clone())),
+                cluster(scope, "a", &scope.hosts, detection(settings.clone())),
             )
         },
-        move |stand| async move {
+        move |fixture| async move {
             for number in 0..number_of_hosts * 8 {
-                hosts(&stand, number, 1, plan).await?;
+                hosts(&fixture, number, 1, plan).await?;
                 // The main thread answers this after what it had to decide, however late it is on a busy machine.
-                stand.counters("a", DETECTED).await?;
+                fixture.counters("a", DETECTED).await?;
             }
-            let all = format!("{}/{}/", stand.place.side, stand.place.name);
-            let attempts = stand.upstreams.attempts(&all);
+            let all = format!("{}/{}/", fixture.scope.side, fixture.scope.name);
+            let attempts = fixture.upstreams.attempts(&all);
             let mut shares: Vec<usize> = (0..number_of_hosts)
                 .map(|host| attempts.iter().filter(|one| one.host == host).count())
                 .collect();
@@ -95,17 +95,23 @@ fn ejected(name: &str, number_of_hosts: usize, plan: &'static str, settings: Val
             shares.sort_unstable();
             let mut times = BTreeMap::new();
             for (index, share) in shares.into_iter().enumerate() {
-                times.insert(format!("requests of host {index}"), (number(share), LATE));
+                times.insert(
+                    format!("requests of host {index}"),
+                    (number(share), COUNT_TOLERANCE),
+                );
             }
-            let detected = stand.counters("a", DETECTED).await?;
+            let detected = fixture.counters("a", DETECTED).await?;
             for (name, count) in detected.as_object().into_iter().flatten() {
-                times.insert(name.clone(), (count.as_f64().unwrap_or(0.0), LATE));
+                times.insert(
+                    name.clone(),
+                    (count.as_f64().unwrap_or(0.0), COUNT_TOLERANCE),
+                );
             }
             let active = ["outlier_detection.ejections_active"];
             Ok(Observation {
                 exact: json!({
-                    "active": stand.counters("a", &active).await?,
-                    "counters": stand.counters("a", ENFORCED).await?,
+                    "active": fixture.counters("a", &active).await?,
+                    "counters": fixture.counters("a", ENFORCED).await?,
                 }),
                 times,
                 ..Observation::default()
@@ -189,8 +195,8 @@ pub fn cases() -> Vec<Case> {
             "0=500",
             json!({ "split_external_local_origin_errors": true, "consecutive_local_origin_failure": 2 }),
         ),
-        comes_back("back after the ejection time", 1),
-        comes_back("back after twice the ejection time", 2),
+        ejection_time("back after the ejection time", 1),
+        ejection_time("back after twice the ejection time", 2),
         sweeps(
             "success rate",
             json!({ "enforcing_success_rate": 100, "enforcing_consecutive_5xx": 0,
@@ -207,47 +213,49 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// From the ejection to the next request that the host gets, at the ejection of a number.
-fn comes_back(name: &'static str, ejection: usize) -> Case {
+fn ejection_time(name: &'static str, ejection: usize) -> Case {
     Case::new(
         GROUP,
         name,
         2,
-        |place| {
+        |scope| {
             one_route(
-                place,
+                scope,
                 json!({}),
                 cluster(
-                    place,
+                    scope,
                     "a",
-                    &place.hosts,
+                    &scope.hosts,
                     detection(json!({ "base_ejection_time": "1.5s", "max_ejection_time": "30s" })),
                 ),
             )
         },
-        move |stand| async move {
+        move |fixture| async move {
             let mut number = 0;
-            let mut took = Duration::ZERO;
+            let mut elapsed = Duration::ZERO;
             for _ in 0..ejection {
                 // Three failures each, at once: a sweep that finds the host in again shortens its next ejection.
                 for _ in 0..6 {
-                    stand.send(number, &Request::get("/").plan("0=500")).await?;
+                    fixture
+                        .send(number, &Request::get("/").plan("0=500"))
+                        .await?;
                     number += 1;
                 }
                 // Until it is out.
                 loop {
-                    let seen = hosts(&stand, number, 2, "0=500").await?;
+                    let seen = hosts(&fixture, number, 2, "0=500").await?;
                     number += 2;
                     if count(&seen, "0") == 0 || number > 400 {
                         break;
                     }
                 }
-                let out = Instant::now();
+                let ejected_at = Instant::now();
                 // Until it is back.
                 loop {
-                    let seen = hosts(&stand, number, 2, "0=200").await?;
+                    let seen = hosts(&fixture, number, 2, "0=200").await?;
                     number += 2;
-                    took = out.elapsed();
-                    if count(&seen, "0") > 0 || took > Duration::from_secs(15) {
+                    elapsed = ejected_at.elapsed();
+                    if count(&seen, "0") > 0 || elapsed > Duration::from_secs(15) {
                         break;
                     }
                     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -256,8 +264,8 @@ fn comes_back(name: &'static str, ejection: usize) -> Case {
             #[expect(clippy::cast_precision_loss, reason = "one or two")]
             let tolerance = TOLERANCE_MS + BASE_MS * 0.05 * (ejection - 1) as f64;
             Ok(Observation {
-                exact: stand.counters("a", ENFORCED).await?,
-                times: BTreeMap::from([("away".to_owned(), (milliseconds(took), tolerance))]),
+                exact: fixture.counters("a", ENFORCED).await?,
+                times: BTreeMap::from([("away".to_owned(), (milliseconds(elapsed), tolerance))]),
                 ..Observation::default()
             })
         },
@@ -270,30 +278,30 @@ fn sweeps(name: &'static str, settings: Value) -> Case {
         GROUP,
         name,
         4,
-        move |place| {
+        move |scope| {
             one_route(
-                place,
+                scope,
                 json!({}),
-                cluster(place, "a", &place.hosts, detection(settings.clone())),
+                cluster(scope, "a", &scope.hosts, detection(settings.clone())),
             )
         },
-        |stand| async move {
+        |fixture| async move {
             let begin = Instant::now();
             let mut number = 0;
             // Enough for two whole intervals, evenly.
             while begin.elapsed() < Duration::from_millis(2600) {
-                hosts(&stand, number, 4, "0=500").await?;
+                hosts(&fixture, number, 4, "0=500").await?;
                 number += 4;
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
-            let seen = hosts(&stand, number, 12, "0=500").await?;
+            let seen = hosts(&fixture, number, 12, "0=500").await?;
             let names = [
                 "outlier_detection.ejections_active",
                 "outlier_detection.ejections_enforced_success_rate",
                 "outlier_detection.ejections_enforced_failure_percentage",
             ];
             Ok(Observation {
-                exact: json!({ "host 0 after": count(&seen, "0"), "counters": stand.counters("a", &names).await? }),
+                exact: json!({ "host 0 after": count(&seen, "0"), "counters": fixture.counters("a", &names).await? }),
                 ..Observation::default()
             })
         },

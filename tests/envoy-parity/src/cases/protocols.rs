@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 
 use crate::case::{Case, Observation};
 use crate::client::{self, Request};
-use crate::shape::{Resources, any_host, cluster, http, one_route, tcp, to};
+use crate::config::{Resources, any_host, cluster, http, one_route, route_to, tcp};
 
 const GROUP: &str = "protocol";
 
@@ -15,14 +15,14 @@ fn plain(name: &str, manager: Value, requests: Vec<Request>) -> Case {
         GROUP,
         name,
         1,
-        move |place| Resources {
+        move |scope| Resources {
             listeners: vec![http(
-                place,
-                any_host(json!([to(place, "a", json!({}))])),
+                scope,
+                any_host(json!([route_to(scope, "a", json!({}))])),
                 vec![],
                 manager.clone(),
             )],
-            clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+            clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
             ..Resources::default()
         },
         requests,
@@ -41,16 +41,16 @@ fn managed_bytes(name: &str, manager: Value, text: String) -> Case {
         name,
         1,
         plain(name, manager, Vec::new()).configuration,
-        move |stand| {
+        move |fixture| {
             let text = text.clone();
             async move {
-                let key = format!("x-key: {}\r\n\r\n", stand.key(0));
+                let key = format!("x-key: {}\r\n\r\n", fixture.key(0));
                 let text = text.replacen("\r\n\r\n", &format!("\r\n{key}"), 1);
-                let mut stream = TcpStream::connect(stand.place.listener).await?;
+                let mut stream = TcpStream::connect(fixture.scope.listener).await?;
                 let _ = stream.write_all(text.as_bytes()).await;
                 let response = client::receive(&mut stream, false).await?;
                 Ok(Observation {
-                    exact: json!({ "status": response.status, "forwarded": stand.attempts(0).len() }),
+                    exact: json!({ "status": response.status, "forwarded": fixture.attempts(0).len() }),
                     ..Observation::default()
                 })
             }
@@ -208,11 +208,11 @@ pub fn cases() -> Vec<Case> {
             ],
         ),
         web_socket(),
-        dead(),
+        unreachable_upstream(),
         http2(),
     ];
     cases.extend(malformed());
-    cases.extend(streams());
+    cases.extend(tcp_cases());
     cases
 }
 
@@ -288,21 +288,21 @@ fn web_socket() -> Case {
         GROUP,
         "WebSocket",
         1,
-        |place| Resources {
+        |scope| Resources {
             listeners: vec![http(
-                place,
-                any_host(json!([to(place, "a", json!({ "timeout": "0.2s" }))])),
+                scope,
+                any_host(json!([route_to(scope, "a", json!({ "timeout": "0.2s" }))])),
                 vec![],
                 json!({ "upgrade_configs": [{ "upgrade_type": "websocket" }] }),
             )],
-            clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+            clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
             ..Resources::default()
         },
-        |stand| async move {
-            let mut stream = TcpStream::connect(stand.place.listener).await?;
+        |fixture| async move {
+            let mut stream = TcpStream::connect(fixture.scope.listener).await?;
             let text = format!(
                 "GET /ws HTTP/1.1\r\nhost: a\r\nconnection: Upgrade\r\nupgrade: websocket\r\nx-key: {}\r\n\r\n",
-                stand.key(0)
+                fixture.key(0)
             );
             stream.write_all(text.as_bytes()).await?;
             let response = client::receive(&mut stream, false).await?;
@@ -320,7 +320,7 @@ fn web_socket() -> Case {
                 }
             }
             Ok(Observation {
-                exact: json!({ "response": response.json(), "echoed": echoed, "upstream": stand.seen(0) }),
+                exact: json!({ "response": response.json(), "echoed": echoed, "upstream": fixture.upstream_requests(0) }),
                 ..Observation::default()
             })
         },
@@ -328,24 +328,24 @@ fn web_socket() -> Case {
 }
 
 /// Nobody listens behind it.
-fn dead() -> Case {
+fn unreachable_upstream() -> Case {
     Case::new(
         GROUP,
         "a dead server",
         0,
-        |place| {
+        |scope| {
             one_route(
-                place,
+                scope,
                 json!({}),
-                cluster(place, "a", &[place.dead], json!({})),
+                cluster(scope, "a", &[scope.unreachable], json!({})),
             )
         },
-        |stand| async move {
-            let response = stand.send(0, &Request::get("/")).await?;
+        |fixture| async move {
+            let response = fixture.send(0, &Request::get("/")).await?;
             let counters = ["upstream_cx_connect_fail", "upstream_rq_total"];
             Ok(Observation {
                 exact: json!({ "status": response.status, "type": response.get("content-type"),
-                    "log": stand.log(0).await?, "counters": stand.counters("a", &counters).await? }),
+                    "log": fixture.log(0).await?, "counters": fixture.counters("a", &counters).await? }),
                 ..Observation::default()
             })
         },
@@ -358,16 +358,16 @@ fn http2() -> Case {
         GROUP,
         "HTTP/2 from the client",
         1,
-        |place| {
+        |scope| {
             one_route(
-                place,
+                scope,
                 json!({}),
-                cluster(place, "a", &place.hosts, json!({})),
+                cluster(scope, "a", &scope.hosts, json!({})),
             )
         },
-        |stand| async move {
+        |fixture| async move {
             use http_body_util::{BodyExt, Full};
-            let stream = TcpStream::connect(stand.place.listener).await?;
+            let stream = TcpStream::connect(fixture.scope.listener).await?;
             let (mut sender, connection) = hyper::client::conn::http2::handshake(
                 hyper_util::rt::TokioExecutor::new(),
                 hyper_util::rt::TokioIo::new(stream),
@@ -380,7 +380,7 @@ fn http2() -> Case {
                 let request = http::Request::builder()
                     .method(if number == 1 { "POST" } else { "GET" })
                     .uri("http://oracle.test/two?x=1")
-                    .header("x-key", stand.key(number))
+                    .header("x-key", fixture.key(number))
                     .body(Full::new(bytes::Bytes::from(body)))?;
                 let response = sender.send_request(request).await?;
                 let status = response.status().as_u16();
@@ -391,8 +391,8 @@ fn http2() -> Case {
                     .map(str::to_owned);
                 let body = response.into_body().collect().await?.to_bytes();
                 list.push(json!({ "status": status, "server": server,
-                    "body": String::from_utf8_lossy(&body), "upstream": stand.seen(number),
-                    "log": stand.log(number).await? }));
+                    "body": String::from_utf8_lossy(&body), "upstream": fixture.upstream_requests(number),
+                    "log": fixture.log(number).await? }));
             }
             Ok(Observation {
                 exact: list.into(),
@@ -403,12 +403,12 @@ fn http2() -> Case {
 }
 
 /// TCP to one, to several by weight, to a dead port.
-fn streams() -> Vec<Case> {
-    let exchange = |stand: crate::case::Stand| async move {
+fn tcp_cases() -> Vec<Case> {
+    let exchange = |fixture: crate::case::Fixture| async move {
         let mut seen = std::collections::BTreeMap::new();
         for number in 0..40 {
             let request = Request::get("/tcp");
-            let response = stand.send(number, &request).await?;
+            let response = fixture.send(number, &request).await?;
             let class = response.get("x-host").unwrap_or("closed").to_owned();
             *seen.entry(class).or_insert(0) += 1;
         }
@@ -422,9 +422,9 @@ fn streams() -> Vec<Case> {
             GROUP,
             "TCP",
             1,
-            |place| Resources {
-                listeners: vec![tcp(place, json!({ "cluster": place.cluster("a") }))],
-                clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+            |scope| Resources {
+                listeners: vec![tcp(scope, json!({ "cluster": scope.cluster("a") }))],
+                clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
                 ..Resources::default()
             },
             exchange,
@@ -434,18 +434,18 @@ fn streams() -> Vec<Case> {
             GROUP,
             "TCP by weight",
             2,
-            |place| {
+            |scope| {
                 let destinations = json!([
-                    { "name": place.cluster("a"), "weight": 25 },
-                    { "name": place.cluster("b"), "weight": 75 }]);
+                    { "name": scope.cluster("a"), "weight": 25 },
+                    { "name": scope.cluster("b"), "weight": 75 }]);
                 Resources {
                     listeners: vec![tcp(
-                        place,
+                        scope,
                         json!({ "weighted_clusters": { "clusters": destinations } }),
                     )],
                     clusters: vec![
-                        cluster(place, "a", &place.hosts[..1], json!({})),
-                        cluster(place, "b", &place.hosts[1..], json!({})),
+                        cluster(scope, "a", &scope.hosts[..1], json!({})),
+                        cluster(scope, "b", &scope.hosts[1..], json!({})),
                     ],
                     ..Resources::default()
                 }
@@ -457,9 +457,9 @@ fn streams() -> Vec<Case> {
             GROUP,
             "TCP to a dead server",
             0,
-            |place| Resources {
-                listeners: vec![tcp(place, json!({ "cluster": place.cluster("a") }))],
-                clusters: vec![cluster(place, "a", &[place.dead], json!({}))],
+            |scope| Resources {
+                listeners: vec![tcp(scope, json!({ "cluster": scope.cluster("a") }))],
+                clusters: vec![cluster(scope, "a", &[scope.unreachable], json!({}))],
                 ..Resources::default()
             },
             exchange,

@@ -4,29 +4,29 @@ use serde_json::{Value, json};
 
 use crate::case::Case;
 use crate::client::Request;
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, filter, http};
+use crate::config::{Resources, any_host, cluster, filter, http};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "access";
 const NAME: &str = "envoy.filters.http.rbac";
 const TYPE: &str = "envoy.extensions.filters.http.rbac.v3.RBAC";
 
-fn configuration(rules: Value) -> impl Fn(&Place) -> Resources + Send + Sync + 'static {
-    move |place| {
+fn configuration(rules: Value) -> impl Fn(&CaseScope) -> Resources + Send + Sync + 'static {
+    move |scope| {
         let routes =
-            json!([{ "match": { "prefix": "/" }, "route": { "cluster": place.cluster("a") } }]);
+            json!([{ "match": { "prefix": "/" }, "route": { "cluster": scope.cluster("a") } }]);
         // The listener's own port, which differs from proxy to proxy.
-        let port = place.listener.port().to_string();
+        let port = scope.listener.port().to_string();
         let rules = rules.to_string().replace("\"PORT\"", &port);
         let rules: Value = serde_json::from_str(&rules).unwrap_or_default();
         Resources {
             listeners: vec![http(
-                place,
+                scope,
                 any_host(routes),
                 vec![filter(NAME, TYPE, rules)],
                 json!({}),
             )],
-            clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+            clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
             ..Resources::default()
         }
     }
@@ -145,10 +145,12 @@ pub fn cases() -> Vec<Case> {
         ),
     ];
     let any = json!([{ "any": true }]);
-    let whats = permissions.map(|(name, it)| (format!("what: {name}"), json!([it]), any.clone()));
-    let whos = principals.map(|(name, it)| (format!("who: {name}"), any.clone(), json!([it])));
+    let permission_cases =
+        permissions.map(|(name, it)| (format!("what: {name}"), json!([it]), any.clone()));
+    let principal_cases =
+        principals.map(|(name, it)| (format!("who: {name}"), any.clone(), json!([it])));
     let mut cases = Vec::new();
-    for (name, permissions, principals) in whats.into_iter().chain(whos) {
+    for (name, permissions, principals) in permission_cases.into_iter().chain(principal_cases) {
         for action in ["ALLOW", "DENY"] {
             let policy = json!({ "permissions": permissions, "principals": principals });
             let rules =

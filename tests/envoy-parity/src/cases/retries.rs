@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::case::{Case, Observation, milliseconds};
 use crate::client::Request;
-use crate::place::Place;
-use crate::shape::{Resources, assigned, cluster, endpoint, merged, one_route};
+use crate::config::{Resources, cluster, cluster_with_localities, endpoint, merged, one_route};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "retry";
 /// Beyond the pauses between tries themselves.
@@ -84,13 +84,13 @@ fn conditions() -> Vec<(&'static str, Value)> {
     ]
 }
 
-fn retried(place: &Place, policy: &Value, extra: &Value) -> Resources {
+fn retried(scope: &CaseScope, policy: &Value, extra: &Value) -> Resources {
     let policy = merged(json!({ "num_retries": 2 }), policy.clone());
     let action = json!({ "retry_policy": policy, "timeout": "5s" });
     one_route(
-        place,
+        scope,
         action,
-        cluster(place, "a", &place.hosts, extra.clone()),
+        cluster(scope, "a", &scope.hosts, extra.clone()),
     )
 }
 
@@ -100,19 +100,19 @@ fn case(name: String, hosts: usize, policy: Value, extra: Value, request: Reques
         GROUP,
         name,
         hosts,
-        move |place| retried(place, &policy, &extra),
-        move |stand| {
+        move |scope| retried(scope, &policy, &extra),
+        move |fixture| {
             let request = request.clone();
             async move {
-                let response = stand.send(0, &request).await?;
-                let hosts: Vec<usize> = stand.attempts(0).iter().map(|one| one.host).collect();
+                let response = fixture.send(0, &request).await?;
+                let hosts: Vec<usize> = fixture.attempts(0).iter().map(|one| one.host).collect();
                 Ok(Observation {
                     exact: json!({
                         "response": response.json(),
-                        "log": stand.log(0).await?,
-                        "upstream": stand.seen(0),
+                        "log": fixture.log(0).await?,
+                        "upstream": fixture.upstream_requests(0),
                         "tried": hosts.len(),
-                        "counters": stand.counters("a", COUNTERS).await?,
+                        "counters": fixture.counters("a", COUNTERS).await?,
                     }),
                     ..Observation::default()
                 })
@@ -156,10 +156,10 @@ pub fn cases() -> Vec<Case> {
         json!({}),
         failing().method("POST").body("sent with every try"),
     ));
-    cases.push(dead());
-    cases.push(other_hosts());
-    cases.push(pauses("pauses", json!({}), 25.0, 250.0));
-    cases.push(pauses(
+    cases.push(unreachable_upstream());
+    cases.push(previous_hosts());
+    cases.push(backoff("pauses", json!({}), 25.0, 250.0));
+    cases.push(backoff(
         "pauses as configured",
         json!({ "retry_back_off": { "base_interval": "0.05s", "max_interval": "0.1s" } }),
         50.0,
@@ -177,21 +177,21 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// Nobody listens.
-fn dead() -> Case {
+fn unreachable_upstream() -> Case {
     Case::new(
         GROUP,
         "connect-failure on a dead port",
         0,
-        |place| {
+        |scope| {
             let policy = json!({ "retry_on": "connect-failure", "num_retries": 2 });
             one_route(
-                place,
+                scope,
                 json!({ "retry_policy": policy }),
-                cluster(place, "a", &[place.dead], json!({})),
+                cluster(scope, "a", &[scope.unreachable], json!({})),
             )
         },
-        |stand| async move {
-            let mut response = stand.send(0, &Request::get("/")).await?;
+        |fixture| async move {
+            let mut response = fixture.send(0, &Request::get("/")).await?;
             // The system's words for a refused connection differ.
             response.body = response
                 .body
@@ -205,8 +205,8 @@ fn dead() -> Case {
             Ok(Observation {
                 exact: json!({
                     "response": response.json(),
-                    "log": stand.log(0).await?,
-                    "counters": stand.counters("a", COUNTERS).await?,
+                    "log": fixture.log(0).await?,
+                    "counters": fixture.counters("a", COUNTERS).await?,
                 }),
                 ..Observation::default()
             })
@@ -215,13 +215,13 @@ fn dead() -> Case {
 }
 
 /// With the predicate of previous hosts no host is tried twice while there is another.
-fn other_hosts() -> Case {
+fn previous_hosts() -> Case {
     Case::new(
         GROUP,
         "never on a host already tried",
         4,
-        |place| {
-            let predicate = crate::shape::typed(
+        |scope| {
+            let predicate = crate::config::typed(
                 "envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate",
                 json!({}),
             );
@@ -230,29 +230,34 @@ fn other_hosts() -> Case {
                 "retry_host_predicate": [{ "name": "envoy.retry_host_predicates.previous_hosts",
                     "typed_config": predicate }],
             });
-            let endpoints: Vec<Value> = place
+            let endpoints: Vec<Value> = scope
                 .hosts
                 .iter()
                 .map(|at| endpoint(*at, json!({})))
                 .collect();
             one_route(
-                place,
+                scope,
                 json!({ "retry_policy": policy }),
-                assigned(
-                    place,
+                cluster_with_localities(
+                    scope,
                     "a",
                     json!([{ "lb_endpoints": endpoints }]),
                     json!({ "lb_policy": "RANDOM" }),
                 ),
             )
         },
-        |stand| async move {
+        |fixture| async move {
             const ROUNDS: usize = 40;
             for number in 0..ROUNDS {
-                let response = stand.send(number, &Request::get("/").plan("*=503")).await?;
+                let response = fixture
+                    .send(number, &Request::get("/").plan("*=503"))
+                    .await?;
                 ensure!(response.status == 503, "answered {}", response.status);
-                let mut hosts: Vec<usize> =
-                    stand.attempts(number).iter().map(|one| one.host).collect();
+                let mut hosts: Vec<usize> = fixture
+                    .attempts(number)
+                    .iter()
+                    .map(|one| one.host)
+                    .collect();
                 ensure!(hosts.len() == 4, "tried {hosts:?}");
                 hosts.sort_unstable();
                 hosts.dedup();
@@ -264,31 +269,33 @@ fn other_hosts() -> Case {
 }
 
 /// Between tries: at most base·2^(n-1) and never more than the maximum, drawn evenly from nothing up.
-fn pauses(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
+fn backoff(name: &str, extra: Value, base_ms: f64, max_ms: f64) -> Case {
     Case::new(
         GROUP,
         name,
         1,
-        move |place| {
+        move |scope| {
             let policy = merged(
                 json!({ "retry_on": "5xx", "num_retries": 4 }),
                 extra.clone(),
             );
-            retried(place, &policy, &json!({}))
+            retried(scope, &policy, &json!({}))
         },
-        move |stand| async move {
+        move |fixture| async move {
             const ROUNDS: usize = 25;
             let mut means = [0.0; 4];
             let mut late = 0;
             for number in 0..ROUNDS {
-                stand.send(number, &Request::get("/").plan("*=503")).await?;
-                let attempts = stand.attempts(number);
+                fixture
+                    .send(number, &Request::get("/").plan("*=503"))
+                    .await?;
+                let attempts = fixture.attempts(number);
                 ensure!(attempts.len() == 5, "tried {} times", attempts.len());
                 let mut limit = base_ms;
                 for (pair, mean) in attempts.windows(2).zip(&mut means) {
-                    let pause = milliseconds(pair[1].at - pair[0].at);
-                    late += usize::from(pause > limit.min(max_ms) + SLACK_MS);
-                    *mean += pause / 25.0;
+                    let delay = milliseconds(pair[1].at - pair[0].at);
+                    late += usize::from(delay > limit.min(max_ms) + SLACK_MS);
+                    *mean += delay / 25.0;
                     limit *= 2.0;
                 }
             }
@@ -322,17 +329,17 @@ fn budget(name: &str, thresholds: Value) -> Case {
         GROUP,
         name,
         1,
-        move |place| {
+        move |scope| {
             let policy = json!({ "retry_on": "5xx", "num_retries": 1,
                 "retry_back_off": { "base_interval": "0.001s", "max_interval": "0.001s" } });
             let extra = json!({ "circuit_breakers": { "thresholds": [thresholds] } });
-            retried(place, &policy, &extra)
+            retried(scope, &policy, &extra)
         },
-        |stand| async move {
+        |fixture| async move {
             // All first tries fail together; the retries hang long enough to be counted together.
             let request = Request::get("/").plan("*=503+after:400,503+after:800");
-            let responses = stand.at_once(0, 20, &request).await?;
-            let tried: usize = (0..20).map(|number| stand.attempts(number).len()).sum();
+            let responses = fixture.send_concurrently(0, 20, &request).await?;
+            let tried: usize = (0..20).map(|number| fixture.attempts(number).len()).sum();
             let failed = responses.iter().filter(|one| one.status == 503).count();
             #[expect(clippy::cast_precision_loss, reason = "a few dozen")]
             let tried = tried as f64;

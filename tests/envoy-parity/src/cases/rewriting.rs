@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::case::Case;
 use crate::client::Request;
-use crate::shape::{Resources, any_host, cluster, http, merged};
+use crate::config::{Resources, any_host, cluster, http, merged};
 
 const GROUP: &str = "rewrite";
 
@@ -14,12 +14,12 @@ fn routed(name: &str, route_match: Value, action: Value, requests: Vec<Request>)
         GROUP,
         name,
         1,
-        move |place| {
-            let action = merged(json!({ "cluster": place.cluster("a") }), action.clone());
+        move |scope| {
+            let action = merged(json!({ "cluster": scope.cluster("a") }), action.clone());
             let routes = json!([{ "match": route_match, "route": action }]);
             Resources {
-                listeners: vec![http(place, any_host(routes), vec![], json!({}))],
-                clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+                listeners: vec![http(scope, any_host(routes), vec![], json!({}))],
+                clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
                 ..Resources::default()
             }
         },
@@ -28,21 +28,21 @@ fn routed(name: &str, route_match: Value, action: Value, requests: Vec<Request>)
 }
 
 /// A route that answers itself.
-fn answered(
+fn local_reply(
     name: &str,
     route_match: Value,
     key: &'static str,
-    answer: Value,
+    action: Value,
     requests: Vec<Request>,
 ) -> Case {
     Case::exchanges(
         GROUP,
         name,
         0,
-        move |place| {
-            let routes = json!([{ "match": route_match, key: answer }]);
+        move |scope| {
+            let routes = json!([{ "match": route_match, key: action }]);
             Resources {
-                listeners: vec![http(place, any_host(routes), vec![], json!({}))],
+                listeners: vec![http(scope, any_host(routes), vec![], json!({}))],
                 clusters: vec![],
                 ..Resources::default()
             }
@@ -127,7 +127,7 @@ pub fn cases() -> Vec<Case> {
     ];
     cases.extend(redirects(&requests()));
     let plain = || json!({ "prefix": "/" });
-    cases.push(answered(
+    cases.push(local_reply(
         "own answer",
         plain(),
         "direct_response",
@@ -138,7 +138,7 @@ pub fn cases() -> Vec<Case> {
             Request::get("/").method("POST").body("x"),
         ],
     ));
-    cases.push(answered(
+    cases.push(local_reply(
         "own answer without a body",
         plain(),
         "direct_response",
@@ -194,7 +194,7 @@ fn redirects(requests: &[Request]) -> Vec<Case> {
     kinds
         .into_iter()
         .map(|(name, redirect)| {
-            answered(
+            local_reply(
                 name,
                 json!({ "prefix": "/a" }),
                 "redirect",

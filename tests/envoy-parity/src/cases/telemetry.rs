@@ -8,16 +8,18 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::case::{Case, Observation, Stand};
+use crate::case::{Case, Fixture, Observation};
 use crate::client::Request;
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, filter, http, http2, merged, one_route, to};
+use crate::config::{
+    Resources, any_host, cluster, filter, http, http2, merged, one_route, route_to,
+};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "telemetry";
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 /// Envoy sends spans at once when it has so many.
 const SPANS: usize = 5;
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The attributes that both have.
 const ATTRIBUTES: [&str; 13] = [
     "component",
@@ -35,8 +37,8 @@ const ATTRIBUTES: [&str; 13] = [
     "absent",
 ];
 
-fn traced(place: &Place, direction: &str, grpc: bool) -> Resources {
-    let collector = place.cluster("collector");
+fn traced(scope: &CaseScope, direction: &str, grpc: bool) -> Resources {
+    let collector = scope.cluster("collector");
     let service = match grpc {
         true => json!({ "grpc_service": { "envoy_grpc": { "cluster_name": collector } } }),
         false => {
@@ -53,11 +55,11 @@ fn traced(place: &Place, direction: &str, grpc: bool) -> Resources {
         "provider": filter("envoy.tracers.opentelemetry", "envoy.config.trace.v3.OpenTelemetryConfig", merged(service, json!({ "service_name": "web.shop" }))),
     });
     let route = merged(
-        to(place, "a", json!({})),
+        route_to(scope, "a", json!({})),
         json!({ "decorator": { "operation": "web:80/*" } }),
     );
     let listener = http(
-        place,
+        scope,
         any_host(json!([route])),
         vec![],
         json!({ "tracing": tracing }),
@@ -65,35 +67,35 @@ fn traced(place: &Place, direction: &str, grpc: bool) -> Resources {
     Resources {
         listeners: vec![merged(listener, json!({ "traffic_direction": direction }))],
         clusters: vec![
-            cluster(place, "a", &place.hosts[..1], json!({})),
-            cluster(place, "collector", &place.hosts[1..], http2()),
+            cluster(scope, "a", &scope.hosts[..1], json!({})),
+            cluster(scope, "collector", &scope.hosts[1..], http2()),
         ],
         ..Resources::default()
     }
 }
 
-async fn spans(stand: Stand) -> Result<Observation> {
+async fn spans(fixture: Fixture) -> Result<Observation> {
     let called = Request::get("/orders?x=1")
         .header("traceparent", &format!("00-{TRACE}-00f067aa0ba902b7-01"))
         .header("tracestate", "a=b");
     for number in 0..SPANS {
-        stand
+        fixture
             .send(number, &called.clone().plan(["*=200", "*=503"][number % 2]))
             .await?;
     }
     let mut spans = Vec::new();
     for number in 0..SPANS {
-        while stand.attempts(number).len() < 2 {
-            tokio::time::sleep(LOOK_PAUSE).await;
+        while fixture.attempts(number).len() < 2 {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let mut both = stand.attempts(number);
-        let mut span = both[1].seen.take();
+        let mut both = fixture.attempts(number);
+        let mut span = both[1].request.take();
         let parent = format!(
             "00-{TRACE}-{}-01",
             span["span"].take().as_str().unwrap_or_default()
         );
         ensure!(
-            both[0].seen["headers"]["traceparent"][0] == parent,
+            both[0].request["headers"]["traceparent"][0] == parent,
             "the server is not told of {parent}"
         );
         span["attributes"] = ATTRIBUTES
@@ -105,17 +107,18 @@ async fn spans(stand: Stand) -> Result<Observation> {
     Ok(Value::from(spans).into())
 }
 
-fn logged(name: &str, wanted: Value, expected: [bool; 3]) -> Case {
-    let configuration = move |place: &Place| {
+fn logged(name: &str, log_filter: Value, expected: [bool; 3]) -> Case {
+    let configuration = move |scope: &CaseScope| {
         let mut resources = one_route(
-            place,
+            scope,
             json!({}),
-            cluster(place, "a", &place.hosts, json!({})),
+            cluster(scope, "a", &scope.hosts, json!({})),
         );
         let last =
             json!({ "header_filter": { "header": { "name": "x-last", "present_match": true } } });
         let manager = &mut resources.listeners[0]["filter_chains"][0]["filters"][0]["typed_config"];
-        manager["access_log"][0]["filter"] = json!({ "or_filter": { "filters": [wanted, last] } });
+        manager["access_log"][0]["filter"] =
+            json!({ "or_filter": { "filters": [log_filter, last] } });
         resources
     };
     Case::new(
@@ -123,18 +126,18 @@ fn logged(name: &str, wanted: Value, expected: [bool; 3]) -> Case {
         format!("lines {name}"),
         1,
         configuration,
-        move |stand| async move {
-            stand
-                .answers(&["*=200", "*=404", "*=reset"].map(|it| Request::get("/").plan(it)))
+        move |fixture| async move {
+            fixture
+                .responses(&["*=200", "*=404", "*=reset"].map(|it| Request::get("/").plan(it)))
                 .await?;
             // Lines come in their order.
-            stand
+            fixture
                 .send(3, &Request::get("/").header("x-last", "1"))
                 .await?;
-            let last = stand.log(3).await?;
-            let log = tokio::fs::read_to_string(&stand.place.access_log).await?;
-            let there = [0, 1, 2].map(|number| log.contains(&stand.key(number)));
-            ensure!(there == expected, "logged: {there:?}");
+            let last = fixture.log(3).await?;
+            let log = tokio::fs::read_to_string(&fixture.scope.access_log).await?;
+            let present = [0, 1, 2].map(|number| log.contains(&fixture.key(number)));
+            ensure!(present == expected, "logged: {present:?}");
             Ok(last.into())
         },
     )
@@ -148,14 +151,14 @@ pub fn cases() -> Vec<Case> {
             GROUP,
             "a server's spans by gRPC",
             2,
-            |place| traced(place, "INBOUND", true),
+            |scope| traced(scope, "INBOUND", true),
             spans,
         ),
         Case::new(
             GROUP,
             "a client's spans by HTTP",
             2,
-            |place| traced(place, "OUTBOUND", false),
+            |scope| traced(scope, "OUTBOUND", false),
             spans,
         ),
         logged("of other statuses", status("NE", 404), [true, false, true]),

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::case::{Case, Observation};
 use crate::client::Request;
-use crate::shape::{cluster, one_route};
+use crate::config::{cluster, one_route};
 
 const GROUP: &str = "timeout";
 
@@ -16,27 +16,27 @@ fn timed(name: &str, action: Value, request: Request) -> Case {
         GROUP,
         name,
         1,
-        move |place| {
+        move |scope| {
             one_route(
-                place,
+                scope,
                 action.clone(),
-                cluster(place, "a", &place.hosts, json!({})),
+                cluster(scope, "a", &scope.hosts, json!({})),
             )
         },
-        move |stand| {
+        move |fixture| {
             let request = request.clone();
             async move {
-                let response = stand.send(0, &request).await?;
+                let response = fixture.send(0, &request).await?;
                 Ok(Observation {
                     exact: json!({
                         "response": response.json(),
-                        "log": stand.log(0).await?,
-                        "attempts": stand.attempts(0).len(),
-                        "counters": stand.counters("a", &["upstream_rq_timeout", "upstream_rq_per_try_timeout"]).await?,
+                        "log": fixture.log(0).await?,
+                        "attempts": fixture.attempts(0).len(),
+                        "counters": fixture.counters("a", &["upstream_rq_timeout", "upstream_rq_per_try_timeout"]).await?,
                     }),
                     times: BTreeMap::from([(
                         "answered".to_owned(),
-                        stand.least_time(&request, response.took).await?,
+                        fixture.min_duration(&request, response.duration).await?,
                     )]),
                     ..Observation::default()
                 })

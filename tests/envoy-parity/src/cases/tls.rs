@@ -2,22 +2,24 @@
 
 use serde_json::{Value, json};
 
-use crate::case::{Case, Observation, Stand};
+use crate::case::{Case, Fixture, Observation};
 use crate::client::Request;
 use crate::client::http2::{Connection, send_http1};
-use crate::place::Place;
-use crate::shape::{Resources, any_host, cluster, http, http2, inspecting, merged, tcp, to, typed};
+use crate::config::{
+    Resources, any_host, cluster, http, http2, merged, route_to, tcp, tls_inspector_listener, typed,
+};
+use crate::loopback::CaseScope;
 use crate::tls;
 
 const GROUP: &str = "tls";
 const SOCKET: &str = "envoy.transport_sockets.tls";
 
 /// A cluster's TLS; `settings` is merged into it.
-fn upstream(authority_pem: &str, settings: Value) -> Value {
+fn upstream(ca_pem: &str, settings: Value) -> Value {
     let base = json!({
         "sni": "a.oracle.test",
         "common_tls_context": { "validation_context": {
-            "trusted_ca": { "inline_string": authority_pem },
+            "trusted_ca": { "inline_string": ca_pem },
             "match_typed_subject_alt_names": [{ "san_type": "DNS", "matcher": { "exact": "a.oracle.test" } }],
         } },
     });
@@ -28,34 +30,28 @@ fn upstream(authority_pem: &str, settings: Value) -> Value {
     json!({ "transport_socket": { "name": SOCKET, "typed_config": context } })
 }
 
-fn origination(name: &str, authority: fn() -> String, settings: Value, extra: Value) -> Case {
-    managed(name, authority, settings, extra, json!({}))
+fn origination(name: &str, ca: fn() -> String, settings: Value, extra: Value) -> Case {
+    managed(name, ca, settings, extra, json!({}))
 }
 
 /// The same with settings of the connection manager.
-fn managed(
-    name: &str,
-    authority: fn() -> String,
-    settings: Value,
-    extra: Value,
-    manager: Value,
-) -> Case {
+fn managed(name: &str, ca: fn() -> String, settings: Value, extra: Value, manager: Value) -> Case {
     Case::exchanges(
         GROUP,
         format!("begun: {name}"),
         1,
-        move |place| Resources {
+        move |scope| Resources {
             listeners: vec![http(
-                place,
-                any_host(json!([to(place, "a", json!({}))])),
+                scope,
+                any_host(json!([route_to(scope, "a", json!({}))])),
                 vec![],
                 manager.clone(),
             )],
             clusters: vec![cluster(
-                place,
+                scope,
                 "a",
-                &place.hosts,
-                merged(upstream(&authority(), settings.clone()), extra.clone()),
+                &scope.hosts,
+                merged(upstream(&ca(), settings.clone()), extra.clone()),
             )],
             ..Resources::default()
         },
@@ -67,8 +63,8 @@ fn managed(
 }
 
 /// A chain for names, to one of the case's clusters.
-fn chain(place: &Place, names: &[&str], to: &str) -> Value {
-    let whole = tcp(place, json!({ "cluster": place.cluster(to) }));
+fn chain(scope: &CaseScope, names: &[&str], to: &str) -> Value {
+    let whole = tcp(scope, json!({ "cluster": scope.cluster(to) }));
     let mut chain = whole["filter_chains"][0].clone();
     if !names.is_empty() {
         chain["filter_chain_match"] = json!({ "server_names": names });
@@ -77,39 +73,41 @@ fn chain(place: &Place, names: &[&str], to: &str) -> Value {
 }
 
 /// By which server a client that names `name` is answered.
-async fn by_name(stand: &Stand, number: usize, name: &str) -> anyhow::Result<Value> {
-    let request = Request::get("/").header("x-key", &stand.key(number));
-    let Ok(stream) = tls::connect(stand.place.listener, name, &["http/1.1"]).await else {
+async fn request_with_sni(fixture: &Fixture, number: usize, name: &str) -> anyhow::Result<Value> {
+    let request = Request::get("/").header("x-key", &fixture.key(number));
+    let Ok(stream) = tls::connect(fixture.scope.listener, name, &["http/1.1"]).await else {
         return Ok(json!({ "name": name, "answer": "closed" }));
     };
-    let answer = send_http1(stream, &request).await?;
-    Ok(json!({ "name": name, "answer": answer.json(), "upstream": stand.seen(number) }))
+    let response = send_http1(stream, &request).await?;
+    Ok(
+        json!({ "name": name, "answer": response.json(), "upstream": fixture.upstream_requests(number) }),
+    )
 }
 
-fn passed_through(name: &'static str, default: bool) -> Case {
+fn passthrough(name: &'static str, default: bool) -> Case {
     Case::new(
         GROUP,
         name,
         3,
-        move |place| {
+        move |scope| {
             let mut chains = vec![
-                chain(place, &["a.oracle.test"], "a"),
-                chain(place, &["*.oracle.test"], "b"),
+                chain(scope, &["a.oracle.test"], "a"),
+                chain(scope, &["*.oracle.test"], "b"),
             ];
             if default {
-                chains.push(chain(place, &[], "c"));
+                chains.push(chain(scope, &[], "c"));
             }
             Resources {
-                listeners: vec![inspecting(place, chains.into())],
+                listeners: vec![tls_inspector_listener(scope, chains.into())],
                 clusters: ["a", "b", "c"]
                     .iter()
-                    .zip(&place.hosts)
-                    .map(|(name, host)| cluster(place, name, &[*host], json!({})))
+                    .zip(&scope.hosts)
+                    .map(|(name, host)| cluster(scope, name, &[*host], json!({})))
                     .collect(),
                 ..Resources::default()
             }
         },
-        |stand| async move {
+        |fixture| async move {
             let mut list = Vec::new();
             let names = [
                 "a.oracle.test",
@@ -118,7 +116,7 @@ fn passed_through(name: &'static str, default: bool) -> Case {
                 "oracle.test",
             ];
             for (number, name) in names.iter().enumerate() {
-                list.push(by_name(&stand, number, name).await?);
+                list.push(request_with_sni(&fixture, number, name).await?);
             }
             Ok(Observation {
                 exact: list.into(),
@@ -129,12 +127,12 @@ fn passed_through(name: &'static str, default: bool) -> Case {
 }
 
 /// Ended by the proxy; what the client offers decides on the protocol.
-fn ended() -> Case {
+fn termination() -> Case {
     Case::new(
         GROUP,
         "ended, by what the client offers",
         1,
-        |place| {
+        |scope| {
             let identity = tls::identity();
             let context = typed(
                 "envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext",
@@ -147,8 +145,8 @@ fn ended() -> Case {
                 } }),
             );
             let mut listener = http(
-                place,
-                any_host(json!([to(place, "a", json!({}))])),
+                scope,
+                any_host(json!([route_to(scope, "a", json!({}))])),
                 vec![],
                 json!({}),
             );
@@ -156,17 +154,17 @@ fn ended() -> Case {
                 json!({ "name": SOCKET, "typed_config": context });
             Resources {
                 listeners: vec![listener],
-                clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+                clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
                 ..Resources::default()
             }
         },
-        |stand| async move {
+        |fixture| async move {
             let mut list = Vec::new();
             let offers: [&[&str]; 4] = [&["h2", "http/1.1"], &["http/1.1"], &[], &["h2"]];
             for (number, offer) in offers.iter().enumerate() {
-                let stream = tls::connect(stand.place.listener, "oracle.test", offer).await?;
+                let stream = tls::connect(fixture.scope.listener, "oracle.test", offer).await?;
                 let chosen = stream.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
-                let request = Request::get("/").header("x-key", &stand.key(number));
+                let request = Request::get("/").header("x-key", &fixture.key(number));
                 let response = if chosen.as_deref() == Some(b"h2") {
                     Connection::over(stream).await?.send(&request).await?
                 } else {
@@ -176,8 +174,8 @@ fn ended() -> Case {
                     "offered": offer,
                     "chosen": chosen.map(|name| String::from_utf8_lossy(&name).into_owned()),
                     "response": response.json(),
-                    "upstream": stand.seen(number),
-                    "log": stand.log(number).await?,
+                    "upstream": fixture.upstream_requests(number),
+                    "log": fixture.log(number).await?,
                 }));
             }
             Ok(Observation {
@@ -189,18 +187,18 @@ fn ended() -> Case {
 }
 
 /// Ended by the proxy, which asks clients for a certificate; one shows none, one the run's.
-fn of_clients(name: &str, required: bool, wanted: Value, manager: Value) -> Case {
+fn client_certificates(name: &str, required: bool, validation: Value, manager: Value) -> Case {
     Case::new(
         GROUP,
         format!("ended, {name}"),
         1,
-        move |place| {
+        move |scope| {
             let identity = tls::identity();
-            let trusted = json!({ "trusted_ca": { "inline_string": identity.authority_pem } });
+            let trusted = json!({ "trusted_ca": { "inline_string": identity.ca_pem } });
             let context = typed(
                 "envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext",
                 json!({ "require_client_certificate": required, "common_tls_context": {
-                    "validation_context": merged(trusted, wanted.clone()),
+                    "validation_context": merged(trusted, validation.clone()),
                     "tls_certificates": [{
                         "certificate_chain": { "inline_string": identity.certificate_pem },
                         "private_key": { "inline_string": identity.key_pem },
@@ -208,8 +206,8 @@ fn of_clients(name: &str, required: bool, wanted: Value, manager: Value) -> Case
                 } }),
             );
             let mut listener = http(
-                place,
-                any_host(json!([to(place, "a", json!({}))])),
+                scope,
+                any_host(json!([route_to(scope, "a", json!({}))])),
                 vec![],
                 manager.clone(),
             );
@@ -217,25 +215,25 @@ fn of_clients(name: &str, required: bool, wanted: Value, manager: Value) -> Case
                 json!({ "name": SOCKET, "typed_config": context });
             Resources {
                 listeners: vec![listener],
-                clusters: vec![cluster(place, "a", &place.hosts, json!({}))],
+                clusters: vec![cluster(scope, "a", &scope.hosts, json!({}))],
                 ..Resources::default()
             }
         },
-        |stand| async move {
+        |fixture| async move {
             let mut list = Vec::new();
-            for (number, shows) in [false, true].into_iter().enumerate() {
+            for (number, presents_cert) in [false, true].into_iter().enumerate() {
                 let request = Request::get("/")
-                    .header("x-key", &stand.key(number))
+                    .header("x-key", &fixture.key(number))
                     .header("x-forwarded-client-cert", "Hash=mine");
                 // A certificate that is not liked ends a connection that the client holds for made.
-                let answered = async {
-                    let to = stand.place.listener;
-                    let stream = tls::connect_as(to, "oracle.test", &[], shows).await?;
+                let attempt = async {
+                    let to = fixture.scope.listener;
+                    let stream = tls::connect_as(to, "oracle.test", &[], presents_cert).await?;
                     send_http1(stream, &request).await
                 };
-                let status = answered.await.map_or(0, |response| response.status);
+                let status = attempt.await.map_or(0, |response| response.status);
                 list.push(
-                    json!({ "shows": shows, "status": status, "upstream": stand.seen(number) }),
+                    json!({ "shows": presents_cert, "status": status, "upstream": fixture.upstream_requests(number) }),
                 );
             }
             Ok(Observation {
@@ -247,37 +245,37 @@ fn of_clients(name: &str, required: bool, wanted: Value, manager: Value) -> Case
 }
 
 /// Names that a peer's certificate must have one of.
-fn named(name: &str) -> Value {
+fn san_matcher(name: &str) -> Value {
     json!({ "match_typed_subject_alt_names": [{ "san_type": "DNS", "matcher": { "exact": name } }] })
 }
 
 /// The certificate must be for the name that the request has.
-fn by_authority() -> Case {
+fn auto_sni() -> Case {
     let options = typed(
         "envoy.extensions.upstreams.http.v3.HttpProtocolOptions",
         json!({ "explicit_http_config": { "http_protocol_options": {} },
             "upstream_http_protocol_options": { "auto_sni": true, "auto_san_validation": true } }),
     );
-    let authority = || tls::identity().authority_pem.clone();
+    let ca = || tls::identity().ca_pem.clone();
     let any = json!({ "sni": null,
         "common_tls_context": { "validation_context": { "match_typed_subject_alt_names": null } } });
     Case::exchanges(
         GROUP,
         "begun: of the name that the request has",
         1,
-        move |place| Resources {
+        move |scope| Resources {
             listeners: vec![http(
-                place,
-                any_host(json!([to(place, "a", json!({}))])),
+                scope,
+                any_host(json!([route_to(scope, "a", json!({}))])),
                 vec![],
                 json!({}),
             )],
             clusters: vec![cluster(
-                place,
+                scope,
                 "a",
-                &place.hosts,
+                &scope.hosts,
                 merged(
-                    upstream(&authority(), any.clone()),
+                    upstream(&ca(), any.clone()),
                     json!({ "typed_extension_protocol_options": {
                         "envoy.extensions.upstreams.http.v3.HttpProtocolOptions": options } }),
                 ),
@@ -291,79 +289,79 @@ fn by_authority() -> Case {
 }
 
 pub fn cases() -> Vec<Case> {
-    let own = || tls::identity().authority_pem.clone();
-    let strange = || tls::strange_authority().unwrap_or_default();
+    let trusted = || tls::identity().ca_pem.clone();
+    let untrusted = || tls::untrusted_ca().unwrap_or_default();
     let alpn = |names: Value| json!({ "common_tls_context": { "alpn_protocols": names } });
     let other_name = json!({ "common_tls_context": { "validation_context": {
         "match_typed_subject_alt_names": [{ "san_type": "DNS", "matcher": { "exact": "c.oracle.test" } }],
     } } });
     vec![
-        origination("HTTP/1.1", own, json!({}), json!({})),
-        origination("HTTP/2", own, alpn(json!(["h2"])), http2()),
+        origination("HTTP/1.1", trusted, json!({}), json!({})),
+        origination("HTTP/2", trusted, alpn(json!(["h2"])), http2()),
         managed(
             "HTTP/2, the scheme is the upstream's",
-            own,
+            trusted,
             alpn(json!(["h2"])),
             http2(),
             json!({ "scheme_header_transformation": { "match_upstream": true } }),
         ),
         managed(
             "HTTP/2, the scheme is overwritten",
-            own,
+            trusted,
             alpn(json!(["h2"])),
             http2(),
             json!({ "scheme_header_transformation": { "scheme_to_overwrite": "https" } }),
         ),
-        origination("without a name", own, json!({ "sni": null }), json!({})),
+        origination("without a name", trusted, json!({ "sni": null }), json!({})),
         origination(
             "with the request's own name",
-            own,
+            trusted,
             json!({ "sni": "b.oracle.test" }),
             json!({}),
         ),
         origination(
             "by an authority that is not trusted",
-            strange,
+            untrusted,
             json!({}),
             json!({}),
         ),
         origination(
             "of another name than is asked for",
-            own,
+            trusted,
             other_name,
             json!({}),
         ),
-        passed_through("passed through by name", false),
-        passed_through("passed through, the rest elsewhere", true),
-        ended(),
-        by_authority(),
-        of_clients(
+        passthrough("passed through by name", false),
+        passthrough("passed through, the rest elsewhere", true),
+        termination(),
+        auto_sni(),
+        client_certificates(
             "clients that may have a certificate",
             false,
             json!({}),
             json!({}),
         ),
-        of_clients("clients that must have one", true, json!({}), json!({})),
-        of_clients(
+        client_certificates("clients that must have one", true, json!({}), json!({})),
+        client_certificates(
             "clients of a name",
             true,
-            named("b.oracle.test"),
+            san_matcher("b.oracle.test"),
             json!({ "forward_client_cert_details": "SANITIZE_SET",
                 "set_current_client_cert_details": { "subject": true, "cert": true, "uri": true, "dns": true } }),
         ),
-        of_clients(
+        client_certificates(
             "clients of another name",
             true,
-            named("c.oracle.test"),
+            san_matcher("c.oracle.test"),
             json!({}),
         ),
-        of_clients(
+        client_certificates(
             "clients of another digest",
             true,
             json!({ "verify_certificate_hash": ["00".repeat(32)] }),
             json!({}),
         ),
-        of_clients(
+        client_certificates(
             "what it says is added",
             false,
             json!({}),

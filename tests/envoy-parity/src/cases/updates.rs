@@ -4,19 +4,21 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::case::{Case, Observation, Stand};
+use crate::case::{Case, Fixture, Observation};
 use crate::client::{Request, Response};
-use crate::place::Place;
-use crate::shape::{Resources, any_host, discovered, endpoints, merged, routed, routes, to};
+use crate::config::{
+    Resources, any_host, eds_cluster, endpoints, merged, rds_listener, route_to, routes,
+};
+use crate::loopback::CaseScope;
 
 const GROUP: &str = "update";
 /// Requests after a change, to see what it did.
-const AFTER: usize = 24;
+const REQUESTS_PER_PHASE: usize = 24;
 /// Draws of a sample by weights.
-const DRAWS: usize = 400;
+const SAMPLE_SIZE: usize = 400;
 /// Numbers of requests before a change, while it comes, and after it.
-const DURING: usize = 1000;
-const THEN: usize = 50_000;
+const FIRST_DURING: usize = 1000;
+const FIRST_AFTER: usize = 50_000;
 
 /// What was answered, without what depends on when the change came.
 fn classes(responses: &[Response]) -> Vec<String> {
@@ -39,10 +41,10 @@ fn is_generation(number: u32) -> impl Fn(&Response) -> bool {
     move |response| response.get("x-generation") == Some(&number.to_string())
 }
 
-async fn batch(stand: &Stand, first: usize, count: usize) -> anyhow::Result<Vec<Response>> {
+async fn batch(fixture: &Fixture, first: usize, count: usize) -> anyhow::Result<Vec<Response>> {
     let mut responses = Vec::new();
     for number in first..first + count {
-        responses.push(stand.send(number, &Request::get("/")).await?);
+        responses.push(fixture.send(number, &Request::get("/")).await?);
     }
     Ok(responses)
 }
@@ -56,17 +58,17 @@ struct Change {
 
 impl Change {
     /// Changes to `resources`, which are in force when `there` is answered; `count` requests before and after.
-    async fn to(
-        stand: &Stand,
+    async fn apply(
+        fixture: &Fixture,
         resources: &Resources,
         count: usize,
-        there: impl Fn(&Response) -> bool,
+        is_applied: impl Fn(&Response) -> bool,
     ) -> anyhow::Result<Self> {
-        let before = batch(stand, 0, count).await?;
-        let during = stand
-            .change(resources, DURING, &Request::get("/"), there)
+        let before = batch(fixture, 0, count).await?;
+        let during = fixture
+            .change(resources, FIRST_DURING, &Request::get("/"), is_applied)
             .await?;
-        let after = batch(stand, THEN, count).await?;
+        let after = batch(fixture, FIRST_AFTER, count).await?;
         Ok(Self {
             before,
             during,
@@ -76,10 +78,10 @@ impl Change {
 
     /// What was answered while the change came that neither what was before nor what is after it answers. When the
     /// change came is chance; that nothing else is ever answered is not.
-    fn strange(&self) -> Vec<String> {
-        let usual = [classes(&self.before), classes(&self.after)].concat();
+    fn transient(&self) -> Vec<String> {
+        let steady = [classes(&self.before), classes(&self.after)].concat();
         let mut during = classes(&self.during);
-        during.retain(|class| !usual.contains(class));
+        during.retain(|class| !steady.contains(class));
         during
     }
 }
@@ -96,22 +98,25 @@ fn by_host(responses: &[Response]) -> BTreeMap<String, u64> {
 }
 
 /// One cluster of discovered endpoints behind discovered routes.
-fn start(place: &Place, hosts: &[(usize, u32)]) -> Resources {
+fn start(scope: &CaseScope, hosts: &[(usize, u32)]) -> Resources {
     Resources {
-        listeners: vec![routed(place)],
-        clusters: vec![discovered(place, "a", json!({}))],
-        routes: vec![routes(place, any_host(json!([to(place, "a", json!({}))])))],
-        endpoints: vec![endpoints_of(place, hosts)],
+        listeners: vec![rds_listener(scope)],
+        clusters: vec![eds_cluster(scope, "a", json!({}))],
+        routes: vec![routes(
+            scope,
+            any_host(json!([route_to(scope, "a", json!({}))])),
+        )],
+        endpoints: vec![endpoints_of(scope, hosts)],
         ..Resources::default()
     }
 }
 
-fn endpoints_of(place: &Place, hosts: &[(usize, u32)]) -> Value {
+fn endpoints_of(scope: &CaseScope, hosts: &[(usize, u32)]) -> Value {
     let hosts: Vec<_> = hosts
         .iter()
-        .map(|(host, weight)| (place.hosts[*host], *weight))
+        .map(|(host, weight)| (scope.hosts[*host], *weight))
         .collect();
-    endpoints(place, "a", &hosts)
+    endpoints(scope, "a", &hosts)
 }
 
 /// Endpoints change from `before` to `after`; a change is there when `there` is answered.
@@ -119,23 +124,23 @@ fn endpoint_change(
     name: &'static str,
     before: &'static [(usize, u32)],
     after: &'static [(usize, u32)],
-    there: fn(&Response) -> bool,
+    is_applied: fn(&Response) -> bool,
 ) -> Case {
     Case::new(
         GROUP,
         name,
         3,
-        |place| start(place, before),
-        move |stand| async move {
+        |scope| start(scope, before),
+        move |fixture| async move {
             let changed = Resources {
-                endpoints: vec![endpoints_of(&stand.place, after)],
+                endpoints: vec![endpoints_of(&fixture.scope, after)],
                 ..Resources::default()
             };
-            let change = Change::to(&stand, &changed, AFTER, there).await?;
+            let change = Change::apply(&fixture, &changed, REQUESTS_PER_PHASE, is_applied).await?;
             Ok(Observation {
                 exact: json!({
                     "before": by_host(&change.before),
-                    "strange": change.strange(),
+                    "strange": change.transient(),
                     "after": by_host(&change.after),
                 }),
                 ..Observation::default()
@@ -149,43 +154,48 @@ fn route_change(
     name: &'static str,
     hosts: usize,
     clusters: &'static [&'static str],
-    after: fn(&Place) -> Value,
+    after: fn(&CaseScope) -> Value,
 ) -> Case {
-    let routes_of = |place: &Place, all: Value, number: u32| {
+    let routes_of = |scope: &CaseScope, all: Value, number: u32| {
         let mut hosts = any_host(all);
         hosts[0] = merged(hosts[0].clone(), generation(number));
-        routes(place, hosts)
+        routes(scope, hosts)
     };
     Case::new(
         GROUP,
         name,
         hosts,
-        move |place| Resources {
-            listeners: vec![routed(place)],
+        move |scope| Resources {
+            listeners: vec![rds_listener(scope)],
             clusters: clusters
                 .iter()
-                .map(|name| discovered(place, name, json!({})))
+                .map(|name| eds_cluster(scope, name, json!({})))
                 .collect(),
-            routes: vec![routes_of(place, json!([to(place, "a", json!({}))]), 1)],
+            routes: vec![routes_of(
+                scope,
+                json!([route_to(scope, "a", json!({}))]),
+                1,
+            )],
             endpoints: clusters
                 .iter()
-                .zip(&place.hosts)
-                .map(|(name, host)| endpoints(place, name, &[(*host, 1)]))
+                .zip(&scope.hosts)
+                .map(|(name, host)| endpoints(scope, name, &[(*host, 1)]))
                 .collect(),
             ..Resources::default()
         },
-        move |stand| async move {
+        move |fixture| async move {
             let changed = Resources {
-                routes: vec![routes_of(&stand.place, after(&stand.place), 2)],
+                routes: vec![routes_of(&fixture.scope, after(&fixture.scope), 2)],
                 ..Resources::default()
             };
-            let change = Change::to(&stand, &changed, AFTER, is_generation(2)).await?;
+            let change =
+                Change::apply(&fixture, &changed, REQUESTS_PER_PHASE, is_generation(2)).await?;
             Ok(Observation {
                 exact: json!({
                     "before": by_host(&change.before),
-                    "strange": change.strange(),
+                    "strange": change.transient(),
                     "after": by_host(&change.after),
-                    "log": stand.log(THEN).await?,
+                    "log": fixture.log(FIRST_AFTER).await?,
                 }),
                 ..Observation::default()
             })
@@ -195,41 +205,41 @@ fn route_change(
 
 /// Weights of a split change; what each is drawn by shows in a sample.
 fn weights() -> Case {
-    let split = |place: &Place, first: u32, number: u32| {
+    let split = |scope: &CaseScope, first: u32, number: u32| {
         let destinations = json!([
-            { "name": place.cluster("a"), "weight": first },
-            { "name": place.cluster("b"), "weight": 100 - first }]);
+            { "name": scope.cluster("a"), "weight": first },
+            { "name": scope.cluster("b"), "weight": 100 - first }]);
         let route = json!({ "match": { "prefix": "/" },
             "route": { "weighted_clusters": { "clusters": destinations } } });
         let mut hosts = any_host(json!([route]));
         hosts[0] = merged(hosts[0].clone(), generation(number));
-        routes(place, hosts)
+        routes(scope, hosts)
     };
     Case::new(
         GROUP,
         "weights of a split",
         2,
-        move |place| Resources {
-            listeners: vec![routed(place)],
+        move |scope| Resources {
+            listeners: vec![rds_listener(scope)],
             clusters: vec![
-                discovered(place, "a", json!({})),
-                discovered(place, "b", json!({})),
+                eds_cluster(scope, "a", json!({})),
+                eds_cluster(scope, "b", json!({})),
             ],
-            routes: vec![split(place, 90, 1)],
+            routes: vec![split(scope, 90, 1)],
             endpoints: vec![
-                endpoints(place, "a", &[(place.hosts[0], 1)]),
-                endpoints(place, "b", &[(place.hosts[1], 1)]),
+                endpoints(scope, "a", &[(scope.hosts[0], 1)]),
+                endpoints(scope, "b", &[(scope.hosts[1], 1)]),
             ],
             ..Resources::default()
         },
-        move |stand| async move {
+        move |fixture| async move {
             let changed = Resources {
-                routes: vec![split(&stand.place, 20, 2)],
+                routes: vec![split(&fixture.scope, 20, 2)],
                 ..Resources::default()
             };
-            let change = Change::to(&stand, &changed, DRAWS, is_generation(2)).await?;
+            let change = Change::apply(&fixture, &changed, SAMPLE_SIZE, is_generation(2)).await?;
             Ok(Observation {
-                exact: json!({ "strange": change.strange() }),
+                exact: json!({ "strange": change.transient() }),
                 samples: BTreeMap::from([
                     ("before".to_owned(), by_host(&change.before)),
                     ("after".to_owned(), by_host(&change.after)),
@@ -243,31 +253,31 @@ fn weights() -> Case {
 }
 
 /// A request under way keeps what it began with, whatever changes meanwhile.
-fn under_way() -> Case {
+fn in_flight() -> Case {
     Case::new(
         GROUP,
         "a request under way",
         2,
-        |place| start(place, &[(0, 1)]),
-        |stand| async move {
+        |scope| start(scope, &[(0, 1)]),
+        |fixture| async move {
             let slow = Request::get("/").plan("*=200+after:3000");
-            let (before, sent) = (stand.clone(), slow.clone());
+            let (before, sent) = (fixture.clone(), slow.clone());
             let waiting = tokio::spawn(async move { before.send(0, &sent).await });
             // It has reached its server.
-            while stand.attempts(0).is_empty() {
+            while fixture.attempts(0).is_empty() {
                 tokio::time::sleep(std::time::Duration::from_millis(10)).await;
             }
             let changed = Resources {
-                endpoints: vec![endpoints_of(&stand.place, &[(1, 1)])],
+                endpoints: vec![endpoints_of(&fixture.scope, &[(1, 1)])],
                 ..Resources::default()
             };
-            let there = |response: &Response| response.get("x-host") == Some("1");
-            stand
-                .change(&changed, DURING, &Request::get("/"), there)
+            let is_applied = |response: &Response| response.get("x-host") == Some("1");
+            fixture
+                .change(&changed, FIRST_DURING, &Request::get("/"), is_applied)
                 .await?;
-            let answered = waiting.await??;
+            let completed = waiting.await??;
             Ok(Observation {
-                exact: json!({ "status": answered.status, "body": answered.body, "log": stand.log(0).await? }),
+                exact: json!({ "status": completed.status, "body": completed.body, "log": fixture.log(0).await? }),
                 ..Observation::default()
             })
         },
@@ -276,26 +286,26 @@ fn under_way() -> Case {
 
 pub fn cases() -> Vec<Case> {
     vec![
-        endpoint_change("an endpoint goes", &[(0, 1), (1, 1)], &[(1, 1)], |answer| {
-            answer.get("x-host") == Some("1")
+        endpoint_change("an endpoint goes", &[(0, 1), (1, 1)], &[(1, 1)], |reply| {
+            reply.get("x-host") == Some("1")
         }),
-        endpoint_change("all endpoints go", &[(0, 1), (1, 1)], &[], |answer| {
-            answer.status == 503
+        endpoint_change("all endpoints go", &[(0, 1), (1, 1)], &[], |reply| {
+            reply.status == 503
         }),
         endpoint_change(
             "endpoints come where there were none",
             &[],
             &[(0, 1)],
-            |answer| answer.status == 200,
+            |reply| reply.status == 200,
         ),
         endpoint_change(
             "others in their place",
             &[(0, 1), (1, 1)],
             &[(2, 1)],
-            |answer| answer.get("x-host") == Some("2"),
+            |reply| reply.get("x-host") == Some("2"),
         ),
-        route_change("a route to another cluster", 2, &["a", "b"], |place| {
-            json!([to(place, "b", json!({}))])
+        route_change("a route to another cluster", 2, &["a", "b"], |scope| {
+            json!([route_to(scope, "b", json!({}))])
         }),
         route_change(
             "a route becomes an answer",
@@ -303,8 +313,8 @@ pub fn cases() -> Vec<Case> {
             &["a"],
             |_| json!([{ "match": { "prefix": "/" }, "direct_response": { "status": 418, "body": { "inline_string": "tea" } } }]),
         ),
-        route_change("a route to an unknown cluster", 1, &["a"], |place| {
-            json!([to(place, "nowhere", json!({}))])
+        route_change("a route to an unknown cluster", 1, &["a"], |scope| {
+            json!([route_to(scope, "nowhere", json!({}))])
         }),
         route_change(
             "a route becomes a redirect",
@@ -313,6 +323,6 @@ pub fn cases() -> Vec<Case> {
             |_| json!([{ "match": { "prefix": "/" }, "redirect": { "path_redirect": "/there" } }]),
         ),
         weights(),
-        under_way(),
+        in_flight(),
     ]
 }

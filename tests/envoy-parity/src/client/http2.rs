@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::{PATIENCE, Request, Response};
+use super::{RESPONSE_TIMEOUT, Request, Response};
 
 /// A connection that takes several requests at once.
 #[derive(Clone)]
@@ -37,7 +37,10 @@ impl Connection {
     /// A stream that is reset has status 0, as a connection that ends without an answer.
     pub async fn send(&self, request: &Request) -> Result<Response> {
         let begin = Instant::now();
-        let sent = self.0.clone().send_request(built(request, true)?);
+        let sent = self
+            .0
+            .clone()
+            .send_request(to_hyper_request(request, true)?);
         exchange(sent, begin).await
     }
 }
@@ -50,12 +53,16 @@ where
     let begin = Instant::now();
     let (mut sender, connection) = http1::handshake(TokioIo::new(io)).await?;
     tokio::spawn(connection);
-    exchange(sender.send_request(built(request, false)?), begin).await
+    exchange(
+        sender.send_request(to_hyper_request(request, false)?),
+        begin,
+    )
+    .await
 }
 
-fn built(request: &Request, http2: bool) -> Result<http::Request<Full<Bytes>>> {
+fn to_hyper_request(request: &Request, http2: bool) -> Result<http::Request<Full<Bytes>>> {
     let named = |name: &str| {
-        let mut named = request.headers.iter().filter(|(own, _)| own == name);
+        let mut named = request.headers.iter().filter(|(key, _)| key == name);
         named.next().map(|(_, value)| value.as_str())
     };
     let host = named("host").context("a host")?;
@@ -83,12 +90,12 @@ async fn exchange(
         status: 0,
         headers: Vec::new(),
         body: String::new(),
-        whole: false,
-        took: Duration::ZERO,
+        complete: false,
+        duration: Duration::ZERO,
     };
     let received = async {
-        let Ok(answer) = sent.await else { return };
-        response.status = answer.status().as_u16();
+        let Ok(reply) = sent.await else { return };
+        response.status = reply.status().as_u16();
         let listed = |headers: &http::HeaderMap, before: &str| -> Vec<(String, String)> {
             let pairs = headers.iter().map(|(name, value)| {
                 let value = String::from_utf8_lossy(value.as_bytes()).into_owned();
@@ -96,18 +103,18 @@ async fn exchange(
             });
             pairs.collect()
         };
-        response.headers = listed(answer.headers(), "");
-        if let Ok(body) = answer.into_body().collect().await {
+        response.headers = listed(reply.headers(), "");
+        if let Ok(body) = reply.into_body().collect().await {
             if let Some(trailers) = body.trailers() {
                 response.headers.extend(listed(trailers, "trailer "));
             }
             response.body = String::from_utf8_lossy(&body.to_bytes()).into_owned();
-            response.whole = true;
+            response.complete = true;
         }
     };
-    tokio::time::timeout(PATIENCE, received)
+    tokio::time::timeout(RESPONSE_TIMEOUT, received)
         .await
         .context("no answer in time")?;
-    response.took = begin.elapsed();
+    response.duration = begin.elapsed();
     Ok(response)
 }

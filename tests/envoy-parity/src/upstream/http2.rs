@@ -23,14 +23,14 @@ use trireme_xds::pb::envoy::config::core::v3::HeaderValue as Header;
 use trireme_xds::pb::envoy::service::ratelimit::v3::rate_limit_response::Code;
 use trireme_xds::pb::envoy::service::ratelimit::v3::{RateLimitRequest, RateLimitResponse};
 
-use super::{HANG_LIMIT, Upstreams, services};
+use super::{MAX_HANG_DURATION, Upstreams, services};
 use crate::tls;
 
 const RATE_LIMIT: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 /// What a gRPC message has before it.
 const PREFIX_BYTES: usize = 5;
 
-pub type Answer = Response<BoxBody<Bytes, std::convert::Infallible>>;
+pub type BoxedResponse = Response<BoxBody<Bytes, std::convert::Infallible>>;
 
 /// Takes TLS off; what the client asked for by it is part of what each request shows.
 pub async fn serve_tls(upstreams: &Upstreams, stream: TcpStream, host: usize) -> Result<()> {
@@ -39,9 +39,9 @@ pub async fn serve_tls(upstreams: &Upstreams, stream: TcpStream, host: usize) ->
     let chosen = session.alpn_protocol().map(String::from_utf8_lossy);
     let client = session.peer_certificates().and_then(<[_]>::first);
     let client = client.map(|certificate| STANDARD.encode(certificate));
-    let seen = json!({ "sni": session.server_name(), "alpn": chosen, "client": client });
+    let observed = json!({ "sni": session.server_name(), "alpn": chosen, "client": client });
     let http2 = session.alpn_protocol() == Some(b"h2");
-    serve(upstreams, stream, host, Some(seen), http2).await
+    serve(upstreams, stream, host, Some(observed), http2).await
 }
 
 pub async fn serve<Io>(
@@ -57,7 +57,7 @@ where
     let upstreams = upstreams.clone();
     let service = hyper::service::service_fn(move |request| {
         let (upstreams, tls) = (upstreams.clone(), tls.clone());
-        async move { answer(&upstreams, request, host, tls).await }
+        async move { handle(&upstreams, request, host, tls).await }
     });
     let stream = TokioIo::new(stream);
     if http2 {
@@ -72,12 +72,12 @@ where
     Ok(())
 }
 
-async fn answer(
+async fn handle(
     upstreams: &Upstreams,
     request: Request<Incoming>,
     host: usize,
     tls: Option<Value>,
-) -> Result<Answer> {
+) -> Result<BoxedResponse> {
     let (parts, body) = request.into_parts();
     let body = body.collect().await?;
     let trailers = body.trailers().map(listed);
@@ -85,9 +85,9 @@ async fn answer(
     let message = body.get(PREFIX_BYTES..).unwrap_or_default();
     match parts.uri.path() {
         RATE_LIMIT => return rate_limit(upstreams, message, host),
-        services::CHECK => return services::authorize(upstreams, message, host).await,
-        services::EXPORT => return services::collect(upstreams, message, host),
-        services::POSTED => return services::collect(upstreams, &body, host),
+        services::CHECK_PATH => return services::authorize(upstreams, message, host).await,
+        services::GRPC_EXPORT_PATH => return services::collect(upstreams, message, host),
+        services::HTTP_EXPORT_PATH => return services::collect(upstreams, &body, host),
         _ => {}
     }
     let text = |name: &str| {
@@ -96,22 +96,22 @@ async fn answer(
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default()
     };
-    let mut seen = json!({
+    let mut observed = json!({
         "line": format!("{} {} {:?}", parts.method, parts.uri.path_and_query().map_or("", |it| it.as_str()), parts.version),
         "headers": listed(&parts.headers),
         "body": String::from_utf8_lossy(&body),
     });
     if parts.version == http::Version::HTTP_2 {
-        seen["authority"] = json!(parts.uri.authority().map(ToString::to_string));
-        seen["scheme"] = json!(parts.uri.scheme_str());
+        observed["authority"] = json!(parts.uri.authority().map(ToString::to_string));
+        observed["scheme"] = json!(parts.uri.scheme_str());
     }
     if let Some(trailers) = trailers {
-        seen["trailers"] = json!(trailers);
+        observed["trailers"] = json!(trailers);
     }
     if let Some(tls) = tls {
-        seen["tls"] = tls;
+        observed["tls"] = tls;
     }
-    let action = upstreams.plan(text("x-key"), text("x-plan"), host, seen);
+    let action = upstreams.plan(text("x-key"), text("x-plan"), host, observed);
     scripted(&action, host, parts.method == http::Method::HEAD).await
 }
 
@@ -124,9 +124,9 @@ fn listed(headers: &HeaderMap) -> BTreeMap<String, Vec<String>> {
     all
 }
 
-async fn scripted(action: &str, host: usize, bare: bool) -> Result<Answer> {
+async fn scripted(action: &str, host: usize, head_only: bool) -> Result<BoxedResponse> {
     let mut parts = action.split('+');
-    let what = parts.next().unwrap_or("200");
+    let kind = parts.next().unwrap_or("200");
     let mut response = Response::builder().header("x-host", host);
     let mut trailers = HeaderMap::new();
     for part in parts {
@@ -141,17 +141,17 @@ async fn scripted(action: &str, host: usize, bare: bool) -> Result<Answer> {
             _ => response = response.header(name, value),
         }
     }
-    match what {
+    match kind {
         "reset" => bail!("reset as planned"),
-        "hang" => tokio::time::sleep(HANG_LIMIT).await,
+        "hang" => tokio::time::sleep(MAX_HANG_DURATION).await,
         _ => {}
     }
-    let status: u16 = what.parse().unwrap_or(200);
+    let status: u16 = kind.parse().unwrap_or(200);
     let body = match status {
         204 | 304 => Bytes::new(),
         _ => format!("host {host}\n").into(),
     };
-    let body = if bare {
+    let body = if head_only {
         response = response.header("content-length", body.len());
         Full::default()
     } else {
@@ -167,16 +167,16 @@ async fn scripted(action: &str, host: usize, bare: bool) -> Result<Answer> {
 }
 
 /// Answers by what the descriptors say, and notes what was asked under the key among them.
-fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Answer> {
-    let asked = RateLimitRequest::decode(message)?;
-    let entries = || asked.descriptors.iter().flat_map(|one| &one.entries);
+fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<BoxedResponse> {
+    let query = RateLimitRequest::decode(message)?;
+    let entries = || query.descriptors.iter().flat_map(|one| &one.entries);
     let value = |key: &str| {
         entries()
             .find(|entry| entry.key == key)
             .map(|entry| entry.value.as_str())
     };
     let key = value("key").unwrap_or_default();
-    let descriptors: Vec<Vec<String>> = asked
+    let descriptors: Vec<Vec<String>> = query
         .descriptors
         .iter()
         .map(|one| {
@@ -186,9 +186,9 @@ fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Answ
                 .collect()
         })
         .collect();
-    let seen =
-        json!({ "domain": asked.domain, "descriptors": descriptors, "hits": asked.hits_addend });
-    upstreams.plan(key, "", host, seen);
+    let observed =
+        json!({ "domain": query.domain, "descriptors": descriptors, "hits": query.hits_addend });
+    upstreams.plan(key, "", host, observed);
     let limit = value("limit").unwrap_or_default();
     if limit == "broken" {
         let response = Response::builder()
@@ -202,7 +202,7 @@ fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Answ
         ..Header::default()
     };
     let over = limit == "over";
-    let decided = RateLimitResponse {
+    let reply = RateLimitResponse {
         overall_code: if over { Code::OverLimit } else { Code::Ok }.into(),
         response_headers_to_add: vec![header("x-limit", if over { "over" } else { "within" })],
         request_headers_to_add: vec![header("x-asked", "yes")],
@@ -213,15 +213,15 @@ fn rate_limit(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Answ
         },
         ..RateLimitResponse::default()
     };
-    grpc(&decided, 0)
+    grpc(&reply, 0)
 }
 
 /// A message, and a status after it.
-pub fn grpc(decided: &impl prost::Message, status: u16) -> Result<Answer> {
+pub fn grpc(reply: &impl prost::Message, status: u16) -> Result<BoxedResponse> {
     let mut bytes = BytesMut::new();
     bytes.put_u8(0);
-    bytes.put_u32(u32::try_from(decided.encoded_len())?);
-    decided.encode(&mut bytes)?;
+    bytes.put_u32(u32::try_from(reply.encoded_len())?);
+    reply.encode(&mut bytes)?;
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", status.into());
     let body = Full::new(bytes.freeze()).with_trailers(async move { Some(Ok(trailers)) });

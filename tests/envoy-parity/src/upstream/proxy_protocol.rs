@@ -10,17 +10,17 @@ use tokio::net::TcpStream;
 /// A line of version 1 is never longer, says the specification.
 const MAX_LINE_BYTES: usize = 107;
 /// Version 2: the signature, a client's connection, TCP over IPv4, and the length of its two ends.
-const BINARY: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
+const V2_PREFIX: &[u8; 16] = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
 
 /// Reads a header of version 1, and no byte more.
-pub async fn text(stream: &mut TcpStream) -> Result<Value> {
+pub async fn read_v1(stream: &mut TcpStream) -> Result<Value> {
     let mut line = String::new();
     while !line.ends_with("\r\n") {
         ensure!(line.len() < MAX_LINE_BYTES, "a line without an end");
         line.push(stream.read_u8().await?.into());
     }
-    let words: Vec<&str> = line.trim_end().split(' ').collect();
-    let ["PROXY", "TCP4", from, to, from_port, to_port] = words[..] else {
+    let fields: Vec<&str> = line.trim_end().split(' ').collect();
+    let ["PROXY", "TCP4", from, to, from_port, to_port] = fields[..] else {
         bail!("not of a client over IPv4: {line}");
     };
     let (from, to) = (format!("{from}:{from_port}"), format!("{to}:{to_port}"));
@@ -28,10 +28,10 @@ pub async fn text(stream: &mut TcpStream) -> Result<Value> {
 }
 
 /// Reads a header of version 2, and no byte more.
-pub async fn binary(stream: &mut TcpStream) -> Result<Value> {
-    let mut begin = [0; BINARY.len()];
+pub async fn read_v2(stream: &mut TcpStream) -> Result<Value> {
+    let mut begin = [0; V2_PREFIX.len()];
     stream.read_exact(&mut begin).await?;
-    ensure!(begin == *BINARY, "not of a client over IPv4: {begin:?}");
+    ensure!(begin == *V2_PREFIX, "not of a client over IPv4: {begin:?}");
     let from = Ipv4Addr::from(stream.read_u32().await?);
     let to = Ipv4Addr::from(stream.read_u32().await?);
     let from = SocketAddrV4::new(from, stream.read_u16().await?);

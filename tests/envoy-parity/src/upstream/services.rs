@@ -9,23 +9,30 @@ use trireme_xds::pb::envoy::service::auth::v3::{CheckRequest, CheckResponse};
 use trireme_xds::pb::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
 use trireme_xds::pb::opentelemetry::proto::common::v1::{KeyValue, any_value};
 
-use super::http2::{Answer, grpc};
-use super::{HANG_LIMIT, Upstreams};
+use super::http2::{BoxedResponse, grpc};
+use super::{MAX_HANG_DURATION, Upstreams};
 use crate::transcode;
 
-pub const CHECK: &str = "/envoy.service.auth.v3.Authorization/Check";
-pub const EXPORT: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
-pub const POSTED: &str = "/v1/traces";
+pub const CHECK_PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
+pub const GRPC_EXPORT_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+pub const HTTP_EXPORT_PATH: &str = "/v1/traces";
 /// Connections have no headers: this host allows them, and others refuse them.
 const ALLOWS_CONNECTIONS: usize = 1;
 
 /// A verdict is the answer in JSON, `hang`, or `broken`: a yes with a bad status after it.
-pub async fn authorize(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Answer> {
-    let asked = CheckRequest::decode(message)?
+pub async fn authorize(
+    upstreams: &Upstreams,
+    message: &[u8],
+    host: usize,
+) -> Result<BoxedResponse> {
+    let attributes = CheckRequest::decode(message)?
         .attributes
         .context("attributes")?;
-    let mut request = asked.request.and_then(|it| it.http).unwrap_or_default();
-    let unsaid = if host == ALLOWS_CONNECTIONS {
+    let mut request = attributes
+        .request
+        .and_then(|it| it.http)
+        .unwrap_or_default();
+    let default_verdict = if host == ALLOWS_CONNECTIONS {
         "{}"
     } else {
         r#"{"status":{"code":7}}"#
@@ -33,32 +40,32 @@ pub async fn authorize(upstreams: &Upstreams, message: &[u8], host: usize) -> Re
     let verdict = request
         .headers
         .remove("x-verdict")
-        .unwrap_or_else(|| unsaid.to_owned());
-    let seen = json!({
+        .unwrap_or_else(|| default_verdict.to_owned());
+    let observed = json!({
         "line": [request.method, request.scheme, request.host, request.path, request.protocol],
         "headers": request.headers,
         "body": [request.body, String::from_utf8_lossy(&request.raw_body)],
-        "principals": [asked.source.map(|it| it.principal), asked.destination.map(|it| it.principal)],
+        "principals": [attributes.source.map(|it| it.principal), attributes.destination.map(|it| it.principal)],
     });
     upstreams.plan(
         request.headers.get("x-key").map_or("", String::as_str),
         "",
         host,
-        seen,
+        observed,
     );
     match verdict.as_str() {
-        "hang" => tokio::time::sleep(HANG_LIMIT).await,
+        "hang" => tokio::time::sleep(MAX_HANG_DURATION).await,
         "broken" => return grpc(&CheckResponse::default(), 13),
         _ => {}
     }
-    let answer = transcode::pack(
+    let response = transcode::pack(
         "envoy.service.auth.v3.CheckResponse",
         &serde_json::from_str(&verdict)?,
     )?;
-    grpc(&trireme_xds::unpack::<CheckResponse>(&answer)?, 0)
+    grpc(&trireme_xds::unpack::<CheckResponse>(&response)?, 0)
 }
 
-fn texts(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
+fn string_attributes(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
     let pairs = attributes.into_iter().filter_map(|it| {
         let any_value::Value::StringValue(text) = it.value?.value?;
         Some((it.key, text))
@@ -67,19 +74,19 @@ fn texts(attributes: Vec<KeyValue>) -> BTreeMap<String, String> {
 }
 
 /// Notes each span under its attribute `key`.
-pub fn collect(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<Answer> {
+pub fn collect(upstreams: &Upstreams, message: &[u8], host: usize) -> Result<BoxedResponse> {
     let hex = |bytes: &[u8]| format!("{:x}", bytes::Bytes::copy_from_slice(bytes));
     for group in ExportTraceServiceRequest::decode(message)?.resource_spans {
-        let resource = texts(group.resource.unwrap_or_default().attributes);
+        let resource = string_attributes(group.resource.unwrap_or_default().attributes);
         for span in group.scope_spans.into_iter().flat_map(|it| it.spans) {
-            let attributes = texts(span.attributes);
-            let seen = json!({
+            let attributes = string_attributes(span.attributes);
+            let observed = json!({
                 "service": resource.get("service.name"), "name": span.name, "kind": span.kind, "state": span.trace_state,
                 "trace": hex(&span.trace_id), "span": hex(&span.span_id), "parent": hex(&span.parent_span_id),
                 "lasted": 0 < span.start_time_unix_nano && span.start_time_unix_nano < span.end_time_unix_nano,
                 "status": span.status.unwrap_or_default().code, "attributes": attributes,
             });
-            upstreams.plan(attributes.get("key").context("a key")?, "", host, seen);
+            upstreams.plan(attributes.get("key").context("a key")?, "", host, observed);
         }
     }
     grpc(&(), 0)

@@ -78,12 +78,12 @@ pub fn expressions(bytes: &[u8]) {
         "properties": {"n": {"type": "integer"}, "text": text, "list": {"type": "array", "maxItems": 8, "items": text}},
         "default": {"n": 3, "text": "10.0.0.1/8", "list": ["1Gi", "https://a/b?c=d", "1.2.3"]},
         "x-kubernetes-validations": [{"rule": String::from_utf8_lossy(bytes)}]});
-    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+    let crd = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "things.example.com"},
         "spec": {"group": "example.com", "scope": "Cluster", "names": {"kind": "Thing", "plural": "things"},
             "versions": [{"name": "v1", "served": true, "storage": true,
                 "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}}]}});
-    let taken = created(kinds::CUSTOM_RESOURCE_DEFINITION, definition).is_some();
-    assert!(taken || bytes != b"true");
-    assert!(!taken || bytes != b"false");
+    let accepted = created(kinds::CUSTOM_RESOURCE_DEFINITION, crd).is_some();
+    assert!(accepted || bytes != b"true");
+    assert!(!accepted || bytes != b"false");
 }

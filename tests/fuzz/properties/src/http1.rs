@@ -4,10 +4,10 @@ use bytes::{Bytes, BytesMut};
 use trireme_proxy::h1::head::{HeadEnd, Limits, MAX_HEAD_BYTES, request, response};
 use trireme_proxy::h1::{Decoder, Step};
 
-fn decode(pieces: &[&[u8]]) -> Option<(Vec<u8>, bool)> {
+fn decode(parts: &[&[u8]]) -> Option<(Vec<u8>, bool)> {
     let (mut decoder, mut buffer, mut data) = (Decoder::chunked(), BytesMut::new(), Vec::new());
-    for piece in pieces {
-        buffer.extend_from_slice(piece);
+    for part in parts {
+        buffer.extend_from_slice(part);
         loop {
             match decoder.step(&mut buffer).ok()? {
                 Step::Data(more) => data.extend_from_slice(&more),
@@ -35,12 +35,12 @@ pub fn chunks(bytes: &[u8]) {
 /// What is taken as a request has one framing and one host, and its end is found wherever it is looked for.
 pub fn request_head(bytes: &[u8]) {
     let mut end = HeadEnd::new(MAX_HEAD_BYTES);
-    let Ok(Some(length)) = end.found(bytes) else {
+    let Ok(Some(length)) = end.scan(bytes) else {
         return;
     };
     assert!(length <= bytes.len());
     let mut slowly = HeadEnd::new(MAX_HEAD_BYTES);
-    let first = (0..=bytes.len()).find_map(|so_far| match slowly.found(&bytes[..so_far]) {
+    let first = (0..=bytes.len()).find_map(|so_far| match slowly.scan(&bytes[..so_far]) {
         Ok(found) => found.map(Ok),
         Err(error) => Some(Err(error)),
     });
@@ -52,7 +52,7 @@ pub fn request_head(bytes: &[u8]) {
         let lengths = head.headers.get_all("content-length").count();
         let codings = head.headers.get_all("transfer-encoding").count();
         assert!(lengths + codings <= 1);
-        assert!(head.old || head.headers.get_all("host").count() == 1);
+        assert!(head.http_10 || head.headers.get_all("host").count() == 1);
     }
 }
 

@@ -5,7 +5,7 @@ use tokio::runtime::{Builder, Runtime};
 use trireme_proxy::h2::hpack::{
     Decoder, Encoder, FIELD_OVERHEAD_BYTES, Field, TABLE_BYTES, huffman_decode, huffman_encode,
 };
-use trireme_proxy::h2::understood::{Understood, by_client, by_server};
+use trireme_proxy::h2::test_decoder::{Decoded, by_client, by_server};
 use trireme_proxy::h2::{Broken, Limits, Options};
 
 /// Small enough that short inputs reach each.
@@ -64,7 +64,7 @@ fn frames(bytes: &[u8]) -> (Vec<Frame<'_>>, &[u8]) {
 }
 
 /// Time that stands still: limits by the second are the same for every input.
-fn timeless<T>(work: impl FnOnce() -> T) -> T {
+fn with_paused_clock<T>(work: impl FnOnce() -> T) -> T {
     thread_local! {
         static RUNTIME: Runtime = Builder::new_current_thread()
             .enable_time()
@@ -76,20 +76,23 @@ fn timeless<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Octets are understood the same in one piece, in two, and in many. The first two say where they are cut.
-fn whole<'a>(bytes: &'a [u8], read: impl Fn(&[&'a [u8]]) -> Understood) -> Option<Understood> {
+fn decode_with_splits<'a>(
+    bytes: &'a [u8],
+    read: impl Fn(&[&'a [u8]]) -> Decoded,
+) -> Option<Decoded> {
     let (cut, bytes) = bytes.split_first_chunk::<2>()?;
     let cut = usize::from(u16::from_be_bytes(*cut));
-    let seen = timeless(|| read(&[bytes]));
+    let seen = with_paused_clock(|| read(&[bytes]));
     let (begin, end) = bytes.split_at(cut.min(bytes.len()));
-    assert_eq!(seen, timeless(|| read(&[begin, end])));
-    let pieces: Vec<&[u8]> = bytes.chunks(cut % 11 + 1).collect();
-    assert_eq!(seen, timeless(|| read(&pieces)));
+    assert_eq!(seen, with_paused_clock(|| read(&[begin, end])));
+    let chunks: Vec<&[u8]> = bytes.chunks(cut % 11 + 1).collect();
+    assert_eq!(seen, with_paused_clock(|| read(&chunks)));
     Some(seen)
 }
 
 /// What we answer are frames that every peer takes; an error is told as the last of them, and nothing else is one.
-fn answers<'a>(seen: &'a Understood, preface: &[u8]) -> Vec<Frame<'a>> {
-    let answers = seen.answers.strip_prefix(preface).expect("our preface");
+fn check_output<'a>(seen: &'a Decoded, preface: &[u8]) -> Vec<Frame<'a>> {
+    let answers = seen.output.strip_prefix(preface).expect("our preface");
     let (ours, rest) = frames(answers);
     assert!(rest.is_empty(), "half a frame");
     assert!((ours[0].kind, ours[0].flags) == (SETTINGS, 0));
@@ -115,15 +118,15 @@ fn answers<'a>(seen: &'a Understood, preface: &[u8]) -> Vec<Frame<'a>> {
 
 /// Every whole frame was looked at: pings and settings are answered in their order, and no more of a window is given
 /// back than was used.
-fn accounts(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool) {
+fn check_acknowledgements(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool) {
     let pings = |all: &[Frame<'_>], ack: u8| -> Vec<Vec<u8>> {
         all.iter()
             .filter(|frame| frame.kind == PING && frame.flags & ACK == ack)
             .map(|frame| frame.payload.to_vec())
             .collect()
     };
-    let (asked, answered) = (pings(theirs, 0), pings(ours, ACK));
-    assert!(asked.starts_with(&answered));
+    let (sent, acknowledged) = (pings(theirs, 0), pings(ours, ACK));
+    assert!(sent.starts_with(&acknowledged));
     let settings = |all: &[Frame<'_>], ack: u8| {
         all.iter()
             .filter(|frame| frame.kind == SETTINGS && frame.flags & ACK == ack)
@@ -132,7 +135,7 @@ fn accounts(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool) {
     let (told, known) = (settings(theirs, 0), settings(ours, ACK));
     assert!(known <= told);
     if !broken {
-        assert_eq!(answered.len(), asked.len());
+        assert_eq!(acknowledged.len(), sent.len());
         assert_eq!(known, told);
     }
     let used: usize = theirs
@@ -140,22 +143,26 @@ fn accounts(theirs: &[Frame<'_>], ours: &[Frame<'_>], broken: bool) {
         .filter(|frame| frame.kind == DATA)
         .map(|frame| frame.payload.len())
         .sum();
-    let given: usize = ours
+    let returned: usize = ours
         .iter()
         .filter(|frame| frame.kind == WINDOW_UPDATE && frame.stream == 0)
         .map(|frame| word(frame.payload) as usize)
         .sum();
-    assert!(given <= used, "{given} of {used} octets are given back");
+    assert!(
+        returned <= used,
+        "{returned} of {used} octets are given back"
+    );
 }
 
 /// A client's frames: what is taken as a request is one.
 pub fn h2_server(bytes: &[u8]) {
-    let Some(seen) = whole(bytes, |pieces| by_server(pieces.iter().copied(), OPTIONS)) else {
+    let Some(seen) = decode_with_splits(bytes, |chunks| by_server(chunks.iter().copied(), OPTIONS))
+    else {
         return;
     };
-    let ours = answers(&seen, b"");
+    let ours = check_output(&seen, b"");
     if let Some(theirs) = bytes[2..].strip_prefix(PREFACE) {
-        accounts(&frames(theirs).0, &ours, seen.broken.is_some());
+        check_acknowledgements(&frames(theirs).0, &ours, seen.broken.is_some());
     } else {
         assert!(seen.requests.is_empty());
     }
@@ -188,13 +195,13 @@ pub fn h2_server(bytes: &[u8]) {
 
 /// A server's frames, after requests of each kind.
 pub fn h2_client(bytes: &[u8]) {
-    let asked = [Method::GET, Method::HEAD, Method::POST, Method::CONNECT];
-    let read = |pieces: &[&[u8]]| by_client(&asked, pieces.iter().copied(), OPTIONS);
-    let Some(seen) = whole(bytes, read) else {
+    let sent = [Method::GET, Method::HEAD, Method::POST, Method::CONNECT];
+    let read = |chunks: &[&[u8]]| by_client(&sent, chunks.iter().copied(), OPTIONS);
+    let Some(seen) = decode_with_splits(bytes, read) else {
         return;
     };
-    let ours = answers(&seen, PREFACE);
-    accounts(&frames(&bytes[2..]).0, &ours, seen.broken.is_some());
+    let ours = check_output(&seen, PREFACE);
+    check_acknowledgements(&frames(&bytes[2..]).0, &ours, seen.broken.is_some());
     // No server opens streams, and none of ours is forgotten by whoever handles it.
     assert!(seen.requests.is_empty());
     assert!(seen.streams.keys().copied().eq([1, 3, 5, 7]));
@@ -250,7 +257,7 @@ fn encode(encoder: &mut Encoder, fields: &[Field]) -> (Vec<u8>, Vec<Field>) {
     (block, written)
 }
 
-fn secret(field: &Field) -> bool {
+fn is_sensitive(field: &Field) -> bool {
     matches!(field, Field::Header(_, value) if value.is_sensitive())
 }
 
@@ -263,7 +270,7 @@ pub fn hpack(bytes: &[u8]) {
     let allowed = usize::from(*allowed) * 20;
     let (mut decoder, mut again) = (Decoder::new(TABLE_BYTES), Decoder::new(allowed));
     let mut encoder = Encoder::new();
-    encoder.allow(allowed);
+    encoder.set_max_table_size(allowed);
     for block in blocks(bytes) {
         let mut fields = Vec::new();
         let mut sizes = Vec::new();
@@ -282,7 +289,11 @@ pub fn hpack(bytes: &[u8]) {
             let reread = again.decode(&block, |field, _| back.push(field));
             assert_eq!(reread, Ok(()));
             assert_eq!(back, written);
-            assert!(back.iter().map(secret).eq(written.iter().map(secret)));
+            assert!(
+                back.iter()
+                    .map(is_sensitive)
+                    .eq(written.iter().map(is_sensitive))
+            );
             let held: usize = table(&mut again).iter().map(|(_, size)| size).sum();
             assert!(held <= allowed, "{held} octets of {allowed}");
         }

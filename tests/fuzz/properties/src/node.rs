@@ -18,7 +18,7 @@ const DATAGRAM_BYTES: usize = 1232;
 /// In-memory connections of this size make sessions stop and go on.
 const PIPE_BYTES: usize = 1024;
 /// A session that is not over by then, in the runtime's own time, hangs.
-const HANG: Duration = Duration::from_secs(3600);
+const HANG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A question gets one answer, of its number, that fits; anything else gets none.
 pub fn dns(bytes: &[u8]) {
@@ -41,9 +41,9 @@ pub fn dns(bytes: &[u8]) {
         ),
     ];
     let snapshot = Snapshot::new("cluster.local", services);
-    if let Some(answer) = answer_datagram(&snapshot, bytes) {
-        assert!((12..=DATAGRAM_BYTES).contains(&answer.len()));
-        assert_eq!(answer[..2], bytes[..2]);
+    if let Some(response) = answer_datagram(&snapshot, bytes) {
+        assert!((12..=DATAGRAM_BYTES).contains(&response.len()));
+        assert_eq!(response[..2], bytes[..2]);
     }
 }
 
@@ -55,14 +55,14 @@ fn finish(session: impl Future<Output = ()>) {
         .build()
         .expect("a runtime");
     runtime
-        .block_on(async { tokio::time::timeout(HANG, session).await })
+        .block_on(async { tokio::time::timeout(HANG_TIMEOUT, session).await })
         .expect("the session ends");
 }
 
 /// Any bytes of a client end in a closed connection.
 pub fn spdy(bytes: &[u8]) {
     let (client, server) = tokio::io::duplex(PIPE_BYTES);
-    let (mut answers, mut requests) = tokio::io::split(client);
+    let (mut responses, mut requests) = tokio::io::split(client);
     let bytes = bytes.to_vec();
     finish(async move {
         let client = async {
@@ -72,7 +72,7 @@ pub fn spdy(bytes: &[u8]) {
         };
         let reader = async {
             let mut all = Vec::new();
-            let _ = answers.read_to_end(&mut all).await;
+            let _ = responses.read_to_end(&mut all).await;
         };
         tokio::join!(client, reader, wire::spdy_echo(server));
     });

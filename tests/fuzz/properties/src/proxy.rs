@@ -2,30 +2,30 @@
 
 use trireme_proxy::client_hello::{MAX_BYTES, Peeked, peek};
 use trireme_proxy::detect::{Detected, http, is_tls};
-use trireme_proxy::xds::Known;
+use trireme_proxy::xds::ResourceStore;
 use trireme_proxy_core::Nanos;
 use trireme_proxy_core::config::Snapshot;
-use trireme_proxy_core::upstream::Live;
+use trireme_proxy_core::upstream::LiveConfig;
 use trireme_xds::pb::google::protobuf::Any;
 use trireme_xds::{Kind, parse};
 
 /// Any bytes give an answer, no prefix asks for more than the limit, and what was seen of a prefix stays.
 pub fn client_hello(bytes: &[u8]) {
-    let answer = peek(bytes);
-    assert!(answer != Peeked::Incomplete || bytes.len() < MAX_BYTES);
+    let result = peek(bytes);
+    assert!(result != Peeked::Incomplete || bytes.len() < MAX_BYTES);
     // Every prefix would take quadratic time.
     for cut in [bytes.len() / 2, bytes.len().saturating_sub(1)] {
         let early = peek(&bytes[..cut]);
-        assert!(early == Peeked::Incomplete || early == answer);
+        assert!(early == Peeked::Incomplete || early == result);
     }
 }
 
 /// A decision stands, whatever follows.
 pub fn detect(bytes: &[u8]) {
-    for judge in [http, is_tls] {
-        let whole = judge(bytes);
+    for detector in [http, is_tls] {
+        let whole = detector(bytes);
         for cut in 0..bytes.len() {
-            let early = judge(&bytes[..cut]);
+            let early = detector(&bytes[..cut]);
             assert!(early == Detected::Undecided || early == whole);
         }
     }
@@ -51,10 +51,10 @@ pub fn xds(bytes: &[u8]) {
     let Ok(parsed) = parse::resource(&any) else {
         return;
     };
-    let mut known = Known::default();
+    let mut known = ResourceStore::default();
     known.put(parsed);
     let snapshot = Snapshot::default().with(&known.update(&Snapshot::default()));
-    let live = Live::default().update(snapshot.clone(), Nanos(0));
+    let live = LiveConfig::default().update(snapshot.clone(), Nanos(0));
     // And again over itself, as a changed resource would be.
     let _ = live.update(snapshot, Nanos(1));
 }

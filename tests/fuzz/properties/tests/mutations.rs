@@ -12,7 +12,7 @@ const SEED: u64 = 0x7472_6972_656d_6500;
 /// Of each property. All together take about five seconds; `make test-long` searches by `cargo fuzz` for longer.
 const MUTATIONS: usize = 20_000;
 /// One input is changed this often at most.
-const CHANGES: usize = 8;
+const MAX_CHANGES: usize = 8;
 const MAX_BYTES: usize = 4096;
 
 fn corpus(name: &str) -> Vec<Vec<u8>> {
@@ -31,7 +31,7 @@ fn corpus(name: &str) -> Vec<Vec<u8>> {
 
 fn mutate(corpus: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
     let mut bytes = corpus.choose(rng).expect("a corpus").clone();
-    for _ in 0..rng.random_range(1..=CHANGES) {
+    for _ in 0..rng.random_range(1..=MAX_CHANGES) {
         let at = rng.random_range(0..=bytes.len());
         match rng.random_range(0..8) {
             0 if at < bytes.len() => bytes[at] ^= 1 << rng.random_range(0..8),
@@ -64,7 +64,7 @@ fn mutate(corpus: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
 }
 
 #[test]
-fn properties_hold_for_the_corpus_and_what_a_seed_makes_of_it() {
+fn properties_hold_for_corpus_and_seeded_mutations() {
     let mut broken = Vec::new();
     for (name, property) in PROPERTIES {
         let corpus = corpus(name);

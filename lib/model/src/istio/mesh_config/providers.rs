@@ -10,9 +10,9 @@ use super::MeshConfig;
 use crate::istio::Duration;
 
 /// Providers that every mesh has: the servers' own store of traces, the proxy's output, and its metrics.
-pub const OWN_TRACES: &str = "trireme";
-pub const OWN_LOG: &str = "envoy";
-pub const OWN_METRICS: &str = "prometheus";
+pub const BUILT_IN_TRACING: &str = "trireme";
+pub const BUILT_IN_ACCESS_LOG: &str = "envoy";
+pub const BUILT_IN_METRICS: &str = "prometheus";
 
 message! {
     /// A name, and one of the rest.
@@ -90,9 +90,9 @@ message! {
 
 /// Protobuf's JSON takes numbers in quotes, too.
 fn number<'de, D: Deserializer<'de>>(from: D) -> Result<u32, D::Error> {
-    let written = Value::deserialize(from)?.to_string();
-    let read = written.trim_matches('"').parse();
-    read.map_err(|_| D::Error::custom(format!("{written} is no number")))
+    let raw = Value::deserialize(from)?.to_string();
+    let parsed = raw.trim_matches('"').parse();
+    parsed.map_err(|_| D::Error::custom(format!("{raw} is no number")))
 }
 
 impl Provider {
@@ -102,20 +102,20 @@ impl Provider {
             .or(self.envoy_ext_authz_http.as_ref())
     }
 
-    fn written(&self) -> Option<(&String, u32)> {
-        let asked = self.authorizer().map(|it| (&it.service, it.port));
-        let told = self.opentelemetry.as_ref().map(|it| (&it.service, it.port));
-        asked.or(told)
+    fn raw_service(&self) -> Option<(&String, u32)> {
+        let authorizer = self.authorizer().map(|it| (&it.service, it.port));
+        let collector = self.opentelemetry.as_ref().map(|it| (&it.service, it.port));
+        authorizer.or(collector)
     }
 
     /// Of its service, where that is said.
     pub fn namespace(&self) -> Option<&str> {
-        Some(self.written()?.0.split_once('/')?.0)
+        Some(self.raw_service()?.0.split_once('/')?.0)
     }
 
     /// Host and port, of one that is reached over the network.
     pub fn service(&self) -> Option<(&str, u32)> {
-        let (service, port) = self.written()?;
+        let (service, port) = self.raw_service()?;
         Some((service.rsplit('/').next()?, port))
     }
 }
@@ -123,15 +123,15 @@ impl Provider {
 pub(super) fn check(config: &MeshConfig) -> Result<(), String> {
     let mut names = BTreeSet::new();
     for (index, provider) in config.extension_providers.iter().enumerate() {
-        let is_nowhere =
+        let is_invalid_address =
             |(host, port): (&str, u32)| host.is_empty() || !(1..=65535).contains(&port);
         let status = provider.authorizer().map_or(0, |it| it.status_on_error);
         let body = provider
             .authorizer()
             .and_then(|it| it.include_request_body_in_check.as_ref());
-        let fault = if provider.name.is_empty() || !names.insert(provider.name.as_str()) {
+        let problem = if provider.name.is_empty() || !names.insert(provider.name.as_str()) {
             "needs a name of its own"
-        } else if provider.service().is_some_and(is_nowhere) {
+        } else if provider.service().is_some_and(is_invalid_address) {
             "needs a service, and a port from 1 to 65535"
         } else if status != 0 && !(200..=511).contains(&status) {
             "statusOnError must be from 200 to 511"
@@ -140,10 +140,10 @@ pub(super) fn check(config: &MeshConfig) -> Result<(), String> {
         } else {
             continue;
         };
-        return Err(format!("extensionProviders[{index}]: {fault}"));
+        return Err(format!("extensionProviders[{index}]: {problem}"));
     }
     let defaults = &config.default_providers;
-    names.extend([OWN_TRACES, OWN_LOG]);
+    names.extend([BUILT_IN_TRACING, BUILT_IN_ACCESS_LOG]);
     let mut named = defaults.tracing.iter().chain(&defaults.access_logging);
     match named.find(|name| !names.contains(name.as_str())) {
         Some(name) => Err(format!(

@@ -20,13 +20,13 @@ pub(super) mod validatingwebhookconfiguration;
 const GROUP: &str = "admissionregistration.k8s.io";
 const PACKAGE: &str = "io.k8s.api.admissionregistration.v1";
 
-fn rules(map: &mut Map<String, Value>, field: &str) {
+fn default_rule_scopes(map: &mut Map<String, Value>, field: &str) {
     for rule in each(Some(map), field) {
         default(map_mut(rule), "scope", "*");
     }
 }
 
-fn matching(map: &mut Map<String, Value>) {
+fn default_matching(map: &mut Map<String, Value>) {
     default(map, "matchPolicy", "Equivalent");
     for field in ["namespaceSelector", "objectSelector"] {
         default(map, field, json!({}));
@@ -34,12 +34,12 @@ fn matching(map: &mut Map<String, Value>) {
 }
 
 /// What an entry of a webhook configuration may leave out.
-fn webhook(webhook: &mut Value) {
+fn default_webhook(webhook: &mut Value) {
     let map = map_mut(webhook);
     default(map, "failurePolicy", "Fail");
     default(map, "timeoutSeconds", 10);
-    matching(map);
-    rules(map, "rules");
+    default_matching(map);
+    default_rule_scopes(map, "rules");
     let client = map.get_mut("clientConfig");
     if let Some(service) = client.and_then(|client| client.get_mut("service"))
         && service.is_object()
@@ -49,14 +49,14 @@ fn webhook(webhook: &mut Value) {
 }
 
 /// What the requests of a policy or a binding may leave out, under `field`.
-fn resources(spec: &mut Map<String, Value>, field: &str) {
+fn default_match_resources(spec: &mut Map<String, Value>, field: &str) {
     if let Some(resources) = spec.get_mut(field)
         && resources.is_object()
     {
         let resources = map_mut(resources);
-        matching(resources);
-        rules(resources, "resourceRules");
-        rules(resources, "excludeResourceRules");
+        default_matching(resources);
+        default_rule_scopes(resources, "resourceRules");
+        default_rule_scopes(resources, "excludeResourceRules");
     }
 }
 

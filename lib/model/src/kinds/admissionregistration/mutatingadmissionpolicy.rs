@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{GROUP, PACKAGE, policy_cells, policy_columns, resources};
+use super::{GROUP, PACKAGE, default_match_resources, policy_cells, policy_columns};
 use crate::defaults::{child, default};
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Rules};
@@ -40,14 +40,14 @@ impl Rules for MutatingAdmissionPolicy {
     fn default(&self, object: &mut Value) {
         let spec = child(object, "spec");
         default(spec, "failurePolicy", "Fail");
-        resources(spec, "matchConstraints");
+        default_match_resources(spec, "matchConstraints");
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         admission::mutating_policy(object, errors);
     }
 

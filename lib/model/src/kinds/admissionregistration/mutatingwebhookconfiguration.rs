@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{GROUP, PACKAGE, webhook, webhook_cells, webhook_columns};
+use super::{GROUP, PACKAGE, default_webhook, webhook_cells, webhook_columns};
 use crate::defaults::{default, each};
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Rules};
@@ -29,20 +29,20 @@ struct MutatingWebhookConfiguration;
 impl Rules for MutatingWebhookConfiguration {
     fn default(&self, object: &mut Value) {
         for entry in each(Some(map_mut(object)), "webhooks") {
-            webhook(entry);
+            default_webhook(entry);
             default(map_mut(entry), "reinvocationPolicy", "Never");
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check_new(&self, object: &Value, errors: &mut Errors) {
+    fn validate_create(&self, object: &Value, errors: &mut Errors) {
         admission::webhooks(object, None, errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         admission::webhooks(new, Some(old), errors);
     }
 

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{GROUP, PACKAGE, policy_cells, policy_columns, resources};
+use super::{GROUP, PACKAGE, default_match_resources, policy_cells, policy_columns};
 use crate::defaults::{child, default};
 use crate::kinds::row::{Row, STATUS, grouped};
 use crate::kinds::rules::{Errors, Rules};
@@ -42,18 +42,18 @@ impl Rules for ValidatingAdmissionPolicy {
     fn default(&self, object: &mut Value) {
         let spec = child(object, "spec");
         default(spec, "failurePolicy", "Fail");
-        resources(spec, "matchConstraints");
+        default_match_resources(spec, "matchConstraints");
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         admission::validating_policy(object, errors);
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         let warnings = &new["status"]["typeChecking"]["expressionWarnings"];
         for (index, warning) in items(warnings).iter().enumerate() {
             let path = format!("status.typeChecking.expressionWarnings[{index}]");

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{GROUP, PACKAGE, binding_cells, binding_columns, resources};
+use super::{GROUP, PACKAGE, binding_cells, binding_columns, default_match_resources};
 use crate::defaults::child;
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Rules};
@@ -27,14 +27,14 @@ struct ValidatingAdmissionPolicyBinding;
 
 impl Rules for ValidatingAdmissionPolicyBinding {
     fn default(&self, object: &mut Value) {
-        resources(child(object, "spec"), "matchResources");
+        default_match_resources(child(object, "spec"), "matchResources");
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         admission::binding(object, false, errors);
         admission::actions(&object["spec"], errors);
     }

@@ -8,7 +8,7 @@ use crate::kinds::row::{Row, STATUS, grouped};
 use crate::kinds::rules::{Errors, Rules};
 use crate::meta::{self, map_mut};
 use crate::status::FieldError;
-use crate::validate::{definition, items, text};
+use crate::validate::{crd, items, text};
 
 pub static ROW: Row = Row {
     short_names: &["crd", "crds"],
@@ -38,7 +38,7 @@ fn storage_version(object: &Value) -> Option<&str> {
 }
 
 /// Notes that objects may be in the form of today's storage version.
-fn note_stored(object: &mut Value) {
+fn record_stored_version(object: &mut Value) {
     let Some(version) = storage_version(object).map(Value::from) else {
         return;
     };
@@ -72,12 +72,15 @@ pub fn set_condition(
     };
     let mut condition = json!({"type": kind, "status": status, "lastTransitionTime": meta::timestamp(now),
         "reason": reason, "message": message});
-    match conditions.iter_mut().find(|known| known["type"] == kind) {
-        Some(known) => {
-            if known["status"] == status {
-                condition["lastTransitionTime"] = known["lastTransitionTime"].clone();
+    match conditions
+        .iter_mut()
+        .find(|existing| existing["type"] == kind)
+    {
+        Some(existing) => {
+            if existing["status"] == status {
+                condition["lastTransitionTime"] = existing["lastTransitionTime"].clone();
             }
-            *known = condition;
+            *existing = condition;
         }
         None => conditions.push(condition),
     }
@@ -102,25 +105,25 @@ impl Rules for CustomResourceDefinition {
             }
         }
         if items(&object["status"]["storedVersions"]).is_empty() {
-            note_stored(object);
+            record_stored_version(object);
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn needs_version_on_update(&self) -> bool {
+    fn requires_resource_version(&self) -> bool {
         true
     }
 
-    fn first_status(&self, object: &Value) -> Option<Value> {
+    fn initial_status(&self, object: &Value) -> Option<Value> {
         let version = storage_version(object);
         Some(json!({"storedVersions": version.into_iter().collect::<Vec<_>>()}))
     }
 
     fn prepare_update(&self, new: &mut Value, _old: &Value) {
-        note_stored(new);
+        record_stored_version(new);
     }
 
     /// Its objects go first.
@@ -136,33 +139,33 @@ impl Rules for CustomResourceDefinition {
         set_condition(object, "Terminating", "True", reason, message, now);
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
-        definition::check(object, errors);
+    fn validate(&self, object: &Value, errors: &mut Errors) {
+        crd::check(object, errors);
     }
 
-    fn check_new(&self, object: &Value, errors: &mut Errors) {
+    fn validate_create(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        let wanted = format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group"));
+        let expected = format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group"));
         let name = meta::name(object);
-        if !name.is_empty() && name != wanted {
-            let why = "must be spec.names.plural+\".\"+spec.group";
-            errors.push(FieldError::invalid("metadata.name", name, why));
+        if !name.is_empty() && name != expected {
+            let detail = "must be spec.names.plural+\".\"+spec.group";
+            errors.push(FieldError::invalid("metadata.name", name, detail));
         }
-        definition::check_approval(object, None, errors);
+        crd::check_approval(object, None, errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        definition::check_update(new, old, errors);
-        definition::check_approval(new, Some(old), errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        crd::check_update(new, old, errors);
+        crd::check_approval(new, Some(old), errors);
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         let names = &new["status"]["acceptedNames"];
-        definition::check_names(names, "status.acceptedNames", errors);
+        crd::check_names(names, "status.acceptedNames", errors);
     }
 
     fn warnings(&self, object: &Value) -> Vec<String> {
-        let (spec, mut warnings) = (&object["spec"], definition::unknown_formats(object));
+        let (spec, mut warnings) = (&object["spec"], crd::unknown_formats(object));
         let plural = text(&spec["names"], "plural");
         if let Some(kind) = Kinds::built_in().find(text(spec, "group"), "", plural) {
             warnings.push(format!(
@@ -179,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_that_objects_may_be_stored_in_are_remembered() {
+    fn stored_versions_accumulate() {
         let mut object = json!({"spec": {"names": {"kind": "Backup"}, "versions": [{"name": "v1", "storage": true}]}});
         CustomResourceDefinition.default(&mut object);
         assert_eq!(object["status"]["storedVersions"], json!(["v1"]));
@@ -196,11 +199,11 @@ mod tests {
     }
 
     #[test]
-    fn who_defines_a_built_in_kind_is_told() {
+    fn crd_for_built_in_kind_gets_a_warning() {
         let of =
             |group: &str| json!({"spec": {"group": group, "names": {"plural": "ipaddresspools"}}});
-        let told = CustomResourceDefinition.warnings(&of("metallb.io"));
-        assert!(told[0].starts_with("ipaddresspools.metallb.io is built in"));
+        let warnings = CustomResourceDefinition.warnings(&of("metallb.io"));
+        assert!(warnings[0].starts_with("ipaddresspools.metallb.io is built in"));
         assert!(
             CustomResourceDefinition
                 .warnings(&of("example.com"))
@@ -209,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_waits_for_the_objects() {
+    fn deletion_waits_for_custom_resources() {
         let mut object =
             json!({"status": {"conditions": [{"type": "Established", "status": "True"}]}});
         let now = jiff::Timestamp::UNIX_EPOCH;

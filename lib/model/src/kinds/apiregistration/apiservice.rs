@@ -30,10 +30,10 @@ pub static ROW: Row = Row {
 };
 
 /// The one built-in group that servers for it take over: metrics-server and its like.
-const YIELDING: &str = "metrics.k8s.io";
-const GROUP_PRIORITY_MAX: i64 = 20_000;
-const VERSION_PRIORITY_MAX: i64 = 1_000;
-const HTTPS: i64 = 443;
+const OVERRIDABLE_GROUP: &str = "metrics.k8s.io";
+const MAX_GROUP_PRIORITY: i64 = 20_000;
+const MAX_VERSION_PRIORITY: i64 = 1_000;
+const HTTPS_PORT: i64 = 443;
 
 struct ApiService;
 
@@ -42,16 +42,16 @@ impl Rules for ApiService {
         if let Some(service) = object.pointer_mut("/spec/service")
             && service.is_object()
         {
-            default(map_mut(service), "port", HTTPS);
+            default(map_mut(service), "port", HTTPS_PORT);
         }
     }
 
-    fn needs_version_on_update(&self) -> bool {
+    fn requires_resource_version(&self) -> bool {
         true
     }
 
     /// What this program answers for needs no look.
-    fn first_status(&self, object: &Value) -> Option<Value> {
+    fn initial_status(&self, object: &Value) -> Option<Value> {
         if !is_local(object) {
             return Some(json!({}));
         }
@@ -65,42 +65,42 @@ impl Rules for ApiService {
     }
 
     /// `v1.` is the core group's.
-    fn check_name(&self, name: &str) -> Vec<String> {
+    fn validate_name(&self, name: &str) -> Vec<String> {
         name::path_segment(name)
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         let (group, version) = (text(spec, "group"), text(spec, "version"));
-        let wanted = format!("{version}.{group}");
-        if meta::name(object) != wanted {
-            let why = format!("must be `spec.version+\".\"+spec.group`: {wanted:?}");
+        let expected = format!("{version}.{group}");
+        if meta::name(object) != expected {
+            let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
             errors.push(FieldError::invalid(
                 "metadata.name",
                 meta::name(object),
-                why,
+                detail,
             ));
         }
         if group.is_empty() && version != "v1" {
-            let why = "only v1 may have an empty group and it better be legacy kube";
-            errors.push(FieldError::required("spec.group", why));
+            let detail = "only v1 may have an empty group and it better be legacy kube";
+            errors.push(FieldError::required("spec.group", detail));
         }
         if !group.is_empty() {
-            for fault in name::subdomain(group) {
-                errors.push(FieldError::invalid("spec.group", group, fault));
+            for problem in name::subdomain(group) {
+                errors.push(FieldError::invalid("spec.group", group, problem));
             }
         }
-        for fault in name::label_1035(version) {
-            errors.push(FieldError::invalid("spec.version", version, fault));
+        for problem in name::label_1035(version) {
+            errors.push(FieldError::invalid("spec.version", version, problem));
         }
         for (field, max) in [
-            ("groupPriorityMinimum", GROUP_PRIORITY_MAX),
-            ("versionPriority", VERSION_PRIORITY_MAX),
+            ("groupPriorityMinimum", MAX_GROUP_PRIORITY),
+            ("versionPriority", MAX_VERSION_PRIORITY),
         ] {
             let given = spec[field].as_i64().unwrap_or(0);
             if !(1..=max).contains(&given) {
-                let why = format!("must be positive and less than {max}");
-                errors.push(FieldError::invalid(format!("spec.{field}"), given, why));
+                let detail = format!("must be positive and less than {max}");
+                errors.push(FieldError::invalid(format!("spec.{field}"), given, detail));
             }
         }
         match is_local(object) {
@@ -109,7 +109,7 @@ impl Rules for ApiService {
         }
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         const STATES: [&str; 3] = ["True", "False", "Unknown"];
         for (index, condition) in list(&new["status"], "conditions").iter().enumerate() {
             let status = string(condition, "status");
@@ -160,38 +160,38 @@ impl Rules for ApiService {
 fn check_local(spec: &Value, errors: &mut Errors) {
     let bundle = text(spec, "caBundle");
     if !bundle.is_empty() {
-        let why = "local APIServices may not have a caBundle";
-        errors.push(FieldError::invalid("spec.caBundle", bundle, why));
+        let detail = "local APIServices may not have a caBundle";
+        errors.push(FieldError::invalid("spec.caBundle", bundle, detail));
     }
     if spec["insecureSkipTLSVerify"] == true {
-        let why = "local APIServices may not have insecureSkipTLSVerify";
+        let detail = "local APIServices may not have insecureSkipTLSVerify";
         let field = "spec.insecureSkipTLSVerify";
-        errors.push(FieldError::invalid(field, true, why));
+        errors.push(FieldError::invalid(field, true, detail));
     }
 }
 
 fn check_service(spec: &Value, errors: &mut Errors) {
     let (group, service) = (text(spec, "group"), &spec["service"]);
-    let own = Kinds::built_in();
-    let is_own = own.groups().contains(&(group, text(spec, "version")));
-    if is_own && group != YIELDING {
-        let why = "the group is served by the cluster itself, and by nobody in its place";
-        errors.push(FieldError::forbidden("spec.service", why));
+    let built_in = Kinds::built_in();
+    let is_built_in = built_in.groups().contains(&(group, text(spec, "version")));
+    if is_built_in && group != OVERRIDABLE_GROUP {
+        let detail = "the group is served by the cluster itself, and by nobody in its place";
+        errors.push(FieldError::forbidden("spec.service", detail));
     }
     for field in ["namespace", "name"] {
         if text(service, field).is_empty() {
             errors.push(FieldError::required(format!("spec.service.{field}"), ""));
         }
     }
-    let port = service["port"].as_i64().unwrap_or(HTTPS);
-    for fault in name::port_number(port) {
-        let why = format!("port is not valid: {fault}");
-        errors.push(FieldError::invalid("spec.service.port", port, why));
+    let port = service["port"].as_i64().unwrap_or(HTTPS_PORT);
+    for problem in name::port_number(port) {
+        let detail = format!("port is not valid: {problem}");
+        errors.push(FieldError::invalid("spec.service.port", port, detail));
     }
     if spec["insecureSkipTLSVerify"] == true && !text(spec, "caBundle").is_empty() {
-        let why = "may not be true if caBundle is present";
+        let detail = "may not be true if caBundle is present";
         let field = "spec.insecureSkipTLSVerify";
-        errors.push(FieldError::invalid(field, true, why));
+        errors.push(FieldError::invalid(field, true, detail));
     }
 }
 
@@ -205,44 +205,47 @@ mod tests {
             "service": {"namespace": "kube-system", "name": "adapter"}}})
     }
 
-    fn faults(object: &Value) -> Vec<String> {
+    fn invalid_fields(object: &Value) -> Vec<String> {
         let mut errors = Errors::new();
-        ApiService.check(object, &mut errors);
+        ApiService.validate(object, &mut errors);
         errors.into_iter().map(|error| error.field).collect()
     }
 
     #[test]
-    fn a_service_answers_for_groups_that_the_program_leaves_to_it() {
+    fn service_cannot_take_over_built_in_groups() {
         let mut object = remote("custom.metrics.k8s.io");
         ApiService.default(&mut object);
         assert_eq!(object["spec"]["service"]["port"], 443);
-        assert_eq!(faults(&object), [""; 0]);
-        assert_eq!(faults(&remote("metrics.k8s.io")), [""; 0]);
-        let mut own = remote("apps");
-        own["spec"]["version"] = "v1".into();
-        own["metadata"]["name"] = "v1.apps".into();
-        assert_eq!(faults(&own), ["spec.service"]);
+        assert_eq!(invalid_fields(&object), [""; 0]);
+        assert_eq!(invalid_fields(&remote("metrics.k8s.io")), [""; 0]);
+        let mut built_in = remote("apps");
+        built_in["spec"]["version"] = "v1".into();
+        built_in["metadata"]["name"] = "v1.apps".into();
+        assert_eq!(invalid_fields(&built_in), ["spec.service"]);
         object["spec"]["version"] = "v1".into();
         object["spec"]["versionPriority"] = 0.into();
-        assert_eq!(faults(&object), ["metadata.name", "spec.versionPriority"]);
+        assert_eq!(
+            invalid_fields(&object),
+            ["metadata.name", "spec.versionPriority"]
+        );
     }
 
     #[test]
-    fn what_the_program_serves_is_available_at_once() {
+    fn local_api_service_is_available_immediately() {
         let mut object = remote("example.com");
-        assert_eq!(ApiService.first_status(&object), Some(json!({})));
+        assert_eq!(ApiService.initial_status(&object), Some(json!({})));
         let now = jiff::Timestamp::UNIX_EPOCH;
-        let shown = |object: &Value| ApiService.cells(object, now)[1..3].to_vec();
+        let cells = |object: &Value| ApiService.cells(object, now)[1..3].to_vec();
         assert_eq!(
-            shown(&object),
+            cells(&object),
             ["kube-system/adapter", "Unknown"].map(Value::from)
         );
         map_mut(&mut object["spec"]).remove("service");
-        let status = ApiService.first_status(&object).unwrap();
+        let status = ApiService.initial_status(&object).unwrap();
         object["status"] = status;
-        assert_eq!(shown(&object), ["Local", "True"].map(Value::from));
+        assert_eq!(cells(&object), ["Local", "True"].map(Value::from));
         let failed = json!({"type": AVAILABLE, "status": "False", "reason": "MissingEndpoints"});
         object["status"] = json!({"conditions": [failed]});
-        assert_eq!(shown(&object)[1], "False (MissingEndpoints)");
+        assert_eq!(cells(&object)[1], "False (MissingEndpoints)");
     }
 }

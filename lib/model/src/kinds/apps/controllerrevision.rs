@@ -8,7 +8,7 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::number;
-use crate::validate::{fixed, items, not_negative, text};
+use crate::validate::{check_immutable, items, not_negative, text};
 
 pub static ROW: Row = grouped(
     "apps",
@@ -23,18 +23,18 @@ pub static ROW: Row = grouped(
 struct ControllerRevision;
 
 impl Rules for ControllerRevision {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         not_negative(object, "", &["revision"], errors);
     }
 
-    fn check_new(&self, object: &Value, errors: &mut Errors) {
+    fn validate_create(&self, object: &Value, errors: &mut Errors) {
         if object["data"].is_null() {
             errors.push(FieldError::required("data", "data is mandatory"));
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["data"], "field is immutable", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["data"], "field is immutable", errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {

@@ -9,7 +9,7 @@ use crate::meta::{self, map_mut};
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{containers, label_map, number, selector};
-use crate::validate::{fixed, name, not_negative, text, workload};
+use crate::validate::{check_immutable, name, not_negative, text, workload};
 
 pub static ROW: Row = Row {
     short_names: &["ds"],
@@ -42,17 +42,17 @@ impl Rules for DaemonSet {
         template(spec);
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({
             "currentNumberScheduled": 0, "desiredNumberScheduled": 0, "numberMisscheduled": 0, "numberReady": 0,
         }))
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         not_negative(
             spec,
@@ -62,11 +62,11 @@ impl Rules for DaemonSet {
         );
         workload::selector(spec, "daemonset", errors);
         workload::template(spec, errors);
-        strategy(&spec["updateStrategy"], errors);
+        check_strategy(&spec["updateStrategy"], errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(
             new,
             old,
             &["spec", "selector"],
@@ -75,7 +75,7 @@ impl Rules for DaemonSet {
         );
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         let numbers = [
             "currentNumberScheduled",
             "numberMisscheduled",
@@ -127,8 +127,8 @@ impl Rules for DaemonSet {
         ]
     }
 
-    fn unborn(&self) -> Value {
-        workload::unborn()
+    fn empty_object(&self) -> Value {
+        workload::empty_object()
     }
 
     fn grants(&self) -> Grants {
@@ -140,7 +140,7 @@ impl Rules for DaemonSet {
     }
 }
 
-fn strategy(strategy: &Value, errors: &mut Errors) {
+fn check_strategy(strategy: &Value, errors: &mut Errors) {
     const PATH: &str = "spec.updateStrategy.rollingUpdate";
     let rolling = &strategy["rollingUpdate"];
     match text(strategy, "type") {
@@ -154,11 +154,11 @@ fn strategy(strategy: &Value, errors: &mut Errors) {
             for field in ["maxUnavailable", "maxSurge"] {
                 match rolling[field].as_str() {
                     Some(given) => {
-                        for fault in name::percent(given) {
+                        for problem in name::percent(given) {
                             errors.push(FieldError::invalid(
                                 format!("{PATH}.{field}"),
                                 given,
-                                fault,
+                                problem,
                             ));
                         }
                     }
@@ -191,8 +191,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn updates_take_away_or_add_but_not_both() {
-        for (rolling, faults) in [
+    fn exactly_one_of_max_unavailable_and_max_surge_is_nonzero() {
+        for (rolling, expected) in [
             (json!({}), vec![]),
             (json!({"maxUnavailable": 0, "maxSurge": "10%"}), vec![]),
             (
@@ -211,9 +211,9 @@ mod tests {
             }});
             DaemonSet.default(&mut object);
             let mut errors = Errors::new();
-            DaemonSet.check(&object, &mut errors);
+            DaemonSet.validate(&object, &mut errors);
             let found: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
-            assert_eq!(found, faults, "{rolling}");
+            assert_eq!(found, expected, "{rolling}");
         }
     }
 }

@@ -9,7 +9,9 @@ use crate::meta::{self, map_mut};
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{containers, number, replicas, selector};
-use crate::validate::{Form, Forms, fixed, name, not_negative, text, workload};
+use crate::validate::{
+    FieldFormat, FieldFormats, check_immutable, name, not_negative, text, workload,
+};
 
 pub static ROW: Row = Row {
     short_names: &["deploy"],
@@ -44,12 +46,12 @@ impl Rules for Deployment {
         template(spec);
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
     // Its replica sets carry them.
-    fn counts_annotations(&self) -> bool {
+    fn annotations_bump_generation(&self) -> bool {
         true
     }
 
@@ -63,12 +65,12 @@ impl Rules for Deployment {
         };
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[("status.collisionCount", Form::NotNegative)];
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[("status.collisionCount", FieldFormat::NotNegative)];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         let numbers = [
             "replicas",
@@ -79,7 +81,7 @@ impl Rules for Deployment {
         not_negative(spec, "spec", &numbers, errors);
         workload::selector(spec, "deployment", errors);
         workload::template(spec, errors);
-        strategy(&spec["strategy"], errors);
+        check_strategy(&spec["strategy"], errors);
         let ready = spec["minReadySeconds"].as_i64().unwrap_or(0);
         if let Some(deadline) = spec["progressDeadlineSeconds"].as_i64()
             && deadline <= ready
@@ -93,8 +95,8 @@ impl Rules for Deployment {
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(
             new,
             old,
             &["spec", "selector"],
@@ -103,7 +105,7 @@ impl Rules for Deployment {
         );
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         workload::status(&new["status"], errors);
     }
 
@@ -135,8 +137,8 @@ impl Rules for Deployment {
         ]
     }
 
-    fn unborn(&self) -> Value {
-        workload::unborn()
+    fn empty_object(&self) -> Value {
+        workload::empty_object()
     }
 
     fn grants(&self) -> Grants {
@@ -148,7 +150,7 @@ impl Rules for Deployment {
     }
 }
 
-fn strategy(strategy: &Value, errors: &mut Errors) {
+fn check_strategy(strategy: &Value, errors: &mut Errors) {
     let rolling = &strategy["rollingUpdate"];
     match text(strategy, "type") {
         "Recreate" => {
@@ -157,7 +159,7 @@ fn strategy(strategy: &Value, errors: &mut Errors) {
                 errors.push(FieldError::forbidden("spec.strategy.rollingUpdate", detail));
             }
         }
-        "RollingUpdate" => rolling_update(rolling, errors),
+        "RollingUpdate" => check_rolling_update(rolling, errors),
         other => {
             errors.push(FieldError::not_supported(
                 "spec.strategy.type",
@@ -168,24 +170,24 @@ fn strategy(strategy: &Value, errors: &mut Errors) {
     }
 }
 
-fn rolling_update(rolling: &Value, errors: &mut Errors) {
+fn check_rolling_update(rolling: &Value, errors: &mut Errors) {
     const PATH: &str = "spec.strategy.rollingUpdate";
     let mut amounts = [0i64; 2];
     for (index, field) in ["maxUnavailable", "maxSurge"].into_iter().enumerate() {
         let path = format!("{PATH}.{field}");
         match &rolling[field] {
             Value::String(given) => {
-                let faults = name::percent(given);
+                let problems = name::percent(given);
                 amounts[index] = given.trim_end_matches('%').parse().unwrap_or(0);
-                if faults.is_empty() && field == "maxUnavailable" && amounts[index] > 100 {
+                if problems.is_empty() && field == "maxUnavailable" && amounts[index] > 100 {
                     errors.push(FieldError::invalid(
                         path.clone(),
                         given.as_str(),
                         "must not be greater than 100%",
                     ));
                 }
-                for fault in faults {
-                    errors.push(FieldError::invalid(path.clone(), given.as_str(), fault));
+                for problem in problems {
+                    errors.push(FieldError::invalid(path.clone(), given.as_str(), problem));
                 }
             }
             given => {
@@ -195,11 +197,11 @@ fn rolling_update(rolling: &Value, errors: &mut Errors) {
         }
     }
     if amounts == [0, 0] {
-        let shown = rolling["maxUnavailable"].clone();
+        let value = rolling["maxUnavailable"].clone();
         let detail = "may not be 0 when `maxSurge` is 0";
         errors.push(FieldError::invalid(
             format!("{PATH}.maxUnavailable"),
-            shown,
+            value,
             detail,
         ));
     }

@@ -8,7 +8,7 @@ use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta;
 use crate::table::Column;
 use crate::table::cells::{containers, number, replicas, selector};
-use crate::validate::{fixed, not_negative, workload};
+use crate::validate::{check_immutable, not_negative, workload};
 
 pub static ROW: Row = Row {
     short_names: &["rs"],
@@ -34,23 +34,23 @@ impl Rules for ReplicaSet {
         template(spec);
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({"replicas": 0}))
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         not_negative(spec, "spec", &["replicas", "minReadySeconds"], errors);
         workload::selector(spec, "replicaset", errors);
         workload::template(spec, errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(
             new,
             old,
             &["spec", "selector"],
@@ -59,7 +59,7 @@ impl Rules for ReplicaSet {
         );
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         workload::status(&new["status"], errors);
     }
 
@@ -85,8 +85,8 @@ impl Rules for ReplicaSet {
         (field == "status.replicas").then(|| replicas.to_string())
     }
 
-    fn unborn(&self) -> Value {
-        workload::unborn()
+    fn empty_object(&self) -> Value {
+        workload::empty_object()
     }
 
     fn grants(&self) -> Grants {

@@ -11,7 +11,9 @@ use crate::meta::{self, map_mut};
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{containers, number, replicas};
-use crate::validate::{Form, Forms, items, name, not_negative, one_of, text, workload};
+use crate::validate::{
+    FieldFormat, FieldFormats, items, name, not_negative, one_of, text, workload,
+};
 
 pub static ROW: Row = Row {
     short_names: &["sts"],
@@ -66,29 +68,29 @@ impl Rules for StatefulSet {
         template(spec);
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({"availableReplicas": 0, "replicas": 0}))
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("spec.serviceName", Form::LABEL),
-            ("spec.volumeClaimTemplates[].spec", Form::CLAIM),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("spec.serviceName", FieldFormat::LABEL),
+            ("spec.volumeClaimTemplates[].spec", FieldFormat::CLAIM),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         not_negative(spec, "spec", &["replicas", "minReadySeconds"], errors);
         not_negative(&spec["ordinals"], "spec.ordinals", &["start"], errors);
         let policies = ["OrderedReady", "Parallel"];
         one_of(spec, "spec", "podManagementPolicy", &policies, errors);
-        strategy(&spec["updateStrategy"], errors);
+        check_strategy(&spec["updateStrategy"], errors);
         let retention = &spec["persistentVolumeClaimRetentionPolicy"];
         for when in ["whenDeleted", "whenScaled"] {
             let path = "spec.persistentVolumeClaimRetentionPolicy";
@@ -98,7 +100,7 @@ impl Rules for StatefulSet {
         workload::template(&with_volumes(spec), errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let rest = |object: &Value| {
             let mut spec = object["spec"].clone();
             map_mut(&mut spec).retain(|field, _| !MUTABLE.contains(&field.as_str()));
@@ -112,7 +114,7 @@ impl Rules for StatefulSet {
         }
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         let numbers = ["currentReplicas", "collisionCount"];
         not_negative(&new["status"], "status", &numbers, errors);
         workload::status(&new["status"], errors);
@@ -140,8 +142,8 @@ impl Rules for StatefulSet {
         ]
     }
 
-    fn unborn(&self) -> Value {
-        workload::unborn()
+    fn empty_object(&self) -> Value {
+        workload::empty_object()
     }
 
     fn grants(&self) -> Grants {
@@ -184,7 +186,7 @@ fn with_volumes(spec: &Value) -> Value {
     spec
 }
 
-fn strategy(strategy: &Value, errors: &mut Errors) {
+fn check_strategy(strategy: &Value, errors: &mut Errors) {
     const PATH: &str = "spec.updateStrategy.rollingUpdate";
     let rolling = &strategy["rollingUpdate"];
     match text(strategy, "type") {
@@ -195,14 +197,21 @@ fn strategy(strategy: &Value, errors: &mut Errors) {
         }
         "RollingUpdate" => {
             not_negative(rolling, PATH, &["partition"], errors);
-            let most = &rolling["maxUnavailable"];
+            let max_unavailable = &rolling["maxUnavailable"];
             let path = format!("{PATH}.maxUnavailable");
-            if let Some(given) = most.as_str() {
-                for fault in name::percent(given) {
-                    errors.push(FieldError::invalid(path.clone(), given, fault));
+            if let Some(given) = max_unavailable.as_str() {
+                for problem in name::percent(given) {
+                    errors.push(FieldError::invalid(path.clone(), given, problem));
                 }
-            } else if most.as_i64().is_some_and(|most| most < 1) {
-                errors.push(FieldError::invalid(path, most.clone(), "cannot be 0"));
+            } else if max_unavailable
+                .as_i64()
+                .is_some_and(|max_unavailable| max_unavailable < 1)
+            {
+                errors.push(FieldError::invalid(
+                    path,
+                    max_unavailable.clone(),
+                    "cannot be 0",
+                ));
             }
         }
         other => errors.push(FieldError::invalid(
@@ -218,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containers_mount_what_the_claims_bring() {
+    fn containers_can_mount_claim_templates() {
         let mut object = json!({"spec": {
             "selector": {"matchLabels": {"app": "a"}},
             "template": {"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [
@@ -226,10 +235,10 @@ mod tests {
             "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}]}});
         StatefulSet.default(&mut object);
         let mut errors = Errors::new();
-        StatefulSet.check(&object, &mut errors);
+        StatefulSet.validate(&object, &mut errors);
         assert_eq!(errors, []);
         object["spec"]["volumeClaimTemplates"] = json!([]);
-        StatefulSet.check(&object, &mut errors);
+        StatefulSet.validate(&object, &mut errors);
         assert_eq!(
             errors[0].field,
             "spec.template.spec.containers[0].volumeMounts[0].name"
@@ -237,17 +246,17 @@ mod tests {
     }
 
     #[test]
-    fn identity_and_storage_are_for_good() {
+    fn volume_claim_templates_are_immutable() {
         let mut old = json!({"spec": {"serviceName": "a", "selector": {"matchLabels": {"app": "a"}},
             "volumeClaimTemplates": [{"metadata": {"name": "data"}, "spec": {}}]}});
         StatefulSet.default(&mut old);
         let mut new = old.clone();
         new["spec"]["replicas"] = json!(3);
         let mut errors = Errors::new();
-        StatefulSet.check_update(&new, &old, &mut errors);
+        StatefulSet.validate_update(&new, &old, &mut errors);
         assert_eq!(errors, []);
         new["spec"]["volumeClaimTemplates"][0]["metadata"]["name"] = json!("other");
-        StatefulSet.check_update(&new, &old, &mut errors);
+        StatefulSet.validate_update(&new, &old, &mut errors);
         assert_eq!(errors[0].field, "spec");
     }
 }

@@ -19,7 +19,7 @@ pub static ROW: Row = review(
 struct TokenReview;
 
 impl Rules for TokenReview {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         if text(&object["spec"], "token").is_empty() {
             let detail = "token is required for TokenReview in authentication";
             errors.push(FieldError::required("spec.token", detail));

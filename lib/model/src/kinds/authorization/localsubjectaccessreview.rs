@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-use super::selfsubjectaccessreview::selectors;
-use super::subjectaccessreview::somebody;
+use super::selfsubjectaccessreview::check_selectors;
+use super::subjectaccessreview::check_subject;
 use super::{GROUP, PACKAGE};
 use crate::kinds::row::{Row, review};
 use crate::kinds::rules::{Errors, Rules};
@@ -25,15 +25,15 @@ pub static ROW: Row = Row {
 struct LocalSubjectAccessReview;
 
 impl Rules for LocalSubjectAccessReview {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        somebody(spec, errors);
-        selectors(spec, errors);
-        let asked = text(&spec["resourceAttributes"], "namespace");
-        if asked != meta::namespace(object) {
+        check_subject(spec, errors);
+        check_selectors(spec, errors);
+        let requested = text(&spec["resourceAttributes"], "namespace");
+        if requested != meta::namespace(object) {
             let detail = "must match metadata.namespace";
             let field = "spec.resourceAttributes.namespace";
-            errors.push(FieldError::invalid(field, asked, detail));
+            errors.push(FieldError::invalid(field, requested, detail));
         }
         if !spec["nonResourceAttributes"].is_null() {
             let path = spec["nonResourceAttributes"].clone();

@@ -20,13 +20,13 @@ pub static ROW: Row = review(
 struct SelfSubjectAccessReview;
 
 impl Rules for SelfSubjectAccessReview {
-    fn check(&self, object: &Value, errors: &mut Errors) {
-        one_question(&object["spec"], errors);
+    fn validate(&self, object: &Value, errors: &mut Errors) {
+        check_attributes(&object["spec"], errors);
     }
 }
 
 /// Reviews ask about a resource or about a path.
-pub(super) fn one_question(spec: &Value, errors: &mut Errors) {
+pub(super) fn check_attributes(spec: &Value, errors: &mut Errors) {
     let (resource, path) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
     if !resource.is_null() && !path.is_null() {
         let detail = "cannot be specified in combination with resourceAttributes";
@@ -44,23 +44,23 @@ pub(super) fn one_question(spec: &Value, errors: &mut Errors) {
             detail,
         ));
     }
-    selectors(spec, errors);
+    check_selectors(spec, errors);
 }
 
 /// A question may be about the objects that selectors choose, each as a text or in parts.
-pub(super) fn selectors(spec: &Value, errors: &mut Errors) {
+pub(super) fn check_selectors(spec: &Value, errors: &mut Errors) {
     for field in ["fieldSelector", "labelSelector"] {
         let selector = &spec["resourceAttributes"][field];
         let path = format!("spec.resourceAttributes.{field}");
-        let (raw, parts) = (
+        let (raw, requirements) = (
             text(selector, "rawSelector"),
             items(&selector["requirements"]),
         );
-        if !selector.is_null() && raw.is_empty() && parts.is_empty() {
+        if !selector.is_null() && raw.is_empty() && requirements.is_empty() {
             let detail =
                 format!("when {path} is specified, requirements or rawSelector is required");
             errors.push(FieldError::required(format!("{path}.requirements"), detail));
-        } else if !raw.is_empty() && !parts.is_empty() {
+        } else if !raw.is_empty() && !requirements.is_empty() {
             let detail = "may not specified at the same time as requirements";
             errors.push(FieldError::invalid(
                 format!("{path}.rawSelector"),
@@ -69,11 +69,15 @@ pub(super) fn selectors(spec: &Value, errors: &mut Errors) {
             ));
         }
         if field == "labelSelector" {
-            let mut found = Errors::new();
-            metadata::selector(&json!({"matchExpressions": parts}), &path, &mut found);
+            let mut selector_errors = Errors::new();
+            metadata::selector(
+                &json!({"matchExpressions": requirements}),
+                &path,
+                &mut selector_errors,
+            );
             // An operator of a later release narrows nothing.
-            found.retain(|error| !error.field.ends_with(".operator"));
-            errors.extend(found.into_iter().map(|error| FieldError {
+            selector_errors.retain(|error| !error.field.ends_with(".operator"));
+            errors.extend(selector_errors.into_iter().map(|error| FieldError {
                 field: error.field.replace("matchExpressions", "requirements"),
                 ..error
             }));

@@ -20,7 +20,7 @@ pub static ROW: Row = review(
 struct SelfSubjectRulesReview;
 
 impl Rules for SelfSubjectRulesReview {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         if text(&object["spec"], "namespace").is_empty() {
             errors.push(FieldError::required("spec.namespace", ""));
         }

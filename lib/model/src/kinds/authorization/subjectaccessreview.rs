@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::selfsubjectaccessreview::one_question;
+use super::selfsubjectaccessreview::check_attributes;
 use super::{GROUP, PACKAGE};
 use crate::kinds::row::{Row, review};
 use crate::kinds::rules::{Errors, Rules};
@@ -21,15 +21,15 @@ pub static ROW: Row = review(
 struct SubjectAccessReview;
 
 impl Rules for SubjectAccessReview {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        one_question(spec, errors);
-        somebody(spec, errors);
+        check_attributes(spec, errors);
+        check_subject(spec, errors);
     }
 }
 
 /// Whom a review is about.
-pub(super) fn somebody(spec: &Value, errors: &mut Errors) {
+pub(super) fn check_subject(spec: &Value, errors: &mut Errors) {
     if text(spec, "user").is_empty() && items(&spec["groups"]).is_empty() {
         errors.push(FieldError::invalid(
             "spec.user",

@@ -10,7 +10,7 @@ use crate::quantity::Quantity;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{list, number, or, string};
-use crate::validate::{Form, Forms, items, name, not_negative, one_of, text};
+use crate::validate::{FieldFormat, FieldFormats, items, name, not_negative, one_of, text};
 
 pub static ROW: Row = Row {
     version: "v2",
@@ -29,11 +29,11 @@ pub static ROW: Row = Row {
 };
 
 /// Of what is asked for where a manifest names no metric.
-const CPU_UTILIZATION: i64 = 80;
-const PERIOD_MAX_SECONDS: i64 = 1800;
-const WINDOW_MAX_SECONDS: i64 = 3600;
+const DEFAULT_CPU_UTILIZATION: i64 = 80;
+const MAX_PERIOD_SECONDS: i64 = 1800;
+const MAX_WINDOW_SECONDS: i64 = 3600;
 /// Metrics that the table shows before it counts the rest.
-const SHOWN_METRICS: usize = 2;
+const MAX_DISPLAYED_METRICS: usize = 2;
 const UNKNOWN: &str = "<unknown>";
 
 /// Types of metrics, and the field that says more of each.
@@ -55,54 +55,55 @@ impl Rules for HorizontalPodAutoscaler {
             .get("metrics")
             .is_none_or(|given| items(given).is_empty())
         {
-            let target = json!({"type": "Utilization", "averageUtilization": CPU_UTILIZATION});
+            let target =
+                json!({"type": "Utilization", "averageUtilization": DEFAULT_CPU_UTILIZATION});
             let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": target}});
             spec.insert("metrics".to_owned(), json!([cpu]));
         }
         if let Some(behavior) = spec.get_mut("behavior") {
-            let share = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
+            let percent = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
             let few = json!({"type": "Pods", "value": 4, "periodSeconds": 15});
             let up = child(behavior, "scaleUp");
             default(up, "stabilizationWindowSeconds", 0);
-            rules(up, json!([few, share]));
-            rules(child(behavior, "scaleDown"), json!([share]));
+            default_scaling_rules(up, json!([few, percent]));
+            default_scaling_rules(child(behavior, "scaleDown"), json!([percent]));
         }
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({"desiredReplicas": 0}))
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[(
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[(
             "spec.metrics[].containerResource.name",
-            Form::By(of_containers),
+            FieldFormat::By(check_container_resource),
         )];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        let (least, most) = (spec["minReplicas"].as_i64(), spec["maxReplicas"].as_i64());
-        if let Some(least) = least.filter(|least| *least < 1) {
+        let (min, max) = (spec["minReplicas"].as_i64(), spec["maxReplicas"].as_i64());
+        if let Some(min) = min.filter(|min| *min < 1) {
             let detail = "must be greater than or equal to 1";
-            errors.push(FieldError::invalid("spec.minReplicas", least, detail));
+            errors.push(FieldError::invalid("spec.minReplicas", min, detail));
         }
         let path = "spec.maxReplicas";
-        match most.unwrap_or(0) {
+        match max.unwrap_or(0) {
             0 => errors.push(FieldError::required(path, "must be set and greater than 0")),
-            most if most < 0 => {
+            max if max < 0 => {
                 let detail = "must be greater than or equal to 1";
-                errors.push(FieldError::invalid(path, most, detail));
+                errors.push(FieldError::invalid(path, max, detail));
             }
-            most if least.is_some_and(|least| most < least) => {
+            max if min.is_some_and(|min| max < min) => {
                 let detail = "must be greater than or equal to `minReplicas`";
-                errors.push(FieldError::invalid(path, most, detail));
+                errors.push(FieldError::invalid(path, max, detail));
             }
             _ => {}
         }
         let target = &spec["scaleTargetRef"];
-        reference(target, "spec.scaleTargetRef", errors);
+        check_reference(target, "spec.scaleTargetRef", errors);
         let version = text(target, "apiVersion");
         if !version.contains('/') && target["kind"] != "ReplicationController" {
             let (path, detail) = (
@@ -120,7 +121,7 @@ impl Rules for HorizontalPodAutoscaler {
         }
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         let counts = ["currentReplicas", "desiredReplicas"];
         not_negative(&new["status"], "status", &counts, errors);
     }
@@ -146,20 +147,20 @@ impl Rules for HorizontalPodAutoscaler {
 }
 
 /// The defaults that both directions have.
-fn rules(rules: &mut Map<String, Value>, policies: Value) {
+fn default_scaling_rules(rules: &mut Map<String, Value>, policies: Value) {
     default(rules, "selectPolicy", "Max");
     default(rules, "policies", policies);
 }
 
-fn reference(reference: &Value, path: &str, errors: &mut Errors) {
+fn check_reference(reference: &Value, path: &str, errors: &mut Errors) {
     for field in ["kind", "name"] {
         let (given, path) = (text(reference, field), format!("{path}.{field}"));
         if given.is_empty() {
             errors.push(FieldError::required(path, ""));
             continue;
         }
-        for fault in name::path_segment(given) {
-            errors.push(FieldError::invalid(path.clone(), given, fault));
+        for problem in name::path_segment(given) {
+            errors.push(FieldError::invalid(path.clone(), given, problem));
         }
     }
     let version = text(reference, "apiVersion");
@@ -197,7 +198,7 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
     }
     if type_ == "Object" {
         let path = format!("{path}.describedObject");
-        reference(&source["describedObject"], &path, errors);
+        check_reference(&source["describedObject"], &path, errors);
     }
     let is_resource = matches!(type_, "ContainerResource" | "Resource");
     let (named, of_name, what) = match is_resource {
@@ -209,8 +210,8 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
         let detail = format!("must specify a {what} name");
         errors.push(FieldError::required(of_name, detail));
     } else if !is_resource {
-        for fault in name::path_segment(given) {
-            errors.push(FieldError::invalid(of_name.clone(), given, fault));
+        for problem in name::path_segment(given) {
+            errors.push(FieldError::invalid(of_name.clone(), given, problem));
         }
     }
     if type_ == "ContainerResource" {
@@ -221,8 +222,8 @@ fn check_metric(metric: &Value, path: &str, errors: &mut Errors) {
                 "must specify a container",
             ));
         } else {
-            for fault in name::label(given) {
-                errors.push(FieldError::invalid(path.clone(), given, fault));
+            for problem in name::label(given) {
+                errors.push(FieldError::invalid(path.clone(), given, problem));
             }
         }
     }
@@ -251,12 +252,12 @@ fn check_target(type_: &str, target: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::invalid(path, given.clone(), "must be positive"));
         }
     }
-    if let Some(share) = target["averageUtilization"]
+    if let Some(percent) = target["averageUtilization"]
         .as_i64()
-        .filter(|share| *share < 1)
+        .filter(|percent| *percent < 1)
     {
         let path = format!("{path}.averageUtilization");
-        errors.push(FieldError::invalid(path, share, "must be greater than 0"));
+        errors.push(FieldError::invalid(path, percent, "must be greater than 0"));
     }
     let has = |field: &str| !target[field].is_null();
     let (missing, detail) = match type_ {
@@ -297,7 +298,7 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
     if rules.is_null() {
         return;
     }
-    let mut refuse = |field: String, given: i64, detail: String| {
+    let mut reject = |field: String, given: i64, detail: String| {
         errors.push(FieldError::invalid(
             format!("{path}.{field}"),
             given,
@@ -308,10 +309,10 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
     let field = || "stabilizationWindowSeconds".to_owned();
     if window < 0 {
         let detail = "must be greater than or equal to zero";
-        refuse(field(), window, detail.to_owned());
-    } else if window > WINDOW_MAX_SECONDS {
-        let detail = format!("must be less than or equal to {WINDOW_MAX_SECONDS}");
-        refuse(field(), window, detail);
+        reject(field(), window, detail.to_owned());
+    } else if window > MAX_WINDOW_SECONDS {
+        let detail = format!("must be less than or equal to {MAX_WINDOW_SECONDS}");
+        reject(field(), window, detail);
     }
     let policies = items(&rules["policies"]);
     for (index, policy) in policies.iter().enumerate() {
@@ -319,10 +320,10 @@ fn check_rules(rules: &Value, path: &str, errors: &mut Errors) {
             let given = policy[field].as_i64().unwrap_or(0);
             let path = format!("policies[{index}].{field}");
             if given <= 0 {
-                refuse(path, given, "must be greater than zero".to_owned());
-            } else if field == "periodSeconds" && given > PERIOD_MAX_SECONDS {
-                let detail = format!("must be less than or equal to {PERIOD_MAX_SECONDS}");
-                refuse(path, given, detail);
+                reject(path, given, "must be greater than zero".to_owned());
+            } else if field == "periodSeconds" && given > MAX_PERIOD_SECONDS {
+                let detail = format!("must be less than or equal to {MAX_PERIOD_SECONDS}");
+                reject(path, given, detail);
             }
         }
     }
@@ -362,15 +363,15 @@ pub(super) fn columns() -> Vec<Column<'static>> {
 pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
     let (spec, status) = (&object["spec"], &object["status"]);
     let target = &spec["scaleTargetRef"];
-    let least = match spec["minReplicas"].as_i64() {
-        Some(least) => least.to_string(),
+    let min = match spec["minReplicas"].as_i64() {
+        Some(min) => min.to_string(),
         None => "<unset>".to_owned(),
     };
     vec![
         meta::name(object).into(),
         format!("{}/{}", string(target, "kind"), string(target, "name")).into(),
         targets(list(spec, "metrics"), list(status, "currentMetrics")).into(),
-        least.into(),
+        min.into(),
         number(spec, "maxReplicas").to_string().into(),
         number(status, "currentReplicas").into(),
         age(object, now),
@@ -378,18 +379,18 @@ pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
 }
 
 /// `cpu: 20%/50%, memory: 80Mi/100Mi + 1 more...`
-fn targets(wanted: &[Value], found: &[Value]) -> String {
-    let shown = wanted.iter().take(SHOWN_METRICS).enumerate();
+fn targets(desired: &[Value], found: &[Value]) -> String {
+    let shown = desired.iter().take(MAX_DISPLAYED_METRICS).enumerate();
     let shown: Vec<String> = shown
-        .map(|(index, metric)| shown_target(metric, found.get(index).unwrap_or(&Value::Null)))
+        .map(|(index, metric)| format_target(metric, found.get(index).unwrap_or(&Value::Null)))
         .collect();
-    match wanted.len().saturating_sub(SHOWN_METRICS) {
+    match desired.len().saturating_sub(MAX_DISPLAYED_METRICS) {
         0 => or(&shown.join(", "), "<none>").to_owned(),
         more => format!("{} + {more} more...", shown.join(", ")),
     }
 }
 
-fn shown_target(metric: &Value, status: &Value) -> String {
+fn format_target(metric: &Value, status: &Value) -> String {
     let type_ = string(metric, "type");
     let Some((_, field)) = SOURCES.iter().find(|(known, _)| *known == type_) else {
         return "<unknown type>".to_owned();
@@ -407,19 +408,19 @@ fn shown_target(metric: &Value, status: &Value) -> String {
         "External" | "Object" => pair("value"),
         _ if is_average => format!("{}: {}", string(source, "name"), pair("averageValue")),
         _ => {
-            let share = |of: &Value, otherwise: &str| match of["averageUtilization"].as_i64() {
-                Some(share) => format!("{share}%"),
+            let percent = |of: &Value, otherwise: &str| match of["averageUtilization"].as_i64() {
+                Some(percent) => format!("{percent}%"),
                 None => otherwise.to_owned(),
             };
-            let (current, target) = (share(current, UNKNOWN), share(target, "<auto>"));
+            let (current, target) = (percent(current, UNKNOWN), percent(target, "<auto>"));
             format!("{}: {current}/{target}", string(source, "name"))
         }
     }
 }
 
-fn of_containers(resource: &Value, path: &str, errors: &mut Errors) {
+fn check_container_resource(resource: &Value, path: &str, errors: &mut Errors) {
     if let Some(resource) = resource.as_str().filter(|it| !it.is_empty()) {
-        crate::validate::resources::of_containers(resource, path, errors);
+        crate::validate::resources::container_resource_name(resource, path, errors);
     }
 }
 
@@ -427,7 +428,7 @@ fn of_containers(resource: &Value, path: &str, errors: &mut Errors) {
 mod tests {
     use super::*;
 
-    fn faults(given: Value) -> Vec<String> {
+    fn validation_errors(given: Value) -> Vec<String> {
         let mut spec = json!({"maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}});
         for (field, value) in given.as_object().into_iter().flatten() {
             spec[field] = value.clone();
@@ -435,7 +436,7 @@ mod tests {
         let mut object = json!({ "spec": spec });
         HorizontalPodAutoscaler.default(&mut object);
         let mut errors = Errors::new();
-        HorizontalPodAutoscaler.check(&object, &mut errors);
+        HorizontalPodAutoscaler.validate(&object, &mut errors);
         errors.iter().map(FieldError::to_string).collect()
     }
 
@@ -444,10 +445,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_is_eighty_per_cent_of_cpu() {
+    fn default_metric_is_eighty_percent_cpu() {
         let mut object = json!({"spec": {"behavior": {"scaleDown": {"selectPolicy": "Min"}}}});
         HorizontalPodAutoscaler.default(&mut object);
-        let share = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
+        let percent = json!({"type": "Percent", "value": 100, "periodSeconds": 15});
         assert_eq!(
             object["spec"],
             json!({
@@ -456,8 +457,8 @@ mod tests {
                     "name": "cpu", "target": {"type": "Utilization", "averageUtilization": 80}}}],
                 "behavior": {
                     "scaleUp": {"stabilizationWindowSeconds": 0, "selectPolicy": "Max", "policies": [
-                        {"type": "Pods", "value": 4, "periodSeconds": 15}, share]},
-                    "scaleDown": {"selectPolicy": "Min", "policies": [share]},
+                        {"type": "Pods", "value": 4, "periodSeconds": 15}, percent]},
+                    "scaleDown": {"selectPolicy": "Min", "policies": [percent]},
                 },
             })
         );
@@ -468,14 +469,14 @@ mod tests {
 
     #[test]
     fn a_metric_has_one_source_and_one_target() {
-        let share = json!({"type": "Utilization", "averageUtilization": 50});
+        let percent = json!({"type": "Utilization", "averageUtilization": 50});
         let value = json!({"type": "AverageValue", "averageValue": "100m"});
         for right in [
             json!({}),
             metric(
                 "Resource",
                 "resource",
-                json!({"name": "cpu", "target": share}),
+                json!({"name": "cpu", "target": percent}),
             ),
             metric(
                 "Pods",
@@ -484,7 +485,7 @@ mod tests {
             ),
             json!({"behavior": {"scaleUp": {"selectPolicy": "Disabled", "tolerance": "0.05"}}}),
         ] {
-            assert_eq!(faults(right.clone()), [""; 0], "{right}");
+            assert_eq!(validation_errors(right.clone()), [""; 0], "{right}");
         }
         let both = json!({"type": "Utilization", "averageUtilization": 50, "averageValue": "1"});
         for (wrong, field) in [
@@ -512,7 +513,7 @@ mod tests {
                 metric(
                     "ContainerResource",
                     "containerResource",
-                    json!({"name": "cpu", "target": share}),
+                    json!({"name": "cpu", "target": percent}),
                 ),
                 "spec.metrics[0].containerResource.container",
             ),
@@ -530,17 +531,17 @@ mod tests {
                 "spec.behavior.scaleDown.policies[0].value",
             ),
         ] {
-            let found = faults(wrong);
-            let wanted = format!("{field}: ");
+            let found = validation_errors(wrong);
+            let desired = format!("{field}: ");
             assert!(
-                found.len() == 1 && found[0].starts_with(&wanted),
+                found.len() == 1 && found[0].starts_with(&desired),
                 "{found:?}"
             );
         }
     }
 
     #[test]
-    fn the_table_shows_what_is_and_what_is_wanted() {
+    fn table_shows_current_and_target_values() {
         let cpu = json!({"type": "Resource", "resource": {
             "name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}}});
         let memory = json!({"type": "Resource", "resource": {
@@ -548,10 +549,10 @@ mod tests {
         let found = json!({"type": "Resource", "resource": {
             "name": "cpu", "current": {"averageUtilization": 20, "averageValue": "20m"}}});
         assert_eq!(targets(&[], &[]), "<none>");
-        let (wanted, found) = ([cpu, memory.clone(), memory], [found]);
-        assert_eq!(targets(&wanted[..1], &found), "cpu: 20%/50%");
+        let (desired, found) = ([cpu, memory.clone(), memory], [found]);
+        assert_eq!(targets(&desired[..1], &found), "cpu: 20%/50%");
         assert_eq!(
-            targets(&wanted, &found),
+            targets(&desired, &found),
             "cpu: 20%/50%, memory: <unknown>/100Mi + 1 more..."
         );
     }

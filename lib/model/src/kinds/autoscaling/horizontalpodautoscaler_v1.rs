@@ -38,13 +38,16 @@ struct HorizontalPodAutoscaler;
 /// What is the same in both versions is v2's, which is the one that is checked and stored.
 impl Rules for HorizontalPodAutoscaler {
     fn to_stored(&self, object: &mut Value) {
-        let metrics = told(object, METRICS);
-        let behavior = told(object, BEHAVIOR);
-        let (current, conditions) = (told(object, CURRENT_METRICS), told(object, CONDITIONS));
+        let metrics = take_annotation(object, METRICS);
+        let behavior = take_annotation(object, BEHAVIOR);
+        let (current, conditions) = (
+            take_annotation(object, CURRENT_METRICS),
+            take_annotation(object, CONDITIONS),
+        );
         if let Some(spec) = object.get_mut("spec").map(map_mut) {
-            let mut metrics: Vec<Value> = renewed(metrics.as_ref(), "target");
-            if let Some(share) = spec.remove(CPU_TARGET) {
-                let target = json!({"type": "Utilization", "averageUtilization": share});
+            let mut metrics: Vec<Value> = metrics_to_v2(metrics.as_ref(), "target");
+            if let Some(utilization) = spec.remove(CPU_TARGET) {
+                let target = json!({"type": "Utilization", "averageUtilization": utilization});
                 let cpu = json!({"name": "cpu", "target": target});
                 metrics.push(json!({"type": "Resource", "resource": cpu}));
             }
@@ -59,7 +62,7 @@ impl Rules for HorizontalPodAutoscaler {
             status.remove(CPU_CURRENT);
             status.retain(|name, count| name != "currentReplicas" || *count != 0);
             if current.is_some() {
-                let current = renewed(current.as_ref(), "current");
+                let current = metrics_to_v2(current.as_ref(), "current");
                 status.insert("currentMetrics".to_owned(), current.into());
             }
             if let Some(conditions) = conditions {
@@ -69,48 +72,52 @@ impl Rules for HorizontalPodAutoscaler {
     }
 
     fn to_served(&self, object: &mut Value) {
-        let mut told: Vec<(&str, Value)> = Vec::new();
+        let mut extra_fields: Vec<(&str, Value)> = Vec::new();
         if let Some(spec) = object.get_mut("spec").map(map_mut) {
             let metrics = spec.remove("metrics").unwrap_or_default();
-            let (cpu, others): (Vec<&Value>, _) =
-                items(&metrics).iter().partition(|it| is_share_of_cpu(it));
+            let (cpu, others): (Vec<&Value>, _) = items(&metrics)
+                .iter()
+                .partition(|it| is_cpu_utilization(it));
             if let Some(cpu) = cpu.first() {
-                let share = cpu["resource"]["target"]["averageUtilization"].clone();
-                spec.insert(CPU_TARGET.to_owned(), share);
+                let utilization = cpu["resource"]["target"]["averageUtilization"].clone();
+                spec.insert(CPU_TARGET.to_owned(), utilization);
             }
             if !others.is_empty() {
-                told.push((METRICS, aged(others.into_iter(), "target")));
+                extra_fields.push((METRICS, metrics_to_v1(others.into_iter(), "target")));
             }
             if let Some(behavior) = spec.remove("behavior") {
-                told.push((BEHAVIOR, behavior));
+                extra_fields.push((BEHAVIOR, behavior));
             }
         }
         if let Some(status) = object.get_mut("status").map(map_mut) {
             // Required in this version alone.
             status.entry("currentReplicas").or_insert(json!(0));
             let current = status.remove("currentMetrics").unwrap_or_default();
-            let share = items(&current).iter().find_map(|it| {
+            let utilization = items(&current).iter().find_map(|it| {
                 let is_cpu = text(&it["resource"], "name") == "cpu";
-                let share = it["resource"]["current"]["averageUtilization"].as_i64();
-                share.filter(|_| is_cpu)
+                let utilization = it["resource"]["current"]["averageUtilization"].as_i64();
+                utilization.filter(|_| is_cpu)
             });
-            if let Some(share) = share {
-                status.insert(CPU_CURRENT.to_owned(), share.into());
+            if let Some(utilization) = utilization {
+                status.insert(CPU_CURRENT.to_owned(), utilization.into());
             }
             if !items(&current).is_empty() {
-                told.push((CURRENT_METRICS, aged(items(&current).iter(), "current")));
+                extra_fields.push((
+                    CURRENT_METRICS,
+                    metrics_to_v1(items(&current).iter(), "current"),
+                ));
             }
             if let Some(conditions) = status.remove("conditions") {
-                told.push((CONDITIONS, conditions));
+                extra_fields.push((CONDITIONS, conditions));
             }
         }
-        if told.is_empty() {
+        if extra_fields.is_empty() {
             return;
         }
         let annotations = metadata_mut(object)
             .entry("annotations")
             .or_insert_with(|| json!({}));
-        for (name, value) in told {
+        for (name, value) in extra_fields {
             map_mut(annotations).insert(name.to_owned(), value.to_string().into());
         }
     }
@@ -127,7 +134,7 @@ impl Rules for HorizontalPodAutoscaler {
 }
 
 /// Takes the value out of an annotation. What cannot be read is as if it were not there, as in Kubernetes.
-fn told(object: &mut Value, annotation: &str) -> Option<Value> {
+fn take_annotation(object: &mut Value, annotation: &str) -> Option<Value> {
     let metadata = object.get_mut("metadata")?.as_object_mut()?;
     let annotations = metadata.get_mut("annotations")?.as_object_mut()?;
     let text = annotations.remove(annotation)?;
@@ -137,13 +144,13 @@ fn told(object: &mut Value, annotation: &str) -> Option<Value> {
     serde_json::from_str(text.as_str()?).ok()
 }
 
-fn is_share_of_cpu(metric: &Value) -> bool {
+fn is_cpu_utilization(metric: &Value) -> bool {
     let resource = &metric["resource"];
     text(resource, "name") == "cpu" && !resource["target"]["averageUtilization"].is_null()
 }
 
 /// Where v2 has what v1's form of a metric names: `side` is `target` of what is wanted and `current` of what is.
-fn places(source: &str, side: &'static str) -> Vec<(String, Vec<&'static str>)> {
+fn field_mapping(source: &str, side: &'static str) -> Vec<(String, Vec<&'static str>)> {
     let flat = |old: &str, new: &'static str| (old.to_owned(), vec![new]);
     let metric = |old: &str, new: &'static str| (old.to_owned(), vec!["metric", new]);
     let amount = |old: &str, new: &'static str| (format!("{side}{old}"), vec![side, new]);
@@ -176,15 +183,15 @@ fn places(source: &str, side: &'static str) -> Vec<(String, Vec<&'static str>)> 
 }
 
 /// Metrics of v1's form in v2's.
-fn renewed(metrics: Option<&Value>, side: &'static str) -> Vec<Value> {
-    let renew = |metric: &Value| {
+fn metrics_to_v2(metrics: Option<&Value>, side: &'static str) -> Vec<Value> {
+    let convert = |metric: &Value| {
         let mut new = json!({"type": metric["type"]});
         for (_, source) in SOURCES.iter().filter(|(_, it)| !metric[*it].is_null()) {
             let mut into = json!({});
-            for (old, path) in places(source, side) {
+            for (old, path) in field_mapping(source, side) {
                 if let Some(value) = metric[*source].get(&old) {
-                    let place = path.iter().fold(&mut into, |at, name| &mut at[*name]);
-                    *place = value.clone();
+                    let slot = path.iter().fold(&mut into, |at, name| &mut at[*name]);
+                    *slot = value.clone();
                 }
             }
             if side == "target" {
@@ -200,16 +207,16 @@ fn renewed(metrics: Option<&Value>, side: &'static str) -> Vec<Value> {
         }
         new
     };
-    metrics.map_or(&[][..], items).iter().map(renew).collect()
+    metrics.map_or(&[][..], items).iter().map(convert).collect()
 }
 
 /// Metrics of v2's form in v1's.
-fn aged<'a>(metrics: impl Iterator<Item = &'a Value>, side: &'static str) -> Value {
-    let age = |metric: &Value| {
+fn metrics_to_v1<'a>(metrics: impl Iterator<Item = &'a Value>, side: &'static str) -> Value {
+    let convert = |metric: &Value| {
         let mut old = json!({"type": metric["type"]});
         for (_, source) in SOURCES.iter().filter(|(_, it)| !metric[*it].is_null()) {
             let mut into = Map::new();
-            for (name, path) in places(source, side) {
+            for (name, path) in field_mapping(source, side) {
                 let value = path.iter().fold(&metric[*source], |at, name| &at[*name]);
                 if !value.is_null() {
                     into.insert(name, value.clone());
@@ -219,7 +226,7 @@ fn aged<'a>(metrics: impl Iterator<Item = &'a Value>, side: &'static str) -> Val
         }
         old
     };
-    metrics.map(age).collect()
+    metrics.map(convert).collect()
 }
 
 #[cfg(test)]
@@ -227,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_v1_cannot_say_stands_in_annotations() {
+    fn v2_only_fields_round_trip_through_annotations() {
         let metrics = json!([
             {"type": "Pods", "pods": {"metric": {"name": "hits", "selector": {"matchLabels": {"a": "b"}}},
                 "target": {"type": "AverageValue", "averageValue": "5"}}},
@@ -265,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_cpu_needs_no_annotation() {
+    fn cpu_utilization_needs_no_annotation() {
         let old = json!({"metadata": {"name": "web"}, "spec": {"maxReplicas": 3, CPU_TARGET: 50}});
         let mut object = old.clone();
         HorizontalPodAutoscaler.to_stored(&mut object);

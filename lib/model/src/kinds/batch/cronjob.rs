@@ -29,7 +29,7 @@ pub static ROW: Row = Row {
 };
 
 /// A Job's name is a CronJob's with ten digits and a dash behind it, and its pods' labels hold 63.
-const NAME_MAX_BYTES: usize = 52;
+const MAX_NAME_BYTES: usize = 52;
 
 struct CronJob;
 
@@ -41,17 +41,17 @@ impl Rules for CronJob {
         default(spec, "successfulJobsHistoryLimit", 3);
         default(spec, "failedJobsHistoryLimit", 1);
         if let Some(template) = spec.get_mut("jobTemplate") {
-            pods(child(template, "spec"));
+            default_pod_template(child(template, "spec"));
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        schedule(spec, errors);
+        check_schedule(spec, errors);
         let numbers = [
             "startingDeadlineSeconds",
             "successfulJobsHistoryLimit",
@@ -68,14 +68,14 @@ impl Rules for CronJob {
         let template = &spec["jobTemplate"];
         // Checked as the Job that it becomes.
         let mut job_spec = template["spec"].clone();
-        job::specification(map_mut(&mut job_spec));
-        job::content(&job_spec, "spec.jobTemplate.spec", errors);
+        job::default_spec(map_mut(&mut job_spec));
+        job::check_spec(&job_spec, "spec.jobTemplate.spec", errors);
         if !template["spec"]["selector"].is_null() {
             let detail = "`selector` will be auto-generated";
-            let shown = template["spec"]["selector"].clone();
+            let value = template["spec"]["selector"].clone();
             errors.push(FieldError::invalid(
                 "spec.jobTemplate.spec.selector",
-                shown,
+                value,
                 detail,
             ));
         }
@@ -88,10 +88,10 @@ impl Rules for CronJob {
         }
     }
 
-    fn check_new(&self, object: &Value, errors: &mut Errors) {
+    fn validate_create(&self, object: &Value, errors: &mut Errors) {
         let name = meta::name(object);
-        if name.len() > NAME_MAX_BYTES {
-            let detail = format!("must be no more than {NAME_MAX_BYTES} characters");
+        if name.len() > MAX_NAME_BYTES {
+            let detail = format!("must be no more than {MAX_NAME_BYTES} characters");
             errors.push(FieldError::invalid("metadata.name", name, detail));
         }
     }
@@ -137,7 +137,7 @@ impl Rules for CronJob {
         ]
     }
 
-    fn unborn(&self) -> Value {
+    fn empty_object(&self) -> Value {
         json!({"metadata": {}, "spec": {"jobTemplate": {"metadata": {}, "spec": {
             "template": {"metadata": {}, "spec": {"containers": []}}}}}, "status": {}})
     }
@@ -152,11 +152,11 @@ impl Rules for CronJob {
 }
 
 /// A Job's own defaults come with the Job; only its pods' are filled in here.
-fn pods(spec: &mut serde_json::Map<String, Value>) {
+fn default_pod_template(spec: &mut serde_json::Map<String, Value>) {
     crate::defaults::template(spec);
 }
 
-fn schedule(spec: &Value, errors: &mut Errors) {
+fn check_schedule(spec: &Value, errors: &mut Errors) {
     const PATH: &str = "spec.schedule";
     let (given, zone) = (text(spec, "schedule"), &spec["timeZone"]);
     if given.is_empty() {
@@ -168,8 +168,8 @@ fn schedule(spec: &Value, errors: &mut Errors) {
             "cannot use both timeZone field and TZ or CRON_TZ in schedule"
         };
         errors.push(FieldError::invalid(PATH, given, detail));
-    } else if let Err(fault) = Schedule::parse(given) {
-        errors.push(FieldError::invalid(PATH, given, fault.to_string()));
+    } else if let Err(error) = Schedule::parse(given) {
+        errors.push(FieldError::invalid(PATH, given, error.to_string()));
     }
     let Some(name) = zone.as_str() else { return };
     let detail = match name {
@@ -187,29 +187,32 @@ fn schedule(spec: &Value, errors: &mut Errors) {
 mod tests {
     use super::*;
 
-    fn faults(spec: Value) -> Vec<String> {
+    fn invalid_fields(spec: Value) -> Vec<String> {
         let mut object = json!({"metadata": {"name": "a"}, "spec": spec});
         let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i:1"}]});
         object["spec"]["jobTemplate"] = json!({"spec": {"template": {"spec": pod}}});
         CronJob.default(&mut object);
         let mut errors = Errors::new();
-        CronJob.check(&object, &mut errors);
+        CronJob.validate(&object, &mut errors);
         errors.iter().map(|error| error.field.clone()).collect()
     }
 
     #[test]
-    fn a_schedule_and_its_zone_are_understood_or_refused() {
+    fn schedule_and_time_zone_are_validated() {
         assert_eq!(
-            faults(json!({"schedule": "0 3 * * *", "timeZone": "Asia/Tokyo"})),
+            invalid_fields(json!({"schedule": "0 3 * * *", "timeZone": "Asia/Tokyo"})),
             [""; 0]
         );
-        assert_eq!(faults(json!({"schedule": "0 3 * *"})), ["spec.schedule"]);
         assert_eq!(
-            faults(json!({"schedule": "TZ=UTC 0 3 * * *"})),
+            invalid_fields(json!({"schedule": "0 3 * *"})),
             ["spec.schedule"]
         );
         assert_eq!(
-            faults(
+            invalid_fields(json!({"schedule": "TZ=UTC 0 3 * * *"})),
+            ["spec.schedule"]
+        );
+        assert_eq!(
+            invalid_fields(
                 json!({"schedule": "@daily", "timeZone": "Mars/Base", "concurrencyPolicy": "Never"})
             ),
             ["spec.timeZone", "spec.concurrencyPolicy"]

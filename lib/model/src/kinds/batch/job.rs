@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{finished, status};
+use super::{conditions, status};
 use crate::defaults::{child, default, each, template};
 use crate::indexes::Indexes;
 use crate::kinds::row::{Row, STATUS, grouped};
@@ -12,7 +12,8 @@ use crate::status::FieldError;
 use crate::table::cells::{containers, number, selector};
 use crate::table::{Column, human_duration};
 use crate::validate::{
-    Form, Forms, fixed, items, metadata, name, not_negative, one_of, text, workload,
+    FieldFormat, FieldFormats, check_immutable, items, metadata, name, not_negative, one_of, text,
+    workload,
 };
 
 pub static ROW: Row = Row {
@@ -34,14 +35,14 @@ const OWNER_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controll
 const NAME_LABELS: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 
 /// Most pods at once, and most failed indexes, of a Job whose pods have indexes.
-const INDEXED_MAX: i64 = 100_000;
+const MAX_INDEXED_PODS: i64 = 100_000;
 
 struct Job;
 
 impl Rules for Job {
     fn default(&self, object: &mut Value) {
         let spec = child(object, "spec");
-        specification(spec);
+        default_spec(spec);
         let labels = spec
             .get("template")
             .and_then(|template| template.get("metadata")?.get("labels"))
@@ -59,7 +60,7 @@ impl Rules for Job {
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
@@ -90,38 +91,38 @@ impl Rules for Job {
         Rules::default(self, object);
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
             (
                 "spec.managedBy",
-                Form::Filled(crate::validate::name::domain_path),
+                FieldFormat::Filled(crate::validate::name::domain_path),
             ),
             (
                 "spec.podFailurePolicy.rules[].onPodConditions[]",
-                Form::With("type"),
+                FieldFormat::With("type"),
             ),
             (
                 "spec.podFailurePolicy.rules[].onPodConditions[].type",
-                Form::QUALIFIED,
+                FieldFormat::QUALIFIED,
             ),
             (
                 "spec.podFailurePolicy.rules[].onPodConditions[].status",
-                Form::OneOf(&["False", "True", "Unknown"]),
+                FieldFormat::OneOf(&["False", "True", "Unknown"]),
             ),
             (
                 "spec.podFailurePolicy.rules[].onExitCodes.values",
-                Form::By(ordered),
+                FieldFormat::By(check_ordered),
             ),
-            ("status.uncountedTerminatedPods.succeeded", Form::Set),
-            ("status.uncountedTerminatedPods.failed", Form::Set),
+            ("status.uncountedTerminatedPods.succeeded", FieldFormat::Set),
+            ("status.uncountedTerminatedPods.failed", FieldFormat::Set),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        generated_labels(object, errors);
-        content(spec, "spec", errors);
+        check_generated_labels(object, errors);
+        check_spec(spec, "spec", errors);
         let selector = &spec["selector"];
         if selector.is_null() {
             errors.push(FieldError::required("spec.selector", ""));
@@ -132,14 +133,15 @@ impl Rules for Job {
         let last = spec["completions"].as_i64().unwrap_or(0) - 1;
         if is_indexed(spec) && last >= 0 {
             let own = meta::name(object);
-            for fault in name::label(&format!("{own}-{last}")) {
-                let detail = format!("will not able to create pod with invalid DNS label: {fault}");
+            for problem in name::label(&format!("{own}-{last}")) {
+                let detail =
+                    format!("will not able to create pod with invalid DNS label: {problem}");
                 errors.push(FieldError::invalid("metadata.name", own, detail));
             }
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let (spec, before) = (&new["spec"], &old["spec"]);
         if spec["completions"] != before["completions"] {
             let in_tandem = is_indexed(before) && spec["completions"] == spec["parallelism"];
@@ -149,8 +151,8 @@ impl Rules for Job {
                 } else {
                     "field is immutable"
                 };
-                let shown = spec["completions"].clone();
-                errors.push(FieldError::invalid("spec.completions", shown, detail));
+                let value = spec["completions"].clone();
+                errors.push(FieldError::invalid("spec.completions", value, detail));
             }
         }
         for field in [
@@ -161,24 +163,25 @@ impl Rules for Job {
             "managedBy",
             "successPolicy",
         ] {
-            fixed(new, old, &["spec", field], "field is immutable", errors);
+            check_immutable(new, old, &["spec", field], "field is immutable", errors);
         }
-        let may_move = before["suspend"] == true && old["status"]["startTime"].is_null();
+        let scheduling_is_mutable =
+            before["suspend"] == true && old["status"]["startTime"].is_null();
         let mut compared = spec["template"].clone();
-        if may_move {
-            placement(&mut compared, &before["template"]);
+        if scheduling_is_mutable {
+            copy_scheduling_directives(&mut compared, &before["template"]);
         }
         if compared != before["template"] {
-            let shown = spec["template"].clone();
+            let value = spec["template"].clone();
             errors.push(FieldError::invalid(
                 "spec.template",
-                shown,
+                value,
                 "field is immutable",
             ));
         }
     }
 
-    fn check_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
         status::check(new, old, errors);
     }
 
@@ -200,7 +203,7 @@ impl Rules for Job {
         let succeeded = number(status, "succeeded");
         let parallelism = number(spec, "parallelism");
         let completions = match spec["completions"].as_i64() {
-            Some(wanted) => format!("{succeeded}/{wanted}"),
+            Some(required) => format!("{succeeded}/{required}"),
             None if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
             None => format!("{succeeded}/1"),
         };
@@ -230,8 +233,8 @@ impl Rules for Job {
         (field == "status.successful").then(|| succeeded.to_string())
     }
 
-    fn unborn(&self) -> Value {
-        workload::unborn()
+    fn empty_object(&self) -> Value {
+        workload::empty_object()
     }
 
     fn grants(&self) -> Grants {
@@ -244,7 +247,7 @@ impl Rules for Job {
 }
 
 /// What a Job's specification gets where it is silent, also as the template of a CronJob.
-pub(super) fn specification(spec: &mut serde_json::Map<String, Value>) {
+pub(super) fn default_spec(spec: &mut serde_json::Map<String, Value>) {
     if !spec.contains_key("completions") && !spec.contains_key("parallelism") {
         default(spec, "completions", 1);
     }
@@ -280,7 +283,7 @@ pub(super) fn is_indexed(spec: &Value) -> bool {
 }
 
 /// Who leaves the selector to the server must not have given its labels other values.
-fn generated_labels(object: &Value, errors: &mut Errors) {
+fn check_generated_labels(object: &Value, errors: &mut Errors) {
     if object["spec"]["manualSelector"] == true {
         return;
     }
@@ -314,7 +317,7 @@ fn generated_labels(object: &Value, errors: &mut Errors) {
 }
 
 /// What holds for a Job's specification and for that in a CronJob alike.
-pub(super) fn content(spec: &Value, path: &str, errors: &mut Errors) {
+pub(super) fn check_spec(spec: &Value, path: &str, errors: &mut Errors) {
     let numbers = [
         "parallelism",
         "completions",
@@ -333,15 +336,15 @@ pub(super) fn content(spec: &Value, path: &str, errors: &mut Errors) {
         errors,
     );
     if is_indexed(spec) {
-        indexes(spec, path, errors);
+        check_indexed(spec, path, errors);
     } else {
         for field in ["backoffLimitPerIndex", "maxFailedIndexes", "successPolicy"] {
             if !spec[field].is_null() {
                 let detail = "requires indexed completion mode";
-                let shown = spec[field].clone();
+                let value = spec[field].clone();
                 errors.push(FieldError::invalid(
                     format!("{path}.{field}"),
-                    shown,
+                    value,
                     detail,
                 ));
             }
@@ -354,8 +357,8 @@ pub(super) fn content(spec: &Value, path: &str, errors: &mut Errors) {
             detail,
         ));
     }
-    failure_policy(spec, path, errors);
-    success_policy(spec, path, errors);
+    check_failure_policy(spec, path, errors);
+    check_success_policy(spec, path, errors);
     one_of(
         spec,
         path,
@@ -382,13 +385,13 @@ pub(super) fn content(spec: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-fn indexes(spec: &Value, path: &str, errors: &mut Errors) {
+fn check_indexed(spec: &Value, path: &str, errors: &mut Errors) {
     let Some(completions) = spec["completions"].as_i64() else {
         let detail = "when completion mode is Indexed";
         errors.push(FieldError::required(format!("{path}.completions"), detail));
         return;
     };
-    let mut most = |field: &str, limit: i64, detail: String| {
+    let mut check_max = |field: &str, limit: i64, detail: String| {
         if let Some(given) = spec[field].as_i64()
             && given > limit
         {
@@ -399,26 +402,26 @@ fn indexes(spec: &Value, path: &str, errors: &mut Errors) {
             ));
         }
     };
-    most(
+    check_max(
         "parallelism",
-        INDEXED_MAX,
-        format!("must be less than or equal to {INDEXED_MAX} when completion mode is Indexed"),
+        MAX_INDEXED_PODS,
+        format!("must be less than or equal to {MAX_INDEXED_PODS} when completion mode is Indexed"),
     );
-    most(
+    check_max(
         "maxFailedIndexes",
-        completions.min(INDEXED_MAX),
+        completions.min(MAX_INDEXED_PODS),
         "must be less than or equal to completions".to_owned(),
     );
 }
 
-const FAILURE_RULES_MAX: usize = 20;
-const EXIT_CODES_MAX: usize = 255;
+const MAX_FAILURE_RULES: usize = 20;
+const MAX_EXIT_CODES: usize = 255;
 
-fn failure_policy(spec: &Value, path: &str, errors: &mut Errors) {
+fn check_failure_policy(spec: &Value, path: &str, errors: &mut Errors) {
     let rules = items(&spec["podFailurePolicy"]["rules"]);
     let path = format!("{path}.podFailurePolicy.rules");
-    if rules.len() > FAILURE_RULES_MAX {
-        errors.push(FieldError::too_many(path, rules.len(), FAILURE_RULES_MAX));
+    if rules.len() > MAX_FAILURE_RULES {
+        errors.push(FieldError::too_many(path, rules.len(), MAX_FAILURE_RULES));
         return;
     }
     let containers: Vec<&str> = ["containers", "initContainers"]
@@ -450,13 +453,15 @@ fn failure_policy(spec: &Value, path: &str, errors: &mut Errors) {
                 let detail = "specifying one of OnExitCodes and OnPodConditions is required";
                 errors.push(FieldError::invalid(path.clone(), "", detail));
             }
-            (false, true) => exit_codes(codes, &format!("{path}.onExitCodes"), &containers, errors),
+            (false, true) => {
+                check_exit_codes(codes, &format!("{path}.onExitCodes"), &containers, errors)
+            }
             (true, false) => (),
         }
     }
 }
 
-fn exit_codes(codes: &Value, path: &str, containers: &[&str], errors: &mut Errors) {
+fn check_exit_codes(codes: &Value, path: &str, containers: &[&str], errors: &mut Errors) {
     one_of(codes, path, "operator", &["In", "NotIn"], errors);
     let container = text(codes, "containerName");
     if !codes["containerName"].is_null() && !containers.contains(&container) {
@@ -477,8 +482,8 @@ fn exit_codes(codes: &Value, path: &str, containers: &[&str], errors: &mut Error
         ));
         return;
     }
-    if values.len() > EXIT_CODES_MAX {
-        errors.push(FieldError::too_many(at, values.len(), EXIT_CODES_MAX));
+    if values.len() > MAX_EXIT_CODES {
+        errors.push(FieldError::too_many(at, values.len(), MAX_EXIT_CODES));
         return;
     }
     for (index, value) in values.iter().enumerate() {
@@ -495,9 +500,9 @@ fn exit_codes(codes: &Value, path: &str, containers: &[&str], errors: &mut Error
     }
 }
 
-const SUCCESS_RULES_MAX: usize = 20;
+const MAX_SUCCESS_RULES: usize = 20;
 
-fn success_policy(spec: &Value, path: &str, errors: &mut Errors) {
+fn check_success_policy(spec: &Value, path: &str, errors: &mut Errors) {
     if spec["successPolicy"].is_null() || !is_indexed(spec) {
         return;
     }
@@ -508,8 +513,8 @@ fn success_policy(spec: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::required(path, detail));
         return;
     }
-    if rules.len() > SUCCESS_RULES_MAX {
-        errors.push(FieldError::too_many(path, rules.len(), SUCCESS_RULES_MAX));
+    if rules.len() > MAX_SUCCESS_RULES {
+        errors.push(FieldError::too_many(path, rules.len(), MAX_SUCCESS_RULES));
         return;
     }
     let completions = spec["completions"].as_i64().unwrap_or(0);
@@ -547,7 +552,7 @@ fn success_policy(spec: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// Where its pods may go can be changed as long as a Job has never begun: that much is taken from the old template.
-fn placement(template: &mut Value, old: &Value) {
+fn copy_scheduling_directives(template: &mut Value, old: &Value) {
     let take = |new: &mut Value, old: &Value, fields: &[&str]| {
         let new = map_mut(new);
         for field in fields {
@@ -574,14 +579,14 @@ fn child_value<'a>(object: &'a mut Value, field: &str) -> &'a mut Value {
 /// A Job's state in a word, as `kubectl get` shows it.
 fn state(object: &Value) -> &'static str {
     let status = &object["status"];
-    let holds = |condition| finished::has(status, condition);
+    let is_true = |condition| conditions::has(status, condition);
     match () {
-        () if holds("Complete") => "Complete",
-        () if holds("Failed") => "Failed",
+        () if is_true("Complete") => "Complete",
+        () if is_true("Failed") => "Failed",
         () if meta::deletion_timestamp(object).is_some() => "Terminating",
-        () if holds("Suspended") => "Suspended",
-        () if holds("FailureTarget") => "FailureTarget",
-        () if holds("SuccessCriteriaMet") => "SuccessCriteriaMet",
+        () if is_true("Suspended") => "Suspended",
+        () if is_true("FailureTarget") => "FailureTarget",
+        () if is_true("SuccessCriteriaMet") => "SuccessCriteriaMet",
         () => "Running",
     }
 }
@@ -589,12 +594,14 @@ fn state(object: &Value) -> &'static str {
 fn duration(status: &Value, now: jiff::Timestamp) -> String {
     let at = |field: &str| status[field].as_str()?.parse::<jiff::Timestamp>().ok();
     match at("startTime") {
-        Some(began) => human_duration(at("completionTime").unwrap_or(now).duration_since(began)),
+        Some(started) => {
+            human_duration(at("completionTime").unwrap_or(now).duration_since(started))
+        }
         None => String::new(),
     }
 }
 
-fn ordered(codes: &Value, path: &str, errors: &mut Errors) {
+fn check_ordered(codes: &Value, path: &str, errors: &mut Errors) {
     if !items(codes).is_sorted_by_key(Value::as_i64) {
         errors.push(FieldError::invalid(path, codes.clone(), "must be ordered"));
     }
@@ -611,9 +618,9 @@ mod tests {
         object
     }
 
-    fn faults(object: &Value) -> Vec<String> {
+    fn invalid_fields(object: &Value) -> Vec<String> {
         let mut errors = Errors::new();
-        Job.check(object, &mut errors);
+        Job.validate(object, &mut errors);
         errors.iter().map(|error| error.field.clone()).collect()
     }
 
@@ -629,27 +636,30 @@ mod tests {
             object["spec"]["selector"]["matchLabels"],
             json!({"batch.kubernetes.io/controller-uid": "u"})
         );
-        assert_eq!(faults(&object), Vec::<String>::new());
+        assert_eq!(invalid_fields(&object), Vec::<String>::new());
         let mut other = object.clone();
         other["spec"]["template"]["metadata"]["labels"]["job-name"] = json!("b");
-        assert_eq!(faults(&other), ["spec.template.metadata.labels[job-name]"]);
+        assert_eq!(
+            invalid_fields(&other),
+            ["spec.template.metadata.labels[job-name]"]
+        );
     }
 
     #[test]
-    fn pods_that_always_start_again_never_end() {
+    fn restart_policy_always_is_rejected() {
         let mut template = pods();
         template["spec"]["restartPolicy"] = json!("Always");
-        let found = faults(&job(json!({"template": template})));
+        let found = invalid_fields(&job(json!({"template": template})));
         assert_eq!(found, ["spec.template.spec.restartPolicy"]);
     }
 
     #[test]
-    fn indexes_ask_for_their_number() {
-        let found = faults(&job(
+    fn indexed_fields_require_completions_and_mode() {
+        let found = invalid_fields(&job(
             json!({"completionMode": "Indexed", "parallelism": 2, "template": pods()}),
         ));
         assert_eq!(found, ["spec.completions"]);
-        let found = faults(&job(json!({"maxFailedIndexes": 1, "template": pods()})));
+        let found = invalid_fields(&job(json!({"maxFailedIndexes": 1, "template": pods()})));
         assert_eq!(
             found,
             ["spec.maxFailedIndexes", "spec.backoffLimitPerIndex"]
@@ -657,15 +667,15 @@ mod tests {
     }
 
     #[test]
-    fn placement_changes_until_the_first_start() {
+    fn scheduling_directives_are_mutable_before_first_start() {
         let old = job(json!({"suspend": true, "template": pods()}));
         let mut new = old.clone();
         new["spec"]["template"]["spec"]["nodeSelector"] = json!({"disk": "fast"});
         let mut errors = Errors::new();
-        Job.check_update(&new, &old, &mut errors);
+        Job.validate_update(&new, &old, &mut errors);
         assert_eq!(errors, []);
         new["spec"]["template"]["spec"]["containers"][0]["image"] = json!("i:2");
-        Job.check_update(&new, &old, &mut errors);
+        Job.validate_update(&new, &old, &mut errors);
         assert_eq!(errors.len(), 1);
         assert_eq!(errors[0].field, "spec.template");
     }

@@ -1,6 +1,6 @@
 //! Kinds of the group batch.
 
+mod conditions;
 pub(super) mod cronjob;
-mod finished;
 pub(super) mod job;
 mod status;

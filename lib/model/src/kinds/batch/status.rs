@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::finished::has;
+use super::conditions::has;
 use super::job::is_indexed;
 use crate::indexes::Indexes;
 use crate::kinds::rules::Errors;
@@ -11,7 +11,7 @@ use crate::table::cells::number;
 use crate::validate::{items, not_negative, text};
 
 /// Each end, the condition that comes before it, and what a Job is called then.
-const ENDS: [(&str, &str, &str); 2] = [
+const TERMINAL_CONDITIONS: [(&str, &str, &str); 2] = [
     ("Complete", "SuccessCriteriaMet", "complete"),
     ("Failed", "FailureTarget", "failed"),
 ];
@@ -21,7 +21,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let numbers = ["active", "succeeded", "failed", "ready", "terminating"];
     not_negative(status, "status", &numbers, errors);
     if number(status, "ready") > number(status, "active").max(0) {
-        refuse(
+        reject(
             status,
             "ready",
             "cannot set more ready pods than active",
@@ -43,50 +43,51 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
         }
         if !is_indexed(&new["spec"]) {
             let detail = format!("cannot set non-empty {field} when non-indexed completion mode");
-            refuse(status, field, &detail, errors);
-        } else if let Err(why) = Indexes::parse(given, number(&new["spec"], "completions")) {
-            refuse(
+            reject(status, field, &detail, errors);
+        } else if let Err(error) = Indexes::parse(given, number(&new["spec"], "completions")) {
+            reject(
                 status,
                 field,
-                &format!("error parsing {field}: {why}"),
+                &format!("error parsing {field}: {error}"),
                 errors,
             );
         }
     }
-    conditions(status, &old["status"], errors);
-    end(new, errors);
+    check_conditions(status, &old["status"], errors);
+    check_finished(new, errors);
 }
 
-fn refuse(status: &Value, field: &str, detail: &str, errors: &mut Errors) {
-    let shown = status[field].clone();
+fn reject(status: &Value, field: &str, detail: &str, errors: &mut Errors) {
+    let value = status[field].clone();
     errors.push(FieldError::invalid(
         format!("status.{field}"),
-        shown,
+        value,
         detail,
     ));
 }
 
-fn conditions(status: &Value, old: &Value, errors: &mut Errors) {
-    for (end, before, noun) in ENDS {
-        if has(old, end) && !has(status, end) {
-            let detail = format!("cannot disable the {end}=True condition of a {noun} job");
-            refuse(status, "conditions", &detail, errors);
+fn check_conditions(status: &Value, old: &Value, errors: &mut Errors) {
+    for (terminal, interim, noun) in TERMINAL_CONDITIONS {
+        if has(old, terminal) && !has(status, terminal) {
+            let detail = format!("cannot disable the {terminal}=True condition of a {noun} job");
+            reject(status, "conditions", &detail, errors);
         }
-        let is_sudden = |status| has(status, end) && !has(status, before);
-        if is_sudden(status) && !is_sudden(old) {
-            let detail =
-                format!("cannot set {end}=True condition without the {before}=true condition");
-            refuse(status, "conditions", &detail, errors);
+        let lacks_interim = |status| has(status, terminal) && !has(status, interim);
+        if lacks_interim(status) && !lacks_interim(old) {
+            let detail = format!(
+                "cannot set {terminal}=True condition without the {interim}=true condition"
+            );
+            reject(status, "conditions", &detail, errors);
         }
     }
     if has(status, "Complete") && has(status, "Failed") {
         let detail = "cannot set Complete=True and Failed=true conditions";
-        refuse(status, "conditions", detail, errors);
+        reject(status, "conditions", detail, errors);
     }
 }
 
 /// A Job that has ended has its times, and no pods.
-fn end(job: &Value, errors: &mut Errors) {
+fn check_finished(job: &Value, errors: &mut Errors) {
     let status = &job["status"];
     let is_complete = has(status, "Complete");
     if is_complete && status["completionTime"].is_null() {
@@ -94,7 +95,7 @@ fn end(job: &Value, errors: &mut Errors) {
         errors.push(FieldError::required("status.completionTime", detail));
     } else if !is_complete && !status["completionTime"].is_null() {
         let detail = "cannot set completionTime when there is no Complete=True condition";
-        refuse(status, "completionTime", detail, errors);
+        reject(status, "completionTime", detail, errors);
     }
     if !is_complete && !has(status, "Failed") {
         return;
@@ -107,7 +108,7 @@ fn end(job: &Value, errors: &mut Errors) {
     for field in ["active", "terminating"] {
         if number(status, field) > 0 {
             let detail = format!("{field}>0 is invalid for finished job");
-            refuse(status, field, &detail, errors);
+            reject(status, field, &detail, errors);
         }
     }
 }

@@ -6,9 +6,9 @@ use jiff::SignedDuration;
 use serde_json::Value;
 
 use crate::certificates::{
-    DECISIONS, LEGACY_SIGNER, USAGES, check_conditions, conditions, has_condition,
+    APPROVAL_CONDITIONS, LEGACY_SIGNER, USAGES, check_conditions, conditions, has_condition,
 };
-use crate::kinds::row::{READ_WRITE, Row, STATUS, grouped, part};
+use crate::kinds::row::{READ_WRITE, Row, STATUS, grouped, subresource};
 use crate::kinds::rules::{Errors, Rules, age};
 use crate::meta;
 use crate::status::FieldError;
@@ -19,7 +19,7 @@ use crate::validate::{items, name, text};
 pub static ROW: Row = Row {
     namespaced: false,
     short_names: &["csr"],
-    subresources: &[part("approval", READ_WRITE), STATUS],
+    subresources: &[subresource("approval", READ_WRITE), STATUS],
     ..grouped(
         "certificates.k8s.io",
         "io.k8s.api.certificates.v1",
@@ -34,9 +34,9 @@ pub static ROW: Row = Row {
 /// The field that names the signer.
 const SIGNER: &str = "spec.signerName";
 /// Ten minutes, as Kubernetes asks.
-const SECONDS_MIN: i64 = 600;
+const MIN_EXPIRATION_SECONDS: i64 = 600;
 /// Longest name of a signer: a domain, a slash, a namespace's name, a dot, an object's name.
-const SIGNER_MAX_BYTES: usize = name::SUBDOMAIN_MAX_BYTES * 2 + name::LABEL_MAX_BYTES + 2;
+const MAX_SIGNER_BYTES: usize = name::SUBDOMAIN_MAX_BYTES * 2 + name::LABEL_MAX_BYTES + 2;
 
 struct CertificateSigningRequest;
 
@@ -48,31 +48,31 @@ impl Rules for CertificateSigningRequest {
 
     /// Who signs has no say in whether it was allowed.
     fn prepare_status(&self, new: &mut Value, old: &Value) {
-        let decided = |condition: &Value| DECISIONS.contains(&text(condition, "type"));
+        let decided = |condition: &Value| APPROVAL_CONDITIONS.contains(&text(condition, "type"));
         let Some(new) = new["status"]["conditions"].as_array_mut() else {
             return;
         };
         for condition in new.iter_mut().filter(|condition| decided(condition)) {
             let decision = condition["type"].clone();
-            let mut known = conditions(old).iter();
-            if let Some(known) = known.find(|known| known["type"] == decision) {
-                *condition = known.clone();
+            let mut stored = conditions(old).iter();
+            if let Some(stored) = stored.find(|stored| stored["type"] == decision) {
+                *condition = stored.clone();
             }
         }
     }
 
-    fn check_name(&self, name: &str) -> Vec<String> {
+    fn validate_name(&self, name: &str) -> Vec<String> {
         name::path_segment(name)
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        let asked = items(&spec["usages"]);
-        if asked.is_empty() {
+        let usages = items(&spec["usages"]);
+        if usages.is_empty() {
             errors.push(FieldError::required("spec.usages", ""));
         }
         let mut seen = BTreeSet::new();
-        for (index, usage) in asked.iter().enumerate() {
+        for (index, usage) in usages.iter().enumerate() {
             let path = format!("spec.usages[{index}]");
             if !USAGES.contains(&usage.as_str().unwrap_or_default()) {
                 errors.push(FieldError::not_supported(path, usage.clone(), &USAGES));
@@ -80,9 +80,9 @@ impl Rules for CertificateSigningRequest {
                 errors.push(FieldError::duplicate(path, usage.clone()));
             }
         }
-        signer(text(spec, "signerName"), errors);
+        check_signer_name(text(spec, "signerName"), errors);
         if let Some(seconds) = spec["expirationSeconds"].as_i64()
-            && seconds < SECONDS_MIN
+            && seconds < MIN_EXPIRATION_SECONDS
         {
             errors.push(FieldError::invalid(
                 "spec.expirationSeconds",
@@ -92,9 +92,9 @@ impl Rules for CertificateSigningRequest {
         }
     }
 
-    fn check_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
         check_conditions(new, old, errors);
-        for decision in DECISIONS {
+        for decision in APPROVAL_CONDITIONS {
             if has_condition(new, decision) && !has_condition(old, decision) {
                 errors.push(FieldError::forbidden(
                     "status.conditions",
@@ -128,13 +128,13 @@ impl Rules for CertificateSigningRequest {
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         let spec = &object["spec"];
         let seconds = spec["expirationSeconds"].as_i64();
-        let lasts = seconds.map(|seconds| human_duration(SignedDuration::from_secs(seconds)));
+        let lifetime = seconds.map(|seconds| human_duration(SignedDuration::from_secs(seconds)));
         vec![
             meta::name(object).into(),
             age(object, now),
             or(string(spec, "signerName"), "<none>").into(),
             string(spec, "username").into(),
-            lasts.unwrap_or_else(|| "<none>".to_owned()).into(),
+            lifetime.unwrap_or_else(|| "<none>".to_owned()).into(),
             state(object).into(),
         ]
     }
@@ -165,19 +165,19 @@ fn state(request: &Value) -> String {
 }
 
 /// Complains about the first part between dots that has faults.
-fn parts_of(text: &str, faults: fn(&str) -> Vec<String>, errors: &mut Errors) {
-    let mut found = text.split('.').map(|part| (part, faults(part)));
-    let Some((part, faults)) = found.find(|(_, faults)| !faults.is_empty()) else {
+fn check_segments(text: &str, problems: fn(&str) -> Vec<String>, errors: &mut Errors) {
+    let mut found = text.split('.').map(|part| (part, problems(part)));
+    let Some((part, problems)) = found.find(|(_, problems)| !problems.is_empty()) else {
         return;
     };
-    for fault in faults {
-        let detail = format!("validating label {part:?}: {fault}");
+    for problem in problems {
+        let detail = format!("validating label {part:?}: {problem}");
         errors.push(FieldError::invalid(SIGNER, text, detail));
     }
 }
 
 /// A signer is named by a domain and a path.
-fn signer(signer: &str, errors: &mut Errors) {
+fn check_signer_name(signer: &str, errors: &mut Errors) {
     if signer == LEGACY_SIGNER {
         errors.push(FieldError::invalid(
             SIGNER,
@@ -199,14 +199,14 @@ fn signer(signer: &str, errors: &mut Errors) {
         ));
         return;
     };
-    parts_of(domain, name::label, errors);
+    check_segments(domain, name::label, errors);
     if !domain.contains('.') {
         let detail = "should be a domain with at least two segments separated by dots";
         errors.push(FieldError::invalid(SIGNER, *domain, detail));
     }
-    parts_of(path, name::subdomain, errors);
-    if signer.len() > SIGNER_MAX_BYTES {
-        errors.push(FieldError::too_long(SIGNER, SIGNER_MAX_BYTES));
+    check_segments(path, name::subdomain, errors);
+    if signer.len() > MAX_SIGNER_BYTES {
+        errors.push(FieldError::too_long(SIGNER, MAX_SIGNER_BYTES));
     }
 }
 
@@ -226,21 +226,21 @@ mod tests {
     }
 
     #[test]
-    fn a_request_names_a_signer_and_what_for() {
+    fn signer_name_and_usages_are_validated() {
         let mut errors = Errors::new();
-        CertificateSigningRequest.check(&request(), &mut errors);
+        CertificateSigningRequest.validate(&request(), &mut errors);
         assert_eq!(errors, []);
         let mut wrong = request();
         wrong["spec"] = json!({"signerName": "somebody", "expirationSeconds": 599,
             "usages": ["client auth", "client auth", "flying"]});
-        CertificateSigningRequest.check(&wrong, &mut errors);
-        let places = [
+        CertificateSigningRequest.validate(&wrong, &mut errors);
+        let paths = [
             "spec.usages[1]",
             "spec.usages[2]",
             "spec.signerName",
             "spec.expirationSeconds",
         ];
-        assert_eq!(fields(&errors), places);
+        assert_eq!(fields(&errors), paths);
         for name in [
             "",
             "a/b/c",
@@ -249,26 +249,32 @@ mod tests {
             "A.b/x",
         ] {
             let mut errors = Errors::new();
-            signer(name, &mut errors);
+            check_signer_name(name, &mut errors);
             assert_eq!(fields(&errors), ["spec.signerName"], "{name}");
         }
     }
 
     #[test]
-    fn who_signs_does_not_decide() {
+    fn status_update_cannot_approve() {
         let pending = request();
         let mut approved = request();
         approved["status"] = json!({"conditions": [{"type": "Approved", "status": "True"}]});
         let mut issued = approved.clone();
         issued["status"]["certificate"] = "YQ==".into();
-        let judge = |new: &Value, old: &Value| {
+        let validate = |new: &Value, old: &Value| {
             let mut errors = Errors::new();
-            CertificateSigningRequest.check_status(new, old, &mut errors);
+            CertificateSigningRequest.validate_status(new, old, &mut errors);
             errors
         };
-        assert_eq!(judge(&issued, &approved), []);
-        assert_eq!(fields(&judge(&approved, &pending)), ["status.conditions"]);
-        assert_eq!(fields(&judge(&approved, &issued)), ["status.certificate"]);
+        assert_eq!(validate(&issued, &approved), []);
+        assert_eq!(
+            fields(&validate(&approved, &pending)),
+            ["status.conditions"]
+        );
+        assert_eq!(
+            fields(&validate(&approved, &issued)),
+            ["status.certificate"]
+        );
         assert_eq!(state(&issued), "Approved,Issued");
         assert_eq!(state(&pending), "Pending");
     }

@@ -22,15 +22,15 @@ pub static ROW: Row = grouped(
 struct Lease;
 
 impl Rules for Lease {
-    fn creates_on_update(&self) -> bool {
+    fn allows_create_on_update(&self) -> bool {
         true
     }
 
-    fn needs_version_on_update(&self) -> bool {
+    fn requires_resource_version(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         if let Some(seconds) = spec["leaseDurationSeconds"].as_i64()
             && seconds <= 0

@@ -24,7 +24,7 @@ pub static ROW: Row = Row {
 struct ComponentStatus;
 
 impl Rules for ComponentStatus {
-    fn successor(&self) -> Option<&str> {
+    fn deprecation_warning(&self) -> Option<&str> {
         Some("v1 ComponentStatus is deprecated in v1.19+")
     }
 
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_healthy_unhealthy_or_unknown() {
+    fn component_is_healthy_unhealthy_or_unknown() {
         let shown = |status: &str| {
             let condition = json!({"type": "Healthy", "status": status, "message": "ok"});
             let object = json!({"metadata": {"name": "scheduler"}, "conditions": [condition]});

@@ -9,7 +9,7 @@ use crate::meta;
 use crate::scheduler::{self, Schedulers};
 use crate::status::FieldError;
 use crate::table::{Column, cells};
-use crate::validate::content::{CONTENT_MAX_BYTES, decoded_bytes, entries, immutable, key_faults};
+use crate::validate::content::{CONTENT_MAX_BYTES, check_key, decoded_bytes, entries, immutable};
 
 pub static ROW: Row = Row {
     short_names: &["cm"],
@@ -25,10 +25,10 @@ pub static ROW: Row = Row {
 struct ConfigMap;
 
 impl Rules for ConfigMap {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let mut total_bytes = 0;
         for (key, value) in entries(&object["data"]) {
-            key_faults(key, "data", errors);
+            check_key(key, "data", errors);
             if !object["binaryData"][key.as_str()].is_null() {
                 let detail = "duplicate of key present in binaryData";
                 errors.push(FieldError::invalid(
@@ -40,34 +40,34 @@ impl Rules for ConfigMap {
             total_bytes += value.as_str().map_or(0, str::len);
         }
         for (key, value) in entries(&object["binaryData"]) {
-            key_faults(key, "binaryData", errors);
+            check_key(key, "binaryData", errors);
             total_bytes += decoded_bytes(value).len();
         }
         if total_bytes > CONTENT_MAX_BYTES {
             errors.push(FieldError::too_long("[]", CONTENT_MAX_BYTES));
         }
-        if let Some(Err(fault)) = MeshConfig::text_of(object).map(MeshConfig::check) {
-            errors.push(FieldError::invalid("data[mesh]", "", fault.to_string()));
+        if let Some(Err(error)) = MeshConfig::text_of(object).map(MeshConfig::check) {
+            errors.push(FieldError::invalid("data[mesh]", "", error.to_string()));
         }
         if scheduler::is_configuration(object) {
-            errors.extend(Schedulers::of_config_map(object).1.errors);
+            errors.extend(Schedulers::from_config_map(object).1.errors);
         }
     }
 
     fn warnings(&self, object: &Value) -> Vec<String> {
         if let Some(options) = MeshConfig::text_of(object) {
-            let unread = MeshConfig::unread(options).into_iter();
-            return unread
+            let unsupported = MeshConfig::unsupported_fields(options).into_iter();
+            return unsupported
                 .map(|path| format!("data[mesh]: {path} has no effect in this mesh"))
                 .collect();
         }
         match scheduler::is_configuration(object) {
-            true => Schedulers::of_config_map(object).1.warnings,
+            true => Schedulers::from_config_map(object).1.warnings,
             false => Vec::new(),
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         immutable(new, old, &["data", "binaryData"], errors);
     }
 

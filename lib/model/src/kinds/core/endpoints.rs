@@ -10,7 +10,7 @@ use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{abridged, list, number, string};
 use crate::validate::address::routable;
-use crate::validate::{Form, Forms, items, name, one_of, text};
+use crate::validate::{FieldFormat, FieldFormats, items, name, one_of, text};
 
 pub static ROW: Row = Row {
     short_names: &["ep"],
@@ -26,7 +26,7 @@ pub static ROW: Row = Row {
 struct Endpoints;
 
 impl Rules for Endpoints {
-    fn successor(&self) -> Option<&'static str> {
+    fn deprecation_warning(&self) -> Option<&'static str> {
         Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice")
     }
 
@@ -38,25 +38,28 @@ impl Rules for Endpoints {
         }
     }
 
-    fn creates_on_update(&self) -> bool {
+    fn allows_create_on_update(&self) -> bool {
         true
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("subsets[].addresses[].hostname", Form::LABEL),
-            ("subsets[].addresses[].nodeName", Form::FILLED_SUBDOMAIN),
-            ("subsets[].notReadyAddresses[].hostname", Form::LABEL),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("subsets[].addresses[].hostname", FieldFormat::LABEL),
+            (
+                "subsets[].addresses[].nodeName",
+                FieldFormat::NON_EMPTY_SUBDOMAIN,
+            ),
+            ("subsets[].notReadyAddresses[].hostname", FieldFormat::LABEL),
             (
                 "subsets[].notReadyAddresses[].nodeName",
-                Form::FILLED_SUBDOMAIN,
+                FieldFormat::NON_EMPTY_SUBDOMAIN,
             ),
-            ("subsets[].ports[].appProtocol", Form::QUALIFIED),
+            ("subsets[].ports[].appProtocol", FieldFormat::QUALIFIED),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         for (index, subset) in items(&object["subsets"]).iter().enumerate() {
             let path = format!("subsets[{index}]");
             if items(&subset["addresses"]).is_empty()
@@ -83,13 +86,13 @@ impl Rules for Endpoints {
                         errors.push(FieldError::required(format!("{path}.name"), ""));
                     }
                 } else {
-                    for fault in name::label(own) {
-                        errors.push(FieldError::invalid(format!("{path}.name"), own, fault));
+                    for problem in name::label(own) {
+                        errors.push(FieldError::invalid(format!("{path}.name"), own, problem));
                     }
                 }
                 let number = port["port"].as_i64().unwrap_or(0);
-                for fault in name::port_number(number) {
-                    errors.push(FieldError::invalid(format!("{path}.port"), number, fault));
+                for problem in name::port_number(number) {
+                    errors.push(FieldError::invalid(format!("{path}.port"), number, problem));
                 }
                 one_of(port, &path, "protocol", &["SCTP", "TCP", "UDP"], errors);
             }

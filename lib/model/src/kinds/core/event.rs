@@ -16,24 +16,24 @@ pub static ROW: Row = Row {
     ..core("Event", "events", "event", "/registry/events", &Event)
 };
 
-const WORD_MAX_BYTES: usize = 128;
-const MESSAGE_MAX_BYTES: usize = 1024;
+const MAX_SHORT_FIELD_BYTES: usize = 128;
+const MAX_MESSAGE_BYTES: usize = 1024;
 
 struct Event;
 
 impl Rules for Event {
-    fn creates_on_update(&self) -> bool {
+    fn allows_create_on_update(&self) -> bool {
         true
     }
 
-    fn check_name(&self, name: &str) -> Vec<String> {
+    fn validate_name(&self, name: &str) -> Vec<String> {
         name::path_segment(name)
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
-        subject_is_near(object, errors);
+    fn validate(&self, object: &Value, errors: &mut Errors) {
+        check_namespace(object, errors);
         if !object["eventTime"].is_null() {
-            moment(object, errors);
+            check_new_style_fields(object, errors);
         }
     }
 
@@ -77,15 +77,15 @@ impl Rules for Event {
 }
 
 /// An event lies in the namespace of what it is about; those about cluster-scoped objects lie in `default`.
-fn subject_is_near(object: &Value, errors: &mut Errors) {
+fn check_namespace(object: &Value, errors: &mut Errors) {
     let namespace = text(&object["involvedObject"], "namespace");
     let own = meta::namespace(object);
-    let near = match namespace {
+    let is_allowed = match namespace {
         "" => own == "default" || own == "kube-system",
         // One of the newer sort may be kept anywhere.
         namespace => namespace == own || !object["eventTime"].is_null(),
     };
-    if !near {
+    if !is_allowed {
         errors.push(FieldError::invalid(
             "involvedObject.namespace",
             namespace,
@@ -95,31 +95,31 @@ fn subject_is_near(object: &Value, errors: &mut Errors) {
 }
 
 /// What happened at one moment says who tells of it, and what he did.
-fn moment(object: &Value, errors: &mut Errors) {
+fn check_new_style_fields(object: &Value, errors: &mut Errors) {
     let controller = text(object, "reportingComponent");
     if controller.is_empty() {
         errors.push(FieldError::required("reportingController", ""));
     }
-    for fault in name::qualified(controller) {
+    for problem in name::qualified(controller) {
         errors.push(FieldError::invalid(
             "reportingController",
             controller,
-            fault,
+            problem,
         ));
     }
     for (field, required, max) in [
-        ("reportingInstance", true, WORD_MAX_BYTES),
-        ("action", true, WORD_MAX_BYTES),
-        ("reason", true, WORD_MAX_BYTES),
-        ("message", false, MESSAGE_MAX_BYTES),
+        ("reportingInstance", true, MAX_SHORT_FIELD_BYTES),
+        ("action", true, MAX_SHORT_FIELD_BYTES),
+        ("reason", true, MAX_SHORT_FIELD_BYTES),
+        ("message", false, MAX_MESSAGE_BYTES),
     ] {
         let given = text(object, field);
         if required && given.is_empty() {
             errors.push(FieldError::required(field, ""));
         }
         if given.len() > max {
-            let why = format!("can have at most {max} characters");
-            errors.push(FieldError::invalid(field, "", why));
+            let detail = format!("can have at most {max} characters");
+            errors.push(FieldError::invalid(field, "", detail));
         }
     }
 }
@@ -230,28 +230,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_moment_has_somebody_who_tells_of_it() {
-        let faults = |event: &Value| {
+    fn event_time_requires_reporting_fields() {
+        let invalid_fields = |event: &Value| {
             let mut errors = Errors::new();
-            Event.check(event, &mut errors);
+            Event.validate(event, &mut errors);
             let fields = errors.into_iter().map(|error| error.field);
             fields.collect::<Vec<_>>()
         };
         let mut event =
             json!({"metadata": {"namespace": "a"}, "involvedObject": {"namespace": "a"}});
-        assert_eq!(faults(&event), [""; 0]);
+        assert_eq!(invalid_fields(&event), [""; 0]);
         event["eventTime"] = "2026-01-02T03:04:05.000000Z".into();
         let missing = ["reportingController", "reportingController"];
-        assert_eq!(faults(&event)[..2], missing);
+        assert_eq!(invalid_fields(&event)[..2], missing);
         event["reportingComponent"] = "example.com/robot".into();
         event["reportingInstance"] = "robot-1".into();
         event["action"] = "Moving".into();
         event["reason"] = "Asked".into();
-        assert_eq!(faults(&event), [""; 0]);
+        assert_eq!(invalid_fields(&event), [""; 0]);
         event["message"] = "x".repeat(1025).into();
         event["involvedObject"]["namespace"] = "b".into();
-        assert_eq!(faults(&event), ["message"]);
+        assert_eq!(invalid_fields(&event), ["message"]);
         event["eventTime"] = Value::Null;
-        assert_eq!(faults(&event), ["involvedObject.namespace"]);
+        assert_eq!(invalid_fields(&event), ["involvedObject.namespace"]);
     }
 }

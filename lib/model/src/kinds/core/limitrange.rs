@@ -23,7 +23,7 @@ pub static ROW: Row = Row {
 };
 
 /// What an item says of each resource.
-const SIDES: [&str; 5] = [
+const LIMIT_FIELDS: [&str; 5] = [
     "max",
     "min",
     "default",
@@ -45,11 +45,11 @@ impl Rules for LimitRange {
         }
     }
 
-    fn creates_on_update(&self) -> bool {
+    fn allows_create_on_update(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let mut types = BTreeSet::new();
         for (index, item) in items(&object["spec"]["limits"]).iter().enumerate() {
             let path = format!("spec.limits[{index}]");
@@ -82,21 +82,21 @@ fn fill(item: &mut Value, field: &str, source: &str) {
 }
 
 fn check_type(type_: &str, path: &str, errors: &mut Errors) {
-    let faults = name::qualified(type_);
+    let problems = name::qualified(type_);
     let known = ["Pod", "Container", "PersistentVolumeClaim"];
-    if faults.is_empty() && !type_.contains('/') && !known.contains(&type_) {
+    if problems.is_empty() && !type_.contains('/') && !known.contains(&type_) {
         let detail = "must be a standard limit type or fully qualified";
         errors.push(FieldError::invalid(path, type_, detail));
     }
-    for fault in faults {
-        errors.push(FieldError::invalid(path, type_, fault));
+    for problem in problems {
+        errors.push(FieldError::invalid(path, type_, problem));
     }
 }
 
 fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
     let mut named: Vec<&str> = Vec::new();
     let mut seen = BTreeSet::new();
-    for side in SIDES {
+    for side in LIMIT_FIELDS {
         let amounts = item[side].as_object();
         if type_ == "Pod" && side.starts_with("default") {
             if amounts.is_some_and(|amounts| !amounts.is_empty()) {
@@ -108,8 +108,8 @@ fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
         for resource in amounts.into_iter().flatten().map(|(resource, _)| resource) {
             let path = format!("{path}.{side}[{resource}]");
             match type_ {
-                "Pod" | "Container" => resources::of_containers(resource, &path, errors),
-                _ => resources::known(resource, &path, errors),
+                "Pod" | "Container" => resources::container_resource_name(resource, &path, errors),
+                _ => resources::resource_name(resource, &path, errors),
             };
             if seen.insert(resource) {
                 named.push(resource);
@@ -132,16 +132,16 @@ fn check_item(item: &Value, type_: &str, path: &str, errors: &mut Errors) {
 /// What is said of one resource has to go together.
 fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors) {
     let of = |side: &str| Quantity::parse(item[side][resource].as_str()?).ok();
-    let mut wrong = |side: &str, value: Quantity, detail: String| {
+    let mut reject = |side: &str, value: Quantity, detail: String| {
         let path = format!("{path}.{side}[{resource}]");
         errors.push(FieldError::invalid(path, value.to_string(), detail));
     };
-    let [most, least, default, request, ratio] = SIDES.map(of);
+    let [max, min, default, request, ratio] = LIMIT_FIELDS.map(of);
     // The smaller one, the larger one, what they are called, and which field is named as wrong.
-    for (low, high, words, side, shown) in [
-        (least, most, ("min", "max"), "min", least),
+    for (low, high, names, side, reported) in [
+        (min, max, ("min", "max"), "min", min),
         (
-            least,
+            min,
             request,
             ("min", "default request"),
             "defaultRequest",
@@ -149,7 +149,7 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
         ),
         (
             request,
-            most,
+            max,
             ("default request", "max"),
             "defaultRequest",
             request,
@@ -161,31 +161,30 @@ fn check_resource(item: &Value, resource: &str, path: &str, errors: &mut Errors)
             "defaultRequest",
             request,
         ),
-        (least, default, ("min", "default"), "default", least),
-        (default, most, ("default", "max"), "default", most),
+        (min, default, ("min", "default"), "default", min),
+        (default, max, ("default", "max"), "default", max),
     ] {
-        if let (Some(low), Some(high), Some(shown)) = (low, high, shown)
+        if let (Some(low), Some(high), Some(reported)) = (low, high, reported)
             && low > high
         {
-            let (one, other) = words;
+            let (one, other) = names;
             let detail = format!("{one} value {low} is greater than {other} value {high}");
-            wrong(side, shown, detail);
+            reject(side, reported, detail);
         }
     }
     let Some(ratio) = ratio else { return };
     if ratio.milli() < 1000 {
         let detail = format!("ratio {ratio} is less than 1");
-        wrong("maxLimitRequestRatio", ratio, detail);
+        reject("maxLimitRequestRatio", ratio, detail);
     }
-    if let (Some(least), Some(most)) = (least, most) {
+    if let (Some(min), Some(max)) = (min, max) {
         #[allow(clippy::cast_precision_loss, reason = "a message shows six digits")]
-        let widest = most.nanos() as f64 / least.nanos() as f64;
+        let widest = max.nanos() as f64 / min.nanos() as f64;
         // Both sides times the minimum, so that nothing is rounded.
-        let is_wider =
-            ratio.milli().saturating_mul(least.nanos()) > most.nanos().saturating_mul(1000);
-        if is_wider || least.is_negative() {
+        let is_wider = ratio.milli().saturating_mul(min.nanos()) > max.nanos().saturating_mul(1000);
+        if is_wider || min.is_negative() {
             let detail = format!("ratio {ratio} is greater than max/min = {widest:.6}");
-            wrong("maxLimitRequestRatio", ratio, detail);
+            reject("maxLimitRequestRatio", ratio, detail);
         }
     }
 }
@@ -200,24 +199,24 @@ mod tests {
         let mut object = json!({"spec": {"limits": [item]}});
         LimitRange.default(&mut object);
         let mut errors = Errors::new();
-        LimitRange.check(&object, &mut errors);
-        let faults = errors.iter().map(FieldError::to_string).collect();
-        (object["spec"]["limits"][0].take(), faults)
+        LimitRange.validate(&object, &mut errors);
+        let problems = errors.iter().map(FieldError::to_string).collect();
+        (object["spec"]["limits"][0].take(), problems)
     }
 
     #[test]
-    fn a_container_that_says_nothing_gets_what_passes() {
-        let (item, faults) = admitted(
+    fn container_defaults_derive_from_bounds() {
+        let (item, problems) = admitted(
             json!({"type": "Container", "max": {"cpu": "2"}, "min": {"cpu": "1", "memory": "1Mi"}}),
         );
-        assert_eq!(faults, [""; 0]);
+        assert_eq!(problems, [""; 0]);
         assert_eq!(item["default"], json!({"cpu": "2"}));
         assert_eq!(item["defaultRequest"], json!({"cpu": "2", "memory": "1Mi"}));
     }
 
     #[test]
-    fn limits_that_exclude_each_other_are_refused() {
-        for (item, fault) in [
+    fn inconsistent_limits_are_rejected() {
+        for (item, problem) in [
             (
                 json!({"type": "Pod", "min": {"cpu": "2"}, "max": {"cpu": "1"}}),
                 r#"spec.limits[0].min[cpu]: Invalid value: "2": min value 2 is greater than max value 1"#,
@@ -243,7 +242,7 @@ mod tests {
                 r#"spec.limits[0].type: Invalid value: "Node": must be a standard limit type or fully qualified"#,
             ),
         ] {
-            assert_eq!(admitted(item).1, [fault]);
+            assert_eq!(admitted(item).1, [problem]);
         }
     }
 }

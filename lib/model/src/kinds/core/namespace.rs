@@ -3,12 +3,12 @@
 use serde_json::{Value, json};
 
 use crate::defaults::child;
-use crate::kinds::row::{Row, STATUS, core, part};
+use crate::kinds::row::{Row, STATUS, core, subresource};
 use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta;
 use crate::status::FieldError;
 use crate::table::{Column, cells};
-use crate::validate::{Form, Forms, name, text};
+use crate::validate::{FieldFormat, FieldFormats, name, text};
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
@@ -18,7 +18,7 @@ pub static ROW: Row = Row {
     verbs: &[
         "create", "delete", "get", "list", "patch", "update", "watch",
     ],
-    subresources: &[part("finalize", &["update"]), STATUS],
+    subresources: &[subresource("finalize", &["update"]), STATUS],
     ..core(
         "Namespace",
         "namespaces",
@@ -51,7 +51,7 @@ impl Rules for Namespace {
         }
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({"phase": "Active"}))
     }
 
@@ -62,23 +62,23 @@ impl Rules for Namespace {
         meta::set_label(new, NAME_LABEL, &name);
     }
 
-    fn check_name(&self, name: &str) -> Vec<String> {
+    fn validate_name(&self, name: &str) -> Vec<String> {
         name::label(name)
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[("spec.finalizers[]", Form::Filled(name::finalizer))];
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[("spec.finalizers[]", FieldFormat::Filled(name::finalizer))];
         FORMS
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
-        let (wanted, time) = match meta::deletion_timestamp(new) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+        let (expected, time) = match meta::deletion_timestamp(new) {
             Some(_) => ("Terminating", "not empty"),
             None => ("Active", "empty"),
         };
         let phase = text(&new["status"], "phase");
-        if !phase.is_empty() && phase != wanted {
-            let detail = format!("may only be '{wanted}' if `deletionTimestamp` is {time}");
+        if !phase.is_empty() && phase != expected {
+            let detail = format!("may only be '{expected}' if `deletionTimestamp` is {time}");
             errors.push(FieldError::invalid("status.Phase", phase, detail));
         }
     }

@@ -5,18 +5,21 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::defaults::{default, text as field};
-use crate::kinds::row::{PASS, Row, STATUS, core, other};
+use crate::kinds::row::{PROXY_VERBS, Row, STATUS, core, typed_subresource};
 use crate::kinds::rules::{Errors, Rules, age};
 use crate::meta::{self, map_mut};
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{list, or, string};
-use crate::validate::{Form, Forms, items, name, resources, scheduling, text};
+use crate::validate::{FieldFormat, FieldFormats, items, name, resources, scheduling, text};
 
 pub static ROW: Row = Row {
     short_names: &["no"],
     namespaced: false,
-    subresources: &[other("proxy", PASS, "", "NodeProxyOptions", ""), STATUS],
+    subresources: &[
+        typed_subresource("proxy", PROXY_VERBS, "", "NodeProxyOptions", ""),
+        STATUS,
+    ],
     ..core("Node", "nodes", "node", "/registry/nodes", &Node)
 };
 
@@ -24,7 +27,7 @@ struct Node;
 
 /// Whether a node may give itself a label of this key: those that pods rely on to keep away from it are not its own to set.
 pub fn may_label_itself(key: &str) -> bool {
-    const OWN: [&str; 10] = [
+    const ALLOWED: [&str; 10] = [
         "beta.kubernetes.io/arch",
         "beta.kubernetes.io/instance-type",
         "beta.kubernetes.io/os",
@@ -45,17 +48,17 @@ pub fn may_label_itself(key: &str) -> bool {
         return false;
     }
     let reserved = is_in("kubernetes.io") || is_in("k8s.io");
-    let free = is_in("kubelet.kubernetes.io") || is_in("node.kubernetes.io");
-    !reserved || free || OWN.contains(&key)
+    let allowed = is_in("kubelet.kubernetes.io") || is_in("node.kubernetes.io");
+    !reserved || allowed || ALLOWED.contains(&key)
 }
 
 impl Rules for Node {
     fn default(&self, object: &mut Value) {
         let map = map_mut(object);
         if let Some(Value::Object(spec)) = map.get_mut("spec") {
-            let range = field(spec, "podCIDR").to_owned();
-            if !range.is_empty() {
-                default(spec, "podCIDRs", json!([range]));
+            let cidr = field(spec, "podCIDR").to_owned();
+            if !cidr.is_empty() {
+                default(spec, "podCIDRs", json!([cidr]));
             }
         }
         if let Some(Value::Object(status)) = map.get_mut("status")
@@ -67,12 +70,12 @@ impl Rules for Node {
 
     /// Who knows only `podCIDR` changes that alone, so it counts more than the list.
     fn prepare_create(&self, object: &mut Value) {
-        let (range, first) = (
+        let (cidr, first) = (
             text(&object["spec"], "podCIDR"),
             &object["spec"]["podCIDRs"][0],
         );
-        if !range.is_empty() && first != range {
-            object["spec"]["podCIDRs"] = json!([range]);
+        if !cidr.is_empty() && first != cidr {
+            object["spec"]["podCIDRs"] = json!([cidr]);
         }
     }
 
@@ -84,20 +87,20 @@ impl Rules for Node {
     }
 
     /// Node agents register with their status.
-    fn first_status(&self, object: &Value) -> Option<Value> {
+    fn initial_status(&self, object: &Value) -> Option<Value> {
         Some(object.get("status").cloned().unwrap_or_else(|| json!({})))
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("spec.podCIDRs", Form::Set),
-            ("spec.podCIDRs[]", Form::Filled(name::range)),
-            ("status.addresses", Form::Set),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("spec.podCIDRs", FieldFormat::Set),
+            ("spec.podCIDRs[]", FieldFormat::Filled(name::range)),
+            ("status.addresses", FieldFormat::Set),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         scheduling::taints(&object["spec"]["taints"], "spec.taints", errors);
         for list in ["capacity", "allocatable"] {
             resources::list(&object["status"][list], &format!("status.{list}"), errors);
@@ -105,12 +108,12 @@ impl Rules for Node {
     }
 
     /// What a node once got, it keeps.
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let (before, now) = (
             items(&old["spec"]["podCIDRs"]),
             items(&new["spec"]["podCIDRs"]),
         );
-        if !before.is_empty() && now != before && !is_second_added(before, now) {
+        if !before.is_empty() && now != before && !adds_secondary_cidr(before, now) {
             let detail = "node updates may not change podCIDR except from \"\" to valid";
             errors.push(FieldError::forbidden("spec.podCIDRs", detail));
         }
@@ -121,9 +124,9 @@ impl Rules for Node {
         }
     }
 
-    fn check_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        self.check(new, errors);
-        self.check_update(new, old, errors);
+    fn validate_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        self.validate(new, errors);
+        self.validate_update(new, old, errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -202,8 +205,8 @@ impl Rules for Node {
 }
 
 /// A cluster may get its second family of addresses after its nodes.
-fn is_second_added(before: &[Value], now: &[Value]) -> bool {
-    let is_ipv6 = |range: &Value| range.as_str().is_some_and(|range| range.contains(':'));
+fn adds_secondary_cidr(before: &[Value], now: &[Value]) -> bool {
+    let is_ipv6 = |cidr: &Value| cidr.as_str().is_some_and(|cidr| cidr.contains(':'));
     match (before, now) {
         ([had], [first, second]) => had == first && is_ipv6(first) != is_ipv6(second),
         _ => false,
@@ -215,18 +218,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_keeps_its_range_and_may_get_one_of_the_other_family() {
-        let faults = |before: Value, now: Value| {
-            let node = |ranges: Value| json!({"spec": {"podCIDRs": ranges}});
+    fn pod_cidr_is_immutable_except_for_dual_stack() {
+        let error_count = |before: Value, now: Value| {
+            let node = |cidrs: Value| json!({"spec": {"podCIDRs": cidrs}});
             let mut errors = Errors::new();
-            Node.check_update(&node(now), &node(before), &mut errors);
+            Node.validate_update(&node(now), &node(before), &mut errors);
             errors.len()
         };
         let own = json!(["10.42.0.0/24"]);
-        assert_eq!(faults(json!([]), own.clone()), 0);
-        assert_eq!(faults(own.clone(), own.clone()), 0);
+        assert_eq!(error_count(json!([]), own.clone()), 0);
+        assert_eq!(error_count(own.clone(), own.clone()), 0);
         let both = json!(["10.42.0.0/24", "fd42::/64"]);
-        assert_eq!(faults(own.clone(), both.clone()), 0);
+        assert_eq!(error_count(own.clone(), both.clone()), 0);
         for other in [
             json!(["10.42.1.0/24"]),
             json!([]),
@@ -234,14 +237,14 @@ mod tests {
             json!(["10.42.0.0/24", "10.42.1.0/24"]),
             json!(["10.42.0.0/24", "fd42::/64", "fd43::/64"]),
         ] {
-            assert_eq!(faults(own.clone(), other.clone()), 1, "{other}");
+            assert_eq!(error_count(own.clone(), other.clone()), 1, "{other}");
         }
-        assert_eq!(faults(both, own), 1);
+        assert_eq!(error_count(both, own), 1);
     }
 
     #[test]
-    fn a_node_labels_itself_with_what_it_is() {
-        for free in [
+    fn node_cannot_set_reserved_labels() {
+        for allowed in [
             "disk",
             "example.com/rack",
             "kubernetes.io/hostname",
@@ -249,16 +252,16 @@ mod tests {
             "topology.kubernetes.io/zone",
             "notkubernetes.io/x",
         ] {
-            assert!(may_label_itself(free), "{free}");
+            assert!(may_label_itself(allowed), "{allowed}");
         }
-        for kept in [
+        for reserved in [
             "node-role.kubernetes.io/control-plane",
             "node-restriction.kubernetes.io/secure",
             "a.node-restriction.kubernetes.io/x",
             "kubernetes.io/x",
             "x.k8s.io/y",
         ] {
-            assert!(!may_label_itself(kept), "{kept}");
+            assert!(!may_label_itself(reserved), "{reserved}");
         }
     }
 }

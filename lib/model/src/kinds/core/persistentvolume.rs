@@ -10,7 +10,9 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{or, string};
-use crate::validate::{Form, Forms, claim, fixed, scheduling, text, volume};
+use crate::validate::{
+    FieldFormat, FieldFormats, check_immutable, claim, scheduling, text, volume,
+};
 
 pub static ROW: Row = Row {
     short_names: &["pv"],
@@ -26,7 +28,7 @@ pub static ROW: Row = Row {
 };
 
 /// What a specification has beside the source, which is called by its kind.
-const BESIDE_SOURCE: [&str; 9] = [
+const NON_SOURCE_FIELDS: [&str; 9] = [
     "accessModes",
     "capacity",
     "claimRef",
@@ -45,12 +47,12 @@ fn sources(spec: &Value) -> Vec<(&str, &Value)> {
     spec.as_object()
         .into_iter()
         .flatten()
-        .filter(|(field, value)| !BESIDE_SOURCE.contains(&field.as_str()) && !value.is_null())
+        .filter(|(field, value)| !NON_SOURCE_FIELDS.contains(&field.as_str()) && !value.is_null())
         .map(|(field, value)| (field.as_str(), value))
         .collect()
 }
 
-fn filled(given: &Value, path: &str, errors: &mut Errors) {
+fn check_not_empty(given: &Value, path: &str, errors: &mut Errors) {
     if given == "" {
         errors.push(FieldError::required(path, "an empty string is disallowed"));
     }
@@ -66,26 +68,44 @@ impl Rules for PersistentVolume {
         }
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({"phase": "Pending"}))
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("spec.volumeAttributesClassName", Form::By(filled)),
-            ("spec.csi.controllerPublishSecretRef.name", Form::SUBDOMAIN),
-            ("spec.csi.controllerPublishSecretRef.namespace", Form::LABEL),
-            ("spec.csi.controllerExpandSecretRef.name", Form::SUBDOMAIN),
-            ("spec.csi.controllerExpandSecretRef.namespace", Form::LABEL),
-            ("spec.csi.nodePublishSecretRef.name", Form::SUBDOMAIN),
-            ("spec.csi.nodePublishSecretRef.namespace", Form::LABEL),
-            ("spec.csi.nodeExpandSecretRef.name", Form::SUBDOMAIN),
-            ("spec.csi.nodeExpandSecretRef.namespace", Form::LABEL),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            (
+                "spec.volumeAttributesClassName",
+                FieldFormat::By(check_not_empty),
+            ),
+            (
+                "spec.csi.controllerPublishSecretRef.name",
+                FieldFormat::SUBDOMAIN,
+            ),
+            (
+                "spec.csi.controllerPublishSecretRef.namespace",
+                FieldFormat::LABEL,
+            ),
+            (
+                "spec.csi.controllerExpandSecretRef.name",
+                FieldFormat::SUBDOMAIN,
+            ),
+            (
+                "spec.csi.controllerExpandSecretRef.namespace",
+                FieldFormat::LABEL,
+            ),
+            ("spec.csi.nodePublishSecretRef.name", FieldFormat::SUBDOMAIN),
+            (
+                "spec.csi.nodePublishSecretRef.namespace",
+                FieldFormat::LABEL,
+            ),
+            ("spec.csi.nodeExpandSecretRef.name", FieldFormat::SUBDOMAIN),
+            ("spec.csi.nodeExpandSecretRef.namespace", FieldFormat::LABEL),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         claim::access_modes(spec, "spec", "", errors);
         let capacity = &spec["capacity"];
@@ -139,7 +159,7 @@ impl Rules for PersistentVolume {
         claim::mode_and_class(spec, "spec", errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let (after, before) = (&new["spec"], &old["spec"]);
         if sources(after) != sources(before) {
             let detail = "spec.persistentvolumesource is immutable after creation";
@@ -151,9 +171,9 @@ impl Rules for PersistentVolume {
             errors.push(FieldError::forbidden(format!("spec.{class}"), detail));
         }
         let immutable = "field is immutable";
-        fixed(after, before, &["volumeMode"], immutable, errors);
+        check_immutable(after, before, &["volumeMode"], immutable, errors);
         if !before["nodeAffinity"].is_null() {
-            fixed(after, before, &["nodeAffinity"], immutable, errors);
+            check_immutable(after, before, &["nodeAffinity"], immutable, errors);
         }
     }
 
@@ -205,24 +225,24 @@ mod tests {
         object
     }
 
-    fn told(object: &Value) -> Vec<String> {
+    fn error_messages(object: &Value) -> Vec<String> {
         let mut errors = Errors::new();
-        PersistentVolume.check(object, &mut errors);
+        PersistentVolume.validate(object, &mut errors);
         errors.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn a_volume_has_one_source_and_a_local_one_its_nodes() {
+    fn volume_needs_one_source_and_local_needs_node_affinity() {
         let here = json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [
             {"key": "kubernetes.io/hostname", "operator": "In", "values": ["a"]}]}]}});
         let mut spec = json!({"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
             "local": {"path": "/disk"}, "nodeAffinity": here});
-        assert_eq!(told(&volume(spec.clone())), Vec::<String>::new());
+        assert_eq!(error_messages(&volume(spec.clone())), Vec::<String>::new());
         let old = volume(spec.clone());
         assert_eq!(old["spec"]["persistentVolumeReclaimPolicy"], "Retain");
         spec["local"]["path"] = "/other".into();
         let mut errors = Errors::new();
-        PersistentVolume.check_update(&volume(spec.clone()), &old, &mut errors);
+        PersistentVolume.validate_update(&volume(spec.clone()), &old, &mut errors);
         assert_eq!(
             errors.iter().map(|it| &it.field).collect::<Vec<_>>(),
             ["spec.persistentvolumesource"]
@@ -233,7 +253,7 @@ mod tests {
             spec.as_object_mut()
                 .unwrap()
                 .extend(source.as_object().unwrap().clone());
-            told(&volume(spec))
+            error_messages(&volume(spec))
         };
         let share = json!({"nfs": {"server": "s", "path": "/share"}});
         assert_eq!(elsewhere(share), Vec::<String>::new());
@@ -247,7 +267,7 @@ mod tests {
         spec["nodeAffinity"] = Value::Null;
         spec["nfs"] = json!({"server": "s", "path": "/"});
         assert_eq!(
-            told(&volume(spec)),
+            error_messages(&volume(spec)),
             [
                 "spec.nfs: Forbidden: may not specify more than 1 volume type",
                 "spec.nodeAffinity: Required value: Local volume requires node affinity",

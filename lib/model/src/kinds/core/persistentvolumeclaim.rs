@@ -11,7 +11,7 @@ use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{list, or, string};
 use crate::validate::claim;
-use crate::validate::{Form, Forms};
+use crate::validate::{FieldFormat, FieldFormats};
 
 /// How classes were named before claims had a field for it.
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
@@ -35,12 +35,12 @@ impl Rules for PersistentVolumeClaim {
         default(child(object, "spec"), "volumeMode", "Filesystem");
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({"phase": "Pending"}))
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        sources(child(object, "spec"), false);
+        sync_data_sources(child(object, "spec"), false);
     }
 
     /// Clients that know one of the names alone leave out the other.
@@ -48,16 +48,16 @@ impl Rules for PersistentVolumeClaim {
         let had_one = ["dataSource", "dataSourceRef"]
             .iter()
             .any(|field| !old["spec"][field].is_null());
-        sources(child(new, "spec"), had_one);
+        sync_data_sources(child(new, "spec"), had_one);
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("status.capacity", Form::AMOUNTS),
-            ("status.allocatedResources", Form::AMOUNTS),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("status.capacity", FieldFormat::RESOURCE_LIST),
+            ("status.allocatedResources", FieldFormat::RESOURCE_LIST),
             (
                 "status.allocatedResourceStatuses.storage",
-                Form::OneOf(&[
+                FieldFormat::OneOf(&[
                     "ControllerResizeInProgress",
                     "ControllerResizeInfeasible",
                     "NodeResizeInProgress",
@@ -69,11 +69,11 @@ impl Rules for PersistentVolumeClaim {
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         claim::spec(&object["spec"], "spec", errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         if meta::annotation(new, CLASS_ANNOTATION) != meta::annotation(old, CLASS_ANNOTATION) {
             errors.push(FieldError::invalid(
                 format!("metadata.annotations[{CLASS_ANNOTATION}]"),
@@ -81,17 +81,17 @@ impl Rules for PersistentVolumeClaim {
                 "field is immutable",
             ));
         }
-        if essence(new, old) != essence(old, old) {
+        if immutable_spec(new, old) != immutable_spec(old, old) {
             let detail = "spec is immutable after creation except resources.requests and \
                           volumeAttributesClassName for bound claims";
             errors.push(FieldError::forbidden("spec", detail));
         }
         let has = size(&old["status"]["capacity"]);
-        let (wanted, before) = (
+        let (requested, before) = (
             size(&new["spec"]["resources"]["requests"]),
             size(&old["spec"]["resources"]["requests"]),
         );
-        if wanted < before && wanted <= has {
+        if requested < before && requested <= has {
             let detail = "field can not be less than status.capacity";
             errors.push(FieldError::forbidden(
                 "spec.resources.requests.storage",
@@ -148,7 +148,7 @@ impl Rules for PersistentVolumeClaim {
 
 /// The older and the newer name of the same source are both shown. The older one takes claims and snapshots; anything else
 /// in it is left out, as ever in Kubernetes, but where a claim `had_one` already.
-fn sources(spec: &mut Map<String, Value>, had_one: bool) {
+fn sync_data_sources(spec: &mut Map<String, Value>, had_one: bool) {
     let is_empty = |field: &str| spec.get(field).is_none_or(Value::is_null);
     let is_known = |source: &Value| {
         matches!(
@@ -206,7 +206,7 @@ fn size(amounts: &Value) -> Option<Quantity> {
 
 /// What of a specification has to stay, given what is stored: the volume and the class are set once, the size and the
 /// attributes of a bound claim may change.
-fn essence(object: &Value, old: &Value) -> Value {
+fn immutable_spec(object: &Value, old: &Value) -> Value {
     let mut spec = object["spec"].clone();
     let before = &old["spec"];
     let bound = old["status"]["phase"] == "Bound";
@@ -247,85 +247,88 @@ mod tests {
         object
     }
 
-    fn faults(new: &Value, old: &Value) -> Vec<String> {
+    fn invalid_fields(new: &Value, old: &Value) -> Vec<String> {
         let mut errors = Errors::new();
-        PersistentVolumeClaim.check(new, &mut errors);
-        PersistentVolumeClaim.check_update(new, old, &mut errors);
+        PersistentVolumeClaim.validate(new, &mut errors);
+        PersistentVolumeClaim.validate_update(new, old, &mut errors);
         errors.into_iter().map(|error| error.field).collect()
     }
 
     #[test]
-    fn volume_and_class_are_given_once_and_bound_claims_grow() {
+    fn volume_and_class_are_set_once_and_bound_claims_expand() {
         let plain = claim(&json!({}), "Pending");
         let named = claim(
             &json!({"volumeName": "v", "storageClassName": "fast"}),
             "Pending",
         );
-        assert_eq!(faults(&named, &plain), Vec::<String>::new());
-        assert_eq!(faults(&plain, &named), ["spec"]);
+        assert_eq!(invalid_fields(&named, &plain), Vec::<String>::new());
+        assert_eq!(invalid_fields(&plain, &named), ["spec"]);
         let size = |size: &str| json!({"resources": {"requests": {"storage": size}}});
         let larger = claim(&size("2Gi"), "Pending");
-        assert_eq!(faults(&larger, &plain), ["spec"]);
+        assert_eq!(invalid_fields(&larger, &plain), ["spec"]);
         assert_eq!(
-            faults(&claim(&size("1024Mi"), "Pending"), &plain),
+            invalid_fields(&claim(&size("1024Mi"), "Pending"), &plain),
             Vec::<String>::new()
         );
         let bound = claim(&json!({}), "Bound");
-        assert_eq!(faults(&larger, &bound), Vec::<String>::new());
+        assert_eq!(invalid_fields(&larger, &bound), Vec::<String>::new());
         let smaller = claim(&size("500Mi"), "Bound");
         assert_eq!(
-            faults(&smaller, &bound),
+            invalid_fields(&smaller, &bound),
             ["spec.resources.requests.storage"]
         );
         let other_modes = claim(&json!({"accessModes": ["ReadWriteMany"]}), "Bound");
-        assert_eq!(faults(&other_modes, &bound), ["spec"]);
+        assert_eq!(invalid_fields(&other_modes, &bound), ["spec"]);
     }
 
     #[test]
-    fn what_a_volume_begins_with_has_two_names() {
+    fn data_source_and_data_source_ref_stay_in_sync() {
         let snapshot =
             json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "s"});
         let disk = json!({"kind": "PersistentVolumeClaim", "name": "disk"});
         let foreign = json!({"apiGroup": "example.com", "kind": "Backup", "name": "b"});
-        let made = |source: Value| {
+        let created = |source: Value| {
             let mut object = claim(&source, "Pending");
             PersistentVolumeClaim.prepare_create(&mut object);
             object
         };
         for source in [&snapshot, &disk] {
             for field in ["dataSource", "dataSourceRef"] {
-                let object = made(json!({field: source}));
+                let object = created(json!({field: source}));
                 assert_eq!(object["spec"]["dataSource"], *source);
                 assert_eq!(object["spec"]["dataSourceRef"], *source);
-                assert_eq!(faults(&object, &object), Vec::<String>::new());
+                assert_eq!(invalid_fields(&object, &object), Vec::<String>::new());
             }
         }
         assert_eq!(
-            made(json!({"dataSourceRef": foreign}))["spec"]["dataSource"],
+            created(json!({"dataSourceRef": foreign}))["spec"]["dataSource"],
             foreign
         );
-        assert!(made(json!({"dataSource": foreign}))["spec"]["dataSourceRef"].is_null());
+        assert!(created(json!({"dataSource": foreign}))["spec"]["dataSourceRef"].is_null());
         // A client that knows one name alone writes the claim back.
-        let old = made(json!({"dataSourceRef": foreign}));
+        let old = created(json!({"dataSourceRef": foreign}));
         let mut new = claim(&json!({"dataSource": foreign}), "Pending");
         PersistentVolumeClaim.prepare_update(&mut new, &old);
-        assert_eq!(faults(&new, &old), Vec::<String>::new());
+        assert_eq!(invalid_fields(&new, &old), Vec::<String>::new());
         let mut errors = Errors::new();
         let two = claim(&json!({"dataSource": disk, "dataSourceRef": snapshot}), "");
-        PersistentVolumeClaim.check(&two, &mut errors);
-        let told: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        assert_eq!(told, ["spec: Invalid value: {}: must match dataSourceRef"]);
+        PersistentVolumeClaim.validate(&two, &mut errors);
+        let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        assert_eq!(
+            messages,
+            ["spec: Invalid value: {}: must match dataSourceRef"]
+        );
     }
 
     #[test]
-    fn what_is_wrong_with_a_claim_is_named() {
+    fn invalid_claim_reports_each_field() {
         let mut errors = Errors::new();
         let object = json!({"spec": {"accessModes": ["ReadWriteOncePod", "Often"],
             "resources": {"requests": {"storage": "0"}}, "volumeMode": "Tape"}});
-        PersistentVolumeClaim.check(&object, &mut errors);
-        let told: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        PersistentVolumeClaim.validate(&object, &mut errors);
+        let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(
-            told,
+            messages,
             [
                 "spec.accessModes: Unsupported value: \"Often\": supported values: \"ReadOnlyMany\", \
                  \"ReadWriteMany\", \"ReadWriteOnce\", \"ReadWriteOncePod\"",

@@ -4,41 +4,42 @@ use serde_json::{Value, json};
 
 use crate::defaults;
 use crate::kinds::row::{
-    CREATE, CREATE_GET, PASS, READ, READ_WRITE, Row, STATUS, core, other, part,
+    CREATE, CREATE_GET, PROXY_VERBS, READ, READ_WRITE, Row, STATUS, core, subresource,
+    typed_subresource,
 };
 use crate::kinds::rules::{Errors, Grants, Rules};
 use crate::meta::map_mut;
-use crate::mirror;
+use crate::mirror_pod;
 use crate::status::FieldError;
 use crate::strategy::quality_of_service;
 use crate::table::{Column, pod as table};
-use crate::validate::{Forms, items, pod as validate, pod_status, text};
+use crate::validate::{FieldFormats, items, pod as validate, pod_status, text};
 
 pub static ROW: Row = Row {
     short_names: &["po"],
     categories: &["all"],
     subresources: &[
-        other("attach", CREATE_GET, "", "PodAttachOptions", ""),
-        other(
+        typed_subresource("attach", CREATE_GET, "", "PodAttachOptions", ""),
+        typed_subresource(
             "binding",
             CREATE,
             "",
             "Binding",
             "io.k8s.api.core.v1.Binding",
         ),
-        part("ephemeralcontainers", READ_WRITE),
-        other(
+        subresource("ephemeralcontainers", READ_WRITE),
+        typed_subresource(
             "eviction",
             CREATE,
             "policy",
             "Eviction",
             "io.k8s.api.policy.v1.Eviction",
         ),
-        other("exec", CREATE_GET, "", "PodExecOptions", ""),
-        part("log", READ),
-        other("portforward", CREATE_GET, "", "PodPortForwardOptions", ""),
-        other("proxy", PASS, "", "PodProxyOptions", ""),
-        part("resize", READ_WRITE),
+        typed_subresource("exec", CREATE_GET, "", "PodExecOptions", ""),
+        subresource("log", READ),
+        typed_subresource("portforward", CREATE_GET, "", "PodPortForwardOptions", ""),
+        typed_subresource("proxy", PROXY_VERBS, "", "PodProxyOptions", ""),
+        subresource("resize", READ_WRITE),
         STATUS,
     ],
     ..core("Pod", "pods", "pod", "/registry/pods", &Pod)
@@ -51,11 +52,11 @@ impl Rules for Pod {
         defaults::pod::pod(object);
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn first_status(&self, object: &Value) -> Option<Value> {
+    fn initial_status(&self, object: &Value) -> Option<Value> {
         Some(json!({"phase": "Pending", "qosClass": quality_of_service(object)}))
     }
 
@@ -77,30 +78,30 @@ impl Rules for Pod {
         }
     }
 
-    fn forms(&self) -> Forms {
-        pod_status::FORMS
+    fn field_formats(&self) -> FieldFormats {
+        pod_status::FIELD_FORMATS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         validate::spec(&object["spec"], "spec", errors);
     }
 
-    fn check_new(&self, object: &Value, errors: &mut Errors) {
+    fn validate_create(&self, object: &Value, errors: &mut Errors) {
         if !items(&object["spec"]["ephemeralContainers"]).is_empty() {
             errors.push(FieldError::forbidden(
                 "spec.ephemeralContainers",
                 "cannot be set on create",
             ));
         }
-        mirror::check_new(object, errors);
+        mirror_pod::check_new(object, errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         validate::update(new, old, errors);
-        mirror::check_update(new, old, errors);
+        mirror_pod::check_update(new, old, errors);
     }
 
-    fn check_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
         pod_status::update(new, old, errors);
     }
 
@@ -169,7 +170,7 @@ impl Rules for Pod {
         }
     }
 
-    fn unborn(&self) -> Value {
+    fn empty_object(&self) -> Value {
         json!({"metadata": {}, "spec": {"containers": []}, "status": {}})
     }
 

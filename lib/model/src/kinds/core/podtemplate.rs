@@ -25,11 +25,11 @@ impl Rules for PodTemplate {
         template(map_mut(object));
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         workload::template_of(object, "", errors);
     }
 
@@ -65,18 +65,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_is_completed_and_checked_as_a_workloads() {
+    fn template_is_defaulted_and_validated() {
         let mut object = json!({"metadata": {"name": "t"}, "template": {
             "metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "c", "image": "i:1"}]}}});
         PodTemplate.default(&mut object);
         assert_eq!(object["template"]["spec"]["restartPolicy"], "Always");
         let mut errors = Errors::new();
-        PodTemplate.check(&object, &mut errors);
+        PodTemplate.validate(&object, &mut errors);
         assert_eq!(errors, []);
         let row = PodTemplate.cells(&object, jiff::Timestamp::UNIX_EPOCH);
         assert_eq!(row, ["t", "c", "i:1", "app=a"].map(Value::from));
         object["template"]["spec"]["containers"] = json!([]);
-        PodTemplate.check(&object, &mut errors);
+        PodTemplate.validate(&object, &mut errors);
         assert_eq!(errors[0].field, "template.spec.containers");
     }
 }

@@ -52,7 +52,7 @@ impl Rules for ReplicationController {
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
@@ -60,7 +60,7 @@ impl Rules for ReplicationController {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({"replicas": 0}))
     }
 
@@ -68,7 +68,7 @@ impl Rules for ReplicationController {
         Some(label_map(object.get("spec")?.get("selector")?))
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         not_negative(spec, "spec", &["replicas", "minReadySeconds"], errors);
         let selector = &spec["selector"];
@@ -76,10 +76,14 @@ impl Rules for ReplicationController {
             errors.push(FieldError::required("spec.selector", ""));
         }
         metadata::labels(selector, "spec.selector", errors);
-        workload::template_for(spec, |labels| workload::carries(selector, labels), errors);
+        workload::template_for(
+            spec,
+            |labels| workload::has_labels(selector, labels),
+            errors,
+        );
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         workload::status(&new["status"], errors);
     }
 
@@ -104,8 +108,8 @@ impl Rules for ReplicationController {
         (field == "status.replicas").then(|| replicas.to_string())
     }
 
-    fn unborn(&self) -> Value {
-        workload::unborn()
+    fn empty_object(&self) -> Value {
+        workload::empty_object()
     }
 
     fn grants(&self) -> Grants {
@@ -126,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_says_what_is_selected() {
+    fn selector_defaults_to_template_labels() {
         let mut object = json!({"metadata": {"name": "a"}, "spec": {"template": {
             "metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "c", "image": "i:1"}]}}}});
         ReplicationController.default(&mut object);
@@ -134,10 +138,10 @@ mod tests {
         assert_eq!(object["metadata"]["labels"], json!({"app": "a"}));
         assert_eq!(object["spec"]["replicas"], 1);
         let mut errors = Errors::new();
-        ReplicationController.check(&object, &mut errors);
+        ReplicationController.validate(&object, &mut errors);
         assert_eq!(errors, []);
         object["spec"]["selector"] = json!({"app": "b"});
-        ReplicationController.check(&object, &mut errors);
+        ReplicationController.validate(&object, &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         assert_eq!(fields, ["spec.template.metadata.labels"]);
         assert_eq!(

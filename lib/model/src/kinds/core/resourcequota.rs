@@ -11,7 +11,7 @@ use crate::quota::SCOPES;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::string;
-use crate::validate::{Form, Forms, fixed, items, resources, text};
+use crate::validate::{FieldFormat, FieldFormats, check_immutable, items, resources, text};
 
 pub static ROW: Row = Row {
     short_names: &["quota"],
@@ -26,7 +26,7 @@ pub static ROW: Row = Row {
 };
 
 /// What of the plain names a quota for certain pods can limit; for those that ask for nothing it is their number.
-const OF_PODS: [&str; 7] = [
+const POD_RESOURCES: [&str; 7] = [
     "pods",
     "cpu",
     "limits.cpu",
@@ -39,14 +39,14 @@ const OF_PODS: [&str; 7] = [
 struct ResourceQuota;
 
 impl Rules for ResourceQuota {
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[("status.used", Form::AMOUNTS)];
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[("status.used", FieldFormat::RESOURCE_LIST)];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        resources::of_quota(&spec["hard"], "spec.hard", errors);
+        resources::quota_resources(&spec["hard"], "spec.hard", errors);
         let scopes: Vec<&str> = items(&spec["scopes"])
             .iter()
             .filter_map(Value::as_str)
@@ -62,19 +62,19 @@ impl Rules for ResourceQuota {
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let [after, before] = [new, old].map(|quota| {
             let scopes = items(&quota["spec"]["scopes"]).iter();
             scopes.map(Value::as_str).collect::<BTreeSet<_>>()
         });
         if after != before {
-            fixed(new, old, &["spec", "scopes"], "field is immutable", errors);
+            check_immutable(new, old, &["spec", "scopes"], "field is immutable", errors);
         }
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         for side in ["hard", "used"] {
-            resources::of_quota(&new["status"][side], &format!("status.{side}"), errors);
+            resources::quota_resources(&new["status"][side], &format!("status.{side}"), errors);
         }
     }
 
@@ -117,31 +117,37 @@ impl Rules for ResourceQuota {
     }
 }
 
-fn check_scopes(scopes: &[&str], spec: &Value, path: &str, shown: &Value, errors: &mut Errors) {
+fn check_scopes(
+    scopes: &[&str],
+    spec: &Value,
+    path: &str,
+    reported_value: &Value,
+    errors: &mut Errors,
+) {
     // Each error holds a copy of the whole list, so it is reported once.
     let mut reported = BTreeSet::new();
-    let mut wrong = |detail: &'static str| {
+    let mut reject = |detail: &'static str| {
         if reported.insert(detail) {
-            errors.push(FieldError::invalid(path, shown.clone(), detail));
+            errors.push(FieldError::invalid(path, reported_value.clone(), detail));
         }
     };
     // The resources depend only on whether a scope is `BestEffort`.
     let mut checked = BTreeSet::new();
     for scope in scopes {
         if !SCOPES.contains(scope) {
-            wrong("unsupported scope");
+            reject("unsupported scope");
         }
         if !checked.insert(*scope == "BestEffort") {
             continue;
         }
         let limited = match *scope {
-            "BestEffort" => &OF_PODS[..1],
-            _ => &OF_PODS[..],
+            "BestEffort" => &POD_RESOURCES[..1],
+            _ => &POD_RESOURCES[..],
         };
         let hard = spec["hard"].as_object().into_iter().flatten();
         for (resource, _) in hard.filter(|(resource, _)| !resource.contains('/')) {
             if !limited.contains(&resource.as_str()) {
-                wrong("unsupported scope applied to resource");
+                reject("unsupported scope applied to resource");
             }
         }
     }
@@ -150,7 +156,7 @@ fn check_scopes(scopes: &[&str], spec: &Value, path: &str, shown: &Value, errors
         ["Terminating", "NotTerminating"],
     ] {
         if pair.iter().all(|scope| scopes.contains(scope)) {
-            wrong("conflicting scopes");
+            reject("conflicting scopes");
         }
     }
 }
@@ -181,8 +187,8 @@ fn check_requirement(requirement: &Value, path: &str, errors: &mut Errors) {
         "Exists" | "DoesNotExist" if !values.is_empty() => {
             let detail =
                 "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector";
-            let shown = requirement["values"].clone();
-            errors.push(FieldError::invalid(path_of_values, shown, detail));
+            let reported_value = requirement["values"].clone();
+            errors.push(FieldError::invalid(path_of_values, reported_value, detail));
         }
         "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
         _ => errors.push(FieldError::invalid(
@@ -199,19 +205,19 @@ mod tests {
 
     use super::*;
 
-    fn faults(spec: Value) -> Vec<String> {
+    fn validation_errors(spec: Value) -> Vec<String> {
         let mut errors = Errors::new();
-        ResourceQuota.check(&json!({"spec": spec}), &mut errors);
-        let shown = |error: &FieldError| format!("{}: {}", error.field, error.detail);
-        errors.iter().map(shown).collect()
+        ResourceQuota.validate(&json!({"spec": spec}), &mut errors);
+        let reported_value = |error: &FieldError| format!("{}: {}", error.field, error.detail);
+        errors.iter().map(reported_value).collect()
     }
 
     #[test]
-    fn quotas_limit_what_can_be_counted() {
+    fn hard_limits_are_validated() {
         let hard = json!({"cpu": "1500m", "pods": "3", "requests.nvidia.com/gpu": 1, "count/deployments.apps": "2",
             "gold.storageclass.storage.k8s.io/requests.storage": "1Gi", "requests.hugepages-2Mi": "2Mi"});
-        assert_eq!(faults(json!({"hard": hard})), [""; 0]);
-        for (hard, fault) in [
+        assert_eq!(validation_errors(json!({"hard": hard})), [""; 0]);
+        for (hard, expected) in [
             (
                 json!({"pods": "1500m"}),
                 "spec.hard[pods]: must be an integer",
@@ -225,19 +231,19 @@ mod tests {
                 "spec.hard[storage]: must be a standard resource for quota",
             ),
         ] {
-            assert_eq!(faults(json!({"hard": hard})), [fault]);
+            assert_eq!(validation_errors(json!({"hard": hard})), [expected]);
         }
     }
 
     #[test]
-    fn scopes_go_with_what_pods_have() {
+    fn scopes_apply_only_to_pod_resources() {
         let spec = json!({"hard": {"pods": "1"}, "scopes": ["BestEffort"]});
-        assert_eq!(faults(spec), [""; 0]);
+        assert_eq!(validation_errors(spec), [""; 0]);
         let spec =
             json!({"hard": {"secrets": "1"}, "scopes": ["BestEffort", "NotBestEffort", "Odd"]});
         let unfit = "spec.scopes: unsupported scope applied to resource";
         assert_eq!(
-            faults(spec),
+            validation_errors(spec),
             [
                 unfit,
                 "spec.scopes: unsupported scope",
@@ -245,7 +251,7 @@ mod tests {
             ]
         );
         let class = |operator: &str, values: &[&str]| {
-            faults(json!({"scopeSelector": {"matchExpressions": [
+            validation_errors(json!({"scopeSelector": {"matchExpressions": [
                 {"scopeName": "PriorityClass", "operator": operator, "values": values}]}}))
         };
         assert_eq!(class("In", &["gold"]), [""; 0]);
@@ -256,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_shows_what_is_left() {
+    fn table_shows_used_and_hard() {
         let object = json!({"metadata": {"name": "q"}, "status": {
             "hard": {"limits.cpu": "2", "pods": "3", "secrets": "1"}, "used": {"limits.cpu": "1", "pods": "2"}}});
         let cells = ResourceQuota.cells(&object, jiff::Timestamp::UNIX_EPOCH);

@@ -10,8 +10,8 @@ use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta::{self, map_mut};
 use crate::status::FieldError;
 use crate::table::{Column, cells};
-use crate::validate::content::{CONTENT_MAX_BYTES, decoded_bytes, entries, immutable, key_faults};
-use crate::validate::{fixed, text};
+use crate::validate::content::{CONTENT_MAX_BYTES, check_key, decoded_bytes, entries, immutable};
+use crate::validate::{check_immutable, text};
 
 pub static ROW: Row = core("Secret", "secrets", "secret", "/registry/secrets", &Secret);
 
@@ -32,21 +32,21 @@ impl Rules for Secret {
         }
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let data = &object["data"];
         let mut total_bytes = 0;
         for (key, value) in entries(data) {
-            key_faults(key, "data", errors);
+            check_key(key, "data", errors);
             total_bytes += decoded_bytes(value).len();
         }
         if total_bytes > CONTENT_MAX_BYTES {
             errors.push(FieldError::too_long("data", CONTENT_MAX_BYTES));
         }
-        of_type(object, data, errors);
+        check_type(object, data, errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["type"], "field is immutable", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["type"], "field is immutable", errors);
         immutable(new, old, &["data"], errors);
     }
 
@@ -82,7 +82,7 @@ impl Rules for Secret {
 }
 
 /// Each well-known type has entries of its own.
-fn of_type(object: &Value, data: &Value, errors: &mut Errors) {
+fn check_type(object: &Value, data: &Value, errors: &mut Errors) {
     let required = |key: &str, errors: &mut Errors| {
         if data[key].is_null() {
             errors.push(FieldError::required(format!("data[{key}]"), ""));
@@ -98,8 +98,8 @@ fn of_type(object: &Value, data: &Value, errors: &mut Errors) {
                 ));
             }
         }
-        "kubernetes.io/dockercfg" => docker_config(data, ".dockercfg", errors),
-        "kubernetes.io/dockerconfigjson" => docker_config(data, ".dockerconfigjson", errors),
+        "kubernetes.io/dockercfg" => check_docker_config(data, ".dockercfg", errors),
+        "kubernetes.io/dockerconfigjson" => check_docker_config(data, ".dockerconfigjson", errors),
         "kubernetes.io/basic-auth" if data["username"].is_null() && data["password"].is_null() => {
             errors.push(FieldError::required("data[username]", ""));
             errors.push(FieldError::required("data[password]", ""));
@@ -113,7 +113,7 @@ fn of_type(object: &Value, data: &Value, errors: &mut Errors) {
     }
 }
 
-fn docker_config(data: &Value, key: &str, errors: &mut Errors) {
+fn check_docker_config(data: &Value, key: &str, errors: &mut Errors) {
     let path = format!("data[{key}]");
     if data[key].is_null() {
         errors.push(FieldError::required(path, ""));

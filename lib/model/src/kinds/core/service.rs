@@ -5,19 +5,22 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::defaults::{child, default, default_text, each, text as field};
-use crate::kinds::row::{PASS, Row, STATUS, core, other};
+use crate::kinds::row::{PROXY_VERBS, Row, STATUS, core, typed_subresource};
 use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta::{self, map_mut};
 use crate::metallb;
 use crate::strategy::service as strategy;
 use crate::table::Column;
 use crate::table::cells::{label_map, list, number, or, string, strings};
-use crate::validate::{Form, Forms, name, service as validate};
+use crate::validate::{FieldFormat, FieldFormats, name, service as validate};
 
 pub static ROW: Row = Row {
     short_names: &["svc"],
     categories: &["all"],
-    subresources: &[other("proxy", PASS, "", "ServiceProxyOptions", ""), STATUS],
+    subresources: &[
+        typed_subresource("proxy", PROXY_VERBS, "", "ServiceProxyOptions", ""),
+        STATUS,
+    ],
     ..core(
         "Service",
         "services",
@@ -82,11 +85,11 @@ impl Rules for Service {
         }
     }
 
-    fn creates_on_update(&self) -> bool {
+    fn allows_create_on_update(&self) -> bool {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({"loadBalancer": {}}))
     }
 
@@ -94,38 +97,44 @@ impl Rules for Service {
         strategy::prepare_update(new, old);
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("spec.ports[].appProtocol", Form::QUALIFIED),
-            ("spec.loadBalancerClass", Form::QUALIFIED),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("spec.ports[].appProtocol", FieldFormat::QUALIFIED),
+            ("spec.loadBalancerClass", FieldFormat::QUALIFIED),
             (
                 "spec.internalTrafficPolicy",
-                Form::OneOf(&["Cluster", "Local"]),
+                FieldFormat::OneOf(&["Cluster", "Local"]),
             ),
-            ("status.loadBalancer.ingress[]", Form::By(validate::ingress)),
+            (
+                "status.loadBalancer.ingress[]",
+                FieldFormat::By(validate::ingress),
+            ),
             (
                 "spec.loadBalancerSourceRanges[]",
-                Form::Filled(|it| name::range(it.trim())),
+                FieldFormat::Filled(|it| name::range(it.trim())),
             ),
-            ("status.loadBalancer.ingress[].ip", Form::ADDRESS),
+            ("status.loadBalancer.ingress[].ip", FieldFormat::ADDRESS),
             (
                 "status.loadBalancer.ingress[].ipMode",
-                Form::OneOf(&["Proxy", "VIP"]),
+                FieldFormat::OneOf(&["Proxy", "VIP"]),
             ),
-            ("status.loadBalancer.ingress[].hostname", Form::SUBDOMAIN),
+            (
+                "status.loadBalancer.ingress[].hostname",
+                FieldFormat::SUBDOMAIN,
+            ),
         ];
         FORMS
     }
 
-    fn check_name(&self, name: &str) -> Vec<String> {
+    fn validate_name(&self, name: &str) -> Vec<String> {
         name::label_1035(name)
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         validate::service(&object["spec"], errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         validate::update(new, old, errors);
     }
 

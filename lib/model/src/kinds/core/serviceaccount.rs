@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 
-use crate::kinds::row::{CREATE, Row, core, other};
+use crate::kinds::row::{CREATE, Row, core, typed_subresource};
 use crate::kinds::rules::{Grants, Rules, age};
 use crate::meta;
 use crate::table::Column;
 
 pub static ROW: Row = Row {
     short_names: &["sa"],
-    subresources: &[other(
+    subresources: &[typed_subresource(
         "token",
         CREATE,
         "authentication.k8s.io",

@@ -31,22 +31,22 @@ pub const LABEL: &str = "scheduling.x-k8s.io/pod-group";
 struct PodGroup;
 
 impl Rules for PodGroup {
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn marks_through_status(&self) -> bool {
+    fn status_can_update_metadata(&self) -> bool {
         false
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         None
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
-        if let Some(least) = object["spec"]["minMember"].as_i64().filter(|it| *it < 1) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
+        if let Some(min_member) = object["spec"]["minMember"].as_i64().filter(|it| *it < 1) {
             let detail = "spec.minMember in body should be greater than or equal to 1";
-            errors.push(FieldError::invalid("spec.minMember", least, detail));
+            errors.push(FieldError::invalid("spec.minMember", min_member, detail));
         }
     }
 

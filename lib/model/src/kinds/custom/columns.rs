@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::path::Path;
+use super::jsonpath::Path;
 use crate::table::{Column, since};
 use crate::validate::{items, text};
 
@@ -94,7 +94,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_cell_shows_what_is_of_the_columns_type() {
+    fn cell_shows_values_of_the_column_type() {
         let object = json!({"spec": {"size": 3, "share": 2.5, "name": "a", "on": true, "list": ["x"]},
             "status": {"since": "2026-01-01T00:00:00Z", "odd": "yesterday"}});
         let now = "2026-01-01T00:05:00Z".parse().unwrap();
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_end_before_a_path_that_is_none() {
+    fn columns_stop_at_first_invalid_path() {
         let columns = json!([{"name": "A", "type": "string", "jsonPath": ".a"},
             {"name": "B", "type": "string", "jsonPath": ".b["}, {"name": "C", "type": "string", "jsonPath": ".c"}]);
         let read = PrinterColumn::read(&columns);

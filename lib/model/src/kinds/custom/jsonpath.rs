@@ -5,7 +5,7 @@ use std::cell::Cell;
 use serde_json::Value;
 
 /// Values that one path may find on its way: `..` finds some again and again.
-const FOUND_MAX: usize = 10_000;
+const MAX_RESULTS: usize = 10_000;
 
 /// Longest path. It bounds the nesting of filters, and so the recursion of parsing and evaluation.
 const MAX_BYTES: usize = 2048;
@@ -34,7 +34,7 @@ enum Step {
     /// Every field or item.
     All,
     /// The value and everything in it.
-    Below,
+    Descendants,
     /// One item, or those from one to another; numbers below zero count from the end.
     Items {
         from: Option<i64>,
@@ -44,7 +44,7 @@ enum Step {
         one: bool,
     },
     /// The items of a list that are so: `[?(@.type=="Ready")]`.
-    Where(Operand, Option<(Operator, Operand)>),
+    Filter(Operand, Option<(Operator, Operand)>),
 }
 
 #[derive(Debug)]
@@ -73,9 +73,9 @@ impl Path {
         let mut steps = Vec::new();
         let mut rest = path;
         while !rest.is_empty() {
-            let unreadable = || format!("{path:?} is no path: cannot read {rest:?}");
+            let parse_error = || format!("{path:?} is no path: cannot read {rest:?}");
             if let Some(after) = rest.strip_prefix("..") {
-                steps.push(Step::Below);
+                steps.push(Step::Descendants);
                 // What follows is a field without a dot of its own.
                 let (field, after) = field(after);
                 if !field.is_empty() {
@@ -85,26 +85,26 @@ impl Path {
             } else if let Some(after) = rest.strip_prefix('.') {
                 let (field, after) = field(after);
                 if field.is_empty() && !after.is_empty() && !after.starts_with('[') {
-                    return Err(unreadable());
+                    return Err(parse_error());
                 }
                 if !field.is_empty() {
                     steps.push(named(field));
                 }
                 rest = after;
             } else if let Some(after) = rest.strip_prefix("[?(") {
-                let end = closing(after).ok_or_else(unreadable)?;
-                steps.push(condition(&after[..end]).ok_or_else(unreadable)?);
+                let end = closing(after).ok_or_else(parse_error)?;
+                steps.push(condition(&after[..end]).ok_or_else(parse_error)?);
                 rest = &after[end + ")]".len()..];
             } else {
                 let inner = rest.strip_prefix('[').and_then(|rest| rest.split_once(']'));
-                let (inner, after) = inner.ok_or_else(unreadable)?;
+                let (inner, after) = inner.ok_or_else(parse_error)?;
                 let quoted = inner
                     .strip_prefix('\'')
                     .and_then(|it| it.strip_suffix('\''));
                 match quoted {
                     // As if it were written with dots.
                     Some(name) => steps.extend(Path::parse(&format!(".{name}"))?.0),
-                    None => steps.push(items(inner).ok_or_else(unreadable)?),
+                    None => steps.push(items(inner).ok_or_else(parse_error)?),
                 }
                 rest = after;
             }
@@ -123,9 +123,9 @@ impl Path {
             let mut next = Vec::new();
             for value in found {
                 let before = next.len();
-                step.take(value, &mut next, visits)?;
+                step.apply(value, &mut next, visits)?;
                 visits.add(1 + next.len() - before)?;
-                if next.len() >= FOUND_MAX {
+                if next.len() >= MAX_RESULTS {
                     break;
                 }
             }
@@ -138,13 +138,13 @@ impl Path {
 /// The name at the beginning, where a backslash takes a character's meaning, and what follows it.
 fn field(text: &str) -> (String, &str) {
     let mut name = String::new();
-    let mut letters = text.char_indices();
-    while let Some((at, letter)) = letters.next() {
-        match letter {
-            '\\' => name.extend(letters.next().map(|(_, escaped)| escaped)),
+    let mut chars = text.char_indices();
+    while let Some((at, character)) = chars.next() {
+        match character {
+            '\\' => name.extend(chars.next().map(|(_, escaped)| escaped)),
             '.' | ',' | '[' | ']' | '$' | '@' | '{' | '}' => return (name, &text[at..]),
-            letter if letter.is_whitespace() => return (name, &text[at..]),
-            letter => name.push(letter),
+            character if character.is_whitespace() => return (name, &text[at..]),
+            character => name.push(character),
         }
     }
     (name, "")
@@ -160,10 +160,10 @@ fn named(field: String) -> Step {
 /// Where the condition ends that this text begins with.
 fn closing(text: &str) -> Option<usize> {
     let mut quote = None;
-    for (at, letter) in text.char_indices() {
-        match letter {
-            '"' | '\'' if quote.is_none() => quote = Some(letter),
-            letter if quote == Some(letter) => quote = None,
+    for (at, character) in text.char_indices() {
+        match character {
+            '"' | '\'' if quote.is_none() => quote = Some(character),
+            character if quote == Some(character) => quote = None,
             ')' if quote.is_none() && text[at..].starts_with(")]") => return Some(at),
             _ => {}
         }
@@ -206,7 +206,7 @@ fn items(text: &str) -> Option<Step> {
 
 fn condition(text: &str) -> Option<Step> {
     let Some(at) = text.find(['!', '<', '>', '=']) else {
-        return Some(Step::Where(operand(text)?, None));
+        return Some(Step::Filter(operand(text)?, None));
     };
     let (left, rest) = text.split_at(at);
     let signs = rest.len() - rest.trim_start_matches(['!', '<', '>', '=']).len();
@@ -220,7 +220,7 @@ fn condition(text: &str) -> Option<Step> {
         ">=" => Operator::GreaterOrEqual,
         _ => return None,
     };
-    Some(Step::Where(
+    Some(Step::Filter(
         operand(left)?,
         Some((operator, operand(right)?)),
     ))
@@ -243,7 +243,7 @@ fn operand(text: &str) -> Option<Operand> {
 
 impl Step {
     /// Adds what the step finds in a value. `None`: it cannot be taken there.
-    fn take<'a>(
+    fn apply<'a>(
         &self,
         value: &'a Value,
         found: &mut Vec<&'a Value>,
@@ -254,27 +254,27 @@ impl Step {
             (Step::All, Value::Object(map)) => found.extend(map.values()),
             (Step::All, Value::Array(list)) => found.extend(list),
             (Step::All, _) => {}
-            (Step::Below, value) => below(value, found, visits)?,
-            (Step::Items { .. } | Step::Where(..), Value::Null) => {}
+            (Step::Descendants, value) => collect_descendants(value, found, visits)?,
+            (Step::Items { .. } | Step::Filter(..), Value::Null) => {}
             (Step::Items { from, to, by, one }, Value::Array(list)) => {
-                let place = |number: i64| match usize::try_from(number) {
-                    Ok(place) => Some(place),
+                let position = |number: i64| match usize::try_from(number) {
+                    Ok(position) => Some(position),
                     Err(_) => {
                         let back = usize::try_from(number.unsigned_abs()).ok()?;
                         list.len().checked_sub(back)
                     }
                 };
-                let first = from.map_or(Some(0), place)?;
+                let first = from.map_or(Some(0), position)?;
                 if *one {
                     found.push(list.get(first)?);
                     return Some(());
                 }
-                let end = to.map_or(Some(list.len()), place)?.min(list.len());
+                let end = to.map_or(Some(list.len()), position)?.min(list.len());
                 found.extend(list.get(first..end)?.iter().step_by(*by));
             }
-            (Step::Where(left, test), Value::Array(list)) => {
+            (Step::Filter(left, test), Value::Array(list)) => {
                 for item in list {
-                    if holds(item, left, test.as_ref(), visits)? {
+                    if filter_matches(item, left, test.as_ref(), visits)? {
                         found.push(item);
                     }
                 }
@@ -285,23 +285,27 @@ impl Step {
     }
 }
 
-fn below<'a>(value: &'a Value, found: &mut Vec<&'a Value>, visits: &Visits) -> Option<()> {
+fn collect_descendants<'a>(
+    value: &'a Value,
+    found: &mut Vec<&'a Value>,
+    visits: &Visits,
+) -> Option<()> {
     let inner: Vec<&Value> = match value {
         Value::Object(map) => map.values().collect(),
         Value::Array(list) => list.iter().collect(),
         _ => return Some(()),
     };
     visits.add(inner.len())?;
-    if inner.is_empty() || found.len() >= FOUND_MAX {
+    if inner.is_empty() || found.len() >= MAX_RESULTS {
         return Some(());
     }
     found.push(value);
     inner
         .into_iter()
-        .try_for_each(|value| below(value, found, visits))
+        .try_for_each(|value| collect_descendants(value, found, visits))
 }
 
-fn holds<'a>(
+fn filter_matches<'a>(
     item: &'a Value,
     left: &'a Operand,
     test: Option<&'a (Operator, Operand)>,
@@ -368,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_find_what_definitions_name() {
+    fn paths_select_expected_values() {
         let object = json!({"metadata": {"annotations": {"example.com/a": "x"}}, "status": {"list": [1, 2, 3],
             "conditions": [{"type": "Synced", "status": "False"}, {"type": "Ready", "status": "True", "since": 5}]}});
         for (path, found) in [
@@ -404,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_finds_everything_again_and_again_comes_to_an_end() {
+    fn repeated_recursive_descent_terminates() {
         let mut deep = json!([1, 2, 3, 4]);
         for _ in 0..6 {
             deep = json!([deep, deep, deep, deep]);

@@ -7,26 +7,26 @@ use serde_json::Value;
 use super::columns::PrinterColumn;
 use super::scale::Scale;
 use super::version::priority;
-use super::{Common, Custom, Definition, DefinitionError, Version};
+use super::{Common, Custom, InvalidCrd, ParsedCrd, Version};
 use crate::kinds::Kind;
 use crate::kinds::row::{SCALE, STATUS};
 use crate::meta;
 use crate::validate::{items, name, text};
 
-impl Definition {
+impl ParsedCrd {
     /// Reads a definition that was judged when it was written. One that is not established has no kinds, and neither has
     /// one whose names cannot be served.
-    pub fn read(object: &Value) -> Result<Definition, DefinitionError> {
+    pub fn read(object: &Value) -> Result<ParsedCrd, InvalidCrd> {
         let definition = meta::name(object);
         let kinds = match is_established(object) {
-            true => kinds(definition, object).map_err(|(field, why)| DefinitionError {
+            true => kinds(definition, object).map_err(|(field, reason)| InvalidCrd {
                 definition: definition.to_owned(),
                 field: field.to_owned(),
-                why,
+                why: reason,
             })?,
             false => Vec::new(),
         };
-        Ok(Definition {
+        Ok(ParsedCrd {
             name: definition.to_owned(),
             kinds,
         })
@@ -34,7 +34,7 @@ impl Definition {
 }
 
 /// Whether a condition holds.
-fn holds(object: &Value, condition: &str) -> bool {
+fn has_condition(object: &Value, condition: &str) -> bool {
     items(&object["status"]["conditions"])
         .iter()
         .any(|it| it["type"] == condition && it["status"] == "True")
@@ -42,7 +42,7 @@ fn holds(object: &Value, condition: &str) -> bool {
 
 /// A definition without a status is one on its own, which nobody has to accept.
 fn is_established(object: &Value) -> bool {
-    object.get("status").is_none() || holds(object, "Established")
+    object.get("status").is_none() || has_condition(object, "Established")
 }
 
 /// A kind for each version that is served, or the field that is at fault, and why.
@@ -56,29 +56,29 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
     let plain = |owner: &Value, field: &str, path| {
         let given = text(owner, field);
         match name::subdomain(given).into_iter().next() {
-            Some(fault) => Err((path, format!("{given:?}: {fault}"))),
+            Some(problem) => Err((path, format!("{given:?}: {problem}"))),
             None => Ok(given.to_owned()),
         }
     };
     let group = plain(spec, "group", "spec.group")?;
     let plural = plain(names, "plural", "spec.names.plural")?;
     let kind = text(names, "kind").to_owned();
-    if !kind.starts_with(|letter: char| letter.is_ascii_alphabetic()) {
+    if !kind.starts_with(|character: char| character.is_ascii_alphabetic()) {
         return Err(("spec.names.kind", format!("{kind:?} is no name")));
     }
     let namespaced = match text(spec, "scope") {
         "Namespaced" => true,
         "Cluster" => false,
         other => {
-            let why = format!("{other:?} is not one of Cluster, Namespaced");
-            return Err(("spec.scope", why));
+            let reason = format!("{other:?} is not one of Cluster, Namespaced");
+            return Err(("spec.scope", reason));
         }
     };
     let mut versions: Vec<&Value> = items(&spec["versions"]).iter().collect();
     versions.sort_by_key(|version| priority(text(version, "name")));
     let Some(stored) = versions.iter().position(|it| it["storage"] == true) else {
-        let why = "must have exactly one version marked as storage version";
-        return Err(("spec.versions", why.to_owned()));
+        let reason = "must have exactly one version marked as storage version";
+        return Err(("spec.versions", reason.to_owned()));
     };
     let or = |field: &str, otherwise: String| match text(names, field) {
         "" => otherwise,
@@ -103,25 +103,25 @@ fn kinds(definition: &str, object: &Value) -> Result<Vec<Kind>, (&'static str, S
             .collect(),
         stored,
         webhook: (text(conversion, "strategy") == "Webhook").then(|| conversion["webhook"].clone()),
-        ending: holds(object, "Terminating"),
+        terminating: has_condition(object, "Terminating"),
         // Nothing was ever stored in another form than today's.
-        untouched: versions.len() == 1 && meta::generation(object) <= 1,
+        single_revision: versions.len() == 1 && meta::generation(object) <= 1,
         group,
         kind,
         plural,
     });
     let served = |index: &usize| common.versions[*index].served;
-    let made = (0..versions.len())
+    let served_kinds = (0..versions.len())
         .filter(served)
         .map(|index| Kind::custom(Custom::new(&common, index)));
-    Ok(made.collect())
+    Ok(served_kinds.collect())
 }
 
 impl Version {
     fn read(version: &Value, all: &[&Value], group: &str, kind: &str, namespaced: bool) -> Version {
         let number = text(version, "name");
         let domain: Vec<&str> = group.split('.').rev().collect();
-        let parts = &version["subresources"];
+        let subresources = &version["subresources"];
         let own = items(&version["selectableFields"])
             .iter()
             .map(|field| text(field, "jsonPath").trim_start_matches('.'));
@@ -132,19 +132,22 @@ impl Version {
             name: number.to_owned(),
             package: format!("{}.{number}", domain.join(".")),
             served: version["served"] == true,
-            subresources: match (parts["scale"].is_object(), parts["status"].is_object()) {
+            subresources: match (
+                subresources["scale"].is_object(),
+                subresources["status"].is_object(),
+            ) {
                 (true, true) => &[SCALE, STATUS],
                 (true, false) => &[SCALE],
                 (false, true) => &[STATUS],
                 (false, false) => &[],
             },
-            written: version["schema"]["openAPIV3Schema"]
+            raw_schema: version["schema"]["openAPIV3Schema"]
                 .to_string()
                 .into_boxed_str(),
             schema: OnceLock::new(),
             columns: PrinterColumn::read(&version["additionalPrinterColumns"]),
             fields: common.chain(own).map(str::to_owned).collect(),
-            scale: Scale::read(&parts["scale"]),
+            scale: Scale::read(&subresources["scale"]),
             deprecation: (version["deprecated"] == true).then(
                 || match version["deprecationWarning"].as_str() {
                     Some(given) => given.to_owned(),

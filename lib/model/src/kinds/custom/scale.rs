@@ -9,8 +9,8 @@ use crate::validate::text;
 #[derive(Debug)]
 pub(super) struct Scale {
     /// With dots between fields, without one before the first.
-    pub wanted: String,
-    pub current: String,
+    pub spec_replicas: String,
+    pub status_replicas: String,
     pub selector: Option<String>,
 }
 
@@ -19,26 +19,26 @@ impl Scale {
         scale.as_object()?;
         let path = |field: &str| text(scale, field).trim_start_matches('.').to_owned();
         Some(Scale {
-            wanted: path("specReplicasPath"),
-            current: path("statusReplicasPath"),
+            spec_replicas: path("specReplicasPath"),
+            status_replicas: path("statusReplicasPath"),
             selector: Some(path("labelSelectorPath")).filter(|path| !path.is_empty()),
         })
     }
 
     /// Faults of the number that is wanted.
-    pub fn check_wanted(&self, object: &Value, errors: &mut Errors) {
-        number(object, &self.wanted, errors);
+    pub fn check_spec(&self, object: &Value, errors: &mut Errors) {
+        check_replicas(object, &self.spec_replicas, errors);
     }
 
     /// Faults of what the status says.
-    pub fn check_current(&self, object: &Value, errors: &mut Errors) {
-        number(object, &self.current, errors);
+    pub fn check_status(&self, object: &Value, errors: &mut Errors) {
+        check_replicas(object, &self.status_replicas, errors);
         if let Some(path) = &self.selector
             && let Some(found) = at(object, path)
             && !found.is_string()
         {
-            let why = mistaken(path, found, "string");
-            errors.push(FieldError::invalid(format!(".{path}"), "", why));
+            let detail = type_mismatch(path, found, "string");
+            errors.push(FieldError::invalid(format!(".{path}"), "", detail));
         }
     }
 }
@@ -49,24 +49,24 @@ pub(super) fn at<'a>(object: &'a Value, path: &str) -> Option<&'a Value> {
         .try_fold(object, |value, field| value.get(field))
 }
 
-fn number(object: &Value, path: &str, errors: &mut Errors) {
+fn check_replicas(object: &Value, path: &str, errors: &mut Errors) {
     let Some(found) = at(object, path) else {
         return;
     };
-    let (given, why) = match found.as_i64() {
-        None => (0, mistaken(path, found, "int64")),
+    let (given, detail) = match found.as_i64() {
+        None => (0, type_mismatch(path, found, "int64")),
         Some(given) if given < 0 => (given, "should be a non-negative integer".to_owned()),
         Some(given) if given > i64::from(i32::MAX) => {
-            let why = format!("should be less than or equal to {}", i32::MAX);
-            (given, why)
+            let detail = format!("should be less than or equal to {}", i32::MAX);
+            (given, detail)
         }
         Some(_) => return,
     };
-    errors.push(FieldError::invalid(format!(".{path}"), given, why));
+    errors.push(FieldError::invalid(format!(".{path}"), given, detail));
 }
 
 /// That a value is of another type, by the names that Go gives to types.
-fn mistaken(path: &str, found: &Value, wanted: &str) -> String {
+fn type_mismatch(path: &str, found: &Value, expected: &str) -> String {
     let (shown, kind) = match found {
         Value::Null => ("<nil>".to_owned(), "<nil>"),
         Value::Bool(value) => (value.to_string(), "bool"),
@@ -76,7 +76,7 @@ fn mistaken(path: &str, found: &Value, wanted: &str) -> String {
         Value::Array(_) => (found.to_string(), "[]interface {}"),
         Value::Object(_) => (found.to_string(), "map[string]interface {}"),
     };
-    format!(".{path} accessor error: {shown} is of the type {kind}, expected {wanted}")
+    format!(".{path} accessor error: {shown} is of the type {kind}, expected {expected}")
 }
 
 #[cfg(test)]
@@ -85,25 +85,30 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn numbers_that_no_scale_can_show_are_faults() {
+    fn invalid_scale_fields_are_rejected() {
         let scale = json!({"specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size",
             "labelSelectorPath": ".status.selector"});
         let scale = Scale::read(&scale).unwrap();
-        let faults = |object: Value| {
+        let validation_errors = |object: Value| {
             let mut errors = Errors::new();
-            scale.check_wanted(&object, &mut errors);
-            scale.check_current(&object, &mut errors);
+            scale.check_spec(&object, &mut errors);
+            scale.check_status(&object, &mut errors);
             errors.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        assert_eq!(faults(json!({"spec": {"size": 3}})), [""; 0]);
+        assert_eq!(validation_errors(json!({"spec": {"size": 3}})), [""; 0]);
         assert_eq!(
-            faults(json!({"spec": {"size": -1}, "status": {"size": "a", "selector": 5}})),
+            validation_errors(
+                json!({"spec": {"size": -1}, "status": {"size": "a", "selector": 5}})
+            ),
             [
                 ".spec.size: Invalid value: -1: should be a non-negative integer",
                 ".status.size: Invalid value: 0: .status.size accessor error: a is of the type string, expected int64",
                 ".status.selector: Invalid value: \"\": .status.selector accessor error: 5 is of the type int64, expected string",
             ]
         );
-        assert_eq!(Scale::read(&Value::Null).map(|scale| scale.wanted), None);
+        assert_eq!(
+            Scale::read(&Value::Null).map(|scale| scale.spec_replicas),
+            None
+        );
     }
 }

@@ -12,7 +12,7 @@ use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{abridged, list, string, strings};
 use crate::validate::address::routable;
-use crate::validate::{Form, Forms, fixed, items, name, one_of, text};
+use crate::validate::{FieldFormat, FieldFormats, check_immutable, items, name, one_of, text};
 
 pub static ROW: Row = grouped(
     "discovery.k8s.io",
@@ -25,9 +25,9 @@ pub static ROW: Row = grouped(
 );
 
 /// As Kubernetes limits a slice.
-const ENDPOINTS_MAX: usize = 1000;
-const PORTS_MAX: usize = 20_000;
-const ADDRESSES_MAX: usize = 100;
+const MAX_ENDPOINTS: usize = 1000;
+const MAX_PORTS: usize = 20_000;
+const MAX_ADDRESSES: usize = 100;
 
 struct EndpointSlice;
 
@@ -40,27 +40,30 @@ impl Rules for EndpointSlice {
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("endpoints[].hostname", Form::Filled(name::label)),
-            ("endpoints[].nodeName", Form::FILLED_SUBDOMAIN),
-            ("ports[].appProtocol", Form::QUALIFIED),
-            ("endpoints[].hints.forZones", Form::Keyed("name")),
-            ("endpoints[].hints.forZones[].name", Form::LABEL_VALUE),
-            ("endpoints[].hints.forNodes", Form::Keyed("name")),
-            ("endpoints[].hints.forNodes[]", Form::With("name")),
-            ("endpoints[].hints.forNodes[].name", Form::SUBDOMAIN),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("endpoints[].hostname", FieldFormat::Filled(name::label)),
+            ("endpoints[].nodeName", FieldFormat::NON_EMPTY_SUBDOMAIN),
+            ("ports[].appProtocol", FieldFormat::QUALIFIED),
+            ("endpoints[].hints.forZones", FieldFormat::Keyed("name")),
+            (
+                "endpoints[].hints.forZones[].name",
+                FieldFormat::LABEL_VALUE,
+            ),
+            ("endpoints[].hints.forNodes", FieldFormat::Keyed("name")),
+            ("endpoints[].hints.forNodes[]", FieldFormat::With("name")),
+            ("endpoints[].hints.forNodes[].name", FieldFormat::SUBDOMAIN),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
-        let family = text(object, "addressType");
-        match family {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
+        let address_type = text(object, "addressType");
+        match address_type {
             "" => errors.push(FieldError::required("addressType", "")),
             "IPv4" | "IPv6" | "FQDN" => {}
             other => errors.push(FieldError::not_supported(
@@ -70,8 +73,8 @@ impl Rules for EndpointSlice {
             )),
         }
         let all = items(&object["endpoints"]);
-        if all.len() > ENDPOINTS_MAX {
-            errors.push(FieldError::too_many("endpoints", all.len(), ENDPOINTS_MAX));
+        if all.len() > MAX_ENDPOINTS {
+            errors.push(FieldError::too_many("endpoints", all.len(), MAX_ENDPOINTS));
             return;
         }
         for (index, endpoint) in all.iter().enumerate() {
@@ -82,25 +85,25 @@ impl Rules for EndpointSlice {
                     path.clone(),
                     "must contain at least 1 address",
                 ));
-            } else if addresses.len() > ADDRESSES_MAX {
+            } else if addresses.len() > MAX_ADDRESSES {
                 errors.push(FieldError::too_many(
                     path.clone(),
                     addresses.len(),
-                    ADDRESSES_MAX,
+                    MAX_ADDRESSES,
                 ));
             }
             for (index, address) in addresses.iter().enumerate() {
-                slice_address(
+                check_address(
                     address.as_str().unwrap_or(""),
-                    family,
+                    address_type,
                     &format!("{path}[{index}]"),
                     errors,
                 );
             }
         }
         let ports = items(&object["ports"]);
-        if ports.len() > PORTS_MAX {
-            errors.push(FieldError::too_many("ports", ports.len(), PORTS_MAX));
+        if ports.len() > MAX_PORTS {
+            errors.push(FieldError::too_many("ports", ports.len(), MAX_PORTS));
             return;
         }
         let mut names = BTreeSet::new();
@@ -108,24 +111,24 @@ impl Rules for EndpointSlice {
             let path = format!("ports[{index}]");
             let own = text(port, "name");
             if !own.is_empty() {
-                for fault in name::label(own) {
-                    errors.push(FieldError::invalid(format!("{path}.name"), own, fault));
+                for problem in name::label(own) {
+                    errors.push(FieldError::invalid(format!("{path}.name"), own, problem));
                 }
             }
             if !names.insert(own) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), own));
             }
             if let Some(number) = port["port"].as_i64().filter(|number| *number != 0) {
-                for fault in name::port_number(number) {
-                    errors.push(FieldError::invalid(format!("{path}.port"), number, fault));
+                for problem in name::port_number(number) {
+                    errors.push(FieldError::invalid(format!("{path}.port"), number, problem));
                 }
             }
             one_of(port, &path, "protocol", &["SCTP", "TCP", "UDP"], errors);
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["addressType"], "field is immutable", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["addressType"], "field is immutable", errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -156,8 +159,8 @@ impl Rules for EndpointSlice {
     }
 }
 
-fn slice_address(given: &str, family: &str, path: &str, errors: &mut Errors) {
-    match family {
+fn check_address(given: &str, address_type: &str, path: &str, errors: &mut Errors) {
+    match address_type {
         "IPv4" if given.parse::<std::net::Ipv4Addr>().is_err() => {
             errors.push(FieldError::invalid(
                 path,
@@ -174,8 +177,8 @@ fn slice_address(given: &str, family: &str, path: &str, errors: &mut Errors) {
         }
         "IPv4" | "IPv6" => routable(given, path, errors),
         "FQDN" => {
-            for fault in name::subdomain(given) {
-                errors.push(FieldError::invalid(path, given, fault));
+            for problem in name::subdomain(given) {
+                errors.push(FieldError::invalid(path, given, problem));
             }
         }
         _ => {}

@@ -8,7 +8,7 @@ use crate::kinds::rules::{Errors, Grants, Rules};
 use crate::meta::map_mut;
 use crate::status::FieldError;
 use crate::table::Column;
-use crate::validate::{Form, text};
+use crate::validate::{FieldFormat, text};
 
 pub static ROW: Row = Row {
     short_names: &["ev"],
@@ -36,7 +36,7 @@ const RENAMED: [(&str, &str); 7] = [
 ];
 
 /// Of an event that is there only its series goes on.
-const FIXED: [&str; 13] = [
+const IMMUTABLE: [&str; 13] = [
     "involvedObject",
     "reason",
     "message",
@@ -55,7 +55,7 @@ const FIXED: [&str; 13] = [
 struct Event;
 
 impl Rules for Event {
-    fn creates_on_update(&self) -> bool {
+    fn allows_create_on_update(&self) -> bool {
         true
     }
 
@@ -71,37 +71,37 @@ impl Rules for Event {
     }
 
     /// This group has no fields of old.
-    fn check_written(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) {
+    fn validate_in_version(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) {
         if old.is_none_or(|old| old["series"] != new["series"]) {
-            series(new, errors);
+            check_series(new, errors);
         }
         if let Some(old) = old {
-            let changed = FIXED
+            let changed = IMMUTABLE
                 .into_iter()
-                .filter(|it| said(&new[*it]) != said(&old[*it]));
+                .filter(|it| non_empty(&new[*it]) != non_empty(&old[*it]));
             errors.extend(changed.map(|field| {
-                let shown = if field == "reportingComponent" {
+                let path = if field == "reportingComponent" {
                     "reportingController"
                 } else {
                     field
                 };
-                FieldError::invalid(shown, new[field].clone(), "field is immutable")
+                FieldError::invalid(path, new[field].clone(), "field is immutable")
             }));
             return;
         }
-        Form::SUBDOMAIN.check(&new["metadata"]["name"], "metadata.name", errors);
+        FieldFormat::SUBDOMAIN.check(&new["metadata"]["name"], "metadata.name", errors);
         if new["eventTime"].is_null() {
             errors.push(FieldError::required("eventTime", ""));
         }
         let given = text(new, "type");
         if !["Normal", "Warning"].contains(&given) {
-            let why = format!("has invalid value: {given}");
-            errors.push(FieldError::invalid("type", "", why));
+            let detail = format!("has invalid value: {given}");
+            errors.push(FieldError::invalid("type", "", detail));
         }
         let old_fields = ["firstTimestamp", "lastTimestamp", "count", "source"];
         let given = old_fields
             .into_iter()
-            .filter(|it| said(&new[*it]).is_some());
+            .filter(|it| non_empty(&new[*it]).is_some());
         errors.extend(given.map(|field| FieldError::invalid(field, "", "needs to be unset")));
     }
 
@@ -143,7 +143,7 @@ impl Rules for Event {
 }
 
 /// Go's clients write structs and numbers that they leave out as empty ones.
-fn said(value: &Value) -> Option<&Value> {
+fn non_empty(value: &Value) -> Option<&Value> {
     let empty = match value {
         Value::Object(map) => map.is_empty(),
         Value::Number(number) => number.as_i64() == Some(0),
@@ -153,14 +153,14 @@ fn said(value: &Value) -> Option<&Value> {
     (!empty).then_some(value)
 }
 
-fn series(event: &Value, errors: &mut Errors) {
+fn check_series(event: &Value, errors: &mut Errors) {
     let series = &event["series"];
     if series.is_null() {
         return;
     }
     if series["count"].as_i64().unwrap_or(0) < 2 {
-        let why = "should be at least 2";
-        errors.push(FieldError::invalid("series.count", "", why));
+        let detail = "should be at least 2";
+        errors.push(FieldError::invalid("series.count", "", detail));
     }
     if series["lastObservedTime"].is_null() {
         errors.push(FieldError::required("series.lastObservedTime", ""));
@@ -184,7 +184,7 @@ mod tests {
     use crate::kinds::EVENTS_EVENT;
 
     #[test]
-    fn the_two_views_are_inverse() {
+    fn conversion_round_trips() {
         let core = json!({"apiVersion": "v1", "kind": "Event", "message": "m", "count": 2,
             "involvedObject": {"kind": "Pod"}, "source": {"component": "c"}, "reason": "r",
             "reportingComponent": "c", "lastTimestamp": "2026-01-01T00:00:00Z"});
@@ -199,24 +199,29 @@ mod tests {
     }
 
     #[test]
-    fn whoever_writes_here_writes_as_today() {
-        let faults = |new: &Value, old: Option<&Value>| {
+    fn events_group_validates_strictly() {
+        let invalid_fields = |new: &Value, old: Option<&Value>| {
             let mut errors = Errors::new();
-            EVENTS_EVENT.rules().check_written(new, old, &mut errors);
+            EVENTS_EVENT
+                .rules()
+                .validate_in_version(new, old, &mut errors);
             let fields = errors.into_iter().map(|error| error.field);
             fields.collect::<Vec<_>>()
         };
         let old = json!({"type": "Odd", "count": 2, "source": {}});
-        assert_eq!(faults(&old, None), ["eventTime", "type", "count"]);
+        assert_eq!(invalid_fields(&old, None), ["eventTime", "type", "count"]);
         let event =
             json!({"type": "Normal", "eventTime": "2026-01-02T03:04:05.000000Z", "reason": "r"});
-        assert_eq!(faults(&event, None), [""; 0]);
+        assert_eq!(invalid_fields(&event, None), [""; 0]);
         let mut next = event.clone();
         next["source"] = json!({});
         next["series"] = json!({"count": 2, "lastObservedTime": "2026-01-02T03:04:06.000000Z"});
-        assert_eq!(faults(&next, Some(&event)), [""; 0]);
+        assert_eq!(invalid_fields(&next, Some(&event)), [""; 0]);
         next["series"]["count"] = 1.into();
         next["reason"] = "s".into();
-        assert_eq!(faults(&next, Some(&event)), ["series.count", "reason"]);
+        assert_eq!(
+            invalid_fields(&next, Some(&event)),
+            ["series.count", "reason"]
+        );
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{GROUP, check_conditions, check_fixed};
+use super::{GROUP, check_conditions, check_mandatory};
 use crate::defaults::child;
 use crate::flowcontrol::EXEMPT;
 use crate::kinds::FLOW_SCHEMA;
@@ -31,8 +31,8 @@ pub static ROW: Row = Row {
 /// The condition that tells whether its level is missing.
 pub const DANGLING: &str = "Dangling";
 const DEFAULT_PRECEDENCE: i64 = 1000;
-const HIGHEST_PRECEDENCE: i64 = 10_000;
-const EVERY: &str = "*";
+const MAX_PRECEDENCE: i64 = 10_000;
+const WILDCARD: &str = "*";
 const VERBS: [&str; 9] = [
     "create",
     "delete",
@@ -56,13 +56,13 @@ impl Rules for FlowSchema {
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        precedence(
+        check_precedence(
             number(spec, "matchingPrecedence"),
             meta::name(object),
             errors,
@@ -81,16 +81,16 @@ impl Rules for FlowSchema {
                 path,
                 "must reference a priority level",
             )),
-            level => each(name::subdomain(level), path, level, errors),
+            level => report_invalid(name::subdomain(level), path, level, errors),
         }
         for (index, rule) in list(spec, "rules").iter().enumerate() {
             check_rule(rule, &format!("spec.rules[{index}]"), errors);
         }
-        check_fixed(FLOW_SCHEMA, object, errors);
+        check_mandatory(FLOW_SCHEMA, object, errors);
         check_conditions(object, errors);
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         check_conditions(new, errors);
     }
 
@@ -124,12 +124,12 @@ impl Rules for FlowSchema {
 }
 
 /// One fault of a value after the other.
-fn each(faults: Vec<String>, path: &str, value: &str, errors: &mut Errors) {
-    let faults = faults.into_iter();
-    errors.extend(faults.map(|fault| FieldError::invalid(path, value, fault)));
+fn report_invalid(messages: Vec<String>, path: &str, value: &str, errors: &mut Errors) {
+    let messages = messages.into_iter();
+    errors.extend(messages.map(|message| FieldError::invalid(path, value, message)));
 }
 
-fn precedence(precedence: i64, name: &str, errors: &mut Errors) {
+fn check_precedence(precedence: i64, name: &str, errors: &mut Errors) {
     let path = "spec.matchingPrecedence";
     if precedence <= 0 {
         errors.push(FieldError::invalid(
@@ -137,8 +137,8 @@ fn precedence(precedence: i64, name: &str, errors: &mut Errors) {
             precedence,
             "must be a positive value",
         ));
-    } else if precedence > HIGHEST_PRECEDENCE {
-        let detail = format!("must not be greater than {HIGHEST_PRECEDENCE}");
+    } else if precedence > MAX_PRECEDENCE {
+        let detail = format!("must not be greater than {MAX_PRECEDENCE}");
         errors.push(FieldError::invalid(path, precedence, detail));
     } else if precedence == 1 && name != EXEMPT {
         let detail = "only the schema named 'exempt' may have matchingPrecedence 1";
@@ -167,7 +167,7 @@ fn check_rule(rule: &Value, path: &str, errors: &mut Errors) {
         let path = format!("{path}.nonResourceRules[{index}]");
         check_verbs(rule, &path, errors);
         let detail = "nonResourceURLs must contain at least one value";
-        if alone(
+        if check_wildcard_list(
             rule,
             &path,
             "nonResourceURLs",
@@ -178,7 +178,7 @@ fn check_rule(rule: &Value, path: &str, errors: &mut Errors) {
             continue;
         }
         for (index, url) in strings(rule, "nonResourceURLs").into_iter().enumerate() {
-            if let Some(detail) = url_fault(url) {
+            if let Some(detail) = url_error(url) {
                 let path = format!("{path}.nonResourceURLs[{index}]");
                 errors.push(FieldError::invalid(path, url, detail));
             }
@@ -208,28 +208,28 @@ fn check_subject(subject: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
         }
     }
-    let (who, path) = (&subject[*own], format!("{path}.{own}"));
-    if who.is_null() {
+    let (details, path) = (&subject[*own], format!("{path}.{own}"));
+    if details.is_null() {
         let detail = format!("{own} is required when subject kind is '{kind}'");
         errors.push(FieldError::required(path, detail));
         return;
     }
     let is_account = kind == "ServiceAccount";
-    match text(who, "name") {
+    match text(details, "name") {
         "" => errors.push(FieldError::required(format!("{path}.name"), "")),
-        name if is_account && name != EVERY => {
-            each(name::subdomain(name), &format!("{path}.name"), name, errors);
+        name if is_account && name != WILDCARD => {
+            report_invalid(name::subdomain(name), &format!("{path}.name"), name, errors);
         }
         _ => {}
     }
     if is_account {
         let path = format!("{path}.namespace");
-        match text(who, "namespace") {
+        match text(details, "namespace") {
             "" => {
                 let detail = "must specify namespace for service account";
                 errors.push(FieldError::required(path, detail));
             }
-            namespace => each(name::label(namespace), &path, namespace, errors),
+            namespace => report_invalid(name::label(namespace), &path, namespace, errors),
         }
     }
 }
@@ -237,22 +237,22 @@ fn check_subject(subject: &Value, path: &str, errors: &mut Errors) {
 fn check_resources(rule: &Value, path: &str, errors: &mut Errors) {
     check_verbs(rule, path, errors);
     let detail = "resource rules must supply at least one api group";
-    alone(rule, path, "apiGroups", detail, "api groups", errors);
+    check_wildcard_list(rule, path, "apiGroups", detail, "api groups", errors);
     let detail = "resource rules must supply at least one resource";
-    alone(rule, path, "resources", detail, "resources", errors);
+    check_wildcard_list(rule, path, "resources", detail, "resources", errors);
     let namespaces = strings(rule, "namespaces");
     if namespaces.is_empty() && rule["clusterScope"] == true {
         return;
     }
     let detail = "resource rules that are not cluster scoped must supply at least one namespace";
-    if alone(rule, path, "namespaces", detail, "namespaces", errors) {
+    if check_wildcard_list(rule, path, "namespaces", detail, "namespaces", errors) {
         return;
     }
     for (index, namespace) in namespaces.into_iter().enumerate() {
-        for fault in name::label(namespace) {
+        for message in name::label(namespace) {
             let path = format!("{path}.namespaces[{index}]");
             let detail =
-                format!("each member of this list must be '*' or a DNS-1123 label; {fault}");
+                format!("each member of this list must be '*' or a DNS-1123 label; {message}");
             errors.push(FieldError::invalid(path, namespace, detail));
         }
     }
@@ -260,7 +260,7 @@ fn check_resources(rule: &Value, path: &str, errors: &mut Errors) {
 
 fn check_verbs(rule: &Value, path: &str, errors: &mut Errors) {
     let detail = "verbs must contain at least one value";
-    if alone(rule, path, "verbs", detail, "verbs", errors) {
+    if check_wildcard_list(rule, path, "verbs", detail, "verbs", errors) {
         return;
     }
     if strings(rule, "verbs")
@@ -277,7 +277,7 @@ fn check_verbs(rule: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// A list has something, and where that is `*`, nothing else. True where nothing is left to check.
-fn alone(
+fn check_wildcard_list(
     rule: &Value,
     path: &str,
     field: &str,
@@ -291,15 +291,15 @@ fn alone(
         errors.push(FieldError::required(path, missing));
         return true;
     }
-    let has_every = values.contains(&EVERY);
-    if has_every && values.len() > 1 {
+    let has_wildcard = values.contains(&WILDCARD);
+    if has_wildcard && values.len() > 1 {
         let detail = format!("if '*' is present, must not specify other {others}");
         errors.push(FieldError::invalid(path, rule[field].clone(), detail));
     }
-    has_every
+    has_wildcard
 }
 
-fn url_fault(url: &str) -> Option<&'static str> {
+fn url_error(url: &str) -> Option<&'static str> {
     let stars = url.matches('*').count();
     match url {
         "" => Some("must not be empty"),
@@ -320,11 +320,11 @@ mod tests {
 
     use super::*;
 
-    fn faults(spec: Value) -> Vec<String> {
+    fn invalid_fields(spec: Value) -> Vec<String> {
         let mut object = json!({"metadata": {"name": "a"}, "spec": spec});
         FlowSchema.default(&mut object);
         let mut errors = Errors::new();
-        FlowSchema.check(&object, &mut errors);
+        FlowSchema.validate(&object, &mut errors);
         errors.into_iter().map(|error| error.field).collect()
     }
 
@@ -338,33 +338,36 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_says_whose_requests_it_is_for() {
-        assert_eq!(faults(rule(|_| {})), [""; 0]);
+    fn subjects_and_rules_are_validated() {
+        assert_eq!(invalid_fields(rule(|_| {})), [""; 0]);
         let subject = rule(|it| it["subjects"][0]["kind"] = "Group".into());
         let at = "spec.rules[0].subjects[0]";
         assert_eq!(
-            faults(subject),
+            invalid_fields(subject),
             [format!("{at}.user"), format!("{at}.group")]
         );
         let verbs = rule(|it| it["resourceRules"][0]["verbs"] = json!(["get", "*"]));
-        assert_eq!(faults(verbs), ["spec.rules[0].resourceRules[0].verbs"]);
+        assert_eq!(
+            invalid_fields(verbs),
+            ["spec.rules[0].resourceRules[0].verbs"]
+        );
         let nothing = rule(|it| it["resourceRules"] = json!([]));
-        assert_eq!(faults(nothing), ["spec.rules[0]"]);
+        assert_eq!(invalid_fields(nothing), ["spec.rules[0]"]);
         let url = |url: &str| {
             let paths = json!([{"verbs": ["get"], "nonResourceURLs": [url]}]);
             let mut spec = rule(|_| {});
             spec["rules"][0]["nonResourceRules"] = paths;
-            faults(spec).len()
+            invalid_fields(spec).len()
         };
         assert_eq!(["/a", "/a/*", "a", "/a*", "//a"].map(url), [0, 0, 1, 1, 1]);
     }
 
     #[test]
-    fn the_last_resort_stays_as_it_is() {
-        let mut object = crate::flowcontrol::wanted(FLOW_SCHEMA, "catch-all").unwrap();
+    fn catch_all_schema_is_immutable() {
+        let mut object = crate::flowcontrol::default_object(FLOW_SCHEMA, "catch-all").unwrap();
         object["spec"]["matchingPrecedence"] = 5000.into();
         let mut errors = Errors::new();
-        FlowSchema.check(&object, &mut errors);
+        FlowSchema.validate(&object, &mut errors);
         assert_eq!(errors.len(), 1);
         assert_eq!(
             errors[0].detail,

@@ -17,12 +17,12 @@ use crate::validate::{items, text};
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 
 /// Of the two that have to stay as they are.
-fn check_fixed(kind: &Kind, object: &Value, errors: &mut Errors) {
+fn check_mandatory(kind: &Kind, object: &Value, errors: &mut Errors) {
     let name = meta::name(object);
     if !flowcontrol::is_mandatory(name) {
         return;
     }
-    let fixed = flowcontrol::wanted(kind, name).unwrap_or_default();
+    let fixed = flowcontrol::default_object(kind, name).unwrap_or_default();
     let (mut spec, fixed) = (object["spec"].clone(), &fixed["spec"]);
     // How much the exempt level lends is the administrator's own.
     let is_exempt = fixed["exempt"].is_object();

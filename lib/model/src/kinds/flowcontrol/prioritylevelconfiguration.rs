@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::{GROUP, check_conditions, check_fixed};
+use super::{GROUP, check_conditions, check_mandatory};
 use crate::defaults::{child, default};
 use crate::flowcontrol::EXEMPT;
 use crate::kinds::PRIORITY_LEVEL_CONFIGURATION;
@@ -32,9 +32,9 @@ pub static ROW: Row = Row {
 const DEFAULT_SHARES: i64 = 30;
 /// Of queues, each with what it is by default.
 const QUEUING: [(&str, i64); 3] = [("handSize", 8), ("queues", 64), ("queueLengthLimit", 50)];
-const QUEUES_MAX: i64 = 10_000_000;
+const MAX_QUEUES: i64 = 10_000_000;
 /// Bits of a flow's number that choose its queues: so many hands can be told apart.
-const HAND_BITS_MAX: u32 = 60;
+const MAX_HAND_BITS: u32 = 60;
 
 struct PriorityLevelConfiguration;
 
@@ -60,11 +60,11 @@ impl Rules for PriorityLevelConfiguration {
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         let type_ = text(spec, "type");
         if (meta::name(object) == EXEMPT) != (type_ == "Exempt") {
@@ -93,11 +93,11 @@ impl Rules for PriorityLevelConfiguration {
                 check_response(&spec[own]["limitResponse"], errors);
             }
         }
-        check_fixed(PRIORITY_LEVEL_CONFIGURATION, object, errors);
+        check_mandatory(PRIORITY_LEVEL_CONFIGURATION, object, errors);
         check_conditions(object, errors);
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         check_conditions(new, errors);
     }
 
@@ -139,9 +139,9 @@ impl Rules for PriorityLevelConfiguration {
 }
 
 fn check_shares(part: &Value, path: &str, errors: &mut Errors) {
-    let mut invalid = |field: &str, holds: fn(i64) -> bool, detail: &str| {
+    let mut invalid = |field: &str, is_valid: fn(i64) -> bool, detail: &str| {
         let value = &part[field];
-        if value.as_i64().is_some_and(|value| !holds(value)) {
+        if value.as_i64().is_some_and(|value| !is_valid(value)) {
             errors.push(FieldError::invalid(
                 format!("{path}.{field}"),
                 value.clone(),
@@ -198,11 +198,11 @@ fn check_queuing(queuing: &Value, path: &str, errors: &mut Errors) {
     }
     if queues <= 0 {
         invalid("queues", queues, positive.to_owned());
-    } else if queues > QUEUES_MAX {
+    } else if queues > MAX_QUEUES {
         invalid(
             "queues",
             queues,
-            format!("must not be greater than {QUEUES_MAX}"),
+            format!("must not be greater than {MAX_QUEUES}"),
         );
     }
     if hand <= 0 {
@@ -213,9 +213,9 @@ fn check_queuing(queuing: &Value, path: &str, errors: &mut Errors) {
             hand,
             format!("should not be greater than queues ({queues})"),
         );
-    } else if hand_bits(queues, hand) > HAND_BITS_MAX {
+    } else if hand_bits(queues, hand) > MAX_HAND_BITS {
         let detail = format!(
-            "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than {HAND_BITS_MAX}"
+            "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than {MAX_HAND_BITS}"
         );
         invalid("handSize", hand, detail);
     }
@@ -233,11 +233,11 @@ mod tests {
 
     use super::*;
 
-    fn faults(name: &str, spec: Value) -> Vec<String> {
+    fn invalid_fields(name: &str, spec: Value) -> Vec<String> {
         let mut object = json!({"metadata": {"name": name}, "spec": spec});
         PriorityLevelConfiguration.default(&mut object);
         let mut errors = Errors::new();
-        PriorityLevelConfiguration.check(&object, &mut errors);
+        PriorityLevelConfiguration.validate(&object, &mut errors);
         errors.into_iter().map(|error| error.field).collect()
     }
 
@@ -246,28 +246,34 @@ mod tests {
     }
 
     #[test]
-    fn a_level_has_shares_and_queues() {
-        assert_eq!(faults("a", queue(json!({}))), [""; 0]);
+    fn shares_and_queuing_are_validated() {
+        assert_eq!(invalid_fields("a", queue(json!({}))), [""; 0]);
         let hand = "spec.limited.limitResponse.queuing.handSize";
-        assert_eq!(faults("a", queue(json!({"queues": 5}))), [hand]);
+        assert_eq!(invalid_fields("a", queue(json!({"queues": 5}))), [hand]);
         // 8 of 64 are 48 bits, 12 of 64 are 71.
-        assert_eq!(faults("a", queue(json!({"handSize": 12}))), [hand]);
-        assert_eq!(faults("a", json!({"type": "Limited"})), ["spec.limited"]);
+        assert_eq!(invalid_fields("a", queue(json!({"handSize": 12}))), [hand]);
+        assert_eq!(
+            invalid_fields("a", json!({"type": "Limited"})),
+            ["spec.limited"]
+        );
         let shares = json!({"type": "Limited", "limited": {"nominalConcurrencyShares": -1, "lendablePercent": 101,
             "limitResponse": {"type": "Reject"}}});
         let paths = ["nominalConcurrencyShares", "lendablePercent"];
         let paths = paths.map(|field| format!("spec.limited.{field}"));
-        assert_eq!(faults("a", shares), paths);
+        assert_eq!(invalid_fields("a", shares), paths);
     }
 
     #[test]
-    fn one_level_is_exempt_and_only_lends_more_or_less() {
+    fn only_the_exempt_level_has_type_exempt() {
         let exempt =
             |shares: i64| json!({"type": "Exempt", "exempt": {"nominalConcurrencyShares": shares}});
-        assert_eq!(faults("a", exempt(0)), ["spec.type"]);
-        assert_eq!(faults("exempt", exempt(7)), [""; 0]);
+        assert_eq!(invalid_fields("a", exempt(0)), ["spec.type"]);
+        assert_eq!(invalid_fields("exempt", exempt(7)), [""; 0]);
         let limited = json!({"type": "Limited", "limited": {"limitResponse": {"type": "Reject"}}});
-        assert_eq!(faults("exempt", limited.clone()), ["spec.type", "spec"]);
-        assert_eq!(faults("catch-all", limited), ["spec"]);
+        assert_eq!(
+            invalid_fields("exempt", limited.clone()),
+            ["spec.type", "spec"]
+        );
+        assert_eq!(invalid_fields("catch-all", limited), ["spec"]);
     }
 }

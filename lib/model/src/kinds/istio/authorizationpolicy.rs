@@ -1,6 +1,6 @@
 //! AuthorizationPolicy: who may speak with workloads, and ask them for what.
 
-use super::{Names, Networking, grants, security};
+use super::{IstioRules, Names, grants, security};
 use crate::istio::AuthorizationPolicySpec;
 use crate::kinds::row::Row;
 use crate::meta;
@@ -26,7 +26,7 @@ pub static V1BETA1: Row = security(
     &RULES,
 );
 
-static RULES: Networking = Networking {
+static RULES: IstioRules = IstioRules {
     report: |object| {
         read::<AuthorizationPolicySpec>(DEFINITION, object, |object, report| {
             authorization_policy::check(&object.spec, report);

@@ -1,8 +1,8 @@
 //! ClusterRbacConfig: which Services go by ServiceRoles, as Istio 1.4 says it.
 
-use super::{Names, Networking, plain, rbac};
+use super::{IstioRules, Names, plain, rbac};
 use crate::kinds::row::Row;
-use crate::validate::istio::{former, read};
+use crate::validate::istio::{read, v1alpha1_security};
 
 const NAMES: Names = Names {
     kind: "ClusterRbacConfig",
@@ -18,4 +18,7 @@ pub static V1ALPHA1: Row = Row {
     ..rbac(&NAMES, &RULES)
 };
 
-static RULES: Networking = plain(|object| read(DEFINITION, object, former::config), &[]);
+static RULES: IstioRules = plain(
+    |object| read(DEFINITION, object, v1alpha1_security::config),
+    &[],
+);

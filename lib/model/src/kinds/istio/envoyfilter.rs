@@ -1,6 +1,6 @@
 //! EnvoyFilter: a change to the proxies' own configuration; of it, rate limits.
 
-use super::{Names, Networking, grants, row};
+use super::{IstioRules, Names, grants, row};
 use crate::istio::EnvoyFilterSpec;
 use crate::kinds::row::Row;
 use crate::meta;
@@ -19,7 +19,7 @@ const DEFINITION: &str = "io.istio.networking.v1alpha3.EnvoyFilter";
 
 pub static V1ALPHA3: Row = row(&NAMES, "v1alpha3", "io.istio.networking.v1alpha3", &RULES);
 
-static RULES: Networking = Networking {
+static RULES: IstioRules = IstioRules {
     report: |object| {
         read::<EnvoyFilterSpec>(DEFINITION, object, |object, report| {
             envoy_filter::check(&object.spec, report);

@@ -98,9 +98,17 @@ impl Of {
         match self {
             Of::GatewayClass => read(&named("GatewayClass"), object, gateway_api::class),
             Of::Gateway => read(&named("Gateway"), object, gateway_api::gateway),
-            Of::HttpRoute => read(&named("HTTPRoute"), object, gateway_route::of_requests),
-            Of::GrpcRoute => read(&named("GRPCRoute"), object, gateway_route::of_requests),
-            Of::TlsRoute => read(&named("TLSRoute"), object, gateway_route::of_tls),
+            Of::HttpRoute => read(
+                &named("HTTPRoute"),
+                object,
+                gateway_route::http_or_grpc_route,
+            ),
+            Of::GrpcRoute => read(
+                &named("GRPCRoute"),
+                object,
+                gateway_route::http_or_grpc_route,
+            ),
+            Of::TlsRoute => read(&named("TLSRoute"), object, gateway_route::tls_route),
             Of::ReferenceGrant => read(&named("ReferenceGrant"), object, gateway_api::grant),
         }
     }
@@ -119,15 +127,15 @@ impl Rules for Of {
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn marks_through_status(&self) -> bool {
+    fn status_can_update_metadata(&self) -> bool {
         false
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         let pending = |name: &str| {
             json!({
                 "type": name, "status": "Unknown", "reason": "Pending",
@@ -143,11 +151,11 @@ impl Rules for Of {
         }
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         errors.extend(self.report(object).errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let controller = &new["spec"]["controllerName"];
         if *controller != old["spec"]["controllerName"] {
             errors.push(FieldError::invalid(

@@ -1,8 +1,8 @@
 //! MeshPolicy: the Policy of Services that have no other, as Istio 1.4 says it.
 
-use super::{Names, Networking, authentication, plain};
+use super::{IstioRules, Names, authentication, plain};
 use crate::kinds::row::Row;
-use crate::validate::istio::{former, read};
+use crate::validate::istio::{read, v1alpha1_security};
 
 const NAMES: Names = Names {
     kind: "MeshPolicy",
@@ -18,4 +18,7 @@ pub static V1ALPHA1: Row = Row {
     ..authentication(&NAMES, &RULES)
 };
 
-static RULES: Networking = plain(|object| read(DEFINITION, object, former::mesh_policy), &[]);
+static RULES: IstioRules = plain(
+    |object| read(DEFINITION, object, v1alpha1_security::mesh_policy),
+    &[],
+);

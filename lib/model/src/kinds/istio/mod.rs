@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::row::{Row, STATUS, grouped};
 use super::rules::{Errors, Grants, Rules};
-use crate::istio::{GROUP, SECURITY_GROUP, former};
+use crate::istio::{GROUP, SECURITY_GROUP, v1alpha1_security};
 use crate::meta;
 use crate::table::{Column, since};
 use crate::validate::istio::Report;
@@ -29,7 +29,7 @@ pub(super) mod virtualservice;
 pub(super) mod workloadentry;
 
 /// The rules of one of these kinds, whatever the version.
-struct Networking {
+struct IstioRules {
     /// Faults and oddities of an object.
     report: fn(&Value) -> Report,
     columns: &'static [Column<'static>],
@@ -49,8 +49,8 @@ const fn grants(resource: &'static [&'static str]) -> Grants {
 }
 
 /// Of a kind whose tables have names and ages alone.
-const fn plain(report: fn(&Value) -> Report, resource: &'static [&'static str]) -> Networking {
-    Networking {
+const fn plain(report: fn(&Value) -> Report, resource: &'static [&'static str]) -> IstioRules {
+    IstioRules {
         report,
         columns: &[Column::NAME, Column::CREATED],
         cells: |object| {
@@ -63,21 +63,21 @@ const fn plain(report: fn(&Value) -> Report, resource: &'static [&'static str]) 
     }
 }
 
-impl Rules for Networking {
-    fn counts_generations(&self) -> bool {
+impl Rules for IstioRules {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn marks_through_status(&self) -> bool {
+    fn status_can_update_metadata(&self) -> bool {
         false
     }
 
     /// As a custom resource: no status until a controller writes one.
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         None
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         errors.extend((self.report)(object).errors);
     }
 
@@ -119,7 +119,7 @@ const fn row(
     names: &Names,
     version: &'static str,
     package: &'static str,
-    rules: &'static Networking,
+    rules: &'static IstioRules,
 ) -> Row {
     Row {
         version,
@@ -144,7 +144,7 @@ const fn security(
     version: &'static str,
     package: &'static str,
     stored: Option<&'static Row>,
-    rules: &'static Networking,
+    rules: &'static IstioRules,
 ) -> Row {
     Row {
         group: SECURITY_GROUP,
@@ -155,35 +155,35 @@ const fn security(
 }
 
 /// Of those by which Istio 1.4 said who is heard.
-const fn authentication(names: &Names, rules: &'static Networking) -> Row {
+const fn authentication(names: &Names, rules: &'static IstioRules) -> Row {
     Row {
-        group: former::AUTHENTICATION_GROUP,
+        group: v1alpha1_security::AUTHENTICATION_GROUP,
         categories: &["istio-io", "authentication-istio-io"],
         ..row(names, "v1alpha1", "io.istio.authentication.v1alpha1", rules)
     }
 }
 
 /// Of those by which Istio 1.4 said who may.
-const fn rbac(names: &Names, rules: &'static Networking) -> Row {
+const fn rbac(names: &Names, rules: &'static IstioRules) -> Row {
     Row {
-        group: former::RBAC_GROUP,
+        group: v1alpha1_security::RBAC_GROUP,
         categories: &["istio-io", "rbac-istio-io"],
         ..row(names, "v1alpha1", "io.istio.rbac.v1alpha1", rules)
     }
 }
 
-const fn v1(names: &Names, rules: &'static Networking) -> Row {
+const fn v1(names: &Names, rules: &'static IstioRules) -> Row {
     row(names, "v1", "io.istio.networking.v1", rules)
 }
 
-const fn v1beta1(names: &Names, rules: &'static Networking, stored: &'static Row) -> Row {
+const fn v1beta1(names: &Names, rules: &'static IstioRules, stored: &'static Row) -> Row {
     Row {
         stored: Some(stored),
         ..row(names, "v1beta1", "io.istio.networking.v1beta1", rules)
     }
 }
 
-const fn v1alpha3(names: &Names, rules: &'static Networking, stored: &'static Row) -> Row {
+const fn v1alpha3(names: &Names, rules: &'static IstioRules, stored: &'static Row) -> Row {
     Row {
         stored: Some(stored),
         ..row(names, "v1alpha3", "io.istio.networking.v1alpha3", rules)

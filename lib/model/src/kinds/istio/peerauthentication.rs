@@ -1,6 +1,6 @@
 //! PeerAuthentication: whether workloads take connections of those who do not show who they are.
 
-use super::{Names, Networking, grants, security};
+use super::{IstioRules, Names, grants, security};
 use crate::istio::PeerAuthenticationSpec;
 use crate::kinds::row::Row;
 use crate::meta;
@@ -26,7 +26,7 @@ pub static V1BETA1: Row = security(
     &RULES,
 );
 
-static RULES: Networking = Networking {
+static RULES: IstioRules = IstioRules {
     report: |object| {
         read::<PeerAuthenticationSpec>(DEFINITION, object, |object, report| {
             peer_authentication::check(&object.spec, report);

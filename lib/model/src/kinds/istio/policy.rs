@@ -1,8 +1,8 @@
 //! Policy: what Services ask of their clients, as Istio 1.4 says it.
 
-use super::{Names, Networking, authentication, plain};
+use super::{IstioRules, Names, authentication, plain};
 use crate::kinds::row::Row;
-use crate::validate::istio::{former, read};
+use crate::validate::istio::{read, v1alpha1_security};
 
 const NAMES: Names = Names {
     kind: "Policy",
@@ -15,7 +15,7 @@ const DEFINITION: &str = "io.istio.authentication.v1alpha1.Policy";
 
 pub static V1ALPHA1: Row = authentication(&NAMES, &RULES);
 
-static RULES: Networking = plain(
-    |object| read(DEFINITION, object, former::policy),
+static RULES: IstioRules = plain(
+    |object| read(DEFINITION, object, v1alpha1_security::policy),
     &["policies"],
 );

@@ -1,6 +1,6 @@
 //! RequestAuthentication: whose tokens workloads believe.
 
-use super::{Names, Networking, plain, security};
+use super::{IstioRules, Names, plain, security};
 use crate::kinds::row::Row;
 use crate::validate::istio::{read, request_authentication};
 
@@ -22,7 +22,7 @@ pub static V1BETA1: Row = security(
     &RULES,
 );
 
-static RULES: Networking = plain(
+static RULES: IstioRules = plain(
     |object| {
         read(DEFINITION, object, |object, report| {
             request_authentication::check(&object.spec, report)

@@ -1,8 +1,8 @@
 //! ServiceRoleBinding: who has a ServiceRole, as Istio 1.4 says it.
 
-use super::{Names, Networking, plain, rbac};
+use super::{IstioRules, Names, plain, rbac};
 use crate::kinds::row::Row;
-use crate::validate::istio::{former, read};
+use crate::validate::istio::{read, v1alpha1_security};
 
 const NAMES: Names = Names {
     kind: "ServiceRoleBinding",
@@ -15,7 +15,7 @@ const DEFINITION: &str = "io.istio.rbac.v1alpha1.ServiceRoleBinding";
 
 pub static V1ALPHA1: Row = rbac(&NAMES, &RULES);
 
-static RULES: Networking = plain(
-    |object| read(DEFINITION, object, former::binding),
+static RULES: IstioRules = plain(
+    |object| read(DEFINITION, object, v1alpha1_security::binding),
     &["servicerolebindings"],
 );

@@ -1,6 +1,6 @@
 //! Sidecar: what the proxies of some workloads see.
 
-use super::{Names, Networking, grants, v1, v1alpha3, v1beta1};
+use super::{IstioRules, Names, grants, v1, v1alpha3, v1beta1};
 use crate::istio::SidecarSpec;
 use crate::kinds::row::Row;
 use crate::meta;
@@ -21,7 +21,7 @@ pub static V1: Row = v1(&NAMES, &RULES);
 pub static V1BETA1: Row = v1beta1(&NAMES, &RULES, &V1);
 pub static V1ALPHA3: Row = v1alpha3(&NAMES, &RULES, &V1);
 
-static RULES: Networking = Networking {
+static RULES: IstioRules = IstioRules {
     report: |object| {
         read::<SidecarSpec>(DEFINITION, object, |object, report| {
             sidecar::check(&object.spec, object.namespace(), report);

@@ -1,6 +1,6 @@
 //! Telemetry: what proxies count, log and trace.
 
-use super::{Names, Networking, plain, row};
+use super::{IstioRules, Names, plain, row};
 use crate::istio::TELEMETRY_GROUP;
 use crate::kinds::row::Row;
 use crate::validate::istio::{read, telemetry};
@@ -26,7 +26,7 @@ const fn version(name: &'static str, package: &'static str, stored: Option<&'sta
     }
 }
 
-static RULES: Networking = plain(
+static RULES: IstioRules = plain(
     |object| {
         read(DEFINITION, object, |object, report| {
             telemetry::check(&object.spec, report)

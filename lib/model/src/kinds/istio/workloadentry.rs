@@ -1,6 +1,6 @@
 //! WorkloadEntry: an endpoint that is no pod.
 
-use super::{Names, Networking, grants, v1, v1alpha3, v1beta1};
+use super::{IstioRules, Names, grants, v1, v1alpha3, v1beta1};
 use crate::istio::WorkloadEntrySpec;
 use crate::kinds::row::Row;
 use crate::meta;
@@ -21,7 +21,7 @@ pub static V1: Row = v1(&NAMES, &RULES);
 pub static V1BETA1: Row = v1beta1(&NAMES, &RULES, &V1);
 pub static V1ALPHA3: Row = v1alpha3(&NAMES, &RULES, &V1);
 
-static RULES: Networking = Networking {
+static RULES: IstioRules = IstioRules {
     report: |object| {
         read::<WorkloadEntrySpec>(DEFINITION, object, |object, report| {
             service_entry::endpoint(&object.spec, "spec", None, true, report);

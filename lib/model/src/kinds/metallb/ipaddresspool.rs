@@ -2,12 +2,12 @@
 
 use serde_json::Value;
 
-use super::{row, selectors};
+use super::{check_selectors, row};
 use crate::defaults::{child, default};
 use crate::kinds::row::Row;
 use crate::kinds::rules::{Errors, Rules};
 use crate::meta;
-use crate::metallb::Range;
+use crate::metallb::AddressRange;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::as_json;
@@ -37,36 +37,36 @@ impl Rules for IpAddressPool {
         default(spec, "avoidBuggyIPs", false);
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         None
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         let ranges = items(&spec["addresses"]);
         if ranges.is_empty() {
             errors.push(FieldError::required("spec.addresses", ""));
         }
         for (index, range) in ranges.iter().enumerate() {
-            if let Err(fault) = range.as_str().unwrap_or_default().parse::<Range>() {
+            if let Err(error) = range.as_str().unwrap_or_default().parse::<AddressRange>() {
                 let path = format!("spec.addresses[{index}]");
-                errors.push(FieldError::invalid(path, range.clone(), fault));
+                errors.push(FieldError::invalid(path, range.clone(), error));
             }
         }
         for field in ["namespaceSelectors", "serviceSelectors"] {
             let path = format!("spec.serviceAllocation.{field}");
-            selectors(&spec["serviceAllocation"][field], &path, errors);
+            check_selectors(&spec["serviceAllocation"][field], &path, errors);
         }
     }
 
     fn warnings(&self, object: &Value) -> Vec<String> {
         let ranges = items(&object["spec"]["addresses"]).iter().enumerate();
         let unused = ranges.filter(|(_, range)| {
-            let range = range.as_str().unwrap_or_default().parse::<Range>();
+            let range = range.as_str().unwrap_or_default().parse::<AddressRange>();
             range.is_ok_and(|range| !range.is_ipv4())
         });
         unused
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_metallb_takes_is_taken() {
+    fn valid_metallb_pools_are_accepted() {
         let good = pool(json!(["192.0.2.0/28", "192.0.2.32-192.0.2.40"]));
         assert!(validate::create(IP_ADDRESS_POOL, &good).is_empty());
         assert_eq!(good["spec"]["autoAssign"], true);
@@ -130,20 +130,20 @@ mod tests {
     }
 
     #[test]
-    fn faults_name_their_range() {
+    fn errors_name_the_invalid_entry() {
         let fields = |pool: &Value| {
-            let faults = validate::create(IP_ADDRESS_POOL, pool);
-            let fields = faults.into_iter().map(|fault| fault.field);
+            let errors = validate::create(IP_ADDRESS_POOL, pool);
+            let fields = errors.into_iter().map(|error| error.field);
             fields.collect::<Vec<_>>()
         };
         assert_eq!(fields(&pool(json!([]))), ["spec.addresses"]);
-        let faulty = pool(json!(["192.0.2.0/28", "192.0.2.7"]));
-        assert_eq!(fields(&faulty), ["spec.addresses[1]"]);
-        let mut faulty = pool(json!(["192.0.2.0/28"]));
-        faulty["spec"]["serviceAllocation"] =
+        let invalid = pool(json!(["192.0.2.0/28", "192.0.2.7"]));
+        assert_eq!(fields(&invalid), ["spec.addresses[1]"]);
+        let mut invalid = pool(json!(["192.0.2.0/28"]));
+        invalid["spec"]["serviceAllocation"] =
             json!({"serviceSelectors": [{"matchExpressions": [{"key": "a", "operator": "Is"}]}]});
         assert_eq!(
-            fields(&faulty),
+            fields(&invalid),
             ["spec.serviceAllocation.serviceSelectors[0]"]
         );
     }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::{row, selectors};
+use super::{check_selectors, row};
 use crate::kinds::row::Row;
 use crate::kinds::rules::{Errors, Rules};
 use crate::meta;
@@ -20,17 +20,17 @@ pub static ROW: Row = row(
 struct L2Advertisement;
 
 impl Rules for L2Advertisement {
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         None
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         for field in ["ipAddressPoolSelectors", "nodeSelectors"] {
-            selectors(&object["spec"][field], &format!("spec.{field}"), errors);
+            check_selectors(&object["spec"][field], &format!("spec.{field}"), errors);
         }
     }
 

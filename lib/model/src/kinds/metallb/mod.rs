@@ -36,11 +36,11 @@ const fn row(
 }
 
 /// Faults of a list of label selectors.
-fn selectors(list: &Value, path: &str, errors: &mut Errors) {
+fn check_selectors(list: &Value, path: &str, errors: &mut Errors) {
     for (index, selector) in items(list).iter().enumerate() {
-        if let Err(fault) = LabelSelector::from_json(selector) {
+        if let Err(error) = LabelSelector::from_json(selector) {
             let path = format!("{path}[{index}]");
-            errors.push(FieldError::invalid(path, selector.clone(), fault.0));
+            errors.push(FieldError::invalid(path, selector.clone(), error.0));
         }
     }
 }

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_shows_the_containers_together() {
+    fn table_sums_container_usage() {
         let object = json!({"metadata": {"name": "web"}, "window": "15.02s", "containers": [
             {"name": "a", "usage": {"cpu": "1500000n", "memory": "10Mi"}},
             {"name": "b", "usage": {"cpu": "1m", "memory": "2Mi"}}]});

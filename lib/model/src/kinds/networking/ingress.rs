@@ -8,7 +8,7 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{list, or, string};
-use crate::validate::{Form, Forms, items, name, text};
+use crate::validate::{FieldFormat, FieldFormats, items, name, text};
 
 pub static ROW: Row = Row {
     short_names: &["ing"],
@@ -29,56 +29,56 @@ pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 const PATH_TYPES: [&str; 3] = ["Exact", "ImplementationSpecific", "Prefix"];
 /// Nothing of a path that is compared as text may mean another one.
-const UNCLEAR_PARTS: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
-const UNCLEAR_ENDS: [&str; 2] = ["/..", "/."];
+const INVALID_PATH_SEQUENCES: [&str; 5] = ["//", "/./", "/../", "%2f", "%2F"];
+const INVALID_PATH_SUFFIXES: [&str; 2] = ["/..", "/."];
 /// Hosts that the table names before it counts the rest.
-const SHOWN_HOSTS: usize = 3;
+const MAX_DISPLAYED_HOSTS: usize = 3;
 
 struct Ingress;
 
 impl Rules for Ingress {
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(serde_json::json!({"loadBalancer": {}}))
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("spec.tls[].secretName", Form::SUBDOMAIN),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("spec.tls[].secretName", FieldFormat::SUBDOMAIN),
             (
                 "spec.defaultBackend.resource.apiGroup",
-                Form::FILLED_SUBDOMAIN,
+                FieldFormat::NON_EMPTY_SUBDOMAIN,
             ),
-            ("spec.defaultBackend.resource.kind", Form::SEGMENT),
-            ("spec.defaultBackend.resource.name", Form::SEGMENT),
+            ("spec.defaultBackend.resource.kind", FieldFormat::SEGMENT),
+            ("spec.defaultBackend.resource.name", FieldFormat::SEGMENT),
             (
                 "spec.rules[].http.paths[].backend.resource.apiGroup",
-                Form::FILLED_SUBDOMAIN,
+                FieldFormat::NON_EMPTY_SUBDOMAIN,
             ),
             (
                 "spec.rules[].http.paths[].backend.resource.kind",
-                Form::SEGMENT,
+                FieldFormat::SEGMENT,
             ),
             (
                 "spec.rules[].http.paths[].backend.resource.name",
-                Form::SEGMENT,
+                FieldFormat::SEGMENT,
             ),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         check(object, errors);
     }
 
-    fn check_new(&self, object: &Value, errors: &mut Errors) {
+    fn validate_create(&self, object: &Value, errors: &mut Errors) {
         check_new(object, errors);
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         check_status(new, errors);
     }
 
@@ -108,17 +108,17 @@ fn check(object: &Value, errors: &mut Errors) {
         errors.push(FieldError::invalid("spec", spec["rules"].clone(), detail));
     }
     if !spec["defaultBackend"].is_null() {
-        backend(&spec["defaultBackend"], "spec.defaultBackend", errors);
+        check_backend(&spec["defaultBackend"], "spec.defaultBackend", errors);
     }
     if let Some(class) = spec["ingressClassName"].as_str() {
-        for fault in name::subdomain(class) {
-            errors.push(FieldError::invalid("spec.ingressClassName", class, fault));
+        for problem in name::subdomain(class) {
+            errors.push(FieldError::invalid("spec.ingressClassName", class, problem));
         }
     }
     for (index, tls) in items(&spec["tls"]).iter().enumerate() {
         for (number, given) in items(&tls["hosts"]).iter().enumerate() {
             let path = format!("spec.tls[{index}].hosts[{number}]");
-            host(given.as_str().unwrap_or_default(), &path, errors);
+            check_host(given.as_str().unwrap_or_default(), &path, errors);
         }
     }
     for (index, rule) in rules.iter().enumerate() {
@@ -128,7 +128,7 @@ fn check(object: &Value, errors: &mut Errors) {
             let detail = "must be a DNS name, not an IP address";
             errors.push(FieldError::invalid(format!("{path}.host"), given, detail));
         } else if !given.is_empty() {
-            host(given, &format!("{path}.host"), errors);
+            check_host(given, &format!("{path}.host"), errors);
         }
         if rule["http"].is_null() {
             continue;
@@ -139,8 +139,8 @@ fn check(object: &Value, errors: &mut Errors) {
         }
         for (index, given) in items(&rule["http"]["paths"]).iter().enumerate() {
             let path = format!("{path}[{index}]");
-            location(given, &path, errors);
-            backend(&given["backend"], &format!("{path}.backend"), errors);
+            check_path(given, &path, errors);
+            check_backend(&given["backend"], &format!("{path}.backend"), errors);
         }
     }
 }
@@ -164,24 +164,28 @@ fn check_status(new: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid(format!("{path}.ip"), address, detail));
         }
         if !host.is_empty() {
-            for fault in name::subdomain(host) {
-                errors.push(FieldError::invalid(format!("{path}.hostname"), host, fault));
+            for problem in name::subdomain(host) {
+                errors.push(FieldError::invalid(
+                    format!("{path}.hostname"),
+                    host,
+                    problem,
+                ));
             }
         }
     }
 }
 
 /// A name, or all names of one more part below it.
-fn host(given: &str, path: &str, errors: &mut Errors) {
-    for fault in match given.contains('*') {
+fn check_host(given: &str, path: &str, errors: &mut Errors) {
+    for problem in match given.contains('*') {
         true => name::wildcard(given),
         false => name::subdomain(given),
     } {
-        errors.push(FieldError::invalid(path, given, fault));
+        errors.push(FieldError::invalid(path, given, problem));
     }
 }
 
-fn location(given: &Value, path: &str, errors: &mut Errors) {
+fn check_path(given: &Value, path: &str, errors: &mut Errors) {
     let location = text(given, "path");
     let of_path = format!("{path}.path");
     let absolute = "must be an absolute path";
@@ -194,13 +198,13 @@ fn location(given: &Value, path: &str, errors: &mut Errors) {
             if !location.starts_with('/') {
                 errors.push(FieldError::invalid(of_path.clone(), location, absolute));
             }
-            for part in UNCLEAR_PARTS {
+            for part in INVALID_PATH_SEQUENCES {
                 if location.contains(part) {
                     let detail = format!("must not contain '{part}'");
                     errors.push(FieldError::invalid(of_path.clone(), location, detail));
                 }
             }
-            for end in UNCLEAR_ENDS {
+            for end in INVALID_PATH_SUFFIXES {
                 if location.ends_with(end) {
                     let detail = format!("cannot end with '{end}'");
                     errors.push(FieldError::invalid(of_path.clone(), location, detail));
@@ -219,7 +223,7 @@ fn location(given: &Value, path: &str, errors: &mut Errors) {
     }
 }
 
-fn backend(backend: &Value, path: &str, errors: &mut Errors) {
+fn check_backend(backend: &Value, path: &str, errors: &mut Errors) {
     let (service, resource) = (&backend["service"], &backend["resource"]);
     if !resource.is_null() {
         if !service.is_null() {
@@ -238,8 +242,8 @@ fn backend(backend: &Value, path: &str, errors: &mut Errors) {
     match text(service, "name") {
         "" => errors.push(FieldError::required(of_name, "")),
         given => {
-            for fault in name::label_1035(given) {
-                errors.push(FieldError::invalid(of_name.clone(), given, fault));
+            for problem in name::label_1035(given) {
+                errors.push(FieldError::invalid(of_name.clone(), given, problem));
             }
         }
     }
@@ -251,15 +255,15 @@ fn backend(backend: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::required(path, detail));
         }
         (false, 0) => {
-            for fault in name::port_name(port_name) {
+            for problem in name::port_name(port_name) {
                 let path = format!("{path}.service.port.name");
-                errors.push(FieldError::invalid(path, port_name, fault));
+                errors.push(FieldError::invalid(path, port_name, problem));
             }
         }
         (true, number) => {
-            for fault in name::port_number(number) {
+            for problem in name::port_number(number) {
                 let path = format!("{path}.service.port.number");
-                errors.push(FieldError::invalid(path, number, fault));
+                errors.push(FieldError::invalid(path, number, problem));
             }
         }
         (false, _) => {
@@ -291,9 +295,9 @@ pub(super) fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         .map(|rule| string(rule, "host"))
         .filter(|host| !host.is_empty())
         .collect();
-    let mut shown = hosts[..hosts.len().min(SHOWN_HOSTS)].join(",");
-    if hosts.len() > SHOWN_HOSTS {
-        shown += &format!(" + {} more...", hosts.len() - SHOWN_HOSTS);
+    let mut shown = hosts[..hosts.len().min(MAX_DISPLAYED_HOSTS)].join(",");
+    if hosts.len() > MAX_DISPLAYED_HOSTS {
+        shown += &format!(" + {} more...", hosts.len() - MAX_DISPLAYED_HOSTS);
     }
     let points = list(&object["status"]["loadBalancer"], "ingress").iter();
     let addresses: Vec<&str> = points
@@ -320,7 +324,7 @@ mod tests {
 
     use super::*;
 
-    fn faults(spec: Value) -> Vec<String> {
+    fn validation_errors(spec: Value) -> Vec<String> {
         let mut errors = Errors::new();
         check(&json!({"spec": spec}), &mut errors);
         errors.iter().map(FieldError::to_string).collect()
@@ -336,10 +340,12 @@ mod tests {
     }
 
     #[test]
-    fn a_path_says_how_it_is_compared_and_where_it_leads() {
-        assert_eq!(faults(path(json!({}))), [""; 0]);
+    fn path_requires_type_and_backend() {
+        assert_eq!(validation_errors(path(json!({}))), [""; 0]);
         assert_eq!(
-            faults(json!({"defaultBackend": {"service": {"name": "a", "port": {"name": "http"}}}})),
+            validation_errors(
+                json!({"defaultBackend": {"service": {"name": "a", "port": {"name": "http"}}}})
+            ),
             [""; 0]
         );
         for (wrong, field) in [
@@ -361,19 +367,19 @@ mod tests {
                 "backend.service.name: Required",
             ),
         ] {
-            let found = faults(path(wrong));
-            let wanted = format!("spec.rules[0].http.paths[0].{field}");
+            let found = validation_errors(path(wrong));
+            let expected = format!("spec.rules[0].http.paths[0].{field}");
             assert!(
-                found.len() == 1 && found[0].starts_with(&wanted),
+                found.len() == 1 && found[0].starts_with(&expected),
                 "{found:?}"
             );
         }
-        assert_eq!(faults(json!({})).len(), 1);
+        assert_eq!(validation_errors(json!({})).len(), 1);
     }
 
     #[test]
     fn hosts_are_names_or_one_wildcard() {
-        let host = |host: &str| faults(json!({"rules": [{"host": host}]}));
+        let host = |host: &str| validation_errors(json!({"rules": [{"host": host}]}));
         assert_eq!(host("*.example.com"), [""; 0]);
         assert_eq!(host(""), [""; 0]);
         for wrong in ["10.0.0.1", "a.*.example.com", "*", "Blog"] {

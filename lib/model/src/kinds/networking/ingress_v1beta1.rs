@@ -35,12 +35,12 @@ impl Rules for Ingress {
         };
         let spec = map_mut(spec);
         if let Some(mut backend) = spec.remove("backend") {
-            new_backend(map_mut(&mut backend));
+            backend_to_v1(map_mut(&mut backend));
             spec.insert("defaultBackend".to_owned(), backend);
         }
         for path in paths(object) {
             default_text(path, "pathType", "ImplementationSpecific");
-            new_backend(backend_of(path));
+            backend_to_v1(backend_of(path));
         }
     }
 
@@ -50,15 +50,15 @@ impl Rules for Ingress {
         };
         let spec = map_mut(spec);
         if let Some(mut backend) = spec.remove("defaultBackend") {
-            old_backend(map_mut(&mut backend));
+            backend_to_v1beta1(map_mut(&mut backend));
             spec.insert("backend".to_owned(), backend);
         }
         for path in paths(object) {
-            old_backend(backend_of(path));
+            backend_to_v1beta1(backend_of(path));
         }
     }
 
-    fn successor(&self) -> Option<&'static str> {
+    fn deprecation_warning(&self) -> Option<&'static str> {
         Some(
             "networking.k8s.io/v1beta1 Ingress is deprecated in v1.19+, unavailable in v1.22+; use \
              networking.k8s.io/v1 Ingress",
@@ -85,7 +85,7 @@ fn backend_of(path: &mut Map<String, Value>) -> &mut Map<String, Value> {
     map_mut(path.entry("backend").or_insert_with(|| json!({})))
 }
 
-fn new_backend(backend: &mut Map<String, Value>) {
+fn backend_to_v1(backend: &mut Map<String, Value>) {
     let (name, port) = (backend.remove("serviceName"), backend.remove("servicePort"));
     if name.is_none() && port.is_none() {
         return;
@@ -99,7 +99,7 @@ fn new_backend(backend: &mut Map<String, Value>) {
     backend.insert("service".to_owned(), service);
 }
 
-fn old_backend(backend: &mut Map<String, Value>) {
+fn backend_to_v1beta1(backend: &mut Map<String, Value>) {
     let Some(mut service) = backend.remove("service") else {
         return;
     };
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backends_of_old_become_todays_and_back() {
+    fn backends_round_trip_through_v1() {
         let old = json!({"spec": {
             "backend": {"serviceName": "rest", "servicePort": "http"},
             "rules": [{"host": "blog.example.com", "http": {"paths": [

@@ -10,7 +10,7 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{or, string};
-use crate::validate::{Form, Forms, fixed, name, text};
+use crate::validate::{FieldFormat, FieldFormats, check_immutable, name, text};
 
 pub static ROW: Row = Row {
     namespaced: false,
@@ -28,7 +28,7 @@ pub static ROW: Row = Row {
 /// Marks the class of Ingresses that name none.
 pub const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 
-const CONTROLLER_MAX_BYTES: usize = 250;
+const MAX_CONTROLLER_BYTES: usize = 250;
 const SCOPES: [&str; 2] = ["Cluster", "Namespace"];
 
 struct IngressClass;
@@ -41,26 +41,26 @@ impl Rules for IngressClass {
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("spec.controller", Form::Name(name::domain_path)),
-            ("spec.parameters.apiGroup", Form::FILLED_SUBDOMAIN),
-            ("spec.parameters.kind", Form::SEGMENT),
-            ("spec.parameters.name", Form::SEGMENT),
-            ("spec.parameters.namespace", Form::LABEL),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("spec.controller", FieldFormat::Name(name::domain_path)),
+            ("spec.parameters.apiGroup", FieldFormat::NON_EMPTY_SUBDOMAIN),
+            ("spec.parameters.kind", FieldFormat::SEGMENT),
+            ("spec.parameters.name", FieldFormat::SEGMENT),
+            ("spec.parameters.namespace", FieldFormat::LABEL),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let controller = text(&object["spec"], "controller");
         let path = "spec.controller";
-        if controller.len() > CONTROLLER_MAX_BYTES {
-            errors.push(FieldError::too_long(path, CONTROLLER_MAX_BYTES));
+        if controller.len() > MAX_CONTROLLER_BYTES {
+            errors.push(FieldError::too_long(path, MAX_CONTROLLER_BYTES));
         }
         if controller.is_empty() {
             errors.push(FieldError::required(path, ""));
@@ -94,9 +94,9 @@ impl Rules for IngressClass {
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         let path = ["spec", "controller"];
-        fixed(new, old, &path, "field is immutable", errors);
+        check_immutable(new, old, &path, "field is immutable", errors);
     }
 
     fn warnings(&self, object: &Value) -> Vec<String> {
@@ -143,13 +143,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_names_its_controller_for_good() {
+    fn controller_is_required_and_immutable() {
         let class = |spec: Value| {
             let mut class = json!({"metadata": {"name": "c"}, "spec": spec});
             IngressClass.default(&mut class);
             class
         };
-        let faults = |class: &Value| {
+        let invalid_fields = |class: &Value| {
             crate::validate::create(crate::kinds::INGRESS_CLASS, class)
                 .into_iter()
                 .map(|error| error.field)
@@ -157,7 +157,7 @@ mod tests {
         };
         let right =
             class(json!({"controller": "example.com/a", "parameters": {"kind": "K", "name": "n"}}));
-        assert_eq!(faults(&right), [""; 0]);
+        assert_eq!(invalid_fields(&right), [""; 0]);
         assert_eq!(IngressClass.warnings(&right), [""; 0]);
         let parameters = json!({"kind": "K", "name": "n"});
         let ours = class(json!({"controller": CONTROLLER, "parameters": parameters}));
@@ -165,15 +165,15 @@ mod tests {
         let shown = IngressClass.cells(&right, jiff::Timestamp::UNIX_EPOCH);
         assert_eq!(shown[..3], ["c", "example.com/a", "K/n"].map(Value::from));
         assert_eq!(
-            faults(&class(json!({"controller": "a"}))),
+            invalid_fields(&class(json!({"controller": "a"}))),
             ["spec.controller"]
         );
         let parameters = json!({"kind": "K", "name": "n", "scope": "Namespace"});
         let wrong = class(json!({"controller": "example.com/a", "parameters": parameters}));
-        assert_eq!(faults(&wrong), ["spec.parameters.namespace"]);
+        assert_eq!(invalid_fields(&wrong), ["spec.parameters.namespace"]);
         let mut errors = Errors::new();
         let other = class(json!({"controller": "example.com/b"}));
-        IngressClass.check_update(&other, &right, &mut errors);
+        IngressClass.validate_update(&other, &right, &mut errors);
         assert_eq!(errors.len(), 1);
     }
 }

@@ -10,7 +10,7 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::string;
-use crate::validate::{fixed, name, text};
+use crate::validate::{check_immutable, name, text};
 
 pub static ROW: Row = Row {
     short_names: &["ip"],
@@ -27,13 +27,13 @@ pub static ROW: Row = Row {
 };
 
 /// What names an owner.
-const PARTS: [&str; 4] = ["group", "resource", "namespace", "name"];
+const PARENT_FIELDS: [&str; 4] = ["group", "resource", "namespace", "name"];
 
 struct IpAddress;
 
 impl Rules for IpAddress {
     /// An address has one name, so that it has one owner.
-    fn check_name(&self, name: &str) -> Vec<String> {
+    fn validate_name(&self, name: &str) -> Vec<String> {
         match name
             .parse::<IpAddr>()
             .map(|it| it.to_canonical().to_string())
@@ -44,15 +44,15 @@ impl Rules for IpAddress {
         }
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let parent = &object["spec"]["parentRef"];
         if parent.is_null() {
             errors.push(FieldError::required("spec.parentRef", ""));
             return;
         }
-        for field in PARTS {
+        for field in PARENT_FIELDS {
             let (given, path) = (text(parent, field), format!("spec.parentRef.{field}"));
-            let faults = match (field, given) {
+            let problems = match (field, given) {
                 ("resource" | "name", "") => {
                     errors.push(FieldError::required(path, ""));
                     continue;
@@ -61,17 +61,20 @@ impl Rules for IpAddress {
                 ("group", _) => name::subdomain(given),
                 _ => name::path_segment(given),
             };
-            for fault in faults {
-                errors.push(FieldError::invalid(path.as_str(), given, fault));
+            for problem in problems {
+                errors.push(FieldError::invalid(path.as_str(), given, problem));
             }
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         // Clients write a group that is empty, or leave it out.
         let (after, before) = (&new["spec"]["parentRef"], &old["spec"]["parentRef"]);
-        if PARTS.iter().any(|it| text(after, it) != text(before, it)) {
-            fixed(
+        if PARENT_FIELDS
+            .iter()
+            .any(|it| text(after, it) != text(before, it))
+        {
+            check_immutable(
                 new,
                 old,
                 &["spec", "parentRef"],
@@ -91,7 +94,7 @@ impl Rules for IpAddress {
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         let parent = &object["spec"]["parentRef"];
-        let parts = PARTS.map(|part| string(parent, part));
+        let parts = PARENT_FIELDS.map(|part| string(parent, part));
         let parts: Vec<&str> = parts.into_iter().filter(|part| !part.is_empty()).collect();
         vec![
             meta::name(object).into(),

@@ -9,7 +9,7 @@ use crate::meta::{self, map_mut};
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::selector;
-use crate::validate::name::NO_RANGE;
+use crate::validate::name::INVALID_CIDR;
 use crate::validate::{items, metadata, name, text};
 
 pub static ROW: Row = Row {
@@ -50,21 +50,21 @@ impl Rules for NetworkPolicy {
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         metadata::selector(&spec["podSelector"], "spec.podSelector", errors);
         for (direction, peers) in [("ingress", "from"), ("egress", "to")] {
             for (index, rule) in items(&spec[direction]).iter().enumerate() {
                 let path = format!("spec.{direction}[{index}]");
                 for (index, given) in items(&rule["ports"]).iter().enumerate() {
-                    port(given, &format!("{path}.ports[{index}]"), errors);
+                    check_port(given, &format!("{path}.ports[{index}]"), errors);
                 }
                 for (index, given) in items(&rule[peers]).iter().enumerate() {
-                    peer(given, &format!("{path}.{peers}[{index}]"), errors);
+                    check_peer(given, &format!("{path}.{peers}[{index}]"), errors);
                 }
             }
         }
@@ -110,7 +110,7 @@ impl Rules for NetworkPolicy {
 }
 
 /// Whether a policy means pods by their labels, or by the names of their ports: to follow it is to know all pods.
-pub fn policy_names_pods(policy: &Value) -> bool {
+pub fn policy_references_pods(policy: &Value) -> bool {
     let of = |direction: &str, field: &'static str| {
         let rules = items(&policy["spec"][direction]).iter();
         rules.flat_map(move |rule| items(&rule[field]))
@@ -120,7 +120,7 @@ pub fn policy_names_pods(policy: &Value) -> bool {
         || of("egress", "ports").any(|port| port["port"].is_string())
 }
 
-fn port(given: &Value, path: &str, errors: &mut Errors) {
+fn check_port(given: &Value, path: &str, errors: &mut Errors) {
     let protocol = text(given, "protocol");
     if !PROTOCOLS.contains(&protocol) {
         let path = format!("{path}.protocol");
@@ -140,30 +140,30 @@ fn port(given: &Value, path: &str, errors: &mut Errors) {
                 let detail = "may not be specified when `port` is non-numeric";
                 errors.push(FieldError::invalid(of_last, last, detail));
             }
-            for fault in name::port_name(port) {
-                errors.push(FieldError::invalid(of_port.clone(), port.as_str(), fault));
+            for problem in name::port_name(port) {
+                errors.push(FieldError::invalid(of_port.clone(), port.as_str(), problem));
             }
         }
         number => {
             let first = number.as_i64().unwrap_or(0);
-            for fault in name::port_number(first) {
-                errors.push(FieldError::invalid(of_port.clone(), first, fault));
+            for problem in name::port_number(first) {
+                errors.push(FieldError::invalid(of_port.clone(), first, problem));
             }
             if let Some(last) = last.filter(|last| *last < first) {
                 let detail = "must be greater than or equal to `port`";
                 errors.push(FieldError::invalid(of_last.clone(), last, detail));
             }
-            for (last, fault) in last.into_iter().flat_map(|last| {
-                let faults = name::port_number(last).into_iter();
-                faults.map(move |fault| (last, fault))
+            for (last, problem) in last.into_iter().flat_map(|last| {
+                let problems = name::port_number(last).into_iter();
+                problems.map(move |problem| (last, problem))
             }) {
-                errors.push(FieldError::invalid(of_last.clone(), last, fault));
+                errors.push(FieldError::invalid(of_last.clone(), last, problem));
             }
         }
     }
 }
 
-fn peer(given: &Value, path: &str, errors: &mut Errors) {
+fn check_peer(given: &Value, path: &str, errors: &mut Errors) {
     let [pods, namespaces, block] =
         ["podSelector", "namespaceSelector", "ipBlock"].map(|field| &given[field]);
     if pods.is_null() && namespaces.is_null() && block.is_null() {
@@ -184,20 +184,20 @@ fn peer(given: &Value, path: &str, errors: &mut Errors) {
         return;
     }
     let given = text(block, "cidr");
-    let Some(whole) = range(given) else {
+    let Some(whole) = parse_cidr(given) else {
         let path = format!("{path}.cidr");
         errors.push(match given.is_empty() {
             true => FieldError::required(path, ""),
-            false => FieldError::invalid(path, given, NO_RANGE),
+            false => FieldError::invalid(path, given, INVALID_CIDR),
         });
         return;
     };
     for (index, given) in items(&block["except"]).iter().enumerate() {
         let path = format!("{path}.except[{index}]");
         let given = given.as_str().unwrap_or_default();
-        match range(given) {
-            None => errors.push(FieldError::invalid(path, given, NO_RANGE)),
-            Some(part) if !is_part(part, whole) => {
+        match parse_cidr(given) {
+            None => errors.push(FieldError::invalid(path, given, INVALID_CIDR)),
+            Some(part) if !is_strict_subset(part, whole) => {
                 let detail = format!("must be a strict subset of `cidr`: {}", text(block, "cidr"));
                 errors.push(FieldError::invalid(path, given, detail));
             }
@@ -207,7 +207,7 @@ fn peer(given: &Value, path: &str, errors: &mut Errors) {
 }
 
 /// The first bits of addresses, and how many they are; of IPv4 behind those that IPv6 has for it.
-fn range(text: &str) -> Option<(u128, u32)> {
+fn parse_cidr(text: &str) -> Option<(u128, u32)> {
     let (address, bits) = text.split_once('/')?;
     let bits: u32 = bits.parse().ok()?;
     let (address, bits) = match address.parse().ok()? {
@@ -215,18 +215,18 @@ fn range(text: &str) -> Option<(u128, u32)> {
         std::net::IpAddr::V6(address) if bits <= 128 => (address, bits),
         _ => return None,
     };
-    Some((first(address.to_bits(), bits), bits))
+    Some((network_address(address.to_bits(), bits), bits))
 }
 
-fn first(address: u128, bits: u32) -> u128 {
+fn network_address(address: u128, bits: u32) -> u128 {
     match bits {
         0 => 0,
         bits => address >> (128 - bits) << (128 - bits),
     }
 }
 
-fn is_part(part: (u128, u32), whole: (u128, u32)) -> bool {
-    part.1 > whole.1 && first(part.0, whole.1) == whole.0
+fn is_strict_subset(part: (u128, u32), whole: (u128, u32)) -> bool {
+    part.1 > whole.1 && network_address(part.0, whole.1) == whole.0
 }
 
 #[cfg(test)]
@@ -241,14 +241,14 @@ mod tests {
         policy
     }
 
-    fn faults(spec: Value) -> Vec<String> {
+    fn invalid_fields(spec: Value) -> Vec<String> {
         let mut errors = Errors::new();
-        NetworkPolicy.check(&policy(spec), &mut errors);
+        NetworkPolicy.validate(&policy(spec), &mut errors);
         errors.into_iter().map(|error| error.field).collect()
     }
 
     #[test]
-    fn a_policy_is_for_what_comes_in_unless_it_says_more() {
+    fn policy_types_default_from_rules() {
         let types = |spec: Value| policy(spec)["spec"]["policyTypes"].clone();
         assert_eq!(types(json!({"podSelector": {}})), json!(["Ingress"]));
         let both = json!({"podSelector": {}, "egress": [{"ports": [{"port": 53}]}]});
@@ -262,11 +262,11 @@ mod tests {
     }
 
     #[test]
-    fn pods_are_named_by_labels_and_by_ports() {
+    fn selectors_and_named_ports_reference_pods() {
         let names = |direction: &str, rule: Value| {
             let mut spec = json!({"podSelector": {}});
             spec[direction] = json!([rule]);
-            policy_names_pods(&policy(spec))
+            policy_references_pods(&policy(spec))
         };
         let block = json!([{"ipBlock": {"cidr": "10.0.0.0/8"}}]);
         let named = json!([{"port": "http"}]);
@@ -281,9 +281,12 @@ mod tests {
     }
 
     #[test]
-    fn peers_and_ports_are_of_one_sort_each() {
-        let from = |peer: Value| faults(json!({"podSelector": {}, "ingress": [{"from": [peer]}]}));
-        let at = |port: Value| faults(json!({"podSelector": {}, "ingress": [{"ports": [port]}]}));
+    fn peers_and_ports_are_validated() {
+        let from =
+            |peer: Value| invalid_fields(json!({"podSelector": {}, "ingress": [{"from": [peer]}]}));
+        let at = |port: Value| {
+            invalid_fields(json!({"podSelector": {}, "ingress": [{"ports": [port]}]}))
+        };
         let block =
             |cidr: &str, except: &str| from(json!({"ipBlock": {"cidr": cidr, "except": [except]}}));
         assert_eq!(

@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 
+use crate::cidr::IpRange;
 use crate::kinds::row::{Row, STATUS, grouped};
 use crate::kinds::rules::{Errors, Rules, age};
 use crate::meta;
-use crate::range::Range;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::strings;
-use crate::validate::{fixed, items};
+use crate::validate::{check_immutable, items};
 
 pub static ROW: Row = Row {
     namespaced: false,
@@ -28,7 +28,7 @@ pub static ROW: Row = Row {
 struct ServiceCidr;
 
 impl Rules for ServiceCidr {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let all = &object["spec"]["cidrs"];
         if items(all).is_empty() {
             errors.push(FieldError::required(
@@ -39,8 +39,8 @@ impl Rules for ServiceCidr {
         let mut families = Vec::new();
         for (index, given) in items(all).iter().enumerate() {
             let given = given.as_str().unwrap_or_default();
-            let fault = match given.parse::<Range>() {
-                Err(why) => format!("must be a valid CIDR value, such as 10.9.8.0/24: {why}"),
+            let detail = match given.parse::<IpRange>() {
+                Err(error) => format!("must be a valid CIDR value, such as 10.9.8.0/24: {error}"),
                 Ok(range) if range.to_string() != given => {
                     format!("must be in canonical form (\"{range}\")")
                 }
@@ -55,15 +55,15 @@ impl Rules for ServiceCidr {
             errors.push(FieldError::invalid(
                 format!("spec.cidrs[{index}]"),
                 given,
-                fault,
+                detail,
             ));
         }
     }
 
     /// The second family may be added.
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         if !items(&new["spec"]["cidrs"]).starts_with(items(&old["spec"]["cidrs"])) {
-            fixed(new, old, &["spec", "cidrs"], "field is immutable", errors);
+            check_immutable(new, old, &["spec", "cidrs"], "field is immutable", errors);
         }
     }
 

@@ -8,7 +8,9 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::string;
-use crate::validate::{Form, Forms, fixed, metadata, name, resources, scheduling, text};
+use crate::validate::{
+    FieldFormat, FieldFormats, check_immutable, metadata, name, resources, scheduling, text,
+};
 
 pub static ROW: Row = Row {
     namespaced: false,
@@ -26,15 +28,15 @@ pub static ROW: Row = Row {
 struct RuntimeClass;
 
 impl Rules for RuntimeClass {
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[("scheduling.tolerations", Form::Set)];
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[("scheduling.tolerations", FieldFormat::Set)];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let handler = text(object, "handler");
-        for fault in name::label(handler) {
-            errors.push(FieldError::invalid("handler", handler, fault));
+        for problem in name::label(handler) {
+            errors.push(FieldError::invalid("handler", handler, problem));
         }
         resources::list(&object["overhead"]["podFixed"], "overhead.podFixed", errors);
         let selector = &object["scheduling"]["nodeSelector"];
@@ -43,8 +45,8 @@ impl Rules for RuntimeClass {
         scheduling::tolerations(tolerations, "scheduling.tolerations", errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["handler"], "field is immutable", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["handler"], "field is immutable", errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -71,13 +73,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_handler_is_a_label_and_stays() {
+    fn handler_is_an_immutable_dns_label() {
         let class = |handler: &str| json!({"metadata": {"name": "c"}, "handler": handler});
         let mut errors = Errors::new();
-        RuntimeClass.check(&class("runc"), &mut errors);
+        RuntimeClass.validate(&class("runc"), &mut errors);
         assert_eq!(errors, []);
-        RuntimeClass.check(&class("no handler"), &mut errors);
-        RuntimeClass.check_update(&class("a"), &class("b"), &mut errors);
+        RuntimeClass.validate(&class("no handler"), &mut errors);
+        RuntimeClass.validate_update(&class("a"), &class("b"), &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         assert_eq!(fields, ["handler", "handler"]);
     }

@@ -8,7 +8,7 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::number;
-use crate::validate::{Form, Forms, metadata, name, not_negative};
+use crate::validate::{FieldFormat, FieldFormats, metadata, name, not_negative};
 
 pub static ROW: Row = Row {
     short_names: &["pdb"],
@@ -34,49 +34,49 @@ const COUNTS: [&str; 4] = [
 struct PodDisruptionBudget;
 
 impl Rules for PodDisruptionBudget {
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn needs_version_on_update(&self) -> bool {
+    fn requires_resource_version(&self) -> bool {
         true
     }
 
     /// Nothing may go before the controller has counted.
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(
             json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0}),
         )
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
             (
                 "spec.unhealthyPodEvictionPolicy",
-                Form::OneOf(&["AlwaysAllow", "IfHealthyBudget"]),
+                FieldFormat::OneOf(&["AlwaysAllow", "IfHealthyBudget"]),
             ),
-            ("status.conditions", Form::CONDITIONS),
+            ("status.conditions", FieldFormat::CONDITIONS),
         ];
         FORMS
     }
 
-    fn check_name(&self, name: &str) -> Vec<String> {
+    fn validate_name(&self, name: &str) -> Vec<String> {
         name::path_segment(name)
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         if !spec["minAvailable"].is_null() && !spec["maxUnavailable"].is_null() {
             let detail = "minAvailable and maxUnavailable cannot be both set";
             errors.push(FieldError::invalid("spec", spec.clone(), detail));
         }
         for field in ["minAvailable", "maxUnavailable"] {
-            amount(spec, field, errors);
+            check_int_or_percent(spec, field, errors);
         }
         metadata::selector(&spec["selector"], "spec.selector", errors);
     }
 
-    fn check_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, _old: &Value, errors: &mut Errors) {
         not_negative(&new["status"], "status", &COUNTS, errors);
     }
 
@@ -115,20 +115,20 @@ impl Rules for PodDisruptionBudget {
 }
 
 /// A number of pods, or a share of them that is no more than all.
-fn amount(spec: &Value, field: &str, errors: &mut Errors) {
+fn check_int_or_percent(spec: &Value, field: &str, errors: &mut Errors) {
     let path = format!("spec.{field}");
     let Value::String(given) = &spec[field] else {
         not_negative(spec, "spec", &[field], errors);
         return;
     };
-    let faults = name::percent(given);
-    let share: u64 = given.trim_end_matches('%').parse().unwrap_or(u64::MAX);
-    if faults.is_empty() && share > 100 {
+    let problems = name::percent(given);
+    let percentage: u64 = given.trim_end_matches('%').parse().unwrap_or(u64::MAX);
+    if problems.is_empty() && percentage > 100 {
         let detail = "must not be greater than 100%";
         errors.push(FieldError::invalid(path.clone(), given.as_str(), detail));
     }
-    for fault in faults {
-        errors.push(FieldError::invalid(path.clone(), given.as_str(), fault));
+    for problem in problems {
+        errors.push(FieldError::invalid(path.clone(), given.as_str(), problem));
     }
 }
 
@@ -136,14 +136,14 @@ fn amount(spec: &Value, field: &str, errors: &mut Errors) {
 mod tests {
     use super::*;
 
-    fn faults(spec: Value) -> Vec<String> {
+    fn validation_errors(spec: Value) -> Vec<String> {
         let budget = json!({"metadata": {"name": "a", "namespace": "b"}, "spec": spec});
         let errors = crate::validate::create(crate::kinds::POD_DISRUPTION_BUDGET, &budget);
         errors.iter().map(FieldError::to_string).collect()
     }
 
     #[test]
-    fn a_budget_is_a_number_or_a_share_of_one_sort() {
+    fn budget_has_one_valid_number_or_percentage() {
         let selector = json!({"matchLabels": {"app": "web"}});
         for right in [
             json!({"selector": selector, "minAvailable": 2}),
@@ -151,7 +151,7 @@ mod tests {
             json!({"selector": selector, "unhealthyPodEvictionPolicy": "AlwaysAllow"}),
             json!({}),
         ] {
-            assert_eq!(faults(right), [""; 0]);
+            assert_eq!(validation_errors(right), [""; 0]);
         }
         for (wrong, field) in [
             (json!({"minAvailable": 1, "maxUnavailable": 1}), "spec: "),
@@ -163,14 +163,14 @@ mod tests {
                 "spec.unhealthyPodEvictionPolicy: ",
             ),
         ] {
-            let found = faults(wrong);
+            let found = validation_errors(wrong);
             assert_eq!(found.len(), 1, "{found:?}");
             assert!(found[0].starts_with(field), "{found:?}");
         }
     }
 
     #[test]
-    fn the_table_shows_the_budget_as_it_was_given() {
+    fn table_shows_budget_as_specified() {
         let object = json!({"metadata": {"name": "web"}, "spec": {"maxUnavailable": 1},
             "status": {"disruptionsAllowed": 1}});
         let cells = PodDisruptionBudget.cells(&object, jiff::Timestamp::UNIX_EPOCH);

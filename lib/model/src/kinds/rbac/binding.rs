@@ -47,16 +47,16 @@ pub(super) fn check(object: &Value, namespaced: bool, errors: &mut Errors) {
     if target.is_empty() {
         errors.push(FieldError::required("roleRef.name", ""));
     } else {
-        for fault in name::path_segment(target) {
-            errors.push(FieldError::invalid("roleRef.name", target, fault));
+        for problem in name::path_segment(target) {
+            errors.push(FieldError::invalid("roleRef.name", target, problem));
         }
     }
     for (index, subject) in items(&object["subjects"]).iter().enumerate() {
-        self::subject(subject, namespaced, &format!("subjects[{index}]"), errors);
+        self::check_subject(subject, namespaced, &format!("subjects[{index}]"), errors);
     }
 }
 
-fn subject(subject: &Value, namespaced: bool, path: &str, errors: &mut Errors) {
+fn check_subject(subject: &Value, namespaced: bool, path: &str, errors: &mut Errors) {
     let (own, group) = (text(subject, "name"), text(subject, "apiGroup"));
     if own.is_empty() {
         errors.push(FieldError::required(format!("{path}.name"), ""));
@@ -64,8 +64,8 @@ fn subject(subject: &Value, namespaced: bool, path: &str, errors: &mut Errors) {
     match text(subject, "kind") {
         "ServiceAccount" => {
             if !own.is_empty() {
-                for fault in name::subdomain(own) {
-                    errors.push(FieldError::invalid(format!("{path}.name"), own, fault));
+                for problem in name::subdomain(own) {
+                    errors.push(FieldError::invalid(format!("{path}.name"), own, problem));
                 }
             }
             if !group.is_empty() {
@@ -146,7 +146,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn bindings_name_their_group() {
+    fn api_groups_are_defaulted() {
         let mut object = json!({"roleRef": {"kind": "Role", "name": "r"},
             "subjects": [{"kind": "User", "name": "u"}, {"kind": "ServiceAccount", "name": "s", "namespace": "n"}]});
         default(&mut object);

@@ -6,7 +6,7 @@ use super::{GROUP, PACKAGE, binding};
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Grants, Rules};
 use crate::table::Column;
-use crate::validate::{fixed, name};
+use crate::validate::{check_immutable, name};
 
 pub static ROW: Row = grouped(
     GROUP,
@@ -25,20 +25,20 @@ impl Rules for RoleBinding {
         binding::default(object);
     }
 
-    fn creates_on_update(&self) -> bool {
+    fn allows_create_on_update(&self) -> bool {
         true
     }
 
-    fn check_name(&self, name: &str) -> Vec<String> {
+    fn validate_name(&self, name: &str) -> Vec<String> {
         name::path_segment(name)
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         binding::check(object, true, errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["roleRef"], "cannot change roleRef", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["roleRef"], "cannot change roleRef", errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {

@@ -4,28 +4,28 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::place::{Place, unique};
-use super::{device, driver_name, pool_name, request, trait_name};
-use crate::devices::{CONSUMERS_MAX, RESULTS_MAX};
+use super::field_cursor::{FieldCursor, check_unique};
+use super::{attribute_name, device, driver_name, pool_name, request};
+use crate::dra::{MAX_ALLOCATION_RESULTS, MAX_CONSUMERS};
 use crate::kinds::Errors;
 use crate::meta;
 use crate::status::FieldError;
 use crate::validate::{items, name, one_of, scheduling};
 
-const CONFIGURATIONS_MAX: usize = 64;
-const CONDITIONS_MAX: usize = 8;
-const ADDRESSES_MAX: usize = 16;
-const INTERFACE_MAX_BYTES: usize = 256;
-const HARDWARE_ADDRESS_MAX_BYTES: usize = 128;
+const MAX_CONFIGS: usize = 64;
+const MAX_CONDITIONS: usize = 8;
+const MAX_ADDRESSES: usize = 16;
+const MAX_INTERFACE_BYTES: usize = 256;
+const MAX_HARDWARE_ADDRESS_BYTES: usize = 128;
 
 /// What tells the devices of one claim apart.
 const IDENTITY: [&str; 4] = ["driver", "pool", "device", "shareID"];
 
-fn has(allocation: &Value, device: &Value) -> bool {
+fn is_allocated(allocation: &Value, device: &Value) -> bool {
     // A longer list is an error of its own.
     let mut results = items(&allocation["devices"]["results"])
         .iter()
-        .take(RESULTS_MAX);
+        .take(MAX_ALLOCATION_RESULTS);
     results.any(|result| {
         IDENTITY
             .iter()
@@ -34,7 +34,7 @@ fn has(allocation: &Value, device: &Value) -> bool {
 }
 
 /// What drivers have said of devices goes with them.
-pub(super) fn forget_released(new: &mut Value, old: &Value) {
+pub(super) fn drop_deallocated_status(new: &mut Value, old: &Value) {
     let is_released =
         new["status"]["allocation"].is_null() && !old["status"]["allocation"].is_null();
     if is_released && let Some(Value::Object(status)) = new.get_mut("status") {
@@ -43,57 +43,60 @@ pub(super) fn forget_released(new: &mut Value, old: &Value) {
 }
 
 pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
-    let (status, before) = (Place::of(new, "status"), &old["status"]);
+    let (status, before) = (FieldCursor::of(new, "status"), &old["status"]);
     let reserved = status.at("reservedFor");
-    let consumers = reserved.list(CONSUMERS_MAX, errors);
-    unique(&consumers, &["uid"], errors);
+    let consumers = reserved.list(MAX_CONSUMERS, errors);
+    check_unique(&consumers, &["uid"], errors);
     for consumer in &consumers {
         for field in ["resource", "name", "uid"] {
             consumer.at(field).name(|_| Vec::new(), errors);
         }
     }
-    let is_new = |it: &Place<'_>| !items(&before["reservedFor"]).contains(it.value);
+    let is_new = |it: &FieldCursor<'_>| !items(&before["reservedFor"]).contains(it.value);
     if meta::deletion_timestamp(new).is_some() && consumers.iter().any(is_new) {
         errors.push(FieldError::forbidden(
             reserved.path,
             "new entries may not be added while the claim is being deleted",
         ));
     }
-    match status.given("allocation") {
-        None => status.refuse(
+    match status.if_set("allocation") {
+        None => status.forbid(
             "reservedFor",
             "may not be specified when `allocation` is not set",
             errors,
         ),
-        Some(it) if before["allocation"].is_null() => allocation(&it, &new["spec"], errors),
+        Some(it) if before["allocation"].is_null() => check_allocation(&it, &new["spec"], errors),
         Some(it) if *it.value != before["allocation"] => {
             errors.push(it.invalid("field is immutable"))
         }
         Some(_) => {}
     }
-    let reports = status.at("devices").list(RESULTS_MAX, errors);
-    unique(&reports, &IDENTITY, errors);
+    let reports = status.at("devices").list(MAX_ALLOCATION_RESULTS, errors);
+    check_unique(&reports, &IDENTITY, errors);
     for one in &reports {
-        if !has(&status.value["allocation"], one.value) {
+        if !is_allocated(&status.value["allocation"], one.value) {
             errors.push(one.invalid("must be an allocated device in the claim"));
         }
-        report(one, errors);
+        check_device_status(one, errors);
     }
 }
 
-fn allocation(allocation: &Place<'_>, spec: &Value, errors: &mut Errors) {
+fn check_allocation(allocation: &FieldCursor<'_>, spec: &Value, errors: &mut Errors) {
     let devices = allocation.at("devices");
-    for result in devices.at("results").list(RESULTS_MAX, errors) {
-        request::reference(&result.at("request"), spec, errors);
+    for result in devices.at("results").list(MAX_ALLOCATION_RESULTS, errors) {
+        request::check_reference(&result.at("request"), spec, errors);
         result.at("driver").name(driver_name, errors);
         result.at("pool").name(pool_name, errors);
         result.at("device").name(name::label, errors);
-        device::binding_conditions(&result, errors);
-        for amount in result.at("consumedCapacity").entries(trait_name, errors) {
+        device::check_binding_conditions(&result, errors);
+        for amount in result
+            .at("consumedCapacity")
+            .entries(attribute_name, errors)
+        {
             amount.not_negative(errors);
         }
     }
-    for config in devices.at("config").list(CONFIGURATIONS_MAX, errors) {
+    for config in devices.at("config").list(MAX_CONFIGS, errors) {
         one_of(
             config.value,
             &config.path,
@@ -101,17 +104,17 @@ fn allocation(allocation: &Place<'_>, spec: &Value, errors: &mut Errors) {
             &["FromClaim", "FromClass"],
             errors,
         );
-        request::references(&config, spec, errors);
-        request::configuration(&config, errors);
+        request::check_references(&config, spec, errors);
+        request::check_config(&config, errors);
     }
-    if let Some(selector) = allocation.given("nodeSelector") {
+    if let Some(selector) = allocation.if_set("nodeSelector") {
         scheduling::node_selector(selector.value, &selector.path, errors);
     }
 }
 
-fn report(report: &Place<'_>, errors: &mut Errors) {
-    let conditions = report.at("conditions").list(CONDITIONS_MAX, errors);
-    unique(&conditions, &["type"], errors);
+fn check_device_status(report: &FieldCursor<'_>, errors: &mut Errors) {
+    let conditions = report.at("conditions").list(MAX_CONDITIONS, errors);
+    check_unique(&conditions, &["type"], errors);
     for condition in conditions {
         condition.at("type").name(name::qualified, errors);
         one_of(
@@ -125,18 +128,18 @@ fn report(report: &Place<'_>, errors: &mut Errors) {
             condition.at(field).name(|_| Vec::new(), errors);
         }
     }
-    if let Some(data) = report.given("data") {
+    if let Some(data) = report.if_set("data") {
         data.opaque(errors);
     }
     let network = report.at("networkData");
     network
         .at("interfaceName")
-        .no_longer(INTERFACE_MAX_BYTES, errors);
+        .max_length(MAX_INTERFACE_BYTES, errors);
     network
         .at("hardwareAddress")
-        .no_longer(HARDWARE_ADDRESS_MAX_BYTES, errors);
-    let addresses = network.at("ips").list(ADDRESSES_MAX, errors);
-    unique(&addresses, &[], errors);
+        .max_length(MAX_HARDWARE_ADDRESS_BYTES, errors);
+    let addresses = network.at("ips").list(MAX_ADDRESSES, errors);
+    check_unique(&addresses, &[], errors);
     for given in addresses {
         let (address, bits) = given.text().split_once('/').unwrap_or_default();
         let read = (address.parse::<IpAddr>(), bits.parse::<u8>());

@@ -2,84 +2,84 @@
 
 use trireme_cel::Version;
 
-use super::place::{Place, unique};
+use super::attribute_name;
+use super::field_cursor::{FieldCursor, check_unique};
 use super::request::EFFECTS;
-use super::trait_name;
 use crate::kinds::Errors;
 use crate::status::FieldError;
 use crate::validate::{items, name, one_of, scheduling};
 
 /// Attributes and capacities together.
-const TRAITS_MAX: usize = 32;
-const ATTRIBUTE_MAX_BYTES: usize = 64;
-const TAINTS_MAX: usize = 16;
-const COUNTER_SETS_MAX: usize = 2;
-const COUNTERS_MAX: usize = 32;
-const BINDING_CONDITIONS_MAX: usize = 4;
-const VALID_VALUES_MAX: usize = 10;
+const MAX_ATTRIBUTES_AND_CAPACITIES: usize = 32;
+const MAX_ATTRIBUTE_BYTES: usize = 64;
+const MAX_TAINTS: usize = 16;
+const MAX_COUNTER_SETS: usize = 2;
+const MAX_COUNTERS: usize = 32;
+const MAX_BINDING_CONDITIONS: usize = 4;
+const MAX_VALID_VALUES: usize = 10;
 
-const REACH: [&str; 3] = ["nodeName", "nodeSelector", "allNodes"];
+const NODE_SELECTION_FIELDS: [&str; 3] = ["nodeName", "nodeSelector", "allNodes"];
 
 /// `says_reach`: the slice leaves it to each device which nodes reach it.
-pub(super) fn check(device: &Place<'_>, says_reach: bool, errors: &mut Errors) {
-    let attributes = device.at("attributes").entries(trait_name, errors);
-    let capacities = device.at("capacity").entries(trait_name, errors);
-    if attributes.len() + capacities.len() > TRAITS_MAX {
+pub(super) fn check(device: &FieldCursor<'_>, per_device_selection: bool, errors: &mut Errors) {
+    let attributes = device.at("attributes").entries(attribute_name, errors);
+    let capacities = device.at("capacity").entries(attribute_name, errors);
+    if attributes.len() + capacities.len() > MAX_ATTRIBUTES_AND_CAPACITIES {
         errors.push(device.invalid(format!(
-            "the total number of attributes and capacities must not exceed {TRAITS_MAX}"
+            "the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES_AND_CAPACITIES}"
         )));
     }
     for one in &attributes {
-        attribute(one, errors);
+        check_attribute(one, errors);
     }
     for capacity in capacities {
         if device.value["allowMultipleAllocations"] != true {
-            capacity.refuse(
+            capacity.forbid(
                 "requestPolicy",
                 "allowMultipleAllocations must be true",
                 errors,
             );
-        } else if let Some(given) = capacity.given("requestPolicy") {
-            policy(&given, capacity.at("value").amount().unwrap_or(0), errors);
+        } else if let Some(given) = capacity.if_set("requestPolicy") {
+            check_request_policy(&given, capacity.at("value").amount().unwrap_or(0), errors);
         }
     }
-    for taint in device.at("taints").list(TAINTS_MAX, errors) {
+    for taint in device.at("taints").list(MAX_TAINTS, errors) {
         taint.at("key").name(name::qualified, errors);
-        taint.at("value").name_if_given(name::label_value, errors);
+        taint.at("value").optional_name(name::label_value, errors);
         one_of(taint.value, &taint.path, "effect", &EFFECTS, errors);
     }
     for used in device
         .at("consumesCounters")
-        .set("counterSet", COUNTER_SETS_MAX, errors)
+        .set("counterSet", MAX_COUNTER_SETS, errors)
     {
-        counters(&used, errors);
+        check_counters(&used, errors);
     }
-    if says_reach {
-        reach(device, &REACH, errors);
+    if per_device_selection {
+        check_node_selection(device, &NODE_SELECTION_FIELDS, errors);
     } else {
-        for field in REACH {
-            device.refuse(
+        for field in NODE_SELECTION_FIELDS {
+            device.forbid(
                 field,
                 "may only be set when spec.perDeviceNodeSelection is true",
                 errors,
             );
         }
     }
-    binding_conditions(device, errors);
-    let why = "devices do not count as a node's processors or memory here";
-    device.refuse("nodeAllocatableResourceMappings", why, errors);
+    check_binding_conditions(device, errors);
+    let detail = "devices do not count as a node's processors or memory here";
+    device.forbid("nodeAllocatableResourceMappings", detail, errors);
 }
 
-fn attribute(attribute: &Place<'_>, errors: &mut Errors) {
+fn check_attribute(attribute: &FieldCursor<'_>, errors: &mut Errors) {
     for list in ["bools", "ints", "strings", "versions"] {
-        attribute.refuse(list, "an attribute has one value here, not a list", errors);
+        attribute.forbid(list, "an attribute has one value here, not a list", errors);
     }
     attribute.exactly_one(&["bool", "int", "string", "version"], errors);
     attribute
         .at("string")
-        .no_longer(ATTRIBUTE_MAX_BYTES, errors);
-    if let Some(version) = attribute.given("version") {
-        version.no_longer(ATTRIBUTE_MAX_BYTES, errors);
+        .max_length(MAX_ATTRIBUTE_BYTES, errors);
+    if let Some(version) = attribute.if_set("version") {
+        version.max_length(MAX_ATTRIBUTE_BYTES, errors);
         if Version::parse(version.text()).is_err() {
             errors.push(version.invalid("must be a semantic version, as in 1.2.3"));
         }
@@ -87,13 +87,16 @@ fn attribute(attribute: &Place<'_>, errors: &mut Errors) {
 }
 
 /// In which portions a capacity of `whole` is given.
-fn policy(policy: &Place<'_>, whole: i128, errors: &mut Errors) {
+fn check_request_policy(policy: &FieldCursor<'_>, capacity: i128, errors: &mut Errors) {
     let default = policy.at("default");
-    let values = policy.at("validValues").list(VALID_VALUES_MAX, errors);
+    let values = policy.at("validValues").list(MAX_VALID_VALUES, errors);
     let range = policy.at("validRange");
     let [min, max, step] = ["min", "max", "step"].map(|field| range.at(field));
     for given in values.iter().chain([&default, &min, &max, &step]) {
-        if given.amount().is_some_and(|it| !(0..=whole).contains(&it)) {
+        if given
+            .amount()
+            .is_some_and(|it| !(0..=capacity).contains(&it))
+        {
             errors.push(given.invalid("must be between 0 and the capacity's value"));
         }
     }
@@ -101,7 +104,7 @@ fn policy(policy: &Place<'_>, whole: i128, errors: &mut Errors) {
         return;
     }
     policy.exactly_one(&["validValues", "validRange"], errors);
-    let Some(usual) = default.amount() else {
+    let Some(default_amount) = default.amount() else {
         errors.push(FieldError::required(
             default.path,
             "with validValues or validRange",
@@ -116,16 +119,16 @@ fn policy(policy: &Place<'_>, whole: i128, errors: &mut Errors) {
                     .invalid("must be in ascending order"),
             );
         }
-        if !values.iter().any(|it| it.amount() == Some(usual)) {
+        if !values.iter().any(|it| it.amount() == Some(default_amount)) {
             errors.push(default.invalid("must be one of validValues"));
         }
         return;
     }
-    let Some(least) = min.amount() else {
+    let Some(min_amount) = min.amount() else {
         errors.push(FieldError::required(min.path, ""));
         return;
     };
-    if !(least..=max.amount().unwrap_or(whole)).contains(&usual) {
+    if !(min_amount..=max.amount().unwrap_or(capacity)).contains(&default_amount) {
         errors.push(default.invalid("must be within validRange"));
     }
     match step.amount() {
@@ -135,7 +138,7 @@ fn policy(policy: &Place<'_>, whole: i128, errors: &mut Errors) {
             for given in [default, max] {
                 if given
                     .amount()
-                    .is_some_and(|it| it.saturating_sub(least) % step != 0)
+                    .is_some_and(|it| it.saturating_sub(min_amount) % step != 0)
                 {
                     errors.push(given.invalid("must be min and a whole number of steps"));
                 }
@@ -145,13 +148,13 @@ fn policy(policy: &Place<'_>, whole: i128, errors: &mut Errors) {
 }
 
 /// Those that a pool has, or a device takes.
-pub(super) fn counters(holder: &Place<'_>, errors: &mut Errors) {
-    let counters = holder.at("counters");
+pub(super) fn check_counters(parent: &FieldCursor<'_>, errors: &mut Errors) {
+    let counters = parent.at("counters");
     let all = counters.entries(name::label, errors);
     match all.len() {
         0 => errors.push(FieldError::required(counters.path, "")),
-        1..=COUNTERS_MAX => {}
-        count => errors.push(FieldError::too_many(counters.path, count, COUNTERS_MAX)),
+        1..=MAX_COUNTERS => {}
+        count => errors.push(FieldError::too_many(counters.path, count, MAX_COUNTERS)),
     }
     for counter in all {
         counter.at("value").not_negative(errors);
@@ -159,17 +162,17 @@ pub(super) fn counters(holder: &Place<'_>, errors: &mut Errors) {
 }
 
 /// Which nodes reach a slice or a device: said in one of these ways.
-pub(super) fn reach(holder: &Place<'_>, ways: &[&str], errors: &mut Errors) {
-    holder.exactly_one(ways, errors);
-    for way in ways.iter().filter_map(|way| holder.given(way)) {
-        if *way.value == false {
-            errors.push(way.invalid("must be either unset or set to true"));
+pub(super) fn check_node_selection(parent: &FieldCursor<'_>, fields: &[&str], errors: &mut Errors) {
+    parent.exactly_one(fields, errors);
+    for field in fields.iter().filter_map(|field| parent.if_set(field)) {
+        if *field.value == false {
+            errors.push(field.invalid("must be either unset or set to true"));
         }
     }
-    if let Some(node) = holder.given("nodeName") {
+    if let Some(node) = parent.if_set("nodeName") {
         node.name(name::subdomain, errors);
     }
-    if let Some(selector) = holder.given("nodeSelector") {
+    if let Some(selector) = parent.if_set("nodeSelector") {
         scheduling::node_selector(selector.value, &selector.path, errors);
         let terms = selector.at("nodeSelectorTerms");
         if items(terms.value).len() > 1 {
@@ -178,15 +181,15 @@ pub(super) fn reach(holder: &Place<'_>, ways: &[&str], errors: &mut Errors) {
     }
 }
 
-pub(super) fn binding_conditions(holder: &Place<'_>, errors: &mut Errors) {
+pub(super) fn check_binding_conditions(parent: &FieldCursor<'_>, errors: &mut Errors) {
     let lists = ["bindingConditions", "bindingFailureConditions"];
     let [mut all, failures] =
-        lists.map(|list| holder.at(list).list(BINDING_CONDITIONS_MAX, errors));
+        lists.map(|list| parent.at(list).list(MAX_BINDING_CONDITIONS, errors));
     if all.is_empty() != failures.is_empty() {
-        errors.push(holder.invalid("bindingConditions and bindingFailureConditions go together"));
+        errors.push(parent.invalid("bindingConditions and bindingFailureConditions go together"));
     }
     all.extend(failures);
-    unique(&all, &[], errors);
+    check_unique(&all, &[], errors);
     for condition in all {
         condition.name(name::qualified, errors);
     }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::place::Place;
+use super::field_cursor::FieldCursor;
 use super::{GROUP, PACKAGE, request};
 use crate::defaults::child;
 use crate::kinds::row::{Row, grouped};
@@ -31,17 +31,17 @@ impl Rules for DeviceClass {
         child(object, "spec");
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
-        let spec = Place::of(object, "spec");
-        request::selectors(&spec, errors);
-        for config in spec.at("config").list(request::LIST_MAX, errors) {
-            request::configuration(&config, errors);
+    fn validate(&self, object: &Value, errors: &mut Errors) {
+        let spec = FieldCursor::of(object, "spec");
+        request::check_selectors(&spec, errors);
+        for config in spec.at("config").list(request::MAX_LIST_ITEMS, errors) {
+            request::check_config(&config, errors);
         }
-        if let Some(resource) = spec.given("extendedResourceName") {
+        if let Some(resource) = spec.if_set("extendedResourceName") {
             resource.name(name::qualified, errors);
             if !resource.text().contains('/') || resource.text().contains("kubernetes.io/") {
                 errors.push(
@@ -60,7 +60,7 @@ impl Rules for DeviceClass {
         vec![meta::name(object).into(), age(object, now)]
     }
 
-    fn unborn(&self) -> Value {
+    fn empty_object(&self) -> Value {
         serde_json::json!({"metadata": {}, "spec": {}})
     }
 }

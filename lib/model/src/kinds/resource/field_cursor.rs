@@ -12,31 +12,31 @@ use crate::validate::{items, name};
 type NameRule = fn(&str) -> Vec<String>;
 
 /// What a driver's own data may take in an object.
-const OPAQUE_MAX_BYTES: usize = 10 * 1024;
+const MAX_OPAQUE_BYTES: usize = 10 * 1024;
 
-pub(super) struct Place<'a> {
+pub(super) struct FieldCursor<'a> {
     pub value: &'a Value,
     pub path: String,
 }
 
-impl<'a> Place<'a> {
+impl<'a> FieldCursor<'a> {
     /// A field at the top of an object.
-    pub fn of(object: &'a Value, field: &str) -> Place<'a> {
-        Place {
+    pub fn of(object: &'a Value, field: &str) -> FieldCursor<'a> {
+        FieldCursor {
             value: &object[field],
             path: field.to_owned(),
         }
     }
 
-    pub fn at(&self, field: &str) -> Place<'a> {
-        Place {
+    pub fn at(&self, field: &str) -> FieldCursor<'a> {
+        FieldCursor {
             value: &self.value[field],
             path: format!("{}.{field}", self.path),
         }
     }
 
     /// A field that is there; an empty list is as none.
-    pub fn given(&self, field: &str) -> Option<Place<'a>> {
+    pub fn if_set(&self, field: &str) -> Option<FieldCursor<'a>> {
         let value = &self.value[field];
         let is_absent = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
         (!is_absent).then(|| self.at(field))
@@ -51,48 +51,48 @@ impl<'a> Place<'a> {
         Quantity::parse(self.text()).ok().map(|it| it.nanos())
     }
 
-    pub fn invalid(&self, why: impl Into<String>) -> FieldError {
+    pub fn invalid(&self, detail: impl Into<String>) -> FieldError {
         FieldError {
             value_omitted: self.value.is_object() || self.value.is_array(),
-            ..FieldError::invalid(&self.path, self.value.clone(), why)
+            ..FieldError::invalid(&self.path, self.value.clone(), detail)
         }
     }
 
     /// The items of a list; none of one that is too long.
-    pub fn list(&self, most: usize, errors: &mut Errors) -> Vec<Place<'a>> {
+    pub fn list(&self, max: usize, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
         let all = items(self.value);
-        if all.len() > most {
-            errors.push(FieldError::too_many(&self.path, all.len(), most));
+        if all.len() > max {
+            errors.push(FieldError::too_many(&self.path, all.len(), max));
             return Vec::new();
         }
-        let place = |(index, value)| Place {
+        let cursor = |(index, value)| FieldCursor {
             value,
             path: format!("{}[{index}]", self.path),
         };
-        all.iter().enumerate().map(place).collect()
+        all.iter().enumerate().map(cursor).collect()
     }
 
     /// The items of a list in which each has a label of its own in the field `key`.
-    pub fn set(&self, key: &str, most: usize, errors: &mut Errors) -> Vec<Place<'a>> {
-        let all = self.list(most, errors);
+    pub fn set(&self, key: &str, max: usize, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
+        let all = self.list(max, errors);
         for item in &all {
             item.at(key).name(name::label, errors);
         }
-        unique(&all, &[key], errors);
+        check_unique(&all, &[key], errors);
         all
     }
 
     /// The values of a map whose keys follow a rule.
-    pub fn entries(&self, rule: NameRule, errors: &mut Errors) -> Vec<Place<'a>> {
+    pub fn entries(&self, rule: NameRule, errors: &mut Errors) -> Vec<FieldCursor<'a>> {
         let mut all = Vec::new();
         for (key, value) in self.value.as_object().into_iter().flatten() {
             let path = format!("{}[{key}]", self.path);
             errors.extend(
                 rule(key)
                     .into_iter()
-                    .map(|why| FieldError::invalid(&path, key.as_str(), why)),
+                    .map(|detail| FieldError::invalid(&path, key.as_str(), detail)),
             );
-            all.push(Place { value, path });
+            all.push(FieldCursor { value, path });
         }
         all
     }
@@ -102,18 +102,22 @@ impl<'a> Place<'a> {
         if self.text().is_empty() {
             errors.push(FieldError::required(&self.path, ""));
         }
-        self.name_if_given(rule, errors);
+        self.optional_name(rule, errors);
     }
 
-    pub fn name_if_given(&self, rule: NameRule, errors: &mut Errors) {
+    pub fn optional_name(&self, rule: NameRule, errors: &mut Errors) {
         if !self.text().is_empty() {
-            errors.extend(rule(self.text()).into_iter().map(|why| self.invalid(why)));
+            errors.extend(
+                rule(self.text())
+                    .into_iter()
+                    .map(|detail| self.invalid(detail)),
+            );
         }
     }
 
-    pub fn no_longer(&self, most_bytes: usize, errors: &mut Errors) {
-        if self.text().len() > most_bytes {
-            errors.push(FieldError::too_long(&self.path, most_bytes));
+    pub fn max_length(&self, max_bytes: usize, errors: &mut Errors) {
+        if self.text().len() > max_bytes {
+            errors.push(FieldError::too_long(&self.path, max_bytes));
         }
     }
 
@@ -124,19 +128,19 @@ impl<'a> Place<'a> {
     }
 
     pub fn exactly_one(&self, fields: &[&str], errors: &mut Errors) {
-        let why = || format!("exactly one of `{}` is required", fields.join("`, `"));
-        match fields.iter().filter_map(|field| self.given(field)).count() {
-            0 => errors.push(FieldError::required(&self.path, why())),
+        let detail = || format!("exactly one of `{}` is required", fields.join("`, `"));
+        match fields.iter().filter_map(|field| self.if_set(field)).count() {
+            0 => errors.push(FieldError::required(&self.path, detail())),
             1 => {}
-            _ => errors.push(self.invalid(why())),
+            _ => errors.push(self.invalid(detail())),
         }
     }
 
     /// A field that must not be there.
-    pub fn refuse(&self, field: &str, why: &str, errors: &mut Errors) {
+    pub fn forbid(&self, field: &str, detail: &str, errors: &mut Errors) {
         errors.extend(
-            self.given(field)
-                .map(|it| FieldError::forbidden(it.path, why)),
+            self.if_set(field)
+                .map(|it| FieldError::forbidden(it.path, detail)),
         );
     }
 
@@ -146,14 +150,14 @@ impl<'a> Place<'a> {
             errors.push(FieldError::required(&self.path, ""));
         } else if !self.value.is_object() {
             errors.push(self.invalid("must be a valid JSON object"));
-        } else if self.value.to_string().len() > OPAQUE_MAX_BYTES {
-            errors.push(FieldError::too_long(&self.path, OPAQUE_MAX_BYTES));
+        } else if self.value.to_string().len() > MAX_OPAQUE_BYTES {
+            errors.push(FieldError::too_long(&self.path, MAX_OPAQUE_BYTES));
         }
     }
 }
 
 /// No two items agree in all these fields; without fields, the items are texts themselves.
-pub(super) fn unique(all: &[Place<'_>], fields: &[&str], errors: &mut Errors) {
+pub(super) fn check_unique(all: &[FieldCursor<'_>], fields: &[&str], errors: &mut Errors) {
     let mut seen = BTreeSet::new();
     for item in all {
         let parts = fields

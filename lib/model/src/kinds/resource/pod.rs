@@ -2,28 +2,28 @@
 
 use serde_json::Value;
 
-use super::place::{Place, unique};
+use super::field_cursor::{FieldCursor, check_unique};
 use crate::kinds::Errors;
 use crate::status::FieldError;
 use crate::validate::{index_by, items, name};
 
 /// Of the specification at `path`.
 pub fn check(value: &Value, path: &str, errors: &mut Errors) {
-    let spec = Place {
+    let spec = FieldCursor {
         value,
         path: path.to_owned(),
     };
-    let claims = spec.given("resourceClaims");
+    let claims = spec.if_set("resourceClaims");
     let claims = claims.map_or_else(Vec::new, |it| it.set("name", usize::MAX, errors));
     for claim in &claims {
         let sources = ["resourceClaimName", "resourceClaimTemplateName"];
         claim.exactly_one(&sources, errors);
-        for source in sources.iter().filter_map(|source| claim.given(source)) {
+        for source in sources.iter().filter_map(|source| claim.if_set(source)) {
             source.name(name::subdomain, errors);
         }
     }
-    if let Some(resources) = spec.given("resources") {
-        resources.refuse(
+    if let Some(resources) = spec.if_set("resources") {
+        resources.forbid(
             "claims",
             "claims are used by containers, not by the pod as a whole",
             errors,
@@ -36,10 +36,10 @@ pub fn check(value: &Value, path: &str, errors: &mut Errors) {
                 continue;
             };
             let path = format!("{path}.{list}[{index}].resources.claims");
-            let uses = Place { value, path }.list(usize::MAX, errors);
-            unique(&uses, &["name", "request"], errors);
+            let uses = FieldCursor { value, path }.list(usize::MAX, errors);
+            check_unique(&uses, &["name", "request"], errors);
             for used in uses {
-                used.at("request").name_if_given(name::label, errors);
+                used.at("request").optional_name(name::label, errors);
                 let name = &used.value["name"];
                 if !names.contains_key(name.as_str().unwrap_or_default()) {
                     errors.push(FieldError {

@@ -2,87 +2,87 @@
 
 use serde_json::Value;
 
-use super::place::{Place, unique};
-use super::{driver_name, trait_name};
+use super::field_cursor::{FieldCursor, check_unique};
+use super::{attribute_name, driver_name};
 use crate::defaults::{child, default_text, each, text};
-use crate::devices::Selector;
+use crate::dra::Selector;
 use crate::kinds::Errors;
 use crate::meta::map_mut;
 use crate::status::FieldError;
 use crate::validate::{items, name, one_of};
 
 /// Requests, constraints, selectors, configurations.
-pub(super) const LIST_MAX: usize = 32;
-const ALTERNATIVES_MAX: usize = 8;
-const TOLERATIONS_MAX: usize = 16;
-const EXPRESSION_MAX_BYTES: usize = 10 * 1024;
+pub(super) const MAX_LIST_ITEMS: usize = 32;
+const MAX_SUBREQUESTS: usize = 8;
+const MAX_TOLERATIONS: usize = 16;
+const MAX_EXPRESSION_BYTES: usize = 10 * 1024;
 
 pub(super) const EFFECTS: [&str; 3] = ["NoExecute", "NoSchedule", "None"];
 
 /// The defaults of whatever has a claim's `spec`.
-pub(super) fn default(holder: &mut Value) {
-    let spec = map_mut(holder).entry("spec").or_insert(Value::Null);
+pub(super) fn default(parent: &mut Value) {
+    let spec = map_mut(parent).entry("spec").or_insert(Value::Null);
     for request in each(Some(child(spec, "devices")), "requests") {
         if let Some(exactly) = request.get_mut("exactly") {
-            default_wish(exactly);
+            default_request(exactly);
         }
-        each(request.as_object_mut(), "firstAvailable").for_each(default_wish);
+        each(request.as_object_mut(), "firstAvailable").for_each(default_request);
     }
 }
 
-fn default_wish(wish: &mut Value) {
-    let is_counted = wish["count"].as_i64().is_some_and(|count| count != 0);
-    let wish = map_mut(wish);
-    default_text(wish, "allocationMode", "ExactCount");
-    if text(wish, "allocationMode") == "ExactCount" && !is_counted {
-        wish.insert("count".to_owned(), 1.into());
+fn default_request(request: &mut Value) {
+    let is_counted = request["count"].as_i64().is_some_and(|count| count != 0);
+    let request = map_mut(request);
+    default_text(request, "allocationMode", "ExactCount");
+    if text(request, "allocationMode") == "ExactCount" && !is_counted {
+        request.insert("count".to_owned(), 1.into());
     }
-    for toleration in each(Some(wish), "tolerations") {
+    for toleration in each(Some(request), "tolerations") {
         default_text(map_mut(toleration), "operator", "Equal");
     }
 }
 
-pub(super) fn check(spec: &Place<'_>, errors: &mut Errors) {
+pub(super) fn check(spec: &FieldCursor<'_>, errors: &mut Errors) {
     let devices = spec.at("devices");
-    for request in devices.at("requests").set("name", LIST_MAX, errors) {
+    for request in devices.at("requests").set("name", MAX_LIST_ITEMS, errors) {
         request.exactly_one(&["exactly", "firstAvailable"], errors);
         let alternatives = request
             .at("firstAvailable")
-            .set("name", ALTERNATIVES_MAX, errors);
-        for one in alternatives.into_iter().chain(request.given("exactly")) {
-            wish(&one, errors);
+            .set("name", MAX_SUBREQUESTS, errors);
+        for one in alternatives.into_iter().chain(request.if_set("exactly")) {
+            check_request(&one, errors);
         }
     }
-    for constraint in devices.at("constraints").list(LIST_MAX, errors) {
-        references(&constraint, spec.value, errors);
-        let sorts = ["matchAttribute", "distinctAttribute"];
-        constraint.exactly_one(&sorts, errors);
-        for attribute in sorts.iter().filter_map(|sort| constraint.given(sort)) {
-            attribute.name(trait_name, errors);
+    for constraint in devices.at("constraints").list(MAX_LIST_ITEMS, errors) {
+        check_references(&constraint, spec.value, errors);
+        let fields = ["matchAttribute", "distinctAttribute"];
+        constraint.exactly_one(&fields, errors);
+        for attribute in fields.iter().filter_map(|field| constraint.if_set(field)) {
+            attribute.name(attribute_name, errors);
             if !attribute.text().contains('/') {
                 errors.push(attribute.invalid("must include a domain, as in example.com/numa"));
             }
         }
     }
-    for config in devices.at("config").list(LIST_MAX, errors) {
-        references(&config, spec.value, errors);
-        configuration(&config, errors);
+    for config in devices.at("config").list(MAX_LIST_ITEMS, errors) {
+        check_references(&config, spec.value, errors);
+        check_config(&config, errors);
     }
 }
 
-fn wish(wish: &Place<'_>, errors: &mut Errors) {
-    wish.at("deviceClassName").name(name::subdomain, errors);
-    selectors(wish, errors);
+fn check_request(request: &FieldCursor<'_>, errors: &mut Errors) {
+    request.at("deviceClassName").name(name::subdomain, errors);
+    check_selectors(request, errors);
     one_of(
-        wish.value,
-        &wish.path,
+        request.value,
+        &request.path,
         "allocationMode",
         &["All", "ExactCount"],
         errors,
     );
-    let count = wish.at("count");
+    let count = request.at("count");
     match (
-        wish.at("allocationMode").text(),
+        request.at("allocationMode").text(),
         count.value.as_i64().unwrap_or(0),
     ) {
         ("All", ..=-1 | 1..) => {
@@ -91,15 +91,15 @@ fn wish(wish: &Place<'_>, errors: &mut Errors) {
         ("ExactCount", ..=0) => errors.push(count.invalid("must be greater than zero")),
         _ => {}
     }
-    for amount in wish
+    for amount in request
         .at("capacity")
         .at("requests")
-        .entries(trait_name, errors)
+        .entries(attribute_name, errors)
     {
         amount.not_negative(errors);
     }
-    for toleration in wish.at("tolerations").list(TOLERATIONS_MAX, errors) {
-        toleration.at("key").name_if_given(name::qualified, errors);
+    for toleration in request.at("tolerations").list(MAX_TOLERATIONS, errors) {
+        toleration.at("key").optional_name(name::qualified, errors);
         one_of(
             toleration.value,
             &toleration.path,
@@ -108,7 +108,7 @@ fn wish(wish: &Place<'_>, errors: &mut Errors) {
             errors,
         );
         let value = toleration.at("value");
-        value.name_if_given(name::label_value, errors);
+        value.optional_name(name::label_value, errors);
         if toleration.value["operator"] == "Exists" && !value.text().is_empty() {
             errors.push(value.invalid("must be empty for operator `Exists`"));
         }
@@ -125,17 +125,17 @@ fn wish(wish: &Place<'_>, errors: &mut Errors) {
 }
 
 /// Those of a request or a class.
-pub(super) fn selectors(holder: &Place<'_>, errors: &mut Errors) {
-    for selector in holder.at("selectors").list(LIST_MAX, errors) {
+pub(super) fn check_selectors(parent: &FieldCursor<'_>, errors: &mut Errors) {
+    for selector in parent.at("selectors").list(MAX_LIST_ITEMS, errors) {
         let expression = selector.at("cel").at("expression");
         errors.push(match expression.text() {
             "" => FieldError::required(expression.path, ""),
-            text if text.len() > EXPRESSION_MAX_BYTES => {
-                FieldError::too_long(expression.path, EXPRESSION_MAX_BYTES)
+            text if text.len() > MAX_EXPRESSION_BYTES => {
+                FieldError::too_long(expression.path, MAX_EXPRESSION_BYTES)
             }
             text => match Selector::compile(text) {
-                Err(why) => expression.invalid(why.to_string()),
-                Ok(it) if it.is_too_costly() => {
+                Err(error) => expression.invalid(error.to_string()),
+                Ok(it) if it.exceeds_cost_limit() => {
                     FieldError::forbidden(expression.path, "too complex, exceeds cost limit")
                 }
                 Ok(_) => continue,
@@ -144,34 +144,36 @@ pub(super) fn selectors(holder: &Place<'_>, errors: &mut Errors) {
     }
 }
 
-pub(super) fn configuration(config: &Place<'_>, errors: &mut Errors) {
+pub(super) fn check_config(config: &FieldCursor<'_>, errors: &mut Errors) {
     let opaque = config.at("opaque");
     opaque.at("driver").name(driver_name, errors);
     opaque.at("parameters").opaque(errors);
 }
 
 /// The `requests` that something is meant for.
-pub(super) fn references(holder: &Place<'_>, spec: &Value, errors: &mut Errors) {
-    let names = holder.at("requests").list(LIST_MAX, errors);
-    unique(&names, &[], errors);
+pub(super) fn check_references(parent: &FieldCursor<'_>, spec: &Value, errors: &mut Errors) {
+    let names = parent.at("requests").list(MAX_LIST_ITEMS, errors);
+    check_unique(&names, &[], errors);
     for name in &names {
-        reference(name, spec, errors);
+        check_reference(name, spec, errors);
     }
 }
 
-pub(super) fn reference(name: &Place<'_>, spec: &Value, errors: &mut Errors) {
-    let is_meant = |request: &Value| match name.text().split_once('/') {
+pub(super) fn check_reference(name: &FieldCursor<'_>, spec: &Value, errors: &mut Errors) {
+    let is_match = |request: &Value| match name.text().split_once('/') {
         None => request["name"] == name.text(),
         Some((outer, inner)) => {
-            let mut alternatives = items(&request["firstAvailable"]).iter().take(LIST_MAX);
+            let mut alternatives = items(&request["firstAvailable"])
+                .iter()
+                .take(MAX_LIST_ITEMS);
             request["name"] == outer && alternatives.any(|it| it["name"] == inner)
         }
     };
     // A longer list is an error of its own.
     if !items(&spec["devices"]["requests"])
         .iter()
-        .take(LIST_MAX)
-        .any(is_meant)
+        .take(MAX_LIST_ITEMS)
+        .any(is_match)
     {
         errors.push(
             name.invalid("must be the name of a request in the claim, or REQUEST/SUBREQUEST"),

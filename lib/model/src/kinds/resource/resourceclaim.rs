@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 
-use super::place::Place;
+use super::field_cursor::FieldCursor;
 use super::{GROUP, PACKAGE, allocation, request};
 use crate::defaults::child;
 use crate::kinds::row::{Row, STATUS, grouped};
 use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta;
 use crate::table::Column;
-use crate::validate::{fixed, items};
+use crate::validate::{check_immutable, items};
 
 pub static ROW: Row = Row {
     subresources: &[STATUS],
@@ -35,18 +35,18 @@ impl Rules for ResourceClaim {
     }
 
     fn prepare_status(&self, new: &mut Value, old: &Value) {
-        allocation::forget_released(new, old);
+        allocation::drop_deallocated_status(new, old);
     }
 
-    fn check_new(&self, object: &Value, errors: &mut Errors) {
-        request::check(&Place::of(object, "spec"), errors);
+    fn validate_create(&self, object: &Value, errors: &mut Errors) {
+        request::check(&FieldCursor::of(object, "spec"), errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["spec"], "field is immutable", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["spec"], "field is immutable", errors);
     }
 
-    fn check_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_status(&self, new: &Value, old: &Value, errors: &mut Errors) {
         allocation::check(new, old, errors);
     }
 

@@ -2,14 +2,14 @@
 
 use serde_json::Value;
 
-use super::place::Place;
+use super::field_cursor::FieldCursor;
 use super::{GROUP, PACKAGE, request};
 use crate::defaults::child;
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta;
 use crate::table::Column;
-use crate::validate::{fixed, metadata};
+use crate::validate::{check_immutable, metadata};
 
 pub static ROW: Row = grouped(
     GROUP,
@@ -31,22 +31,31 @@ impl Rules for ResourceClaimTemplate {
         request::default(spec);
     }
 
-    fn check_new(&self, object: &Value, errors: &mut Errors) {
-        let spec = Place::of(object, "spec");
-        let marks = spec.at("metadata");
-        for field in marks.value.as_object().into_iter().flat_map(|it| it.keys()) {
-            let given = marks.at(field);
+    fn validate_create(&self, object: &Value, errors: &mut Errors) {
+        let spec = FieldCursor::of(object, "spec");
+        let template_metadata = spec.at("metadata");
+        for field in template_metadata
+            .value
+            .as_object()
+            .into_iter()
+            .flat_map(|it| it.keys())
+        {
+            let given = template_metadata.at(field);
             match field.as_str() {
                 "labels" => metadata::labels(given.value, &given.path, errors),
                 "annotations" => metadata::annotations(given.value, &given.path, errors),
-                _ => marks.refuse(field, "only labels and annotations can be set", errors),
+                _ => template_metadata.forbid(
+                    field,
+                    "only labels and annotations can be set",
+                    errors,
+                ),
             }
         }
         request::check(&spec.at("spec"), errors);
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["spec"], "field is immutable", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["spec"], "field is immutable", errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -57,7 +66,7 @@ impl Rules for ResourceClaimTemplate {
         vec![meta::name(object).into(), age(object, now)]
     }
 
-    fn unborn(&self) -> Value {
+    fn empty_object(&self) -> Value {
         serde_json::json!({"metadata": {}, "spec": {}})
     }
 

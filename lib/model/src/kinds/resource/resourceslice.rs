@@ -2,18 +2,18 @@
 
 use serde_json::Value;
 
-use super::place::Place;
+use super::field_cursor::FieldCursor;
 use super::{GROUP, PACKAGE, device, driver_name, pool_name};
 use crate::defaults::{default, each};
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Rules, age};
 use crate::meta;
 use crate::table::Column;
-use crate::validate::{fixed, items, not_negative, text};
+use crate::validate::{check_immutable, items, not_negative, text};
 
 /// Half as many where one has taints or takes counters.
-const DEVICES_MAX: usize = 128;
-const COUNTER_SETS_MAX: usize = 8;
+const MAX_DEVICES: usize = 128;
+const MAX_COUNTER_SETS: usize = 8;
 
 pub static ROW: Row = Row {
     namespaced: false,
@@ -37,7 +37,7 @@ impl Rules for ResourceSlice {
         }
     }
 
-    fn counts_generations(&self) -> bool {
+    fn tracks_generation(&self) -> bool {
         true
     }
 
@@ -47,19 +47,19 @@ impl Rules for ResourceSlice {
             new.get_mut("spec").and_then(Value::as_object_mut),
             "devices",
         ) {
-            let mut known = items(&old["spec"]["devices"]).iter();
-            let Some(known) = known.find(|it| it["name"] == device["name"]) else {
+            let mut stored = items(&old["spec"]["devices"]).iter();
+            let Some(stored) = stored.find(|it| it["name"] == device["name"]) else {
                 continue;
             };
             for taint in each(device.as_object_mut(), "taints") {
-                let is_it = |it: &&Value| {
+                let is_same_taint = |it: &&Value| {
                     ["key", "effect"]
                         .iter()
                         .all(|field| it[*field] == taint[*field])
                 };
-                if let Some(since) = items(&known["taints"])
+                if let Some(since) = items(&stored["taints"])
                     .iter()
-                    .find(is_it)
+                    .find(is_same_taint)
                     .and_then(|it| it.get("timeAdded"))
                 {
                     default(meta::map_mut(taint), "timeAdded", since.clone());
@@ -68,8 +68,8 @@ impl Rules for ResourceSlice {
         }
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
-        let spec = Place::of(object, "spec");
+    fn validate(&self, object: &Value, errors: &mut Errors) {
+        let spec = FieldCursor::of(object, "spec");
         spec.at("driver").name(driver_name, errors);
         let pool = spec.at("pool");
         pool.at("name").name(pool_name, errors);
@@ -78,7 +78,7 @@ impl Rules for ResourceSlice {
         if count.value.as_i64().is_none_or(|count| count <= 0) {
             errors.push(count.invalid("must be greater than zero"));
         }
-        device::reach(
+        device::check_node_selection(
             &spec,
             &[
                 "nodeName",
@@ -88,8 +88,8 @@ impl Rules for ResourceSlice {
             ],
             errors,
         );
-        if spec.given("devices").is_some() {
-            spec.refuse(
+        if spec.if_set("devices").is_some() {
+            spec.forbid(
                 "sharedCounters",
                 "a slice has devices or counters: put these into another slice of the pool",
                 errors,
@@ -97,29 +97,29 @@ impl Rules for ResourceSlice {
         }
         for set in spec
             .at("sharedCounters")
-            .set("name", COUNTER_SETS_MAX, errors)
+            .set("name", MAX_COUNTER_SETS, errors)
         {
-            device::counters(&set, errors);
+            device::check_counters(&set, errors);
         }
         let is_plain = |it: &Value| {
             items(&it["taints"]).is_empty() && items(&it["consumesCounters"]).is_empty()
         };
-        let most = match items(&spec.value["devices"]).iter().all(is_plain) {
-            true => DEVICES_MAX,
-            false => DEVICES_MAX / 2,
+        let max_devices = match items(&spec.value["devices"]).iter().all(is_plain) {
+            true => MAX_DEVICES,
+            false => MAX_DEVICES / 2,
         };
-        for one in spec.at("devices").set("name", most, errors) {
+        for one in spec.at("devices").set("name", max_devices, errors) {
             device::check(&one, spec.value["perDeviceNodeSelection"] == true, errors);
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for path in [
             &["spec", "driver"][..],
             &["spec", "nodeName"],
             &["spec", "pool", "name"],
         ] {
-            fixed(new, old, path, "field is immutable", errors);
+            check_immutable(new, old, path, "field is immutable", errors);
         }
     }
 
@@ -153,7 +153,7 @@ impl Rules for ResourceSlice {
         ])
     }
 
-    fn unborn(&self) -> Value {
+    fn empty_object(&self) -> Value {
         serde_json::json!({"metadata": {}, "spec": {}})
     }
 }

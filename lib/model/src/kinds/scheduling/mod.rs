@@ -13,7 +13,7 @@ pub(super) mod workload;
 const PACKAGE: &str = "io.k8s.api.scheduling.v1alpha2";
 
 /// What a group can ask for beside its policy, and does not get.
-const ABSENT: [&str; 5] = [
+const UNSUPPORTED_FIELDS: [&str; 5] = [
     "disruptionMode",
     "priority",
     "priorityClassName",
@@ -22,8 +22,8 @@ const ABSENT: [&str; 5] = [
 ];
 
 /// The specification of a group, or of a template of groups, at `path`.
-fn group(spec: &Value, path: &str, errors: &mut Errors) {
-    for field in ABSENT {
+fn check_group_spec(spec: &Value, path: &str, errors: &mut Errors) {
+    for field in UNSUPPORTED_FIELDS {
         if !spec[field].is_null() {
             let detail = "groups have nothing but a policy here";
             errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));

@@ -2,13 +2,13 @@
 
 use serde_json::Value;
 
-use super::{PACKAGE, group};
+use super::{PACKAGE, check_group_spec};
 use crate::kinds::row::{Row, STATUS, grouped};
 use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
-use crate::validate::{fixed, items, name, text};
+use crate::validate::{check_immutable, items, name, text};
 
 pub static ROW: Row = Row {
     version: "v1alpha2",
@@ -27,9 +27,9 @@ pub static ROW: Row = Row {
 struct PodGroup;
 
 impl Rules for PodGroup {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
-        group(spec, "spec", errors);
+        check_group_spec(spec, "spec", errors);
         let template = &spec["podGroupTemplateRef"];
         if template.is_null() {
             return;
@@ -46,14 +46,14 @@ impl Rules for PodGroup {
                 errors.push(FieldError::required(field, ""));
                 continue;
             }
-            for fault in rule(given) {
-                errors.push(FieldError::invalid(field.clone(), given, fault));
+            for message in rule(given) {
+                errors.push(FieldError::invalid(field.clone(), given, message));
             }
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["spec"], "field is immutable", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["spec"], "field is immutable", errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -80,7 +80,7 @@ impl Rules for PodGroup {
             meta::name(object).into(),
             policy.into(),
             workload.into(),
-            standing(&object["status"]).into(),
+            display_status(&object["status"]).into(),
             age(object, now),
         ]
     }
@@ -94,7 +94,7 @@ impl Rules for PodGroup {
     }
 }
 
-fn standing(status: &Value) -> &str {
+fn display_status(status: &Value) -> &str {
     let condition = |wanted: &str| {
         let mut conditions = items(&status["conditions"]).iter();
         conditions.find(|it| text(it, "type") == wanted)
@@ -105,7 +105,7 @@ fn standing(status: &Value) -> &str {
     match condition("PodGroupScheduled") {
         None => "Pending",
         Some(scheduled) if text(scheduled, "status") == "True" => "Scheduled",
-        Some(waits) => text(waits, "reason"),
+        Some(unscheduled) => text(unscheduled, "reason"),
     }
 }
 
@@ -114,18 +114,24 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn faults(spec: Value) -> Vec<String> {
+    fn validation_errors(spec: Value) -> Vec<String> {
         let mut errors = Errors::new();
-        PodGroup.check(&json!({"spec": spec}), &mut errors);
+        PodGroup.validate(&json!({"spec": spec}), &mut errors);
         errors.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn a_group_has_one_policy_and_nothing_else() {
-        assert_eq!(faults(json!({"schedulingPolicy": {"basic": {}}})), [""; 0]);
+    fn group_needs_exactly_one_policy() {
+        assert_eq!(
+            validation_errors(json!({"schedulingPolicy": {"basic": {}}})),
+            [""; 0]
+        );
         let gang = json!({"gang": {"minCount": 3}});
-        assert_eq!(faults(json!({"schedulingPolicy": gang})), [""; 0]);
-        for (spec, fault) in [
+        assert_eq!(
+            validation_errors(json!({"schedulingPolicy": gang})),
+            [""; 0]
+        );
+        for (spec, message) in [
             (
                 json!({}),
                 "spec.schedulingPolicy: Invalid value: null: must specify one of",
@@ -151,24 +157,27 @@ mod tests {
                 "spec.podGroupTemplateRef.workload.podGroupTemplateName: Required value",
             ),
         ] {
-            let found = faults(spec);
+            let found = validation_errors(spec);
             assert_eq!(found.len(), 1, "{found:?}");
-            assert!(found[0].starts_with(fault), "{found:?}");
+            assert!(found[0].starts_with(message), "{found:?}");
         }
     }
 
     #[test]
-    fn the_table_says_whether_it_has_its_nodes() {
-        let status = |status: Value| standing(&status).to_owned();
+    fn table_shows_scheduling_status() {
+        let status = |status: Value| display_status(&status).to_owned();
         assert_eq!(status(Value::Null), "Pending");
-        let waits =
+        let unscheduled =
             json!({"type": "PodGroupScheduled", "status": "False", "reason": "Unschedulable"});
-        assert_eq!(status(json!({"conditions": [waits]})), "Unschedulable");
+        assert_eq!(
+            status(json!({"conditions": [unscheduled]})),
+            "Unschedulable"
+        );
         let runs = json!({"type": "PodGroupScheduled", "status": "True", "reason": "Scheduled"});
         assert_eq!(status(json!({"conditions": [runs]})), "Scheduled");
-        let goes = json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
+        let disrupted = json!({"type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler"});
         assert_eq!(
-            status(json!({"conditions": [runs, goes]})),
+            status(json!({"conditions": [runs, disrupted]})),
             "PreemptionByScheduler"
         );
     }

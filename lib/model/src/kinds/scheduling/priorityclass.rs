@@ -9,7 +9,7 @@ use crate::meta::{self, map_mut};
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{number, string};
-use crate::validate::{fixed, text};
+use crate::validate::{check_immutable, text};
 
 pub static ROW: Row = Row {
     short_names: &["pc"],
@@ -40,7 +40,7 @@ pub const SYSTEM_CLASSES: [(&str, i64, &str); 2] = [
 ];
 const SYSTEM_PREFIX: &str = "system-";
 /// What is above is the system's.
-const HIGHEST: i64 = 1_000_000_000;
+const MAX_USER_PRIORITY: i64 = 1_000_000_000;
 
 struct PriorityClass;
 
@@ -49,17 +49,18 @@ impl Rules for PriorityClass {
         default(map_mut(object), "preemptionPolicy", "PreemptLowerPriority");
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let (name, value) = (meta::name(object), number(object, "value"));
         if name.starts_with(SYSTEM_PREFIX) {
-            if let Some(why) = not_a_system_class(name, value, object["globalDefault"] == true) {
+            if let Some(reason) = system_class_error(name, value, object["globalDefault"] == true) {
                 let detail = format!(
-                    "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for system use only. error: {why}"
+                    "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for system use only. error: {reason}"
                 );
                 errors.push(FieldError::forbidden("metadata.name", detail));
             }
-        } else if value > HIGHEST {
-            let detail = format!("maximum allowed value of a user defined priority is {HIGHEST}");
+        } else if value > MAX_USER_PRIORITY {
+            let detail =
+                format!("maximum allowed value of a user defined priority is {MAX_USER_PRIORITY}");
             errors.push(FieldError::forbidden("value", detail));
         }
         let policy = text(object, "preemptionPolicy");
@@ -73,13 +74,13 @@ impl Rules for PriorityClass {
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         if number(new, "value") != number(old, "value") {
             let detail = "may not be changed in an update.";
             errors.push(FieldError::forbidden("value", detail));
         }
         let path = ["preemptionPolicy"];
-        fixed(new, old, &path, "field is immutable", errors);
+        check_immutable(new, old, &path, "field is immutable", errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -109,7 +110,7 @@ impl Rules for PriorityClass {
     }
 }
 
-fn not_a_system_class(name: &str, value: i64, is_default: bool) -> Option<String> {
+fn system_class_error(name: &str, value: i64, is_default: bool) -> Option<String> {
     let known = SYSTEM_CLASSES.iter().find(|(known, ..)| *known == name);
     match known {
         None => Some(format!("{name} is not a known system priority class")),
@@ -135,36 +136,39 @@ mod tests {
         class
     }
 
-    fn faults(class: &Value) -> Vec<String> {
+    fn invalid_fields(class: &Value) -> Vec<String> {
         let mut errors = Errors::new();
-        PriorityClass.check(class, &mut errors);
+        PriorityClass.validate(class, &mut errors);
         errors.iter().map(|error| error.field.clone()).collect()
     }
 
     #[test]
-    fn the_highest_priorities_are_the_systems() {
-        assert_eq!(faults(&class("gold", HIGHEST)), [""; 0]);
-        assert_eq!(faults(&class("gold", HIGHEST + 1)), ["value"]);
-        assert_eq!(faults(&class("system-mine", 1)), ["metadata.name"]);
+    fn highest_priorities_are_reserved() {
+        assert_eq!(invalid_fields(&class("gold", MAX_USER_PRIORITY)), [""; 0]);
+        assert_eq!(
+            invalid_fields(&class("gold", MAX_USER_PRIORITY + 1)),
+            ["value"]
+        );
+        assert_eq!(invalid_fields(&class("system-mine", 1)), ["metadata.name"]);
         for (name, value, _) in SYSTEM_CLASSES {
-            assert_eq!(faults(&class(name, value)), [""; 0]);
-            assert_eq!(faults(&class(name, value - 1)), ["metadata.name"]);
+            assert_eq!(invalid_fields(&class(name, value)), [""; 0]);
+            assert_eq!(invalid_fields(&class(name, value - 1)), ["metadata.name"]);
         }
     }
 
     #[test]
-    fn what_pods_were_given_stays_true() {
+    fn value_and_preemption_policy_are_immutable() {
         let old = class("gold", 5);
         let mut new = class("gold", 6);
         new["preemptionPolicy"] = "Never".into();
         let mut errors = Errors::new();
-        PriorityClass.check_update(&new, &old, &mut errors);
+        PriorityClass.validate_update(&new, &old, &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         assert_eq!(fields, ["value", "preemptionPolicy"]);
         new = class("gold", 5);
         new["globalDefault"] = true.into();
         errors.clear();
-        PriorityClass.check_update(&new, &old, &mut errors);
+        PriorityClass.validate_update(&new, &old, &mut errors);
         assert_eq!(errors, []);
     }
 }

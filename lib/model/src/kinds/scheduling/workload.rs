@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{PACKAGE, group};
+use super::{PACKAGE, check_group_spec};
 use crate::kinds::row::{Row, grouped};
 use crate::kinds::rules::{Errors, Grants, Rules, age};
 use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
-use crate::validate::{fixed, items, name, text};
+use crate::validate::{check_immutable, items, name, text};
 
 pub static ROW: Row = Row {
     version: "v1alpha2",
@@ -31,7 +31,7 @@ const MAX_TEMPLATES: usize = 8;
 struct Workload;
 
 impl Rules for Workload {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         let controller = &spec["controllerRef"];
         if !controller.is_null() {
@@ -55,18 +55,18 @@ impl Rules for Workload {
         for (index, template) in templates.iter().enumerate() {
             let path = format!("{path}[{index}]");
             let given = text(template, "name");
-            for fault in name::label(given) {
-                errors.push(FieldError::invalid(format!("{path}.name"), given, fault));
+            for problem in name::label(given) {
+                errors.push(FieldError::invalid(format!("{path}.name"), given, problem));
             }
             if !seen.insert(given) {
                 errors.push(FieldError::duplicate(format!("{path}.name"), given));
             }
-            group(template, &path, errors);
+            check_group_spec(template, &path, errors);
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["spec"], "field is immutable", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["spec"], "field is immutable", errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -92,12 +92,12 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn templates_are_few_and_have_names_of_their_own() {
+    fn templates_are_limited_and_uniquely_named() {
         let template = |name: &str| json!({"name": name, "schedulingPolicy": {"basic": {}}});
         let fields = |templates: Vec<Value>| {
             let mut errors = Errors::new();
             let object = json!({"spec": {"podGroupTemplates": templates}});
-            Workload.check(&object, &mut errors);
+            Workload.validate(&object, &mut errors);
             let fields = errors.into_iter().map(|error| error.field);
             fields.collect::<Vec<String>>()
         };

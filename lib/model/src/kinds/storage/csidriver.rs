@@ -11,7 +11,7 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::{list, or, string, strings};
-use crate::validate::{fixed, items, text};
+use crate::validate::{check_immutable, items, text};
 
 pub static ROW: Row = Row {
     namespaced: false,
@@ -29,9 +29,9 @@ pub static ROW: Row = Row {
 const MODES: [&str; 2] = ["Ephemeral", "Persistent"];
 const GROUP_POLICIES: [&str; 3] = ["File", "None", "ReadWriteOnceWithFSType"];
 /// Ten minutes, as for any token.
-const TOKEN_MIN_SECONDS: i64 = 600;
+const MIN_TOKEN_SECONDS: i64 = 600;
 /// Drivers are not asked more often how many volumes a node can have.
-const UPDATE_MIN_SECONDS: i64 = 10;
+const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;
 
 struct CsiDriver;
 
@@ -57,7 +57,7 @@ impl Rules for CsiDriver {
         }
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         for mode in items(&spec["volumeLifecycleModes"]) {
             if !MODES.iter().any(|known| mode == known) {
@@ -78,7 +78,7 @@ impl Rules for CsiDriver {
                 errors.push(FieldError::duplicate(format!("{path}.audience"), audience));
             }
             if let Some(seconds) = request["expirationSeconds"].as_i64()
-                && seconds < TOKEN_MIN_SECONDS
+                && seconds < MIN_TOKEN_SECONDS
             {
                 let detail = "may not specify a duration less than 10 minutes";
                 let path = format!("{path}.expirationSeconds");
@@ -91,7 +91,7 @@ impl Rules for CsiDriver {
             errors.push(FieldError::forbidden(path, detail));
         }
         if let Some(seconds) = spec["nodeAllocatableUpdatePeriodSeconds"].as_i64()
-            && seconds < UPDATE_MIN_SECONDS
+            && seconds < MIN_UPDATE_PERIOD_SECONDS
         {
             let path = "spec.nodeAllocatableUpdatePeriodSeconds";
             let detail = "must be greater than or equal to 10 seconds";
@@ -100,9 +100,9 @@ impl Rules for CsiDriver {
     }
 
     /// Volumes may be mounted as it says; the rest is asked each time.
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for field in ["attachRequired", "volumeLifecycleModes"] {
-            fixed(new, old, &["spec", field], "field is immutable", errors);
+            check_immutable(new, old, &["spec", field], "field is immutable", errors);
         }
     }
 
@@ -133,7 +133,7 @@ impl Rules for CsiDriver {
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
         let spec = &object["spec"];
-        let holds = |field: &str| Value::from(spec[field] == true);
+        let is_set = |field: &str| Value::from(spec[field] == true);
         let audiences = match &spec["tokenRequests"] {
             Value::Null => "<unset>".to_owned(),
             _ => {
@@ -145,10 +145,10 @@ impl Rules for CsiDriver {
         vec![
             meta::name(object).into(),
             (spec["attachRequired"] != false).into(),
-            holds("podInfoOnMount"),
-            holds("storageCapacity"),
+            is_set("podInfoOnMount"),
+            is_set("storageCapacity"),
             audiences.into(),
-            holds("requiresRepublish"),
+            is_set("requiresRepublish"),
             or(&strings(spec, "volumeLifecycleModes").join(","), "<none>").into(),
             age(object, now),
         ]
@@ -165,16 +165,16 @@ mod tests {
         object
     }
 
-    fn faults(object: &Value) -> Vec<String> {
+    fn invalid_fields(object: &Value) -> Vec<String> {
         let mut errors = Errors::new();
-        CsiDriver.check(object, &mut errors);
+        CsiDriver.validate(object, &mut errors);
         errors.into_iter().map(|error| error.field).collect()
     }
 
     #[test]
-    fn a_driver_that_says_nothing_attaches_and_is_for_claims() {
+    fn driver_defaults_to_attach_and_persistent() {
         let plain = driver(json!({}));
-        assert_eq!(faults(&plain), Vec::<String>::new());
+        assert_eq!(invalid_fields(&plain), Vec::<String>::new());
         let cells = CsiDriver.cells(&plain, jiff::Timestamp::UNIX_EPOCH);
         let shown = json!([
             "disks.example.com",
@@ -188,13 +188,13 @@ mod tests {
         assert_eq!(Value::from(cells[..7].to_vec()), shown);
         let mut errors = Errors::new();
         let other = driver(json!({"attachRequired": false, "podInfoOnMount": true}));
-        CsiDriver.check_update(&other, &plain, &mut errors);
+        CsiDriver.validate_update(&other, &plain, &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         assert_eq!(fields, ["spec.attachRequired"]);
     }
 
     #[test]
-    fn what_no_driver_can_want_is_named() {
+    fn invalid_driver_reports_each_field() {
         let wrong = driver(json!({
             "volumeLifecycleModes": ["Eternal"], "fsGroupPolicy": "Any",
             "tokenRequests": [{"audience": "a"}, {"audience": "a", "expirationSeconds": 5}],
@@ -207,8 +207,11 @@ mod tests {
             "spec.tokenRequests[1].expirationSeconds",
             "spec.nodeAllocatableUpdatePeriodSeconds",
         ];
-        assert_eq!(faults(&wrong), expected);
+        assert_eq!(invalid_fields(&wrong), expected);
         let tokens = driver(json!({"serviceAccountTokenInSecrets": true}));
-        assert_eq!(faults(&tokens), ["spec.serviceAccountTokenInSecrets"]);
+        assert_eq!(
+            invalid_fields(&tokens),
+            ["spec.serviceAccountTokenInSecrets"]
+        );
     }
 }

@@ -10,7 +10,9 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::list;
-use crate::validate::{Form, Forms, index_by, items, name, not_negative, text, volume};
+use crate::validate::{
+    FieldFormat, FieldFormats, index_by, items, name, not_negative, text, volume,
+};
 
 pub static ROW: Row = Row {
     namespaced: false,
@@ -26,17 +28,17 @@ pub static ROW: Row = Row {
 };
 
 /// Bytes that a driver may call its node by.
-const NODE_ID_MAX_BYTES: usize = 192;
+const MAX_NODE_ID_BYTES: usize = 192;
 
 struct CsiNode;
 
 impl Rules for CsiNode {
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[("spec.drivers[].topologyKeys", Form::Set)];
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[("spec.drivers[].topologyKeys", FieldFormat::Set)];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let drivers = items(&object["spec"]["drivers"]);
         let mut seen = BTreeSet::new();
         for (index, driver) in drivers.iter().enumerate() {
@@ -49,30 +51,30 @@ impl Rules for CsiNode {
             let id = text(driver, "nodeID");
             if id.is_empty() {
                 errors.push(FieldError::required(format!("{path}.nodeID"), ""));
-            } else if id.len() > NODE_ID_MAX_BYTES {
+            } else if id.len() > MAX_NODE_ID_BYTES {
                 let path = format!("{path}.nodeID");
-                errors.push(FieldError::too_long(path, NODE_ID_MAX_BYTES));
+                errors.push(FieldError::too_long(path, MAX_NODE_ID_BYTES));
             }
             let allocatable = format!("{path}.allocatable");
             not_negative(&driver["allocatable"], &allocatable, &["count"], errors);
             for key in items(&driver["topologyKeys"]) {
-                for fault in name::qualified(key.as_str().unwrap_or_default()) {
+                for problem in name::qualified(key.as_str().unwrap_or_default()) {
                     let path = format!("{path}.topologyKeys");
-                    errors.push(FieldError::invalid(path, key.clone(), fault));
+                    errors.push(FieldError::invalid(path, key.clone(), problem));
                 }
             }
         }
     }
 
     /// A driver that calls its node otherwise is taken out first. How many volumes it can have may change.
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        let known = index_by(&old["spec"]["drivers"], "name");
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        let stored = index_by(&old["spec"]["drivers"], "name");
         for driver in items(&new["spec"]["drivers"]) {
             let differs = |before: &Value| {
                 before["nodeID"] != driver["nodeID"]
                     || items(&before["topologyKeys"]) != items(&driver["topologyKeys"])
             };
-            if known
+            if stored
                 .get(text(driver, "name"))
                 .copied()
                 .is_some_and(differs)
@@ -106,13 +108,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_driver_is_there_once_and_knows_the_node() {
+    fn drivers_are_unique_and_have_a_node_id() {
         let node = json!({"metadata": {"name": "n"}, "spec": {"drivers": [
             {"name": "a.example.com", "nodeID": "1", "topologyKeys": ["topology.a/node"]},
             {"name": "a.example.com", "nodeID": "", "allocatable": {"count": -1}, "topologyKeys": ["a b"]},
         ]}});
         let mut errors = Errors::new();
-        CsiNode.check(&node, &mut errors);
+        CsiNode.validate(&node, &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         let expected = [
             "spec.drivers[1].name",

@@ -9,7 +9,7 @@ use crate::quantity::Quantity;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::string;
-use crate::validate::{fixed, metadata, name, text};
+use crate::validate::{check_immutable, metadata, name, text};
 
 pub static ROW: Row = grouped(
     "storage.k8s.io",
@@ -24,10 +24,10 @@ pub static ROW: Row = grouped(
 struct CsiStorageCapacity;
 
 impl Rules for CsiStorageCapacity {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let class = text(object, "storageClassName");
-        for fault in name::subdomain(class) {
-            errors.push(FieldError::invalid("storageClassName", class, fault));
+        for problem in name::subdomain(class) {
+            errors.push(FieldError::invalid("storageClassName", class, problem));
         }
         let size = Quantity::parse(text(object, "capacity"));
         if size.is_ok_and(|size| size.is_negative()) {
@@ -43,9 +43,9 @@ impl Rules for CsiStorageCapacity {
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for field in ["nodeTopology", "storageClassName"] {
-            fixed(new, old, &[field], "field is immutable", errors);
+            check_immutable(new, old, &[field], "field is immutable", errors);
         }
     }
 
@@ -72,18 +72,18 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn room_changes_and_whom_it_is_for_does_not() {
-        let room = |size: &str, class: &str| {
+    fn capacity_is_mutable_but_class_is_not() {
+        let capacity = |size: &str, class: &str| {
             json!({"metadata": {"name": "r"}, "storageClassName": class, "capacity": size,
                 "nodeTopology": {"matchLabels": {"zone": "a"}}})
         };
-        let (old, new) = (room("1Gi", "fast"), room("2Gi", "fast"));
+        let (old, new) = (capacity("1Gi", "fast"), capacity("2Gi", "fast"));
         let mut errors = Errors::new();
-        CsiStorageCapacity.check(&new, &mut errors);
-        CsiStorageCapacity.check_update(&new, &old, &mut errors);
+        CsiStorageCapacity.validate(&new, &mut errors);
+        CsiStorageCapacity.validate_update(&new, &old, &mut errors);
         assert_eq!(errors, []);
-        CsiStorageCapacity.check(&room("-1", ""), &mut errors);
-        CsiStorageCapacity.check_update(&room("1Gi", "slow"), &old, &mut errors);
+        CsiStorageCapacity.validate(&capacity("-1", ""), &mut errors);
+        CsiStorageCapacity.validate_update(&capacity("1Gi", "slow"), &old, &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         let expected = ["storageClassName", "capacity", "storageClassName"];
         assert_eq!(fields, expected);

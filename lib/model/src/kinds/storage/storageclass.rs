@@ -9,7 +9,7 @@ use crate::meta::{self, map_mut};
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::string;
-use crate::validate::{Form, Forms, fixed, items, name, text};
+use crate::validate::{FieldFormat, FieldFormats, check_immutable, items, name, text};
 
 pub static ROW: Row = Row {
     short_names: &["sc"],
@@ -33,12 +33,12 @@ pub const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] = [
 
 const MODES: [&str; 2] = ["Immediate", "WaitForFirstConsumer"];
 const POLICIES: [&str; 2] = ["Delete", "Retain"];
-const PARAMETERS_MAX: usize = 512;
+const MAX_PARAMETERS: usize = 512;
 
 /// Whether claims that name no class get this one.
 pub fn is_default_class(class: &Value) -> bool {
-    let mut marks = DEFAULT_CLASS_ANNOTATIONS.iter();
-    marks.any(|mark| meta::annotation(class, mark) == Some("true"))
+    let mut annotations = DEFAULT_CLASS_ANNOTATIONS.iter();
+    annotations.any(|mark| meta::annotation(class, mark) == Some("true"))
 }
 
 struct StorageClass;
@@ -50,34 +50,34 @@ impl Rules for StorageClass {
         default(class, "volumeBindingMode", "Immediate");
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("allowedTopologies", Form::Set),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("allowedTopologies", FieldFormat::Set),
             (
                 "allowedTopologies[].matchLabelExpressions",
-                Form::Keyed("key"),
+                FieldFormat::Keyed("key"),
             ),
             (
                 "allowedTopologies[].matchLabelExpressions[].values",
-                Form::Set,
+                FieldFormat::Set,
             ),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let provisioner = text(object, "provisioner");
         if provisioner.is_empty() {
             errors.push(FieldError::required("provisioner", ""));
         } else {
-            for fault in name::qualified(&provisioner.to_lowercase()) {
-                errors.push(FieldError::invalid("provisioner", provisioner, fault));
+            for problem in name::qualified(&provisioner.to_lowercase()) {
+                errors.push(FieldError::invalid("provisioner", provisioner, problem));
             }
         }
         let parameters = object["parameters"].as_object();
         let count = parameters.map_or(0, serde_json::Map::len);
-        if count > PARAMETERS_MAX {
-            let detail = FieldError::too_many("parameters", count, PARAMETERS_MAX);
+        if count > MAX_PARAMETERS {
+            let detail = FieldError::too_many("parameters", count, MAX_PARAMETERS);
             errors.push(detail);
         }
         if parameters.is_some_and(|parameters| parameters.contains_key("")) {
@@ -100,9 +100,9 @@ impl Rules for StorageClass {
             }
             for (index, expression) in items(&term["matchLabelExpressions"]).iter().enumerate() {
                 let path = format!("{path}[{index}]");
-                for fault in name::qualified(text(expression, "key")) {
+                for problem in name::qualified(text(expression, "key")) {
                     let key = text(expression, "key");
-                    errors.push(FieldError::invalid(format!("{path}.key"), key, fault));
+                    errors.push(FieldError::invalid(format!("{path}.key"), key, problem));
                 }
                 if items(&expression["values"]).is_empty() {
                     errors.push(FieldError::required(format!("{path}.values"), ""));
@@ -112,7 +112,7 @@ impl Rules for StorageClass {
     }
 
     /// Volumes were made by what it says; who wants it otherwise makes another class.
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for field in ["parameters", "provisioner", "reclaimPolicy"] {
             if new[field] != old[field] {
                 let detail = format!("updates to {field} are forbidden.");
@@ -120,7 +120,7 @@ impl Rules for StorageClass {
             }
         }
         let immutable = "field is immutable";
-        fixed(new, old, &["volumeBindingMode"], immutable, errors);
+        check_immutable(new, old, &["volumeBindingMode"], immutable, errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -159,12 +159,12 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_class_stays_as_it_was_but_for_its_claims_growth() {
+    fn provisioning_is_immutable_but_expansion_is_not() {
         let mut class = json!({"metadata": {"name": "c", "annotations": {DEFAULT_CLASS_ANNOTATIONS[0]: "true"}},
             "provisioner": "example.com/disks"});
         StorageClass.default(&mut class);
         let mut errors = Errors::new();
-        StorageClass.check(&class, &mut errors);
+        StorageClass.validate(&class, &mut errors);
         assert_eq!(errors, []);
         let now = jiff::Timestamp::UNIX_EPOCH;
         let cells = StorageClass.cells(&class, now);
@@ -172,11 +172,11 @@ mod tests {
         assert_eq!(cells[..4], shown.map(Value::from));
         let mut changed = class.clone();
         changed["allowVolumeExpansion"] = true.into();
-        StorageClass.check_update(&changed, &class, &mut errors);
+        StorageClass.validate_update(&changed, &class, &mut errors);
         assert_eq!(errors, []);
         changed["provisioner"] = "example.com/other".into();
         changed["volumeBindingMode"] = "WaitForFirstConsumer".into();
-        StorageClass.check_update(&changed, &class, &mut errors);
+        StorageClass.validate_update(&changed, &class, &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         assert_eq!(fields, ["provisioner", "volumeBindingMode"]);
     }

@@ -8,7 +8,7 @@ use crate::meta;
 use crate::status::FieldError;
 use crate::table::Column;
 use crate::table::cells::string;
-use crate::validate::{Form, Forms, fixed, text, volume};
+use crate::validate::{FieldFormat, FieldFormats, check_immutable, text, volume};
 
 pub static ROW: Row = Row {
     namespaced: false,
@@ -27,19 +27,19 @@ pub static ROW: Row = Row {
 struct VolumeAttachment;
 
 impl Rules for VolumeAttachment {
-    fn first_status(&self, _object: &Value) -> Option<Value> {
+    fn initial_status(&self, _object: &Value) -> Option<Value> {
         Some(json!({"attached": false}))
     }
 
-    fn forms(&self) -> Forms {
-        const FORMS: Forms = &[
-            ("spec.nodeName", Form::SUBDOMAIN),
-            ("spec.source.persistentVolumeName", Form::SUBDOMAIN),
+    fn field_formats(&self) -> FieldFormats {
+        const FORMS: FieldFormats = &[
+            ("spec.nodeName", FieldFormat::SUBDOMAIN),
+            ("spec.source.persistentVolumeName", FieldFormat::SUBDOMAIN),
         ];
         FORMS
     }
 
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let spec = &object["spec"];
         volume::driver(spec, "spec", "attacher", errors);
         if text(spec, "nodeName").is_empty() {
@@ -62,8 +62,8 @@ impl Rules for VolumeAttachment {
         }
     }
 
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
-        fixed(new, old, &["spec"], "field is immutable", errors);
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        check_immutable(new, old, &["spec"], "field is immutable", errors);
     }
 
     fn columns(&self) -> Vec<Column<'_>> {
@@ -95,19 +95,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_attachment_names_driver_node_and_volume_for_good() {
+    fn attacher_node_and_source_are_required_and_immutable() {
         let whole = json!({"metadata": {"name": "a"}, "spec": {
             "attacher": "disks.example.com", "nodeName": "n", "source": {"persistentVolumeName": "v"}}});
         let mut errors = Errors::new();
-        VolumeAttachment.check(&whole, &mut errors);
+        VolumeAttachment.validate(&whole, &mut errors);
         assert_eq!(errors, []);
         let cells = VolumeAttachment.cells(&whole, jiff::Timestamp::UNIX_EPOCH);
         let shown = json!(["a", "disks.example.com", "v", "n", false]);
         assert_eq!(Value::from(cells[..5].to_vec()), shown);
         let mut other = whole.clone();
         other["spec"] = json!({"attacher": "", "nodeName": "", "source": {}});
-        VolumeAttachment.check(&other, &mut errors);
-        VolumeAttachment.check_update(&other, &whole, &mut errors);
+        VolumeAttachment.validate(&other, &mut errors);
+        VolumeAttachment.validate_update(&other, &whole, &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         let expected = ["spec.attacher", "spec.nodeName", "spec.source", "spec"];
         assert_eq!(fields, expected);

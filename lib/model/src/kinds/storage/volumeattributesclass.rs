@@ -25,19 +25,19 @@ pub static ROW: Row = Row {
 };
 
 /// As of a StorageClass: how many parameters there may be, and how long they may be together.
-const PARAMETERS_MAX: usize = 512;
-const PARAMETERS_MAX_BYTES: usize = 256 * 1024;
+const MAX_PARAMETERS: usize = 512;
+const MAX_PARAMETERS_BYTES: usize = 256 * 1024;
 
 struct VolumeAttributesClass;
 
 impl Rules for VolumeAttributesClass {
-    fn check(&self, object: &Value, errors: &mut Errors) {
+    fn validate(&self, object: &Value, errors: &mut Errors) {
         let driver = text(object, "driverName");
         if driver.is_empty() {
             errors.push(FieldError::required("driverName", ""));
         } else {
-            for fault in name::qualified(&driver.to_lowercase()) {
-                errors.push(FieldError::invalid("driverName", driver, fault));
+            for problem in name::qualified(&driver.to_lowercase()) {
+                errors.push(FieldError::invalid("driverName", driver, problem));
             }
         }
         let Some(parameters) = object["parameters"].as_object().filter(|it| !it.is_empty()) else {
@@ -45,9 +45,9 @@ impl Rules for VolumeAttributesClass {
             errors.push(FieldError::required("parameters", detail));
             return;
         };
-        if parameters.len() > PARAMETERS_MAX {
+        if parameters.len() > MAX_PARAMETERS {
             let count = parameters.len();
-            errors.push(FieldError::too_many("parameters", count, PARAMETERS_MAX));
+            errors.push(FieldError::too_many("parameters", count, MAX_PARAMETERS));
         }
         if parameters.contains_key("") {
             let detail = "field can not be empty.";
@@ -58,13 +58,13 @@ impl Rules for VolumeAttributesClass {
         let bytes: usize = bytes
             .map(|(key, value)| key.len() + value_bytes(value))
             .sum();
-        if bytes > PARAMETERS_MAX_BYTES {
-            errors.push(FieldError::too_long("parameters", PARAMETERS_MAX_BYTES));
+        if bytes > MAX_PARAMETERS_BYTES {
+            errors.push(FieldError::too_long("parameters", MAX_PARAMETERS_BYTES));
         }
     }
 
     /// Volumes were set by what it says; who wants it otherwise makes another class.
-    fn check_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+    fn validate_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
         for field in ["driverName", "parameters"] {
             if new[field] != old[field] {
                 let detail = format!("updates to {field} are forbidden.");
@@ -96,18 +96,18 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_class_says_something_and_goes_on_saying_it() {
+    fn parameters_are_required_and_immutable() {
         let class = json!({"metadata": {"name": "quick"}, "driverName": "disks.example.com",
             "parameters": {"iops": "3000"}});
         let mut errors = Errors::new();
-        VolumeAttributesClass.check(&class, &mut errors);
-        VolumeAttributesClass.check_update(&class, &class, &mut errors);
+        VolumeAttributesClass.validate(&class, &mut errors);
+        VolumeAttributesClass.validate_update(&class, &class, &mut errors);
         assert_eq!(errors, []);
         let mut changed = class.clone();
         changed["driverName"] = "".into();
         changed["parameters"] = json!({});
-        VolumeAttributesClass.check(&changed, &mut errors);
-        VolumeAttributesClass.check_update(&changed, &class, &mut errors);
+        VolumeAttributesClass.validate(&changed, &mut errors);
+        VolumeAttributesClass.validate_update(&changed, &class, &mut errors);
         let fields: Vec<&str> = errors.iter().map(|error| error.field.as_str()).collect();
         assert_eq!(
             fields,

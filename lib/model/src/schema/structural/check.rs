@@ -2,11 +2,11 @@
 
 use serde_json::{Map, Value};
 
-use super::{Form, ListType, Structural, join};
+use super::{ListType, SchemaType, Structural, join};
 use crate::status::{FieldError, FieldErrorKind, MAX_CAUSES};
 use crate::validate::name;
 
-fn found(value: &Value) -> &'static str {
+fn json_type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
@@ -45,15 +45,15 @@ impl Structural {
             (Part::Status, ..) => {}
         }
         if part == Part::Whole {
-            self.objects(new, "", errors);
+            self.check_embedded_resources(new, "", errors);
         }
-        let repeated = |object: &Value| {
+        let duplicates = |object: &Value| {
             let mut errors = Vec::new();
-            self.repetitions(object, "", &mut errors);
+            self.check_duplicates(object, "", &mut errors);
             errors
         };
-        if old.is_none_or(|old| repeated(old).is_empty()) {
-            errors.extend(repeated(new));
+        if old.is_none_or(|old| duplicates(old).is_empty()) {
+            errors.extend(duplicates(new));
         }
         if !self.has_rules() {
             return Vec::new();
@@ -70,12 +70,12 @@ impl Structural {
             )
         };
         if errors.iter().any(blocks) {
-            let why = "some validation rules were not checked because the object was invalid; correct the existing errors to \
+            let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to \
                        complete validation";
-            errors.push(FieldError::invalid("<nil>", Value::Null, why));
+            errors.push(FieldError::invalid("<nil>", Value::Null, detail));
             return Vec::new();
         }
-        self.judge(new, old, errors)
+        self.evaluate_rules(new, old, errors)
     }
 
     pub(super) fn check_at(
@@ -90,10 +90,10 @@ impl Structural {
             return;
         }
         let before = errors.len();
-        if !self.fits(value) {
-            let (found, wanted) = (found(value), self.form.name());
-            let why = format!("{path} in body must be of type {wanted}: {found:?}");
-            errors.push(FieldError::type_invalid(path, found, why));
+        if !self.type_matches(value) {
+            let (found, expected) = (json_type_name(value), self.schema_type.name());
+            let detail = format!("{path} in body must be of type {expected}: {found:?}");
+            errors.push(FieldError::type_invalid(path, found, detail));
         }
         match value {
             Value::Object(map) => {
@@ -125,18 +125,18 @@ impl Structural {
         if let Some(limits) = &self.limits {
             limits.check(value, path, errors);
         }
-        if errors.len() > before && old.is_some_and(|old| self.is_same(value, old)) {
+        if errors.len() > before && old.is_some_and(|old| self.is_unchanged(value, old)) {
             errors.truncate(before);
         }
     }
 
-    fn fits(&self, value: &Value) -> bool {
-        match self.form {
-            Form::Any => true,
-            Form::Object => value.is_object(),
-            Form::Array => value.is_array(),
-            Form::String => value.is_string(),
-            Form::Integer => match value.as_number() {
+    fn type_matches(&self, value: &Value) -> bool {
+        match self.schema_type {
+            SchemaType::Any => true,
+            SchemaType::Object => value.is_object(),
+            SchemaType::Array => value.is_array(),
+            SchemaType::String => value.is_string(),
+            SchemaType::Integer => match value.as_number() {
                 // 3.0 is an integer to Kubernetes.
                 Some(number) => {
                     number.is_i64()
@@ -146,29 +146,29 @@ impl Structural {
                 }
                 None => false,
             },
-            Form::Number => value.is_number(),
-            Form::Boolean => value.is_boolean(),
-            Form::IntOrString => {
+            SchemaType::Number => value.is_number(),
+            SchemaType::Boolean => value.is_boolean(),
+            SchemaType::IntOrString => {
                 value.is_string() || value.as_i64().is_some() || value.as_u64().is_some()
             }
         }
     }
 
     /// Calls `see` with every part that has a schema, and its path.
-    fn each(&self, value: &Value, path: &str, see: &mut dyn FnMut(&Structural, &Value, &str)) {
-        see(self, value, path);
+    fn visit(&self, value: &Value, path: &str, visitor: &mut dyn FnMut(&Structural, &Value, &str)) {
+        visitor(self, value, path);
         match value {
             Value::Object(map) => {
                 for (name, value) in map {
                     if let Some(child) = self.child(name) {
-                        child.each(value, &join(path, name), see);
+                        child.visit(value, &join(path, name), visitor);
                     }
                 }
             }
             Value::Array(list) => {
                 for (index, item) in list.iter().enumerate() {
                     if let Some(items) = &self.items {
-                        items.each(item, &format!("{path}[{index}]"), see);
+                        items.visit(item, &format!("{path}[{index}]"), visitor);
                     }
                 }
             }
@@ -177,9 +177,9 @@ impl Structural {
     }
 
     /// Objects within the object have a type, and a name that they could be stored by.
-    fn objects(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
-        self.each(value, path, &mut |schema, value, path| {
-            if path.is_empty() || !schema.whole || !value.is_object() {
+    fn check_embedded_resources(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
+        self.visit(value, path, &mut |schema, value, path| {
+            if path.is_empty() || !schema.is_resource || !value.is_object() {
                 return;
             }
             for field in ["apiVersion", "kind"] {
@@ -188,17 +188,17 @@ impl Structural {
                 }
             }
             if let Some(given) = value["metadata"]["name"].as_str() {
-                for fault in name::path_segment(given) {
+                for error in name::path_segment(given) {
                     let path = format!("{path}.metadata.name");
-                    errors.push(FieldError::invalid(path, given, fault));
+                    errors.push(FieldError::invalid(path, given, error));
                 }
             }
         });
     }
 
     /// Items of a set, and of a list with keys, are each there once.
-    fn repetitions(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
-        self.each(value, path, &mut |schema, value, path| {
+    fn check_duplicates(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
+        self.visit(value, path, &mut |schema, value, path| {
             let Some(list) = value.as_array() else {
                 return;
             };

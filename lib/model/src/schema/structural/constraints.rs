@@ -6,13 +6,13 @@ use regex::Regex;
 use serde_json::{Map, Number, Value};
 use trireme_formats::schema as formats;
 
-use super::{Structural, flag, plain_numbers, text, texts};
+use super::{Structural, flag, normalize_numbers, strings, text};
 use crate::pattern;
 use crate::status::FieldError;
 
 /// How many schemas of a list a value has to satisfy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Satisfied {
+enum Junctor {
     All,
     Any,
     One,
@@ -28,7 +28,7 @@ struct Pattern {
 
 impl Pattern {
     /// One that cannot be read fits nothing, and no definition with one is accepted.
-    fn fits(&self, text: &str) -> bool {
+    fn matches(&self, text: &str) -> bool {
         let compiled = self
             .compiled
             .get_or_init(|| pattern::compile(&self.text).ok());
@@ -37,7 +37,7 @@ impl Pattern {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Limits {
+pub(super) struct Constraints {
     pub required: Vec<String>,
     pub allowed: Vec<Value>,
     format: String,
@@ -51,11 +51,11 @@ pub(super) struct Limits {
     pub max_items: Option<u64>,
     min_properties: Option<u64>,
     pub max_properties: Option<u64>,
-    combinations: Vec<(Satisfied, Vec<Structural>)>,
+    combinations: Vec<(Junctor, Vec<Structural>)>,
 }
 
 /// Everything of a schema that is read here.
-const WORDS: [&str; 18] = [
+const KEYWORDS: [&str; 18] = [
     "required",
     "enum",
     "format",
@@ -77,14 +77,14 @@ const WORDS: [&str; 18] = [
 ];
 
 /// But for what rounding has done to it: 0.3 is a multiple of 0.1.
-fn is_whole(quotient: f64) -> bool {
+fn is_integral(quotient: f64) -> bool {
     (quotient - quotient.round()).abs() <= quotient.abs() * 2.0 * f64::EPSILON
 }
 
-impl Limits {
+impl Constraints {
     /// None for a value that only has a type, as most have.
-    pub fn read(map: &Map<String, Value>) -> Option<Box<Limits>> {
-        if !WORDS.iter().any(|word| map.contains_key(*word)) {
+    pub fn read(map: &Map<String, Value>) -> Option<Box<Constraints>> {
+        if !KEYWORDS.iter().any(|keyword| map.contains_key(*keyword)) {
             return None;
         }
         let count = |name: &str| map.get(name).and_then(Value::as_u64);
@@ -92,30 +92,30 @@ impl Limits {
         let bound = |name: &str, exclusive: &str| Some((number(name)?, flag(map, exclusive)));
         let list = |name: &str| map.get(name).and_then(Value::as_array);
         let mut combinations = Vec::new();
-        for (name, satisfied) in [
-            ("allOf", Satisfied::All),
-            ("anyOf", Satisfied::Any),
-            ("oneOf", Satisfied::One),
+        for (name, junctor) in [
+            ("allOf", Junctor::All),
+            ("anyOf", Junctor::Any),
+            ("oneOf", Junctor::One),
         ] {
             if let Some(schemas) = list(name).filter(|schemas| !schemas.is_empty()) {
-                combinations.push((satisfied, schemas.iter().map(Structural::part).collect()));
+                combinations.push((junctor, schemas.iter().map(Structural::part).collect()));
             }
         }
         if let Some(schema) = map.get("not") {
-            combinations.push((Satisfied::None, vec![Structural::part(schema)]));
+            combinations.push((Junctor::None, vec![Structural::part(schema)]));
         }
         let format = text(map, "format");
-        let known = formats::is_known(text(map, "type"), format);
+        let best = formats::is_known(text(map, "type"), format);
         let pattern = text(map, "pattern");
-        Some(Box::new(Limits {
-            required: texts(map, "required"),
+        Some(Box::new(Constraints {
+            required: strings(map, "required"),
             allowed: list("enum")
                 .into_iter()
                 .flatten()
                 .cloned()
-                .map(plain_numbers)
+                .map(normalize_numbers)
                 .collect(),
-            format: if known { format } else { "" }.to_owned(),
+            format: if best { format } else { "" }.to_owned(),
             minimum: bound("minimum", "exclusiveMinimum"),
             maximum: bound("maximum", "exclusiveMaximum"),
             multiple_of: number("multipleOf"),
@@ -138,59 +138,61 @@ impl Limits {
     }
 
     pub fn check(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
-        let invalid =
-            |why: String| FieldError::invalid(path, value.clone(), format!("{path} in body {why}"));
+        let invalid = |detail: String| {
+            FieldError::invalid(path, value.clone(), format!("{path} in body {detail}"))
+        };
         match value {
             Value::Number(number) => {
-                self.check_number(number, &mut |why| errors.push(invalid(why)));
+                self.check_number(number, &mut |detail| errors.push(invalid(detail)));
                 let given = number.as_f64().unwrap_or_default();
-                let outgrown = match self.format.as_str() {
+                let out_of_range = match self.format.as_str() {
                     "int32" if !(f64::from(i32::MIN)..=f64::from(i32::MAX)).contains(&given) => {
                         Some("integer")
                     }
                     "float" if (given as f32).is_infinite() => Some("number"),
                     _ => None,
                 };
-                if let Some(kind) = outgrown {
-                    let why = format!(
+                if let Some(kind) = out_of_range {
+                    let detail = format!(
                         "Checked value must be of type {kind} with format {} in {path}",
                         self.format
                     );
-                    errors.push(FieldError::invalid(path, value.clone(), why));
+                    errors.push(FieldError::invalid(path, value.clone(), detail));
                 }
             }
             Value::String(text) => {
                 let length = text.chars().count() as u64;
-                if let Some(most) = self.max_length.filter(|most| length > *most) {
-                    errors.push(FieldError::too_long(path, most as usize));
+                if let Some(max) = self.max_length.filter(|max| length > *max) {
+                    errors.push(FieldError::too_long(path, max as usize));
                 }
-                if let Some(least) = self.min_length.filter(|least| length < *least) {
-                    errors.push(invalid(format!("should be at least {least} chars long")));
+                if let Some(min) = self.min_length.filter(|min| length < *min) {
+                    errors.push(invalid(format!("should be at least {min} chars long")));
                 }
-                if let Some(pattern) = self.pattern.as_ref().filter(|it| !it.fits(text)) {
+                if let Some(pattern) = self.pattern.as_ref().filter(|it| !it.matches(text)) {
                     errors.push(invalid(format!("should match '{}'", pattern.text)));
                 }
-                if !self.format.is_empty() && !formats::fits(&self.format, text) {
-                    let why = format!("{path} in body must be of type {}: {text:?}", self.format);
-                    errors.push(FieldError::type_invalid(path, text.as_str(), why));
+                if !self.format.is_empty() && !formats::matches_format(&self.format, text) {
+                    let detail =
+                        format!("{path} in body must be of type {}: {text:?}", self.format);
+                    errors.push(FieldError::type_invalid(path, text.as_str(), detail));
                 }
             }
             Value::Array(list) => {
                 let count = list.len();
-                if let Some(least) = self.min_items.filter(|least| (count as u64) < *least) {
-                    errors.push(invalid(format!("should have at least {least} items")));
+                if let Some(min) = self.min_items.filter(|min| (count as u64) < *min) {
+                    errors.push(invalid(format!("should have at least {min} items")));
                 }
-                if let Some(most) = self.max_items.filter(|most| count as u64 > *most) {
-                    errors.push(FieldError::too_many(path, count, most as usize));
+                if let Some(max) = self.max_items.filter(|max| count as u64 > *max) {
+                    errors.push(FieldError::too_many(path, count, max as usize));
                 }
             }
             Value::Object(map) => {
                 let count = map.len();
-                if let Some(least) = self.min_properties.filter(|least| (count as u64) < *least) {
-                    errors.push(invalid(format!("should have at least {least} properties")));
+                if let Some(min) = self.min_properties.filter(|min| (count as u64) < *min) {
+                    errors.push(invalid(format!("should have at least {min} properties")));
                 }
-                if let Some(most) = self.max_properties.filter(|most| count as u64 > *most) {
-                    errors.push(FieldError::too_many(path, count, most as usize));
+                if let Some(max) = self.max_properties.filter(|max| count as u64 > *max) {
+                    errors.push(FieldError::too_many(path, count, max as usize));
                 }
             }
             Value::Null | Value::Bool(_) => {}
@@ -204,79 +206,87 @@ impl Limits {
             let allowed: Vec<&str> = allowed.iter().map(String::as_str).collect();
             errors.push(FieldError::not_supported(path, value.clone(), &allowed));
         }
-        self.combined(value, path, errors);
+        self.check_junctors(value, path, errors);
     }
 
-    fn check_number(&self, number: &Number, say: &mut dyn FnMut(String)) {
+    fn check_number(&self, number: &Number, report: &mut dyn FnMut(String)) {
         let of = |number: &Number| number.as_f64().unwrap_or(f64::NAN);
         let given = of(number);
-        if let Some((least, exclusive)) = &self.minimum
-            && (given < of(least) || *exclusive && given == of(least))
+        if let Some((min, exclusive)) = &self.minimum
+            && (given < of(min) || *exclusive && given == of(min))
         {
             let or_equal = if *exclusive { "" } else { " or equal to" };
-            say(format!("should be greater than{or_equal} {}", of(least)));
+            report(format!("should be greater than{or_equal} {}", of(min)));
         }
-        if let Some((most, exclusive)) = &self.maximum
-            && (given > of(most) || *exclusive && given == of(most))
+        if let Some((max, exclusive)) = &self.maximum
+            && (given > of(max) || *exclusive && given == of(max))
         {
             let or_equal = if *exclusive { "" } else { " or equal to" };
-            say(format!("should be less than{or_equal} {}", of(most)));
+            report(format!("should be less than{or_equal} {}", of(max)));
         }
         if let Some(step) = &self.multiple_of
-            && !is_whole(given / of(step))
+            && !is_integral(given / of(step))
         {
-            say(format!("should be a multiple of {}", of(step)));
+            report(format!("should be a multiple of {}", of(step)));
         }
     }
 
     /// Schemas of which a value has to satisfy some. Where it satisfies none, the faults beside the nearest one are told too.
-    fn combined(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
-        for (satisfied, schemas) in &self.combinations {
-            let mut fitting = 0;
+    fn check_junctors(&self, value: &Value, path: &str, errors: &mut Vec<FieldError>) {
+        for (junctor, schemas) in &self.combinations {
+            let mut matching = 0;
             let mut all = Vec::new();
             let mut nearest: Option<Vec<FieldError>> = None;
             for schema in schemas {
-                let mut faults = Vec::new();
-                schema.check_at(value, None, path, &mut faults);
-                fitting += usize::from(faults.is_empty());
-                if *satisfied == Satisfied::All {
-                    all.append(&mut faults);
+                let mut schema_errors = Vec::new();
+                schema.check_at(value, None, path, &mut schema_errors);
+                matching += usize::from(schema_errors.is_empty());
+                if *junctor == Junctor::All {
+                    all.append(&mut schema_errors);
                 } else if nearest
                     .as_ref()
-                    .is_none_or(|known| faults.len() < known.len())
+                    .is_none_or(|best| schema_errors.len() < best.len())
                 {
-                    nearest = Some(faults);
+                    nearest = Some(schema_errors);
                 }
             }
             let count = schemas.len();
-            let (why, told) = match satisfied {
-                Satisfied::All if fitting == count => continue,
-                Satisfied::All => {
-                    let none = if fitting == 0 { ". None validated" } else { "" };
+            let (detail, causes) = match junctor {
+                Junctor::All if matching == count => continue,
+                Junctor::All => {
+                    let none = if matching == 0 {
+                        ". None validated"
+                    } else {
+                        ""
+                    };
                     (format!("must validate all the schemas (allOf){none}"), all)
                 }
-                Satisfied::Any if fitting > 0 => continue,
-                Satisfied::Any => (
+                Junctor::Any if matching > 0 => continue,
+                Junctor::Any => (
                     "must validate at least one schema (anyOf)".to_owned(),
                     nearest.unwrap_or_default(),
                 ),
-                Satisfied::One if fitting == 1 => continue,
-                Satisfied::One if fitting == 0 => (
+                Junctor::One if matching == 1 => continue,
+                Junctor::One if matching == 0 => (
                     "must validate one and only one schema (oneOf). Found none valid".to_owned(),
                     nearest.unwrap_or_default(),
                 ),
-                Satisfied::One => (
+                Junctor::One => (
                     format!(
-                        "must validate one and only one schema (oneOf). Found {fitting} valid alternatives"
+                        "must validate one and only one schema (oneOf). Found {matching} valid alternatives"
                     ),
                     Vec::new(),
                 ),
-                Satisfied::None if fitting == 0 => continue,
-                Satisfied::None => ("must not validate the schema (not)".to_owned(), Vec::new()),
+                Junctor::None if matching == 0 => continue,
+                Junctor::None => ("must not validate the schema (not)".to_owned(), Vec::new()),
             };
             // Kubernetes names no field for these.
-            errors.push(FieldError::invalid("<nil>", "", format!("{path:?} {why}")));
-            errors.extend(told);
+            errors.push(FieldError::invalid(
+                "<nil>",
+                "",
+                format!("{path:?} {detail}"),
+            ));
+            errors.extend(causes);
         }
     }
 }

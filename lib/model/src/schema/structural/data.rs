@@ -3,57 +3,59 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trireme_cel::{self as cel, Field, Merge, Shape, escape};
+use trireme_cel::{self as cel, Field, ListSemantics, Shape, escape};
 
-use super::{Form, ListType, Structural};
+use super::{ListType, SchemaType, Structural};
 
 /// Bytes that a character can take.
-const CHARACTER: u64 = 4;
+const MAX_CHAR_BYTES: u64 = 4;
 /// Quotes, a colon and a comma around a field.
-const FIELD: u64 = 4;
+const FIELD_OVERHEAD_BYTES: u64 = 4;
 
 /// The shape of a schema's values; none for those that no rule can look at.
 pub(crate) fn shape(schema: &Structural) -> Option<Shape> {
     let limits = schema.limits.as_deref();
     let max_length = limits.and_then(|limits| limits.max_length);
-    let mut shape = match schema.form {
-        Form::Any => return None,
-        Form::Boolean => Shape::of(cel::Form::Bool),
-        Form::Integer => Shape::of(cel::Form::Int),
-        Form::Number => Shape::of(cel::Form::Double),
-        Form::IntOrString => Shape::of(cel::Form::IntOrText),
-        Form::String => Shape::of(match limits.map(|limits| limits.format()) {
-            Some("byte") => cel::Form::Bytes,
-            Some("duration") => cel::Form::Duration,
-            Some("date") => cel::Form::Date,
-            Some("date-time") => cel::Form::Timestamp,
-            _ => cel::Form::Text,
+    let mut shape = match schema.schema_type {
+        SchemaType::Any => return None,
+        SchemaType::Boolean => Shape::of(cel::ShapeKind::Bool),
+        SchemaType::Integer => Shape::of(cel::ShapeKind::Int),
+        SchemaType::Number => Shape::of(cel::ShapeKind::Double),
+        SchemaType::IntOrString => Shape::of(cel::ShapeKind::IntOrString),
+        SchemaType::String => Shape::of(match limits.map(|limits| limits.format()) {
+            Some("byte") => cel::ShapeKind::Bytes,
+            Some("duration") => cel::ShapeKind::Duration,
+            Some("date") => cel::ShapeKind::Date,
+            Some("date-time") => cel::ShapeKind::Timestamp,
+            _ => cel::ShapeKind::String,
         }),
-        Form::Array => {
+        SchemaType::Array => {
             let items = Arc::new(self::shape(schema.items.as_deref()?)?);
             let merge = match schema.list_type {
-                ListType::Atomic => Merge::Whole,
-                ListType::Set => Merge::Set,
-                ListType::Map => Merge::Keys(schema.keys.iter().map(|key| escaped(key)).collect()),
+                ListType::Atomic => ListSemantics::Atomic,
+                ListType::Set => ListSemantics::Set,
+                ListType::Map => {
+                    ListSemantics::Map(schema.keys.iter().map(|key| escaped(key)).collect())
+                }
             };
-            let mut list = Shape::of(cel::Form::List(items, merge));
-            if let Some(most) = limits.and_then(|limits| limits.max_items) {
-                list.count_max = most;
+            let mut list = Shape::of(cel::ShapeKind::List(items, merge));
+            if let Some(max) = limits.and_then(|limits| limits.max_items) {
+                list.max_elements = max;
             }
             list
         }
-        Form::Object => object(schema)?,
+        SchemaType::Object => object(schema)?,
     };
-    match (&shape.form, max_length) {
-        (cel::Form::Bytes, Some(most)) => shape.count_max = most,
-        (cel::Form::Text | cel::Form::IntOrText, Some(most)) => {
-            shape.count_max = most.saturating_mul(CHARACTER);
+    match (&shape.kind, max_length) {
+        (cel::ShapeKind::Bytes, Some(max)) => shape.max_elements = max,
+        (cel::ShapeKind::String | cel::ShapeKind::IntOrString, Some(max)) => {
+            shape.max_elements = max.saturating_mul(MAX_CHAR_BYTES);
         }
-        (cel::Form::Text, None) => {
+        (cel::ShapeKind::String, None) => {
             let allowed = limits.into_iter().flat_map(|limits| &limits.allowed);
             let longest = allowed.filter_map(|one| one.as_str().map(str::len)).max();
             if let Some(longest) = longest {
-                shape.count_max = longest as u64;
+                shape.max_elements = longest as u64;
             }
         }
         _ => {}
@@ -69,11 +71,11 @@ fn escaped(name: &str) -> String {
 
 fn object(schema: &Structural) -> Option<Shape> {
     let limits = schema.limits.as_deref();
-    if let (Some(values), false) = (&schema.additional, schema.whole) {
+    if let (Some(values), false) = (&schema.additional, schema.is_resource) {
         let values = Arc::new(shape(values)?);
-        let mut map = Shape::of(cel::Form::Map(values));
-        if let Some(most) = limits.and_then(|limits| limits.max_properties) {
-            map.count_max = most;
+        let mut map = Shape::of(cel::ShapeKind::Map(values));
+        if let Some(max) = limits.and_then(|limits| limits.max_properties) {
+            map.max_elements = max;
         }
         return Some(map);
     }
@@ -91,21 +93,21 @@ fn object(schema: &Structural) -> Option<Shape> {
         };
         let required = limits.is_some_and(|limits| limits.required.contains(name));
         if required && property.default.is_none() {
-            size_min += name.len() as u64 + shape.size_min + FIELD;
+            size_min += name.len() as u64 + shape.min_serialized_size + FIELD_OVERHEAD_BYTES;
         }
         add(name, shape);
     }
-    if schema.whole {
-        let text = || Shape::of(cel::Form::Text);
+    if schema.is_resource {
+        let text = || Shape::of(cel::ShapeKind::String);
         let names = ["name", "generateName"].map(|name| {
             let (name, shape) = (name.to_owned(), Arc::new(text()));
             (name.clone(), Field { name, shape })
         });
         add("apiVersion", text());
         add("kind", text());
-        add("metadata", Shape::of(cel::Form::Object(names.into())));
+        add("metadata", Shape::of(cel::ShapeKind::Object(names.into())));
     }
-    let mut object = Shape::of(cel::Form::Object(fields));
-    object.size_min = size_min;
+    let mut object = Shape::of(cel::ShapeKind::Object(fields));
+    object.min_serialized_size = size_min;
     Some(object)
 }

@@ -42,12 +42,12 @@ impl Structural {
     }
 
     /// Whether a value says what it said before, in whatever order the items of its lists with keys are.
-    pub(super) fn is_same(&self, new: &Value, old: &Value) -> bool {
+    pub(super) fn is_unchanged(&self, new: &Value, old: &Value) -> bool {
         match (new, old) {
             (Value::Object(new), Value::Object(before)) => {
                 let same =
                     |(name, value): (&String, &Value)| match (before.get(name), self.child(name)) {
-                        (Some(old), Some(child)) => child.is_same(value, old),
+                        (Some(old), Some(child)) => child.is_unchanged(value, old),
                         (old, _) => old == Some(value),
                     };
                 new.len() == before.len() && new.iter().all(same)
@@ -62,7 +62,7 @@ impl Structural {
                 let old_items = self.old_items(Some(old));
                 let same = |item: &Value| {
                     let earlier = old_items.get(item);
-                    earlier.is_some_and(|earlier| items.is_same(item, earlier))
+                    earlier.is_some_and(|earlier| items.is_unchanged(item, earlier))
                 };
                 new.iter().all(same)
             }

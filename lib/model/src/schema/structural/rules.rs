@@ -3,19 +3,19 @@
 use std::sync::{Arc, OnceLock};
 
 use serde_json::{Map, Value};
-use trireme_cel::{CompileError, Fault, Meter, Program, Shape, Type, Value as Found};
+use trireme_cel::{CompileError, EvalError, Meter, Program, Shape, Type, Value as Found};
 
 use super::{Structural, flag, join, shape, text};
 use crate::status::{FieldError, FieldErrorKind, MAX_CAUSES};
 
 /// The most one rule may cost: about a tenth of a second.
-pub(crate) const RULE_COST_MAX: u64 = 1_000_000;
+pub(crate) const MAX_RULE_COST: u64 = 1_000_000;
 /// The most all rules together may cost for one object: about a second.
-const OBJECT_COST_MAX: u64 = 10_000_000;
+const MAX_OBJECT_COST: u64 = 10_000_000;
 /// The most steps of real work (see [`Meter`]) that all rules together may take for one object.
 const MAX_OBJECT_STEPS: u64 = 50_000_000;
 /// Longest message that an expression may make.
-const MESSAGE_MAX: usize = 5 * 1024;
+const MAX_MESSAGE_BYTES: usize = 5 * 1024;
 
 /// One rule as it was written.
 #[derive(Clone, Debug)]
@@ -45,8 +45,8 @@ pub(super) struct Rules {
 
 impl Rule {
     pub fn read(rule: &Value) -> Rule {
-        let nothing = Map::new();
-        let map = rule.as_object().unwrap_or(&nothing);
+        let empty = Map::new();
+        let map = rule.as_object().unwrap_or(&empty);
         Rule {
             rule: text(map, "rule").trim().to_owned(),
             message: text(map, "message").trim().to_owned(),
@@ -104,22 +104,22 @@ impl Rules {
 
 /// What stands in for a value that was there before the change.
 #[derive(Clone, Copy)]
-struct Before<'a> {
+struct OldValue<'a> {
     /// The value that `oldSelf` is.
     old: Option<&'a Value>,
     /// Whether the value, or the nearest one around it that can be recognised, is what it was.
-    same: bool,
+    unchanged: bool,
 }
 
 /// Holds an object against all rules of its schema.
-struct Judge<'e> {
+struct RuleEvaluator<'e> {
     errors: &'e mut Vec<FieldError>,
     warnings: Vec<String>,
     /// What is left to spend.
     budget: u64,
     steps: u64,
     /// Set when no further rule is looked at.
-    ended: bool,
+    stopped: bool,
 }
 
 impl Structural {
@@ -134,44 +134,44 @@ impl Structural {
     }
 
     /// Holds an object against the rules. The answer is what is wrong with parts that did not change.
-    pub(super) fn judge(
+    pub(super) fn evaluate_rules(
         &self,
         new: &Value,
         old: Option<&Value>,
         errors: &mut Vec<FieldError>,
     ) -> Vec<String> {
-        let mut judge = Judge {
+        let mut evaluator = RuleEvaluator {
             errors,
             warnings: Vec::new(),
-            budget: OBJECT_COST_MAX,
+            budget: MAX_OBJECT_COST,
             steps: 0,
-            ended: false,
+            stopped: false,
         };
-        let same = old.is_some_and(|old| self.is_same(new, old));
-        judge.value(self, new, Before { old, same }, "");
-        judge.warnings
+        let unchanged = old.is_some_and(|old| self.is_unchanged(new, old));
+        evaluator.evaluate_value(self, new, OldValue { old, unchanged }, "");
+        evaluator.warnings
     }
 }
 
-impl Judge<'_> {
+impl RuleEvaluator<'_> {
     /// The rules of a value and of what is in it.
-    fn value<'a>(
+    fn evaluate_value<'a>(
         &mut self,
         schema: &'a Structural,
         new: &'a Value,
-        before: Before<'a>,
+        before: OldValue<'a>,
         path: &str,
     ) {
-        if self.ended || new.is_null() {
+        if self.stopped || new.is_null() {
             return;
         }
         if let Some(rules) = &schema.rules {
-            self.rules(rules, schema, new, before, path);
+            self.evaluate_all(rules, schema, new, before, path);
         }
         let within = |own: &Structural, new: &Value, old: Option<&'a Value>| {
-            let recognised = old.map(|old| own.is_same(new, old));
-            let same = recognised.unwrap_or(before.same);
-            Before { old, same }
+            let correlated = old.map(|old| own.is_unchanged(new, old));
+            let unchanged = correlated.unwrap_or(before.unchanged);
+            OldValue { old, unchanged }
         };
         match new {
             Value::Object(map) => {
@@ -182,14 +182,14 @@ impl Judge<'_> {
                     let old = before.old.and_then(|old| old.get(name));
                     let mut before = within(child, value, old);
                     // The version of what is stored is not the one it was written in.
-                    before.same &=
+                    before.unchanged &=
                         !(path.is_empty() && matches!(name.as_str(), "apiVersion" | "kind"));
                     let path = if schema.properties.contains_key(name) {
                         join(path, name)
                     } else {
                         format!("{path}[{name}]")
                     };
-                    self.value(child, value, before, &path);
+                    self.evaluate_value(child, value, before, &path);
                 }
             }
             Value::Array(list) => {
@@ -199,19 +199,19 @@ impl Judge<'_> {
                 let old_items = schema.old_items(before.old);
                 for (index, item) in list.iter().enumerate() {
                     let before = within(items, item, old_items.get(item));
-                    self.value(items, item, before, &format!("{path}[{index}]"));
+                    self.evaluate_value(items, item, before, &format!("{path}[{index}]"));
                 }
             }
             _ => {}
         }
     }
 
-    fn rules<'a>(
+    fn evaluate_all<'a>(
         &mut self,
         rules: &'a Rules,
         schema: &'a Structural,
         new: &'a Value,
-        before: Before<'a>,
+        before: OldValue<'a>,
         path: &str,
     ) {
         let compiled = rules.compiled.get_or_init(|| {
@@ -220,11 +220,11 @@ impl Judge<'_> {
             Some((shape.clone(), compiled.collect()))
         });
         let Some((shape, compiled)) = compiled else {
-            let why = "rule compiler initialization error: failed to convert to declType for CEL validation rules";
-            return self.invalid(path, schema, why.to_owned());
+            let reason = "rule compiler initialization error: failed to convert to declType for CEL validation rules";
+            return self.invalid(path, schema, reason.to_owned());
         };
         for (rule, compiled) in rules.rules.iter().zip(compiled) {
-            if self.ended || self.errors.len() > MAX_CAUSES {
+            if self.stopped || self.errors.len() > MAX_CAUSES {
                 return;
             }
             if rule.rule.is_empty() {
@@ -233,47 +233,47 @@ impl Judge<'_> {
             match &compiled.program {
                 Ok(program) => {
                     let message = compiled.message.as_ref().and_then(|it| it.as_ref().ok());
-                    let told = Told {
+                    let context = RuleContext {
                         rule,
                         message,
                         schema,
                         shape,
                     };
-                    self.rule(program, &told, new, before, path);
+                    self.evaluate_rule(program, &context, new, before, path);
                 }
                 Err(error) => {
-                    let why = format!("rule compile error: compilation failed: {error}");
-                    self.invalid(path, schema, why);
+                    let reason = format!("rule compile error: compilation failed: {error}");
+                    self.invalid(path, schema, reason);
                 }
             }
         }
     }
 
     /// An error about a rule and not about the value: in the value's place stands its type.
-    fn invalid(&mut self, path: &str, schema: &Structural, why: String) {
+    fn invalid(&mut self, path: &str, schema: &Structural, reason: String) {
         let path = if path.is_empty() { "<nil>" } else { path };
         self.errors
-            .push(FieldError::invalid(path, schema.form.name(), why));
+            .push(FieldError::invalid(path, schema.schema_type.name(), reason));
     }
 
-    fn rule<'a>(
+    fn evaluate_rule<'a>(
         &mut self,
         program: &'a Program,
-        told: &Told<'a>,
+        context: &RuleContext<'a>,
         new: &'a Value,
-        before: Before<'a>,
+        before: OldValue<'a>,
         path: &str,
     ) {
-        let (rule, schema) = (told.rule, told.schema);
+        let (rule, schema) = (context.rule, context.schema);
         let transition = program.mentions("oldSelf");
         if transition && before.old.is_none() && !rule.optional_old {
             return;
         }
         let variables = || {
-            let mut all = vec![("self", Found::read(new, told.shape)?)];
+            let mut all = vec![("self", Found::from_json(new, context.shape)?)];
             let old = before
                 .old
-                .map(|old| Found::read(old, told.shape))
+                .map(|old| Found::from_json(old, context.shape))
                 .transpose()?;
             match old {
                 _ if !transition => {}
@@ -281,55 +281,55 @@ impl Judge<'_> {
                 Some(old) => all.push(("oldSelf", old)),
                 None => all.push(("oldSelf", Found::Optional(None))),
             }
-            Ok::<_, Fault>(all)
+            Ok::<_, EvalError>(all)
         };
-        let meter = Meter::new(RULE_COST_MAX);
-        let answer = variables().and_then(|variables| program.evaluate(variables, &meter));
+        let meter = Meter::new(MAX_RULE_COST);
+        let result = variables().and_then(|variables| program.evaluate(variables, &meter));
         if !self.spend(&meter) {
-            let why = "validation failed due to running out of cost budget, no further validation rules will be run";
-            return self.invalid(path, schema, why.to_owned());
+            let reason = "validation failed due to running out of cost budget, no further validation rules will be run";
+            return self.invalid(path, schema, reason.to_owned());
         }
         let name = rule.name();
-        match answer {
+        match result {
             Ok(Found::Bool(true)) => return,
             Ok(_) => {}
-            Err(Fault::Costly) => {
-                self.ended = true;
-                let why = format!(
+            Err(EvalError::CostLimitExceeded) => {
+                self.stopped = true;
+                let reason = format!(
                     "'operation cancelled: actual cost limit exceeded': no further validation rules will be run due to call \
                      cost exceeds limit for rule: {name}"
                 );
-                return self.invalid(path, schema, why);
+                return self.invalid(path, schema, reason);
             }
-            Err(Fault::Error(error)) if error.starts_with("no such overload") => {
-                let why = format!(
+            Err(EvalError::Error(error)) if error.starts_with("no such overload") => {
+                let reason = format!(
                     "'{error}': call arguments did not match a supported operator, function or macro signature for rule: {name}"
                 );
-                return self.invalid(path, schema, why);
+                return self.invalid(path, schema, reason);
             }
-            Err(Fault::Error(error)) => {
+            Err(EvalError::Error(error)) => {
                 return self.invalid(path, schema, format!("{error} evaluating rule: {name}"));
             }
         }
-        let made = told.message.and_then(|program| {
-            let meter = Meter::new(RULE_COST_MAX);
-            let made = variables().and_then(|variables| program.evaluate(variables, &meter));
+        let rendered = context.message.and_then(|program| {
+            let meter = Meter::new(MAX_RULE_COST);
+            let rendered = variables().and_then(|variables| program.evaluate(variables, &meter));
             // A message that fails to evaluate has had its cost too.
             let within_budget = self.spend(&meter);
-            let text = match made {
-                Ok(Found::Text(text)) if within_budget => text.trim().to_owned(),
+            let text = match rendered {
+                Ok(Found::String(text)) if within_budget => text.trim().to_owned(),
                 _ => return None,
             };
-            let fits = !text.is_empty() && text.len() <= MESSAGE_MAX && !text.contains('\n');
+            let fits = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
             fits.then_some(text)
         });
-        let detail = match made {
-            Some(made) => made,
+        let detail = match rendered {
+            Some(rendered) => rendered,
             None if rule.message.is_empty() => format!("failed rule: {}", rule.rule),
             None => rule.message.clone(),
         };
-        let error = told.error(new, path, detail);
-        if !transition && before.same {
+        let error = context.error(new, path, detail);
+        if !transition && before.unchanged {
             if self.warnings.len() < MAX_CAUSES {
                 self.warnings.push(error.to_string());
             }
@@ -342,23 +342,23 @@ impl Judge<'_> {
     fn spend(&mut self, meter: &Meter) -> bool {
         match self.budget.checked_sub(meter.cost()) {
             Some(left) => self.budget = left,
-            None => self.ended = true,
+            None => self.stopped = true,
         }
         self.steps = self.steps.saturating_add(meter.steps().max(1));
-        self.ended |= self.steps > MAX_OBJECT_STEPS;
-        !self.ended
+        self.stopped |= self.steps > MAX_OBJECT_STEPS;
+        !self.stopped
     }
 }
 
 /// What is said when a rule does not hold.
-struct Told<'a> {
+struct RuleContext<'a> {
     rule: &'a Rule,
     message: Option<&'a Program>,
     schema: &'a Structural,
     shape: &'a Arc<Shape>,
 }
 
-impl Told<'_> {
+impl RuleContext<'_> {
     fn error(&self, value: &Value, path: &str, detail: String) -> FieldError {
         let below = field_path(&self.rule.field_path, self.schema).unwrap_or_default();
         let path = match (path, below.as_str()) {

@@ -28,7 +28,7 @@ fn schema() -> Structural {
     )
 }
 
-fn found(schema: &Structural, new: &Value, old: Option<&Value>) -> Vec<String> {
+fn messages(schema: &Structural, new: &Value, old: Option<&Value>) -> Vec<String> {
     let mut errors: Vec<FieldError> = Vec::new();
     let warnings = schema.check(new, old, Part::Whole, &mut errors);
     let warnings = warnings.into_iter().map(|it| format!("warning: {it}"));
@@ -39,12 +39,12 @@ fn found(schema: &Structural, new: &Value, old: Option<&Value>) -> Vec<String> {
         .collect()
 }
 
-fn faults(spec: Value) -> Vec<String> {
-    found(&schema(), &json!({"spec": spec}), None)
+fn spec_errors(spec: Value) -> Vec<String> {
+    messages(&schema(), &json!({"spec": spec}), None)
 }
 
 #[test]
-fn unknown_fields_go_and_defaults_come() {
+fn unknown_fields_are_pruned_and_defaults_applied() {
     let mut object = json!({"apiVersion": "e/v1", "kind": "K", "metadata": {"name": "a"}, "other": 1,
         "spec": {"host": "a", "x": 1, "free": {"y": 2}, "labels": {"z": "3"}, "items": [{"name": "n", "q": 4}],
             "template": {"kind": "Pod", "spec": {}}, "replicas": null, "mode": null, "note": null}});
@@ -54,7 +54,7 @@ fn unknown_fields_go_and_defaults_come() {
         ["other", "spec.x", "spec.items[0].q"]
     );
     schema.drop_nulls(&mut object);
-    schema.fill(&mut object);
+    schema.apply_defaults(&mut object);
     assert_eq!(
         object["spec"],
         json!({"host": "a", "replicas": 2, "free": {"y": 2}, "labels": {"z": "3"}, "note": null,
@@ -63,7 +63,7 @@ fn unknown_fields_go_and_defaults_come() {
 }
 
 #[test]
-fn an_object_within_another_has_the_metadata_of_all() {
+fn embedded_resource_metadata_is_pruned() {
     let metadata = json!({"name": "a", "labels": {"b": "c"}, "lables": {"b": "c"}});
     let mut object = json!({"spec": {"template": {"kind": "Pod", "metadata": metadata}}});
     assert_eq!(
@@ -77,51 +77,54 @@ fn an_object_within_another_has_the_metadata_of_all() {
 }
 
 #[test]
-fn faults_are_told_as_kubernetes_tells_them() {
-    assert_eq!(faults(json!({"host": "a", "port": "http"})), [""; 0]);
-    assert_eq!(faults(json!({})), ["spec.host: Required value"]);
-    assert_eq!(found(&schema(), &json!({}), None), ["spec: Required value"]);
+fn errors_match_kubernetes() {
+    assert_eq!(spec_errors(json!({"host": "a", "port": "http"})), [""; 0]);
+    assert_eq!(spec_errors(json!({})), ["spec.host: Required value"]);
     assert_eq!(
-        faults(json!({"host": "a", "replicas": "three"})),
+        messages(&schema(), &json!({}), None),
+        ["spec: Required value"]
+    );
+    assert_eq!(
+        spec_errors(json!({"host": "a", "replicas": "three"})),
         [
             "spec.replicas: Invalid value: \"string\": spec.replicas in body must be of type integer: \"string\""
         ]
     );
     assert_eq!(
-        faults(json!({"host": "a", "replicas": 10, "mode": "maybe"})),
+        spec_errors(json!({"host": "a", "replicas": 10, "mode": "maybe"})),
         [
             "spec.mode: Unsupported value: \"maybe\": supported values: \"on\", \"off\"",
             "spec.replicas: Invalid value: 10: spec.replicas in body should be less than or equal to 9"
         ]
     );
     assert_eq!(
-        faults(json!({"host": "A"})),
+        spec_errors(json!({"host": "A"})),
         ["spec.host: Invalid value: \"A\": spec.host in body should match '^[a-z]+$'"]
     );
     assert_eq!(
-        faults(json!({"host": "abcdefghijk"})),
+        spec_errors(json!({"host": "abcdefghijk"})),
         ["spec.host: Too long: may not be more than 9 bytes"]
     );
     assert_eq!(
-        faults(json!({"host": "a", "start": "soon"})),
+        spec_errors(json!({"host": "a", "start": "soon"})),
         [
             "spec.start: Invalid value: \"soon\": spec.start in body must be of type date-time: \"soon\""
         ]
     );
     assert_eq!(
-        faults(json!({"host": "a", "items": [{"name": "x"}, {"name": "x"}]})),
+        spec_errors(json!({"host": "a", "items": [{"name": "x"}, {"name": "x"}]})),
         ["spec.items[1]: Duplicate value: {\"name\":\"x\"}"]
     );
     assert_eq!(
-        faults(json!({"host": "a", "items": [{"name": "x"}, {"name": "y"}, {"name": "z"}]})),
+        spec_errors(json!({"host": "a", "items": [{"name": "x"}, {"name": "y"}, {"name": "z"}]})),
         ["spec.items: Too many: 3: must have at most 2 items"]
     );
     assert_eq!(
-        faults(json!({"host": "a", "template": {"metadata": {"name": "a"}, "kind": "Pod"}})),
+        spec_errors(json!({"host": "a", "template": {"metadata": {"name": "a"}, "kind": "Pod"}})),
         ["spec.template.apiVersion: Required value: must not be empty"]
     );
     assert_eq!(
-        faults(json!({"host": "a", "either": {}})),
+        spec_errors(json!({"host": "a", "either": {}})),
         [
             "<nil>: Invalid value: \"\": \"spec.either\" must validate one and only one schema (oneOf). Found none valid",
             "spec.either.a: Required value"
@@ -130,20 +133,20 @@ fn faults_are_told_as_kubernetes_tells_them() {
 }
 
 #[test]
-fn what_was_stored_with_a_fault_may_stay_as_it_is() {
+fn unchanged_invalid_values_are_ratcheted() {
     let schema = schema();
     let old = json!({"spec": {"host": "HOST", "replicas": 3,
         "items": [{"name": "a", "size": 7}, {"name": "b", "size": 1}]}});
     let mut new = old.clone();
     new["spec"]["replicas"] = json!(4);
     new["spec"]["items"] = json!([{"name": "b", "size": 2}, {"name": "a", "size": 7}]);
-    assert_eq!(found(&schema, &new, Some(&old)), [""; 0]);
-    assert_eq!(found(&schema, &new, None).len(), 2);
+    assert_eq!(messages(&schema, &new, Some(&old)), [""; 0]);
+    assert_eq!(messages(&schema, &new, None).len(), 2);
     new["spec"]["host"] = json!("OTHER");
-    assert_eq!(found(&schema, &new, Some(&old)).len(), 1);
+    assert_eq!(messages(&schema, &new, Some(&old)).len(), 1);
 }
 
-fn ruled() -> Structural {
+fn schema_with_rules() -> Structural {
     Structural::read(
         &json!({"type": "object", "properties": {"spec": {"type": "object",
         "x-kubernetes-validations": [
@@ -160,38 +163,38 @@ fn ruled() -> Structural {
 }
 
 #[test]
-fn rules_of_a_definition_are_kept() {
-    let schema = ruled();
+fn cel_rules_are_enforced() {
+    let schema = schema_with_rules();
     let of = |least: i64, name: &str| json!({"spec": {"least": least, "most": 5, "name": name}});
-    assert_eq!(found(&schema, &of(1, "db-a"), None), [""; 0]);
+    assert_eq!(messages(&schema, &of(1, "db-a"), None), [""; 0]);
     assert_eq!(
-        found(&schema, &of(7, "a"), None),
+        messages(&schema, &of(7, "a"), None),
         [
             "spec.least: Invalid value: least is 7",
             "spec.name: Invalid value: \"a\": failed rule: self.startsWith('db-')"
         ]
     );
     assert_eq!(
-        found(&schema, &of(1, "db-b"), Some(&of(1, "db-a"))),
+        messages(&schema, &of(1, "db-b"), Some(&of(1, "db-a"))),
         ["spec: Forbidden: the name stays"]
     );
     // What is no new fault is a warning, and a rule about the change is never forgiven.
     assert_eq!(
-        found(&schema, &of(2, "a"), Some(&of(1, "a"))),
+        messages(&schema, &of(2, "a"), Some(&of(1, "a"))),
         ["warning: spec.name: Invalid value: \"a\": failed rule: self.startsWith('db-')"]
     );
     let sized = |size: i64| json!({"spec": {"least": 1, "most": 1, "size": size}});
     assert_eq!(
-        found(&schema, &sized(-1), None),
+        messages(&schema, &sized(-1), None),
         ["spec.size: Invalid value: -1: only grows"]
     );
     assert_eq!(
-        found(&schema, &sized(2), Some(&sized(3))),
+        messages(&schema, &sized(2), Some(&sized(3))),
         ["spec.size: Invalid value: 2: only grows"]
     );
     // A rule needs an object of the right form.
     assert_eq!(
-        found(&schema, &json!({"spec": {"least": "x"}}), None),
+        messages(&schema, &json!({"spec": {"least": "x"}}), None),
         [
             "spec.least: Invalid value: \"string\": spec.least in body must be of type integer: \"string\"",
             "<nil>: Invalid value: null: some validation rules were not checked because the object was invalid; correct the \
@@ -200,7 +203,7 @@ fn rules_of_a_definition_are_kept() {
     );
     // One that needs a field says which.
     assert_eq!(
-        found(&schema, &json!({"spec": {"least": 1}}), None),
+        messages(&schema, &json!({"spec": {"least": 1}}), None),
         [
             "spec: Invalid value: \"object\": no such key: most evaluating rule: self.least <= self.most"
         ]
@@ -208,7 +211,7 @@ fn rules_of_a_definition_are_kept() {
 }
 
 #[test]
-fn a_status_is_judged_by_its_own_schema() {
+fn status_is_validated_against_the_status_schema() {
     let schema = schema();
     let object = json!({"spec": {"host": "HOST"}, "status": {"ready": "yes"}});
     let mut errors = Vec::new();
@@ -220,7 +223,7 @@ fn a_status_is_judged_by_its_own_schema() {
 }
 
 #[test]
-fn a_field_path_is_one_of_the_schema() {
+fn field_path_must_exist_in_the_schema() {
     let schema = schema();
     for (path, written) in [
         (".spec.host", "spec.host"),

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::rules::match_resources;
 use super::{Expression, FAILURE_POLICIES, REINVOCATION_POLICIES, conditions};
-use crate::admission::{Known, VariableTypes, Wanted};
+use crate::admission::{Declarations, ExpectedType, VariableTypes};
 use crate::meta;
 use crate::status::FieldError;
 use crate::validate::{Errors, items, metadata, name, one_of, text};
@@ -21,18 +21,18 @@ const PATCH_TYPES: [&str; 2] = ["ApplyConfiguration", "JSONPatch"];
 const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
 const NOT_FOUND_ACTIONS: [&str; 2] = ["Allow", "Deny"];
 /// What is deleted can no longer be changed, and who connects writes nothing.
-const CHANGED: [&str; 2] = ["CREATE", "UPDATE"];
-const NOTES_MAX: usize = 20;
+const MUTABLE_OPERATIONS: [&str; 2] = ["CREATE", "UPDATE"];
+const MAX_AUDIT_ANNOTATIONS: usize = 20;
 /// Bytes of an expression for the audit.
-const NOTE_MAX: usize = 5 * 1024;
+const MAX_VALUE_EXPRESSION_BYTES: usize = 5 * 1024;
 
 /// What both sorts of policies have. Answers with what their expressions know.
-fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> (Known, VariableTypes) {
+fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> (Declarations, VariableTypes) {
     one_of(spec, "spec", "failurePolicy", &FAILURE_POLICIES, errors);
-    let known = Known {
+    let known = Declarations {
         params: !spec["paramKind"].is_null(),
         authorizer: true,
-        makes,
+        patch_types: makes,
     };
     if known.params {
         param_kind(&spec["paramKind"], errors);
@@ -59,20 +59,20 @@ fn policy(spec: &Value, makes: bool, errors: &mut Errors) -> (Known, VariableTyp
     for (index, variable) in variables.iter().enumerate() {
         let path = format!("spec.variables[{index}]");
         let given = text(variable, "name");
-        let place = format!("{path}.name");
+        let field_path = format!("{path}.name");
         if given.is_empty() {
-            errors.push(FieldError::required(place, "name is not specified"));
+            errors.push(FieldError::required(field_path, "name is not specified"));
         } else if !is_identifier(given) {
-            let why = "name is not a valid CEL identifier";
-            errors.push(FieldError::invalid(place, given, why));
+            let detail = "name is not a valid CEL identifier";
+            errors.push(FieldError::invalid(field_path, given, detail));
         } else if !names.insert(given) {
-            errors.push(FieldError::duplicate(place, given));
+            errors.push(FieldError::duplicate(field_path, given));
         }
         // Each knows those before it.
         let expression = Expression {
-            known,
+            optional_one_of: known,
             variables: &earlier,
-            wanted: Wanted::Anything,
+            wanted: ExpectedType::Any,
         };
         let missing = "expression is not specified";
         expression.check(variable, "expression", &path, missing, errors);
@@ -89,143 +89,156 @@ fn is_identifier(text: &str) -> bool {
 fn param_kind(kind: &Value, errors: &mut Errors) {
     let path = "spec.paramKind";
     let given = text(kind, "apiVersion");
-    let place = format!("{path}.apiVersion");
+    let field_path = format!("{path}.apiVersion");
     let (group, version) = given.split_once('/').unwrap_or(("", given));
     if given.is_empty() {
-        errors.push(FieldError::required(place, ""));
+        errors.push(FieldError::required(field_path, ""));
     } else if version.contains('/') {
-        let why = format!("unexpected GroupVersion string: {given}");
-        errors.push(FieldError::invalid(place, given, why));
+        let detail = format!("unexpected GroupVersion string: {given}");
+        errors.push(FieldError::invalid(field_path, given, detail));
     } else if version.is_empty() {
-        let why = "version must be specified";
-        errors.push(FieldError::invalid(place, given, why));
+        let detail = "version must be specified";
+        errors.push(FieldError::invalid(field_path, given, detail));
     } else {
-        let faults = match group {
+        let messages = match group {
             "" => Vec::new(),
             group => name::subdomain(group),
         };
-        for (part, faults) in [(group, faults), (version, name::label_1035(version))] {
-            if !faults.is_empty() {
-                let place = place.as_str();
-                errors.push(FieldError::invalid(place, part, faults.join(",")));
+        for (part, messages) in [(group, messages), (version, name::label_1035(version))] {
+            if !messages.is_empty() {
+                let field_path = field_path.as_str();
+                errors.push(FieldError::invalid(field_path, part, messages.join(",")));
             }
         }
     }
     let given = text(kind, "kind");
-    let faults = name::label_1035(&given.to_lowercase());
+    let messages = name::label_1035(&given.to_lowercase());
     if given.is_empty() {
         errors.push(FieldError::required(format!("{path}.kind"), ""));
-    } else if !faults.is_empty() {
-        let why = format!(
+    } else if !messages.is_empty() {
+        let detail = format!(
             "may have mixed case, but should otherwise match: {}",
-            faults.join(",")
+            messages.join(",")
         );
-        errors.push(FieldError::invalid(format!("{path}.kind"), given, why));
+        errors.push(FieldError::invalid(format!("{path}.kind"), given, detail));
     }
 }
 
 pub(crate) fn validating_policy(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     let (known, variables) = policy(spec, false, errors);
-    let (validations, notes) = (
+    let (validations, annotations) = (
         items(&spec["validations"]),
         items(&spec["auditAnnotations"]),
     );
-    if validations.is_empty() && notes.is_empty() {
-        let why = "validations or auditAnnotations must contain at least one item";
+    if validations.is_empty() && annotations.is_empty() {
+        let detail = "validations or auditAnnotations must contain at least one item";
         for field in ["spec.validations", "spec.auditAnnotations"] {
-            errors.push(FieldError::required(field, why));
+            errors.push(FieldError::required(field, detail));
         }
     }
     let expression = |known, wanted| Expression {
-        known,
+        optional_one_of: known,
         variables: &variables,
         wanted,
     };
     for (index, validation) in validations.iter().enumerate() {
         let path = format!("spec.validations[{index}]");
         let missing = "expression is not specified";
-        expression(known, Wanted::Bool).check(validation, "expression", &path, missing, errors);
-        let (message, made) = (
+        expression(known, ExpectedType::Bool).check(
+            validation,
+            "expression",
+            &path,
+            missing,
+            errors,
+        );
+        let (message, message_expression) = (
             text(validation, "message"),
             text(validation, "messageExpression"),
         );
-        if !made.is_empty() && made.trim().is_empty() {
-            let (place, why) = (
+        if !message_expression.is_empty() && message_expression.trim().is_empty() {
+            let (field_path, detail) = (
                 format!("{path}.messageExpression"),
                 "must be non-empty if specified",
             );
-            errors.push(FieldError::invalid(place, made, why));
-        } else if !made.is_empty() {
-            let known = Known {
+            errors.push(FieldError::invalid(field_path, message_expression, detail));
+        } else if !message_expression.is_empty() {
+            let known = Declarations {
                 authorizer: false,
                 ..known
             };
-            let expression = expression(known, Wanted::Text);
+            let expression = expression(known, ExpectedType::Text);
             expression.check(validation, "messageExpression", &path, "", errors);
         }
-        let place = format!("{path}.message");
+        let field_path = format!("{path}.message");
         if !message.is_empty() && message.trim().is_empty() {
-            let why = "message must be non-empty if specified";
-            errors.push(FieldError::invalid(place, message, why));
+            let detail = "message must be non-empty if specified";
+            errors.push(FieldError::invalid(field_path, message, detail));
         } else if message.trim().contains(['\n', '\r']) {
-            let why = "message must not contain line breaks";
-            errors.push(FieldError::invalid(place, message, why));
+            let detail = "message must not contain line breaks";
+            errors.push(FieldError::invalid(field_path, message, detail));
         }
-        super::known(validation, &path, "reason", &REASONS, errors);
+        super::optional_one_of(validation, &path, "reason", &REASONS, errors);
     }
-    if notes.len() > NOTES_MAX {
-        let why = format!("must not have more than {NOTES_MAX} auditAnnotations");
+    if annotations.len() > MAX_AUDIT_ANNOTATIONS {
+        let detail = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
         let given = spec["auditAnnotations"].clone();
-        errors.push(FieldError::invalid("spec.auditAnnotations", given, why));
+        errors.push(FieldError::invalid("spec.auditAnnotations", given, detail));
     }
     let mut keys = BTreeSet::new();
-    for (index, note) in notes.iter().enumerate() {
+    for (index, annotation) in annotations.iter().enumerate() {
         let path = format!("spec.auditAnnotations[{index}]");
-        let key = text(note, "key");
-        let place = format!("{path}.key");
-        let whole = format!("{}/{key}", meta::name(object));
-        for fault in name::qualified(&whole) {
-            errors.push(FieldError::invalid(place.as_str(), whole.as_str(), fault));
+        let key = text(annotation, "key");
+        let field_path = format!("{path}.key");
+        let qualified_key = format!("{}/{key}", meta::name(object));
+        for reason in name::qualified(&qualified_key) {
+            errors.push(FieldError::invalid(
+                field_path.as_str(),
+                qualified_key.as_str(),
+                reason,
+            ));
         }
         if !keys.insert(key) {
-            errors.push(FieldError::duplicate(place, key));
+            errors.push(FieldError::duplicate(field_path, key));
         }
-        if text(note, "valueExpression").trim().len() > NOTE_MAX {
-            let why = format!("must not exceed {NOTE_MAX} bytes in length");
-            errors.push(FieldError::required(format!("{path}.valueExpression"), why));
+        if text(annotation, "valueExpression").trim().len() > MAX_VALUE_EXPRESSION_BYTES {
+            let detail = format!("must not exceed {MAX_VALUE_EXPRESSION_BYTES} bytes in length");
+            errors.push(FieldError::required(
+                format!("{path}.valueExpression"),
+                detail,
+            ));
             continue;
         }
         let missing = "valueExpression is not specified";
-        let expression = expression(known, Wanted::TextOrNull);
-        expression.check(note, "valueExpression", &path, missing, errors);
+        let expression = expression(known, ExpectedType::TextOrNull);
+        expression.check(annotation, "valueExpression", &path, missing, errors);
     }
 }
 
 pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
     let spec = &object["spec"];
     let (known, variables) = policy(spec, true, errors);
-    only_changes(&spec["matchConstraints"], "spec.matchConstraints", errors);
+    check_mutable_operations(&spec["matchConstraints"], "spec.matchConstraints", errors);
     let mutations = items(&spec["mutations"]);
     if mutations.is_empty() {
-        let why = "mutations must contain at least one item";
-        errors.push(FieldError::required("spec.mutations", why));
+        let detail = "mutations must contain at least one item";
+        errors.push(FieldError::required("spec.mutations", detail));
     }
     for (index, mutation) in mutations.iter().enumerate() {
         let path = format!("spec.mutations[{index}]");
         one_of(mutation, &path, "patchType", &PATCH_TYPES, errors);
         let patch_type = text(mutation, "patchType");
         let (field, other, wanted) = match patch_type {
-            "JSONPatch" => ("jsonPatch", "applyConfiguration", Wanted::Patch),
-            "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", Wanted::Object),
+            "JSONPatch" => ("jsonPatch", "applyConfiguration", ExpectedType::Patch),
+            "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", ExpectedType::Object),
             _ => continue,
         };
         if mutation[field].is_null() {
-            let why = format!("must be specified when patchType is {patch_type}");
-            errors.push(FieldError::required(format!("{path}.{field}"), why));
+            let detail = format!("must be specified when patchType is {patch_type}");
+            errors.push(FieldError::required(format!("{path}.{field}"), detail));
         } else {
             let expression = Expression {
-                known,
+                optional_one_of: known,
                 variables: &variables,
                 wanted,
             };
@@ -233,43 +246,51 @@ pub(crate) fn mutating_policy(object: &Value, errors: &mut Errors) {
             expression.check(&mutation[field], "expression", &path, "", errors);
         }
         if !mutation[other].is_null() {
-            let why = format!("must not be specified when patchType is {patch_type}");
+            let detail = format!("must not be specified when patchType is {patch_type}");
             let given = format!("{{{other}}}");
-            errors.push(FieldError::invalid(format!("{path}.{other}"), given, why));
+            errors.push(FieldError::invalid(
+                format!("{path}.{other}"),
+                given,
+                detail,
+            ));
         }
     }
     let allowed = &REINVOCATION_POLICIES;
     one_of(spec, "spec", "reinvocationPolicy", allowed, errors);
 }
 
-fn only_changes(resources: &Value, path: &str, errors: &mut Errors) {
+fn check_mutable_operations(resources: &Value, path: &str, errors: &mut Errors) {
     for rule in items(&resources["resourceRules"]) {
         for operation in items(&rule["operations"]) {
-            if !CHANGED.iter().any(|known| operation == known) {
+            if !MUTABLE_OPERATIONS.iter().any(|known| operation == known) {
                 let path = format!("{path}.resourceRules.operations");
-                errors.push(FieldError::not_supported(path, operation.clone(), &CHANGED));
+                errors.push(FieldError::not_supported(
+                    path,
+                    operation.clone(),
+                    &MUTABLE_OPERATIONS,
+                ));
             }
         }
     }
 }
 
 /// Faults of a binding, of a policy that changes objects or of one that refuses them.
-pub(crate) fn binding(object: &Value, changes: bool, errors: &mut Errors) {
+pub(crate) fn binding(object: &Value, is_mutating: bool, errors: &mut Errors) {
     let spec = &object["spec"];
     let policy = text(spec, "policyName");
     if policy.is_empty() {
         errors.push(FieldError::required("spec.policyName", ""));
     } else {
-        for fault in name::subdomain(policy) {
-            errors.push(FieldError::invalid("spec.policyName", policy, fault));
+        for reason in name::subdomain(policy) {
+            errors.push(FieldError::invalid("spec.policyName", policy, reason));
         }
     }
     param_ref(&spec["paramRef"], errors);
     let resources = &spec["matchResources"];
     if !resources.is_null() {
         match_resources(resources, "spec.matchResources", errors);
-        if changes {
-            only_changes(resources, "spec.matchResources", errors);
+        if is_mutating {
+            check_mutable_operations(resources, "spec.matchResources", errors);
         }
     }
 }
@@ -281,18 +302,18 @@ fn param_ref(reference: &Value, errors: &mut Errors) {
     let path = "spec.paramRef";
     let given = text(reference, "name");
     let selector = &reference["selector"];
-    for fault in name::path_segment(given) {
-        errors.push(FieldError::invalid(format!("{path}.name"), given, fault));
+    for reason in name::path_segment(given) {
+        errors.push(FieldError::invalid(format!("{path}.name"), given, reason));
     }
     match (given.is_empty(), selector.is_null()) {
         (true, true) => {
-            let why = "one of name or selector must be specified";
-            errors.push(FieldError::required(path, why));
+            let detail = "one of name or selector must be specified";
+            errors.push(FieldError::required(path, detail));
         }
         (false, false) => {
-            let why = "name and selector are mutually exclusive";
+            let detail = "name and selector are mutually exclusive";
             for field in ["name", "selector"] {
-                errors.push(FieldError::forbidden(format!("{path}.{field}"), why));
+                errors.push(FieldError::forbidden(format!("{path}.{field}"), detail));
             }
         }
         _ => {}
@@ -317,12 +338,12 @@ pub(crate) fn actions(spec: &Value, errors: &mut Errors) {
         }
     }
     if seen.contains("Deny") && seen.contains("Warn") {
-        let why = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
+        let detail = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
                    response and headers serves no purpose)";
-        errors.push(FieldError::invalid(path, given.clone(), why));
+        errors.push(FieldError::invalid(path, given.clone(), detail));
     }
     if seen.is_empty() {
-        let why = "at least one validation action is required";
-        errors.push(FieldError::required(path, why));
+        let detail = "at least one validation action is required";
+        errors.push(FieldError::required(path, detail));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{MATCH_POLICIES, known};
+use super::{MATCH_POLICIES, optional_one_of};
 use crate::status::FieldError;
 use crate::validate::{Errors, items, metadata, name};
 
@@ -14,7 +14,7 @@ const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];
 /// A rule with its operations.
 pub(super) fn rule(rule: &Value, path: &str, errors: &mut Errors) {
     let operations = items(&rule["operations"]);
-    alone(rule, path, "operations", "operations", errors);
+    check_wildcard_list(rule, path, "operations", "operations", errors);
     for (index, operation) in operations.iter().enumerate() {
         if !OPERATIONS.iter().any(|known| operation == known) {
             let path = format!("{path}.operations[{index}]");
@@ -25,8 +25,8 @@ pub(super) fn rule(rule: &Value, path: &str, errors: &mut Errors) {
             ));
         }
     }
-    alone(rule, path, "apiGroups", "API groups", errors);
-    alone(rule, path, "apiVersions", "API versions", errors);
+    check_wildcard_list(rule, path, "apiGroups", "API groups", errors);
+    check_wildcard_list(rule, path, "apiVersions", "API versions", errors);
     for (index, version) in items(&rule["apiVersions"]).iter().enumerate() {
         if version == "" {
             let path = format!("{path}.apiVersions[{index}]");
@@ -34,17 +34,17 @@ pub(super) fn rule(rule: &Value, path: &str, errors: &mut Errors) {
         }
     }
     resources(&rule["resources"], &format!("{path}.resources"), errors);
-    known(rule, path, "scope", &SCOPES, errors);
+    optional_one_of(rule, path, "scope", &SCOPES, errors);
 }
 
 /// A list in which `*` says everything.
-fn alone(rule: &Value, path: &str, field: &str, what: &str, errors: &mut Errors) {
+fn check_wildcard_list(rule: &Value, path: &str, field: &str, what: &str, errors: &mut Errors) {
     let (all, path) = (items(&rule[field]), format!("{path}.{field}"));
     if all.is_empty() {
         errors.push(FieldError::required(path, ""));
     } else if all.len() > 1 && all.iter().any(|one| one == "*") {
-        let why = format!("if '*' is present, must not specify other {what}");
-        errors.push(FieldError::invalid(path, rule[field].clone(), why));
+        let detail = format!("if '*' is present, must not specify other {what}");
+        errors.push(FieldError::invalid(path, rule[field].clone(), detail));
     }
 }
 
@@ -57,7 +57,7 @@ fn resources(list: &Value, path: &str, errors: &mut Errors) {
         errors.push(FieldError::required(path, ""));
     }
     // Resources all of whose parts are meant, and parts that are meant of all resources.
-    let (mut whole, mut parts) = (BTreeSet::new(), BTreeSet::new());
+    let (mut wildcard_resources, mut wildcard_subresources) = (BTreeSet::new(), BTreeSet::new());
     for (index, one) in all.iter().enumerate() {
         let path = format!("{path}[{index}]");
         if one.is_empty() {
@@ -67,34 +67,34 @@ fn resources(list: &Value, path: &str, errors: &mut Errors) {
         let Some((resource, part)) = one.split_once('/') else {
             continue;
         };
-        if whole.contains(resource) {
-            let why = format!("if '{resource}/*' is present, must not specify {one}");
-            errors.push(FieldError::invalid(path.as_str(), *one, why));
+        if wildcard_resources.contains(resource) {
+            let detail = format!("if '{resource}/*' is present, must not specify {one}");
+            errors.push(FieldError::invalid(path.as_str(), *one, detail));
         }
-        if parts.contains(part) {
-            let why = format!("if '*/{part}' is present, must not specify {one}");
-            errors.push(FieldError::invalid(path.as_str(), *one, why));
+        if wildcard_subresources.contains(part) {
+            let detail = format!("if '*/{part}' is present, must not specify {one}");
+            errors.push(FieldError::invalid(path.as_str(), *one, detail));
         }
         if part == "*" {
-            whole.insert(resource);
+            wildcard_resources.insert(resource);
         }
         if resource == "*" {
-            parts.insert(part);
+            wildcard_subresources.insert(part);
         }
     }
     if all.len() > 1 && all.contains(&"*/*") {
-        let why = "if '*/*' is present, must not specify other resources";
-        errors.push(FieldError::invalid(path, list.clone(), why));
+        let detail = "if '*/*' is present, must not specify other resources";
+        errors.push(FieldError::invalid(path, list.clone(), detail));
     }
     if all.contains(&"*") && all.iter().any(|one| *one != "*" && !one.contains('/')) {
-        let why = "if '*' is present, must not specify other resources without subresources";
-        errors.push(FieldError::invalid(path, list.clone(), why));
+        let detail = "if '*' is present, must not specify other resources without subresources";
+        errors.push(FieldError::invalid(path, list.clone(), detail));
     }
 }
 
 /// `matchConstraints` of a policy, or `matchResources` of a binding.
 pub(super) fn match_resources(resources: &Value, path: &str, errors: &mut Errors) {
-    known(resources, path, "matchPolicy", &MATCH_POLICIES, errors);
+    optional_one_of(resources, path, "matchPolicy", &MATCH_POLICIES, errors);
     for field in ["namespaceSelector", "objectSelector"] {
         metadata::selector(&resources[field], &format!("{path}.{field}"), errors);
     }
@@ -112,8 +112,8 @@ fn resource_names(names: &Value, path: &str, errors: &mut Errors) {
     for (index, given) in items(names).iter().enumerate() {
         let given = given.as_str().unwrap_or_default();
         let path = format!("{path}.resourceNames[{index}]");
-        for fault in name::path_segment(given) {
-            errors.push(FieldError::invalid(path.as_str(), given, fault));
+        for message in name::path_segment(given) {
+            errors.push(FieldError::invalid(path.as_str(), given, message));
         }
         if !seen.insert(given) {
             errors.push(FieldError::duplicate(path, given));

@@ -5,7 +5,7 @@ use crate::kinds::{self, Kind};
 use crate::validate;
 
 /// The fields that are wrong with a new object, once it is complete.
-fn faults(kind: &Kind, mut object: Value) -> Vec<String> {
+fn validation_errors(kind: &Kind, mut object: Value) -> Vec<String> {
     object["metadata"] = json!({"name": "a"});
     defaults::apply(kind, &mut object);
     let found = validate::create(kind, &object);
@@ -18,13 +18,13 @@ fn webhook(change: fn(&mut Value)) -> Vec<String> {
         "sideEffects": "None", "admissionReviewVersions": ["v1"]});
     change(&mut webhook);
     let kind = kinds::MUTATING_WEBHOOK_CONFIGURATION;
-    faults(kind, json!({"webhooks": [webhook]}))
+    validation_errors(kind, json!({"webhooks": [webhook]}))
 }
 
 #[test]
-fn a_webhook_is_told_what_is_wrong_with_it() {
-    let nothing: [&str; 0] = [];
-    assert_eq!(webhook(|_| {}), nothing);
+fn invalid_webhooks_are_rejected() {
+    let none: [&str; 0] = [];
+    assert_eq!(webhook(|_| {}), none);
     assert_eq!(
         webhook(|it| it["name"] = json!("a.b")),
         [
@@ -48,11 +48,11 @@ fn a_webhook_is_told_what_is_wrong_with_it() {
              pods/status"
         ]
     );
-    let told = webhook(|it| {
+    let errors = webhook(|it| {
         it["matchConditions"] = json!([{"name": "x", "expression": "object.spec"}]);
     });
     assert_eq!(
-        told,
+        errors,
         [
             "webhooks[0].matchConditions[0].expression: Invalid value: \"object.spec\": must evaluate to bool but got dyn"
         ]
@@ -67,74 +67,74 @@ fn policy(change: fn(&mut Value)) -> Vec<String> {
         "validations": [{"expression": "variables.few"}],
     });
     change(&mut spec);
-    faults(kinds::VALIDATING_ADMISSION_POLICY, json!({"spec": spec}))
+    validation_errors(kinds::VALIDATING_ADMISSION_POLICY, json!({"spec": spec}))
 }
 
 #[test]
-fn expressions_are_read_when_they_are_written() {
-    let nothing: [&str; 0] = [];
-    assert_eq!(policy(|_| {}), nothing);
-    let told = policy(|it| it["validations"][0]["expression"] = json!("variables.many"));
+fn expressions_are_compiled_on_write() {
+    let none: [&str; 0] = [];
+    assert_eq!(policy(|_| {}), none);
+    let errors = policy(|it| it["validations"][0]["expression"] = json!("variables.many"));
     assert!(
-        told[0].contains("undeclared reference to 'variables'"),
-        "{told:?}"
+        errors[0].contains("undeclared reference to 'variables'"),
+        "{errors:?}"
     );
     // Without a kind there are no parameters.
-    let told = policy(|it| it["validations"][0]["expression"] = json!("params.x == 1"));
+    let errors = policy(|it| it["validations"][0]["expression"] = json!("params.x == 1"));
     assert!(
-        told[0].contains("undeclared reference to 'params'"),
-        "{told:?}"
+        errors[0].contains("undeclared reference to 'params'"),
+        "{errors:?}"
     );
-    let told = policy(|it| {
+    let errors = policy(|it| {
         it["paramKind"] = json!({"apiVersion": "v1", "kind": "ConfigMap"});
         it["validations"][0]["expression"] =
             json!("params.x == 1 && authorizer.group('').resource('pods').check('get').allowed()");
     });
-    assert_eq!(told, nothing);
+    assert_eq!(errors, none);
 }
 
 #[test]
-fn a_mutation_results_in_what_its_type_says() {
-    let told = |patch_type: &str, field: &str, expression: &str| {
+fn mutation_result_must_match_the_patch_type() {
+    let errors = |patch_type: &str, field: &str, expression: &str| {
         let rules = json!([{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]);
         let mut mutation = json!({"patchType": patch_type});
         mutation[field] = json!({"expression": expression});
         let spec = json!({"matchConstraints": {"resourceRules": rules}, "reinvocationPolicy": "Never",
             "mutations": [mutation]});
-        faults(kinds::MUTATING_ADMISSION_POLICY, json!({"spec": spec})).join("\n")
+        validation_errors(kinds::MUTATING_ADMISSION_POLICY, json!({"spec": spec})).join("\n")
     };
-    let apply = |expression: &str| told("ApplyConfiguration", "applyConfiguration", expression);
+    let apply = |expression: &str| errors("ApplyConfiguration", "applyConfiguration", expression);
     assert_eq!(
         apply("Object{metadata: Object.metadata{labels: {'a': 'b'}}}"),
         ""
     );
     assert!(apply("Object.metadata{}").contains("must evaluate to Object but got dyn"));
     assert!(apply("Object{spec: Object.metadata{}}").contains("expected \"Object.spec\""));
-    let patch = |expression: &str| told("JSONPatch", "jsonPatch", expression);
+    let patch = |expression: &str| errors("JSONPatch", "jsonPatch", expression);
     let step = "[JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('a/b'), value: 'c'}]";
     assert_eq!(patch(step), "");
     assert!(patch("[JSONPatch{ops: 'add'}]").contains("undefined field 'ops'"));
-    assert!(told("JSONPatch", "applyConfiguration", "Object{}").contains("jsonPatch: Required"));
+    assert!(errors("JSONPatch", "applyConfiguration", "Object{}").contains("jsonPatch: Required"));
 }
 
 #[test]
-fn a_binding_says_what_it_does() {
-    let told = |spec: Value| {
-        faults(
+fn binding_requires_validation_actions() {
+    let errors = |spec: Value| {
+        validation_errors(
             kinds::VALIDATING_ADMISSION_POLICY_BINDING,
             json!({ "spec": spec }),
         )
     };
-    let nothing: [&str; 0] = [];
+    let none: [&str; 0] = [];
     assert_eq!(
-        told(json!({"policyName": "p", "validationActions": ["Deny", "Audit"]})),
-        nothing
+        errors(json!({"policyName": "p", "validationActions": ["Deny", "Audit"]})),
+        none
     );
     assert_eq!(
-        told(json!({"policyName": "p"})),
+        errors(json!({"policyName": "p"})),
         ["spec.validationActions: Required value: at least one validation action is required"]
     );
     let both = json!({"policyName": "p", "validationActions": ["Deny"],
         "paramRef": {"name": "a", "selector": {}, "parameterNotFoundAction": "Deny"}});
-    assert_eq!(told(both).len(), 2);
+    assert_eq!(errors(both).len(), 2);
 }

@@ -6,8 +6,8 @@ use crate::status::FieldError;
 use crate::validate::{Errors, items, one_of, text};
 
 /// Of a container, and exit codes of a rule: Kubernetes' numbers.
-const RULES_MAX: usize = 20;
-const CODES_MAX: usize = 255;
+const MAX_RULES: usize = 20;
+const MAX_EXIT_CODES: usize = 255;
 
 const RESTART_ALL: &str = "RestartAllContainers";
 
@@ -27,8 +27,8 @@ pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
             "cannot be set for an Ephemeral Container",
         ));
     } else {
-        let known = ["Always", "Never", "OnFailure"];
-        one_of(container, path, "restartPolicy", &known, errors);
+        let supported = ["Always", "Never", "OnFailure"];
+        one_of(container, path, "restartPolicy", &supported, errors);
     }
     if list == "initContainers" && own != "Always" {
         for field in [
@@ -44,8 +44,8 @@ pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
         }
     }
     let path = format!("{path}.restartPolicyRules");
-    if rules.len() > RULES_MAX {
-        errors.push(FieldError::too_many(&path, rules.len(), RULES_MAX));
+    if rules.len() > MAX_RULES {
+        errors.push(FieldError::too_many(&path, rules.len(), MAX_RULES));
     }
     for (index, rule) in rules.iter().enumerate() {
         let path = format!("{path}[{index}]");
@@ -57,11 +57,11 @@ pub fn policy(container: &Value, path: &str, list: &str, errors: &mut Errors) {
         }
         one_of(codes, &path, "operator", &["In", "NotIn"], errors);
         let count = items(&codes["values"]).len();
-        if count > CODES_MAX {
+        if count > MAX_EXIT_CODES {
             errors.push(FieldError::too_many(
                 format!("{path}.values"),
                 count,
-                CODES_MAX,
+                MAX_EXIT_CODES,
             ));
         }
     }
@@ -79,7 +79,7 @@ pub fn may_restart(spec: &Value, name: &str, exit_code: i64) -> bool {
         return true;
     }
     let own = all().find(|it| it["name"] == name).unwrap_or(&Value::Null);
-    let holds = |rule: &Value| {
+    let rule_matches = |rule: &Value| {
         let codes = &rule["exitCodes"];
         items(&codes["values"]).contains(&exit_code.into()) == (codes["operator"] == "In")
     };
@@ -91,5 +91,5 @@ pub fn may_restart(spec: &Value, name: &str, exit_code: i64) -> bool {
         Some("OnFailure") => exit_code != 0,
         _ => true,
     };
-    by_policy || items(&own["restartPolicyRules"]).iter().any(holds)
+    by_policy || items(&own["restartPolicyRules"]).iter().any(rule_matches)
 }

@@ -2,30 +2,33 @@
 
 use serde_json::Value;
 
-use super::schema::within;
+use super::schema::subschemas;
 use crate::schema::{Part, Structural};
 use crate::status::FieldError;
 use crate::validate::Errors;
 
 pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
     if !schema["default"].is_null() {
-        one(schema, &format!("{path}.default"), errors);
+        check_default(schema, &format!("{path}.default"), errors);
     }
-    for (place, inner) in within(schema, path) {
-        let word = place[path.len() + 1..].split('[').next();
-        if matches!(word, Some("properties" | "items" | "additionalProperties")) {
-            check(inner, &place, errors);
+    for (inner_path, inner) in subschemas(schema, path) {
+        let keyword = inner_path[path.len() + 1..].split('[').next();
+        if matches!(
+            keyword,
+            Some("properties" | "items" | "additionalProperties")
+        ) {
+            check(inner, &inner_path, errors);
         }
     }
 }
 
-fn one(schema: &Value, path: &str, errors: &mut Errors) {
+fn check_default(schema: &Value, path: &str, errors: &mut Errors) {
     let default = &schema["default"];
     let structural = Structural::part(schema);
     let mut pruned = default.clone();
     if !structural.prune(&mut pruned).is_empty() {
-        let why = "must not have unknown fields";
-        errors.push(FieldError::invalid(path, default.clone(), why));
+        let detail = "must not have unknown fields";
+        errors.push(FieldError::invalid(path, default.clone(), detail));
         return;
     }
     let mut found = Errors::new();

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::schema::{Form, Structural, field_path};
+use crate::schema::{SchemaType, Structural, field_path};
 use crate::status::FieldError;
 use crate::validate::{Errors, items, text};
 
@@ -20,23 +20,23 @@ const FORMATS: [&str; 8] = [
     "password",
 ];
 /// Most fields that selectors may name.
-const SELECTABLE_MAX: usize = 8;
+const MAX_SELECTABLE_FIELDS: usize = 8;
 
 /// A path that begins at the object.
-fn simple(given: &str, path: &str, errors: &mut Errors) -> bool {
-    let good = given.starts_with('.');
-    if !good {
-        let why = "must be a simple json path starting with .";
-        errors.push(FieldError::invalid(path, given, why));
+fn check_simple_path(given: &str, path: &str, errors: &mut Errors) -> bool {
+    let is_valid = given.starts_with('.');
+    if !is_valid {
+        let detail = "must be a simple json path starting with .";
+        errors.push(FieldError::invalid(path, given, detail));
     }
-    good
+    is_valid
 }
 
 pub fn scale(scale: &Value, path: &str, errors: &mut Errors) {
     if !scale.is_object() {
         return;
     }
-    for (field, required, under, why) in [
+    for (field, required, under, detail) in [
         (
             "specReplicasPath",
             true,
@@ -61,8 +61,10 @@ pub fn scale(scale: &Value, path: &str, errors: &mut Errors) {
             if required {
                 errors.push(FieldError::required(path, ""));
             }
-        } else if simple(given, &path, errors) && !under.iter().any(|it| given.starts_with(it)) {
-            errors.push(FieldError::invalid(path, given, why));
+        } else if check_simple_path(given, &path, errors)
+            && !under.iter().any(|it| given.starts_with(it))
+        {
+            errors.push(FieldError::invalid(path, given, detail));
         }
     }
 }
@@ -74,20 +76,20 @@ pub fn columns(columns: &Value, path: &str, errors: &mut Errors) {
             errors.push(FieldError::required(at("name"), ""));
         }
         let (kind, format) = (text(column, "type"), text(column, "format"));
-        let why = format!("must be one of {}", TYPES.join(","));
+        let detail = format!("must be one of {}", TYPES.join(","));
         if kind.is_empty() {
-            errors.push(FieldError::required(at("type"), why));
+            errors.push(FieldError::required(at("type"), detail));
         } else if !TYPES.contains(&kind) {
-            errors.push(FieldError::invalid(at("type"), kind, why));
+            errors.push(FieldError::invalid(at("type"), kind, detail));
         }
         if !format.is_empty() && !FORMATS.contains(&format) {
-            let why = format!("must be one of {}", FORMATS.join(","));
-            errors.push(FieldError::invalid(at("format"), format, why));
+            let detail = format!("must be one of {}", FORMATS.join(","));
+            errors.push(FieldError::invalid(at("format"), format, detail));
         }
         match text(column, "jsonPath") {
             "" => errors.push(FieldError::required(at("JSONPath"), "")),
             given => {
-                simple(given, &at("JSONPath"), errors);
+                check_simple_path(given, &at("JSONPath"), errors);
             }
         }
     }
@@ -110,27 +112,34 @@ pub fn selectable(fields: &Value, schema: &Value, path: &str, errors: &mut Error
             true => Err("array notation is not allowed".to_owned()),
             false => field_path(given, &schema),
         };
-        if let Err(why) = found {
-            let why = format!("is an invalid path: {why}");
-            errors.push(FieldError::invalid(path, given, why));
+        if let Err(detail) = found {
+            let detail = format!("is an invalid path: {detail}");
+            errors.push(FieldError::invalid(path, given, detail));
             continue;
         }
         let names: Vec<&str> = given.split('.').skip(1).collect();
         if names.first() == Some(&"metadata") {
-            let why = "must not point to fields in metadata";
-            errors.push(FieldError::invalid(path.clone(), given, why));
+            let detail = "must not point to fields in metadata";
+            errors.push(FieldError::invalid(path.clone(), given, detail));
         }
-        let form = schema.at(&names).map(|schema| schema.form);
-        if !matches!(form, Some(Form::String | Form::Boolean | Form::Integer)) {
-            let why = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats \
+        let form = schema.at(&names).map(|schema| schema.schema_type);
+        if !matches!(
+            form,
+            Some(SchemaType::String | SchemaType::Boolean | SchemaType::Integer)
+        ) {
+            let detail = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats \
                        are allowed.";
-            errors.push(FieldError::invalid(path.clone(), given, why));
+            errors.push(FieldError::invalid(path.clone(), given, detail));
         }
         if !seen.insert(given) {
             errors.push(FieldError::duplicate(path, given));
         }
     }
-    if seen.len() > SELECTABLE_MAX {
-        errors.push(FieldError::too_many(path, seen.len(), SELECTABLE_MAX));
+    if seen.len() > MAX_SELECTABLE_FIELDS {
+        errors.push(FieldError::too_many(
+            path,
+            seen.len(),
+            MAX_SELECTABLE_FIELDS,
+        ));
     }
 }

@@ -10,11 +10,11 @@ use crate::status::FieldError;
 use crate::validate::{Errors, items, text};
 
 /// The most that one rule may cost, as often as it can apply.
-const COST_MAX: u64 = 10_000_000;
+const MAX_ESTIMATED_COST: u64 = 10_000_000;
 /// The most that all rules of a schema may cost together.
-const TOTAL_MAX: u64 = 100_000_000;
+const MAX_ESTIMATED_TOTAL_COST: u64 = 100_000_000;
 /// Of rules that cost too much together, so many are named.
-const NAMED_MAX: usize = 4;
+const MAX_REPORTED_RULES: usize = 4;
 
 const REASONS: [&str; 4] = [
     "FieldValueDuplicate",
@@ -24,7 +24,7 @@ const REASONS: [&str; 4] = [
 ];
 
 /// What is wrong with the rules of one schema before they are read.
-pub fn words(schema: &Value, path: &str, errors: &mut Errors) {
+pub fn check_rule_fields(schema: &Value, path: &str, errors: &mut Errors) {
     for (index, rule) in items(&schema["x-kubernetes-validations"])
         .iter()
         .enumerate()
@@ -35,25 +35,25 @@ pub fn words(schema: &Value, path: &str, errors: &mut Errors) {
         if written.is_empty() {
             errors.push(FieldError::required(at("rule"), "rule is not specified"));
         } else if !message.is_empty() && message.trim().is_empty() {
-            let why = "must be non-empty if specified";
-            errors.push(FieldError::invalid(at("message"), message, why));
+            let detail = "must be non-empty if specified";
+            errors.push(FieldError::invalid(at("message"), message, detail));
         } else if lines(message.trim()) {
-            let why = "must not contain line breaks";
-            errors.push(FieldError::invalid(at("message"), message, why));
+            let detail = "must not contain line breaks";
+            errors.push(FieldError::invalid(at("message"), message, detail));
         } else if lines(written) && message.is_empty() {
-            let why = "message must be specified if rule contains line breaks";
-            errors.push(FieldError::required(at("message"), why));
+            let detail = "message must be specified if rule contains line breaks";
+            errors.push(FieldError::required(at("message"), detail));
         }
         let expression = text(rule, "messageExpression");
         if !expression.is_empty() && expression.trim().is_empty() {
-            let why = "messageExpression must be non-empty if specified";
-            errors.push(FieldError::required(at("messageExpression"), why));
+            let detail = "messageExpression must be non-empty if specified";
+            errors.push(FieldError::required(at("messageExpression"), detail));
         }
         if let Some(reason) = rule["reason"].as_str().filter(|it| !REASONS.contains(it)) {
             errors.push(FieldError::not_supported(at("reason"), reason, &REASONS));
         }
         let field = text(rule, "fieldPath");
-        let why = if field.is_empty() {
+        let detail = if field.is_empty() {
             continue;
         } else if field.trim().is_empty() {
             "must be non-empty if specified"
@@ -64,7 +64,7 @@ pub fn words(schema: &Value, path: &str, errors: &mut Errors) {
         } else {
             continue;
         };
-        errors.push(FieldError::invalid(at("fieldPath"), field, why));
+        errors.push(FieldError::invalid(at("fieldPath"), field, detail));
     }
 }
 
@@ -72,32 +72,32 @@ pub fn words(schema: &Value, path: &str, errors: &mut Errors) {
 pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
     let mut costs = Costs::default();
     let root = Structural::read(schema);
-    let place = Place {
+    let position = SchemaPosition {
         path: path.to_owned(),
-        repeated: Some(1),
-        apart: None,
+        cardinality: Some(1),
+        uncorrelatable: None,
     };
-    costs.schema(schema, &root, place, errors);
-    if costs.total > TOTAL_MAX {
+    costs.schema(schema, &root, position, errors);
+    if costs.total > MAX_ESTIMATED_TOTAL_COST {
         costs.each.sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
-        for (_, rule) in costs.each.into_iter().take(NAMED_MAX) {
-            let why = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
-            errors.push(FieldError::forbidden(rule, why));
+        for (_, rule) in costs.each.into_iter().take(MAX_REPORTED_RULES) {
+            let detail = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
+            errors.push(FieldError::forbidden(rule, detail));
         }
         let what = "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
-        let why = exceeds(what, costs.total, TOTAL_MAX);
-        errors.push(FieldError::forbidden(path, why));
+        let detail = exceeds(what, costs.total, MAX_ESTIMATED_TOTAL_COST);
+        errors.push(FieldError::forbidden(path, detail));
     }
 }
 
 /// Where a schema stands.
 #[derive(Clone)]
-struct Place {
+struct SchemaPosition {
     path: String,
     /// How often its values can be there; none where nothing limits it.
-    repeated: Option<u64>,
+    cardinality: Option<u64>,
     /// The list around it whose items cannot be told from those before a change.
-    apart: Option<String>,
+    uncorrelatable: Option<String>,
 }
 
 #[derive(Default)]
@@ -107,71 +107,95 @@ struct Costs {
 }
 
 impl Costs {
-    fn schema(&mut self, schema: &Value, own: &Structural, place: Place, errors: &mut Errors) {
-        self.rules(schema, own, &place, errors);
-        let within = |field: &str, repeated: Option<u64>, apart: Option<&String>| Place {
-            path: format!("{}.{field}", place.path),
-            repeated: place
-                .repeated
-                .zip(repeated)
-                .map(|(outer, inner)| outer.saturating_mul(inner)),
-            apart: place.apart.clone().or(apart.cloned()),
+    fn schema(
+        &mut self,
+        schema: &Value,
+        own: &Structural,
+        position: SchemaPosition,
+        errors: &mut Errors,
+    ) {
+        self.rules(schema, own, &position, errors);
+        let within = |field: &str, cardinality: Option<u64>, uncorrelatable: Option<&String>| {
+            SchemaPosition {
+                path: format!("{}.{field}", position.path),
+                cardinality: position
+                    .cardinality
+                    .zip(cardinality)
+                    .map(|(outer, inner)| outer.saturating_mul(inner)),
+                uncorrelatable: position.uncorrelatable.clone().or(uncorrelatable.cloned()),
+            }
         };
         for (name, property) in &own.properties {
-            let place = within(&format!("properties[{name}]"), Some(1), None);
-            self.schema(&schema["properties"][name], property, place, errors);
+            let position = within(&format!("properties[{name}]"), Some(1), None);
+            self.schema(&schema["properties"][name], property, position, errors);
         }
         if let Some(values) = &own.additional {
-            let most = schema["maxProperties"].as_u64();
-            let place = within("additionalProperties", most, None);
-            self.schema(&schema["additionalProperties"], values, place, errors);
+            let max = schema["maxProperties"].as_u64();
+            let position = within("additionalProperties", max, None);
+            self.schema(&schema["additionalProperties"], values, position, errors);
         }
         if let Some(items) = &own.items {
-            let most = schema["maxItems"].as_u64();
+            let max = schema["maxItems"].as_u64();
             let map = text(schema, "x-kubernetes-list-type") == "map";
-            let place = within("items", most, (!map).then_some(&place.path));
-            self.schema(&schema["items"], items, place, errors);
+            let position = within("items", max, (!map).then_some(&position.path));
+            self.schema(&schema["items"], items, position, errors);
         }
     }
 
-    fn rules(&mut self, schema: &Value, own: &Structural, place: &Place, errors: &mut Errors) {
+    fn rules(
+        &mut self,
+        schema: &Value,
+        own: &Structural,
+        position: &SchemaPosition,
+        errors: &mut Errors,
+    ) {
         let rules = items(&schema["x-kubernetes-validations"]);
         if rules.is_empty() {
             return;
         }
         let Some(shape) = shape(own).map(Arc::new) else {
-            let path = format!("{}.x-kubernetes-validations", place.path);
-            let why = "rules cannot look at values of this schema";
-            return errors.push(FieldError::forbidden(path, why));
+            let path = format!("{}.x-kubernetes-validations", position.path);
+            let detail = "rules cannot look at values of this schema";
+            return errors.push(FieldError::forbidden(path, detail));
         };
-        let repeated = place.repeated.unwrap_or_else(|| shape.repeated_max());
+        let cardinality = position
+            .cardinality
+            .unwrap_or_else(|| shape.max_occurrences());
         for (index, written) in rules.iter().enumerate() {
-            let at =
-                |field: &str| format!("{}.x-kubernetes-validations[{index}].{field}", place.path);
+            let at = |field: &str| {
+                format!(
+                    "{}.x-kubernetes-validations[{index}].{field}",
+                    position.path
+                )
+            };
             let rule = Rule::read(written);
             let compiled = rule.compile(&shape);
-            let mut judge = |read: &Result<Program, CompileError>, wanted: Type, what: &str| {
-                let (field, name) = match what {
-                    "" => ("rule", "cel expression must evaluate to a bool"),
-                    _ => (
-                        "messageExpression",
-                        "messageExpression must evaluate to a string",
-                    ),
+            let mut check_program =
+                |read: &Result<Program, CompileError>, expected: Type, what: &str| {
+                    let (field, name) = match what {
+                        "" => ("rule", "cel expression must evaluate to a bool"),
+                        _ => (
+                            "messageExpression",
+                            "messageExpression must evaluate to a string",
+                        ),
+                    };
+                    let detail = match read {
+                        Ok(program) if *program.result() == expected => {
+                            return Some(program.max_cost());
+                        }
+                        Ok(_) => name.to_owned(),
+                        Err(detail) => format!("{what}compilation failed: {detail}"),
+                    };
+                    errors.push(FieldError::invalid(at(field), written.clone(), detail));
+                    None
                 };
-                let why = match read {
-                    Ok(program) if *program.result() == wanted => return Some(program.cost_max()),
-                    Ok(_) => name.to_owned(),
-                    Err(why) => format!("{what}compilation failed: {why}"),
-                };
-                errors.push(FieldError::invalid(at(field), written.clone(), why));
-                None
-            };
-            let cost = judge(&compiled.program, Type::Bool, "");
+            let cost = check_program(&compiled.program, Type::Bool, "");
             let message = compiled.message.as_ref();
-            let message = message.and_then(|it| judge(it, Type::Text, "messageExpression "));
+            let message =
+                message.and_then(|it| check_program(it, Type::String, "messageExpression "));
             for (cost, field, what) in [
                 (
-                    cost.map(|cost| cost.saturating_mul(repeated)),
+                    cost.map(|cost| cost.saturating_mul(cardinality)),
                     "rule",
                     "estimated rule cost",
                 ),
@@ -184,24 +208,24 @@ impl Costs {
                 let Some(cost) = cost else {
                     continue;
                 };
-                if cost > COST_MAX {
-                    let why = exceeds(what, cost, COST_MAX);
-                    errors.push(FieldError::forbidden(at(field), why));
+                if cost > MAX_ESTIMATED_COST {
+                    let detail = exceeds(what, cost, MAX_ESTIMATED_COST);
+                    errors.push(FieldError::forbidden(at(field), detail));
                 }
                 self.total = self.total.saturating_add(cost);
                 self.each.push((cost, at(field)));
             }
             let transition = matches!(&compiled.program, Ok(it) if it.mentions("oldSelf"));
-            if let (true, Some(apart)) = (transition, &place.apart) {
-                let why = format!(
-                    "oldSelf cannot be used on the uncorrelatable portion of the schema within {apart}"
+            if let (true, Some(uncorrelatable)) = (transition, &position.uncorrelatable) {
+                let detail = format!(
+                    "oldSelf cannot be used on the uncorrelatable portion of the schema within {uncorrelatable}"
                 );
-                errors.push(FieldError::invalid(at("rule"), rule.rule.as_str(), why));
+                errors.push(FieldError::invalid(at("rule"), rule.rule.as_str(), detail));
             }
             if !transition && !written["optionalOldSelf"].is_null() {
-                let why = "may not be set if oldSelf is not used in rule";
+                let detail = "may not be set if oldSelf is not used in rule";
                 let given = written["optionalOldSelf"].clone();
-                errors.push(FieldError::invalid(at("optionalOldSelf"), given, why));
+                errors.push(FieldError::invalid(at("optionalOldSelf"), given, detail));
             }
         }
     }

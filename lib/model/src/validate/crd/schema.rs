@@ -11,7 +11,7 @@ use crate::validate::{Errors, items, text};
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 
 /// What may stand at the root where the status is a part of its own, as Kubernetes names it.
-const AT_ROOT: [(&str, &str); 22] = [
+const ALLOWED_AT_ROOT: [(&str, &str); 22] = [
     ("description", "Description"),
     ("type", "Type"),
     ("format", "Format"),
@@ -59,19 +59,19 @@ pub fn check(schema: &Value, path: &str, status: bool, errors: &mut Errors) {
         root(map, path, errors);
     }
     if schema["nullable"] == true {
-        let why = "nullable cannot be true at the root";
-        errors.push(FieldError::forbidden(format!("{path}.nullable"), why));
+        let detail = "nullable cannot be true at the root";
+        errors.push(FieldError::forbidden(format!("{path}.nullable"), detail));
     }
     let mut found = Errors::new();
     structure::check(schema, path, &mut found);
     if found.is_empty() {
         defaults::check(schema, path, &mut found);
     }
-    let sound = found.is_empty();
+    let is_structural = found.is_empty();
     errors.append(&mut found);
-    words(schema, path, None, errors);
+    check_keywords(schema, path, None, errors);
     // Rules are compiled for schemas that say what their values are.
-    if sound && errors.len() == before {
+    if is_structural && errors.len() == before {
         rules::check(schema, path, errors);
     }
 }
@@ -79,25 +79,25 @@ pub fn check(schema: &Value, path: &str, status: bool, errors: &mut Errors) {
 fn root(map: &Map<String, Value>, path: &str, errors: &mut Errors) {
     let kind = map.get("type").and_then(Value::as_str).unwrap_or("");
     if !kind.is_empty() && kind != "object" {
-        let why = "only \"object\" is allowed as the type at the root of the schema if the status subresource is enabled";
-        let error = FieldError::invalid(format!("{path}.type"), kind, why);
+        let detail = "only \"object\" is allowed as the type at the root of the schema if the status subresource is enabled";
+        let error = FieldError::invalid(format!("{path}.type"), kind, detail);
         return errors.push(error);
     }
-    let known = |name: &String| AT_ROOT.iter().any(|(known, _)| known == name);
+    let known = |name: &String| ALLOWED_AT_ROOT.iter().any(|(known, _)| known == name);
     if !map.keys().all(known) {
-        let names: Vec<&str> = AT_ROOT.iter().map(|(_, name)| *name).collect();
-        let why = format!(
+        let names: Vec<&str> = ALLOWED_AT_ROOT.iter().map(|(_, name)| *name).collect();
+        let detail = format!(
             "only [{}] fields are allowed at the root of the schema if the status subresource is enabled",
             names.join(" ")
         );
-        let mut error = FieldError::invalid(path, Value::Null, why);
+        let mut error = FieldError::invalid(path, Value::Null, detail);
         error.value_omitted = true;
         errors.push(error);
     }
 }
 
 /// The schemas right within one, with their places.
-pub fn within<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
+pub fn subschemas<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
     let mut found = Vec::new();
     for field in ["properties", "patternProperties", "definitions"] {
         for (name, inner) in schema[field].as_object().into_iter().flatten() {
@@ -118,79 +118,79 @@ pub fn within<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
 }
 
 /// Calls `see` with a schema and all that are in it.
-pub fn each(schema: &Value, see: &mut dyn FnMut(&Value)) {
-    see(schema);
-    for (_, inner) in within(schema, "") {
-        each(inner, see);
+pub fn each(schema: &Value, visit: &mut dyn FnMut(&Value)) {
+    visit(schema);
+    for (_, inner) in subschemas(schema, "") {
+        each(inner, visit);
     }
 }
 
 /// What each schema may say by itself. `meta` is the field of the object's own type or metadata that it is in.
-fn words(schema: &Value, path: &str, meta: Option<&str>, errors: &mut Errors) {
+fn check_keywords(schema: &Value, path: &str, meta: Option<&str>, errors: &mut Errors) {
     let at = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
     if kind == "null" {
-        let why = "type cannot be set to null, use nullable as an alternative";
-        errors.push(FieldError::forbidden(at("type"), why));
+        let detail = "type cannot be set to null, use nullable as an alternative";
+        errors.push(FieldError::forbidden(at("type"), detail));
     } else if !kind.is_empty() && !TYPES.contains(&kind) {
         errors.push(FieldError::not_supported(at("type"), kind, &TYPES));
     }
-    for word in UNSUPPORTED {
-        if !schema[word].is_null() {
-            let why = format!("{word} is not supported");
-            errors.push(FieldError::forbidden(at(word), why));
+    for keyword in UNSUPPORTED {
+        if !schema[keyword].is_null() {
+            let detail = format!("{keyword} is not supported");
+            errors.push(FieldError::forbidden(at(keyword), detail));
         }
     }
     if let Some(meta) = meta
         && !schema["default"].is_null()
     {
-        let why = format!("must not be set in top-level {meta}");
-        errors.push(FieldError::forbidden(at("default"), why));
+        let detail = format!("must not be set in top-level {meta}");
+        errors.push(FieldError::forbidden(at("default"), detail));
     }
     if schema["items"].is_array() {
-        let why = "items must be a schema object and not an array";
-        errors.push(FieldError::forbidden(at("items"), why));
+        let detail = "items must be a schema object and not an array";
+        errors.push(FieldError::forbidden(at("items"), detail));
     }
     if meta.is_some() && schema["x-kubernetes-embedded-resource"] == true {
-        let why = "must not be used inside of resource meta";
-        let error = FieldError::forbidden(at("x-kubernetes-embedded-resource"), why);
+        let detail = "must not be used inside of resource meta";
+        let error = FieldError::forbidden(at("x-kubernetes-embedded-resource"), detail);
         errors.push(error);
     }
     if schema["uniqueItems"] == true {
-        let why =
+        let detail =
             "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
-        errors.push(FieldError::forbidden(at("uniqueItems"), why));
+        errors.push(FieldError::forbidden(at("uniqueItems"), detail));
     }
     let fields = schema["properties"]
         .as_object()
         .is_some_and(|it| !it.is_empty());
     let additional = &schema["additionalProperties"];
     if fields && (additional.is_object() || *additional == false) {
-        let why = "additionalProperties and properties are mutual exclusive";
-        errors.push(FieldError::forbidden(at("additionalProperties"), why));
+        let detail = "additionalProperties and properties are mutual exclusive";
+        errors.push(FieldError::forbidden(at("additionalProperties"), detail));
     }
     if schema["x-kubernetes-preserve-unknown-fields"] == false {
-        let why = "must be true or undefined";
+        let detail = "must be true or undefined";
         let path = at("x-kubernetes-preserve-unknown-fields");
-        errors.push(FieldError::invalid(path, false, why));
+        errors.push(FieldError::invalid(path, false, detail));
     }
-    merging(schema, path, errors);
-    rules::words(schema, path, errors);
+    check_topology(schema, path, errors);
+    rules::check_rule_fields(schema, path, errors);
     let root = !path.contains(".openAPIV3Schema.");
-    for (path, inner) in within(schema, path) {
+    for (path, inner) in subschemas(schema, path) {
         let own = ["apiVersion", "kind", "metadata"];
         let found = own
             .into_iter()
             .find(|name| path.ends_with(&format!(".properties[{name}]")));
-        words(inner, &path, meta.or(found.filter(|_| root)), errors);
+        check_keywords(inner, &path, meta.or(found.filter(|_| root)), errors);
     }
 }
 
 /// How lists and maps merge.
-fn merging(schema: &Value, path: &str, errors: &mut Errors) {
+fn check_topology(schema: &Value, path: &str, errors: &mut Errors) {
     let at = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
-    for (word, wanted, allowed) in [
+    for (keyword, expected, allowed) in [
         (
             "x-kubernetes-map-type",
             "object",
@@ -202,93 +202,93 @@ fn merging(schema: &Value, path: &str, errors: &mut Errors) {
             &["atomic", "set", "map"][..],
         ),
     ] {
-        let Some(given) = schema[word].as_str() else {
+        let Some(given) = schema[keyword].as_str() else {
             continue;
         };
-        let why = format!("must be {wanted} if {word} is specified");
+        let detail = format!("must be {expected} if {keyword} is specified");
         if kind.is_empty() {
-            errors.push(FieldError::required(at("type"), why));
-        } else if kind != wanted {
-            errors.push(FieldError::invalid(at("type"), kind, why));
+            errors.push(FieldError::required(at("type"), detail));
+        } else if kind != expected {
+            errors.push(FieldError::invalid(at("type"), kind, detail));
         }
         if !allowed.contains(&given) {
-            errors.push(FieldError::not_supported(at(word), given, allowed));
+            errors.push(FieldError::not_supported(at(keyword), given, allowed));
         }
     }
     let keys = items(&schema["x-kubernetes-list-map-keys"]);
-    let (list, within) = (text(schema, "x-kubernetes-list-type"), &schema["items"]);
+    let (list, item_schema) = (text(schema, "x-kubernetes-list-type"), &schema["items"]);
     if !keys.is_empty() && list != "map" {
-        let why = "must be map if x-kubernetes-list-map-keys is non-empty";
+        let detail = "must be map if x-kubernetes-list-map-keys is non-empty";
         let path = at("x-kubernetes-list-type");
         errors.push(match list {
-            "" => FieldError::required(path, why),
-            _ => FieldError::invalid(path, list, why),
+            "" => FieldError::required(path, detail),
+            _ => FieldError::invalid(path, list, detail),
         });
     }
-    if matches!(list, "set" | "map") && within["nullable"] == true {
-        let why = format!("cannot be nullable when x-kubernetes-list-type is {list}");
-        errors.push(FieldError::forbidden(at("items.nullable"), why));
+    if matches!(list, "set" | "map") && item_schema["nullable"] == true {
+        let detail = format!("cannot be nullable when x-kubernetes-list-type is {list}");
+        errors.push(FieldError::forbidden(at("items.nullable"), detail));
     }
     match list {
-        "set" => set(within, path, errors),
-        "map" => list_map(keys, within, path, errors),
+        "set" => set(item_schema, path, errors),
+        "map" => list_map(keys, item_schema, path, errors),
         _ => {}
     }
 }
 
 /// Items of a set are compared as wholes.
-fn set(within: &Value, path: &str, errors: &mut Errors) {
-    let (word, atomic) = match text(within, "type") {
+fn set(item_schema: &Value, path: &str, errors: &mut Errors) {
+    let (keyword, atomic) = match text(item_schema, "type") {
         "array" => (
             "x-kubernetes-list-type",
-            matches!(text(within, "x-kubernetes-list-type"), "" | "atomic"),
+            matches!(text(item_schema, "x-kubernetes-list-type"), "" | "atomic"),
         ),
         "object" => (
             "x-kubernetes-map-type",
-            text(within, "x-kubernetes-map-type") == "atomic",
+            text(item_schema, "x-kubernetes-map-type") == "atomic",
         ),
         _ => return,
     };
     if !atomic {
-        let why = "must be atomic as item of a list with x-kubernetes-list-type=set";
-        let given = within[word].clone();
+        let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
+        let given = item_schema[keyword].clone();
         errors.push(FieldError::invalid(
-            format!("{path}.items.{word}"),
+            format!("{path}.items.{keyword}"),
             given,
-            why,
+            detail,
         ));
     }
 }
 
-fn list_map(keys: &[Value], within: &Value, path: &str, errors: &mut Errors) {
+fn list_map(keys: &[Value], item_schema: &Value, path: &str, errors: &mut Errors) {
     let at = |field: &str| format!("{path}.{field}");
     let keys_path = at("x-kubernetes-list-map-keys");
     if keys.is_empty() {
-        let why = "must not be empty if x-kubernetes-list-type is map";
-        errors.push(FieldError::required(keys_path.clone(), why));
+        let detail = "must not be empty if x-kubernetes-list-type is map";
+        errors.push(FieldError::required(keys_path.clone(), detail));
     }
-    if within.is_null() {
-        let why = "must have a schema if x-kubernetes-list-type is map";
-        return errors.push(FieldError::required(at("items"), why));
+    if item_schema.is_null() {
+        let detail = "must have a schema if x-kubernetes-list-type is map";
+        return errors.push(FieldError::required(at("items"), detail));
     }
-    let kind = text(within, "type");
+    let kind = text(item_schema, "type");
     if kind != "object" {
-        let why = "must be object if parent array's x-kubernetes-list-type is map";
-        return errors.push(FieldError::invalid(at("items.type"), kind, why));
+        let detail = "must be object if parent array's x-kubernetes-list-type is map";
+        return errors.push(FieldError::invalid(at("items.type"), kind, detail));
     }
-    let required: BTreeSet<_> = items(&within["required"])
+    let required: BTreeSet<_> = items(&item_schema["required"])
         .iter()
         .map(Value::as_str)
         .collect();
     let (mut seen, mut reported) = (BTreeSet::new(), BTreeSet::new());
     for key in keys {
         let name = key.as_str().unwrap_or("");
-        let property = &within["properties"][name];
+        let property = &item_schema["properties"][name];
         let at = |field: &str| format!("{path}.items.properties[{name}].{field}");
         // Each of these errors holds a copy of all keys, so it is reported once.
-        let mut invalid = |why: &'static str| {
-            let is_new = reported.insert(why);
-            is_new.then(|| FieldError::invalid(keys_path.clone(), keys.to_vec(), why))
+        let mut invalid = |detail: &'static str| {
+            let is_new = reported.insert(detail);
+            is_new.then(|| FieldError::invalid(keys_path.clone(), keys.to_vec(), detail))
         };
         if !seen.insert(name) {
             errors.extend(invalid("must not contain duplicate entries"));
@@ -298,16 +298,16 @@ fn list_map(keys: &[Value], within: &Value, path: &str, errors: &mut Errors) {
             continue;
         }
         if matches!(text(property, "type"), "array" | "object") {
-            let why = "must be a scalar type if parent array's x-kubernetes-list-type is map";
-            errors.push(FieldError::invalid(at("type"), kind, why));
+            let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
+            errors.push(FieldError::invalid(at("type"), kind, detail));
         }
         if !required.contains(&key.as_str()) && property["default"].is_null() {
-            let why = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
-            errors.push(FieldError::required(at("default"), why));
+            let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
+            errors.push(FieldError::required(at("default"), detail));
         }
         if property["nullable"] == true {
-            let why = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
-            errors.push(FieldError::forbidden(at("nullable"), why));
+            let detail = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
+            errors.push(FieldError::forbidden(at("nullable"), detail));
         }
     }
 }

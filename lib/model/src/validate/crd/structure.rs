@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::schema::within;
+use super::schema::subschemas;
 use crate::pattern;
 use crate::status::FieldError;
 use crate::validate::{Errors, items, text};
@@ -31,26 +31,26 @@ const FORBIDDEN: [(&str, &str); 11] = [
 
 pub fn check(schema: &Value, path: &str, errors: &mut Errors) {
     let mut found = Errors::new();
-    spine(schema, Level::Root, path, &mut found);
-    for (place, condition) in conditions(schema, path) {
-        complete(condition, schema, path, &place, &mut found);
+    check_structure(schema, Level::Root, path, &mut found);
+    for (junctor_path, junctor) in junctors(schema, path) {
+        check_completeness(junctor, schema, path, &junctor_path, &mut found);
     }
     found.sort_by_key(ToString::to_string);
     errors.append(&mut found);
 }
 
 /// The schemas that a value has to satisfy beside its own.
-fn conditions<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
-    let of = |(place, _): &(String, &Value)| {
-        let word = place[path.len() + 1..].split('[').next();
-        matches!(word, Some("allOf" | "anyOf" | "oneOf" | "not"))
+fn junctors<'a>(schema: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
+    let of = |(junctor_path, _): &(String, &Value)| {
+        let keyword = junctor_path[path.len() + 1..].split('[').next();
+        matches!(keyword, Some("allOf" | "anyOf" | "oneOf" | "not"))
     };
-    within(schema, path).into_iter().filter(of).collect()
+    subschemas(schema, path).into_iter().filter(of).collect()
 }
 
-fn set(schema: &Value, word: &str) -> bool {
-    match &schema[word] {
-        Value::Bool(false) => word == "default",
+fn has_keyword(schema: &Value, keyword: &str) -> bool {
+    match &schema[keyword] {
+        Value::Bool(false) => keyword == "default",
         Value::Null => false,
         Value::String(text) => !text.is_empty(),
         Value::Array(list) => !list.is_empty(),
@@ -59,34 +59,34 @@ fn set(schema: &Value, word: &str) -> bool {
 }
 
 /// A schema that describes a value.
-fn spine(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
+fn check_structure(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
     let at = |field: &str| format!("{path}.{field}");
     let kind = text(schema, "type");
-    let embedded = set(schema, "x-kubernetes-embedded-resource");
-    let preserves = set(schema, "x-kubernetes-preserve-unknown-fields");
-    let either = set(schema, "x-kubernetes-int-or-string");
+    let embedded = has_keyword(schema, "x-kubernetes-embedded-resource");
+    let preserves = has_keyword(schema, "x-kubernetes-preserve-unknown-fields");
+    let int_or_string = has_keyword(schema, "x-kubernetes-int-or-string");
     if kind == "array" && schema["items"].is_null() {
         errors.push(FieldError::required(at("items"), "must be specified"));
     }
     if schema["items"].is_object() {
-        spine(&schema["items"], Level::Item, &at("items"), errors);
+        check_structure(&schema["items"], Level::Item, &at("items"), errors);
     }
     for (name, property) in schema["properties"].as_object().into_iter().flatten() {
         let path = at(&format!("properties[{name}]"));
-        spine(property, Level::Field, &path, errors);
+        check_structure(property, Level::Field, &path, errors);
     }
     let additional = &schema["additionalProperties"];
     if !additional.is_null() {
         if level == Level::Root {
-            let why = "must not be used at the root";
-            errors.push(FieldError::forbidden(at("additionalProperties"), why));
+            let detail = "must not be used at the root";
+            errors.push(FieldError::forbidden(at("additionalProperties"), detail));
         }
         if embedded {
-            let why = "must not be used if x-kubernetes-embedded-resource is set";
-            errors.push(FieldError::forbidden(at("additionalProperties"), why));
+            let detail = "must not be used if x-kubernetes-embedded-resource is set";
+            errors.push(FieldError::forbidden(at("additionalProperties"), detail));
         }
         if additional.is_object() {
-            spine(
+            check_structure(
                 additional,
                 Level::Field,
                 &at("additionalProperties"),
@@ -94,39 +94,39 @@ fn spine(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
             );
         }
     }
-    for (word, is_set) in [
+    for (keyword, is_set) in [
         ("x-kubernetes-preserve-unknown-fields", preserves),
         ("x-kubernetes-embedded-resource", embedded),
     ] {
-        if either && is_set {
-            let why = "must be false if x-kubernetes-int-or-string is true";
-            errors.push(FieldError::invalid(at(word), true, why));
+        if int_or_string && is_set {
+            let detail = "must be false if x-kubernetes-int-or-string is true";
+            errors.push(FieldError::invalid(at(keyword), true, detail));
         }
     }
-    values(schema, path, errors);
+    check_value_validations(schema, path, errors);
     if embedded && kind != "object" {
-        let why = "must be object if x-kubernetes-embedded-resource is true";
+        let detail = "must be object if x-kubernetes-embedded-resource is true";
         errors.push(match kind {
-            "" => FieldError::required(at("type"), why),
-            _ => FieldError::invalid(at("type"), kind, why),
+            "" => FieldError::required(at("type"), detail),
+            _ => FieldError::invalid(at("type"), kind, detail),
         });
-    } else if kind.is_empty() && !either && !preserves {
-        let why = match level {
+    } else if kind.is_empty() && !int_or_string && !preserves {
+        let detail = match level {
             Level::Root => "must not be empty at the root",
             Level::Item => "must not be empty for specified array items",
             Level::Field => "must not be empty for specified object fields",
         };
-        errors.push(FieldError::required(at("type"), why));
+        errors.push(FieldError::required(at("type"), detail));
     } else if level == Level::Root && !kind.is_empty() && kind != "object" {
-        let why = "must be object at the root";
-        errors.push(FieldError::invalid(at("type"), kind, why));
+        let detail = "must be object at the root";
+        errors.push(FieldError::invalid(at("type"), kind, detail));
     }
     let fields = schema["properties"]
         .as_object()
         .is_some_and(|it| !it.is_empty());
     if embedded && !preserves && !fields {
-        let why = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
-        errors.push(FieldError::required(at("properties"), why));
+        let detail = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
+        errors.push(FieldError::required(at("properties"), detail));
     }
     if embedded || level == Level::Root {
         metadata(schema, level, path, errors);
@@ -135,105 +135,129 @@ fn spine(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
 
 /// The type and metadata of an object are as everywhere.
 fn metadata(schema: &Value, level: Level, path: &str, errors: &mut Errors) {
-    for (name, wanted) in [
+    for (name, expected) in [
         ("kind", "string"),
         ("apiVersion", "string"),
         ("metadata", "object"),
     ] {
         let property = &schema["properties"][name];
         let kind = text(property, "type");
-        if !property.is_null() && kind != wanted {
+        if !property.is_null() && kind != expected {
             let path = format!("{path}.properties[{name}].type");
-            let why = format!("must be {wanted}");
-            errors.push(FieldError::invalid(path, kind, why));
+            let detail = format!("must be {expected}");
+            errors.push(FieldError::invalid(path, kind, detail));
         }
     }
     if let (Level::Root, Some(metadata)) = (level, schema["properties"]["metadata"].as_object()) {
         let fields = metadata.get("properties").and_then(Value::as_object);
         let known = |name: &String| matches!(name.as_str(), "name" | "generateName");
         let fits = fields.is_none_or(|fields| fields.keys().all(known));
-        let plain = |word: &String| matches!(word.as_str(), "type" | "properties" | "default");
+        let plain =
+            |keyword: &String| matches!(keyword.as_str(), "type" | "properties" | "default");
         if !fits || !metadata.keys().all(plain) {
-            let why = "must not specify anything other than name and generateName, but metadata is implicitly specified";
+            let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
             let path = format!("{path}.properties[metadata]");
-            errors.push(FieldError::forbidden(path, why));
+            errors.push(FieldError::forbidden(path, detail));
         }
     }
 }
 
 /// `anyOf` an integer or a string is how older clients are told of values that are either.
-fn is_either(any_of: &Value) -> bool {
+fn is_int_or_string(any_of: &Value) -> bool {
     *any_of == json!([{"type": "integer"}, {"type": "string"}])
 }
 
 /// What is asked of a value beyond its type.
-fn values(schema: &Value, path: &str, errors: &mut Errors) {
+fn check_value_validations(schema: &Value, path: &str, errors: &mut Errors) {
     let given = text(schema, "pattern");
-    if let Err(why) = pattern::compile(given) {
-        let why = format!("must be a valid regular expression, but isn't: {why}");
+    if let Err(detail) = pattern::compile(given) {
+        let detail = format!("must be a valid regular expression, but isn't: {detail}");
         let path = format!("{path}.pattern");
-        errors.push(FieldError::invalid(path, given, why));
+        errors.push(FieldError::invalid(path, given, detail));
     }
-    let skips_any = is_either(&schema["anyOf"]);
-    let skips_first = is_either(&schema["allOf"][0]["anyOf"]);
-    for (place, condition) in conditions(schema, path) {
-        let word = &place[path.len() + 1..];
-        if skips_any && word.starts_with("anyOf") {
+    let skips_any = is_int_or_string(&schema["anyOf"]);
+    let skips_first = is_int_or_string(&schema["allOf"][0]["anyOf"]);
+    for (junctor_path, junctor) in junctors(schema, path) {
+        let keyword = &junctor_path[path.len() + 1..];
+        if skips_any && keyword.starts_with("anyOf") {
             continue;
         }
-        nested(condition, skips_first && word == "allOf[0]", &place, errors);
+        check_nested(
+            junctor,
+            skips_first && keyword == "allOf[0]",
+            &junctor_path,
+            errors,
+        );
     }
 }
 
 /// A condition, which describes nothing itself.
-fn nested(schema: &Value, either: bool, path: &str, errors: &mut Errors) {
-    if !either {
-        values(schema, path, errors);
+fn check_nested(schema: &Value, int_or_string: bool, path: &str, errors: &mut Errors) {
+    if !int_or_string {
+        check_value_validations(schema, path, errors);
     }
-    let forbidden = |word: &str, how: &str| {
-        let why = format!("must be {how} to be structural");
-        FieldError::forbidden(format!("{path}.{word}"), why)
+    let forbidden = |keyword: &str, how: &str| {
+        let detail = format!("must be {how} to be structural");
+        FieldError::forbidden(format!("{path}.{keyword}"), detail)
     };
-    for (word, how) in FORBIDDEN {
-        if set(schema, word) {
-            errors.push(forbidden(word, how));
+    for (keyword, how) in FORBIDDEN {
+        if has_keyword(schema, keyword) {
+            errors.push(forbidden(keyword, how));
         }
     }
-    if set(schema, "additionalProperties") {
+    if has_keyword(schema, "additionalProperties") {
         errors.push(forbidden("additionalProperties", "undefined"));
     }
     if !items(&schema["x-kubernetes-validations"]).is_empty() {
         errors.push(forbidden("x-kubernetes-validations", "empty"));
     }
     if schema["items"].is_object() {
-        nested(&schema["items"], false, &format!("{path}.items"), errors);
+        check_nested(&schema["items"], false, &format!("{path}.items"), errors);
     }
     for (name, property) in schema["properties"].as_object().into_iter().flatten() {
         let path = format!("{path}.properties[{name}]");
         if name == "metadata" {
-            let why = "must not be specified in a nested context";
-            errors.push(FieldError::forbidden(path.clone(), why));
+            let detail = "must not be specified in a nested context";
+            errors.push(FieldError::forbidden(path.clone(), detail));
         }
-        nested(property, false, &path, errors);
+        check_nested(property, false, &path, errors);
     }
 }
 
 /// A condition speaks only of what the schema describes.
-fn complete(condition: &Value, schema: &Value, path: &str, place: &str, errors: &mut Errors) {
+fn check_completeness(
+    junctor: &Value,
+    schema: &Value,
+    path: &str,
+    junctor_path: &str,
+    errors: &mut Errors,
+) {
     if schema.is_null() {
-        let why = format!("because it is defined in {place}");
-        return errors.push(FieldError::required(path, why));
+        let detail = format!("because it is defined in {junctor_path}");
+        return errors.push(FieldError::required(path, detail));
     }
-    for (place, inner) in conditions(condition, place) {
-        complete(inner, schema, path, &place, errors);
+    for (junctor_path, inner) in junctors(junctor, junctor_path) {
+        check_completeness(inner, schema, path, &junctor_path, errors);
     }
-    if condition["items"].is_object() {
-        let (path, place) = (format!("{path}.items"), format!("{place}.items"));
-        complete(&condition["items"], &schema["items"], &path, &place, errors);
+    if junctor["items"].is_object() {
+        let (path, junctor_path) = (format!("{path}.items"), format!("{junctor_path}.items"));
+        check_completeness(
+            &junctor["items"],
+            &schema["items"],
+            &path,
+            &junctor_path,
+            errors,
+        );
     }
-    for (name, property) in condition["properties"].as_object().into_iter().flatten() {
+    for (name, property) in junctor["properties"].as_object().into_iter().flatten() {
         let below = |path: &str| format!("{path}.properties[{name}]");
         let described = &schema["properties"][name];
-        complete(property, described, &below(path), &below(place), errors);
+        check_completeness(
+            property,
+            described,
+            &below(path),
+            &below(junctor_path),
+            errors,
+        );
     }
 }

@@ -25,7 +25,7 @@ fn definition() -> Value {
         "status": {"storedVersions": ["v1"]}})
 }
 
-fn faults(change: impl FnOnce(&mut Value)) -> Vec<String> {
+fn validation_errors(change: impl FnOnce(&mut Value)) -> Vec<String> {
     let mut object = definition();
     change(&mut object);
     let mut errors = Errors::new();
@@ -35,60 +35,61 @@ fn faults(change: impl FnOnce(&mut Value)) -> Vec<String> {
 
 /// Changes the schema of `spec`, whose faults are told below one path.
 fn in_spec(change: impl FnOnce(&mut Value)) -> Vec<String> {
-    let faults = faults(|object| {
+    let errors = validation_errors(|object| {
         let schema = &mut object["spec"]["versions"][0]["schema"]["openAPIV3Schema"];
         change(&mut schema["properties"]["spec"]);
     });
-    let below = |fault: String| {
+    let below = |error: String| {
         let path = "spec.validation.openAPIV3Schema.properties[spec].";
-        fault
+        error
             .strip_prefix(path)
-            .map_or(fault.clone(), str::to_owned)
+            .map_or(error.clone(), str::to_owned)
     };
-    faults.into_iter().map(below).collect()
+    errors.into_iter().map(below).collect()
 }
 
 #[test]
-fn a_definition_of_the_usual_shape_is_accepted() {
-    assert_eq!(faults(|_| {}), [""; 0]);
+fn typical_crd_is_accepted() {
+    assert_eq!(validation_errors(|_| {}), [""; 0]);
     assert_eq!(in_spec(|_| {}), [""; 0]);
 }
 
 #[test]
-fn names_and_versions_are_judged() {
+fn names_and_versions_are_validated() {
     assert_eq!(
-        faults(|object| object["spec"]["group"] = json!("db")),
+        validation_errors(|object| object["spec"]["group"] = json!("db")),
         ["spec.group: Invalid value: \"db\": should be a domain with at least one dot"]
     );
     assert_eq!(
-        faults(|object| object["spec"]["scope"] = json!("Everywhere")),
+        validation_errors(|object| object["spec"]["scope"] = json!("Everywhere")),
         [
             "spec.scope: Unsupported value: \"Everywhere\": supported values: \"Cluster\", \"Namespaced\""
         ]
     );
     assert_eq!(
-        faults(|object| object["spec"]["names"]["listKind"] = json!("Backup")),
+        validation_errors(|object| object["spec"]["names"]["listKind"] = json!("Backup")),
         ["spec.names.listKind: Invalid value: \"Backup\": kind and listKind may not be the same"]
     );
     assert_eq!(
-        faults(|object| object["spec"]["versions"][0]["storage"] = json!(false)),
+        validation_errors(|object| object["spec"]["versions"][0]["storage"] = json!(false)),
         [
             "spec.versions: Invalid value: [\"v1\"]: must have exactly one version marked as storage version"
         ]
     );
     assert_eq!(
-        faults(|object| object["spec"]["versions"][0]["schema"] = Value::Null)[0],
+        validation_errors(|object| object["spec"]["versions"][0]["schema"] = Value::Null)[0],
         "spec.versions[0].schema.openAPIV3Schema: Required value"
     );
     assert_eq!(
-        faults(|object| object["status"]["storedVersions"] = json!(["v1", "v0"])),
+        validation_errors(|object| object["status"]["storedVersions"] = json!(["v1", "v0"])),
         [
             "status.storedVersions[1]: Invalid value: \"v0\": missing from spec.versions; v0 was previously a storage version, \
           and must remain in spec.versions until a storage migration ensures no data remains persisted in v0 and removes v0 \
           from status.storedVersions"
         ]
     );
-    let webhook = faults(|object| object["spec"]["conversion"] = json!({"strategy": "Webhook"}));
+    let webhook =
+        validation_errors(|object| object["spec"]["conversion"] = json!({"strategy": "Webhook"}));
     assert_eq!(
         webhook,
         [
@@ -99,8 +100,8 @@ fn names_and_versions_are_judged() {
 }
 
 #[test]
-fn a_part_that_differs_between_versions_is_named_by_its_version() {
-    let faults = faults(|object| {
+fn version_specific_errors_have_the_version_path() {
+    let errors = validation_errors(|object| {
         let versions = &mut object["spec"]["versions"];
         let mut other = versions[0].clone();
         other["name"] = json!("v2");
@@ -110,7 +111,7 @@ fn a_part_that_differs_between_versions_is_named_by_its_version() {
         versions.as_array_mut().expect("versions").push(other);
     });
     assert_eq!(
-        faults,
+        errors,
         [
             "spec.versions[1].schema.openAPIV3Schema.properties[spec].type: Required value: must not be empty for specified \
              object fields",
@@ -121,7 +122,7 @@ fn a_part_that_differs_between_versions_is_named_by_its_version() {
 }
 
 #[test]
-fn a_schema_says_what_every_value_is() {
+fn schema_must_be_structural() {
     let property = |value: Value| in_spec(move |spec| spec["properties"]["x"] = value);
     assert_eq!(
         property(json!({})),
@@ -166,7 +167,7 @@ fn a_schema_says_what_every_value_is() {
 }
 
 #[test]
-fn rules_are_read_and_their_costs_counted() {
+fn rules_are_compiled_and_their_cost_estimated() {
     let rule = |rule: Value| in_spec(move |spec| spec["x-kubernetes-validations"] = json!([rule]));
     assert_eq!(rule(json!({"rule": "self.copies < 9"})), [""; 0]);
     assert_eq!(
@@ -208,16 +209,16 @@ fn rules_are_read_and_their_costs_counted() {
         "{costly:?}"
     );
     // The items of a plain list cannot be told from those before.
-    let apart = in_spec(|spec| {
+    let uncorrelatable = in_spec(|spec| {
         spec["properties"]["hosts"]["items"]["x-kubernetes-validations"] =
             json!([{"rule": "self == oldSelf"}]);
     });
-    assert_eq!(apart.len(), 1, "{apart:?}");
-    assert!(apart[0].contains("oldSelf cannot be used on the uncorrelatable portion"));
+    assert_eq!(uncorrelatable.len(), 1, "{uncorrelatable:?}");
+    assert!(uncorrelatable[0].contains("oldSelf cannot be used on the uncorrelatable portion"));
 }
 
 #[test]
-fn what_is_served_keeps_its_names() {
+fn established_crd_has_immutable_kind_and_scope() {
     let old = definition();
     let mut new = old.clone();
     new["spec"]["names"]["kind"] = json!("Copy");
@@ -237,7 +238,7 @@ fn what_is_served_keeps_its_names() {
 }
 
 #[test]
-fn groups_of_kubernetes_ask_for_an_approval() {
+fn protected_groups_require_approval() {
     let mut object = definition();
     let state = |object: &Value| approval(object).map(|(status, reason, _)| (status, reason));
     assert_eq!(state(&object), None);
@@ -263,7 +264,7 @@ fn groups_of_kubernetes_ask_for_an_approval() {
 }
 
 #[test]
-fn formats_that_mean_nothing_are_told() {
+fn unknown_formats_produce_warnings() {
     let mut object = definition();
     let spec =
         &mut object["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"];

@@ -118,24 +118,24 @@ pub fn check(spec: &AuthorizationPolicySpec, report: &mut Report) {
     }
 }
 
-fn each(
+fn check_values(
     path: &str,
     lists: [(&str, &Vec<String>); 2],
     report: &mut Report,
-    fault: impl Fn(&str) -> Result<(), String>,
+    check_value: impl Fn(&str) -> Result<(), String>,
 ) {
     for (field, values) in lists {
         for (index, value) in values.iter().enumerate() {
-            let fault = match value.is_empty() {
+            let check_value = match value.is_empty() {
                 true => Err("must not be empty".to_owned()),
-                false => fault(value),
+                false => check_value(value),
             };
-            report.check(&at(path, field, index), value.as_str(), fault);
+            report.check(&at(path, field, index), value.as_str(), check_value);
         }
     }
 }
 
-fn anything(_: &str) -> Result<(), String> {
+fn any_value(_: &str) -> Result<(), String> {
     Ok(())
 }
 
@@ -146,15 +146,15 @@ fn addresses(value: &str) -> Result<(), String> {
         None => (value, None),
     };
     let read: Result<IpAddr, _> = address.parse();
-    let most = match read {
+    let max = match read {
         Ok(IpAddr::V4(_)) => 32,
         Ok(IpAddr::V6(_)) => 128,
         Err(_) => return Err("must be an IP address or a range such as 10.0.0.0/8".to_owned()),
     };
     match bits.map(str::parse::<u8>) {
         None => Ok(()),
-        Some(Ok(bits)) if bits <= most => Ok(()),
-        Some(_) => Err(format!("the length of the prefix must be from 0 to {most}")),
+        Some(Ok(bits)) if bits <= max => Ok(()),
+        Some(_) => Err(format!("the length of the prefix must be from 0 to {max}")),
     }
 }
 
@@ -189,22 +189,22 @@ fn check_source(source: &AuthorizationSource, at_path: &str, report: &mut Report
         ("requestPrincipals", &source.request_principals),
         ("notRequestPrincipals", &source.not_request_principals),
     ];
-    each(at_path, users, report, anything);
+    check_values(at_path, users, report, any_value);
     let principals = [
         ("principals", &source.principals),
         ("notPrincipals", &source.not_principals),
     ];
-    each(at_path, principals, report, anything);
+    check_values(at_path, principals, report, any_value);
     let namespaces = [
         ("namespaces", &source.namespaces),
         ("notNamespaces", &source.not_namespaces),
     ];
-    each(at_path, namespaces, report, anything);
+    check_values(at_path, namespaces, report, any_value);
     let accounts = [
         ("serviceAccounts", &source.service_accounts),
         ("notServiceAccounts", &source.not_service_accounts),
     ];
-    each(at_path, accounts, report, |value| {
+    check_values(at_path, accounts, report, |value| {
         match value.contains('*') || value.matches('/').count() > 1 {
             true => Err("must be an account, or NAMESPACE/ACCOUNT, without *".to_owned()),
             false => Ok(()),
@@ -214,12 +214,12 @@ fn check_source(source: &AuthorizationSource, at_path: &str, report: &mut Report
         ("ipBlocks", &source.ip_blocks),
         ("notIpBlocks", &source.not_ip_blocks),
     ];
-    each(at_path, blocks, report, addresses);
+    check_values(at_path, blocks, report, addresses);
     let blocks = [
         ("remoteIpBlocks", &source.remote_ip_blocks),
         ("notRemoteIpBlocks", &source.not_remote_ip_blocks),
     ];
-    each(at_path, blocks, report, addresses);
+    check_values(at_path, blocks, report, addresses);
 }
 
 fn check_operation(operation: &AuthorizationOperation, at_path: &str, report: &mut Report) {
@@ -227,22 +227,22 @@ fn check_operation(operation: &AuthorizationOperation, at_path: &str, report: &m
         ("hosts", &operation.hosts),
         ("notHosts", &operation.not_hosts),
     ];
-    each(at_path, hosts, report, anything);
+    check_values(at_path, hosts, report, any_value);
     let ports = [
         ("ports", &operation.ports),
         ("notPorts", &operation.not_ports),
     ];
-    each(at_path, ports, report, port);
+    check_values(at_path, ports, report, port);
     let methods = [
         ("methods", &operation.methods),
         ("notMethods", &operation.not_methods),
     ];
-    each(at_path, methods, report, anything);
+    check_values(at_path, methods, report, any_value);
     let paths = [
         ("paths", &operation.paths),
         ("notPaths", &operation.not_paths),
     ];
-    each(at_path, paths, report, path);
+    check_values(at_path, paths, report, path);
 }
 
 pub(super) fn check_condition(condition: &AuthorizationCondition, path: &str, report: &mut Report) {
@@ -279,7 +279,7 @@ pub(super) fn check_condition(condition: &AuthorizationCondition, path: &str, re
         ("values", &condition.values),
         ("notValues", &condition.not_values),
     ];
-    each(path, values, report, |value| match key {
+    check_values(path, values, report, |value| match key {
         "source.ip" | "remote.ip" | "destination.ip" => addresses(value),
         "destination.port" => port(value),
         _ => Ok(()),

@@ -71,8 +71,12 @@ fn config_patch(patch: &ConfigPatch, path: &str, report: &mut Report) {
 /// Whatever a filter is called, Envoy goes by the type of its configuration.
 fn is_rate_limit(filter: &Map<String, Value>) -> bool {
     let config = field(filter, "typed_config", "typedConfig").and_then(Value::as_object);
-    let told = |name: &str| config.and_then(|it| it.get(name)).and_then(Value::as_str);
-    let types = [told("@type"), told("type_url"), told("typeUrl")];
+    let config_string = |name: &str| config.and_then(|it| it.get(name)).and_then(Value::as_str);
+    let types = [
+        config_string("@type"),
+        config_string("type_url"),
+        config_string("typeUrl"),
+    ];
     let mut types = types.into_iter().flatten();
     types.any(|url| url.ends_with(".LocalRateLimit") || url.ends_with(".RateLimit"))
 }

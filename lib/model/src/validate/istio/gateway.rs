@@ -96,8 +96,8 @@ fn port(port: &Port, bind: &str, path: &str, report: &mut Report) {
         report.invalid(format!("{path}.protocol"), port.protocol.as_str(), detail);
     }
     if port.number > 0 || !bind.starts_with("unix://") {
-        let fault = host::port(port.number.into());
-        report.check(&format!("{path}.number"), port.number, fault);
+        let result = host::port(port.number.into());
+        report.check(&format!("{path}.number"), port.number, result);
     }
     if port.target_port > 0 {
         let detail = "targetPort has no impact on Gateways";

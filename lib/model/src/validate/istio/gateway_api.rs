@@ -18,18 +18,18 @@ pub(super) fn at_most(count: usize, limit: usize, path: &str, report: &mut Repor
 pub(super) fn unique(values: impl Iterator<Item = String>, path: &str, report: &mut Report) {
     let mut seen = BTreeSet::new();
     for (index, value) in values.enumerate() {
-        if let Some(twice) = seen.replace(value) {
+        if let Some(duplicate) = seen.replace(value) {
             report
                 .errors
-                .push(FieldError::duplicate(format!("{path}[{index}]"), twice));
+                .push(FieldError::duplicate(format!("{path}[{index}]"), duplicate));
         }
     }
 }
 
 /// A name as DNS has them, where one is given.
 pub(super) fn domain(text: &str, path: &str, report: &mut Report) {
-    if let Some(fault) = name::subdomain(text).pop().filter(|_| !text.is_empty()) {
-        report.invalid(path, text, fault);
+    if let Some(detail) = name::subdomain(text).pop().filter(|_| !text.is_empty()) {
+        report.invalid(path, text, detail);
     }
 }
 
@@ -84,8 +84,12 @@ pub fn gateway(object: &Object<GatewaySpec>, report: &mut Report) {
         "spec.listeners",
         report,
     );
-    let place = |it: &Listener| format!("{} {}:{}", it.protocol, it.hostname, it.port);
-    unique(spec.listeners.iter().map(place), "spec.listeners", report);
+    let listener_key = |it: &Listener| format!("{} {}:{}", it.protocol, it.hostname, it.port);
+    unique(
+        spec.listeners.iter().map(listener_key),
+        "spec.listeners",
+        report,
+    );
     for (index, one) in spec.listeners.iter().enumerate() {
         listener(one, &at("spec", "listeners", index), report);
     }
@@ -103,8 +107,8 @@ pub fn gateway(object: &Object<GatewaySpec>, report: &mut Report) {
         report,
     );
     for key in spec.infrastructure.annotations.keys() {
-        if let Some(fault) = name::qualified(key).pop() {
-            report.invalid("spec.infrastructure.annotations", key.as_str(), fault);
+        if let Some(detail) = name::qualified(key).pop() {
+            report.invalid("spec.infrastructure.annotations", key.as_str(), detail);
         }
     }
 }

@@ -8,18 +8,18 @@ use crate::istio::gateway_api::{
 };
 
 /// The API's limit for most of its lists.
-const ITEMS_MAX: usize = 16;
+const MAX_ITEMS: usize = 16;
 
-pub fn of_requests(object: &Object<RouteSpec>, report: &mut Report) {
+pub fn http_or_grpc_route(object: &Object<RouteSpec>, report: &mut Report) {
     let spec = &object.spec;
-    at_most(spec.hostnames.len(), ITEMS_MAX, "spec.hostnames", report);
-    at_most(spec.rules.len(), ITEMS_MAX, "spec.rules", report);
+    at_most(spec.hostnames.len(), MAX_ITEMS, "spec.hostnames", report);
+    at_most(spec.rules.len(), MAX_ITEMS, "spec.rules", report);
     let matches = spec.rules.iter().map(|it| it.matches.len());
     at_most(matches.sum(), 128, "spec.rules[].matches", report);
     route(spec, report);
 }
 
-pub fn of_tls(object: &Object<RouteSpec>, report: &mut Report) {
+pub fn tls_route(object: &Object<RouteSpec>, report: &mut Report) {
     let spec = &object.spec;
     at_most(spec.hostnames.len(), 1024, "spec.hostnames", report);
     at_most(spec.rules.len(), 1, "spec.rules", report);
@@ -34,7 +34,7 @@ pub fn of_tls(object: &Object<RouteSpec>, report: &mut Report) {
 
 fn route(spec: &RouteSpec, report: &mut Report) {
     at_most(spec.parent_refs.len(), 32, "spec.parentRefs", report);
-    let whole = |it: &Reference| {
+    let parent_key = |it: &Reference| {
         format!(
             "{} {}/{} {}:{}",
             it.kind,
@@ -45,7 +45,7 @@ fn route(spec: &RouteSpec, report: &mut Report) {
         )
     };
     unique(
-        spec.parent_refs.iter().map(whole),
+        spec.parent_refs.iter().map(parent_key),
         "spec.parentRefs",
         report,
     );
@@ -73,7 +73,7 @@ fn rule(rule: &Rule, path: &str, report: &mut Report) {
     }
     filters(&rule.filters, rule, path, report);
     let field = format!("{path}.backendRefs");
-    at_most(rule.backend_refs.len(), ITEMS_MAX, &field, report);
+    at_most(rule.backend_refs.len(), MAX_ITEMS, &field, report);
     if !rule.backend_refs.is_empty() && rule.filters.iter().any(|it| it.request_redirect.is_some())
     {
         report.forbidden(field, "what is redirected goes to no backend");
@@ -105,23 +105,23 @@ fn backend(named: &Reference, path: &str, report: &mut Report) {
 }
 
 fn regex(text: &str) -> Result<(), String> {
-    trireme_re2::compile_whole(text)
+    trireme_re2::compile_full_match(text)
         .map(drop)
         .map_err(|error| error.to_string())
 }
 
 fn plain_path(text: &str) -> Result<(), String> {
     let fits = |it: char| it.is_ascii_alphanumeric() || "-/._~!$&'()*+,;=:@%".contains(it);
-    let is_odd = ["//", "%2f", "%2F"].iter().any(|it| text.contains(it))
+    let has_forbidden_part = ["//", "%2f", "%2F"].iter().any(|it| text.contains(it))
         || text.split('/').any(|it| it == "." || it == "..");
-    match text.starts_with('/') && text.chars().all(fits) && !is_odd {
+    match text.starts_with('/') && text.chars().all(fits) && !has_forbidden_part {
         true => Ok(()),
         false => Err("must be the path of a URL, from its first /, without //, %2F and the segments . and ..".to_owned()),
     }
 }
 
 fn names<'a>(all: impl Iterator<Item = &'a String> + Clone, path: &str, report: &mut Report) {
-    at_most(all.clone().count(), ITEMS_MAX, path, report);
+    at_most(all.clone().count(), MAX_ITEMS, path, report);
     unique(all.clone().cloned(), path, report);
     for name in all.filter(|it| !header::is_name(it)) {
         report.invalid(path, name.as_str(), "must be a name as headers have them");
@@ -130,11 +130,11 @@ fn names<'a>(all: impl Iterator<Item = &'a String> + Clone, path: &str, report: 
 
 fn matched(matched: &Match, path: &str, report: &mut Report) {
     if let Some(wanted) = &matched.path {
-        let fault = match wanted.r#type.as_str() {
+        let result = match wanted.r#type.as_str() {
             "RegularExpression" => regex(&wanted.value),
             _ => plain_path(&wanted.value),
         };
-        report.check(&format!("{path}.path.value"), wanted.value.as_str(), fault);
+        report.check(&format!("{path}.path.value"), wanted.value.as_str(), result);
     }
     for (field, all) in [
         ("headers", &matched.headers),
@@ -155,12 +155,12 @@ fn method(wanted: &GrpcMethod, path: &str, report: &mut Report) {
     if wanted.service.is_empty() && wanted.method.is_empty() {
         report.required(path, "a service, a method, or both");
     }
-    for (text, signs) in [(&wanted.service, "_."), (&wanted.method, "_")] {
+    for (text, punctuation) in [(&wanted.service, "_."), (&wanted.method, "_")] {
         if wanted.r#type == "RegularExpression" {
             report.check(path, text.as_str(), regex(text));
         } else if !text
             .chars()
-            .all(|it| it.is_ascii_alphanumeric() || signs.contains(it))
+            .all(|it| it.is_ascii_alphanumeric() || punctuation.contains(it))
         {
             report.invalid(path, text.as_str(), "must be a name as protobuf has them");
         }
@@ -169,7 +169,7 @@ fn method(wanted: &GrpcMethod, path: &str, report: &mut Report) {
 
 fn filters(all: &[Filter], rule: &Rule, path: &str, report: &mut Report) {
     let field = format!("{path}.filters");
-    at_most(all.len(), ITEMS_MAX, &field, report);
+    at_most(all.len(), MAX_ITEMS, &field, report);
     let once = all
         .iter()
         .filter(|it| it.request_mirror.is_none() && it.extension_ref.is_none());

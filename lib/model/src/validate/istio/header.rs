@@ -99,12 +99,12 @@ pub fn value(text: &str) -> Check {
 }
 
 fn variables(text: &str) -> Check {
-    let fault = |detail: &str| Err(format!("invalid header configuration. {detail}"));
+    let invalid = |detail: &str| Err(format!("invalid header configuration. {detail}"));
     let mut rest = text;
     while let Some(at) = rest.find('%') {
         let open = &rest[at + 1..];
         if open.is_empty() {
-            return fault("Un-escaped %");
+            return invalid("Un-escaped %");
         }
         if let Some(after) = open.strip_prefix('%') {
             rest = after;
@@ -112,7 +112,7 @@ fn variables(text: &str) -> Check {
         }
         let unterminated = format!("Un-terminated variable expression '{text}'");
         let Some(end) = open.find(['%', '(']) else {
-            return fault(&unterminated);
+            return invalid(&unterminated);
         };
         let after = &open[end + 1..];
         if open.as_bytes()[end] == b'%' {
@@ -120,15 +120,15 @@ fn variables(text: &str) -> Check {
             continue;
         }
         let Some(close) = after.find(')') else {
-            return fault(&unterminated);
+            return invalid(&unterminated);
         };
         let Some(percent) = after[close + 1..].find(|letter| letter != ' ') else {
-            return fault(&unterminated);
+            return invalid(&unterminated);
         };
         let after = &after[close + 1 + percent..];
         match after.strip_prefix('%') {
             Some(after) => rest = after,
-            None => return fault("Expecting '%' or whitespace after"),
+            None => return invalid("Expecting '%' or whitespace after"),
         }
     }
     Ok(())

@@ -124,13 +124,13 @@ pub fn subnet(text: &str) -> Check {
     let Some((first, bits)) = text.split_once('/') else {
         return address(text);
     };
-    let most = match first.parse::<IpAddr>() {
+    let max = match first.parse::<IpAddr>() {
         Ok(IpAddr::V4(_)) => 32,
         Ok(IpAddr::V6(_)) => 128,
         Err(_) => return Err(format!("{text} is not a valid CIDR block")),
     };
     match bits.parse::<u8>() {
-        Ok(bits) if bits <= most => Ok(()),
+        Ok(bits) if bits <= max => Ok(()),
         _ => Err(format!("{text} is not a valid CIDR block")),
     }
 }
@@ -287,14 +287,14 @@ pub fn export_to(namespace: &str, entries: &[String], exporter: Exporter, report
             report.invalid(path, entry.as_str(), detail);
             continue;
         }
-        let fault = match key {
+        let reason = match key {
             "*" => continue,
             "~" if exporter == Exporter::ServiceEntry => continue,
             "~" => "exportTo ~ (none) is not allowed for Istio configuration objects",
             key if is_dns_label(key) => continue,
             _ => "only .,*, or a valid DNS 1123 label is allowed as exportTo entry",
         };
-        report.invalid(path, entry.as_str(), fault);
+        report.invalid(path, entry.as_str(), reason);
     }
     if exporter == Exporter::RuleWithSelector && !seen.is_empty() {
         if !seen.contains(namespace) {

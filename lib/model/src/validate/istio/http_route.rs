@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use trireme_re2::compile_whole;
+use trireme_re2::compile_full_match;
 
 use super::host::Check;
 use super::virtual_service::{destination, weighted};
@@ -99,18 +99,18 @@ fn conflicts(route: &HttpRoute, is_delegate: bool, path: &str, report: &mut Repo
             "HTTP route rule cannot contain both rewrite and",
         ),
     ];
-    let instead = if route.redirect.is_some() {
+    let action = if route.redirect.is_some() {
         Some("redirect")
     } else if route.direct_response.is_some() {
         Some("direct_response")
     } else {
         None
     };
-    match instead {
-        Some(instead) => {
-            for (field, given, words) in others {
+    match action {
+        Some(action) => {
+            for (field, given, message) in others {
                 if given {
-                    report.forbidden(format!("{path}.{field}"), format!("{words} {instead}"));
+                    report.forbidden(format!("{path}.{field}"), format!("{message} {action}"));
                 }
             }
             if route.redirect.is_some() && route.direct_response.is_some() {
@@ -202,7 +202,7 @@ fn regex(pattern: &str, what: &str) -> Check {
             "{what:?}: regex is too large, max length allowed is {REGEX_MAX_BYTES}"
         ));
     }
-    match compile_whole(pattern) {
+    match compile_full_match(pattern) {
         Ok(_) => Ok(()),
         Err(error) => Err(format!(
             "{what:?}: {error}; Istio uses RE2 style regex-based match (https://github.com/google/re2/wiki/Syntax)"
@@ -412,14 +412,14 @@ fn direct_response(response: Option<&HttpDirectResponse>, path: &str, report: &m
         (None, Some(encoded)) => BASE64.decode(encoded).map_or(0, |bytes| bytes.len()),
         (None, None) => 0,
     };
-    let words = "large direct_responses may impact control plane performance";
+    let message = "large direct_responses may impact control plane performance";
     if bytes > BODY_MAX_BYTES {
         report.forbidden(
             format!("{path}.body"),
-            format!("{words}, must be less than 1MB"),
+            format!("{message}, must be less than 1MB"),
         );
     } else if bytes > BODY_WARN_BYTES {
-        report.warn(&format!("{path}.body"), words);
+        report.warn(&format!("{path}.body"), message);
     }
 }
 

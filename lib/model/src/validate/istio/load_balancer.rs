@@ -9,7 +9,7 @@ use crate::istio::{
 };
 
 /// Envoy's largest Maglev table is below this.
-const TABLE_SIZE_END: u64 = 5_000_011;
+const MAGLEV_TABLE_SIZE_LIMIT: u64 = 5_000_011;
 const TOPOLOGY_LABELS: [&str; 3] = [
     "topology.kubernetes.io/region",
     "topology.kubernetes.io/zone",
@@ -82,8 +82,9 @@ fn consistent_hash(hash: &ConsistentHash, path: &str, report: &mut Report) {
         let field = format!("{path}.maglev.tableSize");
         if size == 0 {
             report.required(field, "tableSize must be set for maglev");
-        } else if size >= TABLE_SIZE_END {
-            let detail = format!("tableSize must be less than {TABLE_SIZE_END} for maglev");
+        } else if size >= MAGLEV_TABLE_SIZE_LIMIT {
+            let detail =
+                format!("tableSize must be less than {MAGLEV_TABLE_SIZE_LIMIT} for maglev");
             report.invalid(field, size, detail);
         } else if !is_prime(size) {
             report.invalid(field, size, "tableSize must be a prime number for maglev");
@@ -118,21 +119,21 @@ fn locality(setting: &LocalityLbSetting, path: &str, report: &mut Report) {
         let path = at(path, "distribute", index);
         sources.push(distribute.from.as_str());
         let mut total: u64 = 0;
-        for (place, weight) in &distribute.to {
+        for (locality_name, weight) in &distribute.to {
             total += u64::from(*weight);
             if !(1..=100).contains(weight) {
                 let detail = "locality weight must be in range [1, 100]";
-                report.invalid(format!("{path}.to[{place}]"), *weight, detail);
+                report.invalid(format!("{path}.to[{locality_name}]"), *weight, detail);
             }
         }
         if total != 100 {
             let detail = format!("total locality weight {total} != 100");
             report.invalid(format!("{path}.to"), total, detail);
         }
-        let places: Vec<&str> = distribute.to.keys().map(String::as_str).collect();
-        places_apart(&places, &format!("{path}.to"), report);
+        let localities: Vec<&str> = distribute.to.keys().map(String::as_str).collect();
+        check_localities(&localities, &format!("{path}.to"), report);
     }
-    places_apart(&sources, &format!("{path}.distribute"), report);
+    check_localities(&sources, &format!("{path}.distribute"), report);
     failover(
         &setting.failover,
         "locality lb failover",
@@ -145,7 +146,7 @@ fn locality(setting: &LocalityLbSetting, path: &str, report: &mut Report) {
 fn failover(
     rules: &[LocalityFailover],
     what: &str,
-    region_words: &str,
+    region_detail: &str,
     path: &str,
     report: &mut Report,
 ) {
@@ -157,7 +158,7 @@ fn failover(
             report.invalid(&path, rule.from.as_str(), detail);
         }
         if parts.iter().any(|part| part.contains('/')) {
-            report.invalid(&path, parts.join(" to "), format!("{what} {region_words}"));
+            report.invalid(&path, parts.join(" to "), format!("{what} {region_detail}"));
         }
         if parts.iter().any(|part| part.contains('*')) {
             let detail = format!("{what} region should not contain '*' wildcard");
@@ -186,27 +187,27 @@ fn zone_aware(setting: &ZoneAwareLbSetting, path: &str, report: &mut Report) {
 }
 
 /// No two of these localities may have places in common.
-fn places_apart(places: &[&str], path: &str, report: &mut Report) {
+fn check_localities(localities: &[&str], path: &str, report: &mut Report) {
     let (mut seen, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
-    for place in places {
-        let stars = place.matches('*').count();
-        if stars > 1 || stars == 1 && !place.ends_with('*') {
+    for locality_name in localities {
+        let stars = locality_name.matches('*').count();
+        if stars > 1 || stars == 1 && !locality_name.ends_with('*') {
             let detail = format!(
-                "locality {place} wildcard '*' number can not exceed 1 and must be in the end"
+                "locality {locality_name} wildcard '*' number can not exceed 1 and must be in the end"
             );
-            return report.invalid(path, *place, detail);
+            return report.invalid(path, *locality_name, detail);
         }
-        let parts: Vec<&str> = place.splitn(3, '/').collect();
+        let parts: Vec<&str> = locality_name.splitn(3, '/').collect();
         if parts.iter().any(|part| part.is_empty()) {
             let detail =
-                format!("locality {place} must not contain empty region/zone/subzone info");
-            return report.invalid(path, *place, detail);
+                format!("locality {locality_name} must not contain empty region/zone/subzone info");
+            return report.invalid(path, *locality_name, detail);
         }
         let own: Vec<&str> = parts.into_iter().take_while(|part| *part != "*").collect();
         let own_prefixes: Vec<Vec<&str>> = (0..=own.len()).map(|end| own[..end].to_vec()).collect();
         if prefixes.contains(&own) || own_prefixes.iter().any(|it| seen.contains(it)) {
-            let detail = format!("locality {place} overlap with previous specified ones");
-            return report.invalid(path, *place, detail);
+            let detail = format!("locality {locality_name} overlap with previous specified ones");
+            return report.invalid(path, *locality_name, detail);
         }
         prefixes.extend(own_prefixes);
         seen.insert(own);

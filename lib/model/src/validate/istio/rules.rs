@@ -60,19 +60,19 @@ fn values(field: &Field, value: &Value, path: &str, report: &mut Report) {
                 report.required(path, "");
             }
             for (index, item) in items.iter().enumerate() {
-                one(field, item, &format!("{path}[{index}]"), report);
+                check_value(field, item, &format!("{path}[{index}]"), report);
             }
         }
         (Container::Map, Value::Object(map)) => {
             for (key, item) in map {
-                one(field, item, &format!("{path}[{key}]"), report);
+                check_value(field, item, &format!("{path}[{key}]"), report);
             }
         }
-        _ => one(field, value, path, report),
+        _ => check_value(field, value, path, report),
     }
 }
 
-fn one(field: &Field, value: &Value, path: &str, report: &mut Report) {
+fn check_value(field: &Field, value: &Value, path: &str, report: &mut Report) {
     if let (Shape::Struct(index), Value::Object(map)) = (field.shape, value) {
         return message(&tree().types[index], map, path, report);
     }

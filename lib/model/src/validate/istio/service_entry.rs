@@ -35,12 +35,12 @@ pub fn check(spec: &ServiceEntrySpec, namespace: &str, report: &mut Report) {
         Resolution::DynamicDns => dynamic(spec, report),
     }
     if spec.resolution != Resolution::None && spec.hosts.len() > 1 {
-        let told_apart =
+        let routes_by_host =
             |name: &str| matches!(Protocol::parse(name), Some(Protocol::Http | Protocol::Tls));
         if let Some(index) = spec
             .ports
             .iter()
-            .position(|port| !told_apart(&port.protocol))
+            .position(|port| !routes_by_host(&port.protocol))
         {
             let path = format!("{}.protocol", at("spec", "ports", index));
             let given = spec.ports[index].protocol.as_str();
@@ -108,8 +108,8 @@ fn ports(spec: &ServiceEntrySpec, report: &mut Report) -> BTreeSet<String> {
             report.invalid(format!("{path}.number"), number, detail);
         }
         report.check(&format!("{path}.name"), name, host::port_name(name));
-        let fault = host::port(number.into());
-        report.check(&format!("{path}.number"), number, fault);
+        let error = host::port(number.into());
+        report.check(&format!("{path}.number"), number, error);
         let protocol = port.protocol.as_str();
         report.check(
             &format!("{path}.protocol"),
@@ -117,8 +117,8 @@ fn ports(spec: &ServiceEntrySpec, report: &mut Report) -> BTreeSet<String> {
             host::protocol(protocol),
         );
         if port.target_port != 0 {
-            let fault = host::port(port.target_port.into());
-            report.check(&format!("{path}.targetPort"), port.target_port, fault);
+            let error = host::port(port.target_port.into());
+            report.check(&format!("{path}.targetPort"), port.target_port, error);
         }
         if spec.addresses.is_empty() && matches!(protocol, "" | "TCP") {
             report.warn(
@@ -145,9 +145,9 @@ fn by_dns(spec: &ServiceEntrySpec, ports: &BTreeSet<String>, report: &mut Report
     let resolution = name_of(spec.resolution);
     if spec.endpoints.is_empty() {
         for (index, name) in spec.hosts.iter().enumerate() {
-            if let Err(fault) = host::domain(name) {
+            if let Err(error) = host::domain(name) {
                 let detail = format!(
-                    "hosts must be FQDN or contain only prefix wildcards if no endpoints are provided for resolution mode {resolution}, {fault}"
+                    "hosts must be FQDN or contain only prefix wildcards if no endpoints are provided for resolution mode {resolution}, {error}"
                 );
                 report.invalid(at("spec", "hosts", index), name.as_str(), detail);
                 break;

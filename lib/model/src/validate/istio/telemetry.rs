@@ -51,11 +51,11 @@ fn check_tracing(tracing: &Tracing, path: &str, report: &mut Report) {
     if tracing.providers.len() > 1 {
         report.forbidden(format!("{path}.providers"), "spans go to one provider");
     }
-    let share = tracing.random_sampling_percentage.unwrap_or_default();
-    if !(0.0..=100.0).contains(&share) {
+    let percentage = tracing.random_sampling_percentage.unwrap_or_default();
+    if !(0.0..=100.0).contains(&percentage) {
         report.invalid(
             format!("{path}.randomSamplingPercentage"),
-            share,
+            percentage,
             "must be from 0 to 100",
         );
     }

@@ -6,7 +6,7 @@ use crate::istio::{
 };
 
 /// Most certificates of one server: one of each kind of key.
-const CERTIFICATES_MAX: usize = 2;
+const MAX_CERTIFICATES: usize = 2;
 
 pub fn client(settings: Option<&ClientTlsSettings>, path: &str, report: &mut Report) {
     let Some(tls) = settings else { return };
@@ -156,7 +156,7 @@ fn certificates(tls: &ServerTlsSettings, path: &str, report: &mut Report) {
         let detail = format!("{prefix} requires a client CA bundle");
         report.required(format!("{path}.caCertificates"), detail);
     }
-    if tls.tls_certificates.len() > CERTIFICATES_MAX {
+    if tls.tls_certificates.len() > MAX_CERTIFICATES {
         let detail = format!("{prefix} can support up to 2 server certificates");
         report.warn(&format!("{path}.tlsCertificates"), detail);
     }

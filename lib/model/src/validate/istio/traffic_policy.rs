@@ -163,8 +163,8 @@ fn tunnel(tunnel: Option<&TunnelSettings>, path: &str, report: &mut Report) {
             format!("tunnel target host must be valid FQDN or IP address: {name}; {address}");
         report.invalid(format!("{path}.targetHost"), target, detail);
     }
-    if let Err(fault) = host::port(tunnel.target_port.into()) {
-        let detail = format!("tunnel target port is invalid: {fault}");
+    if let Err(error) = host::port(tunnel.target_port.into()) {
+        let detail = format!("tunnel target port is invalid: {error}");
         report.invalid(format!("{path}.targetPort"), tunnel.target_port, detail);
     }
 }

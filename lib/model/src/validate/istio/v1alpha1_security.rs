@@ -4,15 +4,15 @@ use super::authorization_policy::check_condition;
 use super::request_authentication::check_rule;
 use super::{Report, at, host};
 use crate::istio::AuthorizationCondition;
-use crate::istio::former::{
-    ClusterRbacConfig, ONLY, PathMatch, Policy, RbacMode, ServiceRole, ServiceRoleBinding, Subject,
-    constrained_label,
+use crate::istio::v1alpha1_security::{
+    ClusterRbacConfig, PathMatch, Policy, RbacMode, SINGLETON_NAME, ServiceRole,
+    ServiceRoleBinding, Subject, constrained_label,
 };
 
 /// Proxies get a rule for every way to choose one trigger rule, or none, of each issuer.
-const CHOICES_MAX: usize = 64;
+const MAX_TRIGGER_COMBINATIONS: usize = 64;
 /// Constraints that are about the workload and not about a request.
-const OF_WORKLOAD: [&str; 3] = [
+const WORKLOAD_CONSTRAINTS: [&str; 3] = [
     "destination.name",
     "destination.namespace",
     "destination.user",
@@ -30,7 +30,7 @@ pub fn mesh_policy(object: &Policy, report: &mut Report) {
 
 pub fn policy(object: &Policy, report: &mut Report) {
     let spec = &object.spec;
-    if spec.targets.is_empty() != (object.name() == ONLY) {
+    if spec.targets.is_empty() != (object.name() == SINGLETON_NAME) {
         let detail = "a policy without targets is named \"default\", and no other is";
         report.invalid("metadata.name", object.name(), detail);
     }
@@ -57,9 +57,9 @@ pub fn policy(object: &Policy, report: &mut Report) {
         }
     }
     let choices = spec.origins.iter().map(|it| it.jwt.trigger_rules.len() + 1);
-    if choices.fold(1, usize::saturating_mul) > CHOICES_MAX {
+    if choices.fold(1, usize::saturating_mul) > MAX_TRIGGER_COMBINATIONS {
         let detail = format!(
-            "their triggerRules combine in more than {CHOICES_MAX} ways: put more paths into fewer rules"
+            "their triggerRules combine in more than {MAX_TRIGGER_COMBINATIONS} ways: put more paths into fewer rules"
         );
         report.forbidden("spec.origins", detail);
     }
@@ -73,7 +73,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
                     report.check(
                         &path,
                         regex.as_str(),
-                        trireme_re2::compile_whole(regex).map(drop),
+                        trireme_re2::compile_full_match(regex).map(drop),
                     );
                 } else if *paths == PathMatch::default() {
                     report.required(
@@ -87,7 +87,7 @@ pub fn policy(object: &Policy, report: &mut Report) {
 }
 
 pub fn config(object: &ClusterRbacConfig, report: &mut Report) {
-    if object.name() != ONLY {
+    if object.name() != SINGLETON_NAME {
         report.invalid(
             "metadata.name",
             object.name(),
@@ -121,7 +121,7 @@ pub fn role(object: &ServiceRole, report: &mut Report) {
         }
         for (index, constraint) in rule.constraints.iter().enumerate() {
             let key = constraint.key.as_str();
-            if !OF_WORKLOAD.contains(&key) && constrained_label(key).is_none() {
+            if !WORKLOAD_CONSTRAINTS.contains(&key) && constrained_label(key).is_none() {
                 check_condition(constraint, &at(&path, "constraints", index), report);
             }
         }

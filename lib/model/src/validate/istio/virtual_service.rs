@@ -70,17 +70,17 @@ fn hosts(spec: &VirtualServiceSpec, for_gateway: bool, report: &mut Report) {
     let mut all_valid = true;
     for (index, name) in spec.hosts.iter().enumerate() {
         let path = at("spec", "hosts", index);
-        let fault = match host::wildcard_domain(name) {
+        let error = match host::wildcard_domain(name) {
             Err(_) if host::is_address(name) => continue,
             Ok(()) if name == "*" && !for_gateway => {
                 "wildcard host * is not allowed for virtual services bound to the mesh gateway"
                     .to_owned()
             }
             Ok(()) => continue,
-            Err(fault) => fault,
+            Err(error) => error,
         };
         all_valid = false;
-        report.invalid(path, name.as_str(), fault);
+        report.invalid(path, name.as_str(), error);
     }
     if !all_valid {
         return;

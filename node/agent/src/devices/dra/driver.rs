@@ -1,6 +1,6 @@
 //! One driver of devices as the node asks it.
 
-use crate::plugin_client::{Socket, answer};
+use crate::plugin_client::{Socket, call_with_timeout};
 use std::path::Path;
 use std::time::Duration;
 use trireme_proto::dra::v1::dra_plugin_client::DraPluginClient;
@@ -8,20 +8,20 @@ use trireme_proto::dra::v1::{Claim, Claims, Device};
 use trireme_proto::dra::v1beta1::dra_plugin_client::DraPluginClient as OlderClient;
 
 /// How long it gets for a claim: the kubelet's limit.
-const WORK_LIMIT: Duration = Duration::from_secs(45);
+const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub(crate) struct Driver {
     socket: Socket,
     /// It speaks v1beta1 alone.
-    is_older: bool,
+    is_v1beta1: bool,
 }
 
 impl Driver {
     /// The one that listens there and says that it has these services.
     pub fn at(endpoint: &Path, services: &[String]) -> Result<Driver, String> {
         let has = |name: &str| services.iter().any(|it| it == name);
-        let is_older = !has("v1.DRAPlugin");
-        if is_older && !has("v1beta1.DRAPlugin") {
+        let is_v1beta1 = !has("v1.DRAPlugin");
+        if is_v1beta1 && !has("v1beta1.DRAPlugin") {
             return Err(format!(
                 "the driver serves [{}], and this node asks v1.DRAPlugin or v1beta1.DRAPlugin",
                 services.join(", ")
@@ -29,15 +29,15 @@ impl Driver {
         }
         Ok(Driver {
             socket: Socket::at(endpoint)?,
-            is_older,
+            is_v1beta1,
         })
     }
 
     pub(super) async fn prepare(&self, claim: &Claim) -> Result<Vec<Device>, String> {
         const CALL: &str = "NodePrepareResources";
         let (channel, claims) = (self.socket.channel.clone(), vec![claim.clone()]);
-        let asked = async {
-            match self.is_older {
+        let request = async {
+            match self.is_v1beta1 {
                 true => {
                     OlderClient::new(channel)
                         .node_prepare_resources(Claims { claims })
@@ -50,7 +50,7 @@ impl Driver {
                 }
             }
         };
-        match answer(CALL, WORK_LIMIT, asked)
+        match call_with_timeout(CALL, CALL_TIMEOUT, request)
             .await?
             .claims
             .remove(&claim.uid)
@@ -63,8 +63,8 @@ impl Driver {
     pub(super) async fn unprepare(&self, claim: &Claim) -> Result<(), String> {
         const CALL: &str = "NodeUnprepareResources";
         let (channel, claims) = (self.socket.channel.clone(), vec![claim.clone()]);
-        let asked = async {
-            match self.is_older {
+        let request = async {
+            match self.is_v1beta1 {
                 true => {
                     OlderClient::new(channel)
                         .node_unprepare_resources(Claims { claims })
@@ -77,7 +77,7 @@ impl Driver {
                 }
             }
         };
-        match answer(CALL, WORK_LIMIT, asked)
+        match call_with_timeout(CALL, CALL_TIMEOUT, request)
             .await?
             .claims
             .remove(&claim.uid)
@@ -89,8 +89,8 @@ impl Driver {
 }
 
 fn failed(call: &str, error: Option<String>) -> String {
-    let why = error
+    let cause = error
         .as_deref()
         .unwrap_or("the answer leaves the claim out");
-    format!("{call} failed: {why}")
+    format!("{call} failed: {cause}")
 }

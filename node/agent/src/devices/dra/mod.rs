@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use tokio::sync::OwnedMutexGuard;
-use trireme_model::devices::{claims_of, is_made_for, is_reserved_for, results_of};
+use trireme_model::dra::{claims_of, is_controlled_by, is_reserved_for, results_of};
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_proto::dra::v1::Claim;
@@ -37,19 +37,19 @@ pub(crate) struct Claims {
     /// Socket of registration, name and driver, the newest last: during an upgrade two have one name.
     drivers: Mutex<Vec<(PathBuf, String, Arc<Driver>)>>,
     /// By uid.
-    busy: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    claim_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 impl Claims {
-    pub fn come(&self, socket: PathBuf, name: String, driver: Driver) {
+    pub fn register_driver(&self, socket: PathBuf, name: String, driver: Driver) {
         let mut drivers = lock(&self.drivers);
-        if !drivers.iter().any(|(known, ..)| *known == socket) {
+        if !drivers.iter().any(|(existing, ..)| *existing == socket) {
             drivers.push((socket, name, Arc::new(driver)));
         }
     }
 
-    pub fn leave(&self, socket: &Path) {
-        lock(&self.drivers).retain(|(known, ..)| known != socket);
+    pub fn deregister_driver(&self, socket: &Path) {
+        lock(&self.drivers).retain(|(existing, ..)| existing != socket);
     }
 
     fn names(&self) -> Vec<String> {
@@ -61,25 +61,25 @@ impl Claims {
 
     fn driver(&self, name: &str) -> Result<Arc<Driver>, String> {
         let drivers = lock(&self.drivers);
-        let found = drivers.iter().rfind(|(_, known, _)| known == name);
+        let found = drivers.iter().rfind(|(_, existing, _)| existing == name);
         let found = found.map(|(.., driver)| driver.clone());
         found.ok_or_else(|| format!("DRA driver {name} is not registered on this node"))
     }
 
     /// Waits until no other pod is at the claim: one may come while another goes.
-    async fn turn(&self, uid: &str) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut busy = lock(&self.busy);
-            busy.retain(|_, turn| Arc::strong_count(turn) > 1);
+    async fn lock_claim(&self, uid: &str) -> OwnedMutexGuard<()> {
+        let claim_lock = {
+            let mut busy = lock(&self.claim_locks);
+            busy.retain(|_, claim_lock| Arc::strong_count(claim_lock) > 1);
             busy.entry(uid.to_owned()).or_default().clone()
         };
-        turn.lock_owned().await
+        claim_lock.lock_owned().await
     }
 }
 
 /// A claim that a pod has on this node.
 #[derive(Serialize, Deserialize)]
-struct Held {
+struct ClaimCheckpoint {
     namespace: String,
     name: String,
     uid: String,
@@ -97,8 +97,8 @@ struct Prepared {
     names: Vec<String>,
 }
 
-impl Held {
-    fn all(directory: &PodDirectory) -> Vec<Held> {
+impl ClaimCheckpoint {
+    fn all(directory: &PodDirectory) -> Vec<ClaimCheckpoint> {
         let entries = std::fs::read_dir(directory.resource_claims());
         let files = entries.into_iter().flatten().flatten().map(|it| it.path());
         let whole = files.filter(|file| file.extension().is_some_and(|it| it == "json"));
@@ -113,7 +113,7 @@ impl Held {
             .join(format!("{}.json", self.uid))
     }
 
-    fn note(&self, directory: &PodDirectory) -> Result<(), String> {
+    fn save(&self, directory: &PodDirectory) -> Result<(), String> {
         let file = self.file(directory);
         checkpoint::write_json(&file, self).map_err(|error| format!("{}: {error}", file.display()))
     }
@@ -173,13 +173,13 @@ async fn prepare_one(
         .await;
     let claim = claim.map_err(|error| error.to_string())?;
     let claim = ResourceClaim::read(claim).map_err(|error| error.to_string())?;
-    if is_own && !is_made_for(&claim, pod) {
+    if is_own && !is_controlled_by(&claim, pod) {
         return Err("it was not created for this pod".to_owned());
     }
     if !is_reserved_for(&claim, pod) {
         return Err("it is not reserved for this pod".to_owned());
     }
-    let mut held = Held {
+    let mut claim_state = ClaimCheckpoint {
         namespace: namespace.to_owned(),
         name: name.to_owned(),
         uid: claim.metadata.uid.clone().unwrap_or_default(),
@@ -190,19 +190,22 @@ async fn prepare_one(
         devices: Vec::new(),
     };
     // Before anything is noted: a pod whose driver never came can go without it.
-    let drivers = held.drivers.iter().map(|name| manager.claims.driver(name));
+    let drivers = claim_state
+        .drivers
+        .iter()
+        .map(|name| manager.claims.driver(name));
     let drivers = drivers.collect::<Result<Vec<_>, _>>()?;
-    let _turn = manager.claims.turn(&held.uid).await;
-    held.note(directory)?;
+    let _guard = manager.claims.lock_claim(&claim_state.uid).await;
+    claim_state.save(directory)?;
     for driver in drivers {
-        for device in driver.prepare(&held.claim()).await? {
-            held.devices.push(Prepared {
+        for device in driver.prepare(&claim_state.claim()).await? {
+            claim_state.devices.push(Prepared {
                 requests: device.request_names,
                 names: device.cdi_device_ids,
             });
         }
     }
-    held.note(directory)
+    claim_state.save(directory)
 }
 
 /// The devices that a container has of its pod's claims, by their names in the Container Device Interface.
@@ -240,15 +243,18 @@ pub(crate) fn devices(
     }
     let mut names = Vec::new();
     for (claim, request) in wanted {
-        let held = Held::all(directory).into_iter().find(|it| it.name == claim);
-        let held = held.ok_or_else(|| format!("ResourceClaim {claim} is not prepared"))?;
+        let claim_state = ClaimCheckpoint::all(directory)
+            .into_iter()
+            .find(|it| it.name == claim);
+        let claim_state =
+            claim_state.ok_or_else(|| format!("ResourceClaim {claim} is not prepared"))?;
         // One of several alternatives is `request/alternative`.
-        let is_meant =
+        let matches_request =
             |served: &String| served == request || served.split('/').next() == Some(request);
-        for device in held.devices {
+        for device in claim_state.devices {
             if request.is_empty()
                 || device.requests.is_empty()
-                || device.requests.iter().any(is_meant)
+                || device.requests.iter().any(matches_request)
             {
                 names.extend(device.names);
             }
@@ -258,15 +264,15 @@ pub(crate) fn devices(
 }
 
 /// Whether drivers may have prepared something for the pod.
-pub(crate) fn are_held(directory: &PodDirectory) -> bool {
-    !Held::all(directory).is_empty()
+pub(crate) fn has_claims(directory: &PodDirectory) -> bool {
+    !ClaimCheckpoint::all(directory).is_empty()
 }
 
 /// Gives up the claims of a pod that has ended.
 pub(crate) async fn release(manager: &DraManager, directory: &PodDirectory) -> Result<(), String> {
-    for held in Held::all(directory) {
-        let done = Box::pin(release_one(manager, directory, &held)).await;
-        done.map_err(|cause| format!("ResourceClaim {}: {cause}", held.name))?;
+    for claim_state in ClaimCheckpoint::all(directory) {
+        let done = Box::pin(release_one(manager, directory, &claim_state)).await;
+        done.map_err(|cause| format!("ResourceClaim {}: {cause}", claim_state.name))?;
     }
     Ok(())
 }
@@ -274,21 +280,22 @@ pub(crate) async fn release(manager: &DraManager, directory: &PodDirectory) -> R
 async fn release_one(
     manager: &DraManager,
     directory: &PodDirectory,
-    held: &Held,
+    claim_state: &ClaimCheckpoint,
 ) -> Result<(), String> {
-    let _turn = manager.claims.turn(&held.uid).await;
+    let _guard = manager.claims.lock_claim(&claim_state.uid).await;
     let data = directory.data();
     let pods = checkpoint::pod_uids(data).map_err(|error| error.to_string())?;
-    let shares =
-        |uid: &String| uid != directory.uid() && held.file(&PodDirectory::new(data, uid)).exists();
+    let shares = |uid: &String| {
+        uid != directory.uid() && claim_state.file(&PodDirectory::new(data, uid)).exists()
+    };
     if !pods.iter().any(shares) {
-        for name in &held.drivers {
+        for name in &claim_state.drivers {
             manager
                 .claims
                 .driver(name)?
-                .unprepare(&held.claim())
+                .unprepare(&claim_state.claim())
                 .await?;
         }
     }
-    std::fs::remove_file(held.file(directory)).map_err(|error| error.to_string())
+    std::fs::remove_file(claim_state.file(directory)).map_err(|error| error.to_string())
 }

@@ -10,7 +10,7 @@ use trireme_model::kinds::RESOURCE_SLICE;
 use trireme_model::meta;
 
 /// How long a driver may be away, for instance to be upgraded: the kubelet's number.
-const AWAY_MAX: Duration = Duration::from_secs(30);
+const WIPE_DELAY: Duration = Duration::from_secs(30);
 
 /// The drivers that may have slices for this node, also from the time of an earlier agent.
 pub(crate) struct Slices {
@@ -30,7 +30,7 @@ impl Slices {
     }
 
     /// Notes who is here, and deletes the slices of those who have been away for too long.
-    pub async fn tidy(&mut self, manager: &DraManager) {
+    pub async fn clean_up(&mut self, manager: &DraManager) {
         let mut changed = false;
         for name in manager.claims.names() {
             changed |= self.last_seen.insert(name, Instant::now()).is_none();
@@ -38,9 +38,9 @@ impl Slices {
         let gone = self
             .last_seen
             .iter()
-            .find(|(_, at)| at.elapsed() >= AWAY_MAX);
+            .find(|(_, at)| at.elapsed() >= WIPE_DELAY);
         if let Some(driver) = gone.map(|(name, _)| name.clone()) {
-            match withdraw(manager, &driver).await {
+            match delete_slices(manager, &driver).await {
                 Ok(()) => changed |= self.last_seen.remove(&driver).is_some(),
                 Err(error) => {
                     tracing::warn!(driver, %error, "the slices of a driver that is gone were not deleted");
@@ -55,7 +55,7 @@ impl Slices {
     }
 }
 
-async fn withdraw(manager: &DraManager, driver: &str) -> Result<(), Error> {
+async fn delete_slices(manager: &DraManager, driver: &str) -> Result<(), Error> {
     let own = ListOptions {
         field_selector: format!("spec.nodeName={}", manager.context.config.name),
         ..ListOptions::default()

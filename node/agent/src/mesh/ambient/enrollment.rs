@@ -12,26 +12,26 @@ use std::sync::Arc;
 use trireme_model::ambient;
 use trireme_network::intercept::PROXY_MARK;
 
-const ORDER: &str = "order.json";
+const CONFIG_FILE: &str = "order.json";
 /// A token for the control plane alone, for half a day: a sidecar's.
 const TOKEN_AUDIENCE: &str = "istio-ca";
 const TOKEN_SECONDS: i64 = 43_200;
 const API_PORT: u16 = 443;
 /// Where distributions keep the authorities that the public trusts; the proxy looks at the first.
-const PUBLIC_AUTHORITIES: [&str; 3] = [
+const SYSTEM_CA_BUNDLES: [&str; 3] = [
     "etc/ssl/certs/ca-certificates.crt",
     "etc/pki/tls/certs/ca-bundle.crt",
     "etc/ssl/ca-bundle.pem",
 ];
 
-pub(super) struct Order {
-    told: Value,
+pub(super) struct ProxyConfig {
+    settings: Value,
     token: String,
-    authorities_pem: Arc<str>,
+    ca_bundle_pem: Arc<str>,
 }
 
 /// The order of a pod as it would be now.
-pub(super) async fn of(member: &Member) -> Result<Order, String> {
+pub(super) async fn build_config(member: &Member) -> Result<ProxyConfig, String> {
     let (ambient, pod) = (&member.ambient, &member.pod);
     let projection = ServiceAccountTokenProjection {
         audience: Some(TOKEN_AUDIENCE.to_owned()),
@@ -46,7 +46,7 @@ pub(super) async fn of(member: &Member) -> Result<Order, String> {
     let api = api.and_then(|it| it.spec.as_ref()?.cluster_ip.as_ref()?.parse().ok());
     let api = api.ok_or("the node has not heard of Service default/kubernetes")?;
     let file = |name: &str| std::fs::read_to_string(member.etc.join(name)).unwrap_or_default();
-    let told = json!({
+    let settings = json!({
         "network": member.network.to_string_lossy(),
         "mark": PROXY_MARK,
         "labels": pod.metadata.labels,
@@ -63,49 +63,52 @@ pub(super) async fn of(member: &Member) -> Result<Order, String> {
             "ISTIO_META_WORKLOAD_NAME": ambient::workload_name(&pod.metadata),
         },
     });
-    Ok(Order {
-        told,
+    Ok(ProxyConfig {
+        settings,
         token,
-        authorities_pem: ambient.context.config.trust.authorities_pem(),
+        ca_bundle_pem: ambient.context.config.trust.ca_bundle_pem(),
     })
 }
 
-impl Order {
+impl ProxyConfig {
     /// Token and authorities as they are now; the order itself once, and last, since the proxy begins with it.
     ///
     /// Nothing waits for the disk: no pod's network outlives the machine's power.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         let root = directory.join("root");
-        make_directory(&root)?;
+        create_private_dir(&root)?;
         for (name, text) in [
             ("token", &*self.token),
-            ("root-cert.pem", &*self.authorities_pem),
+            ("root-cert.pem", &*self.ca_bundle_pem),
         ] {
             let path = root.join(name);
             if !std::fs::read_to_string(&path).is_ok_and(|now| now == text) {
-                trireme_atomic_file::replace_soon(&path, text.as_bytes())?;
+                trireme_atomic_file::replace_unsynced(&path, text.as_bytes())?;
             }
         }
         if exists(directory) {
             return Ok(());
         }
-        let public = PUBLIC_AUTHORITIES.map(|it| Path::new("/").join(it));
+        let public = SYSTEM_CA_BUNDLES.map(|it| Path::new("/").join(it));
         if let Some(found) = public.iter().find(|it| it.is_file()) {
-            let copy = root.join(PUBLIC_AUTHORITIES[0]);
-            make_directory(copy.parent().unwrap_or(&root))?;
+            let copy = root.join(SYSTEM_CA_BUNDLES[0]);
+            create_private_dir(copy.parent().unwrap_or(&root))?;
             std::fs::copy(found, copy)?;
         }
-        trireme_atomic_file::replace_soon(&directory.join(ORDER), self.told.to_string().as_bytes())
+        trireme_atomic_file::replace_unsynced(
+            &directory.join(CONFIG_FILE),
+            self.settings.to_string().as_bytes(),
+        )
     }
 }
 
 /// With those above it, for root alone: tokens, the proxy's socket and its log are below.
-pub(super) fn make_directory(path: &Path) -> io::Result<()> {
+pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 pub(super) fn exists(directory: &Path) -> bool {
-    directory.join(ORDER).exists()
+    directory.join(CONFIG_FILE).exists()
 }
 
 pub(super) fn remove(directory: &Path) {

@@ -1,7 +1,7 @@
 //! One pod's way into the mesh and out of it.
 
-use super::{Ambient, Enrolment, INTERCEPTED, Stage, enrollment, whole};
-use crate::context::mailbox::Mail;
+use super::{Ambient, Enrollment, INTERCEPTED, Stage, enrollment, truncate_to_seconds};
+use crate::context::mailbox::PodMessage;
 use k8s_openapi::api::core::v1::Pod;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,21 +12,21 @@ use tokio::time::timeout;
 use trireme_network::{Interception, NetworkError};
 
 /// How often token and authorities are looked at; a token has hours left when it is due.
-const RENEWAL: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause after a step that failed.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the proxy gets before the pod's condition says what holds it up.
-const PROXY_PATIENCE: Duration = Duration::from_secs(5);
+const PROXY_READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leaving pod is served after the API says that it is not: until its clients' proxies have heard.
-const CLIENTS_HEAR: Duration = Duration::from_secs(2);
+const LEAVE_DELAY: Duration = Duration::from_secs(2);
 
 /// What the pod's worker wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wish {
-    In,
+pub(super) enum DesiredMembership {
+    Enrolled,
     /// Out, but the API still tells clients that it is served.
     Withdrawn,
-    Out,
+    Removed,
 }
 
 pub(super) struct Member {
@@ -41,49 +41,53 @@ pub(super) struct Member {
     pub network: PathBuf,
     /// Where the pod's `hosts` and `resolv.conf` are.
     pub etc: PathBuf,
-    pub worker: mpsc::Sender<Mail>,
+    pub worker: mpsc::Sender<PodMessage>,
 }
 
 impl Member {
     /// Until the pod has left.
-    pub async fn keep(self, mut wishes: watch::Receiver<Wish>) {
+    pub async fn run(self, mut desired_updates: watch::Receiver<DesiredMembership>) {
         loop {
-            let wish = *wishes.borrow_and_update();
-            let outcome = match wish {
-                Wish::In => self.join().await,
-                Wish::Withdrawn | Wish::Out => self.reach(Stage::Leaving).await,
+            let desired = *desired_updates.borrow_and_update();
+            let outcome = match desired {
+                DesiredMembership::Enrolled => self.join().await,
+                DesiredMembership::Withdrawn | DesiredMembership::Removed => {
+                    self.set_stage(Stage::Leaving).await
+                }
             };
-            let pause = match (&outcome, wish) {
+            let pause = match (&outcome, desired) {
                 (Err(problem), _) => {
                     tracing::debug!(uid = self.uid, problem, "a pod's enrolment is held up");
-                    RETRY
+                    RETRY_INTERVAL
                 }
-                (Ok(()), Wish::Out) => CLIENTS_HEAR,
-                (Ok(()), _) => RENEWAL,
+                (Ok(()), DesiredMembership::Removed) => LEAVE_DELAY,
+                (Ok(()), _) => REFRESH_INTERVAL,
             };
-            match timeout(pause, wishes.changed()).await {
+            match timeout(pause, desired_updates.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
-                Err(_) if wish == Wish::Out && outcome.is_ok() => match self.leave().await {
-                    Ok(()) => return,
-                    Err(problem) => {
-                        tracing::warn!(uid = self.uid, problem, "a pod cannot leave the mesh")
+                Err(_) if desired == DesiredMembership::Removed && outcome.is_ok() => {
+                    match self.leave().await {
+                        Ok(()) => return,
+                        Err(problem) => {
+                            tracing::warn!(uid = self.uid, problem, "a pod cannot leave the mesh")
+                        }
                     }
-                },
+                }
                 Err(_) => {}
             }
         }
     }
 
     /// Works on the enrolment and its directory, unless it has been released meanwhile.
-    fn with<T>(
+    fn with_enrollment<T>(
         &self,
-        work: impl FnOnce(&mut Enrolment, &Path) -> io::Result<T>,
+        work: impl FnOnce(&mut Enrollment, &Path) -> io::Result<T>,
     ) -> Result<T, String> {
         let ambient = &self.ambient;
-        let directory = ambient.order_of(&self.name);
+        let directory = ambient.enrollment_dir(&self.name);
         let mut outcome = Err("the pod's network is gone".to_owned());
-        ambient.enrolments.send_if_modified(|all| {
+        ambient.enrollments.send_if_modified(|all| {
             let Some(own) = all.get_mut(&self.uid).filter(|it| it.name == self.name) else {
                 return false;
             };
@@ -95,8 +99,8 @@ impl Member {
         outcome
     }
 
-    async fn reach(&self, stage: Stage) -> Result<(), String> {
-        let is_new = self.with(|own, directory| {
+    async fn set_stage(&self, stage: Stage) -> Result<(), String> {
+        let is_new = self.with_enrollment(|own, directory| {
             if own.stage == stage {
                 return Ok(false);
             }
@@ -107,7 +111,7 @@ impl Member {
                 _ => {}
             }
             own.stage = stage;
-            own.since = whole(trireme_client::now());
+            own.since = truncate_to_seconds(trireme_client::now());
             Ok(true)
         })?;
         if is_new {
@@ -118,13 +122,13 @@ impl Member {
 
     async fn wake_worker(&self) {
         // An error means that it has ended with the agent.
-        let _ = self.worker.send(Mail::MeshChanged).await;
+        let _ = self.worker.send(PodMessage::MeshChanged).await;
     }
 
     /// Also keeps the files of a pod that is served up to date.
     async fn join(&self) -> Result<(), String> {
-        if self.with(|own, _| Ok(own.stage == Stage::Served))? {
-            return self.order().await;
+        if self.with_enrollment(|own, _| Ok(own.stage == Stage::Served))? {
+            return self.write_config().await;
         }
         // New rules reset connections that are open, also the proxy's own with the servers: they come first
         // unless an application would be cut off meanwhile.
@@ -132,18 +136,18 @@ impl Member {
             if !self.is_running {
                 self.intercept().await?;
             }
-            self.order().await?;
-            self.served().await?;
+            self.write_config().await?;
+            self.wait_until_served().await?;
             if self.is_running {
                 self.intercept().await?;
             }
             Ok::<_, String>(())
         };
         match joined.await {
-            Ok(()) => self.reach(Stage::Served).await,
+            Ok(()) => self.set_stage(Stage::Served).await,
             Err(problem) => {
-                let told = format!("the node's proxy does not serve the pod yet: {problem}");
-                self.reach(Stage::Joining(Some(told))).await?;
+                let message = format!("the node's proxy does not serve the pod yet: {problem}");
+                self.set_stage(Stage::Joining(Some(message))).await?;
                 Err(problem)
             }
         }
@@ -151,7 +155,7 @@ impl Member {
 
     async fn intercept(&self) -> Result<(), String> {
         // By this the next agent knows that there may be rules.
-        self.with(|_, directory| enrollment::make_directory(directory))?;
+        self.with_enrollment(|_, directory| enrollment::create_private_dir(directory))?;
         let rules = Interception {
             by_mark: true,
             ..Interception::default()
@@ -159,22 +163,22 @@ impl Member {
         self.in_network(move |network| rules.apply(network)).await
     }
 
-    async fn order(&self) -> Result<(), String> {
-        let order = enrollment::of(self).await?;
-        self.with(|_, directory| {
-            order.write(directory)?;
-            let orders = &self.ambient.orders;
-            orders.send_if_modified(|all| all.insert(self.name.clone()));
+    async fn write_config(&self) -> Result<(), String> {
+        let config = enrollment::build_config(self).await?;
+        self.with_enrollment(|_, directory| {
+            config.write(directory)?;
+            let configs = &self.ambient.configs;
+            configs.send_if_modified(|all| all.insert(self.name.clone()));
             Ok(())
         })
     }
 
-    async fn served(&self) -> Result<(), String> {
-        let mut heard = self.ambient.heard.subscribe();
-        let served = heard.wait_for(|it| it.of(&self.name).is_ok());
+    async fn wait_until_served(&self) -> Result<(), String> {
+        let mut status = self.ambient.proxy_status.subscribe();
+        let served = status.wait_for(|it| it.check_serving(&self.name).is_ok());
         // Either way the newest word counts.
-        let _ = timeout(PROXY_PATIENCE, served).await;
-        heard.borrow().of(&self.name)
+        let _ = timeout(PROXY_READY_TIMEOUT, served).await;
+        status.borrow().check_serving(&self.name)
     }
 
     async fn leave(&self) -> Result<(), String> {

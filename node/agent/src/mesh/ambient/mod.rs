@@ -20,7 +20,7 @@ mod namespaces;
 mod process;
 
 use crate::context::NodeContext;
-use crate::context::mailbox::{Mail, Sandboxed};
+use crate::context::mailbox::{PodMessage, Sandboxed};
 use crate::context::pod_index::PodIndex;
 use crate::context::token::Tokens;
 use crate::host::checkpoint::{self, PodDirectory, Record};
@@ -28,7 +28,7 @@ use crate::network::services::Services;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use member::{Member, Wish};
+use member::{DesiredMembership, Member};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ use trireme_model::ambient::{self, Candidate};
 use trireme_node_lifecycle::{Instance, PodRuntime, SandboxState, manifest};
 
 /// How long a container's start waits for the proxy before it says why it does not, and is tried again.
-const PATIENCE: Duration = Duration::from_secs(15);
+const ENROLLMENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// In an order's directory while the pod's rules hold.
 const INTERCEPTED: &str = "intercepted";
 
@@ -56,7 +56,7 @@ enum Stage {
 
 /// One stay of one pod's network in the mesh.
 #[derive(Clone, Debug)]
-struct Enrolment {
+struct Enrollment {
     /// Of its order.
     name: String,
     stage: Stage,
@@ -72,17 +72,17 @@ pub(crate) struct Ambient {
     /// Those that enrol their pods.
     namespaces: watch::Sender<BTreeSet<String>>,
     /// By pod uid. Orders on disk change only while this is held.
-    enrolments: watch::Sender<BTreeMap<String, Enrolment>>,
+    enrollments: watch::Sender<BTreeMap<String, Enrollment>>,
     /// The names of the orders on disk.
-    orders: watch::Sender<BTreeSet<String>>,
-    heard: watch::Sender<process::Heard>,
+    configs: watch::Sender<BTreeSet<String>>,
+    proxy_status: watch::Sender<process::ProxyStatus>,
     /// Apart from those in pods' volumes, which their workers renew.
     tokens: Tokens,
 }
 
 /// A worker's hold on the task of its pod.
 pub(crate) struct Membership {
-    wish: watch::Sender<Wish>,
+    desired: watch::Sender<DesiredMembership>,
     task: AbortHandle,
 }
 
@@ -106,19 +106,22 @@ fn candidate(pod: &Pod) -> Candidate<'_> {
 }
 
 /// Whether its namespace enrolled it when it was made, and would still.
-fn was_made_enrolled(pod: &Pod) -> bool {
+fn was_enrolled_at_creation(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
     annotations.is_some_and(|all| all.contains_key(ambient::ENROLLED_AT_CREATION))
         && candidate(pod).is_enrolled(true)
 }
 
 /// Whole seconds, as the API keeps them.
-fn whole(at: Timestamp) -> Timestamp {
+fn truncate_to_seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }
 
 /// The enrolments that an earlier agent left for these pods; what it left for others is removed.
-fn kept(pods: &Path, is_known: impl Fn(&str) -> bool) -> BTreeMap<String, Enrolment> {
+fn restore_enrollments(
+    pods: &Path,
+    is_known: impl Fn(&str) -> bool,
+) -> BTreeMap<String, Enrollment> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(pods).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -133,8 +136,8 @@ fn kept(pods: &Path, is_known: impl Fn(&str) -> bool) -> BTreeMap<String, Enrolm
             Some(since) => (Stage::Served, since),
             None => (Stage::Joining(None), trireme_client::now()),
         };
-        let (uid, since) = (uid.to_owned(), whole(since));
-        found.insert(uid, Enrolment { name, stage, since });
+        let (uid, since) = (uid.to_owned(), truncate_to_seconds(since));
+        found.insert(uid, Enrollment { name, stage, since });
     }
     found
 }
@@ -148,18 +151,22 @@ impl Ambient {
         records: &[Record],
     ) -> Ambient {
         let directory = context.config.data.join("mesh");
-        let is_known = |uid: &str| records.iter().any(|(it, kept)| it == uid && kept.is_some());
-        let enrolments = kept(&directory.join("pods"), is_known);
-        let names = enrolments.values().map(|it| it.name.clone());
-        let orders = names
+        let is_known = |uid: &str| {
+            records
+                .iter()
+                .any(|(it, checkpoint)| it == uid && checkpoint.is_some())
+        };
+        let enrollments = restore_enrollments(&directory.join("pods"), is_known);
+        let names = enrollments.values().map(|it| it.name.clone());
+        let configs = names
             .filter(|it| enrollment::exists(&directory.join("pods").join(it)))
             .collect();
         let namespaces = checkpoint::read_json(&directory.join(namespaces::FILE));
         Ambient {
             namespaces: watch::Sender::new(namespaces.unwrap_or_default()),
-            enrolments: watch::Sender::new(enrolments),
-            orders: watch::Sender::new(orders),
-            heard: watch::Sender::default(),
+            enrollments: watch::Sender::new(enrollments),
+            configs: watch::Sender::new(configs),
+            proxy_status: watch::Sender::default(),
             tokens: Tokens::new(context.client.clone()),
             context,
             pods,
@@ -169,19 +176,19 @@ impl Ambient {
     }
 
     /// Whether the labels enrol the pod, as far as this node has heard.
-    fn wants(&self, pod: &Pod) -> bool {
+    fn should_enroll(&self, pod: &Pod) -> bool {
         let candidate = candidate(pod);
         candidate.is_enrolled(self.namespaces.borrow().contains(candidate.namespace))
     }
 
     /// Whether the pod may have the proxy's rules.
-    pub fn has(&self, uid: &str) -> bool {
-        self.enrolments.borrow().contains_key(uid)
+    pub fn is_enrolled(&self, uid: &str) -> bool {
+        self.enrollments.borrow().contains_key(uid)
     }
 
     /// What the pod's status says of it.
     pub fn condition(&self, uid: &str) -> Option<PodCondition> {
-        let Enrolment { stage, since, .. } = self.enrolments.borrow().get(uid)?.clone();
+        let Enrollment { stage, since, .. } = self.enrollments.borrow().get(uid)?.clone();
         let (status, problem) = match stage {
             Stage::Served => ("True", None),
             Stage::Joining(Some(problem)) => ("False", Some(problem)),
@@ -198,21 +205,21 @@ impl Ambient {
     }
 
     /// The name of the pod's enrolment, which begins here unless an earlier agent began it.
-    fn enrol(&self, uid: &str) -> String {
+    fn enroll(&self, uid: &str) -> String {
         let mut name = String::new();
-        self.enrolments.send_modify(|all| {
+        self.enrollments.send_modify(|all| {
             let now = trireme_client::now();
-            let enrolment = all.entry(uid.to_owned()).or_insert_with(|| Enrolment {
+            let enrollment = all.entry(uid.to_owned()).or_insert_with(|| Enrollment {
                 name: format!("{uid}.{}", now.as_nanosecond()),
                 stage: Stage::Joining(None),
-                since: whole(now),
+                since: truncate_to_seconds(now),
             });
-            name.clone_from(&enrolment.name);
+            name.clone_from(&enrollment.name);
         });
         name
     }
 
-    fn order_of(&self, name: &str) -> PathBuf {
+    fn enrollment_dir(&self, name: &str) -> PathBuf {
         self.directory.join("pods").join(name)
     }
 
@@ -221,15 +228,16 @@ impl Ambient {
         self.release_if(uid, |_| true);
     }
 
-    fn release_if(&self, uid: &str, is_meant: impl FnOnce(&Enrolment) -> bool) {
-        self.enrolments.send_if_modified(|all| {
-            let meant = all.get(uid).is_some_and(is_meant);
-            let Some(over) = meant.then(|| all.remove(uid)).flatten() else {
+    fn release_if(&self, uid: &str, applies: impl FnOnce(&Enrollment) -> bool) {
+        self.enrollments.send_if_modified(|all| {
+            let matched = all.get(uid).is_some_and(applies);
+            let Some(removed) = matched.then(|| all.remove(uid)).flatten() else {
                 return false;
             };
-            enrollment::remove(&self.order_of(&over.name));
-            self.orders.send_if_modified(|all| all.remove(&over.name));
-            self.tokens.forget(uid);
+            enrollment::remove(&self.enrollment_dir(&removed.name));
+            self.configs
+                .send_if_modified(|all| all.remove(&removed.name));
+            self.tokens.remove_pod(uid);
             true
         });
     }
@@ -242,14 +250,14 @@ pub(crate) struct WorkerState<'a> {
     pub runtime: &'a PodRuntime,
     pub sandbox: Option<&'a Sandboxed>,
     pub directory: &'a PodDirectory,
-    pub sender: &'a mpsc::Sender<Mail>,
+    pub sender: &'a mpsc::Sender<PodMessage>,
     pub membership: &'a mut Option<Membership>,
     /// The worker's tasks. The task that keeps the pod enrolled is added to them.
     pub tasks: &'a mut JoinSet<()>,
 }
 
 /// Has the pod join or leave the mesh, as its labels and its sandbox are now.
-pub(crate) fn follow_mesh(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
+pub(crate) fn sync_membership(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
     let network = worker.sandbox.and_then(|it| it.netns.as_ref());
     let (SandboxState::Ready { ip }, Some(network)) = (&worker.runtime.sandbox, network) else {
         if let Some(membership) = worker.membership.take() {
@@ -258,23 +266,26 @@ pub(crate) fn follow_mesh(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
         ambient.release(worker.uid);
         return;
     };
-    let wish = match (ambient.wants(worker.pod), ambient::is_served(worker.pod)) {
-        (true, _) => Wish::In,
-        (false, true) => Wish::Withdrawn,
-        (false, false) => Wish::Out,
+    let desired = match (
+        ambient.should_enroll(worker.pod),
+        ambient::is_redirected(worker.pod),
+    ) {
+        (true, _) => DesiredMembership::Enrolled,
+        (false, true) => DesiredMembership::Withdrawn,
+        (false, false) => DesiredMembership::Removed,
     };
-    let is_enrolled = ambient.has(worker.uid);
+    let is_enrolled = ambient.is_enrolled(worker.uid);
     if let Some(membership) = worker.membership.as_ref().filter(|_| is_enrolled) {
         membership
-            .wish
-            .send_if_modified(|it| std::mem::replace(it, wish) != wish);
+            .desired
+            .send_if_modified(|it| std::mem::replace(it, desired) != desired);
         return;
     }
-    *worker.membership = (is_enrolled || wish == Wish::In).then(|| {
+    *worker.membership = (is_enrolled || desired == DesiredMembership::Enrolled).then(|| {
         let mut containers = worker.runtime.containers.values();
         let member = Member {
             is_running: containers.any(|it| matches!(it.instance, Instance::Running { .. })),
-            name: ambient.enrol(worker.uid),
+            name: ambient.enroll(worker.uid),
             uid: worker.uid.to_owned(),
             ambient: ambient.clone(),
             pod: worker.pod.clone(),
@@ -283,48 +294,48 @@ pub(crate) fn follow_mesh(ambient: &Arc<Ambient>, worker: WorkerState<'_>) {
             etc: worker.directory.etc(),
             worker: worker.sender.clone(),
         };
-        let (wish, wishes) = watch::channel(wish);
-        let task = worker.tasks.spawn(member.keep(wishes));
-        Membership { wish, task }
+        let (desired, desired_updates) = watch::channel(desired);
+        let task = worker.tasks.spawn(member.run(desired_updates));
+        Membership { desired, task }
     });
 }
 
 /// Waits until a container of the pod may start: at once unless it is enrolled.
-pub(crate) async fn holds(
+pub(crate) async fn wait_until_intercepted(
     ambient: &Ambient,
     pod: &Pod,
     uid: &str,
     attempt: u32,
 ) -> Result<(), String> {
     // Who has run before is started again without a question to the servers.
-    let is_doubtful = attempt == 0 && was_made_enrolled(pod);
-    if !ambient.wants(pod) && !is_doubtful {
+    let may_be_stale = attempt == 0 && was_enrolled_at_creation(pod);
+    if !ambient.should_enroll(pod) && !may_be_stale {
         return Ok(());
     }
     let stage = || {
         ambient
-            .enrolments
+            .enrollments
             .borrow()
             .get(uid)
             .map(|it| it.stage.clone())
     };
-    let mut enrolments = ambient.enrolments.subscribe();
+    let mut enrollments = ambient.enrollments.subscribe();
     let mut namespaces = ambient.namespaces.subscribe();
     let served = async {
         while stage() != Some(Stage::Served) {
-            let is_meant =
-                ambient.wants(pod) || (is_doubtful && namespaces::is_news(ambient, pod).await);
-            if !is_meant {
+            let applies = ambient.should_enroll(pod)
+                || (may_be_stale && namespaces::is_labelled_on_server(ambient, pod).await);
+            if !applies {
                 return;
             }
             // `ambient` owns both senders.
             tokio::select! {
-                _ = enrolments.changed() => {}
+                _ = enrollments.changed() => {}
                 _ = namespaces.changed() => {}
             }
         }
     };
-    tokio::time::timeout(PATIENCE, served)
+    tokio::time::timeout(ENROLLMENT_TIMEOUT, served)
         .await
         .map_err(|_| match stage() {
             Some(Stage::Joining(Some(problem))) => problem,
@@ -333,8 +344,13 @@ pub(crate) async fn holds(
 }
 
 /// Follows namespaces and keeps the proxy until `shutdown`; the proxy goes on afterwards.
-pub(crate) async fn follow(ambient: Arc<Ambient>, shutdown: CancellationToken) {
-    let both = async { tokio::join!(namespaces::follow(&ambient), process::keep(&ambient)) };
+pub(crate) async fn run(ambient: Arc<Ambient>, shutdown: CancellationToken) {
+    let both = async {
+        tokio::join!(
+            namespaces::watch_namespaces(&ambient),
+            process::supervise(&ambient)
+        )
+    };
     shutdown.run_until_cancelled(both).await;
 }
 
@@ -344,7 +360,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_next_agent_knows_whose_rules_hold_and_removes_what_is_nobodys() {
+    fn restart_restores_enrollments_and_removes_orphans() {
         let pods = tempfile::tempdir().unwrap();
         for (name, files) in [
             ("served.1", &["order.json", INTERCEPTED][..]),
@@ -357,7 +373,7 @@ mod tests {
                 std::fs::write(pods.path().join(name).join(file), "").unwrap();
             }
         }
-        let found = kept(pods.path(), |uid| uid != "gone");
+        let found = restore_enrollments(pods.path(), |uid| uid != "gone");
         let found: Vec<_> = found.values().map(|it| (&*it.name, &it.stage)).collect();
         assert_eq!(
             found,
@@ -371,18 +387,21 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_was_made_enrolled_may_opt_out_later() {
+    fn pod_enrolled_at_creation_can_opt_out() {
         let pod = |labels, containers| -> Pod {
             let annotations = json!({ambient::ENROLLED_AT_CREATION: "true"});
             let pod = json!({"metadata": {"labels": labels, "annotations": annotations}, "spec": {"containers": containers}});
             serde_json::from_value(pod).unwrap()
         };
-        assert!(was_made_enrolled(&pod(json!({}), json!([{"name": "app"}]))));
-        assert!(!was_made_enrolled(&pod(
+        assert!(was_enrolled_at_creation(&pod(
+            json!({}),
+            json!([{"name": "app"}])
+        )));
+        assert!(!was_enrolled_at_creation(&pod(
             json!({ambient::LABEL: "none"}),
             json!([])
         )));
-        assert!(!was_made_enrolled(&pod(
+        assert!(!was_enrolled_at_creation(&pod(
             json!({}),
             json!([{"name": "istio-proxy"}])
         )));

@@ -1,7 +1,7 @@
 //! Which namespaces enrol their pods. A node may see these, and no others.
 
 use super::{Ambient, enrollment};
-use crate::context::mailbox::Mail;
+use crate::context::mailbox::PodMessage;
 use k8s_openapi::api::core::v1::Pod;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use trireme_model::{kinds, meta};
 
 pub(super) const FILE: &str = "namespaces.json";
 /// Pause after the API could not be asked.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 fn selector() -> String {
     format!("{LABEL}={AMBIENT}")
@@ -35,24 +35,24 @@ async fn list(ambient: &Ambient) -> Result<BTreeSet<String>, Error> {
 }
 
 /// Waits for an answer; servers of the first release refuse nodes the question.
-async fn listed(ambient: &Ambient) -> BTreeSet<String> {
+async fn list_with_retry(ambient: &Ambient) -> BTreeSet<String> {
     loop {
         match list(ambient).await {
             Ok(names) => return names,
             Err(error) => tracing::debug!(%error, "the mesh's namespaces cannot be listed"),
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Of a pod whose namespace this node knows no label of: whether it has one, of which the node is still to hear.
-pub(super) async fn is_news(ambient: &Ambient, pod: &Pod) -> bool {
+pub(super) async fn is_labelled_on_server(ambient: &Ambient, pod: &Pod) -> bool {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    listed(ambient).await.contains(namespace)
+    list_with_retry(ambient).await.contains(namespace)
 }
 
-pub(super) async fn follow(ambient: &Ambient) {
-    listed(ambient).await;
+pub(super) async fn watch_namespaces(ambient: &Ambient) {
+    list_with_retry(ambient).await;
     let options = InformerOptions {
         label_selector: selector(),
         ..InformerOptions::default()
@@ -67,14 +67,14 @@ pub(super) async fn follow(ambient: &Ambient) {
             Change::Progress { .. } => is_complete = true,
         }
         if is_complete && *ambient.namespaces.borrow() != names {
-            take(ambient, &names).await;
+            apply(ambient, &names).await;
         }
     }
 }
 
-async fn take(ambient: &Ambient, names: &BTreeSet<String>) {
+async fn apply(ambient: &Ambient, names: &BTreeSet<String>) {
     let directory = &ambient.directory;
-    let written = enrollment::make_directory(directory).and_then(|()| {
+    let written = enrollment::create_private_dir(directory).and_then(|()| {
         trireme_atomic_file::replace(&directory.join(FILE), &serde_json::to_vec(names)?)
     });
     if let Err(error) = written {
@@ -82,10 +82,10 @@ async fn take(ambient: &Ambient, names: &BTreeSet<String>) {
     }
     let before = ambient.namespaces.send_replace(names.clone());
     for handle in ambient.pods.all() {
-        let namespace = handle.seen.borrow().pod.metadata.namespace.clone();
+        let namespace = handle.snapshot.borrow().pod.metadata.namespace.clone();
         if namespace.is_some_and(|it| before.contains(&it) != names.contains(&it)) {
             // An error means that the worker has just ended.
-            let _ = handle.mail.send(Mail::MeshChanged).await;
+            let _ = handle.mailbox.send(PodMessage::MeshChanged).await;
         }
     }
 }

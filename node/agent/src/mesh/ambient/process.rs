@@ -17,30 +17,30 @@ use tokio::time::{Instant, sleep};
 use trireme_container::Cgroup;
 
 /// Pauses before a proxy that has ended is started again; they double while it does not last.
-const PAUSE_FIRST: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// One that has lasted so long starts them over.
-const HEALTHY: Duration = Duration::from_secs(10);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 /// How often a new proxy's socket is tried, and for how long.
-const SOCKET_POLL: Duration = Duration::from_millis(5);
-const START_MAX: Duration = Duration::from_secs(30);
+const SOCKET_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// All that it gets of the agent's environment, which a Telemetry's tags could read.
-const INHERITED: [&str; 2] = ["PROXY_LOG", "LD_LIBRARY_PATH"];
+const INHERITED_ENV: [&str; 2] = ["PROXY_LOG", "LD_LIBRARY_PATH"];
 /// A shim's: many pods depend on it.
 const OOM_SCORE: &str = "-998";
 
 /// The proxy's last word.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
+pub(super) struct ProxyStatus {
     /// By the order's name: `true`, or why it is not served.
     pods: BTreeMap<String, Value>,
     /// Why there is no proxy.
     failure: Option<String>,
 }
 
-impl Heard {
+impl ProxyStatus {
     /// Whether it serves the order of that name.
-    pub fn of(&self, name: &str) -> Result<(), String> {
+    pub fn check_serving(&self, name: &str) -> Result<(), String> {
         match self.pods.get(name) {
             Some(Value::Bool(true)) => Ok(()),
             Some(Value::String(problem)) => Err(problem.clone()),
@@ -53,73 +53,73 @@ impl Heard {
 }
 
 /// For ever.
-pub(super) async fn keep(ambient: &Ambient) {
-    let mut orders = ambient.orders.subscribe();
-    let mut pause = PAUSE_FIRST;
+pub(super) async fn supervise(ambient: &Ambient) {
+    let mut configs = ambient.configs.subscribe();
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         // The sender is the agent's own.
-        let _ = orders.wait_for(|it| !it.is_empty()).await;
-        let began = Instant::now();
-        let ended = attend(ambient).await;
-        let is_missed = !orders.borrow().is_empty();
-        let failure = is_missed.then(|| {
+        let _ = configs.wait_for(|it| !it.is_empty()).await;
+        let started = Instant::now();
+        let result = connect_or_start(ambient).await;
+        let is_needed = !configs.borrow().is_empty();
+        let failure = is_needed.then(|| {
             let log = ambient.directory.join("proxy.log");
             let cause =
-                ended.map_or_else(|error| error.to_string(), |()| "it has ended".to_owned());
+                result.map_or_else(|error| error.to_string(), |()| "it has ended".to_owned());
             tracing::warn!(cause, log = %log.display(), "the node's proxy is started anew");
             format!("{cause}; see {} on its node", log.display())
         });
-        ambient.heard.send_replace(Heard {
+        ambient.proxy_status.send_replace(ProxyStatus {
             pods: BTreeMap::new(),
             failure,
         });
-        if !is_missed || began.elapsed() >= HEALTHY {
-            pause = PAUSE_FIRST;
+        if !is_needed || started.elapsed() >= BACKOFF_RESET_AFTER {
+            backoff = INITIAL_BACKOFF;
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
 /// Speaks with the proxy that there is, or a new one, until it ends.
-async fn attend(ambient: &Ambient) -> io::Result<()> {
+async fn connect_or_start(ambient: &Ambient) -> io::Result<()> {
     // By way of the open directory: its path may be longer than a socket's address holds.
     let directory = File::open(&ambient.directory)?;
     let address = format!("/proc/self/fd/{}/proxy.sock", directory.as_raw_fd());
     if let Ok(stream) = UnixStream::connect(&address).await {
-        return converse(ambient, stream).await;
+        return run_session(ambient, stream).await;
     }
     // Dropped, it goes on, and the runtime collects its end.
     let mut child = start(ambient)?;
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        sleep(SOCKET_POLL).await;
+        sleep(SOCKET_POLL_INTERVAL).await;
         if let Ok(stream) = UnixStream::connect(&address).await {
-            return converse(ambient, stream).await;
+            return run_session(ambient, stream).await;
         }
         if let Some(status) = child.try_wait()? {
             return Err(io::Error::other(format!("it has ended with {status}")));
         }
-        if began.elapsed() > START_MAX {
+        if started.elapsed() > START_TIMEOUT {
             child.kill().await?;
             return Err(io::Error::other("it has not begun to listen"));
         }
     }
 }
 
-async fn converse(ambient: &Ambient, mut stream: UnixStream) -> io::Result<()> {
+async fn run_session(ambient: &Ambient, mut stream: UnixStream) -> io::Result<()> {
     let (reader, mut writer) = stream.split();
     let mut lines = BufReader::new(reader).lines();
-    let mut orders = ambient.orders.subscribe();
-    orders.mark_changed();
+    let mut configs = ambient.configs.subscribe();
+    configs.mark_changed();
     loop {
         tokio::select! {
             line = lines.next_line() => {
                 let Some(line) = line? else { return Ok(()) };
                 let pods = serde_json::from_str(&line)?;
-                ambient.heard.send_replace(Heard { pods, failure: None });
+                ambient.proxy_status.send_replace(ProxyStatus { pods, failure: None });
             }
-            _ = orders.changed() => writer.write_all(b"\n").await?,
+            _ = configs.changed() => writer.write_all(b"\n").await?,
         }
     }
 }
@@ -136,9 +136,9 @@ fn start(ambient: &Ambient) -> io::Result<Child> {
         .append(true)
         .create(true)
         .open(directory.join("proxy.log"))?;
-    let program = builtin::proxy_program(&std::env::current_exe()?);
-    let inherited = INHERITED.map(|name| Some((name, std::env::var_os(name)?)));
-    let mut child = Command::new(&program)
+    let binary = builtin::proxy_binary(&std::env::current_exe()?);
+    let inherited = INHERITED_ENV.map(|name| Some((name, std::env::var_os(name)?)));
+    let mut child = Command::new(&binary)
         .args(["proxy", "node"])
         .arg(directory)
         .env_clear()
@@ -149,7 +149,7 @@ fn start(ambient: &Ambient) -> io::Result<Child> {
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .map_err(|error| io::Error::other(format!("starting {}: {error}", program.display())))?;
+        .map_err(|error| io::Error::other(format!("starting {}: {error}", binary.display())))?;
     if let Some(pid) = child.id() {
         if let Err(error) = cgroup.join(pid) {
             child.start_kill()?;

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use trireme_model::meta;
 use trireme_model::metallb::{self, IpAddressPool, L2Advertisement};
 use trireme_network::Address;
-use trireme_node_lifecycle::turns::RANKS;
+use trireme_node_lifecycle::l2_election::RANKS;
 
 /// On a node that is not to answer for Services.
 const EXCLUDED_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -58,7 +58,7 @@ impl Candidate {
 
 /// What the operator has said.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Wishes {
+pub(super) struct L2Config {
     pub pools: BTreeMap<String, IpAddressPool>,
     pub advertisements: BTreeMap<String, L2Advertisement>,
 }
@@ -67,16 +67,16 @@ pub(super) struct Wishes {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Links {
     /// By the address that is a neighbour there.
-    pub near: BTreeMap<Ipv4Addr, u32>,
+    pub on_link: BTreeMap<Ipv4Addr, u32>,
     pub named: BTreeMap<String, u32>,
 }
 
 /// An address that this node answers for, or stands by for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Order {
+pub(super) struct Assignment {
     pub rank: u8,
     /// The nodes that come before this one.
-    pub before: Vec<SocketAddr>,
+    pub predecessors: Vec<SocketAddr>,
     /// Where the address is announced.
     pub links: Vec<u32>,
 }
@@ -98,9 +98,9 @@ pub(super) fn owners(services: &Services) -> BTreeMap<Ipv4Addr, Owner> {
             continue;
         }
         let policy = spec.and_then(|spec| spec.external_traffic_policy.as_deref());
-        for address in metallb::held_by(service)
+        for address in metallb::allocated_ips_typed(service)
             .into_iter()
-            .filter_map(Ipv4Addr::of)
+            .filter_map(Ipv4Addr::from_ip)
         {
             let owner = Owner {
                 key: key.clone(),
@@ -112,89 +112,92 @@ pub(super) fn owners(services: &Services) -> BTreeMap<Ipv4Addr, Owner> {
     owners
 }
 
-pub(super) fn orders(
+pub(super) fn assignments(
     owners: &BTreeMap<Ipv4Addr, Owner>,
     services: &Services,
     candidates: &Candidates,
-    wishes: &Wishes,
+    config: &L2Config,
     links: &Links,
     own: &str,
-) -> BTreeMap<Ipv4Addr, Order> {
-    let order = |(address, owner): (&Ipv4Addr, &Owner)| {
-        let near = links.near.get(address);
-        let (allowed, places) = announcers(*address, wishes, links, candidates.get(own)?)?;
+) -> BTreeMap<Ipv4Addr, Assignment> {
+    let assignment = |(address, owner): (&Ipv4Addr, &Owner)| {
+        let on_link = links.on_link.get(address);
+        let (allowed, interfaces) = announcers(*address, config, links, candidates.get(own)?)?;
         let hosts = owner.local.then(|| hosts(services, &owner.key));
         let shares_link = |candidate: &Candidate| match candidate.address {
-            SocketAddr::V4(at) => links.near.get(at.ip()) == near,
+            SocketAddr::V4(at) => links.on_link.get(at.ip()) == on_link,
             SocketAddr::V6(_) => false,
         };
-        let may = |(name, candidate): &(&String, &Candidate)| {
+        let is_eligible = |(name, candidate): &(&String, &Candidate)| {
             allowed(candidate)
                 && hosts
                     .as_ref()
                     .is_none_or(|hosts| hosts.contains(name.as_str()))
-                && (*name == own || places.is_some() || shares_link(candidate))
+                && (*name == own || interfaces.is_some() || shares_link(candidate))
         };
-        let mut all: Vec<(&String, &Candidate)> = candidates.iter().filter(may).collect();
-        all.sort_by_key(|(name, _)| (draw(name, *address), *name));
+        let mut all: Vec<(&String, &Candidate)> = candidates.iter().filter(is_eligible).collect();
+        all.sort_by_key(|(name, _)| (rendezvous_hash(name, *address), *name));
         let rank = all.iter().position(|(name, _)| *name == own)?;
         if rank >= usize::from(RANKS) {
             return None;
         }
-        let order = Order {
+        let assignment = Assignment {
             rank: rank as u8,
-            before: all[..rank].iter().map(|(_, it)| it.address).collect(),
-            links: match places {
+            predecessors: all[..rank].iter().map(|(_, it)| it.address).collect(),
+            links: match interfaces {
                 Some(named) => named,
-                None => vec![*near?],
+                None => vec![*on_link?],
             },
         };
-        Some((*address, order))
+        Some((*address, assignment))
     };
-    owners.iter().filter_map(order).collect()
+    owners.iter().filter_map(assignment).collect()
 }
 
 /// Who may announce an address, and on which of this node's links: `None` for the one where its network is. `None` as a
 /// whole where this node may not.
 fn announcers<'a>(
     address: Ipv4Addr,
-    wishes: &'a Wishes,
+    config: &'a L2Config,
     links: &Links,
     own: &Candidate,
 ) -> Option<(impl Fn(&Candidate) -> bool + use<'a>, Option<Vec<u32>>)> {
-    let pool = wishes.pools.values().find(|pool| pool.has(address.into()));
-    let about = wishes.advertisements.values();
-    let about = about.filter(|it| pool.is_some_and(|pool| it.covers(pool)));
-    let about: Vec<&'a L2Advertisement> = about.collect();
-    let mine: Vec<&L2Advertisement> = about
+    let pool = config
+        .pools
+        .values()
+        .find(|pool| pool.contains(address.into()));
+    let advertisements = config.advertisements.values();
+    let advertisements = advertisements.filter(|it| pool.is_some_and(|pool| it.covers(pool)));
+    let advertisements: Vec<&'a L2Advertisement> = advertisements.collect();
+    let applicable: Vec<&L2Advertisement> = advertisements
         .iter()
         .copied()
         .filter(|it| it.allows(&own.labels))
         .collect();
-    if mine.is_empty() && !about.is_empty() {
+    if applicable.is_empty() && !advertisements.is_empty() {
         return None;
     }
-    let anywhere = mine.iter().any(|it| it.spec.interfaces.is_empty());
-    let places = (!mine.is_empty() && !anywhere).then(|| {
-        let names = mine.iter().flat_map(|it| &it.spec.interfaces);
-        let places: BTreeSet<u32> = names
+    let anywhere = applicable.iter().any(|it| it.spec.interfaces.is_empty());
+    let interfaces = (!applicable.is_empty() && !anywhere).then(|| {
+        let names = applicable.iter().flat_map(|it| &it.spec.interfaces);
+        let interfaces: BTreeSet<u32> = names
             .filter_map(|name| links.named.get(name).copied())
             .collect();
-        places.into_iter().collect::<Vec<u32>>()
+        interfaces.into_iter().collect::<Vec<u32>>()
     });
     // None of the interfaces is there.
-    if places.as_ref().is_some_and(Vec::is_empty) {
+    if interfaces.as_ref().is_some_and(Vec::is_empty) {
         return None;
     }
     let allowed = move |candidate: &Candidate| {
-        about.is_empty() || about.iter().any(|it| it.allows(&candidate.labels))
+        advertisements.is_empty() || advertisements.iter().any(|it| it.allows(&candidate.labels))
     };
-    Some((allowed, places))
+    Some((allowed, interfaces))
 }
 
 /// A node's lot for an address: the same on every node, and another one for each address, so that addresses spread. Who comes
 /// or goes changes nobody else's order.
-fn draw(node: &str, address: Ipv4Addr) -> u64 {
+fn rendezvous_hash(node: &str, address: Ipv4Addr) -> u64 {
     // FNV-1a, and the finisher of splitmix64, which makes every bit depend on all of them.
     let bytes = node.bytes().chain(address.octets());
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {

@@ -6,38 +6,38 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 /// Addresses in one datagram, so that it never has to be cut.
-pub(super) const ADDRESSES_MAX: usize = 64;
+pub(super) const MAX_ADDRESSES: usize = 64;
 /// The largest datagram that means something.
-pub(super) const BYTES_MAX: usize = HEAD_BYTES + ADDRESSES_MAX * ENTRY_BYTES;
+pub(super) const MAX_MESSAGE_BYTES: usize = HEADER_BYTES + MAX_ADDRESSES * ENTRY_BYTES;
 
 /// Whose this is, and the form's version.
 const MAGIC: [u8; 4] = *b"TRI\x01";
-const HEAD_BYTES: usize = 13;
+const HEADER_BYTES: usize = 13;
 const ENTRY_BYTES: usize = 17;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    Question,
-    Answer,
+    Query,
+    Reply,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Message {
     pub kind: Kind,
     /// An answer has its question's.
-    pub number: u64,
+    pub nonce: u64,
     /// Each with whether the sender answers for it.
     pub addresses: Vec<(IpAddr, bool)>,
 }
 
 impl Message {
-    pub fn write(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.push(match self.kind {
-            Kind::Question => 1,
-            Kind::Answer => 2,
+            Kind::Query => 1,
+            Kind::Reply => 2,
         });
-        bytes.extend(self.number.to_be_bytes());
+        bytes.extend(self.nonce.to_be_bytes());
         for (address, held) in &self.addresses {
             let address = match address {
                 IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -49,10 +49,10 @@ impl Message {
         bytes
     }
 
-    pub fn read(bytes: &[u8]) -> Option<Message> {
-        let (head, entries) = bytes.split_at_checked(HEAD_BYTES)?;
+    pub fn decode(bytes: &[u8]) -> Option<Message> {
+        let (head, entries) = bytes.split_at_checked(HEADER_BYTES)?;
         let (magic, head) = head.split_at(MAGIC.len());
-        if magic != MAGIC || entries.len() % ENTRY_BYTES != 0 || bytes.len() > BYTES_MAX {
+        if magic != MAGIC || entries.len() % ENTRY_BYTES != 0 || bytes.len() > MAX_MESSAGE_BYTES {
             return None;
         }
         let (kind, number) = head.split_first()?;
@@ -62,11 +62,11 @@ impl Message {
         };
         Some(Message {
             kind: match kind {
-                1 => Kind::Question,
-                2 => Kind::Answer,
+                1 => Kind::Query,
+                2 => Kind::Reply,
                 _ => return None,
             },
-            number: u64::from_be_bytes(number.try_into().ok()?),
+            nonce: u64::from_be_bytes(number.try_into().ok()?),
             addresses: entries
                 .chunks(ENTRY_BYTES)
                 .map(entry)
@@ -80,42 +80,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn messages_round_trip() {
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         let mut message = Message {
-            kind: Kind::Question,
-            number: 0x0102_0304_0506_0708,
+            kind: Kind::Query,
+            nonce: 0x0102_0304_0506_0708,
             addresses: vec![
                 (address("192.0.2.7"), true),
                 (address("2001:db8::7"), false),
             ],
         };
-        assert_eq!(Message::read(&message.write()), Some(message.clone()));
-        message.kind = Kind::Answer;
+        assert_eq!(Message::decode(&message.encode()), Some(message.clone()));
+        message.kind = Kind::Reply;
         message.addresses.clear();
-        assert_eq!(Message::read(&message.write()), Some(message.clone()));
-        message.addresses = vec![(address("192.0.2.7"), true); ADDRESSES_MAX];
-        assert_eq!(message.write().len(), BYTES_MAX);
-        assert!(Message::read(&message.write()).is_some());
+        assert_eq!(Message::decode(&message.encode()), Some(message.clone()));
+        message.addresses = vec![(address("192.0.2.7"), true); MAX_ADDRESSES];
+        assert_eq!(message.encode().len(), MAX_MESSAGE_BYTES);
+        assert!(Message::decode(&message.encode()).is_some());
         message.addresses.push((address("192.0.2.8"), true));
-        assert_eq!(Message::read(&message.write()), None);
+        assert_eq!(Message::decode(&message.encode()), None);
     }
 
     #[test]
-    fn other_bytes_mean_nothing() {
+    fn rejects_malformed_messages() {
         let message = Message {
-            kind: Kind::Answer,
-            number: 1,
+            kind: Kind::Reply,
+            nonce: 1,
             addresses: vec![(IpAddr::V6(Ipv6Addr::LOCALHOST), true)],
         };
-        let bytes = message.write();
-        for length in (0..bytes.len()).filter(|length| *length != HEAD_BYTES) {
-            assert_eq!(Message::read(&bytes[..length]), None, "{length}");
+        let bytes = message.encode();
+        for length in (0..bytes.len()).filter(|length| *length != HEADER_BYTES) {
+            assert_eq!(Message::decode(&bytes[..length]), None, "{length}");
         }
-        for place in 0..5 {
+        for index in 0..5 {
             let mut bytes = bytes.clone();
-            bytes[place] ^= 0x40;
-            assert_eq!(Message::read(&bytes), None, "{place}");
+            bytes[index] ^= 0x40;
+            assert_eq!(Message::decode(&bytes), None, "{index}");
         }
     }
 }

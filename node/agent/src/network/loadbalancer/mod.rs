@@ -5,9 +5,9 @@ mod derive;
 mod message;
 
 use crate::network::NodeNetwork;
-use announcer::{Announcer, News};
+use announcer::{Announcer, AnnouncerEvent};
 pub(crate) use derive::Candidates;
-use derive::{Candidate, Links, Owner, Wishes, orders, owners};
+use derive::{Candidate, L2Config, Links, Owner, assignments, owners};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -24,16 +24,16 @@ use trireme_network::{NetworkError, segment};
 use trireme_node_lifecycle::EventType;
 
 /// How long changes are gathered: a list of services comes as one.
-const GATHER: Duration = Duration::from_millis(20);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 /// This machine's links are looked at this often: they come and go without a word.
-const RESYNC: Duration = Duration::from_secs(10);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Pause between questions whether the API knows of pools.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// News that wait to be told: more than an outage of the API brings up at a node with all addresses of a pool.
-const NEWS_MAX: usize = 256;
+const EVENT_QUEUE_CAPACITY: usize = 256;
 
 /// Takes note of a change of a node; true if that matters here.
-pub(crate) fn take_node(candidates: &mut Candidates, change: &Change) -> bool {
+pub(crate) fn apply_node_change(candidates: &mut Candidates, change: &Change) -> bool {
     match change {
         Change::Upsert(node) => {
             let (name, new) = (meta::name(node), Candidate::read(node));
@@ -50,7 +50,7 @@ pub(crate) fn take_node(candidates: &mut Candidates, change: &Change) -> bool {
 }
 
 /// Takes note of a pool or an advertisement; true if it can be read.
-fn take<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool {
+fn apply_change<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool {
     let key = |object: &Value| format!("{}/{}", meta::namespace(object), meta::name(object));
     match change {
         Change::Upsert(object) => {
@@ -72,7 +72,7 @@ fn take<T: Typed>(all: &mut BTreeMap<String, T>, change: Change) -> bool {
 }
 
 /// Waits for an API that knows of pools: where a server of an older release answers, there are none.
-async fn served(network: &NodeNetwork) {
+async fn wait_until_served(network: &NodeNetwork) {
     let options = ListOptions::default();
     while let Err(error) = network
         .context
@@ -81,40 +81,40 @@ async fn served(network: &NodeNetwork) {
         .await
     {
         tracing::debug!(%error, "address pools cannot be listed");
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// What was asked of this machine's links, and the answer.
 #[derive(Clone, Default)]
-struct Looked {
+struct LinkCache {
     addresses: BTreeSet<Ipv4Addr>,
     names: BTreeSet<String>,
     links: Links,
     at: Option<Instant>,
 }
 
-impl Looked {
+impl LinkCache {
     /// Looks again where something else is asked, or the answer is old.
-    async fn look(
+    async fn refresh(
         &mut self,
         addresses: BTreeSet<Ipv4Addr>,
         names: BTreeSet<String>,
     ) -> Result<(), String> {
-        let is_fresh = self.at.is_some_and(|at| at.elapsed() < RESYNC);
+        let is_fresh = self.at.is_some_and(|at| at.elapsed() < RESYNC_INTERVAL);
         if is_fresh && addresses == self.addresses && names == self.names {
             return Ok(());
         }
-        let asked = (addresses.clone(), names.clone());
-        let look = move || -> Result<Links, NetworkError> {
+        let query = (addresses.clone(), names.clone());
+        let lookup = move || -> Result<Links, NetworkError> {
             Ok(Links {
-                near: segment::links_to(asked.0)?,
-                named: segment::links_named(asked.1)?,
+                on_link: segment::links_to(query.0)?,
+                named: segment::links_named(query.1)?,
             })
         };
-        let links = tokio::task::spawn_blocking(look).await;
+        let links = tokio::task::spawn_blocking(lookup).await;
         let links = links.map_err(|error| error.to_string())?;
-        *self = Looked {
+        *self = LinkCache {
             addresses,
             names,
             links: links.map_err(|error| error.to_string())?,
@@ -125,9 +125,9 @@ impl Looked {
 }
 
 /// Keeps the announcer told of what is this node's turn, until `shutdown`.
-pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
+pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     tokio::select! {
-        () = served(&network) => {}
+        () = wait_until_served(&network) => {}
         () = shutdown.cancelled() => return,
     }
     // Pools are of IPv4, and so is what nodes say to each other about them.
@@ -138,11 +138,11 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
         return;
     };
     let (sender, receiver) = watch::channel(Arc::new(BTreeMap::new()));
-    let (news, mut heard) = mpsc::channel(NEWS_MAX);
+    let (event, mut events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
     let announcer = Announcer {
         address: SocketAddr::new(own, network.context.config.listen.port()),
-        orders: receiver,
-        news,
+        assignments: receiver,
+        events: event,
     };
     let runtime = Handle::current();
     let thread = std::thread::Builder::new().name("announcer".to_owned());
@@ -164,9 +164,9 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
     let (_advertisements, mut advertisements) = start(kinds::L2_ADVERTISEMENT);
     let mut services = network.services.clone();
     let mut candidates = network.candidates.subscribe();
-    let mut wishes = Wishes::default();
+    let mut l2_config = L2Config::default();
     let mut owned: BTreeMap<Ipv4Addr, Owner> = BTreeMap::new();
-    let mut looked = Looked::default();
+    let mut link_cache = LinkCache::default();
     let mut due = Instant::now();
     loop {
         let changed = tokio::select! {
@@ -177,30 +177,30 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
             // The sender is the agent's own, which outlives this.
             _ = candidates.changed() => true,
             change = pools.recv() => match change {
-                Some(change) => take(&mut wishes.pools, change),
+                Some(change) => apply_change(&mut l2_config.pools, change),
                 None => break,
             },
             change = advertisements.recv() => match change {
-                Some(change) => take(&mut wishes.advertisements, change),
+                Some(change) => apply_change(&mut l2_config.advertisements, change),
                 None => break,
             },
-            Some(news) = heard.recv() => {
-                tell(&network, &owned, news);
+            Some(event) = events.recv() => {
+                record_event(&network, &owned, event);
                 false
             }
             () = tokio::time::sleep_until(due) => {
-                due = Instant::now() + RESYNC;
+                due = Instant::now() + RESYNC_INTERVAL;
                 let view = services.borrow_and_update().clone();
                 // Half a list would take away addresses that are answered for.
-                if view.complete() {
+                if view.is_synced() {
                     owned = owners(&view);
                     let nodes = candidates.borrow_and_update().clone();
-                    let asked = asked(&owned, &nodes, &wishes);
-                    if let Err(error) = looked.look(asked.0, asked.1).await {
+                    let query = link_query(&owned, &nodes, &l2_config);
+                    if let Err(error) = link_cache.refresh(query.0, query.1).await {
                         tracing::warn!(error, "this machine's links are not known");
                     }
                     let name = &network.context.config.name;
-                    let new = orders(&owned, &view, &nodes, &wishes, &looked.links, name);
+                    let new = assignments(&owned, &view, &nodes, &l2_config, &link_cache.links, name);
                     sender.send_if_modified(|old| {
                         let changed = **old != new;
                         if changed {
@@ -214,7 +214,7 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
             () = shutdown.cancelled() => break,
         };
         if changed {
-            due = due.min(Instant::now() + GATHER);
+            due = due.min(Instant::now() + DEBOUNCE_DELAY);
         }
     }
     // Without orders the thread ends.
@@ -226,10 +226,10 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
 }
 
 /// What has to be known of this machine's links: nothing where no Service has an address out of a pool.
-fn asked(
+fn link_query(
     owned: &BTreeMap<Ipv4Addr, Owner>,
     nodes: &Candidates,
-    wishes: &Wishes,
+    l2_config: &L2Config,
 ) -> (BTreeSet<Ipv4Addr>, BTreeSet<String>) {
     if owned.is_empty() {
         return Default::default();
@@ -238,7 +238,7 @@ fn asked(
         SocketAddr::V4(address) => Some(*address.ip()),
         SocketAddr::V6(_) => None,
     });
-    let names = wishes.advertisements.values();
+    let names = l2_config.advertisements.values();
     let names = names.flat_map(|it| it.spec.interfaces.iter().cloned());
     (
         neighbours.chain(owned.keys().copied()).collect(),
@@ -247,30 +247,28 @@ fn asked(
 }
 
 /// Leaves word in the events of the Service that has the address.
-fn tell(network: &NodeNetwork, owned: &BTreeMap<Ipv4Addr, Owner>, news: News) {
-    let (News::Began(address) | News::Contested(address, _)) = news;
+fn record_event(network: &NodeNetwork, owned: &BTreeMap<Ipv4Addr, Owner>, event: AnnouncerEvent) {
+    let (AnnouncerEvent::Started(address) | AnnouncerEvent::Conflict(address, _)) = event;
     let services = network.services.borrow().clone();
     let service = owned.get(&address);
     let Some(service) = service.and_then(|owner| services.services.get(&owner.key)) else {
         return;
     };
     let node = &network.context.config.name;
-    match news {
-        News::Began(_) => network.context.events.service(
+    match event {
+        AnnouncerEvent::Started(_) => network.context.events.service(
             service,
             EventType::Normal,
             "nodeAssigned",
             format!("{address} is announced by node {node}"),
         ),
-        News::Contested(_, hardware) => {
-            let hardware = hardware.map(|byte| format!("{byte:02x}")).join(":");
+        AnnouncerEvent::Conflict(_, mac) => {
+            let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
             network.context.events.service(
                 service,
                 EventType::Warning,
                 "AddressConflict",
-                format!(
-                    "{address} is in use by another machine, whose hardware address is {hardware}"
-                ),
+                format!("{address} is in use by another machine, whose hardware address is {mac}"),
             );
         }
     }

@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use trireme_model::selector::{LabelSelector, SelectorError};
 use trireme_model::{kinds, meta};
-use trireme_network::policy::{Allowance, Block, Direction, Gate, Peers, Policy, Ports};
+use trireme_network::policy::{AllowRule, Block, Direction, Peers, Policy, PolicyChain, Ports};
 use trireme_network::{Address, Addresses, Cidr, Policies, Protocol};
 
 pub(super) type Labels = BTreeMap<String, String>;
@@ -21,24 +21,24 @@ pub(crate) struct Subject {
 
 /// What the API has, and this node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct World {
+pub(super) struct ClusterState {
     /// By namespace and name.
-    pub policies: BTreeMap<(String, String), Asked>,
+    pub policies: BTreeMap<(String, String), ParsedPolicy>,
     pub namespaces: BTreeMap<String, Labels>,
     /// This node's pods, by uid.
-    pub own: BTreeMap<String, Subject>,
+    pub local: BTreeMap<String, Subject>,
     /// All that the API has addresses of, by uid.
     pub all: BTreeMap<String, Subject>,
 }
 
 /// What a policy asks for.
 #[derive(Clone, Debug)]
-pub(super) struct Asked {
+pub(super) struct ParsedPolicy {
     pods: LabelSelector,
     /// `None`: it is not for this direction.
     ingress: Option<Vec<Rule>>,
     egress: Option<Vec<Rule>>,
-    /// See [`kinds::policy_names_pods`].
+    /// See [`kinds::policy_references_pods`].
     pub names_pods: bool,
 }
 
@@ -94,8 +94,8 @@ impl Subject {
         if spec["hostNetwork"] == true {
             return None;
         }
-        let stays = |container: &&Value| container["restartPolicy"] == "Always";
-        let sidecars = items(&spec["initContainers"]).iter().filter(stays);
+        let is_sidecar = |container: &&Value| container["restartPolicy"] == "Always";
+        let sidecars = items(&spec["initContainers"]).iter().filter(is_sidecar);
         let containers = items(&spec["containers"]).iter().chain(sidecars);
         let ports = containers.flat_map(|container| items(&container["ports"]));
         let named = |port: &Value| {
@@ -114,10 +114,12 @@ impl Subject {
     /// A pod where the API says that it is; none that has ended, whose address may be another's.
     pub fn read(pod: &Value) -> Option<Subject> {
         let status = &pod["status"];
-        let ended = matches!(text(&status["phase"]), "Succeeded" | "Failed");
+        let is_terminated = matches!(text(&status["phase"]), "Succeeded" | "Failed");
         let all = items(&status["podIPs"]).iter().map(|one| text(&one["ip"]));
         let addresses = Addresses::read([text(&status["podIP"])].into_iter().chain(all))?;
-        (!ended).then(|| Subject::at(addresses, pod)).flatten()
+        (!is_terminated)
+            .then(|| Subject::at(addresses, pod))
+            .flatten()
     }
 
     pub fn has_ipv6(&self) -> bool {
@@ -125,8 +127,8 @@ impl Subject {
     }
 }
 
-impl Asked {
-    pub fn read(policy: &Value) -> Result<Asked, SelectorError> {
+impl ParsedPolicy {
+    pub fn read(policy: &Value) -> Result<ParsedPolicy, SelectorError> {
         let spec = &policy["spec"];
         let rules = |name: &str, direction: &str, peers: &str| {
             if !items(&spec["policyTypes"]).iter().any(|it| it == name) {
@@ -138,11 +140,11 @@ impl Asked {
                 .collect::<Result<Vec<Rule>, SelectorError>>()
                 .map(Some)
         };
-        Ok(Asked {
+        Ok(ParsedPolicy {
             pods: LabelSelector::from_json(&spec["podSelector"])?,
             ingress: rules("Ingress", "ingress", "from")?,
             egress: rules("Egress", "egress", "to")?,
-            names_pods: kinds::policy_names_pods(policy),
+            names_pods: kinds::policy_references_pods(policy),
         })
     }
 
@@ -205,38 +207,41 @@ impl Port {
 
 /// The rules for the node's own pods: of the policies of their namespaces, whether these are for one of them or not, so that
 /// pods come and go without new rules. Each family has its own.
-pub(super) fn rules<A: Address>(world: &World) -> Policies<A> {
-    let elsewhere = world
+pub(super) fn rules<A: Address>(cluster: &ClusterState) -> Policies<A> {
+    let elsewhere = cluster
         .all
         .iter()
-        .filter(|(uid, _)| !world.own.contains_key(*uid));
-    let pods = world.own.values().chain(elsewhere.map(|(_, pod)| pod));
-    let mut naming = Naming {
-        world,
+        .filter(|(uid, _)| !cluster.local.contains_key(*uid));
+    let pods = cluster.local.values().chain(elsewhere.map(|(_, pod)| pod));
+    let mut interner = SetInterner {
+        cluster,
         pods: pods.collect(),
         groups: Vec::new(),
         ports: Vec::new(),
     };
-    let here: BTreeSet<&str> = world.own.values().map(|pod| &*pod.namespace).collect();
+    let here: BTreeSet<&str> = cluster.local.values().map(|pod| &*pod.namespace).collect();
     let mut gates = Vec::new();
     for direction in [Direction::Ingress, Direction::Egress] {
         for namespace in here.iter().copied() {
-            let policies = world.policies.iter().filter(|((of, _), _)| of == namespace);
-            let policies = policies.filter_map(|(_, asked)| {
-                let rules = asked.rules(direction)?.iter();
-                let own = world.own.values();
-                let pods =
-                    own.filter(|pod| pod.namespace == namespace && asked.pods.matches(&pod.labels));
+            let policies = cluster
+                .policies
+                .iter()
+                .filter(|((of, _), _)| of == namespace);
+            let policies = policies.filter_map(|(_, parsed)| {
+                let rules = parsed.rules(direction)?.iter();
+                let own = cluster.local.values();
+                let pods = own
+                    .filter(|pod| pod.namespace == namespace && parsed.pods.matches(&pod.labels));
                 Some(Policy {
-                    pods: pods.filter_map(|pod| A::among(&pod.addresses)).collect(),
+                    pods: pods.filter_map(|pod| A::select(&pod.addresses)).collect(),
                     allowed: rules
-                        .map(|rule| naming.allowance(namespace, rule))
+                        .map(|rule| interner.allowance(namespace, rule))
                         .collect(),
                 })
             });
             let policies: Vec<Policy<A>> = policies.collect();
             if !policies.is_empty() {
-                gates.push(Gate {
+                gates.push(PolicyChain {
                     direction,
                     policies,
                 });
@@ -244,23 +249,23 @@ pub(super) fn rules<A: Address>(world: &World) -> Policies<A> {
         }
     }
     Policies {
-        gates,
-        groups: naming
+        chains: gates,
+        groups: interner
             .groups
             .iter()
-            .map(|group| naming.members(group))
+            .map(|group| interner.members(group))
             .collect(),
-        ports: naming
+        ports: interner
             .ports
             .iter()
-            .map(|port| naming.leads(*port))
+            .map(|port| interner.named_port_targets(*port))
             .collect(),
     }
 }
 
 /// Numbers for whom rules mean, the same for all that mean the same.
-struct Naming<'a> {
-    world: &'a World,
+struct SetInterner<'a> {
+    cluster: &'a ClusterState,
     pods: Vec<&'a Subject>,
     groups: Vec<Group<'a>>,
     ports: Vec<(Protocol, &'a str)>,
@@ -274,16 +279,16 @@ struct Group<'a> {
 }
 
 /// The place of a thing in a list, which it is added to if it is new.
-fn place<T: PartialEq>(list: &mut Vec<T>, thing: T) -> usize {
-    let found = list.iter().position(|one| *one == thing);
+fn intern<T: PartialEq>(list: &mut Vec<T>, item: T) -> usize {
+    let found = list.iter().position(|one| *one == item);
     found.unwrap_or_else(|| {
-        list.push(thing);
+        list.push(item);
         list.len() - 1
     })
 }
 
-impl<'a> Naming<'a> {
-    fn allowance<A: Address>(&mut self, namespace: &'a str, rule: &'a Rule) -> Allowance<A> {
+impl<'a> SetInterner<'a> {
+    fn allowance<A: Address>(&mut self, namespace: &'a str, rule: &'a Rule) -> AllowRule<A> {
         let mut peers = Peers::default();
         for peer in &rule.peers {
             match peer {
@@ -298,19 +303,19 @@ impl<'a> Naming<'a> {
                 Peer::Pods { namespaces, pods } => {
                     let namespaces = namespaces.as_ref().map_or(Ok(namespace), Err);
                     let group = Group { namespaces, pods };
-                    peers.groups.push(place(&mut self.groups, group));
+                    peers.groups.push(intern(&mut self.groups, group));
                 }
             }
         }
         let mut port = |port: &'a Port| match port {
             Port::Numbers(protocol, first, last) => Ports::Numbers(*protocol, *first, *last),
             Port::Named(protocol, name) => {
-                let named = place(&mut self.ports, (*protocol, name.as_str()));
+                let named = intern(&mut self.ports, (*protocol, name.as_str()));
                 Ports::Named(*protocol, named)
             }
         };
         let ports = rule.ports.as_ref();
-        Allowance {
+        AllowRule {
             peers: (!rule.peers.is_empty()).then_some(peers),
             ports: ports.map(|ports| ports.iter().map(&mut port).collect()),
         }
@@ -320,7 +325,7 @@ impl<'a> Naming<'a> {
         let namespaces: BTreeSet<&str> = match group.namespaces {
             Ok(one) => [one].into(),
             Err(selector) => {
-                let all = self.world.namespaces.iter();
+                let all = self.cluster.namespaces.iter();
                 let chosen = all.filter(|(_, labels)| selector.matches(labels));
                 chosen.map(|(name, _)| &**name).collect()
             }
@@ -329,14 +334,17 @@ impl<'a> Naming<'a> {
             .pods
             .iter()
             .filter(|pod| namespaces.contains(&*pod.namespace) && group.pods.matches(&pod.labels));
-        pods.filter_map(|pod| A::among(&pod.addresses)).collect()
+        pods.filter_map(|pod| A::select(&pod.addresses)).collect()
     }
 
-    fn leads<A: Address>(&self, (protocol, name): (Protocol, &str)) -> BTreeSet<(A, u16)> {
+    fn named_port_targets<A: Address>(
+        &self,
+        (protocol, name): (Protocol, &str),
+    ) -> BTreeSet<(A, u16)> {
         let pods = self.pods.iter().flat_map(|pod| {
             let ports = pod.ports.iter();
             let named = ports.filter(|(own, of, _)| own == name && *of == protocol);
-            named.filter_map(|(.., port)| Some((A::among(&pod.addresses)?, *port)))
+            named.filter_map(|(.., port)| Some((A::select(&pod.addresses)?, *port)))
         });
         pods.collect()
     }

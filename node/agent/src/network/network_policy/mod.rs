@@ -7,7 +7,7 @@ mod derive;
 use crate::host::checkpoint::Record;
 use crate::network::{NodeNetwork, ipv6};
 pub(crate) use derive::Subject;
-use derive::{Asked, World};
+use derive::{ClusterState, ParsedPolicy};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -24,30 +24,30 @@ use trireme_network::{Address, Addresses, NetworkError, PolicyRules};
 use trireme_node_lifecycle::SandboxState;
 
 /// How long changes elsewhere are gathered at least; pods of this node do not wait for others.
-const GATHER: Duration = Duration::from_millis(10);
+const MIN_DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
 /// And this many times as long as the last round took, so that a large cluster costs a fifth of a processor at most.
-const GATHER_ROUNDS: u32 = 4;
+const DEBOUNCE_FACTOR: u32 = 4;
 /// Pause after the API could not be asked, or the kernel refused the rules.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Rules are looked for this often even if nothing changed: somebody may have removed them.
-const RESYNC: Duration = Duration::from_secs(10);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a new pod waits for the rules that are for it.
-const PATIENCE: Duration = Duration::from_secs(10);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// What stands for every change, also those to come.
-const ALL: u64 = u64::MAX;
+const ALL_GENERATIONS: u64 = u64::MAX;
 
 /// This node's pods by uid, and how often that changed.
 #[derive(Clone, Debug, Default)]
-struct Own {
+struct LocalPods {
     pods: BTreeMap<String, Subject>,
-    changes: u64,
+    generation: u64,
 }
 
 /// What the rest of the agent tells and asks.
 pub(crate) struct Policies {
-    own: watch::Sender<Own>,
+    local_pods: watch::Sender<LocalPods>,
     /// The last of the changes that the kernel's rules contain.
-    in_force: watch::Sender<u64>,
+    wait_until_applied: watch::Sender<u64>,
 }
 
 impl Policies {
@@ -64,33 +64,37 @@ impl Policies {
             }
         }
         Policies {
-            own: watch::channel(Own { pods, changes: 1 }).0,
-            in_force: watch::channel(0).0,
+            local_pods: watch::channel(LocalPods {
+                pods,
+                generation: 1,
+            })
+            .0,
+            wait_until_applied: watch::channel(0).0,
         }
     }
 
     /// Takes note of a pod at its addresses, or that it has none; answers what [`Policies::in_force`] is to be asked for.
-    pub fn know(&self, uid: &str, at: Option<(&Pod, Addresses)>) -> u64 {
+    pub fn set_pod(&self, uid: &str, at: Option<(&Pod, Addresses)>) -> u64 {
         let new = at.and_then(|(pod, addresses)| subject(pod, addresses));
-        self.own.send_if_modified(|own| {
-            let changed = own.pods.get(uid) != new.as_ref();
+        self.local_pods.send_if_modified(|local| {
+            let changed = local.pods.get(uid) != new.as_ref();
             if changed {
-                own.changes += 1;
+                local.generation += 1;
                 match new {
-                    Some(new) => own.pods.insert(uid.to_owned(), new),
-                    None => own.pods.remove(uid),
+                    Some(new) => local.pods.insert(uid.to_owned(), new),
+                    None => local.pods.remove(uid),
                 };
             }
             changed
         });
-        self.own.borrow().changes
+        self.local_pods.borrow().generation
     }
 
     /// Waits until the kernel judges by what was known at that change.
-    pub async fn in_force(&self, change: u64) -> Result<(), String> {
-        let mut now = self.in_force.subscribe();
+    pub async fn wait_until_applied(&self, change: u64) -> Result<(), String> {
+        let mut now = self.wait_until_applied.subscribe();
         let reached = now.wait_for(|now| *now >= change);
-        match tokio::time::timeout(PATIENCE, reached).await {
+        match tokio::time::timeout(APPLY_TIMEOUT, reached).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err("network policies are not in force yet".to_owned()),
         }
@@ -102,7 +106,7 @@ fn subject(pod: &Pod, addresses: Addresses) -> Option<Subject> {
 }
 
 /// Whom policies mean: all pods and namespaces.
-struct Others {
+struct PeerWatches {
     _informers: [Informer; 2],
     pods: mpsc::Receiver<Change>,
     namespaces: mpsc::Receiver<Change>,
@@ -110,17 +114,17 @@ struct Others {
     namespaces_listed: bool,
 }
 
-enum Seen {
+enum PeerChange {
     Pod(Change),
     Namespace(Change),
 }
 
-impl Others {
-    fn follow(client: &Client) -> Others {
+impl PeerWatches {
+    fn run(client: &Client) -> PeerWatches {
         let start = |kind| Informer::start(client.clone(), kind, InformerOptions::default());
         let (of_pods, pods) = start(kinds::POD);
         let (of_namespaces, namespaces) = start(kinds::NAMESPACE);
-        Others {
+        PeerWatches {
             _informers: [of_pods, of_namespaces],
             pods,
             namespaces,
@@ -130,22 +134,22 @@ impl Others {
     }
 
     /// What happens to them; nothing ever where nobody follows.
-    async fn next(others: &mut Option<Others>) -> Option<Seen> {
-        let Some(others) = others else {
+    async fn next(peers: &mut Option<PeerWatches>) -> Option<PeerChange> {
+        let Some(peers) = peers else {
             return std::future::pending().await;
         };
         tokio::select! {
-            change = others.pods.recv() => change.map(Seen::Pod),
-            change = others.namespaces.recv() => change.map(Seen::Namespace),
+            change = peers.pods.recv() => change.map(PeerChange::Pod),
+            change = peers.namespaces.recv() => change.map(PeerChange::Namespace),
         }
     }
 }
 
 #[derive(Default)]
 struct State {
-    world: World,
+    cluster: ClusterState,
     listed: bool,
-    others: Option<Others>,
+    peers: Option<PeerWatches>,
     rules: PolicyRules,
     /// From the first pod on that has it.
     ipv6_rules: Option<PolicyRules<Ipv6Addr>>,
@@ -153,21 +157,21 @@ struct State {
 
 impl State {
     /// Whether all is known that the rules rest on.
-    fn complete(&self) -> bool {
-        let others = self.others.as_ref();
-        self.listed && others.is_none_or(|it| it.pods_listed && it.namespaces_listed)
+    fn is_synced(&self) -> bool {
+        let peers = self.peers.as_ref();
+        self.listed && peers.is_none_or(|it| it.pods_listed && it.namespaces_listed)
     }
 
     /// True if rules may follow from the change.
-    fn take_policy(&mut self, change: Change, client: &Client) -> bool {
+    fn apply_policy_change(&mut self, change: Change, client: &Client) -> bool {
         let key = |policy: &Value| {
             let (namespace, name) = (meta::namespace(policy), meta::name(policy));
             (namespace.to_owned(), name.to_owned())
         };
         match change {
-            Change::Upsert(policy) => match Asked::read(&policy) {
-                Ok(asked) => {
-                    self.world.policies.insert(key(&policy), asked);
+            Change::Upsert(policy) => match ParsedPolicy::read(&policy) {
+                Ok(parsed) => {
+                    self.cluster.policies.insert(key(&policy), parsed);
                 }
                 Err(error) => {
                     let (namespace, name) = key(&policy);
@@ -176,44 +180,48 @@ impl State {
                 }
             },
             Change::Delete(policy) => {
-                self.world.policies.remove(&key(&policy));
+                self.cluster.policies.remove(&key(&policy));
             }
             Change::Progress { .. } if self.listed => return false,
             Change::Progress { .. } => self.listed = true,
         }
-        let needed = self.world.policies.values().any(|asked| asked.names_pods);
-        if needed != self.others.is_some() {
-            self.others = needed.then(|| Others::follow(client));
-            self.world.all.clear();
-            self.world.namespaces.clear();
+        let needed = self
+            .cluster
+            .policies
+            .values()
+            .any(|parsed| parsed.names_pods);
+        if needed != self.peers.is_some() {
+            self.peers = needed.then(|| PeerWatches::run(client));
+            self.cluster.all.clear();
+            self.cluster.namespaces.clear();
         }
         true
     }
 
     /// Makes the kernel's rules those for the pods given, or looks whether they are still there.
-    fn renew(&mut self, own: Option<BTreeMap<String, Subject>>) -> Result<(), NetworkError> {
-        let Some(own) = own else {
-            keep(&mut self.rules)?;
-            return self.ipv6_rules.as_mut().map_or(Ok(()), keep);
+    fn sync_rules(&mut self, local: Option<BTreeMap<String, Subject>>) -> Result<(), NetworkError> {
+        let Some(local) = local else {
+            restore_if_removed(&mut self.rules)?;
+            return self.ipv6_rules.as_mut().map_or(Ok(()), restore_if_removed);
         };
-        self.world.own = own;
-        if self.world.own.values().any(Subject::has_ipv6) {
+        self.cluster.local = local;
+        if self.cluster.local.values().any(Subject::has_ipv6) {
             self.ipv6_rules.get_or_insert_default();
         }
-        write(&mut self.rules, &self.world)?;
+        write(&mut self.rules, &self.cluster)?;
         match &mut self.ipv6_rules {
-            Some(rules) => write(rules, &self.world),
+            Some(rules) => write(rules, &self.cluster),
             None => Ok(()),
         }
     }
 
-    fn take_other(&mut self, seen: Seen) -> bool {
-        let (all, namespaces) = (&mut self.world.all, &mut self.world.namespaces);
-        let Some(others) = &mut self.others else {
+    fn apply_peer_change(&mut self, peer_change: PeerChange) -> bool {
+        let (all, namespaces) = (&mut self.cluster.all, &mut self.cluster.namespaces);
+        let Some(peers) = &mut self.peers else {
             return false;
         };
-        match seen {
-            Seen::Pod(Change::Upsert(pod)) => {
+        match peer_change {
+            PeerChange::Pod(Change::Upsert(pod)) => {
                 let (uid, new) = (meta::uid(&pod), Subject::read(&pod));
                 let changed = all.get(uid) != new.as_ref();
                 match new {
@@ -222,18 +230,20 @@ impl State {
                 };
                 changed
             }
-            Seen::Pod(Change::Delete(pod)) => all.remove(meta::uid(&pod)).is_some(),
-            Seen::Pod(Change::Progress { .. }) => !std::mem::replace(&mut others.pods_listed, true),
-            Seen::Namespace(Change::Upsert(namespace)) => {
+            PeerChange::Pod(Change::Delete(pod)) => all.remove(meta::uid(&pod)).is_some(),
+            PeerChange::Pod(Change::Progress { .. }) => {
+                !std::mem::replace(&mut peers.pods_listed, true)
+            }
+            PeerChange::Namespace(Change::Upsert(namespace)) => {
                 let labels = derive::labels(&namespace);
                 let name = meta::name(&namespace).to_owned();
                 namespaces.insert(name, labels.clone()) != Some(labels)
             }
-            Seen::Namespace(Change::Delete(namespace)) => {
+            PeerChange::Namespace(Change::Delete(namespace)) => {
                 namespaces.remove(meta::name(&namespace)).is_some()
             }
-            Seen::Namespace(Change::Progress { .. }) => {
-                !std::mem::replace(&mut others.namespaces_listed, true)
+            PeerChange::Namespace(Change::Progress { .. }) => {
+                !std::mem::replace(&mut peers.namespaces_listed, true)
             }
         }
     }
@@ -241,7 +251,7 @@ impl State {
 
 /// Waits for an API that knows the kind. Where a server of the first release answers, no pod has to wait for rules, and
 /// those that there are stay.
-async fn served(network: &NodeNetwork) {
+async fn wait_until_served(network: &NodeNetwork) {
     let options = ListOptions::default();
     loop {
         match network
@@ -252,19 +262,22 @@ async fn served(network: &NodeNetwork) {
         {
             Ok(_) => break,
             Err(error) if error.is_not_found() => {
-                network.policies.in_force.send_replace(ALL);
+                network
+                    .policies
+                    .wait_until_applied
+                    .send_replace(ALL_GENERATIONS);
             }
             Err(error) => tracing::debug!(%error, "network policies cannot be listed"),
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    network.policies.in_force.send_replace(0);
+    network.policies.wait_until_applied.send_replace(0);
 }
 
 /// Follows policies and whom they mean, and keeps the kernel's rules, until `shutdown`.
-pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
+pub(crate) async fn run(network: Arc<NodeNetwork>, shutdown: CancellationToken) {
     tokio::select! {
-        () = served(&network) => {}
+        () = wait_until_served(&network) => {}
         () = shutdown.cancelled() => return,
     }
     let options = InformerOptions::default();
@@ -273,37 +286,37 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
         kinds::NETWORK_POLICY,
         options,
     );
-    let mut own = network.policies.own.subscribe();
+    let mut local = network.policies.local_pods.subscribe();
     let mut state = State::default();
-    let mut gather = GATHER;
+    let mut debounce = MIN_DEBOUNCE_DELAY;
     // When rules are to be made, if they are.
     let mut due: Option<Instant> = None;
-    let mut look_at = Instant::now() + RESYNC;
+    let mut resync_at = Instant::now() + RESYNC_INTERVAL;
     loop {
         let changed = tokio::select! {
             change = policies.recv() => match change {
-                Some(change) => state.take_policy(change, &network.context.client),
+                Some(change) => state.apply_policy_change(change, &network.context.client),
                 None => return,
             },
-            seen = Others::next(&mut state.others) => match seen {
-                Some(seen) => state.take_other(seen),
+            peer_change = PeerWatches::next(&mut state.peers) => match peer_change {
+                Some(peer_change) => state.apply_peer_change(peer_change),
                 None => return,
             },
             // The sender is the agent's own, which outlives this.
-            _ = own.changed() => {
+            _ = local.changed() => {
                 due = Some(Instant::now());
                 false
             }
-            () = tokio::time::sleep_until(due.unwrap_or(look_at)) => {
+            () = tokio::time::sleep_until(due.unwrap_or(resync_at)) => {
                 let is_due = due.take().is_some();
-                if !is_due || state.complete() {
-                    let now = own.borrow().clone();
+                if !is_due || state.is_synced() {
+                    let now = local.borrow().clone();
                     let began = Instant::now();
-                    match renew(state, is_due.then_some(now.pods)).await {
+                    match sync_rules(state, is_due.then_some(now.pods)).await {
                         Ok((kept, Ok(()))) => {
                             state = kept;
                             if is_due {
-                                network.policies.in_force.send_replace(now.changes);
+                                network.policies.wait_until_applied.send_replace(now.generation);
                                 network.set_network_problem("policies", None);
                             }
                         }
@@ -311,7 +324,7 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
                             state = kept;
                             tracing::error!(%error, "network policies could not be written");
                             network.set_network_problem("policies", Some(error));
-                            due = Some(Instant::now() + RETRY);
+                            due = Some(Instant::now() + RETRY_INTERVAL);
                         }
                         Err(error) => {
                             tracing::error!(%error, "writing network policies failed");
@@ -319,21 +332,24 @@ pub(crate) async fn follow(network: Arc<NodeNetwork>, shutdown: CancellationToke
                             return;
                         }
                     }
-                    gather = GATHER.max(began.elapsed() * GATHER_ROUNDS);
-                    look_at = Instant::now() + RESYNC;
+                    debounce = MIN_DEBOUNCE_DELAY.max(began.elapsed() * DEBOUNCE_FACTOR);
+                    resync_at = Instant::now() + RESYNC_INTERVAL;
                 }
                 false
             }
             () = shutdown.cancelled() => return,
         };
         if changed {
-            due.get_or_insert(Instant::now() + gather);
+            due.get_or_insert(Instant::now() + debounce);
         }
     }
 }
 
-fn write<A: Address>(rules: &mut PolicyRules<A>, world: &World) -> Result<(), NetworkError> {
-    let report = rules.sync(&derive::rules(world))?;
+fn write<A: Address>(
+    rules: &mut PolicyRules<A>,
+    cluster: &ClusterState,
+) -> Result<(), NetworkError> {
+    let report = rules.sync(&derive::rules(cluster))?;
     if report.rebuilt {
         tracing::debug!(
             family = A::NAME,
@@ -344,20 +360,20 @@ fn write<A: Address>(rules: &mut PolicyRules<A>, world: &World) -> Result<(), Ne
     Ok(())
 }
 
-fn keep<A: Address>(rules: &mut PolicyRules<A>) -> Result<(), NetworkError> {
-    if rules.keep()? {
+fn restore_if_removed<A: Address>(rules: &mut PolicyRules<A>) -> Result<(), NetworkError> {
+    if rules.restore_if_missing()? {
         tracing::warn!("somebody removed the rules for network policies; they are back");
     }
     Ok(())
 }
 
-/// [`State::renew`], which takes its time.
-async fn renew(
+/// [`State::sync_rules`], which takes its time.
+async fn sync_rules(
     mut state: State,
-    own: Option<BTreeMap<String, Subject>>,
+    local: Option<BTreeMap<String, Subject>>,
 ) -> Result<(State, Result<(), String>), tokio::task::JoinError> {
     tokio::task::spawn_blocking(move || {
-        let written = state.renew(own).map_err(|error| error.to_string());
+        let written = state.sync_rules(local).map_err(|error| error.to_string());
         (state, written)
     })
     .await

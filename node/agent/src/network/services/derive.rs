@@ -1,6 +1,6 @@
 //! What follows from the services: rules, names, variables, ports.
 
-use super::topology::{Place, Reach, reach};
+use super::topology::{NodeTopology, SelectedEndpoints, select_endpoints};
 use super::{Key, Services};
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -42,13 +42,13 @@ pub(super) fn is_headless(service: &Service) -> bool {
 }
 
 /// Whether another proxy leads connections to it. It has its name and its variables all the same.
-pub(super) fn is_anothers(service: &Service) -> bool {
+pub(super) fn has_other_proxy(service: &Service) -> bool {
     let labels = service.metadata.labels.as_ref();
     labels.is_some_and(|it| it.contains_key("service.kubernetes.io/service-proxy-name"))
 }
 
 /// `timeoutSeconds` where a service does not say it.
-const AFFINITY_S: u32 = 10_800;
+const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
 
 fn affinity(spec: &ServiceSpec) -> Affinity {
     if spec.session_affinity.as_deref() != Some("ClientIP") {
@@ -58,7 +58,7 @@ fn affinity(spec: &ServiceSpec) -> Affinity {
     let seconds = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
     let seconds = seconds.and_then(|seconds| u32::try_from(seconds).ok());
     Affinity::ClientIp {
-        timeout_s: seconds.unwrap_or(AFFINITY_S),
+        timeout_s: seconds.unwrap_or(DEFAULT_AFFINITY_SECONDS),
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) fn rules_of<A: Address>(
     services: &Services,
     key: &Key,
     service: &Service,
-    place: Place<'_>,
+    topology: NodeTopology<'_>,
 ) -> Vec<ServiceRule<A>> {
     let mut rules = Vec::new();
     let Some(spec) = &service.spec else {
@@ -76,7 +76,7 @@ pub(super) fn rules_of<A: Address>(
     let cluster_ips: Vec<A> = addresses(service);
     if spec.type_.as_deref() == Some("ExternalName")
         || is_headless(service)
-        || is_anothers(service)
+        || has_other_proxy(service)
         || cluster_ips.is_empty()
     {
         return rules;
@@ -97,9 +97,9 @@ pub(super) fn rules_of<A: Address>(
         guarded_ips.extend(entry.ip.iter().filter_map(|ip| ip.parse::<A>().ok()));
     }
     external_ips.extend(&guarded_ips);
-    let sole_ips: Vec<A> = metallb::held_by(service)
+    let sole_ips: Vec<A> = metallb::allocated_ips_typed(service)
         .into_iter()
-        .filter_map(A::of)
+        .filter_map(A::from_ip)
         .collect();
     let ranges = spec.load_balancer_source_ranges.iter().flatten();
     let mut sources: Vec<Cidr<A>> = ranges
@@ -108,7 +108,7 @@ pub(super) fn rules_of<A: Address>(
         .collect();
     if sources.is_empty() && ranges.count() > 0 {
         // Only clients of the other family are let in: nobody comes from this address.
-        sources.push(Cidr::single(A::at(0)));
+        sources.push(Cidr::single(A::from_number(0)));
     }
     let local = |policy: &Option<String>| policy.as_deref() == Some("Local");
     for port in spec.ports.iter().flatten() {
@@ -119,7 +119,10 @@ pub(super) fn rules_of<A: Address>(
             continue;
         };
         let label = port.name.clone().unwrap_or_else(|| number.to_string());
-        let Reach { anywhere, kept } = reach(services, key, port, place);
+        let SelectedEndpoints {
+            anywhere,
+            local_only: kept,
+        } = select_endpoints(services, key, port, topology);
         rules.push(ServiceRule {
             name: format!("{}/{}:{label}", key.0, key.1),
             protocol,
@@ -130,12 +133,12 @@ pub(super) fn rules_of<A: Address>(
             node_port: port_number(port.node_port),
             at_loopback: false,
             endpoints: anywhere,
-            kept_endpoints: kept,
+            local_only_endpoints: kept,
             affinity: affinity(spec),
             external_local: local(&spec.external_traffic_policy),
             internal_local: local(&spec.internal_traffic_policy),
-            guarded_ips: guarded_ips.clone(),
-            sole_ips: sole_ips.clone(),
+            restricted_ips: guarded_ips.clone(),
+            service_only_ips: sole_ips.clone(),
             sources: sources.clone(),
         });
     }
@@ -161,13 +164,13 @@ pub(crate) fn snapshot(services: &Services, domain: &str) -> Snapshot {
                 port: port_number(Some(port.port))?,
             })
         });
-        let everything = spec.publish_not_ready_addresses.unwrap_or(false);
+        let include_not_ready = spec.publish_not_ready_addresses.unwrap_or(false);
         records.push(ServiceRecord {
             namespace: key.0.clone(),
             name: key.1.clone(),
             ports: ports.collect(),
             endpoints: if address == ServiceAddress::Headless {
-                headless(services, key, everything)
+                headless(services, key, include_not_ready)
             } else {
                 Vec::new()
             },
@@ -177,7 +180,7 @@ pub(crate) fn snapshot(services: &Services, domain: &str) -> Snapshot {
     Snapshot::new(domain, records)
 }
 
-fn headless(services: &Services, key: &Key, everything: bool) -> Vec<EndpointRecord> {
+fn headless(services: &Services, key: &Key, include_not_ready: bool) -> Vec<EndpointRecord> {
     let mut found = Vec::new();
     for slice in services.slices_of(key) {
         let ports: Vec<PortRecord> = slice
@@ -198,7 +201,7 @@ fn headless(services: &Services, key: &Key, everything: bool) -> Vec<EndpointRec
                 .as_ref()
                 .and_then(|c| c.ready)
                 .unwrap_or(true);
-            if !ready && !everything {
+            if !ready && !include_not_ready {
                 continue;
             }
             for address in endpoint
@@ -278,7 +281,7 @@ pub(crate) fn target_port(
     port: &IntOrString,
     container: &k8s_openapi::api::core::v1::Container,
 ) -> Result<u16, String> {
-    let refuse = |text: &str| {
+    let not_found = |text: &str| {
         format!(
             "couldn't find port: {text:?} in container {}",
             container.name
@@ -296,14 +299,14 @@ pub(crate) fn target_port(
                 .flatten()
                 .find(|p| p.name.as_deref() == Some(text))
                 .and_then(|p| port_number(Some(p.container_port)))
-                .ok_or_else(|| refuse(text)),
+                .ok_or_else(|| not_found(text)),
         },
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::rule_cache::Memory;
+    use super::super::rule_cache::RuleCache;
     use super::*;
     use serde_json::json;
     use std::net::{Ipv4Addr, Ipv6Addr};
@@ -311,20 +314,20 @@ mod tests {
     use trireme_client::Change;
     use trireme_network::Endpoint;
 
-    fn rules(services: &Services, place: Place<'_>) -> Vec<Arc<ServiceRule>> {
-        Memory::default().rules(services, place)
+    fn rules(services: &Services, topology: NodeTopology<'_>) -> Vec<Arc<ServiceRule>> {
+        RuleCache::default().rules(services, topology)
     }
 
     fn cluster() -> Services {
         let mut services = Services::default();
-        services.take_service(Change::Upsert(json!({
+        services.apply_service_change(Change::Upsert(json!({
             "metadata": {"namespace": "default", "name": "my-web"},
             "spec": {"clusterIP": "10.43.0.7", "ports": [
                 {"name": "http", "port": 80, "targetPort": 8080, "nodePort": 30080},
                 {"name": "dns", "port": 53, "protocol": "UDP"}
             ]}
         })));
-        services.take_slice(Change::Upsert(json!({
+        services.apply_slice_change(Change::Upsert(json!({
             "metadata": {"namespace": "default", "name": "my-web-1",
                          "labels": {"kubernetes.io/service-name": "my-web"}},
             "addressType": "IPv4",
@@ -338,39 +341,39 @@ mod tests {
         services
     }
 
-    const HERE: Place<'_> = Place {
+    const HERE: NodeTopology<'_> = NodeTopology {
         node: "n1",
         zone: Some("z1"),
     };
 
     #[test]
-    fn clients_stick_for_as_long_as_the_service_says() {
+    fn session_affinity_uses_service_timeout() {
         let affinity = |spec: serde_json::Value| affinity(&serde_json::from_value(spec).unwrap());
         let config = json!({"clientIP": {"timeoutSeconds": 60}});
         let sticky = json!({"sessionAffinity": "ClientIP", "sessionAffinityConfig": config});
         assert_eq!(affinity(sticky), Affinity::ClientIp { timeout_s: 60 });
-        let timeout_s = AFFINITY_S;
+        let timeout_s = DEFAULT_AFFINITY_SECONDS;
         let default = json!({"sessionAffinity": "ClientIP"});
         assert_eq!(affinity(default), Affinity::ClientIp { timeout_s });
         assert_eq!(affinity(json!({"sessionAffinity": "None"})), Affinity::None);
     }
 
     #[test]
-    fn rules_lead_to_ready_endpoints() {
+    fn rules_select_ready_endpoints() {
         let mut services = cluster();
-        let made = rules(&services, HERE);
-        assert_eq!(made.len(), 2);
-        assert_eq!(made[0].node_port, Some(30080));
+        let derived = rules(&services, HERE);
+        assert_eq!(derived.len(), 2);
+        assert_eq!(derived[0].node_port, Some(30080));
         let only = Endpoint {
             address: "10.42.0.5".parse().unwrap(),
             port: 8080,
             local: true,
         };
-        assert_eq!(made[0].endpoints, [only]);
-        assert_eq!(made[1].endpoints, []);
-        assert!(made[0].sole_ips.is_empty());
+        assert_eq!(derived[0].endpoints, [only]);
+        assert_eq!(derived[1].endpoints, []);
+        assert!(derived[0].service_only_ips.is_empty());
         // With no ready endpoint, those that end still serve.
-        services.take_slice(Change::Upsert(json!({
+        services.apply_slice_change(Change::Upsert(json!({
             "metadata": {"namespace": "default", "name": "my-web-1",
                          "labels": {"kubernetes.io/service-name": "my-web"}},
             "addressType": "IPv4",
@@ -380,20 +383,20 @@ mod tests {
             ]
         })));
         assert_eq!(rules(&services, HERE)[0].endpoints.len(), 1);
-        services.take_slice(Change::Delete(
+        services.apply_slice_change(Change::Delete(
             json!({"metadata": {"namespace": "default", "name": "my-web-1"}}),
         ));
         assert_eq!(rules(&services, HERE)[0].endpoints, []);
     }
 
     #[test]
-    fn what_is_remembered_is_what_would_be_derived() {
+    fn cached_rules_match_fresh_rules() {
         let mut services = cluster();
-        let mut memory = Memory::<Ipv4Addr>::default();
-        let mut check = |services: &Services, place: Place<'_>| {
-            let made = memory.rules(services, place);
-            assert_eq!(made, rules(services, place));
-            made
+        let mut cache = RuleCache::<Ipv4Addr>::default();
+        let mut check = |services: &Services, topology: NodeTopology<'_>| {
+            let derived = cache.rules(services, topology);
+            assert_eq!(derived, rules(services, topology));
+            derived
         };
         let all = check(&services, HERE);
         assert_eq!(check(&services, HERE), all);
@@ -408,18 +411,18 @@ mod tests {
                 ]
             })
         };
-        services.take_slice(Change::Upsert(slice("10.42.0.9", "z1")));
+        services.apply_slice_change(Change::Upsert(slice("10.42.0.9", "z1")));
         let changed = check(&services, HERE);
         assert_eq!(changed[0].endpoints.len(), 1);
         // A node that is moved has other endpoints near.
-        let there = Place {
+        let there = NodeTopology {
             zone: Some("z3"),
             ..HERE
         };
         assert_ne!(check(&services, there), changed);
-        services.take_slice(Change::Delete(slice("10.42.0.9", "z1")));
+        services.apply_slice_change(Change::Delete(slice("10.42.0.9", "z1")));
         assert_eq!(check(&services, there)[0].endpoints, []);
-        services.take_service(Change::Delete(
+        services.apply_service_change(Change::Delete(
             json!({"metadata": {"namespace": "default", "name": "my-web"}}),
         ));
         assert_eq!(check(&services, there), []);
@@ -429,14 +432,14 @@ mod tests {
     fn each_family_has_its_own_addresses_and_endpoints() {
         let mut services = cluster();
         let mut set = |addresses: &[&str]| {
-            services.take_service(Change::Upsert(json!({
+            services.apply_service_change(Change::Upsert(json!({
                 "metadata": {"namespace": "default", "name": "my-web"},
                 "spec": {"clusterIP": addresses[0], "clusterIPs": addresses,
                     "externalIPs": ["192.0.2.7", "2001:db8::7"],
                     "loadBalancerSourceRanges": ["2001:db8::/32"],
                     "ports": [{"name": "http", "port": 80, "nodePort": 30080}]}
             })));
-            services.take_slice(Change::Upsert(json!({
+            services.apply_slice_change(Change::Upsert(json!({
                 "metadata": {"namespace": "default", "name": "my-web-6",
                              "labels": {"kubernetes.io/service-name": "my-web"}},
                 "addressType": "IPv6",
@@ -452,7 +455,7 @@ mod tests {
         assert_eq!(ipv4.endpoints.len(), 1);
         // The ranges let nobody of IPv4 in.
         assert_eq!(ipv4.sources, [Cidr::single(Ipv4Addr::UNSPECIFIED)]);
-        let ipv6 = &Memory::<Ipv6Addr>::default().rules(&both, HERE)[0];
+        let ipv6 = &RuleCache::<Ipv6Addr>::default().rules(&both, HERE)[0];
         assert_eq!(ipv6.cluster_ips, ["fd43::7".parse::<Ipv6Addr>().unwrap()]);
         assert_eq!(ipv6.node_port, Some(30080));
         let address: Ipv6Addr = "fd42::5".parse().unwrap();
@@ -464,14 +467,14 @@ mod tests {
         // A node port is open for the families of its service alone.
         let one = set(&["fd43::7"]);
         assert_eq!(rules(&one, HERE), []);
-        assert_eq!(Memory::<Ipv6Addr>::default().rules(&one, HERE).len(), 1);
+        assert_eq!(RuleCache::<Ipv6Addr>::default().rules(&one, HERE).len(), 1);
         let variables = environment(&one, "default", true);
         assert_eq!(variables["MY_WEB_SERVICE_HOST"], "fd43::7");
         assert_eq!(variables["MY_WEB_PORT"], "tcp://[fd43::7]:80");
     }
 
     #[test]
-    fn services_become_variables() {
+    fn derives_service_environment_variables() {
         let variables = environment(&cluster(), "default", true);
         let lines: Vec<String> = variables.iter().map(|(k, v)| format!("{k}={v}")).collect();
         assert_eq!(

@@ -1,6 +1,6 @@
 //! `healthCheckNodePort`: where a load balancer outside asks each node whether it has endpoints of a service.
 
-use super::derive::{is_anothers, port_number};
+use super::derive::{has_other_proxy, port_number};
 use super::{Key, Services, topology};
 use crate::http_response::{Body, document};
 use crate::network::NodeNetwork;
@@ -19,16 +19,16 @@ use tokio_util::task::AbortOnDropHandle;
 use trireme_node_lifecycle::EventType;
 
 /// Connections to one port at once; the next ones wait. Each is one short question.
-const CONNECTIONS_MAX: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 /// Longest life of one: longer than balancers wait for an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a port that could not be served is tried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 fn ports(view: &Services) -> BTreeSet<(u16, Key)> {
     let all = view.services.iter().filter_map(|(key, service)| {
         let port = port_number(service.spec.as_ref()?.health_check_node_port)?;
-        (!is_anothers(service)).then(|| (port, key.clone()))
+        (!has_other_proxy(service)).then(|| (port, key.clone()))
     });
     all.collect()
 }
@@ -42,7 +42,7 @@ pub(crate) async fn serve(network: Arc<NodeNetwork>, shutdown: CancellationToken
         open.retain(|port, _| wanted.contains(port));
         for (port, key) in wanted {
             open.entry((port, key.clone())).or_insert_with(|| {
-                AbortOnDropHandle::new(tokio::spawn(keep_open(network.clone(), port, key)))
+                AbortOnDropHandle::new(tokio::spawn(serve_port(network.clone(), port, key)))
             });
         }
         tokio::select! {
@@ -52,8 +52,8 @@ pub(crate) async fn serve(network: Arc<NodeNetwork>, shutdown: CancellationToken
     }
 }
 
-async fn keep_open(network: Arc<NodeNetwork>, port: u16, key: Key) {
-    let mut told = String::new();
+async fn serve_port(network: Arc<NodeNetwork>, port: u16, key: Key) {
+    let mut last_message = String::new();
     loop {
         let Err(error) = listen(&network, port, &key).await;
         let message = format!(
@@ -61,57 +61,57 @@ async fn keep_open(network: Arc<NodeNetwork>, port: u16, key: Key) {
             network.context.config.name
         );
         let service = network.services.borrow().services.get(&key).cloned();
-        if let Some(service) = service.filter(|_| told != message) {
-            told.clone_from(&message);
+        if let Some(service) = service.filter(|_| last_message != message) {
+            last_message.clone_from(&message);
             let reason = "FailedToStartServiceHealthcheck";
             network
                 .context
                 .events
                 .service(&service, EventType::Warning, reason, message);
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 async fn listen(network: &Arc<NodeNetwork>, port: u16, key: &Key) -> std::io::Result<Infallible> {
     // For both families, where the kernel has both.
-    let places: [SocketAddr; 2] = [
+    let addresses: [SocketAddr; 2] = [
         (Ipv6Addr::UNSPECIFIED, port).into(),
         (Ipv4Addr::UNSPECIFIED, port).into(),
     ];
-    let listener = TcpListener::bind(&places[..]).await?;
+    let listener = TcpListener::bind(&addresses[..]).await?;
     let mut connections = JoinSet::new();
     loop {
-        if connections.len() >= CONNECTIONS_MAX {
+        if connections.len() >= MAX_CONNECTIONS {
             connections.join_next().await;
         }
         let (stream, _) = listener.accept().await?;
         let (network, key) = (network.clone(), key.clone());
         let service = hyper::service::service_fn(move |_| {
-            std::future::ready(Ok::<_, Infallible>(answer(&network, &key)))
+            std::future::ready(Ok::<_, Infallible>(health_response(&network, &key)))
         });
         let served = hyper::server::conn::http1::Builder::new()
             .keep_alive(false)
             .serve_connection(TokioIo::new(stream), service);
-        connections.spawn(tokio::time::timeout(PATIENCE, served));
+        connections.spawn(tokio::time::timeout(CONNECTION_TIMEOUT, served));
     }
 }
 
 /// In the form of Kubernetes' own proxy.
-fn answer(network: &NodeNetwork, key: &Key) -> Response<Body> {
+fn health_response(network: &NodeNetwork, key: &Key) -> Response<Body> {
     let count = topology::ready_on(
         &network.services.borrow(),
         key,
         &network.context.config.name,
     );
-    let is_well = network.network_problem().is_none();
+    let is_healthy = network.network_problem().is_none();
     let mut response = document(&json!({
-        "service": {"namespace": key.0, "name": key.1}, "localEndpoints": count, "serviceProxyHealthy": is_well,
+        "service": {"namespace": key.0, "name": key.1}, "localEndpoints": count, "serviceProxyHealthy": is_healthy,
     }));
     response
         .headers_mut()
         .insert("x-load-balancing-endpoint-weight", count.into());
-    if count == 0 || !is_well {
+    if count == 0 || !is_healthy {
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     }
     response

@@ -27,7 +27,7 @@ impl PodPorts {
 
 /// Those of one family; none under hostNetwork, where the ports are the node's anyway.
 fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
-    let (Some(spec), Some(address)) = (&pod.spec, A::among(addresses)) else {
+    let (Some(spec), Some(address)) = (&pod.spec, A::select(addresses)) else {
         return Vec::new();
     };
     if spec.host_network == Some(true) {
@@ -71,13 +71,13 @@ fn rules<A: Address>(pod: &Pod, addresses: &Addresses) -> Vec<ServiceRule<A>> {
                 port: port_number(Some(port.container_port))?,
                 local: true,
             }],
-            kept_endpoints: Vec::new(),
+            local_only_endpoints: Vec::new(),
             affinity: Affinity::None,
             // Only this node's own pod: clients keep their address.
             external_local: true,
             internal_local: false,
-            guarded_ips: Vec::new(),
-            sole_ips: Vec::new(),
+            restricted_ips: Vec::new(),
+            service_only_ips: Vec::new(),
             sources: Vec::new(),
         })
     };
@@ -91,7 +91,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn a_host_port_leads_to_its_pod() {
+    fn host_port_maps_to_pod() {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"namespace": "default", "name": "web"},
             "spec": {"containers": [{"name": "a", "ports": [
@@ -102,19 +102,22 @@ mod tests {
         }))
         .unwrap();
         let mut addresses: Addresses = Ipv4Addr::new(10, 42, 0, 5).into();
-        let made: Vec<ServiceRule> = rules(&pod, &addresses);
-        assert_eq!(made.len(), 2);
-        assert_eq!((made[0].node_port, made[0].host_ips.len()), (Some(80), 0));
-        assert_eq!(made[0].endpoints[0].port, 8080);
-        assert_eq!((made[1].node_port, made[1].port), (None, 5353));
-        assert_eq!(made[1].host_ips, [Ipv4Addr::new(10, 0, 0, 9)]);
-        assert_eq!(made[1].protocol, Protocol::Udp);
+        let derived: Vec<ServiceRule> = rules(&pod, &addresses);
+        assert_eq!(derived.len(), 2);
+        assert_eq!(
+            (derived[0].node_port, derived[0].host_ips.len()),
+            (Some(80), 0)
+        );
+        assert_eq!(derived[0].endpoints[0].port, 8080);
+        assert_eq!((derived[1].node_port, derived[1].port), (None, 5353));
+        assert_eq!(derived[1].host_ips, [Ipv4Addr::new(10, 0, 0, 9)]);
+        assert_eq!(derived[1].protocol, Protocol::Udp);
         // The other family has no such address.
         assert_eq!(PodPorts::of(&pod, &addresses).ipv6, []);
         addresses.second = "fd42::5".parse().ok();
-        let made = PodPorts::of(&pod, &addresses).ipv6;
-        assert_eq!((made.len(), made[0].node_port), (1, Some(80)));
-        assert_eq!(Some(made[0].endpoints[0].address), addresses.ipv6());
+        let derived = PodPorts::of(&pod, &addresses).ipv6;
+        assert_eq!((derived.len(), derived[0].node_port), (1, Some(80)));
+        assert_eq!(Some(derived[0].endpoints[0].address), addresses.ipv6());
         let mut own = pod.clone();
         own.spec.as_mut().unwrap().host_network = Some(true);
         assert_eq!(PodPorts::of(&own, &addresses), PodPorts::default());

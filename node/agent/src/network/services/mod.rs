@@ -8,11 +8,11 @@ mod rule_cache;
 mod topology;
 
 use crate::network::NodeNetwork;
-use crate::network::ipv6::Ipv6;
+use crate::network::ipv6::Ipv6Cidrs;
 pub(crate) use derive::{environment, snapshot, target_port};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use rule_cache::{Memory, Slices};
+use rule_cache::{RuleCache, Slices};
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-pub(crate) use topology::{Place, hosts};
+pub(crate) use topology::{NodeTopology, hosts};
 use trireme_client::{Change, Informer, InformerOptions};
 use trireme_model::typed::Typed;
 use trireme_model::{kinds, meta};
@@ -30,9 +30,9 @@ use trireme_network::{
 };
 
 /// The kernel is told of a change at once, and of those that follow it within this together.
-const GATHER: Duration = Duration::from_millis(5);
+const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause after the kernel refused the rules.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Namespace and name.
 type Key = (String, String);
@@ -49,7 +49,7 @@ pub(crate) struct Services {
 
 impl Services {
     /// Whether both lists were complete at least once.
-    pub fn complete(&self) -> bool {
+    pub fn is_synced(&self) -> bool {
         self.services_listed && self.slices_listed
     }
 
@@ -58,7 +58,7 @@ impl Services {
         self.services_listed
     }
 
-    pub(crate) fn take_service(&mut self, change: Change) -> bool {
+    pub(crate) fn apply_service_change(&mut self, change: Change) -> bool {
         match change {
             Change::Upsert(object) => {
                 let key = key(&object);
@@ -78,7 +78,7 @@ impl Services {
         }
     }
 
-    pub(crate) fn take_slice(&mut self, change: Change) -> bool {
+    pub(crate) fn apply_slice_change(&mut self, change: Change) -> bool {
         match change {
             Change::Upsert(object) => {
                 let (namespace, name) = key(&object);
@@ -125,7 +125,7 @@ impl Services {
     }
 
     /// Whether DNS answers the same for both: it knows the endpoints of headless services alone.
-    fn has_the_names_of(&self, other: &Services) -> bool {
+    fn has_same_dns_records(&self, other: &Services) -> bool {
         let mut pairs = self.services.iter().zip(other.services.values());
         let slices = |of: &Services, key| of.slices.get(key).map(Arc::as_ptr);
         self.services.len() == other.services.len()
@@ -158,7 +158,7 @@ pub(crate) struct Published {
 }
 
 /// Follows services and endpoint slices and keeps kernel, DNS and view up to date.
-pub(crate) async fn follow(
+pub(crate) async fn run(
     network: Arc<NodeNetwork>,
     published: Published,
     shutdown: CancellationToken,
@@ -172,17 +172,17 @@ pub(crate) async fn follow(
         options(),
     );
     let (kernel_sender, kernel) = watch::channel(Arc::new(Services::default()));
-    let mut kernel_task = tokio::spawn(keep_rules(network.clone(), kernel, shutdown.clone()));
+    let mut kernel_task = tokio::spawn(sync_rules_loop(network.clone(), kernel, shutdown.clone()));
     let mut now = Services::default();
-    let mut told = Instant::now();
+    let mut last_sync = Instant::now();
     loop {
         let mut changed = tokio::select! {
             change = services.recv() => match change {
-                Some(change) => now.take_service(change),
+                Some(change) => now.apply_service_change(change),
                 None => break,
             },
             change = slices.recv() => match change {
-                Some(change) => now.take_slice(change),
+                Some(change) => now.apply_slice_change(change),
                 None => break,
             },
             () = shutdown.cancelled() => break,
@@ -190,23 +190,23 @@ pub(crate) async fn follow(
         if !changed {
             continue;
         }
-        let deadline = tokio::time::sleep_until(told + GATHER);
+        let deadline = tokio::time::sleep_until(last_sync + MIN_SYNC_INTERVAL);
         tokio::pin!(deadline);
         // Also a timer that is due waits for the next tick.
-        while told.elapsed() < GATHER {
+        while last_sync.elapsed() < MIN_SYNC_INTERVAL {
             tokio::select! {
                 () = &mut deadline => break,
-                Some(change) = services.recv() => changed |= now.take_service(change),
-                Some(change) = slices.recv() => changed |= now.take_slice(change),
+                Some(change) = services.recv() => changed |= now.apply_service_change(change),
+                Some(change) = slices.recv() => changed |= now.apply_slice_change(change),
             }
         }
-        told = Instant::now();
+        last_sync = Instant::now();
         let view = Arc::new(now.clone());
         // Half a list would take away rules that still serve.
-        if view.complete() {
+        if view.is_synced() {
             kernel_sender.send_replace(view.clone());
             let last = published.view.borrow().clone();
-            if !(last.complete() && view.has_the_names_of(&last)) {
+            if !(last.is_synced() && view.has_same_dns_records(&last)) {
                 // The kernel's rules are written while names are made.
                 tokio::task::yield_now().await;
                 let names = snapshot(&view, &network.context.config.cluster_domain);
@@ -222,16 +222,16 @@ pub(crate) async fn follow(
 }
 
 /// A node's label.
-const ZONE: &str = "topology.kubernetes.io/zone";
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The kernel's rules of both families.
-struct Kernel {
+struct KernelRules {
     ipv4: Option<ServiceRules>,
     /// From the time on when the cluster has it.
     ipv6: Option<ServiceRules<Ipv6Addr>>,
 }
 
-impl Kernel {
+impl KernelRules {
     /// Answers which rules were left out.
     fn sync(
         &mut self,
@@ -250,9 +250,9 @@ impl Kernel {
 }
 
 /// Writes the newest rules to the kernel, one transaction after the other.
-async fn keep_rules(
+async fn sync_rules_loop(
     network: Arc<NodeNetwork>,
-    mut newest: watch::Receiver<Arc<Services>>,
+    mut latest: watch::Receiver<Arc<Services>>,
     shutdown: CancellationToken,
 ) {
     let pod_cidr = tokio::select! {
@@ -261,32 +261,32 @@ async fn keep_rules(
     };
     let (sender, mut receiver) = mpsc::channel::<()>(1);
     let mut host_ports = network.host_ports.subscribe();
-    let mut ipv6_ranges = network.ipv6.subscribe();
-    let (mut ipv4_rules, mut ipv6_rules) = (Memory::default(), Memory::default());
-    let mut rules_state = Some(Kernel {
-        ipv4: pod_cidr.and_then(|pod_cidr| kernel_of_ipv4(&network, pod_cidr)),
+    let mut ipv6_cidrs = network.ipv6.subscribe();
+    let (mut ipv4_rules, mut ipv6_rules) = (RuleCache::default(), RuleCache::default());
+    let mut rules_state = Some(KernelRules {
+        ipv4: pod_cidr.and_then(|pod_cidr| ipv4_service_rules(&network, pod_cidr)),
         ipv6: None,
     });
     loop {
-        let view = newest.borrow_and_update().clone();
-        if view.complete() {
+        let view = latest.borrow_and_update().clone();
+        if view.is_synced() {
             let node = network.context.node.borrow().clone();
             let labels = node.as_ref().and_then(|node| node.metadata.labels.as_ref());
-            let place = Place {
+            let topology = NodeTopology {
                 node: &network.context.config.name,
                 zone: labels
-                    .and_then(|labels| labels.get(ZONE))
+                    .and_then(|labels| labels.get(ZONE_LABEL))
                     .map(String::as_str),
             };
             let Some(mut state) = rules_state.take() else {
                 return;
             };
-            let mut ipv4: Vec<Arc<ServiceRule>> = ipv4_rules.rules(&view, place);
+            let mut ipv4: Vec<Arc<ServiceRule>> = ipv4_rules.rules(&view, topology);
             let mut ipv6: Vec<Arc<ServiceRule<Ipv6Addr>>> = Vec::new();
-            let ranges = *ipv6_ranges.borrow_and_update();
-            if let Some(ranges) = ranges {
-                state.ipv6 = state.ipv6.or_else(|| kernel_of_ipv6(ranges));
-                ipv6 = ipv6_rules.rules(&view, place);
+            let cidrs = *ipv6_cidrs.borrow_and_update();
+            if let Some(cidrs) = cidrs {
+                state.ipv6 = state.ipv6.or_else(|| ipv6_service_rules(cidrs));
+                ipv6 = ipv6_rules.rules(&view, topology);
             }
             // After the services, which keep an address and port that both claim.
             for ports in host_ports.borrow_and_update().values() {
@@ -311,10 +311,10 @@ async fn keep_rules(
                         Err(error) => {
                             tracing::error!(%error, "service rules could not be written");
                             network.set_network_problem("rules", Some(error.to_string()));
-                            let again = sender.clone();
+                            let retry = sender.clone();
                             tokio::spawn(async move {
-                                tokio::time::sleep(RETRY).await;
-                                let _ = again.try_send(());
+                                tokio::time::sleep(RETRY_INTERVAL).await;
+                                let _ = retry.try_send(());
                             });
                         }
                     }
@@ -326,19 +326,19 @@ async fn keep_rules(
             }
         }
         tokio::select! {
-            changed = newest.changed() => if changed.is_err() { return },
+            changed = latest.changed() => if changed.is_err() { return },
             // The sender is the agent's own, which outlives this.
             _ = host_ports.changed() => {}
-            _ = ipv6_ranges.changed() => {}
+            _ = ipv6_cidrs.changed() => {}
             _ = receiver.recv() => {}
             () = shutdown.cancelled() => return,
         }
     }
 }
 
-fn kernel_of_ipv4(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRules> {
-    let (cluster_cidr, service_cidr) = network.context.config.ipv4_ranges()?;
-    let own = Address::of(network.context.config.internal_ip);
+fn ipv4_service_rules(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRules> {
+    let (cluster_cidr, service_cidr) = network.context.config.ipv4_cidrs()?;
+    let own = Address::from_ip(network.context.config.internal_ip);
     Some(ServiceRules::new(ServiceRulesConfig {
         node_ip: own.or(AddressPool::node_address(pod_cidr))?,
         pod_cidr,
@@ -347,12 +347,12 @@ fn kernel_of_ipv4(network: &NodeNetwork, pod_cidr: Cidr) -> Option<ServiceRules>
     }))
 }
 
-fn kernel_of_ipv6(ranges: Ipv6) -> Option<ServiceRules<Ipv6Addr>> {
+fn ipv6_service_rules(cidrs: Ipv6Cidrs) -> Option<ServiceRules<Ipv6Addr>> {
     Some(ServiceRules::new(ServiceRulesConfig {
         // Also where the machine has an address of IPv6: pods everywhere know the way to this one.
-        node_ip: AddressPool::node_address(ranges.pods)?,
-        pod_cidr: ranges.pods,
-        cluster_cidr: ranges.cluster,
-        service_cidr: ranges.services,
+        node_ip: AddressPool::node_address(cidrs.pods)?,
+        pod_cidr: cidrs.pods,
+        cluster_cidr: cidrs.cluster,
+        service_cidr: cidrs.services,
     }))
 }

@@ -10,25 +10,25 @@ use trireme_network::{Address, Endpoint};
 
 /// Where this node is.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Place<'a> {
+pub(crate) struct NodeTopology<'a> {
     pub node: &'a str,
     pub zone: Option<&'a str>,
 }
 
 /// The endpoints of one port of a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reach<A> {
+pub(super) struct SelectedEndpoints<A> {
     /// For connections that may go to any node.
     pub anywhere: Vec<Endpoint<A>>,
     /// Further ones on this node, for those that may not.
-    pub kept: Vec<Endpoint<A>>,
+    pub local_only: Vec<Endpoint<A>>,
 }
 
 /// How an endpoint takes connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Health {
     /// It ends, and serves until then.
-    Ending,
+    Terminating,
     Ready,
 }
 
@@ -38,51 +38,54 @@ fn health(endpoint: &discovery::Endpoint) -> Option<Health> {
     if is(|it| it.ready).unwrap_or(true) {
         return Some(Health::Ready);
     }
-    let ends = is(|it| it.serving) == Some(true) && is(|it| it.terminating) == Some(true);
-    ends.then_some(Health::Ending)
+    let is_terminating = is(|it| it.serving) == Some(true) && is(|it| it.terminating) == Some(true);
+    is_terminating.then_some(Health::Terminating)
 }
 
-type Known<'a, A> = BTreeMap<Endpoint<A>, (Health, Option<&'a EndpointHints>)>;
+type EndpointMap<'a, A> = BTreeMap<Endpoint<A>, (Health, Option<&'a EndpointHints>)>;
 
-pub(super) fn reach<A: Address>(
+pub(super) fn select_endpoints<A: Address>(
     services: &Services,
     key: &Key,
     port: &ServicePort,
-    place: Place<'_>,
-) -> Reach<A> {
-    let known = known(services, key, port, place.node);
+    topology: NodeTopology<'_>,
+) -> SelectedEndpoints<A> {
+    let usable = usable_endpoints(services, key, port, topology.node);
     let of = |wanted: Health, local: bool| -> Vec<Endpoint<A>> {
-        let all = known.iter();
+        let all = usable.iter();
         let all =
             all.filter(|(endpoint, (health, _))| *health == wanted && (endpoint.local || !local));
         all.map(|(endpoint, _)| *endpoint).collect()
     };
-    let or_ending = |ready: Vec<Endpoint<A>>, local: bool| match ready.is_empty() {
-        true => of(Health::Ending, local),
+    let or_terminating = |ready: Vec<Endpoint<A>>, local: bool| match ready.is_empty() {
+        true => of(Health::Terminating, local),
         false => ready,
     };
-    let anywhere =
-        near(&known, place).unwrap_or_else(|| or_ending(of(Health::Ready, false), false));
-    let mut kept = or_ending(of(Health::Ready, true), true);
+    let anywhere = filter_by_hints(&usable, topology)
+        .unwrap_or_else(|| or_terminating(of(Health::Ready, false), false));
+    let mut local_only = or_terminating(of(Health::Ready, true), true);
     // Both are in order.
-    kept.retain(|endpoint| anywhere.binary_search(endpoint).is_err());
-    Reach { anywhere, kept }
+    local_only.retain(|endpoint| anywhere.binary_search(endpoint).is_err());
+    SelectedEndpoints {
+        anywhere,
+        local_only,
+    }
 }
 
 /// Everybody behind a port who takes connections at all, by his address of a family.
-fn known<'a, A: Address>(
+fn usable_endpoints<'a, A: Address>(
     services: &'a Services,
     key: &Key,
     port: &ServicePort,
     node: &str,
-) -> Known<'a, A> {
+) -> EndpointMap<'a, A> {
     let wanted = port.name.as_deref().unwrap_or_default();
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let matches = |p: &&EndpointPort| {
         p.name.as_deref().unwrap_or_default() == wanted
             && p.protocol.as_deref().unwrap_or("TCP") == protocol
     };
-    let mut known = Known::new();
+    let mut usable = EndpointMap::new();
     let slices = services.slices_of(key);
     for slice in slices.filter(|slice| slice.address_type == A::NAME) {
         let target = slice.ports.iter().flatten().find(matches);
@@ -105,25 +108,28 @@ fn known<'a, A: Address>(
                 };
                 let new = (health, endpoint.hints.as_ref());
                 // Two slices may tell of it while it moves from one to the other.
-                let old = known.entry(found).or_insert(new);
+                let old = usable.entry(found).or_insert(new);
                 if old.0 < health {
                     *old = new;
                 }
             }
         }
     }
-    known
+    usable
 }
 
 /// The ready endpoints that are meant for this node, or else for its zone. `None` where hints do not say it of all of them, or
 /// none is meant for here: then everybody's are everybody's.
-fn near<A: Address>(known: &Known<'_, A>, place: Place<'_>) -> Option<Vec<Endpoint<A>>> {
+fn filter_by_hints<A: Address>(
+    usable: &EndpointMap<'_, A>,
+    topology: NodeTopology<'_>,
+) -> Option<Vec<Endpoint<A>>> {
     let ready = || {
-        known
+        usable
             .iter()
             .filter(|(_, (health, _))| *health == Health::Ready)
     };
-    let meant = |names: &dyn Fn(&EndpointHints) -> Vec<String>, here: &str| {
+    let hinted_for = |names: &dyn Fn(&EndpointHints) -> Vec<String>, here: &str| {
         let mut chosen = Vec::new();
         for (endpoint, (_, hints)) in ready() {
             let names = hints.map_or_else(Vec::new, names);
@@ -144,7 +150,7 @@ fn near<A: Address>(known: &Known<'_, A>, place: Place<'_>) -> Option<Vec<Endpoi
         let zones = hints.for_zones.iter().flatten();
         zones.map(|zone| zone.name.clone()).collect()
     };
-    meant(&nodes, place.node).or_else(|| meant(&zones, place.zone?))
+    hinted_for(&nodes, topology.node).or_else(|| hinted_for(&zones, topology.zone?))
 }
 
 /// How many ready endpoints a service has on a node. A pod with addresses of both families is one.
@@ -167,15 +173,15 @@ pub(super) fn ready_on(services: &Services, key: &Key, node: &str) -> usize {
 pub(crate) fn hosts<'a>(services: &'a Services, key: &Key) -> BTreeSet<&'a str> {
     let slices = services.slices_of(key);
     let endpoints = slices.flat_map(|slice| slice.endpoints.iter().flatten());
-    let known = endpoints.filter_map(|it| Some((it.node_name.as_deref()?, health(it)?)));
-    let known: Vec<(&str, Health)> = known.collect();
+    let usable = endpoints.filter_map(|it| Some((it.node_name.as_deref()?, health(it)?)));
+    let usable: Vec<(&str, Health)> = usable.collect();
     let of = |wanted: Health| -> BTreeSet<&'a str> {
-        let all = known.iter().filter(|(_, health)| *health == wanted);
+        let all = usable.iter().filter(|(_, health)| *health == wanted);
         all.map(|(node, _)| *node).collect()
     };
     let ready = of(Health::Ready);
     match ready.is_empty() {
-        true => of(Health::Ending),
+        true => of(Health::Terminating),
         false => ready,
     }
 }
@@ -200,7 +206,7 @@ mod tests {
             endpoint
         });
         let mut services = Services::default();
-        services.take_slice(Change::Upsert(json!({
+        services.apply_slice_change(Change::Upsert(json!({
             "metadata": {"namespace": "default", "name": "web-1",
                          "labels": {"kubernetes.io/service-name": "web"}},
             "addressType": "IPv4", "ports": [{"name": "", "port": 8080}],
@@ -210,12 +216,12 @@ mod tests {
     }
 
     /// Who is reached anywhere, and who besides for connections that stay.
-    fn reached(endpoints: &[(u8, Value)], node: &str, zone: Option<&str>) -> (Vec<u8>, Vec<u8>) {
+    fn selected(endpoints: &[(u8, Value)], node: &str, zone: Option<&str>) -> (Vec<u8>, Vec<u8>) {
         let port = ServicePort::default();
-        let place = Place { node, zone };
-        let found = reach(&services(endpoints), &key(), &port, place);
+        let topology = NodeTopology { node, zone };
+        let found = select_endpoints(&services(endpoints), &key(), &port, topology);
         let last = |all: Vec<Endpoint>| all.iter().map(|it| it.address.octets()[3]).collect();
-        (last(found.anywhere), last(found.kept))
+        (last(found.anywhere), last(found.local_only))
     }
 
     fn zones(zone: &str) -> Value {
@@ -223,45 +229,45 @@ mod tests {
     }
 
     #[test]
-    fn hints_are_obeyed_where_all_have_them_and_some_are_for_here() {
+    fn uses_hints_only_if_complete_and_matching() {
         let all = [(1, zones("z1")), (3, zones("z1")), (4, zones("z2"))];
-        assert_eq!(reached(&all, "n1", Some("z1")), (vec![1, 3], vec![]));
-        assert_eq!(reached(&all, "n3", Some("z2")), (vec![4], vec![]));
+        assert_eq!(selected(&all, "n1", Some("z1")), (vec![1, 3], vec![]));
+        assert_eq!(selected(&all, "n3", Some("z2")), (vec![4], vec![]));
         // One of this node that is meant for others is there for what may not leave.
         let lent = [(1, zones("z1")), (2, zones("z2")), (4, zones("z2"))];
-        assert_eq!(reached(&lent, "n1", Some("z1")), (vec![1], vec![2]));
+        assert_eq!(selected(&lent, "n1", Some("z1")), (vec![1], vec![2]));
         for (node, zone) in [("n9", Some("z9")), ("n9", None)] {
-            assert_eq!(reached(&all, node, zone), (vec![1, 3, 4], vec![]));
+            assert_eq!(selected(&all, node, zone), (vec![1, 3, 4], vec![]));
         }
         let some = [(1, zones("z1")), (3, json!({})), (4, zones("z2"))];
-        assert_eq!(reached(&some, "n1", Some("z1")), (vec![1, 3, 4], vec![]));
+        assert_eq!(selected(&some, "n1", Some("z1")), (vec![1, 3, 4], vec![]));
     }
 
     #[test]
-    fn a_node_comes_before_its_zone() {
+    fn node_hints_take_precedence_over_zone_hints() {
         let both = |node: &str, zone: &str| json!({"hints": {"forNodes": [{"name": node}], "forZones": [{"name": zone}]}});
         let all = [
             (1, both("n1", "z1")),
             (3, both("n2", "z1")),
             (4, both("n3", "z2")),
         ];
-        assert_eq!(reached(&all, "n1", Some("z1")).0, [1]);
-        assert_eq!(reached(&all, "n7", Some("z1")).0, [1, 3]);
-        assert_eq!(reached(&all, "n7", None).0, [1, 3, 4]);
+        assert_eq!(selected(&all, "n1", Some("z1")).0, [1]);
+        assert_eq!(selected(&all, "n7", Some("z1")).0, [1, 3]);
+        assert_eq!(selected(&all, "n7", None).0, [1, 3, 4]);
     }
 
     #[test]
-    fn who_ends_serves_while_nobody_is_ready() {
-        let ending =
+    fn falls_back_to_serving_terminating_endpoints() {
+        let terminating =
             || json!({"conditions": {"ready": false, "serving": true, "terminating": true}});
         let failing =
             || json!({"conditions": {"ready": false, "serving": false, "terminating": true}});
-        let none = [(1, ending()), (3, failing()), (4, ending())];
-        assert_eq!(reached(&none, "n1", None), (vec![1, 4], vec![]));
+        let none = [(1, terminating()), (3, failing()), (4, terminating())];
+        assert_eq!(selected(&none, "n1", None), (vec![1, 4], vec![]));
         // A ready one elsewhere is of no use to what may not leave this node.
-        let one = [(1, ending()), (2, failing()), (4, json!({}))];
-        assert_eq!(reached(&one, "n1", None), (vec![4], vec![1]));
-        assert_eq!(reached(&one, "n3", None), (vec![4], vec![]));
+        let one = [(1, terminating()), (2, failing()), (4, json!({}))];
+        assert_eq!(selected(&one, "n1", None), (vec![4], vec![1]));
+        assert_eq!(selected(&one, "n3", None), (vec![4], vec![]));
         let hosts = |endpoints: &[(u8, Value)]| {
             let services = services(endpoints);
             let hosts = super::hosts(&services, &key()).into_iter();

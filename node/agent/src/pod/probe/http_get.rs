@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Requests of one probe: the kubelet's number.
-const REQUESTS_MAX: usize = 10;
+const MAX_REQUESTS: usize = 10;
 
 #[derive(Clone)]
 struct Url<'a> {
@@ -36,7 +36,7 @@ impl Url<'_> {
     }
 
     /// Where a `Location` leads from here (RFC 3986, 5.2), unless that is another host.
-    fn follow(&self, location: &str) -> Option<Self> {
+    fn resolve_redirect(&self, location: &str) -> Option<Self> {
         let location = location.split('#').next()?;
         let mut next = self.clone();
         let (scheme, rest) = match location.split_once(':') {
@@ -83,7 +83,7 @@ impl Url<'_> {
 pub(super) async fn get(
     target: &Target<'_>,
     action: &HTTPGetAction,
-    manager: &str,
+    user_agent: &str,
     timeout: Duration,
 ) -> Result<(u16, String), Failure> {
     let path = action.path.as_deref().unwrap_or_default();
@@ -97,30 +97,31 @@ pub(super) async fn get(
         port: target_port(&action.port, target.container).map_err(Failure::Errored)?,
         path: format!("/{}", path.strip_prefix('/').unwrap_or(path)),
     };
-    let answered = async {
-        for _ in 0..REQUESTS_MAX {
-            let answer = once(target, &url, action, manager).await?;
-            let status = answer.status().as_u16();
-            let location = answer.headers().get(http::header::LOCATION);
+    let outcome = async {
+        for _ in 0..MAX_REQUESTS {
+            let response = send_request(target, &url, action, user_agent).await?;
+            let status = response.status().as_u16();
+            let location = response.headers().get(http::header::LOCATION);
             let location = location.filter(|_| matches!(status, 301..=303 | 307 | 308));
-            match location.and_then(|it| url.follow(it.to_str().ok()?)) {
+            match location.and_then(|it| url.resolve_redirect(it.to_str().ok()?)) {
                 Some(next) => url = next,
-                None => return Ok((status, answer.into_body())),
+                None => return Ok((status, response.into_body())),
             }
         }
-        Err(format!("stopped after {REQUESTS_MAX} redirects"))
+        Err(format!("stopped after {MAX_REQUESTS} redirects"))
     };
-    let late = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
-    let answered = tokio::time::timeout(timeout, answered).await;
-    let answered = answered.unwrap_or_else(|_| Err(late.to_owned()));
-    answered.map_err(|cause| Failure::Failed(format!("Get \"{url}\": {cause}")))
+    let timeout_message =
+        "context deadline exceeded (Client.Timeout exceeded while awaiting headers)";
+    let outcome = tokio::time::timeout(timeout, outcome).await;
+    let outcome = outcome.unwrap_or_else(|_| Err(timeout_message.to_owned()));
+    outcome.map_err(|cause| Failure::Failed(format!("Get \"{url}\": {cause}")))
 }
 
-async fn once(
+async fn send_request(
     target: &Target<'_>,
     url: &Url<'_>,
     action: &HTTPGetAction,
-    manager: &str,
+    user_agent: &str,
 ) -> Result<Response<String>, String> {
     let address = url.address();
     let mut request = Request::get(url.path.replace(' ', "%20"));
@@ -130,7 +131,7 @@ async fn once(
     }
     for (name, value) in [
         ("host", address.as_str()),
-        ("user-agent", manager),
+        ("user-agent", user_agent),
         ("accept", "*/*"),
         ("connection", "close"),
     ] {
@@ -161,7 +162,7 @@ where
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| error.to_string())?;
-    let _carry = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
+    let _connection_task = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection));
     let response = sender.send_request(request).await;
     let response = response.map_err(|error| match error.is_incomplete_message() {
         true => "EOF".to_owned(),
@@ -190,14 +191,14 @@ mod tests {
     use super::Url;
 
     #[test]
-    fn locations_are_followed_on_the_same_host_alone() {
+    fn follows_redirects_only_on_same_host() {
         let here = Url {
             secure: false,
             host: "10.42.0.5",
             port: 8080,
             path: "/a/b?c=/d".to_owned(),
         };
-        let led = |location: &str| here.follow(location).map(|url| url.to_string());
+        let resolve = |location: &str| here.resolve_redirect(location).map(|url| url.to_string());
         for (location, url) in [
             ("/x?to=http://y#z", "http://10.42.0.5:8080/x?to=http://y"),
             ("x/", "http://10.42.0.5:8080/a/x/"),
@@ -206,10 +207,10 @@ mod tests {
             ("https://10.42.0.5", "https://10.42.0.5:443/"),
             ("//10.42.0.5:81/x", "http://10.42.0.5:81/x"),
         ] {
-            assert_eq!(led(location).as_deref(), Some(url));
+            assert_eq!(resolve(location).as_deref(), Some(url));
         }
         for location in ["http://10.42.0.6/", "//example.invalid", "ftp://10.42.0.5/"] {
-            assert_eq!(led(location), None, "{location}");
+            assert_eq!(resolve(location), None, "{location}");
         }
     }
 }

@@ -20,9 +20,9 @@ pub(crate) async fn probe(target: &Target<'_>, probe: &Probe) -> ProbeOutcome {
         let variables = variables
             .map(|it| (it.name.clone(), it.value.clone().unwrap_or_default()))
             .collect();
-        let words = exec.command.iter().flatten();
-        let command: Vec<String> = words
-            .map(|word| environment::expand(word, &variables))
+        let args = exec.command.iter().flatten();
+        let command: Vec<String> = args
+            .map(|arg| environment::expand(arg, &variables))
             .collect();
         run(target, &command, timeout).await
     } else if let Some(action) = &probe.http_get {

@@ -20,7 +20,7 @@ use trireme_network::PROBE_MARK;
 /// Bytes of an answer or of a command's output that are kept: the kubelet's number.
 const OUTPUT_MAX_BYTES: usize = 10 * 1024;
 /// A hook without a limit of its own is given up after this.
-const HOOK_MAX: Duration = Duration::from_secs(3600);
+const DEFAULT_HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Where to knock: the container's pod.
 pub(crate) struct Target<'a> {
@@ -86,7 +86,7 @@ pub(crate) async fn hook(
     handler: &LifecycleHandler,
     timeout: Option<Duration>,
 ) -> Result<(), String> {
-    let timeout = timeout.unwrap_or(HOOK_MAX);
+    let timeout = timeout.unwrap_or(DEFAULT_HOOK_TIMEOUT);
     let result = if let Some(exec) = &handler.exec {
         let command = exec.command.clone().unwrap_or_default();
         run(target, &command, timeout).await
@@ -176,7 +176,7 @@ async fn grpc_health(
             hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
                 .await
                 .map_err(|error| error.to_string())?;
-        let carry = tokio::spawn(connection);
+        let connection_task = tokio::spawn(connection);
         let length =
             u8::try_from(service.len()).map_err(|_| "service name is too long".to_owned())?;
         let mut message = Vec::new();
@@ -206,7 +206,7 @@ async fn grpc_health(
             .collect()
             .await
             .map_err(|error| error.to_string())?;
-        carry.abort();
+        connection_task.abort();
         let trailers = body.trailers().cloned().unwrap_or_default();
         let status = trailers
             .get("grpc-status")

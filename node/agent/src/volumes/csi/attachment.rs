@@ -1,7 +1,7 @@
 //! Waiting until a driver's controller has brought a volume to this node.
 
-use super::Order;
-use crate::context::pod_index::PodSeen;
+use super::MountRequest;
+use crate::context::pod_index::PodSnapshot;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use std::collections::BTreeMap;
@@ -9,13 +9,13 @@ use std::time::Duration;
 use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{attachment_name, status_name};
-use trireme_node_lifecycle::drivers::may_mount;
+use trireme_node_lifecycle::csi::may_mount;
 
 /// The kubelet's limit. The controller goes on, and the pod's next try finds what it has done.
-const LIMIT: Duration = Duration::from_secs(120);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(120);
 
-fn name(order: &Order<'_>) -> String {
-    let (volume, node) = (order.volume, &order.manager.context.config.name);
+fn name(request: &MountRequest<'_>) -> String {
+    let (volume, node) = (request.volume, &request.manager.context.config.name);
     attachment_name(&volume.driver, &volume.handle, node)
 }
 
@@ -24,63 +24,70 @@ fn version(node: &Node) -> u64 {
     version.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-fn is_ending(seen: &PodSeen) -> bool {
-    let runtime = &seen.runtime;
-    runtime.gone || runtime.termination.is_some() || seen.pod.metadata.deletion_timestamp.is_some()
+fn is_terminating(snapshot: &PodSnapshot) -> bool {
+    let runtime = &snapshot.runtime;
+    runtime.gone
+        || runtime.termination.is_some()
+        || snapshot.pod.metadata.deletion_timestamp.is_some()
 }
 
 /// Waits for the volume; answers what the controller says of it to those who mount it.
-pub(super) async fn wait(order: &Order<'_>) -> Result<BTreeMap<String, String>, String> {
-    let (manager, volume) = (order.manager, order.volume);
+pub(super) async fn wait(request: &MountRequest<'_>) -> Result<BTreeMap<String, String>, String> {
+    let (manager, volume) = (request.manager, request.volume);
     let wanted = status_name(&volume.driver, &volume.handle);
-    let (mut told, mut node) = (
-        manager.drivers.told.subscribe(),
+    let (mut reported, mut node) = (
+        manager.drivers.reported.subscribe(),
         manager.context.node.clone(),
     );
     let arrived = async {
-        let since = match told.wait_for(|told| told.contains_key(&wanted)).await {
-            Ok(told) => told.get(&wanted).copied().unwrap_or_default(),
+        let since = match reported
+            .wait_for(|reported| reported.contains_key(&wanted))
+            .await
+        {
+            Ok(reported) => reported.get(&wanted).copied().unwrap_or_default(),
             Err(_) => return false,
         };
         // What was seen before may be from a time when the volume was somebody else's.
-        let is_there = |node: &Node| version(node) >= since && may_mount(node, &wanted);
-        let there = node.wait_for(|node| node.as_deref().is_some_and(is_there));
-        there.await.is_ok()
+        let is_attached = |node: &Node| version(node) >= since && may_mount(node, &wanted);
+        let attached = node.wait_for(|node| node.as_deref().is_some_and(is_attached));
+        attached.await.is_ok()
     };
-    let uid = order.pod.metadata.uid.as_deref().unwrap_or_default();
-    let seen = manager.pods.get(uid).map(|handle| handle.seen);
-    let ended = async {
-        match seen {
-            Some(mut seen) => drop(seen.wait_for(is_ending).await),
+    let uid = request.pod.metadata.uid.as_deref().unwrap_or_default();
+    let snapshot = manager.pods.get(uid).map(|handle| handle.snapshot);
+    let terminating = async {
+        match snapshot {
+            Some(mut snapshot) => drop(snapshot.wait_for(is_terminating).await),
             None => std::future::pending().await,
         }
     };
-    let why = || {
-        let (attachment, driver) = (name(order), &volume.driver);
+    let describe_wait = || {
+        let (attachment, driver) = (name(request), &volume.driver);
         format!(
             "VolumeAttachment {attachment} waits for the controller of driver {driver} to attach it to this node"
         )
     };
     let waiting = async {
         tokio::select! {
-            there = arrived => match there {
+            attached = arrived => match attached {
                 true => Ok(()),
                 false => Err("the agent is ending".to_owned()),
             },
-            () = ended => Err("the pod is ending".to_owned()),
-            () = tokio::time::sleep(LIMIT) => Err(why()),
+            () = terminating => Err("the pod is ending".to_owned()),
+            () = tokio::time::sleep(ATTACH_TIMEOUT) => Err(describe_wait()),
         }
     };
-    order.patiently(waiting, why).await?;
-    context(order).await
+    request.warn_if_slow(waiting, describe_wait).await?;
+    publish_context(request).await
 }
 
 /// What the controller said when it attached the volume.
-pub(super) async fn context(order: &Order<'_>) -> Result<BTreeMap<String, String>, String> {
-    let name = name(order);
+pub(super) async fn publish_context(
+    request: &MountRequest<'_>,
+) -> Result<BTreeMap<String, String>, String> {
+    let name = name(request);
     let failed = |cause: String| format!("failed to read VolumeAttachment {name}: {cause}");
     let kind = kinds::VOLUME_ATTACHMENT;
-    let object = order.manager.context.client.get(kind, "", &name).await;
+    let object = request.manager.context.client.get(kind, "", &name).await;
     let attachment = object
         .map_err(|error| failed(error.to_string()))
         .and_then(|it| VolumeAttachment::read(it).map_err(|error| failed(error.to_string())))?;

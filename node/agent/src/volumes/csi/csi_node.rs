@@ -12,9 +12,9 @@ use trireme_proto::csi::NodeGetInfoResponse;
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
 /// What drivers said of this node, by their names.
-pub(super) type Said = BTreeMap<String, NodeGetInfoResponse>;
+pub(super) type DriverInfos = BTreeMap<String, NodeGetInfoResponse>;
 
-fn entries(said: &Said) -> Vec<Value> {
+fn entries(infos: &DriverInfos) -> Vec<Value> {
     let entry = |(name, info): (&String, &NodeGetInfoResponse)| {
         let topology = info.accessible_topology.as_ref();
         let keys = topology.map(|topology| topology.segments.keys().collect::<Vec<_>>());
@@ -24,11 +24,11 @@ fn entries(said: &Said) -> Vec<Value> {
         }
         entry
     };
-    said.iter().map(entry).collect()
+    infos.iter().map(entry).collect()
 }
 
-fn node_ids(said: &Said) -> Option<String> {
-    let ids: BTreeMap<&String, &String> = said
+fn node_ids(infos: &DriverInfos) -> Option<String> {
+    let ids: BTreeMap<&String, &String> = infos
         .iter()
         .map(|(name, info)| (name, &info.node_id))
         .collect();
@@ -37,16 +37,21 @@ fn node_ids(said: &Said) -> Option<String> {
 
 /// Labels by which volumes and pods find places that can reach each other. One that the node has with another value is
 /// somebody else's word, and stays.
-fn labels(node: &Node, said: &Said) -> Map<String, Value> {
+fn labels(node: &Node, infos: &DriverInfos) -> Map<String, Value> {
     let old = node.metadata.labels.as_ref();
-    let topologies = said
+    let topologies = infos
         .values()
         .filter_map(|info| info.accessible_topology.as_ref());
     let mut labels = Map::new();
     for (key, value) in topologies.flat_map(|topology| &topology.segments) {
-        let taken = old.and_then(|labels| labels.get(key));
-        if taken.is_some_and(|taken| taken != value) || !kinds::may_label_itself(key) {
-            tracing::warn!(key, value, taken, "a driver's label is not put on the node");
+        let existing = old.and_then(|labels| labels.get(key));
+        if existing.is_some_and(|existing| existing != value) || !kinds::may_label_itself(key) {
+            tracing::warn!(
+                key,
+                value,
+                existing,
+                "a driver's label is not put on the node"
+            );
         } else {
             labels.insert(key.clone(), value.as_str().into());
         }
@@ -55,22 +60,22 @@ fn labels(node: &Node, said: &Said) -> Map<String, Value> {
 }
 
 /// Whether the node's object still says who the drivers are; a new one does not.
-pub(super) fn shows(node: &Node, said: &Said) -> bool {
+pub(super) fn is_published(node: &Node, infos: &DriverInfos) -> bool {
     let marks = node.metadata.annotations.as_ref();
-    marks.and_then(|marks| marks.get(NODE_IDS)) == node_ids(said).as_ref()
+    marks.and_then(|marks| marks.get(NODE_IDS)) == node_ids(infos).as_ref()
 }
 
 /// Writes all of it; nobody else does.
 pub(super) async fn write(
     context: &NodeContext,
     node: &Node,
-    said: &Said,
+    infos: &DriverInfos,
 ) -> Result<(), trireme_client::Error> {
     let (client, name) = (&context.client, context.config.name.as_str());
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": node.metadata.uid});
     let mut object = json!({
         "metadata": {"ownerReferences": [owner]},
-        "spec": {"drivers": entries(said)},
+        "spec": {"drivers": entries(infos)},
     });
     let kind = kinds::CSI_NODE;
     let patched = client
@@ -84,7 +89,7 @@ pub(super) async fn write(
                 .as_array()
                 .cloned()
                 .unwrap_or_default();
-            let wanted = entries(said);
+            let wanted = entries(infos);
             let is_same = |one: &Value, other: &Value| {
                 ["name", "nodeID", "topologyKeys"]
                     .iter()
@@ -105,12 +110,12 @@ pub(super) async fn write(
         }
         patched => drop(patched?),
     }
-    if shows(node, said) {
+    if is_published(node, infos) {
         return Ok(());
     }
     let marks = json!({"metadata": {
-        "labels": labels(node, said),
-        "annotations": {NODE_IDS: node_ids(said)},
+        "labels": labels(node, infos),
+        "annotations": {NODE_IDS: node_ids(infos)},
     }});
     let patched = client
         .patch(kinds::NODE, "", name, "", PatchType::Merge, &marks)
@@ -124,7 +129,7 @@ mod tests {
     use trireme_proto::csi::Topology;
 
     #[test]
-    fn the_cluster_hears_what_drivers_say_of_the_node() {
+    fn publishes_driver_node_info() {
         let segments = [("topology.d/rack", "7"), ("topology.d/zone", "a")];
         let segments = segments.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let info = NodeGetInfoResponse {
@@ -134,17 +139,20 @@ mod tests {
                 segments: BTreeMap::from(segments),
             }),
         };
-        let said = Said::from([("d".to_owned(), info)]);
+        let infos = DriverInfos::from([("d".to_owned(), info)]);
         let expected = json!([{"name": "d", "nodeID": "i-1", "allocatable": {"count": 3},
             "topologyKeys": ["topology.d/rack", "topology.d/zone"]}]);
-        assert_eq!(json!(entries(&said)), expected);
+        assert_eq!(json!(entries(&infos)), expected);
         let mut node: Node =
             serde_json::from_value(json!({"metadata": {"labels": {"topology.d/zone": "b"}}}))
                 .unwrap();
-        assert_eq!(json!(labels(&node, &said)), json!({"topology.d/rack": "7"}));
-        assert!(!shows(&node, &said) && shows(&node, &Said::new()));
+        assert_eq!(
+            json!(labels(&node, &infos)),
+            json!({"topology.d/rack": "7"})
+        );
+        assert!(!is_published(&node, &infos) && is_published(&node, &DriverInfos::new()));
         let marks = BTreeMap::from([(NODE_IDS.to_owned(), r#"{"d":"i-1"}"#.to_owned())]);
         node.metadata.annotations = Some(marks);
-        assert!(shows(&node, &said) && !shows(&node, &Said::new()));
+        assert!(is_published(&node, &infos) && !is_published(&node, &DriverInfos::new()));
     }
 }

@@ -1,10 +1,10 @@
 //! File systems that follow their volumes when those grow: the driver's controller enlarges a volume and says so in its
 //! claim, and the node has the rest done.
 
-use super::{Order, lock, secrets, staging};
-use crate::context::pod_index::PodSeen;
+use super::{MountRequest, lock, secrets, staging};
+use crate::context::pod_index::PodSnapshot;
 use crate::host::checkpoint::PodDirectory;
-use crate::host::kubelet_dir::called;
+use crate::host::kubelet_dir::driver_path;
 use crate::volumes::remote::{Entry, Remote};
 use crate::volumes::{VolumeManager, volumes};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -16,15 +16,15 @@ use trireme_model::typed::Typed;
 use trireme_model::volumes::claim_of;
 use trireme_model::{kinds, meta};
 use trireme_node_lifecycle::EventRecord;
-use trireme_node_lifecycle::drivers::{grown, is_to_grow};
+use trireme_node_lifecycle::csi::{expanded_status_patch, needs_node_expansion};
 use trireme_proto::csi::{CapacityRange, NodeExpandVolumeRequest};
 
 /// Pauses before a driver that could not do it is asked again; they double.
-const RETRY_FIRST: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(120);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(120);
 
 /// Watches the claims of a pod's mounted volumes, as long as it has them.
-pub(crate) fn watch(manager: &Arc<VolumeManager>, pod: &Pod) {
+pub(crate) fn watch_claims(manager: &Arc<VolumeManager>, pod: &Pod) {
     let uid = pod.metadata.uid.clone().unwrap_or_default();
     let directory = PodDirectory::new(&manager.context.config.data, &uid);
     for volume in volumes(pod) {
@@ -36,9 +36,9 @@ pub(crate) fn watch(manager: &Arc<VolumeManager>, pod: &Pod) {
         if matches!(entry.record.remote, Remote::Driver(_)) {
             let namespace = pod.metadata.namespace.clone().unwrap_or_default();
             let key = (uid.clone(), volume.name.clone());
-            let mut growing = lock(&manager.drivers.growing);
-            growing.entry(key.clone()).or_insert_with(|| {
-                let task = follow(manager.clone(), key, namespace, claim.into_owned());
+            let mut watches = lock(&manager.drivers.expansion_watches);
+            watches.entry(key.clone()).or_insert_with(|| {
+                let task = watch_claim(manager.clone(), key, namespace, claim.into_owned());
                 tokio::spawn(task)
             });
         }
@@ -46,20 +46,20 @@ pub(crate) fn watch(manager: &Arc<VolumeManager>, pod: &Pod) {
 }
 
 /// The pod gives the volume back.
-pub(crate) fn forget(manager: &VolumeManager, uid: &str, volume: &str) {
+pub(crate) fn stop_watch(manager: &VolumeManager, uid: &str, volume: &str) {
     let key = (uid.to_owned(), volume.to_owned());
-    if let Some(task) = lock(&manager.drivers.growing).remove(&key) {
+    if let Some(task) = lock(&manager.drivers.expansion_watches).remove(&key) {
         task.abort();
     }
 }
 
 /// The agent ends.
-pub(crate) fn end(manager: &VolumeManager) {
-    let all = std::mem::take(&mut *lock(&manager.drivers.growing));
+pub(crate) fn stop_all(manager: &VolumeManager) {
+    let all = std::mem::take(&mut *lock(&manager.drivers.expansion_watches));
     all.into_values().for_each(|task| task.abort());
 }
 
-async fn follow(
+async fn watch_claim(
     manager: Arc<VolumeManager>,
     key: (String, String),
     namespace: String,
@@ -73,45 +73,45 @@ async fn follow(
     let kind = kinds::PERSISTENT_VOLUME_CLAIM;
     let (_informer, mut changes) = Informer::start(manager.context.client.clone(), kind, options);
     let mut due: Option<Value> = None;
-    let mut pause = RETRY_FIRST;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         tokio::select! {
             change = changes.recv() => match change {
                 Some(Change::Upsert(claim)) => {
                     let typed = PersistentVolumeClaim::read(claim.clone());
-                    due = Some(claim).filter(|_| typed.is_ok_and(|it| is_to_grow(&it)));
-                    pause = RETRY_FIRST;
+                    due = Some(claim).filter(|_| typed.is_ok_and(|it| needs_node_expansion(&it)));
+                    backoff = INITIAL_BACKOFF;
                 }
                 Some(Change::Delete(_)) => due = None,
                 Some(Change::Progress { .. }) => continue,
                 None => return,
             },
-            () = tokio::time::sleep(pause), if due.is_some() => pause = (pause * 2).min(RETRY_MAX),
+            () = tokio::time::sleep(backoff), if due.is_some() => backoff = (backoff * 2).min(MAX_BACKOFF),
         }
         let (Some(claim), Some(pod)) = (&due, manager.pods.get(&key.0)) else {
             continue;
         };
-        let seen = pod.seen.borrow().clone();
-        match grow(&manager, &seen, &key.1, claim).await {
+        let snapshot = pod.snapshot.borrow().clone();
+        match expand_volume(&manager, &snapshot, &key.1, claim).await {
             Ok(()) => due = None,
             Err(error) => {
                 let message = format!("NodeExpandVolume failed for volume {:?} : {error}", key.1);
                 let record = EventRecord::warning("FileSystemResizeFailed", message, None);
                 manager.context.events.claim(claim, record.clone());
-                manager.context.events.pod(&seen.pod, record);
+                manager.context.events.pod(&snapshot.pod, record);
             }
         }
     }
 }
 
 /// Has the driver enlarge the file system to the volume's capacity, and says so in the claim.
-async fn grow(
+async fn expand_volume(
     manager: &VolumeManager,
-    seen: &PodSeen,
+    snapshot: &PodSnapshot,
     name: &str,
     claim: &Value,
 ) -> Result<(), String> {
-    let uid = seen.pod.metadata.uid.as_deref().unwrap_or_default();
+    let uid = snapshot.pod.metadata.uid.as_deref().unwrap_or_default();
     let directory = PodDirectory::new(&manager.context.config.data, uid);
     let Some(entry) = Entry::read(&directory, name) else {
         return Ok(());
@@ -131,35 +131,38 @@ async fn grow(
     let bytes = trireme_model::quantity::Quantity::parse(&capacity);
     let bytes = bytes.map_err(|error| error.to_string())?.value();
     let driver = manager.drivers.get(&volume.driver)?;
-    if driver.able.expands {
-        let place = entry.record.remote.place(&directory);
-        let order = Order {
+    if driver.capabilities.expands {
+        let target = entry.record.remote.target_path(&directory);
+        let mount = MountRequest {
             manager,
-            pod: &seen.pod,
+            pod: &snapshot.pod,
             volume,
-            declared: None,
-            place: &place,
+            driver_spec: None,
+            target: &target,
         };
-        let _alone = manager.drivers.alone(volume).await;
-        if !entry.holds() {
+        let _guard = manager.drivers.lock_volume(volume).await;
+        if !entry.exists() {
             return Ok(());
         }
         let node = &manager.context.config.data;
         let staging = staging(manager, &driver, volume);
         let request = NodeExpandVolumeRequest {
             volume_id: volume.handle.clone(),
-            volume_path: called(node, &place),
+            volume_path: driver_path(node, &target),
             capacity_range: Some(CapacityRange {
                 required_bytes: i64::try_from(bytes).unwrap_or(i64::MAX),
                 limit_bytes: 0,
             }),
-            staging_target_path: staging.map_or_else(String::new, |path| called(node, &path)),
-            volume_capability: Some(order.capability(&driver)),
+            staging_target_path: staging.map_or_else(String::new, |path| driver_path(node, &path)),
+            volume_capability: Some(mount.capability(&driver)),
             secrets: secrets(manager, volume.expand_secret.as_ref()).await?,
         };
         driver.expand(request).await?;
     }
-    let (kind, patch) = (kinds::PERSISTENT_VOLUME_CLAIM, grown(claim, &capacity));
+    let (kind, patch) = (
+        kinds::PERSISTENT_VOLUME_CLAIM,
+        expanded_status_patch(claim, &capacity),
+    );
     let (namespace, name) = (meta::namespace(claim), meta::name(claim));
     let client = &manager.context.client;
     match client
@@ -173,7 +176,7 @@ async fn grow(
             );
             let record = EventRecord::normal("FileSystemResizeSuccessful", message, None);
             manager.context.events.claim(claim, record.clone());
-            manager.context.events.pod(&seen.pod, record);
+            manager.context.events.pod(&snapshot.pod, record);
             Ok(())
         }
         // Another version comes by the watch.

@@ -12,12 +12,12 @@ pub(crate) mod registration;
 pub(crate) mod republish;
 
 use super::block;
-use super::ownership::Group;
+use super::ownership::FsGroup;
 use super::remote::{self, Entry, Step};
 use super::{blocking, is_mounted};
 use crate::context::object_cache::{self, ReferenceKind};
 use crate::context::token::Tokens;
-use crate::host::kubelet_dir::called;
+use crate::host::kubelet_dir::driver_path;
 use crate::host::machine;
 use crate::host::sync::lock;
 use crate::volumes::VolumeManager;
@@ -37,7 +37,7 @@ use trireme_model::kinds;
 use trireme_model::typed::Typed;
 use trireme_model::volumes::{digest, status_name};
 use trireme_node_lifecycle::EventRecord;
-use trireme_node_lifecycle::drivers::DriverVolume;
+use trireme_node_lifecycle::csi::CsiVolume;
 use trireme_proto::csi::volume_capability::access_mode::Mode;
 use trireme_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 use trireme_proto::csi::{
@@ -46,22 +46,22 @@ use trireme_proto::csi::{
 };
 
 /// Whoever looks at the pod is told of a wait that takes longer.
-const SILENCE: Duration = Duration::from_secs(15);
+const SLOW_STEP_THRESHOLD: Duration = Duration::from_secs(15);
 /// After a restart of the machine nothing is mounted any more. A driver that has not come back by then is not waited for
 /// to clear up the rest.
-const RETURN_LIMIT: Duration = Duration::from_secs(300);
+const REREGISTRATION_TIMEOUT: Duration = Duration::from_secs(300);
 /// How a driver is told the pod's tokens.
-const TOKENS: &str = "csi.storage.k8s.io/serviceAccount.tokens";
+const TOKENS_KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 
 /// The drivers of this node, and what is going on with their volumes.
 pub(crate) struct Drivers {
-    known: Mutex<BTreeMap<String, Arc<Driver>>>,
+    registered: Mutex<BTreeMap<String, Arc<Driver>>>,
     /// By their names in the node's status.
-    busy: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    volume_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Who watches the claims of volumes that may grow; by pod and volume.
-    growing: Mutex<BTreeMap<(String, String), JoinHandle<()>>>,
+    expansion_watches: Mutex<BTreeMap<(String, String), JoinHandle<()>>>,
     /// What the node's status says that it uses, each with the version of the node that said so first.
-    told: watch::Sender<BTreeMap<String, u64>>,
+    reported: watch::Sender<BTreeMap<String, u64>>,
     /// Of pods, for those whom drivers speak with. Drivers ask for new ones themselves.
     pub(super) tokens: Tokens,
     since: Instant,
@@ -70,10 +70,10 @@ pub(crate) struct Drivers {
 impl Drivers {
     pub fn new(client: Client) -> Self {
         Drivers {
-            known: Mutex::default(),
-            busy: Mutex::default(),
-            growing: Mutex::default(),
-            told: watch::Sender::default(),
+            registered: Mutex::default(),
+            volume_locks: Mutex::default(),
+            expansion_watches: Mutex::default(),
+            reported: watch::Sender::default(),
             tokens: Tokens::new(client),
             since: Instant::now(),
         }
@@ -84,34 +84,34 @@ impl Drivers {
     pub fn in_use(&self, node: &Path) -> BTreeSet<String> {
         let mut used = BTreeSet::new();
         // Read while nobody can look at what was told.
-        self.told.send_modify(|told| {
+        self.reported.send_modify(|reported| {
             used = remote::in_use(node);
-            told.retain(|name, _| used.contains(name));
+            reported.retain(|name, _| used.contains(name));
         });
         used
     }
 
     /// The status is written, and this is the node's version with it.
-    pub fn told(&self, used: BTreeSet<String>, version: u64) {
-        self.told.send_modify(|told| {
+    pub fn reported(&self, used: BTreeSet<String>, version: u64) {
+        self.reported.send_modify(|reported| {
             for name in used {
-                told.entry(name).or_insert(version);
+                reported.entry(name).or_insert(version);
             }
         });
     }
 
     fn get(&self, name: &str) -> Result<Arc<Driver>, String> {
-        let known = lock(&self.known).get(name).cloned();
-        known.ok_or_else(|| {
+        let driver_entry = lock(&self.registered).get(name).cloned();
+        driver_entry.ok_or_else(|| {
             format!("driver name {name} not found in the list of registered CSI drivers")
         })
     }
 
     /// Nobody else does anything with the volume until this is dropped.
-    async fn alone(&self, volume: &DriverVolume) -> OwnedMutexGuard<()> {
+    async fn lock_volume(&self, volume: &CsiVolume) -> OwnedMutexGuard<()> {
         let name = status_name(&volume.driver, &volume.handle);
         let one = {
-            let mut busy = lock(&self.busy);
+            let mut busy = lock(&self.volume_locks);
             busy.retain(|_, one| Arc::strong_count(one) > 1);
             busy.entry(name).or_default().clone()
         };
@@ -120,7 +120,7 @@ impl Drivers {
 }
 
 /// What the cluster is told of a driver; nothing where nobody made an object for it.
-pub(super) async fn declared(
+pub(super) async fn driver_spec(
     manager: &VolumeManager,
     name: &str,
 ) -> Result<Option<CSIDriverSpec>, String> {
@@ -141,17 +141,17 @@ pub(super) async fn declared(
 }
 
 /// Where a driver prepares a volume for all pods, if it does.
-fn staging(manager: &VolumeManager, driver: &Driver, volume: &DriverVolume) -> Option<PathBuf> {
+fn staging(manager: &VolumeManager, driver: &Driver, volume: &CsiVolume) -> Option<PathBuf> {
     let node = &manager.context.config.data;
-    let place = || match volume.block {
-        true => block::staged(node, &volume.name),
+    let path = || match volume.block {
+        true => block::staging_path(node, &volume.name),
         false => {
             let drivers = node.join("plugins/kubernetes.io/csi");
             let own = drivers.join(&volume.driver).join(digest(&volume.handle));
             own.join("globalmount")
         }
     };
-    (driver.able.stages && !volume.inline).then(place)
+    (driver.capabilities.stages && !volume.inline).then(path)
 }
 
 /// What a driver has to know and others must not.
@@ -178,68 +178,69 @@ async fn secrets(
 }
 
 /// A volume to mount: for whom, and where.
-pub(super) struct Order<'a> {
+pub(super) struct MountRequest<'a> {
     pub manager: &'a VolumeManager,
     pub pod: &'a Pod,
-    pub volume: &'a DriverVolume,
-    pub declared: Option<&'a CSIDriverSpec>,
-    pub place: &'a Path,
+    pub volume: &'a CsiVolume,
+    pub driver_spec: Option<&'a CSIDriverSpec>,
+    pub target: &'a Path,
 }
 
-impl Order<'_> {
+impl MountRequest<'_> {
     pub async fn mount(&self, entry: &mut Entry) -> Result<(), String> {
         let (manager, volume) = (self.manager, self.volume);
         let driver = manager.drivers.get(&volume.driver)?;
-        let attached = match entry.record.attached {
+        let publish_context = match entry.record.attached {
             true => attachment::wait(self).await?,
             false => BTreeMap::new(),
         };
-        let _alone = manager.drivers.alone(volume).await;
-        entry.reach(Step::Begun)?;
+        let _guard = manager.drivers.lock_volume(volume).await;
+        entry.set_step(Step::Begun)?;
         let others = entry.others(&manager.context.config.data);
         if let Some(staging) = staging(manager, &driver, volume)
             && !others.iter().any(|other| other.is_mounted())
         {
-            let place = staging.clone();
-            blocking(move || std::fs::create_dir_all(place)).await?;
+            let path = staging.clone();
+            blocking(move || std::fs::create_dir_all(path)).await?;
             let request = NodeStageVolumeRequest {
                 volume_id: volume.handle.clone(),
-                publish_context: attached.clone(),
-                staging_target_path: called(&manager.context.config.data, &staging),
+                publish_context: publish_context.clone(),
+                staging_target_path: driver_path(&manager.context.config.data, &staging),
                 volume_capability: Some(self.capability(&driver)),
                 secrets: secrets(manager, volume.stage_secret.as_ref()).await?,
                 volume_context: volume.attributes.clone(),
             };
-            self.patiently(driver.stage(request), || {
+            self.warn_if_slow(driver.stage(request), || {
                 format!("driver {} has not staged it yet", volume.driver)
             })
             .await?;
         }
-        self.publish(&driver, attached).await?;
+        self.publish(&driver, publish_context).await?;
         if volume.block {
-            block::require(self.place).map_err(|error| error.to_string())?;
+            block::require_block_device(self.target).map_err(|error| error.to_string())?;
         }
-        let group = Group::of(self.pod)
-            .filter(|_| !driver.able.gives_to_group && volume.goes_to_group(self.declared));
+        let group = FsGroup::of(self.pod).filter(|_| {
+            !driver.capabilities.applies_fs_group && volume.needs_fs_group(self.driver_spec)
+        });
         if let Some(group) = group {
-            let place = self.place.to_owned();
-            let given = blocking(move || group.own(&place)).await;
-            given.map_err(|error| format!("applyFSGroup failed: {error}"))?;
+            let path = self.target.to_owned();
+            let applied = blocking(move || group.apply(&path)).await;
+            applied.map_err(|error| format!("applyFSGroup failed: {error}"))?;
         }
         // From here on others count on its being staged.
-        entry.reach(Step::Mounted)
+        entry.set_step(Step::Mounted)
     }
 
     /// Asks for what is mounted once more, as drivers want it whose volumes' content changes.
-    async fn renew(&self, entry: &Entry) -> Result<(), String> {
+    async fn republish(&self, entry: &Entry) -> Result<(), String> {
         let driver = self.manager.drivers.get(&self.volume.driver)?;
-        let attached = match entry.record.attached {
-            true => attachment::context(self).await?,
+        let publish_context = match entry.record.attached {
+            true => attachment::publish_context(self).await?,
             false => BTreeMap::new(),
         };
-        let _alone = self.manager.drivers.alone(self.volume).await;
-        match entry.holds() {
-            true => self.publish(&driver, attached).await,
+        let _guard = self.manager.drivers.lock_volume(self.volume).await;
+        match entry.exists() {
+            true => self.publish(&driver, publish_context).await,
             false => Ok(()),
         }
     }
@@ -247,44 +248,46 @@ impl Order<'_> {
     async fn publish(
         &self,
         driver: &Driver,
-        attached: BTreeMap<String, String>,
+        publish_context: BTreeMap<String, String>,
     ) -> Result<(), String> {
         let (manager, volume) = (self.manager, self.volume);
         let node = &manager.context.config.data;
         let mut secrets = secrets(manager, volume.publish_secret.as_ref()).await?;
-        let mut context = volume.context(self.pod, self.declared);
+        let mut context = volume.volume_context(self.pod, self.driver_spec);
         if let Some(tokens) = self.tokens().await? {
             let hidden = self
-                .declared
+                .driver_spec
                 .and_then(|it| it.service_account_token_in_secrets);
             match hidden == Some(true) {
-                true => secrets.insert(TOKENS.to_owned(), tokens),
-                false => context.insert(TOKENS.to_owned(), tokens),
+                true => secrets.insert(TOKENS_KEY.to_owned(), tokens),
+                false => context.insert(TOKENS_KEY.to_owned(), tokens),
             };
         }
         // The last part is the driver's to make.
-        let above = self.place.parent().unwrap_or(self.place).to_owned();
-        blocking(move || std::fs::create_dir_all(above)).await?;
+        let parent = self.target.parent().unwrap_or(self.target).to_owned();
+        blocking(move || std::fs::create_dir_all(parent)).await?;
         let staging = staging(manager, driver, volume);
         let request = NodePublishVolumeRequest {
             volume_id: volume.handle.clone(),
-            publish_context: attached,
-            staging_target_path: staging.map_or_else(String::new, |path| called(node, &path)),
-            target_path: called(node, self.place),
+            publish_context,
+            staging_target_path: staging.map_or_else(String::new, |path| driver_path(node, &path)),
+            target_path: driver_path(node, self.target),
             volume_capability: Some(self.capability(driver)),
             readonly: volume.read_only,
             secrets,
             volume_context: context,
         };
-        self.patiently(driver.publish(request), || {
+        self.warn_if_slow(driver.publish(request), || {
             format!("driver {} has not published it yet", volume.driver)
         })
         .await
     }
 
     fn capability(&self, driver: &Driver) -> VolumeCapability {
-        let access = self.volume.access(driver.able.precise);
-        let group = Group::of(self.pod).filter(|_| driver.able.gives_to_group);
+        let access = self
+            .volume
+            .access_mode(driver.capabilities.single_node_multi_writer);
+        let group = FsGroup::of(self.pod).filter(|_| driver.capabilities.applies_fs_group);
         let files = || MountVolume {
             fs_type: self.volume.fs_type.clone(),
             mount_flags: self.volume.mount_options.clone(),
@@ -303,7 +306,7 @@ impl Order<'_> {
 
     /// The pod's tokens for those whom the driver speaks with, as it wants them: by audience.
     async fn tokens(&self) -> Result<Option<String>, String> {
-        let wanted = self.declared.and_then(|it| it.token_requests.as_ref());
+        let wanted = self.driver_spec.and_then(|it| it.token_requests.as_ref());
         let mut tokens = Map::new();
         for request in wanted.into_iter().flatten() {
             let projection = ServiceAccountTokenProjection {
@@ -312,7 +315,7 @@ impl Order<'_> {
                 path: request.audience.clone(),
             };
             let of = &self.manager.drivers.tokens;
-            let got = of.get_with_end(self.pod, &self.volume.name, &projection);
+            let got = of.get_with_expiry(self.pod, &self.volume.name, &projection);
             let (token, end) = got.await?;
             let end = trireme_model::meta::timestamp(end);
             let token = json!({"token": token, "expirationTimestamp": end});
@@ -322,13 +325,13 @@ impl Order<'_> {
     }
 
     /// Waits for something; whoever looks at the pod is told when it takes long.
-    async fn patiently<T>(
+    async fn warn_if_slow<T>(
         &self,
         work: impl Future<Output = T>,
         waiting: impl FnOnce() -> String,
     ) -> T {
         let mut work = std::pin::pin!(work);
-        if let Ok(done) = tokio::time::timeout(SILENCE, &mut work).await {
+        if let Ok(done) = tokio::time::timeout(SLOW_STEP_THRESHOLD, &mut work).await {
             return done;
         }
         let name = &self.volume.name;
@@ -345,30 +348,30 @@ impl Order<'_> {
 /// Has a driver take a pod's volume away, and strikes it out.
 pub(super) async fn unmount(
     manager: &VolumeManager,
-    volume: &DriverVolume,
+    volume: &CsiVolume,
     entry: &Entry,
-    place: &Path,
+    path: &Path,
 ) -> Result<(), String> {
     let driver = match manager.drivers.get(&volume.driver) {
         Ok(driver) => driver,
         Err(missing) => {
             let is_old = entry.record.boot != machine::boot_id();
-            return match is_old && manager.drivers.since.elapsed() > RETURN_LIMIT {
-                true => entry.strike_out(),
+            return match is_old && manager.drivers.since.elapsed() > REREGISTRATION_TIMEOUT {
+                true => entry.remove(),
                 false => Err(missing),
             };
         }
     };
     let node = &manager.context.config.data;
-    let _alone = manager.drivers.alone(volume).await;
+    let _guard = manager.drivers.lock_volume(volume).await;
     let request = NodeUnpublishVolumeRequest {
         volume_id: volume.handle.clone(),
-        target_path: called(node, place),
+        target_path: driver_path(node, path),
     };
     driver.unpublish(request).await?;
-    require_gone(place)?;
+    require_unmounted(path)?;
     if volume.block {
-        block::clear(place);
+        block::clear(path);
     }
     let others = entry.others(node);
     if let Some(staging) = staging(manager, &driver, volume)
@@ -376,22 +379,22 @@ pub(super) async fn unmount(
     {
         let request = NodeUnstageVolumeRequest {
             volume_id: volume.handle.clone(),
-            staging_target_path: called(node, &staging),
+            staging_target_path: driver_path(node, &staging),
         };
         driver.unstage(request).await?;
-        require_gone(&staging)?;
+        require_unmounted(&staging)?;
         // What a driver forgot in there is not ours to remove.
         let _ = std::fs::remove_dir(&staging);
         let _ = staging.parent().map(std::fs::remove_dir);
     }
-    entry.strike_out()
+    entry.remove()
 }
 
 /// Not every driver that says so has unmounted everything.
-fn require_gone(place: &Path) -> Result<(), String> {
-    match is_mounted(place) {
+fn require_unmounted(path: &Path) -> Result<(), String> {
+    match is_mounted(path) {
         Ok(false) => Ok(()),
-        Ok(true) => Err(format!("{} is still mounted", place.display())),
+        Ok(true) => Err(format!("{} is still mounted", path.display())),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -1,8 +1,8 @@
 //! Which storage drivers this node has, and telling the cluster of them.
 
-use super::csi_node::{self, Said};
+use super::csi_node::{self, DriverInfos};
 use super::driver::Driver;
-use super::{declared, lock};
+use super::{driver_spec, lock};
 use crate::volumes::VolumeManager;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,32 +10,32 @@ use std::time::Duration;
 use trireme_proto::csi::NodeGetInfoResponse;
 
 /// A driver that the node can work with.
-pub(crate) struct Met {
+pub(crate) struct ConnectedDriver {
     driver: Driver,
     info: NodeGetInfoResponse,
     /// What it says of the node changes.
     pub period: Option<Duration>,
 }
 
-pub(crate) async fn meet(
+pub(crate) async fn connect(
     manager: &VolumeManager,
     name: &str,
     versions: &[String],
     endpoint: &Path,
-) -> Result<Met, String> {
-    let is_known =
+) -> Result<ConnectedDriver, String> {
+    let is_supported =
         |version: &String| version.trim_start_matches('v').split('.').next() == Some("1");
-    if !versions.iter().any(is_known) {
+    if !versions.iter().any(is_supported) {
         return Err(format!(
             "driver {name:?} speaks versions [{}] of the interface, and this node 1",
             versions.join(", ")
         ));
     }
-    let (driver, info) = Driver::meet(endpoint).await?;
+    let (driver, info) = Driver::connect(endpoint).await?;
     // Nothing that the driver waits for depends on it.
-    let declared = declared(manager, name).await.unwrap_or_default();
-    let period = declared.and_then(|it| it.node_allocatable_update_period_seconds);
-    Ok(Met {
+    let spec = driver_spec(manager, name).await.unwrap_or_default();
+    let period = spec.and_then(|it| it.node_allocatable_update_period_seconds);
+    Ok(ConnectedDriver {
         driver,
         info,
         period: period.and_then(|seconds| Some(Duration::from_secs(u64::try_from(seconds).ok()?))),
@@ -44,32 +44,38 @@ pub(crate) async fn meet(
 
 /// What drivers say of this node, and how much of it the cluster knows.
 #[derive(Default)]
-pub(crate) struct Roll {
-    said: Said,
-    written: Option<Said>,
+pub(crate) struct DriverRegistry {
+    infos: DriverInfos,
+    published: Option<DriverInfos>,
 }
 
-impl Roll {
-    pub fn come(&mut self, manager: &VolumeManager, name: String, met: Met) {
-        self.said.insert(name.clone(), met.info);
-        lock(&manager.drivers.known).insert(name, Arc::new(met.driver));
+impl DriverRegistry {
+    pub fn register(&mut self, manager: &VolumeManager, name: String, connected: ConnectedDriver) {
+        self.infos.insert(name.clone(), connected.info);
+        lock(&manager.drivers.registered).insert(name, Arc::new(connected.driver));
     }
 
-    pub fn leave(&mut self, manager: &VolumeManager, name: &str) {
-        self.said.remove(name);
-        lock(&manager.drivers.known).remove(name);
+    pub fn deregister(&mut self, manager: &VolumeManager, name: &str) {
+        self.infos.remove(name);
+        lock(&manager.drivers.registered).remove(name);
     }
 
     /// Tells the cluster what it does not know yet. `all_asked`: no socket's answer is still to come.
-    pub async fn publish(&mut self, manager: &VolumeManager, all_asked: bool) {
+    pub async fn publish(&mut self, manager: &VolumeManager, all_queried: bool) {
         // An agent that has just begun does not know yet whom the last one knew.
-        let is_sure = self.written.is_some() || all_asked;
-        let node = manager.context.node.borrow().clone().filter(|_| is_sure);
+        let is_complete = self.published.is_some() || all_queried;
+        let node = manager
+            .context
+            .node
+            .borrow()
+            .clone()
+            .filter(|_| is_complete);
         if let Some(node) = node
-            && (self.written.as_ref() != Some(&self.said) || !csi_node::shows(&node, &self.said))
+            && (self.published.as_ref() != Some(&self.infos)
+                || !csi_node::is_published(&node, &self.infos))
         {
-            match csi_node::write(&manager.context, &node, &self.said).await {
-                Ok(()) => self.written = Some(self.said.clone()),
+            match csi_node::write(&manager.context, &node, &self.infos).await {
+                Ok(()) => self.published = Some(self.infos.clone()),
                 Err(error) => tracing::warn!(%error, "the cluster was not told of storage drivers"),
             }
         }

@@ -1,7 +1,7 @@
 //! Drivers that want to be asked again for what they have mounted, because its content changes: certificates, say.
 
-use super::{Order, declared};
-use crate::context::pod_index::PodSeen;
+use super::{MountRequest, driver_spec};
+use crate::context::pod_index::PodSnapshot;
 use crate::host::checkpoint::PodDirectory;
 use crate::volumes::VolumeManager;
 use crate::volumes::remote::{Entry, Remote};
@@ -11,29 +11,29 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// The kubelet's, when it looks after a pod.
-const PERIOD: Duration = Duration::from_secs(60);
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Asks once a minute, until `shutdown`.
-pub(crate) async fn keep(manager: Arc<VolumeManager>, shutdown: CancellationToken) {
+pub(crate) async fn run(manager: Arc<VolumeManager>, shutdown: CancellationToken) {
     loop {
         tokio::select! {
-            () = tokio::time::sleep(PERIOD) => {}
+            () = tokio::time::sleep(REPUBLISH_INTERVAL) => {}
             () = shutdown.cancelled() => return,
         }
         let pods = manager.pods.all().into_iter();
-        let pods = pods.map(|handle| handle.seen.borrow().clone());
-        let renewed = pods.map(|seen| renew(&manager, seen));
+        let pods = pods.map(|handle| handle.snapshot.borrow().clone());
+        let republished = pods.map(|snapshot| republish_pod(&manager, snapshot));
         tokio::select! {
-            _ = join_all(renewed) => {}
+            _ = join_all(republished) => {}
             () = shutdown.cancelled() => return,
         }
     }
 }
 
-async fn renew(manager: &VolumeManager, seen: PodSeen) {
-    let uid = seen.pod.metadata.uid.as_deref().unwrap_or_default();
+async fn republish_pod(manager: &VolumeManager, snapshot: PodSnapshot) {
+    let uid = snapshot.pod.metadata.uid.as_deref().unwrap_or_default();
     let directory = PodDirectory::new(&manager.context.config.data, uid);
-    if seen.runtime.termination.is_some() {
+    if snapshot.runtime.termination.is_some() {
         return;
     }
     for (name, entry) in Entry::all(&directory) {
@@ -43,20 +43,20 @@ async fn renew(manager: &VolumeManager, seen: PodSeen) {
         if !entry.record.renewed || !entry.record.is_mounted() {
             continue;
         }
-        let place = entry.record.remote.place(&directory);
-        let renewed = async {
-            let declared = declared(manager, &volume.driver).await?;
-            let order = Order {
+        let target = entry.record.remote.target_path(&directory);
+        let republished = async {
+            let spec = driver_spec(manager, &volume.driver).await?;
+            let request = MountRequest {
                 manager,
-                pod: &seen.pod,
+                pod: &snapshot.pod,
                 volume,
-                declared: declared.as_ref(),
-                place: &place,
+                driver_spec: spec.as_ref(),
+                target: &target,
             };
-            order.renew(&entry).await
+            request.republish(&entry).await
         };
-        let renewed: Result<(), String> = renewed.await;
-        if let Err(error) = renewed {
+        let republished: Result<(), String> = republished.await;
+        if let Err(error) = republished {
             tracing::warn!(
                 uid,
                 volume = name,

@@ -65,15 +65,15 @@ fn snapshot() -> Snapshot {
     )
 }
 
-fn ask(name: &str, kind: RecordType) -> String {
-    ask_of(&snapshot(), name, kind)
+fn query(name: &str, kind: RecordType) -> String {
+    query_in(&snapshot(), name, kind)
 }
 
 /// The answer as text: code, then records as "type data".
-fn ask_of(snapshot: &Snapshot, name: &str, kind: RecordType) -> String {
+fn query_in(snapshot: &Snapshot, name: &str, kind: RecordType) -> String {
     let name = Name::from_ascii(name).unwrap();
     match resolve(snapshot, &name, kind, 0) {
-        Resolution::Known(reply) => {
+        Resolution::Authoritative(reply) => {
             let mut text = vec![format!("{:?}", reply.code)];
             text.extend(
                 reply
@@ -81,7 +81,7 @@ fn ask_of(snapshot: &Snapshot, name: &str, kind: RecordType) -> String {
                     .iter()
                     .map(|record| format!("{} {}", record.record_type(), record.data)),
             );
-            if reply.authority.is_some() {
+            if reply.soa_record.is_some() {
                 text.push("+SOA".into());
             }
             text.extend(
@@ -93,42 +93,42 @@ fn ask_of(snapshot: &Snapshot, name: &str, kind: RecordType) -> String {
             text.join(" | ")
         }
         Resolution::Alias { aliases, target } => format!("alias {} to {target}", aliases.len()),
-        Resolution::Elsewhere => "elsewhere".into(),
+        Resolution::Forward => "elsewhere".into(),
     }
 }
 
 #[test]
 fn services_have_addresses() {
     assert_eq!(
-        ask("web.shop.svc.cluster.local.", RecordType::A),
+        query("web.shop.svc.cluster.local.", RecordType::A),
         "NoError | A 10.43.0.10"
     );
     assert_eq!(
-        ask("WEB.Shop.svc.Cluster.Local.", RecordType::A),
+        query("WEB.Shop.svc.Cluster.Local.", RecordType::A),
         "NoError | A 10.43.0.10"
     );
     assert_eq!(
-        ask("web.shop.svc.cluster.local.", RecordType::AAAA),
+        query("web.shop.svc.cluster.local.", RecordType::AAAA),
         "NoError | +SOA"
     );
     assert_eq!(
-        ask("web.shop.svc.cluster.local.", RecordType::MX),
+        query("web.shop.svc.cluster.local.", RecordType::MX),
         "NoError | +SOA"
     );
     assert_eq!(
-        ask("web.other.svc.cluster.local.", RecordType::A),
+        query("web.other.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
     );
     // What search lists make of outside names.
     assert_eq!(
-        ask("example.org.shop.svc.cluster.local.", RecordType::A),
+        query("example.org.shop.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
     );
     assert_eq!(
-        ask("example.org.cluster.local.", RecordType::AAAA),
+        query("example.org.cluster.local.", RecordType::AAAA),
         "NXDomain | +SOA"
     );
-    assert_eq!(ask("example.org.", RecordType::A), "elsewhere");
+    assert_eq!(query("example.org.", RecordType::A), "elsewhere");
     // Names on the way exist, without records.
     for name in [
         "cluster.local.",
@@ -136,7 +136,7 @@ fn services_have_addresses() {
         "shop.svc.cluster.local.",
         "_tcp.web.shop.svc.cluster.local.",
     ] {
-        assert_eq!(ask(name, RecordType::A), "NoError | +SOA", "{name}");
+        assert_eq!(query(name, RecordType::A), "NoError | +SOA", "{name}");
     }
 }
 
@@ -155,18 +155,18 @@ fn dual_stack() -> Snapshot {
 }
 
 #[test]
-fn each_family_has_records_of_its_own() {
+fn dual_stack_has_a_and_aaaa_records() {
     let snapshot = dual_stack();
-    let ask = |name: &str, kind| ask_of(&snapshot, name, kind);
+    let lookup = |name: &str, kind| query_in(&snapshot, name, kind);
     let web = "web.shop.svc.cluster.local.";
-    assert_eq!(ask(web, RecordType::A), "NoError | A 10.43.0.10");
-    assert_eq!(ask(web, RecordType::AAAA), "NoError | AAAA fd43::10");
+    assert_eq!(lookup(web, RecordType::A), "NoError | A 10.43.0.10");
+    assert_eq!(lookup(web, RecordType::AAAA), "NoError | AAAA fd43::10");
     assert_eq!(
-        ask(web, RecordType::ANY),
+        lookup(web, RecordType::ANY),
         "NoError | A 10.43.0.10 | AAAA fd43::10"
     );
     assert_eq!(
-        ask("db.shop.svc.cluster.local.", RecordType::AAAA),
+        lookup("db.shop.svc.cluster.local.", RecordType::AAAA),
         "NoError | AAAA fd42::5 | AAAA fd42:0:0:1::6"
     );
     for (name, address) in [
@@ -176,29 +176,29 @@ fn each_family_has_records_of_its_own() {
     ] {
         let name = format!("{name}.cluster.local.");
         assert_eq!(
-            ask(&name, RecordType::AAAA),
+            lookup(&name, RecordType::AAAA),
             format!("NoError | AAAA {address}")
         );
     }
     assert_eq!(
-        ask("10-42-1-6.db.shop.svc.cluster.local.", RecordType::AAAA),
+        lookup("10-42-1-6.db.shop.svc.cluster.local.", RecordType::AAAA),
         "NoError | +SOA"
     );
     // A pod with a name is one target, whatever its addresses.
-    let ports = ask("_web._tcp.db.shop.svc.cluster.local.", RecordType::SRV);
+    let ports = lookup("_web._tcp.db.shop.svc.cluster.local.", RecordType::SRV);
     assert_eq!(ports.matches(" db-0.db.shop.svc").count(), 1, "{ports}");
     assert_eq!(ports.matches("SRV 0").count(), 3, "{ports}");
 }
 
 #[test]
-fn addresses_of_ipv6_have_names() {
+fn ipv6_reverse_lookup() {
     let snapshot = dual_stack();
     let reverse = |address: &str| {
         let address: Ipv6Addr = address.parse().unwrap();
         let digits = format!("{:032x}", u128::from(address));
         let digits: Vec<String> = digits.chars().rev().map(String::from).collect();
         let name = format!("{}.ip6.arpa.", digits.join("."));
-        ask_of(&snapshot, &name, RecordType::PTR)
+        query_in(&snapshot, &name, RecordType::PTR)
     };
     assert_eq!(
         reverse("fd43::10"),
@@ -209,38 +209,38 @@ fn addresses_of_ipv6_have_names() {
         "NoError | PTR db-0.db.shop.svc.cluster.local."
     );
     assert_eq!(reverse("2001:db8::1"), "elsewhere");
-    let cut = ask_of(&snapshot, "3.4.d.f.ip6.arpa.", RecordType::PTR);
+    let cut = query_in(&snapshot, "3.4.d.f.ip6.arpa.", RecordType::PTR);
     assert_eq!(cut, "elsewhere");
 }
 
 #[test]
-fn headless_services_have_their_pods() {
+fn headless_services_resolve_to_pods() {
     assert_eq!(
-        ask("db.shop.svc.cluster.local.", RecordType::A),
+        query("db.shop.svc.cluster.local.", RecordType::A),
         "NoError | A 10.42.0.5 | A 10.42.1.6"
     );
     assert_eq!(
-        ask("db-0.db.shop.svc.cluster.local.", RecordType::A),
+        query("db-0.db.shop.svc.cluster.local.", RecordType::A),
         "NoError | A 10.42.0.5"
     );
     assert_eq!(
-        ask("10-42-1-6.db.shop.svc.cluster.local.", RecordType::A),
+        query("10-42-1-6.db.shop.svc.cluster.local.", RecordType::A),
         "NoError | A 10.42.1.6"
     );
     assert_eq!(
-        ask("db-1.db.shop.svc.cluster.local.", RecordType::A),
+        query("db-1.db.shop.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
     );
     assert_eq!(
-        ask("none.shop.svc.cluster.local.", RecordType::A),
+        query("none.shop.svc.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
     );
     assert_eq!(
-        ask("10-42-7-8.shop.pod.cluster.local.", RecordType::A),
+        query("10-42-7-8.shop.pod.cluster.local.", RecordType::A),
         "NoError | A 10.42.7.8"
     );
     assert_eq!(
-        ask("10-42-7.shop.pod.cluster.local.", RecordType::A),
+        query("10-42-7.shop.pod.cluster.local.", RecordType::A),
         "NXDomain | +SOA"
     );
 }
@@ -248,8 +248,8 @@ fn headless_services_have_their_pods() {
 #[test]
 fn answers_rotate() {
     let name = Name::from_ascii("db.shop.svc.cluster.local.").unwrap();
-    let first = |turn| match resolve(&snapshot(), &name, RecordType::A, turn) {
-        Resolution::Known(reply) => reply.answers[0].data.to_string(),
+    let first = |rotation| match resolve(&snapshot(), &name, RecordType::A, rotation) {
+        Resolution::Authoritative(reply) => reply.answers[0].data.to_string(),
         other => panic!("{other:?}"),
     };
     assert_eq!(
@@ -259,46 +259,53 @@ fn answers_rotate() {
 }
 
 #[test]
-fn named_ports_have_service_records() {
+fn named_ports_have_srv_records() {
     assert_eq!(
-        ask("_web._tcp.web.shop.svc.cluster.local.", RecordType::SRV),
+        query("_web._tcp.web.shop.svc.cluster.local.", RecordType::SRV),
         "NoError | SRV 0 100 80 web.shop.svc.cluster.local. | (web.shop.svc.cluster.local. 10.43.0.10)"
     );
     assert_eq!(
-        ask("_web._tcp.db.shop.svc.cluster.local.", RecordType::SRV),
+        query("_web._tcp.db.shop.svc.cluster.local.", RecordType::SRV),
         "NoError | SRV 0 50 8080 db-0.db.shop.svc.cluster.local. | SRV 0 50 8080 10-42-1-6.db.shop.svc.cluster.local. \
          | (db-0.db.shop.svc.cluster.local. 10.42.0.5) | (10-42-1-6.db.shop.svc.cluster.local. 10.42.1.6)"
     );
     assert_eq!(
-        ask("_web._tcp.web.shop.svc.cluster.local.", RecordType::A),
+        query("_web._tcp.web.shop.svc.cluster.local.", RecordType::A),
         "NoError | +SOA"
     );
     assert_eq!(
-        ask("_web._udp.web.shop.svc.cluster.local.", RecordType::SRV),
+        query("_web._udp.web.shop.svc.cluster.local.", RecordType::SRV),
         "NXDomain | +SOA"
     );
     assert_eq!(
-        ask("_ftp._tcp.web.shop.svc.cluster.local.", RecordType::SRV),
+        query("_ftp._tcp.web.shop.svc.cluster.local.", RecordType::SRV),
         "NXDomain | +SOA"
     );
 }
 
 #[test]
-fn a_hostname_of_several_endpoints_is_one_target() {
-    let told = ask("_web._tcp.mirror.shop.svc.cluster.local.", RecordType::SRV);
+fn shared_hostname_is_one_srv_target() {
+    let response = query("_web._tcp.mirror.shop.svc.cluster.local.", RecordType::SRV);
     let rest = "rest.mirror.shop.svc.cluster.local.";
-    assert_eq!(told.matches(&format!("8080 {rest}")).count(), 1, "{told}");
+    assert_eq!(
+        response.matches(&format!("8080 {rest}")).count(),
+        1,
+        "{response}"
+    );
     for address in ["10.42.1.7", "10.42.1.8"] {
-        assert!(told.contains(&format!("({rest} {address})")), "{told}");
+        assert!(
+            response.contains(&format!("({rest} {address})")),
+            "{response}"
+        );
     }
     assert_eq!(
-        ask(rest, RecordType::A),
+        query(rest, RecordType::A),
         "NoError | A 10.42.1.7 | A 10.42.1.8"
     );
 }
 
 #[test]
-fn an_unnamed_port_has_no_service_record() {
+fn unnamed_port_has_no_srv_record() {
     let mut plain = service(
         "plain",
         ServiceAddress::Cluster(vec!["10.43.0.11".parse().unwrap()]),
@@ -312,7 +319,7 @@ fn an_unnamed_port_has_no_service_record() {
         kind,
         0,
     ) {
-        Resolution::Known(reply) => (reply.code, reply.answers.len()),
+        Resolution::Authoritative(reply) => (reply.code, reply.answers.len()),
         other => panic!("{other:?}"),
     };
     assert_eq!(
@@ -326,39 +333,42 @@ fn an_unnamed_port_has_no_service_record() {
 }
 
 #[test]
-fn addresses_have_names() {
+fn ipv4_reverse_lookup() {
     assert_eq!(
-        ask("10.0.43.10.in-addr.arpa.", RecordType::PTR),
+        query("10.0.43.10.in-addr.arpa.", RecordType::PTR),
         "NoError | PTR web.shop.svc.cluster.local."
     );
     assert_eq!(
-        ask("5.0.42.10.in-addr.arpa.", RecordType::PTR),
+        query("5.0.42.10.in-addr.arpa.", RecordType::PTR),
         "NoError | PTR db-0.db.shop.svc.cluster.local. | PTR first.mirror.shop.svc.cluster.local."
     );
     assert_eq!(
-        ask("6.1.42.10.in-addr.arpa.", RecordType::PTR),
+        query("6.1.42.10.in-addr.arpa.", RecordType::PTR),
         "NoError | PTR 10-42-1-6.db.shop.svc.cluster.local. | PTR 10-42-1-6.mirror.shop.svc.cluster.local."
     );
     assert_eq!(
-        ask("5.0.42.10.in-addr.arpa.", RecordType::A),
+        query("5.0.42.10.in-addr.arpa.", RecordType::A),
         "NoError | +SOA"
     );
-    assert_eq!(ask("1.2.0.192.in-addr.arpa.", RecordType::PTR), "elsewhere");
+    assert_eq!(
+        query("1.2.0.192.in-addr.arpa.", RecordType::PTR),
+        "elsewhere"
+    );
 }
 
 #[test]
 fn external_names_are_aliases() {
     assert_eq!(
-        ask("inner.shop.svc.cluster.local.", RecordType::A),
+        query("inner.shop.svc.cluster.local.", RecordType::A),
         "NoError | CNAME web.shop.svc.cluster.local. | A 10.43.0.10"
     );
     assert_eq!(
-        ask("outer.shop.svc.cluster.local.", RecordType::A),
+        query("outer.shop.svc.cluster.local.", RecordType::A),
         "alias 1 to example.org."
     );
     assert_eq!(
-        ask("outer.shop.svc.cluster.local.", RecordType::CNAME),
+        query("outer.shop.svc.cluster.local.", RecordType::CNAME),
         "NoError | CNAME example.org."
     );
-    assert!(ask("loop.shop.svc.cluster.local.", RecordType::A).starts_with("ServFail"));
+    assert!(query("loop.shop.svc.cluster.local.", RecordType::A).starts_with("ServFail"));
 }

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use http::StatusCode;
 
-use super::{Arrived, Connection, EARLY, Fault, Reading, Role};
-use crate::h1::head::takes_expectation;
+use super::{Connection, EARLY_RESET_WINDOW, FrameError, NewRequest, PartialHeaders, Role};
+use crate::h1::head::take_expect_continue;
 use crate::h2::frame::{self, Head, Reason, flag, kind, setting};
-use crate::h2::message::{Block, Refusal};
+use crate::h2::message::{Block, MessageError};
 use crate::h2::stream::Lost;
 
 /// CONTINUATION frames of one block: more than 60 KiB of headers need fewer, empty ones are an attack
@@ -17,7 +17,7 @@ const BLOCK_OVERHEAD_BYTES: usize = 16 * 1024;
 /// Settings in one frame that are looked at; there are eight.
 const MAX_SETTINGS: usize = 64;
 
-fn number(payload: &[u8]) -> Option<u32> {
+fn read_u32(payload: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(payload.try_into().ok()?))
 }
 
@@ -30,22 +30,22 @@ fn unpadded<'a>(head: &Head, payload: &'a [u8]) -> Option<&'a [u8]> {
     rest.get(..rest.len().checked_sub(usize::from(*padding))?)
 }
 
-const fn fault(reason: Reason, what: &'static str) -> Fault {
-    Fault::Connection(reason, what)
+const fn connection_error(reason: Reason, message: &'static str) -> FrameError {
+    FrameError::Connection(reason, message)
 }
 
 impl Connection {
-    pub(super) fn frame(&mut self, head: &Head, payload: &[u8]) -> Result<(), Fault> {
-        if !self.settled && (head.kind != kind::SETTINGS || head.has(flag::ACK)) {
-            return Err(fault(
+    pub(super) fn frame(&mut self, head: &Head, payload: &[u8]) -> Result<(), FrameError> {
+        if !self.settings_received && (head.kind != kind::SETTINGS || head.has(flag::ACK)) {
+            return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
                 "the first frame is not SETTINGS",
             ));
         }
-        if let Some(reading) = &self.reading
+        if let Some(reading) = &self.partial_headers
             && (head.kind != kind::CONTINUATION || head.stream != reading.stream)
         {
-            return Err(fault(
+            return Err(connection_error(
                 Reason::PROTOCOL_ERROR,
                 "a frame within a block of headers",
             ));
@@ -56,26 +56,32 @@ impl Connection {
             kind::CONTINUATION => self.continuation(head, payload),
             kind::PRIORITY => {
                 if head.stream == 0 {
-                    return Err(fault(Reason::PROTOCOL_ERROR, "PRIORITY of no stream"));
+                    return Err(connection_error(
+                        Reason::PROTOCOL_ERROR,
+                        "PRIORITY of no stream",
+                    ));
                 }
                 // Priorities were withdrawn (§5.3); a wrong length is an error still.
                 if payload.len() != 5 {
-                    return Err(fault(Reason::FRAME_SIZE_ERROR, "PRIORITY is not 5 octets"));
+                    return Err(connection_error(
+                        Reason::FRAME_SIZE_ERROR,
+                        "PRIORITY is not 5 octets",
+                    ));
                 }
                 Ok(())
             }
             kind::RST_STREAM => self.reset_by_peer(head, payload),
             kind::SETTINGS => self.settings(head, payload),
-            kind::PUSH_PROMISE => Err(fault(Reason::PROTOCOL_ERROR, "PUSH_PROMISE")),
+            kind::PUSH_PROMISE => Err(connection_error(Reason::PROTOCOL_ERROR, "PUSH_PROMISE")),
             kind::PING => {
-                let payload = payload
-                    .try_into()
-                    .map_err(|_| fault(Reason::FRAME_SIZE_ERROR, "PING is not 8 octets"))?;
+                let payload = payload.try_into().map_err(|_| {
+                    connection_error(Reason::FRAME_SIZE_ERROR, "PING is not 8 octets")
+                })?;
                 if head.stream != 0 {
-                    return Err(fault(Reason::PROTOCOL_ERROR, "PING of a stream"));
+                    return Err(connection_error(Reason::PROTOCOL_ERROR, "PING of a stream"));
                 }
                 if head.has(flag::ACK) {
-                    self.ping_answered = true;
+                    self.ping_acked = true;
                 } else {
                     frame::put_ping(&mut self.transport.output, payload, true);
                 }
@@ -89,33 +95,36 @@ impl Connection {
     }
 
     /// A stream that nobody opened yet.
-    fn is_idle(&self, number: u32) -> bool {
+    fn is_idle(&self, stream_id: u32) -> bool {
         match self.role {
-            Role::Server => number.is_multiple_of(2) || number > self.newest,
+            Role::Server => stream_id.is_multiple_of(2) || stream_id > self.last_peer_stream,
             Role::Client => {
-                number.is_multiple_of(2) || self.next.is_some_and(|next| number >= next)
+                stream_id.is_multiple_of(2) || self.next.is_some_and(|next| stream_id >= next)
             }
         }
     }
 
-    fn data(&mut self, head: &Head, payload: &[u8]) -> Result<(), Fault> {
-        let number = head.stream;
-        if number == 0 || self.is_idle(number) {
-            return Err(fault(Reason::PROTOCOL_ERROR, "DATA of no stream"));
+    fn data(&mut self, head: &Head, payload: &[u8]) -> Result<(), FrameError> {
+        let stream_id = head.stream;
+        if stream_id == 0 || self.is_idle(stream_id) {
+            return Err(connection_error(
+                Reason::PROTOCOL_ERROR,
+                "DATA of no stream",
+            ));
         }
         // All of the payload counts, padding included (§6.9.1).
         let bytes = payload.len();
         self.replenish(bytes);
-        let data = unpadded(head, payload).ok_or(fault(
+        let data = unpadded(head, payload).ok_or(connection_error(
             Reason::PROTOCOL_ERROR,
             "padding is longer than its frame",
         ))?;
         let Some(stream) = self
             .streams
-            .get_mut(&number)
+            .get_mut(&stream_id)
             .filter(|one| one.lost.is_none())
         else {
-            return self.late(number);
+            return self.closed_stream_frame(stream_id);
         };
         if stream.received || !stream.headed {
             let reason = if stream.received {
@@ -123,16 +132,16 @@ impl Connection {
             } else {
                 Reason::PROTOCOL_ERROR
             };
-            return Err(Fault::Stream(number, reason));
+            return Err(FrameError::Stream(stream_id, reason));
         }
         let fits = stream.receive_window.take(bytes);
-        if !fits || !stream.counts(data.len(), head.has(flag::END_STREAM)) {
+        if !fits || !stream.check_length(data.len(), head.has(flag::END_STREAM)) {
             let reason = if fits {
                 Reason::PROTOCOL_ERROR
             } else {
                 Reason::FLOW_CONTROL_ERROR
             };
-            return Err(Fault::Stream(number, reason));
+            return Err(FrameError::Stream(stream_id, reason));
         }
         let kept = if stream.discards { 0 } else { data.len() };
         if kept > 0 {
@@ -145,48 +154,52 @@ impl Connection {
         stream.wake();
         if bytes > kept && !stream.discards {
             // Padding is never read, so it counts as consumed at once.
-            self.consumed(number, bytes - kept);
+            self.consumed(stream_id, bytes - kept);
         }
         Ok(())
     }
 
     /// A frame of a stream that is over: expected where we have reset it, and as long as the peer may not know yet.
-    fn late(&mut self, number: u32) -> Result<(), Fault> {
+    fn closed_stream_frame(&mut self, stream_id: u32) -> Result<(), FrameError> {
         if self.role == Role::Client
-            || self.resets.contains(&number)
-            || self.streams.contains_key(&number)
+            || self.resets.contains(&stream_id)
+            || self.streams.contains_key(&stream_id)
         {
             return Ok(());
         }
-        Err(fault(
+        Err(connection_error(
             Reason::STREAM_CLOSED,
             "a frame of a stream that is closed",
         ))
     }
 
-    fn headers(&mut self, head: &Head, payload: &[u8]) -> Result<(), Fault> {
-        let number = head.stream;
-        if number == 0
-            || number.is_multiple_of(2)
-            || (self.role == Role::Client && self.is_idle(number))
+    fn headers(&mut self, head: &Head, payload: &[u8]) -> Result<(), FrameError> {
+        let stream_id = head.stream;
+        if stream_id == 0
+            || stream_id.is_multiple_of(2)
+            || (self.role == Role::Client && self.is_idle(stream_id))
         {
-            return Err(fault(Reason::PROTOCOL_ERROR, "HEADERS of no stream"));
+            return Err(connection_error(
+                Reason::PROTOCOL_ERROR,
+                "HEADERS of no stream",
+            ));
         }
-        let mut block = unpadded(head, payload).ok_or(fault(
+        let mut block = unpadded(head, payload).ok_or(connection_error(
             Reason::PROTOCOL_ERROR,
             "padding is longer than its frame",
         ))?;
         if head.has(flag::PRIORITY) {
-            block = block
-                .get(5..)
-                .ok_or(fault(Reason::FRAME_SIZE_ERROR, "HEADERS are too short"))?;
+            block = block.get(5..).ok_or(connection_error(
+                Reason::FRAME_SIZE_ERROR,
+                "HEADERS are too short",
+            ))?;
         }
         let end_stream = head.has(flag::END_STREAM);
         if head.has(flag::END_HEADERS) {
-            return self.block(number, end_stream, block);
+            return self.block(stream_id, end_stream, block);
         }
-        self.reading = Some(Reading {
-            stream: number,
+        self.partial_headers = Some(PartialHeaders {
+            stream: stream_id,
             end_stream,
             bytes: block.to_vec(),
             continuations: 0,
@@ -194,14 +207,18 @@ impl Connection {
         Ok(())
     }
 
-    fn continuation(&mut self, head: &Head, payload: &[u8]) -> Result<(), Fault> {
-        let Some(mut reading) = self.reading.take() else {
-            return Err(fault(Reason::PROTOCOL_ERROR, "CONTINUATION of no headers"));
+    fn continuation(&mut self, head: &Head, payload: &[u8]) -> Result<(), FrameError> {
+        let Some(mut reading) = self.partial_headers.take() else {
+            return Err(connection_error(
+                Reason::PROTOCOL_ERROR,
+                "CONTINUATION of no headers",
+            ));
         };
         reading.continuations += 1;
-        let most = self.options.limits.bytes + BLOCK_OVERHEAD_BYTES;
-        if reading.continuations > MAX_CONTINUATIONS || reading.bytes.len() + payload.len() > most {
-            return Err(fault(
+        let limit = self.options.limits.bytes + BLOCK_OVERHEAD_BYTES;
+        if reading.continuations > MAX_CONTINUATIONS || reading.bytes.len() + payload.len() > limit
+        {
+            return Err(connection_error(
                 Reason::ENHANCE_YOUR_CALM,
                 "a block of headers is too large",
             ));
@@ -210,118 +227,126 @@ impl Connection {
         if head.has(flag::END_HEADERS) {
             return self.block(reading.stream, reading.end_stream, &reading.bytes);
         }
-        self.reading = Some(reading);
+        self.partial_headers = Some(reading);
         Ok(())
     }
 
     /// A whole block of headers. It is read in any case: the tables must stay in step.
-    fn block(&mut self, number: u32, end_stream: bool, bytes: &[u8]) -> Result<(), Fault> {
+    fn block(&mut self, stream_id: u32, end_stream: bool, bytes: &[u8]) -> Result<(), FrameError> {
         let mut block = Block::new(self.options.limits);
         self.decoder
             .decode(bytes, |field, bytes| block.add(field, bytes))
             .map_err(|_| {
-                fault(
+                connection_error(
                     Reason::COMPRESSION_ERROR,
                     "a block of headers cannot be read",
                 )
             })?;
-        let Some(stream) = self.streams.get_mut(&number) else {
-            if self.role == Role::Server && number > self.newest {
-                return self.request(number, end_stream, block);
+        let Some(stream) = self.streams.get_mut(&stream_id) else {
+            if self.role == Role::Server && stream_id > self.last_peer_stream {
+                return self.request(stream_id, end_stream, block);
             }
-            return self.late(number);
+            return self.closed_stream_frame(stream_id);
         };
         if stream.lost.is_some() {
             return Ok(());
         }
         if stream.received {
-            return Err(Fault::Stream(number, Reason::STREAM_CLOSED));
+            return Err(FrameError::Stream(stream_id, Reason::STREAM_CLOSED));
         }
-        let malformed = |_| Fault::Stream(number, Reason::PROTOCOL_ERROR);
+        let malformed = |_| FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR);
         if stream.headed {
             let trailers = block.trailers().map_err(malformed)?;
-            if !end_stream || !stream.counts(0, true) {
-                return Err(Fault::Stream(number, Reason::PROTOCOL_ERROR));
+            if !end_stream || !stream.check_length(0, true) {
+                return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
             }
             stream.trailers = Some(Box::new(trailers));
         } else {
             let response = block.response(&stream.method).map_err(malformed)?;
             if response.status.is_informational() {
                 if end_stream || !stream.informational() {
-                    return Err(Fault::Stream(number, Reason::PROTOCOL_ERROR));
+                    return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
                 }
                 return Ok(());
             }
             stream.remaining = response.length;
-            if end_stream && !stream.counts(0, true) {
-                return Err(Fault::Stream(number, Reason::PROTOCOL_ERROR));
+            if end_stream && !stream.check_length(0, true) {
+                return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
             }
-            stream.answer(response.status, response.headers);
+            stream.set_response_head(response.status, response.headers);
         }
         stream.received = end_stream;
         stream.wake();
         Ok(())
     }
 
-    fn request(&mut self, number: u32, end_stream: bool, block: Block) -> Result<(), Fault> {
-        if self.going.is_some_and(|last| number > last) {
+    fn request(
+        &mut self,
+        stream_id: u32,
+        end_stream: bool,
+        block: Block,
+    ) -> Result<(), FrameError> {
+        if self.goaway_sent.is_some_and(|last| stream_id > last) {
             // Said so; the peer sends it elsewhere.
             return Ok(());
         }
-        self.newest = number;
+        self.last_peer_stream = stream_id;
         if self.open >= self.options.max_streams {
-            return Err(Fault::Stream(number, Reason::REFUSED_STREAM));
+            return Err(FrameError::Stream(stream_id, Reason::REFUSED_STREAM));
         }
         let mut request = match block.request(self.options.connect_protocol) {
             Ok(request) => request,
-            Err(Refusal::Malformed(_)) => {
-                return Err(Fault::Stream(number, Reason::PROTOCOL_ERROR));
+            Err(MessageError::Malformed(_)) => {
+                return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
             }
-            Err(Refusal::TooLarge) => {
+            Err(MessageError::TooLarge) => {
                 let out = &mut self.transport.output;
                 let at = frame::begin_headers(out);
                 self.encoder.begin(out);
                 self.encoder
                     .status(out, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
-                frame::finish_headers(out, at, number, true);
+                frame::finish_headers(out, at, stream_id, true);
                 return if end_stream {
                     Ok(())
                 } else {
-                    Err(Fault::Stream(number, Reason::NO_ERROR))
+                    Err(FrameError::Stream(stream_id, Reason::NO_ERROR))
                 };
             }
         };
-        if takes_expectation(&mut request.headers) && !end_stream {
+        if take_expect_continue(&mut request.headers) && !end_stream {
             let out = &mut self.transport.output;
             let at = frame::begin_headers(out);
             self.encoder.begin(out);
             self.encoder.status(out, StatusCode::CONTINUE);
-            frame::finish_headers(out, at, number, false);
+            frame::finish_headers(out, at, stream_id, false);
         }
         let mut stream = self.stream(request.method.clone());
         stream.remaining = request.length;
-        if end_stream && !stream.counts(0, true) {
-            return Err(Fault::Stream(number, Reason::PROTOCOL_ERROR));
+        if end_stream && !stream.check_length(0, true) {
+            return Err(FrameError::Stream(stream_id, Reason::PROTOCOL_ERROR));
         }
         stream.received = end_stream;
         stream.counted = true;
         self.open += 1;
-        self.streams.insert(number, stream);
-        self.arrived.push(Arrived {
-            stream: number,
+        self.streams.insert(stream_id, stream);
+        self.new_requests.push(NewRequest {
+            stream: stream_id,
             request,
             ended: end_stream,
         });
         Ok(())
     }
 
-    fn reset_by_peer(&mut self, head: &Head, payload: &[u8]) -> Result<(), Fault> {
-        let reason = number(payload).map(Reason).ok_or(fault(
+    fn reset_by_peer(&mut self, head: &Head, payload: &[u8]) -> Result<(), FrameError> {
+        let reason = read_u32(payload).map(Reason).ok_or(connection_error(
             Reason::FRAME_SIZE_ERROR,
             "RST_STREAM is not 4 octets",
         ))?;
         if head.stream == 0 || self.is_idle(head.stream) {
-            return Err(fault(Reason::PROTOCOL_ERROR, "RST_STREAM of no stream"));
+            return Err(connection_error(
+                Reason::PROTOCOL_ERROR,
+                "RST_STREAM of no stream",
+            ));
         }
         let Some(stream) = self.streams.get_mut(&head.stream) else {
             return Ok(());
@@ -329,9 +354,9 @@ impl Connection {
         if stream.lost.is_some() {
             return Ok(());
         }
-        let early = !stream.sent && !stream.answered && stream.began.elapsed() < EARLY;
+        let early = !stream.sent && !stream.answered && stream.began.elapsed() < EARLY_RESET_WINDOW;
         let was_open = std::mem::take(&mut stream.counted);
-        stream.lose(if reason == Reason::REFUSED_STREAM {
+        stream.abort(if reason == Reason::REFUSED_STREAM {
             Lost::Refused
         } else {
             Lost::Reset(reason)
@@ -339,51 +364,57 @@ impl Connection {
         self.open -= u32::from(was_open);
         if early {
             self.early_reset()
-                .map_err(|(reason, what)| fault(reason, what))?;
+                .map_err(|(reason, message)| connection_error(reason, message))?;
         }
         Ok(())
     }
 
-    fn settings(&mut self, head: &Head, payload: &[u8]) -> Result<(), Fault> {
+    fn settings(&mut self, head: &Head, payload: &[u8]) -> Result<(), FrameError> {
         if head.stream != 0 {
-            return Err(fault(Reason::PROTOCOL_ERROR, "SETTINGS of a stream"));
+            return Err(connection_error(
+                Reason::PROTOCOL_ERROR,
+                "SETTINGS of a stream",
+            ));
         }
         if head.has(flag::ACK) {
             if !payload.is_empty() {
-                return Err(fault(
+                return Err(connection_error(
                     Reason::FRAME_SIZE_ERROR,
                     "SETTINGS' acknowledgement has a payload",
                 ));
             }
-            if !std::mem::replace(&mut self.acknowledged, true) {
-                let less = self.early_receive_window() - i64::from(self.options.stream_window);
+            if !std::mem::replace(&mut self.settings_acked, true) {
+                let reduction = self.early_receive_window() - i64::from(self.options.stream_window);
                 for stream in self.streams.values_mut() {
-                    let _ = stream.receive_window.change(-less);
+                    let _ = stream.receive_window.change(-reduction);
                 }
             }
             return Ok(());
         }
         if !payload.len().is_multiple_of(6) {
-            return Err(fault(
+            return Err(connection_error(
                 Reason::FRAME_SIZE_ERROR,
                 "SETTINGS are not 6 octets each",
             ));
         }
         if payload.len() / 6 > MAX_SETTINGS {
-            return Err(fault(Reason::ENHANCE_YOUR_CALM, "too many settings"));
+            return Err(connection_error(
+                Reason::ENHANCE_YOUR_CALM,
+                "too many settings",
+            ));
         }
-        self.settled = true;
+        self.settings_received = true;
         for one in payload.chunks_exact(6) {
             let (name, value) = one.split_at(2);
             let name = u16::from_be_bytes([name[0], name[1]]);
-            let value = number(value).unwrap_or(0);
+            let value = read_u32(value).unwrap_or(0);
             match name {
                 setting::HEADER_TABLE_SIZE => {
                     self.encoder
-                        .allow(usize::try_from(value).unwrap_or(usize::MAX));
+                        .set_max_table_size(usize::try_from(value).unwrap_or(usize::MAX));
                 }
                 setting::ENABLE_PUSH if value > 1 || (value == 1 && self.role == Role::Client) => {
-                    return Err(fault(
+                    return Err(connection_error(
                         Reason::PROTOCOL_ERROR,
                         "ENABLE_PUSH is out of bounds",
                     ));
@@ -393,7 +424,7 @@ impl Connection {
                 setting::MAX_FRAME_SIZE => {
                     let value = usize::try_from(value).unwrap_or(usize::MAX);
                     if !(16_384..=16_777_215).contains(&value) {
-                        return Err(fault(
+                        return Err(connection_error(
                             Reason::PROTOCOL_ERROR,
                             "MAX_FRAME_SIZE is out of bounds",
                         ));
@@ -401,7 +432,7 @@ impl Connection {
                     self.peer.max_payload = value.min(frame::MAX_PAYLOAD_BYTES);
                 }
                 setting::ENABLE_CONNECT_PROTOCOL if value > 1 => {
-                    return Err(fault(
+                    return Err(connection_error(
                         Reason::PROTOCOL_ERROR,
                         "ENABLE_CONNECT_PROTOCOL is out of bounds",
                     ));
@@ -414,8 +445,8 @@ impl Connection {
     }
 
     /// The peer's streams have such a window from now on, those under way, too; it may become negative (§6.9.2).
-    fn initial_window(&mut self, value: u32) -> Result<(), Fault> {
-        let overflow = fault(Reason::FLOW_CONTROL_ERROR, "a window is too large");
+    fn initial_window(&mut self, value: u32) -> Result<(), FrameError> {
+        let overflow = connection_error(Reason::FLOW_CONTROL_ERROR, "a window is too large");
         let value = i64::from(value);
         if value > frame::MAX_WINDOW {
             return Err(overflow);
@@ -431,24 +462,33 @@ impl Connection {
         Ok(())
     }
 
-    fn window_update(&mut self, head: &Head, payload: &[u8]) -> Result<(), Fault> {
-        let more = number(payload).ok_or(fault(
+    fn window_update(&mut self, head: &Head, payload: &[u8]) -> Result<(), FrameError> {
+        let increment = read_u32(payload).ok_or(connection_error(
             Reason::FRAME_SIZE_ERROR,
             "WINDOW_UPDATE is not 4 octets",
         ))? & frame::MAX_STREAM;
         if head.stream == 0 {
-            if more == 0 {
-                return Err(fault(Reason::PROTOCOL_ERROR, "WINDOW_UPDATE by nothing"));
+            if increment == 0 {
+                return Err(connection_error(
+                    Reason::PROTOCOL_ERROR,
+                    "WINDOW_UPDATE by nothing",
+                ));
             }
-            if !self.send_window.change(i64::from(more)) {
-                return Err(fault(Reason::FLOW_CONTROL_ERROR, "a window is too large"));
+            if !self.send_window.change(i64::from(increment)) {
+                return Err(connection_error(
+                    Reason::FLOW_CONTROL_ERROR,
+                    "a window is too large",
+                ));
             }
             self.exhausted_since = None;
             self.unblock();
             return Ok(());
         }
         if self.is_idle(head.stream) {
-            return Err(fault(Reason::PROTOCOL_ERROR, "WINDOW_UPDATE of no stream"));
+            return Err(connection_error(
+                Reason::PROTOCOL_ERROR,
+                "WINDOW_UPDATE of no stream",
+            ));
         }
         let Some(stream) = self
             .streams
@@ -457,11 +497,11 @@ impl Connection {
         else {
             return Ok(());
         };
-        if more == 0 {
-            return Err(Fault::Stream(head.stream, Reason::PROTOCOL_ERROR));
+        if increment == 0 {
+            return Err(FrameError::Stream(head.stream, Reason::PROTOCOL_ERROR));
         }
-        if !stream.send_window.change(i64::from(more)) {
-            return Err(Fault::Stream(head.stream, Reason::FLOW_CONTROL_ERROR));
+        if !stream.send_window.change(i64::from(increment)) {
+            return Err(FrameError::Stream(head.stream, Reason::FLOW_CONTROL_ERROR));
         }
         if self.blocked.is_empty() {
             stream.wake();
@@ -472,21 +512,27 @@ impl Connection {
         Ok(())
     }
 
-    fn goaway(&mut self, head: &Head, payload: &[u8]) -> Result<(), Fault> {
+    fn goaway(&mut self, head: &Head, payload: &[u8]) -> Result<(), FrameError> {
         if head.stream != 0 {
-            return Err(fault(Reason::PROTOCOL_ERROR, "GOAWAY of a stream"));
+            return Err(connection_error(
+                Reason::PROTOCOL_ERROR,
+                "GOAWAY of a stream",
+            ));
         }
         let last = payload
             .get(..8)
-            .and_then(|begin| number(&begin[..4]))
-            .ok_or(fault(Reason::FRAME_SIZE_ERROR, "GOAWAY is too short"))?
+            .and_then(|begin| read_u32(&begin[..4]))
+            .ok_or(connection_error(
+                Reason::FRAME_SIZE_ERROR,
+                "GOAWAY is too short",
+            ))?
             & frame::MAX_STREAM;
-        self.told_to_go = true;
+        self.goaway_received = true;
         if self.role == Role::Client {
             // Those were not looked at, so they may be sent elsewhere (§6.8).
-            for (number, stream) in &mut self.streams {
-                if *number > last && stream.lost.is_none() {
-                    stream.lose(Lost::Refused);
+            for (stream_id, stream) in &mut self.streams {
+                if *stream_id > last && stream.lost.is_none() {
+                    stream.abort(Lost::Refused);
                 }
             }
         }

@@ -9,8 +9,8 @@ use super::{Entry, Field, Name, STATIC_ENTRIES, huffman};
 /// Integers of more octets than this are no length and no index of ours.
 const MAX_INTEGER_OCTETS: usize = 5;
 /// Literals of a block that are remembered, and the longest of them: a date has 24 octets.
-const REMEMBERED: usize = 8;
-const REMEMBERED_OCTETS: usize = 64;
+const MAX_CACHED_LITERALS: usize = 8;
+const MAX_CACHED_LITERAL_BYTES: usize = 64;
 
 /// Why a block cannot be read: the two tables differ from here on, so the connection ends (COMPRESSION_ERROR).
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -79,14 +79,14 @@ fn integer(block: &mut &[u8], prefix: u32) -> Result<usize, DecodeError> {
 
 /// A string, put into `out` where it is coded; otherwise it is borrowed from the block.
 fn string<'a, 'b: 'a>(block: &mut &'b [u8], out: &'a mut Vec<u8>) -> Result<&'a [u8], DecodeError> {
-    let coded = block.first().ok_or(DecodeError::Truncated)? & 0x80 != 0;
+    let is_huffman = block.first().ok_or(DecodeError::Truncated)? & 0x80 != 0;
     let length = integer(block, 7)?;
     if length > block.len() {
         return Err(DecodeError::Truncated);
     }
     let (text, rest) = block.split_at(length);
     *block = rest;
-    if !coded {
+    if !is_huffman {
         return Ok(text);
     }
     out.clear();
@@ -113,8 +113,8 @@ impl Decoder {
         self.evict(max_bytes);
     }
 
-    fn evict(&mut self, most: usize) {
-        while self.bytes > most {
+    fn evict(&mut self, limit: usize) {
+        while self.bytes > limit {
             let Some(oldest) = self.table.pop_back() else {
                 break;
             };
@@ -160,7 +160,7 @@ impl Decoder {
                 let entry = self.entry(index)?;
                 take(entry.field.clone(), entry.bytes());
             } else if first & 0x40 != 0 {
-                let entry = self.remembered(&mut block, 6, &mut literals)?;
+                let entry = self.cached_literal(&mut block, 6, &mut literals)?;
                 take(entry.field.clone(), entry.bytes());
                 self.insert(entry);
             } else if first & 0x20 != 0 {
@@ -175,7 +175,7 @@ impl Decoder {
                 let mut entry = if never {
                     self.literal(&mut block, 4)?
                 } else {
-                    self.remembered(&mut block, 4, &mut literals)?
+                    self.cached_literal(&mut block, 4, &mut literals)?
                 };
                 // Who passes it on keeps it out of tables, too (RFC 7541 §6.2.3).
                 if never && let Field::Header(_, value) = &mut entry.field {
@@ -190,28 +190,28 @@ impl Decoder {
     }
 
     /// A literal, after so many others of its block.
-    fn remembered(
+    fn cached_literal(
         &mut self,
         block: &mut &[u8],
         prefix: u32,
-        before: &mut usize,
+        position: &mut usize,
     ) -> Result<Entry, DecodeError> {
-        let (whole, at) = (*block, *before);
-        *before += 1;
+        let (start, at) = (*block, *position);
+        *position += 1;
         if let Some(Literal {
             octets,
             entry: Some(entry),
         }) = self.literals.get(at)
-            && let Some(rest) = whole.strip_prefix(&octets[..])
+            && let Some(rest) = start.strip_prefix(&octets[..])
         {
             *block = rest;
             return Ok(entry.clone());
         }
         let entry = self.literal(block, prefix)?;
-        let octets = &whole[..whole.len() - block.len()];
+        let octets = &start[..start.len() - block.len()];
         // A name from the dynamic table is another one next time.
-        let lasting = integer(&mut &*octets, prefix)? <= STATIC_ENTRIES.len();
-        if at < REMEMBERED && octets.len() <= REMEMBERED_OCTETS && lasting {
+        let cacheable = integer(&mut &*octets, prefix)? <= STATIC_ENTRIES.len();
+        if at < MAX_CACHED_LITERALS && octets.len() <= MAX_CACHED_LITERAL_BYTES && cacheable {
             if self.literals.len() <= at {
                 self.literals.resize_with(at + 1, Literal::default);
             }
@@ -240,7 +240,7 @@ impl Decoder {
     }
 
     /// Gives back what only a block under way needs.
-    pub fn rest(&mut self) {
+    pub fn release_buffers(&mut self) {
         self.text = Vec::new();
     }
 }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_literal_that_comes_again_means_what_it_means_now() {
+    fn literal_cache_tracks_dynamic_table() {
         let mut decoder = Decoder::new(4096);
         let mut one = |block: &[u8]| fields(&mut decoder, block).unwrap().pop().unwrap();
         // `server` by the static table, entering the dynamic one.
@@ -283,7 +283,7 @@ mod tests {
 
     /// RFC 7541, C.4: three requests on one connection, with Huffman coding.
     #[test]
-    fn examples_of_the_standard() {
+    fn rfc_examples() {
         let mut decoder = Decoder::new(4096);
         let first = [
             0x82, 0x86, 0x84, 0x41, 0x8c, 0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab,
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_evicts_the_oldest_and_may_shrink() {
+    fn table_evicts_oldest_and_shrinks() {
         let mut decoder = Decoder::new(4096);
         let literal = |name: &str, value: &str| {
             let mut block = vec![0x40];
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_breaks_the_tables() {
+    fn rejects_invalid_blocks() {
         let cases: [(&[u8], DecodeError); 8] = [
             (&[0x80], DecodeError::Index),
             (
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_fields_keep_the_tables_in_step() {
+    fn malformed_fields_keep_tables_in_sync() {
         let mut decoder = Decoder::new(4096);
         let mut block = vec![0x40, 1, b'X', 1, b'y', 0x40, 1, b'a', 2, b'b', b' '];
         let seen = fields(&mut decoder, &block).expect("block");
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_never_be_indexed_stays_so() {
+    fn never_indexed_field_is_marked_sensitive() {
         let block = [0x10, 1, b'a', 1, b'b', 0x00, 1, b'a', 1, b'b'];
         let seen = fields(&mut Decoder::new(4096), &block).expect("block");
         let sensitive: Vec<bool> = seen

@@ -8,9 +8,9 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 use super::{FIELD_OVERHEAD_BYTES, STATIC, TABLE_BYTES, huffman};
 
 /// Fields that are remembered as seen once.
-const SEEN: usize = 64;
+const SEEN_SLOTS: usize = 64;
 /// Fields of a block whose rows are remembered.
-const ORDERED: usize = 32;
+const PREDICTED_FIELDS: usize = 32;
 /// Longer values stay out of the table: a few would take all of it.
 const MAX_INDEXED_BYTES: usize = 512;
 
@@ -36,9 +36,9 @@ pub struct Encoder {
     max_bytes: usize,
     /// The least and the last size that the peer is to be told of.
     resized: Option<(usize, usize)>,
-    seen: [u32; SEEN],
+    seen: [u32; SEEN_SLOTS],
     /// The row of each field of the last block: the next has mostly the same, in the same order.
-    order: [u8; ORDERED],
+    order: [u8; PREDICTED_FIELDS],
     fields: usize,
 }
 
@@ -90,7 +90,7 @@ fn put_string(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 /// A string in the Huffman code, where that is shorter.
-fn put_coded(out: &mut Vec<u8>, text: &[u8]) {
+fn put_huffman(out: &mut Vec<u8>, text: &[u8]) {
     let coded = huffman::encoded_bytes(text);
     if coded >= text.len() {
         return put_string(out, text);
@@ -155,7 +155,7 @@ fn static_name(name: &[u8]) -> Option<usize> {
 
 /// What short secrets must not be found out by trying what a table compresses (RFC 7541 §7.1.3), and what is different
 /// in most messages.
-fn keeps_out(name: &[u8], value: &[u8]) -> bool {
+fn skip_indexing(name: &[u8], value: &[u8]) -> bool {
     const SECRET_BYTES: usize = 20;
     match name {
         b"authorization" | b"cookie" => value.len() < SECRET_BYTES,
@@ -173,14 +173,14 @@ impl Encoder {
             bytes: 0,
             max_bytes: TABLE_BYTES,
             resized: None,
-            seen: [0; SEEN],
-            order: [0; ORDERED],
+            seen: [0; SEEN_SLOTS],
+            order: [0; PREDICTED_FIELDS],
             fields: 0,
         }
     }
 
     /// The peer allows a table of so many bytes; more than the default is not used.
-    pub fn allow(&mut self, bytes: usize) {
+    pub fn set_max_table_size(&mut self, bytes: usize) {
         let bytes = bytes.min(TABLE_BYTES);
         if bytes == self.max_bytes && self.resized.is_none() {
             return;
@@ -191,8 +191,8 @@ impl Encoder {
         self.max_bytes = bytes;
     }
 
-    fn evict(&mut self, most: usize) {
-        while self.bytes > most {
+    fn evict(&mut self, limit: usize) {
+        while self.bytes > limit {
             self.hashes.pop_back();
             let Some(row) = self.rows.pop_back() else {
                 break;
@@ -265,14 +265,14 @@ impl Encoder {
         }
     }
 
-    fn field(&mut self, out: &mut Vec<u8>, name: &[u8], known: Option<usize>, value: &[u8]) {
-        let expected = &mut self.order[self.fields % ORDERED];
+    fn field(&mut self, out: &mut Vec<u8>, name: &[u8], name_index: Option<usize>, value: &[u8]) {
+        let expected = &mut self.order[self.fields % PREDICTED_FIELDS];
         self.fields += 1;
-        let holds = |at: &usize| {
+        let is_match = |at: &usize| {
             let row = self.rows.get(*at);
             row.is_some_and(|row| *row.value == *value && *row.name == *name)
         };
-        if let Some(at) = Some(usize::from(*expected)).filter(holds) {
+        if let Some(at) = Some(usize::from(*expected)).filter(is_match) {
             return put_integer(out, 0x80, 7, STATIC.len() + 1 + at);
         }
         let hash = hash(name, value);
@@ -282,25 +282,25 @@ impl Encoder {
             .iter()
             .position(same)
             .or_else(|| Some(front.len() + back.iter().position(same)?))
-            .filter(holds);
+            .filter(is_match);
         if let Some(at) = found {
             *expected = u8::try_from(at).unwrap_or(0);
             return put_integer(out, 0x80, 7, STATIC.len() + 1 + at);
         }
-        let index = known.or_else(|| static_name(name));
-        let slot = &mut self.seen[(hash >> 8) as usize % SEEN];
-        let again = std::mem::replace(slot, hash) == hash;
-        if !again || keeps_out(name, value) {
+        let index = name_index.or_else(|| static_name(name));
+        let slot = &mut self.seen[(hash >> 8) as usize % SEEN_SLOTS];
+        let repeated = std::mem::replace(slot, hash) == hash;
+        if !repeated || skip_indexing(name, value) {
             return literal(out, 0, 4, name, index, value);
         }
         match index {
             Some(index) => put_integer(out, 0x40, 6, index),
             None => {
                 out.push(0x40);
-                put_coded(out, name);
+                put_huffman(out, name);
             }
         }
-        put_coded(out, value);
+        put_huffman(out, value);
         let row = Row {
             name: name.into(),
             value: value.into(),
@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_where_the_static_table_has_them() {
+    fn static_name_matches_static_table() {
         for (at, (name, _)) in STATIC.iter().enumerate() {
             if let Some(index) = static_name(name.as_bytes()) {
                 assert_eq!(index, at + 1, "{name}");
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_again_is_indexed_and_what_differs_is_not() {
+    fn only_repeated_fields_are_indexed() {
         let (mut encoder, mut decoder) = (Encoder::new(), Decoder::new(TABLE_BYTES));
         let lengths: Vec<usize> = (0..3)
             .map(|_| block(&mut encoder, "the same").len())
@@ -383,7 +383,7 @@ mod tests {
         assert_eq!(encoder.rows.len(), 1);
         let mut encoder = Encoder::new();
         for bytes in [4096, 40, 100, 0, 4096] {
-            encoder.allow(bytes);
+            encoder.set_max_table_size(bytes);
             for _ in 0..4 {
                 let mut seen = Vec::new();
                 let block = block(&mut encoder, "the same");

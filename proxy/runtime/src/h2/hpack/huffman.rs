@@ -22,7 +22,7 @@ const LENGTHS: [u8; 257] = [
 ];
 
 const LONGEST: usize = 30;
-const END: u16 = 256;
+const EOS: u16 = 256;
 
 struct Tables {
     /// The code of each octet, in its low bits.
@@ -133,9 +133,9 @@ fn long(window: u64) -> Option<(u16, u32)> {
         let code = u32::try_from(window >> (64 - length)).ok()?;
         let at = code.wrapping_sub(TABLES.first[length]);
         if at < TABLES.count[length] {
-            let place = usize::from(TABLES.start[length]) + usize::try_from(at).ok()?;
-            let octet = TABLES.order[place];
-            return (octet != END).then_some((octet, u32::try_from(length).ok()?));
+            let index = usize::from(TABLES.start[length]) + usize::try_from(at).ok()?;
+            let octet = TABLES.order[index];
+            return (octet != EOS).then_some((octet, u32::try_from(length).ok()?));
         }
     }
     None
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn examples_of_the_standard() {
+    fn rfc_examples() {
         let cases: [(&[u8], &[u8]); 3] = [
             (
                 b"www.example.com",
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn every_octet_comes_back() {
+    fn all_bytes_round_trip() {
         let all: Vec<u8> = (0..=255).collect();
         let (mut coded, mut back) = (Vec::new(), Vec::new());
         encode(&all, &mut coded);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_no_string() {
+    fn rejects_invalid_encodings() {
         let mut out = Vec::new();
         // The end of the string in a string; padding of an octet and of zeros; half a code.
         for input in [

@@ -7,20 +7,20 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, spawn_local};
 
 use super::*;
-use crate::net::outbox::on_a_loaded_worker;
+use crate::net::write_batch::on_a_loaded_worker;
 use crate::tunnel::join;
 
 #[derive(Clone, Default)]
 struct Counted(Rc<Cell<(u64, u64)>>);
 
-impl Count for Counted {
-    fn moved(&mut self, forth: u64, back: u64) {
-        self.0.update(|(a, b)| (a + forth, b + back));
+impl ByteCounter for Counted {
+    fn record(&mut self, forward: u64, backward: u64) {
+        self.0.update(|(a, b)| (a + forward, b + backward));
     }
 }
 
 /// A tunnel, and those at its two ends.
-struct Joined {
+struct TestTunnel {
     client: TcpStream,
     server: TcpStream,
     counted: Counted,
@@ -44,14 +44,14 @@ fn lent() -> usize {
     relay.map_or(0, |relay| relay.pairs.borrow().len())
 }
 
-impl Joined {
+impl TestTunnel {
     /// One that the relay has.
-    async fn lent(idle_timeout: Option<Duration>) -> Joined {
+    async fn lent(idle_timeout: Option<Duration>) -> TestTunnel {
         let ((first, client), (second, server)) = (side().await, side().await);
         let counted = Counted::default();
         let mut count = counted.clone();
         let tunnel = async move { join(first, second, idle_timeout, &mut count).await };
-        let mut joined = Joined {
+        let mut joined = TestTunnel {
             client,
             server,
             counted,
@@ -74,26 +74,26 @@ impl Joined {
     /// Bytes that were read from each end, counted or not.
     fn read(&self) -> (u64, u64) {
         let relay = RELAY.with_borrow(Weak::upgrade).unwrap();
-        let ((forth, back), pair) = (self.counted.0.get(), &relay.pairs.borrow()[0]);
-        (forth + pair.read[0], back + pair.read[1])
+        let ((forward, backward), pair) = (self.counted.0.get(), &relay.pairs.borrow()[0]);
+        (forward + pair.read[0], backward + pair.read[1])
     }
 }
 
 /// Writes in pieces of up to `most` bytes and ends, while the other end reads, from the start or only when nothing fits any more.
-async fn carry(
+async fn transfer(
     mut from: impl tokio::io::AsyncWrite + Unpin,
     mut to: impl tokio::io::AsyncRead + Unpin,
     seed: u64,
 ) -> u64 {
     let mut rng = rand_chacha::ChaCha8Rng::seed_from_u64(seed);
-    let most = [100, 3000, LARGE_BYTES + 1, 100_000][rng.random_range(0..4)];
-    let mut bytes = vec![0; most * rng.random_range(0..100)];
+    let max_chunk = [100, 3000, MAX_MESSAGE_BYTES + 1, 100_000][rng.random_range(0..4)];
+    let mut bytes = vec![0; max_chunk * rng.random_range(0..100)];
     rng.fill_bytes(&mut bytes);
     let (late, mut arrived) = (rng.random_range(0..200), Vec::new());
     let writing = async {
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let piece = rest.split_off(..rng.random_range(1..=most).min(rest.len()));
+            let piece = rest.split_off(..rng.random_range(1..=max_chunk).min(rest.len()));
             from.write_all(piece.unwrap()).await.unwrap();
             tokio::task::yield_now().await;
         }
@@ -111,66 +111,69 @@ async fn carry(
 }
 
 #[test]
-fn every_byte_arrives_in_order_and_is_counted_whatever_ends_the_loan() {
+fn bytes_arrive_in_order_and_are_counted() {
     on_a_loaded_worker(async {
         for seed in 0..200 {
-            let mut joined = Joined::lent(None).await;
+            let mut joined = TestTunnel::lent(None).await;
             let before = joined.read();
             let (client, server) = (joined.client.split(), joined.server.split());
-            let (forth, back) = tokio::join!(
-                carry(client.1, server.0, 2 * seed),
-                carry(server.1, client.0, 2 * seed + 1)
+            let (forward, backward) = tokio::join!(
+                transfer(client.1, server.0, 2 * seed),
+                transfer(server.1, client.0, 2 * seed + 1)
             );
             assert_eq!(joined.tunnel.await.unwrap(), Outcome::Finished);
-            assert_eq!(joined.counted.0.get(), (before.0 + forth, before.1 + back));
+            assert_eq!(
+                joined.counted.0.get(),
+                (before.0 + forward, before.1 + backward)
+            );
             assert_eq!(lent(), 0);
         }
     });
 }
 
 #[test]
-fn more_than_a_turn_of_sockets_and_a_buffer_of_bytes_come_at_once() {
+fn handles_burst_beyond_event_and_buffer_limits() {
     on_a_loaded_worker(async {
         let mut all = Vec::new();
-        for _ in 0..TURN / 2 + 5 {
-            all.push(Joined::lent(None).await);
+        for _ in 0..MAX_EVENTS / 2 + 5 {
+            all.push(TestTunnel::lent(None).await);
         }
         for (joined, number) in all.iter().zip(0..) {
             assert_eq!(joined.client.try_write(&[number; 3000]).unwrap(), 3000);
             assert_eq!(joined.server.try_write(&[!number; 3000]).unwrap(), 3000);
         }
         for (joined, number) in all.iter_mut().zip(0..) {
-            for (end, wanted) in [(&mut joined.server, number), (&mut joined.client, !number)] {
+            for (end, expected) in [(&mut joined.server, number), (&mut joined.client, !number)] {
                 let mut arrived = [0_u8; 3000];
                 end.read_exact(&mut arrived).await.unwrap();
-                assert!(arrived == [wanted; 3000], "{number}");
+                assert!(arrived == [expected; 3000], "{number}");
             }
         }
     });
 }
 
 #[test]
-fn a_reset_is_told_of_its_side() {
+fn reset_is_attributed_to_its_side() {
     on_a_loaded_worker(async {
         let reset = io::ErrorKind::ConnectionReset;
-        for wanted in [Outcome::FirstFailed(reset), Outcome::SecondFailed(reset)] {
-            let joined = Joined::lent(None).await;
-            let (gone, _stays) = match wanted {
+        for expected in [Outcome::FirstFailed(reset), Outcome::SecondFailed(reset)] {
+            let joined = TestTunnel::lent(None).await;
+            let (gone, _stays) = match expected {
                 Outcome::FirstFailed(_) => (joined.client, joined.server),
                 _ => (joined.server, joined.client),
             };
             let at_once = Some(Duration::ZERO);
             SockRef::from(&gone).set_linger(at_once).unwrap();
             drop(gone);
-            assert_eq!(joined.tunnel.await.unwrap(), wanted);
+            assert_eq!(joined.tunnel.await.unwrap(), expected);
         }
     });
 }
 
 #[test]
-fn a_tunnel_that_is_dropped_closes_and_has_counted() {
+fn dropped_tunnel_closes_sockets_and_reports_bytes() {
     on_a_loaded_worker(async {
-        let mut joined = Joined::lent(None).await;
+        let mut joined = TestTunnel::lent(None).await;
         joined.exchange().await;
         let read = joined.read();
         assert_ne!(joined.counted.0.get(), read);
@@ -183,15 +186,15 @@ fn a_tunnel_that_is_dropped_closes_and_has_counted() {
 }
 
 #[test]
-fn silence_is_timed_from_the_last_message() {
+fn idle_timeout_runs_from_last_message() {
     on_a_loaded_worker(async {
-        let idle = 3 * LOOK;
-        let mut joined = Joined::lent(Some(idle)).await;
+        let idle = 3 * CHECK_INTERVAL;
+        let mut joined = TestTunnel::lent(Some(idle)).await;
         let before = Instant::now();
         joined.exchange().await;
         let after = Instant::now();
         tokio::time::pause();
         assert_eq!(joined.tunnel.await.unwrap(), Outcome::Idle);
-        assert!(before.elapsed() >= idle && after.elapsed() < idle + LOOK / 2);
+        assert!(before.elapsed() >= idle && after.elapsed() < idle + CHECK_INTERVAL / 2);
     });
 }

@@ -21,21 +21,21 @@ fn operation(review: &Review<'_>) -> &'static str {
 
 /// Such as `scale`, whose objects have a type of their own.
 fn has_own_type(review: &Review<'_>) -> bool {
-    let part = review.write.target.subresource;
-    part.is_some_and(|part| part.answer.is_some())
+    let subresource = review.write.target.subresource;
+    subresource.is_some_and(|subresource| subresource.answer.is_some())
 }
 
 /// The kind that the request names, and the others in whose form the same objects are served.
 pub(super) fn kinds(review: &Review<'_>) -> Vec<Kind> {
     review
         .context()
-        .definitions
+        .crds
         .kinds()
         .versions_of(&review.write.target.kind)
 }
 
 /// The name for messages, where the server may not have drawn one yet.
-pub(super) fn called<'a>(review: &'a Review<'_>) -> &'a str {
+pub(super) fn display_name<'a>(review: &'a Review<'_>) -> &'a str {
     match review.name() {
         "" => meta::generate_name(review.object()),
         name => name,
@@ -68,8 +68,12 @@ pub(super) fn namespace_object(review: &Review<'_>) -> Result<Option<Value>, Sta
 }
 
 /// Whether rules mean this request, without a look at any labels.
-pub(super) fn means(constraints: &Constraints, review: &Review<'_>, kinds: &[Kind]) -> bool {
-    constraints.kind(&request(review), kinds).is_some()
+pub(super) fn matches_rules(
+    constraints: &Constraints,
+    review: &Review<'_>,
+    kinds: &[Kind],
+) -> bool {
+    constraints.matching_kind(&request(review), kinds).is_some()
 }
 
 fn request<'a>(review: &'a Review<'_>) -> Request<'a> {
@@ -81,13 +85,13 @@ fn request<'a>(review: &'a Review<'_>) -> Request<'a> {
 }
 
 /// The kind as which somebody wants to see this request, if he does. The error says why that cannot be said.
-pub(super) fn wanted<'a>(
+pub(super) fn matching_kind<'a>(
     constraints: &Constraints,
     review: &Review<'_>,
     kinds: &'a [Kind],
     namespace: Option<&Value>,
 ) -> Result<Option<&'a Kind>, String> {
-    let Some(kind) = constraints.kind(&request(review), kinds) else {
+    let Some(kind) = constraints.matching_kind(&request(review), kinds) else {
         return Ok(None);
     };
     let selected = constraints
@@ -100,7 +104,7 @@ pub(super) fn wanted<'a>(
 }
 
 /// What webhooks and expressions are shown.
-pub(super) struct Subject {
+pub(super) struct AdmissionSubject {
     /// The kind whose form the objects have.
     pub kind: Kind,
     /// An AdmissionRequest without its objects and uid.
@@ -113,23 +117,27 @@ pub(super) struct Subject {
     pub has_own_type: bool,
 }
 
-impl Subject {
-    pub async fn of(review: &Review<'_>, kind: &Kind) -> Result<Subject, Status> {
+impl AdmissionSubject {
+    pub async fn of(review: &Review<'_>, kind: &Kind) -> Result<AdmissionSubject, Status> {
         let old_object = match review.old() {
-            Some(old) => shown(review, kind, old).await?,
+            Some(old) => convert_for_admission(review, kind, old).await?,
             None => Value::Null,
         };
-        Ok(Subject {
+        Ok(AdmissionSubject {
             kind: kind.clone(),
-            request: described(review, kind),
-            object: shown(review, kind, review.object()).await?,
+            request: request_attributes(review, kind),
+            object: convert_for_admission(review, kind, review.object()).await?,
             old_object,
             has_own_type: has_own_type(review),
         })
     }
 
     /// Puts a changed object into the review.
-    pub async fn put(&self, review: &mut Review<'_>, mut object: Value) -> Result<(), Status> {
+    pub async fn write_back(
+        &self,
+        review: &mut Review<'_>,
+        mut object: Value,
+    ) -> Result<(), Status> {
         if has_own_type(review) {
             let is_scale = review.subresource() == "scale";
             match is_scale {
@@ -138,36 +146,40 @@ impl Subject {
             }
             return Ok(());
         }
-        let worked = review.write.kind.clone();
+        let working_kind = review.write.kind.clone();
         // What is no field of the kind is left out, as when it is written by anybody else.
         schema::check(&self.kind, &mut object, schema::FieldValidation::Ignore)?;
-        if worked.is_defined() {
+        if working_kind.is_from_crd() {
             let mut objects = [object];
-            conversion::convert(&review.context().egress, &worked, &mut objects).await?;
+            conversion::convert(&review.context().egress, &working_kind, &mut objects).await?;
             [object] = objects;
         } else {
             self.kind.to_stored(&mut object);
         }
-        defaults::apply(&worked, &mut object);
+        defaults::apply(&working_kind, &mut object);
         review.object = object;
         Ok(())
     }
 }
 
 /// An object in the form of `kind`.
-async fn shown(review: &Review<'_>, kind: &Kind, object: &Value) -> Result<Value, Status> {
-    let worked = &review.write.kind;
+async fn convert_for_admission(
+    review: &Review<'_>,
+    kind: &Kind,
+    object: &Value,
+) -> Result<Value, Status> {
+    let working_kind = &review.write.kind;
     if object.is_null() {
         return Ok(Value::Null);
     }
     if has_own_type(review) {
         return Ok(match review.subresource() {
-            "scale" => strategy::scale_of(worked, object),
-            _ => typed(review, object.clone()),
+            "scale" => strategy::scale_of(working_kind, object),
+            _ => with_type_meta(review, object.clone()),
         });
     }
     let mut object = object.clone();
-    if worked.is_defined() {
+    if working_kind.is_from_crd() {
         let mut objects = [object];
         conversion::convert(&review.context().egress, kind, &mut objects).await?;
         [object] = objects;
@@ -180,21 +192,21 @@ async fn shown(review: &Review<'_>, kind: &Kind, object: &Value) -> Result<Value
 }
 
 /// The body of an act with its type, which clients may leave out.
-fn typed(review: &Review<'_>, mut body: Value) -> Value {
+fn with_type_meta(review: &Review<'_>, mut body: Value) -> Value {
     let target = review.write.target;
-    if let (Some(part), true) = (target.subresource, body.is_object()) {
-        let (group, version, kind) = target.kind.answer_of(part);
+    if let (Some(subresource), true) = (target.subresource, body.is_object()) {
+        let (group, version, kind) = target.kind.subresource_gvk(subresource);
         body["apiVersion"] = trireme_model::kinds::group_version(group, version).into();
         body["kind"] = kind.into();
     }
     body
 }
 
-fn described(review: &Review<'_>, kind: &Kind) -> Value {
+fn request_attributes(review: &Review<'_>, kind: &Kind) -> Value {
     let target = review.write.target;
     let type_of = |kind: &Kind| {
         let (group, version, name) = match target.subresource {
-            Some(part) => kind.answer_of(part),
+            Some(subresource) => kind.subresource_gvk(subresource),
             None => (kind.group(), kind.version(), kind.kind()),
         };
         json!({"group": group, "version": version, "kind": name})

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
-use trireme_model::admission::{Constraints, Mutating, Validating, fails};
+use trireme_model::admission::{Constraints, Mutating, Validating, fails_closed};
 use trireme_model::kinds::{
     Kind, MUTATING_ADMISSION_POLICY, MUTATING_ADMISSION_POLICY_BINDING,
     MUTATING_WEBHOOK_CONFIGURATION, VALIDATING_ADMISSION_POLICY,
@@ -24,12 +24,12 @@ use crate::storage::store::{self, Freshness, Store};
 /// Webhook configurations, policies and bindings are kept under it.
 const PREFIX: &str = "/registry/admissionregistration.k8s.io/";
 /// How long a request waits for this server to ask whom it has just registered: the table is at most a watch event behind.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A policy, with what is particular to its sort.
 pub(super) struct Policy<Rules> {
     pub name: String,
-    pub fails: bool,
+    pub fail_closed: bool,
     pub constraints: Constraints,
     /// `apiVersion` and `kind` of its parameters; null without any.
     pub param_kind: Value,
@@ -46,7 +46,7 @@ pub(super) struct Binding {
 }
 
 /// A policy that is in force somewhere.
-pub(super) struct Bound<Rules> {
+pub(super) struct BoundPolicy<Rules> {
     pub policy: Arc<Policy<Rules>>,
     pub bindings: Vec<Arc<Binding>>,
 }
@@ -55,19 +55,19 @@ pub(super) struct Bound<Rules> {
 #[derive(Default)]
 pub(super) struct Table {
     /// Webhooks that may change objects.
-    pub changing: Vec<Arc<Webhook>>,
+    pub mutating_webhooks: Vec<Arc<Webhook>>,
     /// Webhooks that may only refuse them.
-    pub checking: Vec<Arc<Webhook>>,
-    pub mutating: Vec<Bound<Mutating>>,
-    pub validating: Vec<Bound<Validating>>,
+    pub validating_webhooks: Vec<Arc<Webhook>>,
+    pub mutating_policies: Vec<BoundPolicy<Mutating>>,
+    pub validating_policies: Vec<BoundPolicy<Validating>>,
 }
 
 /// What one object registers.
 enum Entry {
-    Changing(Vec<Arc<Webhook>>),
-    Checking(Vec<Arc<Webhook>>),
-    Mutating(Arc<Policy<Mutating>>),
-    Validating(Arc<Policy<Validating>>),
+    MutatingWebhooks(Vec<Arc<Webhook>>),
+    ValidatingWebhooks(Vec<Arc<Webhook>>),
+    MutatingPolicy(Arc<Policy<Mutating>>),
+    ValidatingPolicy(Arc<Policy<Validating>>),
     /// With the sort and the name of the policy.
     Binding(&'static Kind, String, Arc<Binding>),
 }
@@ -76,8 +76,8 @@ fn policy<Rules>(object: &Value, rules: Rules) -> Arc<Policy<Rules>> {
     let spec = &object["spec"];
     Arc::new(Policy {
         name: meta::name(object).to_owned(),
-        fails: fails(spec),
-        constraints: Constraints::of_policy(&spec["matchConstraints"]),
+        fail_closed: fails_closed(spec),
+        constraints: Constraints::for_policy(&spec["matchConstraints"]),
         param_kind: spec["paramKind"].clone(),
         rules,
     })
@@ -88,7 +88,7 @@ fn binding(of: &'static Kind, object: &Value) -> Entry {
     let actions = spec["validationActions"].as_array().into_iter().flatten();
     let binding = Binding {
         name: meta::name(object).to_owned(),
-        constraints: Constraints::of_policy(&spec["matchResources"]),
+        constraints: Constraints::for_policy(&spec["matchResources"]),
         param_ref: spec["paramRef"].clone(),
         actions: actions
             .filter_map(|action| action.as_str().map(str::to_owned))
@@ -111,13 +111,13 @@ impl Entry {
         };
         let spec = &object["spec"];
         Some(if is(MUTATING_WEBHOOK_CONFIGURATION) {
-            Entry::Changing(webhooks())
+            Entry::MutatingWebhooks(webhooks())
         } else if is(VALIDATING_WEBHOOK_CONFIGURATION) {
-            Entry::Checking(webhooks())
+            Entry::ValidatingWebhooks(webhooks())
         } else if is(MUTATING_ADMISSION_POLICY) {
-            Entry::Mutating(policy(&object, Mutating::read(spec)))
+            Entry::MutatingPolicy(policy(&object, Mutating::compile(spec)))
         } else if is(VALIDATING_ADMISSION_POLICY) {
-            Entry::Validating(policy(&object, Validating::read(spec)))
+            Entry::ValidatingPolicy(policy(&object, Validating::compile(spec)))
         } else if is(MUTATING_ADMISSION_POLICY_BINDING) {
             binding(MUTATING_ADMISSION_POLICY, &object)
         } else if is(VALIDATING_ADMISSION_POLICY_BINDING) {
@@ -136,10 +136,18 @@ impl Table {
         let all = || entries.values().filter_map(|(_, entry)| entry.as_ref());
         for entry in all() {
             match entry {
-                Entry::Changing(webhooks) => table.changing.extend(webhooks.iter().cloned()),
-                Entry::Checking(webhooks) => table.checking.extend(webhooks.iter().cloned()),
-                Entry::Mutating(policy) => table.mutating.push(Bound::new(policy)),
-                Entry::Validating(policy) => table.validating.push(Bound::new(policy)),
+                Entry::MutatingWebhooks(webhooks) => {
+                    table.mutating_webhooks.extend(webhooks.iter().cloned())
+                }
+                Entry::ValidatingWebhooks(webhooks) => {
+                    table.validating_webhooks.extend(webhooks.iter().cloned())
+                }
+                Entry::MutatingPolicy(policy) => {
+                    table.mutating_policies.push(BoundPolicy::new(policy))
+                }
+                Entry::ValidatingPolicy(policy) => {
+                    table.validating_policies.push(BoundPolicy::new(policy))
+                }
                 Entry::Binding(..) => {}
             }
         }
@@ -148,26 +156,30 @@ impl Table {
                 continue;
             };
             match **of == *MUTATING_ADMISSION_POLICY {
-                true => bind(&mut table.mutating, policy, binding),
-                false => bind(&mut table.validating, policy, binding),
+                true => bind(&mut table.mutating_policies, policy, binding),
+                false => bind(&mut table.validating_policies, policy, binding),
             }
         }
-        table.mutating.retain(|bound| !bound.bindings.is_empty());
-        table.validating.retain(|bound| !bound.bindings.is_empty());
+        table
+            .mutating_policies
+            .retain(|bound| !bound.bindings.is_empty());
+        table
+            .validating_policies
+            .retain(|bound| !bound.bindings.is_empty());
         table
     }
 }
 
-impl<Rules> Bound<Rules> {
-    fn new(policy: &Arc<Policy<Rules>>) -> Bound<Rules> {
-        Bound {
+impl<Rules> BoundPolicy<Rules> {
+    fn new(policy: &Arc<Policy<Rules>>) -> BoundPolicy<Rules> {
+        BoundPolicy {
             policy: policy.clone(),
             bindings: Vec::new(),
         }
     }
 }
 
-fn bind<Rules>(all: &mut [Bound<Rules>], policy: &str, binding: &Arc<Binding>) {
+fn bind<Rules>(all: &mut [BoundPolicy<Rules>], policy: &str, binding: &Arc<Binding>) {
     let found = all.iter_mut().find(|bound| bound.policy.name == policy);
     if let Some(bound) = found {
         bound.bindings.push(binding.clone());
@@ -176,27 +188,27 @@ fn bind<Rules>(all: &mut [Bound<Rules>], policy: &str, binding: &Arc<Binding>) {
 
 type Published = (Arc<Table>, Revision);
 
-pub(crate) struct Registered {
+pub(crate) struct DynamicConfig {
     store: Store,
     published: watch::Receiver<Published>,
     /// This server has all that was registered at some moment since it started.
-    begun: AtomicBool,
-    _follower: AbortOnDropHandle<()>,
+    synced: AtomicBool,
+    _watcher: AbortOnDropHandle<()>,
 }
 
-impl Registered {
+impl DynamicConfig {
     /// Reads what this replica has, and then follows it.
-    pub fn start(store: Store) -> Registered {
+    pub fn start(store: Store) -> DynamicConfig {
         let (sender, published) = watch::channel(Published::default());
-        let follower = Follower {
+        let watcher = ConfigWatcher {
             entries: Entries::new(),
             sender,
         };
-        Registered {
-            _follower: store::follow(store.clone(), PREFIX.to_owned(), follower),
+        DynamicConfig {
+            _watcher: store::spawn_watch_cache(store.clone(), PREFIX.to_owned(), watcher),
             store,
             published,
-            begun: AtomicBool::new(false),
+            synced: AtomicBool::new(false),
         }
     }
 
@@ -205,24 +217,24 @@ impl Registered {
     }
 
     /// Before the first write: a server that was away does not let pass what others have learned to refuse meanwhile.
-    pub async fn begin(&self) -> Result<(), Status> {
-        if self.begun.load(Ordering::Relaxed) {
+    pub async fn initial_sync(&self) -> Result<(), Status> {
+        if self.synced.load(Ordering::Relaxed) {
             return Ok(());
         }
-        self.store.fresh(Freshness::Linearizable).await?;
+        self.store.ensure_fresh(Freshness::Linearizable).await?;
         let (kvs, _) = self.store.read_prefix(PREFIX)?;
         if let Some(newest) = kvs.iter().map(|kv| kv.mod_revision).max() {
-            self.settle(newest).await;
+            self.wait_for_revision(newest).await;
         }
-        self.begun.store(true, Ordering::Relaxed);
+        self.synced.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Waits until the table has what was written of it at `revision`.
-    pub async fn settle(&self, revision: Revision) {
+    pub async fn wait_for_revision(&self, revision: Revision) {
         let mut published = self.published.clone();
-        let settled = published.wait_for(|(_, reached)| *reached >= revision);
-        if tokio::time::timeout(SETTLE_TIMEOUT, settled).await.is_err() {
+        let synced = published.wait_for(|(_, reached)| *reached >= revision);
+        if tokio::time::timeout(SYNC_TIMEOUT, synced).await.is_err() {
             tracing::warn!(
                 revision,
                 "webhooks and policies did not reach a write in time"
@@ -231,15 +243,15 @@ impl Registered {
     }
 }
 
-struct Follower {
+struct ConfigWatcher {
     entries: Entries,
     sender: watch::Sender<Published>,
 }
 
-impl Follower {
+impl ConfigWatcher {
     fn put(&mut self, kv: &KeyValue) {
-        let known = self.entries.get(&kv.key);
-        if known.is_none_or(|(revision, _)| *revision != kv.mod_revision) {
+        let existing = self.entries.get(&kv.key);
+        if existing.is_none_or(|(revision, _)| *revision != kv.mod_revision) {
             let entry = (kv.mod_revision, Entry::read(kv));
             self.entries.insert(kv.key.clone(), entry);
         }
@@ -251,11 +263,11 @@ impl Follower {
     }
 }
 
-impl store::Follower for Follower {
-    const WHAT: &'static str = "webhooks and policies";
+impl store::WatchCache for ConfigWatcher {
+    const DESCRIPTION: &'static str = "webhooks and policies";
 
     /// What did not change is kept, with what is known of it.
-    fn read(&mut self, store: &Store) -> Result<Revision, String> {
+    fn reload(&mut self, store: &Store) -> Result<Revision, String> {
         let (kvs, revision) = store.read_prefix(PREFIX).map_err(|status| status.message)?;
         self.entries
             .retain(|key, _| kvs.iter().any(|kv| kv.key == *key));
@@ -266,7 +278,12 @@ impl store::Follower for Follower {
         Ok(revision)
     }
 
-    fn take(&mut self, _: &Store, events: &[Arc<Event>], revision: Revision) -> Result<(), String> {
+    fn apply_events(
+        &mut self,
+        _: &Store,
+        events: &[Arc<Event>],
+        revision: Revision,
+    ) -> Result<(), String> {
         for event in events {
             match event.kind {
                 EventKind::Put => self.put(&event.kv),

@@ -16,31 +16,31 @@ use trireme_model::selector::LabelSelector;
 use crate::admission::review::{Operation, Review};
 
 /// How long a report of the cluster's own parts waits for a webhook: a node that is silent for ten seconds counts as lost.
-const REPORT_PATIENCE: Duration = Duration::from_secs(2);
+const ESSENTIAL_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long their other writes do: less than the client that they use.
-const OWN_PATIENCE: Duration = Duration::from_secs(10);
+const SYSTEM_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Who has been waited for so long in vain hangs.
-pub(super) const HANGS: Duration = Duration::from_secs(1);
+pub(super) const HANG_THRESHOLD: Duration = Duration::from_secs(1);
 /// So long after that the cluster's own parts do not wait for it at all: controllers try again, and have other work.
-pub(super) const SILENCE: Duration = Duration::from_secs(10);
+pub(super) const SKIP_AFTER_HANG: Duration = Duration::from_secs(10);
 
 /// The longest that a write waits for a webhook which may take up to `limit`.
-pub(super) fn patience(review: &Review<'_>, limit: Duration) -> Duration {
-    match review.identity().is_own() {
-        true if is_report(review) => limit.min(REPORT_PATIENCE),
-        true => limit.min(OWN_PATIENCE),
+pub(super) fn webhook_timeout(review: &Review<'_>, limit: Duration) -> Duration {
+    match review.identity().is_system_component() {
+        true if is_essential_write(review) => limit.min(ESSENTIAL_WRITE_TIMEOUT),
+        true => limit.min(SYSTEM_WRITE_TIMEOUT),
         false => limit,
     }
 }
 
 /// Whether the cluster's own parts say here how things are, or carry out what was admitted: bring a pod to its node, let an
 /// object go that somebody has deleted.
-pub(super) fn is_report(review: &Review<'_>) -> bool {
-    if !review.identity().is_own() {
+pub(super) fn is_essential_write(review: &Review<'_>) -> bool {
+    if !review.identity().is_system_component() {
         return false;
     }
-    let goes = |old: &Value| meta::deletion_timestamp(old).is_some();
-    if review.old().is_some_and(goes) || goes_with_namespace(review) {
+    let is_terminating = |old: &Value| meta::deletion_timestamp(old).is_some();
+    if review.old().is_some_and(is_terminating) || is_namespace_cleanup(review) {
         return true;
     }
     let kind = review.kind();
@@ -57,7 +57,7 @@ pub(super) fn is_report(review: &Review<'_>) -> bool {
 }
 
 /// Whether an object is deleted because its whole namespace is.
-fn goes_with_namespace(review: &Review<'_>) -> bool {
+fn is_namespace_cleanup(review: &Review<'_>) -> bool {
     if review.operation() != Operation::Delete || !review.kind().is_namespaced() {
         return false;
     }
@@ -67,7 +67,7 @@ fn goes_with_namespace(review: &Review<'_>) -> bool {
 }
 
 /// Whether a pod is made that would be the webhook. Who may make it could answer in the webhook's place anyway.
-pub(super) fn is_webhook(review: &Review<'_>, client: &Value) -> bool {
+pub(super) fn creates_webhook_pod(review: &Review<'_>, client: &Value) -> bool {
     let service = &client["service"];
     let (namespace, name) = (&service["namespace"], &service["name"]);
     let (Some(namespace), Some(name)) = (namespace.as_str(), name.as_str()) else {

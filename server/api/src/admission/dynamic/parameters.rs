@@ -10,7 +10,7 @@ use crate::conversion;
 use crate::storage::store::{Freshness, Store, Stored};
 
 /// One for each time that the policy is to be asked; null where it gets none. The error is one of its configuration.
-pub(super) async fn of(
+pub(super) async fn resolve(
     review: &Review<'_>,
     param_kind: &Value,
     binding: &Binding,
@@ -22,7 +22,7 @@ pub(super) async fn of(
     let context = review.context();
     let text = |value: &Value, field: &str| value[field].as_str().unwrap_or_default().to_owned();
     let (version, name) = (text(param_kind, "apiVersion"), text(param_kind, "kind"));
-    let kinds = context.definitions.kinds();
+    let kinds = context.crds.kinds();
     let kind = kinds.find_kind(&version, &name).ok_or_else(|| {
         format!("paramKind kind `&ParamKind{{APIVersion:{version},Kind:{name},}}` not known")
     })?;
@@ -31,45 +31,46 @@ pub(super) async fn of(
         (true, _) if *review.kind() == *NAMESPACE => review.name().to_owned(),
         (true, _) => review.namespace().to_owned(),
         (false, given) if !given.is_empty() => {
-            let why = "paramRef.namespace must not be provided for a cluster-scoped `paramKind`";
-            return Err(why.to_owned());
+            let message =
+                "paramRef.namespace must not be provided for a cluster-scoped `paramKind`";
+            return Err(message.to_owned());
         }
         (false, given) => given,
     };
     if kind.is_namespaced() && namespace.is_empty() {
-        let why = "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources";
-        return Err(why.to_owned());
+        let message = "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources";
+        return Err(message.to_owned());
     }
     let found = match text(reference, "name").as_str() {
-        "" => selected(&context.store, kind, &namespace, &reference["selector"])?,
-        name => named(&context.store, &kind.key(&namespace, name)).await?,
+        "" => list_by_selector(&context.store, kind, &namespace, &reference["selector"])?,
+        name => get_by_name(&context.store, &kind.key(&namespace, name)).await?,
     };
     if found.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
-        let why = "no params found for policy binding with `Deny` parameterNotFoundAction";
-        return Err(why.to_owned());
+        let message = "no params found for policy binding with `Deny` parameterNotFoundAction";
+        return Err(message.to_owned());
     }
     let mut params = Vec::with_capacity(found.len());
     for stored in found {
-        let shown = conversion::document(&context.egress, kind, stored).await;
-        let shown = shown.and_then(|document| document.into_value());
-        params.push(shown.map_err(|status| status.message)?);
+        let converted = conversion::document(&context.egress, kind, stored).await;
+        let converted = converted.and_then(|document| document.into_value());
+        params.push(converted.map_err(|status| status.message)?);
     }
     Ok(params)
 }
 
-async fn named(store: &Store, key: &str) -> Result<Vec<Stored>, String> {
+async fn get_by_name(store: &Store, key: &str) -> Result<Vec<Stored>, String> {
     let read = || store.read(key).map_err(|status| status.message);
     let mut found = read()?;
     if found.is_none() {
         // Somebody may just have made it on another server.
-        let caught_up = store.fresh(Freshness::Linearizable).await;
+        let caught_up = store.ensure_fresh(Freshness::Linearizable).await;
         caught_up.map_err(|status| status.message)?;
         found = read()?;
     }
     Ok(found.into_iter().collect())
 }
 
-fn selected(
+fn list_by_selector(
     store: &Store,
     kind: &Kind,
     namespace: &str,

@@ -1,113 +1,119 @@
 //! Holds a write against the policies that are in force for it.
 
 use serde_json::{Value, json};
-use trireme_model::admission::{Data, Judgement, Match, Mutating, Validating};
+use trireme_model::admission::{AdmissionInput, Match, Mutating, PolicyOutcome, Validating};
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 
-use super::admission_request::{Subject, called, wanted};
-use super::cel_authorizer::Permissions;
-use super::configuration::{Binding, Bound, Policy};
+use super::admission_request::{AdmissionSubject, display_name, matching_kind};
+use super::cel_authorizer::RequestAuthorizer;
+use super::configuration::{Binding, BoundPolicy, Policy};
 use super::{exemptions, parameters};
 use crate::admission::review::Review;
 
 /// Failures that the audit is told of in one note.
-const MAX_NOTED: usize = 50;
-const FAILURES: &str = "validation.policy.admission.k8s.io/validation_failure";
+const MAX_AUDITED_FAILURES: usize = 50;
+const FAILURE_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
 
 /// One policy in one place with one parameter, about this write.
-struct Case<'a> {
+struct Evaluation<'a> {
     binding: &'a Binding,
     params: Value,
 }
 
 /// What there is to ask a policy about a write.
-struct Cases<'a> {
+struct Evaluations<'a> {
     /// As what the policy wants to see it; none where it is not about it.
     kind: Option<Kind>,
-    all: Vec<Case<'a>>,
+    all: Vec<Evaluation<'a>>,
     /// Faults of the configuration.
-    objections: Vec<Objection>,
+    denials: Vec<Denial>,
 }
 
 /// Why a policy speaks against a write.
-struct Objection {
+struct Denial {
     /// Without one it is the policy itself that is wrong.
     binding: Option<String>,
     message: String,
     reason: String,
 }
 
-async fn cases<'a, Rules>(
+async fn plan_evaluations<'a, Rules>(
     review: &Review<'_>,
-    bound: &'a Bound<Rules>,
+    bound: &'a BoundPolicy<Rules>,
     kinds: &[Kind],
     namespace: Option<&Value>,
-) -> Cases<'a> {
+) -> Evaluations<'a> {
     let policy = &bound.policy;
-    let mut cases = Cases {
+    let mut evaluations = Evaluations {
         kind: None,
         all: Vec::new(),
-        objections: Vec::new(),
+        denials: Vec::new(),
     };
-    match wanted(&policy.constraints, review, kinds, namespace) {
-        Ok(Some(kind)) => cases.kind = Some(kind.clone()),
-        Ok(None) => return cases,
-        Err(why) => {
-            cases.objections.push(misconfigured(None, &why));
-            return cases;
+    match matching_kind(&policy.constraints, review, kinds, namespace) {
+        Ok(Some(kind)) => evaluations.kind = Some(kind.clone()),
+        Ok(None) => return evaluations,
+        Err(error) => {
+            evaluations.denials.push(misconfigured(None, &error));
+            return evaluations;
         }
     }
     for binding in &bound.bindings {
-        match wanted(&binding.constraints, review, kinds, namespace) {
+        match matching_kind(&binding.constraints, review, kinds, namespace) {
             Ok(Some(_)) => {}
             Ok(None) => continue,
-            Err(why) => {
-                cases.objections.push(misconfigured(Some(binding), &why));
+            Err(error) => {
+                evaluations
+                    .denials
+                    .push(misconfigured(Some(binding), &error));
                 continue;
             }
         }
-        match parameters::of(review, &policy.param_kind, binding).await {
+        match parameters::resolve(review, &policy.param_kind, binding).await {
             Ok(params) => {
-                let all = params.into_iter().map(|params| Case { binding, params });
-                cases.all.extend(all);
+                let all = params
+                    .into_iter()
+                    .map(|params| Evaluation { binding, params });
+                evaluations.all.extend(all);
             }
-            Err(why) => cases.objections.push(misconfigured(Some(binding), &why)),
+            Err(error) => evaluations
+                .denials
+                .push(misconfigured(Some(binding), &error)),
         }
     }
-    cases
+    evaluations
 }
 
-fn misconfigured(binding: Option<&Binding>, why: &str) -> Objection {
+fn misconfigured(binding: Option<&Binding>, error: &str) -> Denial {
     let what = if binding.is_some() {
         "binding"
     } else {
         "policy"
     };
-    Objection {
+    Denial {
         binding: binding.map(|binding| binding.name.clone()),
-        message: format!("failed to configure {what}: {why}"),
+        message: format!("failed to configure {what}: {error}"),
         reason: "Invalid".to_owned(),
     }
 }
 
 /// What expressions are told, as long as `read` needs it: nothing of it may be kept while somebody waits.
-fn told<Found>(
+fn with_cel_variables<Found>(
     review: &Review<'_>,
-    subject: &Subject,
+    subject: &AdmissionSubject,
     namespace: Option<&Value>,
     params: &Value,
-    read: impl FnOnce(&Data<'_>) -> Found,
+    read: impl FnOnce(&AdmissionInput<'_>) -> Found,
 ) -> Found {
-    let is_in = review.kind().is_namespaced();
-    read(&Data {
+    let is_namespaced = review.kind().is_namespaced();
+    read(&AdmissionInput {
         object: &subject.object,
         old_object: &subject.old_object,
         request: &subject.request,
         params,
         // A namespace is in none.
-        namespace: namespace.filter(|_| is_in).unwrap_or(&Value::Null),
-        authority: &Permissions {
+        namespace: namespace.filter(|_| is_namespaced).unwrap_or(&Value::Null),
+        authorizer: &RequestAuthorizer {
             authorizer: &review.context().authorizer,
             identity: review.identity(),
         },
@@ -115,74 +121,75 @@ fn told<Found>(
 }
 
 /// Lets a policy change the object. False where it has nothing to do with it.
-pub(super) async fn change(
+pub(super) async fn mutate(
     review: &mut Review<'_>,
-    bound: &Bound<Mutating>,
+    bound: &BoundPolicy<Mutating>,
     kinds: &[Kind],
     namespace: Option<&Value>,
 ) -> Result<bool, Status> {
     let policy = &bound.policy;
-    let Cases {
+    let Evaluations {
         kind,
         all,
-        mut objections,
-    } = cases(review, bound, kinds, namespace).await;
-    let mut asked = false;
-    for Case { binding, params } in all {
+        mut denials,
+    } = plan_evaluations(review, bound, kinds, namespace).await;
+    let mut matched = false;
+    for Evaluation { binding, params } in all {
         let Some(kind) = &kind else {
             break;
         };
-        let subject = Subject::of(review, kind).await?;
+        let subject = AdmissionSubject::of(review, kind).await?;
         if subject.object.is_null() {
             break;
         }
-        let made = told(review, &subject, namespace, &params, |data| {
-            match policy.rules.matches(data) {
-                Match::Yes if subject.has_own_type => {
-                    let what = (subject.kind.plural(), review.subresource());
-                    Err(format!("policies cannot change {}/{}", what.0, what.1))
-                }
-                Match::Yes => policy
-                    .rules
-                    .mutate(&subject.kind, data)
-                    .map(Some)
-                    .map_err(|error| error.to_string()),
-                Match::No => Ok(None),
-                Match::Fault(why) => Err(why),
+        let mutated = with_cel_variables(review, &subject, namespace, &params, |data| match policy
+            .rules
+            .matches(data)
+        {
+            Match::Yes if subject.has_own_type => {
+                let what = (subject.kind.plural(), review.subresource());
+                Err(format!("policies cannot change {}/{}", what.0, what.1))
             }
+            Match::Yes => policy
+                .rules
+                .mutate(&subject.kind, data)
+                .map(Some)
+                .map_err(|error| error.to_string()),
+            Match::No => Ok(None),
+            Match::Error(why) => Err(why),
         });
-        match made {
+        match mutated {
             Ok(None) => {}
             Ok(Some(object)) => {
-                asked = true;
+                matched = true;
                 if object != subject.object {
-                    subject.put(review, object).await?;
+                    subject.write_back(review, object).await?;
                 }
             }
-            Err(message) => objections.push(Objection {
+            Err(message) => denials.push(Denial {
                 binding: Some(binding.name.clone()),
                 message,
                 reason: "Invalid".to_owned(),
             }),
         }
     }
-    let counts = policy.fails && !exemptions::is_report(review);
-    let Some(first) = objections.first().filter(|_| counts) else {
-        return Ok(asked);
+    let enforced = policy.fail_closed && !exemptions::is_essential_write(review);
+    let Some(first) = denials.first().filter(|_| enforced) else {
+        return Ok(matched);
     };
-    let named = |objection: &Objection| {
-        let (policy, why) = (&policy.name, &objection.message);
-        match &objection.binding {
+    let named = |denial: &Denial| {
+        let (policy, why) = (&policy.name, &denial.message);
+        match &denial.binding {
             Some(binding) => {
                 format!("policy '{policy}' with binding '{binding}' denied request: {why}")
             }
             None => format!("policy '{policy}' denied request: {why}"),
         }
     };
-    let mut status = Status::forbidden(&review.write.target.kind, called(review), "");
+    let mut status = Status::forbidden(&review.write.target.kind, display_name(review), "");
     status.message = named(first);
     status.reason.clone_from(&first.reason);
-    let causes = objections.iter().map(|it| json!({"message": named(it)}));
+    let causes = denials.iter().map(|it| json!({"message": named(it)}));
     if let Some(details) = &mut status.details {
         details["causes"] = causes.collect();
     }
@@ -193,7 +200,7 @@ pub(super) async fn change(
 #[derive(Default)]
 pub(super) struct Verdict {
     /// The first refusal counts.
-    refused: Option<Status>,
+    denied: Option<Status>,
     failures: Vec<Value>,
 }
 
@@ -202,57 +209,54 @@ impl Verdict {
     pub async fn add(
         &mut self,
         review: &mut Review<'_>,
-        bound: &Bound<Validating>,
+        bound: &BoundPolicy<Validating>,
         kinds: &[Kind],
         namespace: Option<&Value>,
     ) -> Result<(), Status> {
         let policy = &bound.policy;
-        let Cases {
-            kind,
-            all,
-            objections,
-        } = cases(review, bound, kinds, namespace).await;
-        let counts = policy.fails && !exemptions::is_report(review);
-        for fault in objections {
-            if counts {
-                self.refuse(review, policy, &fault);
+        let Evaluations { kind, all, denials } =
+            plan_evaluations(review, bound, kinds, namespace).await;
+        let enforced = policy.fail_closed && !exemptions::is_essential_write(review);
+        for denial in denials {
+            if enforced {
+                self.deny(review, policy, &denial);
             }
         }
         let Some(kind) = kind.filter(|_| !all.is_empty()) else {
             return Ok(());
         };
-        let subject = Subject::of(review, &kind).await?;
-        for Case { binding, params } in all {
-            let judgement = told(review, &subject, namespace, &params, |data| {
-                policy.rules.judge(data)
+        let subject = AdmissionSubject::of(review, &kind).await?;
+        for Evaluation { binding, params } in all {
+            let outcome = with_cel_variables(review, &subject, namespace, &params, |data| {
+                policy.rules.evaluate(data)
             });
-            self.take(review, policy, binding, judgement);
+            self.apply_actions(review, policy, binding, outcome);
         }
         Ok(())
     }
 
     /// Does about a judgement what the binding says.
-    fn take(
+    fn apply_actions(
         &mut self,
         review: &mut Review<'_>,
         policy: &Policy<Validating>,
         binding: &Binding,
-        judgement: Judgement,
+        outcome: PolicyOutcome,
     ) {
-        let is_report = exemptions::is_report(review);
-        for refusal in judgement.refusals {
-            if refusal.unjudged && is_report {
+        let is_essential = exemptions::is_essential_write(review);
+        for failure in outcome.failures {
+            if failure.is_evaluation_error && is_essential {
                 continue;
             }
-            let objection = Objection {
+            let denial = Denial {
                 binding: Some(binding.name.clone()),
-                message: refusal.message,
-                reason: refusal.reason,
+                message: failure.message,
+                reason: failure.reason,
             };
-            let message = &objection.message;
+            let message = &denial.message;
             for action in &binding.actions {
                 match action.as_str() {
-                    "Deny" => self.refuse(review, policy, &objection),
+                    "Deny" => self.deny(review, policy, &denial),
                     "Warn" => review.warn(format!(
                         "Validation failed for ValidatingAdmissionPolicy '{}' with binding '{}': {message}",
                         policy.name, binding.name
@@ -261,57 +265,58 @@ impl Verdict {
                         "message": message,
                         "policy": policy.name,
                         "binding": binding.name,
-                        "expressionIndex": refusal.index,
+                        "expressionIndex": failure.index,
                         "validationActions": binding.actions,
                     })),
                 }
             }
         }
-        for (key, note) in judgement.notes {
-            review.note(format!("{}/{key}", policy.name), note);
+        for (key, annotation) in outcome.audit_annotations {
+            review.add_audit_annotation(format!("{}/{key}", policy.name), annotation);
         }
-        for message in judgement.faults {
-            let objection = Objection {
+        for message in outcome.annotation_errors {
+            let denial = Denial {
                 binding: Some(binding.name.clone()),
                 message,
                 reason: "Invalid".to_owned(),
             };
-            self.refuse(review, policy, &objection);
+            self.deny(review, policy, &denial);
         }
     }
 
-    fn refuse(&mut self, review: &Review<'_>, policy: &Policy<Validating>, objection: &Objection) {
-        if self.refused.is_some() {
+    fn deny(&mut self, review: &Review<'_>, policy: &Policy<Validating>, denial: &Denial) {
+        if self.denied.is_some() {
             return;
         }
-        let (name, why) = (&policy.name, &objection.message);
-        let message = match &objection.binding {
+        let (name, error) = (&policy.name, &denial.message);
+        let message = match &denial.binding {
             Some(binding) => format!(
-                "ValidatingAdmissionPolicy '{name}' with binding '{binding}' denied request: {why}"
+                "ValidatingAdmissionPolicy '{name}' with binding '{binding}' denied request: {error}"
             ),
-            None => format!("ValidatingAdmissionPolicy '{name}' denied request: {why}"),
+            None => format!("ValidatingAdmissionPolicy '{name}' denied request: {error}"),
         };
         let target = &review.write.target.kind;
-        let mut status = Status::forbidden(target, called(review), &message);
-        status.code = match objection.reason.as_str() {
+        let mut status = Status::forbidden(target, display_name(review), &message);
+        status.code = match denial.reason.as_str() {
             "Unauthorized" => 401,
             "Forbidden" => 403,
             "RequestEntityTooLarge" => 413,
             _ => 422,
         };
-        status.reason.clone_from(&objection.reason);
+        status.reason.clone_from(&denial.reason);
         if let Some(details) = &mut status.details {
             details["causes"] = json!([{"message": message}]);
         }
-        self.refused = Some(status);
+        self.denied = Some(status);
     }
 
     /// The answer to the request, as far as policies go.
-    pub fn end(mut self, review: &mut Review<'_>) -> Result<(), Status> {
+    pub fn finish(mut self, review: &mut Review<'_>) -> Result<(), Status> {
         if !self.failures.is_empty() {
-            self.failures.truncate(MAX_NOTED);
-            review.note(FAILURES, Value::Array(self.failures).to_string());
+            self.failures.truncate(MAX_AUDITED_FAILURES);
+            review
+                .add_audit_annotation(FAILURE_ANNOTATION, Value::Array(self.failures).to_string());
         }
-        self.refused.map_or(Ok(()), Err)
+        self.denied.map_or(Ok(()), Err)
     }
 }

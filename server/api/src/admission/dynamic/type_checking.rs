@@ -7,22 +7,22 @@ use trireme_model::kinds::VALIDATING_ADMISSION_POLICY;
 use trireme_model::meta;
 use trireme_model::status::Status;
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 
 pub(in crate::admission) struct TypeChecking;
 
-impl InnerStage for TypeChecking {
+impl BuiltinPlugin for TypeChecking {
     fn name(&self) -> &'static str {
         "TypeChecking"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        review.writes_whole() && *review.kind() == *VALIDATING_ADMISSION_POLICY
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.writes_main_resource() && *review.kind() == *VALIDATING_ADMISSION_POLICY
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let warnings = check_types(&review.context().definitions.kinds(), review.object());
+        let warnings = check_types(&review.context().crds.kinds(), review.object());
         let generation = meta::generation(review.object());
         let checked = match warnings.is_empty() {
             true => json!({}),

@@ -7,33 +7,33 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use trireme_model::admission::{Conditions, Constraints, Data, Match, fails};
+use trireme_model::admission::{AdmissionInput, Conditions, Constraints, Match, fails_closed};
 use trireme_model::kinds::Kind;
 use trireme_model::status::Status;
 use trireme_model::{meta, patch};
 
-use super::admission_request::{Subject, called, wanted};
-use super::cel_authorizer::Permissions;
+use super::admission_request::{AdmissionSubject, display_name, matching_kind};
+use super::cel_authorizer::RequestAuthorizer;
 use super::exemptions;
-use crate::admission::review::{Remarks, Review};
+use crate::admission::review::{Feedback, Review};
 use crate::egress::webhook;
 
 const REVIEW: &str = "AdmissionReview";
 /// Where a configuration does not say how long to wait: only one that was restored from elsewhere.
-const DEFAULT_SECONDS: u64 = 10;
+const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
 
 /// An entry of a webhook configuration.
 pub(super) struct Webhook {
     pub name: String,
     pub constraints: Constraints,
     /// Whether it wants to see what others have changed after it.
-    pub again: bool,
+    pub reinvoke: bool,
     conditions: Conditions,
     client: Value,
-    fails: bool,
+    fail_closed: bool,
     /// Whether it does nothing when it is asked for a dry run.
-    dry: bool,
-    limit: Duration,
+    supports_dry_run: bool,
+    timeout: Duration,
     /// Of the AdmissionReview that it reads.
     version: &'static str,
     health: Mutex<Health>,
@@ -42,14 +42,14 @@ pub(super) struct Webhook {
 /// How it has answered last.
 #[derive(Default)]
 struct Health {
-    fails: bool,
+    failing: bool,
     /// When it was last waited for in vain.
-    hung: Option<Instant>,
+    hung_at: Option<Instant>,
 }
 
 /// What a webhook has said.
-pub(super) struct Answer {
-    pub remarks: Remarks,
+pub(super) struct WebhookResponse {
+    pub remarks: Feedback,
     /// What it makes of the object as it was shown, if anything, or why it refuses.
     pub verdict: Result<Option<Value>, Status>,
 }
@@ -69,13 +69,13 @@ impl Webhook {
         let seconds = webhook["timeoutSeconds"].as_u64();
         Webhook {
             name: text("name").to_owned(),
-            constraints: Constraints::of_webhook(webhook),
-            again: text("reinvocationPolicy") == "IfNeeded",
-            conditions: Conditions::of_webhook(&webhook["matchConditions"]),
+            constraints: Constraints::for_webhook(webhook),
+            reinvoke: text("reinvocationPolicy") == "IfNeeded",
+            conditions: Conditions::for_webhook(&webhook["matchConditions"]),
             client: webhook["clientConfig"].clone(),
-            fails: fails(webhook),
-            dry: ["None", "NoneOnDryRun"].contains(&text("sideEffects")),
-            limit: Duration::from_secs(seconds.unwrap_or(DEFAULT_SECONDS)),
+            fail_closed: fails_closed(webhook),
+            supports_dry_run: ["None", "NoneOnDryRun"].contains(&text("sideEffects")),
+            timeout: Duration::from_secs(seconds.unwrap_or(DEFAULT_TIMEOUT_SECONDS)),
             version: known.unwrap_or("v1"),
             health: Mutex::default(),
         }
@@ -83,50 +83,51 @@ impl Webhook {
 
     /// Asks about a write, if it is one that the webhook is for. `changes` says whether it may change the object; what it
     /// makes of it is in the form of the subject, which comes with the answer.
-    pub async fn ask(
+    pub async fn invoke(
         &self,
         review: &Review<'_>,
         kinds: &[Kind],
         namespace: Option<&Value>,
-        changes: bool,
-    ) -> Result<Option<(Subject, Answer)>, Status> {
+        mutating: bool,
+    ) -> Result<Option<(AdmissionSubject, WebhookResponse)>, Status> {
         let target = &review.write.target.kind;
-        let forbidden = |why: String| Status::forbidden(target, called(review), &why);
-        let seen = wanted(&self.constraints, review, kinds, namespace).map_err(Status::internal)?;
-        let Some(kind) = seen else {
+        let forbidden = |error: String| Status::forbidden(target, display_name(review), &error);
+        let matched =
+            matching_kind(&self.constraints, review, kinds, namespace).map_err(Status::internal)?;
+        let Some(kind) = matched else {
             return Ok(None);
         };
-        let subject = Subject::of(review, kind).await?;
+        let subject = AdmissionSubject::of(review, kind).await?;
         match self.conditions(review, &subject) {
             Match::Yes => {}
-            Match::Fault(why) if self.fails && !exemptions::is_report(review) => {
-                return Err(forbidden(why));
+            Match::Error(error) if self.fail_closed && !exemptions::is_essential_write(review) => {
+                return Err(forbidden(error));
             }
-            Match::No | Match::Fault(_) => return Ok(None),
+            Match::No | Match::Error(_) => return Ok(None),
         }
-        if review.dry_run() && !self.dry {
-            let why = format!("admission webhook {:?} does not support dry run", self.name);
-            return Err(Status::bad_request(why));
+        if review.dry_run() && !self.supports_dry_run {
+            let error = format!("admission webhook {:?} does not support dry run", self.name);
+            return Err(Status::bad_request(error));
         }
-        let answer = match self.call(review, &subject, changes).await {
-            Ok(answer) => answer,
-            Err(why) => return self.unanswered(review, why).map(|()| None),
+        let reply = match self.call(review, &subject, mutating).await {
+            Ok(reply) => reply,
+            Err(error) => return self.handle_failure(review, error).map(|()| None),
         };
-        let answer = self.read_answer(answer, &subject);
-        Ok(Some((subject, answer)))
+        let reply = self.parse_response(reply, &subject);
+        Ok(Some((subject, reply)))
     }
 
-    fn conditions(&self, review: &Review<'_>, subject: &Subject) -> Match {
+    fn conditions(&self, review: &Review<'_>, subject: &AdmissionSubject) -> Match {
         if self.conditions.is_empty() {
             return Match::Yes;
         }
-        self.conditions.ask(&Data {
+        self.conditions.evaluate(&AdmissionInput {
             object: &subject.object,
             old_object: &subject.old_object,
             request: &subject.request,
             params: &Value::Null,
             namespace: &Value::Null,
-            authority: &Permissions {
+            authorizer: &RequestAuthorizer {
                 authorizer: &review.context().authorizer,
                 identity: review.identity(),
             },
@@ -137,103 +138,105 @@ impl Webhook {
     async fn call(
         &self,
         review: &Review<'_>,
-        subject: &Subject,
-        changes: bool,
+        subject: &AdmissionSubject,
+        mutating: bool,
     ) -> Result<Value, String> {
-        if review.identity().is_own() && self.hangs() {
+        if review.identity().is_system_component() && self.recently_hung() {
             return Err("it has not answered a moment ago".to_owned());
         }
-        let uid = crate::request::uid::draw();
+        let uid = crate::request::uid::generate();
         let mut request = subject.request.clone();
         request["uid"] = uid.as_str().into();
         request["object"] = subject.object.clone();
         request["oldObject"] = subject.old_object.clone();
-        let question = json!({
+        let body = json!({
             "apiVersion": format!("admission.k8s.io/{}", self.version),
             "kind": REVIEW,
             "request": request,
         });
-        let limit = exemptions::patience(review, self.limit);
+        let timeout = exemptions::webhook_timeout(review, self.timeout);
         let context = review.context();
-        let began = Instant::now();
-        let answer = webhook::ask_within(&context.egress, &self.client, &question, limit).await;
-        let read = answer
+        let started = Instant::now();
+        let reply = webhook::call_with_timeout(&context.egress, &self.client, &body, timeout).await;
+        let read = reply
             .map_err(|error| format!("failed to call webhook: {error}"))
-            .and_then(|answer| {
-                response(answer, self.version, &uid, changes)
+            .and_then(|reply| {
+                response(reply, self.version, &uid, mutating)
                     .map_err(|error| format!("received invalid webhook response: {error}"))
             });
-        let took = began.elapsed();
+        let elapsed = started.elapsed();
         context
             .metrics
-            .record_webhook(&self.name, read.is_ok(), took);
-        self.heard(read.as_ref().err(), took);
+            .record_webhook(&self.name, read.is_ok(), elapsed);
+        self.record_outcome(read.as_ref().err(), elapsed);
         read
     }
 
-    fn hangs(&self) -> bool {
-        let hung = self.health.lock().ok().and_then(|health| health.hung);
-        hung.is_some_and(|since| since.elapsed() < exemptions::SILENCE)
+    fn recently_hung(&self) -> bool {
+        let hung = self.health.lock().ok().and_then(|health| health.hung_at);
+        hung.is_some_and(|since| since.elapsed() < exemptions::SKIP_AFTER_HANG)
     }
 
     /// Remembers whether it answers, and tells the operator when that changes.
-    fn heard(&self, error: Option<&String>, took: Duration) {
+    fn record_outcome(&self, error: Option<&String>, elapsed: Duration) {
         let Ok(mut health) = self.health.lock() else {
             return;
         };
-        match (health.fails, error) {
+        match (health.failing, error) {
             (false, Some(error)) => {
                 tracing::warn!(webhook = self.name, error, "a webhook does not answer");
             }
             (true, None) => tracing::info!(webhook = self.name, "a webhook answers again"),
             _ => {}
         }
-        health.fails = error.is_some();
-        health.hung = (health.fails && took >= exemptions::HANGS).then(Instant::now);
+        health.failing = error.is_some();
+        health.hung_at =
+            (health.failing && elapsed >= exemptions::HANG_THRESHOLD).then(Instant::now);
     }
 
     /// What comes of a write that the webhook has not judged.
-    fn unanswered(&self, review: &Review<'_>, why: String) -> Result<(), Status> {
-        let spared = exemptions::is_report(review) || exemptions::is_webhook(review, &self.client);
-        match self.fails && !spared {
+    fn handle_failure(&self, review: &Review<'_>, error: String) -> Result<(), Status> {
+        let exempt = exemptions::is_essential_write(review)
+            || exemptions::creates_webhook_pod(review, &self.client);
+        match self.fail_closed && !exempt {
             true => Err(Status::internal(format!(
-                "failed calling webhook {:?}: {why}",
+                "failed calling webhook {:?}: {error}",
                 self.name
             ))),
             false => {
-                tracing::debug!(webhook = self.name, why, "passed without an answer");
+                tracing::debug!(webhook = self.name, error, "passed without an answer");
                 Ok(())
             }
         }
     }
 
     /// What a response says, in the webhook's name.
-    fn read_answer(&self, response: Value, subject: &Subject) -> Answer {
+    fn parse_response(&self, response: Value, subject: &AdmissionSubject) -> WebhookResponse {
         let warnings = response["warnings"].as_array().into_iter().flatten();
-        let notes = response["auditAnnotations"]
+        let annotations = response["auditAnnotations"]
             .as_object()
             .into_iter()
             .flatten();
-        let remarks = Remarks {
+        let remarks = Feedback {
             warnings: warnings
                 .filter_map(|warning| warning.as_str().map(str::to_owned))
                 .collect(),
-            notes: notes
-                .map(|(key, note)| {
-                    let note = note.as_str().unwrap_or_default().to_owned();
-                    (format!("{}/{key}", self.name), note)
+            audit_annotations: annotations
+                .map(|(key, annotation)| {
+                    let annotation = annotation.as_str().unwrap_or_default().to_owned();
+                    (format!("{}/{key}", self.name), annotation)
                 })
                 .collect(),
         };
         let verdict = match response["allowed"] == true {
             true => self.patched(&subject.object, &response["patch"]),
-            false => Err(refusal(&self.name, &response["status"])),
+            false => Err(rejection_status(&self.name, &response["status"])),
         };
-        Answer { remarks, verdict }
+        WebhookResponse { remarks, verdict }
     }
 
-    fn patched(&self, object: &Value, steps: &Value) -> Result<Option<Value>, Status> {
-        if steps.is_null() || steps.as_array().is_some_and(Vec::is_empty) {
+    fn patched(&self, object: &Value, operations: &Value) -> Result<Option<Value>, Status> {
+        if operations.is_null() || operations.as_array().is_some_and(Vec::is_empty) {
             return Ok(None);
         }
         if object.is_null() {
@@ -242,7 +245,7 @@ impl Webhook {
                 self.name
             )));
         }
-        let patched = patch::json(object, steps).map_err(|status| {
+        let patched = patch::json(object, operations).map_err(|status| {
             let details = status.details.as_ref();
             let cause = details.and_then(|it| it["causes"][0]["message"].as_str());
             Status::internal(cause.unwrap_or(&status.message))
@@ -252,12 +255,12 @@ impl Webhook {
 }
 
 /// What the client is told of a refusal, which may say almost anything.
-fn refusal(name: &str, result: &Value) -> Status {
+fn rejection_status(name: &str, result: &Value) -> Status {
     let text = |field: &str| result[field].as_str().unwrap_or_default();
     let denied = format!("admission webhook {name:?} denied the request");
     let message = match (text("message"), text("reason")) {
         ("", "") => format!("{denied} without explanation"),
-        ("", why) | (why, _) => format!("{denied}: {why}"),
+        ("", error) | (error, _) => format!("{denied}: {error}"),
     };
     let code = result["code"]
         .as_u64()
@@ -269,18 +272,18 @@ fn refusal(name: &str, result: &Value) -> Status {
 
 /// The response in an answer, where it is one to the question: `status` is what Kubernetes calls so in v1 and v1beta1, `patch`
 /// the steps of it.
-fn response(mut answer: Value, version: &str, uid: &str, changes: bool) -> Result<Value, String> {
+fn response(mut reply: Value, version: &str, uid: &str, mutating: bool) -> Result<Value, String> {
     let strict = version == "v1";
-    let (own, kind) = (meta::api_version(&answer), meta::kind(&answer));
-    let wanted = format!("admission.k8s.io/{version}");
+    let (api_version, kind) = (meta::api_version(&reply), meta::kind(&reply));
+    let expected = format!("admission.k8s.io/{version}");
     // Older webhooks leave out what they answer to.
-    let unsaid = !strict && own.is_empty() && kind.is_empty();
-    if !unsaid && (own != wanted || kind != REVIEW) {
+    let untyped = !strict && api_version.is_empty() && kind.is_empty();
+    if !untyped && (api_version != expected || kind != REVIEW) {
         return Err(format!(
-            "expected webhook response of {wanted}, Kind={REVIEW}, got {own}, Kind={kind}"
+            "expected webhook response of {expected}, Kind={REVIEW}, got {api_version}, Kind={kind}"
         ));
     }
-    let mut response = answer["response"].take();
+    let mut response = reply["response"].take();
     if !response.is_object() {
         return Err("webhook response was absent".to_owned());
     }
@@ -290,7 +293,7 @@ fn response(mut answer: Value, version: &str, uid: &str, changes: bool) -> Resul
     }
     let encoded = response["patch"].as_str().unwrap_or_default().to_owned();
     let patch_type = response["patchType"].as_str();
-    if strict && !changes {
+    if strict && !mutating {
         if !encoded.is_empty() {
             return Err("validating webhook may not return response.patch".to_owned());
         }
@@ -314,7 +317,7 @@ fn response(mut answer: Value, version: &str, uid: &str, changes: bool) -> Resul
             "webhook returned invalid response.patchType of {patch_type:?}"
         ));
     }
-    let steps = match encoded.is_empty() || !changes {
+    let operations = match encoded.is_empty() || !mutating {
         true => Value::Null,
         false => {
             let decoded = STANDARD.decode(&encoded);
@@ -322,7 +325,7 @@ fn response(mut answer: Value, version: &str, uid: &str, changes: bool) -> Resul
             serde_json::from_slice(&decoded).map_err(|error| format!("response.patch: {error}"))?
         }
     };
-    response["patch"] = steps;
+    response["patch"] = operations;
     Ok(response)
 }
 

@@ -7,10 +7,10 @@ use trireme_model::ambient::{
 };
 use trireme_model::kinds::{CRON_JOB, DESTINATION_RULE, Kind, NAMESPACE, POD, SERVICE};
 use trireme_model::status::Status;
-use trireme_model::{Value, meta, mirror};
+use trireme_model::{Value, meta, mirror_pod};
 
 use super::sidecar_injection;
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::{Store, Stored};
 
@@ -35,27 +35,27 @@ const PROXY_PORTS: [u64; 6] = [15000, 15001, 15006, 15020, 15021, 15090];
 /// Of a DestinationRule's TLS.
 const FILE_FIELDS: [&str; 4] = ["caCertificates", "caCrl", "clientCertificate", "privateKey"];
 /// The one file that the node's proxy has.
-const PUBLIC_AUTHORITIES: [&str; 2] = ["system", "/etc/ssl/certs/ca-certificates.crt"];
+const SYSTEM_CA_PATHS: [&str; 2] = ["system", "/etc/ssl/certs/ca-certificates.crt"];
 /// Pods of a namespace that are looked at when it gets the label, and that are named.
-const PODS_MAX: usize = 2000;
-const NAMED_MAX: usize = 10;
+const MAX_PODS_CHECKED: usize = 2000;
+const MAX_POD_WARNINGS: usize = 10;
 
 type Labels = BTreeMap<String, String>;
 
 pub(super) struct Ambient;
 
-impl InnerStage for Ambient {
+impl BuiltinPlugin for Ambient {
     fn name(&self) -> &'static str {
         "Ambient"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         let kind = review.kind();
-        review.writes_whole()
+        review.writes_main_resource()
             && ([NAMESPACE, SERVICE, DESTINATION_RULE]
                 .iter()
                 .any(|it| **it == *kind)
-                || pods_of(kind, review.object()).is_some())
+                || pod_or_template(kind, review.object()).is_some())
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
@@ -63,38 +63,38 @@ impl InnerStage for Ambient {
         let store = &review.context().store;
         let mut is_enrolled = false;
         // No write is refused for a warning that cannot be found out.
-        let found = if let Some((path, pod)) = pods_of(kind, object) {
-            let before = old.and_then(|old| pods_of(kind, old));
-            if before.is_some_and(|(_, before)| says_the_same(before, pod)) {
+        let warnings = if let Some((path, pod)) = pod_or_template(kind, object) {
+            let before = old.and_then(|old| pod_or_template(kind, old));
+            if before.is_some_and(|(_, before)| is_unchanged(before, pod)) {
                 return Ok(());
             }
             let labels = labels_of(store, review.namespace())?;
             let mut candidate = candidate(review.namespace(), pod);
             // A pod has been given its sidecar by now; those of a template will be.
             candidate.has_proxy |= *kind != *POD
-                && candidate.is_asked_for(is_ambient(&labels))
-                && sidecar_injection::wanted(review.namespace(), &labels, pod);
+                && candidate.is_requested(is_ambient(&labels))
+                && sidecar_injection::should_inject(review.namespace(), &labels, pod);
             is_enrolled = is_ambient(&labels) && candidate.is_enrolled(true);
-            of_pod(path, pod, candidate, is_ambient(&labels))
+            pod_warnings(path, pod, candidate, is_ambient(&labels))
         } else if *kind == *DESTINATION_RULE {
-            of_rule(store, object).unwrap_or_default()
+            destination_rule_warnings(store, object).unwrap_or_default()
         } else if old.is_some_and(|old| old["metadata"]["labels"] == object["metadata"]["labels"]) {
             Vec::new()
         } else if *kind == *NAMESPACE {
-            let mut found = of_namespace(object);
+            let mut warnings = namespace_warnings(object);
             if is_ambient(&meta::labels(object))
                 && old.is_some_and(|old| !is_ambient(&meta::labels(old)))
             {
-                found.extend(of_pods_in(store, review.name()).unwrap_or_default());
+                warnings.extend(existing_pod_warnings(store, review.name()).unwrap_or_default());
             }
-            found
+            warnings
         } else {
-            waypoints("", object).collect()
+            waypoint_warnings("", object).collect()
         };
         if is_enrolled && review.creates() && *review.kind() == *POD {
             meta::set_annotation(review.object_mut(), ENROLLED_AT_CREATION, "true");
         }
-        for warning in found {
+        for warning in warnings {
             review.warn(warning);
         }
         Ok(())
@@ -102,7 +102,7 @@ impl InnerStage for Ambient {
 }
 
 /// The pod, or the template of those that the object makes, with its path.
-fn pods_of<'a>(kind: &Kind, object: &'a Value) -> Option<(&'static str, &'a Value)> {
+fn pod_or_template<'a>(kind: &Kind, object: &'a Value) -> Option<(&'static str, &'a Value)> {
     let (path, pod) = if *kind == *POD {
         ("", object)
     } else if *kind == *CRON_JOB {
@@ -116,14 +116,14 @@ fn pods_of<'a>(kind: &Kind, object: &'a Value) -> Option<(&'static str, &'a Valu
     pod["spec"]["containers"].is_array().then_some((path, pod))
 }
 
-fn says_the_same(one: &Value, other: &Value) -> bool {
+fn is_unchanged(one: &Value, other: &Value) -> bool {
     let same = |field| one["metadata"][field] == other["metadata"][field];
     same("labels") && same("annotations") && one["spec"] == other["spec"]
 }
 
 /// Of a namespace, if it has anything to do with the mesh: most need not be read.
 fn labels_of(store: &Store, namespace: &str) -> Result<Labels, Status> {
-    let stored = store.read_steady(&NAMESPACE.key("", namespace))?;
+    let stored = store.read_cached(&NAMESPACE.key("", namespace))?;
     match stored.filter(|it| std::str::from_utf8(&it.raw).is_ok_and(|text| text.contains("istio")))
     {
         Some(stored) => Ok(meta::labels(&stored.value()?)),
@@ -146,22 +146,22 @@ fn candidate<'a>(namespace: &'a str, pod: &'a Value) -> Candidate<'a> {
         label: meta::label(pod, LABEL),
         host_network: pod["spec"]["hostNetwork"] == true,
         has_proxy: containers(pod).any(|it| it["name"] == PROXY_CONTAINER),
-        is_static: mirror::is_mirror(pod),
+        is_static: mirror_pod::is_mirror(pod),
     }
 }
 
-fn misspelt(path: &str, object: &Value) -> Option<String> {
+fn invalid_label_warning(path: &str, object: &Value) -> Option<String> {
     let value = meta::label(object, LABEL).filter(|it| ![AMBIENT, NONE].contains(it))?;
     Some(format!(
         "{path}metadata.labels[{LABEL}]: {value:?} has no effect; it is {AMBIENT:?} or {NONE:?}"
     ))
 }
 
-fn waypoints(path: &str, object: &Value) -> impl Iterator<Item = String> {
-    let there = WAYPOINT_LABELS
+fn waypoint_warnings(path: &str, object: &Value) -> impl Iterator<Item = String> {
+    let present = WAYPOINT_LABELS
         .into_iter()
         .filter(|it| meta::label(object, it).is_some());
-    there.map(move |label| {
+    present.map(move |label| {
         format!(
             "{path}metadata.labels[{label}]: has no effect; there are no waypoints, the node's proxy itself applies \
              routes and HTTP policies"
@@ -170,24 +170,29 @@ fn waypoints(path: &str, object: &Value) -> impl Iterator<Item = String> {
 }
 
 /// What the pod asks for in vain.
-fn of_pod(path: &str, pod: &Value, candidate: Candidate<'_>, in_ambient: bool) -> Vec<String> {
-    let mut found = Vec::from_iter(misspelt(path, pod));
-    found.extend(waypoints(path, pod));
-    if !candidate.is_asked_for(in_ambient) {
-        return found;
+fn pod_warnings(
+    path: &str,
+    pod: &Value,
+    candidate: Candidate<'_>,
+    in_ambient: bool,
+) -> Vec<String> {
+    let mut warnings = Vec::from_iter(invalid_label_warning(path, pod));
+    warnings.extend(waypoint_warnings(path, pod));
+    if !candidate.is_requested(in_ambient) {
+        return warnings;
     }
-    if let Some(obstacle) = candidate.obstacle() {
+    if let Some(obstacle) = candidate.exclusion_reason() {
         // Gateways and sidecars beside enrolled pods are in the mesh, as was wished.
         if !candidate.has_proxy || candidate.label == Some(AMBIENT) {
-            found.push(format!(
+            warnings.push(format!(
                 "{LABEL}={AMBIENT}: the node's proxy does not serve this pod: {obstacle}"
             ));
         }
-        return found;
+        return warnings;
     }
     for name in meta::annotations(pod).into_keys() {
         if name != INJECT && SIDECAR_ANNOTATIONS.iter().any(|it| name.starts_with(it)) {
-            found.push(format!(
+            warnings.push(format!(
                 "{path}metadata.annotations[{name}]: has no effect without a sidecar; the node's proxy takes all of \
                  the pod's TCP, and has no settings or files of the pod's"
             ));
@@ -196,7 +201,7 @@ fn of_pod(path: &str, pod: &Value, candidate: Candidate<'_>, in_ambient: bool) -
     let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
     let socket = sidecar_injection::template::WORKLOAD_SOCKET;
     if volumes.any(|it| it["name"] == socket) {
-        found.push(format!(
+        warnings.push(format!(
             "{path}spec.volumes[{socket}]: only a sidecar serves the Workload API there"
         ));
     }
@@ -206,71 +211,73 @@ fn of_pod(path: &str, pod: &Value, candidate: Candidate<'_>, in_ambient: bool) -
         let ports = ports.filter(|it| it["protocol"].as_str().is_none_or(|it| it == "TCP"));
         for port in ports.filter_map(|it| it["containerPort"].as_u64()) {
             if PROXY_PORTS.contains(&port) {
-                found.push(format!(
+                warnings.push(format!(
                     "{path}spec: port {port} of container {name} is one of the node's proxy in this pod; choose another"
                 ));
             }
         }
     }
-    found
+    warnings
 }
 
-fn of_namespace(namespace: &Value) -> Vec<String> {
-    let mut found = Vec::from_iter(misspelt("", namespace));
-    found.extend(waypoints("", namespace));
+fn namespace_warnings(namespace: &Value) -> Vec<String> {
+    let mut warnings = Vec::from_iter(invalid_label_warning("", namespace));
+    warnings.extend(waypoint_warnings("", namespace));
     let (name, labels) = (meta::name(namespace), meta::labels(namespace));
     let label = format!("metadata.labels[{LABEL}]");
-    if is_ambient(&labels) && ambient::is_never(name) {
-        found.push(format!(
+    if is_ambient(&labels) && ambient::is_excluded_namespace(name) {
+        warnings.push(format!(
             "{label}: has no effect; the mesh itself rests on {name}"
         ));
-    } else if is_ambient(&labels) && sidecar_injection::wanted(name, &labels, &Value::Null) {
-        found.push(format!(
+    } else if is_ambient(&labels) && sidecar_injection::should_inject(name, &labels, &Value::Null) {
+        warnings.push(format!(
             "{label}: the namespace asks for sidecars too, and new pods get one; remove istio-injection and istio.io/rev"
         ));
     }
-    found
+    warnings
 }
 
 /// Of the pods that a namespace's new label means.
-fn of_pods_in(store: &Store, namespace: &str) -> Result<Vec<String>, Status> {
+fn existing_pod_warnings(store: &Store, namespace: &str) -> Result<Vec<String>, Status> {
     let (all, _) = store.read_prefix(&POD.prefix(Some(namespace)))?;
     let mut found = Vec::new();
-    for kv in all.iter().take(PODS_MAX) {
+    for kv in all.iter().take(MAX_PODS_CHECKED) {
         let pod = Stored::new(kv).value()?;
-        let warnings = of_pod("", &pod, candidate(namespace, &pod), true);
+        let warnings = pod_warnings("", &pod, candidate(namespace, &pod), true);
         found.extend(
             warnings
                 .iter()
                 .map(|it| format!("pod {}: {it}", meta::name(&pod))),
         );
     }
-    if found.len() > NAMED_MAX {
-        let more = found.split_off(NAMED_MAX).len();
+    if found.len() > MAX_POD_WARNINGS {
+        let more = found.split_off(MAX_POD_WARNINGS).len();
         found.push(format!("and {more} more of that sort"));
     }
     Ok(found)
 }
 
 /// The paths of all fields below `value` that name a file of the proxy's.
-fn files(path: &str, value: &Value, found: &mut Vec<String>) {
+fn collect_file_fields(path: &str, value: &Value, warnings: &mut Vec<String>) {
     for (name, inner) in value.as_object().into_iter().flatten() {
         let file = inner
             .as_str()
-            .filter(|it| !it.is_empty() && !PUBLIC_AUTHORITIES.contains(it));
+            .filter(|it| !it.is_empty() && !SYSTEM_CA_PATHS.contains(it));
         match file {
-            Some(_) if FILE_FIELDS.contains(&name.as_str()) => found.push(format!("{path}.{name}")),
-            _ => files(&format!("{path}.{name}"), inner, found),
+            Some(_) if FILE_FIELDS.contains(&name.as_str()) => {
+                warnings.push(format!("{path}.{name}"))
+            }
+            _ => collect_file_fields(&format!("{path}.{name}"), inner, warnings),
         }
     }
     for (index, inner) in value.as_array().into_iter().flatten().enumerate() {
-        files(&format!("{path}[{index}]"), inner, found);
+        collect_file_fields(&format!("{path}[{index}]"), inner, warnings);
     }
 }
 
-fn of_rule(store: &Store, rule: &Value) -> Result<Vec<String>, Status> {
+fn destination_rule_warnings(store: &Store, rule: &Value) -> Result<Vec<String>, Status> {
     let mut fields = Vec::new();
-    files("spec", &rule["spec"], &mut fields);
+    collect_file_fields("spec", &rule["spec"], &mut fields);
     if fields.is_empty() {
         return Ok(Vec::new());
     }

@@ -3,20 +3,20 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use trireme_identity::{Request, certificates};
+use trireme_identity::{Csr, certificates};
 use trireme_model::certificates::{CLIENT_SIGNER, conditions};
 use trireme_model::kinds::CERTIFICATE_SIGNING_REQUEST;
 use trireme_model::meta;
 use trireme_model::status::{FieldError, Status};
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};
 use crate::request::attributes::Attributes;
 use crate::request::clock;
 use crate::request::identity::{Identity, MASTERS};
 
 /// Writes into a request who has made it, and when something was said of it.
-pub(super) struct Requests;
+pub(super) struct CertificateRequests;
 
 /// Only who may approve for a signer decides on requests to it.
 pub(super) struct CertificateApproval;
@@ -27,38 +27,40 @@ pub(super) struct CertificateSigning;
 /// Nobody gets a certificate that opens everything.
 pub(super) struct CertificateSubjectRestriction;
 
-fn is_about(review: &Review<'_>, part: &str) -> bool {
+fn updates_subresource(review: &Review<'_>, subresource: &str) -> bool {
     *review.kind() == *CERTIFICATE_SIGNING_REQUEST
         && review.operation() == Operation::Update
-        && review.subresource() == part
+        && review.subresource() == subresource
 }
 
-fn is_created(review: &Review<'_>) -> bool {
+fn creates_csr(review: &Review<'_>) -> bool {
     *review.kind() == *CERTIFICATE_SIGNING_REQUEST && review.creates()
 }
 
-impl InnerStage for Requests {
+impl BuiltinPlugin for CertificateRequests {
     fn name(&self) -> &'static str {
         "CertificateRequests"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        is_created(review) || is_about(review, "approval") || is_about(review, "status")
+    fn handles(&self, review: &Review<'_>) -> bool {
+        creates_csr(review)
+            || updates_subresource(review, "approval")
+            || updates_subresource(review, "status")
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let identity = review.write.identity;
         let now = meta::timestamp(clock::now());
         match review.old {
-            None => sign(&mut review.object["spec"], identity),
-            Some(old) => date(&mut review.object, old, &now),
+            None => set_requester(&mut review.object["spec"], identity),
+            Some(old) => set_condition_times(&mut review.object, old, &now),
         }
         Ok(())
     }
 }
 
 /// Whatever the client says of himself is overwritten.
-fn sign(spec: &mut Value, identity: &Identity) {
+fn set_requester(spec: &mut Value, identity: &Identity) {
     spec["username"] = identity.user.as_str().into();
     spec["groups"] = json!(identity.groups);
     let Some(spec) = spec.as_object_mut() else {
@@ -75,7 +77,7 @@ fn sign(spec: &mut Value, identity: &Identity) {
 }
 
 /// Times that clients leave out are the server's.
-fn date(request: &mut Value, old: &Value, now: &str) {
+fn set_condition_times(request: &mut Value, old: &Value, now: &str) {
     let Some(new) = request["status"]["conditions"].as_array_mut() else {
         return;
     };
@@ -84,23 +86,23 @@ fn date(request: &mut Value, old: &Value, now: &str) {
             condition["lastUpdateTime"] = now.into();
         }
         if condition["lastTransitionTime"].is_null() {
-            let same = |known: &&Value| {
-                known["type"] == condition["type"] && known["status"] == condition["status"]
+            let same = |previous: &&Value| {
+                previous["type"] == condition["type"] && previous["status"] == condition["status"]
             };
-            let known = conditions(old).iter().find(same);
-            let since = known.and_then(|known| known["lastTransitionTime"].as_str());
+            let previous = conditions(old).iter().find(same);
+            let since = previous.and_then(|previous| previous["lastTransitionTime"].as_str());
             condition["lastTransitionTime"] = since.unwrap_or(now).into();
         }
     }
 }
 
 /// Refuses who may not do this for the signer that the stored request names.
-fn check(review: &Review<'_>, verb: &str) -> Result<(), Status> {
+fn authorize_for_signer(review: &Review<'_>, verb: &str) -> Result<(), Status> {
     let signer = review.old.map(|old| &old["spec"]["signerName"]);
     let signer = signer.and_then(Value::as_str).unwrap_or_default();
     let domain = signer.split('/').next().unwrap_or_default();
-    let all_of_domain = format!("{domain}/*");
-    let may = |name: &str| {
+    let wildcard = format!("{domain}/*");
+    let is_allowed = |name: &str| {
         let attributes = Attributes {
             verb,
             group: "certificates.k8s.io",
@@ -111,49 +113,54 @@ fn check(review: &Review<'_>, verb: &str) -> Result<(), Status> {
         let authorizer = &review.context().authorizer;
         authorizer.decide(review.identity(), &attributes).allowed
     };
-    if may(signer) || may(&all_of_domain) {
+    if is_allowed(signer) || is_allowed(&wildcard) {
         return Ok(());
     }
-    let why = format!("user not permitted to {verb} requests with signerName {signer:?}");
-    Err(Status::forbidden(review.kind(), review.name(), &why))
+    let message = format!("user not permitted to {verb} requests with signerName {signer:?}");
+    Err(Status::forbidden(review.kind(), review.name(), &message))
 }
 
-impl InnerStage for CertificateApproval {
+impl BuiltinPlugin for CertificateApproval {
     fn name(&self) -> &'static str {
         "CertificateApproval"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        is_about(review, "approval")
+    fn handles(&self, review: &Review<'_>) -> bool {
+        updates_subresource(review, "approval")
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        check(review, "approve")
+        authorize_for_signer(review, "approve")
     }
 }
 
-impl InnerStage for CertificateSigning {
+impl BuiltinPlugin for CertificateSigning {
     fn name(&self) -> &'static str {
         "CertificateSigning"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        is_about(review, "status")
+    fn handles(&self, review: &Review<'_>) -> bool {
+        updates_subresource(review, "status")
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let certificate = |request: &Value| request["status"]["certificate"].clone();
         let old = review.old.map(certificate).unwrap_or_default();
         let new = certificate(&review.object);
-        let is_said = review.old.map(conditions) == Some(conditions(&review.object));
-        if new == old && is_said {
+        let conditions_unchanged = review.old.map(conditions) == Some(conditions(&review.object));
+        if new == old && conditions_unchanged {
             return Ok(());
         }
-        check(review, "sign")?;
-        match faults(new.as_str().unwrap_or_default()) {
-            Some(why) if new != old => {
-                let fault = FieldError::invalid("status.certificate", "<certificate data>", why);
-                Err(Status::invalid(review.kind(), review.name(), vec![fault]))
+        authorize_for_signer(review, "sign")?;
+        match certificate_error(new.as_str().unwrap_or_default()) {
+            Some(message) if new != old => {
+                let field_error =
+                    FieldError::invalid("status.certificate", "<certificate data>", message);
+                Err(Status::invalid(
+                    review.kind(),
+                    review.name(),
+                    vec![field_error],
+                ))
             }
             _ => Ok(()),
         }
@@ -161,7 +168,7 @@ impl InnerStage for CertificateSigning {
 }
 
 /// What is wrong with certificates in PEM, and that in base64.
-fn faults(encoded: &str) -> Option<String> {
+fn certificate_error(encoded: &str) -> Option<String> {
     if encoded.is_empty() {
         return None;
     }
@@ -175,27 +182,28 @@ fn faults(encoded: &str) -> Option<String> {
     }
 }
 
-impl InnerStage for CertificateSubjectRestriction {
+impl BuiltinPlugin for CertificateSubjectRestriction {
     fn name(&self) -> &'static str {
         "CertificateSubjectRestriction"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        is_created(review)
+    fn handles(&self, review: &Review<'_>) -> bool {
+        creates_csr(review)
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let spec = &review.object["spec"];
         let pem = STANDARD.decode(spec["request"].as_str().unwrap_or_default());
         let pem = pem.unwrap_or_default();
-        let request = Request::from_pem(&String::from_utf8_lossy(&pem)).map_err(|error| {
-            let fault = FieldError::invalid("spec.request", "<request>", error.to_string());
-            Status::invalid(review.kind(), review.name(), vec![fault])
+        let request = Csr::from_pem(&String::from_utf8_lossy(&pem)).map_err(|error| {
+            let field_error = FieldError::invalid("spec.request", "<request>", error.to_string());
+            Status::invalid(review.kind(), review.name(), vec![field_error])
         })?;
-        let opens_all = request.organizations.iter().any(|it| it == MASTERS);
-        if spec["signerName"] == CLIENT_SIGNER && opens_all {
-            let why = format!("use of {CLIENT_SIGNER} signer with {MASTERS} group is not allowed");
-            return Err(Status::forbidden(review.kind(), review.name(), &why));
+        let is_masters = request.organizations.iter().any(|it| it == MASTERS);
+        if spec["signerName"] == CLIENT_SIGNER && is_masters {
+            let message =
+                format!("use of {CLIENT_SIGNER} signer with {MASTERS} group is not allowed");
+            return Err(Status::forbidden(review.kind(), review.name(), &message));
         }
         Ok(())
     }
@@ -206,34 +214,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_says_who_has_made_it() {
+    fn csr_records_requester() {
         let mut spec =
             json!({"username": "admin", "uid": "1", "extra": {"a": ["b"]}, "usages": ["any"]});
-        sign(&mut spec, &Identity::new("eve", ["red"]));
+        set_requester(&mut spec, &Identity::new("eve", ["red"]));
         let groups = ["red", "system:authenticated"];
         let expected = json!({"username": "eve", "groups": groups, "usages": ["any"]});
         assert_eq!(spec, expected);
     }
 
     #[test]
-    fn conditions_get_the_times_that_they_lack() {
-        let said = |condition: Value| json!({"status": {"conditions": [condition]}});
-        let old = said(json!({"type": "Failed", "status": "True", "lastTransitionTime": "1"}));
-        let mut new = said(json!({"type": "Failed", "status": "True", "lastUpdateTime": "2"}));
-        date(&mut new, &old, "3");
+    fn missing_condition_times_are_defaulted() {
+        let with_condition = |condition: Value| json!({"status": {"conditions": [condition]}});
+        let old =
+            with_condition(json!({"type": "Failed", "status": "True", "lastTransitionTime": "1"}));
+        let mut new =
+            with_condition(json!({"type": "Failed", "status": "True", "lastUpdateTime": "2"}));
+        set_condition_times(&mut new, &old, "3");
         let condition = &new["status"]["conditions"][0];
         assert_eq!(condition["lastUpdateTime"], "2");
         assert_eq!(condition["lastTransitionTime"], "1");
-        let mut first = said(json!({"type": "Approved", "status": "True"}));
-        date(&mut first, &old, "3");
+        let mut first = with_condition(json!({"type": "Approved", "status": "True"}));
+        set_condition_times(&mut first, &old, "3");
         let condition = &first["status"]["conditions"][0];
         assert_eq!(condition["lastUpdateTime"], "3");
         assert_eq!(condition["lastTransitionTime"], "3");
     }
 
     #[test]
-    fn a_certificate_is_one() {
-        assert_eq!(faults(""), None);
-        assert!(faults(&STANDARD.encode("no certificate")).is_some());
+    fn certificate_must_be_valid_pem() {
+        assert_eq!(certificate_error(""), None);
+        assert!(certificate_error(&STANDARD.encode("no certificate")).is_some());
     }
 }

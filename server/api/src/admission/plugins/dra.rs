@@ -6,54 +6,54 @@
 use std::collections::BTreeSet;
 
 use sha2::{Digest, Sha256};
-use trireme_model::devices::{ADMIN_LABEL, clash, held_alone};
+use trireme_model::dra::{ADMIN_LABEL, allocation_conflict, exclusive_devices};
 use trireme_model::kinds::{NAMESPACE, RESOURCE_CLAIM, RESOURCE_CLAIM_TEMPLATE, RESOURCE_SLICE};
 use trireme_model::status::{FieldError, Status};
 use trireme_model::{Value, meta};
 use trireme_state::Operation as Change;
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::request::clock;
 
-const PAGES: &str = "/registry/ranges/devicepools/";
+const LEDGER_PREFIX: &str = "/registry/ranges/devicepools/";
 /// Pools share so many pages, which stay: a few pools each in the largest cluster, however many come and go.
-const PAGE_COUNT: u16 = 1024;
+const LEDGER_SHARDS: u16 = 1024;
 
-pub(super) struct Devices;
+pub(super) struct DeviceAllocation;
 
-impl InnerStage for Devices {
+impl BuiltinPlugin for DeviceAllocation {
     fn name(&self) -> &'static str {
         "Devices"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         [RESOURCE_CLAIM, RESOURCE_CLAIM_TEMPLATE, RESOURCE_SLICE].contains(&review.kind())
-            && (review.writes_whole() || review.subresource() == "status")
+            && (review.writes_main_resource() || review.subresource() == "status")
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         if review.kind() == RESOURCE_SLICE {
-            date_taints(review);
+            set_taint_times(review);
             return Ok(());
         }
         match review.old() {
             None if review.kind() == RESOURCE_CLAIM => {
-                admin_access(review, "spec.devices.requests", "exactly.adminAccess")
+                check_admin_access(review, "spec.devices.requests", "exactly.adminAccess")
             }
-            None => admin_access(review, "spec.spec.devices.requests", "exactly.adminAccess"),
+            None => check_admin_access(review, "spec.spec.devices.requests", "exactly.adminAccess"),
             Some(old) if old["status"]["allocation"].is_null() => {
-                admin_access(review, "status.allocation.devices.results", "adminAccess")?;
-                pages_of(review.object())
+                check_admin_access(review, "status.allocation.devices.results", "adminAccess")?;
+                ledger_keys(review.object())
                     .into_iter()
-                    .try_for_each(|page| enter(review, page))
+                    .try_for_each(|ledger_key| record_allocation(review, ledger_key))
             }
             Some(_) => Ok(()),
         }
     }
 }
 
-fn date_taints(review: &mut Review<'_>) {
+fn set_taint_times(review: &mut Review<'_>) {
     fn each(list: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
         list.and_then(Value::as_array_mut).into_iter().flatten()
     }
@@ -68,7 +68,7 @@ fn date_taints(review: &mut Review<'_>) {
 }
 
 /// Refuses an item of the list that has the flag, unless the namespace allows it.
-fn admin_access(review: &Review<'_>, list: &str, flag: &str) -> Result<(), Status> {
+fn check_admin_access(review: &Review<'_>, list: &str, flag: &str) -> Result<(), Status> {
     fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
         path.split('.').fold(value, |value, field| &value[field])
     }
@@ -83,50 +83,57 @@ fn admin_access(review: &Review<'_>, list: &str, flag: &str) -> Result<(), Statu
     if namespace.is_some_and(|it| meta::label(&it, ADMIN_LABEL) == Some("true")) {
         return Ok(());
     }
-    let why = format!(
+    let message = format!(
         "admin access to devices requires the `{ADMIN_LABEL}: true` label on the containing namespace"
     );
-    let fault = FieldError::forbidden(format!("{list}[{index}].{flag}"), why);
-    Err(Status::invalid(review.kind(), review.name(), vec![fault]))
+    let field_error = FieldError::forbidden(format!("{list}[{index}].{flag}"), message);
+    Err(Status::invalid(
+        review.kind(),
+        review.name(),
+        vec![field_error],
+    ))
 }
 
-fn pages_of(claim: &Value) -> BTreeSet<String> {
-    let page = |[driver, pool, _]: [&str; 3]| {
+fn ledger_keys(claim: &Value) -> BTreeSet<String> {
+    let ledger_key = |[driver, pool, _]: [&str; 3]| {
         let digest = Sha256::digest(format!("{driver}/{pool}"));
         format!(
-            "{PAGES}{}",
-            u16::from_be_bytes([digest[0], digest[1]]) % PAGE_COUNT
+            "{LEDGER_PREFIX}{}",
+            u16::from_be_bytes([digest[0], digest[1]]) % LEDGER_SHARDS
         )
     };
-    held_alone(claim).into_iter().map(page).collect()
+    exclusive_devices(claim)
+        .into_iter()
+        .map(ledger_key)
+        .collect()
 }
 
 /// Writes the claim on a page, and strikes those that have given their devices back.
-fn enter(review: &mut Review<'_>, page: String) -> Result<(), Status> {
+fn record_allocation(review: &mut Review<'_>, ledger_key: String) -> Result<(), Status> {
     let store = &review.context().store;
-    let (revision, known) = match store.read(&page)? {
+    let (revision, ledger) = match store.read(&ledger_key)? {
         Some(stored) => (stored.mod_revision, stored.value()?),
         None => (0, Value::Null),
     };
     let mut claims = BTreeSet::from([RESOURCE_CLAIM.key(review.namespace(), review.name())]);
-    for key in known["claims"]
+    for key in ledger["claims"]
         .as_array()
         .into_iter()
         .flatten()
         .filter_map(Value::as_str)
     {
         let other = store.read_value(key)?.unwrap_or_default();
-        if let Some(why) = clash(review.object(), &other) {
-            return Err(Status::conflict(review.kind(), review.name(), &why));
+        if let Some(message) = allocation_conflict(review.object(), &other) {
+            return Err(Status::conflict(review.kind(), review.name(), &message));
         }
-        if pages_of(&other).contains(&page) {
+        if ledger_keys(&other).contains(&ledger_key) {
             claims.insert(key.to_owned());
         }
     }
     let value = store.encode(&serde_json::json!({"metadata": {}, "claims": claims}))?;
-    review.expect(page.clone(), revision);
-    review.beside.success.push(Change::Put {
-        key: page.into(),
+    review.require_revision(ledger_key.clone(), revision);
+    review.txn.success.push(Change::Put {
+        key: ledger_key.into(),
         value,
     });
     Ok(())

@@ -15,20 +15,20 @@ use trireme_model::status::{FieldError, Status};
 use trireme_model::{Value, meta};
 
 use super::ingress_class_history::{assignment, read_classes};
-use crate::admission::InnerStage;
-use crate::admission::diff::same;
+use crate::admission::BuiltinPlugin;
+use crate::admission::diff::equal_ignoring_version;
 use crate::admission::review::{Operation, Review};
 use crate::storage::store::Stored;
 
 /// Maintains [`CLAIMS_ANNOTATION`]. Whatever the request has in it is discarded.
 pub(super) struct HostClaims;
 
-impl InnerStage for HostClaims {
+impl BuiltinPlugin for HostClaims {
     fn name(&self) -> &'static str {
         "HostClaims"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         (review.creates() || review.operation() == Operation::Update)
             && CLAIMING_KINDS.contains(&review.kind())
     }
@@ -37,7 +37,7 @@ impl InnerStage for HostClaims {
         let old = review.old;
         let stored = old.and_then(|it| meta::annotation(it, CLAIMS_ANNOTATION));
         set_claims(&mut review.object, stored);
-        if old.is_some_and(|old| same(&review.object, old)) {
+        if old.is_some_and(|old| equal_ignoring_version(&review.object, old)) {
             return Ok(());
         }
         let mut known: BTreeMap<Claim, Option<u64>> = old
@@ -51,9 +51,9 @@ impl InnerStage for HostClaims {
             old["spec"] != new["spec"] || ingress_class(old) != ingress_class(new)
         }) {
             let wanted = claims(review.kind(), new).ok_or_else(|| {
-                let why =
+                let message =
                     format!("it has more than {MAX_CLAIMS} pairs of host and gateway: split it");
-                Status::forbidden(review.kind(), review.name(), &why)
+                Status::forbidden(review.kind(), review.name(), &message)
             })?;
             let before = old.and_then(|it| claims(review.kind(), it));
             let added = &wanted - &before.unwrap_or_default();
@@ -107,7 +107,7 @@ fn inherited(review: &Review<'_>, added: &BTreeSet<Claim>) -> Result<BTreeMap<Cl
     let kinds = BTreeSet::from([review.kind(), INGRESS]);
     for kind in kinds {
         for kv in store.read_prefix(&kind.prefix(Some(review.namespace())))?.0 {
-            let object = Stored::new(&kv).outline()?;
+            let object = Stored::new(&kv).decode_partial()?;
             let annotation = meta::annotation(&object, CLAIMS_ANNOTATION);
             let revisions = recorded(annotation, &kv.mod_revision.to_string());
             let is_served = kind == INGRESS && assignment(&classes, &object) == Assignment::BuiltIn;
@@ -141,12 +141,12 @@ fn same_effect(claim: &Claim) -> (String, Option<String>, Option<String>) {
 /// Rejects settings on Namespace `kube-system` that the servers could not read.
 pub(super) struct Settings;
 
-impl InnerStage for Settings {
+impl BuiltinPlugin for Settings {
     fn name(&self) -> &'static str {
         "HostOwnershipSettings"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         review.operation() == Operation::Update
             && review.kind() == NAMESPACE
             && review.name() == SETTINGS_NAMESPACE
@@ -154,14 +154,14 @@ impl InnerStage for Settings {
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let mut errors = Vec::new();
-        let mut check = |name: &str, fault: &dyn Fn(&str) -> Option<String>| {
+        let mut check = |name: &str, validate: &dyn Fn(&str) -> Option<String>| {
             let Some(value) = meta::annotation(review.object(), name) else {
                 return;
             };
             let is_changed = review.old().and_then(|it| meta::annotation(it, name)) != Some(value);
-            if let Some(why) = fault(value).filter(|_| is_changed) {
+            if let Some(message) = validate(value).filter(|_| is_changed) {
                 let field = format!("metadata.annotations[{name}]");
-                errors.push(FieldError::invalid(field, value, why));
+                errors.push(FieldError::invalid(field, value, message));
             }
         };
         check(MODE_ANNOTATION, &|it| {

@@ -6,18 +6,18 @@ use trireme_model::kinds::{
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::Stored;
 
 pub(super) struct DefaultIngressClass;
 
-impl InnerStage for DefaultIngressClass {
+impl BuiltinPlugin for DefaultIngressClass {
     fn name(&self) -> &'static str {
         "DefaultIngressClass"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         let ingress = review.object();
         review.creates()
             && review.kind().stored() == *INGRESS
@@ -35,9 +35,9 @@ impl InnerStage for DefaultIngressClass {
         for class in &classes {
             let class = Stored::new(class).value()?;
             let marked = meta::annotation(&class, DEFAULT_INGRESS_CLASS_ANNOTATION) == Some("true");
-            let younger =
+            let is_newer =
                 |than: &Value| meta::creation_timestamp(&class) > meta::creation_timestamp(than);
-            if marked && default.as_ref().is_none_or(younger) {
+            if marked && default.as_ref().is_none_or(is_newer) {
                 default = Some(class);
             }
         }

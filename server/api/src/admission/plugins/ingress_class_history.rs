@@ -11,7 +11,7 @@ use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 use trireme_state::Operation as Change;
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::request::clock;
 use crate::storage::store::{Store, Stored};
@@ -29,12 +29,12 @@ fn class_of(object: &Value) -> Class {
     }
 }
 
-impl InnerStage for FormerIngressClasses {
+impl BuiltinPlugin for FormerIngressClasses {
     fn name(&self) -> &'static str {
         "FormerIngressClasses"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         review.kind() == INGRESS_CLASS && review.subresource().is_empty()
     }
 
@@ -69,11 +69,11 @@ impl InnerStage for FormerIngressClasses {
             return Ok(());
         }
         if former.len() > MAX_FORMER_CLASSES.max(before.len()) {
-            let why = format!(
+            let message = format!(
                 "{MAX_FORMER_CLASSES} former classes are recorded already: remove those that no Ingress names from \
                  annotation {FORMER_CLASSES_ANNOTATION} of Namespace {SETTINGS_NAMESPACE}"
             );
-            return Err(Status::forbidden(INGRESS_CLASS, review.name(), &why));
+            return Err(Status::forbidden(INGRESS_CLASS, review.name(), &message));
         }
         let written = serde_json::to_string(&former).map_err(|error| {
             Status::internal(format!("failed to encode former IngressClasses: {error}"))
@@ -81,8 +81,8 @@ impl InnerStage for FormerIngressClasses {
         meta::set_annotation(&mut settings, FORMER_CLASSES_ANNOTATION, &written);
         meta::clear_resource_version(&mut settings);
         let value = store.encode(&settings)?;
-        review.expect(key.clone(), stored.mod_revision);
-        review.beside.success.push(Change::Put {
+        review.require_revision(key.clone(), stored.mod_revision);
+        review.txn.success.push(Change::Put {
             key: key.into(),
             value,
         });
@@ -94,7 +94,7 @@ impl InnerStage for FormerIngressClasses {
 pub(super) fn read_classes(store: &Store) -> Result<Classes, Status> {
     let mut classes = Classes::default();
     for kv in store.read_prefix(&INGRESS_CLASS.prefix(None))?.0 {
-        let class = Stored::new(&kv).outline()?;
+        let class = Stored::new(&kv).decode_partial()?;
         let name = meta::name(&class).to_owned();
         classes.present.insert(name, class_of(&class));
     }

@@ -11,38 +11,38 @@ use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
 use super::ingress_class_history::{assignment, read_classes};
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::Store;
 
 pub(super) struct Warnings;
 
-impl InnerStage for Warnings {
+impl BuiltinPlugin for Warnings {
     fn name(&self) -> &'static str {
         "IngressWarnings"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        review.writes_whole() && *review.kind() == *INGRESS
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.writes_main_resource() && *review.kind() == *INGRESS
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let names = Names {
+        let lookup = Lookup {
             store: &review.context().store,
             namespace: review.namespace(),
         };
         // No write is refused for a warning, nor for one that cannot be found out.
-        for warning in warnings(&names, review.object()).unwrap_or_default() {
+        for warning in warnings(&lookup, review.object()).unwrap_or_default() {
             review.warn(warning);
         }
         Ok(())
     }
 }
 
-fn warnings(names: &Names<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
+fn warnings(lookup: &Lookup<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
     let mut found = Vec::new();
     let spec = &ingress["spec"];
-    let classes = read_classes(names.store)?;
+    let classes = read_classes(lookup.store)?;
     match assignment(&classes, ingress) {
         Assignment::BuiltIn => {}
         Assignment::Other => return Ok(found),
@@ -65,31 +65,33 @@ fn warnings(names: &Names<'_>, ingress: &Value) -> Result<Vec<String>, Status> {
              Ingress"
         ));
     }
-    let unread = annotations.keys().map(String::as_str);
-    let unread: Vec<&str> = unread.filter(|name| Annotations::is_unread(name)).collect();
-    if !unread.is_empty() {
+    let unsupported = annotations.keys().map(String::as_str);
+    let unsupported: Vec<&str> = unsupported
+        .filter(|name| Annotations::is_unsupported(name))
+        .collect();
+    if !unsupported.is_empty() {
         found.push(format!(
             "annotations without an effect here: {}",
-            unread.join(", ")
+            unsupported.join(", ")
         ));
     }
     if !spec["defaultBackend"].is_null() {
-        names.backend("spec.defaultBackend", &spec["defaultBackend"], &mut found)?;
+        lookup.check_backend("spec.defaultBackend", &spec["defaultBackend"], &mut found)?;
     }
-    let asked = Annotations::read(|name| meta::annotation(ingress, name));
+    let options = Annotations::read(|name| meta::annotation(ingress, name));
     for (index, rule) in items(&spec["rules"]).enumerate() {
-        for (number, place) in items(&rule["http"]["paths"]).enumerate() {
+        for (number, http_path) in items(&rule["http"]["paths"]).enumerate() {
             let at = format!("spec.rules[{index}].http.paths[{number}]");
-            let path = place["path"].as_str().unwrap_or_default();
-            if let Err(fault) = asked.location(path, place["pathType"] == "Exact") {
-                found.push(format!("{at}.path: no request is for {path:?}: {fault}"));
+            let path = http_path["path"].as_str().unwrap_or_default();
+            if let Err(error) = options.location(path, http_path["pathType"] == "Exact") {
+                found.push(format!("{at}.path: no request is for {path:?}: {error}"));
             }
-            names.backend(&format!("{at}.backend"), &place["backend"], &mut found)?;
+            lookup.check_backend(&format!("{at}.backend"), &http_path["backend"], &mut found)?;
         }
     }
     for (index, tls) in items(&spec["tls"]).enumerate() {
         if let Some(name) = tls["secretName"].as_str()
-            && names.read(SECRET, name)?.is_none()
+            && lookup.read(SECRET, name)?.is_none()
         {
             found.push(format!(
                 "spec.tls[{index}].secretName: there is no Secret {name:?}, whose certificate is to be shown"
@@ -104,18 +106,23 @@ fn items(list: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// What there is beside the Ingress.
-struct Names<'a> {
+struct Lookup<'a> {
     store: &'a Store,
     namespace: &'a str,
 }
 
-impl Names<'_> {
+impl Lookup<'_> {
     fn read(&self, kind: &Kind, name: &str) -> Result<Option<Value>, Status> {
         self.store.read_value(&kind.key(self.namespace, name))
     }
 
     /// What is answered 503.
-    fn backend(&self, at: &str, backend: &Value, found: &mut Vec<String>) -> Result<(), Status> {
+    fn check_backend(
+        &self,
+        at: &str,
+        backend: &Value,
+        found: &mut Vec<String>,
+    ) -> Result<(), Status> {
         const OUTCOME: &str = "requests for it are answered 503";
         if !backend["resource"].is_null() {
             found.push(format!(
@@ -135,8 +142,8 @@ impl Names<'_> {
             name => ("name", name),
         };
         let is_external = service["spec"]["type"] == "ExternalName";
-        let is_there = items(&service["spec"]["ports"]).any(|it| it[field] == *wanted);
-        if !is_there && !is_external {
+        let has_port = items(&service["spec"]["ports"]).any(|it| it[field] == *wanted);
+        if !has_port && !is_external {
             found.push(format!(
                 "{at}.service: Service {name} has no port {wanted}: {OUTCOME}"
             ));

@@ -18,24 +18,24 @@ use trireme_model::status::Status;
 use trireme_model::validate;
 
 use crate::admission::review::Review;
-use crate::admission::{AdmissionContext, InnerStage};
+use crate::admission::{AdmissionContext, BuiltinPlugin};
 
 /// Every sidecar.
 const MESH: &str = "mesh";
 /// Most objects of a kind that are looked through on a write, a few milliseconds' work; in larger clusters the
 /// conditions alone tell.
-const SCAN_MAX: usize = 2000;
+const MAX_SCANNED_OBJECTS: usize = 2000;
 
 /// What is odd about an object by itself, and about what it refers to.
 pub(super) struct Warnings;
 
-impl InnerStage for Warnings {
+impl BuiltinPlugin for Warnings {
     fn name(&self) -> &'static str {
         "Warnings"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        review.writes_whole()
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.writes_main_resource()
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
@@ -55,31 +55,31 @@ impl InnerStage for Warnings {
 /// What of a new or changed object's names leads nowhere. Answers nothing where the store cannot be read: a warning
 /// is no reason to refuse a write.
 fn warnings(context: &AdmissionContext, kind: &Kind, object: &Value) -> Vec<String> {
-    let names = Names { context };
+    let lookup = Lookup { context };
     let mut found = Vec::new();
     if *kind == *VIRTUAL_SERVICE {
         if let Ok(object) = Object::read(object) {
-            virtual_service(&names, &object, &mut found);
+            check_virtual_service(&lookup, &object, &mut found);
         }
     } else if *kind == *DESTINATION_RULE
         && let Ok(object) = Object::read(object)
     {
-        destination_rule(&names, &object, &mut found);
+        check_destination_rule(&lookup, &object, &mut found);
     }
     found
 }
 
-fn virtual_service(names: &Names<'_>, object: &VirtualService, found: &mut Vec<String>) {
+fn check_virtual_service(lookup: &Lookup<'_>, object: &VirtualService, found: &mut Vec<String>) {
     let namespace = object.namespace();
     let mut seen = BTreeSet::new();
     for (path, destination) in destinations(object) {
-        let host = names.full(&destination.host, namespace);
+        let host = lookup.qualify(&destination.host, namespace);
         if !seen.insert((host.clone(), destination.subset.clone())) {
             continue;
         }
-        if !names.is_host(&host) {
+        if !lookup.host_exists(&host) {
             found.push(format!("{path}.host: Referenced host not found: {host:?}"));
-        } else if !destination.subset.is_empty() && !names.has_subset(&host, &destination.subset) {
+        } else if !destination.subset.is_empty() && !lookup.has_subset(&host, &destination.subset) {
             found.push(format!(
                 "{path}.subset: Referenced host+subset in destinationrule not found: \"{host}+{}\"",
                 destination.subset
@@ -90,7 +90,7 @@ fn virtual_service(names: &Names<'_>, object: &VirtualService, found: &mut Vec<S
         let (own, name) = gateway
             .split_once('/')
             .unwrap_or((namespace, gateway.as_str()));
-        if gateway != MESH && !name.contains('.') && !names.exists(GATEWAY, own, name) {
+        if gateway != MESH && !name.contains('.') && !lookup.exists(GATEWAY, own, name) {
             found.push(format!(
                 "spec.gateways[{index}]: Referenced gateway not found: \"{own}/{name}\""
             ));
@@ -104,29 +104,29 @@ fn virtual_service(names: &Names<'_>, object: &VirtualService, found: &mut Vec<S
             "" => namespace,
             other => other,
         };
-        if !names.exists(VIRTUAL_SERVICE, own, &delegate.name) {
+        if !lookup.exists(VIRTUAL_SERVICE, own, &delegate.name) {
             found.push(format!(
                 "spec.http[{index}].delegate: Referenced virtual service not found: \"{own}/{}\"",
                 delegate.name
             ));
         }
     }
-    same_hosts(names, object, found);
+    check_duplicate_hosts(lookup, object, found);
 }
 
-fn for_mesh(object: &VirtualService) -> bool {
+fn applies_to_mesh(object: &VirtualService) -> bool {
     object.spec.gateways.is_empty() || object.spec.gateways.iter().any(|name| name == MESH)
 }
 
 /// Two objects that route a host for the mesh: sidecars go by the older one alone.
-fn same_hosts(names: &Names<'_>, object: &VirtualService, found: &mut Vec<String>) {
-    if !for_mesh(object) {
+fn check_duplicate_hosts(lookup: &Lookup<'_>, object: &VirtualService, found: &mut Vec<String>) {
+    if !applies_to_mesh(object) {
         return;
     }
     let namespace = object.namespace();
     for (index, host) in object.spec.hosts.iter().enumerate() {
-        let host = names.full(host, namespace);
-        let others = names.mentioning::<VirtualServiceSpec>(VIRTUAL_SERVICE, &host);
+        let host = lookup.qualify(host, namespace);
+        let others = lookup.mentioning::<VirtualServiceSpec>(VIRTUAL_SERVICE, &host);
         for other in others {
             let (own, name) = (other.namespace(), other.name());
             let itself = own == namespace && name == object.name();
@@ -134,8 +134,8 @@ fn same_hosts(names: &Names<'_>, object: &VirtualService, found: &mut Vec<String
                 .spec
                 .hosts
                 .iter()
-                .any(|claimed| names.full(claimed, own) == host);
-            if !itself && for_mesh(&other) && claims {
+                .any(|claimed| lookup.qualify(claimed, own) == host);
+            if !itself && applies_to_mesh(&other) && claims {
                 found.push(format!(
                     "spec.hosts[{index}]: virtual service {own}/{name} defines the same host {host:?} for the mesh, \
                      and only the older one is in force; merge them"
@@ -145,9 +145,9 @@ fn same_hosts(names: &Names<'_>, object: &VirtualService, found: &mut Vec<String
     }
 }
 
-fn destination_rule(names: &Names<'_>, object: &DestinationRule, found: &mut Vec<String>) {
-    let host = names.full(&object.spec.host, object.namespace());
-    if !names.is_host(&host) {
+fn check_destination_rule(lookup: &Lookup<'_>, object: &DestinationRule, found: &mut Vec<String>) {
+    let host = lookup.qualify(&object.spec.host, object.namespace());
+    if !lookup.host_exists(&host) {
         found.push(format!("spec.host: Referenced host not found: {host:?}"));
     }
 }
@@ -193,13 +193,13 @@ fn http_destinations<'a>(
 }
 
 /// What there is, as this server has it.
-struct Names<'a> {
+struct Lookup<'a> {
     context: &'a AdmissionContext,
 }
 
-impl Names<'_> {
+impl Lookup<'_> {
     /// Short names are those of services in the object's own namespace.
-    fn full(&self, host: &str, namespace: &str) -> String {
+    fn qualify(&self, host: &str, namespace: &str) -> String {
         if host.contains('.') || host.starts_with('*') {
             return host.trim_end_matches('.').to_owned();
         }
@@ -215,7 +215,7 @@ impl Names<'_> {
     }
 
     /// Whether a Service or a ServiceEntry has this name. Names with wildcards are not followed.
-    fn is_host(&self, host: &str) -> bool {
+    fn host_exists(&self, host: &str) -> bool {
         if host.starts_with('*') {
             return true;
         }
@@ -227,7 +227,7 @@ impl Names<'_> {
         {
             return true;
         }
-        let Some(all) = self.all::<ServiceEntrySpec>(SERVICE_ENTRY, "") else {
+        let Some(all) = self.scan::<ServiceEntrySpec>(SERVICE_ENTRY, "") else {
             return true;
         };
         all.iter().any(|entry: &ServiceEntry| {
@@ -243,11 +243,11 @@ impl Names<'_> {
     }
 
     fn has_subset(&self, host: &str, subset: &str) -> bool {
-        let Some(all) = self.all::<DestinationRuleSpec>(DESTINATION_RULE, subset) else {
+        let Some(all) = self.scan::<DestinationRuleSpec>(DESTINATION_RULE, subset) else {
             return true;
         };
         all.iter().any(|rule| {
-            let own = self.full(&rule.spec.host, rule.namespace());
+            let own = self.qualify(&rule.spec.host, rule.namespace());
             let covers = match own.strip_prefix('*') {
                 Some(suffix) => host.ends_with(suffix),
                 None => own == host,
@@ -260,18 +260,18 @@ impl Names<'_> {
     /// Objects of a kind whose text has the first label of the host in it.
     fn mentioning<S: Default + DeserializeOwned>(&self, kind: &Kind, host: &str) -> Vec<Object<S>> {
         let label = host.trim_start_matches("*.").split('.').next();
-        self.all(kind, label.unwrap_or(host)).unwrap_or_default()
+        self.scan(kind, label.unwrap_or(host)).unwrap_or_default()
     }
 
     /// All objects of a kind whose text has `needle` in it, which spares reading the others. `None` where there are
     /// too many, or where they cannot be read.
-    fn all<S: Default + DeserializeOwned>(
+    fn scan<S: Default + DeserializeOwned>(
         &self,
         kind: &Kind,
         needle: &str,
     ) -> Option<Vec<Object<S>>> {
         let (kvs, _) = self.context.store.read_prefix(&kind.prefix(None)).ok()?;
-        if kvs.len() > SCAN_MAX {
+        if kvs.len() > MAX_SCANNED_OBJECTS {
             return None;
         }
         let objects = kvs.iter().filter_map(|kv| {

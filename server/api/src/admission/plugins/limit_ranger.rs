@@ -1,12 +1,12 @@
 //! What a namespace's LimitRanges give to pods that ask for nothing, and allow to those that ask.
 
 use trireme_model::kinds::{LIMIT_RANGE, PERSISTENT_VOLUME_CLAIM, POD};
-use trireme_model::limits::{self, Range};
+use trireme_model::limit_range::{self, Range};
 use trireme_model::status::Status;
 use trireme_model::typed::Typed;
 use trireme_model::{meta, strategy};
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::Stored;
 
@@ -18,19 +18,19 @@ pub(super) struct Defaults;
 /// Refuses what is out of range.
 pub(super) struct Limits;
 
-impl InnerStage for Defaults {
+impl BuiltinPlugin for Defaults {
     fn name(&self) -> &'static str {
         NAME
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         review.creates() && *review.kind() == *POD
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        for range in ranges(review)? {
+        for range in limit_ranges(review)? {
             let pod = &mut review.object;
-            limits::fill(pod, &range);
+            limit_range::apply_defaults(pod, &range);
             // The class never changes afterwards, so it has to be that of what the pod runs with.
             pod["status"]["qosClass"] = strategy::quality_of_service(pod).into();
         }
@@ -38,35 +38,35 @@ impl InnerStage for Defaults {
     }
 }
 
-impl InnerStage for Limits {
+impl BuiltinPlugin for Limits {
     fn name(&self) -> &'static str {
         NAME
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         // Only claims grow. What is on its way out is left alone.
         let kind = review.kind();
-        let grows = review.writes_whole() && *kind == *PERSISTENT_VOLUME_CLAIM;
-        let leaves = meta::deletion_timestamp(review.object()).is_some();
-        (grows && !leaves) || (review.creates() && *kind == *POD) || review.resizes()
+        let grows = review.writes_main_resource() && *kind == *PERSISTENT_VOLUME_CLAIM;
+        let is_terminating = meta::deletion_timestamp(review.object()).is_some();
+        (grows && !is_terminating) || (review.creates() && *kind == *POD) || review.resizes()
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        for range in ranges(review)? {
-            let faults = limits::faults(review.kind(), review.object(), &range)
+        for range in limit_ranges(review)? {
+            let violations = limit_range::violations(review.kind(), review.object(), &range)
                 .map_err(|error| Status::internal(format!("reading what was admitted: {error}")))?;
-            let why = match faults.as_slice() {
+            let message = match violations.as_slice() {
                 [] => continue,
                 [one] => one.clone(),
                 many => format!("[{}]", many.join(", ")),
             };
-            return Err(Status::forbidden(review.kind(), review.name(), &why));
+            return Err(Status::forbidden(review.kind(), review.name(), &message));
         }
         Ok(())
     }
 }
 
-fn ranges(review: &Review<'_>) -> Result<Vec<Range>, Status> {
+fn limit_ranges(review: &Review<'_>) -> Result<Vec<Range>, Status> {
     let prefix = LIMIT_RANGE.prefix(Some(review.namespace()));
     let (stored, _) = review.context().store.read_prefix(&prefix)?;
     let read = |kv| {

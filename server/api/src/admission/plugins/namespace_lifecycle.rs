@@ -4,7 +4,7 @@ use serde_json::json;
 use trireme_model::kinds::NAMESPACE;
 use trireme_model::status::Status;
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};
 use crate::request::errors;
 
@@ -14,12 +14,12 @@ pub(crate) const PERMANENT: [&str; 4] =
 
 pub(super) struct NamespaceLifecycle;
 
-impl InnerStage for NamespaceLifecycle {
+impl BuiltinPlugin for NamespaceLifecycle {
     fn name(&self) -> &'static str {
         "NamespaceLifecycle"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         match review.operation() {
             Operation::Create => review.creates() && review.kind().is_namespaced(),
             Operation::Delete => *review.kind() == *NAMESPACE,
@@ -29,28 +29,28 @@ impl InnerStage for NamespaceLifecycle {
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         if review.operation() == Operation::Delete {
-            return deletable(review);
+            return check_deletable(review);
         }
         let key = NAMESPACE.key("", review.namespace());
-        let Some(stored) = review.context().store.read_steady(&key)? else {
+        let Some(stored) = review.context().store.read_cached(&key)? else {
             return Err(errors::namespace_not_found(review.namespace()));
         };
-        if stored.is_leaving()? {
-            return Err(terminating(review));
+        if stored.is_terminating()? {
+            return Err(terminating_error(review));
         }
         // Made in this namespace or not at all, also if it begins to go away meanwhile.
-        review.expect(key, stored.mod_revision);
+        review.require_revision(key, stored.mod_revision);
         Ok(())
     }
 }
 
-fn terminating(review: &Review<'_>) -> Status {
+fn terminating_error(review: &Review<'_>) -> Status {
     let namespace = review.namespace();
-    let why = format!(
+    let message = format!(
         "unable to create new content in namespace {namespace} because it is being terminated"
     );
     let target = review.write.target;
-    let mut status = Status::forbidden(&target.kind, &target.name, &why);
+    let mut status = Status::forbidden(&target.kind, &target.name, &message);
     if let Some(details) = &mut status.details {
         details["causes"] = json!([{
             "reason": "NamespaceTerminating",
@@ -61,11 +61,11 @@ fn terminating(review: &Review<'_>) -> Status {
     status
 }
 
-fn deletable(review: &Review<'_>) -> Result<(), Status> {
+fn check_deletable(review: &Review<'_>) -> Result<(), Status> {
     let name = review.name();
     if !PERMANENT.contains(&name) {
         return Ok(());
     }
-    let why = "this namespace may not be deleted";
-    Err(Status::forbidden(review.kind(), name, why))
+    let message = "this namespace may not be deleted";
+    Err(Status::forbidden(review.kind(), name, message))
 }

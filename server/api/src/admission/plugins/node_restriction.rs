@@ -6,48 +6,48 @@ use trireme_model::kinds::{
 };
 use trireme_model::status::Status;
 use trireme_model::volumes::LOCAL_PATH;
-use trireme_model::{Value, meta, mirror};
+use trireme_model::{Value, meta, mirror_pod};
 
-use crate::admission::InnerStage;
-use crate::admission::diff::Difference;
+use crate::admission::BuiltinPlugin;
+use crate::admission::diff::Diff;
 use crate::admission::review::{Operation, Review};
 
 pub(super) struct NodeRestriction;
 
-impl InnerStage for NodeRestriction {
+impl BuiltinPlugin for NodeRestriction {
     fn name(&self) -> &'static str {
         "NodeRestriction"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        let is_status = review.write.target.part() == "status";
-        (review.writes_whole() || is_status && review.operation() == Operation::Update)
+    fn handles(&self, review: &Review<'_>) -> bool {
+        let is_status = review.write.target.subresource_name() == "status";
+        (review.writes_main_resource() || is_status && review.operation() == Operation::Update)
             && review.identity().node().is_some()
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let node = review.identity().node().unwrap_or("");
         if *review.kind() == *NODE {
-            let kept = kept_labels(&review.object, review.old);
-            if !kept.is_empty() {
+            let forbidden = forbidden_labels(&review.object, review.old);
+            if !forbidden.is_empty() {
                 let what = match review.operation() {
                     Operation::Create => "set the following labels",
                     _ => "modify labels",
                 };
-                let why = format!(
+                let message = format!(
                     "node {node:?} is not allowed to {what}: {}",
-                    kept.join(", ")
+                    forbidden.join(", ")
                 );
-                return Err(Status::forbidden(review.kind(), node, &why));
+                return Err(Status::forbidden(review.kind(), node, &message));
             }
         }
         let target = review.write.target;
-        if target.part() == "status" {
+        if target.subresource_name() == "status" {
             let labels = |pod: &Value| pod["metadata"]["labels"].clone();
             let changed = Some(labels(&review.object)) != review.old.map(labels);
             if *review.kind() == *POD && changed {
-                let why = format!("node {node:?} cannot update labels through pod status");
-                return Err(Status::forbidden(review.kind(), &target.name, &why));
+                let message = format!("node {node:?} cannot update labels through pod status");
+                return Err(Status::forbidden(review.kind(), &target.name, &message));
             }
             // A node that could name claims there could read them.
             let claims = |pod: &Value| {
@@ -55,47 +55,51 @@ impl InnerStage for NodeRestriction {
                     .map(|field| pod["status"][field].clone())
             };
             if *review.kind() == *POD && Some(claims(&review.object)) != review.old.map(claims) {
-                let why = format!("node {node:?} cannot update resource claim statuses");
-                return Err(Status::forbidden(review.kind(), &target.name, &why));
+                let message = format!("node {node:?} cannot update resource claim statuses");
+                return Err(Status::forbidden(review.kind(), &target.name, &message));
             }
             if *review.kind() == *PERSISTENT_VOLUME_CLAIM
-                && !review.old.is_some_and(|old| grows(&review.object, old))
+                && !review
+                    .old
+                    .is_some_and(|old| only_updates_resize_status(&review.object, old))
             {
-                let why = format!("node {node:?} may only say how large the claim's volume is");
-                return Err(Status::forbidden(review.kind(), &target.name, &why));
+                let message = format!("node {node:?} may only say how large the claim's volume is");
+                return Err(Status::forbidden(review.kind(), &target.name, &message));
             }
             return Ok(());
         }
         if *review.kind() == *RESOURCE_SLICE && review.object["spec"]["nodeName"] != node {
-            let why =
+            let message =
                 format!("node {node:?} can only write slices with spec.nodeName set to itself");
-            return Err(Status::forbidden(review.kind(), &target.name, &why));
+            return Err(Status::forbidden(review.kind(), &target.name, &message));
         }
         if review.operation() == Operation::Create && *review.kind() == *POD {
             return check_mirror(node, &review.object)
-                .map_err(|why| Status::forbidden(POD, &target.name, &why));
+                .map_err(|message| Status::forbidden(POD, &target.name, &message));
         }
         if review.operation() == Operation::Create {
             return check_create(node, review.kind(), &target.name)
-                .map_err(|why| Status::forbidden(&target.kind, &target.name, &why));
+                .map_err(|message| Status::forbidden(&target.kind, &target.name, &message));
         }
         // A node that could untaint itself would draw pods, and their secrets, to it.
         if *review.kind() == *NODE && taints(&review.object) != review.old.and_then(taints) {
-            let why = format!("node {node:?} is not allowed to modify taints");
-            return Err(Status::forbidden(review.kind(), node, &why));
+            let message = format!("node {node:?} is not allowed to modify taints");
+            return Err(Status::forbidden(review.kind(), node, &message));
         }
         if *review.kind() == *PERSISTENT_VOLUME
-            && !review.old.is_some_and(|old| lets_go(&review.object, old))
+            && !review
+                .old
+                .is_some_and(|old| only_removes_finalizer(&review.object, old))
         {
-            let why = format!("node {node:?} may only take its finalizer out");
-            return Err(Status::forbidden(review.kind(), &target.name, &why));
+            let message = format!("node {node:?} may only take its finalizer out");
+            return Err(Status::forbidden(review.kind(), &target.name, &message));
         }
         Ok(())
     }
 }
 
 /// Whether nothing changes but that the finalizer goes which the node holds a volume by.
-fn lets_go(new: &Value, old: &Value) -> bool {
+fn only_removes_finalizer(new: &Value, old: &Value) -> bool {
     let mut wanted = old.clone();
     let mut finalizers = meta::finalizers(old);
     finalizers.retain(|finalizer| finalizer != LOCAL_PATH);
@@ -104,11 +108,11 @@ fn lets_go(new: &Value, old: &Value) -> bool {
     let mut new = new.clone();
     let finalizers = meta::finalizers(&new);
     meta::set_finalizers(&mut new, &finalizers);
-    Difference::between(&wanted, &new).is_empty()
+    Diff::between(&wanted, &new).is_empty()
 }
 
 /// Whether nothing changes but the size of a claim's volume, and how far its growing has come.
-fn grows(new: &Value, old: &Value) -> bool {
+fn only_updates_resize_status(new: &Value, old: &Value) -> bool {
     let mut wanted = old.clone();
     for field in ["capacity", "conditions", "allocatedResourceStatuses"] {
         wanted["status"][field] = new["status"][field].clone();
@@ -118,11 +122,11 @@ fn grows(new: &Value, old: &Value) -> bool {
     for field in ["capacity", "conditions", "allocatedResourceStatuses"] {
         new["status"][field] = wanted["status"][field].clone();
     }
-    Difference::between(&wanted, &new).is_empty()
+    Diff::between(&wanted, &new).is_empty()
 }
 
 /// Labels that differ and are not the node's to change.
-fn kept_labels(new: &Value, old: Option<&Value>) -> Vec<String> {
+fn forbidden_labels(new: &Value, old: Option<&Value>) -> Vec<String> {
     let label = |node: &Value, key: &str| node["metadata"]["labels"][key].clone();
     let of = |node: &Value| {
         node["metadata"]["labels"]
@@ -131,16 +135,16 @@ fn kept_labels(new: &Value, old: Option<&Value>) -> Vec<String> {
             .unwrap_or_default()
     };
     let (new_labels, old_labels) = (of(new), old.map(of).unwrap_or_default());
-    let mut kept: Vec<String> = new_labels
+    let mut forbidden: Vec<String> = new_labels
         .keys()
         .chain(old_labels.keys())
         .filter(|key| !may_label_itself(key))
         .filter(|key| label(new, key) != old.map_or(Value::Null, |old| label(old, key)))
         .cloned()
         .collect();
-    kept.sort();
-    kept.dedup();
-    kept
+    forbidden.sort();
+    forbidden.dedup();
+    forbidden
 }
 
 fn taints(node: &Value) -> Option<&Value> {
@@ -149,10 +153,10 @@ fn taints(node: &Value) -> Option<&Value> {
 
 /// What a node runs from files of its own it may show, and nothing that would open more to it.
 fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
-    if !mirror::is_mirror(pod) {
+    if !mirror_pod::is_mirror(pod) {
         return Err(format!(
             "pod does not have {:?} annotation, node {node:?} can only create mirror pods",
-            mirror::MIRROR
+            mirror_pod::MIRROR
         ));
     }
     if pod["spec"]["nodeName"] != node {
@@ -166,7 +170,7 @@ fn check_mirror(node: &str, pod: &Value) -> Result<(), String> {
             "node {node:?} can only create pods with an owner reference set to itself"
         ));
     }
-    match mirror::reference(pod) {
+    match mirror_pod::referenced_resource(pod) {
         Some(what) => Err(format!(
             "node {node:?} can not create pods that reference {what}"
         )),
@@ -193,7 +197,7 @@ mod tests {
     use trireme_model::kinds::EVENT;
 
     #[test]
-    fn a_node_changes_nothing_of_a_volume_but_its_hold_on_it() {
+    fn node_may_only_remove_its_pv_finalizer() {
         let volume = |finalizers: &[&str], path: &str| {
             let finalizers: Vec<String> = finalizers.iter().map(|it| (*it).to_owned()).collect();
             let mut volume = json!({"metadata": {"name": "v"}, "spec": {"local": {"path": path}}});
@@ -201,61 +205,61 @@ mod tests {
             volume
         };
         let old = volume(&["a", LOCAL_PATH], "/v");
-        assert!(lets_go(&volume(&["a"], "/v"), &old));
+        assert!(only_removes_finalizer(&volume(&["a"], "/v"), &old));
         let mut free = volume(&[], "/v");
         free["metadata"]["finalizers"] = json!([]);
-        assert!(lets_go(&free, &volume(&[LOCAL_PATH], "/v")));
-        assert!(!lets_go(&volume(&[LOCAL_PATH], "/v"), &old));
-        assert!(!lets_go(&volume(&[], "/v"), &old));
-        assert!(!lets_go(&volume(&["a"], "/etc"), &old));
+        assert!(only_removes_finalizer(&free, &volume(&[LOCAL_PATH], "/v")));
+        assert!(!only_removes_finalizer(&volume(&[LOCAL_PATH], "/v"), &old));
+        assert!(!only_removes_finalizer(&volume(&[], "/v"), &old));
+        assert!(!only_removes_finalizer(&volume(&["a"], "/etc"), &old));
     }
 
     #[test]
-    fn a_node_says_of_a_claim_how_large_its_volume_is_and_no_more() {
+    fn node_may_only_update_pvc_resize_status() {
         let claim = |phase: &str, size: &str| {
             json!({"metadata": {"name": "c"}, "spec": {"volumeName": "v"},
                 "status": {"phase": phase, "capacity": {"storage": size}}})
         };
         let mut old = claim("Bound", "1Gi");
         old["status"]["allocatedResourceStatuses"] = json!({"storage": "NodeResizePending"});
-        assert!(grows(&claim("Bound", "2Gi"), &old));
-        assert!(!grows(&claim("Lost", "2Gi"), &old));
+        assert!(only_updates_resize_status(&claim("Bound", "2Gi"), &old));
+        assert!(!only_updates_resize_status(&claim("Lost", "2Gi"), &old));
         let mut other = claim("Bound", "2Gi");
         other["metadata"]["labels"] = json!({"a": "b"});
-        assert!(!grows(&other, &old));
+        assert!(!only_updates_resize_status(&other, &old));
     }
 
     #[test]
-    fn a_node_creates_only_mirrors_of_its_own_pods() {
+    fn node_may_only_create_its_own_mirror_pods() {
         let mirror = json!({
-            "metadata": {"name": "web-a", "annotations": {mirror::MIRROR: "hash"},
+            "metadata": {"name": "web-a", "annotations": {mirror_pod::MIRROR: "hash"},
                 "ownerReferences": [{"apiVersion": "v1", "kind": "Node", "name": "a", "uid": "u"}]},
             "spec": {"nodeName": "a", "containers": [{"name": "c"}]}});
         assert_eq!(check_mirror("a", &mirror), Ok(()));
-        let refused = |change: &dyn Fn(&mut Value), words: &str| {
+        let assert_rejected = |change: &dyn Fn(&mut Value), expected: &str| {
             let mut pod = mirror.clone();
             change(&mut pod);
-            let why = check_mirror("a", &pod).unwrap_err();
-            assert!(why.contains(words), "{why}");
+            let message = check_mirror("a", &pod).unwrap_err();
+            assert!(message.contains(expected), "{message}");
         };
-        refused(
+        assert_rejected(
             &|pod| pod["metadata"]["annotations"] = json!({}),
             "mirror pods",
         );
-        refused(&|pod| pod["spec"]["nodeName"] = "b".into(), "nodeName");
-        refused(
+        assert_rejected(&|pod| pod["spec"]["nodeName"] = "b".into(), "nodeName");
+        assert_rejected(
             &|pod| pod["metadata"]["ownerReferences"] = json!([]),
             "owner",
         );
         let volume = json!([{"name": "v", "secret": {"secretName": "s"}}]);
-        refused(
+        assert_rejected(
             &|pod| pod["spec"]["volumes"] = volume.clone(),
             "reference secrets",
         );
     }
 
     #[test]
-    fn a_node_creates_only_itself() {
+    fn node_may_only_create_its_own_node() {
         assert!(check_create("a", NODE, "a").is_ok());
         assert!(check_create("a", NODE, "b").is_err());
         assert!(check_create("a", EVENT, "b").is_ok());

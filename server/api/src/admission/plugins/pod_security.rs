@@ -9,22 +9,22 @@ use trireme_model::kinds::{NAMESPACE, POD};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};
 use checks::{Subject, violations};
 use policy::{Level, PREFIX, Policy, Standard};
 
 /// Pods that a stricter level is tried on, as in Kubernetes.
-const PODS_MAX: usize = 3000;
+const MAX_PODS_CHECKED: usize = 3000;
 
 pub(super) struct PodSecurity;
 
-impl InnerStage for PodSecurity {
+impl BuiltinPlugin for PodSecurity {
     fn name(&self) -> &'static str {
         "PodSecurity"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         if review.operation() == Operation::Delete {
             return false;
         }
@@ -40,7 +40,7 @@ impl InnerStage for PodSecurity {
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         if *review.kind() == *NAMESPACE {
-            return namespace(review);
+            return admit_namespace(review);
         }
         let is_pod = *review.kind() == *POD;
         if is_pod
@@ -69,20 +69,20 @@ impl InnerStage for PodSecurity {
                 None => return Ok(()),
             },
         };
-        if is_pod && let Some(found) = told(policy.enforce, subject) {
-            let why = format!("violates PodSecurity \"{}\": {found}", policy.enforce);
-            return Err(Status::forbidden(review.kind(), review.name(), &why));
+        if is_pod && let Some(found) = format_violations(policy.enforce, subject) {
+            let message = format!("violates PodSecurity \"{}\": {found}", policy.enforce);
+            return Err(Status::forbidden(review.kind(), review.name(), &message));
         }
-        let would = |standard: Standard| {
-            let found = told(standard, subject)?;
+        let would_violate = |standard: Standard| {
+            let found = format_violations(standard, subject)?;
             Some(format!("would violate PodSecurity \"{standard}\": {found}"))
         };
-        let (warning, note) = (would(policy.warn), would(policy.audit));
+        let (warning, annotation) = (would_violate(policy.warn), would_violate(policy.audit));
         if let Some(warning) = warning {
             review.warn(warning);
         }
-        if let Some(note) = note {
-            review.note("pod-security.kubernetes.io/audit-violations", note);
+        if let Some(annotation) = annotation {
+            review.add_audit_annotation("pod-security.kubernetes.io/audit-violations", annotation);
         }
         Ok(())
     }
@@ -108,7 +108,7 @@ fn images(pod: &Value) -> Vec<(&Value, &Value)> {
 }
 
 /// `reason (detail), reason (detail)`.
-fn told(standard: Standard, subject: Subject<'_>) -> Option<String> {
+fn format_violations(standard: Standard, subject: Subject<'_>) -> Option<String> {
     let found: Vec<String> = violations(standard, subject)
         .into_iter()
         .map(|one| format!("{} ({})", one.reason, one.detail))
@@ -117,7 +117,7 @@ fn told(standard: Standard, subject: Subject<'_>) -> Option<String> {
 }
 
 /// Labels that mean something, and a word about the pods that are there already.
-fn namespace(review: &mut Review<'_>) -> Result<(), Status> {
+fn admit_namespace(review: &mut Review<'_>) -> Result<(), Status> {
     let (policy, errors) = Policy::of(review.object());
     let Some(old) = review.old() else {
         return match errors.is_empty() {
@@ -134,21 +134,21 @@ fn namespace(review: &mut Review<'_>) -> Result<(), Status> {
     if new == old || new.level == Level::Privileged || is_relaxed {
         return Ok(());
     }
-    for warning in existing(review, new)? {
+    for warning in existing_pod_warnings(review, new)? {
         review.warn(warning);
     }
     Ok(())
 }
 
 /// What running pods would be refused for.
-fn existing(review: &Review<'_>, standard: Standard) -> Result<Vec<String>, Status> {
+fn existing_pod_warnings(review: &Review<'_>, standard: Standard) -> Result<Vec<String>, Status> {
     let name = review.name();
     let (pods, _) = review
         .context()
         .store
         .read_prefix(&POD.prefix(Some(name)))?;
     let mut found: BTreeMap<String, (String, usize)> = BTreeMap::new();
-    for kv in pods.iter().take(PODS_MAX) {
+    for kv in pods.iter().take(MAX_PODS_CHECKED) {
         let Ok(pod) = serde_json::from_slice::<Value>(&kv.value) else {
             continue;
         };
@@ -167,9 +167,9 @@ fn existing(review: &Review<'_>, standard: Standard) -> Result<Vec<String>, Stat
         }
     }
     let mut warnings = Vec::new();
-    if pods.len() > PODS_MAX {
+    if pods.len() > MAX_PODS_CHECKED {
         warnings.push(format!(
-            "new PodSecurity enforce level only checked against the first {PODS_MAX} of {} existing pods",
+            "new PodSecurity enforce level only checked against the first {MAX_PODS_CHECKED} of {} existing pods",
             pods.len()
         ));
     }

@@ -4,7 +4,7 @@ use trireme_model::kinds::{POD, PRIORITY_CLASS, SYSTEM_CLASSES};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};
 use crate::storage::store::{Store, Stored};
 
@@ -13,21 +13,21 @@ const NAME: &str = "Priority";
 pub(super) struct Priority;
 
 /// Keeps the classes that pods of the system need, and one default at most.
-pub(super) struct Classes;
+pub(super) struct PriorityClasses;
 
-impl InnerStage for Priority {
+impl BuiltinPlugin for Priority {
     fn name(&self) -> &'static str {
         NAME
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        (review.creates() || review.writes_whole()) && *review.kind() == *POD
+    fn handles(&self, review: &Review<'_>) -> bool {
+        (review.creates() || review.writes_main_resource()) && *review.kind() == *POD
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         if !review.creates() {
             let old = review.old().map(|old| old["spec"].clone());
-            keep(&mut review.object["spec"], &old.unwrap_or_default());
+            preserve_priority(&mut review.object["spec"], &old.unwrap_or_default());
             return Ok(());
         }
         let store = &review.context().store;
@@ -38,8 +38,8 @@ impl InnerStage for Priority {
         } else {
             let class = store.read_value(&PRIORITY_CLASS.key("", name))?;
             let unknown = || {
-                let why = format!("no PriorityClass with name {name} was found");
-                Status::forbidden(POD, meta::name(pod), &why)
+                let message = format!("no PriorityClass with name {name} was found");
+                Status::forbidden(POD, meta::name(pod), &message)
             };
             Some(class.ok_or_else(unknown)?)
         };
@@ -47,12 +47,12 @@ impl InnerStage for Priority {
     }
 }
 
-impl InnerStage for Classes {
+impl BuiltinPlugin for PriorityClasses {
     fn name(&self) -> &'static str {
         NAME
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         *review.kind() == *PRIORITY_CLASS
     }
 
@@ -62,8 +62,8 @@ impl InnerStage for Classes {
             if !SYSTEM_CLASSES.iter().any(|(known, ..)| *known == name) {
                 return Ok(());
             }
-            let why = "this is a system priority class and cannot be deleted";
-            return Err(Status::forbidden(PRIORITY_CLASS, name, why));
+            let message = "this is a system priority class and cannot be deleted";
+            return Err(Status::forbidden(PRIORITY_CLASS, name, message));
         }
         if review.object()["globalDefault"] != true {
             return Ok(());
@@ -72,10 +72,10 @@ impl InnerStage for Classes {
         match default_class(&review.context().store)? {
             Some(other) if meta::name(&other) != name => {
                 let other = meta::name(&other);
-                let why = format!(
+                let message = format!(
                     "PriorityClass {other} is already marked as default. Only one default can exist"
                 );
-                Err(Status::forbidden(PRIORITY_CLASS, name, &why))
+                Err(Status::forbidden(PRIORITY_CLASS, name, &message))
             }
             _ => Ok(()),
         }
@@ -83,7 +83,7 @@ impl InnerStage for Classes {
 }
 
 /// Authors need not repeat what was computed for them.
-fn keep(spec: &mut Value, old: &Value) {
+fn preserve_priority(spec: &mut Value, old: &Value) {
     for field in ["priority", "preemptionPolicy"] {
         if spec[field].is_null() && !old[field].is_null() {
             spec[field] = old[field].clone();
@@ -109,23 +109,23 @@ fn prioritize(pod: &mut Value, class: Option<&Value>) -> Result<(), Status> {
     let policy = class.and_then(|class| class["preemptionPolicy"].as_str());
     let policy = policy.unwrap_or("PreemptLowerPriority");
     let name = meta::name(pod).to_owned();
-    let refused = |given: String, computed: &dyn std::fmt::Display| {
-        let why = format!(
+    let reject = |given: String, computed: &dyn std::fmt::Display| {
+        let message = format!(
             "the {given} must not be provided in pod spec; priority admission controller computed {computed} from \
              the given PriorityClass name"
         );
-        Err(Status::forbidden(POD, &name, &why))
+        Err(Status::forbidden(POD, &name, &message))
     };
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
         return Ok(());
     };
     let given = spec.get("priority").and_then(Value::as_i64);
     if let Some(given) = given.filter(|given| *given != value) {
-        return refused(format!("integer value of priority ({given})"), &value);
+        return reject(format!("integer value of priority ({given})"), &value);
     }
     let given = spec.get("preemptionPolicy").and_then(Value::as_str);
     if let Some(given) = given.filter(|given| *given != policy) {
-        return refused(
+        return reject(
             format!("string value of PreemptionPolicy ({given})"),
             &policy,
         );
@@ -144,10 +144,10 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_was_computed_need_not_be_repeated() {
+    fn update_preserves_omitted_priority_fields() {
         let old = json!({"priority": 0, "preemptionPolicy": "Never"});
         let mut spec = json!({"preemptionPolicy": "Other"});
-        keep(&mut spec, &old);
+        preserve_priority(&mut spec, &old);
         assert_eq!(spec, json!({"priority": 0, "preemptionPolicy": "Other"}));
     }
 
@@ -164,8 +164,8 @@ mod tests {
             json!({"spec": {"priority": 8}}),
             json!({"spec": {"preemptionPolicy": "PreemptLowerPriority"}}),
         ] {
-            let refused = prioritize(&mut wrong.clone(), Some(&class)).unwrap_err();
-            assert_eq!(refused.code, 403);
+            let reject = prioritize(&mut wrong.clone(), Some(&class)).unwrap_err();
+            assert_eq!(reject.code, 403);
         }
         let mut pod = json!({"spec": {}});
         prioritize(&mut pod, None).unwrap();

@@ -5,7 +5,7 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::auth::authorize::Authorizer;
 use crate::auth::authorize::rbac::{Rule, path_matches, rules_in};
@@ -14,19 +14,22 @@ use crate::request::identity::Identity;
 
 pub(super) struct Escalation;
 
-impl InnerStage for Escalation {
+impl BuiltinPlugin for Escalation {
     fn name(&self) -> &'static str {
         "Escalation"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        review.writes_whole()
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.writes_main_resource()
             && review.kind().group() == kinds::ROLE.group()
             && !review.identity().is_master()
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        if review.old.is_some_and(|old| grants_as(&review.object, old)) {
+        if review
+            .old
+            .is_some_and(|old| has_same_grants(&review.object, old))
+        {
             return Ok(());
         }
         let authorizer = &review.context().authorizer;
@@ -35,7 +38,7 @@ impl InnerStage for Escalation {
 }
 
 /// Both grant the same to the same.
-fn grants_as(new: &Value, old: &Value) -> bool {
+fn has_same_grants(new: &Value, old: &Value) -> bool {
     ["rules", "roleRef", "subjects", "aggregationRule"]
         .iter()
         .all(|field| new.get(field) == old.get(field))
@@ -51,7 +54,7 @@ fn check(
     let namespace = kind.is_namespaced().then(|| meta::namespace(object));
     let name = meta::name(object);
     let granted: Vec<Rule> = if *kind == *kinds::ROLE || *kind == *kinds::CLUSTER_ROLE {
-        if holds(
+        if is_authorized(
             authorizer,
             identity,
             "escalate",
@@ -63,10 +66,13 @@ fn check(
         }
         // What an aggregation rule will gather is not known, so that it needs everything.
         if aggregates(object)
-            && !covered(&authorizer.policy().rules_of(identity, None), &everything())
+            && !covered(
+                &authorizer.policy().rules_of(identity, None),
+                &wildcard_rule(),
+            )
         {
-            let why = "must have cluster-admin privileges to use an aggregationRule";
-            return Err(Status::forbidden(kind, name, why));
+            let message = "must have cluster-admin privileges to use an aggregationRule";
+            return Err(Status::forbidden(kind, name, message));
         }
         rules_in(object)
     } else {
@@ -82,7 +88,7 @@ fn check(
         } else {
             "roles"
         };
-        if holds(
+        if is_authorized(
             authorizer,
             identity,
             "bind",
@@ -111,18 +117,18 @@ fn check(
     let missing: Vec<String> = granted
         .iter()
         .filter(|rule| !covered(&own, rule))
-        .map(shown)
+        .map(format_rule)
         .collect();
     if missing.is_empty() {
         return Ok(());
     }
-    let why = format!(
+    let message = format!(
         "user {:?} (groups={:?}) is attempting to grant RBAC permissions not currently held:\n{}",
         identity.user,
         identity.groups,
         missing.join("\n")
     );
-    Err(Status::forbidden(kind, name, &why))
+    Err(Status::forbidden(kind, name, &message))
 }
 
 fn aggregates(role: &Value) -> bool {
@@ -131,7 +137,7 @@ fn aggregates(role: &Value) -> bool {
         .is_some_and(|selectors| !selectors.is_empty())
 }
 
-fn everything() -> Rule {
+fn wildcard_rule() -> Rule {
     let all = || vec!["*".to_owned()];
     Rule {
         verbs: all(),
@@ -141,7 +147,7 @@ fn everything() -> Rule {
     }
 }
 
-fn holds(
+fn is_authorized(
     authorizer: &Authorizer,
     identity: &Identity,
     verb: &str,
@@ -201,7 +207,7 @@ fn covers(rule: &Rule, verb: &str, group: &str, resource: &str, name: &str) -> b
             || own.strip_prefix("*/").is_some_and(|part| {
                 resource
                     .split_once('/')
-                    .is_some_and(|(_, asked)| asked == part)
+                    .is_some_and(|(_, requested)| requested == part)
             })
     });
     let name_covered =
@@ -209,7 +215,7 @@ fn covers(rule: &Rule, verb: &str, group: &str, resource: &str, name: &str) -> b
     has(&rule.verbs, verb) && has(&rule.api_groups, group) && resource_covered && name_covered
 }
 
-fn shown(rule: &Rule) -> String {
+fn format_rule(rule: &Rule) -> String {
     let mut parts = Vec::new();
     for (label, list) in [
         ("APIGroups", &rule.api_groups),
@@ -241,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_holds_in_parts_one_may_grant_as_a_whole() {
+    fn grant_may_be_covered_by_several_rules() {
         let own = [
             rule(&["get"], &[""], &["pods"], &[]),
             rule(&["list"], &[""], &["*"], &[]),

@@ -6,12 +6,14 @@ use trireme_model::kinds::{
     EVENT, Kind, PERSISTENT_VOLUME_CLAIM, POD, RESOURCE_CLAIM, RESOURCE_QUOTA, SERVICE,
 };
 use trireme_model::quantity::Quantity;
-use trireme_model::quota::{Amounts, Quota, Subject, Tally, charges, read, selects, unsaid, usage};
+use trireme_model::quota::{
+    Amounts, Quota, Subject, Tally, charges, missing_requirements, read, selects, usage,
+};
 use trireme_model::status::Status;
 use trireme_model::typed::Typed;
 use trireme_state::Operation as Change;
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};
 use crate::request::clock;
 use crate::storage::store::Stored;
@@ -22,17 +24,17 @@ pub(super) struct ResourceQuota;
 /// been told yet of what was created last; this server has all that the quota's own version rests on.
 pub(super) struct Recount;
 
-impl InnerStage for ResourceQuota {
+impl BuiltinPlugin for ResourceQuota {
     fn name(&self) -> &'static str {
         "ResourceQuota"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         let kind = review.kind();
         let grows = [POD, SERVICE, PERSISTENT_VOLUME_CLAIM].contains(&kind);
         kind.is_namespaced()
             && *kind != *EVENT
-            && (review.creates() || grows && review.writes_whole() || review.resizes())
+            && (review.creates() || grows && review.writes_main_resource() || review.resizes())
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
@@ -40,24 +42,21 @@ impl InnerStage for ResourceQuota {
         let (quotas, _) = review.context().store.read_prefix(&prefix)?;
         for kv in quotas {
             let mut quota = Stored::new(&kv).value()?;
-            let known = Quota::read(quota.clone()).map_err(unreadable)?;
-            let Some(used) = charge(review, &known)? else {
+            let current = Quota::read(quota.clone()).map_err(usage_error)?;
+            let Some(used) = charge(review, &current)? else {
                 continue;
             };
-            quota["status"]["used"] = written(&used);
+            quota["status"]["used"] = amounts_to_json(&used);
             let value = review.context().store.encode(&quota)?;
             let key = String::from_utf8_lossy(&kv.key).into_owned();
-            review.expect(key, kv.mod_revision);
-            review
-                .beside
-                .success
-                .push(Change::Put { key: kv.key, value });
+            review.require_revision(key, kv.mod_revision);
+            review.txn.success.push(Change::Put { key: kv.key, value });
         }
         Ok(())
     }
 }
 
-fn written(amounts: &Amounts) -> Value {
+fn amounts_to_json(amounts: &Amounts) -> Value {
     let text = |amount: &Quantity| Value::from(amount.to_string());
     amounts
         .iter()
@@ -65,7 +64,7 @@ fn written(amounts: &Amounts) -> Value {
         .collect()
 }
 
-fn unreadable(error: impl std::fmt::Display) -> Status {
+fn usage_error(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("reading what a quota is about: {error}"))
 }
 
@@ -84,52 +83,52 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
         return Ok(None);
     }
     let name = quota.metadata.name.as_deref().unwrap_or_default();
-    let refuse = |why: String| Err(Status::forbidden(kind, review.name(), &why));
-    let of = |object: &Value| {
+    let reject = |message: String| Err(Status::forbidden(kind, review.name(), &message));
+    let usage_of = |object: &Value| {
         Subject::read(kind, object, |subject| {
-            let is_meant = selects(&spec, subject);
-            let silent = match subject {
-                Subject::Pod(pod) if is_meant => unsaid(pod, limited.iter().copied()),
+            let in_scope = selects(&spec, subject);
+            let unspecified = match subject {
+                Subject::Pod(pod) if in_scope => missing_requirements(pod, limited.iter().copied()),
                 _ => None,
             };
-            (is_meant.then(|| usage(kind, subject, now)), silent)
+            (in_scope.then(|| usage(kind, subject, now)), unspecified)
         })
-        .map_err(unreadable)
+        .map_err(usage_error)
     };
-    let (Some(mut more), silent) = of(review.object())? else {
+    let (Some(mut delta), unspecified) = usage_of(review.object())? else {
         return Ok(None);
     };
     if let Some(old) = review.old()
-        && let (Some(before), _) = of(old)?
+        && let (Some(before), _) = usage_of(old)?
     {
         for (name, before) in before {
-            if let Some(amount) = more.get_mut(&name) {
+            if let Some(amount) = delta.get_mut(&name) {
                 *amount = amount.sub(before).max(Quantity::ZERO);
             }
         }
     }
-    more.retain(|name, amount| !amount.is_zero() && hard.contains_key(name));
-    if more.is_empty() && review.operation() == Operation::Update {
+    delta.retain(|name, amount| !amount.is_zero() && hard.contains_key(name));
+    if delta.is_empty() && review.operation() == Operation::Update {
         return Ok(None);
     }
-    if let Some(silent) = silent {
-        return refuse(format!("failed quota: {name}: {silent}"));
+    if let Some(unspecified) = unspecified {
+        return reject(format!("failed quota: {name}: {unspecified}"));
     }
     let mut used = read(status.used.as_ref());
     if limited.iter().any(|name| !used.contains_key(*name)) {
         let names = limited.join(",");
-        return refuse(format!(
+        return reject(format!(
             "status unknown for quota: {name}, resources: {names}"
         ));
     }
-    if more.is_empty() {
+    if delta.is_empty() {
         return Ok(None);
     }
     let before = used.clone();
     let mut exceeded = Vec::new();
-    for (name, more) in &more {
+    for (name, delta) in &delta {
         if let Some(used) = used.get_mut(name) {
-            *used = used.add(*more);
+            *used = used.add(*delta);
             if hard.get(name).is_some_and(|hard| *used > *hard) {
                 exceeded.push(name.as_str());
             }
@@ -138,7 +137,7 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
     if exceeded.is_empty() {
         return Ok(Some(used));
     }
-    let shown = |amounts: &Amounts| {
+    let render = |amounts: &Amounts| {
         let one = |name: &&str| {
             format!(
                 "{name}={}",
@@ -147,47 +146,47 @@ fn charge(review: &Review<'_>, quota: &Quota) -> Result<Option<Amounts>, Status>
         };
         exceeded.iter().map(one).collect::<Vec<_>>().join(",")
     };
-    refuse(format!(
+    reject(format!(
         "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
-        shown(&more),
-        shown(&before),
-        shown(&hard)
+        render(&delta),
+        render(&before),
+        render(&hard)
     ))
 }
 
-impl InnerStage for Recount {
+impl BuiltinPlugin for Recount {
     fn name(&self) -> &'static str {
         "ResourceQuotaStatus"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         *review.kind() == *RESOURCE_QUOTA && review.subresource() == "status"
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let quota = Quota::read(review.object().clone()).map_err(unreadable)?;
+        let quota = Quota::read(review.object().clone()).map_err(usage_error)?;
         let spec = quota.spec.unwrap_or_default();
         let status = quota.status.unwrap_or_default();
         let hard = status.hard.unwrap_or_default();
         let mut tally = Tally::new(&spec, hard.keys().map(String::as_str));
-        let kinds = review.context().definitions.kinds();
-        for kind in &kinds.followed() {
-            if kind.is_namespaced() && tally.follows(kind) {
+        let kinds = review.context().crds.kinds();
+        for kind in &kinds.watchable() {
+            if kind.is_namespaced() && tally.track(kind) {
                 count(review, kind, &mut tally)?;
             }
         }
         let used = tally.used();
-        let known = review.old().map(|old| &old["status"]["used"]);
+        let current = review.old().map(|old| &old["status"]["used"]);
         // What says the same in another way would be a change for everyone who watches.
-        let is_known = known.is_some_and(|known| {
-            let known = known.as_object().into_iter().flatten();
+        let is_unchanged = current.is_some_and(|current| {
+            let current = current.as_object().into_iter().flatten();
             let amount = |text: &Value| Quantity::parse(text.as_str()?).ok();
-            let known = known.map(|(name, text)| amount(text).map(|it| (name.clone(), it)));
-            known.collect::<Option<Amounts>>().as_ref() == Some(&used)
+            let current = current.map(|(name, text)| amount(text).map(|it| (name.clone(), it)));
+            current.collect::<Option<Amounts>>().as_ref() == Some(&used)
         });
-        let used = match known {
-            Some(known) if is_known => known.clone(),
-            _ => written(&used),
+        let used = match current {
+            Some(current) if is_unchanged => current.clone(),
+            _ => amounts_to_json(&used),
         };
         review.object["status"]["used"] = used;
         Ok(())
@@ -201,7 +200,7 @@ fn count(review: &Review<'_>, kind: &Kind, tally: &mut Tally<'_>) -> Result<(), 
         if [POD, SERVICE, PERSISTENT_VOLUME_CLAIM, RESOURCE_CLAIM].contains(&kind) {
             let object = Stored::new(&kv).value()?;
             Subject::read(kind, &object, |subject| tally.add(kind, subject, now))
-                .map_err(unreadable)?;
+                .map_err(usage_error)?;
         } else {
             tally.add(kind, Subject::Other, now);
         }

@@ -10,15 +10,15 @@ use std::net::IpAddr;
 
 use rand::Rng;
 use serde_json::json;
+use trireme_model::cidr::IpRange;
 use trireme_model::kinds::{IP_ADDRESS, Kind, SERVICE, SERVICE_CIDR};
-use trireme_model::range::Range;
 use trireme_model::status::{FieldError, Status};
-use trireme_model::strategy::families;
+use trireme_model::strategy::dual_stack;
 use trireme_model::{Value, meta, metallb};
 use trireme_state::{Operation, Txn};
 
-use crate::admission::review::{Operation as Request, Review, chance};
-use crate::admission::{AdmissionContext, InnerStage};
+use crate::admission::review::{Operation as Request, Review, seeded_rng};
+use crate::admission::{AdmissionContext, BuiltinPlugin};
 use crate::config::ConfigError;
 
 const ADDRESSES: &str = "/registry/ranges/serviceips/";
@@ -30,15 +30,15 @@ const RANDOM_PICKS: u32 = 32;
 
 /// The ranges from which ClusterIPs are taken first: one of each family that the cluster has.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Network {
-    first: Range,
-    second: Option<Range>,
+pub(crate) struct ServiceNetwork {
+    primary: IpRange,
+    secondary: Option<IpRange>,
 }
 
-impl Network {
+impl ServiceNetwork {
     /// From one range, or from two with a comma between them.
-    pub fn parse(cidr: &str) -> Result<Network, ConfigError> {
-        let refused = |reason: &str| ConfigError::ServiceCidr {
+    pub fn parse(cidr: &str) -> Result<ServiceNetwork, ConfigError> {
+        let invalid = |reason: &str| ConfigError::ServiceCidr {
             cidr: cidr.to_owned(),
             reason: reason.to_owned(),
         };
@@ -47,97 +47,101 @@ impl Network {
             None => (cidr, None),
         };
         let read = |text: &str| {
-            let range: Range = text.parse().map_err(refused)?;
+            let range: IpRange = text.parse().map_err(invalid)?;
             match (range.is_ipv6(), range.prefix()) {
                 (false, 8..=29) | (true, ..=124) => Ok(range),
-                (false, _) => Err(refused("the prefix length must be from 8 to 29")),
-                (true, _) => Err(refused("the prefix length of IPv6 must be up to 124")),
+                (false, _) => Err(invalid("the prefix length must be from 8 to 29")),
+                (true, _) => Err(invalid("the prefix length of IPv6 must be up to 124")),
             }
         };
         let (first, second) = (read(first)?, second.map(read).transpose()?);
         if second.is_some_and(|second| second.is_ipv6() == first.is_ipv6()) {
-            return Err(refused("the second range must be of the other family"));
+            return Err(invalid("the second range must be of the other family"));
         }
-        Ok(Network { first, second })
+        Ok(ServiceNetwork {
+            primary: first,
+            secondary: second,
+        })
     }
 
-    pub fn ranges(self) -> impl Iterator<Item = Range> {
-        std::iter::once(self.first).chain(self.second)
+    pub fn ranges(self) -> impl Iterator<Item = IpRange> {
+        std::iter::once(self.primary).chain(self.secondary)
     }
 
     /// The address of the `kubernetes` Service.
     pub fn api_address(self) -> IpAddr {
-        self.first.at(1)
+        self.primary.at(1)
     }
 }
 
 /// Fills in the addresses and ports that a Service asks for, and takes and frees them with its write. Holds
 /// ServiceCIDRs and IPAddresses to what Services have.
-pub(super) struct Addresses;
+pub(super) struct ServiceAllocator;
 
-impl InnerStage for Addresses {
+impl BuiltinPlugin for ServiceAllocator {
     fn name(&self) -> &'static str {
         "ServiceAddresses"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        let of_status = review.operation() == Request::Update && review.subresource() == "status";
-        *review.kind() == *SERVICE && (review.writes_whole() || of_status)
-            || *review.kind() == *IP_ADDRESS && review.writes_whole()
+    fn handles(&self, review: &Review<'_>) -> bool {
+        let is_status_update =
+            review.operation() == Request::Update && review.subresource() == "status";
+        *review.kind() == *SERVICE && (review.writes_main_resource() || is_status_update)
+            || *review.kind() == *IP_ADDRESS && review.writes_main_resource()
             || *review.kind() == *SERVICE_CIDR && review.subresource().is_empty()
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         if *review.kind() == *IP_ADDRESS {
-            return cidr::admit_address(review);
+            return cidr::admit_ip_address(review);
         }
         if *review.kind() == *SERVICE_CIDR {
-            return cidr::admit_range(review);
+            return cidr::admit_service_cidr(review);
         }
         let held = review.old.map(keys).unwrap_or_default();
-        if review.writes_whole() {
-            complete(review, &held)?;
+        if review.writes_main_resource() {
+            allocate(review, &held)?;
         }
         let wanted = keys(&review.object);
         for key in wanted.difference(&held) {
             if let Some(address) = key.strip_prefix(ADDRESSES).and_then(|it| it.parse().ok()) {
-                cidr::rest_on(review, address)?;
+                cidr::add_preconditions(review, address)?;
             }
             match key.strip_prefix(POOL_ADDRESSES) {
-                Some(address) => take_pool_address(review, key, address)?,
-                None => review.take(key.clone()),
+                Some(address) => reserve_pool_address(review, key, address)?,
+                None => review.reserve_key(key.clone()),
             }
         }
         for key in held.difference(&wanted) {
-            release(key.clone(), &mut review.beside);
+            release(key.clone(), &mut review.txn);
         }
         Ok(())
     }
 }
 
 /// Gives the Service what it leaves to the server.
-fn complete(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Status> {
+fn allocate(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Status> {
     let context = review.context();
     let new = &mut review.object;
     if let Some(old) = review.old {
-        drop_what_the_type_has_not(old, new);
+        drop_fields_unused_by_type(old, new);
     }
     let served: Vec<&str> = context
         .service_network
         .ranges()
         .map(|it| it.family())
         .collect();
-    match families::settle(new, review.old, &served) {
+    match dual_stack::init_ip_families(new, review.old, &served) {
         Ok(true) => {}
         // Validation names it, with all else that is wrong.
         Ok(false) => return Ok(()),
         Err(errors) => return Err(Status::invalid(SERVICE, meta::name(new), errors)),
     }
-    let mut chance = chance(new);
+    let mut rng = seeded_rng(new);
     let mut errors = Vec::new();
-    cluster_ips(context, held, new, &mut chance, &mut errors)?;
-    nodeports::node_ports(context, held, new, &mut chance, &mut errors)?;
-    nodeports::health_port(context, held, new, &mut chance, &mut errors)?;
+    cluster_ips(context, held, new, &mut rng, &mut errors)?;
+    nodeports::node_ports(context, held, new, &mut rng, &mut errors)?;
+    nodeports::health_check_node_port(context, held, new, &mut rng, &mut errors)?;
     match errors.is_empty() {
         true => Ok(()),
         false => Err(Status::invalid(SERVICE, meta::name(new), errors)),
@@ -145,22 +149,22 @@ fn complete(review: &mut Review<'_>, held: &BTreeSet<String>) -> Result<(), Stat
 }
 
 /// Whoever chose the address may not have seen yet that another Service has got it: then he has to choose anew.
-fn take_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Result<(), Status> {
+fn reserve_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Result<(), Status> {
     let store = &review.context().store;
     let Some(taken) = store.read(key)? else {
-        review.take(key.to_owned());
+        review.reserve_key(key.to_owned());
         return Ok(());
     };
     let owner = String::from_utf8_lossy(&taken.raw).into_owned();
     let holder = store.read_value(&owner)?;
     if holder.is_some_and(|service| keys(&service).contains(key)) {
         let (namespace, name) = SERVICE.parse_key(&owner).unwrap_or_default();
-        let why = format!("{address} is the address of service {namespace}/{name}");
-        return Err(Status::conflict(SERVICE, review.name(), &why));
+        let message = format!("{address} is the address of service {namespace}/{name}");
+        return Err(Status::conflict(SERVICE, review.name(), &message));
     }
     // A server of a release that knows no pools has deleted its Service, and left the key.
-    review.expect(key.to_owned(), taken.mod_revision);
-    review.beside.success.push(Operation::Put {
+    review.require_revision(key.to_owned(), taken.mod_revision);
+    review.txn.success.push(Operation::Put {
         key: key.to_owned().into(),
         value: review.write.target.key().into(),
     });
@@ -168,17 +172,17 @@ fn take_pool_address(review: &mut Review<'_>, key: &str, address: &str) -> Resul
 }
 
 /// Frees what an object held that goes.
-pub(crate) fn free(kind: &Kind, object: &Value, beside: &mut Txn) {
+pub(crate) fn release_allocations(kind: &Kind, object: &Value, txn: &mut Txn) {
     if *kind == *SERVICE {
         for key in keys(object) {
-            release(key, beside);
+            release(key, txn);
         }
     }
 }
 
-fn release(key: String, beside: &mut Txn) {
+fn release(key: String, txn: &mut Txn) {
     let key = key.into();
-    beside.success.push(Operation::Delete { key });
+    txn.success.push(Operation::Delete { key });
 }
 
 fn service_type(service: &Value) -> &str {
@@ -203,7 +207,7 @@ fn cluster_ip_of(service: &Value) -> &str {
 }
 
 /// Texts of a list in a Service's specification.
-fn texts(service: &Value, field: &str) -> Vec<String> {
+fn spec_strings(service: &Value, field: &str) -> Vec<String> {
     let list = service.get("spec").and_then(|spec| spec.get(field));
     let list = list.and_then(Value::as_array).into_iter().flatten();
     list.filter_map(Value::as_str).map(str::to_owned).collect()
@@ -229,10 +233,10 @@ fn node_port(port: &Value) -> i64 {
 /// The allocation keys that a stored Service holds.
 fn keys(service: &Value) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
-    let pooled = metallb::held(service).into_iter();
+    let pooled = metallb::allocated_ips(service).into_iter();
     keys.extend(pooled.map(|address| format!("{POOL_ADDRESSES}{address}")));
     if service_type(service) != "ExternalName" {
-        let mut addresses = texts(service, "clusterIPs");
+        let mut addresses = spec_strings(service, "clusterIPs");
         addresses.push(cluster_ip_of(service).to_owned());
         let addresses = addresses.iter().filter_map(|address| address.parse().ok());
         keys.extend(addresses.map(address_key));
@@ -251,7 +255,7 @@ fn keys(service: &Value) -> BTreeSet<String> {
 }
 
 /// A changed type sheds the addresses that the user did not change himself.
-fn drop_what_the_type_has_not(old: &Value, new: &mut Value) {
+fn drop_fields_unused_by_type(old: &Value, new: &mut Value) {
     if service_type(new) == "ExternalName" && service_type(old) != "ExternalName" {
         let unchanged = cluster_ip_of(new).is_empty() || cluster_ip_of(new) == cluster_ip_of(old);
         if unchanged && let Some(spec) = new.get_mut("spec").and_then(Value::as_object_mut) {
@@ -295,7 +299,7 @@ fn cluster_ips(
     context: &AdmissionContext,
     held: &BTreeSet<String>,
     service: &mut Value,
-    chance: &mut impl Rng,
+    rng: &mut impl Rng,
     errors: &mut Vec<FieldError>,
 ) -> Result<(), Status> {
     if service_type(service) == "ExternalName" {
@@ -305,17 +309,17 @@ fn cluster_ips(
         set_cluster_ips(service, vec!["None".to_owned()]);
         return Ok(());
     }
-    let offered = cidr::offered(context)?;
-    let mut addresses = texts(service, "clusterIPs");
-    for (index, family) in texts(service, "ipFamilies").iter().enumerate() {
+    let offered = cidr::available_ranges(context)?;
+    let mut addresses = spec_strings(service, "clusterIPs");
+    for (index, family) in spec_strings(service, "ipFamilies").iter().enumerate() {
         let of_family = offered.iter().filter(|it| it.range.family() == family);
-        let of_family: Vec<Range> = of_family.map(|it| it.range).collect();
+        let of_family: Vec<IpRange> = of_family.map(|it| it.range).collect();
         let Some(given) = addresses.get(index) else {
             // A server that was not told of the family yet leaves it to the others.
             if of_family.is_empty() {
                 break;
             }
-            let Some(address) = cidr::pick(context, &of_family, chance)? else {
+            let Some(address) = cidr::pick(context, &of_family, rng)? else {
                 errors.push(FieldError::invalid(
                     "spec.clusterIPs",
                     json!([""]),
@@ -333,8 +337,10 @@ fn cluster_ips(
         if held.contains(&address_key(address)) {
             continue;
         }
-        let problem = if !of_family.is_empty() && !of_family.iter().any(|it| it.offers(address)) {
-            let valid: Vec<String> = of_family.iter().map(Range::to_string).collect();
+        let problem = if !of_family.is_empty()
+            && !of_family.iter().any(|it| it.is_allocatable(address))
+        {
+            let valid: Vec<String> = of_family.iter().map(IpRange::to_string).collect();
             format!(
                 "the provided IP ({address}) is not in the valid range. The range of valid IPs is {}",
                 valid.join(", ")
@@ -366,11 +372,11 @@ fn set_cluster_ips(service: &mut Value, addresses: Vec<String>) {
 
 /// How many at the start of a range are picked last: they are left to Services that name theirs. The numbers are
 /// Kubernetes'.
-fn picked_last(size: u32, share: u32, most: u32) -> u32 {
-    const LEAST: u32 = 16;
+fn static_band_size(size: u32, share: u32, max: u32) -> u32 {
+    const MIN_SIZE: u32 = 16;
     match size {
-        0..=LEAST => 0,
-        _ => (size / share).clamp(LEAST, most),
+        0..=MIN_SIZE => 0,
+        _ => (size / share).clamp(MIN_SIZE, max),
     }
 }
 
@@ -379,23 +385,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_block_ends_where_its_prefix_says() {
-        let network = Network::parse("10.43.7.9/16").unwrap();
-        assert_eq!(network.first.to_string(), "10.43.0.0/16");
+    fn service_cidr_bounds_and_parsing() {
+        let network = ServiceNetwork::parse("10.43.7.9/16").unwrap();
+        assert_eq!(network.primary.to_string(), "10.43.0.0/16");
         assert_eq!(network.api_address(), IpAddr::from([10, 43, 0, 1]));
-        assert!(network.first.offers([10, 43, 255, 254].into()));
+        assert!(network.primary.is_allocatable([10, 43, 255, 254].into()));
         for outside in [
             [10, 43, 0, 0],
             [10, 43, 255, 255],
             [10, 44, 0, 1],
             [10, 42, 255, 255],
         ] {
-            assert!(!network.first.offers(outside.into()));
+            assert!(!network.primary.is_allocatable(outside.into()));
         }
-        let both = Network::parse("10.43.0.0/16,fd43::/112").unwrap();
+        let both = ServiceNetwork::parse("10.43.0.0/16,fd43::/112").unwrap();
         assert_eq!(both.ranges().count(), 2);
         for six in ["fd43::/112", "fd43::/112,10.43.0.0/16"] {
-            let address = Network::parse(six).unwrap().api_address();
+            let address = ServiceNetwork::parse(six).unwrap().api_address();
             assert_eq!(address.to_string(), "fd43::1");
         }
         for wrong in [
@@ -408,12 +414,12 @@ mod tests {
             "10.43.0.0/16,fd43::/126",
             "10.43.0.0/16,fd43::/112,fd44::/112",
         ] {
-            assert!(Network::parse(wrong).is_err(), "{wrong}");
+            assert!(ServiceNetwork::parse(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn a_service_holds_its_address_and_ports() {
+    fn service_holds_ip_and_node_port_keys() {
         let service = json!({"spec": {"type": "NodePort", "clusterIP": "10.43.0.7",
             "ports": [{"port": 80, "nodePort": 30080}, {"port": 81, "nodePort": 30081}]}});
         let keys: Vec<String> = keys(&service).into_iter().collect();
@@ -440,14 +446,14 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_type_sheds_what_it_has_no_use_for() {
+    fn type_change_drops_unused_fields() {
         let old = json!({"spec": {"type": "NodePort", "clusterIP": "10.43.0.7", "ports": [{"port": 80, "nodePort": 30080}]}});
         let mut new = old.clone();
         new["spec"]["type"] = "ClusterIP".into();
-        drop_what_the_type_has_not(&old, &mut new);
+        drop_fields_unused_by_type(&old, &mut new);
         assert_eq!(new["spec"]["ports"], json!([{"port": 80}]));
         new["spec"]["type"] = "ExternalName".into();
-        drop_what_the_type_has_not(&old, &mut new);
+        drop_fields_unused_by_type(&old, &mut new);
         assert_eq!(new["spec"].get("clusterIP"), None);
     }
 }

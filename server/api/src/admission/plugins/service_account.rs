@@ -2,40 +2,40 @@
 
 use trireme_model::kinds::{POD, SERVICE_ACCOUNT};
 use trireme_model::status::Status;
-use trireme_model::{Value, meta, mirror};
+use trireme_model::{Value, meta, mirror_pod};
 
 use super::token_volume;
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::Store;
 
 pub(super) struct ServiceAccount;
 
-impl InnerStage for ServiceAccount {
+impl BuiltinPlugin for ServiceAccount {
     fn name(&self) -> &'static str {
         "ServiceAccount"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         review.creates() && *review.kind() == *POD
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         // The pod runs already, as its file says.
-        if mirror::is_mirror(&review.object) {
-            return match mirror::reference(&review.object) {
+        if mirror_pod::is_mirror(&review.object) {
+            return match mirror_pod::referenced_resource(&review.object) {
                 Some(what @ ("serviceaccounts" | "secrets")) => {
-                    let why = format!("a mirror pod may not reference {what}");
-                    Err(Status::forbidden(POD, review.name(), &why))
+                    let message = format!("a mirror pod may not reference {what}");
+                    Err(Status::forbidden(POD, review.name(), &message))
                 }
                 _ => Ok(()),
             };
         }
-        complete(&review.context().store, &mut review.object)
+        apply_service_account(&review.context().store, &mut review.object)
     }
 }
 
-fn complete(store: &Store, pod: &mut Value) -> Result<(), Status> {
+fn apply_service_account(store: &Store, pod: &mut Value) -> Result<(), Status> {
     let given = |field: &str| {
         let name = pod.get("spec")?.get(field)?.as_str()?;
         (!name.is_empty()).then(|| name.to_owned())
@@ -46,10 +46,10 @@ fn complete(store: &Store, pod: &mut Value) -> Result<(), Status> {
     let namespace = meta::namespace(pod).to_owned();
     let account = store.read_value(&SERVICE_ACCOUNT.key(&namespace, &name))?;
     if account.is_none() && name != "default" {
-        let why = format!(
+        let message = format!(
             "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
         );
-        return Err(Status::forbidden(POD, meta::name(pod), &why));
+        return Err(Status::forbidden(POD, meta::name(pod), &message));
     }
     // The controller makes each namespace's `default` a moment after the namespace: a pod made in between
     // runs as it all the same.

@@ -9,44 +9,44 @@ use trireme_model::kinds::{
     CRON_JOB, DAEMON_SET, DEPLOYMENT, JOB, POD, REPLICA_SET, REPLICATION_CONTROLLER, SERVICE,
     STATEFUL_SET,
 };
+use trireme_model::service_targets::{self, Problem, Source};
 use trireme_model::status::Status;
-use trireme_model::targets::{self, Fault, Source};
 use trireme_model::typed::Typed;
 use trireme_model::{Value, meta};
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 use crate::storage::store::{Store, Stored};
 
 /// Most objects of a namespace that are looked through on a write; in larger ones the condition alone tells.
-const SCAN_MAX: usize = 2000;
+const MAX_SCANNED_OBJECTS: usize = 2000;
 
 pub(super) struct Warnings;
 
-impl InnerStage for Warnings {
+impl BuiltinPlugin for Warnings {
     fn name(&self) -> &'static str {
         "ServiceWarnings"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        review.writes_whole() && *review.kind() == *SERVICE
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.writes_main_resource() && *review.kind() == *SERVICE
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let leads = |service: &Value| {
+        let routing_fields = |service: &Value| {
             let spec = &service["spec"];
             ["type", "selector", "ports"].map(|field| spec[field].clone())
         };
-        let old = review.old().map(leads);
-        if old.as_ref() == Some(&leads(review.object())) {
+        let old = review.old().map(routing_fields);
+        if old.as_ref() == Some(&routing_fields(review.object())) {
             return Ok(());
         }
-        let names = Names {
+        let lookup = Lookup {
             store: &review.context().store,
             namespace: review.namespace(),
         };
         // No write is refused for a warning, nor for one that cannot be found out.
-        let found = names.warnings(review.object(), old.is_none());
+        let found = lookup.warnings(review.object(), old.is_none());
         for warning in found.unwrap_or_default() {
             review.warn(warning);
         }
@@ -55,39 +55,42 @@ impl InnerStage for Warnings {
 }
 
 /// What there is beside the Service.
-struct Names<'a> {
+struct Lookup<'a> {
     store: &'a Store,
     namespace: &'a str,
 }
 
-impl Names<'_> {
+impl Lookup<'_> {
     fn warnings(&self, service: &Value, is_new: bool) -> Result<Vec<String>, Status> {
         let mut found = Vec::new();
         // What is no Service is refused by its schema.
         let Ok(typed) = Typed::read(service.clone()) else {
             return Ok(found);
         };
-        let (Some(selector), Some(sources)) = (targets::selector(&typed), self.sources()?) else {
+        let (Some(selector), Some(sources)) = (service_targets::selector(&typed), self.sources()?)
+        else {
             return Ok(found);
         };
-        for fault in targets::faults(&typed, &sources) {
-            let why = match fault {
-                Fault::Port(why) => {
-                    found.push(why);
+        for problem in service_targets::problems(&typed, &sources) {
+            let message = match problem {
+                Problem::Port(message) => {
+                    found.push(message);
                     continue;
                 }
-                Fault::Selector(why) => why,
+                Problem::Selector(message) => message,
             };
             let others = self.selectors(meta::name(service))?;
-            let meant = sources.iter().find(|it| it.is_left_out(selector, &others));
-            match meant {
+            let likely_target = sources
+                .iter()
+                .find(|it| it.is_likely_target(selector, &others));
+            match likely_target {
                 Some(source) => found.push(format!(
-                    "spec.selector: {why}; no Service leads to {}, which has {}",
+                    "spec.selector: {message}; no Service leads to {}, which has {}",
                     source.name,
-                    source.shown(selector)
+                    source.labels_for(selector)
                 )),
                 None if is_new => {}
-                None => found.push(format!("spec.selector: {why}")),
+                None => found.push(format!("spec.selector: {message}")),
             }
         }
         Ok(found)
@@ -105,28 +108,28 @@ impl Names<'_> {
             (CRON_JOB, "/spec/jobTemplate/spec/template"),
             (POD, ""),
         ];
-        let (mut sources, mut seen) = (Vec::new(), 0);
-        for (kind, place) in kinds {
+        let (mut sources, mut scanned) = (Vec::new(), 0);
+        for (kind, pointer) in kinds {
             let (all, _) = self.store.read_prefix(&kind.prefix(Some(self.namespace)))?;
-            seen += all.len();
-            if seen > SCAN_MAX {
+            scanned += all.len();
+            if scanned > MAX_SCANNED_OBJECTS {
                 return Ok(None);
             }
             for kv in &all {
                 let object = Stored::new(kv).value()?;
-                let ended = matches!(
+                let is_finished = matches!(
                     object["status"]["phase"].as_str(),
                     Some("Succeeded" | "Failed")
                 );
                 let owners = object["metadata"]["ownerReferences"].as_array();
                 // What is made by another one of these is spoken for by it.
-                let made = *kind != *POD && owners.is_some_and(|all| !all.is_empty());
-                if ended || made {
+                let is_owned = *kind != *POD && owners.is_some_and(|all| !all.is_empty());
+                if is_finished || is_owned {
                     continue;
                 }
                 let name = format!("{} {}", kind.kind(), meta::name(&object));
                 // A pod has all that a template has.
-                let template = object.pointer(place).cloned().unwrap_or_default();
+                let template = object.pointer(pointer).cloned().unwrap_or_default();
                 sources.extend(Source::read(name, template));
             }
         }

@@ -14,14 +14,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
+use trireme_model::cidr::IpRange;
 use trireme_model::kinds::{NAMESPACE, POD};
 use trireme_model::meta::{self, map_mut};
-use trireme_model::range::Range;
 use trireme_model::status::{FieldError, Status};
-use trireme_model::{defaults, mirror, strategy};
+use trireme_model::{defaults, mirror_pod, strategy};
 
 use crate::admission::review::Review;
-use crate::admission::{AdmissionContext, InnerStage};
+use crate::admission::{AdmissionContext, BuiltinPlugin};
 use template::{CONTAINER, IMAGE, Proxy, Role};
 
 const INJECT: &str = "sidecar.istio.io/inject";
@@ -35,7 +35,7 @@ const GATEWAY_TEMPLATE: &str = "gateway";
 /// The image of a container that is completed by a template.
 const AUTO: &str = "auto";
 /// The namespaces of what the mesh itself rests on.
-const NEVER: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
+const EXCLUDED_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
 /// Gateways are here; a pod gets a proxy only where it asks itself.
 const MESH_NAMESPACE: &str = "istio-system";
 
@@ -53,13 +53,13 @@ const PORTS: [&str; 4] = [
 /// Puts a proxy into a new pod where one belongs.
 pub(super) struct SidecarInjection;
 
-impl InnerStage for SidecarInjection {
+impl BuiltinPlugin for SidecarInjection {
     fn name(&self) -> &'static str {
         "SidecarInjection"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        review.creates() && *review.kind() == *POD && !mirror::is_mirror(review.object())
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.creates() && *review.kind() == *POD && !mirror_pod::is_mirror(review.object())
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
@@ -74,24 +74,28 @@ fn inject(context: &AdmissionContext, pod: &mut Value) -> Result<(), Status> {
         .read_value(&NAMESPACE.key("", &namespace))?
         .map(|namespace| meta::labels(&namespace))
         .unwrap_or_default();
-    if !wanted(&namespace, &labels, pod) {
+    if !should_inject(&namespace, &labels, pod) {
         return Ok(());
     }
-    let errors = traffic_annotations(pod);
+    let errors = validate_traffic_annotations(pod);
     if !errors.is_empty() {
         return Err(Status::invalid(POD, meta::name(pod), errors));
     }
-    write(
+    add_proxy(
         pod,
         context.service_network.api_address(),
         &context.cluster_domain,
     )
 }
 
-const LISTS: [&str; 2] = ["initContainers", "containers"];
+const CONTAINER_LISTS: [&str; 2] = ["initContainers", "containers"];
 
 /// Whether a pod gets a proxy, by the labels of its namespace and by what it says itself.
-pub(super) fn wanted(namespace: &str, labels: &BTreeMap<String, String>, pod: &Value) -> bool {
+pub(super) fn should_inject(
+    namespace: &str,
+    labels: &BTreeMap<String, String>,
+    pod: &Value,
+) -> bool {
     // The pods that are made for a Gateway are nothing but a proxy, whatever their namespace says of sidecars.
     let metadata = &pod["metadata"];
     if metadata["labels"][trireme_model::istio::gateway_api::NAME_LABEL].is_string()
@@ -100,10 +104,10 @@ pub(super) fn wanted(namespace: &str, labels: &BTreeMap<String, String>, pod: &V
     {
         return true;
     }
-    if NEVER.contains(&namespace) || pod["spec"]["hostNetwork"] == true {
+    if EXCLUDED_NAMESPACES.contains(&namespace) || pod["spec"]["hostNetwork"] == true {
         return false;
     }
-    let has_proxy = LISTS.iter().any(|list| {
+    let has_proxy = CONTAINER_LISTS.iter().any(|list| {
         let mut all = pod["spec"][*list].as_array().into_iter().flatten();
         all.any(|each| each["name"] == CONTAINER && each["image"] != AUTO)
     });
@@ -130,16 +134,16 @@ pub(super) fn wanted(namespace: &str, labels: &BTreeMap<String, String>, pod: &V
 }
 
 /// What is wrong with the annotations that the node's interception goes by.
-fn traffic_annotations(pod: &Value) -> Vec<FieldError> {
+fn validate_traffic_annotations(pod: &Value) -> Vec<FieldError> {
     let annotations = meta::annotations(pod);
     let mut errors = Vec::new();
-    let mut check = |names: &[&str], good: fn(&str) -> bool, detail: &str| {
+    let mut check = |names: &[&str], is_valid: fn(&str) -> bool, detail: &str| {
         for name in names {
             let Some(text) = annotations.get(*name) else {
                 continue;
             };
             let parts = text.split(',').map(str::trim);
-            if text != "*" && !text.is_empty() && !parts.into_iter().all(good) {
+            if text != "*" && !text.is_empty() && !parts.into_iter().all(is_valid) {
                 let field = format!("metadata.annotations[{name}]");
                 errors.push(FieldError::invalid(field, text.clone(), detail));
             }
@@ -147,7 +151,7 @@ fn traffic_annotations(pod: &Value) -> Vec<FieldError> {
     };
     check(
         &IP_RANGES,
-        is_range,
+        is_cidr,
         "must be * or blocks of addresses such as 10.0.0.0/8, separated by commas",
     );
     check(
@@ -158,8 +162,8 @@ fn traffic_annotations(pod: &Value) -> Vec<FieldError> {
     errors
 }
 
-fn is_range(text: &str) -> bool {
-    text.parse::<IpAddr>().is_ok() || text.parse::<Range>().is_ok()
+fn is_cidr(text: &str) -> bool {
+    text.parse::<IpAddr>().is_ok() || text.parse::<IpRange>().is_ok()
 }
 
 fn is_port(text: &str) -> bool {
@@ -167,38 +171,38 @@ fn is_port(text: &str) -> bool {
 }
 
 /// Takes the container out that the pod's author began, without what the template alone decides.
-fn begun(pod: &mut Value) -> Option<Value> {
-    for list in LISTS {
+fn take_overrides(pod: &mut Value) -> Option<Value> {
+    for list in CONTAINER_LISTS {
         let all = pod.get_mut("spec").and_then(|spec| spec.get_mut(list));
         let Some(all) = all.and_then(Value::as_array_mut) else {
             continue;
         };
         if let Some(at) = all.iter().position(|each| each["name"] == CONTAINER) {
-            let mut begun = all.remove(at);
-            if let Some(fields) = begun.as_object_mut() {
+            let mut overrides = all.remove(at);
+            if let Some(fields) = overrides.as_object_mut() {
                 // The policy was defaulted for an image that nobody meant.
                 for field in ["image", "imagePullPolicy"] {
                     fields.remove(field);
                 }
             }
-            return Some(begun);
+            return Some(overrides);
         }
     }
     None
 }
 
 /// The template's container with what its author wrote laid over it, lists merged as `kubectl patch` merges them.
-fn completed(template: Value, begun: Option<&Value>) -> Result<Value, Status> {
-    let Some(begun) = begun else {
+fn merge_overrides(template: Value, overrides: Option<&Value>) -> Result<Value, Status> {
+    let Some(overrides) = overrides else {
         return Ok(template);
     };
     let in_pod = |container: &Value| json!({ "spec": { "containers": [container] } });
-    let mut pod = trireme_model::patch::strategic(POD, &in_pod(&template), &in_pod(begun))?;
+    let mut pod = trireme_model::patch::strategic(POD, &in_pod(&template), &in_pod(overrides))?;
     Ok(pod["spec"]["containers"][0].take())
 }
 
 /// The pod with the proxy in it.
-fn write(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Result<(), Status> {
+fn add_proxy(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Result<(), Status> {
     let annotations = meta::annotations(pod);
     let templates = annotations.get(TEMPLATES).map_or("", String::as_str);
     let role = match templates
@@ -208,7 +212,7 @@ fn write(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Result<(
         true => Role::Router,
         false => Role::Sidecar,
     };
-    let begun = begun(pod);
+    let overrides = take_overrides(pod);
     let labels = meta::labels(pod);
     let (workload, owner) = workload(pod);
     let app: Vec<Value> = pod["spec"]["containers"]
@@ -256,7 +260,7 @@ fn write(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Result<(
         requests,
         limits,
     });
-    let mut container = completed(container, begun.as_ref())?;
+    let mut container = merge_overrides(container, overrides.as_ref())?;
     let user = user_volumes::read(&annotations)
         .map_err(|errors| Status::invalid(POD, meta::name(pod), errors))?;
     if let Some(mounts) = container["volumeMounts"].as_array_mut() {
@@ -280,17 +284,19 @@ fn write(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Result<(
         "revision": "default",
     });
     let first = names.first().copied().unwrap_or(CONTAINER).to_owned();
-    let marks = map_mut(
+    let pod_annotations = map_mut(
         meta::metadata_mut(pod)
             .entry("annotations")
             .or_insert_with(|| json!({})),
     );
-    marks.insert(STATUS.to_owned(), status.to_string().into());
+    pod_annotations.insert(STATUS.to_owned(), status.to_string().into());
     for name in [
         "kubectl.kubernetes.io/default-container",
         "kubectl.kubernetes.io/default-logs-container",
     ] {
-        marks.entry(name).or_insert_with(|| first.clone().into());
+        pod_annotations
+            .entry(name)
+            .or_insert_with(|| first.clone().into());
     }
     // Where Prometheus finds the mesh's metrics; a pod that has its own keeps them.
     if !annotations.keys().any(|name| name.starts_with(PROMETHEUS)) {
@@ -299,7 +305,7 @@ fn write(pod: &mut Value, api_address: IpAddr, cluster_domain: &str) -> Result<(
             ("port", template::AGENT_PORT),
             ("path", "/stats/prometheus"),
         ] {
-            marks.insert(format!("{PROMETHEUS}{name}"), value.into());
+            pod_annotations.insert(format!("{PROMETHEUS}{name}"), value.into());
         }
     }
     // What metrics call the service, whatever its versions' Deployments are called.

@@ -9,7 +9,7 @@ use trireme_model::status::Status;
 use trireme_model::volumes::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
 use trireme_model::{Value, meta};
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};
 use crate::storage::store::{Store, Stored};
 
@@ -18,12 +18,12 @@ const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 /// A claim that names no class gets the default one.
 pub(super) struct DefaultStorageClass;
 
-impl InnerStage for DefaultStorageClass {
+impl BuiltinPlugin for DefaultStorageClass {
     fn name(&self) -> &'static str {
         "DefaultStorageClass"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         let claim = review.object();
         review.creates()
             && *review.kind() == *PERSISTENT_VOLUME_CLAIM
@@ -45,9 +45,9 @@ fn default_class(store: &Store) -> Result<Option<String>, Status> {
     let mut default: Option<Value> = None;
     for class in &classes {
         let class = Stored::new(class).value()?;
-        let younger =
+        let is_newer =
             |than: &Value| meta::creation_timestamp(&class) > meta::creation_timestamp(than);
-        if is_default_class(&class) && default.as_ref().is_none_or(younger) {
+        if is_default_class(&class) && default.as_ref().is_none_or(is_newer) {
             default = Some(class);
         }
     }
@@ -57,17 +57,17 @@ fn default_class(store: &Store) -> Result<Option<String>, Status> {
 /// Claims and volumes stay as long as somebody uses them; the controller takes the finalizer away.
 pub(super) struct StorageObjectInUseProtection;
 
-impl InnerStage for StorageObjectInUseProtection {
+impl BuiltinPlugin for StorageObjectInUseProtection {
     fn name(&self) -> &'static str {
         "StorageObjectInUseProtection"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
-        review.creates() && protection(review.kind()).is_some()
+    fn handles(&self, review: &Review<'_>) -> bool {
+        review.creates() && protection_finalizer(review.kind()).is_some()
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let Some(finalizer) = protection(review.kind()) else {
+        let Some(finalizer) = protection_finalizer(review.kind()) else {
             return Ok(());
         };
         let mut finalizers = meta::finalizers(&review.object);
@@ -80,7 +80,7 @@ impl InnerStage for StorageObjectInUseProtection {
 }
 
 /// The finalizer that keeps what is in use.
-fn protection(kind: &Kind) -> Option<&'static str> {
+fn protection_finalizer(kind: &Kind) -> Option<&'static str> {
     let kinds = [
         (PERSISTENT_VOLUME_CLAIM, CLAIM_PROTECTION),
         (PERSISTENT_VOLUME, VOLUME_PROTECTION),
@@ -93,14 +93,14 @@ fn protection(kind: &Kind) -> Option<&'static str> {
 /// A claim grows where its class allows it.
 pub(super) struct PersistentVolumeClaimResize;
 
-impl InnerStage for PersistentVolumeClaimResize {
+impl BuiltinPlugin for PersistentVolumeClaimResize {
     fn name(&self) -> &'static str {
         "PersistentVolumeClaimResize"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         review.operation() == Operation::Update
-            && review.writes_whole()
+            && review.writes_main_resource()
             && *review.kind() == *PERSISTENT_VOLUME_CLAIM
             && review
                 .old()
@@ -108,10 +108,10 @@ impl InnerStage for PersistentVolumeClaimResize {
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        let refuse = |why| Err(Status::forbidden(review.kind(), review.name(), why));
+        let reject = |message| Err(Status::forbidden(review.kind(), review.name(), message));
         let claim = review.object();
         if claim["status"]["phase"] != "Bound" {
-            return refuse("Only bound persistent volume claims can be expanded");
+            return reject("Only bound persistent volume claims can be expanded");
         }
         let named = claim["spec"]["storageClassName"].as_str();
         let name = meta::annotation(claim, CLASS_ANNOTATION).or(named);
@@ -125,7 +125,7 @@ impl InnerStage for PersistentVolumeClaimResize {
         if class.is_some_and(|class| class["allowVolumeExpansion"] == true) {
             return Ok(());
         }
-        refuse(
+        reject(
             "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must \
              support resize",
         )

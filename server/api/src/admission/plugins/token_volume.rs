@@ -5,7 +5,7 @@ use rand::Rng;
 use serde_json::json;
 use trireme_model::Value;
 
-use crate::admission::review::chance;
+use crate::admission::review::seeded_rng;
 
 /// Where client libraries look.
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -18,11 +18,11 @@ const SUFFIX_BYTES: usize = 5;
 /// Mounts the volume into every container that does not have something there already, unless the pod or
 /// its service account asks for none.
 pub(super) fn mount(pod: &mut Value, account: Option<&Value>) {
-    let asks = |value: Option<&Value>| value?.get("automountServiceAccountToken")?.as_bool();
-    if asks(pod.get("spec")).or_else(|| asks(account)) == Some(false) {
+    let automount = |value: Option<&Value>| value?.get("automountServiceAccountToken")?.as_bool();
+    if automount(pod.get("spec")).or_else(|| automount(account)) == Some(false) {
         return;
     }
-    let mut chance = chance(pod);
+    let mut rng = seeded_rng(pod);
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
         return;
     };
@@ -37,7 +37,7 @@ pub(super) fn mount(pod: &mut Value, account: Option<&Value>) {
         .filter_map(|volume| volume.get("name")?.as_str())
         .find(|name| name.starts_with(VOLUME_PREFIX))
         .map(str::to_owned);
-    let name = existing.clone().unwrap_or_else(|| volume_name(&mut chance));
+    let name = existing.clone().unwrap_or_else(|| volume_name(&mut rng));
     let mut mounted = false;
     for list in ["initContainers", "containers"] {
         for container in spec
@@ -87,9 +87,9 @@ fn volume(name: &str) -> Value {
     })
 }
 
-fn volume_name(chance: &mut impl Rng) -> String {
+fn volume_name(rng: &mut impl Rng) -> String {
     let suffix = (0..SUFFIX_BYTES)
-        .map(|_| char::from(SUFFIX_ALPHABET[chance.random_range(0..SUFFIX_ALPHABET.len())]));
+        .map(|_| char::from(SUFFIX_ALPHABET[rng.random_range(0..SUFFIX_ALPHABET.len())]));
     VOLUME_PREFIX.chars().chain(suffix).collect()
 }
 
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_container_gets_it_once() {
+    fn token_is_mounted_once_per_container() {
         let mut pod = json!({"spec": {"initContainers": [{"name": "i"}], "containers": [
             {"name": "a"}, {"name": "b", "volumeMounts": [{"name": "own", "mountPath": MOUNT_PATH}]}]}});
         mount(&mut pod, None);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_and_account_may_ask_for_none() {
+    fn automount_can_be_disabled() {
         let bare = json!({"spec": {"containers": [{"name": "a"}]}});
         let account = json!({"automountServiceAccountToken": false});
         let mut pod = bare.clone();

@@ -5,7 +5,7 @@ use trireme_model::Value;
 use trireme_model::kinds::POD;
 use trireme_model::status::Status;
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::Review;
 
 /// How long a pod stays bound to a node that is not ready or not reachable before it is replaced.
@@ -18,25 +18,25 @@ const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
 pub(super) struct DefaultTolerationSeconds;
 
-impl InnerStage for DefaultTolerationSeconds {
+impl BuiltinPlugin for DefaultTolerationSeconds {
     fn name(&self) -> &'static str {
         "DefaultTolerationSeconds"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         // Who replaces a pod's tolerations need not repeat those that he never wrote.
         let differs =
             |old: &Value| old["spec"]["tolerations"] != review.object()["spec"]["tolerations"];
-        *review.kind() == *POD && review.writes_whole() && review.old().is_none_or(differs)
+        *review.kind() == *POD && review.writes_main_resource() && review.old().is_none_or(differs)
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
-        tolerations(&mut review.object);
+        add_default_tolerations(&mut review.object);
         Ok(())
     }
 }
 
-fn tolerations(pod: &mut Value) {
+fn add_default_tolerations(pod: &mut Value) {
     let Some(spec) = pod.get_mut("spec").and_then(Value::as_object_mut) else {
         return;
     };
@@ -67,18 +67,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_nodes_are_tolerated_for_a_moment_unless_the_pod_says_otherwise() {
+    fn default_tolerations_are_added_unless_present() {
         let mut pod = json!({"spec": {}});
-        tolerations(&mut pod);
+        add_default_tolerations(&mut pod);
         let list = pod["spec"]["tolerations"].as_array().unwrap();
         assert_eq!(list.len(), 2);
         assert_eq!(list[0]["tolerationSeconds"], DEFAULT_TOLERATION_SECONDS);
         let own = json!([{"key": NOT_READY, "operator": "Exists", "effect": "NoExecute"}]);
         let mut pod = json!({"spec": {"tolerations": own}});
-        tolerations(&mut pod);
+        add_default_tolerations(&mut pod);
         assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), 2);
         let mut pod = json!({"spec": {"tolerations": [{"operator": "Exists"}]}});
-        tolerations(&mut pod);
+        add_default_tolerations(&mut pod);
         assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), 1);
     }
 }

@@ -3,25 +3,25 @@
 use trireme_model::status::{FieldError, Status};
 use trireme_model::{resize, validate};
 
-use crate::admission::InnerStage;
+use crate::admission::BuiltinPlugin;
 use crate::admission::review::{Operation, Review};
 
 pub(super) struct Validation;
 
-impl InnerStage for Validation {
+impl BuiltinPlugin for Validation {
     fn name(&self) -> &'static str {
         "Validation"
     }
 
-    fn concerns(&self, review: &Review<'_>) -> bool {
+    fn handles(&self, review: &Review<'_>) -> bool {
         review.creates() || review.operation() == Operation::Update
     }
 
     fn admit(&self, review: &mut Review<'_>) -> Result<(), Status> {
         let (kind, target, new) = (&review.write.kind, review.write.target, &review.object);
-        let (mut errors, warnings) = match (review.old, target.part()) {
+        let (mut errors, warnings) = match (review.old, target.subresource_name()) {
             (None, _) => {
-                let (mut errors, warnings) = validate::judge(kind, new, None);
+                let (mut errors, warnings) = validate::with_warnings(kind, new, None);
                 let named = errors.iter().any(|error| error.field == "metadata.name");
                 if target.name.is_empty() && !named {
                     errors.insert(
@@ -31,19 +31,19 @@ impl InnerStage for Validation {
                 }
                 (errors, warnings)
             }
-            (Some(old), "" | "scale") => validate::judge(kind, new, Some(old)),
-            (Some(old), "status") => validate::judge_status(kind, new, old),
+            (Some(old), "" | "scale") => validate::with_warnings(kind, new, Some(old)),
+            (Some(old), "status") => validate::status_with_warnings(kind, new, old),
             (Some(old), "ephemeralcontainers") => {
                 let errors = validate::ephemeral_containers_update(new, old);
                 (errors, Vec::new())
             }
             (Some(old), "approval") => (validate::approval_update(new, old), Vec::new()),
-            (Some(old), "resize") => (resize::faults(new, old), Vec::new()),
+            (Some(old), "resize") => (resize::validate_resize(new, old), Vec::new()),
             _ => (Vec::new(), Vec::new()),
         };
-        if target.kind != *kind && target.part().is_empty() {
+        if target.kind != *kind && target.subresource_name().is_empty() {
             let rules = target.kind.rules();
-            rules.check_written(new, review.old, &mut errors);
+            rules.validate_in_version(new, review.old, &mut errors);
         }
         if !errors.is_empty() {
             return Err(Status::invalid(&target.kind, &target.name, errors));

@@ -11,33 +11,33 @@ use trireme_model::{Value, ambient, kinds, meta};
 use crate::request::attributes::Attributes;
 use crate::storage::store::{Store, Stored};
 pub(crate) use graph::Graph;
-use graph::Referred;
+use graph::ReferenceKind;
 
 /// Where node heartbeats are.
 pub(crate) const LEASE_NAMESPACE: &str = "kube-node-lease";
 
 const READ: [&str; 3] = ["get", "list", "watch"];
 
-pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, asked: &Attributes<'_>) -> bool {
-    if asked.path.is_some() {
+pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, request: &Attributes<'_>) -> bool {
+    if request.path.is_some() {
         return false;
     }
-    let reads = READ.contains(&asked.verb);
-    let writes = matches!(asked.verb, "update" | "patch");
-    match (asked.group, asked.resource, asked.subresource) {
+    let reads = READ.contains(&request.verb);
+    let writes = matches!(request.verb, "update" | "patch");
+    match (request.group, request.resource, request.subresource) {
         // Peers' addresses and pod networks make this node's routes.
         ("", "nodes", "") if reads => true,
         // Whose name it is only the body tells; admission checks it.
-        ("", "nodes", "") if asked.verb == "create" => true,
-        ("", "nodes", "" | "status") => writes && asked.name == node,
+        ("", "nodes", "") if request.verb == "create" => true,
+        ("", "nodes", "" | "status") => writes && request.name == node,
         ("", "services" | "endpoints", "") | ("discovery.k8s.io", "endpointslices", "") => reads,
-        ("", "pods", "") => match asked.verb {
-            "get" | "delete" => is_mine(store, node, asked),
+        ("", "pods", "") => match request.verb {
+            "get" | "delete" => is_own_pod(store, node, request),
             // Mirrors of its static pods: admission checks that.
             "create" => true,
             "list" | "watch" => {
                 let exact = |of: &FieldSelector| of.exact("spec.nodeName") == Some(node);
-                asked.field_selector.is_some_and(exact) || policies_name_pods(store)
+                request.field_selector.is_some_and(exact) || any_policy_selects_peers(store)
             }
             _ => false,
         },
@@ -45,80 +45,94 @@ pub(crate) fn allows(store: &Store, graph: &Graph, node: &str, asked: &Attribute
         ("networking.k8s.io", "networkpolicies", "") => reads,
         ("", "namespaces", "") => {
             // Those whose pods the node's proxy is to serve, they always see.
-            let enrols = |of: &LabelSelector| of.exact(ambient::LABEL) == Some(ambient::AMBIENT);
-            matches!(asked.verb, "list" | "watch")
-                && (asked.label_selector.is_some_and(enrols) || policies_name_pods(store))
+            let selects_ambient =
+                |of: &LabelSelector| of.exact(ambient::LABEL) == Some(ambient::AMBIENT);
+            matches!(request.verb, "list" | "watch")
+                && (request.label_selector.is_some_and(selects_ambient)
+                    || any_policy_selects_peers(store))
         }
-        ("", "pods", "status") => (writes || asked.verb == "get") && is_mine(store, node, asked),
-        ("", "pods", "eviction") => asked.verb == "create" && is_mine(store, node, asked),
-        ("", "events", "") | ("events.k8s.io", "events", "") => writes || asked.verb == "create",
+        ("", "pods", "status") => {
+            (writes || request.verb == "get") && is_own_pod(store, node, request)
+        }
+        ("", "pods", "eviction") => request.verb == "create" && is_own_pod(store, node, request),
+        ("", "events", "") | ("events.k8s.io", "events", "") => writes || request.verb == "create",
         ("coordination.k8s.io", "leases", "") => {
-            asked.namespace == Some(LEASE_NAMESPACE)
-                && (asked.verb == "create"
-                    || asked.name == node && (writes || matches!(asked.verb, "get" | "delete")))
+            request.namespace == Some(LEASE_NAMESPACE)
+                && (request.verb == "create"
+                    || request.name == node && (writes || matches!(request.verb, "get" | "delete")))
         }
         ("node.k8s.io", "runtimeclasses", "") => reads,
         // Who announces which address of LoadBalancer services.
         ("metallb.io", "ipaddresspools" | "l2advertisements", "") => reads,
         ("", "secrets", "") => {
-            reads && (refers(graph, node, asked, Referred::Secret) || opens(graph, node, asked))
+            reads
+                && (is_referenced(graph, node, request, ReferenceKind::Secret)
+                    || is_volume_secret(graph, node, request))
         }
-        ("", "configmaps", "") => reads && refers(graph, node, asked, Referred::ConfigMap),
+        ("", "configmaps", "") => {
+            reads && is_referenced(graph, node, request, ReferenceKind::ConfigMap)
+        }
         ("", "serviceaccounts", "") => {
-            asked.verb == "get" && refers(graph, node, asked, Referred::ServiceAccount)
+            request.verb == "get"
+                && is_referenced(graph, node, request, ReferenceKind::ServiceAccount)
         }
         ("", "serviceaccounts", "token") => {
-            asked.verb == "create" && refers(graph, node, asked, Referred::ServiceAccount)
+            request.verb == "create"
+                && is_referenced(graph, node, request, ReferenceKind::ServiceAccount)
         }
-        ("", "persistentvolumeclaims", "") => reads && refers(graph, node, asked, Referred::Claim),
+        ("", "persistentvolumeclaims", "") => {
+            reads && is_referenced(graph, node, request, ReferenceKind::Claim)
+        }
         // Admission checks what it says.
         ("", "persistentvolumeclaims", "status") => {
-            asked.verb == "patch" && refers(graph, node, asked, Referred::Claim)
+            request.verb == "patch" && is_referenced(graph, node, request, ReferenceKind::Claim)
         }
-        ("", "persistentvolumes", "") => match asked.verb {
+        ("", "persistentvolumes", "") => match request.verb {
             "get" => {
-                keeps(store, node, asked.name) || graph.says(|known| known.mounts(node, asked.name))
+                is_local_volume(store, node, request.name)
+                    || graph.query(|index| index.mounts(node, request.name))
             }
             // Admission checks what it changes.
-            "patch" => keeps(store, node, asked.name),
-            "list" | "watch" => asked
+            "patch" => is_local_volume(store, node, request.name),
+            "list" | "watch" => request
                 .label_selector
                 .is_some_and(|selector| selector.exact(NODE_LABEL) == Some(node)),
             _ => false,
         },
         ("storage.k8s.io", "csidrivers", "") => reads,
         ("storage.k8s.io", "csinodes", "") => {
-            asked.verb == "create" || asked.name == node && (writes || asked.verb == "get")
+            request.verb == "create" || request.name == node && (writes || request.verb == "get")
         }
         ("storage.k8s.io", "volumeattachments", "") => {
-            asked.verb == "get" && is_of_node(store, kinds::VOLUME_ATTACHMENT, node, asked.name)
+            request.verb == "get"
+                && belongs_to_node(store, kinds::VOLUME_ATTACHMENT, node, request.name)
         }
         ("resource.k8s.io", "resourceclaims", "") => {
-            reads && refers(graph, node, asked, Referred::ResourceClaim)
+            reads && is_referenced(graph, node, request, ReferenceKind::ResourceClaim)
         }
-        ("resource.k8s.io", "resourceslices", "") => match asked.verb {
+        ("resource.k8s.io", "resourceslices", "") => match request.verb {
             // Admission checks whose it is.
             "create" => true,
             "get" | "update" | "patch" | "delete" => {
-                is_of_node(store, kinds::RESOURCE_SLICE, node, asked.name)
+                belongs_to_node(store, kinds::RESOURCE_SLICE, node, request.name)
             }
-            "list" | "watch" | "deletecollection" => asked
+            "list" | "watch" | "deletecollection" => request
                 .field_selector
                 .is_some_and(|selector| selector.exact("spec.nodeName") == Some(node)),
             _ => false,
         },
         // Who asks the node itself, and whether he may.
         ("authentication.k8s.io", "tokenreviews", "")
-        | ("authorization.k8s.io", "subjectaccessreviews", "") => asked.verb == "create",
+        | ("authorization.k8s.io", "subjectaccessreviews", "") => request.verb == "create",
         _ => false,
     }
 }
 
-fn is_mine(store: &Store, node: &str, asked: &Attributes<'_>) -> bool {
-    let Some(namespace) = asked.namespace else {
+fn is_own_pod(store: &Store, node: &str, request: &Attributes<'_>) -> bool {
+    let Some(namespace) = request.namespace else {
         return false;
     };
-    match store.read_value(&kinds::POD.key(namespace, asked.name)) {
+    match store.read_value(&kinds::POD.key(namespace, request.name)) {
         Ok(Some(pod)) => node_of(&pod) == node,
         // Let the node learn that its pod is gone.
         Ok(None) => true,
@@ -126,13 +140,13 @@ fn is_mine(store: &Store, node: &str, asked: &Attributes<'_>) -> bool {
     }
 }
 
-fn policies_name_pods(store: &Store) -> bool {
+fn any_policy_selects_peers(store: &Store) -> bool {
     let policies = store.read_prefix(&kinds::NETWORK_POLICY.prefix(None));
     let policies = policies.map_or_else(|_| Vec::new(), |(policies, _)| policies);
     let mut policies = policies
         .iter()
         .filter_map(|kv| Stored::new(kv).value().ok());
-    policies.any(|policy| kinds::policy_names_pods(&policy))
+    policies.any(|policy| kinds::policy_references_pods(&policy))
 }
 
 fn node_of(pod: &Value) -> &str {
@@ -143,7 +157,7 @@ fn node_of(pod: &Value) -> &str {
 }
 
 /// The volume is a directory of this node.
-fn keeps(store: &Store, node: &str, volume: &str) -> bool {
+fn is_local_volume(store: &Store, node: &str, volume: &str) -> bool {
     match store.read_value(&kinds::PERSISTENT_VOLUME.key("", volume)) {
         Ok(Some(volume)) => meta::label(&volume, NODE_LABEL) == Some(node),
         // Let the node learn that it is gone.
@@ -153,7 +167,7 @@ fn keeps(store: &Store, node: &str, volume: &str) -> bool {
 }
 
 /// The attachment, or the slice of devices, names this node.
-fn is_of_node(store: &Store, kind: &kinds::Kind, node: &str, name: &str) -> bool {
+fn belongs_to_node(store: &Store, kind: &kinds::Kind, node: &str, name: &str) -> bool {
     match store.read_value(&kind.key("", name)) {
         Ok(Some(object)) => object["spec"]["nodeName"] == node,
         // Let the node learn that there is none.
@@ -163,20 +177,26 @@ fn is_of_node(store: &Store, kind: &kinds::Kind, node: &str, name: &str) -> bool
 }
 
 /// The one object that is asked for, whether it is read, listed or watched.
-fn name_of<'a>(asked: &Attributes<'a>) -> &'a str {
-    let selector = asked.field_selector;
+fn requested_name<'a>(request: &Attributes<'a>) -> &'a str {
+    let selector = request.field_selector;
     let selected = selector.and_then(|selector| selector.exact("metadata.name"));
-    selected.unwrap_or(asked.name)
+    selected.unwrap_or(request.name)
 }
 
 /// A pod on this node refers to the object.
-fn refers(graph: &Graph, node: &str, asked: &Attributes<'_>, what: Referred) -> bool {
-    let (namespace, name) = (asked.namespace.unwrap_or_default(), name_of(asked));
-    graph.says(|known| known.refers(node, what, namespace, name))
+fn is_referenced(graph: &Graph, node: &str, request: &Attributes<'_>, what: ReferenceKind) -> bool {
+    let (namespace, name) = (
+        request.namespace.unwrap_or_default(),
+        requested_name(request),
+    );
+    graph.query(|index| index.is_referenced(node, what, namespace, name))
 }
 
 /// A volume that a pod on this node mounts names the secret.
-fn opens(graph: &Graph, node: &str, asked: &Attributes<'_>) -> bool {
-    let (namespace, name) = (asked.namespace.unwrap_or_default(), name_of(asked));
-    graph.says(|known| known.opens(node, namespace, name))
+fn is_volume_secret(graph: &Graph, node: &str, request: &Attributes<'_>) -> bool {
+    let (namespace, name) = (
+        request.namespace.unwrap_or_default(),
+        requested_name(request),
+    );
+    graph.query(|index| index.is_volume_secret(node, namespace, name))
 }

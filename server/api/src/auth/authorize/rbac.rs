@@ -60,27 +60,27 @@ pub(crate) struct Policy {
 }
 
 /// One of the four collections, and the name within it.
-enum Place<'a> {
+enum RbacKey<'a> {
     ClusterRole(&'a str),
     Role(&'a str, &'a str),
     ClusterBinding(&'a str),
     Binding(&'a str, &'a str),
 }
 
-fn place(key: &[u8]) -> Option<Place<'_>> {
+fn parse_key(key: &[u8]) -> Option<RbacKey<'_>> {
     let rest = std::str::from_utf8(key)
         .ok()?
         .strip_prefix(super::RBAC_PREFIX)?;
     let (collection, rest) = rest.split_once('/')?;
     Some(match collection {
-        "clusterroles" => Place::ClusterRole(rest),
-        "clusterrolebindings" => Place::ClusterBinding(rest),
+        "clusterroles" => RbacKey::ClusterRole(rest),
+        "clusterrolebindings" => RbacKey::ClusterBinding(rest),
         "roles" => rest
             .split_once('/')
-            .map(|(namespace, name)| Place::Role(namespace, name))?,
+            .map(|(namespace, name)| RbacKey::Role(namespace, name))?,
         "rolebindings" => rest
             .split_once('/')
-            .map(|(namespace, name)| Place::Binding(namespace, name))?,
+            .map(|(namespace, name)| RbacKey::Binding(namespace, name))?,
         _ => return None,
     })
 }
@@ -96,18 +96,18 @@ impl Policy {
         };
         let binding =
             || Arc::new(serde_json::from_slice::<BindingObject>(value).unwrap_or_default());
-        match place(key) {
-            Some(Place::ClusterRole(name)) => {
+        match parse_key(key) {
+            Some(RbacKey::ClusterRole(name)) => {
                 self.cluster_roles.insert(name.to_owned(), rules().into());
             }
-            Some(Place::Role(namespace, name)) => {
+            Some(RbacKey::Role(namespace, name)) => {
                 self.roles
                     .insert((namespace.to_owned(), name.to_owned()), rules().into());
             }
-            Some(Place::ClusterBinding(name)) => {
+            Some(RbacKey::ClusterBinding(name)) => {
                 self.cluster_bindings.insert(name.to_owned(), binding());
             }
-            Some(Place::Binding(namespace, name)) => {
+            Some(RbacKey::Binding(namespace, name)) => {
                 self.bindings
                     .entry(namespace.to_owned())
                     .or_default()
@@ -118,17 +118,17 @@ impl Policy {
     }
 
     pub fn remove(&mut self, key: &[u8]) {
-        match place(key) {
-            Some(Place::ClusterRole(name)) => {
+        match parse_key(key) {
+            Some(RbacKey::ClusterRole(name)) => {
                 self.cluster_roles.remove(name);
             }
-            Some(Place::Role(namespace, name)) => {
+            Some(RbacKey::Role(namespace, name)) => {
                 self.roles.remove(&(namespace.to_owned(), name.to_owned()));
             }
-            Some(Place::ClusterBinding(name)) => {
+            Some(RbacKey::ClusterBinding(name)) => {
                 self.cluster_bindings.remove(name);
             }
-            Some(Place::Binding(namespace, name)) => {
+            Some(RbacKey::Binding(namespace, name)) => {
                 if let Some(bindings) = self.bindings.get_mut(namespace) {
                     bindings.remove(name);
                     if bindings.is_empty() {

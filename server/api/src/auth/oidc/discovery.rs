@@ -11,53 +11,53 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1::SendRequest;
 use serde_json::Value;
 
-use super::jwks::Place;
+use super::jwks::JwksSource;
 use crate::egress::{ca_bundle, node_client};
 
 /// For a description and the keys, together.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes of an answer; those of large providers have some thousand.
-const MAX_ANSWER_BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const DEFAULT_PORT: u16 = 443;
 
 /// The set of an issuer's keys, as he shows it.
-pub(super) async fn keys(place: &Place) -> Result<Value, String> {
-    let fetched = tokio::time::timeout(TIMEOUT, discover(place));
-    let late = || Err(format!("no answer within {} s", TIMEOUT.as_secs()));
-    fetched.await.unwrap_or_else(|_| late())
+pub(super) async fn fetch_jwks(source: &JwksSource) -> Result<Value, String> {
+    let fetched = tokio::time::timeout(TIMEOUT, discover(source));
+    let timed_out = || Err(format!("no answer within {} s", TIMEOUT.as_secs()));
+    fetched.await.unwrap_or_else(|_| timed_out())
 }
 
-async fn discover(place: &Place) -> Result<Value, String> {
-    let authorities = STANDARD.encode(&place.certificate_authority);
-    let tls = Arc::new(ca_bundle::config(&authorities)?);
-    let description = get(&tls, &place.discovery_url).await?;
-    let issuer = description["issuer"].as_str().unwrap_or_default();
-    if issuer != place.issuer {
-        let (wanted, url) = (&place.issuer, &place.discovery_url);
+async fn discover(source: &JwksSource) -> Result<Value, String> {
+    let ca = STANDARD.encode(&source.certificate_authority);
+    let tls = Arc::new(ca_bundle::config(&ca)?);
+    let metadata = get(&tls, &source.discovery_url).await?;
+    let issuer = metadata["issuer"].as_str().unwrap_or_default();
+    if issuer != source.issuer {
+        let (wanted, url) = (&source.issuer, &source.discovery_url);
         return Err(format!("{url} describes {issuer:?} and not {wanted:?}"));
     }
-    let keys = description["jwks_uri"].as_str();
+    let keys = metadata["jwks_uri"].as_str();
     get(&tls, keys.ok_or("its description has no jwks_uri")?).await
 }
 
 async fn get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, String> {
-    let asked = ask(tls, url).await;
-    asked.map_err(|error| format!("Get {url:?}: {error}"))
+    let result = connect_and_get(tls, url).await;
+    result.map_err(|error| format!("Get {url:?}: {error}"))
 }
 
-async fn ask(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, String> {
+async fn connect_and_get(tls: &Arc<rustls::ClientConfig>, url: &str) -> Result<Value, String> {
     let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     if host.is_empty() || uri.scheme_str() != Some("https") {
         return Err("it names no host by https".to_owned());
     }
     let stream = node_client::tcp(host, uri.port_u16().unwrap_or(DEFAULT_PORT)).await?;
-    let sender = node_client::converse(node_client::tls(tls, host, stream).await?).await?;
-    Ok(document(sender, &uri).await?.0)
+    let sender = node_client::handshake(node_client::tls(tls, host, stream).await?).await?;
+    Ok(get_json(sender, &uri).await?.0)
 }
 
 /// The JSON at a path, and for how long it may be cached where that is said.
-pub(super) async fn document(
+pub(super) async fn get_json(
     mut sender: SendRequest<Full<Bytes>>,
     uri: &Uri,
 ) -> Result<(Value, Option<Duration>), String> {
@@ -69,15 +69,15 @@ pub(super) async fn document(
     let headers = request.headers_mut();
     headers.insert(header::HOST, authority);
     headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
-    let answer = sender
+    let response = sender
         .send_request(request)
         .await
         .map_err(|error| error.to_string())?;
-    let code = answer.status();
+    let code = response.status();
     if !code.is_success() {
         return Err(format!("the server answered with {code}"));
     }
-    let caching = answer
+    let caching = response
         .headers()
         .get(header::CACHE_CONTROL)
         .and_then(|it| it.to_str().ok());
@@ -85,7 +85,7 @@ pub(super) async fn document(
         .unwrap_or_default()
         .split(',')
         .find_map(|it| it.trim().strip_prefix("max-age=")?.parse().ok());
-    let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES)
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
         .collect()
         .await
         .map_err(|error| format!("reading the answer: {error}"))?

@@ -11,27 +11,27 @@ use trireme_model::authentication::Issuer;
 use super::discovery;
 
 /// Keys that an issuer takes back are believed for so long at most.
-const REFRESH: Duration = Duration::from_secs(300);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 /// Between two questions at least, whatever tokens name.
-const PAUSE: Duration = Duration::from_secs(2);
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest pause after one that was not answered.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// How long a request waits for a key that is not known: most issuers answer within a second.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REFRESH_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Requests that wait so at once, for each issuer. Others are refused at once: anybody can make up names of keys.
-const WAITING_MAX: usize = 64;
+const MAX_WAITERS: usize = 64;
 
 /// Where an issuer describes himself, and how he is known there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct JwksSource {
     pub issuer: String,
     pub discovery_url: String,
     pub certificate_authority: String,
 }
 
-impl Place {
-    pub fn of(issuer: &Issuer) -> Place {
-        Place {
+impl JwksSource {
+    pub fn of(issuer: &Issuer) -> JwksSource {
+        JwksSource {
             issuer: issuer.url.clone(),
             discovery_url: issuer.discovery_url.clone(),
             certificate_authority: issuer.certificate_authority.clone(),
@@ -41,38 +41,38 @@ impl Place {
 
 /// What was found, and how often it was looked for.
 #[derive(Clone, Default)]
-struct Known {
+struct CachedKeys {
     keys: Arc<Vec<Key>>,
-    looks: u64,
+    fetches: u64,
 }
 
-pub(super) struct Keys {
-    pub place: Place,
-    known: watch::Receiver<Known>,
-    wanted: Arc<Notify>,
+pub(super) struct JwksCache {
+    pub source: JwksSource,
+    cached: watch::Receiver<CachedKeys>,
+    refresh: Arc<Notify>,
     waiting: Semaphore,
-    _follower: AbortOnDropHandle<()>,
+    _task: AbortOnDropHandle<()>,
 }
 
-impl Keys {
+impl JwksCache {
     /// Begins to ask for them.
-    pub fn follow(place: Place) -> Arc<Keys> {
-        let (sender, known) = watch::channel(Known::default());
-        let wanted = Arc::new(Notify::new());
-        let follower = tokio::spawn(follow(place.clone(), sender, wanted.clone()));
-        Arc::new(Keys {
-            place,
-            known,
-            wanted,
-            waiting: Semaphore::new(WAITING_MAX),
-            _follower: AbortOnDropHandle::new(follower),
+    pub fn start(source: JwksSource) -> Arc<JwksCache> {
+        let (sender, cached) = watch::channel(CachedKeys::default());
+        let refresh = Arc::new(Notify::new());
+        let task = tokio::spawn(follow(source.clone(), sender, refresh.clone()));
+        Arc::new(JwksCache {
+            source,
+            cached,
+            refresh,
+            waiting: Semaphore::new(MAX_WAITERS),
+            _task: AbortOnDropHandle::new(task),
         })
     }
 
     /// All of them. Where a token names another, the issuer is asked first.
-    pub async fn of(&self, token: &Token) -> Arc<Vec<Key>> {
-        let mut known = self.known.clone();
-        let Known { keys, looks } = known.borrow_and_update().clone();
+    pub async fn keys_for(&self, token: &Token) -> Arc<Vec<Key>> {
+        let mut cached = self.cached.clone();
+        let CachedKeys { keys, fetches } = cached.borrow_and_update().clone();
         let has = |keys: &[Key]| match token.key_id() {
             None => !keys.is_empty(),
             named => keys.iter().any(|key| key.id() == named),
@@ -80,46 +80,46 @@ impl Keys {
         if has(&keys) {
             return keys;
         }
-        let Ok(_place) = self.waiting.try_acquire() else {
+        let Ok(_permit) = self.waiting.try_acquire() else {
             return keys;
         };
-        self.wanted.notify_one();
-        let looked = known.wait_for(|known| known.looks > looks);
-        match tokio::time::timeout(PATIENCE, looked).await {
-            Ok(Ok(known)) => known.keys.clone(),
+        self.refresh.notify_one();
+        let refreshed = cached.wait_for(|cached| cached.fetches > fetches);
+        match tokio::time::timeout(REFRESH_WAIT_TIMEOUT, refreshed).await {
+            Ok(Ok(cached)) => cached.keys.clone(),
             _ => keys,
         }
     }
 }
 
-async fn follow(place: Place, sender: watch::Sender<Known>, wanted: Arc<Notify>) {
-    let mut pause = PAUSE;
+async fn follow(source: JwksSource, sender: watch::Sender<CachedKeys>, refresh: Arc<Notify>) {
+    let mut backoff = MIN_FETCH_INTERVAL;
     loop {
-        let rest = match discovery::keys(&place).await {
+        let delay = match discovery::fetch_jwks(&source).await {
             Ok(set) => {
                 let keys = Arc::new(parse_jwks(&set, Dialect::Standard));
-                tracing::debug!(issuer = place.issuer, keys = keys.len(), "keys are known");
-                sender.send_modify(|known| {
-                    known.keys = keys;
-                    known.looks += 1;
+                tracing::debug!(issuer = source.issuer, keys = keys.len(), "keys are known");
+                sender.send_modify(|cached| {
+                    cached.keys = keys;
+                    cached.fetches += 1;
                 });
-                pause = PAUSE;
-                REFRESH
+                backoff = MIN_FETCH_INTERVAL;
+                REFRESH_INTERVAL
             }
             Err(error) => {
                 tracing::warn!(
-                    issuer = place.issuer,
+                    issuer = source.issuer,
                     error,
                     "an issuer's keys cannot be fetched; those that are known stay good"
                 );
-                pause = (2 * pause).min(PAUSE_MAX);
-                pause
+                backoff = (2 * backoff).min(MAX_BACKOFF);
+                backoff
             }
         };
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(MIN_FETCH_INTERVAL).await;
         tokio::select! {
-            () = tokio::time::sleep(rest.saturating_sub(PAUSE)) => {}
-            () = wanted.notified() => {}
+            () = tokio::time::sleep(delay.saturating_sub(MIN_FETCH_INTERVAL)) => {}
+            () = refresh.notified() => {}
         }
     }
 }

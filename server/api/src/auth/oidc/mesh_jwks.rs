@@ -11,12 +11,12 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use trireme_model::kinds::SERVICE;
 
-use super::discovery::document;
+use super::discovery::get_json;
 use crate::egress::dial::dial;
 use crate::egress::{Egress, ca_bundle, node_client};
 use crate::storage::store::Store;
 
-pub(crate) type Answer = Result<(Value, Option<Duration>), String>;
+pub(crate) type FetchResult = Result<(Value, Option<Duration>), String>;
 
 /// Fetches JWKS and OIDC discovery documents for RequestAuthentication policies.
 pub(crate) struct MeshJwksClient {
@@ -27,7 +27,7 @@ pub(crate) struct MeshJwksClient {
 
 impl MeshJwksClient {
     /// The JSON at a URL, and for how long it may be cached. The host may be a Service; the caller bounds the time.
-    pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, Answer> {
+    pub fn fetch_document<'a>(&'a self, url: &'a str) -> BoxFuture<'a, FetchResult> {
         Box::pin(async move {
             let uri: Uri = url.parse().map_err(|error| format!("{error}"))?;
             let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
@@ -42,7 +42,7 @@ impl MeshJwksClient {
                 let stream = dial(&self.egress, namespace, name, port)
                     .await
                     .map_err(|status| status.message.to_string())?;
-                return ask(stream, host, &uri).await;
+                return fetch_over(stream, host, &uri).await;
             }
             let found: Vec<_> = tokio::net::lookup_host((host, port))
                 .await
@@ -52,11 +52,11 @@ impl MeshJwksClient {
                 "{host} is on the server's own loopback or link, where no keys are fetched"
             );
             for address in found {
-                if is_own(address.ip()) {
+                if is_local_address(address.ip()) {
                     continue;
                 }
                 match node_client::tcp(&address.ip().to_string(), port).await {
-                    Ok(stream) => return ask(stream, host, &uri).await,
+                    Ok(stream) => return fetch_over(stream, host, &uri).await,
                     Err(error) => failure = error,
                 }
             }
@@ -81,25 +81,25 @@ impl MeshJwksClient {
     }
 }
 
-fn is_own(address: IpAddr) -> bool {
+fn is_local_address(address: IpAddr) -> bool {
     let address = address.to_canonical();
-    let is_of_link = match address {
+    let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => address.is_unicast_link_local(),
     };
-    is_of_link || address.is_loopback() || address.is_unspecified()
+    is_link_local || address.is_loopback() || address.is_unspecified()
 }
 
-async fn ask<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+async fn fetch_over<Io: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: Io,
     host: &str,
     uri: &Uri,
-) -> Answer {
+) -> FetchResult {
     let sender = if uri.scheme_str() == Some("http") {
-        node_client::converse(stream).await?
+        node_client::handshake(stream).await?
     } else {
         let tls = Arc::new(ca_bundle::config("")?);
-        node_client::converse(node_client::tls(&tls, host, stream).await?).await?
+        node_client::handshake(node_client::tls(&tls, host, stream).await?).await?
     };
-    document(sender, uri).await
+    get_json(sender, uri).await
 }

@@ -4,7 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 use trireme_jwt::{Algorithm, Dialect, Token};
 
 /// How far an issuer's clock may be ahead, for the moment from which a token is good.
-const AHEAD: SignedDuration = SignedDuration::from_mins(5);
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
 
 /// The signature algorithms accepted from OIDC issuers.
 const ALGORITHMS: &[Algorithm] = &[
@@ -32,10 +32,10 @@ pub(super) fn check(token: &Token, audiences: &[String], now: Timestamp) -> Resu
     // Some have fractions of a second.
     let seconds = |claim: &str| token.claims()[claim].as_f64();
     let at = now.as_second() as f64;
-    if seconds("exp").is_none_or(|ends| ends < at) {
+    if seconds("exp").is_none_or(|expires| expires < at) {
         return Err("it has expired".to_owned());
     }
-    if seconds("nbf").is_some_and(|begins| begins > at + AHEAD.as_secs_f64()) {
+    if seconds("nbf").is_some_and(|not_before| not_before > at + MAX_CLOCK_SKEW.as_secs_f64()) {
         return Err("it is not good yet".to_owned());
     }
     Ok(())
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_good_by_its_key_for_its_audience_in_its_time() {
+    fn token_needs_valid_signature_audience_and_time() {
         let random = SystemRandom::new();
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();

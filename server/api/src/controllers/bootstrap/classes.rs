@@ -18,10 +18,10 @@ use crate::registry::verb::update::{UpdateRequest, update};
 use crate::request::params::WriteOptions;
 use crate::request::route::Target;
 
-const HOLDER: &str = "kube-system";
-const STORAGE_MADE: &str = "trireme.dev/storage-class-made";
-const INGRESS_MADE: &str = "trireme.dev/ingress-class-made";
-const GATEWAY_MADE: &str = "trireme.dev/gateway-classes-made";
+const MARKER_NAMESPACE: &str = "kube-system";
+const STORAGE_CREATED: &str = "trireme.dev/storage-class-made";
+const INGRESS_CREATED: &str = "trireme.dev/ingress-class-made";
+const GATEWAY_CREATED: &str = "trireme.dev/gateway-classes-made";
 
 fn storage() -> Value {
     json!({
@@ -70,32 +70,32 @@ fn gateways() -> [Value; 2] {
 }
 
 pub(super) async fn ensure(caller: &Caller<'_>, mesh_gateways: bool) -> Result<(), Status> {
-    once(caller, STORAGE_MADE, STORAGE_CLASS, &[storage()]).await?;
+    create_once(caller, STORAGE_CREATED, STORAGE_CLASS, &[storage()]).await?;
     // Without gateways nobody would serve them.
     if mesh_gateways {
-        once(caller, INGRESS_MADE, INGRESS_CLASS, &[ingress()]).await?;
-        once(caller, GATEWAY_MADE, GATEWAY_CLASS, &gateways()).await?;
+        create_once(caller, INGRESS_CREATED, INGRESS_CLASS, &[ingress()]).await?;
+        create_once(caller, GATEWAY_CREATED, GATEWAY_CLASS, &gateways()).await?;
     }
     Ok(())
 }
 
-async fn once(
+async fn create_once(
     caller: &Caller<'_>,
-    made: &str,
+    marker: &str,
     kind: &Kind,
     classes: &[Value],
 ) -> Result<(), Status> {
-    let target = Target::object(NAMESPACE, "", HOLDER);
+    let target = Target::object(NAMESPACE, "", MARKER_NAMESPACE);
     for _ in 0..MAX_ATTEMPTS {
-        let holder = caller.registry.store.read_value(&target.key())?;
-        let Some(mut object) = holder.filter(|it| meta::annotation(it, made).is_none()) else {
+        let namespace = caller.registry.store.read_value(&target.key())?;
+        let Some(mut object) = namespace.filter(|it| meta::annotation(it, marker).is_none()) else {
             return Ok(());
         };
         // The mark comes last: whoever dies before it does both again.
         for class in classes {
             ensure_object(caller, kind, class.clone()).await?;
         }
-        meta::set_annotation(&mut object, made, "true");
+        meta::set_annotation(&mut object, marker, "true");
         let request = UpdateRequest {
             target: target.clone(),
             object,
@@ -111,5 +111,5 @@ async fn once(
             Err(status) => return Err(status),
         }
     }
-    Err(Status::modified(NAMESPACE, HOLDER))
+    Err(Status::modified(NAMESPACE, MARKER_NAMESPACE))
 }

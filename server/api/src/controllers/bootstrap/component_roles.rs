@@ -248,9 +248,9 @@ pub(super) const ROLES: &[(&str, &[Rule])] = &[
 ];
 
 /// A rule as it is written in a role.
-pub(super) fn written((verbs, groups, resources): &Rule) -> Value {
-    let words = |text: &str| -> Vec<String> { text.split(' ').map(str::to_owned).collect() };
-    let groups: Vec<String> = words(groups)
+pub(super) fn to_policy_rule((verbs, groups, resources): &Rule) -> Value {
+    let split = |text: &str| -> Vec<String> { text.split(' ').map(str::to_owned).collect() };
+    let groups: Vec<String> = split(groups)
         .into_iter()
         .map(|group| {
             if group == "core" {
@@ -262,10 +262,10 @@ pub(super) fn written((verbs, groups, resources): &Rule) -> Value {
         .collect();
     match resources.split_once('=') {
         None => {
-            json!({ "verbs": words(verbs), "apiGroups": groups, "resources": words(resources) })
+            json!({ "verbs": split(verbs), "apiGroups": groups, "resources": split(resources) })
         }
         Some((resource, name)) => json!({
-            "verbs": words(verbs),
+            "verbs": split(verbs),
             "apiGroups": groups,
             "resources": [resource],
             "resourceNames": [name],
@@ -278,8 +278,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_may_grant_one_object_alone() {
-        let rule = written(&("get update", "core apps", "leases=kube-scheduler"));
+    fn rule_can_be_restricted_to_one_object() {
+        let rule = to_policy_rule(&("get update", "core apps", "leases=kube-scheduler"));
         let expected = json!({
             "verbs": ["get", "update"],
             "apiGroups": ["", "apps"],

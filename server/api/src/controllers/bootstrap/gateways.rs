@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
-use crate::admission::plugins::service::Network;
+use crate::admission::plugins::service::ServiceNetwork;
 use crate::admission::plugins::sidecar_injection::template::{
     self, CONTAINER, IMAGE, Proxy, Role, STATUS_PORT,
 };
@@ -48,7 +48,7 @@ const GATEWAYS: [Gateway; 2] = [
 ];
 
 /// The namespace first.
-pub(crate) fn objects(network: Network, cluster_domain: &str) -> Vec<Value> {
+pub(crate) fn objects(network: ServiceNetwork, cluster_domain: &str) -> Vec<Value> {
     let mut objects = vec![
         json!({
             "apiVersion": "v1", "kind": "Namespace",
@@ -67,7 +67,7 @@ pub(crate) fn objects(network: Network, cluster_domain: &str) -> Vec<Value> {
 }
 
 impl Gateway {
-    fn objects(&self, network: Network, cluster_domain: &str) -> [Value; 3] {
+    fn objects(&self, network: ServiceNetwork, cluster_domain: &str) -> [Value; 3] {
         let labels = json!({ "app": self.name, "istio": self.istio });
         let account = format!("{}-service-account", self.name);
         let port = |name: &str, port: u16, target: u16| json!({ "name": name, "port": port, "targetPort": target, "protocol": "TCP" });

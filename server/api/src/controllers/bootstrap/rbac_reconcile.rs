@@ -17,7 +17,7 @@ use crate::request::route::Target;
 const AUTO_UPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// The role with the rules that it lacks; `None` where it lacks nothing, or is not to be touched.
-fn renewed(role: &Value, wanted: &Value) -> Option<Value> {
+fn with_missing_rules(role: &Value, wanted: &Value) -> Option<Value> {
     // The controller puts these together from others.
     let aggregates = wanted.get("aggregationRule").is_some();
     if aggregates || meta::annotation(role, AUTO_UPDATE) != Some("true") {
@@ -40,12 +40,12 @@ fn renewed(role: &Value, wanted: &Value) -> Option<Value> {
 }
 
 /// Brings a stored role up to what `wanted` grants.
-pub(super) async fn renew(caller: &Caller<'_>, wanted: &Value) -> Result<(), Status> {
+pub(super) async fn reconcile(caller: &Caller<'_>, wanted: &Value) -> Result<(), Status> {
     let target = Target::object(CLUSTER_ROLE, "", meta::name(wanted));
     let Some(role) = caller.registry.store.read_value(&target.key())? else {
         return Ok(());
     };
-    let Some(object) = renewed(&role, wanted) else {
+    let Some(object) = with_missing_rules(&role, wanted) else {
         return Ok(());
     };
     let request = UpdateRequest {
@@ -76,13 +76,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_comes_and_what_is_there_stays() {
+    fn missing_rules_are_added_and_existing_rules_kept() {
         let wanted = role(&["pods", "replicationcontrollers"], "true");
-        let renewed_role = renewed(&role(&["pods", "secrets"], "true"), &wanted).unwrap();
-        let resources = |index: usize| &renewed_role["rules"][index]["resources"];
+        let reconciled = with_missing_rules(&role(&["pods", "secrets"], "true"), &wanted).unwrap();
+        let resources = |index: usize| &reconciled["rules"][index]["resources"];
         assert_eq!(resources(0), &json!(["pods", "secrets"]));
         assert_eq!(resources(1), &json!(["pods", "replicationcontrollers"]));
-        assert_eq!(renewed(&renewed_role, &wanted), None);
-        assert_eq!(renewed(&role(&["pods"], "false"), &wanted), None);
+        assert_eq!(with_missing_rules(&reconciled, &wanted), None);
+        assert_eq!(with_missing_rules(&role(&["pods"], "false"), &wanted), None);
     }
 }

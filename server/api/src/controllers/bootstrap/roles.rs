@@ -49,12 +49,12 @@ fn cluster_binding(name: &str, role: &str, subjects: &[(&str, &str)]) -> Value {
 
 /// A role that gathers the rules of all that carry its label, its own ones and those of kinds added later.
 /// The rules are there from the first moment; the controller keeps them so.
-fn aggregated_role(name: &str, feeds: Option<&str>, rules: Vec<Value>) -> Value {
+fn aggregated_role(name: &str, aggregates_into: Option<&str>, rules: Vec<Value>) -> Value {
     let mut role = cluster_role(name, rules);
     role["aggregationRule"] =
         json!({ "clusterRoleSelectors": [{ "matchLabels": { aggregate_label(name): "true" } }] });
-    if let Some(feeds) = feeds {
-        role["metadata"]["labels"][aggregate_label(feeds)] = "true".into();
+    if let Some(aggregates_into) = aggregates_into {
+        role["metadata"]["labels"][aggregate_label(aggregates_into)] = "true".into();
     }
     role
 }
@@ -71,7 +71,7 @@ fn aggregate_label(name: &str) -> String {
 }
 
 /// One list after the other, each rule once, as the controller puts them together.
-fn together(lists: [Vec<Value>; 2]) -> Vec<Value> {
+fn merge_rules(lists: [Vec<Value>; 2]) -> Vec<Value> {
     let mut rules = Vec::new();
     for rule in lists.into_iter().flatten() {
         if !rules.contains(&rule) {
@@ -82,7 +82,7 @@ fn together(lists: [Vec<Value>; 2]) -> Vec<Value> {
 }
 
 /// One rule for each API group with what its kinds grant.
-fn granted(verbs: &[&str], of: impl Fn(&Grants) -> &'static [&'static str]) -> Vec<Value> {
+fn rules_per_group(verbs: &[&str], of: impl Fn(&Grants) -> &'static [&'static str]) -> Vec<Value> {
     let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let kinds = Kinds::built_in();
     // A kind's versions and views grant the same.
@@ -101,19 +101,19 @@ fn granted(verbs: &[&str], of: impl Fn(&Grants) -> &'static [&'static str]) -> V
 
 /// What a reader of a namespace sees: everything but secrets and permissions.
 fn view_rules() -> Vec<Value> {
-    granted(READ, |grants| grants.view)
+    rules_per_group(READ, |grants| grants.view)
 }
 
 fn edit_rules() -> Vec<Value> {
-    let mut rules = granted(READ, |grants| grants.edit_reads);
+    let mut rules = rules_per_group(READ, |grants| grants.edit_reads);
     rules.push(rule(&["impersonate"], &[""], &["serviceaccounts"]));
-    rules.extend(granted(&["create"], |grants| grants.edit_creates));
-    rules.extend(granted(WRITE, |grants| grants.edit));
+    rules.extend(rules_per_group(&["create"], |grants| grants.edit_creates));
+    rules.extend(rules_per_group(WRITE, |grants| grants.edit));
     rules
 }
 
 fn admin_rules() -> Vec<Value> {
-    let mut rules = granted(&[READ, WRITE].concat(), |grants| grants.admin);
+    let mut rules = rules_per_group(&[READ, WRITE].concat(), |grants| grants.admin);
     rules.push(rule(
         &["create"],
         &["authorization.k8s.io"],
@@ -139,12 +139,12 @@ pub(super) fn objects() -> Vec<Value> {
     let mut dns = cluster_binding("system:kube-dns", "system:kube-dns", &[]);
     dns["subjects"] =
         json!([{ "kind": "ServiceAccount", "name": "kube-dns", "namespace": "kube-system" }]);
-    let edit = together([edit_rules(), view_rules()]);
+    let edit = merge_rules([edit_rules(), view_rules()]);
     let public = ["/healthz", "/livez", "/readyz", "/version", "/version/"];
     let mut all = vec![
         cluster_role("cluster-admin", vec![rule(ALL, ALL, ALL), paths(ALL, ALL)]),
         // Sources by name, as the controller meets them: "edit" before "system:…" before "view".
-        aggregated_role("admin", None, together([edit.clone(), admin_rules()])),
+        aggregated_role("admin", None, merge_rules([edit.clone(), admin_rules()])),
         aggregated_role("edit", Some("admin"), edit),
         aggregated_role("view", Some("edit"), view_rules()),
         aggregate_to("admin", admin_rules()),
@@ -239,7 +239,10 @@ pub(super) fn objects() -> Vec<Value> {
     ];
     let components = component_roles::ROLES.iter();
     all.extend(components.map(|(name, rules)| {
-        cluster_role(name, rules.iter().map(component_roles::written).collect())
+        cluster_role(
+            name,
+            rules.iter().map(component_roles::to_policy_rule).collect(),
+        )
     }));
     all
 }

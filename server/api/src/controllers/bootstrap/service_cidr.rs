@@ -1,23 +1,26 @@
 //! The ServiceCIDR that shows which ranges the servers were started with.
 
 use serde_json::json;
+use trireme_model::cidr::DEFAULT_SERVICE_CIDR;
 use trireme_model::kinds::SERVICE_CIDR;
-use trireme_model::range::FIRST_SERVICE_CIDR;
 use trireme_model::status::Status;
 
-use crate::admission::plugins::service::Network;
+use crate::admission::plugins::service::ServiceNetwork;
 use crate::registry::verb::Caller;
 
 /// Makes it, or adds the family that the cluster has got since.
-pub(super) async fn ensure(caller: &Caller<'_>, service_network: Network) -> Result<(), Status> {
+pub(super) async fn ensure(
+    caller: &Caller<'_>,
+    service_network: ServiceNetwork,
+) -> Result<(), Status> {
     let ranges = service_network.ranges();
     let ranges: Vec<String> = ranges.map(|range| range.to_string()).collect();
-    let key = SERVICE_CIDR.key("", FIRST_SERVICE_CIDR);
+    let key = SERVICE_CIDR.key("", DEFAULT_SERVICE_CIDR);
     let mut object = caller.registry.store.read_value(&key)?.unwrap_or_else(|| {
         json!({
             "apiVersion": SERVICE_CIDR.api_version(),
             "kind": SERVICE_CIDR.kind(),
-            "metadata": {"name": FIRST_SERVICE_CIDR},
+            "metadata": {"name": DEFAULT_SERVICE_CIDR},
         })
     });
     if object["spec"]["cidrs"].as_array().map_or(0, Vec::len) >= ranges.len() {

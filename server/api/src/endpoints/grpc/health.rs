@@ -53,14 +53,14 @@ impl Health for Service {
         let service = request.into_inner().service;
         let known = SERVICES.contains(&service.as_str());
         let start = (self.store.clone(), None::<ServingStatus>);
-        let stream = futures_util::stream::unfold(start, move |(store, told)| async move {
+        let stream = futures_util::stream::unfold(start, move |(store, last_sent)| async move {
             loop {
                 let status = if known {
                     serving(&store).await
                 } else {
                     ServingStatus::ServiceUnknown
                 };
-                if told != Some(status) {
+                if last_sent != Some(status) {
                     let response = HealthCheckResponse {
                         status: status.into(),
                     };

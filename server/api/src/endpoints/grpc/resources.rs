@@ -18,22 +18,22 @@ use trireme_proto::v1::patch_request::Type as PatchKind;
 use trireme_proto::v1::resources_server::Resources;
 use trireme_proto::v1::watch_event::Type as EventKind;
 
-use super::{status, warn};
+use super::{add_warnings, status};
 use crate::endpoints::Handler;
-use crate::filters::audit::{Asker, Ending, Entry, Origin, Peer, Shown};
+use crate::filters::audit::{AuditResponse, CompletionGuard, Entry, Impersonator, Origin, Peer};
 use crate::filters::flowcontrol::Arrival;
 use crate::registry::verb::create::CreateRequest;
 use crate::registry::verb::list::VersionMatch;
 use crate::registry::verb::patch::{ApplyRequest, PatchRequest, PatchType};
 use crate::registry::verb::update::UpdateRequest;
-use crate::registry::verb::watch::{EventType, Item, WatchRequest, Watching};
+use crate::registry::verb::watch::{EventType, Item, WatchRequest, Watcher};
 use crate::registry::verb::{self, Caller, Outcome, Selection};
 use crate::registry::{auth_review, subresource};
 use crate::request::body;
 use crate::request::delete_options::{DeleteOptions, propagation};
 use crate::request::identity::Identity;
 use crate::request::params::{WriteOptions, manager_of};
-use crate::request::route::{Asked, Target};
+use crate::request::route::{RequestInfo, Target};
 use crate::storage::document::Document;
 
 pub(super) struct Service {
@@ -50,9 +50,9 @@ struct Call {
     started: tokio::time::Instant,
     peer: Option<Peer>,
     /// Who it is, where he calls as somebody else.
-    asker: Option<Asker>,
+    impersonator: Option<Impersonator>,
     /// Of the audit log.
-    entry: Option<Entry>,
+    audit_entry: Option<Entry>,
     warnings: Vec<String>,
 }
 
@@ -65,29 +65,37 @@ impl Call {
     }
 
     /// It comes to the door, where it may have to wait.
-    fn arrive(&self, resource: &Option<v1::Resource>, namespace: &str) -> Arrival {
-        self.arrive_with(resource, namespace, 1)
+    fn enqueue(&self, resource: &Option<v1::Resource>, namespace: &str) -> Arrival {
+        self.enqueue_with_seats(resource, namespace, 1)
     }
 
     /// The same for one that begins with a list of so many objects at most, 0 being all.
-    fn arrive_to_list(
+    fn enqueue_list(
         &self,
         resource: &Option<v1::Resource>,
         namespace: &str,
         limit: u64,
     ) -> Arrival {
-        let kinds = self.handler.registry.definitions.kinds();
+        let kinds = self.handler.registry.crds.kinds();
         let kind = resource
             .as_ref()
             .and_then(|it| kinds.find(&it.group, &it.version, &it.resource));
         let namespace = Some(namespace).filter(|namespace| !namespace.is_empty());
-        let width = kind.map_or(1, |kind| {
-            self.handler.turns.widths.of(kind, namespace, limit)
+        let seats = kind.map_or(1, |kind| {
+            self.handler
+                .flow_control
+                .work_estimator
+                .list_seats(kind, namespace, limit)
         });
-        self.arrive_with(resource, namespace.unwrap_or_default(), width)
+        self.enqueue_with_seats(resource, namespace.unwrap_or_default(), seats)
     }
 
-    fn arrive_with(&self, resource: &Option<v1::Resource>, namespace: &str, width: u64) -> Arrival {
+    fn enqueue_with_seats(
+        &self,
+        resource: &Option<v1::Resource>,
+        namespace: &str,
+        seats: u64,
+    ) -> Arrival {
         let none = v1::Resource::default();
         let resource = resource.as_ref().unwrap_or(&none);
         let target = trireme_flowcontrol::Target::Resource {
@@ -96,8 +104,8 @@ impl Call {
             subresource: &resource.subresource,
             namespace,
         };
-        let turns = &self.handler.turns;
-        turns.arrive(&self.identity, self.kubernetes_verb(), target, width)
+        let flow_control = &self.handler.flow_control;
+        flow_control.enqueue(&self.identity, self.kubernetes_verb(), target, seats)
     }
 
     fn kubernetes_verb(&self) -> &'static str {
@@ -125,7 +133,7 @@ impl Call {
         if self
             .handler
             .registry
-            .definitions
+            .crds
             .kinds()
             .find(group, version, resource)
             .is_none()
@@ -134,11 +142,11 @@ impl Call {
             // Its definition may have been accepted a moment ago, by another server.
             self.handler
                 .registry
-                .definitions
-                .find(group, resource)
+                .crds
+                .wait_for_crd(group, resource)
                 .await?;
         }
-        let kinds = self.handler.registry.definitions.kinds();
+        let kinds = self.handler.registry.crds.kinds();
         let target = Target::build(
             &kinds,
             group,
@@ -154,11 +162,11 @@ impl Call {
         if !verbs.contains(&self.kubernetes_verb()) {
             return Err(Status::method_not_allowed_here());
         }
-        self.resource = match target.part() {
+        self.resource = match target.subresource_name() {
             "" => target.kind.plural().to_owned(),
             part => format!("{}/{part}", target.kind.plural()),
         };
-        self.entry = self.note(self.kubernetes_verb(), &target);
+        self.audit_entry = self.begin_audit(self.kubernetes_verb(), &target);
         Ok(target)
     }
 
@@ -176,19 +184,26 @@ impl Call {
     }
 
     /// Begins to note what is asked for, where the audit policy has it.
-    fn note(&self, verb: &str, target: &Target) -> Option<Entry> {
+    fn begin_audit(&self, verb: &str, target: &Target) -> Option<Entry> {
         self.handler.auditor.audit()?;
-        let id = crate::request::uid::draw();
-        let asker = self.asker.as_ref().map(|asker| &asker.0);
+        let id = crate::request::uid::generate();
+        let impersonator = self
+            .impersonator
+            .as_ref()
+            .map(|impersonator| &impersonator.0);
         let origin = Origin {
             id: &id,
-            asker: asker.unwrap_or(&self.identity),
-            becomes: asker.map(|_| &self.identity),
+            user: impersonator.unwrap_or(&self.identity),
+            impersonated: impersonator.map(|_| &self.identity),
             uri: PATH,
             agent: &self.agent,
             sources: self.peer.iter().map(|it| it.0.to_string()).collect(),
         };
-        Entry::begin(&self.handler.auditor, &origin, &Asked::of(verb, target))
+        Entry::begin(
+            &self.handler.auditor,
+            &origin,
+            &RequestInfo::of(verb, target),
+        )
     }
 
     /// Authorizes a write, then decodes its JSON and records it for the audit log.
@@ -199,10 +214,10 @@ impl Call {
         json: &[u8],
     ) -> Result<body::Decoded, Status> {
         let allowed = self.caller().begin_write(verb, target, json).await;
-        if let Some(entry) = &mut self.entry {
+        if let Some(entry) = &mut self.audit_entry {
             // The audit log records the object of a denied call too.
             body::offload_if_expensive(json).await;
-            let decoded = body::decode_json(json).inspect(|it| entry.sent(&it.object));
+            let decoded = body::decode_json(json).inspect(|it| entry.record_request(&it.object));
             return allowed.and(decoded);
         }
         allowed.and_then(|()| body::decode_json(json))
@@ -250,31 +265,34 @@ impl Call {
     }
 
     /// The end of a call, with the whole of its answer.
-    fn answered<T: Shown>(mut self, result: Result<T, Status>) -> Result<Response<T>, GrpcStatus> {
-        if let Some(entry) = self.entry.take() {
-            entry.end(&result, Shown::shown);
+    fn finish<T: AuditResponse>(
+        mut self,
+        result: Result<T, Status>,
+    ) -> Result<Response<T>, GrpcStatus> {
+        if let Some(entry) = self.audit_entry.take() {
+            entry.finish_call(&result, AuditResponse::to_audit_json);
         }
-        self.done(result)
+        self.into_response(result)
     }
 
     /// The beginning of an answer that lasts. What is given back notes its end.
-    fn begun<T>(&mut self, result: &Result<T, Status>) -> Option<Ending> {
-        let mut entry = self.entry.take()?;
+    fn begin_stream<T>(&mut self, result: &Result<T, Status>) -> Option<CompletionGuard> {
+        let mut entry = self.audit_entry.take()?;
         if result.is_err() {
-            entry.end(result, |_| None);
+            entry.finish_call(result, |_| None);
             return None;
         }
         entry.started(200);
-        Some(Ending::new(entry, 200))
+        Some(CompletionGuard::new(entry, 200))
     }
 
-    fn done<T>(self, result: Result<T, Status>) -> Result<Response<T>, GrpcStatus> {
+    fn into_response<T>(self, result: Result<T, Status>) -> Result<Response<T>, GrpcStatus> {
         let code = result.as_ref().map_or_else(|status| status.code, |_| 200);
         self.handler
             .metrics
             .record(self.verb, &self.resource, code, self.started.elapsed());
         let mut response = result.map(Response::new).map_err(|error| status(&error))?;
-        warn(response.metadata_mut(), &self.warnings);
+        add_warnings(response.metadata_mut(), &self.warnings);
         Ok(response)
     }
 }
@@ -324,20 +342,20 @@ impl Service {
             resource: String::new(),
             started: tokio::time::Instant::now(),
             peer: request.extensions().get::<Peer>().copied(),
-            asker: request.extensions().get::<Asker>().cloned(),
-            entry: None,
+            impersonator: request.extensions().get::<Impersonator>().cloned(),
+            audit_entry: None,
             warnings: Vec::new(),
         };
         (call, request.into_inner())
     }
 
     /// The same limit of time as over REST.
-    async fn limited<T>(
+    async fn run_with_limits<T>(
         &self,
         arrival: Arrival,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let _turn = arrival.turn().await?;
+        let _permit = arrival.permit().await?;
         let limit = self.handler.limits.request_timeout;
         tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
             Err(Status::timeout(
@@ -357,7 +375,7 @@ async fn create(call: &mut Call, request: v1::CreateRequest) -> Result<v1::Objec
         .await?;
     // As in a REST path, only a subresource is authorized by name.
     let mut collection = target.clone();
-    if target.part().is_empty() && !target.kind.is_virtual() {
+    if target.subresource_name().is_empty() && !target.kind.is_virtual() {
         collection.name.clear();
     }
     let decoded = call
@@ -367,11 +385,11 @@ async fn create(call: &mut Call, request: v1::CreateRequest) -> Result<v1::Objec
     let binds = target.kind == *BINDING;
     if target.kind.is_virtual() && !binds {
         return Ok(value_message(
-            &auth_review::answer(&caller, &target, decoded.object).await?,
+            &auth_review::evaluate(&caller, &target, decoded.object).await?,
         ));
     }
     let options = call.options(request.dry_run, request.field_manager, request.validation);
-    let outcome = match target.part() {
+    let outcome = match target.subresource_name() {
         "" if binds => {
             subresource::binding::post(&caller, &target, decoded.object, &options).await?
         }
@@ -503,22 +521,22 @@ async fn delete(call: &mut Call, request: v1::DeleteRequest) -> Result<v1::Delet
 }
 
 /// Bindings of one call that are under way at once: enough for a batch of the log, and no more memory than a page of a list.
-const BINDINGS_AT_ONCE: usize = 256;
+const MAX_CONCURRENT_BINDINGS: usize = 256;
 
 async fn bind(call: &mut Call, request: v1::BindRequest) -> Result<v1::BindReply, Status> {
     call.resource = "pods/binding".to_owned();
     let options = call.options(false, request.field_manager, v1::Validation::Strict.into());
     let (call, options) = (&*call, &options);
     let refusals = futures_util::stream::iter(request.bindings)
-        .map(|binding| refusal(call, options, binding))
-        .buffered(BINDINGS_AT_ONCE);
+        .map(|binding| bind_one(call, options, binding))
+        .buffered(MAX_CONCURRENT_BINDINGS);
     Ok(v1::BindReply {
         refusals: refusals.collect().await,
     })
 }
 
 /// Empty where there is none.
-async fn refusal(call: &Call, options: &WriteOptions, binding: v1::Binding) -> v1::Object {
+async fn bind_one(call: &Call, options: &WriteOptions, binding: v1::Binding) -> v1::Object {
     match assign(call, options, &binding).await {
         Ok(_) => v1::Object::default(),
         Err(status) => value_message(&status.to_value()),
@@ -536,7 +554,7 @@ async fn assign(
         uid,
         node,
     } = binding;
-    let kinds = call.handler.registry.definitions.kinds();
+    let kinds = call.handler.registry.crds.kinds();
     let target = Target::build(&kinds, "", "v1", "pods", namespace, name, "binding")?;
     if name.is_empty() || namespace.is_empty() {
         return Err(Status::bad_request("namespace and name: Required value"));
@@ -548,18 +566,18 @@ async fn assign(
     let object = json!({
         "apiVersion": "v1", "kind": "Binding", "metadata": metadata, "target": {"kind": "Node", "name": node},
     });
-    let mut entry = call.note("create", &target);
+    let mut entry = call.begin_audit("create", &target);
     if let Some(entry) = &mut entry {
-        entry.sent(&object);
+        entry.record_request(&object);
     }
     let bound = subresource::binding::bind(&call.caller(), &target, object, options).await;
     if let Some(entry) = entry {
-        entry.end(&bound, |_| None);
+        entry.finish_call(&bound, |_| None);
     }
     bound
 }
 
-async fn watch(call: &mut Call, request: v1::WatchRequest) -> Result<Watching, Status> {
+async fn watch(call: &mut Call, request: v1::WatchRequest) -> Result<Watcher, Status> {
     let (labels, fields) = (&request.label_selector, &request.field_selector);
     let (target, selection) = call
         .selected(&request.resource, &request.namespace, labels, fields)
@@ -621,7 +639,7 @@ impl Resources for Service {
         request: Request<v1::GetRequest>,
     ) -> Result<Response<v1::Object>, GrpcStatus> {
         let (mut call, request) = self.call("get", request);
-        let arrival = call.arrive(&request.resource, &request.namespace);
+        let arrival = call.enqueue(&request.resource, &request.namespace);
         let found = async {
             let target = call
                 .object(&request.resource, &request.namespace, &request.name)
@@ -630,8 +648,8 @@ impl Resources for Service {
                 verb::get::get(&call.caller(), &target, &request.resource_version).await?;
             Ok(message(&document))
         };
-        let result = self.limited(arrival, found).await;
-        call.answered(result)
+        let result = self.run_with_limits(arrival, found).await;
+        call.finish(result)
     }
 
     async fn list(
@@ -640,10 +658,10 @@ impl Resources for Service {
     ) -> Result<Response<v1::ListReply>, GrpcStatus> {
         let (mut call, request) = self.call("list", request);
         let limit = u64::from(request.limit);
-        let arrival = call.arrive_to_list(&request.resource, &request.namespace, limit);
+        let arrival = call.enqueue_list(&request.resource, &request.namespace, limit);
         let listed = collections::list(&mut call, request);
-        let result = self.limited(arrival, listed).await;
-        call.answered(result)
+        let result = self.run_with_limits(arrival, listed).await;
+        call.finish(result)
     }
 
     async fn table(
@@ -654,10 +672,10 @@ impl Resources for Service {
         let verb = if is_one { "get" } else { "list" };
         let (mut call, request) = self.call(verb, request);
         let limit = u64::from(if is_one { 1 } else { request.limit });
-        let arrival = call.arrive_to_list(&request.resource, &request.namespace, limit);
-        let shown = collections::table(&mut call, request);
-        let result = self.limited(arrival, shown).await;
-        call.answered(result)
+        let arrival = call.enqueue_list(&request.resource, &request.namespace, limit);
+        let rendered = collections::table(&mut call, request);
+        let result = self.run_with_limits(arrival, rendered).await;
+        call.finish(result)
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::WatchEvent, GrpcStatus>> + Send>>;
@@ -669,25 +687,28 @@ impl Resources for Service {
         let (mut call, request) = self.call("watch", request);
         // Until it has begun.
         let arrival = match request.resource_version.as_str() {
-            "" => call.arrive_to_list(&request.resource, &request.namespace, 0),
-            _ => call.arrive(&request.resource, &request.namespace),
+            "" => call.enqueue_list(&request.resource, &request.namespace, 0),
+            _ => call.enqueue(&request.resource, &request.namespace),
         };
-        let result = self.limited(arrival, watch(&mut call, request)).await;
-        let ending = call.begun(&result);
+        let result = self
+            .run_with_limits(arrival, watch(&mut call, request))
+            .await;
+        let audit_guard = call.begin_stream(&result);
         let result = result.map(|watching| -> Self::WatchStream {
-            let batches = futures_util::stream::unfold((watching, ending), |state| async move {
-                let (mut watching, ending) = state;
-                let items = watching.next().await?;
-                let kind = &watching.kind;
-                let events: Vec<Result<v1::WatchEvent, GrpcStatus>> = items
-                    .iter()
-                    .map(|item| event(kind, item).map_err(|error| status(&error)))
-                    .collect();
-                Some((futures_util::stream::iter(events), (watching, ending)))
-            });
+            let batches =
+                futures_util::stream::unfold((watching, audit_guard), |state| async move {
+                    let (mut watching, audit_guard) = state;
+                    let items = watching.next().await?;
+                    let kind = &watching.kind;
+                    let events: Vec<Result<v1::WatchEvent, GrpcStatus>> = items
+                        .iter()
+                        .map(|item| event(kind, item).map_err(|error| status(&error)))
+                        .collect();
+                    Some((futures_util::stream::iter(events), (watching, audit_guard)))
+                });
             Box::pin(batches.flatten())
         });
-        call.done(result)
+        call.into_response(result)
     }
 
     async fn create(
@@ -695,9 +716,11 @@ impl Resources for Service {
         request: Request<v1::CreateRequest>,
     ) -> Result<Response<v1::Object>, GrpcStatus> {
         let (mut call, request) = self.call("create", request);
-        let arrival = call.arrive(&request.resource, &request.namespace);
-        let result = self.limited(arrival, create(&mut call, request)).await;
-        call.answered(result)
+        let arrival = call.enqueue(&request.resource, &request.namespace);
+        let result = self
+            .run_with_limits(arrival, create(&mut call, request))
+            .await;
+        call.finish(result)
     }
 
     async fn update(
@@ -705,9 +728,11 @@ impl Resources for Service {
         request: Request<v1::UpdateRequest>,
     ) -> Result<Response<v1::Object>, GrpcStatus> {
         let (mut call, request) = self.call("update", request);
-        let arrival = call.arrive(&request.resource, &request.namespace);
-        let result = self.limited(arrival, update(&mut call, request)).await;
-        call.answered(result)
+        let arrival = call.enqueue(&request.resource, &request.namespace);
+        let result = self
+            .run_with_limits(arrival, update(&mut call, request))
+            .await;
+        call.finish(result)
     }
 
     async fn patch(
@@ -715,9 +740,11 @@ impl Resources for Service {
         request: Request<v1::PatchRequest>,
     ) -> Result<Response<v1::Object>, GrpcStatus> {
         let (mut call, request) = self.call("patch", request);
-        let arrival = call.arrive(&request.resource, &request.namespace);
-        let result = self.limited(arrival, patch(&mut call, request)).await;
-        call.answered(result)
+        let arrival = call.enqueue(&request.resource, &request.namespace);
+        let result = self
+            .run_with_limits(arrival, patch(&mut call, request))
+            .await;
+        call.finish(result)
     }
 
     async fn apply(
@@ -725,9 +752,11 @@ impl Resources for Service {
         request: Request<v1::ApplyRequest>,
     ) -> Result<Response<v1::Object>, GrpcStatus> {
         let (mut call, request) = self.call("apply", request);
-        let arrival = call.arrive(&request.resource, &request.namespace);
-        let result = self.limited(arrival, apply(&mut call, request)).await;
-        call.answered(result)
+        let arrival = call.enqueue(&request.resource, &request.namespace);
+        let result = self
+            .run_with_limits(arrival, apply(&mut call, request))
+            .await;
+        call.finish(result)
     }
 
     async fn delete(
@@ -735,9 +764,11 @@ impl Resources for Service {
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::DeleteReply>, GrpcStatus> {
         let (mut call, request) = self.call("delete", request);
-        let arrival = call.arrive(&request.resource, &request.namespace);
-        let result = self.limited(arrival, delete(&mut call, request)).await;
-        call.answered(result)
+        let arrival = call.enqueue(&request.resource, &request.namespace);
+        let result = self
+            .run_with_limits(arrival, delete(&mut call, request))
+            .await;
+        call.finish(result)
     }
 
     async fn delete_collection(
@@ -745,10 +776,10 @@ impl Resources for Service {
         request: Request<v1::DeleteCollectionRequest>,
     ) -> Result<Response<v1::ListReply>, GrpcStatus> {
         let (mut call, request) = self.call("deletecollection", request);
-        let arrival = call.arrive_to_list(&request.resource, &request.namespace, 0);
+        let arrival = call.enqueue_list(&request.resource, &request.namespace, 0);
         let deleted = collections::delete(&mut call, request);
-        let result = self.limited(arrival, deleted).await;
-        call.answered(result)
+        let result = self.run_with_limits(arrival, deleted).await;
+        call.finish(result)
     }
 
     async fn bind(
@@ -764,8 +795,10 @@ impl Resources for Service {
         };
         let first = request.bindings.first();
         let namespace = first.map_or("", |binding| binding.namespace.as_str());
-        let arrival = call.arrive(&Some(pods), namespace);
-        let result = self.limited(arrival, bind(&mut call, request)).await;
-        call.done(result)
+        let arrival = call.enqueue(&Some(pods), namespace);
+        let result = self
+            .run_with_limits(arrival, bind(&mut call, request))
+            .await;
+        call.into_response(result)
     }
 }

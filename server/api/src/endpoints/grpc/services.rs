@@ -44,7 +44,7 @@ impl GrpcServices {
     }
 
     /// Answers a request to `/SERVICE/METHOD`.
-    pub(crate) async fn answer(&self, request: Request<Body>) -> Response<Body> {
+    pub(crate) async fn dispatch(&self, request: Request<Body>) -> Response<Body> {
         let path = request.uri().path().trim_start_matches('/');
         let name = path.split('/').next().unwrap_or_default();
         match self.0.get(name) {

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
-use trireme_model::audit::{Level, Request, Stage, Subject, Terms};
+use trireme_model::audit::{Level, Request, RequestAuditConfig, Stage, Subject};
 
 use trireme_model::meta;
 
-use super::annotations::Notes;
+use super::annotations::Annotations;
 use super::{Audit, Auditor};
 
 use crate::request::identity::Identity;
-use crate::request::route::Asked;
+use crate::request::route::RequestInfo;
 
 const DECISION: &str = "authorization.k8s.io/decision";
 const REASON: &str = "authorization.k8s.io/reason";
@@ -20,9 +20,9 @@ const REASON: &str = "authorization.k8s.io/reason";
 /// Who asks, and how.
 pub(crate) struct Origin<'a> {
     pub id: &'a str,
-    pub asker: &'a Identity,
+    pub user: &'a Identity,
     /// On whose behalf, where that is somebody else.
-    pub becomes: Option<&'a Identity>,
+    pub impersonated: Option<&'a Identity>,
     pub uri: &'a str,
     pub agent: &'a str,
     pub sources: Vec<String>,
@@ -31,7 +31,7 @@ pub(crate) struct Origin<'a> {
 /// What is noted so far.
 pub(crate) struct Entry {
     audit: Arc<Audit>,
-    terms: Terms,
+    config: RequestAuditConfig,
     event: Map<String, Value>,
     is_complete: bool,
 }
@@ -48,7 +48,7 @@ fn user(identity: &Identity) -> Value {
 }
 
 /// Without the fields that are empty, as in Kubernetes.
-fn filled(fields: &[(&str, &str)]) -> Value {
+fn omit_empty(fields: &[(&str, &str)]) -> Value {
     let filled = fields.iter().filter(|(_, value)| !value.is_empty());
     let filled = filled.map(|(name, value)| ((*name).to_owned(), Value::from(*value)));
     Value::Object(filled.collect())
@@ -73,22 +73,22 @@ fn without_managed_fields(object: &mut Value) {
 
 impl Entry {
     /// `None` where the policy has the request left out.
-    pub fn begin(auditor: &Auditor, origin: &Origin<'_>, asked: &Asked<'_>) -> Option<Entry> {
+    pub fn begin(auditor: &Auditor, origin: &Origin<'_>, info: &RequestInfo<'_>) -> Option<Entry> {
         let audit = auditor.audit()?;
-        let verb = asked.verb;
-        let subject = match asked.resource {
-            "" => Subject::Path(asked.path),
+        let verb = info.verb;
+        let subject = match info.resource {
+            "" => Subject::Path(info.path),
             resource => Subject::Resource {
-                group: asked.group,
+                group: info.group,
                 resource,
-                subresource: asked.part,
-                namespace: asked.namespace,
-                name: asked.name,
+                subresource: info.subresource,
+                namespace: info.namespace,
+                name: info.name,
             },
         };
-        let terms = audit.policy().terms(&Request {
-            user: &origin.asker.user,
-            groups: &origin.asker.groups,
+        let terms = audit.policy().config_for(&Request {
+            user: &origin.user.user,
+            groups: &origin.user.groups,
             verb,
             subject,
         })?;
@@ -101,9 +101,9 @@ impl Entry {
         set("auditID", origin.id.into());
         set("requestURI", origin.uri.into());
         set("verb", verb.into());
-        set("user", user(origin.asker));
-        if let Some(becomes) = origin.becomes {
-            set("impersonatedUser", user(becomes));
+        set("user", user(origin.user));
+        if let Some(impersonated) = origin.impersonated {
+            set("impersonatedUser", user(impersonated));
         }
         if !origin.sources.is_empty() {
             set("sourceIPs", origin.sources.clone().into());
@@ -111,33 +111,33 @@ impl Entry {
         if !origin.agent.is_empty() {
             set("userAgent", origin.agent.into());
         }
-        if !asked.resource.is_empty() {
-            let object = filled(&[
-                ("resource", asked.resource),
-                ("namespace", asked.namespace),
-                ("name", asked.name),
-                ("apiGroup", asked.group),
-                ("apiVersion", asked.version),
-                ("subresource", asked.part),
+        if !info.resource.is_empty() {
+            let object = omit_empty(&[
+                ("resource", info.resource),
+                ("namespace", info.namespace),
+                ("name", info.name),
+                ("apiGroup", info.group),
+                ("apiVersion", info.version),
+                ("subresource", info.subresource),
             ]);
             set("objectRef", object);
         }
         set("requestReceivedTimestamp", received.clone().into());
         let mut entry = Entry {
             audit: audit.clone(),
-            terms,
+            config: terms,
             event,
             is_complete: false,
         };
         entry.write(Stage::RequestReceived, received);
-        entry.authorize(auditor, origin, asked);
+        entry.authorize(auditor, origin, info);
         Some(entry)
     }
 
     /// Notes why it may be done, if it may. What is refused by a later look, as for nodes, is known by the answer.
-    fn authorize(&mut self, auditor: &Auditor, origin: &Origin<'_>, asked: &Asked<'_>) {
-        let identity = origin.becomes.unwrap_or(origin.asker);
-        let decision = auditor.authorizer.decide(identity, &asked.attributes());
+    fn authorize(&mut self, auditor: &Auditor, origin: &Origin<'_>, info: &RequestInfo<'_>) {
+        let identity = origin.impersonated.unwrap_or(origin.user);
+        let decision = auditor.authorizer.decide(identity, &info.attributes());
         if decision.allowed {
             let allowed = json!({ DECISION: "allow", REASON: decision.reason });
             self.event.insert("annotations".to_owned(), allowed);
@@ -145,20 +145,20 @@ impl Entry {
     }
 
     /// What admission said of a request, which was therefore allowed.
-    pub fn annotate(&mut self, notes: Notes) {
-        for (name, note) in notes {
+    pub fn annotate(&mut self, annotations: Annotations) {
+        for (name, value) in annotations {
             let all = self
                 .event
                 .entry("annotations")
                 .or_insert_with(|| json!({ DECISION: "allow", REASON: "" }));
             meta::map_mut(all)
                 .entry(name)
-                .or_insert(Value::String(note));
+                .or_insert(Value::String(value));
         }
     }
 
     /// What was sent.
-    pub fn sent(&mut self, object: &Value) {
+    pub fn record_request(&mut self, object: &Value) {
         if let Some(Value::Object(own)) = self.event.get_mut("objectRef") {
             let found = [
                 ("namespace", meta::namespace(object)),
@@ -172,25 +172,25 @@ impl Entry {
                 }
             }
         }
-        if self.terms.level >= Level::Request {
-            self.show("requestObject", object.clone());
+        if self.config.level >= Level::Request {
+            self.record_object("requestObject", object.clone());
         }
     }
 
-    fn show(&mut self, field: &str, mut object: Value) {
-        if self.terms.omit_managed_fields {
+    fn record_object(&mut self, field: &str, mut object: Value) {
+        if self.config.omit_managed_fields {
             without_managed_fields(&mut object);
         }
         self.event.insert(field.to_owned(), object);
     }
 
-    pub fn shows_answers(&self) -> bool {
-        self.terms.level == Level::RequestResponse
+    pub fn records_response(&self) -> bool {
+        self.config.level == Level::RequestResponse
     }
 
     /// The answer begins, and will last.
     pub fn started(&mut self, code: u16) {
-        self.answered(code, None);
+        self.record_response(code, None);
         self.write(
             Stage::ResponseStarted,
             meta::micro_timestamp(Timestamp::now()),
@@ -198,30 +198,30 @@ impl Entry {
     }
 
     /// All has been answered; `answer` is the whole of it, where it was looked at.
-    pub fn complete(mut self, code: u16, answer: Option<Value>) {
-        self.answered(code, answer);
-        self.conclude(Stage::ResponseComplete);
+    pub fn complete(mut self, code: u16, response: Option<Value>) {
+        self.record_response(code, response);
+        self.write_final_stage(Stage::ResponseComplete);
     }
 
-    fn conclude(&mut self, stage: Stage) {
+    fn write_final_stage(&mut self, stage: Stage) {
         self.is_complete = true;
         self.write(stage, meta::micro_timestamp(Timestamp::now()));
     }
 
-    fn answered(&mut self, code: u16, answer: Option<Value>) {
+    fn record_response(&mut self, code: u16, response: Option<Value>) {
         let mut status = json!({ "metadata": {}, "code": code });
-        if let Some(answer) = &answer
-            && answer["kind"] == "Status"
+        if let Some(response) = &response
+            && response["kind"] == "Status"
         {
             for field in ["status", "message", "reason", "details"] {
-                if let Some(value) = answer.get(field) {
+                if let Some(value) = response.get(field) {
                     status[field] = value.clone();
                 }
             }
         }
         self.event.insert("responseStatus".to_owned(), status);
-        if let Some(answer) = answer.filter(|_| self.shows_answers()) {
-            self.show("responseObject", answer);
+        if let Some(response) = response.filter(|_| self.records_response()) {
+            self.record_object("responseObject", response);
         }
         if !self.event.contains_key("annotations") && code != 401 {
             let decision = if code == 403 { "forbid" } else { "allow" };
@@ -231,7 +231,7 @@ impl Entry {
     }
 
     fn write(&mut self, stage: Stage, at: String) {
-        if !self.terms.has(stage) {
+        if !self.config.logs_stage(stage) {
             return;
         }
         self.event.insert("stage".to_owned(), stage.name().into());
@@ -260,20 +260,20 @@ impl Drop for Entry {
             ),
         };
         let status = json!({ "kind": "Status", "status": status, "message": message });
-        self.answered(code, Some(status));
-        self.conclude(stage);
+        self.record_response(code, Some(status));
+        self.write_final_stage(stage);
     }
 }
 
 /// Held by an answer that lasts, whose end it notes.
-pub(crate) struct Ending {
+pub(crate) struct CompletionGuard {
     entry: Option<Entry>,
     code: u16,
 }
 
-impl Ending {
-    pub fn new(entry: Entry, code: u16) -> Ending {
-        Ending {
+impl CompletionGuard {
+    pub fn new(entry: Entry, code: u16) -> CompletionGuard {
+        CompletionGuard {
             entry: Some(entry),
             code,
         }
@@ -285,7 +285,7 @@ impl Ending {
     }
 }
 
-impl Drop for Ending {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
         if let Some(entry) = self.entry.take() {
             entry.complete(self.code, None);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_empty_is_left_out() {
-        assert_eq!(filled(&[("a", "1"), ("b", "")]), json!({"a": "1"}));
+    fn empty_fields_are_omitted() {
+        assert_eq!(omit_empty(&[("a", "1"), ("b", "")]), json!({"a": "1"}));
     }
 }

@@ -8,18 +8,18 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use trireme_model::Value;
 
-use super::{Auditor, Ending, Entry, Origin};
+use super::{Auditor, CompletionGuard, Entry, Origin};
 use crate::auth::authenticate;
 use crate::request::body;
 use crate::request::identity::Identity;
 
 use crate::request::respond::{self, Body};
-use crate::request::route::{self, Asked};
+use crate::request::route::{self, RequestInfo};
 
 /// Has a request's name, in its answer and where a client brings one of its own.
-pub(crate) const HEADER: &str = "audit-id";
+pub(crate) const ID_HEADER: &str = "audit-id";
 /// Longer names are cut, as kube-apiserver cuts them.
-const NAME_MAX_BYTES: usize = 64;
+const MAX_ID_BYTES: usize = 64;
 /// Joining, members, backups, keys.
 const CLUSTER: &str = "/trireme.v1.Cluster/";
 const IMPERSONATION: &str = "impersonate-";
@@ -30,21 +30,22 @@ pub(crate) struct Peer(pub IpAddr);
 
 /// Who asks as somebody else, in the extensions of a gRPC call.
 #[derive(Clone, Debug)]
-pub(crate) struct Asker(pub Identity);
+pub(crate) struct Impersonator(pub Identity);
 
 /// A request's name, in its extensions.
 #[derive(Clone, Debug)]
-struct Name(HeaderValue);
+struct AuditId(HeaderValue);
 
 /// Gives a request its name, which its answer has to have, too.
-pub(crate) fn name<B>(request: &mut Request<B>) -> HeaderValue {
-    let own = text(request.headers(), HEADER);
-    let own = HeaderValue::from_str(&own[..own.len().min(NAME_MAX_BYTES)]);
+pub(crate) fn assign_id<B>(request: &mut Request<B>) -> HeaderValue {
+    let own = text(request.headers(), ID_HEADER);
+    let own = HeaderValue::from_str(&own[..own.len().min(MAX_ID_BYTES)]);
     let name = own.ok().filter(|own| !own.is_empty()).unwrap_or_else(|| {
         // Digits and hyphens alone.
-        HeaderValue::from_str(&crate::request::uid::draw()).unwrap_or(HeaderValue::from_static("-"))
+        HeaderValue::from_str(&crate::request::uid::generate())
+            .unwrap_or(HeaderValue::from_static("-"))
     });
-    request.extensions_mut().insert(Name(name.clone()));
+    request.extensions_mut().insert(AuditId(name.clone()));
     name
 }
 
@@ -54,11 +55,11 @@ fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
 }
 
 /// By whom a request has come: proxies say so of those before them.
-fn sources<B>(request: &Request<B>) -> Vec<String> {
-    let told = ["x-forwarded-for", "x-real-ip"].into_iter();
-    let told = told.flat_map(|name| text(request.headers(), name).split(','));
+fn source_ips<B>(request: &Request<B>) -> Vec<String> {
+    let forwarded = ["x-forwarded-for", "x-real-ip"].into_iter();
+    let forwarded = forwarded.flat_map(|name| text(request.headers(), name).split(','));
     let peer = request.extensions().get::<Peer>().map(|peer| peer.0);
-    let mut all: Vec<String> = told
+    let mut all: Vec<String> = forwarded
         .filter_map(|address| address.trim().parse::<IpAddr>().ok())
         .chain(peer)
         .map(|address| address.to_canonical().to_string())
@@ -68,7 +69,7 @@ fn sources<B>(request: &Request<B>) -> Vec<String> {
 }
 
 /// Who asks, where he asks as somebody else and it is to be noted.
-pub(crate) async fn asker(
+pub(crate) async fn impersonator(
     auditor: &Auditor,
     certificate: &Option<Identity>,
     path: &str,
@@ -83,76 +84,77 @@ pub(crate) async fn asker(
     if let Some(authorization) = headers.get(header::AUTHORIZATION) {
         own.insert(header::AUTHORIZATION, authorization.clone());
     }
-    let identity = authenticate::identify(&auditor.authenticator, certificate.clone(), path, &own);
+    let identity =
+        authenticate::authenticate_request(&auditor.authenticator, certificate.clone(), path, &own);
     identity.await.ok()
 }
 
 fn entry<B>(
     auditor: &Auditor,
-    asker: Option<&Identity>,
+    original_user: Option<&Identity>,
     identity: &Identity,
     request: &Request<B>,
-    asked: &Asked<'_>,
+    info: &RequestInfo<'_>,
 ) -> Option<Entry> {
     let uri = request.uri();
-    let name = request.extensions().get::<Name>();
+    let name = request.extensions().get::<AuditId>();
     let name = name.and_then(|name| name.0.to_str().ok());
     let origin = Origin {
         id: name.unwrap_or_default(),
-        asker: asker.unwrap_or(identity),
-        becomes: asker.map(|_| identity),
+        user: original_user.unwrap_or(identity),
+        impersonated: original_user.map(|_| identity),
         uri: uri.path_and_query().map_or(uri.path(), |it| it.as_str()),
         agent: text(request.headers(), header::USER_AGENT.as_str()),
-        sources: sources(request),
+        sources: source_ips(request),
     };
-    Entry::begin(auditor, &origin, asked)
+    Entry::begin(auditor, &origin, info)
 }
 
 /// Of a request whose sender is known, and what he asks for.
 pub(crate) fn begin(
     auditor: &Auditor,
-    asker: Option<&Identity>,
+    original_user: Option<&Identity>,
     identity: &Identity,
     request: &Request<Bytes>,
 ) -> Option<Entry> {
     auditor.audit()?;
     let segments = route::segments(request.uri().path()).unwrap_or_default();
-    let asked = Asked::read(request, &segments);
-    let mut entry = entry(auditor, asker, identity, request, &asked)?;
-    if !request.body().is_empty() && !asked.resource.is_empty() && !asked.connects() {
+    let info = RequestInfo::parse(request, &segments);
+    let mut entry = entry(auditor, original_user, identity, request, &info)?;
+    if !request.body().is_empty() && !info.resource.is_empty() && !info.is_long_running() {
         // A patch is of no type that objects are; JSON is YAML.
         let decoded = body::decode(request.headers(), request.body())
             .or_else(|_| body::decode_yaml(request.body()));
         if let Ok(decoded) = decoded {
-            entry.sent(&decoded.object);
+            entry.record_request(&decoded.object);
         }
     }
     Some(entry)
 }
 
 /// Of one whose sender is not known, or may not be whom he wants to be.
-pub(crate) fn refused(
+pub(crate) fn begin_unauthenticated(
     auditor: &Auditor,
-    asker: Option<&Identity>,
+    original_user: Option<&Identity>,
     request: &Request<Bytes>,
 ) -> Option<Entry> {
-    let mut nobody = Identity::anonymous();
-    nobody.user.clear();
-    nobody.groups.clear();
+    let mut unknown = Identity::anonymous();
+    unknown.user.clear();
+    unknown.groups.clear();
 
     entry(
         auditor,
         None,
-        asker.unwrap_or(&nobody),
+        original_user.unwrap_or(&unknown),
         request,
-        &Asked::page(request),
+        &RequestInfo::non_resource(request),
     )
 }
 
 /// Of a gRPC call to the cluster itself, as for a backup: a path like others.
-pub(crate) fn call<B>(
+pub(crate) fn begin_cluster_call<B>(
     auditor: &Auditor,
-    asker: Option<&Identity>,
+    original_user: Option<&Identity>,
     identity: &Identity,
     request: &mut Request<B>,
 ) -> Option<Entry> {
@@ -160,12 +162,18 @@ pub(crate) fn call<B>(
     if !request.uri().path().starts_with(CLUSTER) {
         return None;
     }
-    name(request);
-    entry(auditor, asker, identity, request, &Asked::page(request))
+    assign_id(request);
+    entry(
+        auditor,
+        original_user,
+        identity,
+        request,
+        &RequestInfo::non_resource(request),
+    )
 }
 
 /// How a gRPC call ended, in HTTP's numbers. One that fails at once says so in its head.
-pub(crate) fn code<B>(response: &Response<B>) -> u16 {
+pub(crate) fn grpc_http_code<B>(response: &Response<B>) -> u16 {
     match text(response.headers(), "grpc-status") {
         "" | "0" => 200,
         "7" => 403,
@@ -176,33 +184,33 @@ pub(crate) fn code<B>(response: &Response<B>) -> u16 {
 
 impl Entry {
     /// Notes the answer, which stays as it is.
-    pub async fn answer(mut self, response: Response<Body>) -> Response<Body> {
+    pub async fn observe_response(mut self, response: Response<Body>) -> Response<Body> {
         let code = response.status().as_u16();
-        let lasts = response.body().size_hint().exact().is_none();
-        let switches = code == 101;
+        let is_streaming = response.body().size_hint().exact().is_none();
+        let is_upgrade = code == 101;
         // An aggregated server's answer is passed on piece by piece, however short it is.
-        if lasts && !response.headers().contains_key(header::CONTENT_LENGTH) || switches {
+        if is_streaming && !response.headers().contains_key(header::CONTENT_LENGTH) || is_upgrade {
             self.started(code);
         }
         let (head, body) = response.into_parts();
-        if lasts {
-            let ending = Ending::new(self, code);
-            let body = body.map_frame(move |frame| ending.pass(frame));
+        if is_streaming {
+            let guard = CompletionGuard::new(self, code);
+            let body = body.map_frame(move |frame| guard.pass(frame));
             return Response::from_parts(head, body.boxed_unsync());
         }
-        if code < 400 && !self.shows_answers() {
+        if code < 400 && !self.records_response() {
             self.complete(code, None);
             return Response::from_parts(head, body);
         }
         // Bodies that are whole already have no way to fail.
         let bytes = body.collect().await.map(|body| body.to_bytes());
         let bytes = bytes.unwrap_or_default();
-        self.complete(code, read(&head.headers, &bytes));
+        self.complete(code, decode_body(&head.headers, &bytes));
         Response::from_parts(head, respond::full(bytes))
     }
 }
 
-fn read(headers: &HeaderMap, bytes: &Bytes) -> Option<Value> {
+fn decode_body(headers: &HeaderMap, bytes: &Bytes) -> Option<Value> {
     match text(headers, header::CONTENT_TYPE.as_str()) {
         "application/json" => serde_json::from_slice(bytes).ok(),
         "application/yaml" => body::decode_yaml(bytes).ok().map(|it| it.object),

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use trireme_flowcontrol::{
-    Configuration, Distinguisher, LevelSpec, PathRule, ResourceRule, Response, Rule, Schema,
+    Configuration, Distinguisher, LevelSpec, LimitResponse, PathRule, ResourceRule, Rule, Schema,
     Shares, Subject,
 };
 use trireme_model::kinds::FLOW_SCHEMA;
@@ -38,7 +38,7 @@ fn text(value: &Value, field: &str) -> String {
     value[field].as_str().unwrap_or_default().to_owned()
 }
 
-fn texts(value: &Value, field: &str) -> Vec<String> {
+fn strings(value: &Value, field: &str) -> Vec<String> {
     let texts = items(value, field).iter();
     texts.filter_map(Value::as_str).map(str::to_owned).collect()
 }
@@ -59,18 +59,18 @@ fn count(value: &Value, field: &str) -> usize {
 fn level(object: &Value) -> LevelSpec {
     let spec = &object["spec"];
     let (own, response) = match spec["type"].as_str() {
-        Some("Exempt") => (&spec["exempt"], Response::Exempt),
+        Some("Exempt") => (&spec["exempt"], LimitResponse::Exempt),
         _ => {
             let limited = &spec["limited"];
             let response = &limited["limitResponse"];
             let queuing = &response["queuing"];
             let response = match response["type"].as_str() {
-                Some("Queue") => Response::Queue {
+                Some("Queue") => LimitResponse::Queue {
                     queues: count(queuing, "queues"),
                     hand: count(queuing, "handSize"),
                     length: count(queuing, "queueLengthLimit"),
                 },
-                _ => Response::Reject,
+                _ => LimitResponse::Reject,
             };
             (limited, response)
         }
@@ -105,15 +105,15 @@ fn schema(object: &Value) -> Schema {
 
 fn rule(rule: &Value) -> Rule {
     let resource = |rule: &Value| ResourceRule {
-        verbs: texts(rule, "verbs"),
-        groups: texts(rule, "apiGroups"),
-        resources: texts(rule, "resources"),
-        namespaces: texts(rule, "namespaces"),
+        verbs: strings(rule, "verbs"),
+        groups: strings(rule, "apiGroups"),
+        resources: strings(rule, "resources"),
+        namespaces: strings(rule, "namespaces"),
         cluster_scope: rule["clusterScope"] == true,
     };
     let path = |rule: &Value| PathRule {
-        verbs: texts(rule, "verbs"),
-        paths: texts(rule, "nonResourceURLs"),
+        verbs: strings(rule, "verbs"),
+        paths: strings(rule, "nonResourceURLs"),
     };
     Rule {
         subjects: items(rule, "subjects").iter().filter_map(subject).collect(),
@@ -139,7 +139,7 @@ fn subject(subject: &Value) -> Option<Subject> {
 
 #[cfg(test)]
 mod tests {
-    use trireme_flowcontrol::{Fairness, Request, Target};
+    use trireme_flowcontrol::{Dispatcher, Request, Target};
 
     use super::*;
 
@@ -152,7 +152,7 @@ mod tests {
         for schema in &mut configuration.schemas {
             schema.uid = schema.name.clone();
         }
-        let mut fairness = Fairness::new(600);
+        let mut fairness = Dispatcher::new(600);
         fairness.configure(configuration, 0);
         let groups: Vec<String> = groups.split(' ').map(str::to_owned).collect();
         let request = Request {
@@ -161,12 +161,12 @@ mod tests {
             verb,
             target,
         };
-        let mark = fairness.arrive(&request, 1, 0).mark;
+        let mark = fairness.arrive(&request, 1, 0).classification;
         format!("{}/{}", mark.schema_uid, mark.level_uid)
     }
 
     #[test]
-    fn requests_belong_where_kubernetes_puts_them() {
+    fn default_classification_matches_kubernetes() {
         let of = |group, resource, namespace| Target::Resource {
             group,
             resource,

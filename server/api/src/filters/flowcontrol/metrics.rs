@@ -1,7 +1,7 @@
 //! Levels and flows in Prometheus' text form, under kube-apiserver's names.
 
 use trireme_flowcontrol::{
-    DURATION_BOUNDS, Fairness, FlowReport, Histogram, LevelReport, Refusal, WIDTH_BOUNDS,
+    DURATION_BOUNDS, Dispatcher, FlowReport, Histogram, LevelReport, RejectReason, WIDTH_BOUNDS,
 };
 use trireme_metrics::{Encoder, Family, Labels, MetricType};
 
@@ -9,7 +9,7 @@ const MICROSECONDS: f64 = 1e6;
 
 type Counter<T> = (&'static str, MetricType, &'static str, fn(&T) -> u64);
 
-const OF_LEVELS: [Counter<LevelReport>; 4] = [
+const LEVEL_METRICS: [Counter<LevelReport>; 4] = [
     (
         "apiserver_flowcontrol_nominal_limit_seats",
         MetricType::Gauge,
@@ -36,7 +36,7 @@ const OF_LEVELS: [Counter<LevelReport>; 4] = [
     ),
 ];
 
-const OF_FLOWS: [Counter<FlowReport>; 5] = [
+const FLOW_METRICS: [Counter<FlowReport>; 5] = [
     (
         "apiserver_flowcontrol_dispatched_requests_total",
         MetricType::Counter,
@@ -69,7 +69,7 @@ const OF_FLOWS: [Counter<FlowReport>; 5] = [
     ),
 ];
 
-pub(super) fn render(fairness: &Fairness) -> String {
+pub(super) fn render(fairness: &Dispatcher) -> String {
     let mut out = String::new();
     write(&mut Encoder::new(&mut out), fairness);
     out
@@ -81,15 +81,15 @@ fn labels(flow: &FlowReport) -> Labels {
         .with("flow_schema", &flow.schema)
 }
 
-fn write(encoder: &mut Encoder<'_>, fairness: &Fairness) {
-    for (name, kind, help, value) in OF_LEVELS {
+fn write(encoder: &mut Encoder<'_>, fairness: &Dispatcher) {
+    for (name, kind, help, value) in LEVEL_METRICS {
         let mut family = encoder.family(name, kind, help);
         for level in fairness.levels() {
             let labels = Labels::new().with("priority_level", &level.name);
             family.sample(&labels, value(&level));
         }
     }
-    for (name, kind, help, value) in OF_FLOWS {
+    for (name, kind, help, value) in FLOW_METRICS {
         let mut family = encoder.family(name, kind, help);
         for flow in fairness.flows() {
             family.sample(&labels(flow), value(flow));
@@ -101,7 +101,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Fairness) {
         "Requests that did not begin.",
     );
     for flow in fairness.flows() {
-        for (reason, count) in Refusal::ALL.into_iter().zip(flow.refused) {
+        for (reason, count) in RejectReason::ALL.into_iter().zip(flow.rejected) {
             if count > 0 {
                 family.sample(&labels(flow).with("reason", reason.name()), count);
             }
@@ -113,7 +113,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Fairness) {
         "Time that requests waited.",
     );
     for flow in fairness.flows() {
-        for (execute, waited) in [("true", &flow.waited), ("false", &flow.waited_in_vain)] {
+        for (execute, waited) in [("true", &flow.waited), ("false", &flow.waited_rejected)] {
             let labels = labels(flow).with("execute", execute);
             histogram(&mut family, &labels, waited, &DURATION_BOUNDS, MICROSECONDS);
         }
@@ -124,7 +124,7 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Fairness) {
         "Time that requests were worked on; of watches, until they have begun.",
     );
     for flow in fairness.flows() {
-        for (kind, executed) in [("regular", &flow.executed), ("watch", &flow.watches_begun)] {
+        for (kind, executed) in [("regular", &flow.executed), ("watch", &flow.watch_setup)] {
             let labels = labels(flow).with("type", kind);
             histogram(
                 &mut family,
@@ -149,16 +149,16 @@ fn write(encoder: &mut Encoder<'_>, fairness: &Fairness) {
 fn histogram(
     family: &mut Family<'_>,
     labels: &Labels,
-    seen: &Histogram,
+    observed: &Histogram,
     bounds: &[u64],
     unit: f64,
 ) {
-    if seen.total == 0 {
+    if observed.total == 0 {
         return;
     }
     let buckets = bounds
         .iter()
         .map(|bound| *bound as f64 / unit)
-        .zip(seen.counts);
-    family.histogram(labels, buckets, seen.sum as f64 / unit, seen.total);
+        .zip(observed.counts);
+    family.histogram(labels, buckets, observed.sum as f64 / unit, observed.total);
 }

@@ -8,7 +8,7 @@ use trireme_model::kinds::Kind;
 /// Bytes of objects for a seat: Kubernetes' number.
 const SEAT_BYTES: u64 = 100_000;
 /// Collections that are remembered. Only lists of more than a seat are: those that matter are the largest few.
-const COLLECTIONS_MAX: usize = 1024;
+const MAX_COLLECTIONS: usize = 1024;
 
 #[derive(Clone, Copy)]
 struct Size {
@@ -17,21 +17,21 @@ struct Size {
 }
 
 #[derive(Default)]
-pub(crate) struct Widths(Mutex<BTreeMap<String, Size>>);
+pub(crate) struct WorkEstimator(Mutex<BTreeMap<String, Size>>);
 
-impl Widths {
+impl WorkEstimator {
     /// A collection of `objects` was found to have `bytes`.
-    pub fn learn(&self, prefix: &str, objects: u64, bytes: u64) {
+    pub fn record_size(&self, prefix: &str, objects: u64, bytes: u64) {
         let mut sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if bytes <= SEAT_BYTES {
             sizes.remove(prefix);
-        } else if sizes.len() < COLLECTIONS_MAX || sizes.contains_key(prefix) {
+        } else if sizes.len() < MAX_COLLECTIONS || sizes.contains_key(prefix) {
             sizes.insert(prefix.to_owned(), Size { objects, bytes });
         }
     }
 
     /// Seats of a list of so many objects at most, 0 being all.
-    pub fn of(&self, kind: &Kind, namespace: Option<&str>, limit: u64) -> u64 {
+    pub fn list_seats(&self, kind: &Kind, namespace: Option<&str>, limit: u64) -> u64 {
         let sizes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if sizes.is_empty() {
             return 1;
@@ -53,15 +53,15 @@ mod tests {
     use trireme_model::kinds::POD;
 
     #[test]
-    fn a_list_is_as_wide_as_the_last_one() {
-        let widths = Widths::default();
-        assert_eq!(widths.of(POD, None, 0), 1);
-        widths.learn(&POD.prefix(None), 1000, 2_000_000);
-        assert_eq!(widths.of(POD, None, 0), 20);
-        assert_eq!(widths.of(POD, None, 500), 10);
-        assert_eq!(widths.of(POD, None, 5000), 20);
-        assert_eq!(widths.of(POD, Some("a"), 0), 1);
-        widths.learn(&POD.prefix(None), 10, 20_000);
-        assert_eq!(widths.of(POD, None, 0), 1);
+    fn seats_follow_last_observed_size() {
+        let estimator = WorkEstimator::default();
+        assert_eq!(estimator.list_seats(POD, None, 0), 1);
+        estimator.record_size(&POD.prefix(None), 1000, 2_000_000);
+        assert_eq!(estimator.list_seats(POD, None, 0), 20);
+        assert_eq!(estimator.list_seats(POD, None, 500), 10);
+        assert_eq!(estimator.list_seats(POD, None, 5000), 20);
+        assert_eq!(estimator.list_seats(POD, Some("a"), 0), 1);
+        estimator.record_size(&POD.prefix(None), 10, 20_000);
+        assert_eq!(estimator.list_seats(POD, None, 0), 1);
     }
 }

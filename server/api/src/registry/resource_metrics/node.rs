@@ -11,21 +11,21 @@ use trireme_model::Value;
 use trireme_model::status::Status;
 
 use crate::egress::Egress;
-use crate::egress::node_client::{self, Agent};
+use crate::egress::node_client::{self, NodeClient};
 
 /// How long is measured where nothing was counted lately: of less than this, single bursts would be all there is.
 const FIRST_WINDOW: Duration = Duration::from_secs(2);
 /// What ran for less has no rate yet.
-const WINDOW_MIN: SignedDuration = SignedDuration::from_secs(1);
+const MIN_WINDOW: SignedDuration = SignedDuration::from_secs(1);
 /// Of a node's summary: 110 pods with ten containers each come to half a megabyte.
-const SUMMARY_MAX_BYTES: usize = 8 << 20;
+const MAX_SUMMARY_BYTES: usize = 8 << 20;
 
 /// What was counted of a node or a container.
 #[derive(Clone, Debug, PartialEq)]
-struct Count {
+struct Sample {
     at: Timestamp,
     /// A container that was started again is counted anew.
-    since: Option<Timestamp>,
+    start_time: Option<Timestamp>,
     cpu_nanoseconds: u64,
     memory_bytes: u64,
 }
@@ -35,9 +35,9 @@ type ByPod<T> = BTreeMap<String, BTreeMap<String, T>>;
 
 /// All that a node has counted.
 #[derive(Debug, Default)]
-pub(super) struct Counts {
-    node: Option<Count>,
-    pods: ByPod<Count>,
+pub(super) struct NodeSample {
+    node: Option<Sample>,
+    pods: ByPod<Sample>,
 }
 
 /// What is used now.
@@ -50,7 +50,7 @@ pub(super) struct Amount {
 }
 
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Used {
+pub(super) struct NodeUsage {
     pub node: Option<Amount>,
     /// Pods all of whose containers were measured.
     pub pods: ByPod<Amount>,
@@ -60,8 +60,8 @@ pub(super) struct Used {
 pub(super) async fn measure(
     egress: &Egress,
     node: &str,
-    before: Option<Counts>,
-) -> Result<(Used, Counts), Status> {
+    before: Option<NodeSample>,
+) -> Result<(NodeUsage, NodeSample), Status> {
     let before = match before {
         Some(before) => before,
         None => {
@@ -74,31 +74,31 @@ pub(super) async fn measure(
     Ok((between(&before, &counts), counts))
 }
 
-async fn read(egress: &Egress, node: &str) -> Result<Counts, Status> {
-    let mut agent = Agent::of(egress, node).await?;
+async fn read(egress: &Egress, node: &str) -> Result<NodeSample, Status> {
+    let mut agent = NodeClient::connect(egress, node).await?;
     let mut request = Request::new(Full::<Bytes>::default());
     *request.uri_mut() = Uri::from_static("/stats/summary");
-    let answer = agent.ask(request).await?;
-    if !answer.status().is_success() {
-        return Err(node_client::refusal(answer).await);
+    let response = agent.send(request).await?;
+    if !response.status().is_success() {
+        return Err(node_client::error_status(response).await);
     }
     let unreadable = |error: &dyn std::fmt::Display| {
         Status::internal(format!(
             "the summary of node {node} cannot be read: {error}"
         ))
     };
-    let body = Limited::new(answer.into_body(), SUMMARY_MAX_BYTES);
+    let body = Limited::new(response.into_body(), MAX_SUMMARY_BYTES);
     let body = body.collect().await.map_err(|error| unreadable(&error))?;
     let summary = serde_json::from_slice(&body.to_bytes()).map_err(|error| unreadable(&error))?;
-    Ok(Counts::of(&summary))
+    Ok(NodeSample::of(&summary))
 }
 
-impl Counts {
-    fn of(summary: &Value) -> Counts {
+impl NodeSample {
+    fn of(summary: &Value) -> NodeSample {
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-        let mut counts = Counts {
+        let mut counts = NodeSample {
             node: count(&summary["node"]),
-            ..Counts::default()
+            ..NodeSample::default()
         };
         for pod in list(&summary["pods"]) {
             let uid = pod["podRef"]["uid"].as_str().unwrap_or_default();
@@ -113,29 +113,29 @@ impl Counts {
     }
 }
 
-fn count(of: &Value) -> Option<Count> {
+fn count(of: &Value) -> Option<Sample> {
     let time = |text: &Value| text.as_str()?.parse().ok();
-    Some(Count {
+    Some(Sample {
         at: time(&of["cpu"]["time"])?,
-        since: time(&of["startTime"]),
+        start_time: time(&of["startTime"]),
         cpu_nanoseconds: of["cpu"]["usageCoreNanoSeconds"].as_u64()?,
         memory_bytes: of["memory"]["workingSetBytes"].as_u64()?,
     })
 }
 
-fn between(before: &Counts, after: &Counts) -> Used {
+fn between(before: &NodeSample, after: &NodeSample) -> NodeUsage {
     let pods = after.pods.iter().filter_map(|(uid, containers)| {
-        let known = before.pods.get(uid);
+        let baseline = before.pods.get(uid);
         let amounts: Option<BTreeMap<String, Amount>> = containers
             .iter()
             .map(|(name, count)| {
-                let known = known.and_then(|known| known.get(name));
-                Some((name.clone(), amount(known, count)?))
+                let baseline = baseline.and_then(|baseline| baseline.get(name));
+                Some((name.clone(), amount(baseline, count)?))
             })
             .collect();
         Some((uid.clone(), amounts.filter(|amounts| !amounts.is_empty())?))
     });
-    Used {
+    NodeUsage {
         node: after
             .node
             .as_ref()
@@ -144,15 +144,15 @@ fn between(before: &Counts, after: &Counts) -> Used {
     }
 }
 
-fn amount(before: Option<&Count>, after: &Count) -> Option<Amount> {
-    let same = before.filter(|before| before.since == after.since);
+fn amount(before: Option<&Sample>, after: &Sample) -> Option<Amount> {
+    let same = before.filter(|before| before.start_time == after.start_time);
     // What began since then began at nothing.
     let (since, counted) = match same {
         Some(before) => (before.at, before.cpu_nanoseconds),
-        None => (after.since?, 0),
+        None => (after.start_time?, 0),
     };
     let window = after.at.duration_since(since);
-    if window < WINDOW_MIN {
+    if window < MIN_WINDOW {
         return None;
     }
     let used = u128::from(after.cpu_nanoseconds.saturating_sub(counted));
@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    fn summary(time: &str, cpu: u64, containers: &[(&str, &str, u64)]) -> Counts {
+    fn summary(time: &str, cpu: u64, containers: &[(&str, &str, u64)]) -> NodeSample {
         let usage = |cpu: u64| json!({"time": time, "usageCoreNanoSeconds": cpu});
         let containers: Vec<Value> = containers
             .iter()
@@ -179,14 +179,14 @@ mod tests {
                 json!({"name": name, "startTime": started, "cpu": usage(*cpu), "memory": {"workingSetBytes": 7}})
             })
             .collect();
-        Counts::of(&json!({
+        NodeSample::of(&json!({
             "node": {"startTime": "2026-01-01T00:00:00Z", "cpu": usage(cpu), "memory": {"workingSetBytes": 9}},
             "pods": [{"podRef": {"uid": "u"}, "containers": containers}],
         }))
     }
 
     #[test]
-    fn a_rate_is_what_was_used_between_two_looks() {
+    fn rate_is_computed_between_two_samples() {
         let old = "2026-01-01T01:00:00Z";
         let before = summary(
             "2026-01-01T02:00:00Z",
@@ -209,9 +209,9 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_left_out_until_all_of_it_is_measured() {
+    fn pod_is_omitted_until_all_containers_are_measured() {
         let now = "2026-01-01T02:00:10Z";
         let after = summary(now, 1, &[("a", "2026-01-01T02:00:00Z", 1), ("b", now, 1)]);
-        assert!(between(&Counts::default(), &after).pods.is_empty());
+        assert!(between(&NodeSample::default(), &after).pods.is_empty());
     }
 }

@@ -6,9 +6,9 @@ use trireme_model::status::{FieldError, Status};
 use trireme_model::{meta, schema};
 use trireme_state::Txn;
 
-use crate::admission::{Operation, Options, Remarks};
-use crate::registry::verb::create::{check_type_of, place};
-use crate::registry::verb::guaranteed_update::{Proposal, change};
+use crate::admission::{Feedback, Operation, Options};
+use crate::registry::verb::create::{check_type_of, set_request_namespace};
+use crate::registry::verb::guaranteed_update::{Proposal, guaranteed_update};
 use crate::registry::verb::{Caller, Outcome, check_preconditions};
 use crate::request::clock;
 use crate::request::params::WriteOptions;
@@ -21,7 +21,7 @@ pub(crate) async fn bind(
     options: &WriteOptions,
 ) -> Result<Outcome, Status> {
     caller.authorize("create", target, None).await?;
-    give(caller, target, binding, options).await
+    apply_binding(caller, target, binding, options).await
 }
 
 /// For the collection of bindings: the body alone names the pod.
@@ -32,7 +32,7 @@ pub(crate) async fn post(
     options: &WriteOptions,
 ) -> Result<Outcome, Status> {
     caller.authorize("create", target, None).await?;
-    place(target, &mut binding)?;
+    set_request_namespace(target, &mut binding)?;
     let name = meta::name(&binding).to_owned();
     if name.is_empty() {
         let error = FieldError::required("metadata.name", "name or generateName is required");
@@ -42,10 +42,10 @@ pub(crate) async fn post(
         subresource: POD.subresource("binding"),
         ..Target::object(POD, target.namespace(), &name)
     };
-    give(caller, &pod, binding, options).await
+    apply_binding(caller, &pod, binding, options).await
 }
 
-async fn give(
+async fn apply_binding(
     caller: &Caller<'_>,
     target: &Target,
     mut binding: Value,
@@ -59,7 +59,7 @@ async fn give(
         Vec::new(),
         schema::FieldValidation::Ignore,
     )?;
-    place(target, &mut binding)?;
+    set_request_namespace(target, &mut binding)?;
     let name = meta::name(&binding);
     if !name.is_empty() && name != target.name {
         return Err(Status::bad_request(format!(
@@ -67,7 +67,7 @@ async fn give(
             target.name
         )));
     }
-    let (binding, remarks) = super::admit(caller, target, options, binding).await?;
+    let (binding, feedback) = super::admit(caller, target, options, binding).await?;
     let to = |field: &str| {
         binding
             .get("target")
@@ -92,7 +92,7 @@ async fn give(
         return Err(Status::invalid_kind("", "Binding", &target.name, errors));
     }
     let write = caller.write(target, Operation::Create, Options::Write(options));
-    change(caller.registry, &write, |_, pod| {
+    guaranteed_update(caller.registry, &write, |_, pod| {
         check_preconditions(
             &target.kind,
             pod,
@@ -100,10 +100,10 @@ async fn give(
             meta::resource_version(&binding),
         )?;
         let proposal = assign(target, pod, &node, clock::now())?;
-        Ok((proposal, Remarks::default()))
+        Ok((proposal, Feedback::default()))
     })
     .await?;
-    Ok(super::success(target, remarks))
+    Ok(super::success(target, feedback))
 }
 
 fn assign(
@@ -112,9 +112,9 @@ fn assign(
     node: &str,
     now: jiff::Timestamp,
 ) -> Result<Proposal, Status> {
-    let refused = |why: String| Err(Status::conflict(&target.kind, &target.name, &why));
+    let conflict = |message: String| Err(Status::conflict(&target.kind, &target.name, &message));
     if meta::deletion_timestamp(pod).is_some() {
-        return refused(format!(
+        return conflict(format!(
             "pod {} is being deleted, cannot be assigned to a host",
             target.name
         ));
@@ -125,7 +125,7 @@ fn assign(
         .and_then(Value::as_str)
         .unwrap_or("");
     if !bound.is_empty() {
-        return refused(format!(
+        return conflict(format!(
             "pod {} is already assigned to node {bound:?}",
             target.name
         ));
@@ -135,7 +135,7 @@ fn assign(
         .and_then(|spec| spec.get("schedulingGates"))
         .and_then(Value::as_array);
     if gates.is_some_and(|gates| !gates.is_empty()) {
-        return refused(format!(
+        return conflict(format!(
             "pod {} has non-empty .spec.schedulingGates",
             target.name
         ));
@@ -146,15 +146,15 @@ fn assign(
     if let Some(status) = new["status"].as_object_mut() {
         status.remove("nominatedNodeName");
     }
-    scheduled(&mut new, now);
+    set_scheduled_condition(&mut new, now);
     Ok(Proposal::Put {
         object: new,
-        beside: Txn::default(),
+        txn: Txn::default(),
     })
 }
 
 /// Sets the condition that tells when the pod got its node.
-fn scheduled(pod: &mut Value, now: jiff::Timestamp) {
+fn set_scheduled_condition(pod: &mut Value, now: jiff::Timestamp) {
     let condition = json!({
         "type": "PodScheduled",
         "status": "True",

@@ -9,9 +9,9 @@ use trireme_model::status::Status;
 use trireme_state::{Compare, Operation as Change, Txn};
 
 use crate::admission::{Operation, Options};
-use crate::registry::verb::create::{check_type_of, place};
+use crate::registry::verb::create::{check_type_of, set_request_namespace};
 use crate::registry::verb::delete::propose;
-use crate::registry::verb::guaranteed_update::{Proposal, change};
+use crate::registry::verb::guaranteed_update::{Proposal, guaranteed_update};
 use crate::registry::verb::{Caller, Outcome};
 use crate::request::clock;
 use crate::request::delete_options::DeleteOptions;
@@ -22,8 +22,8 @@ use crate::storage::store::{Store, Stored};
 /// Evictions that the controller has not counted yet, for one budget; the number is Kubernetes'.
 const MAX_DISRUPTED_PODS: usize = 2000;
 /// When to ask again for a budget that nobody has counted yet, as in Kubernetes.
-const UNCOUNTED_RETRY_SECONDS: u32 = 10;
-const REFUSAL: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
+const STALE_BUDGET_RETRY_SECONDS: u32 = 10;
+const BUDGET_VIOLATION: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
 
 pub(crate) async fn evict(
     caller: &Caller<'_>,
@@ -36,7 +36,7 @@ pub(crate) async fn evict(
         eviction["apiVersion"] = "policy/v1".into();
     }
     check_type_of("policy/v1", "Eviction", &eviction)?;
-    place(target, &mut eviction)?;
+    set_request_namespace(target, &mut eviction)?;
     let name = meta::name(&eviction);
     if !name.is_empty() && name != target.name {
         return Err(Status::bad_request(format!(
@@ -44,43 +44,43 @@ pub(crate) async fn evict(
             target.name
         )));
     }
-    let (eviction, remarks) = super::admit(caller, target, options, eviction).await?;
+    let (eviction, feedback) = super::admit(caller, target, options, eviction).await?;
     let body = eviction.get("deleteOptions").cloned().unwrap_or_default();
     let mut deletion = DeleteOptions::parse(&body, &Params::default())?;
     deletion.dry_run |= options.dry_run;
     let write = caller.write(target, Operation::Delete, Options::Delete(&deletion));
     let now = clock::now();
-    change(caller.registry, &write, |decisions, pod| {
-        let share = share(&caller.registry.store, pod, now)?;
-        let (mut proposal, remarks) = propose(&write, &deletion, decisions, pod)?;
+    guaranteed_update(caller.registry, &write, |decisions, pod| {
+        let budget_update = budget_txn(&caller.registry.store, pod, now)?;
+        let (mut proposal, feedback) = propose(&write, &deletion, decisions, pod)?;
         match &mut proposal {
             Proposal::Unchanged => {}
-            Proposal::Put { object, beside } => {
-                announce(object, now);
-                join(beside, share);
+            Proposal::Put { object, txn } => {
+                set_disruption_target(object, now);
+                join(txn, budget_update);
             }
-            Proposal::Delete { beside, .. } => join(beside, share),
+            Proposal::Delete { txn, .. } => join(txn, budget_update),
         }
-        Ok((proposal, remarks))
+        Ok((proposal, feedback))
     })
     .await?;
-    Ok(super::success(target, remarks))
+    Ok(super::success(target, feedback))
 }
 
-fn join(beside: &mut Txn, share: Txn) {
-    beside.compare.extend(share.compare);
-    beside.success.extend(share.success);
+fn join(txn: &mut Txn, budget_update: Txn) {
+    txn.compare.extend(budget_update.compare);
+    txn.success.extend(budget_update.success);
 }
 
 /// What the eviction of a pod rests on and takes of a budget; or why there is nothing to take.
-fn share(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, Status> {
-    let mut share = Txn::default();
+fn budget_txn(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, Status> {
+    let mut budget_update = Txn::default();
     let phase = pod["status"]["phase"].as_str().unwrap_or("");
     // Nobody relies on a pod that has not begun, has ended, or is about to.
     if matches!(phase, "Pending" | "Succeeded" | "Failed")
         || meta::deletion_timestamp(pod).is_some()
     {
-        return Ok(share);
+        return Ok(budget_update);
     }
     let prefix = POD_DISRUPTION_BUDGET.prefix(Some(meta::namespace(pod)));
     let mut covering = Vec::new();
@@ -91,7 +91,7 @@ fn share(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, Status
         }
     }
     let Some((kv, mut budget)) = covering.pop() else {
-        return Ok(share);
+        return Ok(budget_update);
     };
     if !covering.is_empty() {
         return Err(Status::new(
@@ -101,19 +101,19 @@ fn share(store: &Store, pod: &Value, now: jiff::Timestamp) -> Result<Txn, Status
             None,
         ));
     }
-    share.compare.push(Compare::ModRevision {
+    budget_update.compare.push(Compare::ModRevision {
         key: kv.key.clone(),
         equals: kv.mod_revision,
     });
-    if !is_ready(pod) && may_go_unready(&budget) {
-        return Ok(share);
+    if !is_ready(pod) && allows_unready_eviction(&budget) {
+        return Ok(budget_update);
     }
-    take(&mut budget, meta::name(pod), now)?;
-    share.success.push(Change::Put {
+    consume_disruption(&mut budget, meta::name(pod), now)?;
+    budget_update.success.push(Change::Put {
         key: kv.key,
         value: store.encode(&budget)?,
     });
-    Ok(share)
+    Ok(budget_update)
 }
 
 /// A budget without a selector covers nothing, one with an empty selector everything.
@@ -138,7 +138,7 @@ fn number(status: &Value, field: &str) -> i64 {
 
 /// Whether pods that are not ready cost nothing now. By default they do not as long as enough others are: a pod that
 /// starts may be the one that an application waits for.
-fn may_go_unready(budget: &Value) -> bool {
+fn allows_unready_eviction(budget: &Value) -> bool {
     let status = &budget["status"];
     let (healthy, desired) = (
         number(status, "currentHealthy"),
@@ -149,7 +149,7 @@ fn may_go_unready(budget: &Value) -> bool {
 }
 
 /// Takes one pod out of a budget, and names it there for the controller.
-fn take(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Result<(), Status> {
+fn consume_disruption(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Result<(), Status> {
     let name = meta::name(budget).to_owned();
     let generation = meta::generation(budget);
     let sync_failure = condition(budget, "DisruptionAllowed")
@@ -158,15 +158,17 @@ fn take(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Result<(), Statu
         .map(str::to_owned);
     let status = &mut budget["status"];
     if number(status, "observedGeneration") < generation {
-        let why = format!("The disruption budget {name} is still being processed by the server.");
-        return Err(refusal(&why, UNCOUNTED_RETRY_SECONDS));
+        let message =
+            format!("The disruption budget {name} is still being processed by the server.");
+        return Err(budget_error(&message, STALE_BUDGET_RETRY_SECONDS));
     }
     let pending = status["disruptedPods"]
         .as_object()
         .map_or(0, serde_json::Map::len);
     if pending > MAX_DISRUPTED_PODS {
-        let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
-        return Err(Status::forbidden(POD_DISRUPTION_BUDGET, &name, why));
+        let message =
+            "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
+        return Err(Status::forbidden(POD_DISRUPTION_BUDGET, &name, message));
     }
     let left = number(status, "disruptionsAllowed");
     if left <= 0 {
@@ -174,7 +176,7 @@ fn take(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Result<(), Statu
             number(status, "currentHealthy"),
             number(status, "desiredHealthy"),
         );
-        let why = match sync_failure {
+        let message = match sync_failure {
             Some(failure) => format!(
                 "The disruption budget {name} does not allow evicting pods currently because it failed sync: {failure}"
             ),
@@ -185,34 +187,34 @@ fn take(budget: &mut Value, pod: &str, now: jiff::Timestamp) -> Result<(), Statu
                 format!("The disruption budget {name} does not allow evicting pods currently")
             }
         };
-        return Err(refusal(&why, 0));
+        return Err(budget_error(&message, 0));
     }
     let at = meta::timestamp(now);
     status["disruptionsAllowed"] = (left - 1).into();
     status["disruptedPods"][pod] = at.as_str().into();
     if left == 1 {
         let conditions = status["conditions"].as_array_mut();
-        for known in conditions.into_iter().flatten() {
-            if known["type"] == "DisruptionAllowed" {
-                known["status"] = "False".into();
-                known["reason"] = "InsufficientPods".into();
-                known["lastTransitionTime"] = at.as_str().into();
+        for existing in conditions.into_iter().flatten() {
+            if existing["type"] == "DisruptionAllowed" {
+                existing["status"] = "False".into();
+                existing["reason"] = "InsufficientPods".into();
+                existing["lastTransitionTime"] = at.as_str().into();
             }
         }
     }
     Ok(())
 }
 
-fn refusal(why: &str, retry_after_seconds: u32) -> Status {
-    let mut details = json!({ "causes": [{ "reason": "DisruptionBudget", "message": why }] });
+fn budget_error(message: &str, retry_after_seconds: u32) -> Status {
+    let mut details = json!({ "causes": [{ "reason": "DisruptionBudget", "message": message }] });
     if retry_after_seconds > 0 {
         details["retryAfterSeconds"] = retry_after_seconds.into();
     }
-    Status::new(429, "TooManyRequests", REFUSAL, Some(details))
+    Status::new(429, "TooManyRequests", BUDGET_VIOLATION, Some(details))
 }
 
 /// Tells whoever looks after the pod that it did not end by itself.
-fn announce(pod: &mut Value, now: jiff::Timestamp) {
+fn set_disruption_target(pod: &mut Value, now: jiff::Timestamp) {
     let condition = json!({
         "type": "DisruptionTarget",
         "status": "True",
@@ -239,19 +241,19 @@ mod tests {
         json!({"metadata": {"name": "web", "generation": 2}, "spec": {}, "status": status})
     }
 
-    fn cause(refused: &Status) -> &str {
-        let details = refused.details.as_ref().unwrap();
+    fn cause(error: &Status) -> &str {
+        let details = error.details.as_ref().unwrap();
         assert_eq!(details["causes"][0]["reason"], "DisruptionBudget");
         details["causes"][0]["message"].as_str().unwrap()
     }
 
     #[test]
-    fn a_budget_is_taken_one_by_one() {
+    fn each_eviction_consumes_one_disruption() {
         let now = jiff::Timestamp::UNIX_EPOCH;
         let mut budget = budget(json!({"observedGeneration": 2, "disruptionsAllowed": 1,
             "currentHealthy": 3, "desiredHealthy": 2,
             "conditions": [{"type": "DisruptionAllowed", "status": "True", "reason": "SufficientPods"}]}));
-        take(&mut budget, "a", now).unwrap();
+        consume_disruption(&mut budget, "a", now).unwrap();
         assert_eq!(
             budget["status"]["disruptedPods"],
             json!({"a": "1970-01-01T00:00:00Z"})
@@ -260,24 +262,27 @@ mod tests {
             budget["status"]["conditions"][0]["reason"],
             "InsufficientPods"
         );
-        let refused = take(&mut budget, "b", now).unwrap_err();
-        assert_eq!((refused.code, refused.retry_after_seconds()), (429, None));
+        let error = consume_disruption(&mut budget, "b", now).unwrap_err();
+        assert_eq!((error.code, error.retry_after_seconds()), (429, None));
         assert_eq!(
-            cause(&refused),
+            cause(&error),
             "The disruption budget web does not allow evicting pods currently"
         );
     }
 
     #[test]
-    fn a_budget_that_was_not_counted_gives_nothing() {
+    fn unprocessed_budget_allows_no_eviction() {
         let now = jiff::Timestamp::UNIX_EPOCH;
-        let mut uncounted = budget(json!({"observedGeneration": 1, "disruptionsAllowed": 5}));
-        let refused = take(&mut uncounted, "a", now).unwrap_err();
-        assert_eq!(refused.retry_after_seconds(), Some(10));
+        let mut stale = budget(json!({"observedGeneration": 1, "disruptionsAllowed": 5}));
+        let error = consume_disruption(&mut stale, "a", now).unwrap_err();
+        assert_eq!(error.retry_after_seconds(), Some(10));
         let mut failed = budget(
             json!({"observedGeneration": 2, "disruptionsAllowed": 0, "conditions": [
             {"type": "DisruptionAllowed", "status": "False", "reason": "SyncFailed", "message": "why"}]}),
         );
-        assert!(cause(&take(&mut failed, "a", now).unwrap_err()).ends_with("failed sync: why"));
+        assert!(
+            cause(&consume_disruption(&mut failed, "a", now).unwrap_err())
+                .ends_with("failed sync: why")
+        );
     }
 }

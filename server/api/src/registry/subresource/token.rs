@@ -7,7 +7,7 @@ use trireme_model::status::{FieldError, Status};
 use trireme_model::{meta, schema};
 
 use crate::admission::TOKEN_SECONDS;
-use crate::auth::token::{Bound, Grant};
+use crate::auth::token::{BoundObject, Grant};
 use crate::registry::verb::create::check_type_of;
 use crate::registry::verb::{Caller, Outcome};
 use crate::request::clock;
@@ -20,7 +20,7 @@ const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
 const DEFAULT_SECONDS: i64 = 3600;
 /// What a pod's own token really lasts.
-const OWN_TOKEN_SECONDS: i64 = 365 * 24 * 3600;
+const EXTENDED_TOKEN_SECONDS: i64 = 365 * 24 * 3600;
 
 pub(crate) async fn request(
     caller: &Caller<'_>,
@@ -37,9 +37,9 @@ pub(crate) async fn request(
         Vec::new(),
         schema::FieldValidation::Ignore,
     )?;
-    let (wanted, remarks) = super::admit(caller, target, options, wanted).await?;
+    let (wanted, feedback) = super::admit(caller, target, options, wanted).await?;
     let registry = caller.registry;
-    registry.store.fresh(Freshness::Linearizable).await?;
+    registry.store.ensure_fresh(Freshness::Linearizable).await?;
     let account = registry
         .store
         .read_value(&target.key())?
@@ -49,8 +49,8 @@ pub(crate) async fn request(
         .get("expirationSeconds")
         .and_then(Value::as_i64)
         .unwrap_or(DEFAULT_SECONDS);
-    let invalid = |field: &str, value: i64, why: &str| {
-        let error = FieldError::invalid(field, value, why);
+    let invalid = |field: &str, value: i64, message: &str| {
+        let error = FieldError::invalid(field, value, message);
         Err(Status::invalid_kind(
             "authentication.k8s.io",
             "TokenRequest",
@@ -82,7 +82,7 @@ pub(crate) async fn request(
     if audiences.is_empty() {
         audiences.push(registry.authenticator.token_key.issuer().to_owned());
     }
-    let bound = bound(caller, target, &spec)?;
+    let bound = bound_object(caller, target, &spec)?;
     let now = clock::now();
     let after = |seconds: i64| {
         now.checked_add(SignedDuration::from_secs(seconds))
@@ -90,11 +90,11 @@ pub(crate) async fn request(
     };
     let expires = after(seconds)?;
     // A pod's own token is good for longer than it says: some clients read their file only once.
-    let own = bound.as_ref().is_some_and(|bound| *bound.kind == *POD)
+    let is_automounted = bound.as_ref().is_some_and(|bound| *bound.kind == *POD)
         && seconds == TOKEN_SECONDS
         && audiences == [registry.authenticator.token_key.issuer()];
-    let lasts_until = if own {
-        after(OWN_TOKEN_SECONDS)?
+    let valid_until = if is_automounted {
+        after(EXTENDED_TOKEN_SECONDS)?
     } else {
         expires
     };
@@ -103,7 +103,7 @@ pub(crate) async fn request(
         name: &target.name,
         uid: meta::uid(&account),
         audiences: audiences.clone(),
-        expires: lasts_until,
+        expires: valid_until,
         bound,
     };
     let token = registry
@@ -111,7 +111,7 @@ pub(crate) async fn request(
         .token_key
         .sign(&grant, now)
         .map_err(|error| Status::internal(error.to_string()))?;
-    let mut answer = json!({
+    let mut response = json!({
         "kind": "TokenRequest",
         "apiVersion": "authentication.k8s.io/v1",
         "metadata": {
@@ -122,16 +122,20 @@ pub(crate) async fn request(
         "spec": { "audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": spec.get("boundObjectRef") },
         "status": { "token": token, "expirationTimestamp": meta::timestamp(expires) },
     });
-    if answer["spec"]["boundObjectRef"].is_null()
-        && let Some(spec) = answer["spec"].as_object_mut()
+    if response["spec"]["boundObjectRef"].is_null()
+        && let Some(spec) = response["spec"].as_object_mut()
     {
         spec.remove("boundObjectRef");
     }
-    Ok(super::answer(target, answer, remarks))
+    Ok(super::outcome(target, response, feedback))
 }
 
 /// The object that the token is to die with.
-fn bound(caller: &Caller<'_>, target: &Target, spec: &Value) -> Result<Option<Bound>, Status> {
+fn bound_object(
+    caller: &Caller<'_>,
+    target: &Target,
+    spec: &Value,
+) -> Result<Option<BoundObject>, Status> {
     let Some(reference) = spec
         .get("boundObjectRef")
         .filter(|reference| !reference.is_null())
@@ -139,8 +143,8 @@ fn bound(caller: &Caller<'_>, target: &Target, spec: &Value) -> Result<Option<Bo
         return match caller.identity.node() {
             // A node's tokens are for its pods, and end with them.
             Some(node) => {
-                let why = format!("node {node:?} requested a token that is not bound to a pod");
-                Err(Status::forbidden(&target.kind, &target.name, &why))
+                let message = format!("node {node:?} requested a token that is not bound to a pod");
+                Err(Status::forbidden(&target.kind, &target.name, &message))
             }
             None => Ok(None),
         };
@@ -163,13 +167,13 @@ fn bound(caller: &Caller<'_>, target: &Target, spec: &Value) -> Result<Option<Bo
         .read_value(&kind.key(target.namespace(), name))?
         .ok_or_else(|| Status::not_found(kind, name))?;
     if !text("uid").is_empty() && text("uid") != meta::uid(&object) {
-        let why = format!(
+        let message = format!(
             "the UID in the bound object reference ({}) does not match the UID in record",
             text("uid")
         );
-        return Err(Status::conflict(kind, name, &why));
+        return Err(Status::conflict(kind, name, &message));
     }
-    let mut bound = Bound {
+    let mut bound = BoundObject {
         kind,
         name: name.to_owned(),
         uid: meta::uid(&object).to_owned(),
@@ -194,9 +198,9 @@ fn bound(caller: &Caller<'_>, target: &Target, spec: &Value) -> Result<Option<Bo
     if let Some(node) = caller.identity.node()
         && of("nodeName") != node
     {
-        let why =
+        let message =
             format!("node {node:?} requested a token bound to a pod scheduled on a different node");
-        return Err(Status::forbidden(&target.kind, &target.name, &why));
+        return Err(Status::forbidden(&target.kind, &target.name, &message));
     }
     bound.node = node_claim(caller, of("nodeName"))?;
     Ok(Some(bound))

@@ -8,9 +8,9 @@ use trireme_model::{Value, complexity, meta, schema};
 use trireme_state::Txn;
 
 use super::attempts::Attempts;
-use super::guaranteed_update::{settle, transaction};
+use super::guaranteed_update::{transaction, wait_until_effective};
 use super::{Caller, Outcome};
-use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write};
+use crate::admission::{Decisions, Feedback, Halt, Operation, Options, Review, Write};
 use crate::conversion;
 use crate::request::errors;
 use crate::request::params::WriteOptions;
@@ -47,14 +47,15 @@ pub(crate) async fn create(caller: &Caller<'_>, request: CreateRequest) -> Resul
     check_type(&target.kind, &object)?;
     let warnings = schema::check_parsed(&target.kind, &mut object, duplicates, options.validation)?;
     target.kind.to_stored(&mut object);
-    let mut outcome = create_checked(caller, target, object, &options, Track::Update).await?;
+    let mut outcome =
+        create_checked(caller, target, object, &options, FieldTracking::Update).await?;
     outcome.warnings.splice(0..0, warnings);
     Ok(outcome)
 }
 
 /// How the new object's fields are accounted to their manager.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Track {
+pub(crate) enum FieldTracking {
     Update,
     /// Server-side apply has done it already.
     Applied,
@@ -66,19 +67,19 @@ pub(crate) async fn create_checked(
     mut target: Target,
     mut object: Value,
     options: &WriteOptions,
-    track: Track,
+    track: FieldTracking,
 ) -> Result<Outcome, Status> {
     if !meta::resource_version(&object).is_empty() {
         return Err(Status::bad_request(
             "resourceVersion should not be set on objects to be created",
         ));
     }
-    place(&target, &mut object)?;
+    set_request_namespace(&target, &mut object)?;
     let generated = meta::name(&object).is_empty() && !meta::generate_name(&object).is_empty();
     if generated {
-        draw_name(&mut object);
+        set_generated_name(&mut object);
     }
-    let uid = crate::request::uid::draw();
+    let uid = crate::request::uid::generate();
     // The one kind that Kubernetes names where its maker does not.
     if target.kind == *trireme_model::kinds::LIMIT_RANGE && meta::name(&object).is_empty() {
         meta::set_name(&mut object, &uid);
@@ -89,27 +90,27 @@ pub(crate) async fn create_checked(
         target.name = meta::name(&object).to_owned();
         let write = Write {
             uid: &uid,
-            name_drawn: generated,
+            name_generated: generated,
             ..caller.write(&target, Operation::Create, Options::Write(options))
         };
         let admitted = admit(&write, &attempts.decisions, object.clone(), track);
-        let (new, beside, remarks) = match admitted {
+        let (new, extra_txn, feedback) = match admitted {
             Ok(admitted) => admitted,
             Err(halt) => {
-                if let Err(refused) = Box::pin(attempts.resume(&write, halt)).await {
+                if let Err(rejection) = Box::pin(attempts.resume(&write, halt)).await {
                     // An apply whose answer was lost meets the addresses and ports of the object that it made itself.
                     return match track {
-                        Track::Applied if store.read(&target.key())?.is_some() => {
+                        FieldTracking::Applied if store.read(&target.key())?.is_some() => {
                             Err(Status::already_exists(&target.kind, &target.name))
                         }
-                        _ => Err(refused),
+                        _ => Err(rejection),
                     };
                 }
                 continue;
             }
         };
-        let made = |document| Outcome {
-            warnings: remarks.told(&target),
+        let created_outcome = |document| Outcome {
+            warnings: feedback.into_warnings(&target),
             created: true,
             ..Outcome::of(document)
         };
@@ -118,24 +119,26 @@ pub(crate) async fn create_checked(
             if store.read(&target.key())?.is_some() && !generated {
                 return Err(Status::already_exists(&target.kind, &target.name));
             }
-            let mut new = conversion::rehearsed(&caller.registry.egress, &target.kind, new).await?;
+            let mut new =
+                conversion::round_trip(&caller.registry.egress, &target.kind, new).await?;
             target.kind.to_served(&mut new);
-            return Ok(made(Document::Value(new)));
+            return Ok(created_outcome(Document::Value(new)));
         }
 
-        let kept = conversion::kept(&caller.registry.egress, &target.kind, new).await?;
-        let raw = store.encode(&kept)?;
-        drop(kept);
-        let txn = transaction(&target.key(), 0, Some(raw.clone()), beside);
+        let to_store =
+            conversion::to_storage_version(&caller.registry.egress, &target.kind, new).await?;
+        let raw = store.encode(&to_store)?;
+        drop(to_store);
+        let txn = transaction(&target.key(), 0, Some(raw.clone()), extra_txn);
         let reply = store.commit(txn).await?;
         if reply.succeeded {
-            settle(caller.registry, &write, reply.revision).await;
+            wait_until_effective(caller.registry, &write, reply.revision).await;
 
             let stored = Stored {
                 raw,
                 mod_revision: reply.revision,
             };
-            return Ok(made(
+            return Ok(created_outcome(
                 conversion::document(&caller.registry.egress, &target.kind, stored).await?,
             ));
         }
@@ -144,10 +147,10 @@ pub(crate) async fn create_checked(
             if !generated {
                 return Err(Status::already_exists(&target.kind, &target.name));
             }
-            draw_name(&mut object);
+            set_generated_name(&mut object);
         }
-        if !attempts.lose().await {
-            return Err(lost(&write, generated));
+        if !attempts.on_conflict().await {
+            return Err(conflict_error(&write, generated));
         }
     }
 }
@@ -156,16 +159,16 @@ fn admit(
     write: &Write<'_>,
     decisions: &Decisions,
     object: Value,
-    track: Track,
-) -> Result<(Value, Txn, Remarks), Halt> {
+    track: FieldTracking,
+) -> Result<(Value, Txn, Feedback), Halt> {
     let mut review = Review::new(write, None, object);
-    review.admit(decisions, track == Track::Update)?;
+    review.admit(decisions, track == FieldTracking::Update)?;
     complexity::check_stored_depth(review.object(), None)?;
     Ok(review.into_parts())
 }
 
 /// Why an object was not created that always met a taken name, address or port.
-fn lost(write: &Write<'_>, generated: bool) -> Status {
+fn conflict_error(write: &Write<'_>, generated: bool) -> Status {
     let (kind, name) = (&write.kind, &write.target.name);
     if !generated {
         return errors::unavailable(format!(
@@ -187,7 +190,7 @@ fn lost(write: &Write<'_>, generated: bool) -> Status {
 }
 
 /// Puts the object into the namespace of its path; a body that names another is refused.
-pub(crate) fn place(target: &Target, object: &mut Value) -> Result<(), Status> {
+pub(crate) fn set_request_namespace(target: &Target, object: &mut Value) -> Result<(), Status> {
     match &target.namespace {
         Some(namespace) => {
             let own = meta::namespace(object);
@@ -250,7 +253,7 @@ pub(crate) fn not_an_object(value: &Value) -> Status {
     ))
 }
 
-fn draw_name(object: &mut Value) {
+fn set_generated_name(object: &mut Value) {
     let name = generate_name(meta::generate_name(object));
     meta::set_name(object, &name);
 }
@@ -304,7 +307,7 @@ mod tests {
     use trireme_model::kinds;
 
     #[test]
-    fn generated_names_stay_labels() {
+    fn generated_names_are_dns_labels() {
         let name = generate_name(&"a".repeat(80));
         assert_eq!(name.len(), 63);
         assert!(generate_name("web-").starts_with("web-"));
@@ -313,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_of_another_kind_is_refused() {
+    fn body_of_another_kind_is_rejected() {
         let check =
             |object: Value| check_type(kinds::DEPLOYMENT, &object).map_err(|status| status.code);
         assert_eq!(

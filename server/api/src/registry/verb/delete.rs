@@ -5,11 +5,11 @@ use trireme_model::kinds::{self, Kind};
 use trireme_model::status::Status;
 use trireme_model::{Value, meta};
 
-use super::guaranteed_update::{Proposal, change};
+use super::guaranteed_update::{Proposal, guaranteed_update};
 use super::update::{namespace_finalizers, outcome};
 use super::{Caller, Outcome, check_preconditions};
 use crate::admission::plugins::service;
-use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write};
+use crate::admission::{Decisions, Feedback, Halt, Operation, Options, Review, Write};
 use crate::request::clock;
 use crate::request::delete_options::{DeleteOptions, Propagation};
 use crate::request::route::Target;
@@ -38,11 +38,11 @@ pub(crate) async fn remove(
     options: &DeleteOptions,
 ) -> Result<Outcome, Status> {
     let write = caller.write(target, Operation::Delete, Options::Delete(options));
-    let (changed, remarks) = change(caller.registry, &write, |decisions, current| {
+    let (changed, feedback) = guaranteed_update(caller.registry, &write, |decisions, current| {
         propose(&write, options, decisions, current)
     })
     .await?;
-    outcome(target, changed, remarks)
+    outcome(target, changed, feedback)
 }
 
 /// What becomes of the object as it is.
@@ -51,7 +51,7 @@ pub(crate) fn propose(
     options: &DeleteOptions,
     decisions: &Decisions,
     current: &Value,
-) -> Result<(Proposal, Remarks), Halt> {
+) -> Result<(Proposal, Feedback), Halt> {
     let (target, kind) = (write.target, &write.kind);
     check_preconditions(
         &target.kind,
@@ -65,41 +65,40 @@ pub(crate) fn propose(
         review.mutate(decisions)?;
         review.validate(decisions)?;
     }
-    let (_, mut beside, remarks) = review.into_parts();
+    let (_, mut txn, feedback) = review.into_parts();
     let mut new = current.clone();
     set_propagation(
         &mut new,
-        options.propagation.or_else(|| usual(kind, current)),
+        options
+            .propagation
+            .or_else(|| default_propagation(kind, current)),
     );
     let now = clock::now();
     if meta::deletion_timestamp(current).is_none() {
         kind.rules().prepare_delete(&mut new, now);
     }
     let grace = grace_seconds(kind, current, options);
-    let held = !meta::finalizers(&new).is_empty()
+    let has_finalizers = !meta::finalizers(&new).is_empty()
         || *kind == *kinds::NAMESPACE && !namespace_finalizers(&new).is_empty();
-    if grace == 0 && !held {
-        service::free(kind, current, &mut beside);
-        return Ok((Proposal::Delete { last: new, beside }, remarks));
+    if grace == 0 && !has_finalizers {
+        service::release_allocations(kind, current, &mut txn);
+        return Ok((Proposal::Delete { last: new, txn }, feedback));
     }
-    mark(kind, &mut new, grace, now);
+    mark_for_deletion(kind, &mut new, grace, now);
     let proposal = match new == *current {
         true => Proposal::Unchanged,
-        false => Proposal::Put {
-            object: new,
-            beside,
-        },
+        false => Proposal::Put { object: new, txn },
     };
-    Ok((proposal, remarks))
+    Ok((proposal, feedback))
 }
 
 /// Where a deletion does not say what becomes of the dependents, and no earlier one has.
-fn usual(kind: &Kind, current: &Value) -> Option<Propagation> {
+fn default_propagation(kind: &Kind, current: &Value) -> Option<Propagation> {
     let finalizers = meta::finalizers(current);
-    let said = finalizers
+    let has_policy = finalizers
         .iter()
         .any(|one| one == FOREGROUND || one == ORPHAN);
-    (!said && kind.rules().orphans_dependents()).then_some(Propagation::Orphan)
+    (!has_policy && kind.rules().orphans_dependents()).then_some(Propagation::Orphan)
 }
 
 fn set_propagation(object: &mut Value, propagation: Option<Propagation>) {
@@ -137,8 +136,8 @@ fn grace_seconds(kind: &Kind, current: &Value, options: &DeleteOptions) -> i64 {
     {
         return options.grace_seconds.unwrap_or(earlier).clamp(0, earlier);
     }
-    let ended = matches!(text("status", "phase").as_str(), "Succeeded" | "Failed");
-    if text("spec", "nodeName").is_empty() || ended {
+    let is_finished = matches!(text("status", "phase").as_str(), "Succeeded" | "Failed");
+    if text("spec", "nodeName").is_empty() || is_finished {
         return 0;
     }
     options
@@ -149,7 +148,7 @@ fn grace_seconds(kind: &Kind, current: &Value, options: &DeleteOptions) -> i64 {
 }
 
 /// Marks for deletion. A second request may only shorten the grace.
-fn mark(kind: &Kind, object: &mut Value, grace: i64, now: Timestamp) {
+fn mark_for_deletion(kind: &Kind, object: &mut Value, grace: i64, now: Timestamp) {
     let began = match (
         meta::deletion_timestamp(object),
         meta::deletion_grace_period_seconds(object),
@@ -190,22 +189,22 @@ mod tests {
     }
 
     #[test]
-    fn grace_is_only_shortened() {
+    fn grace_period_can_only_shrink() {
         let mut pod = json!({"metadata": {"name": "a", "generation": 1}});
-        mark(kinds::POD, &mut pod, 30, at(1000));
+        mark_for_deletion(kinds::POD, &mut pod, 30, at(1000));
         assert_eq!(meta::deletion_timestamp(&pod), Some("1970-01-01T00:17:10Z"));
         assert_eq!(meta::generation(&pod), 2);
         let marked = pod.clone();
-        mark(kinds::POD, &mut pod, 60, at(1005));
+        mark_for_deletion(kinds::POD, &mut pod, 60, at(1005));
         assert_eq!(pod, marked);
-        mark(kinds::POD, &mut pod, 5, at(1005));
+        mark_for_deletion(kinds::POD, &mut pod, 5, at(1005));
         assert_eq!(meta::deletion_timestamp(&pod), Some("1970-01-01T00:16:45Z"));
         assert_eq!(meta::deletion_grace_period_seconds(&pod), Some(5));
         assert_eq!(meta::generation(&pod), 2);
     }
 
     #[test]
-    fn only_pods_on_a_node_have_grace() {
+    fn only_scheduled_pods_have_a_grace_period() {
         let options = DeleteOptions::default();
         let scheduled = json!({"spec": {"nodeName": "n", "terminationGracePeriodSeconds": 7}});
         assert_eq!(grace_seconds(kinds::POD, &scheduled, &options), 7);
@@ -216,10 +215,10 @@ mod tests {
             ..DeleteOptions::default()
         };
         assert_eq!(grace_seconds(kinds::POD, &scheduled, &now), 0);
-        let mut leaving = scheduled.clone();
-        leaving["metadata"] =
+        let mut terminating = scheduled.clone();
+        terminating["metadata"] =
             json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": 60});
-        assert_eq!(grace_seconds(kinds::POD, &leaving, &options), 60);
-        assert_eq!(grace_seconds(kinds::POD, &leaving, &now), 0);
+        assert_eq!(grace_seconds(kinds::POD, &terminating, &options), 60);
+        assert_eq!(grace_seconds(kinds::POD, &terminating, &now), 0);
     }
 }

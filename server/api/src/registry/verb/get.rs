@@ -16,10 +16,10 @@ pub(crate) async fn get(
     resource_version: &str,
 ) -> Result<Document, Status> {
     caller.authorize("get", target, None).await?;
-    if target.kind.is_measured() {
-        return resource_metrics::get(&caller.registry.usage, target).await;
+    if target.kind.is_metrics() {
+        return resource_metrics::get(&caller.registry.resource_metrics, target).await;
     }
-    if target.kind.is_made() {
+    if target.kind.is_computed() {
         return component_status::get(&caller.registry.store, target).await;
     }
     let freshness = match parse_version(resource_version)? {
@@ -28,12 +28,12 @@ pub(crate) async fn get(
         Some(revision) => Freshness::NotOlderThan(revision),
     };
     let store = &caller.registry.store;
-    store.fresh(freshness).await?;
+    store.ensure_fresh(freshness).await?;
     let stored = store
         .read(&target.key())?
         .ok_or_else(|| Status::not_found(&target.kind, &target.name))?;
     let document = conversion::document(&caller.registry.egress, &target.kind, stored).await?;
-    match target.part() {
+    match target.subresource_name() {
         "" | "status" | "approval" | "ephemeralcontainers" | "resize" => Ok(document),
         "scale" => {
             let object = document.into_value()?;

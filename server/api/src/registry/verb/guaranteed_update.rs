@@ -9,7 +9,7 @@ use trireme_model::{Value, complexity, meta};
 use trireme_state::{Compare, Operation, Revision, Txn};
 
 use super::attempts::Attempts;
-use crate::admission::{Decisions, Halt, Remarks, Write};
+use crate::admission::{Decisions, Feedback, Halt, Write};
 use crate::conversion;
 use crate::registry::Registry;
 use crate::request::offload;
@@ -20,51 +20,51 @@ pub(crate) enum Proposal {
     /// Nothing would change.
     Unchanged,
     /// `beside` is what else the commit rests on and changes.
-    Put { object: Value, beside: Txn },
+    Put { object: Value, txn: Txn },
     /// Gone; `last` is what the caller and watchers of the deletion see.
-    Delete { last: Value, beside: Txn },
+    Delete { last: Value, txn: Txn },
 }
 
 /// What came of it.
 #[derive(Debug)]
-pub(crate) enum Changed {
+pub(crate) enum UpdateResult {
     /// Stored, or as it already was.
     Stored(Stored),
     /// The same in the form that it is changed in, where it is kept in another one; or as it would have been stored.
-    Shown(Value),
+    Decoded(Value),
     Deleted(Value),
 }
 
 /// Changes one existing object. `decide` sees it in the form that its kind is changed in, with its resourceVersion, and runs
 /// on every attempt; what it says of the one that counted is answered.
-pub(crate) async fn change(
+pub(crate) async fn guaranteed_update(
     registry: &Registry,
     write: &Write<'_>,
-    mut decide: impl FnMut(&Decisions, &Value) -> Result<(Proposal, Remarks), Halt>,
-) -> Result<(Changed, Remarks), Status> {
+    mut decide: impl FnMut(&Decisions, &Value) -> Result<(Proposal, Feedback), Halt>,
+) -> Result<(UpdateResult, Feedback), Status> {
     let kind = &write.kind;
     let store = &registry.store;
     let converts = conversion::is_needed(kind);
     // A binding leaves the metadata as it is, most of which then need not be read and written.
-    let content_only = write.target.part() == "binding";
+    let content_only = write.target.subresource_name() == "binding";
     let key = write.target.key();
     let mut attempts = Attempts::begin(write.context).await?;
     // What was converted last, so that it is asked for once.
-    let mut seen: Option<(Revision, Value)> = None;
+    let mut last_converted: Option<(Revision, Value)> = None;
     loop {
         let decided = match store.read(&key)? {
             None => Err(Status::not_found(&write.target.kind, &write.target.name).into()),
             Some(stored) => {
                 offload::if_large(stored.raw.len()).await;
-                let current = match seen.take() {
+                let current = match last_converted.take() {
                     Some((revision, value)) if revision == stored.mod_revision => value,
                     _ if converts => {
-                        let shown =
+                        let converted =
                             conversion::document(&registry.egress, kind, stored.clone()).await?;
-                        shown.into_value()?
+                        converted.into_value()?
                     }
                     _ if content_only => {
-                        let mut outline = stored.outline()?;
+                        let mut outline = stored.decode_partial()?;
                         meta::set_resource_version(&mut outline, &stored.mod_revision.to_string());
                         outline
                     }
@@ -77,12 +77,12 @@ pub(crate) async fn change(
                     Ok(decided)
                 });
                 if converts {
-                    seen = Some((stored.mod_revision, current));
+                    last_converted = Some((stored.mod_revision, current));
                 }
-                decided.map(|(proposal, remarks)| (stored, proposal, remarks))
+                decided.map(|(proposal, feedback)| (stored, proposal, feedback))
             }
         };
-        let (stored, proposal, remarks) = match decided {
+        let (stored, proposal, feedback) = match decided {
             // That nothing changes may rest on stale state as a refusal may.
             Ok((_, Proposal::Unchanged, _)) if !attempts.fresh => {
                 attempts.refresh(store).await?;
@@ -94,44 +94,56 @@ pub(crate) async fn change(
                 continue;
             }
         };
-        let proposal = match (proposal, &seen) {
+        let proposal = match (proposal, &last_converted) {
             // Whoever writes an object that is kept in an older version brings it to today's, though nothing else changes.
             (Proposal::Unchanged, Some((_, current))) if conversion::is_outdated(kind, &stored) => {
                 Proposal::Put {
                     object: current.clone(),
-                    beside: Txn::default(),
+                    txn: Txn::default(),
                 }
             }
             (proposal, _) => proposal,
         };
-        let (new, last, beside) = match proposal {
+        let (new, last, extra_txn) = match proposal {
             Proposal::Unchanged => {
-                let changed = match seen {
-                    Some((_, current)) => Changed::Shown(current),
-                    None => Changed::Stored(stored),
+                let changed = match last_converted {
+                    Some((_, current)) => UpdateResult::Decoded(current),
+                    None => UpdateResult::Stored(stored),
                 };
-                return Ok((changed, remarks));
+                return Ok((changed, feedback));
             }
             Proposal::Put { object, .. } if write.dry_run() => {
-                let object = conversion::rehearsed(&registry.egress, kind, object).await?;
-                return Ok((Changed::Shown(object), remarks));
+                let object = conversion::round_trip(&registry.egress, kind, object).await?;
+                return Ok((UpdateResult::Decoded(object), feedback));
             }
             Proposal::Delete { last, .. } if write.dry_run() => {
-                return Ok((Changed::Deleted(last), remarks));
+                return Ok((UpdateResult::Deleted(last), feedback));
             }
-            Proposal::Put { object, beside } if content_only => {
-                (Some(store.encode_content(&stored, object)?), None, beside)
+            Proposal::Put {
+                object,
+                txn: extra_txn,
+            } if content_only => (
+                Some(store.encode_content(&stored, object)?),
+                None,
+                extra_txn,
+            ),
+            Proposal::Put {
+                object,
+                txn: extra_txn,
+            } => {
+                let to_store =
+                    conversion::to_storage_version(&registry.egress, kind, object).await?;
+                (Some(store.encode(&to_store)?), None, extra_txn)
             }
-            Proposal::Put { object, beside } => {
-                let kept = conversion::kept(&registry.egress, kind, object).await?;
-                (Some(store.encode(&kept)?), None, beside)
-            }
-            Proposal::Delete { last, beside } => (None, Some(last), beside),
+            Proposal::Delete {
+                last,
+                txn: extra_txn,
+            } => (None, Some(last), extra_txn),
         };
-        let txn = transaction(&key, stored.mod_revision, new.clone(), beside);
+        let txn = transaction(&key, stored.mod_revision, new.clone(), extra_txn);
         let reply = store.commit(txn).await?;
         if reply.succeeded {
-            settle(registry, write, reply.revision).await;
+            wait_until_effective(registry, write, reply.revision).await;
             let stored = Stored {
                 raw: new.unwrap_or_default(),
                 mod_revision: reply.revision,
@@ -139,19 +151,19 @@ pub(crate) async fn change(
             let changed = match last {
                 Some(mut last) => {
                     meta::set_resource_version(&mut last, &reply.revision.to_string());
-                    Changed::Deleted(last)
+                    UpdateResult::Deleted(last)
                 }
-                None if converts => Changed::Shown(
+                None if converts => UpdateResult::Decoded(
                     conversion::document(&registry.egress, kind, stored)
                         .await?
                         .into_value()?,
                 ),
-                None => Changed::Stored(stored),
+                None => UpdateResult::Stored(stored),
             };
-            return Ok((changed, remarks));
+            return Ok((changed, feedback));
         }
         // The reply was applied here, so that the next read sees what won.
-        if !attempts.lose().await {
+        if !attempts.on_conflict().await {
             return Err(Status::modified(&write.target.kind, &write.target.name));
         }
     }
@@ -159,7 +171,12 @@ pub(crate) async fn change(
 
 /// Puts an object's new bytes, or ends it, if it is still the one of `revision` (0: none) and all else that the write
 /// rests on is as it was.
-pub(crate) fn transaction(key: &str, revision: Revision, new: Option<Bytes>, beside: Txn) -> Txn {
+pub(crate) fn transaction(
+    key: &str,
+    revision: Revision,
+    new: Option<Bytes>,
+    extra_txn: Txn,
+) -> Txn {
     let key = Bytes::copy_from_slice(key.as_bytes());
     let mut txn = Txn::default();
     txn.compare.push(Compare::ModRevision {
@@ -170,20 +187,24 @@ pub(crate) fn transaction(key: &str, revision: Revision, new: Option<Bytes>, bes
         Some(value) => Operation::Put { key, value },
         None => Operation::Delete { key },
     });
-    txn.compare.extend(beside.compare);
-    txn.success.extend(beside.success);
+    txn.compare.extend(extra_txn.compare);
+    txn.success.extend(extra_txn.success);
     txn
 }
 
 /// Later requests of this client meet the rules, kinds, webhooks and policies that it has just written.
-pub(crate) async fn settle(registry: &Registry, write: &Write<'_>, revision: Revision) {
+pub(crate) async fn wait_until_effective(
+    registry: &Registry,
+    write: &Write<'_>,
+    revision: Revision,
+) {
     if write.kind.group() == ROLE.group() {
-        registry.authorizer.settle(revision).await;
+        registry.authorizer.wait_for_revision(revision).await;
     } else if write.kind == *CUSTOM_RESOURCE_DEFINITION {
-        registry.definitions.settle(revision).await;
+        registry.crds.wait_for_revision(revision).await;
     } else if write.kind == *API_SERVICE {
-        registry.aggregation.settle(revision).await;
+        registry.aggregation.wait_for_revision(revision).await;
     } else if write.kind.group() == MUTATING_WEBHOOK_CONFIGURATION.group() {
-        write.context.registered.settle(revision).await;
+        write.context.dynamic.wait_for_revision(revision).await;
     }
 }

@@ -15,11 +15,11 @@ use crate::conversion;
 use crate::registry::{component_status, resource_metrics};
 use crate::request::route::Target;
 use crate::storage::document::Document;
-use crate::storage::store::{Freshness, Stored, prefix_range, range_failure};
+use crate::storage::store::{Freshness, Stored, prefix_range, range_error};
 
 /// Keys read at once while looking for selected objects, so that a selective list of a large collection
 /// does not hold all of it in memory.
-const CHUNK: usize = 1000;
+const CHUNK_SIZE: usize = 1000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum VersionMatch {
@@ -140,20 +140,21 @@ impl Continue {
     }
 
     fn decode(text: &str, prefix: &str) -> Result<Continue, Status> {
-        let refused = |why: &str| Status::bad_request(format!("continue key is not valid: {why}"));
+        let bad_request =
+            |detail: &str| Status::bad_request(format!("continue key is not valid: {detail}"));
         let bytes = URL_SAFE_NO_PAD
             .decode(text)
-            .map_err(|_| refused("illegal base64 data"))?;
-        let token: Continue =
-            serde_json::from_slice(&bytes).map_err(|_| refused("not a token of this server"))?;
+            .map_err(|_| bad_request("illegal base64 data"))?;
+        let token: Continue = serde_json::from_slice(&bytes)
+            .map_err(|_| bad_request("not a token of this server"))?;
         if token.v != CONTINUE_VERSION {
-            return Err(refused(&format!(
+            return Err(bad_request(&format!(
                 "server does not recognize this encoded version {:?}",
                 token.v
             )));
         }
         if !token.start.starts_with(prefix) {
-            return Err(refused("it belongs to another collection"));
+            return Err(bad_request("it belongs to another collection"));
         }
         Ok(token)
     }
@@ -163,11 +164,15 @@ pub(crate) async fn list(caller: &Caller<'_>, request: &ListRequest) -> Result<L
     caller
         .authorize("list", &request.target, Some(&request.selection))
         .await?;
-    if request.target.kind.is_measured() {
-        return resource_metrics::list(&caller.registry.usage, &request.target, &request.selection)
-            .await;
+    if request.target.kind.is_metrics() {
+        return resource_metrics::list(
+            &caller.registry.resource_metrics,
+            &request.target,
+            &request.selection,
+        )
+        .await;
     }
-    if request.target.kind.is_made() {
+    if request.target.kind.is_computed() {
         return component_status::list(&caller.registry.store, &request.target, &request.selection)
             .await;
     }
@@ -179,7 +184,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
     let kind = request.target.kind.clone();
     let prefix = kind.prefix(request.target.namespace.as_deref());
     let plan = plan(request, &prefix)?;
-    caller.registry.store.fresh(plan.freshness).await?;
+    caller.registry.store.ensure_fresh(plan.freshness).await?;
 
     let (_, end) = prefix_range(&prefix);
     let mut revision = plan.exact;
@@ -187,7 +192,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
     let mut items = Vec::new();
     let mut bytes = 0;
     // Selected or not.
-    let (mut seen, mut seen_bytes) = (0, 0);
+    let (mut scanned, mut scanned_bytes) = (0, 0);
     let everything = request.selection.is_everything();
     // With selectors the rest is not known without reading it.
     let counted = everything && request.limit_bytes == 0;
@@ -203,7 +208,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
         } else if everything {
             0
         } else {
-            CHUNK
+            CHUNK_SIZE
         };
         let range = RangeRequest {
             start: start.clone(),
@@ -211,7 +216,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
             revision,
             limit: chunk,
             limit_bytes: request.limit_bytes,
-            uncounted: !counted || plan.left.is_some(),
+            skip_count: !counted || plan.left.is_some(),
             keys_only: false,
         };
         let reply = caller
@@ -222,7 +227,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
                 RangeError::Compacted { .. } if !request.continue_token.is_empty() => {
                     expired_token(&plan.start)
                 }
-                other => range_failure(other),
+                other => range_error(other),
             })?;
         let at = *revision.get_or_insert(reply.revision);
         let mut last_key = None;
@@ -233,16 +238,16 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
         let mut converted = Vec::new().into_iter();
         if conversion::is_needed(&kind) {
             let stored: Vec<Stored> = reply.kvs.iter().map(Stored::new).collect();
-            let shown = conversion::values(&caller.registry.egress, &kind, &stored).await?;
-            converted = shown.into_iter();
+            let values = conversion::values(&caller.registry.egress, &kind, &stored).await?;
+            converted = values.into_iter();
         }
         for kv in &reply.kvs {
             read += 1;
             last_key = Some(kv.key.clone());
             let stored = Stored::new(kv);
             let size = stored.raw.len();
-            seen += 1;
-            seen_bytes += size as u64;
+            scanned += 1;
+            scanned_bytes += size as u64;
             let document = if let Some(value) = converted.next() {
                 if !request.selection.matches(&kind, &value) {
                     continue;
@@ -251,7 +256,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
             } else {
                 let document = Document::of(&kind, stored)?;
                 if !everything {
-                    let outline = document.outline()?;
+                    let outline = document.decode_partial()?;
                     if !request.selection.matches(&kind, &outline) {
                         continue;
                     }
@@ -272,7 +277,7 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
             && !full
             && let Some(last_key) = &last_key
         {
-            start = after(last_key);
+            start = next_key(last_key);
             continue;
         }
         let mut listing = Listing {
@@ -283,24 +288,27 @@ pub(crate) async fn collect(caller: &Caller<'_>, request: &ListRequest) -> Resul
             items,
         };
         if more && let Some(last_key) = &last_key {
-            let left = plan.left.map(|left| left.saturating_sub(seen));
+            let left = plan.left.map(|left| left.saturating_sub(scanned));
             listing.remaining = counted.then(|| left.unwrap_or(reply.remaining));
-            let next = after(last_key);
+            let next = next_key(last_key);
             let next = String::from_utf8_lossy(&next);
             listing.continue_token = Continue::encode(at, &next, listing.remaining);
         }
         // The next one like it takes as many seats as this one should have.
         if request.continue_token.is_empty() && (!more || listing.remaining.is_some()) {
-            let all = seen + listing.remaining.unwrap_or_default();
-            let all_bytes = seen_bytes * all / seen.max(1);
-            caller.registry.widths.learn(&prefix, all, all_bytes);
+            let all = scanned + listing.remaining.unwrap_or_default();
+            let all_bytes = scanned_bytes * all / scanned.max(1);
+            caller
+                .registry
+                .work_estimator
+                .record_size(&prefix, all, all_bytes);
         }
         return Ok(listing);
     }
 }
 
 /// The smallest key behind this one.
-fn after(key: &Bytes) -> Bytes {
+fn next_key(key: &Bytes) -> Bytes {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
     next.push(0);
@@ -330,14 +338,14 @@ struct Plan {
 
 fn plan(request: &ListRequest, prefix: &str) -> Result<Plan, Status> {
     let version = parse_version(&request.resource_version)?;
-    let refused = |why: &str| {
+    let bad_request = |detail: &str| {
         Err(Status::bad_request(format!(
-            "resourceVersionMatch: Forbidden: {why}"
+            "resourceVersionMatch: Forbidden: {detail}"
         )))
     };
     if !request.continue_token.is_empty() {
         if request.version_match != VersionMatch::Unset {
-            return refused("resourceVersionMatch is forbidden when continue is provided");
+            return bad_request("resourceVersionMatch is forbidden when continue is provided");
         }
         if version.is_some_and(|version| version != 0) {
             return Err(Status::bad_request(
@@ -368,10 +376,10 @@ fn plan(request: &ListRequest, prefix: &str) -> Result<Plan, Status> {
     match (version, request.version_match) {
         (None, VersionMatch::Unset) => plan(Freshness::Linearizable, None),
         (None, _) => {
-            refused("resourceVersionMatch is forbidden unless resourceVersion is provided")
+            bad_request("resourceVersionMatch is forbidden unless resourceVersion is provided")
         }
         (Some(0), VersionMatch::Exact) => {
-            refused("resourceVersionMatch \"Exact\" is forbidden for resourceVersion \"0\"")
+            bad_request("resourceVersionMatch \"Exact\" is forbidden for resourceVersion \"0\"")
         }
         (Some(0), _) => plan(Freshness::Any, None),
         (Some(revision), VersionMatch::Exact) => {
@@ -393,7 +401,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_belongs_to_its_collection() {
+    fn continue_token_is_bound_to_its_collection() {
         let token = Continue::encode(7, "/registry/pods/a/b\0", Some(3));
         let decoded = Continue::decode(&token, "/registry/pods/a/").unwrap();
         assert_eq!(
@@ -413,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_say_how_fresh_a_list_is() {
+    fn resource_version_determines_freshness() {
         let target = Target::object(trireme_model::kinds::POD, "a", "");
         let at = |version: &str, version_match, limit| {
             let request = ListRequest {

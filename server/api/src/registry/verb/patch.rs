@@ -3,9 +3,11 @@
 use trireme_model::status::Status;
 use trireme_model::{Value, apply, complexity, defaults, meta, patch, schema, strategy};
 
-use super::attempts::pause;
-use super::create::{Track, check_type, check_type_of, create_checked, not_an_object, place};
-use super::guaranteed_update::change;
+use super::attempts::backoff;
+use super::create::{
+    FieldTracking, check_type, check_type_of, create_checked, not_an_object, set_request_namespace,
+};
+use super::guaranteed_update::guaranteed_update;
 use super::update::{Edit, SCALE_DEFINITION, check_scale, outcome, scale_outcome};
 use super::{Caller, Outcome};
 use crate::request::{clock, offload};
@@ -18,7 +20,7 @@ use crate::storage::store::Freshness;
 const MAX_APPLY_ATTEMPTS: u32 = 8;
 
 /// How objects of a definition can be patched: nothing says how their lists would merge otherwise.
-const DEFINED_PATCH_TYPES: &[&str] = &[
+const CUSTOM_RESOURCE_PATCH_TYPES: &[&str] = &[
     "application/json-patch+json",
     "application/merge-patch+json",
     "application/apply-patch+yaml",
@@ -48,8 +50,8 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
         options,
     } = request;
     caller.authorize("patch", &target, None).await?;
-    if patch_type == PatchType::Strategic && target.kind.is_defined() {
-        return Err(Status::unsupported_media_type(DEFINED_PATCH_TYPES));
+    if patch_type == PatchType::Strategic && target.kind.is_from_crd() {
+        return Err(Status::unsupported_media_type(CUSTOM_RESOURCE_PATCH_TYPES));
     }
     // A few `copy` operations can make a small object large.
     let operations = patch.as_array().map(Vec::as_slice).unwrap_or_default();
@@ -58,39 +60,42 @@ pub(crate) async fn patch(caller: &Caller<'_>, request: PatchRequest) -> Result<
     }
     let edit = Edit::new(caller, &target, &options, true);
     let kind = &target.kind;
-    if target.part() == "scale" {
-        let (changed, remarks) = change(caller.registry, &edit.write, |decisions, current| {
-            let mut scale = patched(kind, patch_type, &strategy::scale_of(kind, current), &patch)?;
-            check_type_of("autoscaling/v1", "Scale", &scale)?;
-            let warnings = schema::check_patched_type(
-                SCALE_DEFINITION,
-                &mut scale,
+    if target.subresource_name() == "scale" {
+        let (changed, feedback) =
+            guaranteed_update(caller.registry, &edit.write, |decisions, current| {
+                let mut scale =
+                    patched(kind, patch_type, &strategy::scale_of(kind, current), &patch)?;
+                check_type_of("autoscaling/v1", "Scale", &scale)?;
+                let warnings = schema::check_patched_type(
+                    SCALE_DEFINITION,
+                    &mut scale,
+                    duplicates.clone(),
+                    options.validation,
+                    &patch,
+                )?;
+                edit.propose_scale(decisions, current, &scale, warnings)
+            })
+            .await?;
+        return scale_outcome(&target, changed, feedback);
+    }
+    let (changed, feedback) =
+        guaranteed_update(caller.registry, &edit.write, |decisions, current| {
+            let mut served = current.clone();
+            kind.to_served(&mut served);
+            let mut new = patched(kind, patch_type, &served, &patch)?;
+            check_type(kind, &new)?;
+            let warnings = schema::check_patched(
+                kind,
+                &mut new,
                 duplicates.clone(),
                 options.validation,
                 &patch,
             )?;
-            edit.propose_scale(decisions, current, &scale, warnings)
+            kind.to_stored(&mut new);
+            edit.propose(decisions, current, new, warnings)
         })
         .await?;
-        return scale_outcome(&target, changed, remarks);
-    }
-    let (changed, remarks) = change(caller.registry, &edit.write, |decisions, current| {
-        let mut shown = current.clone();
-        kind.to_served(&mut shown);
-        let mut new = patched(kind, patch_type, &shown, &patch)?;
-        check_type(kind, &new)?;
-        let warnings = schema::check_patched(
-            kind,
-            &mut new,
-            duplicates.clone(),
-            options.validation,
-            &patch,
-        )?;
-        kind.to_stored(&mut new);
-        edit.propose(decisions, current, new, warnings)
-    })
-    .await?;
-    outcome(&target, changed, remarks)
+    outcome(&target, changed, feedback)
 }
 
 fn patched(
@@ -130,13 +135,13 @@ pub(crate) async fn server_side(
     if !object.is_object() {
         return Err(not_an_object(&object));
     }
-    if target.part() == "scale" {
+    if target.subresource_name() == "scale" {
         return Box::pin(apply_scale(caller, &target, object, duplicates, &options)).await;
     }
     check_type(&target.kind, &object)?;
     let warnings = apply::check(&target.kind, &mut object, duplicates, options.validation)?;
     target.kind.to_stored(&mut object);
-    let kind = &target.kind.worked();
+    let kind = &target.kind.working_version();
     if meta::name(&object).is_empty() {
         meta::set_name(&mut object, &target.name);
     } else if meta::name(&object) != target.name {
@@ -146,10 +151,10 @@ pub(crate) async fn server_side(
             target.name
         )));
     }
-    place(&target, &mut object)?;
+    set_request_namespace(&target, &mut object)?;
     let edit = Edit::new(caller, &target, &options, false);
     for attempt in 0..MAX_APPLY_ATTEMPTS {
-        let result = change(caller.registry, &edit.write, |decisions, current| {
+        let result = guaranteed_update(caller.registry, &edit.write, |decisions, current| {
             let now = clock::now();
             let (manager, force) = (&options.field_manager, options.force);
             let new = apply::apply_subresource(
@@ -157,7 +162,7 @@ pub(crate) async fn server_side(
                 Some(current),
                 &object,
                 manager,
-                target.part(),
+                target.subresource_name(),
                 force,
                 now,
             )?;
@@ -167,20 +172,20 @@ pub(crate) async fn server_side(
         match result {
             Err(status)
                 if status.code == 404
-                    && target.part().is_empty()
+                    && target.subresource_name().is_empty()
                     && is_missing(caller, &target)? => {}
             other => {
-                let (changed, remarks) = other?;
-                return outcome(&target, changed, remarks);
+                let (changed, feedback) = other?;
+                return outcome(&target, changed, feedback);
             }
         }
         caller.authorize("create", &target, None).await?;
         let uid = meta::uid(&object);
         if !uid.is_empty() {
-            let why = format!(
+            let message = format!(
                 "uid mismatch: the provided object specified uid {uid}, and no existing object was found"
             );
-            return Err(Status::conflict(&target.kind, &target.name, &why));
+            return Err(Status::conflict(&target.kind, &target.name, &message));
         }
         let now = clock::now();
         let mut new = apply::apply(
@@ -192,18 +197,29 @@ pub(crate) async fn server_side(
             now,
         )?;
         meta::clear_resource_version(&mut new);
-        let made = create_checked(caller, target.clone(), new, &options, Track::Applied).await;
-        match made {
+        let created = create_checked(
+            caller,
+            target.clone(),
+            new,
+            &options,
+            FieldTracking::Applied,
+        )
+        .await;
+        match created {
             // Someone else made it first: apply to that.
-            Err(status) if status.reason == "AlreadyExists" => pause(attempt).await,
+            Err(status) if status.reason == "AlreadyExists" => backoff(attempt).await,
             Err(status) => return Err(status),
-            Ok(mut made) => {
-                made.warnings.splice(0..0, warnings);
-                return Ok(made);
+            Ok(mut created) => {
+                created.warnings.splice(0..0, warnings);
+                return Ok(created);
             }
         }
     }
-    caller.registry.store.fresh(Freshness::Linearizable).await?;
+    caller
+        .registry
+        .store
+        .ensure_fresh(Freshness::Linearizable)
+        .await?;
     Err(Status::modified(&target.kind, &target.name))
 }
 
@@ -216,28 +232,29 @@ async fn apply_scale(
     options: &WriteOptions,
 ) -> Result<Outcome, Status> {
     let warnings = check_scale(&mut scale, duplicates, options)?;
-    let kind = &target.kind.worked();
+    let kind = &target.kind.working_version();
     let mut applied = serde_json::json!({"metadata": {"uid": meta::uid(&scale), "resourceVersion": meta::resource_version(&scale)}});
     if !scale["spec"]["replicas"].is_null() {
         strategy::merge_scale(kind, &mut applied, &scale);
     }
     let edit = Edit::new(caller, target, options, false);
-    let (changed, remarks) = change(caller.registry, &edit.write, |decisions, current| {
-        let (manager, now) = (&options.field_manager, clock::now());
-        let mut new = apply::apply_subresource(
-            kind,
-            Some(current),
-            &applied,
-            manager,
-            "scale",
-            options.force,
-            now,
-        )?;
-        defaults::apply(kind, &mut new);
-        edit.propose(decisions, current, new, warnings.clone())
-    })
-    .await?;
-    scale_outcome(target, changed, remarks)
+    let (changed, feedback) =
+        guaranteed_update(caller.registry, &edit.write, |decisions, current| {
+            let (manager, now) = (&options.field_manager, clock::now());
+            let mut new = apply::apply_subresource(
+                kind,
+                Some(current),
+                &applied,
+                manager,
+                "scale",
+                options.force,
+                now,
+            )?;
+            defaults::apply(kind, &mut new);
+            edit.propose(decisions, current, new, warnings.clone())
+        })
+        .await?;
+    scale_outcome(target, changed, feedback)
 }
 
 fn is_missing(caller: &Caller<'_>, target: &Target) -> Result<bool, Status> {

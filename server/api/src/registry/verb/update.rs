@@ -5,12 +5,14 @@ use trireme_model::status::{FieldError, Status};
 use trireme_model::{Value, meta, schema, strategy};
 use trireme_state::Txn;
 
-use super::attempts::pause;
-use super::create::{Track, check_type, check_type_of, create_checked, not_an_object, place};
-use super::guaranteed_update::{Changed, Proposal, change};
+use super::attempts::backoff;
+use super::create::{
+    FieldTracking, check_type, check_type_of, create_checked, not_an_object, set_request_namespace,
+};
+use super::guaranteed_update::{Proposal, UpdateResult, guaranteed_update};
 use super::{Caller, Outcome, check_preconditions};
 use crate::admission::plugins::service;
-use crate::admission::{Decisions, Halt, Operation, Options, Remarks, Review, Write};
+use crate::admission::{Decisions, Feedback, Halt, Operation, Options, Review, Write};
 use crate::aggregation::namespace_cleanup;
 use crate::request::params::WriteOptions;
 use crate::request::route::Target;
@@ -39,23 +41,27 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
     if !object.is_object() {
         return Err(not_an_object(&object));
     }
-    if target.part() == "finalize" && caller.identity.is_own() && !options.dry_run {
+    if target.subresource_name() == "finalize"
+        && caller.identity.is_system_component()
+        && !options.dry_run
+    {
         Box::pin(namespace_cleanup::delete(
             &caller.registry.aggregation,
             &target.name,
         ))
         .await?;
     }
-    if target.part() == "scale" {
+    if target.subresource_name() == "scale" {
         return update_scale(caller, target, object, duplicates, options).await;
     }
     check_type(&target.kind, &object)?;
     let warnings = schema::check_parsed(&target.kind, &mut object, duplicates, options.validation)?;
     target.kind.to_stored(&mut object);
     let edit = Edit::new(caller, &target, &options, true);
-    let creates = target.part().is_empty() && strategy::creates_on_update(&target.kind.stored());
+    let creates =
+        target.subresource_name().is_empty() && strategy::creates_on_update(&target.kind.stored());
     for attempt in 0..MAX_CREATE_ATTEMPTS {
-        let result = change(caller.registry, &edit.write, |decisions, current| {
+        let result = guaranteed_update(caller.registry, &edit.write, |decisions, current| {
             check_version(&target, &object)?;
             edit.propose(decisions, current, object.clone(), warnings.clone())
         })
@@ -63,23 +69,23 @@ pub(crate) async fn update(caller: &Caller<'_>, request: UpdateRequest) -> Resul
         let missing = matches!(&result, Err(status) if status.code == 404)
             && caller.registry.store.read(&target.key())?.is_none();
         if !(creates && missing) {
-            let (changed, remarks) = result?;
-            return outcome(&target, changed, remarks);
+            let (changed, feedback) = result?;
+            return outcome(&target, changed, feedback);
         }
         caller.authorize("create", &target, None).await?;
         edit.check_identity(&mut object)?;
         // A uid says that one certain object was meant; a version does not, as in Kubernetes.
-        let nothing = serde_json::json!({ "metadata": { "name": target.name } });
-        check_preconditions(&target.kind, &nothing, meta::uid(&object), "")?;
+        let placeholder = serde_json::json!({ "metadata": { "name": target.name } });
+        check_preconditions(&target.kind, &placeholder, meta::uid(&object), "")?;
         let mut new = object.clone();
         meta::clear_resource_version(&mut new);
-        match create_checked(caller, target.clone(), new, &options, Track::Update).await {
+        match create_checked(caller, target.clone(), new, &options, FieldTracking::Update).await {
             // Someone else made it first: update that.
-            Err(status) if status.reason == "AlreadyExists" => pause(attempt).await,
+            Err(status) if status.reason == "AlreadyExists" => backoff(attempt).await,
             Err(status) => return Err(status),
-            Ok(mut made) => {
-                made.warnings.splice(0..0, warnings);
-                return Ok(made);
+            Ok(mut created) => {
+                created.warnings.splice(0..0, warnings);
+                return Ok(created);
             }
         }
     }
@@ -116,11 +122,12 @@ async fn update_scale(
 ) -> Result<Outcome, Status> {
     let warnings = check_scale(&mut scale, duplicates, &options)?;
     let edit = Edit::new(caller, &target, &options, true);
-    let (changed, remarks) = change(caller.registry, &edit.write, |decisions, current| {
-        edit.propose_scale(decisions, current, &scale, warnings.clone())
-    })
-    .await?;
-    scale_outcome(&target, changed, remarks)
+    let (changed, feedback) =
+        guaranteed_update(caller.registry, &edit.write, |decisions, current| {
+            edit.propose_scale(decisions, current, &scale, warnings.clone())
+        })
+        .await?;
+    scale_outcome(&target, changed, feedback)
 }
 
 pub(super) fn check_scale(
@@ -141,23 +148,23 @@ pub(super) fn check_scale(
 /// What a write of an object answers with.
 pub(crate) fn outcome(
     target: &Target,
-    changed: Changed,
-    remarks: Remarks,
+    changed: UpdateResult,
+    feedback: Feedback,
 ) -> Result<Outcome, Status> {
     let (document, deleted) = match changed {
-        Changed::Stored(stored) => (Document::of(&target.kind, stored)?, false),
-        Changed::Shown(mut value) => {
+        UpdateResult::Stored(stored) => (Document::of(&target.kind, stored)?, false),
+        UpdateResult::Decoded(mut value) => {
             target.kind.to_served(&mut value);
             (Document::Value(value), false)
         }
-        Changed::Deleted(mut value) => {
+        UpdateResult::Deleted(mut value) => {
             target.kind.to_served(&mut value);
             (Document::Value(value), true)
         }
     };
     Ok(Outcome {
         document,
-        warnings: remarks.told(target),
+        warnings: feedback.into_warnings(target),
         created: false,
         deleted,
     })
@@ -165,15 +172,15 @@ pub(crate) fn outcome(
 
 pub(crate) fn scale_outcome(
     target: &Target,
-    changed: Changed,
-    remarks: Remarks,
+    changed: UpdateResult,
+    feedback: Feedback,
 ) -> Result<Outcome, Status> {
     let value = match changed {
-        Changed::Stored(stored) => stored.value()?,
-        Changed::Shown(value) | Changed::Deleted(value) => value,
+        UpdateResult::Stored(stored) => stored.value()?,
+        UpdateResult::Decoded(value) | UpdateResult::Deleted(value) => value,
     };
     Ok(Outcome {
-        warnings: remarks.told(target),
+        warnings: feedback.into_warnings(target),
         ..Outcome::of(Document::Value(strategy::scale_of(&target.kind, &value)))
     })
 }
@@ -204,7 +211,7 @@ impl<'a> Edit<'a> {
         current: &Value,
         mut new: Value,
         warnings: Vec<String>,
-    ) -> Result<(Proposal, Remarks), Halt> {
+    ) -> Result<(Proposal, Feedback), Halt> {
         self.check_identity(&mut new)?;
         check_preconditions(&self.write.target.kind, current, meta::uid(&new), "")?;
         self.check_not_modified(current, &new)?;
@@ -217,7 +224,7 @@ impl<'a> Edit<'a> {
         current: &Value,
         scale: &Value,
         warnings: Vec<String>,
-    ) -> Result<(Proposal, Remarks), Halt> {
+    ) -> Result<(Proposal, Feedback), Halt> {
         let mut new = current.clone();
         self.check_identity(&mut scale.clone())?;
         check_preconditions(&self.write.target.kind, current, meta::uid(scale), "")?;
@@ -256,17 +263,17 @@ impl<'a> Edit<'a> {
         current: &Value,
         new: Value,
         warnings: Vec<String>,
-    ) -> Result<(Proposal, Remarks), Halt> {
+    ) -> Result<(Proposal, Feedback), Halt> {
         let mut review = Review::new(&self.write, Some(current), new);
         let changes = review.admit(decisions, self.track)?;
-        let (object, beside, said) = review.into_parts();
-        let mut remarks = Remarks::from(warnings);
-        remarks.extend(said);
+        let (object, txn, admission_feedback) = review.into_parts();
+        let mut feedback = Feedback::from(warnings);
+        feedback.extend(admission_feedback);
         let proposal = match changes {
             false => Proposal::Unchanged,
-            true => proposal(self.write.target, current, object, beside),
+            true => proposal(self.write.target, current, object, txn),
         };
-        Ok((proposal, remarks))
+        Ok((proposal, feedback))
     }
 
     fn check_identity(&self, new: &mut Value) -> Result<(), Status> {
@@ -281,31 +288,28 @@ impl<'a> Edit<'a> {
                 "the name of the object ({name}) does not match the name on the URL ({url})"
             )));
         }
-        place(self.write.target, new)
+        set_request_namespace(self.write.target, new)
     }
 }
 
 /// An object whose deletion waited for this write goes now.
-fn proposal(target: &Target, current: &Value, new: Value, beside: Txn) -> Proposal {
+fn proposal(target: &Target, current: &Value, new: Value, txn: Txn) -> Proposal {
     if !deletion_complete(target, &new) {
-        return Proposal::Put {
-            object: new,
-            beside,
-        };
+        return Proposal::Put { object: new, txn };
     }
     // What goes holds on to nothing that this write would have taken.
-    let mut beside = Txn::default();
-    service::free(&target.kind.stored(), current, &mut beside);
-    Proposal::Delete { last: new, beside }
+    let mut txn = Txn::default();
+    service::release_allocations(&target.kind.stored(), current, &mut txn);
+    Proposal::Delete { last: new, txn }
 }
 
 /// Marked for deletion, and nothing holds it any longer.
 pub(crate) fn deletion_complete(target: &Target, object: &Value) -> bool {
-    let held = !meta::finalizers(object).is_empty()
+    let has_finalizers = !meta::finalizers(object).is_empty()
         || target.kind == *kinds::NAMESPACE && !namespace_finalizers(object).is_empty();
     // A pod's node, not its last finalizer, ends its grace.
     let graceful = meta::deletion_grace_period_seconds(object).is_some_and(|seconds| seconds > 0);
-    meta::deletion_timestamp(object).is_some() && !held && !graceful
+    meta::deletion_timestamp(object).is_some() && !has_finalizers && !graceful
 }
 
 pub(crate) fn namespace_finalizers(object: &Value) -> Vec<Value> {

@@ -18,11 +18,11 @@ use trireme_state::{EventKind, Revision};
 
 use super::list::{ListRequest, VersionMatch, collect};
 use super::{Caller, Selection, parse_version};
-use crate::metrics::Gauge;
+use crate::metrics::GaugeGuard;
 use crate::registry::Registry;
 use crate::request::route::Target;
 use crate::storage::document::Document;
-use crate::storage::store::{Freshness, prefix_range, range_failure};
+use crate::storage::store::{Freshness, prefix_range, range_error};
 
 /// A watch that nobody limited ends after a random time between these, as kube-apiserver's, so that
 /// clients spread over servers again after one was away.
@@ -64,7 +64,7 @@ pub(crate) enum Item {
 }
 
 /// An open watch. Whoever reads it slowly reads from the store, until compaction overtakes him.
-pub(crate) struct Watching {
+pub(crate) struct Watcher {
     registry: Arc<Registry>,
     pub kind: Kind,
     selection: Selection,
@@ -75,19 +75,19 @@ pub(crate) struct Watching {
     failure: Option<Status>,
     bookmarks: bool,
     revision: Revision,
-    told_revision: Revision,
+    sent_revision: Revision,
     next_bookmark: Instant,
     deadline: Instant,
-    _counted: Gauge,
+    _gauge: GaugeGuard,
 }
 
-pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<Watching, Status> {
+pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<Watcher, Status> {
     caller
         .authorize("watch", &request.target, Some(&request.selection))
         .await?;
     check_options(&request)?;
     let store = &caller.registry.store;
-    store.in_touch().await?;
+    store.check_quorum_contact().await?;
     let version = parse_version(&request.resource_version)?;
     let kind = request.target.kind.clone();
     let wants_initial = request
@@ -114,7 +114,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         initial = listing.items.into();
         listing.revision
     } else {
-        store.fresh(freshness).await?;
+        store.ensure_fresh(freshness).await?;
         match version {
             Some(revision) if revision > 0 => revision,
             _ => store.revision(),
@@ -125,7 +125,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         Ok(source) => Some(source),
         // Once past the checks, errors come as events, as kube-apiserver's do.
         Err(error) => {
-            failure = Some(range_failure(error));
+            failure = Some(range_error(error));
             None
         }
     };
@@ -134,7 +134,7 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         .filter(|timeout| !timeout.is_zero())
         .unwrap_or_else(|| rand::rng().random_range(MIN_TIMEOUT..MAX_TIMEOUT));
     let now = Instant::now();
-    Ok(Watching {
+    Ok(Watcher {
         registry: caller.registry.clone(),
         kind,
         selection: request.selection,
@@ -144,16 +144,16 @@ pub(crate) async fn watch(caller: &Caller<'_>, request: WatchRequest) -> Result<
         failure,
         bookmarks: request.bookmarks,
         revision: after,
-        told_revision: after,
+        sent_revision: after,
         next_bookmark: now + BOOKMARK_INTERVAL,
         deadline: now + timeout,
-        _counted: caller.registry.metrics.watcher(),
+        _gauge: caller.registry.metrics.watcher(),
     })
 }
 
 fn check_options(request: &WatchRequest) -> Result<(), Status> {
-    let forbidden = |field: &str, why: &str| {
-        let error = FieldError::forbidden(field, why);
+    let forbidden = |field: &str, detail: &str| {
+        let error = FieldError::forbidden(field, detail);
         Err(Status::invalid_kind(
             "meta.k8s.io",
             "ListOptions",
@@ -174,7 +174,7 @@ fn check_options(request: &WatchRequest) -> Result<(), Status> {
     }
 }
 
-impl Watching {
+impl Watcher {
     /// The next items, at least one; `None` when the watch has ended.
     pub async fn next(&mut self) -> Option<Vec<Item>> {
         if !self.initial.is_empty() {
@@ -183,7 +183,7 @@ impl Watching {
         }
         if self.mark_initial_end {
             self.mark_initial_end = false;
-            self.told_revision = self.revision;
+            self.sent_revision = self.revision;
             return Some(vec![Item::Bookmark {
                 revision: self.revision,
                 initial_events_end: true,
@@ -197,18 +197,18 @@ impl Watching {
             let source = self.source.as_mut()?;
             let check = Instant::now() + QUORUM_CHECK_INTERVAL;
             let wake = self.next_bookmark.min(self.deadline).min(check);
-            let happened = tokio::select! {
-                happened = tokio::time::timeout_at(wake, source.next()) => happened,
+            let received = tokio::select! {
+                received = tokio::time::timeout_at(wake, source.next()) => received,
                 // Clients go on at another server at once, instead of being cut off when patience ends.
                 () = self.registry.closing.cancelled() => return None,
             };
-            if self.kind.is_defined() {
+            if self.kind.is_from_crd() {
                 // What its definition says may have changed. Where there is none any more, the watch ends.
-                let (kinds, old) = (self.registry.definitions.kinds(), &self.kind);
+                let (kinds, old) = (self.registry.crds.kinds(), &self.kind);
                 let now = kinds.find(old.group(), old.version(), old.plural())?;
                 self.kind = now.clone();
             }
-            let batch = match happened {
+            let batch = match received {
                 Ok(Some(Ok(batch))) => batch,
                 Ok(Some(Err(error))) => {
                     self.source = None;
@@ -219,7 +219,7 @@ impl Watching {
                     let now = Instant::now();
                     if now >= self.deadline {
                         self.source = None;
-                    } else if self.registry.store.in_touch().await.is_err() {
+                    } else if self.registry.store.check_quorum_contact().await.is_err() {
                         // Nothing would ever come. The client goes on at another server.
                         return None;
                     } else if now < self.next_bookmark {
@@ -227,8 +227,8 @@ impl Watching {
                     } else {
                         self.next_bookmark = now + BOOKMARK_INTERVAL;
                     }
-                    if self.bookmarks && self.revision > self.told_revision {
-                        self.told_revision = self.revision;
+                    if self.bookmarks && self.revision > self.sent_revision {
+                        self.sent_revision = self.revision;
                         return Some(vec![Item::Bookmark {
                             revision: self.revision,
                             initial_events_end: false,
@@ -258,7 +258,7 @@ impl Watching {
                 }
             }
             if !items.is_empty() {
-                self.told_revision = self.revision;
+                self.sent_revision = self.revision;
                 return Some(items);
             }
         }
@@ -266,10 +266,10 @@ impl Watching {
 
     /// What an event means to this watcher, whose selectors may match the object before or after it only.
     fn classify(&self, shared: &SharedEvent) -> Result<Option<EventType>, Status> {
-        let gone = shared.event().kind == EventKind::Delete;
+        let deleted = shared.event().kind == EventKind::Delete;
         let existed = shared.event().previous.is_some();
         if self.selection.is_everything() {
-            return Ok(Some(match (gone, existed) {
+            return Ok(Some(match (deleted, existed) {
                 (true, _) => EventType::Deleted,
                 (false, true) => EventType::Modified,
                 (false, false) => EventType::Added,
@@ -279,7 +279,7 @@ impl Watching {
             object.is_some_and(|object| self.selection.matches(&self.kind, object))
         };
         let before = existed && matches(shared.previous()?);
-        let after = !gone && matches(shared.current()?);
+        let after = !deleted && matches(shared.current()?);
         Ok(match (before, after) {
             (true, true) => Some(EventType::Modified),
             (false, true) => Some(EventType::Added),

@@ -10,7 +10,7 @@ use crate::request::params::Params;
 
 /// In Kubernetes' words. What a request does not say is empty; `resource` is where its path names none.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct RequestInfo<'a> {
     pub verb: &'a str,
     pub path: &'a str,
     pub group: &'a str,
@@ -18,12 +18,12 @@ pub(crate) struct Asked<'a> {
     pub namespace: &'a str,
     pub resource: &'a str,
     pub name: &'a str,
-    pub part: &'a str,
+    pub subresource: &'a str,
 }
 
-impl<'a> Asked<'a> {
+impl<'a> RequestInfo<'a> {
     /// A request for a path that is no resource.
-    pub fn page<B>(request: &'a Request<B>) -> Asked<'a> {
+    pub fn non_resource<B>(request: &'a Request<B>) -> RequestInfo<'a> {
         let verb = match *request.method() {
             Method::GET => "get",
             Method::HEAD => "head",
@@ -33,34 +33,34 @@ impl<'a> Asked<'a> {
             Method::DELETE => "delete",
             _ => "options",
         };
-        Asked {
+        RequestInfo {
             verb,
             path: request.uri().path(),
-            ..Asked::default()
+            ..RequestInfo::default()
         }
     }
 
     /// Any request, with the [segments](super::segments) of its path.
-    pub fn read<B>(request: &'a Request<B>, segments: &'a [String]) -> Asked<'a> {
-        let page = Asked::page(request);
+    pub fn parse<B>(request: &'a Request<B>, segments: &'a [String]) -> RequestInfo<'a> {
+        let non_resource = RequestInfo::non_resource(request);
         let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
         let (group, version, rest) = match segments.as_slice() {
             ["api", version, rest @ ..] => ("", *version, rest),
             ["apis", group, version, rest @ ..] => (*group, *version, rest),
-            _ => return page,
+            _ => return non_resource,
         };
         let (watches, rest) = match rest {
             ["watch", rest @ ..] => (true, rest),
             rest => (Params::parse(request.uri().query()).flag("watch"), rest),
         };
         let (namespace, rest) = match rest {
-            [] => return page,
+            [] => return non_resource,
             // A namespace lies in itself.
             ["namespaces", name] | ["namespaces", name, "status" | "finalize"] => (*name, rest),
             ["namespaces", namespace, rest @ ..] => (*namespace, rest),
             all => ("", all),
         };
-        let at = |place: usize| rest.get(place).copied().unwrap_or("");
+        let at = |index: usize| rest.get(index).copied().unwrap_or("");
         let (resource, name, part) = (at(0), at(1), at(2));
         let verb = match *request.method() {
             Method::POST => "create",
@@ -72,20 +72,20 @@ impl<'a> Asked<'a> {
             _ if name.is_empty() => "list",
             _ => "get",
         };
-        Asked {
+        RequestInfo {
             verb,
             group,
             version,
             namespace,
             resource,
             name,
-            part,
-            ..page
+            subresource: part,
+            ..non_resource
         }
     }
 
-    pub fn of(verb: &'a str, target: &'a Target) -> Asked<'a> {
-        Asked {
+    pub fn of(verb: &'a str, target: &'a Target) -> RequestInfo<'a> {
+        RequestInfo {
             verb,
             path: "",
             group: target.kind.group(),
@@ -96,14 +96,14 @@ impl<'a> Asked<'a> {
             },
             resource: target.kind.plural(),
             name: &target.name,
-            part: target.part(),
+            subresource: target.subresource_name(),
         }
     }
 
     /// Whether it reaches into an object, for as long as the client likes.
-    pub fn connects(&self) -> bool {
+    pub fn is_long_running(&self) -> bool {
         matches!(
-            self.part,
+            self.subresource,
             "proxy" | "exec" | "attach" | "portforward" | "log"
         )
     }
@@ -114,7 +114,7 @@ impl<'a> Asked<'a> {
             verb: self.verb,
             group: self.group,
             resource: self.resource,
-            subresource: self.part,
+            subresource: self.subresource,
             namespace: Some(self.namespace).filter(|it| !it.is_empty()),
             name: self.name,
             path: self.resource.is_empty().then_some(self.path),
@@ -123,13 +123,13 @@ impl<'a> Asked<'a> {
     }
 
     /// As flow schemas see it.
-    pub fn flow(&self) -> trireme_flowcontrol::Target<'a> {
+    pub fn flow_target(&self) -> trireme_flowcontrol::Target<'a> {
         match self.resource {
             "" => trireme_flowcontrol::Target::Path(self.path),
             resource => trireme_flowcontrol::Target::Resource {
                 group: self.group,
                 resource,
-                subresource: self.part,
+                subresource: self.subresource,
                 namespace: self.namespace,
             },
         }
@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_says_what_is_asked() {
+    fn request_info_is_parsed_from_method_and_path() {
         for (method, path, wanted) in [
             ("GET", "/apis/a.b/v1", "get||||"),
             ("GET", "/apis/a.b/v1/tabs", "list||tabs||"),
@@ -173,9 +173,9 @@ mod tests {
                 .body(())
                 .unwrap();
             let segments = crate::request::route::segments(request.uri().path()).unwrap();
-            let it = Asked::read(&request, &segments);
+            let it = RequestInfo::parse(&request, &segments);
             assert_eq!(
-                [it.verb, it.namespace, it.resource, it.name, it.part].join("|"),
+                [it.verb, it.namespace, it.resource, it.name, it.subresource].join("|"),
                 wanted
             );
         }

@@ -18,28 +18,28 @@ use crate::request::identity::Identity;
 use crate::request::respond::{self, Body};
 use crate::server::api::Api;
 
-type Answering = BoxFuture<'static, Result<Vec<u8>, Status>>;
+type QueryFuture = BoxFuture<'static, Result<Vec<u8>, Status>>;
 
-pub(super) struct Pages {
+pub(super) struct Dashboard {
     file: fn(&str) -> Option<Response<Bytes>>,
-    questions: &'static str,
-    answer: Box<dyn Fn(Identity, Uri) -> Answering + Send + Sync>,
+    query_prefix: &'static str,
+    query_handler: Box<dyn Fn(Identity, Uri) -> QueryFuture + Send + Sync>,
 }
 
 impl Port {
     /// Also serves what `file` has for a path, and what is asked below the path `questions`: `answer` says that in JSON, and
     /// decides who may know.
     #[must_use]
-    pub fn with_pages(
+    pub fn with_dashboard(
         mut self,
         file: fn(&str) -> Option<Response<Bytes>>,
-        questions: &'static str,
-        answer: Box<dyn Fn(Identity, Uri) -> Answering + Send + Sync>,
+        query_prefix: &'static str,
+        query_handler: Box<dyn Fn(Identity, Uri) -> QueryFuture + Send + Sync>,
     ) -> Port {
-        self.pages = Some(Arc::new(Pages {
+        self.pages = Some(Arc::new(Dashboard {
             file,
-            questions,
-            answer,
+            query_prefix,
+            query_handler,
         }));
         self
     }
@@ -52,7 +52,7 @@ impl Api {
     /// The refusal that such a request would get.
     pub fn permits(
         &self,
-        who: &Identity,
+        user: &Identity,
         verb: &str,
         kind: &Kind,
         subresource: &str,
@@ -66,27 +66,27 @@ impl Api {
             namespace: Some(namespace).filter(|it| !it.is_empty()),
             ..Attributes::default()
         };
-        self.authorizer().check(who, &attributes)
+        self.authorizer().check(user, &attributes)
     }
 
     /// Whether somebody may read a path that is no resource.
     ///
     /// # Errors
     /// The refusal that such a request would get.
-    pub fn permits_path(&self, who: &Identity, path: &str) -> Result<(), Status> {
+    pub fn permits_path(&self, user: &Identity, path: &str) -> Result<(), Status> {
         let attributes = Attributes {
             verb: "get",
             path: Some(path),
             ..Attributes::default()
         };
-        self.authorizer().check(who, &attributes)
+        self.authorizer().check(user, &attributes)
     }
 }
 
 /// Answers a request that is not gRPC.
 pub(super) async fn answer(
     api: &Arc<Api>,
-    pages: Option<&Pages>,
+    pages: Option<&Dashboard>,
     certificate: Option<Identity>,
     mut request: Request<Bytes>,
 ) -> Result<Response<Body>, Status> {
@@ -99,8 +99,8 @@ pub(super) async fn answer(
         browser::check_site(&request)?;
     }
     browser::take_token(request.headers_mut())?;
-    let mut response = match pages.filter(|it| request.uri().path().starts_with(it.questions)) {
-        Some(pages) => Box::pin(question(&api.handler, pages, certificate, request)).await,
+    let mut response = match pages.filter(|it| request.uri().path().starts_with(it.query_prefix)) {
+        Some(pages) => Box::pin(handle_query(&api.handler, pages, certificate, request)).await,
         None => api.handle(certificate, request).await,
     };
     if is_browser {
@@ -109,35 +109,43 @@ pub(super) async fn answer(
     Ok(response)
 }
 
-async fn question(
+async fn handle_query(
     handler: &Handler,
-    pages: &Pages,
+    pages: &Dashboard,
     certificate: Option<Identity>,
     mut request: Request<Bytes>,
 ) -> Response<Body> {
     let started = tokio::time::Instant::now();
-    let name = audit::name(&mut request);
+    let name = audit::assign_id(&mut request);
     let (path, headers) = (request.uri().path(), request.headers());
-    let asker = audit::asker(&handler.auditor, &certificate, path, headers).await;
-    let identity =
-        match authenticate::identify(&handler.authenticator, certificate, path, headers).await {
-            Ok(identity) if identity.is_anonymous() => Err(Status::unauthorized()),
-            other => other,
-        };
+    let impersonator = audit::impersonator(&handler.auditor, &certificate, path, headers).await;
+    let identity = match authenticate::authenticate_request(
+        &handler.authenticator,
+        certificate,
+        path,
+        headers,
+    )
+    .await
+    {
+        Ok(identity) if identity.is_anonymous() => Err(Status::unauthorized()),
+        other => other,
+    };
     let entry = match &identity {
-        Ok(identity) => audit::begin(&handler.auditor, asker.as_ref(), identity, &request),
-        Err(_) => audit::refused(&handler.auditor, asker.as_ref(), &request),
+        Ok(identity) => audit::begin(&handler.auditor, impersonator.as_ref(), identity, &request),
+        Err(_) => audit::begin_unauthenticated(&handler.auditor, impersonator.as_ref(), &request),
     };
-    let answered = async {
+    let handled = async {
         let identity = identity?;
-        let arrival =
-            handler
-                .turns
-                .arrive(&identity, "get", trireme_flowcontrol::Target::Path(path), 1);
-        let _turn = arrival.turn().await?;
-        (pages.answer)(identity.clone(), request.uri().clone()).await
+        let arrival = handler.flow_control.enqueue(
+            &identity,
+            "get",
+            trireme_flowcontrol::Target::Path(path),
+            1,
+        );
+        let _permit = arrival.permit().await?;
+        (pages.query_handler)(identity.clone(), request.uri().clone()).await
     };
-    let mut response = match answered.await {
+    let mut response = match handled.await {
         Ok(json) => respond::bytes(StatusCode::OK, "application/json", json),
         Err(status) => respond::failure(&status),
     };
@@ -147,9 +155,9 @@ async fn question(
         response.status().as_u16(),
         started.elapsed(),
     );
-    response.headers_mut().insert(audit::HEADER, name);
+    response.headers_mut().insert(audit::ID_HEADER, name);
     match entry {
-        Some(entry) => entry.answer(response).await,
+        Some(entry) => entry.observe_response(response).await,
         None => response,
     }
 }

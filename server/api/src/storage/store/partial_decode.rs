@@ -6,22 +6,22 @@ use serde_json::Error;
 
 /// All that tells whether an object is on its way out.
 #[derive(Deserialize)]
-struct Leaving {
-    metadata: Times,
+struct DeletionProbe {
+    metadata: DeletionMetadata,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Times {
+struct DeletionMetadata {
     deletion_timestamp: Option<IgnoredAny>,
 }
 
-pub(super) fn is_leaving(json: &[u8]) -> Result<bool, Error> {
+pub(super) fn is_terminating(json: &[u8]) -> Result<bool, Error> {
     // Asked of its namespace for every object that is made.
     if std::str::from_utf8(json).is_ok_and(|text| !text.contains("deletionTimestamp")) {
         return Ok(false);
     }
-    let object: Leaving = serde_json::from_slice(json)?;
+    let object: DeletionProbe = serde_json::from_slice(json)?;
     Ok(object.metadata.deletion_timestamp.is_some())
 }
 
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn maps_end_where_their_braces_do() {
+    fn end_of_map_finds_matching_brace() {
         for map in [
             json!({}),
             json!({"a": {"b": [{}, "}"]}, "c": "{"}),
@@ -69,10 +69,10 @@ mod tests {
     }
 
     #[test]
-    fn a_time_of_deletion_says_that_an_object_leaves() {
+    fn deletion_timestamp_marks_object_as_terminating() {
         let is_leaving = |metadata: Value| {
             let object = json!({"metadata": metadata, "spec": {}});
-            is_leaving(object.to_string().as_bytes()).unwrap()
+            is_terminating(object.to_string().as_bytes()).unwrap()
         };
         assert!(!is_leaving(json!({"name": "a"})));
         assert!(is_leaving(

@@ -9,18 +9,18 @@ use trireme_state::{Event, Revision};
 use super::{Store, prefix_range};
 
 /// Before all is read anew when its watch has ended.
-const RELOAD_PAUSE: Duration = Duration::from_millis(100);
+const RELOAD_DELAY: Duration = Duration::from_millis(100);
 
-pub(crate) trait Follower: Send + 'static {
+pub(crate) trait WatchCache: Send + 'static {
     /// What it follows, for the log.
-    const WHAT: &'static str;
+    const DESCRIPTION: &'static str;
 
     /// Takes all as it is now, and answers with the revision of that.
-    fn read(&mut self, store: &Store) -> Result<Revision, String>;
+    fn reload(&mut self, store: &Store) -> Result<Revision, String>;
 
     /// Takes what has happened up to `revision`, which may be nothing. Where there are few objects that hardly ever change, to
     /// read them all again is enough.
-    fn take(
+    fn apply_events(
         &mut self,
         store: &Store,
         events: &[Arc<Event>],
@@ -29,33 +29,33 @@ pub(crate) trait Follower: Send + 'static {
 }
 
 /// Reads what is there before it answers, and follows it as long as the answer is kept.
-pub(crate) fn follow<F: Follower>(
+pub(crate) fn spawn_watch_cache<F: WatchCache>(
     store: Store,
     prefix: String,
-    mut follower: F,
+    mut cache: F,
 ) -> AbortOnDropHandle<()> {
-    let mut reached = follower.read(&store);
-    if let Err(error) = &reached {
-        tracing::warn!(error, "the {} cannot be read yet", F::WHAT);
+    let mut loaded = cache.reload(&store);
+    if let Err(error) = &loaded {
+        tracing::warn!(error, "the {} cannot be read yet", F::DESCRIPTION);
     }
     AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
-            let ended = match reached {
-                Ok(revision) => go_on(&store, &prefix, &mut follower, revision).await,
+            let reason = match loaded {
+                Ok(revision) => run_watch(&store, &prefix, &mut cache, revision).await,
                 Err(error) => error,
             };
-            tracing::debug!(error = ended, "reading the {} anew", F::WHAT);
-            tokio::time::sleep(RELOAD_PAUSE).await;
-            reached = follower.read(&store);
+            tracing::debug!(error = reason, "reading the {} anew", F::DESCRIPTION);
+            tokio::time::sleep(RELOAD_DELAY).await;
+            loaded = cache.reload(&store);
         }
     }))
 }
 
 /// Until the watch ends; says why.
-async fn go_on(
+async fn run_watch(
     store: &Store,
     prefix: &str,
-    follower: &mut impl Follower,
+    cache: &mut impl WatchCache,
     mut revision: Revision,
 ) -> String {
     let (start, end) = prefix_range(prefix);
@@ -64,11 +64,11 @@ async fn go_on(
         Err(error) => return error.to_string(),
     };
     while let Some(batch) = watch.next().await {
-        let taken = batch.map_err(|error| error.to_string()).and_then(|batch| {
+        let applied = batch.map_err(|error| error.to_string()).and_then(|batch| {
             revision = revision.max(batch.revision);
-            follower.take(store, &batch.events, revision)
+            cache.apply_events(store, &batch.events, revision)
         });
-        if let Err(error) = taken {
+        if let Err(error) = applied {
             return error;
         }
     }

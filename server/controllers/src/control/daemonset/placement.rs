@@ -7,16 +7,16 @@ use k8s_openapi::api::core::v1::{
     PodSpec, PodTemplateSpec, Toleration,
 };
 
-use crate::schedule::{allows_node, tolerates};
+use crate::scheduler::{allows_node, tolerates};
 use crate::view::node_of;
 
 /// A node, and a DaemonSet's pods on it.
-pub(super) struct Place<'v> {
+pub(super) struct NodePlacement<'v> {
     pub node: &'v str,
     /// Whether one of its pods should run there.
-    pub runs: bool,
+    pub should_run: bool,
     /// Whether one that runs there may stay.
-    pub stays: bool,
+    pub should_continue_running: bool,
     pub pods: Vec<&'v Arc<Pod>>,
     /// Of these, the ones of the newest template, and the others.
     pub updated: Vec<&'v Arc<Pod>>,
@@ -26,7 +26,7 @@ pub(super) struct Place<'v> {
 const NODE_NAME: &str = "metadata.name";
 
 /// What befalls a node and does not concern what has to run on every one.
-const TOLERATED: [(&str, &str); 6] = [
+const AUTOMATIC_TOLERATIONS: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
     ("node.kubernetes.io/disk-pressure", "NoSchedule"),
@@ -35,8 +35,8 @@ const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/unschedulable", "NoSchedule"),
 ];
 
-fn tolerate(spec: &mut PodSpec) {
-    let mut tolerated = TOLERATED.to_vec();
+fn add_tolerations(spec: &mut PodSpec) {
+    let mut tolerated = AUTOMATIC_TOLERATIONS.to_vec();
     if spec.host_network == Some(true) {
         tolerated.push(("node.kubernetes.io/network-unavailable", "NoSchedule"));
     }
@@ -55,20 +55,20 @@ fn tolerate(spec: &mut PodSpec) {
 }
 
 /// A pod of the template that is not for any node yet.
-pub(super) fn model(template: &PodTemplateSpec) -> PodSpec {
+pub(super) fn daemon_pod_spec(template: &PodTemplateSpec) -> PodSpec {
     let mut spec = template.spec.clone().unwrap_or_default();
-    tolerate(&mut spec);
+    add_tolerations(&mut spec);
     spec
 }
 
 /// Whether such a pod should run on the node, and whether one that does may stay.
-pub(super) fn fits(model: &PodSpec, node: &Node) -> (bool, bool) {
+pub(super) fn should_run_on_node(pod_spec: &PodSpec, node: &Node) -> (bool, bool) {
     let name = node.metadata.name.as_deref();
-    let named = model.node_name.as_deref().filter(|it| !it.is_empty());
-    if named.is_some() && named != name || !allows_node(model, node) {
+    let named = pod_spec.node_name.as_deref().filter(|it| !it.is_empty());
+    if named.is_some() && named != name || !allows_node(pod_spec, node) {
         return (false, false);
     }
-    let tolerations = model.tolerations.as_deref().unwrap_or_default();
+    let tolerations = pod_spec.tolerations.as_deref().unwrap_or_default();
     let taints = node
         .spec
         .iter()
@@ -82,11 +82,11 @@ pub(super) fn fits(model: &PodSpec, node: &Node) -> (bool, bool) {
 }
 
 /// Makes the pod one for this node: whatever the template asks of nodes is known to hold there.
-pub(super) fn bind(pod: &mut Pod, node: &str) {
+pub(super) fn pin_to_node(pod: &mut Pod, node: &str) {
     let Some(spec) = pod.spec.as_mut() else {
         return;
     };
-    tolerate(spec);
+    add_tolerations(spec);
     let this = NodeSelectorTerm {
         match_expressions: None,
         match_fields: Some(vec![NodeSelectorRequirement {
@@ -103,7 +103,7 @@ pub(super) fn bind(pod: &mut Pod, node: &str) {
 }
 
 /// The node that a pod is on, or was made for.
-pub(super) fn node_meant(pod: &Pod) -> Option<&str> {
+pub(super) fn target_node_name(pod: &Pod) -> Option<&str> {
     node_of(pod).or_else(|| {
         let affinity = pod
             .spec

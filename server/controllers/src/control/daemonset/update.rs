@@ -7,14 +7,14 @@ use k8s_openapi::api::apps::v1::DaemonSetSpec;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::super::deployment::resolve;
-use super::place::Place;
+use super::super::deployment::resolve_int_or_percent;
+use super::placement::NodePlacement;
 use crate::intent::Plan;
-use crate::pod::{availability, ended, is_terminating, phase_of};
+use crate::pod::{availability, finished_at, is_terminating, phase_of};
 use crate::view::View;
 
 /// So long a failed pod stays before another takes its place: one that fails at once shall not keep the cluster busy.
-const FAILED_FOR: SignedDuration = SignedDuration::from_secs(10);
+const FAILED_POD_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Steps<'v> {
@@ -27,23 +27,23 @@ pub(super) struct Steps<'v> {
 pub(super) fn steps<'v>(
     view: &View,
     spec: &DaemonSetSpec,
-    places: &[Place<'v>],
+    placements: &[NodePlacement<'v>],
     plan: &mut Plan,
 ) -> Steps<'v> {
     let mut steps = Steps::default();
-    let bounds = Bounds::of(spec, places);
+    let bounds = Bounds::of(spec, placements);
     let mut candidates = Vec::new();
-    for place in places {
-        if !place.stays {
-            let why = "the node is not for it any more";
-            let pods = place.pods.iter().filter(|pod| !is_terminating(pod));
-            steps.deleted.extend(pods.map(|pod| (*pod, why)));
-        } else if place.pods.is_empty() {
-            if place.runs {
-                steps.created.push(place.node);
+    for placement in placements {
+        if !placement.should_continue_running {
+            let reason = "the node is not for it any more";
+            let pods = placement.pods.iter().filter(|pod| !is_terminating(pod));
+            steps.deleted.extend(pods.map(|pod| (*pod, reason)));
+        } else if placement.pods.is_empty() {
+            if placement.should_run {
+                steps.created.push(placement.node);
             }
-        } else if tidy(view, place, bounds.surge > 0, &mut steps, plan) {
-            candidates.push(place);
+        } else if cleanup_node(view, placement, bounds.surge > 0, &mut steps, plan) {
+            candidates.push(placement);
         }
     }
     let on_delete = spec
@@ -51,15 +51,15 @@ pub(super) fn steps<'v>(
         .as_ref()
         .and_then(|it| it.type_.as_deref());
     if on_delete != Some("OnDelete") {
-        bounds.roll(view, spec, &candidates, &mut steps);
+        bounds.rolling_update(view, spec, &candidates, &mut steps);
     }
     steps
 }
 
 /// Takes away what failed and what is one too many. Whether the place is as it should be, but for its template.
-fn tidy<'v>(
+fn cleanup_node<'v>(
     view: &View,
-    place: &Place<'v>,
+    placement: &NodePlacement<'v>,
     may_surge: bool,
     steps: &mut Steps<'v>,
     plan: &mut Plan,
@@ -67,22 +67,22 @@ fn tidy<'v>(
     let before = steps.deleted.len();
     let mut waits = false;
     let mut alive = Vec::new();
-    for &pod in place.pods.iter().filter(|pod| !is_terminating(pod)) {
+    for &pod in placement.pods.iter().filter(|pod| !is_terminating(pod)) {
         if !matches!(phase_of(pod), "Failed" | "Succeeded") {
             alive.push(pod);
             continue;
         }
-        let since = ended(pod).unwrap_or(view.now());
-        let left = (since + FAILED_FOR).duration_since(view.now());
-        if left.is_positive() {
+        let since = finished_at(pod).unwrap_or(view.now());
+        let remaining = (since + FAILED_POD_BACKOFF).duration_since(view.now());
+        if remaining.is_positive() {
             waits = true;
-            plan.requeue(left);
+            plan.requeue(remaining);
         } else {
             steps.deleted.push((pod, "it has ended, and should run"));
         }
     }
     // While one is replaced with surge there is one of either template.
-    let is_old = |pod: &&Arc<Pod>| place.outdated.iter().any(|old| Arc::ptr_eq(old, pod));
+    let is_old = |pod: &&Arc<Pod>| placement.outdated.iter().any(|old| Arc::ptr_eq(old, pod));
     let surplus: Vec<&Arc<Pod>> = if may_surge {
         let (old, new): (Vec<_>, Vec<_>) = alive.iter().copied().partition(is_old);
         old.into_iter()
@@ -92,10 +92,10 @@ fn tidy<'v>(
     } else {
         alive.iter().copied().skip(1).collect()
     };
-    let why = "the node has more than one";
+    let reason = "the node has more than one";
     steps
         .deleted
-        .extend(surplus.into_iter().map(|pod| (pod, why)));
+        .extend(surplus.into_iter().map(|pod| (pod, reason)));
     steps.deleted.len() == before && !waits
 }
 
@@ -105,13 +105,16 @@ struct Bounds {
 }
 
 impl Bounds {
-    fn of(spec: &DaemonSetSpec, places: &[Place<'_>]) -> Bounds {
-        let wanted = places.iter().filter(|place| place.runs).count();
-        let wanted = i32::try_from(wanted).unwrap_or(i32::MAX);
+    fn of(spec: &DaemonSetSpec, placements: &[NodePlacement<'_>]) -> Bounds {
+        let desired = placements
+            .iter()
+            .filter(|placement| placement.should_run)
+            .count();
+        let desired = i32::try_from(desired).unwrap_or(i32::MAX);
         let rolling = spec.update_strategy.as_ref();
         let rolling = rolling.and_then(|it| it.rolling_update.as_ref());
         let amount = |value: Option<&IntOrString>| {
-            usize::try_from(resolve(value, wanted, true)).unwrap_or(0)
+            usize::try_from(resolve_int_or_percent(value, desired, true)).unwrap_or(0)
         };
         let surge = amount(rolling.and_then(|it| it.max_surge.as_ref()));
         let unavailable = amount(rolling.and_then(|it| it.max_unavailable.as_ref()));
@@ -122,45 +125,45 @@ impl Bounds {
         }
     }
 
-    fn roll<'v>(
+    fn rolling_update<'v>(
         &self,
         view: &View,
         spec: &DaemonSetSpec,
-        places: &[&Place<'v>],
+        placements: &[&NodePlacement<'v>],
         steps: &mut Steps<'v>,
     ) {
-        let patience = spec.min_ready_seconds.unwrap_or(0);
-        let serves = |pod: &Pod| availability(pod, patience, view.now()).is_ok();
+        let min_ready_seconds = spec.min_ready_seconds.unwrap_or(0);
+        let is_available = |pod: &Pod| availability(pod, min_ready_seconds, view.now()).is_ok();
         let alive = |pods: &[&'v Arc<Pod>]| pods.iter().copied().find(|pod| !is_terminating(pod));
-        let why = "its template is not the newest";
-        let mut busy = steps.created.len();
+        let reason = "its template is not the newest";
+        let mut in_progress = steps.created.len();
         let mut next = Vec::new();
-        for place in places {
-            match (alive(&place.outdated), alive(&place.updated)) {
+        for placement in placements {
+            match (alive(&placement.outdated), alive(&placement.updated)) {
                 // On its way out, with another to come.
-                (None, None) => busy += 1,
-                (None, Some(new)) => busy += usize::from(!serves(new)),
-                (Some(old), Some(new)) if serves(new) => steps.deleted.push((old, why)),
-                (Some(_), Some(_)) => busy += 1,
-                (Some(old), None) if serves(old) => next.push((place, old)),
+                (None, None) => in_progress += 1,
+                (None, Some(new)) => in_progress += usize::from(!is_available(new)),
+                (Some(old), Some(new)) if is_available(new) => steps.deleted.push((old, reason)),
+                (Some(_), Some(_)) => in_progress += 1,
+                (Some(old), None) if is_available(old) => next.push((placement, old)),
                 // It serves nobody: nothing is lost by replacing it.
-                (Some(_), None) if self.surge > 0 => steps.created.push(place.node),
+                (Some(_), None) if self.surge > 0 => steps.created.push(placement.node),
                 (Some(old), None) => {
-                    busy += 1;
-                    steps.deleted.push((old, why));
+                    in_progress += 1;
+                    steps.deleted.push((old, reason));
                 }
             }
         }
         if self.surge > 0 {
-            let free = self.surge.saturating_sub(busy);
+            let free = self.surge.saturating_sub(in_progress);
             steps
                 .created
-                .extend(next.iter().take(free).map(|(place, _)| place.node));
+                .extend(next.iter().take(free).map(|(placement, _)| placement.node));
         } else {
-            let free = self.unavailable.saturating_sub(busy);
+            let free = self.unavailable.saturating_sub(in_progress);
             steps
                 .deleted
-                .extend(next.iter().take(free).map(|(_, old)| (*old, why)));
+                .extend(next.iter().take(free).map(|(_, old)| (*old, reason)));
         }
     }
 }

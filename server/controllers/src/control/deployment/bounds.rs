@@ -11,7 +11,7 @@ pub(super) struct Bounds {
     pub max_unavailable: i32,
 }
 
-pub(super) fn replicas_wanted(deployment: &Deployment) -> i32 {
+pub(super) fn desired_replicas(deployment: &Deployment) -> i32 {
     deployment
         .spec
         .as_ref()
@@ -27,7 +27,7 @@ fn strategy(deployment: &Deployment) -> Option<&DeploymentStrategy> {
     deployment.spec.as_ref()?.strategy.as_ref()
 }
 
-pub(in crate::control) fn resolve(
+pub(in crate::control) fn resolve_int_or_percent(
     value: Option<&IntOrString>,
     replicas: i32,
     round_up: bool,
@@ -51,7 +51,7 @@ pub(in crate::control) fn resolve(
 
 impl Bounds {
     pub fn of(deployment: &Deployment) -> Bounds {
-        let replicas = replicas_wanted(deployment);
+        let replicas = desired_replicas(deployment);
         if is_recreate(deployment) {
             // Nothing beside the wanted pods, and all of them may be away.
             return Bounds {
@@ -62,8 +62,9 @@ impl Bounds {
         }
         let rolling: Option<&RollingUpdateDeployment> =
             strategy(deployment).and_then(|strategy| strategy.rolling_update.as_ref());
-        let max_surge = resolve(rolling.and_then(|it| it.max_surge.as_ref()), replicas, true);
-        let mut max_unavailable = resolve(
+        let max_surge =
+            resolve_int_or_percent(rolling.and_then(|it| it.max_surge.as_ref()), replicas, true);
+        let mut max_unavailable = resolve_int_or_percent(
             rolling.and_then(|it| it.max_unavailable.as_ref()),
             replicas,
             false,
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resize_is_shared_in_proportion() {
+    fn scales_replica_sets_proportionally() {
         // 10 + 3 at most, 8 old and 5 new, becomes 20 + 5.
         let bounds = Bounds {
             replicas: 20,

@@ -13,7 +13,7 @@ pub(super) const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-repl
 pub(super) const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 
 /// Annotations of a Deployment that say something about itself and not about its template.
-const NOT_COPIED: [&str; 6] = [
+const ANNOTATIONS_TO_SKIP: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     REVISION_HISTORY,
@@ -29,14 +29,14 @@ pub(super) fn annotation<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a
     metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-pub(super) fn number(metadata: &ObjectMeta, name: &str) -> Option<i64> {
+pub(super) fn integer_annotation(metadata: &ObjectMeta, name: &str) -> Option<i64> {
     annotation(metadata, name)?.parse().ok()
 }
 
 /// The number the newest template gets when it is not the newest revision yet.
 pub(super) fn next_revision(old: &[ReplicaSet]) -> i64 {
     old.iter()
-        .filter_map(|set| number(&set.metadata, REVISION))
+        .filter_map(|set| integer_annotation(&set.metadata, REVISION))
         .max()
         .unwrap_or(0)
         + 1
@@ -48,7 +48,7 @@ fn annotations(set: &mut ReplicaSet) -> &mut BTreeMap<String, String> {
 
 /// Notes the size of the Deployment that a ReplicaSet was last scaled for: what proportional
 /// scaling reads, and how a resize is told from a rollout.
-pub(super) fn note_size(set: &mut ReplicaSet, bounds: &Bounds) {
+pub(super) fn set_replicas_annotations(set: &mut ReplicaSet, bounds: &Bounds) {
     let annotations = annotations(set);
     annotations.insert(DESIRED_REPLICAS.to_owned(), bounds.replicas.to_string());
     annotations.insert(MAX_REPLICAS.to_owned(), bounds.max_total().to_string());
@@ -58,7 +58,7 @@ pub(super) fn note_size(set: &mut ReplicaSet, bounds: &Bounds) {
 pub(super) fn annotate_newest(set: &mut ReplicaSet, deployment: &Deployment, revision: i64) {
     let annotations = annotations(set);
     for (name, value) in deployment.metadata.annotations.iter().flatten() {
-        if !NOT_COPIED.contains(&name.as_str()) {
+        if !ANNOTATIONS_TO_SKIP.contains(&name.as_str()) {
             annotations.insert(name.clone(), value.clone());
         }
     }

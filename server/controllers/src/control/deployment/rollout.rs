@@ -6,7 +6,9 @@
 use k8s_openapi::api::apps::v1::ReplicaSet;
 
 use super::bounds::{Bounds, proportional_size};
-use super::revision::{DESIRED_REPLICAS, MAX_REPLICAS, note_size, number};
+use super::revision::{
+    DESIRED_REPLICAS, MAX_REPLICAS, integer_annotation, set_replicas_annotations,
+};
 
 /// One ReplicaSet under change.
 #[derive(Clone, Debug)]
@@ -32,7 +34,7 @@ pub(super) struct Rollout {
     pub old: Vec<Member>,
 }
 
-pub(super) fn size_of(set: &ReplicaSet) -> i32 {
+pub(super) fn replicas_of(set: &ReplicaSet) -> i32 {
     set.spec
         .as_ref()
         .and_then(|spec| spec.replicas)
@@ -41,7 +43,7 @@ pub(super) fn size_of(set: &ReplicaSet) -> i32 {
 
 impl Member {
     pub fn size(&self) -> i32 {
-        size_of(&self.set)
+        replicas_of(&self.set)
     }
 
     /// Sets the size, and notes the Deployment's with it.
@@ -49,7 +51,7 @@ impl Member {
         let changed = self.size() != size;
         if changed {
             self.set.spec.get_or_insert_default().replicas = Some(size);
-            note_size(&mut self.set, bounds);
+            set_replicas_annotations(&mut self.set, bounds);
         }
         changed
     }
@@ -65,31 +67,31 @@ impl Rollout {
     }
 
     /// The Deployment was resized since its ReplicaSets were last scaled.
-    pub fn is_resize(&self) -> bool {
+    pub fn is_scaling_event(&self) -> bool {
         let active = || self.members().filter(|member| member.size() > 0);
         if self.recreate && active().count() > 1 {
             // Nothing is shared between old and new here: the old ones go first.
             return false;
         }
         active().any(|it| {
-            number(&it.set.metadata, DESIRED_REPLICAS)
+            integer_annotation(&it.set.metadata, DESIRED_REPLICAS)
                 .is_some_and(|desired| desired != i64::from(self.bounds.replicas))
         })
     }
 
     /// How large the newest ReplicaSet may be now.
     pub fn newest_size(&self, current: i32) -> i32 {
-        let wanted = self.bounds.replicas;
-        if current >= wanted || self.recreate {
-            return wanted;
+        let desired = self.bounds.replicas;
+        if current >= desired || self.recreate {
+            return desired;
         }
         // By size or by pods, whichever is more: surplus pods that are still there take room, too.
         let taken: i32 = self.members().map(|it| it.size().max(it.active)).sum();
-        let room = self.bounds.max_total() - taken;
-        if room <= 0 {
+        let headroom = self.bounds.max_total() - taken;
+        if headroom <= 0 {
             return current;
         }
-        current + room.min(wanted - current)
+        current + headroom.min(desired - current)
     }
 
     /// Brings the newest ReplicaSet nearer to its size. Answers whether it changed.
@@ -106,7 +108,7 @@ impl Rollout {
 
     /// Takes pods from the old ReplicaSets as far as the newest one replaces them: first those that
     /// are not available anyway, then, oldest first, as many as keep `min_available`.
-    pub fn shrink_old(&mut self) -> bool {
+    pub fn scale_down_old(&mut self) -> bool {
         let newest = self.newest.as_ref();
         let newest_unavailable = newest.map_or(0, |it| (it.size() - it.available).max(0));
         let min_available = self.bounds.min_available();
@@ -140,7 +142,7 @@ impl Rollout {
     }
 
     /// Recreate: every old ReplicaSet to nothing.
-    pub fn empty_old(&mut self) -> bool {
+    pub fn scale_old_to_zero(&mut self) -> bool {
         let bounds = self.bounds;
         let mut changed = false;
         for member in &mut self.old {
@@ -166,17 +168,18 @@ impl Rollout {
             };
             if let Some(member) = target {
                 member.resize(bounds.replicas, &bounds);
-                note_size(&mut member.set, &bounds);
+                set_replicas_annotations(&mut member.set, &bounds);
             }
             return;
         }
         let saturated = self.newest.as_ref().is_some_and(|it| {
             it.size() == bounds.replicas
-                && number(&it.set.metadata, DESIRED_REPLICAS) == Some(i64::from(bounds.replicas))
+                && integer_annotation(&it.set.metadata, DESIRED_REPLICAS)
+                    == Some(i64::from(bounds.replicas))
                 && it.available == bounds.replicas
         });
         if saturated {
-            self.empty_old();
+            self.scale_old_to_zero();
             return;
         }
         if self.recreate {
@@ -202,7 +205,7 @@ impl Rollout {
         let mut added = 0;
         let mut sizes = Vec::with_capacity(members.len());
         for member in &members {
-            let before = number(&member.set.metadata, MAX_REPLICAS)
+            let before = integer_annotation(&member.set.metadata, MAX_REPLICAS)
                 .and_then(|max| i32::try_from(max).ok())
                 .unwrap_or(bounds.max_total());
             let size = proportional_size(member.size(), &bounds, before, to_add, added);
@@ -215,7 +218,7 @@ impl Rollout {
         }
         for (member, size) in members.into_iter().zip(sizes) {
             member.resize(size, &bounds);
-            note_size(&mut member.set, &bounds);
+            set_replicas_annotations(&mut member.set, &bounds);
         }
     }
 }

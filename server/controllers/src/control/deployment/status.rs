@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::bounds::Bounds;
 use super::rollout::{Member, Rollout};
-use crate::control::{nonzero, second};
+use crate::control::{nonzero, truncate_to_seconds};
 
 const AVAILABLE: &str = "Available";
 const PROGRESSING: &str = "Progressing";
@@ -38,13 +38,16 @@ fn deadline(deployment: &Deployment) -> Option<SignedDuration> {
     (seconds != NO_DEADLINE).then(|| SignedDuration::from_secs(i64::from(seconds)))
 }
 
-fn find<'a>(conditions: &'a [DeploymentCondition], type_: &str) -> Option<&'a DeploymentCondition> {
+fn find_condition<'a>(
+    conditions: &'a [DeploymentCondition],
+    type_: &str,
+) -> Option<&'a DeploymentCondition> {
     conditions.iter().find(|condition| condition.type_ == type_)
 }
 
 /// Puts a condition in place. One with the same status and reason stays as it is; the time of the
 /// last transition moves only with the status.
-fn set(
+fn set_condition(
     conditions: &mut Vec<DeploymentCondition>,
     type_: &str,
     status: &str,
@@ -52,14 +55,14 @@ fn set(
     message: String,
     now: Timestamp,
 ) {
-    let now = Time(second(now));
+    let now = Time(truncate_to_seconds(now));
     let mut transition = now.clone();
-    if let Some(known) = find(conditions, type_) {
-        if known.status == status && known.reason.as_deref() == Some(reason) {
+    if let Some(existing) = find_condition(conditions, type_) {
+        if existing.status == status && existing.reason.as_deref() == Some(reason) {
             return;
         }
-        if known.status == status {
-            transition = known.last_transition_time.clone().unwrap_or(transition);
+        if existing.status == status {
+            transition = existing.last_transition_time.clone().unwrap_or(transition);
         }
     }
     conditions.retain(|condition| condition.type_ != type_);
@@ -73,7 +76,7 @@ fn set(
     });
 }
 
-fn actual(set: &ReplicaSet) -> i32 {
+fn actual_replicas(set: &ReplicaSet) -> i32 {
     set.status.as_ref().map_or(0, |status| status.replicas)
 }
 
@@ -102,11 +105,16 @@ pub(super) fn status(
     let available = sum(rollout, |set| status_of(set).available_replicas);
     let total: i32 = rollout
         .members()
-        .map(|member| super::rollout::size_of(&member.original))
+        .map(|member| super::rollout::replicas_of(&member.original))
         .sum();
     let counts = DeploymentStatus {
-        replicas: nonzero(sum(rollout, |set| Some(actual(set)))),
-        updated_replicas: nonzero(rollout.newest.as_ref().map_or(0, |it| actual(&it.original))),
+        replicas: nonzero(sum(rollout, |set| Some(actual_replicas(set)))),
+        updated_replicas: nonzero(
+            rollout
+                .newest
+                .as_ref()
+                .map_or(0, |it| actual_replicas(&it.original)),
+        ),
         ready_replicas: nonzero(sum(rollout, |set| status_of(set).ready_replicas)),
         available_replicas: nonzero(available),
         unavailable_replicas: nonzero((total - available).max(0)),
@@ -119,23 +127,23 @@ pub(super) fn status(
     if available >= rollout.bounds.min_available() {
         let message = "Deployment has minimum availability.".to_owned();
         let reason = "MinimumReplicasAvailable";
-        set(&mut conditions, AVAILABLE, "True", reason, message, now);
+        set_condition(&mut conditions, AVAILABLE, "True", reason, message, now);
     } else {
         let message = "Deployment does not have minimum availability.".to_owned();
         let reason = "MinimumReplicasUnavailable";
-        set(&mut conditions, AVAILABLE, "False", reason, message, now);
+        set_condition(&mut conditions, AVAILABLE, "False", reason, message, now);
     }
 
     if deadline.is_some() {
-        pausing(&mut conditions, paused, now);
-        announce(&mut conditions, newest, now);
+        sync_paused_condition(&mut conditions, paused, now);
+        report_new_replica_set(&mut conditions, newest, now);
     }
     let mut requeue_after = None;
     match deadline {
         None => conditions.retain(|condition| condition.type_ != PROGRESSING),
         Some(deadline) if !paused => {
             let subject = Subject::of(deployment, rollout);
-            requeue_after = progress(
+            requeue_after = sync_progress_condition(
                 &mut conditions,
                 &subject,
                 &rollout.bounds,
@@ -147,7 +155,7 @@ pub(super) fn status(
         }
         Some(_) => {}
     }
-    failure(&mut conditions, rollout);
+    sync_replica_failure(&mut conditions, rollout);
 
     let mut status = counts;
     status.conditions = (!conditions.is_empty()).then_some(conditions);
@@ -158,33 +166,38 @@ pub(super) fn status(
 }
 
 /// A pause stops the deadline's clock; its end starts it anew.
-fn pausing(conditions: &mut Vec<DeploymentCondition>, paused: bool, now: Timestamp) {
-    let reason = find(conditions, PROGRESSING).and_then(|condition| condition.reason.clone());
+fn sync_paused_condition(conditions: &mut Vec<DeploymentCondition>, paused: bool, now: Timestamp) {
+    let reason =
+        find_condition(conditions, PROGRESSING).and_then(|condition| condition.reason.clone());
     if reason.as_deref() == Some(TIMED_OUT) {
         return;
     }
     let was_paused = reason.as_deref() == Some(PAUSED);
     if paused && !was_paused {
         let message = "Deployment is paused".to_owned();
-        set(conditions, PROGRESSING, "Unknown", PAUSED, message, now);
+        set_condition(conditions, PROGRESSING, "Unknown", PAUSED, message, now);
     } else if !paused && was_paused {
         let message = "Deployment is resumed".to_owned();
         let reason = "DeploymentResumed";
-        set(conditions, PROGRESSING, "Unknown", reason, message, now);
+        set_condition(conditions, PROGRESSING, "Unknown", reason, message, now);
     }
 }
 
-fn announce(conditions: &mut Vec<DeploymentCondition>, newest: &Newest, now: Timestamp) {
+fn report_new_replica_set(
+    conditions: &mut Vec<DeploymentCondition>,
+    newest: &Newest,
+    now: Timestamp,
+) {
     match newest {
         Newest::Created(name) => {
             let message = format!("Created new replica set \"{name}\"");
             let reason = "NewReplicaSetCreated";
-            set(conditions, PROGRESSING, "True", reason, message, now);
+            set_condition(conditions, PROGRESSING, "True", reason, message, now);
         }
-        Newest::Found(name) if find(conditions, PROGRESSING).is_none() => {
+        Newest::Found(name) if find_condition(conditions, PROGRESSING).is_none() => {
             let message = format!("Found new replica set \"{name}\"");
             let reason = "FoundNewReplicaSet";
-            set(conditions, PROGRESSING, "True", reason, message, now);
+            set_condition(conditions, PROGRESSING, "True", reason, message, now);
         }
         Newest::Found(_) | Newest::None => {}
     }
@@ -210,7 +223,7 @@ impl Subject {
     }
 }
 
-fn progress(
+fn sync_progress_condition(
     conditions: &mut Vec<DeploymentCondition>,
     subject: &Subject,
     bounds: &Bounds,
@@ -220,10 +233,10 @@ fn progress(
     now: Timestamp,
 ) -> Option<SignedDuration> {
     let count = |value: Option<i32>| value.unwrap_or(0);
-    let known = find(conditions, PROGRESSING).cloned();
-    let known_reason = known.as_ref().and_then(|it| it.reason.as_deref());
+    let existing = find_condition(conditions, PROGRESSING).cloned();
+    let existing_reason = existing.as_ref().and_then(|it| it.reason.as_deref());
     let (replicas, updated) = (count(new.replicas), count(new.updated_replicas));
-    if replicas == updated && known_reason == Some(COMPLETE) {
+    if replicas == updated && existing_reason == Some(COMPLETE) {
         // Done; that pods fail later is no failure of the rollout.
         return None;
     }
@@ -233,7 +246,7 @@ fn progress(
         && new.observed_generation.unwrap_or(0) >= subject.generation;
     if complete {
         let message = format!("{} has successfully progressed.", subject.text);
-        set(conditions, PROGRESSING, "True", COMPLETE, message, now);
+        set_condition(conditions, PROGRESSING, "True", COMPLETE, message, now);
         return None;
     }
     let old_outdated = count(old.replicas) - count(old.updated_replicas);
@@ -242,51 +255,51 @@ fn progress(
         || count(new.ready_replicas) > count(old.ready_replicas)
         || count(new.available_replicas) > count(old.available_replicas);
     if progressed {
-        let transition = known
+        let transition = existing
             .as_ref()
-            .filter(|known| known.status == "True")
-            .and_then(|known| known.last_transition_time.clone())
-            .unwrap_or(Time(second(now)));
+            .filter(|existing| existing.status == "True")
+            .and_then(|existing| existing.last_transition_time.clone())
+            .unwrap_or(Time(truncate_to_seconds(now)));
         conditions.retain(|condition| condition.type_ != PROGRESSING);
         conditions.push(DeploymentCondition {
             type_: PROGRESSING.to_owned(),
             status: "True".to_owned(),
             reason: Some("ReplicaSetUpdated".to_owned()),
             message: Some(format!("{} is progressing.", subject.text)),
-            last_update_time: Some(Time(second(now))),
+            last_update_time: Some(Time(truncate_to_seconds(now))),
             last_transition_time: Some(transition),
         });
         return Some(deadline + SignedDuration::from_secs(1));
     }
-    let known = known.as_ref()?;
-    if known_reason == Some(TIMED_OUT) || known_reason == Some(COMPLETE) {
+    let existing = existing.as_ref()?;
+    if existing_reason == Some(TIMED_OUT) || existing_reason == Some(COMPLETE) {
         return None;
     }
-    let from = known.last_update_time.as_ref().map_or(now, |at| at.0);
-    let passes = from + deadline;
-    if passes < now {
+    let from = existing.last_update_time.as_ref().map_or(now, |at| at.0);
+    let expires = from + deadline;
+    if expires < now {
         let message = format!("{} has timed out progressing.", subject.text);
-        set(conditions, PROGRESSING, "False", TIMED_OUT, message, now);
+        set_condition(conditions, PROGRESSING, "False", TIMED_OUT, message, now);
         return None;
     }
     // One second more, so that the deadline has passed for certain when we look again.
-    Some(passes.duration_since(now) + SignedDuration::from_secs(1))
+    Some(expires.duration_since(now) + SignedDuration::from_secs(1))
 }
 
 /// A ReplicaSet whose pods are refused makes the Deployment say so.
-fn failure(conditions: &mut Vec<DeploymentCondition>, rollout: &Rollout) {
-    let refused = rollout.members().find_map(|member| {
+fn sync_replica_failure(conditions: &mut Vec<DeploymentCondition>, rollout: &Rollout) {
+    let failed = rollout.members().find_map(|member| {
         let conditions = member.original.status.as_ref()?.conditions.as_ref()?;
         conditions.iter().find(|it| it.type_ == REPLICA_FAILURE)
     });
-    match refused {
-        Some(refused) => set(
+    match failed {
+        Some(failed) => set_condition(
             conditions,
             REPLICA_FAILURE,
-            &refused.status,
-            refused.reason.as_deref().unwrap_or_default(),
-            refused.message.clone().unwrap_or_default(),
-            refused
+            &failed.status,
+            failed.reason.as_deref().unwrap_or_default(),
+            failed.message.clone().unwrap_or_default(),
+            failed
                 .last_transition_time
                 .as_ref()
                 .map_or(Timestamp::UNIX_EPOCH, |at| at.0),
@@ -298,9 +311,9 @@ fn failure(conditions: &mut Vec<DeploymentCondition>, rollout: &Rollout) {
 /// Whether a rollout has nothing left to do.
 pub(super) fn is_complete(deployment: &Deployment, rollout: &Rollout) -> bool {
     let status = deployment.status.clone().unwrap_or_default();
-    let wanted = rollout.bounds.replicas;
-    status.updated_replicas.unwrap_or(0) == wanted
-        && status.replicas.unwrap_or(0) == wanted
-        && status.available_replicas.unwrap_or(0) == wanted
+    let desired = rollout.bounds.replicas;
+    status.updated_replicas.unwrap_or(0) == desired
+        && status.replicas.unwrap_or(0) == desired
+        && status.available_replicas.unwrap_or(0) == desired
         && status.observed_generation >= deployment.metadata.generation
 }

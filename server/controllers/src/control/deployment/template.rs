@@ -21,7 +21,7 @@ fn normalized(template: &PodTemplateSpec) -> PodTemplateSpec {
 }
 
 /// Equal but for the hash label, which only the ReplicaSet's copy carries.
-pub(super) fn same(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
+pub(super) fn equal_ignore_hash(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
     normalized(one) == normalized(other)
 }
 

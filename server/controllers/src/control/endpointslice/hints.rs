@@ -12,52 +12,53 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointHints, EndpointSlice, Fo
 use trireme_model::kinds;
 use trireme_model::quantity::Quantity;
 
-use super::{Wanted, identity};
+use super::{DesiredEndpoints, identity};
 use crate::control::nodelifecycle::ready_status;
 use crate::intent::EventRecord;
 use crate::view::{Object, View};
 
 /// By its names of today and of old.
-const MODE: [&str; 2] = [
+const MODE_ANNOTATIONS: [&str; 2] = [
     "service.kubernetes.io/topology-aware-hints",
     "service.kubernetes.io/topology-mode",
 ];
 const ZONE: &str = "topology.kubernetes.io/zone";
 /// Nodes with one of these labels do not count: they run the cluster's own.
-const NOT_COUNTED: [&str; 2] = [
+const CONTROL_PLANE_LABELS: [&str; 2] = [
     "node-role.kubernetes.io/control-plane",
     "node-role.kubernetes.io/master",
 ];
 /// How much more than its share an endpoint may get.
-const OVERLOAD: f64 = 0.2;
+const OVERLOAD_THRESHOLD: f64 = 0.2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     /// Everybody is led to everybody.
-    Everywhere,
-    Near {
+    Disabled,
+    SameTopology {
         nodes: bool,
     },
-    Shares,
+    Proportional,
 }
 
 fn mode(service: &Service) -> Mode {
     let annotations = service.metadata.annotations.as_ref();
-    let asked = annotations.and_then(|all| MODE.iter().find_map(|name| all.get(*name)));
-    if asked.is_some_and(|mode| mode == "Auto" || mode == "auto") {
-        return Mode::Shares;
+    let requested =
+        annotations.and_then(|all| MODE_ANNOTATIONS.iter().find_map(|name| all.get(*name)));
+    if requested.is_some_and(|mode| mode == "Auto" || mode == "auto") {
+        return Mode::Proportional;
     }
     let spec = service.spec.as_ref();
     match spec.and_then(|spec| spec.traffic_distribution.as_deref()) {
-        Some("PreferClose" | "PreferSameZone") => Mode::Near { nodes: false },
-        Some("PreferSameNode") => Mode::Near { nodes: true },
-        _ => Mode::Everywhere,
+        Some("PreferClose" | "PreferSameZone") => Mode::SameTopology { nodes: false },
+        Some("PreferSameNode") => Mode::SameTopology { nodes: true },
+        _ => Mode::Disabled,
     }
 }
 
 /// Whether the nodes' processors decide the Service's hints.
-pub(super) fn is_shared(service: &Service) -> bool {
-    mode(service) == Mode::Shares
+pub(super) fn is_proportional(service: &Service) -> bool {
+    mode(service) == Mode::Proportional
 }
 
 /// What a node counts for: its zone and its processors in thousandths; `None` for one that does not count.
@@ -68,7 +69,7 @@ pub(super) fn weight(object: Option<&Object>) -> Option<(Option<String>, i128)> 
 fn weight_of(node: &Node) -> Option<(Option<String>, i128)> {
     let labels = node.metadata.labels.as_ref();
     let has = |name: &&str| labels.is_some_and(|labels| labels.contains_key(*name));
-    if NOT_COUNTED.iter().any(has) || ready_status(node) != Some("True") {
+    if CONTROL_PLANE_LABELS.iter().any(has) || ready_status(node) != Some("True") {
         return None;
     }
     let zone = labels.and_then(|labels| labels.get(ZONE)).cloned();
@@ -82,8 +83,10 @@ fn is_ready(endpoint: &Endpoint) -> bool {
     conditions.and_then(|it| it.ready) == Some(true)
 }
 
-fn ready(wanted: &mut Wanted) -> impl Iterator<Item = &mut Endpoint> {
-    let all = wanted.values_mut().flat_map(BTreeMap::values_mut);
+fn ready(endpoints_by_ports: &mut DesiredEndpoints) -> impl Iterator<Item = &mut Endpoint> {
+    let all = endpoints_by_ports
+        .values_mut()
+        .flat_map(BTreeMap::values_mut);
     all.filter(|endpoint| is_ready(endpoint))
 }
 
@@ -94,16 +97,16 @@ fn of_zone(name: &str) -> Option<Vec<ForZone>> {
 }
 
 /// Gives the endpoints of one address family their hints, and answers what people are to be told of it.
-pub(super) fn give(
+pub(super) fn set_hints(
     view: &View,
     service: &Service,
     existing: &[&Arc<EndpointSlice>],
-    wanted: &mut Wanted,
+    endpoints_by_ports: &mut DesiredEndpoints,
 ) -> Option<EventRecord> {
     match mode(service) {
-        Mode::Everywhere => None,
-        Mode::Near { nodes } => {
-            for endpoint in ready(wanted) {
+        Mode::Disabled => None,
+        Mode::SameTopology { nodes } => {
+            for endpoint in ready(endpoints_by_ports) {
                 let node = endpoint.node_name.as_ref().filter(|_| nodes);
                 let hints = EndpointHints {
                     for_nodes: node.map(|name| vec![ForNode { name: name.clone() }]),
@@ -113,9 +116,9 @@ pub(super) fn give(
             }
             None
         }
-        Mode::Shares => {
-            let old = given(existing);
-            let shared = share(view, &old, wanted);
+        Mode::Proportional => {
+            let old = current_hints(existing);
+            let shared = set_proportional_hints(view, &old, endpoints_by_ports);
             let metadata = &service.metadata;
             match shared {
                 Ok(()) if old.is_empty() => Some(EventRecord::normal(
@@ -124,12 +127,14 @@ pub(super) fn give(
                     "TopologyAwareHintsEnabled",
                     "Endpoints are meant for zones, in proportion to their processors",
                 )),
-                Err(why) if !old.is_empty() || existing.is_empty() => Some(EventRecord::warning(
-                    kinds::SERVICE,
-                    metadata,
-                    "TopologyAwareHintsDisabled",
-                    format!("Endpoints are for all zones alike: {why}"),
-                )),
+                Err(reason) if !old.is_empty() || existing.is_empty() => {
+                    Some(EventRecord::warning(
+                        kinds::SERVICE,
+                        metadata,
+                        "TopologyAwareHintsDisabled",
+                        format!("Endpoints are for all zones alike: {reason}"),
+                    ))
+                }
                 _ => None,
             }
         }
@@ -137,7 +142,7 @@ pub(super) fn give(
 }
 
 /// The zones that endpoints are meant for now, by identity.
-fn given(existing: &[&Arc<EndpointSlice>]) -> BTreeMap<String, String> {
+fn current_hints(existing: &[&Arc<EndpointSlice>]) -> BTreeMap<String, String> {
     let endpoints = existing.iter();
     let endpoints = endpoints.flat_map(|slice| slice.endpoints.iter().flatten());
     let zone = |endpoint: &Endpoint| {
@@ -147,18 +152,22 @@ fn given(existing: &[&Arc<EndpointSlice>]) -> BTreeMap<String, String> {
     endpoints.filter_map(zone).collect()
 }
 
-fn share(view: &View, old: &BTreeMap<String, String>, wanted: &mut Wanted) -> Result<(), String> {
+fn set_proportional_hints(
+    view: &View,
+    old: &BTreeMap<String, String>,
+    endpoints_by_ports: &mut DesiredEndpoints,
+) -> Result<(), String> {
     let mut own = BTreeMap::new();
-    for endpoint in ready(wanted) {
+    for endpoint in ready(endpoints_by_ports) {
         let Some(zone) = endpoint.zone.clone() else {
             return Err("an endpoint's node is in no zone".to_owned());
         };
         own.insert(identity(endpoint), zone);
     }
     let nodes: Vec<_> = view.nodes().filter_map(|node| weight_of(node)).collect();
-    let shares = shares(&nodes, own.len())?;
-    let zones = choose(&shares, &own, old);
-    for endpoint in ready(wanted) {
+    let shares = zone_allocations(&nodes, own.len())?;
+    let zones = assign_zones(&shares, &own, old);
+    for endpoint in ready(endpoints_by_ports) {
         endpoint.hints = zones.get(&identity(endpoint)).map(|zone| EndpointHints {
             for_zones: of_zone(zone),
             for_nodes: None,
@@ -169,16 +178,16 @@ fn share(view: &View, old: &BTreeMap<String, String>, wanted: &mut Wanted) -> Re
 
 /// How many endpoints a zone gets.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Share {
+struct ZoneAllocation {
     desired: f64,
-    least: usize,
-    most: usize,
+    min: usize,
+    max: usize,
 }
 
-fn shares(
+fn zone_allocations(
     nodes: &[(Option<String>, i128)],
     count: usize,
-) -> Result<BTreeMap<String, Share>, String> {
+) -> Result<BTreeMap<String, ZoneAllocation>, String> {
     let mut cpus: BTreeMap<String, i128> = BTreeMap::new();
     for (zone, cpu) in nodes {
         match zone {
@@ -195,19 +204,19 @@ fn shares(
     }
     let total: i128 = cpus.values().sum();
     let desired = |cpu: i128| cpu as f64 / total as f64 * count as f64;
-    let least = |cpu: i128| (desired(cpu) / (1.0 + OVERLOAD)).ceil() as usize;
-    let spoken_for: usize = cpus.values().map(|cpu| least(*cpu)).sum();
-    let Some(spare) = count.checked_sub(spoken_for) else {
+    let least = |cpu: i128| (desired(cpu) / (1.0 + OVERLOAD_THRESHOLD)).ceil() as usize;
+    let reserved: usize = cpus.values().map(|cpu| least(*cpu)).sum();
+    let Some(spare) = count.checked_sub(reserved) else {
         return Err(format!(
             "{count} endpoints cannot be shared between {zones} zones without overload"
         ));
     };
     let share = |(zone, cpu): (String, i128)| {
         let least = least(cpu);
-        let share = Share {
+        let share = ZoneAllocation {
             desired: desired(cpu).max(least as f64),
-            least,
-            most: least + spare,
+            min: least,
+            max: least + spare,
         };
         (zone, share)
     };
@@ -216,8 +225,8 @@ fn shares(
 
 /// The zone that each endpoint is meant for. What it is now stays as long as nobody is overloaded, so that a change of one
 /// endpoint does not change others.
-fn choose(
-    shares: &BTreeMap<String, Share>,
+fn assign_zones(
+    shares: &BTreeMap<String, ZoneAllocation>,
     own: &BTreeMap<String, String>,
     old: &BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
@@ -229,8 +238,8 @@ fn choose(
     let in_zone = |zones: &BTreeMap<String, String>, zone: &str| {
         zones.values().filter(|other| *other == zone).count()
     };
-    let fits = |(zone, share): (&String, &Share)| {
-        (share.least..=share.most).contains(&in_zone(&kept, zone))
+    let fits = |(zone, share): (&String, &ZoneAllocation)| {
+        (share.min..=share.max).contains(&in_zone(&kept, zone))
     };
     let known = kept.values().all(|zone| shares.contains_key(zone));
     if known && shares.iter().all(fits) {
@@ -294,33 +303,33 @@ mod tests {
     }
 
     #[test]
-    fn hints_need_zones_processors_and_enough_endpoints() {
+    fn hints_require_zones_cpu_and_enough_endpoints() {
         let even = nodes(&[("a", 4000), ("b", 2000), ("b", 2000)]);
-        assert_eq!(shares(&even, 4).unwrap().len(), 2);
-        assert!(shares(&even, 1).is_err());
-        assert!(shares(&nodes(&[("a", 4000)]), 9).is_err());
-        assert!(shares(&nodes(&[("a", 4000), ("b", 0)]), 9).is_err());
-        assert!(shares(&[(None, 4000)], 9).is_err());
+        assert_eq!(zone_allocations(&even, 4).unwrap().len(), 2);
+        assert!(zone_allocations(&even, 1).is_err());
+        assert!(zone_allocations(&nodes(&[("a", 4000)]), 9).is_err());
+        assert!(zone_allocations(&nodes(&[("a", 4000), ("b", 0)]), 9).is_err());
+        assert!(zone_allocations(&[(None, 4000)], 9).is_err());
         // Three endpoints for two even zones: one of them would be overloaded.
-        assert!(shares(&even, 3).is_err());
+        assert!(zone_allocations(&even, 3).is_err());
     }
 
     #[test]
-    fn zones_lend_what_others_lack() {
-        let shares = shares(&nodes(&[("a", 4000), ("b", 4000)]), 8).unwrap();
+    fn redistributes_endpoints_between_zones() {
+        let shares = zone_allocations(&nodes(&[("a", 4000), ("b", 4000)]), 8).unwrap();
         let none = BTreeMap::new();
         let even = endpoints(&[("a", 4), ("b", 4)]);
-        assert_eq!(choose(&shares, &even, &none), even);
+        assert_eq!(assign_zones(&shares, &even, &none), even);
         let uneven = endpoints(&[("a", 7), ("b", 1)]);
-        let chosen = choose(&shares, &uneven, &none);
+        let chosen = assign_zones(&shares, &uneven, &none);
         assert_eq!(counts(&chosen), [("a", 4), ("b", 4)]);
         assert_eq!(chosen["b-00"], "b");
         // It is at rest, and stays so while one endpoint is exchanged for another.
-        assert_eq!(choose(&shares, &uneven, &chosen), chosen);
+        assert_eq!(assign_zones(&shares, &uneven, &chosen), chosen);
         let mut others = uneven.clone();
         others.remove("a-06");
         others.insert("a-99".to_owned(), "a".to_owned());
-        let next = choose(&shares, &others, &chosen);
+        let next = assign_zones(&shares, &others, &chosen);
         let changed = next
             .iter()
             .filter(|(one, zone)| chosen.get(*one) != Some(zone));

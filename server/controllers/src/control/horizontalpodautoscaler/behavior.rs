@@ -5,7 +5,7 @@ use k8s_openapi::api::autoscaling::v2::{
     HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscalerBehavior,
 };
 
-use crate::view::Past;
+use crate::view::ScalingHistory;
 
 /// Pods go when they were not needed for so long, where an autoscaler does not say.
 const SCALE_DOWN_WINDOW_SECONDS: i32 = 300;
@@ -15,19 +15,19 @@ const PODS_IN_PERIOD: i32 = 4;
 
 /// A number of pods, with the reason for it in Kubernetes' words.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Size {
+pub(super) struct Recommendation {
     pub replicas: i32,
     pub reason: &'static str,
     pub message: &'static str,
 }
 
-pub(super) struct Pace<'a> {
+pub(super) struct ScaleLimiter<'a> {
     pub now: Timestamp,
-    pub past: &'a Past,
+    pub history: &'a ScalingHistory,
     pub behavior: Option<&'a HorizontalPodAutoscalerBehavior>,
     pub current: i32,
-    pub least: i32,
-    pub most: i32,
+    pub min_replicas: i32,
+    pub max_replicas: i32,
 }
 
 fn policy(type_: &str, value: i32) -> HPAScalingPolicy {
@@ -38,7 +38,7 @@ fn policy(type_: &str, value: i32) -> HPAScalingPolicy {
     }
 }
 
-impl Pace<'_> {
+impl ScaleLimiter<'_> {
     fn rules(&self, up: bool) -> HPAScalingRules {
         let behavior = self.behavior;
         let given = match up {
@@ -60,21 +60,21 @@ impl Pace<'_> {
     }
 
     /// The size within all that was recommended lately: upwards the least of it, downwards the most.
-    pub fn steady(&self, wanted: i32) -> Size {
+    pub fn stabilize(&self, desired: i32) -> Recommendation {
         let window = |up: bool, otherwise: i32| {
             let given = self.rules(up).stabilization_window_seconds;
             self.ago(given.unwrap_or(otherwise))
         };
-        let lately = self.past.sizes_after(window(true, 0));
-        let lowest = lately.fold(wanted, i32::min);
-        let lately = self
-            .past
-            .sizes_after(window(false, SCALE_DOWN_WINDOW_SECONDS));
-        let highest = lately.fold(wanted, i32::max);
+        let recent = self.history.recommendations_after(window(true, 0));
+        let lowest = recent.fold(desired, i32::min);
+        let recent = self
+            .history
+            .recommendations_after(window(false, SCALE_DOWN_WINDOW_SECONDS));
+        let highest = recent.fold(desired, i32::max);
         let replicas = self.current.max(lowest).min(highest);
-        let (reason, message) = if replicas == wanted {
+        let (reason, message) = if replicas == desired {
             ("ReadyForNewScale", "recommended size matches current size")
-        } else if wanted >= self.current {
+        } else if desired >= self.current {
             (
                 "ScaleUpStabilized",
                 "recent recommendations were lower than current one, applying the lowest recent recommendation",
@@ -85,7 +85,7 @@ impl Pace<'_> {
                 "recent recommendations were higher than current one, applying the highest recent recommendation",
             )
         };
-        Size {
+        Recommendation {
             replicas,
             reason,
             message,
@@ -93,49 +93,49 @@ impl Pace<'_> {
     }
 
     /// The size as far as bounds and speed allow it.
-    pub fn allowed(&self, wanted: i32) -> Size {
-        let size = |replicas, reason, message| Size {
+    pub fn apply_limits(&self, desired: i32) -> Recommendation {
+        let size = |replicas, reason, message| Recommendation {
             replicas,
             reason,
             message,
         };
-        if wanted > self.current {
+        if desired > self.current {
             let limit = self.limit(true).max(self.current);
-            let (most, reason, message) = match self.most > limit {
+            let (most, reason, message) = match self.max_replicas > limit {
                 true => (
                     limit,
                     "ScaleUpLimit",
                     "the desired replica count is increasing faster than the maximum scale rate",
                 ),
                 false => (
-                    self.most,
+                    self.max_replicas,
                     "TooManyReplicas",
                     "the desired replica count is more than the maximum replica count",
                 ),
             };
-            if wanted > most {
+            if desired > most {
                 return size(most, reason, message);
             }
-        } else if wanted < self.current {
+        } else if desired < self.current {
             let limit = self.limit(false).min(self.current);
-            let (least, reason, message) = match self.least < limit {
+            let (least, reason, message) = match self.min_replicas < limit {
                 true => (
                     limit,
                     "ScaleDownLimit",
                     "the desired replica count is decreasing faster than the maximum scale rate",
                 ),
                 false => (
-                    self.least,
+                    self.min_replicas,
                     "TooFewReplicas",
                     "the desired replica count is less than the minimum replica count",
                 ),
             };
-            if wanted < least {
+            if desired < least {
                 return size(least, reason, message);
             }
         }
         size(
-            wanted,
+            desired,
             "DesiredWithinRange",
             "the desired count is within the acceptable range",
         )
@@ -150,7 +150,7 @@ impl Pace<'_> {
         }
         let limits = rules.policies.iter().flatten().map(|policy| {
             let since = self.ago(policy.period_seconds);
-            let before = self.current - self.past.change_after(since);
+            let before = self.current - self.history.change_after(since);
             let share = f64::from(before) * f64::from(policy.value) / 100.0;
             match (policy.type_.as_str(), up) {
                 ("Pods", true) => before.saturating_add(policy.value),
@@ -185,22 +185,22 @@ mod tests {
 
     fn allowed(
         current: i32,
-        wanted: i32,
+        desired: i32,
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
-    ) -> Size {
-        let pace = Pace {
+    ) -> Recommendation {
+        let limiter = ScaleLimiter {
             now: Timestamp::UNIX_EPOCH,
-            past: &Past::default(),
+            history: &ScalingHistory::default(),
             behavior,
             current,
-            least: 2,
-            most: 50,
+            min_replicas: 2,
+            max_replicas: 50,
         };
-        pace.allowed(wanted)
+        limiter.apply_limits(desired)
     }
 
     #[test]
-    fn without_policies_it_doubles_or_adds_four() {
+    fn default_policies_double_or_add_four_pods() {
         assert_eq!(allowed(2, 40, None).replicas, 6);
         assert_eq!(allowed(10, 40, None).replicas, 20);
         assert_eq!(allowed(10, 40, None).reason, "ScaleUpLimit");
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn policies_allow_the_most_or_the_least_of_them() {
+    fn select_policy_picks_max_or_min_change() {
         let rules = |select: &str| HPAScalingRules {
             policies: Some(vec![policy("Pods", 3), policy("Percent", 10)]),
             select_policy: Some(select.to_owned()),

@@ -13,31 +13,31 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as RawQuantity;
 use trireme_model::quantity::Quantity;
 
-use super::foreign;
+use super::custom_metrics;
 use crate::key::ObjectKey;
 use crate::pod::{condition, is_terminating, phase_of};
 use crate::view::PodUsage;
 
 /// For so long after its start a pod's CPU counts only where it was ready all the time that was measured.
-const CPU_INITIALISATION: SignedDuration = SignedDuration::from_mins(5);
+const CPU_INITIALIZATION_PERIOD: SignedDuration = SignedDuration::from_mins(5);
 /// A pod that got unready earlier after its start has never been ready.
-const FIRST_READINESS: SignedDuration = SignedDuration::from_secs(30);
+const INITIAL_READINESS_DELAY: SignedDuration = SignedDuration::from_secs(30);
 /// What a ratio may be off without a change, where an autoscaler does not say.
-const TOLERANCE: f64 = 0.1;
+const DEFAULT_TOLERANCE: f64 = 0.1;
 
 type Pods = BTreeMap<ObjectKey, PodUsage>;
 /// Thousandths by pod.
-pub(super) type Amounts = BTreeMap<String, i64>;
+pub(super) type PodValues = BTreeMap<String, i64>;
 
 /// What a metric is compared with, beside its own target.
-pub(super) struct Situation<'a> {
+pub(super) struct MetricContext<'a> {
     pub now: Timestamp,
     pub namespace: &'a str,
     /// All that the target's selector picks.
     pub pods: &'a [Arc<Pod>],
     pub usage: &'a Pods,
     /// What an adapter has said of a metric: thousandths by the names of the objects.
-    pub heard: &'a dyn Fn(&MetricSpec) -> Result<Vec<(String, i64)>, String>,
+    pub custom_metric_values: &'a dyn Fn(&MetricSpec) -> Result<Vec<(String, i64)>, String>,
     /// The size that the target asks for.
     pub replicas: i32,
     pub behavior: Option<&'a HorizontalPodAutoscalerBehavior>,
@@ -56,22 +56,25 @@ pub(super) struct Failure {
     pub message: String,
 }
 
-pub(super) fn propose(situation: &Situation<'_>, metric: &MetricSpec) -> Result<Proposal, Failure> {
+pub(super) fn propose(
+    context: &MetricContext<'_>,
+    metric: &MetricSpec,
+) -> Result<Proposal, Failure> {
     let failed = |reason: &'static str| move |message: String| Failure { reason, message };
     if let Some(source) = &metric.resource {
-        let found = of_resource(situation, &source.name, None, &source.target)
+        let found = calculate_for_resource(context, &source.name, None, &source.target)
             .map_err(failed("FailedGetResourceMetric"))?;
         return Ok(found.into_proposal(&source.name, |current| MetricStatus {
             resource: Some(ResourceMetricStatus {
                 current,
                 name: source.name.clone(),
             }),
-            ..of_type(metric)
+            ..empty_status(metric)
         }));
     }
     if let Some(source) = &metric.container_resource {
         let container = Some(source.container.as_str());
-        let found = of_resource(situation, &source.name, container, &source.target)
+        let found = calculate_for_resource(context, &source.name, container, &source.target)
             .map_err(failed("FailedGetContainerResourceMetric"))?;
         return Ok(found.into_proposal(&source.name, |current| MetricStatus {
             container_resource: Some(ContainerResourceMetricStatus {
@@ -79,13 +82,13 @@ pub(super) fn propose(situation: &Situation<'_>, metric: &MetricSpec) -> Result<
                 current,
                 name: source.name.clone(),
             }),
-            ..of_type(metric)
+            ..empty_status(metric)
         }));
     }
-    foreign::propose(situation, metric)
+    custom_metrics::propose(context, metric)
 }
 
-pub(super) fn of_type(metric: &MetricSpec) -> MetricStatus {
+pub(super) fn empty_status(metric: &MetricSpec) -> MetricStatus {
     MetricStatus {
         type_: metric.type_.clone(),
         ..MetricStatus::default()
@@ -93,21 +96,21 @@ pub(super) fn of_type(metric: &MetricSpec) -> MetricStatus {
 }
 
 /// What was found of a resource.
-pub(super) struct Found {
+pub(super) struct Calculation {
     pub replicas: i32,
     /// Of what the pods request, in per cent.
-    share: Option<i32>,
+    utilization: Option<i32>,
     /// Of a pod, in thousandths.
     pub average: i64,
 }
 
-impl Found {
+impl Calculation {
     fn into_proposal(
         self,
         resource: &str,
         status: impl FnOnce(MetricValueStatus) -> MetricStatus,
     ) -> Proposal {
-        let what = match self.share {
+        let what = match self.utilization {
             Some(_) => "utilization (percentage of request)",
             None => "usage",
         };
@@ -115,7 +118,7 @@ impl Found {
             replicas: self.replicas,
             metric: format!("{resource} resource {what}"),
             status: status(MetricValueStatus {
-                average_utilization: self.share,
+                average_utilization: self.utilization,
                 average_value: Some(RawQuantity(Quantity::from_milli(self.average).to_string())),
                 value: None,
             }),
@@ -124,50 +127,51 @@ impl Found {
 }
 
 /// What a resource is compared with.
-pub(super) enum Wanted {
+pub(super) enum UsageTarget {
     /// So many per cent of what the pods request.
-    Share { percent: i32, requests: Amounts },
+    Utilization { percent: i32, requests: PodValues },
     /// So much for each pod.
     Average(i64),
 }
 
-impl Wanted {
+impl UsageTarget {
     /// How far the pods are from it, with what they use: a share of their requests, and each on average.
-    fn ratio(&self, used: &Amounts) -> Result<(f64, Option<i32>, i64), String> {
+    fn ratio(&self, used: &PodValues) -> Result<(f64, Option<i32>, i64), String> {
         let total: i64 = used.values().sum();
         let average = total / i64::try_from(used.len()).unwrap_or(i64::MAX).max(1);
         match self {
-            Wanted::Average(wanted) => Ok((average as f64 / *wanted as f64, None, average)),
-            Wanted::Share { percent, requests } => {
-                let asked: i64 = used.keys().filter_map(|pod| requests.get(pod)).sum();
-                if asked == 0 {
+            UsageTarget::Average(desired) => Ok((average as f64 / *desired as f64, None, average)),
+            UsageTarget::Utilization { percent, requests } => {
+                let requested: i64 = used.keys().filter_map(|pod| requests.get(pod)).sum();
+                if requested == 0 {
                     return Err("no metrics returned matched known pods".to_owned());
                 }
-                let share = i32::try_from(total.saturating_mul(100) / asked).unwrap_or(i32::MAX);
-                let ratio = f64::from(share) / f64::from(*percent);
-                Ok((ratio, Some(share), average))
+                let utilization =
+                    i32::try_from(total.saturating_mul(100) / requested).unwrap_or(i32::MAX);
+                let ratio = f64::from(utilization) / f64::from(*percent);
+                Ok((ratio, Some(utilization), average))
             }
         }
     }
 
     /// What a pod is taken to use where there is too much of them and nothing is known of it.
-    fn assumed(&self, pod: &str) -> i64 {
+    fn fallback_usage(&self, pod: &str) -> i64 {
         match self {
-            Wanted::Average(wanted) => *wanted,
-            Wanted::Share { percent, requests } => {
-                let asked = requests.get(pod).copied().unwrap_or(0);
-                asked.saturating_mul(i64::from(*percent.max(&100))) / 100
+            UsageTarget::Average(desired) => *desired,
+            UsageTarget::Utilization { percent, requests } => {
+                let requested = requests.get(pod).copied().unwrap_or(0);
+                requested.saturating_mul(i64::from(*percent.max(&100))) / 100
             }
         }
     }
 }
 
-fn of_resource(
-    situation: &Situation<'_>,
+fn calculate_for_resource(
+    context: &MetricContext<'_>,
     resource: &str,
     container: Option<&str>,
     target: &MetricTarget,
-) -> Result<Found, String> {
+) -> Result<Calculation, String> {
     let average = target.average_value.as_ref().and_then(milli);
     let what = if average.is_some() {
         "usage"
@@ -175,23 +179,23 @@ fn of_resource(
         "utilization"
     };
     let found = || {
-        let (used, groups) = measured(situation, resource, container)?;
-        let wanted = match (average, target.average_utilization) {
-            (Some(average), _) => Wanted::Average(average),
-            (None, Some(percent)) => Wanted::Share {
+        let (used, groups) = group_pods(context, resource, container)?;
+        let desired = match (average, target.average_utilization) {
+            (Some(average), _) => UsageTarget::Average(average),
+            (None, Some(percent)) => UsageTarget::Utilization {
                 percent,
-                requests: requests(situation.pods, resource, container)?,
+                requests: requests(context.pods, resource, container)?,
             },
             (None, None) => return Err("no target was set".to_owned()),
         };
-        weigh(situation, used, &groups, &wanted)
+        calculate_replicas(context, used, &groups, &desired)
     };
-    found().map_err(|why| format!("failed to get {resource} {what}: {why}"))
+    found().map_err(|error| format!("failed to get {resource} {what}: {error}"))
 }
 
 /// Pods by what is known of them.
 #[derive(Default)]
-pub(super) struct Groups {
+pub(super) struct PodGroups {
     pub ready: usize,
     /// Begin, or are not ready: what they use says nothing yet.
     pub unready: BTreeSet<String>,
@@ -200,17 +204,17 @@ pub(super) struct Groups {
 }
 
 /// What the pods use, and which of them it is not known of.
-fn measured(
-    situation: &Situation<'_>,
+fn group_pods(
+    context: &MetricContext<'_>,
     resource: &str,
     container: Option<&str>,
-) -> Result<(Amounts, Groups), String> {
-    let mut groups = Groups::default();
-    let (mut used, mut is_measured) = (Amounts::new(), false);
-    for pod in situation.pods {
+) -> Result<(PodValues, PodGroups), String> {
+    let mut groups = PodGroups::default();
+    let (mut used, mut is_measured) = (PodValues::new(), false);
+    for pod in context.pods {
         let name = pod.metadata.name.clone().unwrap_or_default();
-        let key = ObjectKey::new(situation.namespace, name.as_str());
-        let usage = situation.usage.get(&key);
+        let key = ObjectKey::new(context.namespace, name.as_str());
+        let usage = context.usage.get(&key);
         is_measured |= usage.is_some();
         if is_terminating(pod) || phase_of(pod) == "Failed" {
             continue;
@@ -231,20 +235,20 @@ fn measured(
             ));
         }
         let of = usage.containers.iter();
-        let own = of.filter(|(name, _)| container.is_none_or(|wanted| wanted == name.as_str()));
+        let own = of.filter(|(name, _)| container.is_none_or(|desired| desired == name.as_str()));
         let amounts: Option<Vec<i64>> = own.map(|(_, it)| it.get(resource).copied()).collect();
         let Some(amounts) = amounts else {
             groups.missing.insert(name);
             continue;
         };
-        if resource == "cpu" && !counts(pod, usage, situation.now) {
+        if resource == "cpu" && !is_cpu_sample_usable(pod, usage, context.now) {
             groups.unready.insert(name);
             continue;
         }
         groups.ready += 1;
         used.insert(name, amounts.iter().sum());
     }
-    if situation.pods.is_empty() {
+    if context.pods.is_empty() {
         return Err("no pods returned by selector while calculating replica count".to_owned());
     }
     if !is_measured {
@@ -253,14 +257,14 @@ fn measured(
         ));
     }
     if used.is_empty() {
-        let why = "did not receive metrics for targeted pods (pods might be unready)";
-        return Err(why.to_owned());
+        let error = "did not receive metrics for targeted pods (pods might be unready)";
+        return Err(error.to_owned());
     }
     Ok((used, groups))
 }
 
 /// Whether a pod's CPU says anything: not while it starts, which takes more than its work does.
-fn counts(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
+fn is_cpu_sample_usable(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
     let status = pod.status.as_ref();
     let started = status.and_then(|status| status.start_time.as_ref());
     let ready = condition(pod, "Ready");
@@ -268,12 +272,12 @@ fn counts(pod: &Pod, usage: &PodUsage, now: Timestamp) -> bool {
     let (Some(started), Some(ready), Some(changed)) = (started, ready, changed) else {
         return false;
     };
-    if started.0 + CPU_INITIALISATION > now {
+    if started.0 + CPU_INITIALIZATION_PERIOD > now {
         // Objects' times have whole seconds.
         let window = SignedDuration::from_secs(usage.window.as_secs());
         return ready.status != "False" && usage.until >= changed.0 + window;
     }
-    ready.status != "False" || started.0 + FIRST_READINESS <= changed.0
+    ready.status != "False" || started.0 + INITIAL_READINESS_DELAY <= changed.0
 }
 
 pub(super) fn milli(quantity: &RawQuantity) -> Option<i64> {
@@ -282,25 +286,29 @@ pub(super) fn milli(quantity: &RawQuantity) -> Option<i64> {
 }
 
 /// What each pod requests; sidecars count, too.
-fn requests(pods: &[Arc<Pod>], resource: &str, container: Option<&str>) -> Result<Amounts, String> {
+fn requests(
+    pods: &[Arc<Pod>],
+    resource: &str,
+    container: Option<&str>,
+) -> Result<PodValues, String> {
     let request = |resources: Option<&ResourceRequirements>| {
         let requests = resources?.requests.as_ref()?;
         requests.get(resource).and_then(milli)
     };
-    let mut all = Amounts::new();
+    let mut all = PodValues::new();
     for pod in pods {
         let name = pod.metadata.name.clone().unwrap_or_default();
         let Some(spec) = &pod.spec else { continue };
-        let whole = request(spec.resources.as_ref()).filter(|_| container.is_none());
-        if let Some(whole) = whole {
-            all.insert(name, whole);
+        let pod_level = request(spec.resources.as_ref()).filter(|_| container.is_none());
+        if let Some(pod_level) = pod_level {
+            all.insert(name, pod_level);
             continue;
         }
-        let stays = |it: &&Container| it.restart_policy.as_deref() == Some("Always");
-        let sidecars = spec.init_containers.iter().flatten().filter(stays);
+        let is_sidecar = |it: &&Container| it.restart_policy.as_deref() == Some("Always");
+        let sidecars = spec.init_containers.iter().flatten().filter(is_sidecar);
         let mut sum: i64 = 0;
         for each in spec.containers.iter().chain(sidecars) {
-            if container.is_some_and(|wanted| wanted != each.name) {
+            if container.is_some_and(|desired| desired != each.name) {
                 continue;
             }
             let own = request(each.resources.as_ref()).ok_or_else(|| {
@@ -315,11 +323,14 @@ fn requests(pods: &[Arc<Pod>], resource: &str, container: Option<&str>) -> Resul
 }
 
 /// Whether a ratio is so near to one that nothing has to change.
-pub(super) fn is_near(ratio: f64, behavior: Option<&HorizontalPodAutoscalerBehavior>) -> bool {
+pub(super) fn within_tolerance(
+    ratio: f64,
+    behavior: Option<&HorizontalPodAutoscalerBehavior>,
+) -> bool {
     let tolerance = |rules: Option<&HPAScalingRules>| {
         let given = rules.and_then(|rules| rules.tolerance.as_ref());
         let given = given.and_then(|it| Quantity::parse(&it.0).ok());
-        given.map_or(TOLERANCE, |it| it.nanos() as f64 / 1e9)
+        given.map_or(DEFAULT_TOLERANCE, |it| it.nanos() as f64 / 1e9)
     };
     let below = tolerance(behavior.and_then(|it| it.scale_down.as_ref()));
     let above = tolerance(behavior.and_then(|it| it.scale_up.as_ref()));
@@ -327,46 +338,55 @@ pub(super) fn is_near(ratio: f64, behavior: Option<&HorizontalPodAutoscalerBehav
 }
 
 /// The pods that are needed of those that use so much more or less than they should.
-pub(super) fn needed(ratio: f64, pods: usize) -> i32 {
+pub(super) fn replicas_for_ratio(ratio: f64, pods: usize) -> i32 {
     // Conversion of numbers that are too large ends at the largest.
     (ratio * pods as f64).ceil() as i32
 }
 
-pub(super) fn weigh(
-    situation: &Situation<'_>,
-    mut used: Amounts,
-    groups: &Groups,
-    wanted: &Wanted,
-) -> Result<Found, String> {
-    let (ratio, share, average) = wanted.ratio(&used)?;
-    let found = |replicas: i32| Found {
+pub(super) fn calculate_replicas(
+    context: &MetricContext<'_>,
+    mut used: PodValues,
+    groups: &PodGroups,
+    desired: &UsageTarget,
+) -> Result<Calculation, String> {
+    let (ratio, utilization, average) = desired.ratio(&used)?;
+    let found = |replicas: i32| Calculation {
         replicas,
-        share,
+        utilization,
         average,
     };
     let unready = groups.unready.iter().filter(|_| ratio > 1.0);
     if groups.missing.is_empty() && (groups.unready.is_empty() || ratio <= 1.0) {
-        return Ok(found(match is_near(ratio, situation.behavior) {
-            true => situation.replicas,
-            false => needed(ratio, groups.ready),
+        return Ok(found(match within_tolerance(ratio, context.behavior) {
+            true => context.replicas,
+            false => replicas_for_ratio(ratio, groups.ready),
         }));
     }
     for pod in &groups.missing {
-        let assumed = if ratio < 1.0 { wanted.assumed(pod) } else { 0 };
+        let assumed = if ratio < 1.0 {
+            desired.fallback_usage(pod)
+        } else {
+            0
+        };
         if ratio != 1.0 {
             used.insert(pod.clone(), assumed);
         }
     }
     used.extend(unready.map(|pod| (pod.clone(), 0)));
-    let (careful, ..) = wanted.ratio(&used)?;
-    let turned = ratio < 1.0 && careful > 1.0 || ratio > 1.0 && careful < 1.0;
-    if turned || is_near(careful, situation.behavior) {
-        return Ok(found(situation.replicas));
+    let (adjusted_ratio, ..) = desired.ratio(&used)?;
+    let changes_direction =
+        ratio < 1.0 && adjusted_ratio > 1.0 || ratio > 1.0 && adjusted_ratio < 1.0;
+    if changes_direction || within_tolerance(adjusted_ratio, context.behavior) {
+        return Ok(found(context.replicas));
     }
-    let replicas = needed(careful, used.len());
-    let turned = careful < 1.0 && replicas > situation.replicas
-        || careful > 1.0 && replicas < situation.replicas;
-    Ok(found(if turned { situation.replicas } else { replicas }))
+    let replicas = replicas_for_ratio(adjusted_ratio, used.len());
+    let changes_direction = adjusted_ratio < 1.0 && replicas > context.replicas
+        || adjusted_ratio > 1.0 && replicas < context.replicas;
+    Ok(found(if changes_direction {
+        context.replicas
+    } else {
+        replicas
+    }))
 }
 
 #[cfg(test)]
@@ -374,50 +394,50 @@ mod tests {
     use super::*;
 
     /// Ratio of what `used` asks for, with each pod requesting 100.
-    fn weighed(used: &[i64], missing: usize, unready: usize, replicas: i32) -> i32 {
+    fn replicas_for(used: &[i64], missing: usize, unready: usize, replicas: i32) -> i32 {
         let name = |index: usize| format!("pod-{index}");
         let all = used.len() + missing + unready;
-        let wanted = Wanted::Share {
+        let desired = UsageTarget::Utilization {
             percent: 50,
             requests: (0..all).map(|index| (name(index), 100)).collect(),
         };
         let amounts = used.iter().enumerate();
-        let groups = Groups {
+        let groups = PodGroups {
             ready: used.len(),
             missing: (used.len()..used.len() + missing).map(name).collect(),
             unready: (used.len() + missing..all).map(name).collect(),
         };
-        let situation = Situation {
+        let context = MetricContext {
             now: Timestamp::UNIX_EPOCH,
             namespace: "default",
             pods: &[],
             usage: &Pods::new(),
-            heard: &|_| Ok(Vec::new()),
+            custom_metric_values: &|_| Ok(Vec::new()),
             replicas,
             behavior: None,
         };
         let amounts = amounts.map(|(index, used)| (name(index), *used)).collect();
-        weigh(&situation, amounts, &groups, &wanted)
+        calculate_replicas(&context, amounts, &groups, &desired)
             .map(|found| found.replicas)
             .unwrap()
     }
 
     #[test]
-    fn pods_are_added_until_their_share_is_as_wanted() {
-        assert_eq!(weighed(&[100, 100], 0, 0, 2), 4);
-        assert_eq!(weighed(&[54, 54], 0, 0, 2), 2, "within the tolerance");
-        assert_eq!(weighed(&[10, 10, 10, 10], 0, 0, 4), 1);
+    fn scales_to_target_utilization() {
+        assert_eq!(replicas_for(&[100, 100], 0, 0, 2), 4);
+        assert_eq!(replicas_for(&[54, 54], 0, 0, 2), 2, "within the tolerance");
+        assert_eq!(replicas_for(&[10, 10, 10, 10], 0, 0, 4), 1);
     }
 
     #[test]
-    fn pods_that_nothing_is_known_of_slow_every_change() {
+    fn missing_and_unready_pods_dampen_scaling() {
         // As if they used nothing, or all that they request.
-        assert_eq!(weighed(&[100, 100], 1, 0, 3), 4);
-        assert_eq!(weighed(&[100, 100], 0, 1, 3), 4);
-        assert_eq!(weighed(&[60, 60], 0, 2, 4), 4);
-        assert_eq!(weighed(&[10, 10, 10], 1, 0, 4), 3);
+        assert_eq!(replicas_for(&[100, 100], 1, 0, 3), 4);
+        assert_eq!(replicas_for(&[100, 100], 0, 1, 3), 4);
+        assert_eq!(replicas_for(&[60, 60], 0, 2, 4), 4);
+        assert_eq!(replicas_for(&[10, 10, 10], 1, 0, 4), 3);
         assert_eq!(
-            weighed(&[10, 10, 10], 0, 1, 4),
+            replicas_for(&[10, 10, 10], 0, 1, 4),
             1,
             "unready ones are not needed"
         );

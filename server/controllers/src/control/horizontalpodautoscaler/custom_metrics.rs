@@ -1,5 +1,5 @@
 //! Metrics that others measure: of pods by names of their own, of any object, of what is outside the cluster. Adapters
-//! answer for them; whoever feeds the view asks them [`questions`].
+//! answer for them; whoever feeds the view asks them [`metric_queries`].
 
 use std::collections::BTreeSet;
 
@@ -16,60 +16,64 @@ use trireme_model::selector;
 
 use super::Target;
 use super::calculation::{
-    Amounts, Failure, Found, Groups, Proposal, Situation, Wanted, is_near, milli, needed, of_type,
-    weigh,
+    Calculation, Failure, MetricContext, PodGroups, PodValues, Proposal, UsageTarget,
+    calculate_replicas, empty_status, milli, replicas_for_ratio, within_tolerance,
 };
 use crate::pod::{condition, is_terminating, phase_of};
-use crate::view::{Question, View};
+use crate::view::{MetricQuery, View};
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
 const EXTERNAL: &str = "external.metrics.k8s.io";
 
 /// What adapters have to be asked for the autoscalers that there are.
-pub fn questions(view: &View) -> BTreeSet<Question> {
-    let mut questions = BTreeSet::new();
+pub fn metric_queries(view: &View) -> BTreeSet<MetricQuery> {
+    let mut queries = BTreeSet::new();
     for (key, autoscaler) in &view.objects.horizontal_pod_autoscalers {
         let spec = &autoscaler.spec;
         let Ok(target) = Target::find(view, &key.namespace, &spec.scale_target_ref) else {
             continue;
         };
         let metrics = spec.metrics.iter().flatten();
-        questions.extend(metrics.filter_map(|metric| {
+        queries.extend(metrics.filter_map(|metric| {
             let (kinds, namespace) = (view.kinds(), key.namespace.as_str());
-            question(kinds, namespace, &target.selector, metric)
+            build_query(kinds, namespace, &target.selector, metric)
         }));
     }
-    questions
+    queries
 }
 
 /// A selector as queries have it.
-pub(super) fn text(selector: &LabelSelector) -> String {
+pub(super) fn format_selector(selector: &LabelSelector) -> String {
     let value = serde_json::to_value(selector).unwrap_or_default();
     let selector = selector::LabelSelector::from_json(&value);
     selector.map(|it| it.to_string()).unwrap_or_default()
 }
 
 /// `None` for metrics of resources, and of objects of a kind that there is not.
-fn question(
+fn build_query(
     kinds: &Kinds,
     namespace: &str,
     pods: &LabelSelector,
     metric: &MetricSpec,
-) -> Option<Question> {
-    let ask = |group: &str, path: String, parameter: &'static str, of: &MetricIdentifier| {
-        let chosen = of.selector.as_ref().map(text).unwrap_or_default();
-        let chosen = (!chosen.is_empty()).then_some((parameter, chosen));
-        Question {
+) -> Option<MetricQuery> {
+    let make_query = |group: &str, path: String, parameter: &'static str, of: &MetricIdentifier| {
+        let metric_selector = of
+            .selector
+            .as_ref()
+            .map(format_selector)
+            .unwrap_or_default();
+        let metric_selector = (!metric_selector.is_empty()).then_some((parameter, metric_selector));
+        MetricQuery {
             group: group.to_owned(),
             path,
-            query: chosen.into_iter().collect(),
+            query: metric_selector.into_iter().collect(),
         }
     };
     if let Some(source) = &metric.pods {
         let path = format!("namespaces/{namespace}/pods/*/{}", source.metric.name);
-        let mut question = ask(CUSTOM, path, "metricLabelSelector", &source.metric);
-        question.query.push(("labelSelector", text(pods)));
-        return Some(question);
+        let mut request = make_query(CUSTOM, path, "metricLabelSelector", &source.metric);
+        request.query.push(("labelSelector", format_selector(pods)));
+        return Some(request);
     }
     if let Some(source) = &metric.object {
         let object = &source.described_object;
@@ -84,15 +88,20 @@ fn question(
         } else {
             format!("{resource}/{name}/{measured}")
         };
-        return Some(ask(CUSTOM, path, "metricLabelSelector", &source.metric));
+        return Some(make_query(
+            CUSTOM,
+            path,
+            "metricLabelSelector",
+            &source.metric,
+        ));
     }
     let source = metric.external.as_ref()?;
     let path = format!("namespaces/{namespace}/{}", source.metric.name);
-    Some(ask(EXTERNAL, path, "labelSelector", &source.metric))
+    Some(make_query(EXTERNAL, path, "labelSelector", &source.metric))
 }
 
 /// What an adapter has said of a metric: thousandths by the names of the objects.
-pub(super) fn heard(
+pub(super) fn metric_values(
     view: &View,
     namespace: &str,
     pods: &LabelSelector,
@@ -104,15 +113,15 @@ pub(super) fn heard(
         (_, _, Some(source)) => ("external", &source.metric),
         _ => return Err("nobody measures it".to_owned()),
     };
-    let said = question(view.kinds(), namespace, pods, metric);
-    let said = said.and_then(|question| view.answer(&question));
-    let answer = match said {
-        Some(answer) => answer.clone().map_err(|error| error.to_string()),
+    let cached = build_query(view.kinds(), namespace, pods, metric);
+    let cached = cached.and_then(|request| view.metric_response(&request));
+    let response = match cached {
+        Some(response) => response.clone().map_err(|error| error.to_string()),
         None => Err(format!(
             "no {api} metrics API ({api}.metrics.k8s.io) registered"
         )),
     };
-    answer.map_err(|why| {
+    response.map_err(|why| {
         let name = &identifier.name;
         format!(
             "unable to get metric {name}: unable to fetch metrics from {api} metrics API: {why}"
@@ -121,15 +130,18 @@ pub(super) fn heard(
 }
 
 fn failed(reason: &'static str, what: &'static str) -> impl Fn(String) -> Failure {
-    move |why| Failure {
+    move |error| Failure {
         reason,
-        message: format!("failed to get {what} metric value: {why}"),
+        message: format!("failed to get {what} metric value: {error}"),
     }
 }
 
-pub(super) fn propose(situation: &Situation<'_>, metric: &MetricSpec) -> Result<Proposal, Failure> {
+pub(super) fn propose(
+    context: &MetricContext<'_>,
+    metric: &MetricSpec,
+) -> Result<Proposal, Failure> {
     if let Some(source) = &metric.pods {
-        let found = of_pods(situation, metric, &source.target)
+        let found = calculate_for_pods(context, metric, &source.target)
             .map_err(failed("FailedGetPodsMetric", "pods"))?;
         let current = MetricValueStatus {
             average_value: Some(raw(found.average)),
@@ -143,12 +155,12 @@ pub(super) fn propose(situation: &Situation<'_>, metric: &MetricSpec) -> Result<
                     current,
                     metric: source.metric.clone(),
                 }),
-                ..of_type(metric)
+                ..empty_status(metric)
             },
         });
     }
     if let Some(source) = &metric.object {
-        let (replicas, current) = of_value(situation, metric, &source.target)
+        let (replicas, current) = calculate_for_value(context, metric, &source.target)
             .map_err(failed("FailedGetObjectMetric", "object"))?;
         let described_object = source.described_object.clone();
         return Ok(Proposal {
@@ -160,12 +172,12 @@ pub(super) fn propose(situation: &Situation<'_>, metric: &MetricSpec) -> Result<
                     described_object,
                     metric: source.metric.clone(),
                 }),
-                ..of_type(metric)
+                ..empty_status(metric)
             },
         });
     }
     if let Some(source) = &metric.external {
-        let (replicas, current) = of_value(situation, metric, &source.target)
+        let (replicas, current) = calculate_for_value(context, metric, &source.target)
             .map_err(failed("FailedGetExternalMetric", "external"))?;
         return Ok(Proposal {
             replicas,
@@ -175,7 +187,7 @@ pub(super) fn propose(situation: &Situation<'_>, metric: &MetricSpec) -> Result<
                     current,
                     metric: source.metric.clone(),
                 }),
-                ..of_type(metric)
+                ..empty_status(metric)
             },
         });
     }
@@ -189,20 +201,24 @@ fn raw(milli: i64) -> RawQuantity {
     RawQuantity(Quantity::from_milli(milli).to_string())
 }
 
-fn wanted(given: Option<&RawQuantity>) -> Option<i64> {
-    given.and_then(milli).filter(|wanted| *wanted > 0)
+fn positive_target(given: Option<&RawQuantity>) -> Option<i64> {
+    given
+        .and_then(milli)
+        .filter(|target_value| *target_value > 0)
 }
 
 /// So much for each pod.
-fn of_pods(
-    situation: &Situation<'_>,
+fn calculate_for_pods(
+    context: &MetricContext<'_>,
     metric: &MetricSpec,
     target: &MetricTarget,
-) -> Result<Found, String> {
-    let measured: Amounts = (situation.heard)(metric)?.into_iter().collect();
-    let wanted = wanted(target.average_value.as_ref()).ok_or("no target was set")?;
-    let (mut used, mut groups) = (Amounts::new(), Groups::default());
-    for pod in situation.pods {
+) -> Result<Calculation, String> {
+    let measured: PodValues = (context.custom_metric_values)(metric)?
+        .into_iter()
+        .collect();
+    let target_value = positive_target(target.average_value.as_ref()).ok_or("no target was set")?;
+    let (mut used, mut groups) = (PodValues::new(), PodGroups::default());
+    for pod in context.pods {
         let name = pod.metadata.name.clone().unwrap_or_default();
         if is_terminating(pod) || phase_of(pod) == "Failed" {
             continue;
@@ -217,49 +233,49 @@ fn of_pods(
         }
     }
     if used.is_empty() {
-        let why = "did not receive metrics for targeted pods (pods might be unready)";
-        return Err(why.to_owned());
+        let error = "did not receive metrics for targeted pods (pods might be unready)";
+        return Err(error.to_owned());
     }
-    weigh(situation, used, &groups, &Wanted::Average(wanted))
+    calculate_replicas(context, used, &groups, &UsageTarget::Average(target_value))
 }
 
 /// So much in all, or for each pod that the target asks for.
-fn of_value(
-    situation: &Situation<'_>,
+fn calculate_for_value(
+    context: &MetricContext<'_>,
     metric: &MetricSpec,
     target: &MetricTarget,
 ) -> Result<(i32, MetricValueStatus), String> {
-    let values = (situation.heard)(metric)?;
+    let values = (context.custom_metric_values)(metric)?;
     if values.is_empty() {
         return Err("no metrics were returned".to_owned());
     }
     let total: i64 = values.iter().map(|(_, value)| value).sum();
-    let size = situation.replicas;
-    let within = |ratio: f64, replicas: i32| match is_near(ratio, situation.behavior) {
+    let size = context.replicas;
+    let within = |ratio: f64, replicas: i32| match within_tolerance(ratio, context.behavior) {
         true => size,
         false => replicas,
     };
-    if let Some(wanted) = wanted(target.value.as_ref()) {
+    if let Some(target_value) = positive_target(target.value.as_ref()) {
         let is_ready = |pod: &Pod| {
             let ready = condition(pod, "Ready");
             phase_of(pod) == "Running" && ready.is_some_and(|it| it.status == "True")
         };
-        let ready = situation.pods.iter().filter(|pod| is_ready(pod)).count();
-        let ratio = total as f64 / wanted as f64;
+        let ready = context.pods.iter().filter(|pod| is_ready(pod)).count();
+        let ratio = total as f64 / target_value as f64;
         let current = MetricValueStatus {
             value: Some(raw(total)),
             ..MetricValueStatus::default()
         };
-        return Ok((within(ratio, needed(ratio, ready)), current));
+        return Ok((within(ratio, replicas_for_ratio(ratio, ready)), current));
     }
-    let wanted = wanted(target.average_value.as_ref()).ok_or("no target was set")?;
-    let pods = total as f64 / wanted as f64;
+    let target_value = positive_target(target.average_value.as_ref()).ok_or("no target was set")?;
+    let pods = total as f64 / target_value as f64;
     let current = MetricValueStatus {
         average_value: Some(raw(total / i64::from(size.max(1)))),
         ..MetricValueStatus::default()
     };
     Ok((
-        within(pods / f64::from(size.max(1)), needed(pods, 1)),
+        within(pods / f64::from(size.max(1)), replicas_for_ratio(pods, 1)),
         current,
     ))
 }
@@ -277,28 +293,28 @@ mod tests {
     }
 
     /// The size that is wanted of three running pods.
-    fn size(metric_of: serde_json::Value, said: &[(&str, i64)]) -> i32 {
+    fn size(metric_of: serde_json::Value, cached: &[(&str, i64)]) -> i32 {
         let pod = |name: &str| {
             let ready = json!({"type": "Ready", "status": "True"});
             let pod = json!({"metadata": {"name": name}, "status": {"phase": "Running", "conditions": [ready]}});
             Arc::new(Pod::read(pod).unwrap())
         };
-        let said: Vec<(String, i64)> = said.iter().map(|it| (it.0.to_owned(), it.1)).collect();
-        let situation = Situation {
+        let cached: Vec<(String, i64)> = cached.iter().map(|it| (it.0.to_owned(), it.1)).collect();
+        let context = MetricContext {
             now: Timestamp::UNIX_EPOCH,
             namespace: "default",
             pods: &["a", "b", "c"].map(pod),
             usage: &Default::default(),
-            heard: &|_| Ok(said.clone()),
+            custom_metric_values: &|_| Ok(cached.clone()),
             replicas: 3,
             behavior: None,
         };
-        let proposal = propose(&situation, &metric(metric_of));
+        let proposal = propose(&context, &metric(metric_of));
         proposal.map(|it| it.replicas).unwrap_or(-1)
     }
 
     #[test]
-    fn values_are_shared_by_as_many_pods_as_are_needed() {
+    fn computes_replicas_for_pods_and_external_metrics() {
         let of_pods = json!({"type": "Pods", "pods": {"metric": {"name": "hits"},
             "target": {"type": "AverageValue", "averageValue": "10"}}});
         let hits = |each: i64| ["a", "b", "c"].map(|name| (name, each));
@@ -317,31 +333,32 @@ mod tests {
     }
 
     #[test]
-    fn adapters_are_asked_as_kubernetes_asks_them() {
+    fn adapter_queries_match_kubernetes() {
         let pods = LabelSelector {
             match_labels: Some([("app".to_owned(), "web".to_owned())].into()),
             match_expressions: None,
         };
-        let asked = |value: serde_json::Value| {
-            let question = question(&Kinds::built_in(), "shop", &pods, &metric(value))?;
-            let query = question.query.iter();
+        let format_query = |value: serde_json::Value| {
+            let request = build_query(&Kinds::built_in(), "shop", &pods, &metric(value))?;
+            let query = request.query.iter();
             let query: Vec<String> = query.map(|(key, value)| format!("{key}={value}")).collect();
             Some(format!(
                 "{} {} {}",
-                question.group,
-                question.path,
+                request.group,
+                request.path,
                 query.join("&")
             ))
         };
         let target = json!({"type": "Value", "value": "1"});
         let hits = json!({"name": "hits", "selector": {"matchLabels": {"verb": "GET"}}});
         assert_eq!(
-            asked(json!({"type": "Pods", "pods": {"metric": hits, "target": target}})).unwrap(),
+            format_query(json!({"type": "Pods", "pods": {"metric": hits, "target": target}}))
+                .unwrap(),
             "custom.metrics.k8s.io namespaces/shop/pods/*/hits metricLabelSelector=verb=GET&labelSelector=app=web"
         );
         let of = |version: &str, kind: &str| {
             let object = json!({"apiVersion": version, "kind": kind, "name": "main"});
-            asked(
+            format_query(
                 json!({"type": "Object", "object": {"describedObject": object,
                 "metric": {"name": "rate"}, "target": target}}),
             )
@@ -357,10 +374,10 @@ mod tests {
         assert_eq!(of("example.com/v1", "Unheard"), None);
         let external = json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": target}});
         assert_eq!(
-            asked(external).unwrap(),
+            format_query(external).unwrap(),
             "external.metrics.k8s.io namespaces/shop/queue "
         );
         let resource = json!({"type": "Resource", "resource": {"name": "cpu", "target": target}});
-        assert_eq!(asked(resource), None);
+        assert_eq!(format_query(resource), None);
     }
 }

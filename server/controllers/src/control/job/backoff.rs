@@ -5,14 +5,15 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::pod::{ended, phase_of};
+use crate::pod::{finished_at, phase_of};
 
-const FIRST_WAIT: SignedDuration = SignedDuration::from_secs(10);
-const LONGEST_WAIT: SignedDuration = SignedDuration::from_secs(600);
+const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
+const MAX_BACKOFF: SignedDuration = SignedDuration::from_secs(600);
 
 /// Of an index: failures before this pod that count against its limit, and those that its Job ignores.
-pub(super) const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
-pub(super) const IGNORED: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
+pub(super) const FAILURE_COUNT_ANNOTATION: &str = "batch.kubernetes.io/job-index-failure-count";
+pub(super) const IGNORED_FAILURE_COUNT_ANNOTATION: &str =
+    "batch.kubernetes.io/job-index-ignored-failure-count";
 
 fn number(pod: &Pod, annotation: &str) -> i32 {
     let annotations = pod.metadata.annotations.as_ref();
@@ -22,37 +23,41 @@ fn number(pod: &Pod, annotation: &str) -> i32 {
 }
 
 pub(super) fn failures(pod: &Pod) -> i32 {
-    number(pod, FAILURES)
+    number(pod, FAILURE_COUNT_ANNOTATION)
 }
 
 pub(super) fn ignored(pod: &Pod) -> i32 {
-    number(pod, IGNORED)
+    number(pod, IGNORED_FAILURE_COUNT_ANNOTATION)
 }
 
 /// By which the last of an index' failures is told.
 pub(super) fn order(pod: &Pod) -> (i32, Option<Timestamp>) {
-    (failures(pod) + ignored(pod), ended(pod))
+    (failures(pod) + ignored(pod), finished_at(pod))
 }
 
 /// How long the next pod has to wait after so many failures in a row, the last of them at `last`.
-pub(super) fn wait(count: i32, last: Option<Timestamp>, now: Timestamp) -> Option<SignedDuration> {
+pub(super) fn remaining(
+    count: i32,
+    last: Option<Timestamp>,
+    now: Timestamp,
+) -> Option<SignedDuration> {
     let last = last.filter(|_| count > 0)?;
     let doublings = 2i32.saturating_pow(u32::try_from(count - 1).unwrap_or(0).min(16));
-    let whole = (FIRST_WAIT * doublings).min(LONGEST_WAIT);
-    let left = (last + whole).duration_since(now);
+    let backoff = (INITIAL_BACKOFF * doublings).min(MAX_BACKOFF);
+    let left = (last + backoff).duration_since(now);
     left.is_positive().then_some(left)
 }
 
 /// The same for a Job's pods all together: only failures after the last success count.
-pub(super) fn wait_after(pods: &[&Arc<Pod>], now: Timestamp) -> Option<SignedDuration> {
+pub(super) fn remaining_for_job(pods: &[&Arc<Pod>], now: Timestamp) -> Option<SignedDuration> {
     let of_phase = |phase: &'static str| {
         let pods = pods.iter().filter(move |pod| phase_of(pod) == phase);
-        pods.filter_map(|pod| ended(pod))
+        pods.filter_map(|pod| finished_at(pod))
     };
     let success = of_phase("Succeeded").max();
     let since: Vec<Timestamp> = of_phase("Failed")
         .filter(|at| Some(*at) > success)
         .collect();
     let count = i32::try_from(since.len()).unwrap_or(i32::MAX);
-    wait(count, since.into_iter().max(), now)
+    remaining(count, since.into_iter().max(), now)
 }

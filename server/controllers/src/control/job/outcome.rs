@@ -46,15 +46,15 @@ pub(super) fn outcome(
 ) -> Option<Outcome> {
     let status = job.status.as_ref();
     for (type_, succeeded) in [("SuccessCriteriaMet", true), ("FailureTarget", false)] {
-        let said = status.and_then(|status| condition(status, type_));
-        if let Some(said) = said.filter(|it| it.status == "True") {
+        let recorded = status.and_then(|status| condition(status, type_));
+        if let Some(recorded) = recorded.filter(|it| it.status == "True") {
             let known = REASONS
                 .iter()
-                .find(|it| Some(**it) == said.reason.as_deref());
+                .find(|it| Some(**it) == recorded.reason.as_deref());
             return Some(Outcome {
                 succeeded,
                 reason: known.copied().unwrap_or_default(),
-                message: said.message.clone().unwrap_or_default(),
+                message: recorded.message.clone().unwrap_or_default(),
             });
         }
     }
@@ -68,31 +68,32 @@ pub(super) fn outcome(
     if let Some(message) = &tally.fatal {
         return failed("PodFailurePolicy", message.clone());
     }
-    if is_out_of_attempts(spec, tally) {
+    if past_backoff_limit(spec, tally) {
         let message = "Job has reached the specified backoff limit";
         return failed("BackoffLimitExceeded", message.to_owned());
     }
-    let began = status.and_then(|status| status.start_time.as_ref());
-    if let (Some(seconds), Some(began)) = (spec.active_deadline_seconds, began)
+    let start_time = status.and_then(|status| status.start_time.as_ref());
+    if let (Some(seconds), Some(start_time)) = (spec.active_deadline_seconds, start_time)
         && spec.suspend != Some(true)
     {
-        let left = (began.0 + SignedDuration::from_secs(seconds)).duration_since(view.now());
-        if !left.is_positive() {
+        let remaining =
+            (start_time.0 + SignedDuration::from_secs(seconds)).duration_since(view.now());
+        if !remaining.is_positive() {
             let message = "Job was active longer than specified deadline";
             return failed("DeadlineExceeded", message.to_owned());
         }
-        plan.requeue(left);
+        plan.requeue(remaining);
     }
     let done = tally.succeeded();
-    if let Some(given_up) = tally.failed_indexes.as_ref().map(Indexes::count) {
+    if let Some(failed_count) = tally.failed_indexes.as_ref().map(Indexes::count) {
         if spec
             .max_failed_indexes
-            .is_some_and(|most| given_up > most.into())
+            .is_some_and(|max| failed_count > max.into())
         {
             let message = "Job has exceeded the specified maximal number of failed indexes";
             return failed("MaxFailedIndexesExceeded", message.to_owned());
         }
-        if given_up > 0 && given_up + done >= spec.completions.unwrap_or(0).into() {
+        if failed_count > 0 && failed_count + done >= spec.completions.unwrap_or(0).into() {
             return failed("FailedIndexes", "Job has failed indexes".to_owned());
         }
     }
@@ -104,12 +105,12 @@ pub(super) fn outcome(
         })
     };
     if is_indexed(spec)
-        && let Some(rule) = met_rule(spec, &tally.succeeded_indexes)
+        && let Some(rule) = matching_success_rule(spec, &tally.succeeded_indexes)
     {
         return succeeded("SuccessPolicy", format!("Matched rules at index {rule}"));
     }
     let enough = match spec.completions {
-        Some(wanted) => done >= wanted.into(),
+        Some(completions) => done >= completions.into(),
         None => done > 0,
     };
     if enough && tally.active.is_empty() {
@@ -120,7 +121,7 @@ pub(super) fn outcome(
 }
 
 /// Too many pods failed, or their containers were started again too often.
-fn is_out_of_attempts(spec: &JobSpec, tally: &Tally<'_>) -> bool {
+fn past_backoff_limit(spec: &JobSpec, tally: &Tally<'_>) -> bool {
     let limit = i64::from(spec.backoff_limit.unwrap_or(6));
     if tally.failed() > limit {
         return true;
@@ -139,7 +140,7 @@ fn is_out_of_attempts(spec: &JobSpec, tally: &Tally<'_>) -> bool {
 }
 
 /// The first rule of the success policy that the indexes meet.
-fn met_rule(spec: &JobSpec, succeeded: &Indexes) -> Option<usize> {
+fn matching_success_rule(spec: &JobSpec, succeeded: &Indexes) -> Option<usize> {
     let completions = i64::from(spec.completions.unwrap_or(0));
     let rules = &spec.success_policy.as_ref()?.rules;
     rules.iter().position(|rule| {
@@ -148,8 +149,10 @@ fn met_rule(spec: &JobSpec, succeeded: &Indexes) -> Option<usize> {
                 .succeeded_count
                 .is_some_and(|count| succeeded.count() >= count.into());
         };
-        let named = Indexes::known(text, completions);
-        let open = succeeded.missing(completions).filter(|it| named.has(*it));
+        let named = Indexes::parse_lenient(text, completions);
+        let open = succeeded
+            .missing(completions)
+            .filter(|it| named.contains(*it));
         let met = named.count() - open.count() as i64;
         met >= rule.succeeded_count.map_or(named.count(), i64::from)
     })

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use k8s_openapi::api::batch::v1::JobSpec;
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 
-use super::super::offspring::{Names, Parent, slow_start_wave, without_finalizer};
-use super::super::replicas::{BURST_REPLICAS, first_to_go};
-use super::tally::{INDEX, Tally, index_of, is_indexed, replaces_failed_only};
-use super::{NAME, TRACKING, attempts, is_tracked, policy};
+use super::super::pod_control::{NameGenerator, Parent, slow_start_wave, without_finalizer};
+use super::super::replicas::{BURST_REPLICAS, pods_to_delete};
+use super::tally::{COMPLETION_INDEX, Tally, index_of, is_indexed, replaces_failed_only};
+use super::{NAME, TRACKING_FINALIZER, backoff, is_tracked, policy};
 use crate::intent::Plan;
-use crate::pod::ended;
+use crate::pod::finished_at;
 use crate::view::View;
 
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
@@ -26,82 +26,87 @@ pub(super) fn manage(
     plan: &mut Plan,
 ) {
     let active = tally.active.len();
-    let wanted = match spec.suspend {
+    let desired = match spec.suspend {
         Some(true) => 0,
-        _ => wanted(spec, tally),
+        _ => desired_active(spec, tally),
     };
-    let surplus = surplus(view, parent, spec, tally, active.saturating_sub(wanted));
+    let surplus = excess_pods(view, parent, spec, tally, active.saturating_sub(desired));
     if !surplus.is_empty() {
         for pod in surplus.into_iter().take(BURST_REPLICAS) {
             // It did not fail, so it is not to be counted.
-            let why = "its Job has too many pods".to_owned();
+            let delete_reason = "its Job has too many pods".to_owned();
             if is_tracked(&pod.metadata) {
-                plan.push(without_finalizer(NAME, why.clone(), pod, TRACKING).in_wave(wave));
+                plan.push(
+                    without_finalizer(NAME, delete_reason.clone(), pod, TRACKING_FINALIZER)
+                        .in_wave(wave),
+                );
             }
-            plan.push(parent.delete(why, pod).in_wave(wave + 1));
+            plan.push(parent.delete(delete_reason, pod).in_wave(wave + 1));
         }
         return;
     }
-    let leaving = match replaces_failed_only(spec) {
+    let terminating = match replaces_failed_only(spec) {
         true => tally.terminating.len(),
         false => 0,
     };
-    let missing = wanted.saturating_sub(active + leaving).min(BURST_REPLICAS);
+    let missing = desired
+        .saturating_sub(active + terminating)
+        .min(BURST_REPLICAS);
     if missing == 0 {
         return;
     }
     if spec.backoff_limit_per_index.is_none()
-        && let Some(wait) = attempts::wait_after(&tally.pods, view.now())
+        && let Some(wait) = backoff::remaining_for_job(&tally.pods, view.now())
     {
         plan.requeue(wait);
         return;
     }
     let indexes: Vec<Option<i64>> = match is_indexed(spec) {
-        true => due(view, spec, tally, missing, plan)
+        true => pending_indexes(view, spec, tally, missing, plan)
             .into_iter()
             .map(Some)
             .collect(),
         false => vec![None; missing],
     };
-    let mut names = Names::new(view, parent, seed);
+    let mut names = NameGenerator::new(view, parent, seed);
     let reason = format!("Job {} lacks {missing} of its pods", parent.name());
     for (number, index) in indexes.into_iter().enumerate() {
         let mut pod = parent.pod(Some(&spec.template));
         let finalizers = pod.metadata.finalizers.get_or_insert_default();
-        if !finalizers.iter().any(|one| one == TRACKING) {
-            finalizers.push(TRACKING.to_owned());
+        if !finalizers.iter().any(|one| one == TRACKING_FINALIZER) {
+            finalizers.push(TRACKING_FINALIZER.to_owned());
         }
         let base = match index {
             Some(index) => {
                 let last = tally.last_failures.get(&index).copied();
-                tell_index(&mut pod, parent.name(), index, spec, last);
+                set_completion_index(&mut pod, parent.name(), index, spec, last);
                 format!("{}-{index}", parent.name())
             }
             None => parent.name().to_owned(),
         };
-        names.name(&mut pod, &base);
+        names.assign(&mut pod, &base);
         let wave = wave + slow_start_wave(number);
         plan.push(parent.create(reason.clone(), &pod).in_wave(wave));
     }
 }
 
 /// As many as may run at once, but none for which no completion is left.
-fn wanted(spec: &JobSpec, tally: &Tally<'_>) -> usize {
+fn desired_active(spec: &JobSpec, tally: &Tally<'_>) -> usize {
     let parallelism = i64::from(spec.parallelism.unwrap_or(1));
-    let wanted = match spec.completions {
+    let desired = match spec.completions {
         Some(completions) => {
-            let given_up = tally.failed_indexes.as_ref().map_or(0, |it| it.count());
-            (i64::from(completions) - tally.succeeded() - given_up).min(parallelism)
+            let failed_indexes = tally.failed_indexes.as_ref().map_or(0, |it| it.count());
+            (i64::from(completions) - tally.succeeded() - failed_indexes).min(parallelism)
         }
         // The first that ends well lets the others end, and has none follow.
         None if tally.succeeded() > 0 => tally.active.len() as i64,
         None => parallelism,
     };
-    usize::try_from(wanted).unwrap_or(0)
+    usize::try_from(desired).unwrap_or(0)
 }
 
 /// Pods without a place: those of an index that another has, or that there is not, then any.
-fn surplus<'v>(
+fn excess_pods<'v>(
     view: &View,
     parent: &Parent<'_>,
     spec: &JobSpec,
@@ -117,16 +122,22 @@ fn surplus<'v>(
     }
     let more = least.saturating_sub(surplus.len());
     if more > 0 {
-        surplus.extend(first_to_go(view, parent.metadata, rest, more));
+        surplus.extend(pods_to_delete(view, parent.metadata, rest, more));
     }
     surplus
 }
 
 /// The first indexes for which nothing runs or has ended, and that need not wait after a failure.
-fn due(view: &View, spec: &JobSpec, tally: &Tally<'_>, count: usize, plan: &mut Plan) -> Vec<i64> {
+fn pending_indexes(
+    view: &View,
+    spec: &JobSpec,
+    tally: &Tally<'_>,
+    count: usize,
+    plan: &mut Plan,
+) -> Vec<i64> {
     let mut taken = tally.succeeded_indexes.clone();
-    if let Some(given_up) = &tally.failed_indexes {
-        taken.extend(given_up);
+    if let Some(failed_indexes) = &tally.failed_indexes {
+        taken.extend(failed_indexes);
     }
     let mut busy: Vec<&Arc<Pod>> = tally.active.clone();
     if replaces_failed_only(spec) {
@@ -140,8 +151,8 @@ fn due(view: &View, spec: &JobSpec, tally: &Tally<'_>, count: usize, plan: &mut 
     for index in first.take(count) {
         let last = tally.last_failures.get(&index);
         let wait = last.and_then(|last| {
-            let count = attempts::failures(last) + attempts::ignored(last) + 1;
-            attempts::wait(count, ended(last), view.now())
+            let count = backoff::failures(last) + backoff::ignored(last) + 1;
+            backoff::remaining(count, finished_at(last), view.now())
         });
         match wait {
             Some(wait) => plan.requeue(wait),
@@ -152,21 +163,34 @@ fn due(view: &View, spec: &JobSpec, tally: &Tally<'_>, count: usize, plan: &mut 
 }
 
 /// A pod learns its index by label, annotation, host name and variable.
-fn tell_index(pod: &mut Pod, job: &str, index: i64, spec: &JobSpec, last: Option<&Arc<Pod>>) {
+fn set_completion_index(
+    pod: &mut Pod,
+    job: &str,
+    index: i64,
+    spec: &JobSpec,
+    last: Option<&Arc<Pod>>,
+) {
     let text = index.to_string();
     let labels = pod.metadata.labels.get_or_insert_default();
-    labels.insert(INDEX.to_owned(), text.clone());
+    labels.insert(COMPLETION_INDEX.to_owned(), text.clone());
     let annotations = pod.metadata.annotations.get_or_insert_default();
-    annotations.insert(INDEX.to_owned(), text);
+    annotations.insert(COMPLETION_INDEX.to_owned(), text);
     if spec.backoff_limit_per_index.is_some() {
-        let ignores = |last: &Arc<Pod>| policy::judge(spec, last).0 == Some(policy::Action::Ignore);
-        let ignored = last.map_or(0, |last| attempts::ignored(last) + i32::from(ignores(last)));
+        let ignores =
+            |last: &Arc<Pod>| policy::evaluate(spec, last).0 == Some(policy::Action::Ignore);
+        let ignored = last.map_or(0, |last| backoff::ignored(last) + i32::from(ignores(last)));
         let counted = last.map_or(0, |last| {
-            attempts::failures(last) + i32::from(!ignores(last))
+            backoff::failures(last) + i32::from(!ignores(last))
         });
-        annotations.insert(attempts::FAILURES.to_owned(), counted.to_string());
+        annotations.insert(
+            backoff::FAILURE_COUNT_ANNOTATION.to_owned(),
+            counted.to_string(),
+        );
         if ignored > 0 {
-            annotations.insert(attempts::IGNORED.to_owned(), ignored.to_string());
+            annotations.insert(
+                backoff::IGNORED_FAILURE_COUNT_ANNOTATION.to_owned(),
+                ignored.to_string(),
+            );
         }
     }
     let Some(own) = pod.spec.as_mut() else { return };
@@ -183,7 +207,7 @@ fn tell_index(pod: &mut Pod, job: &str, index: i64, spec: &JobSpec, last: Option
             value_from: Some(EnvVarSource {
                 field_ref: Some(ObjectFieldSelector {
                     api_version: Some("v1".to_owned()),
-                    field_path: format!("metadata.labels['{INDEX}']"),
+                    field_path: format!("metadata.labels['{COMPLETION_INDEX}']"),
                 }),
                 ..EnvVarSource::default()
             }),

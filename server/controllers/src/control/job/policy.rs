@@ -12,12 +12,12 @@ pub(super) enum Action {
 }
 
 /// The action of the first rule that the failure meets, and why the whole Job fails, if it does.
-pub(super) fn judge(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<String>) {
+pub(super) fn evaluate(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<String>) {
     let rules = spec.pod_failure_policy.iter().flat_map(|it| &it.rules);
     let key = crate::key::ObjectKey::of(&pod.metadata);
     for (number, rule) in rules.enumerate() {
-        let met = if let Some(codes) = &rule.on_exit_codes {
-            exited(pod, codes).map(|(container, code)| {
+        let matched = if let Some(codes) = &rule.on_exit_codes {
+            match_exit_codes(pod, codes).map(|(container, code)| {
                 format!("Container {container} for pod {key} failed with exit code {code}")
             })
         } else {
@@ -26,21 +26,22 @@ pub(super) fn judge(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<String
                 .iter()
                 .flat_map(|it| it.conditions.iter().flatten());
             let patterns = || rule.on_pod_conditions.iter().flatten();
-            let mut met = conditions.filter(|condition| {
+            let mut matched = conditions.filter(|condition| {
                 patterns().any(|it| {
                     it.type_ == condition.type_ && it.status.as_ref() == Some(&condition.status)
                 })
             });
-            met.next()
+            matched
+                .next()
                 .map(|condition| format!("Pod {key} has condition {}", condition.type_))
         };
-        let Some(what) = met else { continue };
+        let Some(what) = matched else { continue };
         return match rule.action.as_str() {
             "Ignore" => (Some(Action::Ignore), None),
             "FailIndex" => (Some(Action::FailIndex), None),
             "FailJob" => {
-                let why = format!("{what} matching FailJob rule at index {number}");
-                (Some(Action::FailJob), Some(why))
+                let message = format!("{what} matching FailJob rule at index {number}");
+                (Some(Action::FailJob), Some(message))
             }
             _ => (Some(Action::Count), None),
         };
@@ -49,7 +50,7 @@ pub(super) fn judge(spec: &JobSpec, pod: &Pod) -> (Option<Action>, Option<String
 }
 
 /// The first container that ended with one of the codes.
-fn exited<'a>(
+fn match_exit_codes<'a>(
     pod: &'a Pod,
     codes: &PodFailurePolicyOnExitCodesRequirement,
 ) -> Option<(&'a str, i32)> {
@@ -57,14 +58,14 @@ fn exited<'a>(
     let ended = |container: &'a ContainerStatus| {
         let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
         let named = codes.container_name.as_ref();
-        let is_meant = named.is_none_or(|name| *name == container.name);
+        let name_matches = named.is_none_or(|name| *name == container.name);
         let listed = codes.values.contains(&code);
         let matches = match codes.operator.as_str() {
             "In" => listed,
             "NotIn" => !listed,
             _ => false,
         };
-        (is_meant && code != 0 && matches).then_some((container.name.as_str(), code))
+        (name_matches && code != 0 && matches).then_some((container.name.as_str(), code))
     };
     let main = status.container_statuses.iter().flatten();
     main.chain(status.init_container_statuses.iter().flatten())

@@ -8,13 +8,13 @@ use k8s_openapi::api::core::v1::Pod;
 use trireme_model::indexes::Indexes;
 
 use super::policy::{self, Action};
-use super::{attempts, holds, is_tracked};
+use super::{backoff, is_condition_true, is_tracked};
 use crate::pod::{is_active, is_finished, is_ready, is_terminating, phase_of};
 
 /// Most pods whose uids stand in a status at a time: 20 KB of them. The next ones come when these are counted.
-const UNCOUNTED_MAX: usize = 500;
+const MAX_UNCOUNTED_PODS: usize = 500;
 
-pub(super) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
+pub(super) const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 
 pub(super) struct Tally<'v> {
     pub active: Vec<&'v Arc<Pod>>,
@@ -48,7 +48,7 @@ pub(super) fn replaces_failed_only(spec: &JobSpec) -> bool {
 
 pub(super) fn index_of(pod: &Pod, spec: &JobSpec) -> Option<i64> {
     let annotations = pod.metadata.annotations.as_ref()?;
-    let index = annotations.get(INDEX)?.parse().ok()?;
+    let index = annotations.get(COMPLETION_INDEX)?.parse().ok()?;
     let all = i64::from(spec.completions.unwrap_or(0));
     (0..all).contains(&index).then_some(index)
 }
@@ -62,13 +62,16 @@ impl<'v> Tally<'v> {
         let old = job.status.clone().unwrap_or_default();
         let uncounted = old.uncounted_terminated_pods.clone().unwrap_or_default();
         let completions = i64::from(spec.completions.unwrap_or(0));
-        let ends = holds(&old, "FailureTarget") || holds(&old, "SuccessCriteriaMet");
+        let is_finishing = is_condition_true(&old, "FailureTarget")
+            || is_condition_true(&old, "SuccessCriteriaMet");
         let known = |text: Option<&String>| {
-            text.map_or_else(Indexes::default, |text| Indexes::known(text, completions))
+            text.map_or_else(Indexes::default, |text| {
+                Indexes::parse_lenient(text, completions)
+            })
         };
         let has_failed = |pod: &Pod| {
-            let goes = is_terminating(pod) && phase_of(pod) != "Succeeded";
-            phase_of(pod) == "Failed" || goes && (ends || !replaces_failed_only(spec))
+            let is_deleted = is_terminating(pod) && phase_of(pod) != "Succeeded";
+            phase_of(pod) == "Failed" || is_deleted && (is_finishing || !replaces_failed_only(spec))
         };
         let mut tally = Tally {
             active: pods.iter().copied().filter(|pod| is_active(pod)).collect(),
@@ -94,42 +97,48 @@ impl<'v> Tally<'v> {
             .copied()
             .filter(|pod| is_tracked(&pod.metadata))
             .collect();
-        tally.settle(&tracked);
+        tally.flush_uncounted(&tracked);
         if spec.backoff_limit_per_index.is_some() {
             let failed = tracked.iter().copied().filter(|pod| has_failed(pod));
             let failed: Vec<&Arc<Pod>> = failed.collect();
             tally.count_indexes(spec, known(old.failed_indexes.as_ref()), &tracked, &failed);
         }
         for pod in tracked {
-            let ended_well = phase_of(pod) == "Succeeded";
-            if !ended_well && !has_failed(pod) {
+            let has_succeeded = phase_of(pod) == "Succeeded";
+            if !has_succeeded && !has_failed(pod) {
                 continue;
             }
-            let noted = tally.uncounted_succeeded.len() + tally.uncounted_failed.len();
-            if noted >= UNCOUNTED_MAX {
+            let uncounted_count = tally.uncounted_succeeded.len() + tally.uncounted_failed.len();
+            if uncounted_count >= MAX_UNCOUNTED_PODS {
                 break;
             }
-            tally.note(spec, pod, ended_well, ends);
+            tally.record_terminated(spec, pod, has_succeeded, is_finishing);
         }
         tally
     }
 
     /// Notes whose pod has lost its finalizer, or is gone, become numbers.
-    fn settle(&mut self, tracked: &[&Arc<Pod>]) {
+    fn flush_uncounted(&mut self, tracked: &[&Arc<Pod>]) {
         let open: BTreeSet<String> = tracked.iter().map(|pod| uid(pod)).collect();
-        for (notes, count) in [
+        for (uids, count) in [
             (&mut self.uncounted_succeeded, &mut self.succeeded),
             (&mut self.uncounted_failed, &mut self.failed),
         ] {
-            let before = notes.len();
-            notes.retain(|uid| open.contains(uid));
-            *count += i32::try_from(before - notes.len()).unwrap_or(i32::MAX);
+            let before = uids.len();
+            uids.retain(|uid| open.contains(uid));
+            *count += i32::try_from(before - uids.len()).unwrap_or(i32::MAX);
         }
     }
 
-    fn note(&mut self, spec: &JobSpec, pod: &'v Arc<Pod>, ended_well: bool, ends: bool) {
+    fn record_terminated(
+        &mut self,
+        spec: &JobSpec,
+        pod: &'v Arc<Pod>,
+        has_succeeded: bool,
+        is_finishing: bool,
+    ) {
         let index = index_of(pod, spec);
-        if ended_well {
+        if has_succeeded {
             match index {
                 Some(index) => self.succeeded_indexes.insert(index),
                 None if self.is_indexed => {}
@@ -138,11 +147,11 @@ impl<'v> Tally<'v> {
             self.counted.push(pod);
             return;
         }
-        let (action, message) = policy::judge(spec, pod);
+        let (action, message) = policy::evaluate(spec, pod);
         self.fatal = self.fatal.take().or(message);
         // Its replacement takes the number of its failures from it.
         let waits = index.and_then(|index| self.last_failures.get(&index));
-        if !ends && waits.is_some_and(|last| uid(last) == uid(pod)) {
+        if !is_finishing && waits.is_some_and(|last| uid(last) == uid(pod)) {
             return;
         }
         if action != Some(Action::Ignore) && (index.is_some() || !self.is_indexed) {
@@ -155,18 +164,18 @@ impl<'v> Tally<'v> {
     fn count_indexes(
         &mut self,
         spec: &JobSpec,
-        mut given_up: Indexes,
+        mut failed_indexes: Indexes,
         tracked: &[&'v Arc<Pod>],
         failed: &[&'v Arc<Pod>],
     ) {
         let limit = spec.backoff_limit_per_index.unwrap_or(0);
         for pod in failed {
-            let (action, _) = policy::judge(spec, pod);
-            let is_last = action != Some(Action::Ignore) && attempts::failures(pod) >= limit;
+            let (action, _) = policy::evaluate(spec, pod);
+            let is_last = action != Some(Action::Ignore) && backoff::failures(pod) >= limit;
             if let Some(index) = index_of(pod, spec)
                 && (is_last || action == Some(Action::FailIndex))
             {
-                given_up.insert(index);
+                failed_indexes.insert(index);
             }
         }
         let succeeded = tracked.iter().filter(|pod| phase_of(pod) == "Succeeded");
@@ -178,16 +187,16 @@ impl<'v> Tally<'v> {
             let Some(index) = index_of(pod, spec) else {
                 continue;
             };
-            let is_done = done.contains(&index) || self.succeeded_indexes.has(index);
-            if is_done || given_up.has(index) {
+            let is_done = done.contains(&index) || self.succeeded_indexes.contains(index);
+            if is_done || failed_indexes.contains(index) {
                 continue;
             }
             let last = self.last_failures.entry(index).or_insert(pod);
-            if attempts::order(last) < attempts::order(pod) {
+            if backoff::order(last) < backoff::order(pod) {
                 *last = pod;
             }
         }
-        self.failed_indexes = Some(given_up);
+        self.failed_indexes = Some(failed_indexes);
     }
 
     /// Pods that ended well, with those that are only noted.
@@ -204,9 +213,9 @@ impl<'v> Tally<'v> {
 
     /// Nothing runs, and nothing is left to count.
     pub fn is_settled(&self) -> bool {
-        let noted = self.uncounted_succeeded.len() + self.uncounted_failed.len();
+        let uncounted_count = self.uncounted_succeeded.len() + self.uncounted_failed.len();
         let open = self.active.len() + self.terminating.len() + self.counted.len();
-        noted + open == 0
+        uncounted_count + open == 0
     }
 
     /// The status, but for its conditions and times.
@@ -216,8 +225,8 @@ impl<'v> Tally<'v> {
             true => i32::try_from(self.succeeded_indexes.count()).unwrap_or(i32::MAX),
             false => self.succeeded,
         };
-        let list = |notes: &BTreeSet<String>| {
-            (!notes.is_empty()).then(|| notes.iter().cloned().collect::<Vec<_>>())
+        let list = |uids: &BTreeSet<String>| {
+            (!uids.is_empty()).then(|| uids.iter().cloned().collect::<Vec<_>>())
         };
         let text = |indexes: &Indexes| indexes.to_string();
         JobStatus {

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Service;
 use trireme_model::metallb::{self, IpAddressPool};
 
-use super::{NODES_CLASS, backend, class, is_foreign, is_load_balancer, published};
+use super::{NODES_CLASS, backend, class, has_other_class, ingress_ips, is_load_balancer};
 use crate::key::ObjectKey;
 use crate::view::View;
 
-pub(super) enum Offer {
+pub(super) enum Allocation {
     /// No pool is for it: it is reached at the nodes' addresses.
     Nodes,
     Address {
@@ -23,19 +23,19 @@ pub(super) enum Offer {
         pool: String,
     },
     /// It can not have what it asks for, or none is left; and why.
-    Nothing(String),
+    Failed(String),
 }
 
 /// Pools that may serve a Service, in the order in which they are looked into.
 fn pools<'a>(view: &'a View, service: &Service) -> Vec<&'a IpAddressPool> {
     let metadata = &service.metadata;
     let namespace = metadata.namespace.as_deref().unwrap_or_default();
-    let around = view.namespace(namespace);
-    let around = around.and_then(|it| it.metadata.labels.as_ref());
+    let namespace_labels = view.namespace(namespace);
+    let namespace_labels = namespace_labels.and_then(|it| it.metadata.labels.as_ref());
     let all = view.objects.ip_address_pools.values().map(Arc::as_ref);
     let mut pools: Vec<&IpAddressPool> = all
         .filter(|pool| pool.metadata.deletion_timestamp.is_none())
-        .filter(|pool| pool.serves(namespace, around, metadata.labels.as_ref()))
+        .filter(|pool| pool.serves(namespace, namespace_labels, metadata.labels.as_ref()))
         .collect();
     // Those alike stay in the order of their names.
     pools.sort_by_key(|pool| pool.rank());
@@ -43,40 +43,40 @@ fn pools<'a>(view: &'a View, service: &Service) -> Vec<&'a IpAddressPool> {
 }
 
 /// Whether its manifest leaves the choice to the cluster.
-fn takes_any(service: &Service) -> bool {
-    metallb::wanted_addresses(service).is_ok_and(|wanted| wanted.is_empty())
+fn accepts_any_address(service: &Service) -> bool {
+    metallb::requested_addresses(service).is_ok_and(|requested| requested.is_empty())
 }
 
 /// Whether a Service's address comes out of a pool. One that is reached at the nodes' addresses stays so unless it asks for
 /// another: a pool that is new takes no address away from anybody.
-pub(super) fn is_for(view: &View, service: &Service) -> bool {
+pub(super) fn uses_pool(view: &View, service: &Service) -> bool {
     // Addresses out of pools are of IPv4.
-    let is_reached = backend::families(service).contains(&"IPv4");
-    if view.objects.ip_address_pools.is_empty() || class(service) == NODES_CLASS || !is_reached {
+    let has_ipv4 = backend::ip_families(service).contains(&"IPv4");
+    if view.objects.ip_address_pools.is_empty() || class(service) == NODES_CLASS || !has_ipv4 {
         return false;
     }
-    if metallb::wanted_pool(service).is_some() || !takes_any(service) {
+    if metallb::requested_pool(service).is_some() || !accepts_any_address(service) {
         return true;
     }
-    let held = metallb::held_by(service);
-    if held.is_empty() && !published(service).is_empty() {
+    let held = metallb::allocated_ips_typed(service);
+    if held.is_empty() && !ingress_ips(service).is_empty() {
         return false;
     }
     pools(view, service)
         .iter()
-        .any(|pool| pool.assigns_itself() || held.iter().any(|address| pool.has(*address)))
+        .any(|pool| pool.auto_assigns() || held.iter().any(|address| pool.contains(*address)))
 }
 
-pub(super) fn offer(view: &View, key: &ObjectKey, service: &Service) -> Offer {
-    if !is_for(view, service) {
-        return Offer::Nodes;
+pub(super) fn allocate(view: &View, key: &ObjectKey, service: &Service) -> Allocation {
+    if !uses_pool(view, service) {
+        return Allocation::Nodes;
     }
     match choose(view, key, service) {
-        Ok((address, pool)) => Offer::Address {
+        Ok((address, pool)) => Allocation::Address {
             address,
             pool: pool.name().to_owned(),
         },
-        Err(why) => Offer::Nothing(why),
+        Err(error) => Allocation::Failed(error),
     }
 }
 
@@ -85,26 +85,26 @@ fn choose<'a>(
     key: &ObjectKey,
     service: &Service,
 ) -> Result<(Ipv4Addr, &'a IpAddressPool), String> {
-    let wanted = metallb::wanted_addresses(service).map_err(|error| error.to_string())?;
+    let requested = metallb::requested_addresses(service).map_err(|error| error.to_string())?;
     let mut pools = pools(view, service);
-    match metallb::wanted_pool(service) {
+    match metallb::requested_pool(service) {
         Some(name) => {
             pools.retain(|pool| pool.name() == name);
             if pools.is_empty() {
                 return Err(format!("no address pool {name:?} is for it"));
             }
         }
-        None if wanted.is_empty() => {
-            let held = metallb::held_by(service);
+        None if requested.is_empty() => {
+            let held = metallb::allocated_ips_typed(service);
             pools.retain(|pool| {
-                pool.assigns_itself() || held.iter().any(|address| pool.has(*address))
+                pool.auto_assigns() || held.iter().any(|address| pool.contains(*address))
             });
         }
         None => {}
     }
-    let taken = taken(view, key);
-    let of = |address: IpAddr| pools.iter().copied().find(|pool| pool.has(address));
-    match wanted[..] {
+    let taken = addresses_in_use(view, key);
+    let of = |address: IpAddr| pools.iter().copied().find(|pool| pool.contains(address));
+    match requested[..] {
         [] => {}
         [IpAddr::V4(address)] => {
             let Some(pool) = of(address.into()) else {
@@ -117,7 +117,7 @@ fn choose<'a>(
         }
         _ => return Err("it can have one IPv4 address, and asks for something else".to_owned()),
     }
-    for address in metallb::held_by(service) {
+    for address in metallb::allocated_ips_typed(service) {
         if let IpAddr::V4(held) = address
             && let Some(pool) = of(address)
             && !taken.contains_key(&address)
@@ -126,12 +126,12 @@ fn choose<'a>(
         }
     }
     let before = waiting_before(view, key, service);
-    let chosen = free(&pools, &taken).nth(before);
-    let chosen = chosen.or_else(|| free(&pools, &taken).next());
+    let chosen = free_addresses(&pools, &taken).nth(before);
+    let chosen = chosen.or_else(|| free_addresses(&pools, &taken).next());
     chosen.ok_or_else(|| "no address is left in the pools that are for it".to_owned())
 }
 
-fn free<'a, 'b>(
+fn free_addresses<'a, 'b>(
     pools: &'b [&'a IpAddressPool],
     taken: &'b BTreeMap<IpAddr, String>,
 ) -> impl Iterator<Item = (Ipv4Addr, &'a IpAddressPool)> {
@@ -141,11 +141,11 @@ fn free<'a, 'b>(
 }
 
 /// Addresses that others have: Services, and the nodes themselves.
-fn taken(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
+fn addresses_in_use(view: &View, key: &ObjectKey) -> BTreeMap<IpAddr, String> {
     let mut taken = BTreeMap::new();
     for (other, service) in &view.objects.services {
         if other != key {
-            let held = metallb::held_by(service).into_iter();
+            let held = metallb::allocated_ips_typed(service).into_iter();
             taken.extend(held.map(|address| (address, format!("service {other}"))));
         }
     }
@@ -168,11 +168,11 @@ fn waiting_before(view: &View, key: &ObjectKey, service: &Service) -> usize {
     let own = age(key, service);
     let waits = |service: &Service| {
         is_load_balancer(service)
-            && !is_foreign(service)
+            && !has_other_class(service)
             && service.metadata.deletion_timestamp.is_none()
-            && metallb::held_by(service).is_empty()
-            && takes_any(service)
-            && is_for(view, service)
+            && metallb::allocated_ips_typed(service).is_empty()
+            && accepts_any_address(service)
+            && uses_pool(view, service)
     };
     let others = view.objects.services.iter();
     others

@@ -6,28 +6,32 @@ use std::collections::BTreeSet;
 use k8s_openapi::api::core::v1::Service;
 use trireme_model::metallb;
 
-use super::{is_foreign, is_load_balancer, pool, published};
+use super::{has_other_class, ingress_ips, is_load_balancer, pool};
 use crate::key::ObjectKey;
 use crate::view::View;
 
 /// What a service takes, and whether it has got it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Claim {
+pub(super) struct PortClaim {
     ports: BTreeSet<(i32, String)>,
     has_addresses: bool,
 }
 
 /// `None` for a service that takes no port of the nodes' addresses.
-pub(super) fn claim(view: &View, service: &Service) -> Option<Claim> {
-    let leaves = service.metadata.deletion_timestamp.is_some();
-    if leaves || !is_load_balancer(service) || is_foreign(service) || pool::is_for(view, service) {
+pub(super) fn claim(view: &View, service: &Service) -> Option<PortClaim> {
+    let terminating = service.metadata.deletion_timestamp.is_some();
+    if terminating
+        || !is_load_balancer(service)
+        || has_other_class(service)
+        || pool::uses_pool(view, service)
+    {
         return None;
     }
     let ports = service
         .spec
         .iter()
         .flat_map(|spec| spec.ports.iter().flatten());
-    Some(Claim {
+    Some(PortClaim {
         ports: ports
             .map(|port| {
                 let protocol = port.protocol.as_deref().unwrap_or("TCP");
@@ -35,14 +39,15 @@ pub(super) fn claim(view: &View, service: &Service) -> Option<Claim> {
             })
             .collect(),
         // An address of a pool that is gone says nothing of the nodes' ports.
-        has_addresses: !published(service).is_empty() && metallb::held_by(service).is_empty(),
+        has_addresses: !ingress_ips(service).is_empty()
+            && metallb::allocated_ips_typed(service).is_empty(),
     })
 }
 
 /// Why the service can not have the nodes' addresses: a port, and the service that it leads to.
-pub(super) fn taken(view: &View, service: &Service) -> Option<String> {
+pub(super) fn find_conflict(view: &View, service: &Service) -> Option<String> {
     let own = claim(view, service)?;
-    let rank = |claim: &Claim, service: &Service| {
+    let rank = |claim: &PortClaim, service: &Service| {
         let created = service.metadata.creation_timestamp.as_ref().map(|at| at.0);
         (
             !claim.has_addresses,

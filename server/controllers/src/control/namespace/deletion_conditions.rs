@@ -7,20 +7,20 @@ use k8s_openapi::api::core::v1::NamespaceCondition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use trireme_model::kinds::Kind;
 
-use crate::control::second;
+use crate::control::truncate_to_seconds;
 
 /// Most namespaces are gone sooner. Those that are not tell why at most this often, however fast their
 /// content goes.
-const INTERVAL: SignedDuration = SignedDuration::from_secs(5);
+const UPDATE_INTERVAL: SignedDuration = SignedDuration::from_secs(5);
 
 /// What is left in a namespace.
 #[derive(Default)]
-pub(super) struct Remains {
+pub(super) struct RemainingContent {
     resources: BTreeMap<String, usize>,
     finalizers: BTreeMap<String, usize>,
 }
 
-impl Remains {
+impl RemainingContent {
     pub fn add(&mut self, kind: &Kind, metadata: &ObjectMeta) {
         let resource = format!("{}.{}", kind.plural(), kind.group());
         *self.resources.entry(resource).or_default() += 1;
@@ -43,22 +43,22 @@ impl Remains {
     ) -> Option<Result<Vec<NamespaceCondition>, SignedDuration>> {
         let mut changed = false;
         let conditions = self
-            .wanted()
+            .desired_conditions()
             .into_iter()
             .map(|(type_, remaining, reason, message)| {
                 let status = if remaining { "True" } else { "False" };
-                let known = old.iter().find(|it| {
+                let existing = old.iter().find(|it| {
                     it.type_ == type_
                         && it.status == status
                         && it.message.as_deref() == Some(message.as_str())
                 });
-                changed |= known.is_none();
-                known.cloned().unwrap_or_else(|| NamespaceCondition {
+                changed |= existing.is_none();
+                existing.cloned().unwrap_or_else(|| NamespaceCondition {
                     type_: type_.to_owned(),
                     status: status.to_owned(),
                     reason: Some(reason.to_owned()),
                     message: Some(message),
-                    last_transition_time: Some(Time(second(now))),
+                    last_transition_time: Some(Time(truncate_to_seconds(now))),
                 })
             })
             .collect();
@@ -69,7 +69,7 @@ impl Remains {
             .iter()
             .filter_map(|it| it.last_transition_time.as_ref().map(|at| at.0))
             .max();
-        let due = written.unwrap_or(since) + INTERVAL;
+        let due = written.unwrap_or(since) + UPDATE_INTERVAL;
         Some(if due <= now {
             Ok(conditions)
         } else {
@@ -77,7 +77,7 @@ impl Remains {
         })
     }
 
-    fn wanted(&self) -> [(&'static str, bool, &'static str, String); 5] {
+    fn desired_conditions(&self) -> [(&'static str, bool, &'static str, String); 5] {
         let counted = |counts: &BTreeMap<String, usize>, what: &str| {
             let parts: Vec<String> = counts
                 .iter()

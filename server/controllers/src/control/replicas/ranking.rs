@@ -55,7 +55,7 @@ fn age_magnitude(since: Option<Timestamp>, now: Timestamp) -> u32 {
 
 /// Everything the order looks at, so that sorting compares plain values.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Standing {
+struct DeletionRank {
     assigned: bool,
     phase: u8,
     ready: bool,
@@ -69,23 +69,23 @@ struct Standing {
 }
 
 /// The `count` pods of `active` to delete, first choice first.
-pub(in crate::control) fn first_to_go<'a>(
+pub(in crate::control) fn pods_to_delete<'a>(
     view: &View,
-    keeper: &ObjectMeta,
+    workload: &ObjectMeta,
     active: Vec<&'a Arc<Pod>>,
     count: usize,
 ) -> Vec<&'a Arc<Pod>> {
     if count >= active.len() {
         return active;
     }
-    let neighbours = pods_per_node(view, keeper);
+    let neighbours = pods_per_node(view, workload);
     let now = view.now();
-    let mut ranked: Vec<(Standing, &Arc<Pod>)> = active
+    let mut ranked: Vec<(DeletionRank, &Arc<Pod>)> = active
         .into_iter()
         .map(|pod| {
             let node = node_of(pod);
             let created = pod.metadata.creation_timestamp.as_ref().map(|at| at.0);
-            let standing = Standing {
+            let rank = DeletionRank {
                 assigned: node.is_some(),
                 phase: phase_rank(pod),
                 ready: is_ready(pod),
@@ -100,7 +100,7 @@ pub(in crate::control) fn first_to_go<'a>(
                 age_magnitude: age_magnitude(created, now),
                 uid: pod.metadata.uid.clone().unwrap_or_default(),
             };
-            (standing, pod)
+            (rank, pod)
         })
         .collect();
     ranked.sort_by(|(one, _), (other, _)| -> Ordering { one.cmp(other) });
@@ -110,9 +110,9 @@ pub(in crate::control) fn first_to_go<'a>(
 
 /// Active pods per node over all ReplicaSets of the same owner (during a rollout the old and the
 /// new one spread together).
-fn pods_per_node<'a>(view: &'a View, keeper: &ObjectMeta) -> BTreeMap<&'a str, usize> {
-    let mut sets: Vec<String> = vec![keeper.uid.clone().unwrap_or_default()];
-    if let Some(owner) = controller_of(keeper) {
+fn pods_per_node<'a>(view: &'a View, workload: &ObjectMeta) -> BTreeMap<&'a str, usize> {
+    let mut sets: Vec<String> = vec![workload.uid.clone().unwrap_or_default()];
+    if let Some(owner) = controller_of(workload) {
         sets = view
             .replica_sets_of(&owner.uid)
             .filter_map(|set| set.metadata.uid.clone())

@@ -4,14 +4,14 @@ use k8s_openapi::api::apps::v1::StatefulSetSpec;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
 
 use super::super::history::{HASH_LABEL, Revision};
-use super::super::offspring::Parent;
+use super::super::pod_control::Parent;
 use super::storage::{claim_name, templates};
 
 const POD_NAME_LABEL: &str = "statefulset.kubernetes.io/pod-name";
 const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 
 /// The number in the name of a pod of this set.
-pub(super) fn index_of(set: &str, pod: &Pod) -> Option<i32> {
+pub(super) fn ordinal_of(set: &str, pod: &Pod) -> Option<i32> {
     let name = pod.metadata.name.as_deref()?;
     let index = name.strip_prefix(set)?.strip_prefix('-')?;
     let number: i32 = index.parse().ok()?;
@@ -19,7 +19,7 @@ pub(super) fn index_of(set: &str, pod: &Pod) -> Option<i32> {
     (number.to_string() == index).then_some(number)
 }
 
-pub(super) fn pod_at(
+pub(super) fn new_pod(
     parent: &Parent<'_>,
     spec: &StatefulSetSpec,
     revision: &Revision,

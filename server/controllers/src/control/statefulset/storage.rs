@@ -6,8 +6,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use trireme_model::kinds;
 
 use super::super::object_value;
-use super::super::offspring::Parent;
 use super::super::ownership::set_owners;
+use super::super::pod_control::Parent;
 use super::NAME;
 use crate::intent::{Action, Intent};
 use crate::key::ObjectKey;
@@ -25,7 +25,7 @@ pub(super) fn claim_name(template: &str, set: &str, index: i32) -> String {
 }
 
 /// Whether a set makes a claim of this name for one of its pods.
-fn makes(set: &StatefulSet, claim: &str) -> bool {
+fn generates_claim(set: &StatefulSet, claim: &str) -> bool {
     let set_name = set.metadata.name.as_deref().unwrap_or_default();
     let index_after = |template: &str| {
         let rest = claim.strip_prefix(template)?.strip_prefix('-')?;
@@ -38,7 +38,7 @@ fn makes(set: &StatefulSet, claim: &str) -> bool {
 
 /// The sets that may go on when a claim is gone, or another one has its name; and those whose claim was given to another owner
 /// by a leader that is no more, and would go with it.
-pub(super) fn waiting_for(
+pub(super) fn sets_for_claim(
     view: &View,
     before: Option<&Object>,
     after: Option<&Object>,
@@ -52,21 +52,21 @@ pub(super) fn waiting_for(
     };
     let claim = changed.key();
     in_namespace(&view.objects.stateful_sets, &claim.namespace)
-        .filter(|(_, set)| makes(set, &claim.name))
+        .filter(|(_, set)| generates_claim(set, &claim.name))
         .map(|(key, _)| key.clone())
         .collect()
 }
 
 /// Whether claims that a new pod would find are about to go: somebody has deleted them, or they belong to the pod that had
 /// the name before and go with it. The pod would wait for them, and then for ever.
-pub(super) fn leaving(
+pub(super) fn has_stale_claim(
     view: &View,
     parent: &Parent<'_>,
     spec: &StatefulSetSpec,
     index: i32,
 ) -> bool {
     let pod = format!("{}-{index}", parent.name());
-    let is_before = |owner: &OwnerReference| {
+    let is_previous_pod = |owner: &OwnerReference| {
         kinds::POD.is_named_by(&owner.api_version, &owner.kind) && owner.name == pod
     };
     templates(spec).any(|template| {
@@ -75,13 +75,13 @@ pub(super) fn leaving(
         let claim = view.objects.persistent_volume_claims.get(&key);
         claim.is_some_and(|claim| {
             let mut owners = claim.metadata.owner_references.iter().flatten();
-            claim.metadata.deletion_timestamp.is_some() || owners.any(is_before)
+            claim.metadata.deletion_timestamp.is_some() || owners.any(is_previous_pod)
         })
     })
 }
 
 /// The writes that make the claims that a pod needs and that are not there.
-pub(super) fn missing(
+pub(super) fn create_missing_claims(
     view: &View,
     parent: &Parent<'_>,
     spec: &StatefulSetSpec,
@@ -89,8 +89,8 @@ pub(super) fn missing(
 ) -> Vec<Intent> {
     let mut writes = Vec::new();
     // From the start: were it made for a set that is gone already, nobody else would take it away.
-    let (goes, _) = go_along(spec);
-    let owners = goes.then(|| vec![owner(parent.kind, parent.metadata)]);
+    let (delete_with_set, _) = deletion_policy(spec);
+    let owners = delete_with_set.then(|| vec![owner(parent.kind, parent.metadata)]);
     for template in spec.volume_claim_templates.iter().flatten() {
         let of_template = &template.metadata;
         let name = of_template.name.as_deref().unwrap_or_default();
@@ -133,7 +133,7 @@ pub(super) fn missing(
 }
 
 /// Whether claims go with the set, and with a pod that is one too many.
-fn go_along(spec: &StatefulSetSpec) -> (bool, bool) {
+fn deletion_policy(spec: &StatefulSetSpec) -> (bool, bool) {
     let policy = spec.persistent_volume_claim_retention_policy.as_ref();
     let deletes = |when: Option<&String>| when.is_some_and(|it| it == "Delete");
     (
@@ -153,7 +153,7 @@ fn owner(kind: &kinds::Kind, of: &ObjectMeta) -> OwnerReference {
 }
 
 /// The writes that make a pod's claims belong to what they are to go with: the set, or the pod that is one too many.
-pub(super) fn owned(
+pub(super) fn update_claim_owners(
     view: &View,
     parent: &Parent<'_>,
     spec: &StatefulSetSpec,
@@ -161,8 +161,8 @@ pub(super) fn owned(
     index: i32,
     is_surplus: bool,
 ) -> Vec<Intent> {
-    let (when_deleted, when_scaled) = go_along(spec);
-    let wanted = if is_surplus && when_scaled {
+    let (when_deleted, when_scaled) = deletion_policy(spec);
+    let desired = if is_surplus && when_scaled {
         Some(owner(kinds::POD, &pod.metadata))
     } else if when_deleted {
         Some(owner(parent.kind, parent.metadata))
@@ -177,14 +177,14 @@ pub(super) fn owned(
         let Some(claim) = view.objects.persistent_volume_claims.get(&key) else {
             continue;
         };
-        let known = claim.metadata.owner_references.clone().unwrap_or_default();
-        let mut owners = known.clone();
+        let existing = claim.metadata.owner_references.clone().unwrap_or_default();
+        let mut owners = existing.clone();
         owners.retain(|owner| !ours.contains(&Some(&owner.uid)));
-        owners.extend(wanted.clone());
-        if owners != known {
-            let why = "its set says what it goes with".to_owned();
+        owners.extend(desired.clone());
+        if owners != existing {
+            let reason = "its set says what it goes with".to_owned();
             let kind = kinds::PERSISTENT_VOLUME_CLAIM;
-            writes.push(set_owners(NAME, why, kind, &claim.metadata, &owners));
+            writes.push(set_owners(NAME, reason, kind, &claim.metadata, &owners));
         }
     }
     writes

@@ -15,26 +15,26 @@ use crate::key::ObjectKey;
 use crate::pod::{is_finished, node_of};
 use crate::storage::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, annotation, candidates, capacity, class_name, class_of,
-    default_class, is_for, requested, reserve, reserved_uid, satisfies, selected_node, size,
-    waits_for_consumer,
+    default_class, is_reserved_for_claim, requested, reserve, reserved_uid, satisfies,
+    selected_node, size, waits_for_consumer,
 };
 use crate::view::View;
 
 /// On a volume that was made larger: how large its file system still is.
-const SIZE_BEFORE: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
+const PRE_RESIZE_CAPACITY: &str = "volume.alpha.kubernetes.io/pre-resize-capacity";
 
 pub(super) fn reconcile(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
     if annotation(&claim.metadata, BIND_COMPLETED).is_some() {
-        bound(view, claim, plan);
+        sync_bound_claim(view, claim, plan);
     } else if claim.metadata.deletion_timestamp.is_none() {
-        match wanted_volume(claim) {
-            "" => find(view, claim, plan),
-            name => take(view, claim, name, plan),
+        match volume_name(claim) {
+            "" => bind_matching_volume(view, claim, plan),
+            name => bind_named_volume(view, claim, name, plan),
         }
     }
 }
 
-fn wanted_volume(claim: &PersistentVolumeClaim) -> &str {
+fn volume_name(claim: &PersistentVolumeClaim) -> &str {
     let named = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
     named.unwrap_or_default()
 }
@@ -58,9 +58,9 @@ pub(super) fn warning(
 }
 
 /// Says why nothing is done.
-pub(super) fn tell(event: EventRecord, plan: &mut Plan) {
-    let why = event.message.clone();
-    plan.push(Intent::new(NAME, why, Action::Record).with_event(event));
+pub(super) fn record_event(event: EventRecord, plan: &mut Plan) {
+    let cause = event.message.clone();
+    plan.push(Intent::new(NAME, cause, Action::Record).with_event(event));
 }
 
 pub(super) fn patch(claim: &PersistentVolumeClaim, mut patch: Value) -> Action {
@@ -77,13 +77,13 @@ pub(super) fn patch(claim: &PersistentVolumeClaim, mut patch: Value) -> Action {
 }
 
 /// A claim that takes any volume that will do.
-fn find(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
+fn bind_matching_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
     let class = class_of(view, claim);
-    let waits = class.is_some_and(|class| waits_for_consumer(class));
+    let is_delayed = class.is_some_and(|class| waits_for_consumer(class));
     // Where the pod goes decides which of the free volumes it gets; the scheduler reserves one.
     let found = candidates(view, claim)
         .into_iter()
-        .find(|volume| !waits || is_for(volume, claim));
+        .find(|volume| !is_delayed || is_reserved_for_claim(volume, claim));
     if let Some(volume) = found {
         return bind(volume, claim, plan);
     }
@@ -94,12 +94,12 @@ fn find(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
                 "it names no class, and this is the default",
                 patch(claim, json!({"spec": {"storageClassName": default}})),
             )),
-            None => no_class(claim, plan),
+            None => report_no_class(claim, plan),
         };
     };
     if name.is_empty() {
-        no_class(claim, plan);
-    } else if waits && selected_node(claim).is_none() {
+        report_no_class(claim, plan);
+    } else if is_delayed && selected_node(claim).is_none() {
         let key = ObjectKey::of(&claim.metadata);
         let mut pods = view.pods_mounting(&key);
         let pod = pods.find(|pod| node_of(pod).is_none() && !is_finished(pod));
@@ -113,37 +113,37 @@ fn find(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
                 normal(claim, "WaitForPodScheduled", message)
             }
         };
-        provision::explain(claim, class, plan);
-        tell(event, plan);
+        provision::warn_if_unsupported(claim, class, plan);
+        record_event(event, plan);
     } else {
         provision::provision(view, claim, name, class, plan);
     }
 }
 
-fn no_class(claim: &PersistentVolumeClaim, plan: &mut Plan) {
+fn report_no_class(claim: &PersistentVolumeClaim, plan: &mut Plan) {
     let message =
         "no persistent volumes available for this claim and no storage class is set".to_owned();
-    tell(normal(claim, "FailedBinding", message), plan);
+    record_event(normal(claim, "FailedBinding", message), plan);
 }
 
 /// A claim that names its volume.
-fn take(view: &View, claim: &Arc<PersistentVolumeClaim>, name: &str, plan: &mut Plan) {
+fn bind_named_volume(view: &View, claim: &Arc<PersistentVolumeClaim>, name: &str, plan: &mut Plan) {
     let Some(volume) = view.volume(name) else {
         let message = format!("persistentvolume {name:?} not found");
-        return tell(warning(claim, "FailedBinding", message), plan);
+        return record_event(warning(claim, "FailedBinding", message), plan);
     };
     let unclaimed = volume
         .spec
         .as_ref()
         .is_some_and(|it| it.claim_ref.is_none());
-    if unclaimed && let Err(why) = satisfies(volume, claim) {
-        let message = format!("Cannot bind to requested volume {name:?}: {why}");
-        tell(warning(claim, "VolumeMismatch", message), plan);
-    } else if unclaimed || is_for(volume, claim) {
+    if unclaimed && let Err(cause) = satisfies(volume, claim) {
+        let message = format!("Cannot bind to requested volume {name:?}: {cause}");
+        record_event(warning(claim, "VolumeMismatch", message), plan);
+    } else if unclaimed || is_reserved_for_claim(volume, claim) {
         bind(volume, claim, plan);
     } else {
         let message = format!("volume {name:?} already bound to a different claim.");
-        tell(warning(claim, "FailedBinding", message), plan);
+        record_event(warning(claim, "FailedBinding", message), plan);
     }
 }
 
@@ -151,25 +151,25 @@ fn take(view: &View, claim: &Arc<PersistentVolumeClaim>, name: &str, plan: &mut 
 fn bind(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut Plan) {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     if reserved_uid(volume).is_none() {
-        let why = format!("claim {} gets it", ObjectKey::of(&claim.metadata));
-        plan.push(Intent::new(NAME, why, reserve(volume, claim)));
+        let cause = format!("claim {} gets it", ObjectKey::of(&claim.metadata));
+        plan.push(Intent::new(NAME, cause, reserve(volume, claim)));
     }
-    let mut whole = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}});
-    if wanted_volume(claim).is_empty() {
-        whole["metadata"]["annotations"][BOUND_BY_CONTROLLER] = "yes".into();
-        whole["spec"] = json!({"volumeName": name});
+    let mut binding = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}});
+    if volume_name(claim).is_empty() {
+        binding["metadata"]["annotations"][BOUND_BY_CONTROLLER] = "yes".into();
+        binding["spec"] = json!({"volumeName": name});
     }
-    let why = format!("volume {name} is its own");
-    plan.push(Intent::new(NAME, why, patch(claim, whole)).in_wave(1));
+    let cause = format!("volume {name} is its own");
+    plan.push(Intent::new(NAME, cause, patch(claim, binding)).in_wave(1));
 }
 
 /// A claim that was bound before: its status follows its volume.
-fn bound(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
-    let name = wanted_volume(claim);
+fn sync_bound_claim(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
+    let name = volume_name(claim);
     if name.is_empty() {
         let message =
             "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!";
-        return lose(claim, "ClaimLost", message, None, plan);
+        return mark_lost(claim, "ClaimLost", message, None, plan);
     }
     let Some(volume) = view.volume(name) else {
         let message = "Bound claim has lost its PersistentVolume. Data on the volume is lost!";
@@ -179,22 +179,22 @@ fn bound(view: &View, claim: &Arc<PersistentVolumeClaim>, plan: &mut Plan) {
             name: name.to_owned(),
             uid: String::new(),
         };
-        return lose(claim, "ClaimLost", message, Some(gone), plan);
+        return mark_lost(claim, "ClaimLost", message, Some(gone), plan);
     };
     match reserved_uid(volume) {
         None => {
-            let why = format!("claim {} has it", ObjectKey::of(&claim.metadata));
-            plan.push(Intent::new(NAME, why, reserve(volume, claim)));
+            let cause = format!("claim {} has it", ObjectKey::of(&claim.metadata));
+            plan.push(Intent::new(NAME, cause, reserve(volume, claim)));
         }
         Some(uid) if claim.metadata.uid.as_deref() == Some(uid) => {
             if size(capacity(volume)) < size(requested(claim)) {
-                provision::grow(volume, claim, plan);
+                provision::expand(volume, claim, plan);
             }
             status(volume, claim, plan);
         }
         Some(_) => {
             let message = "Two claims are bound to the same volume, this one is bound incorrectly";
-            lose(claim, "ClaimMisbound", message, None, plan);
+            mark_lost(claim, "ClaimMisbound", message, None, plan);
         }
     }
 }
@@ -209,7 +209,7 @@ fn status(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut P
     // What a driver has made larger is so for pods when the node has made the file system larger, and the node says it.
     if !was_bound || annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH) {
         status.capacity = capacity(volume).cloned();
-        let before = annotation(&volume.metadata, SIZE_BEFORE);
+        let before = annotation(&volume.metadata, PRE_RESIZE_CAPACITY);
         if let (Some(amounts), Some(before)) = (&mut status.capacity, before) {
             amounts.insert("storage".to_owned(), Amount(before.to_owned()));
         }
@@ -226,7 +226,7 @@ fn status(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut P
     }
 }
 
-fn lose(
+fn mark_lost(
     claim: &PersistentVolumeClaim,
     reason: &'static str,
     message: &str,

@@ -12,34 +12,34 @@ use trireme_model::volumes::{
 };
 
 use super::NAME;
-use super::claim::{normal, patch, tell, warning};
+use super::claim::{normal, patch, record_event, warning};
 use crate::intent::{Action, Intent, Plan, Subresource};
-use crate::storage::{annotation, beyond_directories, requested, selected_node};
+use crate::storage::{annotation, local_path_error, requested, selected_node};
 use crate::view::View;
 
 /// Tells other provisioners that the claim is theirs; some know only the older name.
-const PROVISIONERS: [&str; 2] = [
+const PROVISIONER_ANNOTATIONS: [&str; 2] = [
     "volume.beta.kubernetes.io/storage-provisioner",
     "volume.kubernetes.io/storage-provisioner",
 ];
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
-fn failed(claim: &PersistentVolumeClaim, class: &str, why: &str, plan: &mut Plan) {
-    let message = format!("failed to provision volume with StorageClass {class:?}: {why}");
-    tell(warning(claim, "ProvisioningFailed", message), plan);
+fn report_failure(claim: &PersistentVolumeClaim, class: &str, cause: &str, plan: &mut Plan) {
+    let message = format!("failed to provision volume with StorageClass {class:?}: {cause}");
+    record_event(warning(claim, "ProvisioningFailed", message), plan);
 }
 
 /// Says so where no directory will ever do for the claim, before a pod waits for it in vain.
-pub(super) fn explain(
+pub(super) fn warn_if_unsupported(
     claim: &PersistentVolumeClaim,
     class: Option<&Arc<StorageClass>>,
     plan: &mut Plan,
 ) {
     if let Some(class) = class.filter(|class| class.provisioner == LOCAL_PATH)
-        && let Some(why) = beyond_directories(class, claim)
+        && let Some(cause) = local_path_error(class, claim)
     {
         let name = class.metadata.name.as_deref().unwrap_or_default();
-        failed(claim, name, why, plan);
+        report_failure(claim, name, cause, plan);
     }
 }
 
@@ -53,26 +53,26 @@ pub(super) fn provision(
 ) {
     let Some(class) = class else {
         let message = format!("storageclass.storage.k8s.io {name:?} not found");
-        return tell(warning(claim, "ProvisioningFailed", message), plan);
+        return record_event(warning(claim, "ProvisioningFailed", message), plan);
     };
     if class.provisioner != LOCAL_PATH {
-        return leave_to(&class.provisioner, claim, plan);
+        return delegate_to(&class.provisioner, claim, plan);
     }
-    if let Some(why) = beyond_directories(class, claim) {
-        return failed(claim, name, why, plan);
+    if let Some(cause) = local_path_error(class, claim) {
+        return report_failure(claim, name, cause, plan);
     }
     let Some(selected) = selected_node(claim) else {
-        let why = "a directory belongs to a node, and none is selected: \
+        let cause = "a directory belongs to a node, and none is selected: \
                    the class needs volumeBindingMode WaitForFirstConsumer";
-        return failed(claim, name, why, plan);
+        return report_failure(claim, name, cause, plan);
     };
     let node = view.node(selected);
     let directory = node.and_then(|node| annotation(&node.metadata, DIRECTORY));
     let Some((node, directory)) = node.zip(directory) else {
         // The scheduler looks for another one.
         let without = json!({"metadata": {"annotations": {SELECTED_NODE: null}}});
-        let why = format!("node {selected} is gone or keeps no volumes");
-        return plan.push(Intent::new(NAME, why, patch(claim, without)));
+        let cause = format!("node {selected} is gone or keeps no volumes");
+        return plan.push(Intent::new(NAME, cause, patch(claim, without)));
     };
     let parameters = class.parameters.as_ref();
     let base = parameters.and_then(|parameters| parameters.get("path"));
@@ -80,9 +80,9 @@ pub(super) fn provision(
     let labels = node.metadata.labels.as_ref();
     let hostname = labels.and_then(|labels| labels.get(HOSTNAME));
     let hostname = hostname.map_or(selected, String::as_str);
-    let volume = make(claim, class, selected, hostname, base);
-    let made = volume["metadata"]["name"].as_str().unwrap_or_default();
-    let message = format!("Successfully provisioned volume {made} using {LOCAL_PATH}");
+    let volume = local_path_volume(claim, class, selected, hostname, base);
+    let volume_name = volume["metadata"]["name"].as_str().unwrap_or_default();
+    let message = format!("Successfully provisioned volume {volume_name} using {LOCAL_PATH}");
     let failure = format!("failed to provision volume with StorageClass {name:?}");
     plan.push(
         Intent::new(
@@ -103,7 +103,7 @@ pub(super) fn provision(
 }
 
 /// The volume with its directory's place. It is called by the claim's uid, so that it cannot be made twice.
-fn make(
+fn local_path_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     node: &str,
@@ -152,32 +152,32 @@ fn make(
 }
 
 /// Another program makes volumes of this class, or a person does.
-fn leave_to(provisioner: &str, claim: &PersistentVolumeClaim, plan: &mut Plan) {
-    let told = PROVISIONERS
+fn delegate_to(provisioner: &str, claim: &PersistentVolumeClaim, plan: &mut Plan) {
+    let is_annotated = PROVISIONER_ANNOTATIONS
         .iter()
         .all(|name| annotation(&claim.metadata, name) == Some(provisioner));
-    if !told {
-        let annotations: BTreeMap<&str, &str> = PROVISIONERS
+    if !is_annotated {
+        let annotations: BTreeMap<&str, &str> = PROVISIONER_ANNOTATIONS
             .iter()
             .map(|name| (*name, provisioner))
             .collect();
-        let why = format!("{provisioner} makes volumes of its class");
+        let cause = format!("{provisioner} makes volumes of its class");
         let marked = json!({"metadata": {"annotations": annotations}});
-        plan.push(Intent::new(NAME, why, patch(claim, marked)));
+        plan.push(Intent::new(NAME, cause, patch(claim, marked)));
     }
     let message = format!(
         "Waiting for a volume to be created either by the external provisioner '{provisioner}' or manually by the \
          system administrator. If volume creation is delayed, please verify that the provisioner is running and \
          correctly registered."
     );
-    tell(normal(claim, "ExternalProvisioning", message), plan);
+    record_event(normal(claim, "ExternalProvisioning", message), plan);
 }
 
 /// A directory has no size of its own: the volume is as large as its claim asks at once.
-pub(super) fn grow(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut Plan) {
+pub(super) fn expand(volume: &PersistentVolume, claim: &PersistentVolumeClaim, plan: &mut Plan) {
     if annotation(&volume.metadata, PROVISIONED_BY) != Some(LOCAL_PATH) {
         let message = "waiting for an external controller to expand this PVC";
-        return tell(normal(claim, "ExternalExpanding", message), plan);
+        return record_event(normal(claim, "ExternalExpanding", message), plan);
     }
     let size = requested(claim).and_then(|it| it.get("storage"));
     let patch = json!({

@@ -8,8 +8,8 @@ use serde_json::json;
 use trireme_model::kinds;
 use trireme_model::volumes::{LOCAL_PATH, PROVISIONED_BY, VOLUME_PROTECTION};
 
-use super::{NAME, home};
-use crate::control::{object_value, second};
+use super::{NAME, host_node};
+use crate::control::{object_value, truncate_to_seconds};
 use crate::intent::{Absent, Action, EventRecord, Intent, Plan, Propagation, Subresource};
 use crate::storage::{BOUND_BY_CONTROLLER, annotation, claim_of_volume, reserved_uid};
 use crate::view::View;
@@ -17,8 +17,8 @@ use crate::view::View;
 pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut Plan) {
     let (Some(key), Some(uid)) = (claim_of_volume(volume), reserved_uid(volume)) else {
         // Free, or reserved for a claim that is not there yet.
-        phase(view, volume, "Available", None, plan);
-        return forget_directory(view, volume, plan);
+        set_phase(view, volume, "Available", None, plan);
+        return finalize_if_node_deleted(view, volume, plan);
     };
     let claim = view
         .claim(&key)
@@ -33,22 +33,22 @@ pub(super) fn reconcile(view: &View, volume: &Arc<PersistentVolume>, plan: &mut 
             uid: uid.to_owned(),
         };
         release(view, volume, Some(gone), plan);
-        return forget_directory(view, volume, plan);
+        return finalize_if_node_deleted(view, volume, plan);
     };
-    match wanted_volume(claim) {
+    match volume_name(claim) {
         // The claim's half is next.
         "" => {}
-        wanted if wanted == name => phase(view, volume, "Bound", None, plan),
-        _ => superfluous(view, volume, plan),
+        wanted if wanted == name => set_phase(view, volume, "Bound", None, plan),
+        _ => unbind(view, volume, plan),
     }
 }
 
-fn wanted_volume(claim: &PersistentVolumeClaim) -> &str {
+fn volume_name(claim: &PersistentVolumeClaim) -> &str {
     let named = claim.spec.as_ref().and_then(|it| it.volume_name.as_deref());
     named.unwrap_or_default()
 }
 
-fn policy(volume: &PersistentVolume) -> &str {
+fn reclaim_policy(volume: &PersistentVolume) -> &str {
     let policy = volume
         .spec
         .as_ref()
@@ -62,7 +62,7 @@ fn phase_of(volume: &PersistentVolume) -> &str {
 }
 
 /// Writes the phase where it is another one; with an event where it is a failure.
-fn phase(
+fn set_phase(
     view: &View,
     volume: &PersistentVolume,
     phase: &str,
@@ -75,7 +75,7 @@ fn phase(
     let mut updated = volume.clone();
     let status = updated.status.get_or_insert_default();
     status.phase = Some(phase.to_owned());
-    status.last_phase_transition_time = Some(Time(second(view.now())));
+    status.last_phase_transition_time = Some(Time(truncate_to_seconds(view.now())));
     status.message = failure.as_ref().map(|(_, message)| message.clone());
     let action = Action::UpdateStatus {
         kind: kinds::PERSISTENT_VOLUME.clone(),
@@ -94,7 +94,7 @@ fn phase(
 fn release(view: &View, volume: &PersistentVolume, gone: Option<Absent>, plan: &mut Plan) {
     let before = plan.intents.len();
     if !matches!(phase_of(volume), "Released" | "Failed") {
-        phase(view, volume, "Released", None, plan);
+        set_phase(view, volume, "Released", None, plan);
     } else if volume.metadata.deletion_timestamp.is_none() {
         reclaim(view, volume, plan);
     }
@@ -105,7 +105,10 @@ fn release(view: &View, volume: &PersistentVolume, gone: Option<Absent>, plan: &
 
 fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     let name = volume.metadata.name.as_deref().unwrap_or_default();
-    match (policy(volume), annotation(&volume.metadata, PROVISIONED_BY)) {
+    match (
+        reclaim_policy(volume),
+        annotation(&volume.metadata, PROVISIONED_BY),
+    ) {
         ("Delete", Some(LOCAL_PATH)) => plan.push(Intent::new(
             NAME,
             "its claim is gone, and its policy is to go with it",
@@ -127,21 +130,21 @@ fn reclaim(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
                 "error getting deleter volume plugin for volume {name:?}: no deletable volume plugin matched"
             );
             let failure = Some(("VolumeFailedDelete", message));
-            phase(view, volume, "Failed", failure, plan);
+            set_phase(view, volume, "Failed", failure, plan);
         }
         ("Recycle", _) => {
             let message = "No recycler plugin found for the volume!".to_owned();
             let failure = Some(("VolumeFailedRecycle", message));
-            phase(view, volume, "Failed", failure, plan);
+            set_phase(view, volume, "Failed", failure, plan);
         }
         _ => {}
     }
 }
 
 /// The claim has another volume: this one is free again, or goes where it was made for that claim alone.
-fn superfluous(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
+fn unbind(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     let metadata = &volume.metadata;
-    if annotation(metadata, PROVISIONED_BY).is_some() && policy(volume) == "Delete" {
+    if annotation(metadata, PROVISIONED_BY).is_some() && reclaim_policy(volume) == "Delete" {
         return release(view, volume, None, plan);
     }
     // What a user reserved stays reserved.
@@ -155,7 +158,7 @@ fn superfluous(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     write(volume, "its claim has another volume", patch, plan);
 }
 
-fn write(volume: &PersistentVolume, why: &str, mut patch: serde_json::Value, plan: &mut Plan) {
+fn write(volume: &PersistentVolume, reason: &str, mut patch: serde_json::Value, plan: &mut Plan) {
     patch["metadata"]["uid"] = json!(volume.metadata.uid);
     patch["metadata"]["resourceVersion"] = json!(volume.metadata.resource_version);
     let action = Action::Patch {
@@ -165,17 +168,17 @@ fn write(volume: &PersistentVolume, why: &str, mut patch: serde_json::Value, pla
         subresource: Subresource::Main,
         patch,
     };
-    plan.push(Intent::new(NAME, why, action));
+    plan.push(Intent::new(NAME, reason, action));
 }
 
 /// The node that would have to remove the directory is gone, and took it along.
-fn forget_directory(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
+fn finalize_if_node_deleted(view: &View, volume: &PersistentVolume, plan: &mut Plan) {
     let metadata = &volume.metadata;
     let mut finalizers = metadata.finalizers.clone().unwrap_or_default();
     let waits = metadata.deletion_timestamp.is_some()
         && finalizers.iter().any(|it| it == LOCAL_PATH)
         && !finalizers.iter().any(|it| it == VOLUME_PROTECTION);
-    let Some(node) = home(volume).filter(|node| waits && view.node(node).is_none()) else {
+    let Some(node) = host_node(volume).filter(|node| waits && view.node(node).is_none()) else {
         return;
     };
     finalizers.retain(|finalizer| finalizer != LOCAL_PATH);

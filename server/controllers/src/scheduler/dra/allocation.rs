@@ -11,73 +11,78 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Raw;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use trireme_model::devices::is_reserved_for;
+use trireme_model::dra::is_reserved_for;
 use trireme_model::{kinds, meta};
 
-use super::inventory::Offer;
-use super::search::{Effort, Pick};
-use super::wish::{Wish, means};
+use super::inventory::DeviceEntry;
+use super::request::{Alternative, applies_to};
+use super::search::{Pick, SearchBudget};
 use super::{Claims, binding, extended};
-use crate::control::{object_value, second};
-use crate::devices::{self, allocation_of, is_protected};
+use crate::control::{object_value, truncate_to_seconds};
 use crate::digest::{fnv1a, mix};
+use crate::dra::{self, allocation_of, is_protected};
 use crate::intent::{Action, EventRecord, Intent};
 use crate::key::ObjectKey;
-use crate::schedule::SCHEDULER_NAME;
-use crate::schedule::cluster::Cluster;
+use crate::scheduler::SCHEDULER_NAME;
+use crate::scheduler::cluster::Cluster;
 use crate::view::View;
 
 /// A pick, with what its numbers stand for.
-struct Given<'a> {
+struct ResolvedPick<'a> {
     pick: &'a Pick,
-    wish: &'a Wish,
-    offer: &'a Offer,
+    request: &'a Alternative,
+    device: &'a DeviceEntry,
 }
 
 /// Keeps the devices that a pod gets on a node from the rest of the plan. Answers what has to be written before it can be
 /// bound, which is nothing while it waits for a driver. `None`: its claims are ready.
-pub(in crate::schedule) fn missing(
+pub(in crate::scheduler) fn allocate(
     cluster: &mut Cluster<'_>,
     pod: &Pod,
     node: usize,
 ) -> Option<Vec<Intent>> {
     let mut claims = Claims::of(cluster, pod)?;
     // The search has succeeded once, and is not to fail now for what that has cost.
-    claims.effort = Effort::within(Rc::default());
+    claims.budget = SearchBudget::within(Rc::default());
     let (view, state) = (cluster.view, &cluster.nodes[node]);
-    let Ok((wants, picks)) = claims.on(state) else {
+    let Ok((pod_requests, picks)) = claims.allocate_on(state) else {
         return Some(Vec::new());
     };
     let (mut intents, mut taken, mut waits) = (Vec::new(), Vec::new(), false);
-    for (number, claim) in wants.claims.iter().enumerate() {
+    for (number, claim) in pod_requests.claims.iter().enumerate() {
         if is_reserved_for(claim, pod) {
-            waits |= binding::awaited(claim).is_some();
+            waits |= binding::pending_condition(claim).is_some();
             continue;
         }
         let mut planned = ResourceClaim::clone(claim);
         if allocation_of(claim).is_none() {
             let own = picks
                 .iter()
-                .filter(|it| wants.requests[it.request].claim == number);
-            let given: Vec<Given<'_>> = own
-                .map(|pick| Given {
+                .filter(|it| pod_requests.requests[it.request].claim == number);
+            let resolved: Vec<ResolvedPick<'_>> = own
+                .map(|pick| ResolvedPick {
                     pick,
-                    wish: &wants.requests[pick.request].wishes[pick.wish],
-                    offer: &claims.inventory.offers[pick.device],
+                    request: &pod_requests.requests[pick.request].alternatives[pick.alternative],
+                    device: &claims.inventory.offers[pick.device],
                 })
                 .collect();
-            let results: Vec<_> = given.iter().map(|it| result(claim, it)).collect();
-            taken.extend(given.iter().map(|it| it.pick.device).zip(results.clone()));
+            let results: Vec<_> = resolved.iter().map(|it| result(claim, it)).collect();
+            taken.extend(
+                resolved
+                    .iter()
+                    .map(|it| it.pick.device)
+                    .zip(results.clone()),
+            );
             planned.status.get_or_insert_default().allocation = Some(AllocationResult {
-                allocation_timestamp: Some(Time(second(view.now()))),
+                allocation_timestamp: Some(Time(truncate_to_seconds(view.now()))),
                 devices: Some(DeviceAllocationResult {
-                    config: some(config(claim, &given)),
-                    results: some(results),
+                    config: non_empty(config(claim, &resolved)),
+                    results: non_empty(results),
                 }),
-                node_selector: reach(&given, state.name),
+                node_selector: node_selector_for(&resolved, state.name),
             });
         }
-        devices::reserve(&mut planned, pod);
+        dra::reserve(&mut planned, pod);
         intents.extend(next_write(view, claim, &planned, pod, state.name));
         waits = true;
         Rc::make_mut(&mut cluster.devices.planned)
@@ -86,7 +91,7 @@ pub(in crate::schedule) fn missing(
     let own = extended::claim(
         pod,
         &claims.classes,
-        &extended::lacking(&claims.classes, state),
+        &extended::without_device_plugin(&claims.classes, state),
     );
     let status = own.ok().flatten().map(|(_, status)| status);
     if !waits && status.as_ref() != extended::status_of(pod) {
@@ -129,14 +134,14 @@ fn next_write(
     let key = ObjectKey::of(&planned.metadata);
     let mut event = None;
     let action = match view.resource_claim(&key) {
-        None => devices::create(before),
-        Some(known) if allocation_of(known).is_none() && !is_protected(known) => {
+        None => dra::create(before),
+        Some(stored) if allocation_of(stored).is_none() && !is_protected(stored) => {
             allocation_of(before)
                 .is_none()
-                .then(|| devices::protect(known, true))?
+                .then(|| dra::set_finalizer(stored, true))?
         }
         Some(_) => {
-            event = binding::awaited(planned).map(|what| {
+            event = binding::pending_condition(planned).map(|what| {
                 EventRecord::normal(
                     kinds::POD,
                     &pod.metadata,
@@ -144,7 +149,7 @@ fn next_write(
                     format!("waiting for {what} on node {node}"),
                 )
             });
-            devices::write_status(planned)
+            dra::write_status(planned)
         }
     };
     let failure = EventRecord::warning(
@@ -161,7 +166,7 @@ fn next_write(
 }
 
 /// What a pod that fits nowhere does with devices that it has: others can use them, and it may fit with other ones.
-pub(in crate::schedule) fn give_back(view: &View, pod: &Pod) -> Vec<Intent> {
+pub(in crate::scheduler) fn release_claims(view: &View, pod: &Pod) -> Vec<Intent> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let claims = view
         .claims_reserved_for(pod)
@@ -172,14 +177,14 @@ pub(in crate::schedule) fn give_back(view: &View, pod: &Pod) -> Vec<Intent> {
             Intent::new(
                 SCHEDULER_NAME,
                 "its pod finds no node",
-                devices::release(claim, &[uid]),
+                dra::release(claim, &[uid]),
             )
         })
         .collect()
 }
 
 /// Of a plan's writes to one claim only one can succeed. The last has the reservations of those before it.
-pub(in crate::schedule) fn keep_last_writes(intents: &mut Vec<Intent>) {
+pub(in crate::scheduler) fn keep_last_writes(intents: &mut Vec<Intent>) {
     let mut seen = BTreeSet::new();
     for index in (0..intents.len()).rev() {
         if let Action::UpdateStatus { kind, object } = &intents[index].action
@@ -191,12 +196,16 @@ pub(in crate::schedule) fn keep_last_writes(intents: &mut Vec<Intent>) {
     }
 }
 
-fn some<T>(list: Vec<T>) -> Option<Vec<T>> {
+fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-fn result(claim: &ResourceClaim, given: &Given<'_>) -> DeviceRequestAllocationResult {
-    let Given { pick, wish, offer } = given;
+fn result(claim: &ResourceClaim, resolved: &ResolvedPick<'_>) -> DeviceRequestAllocationResult {
+    let ResolvedPick {
+        pick,
+        request: wish,
+        device: offer,
+    } = resolved;
     let (device, (driver, pool)) = (offer.device(), offer.slice.pool());
     let share = offer
         .capacities()
@@ -215,7 +224,7 @@ fn result(claim: &ResourceClaim, given: &Given<'_>) -> DeviceRequestAllocationRe
         driver,
         pool,
         request: wish.name.clone(),
-        tolerations: wish.asked.tolerations.clone(),
+        tolerations: wish.spec.tolerations.clone(),
     }
 }
 
@@ -228,15 +237,18 @@ fn uuid(from: &str) -> String {
 }
 
 /// What drivers are told: by the classes first, so that the claim has the last word.
-fn config(claim: &ResourceClaim, given: &[Given<'_>]) -> Vec<DeviceAllocationConfiguration> {
-    let mut wishes: Vec<&Wish> = given.iter().map(|it| it.wish).collect();
-    wishes.dedup_by(|one, other| one.name == other.name);
+fn config(
+    claim: &ResourceClaim,
+    resolved: &[ResolvedPick<'_>],
+) -> Vec<DeviceAllocationConfiguration> {
+    let mut alternatives: Vec<&Alternative> = resolved.iter().map(|it| it.request).collect();
+    alternatives.dedup_by(|one, other| one.name == other.name);
     let (mut all, mut classes) = (Vec::new(), BTreeSet::new());
-    for wish in wishes
+    for wish in alternatives
         .iter()
-        .filter(|it| classes.insert(&it.asked.device_class_name))
+        .filter(|it| classes.insert(&it.spec.device_class_name))
     {
-        let of_class = wishes
+        let of_class = alternatives
             .iter()
             .filter(|it| Arc::ptr_eq(&it.class, &wish.class));
         let names: Vec<String> = of_class.map(|it| it.name.clone()).collect();
@@ -254,9 +266,9 @@ fn config(claim: &ResourceClaim, given: &[Given<'_>]) -> Vec<DeviceAllocationCon
         .iter()
         .flat_map(|it| it.config.iter().flatten());
     let own = own.filter(|config| {
-        wishes
+        alternatives
             .iter()
-            .any(|it| means(config.requests.as_deref(), &it.name))
+            .any(|it| applies_to(config.requests.as_deref(), &it.name))
     });
     all.extend(own.map(|config| DeviceAllocationConfiguration {
         opaque: config.opaque.clone(),
@@ -267,9 +279,9 @@ fn config(claim: &ResourceClaim, given: &[Given<'_>]) -> Vec<DeviceAllocationCon
 }
 
 /// The nodes that reach all these devices; `None`: every one.
-fn reach(given: &[Given<'_>], node: &str) -> Option<NodeSelector> {
+fn node_selector_for(resolved: &[ResolvedPick<'_>], node: &str) -> Option<NodeSelector> {
     let (mut fields, mut labels) = (Vec::new(), Vec::new());
-    let offers = given.iter().map(|it| it.offer);
+    let offers = resolved.iter().map(|it| it.device);
     if offers
         .clone()
         .any(|it| it.node_name().is_some() || it.device().binds_to_node == Some(true))
@@ -281,7 +293,7 @@ fn reach(given: &[Given<'_>], node: &str) -> Option<NodeSelector> {
         });
     } else {
         for term in offers
-            .filter_map(Offer::node_selector)
+            .filter_map(DeviceEntry::node_selector)
             .flat_map(|it| &it.node_selector_terms)
         {
             for (all, more) in [
@@ -297,8 +309,8 @@ fn reach(given: &[Given<'_>], node: &str) -> Option<NodeSelector> {
         }
     }
     let term = NodeSelectorTerm {
-        match_expressions: some(labels),
-        match_fields: some(fields),
+        match_expressions: non_empty(labels),
+        match_fields: non_empty(fields),
     };
     (term != NodeSelectorTerm::default()).then(|| NodeSelector {
         node_selector_terms: vec![term],

@@ -3,15 +3,19 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
-use trireme_model::devices::results_of;
+use trireme_model::dra::results_of;
 
-use crate::devices::allocation_of;
+use crate::dra::allocation_of;
 use crate::view::View;
 
 /// How long a driver has for it, as with kube-scheduler.
-const PATIENCE: SignedDuration = SignedDuration::from_mins(10);
+const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 
-fn holds(claim: &ResourceClaim, result: &DeviceRequestAllocationResult, condition: &str) -> bool {
+fn is_condition_true(
+    claim: &ResourceClaim,
+    result: &DeviceRequestAllocationResult,
+    condition: &str,
+) -> bool {
     let reports = claim
         .status
         .iter()
@@ -31,33 +35,33 @@ fn holds(claim: &ResourceClaim, result: &DeviceRequestAllocationResult, conditio
 }
 
 /// What the claim waits for.
-pub(super) fn awaited(claim: &ResourceClaim) -> Option<String> {
+pub(super) fn pending_condition(claim: &ResourceClaim) -> Option<String> {
     results_of(claim).iter().find_map(|result| {
         let condition = result
             .binding_conditions
             .iter()
             .flatten()
-            .find(|it| !holds(claim, result, it))?;
+            .find(|it| !is_condition_true(claim, result, it))?;
         Some(format!("condition {condition} of device {}", result.device))
     })
 }
 
-fn end_of_patience(claim: &ResourceClaim) -> Option<Timestamp> {
-    awaited(claim)?;
+fn binding_deadline(claim: &ResourceClaim) -> Option<Timestamp> {
+    pending_condition(claim)?;
     allocation_of(claim)?
         .allocation_timestamp
         .as_ref()?
         .0
-        .checked_add(PATIENCE)
+        .checked_add(BINDING_TIMEOUT)
         .ok()
 }
 
 /// Why there is no use in waiting.
 pub(super) fn failure(claim: &ResourceClaim, now: Timestamp) -> Option<String> {
-    if end_of_patience(claim).is_some_and(|end| end <= now) {
+    if binding_deadline(claim).is_some_and(|end| end <= now) {
         return Some(format!(
-            "{} did not come within {PATIENCE:#}",
-            awaited(claim)?
+            "{} did not come within {BINDING_TIMEOUT:#}",
+            pending_condition(claim)?
         ));
     }
     results_of(claim).iter().find_map(|result| {
@@ -65,7 +69,7 @@ pub(super) fn failure(claim: &ResourceClaim, now: Timestamp) -> Option<String> {
             .binding_failure_conditions
             .iter()
             .flatten()
-            .find(|it| holds(claim, result, it))?;
+            .find(|it| is_condition_true(claim, result, it))?;
         Some(format!(
             "device {} has the condition {condition}",
             result.device
@@ -74,10 +78,10 @@ pub(super) fn failure(claim: &ResourceClaim, now: Timestamp) -> Option<String> {
 }
 
 /// When a pod stops waiting for its drivers.
-pub(in crate::schedule) fn deadline(view: &View, pod: &Pod) -> Option<Timestamp> {
+pub(in crate::scheduler) fn deadline(view: &View, pod: &Pod) -> Option<Timestamp> {
     let ends = view
         .claims_reserved_for(pod)
         .into_iter()
-        .filter_map(|it| end_of_patience(it));
+        .filter_map(|it| binding_deadline(it));
     ends.filter(|end| *end > view.now()).min()
 }

@@ -8,12 +8,12 @@ use k8s_openapi::api::core::v1::{
     ContainerExtendedResourceRequest, Pod, PodExtendedResourceClaimStatus,
 };
 use k8s_openapi::api::resource::v1::{DeviceRequest, ExactDeviceRequest, ResourceClaim};
-use trireme_model::devices::{CLASS_RESOURCE_PREFIX, EXTENDED_ANNOTATION, RESULTS_MAX};
+use trireme_model::dra::{CLASS_RESOURCE_PREFIX, EXTENDED_ANNOTATION, MAX_ALLOCATION_RESULTS};
 
-use super::Lack;
-use crate::devices::metadata_for;
+use super::AllocationFailure;
+use crate::dra::metadata_for;
 use crate::key::ObjectKey;
-use crate::schedule::cluster::NodeState;
+use crate::scheduler::cluster::NodeState;
 use crate::view::{Resources, View};
 
 pub(super) const PURPOSE: &str = "extended-resources";
@@ -30,11 +30,11 @@ pub(super) fn classes(view: &View, pod: &Pod) -> Classes {
     let demand = view.usage.demands.get(&ObjectKey::of(&pod.metadata));
     let class_of = |resource: &String| {
         let named = resource.strip_prefix(CLASS_RESOURCE_PREFIX);
-        let meant = all.iter().filter(|(key, class)| {
+        let matching = all.iter().filter(|(key, class)| {
             named == Some(&key.name) || class.spec.extended_resource_name.as_ref() == Some(resource)
         });
         let (key, _) =
-            meant.min_by_key(|(_, class)| Reverse(class.metadata.creation_timestamp.clone()))?;
+            matching.min_by_key(|(_, class)| Reverse(class.metadata.creation_timestamp.clone()))?;
         Some((resource.clone(), key.name.clone()))
     };
     demand
@@ -45,7 +45,7 @@ pub(super) fn classes(view: &View, pod: &Pod) -> Classes {
 }
 
 /// The resources that a node has no device plugin for.
-pub(super) fn lacking(classes: &Classes, state: &NodeState<'_>) -> Vec<String> {
+pub(super) fn without_device_plugin(classes: &Classes, state: &NodeState<'_>) -> Vec<String> {
     let lacks = |resource: &&String| {
         state
             .allocatable
@@ -65,7 +65,7 @@ pub(super) fn claim(
     pod: &Pod,
     classes: &Classes,
     resources: &[String],
-) -> Result<Option<(ResourceClaim, PodExtendedResourceClaimStatus)>, Lack> {
+) -> Result<Option<(ResourceClaim, PodExtendedResourceClaimStatus)>, AllocationFailure> {
     let Some(spec) = pod.spec.as_ref().filter(|_| !resources.is_empty()) else {
         return Ok(None);
     };
@@ -77,22 +77,22 @@ pub(super) fn claim(
             .iter()
             .flatten()
             .map(|it| (it, it.restart_policy.as_deref() == Some("Always")));
-        for (container, stays) in init.chain(spec.containers.iter().map(|it| (it, true))) {
-            let asked = Resources::parse(
+        for (container, keeps_running) in init.chain(spec.containers.iter().map(|it| (it, true))) {
+            let requested = Resources::parse(
                 container
                     .resources
                     .as_ref()
                     .and_then(|it| it.requests.as_ref()),
             );
-            let count = asked
+            let count = requested
                 .extended
                 .get(resource)
                 .and_then(|it| usize::try_from(*it).ok());
             let end = first_free.saturating_add(count.unwrap_or(0));
-            if end > RESULTS_MAX {
-                return Err(Lack::here(
+            if end > MAX_ALLOCATION_RESULTS {
+                return Err(AllocationFailure::on_node(
                     format!("Insufficient {resource}"),
-                    format!("a claim has {RESULTS_MAX} devices at most"),
+                    format!("a claim has {MAX_ALLOCATION_RESULTS} devices at most"),
                 ));
             }
             requests.extend((requests.len()..end).map(|number| DeviceRequest {
@@ -111,7 +111,7 @@ pub(super) fn claim(
                 }
             }));
             // The devices of one that ends are there for the next.
-            if stays {
+            if keeps_running {
                 first_free = end;
             }
         }

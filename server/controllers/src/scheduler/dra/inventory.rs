@@ -9,35 +9,35 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, NodeSelector};
 use k8s_openapi::api::resource::v1::{Device, DeviceCapacity, DeviceRequestAllocationResult};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Raw;
-use trireme_model::devices::{Traits, results_of};
+use trireme_model::dra::{DeviceProperties, results_of};
 use trireme_model::quantity::Quantity;
 
-use crate::schedule::nodeaffinity::picks;
+use crate::scheduler::nodeaffinity::selector_matches;
 use crate::view::{Pool, Slice, View};
 
 /// The number of an account, and an amount.
-pub(super) type Draw = (usize, Quantity);
+pub(super) type Consumption = (usize, Quantity);
 
 /// What the API let through parses.
 pub(super) fn amount(raw: &Raw) -> Quantity {
     Quantity::parse(&raw.0).unwrap_or(Quantity::ZERO)
 }
 
-pub(super) struct Offer {
+pub(super) struct DeviceEntry {
     pub slice: Arc<Slice>,
     index: usize,
     /// What it takes of its pool's counters while anybody has it.
-    pub counters: Vec<Draw>,
+    pub counters: Vec<Consumption>,
     /// The account of its first capacity; the others follow.
     first_account: usize,
 }
 
-impl Offer {
+impl DeviceEntry {
     pub fn device(&self) -> &Device {
         &self.slice.devices()[self.index]
     }
 
-    pub fn traits(&self) -> &Traits {
+    pub fn traits(&self) -> &DeviceProperties {
         &self.slice.traits[self.index]
     }
 
@@ -68,22 +68,27 @@ impl Offer {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Taken {
-    No,
-    InShares,
-    Whole,
+pub(super) enum AllocationState {
+    Free,
+    Shared,
+    Exclusive,
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Stock {
+pub(super) struct Availability {
     /// By device.
-    pub taken: Vec<Taken>,
+    pub taken: Vec<AllocationState>,
     /// By account, in billionths.
-    pub left: Vec<i128>,
+    pub remaining: Vec<i128>,
 }
 
-impl Stock {
-    pub fn take(&mut self, number: usize, offer: &Offer, result: &DeviceRequestAllocationResult) {
+impl Availability {
+    pub fn take(
+        &mut self,
+        number: usize,
+        offer: &DeviceEntry,
+        result: &DeviceRequestAllocationResult,
+    ) {
         if result.admin_access == Some(true) {
             return;
         }
@@ -92,56 +97,62 @@ impl Stock {
             .counters
             .iter()
             .copied()
-            .filter(|_| before == Taken::No);
+            .filter(|_| before == AllocationState::Free);
         let shares = offer.capacities().filter_map(|(account, (name, _))| {
             Some((
                 account,
                 amount(result.consumed_capacity.as_ref()?.get(name)?),
             ))
         });
-        for (account, drawn) in counters.chain(shares) {
-            self.left[account] = self.left[account].saturating_sub(drawn.nanos());
+        for (account, consumed) in counters.chain(shares) {
+            self.remaining[account] = self.remaining[account].saturating_sub(consumed.nanos());
         }
         self.taken[number] = match result.share_id.is_some() && offer.is_shared() {
-            true => before.max(Taken::InShares),
-            false => Taken::Whole,
+            true => before.max(AllocationState::Shared),
+            false => AllocationState::Exclusive,
         };
     }
 }
 
 #[derive(Default)]
 pub(super) struct Inventory {
-    pub offers: Vec<Offer>,
+    pub offers: Vec<DeviceEntry>,
     by_node: BTreeMap<String, Vec<usize>>,
     /// Those that are no single node's.
     pub remote: Vec<usize>,
     /// Slices of pools from which nothing is given, and why.
-    flawed: Vec<(Arc<Slice>, String)>,
+    invalid_slices: Vec<(Arc<Slice>, String)>,
 }
 
 impl Inventory {
-    pub fn of(view: &View) -> (Inventory, Stock) {
-        let (mut inventory, mut stock) = (Inventory::default(), Stock::default());
+    pub fn of(view: &View) -> (Inventory, Availability) {
+        let (mut inventory, mut stock) = (Inventory::default(), Availability::default());
         for pool in view.index.devices.slices_by_pool.keys() {
             let slices = view.slices_in(pool);
-            match offers(&slices, &mut stock.left) {
+            match offers(&slices, &mut stock.remaining) {
                 Ok(offers) => inventory.add(view, pool, offers, &mut stock),
-                Err(why) => {
-                    let why = format!("pool {}/{} {why}", pool.0, pool.1);
+                Err(error) => {
+                    let error = format!("pool {}/{} {error}", pool.0, pool.1);
                     inventory
-                        .flawed
-                        .extend(slices.into_iter().map(|it| (it.clone(), why.clone())));
+                        .invalid_slices
+                        .extend(slices.into_iter().map(|it| (it.clone(), error.clone())));
                 }
             }
         }
         (inventory, stock)
     }
 
-    fn add(&mut self, view: &View, pool: &Pool, offers: Vec<Offer>, stock: &mut Stock) {
+    fn add(
+        &mut self,
+        view: &View,
+        pool: &Pool,
+        offers: Vec<DeviceEntry>,
+        stock: &mut Availability,
+    ) {
         let mut numbers = BTreeMap::new();
         for (number, offer) in (self.offers.len()..).zip(&offers) {
             numbers.insert(&offer.device().name, (number, offer));
-            stock.taken.push(Taken::No);
+            stock.taken.push(AllocationState::Free);
             match offer.node_name() {
                 Some(node) => self.by_node.entry(node.clone()).or_default().push(number),
                 None => self.remote.push(number),
@@ -162,7 +173,7 @@ impl Inventory {
     }
 
     /// The devices within a node's reach: its own first, and last those that a pod would have to wait for.
-    pub fn on(&self, node: &Node) -> Vec<usize> {
+    pub fn accessible_from(&self, node: &Node) -> Vec<usize> {
         let own = node
             .metadata
             .name
@@ -171,7 +182,7 @@ impl Inventory {
         let remote = self.remote.iter().filter(|it| {
             self.offers[**it]
                 .node_selector()
-                .is_none_or(|selector| picks(selector, node))
+                .is_none_or(|selector| selector_matches(selector, node))
         });
         let mut all: Vec<usize> = own.into_iter().flatten().chain(remote).copied().collect();
         all.sort_by_key(|it| {
@@ -185,9 +196,9 @@ impl Inventory {
     }
 
     /// Why a node may have more devices than are known.
-    pub fn flaw_on(&self, node: &Node) -> Option<&str> {
+    pub fn pool_error_on(&self, node: &Node) -> Option<&str> {
         let found = self
-            .flawed
+            .invalid_slices
             .iter()
             .find(|(slice, _)| match &slice.spec.node_name {
                 Some(_) => slice.spec.node_name == node.metadata.name,
@@ -195,14 +206,14 @@ impl Inventory {
                     .spec
                     .node_selector
                     .as_ref()
-                    .is_none_or(|it| picks(it, node)),
+                    .is_none_or(|it| selector_matches(it, node)),
             });
-        found.map(|(_, why)| why.as_str())
+        found.map(|(_, error)| error.as_str())
     }
 }
 
 /// The devices of one pool, for which it opens accounts; or what is wrong with it.
-fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<Offer>, String> {
+fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<DeviceEntry>, String> {
     let mut counters = BTreeMap::new();
     for slice in slices {
         let announced = slice.spec.pool.resource_slice_count;
@@ -224,7 +235,7 @@ fn offers(slices: &[&Arc<Slice>], accounts: &mut Vec<i128>) -> Result<Vec<Offer>
             if !names.insert(&device.name) {
                 return Err(format!("has the device {} twice", device.name));
             }
-            let mut offer = Offer {
+            let mut offer = DeviceEntry {
                 slice: Arc::clone(slice),
                 index,
                 counters: Vec::new(),

@@ -10,13 +10,13 @@ use k8s_openapi::api::resource::v1::{
     DeviceCapacity, DeviceClass, DeviceConstraint, DeviceSubRequest, ExactDeviceRequest,
     ResourceClaim,
 };
-use trireme_model::devices::{Selector, SelectorError};
+use trireme_model::dra::{Selector, SelectorError};
 use trireme_model::quantity::{Format, Quantity};
 
-use super::Lack;
-use super::inventory::{Draw, Offer, amount};
-use super::search::Effort;
-use crate::devices::unbearable_from;
+use super::AllocationFailure;
+use super::inventory::{Consumption, DeviceEntry, amount};
+use super::search::SearchBudget;
+use crate::dra::toleration_expiry;
 use crate::key::ObjectKey;
 use crate::view::View;
 
@@ -25,23 +25,23 @@ pub(super) type Selectors = RefCell<BTreeMap<String, Rc<Compiled>>>;
 
 pub(super) struct Compiled {
     selector: Result<Selector, SelectorError>,
-    /// By device; no more than the plan's [`Effort`] has paid for.
-    answers: RefCell<BTreeMap<usize, bool>>,
+    /// By device; no more than the plan's [`SearchBudget`] has paid for.
+    results: RefCell<BTreeMap<usize, bool>>,
 }
 
 pub(super) struct Request {
     /// Its claim's place among the pod's.
     pub claim: usize,
     /// Any one will do, the best first.
-    pub wishes: Vec<Wish>,
+    pub alternatives: Vec<Alternative>,
 }
 
-pub(super) struct Wish {
+pub(super) struct Alternative {
     /// `request` or `request/subrequest`.
     pub name: String,
     /// For people: with what the pod calls the claim.
     pub title: String,
-    pub asked: ExactDeviceRequest,
+    pub spec: ExactDeviceRequest,
     pub class: Arc<DeviceClass>,
     /// Those of the claim that mean it, each with its number there.
     pub constraints: Vec<(usize, DeviceConstraint)>,
@@ -50,7 +50,7 @@ pub(super) struct Wish {
 }
 
 /// Whether a list of requests, which means all where it is empty, has the wish of this name.
-pub(super) fn means(requests: Option<&[String]>, wish: &str) -> bool {
+pub(super) fn applies_to(requests: Option<&[String]>, wish: &str) -> bool {
     let (requests, outer) = (requests.unwrap_or_default(), wish.split('/').next());
     requests.is_empty()
         || requests
@@ -73,10 +73,10 @@ fn exact(alternative: DeviceSubRequest) -> ExactDeviceRequest {
 /// Those of the claim that is a pod's `number`th and `called` so there.
 pub(super) fn requests(
     view: &View,
-    known: &Selectors,
+    cache: &Selectors,
     claim: &ResourceClaim,
     number: usize,
-    called: &str,
+    pod_claim_name: &str,
 ) -> Result<Vec<Request>, String> {
     let Some(devices) = &claim.spec.devices else {
         return Ok(Vec::new());
@@ -85,40 +85,35 @@ pub(super) fn requests(
         let compile = || {
             Rc::new(Compiled {
                 selector: Selector::compile(expression),
-                answers: RefCell::default(),
+                results: RefCell::default(),
             })
         };
-        known
+        cache
             .borrow_mut()
             .entry(expression.clone())
             .or_insert_with(compile)
             .clone()
     };
-    let wish = |(name, asked): (String, ExactDeviceRequest)| {
-        let title = format!("claim {called}, request {name}");
-        let key = ObjectKey::cluster(&*asked.device_class_name);
+    let wish = |(name, spec): (String, ExactDeviceRequest)| {
+        let title = format!("claim {pod_claim_name}, request {name}");
+        let key = ObjectKey::cluster(&*spec.device_class_name);
         let Some(class) = view.objects.device_classes.get(&key) else {
             return Err(format!("{title}: device class {key} does not exist"));
         };
-        let selectors = class
-            .spec
-            .selectors
-            .iter()
-            .chain(&asked.selectors)
-            .flatten();
+        let selectors = class.spec.selectors.iter().chain(&spec.selectors).flatten();
         let constraints = devices.constraints.iter().flatten().cloned().enumerate();
-        Ok(Wish {
+        Ok(Alternative {
             selectors: selectors
                 .filter_map(|it| Some(compiled(&it.cel.as_ref()?.expression)))
                 .collect(),
             constraints: constraints
-                .filter(|(_, it)| means(it.requests.as_deref(), &name))
+                .filter(|(_, it)| applies_to(it.requests.as_deref(), &name))
                 .collect(),
             class: class.clone(),
             now: view.now(),
             name,
             title,
-            asked,
+            spec,
         })
     };
     let requests = devices.requests.iter().flatten().map(|request| {
@@ -135,95 +130,113 @@ pub(super) fn requests(
             .collect::<Result<_, String>>()?;
         Ok(Request {
             claim: number,
-            wishes,
+            alternatives: wishes,
         })
     });
     requests.collect()
 }
 
-impl Wish {
+impl Alternative {
     /// `None`: all that it selects.
     pub fn count(&self) -> Option<usize> {
-        let count = usize::try_from(self.asked.count.unwrap_or(1)).unwrap_or(1);
-        (self.asked.allocation_mode.as_deref() != Some("All")).then_some(count)
+        let count = usize::try_from(self.spec.count.unwrap_or(1)).unwrap_or(1);
+        (self.spec.allocation_mode.as_deref() != Some("All")).then_some(count)
     }
 
     pub fn is_admin(&self) -> bool {
-        self.asked.admin_access == Some(true)
+        self.spec.admin_access == Some(true)
     }
 
     /// Whether it means the device, be that free or not.
-    pub fn selects(&self, number: usize, offer: &Offer, effort: &Effort) -> Result<bool, Lack> {
-        let fault = |why: &SelectorError| {
+    pub fn selects(
+        &self,
+        number: usize,
+        offer: &DeviceEntry,
+        budget: &SearchBudget,
+    ) -> Result<bool, AllocationFailure> {
+        let cel_error = |error: &SelectorError| {
             let detail = format!(
                 "with device {} of {}",
                 offer.device().name,
                 offer.slice.spec.driver
             );
-            Lack::here(format!("{}: CEL runtime error: {why}", self.title), detail)
+            AllocationFailure::on_node(
+                format!("{}: CEL runtime error: {error}", self.title),
+                detail,
+            )
         };
-        for Compiled { selector, answers } in self.selectors.iter().map(Rc::as_ref) {
-            let known = answers.borrow().get(&number).copied();
-            let picks = match known {
+        for Compiled {
+            selector,
+            results: answers,
+        } in self.selectors.iter().map(Rc::as_ref)
+        {
+            let cache = answers.borrow().get(&number).copied();
+            let picks = match cache {
                 Some(picks) => picks,
                 None => {
-                    let (answer, cost) = selector.as_ref().map_err(fault)?.picks(offer.traits());
-                    effort.spend(cost.saturating_add(1))?;
+                    let (result, cost) = selector
+                        .as_ref()
+                        .map_err(cel_error)?
+                        .matches(offer.traits());
+                    budget.spend(cost.saturating_add(1))?;
                     *answers
                         .borrow_mut()
                         .entry(number)
-                        .or_insert(*answer.as_ref().map_err(fault)?)
+                        .or_insert(*result.as_ref().map_err(cel_error)?)
                 }
             };
             if !picks {
                 return Ok(false);
             }
         }
-        Ok(self.amounts().all(|(wanted, least)| {
-            offer
-                .capacities()
-                .any(|(_, (name, has))| is_same(offer, name, wanted) && amount(&has.value) >= least)
+        Ok(self.amounts().all(|(requested, least)| {
+            offer.capacities().any(|(_, (name, has))| {
+                same_capacity_name(offer, name, requested) && amount(&has.value) >= least
+            })
         }))
     }
 
     fn amounts(&self) -> impl Iterator<Item = (&String, Quantity)> {
         let all = self
-            .asked
+            .spec
             .capacity
             .iter()
             .flat_map(|it| it.requests.iter().flatten());
         all.map(|(name, raw)| (name, amount(raw)))
     }
 
-    pub fn tolerates(&self, offer: &Offer) -> bool {
-        let tolerations = self.asked.tolerations.as_deref().unwrap_or_default();
+    pub fn tolerates(&self, offer: &DeviceEntry) -> bool {
+        let tolerations = self.spec.tolerations.as_deref().unwrap_or_default();
         let mut taints = offer.device().taints.iter().flatten();
-        taints.all(|taint| unbearable_from(taint, tolerations).is_none_or(|from| from > self.now))
+        taints.all(|taint| toleration_expiry(taint, tolerations).is_none_or(|from| from > self.now))
     }
 
     /// What it would take of each capacity of a shared device; `None` where the device gives no such portions.
-    pub fn share(&self, offer: &Offer) -> Option<Vec<Draw>> {
+    pub fn share(&self, offer: &DeviceEntry) -> Option<Vec<Consumption>> {
         let capacities = offer.capacities().filter(|_| offer.is_shared());
         let draws = capacities.map(|(account, (name, capacity))| {
-            let wanted = self
+            let requested = self
                 .amounts()
-                .find(|(wanted, _)| is_same(offer, name, wanted));
-            Some((account, portion(capacity, wanted.map(|it| it.1))?))
+                .find(|(requested, _)| same_capacity_name(offer, name, requested));
+            Some((
+                account,
+                round_up_to_policy(capacity, requested.map(|it| it.1))?,
+            ))
         });
         draws.collect()
     }
 }
 
 /// Of two names of capacities: the driver's own domain may be left out.
-fn is_same(offer: &Offer, one: &str, other: &str) -> bool {
+fn same_capacity_name(offer: &DeviceEntry, one: &str, other: &str) -> bool {
     let driver = offer.slice.spec.driver.as_str();
     one.split_once('/').unwrap_or((driver, one)) == other.split_once('/').unwrap_or((driver, other))
 }
 
 /// The smallest that the capacity's policy allows, and that is enough.
-fn portion(capacity: &DeviceCapacity, wanted: Option<Quantity>) -> Option<Quantity> {
+fn round_up_to_policy(capacity: &DeviceCapacity, requested: Option<Quantity>) -> Option<Quantity> {
     let policy = capacity.request_policy.as_ref();
-    let Some(wanted) = wanted else {
+    let Some(requested) = requested else {
         return Some(amount(
             policy
                 .and_then(|it| it.default.as_ref())
@@ -231,13 +244,13 @@ fn portion(capacity: &DeviceCapacity, wanted: Option<Quantity>) -> Option<Quanti
         ));
     };
     if let Some(values @ [_, ..]) = policy.and_then(|it| it.valid_values.as_deref()) {
-        return values.iter().map(amount).find(|it| *it >= wanted);
+        return values.iter().map(amount).find(|it| *it >= requested);
     }
     let Some(range) = policy.and_then(|it| it.valid_range.as_ref()) else {
-        return Some(wanted);
+        return Some(requested);
     };
     let least = amount(&range.min);
-    let mut portion = wanted.max(least);
+    let mut portion = requested.max(least);
     if let Some(step) = &range.step {
         const BILLION: i128 = 1_000_000_000;
         let short = (least.nanos() - portion.nanos()).checked_rem_euclid(amount(step).nanos())?;

@@ -5,7 +5,7 @@ use trireme_model::istio::{Destination, PortSelector};
 use trireme_model::kinds::Kind;
 use trireme_model::selector::LabelSelector;
 
-use super::{Fault, granted, hostname, route_kinds};
+use super::{ConditionError, hostname, resolve_reference, route_kinds};
 use crate::service::Origin;
 use crate::view::View;
 use crate::{ObjectKey, host};
@@ -34,16 +34,16 @@ pub fn attached<'a>(
     let key = Some(ObjectKey::of(&gateway.metadata));
     let all = AnyRoute::all(view).filter(|route| {
         let mut parents = route.object.spec.parent_refs.iter();
-        parents.any(|it| route.gateway(it) == key && chooses(it, listener))
+        parents.any(|it| route.gateway(it) == key && selects_listener(it, listener))
             && route.is_allowed(view, gateway, listener)
     });
     let mut all: Vec<_> = all.map(|it| (it, it.hosts(listener))).collect();
     all.retain(|(_, hosts)| !hosts.is_empty());
-    all.sort_by_key(|(route, _)| route.object.seniority());
+    all.sort_by_key(|(route, _)| route.object.creation_order());
     all
 }
 
-fn chooses(parent: &Reference, listener: &Listener) -> bool {
+fn selects_listener(parent: &Reference, listener: &Listener) -> bool {
     (parent.section_name.is_empty() || parent.section_name == listener.name)
         && parent.port.is_none_or(|it| it == listener.port)
 }
@@ -69,7 +69,7 @@ impl<'a> AnyRoute<'a> {
 
     fn is_allowed(self, view: &View, gateway: &Gateway, listener: &Listener) -> bool {
         let (allowed, own) = (&listener.allowed_routes.namespaces, self.object.namespace());
-        let may = match allowed.from.as_str() {
+        let namespace_allowed = match allowed.from.as_str() {
             "All" => true,
             "Selector" => match (
                 LabelSelector::from_json(&allowed.selector),
@@ -82,7 +82,7 @@ impl<'a> AnyRoute<'a> {
             },
             _ => own == gateway.namespace(),
         };
-        may && kinds_of(listener).contains(&self.kind.kind())
+        namespace_allowed && kinds_of(listener).contains(&self.kind.kind())
     }
 
     fn hosts(self, listener: &'a Listener) -> Vec<&'a str> {
@@ -100,16 +100,21 @@ impl<'a> AnyRoute<'a> {
     }
 
     /// Why no listener of a parent takes it.
-    pub fn rejection(self, view: &View, gateway: &'a Gateway, parent: &Reference) -> Option<Fault> {
+    pub fn rejection(
+        self,
+        view: &View,
+        gateway: &'a Gateway,
+        parent: &Reference,
+    ) -> Option<ConditionError> {
         let chosen = || {
             gateway
                 .spec
                 .listeners
                 .iter()
-                .filter(|it| chooses(parent, it))
+                .filter(|it| selects_listener(parent, it))
         };
         let allowing = || chosen().filter(|it| self.is_allowed(view, gateway, it));
-        let (reason, why) = if chosen().next().is_none() {
+        let (reason, message) = if chosen().next().is_none() {
             (
                 "NoMatchingParent",
                 "The Gateway has no listener of this name and port",
@@ -127,7 +132,7 @@ impl<'a> AnyRoute<'a> {
         } else {
             return None;
         };
-        Some((reason, why.to_owned()))
+        Some((reason, message.to_owned()))
     }
 
     /// All that it sends requests to, or copies of them.
@@ -144,16 +149,20 @@ impl<'a> AnyRoute<'a> {
         })
     }
 
-    pub fn destination(self, view: &View, named: &Reference) -> Result<Destination, Fault> {
+    pub fn destination(
+        self,
+        view: &View,
+        named: &Reference,
+    ) -> Result<Destination, ConditionError> {
         if !named.is("", "Service") {
             return Err((
                 "InvalidKind",
                 format!("{} {} is no Service", named.kind, named.name),
             ));
         }
-        let key = granted(view, self.kind.kind(), self.object.namespace(), named)?;
+        let key = resolve_reference(view, self.kind.kind(), self.object.namespace(), named)?;
         let number = named.port.unwrap_or_default();
-        let service = view.registry.of_source(Origin::Kubernetes, &key).first();
+        let service = view.registry.for_source(Origin::Kubernetes, &key).first();
         let Some(service) = service.filter(|it| it.port(number).is_some()) else {
             return Err((
                 "BackendNotFound",

@@ -8,24 +8,24 @@ use trireme_controllers::{Action, Propagation};
 use trireme_model::istio::gateway_api::{Gateway, NAME_LABEL};
 use trireme_model::kinds::{self, Kind};
 
-use super::{Fault, Served};
+use super::{ConditionError, ManagedGateway};
 use crate::ObjectKey;
-use crate::view::{MADE_FOR, View};
+use crate::view::{DIGEST_ANNOTATION, View};
 
-const PARTS: [&Kind; 3] = [kinds::SERVICE_ACCOUNT, kinds::DEPLOYMENT, kinds::SERVICE];
+const MANAGED_KINDS: [&Kind; 3] = [kinds::SERVICE_ACCOUNT, kinds::DEPLOYMENT, kinds::SERVICE];
 /// Of a Service's name and of a label's value.
-const NAME_MAX: usize = 63;
+const MAX_NAME_LEN: usize = 63;
 /// Istio's, on a Gateway.
 const SERVICE_TYPE: &str = "networking.istio.io/service-type";
 /// On what is made: the labels and annotations that the Gateway gave it, so that they can be taken back.
-const GIVEN: &str = "gateway.trireme.io/given";
+const PROPAGATED_ANNOTATION: &str = "gateway.trireme.io/given";
 
 fn digest(text: &str) -> String {
     format!("{:016x}", twox_hash::XxHash64::oneshot(0, text.as_bytes()))
 }
 
 /// A name that fits everywhere, for one that does not.
-fn fitted(name: &str) -> String {
+fn hashed_name(name: &str) -> String {
     format!("gw-{:.40}-{}", name.replace('.', "-"), digest(name))
 }
 
@@ -33,25 +33,28 @@ fn fitted(name: &str) -> String {
 pub fn key(gateway: &Gateway) -> ObjectKey {
     let name = format!("{}-{}", gateway.name(), gateway.spec.gateway_class_name);
     let fits =
-        name.len() <= NAME_MAX && name.starts_with(char::is_alphabetic) && !name.contains('.');
-    ObjectKey::new(gateway.namespace(), if fits { name } else { fitted(&name) })
+        name.len() <= MAX_NAME_LEN && name.starts_with(char::is_alphabetic) && !name.contains('.');
+    ObjectKey::new(
+        gateway.namespace(),
+        if fits { name } else { hashed_name(&name) },
+    )
 }
 
 pub fn selector(gateway: &Gateway) -> BTreeMap<String, String> {
     let name = gateway.name();
     [(
         NAME_LABEL.to_owned(),
-        if name.len() <= NAME_MAX {
+        if name.len() <= MAX_NAME_LEN {
             name.to_owned()
         } else {
-            fitted(name)
+            hashed_name(name)
         },
     )]
     .into()
 }
 
 /// Addresses that a Gateway asks for.
-pub fn asked(gateway: &Gateway) -> impl Iterator<Item = &String> {
+pub fn requested_addresses(gateway: &Gateway) -> impl Iterator<Item = &String> {
     let all = gateway
         .spec
         .addresses
@@ -60,25 +63,30 @@ pub fn asked(gateway: &Gateway) -> impl Iterator<Item = &String> {
     all.map(|it| &it.value).filter(|it| !it.is_empty())
 }
 
-fn part<'a>(view: &'a View, gateway: &Served<'_>, kind: &Kind) -> Option<&'a Option<Value>> {
+fn part<'a>(
+    view: &'a View,
+    gateway: &ManagedGateway<'_>,
+    kind: &Kind,
+) -> Option<&'a Option<Value>> {
     view.api.parts.get(&(kind.clone(), gateway.service.clone()))
 }
 
-fn is_of(part: &Value, gateway: &Served<'_>) -> bool {
+fn is_owned_by(part: &Value, gateway: &ManagedGateway<'_>) -> bool {
     part["metadata"]["ownerReferences"][0]["uid"].as_str() == gateway.object.metadata.uid.as_deref()
 }
 
 /// What is somebody else's is neither changed nor used.
-fn taken(view: &View, gateway: &Served<'_>) -> Option<&'static Kind> {
-    PARTS.into_iter().find(|kind| {
-        part(view, gateway, kind).is_some_and(|it| it.as_ref().is_none_or(|it| !is_of(it, gateway)))
+fn conflicting_kind(view: &View, gateway: &ManagedGateway<'_>) -> Option<&'static Kind> {
+    MANAGED_KINDS.into_iter().find(|kind| {
+        part(view, gateway, kind)
+            .is_some_and(|it| it.as_ref().is_none_or(|it| !is_owned_by(it, gateway)))
     })
 }
 
 /// Why its own proxies do not serve.
-pub fn fault(view: &View, gateway: &Served<'_>) -> Option<Fault> {
+pub fn readiness_error(view: &View, gateway: &ManagedGateway<'_>) -> Option<ConditionError> {
     let key = &gateway.service;
-    if let Some(kind) = taken(view, gateway) {
+    if let Some(kind) = conflicting_kind(view, gateway) {
         return Some((
             "NoResources",
             format!(
@@ -92,22 +100,23 @@ pub fn fault(view: &View, gateway: &Served<'_>) -> Option<Fault> {
     (ready.unwrap_or(0) == 0).then(|| ("Pending", format!("No pod of Deployment {key} is ready")))
 }
 
-fn wanted(gateway: &Served<'_>, kind: &Kind, ports: &BTreeSet<u32>) -> Value {
+fn desired_object(gateway: &ManagedGateway<'_>, kind: &Kind, ports: &BTreeSet<u32>) -> Value {
     let (object, name) = (gateway.object, &gateway.service.name);
     let mut labels = object.spec.infrastructure.labels.clone();
     labels.extend(selector(object));
-    let given = json!({"labels": labels, "annotations": object.spec.infrastructure.annotations});
+    let propagated =
+        json!({"labels": labels, "annotations": object.spec.infrastructure.annotations});
     let mut part =
-        json!({"apiVersion": kind.api_version(), "kind": kind.kind(), "metadata": given});
+        json!({"apiVersion": kind.api_version(), "kind": kind.kind(), "metadata": propagated});
     part["metadata"]["name"] = json!(name);
     part["metadata"]["namespace"] = json!(object.namespace());
-    part["metadata"]["annotations"][GIVEN] = given.to_string().into();
+    part["metadata"]["annotations"][PROPAGATED_ANNOTATION] = propagated.to_string().into();
     part["metadata"]["ownerReferences"] = json!([{
         "apiVersion": kinds::KUBERNETES_GATEWAY.api_version(), "kind": "Gateway",
         "name": object.name(), "uid": object.metadata.uid, "controller": true,
     }]);
     if kind == kinds::SERVICE {
-        let told = object
+        let service_type = object
             .metadata
             .annotations
             .as_ref()
@@ -116,66 +125,66 @@ fn wanted(gateway: &Served<'_>, kind: &Kind, ports: &BTreeSet<u32>) -> Value {
             .iter()
             .map(|it| json!({"name": format!("tcp-{it}"), "port": it}));
         part["spec"] = json!({
-            "type": told.map_or("LoadBalancer", String::as_str), "loadBalancerIP": asked(object).next(),
+            "type": service_type.map_or("LoadBalancer", String::as_str), "loadBalancerIP": requested_addresses(object).next(),
             "selector": selector(object), "ports": ports.collect::<Value>(),
         });
     } else if kind == kinds::DEPLOYMENT {
-        let mut metadata = given;
+        let mut metadata = propagated;
         metadata["annotations"]["inject.istio.io/templates"] = "gateway".into();
         let pod = json!({"serviceAccountName": name, "containers": [{"name": "istio-proxy", "image": "auto"}]});
         part["spec"] = json!({"selector": {"matchLabels": selector(object)}, "template": {"metadata": metadata, "spec": pod}});
     }
-    part["metadata"]["annotations"][MADE_FOR] = digest(&part.to_string()).into();
+    part["metadata"]["annotations"][DIGEST_ANNOTATION] = digest(&part.to_string()).into();
     part
 }
 
 /// What is there, with what the Gateway says now in the place of what it said.
-fn changed(known: &Value, wanted: &Value) -> Value {
-    let given = known["metadata"]["annotations"][GIVEN]
+fn updated_object(existing: &Value, desired: &Value) -> Value {
+    let propagated = existing["metadata"]["annotations"][PROPAGATED_ANNOTATION]
         .as_str()
         .unwrap_or_default();
-    let given: Value = serde_json::from_str(given).unwrap_or_default();
-    let mut object = known.clone();
-    for place in ["/metadata", "/spec/template/metadata"] {
+    let propagated: Value = serde_json::from_str(propagated).unwrap_or_default();
+    let mut object = existing.clone();
+    for prefix in ["/metadata", "/spec/template/metadata"] {
         for field in ["labels", "annotations"] {
-            let path = format!("{place}/{field}");
+            let path = format!("{prefix}/{field}");
             if let (Some(Value::Object(old)), Some(Value::Object(new))) =
-                (object.pointer_mut(&path), wanted.pointer(&path))
+                (object.pointer_mut(&path), desired.pointer(&path))
             {
-                old.retain(|name, _| given[field].get(name).is_none());
+                old.retain(|name, _| propagated[field].get(name).is_none());
                 old.extend(new.clone());
             }
         }
     }
-    if wanted["kind"] == "Service" {
+    if desired["kind"] == "Service" {
         for field in ["type", "loadBalancerIP", "ports"] {
-            object["spec"][field] = wanted["spec"][field].clone();
+            object["spec"][field] = desired["spec"][field].clone();
         }
     }
     object
 }
 
 /// What is to be made or changed for a Gateway.
-pub fn actions(view: &View, gateway: &Served<'_>) -> Vec<Action> {
+pub fn actions(view: &View, gateway: &ManagedGateway<'_>) -> Vec<Action> {
     let listeners = gateway.object.spec.listeners.iter();
     let ports: BTreeSet<u32> = listeners
-        .filter(|it| gateway.unacceptable(view, it).is_none())
+        .filter(|it| gateway.listener_error(view, it).is_none())
         .map(|it| it.port)
         .collect();
-    let is_wanted = gateway.is_own
-        && gateway.fault.is_none()
+    let is_wanted = gateway.is_dedicated
+        && gateway.error.is_none()
         && gateway.object.metadata.deletion_timestamp.is_none();
-    if !is_wanted || ports.is_empty() || taken(view, gateway).is_some() {
+    if !is_wanted || ports.is_empty() || conflicting_kind(view, gateway).is_some() {
         return Vec::new();
     }
-    let each = PARTS.into_iter().filter_map(|kind| {
-        let object = wanted(gateway, kind, &ports);
-        let mark = |it: &Value| it["metadata"]["annotations"][MADE_FOR].clone();
+    let each = MANAGED_KINDS.into_iter().filter_map(|kind| {
+        let object = desired_object(gateway, kind, &ports);
+        let mark = |it: &Value| it["metadata"]["annotations"][DIGEST_ANNOTATION].clone();
         match (part(view, gateway, kind), kind.clone()) {
-            (Some(Some(known)), _) if mark(known) == mark(&object) => None,
-            (Some(Some(known)), kind) => Some(Action::Update {
+            (Some(Some(existing)), _) if mark(existing) == mark(&object) => None,
+            (Some(Some(existing)), kind) => Some(Action::Update {
                 kind,
-                object: changed(known, &object),
+                object: updated_object(existing, &object),
             }),
             (_, kind) => Some(Action::Create {
                 kind,
@@ -188,7 +197,7 @@ pub fn actions(view: &View, gateway: &Served<'_>) -> Vec<Action> {
 }
 
 /// Deletes what was made for a Gateway that is still there, and is now served otherwise.
-pub fn leftovers(view: &View) -> impl Iterator<Item = Action> {
+pub fn unused_object_deletions(view: &View) -> impl Iterator<Item = Action> {
     view.api
         .parts
         .iter()
@@ -199,7 +208,7 @@ pub fn leftovers(view: &View) -> impl Iterator<Item = Action> {
                 metadata["ownerReferences"][0]["name"].as_str()?,
             );
             view.api.gateways.get(&owner)?;
-            let is_used = Served::named(view, &owner).is_some_and(|it| it.service == *key);
+            let is_used = ManagedGateway::lookup(view, &owner).is_some_and(|it| it.service == *key);
             let action = Action::Delete {
                 kind: kind.clone(),
                 namespace: key.namespace.clone(),

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::SHARED_CLASS;
 
-const OF_ALL: [&str; 34] = [
+const COMMON_FEATURES: [&str; 34] = [
     "GRPCRoute",
     "GRPCRouteNamedRouteRule",
     "Gateway",
@@ -41,17 +41,17 @@ const OF_ALL: [&str; 34] = [
     "TLSRouteModeTerminate",
 ];
 /// These need a Service and proxies of the Gateway's own.
-const OF_OWN_PROXIES: [&str; 3] = [
+const DEDICATED_FEATURES: [&str; 3] = [
     "GatewayInfrastructurePropagation",
     "GatewayPort8080",
     "GatewayStaticAddresses",
 ];
 
 /// `status.supportedFeatures` of a class, which the API wants sorted.
-pub fn of_class(name: &str) -> Value {
-    let mut all = OF_ALL.to_vec();
+pub fn supported_features(name: &str) -> Value {
+    let mut all = COMMON_FEATURES.to_vec();
     if name != SHARED_CLASS {
-        all.extend(OF_OWN_PROXIES);
+        all.extend(DEDICATED_FEATURES);
     }
     all.sort_unstable();
     all.into_iter().map(|it| json!({"name": it})).collect()

@@ -8,14 +8,14 @@ use trireme_model::istio::gateway_api::{Gateway, Listener};
 
 use super::attachment::{AnyRoute, attached};
 use super::{hostname, rule};
-use crate::authorization::{Door, guarded};
+use crate::authorization::{TcpPort, network_filters};
 use crate::gateway::isolation::Receiver;
 use crate::gateway::{Server, servers, tls};
 use crate::host;
 use crate::listener::{Chain, weighted};
 use crate::ownership::GatewayOwners;
 use crate::proto::route as pb;
-use crate::route::{Context, answer, anything, is_catch_all};
+use crate::route::{Context, is_catch_all, match_any, respond_with};
 use crate::scope::Scope;
 use crate::view::View;
 use crate::workload::Workload;
@@ -35,7 +35,10 @@ pub fn routes_of<'a>(view: &'a View, server: &Server) -> Vec<(AnyRoute<'a>, Vec<
 }
 
 /// The hostnames of all listeners on the port of one.
-fn beside<'a>(gateway: &'a Gateway, listener: &Listener) -> impl Iterator<Item = &'a str> {
+fn hostnames_on_port<'a>(
+    gateway: &'a Gateway,
+    listener: &Listener,
+) -> impl Iterator<Item = &'a str> {
     gateway
         .spec
         .listeners
@@ -45,7 +48,7 @@ fn beside<'a>(gateway: &'a Gateway, listener: &Listener) -> impl Iterator<Item =
 }
 
 fn owns(gateway: &Gateway, listener: &Listener, name: &str) -> bool {
-    let covering = beside(gateway, listener).filter(|it| host::covers(it, name));
+    let covering = hostnames_on_port(gateway, listener).filter(|it| host::covers(it, name));
     covering.min_by(|one, other| host::by_specificity(one, other)) == Some(hostname(listener))
 }
 
@@ -73,7 +76,7 @@ pub fn hosts(
     let mut hosts: BTreeMap<String, (Vec<pb::Route>, BTreeSet<String>)> = BTreeMap::new();
     let port = servers.first().map_or(0, |it| it.port);
     let permits = |namespace: &str, host: &str| owners.permits(view, namespace, host, port);
-    let mut offers = Vec::new();
+    let mut candidates = Vec::new();
     for (gateway, listener) in servers.iter().filter_map(|it| listener_of(view, it)) {
         let tls = listener.tls.is_some();
         let context = Context {
@@ -87,11 +90,13 @@ pub fn hosts(
         if permits(gateway.namespace(), hostname(listener)) {
             hosts.entry(hostname(listener).to_owned()).or_default();
         }
-        for other in beside(gateway, listener).filter(|it| tls && *it != hostname(listener)) {
+        for other in
+            hostnames_on_port(gateway, listener).filter(|it| tls && *it != hostname(listener))
+        {
             // The client has taken a connection that it made for another name, and is to make a new one.
             let misdirected = pb::Route {
-                r#match: Some(anything()),
-                ..answer(421)
+                r#match: Some(match_any()),
+                ..respond_with(421)
             };
             hosts.insert(other.to_owned(), (vec![misdirected], BTreeSet::new()));
         }
@@ -100,7 +105,7 @@ pub fn hosts(
             for name in names.iter().filter(|it| owns(gateway, listener, it)) {
                 hosts.entry((*name).to_owned()).or_default();
             }
-            offers.push((
+            candidates.push((
                 gateway,
                 listener,
                 route,
@@ -111,17 +116,15 @@ pub fn hosts(
     }
     for (name, (routes, namespaces)) in &mut hosts {
         let mut found = Vec::new();
-        for (gateway, listener, route, names, made) in &offers {
+        for (gateway, listener, route, names, generated) in &candidates {
             let covering = names.iter().filter(|it| host::covers(it, name));
             let best = covering.map(|it| (!host::is_wildcard(it), it.len())).max();
             let namespace = route.object.namespace();
             if best.is_some() && owns(gateway, listener, name) && permits(namespace, name) {
                 namespaces.insert(namespace.to_owned());
-                found.extend(
-                    made.iter().map(|(rank, one)| {
-                        ((Reverse((best, *rank)), route.object.seniority()), one)
-                    }),
-                );
+                found.extend(generated.iter().map(|(rank, one)| {
+                    ((Reverse((best, *rank)), route.object.creation_order()), one)
+                }));
             }
         }
         found.sort_by_key(|(precedence, _)| *precedence);
@@ -153,21 +156,25 @@ pub fn chains(
             .rules
             .iter()
             .flat_map(|it| &it.backend_refs);
-        let shares = backends
+        let destinations = backends
             .filter(|it| it.weight > 0)
             .map(|it| RouteDestination {
                 destination: route
                     .destination(view, &it.to)
-                    .unwrap_or_else(|_| rule::nowhere()),
+                    .unwrap_or_else(|_| rule::invalid_backend()),
                 weight: it.weight as i32,
             });
-        let last = weighted(context, &shares.collect::<Vec<_>>(), route.object.name());
+        let last = weighted(
+            context,
+            &destinations.collect::<Vec<_>>(),
+            route.object.name(),
+        );
         let mut chain = Chain {
-            filters: guarded(view, context.workload, Door::default(), last),
+            filters: network_filters(view, context.workload, TcpPort::default(), last),
             transport_socket: server
                 .certificate
                 .as_ref()
-                .map(|it| tls::showing(it, false)),
+                .map(|it| tls::with_certificate(it, false)),
             ..Chain::default()
         };
         trireme_xds::metadata::set_object(&mut chain.metadata, &route.reference());

@@ -10,7 +10,7 @@ use trireme_model::istio::{self, Destination, Duration, HttpMatchRequest, HttpRo
 use trireme_model::kinds;
 
 use super::attachment::AnyRoute;
-use crate::proto::{literal, matcher, regex, route as pb, starred_pattern};
+use crate::proto::{escape_regex, matcher, regex, route as pb, wildcard_regex};
 use crate::route::{Context, route_match, translate};
 
 use pb::redirect_action::PathRewriteSpecifier;
@@ -22,7 +22,7 @@ pub type Rank = [usize; 5];
 const EXPRESSION: &str = "RegularExpression";
 
 /// Takes the share of a backend that is not there.
-pub fn nowhere() -> Destination {
+pub fn invalid_backend() -> Destination {
     Destination {
         host: "backend.invalid".to_owned(),
         ..Destination::default()
@@ -30,7 +30,7 @@ pub fn nowhere() -> Destination {
 }
 
 /// What of a rule is not served. A filter is never passed over: its requests fail.
-pub fn unserved(rule: &Rule) -> Option<String> {
+pub fn unsupported_filter(rule: &Rule) -> Option<String> {
     let mut of_backends = rule.backend_refs.iter().flat_map(|it| &it.filters);
     if let Some(filter) = of_backends.find(|it| !it.r#type.ends_with("HeaderModifier")) {
         return Some(format!(
@@ -50,7 +50,7 @@ pub fn routes(route: AnyRoute<'_>, context: &Context<'_>) -> Vec<(Rank, pb::Rout
     let mut routes = Vec::new();
     let everything = [Match::default()];
     for rule in &route.object.spec.rules {
-        let Some(made) = translate(
+        let Some(generated) = translate(
             &route.reference(),
             route.object.name(),
             &action(route, rule, context),
@@ -68,9 +68,9 @@ pub fn routes(route: AnyRoute<'_>, context: &Context<'_>) -> Vec<(Rank, pb::Rout
             let (rank, matched) = matched(wanted);
             let mut one = pb::Route {
                 r#match: Some(matched),
-                ..made.clone()
+                ..generated.clone()
             };
-            complete(&mut one, route, rule, wanted, context.port);
+            apply_extras(&mut one, route, rule, wanted, context.port);
             routes.push((rank, one));
         }
     }
@@ -156,14 +156,14 @@ fn path_of(call: &GrpcMethod) -> StringMatch {
 
 fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute {
     let view = context.view;
-    let shares = rule
+    let destinations = rule
         .backend_refs
         .iter()
         .filter(|it| it.weight > 0)
         .map(|it| istio::HttpRouteDestination {
             destination: route
                 .destination(view, &it.to)
-                .unwrap_or_else(|_| nowhere()),
+                .unwrap_or_else(|_| invalid_backend()),
             weight: it.weight as i32,
             headers: Some(headers(&it.filters)),
         });
@@ -184,7 +184,7 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
     let rewrite = filters().find_map(|it| it.url_rewrite.as_ref());
     let mut http = HttpRoute {
         name: rule.name.clone(),
-        route: shares.collect(),
+        route: destinations.collect(),
         mirrors: mirrors.collect(),
         headers: Some(headers(&rule.filters)),
         cors_policy: filters().find_map(|it| it.cors.as_ref()).map(cors),
@@ -203,9 +203,12 @@ fn action(route: AnyRoute<'_>, rule: &Rule, context: &Context<'_>) -> HttpRoute 
             .or(rule.timeouts.request),
         ..HttpRoute::default()
     };
-    let leads_nowhere =
-        http.redirect.is_none() && http.route.iter().all(|it| it.destination == nowhere());
-    if leads_nowhere || unserved(rule).is_some() {
+    let has_no_valid_backend = http.redirect.is_none()
+        && http
+            .route
+            .iter()
+            .all(|it| it.destination == invalid_backend());
+    if has_no_valid_backend || unsupported_filter(rule).is_some() {
         // To gRPC that is UNAVAILABLE.
         let status = if route.kind == kinds::GRPC_ROUTE {
             503
@@ -247,7 +250,7 @@ fn cors(cors: &Cors) -> istio::CorsPolicy {
         allow_origins: cors
             .allow_origins
             .iter()
-            .map(|it| StringMatch::Regex(starred_pattern(it)))
+            .map(|it| StringMatch::Regex(wildcard_regex(it)))
             .collect(),
         allow_methods: cors.allow_methods.clone(),
         allow_headers: cors.allow_headers.clone(),
@@ -273,7 +276,7 @@ fn redirect(to: &Location) -> istio::HttpRedirect {
 }
 
 /// Adds what a VirtualService cannot say.
-fn complete(one: &mut pb::Route, route: AnyRoute<'_>, rule: &Rule, wanted: &Match, port: u32) {
+fn apply_extras(one: &mut pb::Route, route: AnyRoute<'_>, rule: &Rule, wanted: &Match, port: u32) {
     let location = rule
         .filters
         .iter()
@@ -303,7 +306,7 @@ fn complete(one: &mut pb::Route, route: AnyRoute<'_>, rule: &Rule, wanted: &Matc
 }
 
 fn replacement(modifier: &PathModifier, prefix: &str) -> matcher::RegexMatchAndSubstitute {
-    let prefix = literal(prefix);
+    let prefix = escape_regex(prefix);
     let (pattern, new) = match modifier
         .replace_prefix_match
         .as_deref()

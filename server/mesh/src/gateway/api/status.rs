@@ -8,24 +8,24 @@ use trireme_model::istio::gateway_api::{CONTROLLER, GROUP, GatewayClass, Listene
 use trireme_model::kinds::{self, Kind};
 
 use super::attachment::{AnyRoute, attached, kinds_of};
-use super::{Fault, Served, deployment, features, route_kinds, rule};
+use super::{ConditionError, ManagedGateway, deployment, features, route_kinds, rule};
 use crate::gateway::servers;
 use crate::mesh::Mesh;
 use crate::ownership;
 use crate::route::Context;
 use crate::view::View;
 use crate::workload::Workload;
-use crate::{ObjectKey, vet};
+use crate::{ObjectKey, validate};
 
 /// The field manager of what is written.
 const MANAGER: &str = "gateway-controller";
 /// The API's limit for a Gateway's status.
-const ADDRESSES_MAX: usize = 16;
+const MAX_ADDRESSES: usize = 16;
 /// Conditions that are there only while they are true.
-const PASSING: [&str; 2] = ["Conflicted", "PartiallyInvalid"];
+const TRANSIENT_CONDITIONS: [&str; 2] = ["Conflicted", "PartiallyInvalid"];
 
 /// Type, whether it is so, and why.
-type Condition = (&'static str, bool, Fault);
+type Condition = (&'static str, bool, ConditionError);
 
 /// Nothing at a fixpoint.
 pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
@@ -35,9 +35,9 @@ pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
         .classes
         .values()
         .filter(|it| it.spec.controller_name == CONTROLLER);
-    let mut intents: Vec<Intent> = ours.filter_map(|it| of_class(it, now)).collect();
-    for gateway in Served::all(view) {
-        intents.extend(of_gateway(view, &gateway, now));
+    let mut intents: Vec<Intent> = ours.filter_map(|it| class_status(it, now)).collect();
+    for gateway in ManagedGateway::all(view) {
+        intents.extend(gateway_status(view, &gateway, now));
         let (key, metadata) = (gateway.key(), &gateway.object.metadata);
         let failure = EventRecord {
             regarding: Regarding {
@@ -61,10 +61,10 @@ pub fn intents(mesh: &Mesh, now: Timestamp) -> Vec<Intent> {
         );
     }
     intents.extend(
-        deployment::leftovers(view)
+        deployment::unused_object_deletions(view)
             .map(|it| intent("its Gateway is served otherwise".to_owned(), it)),
     );
-    intents.extend(AnyRoute::all(view).filter_map(|it| of_route(mesh, it, now)));
+    intents.extend(AnyRoute::all(view).filter_map(|it| route_status(mesh, it, now)));
     intents
 }
 
@@ -100,11 +100,11 @@ fn same(one: &Value, other: &Value) -> bool {
 }
 
 /// True, unless there is a fault.
-fn unless(name: &'static str, fault: Option<Fault>) -> Condition {
+fn true_unless(name: &'static str, error: Option<ConditionError>) -> Condition {
     (
         name,
-        fault.is_none(),
-        fault.unwrap_or((name, "Nothing is wrong".to_owned())),
+        error.is_none(),
+        error.unwrap_or((name, "Nothing is wrong".to_owned())),
     )
 }
 
@@ -122,12 +122,12 @@ impl<S: Default> Writer<'_, S> {
     /// Ours, and those of others that `holder` has.
     fn conditions(&self, holder: Option<&Value>, ours: Vec<Condition>) -> Vec<Value> {
         let before = holder.map_or(&[][..], |it| list(&it["conditions"]));
-        let written = ours.iter().map(|(name, is_so, (reason, message))| {
-            let status = if *is_so { "True" } else { "False" };
-            let known = before
+        let written = ours.iter().map(|(name, is_true, (reason, message))| {
+            let status = if *is_true { "True" } else { "False" };
+            let existing = before
                 .iter()
                 .find(|it| it["type"] == *name && it["status"] == status);
-            let since = known.map_or_else(
+            let since = existing.map_or_else(
                 || format!("{:.0}", self.now).into(),
                 |it| it["lastTransitionTime"].clone(),
             );
@@ -136,12 +136,12 @@ impl<S: Default> Writer<'_, S> {
                 "lastTransitionTime": since, "observedGeneration": self.object.metadata.generation,
             })
         });
-        let others = before.iter().filter(|known| {
+        let others = before.iter().filter(|existing| {
             !ours
                 .iter()
                 .map(|it| it.0)
-                .chain(PASSING)
-                .any(|it| known["type"] == it)
+                .chain(TRANSIENT_CONDITIONS)
+                .any(|it| existing["type"] == it)
         });
         written.chain(others.cloned()).collect()
     }
@@ -169,21 +169,21 @@ impl<S: Default> Writer<'_, S> {
     }
 }
 
-fn of_class(object: &GatewayClass, now: Timestamp) -> Option<Intent> {
+fn class_status(object: &GatewayClass, now: Timestamp) -> Option<Intent> {
     let writer = Writer { object, now };
-    let fault = object.spec.parameters_ref.as_ref().map(|_| {
+    let error = object.spec.parameters_ref.as_ref().map(|_| {
         (
             "InvalidParameters",
             "This controller has no parameters".to_owned(),
         )
     });
-    let conditions = writer.conditions(Some(writer.before()), vec![unless("Accepted", fault)]);
-    let features = features::of_class(object.name());
+    let conditions = writer.conditions(Some(writer.before()), vec![true_unless("Accepted", error)]);
+    let features = features::supported_features(object.name());
     let status = json!({"conditions": conditions, "supportedFeatures": features});
     writer.write(kinds::GATEWAY_CLASS, status)
 }
 
-fn of_gateway(view: &View, gateway: &Served<'_>, now: Timestamp) -> Option<Intent> {
+fn gateway_status(view: &View, gateway: &ManagedGateway<'_>, now: Timestamp) -> Option<Intent> {
     let object = gateway.object;
     let writer = Writer { object, now };
     // What its proxies really get, beside all else that they serve.
@@ -197,108 +197,114 @@ fn of_gateway(view: &View, gateway: &Served<'_>, now: Timestamp) -> Option<Inten
     let (mut listeners, mut invalid) = (Vec::new(), Vec::new());
     for (index, listener) in object.spec.listeners.iter().enumerate() {
         let is_open = open.as_ref().map(|it| it.contains(&(gateway.key(), index)));
-        let conditions = of_listener(view, gateway, listener, is_open);
+        let conditions = listener_conditions(view, gateway, listener, is_open);
         if conditions
             .iter()
-            .any(|(name, is_so, _)| *name == "Accepted" && !is_so)
+            .any(|(name, is_true, _)| *name == "Accepted" && !is_true)
         {
             invalid.push(listener.name.as_str());
         }
         let before = list(&writer.before()["listeners"])
             .iter()
             .find(|it| it["name"] == listener.name);
-        let taken = kinds_of(listener)
+        let supported = kinds_of(listener)
             .into_iter()
             .map(|kind| json!({"group": GROUP, "kind": kind}));
         listeners.push(json!({
-            "name": listener.name, "supportedKinds": taken.collect::<Value>(),
+            "name": listener.name, "supportedKinds": supported.collect::<Value>(),
             "attachedRoutes": attached(view, object, listener).len(), "conditions": writer.conditions(before, conditions),
         }));
     }
-    let mut accepted = unless("Accepted", gateway.fault.clone());
-    if gateway.fault.is_none() && !invalid.is_empty() {
-        let why = format!("These listeners are not served: {}", invalid.join(", "));
+    let mut accepted = true_unless("Accepted", gateway.error.clone());
+    if gateway.error.is_none() && !invalid.is_empty() {
+        let message = format!("These listeners are not served: {}", invalid.join(", "));
         accepted = (
             "Accepted",
             invalid.len() < listeners.len(),
-            ("ListenersNotValid", why),
+            ("ListenersNotValid", message),
         );
     }
-    let within = gateway.entrance(view).map(|it| &it.addresses);
+    let within = gateway.backing_service(view).map(|it| &it.addresses);
     let addresses = view
         .api
-        .balancers
+        .load_balancers
         .get(&gateway.service)
         .or(within)
         .map_or(&[][..], Vec::as_slice);
-    let fault = match &accepted {
-        (_, true, _) => unreachable(view, gateway, addresses),
-        (_, false, (_, why)) => Some(("Invalid", why.clone())),
+    let error = match &accepted {
+        (_, true, _) => programming_error(view, gateway, addresses),
+        (_, false, (_, message)) => Some(("Invalid", message.clone())),
     };
-    let addresses = addresses.iter().take(ADDRESSES_MAX).map(|value| {
-        let sort = value
+    let addresses = addresses.iter().take(MAX_ADDRESSES).map(|value| {
+        let address_type = value
             .parse::<std::net::IpAddr>()
             .map_or("Hostname", |_| "IPAddress");
-        json!({"type": sort, "value": value})
+        json!({"type": address_type, "value": value})
     });
     let conditions = writer.conditions(
         Some(writer.before()),
-        vec![accepted, unless("Programmed", fault)],
+        vec![accepted, true_unless("Programmed", error)],
     );
     let status = json!({"addresses": addresses.collect::<Value>(), "conditions": conditions, "listeners": listeners});
     writer.write(kinds::KUBERNETES_GATEWAY, status)
 }
 
-fn unreachable(view: &View, gateway: &Served<'_>, addresses: &[String]) -> Option<Fault> {
+fn programming_error(
+    view: &View,
+    gateway: &ManagedGateway<'_>,
+    addresses: &[String],
+) -> Option<ConditionError> {
     let service = &gateway.service;
-    if gateway.is_own
-        && let Some(fault) = deployment::fault(view, gateway)
+    if gateway.is_dedicated
+        && let Some(error) = deployment::readiness_error(view, gateway)
     {
-        Some(fault)
+        Some(error)
     } else if gateway.selector(view).is_none() {
         Some((
             "AddressNotUsable",
             format!("There is no Service {service} with a selector"),
         ))
-    } else if let Some(lacking) =
-        deployment::asked(gateway.object).find(|it| !addresses.contains(it))
+    } else if let Some(missing) =
+        deployment::requested_addresses(gateway.object).find(|it| !addresses.contains(it))
     {
         Some((
             "AddressNotUsable",
             format!(
-                "Service {service} has not got {lacking}: it gets one address, of an IPAddressPool"
+                "Service {service} has not got {missing}: it gets one address, of an IPAddressPool"
             ),
         ))
     } else {
-        let why = format!(
+        let message = format!(
             "Service {service} has no address; its events say why. Without an IPAddressPool, ports 80 and 443 are \
              the ingress gateway's, which serves the class trireme"
         );
-        addresses.is_empty().then_some(("AddressNotAssigned", why))
+        addresses
+            .is_empty()
+            .then_some(("AddressNotAssigned", message))
     }
 }
 
 /// `is_open`: whether its proxies get it, where it has any.
-fn of_listener(
+fn listener_conditions(
     view: &View,
-    gateway: &Served<'_>,
+    gateway: &ManagedGateway<'_>,
     listener: &Listener,
     is_open: Option<bool>,
 ) -> Vec<Condition> {
     let certificate = gateway.certificate(view, listener).err();
-    let is_displaced = is_open == Some(false) && certificate.is_none() && gateway.fault.is_none();
-    let rejection = gateway.unacceptable(view, listener).or_else(|| {
-        let why = format!(
+    let is_displaced = is_open == Some(false) && certificate.is_none() && gateway.error.is_none();
+    let rejection = gateway.listener_error(view, listener).or_else(|| {
+        let message = format!(
             "Another Gateway, or an Ingress, has this port and hostname at {}",
             gateway.service
         );
-        is_displaced.then_some(("HostnameConflict", why))
+        is_displaced.then_some(("HostnameConflict", message))
     });
     let named = &listener.allowed_routes.kinds;
-    let unfit = named
+    let unsupported = named
         .iter()
         .find(|it| !route_kinds(listener).iter().any(|kind| it.is(GROUP, kind)));
-    let unfit = unfit.map(|it| {
+    let unsupported = unsupported.map(|it| {
         (
             "InvalidRouteKinds",
             format!("{} is not served with {}", it.kind, listener.protocol),
@@ -314,61 +320,67 @@ fn of_listener(
         .clone()
         .filter(|(reason, _)| reason.ends_with("Conflict"));
     let mut all = vec![
-        unless("Accepted", rejection),
-        unless("ResolvedRefs", certificate.or(unfit)),
-        unless("Programmed", closed),
+        true_unless("Accepted", rejection),
+        true_unless("ResolvedRefs", certificate.or(unsupported)),
+        true_unless("Programmed", closed),
     ];
     all.extend(conflict.map(|it| ("Conflicted", true, it)));
     all
 }
 
 /// What of a route's rules is not served, or would be refused by proxies.
-fn dropped(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
-    mesh.refusals(
+fn dropped_rules(mesh: &Mesh, route: AnyRoute<'_>) -> Vec<String> {
+    mesh.rejections(
         route.kind.kind(),
         &ObjectKey::of(&route.object.metadata),
         || {
-            let made = Context::of_nobody(mesh.view(), |context| rule::routes(route, context));
-            let refused = made.iter().filter_map(|(_, it)| vet::of_route(it).err());
+            let generated = Context::isolated(mesh.view(), |context| rule::routes(route, context));
+            let rejected = generated
+                .iter()
+                .filter_map(|(_, it)| validate::check_route(it).err());
             route
                 .object
                 .spec
                 .rules
                 .iter()
-                .filter_map(rule::unserved)
-                .chain(refused)
+                .filter_map(rule::unsupported_filter)
+                .chain(rejected)
                 .collect()
         },
     )
 }
 
 /// Returns a fault if every hostname of a route belongs to another namespace.
-fn not_owned(view: &View, gateway: &Served<'_>, route: AnyRoute<'_>) -> Option<Fault> {
+fn not_owned(
+    view: &View,
+    gateway: &ManagedGateway<'_>,
+    route: AnyRoute<'_>,
+) -> Option<ConditionError> {
     let workload = Workload::router(&gateway.service.namespace, gateway.selector(view)?);
     let owners = ownership::enforced(view, &workload);
     let hosts = &route.object.spec.hostnames;
     let is_denied = |host: &String| !owners.permits(view, route.object.namespace(), host, 0);
     (!hosts.is_empty() && hosts.iter().all(is_denied)).then(|| {
-        let why = "Its hostnames belong to other namespaces; its events name them";
-        ("HostNotOwned", why.to_owned())
+        let message = "Its hostnames belong to other namespaces; its events name them";
+        ("HostNotOwned", message.to_owned())
     })
 }
 
-fn of_route(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Intent> {
+fn route_status(mesh: &Mesh, route: AnyRoute<'_>, now: Timestamp) -> Option<Intent> {
     let (view, object) = (mesh.view(), route.object);
     let writer = Writer { object, now };
     let before = list(&writer.before()["parents"]);
     let is_ours = |it: &Value| it["controllerName"] == CONTROLLER;
     let mut ours = object.spec.parent_refs.iter().filter_map(|parent| {
-        let gateway = Served::named(view, &route.gateway(parent)?)?;
+        let gateway = ManagedGateway::lookup(view, &route.gateway(parent)?)?;
         let rejection = route.rejection(view, gateway.object, parent).or_else(|| not_owned(view, &gateway, route));
-        let dropped = Some(dropped(mesh, route)).filter(|it| !it.is_empty() && rejection.is_none());
+        let dropped = Some(dropped_rules(mesh, route)).filter(|it| !it.is_empty() && rejection.is_none());
         let unresolved = route.backends().find_map(|it| route.destination(view, it).err());
-        let mut conditions = vec![unless("Accepted", rejection), unless("ResolvedRefs", unresolved)];
+        let mut conditions = vec![true_unless("Accepted", rejection), true_unless("ResolvedRefs", unresolved)];
         conditions.extend(dropped.map(|it| ("PartiallyInvalid", true, ("UnsupportedValue", format!("Dropped Rule: {}", it.join("; "))))));
         let parent = json!(parent);
-        let known = before.iter().find(|it| is_ours(it) && it["parentRef"] == parent);
-        Some(json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": writer.conditions(known, conditions)}))
+        let existing = before.iter().find(|it| is_ours(it) && it["parentRef"] == parent);
+        Some(json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": writer.conditions(existing, conditions)}))
     });
     // Those of other controllers keep their places: two who each put their own first would never rest.
     let kept = before.iter().filter_map(|it| {

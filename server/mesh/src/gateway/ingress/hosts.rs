@@ -8,12 +8,12 @@ use k8s_openapi::api::networking::v1 as networking;
 use trireme_model::ingress::Rewrite;
 use trireme_model::istio::StringMatch;
 
-use super::{ANY, Ingress, of_workload};
+use super::{ANY, Ingress, for_workload};
 use crate::host;
 use crate::ownership::GatewayOwners;
 use crate::proto::{matcher, regex, route as pb, string_match};
 use crate::protocol::Protocol;
-use crate::route::{Context, answer, default_route};
+use crate::route::{Context, default_route, respond_with};
 use crate::scope::Scope;
 use crate::service::{Port, Resolution, Service};
 
@@ -23,10 +23,10 @@ use pb::route_match::PathSpecifier;
 /// The routes of one host.
 pub struct Host {
     /// For names further below a wildcard than an Ingress means by it: they are no host of its own. These come first.
-    pub below: Vec<pb::Route>,
+    pub deep_subdomain_routes: Vec<pb::Route>,
     pub routes: Vec<pb::Route>,
     /// The number of routes up to the last one that closes a path.
-    pub guarded: usize,
+    pub blocking_len: usize,
     /// The namespaces whose backends receive its requests.
     pub namespaces: BTreeSet<String>,
 }
@@ -41,7 +41,7 @@ enum Path {
 }
 
 /// Where requests for a path go.
-struct Place<'a> {
+struct PathRule<'a> {
     ingress: &'a Ingress<'a>,
     path: Path,
     /// As it is written.
@@ -50,9 +50,12 @@ struct Place<'a> {
     backend: &'a networking::IngressBackend,
 }
 
-impl<'a> Place<'a> {
+impl<'a> PathRule<'a> {
     /// `None` for what no request's path can be.
-    fn read(ingress: &'a Ingress<'a>, rule: &'a networking::HTTPIngressPath) -> Option<Place<'a>> {
+    fn read(
+        ingress: &'a Ingress<'a>,
+        rule: &'a networking::HTTPIngressPath,
+    ) -> Option<PathRule<'a>> {
         let text = rule.path.as_deref().filter(|it| !it.is_empty());
         let text = text.unwrap_or("/");
         let is_exact = rule.path_type == "Exact";
@@ -64,7 +67,7 @@ impl<'a> Place<'a> {
             None if is_exact => (Path::Exact(text.to_owned()), text.len()),
             None => (Path::Prefix(prefix.to_owned()), prefix.len()),
         };
-        Some(Place {
+        Some(PathRule {
             ingress,
             path,
             length,
@@ -90,10 +93,13 @@ fn literal_prefix(path: &str) -> &str {
     }
 }
 
-impl<'a> Place<'a> {
+impl<'a> PathRule<'a> {
     /// Returns the places that close a rule's path. They match at least what the Ingress's own controller would have
     /// protected: also with repeated slashes, path parameters or in another case, and a pattern by its literal prefix.
-    fn closing(ingress: &'a Ingress<'a>, rule: &'a networking::HTTPIngressPath) -> Vec<Place<'a>> {
+    fn blocking(
+        ingress: &'a Ingress<'a>,
+        rule: &'a networking::HTTPIngressPath,
+    ) -> Vec<PathRule<'a>> {
         let text = rule.path.as_deref().unwrap_or_default();
         let literal = literal_prefix(text);
         let prefix = literal.trim_end_matches('/');
@@ -104,28 +110,28 @@ impl<'a> Place<'a> {
             _ => (Path::Prefix(prefix.to_owned()), ".*"),
         };
         let mut pattern = String::from("(?i)");
-        for letter in prefix.chars() {
-            match letter {
+        for ch in prefix.chars() {
+            match ch {
                 '/' => pattern.push_str("/+"),
-                '.' | ')' | ']' | '}' | '^' => pattern.extend(['\\', letter]),
+                '.' | ')' | ']' | '}' | '^' => pattern.extend(['\\', ch]),
                 other => pattern.push(other),
             }
         }
         // The plain path remains if a proxy rejects the expression as too large.
         let variants = (!rest.is_empty()).then(|| Path::Expression(pattern + rest));
         let paths = [plain].into_iter().chain(variants);
-        let place = |path| Place {
+        let path_rule = |path| PathRule {
             ingress,
             path,
             length: prefix.len(),
             rewrite: None,
             backend: &rule.backend,
         };
-        paths.map(place).collect()
+        paths.map(path_rule).collect()
     }
 
     /// Returns whether this place has to go before `open`, which would otherwise serve some of its paths.
-    fn closes(&self, open: &Place<'_>) -> bool {
+    fn must_precede(&self, open: &PathRule<'_>) -> bool {
         let length = match &open.path {
             Path::Expression(expression) => {
                 let written = expression.strip_prefix("(?i:").unwrap_or(expression);
@@ -141,9 +147,9 @@ impl<'a> Place<'a> {
 
 /// All hosts of a workload's Ingresses; `*` is every other one.
 pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeMap<String, Host> {
-    let served = of_workload(context.view, context.workload);
-    let mut places: BTreeMap<&str, Vec<Place<'_>>> = BTreeMap::new();
-    let mut closed: BTreeMap<&str, Vec<Place<'_>>> = BTreeMap::new();
+    let served = for_workload(context.view, context.workload);
+    let mut path_rules: BTreeMap<&str, Vec<PathRule<'_>>> = BTreeMap::new();
+    let mut closed: BTreeMap<&str, Vec<PathRule<'_>>> = BTreeMap::new();
     let permits = |ingress: &Ingress<'_>, host: &str| {
         owners.permits(context.view, &ingress.key.namespace, host, port)
     };
@@ -157,14 +163,14 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
             if !permits(ingress, host) {
                 continue;
             }
-            let of_host = places.entry(host).or_default();
+            let of_host = path_rules.entry(host).or_default();
             let paths = rule.http.iter().flat_map(|it| &it.paths);
             match ingress.is_closed {
                 true => closed
                     .entry(host)
                     .or_default()
-                    .extend(paths.flat_map(|path| Place::closing(ingress, path))),
-                false => of_host.extend(paths.filter_map(|path| Place::read(ingress, path))),
+                    .extend(paths.flat_map(|path| PathRule::blocking(ingress, path))),
+                false => of_host.extend(paths.filter_map(|path| PathRule::read(ingress, path))),
             }
         }
     }
@@ -178,7 +184,7 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
             .chain([ANY])
             .filter(|it| permits(ingress, it))
         {
-            places.entry(host).or_default().push(Place {
+            path_rules.entry(host).or_default().push(PathRule {
                 ingress,
                 path: Path::Prefix(String::new()),
                 length: 0,
@@ -187,58 +193,61 @@ pub fn hosts(context: &Context<'_>, owners: &GatewayOwners, port: u32) -> BTreeM
             });
         }
     }
-    let routed = places.into_iter().map(|(host, mut places)| {
+    let routed = path_rules.into_iter().map(|(host, mut path_rules)| {
         // The older one's stays before the younger's.
-        places.sort_by_key(|it| (Reverse(it.length), matches!(it.path, Path::Prefix(_))));
+        path_rules.sort_by_key(|it| (Reverse(it.length), matches!(it.path, Path::Prefix(_))));
         let mut seen = BTreeSet::new();
-        places.retain(|it| seen.insert(it.path.clone()));
-        for closing in closed.remove(host).unwrap_or_default() {
-            let before = places
+        path_rules.retain(|it| seen.insert(it.path.clone()));
+        for blocker in closed.remove(host).unwrap_or_default() {
+            let before = path_rules
                 .iter()
-                .position(|it| !it.ingress.is_closed && closing.closes(it));
-            places.insert(before.unwrap_or(places.len()), closing);
+                .position(|it| !it.ingress.is_closed && blocker.must_precede(it));
+            path_rules.insert(before.unwrap_or(path_rules.len()), blocker);
         }
-        let open = places.iter().filter(|it| !it.ingress.is_closed);
-        let made = Host {
-            below: Vec::new(),
-            routes: places.iter().map(|it| route(context, host, it)).collect(),
-            guarded: places
+        let open = path_rules.iter().filter(|it| !it.ingress.is_closed);
+        let built = Host {
+            deep_subdomain_routes: Vec::new(),
+            routes: path_rules
+                .iter()
+                .map(|it| route(context, host, it))
+                .collect(),
+            blocking_len: path_rules
                 .iter()
                 .rposition(|it| it.ingress.is_closed)
                 .map_or(0, |last| last + 1),
             namespaces: open.map(|it| it.ingress.key.namespace.clone()).collect(),
         };
-        (host.to_owned(), made)
+        (host.to_owned(), built)
     });
     let mut routed: BTreeMap<String, Host> = routed.collect();
     let others = routed
         .get(ANY)
         .map(|it| (it.routes.clone(), it.namespaces.clone()));
     let (others, namespaces) = others.unwrap_or_default();
-    for (host, made) in &mut routed {
+    for (host, built) in &mut routed {
         if let Some(parent) = host.strip_prefix("*.") {
             // The names further below belong to the wildcard's owner too.
             let is_permitted = namespaces
                 .iter()
                 .all(|it| owners.permits(context.view, it, host, port));
-            made.below = below(parent, if is_permitted { &others } else { &[] });
+            built.deep_subdomain_routes = below(parent, if is_permitted { &others } else { &[] });
         }
     }
     routed
 }
 
-fn route(context: &Context<'_>, host: &str, place: &Place<'_>) -> pb::Route {
-    let Place {
+fn route(context: &Context<'_>, host: &str, path_rule: &PathRule<'_>) -> pb::Route {
+    let PathRule {
         ingress, backend, ..
-    } = place;
+    } = path_rule;
     let mut route = match destination(context.scope, &ingress.key.namespace, backend) {
-        _ if ingress.is_closed => answer(403),
+        _ if ingress.is_closed => respond_with(403),
         Some((service, port)) => default_route(context, service, port),
-        None => answer(503),
+        None => respond_with(503),
     };
     route.name.clear();
     route.r#match = Some(pb::RouteMatch {
-        path_specifier: Some(match &place.path {
+        path_specifier: Some(match &path_rule.path {
             Path::Exact(path) => PathSpecifier::Path(path.clone()),
             Path::Prefix(path) if path.is_empty() => PathSpecifier::Prefix("/".to_owned()),
             Path::Prefix(path) => PathSpecifier::PathSeparatedPrefix(path.clone()),
@@ -254,7 +263,8 @@ fn route(context: &Context<'_>, host: &str, place: &Place<'_>) -> pb::Route {
             scheme_rewrite_specifier: Some(SchemeRewriteSpecifier::HttpsRedirect(true)),
             ..pb::RedirectAction::default()
         }));
-    } else if let (Some(Action::Route(action)), Some(rewrite)) = (&mut route.action, &place.rewrite)
+    } else if let (Some(Action::Route(action)), Some(rewrite)) =
+        (&mut route.action, &path_rule.rewrite)
     {
         action.regex_rewrite = Some(matcher::RegexMatchAndSubstitute {
             pattern: Some(regex(&rewrite.pattern)),
@@ -279,11 +289,11 @@ fn destination<'a>(
     let name = wanted.name.as_deref().filter(|it| !it.is_empty());
     let mut ports = service.ports.iter();
     let port = ports.find(|port| {
-        let is_meant = match name {
+        let is_match = match name {
             Some(name) => port.name == name,
             None => wanted.number.map(u32::try_from) == Some(Ok(port.number)),
         };
-        is_meant && port.protocol != Protocol::Udp
+        is_match && port.protocol != Protocol::Udp
     });
     Some((service, port?))
 }
@@ -298,14 +308,14 @@ fn below(parent: &str, others: &[pb::Route]) -> Vec<pb::Route> {
             .map(pb::header_matcher::HeaderMatchSpecifier::StringMatch),
         ..pb::HeaderMatcher::default()
     };
-    let nothing = pb::Route {
+    let not_found = pb::Route {
         r#match: Some(pb::RouteMatch {
             path_specifier: Some(PathSpecifier::Prefix("/".to_owned())),
             ..pb::RouteMatch::default()
         }),
-        ..answer(404)
+        ..respond_with(404)
     };
-    let mut routes: Vec<pb::Route> = others.iter().cloned().chain([nothing]).collect();
+    let mut routes: Vec<pb::Route> = others.iter().cloned().chain([not_found]).collect();
     for matched in routes.iter_mut().filter_map(|it| it.r#match.as_mut()) {
         matched.headers.push(deeper.clone());
     }

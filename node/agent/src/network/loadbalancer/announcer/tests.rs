@@ -9,18 +9,18 @@ use trireme_network::arp::Operation;
 use trireme_network::{run_in, segment, topology};
 
 /// Far more than anything here takes.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const BALANCER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 200);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 50);
 
-struct Lab {
+struct Topology {
     directory: tempfile::TempDir,
     names: Vec<&'static str>,
 }
 
-impl Lab {
-    fn new(machines: &[(&'static str, Ipv4Addr)]) -> Lab {
-        let mut lab = Lab {
+impl Topology {
+    fn new(machines: &[(&'static str, Ipv4Addr)]) -> Topology {
+        let mut lab = Topology {
             directory: tempfile::tempdir().unwrap(),
             names: vec!["bridge"],
         };
@@ -57,7 +57,7 @@ impl Lab {
     }
 }
 
-impl Drop for Lab {
+impl Drop for Topology {
     fn drop(&mut self) {
         for name in self.names.iter().rev() {
             topology::delete_namespace(&self.path(name)).unwrap();
@@ -66,48 +66,48 @@ impl Drop for Lab {
 }
 
 struct Node {
-    orders: watch::Sender<Orders>,
-    news: mpsc::Receiver<News>,
+    assignments: watch::Sender<Assignments>,
+    events: mpsc::Receiver<AnnouncerEvent>,
     thread: JoinHandle<()>,
 }
 
 impl Node {
-    fn start(runtime: &Runtime, path: &Path, own: Ipv4Addr, order: Order) -> Node {
-        let (sender, orders) = watch::channel(Orders::default());
-        let (news_sender, news) = mpsc::channel(100);
+    fn start(runtime: &Runtime, path: &Path, own: Ipv4Addr, assignment: Assignment) -> Node {
+        let (sender, assignments) = watch::channel(Assignments::default());
+        let (event_sender, events) = mpsc::channel(100);
         let announcer = Announcer {
             address: (own, 10250).into(),
-            orders,
-            news: news_sender,
+            assignments,
+            events: event_sender,
         };
         let (path, runtime) = (path.to_owned(), runtime.handle().clone());
         let run = move || run_in(&path, || announcer.run(&runtime)).unwrap();
-        sender.send_replace(Arc::new(BTreeMap::from([(BALANCER, order)])));
+        sender.send_replace(Arc::new(BTreeMap::from([(BALANCER, assignment)])));
         Node {
-            orders: sender,
-            news,
+            assignments: sender,
+            events,
             thread: std::thread::spawn(run),
         }
     }
 
     /// As if the machine had lost its power: it says nothing more.
     fn stop(self) {
-        drop(self.orders);
+        drop(self.assignments);
         self.thread.join().unwrap();
     }
 }
 
 /// Who answers for the address now: all that do so within a moment.
-fn ask(client: &ArpSocket) -> BTreeSet<Hardware> {
+fn arp_responders(client: &ArpSocket) -> BTreeSet<MacAddress> {
     while client.receive().unwrap().is_some() {}
-    let question = Packet {
+    let request = Packet {
         sender: CLIENT,
         ..Packet::probe(BALANCER, client.hardware().unwrap(), None)
     };
-    client.send(&question).unwrap();
-    let asked = Instant::now();
+    client.send(&request).unwrap();
+    let sent_at = Instant::now();
     let mut found = BTreeSet::new();
-    while asked.elapsed() < Duration::from_millis(50) {
+    while sent_at.elapsed() < Duration::from_millis(50) {
         let mut sockets = [PollFd::new(client.as_fd(), PollFlags::POLLIN)];
         poll(&mut sockets, PollTimeout::from(10_u8)).unwrap();
         while let Some(packet) = client.receive().unwrap() {
@@ -121,10 +121,10 @@ fn ask(client: &ArpSocket) -> BTreeSet<Hardware> {
 }
 
 /// How long it takes until `node` answers, and nobody else.
-fn until(client: &ArpSocket, node: Hardware) -> Duration {
+fn wait_for_owner(client: &ArpSocket, node: MacAddress) -> Duration {
     let began = Instant::now();
-    while ask(client) != BTreeSet::from([node]) {
-        assert!(began.elapsed() < PATIENCE, "nobody takes over");
+    while arp_responders(client) != BTreeSet::from([node]) {
+        assert!(began.elapsed() < TIMEOUT, "nobody takes over");
     }
     began.elapsed()
 }
@@ -138,67 +138,67 @@ fn is_root() -> bool {
 }
 
 #[test]
-fn the_address_moves_within_a_second_and_back() {
+fn fails_over_within_a_second_and_fails_back() {
     if !is_root() {
         return;
     }
     let [one, two] = [Ipv4Addr::new(10, 99, 0, 2), Ipv4Addr::new(10, 99, 0, 3)];
-    let lab = Lab::new(&[("one", one), ("two", two), ("client", CLIENT)]);
+    let lab = Topology::new(&[("one", one), ("two", two), ("client", CLIENT)]);
     let runtime = Runtime::new().unwrap();
     let (client, _) = lab.listen("client");
     let ((at_one, link_one), (at_two, link_two)) = (lab.listen("one"), lab.listen("two"));
     let (at_one, at_two) = (at_one.hardware().unwrap(), at_two.hardware().unwrap());
-    let order = |rank: u8, before: Vec<SocketAddr>, link: u32| Order {
+    let assignment = |rank: u8, before: Vec<SocketAddr>, link: u32| Assignment {
         rank,
-        before,
+        predecessors: before,
         links: vec![link],
     };
     // At first it is alone; then one comes that is before it.
-    let alone = order(0, Vec::new(), link_two);
+    let alone = assignment(0, Vec::new(), link_two);
     let mut standby = Node::start(&runtime, &lab.path("two"), two, alone);
-    until(&client, at_two);
-    let behind = order(1, vec![(one, 10250).into()], link_two);
+    wait_for_owner(&client, at_two);
+    let behind = assignment(1, vec![(one, 10250).into()], link_two);
     let behind = Arc::new(BTreeMap::from([(BALANCER, behind)]));
-    standby.orders.send_replace(behind);
+    standby.assignments.send_replace(behind);
     // A busy machine only makes it longer: the best of three counts.
     let mut took = Vec::new();
     for _ in 0..3 {
-        let began = runtime.block_on(standby.news.recv());
-        assert_eq!(began, Some(News::Began(BALANCER)));
-        let first = order(0, Vec::new(), link_one);
+        let began = runtime.block_on(standby.events.recv());
+        assert_eq!(began, Some(AnnouncerEvent::Started(BALANCER)));
+        let first = assignment(0, Vec::new(), link_one);
         let node = Node::start(&runtime, &lab.path("one"), one, first);
-        until(&client, at_one);
+        wait_for_owner(&client, at_one);
         node.stop();
-        took.push(until(&client, at_two));
+        took.push(wait_for_owner(&client, at_two));
     }
     assert!(
         took.iter().min() < Some(&Duration::from_secs(1)),
         "{took:?}"
     );
     standby.stop();
-    assert!(ask(&client).is_empty());
+    assert!(arp_responders(&client).is_empty());
 }
 
 #[test]
-fn an_address_that_a_stranger_has_is_left_to_it() {
+fn yields_address_used_by_foreign_host() {
     if !is_root() {
         return;
     }
     let one = Ipv4Addr::new(10, 99, 0, 2);
     // It has the address itself.
-    let lab = Lab::new(&[("one", one), ("stranger", BALANCER)]);
+    let lab = Topology::new(&[("one", one), ("stranger", BALANCER)]);
     let runtime = Runtime::new().unwrap();
     let (_, link) = lab.listen("one");
-    let order = Order {
+    let assignment = Assignment {
         rank: 0,
-        before: Vec::new(),
+        predecessors: Vec::new(),
         links: vec![link],
     };
-    let mut node = Node::start(&runtime, &lab.path("one"), one, order);
-    let told = runtime.block_on(async { tokio::time::timeout(PATIENCE, node.news.recv()).await });
+    let mut node = Node::start(&runtime, &lab.path("one"), one, assignment);
+    let event = runtime.block_on(async { tokio::time::timeout(TIMEOUT, node.events.recv()).await });
     assert!(
-        matches!(told, Ok(Some(News::Contested(BALANCER, _)))),
-        "{told:?}"
+        matches!(event, Ok(Some(AnnouncerEvent::Conflict(BALANCER, _)))),
+        "{event:?}"
     );
     node.stop();
 }

@@ -10,7 +10,7 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 200);
 struct Cluster {
     services: Services,
     candidates: Candidates,
-    wishes: Wishes,
+    config: L2Config,
     links: Links,
 }
 
@@ -42,8 +42,8 @@ impl Cluster {
         let pool = json!({"metadata": {"name": "lan"}, "spec": {"addresses": ["192.0.2.192/26"]}});
         let mut services = Services::default();
         let web = service("web", "192.0.2.200", "Cluster");
-        services.take_service(Change::Upsert(web));
-        let near = (1..9).map(|number| (Ipv4Addr::new(192, 0, 2, number), 2));
+        services.apply_service_change(Change::Upsert(web));
+        let on_link = (1..9).map(|number| (Ipv4Addr::new(192, 0, 2, number), 2));
         Cluster {
             services,
             candidates: (1..=9)
@@ -54,34 +54,36 @@ impl Cluster {
                     )
                 })
                 .collect(),
-            wishes: Wishes {
+            config: L2Config {
                 pools: BTreeMap::from([("lan".into(), serde_json::from_value(pool).unwrap())]),
-                ..Wishes::default()
+                ..L2Config::default()
             },
             links: Links {
-                near: near.chain([(ADDRESS, 2)]).collect(),
+                on_link: on_link.chain([(ADDRESS, 2)]).collect(),
                 named: BTreeMap::from([("eth1".into(), 3)]),
             },
         }
     }
 
     fn advertise(&mut self, spec: Value) {
-        let spoken = json!({"metadata": {"name": "it"}, "spec": spec});
-        let spoken = serde_json::from_value(spoken).unwrap();
-        self.wishes.advertisements.insert("it".into(), spoken);
+        let advertisement = json!({"metadata": {"name": "it"}, "spec": spec});
+        let advertisement = serde_json::from_value(advertisement).unwrap();
+        self.config
+            .advertisements
+            .insert("it".into(), advertisement);
     }
 
-    fn order_of(&self, own: &str, address: Ipv4Addr) -> Option<Order> {
+    fn assignment_of(&self, own: &str, address: Ipv4Addr) -> Option<Assignment> {
         let owners = owners(&self.services);
         let mut links = self.links.clone();
         if own == "n9" {
-            links.near.clear();
+            links.on_link.clear();
         }
-        let mut orders = orders(
+        let mut orders = assignments(
             &owners,
             &self.services,
             &self.candidates,
-            &self.wishes,
+            &self.config,
             &links,
             own,
         );
@@ -89,12 +91,12 @@ impl Cluster {
     }
 
     /// The nodes that have to do with the address, in its order.
-    fn turn(&self) -> Vec<String> {
+    fn ranking(&self) -> Vec<String> {
         let mut found: Vec<(u8, String)> = Vec::new();
         for name in self.candidates.keys() {
-            if let Some(order) = self.order_of(name, ADDRESS) {
-                assert_eq!(order.before.len(), usize::from(order.rank));
-                found.push((order.rank, name.clone()));
+            if let Some(assignment) = self.assignment_of(name, ADDRESS) {
+                assert_eq!(assignment.predecessors.len(), usize::from(assignment.rank));
+                found.push((assignment.rank, name.clone()));
             }
         }
         found.sort();
@@ -105,77 +107,80 @@ impl Cluster {
 }
 
 #[test]
-fn three_nodes_have_to_do_with_an_address_and_a_loss_moves_them_up() {
+fn assigns_three_nodes_and_promotes_on_loss() {
     let mut cluster = Cluster::new();
-    let turn = cluster.turn();
-    assert_eq!(turn.len(), 3);
-    assert!(!turn.contains(&"n9".to_owned()), "{turn:?}");
-    assert_eq!(cluster.order_of(&turn[0], ADDRESS).unwrap().links, [2]);
-    cluster.candidates.remove(&turn[0]);
-    assert_eq!(cluster.turn()[..2], turn[1..]);
+    let ranking = cluster.ranking();
+    assert_eq!(ranking.len(), 3);
+    assert!(!ranking.contains(&"n9".to_owned()), "{ranking:?}");
+    assert_eq!(
+        cluster.assignment_of(&ranking[0], ADDRESS).unwrap().links,
+        [2]
+    );
+    cluster.candidates.remove(&ranking[0]);
+    assert_eq!(cluster.ranking()[..2], ranking[1..]);
 }
 
 #[test]
 fn addresses_spread_over_the_nodes() {
     let mut cluster = Cluster::new();
-    let mut firsts: BTreeMap<String, usize> = BTreeMap::new();
+    let mut primaries: BTreeMap<String, usize> = BTreeMap::new();
     let count = 55;
     for last in 200..200 + count {
         let text = format!("192.0.2.{last}");
         let address: Ipv4Addr = text.parse().unwrap();
-        cluster.links.near.insert(address, 2);
+        cluster.links.on_link.insert(address, 2);
         let web = service("web", &text, "Cluster");
-        cluster.services.take_service(Change::Upsert(web));
+        cluster.services.apply_service_change(Change::Upsert(web));
         for name in cluster.candidates.keys() {
-            let order = cluster.order_of(name, address);
-            if order.is_some_and(|order| order.rank == 0) {
-                *firsts.entry(name.clone()).or_default() += 1;
+            let assignment = cluster.assignment_of(name, address);
+            if assignment.is_some_and(|assignment| assignment.rank == 0) {
+                *primaries.entry(name.clone()).or_default() += 1;
             }
         }
     }
-    assert_eq!(firsts.values().sum::<usize>(), count);
+    assert_eq!(primaries.values().sum::<usize>(), count);
     // Seven each on average.
-    assert_eq!(firsts.len(), 8, "{firsts:?}");
-    assert!(firsts.values().all(|own| *own <= 16), "{firsts:?}");
+    assert_eq!(primaries.len(), 8, "{primaries:?}");
+    assert!(primaries.values().all(|own| *own <= 16), "{primaries:?}");
 }
 
 #[test]
-fn only_nodes_with_endpoints_where_nothing_may_leave_them() {
+fn local_policy_selects_nodes_with_endpoints() {
     let mut cluster = Cluster::new();
     let web = service("web", "192.0.2.200", "Local");
-    cluster.services.take_service(Change::Upsert(web));
-    assert!(cluster.turn().is_empty());
-    cluster.services.take_slice(Change::Upsert(json!({
+    cluster.services.apply_service_change(Change::Upsert(web));
+    assert!(cluster.ranking().is_empty());
+    cluster.services.apply_slice_change(Change::Upsert(json!({
         "metadata": {"namespace": "default", "name": "web-1",
                      "labels": {"kubernetes.io/service-name": "web"}},
         "addressType": "IPv4", "ports": [{"port": 8080}],
         "endpoints": [{"addresses": ["10.42.0.5"], "nodeName": "n5"},
             {"addresses": ["10.42.0.6"], "nodeName": "n6", "conditions": {"ready": false}}],
     })));
-    assert_eq!(cluster.turn(), ["n5"]);
+    assert_eq!(cluster.ranking(), ["n5"]);
 }
 
 #[test]
-fn advertisements_say_who_and_where() {
+fn advertisements_select_nodes_and_interfaces() {
     let mut cluster = Cluster::new();
     cluster.advertise(json!({"nodeSelectors": [
         {"matchExpressions": [{"key": "rack", "operator": "In", "values": ["r2", "r7"]}]}]}));
-    let mut turn = cluster.turn();
-    turn.sort();
-    assert_eq!(turn, ["n2", "n7"]);
+    let mut ranking = cluster.ranking();
+    ranking.sort();
+    assert_eq!(ranking, ["n2", "n7"]);
     // By name an interface counts wherever the address' network is.
     cluster.advertise(json!({"interfaces": ["eth1"],
         "nodeSelectors": [{"matchLabels": {"rack": "r9"}}]}));
-    assert_eq!(cluster.order_of("n9", ADDRESS).unwrap().links, [3]);
+    assert_eq!(cluster.assignment_of("n9", ADDRESS).unwrap().links, [3]);
     cluster.advertise(json!({"interfaces": ["eth7"]}));
-    assert!(cluster.turn().is_empty());
+    assert!(cluster.ranking().is_empty());
     // What is about another pool changes nothing.
     cluster.advertise(json!({"ipAddressPools": ["wan"], "interfaces": ["eth7"]}));
-    assert_eq!(cluster.turn().len(), 3);
+    assert_eq!(cluster.ranking().len(), 3);
 }
 
 #[test]
-fn who_is_not_ready_or_not_meant_is_no_candidate() {
+fn unready_or_excluded_node_is_not_a_candidate() {
     let read = |change: fn(&mut Value)| {
         let mut node = node(1);
         change(&mut node);

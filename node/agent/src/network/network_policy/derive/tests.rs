@@ -3,7 +3,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use trireme_model::range::Range;
+use trireme_model::cidr::IpRange;
 
 /// A cluster as the API has it; pods of the node `n1` are the node's own.
 #[derive(Debug, Default)]
@@ -14,19 +14,19 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn world(&self) -> World {
+    fn state(&self) -> ClusterState {
         let subject = |pod: &Value| Some((meta::uid(pod).to_owned(), Subject::read(pod)?));
         let name = |object: &Value| meta::name(object).to_owned();
         let key = |policy: &Value| (meta::namespace(policy).to_owned(), name(policy));
         let own = |pod: &&Value| pod["spec"]["nodeName"] == "n1";
         let policies = self.policies.iter();
         let namespaces = self.namespaces.iter();
-        World {
+        ClusterState {
             policies: policies
-                .map(|policy| (key(policy), Asked::read(policy).unwrap()))
+                .map(|policy| (key(policy), ParsedPolicy::read(policy).unwrap()))
                 .collect(),
             namespaces: namespaces.map(|one| (name(one), labels(one))).collect(),
-            own: self.pods.iter().filter(own).filter_map(subject).collect(),
+            local: self.pods.iter().filter(own).filter_map(subject).collect(),
             all: self.pods.iter().filter_map(subject).collect(),
         }
     }
@@ -75,8 +75,8 @@ impl Cluster {
 
     fn is_peer(&self, peer: &Value, own_namespace: &Value, address: IpAddr) -> bool {
         let within = |range: &Value| {
-            let range: Range = text(range).parse().unwrap();
-            range.place(address).is_some()
+            let range: IpRange = text(range).parse().unwrap();
+            range.offset_of(address).is_some()
         };
         if peer.get("ipBlock").is_some() {
             let except = items(&peer["ipBlock"]["except"]);
@@ -253,27 +253,27 @@ fn cluster(random: &mut StdRng) -> Cluster {
 }
 
 #[test]
-fn the_rules_say_what_the_documentation_does() {
+fn rules_match_documented_semantics() {
     let pods = |last: u8| Ipv4Addr::new(10, 42, 0, last);
-    agree((2..7).map(pods), Ipv4Addr::new(192, 0, 2, 7));
+    assert_matches_reference((2..7).map(pods), Ipv4Addr::new(192, 0, 2, 7));
     let pods = |last: u8| Ipv6Addr::new(0xfd42, 0, 0, 0, 0, 0, 0, last.into());
     let outside = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 7);
-    agree((2..7).map(pods), outside);
+    assert_matches_reference((2..7).map(pods), outside);
 }
 
-fn agree<A: Address>(pods: impl Iterator<Item = A>, outside: A) {
+fn assert_matches_reference<A: Address>(pods: impl Iterator<Item = A>, outside: A) {
     let addresses: Vec<A> = pods.chain([outside]).collect();
     let (mut allowed, mut denied) = (0, 0);
     for seed in 0..1000 {
         let cluster = cluster(&mut StdRng::seed_from_u64(seed));
-        let rules = rules::<A>(&cluster.world());
+        let rules = rules::<A>(&cluster.state());
         for (from, to) in addresses
             .iter()
             .flat_map(|from| addresses.iter().map(move |to| (*from, *to)))
         {
             for (protocol, port) in [("TCP", 80), ("TCP", 8080), ("UDP", 80), ("UDP", 82)] {
                 let wanted = cluster.allows(from.into(), to.into(), protocol, port);
-                let found = rules.allow(from, to, Protocol::parse(protocol).unwrap(), port);
+                let found = rules.allows(from, to, Protocol::parse(protocol).unwrap(), port);
                 assert_eq!(
                     found, wanted,
                     "seed {seed}: {from} to {to}, {protocol} {port}: {cluster:#?} {rules:#?}"
@@ -289,7 +289,7 @@ fn agree<A: Address>(pods: impl Iterator<Item = A>, outside: A) {
 }
 
 #[test]
-fn pods_are_elements_and_ended_ones_and_those_of_the_nodes_network_are_none() {
+fn pods_are_set_elements_except_terminated_and_host_network() {
     let pod = |number: u8, node: &str| {
         json!({
             "metadata": {"uid": number.to_string(), "namespace": "x", "labels": {"app": "a"}},
@@ -307,7 +307,7 @@ fn pods_are_elements_and_ended_ones_and_those_of_the_nodes_network_are_none() {
         policies: vec![policy],
         ..Cluster::default()
     };
-    let rules = |cluster: &Cluster| rules::<Ipv4Addr>(&cluster.world());
+    let rules = |cluster: &Cluster| rules::<Ipv4Addr>(&cluster.state());
     let few = rules(&cluster);
     let mut ended = pod(4, "n2");
     ended["status"]["phase"] = "Succeeded".into();
@@ -318,10 +318,10 @@ fn pods_are_elements_and_ended_ones_and_those_of_the_nodes_network_are_none() {
     cluster.pods.extend([pod(6, "n1"), pod(7, "n2")]);
     let more = rules(&cluster);
     assert_eq!((few.groups[0].len(), more.groups[0].len()), (2, 4));
-    assert_eq!(more.gates[0].policies[0].pods.len(), 2);
+    assert_eq!(more.chains[0].policies[0].pods.len(), 2);
     assert_eq!(
-        more.gates[0].policies[0].allowed,
-        few.gates[0].policies[0].allowed
+        more.chains[0].policies[0].allowed,
+        few.chains[0].policies[0].allowed
     );
     // Where the node has none of a namespace's pods, its policies are nobody's business.
     cluster.pods.retain(|pod| pod["spec"]["nodeName"] == "n2");

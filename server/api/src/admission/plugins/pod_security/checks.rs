@@ -7,7 +7,7 @@ use trireme_model::Value;
 use super::policy::{Level, Standard};
 
 /// The newest minor version of the standards that this release knows; `latest` means it.
-const NEWEST: u32 = 36;
+const LATEST_MINOR: u32 = 36;
 
 /// A pod or a template of pods.
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ struct Check {
     /// The first minor version that has it.
     since: u32,
     /// The check of the lower level that this one takes the place of.
-    instead_of: &'static str,
+    overrides: &'static str,
     run: fn(Subject<'_>, u32) -> Option<Violation>,
 }
 
@@ -37,7 +37,7 @@ const fn baseline(name: &'static str, run: fn(Subject<'_>, u32) -> Option<Violat
         name,
         level: Level::Baseline,
         since: 0,
-        instead_of: "",
+        overrides: "",
         run,
     }
 }
@@ -51,7 +51,7 @@ const fn restricted(
         name: "",
         level: Level::Restricted,
         since,
-        instead_of,
+        overrides: instead_of,
         run,
     }
 }
@@ -65,10 +65,10 @@ static CHECKS: [Check; 19] = [
     baseline("hostPorts", host_ports),
     Check {
         since: 34,
-        ..baseline("hostProbesAndHostLifecycle", hosts_of_handlers)
+        ..baseline("hostProbesAndHostLifecycle", probe_hosts)
     },
     baseline("privileged", privileged),
-    baseline("procMount", proc_mount_unless_own_users),
+    baseline("procMount", proc_mount_unless_userns),
     baseline("seLinuxOptions", selinux),
     baseline("seccompProfile", seccomp),
     baseline("sysctls", sysctls),
@@ -77,24 +77,24 @@ static CHECKS: [Check; 19] = [
     restricted(22, "capabilities", all_capabilities),
     restricted(35, "procMount", proc_mount),
     restricted(0, "hostPathVolumes", volume_types),
-    restricted(0, "", root),
-    restricted(23, "", root_user),
+    restricted(0, "", run_as_non_root),
+    restricted(23, "", run_as_user),
     restricted(19, "seccompProfile", required_seccomp),
 ];
 
 /// What the standard forbids of this pod.
 pub(super) fn violations(standard: Standard, subject: Subject<'_>) -> Vec<Violation> {
-    let minor = standard.minor.unwrap_or(NEWEST).min(NEWEST);
-    let in_force = |check: &&Check| check.level <= standard.level && check.since <= minor;
+    let minor = standard.minor.unwrap_or(LATEST_MINOR).min(LATEST_MINOR);
+    let applies = |check: &&Check| check.level <= standard.level && check.since <= minor;
     let replaced: Vec<&str> = CHECKS
         .iter()
-        .filter(in_force)
-        .map(|check| check.instead_of)
+        .filter(applies)
+        .map(|check| check.overrides)
         .filter(|name| !name.is_empty())
         .collect();
     CHECKS
         .iter()
-        .filter(in_force)
+        .filter(applies)
         .filter(|check| !replaced.contains(&check.name))
         .filter_map(|check| (check.run)(subject, minor))
         .collect()
@@ -157,9 +157,9 @@ impl<'a> Subject<'a> {
     }
 
     /// Names of the containers that are so.
-    fn those(self, mut are: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
+    fn containers_where(self, mut predicate: impl FnMut(&'a Value) -> bool) -> Vec<&'a str> {
         self.containers()
-            .filter(|container| are(container))
+            .filter(|container| predicate(container))
             .map(|container| text(&container["name"]))
             .collect()
     }
@@ -174,7 +174,7 @@ impl<'a> Subject<'a> {
     }
 
     /// Root inside is nobody outside.
-    fn has_own_users(self) -> bool {
+    fn has_user_namespace(self) -> bool {
         self.spec["hostUsers"] == false
     }
 }
@@ -192,8 +192,8 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
         wrong
     };
     let pod = bad(subject.context());
-    let names = subject.those(|container| bad(&container["securityContext"]));
-    let mut who: Vec<String> = setters(pod, &names).into_iter().collect();
+    let names = subject.containers_where(|container| bad(&container["securityContext"]));
+    let mut offenders: Vec<String> = setters(pod, &names).into_iter().collect();
     let mut values: Vec<String> = values.into_iter().collect();
     let annotations = subject.metadata["annotations"].as_object();
     let mut forbidden: Vec<String> = annotations
@@ -209,10 +209,10 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
         .collect();
     if !forbidden.is_empty() {
         forbidden.sort();
-        who.push(plural("annotation", "annotations", forbidden.len()).to_owned());
+        offenders.push(plural("annotation", "annotations", forbidden.len()).to_owned());
         values.extend(forbidden);
     }
-    if who.is_empty() {
+    if offenders.is_empty() {
         return None;
     }
     let reason = plural(
@@ -220,17 +220,17 @@ fn app_armor(subject: Subject<'_>, _: u32) -> Option<Violation> {
         "forbidden AppArmor profiles",
         values.len(),
     );
-    let (who, values) = (who.join(" and "), quoted(values));
+    let (offenders, values) = (offenders.join(" and "), quoted(values));
     violation(
         reason,
-        format!("{who} must not set AppArmor profile type to {values}"),
+        format!("{offenders} must not set AppArmor profile type to {values}"),
     )
 }
 
 /// Names of capabilities that are added and not among `allowed`, with who adds them.
 fn added<'a>(subject: Subject<'a>, allowed: &[&str]) -> Option<String> {
     let mut found = BTreeSet::new();
-    let names = subject.those(|container| {
+    let names = subject.containers_where(|container| {
         let before = found.len();
         let add = items(&container["securityContext"]["capabilities"]["add"]);
         let wrong: Vec<&str> = add
@@ -273,15 +273,15 @@ fn all_capabilities(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     if subject.is_windows(minor) {
         return None;
     }
-    let keeps_some = subject.those(|container| {
+    let not_dropping_all = subject.containers_where(|container| {
         let drop = items(&container["securityContext"]["capabilities"]["drop"]);
         !drop.iter().any(|name| name == "ALL")
     });
     let mut details = Vec::new();
-    if !keeps_some.is_empty() {
-        let who = containers(&keeps_some);
+    if !not_dropping_all.is_empty() {
+        let offenders = containers(&not_dropping_all);
         details.push(format!(
-            "{who} must set securityContext.capabilities.drop=[\"ALL\"]"
+            "{offenders} must set securityContext.capabilities.drop=[\"ALL\"]"
         ));
     }
     details.extend(added(subject, &["NET_BIND_SERVICE"]));
@@ -359,7 +359,7 @@ fn volume_types(subject: Subject<'_>, _: u32) -> Option<Violation> {
 
 fn host_ports(subject: Subject<'_>, _: u32) -> Option<Violation> {
     let mut ports = BTreeSet::new();
-    let names = subject.those(|container| {
+    let names = subject.containers_where(|container| {
         let taken = items(&container["ports"])
             .iter()
             .filter_map(|port| port["hostPort"].as_i64())
@@ -381,9 +381,9 @@ fn host_ports(subject: Subject<'_>, _: u32) -> Option<Violation> {
     violation("hostPort", detail)
 }
 
-fn hosts_of_handlers(subject: Subject<'_>, _: u32) -> Option<Violation> {
+fn probe_hosts(subject: Subject<'_>, _: u32) -> Option<Violation> {
     let mut hosts = BTreeSet::new();
-    let mut names = subject.those(|container| {
+    let mut names = subject.containers_where(|container| {
         let lifecycle = &container["lifecycle"];
         let handlers = [
             &container["livenessProbe"],
@@ -420,16 +420,17 @@ fn hosts_of_handlers(subject: Subject<'_>, _: u32) -> Option<Violation> {
 }
 
 fn privileged(subject: Subject<'_>, _: u32) -> Option<Violation> {
-    let names = subject.those(|container| container["securityContext"]["privileged"] == true);
-    let who = setters(false, &names)?;
+    let names =
+        subject.containers_where(|container| container["securityContext"]["privileged"] == true);
+    let offenders = setters(false, &names)?;
     violation(
         "privileged",
-        format!("{who} must not set securityContext.privileged=true"),
+        format!("{offenders} must not set securityContext.privileged=true"),
     )
 }
 
-fn proc_mount_unless_own_users(subject: Subject<'_>, minor: u32) -> Option<Violation> {
-    match minor >= 35 && subject.has_own_users() {
+fn proc_mount_unless_userns(subject: Subject<'_>, minor: u32) -> Option<Violation> {
+    match minor >= 35 && subject.has_user_namespace() {
         true => None,
         false => proc_mount(subject, minor),
     }
@@ -437,17 +438,17 @@ fn proc_mount_unless_own_users(subject: Subject<'_>, minor: u32) -> Option<Viola
 
 fn proc_mount(subject: Subject<'_>, _: u32) -> Option<Violation> {
     let mut kinds = BTreeSet::new();
-    let names = subject.those(|container| {
+    let names = subject.containers_where(|container| {
         let kind = container["securityContext"]["procMount"].as_str();
         let wrong = kind.filter(|kind| *kind != "Default");
         kinds.extend(wrong);
         wrong.is_some()
     });
-    let who = setters(false, &names)?;
+    let offenders = setters(false, &names)?;
     let kinds = quoted(kinds);
     violation(
         "procMount",
-        format!("{who} must not set securityContext.procMount to {kinds}"),
+        format!("{offenders} must not set securityContext.procMount to {kinds}"),
     )
 }
 
@@ -470,8 +471,8 @@ fn selinux(subject: Subject<'_>, minor: u32) -> Option<Violation> {
         !allowed(kind) || sets("user") || sets("role")
     };
     let pod = bad(subject.context());
-    let names = subject.those(|container| bad(&container["securityContext"]));
-    let who = setters(pod, &names)?;
+    let names = subject.containers_where(|container| bad(&container["securityContext"]));
+    let offenders = setters(pod, &names)?;
     let mut details = Vec::new();
     if !types.is_empty() {
         let noun = plural("type", "types", types.len());
@@ -486,7 +487,7 @@ fn selinux(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     let details = details.join("; ");
     violation(
         "seLinuxOptions",
-        format!("{who} set forbidden securityContext.seLinuxOptions: {details}"),
+        format!("{offenders} set forbidden securityContext.seLinuxOptions: {details}"),
     )
 }
 
@@ -509,12 +510,12 @@ fn seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
         wrong
     };
     let pod = bad(subject.context());
-    let names = subject.those(|container| bad(&container["securityContext"]));
-    let who = setters(pod, &names)?;
+    let names = subject.containers_where(|container| bad(&container["securityContext"]));
+    let offenders = setters(pod, &names)?;
     let values = quoted(values);
     violation(
         "seccompProfile",
-        format!("{who} must not set securityContext.seccompProfile.type to {values}"),
+        format!("{offenders} must not set securityContext.seccompProfile.type to {values}"),
     )
 }
 
@@ -552,12 +553,13 @@ fn required_seccomp(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     if wrong.is_some() || is_confined(&subject.context()["seccompProfile"]) {
         return wrong;
     }
-    let names = subject.those(|container| container["securityContext"]["seccompProfile"].is_null());
-    let who = setters(false, &names)?;
+    let names = subject
+        .containers_where(|container| container["securityContext"]["seccompProfile"].is_null());
+    let offenders = setters(false, &names)?;
     violation(
         "seccompProfile",
         format!(
-            "pod or {who} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\""
+            "pod or {offenders} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\""
         ),
     )
 }
@@ -590,11 +592,11 @@ fn sysctls(subject: Subject<'_>, minor: u32) -> Option<Violation> {
 
 fn host_process(subject: Subject<'_>, _: u32) -> Option<Violation> {
     let bad = |context: &Value| context["windowsOptions"]["hostProcess"] == true;
-    let names = subject.those(|container| bad(&container["securityContext"]));
-    let who = setters(bad(subject.context()), &names)?;
+    let names = subject.containers_where(|container| bad(&container["securityContext"]));
+    let offenders = setters(bad(subject.context()), &names)?;
     violation(
         "hostProcess",
-        format!("{who} must not set securityContext.windowsOptions.hostProcess=true"),
+        format!("{offenders} must not set securityContext.windowsOptions.hostProcess=true"),
     )
 }
 
@@ -602,47 +604,52 @@ fn privilege_escalation(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     if subject.is_windows(minor) {
         return None;
     }
-    let names = subject
-        .those(|container| container["securityContext"]["allowPrivilegeEscalation"] != false);
-    let who = setters(false, &names)?;
+    let names = subject.containers_where(|container| {
+        container["securityContext"]["allowPrivilegeEscalation"] != false
+    });
+    let offenders = setters(false, &names)?;
     violation(
         "allowPrivilegeEscalation != false",
-        format!("{who} must set securityContext.allowPrivilegeEscalation=false"),
+        format!("{offenders} must set securityContext.allowPrivilegeEscalation=false"),
     )
 }
 
-fn root(subject: Subject<'_>, minor: u32) -> Option<Violation> {
+fn run_as_non_root(subject: Subject<'_>, minor: u32) -> Option<Violation> {
     const REASON: &str = "runAsNonRoot != true";
-    if minor >= 35 && subject.has_own_users() {
+    if minor >= 35 && subject.has_user_namespace() {
         return None;
     }
     let own = |container: &Value| container["securityContext"]["runAsNonRoot"].as_bool();
     let pod = subject.context()["runAsNonRoot"].as_bool();
-    let refusing = subject.those(|container| own(container) == Some(false));
-    if let Some(who) = setters(pod == Some(false), &refusing) {
+    let explicit_false = subject.containers_where(|container| own(container) == Some(false));
+    if let Some(offenders) = setters(pod == Some(false), &explicit_false) {
         return violation(
             REASON,
-            format!("{who} must not set securityContext.runAsNonRoot=false"),
+            format!("{offenders} must not set securityContext.runAsNonRoot=false"),
         );
     }
     if pod == Some(true) {
         return None;
     }
-    let silent = subject.those(|container| own(container).is_none());
-    let who = setters(false, &silent)?;
+    let unset = subject.containers_where(|container| own(container).is_none());
+    let offenders = setters(false, &unset)?;
     violation(
         REASON,
-        format!("pod or {who} must set securityContext.runAsNonRoot=true"),
+        format!("pod or {offenders} must set securityContext.runAsNonRoot=true"),
     )
 }
 
-fn root_user(subject: Subject<'_>, minor: u32) -> Option<Violation> {
-    if minor >= 35 && subject.has_own_users() {
+fn run_as_user(subject: Subject<'_>, minor: u32) -> Option<Violation> {
+    if minor >= 35 && subject.has_user_namespace() {
         return None;
     }
-    let names = subject.those(|container| container["securityContext"]["runAsUser"] == 0);
-    let who = setters(subject.context()["runAsUser"] == 0, &names)?;
-    violation("runAsUser=0", format!("{who} must not set runAsUser=0"))
+    let names =
+        subject.containers_where(|container| container["securityContext"]["runAsUser"] == 0);
+    let offenders = setters(subject.context()["runAsUser"] == 0, &names)?;
+    violation(
+        "runAsUser=0",
+        format!("{offenders} must not set runAsUser=0"),
+    )
 }
 
 #[cfg(test)]
@@ -651,7 +658,7 @@ mod tests {
 
     use super::*;
 
-    fn told(level: Level, minor: Option<u32>, spec: Value) -> Vec<String> {
+    fn messages(level: Level, minor: Option<u32>, spec: Value) -> Vec<String> {
         let metadata = json!({});
         let subject = Subject {
             metadata: &metadata,
@@ -664,12 +671,12 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_pod_passes_baseline_and_not_restricted() {
+    fn default_pod_passes_baseline_but_not_restricted() {
         let plain = json!({"containers": [{"name": "a"}, {"name": "b"}]});
-        assert!(told(Level::Baseline, None, plain.clone()).is_empty());
+        assert!(messages(Level::Baseline, None, plain.clone()).is_empty());
         // As kube-apiserver says it.
         assert_eq!(
-            told(Level::Restricted, None, plain),
+            messages(Level::Restricted, None, plain),
             [
                 "allowPrivilegeEscalation != false (containers \"a\", \"b\" must set \
                  securityContext.allowPrivilegeEscalation=false)",
@@ -682,7 +689,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_confined_passes_all() {
+    fn hardened_pod_passes_restricted() {
         let confined = json!({
             "securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"},
                 "sysctls": [{"name": "net.ipv4.tcp_rmem"}]},
@@ -691,17 +698,17 @@ mod tests {
                 "allowPrivilegeEscalation": false,
                 "capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]}}}],
         });
-        assert_eq!(told(Level::Restricted, None, confined.clone()), [""; 0]);
+        assert_eq!(messages(Level::Restricted, None, confined.clone()), [""; 0]);
         // That setting was not safe yet.
         assert_eq!(
-            told(Level::Restricted, Some(31), confined),
+            messages(Level::Restricted, Some(31), confined),
             ["forbidden sysctls (net.ipv4.tcp_rmem)"]
         );
     }
 
     #[test]
-    fn what_reaches_the_host_is_named() {
-        let bold = json!({
+    fn host_access_violations_are_reported() {
+        let privileged_pod = json!({
             "hostNetwork": true, "hostPID": true,
             "securityContext": {"seLinuxOptions": {"type": "spc_t", "role": "r"}},
             "volumes": [{"name": "v", "hostPath": {"path": "/"}}, {"name": "n", "nfs": {}}],
@@ -722,8 +729,11 @@ mod tests {
             "seLinuxOptions (pod set forbidden securityContext.seLinuxOptions: type \"spc_t\"; role may not be set)",
             "seccompProfile (container \"a\" must not set securityContext.seccompProfile.type to \"Unconfined\")",
         ];
-        assert_eq!(told(Level::Baseline, None, bold.clone()), baseline);
-        let restricted = told(Level::Restricted, None, bold);
+        assert_eq!(
+            messages(Level::Baseline, None, privileged_pod.clone()),
+            baseline
+        );
+        let restricted = messages(Level::Restricted, None, privileged_pod);
         let volumes = "restricted volume types (volumes \"v\", \"n\" use restricted volume types \"hostPath\", \"nfs\")";
         assert!(
             restricted.iter().any(|one| one == volumes),

@@ -34,7 +34,7 @@ pub(super) struct Standard {
     pub minor: Option<u32>,
 }
 
-const OPEN: Standard = Standard {
+const PRIVILEGED: Standard = Standard {
     level: Level::Privileged,
     minor: None,
 };
@@ -76,29 +76,29 @@ impl Policy {
     pub fn of(namespace: &Value) -> (Policy, Vec<FieldError>) {
         let labels = &namespace["metadata"]["labels"];
         let mut errors = Vec::new();
-        let mut read = |mode: &str, otherwise: Level| {
+        let mut read = |mode: &str, fallback: Level| {
             let (level_key, version_key) =
                 (format!("{PREFIX}{mode}"), format!("{PREFIX}{mode}-version"));
-            let mut wrong = |key: &str, value: &str, why: &str| {
+            let mut add_error = |key: &str, value: &str, detail: &str| {
                 let field = format!("metadata.labels[{key}]");
-                errors.push(FieldError::invalid(field, value, why));
+                errors.push(FieldError::invalid(field, value, detail));
             };
-            let mut standard = OPEN;
+            let mut standard = PRIVILEGED;
             let level = labels[&level_key].as_str();
             if let Some(text) = level {
                 standard.level = Level::parse(text).unwrap_or_else(|| {
-                    wrong(
+                    add_error(
                         &level_key,
                         text,
                         "must be one of privileged, baseline, restricted",
                     );
-                    otherwise
+                    fallback
                 });
             }
             let given = labels[&version_key].as_str();
             if let Some(text) = given {
                 standard.minor = version(text).unwrap_or_else(|| {
-                    wrong(&version_key, text, "must be \"latest\" or \"v1.x\"");
+                    add_error(&version_key, text, "must be \"latest\" or \"v1.x\"");
                     None
                 });
             }
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_say_what_is_enforced_and_what_is_told() {
+    fn labels_select_enforce_audit_and_warn_levels() {
         assert_eq!(
             read(json!({})).0,
             "privileged:latest privileged:latest privileged:latest"

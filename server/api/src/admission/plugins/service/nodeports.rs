@@ -6,14 +6,16 @@ use rand::Rng;
 use trireme_model::Value;
 use trireme_model::status::{FieldError, Status};
 
-use super::{RANDOM_PICKS, has_node_ports, node_port, picked_last, port_key, ports, service_type};
+use super::{
+    RANDOM_PICKS, has_node_ports, node_port, port_key, ports, service_type, static_band_size,
+};
 use crate::admission::AdmissionContext;
 
 pub(super) fn node_ports(
     context: &AdmissionContext,
     held: &BTreeSet<String>,
     service: &mut Value,
-    chance: &mut impl Rng,
+    rng: &mut impl Rng,
     errors: &mut Vec<FieldError>,
 ) -> Result<(), Status> {
     if !has_node_ports(service) {
@@ -52,7 +54,7 @@ pub(super) fn node_ports(
             let picked = match shared {
                 _ if !automatic => continue,
                 Some(shared) => Some(shared),
-                None => pick_port(context, &used, chance)?,
+                None => pick_port(context, &used, rng)?,
             };
             match picked {
                 Some(picked) => {
@@ -71,12 +73,12 @@ pub(super) fn node_ports(
         } else if !held.contains(&port_key(given)) {
             let in_range = u16::try_from(given).is_ok_and(|given| range.contains(&given));
             if !in_range {
-                let why = format!(
+                let message = format!(
                     "provided port is not in the valid range. The range of valid ports is {}-{}",
                     range.start(),
                     range.end()
                 );
-                errors.push(FieldError::invalid(field, given, why));
+                errors.push(FieldError::invalid(field, given, message));
             } else if context.store.read(&port_key(given))?.is_some() {
                 errors.push(FieldError::invalid(
                     field,
@@ -92,7 +94,7 @@ pub(super) fn node_ports(
 fn pick_port(
     context: &AdmissionContext,
     used: &BTreeSet<i64>,
-    chance: &mut impl Rng,
+    rng: &mut impl Rng,
 ) -> Result<Option<i64>, Status> {
     let range = &context.node_port_range;
     let free = |port: i64| -> Result<bool, Status> {
@@ -100,9 +102,9 @@ fn pick_port(
     };
     let (start, end) = (i64::from(*range.start()), i64::from(*range.end()));
     let size = u32::try_from(end - start + 1).unwrap_or(0);
-    let first = start + i64::from(picked_last(size, 32, 128));
+    let first = start + i64::from(static_band_size(size, 32, 128));
     for _ in 0..RANDOM_PICKS {
-        let port = chance.random_range(first..=end);
+        let port = rng.random_range(first..=end);
         if free(port)? {
             return Ok(Some(port));
         }
@@ -116,11 +118,11 @@ fn pick_port(
 }
 
 /// A load balancer that leads to a node's own endpoints alone asks each node at this port whether it has some.
-pub(super) fn health_port(
+pub(super) fn health_check_node_port(
     context: &AdmissionContext,
     held: &BTreeSet<String>,
     service: &mut Value,
-    chance: &mut impl Rng,
+    rng: &mut impl Rng,
     errors: &mut Vec<FieldError>,
 ) -> Result<(), Status> {
     if service_type(service) != "LoadBalancer"
@@ -131,8 +133,8 @@ pub(super) fn health_port(
     let used: BTreeSet<i64> = ports(service).iter().map(node_port).collect();
     let given = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or(0);
     let (range, key) = (&context.node_port_range, port_key(given));
-    let why = if given == 0 {
-        if let Some(picked) = pick_port(context, &used, chance)? {
+    let message = if given == 0 {
+        if let Some(picked) = pick_port(context, &used, rng)? {
             service["spec"]["healthCheckNodePort"] = picked.into();
             return Ok(());
         }
@@ -150,6 +152,10 @@ pub(super) fn health_port(
     } else {
         return Ok(());
     };
-    errors.push(FieldError::invalid("spec.healthCheckNodePort", given, why));
+    errors.push(FieldError::invalid(
+        "spec.healthCheckNodePort",
+        given,
+        message,
+    ));
     Ok(())
 }

@@ -20,7 +20,7 @@ fn pod() -> Value {
 }
 
 #[test]
-fn namespace_and_pod_decide_together() {
+fn injection_depends_on_namespace_and_pod_labels() {
     let with = |namespace: &[(&str, &str)], label: Option<&str>, annotation: Option<&str>| {
         let mut pod = pod();
         if let Some(text) = label {
@@ -29,7 +29,7 @@ fn namespace_and_pod_decide_together() {
         if let Some(text) = annotation {
             pod["metadata"]["annotations"] = json!({ INJECT: text });
         }
-        wanted("shop", &labels(namespace), &pod)
+        should_inject("shop", &labels(namespace), &pod)
     };
     let enabled = &[("istio-injection", "enabled")][..];
     let disabled = &[("istio-injection", "disabled")][..];
@@ -52,29 +52,32 @@ fn namespace_and_pod_decide_together() {
 }
 
 #[test]
-fn some_pods_never_get_one() {
+fn excluded_pods_are_never_injected() {
     let enabled = labels(&[("istio-injection", "enabled")]);
-    let mut asks = pod();
-    meta::set_label(&mut asks, INJECT, "true");
-    for namespace in NEVER {
-        assert!(!wanted(namespace, &enabled, &asks), "{namespace}");
+    let mut opted_in = pod();
+    meta::set_label(&mut opted_in, INJECT, "true");
+    for namespace in EXCLUDED_NAMESPACES {
+        assert!(
+            !should_inject(namespace, &enabled, &opted_in),
+            "{namespace}"
+        );
     }
-    assert!(!wanted(MESH_NAMESPACE, &enabled, &pod()));
-    assert!(wanted(MESH_NAMESPACE, &labels(&[]), &asks));
+    assert!(!should_inject(MESH_NAMESPACE, &enabled, &pod()));
+    assert!(should_inject(MESH_NAMESPACE, &labels(&[]), &opted_in));
     let mut on_host = pod();
     on_host["spec"]["hostNetwork"] = true.into();
-    assert!(!wanted("shop", &enabled, &on_host));
+    assert!(!should_inject("shop", &enabled, &on_host));
     for list in ["containers", "initContainers"] {
         let mut own = pod();
         own["spec"][list] = json!([{"name": "istio-proxy", "image": "x"}]);
-        assert!(!wanted("shop", &enabled, &own), "{list}");
+        assert!(!should_inject("shop", &enabled, &own), "{list}");
     }
 }
 
 #[test]
 fn the_proxy_is_a_native_sidecar_and_starts_first() {
     let mut pod = pod();
-    write(&mut pod, IpAddr::from([10, 43, 0, 1]), "cluster.local").unwrap();
+    add_proxy(&mut pod, IpAddr::from([10, 43, 0, 1]), "cluster.local").unwrap();
     let proxy = &pod["spec"]["initContainers"][0];
     assert_eq!(proxy["name"], "istio-proxy");
     assert_eq!(proxy["restartPolicy"], "Always");
@@ -98,40 +101,43 @@ fn the_proxy_is_a_native_sidecar_and_starts_first() {
     );
     assert_eq!(value("DISCOVERY_ADDRESS"), "10.43.0.1:443");
     assert!(value("ISTIO_META_POD_PORTS").contains("8080"));
-    let marks = meta::annotations(&pod);
-    let status: Value = serde_json::from_str(&marks[STATUS]).unwrap();
+    let annotations = meta::annotations(&pod);
+    let status: Value = serde_json::from_str(&annotations[STATUS]).unwrap();
     assert_eq!(status["initContainers"], json!(["istio-proxy"]));
-    assert_eq!(marks["kubectl.kubernetes.io/default-container"], "web");
-    assert_eq!(marks["prometheus.io/port"], "15020");
+    assert_eq!(
+        annotations["kubectl.kubernetes.io/default-container"],
+        "web"
+    );
+    assert_eq!(annotations["prometheus.io/port"], "15020");
     let own = meta::labels(&pod);
     assert_eq!(own["service.istio.io/canonical-name"], "web");
     assert_eq!(own["service.istio.io/canonical-revision"], "v2");
     assert_eq!(pod["status"]["qosClass"], "Burstable");
-    let faults = trireme_model::validate::create(POD, &{
+    let errors = trireme_model::validate::create(POD, &{
         let mut stored = pod.clone();
         defaults::apply(POD, &mut stored);
         stored
     });
-    assert_eq!(faults, Vec::new());
+    assert_eq!(errors, Vec::new());
 }
 
 #[test]
-fn a_container_that_is_begun_is_completed() {
+fn user_container_overrides_template() {
     let mut pod = pod();
-    let begun = json!({"name": "istio-proxy", "image": "auto", "imagePullPolicy": "Always",
+    let overrides = json!({"name": "istio-proxy", "image": "auto", "imagePullPolicy": "Always",
         "resources": {"requests": {"cpu": "77m"}},
         "env": [{"name": "TRUST_DOMAIN", "value": "example.com"}, {"name": "PROXY_LOG", "value": "debug"}],
         "volumeMounts": [{"name": "certs", "mountPath": "/etc/certs"}]});
     pod["spec"]["containers"]
         .as_array_mut()
         .unwrap()
-        .push(begun);
-    assert!(wanted(
+        .push(overrides);
+    assert!(should_inject(
         "shop",
         &labels(&[("istio-injection", "enabled")]),
         &pod
     ));
-    write(&mut pod, IpAddr::from([10, 43, 0, 1]), "cluster.local").unwrap();
+    add_proxy(&mut pod, IpAddr::from([10, 43, 0, 1]), "cluster.local").unwrap();
     assert_eq!(pod["spec"]["containers"].as_array().unwrap().len(), 1);
     let proxy = &pod["spec"]["initContainers"][0];
     assert_eq!(proxy["image"], IMAGE);
@@ -154,22 +160,22 @@ fn a_container_that_is_begun_is_completed() {
 }
 
 #[test]
-fn a_gateway_of_ones_own_is_the_pods_only_container() {
+fn injected_gateway_is_the_only_container() {
     let mut pod = pod();
     pod["metadata"]["annotations"] = json!({ TEMPLATES: "gateway" });
     pod["spec"] = json!({"containers": [{"name": "istio-proxy", "image": "auto",
         "securityContext": {"capabilities": {"drop": ["ALL"]}, "runAsUser": 1337}}]});
-    write(&mut pod, IpAddr::from([10, 43, 0, 1]), "cluster.local").unwrap();
+    add_proxy(&mut pod, IpAddr::from([10, 43, 0, 1]), "cluster.local").unwrap();
     let proxy = &pod["spec"]["containers"][0];
     assert_eq!(proxy["args"], json!(["proxy", "router"]));
     assert_eq!(proxy["image"], IMAGE);
     assert!(proxy.get("restartPolicy").is_none(), "{proxy}");
     assert!(pod["spec"].get("initContainers").is_none());
-    let marks = meta::annotations(&pod);
-    let status: Value = serde_json::from_str(&marks[STATUS]).unwrap();
+    let annotations = meta::annotations(&pod);
+    let status: Value = serde_json::from_str(&annotations[STATUS]).unwrap();
     assert_eq!(status["containers"], json!(["istio-proxy"]));
     assert_eq!(
-        marks["kubectl.kubernetes.io/default-container"],
+        annotations["kubectl.kubernetes.io/default-container"],
         "istio-proxy"
     );
 }
@@ -183,7 +189,7 @@ fn annotations_size_the_proxy() {
         "sidecar.istio.io/proxyMemoryLimit": "128Mi",
         "sidecar.istio.io/proxyImage": "example.com/proxy:1",
     });
-    write(&mut pod, IpAddr::from([10, 43, 0, 1]), "cluster.local").unwrap();
+    add_proxy(&mut pod, IpAddr::from([10, 43, 0, 1]), "cluster.local").unwrap();
     let proxy = &pod["spec"]["initContainers"][0];
     assert_eq!(
         proxy["resources"],
@@ -193,7 +199,7 @@ fn annotations_size_the_proxy() {
 }
 
 #[test]
-fn annotations_that_interception_cannot_follow_are_refused() {
+fn invalid_traffic_annotations_are_rejected() {
     let mut pod = pod();
     pod["metadata"]["annotations"] = json!({
         "traffic.sidecar.istio.io/includeOutboundIPRanges": "10.0.0.0/8, 192.168.1.1",
@@ -201,30 +207,30 @@ fn annotations_that_interception_cannot_follow_are_refused() {
         "traffic.sidecar.istio.io/includeInboundPorts": "*",
         "traffic.sidecar.istio.io/excludeInboundPorts": "",
     });
-    assert_eq!(traffic_annotations(&pod), Vec::new());
+    assert_eq!(validate_traffic_annotations(&pod), Vec::new());
     pod["metadata"]["annotations"] = json!({
         "traffic.sidecar.istio.io/includeOutboundIPRanges": "10.0.0.0/33",
         "traffic.sidecar.istio.io/excludeOutboundPorts": "http",
     });
-    let faults: Vec<String> = traffic_annotations(&pod)
+    let errors: Vec<String> = validate_traffic_annotations(&pod)
         .iter()
         .map(ToString::to_string)
         .collect();
-    assert_eq!(faults.len(), 2);
-    assert!(faults[0].starts_with(
+    assert_eq!(errors.len(), 2);
+    assert!(errors[0].starts_with(
         "metadata.annotations[traffic.sidecar.istio.io/includeOutboundIPRanges]: Invalid value: \"10.0.0.0/33\""
     ));
 }
 
 #[test]
-fn no_volume_keeps_a_node_from_being_drained_unless_the_pod_asks_for_the_socket() {
+fn injection_adds_no_empty_dir_and_mounts_socket_on_request() {
     let injected = |mut pod: Value| {
-        write(&mut pod, IpAddr::from([10, 96, 0, 1]), "cluster.local").unwrap();
+        add_proxy(&mut pod, IpAddr::from([10, 96, 0, 1]), "cluster.local").unwrap();
         pod["spec"].to_string()
     };
     let plain = injected(pod());
     assert!(!plain.contains("emptyDir") && !plain.contains(template::WORKLOAD_SOCKET_PATH));
-    let mut asking = pod();
-    asking["spec"]["volumes"] = json!([{"name": "workload-socket", "emptyDir": {}}]);
-    assert!(injected(asking).contains(template::WORKLOAD_SOCKET_PATH));
+    let mut with_socket = pod();
+    with_socket["spec"]["volumes"] = json!([{"name": "workload-socket", "emptyDir": {}}]);
+    assert!(injected(with_socket).contains(template::WORKLOAD_SOCKET_PATH));
 }

@@ -22,7 +22,7 @@ pub(super) fn read(annotations: &BTreeMap<String, String>) -> Result<UserVolumes
     let mut errors = Vec::new();
     let mut list = |annotation: &str| {
         let text = annotations.get(annotation).map_or("", String::as_str);
-        named(text).unwrap_or_else(|| {
+        parse_named_items(text).unwrap_or_else(|| {
             let field = format!("metadata.annotations[{annotation}]");
             let detail = "must be a JSON object from the names of volumes to what they are";
             errors.push(FieldError::invalid(field, text.to_owned(), detail));
@@ -39,7 +39,7 @@ pub(super) fn read(annotations: &BTreeMap<String, String>) -> Result<UserVolumes
     }
 }
 
-fn named(text: &str) -> Option<Vec<Value>> {
+fn parse_named_items(text: &str) -> Option<Vec<Value>> {
     if text.trim().is_empty() {
         return Some(Vec::new());
     }
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_and_lists_are_read_and_nothing_else() {
+    fn only_maps_and_lists_are_accepted() {
         let found = of(
             r#"{"tls": {"secret": {"secretName": "web-tls", "optional": true}}}"#,
             r#"[{"name": "tls", "mountPath": "/etc/istio/tls-certs/", "readOnly": true}]"#,

@@ -17,7 +17,7 @@ use crate::storage::store::{Store, prefix_range};
 
 /// What nodes read only where a pod of theirs refers to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Referred {
+pub(super) enum ReferenceKind {
     Secret,
     ConfigMap,
     ServiceAccount,
@@ -28,18 +28,18 @@ pub(super) enum Referred {
 /// One object, in the namespace of the pods that refer to it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Reference {
-    what: Referred,
+    kind: ReferenceKind,
     namespace: String,
     name: String,
 }
 
 pub(crate) struct Graph {
     store: Store,
-    followed: Mutex<Option<(Watch, Known)>>,
+    state: Mutex<Option<(Watch, Index)>>,
 }
 
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct Index {
     pods: BTreeMap<Bytes, Pod>,
     /// How many pods of each node refer to something.
     uses: BTreeMap<Arc<Reference>, BTreeMap<Arc<str>, usize>>,
@@ -49,7 +49,7 @@ pub(super) struct Known {
 struct Pod {
     node: Arc<str>,
     /// Shared with the other pods that refer to the same.
-    refers: Vec<Arc<Reference>>,
+    references: Vec<Arc<Reference>>,
 }
 
 struct Volume {
@@ -63,27 +63,27 @@ impl Graph {
     pub fn new(store: Store) -> Graph {
         Graph {
             store,
-            followed: Mutex::new(None),
+            state: Mutex::new(None),
         }
     }
 
     /// Asks what is known now; false where it cannot be known. Needs a tokio runtime.
-    pub(super) fn says(&self, ask: impl FnOnce(&Known) -> bool) -> bool {
-        let mut followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((watch, known)) = followed.as_mut()
-            && known.take_in(watch)
+    pub(super) fn query(&self, predicate: impl FnOnce(&Index) -> bool) -> bool {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((watch, index)) = state.as_mut()
+            && index.apply_pending(watch)
         {
-            return ask(known);
+            return predicate(index);
         }
-        let begun = self.begin().inspect_err(|error| {
+        let loaded = self.load().inspect_err(|error| {
             tracing::warn!(error, "what nodes may read is not known");
         });
-        *followed = begun.ok();
-        followed.as_ref().is_some_and(|(_, known)| ask(known))
+        *state = loaded.ok();
+        state.as_ref().is_some_and(|(_, index)| predicate(index))
     }
 
     /// Reads all there is, and begins to watch. Volumes and pods lie so near each other that one watch has both.
-    fn begin(&self) -> Result<(Watch, Known), String> {
+    fn load(&self) -> Result<(Watch, Index), String> {
         let (start, _) = prefix_range(&kinds::PERSISTENT_VOLUME.prefix(None));
         let (_, end) = prefix_range(&kinds::POD.prefix(None));
         let request = RangeRequest {
@@ -93,18 +93,18 @@ impl Graph {
         };
         let all = self.store.range(&request);
         let all = all.map_err(|error| error.to_string())?;
-        let mut known = Known::default();
+        let mut index = Index::default();
         for kv in &all.kvs {
-            known.put(&kv.key, &kv.value);
+            index.put(&kv.key, &kv.value);
         }
         let watch = self.store.replica().watch(start, end, all.revision);
-        Ok((watch.map_err(|error| error.to_string())?, known))
+        Ok((watch.map_err(|error| error.to_string())?, index))
     }
 }
 
-impl Known {
+impl Index {
     /// All that has happened; false where some of it is not to be had any more.
-    fn take_in(&mut self, watch: &mut Watch) -> bool {
+    fn apply_pending(&mut self, watch: &mut Watch) -> bool {
         // What is there comes without waiting.
         while let Some(next) = watch.next().now_or_never() {
             let Some(Ok(batch)) = next else {
@@ -142,14 +142,20 @@ impl Known {
         refers.sort();
         refers.dedup();
         let refers = refers.into_iter().map(|reference| {
-            let known = self.uses.get_key_value(&reference);
-            let reference = known.map_or_else(|| Arc::new(reference), |(known, _)| known.clone());
+            let index = self.uses.get_key_value(&reference);
+            let reference = index.map_or_else(|| Arc::new(reference), |(index, _)| index.clone());
             let users = self.uses.entry(reference.clone()).or_default();
             *users.entry(node.clone()).or_default() += 1;
             reference
         });
         let refers = refers.collect();
-        self.pods.insert(key.clone(), Pod { node, refers });
+        self.pods.insert(
+            key.clone(),
+            Pod {
+                node,
+                references: refers,
+            },
+        );
     }
 
     fn remove(&mut self, key: &Bytes) {
@@ -157,7 +163,7 @@ impl Known {
         let Some(pod) = self.pods.remove(key) else {
             return;
         };
-        for reference in &pod.refers {
+        for reference in &pod.references {
             let Some(users) = self.uses.get_mut(reference) else {
                 continue;
             };
@@ -179,9 +185,15 @@ impl Known {
     }
 
     /// A pod on the node refers to the object.
-    pub fn refers(&self, node: &str, what: Referred, namespace: &str, name: &str) -> bool {
+    pub fn is_referenced(
+        &self,
+        node: &str,
+        what: ReferenceKind,
+        namespace: &str,
+        name: &str,
+    ) -> bool {
         let reference = Reference {
-            what,
+            kind: what,
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         };
@@ -196,7 +208,7 @@ impl Known {
     }
 
     /// A volume that a pod on the node mounts names the secret: its driver asks the node for it.
-    pub fn opens(&self, node: &str, namespace: &str, name: &str) -> bool {
+    pub fn is_volume_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
         self.volumes.values().any(|volume| {
             let mut secrets = volume.secrets.iter();
             secrets.any(|it| it.0 == namespace && it.1 == name) && self.is_used(node, &volume.claim)
@@ -225,7 +237,7 @@ fn volume(volume: &Value) -> Option<Volume> {
     let secrets = secrets.filter(|secret| secret.is_object());
     claim.is_object().then(|| Volume {
         claim: Reference {
-            what: Referred::Claim,
+            kind: ReferenceKind::Claim,
             namespace: text(claim, "namespace"),
             name: text(claim, "name"),
         },
@@ -242,7 +254,7 @@ fn references(pod: &Value) -> Vec<Reference> {
     let mut add = |what, name: &Value| {
         if let Some(name) = name.as_str().filter(|name| !name.is_empty()) {
             found.push(Reference {
-                what,
+                kind: what,
                 namespace: namespace.to_owned(),
                 name: name.to_owned(),
             });
@@ -254,51 +266,51 @@ fn references(pod: &Value) -> Vec<Reference> {
     } else {
         account
     };
-    add(Referred::ServiceAccount, &account.into());
+    add(ReferenceKind::ServiceAccount, &account.into());
     for secret in items(spec, "imagePullSecrets") {
-        add(Referred::Secret, &secret["name"]);
+        add(ReferenceKind::Secret, &secret["name"]);
     }
     for claim in items(spec, "resourceClaims").chain(items(&pod["status"], "resourceClaimStatuses"))
     {
-        add(Referred::ResourceClaim, &claim["resourceClaimName"]);
+        add(ReferenceKind::ResourceClaim, &claim["resourceClaimName"]);
     }
     add(
-        Referred::ResourceClaim,
+        ReferenceKind::ResourceClaim,
         &pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"],
     );
     for volume in items(spec, "volumes") {
-        add(Referred::Secret, &volume["secret"]["secretName"]);
+        add(ReferenceKind::Secret, &volume["secret"]["secretName"]);
         add(
-            Referred::Secret,
+            ReferenceKind::Secret,
             &volume["csi"]["nodePublishSecretRef"]["name"],
         );
-        add(Referred::ConfigMap, &volume["configMap"]["name"]);
+        add(ReferenceKind::ConfigMap, &volume["configMap"]["name"]);
         add(
-            Referred::Claim,
+            ReferenceKind::Claim,
             &volume["persistentVolumeClaim"]["claimName"],
         );
         if !volume["ephemeral"].is_null() {
             let own = volume["name"].as_str().unwrap_or_default();
             add(
-                Referred::Claim,
+                ReferenceKind::Claim,
                 &ephemeral_claim(meta::name(pod), own).into(),
             );
         }
         for source in items(&volume["projected"], "sources") {
-            add(Referred::Secret, &source["secret"]["name"]);
-            add(Referred::ConfigMap, &source["configMap"]["name"]);
+            add(ReferenceKind::Secret, &source["secret"]["name"]);
+            add(ReferenceKind::ConfigMap, &source["configMap"]["name"]);
         }
     }
     let containers = ["containers", "initContainers", "ephemeralContainers"];
     for container in containers.iter().flat_map(|list| items(spec, list)) {
         for variable in items(container, "env") {
             let from = &variable["valueFrom"];
-            add(Referred::Secret, &from["secretKeyRef"]["name"]);
-            add(Referred::ConfigMap, &from["configMapKeyRef"]["name"]);
+            add(ReferenceKind::Secret, &from["secretKeyRef"]["name"]);
+            add(ReferenceKind::ConfigMap, &from["configMapKeyRef"]["name"]);
         }
         for from in items(container, "envFrom") {
-            add(Referred::Secret, &from["secretRef"]["name"]);
-            add(Referred::ConfigMap, &from["configMapRef"]["name"]);
+            add(ReferenceKind::Secret, &from["secretRef"]["name"]);
+            add(ReferenceKind::ConfigMap, &from["configMapRef"]["name"]);
         }
     }
     found
@@ -328,60 +340,60 @@ mod tests {
     }
 
     #[test]
-    fn every_way_to_refer_counts() {
-        let mut known = Known::default();
+    fn all_reference_types_are_indexed() {
+        let mut index = Index::default();
         let (key, value) = pod("p", "a");
-        known.put(&key, &value);
-        let refers = |what, name: &str| known.refers("a", what, "n", name);
+        index.put(&key, &value);
+        let refers = |what, name: &str| index.is_referenced("a", what, "n", name);
         for name in ["pull", "s1", "s2", "s3", "s4", "s5"] {
-            assert!(refers(Referred::Secret, name), "{name}");
-            assert!(!refers(Referred::ConfigMap, name), "{name}");
+            assert!(refers(ReferenceKind::Secret, name), "{name}");
+            assert!(!refers(ReferenceKind::ConfigMap, name), "{name}");
         }
         for name in ["c1", "c2", "c3", "c4"] {
-            assert!(refers(Referred::ConfigMap, name), "{name}");
+            assert!(refers(ReferenceKind::ConfigMap, name), "{name}");
         }
         for name in ["data", "p-scratch"] {
-            assert!(refers(Referred::Claim, name), "{name}");
+            assert!(refers(ReferenceKind::Claim, name), "{name}");
         }
-        assert!(!refers(Referred::Claim, "scratch"));
-        assert!(refers(Referred::ServiceAccount, "robot"));
-        assert!(!refers(Referred::ServiceAccount, "default"));
-        assert!(!refers(Referred::Secret, "other"));
-        assert!(!known.refers("b", Referred::Secret, "n", "s1"));
-        assert!(!known.refers("a", Referred::Secret, "m", "s1"));
+        assert!(!refers(ReferenceKind::Claim, "scratch"));
+        assert!(refers(ReferenceKind::ServiceAccount, "robot"));
+        assert!(!refers(ReferenceKind::ServiceAccount, "default"));
+        assert!(!refers(ReferenceKind::Secret, "other"));
+        assert!(!index.is_referenced("b", ReferenceKind::Secret, "n", "s1"));
+        assert!(!index.is_referenced("a", ReferenceKind::Secret, "m", "s1"));
     }
 
     #[test]
-    fn a_node_sees_what_its_pods_use_as_long_as_they_are_there() {
-        let mut known = Known::default();
+    fn node_access_ends_with_last_referencing_pod() {
+        let mut index = Index::default();
         let pods = [("p", "a"), ("q", "a"), ("r", "b")].map(|(name, node)| pod(name, node));
         for (key, value) in &pods {
-            known.put(key, value);
+            index.put(key, value);
         }
         let secrets = json!({"name": "key", "namespace": "drivers"});
         let volume = json!({"metadata": {"name": "v"}, "spec": {
             "claimRef": {"namespace": "n", "name": "data"}, "csi": {"nodeStageSecretRef": secrets}}});
         let key = Bytes::from(kinds::PERSISTENT_VOLUME.key("", "v"));
-        known.put(&key, volume.to_string().as_bytes());
-        let sees = |known: &Known, node: &str| {
+        index.put(&key, volume.to_string().as_bytes());
+        let sees = |index: &Index, node: &str| {
             [
-                known.refers(node, Referred::Secret, "n", "s1"),
-                known.mounts(node, "v"),
-                known.opens(node, "drivers", "key"),
+                index.is_referenced(node, ReferenceKind::Secret, "n", "s1"),
+                index.mounts(node, "v"),
+                index.is_volume_secret(node, "drivers", "key"),
             ]
         };
-        assert_eq!(sees(&known, "a"), [true; 3]);
-        assert_eq!(sees(&known, "c"), [false; 3]);
-        known.remove(&pods[0].0);
-        assert_eq!(sees(&known, "a"), [true; 3]);
-        known.remove(&pods[1].0);
-        assert_eq!(sees(&known, "a"), [false; 3]);
-        assert_eq!(sees(&known, "b"), [true; 3]);
+        assert_eq!(sees(&index, "a"), [true; 3]);
+        assert_eq!(sees(&index, "c"), [false; 3]);
+        index.remove(&pods[0].0);
+        assert_eq!(sees(&index, "a"), [true; 3]);
+        index.remove(&pods[1].0);
+        assert_eq!(sees(&index, "a"), [false; 3]);
+        assert_eq!(sees(&index, "b"), [true; 3]);
         // It goes on elsewhere.
         let (key, value) = pod("r", "c");
-        known.put(&key, &value);
-        assert_eq!(sees(&known, "b"), [false; 3]);
-        known.remove(&key);
-        assert!(known.uses.is_empty() && known.pods.is_empty());
+        index.put(&key, &value);
+        assert_eq!(sees(&index, "b"), [false; 3]);
+        index.remove(&key);
+        assert!(index.uses.is_empty() && index.pods.is_empty());
     }
 }

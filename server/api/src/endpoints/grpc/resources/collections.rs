@@ -14,7 +14,7 @@ use crate::request::respond::Shape;
 /// Bytes of objects after which a page ends, where pages were asked for. Controllers list all there is when they begin: a
 /// page of large objects would hold up the leader that makes it until it leads no more. With the largest object behind
 /// it, a page still fits the 4 MiB that gRPC's clients take in one message.
-const PAGE_BYTES: usize = 2 << 20;
+const MAX_PAGE_BYTES: usize = 2 << 20;
 
 async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listing, Status> {
     let (labels, fields) = (&request.label_selector, &request.field_selector);
@@ -25,7 +25,7 @@ async fn listing(call: &mut Call, request: v1::ListRequest) -> Result<Listing, S
         target,
         selection,
         limit: usize::try_from(request.limit).unwrap_or(usize::MAX),
-        limit_bytes: if request.limit > 0 { PAGE_BYTES } else { 0 },
+        limit_bytes: if request.limit > 0 { MAX_PAGE_BYTES } else { 0 },
         continue_token: request.r#continue,
         resource_version: request.resource_version,
         version_match: parse_match(&request.resource_version_match)?,

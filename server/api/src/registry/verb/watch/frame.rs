@@ -209,7 +209,7 @@ fn parsed<'a>(
 type EventKey = (Revision, Bytes, Kind);
 
 #[derive(Default)]
-struct Kept {
+struct CachedEvents {
     /// Oldest revision first.
     events: BTreeMap<EventKey, Arc<SharedEvent>>,
     bytes: usize,
@@ -217,7 +217,7 @@ struct Kept {
 
 #[derive(Default)]
 pub(crate) struct FrameCache {
-    kept: Mutex<Kept>,
+    cached: Mutex<CachedEvents>,
 }
 
 fn size(event: &Event) -> usize {
@@ -232,26 +232,26 @@ impl FrameCache {
     pub fn share(&self, kind: &Kind, event: &Arc<Event>) -> Arc<SharedEvent> {
         let key = (event.kv.mod_revision, event.kv.key.clone(), kind.clone());
         let fresh = || Arc::new(SharedEvent::new(kind, event.clone()));
-        let Ok(mut kept) = self.kept.lock() else {
+        let Ok(mut cached) = self.cached.lock() else {
             return fresh();
         };
-        if let Some(shared) = kept.events.get(&key) {
+        if let Some(shared) = cached.events.get(&key) {
             return shared.clone();
         }
-        let oldest = kept
+        let oldest = cached
             .events
             .first_key_value()
             .map_or(0, |((revision, ..), _)| *revision);
-        if kept.full() && event.kv.mod_revision < oldest {
+        if cached.is_full() && event.kv.mod_revision < oldest {
             // A watcher that catches up must not push out what the others are about to read.
             return fresh();
         }
         let shared = fresh();
-        kept.bytes += size(event);
-        kept.events.insert(key, shared.clone());
-        while kept.over() {
-            match kept.events.pop_first() {
-                Some((_, dropped)) => kept.bytes -= size(&dropped.event),
+        cached.bytes += size(event);
+        cached.events.insert(key, shared.clone());
+        while cached.is_over_limit() {
+            match cached.events.pop_first() {
+                Some((_, dropped)) => cached.bytes -= size(&dropped.event),
                 None => break,
             }
         }
@@ -259,12 +259,12 @@ impl FrameCache {
     }
 }
 
-impl Kept {
-    fn full(&self) -> bool {
+impl CachedEvents {
+    fn is_full(&self) -> bool {
         self.events.len() >= MAX_EVENTS || self.bytes >= MAX_BYTES
     }
 
-    fn over(&self) -> bool {
+    fn is_over_limit(&self) -> bool {
         self.events.len() > MAX_EVENTS || self.bytes > MAX_BYTES
     }
 }
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn one_event_is_shared_and_old_ones_leave() {
+    fn events_are_shared_and_old_ones_evicted() {
         let cache = FrameCache::default();
         let first = event(1, r#"{"metadata":{"name":"b"}}"#, None);
         assert!(Arc::ptr_eq(
@@ -332,16 +332,16 @@ mod tests {
                 &event(revision, r#"{"metadata":{"name":"b"}}"#, None),
             );
         }
-        assert_eq!(cache.kept.lock().unwrap().events.len(), MAX_EVENTS);
+        assert_eq!(cache.cached.lock().unwrap().events.len(), MAX_EVENTS);
         let bytes: usize = cache
-            .kept
+            .cached
             .lock()
             .unwrap()
             .events
             .values()
             .map(|shared| size(shared.event()))
             .sum();
-        assert_eq!(cache.kept.lock().unwrap().bytes, bytes);
+        assert_eq!(cache.cached.lock().unwrap().bytes, bytes);
         // Late watchers still get their event, uncached.
         assert!(!Arc::ptr_eq(
             &cache.share(kinds::POD, &first),
